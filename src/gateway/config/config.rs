@@ -1,6 +1,7 @@
-//! The settings of a gateway: a YAML file, overridden by flags and environment.
+//! Gateway configuration: a YAML file, overridden by flags and environment variables.
 //!
-//! Every key and its default is listed in `docs/reference/configuration.md`, which a test keeps in sync with this module.
+//! `docs/reference/configuration.md` lists every key and its default. A test keeps it in sync with this
+//! module.
 
 use std::{
     fmt, fs,
@@ -31,20 +32,20 @@ mod values;
 pub use oidc::{OidcConfig, RoleRule};
 pub use values::{Alias, PortRange, PublicUrl, SessionLines};
 
-/// The checked configuration: nothing is checked again later.
+/// The validated gateway configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct GatewayConfig {
     pub data_dir: PathBuf,
     pub listen: SocketAddr,
-    /// `None` until `listen` is bound.
+    /// The URL that agents and users connect to. If unset, it is derived from `listen` once that is bound.
     pub public_url: Option<PublicUrl>,
     pub aliases: Vec<Alias>,
     pub domain: Option<Domain>,
-    /// Whether callers from a resource's networks need no token there.
+    /// Whether callers from a resource's allowed networks may connect without a token.
     pub trust_source_networks: bool,
     #[serde(flatten)]
     pub caller_certificate: Option<CertificateFiles>,
-    /// `None` for `public_url`.
+    /// The URL that peer gateways connect to. Defaults to `public_url`.
     pub internal_url: Option<PublicUrl>,
     pub metrics: Option<SocketAddr>,
     pub ready_file: Option<PathBuf>,
@@ -64,7 +65,7 @@ pub struct GatewayConfig {
     pub audit_retention: Duration,
     #[serde(serialize_with = "config_dump::duration")]
     pub drain_timeout: Duration,
-    /// `None` for half of the CPUs.
+    /// Number of worker threads. Defaults to half of the CPUs.
     pub threads: Option<Threads>,
     #[serde(serialize_with = "config_dump::duration")]
     pub agent_wait_timeout: Duration,
@@ -80,6 +81,7 @@ pub struct GatewayConfig {
     pub oidc: Option<OidcConfig>,
 }
 
+/// The addresses and ports on which resources listen.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct IngressConfig {
     pub host: IpAddr,
@@ -92,7 +94,7 @@ pub struct IngressConfig {
 }
 
 impl IngressConfig {
-    /// Whether users other than admins without a scope may have a resource listen on `address`.
+    /// Returns whether users other than global admins may have a resource listen on `address`.
     pub fn permits(&self, address: IpAddr) -> bool {
         let (address, mut named) =
             (address.to_canonical(), self.allowed_addresses.iter().chain([&self.host]));
@@ -110,17 +112,18 @@ impl IngressConfig {
     }
 }
 
-/// A certificate that somebody else issues.
+/// The files of an externally issued certificate.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct CertificateFiles {
-    /// PEM, the leaf first.
+    /// The certificate chain in PEM format, leaf first.
     #[serde(rename = "caller_cert")]
     pub certificate: PathBuf,
-    /// PEM; may be the same file.
+    /// The private key in PEM format. May be the same file as `certificate`.
     #[serde(rename = "caller_key")]
     pub key: PathBuf,
 }
 
+/// Keepalive intervals and timeouts of tunnels.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct TunnelTimes {
     #[serde(serialize_with = "config_dump::duration")]
@@ -135,16 +138,17 @@ pub struct TunnelTimes {
     pub resume_timeout: Duration,
 }
 
+/// Concurrency and rate limits of one gateway.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Limits {
-    /// Connections that have not authenticated yet, on all ports together.
+    /// Maximum number of connections that have not authenticated yet, across all ports.
     pub unauthenticated_connections: usize,
     pub connections: usize,
     pub tunnels: usize,
     pub sessions: usize,
-    /// Sessions that wait for one program that logs in again and again.
+    /// Maximum number of sessions opened in advance for a client that logs in repeatedly.
     pub preconnect: usize,
-    /// For one registration token or agent, from one address.
+    /// Enrollment rate limit for each registration token or agent, per source address.
     pub enrollments_per_second: u32,
 }
 
@@ -154,7 +158,7 @@ pub struct LogConfig {
     pub format: LogFormat,
 }
 
-/// The source of the key that seals the store's secrets.
+/// The source of the operator key, which encrypts the secrets in the store.
 #[derive(Clone, PartialEq, Eq)]
 pub enum OperatorKeySource {
     /// The key itself, from the environment.
@@ -176,7 +180,7 @@ impl fmt::Debug for OperatorKeySource {
     }
 }
 
-/// Settings from flags and environment. Texts are checked together with the file.
+/// Settings from flags and environment variables. They are validated together with the config file.
 #[derive(Clone, Default)]
 pub struct Overrides {
     pub data_dir: Option<PathBuf>,
@@ -191,12 +195,12 @@ pub struct Overrides {
     pub ready_file: Option<PathBuf>,
     pub store: Option<String>,
     pub store_password_file: Option<PathBuf>,
-    /// Only from the environment.
+    /// Can only be set in the environment.
     pub store_password: Option<String>,
     pub ingress_host: Option<String>,
     pub ingress_ports: Option<String>,
     pub operator_key_file: Option<PathBuf>,
-    /// Only from the environment.
+    /// Can only be set in the environment.
     pub operator_key: Option<String>,
     pub drain_timeout: Option<String>,
     pub threads: Option<String>,
@@ -211,7 +215,7 @@ impl fmt::Debug for Overrides {
     }
 }
 
-/// Why the configuration cannot be used.
+/// Why the configuration could not be loaded.
 #[derive(Debug, Error)]
 pub enum LoadError {
     #[error("failed to read config file `{}`", path.display())]
@@ -225,7 +229,12 @@ pub enum LoadError {
 }
 
 impl GatewayConfig {
-    /// Reads `file` if there is one. `overrides` win over it. Reports all mistakes of both at once.
+    /// Loads the config file, if any, and applies `overrides` on top of it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file cannot be read or any setting is invalid. All invalid settings are reported
+    /// together.
     pub fn load(file: Option<&Path>, overrides: &Overrides) -> Result<Self, LoadError> {
         let text = match file {
             Some(path) => fs::read_to_string(path)
@@ -237,21 +246,24 @@ impl GatewayConfig {
         Ok(Self::parse(&origin, &text, overrides)?)
     }
 
-    /// Like [`Self::load`], for a text from `origin`.
+    /// Parses `text` as a config file and applies `overrides`. `origin` names the file in error messages.
+    ///
+    /// # Errors
+    ///
+    /// Returns every invalid setting in `text` and `overrides`.
     pub fn parse(origin: &str, text: &str, overrides: &Overrides) -> Result<Self, ConfigError> {
         let problems = Problems::default();
         let config = read::read(origin, text, overrides, &problems)?;
         problems.into_result(origin, config).map_err(|error| error.locate(text))
     }
 
-    /// The effective configuration in the form of the file; an operator key, a password or a header's
-    /// value given as text is left out.
+    /// Returns the effective configuration as YAML, without inline operator keys, passwords and header
+    /// values.
     pub fn dump(&self) -> String {
         config_dump::to_yaml(self)
     }
 }
 
-/// The default settings.
 impl Default for GatewayConfig {
     fn default() -> Self {
         let data_dir = PathBuf::from("/var/lib/warren/gateway");
@@ -307,7 +319,7 @@ impl Default for GatewayConfig {
     }
 }
 
-/// The `Display` form of a store's URL has no password.
+/// Serializes the store location. Its `Display` form omits the password.
 fn serialize_store<S: Serializer>(store: &StoreLocation, serializer: S) -> Result<S::Ok, S::Error> {
     let password_file = match store {
         StoreLocation::Postgres(url) => url.password_file().map(|path| path.display().to_string()),

@@ -1,4 +1,4 @@
-//! The base of a gateway: its configuration, its folder, its keys and its certificate authority.
+//! A gateway's configuration and persistent state: its data directory, keys and certificate authority.
 
 pub mod config;
 pub mod lock;

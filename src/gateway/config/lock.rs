@@ -1,4 +1,4 @@
-//! Allows only one gateway for a data directory.
+//! A file lock that prevents two gateways from using the same data directory.
 
 use std::{
     fs::{File, TryLockError},
@@ -8,7 +8,7 @@ use std::{
 
 use thiserror::Error;
 
-/// Held while the gateway serves. The system releases the lock however the process ends.
+/// An exclusive lock on a data directory. The operating system releases it even if the process crashes.
 #[derive(Debug)]
 pub struct DataLock {
     _file: File,
@@ -24,7 +24,11 @@ pub enum LockError {
 }
 
 impl DataLock {
-    /// Locks the directory, which must exist. Fails at once if another gateway has locked it.
+    /// Locks `data_dir`, which must exist, without blocking.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`LockError::InUse`] if another gateway holds the lock, or [`LockError::Io`] on an I/O error.
     pub fn take(data_dir: &Path) -> Result<Self, LockError> {
         let path = data_dir.join("lock");
         let failed = |source| LockError::Io { path: path.clone(), source };

@@ -1,7 +1,7 @@
-//! Opens what a gateway needs: its folder, its operator key, its store and the keys sealed in the store.
+//! Opens a gateway's persistent state: the data directory, operator key, store and encrypted signing keys.
 //!
-//! The first run creates everything and logs where the first admin's token is; later runs open the same. A
-//! missing or wrong key stops the start: a new key could not open the secrets that the old one sealed.
+//! The first start creates all of these and logs the path of the initial admin token. After that, a missing
+//! or wrong operator key is fatal, because a new key could not decrypt the existing secrets.
 
 use std::{
     fs, io,
@@ -41,7 +41,7 @@ pub use rotation::{Behind, Rotation, Stage, Step, rotate_ca};
 const GATEWAY_ID: &str = "gateway_id";
 const TOKEN_KEY: &str = "token_key";
 
-/// Why a gateway cannot start on its folder and store.
+/// Why a gateway's persistent state could not be opened or changed.
 #[derive(Debug, Error)]
 pub enum SetupError {
     #[error("failed to {act} `{}`", path.display())]
@@ -93,23 +93,27 @@ fn early(stage: Stage, behind: usize) -> String {
     )
 }
 
-/// An opened store with its keys.
+/// A gateway's ID, open store and decrypted keys.
 #[derive(Debug, Clone)]
 pub struct Foundation {
     pub gateway: GatewayId,
     pub store: Store,
     pub authority: Ca,
     pub tokens: Arc<TokenKey>,
-    /// The roots for checking agents' certificates.
+    /// The CA certificates that verify agents.
     pub trust: Arc<Trust>,
-    /// The file with the root to trust, PEM.
+    /// Path of the PEM file with the CA certificates that clients should trust.
     pub ca_path: PathBuf,
-    /// The file with the first admin's token; people may have moved it since.
+    /// Path to which the initial admin token was written. An operator may have removed the file.
     pub token_path: PathBuf,
 }
 
 impl Foundation {
-    /// Opens everything, and creates what is missing.
+    /// Opens the data directory, store and keys, and creates any that do not exist yet.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the data directory or store is unusable, or if the operator key is missing or wrong.
     pub async fn open(config: &GatewayConfig, now: SystemTime) -> Result<Self, SetupError> {
         make_folder(&config.data_dir)?;
         let store = Store::open(&config.store).await?;
@@ -130,7 +134,11 @@ impl Foundation {
         })
     }
 
-    /// A certificate for all names of this gateway. Each start issues a new one.
+    /// Issues a TLS server certificate for all of the gateway's names. Called on every start.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the certificate cannot be issued or loaded.
     pub fn server_certificate(
         &self,
         public_url: &PublicUrl,
@@ -151,7 +159,7 @@ impl Foundation {
     }
 }
 
-/// The certificate that the gateway presents; renewed in place.
+/// The gateway's TLS server certificate, which can be renewed without a restart.
 #[derive(Debug, Clone)]
 pub struct ServerCertificate {
     pub key: Arc<SwappableKey>,
@@ -161,8 +169,12 @@ pub struct ServerCertificate {
 }
 
 impl ServerCertificate {
-    /// Replaces the certificate after half of its lifetime, or if the root has changed. Connections continue.
-    /// Returns whether it was replaced. Call this every few hours.
+    /// Renews the certificate if half of its lifetime has passed or the CA has changed, and returns whether
+    /// it did. Existing connections are not affected. Call this at least every few hours.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a new certificate cannot be issued. The current one then stays in use.
     pub fn renew_if_due(&self, now: SystemTime) -> Result<bool, SetupError> {
         let validity = self.key.validity().map_err(AuthorityError::from)?;
         let authority = self.authority.current();
@@ -185,8 +197,8 @@ async fn open_token_key(store: &Store, operator: &OperatorKey) -> Result<TokenKe
     Ok(TokenKey::import(&kept, operator)?)
 }
 
-/// The gateway's id, kept in its data directory. Earlier versions kept it in the store, so a store that is
-/// not shared may still have it.
+/// Loads the gateway ID from `path`, or creates it. A store that is not shared also holds the ID, so the
+/// gateway keeps it if the file is lost.
 async fn own_id(store: &Store, path: &Path) -> Result<GatewayId, SetupError> {
     let unreadable = |_| SetupError::Setting { key: GATEWAY_ID };
     let failed = |act| move |source| SetupError::Folder { act, path: path.to_owned(), source };
@@ -205,7 +217,7 @@ async fn own_id(store: &Store, path: &Path) -> Result<GatewayId, SetupError> {
             .parse()
             .map_err(unreadable)?,
     };
-    // If two processes start at once, the first one's id counts.
+    // If two processes start at once, the first one's ID wins.
     keyfile::create_private(path, format!("{id}\n").as_bytes()).map_err(SetupError::OwnId)?;
     fs::read_to_string(path).map_err(failed("read"))?.trim().parse().map_err(unreadable)
 }
@@ -225,13 +237,13 @@ fn make_folder(path: &Path) -> Result<(), SetupError> {
     let failed = |act| move |source| SetupError::Folder { act, path: path.to_owned(), source };
     owner::make_folder(path).map_err(failed("create directory"))?;
     if let Some(mode) = owner::loose(&fs::metadata(path).map_err(failed("read the permissions of"))?) {
-        // Some volumes allow no stricter mode. Every secret file in the folder has mode 0600 anyway.
+        // Only warn, because some volumes do not allow a stricter mode. Secret files have mode 0600 anyway.
         warn!(path = %path.display(), mode = format!("{mode:o}"), "data directory is accessible to other users");
     }
     Ok(())
 }
 
-/// Writes a file that everybody may read, all at once, so that a reader never sees half of it.
+/// Atomically writes a world-readable file, unless it already contains `text`.
 fn write_public(path: &Path, text: &str) -> Result<(), SetupError> {
     let failed = |act| move |source| SetupError::Folder { act, path: path.to_owned(), source };
     if fs::read_to_string(path).is_ok_and(|found| found == text) {

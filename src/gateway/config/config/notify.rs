@@ -1,4 +1,4 @@
-//! Who is told by webhook or mail when something is wrong.
+//! The `notify` section: webhook and email receivers for alerts.
 //!
 //! ```yaml
 //! notify:
@@ -23,20 +23,22 @@ mod server;
 
 pub use server::{MailServer, MailTls};
 
-/// Each receiver has a task and a queue of its own.
+/// Maximum number of receivers. Each one has its own task and queue.
 const RECEIVERS_MAX: usize = 32;
 
+/// A destination for alert notifications.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Receiver {
     pub name: Name,
     #[serde(flatten)]
     pub way: Way,
-    /// `GROUP` or `CUSTOMER/GROUP`; with `customers`, what either of them names. Both empty for everything.
+    /// Groups to notify about, as `GROUP` or `CUSTOMER/GROUP`. An alert is sent if it matches `groups` or
+    /// `customers`, or if both are empty.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub groups: Vec<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub customers: Vec<Name>,
-    /// PEM file with the roots to trust, instead of the system's.
+    /// PEM file with CA certificates to trust instead of the system's.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ca: Option<PathBuf>,
 }
@@ -52,7 +54,7 @@ pub enum Way {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Webhook {
     pub url: UrlSource,
-    /// Signs the messages.
+    /// File with the secret that signs requests.
     pub secret_file: Option<PathBuf>,
     pub format: WebhookFormat,
 }
@@ -67,29 +69,29 @@ pub struct Mail {
     pub to: Vec<MailAddress>,
 }
 
-/// Many hooks trust whoever knows their URL, so it may be in a file.
+/// Where a webhook's URL comes from. It can be kept in a file because the URL is often the only credential.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum UrlSource {
     Text(HookUrl),
     File(PathBuf),
 }
 
-/// `http://` or `https://`. Path and query are in no log.
+/// An `http://` or `https://` URL. Its `Debug` output omits the path and query, which may be secret.
 #[derive(Clone, PartialEq, Eq)]
 pub struct HookUrl(Uri);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WebhookFormat {
     CloudEvents,
-    /// `{"text": …}`, which Mattermost, Rocket.Chat and others read as well.
+    /// `{"text": …}`, which Mattermost and Rocket.Chat also accept.
     Slack,
 }
 
-/// `NAME@HOST`.
+/// An email address of the form `NAME@HOST`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct MailAddress(String);
 
-/// Why a text is not such a value. What may hold a secret is not shown.
+/// An invalid value in the `notify` section. Messages omit values that may contain a secret.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum NotifyError {
     #[error("invalid webhook URL: expected https://HOST/PATH or http://HOST/PATH, without credentials")]
@@ -244,7 +246,7 @@ impl HookUrl {
         &self.0
     }
 
-    /// Without path and query, for logs.
+    /// Returns the scheme and authority, which are safe to log.
     pub fn place(&self) -> String {
         format!(
             "{}://{}",

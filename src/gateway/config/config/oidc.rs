@@ -1,4 +1,4 @@
-//! The company's login (OpenID Connect), by which people sign in at the console.
+//! The `oidc` section: single sign-on to the console with OpenID Connect.
 
 use std::{fs, path::PathBuf, time::Duration};
 
@@ -15,32 +15,33 @@ const SESSION_MAX: Duration = Duration::from_secs(24 * 3_600);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct OidcConfig {
-    /// `https://HOST[:PORT][/PATH]`, exactly as the login names itself.
+    /// The issuer URL, `https://HOST[:PORT][/PATH]`, exactly as the identity provider reports it.
     pub issuer: String,
     pub client_id: String,
-    /// `None` for a client without a secret. Read at each login.
+    /// File with the client secret, read at every login. `None` for a public client.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub client_secret_file: Option<PathBuf>,
-    /// PEM of the roots that vouch for the login; `None` for the system's.
+    /// PEM file with the CA certificates that verify the identity provider. `None` uses the system's.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ca: Option<PathBuf>,
-    /// Beside `openid`.
+    /// Scopes to request in addition to `openid`.
     pub scopes: Vec<String>,
-    /// How long a person stays signed in.
+    /// How long a user stays signed in, from 1 minute to 24 hours.
     #[serde(serialize_with = "config_dump::duration")]
     pub session_ttl: Duration,
-    /// The first that fits counts. Nobody gets in without one.
+    /// The first matching rule applies. Users who match no rule cannot sign in.
     pub roles: Vec<RoleRule>,
 }
 
-/// Gives a role to those of whom the login says something.
+/// Grants a role to users whose `claim` has the given `value`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct RoleRule {
     pub claim: String,
     pub value: String,
     #[serde(serialize_with = "config_dump::display")]
     pub role: UserRole,
-    /// At most one of the two; neither for a role over all.
+    /// Limits the role to one customer. At most one of `customer` and `group` is set; with neither, the role
+    /// is global.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub customer: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -48,14 +49,14 @@ pub struct RoleRule {
 }
 
 impl OidcConfig {
-    /// For people: where they sign in.
+    /// Returns the identity provider's host and port, for display.
     pub fn host(&self) -> &str {
         let rest = self.issuer.strip_prefix("https://").unwrap_or(&self.issuer);
         rest.split('/').next().unwrap_or(rest)
     }
 }
 
-/// Reads the section `oidc`.
+/// Parses the `oidc` section.
 pub(super) fn read(mut section: Fields<'_>) -> Option<OidcConfig> {
     let issuer = section.text("issuer");
     if !issuer.as_deref().is_some_and(is_issuer) {

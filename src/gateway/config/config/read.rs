@@ -1,4 +1,4 @@
-//! Reads the configuration, and notes every mistake.
+//! Parses and validates the gateway configuration, collecting all errors instead of stopping at the first.
 
 use std::{fmt::Display, fs, ops::RangeInclusive, path::PathBuf, str::FromStr, time::Duration};
 
@@ -91,7 +91,7 @@ pub(super) fn read(
     Ok(config)
 }
 
-/// A resource must not be able to take a name of the gateway itself.
+/// Rejects a `domain` in which a resource's hostname could equal one of the gateway's own.
 fn own_names(root: &Fields<'_>, config: &GatewayConfig) {
     let Some(domain) = &config.domain else { return };
     let urls = config.public_url.iter().chain(&config.internal_url).map(PublicUrl::host);
@@ -104,7 +104,7 @@ fn own_names(root: &Fields<'_>, config: &GatewayConfig) {
     }
 }
 
-/// The values that flags or the environment give for a list.
+/// Parses a list given by flags or environment variables. Returns `None` if it has no valid items.
 fn given<T: FromStr<Err: Display>>(root: &Fields<'_>, key: &str, texts: &[String]) -> Option<Vec<T>> {
     if !texts.is_empty() {
         root.mark_overridden(key);
@@ -167,7 +167,7 @@ fn operator_key(root: &mut Fields<'_>, config: &GatewayConfig, overrides: &Overr
 fn session_lines(root: &mut Fields<'_>) -> SessionLines {
     let key = "access_log";
     let read = match root.take(key) {
-        // How YAML reads a bare `off`.
+        // YAML parses an unquoted `off` as `false`.
         None | Some(Value::Bool(false)) => Ok(SessionLines::Off),
         Some(Value::String(text)) => text.parse(),
         Some(_) => Err(ValueError::SessionLines),
@@ -211,6 +211,7 @@ fn limits(mut section: Fields<'_>, config: &mut GatewayConfig) {
     section.finish();
 }
 
+/// Sets `field` to the duration at `key`, if present. Reports an error if it is outside `bounds`.
 fn lasting(
     fields: &mut Fields<'_>,
     key: &'static str,

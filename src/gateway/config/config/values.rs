@@ -11,7 +11,7 @@ use serde::Serialize;
 use thiserror::Error;
 use warren_core::serialize_as;
 
-/// Why a text is not such a value.
+/// An invalid configuration value.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum ValueError {
     #[error("invalid port range `{0}`: expected LOW-HIGH, such as 20000-20999")]
@@ -24,13 +24,13 @@ pub enum ValueError {
     SessionLines,
 }
 
-/// Where the lines about finished sessions go.
+/// Where the access log is written. It has one entry per finished session.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SessionLines {
     Off,
     /// The gateway's own log.
     Log,
-    /// JSON, one object a line.
+    /// A file with one JSON object per line.
     File(PathBuf),
 }
 
@@ -57,7 +57,7 @@ impl fmt::Display for SessionLines {
     }
 }
 
-/// Ports from `low` to `high`, both included, none of them zero.
+/// An inclusive range of nonzero ports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PortRange {
     pub low: u16,
@@ -84,10 +84,10 @@ impl fmt::Display for PortRange {
     }
 }
 
-/// `https://HOST[:PORT]`, without a path.
+/// A gateway URL of the form `https://HOST[:PORT]`, without a path.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PublicUrl {
-    /// A name or an address, an IPv6 one without brackets.
+    /// A hostname or IP address. IPv6 addresses have no brackets.
     host: String,
     port: u16,
 }
@@ -132,7 +132,7 @@ impl FromStr for PublicUrl {
     }
 }
 
-/// Another name or address of the gateway, an IPv6 one without brackets.
+/// An additional hostname or IP address of the gateway. IPv6 addresses have no brackets.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Alias(String);
 

@@ -1,4 +1,4 @@
-//! The first admin, and how to get a new token when its token is lost.
+//! Creates the initial admin user and resets its token.
 
 use std::{
     fs,
@@ -16,11 +16,11 @@ use warren_store::{
 use super::{SetupError, rotation::HOLDER};
 use crate::config::GatewayConfig;
 
-/// In the data folder; holds the token of [`NAME`].
+/// Name of the file in the data directory that holds the token of the user [`ADMIN_NAME`].
 pub(super) const TOKEN_FILE: &str = "admin.token";
 const NAME: &str = "admin";
 
-/// Creates the first admin if there is no user yet.
+/// Creates the initial admin user if there are no users yet.
 pub(super) async fn first_admin(store: &Store, token_path: &Path) -> Result<(), SetupError> {
     if !store.users().list().await?.is_empty() {
         return Ok(());
@@ -29,7 +29,7 @@ pub(super) async fn first_admin(store: &Store, token_path: &Path) -> Result<(), 
     let hash = write_token(token_path)?;
     match store.users().create(&admin(hash)).await {
         Ok(()) => info!(path = %token_path.display(), "created the admin user and wrote its token file"),
-        // Another gateway on the same store was faster, so this file's token is useless.
+        // Another gateway on the same store created the user first, so this token is not valid.
         Err(StoreError::Taken { .. }) => {
             fs::remove_file(token_path).map_err(|source| SetupError::Folder {
                 act: "remove",
@@ -42,11 +42,15 @@ pub(super) async fn first_admin(store: &Store, token_path: &Path) -> Result<(), 
     Ok(())
 }
 
-/// Gives the user `admin` a new token, writes it to `admin.token` in the data folder, and returns that path.
-/// The old token is invalid at once. Creates the user, or makes it an admin again, if needed. Works while a
-/// gateway runs.
+/// Resets the token of the user `admin`, writes it to `admin.token` in the data directory, and returns that
+/// path. The old token stops working immediately. If needed, the user is recreated or its admin role is
+/// restored. Safe to call while gateways are running.
 ///
-/// This needs no token: a program that can write the store can change anything in it.
+/// No authentication is required, because write access to the store already grants full control.
+///
+/// # Errors
+///
+/// Fails if the store does not exist, or if the store or the token file cannot be written.
 pub async fn new_admin_token(config: &GatewayConfig) -> Result<PathBuf, SetupError> {
     if let StoreLocation::Sqlite(path) = &config.store
         && !path.exists()
@@ -62,7 +66,7 @@ pub async fn new_admin_token(config: &GatewayConfig) -> Result<PathBuf, SetupErr
     Ok(token_path)
 }
 
-/// Writes a new token; returns its hash.
+/// Generates a token, writes it to `path` and returns its hash.
 fn write_token(path: &Path) -> Result<[u8; 32], SetupError> {
     let token = secret::new_secret();
     keyfile::write_private(path, format!("{token}\n").as_bytes()).map_err(SetupError::AdminToken)?;

@@ -1,15 +1,15 @@
-//! The certificate authority that all gateways of a store share, also while its root is replaced.
+//! The certificate authority (CA) shared by all gateways on a store, and its states during a rotation.
 //!
 //! ```text
-//! generation      1          2 begin              3 all agents know both     4 finish
-//! trusted         old        old, new             old, new                   new
-//! agents' certs   by old     by old               by new                     by new
-//! gateways' certs by old     by old               by old                     by new
+//! generation       1        2 (begin)    3 (agents trust both)    4 (finish)
+//! trusted roots    old      old, new     old, new                 new
+//! signs agents     old      old          new                      new
+//! signs gateways   old      old          old                      new
 //! ```
-//! A certificate of the new root is useless to a peer that does not know that root. So the new root signs
-//! nothing until all agents know it. Agents learn it with their next certificate. Gateways present a
-//! certificate of the old root until the end: people and new agents have that root in a file. Each step
-//! changes one setting in the store, and every gateway follows it.
+//! A peer rejects certificates from a root that it does not trust yet, so the new root signs nothing until
+//! all agents trust it. Agents receive it with their next certificate. Gateways keep presenting certificates
+//! from the old root until the rotation finishes, because users and new agents have only that root in their
+//! CA file. Each step changes one setting in the store, which every gateway reloads.
 
 use std::{
     path::{Path, PathBuf},
@@ -28,15 +28,16 @@ use warren_store::Store;
 
 use super::{SetupError, write_public};
 
-/// The setting that holds the authority.
+/// Key of the store setting that holds the CA.
 pub(super) const AUTHORITY: &str = "authority";
 
-/// What the store keeps: the root in use and, while it is replaced, the next one.
+/// The CA as saved in the store: the active root and, during a rotation, the next one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Kept {
     #[serde(flatten)]
     pub(super) root: Root,
-    /// Rises with each step. An agent knows the roots of the generation in which it got its certificate.
+    /// Incremented by each rotation step. An agent trusts the roots of the generation that issued its
+    /// certificate.
     #[serde(default = "first")]
     pub(super) generation: u64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -53,7 +54,7 @@ pub(super) struct Root {
 pub(super) struct Next {
     #[serde(flatten)]
     pub(super) root: Root,
-    /// Whether it signs agents' certificates.
+    /// Whether this root already signs agent certificates.
     pub(super) signs: bool,
 }
 
@@ -74,20 +75,20 @@ impl Kept {
         serde_json::to_string(self).map_err(|_| SetupError::Setting { key: AUTHORITY })
     }
 
-    /// Adds a second root beside the one in use; `None` if there is one.
+    /// Starts a rotation by adding the next root. Returns `None` if one is already in progress.
     pub(super) fn begin(self, fresh: Root) -> Option<Self> {
         let next = Some(Next { root: fresh, signs: false });
         self.next.is_none().then_some(Self { next, generation: self.generation + 1, ..self })
     }
 
-    /// Lets the next root sign from now on; `None` if it does already, or if there is none.
+    /// Makes the next root sign agent certificates. Returns `None` if it already does or if there is none.
     pub(super) fn sign_with_next(self) -> Option<Self> {
         let next = self.next.filter(|next| !next.signs)?;
         let next = Some(Next { signs: true, ..next });
         Some(Self { next, generation: self.generation + 1, ..self })
     }
 
-    /// Keeps only the next root; `None` if there is none.
+    /// Replaces the active root with the next one. Returns `None` if no rotation is in progress.
     pub(super) fn finish(self) -> Option<Self> {
         Some(Self { root: self.next?.root, generation: self.generation + 1, next: None })
     }
@@ -105,7 +106,7 @@ impl Root {
     }
 }
 
-/// The authority in this process. Cheap to clone; all clones [`follow`](Self::follow) together.
+/// A handle to the gateway's CA. Cheap to clone; a [`reload`](Self::reload) affects all clones.
 #[derive(Debug, Clone)]
 pub struct Ca(Arc<Shared>);
 
@@ -114,11 +115,11 @@ struct Shared {
     operator: OperatorKey,
     current: ArcSwap<Current>,
     trust: Arc<Trust>,
-    /// The file in which people find the roots to trust.
+    /// The file to which the trusted CA certificates are written for users.
     path: PathBuf,
 }
 
-/// The authority in one generation.
+/// An immutable snapshot of the CA in one generation.
 #[derive(Debug)]
 pub struct Current {
     generation: u64,
@@ -128,7 +129,7 @@ pub struct Current {
 }
 
 impl Ca {
-    /// Opens the authority in the store, or creates it; writes the roots to `path`.
+    /// Loads the CA from the store, or creates it, and writes its certificates to `path`.
     pub(super) async fn open(
         store: &Store,
         operator: OperatorKey,
@@ -151,11 +152,15 @@ impl Ca {
         Ok(Self(Arc::new(Shared { operator, current, trust, path: path.to_owned() })))
     }
 
-    /// Takes over changes that another process made in the store. Returns whether there were any.
+    /// Reloads the CA from the store. Returns whether its generation has changed.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the stored CA cannot be read or decrypted, or if the CA file cannot be written.
     pub async fn follow(&self, store: &Store) -> Result<bool, SetupError> {
         let text = store.settings().get(AUTHORITY).await?.ok_or(SetupError::Setting { key: AUTHORITY })?;
         let kept = Kept::read(&text)?;
-        // The secrets may have been sealed again, which changes nothing here.
+        // Re-encrypting with another operator key changes the setting but not the generation.
         if kept.generation == self.current().generation {
             return Ok(false);
         }
@@ -170,7 +175,7 @@ impl Ca {
         self.0.current.load_full()
     }
 
-    /// The roots that may sign certificates of agents and gateways.
+    /// Returns the trust store that verifies agent and gateway certificates.
     pub fn trust(&self) -> Arc<Trust> {
         self.0.trust.clone()
     }
@@ -192,16 +197,20 @@ impl Current {
         Ok(Self { generation: kept.generation, spreading, agents, gateways })
     }
 
-    /// Rises with each change.
+    /// Returns the generation, which each rotation step increments.
     pub fn generation(&self) -> u64 {
         self.generation
     }
 
-    /// Whether agents must still learn a new root before it signs.
+    /// Returns whether a new root is still being distributed to agents and does not sign yet.
     pub(super) fn is_spreading(&self) -> bool {
         self.spreading
     }
 
+    /// Issues an agent certificate.
+    ///
+    /// # Errors
+    ///
     /// See [`Authority::issue_agent`].
     pub fn issue_agent(
         &self,
@@ -214,6 +223,10 @@ impl Current {
         self.agents.issue_agent(request, group, agent, now, lifetime)
     }
 
+    /// Issues a gateway certificate and generates its private key.
+    ///
+    /// # Errors
+    ///
     /// See [`Authority::issue_gateway`].
     pub fn issue_gateway(
         &self,
@@ -225,12 +238,12 @@ impl Current {
         self.gateways.issue_gateway(gateway, names, now, lifetime)
     }
 
-    /// The root that signs for gateways.
+    /// Returns the root that signs gateway certificates.
     pub fn root(&self) -> &Authority {
         &self.gateways
     }
 
-    /// Every root to trust, that of gateways first.
+    /// Returns all trusted roots in PEM format, starting with the one that signs gateway certificates.
     pub fn bundle_pem(&self) -> String {
         self.gateways.bundle_pem()
     }

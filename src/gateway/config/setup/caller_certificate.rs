@@ -1,4 +1,4 @@
-//! The certificate for callers, which somebody else issues and renews in two files.
+//! The externally issued certificate that the gateway presents to callers, reloaded when its files change.
 
 use std::{
     fs, io,
@@ -12,7 +12,7 @@ use warren_identity::{SwappableKey, TlsError};
 
 use crate::config::CertificateFiles;
 
-/// Why the certificate for callers cannot be read.
+/// Why the caller-facing certificate could not be loaded.
 #[derive(Debug, Error)]
 pub enum CallerCertificateError {
     #[error("failed to read `{}`", path.display())]
@@ -21,17 +21,21 @@ pub enum CallerCertificateError {
     Unusable { files: CertificateFiles, source: TlsError },
 }
 
-/// What is in the files, in use. Cheap to clone.
+/// The caller-facing certificate and its key. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct CallerCertificate {
     pub key: Arc<SwappableKey>,
     files: CertificateFiles,
-    /// The certificates as they were read last.
+    /// The PEM text of the chain in use, to detect changes.
     last: Arc<Mutex<String>>,
 }
 
 impl CallerCertificate {
-    /// Reads both files.
+    /// Loads the certificate chain and its key.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a file cannot be read or parsed, or if the key does not match the certificate.
     pub fn open(files: CertificateFiles) -> Result<Self, CallerCertificateError> {
         let certificate = read(&files.certificate)?;
         let unusable = |source| CallerCertificateError::Unusable { files: files.clone(), source };
@@ -40,8 +44,12 @@ impl CallerCertificate {
         Ok(Self { key, files, last: Arc::new(Mutex::new(certificate)) })
     }
 
-    /// Reads the certificate again, and its key when it has changed. Says whether another one is shown from now on. On an error the
-    /// old one stays, and the next call tries again: the two files may be written one after the other.
+    /// Reloads the certificate and key if the certificate file has changed. Returns whether it has.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Self::open`]. The previous certificate stays in use and the next call retries, because
+    /// the two files may not be replaced at the same moment.
     pub fn follow(&self) -> Result<bool, CallerCertificateError> {
         let certificate = read(&self.files.certificate)?;
         let mut last = self.last.lock();

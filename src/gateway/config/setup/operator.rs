@@ -1,6 +1,7 @@
-//! Replaces the operator key, which seals the store's secrets.
+//! Rotation of the operator key, which encrypts the secrets in the store.
 //!
-//! For a while both keys seal the secrets, so that gateways can be restarted with the new key in any order.
+//! During a rotation, the secrets are encrypted with both keys, so gateways can switch to the new key in any
+//! order.
 
 use std::path::Path;
 
@@ -15,9 +16,13 @@ use super::{
 };
 use crate::config::GatewayConfig;
 
-/// Also seals the store's secrets under the key in `path`, which is created if missing. Then either key opens
-/// them. Works while gateways run. A repeated call completes an interrupted one. Returns the key's short
-/// name.
+/// Encrypts the store's secrets with the key in `path` as well, creating that file if needed, and returns the
+/// key's fingerprint. Safe to call while gateways are running, and to repeat after an interruption.
+///
+/// # Errors
+///
+/// Fails if a key cannot be loaded, the configured key is wrong, or the store is unavailable or modified
+/// concurrently.
 pub async fn add_operator_key(config: &GatewayConfig, path: &Path) -> Result<String, SetupError> {
     let own = operator_key(&config.operator_key, true)?;
     let other = OperatorKey::load_or_create(path).map_err(SetupError::OperatorKey)?;
@@ -33,7 +38,13 @@ pub async fn add_operator_key(config: &GatewayConfig, path: &Path) -> Result<Str
     Ok(other.fingerprint())
 }
 
-/// Leaves the store's secrets sealed under the configured key only. Returns the key's short name.
+/// Removes the copies of the store's secrets that are encrypted with any key but the configured one. Returns
+/// that key's fingerprint.
+///
+/// # Errors
+///
+/// Fails if the configured key cannot decrypt the secrets, or the store is unavailable or modified
+/// concurrently.
 pub async fn drop_other_operator_keys(config: &GatewayConfig) -> Result<String, SetupError> {
     let own = operator_key(&config.operator_key, true)?;
     let only = |sealed: &str| own.own_part(sealed).to_owned();
@@ -49,7 +60,7 @@ pub async fn drop_other_operator_keys(config: &GatewayConfig) -> Result<String, 
     Ok(own.fingerprint())
 }
 
-/// `sealed` followed by `added`, unless it already has a part for the key `other`.
+/// Appends `added` to `sealed`, unless `sealed` already has a ciphertext for the key `other`.
 fn beside(sealed: &str, other: &OperatorKey, added: &str) -> String {
     match other.own_part(sealed) {
         "" => format!("{sealed} {added}"),
@@ -57,7 +68,8 @@ fn beside(sealed: &str, other: &OperatorKey, added: &str) -> String {
     }
 }
 
-/// Changes every secret. All are checked before the first one is written.
+/// Transforms every encrypted secret and writes an audit entry. Nothing is written unless all transforms
+/// succeed.
 async fn change(
     config: &GatewayConfig,
     action: &str,

@@ -1,4 +1,4 @@
-//! Replaces the authority's root step by step, while agents keep working.
+//! CA rotation: replaces the root certificate in stages, without disconnecting agents.
 
 use std::time::SystemTime;
 
@@ -13,19 +13,19 @@ use super::{
 };
 use crate::config::GatewayConfig;
 
-/// The audit's name for a person who holds the store's file and key.
+/// The actor recorded in the audit log for commands that access the store directly.
 pub(super) const HOLDER: &str = "local administrator";
 
-/// What to do with the root.
+/// A CA rotation command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Step {
-    /// Only report the stage.
+    /// Reports the status without changing anything.
     Status,
-    /// Create a new root, which all agents then learn.
+    /// Creates a new root and starts distributing it to agents.
     Begin,
-    /// Drop the old root.
+    /// Removes the old root.
     Finish {
-        /// Even if agents would be lost.
+        /// Finish even if this locks out agents.
         force: bool,
     },
 }
@@ -33,15 +33,15 @@ pub enum Step {
 /// The stage of a rotation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stage {
-    /// One root.
+    /// No rotation is in progress.
     Settled,
-    /// Agents learn the new root.
+    /// The new root is being distributed to agents and does not sign yet.
     Spreading,
-    /// Agents get certificates of the new root.
+    /// The new root signs agent certificates.
     Signing,
 }
 
-/// The state of a rotation.
+/// The status of a CA rotation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rotation {
     pub stage: Stage,
@@ -55,7 +55,7 @@ pub struct Behind {
     pub agent: AgentId,
     pub name: Name,
     pub group: GroupId,
-    /// Afterwards the rotation no longer waits for the agent. Seconds since the Unix epoch.
+    /// When the certificate expires, in Unix seconds. After that, the rotation stops waiting for the agent.
     pub certificate_expires_s: u64,
 }
 
@@ -81,9 +81,15 @@ impl Rotation {
     }
 }
 
-/// Does one step, completely or not at all, and returns the state afterwards. Works while gateways run.
+/// Runs one rotation command atomically and returns the resulting status. Safe to call while gateways are
+/// running.
 ///
-/// This needs no token: a person who can write the store and has the operator key can do anything.
+/// No authentication is required, because the store and the operator key already grant full control.
+///
+/// # Errors
+///
+/// Fails if the command is not allowed in the current stage, the operator key is wrong, or the store is
+/// unavailable or modified concurrently.
 pub async fn rotate_ca(config: &GatewayConfig, step: Step) -> Result<Rotation, SetupError> {
     let store = Store::open_existing(&config.store).await?;
     let done = step_on(&store, config, step).await;
@@ -102,7 +108,7 @@ async fn step_on(store: &Store, config: &GatewayConfig, step: Step) -> Result<Ro
                 return Err(SetupError::TwoOperatorKeys);
             }
             let operator = operator_key(&config.operator_key, true)?;
-            // A key that cannot open the old root must not seal the new one: no gateway could open it.
+            // Verify the key first: no gateway could decrypt a new root encrypted with the wrong one.
             kept.root.open(&operator)?;
             let fresh = Root::generate(&operator, SystemTime::now())?;
             ("ca.begin-rotation", kept.begin(fresh).ok_or(SetupError::RotationBegun)?)
@@ -125,7 +131,11 @@ async fn step_on(store: &Store, config: &GatewayConfig, step: Step) -> Result<Ro
     Rotation::of(store, &fresh).await
 }
 
-/// Lets the next root sign as soon as all agents know it. Any gateway may do this, once for all of them.
+/// Switches signing to the new root once all agents trust it. Any gateway may call this.
+///
+/// # Errors
+///
+/// Fails if the store is unavailable or the CA cannot be reloaded.
 pub async fn advance(store: &Store, ca: &Ca) -> Result<(), SetupError> {
     if !ca.current().is_spreading() {
         return Ok(());

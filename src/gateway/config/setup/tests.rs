@@ -50,7 +50,7 @@ async fn a_lost_admin_token_is_replaced_beside_a_gateway_that_runs() {
     let config = config(&folder.path().join("data"));
     let none = new_admin_token(&config).await.unwrap_err();
     assert!(matches!(none, SetupError::NoGateway { .. }));
-    assert!(!config.data_dir.exists(), "nothing is made in a folder that was mistyped");
+    assert!(!config.data_dir.exists(), "a mistyped data directory is not created");
     let running = Foundation::open(&config, SystemTime::now()).await.unwrap();
     let read = || fs::read_to_string(&running.token_path).unwrap().trim().to_owned();
     let who =
@@ -86,10 +86,13 @@ async fn a_wrong_or_missing_operator_key_is_told() {
     fs::remove_file(folder.path().join("operator.key")).unwrap();
     let error = Foundation::open(&config, SystemTime::now()).await.unwrap_err();
     assert!(matches!(error, SetupError::OperatorKeyMissing { .. }));
-    assert!(!folder.path().join("operator.key").exists(), "no new key is made beside sealed secrets");
+    assert!(
+        !folder.path().join("operator.key").exists(),
+        "no new key is created while encrypted secrets exist"
+    );
 }
 
-/// Gives an agent a new certificate, and records that the agent uses it.
+/// Issues a certificate to `agent` and records it as in use. Returns the issuer's name.
 async fn renew(foundation: &Foundation, agent: AgentId) -> String {
     let (store, authority) = (&foundation.store, foundation.authority.current());
     let known = store.agents().get(agent).await.unwrap().unwrap();
@@ -132,21 +135,21 @@ async fn a_root_is_replaced_under_agents_that_follow_by_themselves() {
     let begun = do_it(Step::Begin).await.unwrap();
     assert_eq!((begun.stage, begun.behind.len()), (Stage::Spreading, 2));
     assert!(matches!(do_it(Step::Begin).await, Err(SetupError::RotationBegun)));
-    // A gateway that starts in the middle is as far as the others.
+    // A gateway that starts during the rotation loads the current stage.
     let there = Foundation::open(&config, now).await.unwrap();
     follow(&here).await;
     let both = fs::read_to_string(&here.ca_path).unwrap();
     assert_eq!(both.matches("BEGIN").count(), 2);
     assert_eq!(there.authority.current().bundle_pem(), both);
 
-    assert_eq!(renew(&here, agents[0]).await, old, "the other one would not know the new root");
+    assert_eq!(renew(&here, agents[0]).await, old, "the second agent does not trust the new root yet");
     follow(&here).await;
     assert_eq!((do_it(Step::Status).await.unwrap().stage, behind().await), (Stage::Spreading, 1));
     renew(&there, agents[1]).await;
     follow(&there).await;
     follow(&here).await;
     assert_eq!((do_it(Step::Status).await.unwrap().stage, behind().await), (Stage::Signing, 2));
-    assert_eq!(gateways_root(), old, "people have the old root in a file");
+    assert_eq!(gateways_root(), old, "clients still trust only the old root");
     let early = do_it(Step::Finish { force: false }).await.unwrap_err();
     assert!(matches!(early, SetupError::RotationEarly { behind: 2, .. }), "{early}");
     let new = renew(&here, agents[0]).await;
@@ -186,7 +189,7 @@ async fn the_operator_key_is_replaced_while_gateways_start_with_either() {
         "{}",
         causes(&refused)
     );
-    assert!(drop_other_operator_keys(&old).await.is_err(), "it would leave nothing that opens");
+    assert!(drop_other_operator_keys(&old).await.is_err(), "no key could decrypt the secrets afterward");
     assert_eq!(start(&new).await.unwrap(), before);
     rotate_ca(&new, Step::Begin).await.unwrap();
 }

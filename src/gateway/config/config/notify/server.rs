@@ -1,13 +1,13 @@
-//! The mail server that messages are handed to.
+//! The URL of the SMTP server that email notifications are submitted to.
 
 use std::{fmt, net::IpAddr, str::FromStr};
 
 use super::NotifyError;
 
-/// `smtps://[USER@]HOST[:PORT]`, or `smtp://` for STARTTLS.
+/// An SMTP server: `smtps://[USER@]HOST[:PORT]` for implicit TLS, or `smtp://` for STARTTLS.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MailServer {
-    /// A name or an address, an IPv6 one without brackets.
+    /// A hostname or IP address. IPv6 addresses have no brackets.
     pub host: String,
     pub port: u16,
     pub user: Option<String>,
@@ -16,9 +16,9 @@ pub struct MailServer {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MailTls {
-    /// From the first byte.
+    /// Implicit TLS (RFC 8314, section 3.3).
     On,
-    /// After the server's greeting; without it no mail is sent.
+    /// Mandatory STARTTLS (RFC 3207). Delivery fails if the server does not offer it.
     StartTls,
     Off,
 }
@@ -42,7 +42,7 @@ impl FromStr for MailServer {
             (None, Some(rest)) => (MailTls::StartTls, rest, 587),
             (None, None) => return Err(NotifyError::Server),
         };
-        // A user's name is often a mail address itself.
+        // Split at the last `@`, because the username is often an email address.
         let (user, place) = match rest.rsplit_once('@') {
             Some((user, place)) => (Some(user.replace("%40", "@")), place),
             None => (None, rest),
