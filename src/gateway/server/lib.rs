@@ -1,12 +1,12 @@
-//! The complete gateway: it takes agents' tunnels on one port, and gives callers a plain host and port for
-//! each resource.
+//! The gateway server: accepts agent tunnels on one port and exposes each resource to callers as a host and
+//! port.
 //!
 //! ```text
-//! people, agents' enrolment ─▶ admin ─┐
-//! callers, tunnels ──────────▶ traffic ┼─▶ foundation (config, keys) ─▶ store (only it speaks SQL)
+//! operators, enrolling agents ─▶ admin ─┐
+//! callers, tunnels ────────────▶ proxy ─┴─▶ config (settings, keys) ─▶ store (all SQL)
 //! ```
 //!
-//! Futures for the program are boxed, so that their code is generated in this crate and not in the program's.
+//! Public futures are boxed so that their code is generated in this crate instead of in the binary.
 
 pub mod server;
 

@@ -1,8 +1,8 @@
-//! The whole gateway: what it consists of, in which order its parts start, and how it stops.
+//! Assembles the gateway's components and runs its startup and graceful shutdown.
 //!
 //! ```text
-//! build: store and keys ─▶ port bound ─▶ resources' ports bound ─▶ ready
-//! drain: no new callers ─▶ opens end ─▶ agents notified ─▶ sessions end, or deadline ─▶ rest cut ─▶ closed
+//! build: open store and keys ─▶ bind main port ─▶ bind resource ports ─▶ ready
+//! drain: stop accepting ─▶ finish pending opens ─▶ notify agents ─▶ wait for sessions ─▶ terminate the rest
 //! ```
 
 use std::{
@@ -62,19 +62,18 @@ mod tests;
 mod trouble;
 mod upkeep;
 
-/// Memory for the sessions of all tunnels but callers', bytes.
+/// Buffer budget, in bytes, for sessions on agent and peer gateway tunnels.
 const BUDGET: usize = 1 << 30;
-/// Memory for the tunnels of callers, in addition: anyone with a token may be a caller.
+/// Buffer budget, in bytes, for caller tunnels. Separate, because anyone with a token can open one.
 const CALLERS_BUDGET: usize = BUDGET / 4;
-/// Callers that were accepted before the drain get this long to reach their target while something still
-/// serves.
+/// How long a drain waits for already accepted callers to reach their targets before it drains the tunnels.
 const OPENS_WITHIN: Duration = Duration::from_secs(1);
-/// Time for cut sessions to notify their callers.
+/// Timeout for each shutdown step, such as resetting the remaining sessions or closing the store.
 const CUT_WITHIN: Duration = Duration::from_secs(2);
-/// In the data directory.
+/// Name of the log of failed sessions in the data directory.
 const FAILED_SESSIONS: &str = "failed-sessions.jsonl";
 
-/// Why a gateway does not start.
+/// Why a gateway failed to start.
 #[derive(Debug, Error)]
 pub enum StartError {
     #[error("failed to initialize the gateway")]
@@ -103,19 +102,19 @@ pub enum StartError {
     IdInUse { id: GatewayId, url: String },
 }
 
-/// Details for the person or program that started the gateway; the ready file holds them.
+/// Connection details of a started gateway, as written to the ready file.
 #[derive(Debug, Clone)]
 pub struct Ready {
     pub id: GatewayId,
     pub listen: SocketAddr,
     pub url: PublicUrl,
-    /// The root to trust, PEM.
+    /// Path of the CA certificate in PEM format.
     pub ca: PathBuf,
-    /// The first admin's token.
+    /// Path of the initial admin token.
     pub token: PathBuf,
 }
 
-/// A gateway that has bound its ports and holds its store.
+/// A gateway that has opened its store and bound its ports, and is ready to [`run`](Self::run).
 #[derive(Debug)]
 pub struct Gateway {
     config: Arc<GatewayConfig>,
@@ -129,10 +128,10 @@ pub struct Gateway {
     readiness: watch::Sender<bool>,
 }
 
-/// What lives as long as the gateway.
+/// Handles to the gateway's long-lived components, shared with its background tasks.
 #[derive(Debug, Clone)]
 struct Parts {
-    /// What the other gateways on the same store read about this one.
+    /// This gateway's entry in the store, which peer gateways use to discover it.
     record: GatewayRecord,
     foundation: Foundation,
     certificate: ServerCertificate,
@@ -145,27 +144,31 @@ struct Parts {
     neighbours: Neighbours,
     guests: Guests,
     callers: Callers,
-    /// Memory for the sessions of all tunnels but callers'.
+    /// Buffer budget for sessions on agent and peer gateway tunnels.
     budget: Budget,
-    /// Who is told of trouble.
     receivers: Receivers,
     tokens: Tokens,
 }
 
-/// The stages of a shutdown.
+/// One cancellation token for each stage of a shutdown.
 #[derive(Debug, Clone, Default)]
 struct Tokens {
-    /// No new callers, no new tunnels.
+    /// Stops accepting callers and tunnels.
     drain: CancellationToken,
-    /// Callers that still wait are reset.
+    /// Resets callers that are still waiting for a session.
     cut: CancellationToken,
-    /// The port closes.
+    /// Closes the main listener.
     stop: CancellationToken,
 }
 
 impl Gateway {
-    /// Opens the store, creates what a first run needs, and binds every port. Spans of sessions go to
+    /// Opens the store, initializes it on the first start, and binds all ports. Session spans are sent to
     /// `tracer`.
+    ///
+    /// # Errors
+    ///
+    /// The future fails if the store, keys or certificates cannot be loaded, the main port cannot be bound,
+    /// or another gateway is using the same data directory or ID.
     pub fn build(config: GatewayConfig, tracer: Tracer) -> BoxFuture<'static, Result<Self, StartError>> {
         Box::pin(Self::open(config, tracer))
     }
@@ -186,7 +189,7 @@ impl Gateway {
             ca: foundation.ca_path.clone(),
             token: foundation.token_path.clone(),
         };
-        // With the port that was bound.
+        // Set the public URL, which may depend on the port that was just bound.
         let config = Arc::new(GatewayConfig { public_url: Some(ready.url.clone()), ..config });
         let lines = Lines::open(&config.access_log, ready.id)
             .map_err(|(path, source)| StartError::SessionLog { path, source })?;
@@ -194,7 +197,7 @@ impl Gateway {
         let sessions = sessions.keeping(&config.data_dir.join(FAILED_SESSIONS));
         let parts = Parts::new(&config, foundation, certificates, &ready, sessions);
         parts.check_id().await?;
-        // The gateway must know this before it lets anyone in.
+        // Load the current state from the store before accepting any connection.
         let mut follower = parts.follower();
         follower.look().await?;
         if parts.foundation.store.is_shared() {
@@ -210,13 +213,13 @@ impl Gateway {
         &self.ready
     }
 
-    /// True while agents and callers are accepted; for `/readyz`.
+    /// Returns a channel that is `true` while the gateway accepts agents and callers. Backs `/readyz`.
     pub fn readiness(&self) -> watch::Receiver<bool> {
         self.readiness.subscribe()
     }
 
-    /// Serves until `drain`, then stops in order; `stop` stops it at once. Returns the number of sessions
-    /// that were cut.
+    /// Serves until `drain` starts a graceful shutdown or `stop` an immediate one. Returns the number of
+    /// sessions that were terminated.
     pub fn run(self, drain: CancellationToken, stop: CancellationToken) -> BoxFuture<'static, usize> {
         Box::pin(self.serve(drain, stop))
     }
@@ -227,7 +230,7 @@ impl Gateway {
         let port = tokio::spawn(front.run(listener));
         let (ingress, callers) = (parts.ingress.clone(), parts.callers.clone());
         let keeper = tokio::spawn(async move { ingress.run().await });
-        // Separate tasks: one that waits for the store must not hold up another.
+        // These are separate tasks so that one waiting for the store does not block the others.
         let beating = tokio::spawn(upkeep::beat(parts.clone()));
         let telling = tokio::spawn(trouble::tell(parts.clone(), config.certificate_lifetime));
         let lasting = [
@@ -257,12 +260,12 @@ impl Gateway {
         parts.sessions.stop();
         parts.ingress.finished().await;
         let cut = parts.drain(config.drain_timeout, &stop).await;
-        // Its signal was the start of the drain; the store may be away.
+        // Both tasks began to stop when the drain started, but may be blocked on an unavailable store.
         drop(timeout(CUT_WITHIN, beating).await);
         drop(timeout(CUT_WITHIN, telling).await);
         tokens.stop.cancel();
         for task in [port, keeper].into_iter().chain(linking) {
-            // A panic was reported already, and there is nothing left to save.
+            // Ignore a panic: it was already logged, and there is nothing to clean up.
             drop(timeout(CUT_WITHIN, task).await);
         }
         lasting.iter().for_each(JoinHandle::abort);
@@ -274,7 +277,8 @@ impl Gateway {
     }
 }
 
-/// Callers that log in check the certificate, and may connect by an address.
+/// Returns the additional names for the gateway's certificate. Ingress addresses and resource hostnames are
+/// included because database clients verify the certificate against them.
 fn names(config: &GatewayConfig) -> Vec<Alias> {
     let addresses = config.ingress.allowed_addresses.iter().chain([&config.ingress.host]);
     let addresses = addresses.filter_map(|address| address.to_string().parse().ok());
@@ -282,11 +286,11 @@ fn names(config: &GatewayConfig) -> Vec<Alias> {
     config.aliases.iter().cloned().chain(addresses).chain(below_domain).collect()
 }
 
-/// What the gateway shows in TLS.
+/// The certificates that the gateway presents.
 struct Certificates {
     certificate: ServerCertificate,
     caller_certificate: Option<CallerCertificate>,
-    /// For callers that log in.
+    /// TLS configuration for callers that use a login protocol, such as PostgreSQL.
     login_tls: Arc<ServerConfig>,
 }
 
@@ -329,7 +333,7 @@ impl Parts {
         };
         let neighbours = Neighbours::default();
         if foundation.store.is_shared() {
-            // Before the first caller connects: there may be no member here yet.
+            // Start discovery before the first caller connects, because no agent may be connected here yet.
             neighbours.seek();
         }
         let dispatcher = Dispatcher::new(
@@ -421,7 +425,7 @@ impl Parts {
         Follower::new(self.foundation.store.clone(), self.registry.clone(), self.ingress.clone(), known)
     }
 
-    /// Refuses to start beside a gateway with the same id: agents would take both for one, and lose their
+    /// Fails if another live gateway has the same ID. Agents would treat the two as one gateway and lose
     /// sessions.
     async fn check_id(&self) -> Result<(), StartError> {
         let gateways = self.foundation.store.gateways().list().await?;
@@ -431,7 +435,7 @@ impl Parts {
         other.map_or(Ok(()), |other| Err(StartError::IdInUse { id: other.id, url: other.url }))
     }
 
-    /// Tells the other gateways at once. Otherwise they notice by themselves.
+    /// Removes this gateway from the store, so that peers need not wait for its heartbeat to expire.
     async fn leave(&self) {
         let store = &self.foundation.store;
         if store.is_shared()
@@ -473,24 +477,25 @@ impl Parts {
         ))
     }
 
-    /// Lets sessions end until the deadline or `stop`, then cuts what is left.
+    /// Waits for sessions to finish until `deadline` or `stop`, then terminates the rest and returns their
+    /// number.
     async fn drain(&self, deadline: Duration, stop: &CancellationToken) -> usize {
         let open = self.sessions.open_total();
         if open > 0 && !stop.is_cancelled() {
             info!(sessions = open, timeout = %warren_core::text::duration(deadline), "draining");
         }
         let mut cut = 0;
-        // At the deadline the tunnels cut their sessions, and tell both sides why.
+        // At the deadline, the tunnels reset their sessions and send the reason to both ends.
         let finish = async {
             let until = Instant::now() + deadline;
             let ours = async {
-                // Callers accepted before the drain still find members and other gateways that take them.
+                // Callers accepted before the drain can still be routed to an agent or a peer gateway.
                 drop(timeout(OPENS_WITHIN.min(deadline), self.dispatcher.opened()).await);
                 let left = until.saturating_duration_since(Instant::now());
                 tokio::join!(self.tunnels.drain(left), self.neighbours.drain(left))
             };
-            // Other gateways are told at once. Guests' sessions run over agents' tunnels, where they are
-            // counted.
+            // Peer gateways are notified immediately. Sessions that they forwarded here run over agent
+            // tunnels and are counted there.
             let ((own, passed_on), _, _) =
                 tokio::join!(ours, self.guests.drain(deadline), self.callers.drain(deadline));
             cut = own + passed_on;

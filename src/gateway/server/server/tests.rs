@@ -1,4 +1,4 @@
-//! The whole gateway on loopback: real TLS, real enrolment, real tunnels.
+//! Tests of a complete gateway on loopback, with real TLS, enrollment and tunnels.
 
 use std::time::Instant;
 
@@ -33,7 +33,7 @@ struct Running {
     task: JoinHandle<usize>,
 }
 
-/// What an agent keeps.
+/// The identity and TLS configuration of an enrolled agent.
 struct Enrolled {
     group: GroupId,
     agent: AgentId,
@@ -75,7 +75,7 @@ impl Running {
         Endpoint::from_static("http://gateway").connect_with_connector(connector).await.unwrap()
     }
 
-    /// Enrols an agent in the usual steps: a group, a token, an agent's key, its certificate.
+    /// Creates a group and a registration token, and enrolls an agent through the API.
     async fn enrol(&self, group: &str) -> Enrolled {
         let channel = self.channel().await;
         let token = std::fs::read_to_string(&self.ready.token).unwrap();
@@ -133,7 +133,7 @@ impl Running {
         assert!(self.parts.registry.group(group).is_some());
     }
 
-    /// Reports a resource to the gateway, and returns the address that it got.
+    /// Reports a resource to the gateway and returns the address on which it listens.
     async fn resource(&self, enrolled: &Enrolled, resource: &str) -> SocketAddr {
         let registry = &self.parts.registry;
         self.parts
@@ -143,7 +143,8 @@ impl Running {
             .mark_bootstrapped(enrolled.group, enrolled.agent)
             .await
             .unwrap();
-        until("the founder is known", || !registry.electorate(enrolled.group).voters.is_empty()).await;
+        until("the bootstrap agent is a voter", || !registry.electorate(enrolled.group).voters.is_empty())
+            .await;
         let tunnel = registry.tunnels().remove(0);
         let mut view = snapshot(1, &[1], &[resource]);
         let member = view.members.pop_first().unwrap().1;
@@ -174,12 +175,12 @@ async fn an_agent_enrols_carries_sessions_and_is_revoked() {
     let address = gateway.resource(&enrolled, "db").await;
     let mut caller = echoes(address).await;
     gateway.parts.foundation.store.agents().revoke(enrolled.agent, 1).await.unwrap();
-    // This gateway gets no message: it reads the store's changes by itself.
+    // The gateway is not notified. It must find the revocation in the store.
     let closed = timeout(Duration::from_secs(5), handle.closed()).await.unwrap();
     assert_eq!(closed.reason, CloseReason::Revoked);
     assert_eq!(caller.read_u8().await.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
     let Err(DialError::Rejected { status, body }) = gateway.dial(enrolled.tls.clone()).await else {
-        panic!("a revoked agent came in")
+        panic!("a revoked agent was accepted")
     };
     assert_eq!(status, 403);
     assert!(body.contains("has been revoked"), "{body}");
@@ -195,7 +196,7 @@ async fn without_a_certificate_of_ours_there_is_no_tunnel() {
     assert!(matches!(none, Some(DialError::Rejected { status: 401, .. })), "{none:?}");
     let other = tempfile::tempdir().unwrap();
     let stranger = Running::start(&other, "").await.enrol("site").await;
-    // The stranger's certificate is of another authority, and so is the root that it trusts.
+    // This agent's certificate and trusted root both belong to a different CA.
     let refused = gateway.dial(stranger.tls).await.err();
     assert!(matches!(refused, Some(DialError::Tls { .. })), "{refused:?}");
 }
@@ -216,7 +217,7 @@ async fn what_nobody_here_would_ask_is_refused_and_counted() {
         let mut stream = tls.connect("localhost".try_into().unwrap(), socket).await.unwrap();
         stream.write_all(request.as_bytes()).await.unwrap();
         let mut answer = [0; 12];
-        // A client that is cut while it still writes may get no answer.
+        // The connection may be closed during the write, without a response.
         let _ = stream.read_exact(&mut answer).await;
         String::from_utf8_lossy(&answer).into_owned()
     };
@@ -234,7 +235,7 @@ async fn clients_that_say_nothing_keep_nobody_out() {
     let gateway = Running::start(&folder, "limits:\n  unauthenticated_connections: 100\n").await;
     let enrolled = gateway.enrol("site").await;
     let mut silent = Vec::new();
-    // More than there are places, fewer than a process may commonly have open.
+    // More than the limit, but fewer than the usual limit on open files.
     for _ in 0..300 {
         silent.push(TcpStream::connect(gateway.ready.listen).await.unwrap());
     }
@@ -278,14 +279,14 @@ async fn a_stop_lets_sessions_end_and_cuts_the_rest() {
     let address = gateway.resource(&enrolled, "db").await;
     let (mut ends, mut stays) = (echoes(address).await, echoes(address).await);
     gateway.drain.cancel();
-    until("the agent is told", || handle.status().borrow().peer_drain.is_some()).await;
-    assert!(TcpStream::connect(address).await.is_err(), "nobody new");
+    until("the agent is notified of the drain", || handle.status().borrow().peer_drain.is_some()).await;
+    assert!(TcpStream::connect(address).await.is_err(), "new callers are refused");
     ends.write_all(b"y").await.unwrap();
     assert_eq!(ends.read_u8().await.unwrap(), b'y');
     ends.shutdown().await.unwrap();
     assert_eq!(ends.read(&mut [0]).await.unwrap(), 0);
     let begun = Instant::now();
-    assert_eq!(gateway.task.await.unwrap(), 1, "one session was cut");
+    assert_eq!(gateway.task.await.unwrap(), 1, "one session was terminated");
     assert!(begun.elapsed() < Duration::from_secs(5), "{:?}", begun.elapsed());
     assert_eq!(stays.read_u8().await.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
     assert_eq!(timeout(Duration::from_secs(2), handle.closed()).await.unwrap().reason, CloseReason::Shutdown);

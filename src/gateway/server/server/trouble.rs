@@ -1,4 +1,4 @@
-//! Tells people of trouble, the gateway's own included.
+//! Starts the notifier and provides the expiry alerts for the gateway's own certificates.
 
 use std::time::{Duration, SystemTime};
 
@@ -6,11 +6,11 @@ use warren_alerting::{Desk, Trouble};
 
 use super::Parts;
 
-/// A new root must reach every agent and every person before the old one ends.
+/// Alert early for the CA, because a new root must reach every agent and user before the old one expires.
 const AUTHORITY_LEFT: Duration = Duration::from_secs(90 * 86_400);
 const CERTIFICATE_LEFT: Duration = Duration::from_secs(14 * 86_400);
 
-/// Runs until the gateway drains.
+/// Runs the notifier until the gateway starts draining.
 pub(super) async fn tell(parts: Parts, certificate_lifetime: Duration) {
     let (registry, store) = (parts.registry.clone(), parts.foundation.store.clone());
     let (gateway, receivers) = (parts.record.id, parts.receivers.clone());
@@ -22,7 +22,7 @@ pub(super) async fn tell(parts: Parts, certificate_lifetime: Duration) {
 fn certificates(parts: &Parts) -> Vec<Trouble> {
     let (now, gateway) = (SystemTime::now(), parts.record.id);
     let root = parts.foundation.authority.current().root().validity();
-    // All gateways have the same, which is told once.
+    // All gateways share the CA, so its alert has a fixed ID and is sent only once.
     let root = Trouble::certificate("ca".to_owned(), "the gateway CA".to_owned(), root, AUTHORITY_LEFT, now);
     let of =
         |id: String, name: String, validity| Trouble::certificate(id, name, validity, CERTIFICATE_LEFT, now);

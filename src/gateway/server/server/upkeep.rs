@@ -19,23 +19,23 @@ use warren_store::{Store, StoreError, clock::now_ms};
 
 use super::Parts;
 
-/// How often other gateways on the same store are told that this one serves.
+/// Interval between heartbeats, which show peer gateways that this one is alive.
 const BEAT_EVERY: Duration = Duration::from_secs(2);
-/// How exact the start time of a group's state is.
+/// Interval between group status updates. Determines the precision of a status's start time.
 const STANDINGS_EVERY: Duration = Duration::from_secs(1);
-/// Enrolments are rare, and a request for a group's status reads them at once.
+/// Can be long, because enrollments are rare and a group status request reads them from the store directly.
 const ENROLLED_EVERY: Duration = Duration::from_secs(30);
 const METRICS_EVERY: Duration = Duration::from_secs(5);
-/// A change of the certificate authority takes effect within this time.
+/// Maximum delay before a change to the CA takes effect.
 const AUTHORITY_EVERY: Duration = Duration::from_secs(5);
-/// How soon a renewed certificate for callers is shown at the latest.
+/// Maximum delay before a renewed caller-facing certificate is used.
 const CALLER_CERTIFICATE_EVERY: Duration = Duration::from_secs(10);
-/// Groups that are judged before sessions may use the thread.
+/// Number of groups to process before yielding to other tasks.
 const AT_ONCE: usize = 16;
 const CERTIFICATE_EVERY: Duration = Duration::from_secs(3_600);
 
-/// Updates groups' status and metrics, and renews the gateway's certificate. Never ends by itself, and never
-/// waits for the store.
+/// Periodically updates group status and metrics, and renews the gateway's certificate. Runs until aborted
+/// and never waits for the store.
 pub(super) async fn run(parts: Parts) {
     let mut shown = BTreeMap::new();
     let [mut standings, mut shows, mut certificates] =
@@ -55,13 +55,13 @@ pub(super) async fn run(parts: Parts) {
     }
 }
 
-/// Follows changes of the certificate authority, also through other gateways. Never ends by itself.
+/// Reloads the CA when it changes in the store, and advances a CA rotation. Runs until aborted.
 pub(super) async fn follow_authority(parts: Parts) {
     let (store, authority) = (&parts.foundation.store, &parts.foundation.authority);
     let (mut bell, mut looks, mut failed) = (store.changes().subscribe(), ticks(AUTHORITY_EVERY), false);
     loop {
         tokio::select! {
-            // Without its sender the store is being closed, and this gateway too.
+            // This fails only when the store is being closed during shutdown.
             Ok(()) = bell.changed() => {}
             _ = looks.tick() => {}
         }
@@ -83,7 +83,7 @@ pub(super) async fn follow_authority(parts: Parts) {
     }
 }
 
-/// Shows callers the certificate that its files hold. Never ends by itself.
+/// Reloads the caller-facing certificate when its files change. Runs until aborted.
 pub(super) async fn follow_caller_certificate(certificate: Option<CallerCertificate>) {
     let Some(certificate) = certificate else { return std::future::pending().await };
     let (mut looks, mut failed) = (ticks(CALLER_CERTIFICATE_EVERY), false);
@@ -104,11 +104,11 @@ pub(super) async fn follow_caller_certificate(certificate: Option<CallerCertific
     }
 }
 
-/// Tells the other gateways that this one serves, and finally that it stops.
+/// Writes heartbeats to a shared store until the gateway starts draining, then deregisters the gateway.
 pub(super) async fn beat(parts: Parts) {
     let (store, drain) = (&parts.foundation.store, &parts.tokens.drain);
     if !store.is_shared() {
-        // No other gateway reads this store, and each beat is a write to its disk.
+        // No other gateway reads this store, so heartbeats would only cause disk writes.
         return;
     }
     let beats = async {
@@ -127,7 +127,7 @@ pub(super) async fn beat(parts: Parts) {
     parts.leave().await;
 }
 
-/// Reads which agents are enrolled. Never ends by itself.
+/// Periodically loads the enrolled agents into the registry. Runs until aborted.
 pub(super) async fn follow_enrolled(parts: Parts) {
     let (mut looks, mut copied) = (ticks(ENROLLED_EVERY), Vec::new());
     loop {
@@ -136,7 +136,7 @@ pub(super) async fn follow_enrolled(parts: Parts) {
             Ok(found) => copied = found,
             Err(error) => warn!(error = &error as &dyn Error, "failed to list enrolled agents"),
         }
-        // While the store is away, the last counts are set again.
+        // If the store is unavailable, set the previous counts again so that the gauges do not expire.
         copied.iter().for_each(|(label, count)| metrics::copied_agents(label, *count));
     }
 }
@@ -147,7 +147,7 @@ fn ticks(every: Duration) -> Interval {
     ticks
 }
 
-/// Returns how many agents of each group have a copied identity.
+/// Loads the enrolled agents into the registry. Returns the number of cloned agent identities in each group.
 async fn read_enrolled(parts: &Parts, store: &Store) -> Result<Vec<(Arc<str>, usize)>, StoreError> {
     let mut groups: BTreeMap<GroupId, (BTreeMap<AgentId, Name>, usize)> = BTreeMap::new();
     for agent in store.agents().list().await?.iter().filter(|agent| agent.is_in()) {
@@ -163,7 +163,7 @@ async fn read_enrolled(parts: &Parts, store: &Store) -> Result<Vec<(Arc<str>, us
     Ok(copied.collect())
 }
 
-/// Updates the status of each group, to know since when it holds.
+/// Recomputes the status of every group, so that the registry records when it changes.
 async fn stand(parts: &Parts) {
     for (number, group) in parts.registry.named().into_iter().enumerate() {
         if number % AT_ONCE == 0 {
@@ -173,13 +173,14 @@ async fn stand(parts: &Parts) {
     }
 }
 
-/// The metrics that were set for a group.
+/// The label values under which a group's gauges were last set.
 struct Shown {
     label: Arc<str>,
     members: BTreeSet<String>,
 }
 
-/// Sets every gauge again, even unchanged ones: a gauge that is not set for minutes is forgotten.
+/// Sets all gauges and clears those of removed groups and agents. Unchanged gauges are set too, because idle
+/// ones expire after a few minutes.
 async fn show(parts: &Parts, shown: &mut BTreeMap<GroupId, Shown>) {
     parts.neighbours.show();
     let mut open = parts.sessions.count();
