@@ -1,5 +1,7 @@
-//! An HTTP application by two ways: through Warren, and through nginx as a reverse proxy over a pair of stunnels. Needs Debian's
-//! nginx, stunnel4 and wrk, and a machine on which nothing else runs. `WARREN_BEFORE` names an earlier build to measure as well.
+//! Benchmarks an HTTP application through Warren and through an nginx reverse proxy over a pair of stunnels.
+//!
+//! Requires Debian's nginx, stunnel4 and wrk, and an otherwise idle machine. Set `WARREN_BEFORE` to the path
+//! of an earlier build to include it in the comparison.
 
 use std::{
     env, fs,
@@ -29,12 +31,12 @@ struct Load {
     header: &'static str,
 }
 
-/// What wrk says of one round.
+/// The result of one wrk run.
 #[derive(Debug, Clone, Copy)]
 struct Figures {
     per_second: f64,
     p99_ms: f64,
-    /// Of the whole machine, callers and application included.
+    /// CPU time per request for the whole machine, including wrk and the application.
     cpu_us: f64,
 }
 
@@ -79,14 +81,14 @@ fn told(Figures { per_second, p99_ms, cpu_us }: Figures) -> String {
     format!("{per_second:>8.0} requests/s, p99 {p99_ms:>6.1} ms, {cpu_us:>5.0} us of CPU each")
 }
 
-/// nginx with TLS for callers, which speaks with the application through two stunnels. At the first address it keeps a pool of
-/// connections through them. At the second it makes one for each request, which is its default.
+/// Starts nginx as a TLS reverse proxy that reaches the application through two stunnels. The first address
+/// uses an upstream connection pool. The second opens a connection per request, which is nginx's default.
 fn reverse_proxy(dir: &Path, application: SocketAddr) -> ([SocketAddr; 2], [Server; 3]) {
     let [listen, unpooled, near, far] = [(); 4].map(|()| free_address());
     let certified = rcgen::generate_simple_self_signed(["localhost".to_owned()]).expect("a certificate");
     let [certificate, key] = ["cert.pem", "key.pem"].map(|name| dir.join(name));
-    fs::write(&certificate, certified.cert.pem()).expect("a file of our own");
-    fs::write(&key, certified.signing_key.serialize_pem()).expect("a file of our own");
+    fs::write(&certificate, certified.cert.pem()).expect("the temporary file is writable");
+    fs::write(&key, certified.signing_key.serialize_pem()).expect("the temporary file is writable");
     let (certificate, key) = (path(&certificate), path(&key));
     let common = "foreground = yes\npid =\ndebug = err\nsocket = l:TCP_NODELAY=1\nsocket = r:TCP_NODELAY=1\n\
                   ciphersuites = TLS_AES_128_GCM_SHA256\n[web]\n";
@@ -101,7 +103,8 @@ fn reverse_proxy(dir: &Path, application: SocketAddr) -> ([SocketAddr; 2], [Serv
         near,
         &format!("client = yes\nconnect = {far}\nCAfile = {certificate}\nverifyChain = yes\n"),
     );
-    // Callers speak TLS 1.3 with Warren. Before 1.23.4 nginx offers TLS 1.2 at most, which resumes without a key exchange.
+    // Force TLS 1.3 to match Warren. Before 1.23.4, nginx defaults to TLS 1.2, which resumes without a key
+    // exchange.
     let proxy = format!(
         "upstream web {{ server {near}; keepalive 64; }}
          ssl_protocols TLSv1.3; ssl_certificate {certificate}; ssl_certificate_key {key}; keepalive_requests 1000000;
@@ -113,7 +116,8 @@ fn reverse_proxy(dir: &Path, application: SocketAddr) -> ([SocketAddr; 2], [Serv
     ([listen, unpooled], [nginx(dir, "proxy", listen, &proxy), in_cloud, at_site])
 }
 
-/// One process, as a gateway and an agent have one thread on two processors. A worker would outlive its killed master.
+/// Starts nginx as a single process. This matches the one thread that a gateway or agent uses on two CPUs,
+/// and leaves no worker behind when the process is killed.
 fn nginx(dir: &Path, name: &str, address: SocketAddr, server: &str) -> Server {
     let config = format!(
         "daemon off; master_process off; pid {0}/{name}.pid; error_log {0}/{name}.log;\n\
@@ -126,7 +130,7 @@ fn nginx(dir: &Path, name: &str, address: SocketAddr, server: &str) -> Server {
 
 fn written(dir: &Path, name: &str, text: &str) -> PathBuf {
     let file = dir.join(name);
-    fs::write(&file, text).expect("a file of our own");
+    fs::write(&file, text).expect("the temporary file is writable");
     file
 }
 
@@ -154,11 +158,11 @@ fn median(mut all: Vec<Figures>) -> Figures {
     all[all.len() / 2]
 }
 
-/// How long the machine's processors have worked, in microseconds.
+/// Returns the total busy time of all CPUs since boot, in microseconds.
 fn busy_us() -> f64 {
     let stat = fs::read_to_string("/proc/stat").expect("Linux");
     let ticks = stat.lines().next().unwrap_or_default().split_whitespace().skip(1);
     let ticks: Vec<f64> = ticks.filter_map(|ticks| ticks.parse().ok()).collect();
-    // Idle, and waiting for disks.
+    // Subtract idle and iowait.
     (ticks.iter().take(8).sum::<f64>() - ticks[3] - ticks[4]) * 1e4
 }

@@ -1,5 +1,5 @@
-//! Faults that the kernel causes: packets dropped in both directions, sockets killed, connections refused by
-//! a firewall.
+//! Checks that sessions survive kernel-level network faults: dropped packets, killed sockets and firewall
+//! resets.
 
 use std::{
     net::SocketAddr,
@@ -54,11 +54,11 @@ impl Run {
         Self { site, interactive }
     }
 
-    /// Waits until answers arrive again. Returns the time.
+    /// Waits until interactive sessions receive responses again, and returns how long that took.
     fn goes_on(&self) -> Duration {
         let before = self.interactive.answered();
         let some = INTERACTIVE as u64 * 5;
-        let (_, took) = eventually("sessions go on", Duration::from_secs(60), || {
+        let (_, took) = eventually("sessions make progress", Duration::from_secs(60), || {
             (self.interactive.answered() > before + some).then_some(())
         });
         took
@@ -78,7 +78,7 @@ fn dropped(firewall: &Firewall) {
         let run = Run::start(2);
         let one = netns::connected_from(run.site.listen())[number];
         firewall.drop_port(one);
-        hold("the hole is there", Duration::from_secs(12), || true);
+        hold("packets are dropped", Duration::from_secs(12), || true);
         run.goes_on();
         firewall.clear();
         run.finish();
@@ -97,7 +97,7 @@ fn outage(firewall: &Firewall) {
     run.finish();
 }
 
-/// Causes a fault every two seconds, under load.
+/// Injects a fault every two seconds under load, and checks that no session is lost.
 fn again_and_again(what: &str, hurt: impl Fn(SocketAddr)) {
     println!("-- two tunnels, every two seconds {what}");
     let run = Run::start(2);
@@ -110,7 +110,7 @@ fn again_and_again(what: &str, hurt: impl Fn(SocketAddr)) {
     while !bulks.is_finished() && start.elapsed() < Duration::from_secs(120) {
         hurt(run.site.listen());
         times += 1;
-        hold("the tunnels live", Duration::from_secs(2), || true);
+        hold("the tunnels recover", Duration::from_secs(2), || true);
     }
     let took = start.elapsed();
     let lost = bulks.finish(&exchange);

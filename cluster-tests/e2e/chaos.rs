@@ -1,4 +1,4 @@
-//! The random mix: `e2e chaos --seed 7 --duration 1h --rate 12`.
+//! Injects random faults under load: `e2e chaos --seed 7 --duration 1h --rate 12`.
 
 use std::{process::ExitCode, time::Duration};
 
@@ -37,7 +37,7 @@ pub(crate) fn prove(args: impl Iterator<Item = String>) -> ExitCode {
 }
 
 fn duration(text: &str) -> Result<Duration, String> {
-    let told = || format!("`{text}` is no time such as 90s, 10m or 1h");
+    let told = || format!("invalid duration `{text}`: expected a value such as 90s, 10m or 1h");
     let unit = text.chars().last().ok_or_else(told)?;
     let seconds = match unit {
         's' => 1,

@@ -1,5 +1,5 @@
-//! Measures how soon a new resource is usable through every member, and how soon config can be written after
-//! a member's death.
+//! Measures how soon a new resource is usable through every agent, and how soon config can be changed after
+//! the leader is killed.
 
 use std::{
     collections::BTreeSet,
@@ -38,7 +38,7 @@ pub(crate) fn prove() {
         let killed = Instant::now();
         caller::open_echo(echo).expect("the first open after a kill succeeds");
         opens.push(killed.elapsed());
-        // The answer to a new resource would wait for the members' first check of it, 3 s at most.
+        // Update instead of create, which would wait up to 3 s for the first health check.
         let words = format!("after {round}");
         site.run(&["resources", "update", "echo", "--group", GROUP, "--description", &words]).ok();
         writes.push(killed.elapsed());

@@ -1,4 +1,4 @@
-//! Runs rows of the catalogue of faults many times and reports the worst values.
+//! Runs rows of the fault catalog repeatedly and reports the worst measurements.
 
 use std::{
     fmt, fs, io,
@@ -52,7 +52,7 @@ pub(crate) fn prove(args: impl Iterator<Item = String>) -> ExitCode {
     }
     let mut tally = Tally::default();
     for row in rows {
-        let about = faults::row(row).expect("it was chosen");
+        let about = faults::row(row).expect("the row exists");
         println!("== {row}: {}; {}", about.fault, about.made);
         println!("   promised: {}", about.promised);
         let runs = args.run(row);
@@ -71,7 +71,7 @@ pub(crate) fn prove(args: impl Iterator<Item = String>) -> ExitCode {
     if tally.is_fine() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// The results of the rows.
+/// Row numbers, grouped by result.
 #[derive(Debug, Default)]
 struct Tally {
     fine: Vec<u8>,
@@ -81,16 +81,16 @@ struct Tally {
 }
 
 impl Tally {
-    /// Records a row. Returns lines about it.
+    /// Records the result of a row and returns the lines to print for it.
     fn add(&mut self, row: u8, runs: &[Run], figures: &Figures) -> Vec<String> {
-        // A missing requirement is missing for all runs.
+        // If a prerequisite is missing, all runs are skipped.
         if let Some(End::Skipped(missing)) = runs.first().map(|run| &run.end) {
             self.skipped.push(row);
             return vec![format!("SKIPPED: {missing}")];
         }
         let failed: Vec<_> = runs.iter().filter(|run| matches!(run.end, End::Failed(_))).collect();
         let told =
-            failed.iter().map(|run| format!("FAILED: the run with seed {}; why stands above", run.seed));
+            failed.iter().map(|run| format!("FAILED: the run with seed {}; see the output above", run.seed));
         let count = format!("{} runs, {} of them failed", runs.len(), failed.len());
         let lines = told.chain([count]).chain(figures.lines(row)).collect();
         match (failed.is_empty(), figures.is_missed(row)) {
@@ -127,7 +127,7 @@ impl Args {
         }
     }
 
-    /// All runs of a row, ordered by their seeds.
+    /// Runs a row `rounds` times and returns the results, ordered by seed.
     fn run(&self, row: u8) -> Vec<Run> {
         let (next, done) = (AtomicU64::new(0), Mutex::new(Vec::new()));
         let work = || {
@@ -146,13 +146,13 @@ impl Args {
         runs
     }
 
-    /// Adds the row's figures to the file. The file is read again, because another process may have changed
-    /// it.
+    /// Merges the row's measurements into the JSON file. Rereads the file first, because another process may
+    /// have changed it.
     fn keep(&self, row: u8, runs: &[Run]) -> Result<Figures, String> {
         let mut figures = self.json.as_deref().map_or_else(|| Ok(Figures::default()), read)?;
         figures.put(row, &today(), build(), runs);
         if let Some(path) = &self.json {
-            // The file stays valid if this process is stopped.
+            // Write and rename, so that an interruption leaves the file intact.
             let fresh = path.with_extension("fresh");
             fs::write(&fresh, figures.write())
                 .and_then(|()| fs::rename(&fresh, path))
@@ -162,7 +162,7 @@ impl Args {
     }
 }
 
-/// The figures in a file. A missing file has none.
+/// Reads saved measurements. A missing file counts as empty.
 fn read(path: &Path) -> Result<Figures, String> {
     match fs::read_to_string(path) {
         Ok(text) => Figures::read(&text).map_err(|why| format!("{} holds no figures: {why}", path.display())),
@@ -171,12 +171,12 @@ fn read(path: &Path) -> Result<Figures, String> {
     }
 }
 
-/// The build profile of this program and of the binary under test.
+/// Returns the build profile of this binary, which is also that of the binary under test.
 const fn build() -> &'static str {
     if cfg!(debug_assertions) { "debug" } else { "release" }
 }
 
 fn today() -> String {
-    let output = Command::new("date").args(["-u", "+%F"]).output().expect("date is everywhere");
+    let output = Command::new("date").args(["-u", "+%F"]).output().expect("`date` is installed");
     String::from_utf8_lossy(&output.stdout).trim().to_owned()
 }

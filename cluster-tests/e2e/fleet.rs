@@ -1,5 +1,7 @@
-//! Many sites at one gateway: `e2e fleet`. Measures the calls that the console and the command line make, and each page's
-//! first view, while many sessions are open and callers open more. `WARREN_BIN` and `WARREN_HERD` name programs that are built.
+//! `e2e fleet`: a scale test with many groups on one gateway.
+//!
+//! Measures API latency and console page loads while many sessions are open and callers open more. Set
+//! `WARREN_BIN` and `WARREN_HERD` to use prebuilt binaries.
 
 use std::{
     process::ExitCode,
@@ -20,12 +22,12 @@ use holder::Holder;
 use load::Load;
 use people::{Call, Tab};
 
-/// Resources for callers that come and go. The machine's outgoing ports would not last for one.
+/// Number of resources for short sessions. A single one would exhaust the ephemeral ports.
 const PORTS: usize = 20;
 const TABS: usize = 12;
-/// For how long opens are counted without anything beside them. The gateway's own upkeep comes round once in that time.
+/// How long the baseline open rate is measured. Covers one cycle of the gateway's periodic tasks.
 const ALONE: Duration = Duration::from_secs(5);
-/// How often each call is made in a round.
+/// Number of times each API call is made per round.
 const ROUND: usize = 6;
 const CALL_MS_MAX: f64 = 300.0;
 const LOSS_MAX: f64 = 0.03;
@@ -73,7 +75,7 @@ pub(crate) fn prove(args: impl Iterator<Item = String>) -> ExitCode {
     };
     let ports: Vec<_> = (0..PORTS).map(port).collect();
     let (_holders, held) = hold_sessions(&site, &args);
-    let text = |value: &serde_json::Value| value.as_str().expect("a text").to_owned();
+    let text = |value: &serde_json::Value| value.as_str().expect("a string").to_owned();
     let group = text(&site.json(&["groups", "show", &format!("site-{}", args.called)])["id"]);
     let session = text(&site.json(&["sessions", "list", "--limit", "1"])[0]["trace_id"]);
     let viewer =
@@ -112,7 +114,8 @@ pub(crate) fn prove(args: impl Iterator<Item = String>) -> ExitCode {
     ExitCode::from(u8::from(!is_met))
 }
 
-/// Opens a second alone, and beside streams of events and calls. The two take turns, since a machine's speed wanders.
+/// Returns session opens per second without and with console load. The two are measured alternately, because
+/// the machine's speed varies.
 fn in_turn(
     site: &Site,
     args: &Args,
@@ -131,10 +134,10 @@ fn in_turn(
     (alone / rounds as f64, beside / rounds as f64)
 }
 
-/// Returns how many are open, too.
+/// Opens the idle sessions. Returns the processes that hold them and the number of sessions opened.
 fn hold_sessions(site: &Site, args: &Args) -> (Vec<Holder>, usize) {
     let begun = Instant::now();
-    // Everybody listens before the sessions take the machine's free ports.
+    // Start all listeners before the sessions use up the ephemeral ports.
     let start = |number| Holder::start(site, &format!("site-{}", args.called + number));
     let mut holders: Vec<_> = (0..args.holding).map(start).collect();
     holders.iter_mut().for_each(|holder| holder.open(args.sessions.div_ceil(args.holding)));

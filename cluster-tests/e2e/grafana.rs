@@ -1,8 +1,9 @@
-//! Tests Grafana's dashboards and the alerts with a running group. A real Prometheus scrapes a gateway and
-//! three agents under load. One fault after the other is caused and repaired, and every expression of every
-//! panel, annotation, variable and rule is evaluated. The test fails if an expression is invalid or has no
-//! result, or if an alert does not fire with its fault or does not end after the repair.
-//! `GRAFANA_FRAMES=FILE` saves the panels' data for `grafana/draw`.
+//! Tests the Grafana dashboards and Prometheus alert rules against a running group.
+//!
+//! Prometheus scrapes a gateway and three agents under load while faults are injected and repaired in turn.
+//! Then every panel, annotation, variable and rule expression is evaluated. The test fails if an expression
+//! is invalid or returns no data, or if an alert does not fire and resolve with its fault. Set
+//! `GRAFANA_FRAMES=FILE` to save the panel data for `grafana/draw`.
 
 use std::{
     collections::BTreeMap,
@@ -32,16 +33,15 @@ mod acts;
 mod boards;
 mod prometheus;
 
-/// How long a rule's condition must hold before its alert fires. This is as short as possible here, and so
-/// are the rules' time windows.
+/// Replaces the `for` duration of every alert rule, to keep the test short.
 const PENDING: &str = "2s";
 const SLOW: Duration = Duration::from_secs(60);
 const CALLERS: usize = 12;
-/// Expressions that are valid but have no result here.
-const EMPTY: [(&str, &str); 1] = [("customer", "the group here is of no customer")];
-/// Spans are counted even if no collector takes them.
+/// Titles of the queries that return no data in this test, each with the reason.
+const EMPTY: [(&str, &str); 1] = [("customer", "the test group has no customer")];
+/// Enables tracing with an unreachable collector, which is enough to produce the span metrics.
 const NO_COLLECTOR: [&str; 2] = ["--otlp-endpoint", "http://127.0.0.1:9"];
-/// This alert needs an agent of another version, whose program `WARREN_OLD_BIN` names.
+/// The alert that needs an agent of another version. Set `WARREN_OLD_BIN` to test it.
 const NEEDS_ANOTHER: &str = "WarrenVersionSkew";
 
 pub(crate) fn prove() {
@@ -72,16 +72,16 @@ fn prove_within() {
     run.judge();
 }
 
-/// The place of an agent with another version, if there is one.
+/// Returns the launch settings for the binary in `WARREN_OLD_BIN`, if that is set.
 fn other_version() -> Option<Place> {
     env::var_os("WARREN_OLD_BIN").map(Place::running)
 }
 
 struct Run {
     site: Site,
-    /// The second gateway, once it runs.
+    /// The second gateway, once it has been started.
     other: Option<OtherGateway>,
-    /// Flags of all gateways.
+    /// Command-line flags shared by all gateways.
     shared: Vec<String>,
     _postgres: Postgres,
     relay: Relay,
@@ -92,7 +92,7 @@ struct Run {
     load: Load,
     /// The time of the latest fault or repair.
     made: Instant,
-    /// For each alert, the times until it fired and until it ended.
+    /// How long each alert took to fire after its fault, and to resolve after the repair.
     alerts: BTreeMap<&'static str, (Duration, Option<Duration>)>,
 }
 
@@ -139,7 +139,7 @@ impl Run {
         run
     }
 
-    /// A restarted process has other ports.
+    /// Updates the scrape targets. Needed after a restart, because the metrics ports change.
     fn scrape(&mut self) {
         let mut gateways = vec![("gateway-1".to_owned(), self.site.gateway.address("metrics"))];
         let other =
@@ -162,7 +162,11 @@ impl Run {
     }
 
     fn ends(&mut self, alert: &'static str) {
-        self.prometheus.wait_for(&format!("{alert} ends"), &format!("absent({})", firing(alert)), SLOW * 2);
+        self.prometheus.wait_for(
+            &format!("{alert} resolves"),
+            &format!("absent({})", firing(alert)),
+            SLOW * 2,
+        );
         self.alerts.entry(alert).or_default().1 = Some(self.made.elapsed());
     }
 
@@ -186,7 +190,7 @@ impl Run {
         self.scrape();
     }
 
-    /// The complaints of `promtool check metrics` about any process's metrics.
+    /// Runs `promtool check metrics` on every process and returns its findings.
     fn lint(&mut self) -> Vec<String> {
         let others = self.other.iter_mut().map(|other| &mut other.process);
         let agents = self.site.agents.iter_mut().map(|agent| &mut agent.process);
@@ -195,7 +199,7 @@ impl Run {
         texts.map(|text| prometheus::lint(&text)).filter(|told| !told.is_empty()).collect()
     }
 
-    /// Checks every expression and every alert.
+    /// Asserts that every expression returned data and that every alert fired and resolved.
     fn judge(mut self) {
         let mut wrong = self.lint();
         let opens = self.load.finish();
@@ -217,7 +221,7 @@ impl Run {
                 };
                 if !series.iter().any(Series::shows) && !EMPTY.iter().any(|(title, _)| *title == query.title)
                 {
-                    wrong.push(format!("{place} shows nothing: {}", query.expr));
+                    wrong.push(format!("{place} returned no data: {}", query.expr));
                 }
                 if let Some(id) = query.id {
                     frames.push(frame(&query.board, id, &query.legend, &series));
@@ -230,13 +234,13 @@ impl Run {
             // A recording rule has a colon in its name.
             match self.alerts.get(name.as_str()) {
                 Some((_, Some(_))) => {}
-                Some((_, None)) => wrong.push(format!("{name} was not seen to end")),
+                Some((_, None)) => wrong.push(format!("{name} did not resolve")),
                 None if quiet || name.contains(':') => {}
-                None => wrong.push(format!("{name} was not seen to fire")),
+                None => wrong.push(format!("{name} did not fire")),
             }
             match self.prometheus.since(self.began, expr) {
                 Ok(series) if series.iter().any(Series::shows) || quiet => {}
-                Ok(_) => wrong.push(format!("rule {name} shows nothing: {expr}")),
+                Ok(_) => wrong.push(format!("rule {name} returned no data: {expr}")),
                 Err(error) => wrong.push(format!("rule {name}: {error} in {expr}")),
             }
         }
@@ -275,7 +279,7 @@ fn frame(board: &str, panel: u64, legend: &str, series: &[Series]) -> Value {
     json!({"board": board, "panel": panel, "legend": legend, "series": series})
 }
 
-/// Callers that open and close sessions until the end of the run.
+/// Background callers that keep opening and closing sessions.
 struct Load {
     opens: Arc<AtomicU64>,
     callers: Crew<()>,
@@ -289,7 +293,7 @@ impl Load {
             callers.spawn(move |stop| {
                 while !stop.is_set() {
                     opens.fetch_add(1, SeqCst);
-                    // Faults are intended here. A caller whose session is refused or cut tries again.
+                    // Errors are expected during faults, so the caller just retries.
                     let session = caller::open_echo(echo);
                     let talked = session.and_then(|(mut socket, _)| {
                         (0..20).try_for_each(|_| {
@@ -313,7 +317,7 @@ impl Load {
 }
 
 fn pause() {
-    hold("a caller thinks", Duration::from_millis(100), || true);
+    hold("the caller pauses", Duration::from_millis(100), || true);
 }
 
 fn root() -> PathBuf {

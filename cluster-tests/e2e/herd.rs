@@ -1,4 +1,4 @@
-//! Hundreds of agents in one process: `examples/herd.rs` of the agent's crate.
+//! Runs hundreds of agents per process, using the `herd` example of the agent crate.
 
 use std::{
     env, fs,
@@ -11,10 +11,10 @@ use std::{
 
 use rustix::process::{Pid, Signal, kill_process};
 
-/// Agents in one process. Each agent needs about a dozen open files.
+/// Maximum number of agents per process. Each agent needs about a dozen file descriptors.
 const HERD_MAX: usize = 250;
 
-/// The latest report of a herd.
+/// The counts that a herd process last reported.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Counts {
     /// Running agents.
@@ -24,7 +24,7 @@ pub(crate) struct Counts {
     pub(crate) tunnels: u64,
 }
 
-/// One process with many agents. Ends when dropped.
+/// A child process that runs many agents. Killed on drop.
 #[derive(Debug)]
 pub(crate) struct Herd {
     child: Child,
@@ -32,7 +32,7 @@ pub(crate) struct Herd {
 }
 
 impl Herd {
-    /// Starts `agents` agents, in as many processes as they need. Their folders are made in `dir`.
+    /// Starts `agents` agents in as many processes as needed, with their data directories under `dir`.
     pub(crate) fn start_all(gateway: &str, ca: &str, tokens: &Path, dir: &Path, agents: usize) -> Vec<Self> {
         let herd = |first| Self::start(gateway, ca, tokens, dir, first, HERD_MAX.min(agents - first));
         (0..agents).step_by(HERD_MAX).map(herd).collect()
@@ -52,7 +52,8 @@ impl Herd {
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(log);
         let mut child = command.spawn().expect("a herd starts");
         let counts = Arc::new(Mutex::new(Counts::default()));
-        let (told, lines) = (counts.clone(), BufReader::new(child.stdout.take().expect("it is piped")));
+        let (told, lines) =
+            (counts.clone(), BufReader::new(child.stdout.take().expect("the stream is piped")));
         thread::spawn(move || {
             for line in lines.lines().map_while(Result::ok) {
                 *told.lock().unwrap_or_else(PoisonError::into_inner) = Counts::read(&line);
@@ -65,7 +66,7 @@ impl Herd {
         self.child.id()
     }
 
-    /// Stops the agents where they are: their tunnels stay open, and nobody answers there.
+    /// Suspends the process with SIGSTOP. Its tunnels stay open but stop responding.
     pub(crate) fn freeze(&self) {
         let pid = i32::try_from(self.child.id()).ok().and_then(Pid::from_raw);
         kill_process(pid.expect("a child has a pid"), Signal::STOP).expect("a child can be signalled");
@@ -102,7 +103,7 @@ impl Counts {
     }
 }
 
-/// The herd's program: `WARREN_HERD` if set, otherwise built from this workspace with this program's profile.
+/// Returns the path of the herd binary: `WARREN_HERD` if set, or else a fresh build with the current profile.
 fn binary() -> PathBuf {
     if let Some(path) = env::var_os("WARREN_HERD") {
         return path.into();

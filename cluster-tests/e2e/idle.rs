@@ -1,4 +1,4 @@
-//! Measures what an idle group costs, and what thousands of idle sessions add.
+//! Measures the memory use of an idle group and of thousands of idle sessions.
 
 use std::{
     io::{Read, Write},
@@ -48,7 +48,7 @@ pub(crate) fn prove() {
     assert_eq!(alive, SESSIONS);
 }
 
-/// An echo target with one thread, so that thousands of sessions cost it little.
+/// Starts a single-threaded echo server, which can hold thousands of connections cheaply.
 fn target() -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let address = listener.local_addr().expect("a bound listener has an address");
@@ -56,7 +56,7 @@ fn target() -> SocketAddr {
     thread::spawn(move || {
         let mut sockets = Vec::new();
         let mut buffer = [0; 512];
-        hold("the proof runs", Duration::from_secs(600), || {
+        hold("the test runs", Duration::from_secs(600), || {
             while let Ok((socket, _)) = listener.accept() {
                 let _ = socket.set_nonblocking(true);
                 sockets.push(socket);

@@ -1,5 +1,5 @@
-//! A program that makes a lease for each of its runs and gives it back: how many a gateway takes, and what
-//! sessions notice.
+//! Measures how fast short-lived caller tokens (leases) can be created and deleted, and the effect on session
+//! latency.
 
 use std::{
     sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
@@ -16,7 +16,7 @@ use warren_testkit::{
 const LEASES: usize = 10_000;
 const PROGRAMS: usize = 16;
 const CALL_WITHIN: Duration = Duration::from_secs(10);
-/// Ended leases that are tried once more.
+/// Number of deleted tokens that are checked to be rejected.
 const TRIED: usize = 5;
 
 pub(crate) fn prove() {
@@ -30,7 +30,7 @@ pub(crate) fn prove() {
             let mut slowest = Duration::ZERO;
             while !done.load(Relaxed) {
                 let asked = Instant::now();
-                caller::round_trip(&mut session, b"still here").expect("the session goes on");
+                caller::round_trip(&mut session, b"still here").expect("the session stays open");
                 slowest = slowest.max(asked.elapsed());
             }
             slowest
@@ -53,7 +53,7 @@ pub(crate) fn prove() {
     println!("{TRIED} of those that ended last were tried again: all refused");
 }
 
-/// Returns the tokens that it had.
+/// Creates and deletes leases until `LEASES` have been used. Returns the deleted tokens.
 fn program(site: &Site, next: &AtomicUsize) -> Vec<String> {
     let (api, mut tokens) = (site.admin(), Vec::new());
     loop {
@@ -70,6 +70,6 @@ fn program(site: &Site, next: &AtomicUsize) -> Vec<String> {
         let made: CallerToken = api.call("Callers/Create", create, CALL_WITHIN).expect("a lease");
         tokens.push(made.token);
         let delete = DeleteCaller { caller: name };
-        let Nothing {} = api.call("Callers/Delete", delete, CALL_WITHIN).expect("it is given back");
+        let Nothing {} = api.call("Callers/Delete", delete, CALL_WITHIN).expect("the lease is deleted");
     }
 }

@@ -1,5 +1,7 @@
-//! Logs in at databases that are far away: directly, through a plain resource, and with a token of the gateway. Compares what
-//! follows the login, too. Needs root, iproute2, nftables, iptables, and Debian's postgresql and mariadb-server.
+//! Benchmarks database logins over a high-latency link: directly, through a TCP resource, and with a caller
+//! token.
+//!
+//! Requires root, iproute2, nftables, iptables, and Debian's postgresql and mariadb-server.
 
 use std::{
     fs,
@@ -18,20 +20,21 @@ use crate::server::{path, text};
 mod afterwards;
 
 const ROUNDS: usize = 3;
-/// Between callers and gateway here, and agents and databases there.
+/// Latency between the host with the callers and gateway and the host with the agent and databases.
 const AWAY: Duration = Duration::from_millis(50);
 const PASSWORD: &str = "only-the-site-knows-this";
 const LOGIN: &str = "user=app,password=secret:shop,database=shop";
-/// Logins of each client in a round.
+/// Number of logins per client in each round.
 const LOGINS: usize = 10;
 
-/// A way to a database.
+/// An address and credentials with which a client reaches a database.
 struct Way {
     name: &'static str,
     at: SocketAddr,
     user: &'static str,
     password: String,
-    /// Without one, MariaDB's clients read all of the machine's roots for each login, which takes longer than the login.
+    /// Path of the CA file. Without one, MariaDB clients load all system roots on each login, which dominates
+    /// the time.
     ca: String,
 }
 
@@ -48,14 +51,14 @@ pub(crate) fn prove() {
 
         let mut site = Site::builder().start();
         let secret = site.path("secret");
-        fs::write(&secret, PASSWORD).expect("a file of our own");
+        fs::write(&secret, PASSWORD).expect("the temporary file is writable");
         let file = site.path("agent.yaml");
         let servers = format!("{}:1024-65535", there.address());
         fs::write(
             &file,
             format!("secrets: {{shop: {{source: 'file:{}', for: '{servers}'}}}}\n", secret.display()),
         )
-        .expect("a file of our own");
+        .expect("the temporary file is writable");
         site.add_agent_in(&there.place(), "agent-1", &["--config", path(&file)]);
         site.wait_for_members(1);
         let certificate = mariadb.certificate();
@@ -97,7 +100,7 @@ fn make_accounts(postgres: &Postgres, mariadb: &MariaDb) {
     ));
 }
 
-/// Prints how long a login with its first answer takes by each way. The ways take turns.
+/// Prints the median time to log in and run one query through each endpoint, alternating between them.
 fn compare(what: &str, ways: &[Way], clients: usize, run: Run) {
     let mut times = vec![Vec::new(); ways.len()];
     for _ in 0..ROUNDS {
@@ -113,11 +116,11 @@ fn compare(what: &str, ways: &[Way], clients: usize, run: Run) {
     println!("{what}, {clients} clients: {}: {ratio:.2} x", told.collect::<Vec<_>>().join(", "));
 }
 
-/// The time of one login and statement.
+/// Returns the mean time for one login and query with pgbench.
 fn pgbench(way: &Way, clients: usize) -> Duration {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let script = dir.path().join("script.sql");
-    fs::write(&script, "SELECT 1;\n").expect("a file of our own");
+    fs::write(&script, "SELECT 1;\n").expect("the temporary file is writable");
     let mut bench = Command::new("pgbench");
     bench.env("PGPASSWORD", &way.password).env("PGSSLMODE", "require").args([
         "-n",

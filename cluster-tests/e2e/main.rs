@@ -1,15 +1,17 @@
-//! Tests the product with real servers and clients, and prints figures. It covers PostgreSQL under pgbench
-//! while members are killed, nginx under wrk, SFTP, idle memory, leases and failover times; faults of the network
-//! under load (connections cut, packets dropped, slow readers); `warren connect` beside a resource's port; and
-//! dashboards and alerts. Needs Debian's postgresql, nginx, wrk and openssh-server. `black_hole` and `ways` need root,
-//! iproute2 and nftables. `grafana` needs prometheus, strace, and all of these except nginx, wrk and openssh-server.
+//! End-to-end tests and benchmarks with real servers and clients.
+//!
+//! They cover PostgreSQL under pgbench while agents are killed, nginx under wrk, SFTP, idle memory, leases,
+//! failover times, network faults under load, `warren connect`, and the dashboards and alerts.
+//!
+//! Requires Debian's postgresql, nginx, wrk and openssh-server. `black_hole` and `ways` also need root,
+//! iproute2 and nftables. `grafana` needs root, iproute2, nftables, postgresql, prometheus and strace.
 //!
 //! `cargo run --release -p warren-cluster-tests --bin e2e -- postgres nginx sftp idle leases rights edits resume black_hole slow_reader
 //! ways grafana`
 //!
 //! `e2e fleet` measures the API and the console's pages with a thousand groups.
 //!
-//! `e2e faults` is a separate command: it runs rows of the catalogue of faults many times.
+//! `e2e faults` runs rows of the fault catalog repeatedly.
 
 #![expect(clippy::print_stdout, reason = "figures are what it is for")]
 

@@ -1,4 +1,4 @@
-//! nginx under wrk, directly and through the group.
+//! Benchmarks nginx with wrk, directly and through a group.
 
 use std::{fs, process::Command};
 

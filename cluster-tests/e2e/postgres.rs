@@ -1,4 +1,4 @@
-//! pgbench through a group of three while members are killed.
+//! Runs pgbench through a group of three agents while agents are killed.
 
 use std::{
     collections::BTreeMap,
@@ -98,7 +98,7 @@ fn kills(target: std::net::SocketAddr, dir: &Path, more: &[&str]) {
     println!("sessions that did not end by themselves: {}", broken(&site));
 }
 
-/// Kills an agent, reports what it carried, and at once runs a new pgbench, which must have no errors.
+/// Kills an agent and prints its session count, then checks that a new pgbench run has no errors.
 fn kill(site: &mut Site, index: usize, port: &str) {
     let carried = sessions(site, &site.agents[index].id, false);
     site.agents[index].process.kill();
@@ -112,7 +112,7 @@ fn kill(site: &mut Site, index: usize, port: &str) {
     );
 }
 
-/// How often each member lost a session, and how, according to the gateway's records.
+/// Formats the number of failed sessions by outcome and agent, from the gateway's session records.
 fn broken(site: &Site) -> String {
     let records = site.json(&["sessions", "list", "--group", GROUP, "--all", "--limit", "100000"]);
     let records = records.as_array().or_else(|| records["sessions"].as_array()).cloned().unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Cuts every tunnel's connection every two seconds, under bulk and interactive load.
+//! Checks that bulk and interactive sessions resume when every tunnel's connection is cut every two seconds.
 
 use std::time::{Duration, Instant};
 
@@ -8,7 +8,7 @@ use warren_testkit::{
     relay::Cut,
 };
 
-/// The number of bulk sessions, and the bytes of each in each direction.
+/// Number of bulk sessions.
 const BULK: u64 = 16;
 const EACH: u64 = (2 << 30) / BULK;
 const INTERACTIVE: usize = 200;
@@ -52,7 +52,7 @@ fn run(pace: u64) {
     assert!(lost.is_empty() && summary.failures.is_empty(), "{lost:?} {:?}", summary.failures.first());
 }
 
-/// The effect on interactive sessions.
+/// Prints the latency and failure count of the interactive sessions.
 pub(crate) fn tell(summary: &Summary) {
     println!(
         "{} answers, p50 {:.2?}, p99 {:.2?}, longest {:.2?}, {} sessions lost or wrong",

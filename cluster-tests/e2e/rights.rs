@@ -1,4 +1,4 @@
-//! Callers with random rights try every resource at every gateway: who gets through, and who does not.
+//! Checks authorization: callers with random permissions try every resource through every gateway.
 
 use std::{
     collections::BTreeSet,
@@ -73,8 +73,8 @@ fn new_caller(site: &Site, number: usize, random: &mut Random) -> Caller {
     Caller { token, may }
 }
 
-/// Tries each resource through one gateway. Panics if the answer is another one than the caller's rights say. Gives how
-/// often it got through.
+/// Tries every resource through one gateway and asserts that the caller's permissions decide the result.
+/// Returns the number of allowed resources.
 fn try_all(site: &Site, url: &str, caller: &Caller) -> usize {
     let ca = site.ca();
     let own = ["connect", "--api", url, "--ca", &ca, "--token", &caller.token, "--proxy", "127.0.0.1:0"];
@@ -82,9 +82,9 @@ fn try_all(site: &Site, url: &str, caller: &Caller) -> usize {
     let dir = site.path(&format!("connect-{port}-{}", &caller.token[caller.token.len() - 8..]));
     let mut connected = Process::start("connect", &dir, &own.map(str::to_owned), &Place::default());
     let proxy: SocketAddr = connected.address("proxy");
-    // A gateway that has just begun hears of the last resources within a second.
+    // A newly started gateway may need a second to learn about the latest resources.
     if let Some(last) = caller.may.last() {
-        eventually("the gateway knows them", SOON, || is_let_in(proxy, *last).then_some(()));
+        eventually("the gateway has loaded the resources", SOON, || is_let_in(proxy, *last).then_some(()));
     }
     for resource in 0..RESOURCES {
         let expected = caller.may.contains(&resource);
@@ -102,7 +102,7 @@ fn is_let_in(proxy: SocketAddr, resource: usize) -> bool {
     if !answer.ends_with(b"200") {
         return false;
     }
-    // The rest of the answer's head.
+    // Skip the rest of the response headers.
     let mut last = [0; 4];
     while &last != b"\r\n\r\n" {
         last.rotate_left(1);

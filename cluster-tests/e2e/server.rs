@@ -1,4 +1,4 @@
-//! Real servers as child processes in the foreground, each with its own directory. They end with the proof.
+//! Helpers to run third-party servers and clients as child processes.
 
 use std::{
     ffi::OsStr,
@@ -16,7 +16,7 @@ pub(crate) struct Server {
 }
 
 impl Server {
-    /// Starts `command` and waits until a server answers at `address`.
+    /// Starts `command` and waits until `address` accepts connections.
     pub(crate) fn start(command: &mut Command, address: SocketAddr) -> Self {
         let program = command.get_program().to_owned();
         let child = command.stdin(Stdio::null()).spawn();
@@ -35,13 +35,13 @@ impl Drop for Server {
     }
 }
 
-/// An address on loopback that is free now.
+/// Returns a loopback address whose port is currently free.
 pub(crate) fn free_address() -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
     listener.local_addr().expect("a bound listener has an address")
 }
 
-/// Runs a client to its end. The client must succeed.
+/// Runs a command to completion and panics if it fails.
 pub(crate) fn run(program: impl AsRef<OsStr>, args: &[&str]) -> Output {
     let program = program.as_ref();
     let output = Command::new(program).args(args).output();
@@ -50,7 +50,7 @@ pub(crate) fn run(program: impl AsRef<OsStr>, args: &[&str]) -> Output {
     output
 }
 
-/// Standard output and errors, for people.
+/// Returns stdout followed by stderr.
 pub(crate) fn text(output: &Output) -> String {
     format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr))
 }

@@ -1,4 +1,4 @@
-//! Measures how one slow reader affects a hundred fast callers, and what it costs.
+//! Measures how one slow reader affects memory use and the latency of a hundred other callers.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ pub(crate) fn prove() {
     let slowly = site.resource("slowly", flood.address);
     let run = || -> Summary {
         let interactive = Interactive::start(answers, FAST, EVERY, seed);
-        hold("they talk", TIME, || interactive.alive() == FAST);
+        hold("the interactive sessions stay open", TIME, || interactive.alive() == FAST);
         let summary = interactive.finish();
         assert!(summary.failures.is_empty(), "{:?}", summary.failures.first());
         summary

@@ -1,5 +1,6 @@
-//! A thousand agents lose their gateway at once: `e2e storm --agents 1000`. Measures how soon they are
-//! back, what callers see, and what it costs the gateway.
+//! `e2e storm --agents 1000`: restarts the gateway so that all agents reconnect at once (a thundering herd).
+//!
+//! Measures the reconnect time, failed sessions, and the gateway's CPU and memory use.
 
 use std::{
     fmt::Write as _,
@@ -16,15 +17,15 @@ mod share;
 
 use crate::herd::{Counts, Herd};
 
-/// Resources with callers, each in a separate group.
+/// Number of resources that receive sessions, each in its own group.
 const CALLED: usize = 10;
 const CALL_EVERY: Duration = Duration::from_millis(100);
 /// How long groups may take to agree on their voters when many groups start at once.
 const SETTLED_WITHIN: Duration = Duration::from_secs(60);
-/// The gateway limits how fast agents enrol.
+/// Long, because the gateway rate-limits enrollment.
 const ENROLLED_WITHIN: Duration = Duration::from_secs(600);
 const BACK_WITHIN: Duration = Duration::from_secs(240);
-/// Between storms: until tunnels count as stable, and the backoff begins from the start.
+/// Pause between rounds, long enough for tunnels to count as stable and reset their backoff.
 const CALM: Duration = Duration::from_secs(25);
 
 #[derive(Debug, Parser)]
@@ -62,7 +63,7 @@ pub(crate) fn prove(args: impl Iterator<Item = String>) -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// A gateway, all its agents, and the addresses of the resources with callers.
+/// A gateway, its agents, and the addresses of the resources that receive sessions.
 struct Field {
     site: Site,
     herds: Vec<Herd>,
@@ -79,7 +80,7 @@ impl Field {
             let group = format!("site-{number}");
             site.run(&["groups", "create", &group]).ok();
             let token = site.token_of(&group, &["--max-uses", &args.per_group.to_string()]);
-            writeln!(tokens, "{token}").expect("a text takes lines");
+            writeln!(tokens, "{token}").expect("writing to a string succeeds");
         }
         let (file, dir) = (site.path("tokens"), site.path("herds"));
         fs::create_dir_all(&dir).expect("the site's directory can be written");
@@ -104,7 +105,7 @@ impl Field {
             let group = format!("site-{number}");
             let create = ["resources", "create", "echo", "--group", &group, "--target", &echo];
             // The newest groups may not be ready yet.
-            let (listen, _) = eventually("a resource is made", SETTLED_WITHIN, || {
+            let (listen, _) = eventually("the resource is created", SETTLED_WITHIN, || {
                 field.site.run(&create).try_json()?["listen"].as_str()?.parse().ok()
             });
             field.called.push(listen);
@@ -114,29 +115,29 @@ impl Field {
 
     fn storm(&mut self, away: Duration, round: usize) -> String {
         let idle = cpu_seconds(self.site.gateway.id());
-        hold("calm between storms", CALM, || true);
+        hold("the tunnels stabilize", CALM, || true);
         let idle = (cpu_seconds(self.site.gateway.id()) - idle) / CALM.as_secs_f64();
         let before = self.site.gateway.resident_bytes();
         let calls: Vec<Opens> = self.called.iter().map(|at| Opens::start(*at, 1, CALL_EVERY)).collect();
-        hold("callers are under way", Duration::from_secs(1), || true);
+        hold("callers are running", Duration::from_secs(1), || true);
         self.site.kill_gateway();
-        eventually("all have lost it", Duration::from_secs(10), || {
+        eventually("all agents are disconnected", Duration::from_secs(10), || {
             (self.counts().reached == 0).then_some(())
         });
-        hold("the gateway is away", away, || true);
+        hold("the gateway is down", away, || true);
         self.site.restart_gateway();
         let back = Instant::now();
 
         let mut curve = Curve::default();
         let mut peak = 0;
-        eventually("all are back", BACK_WITHIN, || {
+        eventually("all agents have reconnected", BACK_WITHIN, || {
             let counts = self.counts();
             curve.note(back.elapsed(), counts, self.wanted);
             peak = peak.max(self.site.gateway.resident_bytes());
             (counts == self.wanted).then_some(())
         });
         let cpu = cpu_seconds(self.site.gateway.id());
-        hold("callers go on", Duration::from_secs(2), || true);
+        hold("callers keep running", Duration::from_secs(2), || true);
         let opens: Vec<_> =
             calls.into_iter().flat_map(Opens::finish).filter(|open| open.begun > back).collect();
         let failed = opens.iter().filter(|open| open.outcome.is_err());
@@ -165,7 +166,7 @@ impl Field {
     }
 }
 
-/// How fast agents come back.
+/// The number of reconnected agents over time, and the times at which it reached 50%, 99% and 100%.
 #[derive(Debug, Default)]
 struct Curve {
     points: Vec<(Duration, u64)>,
@@ -189,7 +190,7 @@ impl Curve {
         self.tunnels = at;
     }
 
-    /// The largest number of agents that came back within one second.
+    /// Returns the largest number of agents that reconnected within one second.
     fn busiest(&self) -> u64 {
         let within = |&(at, reached): &(Duration, u64)| {
             let later =
@@ -200,10 +201,11 @@ impl Curve {
     }
 }
 
-/// A process's user and system time since its start.
+/// Returns a process's total user and system CPU time, in seconds.
 pub(crate) fn cpu_seconds(pid: u32) -> f64 {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    // Fields 14 and 15, counted after the name in brackets, in hundredths of a second.
+    // utime and stime are fields 14 and 15, in hundredths of a second. Skip the name, which may contain
+    // spaces.
     let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
     let ticks = |index: usize| fields.get(index).and_then(|ticks| ticks.parse::<f64>().ok()).unwrap_or(0.0);
     (ticks(11) + ticks(12)) / 100.0

@@ -1,5 +1,6 @@
-//! Sessions that stay open. They come through `warren connect`, so they cost the gateway no open file. Each group has a
-//! process of its own with both ends of its sessions.
+//! Holds idle sessions open, with one child process per group that owns both ends of each session.
+//!
+//! The sessions go through `warren connect`, so they use no file descriptors on the gateway.
 
 use std::{
     env,
@@ -13,10 +14,10 @@ use warren_testkit::{Place, Process, Site, caller};
 
 use super::sites;
 
-/// The word by which this program becomes a holder.
+/// The hidden subcommand that runs the child process.
 pub(crate) const COMMAND: &str = "fleet-holder";
 
-/// Holds the sessions of one group. Ends when dropped.
+/// A child process that holds one group's sessions open. Killed on drop.
 pub(super) struct Holder {
     child: Child,
     said: Lines<BufReader<ChildStdout>>,
@@ -25,10 +26,10 @@ pub(super) struct Holder {
 
 impl Holder {
     pub(super) fn start(site: &Site, group: &str) -> Self {
-        let mut command = Command::new(env::current_exe().expect("this program has a path"));
+        let mut command = Command::new(env::current_exe().expect("the current executable has a path"));
         command.arg(COMMAND).stdin(Stdio::piped()).stdout(Stdio::piped());
-        let mut child = command.spawn().expect("a holder starts");
-        let mut said = BufReader::new(child.stdout.take().expect("it is piped")).lines();
+        let mut child = command.spawn().expect("the holder process starts");
+        let mut said = BufReader::new(child.stdout.take().expect("the stream is piped")).lines();
         sites::resource(site, group, "quiet", &next(&mut said));
         let (url, ca, token, resource) =
             (site.url(), site.ca(), site.admin_token(), format!("{group}/quiet"));
@@ -40,14 +41,15 @@ impl Holder {
         Self { child, said, connect }
     }
 
-    /// Begins to open sessions.
+    /// Starts opening `count` sessions without waiting for them.
     pub(super) fn open(&mut self, count: usize) {
         let ready = self.connect.ready();
         let at = ready["endpoints"][0]["listen"].as_str().expect("an address");
-        writeln!(self.child.stdin.as_mut().expect("it is piped"), "{at}\n{count}").expect("the holder reads");
+        writeln!(self.child.stdin.as_mut().expect("the stream is piped"), "{at}\n{count}")
+            .expect("the holder reads");
     }
 
-    /// Waits for them, and returns how many are open.
+    /// Waits until the child has finished opening sessions, and returns how many are open.
     pub(super) fn opened(&mut self) -> usize {
         next(&mut self.said).parse().expect("a count")
     }
@@ -60,7 +62,8 @@ impl Drop for Holder {
     }
 }
 
-/// The holder's process. Its target says one byte and then nothing. It ends with its stdin.
+/// Entry point of the child process. Its target sends one byte per session and then idles. Exits when stdin
+/// closes.
 pub(crate) fn run() -> ExitCode {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port is free");
     println!("{}", listener.local_addr().expect("it is bound"));
@@ -83,5 +86,5 @@ pub(crate) fn run() -> ExitCode {
 }
 
 fn next(lines: &mut Lines<impl BufRead>) -> String {
-    lines.next().and_then(Result::ok).expect("the other process says a line")
+    lines.next().and_then(Result::ok).expect("the other process writes a line")
 }

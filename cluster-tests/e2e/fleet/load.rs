@@ -1,4 +1,4 @@
-//! Callers that come and go, and their targets. All share one thread: a thread for each session would use up the machine.
+//! Generates short sessions and serves their targets, all on one thread to leave CPU for the gateway.
 
 use std::{
     io,
@@ -18,7 +18,7 @@ use tokio::{
     time::{Instant, sleep_until, timeout},
 };
 
-/// Each caller opens a session this often. One that has waited for longer does not make up for it.
+/// Interval between each caller's sessions. A caller that falls behind does not catch up.
 const EVERY: Duration = Duration::from_millis(50);
 const OPEN_WITHIN: Duration = Duration::from_secs(10);
 
@@ -28,13 +28,13 @@ pub(super) struct Load {
 }
 
 impl Load {
-    /// A brief session sends its end along with its bytes, at both sides.
+    /// With `is_brief`, callers and targets send the FIN in the same packet as their data.
     pub(super) fn new(is_brief: bool) -> Self {
         let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("a runtime");
         Self { runtime, is_brief }
     }
 
-    /// A target that sends back what it receives.
+    /// Starts an echo server and returns its address.
     pub(super) fn echo(&self) -> SocketAddr {
         let listener = self.runtime.block_on(TcpListener::bind("127.0.0.1:0")).expect("a port is free");
         let address = listener.local_addr().expect("it is bound");
@@ -50,7 +50,7 @@ impl Load {
         address
     }
 
-    /// Tries to open `opens` sessions a second while `work` runs. Tells and returns how many it were.
+    /// Tries to open `opens` sessions per second while `work` runs. Prints and returns the rate achieved.
     pub(super) fn rate(&self, name: &str, ports: &[SocketAddr], opens: u32, work: impl FnOnce()) -> f64 {
         let (begun, stop) = (Instant::now(), Arc::new(AtomicBool::new(false)));
         let count = (EVERY * opens).as_secs().max(1) as u32;
@@ -78,7 +78,7 @@ impl Load {
     }
 }
 
-/// How long each session took; `None` for one that failed.
+/// Opens sessions until `stop` is set. Returns the latency of each, or `None` for one that failed.
 async fn call(
     port: SocketAddr,
     is_brief: bool,
@@ -112,7 +112,7 @@ async fn open(port: SocketAddr, is_brief: bool) -> io::Result<u64> {
     socket.read_u64().await
 }
 
-/// Acknowledgements wait for bytes, and bytes for the end. Connections inherit this from their listener.
+/// Enables delayed ACKs and corking to reduce the packet count. Accepted sockets inherit both options.
 #[cfg(target_os = "linux")]
 fn save_packets(socket: &SockRef<'_>) -> io::Result<()> {
     socket.set_tcp_quickack(false)?;

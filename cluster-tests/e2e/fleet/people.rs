@@ -1,4 +1,4 @@
-//! What people do meanwhile: calls, open tabs, and first views of pages.
+//! Simulates console and CLI users: API calls, event streams and page loads.
 
 use std::{
     io::{self, Read},
@@ -9,15 +9,15 @@ use std::{
 
 use warren_testkit::Site;
 
-/// The longest answers, which the command line gets. No page asks for them.
+/// The API calls with the largest responses. Only the CLI makes these.
 pub(super) const WHOLE: [&str; 4] =
     ["groups", "agents", "resources", "sessions?include_closed=true&page_size=1000"];
 
-/// A stream of events, as a tab of the console has one. Ends when dropped.
+/// An event stream like that of an open console tab. Closed on drop.
 pub(super) struct Tab(Child);
 
 impl Tab {
-    /// Returns with the first event.
+    /// Opens the stream and waits for the first event.
     pub(super) fn open(site: &Site, Call { token, path, .. }: &Call) -> Self {
         let mut curl = curl(site, token);
         curl.args(["--no-buffer", "--fail", "--get", "--data-urlencode", &format!("watch={path}")]);
@@ -25,7 +25,7 @@ impl Tab {
             curl.arg(format!("{}/v1/events", site.url())).stdout(Stdio::piped()).spawn().expect("curl runs"),
         );
         let mut events = tab.0.stdout.take().expect("a pipe");
-        events.read_exact(&mut [0]).expect("an event comes");
+        events.read_exact(&mut [0]).expect("an event arrives");
         thread::spawn(move || io::copy(&mut events, &mut io::sink()));
         tab
     }
@@ -42,7 +42,7 @@ impl Drop for Tab {
     }
 }
 
-/// What the console asks for.
+/// Returns the API paths that the console requests.
 pub(super) fn usual(group: &str, session: &str) -> Vec<String> {
     [
         "groups?page_size=50&unhealthy=false",
@@ -66,7 +66,7 @@ pub(super) fn usual(group: &str, session: &str) -> Vec<String> {
     .to_vec()
 }
 
-/// A call of one user, and what is known of its answers.
+/// An API call made by one user, with its measured latencies and response size.
 pub(super) struct Call {
     token: String,
     path: String,
@@ -79,7 +79,7 @@ impl Call {
         Self { token: token.to_owned(), path, took_ms: Vec::new(), bytes: 0 }
     }
 
-    /// Returns the milliseconds within which 99 of 100 were answered.
+    /// Prints the call's latency and response size. Returns the p99 latency in milliseconds.
     pub(super) fn tell(&mut self) -> f64 {
         self.took_ms.sort_by(f64::total_cmp);
         let at = |percent: usize| self.took_ms[(self.took_ms.len() * percent).div_ceil(100) - 1];
@@ -94,7 +94,7 @@ impl Call {
     }
 }
 
-/// Makes each call so many times, over one connection for each user, and `pace` a second at most.
+/// Makes each call `times` times, at up to `pace` calls per second, over one connection per user.
 pub(super) fn measure(site: &Site, calls: &mut [Call], times: usize, pace: u32) {
     for calls in calls.chunk_by_mut(|one, other| one.token == other.token) {
         let mut curl = curl(site, &calls[0].token);
@@ -119,7 +119,7 @@ pub(super) fn measure(site: &Site, calls: &mut [Call], times: usize, pace: u32) 
     }
 }
 
-/// How many sessions the console shows as open.
+/// Returns the number of open sessions that the API reports.
 pub(super) fn open_sessions(site: &Site) -> usize {
     let done =
         curl(site, &site.admin_token()).arg(format!("{}/v1/sessions?page_size=1", site.url())).output();
@@ -127,7 +127,7 @@ pub(super) fn open_sessions(site: &Site) -> usize {
     list["total_open"].as_u64().expect("a count") as usize
 }
 
-/// Opens each page in a browser.
+/// Loads each page in a browser and prints the measurements.
 pub(super) fn look(site: &Site, pages: &[(&str, &str)]) {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("console");
     if !folder.join("node_modules").exists() {

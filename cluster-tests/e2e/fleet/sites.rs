@@ -1,4 +1,4 @@
-//! The gateway, its groups and their agents.
+//! Starts the gateway, groups and agents of the fleet test.
 
 use std::{
     fs,
@@ -20,17 +20,17 @@ use crate::herd::Herd;
 const ANSWERS_WITHIN: Duration = Duration::from_secs(10);
 const ENROLLED_WITHIN: Duration = Duration::from_secs(60);
 const TOLD_WITHIN: Duration = Duration::from_secs(2);
-/// Agents that begin at once.
+/// Number of agents started at once, in one process.
 const HERD: usize = 150;
 const SETTLED_WITHIN: Duration = Duration::from_secs(120);
-/// Everybody enrols from one address.
+/// Raises the enrollment rate limit, because all agents connect from one address.
 const LIMITS: &str = "limits: {enrollments_per_second: 1000}\n";
 
-/// A gateway with all groups and their agents.
+/// Starts a gateway, creates the groups and enrolls their agents.
 pub(super) fn start(args: &Args) -> (Site, Vec<Herd>) {
     let site = Site::builder().gateway_file(LIMITS).start();
     let (begun, admin, mut tokens) = (Instant::now(), site.admin(), String::new());
-    // Agents of one group follow each other, so that the first ones are those of the groups that serve.
+    // Agents are numbered by group, so the first ones belong to the groups that serve sessions.
     let (members, serving) = (args.agents / args.groups, args.called + args.holding);
     assert!(serving <= args.groups, "--called and --holding are more than --groups");
     for number in 0..args.groups {
@@ -43,13 +43,14 @@ pub(super) fn start(args: &Args) -> (Site, Vec<Herd>) {
     fs::create_dir_all(&dir).expect("the site's directory can be written");
     fs::write(&file, tokens).expect("the site's directory can be written");
     println!("{} groups made after {:.0?}", args.groups, begun.elapsed());
-    // Thousands of agents take more processors than one machine has: the others fall silent as soon as the gateway knows them.
+    // One machine cannot run thousands of agents, so those that serve no sessions are frozen once they have
+    // reported.
     let (mut herds, all, mut first) = (Vec::new(), members * args.groups, 0);
     while first < all {
         let serves = first < serving * members;
         let count = match first {
             0 => args.called * members,
-            // Each session that stays takes an open file of this process.
+            // One process per group, because each held session uses one of its file descriptors.
             _ if serves => members,
             _ => HERD.min(all - first),
         };
@@ -58,7 +59,7 @@ pub(super) fn start(args: &Args) -> (Site, Vec<Herd>) {
             (herd.counts().reached == u64::try_from(count).expect("a count")).then_some(())
         });
         if !serves {
-            hold("their groups tell of themselves", TOLD_WITHIN, || true);
+            hold("the groups report their state", TOLD_WITHIN, || true);
             herd.freeze();
         }
         herds.push(herd);
@@ -68,12 +69,12 @@ pub(super) fn start(args: &Args) -> (Site, Vec<Herd>) {
     (site, herds)
 }
 
-/// Makes a resource, and returns its port.
+/// Creates a resource and returns the address on which it listens.
 pub(super) fn resource(site: &Site, group: &str, name: &str, target: &str) -> SocketAddr {
     let create = ["resources", "create", name, "--group", group, "--target", target];
     // The newest groups may not be ready yet.
     let made = || site.run(&create).try_json()?["listen"].as_str()?.parse().ok();
-    eventually("a resource is made", SETTLED_WITHIN, made).0
+    eventually("the resource is created", SETTLED_WITHIN, made).0
 }
 
 fn call<Q: prost::Message + 'static, A: prost::Message + Default + 'static>(

@@ -1,5 +1,5 @@
-//! The faults of the run, one after the other. Each fault is caused, its alerts fire, it is repaired, and the
-//! alerts end.
+//! The test scenarios. Most inject a fault, wait for its alerts to fire, repair it and wait for them to
+//! resolve.
 
 use std::{
     fs,
@@ -26,8 +26,11 @@ impl Run {
         self.prometheus.wait_for("all are scraped", "sum(up) == 4", SLOW);
         hold("calm", Duration::from_secs(20), || true);
         // The machine's own disk may be nearly full.
-        let fired = self.prometheus.now("ALERTS{alertname!=\"WarrenDiskSpaceLow\"}").expect("an expression");
-        assert!(fired.is_empty(), "alerts while all is well: {fired:?}");
+        let fired = self
+            .prometheus
+            .now("ALERTS{alertname!=\"WarrenDiskSpaceLow\"}")
+            .expect("the expression is valid");
+        assert!(fired.is_empty(), "alerts fired without a fault: {fired:?}");
     }
 
     pub(super) fn drain(&self) {
@@ -49,7 +52,7 @@ impl Run {
     pub(super) fn cut_tunnels(&self) {
         for _ in 0..3 {
             self.relay.cut(End::Reset);
-            hold("sessions go on", Duration::from_secs(3), || true);
+            hold("sessions make progress", Duration::from_secs(3), || true);
         }
         self.site.wait_for_members(3);
     }
@@ -62,7 +65,7 @@ impl Run {
         let denied = self.site.resource_with("denied", "127.0.0.99:5432", &accept);
         eventually("opens are refused and denied", SLOW, || {
             assert!(caller::ends_silently(refusing) && caller::ends_silently(denied));
-            let found = self.prometheus.now(&firing("WarrenTargetErrors")).expect("an expression");
+            let found = self.prometheus.now(&firing("WarrenTargetErrors")).expect("the expression is valid");
             (!found.is_empty()).then_some(())
         });
         let alerts = ["WarrenTargetErrors", "WarrenResourceUnreachable"];
@@ -75,8 +78,8 @@ impl Run {
     }
 
     pub(super) fn kill_one(&mut self) {
-        // These callers keep their sessions open until the sessions are given up.
-        let held: Vec<_> = (0..9).map(|_| caller::open_echo(self.echo).expect("all is well")).collect();
+        // Hold sessions open so that killing the agent interrupts some.
+        let held: Vec<_> = (0..9).map(|_| caller::open_echo(self.echo).expect("the session opens")).collect();
         let open: Vec<_> = self.site.sessions("echo");
         let carried = |agent: &AgentProcess| {
             let of_it =
@@ -122,7 +125,7 @@ impl Run {
         self.ends("WarrenAgentDisconnected");
     }
 
-    /// Adds a member with its own small disk.
+    /// Adds an agent with a small disk and fills that disk.
     pub(super) fn fill_disk(&mut self) {
         let disk = SmallDisk::over(&self.site.path("agent-4").join("data"), 16 << 10);
         self.site.add_agent_in(&disk.place(), "agent-4", &[]);
@@ -133,10 +136,10 @@ impl Run {
         disk.fill();
         let mut edits = 0;
         let full = firing("WarrenRaftStopped");
-        eventually("the log meets the full disk", SLOW, || {
+        eventually("the Raft log fails on the full disk", SLOW, || {
             edits += 1;
             self.site.resource(&format!("full-{edits}"), target::echo());
-            let found = self.prometheus.now(&full).expect("an expression");
+            let found = self.prometheus.now(&full).expect("the expression is valid");
             (!found.is_empty()).then_some(())
         });
         let alerts = ["WarrenRaftStopped", "WarrenDiskSpaceLow", "WarrenConfigLag"];
@@ -147,7 +150,7 @@ impl Run {
         self.lose_last();
     }
 
-    /// An attacker with an agent's credentials opens tunnels of its own.
+    /// Opens misbehaving tunnels with credentials taken from an agent.
     pub(super) fn intrude(&mut self) {
         self.site.run(&["groups", "create", "other"]).ok();
         let mut lent = self.site.start_agent("lent", &self.site.token_of("other", &[]), &[]);
@@ -168,16 +171,17 @@ impl Run {
         self.prometheus.wait_for("the broken frame is counted", counted, SLOW);
     }
 
-    /// Tunnels that connect but answer nothing, as behind a proxy that loses data.
+    /// Opens tunnels that connect but never respond, as if a proxy were dropping their data.
     fn lose_proofs(&mut self, credentials: &Credentials) {
         self.made = Instant::now();
         let silent = firing("WarrenTunnelVerificationFailing");
-        eventually("tunnels are given up unverified", SLOW, || {
-            let mut tunnel = Tunnel::upgrade(self.site.listen(), credentials).expect("it is let in");
-            tunnel.say(&Hello { boot: 0x51E7, epoch: 1, slot: 0 }.frame()).expect("it is heard");
+        eventually("unverified tunnels are closed", SLOW, || {
+            let mut tunnel =
+                Tunnel::upgrade(self.site.listen(), credentials).expect("the upgrade is accepted");
+            tunnel.say(&Hello { boot: 0x51E7, epoch: 1, slot: 0 }.frame()).expect("the hello is sent");
             let closed = tunnel.closed();
-            assert!(closed.is_ok(), "it is told: {closed:?}");
-            let found = self.prometheus.now(&silent).expect("an expression");
+            assert!(closed.is_ok(), "the gateway closes the tunnel: {closed:?}");
+            let found = self.prometheus.now(&silent).expect("the expression is valid");
             (!found.is_empty()).then_some(())
         });
         self.fires("WarrenTunnelVerificationFailing");
@@ -185,24 +189,24 @@ impl Run {
         self.ends("WarrenTunnelVerificationFailing");
     }
 
-    /// Callers of a second gateway to which no agent has a tunnel.
+    /// Sends sessions through a second gateway that has no agent tunnels and must forward them.
     pub(super) fn pass_on(&mut self) {
         self.other = Some(OtherGateway::start(&self.site, 2, &strs(&self.shared)));
         self.scrape();
         let there = SocketAddr::from(([127, 0, 0, 2], self.echo.port()));
         let (mut held, _) =
-            eventually("the other gateway passes callers on", SLOW, || caller::open_echo(there).ok()).0;
+            eventually("the second gateway forwards sessions", SLOW, || caller::open_echo(there).ok()).0;
         let passing =
             "sum(rate(warren_gateway_forwarded_total[10s])) > 0 and sum(warren_gateway_peer_sessions) > 0";
-        eventually("it is scraped", SLOW, || {
-            caller::open_echo(there).expect("it is passed on");
-            caller::round_trip(&mut held, b"it goes on").expect("it is passed on");
-            let found = self.prometheus.now(passing).expect("an expression");
+        eventually("the metrics are scraped", SLOW, || {
+            caller::open_echo(there).expect("the session is forwarded");
+            caller::round_trip(&mut held, b"it goes on").expect("the session is forwarded");
+            let found = self.prometheus.now(passing).expect("the expression is valid");
             (!found.is_empty()).then_some(())
         });
     }
 
-    /// Sends invalid data to both ports.
+    /// Sends plaintext HTTP to the TLS ports of the gateway and of an agent.
     pub(super) fn strangers(&mut self) {
         let peer = self.site.agents[0].process.address("peer");
         for address in [self.site.listen(), peer] {
@@ -211,10 +215,10 @@ impl Run {
                 let _ = socket.write_all(b"GET / HTTP/1.1\r\n\r\n");
             }
         }
-        hold("it is scraped", Duration::from_secs(5), || true);
+        hold("the metrics are scraped", Duration::from_secs(5), || true);
     }
 
-    /// Drops everything that the other members send to one member.
+    /// Drops all packets to one follower's peer port.
     pub(super) fn cut_off(&mut self) {
         let deaf = (self.site.leader() + 1) % 3;
         let peer = self.site.agents[deaf].process.address("peer");
@@ -226,21 +230,21 @@ impl Run {
         self.ends("WarrenAgentPartitioned");
     }
 
-    /// Freezes the leader until another member leads.
+    /// Repeatedly freezes the leader to force elections.
     pub(super) fn freeze_leaders(&mut self) {
         // Earlier elections must not count.
         let calm = "max(increase(warren_raft_leader_changes_total[60s])) < 1";
         self.prometheus.wait_for("earlier elections are past", calm, SLOW * 2);
         self.made = Instant::now();
         let unsteady = firing("WarrenFrequentLeaderChanges");
-        eventually("the leaders are noticed", SLOW * 2, || {
+        eventually("the leader change alert fires", SLOW * 2, || {
             let leader = self.site.leader();
             let leader = &self.site.agents[leader];
             leader.process.freeze();
             let another = format!("max(warren_raft_is_leader{{instance!=\"{}\"}}) == 1", leader.name);
-            self.prometheus.wait_for("another leads", &another, SLOW);
+            self.prometheus.wait_for("another agent is elected", &another, SLOW);
             leader.process.thaw();
-            let found = self.prometheus.now(&unsteady).expect("an expression");
+            let found = self.prometheus.now(&unsteady).expect("the expression is valid");
             (!found.is_empty()).then_some(())
         });
         self.fires("WarrenFrequentLeaderChanges");
@@ -255,10 +259,10 @@ impl Run {
         self.made = Instant::now();
         let mut edits = 0;
         let firing = firing("WarrenSlowDisk");
-        eventually("the slow disk is noticed", SLOW, || {
+        eventually("the slow disk alert fires", SLOW, || {
             edits += 1;
             self.site.resource(&format!("slow-{edits}"), target::echo());
-            let found = self.prometheus.now(&firing).expect("an expression");
+            let found = self.prometheus.now(&firing).expect("the expression is valid");
             (!found.is_empty()).then_some(())
         });
         self.fires("WarrenSlowDisk");
@@ -270,8 +274,7 @@ impl Run {
         }
     }
 
-    /// Makes the gateway issue certificates for only a minute, and repairs this later. Agents renew theirs at
-    /// half of that time.
+    /// Temporarily reduces the lifetime of agent certificates to one minute. Agents renew after half of that.
     pub(super) fn shorten_certificates(&mut self) {
         self.configure_gateway("certificate_lifetime: 1m\n");
         self.site.add_agent("agent-5", &[]);
@@ -302,7 +305,7 @@ impl Run {
         self.site.restart_gateway();
     }
 
-    /// Adds a member of another version, if there is a program for it.
+    /// Adds an agent of another version if `WARREN_OLD_BIN` is set.
     pub(super) fn mix_versions(&mut self) {
         let Some(place) = other_version() else { return };
         self.made = Instant::now();

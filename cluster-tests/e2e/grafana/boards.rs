@@ -1,4 +1,4 @@
-//! The dashboards' expressions, as Grafana would send them.
+//! Extracts the PromQL expressions from dashboards and expands their variables as Grafana would.
 
 use std::{fs, path::Path};
 
@@ -12,12 +12,12 @@ pub(crate) struct Query {
     pub(crate) title: String,
     /// The panel's id.
     pub(crate) id: Option<u64>,
-    /// The format of the series' names.
+    /// The panel's legend format.
     pub(crate) legend: String,
     pub(crate) expr: String,
 }
 
-/// All expressions of a dashboard. Each variable is replaced by "all".
+/// Returns all queries of a dashboard, with every variable set to "All".
 pub(crate) fn queries(board: &Path, range: &str) -> Vec<Query> {
     let text = fs::read_to_string(board).expect("a dashboard can be read");
     let json: Value = serde_json::from_str(&text).expect("a dashboard is JSON");

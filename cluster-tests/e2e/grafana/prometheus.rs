@@ -26,7 +26,7 @@ scrape_configs:
     file_sd_configs: [{files: [agents.json], refresh_interval: 1s}]
 ";
 
-/// The rules' time windows, and the shorter ones used here, so that past events soon stop counting.
+/// Shorter replacements for the rules' range windows, so that alerts resolve quickly.
 const WINDOWS: [(&str, &str); 6] = [
     ("[5m]", "[15s]"),
     ("[10m]", "[80s]"),
@@ -47,13 +47,13 @@ pub(crate) struct Prometheus {
 #[derive(Debug)]
 pub(crate) struct Series {
     pub(crate) labels: Value,
-    /// Seconds and values.
+    /// Pairs of Unix time in seconds and value.
     pub(crate) samples: Vec<(f64, f64)>,
 }
 
 impl Prometheus {
-    /// Starts Prometheus with these rules. The rules wait only `pending` before they fire, and use short time
-    /// windows.
+    /// Starts Prometheus with the given rule file, after shortening its range windows and setting every `for`
+    /// to `pending`.
     pub(crate) fn start(rules: &Path, pending: &str) -> Self {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let write = |name: &str, text: &str| {
@@ -78,7 +78,7 @@ impl Prometheus {
         Self { address, dir, _server: server }
     }
 
-    /// Scrapes these targets from now on, each with its own name.
+    /// Replaces the scrape targets of `job`. Each target is an instance name and an address.
     pub(crate) fn scrape(&self, job: &str, targets: &[(String, SocketAddr)]) {
         let targets: Vec<_> = targets
             .iter()
@@ -90,13 +90,13 @@ impl Prometheus {
         fs::rename(&beside, &file).expect("a temporary directory can be written");
     }
 
-    /// The current result of an expression. An error has Prometheus' own message.
+    /// Runs an instant query. The error is the message from Prometheus.
     pub(crate) fn now(&self, expr: &str) -> Result<Vec<Value>, String> {
         let data = self.ask(&format!("/api/v1/query?query={}", encoded(expr)))?;
         Ok(data["result"].as_array().cloned().unwrap_or_default())
     }
 
-    /// The results of an expression since `from`, second by second.
+    /// Runs a range query from `from` until now, with a step of one second.
     pub(crate) fn since(&self, from: SystemTime, expr: &str) -> Result<Vec<Series>, String> {
         let seconds = |time: SystemTime| time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         let (start, end) = (seconds(from), seconds(SystemTime::now()));
@@ -113,9 +113,9 @@ impl Prometheus {
         });
     }
 
-    /// Name and expression of each loaded rule.
+    /// Returns the name and expression of each loaded rule.
     pub(crate) fn rules(&self) -> Vec<(String, String)> {
-        let loaded = self.ask("/api/v1/rules").expect("Prometheus tells its rules");
+        let loaded = self.ask("/api/v1/rules").expect("Prometheus lists its rules");
         let groups = loaded["groups"].as_array().into_iter().flatten();
         let rules = groups.flat_map(|group| group["rules"].as_array().into_iter().flatten());
         let words = |value: &Value| value.as_str().unwrap_or_default().to_owned();
@@ -145,13 +145,12 @@ impl Series {
     }
 }
 
-/// Complaints about a process's metrics by Prometheus' conventions for names, units and help. Empty if there
-/// are none.
+/// Runs `promtool check metrics` on `metrics` and returns its findings, or an empty string if there are none.
 pub(crate) fn lint(metrics: &str) -> String {
     let mut promtool = Command::new("promtool");
     promtool.args(["check", "metrics"]).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut promtool = promtool.spawn().expect("promtool is installed");
-    let mut input = promtool.stdin.take().expect("it is piped");
+    let mut input = promtool.stdin.take().expect("the stream is piped");
     input.write_all(metrics.as_bytes()).expect("promtool reads");
     drop(input);
     let output = promtool.wait_with_output().expect("promtool ends");
@@ -160,7 +159,7 @@ pub(crate) fn lint(metrics: &str) -> String {
     told
 }
 
-/// Uses HTTP/1.0, so that the answer is not sent in chunks.
+/// Returns the response body of a GET request. Uses HTTP/1.0 to avoid chunked encoding.
 fn get(address: SocketAddr, path: &str) -> io::Result<String> {
     let mut socket = caller::connect(address)?;
     write!(socket, "GET {path} HTTP/1.0\r\nhost: prometheus\r\n\r\n")?;

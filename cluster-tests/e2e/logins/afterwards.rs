@@ -1,4 +1,4 @@
-//! What a session costs once its caller is logged in, beside one of a plain resource.
+//! Compares throughput and memory use after login between a PostgreSQL resource and a TCP resource.
 
 use std::{
     process::{Command, Stdio},
@@ -17,7 +17,8 @@ const SESSIONS: u32 = 250;
 
 type Measure = fn(&mut Site, &Way) -> f64;
 
-/// Prints both ways side by side; they take turns. Both ends are on this machine, so a session costs what the processors have to do.
+/// Measures both endpoints alternately and prints the medians. No latency is added, so the results are
+/// CPU-bound.
 pub(super) fn compare(site: &mut Site, [plain, login]: [&Way; 2]) {
     client("pgbench", plain, &["-i", "-q"]).output().expect("pgbench is installed");
     let measures: [(&str, &str, Measure); 3] = [
@@ -57,8 +58,8 @@ fn copies(_: &mut Site, way: &Way) -> f64 {
     f64::from(BULK_MB) / begun.elapsed().as_secs_f64()
 }
 
-/// What gateway and agent hold for many sessions that have said something and are still. Both begin anew: a process keeps memory
-/// that it has used before.
+/// Returns the combined gateway and agent memory per idle session, in kB. Restarts both first, because a
+/// process reuses memory that it has freed.
 fn memory(site: &mut Site, way: &Way) -> f64 {
     site.kill_gateway();
     site.restart_gateway();
@@ -73,13 +74,13 @@ fn memory(site: &mut Site, way: &Way) -> f64 {
     let before = held();
     let sleep = format!("SELECT pg_sleep({SECONDS})");
     let script = tempfile::NamedTempFile::new().expect("a temporary file");
-    std::fs::write(&script, sleep).expect("a file of our own");
+    std::fs::write(&script, sleep).expect("the temporary file is writable");
     let (count, file) = (SESSIONS.to_string(), crate::server::path(script.path()));
     let args = ["-n", "-f", file, "-t", "1", "-c", &count];
     let mut sleepers = client("pgbench", way, &args).spawn().expect("pgbench is installed");
     hold("all of them sleep", Duration::from_secs(4), || true);
     let each = held().saturating_sub(before) / u64::from(SESSIONS);
-    assert!(sleepers.wait().expect("our own child").success());
+    assert!(sleepers.wait().expect("the child can be waited for").success());
     each as f64 / 1e3
 }
 

@@ -25,13 +25,12 @@ const RESOURCES: usize = 1_000;
 const MEASURED: Duration = Duration::from_secs(3);
 const EDITED_WITHIN: Duration = Duration::from_secs(10);
 const MEMBERS: usize = 3;
-/// Callers of each resource of the other groups. Each opens a new session as soon as its last one has an
-/// answer.
+/// Number of callers per resource of the other groups. Each opens sessions back to back.
 const CALLERS: usize = 1;
 /// Sessions that the greedy group's callers try to hold open.
 const HELD: usize = 6_000;
 
-/// The other groups' opens in some time.
+/// Session open latencies of the other groups over a measurement period.
 #[derive(Debug, Default)]
 struct Served {
     took: Vec<Duration>,
@@ -54,12 +53,12 @@ impl Served {
     }
 }
 
-/// Measures rounds without and with the load of a greedy group. That group's agents are numbered
-/// from `first`. `called` are resources of the other groups, whose agents are `others`.
+/// Measures session opens with and without load from a greedy group, whose agents are numbered from `first`.
+/// `targets` are the resources of the other groups, and `others` are their agents.
 pub(super) fn compare(site: &Site, first: usize, called: &[SocketAddr], others: &[Herd], rounds: usize) {
     let herd = found(site, first, MEMBERS);
-    // The groups must share only the gateway. So agents run on another CPU than the gateway. There, the
-    // greedy group's agents get only the time that the others leave, as if each group had its own machines.
+    // The groups should compete only for the gateway. Pin the agents to a separate CPU, and give the greedy
+    // group's agents idle priority there, as if each group had its own machines.
     let last = std::thread::available_parallelism().map_or(0, |cpus| cpus.get() - 1);
     for process in [std::process::id(), site.gateway.id()] {
         told(
@@ -74,7 +73,7 @@ pub(super) fn compare(site: &Site, first: usize, called: &[SocketAddr], others: 
     told("chrt", &["--idle", "--all-tasks", "--pid", "0"], herd.id());
     let port = fill(site, GREEDY);
     let (mut alone, mut beside) = (Served::default(), Served::default());
-    // A machine that others share has slow seconds. These decide the p99 of all rounds together, but not the median round.
+    // Also report the median round, because brief stalls on a shared machine dominate the overall p99.
     let (mut rates, mut p99s) = (Vec::new(), Vec::new());
     for round in 1..=rounds {
         let before = measure(called);
@@ -101,7 +100,7 @@ pub(super) fn compare(site: &Site, first: usize, called: &[SocketAddr], others: 
     println!("median of the rounds: {rate:+.1} % opens, {p99:+.1} % p99");
 }
 
-/// By how much opens per second and p99 have changed, percent.
+/// Returns the change in opens per second and in p99 latency, both in percent.
 fn changes(alone: &Served, beside: &Served) -> (f64, f64) {
     ((beside.rate() / alone.rate() - 1.0) * 100.0, (beside.p99().div_duration_f64(alone.p99()) - 1.0) * 100.0)
 }
@@ -117,7 +116,7 @@ fn compared(alone: &Served, beside: &Served) -> String {
     )
 }
 
-/// Changes how the system schedules a process.
+/// Runs `taskset` or `chrt` on a process.
 fn told(program: &str, args: &[&str], process: u32) {
     let told = Command::new(program).args(args).arg(process.to_string()).output();
     assert!(told.is_ok_and(|told| told.status.success()), "{program} schedules a process");
@@ -131,13 +130,13 @@ fn found(site: &Site, first: usize, members: usize) -> Herd {
     fs::write(&tokens, token).expect("the site's directory can be written");
     let mut herd = Herd::start(&site.url(), &site.ca(), &tokens, &dir, first, members);
     let members = u64::try_from(members).expect("a count");
-    eventually("it has its tunnels", Duration::from_secs(120), || {
+    eventually("the greedy group is connected", Duration::from_secs(120), || {
         (herd.counts().tunnels == 2 * members).then_some(())
     });
     herd
 }
 
-/// Gives the group the largest allowed number of resources. Returns the port of one that answers.
+/// Gives the group the maximum number of resources, and returns the address of one of them.
 fn fill(site: &Site, group: &str) -> SocketAddr {
     let echo = target::echo();
     let resources = (0..RESOURCES)
@@ -145,7 +144,7 @@ fn fill(site: &Site, group: &str) -> SocketAddr {
     let file = site.path("greedy.yaml");
     fs::write(&file, format!("resources:\n{}", resources.collect::<String>()))
         .expect("the site's directory can be written");
-    eventually("it takes a config", Duration::from_secs(60), || {
+    eventually("the group accepts the config", Duration::from_secs(60), || {
         let set = ["config", "set", "--group", group, "-f", &file.display().to_string()];
         (site.run(&set).code == 0).then_some(())
     });
@@ -158,7 +157,7 @@ fn fill(site: &Site, group: &str) -> SocketAddr {
     port
 }
 
-/// Opens sessions up to the gateway's limit for a group, `HELD` at most.
+/// Opens sessions until the gateway's per-group limit or `MAX_HELD_SESSIONS` is reached.
 fn hold_sessions(port: SocketAddr) -> Vec<TcpStream> {
     (0..HELD).map_while(|_| caller::open_echo(port).ok()).map(|(session, _)| session).collect()
 }
