@@ -13,13 +13,13 @@ struct Args {
     #[arg(long)]
     seed: Option<u64>,
     /// How long faults are begun, such as 90s, 10m, 1h
-    #[arg(long, default_value = "10m", value_parser = duration)]
+    #[arg(long, default_value = "10m", value_parser = parse_duration)]
     duration: Duration,
     /// Faults a minute
     #[arg(long, default_value_t = 12.0)]
     rate: f64,
     /// No fault lasts longer
-    #[arg(long, default_value = "12s", value_parser = duration)]
+    #[arg(long, default_value = "12s", value_parser = parse_duration)]
     hold: Duration,
 }
 
@@ -36,7 +36,7 @@ pub(crate) fn prove(args: impl Iterator<Item = String>) -> ExitCode {
     ExitCode::SUCCESS
 }
 
-fn duration(text: &str) -> Result<Duration, String> {
+fn parse_duration(text: &str) -> Result<Duration, String> {
     let told = || format!("invalid duration `{text}`: expected a value such as 90s, 10m or 1h");
     let unit = text.chars().last().ok_or_else(told)?;
     let seconds = match unit {

@@ -64,7 +64,7 @@ pub enum SetupError {
     RotationBegun,
     #[error("no CA rotation is in progress; start one with `--rotate-ca begin`")]
     NoRotation,
-    #[error("{}", early(*stage, *behind))]
+    #[error("{}", incomplete_rotation_message(*stage, *behind))]
     RotationEarly { stage: Stage, behind: usize },
     #[error("another process changed the keys at the same time; check the current state and try again")]
     Overtaken,
@@ -80,7 +80,7 @@ pub enum SetupError {
     Store(#[from] StoreError),
 }
 
-fn early(stage: Stage, behind: usize) -> String {
+fn incomplete_rotation_message(stage: Stage, behind: usize) -> String {
     let lost = match stage {
         Stage::Spreading => "all agents, because the new CA has not issued any certificates yet".to_owned(),
         Stage::Signing | Stage::Settled if behind == 1 => "1 agent".to_owned(),

@@ -38,7 +38,7 @@ pub(super) struct Kept {
     pub(super) root: Root,
     /// Incremented by each rotation step. An agent trusts the roots of the generation that issued its
     /// certificate.
-    #[serde(default = "first")]
+    #[serde(default = "initial_generation")]
     pub(super) generation: u64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) next: Option<Next>,
@@ -58,13 +58,13 @@ pub(super) struct Next {
     pub(super) signs: bool,
 }
 
-const fn first() -> u64 {
+const fn initial_generation() -> u64 {
     1
 }
 
 impl Kept {
     pub(super) fn new(root: Root) -> Self {
-        Self { root, generation: first(), next: None }
+        Self { root, generation: initial_generation(), next: None }
     }
 
     pub(super) fn read(text: &str) -> Result<Self, SetupError> {
