@@ -1,4 +1,4 @@
-//! A process as a machine without sockets.
+//! One side of the tunnel protocol: the state machines of a gateway or an agent, without sockets.
 
 use std::{collections::BTreeSet, time::Instant};
 
@@ -8,20 +8,20 @@ use warren_tunnel::{
     machine::{Bundle, Config, Event, Role, Tunnel, TunnelKey},
 };
 
-/// Most bytes in one batch.
+/// Maximum number of bytes that one `poll_transmit` call returns.
 pub(crate) const BATCH: usize = 128 * 1024;
 
-/// One process, as far as its bundle.
+/// A simulated gateway or agent: its tunnels, and the sessions that its application uses.
 pub(crate) struct End {
     config: Config,
     role: Role,
     pub(crate) bundle: Bundle,
     pub(crate) process: Budget,
-    /// Tunnels that the bundle may still hold.
+    /// Keys of the tunnels that may still be in the bundle.
     pub(crate) keys: Vec<TunnelKey>,
-    /// Opens that the application has not answered.
+    /// Incoming sessions that the application has not accepted or refused yet.
     pub(crate) offered: BTreeSet<u64>,
-    /// Sessions that the application holds.
+    /// Sessions that the application has not released yet.
     pub(crate) held: BTreeSet<u64>,
 }
 
@@ -38,7 +38,7 @@ impl End {
         }
     }
 
-    /// A tunnel before the exchange of hellos, and its hello.
+    /// Creates a tunnel that has not received the peer's hello yet, and returns it with its own hello frame.
     pub(crate) fn tunnel(&self, epoch: u64, now: Instant) -> (Tunnel, Frame) {
         let budget = self.process.child(self.config.budget);
         let mut tunnel = Tunnel::new(self.config.clone(), self.role, Hello::new(1, epoch, 0), budget, now);
@@ -69,10 +69,10 @@ impl End {
         }
         self.bundle.expire(now);
         let next = self.bundle.poll_expiry();
-        assert!(next.is_none_or(|at| at > now), "expire leaves something that is due");
+        assert!(next.is_none_or(|at| at > now), "an overdue timer remains after expiry");
     }
 
-    /// All new events. Forgets tunnels that have sent everything.
+    /// Returns all pending events, and removes closed tunnels.
     pub(crate) fn events(&mut self) -> Vec<Event> {
         let mut events = Vec::new();
         for key in self.keys.clone() {
@@ -87,7 +87,8 @@ impl End {
         events
     }
 
-    /// Sessions on tunnels, opens without an answer, waiting sessions, bytes held and bytes of window growth.
+    /// Returns the counters that must reach zero: active, unanswered and parked sessions, buffered bytes, and
+    /// bytes of window growth.
     pub(crate) fn left(&self) -> [usize; 5] {
         let tunnels = || self.bundle.tunnels().map(|(_, tunnel)| tunnel);
         [

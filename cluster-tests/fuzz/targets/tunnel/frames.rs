@@ -1,12 +1,12 @@
-//! What must hold for any bytes that a peer sends as frames.
+//! The `tunnel_frames` target: feeds arbitrary bytes to the frame decoder.
 
 use bytes::{Bytes, BytesMut};
 use warren_tunnel::frame::{DecodeError, Decoder, Frame, encode};
 
 use super::pieces::cut;
 
-/// The result does not depend on how the stream is cut, an error stays, and decoded frames can be encoded and
-/// decoded again. The bytes may differ: additions of later versions are lost.
+/// Checks that decoding does not depend on how the stream is split, that errors are permanent, and that
+/// decoded frames survive a round trip. The bytes may differ, because unknown extensions are dropped.
 pub(crate) fn check(input: &[u8]) {
     let (stream, pieces) = cut(input);
     let (whole, fault) = decode([stream]);
@@ -30,7 +30,7 @@ fn decode<'a>(pieces: impl IntoIterator<Item = &'a [u8]>) -> (Vec<Frame>, Option
                 Ok(Some(frame)) => frames.push(frame),
                 Ok(None) => break,
                 Err(error) => {
-                    assert_eq!(decoder.next_frame().as_ref(), Err(&error), "an error stays");
+                    assert_eq!(decoder.next_frame().as_ref(), Err(&error), "errors are permanent");
                     return (frames, Some(error));
                 }
             }
@@ -47,7 +47,7 @@ fn encoded(frames: &[Frame]) -> BytesMut {
     out
 }
 
-/// Joins consecutive data, because a data frame is given out in the parts in which it arrived.
+/// Merges consecutive data frames, because the decoder yields a payload in the chunks in which it arrived.
 fn joined(frames: Vec<Frame>) -> Vec<Frame> {
     let mut out: Vec<Frame> = Vec::new();
     for frame in frames {

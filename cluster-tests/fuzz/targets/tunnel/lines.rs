@@ -1,4 +1,4 @@
-//! What is on its way between two sides.
+//! A simulated connection between a gateway and an agent.
 
 use std::{collections::VecDeque, time::Instant};
 
@@ -7,22 +7,22 @@ use warren_tunnel::{frame::Decoder, machine::TunnelKey};
 
 use super::ends::{BATCH, End};
 
-/// Most bytes on a line. Beyond that its sender has to wait, too.
+/// Maximum number of bytes in flight in one direction. Beyond that, the sender is blocked.
 const IN_FLIGHT_MAX: usize = 256 * 1024;
 
-/// One tunnel: what is on its way to its gateway, and to its agent.
+/// One tunnel's connection, as a pipe to the gateway and a pipe to the agent.
 pub(crate) struct Line {
     pub(crate) gateway: Inlet,
     pub(crate) agent: Inlet,
 }
 
-/// Where the bytes of one direction arrive.
+/// One direction of a connection, with the receiver's decoder.
 pub(crate) struct Inlet {
     pub(crate) key: TunnelKey,
     decoder: Decoder,
     pieces: VecDeque<Bytes>,
     in_flight: usize,
-    /// Bytes that are sent from now on do not arrive.
+    /// Whether newly sent bytes are dropped.
     pub(crate) broken: bool,
 }
 
@@ -31,14 +31,14 @@ impl Inlet {
         Self { key, decoder: Decoder::new(), pieces: VecDeque::new(), in_flight: 0, broken: false }
     }
 
-    /// Neither the bytes on their way arrive, nor those sent from now on.
+    /// Drops the bytes in flight and all that are sent later.
     pub(crate) fn break_off(&mut self) {
         self.pieces.clear();
         (self.in_flight, self.broken) = (0, true);
     }
 
-    /// Takes what the tunnel on the other side has to send, and passes the first `max` bytes on their way to
-    /// `to`; false when nothing moved. Neither side may report an error of the other.
+    /// Collects the output of `from`, and delivers up to `max` bytes to `to`. Returns whether anything was
+    /// sent or delivered. Panics on a protocol error.
     pub(crate) fn carry(
         &mut self,
         from: &mut End,
@@ -71,7 +71,7 @@ impl Inlet {
             moved = true;
             self.decoder.push(piece);
             while let Some(frame) = self.decoder.next_frame().expect("the peer's bytes are frames") {
-                to.bundle.handle_frame(self.key, frame, now).expect("the peer keeps to the protocol");
+                to.bundle.handle_frame(self.key, frame, now).expect("the peer follows the protocol");
             }
         }
         moved

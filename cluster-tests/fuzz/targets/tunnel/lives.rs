@@ -1,4 +1,4 @@
-//! Scripts to start fuzzing the machine from: runs of sessions and tunnels, and one for each frame of a peer.
+//! Seed scripts for the `tunnel_machine` and `tunnel_peer` targets.
 
 use warren_tunnel::frame::FrameType;
 
@@ -8,7 +8,7 @@ const GATEWAY: u8 = 0;
 const AGENT: u8 = 1;
 const CARRY_ALL: [u8; 1] = [20];
 
-/// For the target `machine`. The codes are those of its `step`.
+/// Returns the seeds of `tunnel_machine`. The opcodes are defined by that target's `step` method.
 pub(crate) fn machine() -> Vec<Seed> {
     let opened = [&open(0)[..], &CARRY_ALL, &ANSWER, &CARRY_ALL].concat();
     let written = [&opened[..], &write(GATEWAY, 5), &write(AGENT, 4)].concat();
@@ -45,12 +45,12 @@ pub(crate) fn machine() -> Vec<Seed> {
         ("too-long-without", [&written[..], &lost, &pass(7), &connect(1), &CARRY_ALL].concat()),
         ("recycled", [&written[..], &connect(1), &[29, 0, GATEWAY, 0], &CARRY_ALL].concat()),
         ("shut-down", [&written[..], &[29, 0, AGENT, 2], &CARRY_ALL].concat()),
-        // All bytes of the window were read while the session was on no tunnel.
+        // The whole window is read while the session has no tunnel.
         (
             "read-while-parked",
             [&opened[..], &write(GATEWAY, 7), &CARRY_ALL, &lost, &read(AGENT), &again].concat(),
         ),
-        // Cut after a resume that was never sent, on a tunnel that closes normally.
+        // The session is reset before its resume frame is sent, and then the tunnel closes normally.
         (
             "reset-behind-a-resume",
             [&opened[..], &lost, &connect(1), &[30, GATEWAY, 0, 29, 1, GATEWAY, 0], &CARRY_ALL].concat(),
@@ -61,7 +61,7 @@ pub(crate) fn machine() -> Vec<Seed> {
     lives.into_iter().map(named).collect()
 }
 
-/// For the target `peer`. The codes are those of its `step`.
+/// Returns the seeds of `tunnel_peer`. The opcodes are defined by that target's `step` method.
 pub(crate) fn peer() -> Vec<Seed> {
     const FIRST: u8 = 0;
     const SAY: u8 = 27;
@@ -130,7 +130,7 @@ fn lose(line: u8, side: u8) -> [u8; 3] {
     [26, line, side]
 }
 
-/// Lines 1 and 2, then 0: line 0 exists from the start.
+/// Replaces link 1 or 2. The opcode's argument indexes `[1, 2, 0]`, because link 0 exists from the start.
 fn connect(line: u8) -> [u8; 3] {
     [27, line - 1, 0]
 }

@@ -1,5 +1,7 @@
-//! Two processes with up to three tunnels between them, which break at any byte, while applications open,
-//! write, read and end sessions. Both sides follow the protocol, so neither may report an error of the other.
+//! The `tunnel_machine` target: simulates a gateway and an agent with up to three tunnels.
+//!
+//! Tunnels can break at any byte while applications open, write, read and close sessions. Both sides follow
+//! the protocol, so neither may report a protocol error.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,12 +24,13 @@ const SESSIONS_MAX: u64 = 24;
 const STEPS_MAX: usize = 400;
 const LENGTHS: [usize; 8] = [1, 16, 17, 100, 1000, 2049, 5000, 40_000];
 const TIMES_MS: [u64; 8] = [1, 20, 100, 500, 2_000, 4_000, 8_000, 40_000];
-/// Well below the time that sessions wait for a tunnel, because one side may start to wait before the other.
+/// The longest outage that sessions must survive. It is well below the resume timeout, because one side may
+/// start its timer before the other.
 const DARK_MAX: Duration = Duration::from_secs(20);
 const SIDES: [Side; 2] = [Side::Gateway, Side::Agent];
 
-/// Bytes arrive once and in order, a session that is not cut continues whatever happens to its tunnels, and
-/// at the end no memory is held.
+/// Checks that bytes arrive exactly once and in order, that sessions survive the loss of their tunnels, and
+/// that nothing leaks.
 pub(crate) fn check(input: &[u8]) {
     let mut script = Script(input);
     let mut world = World::new(&mut script);
@@ -55,9 +58,9 @@ struct World {
     epoch: u64,
     next_id: u64,
     sessions: BTreeMap<u64, Session>,
-    /// When all waiting bytes had last arrived.
+    /// When all pending bytes were last delivered over a healthy link.
     lit: Instant,
-    /// Something happened, or did not happen, that may end any session.
+    /// Whether a long outage or a shutdown allows any session to fail.
     all_excused: bool,
 }
 
@@ -65,7 +68,7 @@ struct World {
 struct Session {
     /// The gateway knows that the session is open.
     opened: bool,
-    /// The session was cut, or may be.
+    /// Whether this session is allowed to fail, because it was refused, reset or released early.
     excused: bool,
     from_gateway: Direction,
     from_agent: Direction,
@@ -161,7 +164,7 @@ impl World {
         self.watch();
     }
 
-    /// Makes a new tunnel. The one in its place breaks.
+    /// Creates a tunnel on the given link, and breaks the link's previous tunnel.
     fn connect(&mut self, line: usize, agent_first: bool) {
         self.lose(line, Side::Gateway);
         self.lose(line, Side::Agent);
@@ -169,8 +172,8 @@ impl World {
         let now = self.now;
         let (mut gateway, from_gateway) = self.gateway.tunnel(self.epoch, now);
         let (mut agent, from_agent) = self.agent.tunnel(self.epoch, now);
-        gateway.handle_frame(from_agent, now).expect("a good hello");
-        agent.handle_frame(from_gateway, now).expect("a good hello");
+        gateway.handle_frame(from_agent, now).expect("a valid hello");
+        agent.handle_frame(from_gateway, now).expect("a valid hello");
         let (gateway, agent) = if agent_first {
             let agent = self.agent.join(agent, now);
             (self.gateway.join(gateway, now), agent)
@@ -221,7 +224,7 @@ impl World {
         }
     }
 
-    /// Reads once; true when there was something.
+    /// Reads once, and returns whether any bytes were received.
     fn read(&mut self, side: Side, id: u64, max: usize) -> bool {
         let now = self.now;
         let received = self.end_at(side).bundle.recv(id, max, now);
@@ -259,7 +262,7 @@ impl World {
         end.held.remove(&id);
     }
 
-    /// One side sends a close.
+    /// Makes one side close a tunnel.
     fn close(&mut self, script: &mut Script<'_>) {
         let (line, side, now) = (script.pick(&[0, 1, 2]), script.pick(&SIDES), self.now);
         let reason = script.pick(&[CloseReason::Recycled, CloseReason::Fenced, CloseReason::Shutdown]);
@@ -268,7 +271,7 @@ impl World {
         self.end_at(side).act(key, now, |tunnel| tunnel.close(reason, "as the script says"));
     }
 
-    /// One side finds its connection broken. Bytes that it has sent may still arrive.
+    /// Makes one side detect a broken connection. Bytes that it has already sent may still arrive.
     fn lose(&mut self, line: usize, side: Side) {
         let now = self.now;
         let Some(inlet) = self.inlet(line, side) else { return };
@@ -280,7 +283,7 @@ impl World {
         }
     }
 
-    /// Moves bytes to `side`; false when nothing moved.
+    /// Delivers up to `max` bytes to `side`. Returns whether anything was sent or delivered.
     fn carry(&mut self, line: usize, side: Side, max: usize) -> bool {
         let Some(Line { gateway, agent }) = &mut self.lines[line] else { return false };
         match side {
@@ -289,7 +292,7 @@ impl World {
         }
     }
 
-    /// Moves all waiting bytes.
+    /// Delivers bytes until neither side has anything left to send.
     fn carry_all(&mut self) {
         for _ in 0..10_000 {
             let mut moved = false;
@@ -305,7 +308,7 @@ impl World {
                 return;
             }
         }
-        panic!("the ends never stop talking");
+        panic!("the endpoints never stop sending");
     }
 
     fn pass(&mut self, time: Duration) {
@@ -327,7 +330,7 @@ impl World {
         match event {
             Event::Incoming { session, .. } => {
                 let new = self.agent.offered.insert(session);
-                assert!(new && !self.agent.held.contains(&session), "session {session} came twice");
+                assert!(new && !self.agent.held.contains(&session), "session {session} was offered twice");
             }
             Event::Opened { session, result: OpenResult::Ok, .. } => {
                 let before = std::mem::replace(&mut self.session(session).opened, true);
@@ -356,7 +359,7 @@ impl World {
         }
     }
 
-    /// A session that an application holds may be gone only when it was cut.
+    /// Asserts that the session was allowed to disappear.
     fn check_gone(&mut self, side: Side, id: u64) {
         let all_excused = self.all_excused;
         let session = self.session(id);
@@ -364,7 +367,7 @@ impl World {
         assert!(excused, "session {id} is gone at {side:?}");
     }
 
-    /// All moves again: then every session ends normally.
+    /// Repairs the network, finishes every session, and checks that all data arrived.
     fn heal(&mut self) {
         for line in (0..LINES).filter(|line| !self.is_whole(*line)).collect::<Vec<_>>() {
             self.lose(line, Side::Gateway);
@@ -406,7 +409,7 @@ impl World {
         assert_eq!((self.gateway.left(), self.agent.left()), ([0; 5], [0; 5]));
     }
 
-    /// Without tunnels, nothing at all is left.
+    /// Breaks all tunnels, and checks that no state remains.
     fn end(&mut self) {
         for side in SIDES {
             let now = self.now;
@@ -431,7 +434,7 @@ impl World {
         self.from(side, id).finished && self.from(side.other(), id).end_seen
     }
 
-    /// A session that an application holds, and on which side.
+    /// Picks a side, and one of the sessions that its application holds.
     fn held(&mut self, script: &mut Script<'_>) -> Option<(Side, u64)> {
         let side = script.pick(&SIDES);
         Some((side, nth(&self.end_at(side).held, script.byte())?))
@@ -456,7 +459,7 @@ impl World {
         self.sessions.get_mut(&id).expect("a session that was opened")
     }
 
-    /// What `side` writes.
+    /// Returns the direction of the session in which `side` writes.
     fn from(&mut self, side: Side, id: u64) -> &mut Direction {
         let session = self.session(id);
         match side {

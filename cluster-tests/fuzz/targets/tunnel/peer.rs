@@ -1,4 +1,4 @@
-//! One process whose peer sends anything, in well-formed frames, on up to two tunnels.
+//! The `tunnel_peer` target: a hostile peer sends arbitrary well-formed frames on up to two tunnels.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,8 +25,8 @@ const IDS: [u64; 8] = [1, 2, 3, 4, 5, 6, 7, u64::MAX];
 const LENGTHS: [usize; 6] = [1, 16, 500, 4096, 5000, 40_000];
 const TIMES_MS: [u64; 6] = [1, 100, 2_000, 4_000, 8_000, 40_000];
 
-/// When a peer breaks the protocol, only its tunnel ends. The frames of this side stay well-formed, its
-/// memory and its queues stay bounded, and at the end no memory is held.
+/// Checks that a protocol violation closes the offending tunnel, that the tested side's output stays well
+/// formed, that its queues stay bounded, and that nothing leaks.
 pub(crate) fn check(input: &[u8]) {
     let mut script = Script(input);
     let mut world = World::new(&mut script);
@@ -45,7 +45,7 @@ struct World {
     role: Role,
     config: Config,
     end: End,
-    /// The right offsets, sent and received, so that many frames of the peer make sense.
+    /// The peer's correct offset for each session, so that most generated frames are valid.
     said: BTreeMap<u64, u64>,
     heard: BTreeMap<u64, u64>,
     ids: BTreeSet<u64>,
@@ -99,7 +99,7 @@ impl World {
             }
             20..22 => {
                 let (id, len) = (script.pick(&IDS), script.pick(&LENGTHS));
-                // The other target checks whether the bytes are accepted.
+                // The `tunnel_machine` target checks the result of sending.
                 let _ = self.end.bundle.send(id, &mut pattern(0, 0, len));
             }
             22..24 => {
@@ -136,7 +136,7 @@ impl World {
         }
     }
 
-    /// A tunnel whose peer names `epoch`, which may belong to a former tunnel.
+    /// Adds a tunnel with the given `epoch`, which an earlier tunnel may have used.
     fn connect(&mut self, epoch: u64) {
         let peer = match self.role {
             Role::Agent => Role::Gateway,
@@ -144,7 +144,7 @@ impl World {
         };
         let (_, hello) = End::new(self.config.clone(), peer).tunnel(epoch, self.now);
         let (mut tunnel, _) = self.end.tunnel(epoch, self.now);
-        tunnel.handle_frame(hello, self.now).expect("a good hello");
+        tunnel.handle_frame(hello, self.now).expect("a valid hello");
         self.end.join(tunnel, self.now);
     }
 
@@ -155,7 +155,7 @@ impl World {
             OpenRequest::echo,
             OpenRequest::control,
         ])();
-        // No id is used twice. The machine has to refuse all else that is wrong.
+        // The application never reuses an ID. The state machine must reject every other mistake.
         if self.ids.insert(id) && self.end.bundle.open(key, id, request, self.now).is_ok() {
             self.end.held.insert(id);
         }
@@ -164,11 +164,11 @@ impl World {
     fn hear(&mut self, key: TunnelKey, frame: Frame) {
         if let Err(error) = self.end.bundle.handle_frame(key, frame, self.now) {
             let ended = self.end.bundle.tunnel(key).is_none_or(Tunnel::is_ended);
-            assert!(ended, "goes on after: {error:?}");
+            assert!(ended, "the tunnel is still open after {error:?}");
         }
     }
 
-    /// Some frame, more often than not one that makes sense.
+    /// Generates a frame, which is usually valid.
     fn frame(&mut self, script: &mut Script<'_>) -> Frame {
         let (session, detail) = (script.pick(&IDS), "said the peer".to_owned());
         match script.pick(FrameType::ALL) {
@@ -236,12 +236,12 @@ impl World {
         bend(script, self.heard.get(&session).copied().unwrap_or(0))
     }
 
-    /// Lets this side send everything: valid frames, and not without end.
+    /// Drains the tested side's output, and checks that it is well formed and finite.
     fn say_all(&mut self) {
         for key in self.end.keys.clone() {
             let mut decoder = Decoder::new();
             for round in 0.. {
-                assert!(round < 1000, "the end never stops talking");
+                assert!(round < 1000, "the endpoint never stops sending");
                 let mut batch: Vec<Bytes> = Vec::new();
                 if self.end.bundle.poll_transmit(key, self.now, 16 * 1024, &mut batch) == 0 {
                     break;
@@ -278,7 +278,7 @@ impl World {
         }
     }
 
-    /// All sessions are released: then nothing is left.
+    /// Breaks all tunnels, releases all sessions, and checks that no state remains.
     fn end(&mut self) {
         for key in self.end.keys.clone() {
             self.end.act(key, self.now, |tunnel| tunnel.lost("the end"));
@@ -295,7 +295,7 @@ impl World {
     }
 }
 
-/// Mostly the right offset; otherwise one nearby or far away.
+/// Usually returns the correct offset, and sometimes a wrong one.
 fn bend(script: &mut Script<'_>, right: u64) -> u64 {
     match script.byte() % 16 {
         0..12 => right,

@@ -1,12 +1,12 @@
-//! How an input is read: where its stream is cut, then the stream.
+//! Splits a fuzzer's input into the chunks that a decoder receives.
 
-/// Splits an input into its stream and the lengths of the pieces that it arrives in.
+/// Returns the input's stream, both whole and split into chunks.
 ///
 /// ```text
 /// [count of lengths, modulo 8] [lengths, one byte each] [stream …]
 /// ```
-/// The lengths are used in turn; 255 means all remaining bytes. Without lengths, the stream arrives as a
-/// whole. A length of 0 is an empty piece; when all are 0, the stream arrives as a whole, too.
+/// The lengths repeat in a cycle. A length of 255 takes all remaining bytes, and 0 yields an empty chunk. If
+/// there is no nonzero length, the stream is one chunk.
 pub(crate) fn cut(input: &[u8]) -> (&[u8], Vec<&[u8]>) {
     let Some((count, rest)) = input.split_first() else { return (&[], vec![]) };
     let (lengths, stream) = rest.split_at(usize::from(count % 8).min(rest.len()));

@@ -1,10 +1,10 @@
-//! How an input is read as a script: one choice at a time.
+//! Reads a fuzzer's input as a sequence of choices.
 
 use std::sync::LazyLock;
 
 use bytes::Bytes;
 
-/// The rest of an input. At its end every choice is the first one.
+/// The unread part of an input. Once it is empty, every choice selects the first option.
 #[derive(Debug)]
 pub(crate) struct Script<'a>(pub(crate) &'a [u8]);
 
@@ -29,8 +29,8 @@ impl Script<'_> {
     }
 }
 
-/// Bytes `from..from + len` of the stream `name`. Streams differ from each other, and so do near and far
-/// places of one stream.
+/// Returns `len` bytes of a deterministic payload, starting at `offset`. The bytes differ between streams and
+/// between offsets, so misdelivered data is detected.
 pub(crate) fn pattern(name: u64, from: u64, len: usize) -> Bytes {
     const PERIOD: usize = 65_521;
     static STREAM: LazyLock<Bytes> = LazyLock::new(|| {

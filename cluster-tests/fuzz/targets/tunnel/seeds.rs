@@ -1,4 +1,4 @@
-//! Inputs to start fuzzing from: one of each kind, boundaries, cuts, and one of each fault.
+//! Seeds for the decoder targets: every frame type, boundary values, and every kind of malformed input.
 
 use std::time::Duration;
 
@@ -13,8 +13,7 @@ use warren_tunnel::{
 
 use super::Seed;
 
-/// Every frame whole and in bytes, all in a row, every kind of malformed frame, and additions of a later
-/// version.
+/// Returns the seeds of `tunnel_frames`. Their names and bytes are pinned in the upgrade baseline.
 pub(crate) fn frames() -> Vec<Seed> {
     let one_of_each = one_of_each();
     assert_eq!(
@@ -44,7 +43,7 @@ pub(crate) fn frames() -> Vec<Seed> {
     seeds
 }
 
-/// Messages, fragments, masks and control frames on both sides, and every kind of malformed frame.
+/// Returns the seeds of `tunnel_websocket`. Their names and bytes are pinned in the upgrade baseline.
 pub(crate) fn websocket() -> Vec<Seed> {
     let mut seeds = Vec::new();
     for (name, side) in [("client", Side::Client), ("server", Side::Server)] {
@@ -163,7 +162,7 @@ fn malformed_frames() -> Vec<(&'static str, Vec<u8>)> {
     ]
 }
 
-/// What a later version may send to this one.
+/// Returns frames with unknown types, codes or extensions, as a future version may send them.
 fn later_frames() -> Vec<(&'static str, Vec<u8>)> {
     let longer = |frame: &Frame, more: &[u8]| {
         let bytes = wire([frame]);
@@ -185,7 +184,7 @@ fn later_frames() -> Vec<(&'static str, Vec<u8>)> {
     ]
 }
 
-/// A frame of any type.
+/// Encodes a frame with an arbitrary type code and payload.
 fn payload(kind: u8, session: u8, payload: &[u8]) -> Vec<u8> {
     let mut bytes = vec![kind, 0, 0, 0, 0, 0, 0, payload.len() as u8, 0, 0, 0, 0, 0, 0, 0, session];
     bytes.extend_from_slice(payload);

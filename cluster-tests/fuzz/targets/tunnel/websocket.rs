@@ -1,18 +1,18 @@
-//! What must hold for any bytes that a peer sends as WebSocket frames.
+//! The `tunnel_websocket` target: feeds arbitrary bytes to the WebSocket decoder (RFC 6455, section 5).
 
 use bytes::{BufMut, BytesMut};
 use warren_tunnel::websocket::{Decoder, Item, Opcode, Side, WebSocketError, encode_header};
 
 use super::pieces::cut;
 
-/// Longest message that the check itself sends.
+/// Maximum message size when re-encoding, in bytes.
 const MESSAGE: usize = 1000;
 
-/// The result does not depend on how the stream is cut, an error stays, and decoded items can be encoded
-/// again, masked or not.
+/// Checks that decoding does not depend on how the stream is split, that errors are permanent, and that
+/// decoded items survive a round trip with any masking key.
 ///
 /// ```text
-/// [1: decode at the client] [where to cut, and the stream]
+/// [1: decode as the client] [chunk lengths, then the stream]
 /// ```
 pub(crate) fn check(input: &[u8]) {
     let Some((side, rest)) = input.split_first() else { return };
@@ -30,7 +30,7 @@ pub(crate) fn check(input: &[u8]) {
     }
 }
 
-/// The items, with consecutive payload joined.
+/// Decodes the chunks, and merges consecutive payloads.
 fn decode<'a>(side: Side, pieces: impl IntoIterator<Item = &'a [u8]>) -> (Vec<Item>, Option<WebSocketError>) {
     let mut decoder = Decoder::new(side);
     let mut items: Vec<Item> = Vec::new();
@@ -44,7 +44,7 @@ fn decode<'a>(side: Side, pieces: impl IntoIterator<Item = &'a [u8]>) -> (Vec<It
                 (Ok(Some(item)), _) => items.push(item),
                 (Ok(None), _) => break,
                 (Err(error), _) => {
-                    assert_eq!(decoder.next_item(), Err(error), "an error stays");
+                    assert_eq!(decoder.next_item(), Err(error), "errors are permanent");
                     return (items, Some(error));
                 }
             }
