@@ -1,13 +1,15 @@
-//! HTTP applications that callers reach under another host and port than their own.
+//! Reverse proxying of HTTP applications, which callers reach at another host and port than their own.
 //!
 //! ```text
-//! caller                 front (gateway)                      end (agent)                  application
+//! caller                   gateway                            agent                        application
 //!   │ GET /a, its token ──▶ │ one session for this request ──▶ │ GET /a, the site's secret ──▶ │
 //!   │ Host: gateway:18080   │ Host: erp.corp                   │                               │
 //!   │ ◀── Location: /b ──── │ ◀─────────────────────────────── │ ◀ Location: http://erp.corp/b │
 //! ```
-//! Applications refuse requests whose `Host` and `Origin` are not theirs, and name themselves in redirects. So [`Faces`] turns both
-//! around. Each request is balanced by itself. One that [`may_repeat`] goes to another member when its member is lost.
+//!
+//! Applications reject a foreign `Host` or `Origin`, and put their own origin in redirects, so [`Faces`] rewrites
+//! both directions. Each request is load balanced separately. If its agent fails and [`may_repeat`] allows it,
+//! the request is retried on another.
 
 use hyper::{
     HeaderMap, Method, Version,
@@ -32,19 +34,20 @@ pub use faces::{Faces, Origin};
 pub use request_head::Caller;
 pub use untrusted::{is_refused_method, remove_alike, remove_untrusted_headers};
 
-/// Protocols of callers in TLS.
+/// The ALPN protocol IDs offered to callers.
 pub const ALPN: [&str; 2] = ["h2", "http/1.1"];
-/// Headers of a request or an answer between gateway, agent and application. Callers may send a hundred, and some are added.
+/// Maximum number of headers in a message between gateway, agent and application. Callers may send 100, and
+/// Warren adds some.
 pub const HEADERS_MAX: usize = 256;
-/// Names the caller to the application.
+/// The header that tells the application the caller's name.
 pub const CALLER: HeaderName = HeaderName::from_static("warren-caller");
 
-/// What the agent must know before it reads the request.
+/// The session preface, which tells the agent how to send the request that follows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Preface {
-    /// The application must be spoken to by HTTP/2, as gRPC needs it.
+    /// Whether the application must be reached over HTTP/2, as gRPC requires.
     pub is_http2: bool,
-    /// The request may be sent twice. So it may go over a connection that the application closes at this moment.
+    /// Whether the request is safe to retry, and can therefore use a pooled connection that might be closing.
     pub may_repeat: bool,
 }
 
@@ -63,27 +66,30 @@ impl Preface {
     }
 }
 
-/// Whether a request without a body may be sent twice, by RFC 9110.
+/// Returns whether a request without a body is safe to retry: it is idempotent (RFC 9110, section 9.2.2) and
+/// not an upgrade.
 pub fn may_repeat(head: &request::Parts) -> bool {
     let is_idempotent = [Method::GET, Method::HEAD, Method::OPTIONS, Method::PUT, Method::DELETE];
     is_idempotent.contains(&head.method) && !head.headers.contains_key(header::UPGRADE)
 }
 
-/// Whether it is a call of gRPC, which tells its result in trailers of HTTP/2. Browsers read trailers, too, but need none.
+/// Returns whether this is a gRPC call, which needs HTTP/2 trailers. `TE: trailers` does not show this,
+/// because browsers send it too.
 pub fn wants_http2(head: &request::Parts) -> bool {
     let content = head.headers.get(header::CONTENT_TYPE).map_or(&b""[..], HeaderValue::as_bytes);
     head.version == Version::HTTP_2 && content.starts_with(b"application/grpc")
 }
 
-/// Whether the request asks for another protocol on its connection, such as a WebSocket. With HTTP/2 as that protocol, its further
-/// requests would pass unread.
+/// Returns whether the request asks to switch protocols, for example to WebSocket. `h2c` does not count,
+/// because later requests would bypass inspection.
 pub fn wants_upgrade(headers: &HeaderMap) -> bool {
     headers.contains_key(header::UPGRADE)
         && lists(headers, &header::CONNECTION, "upgrade")
         && !lists(headers, &header::UPGRADE, "h2c")
 }
 
-/// Whether an application logs in the connection instead of the request. Nobody else may use such a connection.
+/// Returns whether the headers use NTLM or Negotiate. These authenticate the connection, so it must not be
+/// shared.
 pub fn binds_connection(headers: &HeaderMap) -> bool {
     let is_bound = |value: &HeaderValue| {
         let scheme = value.as_bytes().split(|byte| byte.is_ascii_whitespace()).next().unwrap_or_default();
@@ -102,7 +108,7 @@ fn words<'a>(headers: &'a HeaderMap, name: &HeaderName) -> impl Iterator<Item = 
     values.flat_map(|value| value.split(',')).map(str::trim)
 }
 
-/// Removes what concerns one connection only: a fixed list, and what `Connection` names.
+/// Removes hop-by-hop headers, including those that `Connection` names (RFC 9110, section 7.6.1).
 fn remove_connections_own(headers: &mut HeaderMap) {
     let named: Vec<HeaderName> =
         words(headers, &header::CONNECTION).filter_map(|name| name.parse().ok()).collect();

@@ -10,7 +10,7 @@ const HEAD_BYTES_MAX: usize = 8 * 1024;
 const HOP_BY_HOP: [&str; 4] = ["connection", "keep-alive", "proxy-authorization", "proxy-connection"];
 const SOCKS: u8 = 5;
 
-/// Which protocol the program speaks.
+/// The proxy protocol that a client uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Speaks {
     Socks,
@@ -18,6 +18,7 @@ pub enum Speaks {
 }
 
 impl Speaks {
+    /// Returns the reply that reports a successful connection.
     pub const fn yes(self) -> &'static [u8] {
         match self {
             // Granted, from 0.0.0.0:0.
@@ -26,6 +27,7 @@ impl Speaks {
         }
     }
 
+    /// Returns the reply that reports a failed connection. Only HTTP can carry the reason.
     pub fn no(self, why: &str) -> Vec<u8> {
         match self {
             // Host unreachable.
@@ -41,8 +43,12 @@ impl Speaks {
     }
 }
 
-/// The `HOST:PORT` that the program wants, and what the server gets first. `None` for an unsupported request, which has been answered where
-/// its protocol has an answer.
+/// Reads a proxy request. Returns the destination as `HOST:PORT`, the protocol, and any bytes to send to the
+/// server first. Returns `None` for an unsupported request, after sending an error if the protocol has one.
+///
+/// # Errors
+///
+/// Fails on an I/O error.
 pub async fn asked(
     socket: &mut (impl AsyncRead + AsyncWrite + Unpin),
 ) -> io::Result<Option<(String, Speaks, Vec<u8>)>> {
@@ -52,7 +58,7 @@ pub async fn asked(
     }
     let methods = socket.read_u8().await?;
     socket.read_exact(&mut vec![0; methods.into()]).await?;
-    // No login is needed: only this machine can connect.
+    // No authentication is required, because the port is meant for local clients.
     socket.write_all(&[SOCKS, 0]).await?;
     let mut head = [0; 4];
     socket.read_exact(&mut head).await?;
@@ -80,8 +86,8 @@ pub async fn asked(
     Ok(Some((format!("{host}:{port}"), Speaks::Socks, Vec::new())))
 }
 
-/// Reads a request's head byte by byte, since the bytes after it belong to the session. A request for a whole `http://` URL
-/// goes on to its server, as programs send it to a proxy that does not tunnel.
+/// Reads an HTTP proxy request: `CONNECT`, or any method with an absolute `http://` URL. Reads byte by byte,
+/// because the bytes after the head belong to the session.
 async fn connect(
     socket: &mut (impl AsyncRead + AsyncWrite + Unpin),
     first: u8,
@@ -136,7 +142,7 @@ fn is_printable(destination: &str) -> bool {
     destination.bytes().all(|byte| byte.is_ascii_graphic())
 }
 
-/// `shop.corp.:80` is the same server as `shop.corp:80`.
+/// Removes a trailing dot from the host in `HOST:PORT`.
 pub fn undotted(place: &str) -> String {
     place.rsplit_once(':').map_or_else(
         || place.to_owned(),

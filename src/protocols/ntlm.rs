@@ -1,11 +1,10 @@
-//! Logs in at servers that want NTLM, such as Windows' own web server. NTLMv2 only.
+//! The client side of NTLMv2 authentication (MS-NLMP), which servers such as IIS use.
 //!
 //! ```text
-//! agent ── negotiate ──▶ server
-//!       ◀─ challenge ───
-//!       ── proof ──────▶            the connection is logged in
+//! agent ── NEGOTIATE ─────▶ server
+//!       ◀─ CHALLENGE ──────
+//!       ── AUTHENTICATE ──▶          the connection is now authenticated
 //! ```
-//! Layouts and keys are those of Microsoft's document MS-NLMP, whose examples the tests use.
 
 use std::fmt;
 
@@ -16,13 +15,14 @@ use thiserror::Error;
 use zeroize::Zeroizing;
 
 const SIGNATURE: &[u8; 8] = b"NTLMSSP\0";
-/// Text in UTF-16, a name of the server in the challenge, NTLM, keys for signatures, and the second version's session keys.
+/// `NEGOTIATE_UNICODE`, `REQUEST_TARGET`, `NTLM`, `ALWAYS_SIGN`, `EXTENDED_SESSIONSECURITY` and `128`
+/// (MS-NLMP, section 2.2.2.5).
 const FLAGS: u32 = 0x1 | 0x4 | 0x200 | 0x8000 | 0x8_0000 | 0x2000_0000;
-/// Where the parts of a proof begin, after its fields, version and signature.
+/// Offset of the payload in an `AUTHENTICATE_MESSAGE`, after its fields, version and MIC.
 const PROOF_HEAD: usize = 88;
 const MIC_AT: usize = 72;
 
-/// Kinds of what a server says of itself.
+/// The `AvId` values of target information pairs (MS-NLMP, section 2.2.2.1).
 mod pair {
     pub(super) const END: u16 = 0;
     pub(super) const FLAGS: u16 = 6;
@@ -30,7 +30,7 @@ mod pair {
     pub(super) const TARGET: u16 = 9;
     pub(super) const BINDING: u16 = 10;
 }
-/// The proof is signed.
+/// The `MsvAvFlags` bit that announces a message integrity code (MIC).
 const IS_SIGNED: u32 = 2;
 
 /// Why a challenge cannot be answered.
@@ -40,7 +40,7 @@ pub enum NtlmError {
     Malformed,
 }
 
-/// As whom, and where to.
+/// The credentials and the server for an NTLM login.
 #[derive(Clone, Copy)]
 pub struct Login<'a> {
     /// `DOMAIN\user`, `user@domain` or `user`.
@@ -49,7 +49,7 @@ pub struct Login<'a> {
     pub password: &'a [u8],
     /// The application's host name.
     pub host: &'a str,
-    /// What ties the login to its TLS connection, see [`warren_net::tls::end_point`].
+    /// The TLS connection's `tls-server-end-point` channel binding (RFC 5929, section 4).
     pub end_point: Option<&'a [u8]>,
 }
 
@@ -59,7 +59,7 @@ impl fmt::Debug for Login<'_> {
     }
 }
 
-/// The first message.
+/// Returns the `NEGOTIATE_MESSAGE` (MS-NLMP, section 2.2.1.1).
 pub fn negotiate() -> Vec<u8> {
     let mut message = SIGNATURE.to_vec();
     for part in [1, FLAGS, 0, 0, 0, 0] {
@@ -68,7 +68,12 @@ pub fn negotiate() -> Vec<u8> {
     message
 }
 
-/// The answer to a server's challenge. `time` is in tenths of microseconds since 1601, and counts if the server tells none.
+/// Returns the `AUTHENTICATE_MESSAGE` for a challenge (MS-NLMP, sections 2.2.1.3 and 3.3.2). `time` is in
+/// units of 100 ns since 1601, and is used if the server sends no timestamp.
+///
+/// # Errors
+///
+/// Fails if the challenge is malformed.
 pub fn prove(login: Login<'_>, challenge: &[u8], random: [u8; 8], time: u64) -> Result<Vec<u8>, NtlmError> {
     let asked = Challenge::read(challenge).ok_or(NtlmError::Malformed)?;
     let (domain, user) = login.user.split_once('\\').unwrap_or(("", login.user));
@@ -82,7 +87,7 @@ pub fn prove(login: Login<'_>, challenge: &[u8], random: [u8; 8], time: u64) -> 
     let said = [&[1, 1, 0, 0, 0, 0, 0, 0], &time[..], &random, &[0; 4], &about, &[0; 4]].concat();
     let proof = signed(&*key, &[&asked.random, &said]);
     let session_key = Zeroizing::new(signed(&*key, &[&proof]));
-    // The older answer is empty, and so is the last field, a key of the client's own.
+    // The LM response is all zeros. The workstation and the encrypted session key are empty.
     let parts =
         [vec![0; 24], [&proof[..], &said].concat(), utf16(domain), utf16(user), Vec::new(), Vec::new()];
     let mut message = [&SIGNATURE[..], &3_u32.to_le_bytes()].concat();
@@ -105,7 +110,7 @@ struct Challenge<'a> {
     flags: u32,
     random: [u8; 8],
     time: Option<[u8; 8]>,
-    /// What the server says of itself: kinds and values.
+    /// The target information, as IDs and values.
     about: Vec<(u16, &'a [u8])>,
 }
 
@@ -134,13 +139,13 @@ impl<'a> Challenge<'a> {
         Some(Self { flags, random, time, about })
     }
 
-    /// The same as the client has to repeat it, with what the client adds.
+    /// Returns the server's target information with the client's flags, channel binding and target name.
     fn answered(&self, login: Login<'_>) -> Vec<u8> {
         let flags = self.about.iter().find(|(kind, _)| *kind == pair::FLAGS);
         let flags = flags.and_then(|(_, value)| (*value).try_into().ok()).map_or(0, u32::from_le_bytes);
         let binding = login.end_point.map_or([0; 16], |end_point| {
             let told = [b"tls-server-end-point:", end_point].concat();
-            // Two empty addresses go before it.
+            // The initiator and acceptor addresses are empty (RFC 2744, section 3.11).
             let length = u32::try_from(told.len()).unwrap_or_default().to_le_bytes();
             Md5::digest([&[0; 16], &length[..], &told].concat()).into()
         });
@@ -205,7 +210,7 @@ mod tests {
         assert_eq!(key, *b"\x0c\x86\x8a\x40\x3b\xfd\x7a\x93\xa3\x00\x1e\xf2\x2e\xf0\x2e\x3f");
         let challenge = challenge();
         let asked = Challenge::read(&challenge).unwrap();
-        // The document's client adds nothing to what the server says of itself.
+        // The specification's example adds nothing to the target information.
         let about = &challenge[56..];
         let said = [&[1, 1, 0, 0, 0, 0, 0, 0], &[0; 8][..], &[0xaa; 8], &[0; 4], about, &[0; 4]].concat();
         let proof = signed(&key, &[&asked.random, &said]);

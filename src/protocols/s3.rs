@@ -1,12 +1,13 @@
-//! Requests of programs that speak S3, such as AWS' own, to a folder.
+//! The parts of the S3 API for folders that the gateway and the agent share.
 //!
 //! ```text
-//! program                       gateway                        agent
-//!   │ GET /invoices/may.pdf ──▶ │ signature? caller? right? ──▶ │ the folder's file, or an error in S3's XML
+//! client                        gateway                        agent
+//!   │ GET /invoices/may.pdf ──▶ │ authenticate, authorize ────▶ │ the folder's file, or an error in S3's XML
 //!   │ Authorization: AWS4-…     │ GET /.warren-part-s3/invoices/may.pdf
 //!   │                           │ Warren-Bucket: invoices       │
 //! ```
-//! The gateway knows the callers, so it checks who has signed. The agent sees neither signature nor key.
+//!
+//! The gateway verifies the signature. The agent sees neither the signature nor the key.
 
 use hyper::{
     HeaderMap, StatusCode, Uri,
@@ -19,17 +20,18 @@ mod signature;
 pub use chunks::Chunks;
 pub use signature::{Signature, SignatureError, encoded};
 
-/// Tells the agent that a request is one of S3, and the name of the resource, which is the bucket's.
+/// Marks a request to the agent as an S3 request. Its value is the resource's name, which is also the
+/// bucket's.
 pub const BUCKET: HeaderName = HeaderName::from_static("warren-bucket");
-/// Begins the path of such a request at the agent. One that knows no S3 hides all names like this, and would else take a bucket for a
-/// file that it may write or remove.
+/// The path prefix of S3 requests to the agent. Folders hide names of this form, so it cannot collide with a
+/// file.
 pub const PLACE: &str = "/.warren-part-s3";
-/// What a caller names in its own tunnel to be told the keys of its token.
+/// The name of the control session on which a caller requests the S3 credentials for its token.
 pub const KEYS: &str = "s3-keys";
-/// By which people ask for a failed request.
+/// The header that identifies a request, for troubleshooting.
 pub const REQUEST_ID: HeaderName = HeaderName::from_static("x-amz-request-id");
 
-/// Whether a request was signed for S3, well or badly.
+/// Returns whether a request has an AWS signature, valid or not.
 pub fn is_signed(uri: &Uri, headers: &HeaderMap) -> bool {
     let says = |value: &header::HeaderValue| value.as_bytes().starts_with(b"AWS");
     let mut names = parameters(uri).map(|(name, _)| name);
@@ -37,7 +39,7 @@ pub fn is_signed(uri: &Uri, headers: &HeaderMap) -> bool {
         || names.any(|name| matches!(name, "X-Amz-Algorithm" | "X-Amz-Signature" | "AWSAccessKeyId"))
 }
 
-/// The address for the agent, without what belongs to its signature. `None` when it gets too long.
+/// Returns the URI to send to the agent, without signature parameters, or `None` if it would be too long.
 pub fn inward(uri: &Uri) -> Option<Uri> {
     let is_ours = |name: &str| name.get(..6).is_some_and(|begin| begin.eq_ignore_ascii_case("x-amz-"));
     let kept = parameters(uri).filter(|(name, _)| !is_ours(name));
@@ -46,7 +48,7 @@ pub fn inward(uri: &Uri) -> Option<Uri> {
     format!("{PLACE}{}{query}", uri.path()).parse().ok()
 }
 
-/// An error as programs of S3 read it.
+/// Returns the XML body of an S3 error response.
 pub fn error(code: &str, message: &str, resource: &str, request_id: &str) -> String {
     let [code, message, resource] = [code, message, resource].map(escaped);
     format!(
@@ -55,7 +57,7 @@ pub fn error(code: &str, message: &str, resource: &str, request_id: &str) -> Str
     )
 }
 
-/// Text for XML. What XML cannot have is left out.
+/// Escapes text for XML, and drops characters that XML 1.0 does not allow.
 pub fn escaped(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for letter in text.chars() {
@@ -72,7 +74,7 @@ pub fn escaped(text: &str) -> String {
     escaped
 }
 
-/// The code for a request that the gateway refuses, or that reaches no agent.
+/// Returns the S3 error code for a request that the gateway rejects or cannot deliver.
 pub fn code_of(status: StatusCode, reason: &str) -> &'static str {
     match (reason, status) {
         ("missing_token" | "invalid_token", _) => "InvalidAccessKeyId",
@@ -85,7 +87,7 @@ pub fn code_of(status: StatusCode, reason: &str) -> &'static str {
     }
 }
 
-/// Names and values of the query, as they were sent.
+/// Returns the query's names and values, still percent-encoded.
 fn parameters(uri: &Uri) -> impl Iterator<Item = (&str, &str)> {
     let all = uri.query().unwrap_or_default().split('&').filter(|part| !part.is_empty());
     all.map(|part| part.split_once('=').unwrap_or((part, "")))

@@ -1,7 +1,7 @@
-//! Sends requests to HTTP applications, with the site's own credentials.
+//! Sends requests to HTTP applications with the site's credentials.
 //!
-//! A connection to the application is there before the gateway hears that the session is open. So an application that this
-//! member cannot reach costs no request: another member gets it.
+//! The agent connects to the application before it accepts the session. If that fails, the request has not
+//! been sent, and the gateway can try another agent.
 
 use std::{fmt, time::Duration};
 
@@ -46,7 +46,7 @@ pub(crate) struct Applications {
     tokens: Tokens,
 }
 
-/// An application, as its resource describes it.
+/// The settings of an HTTP resource, with its connection pool key.
 #[derive(Debug, Clone)]
 pub(crate) struct Application {
     http: Http,
@@ -62,7 +62,7 @@ pub(crate) enum Upstream {
 }
 
 impl Upstream {
-    /// `None` for what this agent serves itself.
+    /// Returns `None` for folders and commands, which this agent serves itself.
     fn application(&self) -> Option<&Application> {
         match self {
             Self::Application(application) => Some(application),
@@ -86,7 +86,8 @@ impl Applications {
         Self { targets, secrets, offers, pool: Pool::default(), tokens: Tokens::default() }
     }
 
-    /// Finds a connection for the request that is about to come. Further ones may come while `is_current` holds.
+    /// Takes a pooled connection or opens one for a session's first request. The session can carry more
+    /// requests while `is_current` returns true.
     pub(crate) async fn open(
         &self,
         (name, upstream): (&str, Upstream),
@@ -97,8 +98,8 @@ impl Applications {
             Some(application) => self.read_secrets(application).await?,
             None => ResourceSecrets::default(),
         };
-        // The application may close a kept connection just when the request arrives there.
-        // Servers of gRPC keep theirs open, and a new one for each call would be dear.
+        // A pooled connection might be closing, so only retryable requests use one. gRPC is the exception:
+        // its servers keep connections open, and one per call would be expensive.
         let may_keep = preface.may_repeat || preface.is_http2;
         let kept = upstream.application().filter(|_| may_keep).and_then(|known| self.pool.take(&known.key));
         let kept = kept.filter(|line| line.handshake().secrets == secrets.tls);
@@ -122,7 +123,7 @@ impl Applications {
         ))
     }
 
-    /// Whether the application can be reached and the site's secret is there. It gets no request.
+    /// Checks that the application is reachable and its secrets are usable, without sending a request.
     pub(crate) async fn look(
         &self,
         target: &Target,
@@ -145,7 +146,7 @@ impl Applications {
         self.offers.look(offer, within).await.map_err(not_offered)
     }
 
-    /// `None` for resources that are not served over HTTP.
+    /// Returns what serves the resource's requests, or `None` if it does not use HTTP.
     pub(crate) fn upstream(&self, resource: &str, kind: &ResourceKind, is_http2: bool) -> Option<Upstream> {
         match kind {
             ResourceKind::Http(target, http) => {
@@ -207,7 +208,7 @@ impl Applications {
         self.connect((&key.target, key.host()), judgement, certificate, key.is_http2, within).await
     }
 
-    /// Connects to `target`, without TLS if `judgement` is `None`.
+    /// Connects to `target`, without TLS if `verification` is `None`.
     async fn connect(
         &self,
         (target, server_name): (&Target, &str),
@@ -230,7 +231,7 @@ impl Applications {
         let stream =
             shaken.map_err(|_| LoginFailure::Timeout { target: target.to_string(), after: within })?;
         let failed = |error: TargetTlsError| match (&error, certificate) {
-            // The caller gets no chain of causes, and needs this one to choose `host` and `tls`.
+            // The caller sees only the top-level message, and needs the cause to correct `host` and `tls`.
             (TargetTlsError::Handshake(cause), _) => unusable(target, &format!("{error}: {cause}")),
             (TargetTlsError::Untrusted, Some(secret)) => {
                 secret.refusal(Recipient::Server(target), PolicyRefusal::TlsUnverified).into()

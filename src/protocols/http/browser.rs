@@ -19,11 +19,11 @@ const FETCH_DEST: HeaderName = HeaderName::from_static("sec-fetch-dest");
 /// How a request authenticates its caller.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Credential {
-    /// It has no credential.
+    /// The request has no credential.
     Missing,
-    /// With a cookie or Basic authentication, which browsers attach by themselves.
+    /// A cookie or Basic authentication, which browsers attach automatically.
     Ambient,
-    /// With a bearer token or a signature, which the sender had to know.
+    /// A bearer token or a signature, which the sender had to know.
     Explicit,
 }
 

@@ -153,7 +153,7 @@ pub fn prepare_credentialed(
     Ok(Prepared { authority, is_last: has_body })
 }
 
-/// Whether only [`prepare_credentialed`] may set this header, so that it cannot carry a credential.
+/// Returns whether only [`prepare_credentialed`] may set this header, so that it cannot carry a credential.
 pub fn is_reserved(name: &HeaderName) -> bool {
     let letters = || name.as_str().bytes().filter(u8::is_ascii_alphanumeric);
     RESERVED.iter().any(|reserved| letters().eq(reserved.bytes()))

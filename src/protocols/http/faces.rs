@@ -1,4 +1,4 @@
-//! An application as its callers see it, and as it sees itself.
+//! Maps between an application's public origin at the gateway and its own origin at the site.
 
 use warren_core::{
     config::{Host, Http, HttpTls},
@@ -7,25 +7,25 @@ use warren_core::{
 
 use super::CookieScope;
 
-/// Scheme, host and port of a URL. The usual port is left out.
+/// The scheme, host and port of a URL (RFC 6454). A default port is omitted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Origin {
     is_tls: bool,
     authority: String,
 }
 
-/// The two places of one application.
+/// Rewrites requests and responses between an application's public and upstream origins.
 #[derive(Debug, Clone)]
 pub struct Faces {
     pub(super) outside: Origin,
     pub(super) inside: Origin,
-    /// The application gets the host that its callers use.
+    /// Whether the application receives the caller's `Host` unchanged.
     pub(super) keeps_host: bool,
     pub(super) cookies: CookieScope,
 }
 
 impl Origin {
-    /// `authority` is a host with a port, as in a request.
+    /// `authority` is a host with an optional port, as in a `Host` header.
     pub fn new(is_tls: bool, authority: &str) -> Self {
         let authority = authority.to_ascii_lowercase();
         let usual = if is_tls { ":443" } else { ":80" };
@@ -45,7 +45,7 @@ impl Origin {
         self.is_tls
     }
 
-    /// Such as `https://gateway.example.com:18080`.
+    /// Returns the serialized origin, such as `https://gateway.example.com:18080`.
     pub fn url(&self) -> String {
         format!("{}://{}", self.scheme(), self.authority)
     }
@@ -71,8 +71,8 @@ impl Origin {
         host_and_port(&self.authority).1
     }
 
-    /// Whether a URL with this authority leads here. Applications that do not know their own port leave it out, or take the
-    /// scheme for another one.
+    /// Returns whether a URL with this authority refers to this origin. A missing port matches, because
+    /// applications behind a proxy often omit it or assume the wrong scheme.
     fn is_meant_by(&self, authority: &str) -> bool {
         let (host, port) = host_and_port(authority);
         host.eq_ignore_ascii_case(self.host()) && (port.is_none() || port == self.port())
@@ -80,7 +80,7 @@ impl Origin {
 }
 
 impl Faces {
-    /// `outside` is where the caller came.
+    /// `public` is the origin that the caller connected to.
     pub fn new(target: &Target, http: &Http, outside: Origin) -> Self {
         let is_tls = http.tls_at(target) != HttpTls::Off;
         let inside = Origin::new(is_tls, &http.authority_at(target));
@@ -102,7 +102,7 @@ impl Faces {
         Self { cookies, ..self }
     }
 
-    /// Where the application is for itself: the value of its `Host`.
+    /// Returns the `Host` value that the application receives.
     pub fn authority(&self) -> &str {
         if self.keeps_host && !self.outside.authority.is_empty() {
             &self.outside.authority
@@ -111,14 +111,16 @@ impl Faces {
         }
     }
 
-    /// A URL of the application without its place, as callers can use it; `None` for a URL that leads elsewhere.
+    /// Converts an absolute URL of the application to a path-absolute reference. Returns `None` for any other
+    /// URL.
     pub(super) fn without_place(&self, url: &str) -> Option<String> {
         let (_, rest) = url.split_once("//").filter(|(scheme, _)| is_scheme(scheme))?;
         let (authority, path) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
         if !self.inside.is_meant_by(authority) && !self.outside.is_meant_by(authority) {
             return None;
         }
-        // Browsers leave these out, and take a backslash for a slash. Two slashes would begin the name of another host.
+        // Browsers strip these characters and treat a backslash as a slash. Two leading slashes would name
+        // another host.
         let path: String = path.chars().filter(|letter| !matches!(letter, '\t' | '\r' | '\n')).collect();
         Some(match path.strip_prefix('/') {
             Some(rest) if rest.starts_with(['/', '\\']) => format!("/.{path}"),
@@ -127,8 +129,8 @@ impl Faces {
         })
     }
 
-    /// Whether a browser that came by this host may be believed. Any page can give a name of its own the address of a local port,
-    /// and would then count as a page of the application.
+    /// Returns whether the caller's `Host` is an IP address, a local name, the application's own or one of
+    /// `names`. This prevents DNS rebinding, in which a page points its own host name at a local port.
     pub fn is_own_host(&self, names: &[&str]) -> bool {
         let host = self.outside.host().trim_start_matches('[').trim_end_matches(']');
         let is_known = [self.inside.host(), "localhost", ""].contains(&host) || names.contains(&host);
@@ -142,7 +144,7 @@ fn is_scheme(text: &str) -> bool {
 
 fn host_and_port(authority: &str) -> (&str, Option<&str>) {
     match authority.rsplit_once(':') {
-        // The last part of an IPv6 address is no port.
+        // The last group of an IPv6 address is not a port.
         Some((host, port)) if !port.ends_with(']') => (host, Some(port)),
         _ => (authority, None),
     }

@@ -1,4 +1,4 @@
-//! A caller's request, as the application wants it.
+//! Rewrites the head of a caller's request for the application.
 
 use std::net::IpAddr;
 
@@ -10,12 +10,12 @@ use hyper::{
 
 use super::{CALLER, Faces, remove_connections_own, remove_untrusted_headers, wants_http2, wants_upgrade};
 
-/// WebDAV names other places of the same server in these.
+/// WebDAV headers that contain URLs on the same server (RFC 4918, sections 10.3 and 10.4).
 const DESTINATION: HeaderName = HeaderName::from_static("destination");
 const IF: HeaderName = HeaderName::from_static("if");
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 
-/// Who sends a request.
+/// The identity of a request's sender, which is forwarded to the application.
 #[derive(Debug, Clone, Copy)]
 pub struct Caller<'a> {
     pub address: IpAddr,
@@ -24,7 +24,8 @@ pub struct Caller<'a> {
 }
 
 impl Faces {
-    /// Turns the head of a caller's request into one for the application.
+    /// Removes hop-by-hop and untrusted headers, identifies the caller, and replaces the public origin with
+    /// the upstream one.
     pub fn inward(&self, head: &mut request::Parts, caller: Caller<'_>) {
         let upgrade = head.headers.get(header::UPGRADE).filter(|_| wants_upgrade(&head.headers)).cloned();
         let is_http2 = wants_http2(head);
@@ -46,12 +47,12 @@ impl Faces {
         self.aim(head, is_http2);
     }
 
-    /// HTTP/1.1 names the host in a header, HTTP/2 in the address.
+    /// Sets the HTTP version and the authority, which is in `Host` for HTTP/1.1 and in the URI for HTTP/2.
     fn aim(&self, head: &mut request::Parts, is_http2: bool) {
         let path = head.uri.path_and_query().map_or("/", |path| path.as_str());
         let (scheme, authority) = (self.inside.scheme(), self.authority());
         let place = if is_http2 { format!("{scheme}://{authority}{path}") } else { path.to_owned() };
-        // What came as an address is one in either form.
+        // This cannot fail, because the path comes from a valid URI.
         head.uri = place.parse().unwrap_or_else(|_| Uri::from_static("/"));
         head.version = if is_http2 { Version::HTTP_2 } else { Version::HTTP_11 };
         head.headers.remove(header::HOST);
@@ -71,14 +72,15 @@ impl Faces {
         if !caller.name.is_empty() {
             tell(CALLER, caller.name);
         }
-        // An application that gets its own host is confused by another one beside it.
+        // Otherwise `X-Forwarded-Host` would contradict the rewritten `Host`, which confuses some
+        // applications.
         if self.keeps_host {
             tell(HeaderName::from_static("x-forwarded-proto"), self.outside.scheme());
             tell(HeaderName::from_static("x-forwarded-host"), self.outside.authority());
         }
     }
 
-    /// Puts the application's own place where the caller has named the gateway's.
+    /// Replaces the public origin with the upstream origin in one header.
     fn turn(&self, headers: &mut HeaderMap, name: &HeaderName) {
         let Some(value) = headers.get(name).and_then(|value| value.to_str().ok()) else { return };
         let turned = value.replace(&self.outside.url(), &self.inside.url());

@@ -1,4 +1,4 @@
-//! An application's answer, as its caller can use it.
+//! Rewrites the head of an application's response for the caller.
 
 use hyper::{
     StatusCode,
@@ -20,7 +20,8 @@ const OF_THE_HOST: [HeaderName; 7] = [
 ];
 
 impl Faces {
-    /// Turns the head of the application's answer into one for the caller.
+    /// Removes hop-by-hop and host-wide headers, makes redirects relative, and scopes cookies to the
+    /// resource.
     pub fn outward(&self, head: &mut response::Parts) {
         let upgrade = head.headers.remove(header::UPGRADE);
         remove_connections_own(&mut head.headers);

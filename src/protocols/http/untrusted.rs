@@ -1,4 +1,4 @@
-//! Request headers and methods that a caller must not get through to an application.
+//! Request headers and methods that must not reach an application.
 //!
 //! Names are compared without case or punctuation, because CGI and many frameworks read `X_Real.IP` as `X-Real-IP`.
 

@@ -1,13 +1,14 @@
-//! Bodies that come in marked pieces, with a checksum behind them, as AWS' programs send them.
+//! Decodes `aws-chunked` request bodies with trailing checksums (Amazon S3 API Reference, "Transferring
+//! Payload in Multiple Chunks").
 //!
 //! ```text
 //! 5;chunk-signature=…␍␊ hello ␍␊ 0␍␊ x-amz-checksum-crc32:NhCmhg==␍␊ ␍␊
 //! ```
-//! Signatures of pieces are read over: such bodies come over TLS, or from the caller's own machine.
+//! Chunk signatures are not verified, because these bodies arrive over TLS or from the caller's own host.
 
 use bytes::{Buf, Bytes, BytesMut};
 
-/// Longest line between pieces, in bytes.
+/// Maximum length of a chunk header or trailer line, in bytes.
 const LINE_MAX: usize = 1024;
 const TRAILERS_MAX: usize = 16;
 
@@ -15,7 +16,7 @@ const TRAILERS_MAX: usize = 16;
 #[derive(Debug, Default)]
 pub struct Chunks {
     state: State,
-    /// Names and values, as they came.
+    /// The trailers read so far, as lowercase names and values.
     pub trailers: Vec<(String, String)>,
 }
 
@@ -23,7 +24,7 @@ pub struct Chunks {
 enum State {
     #[default]
     Size,
-    /// Bytes that are left of a piece.
+    /// The number of bytes that remain in the current chunk.
     Data(u64),
     AfterData,
     Trailers,
@@ -31,7 +32,11 @@ enum State {
 }
 
 impl Chunks {
-    /// The next bytes of the content in `read`; `None` when more has to be read first. Fails with what is wrong.
+    /// Consumes `input` and returns the next decoded bytes, or `None` if more input is needed.
+    ///
+    /// # Errors
+    ///
+    /// Returns a description of the framing error if the body is malformed.
     pub fn next(&mut self, read: &mut BytesMut) -> Result<Option<Bytes>, &'static str> {
         loop {
             if let State::Data(left) = self.state {
@@ -71,7 +76,7 @@ impl Chunks {
         }
     }
 
-    /// Whether all content was read. Some programs leave the last empty line out.
+    /// Returns whether the final chunk has been read. Some clients omit the empty line after the trailers.
     pub fn is_whole(&self) -> bool {
         matches!(self.state, State::Trailers | State::Done)
     }
@@ -91,7 +96,7 @@ fn line(read: &mut BytesMut) -> Result<Option<String>, &'static str> {
 mod tests {
     use super::*;
 
-    /// Content, trailers, and whether it is whole.
+    /// The content, the trailers, and whether the body is complete.
     type Body = (Vec<u8>, Vec<(String, String)>, bool);
 
     /// Reads a body that arrives in pieces of `size` bytes.

@@ -1,6 +1,7 @@
-//! Version 4 of AWS' signatures: a program signs each request with its secret key, and never sends that.
+//! Verifies AWS Signature Version 4 (SigV4; Amazon S3 API Reference, "Authenticating Requests").
 //!
-//! The signature is in a header, or in a URL that anybody may use until it expires. Bodies are not looked at here.
+//! The signature is in the `Authorization` header or in a presigned URL. Request bodies are not verified
+//! here.
 
 use std::{
     collections::BTreeSet,
@@ -19,36 +20,36 @@ use thiserror::Error;
 use super::parameters;
 
 const ALGORITHM: &str = "AWS4-HMAC-SHA256";
-/// How far clocks may be apart.
+/// Maximum difference between a request's time and the gateway's clock.
 const SKEW_MAX: Duration = Duration::from_secs(15 * 60);
-/// How long a URL may be good.
+/// Maximum lifetime of a presigned URL, in seconds.
 const EXPIRES_MAX_S: u64 = 7 * 86_400;
 /// Date, region, service and `aws4_request`.
 const SCOPE_PARTS: usize = 4;
-/// The most signed headers, and the most query parameters, in a request.
+/// Maximum number of signed headers, and of query parameters, in a request.
 const FIELDS_MAX: usize = 256;
 const UNSIGNED: &str = "UNSIGNED-PAYLOAD";
 const CONTENT: HeaderName = HeaderName::from_static("x-amz-content-sha256");
 
-/// What is written plainly; all other bytes as `%41`.
+/// The bytes that are percent-encoded: all except the unreserved characters (RFC 3986, section 2.3).
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
 const ESCAPED_IN_PATH: &AsciiSet = &ESCAPED.remove(b'/');
 
-/// A signature, as a request shows it.
+/// A request's parsed signature, which has not been verified.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Signature {
     pub access_key: String,
     /// Date, region, service and `aws4_request`.
     scope: String,
-    /// Names of the headers that are signed, in lower case.
+    /// The lowercase names of the signed headers.
     headers: Vec<String>,
     digits: String,
     time: String,
-    /// Of a URL, in seconds.
+    /// The lifetime of a presigned URL, in seconds.
     expires_s: Option<u64>,
 }
 
-/// Why a signature does not count.
+/// Why a signature is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum SignatureError {
     #[error(
@@ -71,7 +72,7 @@ pub enum SignatureError {
 }
 
 impl SignatureError {
-    /// A stable identifier, for metrics and programs.
+    /// Returns a stable identifier for metrics and clients.
     pub const fn reason(&self) -> &'static str {
         match self {
             Self::Skewed(_) => "clock_skew",
@@ -82,7 +83,11 @@ impl SignatureError {
 }
 
 impl Signature {
-    /// Reads the signature of a request that [`is_signed`](super::is_signed).
+    /// Parses the signature of a request for which [`is_signed`](super::is_signed) is true.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the signature is malformed or not SigV4.
     pub fn read(uri: &Uri, headers: &HeaderMap) -> Result<Self, SignatureError> {
         let unreadable = SignatureError::Unreadable;
         let authorization = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
@@ -132,7 +137,7 @@ impl Signature {
         if !headers.iter().any(|name| name == "host") {
             return Err(unreadable("SignedHeaders must include host"));
         }
-        // Strangers come this far. Each name and each part costs work, so nobody may repeat them.
+        // The client is unauthenticated, and each header and scope part costs work, so repetition is refused.
         if headers.iter().collect::<BTreeSet<_>>().len() != headers.len() {
             return Err(unreadable("duplicate header in SignedHeaders"));
         }
@@ -149,7 +154,11 @@ impl Signature {
         })
     }
 
-    /// Whether the request was signed with this secret key, and is still good. `host` is the one that the program has used.
+    /// Verifies that the request was signed with `secret_key`. `host` is the authority that the client used.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the signature does not match, has expired, or omits an `x-amz-` header.
     pub fn check(
         &self,
         secret_key: &str,
@@ -164,7 +173,7 @@ impl Signature {
         let key = self.scope.split('/').fold(first, |key, part| signed(&key, part));
         constant_time::verify_slices_are_equal(hex(&signed(&key, &text)).as_bytes(), self.digits.as_bytes())
             .map_err(|_| SignatureError::Wrong)?;
-        // Such a header may change what the request does, such as copy another file.
+        // These headers can change what the request does, for example by making it copy another file.
         let is_left_out = |name: &&HeaderName| {
             name.as_str().starts_with("x-amz-") && !self.headers.iter().any(|signed| signed == name.as_str())
         };
@@ -192,7 +201,7 @@ impl Signature {
         }
     }
 
-    /// The request in the one form that both sides sign.
+    /// Returns the canonical request.
     fn request(&self, (method, uri, headers): (&Method, &Uri, &HeaderMap), host: &str) -> String {
         let path = again(uri.path(), ESCAPED_IN_PATH);
         let query = parameters(uri).filter(|(name, _)| *name != "X-Amz-Signature");
@@ -213,12 +222,12 @@ fn other(named: &str) -> SignatureError {
     }
 }
 
-/// A key, as it stands in a URL's path.
+/// Percent-encodes an object key for a URL path.
 pub fn encoded(key: &str) -> String {
     percent_encode(key.as_bytes(), ESCAPED_IN_PATH).to_string()
 }
 
-/// Programs escape in several ways, and sign in one.
+/// Decodes and re-encodes `text`, because clients encode in several ways but sign the canonical form.
 fn again(text: &str, escaped: &'static AsciiSet) -> String {
     let bytes: Vec<u8> = percent_decode_str(text).collect();
     percent_encode(&bytes, escaped).to_string()
@@ -267,7 +276,7 @@ mod tests {
         Ok(signature.access_key)
     }
 
-    /// The examples of AWS' own documentation.
+    /// The vectors are from the Amazon S3 API Reference.
     #[test]
     fn what_aws_signs_is_good_and_nothing_else() {
         let signed = "AWS4-HMAC-SHA256 Credential=AKIAIOSFODNN7EXAMPLE/20130524/us-east-1/s3/aws4_request,SignedHeaders=host;range;x-amz-content-sha256;x-amz-date,Signature=f0e8bdb87c964420e857bd35b5d6ed310bd44f0170aba48dd91039c6036bdb41";

@@ -1,4 +1,4 @@
-//! Counts the answers of one resource.
+//! Counts a resource's responses by status class.
 
 use std::sync::OnceLock;
 
@@ -9,7 +9,7 @@ use crate::metrics::REQUESTS_TOTAL;
 
 const CLASSES: [&str; 5] = ["1xx", "2xx", "3xx", "4xx", "5xx"];
 
-/// Looks each counter up once for all requests of a session.
+/// Caches the counter handles for all requests of a session.
 pub(super) struct Answers {
     resource: String,
     counters: [OnceLock<Counter>; CLASSES.len()],

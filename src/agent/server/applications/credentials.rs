@@ -1,4 +1,4 @@
-//! Turns the secrets of an HTTP resource into what one request carries on one connection.
+//! Checks the secret policies of an HTTP resource and produces each request's credentials.
 
 use std::{sync::Arc, time::Duration};
 
@@ -31,11 +31,11 @@ pub(super) struct TlsSecrets {
     pub(super) certificate: Option<Secret>,
 }
 
-/// What the site adds to a request.
+/// The site's credential for one request.
 #[derive(Debug, Clone)]
 pub(super) enum Addition {
     Header(HeaderName, HeaderValue),
-    /// The connection is logged in first.
+    /// The connection must be authenticated with NTLM first.
     Ntlm(ntlm::Account),
 }
 
@@ -118,7 +118,7 @@ impl Applications {
         Ok(Some(Addition::Header(name, value)))
     }
 
-    /// An access token for the application, under the policy of the client secret.
+    /// Returns a cached or new OAuth access token, which has the policy of the client secret.
     async fn access_token(
         &self,
         (application, secrets): (&Application, &ResourceSecrets),
@@ -161,7 +161,7 @@ impl Applications {
 }
 
 impl Application {
-    /// How the handshake verifies the application. `None` for no TLS.
+    /// Returns how the TLS handshake verifies the application, or `None` if TLS is disabled.
     pub(super) fn judgement(&self, secrets: &ResourceSecrets) -> Result<Option<Judgement>, SecretNotAllowed> {
         // No request is sent before `authorize` has verified the server against these anchors.
         let credential = self.http.credentials.as_ref().zip(secrets.credential.as_ref());
@@ -177,7 +177,8 @@ impl Application {
         }))
     }
 
-    /// The names by which the server chooses a virtual host: the TLS server name, and the request's host.
+    /// Returns the names by which the server can select a virtual host: the TLS server name and the request's
+    /// host.
     fn virtual_hosts<'a>(&'a self, authority: Option<&'a str>) -> Vec<&'a str> {
         let configured = (self.http.host != Host::Keep).then_some(self.key.authority.as_str());
         let server_name = (self.key.tls != HttpTls::Off).then(|| self.key.host());

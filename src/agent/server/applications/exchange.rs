@@ -1,4 +1,4 @@
-//! One request over a session, and the application's answer.
+//! Proxies the HTTP requests of one session to an application, folder or command set.
 
 use std::{
     convert::Infallible,
@@ -41,10 +41,10 @@ use super::{
 };
 use crate::logins::LoginFailure;
 
-/// How long a connection may take to be free for the next request.
+/// How long a connection has to become idle after its session ends, to return to the pool.
 const FREE_WITHIN: Duration = Duration::from_secs(1);
 const WINDOW: u32 = 4 << 20;
-/// Bytes of one answer that are kept while the gateway reads nothing.
+/// Maximum number of response bytes that are buffered while the gateway is not reading.
 const BUFFER_MAX: usize = 64 << 10;
 
 /// A connection to an application, for the requests of one session.
@@ -52,12 +52,12 @@ pub(crate) struct Exchange {
     applications: Applications,
     upstream: Upstream,
     is_http2: bool,
-    /// The request may be sent again, as the application may have closed the connection meanwhile.
+    /// Whether the first request is retried if its pooled connection turns out to be closed.
     may_repeat: bool,
-    /// For the first request.
+    /// The secrets for the first request. Later requests reload them.
     secrets: ResourceSecrets,
     within: Duration,
-    /// Whether the resource is still as it was when the session began.
+    /// Returns whether the resource is unchanged since the session began.
     is_current: IsCurrent,
     answers: Answers,
     state: Mutex<State>,
@@ -65,7 +65,8 @@ pub(crate) struct Exchange {
 
 pub(crate) type IsCurrent = Box<dyn Fn() -> bool + Send + Sync>;
 
-/// A further request needs a session of its own, since something has changed. The gateway sends it once more.
+/// The resource or its secrets have changed, so the session takes no more requests. The gateway retries on a
+/// new one.
 #[derive(Debug, Error)]
 #[error("the resource's config has changed")]
 struct Stale;
@@ -84,11 +85,11 @@ enum RequestError {
 #[derive(Debug, Default)]
 struct State {
     line: Option<Line>,
-    /// The application changes the protocol.
+    /// Set if the application has switched protocols.
     upgrade: Option<OnUpgrade>,
-    /// The connection must not carry another request, for example because the application has logged it in.
+    /// The connection must not carry another request, for example because NTLM has authenticated it.
     is_bound: bool,
-    /// There was a request already.
+    /// Whether the session has had a request.
     has_begun: bool,
 }
 
@@ -121,7 +122,7 @@ impl Exchange {
         }
     }
 
-    /// Reads requests from the session, and writes the answers.
+    /// Serves the session's requests until it ends.
     pub(crate) async fn serve(self, session: SessionStream) -> SpliceReport {
         let (exchange, meter) = (Arc::new(self), session.meter());
         let passing = exchange.clone();
@@ -135,12 +136,12 @@ impl Exchange {
                 .timer(TokioTimer::new())
                 .initial_stream_window_size(WINDOW)
                 .initial_connection_window_size(WINDOW);
-            // The gateway ends the connection.
+            // The gateway closes the connection.
             drop(builder.serve_connection(TokioIo::new(session), service).await);
             SpliceEnd::Finished
         } else {
             let mut builder = http1::Builder::new();
-            // What the agent's file offers may be another thing at the next request.
+            // The agent's config file may define the folder or commands differently by the next request.
             builder.keep_alive(exchange.upstream.application().is_some());
             builder.preserve_header_case(true).auto_date_header(false);
             builder.max_headers(HEADERS_MAX).max_buf_size(BUFFER_MAX);
@@ -155,7 +156,7 @@ impl Exchange {
 
     async fn finish(&self, mut session: SessionStream, read: Bytes, served: hyper::Result<()>) -> SpliceEnd {
         if let Err(error) = served {
-            // The target is not to blame for a caller that has left.
+            // A session that the caller has reset is not the target's failure.
             if let Some(cut) = session.cut().now_or_never() {
                 return SpliceEnd::Session(cut);
             }
@@ -198,7 +199,8 @@ impl Exchange {
                     self.applications.tokens.forget(account);
                 }
                 if response.headers().contains_key(header::TRANSFER_ENCODING) {
-                    // It counts for nothing then, and the gateway would refuse both.
+                    // `Transfer-Encoding` takes precedence (RFC 9112, section 6.3), and the gateway would
+                    // reject both together.
                     response.headers_mut().remove(header::CONTENT_LENGTH);
                 }
                 if response.status() == StatusCode::SWITCHING_PROTOCOLS {
@@ -220,7 +222,8 @@ impl Exchange {
         Ok(response)
     }
 
-    /// The secrets for a further request. The site's file, its secrets and the resource may have changed since the last one.
+    /// Reloads the secrets for a later request. Fails if the resource, the egress policy or the TLS secrets
+    /// have changed.
     async fn renew(&self) -> Result<ResourceSecrets, Stale> {
         let Application { http, key } = self.upstream.application().ok_or(Stale)?;
         let now = self.applications.application(&key.resource, &key.target, http, self.is_http2);
@@ -237,7 +240,7 @@ impl Exchange {
         Ok(secrets)
     }
 
-    /// Sends the request; once more over a new connection, if the application has just closed the kept one.
+    /// Sends the request. If `may_retry` is set and the connection fails, retries once on a new connection.
     async fn send(
         &self,
         mut head: request::Parts,
@@ -272,7 +275,7 @@ impl Exchange {
         Ok(response)
     }
 
-    /// `None` unless requests carry a credential or a client certificate of the site.
+    /// Returns `None` unless requests use the site's credentials or client certificate.
     fn credentialed_route(&self) -> Option<Route<'_>> {
         let Application { http, key } = self.upstream.application()?;
         http.secrets().next().map(|_| Route {
@@ -324,12 +327,12 @@ impl Exchange {
         Ok(response)
     }
 
-    /// Keeps the connection for the next request.
+    /// Returns the connection to the pool if it can be reused.
     fn free(&self) {
         let State { line, upgrade: None, is_bound: false, .. } = std::mem::take(&mut *self.lock()) else {
             return;
         };
-        // What the agent's file offers may be another thing at the next request.
+        // Only connections to applications are pooled.
         let Some((mut line, application)) = line.zip(self.upstream.application()) else {
             return;
         };

@@ -1,4 +1,4 @@
-//! A connection to an application. It has one request at a time.
+//! An HTTP client connection to an application, which carries one request at a time.
 
 use std::{
     io::{self, ErrorKind},
@@ -27,20 +27,20 @@ use super::credentials::TlsSecrets;
 
 pub(super) type Body = UnsyncBoxBody<Bytes, hyper::Error>;
 
-/// Heads, and what is read ahead of an answer.
+/// Size limit of the read buffer, and therefore of a response head, in bytes.
 const BUFFER_MAX: usize = 64 << 10;
-/// After this time a new connection is made, so that a new address or certificate counts.
+/// Connections are replaced after this time, so that DNS and certificate changes take effect.
 const LIFE: Duration = Duration::from_secs(300);
-/// Bytes that the application may send on a stream before we have read them.
+/// The HTTP/2 receive window, in bytes.
 const WINDOW: u32 = 4 << 20;
 
-/// The stream to an application that may answer and hang up before it has read the whole request. What it does not take any more
-/// is dropped, so that its answer is still read.
+/// Discards writes after the application has closed the connection, so that an early response, such as a 413
+/// during an upload, can still be read.
 #[derive(Debug)]
 struct Answering<S> {
     stream: S,
     is_deaf: bool,
-    /// The application speaks another protocol from now on, in which nothing may be dropped.
+    /// Set after a protocol switch, from which point no write may be discarded.
     is_upgraded: Arc<AtomicBool>,
 }
 
@@ -55,7 +55,7 @@ pub(super) struct Line {
 /// What a connection's TLS handshake established. Empty without TLS.
 #[derive(Debug, Default)]
 pub(super) struct Handshake {
-    /// What ties a login to the TLS connection, see [`warren_net::tls::end_point`].
+    /// The `tls-server-end-point` channel binding (RFC 5929, section 4).
     pub(super) end_point: Option<Vec<u8>>,
     pub(super) peer: Option<TlsPeer>,
     pub(super) secrets: TlsSecrets,
@@ -68,12 +68,13 @@ enum Sender {
 }
 
 impl Line {
-    /// Whether the next request needs a new connection.
+    /// Returns whether the connection is too old for another request.
     pub(super) fn is_old(&self) -> bool {
         self.since.elapsed() > LIFE
     }
 
-    /// The connection ends when the line is dropped, or the application closes it.
+    /// Performs the HTTP handshake. The connection stays open until it is dropped or the application closes
+    /// it.
     pub(super) async fn begin(
         stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
         is_http2: bool,
@@ -92,7 +93,7 @@ impl Line {
         } else {
             let io = TokioIo::new(Answering { stream, is_deaf: false, is_upgraded: is_upgraded.clone() });
             let mut builder = http1::Builder::new();
-            // Small devices look for names such as Content-Length letter by letter.
+            // Some embedded devices match header names case-sensitively.
             builder.preserve_header_case(true).title_case_headers(true);
             builder.max_headers(HEADERS_MAX).max_buf_size(BUFFER_MAX);
             let (sender, connection) = builder.handshake(io).await?;
@@ -120,7 +121,7 @@ impl Line {
         Ok(response)
     }
 
-    /// Waits until the last answer was read to its end.
+    /// Waits until the previous response has been read completely.
     pub(super) async fn ready(&mut self) -> hyper::Result<()> {
         match &mut self.sender {
             Sender::One(sender) => sender.ready().await,
@@ -141,7 +142,8 @@ impl<S> Answering<S> {
         !self.is_upgraded.load(Relaxed)
     }
 
-    /// Reading says what is wrong, once the answer was read.
+    /// Treats a write to a closed connection as successful. A later read reports the error, after the
+    /// response.
     fn drops(&mut self, written: Poll<io::Result<usize>>, length: usize) -> Poll<io::Result<usize>> {
         match written {
             Poll::Ready(Err(error))
@@ -214,7 +216,7 @@ mod tests {
 
     use super::*;
 
-    /// As web servers do with an upload that is too large.
+    /// Web servers do this when an upload is too large.
     #[tokio::test]
     async fn an_answer_is_read_though_the_application_hangs_up_before_it_has_read_all() {
         const REFUSES: &[u8] =
@@ -226,7 +228,7 @@ mod tests {
                 let (mut socket, _) = listener.accept().await.unwrap();
                 socket.read_exact(&mut [0; 100]).await.unwrap();
                 socket.write_all(REFUSES).await.unwrap();
-                // Unread bytes make this a reset.
+                // Closing with unread bytes resets the connection.
             }
         });
         for _ in 0..100 {

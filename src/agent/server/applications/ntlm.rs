@@ -1,7 +1,6 @@
-//! Logs a connection in by NTLM.
+//! Authenticates an HTTP connection with NTLM (MS-NTHT).
 //!
-//! The first messages go with an empty request, so that the caller's request is sent once, whole, and only to an application that has
-//! let the site in.
+//! The negotiation uses a `HEAD` request, so that the caller's request and its body are sent only once.
 
 use std::{fmt, sync::Arc, time::SystemTime};
 
@@ -18,7 +17,7 @@ use zeroize::Zeroizing;
 
 use super::Line;
 
-/// Windows' own web server may offer the second one only, and takes the same messages there.
+/// IIS may offer only `Negotiate`, under which it accepts the same messages.
 const SCHEMES: [&str; 2] = ["NTLM", "Negotiate"];
 /// Seconds from 1601 to 1970.
 const EPOCH: u64 = 11_644_473_600;
@@ -36,7 +35,8 @@ impl fmt::Debug for Account {
     }
 }
 
-/// What the request `head` needs as `Authorization` on this connection. `None` where the application lets everybody in.
+/// Returns the `Authorization` value for the request `head` on this connection, or `None` if the application
+/// needs no authentication.
 pub(super) async fn log_in(
     line: &mut Line,
     head: &request::Parts,
@@ -90,7 +90,7 @@ mod tests {
 
     use super::*;
 
-    /// Answers each request with the next of `answers`. Gives what the client sent.
+    /// Starts a server that sends `responses` in order. Its task returns the request heads that it received.
     async fn server(answers: Vec<String>) -> (Line, tokio::task::JoinHandle<Vec<String>>) {
         let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
         let socket = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();

@@ -1,4 +1,4 @@
-//! Connections that wait for the next request.
+//! A pool of idle connections to applications.
 
 use std::{
     collections::HashMap,
@@ -16,7 +16,7 @@ use super::Line;
 
 /// Many servers close an idle connection after 5 s.
 const IDLE: Duration = Duration::from_secs(4);
-/// Idle connections to one application.
+/// Maximum number of idle connections per key.
 const KEPT_MAX: usize = 64;
 
 /// Cheap to clone.
@@ -28,23 +28,23 @@ pub(super) struct Pool(Arc<Mutex<Kept>>);
 pub(super) struct Key {
     /// A request without credentials must not leave bytes on a connection that will carry another resource's.
     pub(super) resource: String,
-    /// Nor on one that will carry those of a later version of the same resource. `rules` does not separate the
+    /// The same applies to a later version of the same resource. `egress_generation` does not separate the
     /// versions, because the gateway can delay a session until after the config has changed.
     pub(super) credentials: Option<Credentials>,
-    /// The rules under which it was dialled.
+    /// Identifies the egress policy under which the connection was opened.
     pub(super) rules: u64,
     pub(super) target: Target,
     pub(super) tls: HttpTls,
-    /// Host and port as the application knows itself.
+    /// The `Host` value that the application expects.
     pub(super) authority: String,
     pub(super) is_http2: bool,
 }
 
 #[derive(Debug, Default)]
 struct Kept {
-    /// Each with the time of its last use; the newest is the last one.
+    /// Each connection with the time of its last use, oldest first.
     lines: HashMap<Key, Vec<(Instant, Line)>>,
-    /// A task is closing idle connections.
+    /// Whether a task is running that closes expired connections.
     has_sweeper: bool,
 }
 
@@ -74,7 +74,7 @@ impl Pool {
         }
     }
 
-    /// Closes what nobody needs, until nothing is left.
+    /// Closes expired connections until the pool is empty.
     async fn sweep(self) {
         loop {
             sleep(IDLE).await;
@@ -96,7 +96,7 @@ impl Pool {
 }
 
 impl Key {
-    /// The name in the application's certificate.
+    /// Returns the TLS server name: the authority's host.
     pub(super) fn host(&self) -> &str {
         let host = match self.authority.rsplit_once(':') {
             Some((host, port)) if !port.ends_with(']') => host,

@@ -1,7 +1,8 @@
-//! Access tokens that the site's login server gives for applications.
+//! Fetches and caches OAuth access tokens with the client credentials grant (RFC 6749, section 4.4).
 //!
-//! The agent keeps a token until a tenth of its life is left, or until the application refuses it. While the agent fetches one, other
-//! requests for the same account wait. The agent also keeps a refusal for a while: many servers lock an account that tries too often.
+//! A token is used for 90% of its lifetime, or until the application rejects it. Concurrent requests for the
+//! same account share one fetch. Rejections are cached too, because many servers lock an account after
+//! repeated failures.
 
 use std::{
     collections::BTreeMap,
@@ -22,13 +23,13 @@ use zeroize::Zeroizing;
 
 use super::Line;
 
-/// Longest answer of a login server, in bytes.
+/// Maximum size of a token endpoint's response, in bytes.
 const ANSWER_MAX: usize = 64 << 10;
-/// The life of a token whose server does not say how long it is good.
+/// How long a token is cached if the response has no `expires_in`.
 const USUAL_LIFE: Duration = Duration::from_secs(300);
-/// How long a token is used whatever an application says.
+/// Minimum time that a token is cached, even if the application rejects it.
 const RESTS: Duration = Duration::from_secs(5);
-/// How long the agent does not show a secret again that the login server has refused.
+/// How long a client secret is not retried after the token endpoint has rejected it.
 const REFUSED_RESTS: Duration = Duration::from_secs(30);
 /// The error codes of RFC 6749, section 5.2. Any other text from the server may quote the client secret.
 const ERROR_CODES: [&str; 6] = [
@@ -40,17 +41,17 @@ const ERROR_CODES: [&str; 6] = [
     "invalid_scope",
 ];
 
-/// Cheap to clone.
+/// Holds one slot per OAuth account. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Tokens(Arc<Mutex<BTreeMap<String, Arc<Slot>>>>);
 
-/// The token of one account.
+/// One account's cached result. It stays locked during a fetch.
 pub(super) type Slot = tokio::sync::Mutex<Option<Kept>>;
 
 pub(super) struct Kept {
-    /// The token, or why the server gave none.
+    /// The token, or the endpoint's rejection.
     pub(super) answer: Result<Secret, String>,
-    /// Another value or policy takes effect at once.
+    /// The client secret that was used, so that a new value or policy takes effect at once.
     secret: Secret,
     since: Instant,
     until: Instant,
@@ -62,11 +63,11 @@ impl std::fmt::Debug for Kept {
     }
 }
 
-/// What a login server answers. Its other fields do not matter here.
+/// The relevant fields of a token response (RFC 6749, sections 5.1 and 5.2).
 #[derive(Deserialize)]
 struct Answer {
     access_token: Option<String>,
-    /// Seconds. Some servers write them as a text.
+    /// In seconds. Some servers send a string.
     expires_in: Option<Value>,
     error: Option<String>,
 }
@@ -74,7 +75,7 @@ struct Answer {
 impl Tokens {
     pub(super) fn slot(&self, of: &OAuth) -> Arc<Slot> {
         let mut slots = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        // Accounts that no resource names any more.
+        // Drop the slots of accounts that are no longer used.
         slots.retain(|_, slot| {
             Arc::strong_count(slot) > 1
                 || slot.try_lock().map_or(true, |kept| kept.as_ref().is_some_and(Kept::is_current))
@@ -82,8 +83,8 @@ impl Tokens {
         slots.entry(key(of)).or_default().clone()
     }
 
-    /// Drops a token that an application has refused. One that was fetched a moment ago stays: callers can ask for what is refused to
-    /// everybody, as often as they like.
+    /// Drops a token that the application has rejected, unless it is very recent. Otherwise callers could
+    /// force a fetch with every request for a forbidden URL.
     pub(super) fn forget(&self, of: &OAuth) {
         let slot = self.slot(of);
         if let Ok(mut kept) = slot.try_lock()
@@ -104,14 +105,14 @@ impl Kept {
         Instant::now() < self.until
     }
 
-    /// Whether the answer counts for this secret.
+    /// Returns whether this result is unexpired and was obtained with `secret`.
     pub(super) fn is_for(&self, secret: &Secret) -> bool {
         self.is_current() && self.secret == *secret
     }
 }
 
-/// Asks a login server for a token, on a connection to it. An error is one of the way, and not the server's answer.
-/// `released` is the value of `secret`.
+/// Requests a token on a connection to the token endpoint. `released` is the value of `secret`. A rejection
+/// of the client is a cacheable result. Transport and server errors are not.
 pub(super) async fn fetch(
     mut line: Line,
     account: &OAuth,
@@ -145,7 +146,7 @@ pub(super) async fn fetch(
     Ok(Kept { answer, secret: secret.clone(), since, until })
 }
 
-/// The server's answer, and how long it counts.
+/// Parses the response into a token or a rejection, and how long to cache it.
 async fn read(
     response: Response<Incoming>,
     secret: &Secret,

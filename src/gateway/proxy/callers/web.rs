@@ -1,11 +1,6 @@
-//! Callers of HTTP applications. Each request is a session: identified, balanced and recorded by itself.
+//! The HTTP frontend. Each request is authenticated, load balanced and recorded as a session of its own.
 //!
-//! ```text
-//! connection ─ TLS or not ─▶ request ─ token? right? ─▶ session ─▶ answer
-//!                              ▲                                    │
-//!                              └────────── the next one ◀───────────┘
-//! ```
-//! Where callers need a token, the gateway takes it over TLS only. The `browser` module has the rules for browsers.
+//! Tokens are accepted only over TLS. The [`browser`] module has the rules for browsers.
 
 use std::{
     convert::Infallible,
@@ -67,20 +62,20 @@ use kept::Kept;
 use token::Shown;
 use upload::Upload;
 
-/// Connections at once.
+/// Maximum number of concurrent connections, in addition to the unauthenticated ones.
 const VISITORS_MAX: usize = 50_000;
-/// A TLS handshake must be done within this time.
+/// Timeout for the TLS handshake.
 const HANDSHAKE_WITHIN: Duration = Duration::from_secs(5);
-/// A caller is cut off after this time unless one of its requests was let in.
+/// A connection is closed after this time unless one of its requests has been authorized.
 const WELCOME_WITHIN: Duration = Duration::from_secs(30);
-/// Unsent bytes for a caller in the kernel.
+/// Maximum number of unsent bytes in a caller's socket buffer.
 #[cfg(target_os = "linux")]
 const NOT_SENT_MAX: u32 = 256 << 10;
-/// How long a connection may wait for its next request.
+/// How long a connection may be idle between requests.
 const IDLE: Duration = Duration::from_secs(75);
 const PING_EVERY: Duration = Duration::from_secs(20);
 const PING_WITHIN: Duration = Duration::from_secs(20);
-/// Applications have large cookies.
+/// Maximum size of a request head, in bytes. Applications can have large cookies.
 const HEAD_BYTES_MAX: usize = 64 << 10;
 const REQUESTS_AT_ONCE_MAX: u32 = 128;
 
@@ -97,46 +92,46 @@ pub(super) struct HttpFrontend {
     kept: Kept,
 }
 
-/// One connection of a caller.
+/// The state of one caller's HTTP connection.
 struct Visit {
     frontend: Arc<HttpFrontend>,
     wanted: Wanted,
     from: SocketAddr,
     is_tls: bool,
-    /// The host name by which the caller came, at the gateway's own port. `None` at the port of the application.
+    /// The SNI host name if the caller connected to the main port, and otherwise `None`.
     name: Option<String>,
     /// The ports that a browser's `Host` may name. Empty for a caller that was authenticated before this connection.
     ports: Vec<u16>,
     /// Whether this is a resource's port on a gateway with several customers.
     shares_host_with_customers: bool,
-    /// The caller had shown its token before this connection began.
+    /// Whether the caller authenticated before this connection began, with a caller tunnel or `CONNECT`.
     is_known: bool,
-    /// Whose token was good here last.
+    /// The caller that last authenticated on this connection.
     last: Mutex<Option<Known>>,
-    /// Cancelled by the first request that is let in.
+    /// Canceled when the first request is authorized.
     welcome: CancellationToken,
-    /// Has further owners while a request is being answered.
+    /// Cloned by each request in progress, so the reference count shows whether the connection is idle.
     busy: Arc<()>,
-    /// Requests so far.
+    /// The number of requests so far.
     asked: AtomicU64,
 }
 
 type Known = (Who, Arc<Pass>);
 
-/// What a request needs of its resource.
+/// The settings of the resource as they apply to one request.
 struct Aim {
     faces: Faces,
     wants_token: bool,
     /// Whether requests use the site's credentials, files or commands.
     is_privileged: bool,
-    /// The caller came by a name that a stranger cannot have made.
+    /// Whether the request's `Host` is safe from DNS rebinding.
     is_own_host: bool,
-    /// Programs of S3 may use it as well.
+    /// Folders also accept S3 requests.
     is_folder: bool,
     has_commands: bool,
 }
 
-/// By what a caller shows who it is.
+/// The credential with which a request authenticates.
 enum Proof<'a> {
     Token(&'a str),
     /// The hash of the token, from a verified signature or session cookie.
@@ -167,7 +162,7 @@ impl HttpFrontend {
         self.tls.clone()
     }
 
-    /// Takes a caller at the port of an application.
+    /// Serves a connection to the resource's own port, with or without TLS.
     pub(super) async fn serve_port(
         self: Arc<Self>,
         socket: TcpStream,
@@ -206,7 +201,7 @@ impl HttpFrontend {
         drop(stays);
     }
 
-    /// Takes a caller that came by the application's host name.
+    /// Serves a connection to the main port that was routed by SNI.
     pub(super) async fn serve_sni(
         self: Arc<Self>,
         stream: TlsStream,
@@ -238,7 +233,7 @@ impl HttpFrontend {
     }
 }
 
-/// Otherwise a slow caller seems to take nothing for minutes, and then a megabyte.
+/// Sets `TCP_NOTSENT_LOWAT`. With a large send buffer, a slow caller would appear to be stalled for minutes.
 fn limit_unsent(socket: &TcpStream) {
     #[cfg(target_os = "linux")]
     if let Err(error) = socket2::SockRef::from(socket).set_tcp_notsent_lowat(NOT_SENT_MAX) {
@@ -254,7 +249,7 @@ enum Greeted {
 }
 
 impl Visit {
-    /// `known` is for a caller that has shown its token already.
+    /// `authenticated` is set for a caller that authenticated before this connection.
     fn new(
         frontend: &Arc<HttpFrontend>,
         wanted: Wanted,
@@ -284,7 +279,7 @@ impl Visit {
         &self.frontend.services
     }
 
-    /// Answers requests until the caller leaves. `ticket` is held until the first request is accepted.
+    /// Serves requests until the connection closes. `ticket` is held until the first request is authorized.
     async fn serve<S: Leaves>(self: Arc<Self>, door: Door<S>, ticket: Option<Ticket>) {
         let mut builder = auto::Builder::new(TokioExecutor::new());
         builder
@@ -333,7 +328,8 @@ impl Visit {
         }
     }
 
-    /// Resolves when the connection has to end after what runs: the gateway stops, or nobody has asked for anything for long.
+    /// Resolves when the connection should shut down gracefully, because it is idle or the gateway is
+    /// draining.
     async fn rests(&self) {
         let idle = async {
             let (mut looks, mut last) = (0, 0);
@@ -351,7 +347,8 @@ impl Visit {
         }
     }
 
-    /// Resolves when a caller without any right has stayed too long, or newer ones need its place.
+    /// Resolves with a metric label if the connection times out or is evicted before any request is
+    /// authorized.
     async fn unwelcome(&self, ticket: Option<Ticket>) -> &'static str {
         let Some(mut ticket) = ticket else { return std::future::pending().await };
         tokio::select! {
@@ -388,7 +385,8 @@ impl Visit {
             );
         };
         if let Some(name) = self.name.as_deref().filter(|name| !is_for(name, &host)) {
-            // Browsers use one connection for all hosts of a certificate, and come back on another one after this answer.
+            // Browsers coalesce connections to hosts that share a certificate, and open a new one after a
+            // 421.
             let text = format!("this connection was established for a different host ({name})");
             return ends::refused(StatusCode::MISDIRECTED_REQUEST, "host_mismatch", &text);
         }
@@ -416,7 +414,7 @@ impl Visit {
         }
         let has_login = request.headers().contains_key(header::AUTHORIZATION);
         let is_s3 = is_signed && aim.is_folder;
-        // Any page can write what looks like a signature, and the browser adds its cookie.
+        // Any page can send something that looks like a signature, and the browser would add its cookie.
         let is_by_signature = is_s3 && !self.is_known;
         if is_by_signature && let Some(response) = self.refuse_foreign_signature(&host) {
             return response;
@@ -444,7 +442,8 @@ impl Visit {
             Err(refused) => Err(refused),
         };
         let known = match known {
-            // An application's own login may be there beside the token. Alone, it was meant as one.
+            // `Authorization` can hold the application's own login. Without a token elsewhere, it was meant
+            // as one.
             Err(Refused::NoToken) if has_login => Err(Refused::NotAToken),
             known => known,
         };
@@ -514,7 +513,7 @@ impl Visit {
         })
     }
 
-    /// Who sends a request. `None` for somebody without a token, where nobody needs one.
+    /// Authenticates and authorizes a request. Returns `None` if it has no credential and needs none.
     async fn identify(&self, proof: Option<Proof<'_>>, wants_token: bool) -> Result<Option<Known>, Refused> {
         let last = self.last.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let last = last.filter(|(_, pass)| !pass.has_ended());
@@ -542,21 +541,22 @@ impl Visit {
     }
 }
 
-/// Whether a request for `host`, which may have a port, is one for `name`.
+/// Returns whether a request's `host`, which may have a port, matches the TLS server name.
 fn is_for(name: &str, host: &str) -> bool {
     let host = host.rsplit_once(':').map_or(host, |(host, _)| host);
     // HTTP/1.0 names no host.
     host.is_empty() || host.eq_ignore_ascii_case(name)
 }
 
-/// HTTP/1.1 has the host in a header, HTTP/2 in the address.
+/// Returns the request's authority, which is in `Host` for HTTP/1.1 and in the URI for HTTP/2.
 fn host_of<B>(request: &Request<B>) -> String {
     let header = request.headers().get(header::HOST).and_then(|host| host.to_str().ok());
     let host = request.uri().authority().map(Authority::as_str).or(header).unwrap_or_default();
     host.parse::<Authority>().map(|host| host.to_string()).unwrap_or_default()
 }
 
-/// A token is never taken in clear text. A browser that was given no scheme comes back over TLS.
+/// Responds to a cleartext request that needs a token. `GET` and `HEAD` are redirected to HTTPS, and others
+/// are rejected.
 fn over_tls<B>(request: &Request<B>, host: &str) -> Response<Body> {
     refused_call("tls_required");
     let path = request.uri().path_and_query().map_or("/", |path| path.as_str());

@@ -1,7 +1,7 @@
-//! The stream to a caller. The HTTP server uses it, and a watch looks at it meanwhile.
+//! A caller's stream, shared between the HTTP server and a monitor.
 //!
-//! The server alone would not notice that a caller has left while unread bytes of that caller wait. It would also close the stream
-//! before the caller has read the last answer.
+//! hyper alone would not notice a disconnect while the caller's bytes are still unread. It would also close
+//! the stream before the caller has read the last response.
 
 use std::{
     io,
@@ -25,17 +25,17 @@ use warren_net::tls::{TlsStream, has_ended};
 use warren_tunnel::SessionStream;
 
 const LOOK_EVERY: Duration = Duration::from_secs(3);
-/// A caller that takes no byte for so long is cut off, with all that its connection holds.
+/// A caller that reads nothing for this long is disconnected, which frees its connection's buffers.
 const TAKES_WITHIN: Duration = Duration::from_secs(120);
-/// How long a caller may take to read an answer that ends its connection.
+/// How long a caller has to read the last response before the connection closes.
 const READS_WITHIN: Duration = Duration::from_secs(5);
 
-/// A stream that can be left without losing what was written last.
+/// A stream that can be closed without losing the last bytes written.
 pub(super) trait Leaves: AsyncRead + AsyncWrite + Unpin + Send + Sized + 'static {
-    /// Whether the caller has closed its side.
+    /// Returns whether the caller has closed its side.
     fn has_left(&self) -> bool;
 
-    /// Ends the stream once the caller has read all.
+    /// Shuts the stream down and waits briefly for the caller to do the same.
     fn leave(mut self) -> impl Future<Output = ()> + Send {
         async move {
             drop(self.shutdown().await);
@@ -68,19 +68,19 @@ impl Leaves for SessionStream {
 }
 
 pub(super) struct Door<S: Leaves> {
-    /// What was read already.
+    /// Bytes that were already read from the stream, and are returned first.
     first: Bytes,
     shared: Arc<Shared<S>>,
 }
 
-/// Sees the stream while the server has it.
+/// Observes the stream while the HTTP server uses it.
 pub(super) struct Watch<S>(Arc<Shared<S>>);
 
 struct Shared<S> {
     stream: Mutex<Option<S>>,
-    /// All answers were written whole.
+    /// Whether all responses were written completely.
     is_done: AtomicBool,
-    /// Since when the caller has taken nothing of what waits for it.
+    /// When the current write became blocked, if it is.
     stuck: Mutex<Option<Instant>>,
 }
 
@@ -102,7 +102,7 @@ impl<S: Leaves> Door<S> {
         }
     }
 
-    /// As [`Self::with`], for what the caller has to take.
+    /// Like [`Self::with`], and records whether the write is blocked.
     fn give<T>(&self, work: impl FnOnce(Pin<&mut S>) -> Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         let written = self.with(work);
         let mut stuck = self.shared.stuck.lock().unwrap_or_else(PoisonError::into_inner);
@@ -112,7 +112,7 @@ impl<S: Leaves> Door<S> {
 }
 
 impl<S: Leaves> Watch<S> {
-    /// Resolves when the caller has left, or takes nothing any more.
+    /// Resolves when the caller has disconnected or stopped reading.
     pub(super) async fn hung_up(&self) {
         loop {
             sleep(LOOK_EVERY).await;
@@ -132,7 +132,7 @@ impl<S: Leaves> Watch<S> {
         }
     }
 
-    /// Lets the caller read what was written, once the server gives the stream up.
+    /// Makes the stream close gracefully when the HTTP server drops it.
     pub(super) fn part(&self) {
         self.0.is_done.store(true, Relaxed);
     }
@@ -145,7 +145,8 @@ impl<S> Shared<S> {
 }
 
 impl<S: Leaves> Drop for Door<S> {
-    /// A caller whose answer broke off is cut, so that it does not take half an answer for a whole one.
+    /// After an incomplete response the stream is dropped abruptly, so that the caller cannot mistake it for
+    /// a complete one.
     fn drop(&mut self) {
         let stream = self.shared.lock().take();
         if let (Some(stream), true, Ok(runtime)) =

@@ -1,4 +1,4 @@
-//! One request and its answer, over a session of its own.
+//! Sends one request to an agent over a new or pooled session, and returns the response.
 
 use std::{error::Error, sync::Arc};
 
@@ -36,33 +36,33 @@ use crate::{
     sessions::{Failure, Outcome},
 };
 
-/// How often a request is sent again after its member was lost.
+/// Maximum number of retries of an idempotent request whose session was lost.
 const REPEATS_MAX: usize = 2;
-/// Longest path in a session's record, in bytes.
+/// Maximum length of the method and path in a session record, in bytes.
 const PATH_MAX: usize = 200;
-/// Longest answer that is read whole, in bytes.
+/// Maximum size of a response body that is buffered completely, in bytes.
 const WHOLE_MAX: u64 = 64 << 10;
-/// Of an HTTP/2 stream, so that a far caller's data does not wait for credit.
+/// The HTTP/2 receive window, in bytes. Large enough for a site with a long round trip.
 const WINDOW: u32 = 4 << 20;
 
-/// An answer, and what it holds until it was read.
+/// A response, and the session that it holds until its body has been read.
 struct Answered {
     response: Response<Reply>,
     lent: Lent,
 }
 
 enum Reply {
-    /// A short answer is read to its end before its caller gets the first byte. So if its member is lost on the way, the request
-    /// can be sent again, or the caller gets an error instead of half an answer.
+    /// A short body is buffered before the caller gets any of it. If the agent fails meanwhile, the request
+    /// can be retried, or the caller gets an error instead of a truncated response.
     Whole(Bytes),
-    /// With the client that reads it.
+    /// A streamed body, with the task that drives its connection.
     Coming(Incoming, AbortOnDropHandle<()>, Taker),
 }
 
-/// Why there is no answer.
+/// Why a request got no response.
 enum Failed {
     NotOpened(NotOpened),
-    /// The session was lost before the application answered.
+    /// The session was lost before the application responded.
     Lost {
         session: u64,
         detail: String,
@@ -89,7 +89,7 @@ impl Visit {
             commands::ask(&mut head.headers);
         }
         if is_chunked && !preface.is_http2 {
-            // Without it, the body of a GET would be left out.
+            // Without this header, hyper would omit the body of a `GET`.
             head.headers.insert(header::TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
         }
         let answered = tokio::select! {
@@ -115,7 +115,7 @@ impl Visit {
                 let busy = self.busy.clone();
                 self.services().tasks.spawn(async move {
                     join(upgrading, application, (lent, said), pass).await;
-                    // The client hands the connection over.
+                    // The client task must live until it has handed over the upgraded connection.
                     drop((reply, busy));
                 });
                 Body::empty()
@@ -134,7 +134,7 @@ impl Visit {
         Response::from_parts(head, body)
     }
 
-    /// Sends the request, and once more when its member was lost and that does no harm.
+    /// Sends the request, and retries if it is idempotent and its session is lost.
     async fn repeat(
         &self,
         head: request::Parts,
@@ -144,7 +144,7 @@ impl Visit {
     ) -> Result<Answered, Failed> {
         if preface.may_repeat && !preface.is_http2 && self.frontend.kept.has(&self.wanted) {
             let request = Request::from_parts(head.clone(), Body::empty());
-            // A session that waited may have ended meanwhile. Then the request gets one of its own.
+            // If the pooled session has closed, the request falls back to a new one.
             if let Some(answered) = self.send_on_kept(request, calling).await {
                 return Ok(answered);
             }
@@ -163,7 +163,8 @@ impl Visit {
         }
     }
 
-    /// Sends the request over a session that is open already. `None` if there is none on the right member, or it was lost.
+    /// Sends the request on a pooled session. Returns `None` if the chosen agent has none, or the session
+    /// fails.
     async fn send_on_kept(&self, request: Request<Body>, calling: &Calling) -> Option<Answered> {
         let take = |on| {
             let session = self.frontend.kept.take(&self.wanted, on)?;
@@ -224,7 +225,7 @@ impl Visit {
         }
     }
 
-    /// Reads a short answer whole, and keeps its session for the next request.
+    /// Buffers a short response and returns its session to the pool. Streams any other response.
     async fn read(
         &self,
         answered: hyper::Result<Response<Incoming>>,
@@ -233,7 +234,7 @@ impl Visit {
         let (head, body) = answered?.into_parts();
         let is_short = body.size_hint().exact().is_some_and(|length| length <= WHOLE_MAX);
         if !is_short || head.status == StatusCode::SWITCHING_PROTOCOLS {
-            // The session ends with its client.
+            // The session ends when the client task does.
             return Ok(Response::from_parts(head, Reply::Coming(body, session.client, session.taker)));
         }
         let bytes = body.collect().await?.to_bytes();
@@ -249,17 +250,17 @@ fn told(error: &hyper::Error) -> String {
 
 type Answer = std::pin::Pin<Box<dyn Future<Output = hyper::Result<Response<Incoming>>> + Send>>;
 
-/// A request that is being written.
+/// A request that the HTTP client has started to write.
 struct Begun {
     answer: Answer,
-    /// For the next request. `None` where each has a session of its own.
+    /// Sends the next request. `None` for HTTP/2, whose sessions are not reused.
     sender: Option<http1::SendRequest<Body>>,
-    /// Works in a task that ends with this handle.
+    /// The task that drives the connection. Dropping the handle aborts it.
     client: AbortOnDropHandle<()>,
     taker: Taker,
 }
 
-/// Begins to write the request to `leg`, before anybody waits for the answer.
+/// Starts writing the request to a stream whose session is not open yet.
 async fn begin(request: Request<Body>, leg: Leg, is_http2: bool) -> hyper::Result<Begun> {
     let taker = Taker::default();
     let reader = taker.clone();
@@ -290,7 +291,7 @@ async fn begin(request: Request<Body>, leg: Leg, is_http2: bool) -> hyper::Resul
     Ok(Begun { answer, sender: Some(sender), client: AbortOnDropHandle::new(client), taker })
 }
 
-/// Carries what follows a change of protocol, such as a WebSocket.
+/// Copies bytes both ways after a protocol switch, for example to WebSocket.
 async fn join(
     caller: Option<OnUpgrade>,
     application: OnUpgrade,
@@ -314,7 +315,7 @@ async fn join(
     lent.end(outcome, detail);
 }
 
-/// Resolves when the caller's token is good no more; never for a caller without one.
+/// Resolves when the caller's token is revoked. Never resolves for a caller without a token.
 pub(super) async fn ended(pass: Option<Arc<Pass>>) {
     match pass {
         Some(pass) => pass.ended().await,
@@ -357,7 +358,7 @@ const fn status(failure: Failure) -> StatusCode {
     }
 }
 
-/// A request as its record has it: method and path, without the query.
+/// Returns the method and path for the session record. The query is omitted.
 fn asked(method: &Method, uri: &Uri) -> String {
     let mut said = format!("{method} {}", uri.path().strip_prefix(s3::PLACE).unwrap_or(uri.path()));
     said.truncate(said.floor_char_boundary(PATH_MAX));

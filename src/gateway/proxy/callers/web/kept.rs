@@ -1,4 +1,4 @@
-//! Sessions to applications that wait for the next request.
+//! A pool of idle HTTP sessions, by resource, agent and revision.
 
 use std::{
     collections::HashMap,
@@ -18,16 +18,16 @@ use warren_core::{
 use super::passing::Taker;
 use crate::{dispatch::Carriage, sessions::Wanted};
 
-/// How long a session waits. An agent that stops waits for it as well.
+/// How long a session stays in the pool. This also delays an agent's drain.
 const IDLE: Duration = Duration::from_secs(1);
-/// Sessions of one resource that wait on one member.
+/// Maximum number of idle sessions per resource and agent.
 const EACH_MAX: usize = 128;
 
 /// Cheap to clone.
 #[derive(Clone, Default)]
 pub(in crate::callers) struct Kept(Arc<Mutex<Sessions>>);
 
-/// An open session. Its agent reads another request once it has answered the last one.
+/// An open session, on which the agent waits for the next request.
 pub(super) struct Session {
     pub(super) sender: SendRequest<Body>,
     pub(super) client: AbortOnDropHandle<()>,
@@ -39,14 +39,14 @@ type Key = (GroupId, Name, AgentId, Revision);
 
 #[derive(Default)]
 struct Sessions {
-    /// Each with the time of its last use; the newest is the last one.
+    /// Each session with the time of its last use, oldest first.
     waiting: HashMap<Key, Vec<(Instant, Session)>>,
-    /// A task ends those that nobody needs.
+    /// Whether a task is running that closes expired sessions.
     has_sweeper: bool,
 }
 
 impl Kept {
-    /// Whether any session waits for a request to the resource.
+    /// Returns whether the pool may have a session for the resource.
     pub(super) fn has(&self, wanted: &Wanted) -> bool {
         self.lock().waiting.keys().any(|key| key.0 == wanted.group && key.1 == wanted.resource)
     }

@@ -1,7 +1,7 @@
-//! Callers of applications that have shown their token before: by `warren connect`, or to the gateway as a proxy.
+//! Serves HTTP resources to callers that have already authenticated, with a caller tunnel or `CONNECT`.
 //!
-//! Such a caller may speak TLS with the application itself, as it would without Warren. Its bytes then pass unread, and the
-//! site's secrets are not used.
+//! Such a caller may use TLS directly with the application. Its bytes are then forwarded without inspection,
+//! and the site's secrets are not used.
 
 use std::{sync::Arc, time::Duration};
 
@@ -24,7 +24,7 @@ use crate::{
     dispatch::{Call, Kind},
 };
 
-/// A connection may be opened some time before it is used.
+/// Timeout for the first bytes. Browsers open connections well before they use them.
 const FIRST_WITHIN: Duration = Duration::from_secs(75);
 const FIRST_MAX: usize = 4 << 10;
 
@@ -58,7 +58,7 @@ impl HttpFrontend {
             return self.visit(session, first, access).await;
         }
         if let Some(mut call) = self.pass_unread(&access).await {
-            // If this fails, so does what follows.
+            // If this fails, so does the relay that follows.
             let _ = call.agent().send_bytes(first).await;
             call.relay(session, access.pass.ended()).await;
         }
@@ -79,7 +79,7 @@ impl HttpFrontend {
     }
 }
 
-/// What the caller says first. `None` if it leaves, or says nothing for long.
+/// Returns `buffered` if it is not empty, and otherwise reads. Returns `None` on a disconnect or timeout.
 async fn first(stream: &mut (impl AsyncRead + Unpin), read: Bytes) -> Option<Bytes> {
     if !read.is_empty() {
         return Some(read);

@@ -1,4 +1,4 @@
-//! The body of an answer on its way to the caller. The session ends with it.
+//! A streamed response body, which ends its session when it ends.
 
 use std::{
     pin::Pin,
@@ -26,40 +26,41 @@ use crate::{
 
 pub(super) struct Passing {
     body: Incoming,
-    /// With what the session's record says of the request.
+    /// The session, and the request's summary for its record.
     lent: Option<(Lent, String)>,
-    /// Reads the answer. Once it has, it ends the session by itself.
+    /// The task that reads the response. It closes the session after a complete response.
     client: Option<AbortOnDropHandle<()>>,
     taker: Taker,
-    /// The caller's connection is in use.
+    /// Keeps the caller's connection from counting as idle.
     _busy: Arc<()>,
     ended: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
-    /// Its trailers are for the record.
+    /// Whether the trailers hold a command's result, which is recorded instead of forwarded.
     pub(super) is_command: bool,
 }
 
-/// Knows whether somebody takes the answer. Otherwise callers that read nothing would keep all memory that sessions share.
+/// Detects callers that stop reading a response. They could otherwise hold all the memory that sessions
+/// share.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Taker(Arc<Taken>);
 
 #[derive(Debug, Default)]
 struct Taken {
     pieces: AtomicU64,
-    /// The caller waits for the application, and not the other way round.
+    /// Whether the caller is waiting for the application, which is not a stall.
     waits: AtomicBool,
 }
 
-/// An answer is given up when its caller takes nothing for two to three times this long.
+/// A response is abandoned after its caller has read nothing for two to three of these intervals.
 const LOOK_EVERY: Duration = Duration::from_secs(40);
 
 impl Taker {
-    /// `has_piece`: the caller got a piece, and has to come back for the next one.
+    /// Records that the caller polled the body, and whether it received a frame.
     fn took(&self, has_piece: bool) {
         self.0.pieces.fetch_add(has_piece.into(), Relaxed);
         self.0.waits.store(!has_piece, Relaxed);
     }
 
-    /// Reads the answer for as long as somebody takes it.
+    /// Runs `reading` until it completes or the caller stalls.
     pub(super) async fn while_taking<T>(self, reading: impl Future<Output = T>) {
         let stalls = async {
             let (mut last, mut same) = (0, 0);
@@ -78,7 +79,7 @@ impl Taker {
     }
 }
 
-/// Why a body ends before its time.
+/// Why a response body ended early.
 #[derive(Debug, Error)]
 pub(super) enum Broken {
     #[error(transparent)]
@@ -94,7 +95,6 @@ impl Passing {
         (client, taker, busy): (AbortOnDropHandle<()>, Taker, Arc<()>),
         pass: Option<Arc<Pass>>,
     ) -> Self {
-        // Most answers have ended before anybody could look.
         let ended = pass.map(|pass| Box::pin(ended(Some(pass))) as _);
         Self { body, lent: Some(lent), client: Some(client), taker, _busy: busy, ended, is_command: false }
     }
@@ -150,7 +150,7 @@ impl Body for Passing {
 }
 
 impl Drop for Passing {
-    /// A body of known length is dropped as soon as its last byte was read.
+    /// hyper drops a body of known length after its last byte, without polling for the end.
     fn drop(&mut self) {
         let outcome =
             if self.body.is_end_stream() { Outcome::Closed } else { Outcome::Cut(ResetReason::CallerGone) };

@@ -1,4 +1,5 @@
-//! Programs that speak S3 to a folder. They sign their requests and send no token.
+//! Authenticates S3 requests to folders by their signatures, and converts the gateway's errors to S3's
+//! format.
 
 use std::time::SystemTime;
 
@@ -13,7 +14,7 @@ use warren_protocols::s3::{self, BUCKET, REQUEST_ID, Signature};
 use super::{Refused, Visit, upload::Upload};
 use crate::ends;
 
-/// How long programs wait before they come back. Without it they give up within a second.
+/// The `Retry-After` value, in seconds. Without it, S3 clients use up their retries within a second.
 const BACK_AFTER_S: u32 = 5;
 const TEXT_MAX: usize = 64 << 10;
 
@@ -29,7 +30,8 @@ impl Visit {
         (!is_own).then(|| self.refuse(StatusCode::MISDIRECTED_REQUEST, "port_mismatch", text))
     }
 
-    /// The hash of the token whose secret key has signed the request.
+    /// Verifies the request's signature and returns the hash of the token that its secret key was derived
+    /// from.
     pub(super) fn signer(&self, request: &Request<Upload>) -> Result<[u8; 32], Refused> {
         let (uri, headers) = (request.uri(), request.headers());
         let signature = Signature::read(uri, headers)?;
@@ -42,7 +44,8 @@ impl Visit {
     }
 }
 
-/// Turns a request into one for the agent. Says whether that can be done.
+/// Removes the signature and marks the request as S3 for the agent. Returns `false` if the URI would be too
+/// long.
 pub(super) fn hand_over<B>(request: &mut Request<B>, bucket: &Name) -> bool {
     let Some(uri) = s3::inward(request.uri()) else { return false };
     *request.uri_mut() = uri;
@@ -67,13 +70,13 @@ pub(super) fn unless_old(response: Response<Body>) -> Response<Body> {
     ends::refused(StatusCode::SERVICE_UNAVAILABLE, "agent_too_old", text)
 }
 
-/// An answer of the gateway itself, as programs of S3 read it. Others stay as they are.
+/// Converts an error that Warren generated into an S3 error response. Other responses are unchanged.
 pub(super) async fn told(response: Response<Body>, path: &str) -> Response<Body> {
     let (mut head, body) = response.into_parts();
     let reason = head.headers.get("warren-reason").and_then(|reason| reason.to_str().ok());
     let Some(reason) = reason else { return Response::from_parts(head, body) };
     let text = to_bytes(body, TEXT_MAX).await.unwrap_or_default();
-    // `ExpiredToken` comes with 400, and a program follows no redirect with its signature.
+    // S3 sends `ExpiredToken` with 400, and clients cannot follow a redirect with the same signature.
     head.status = match head.status {
         _ if reason == "token_expired" => StatusCode::BAD_REQUEST,
         StatusCode::UNAUTHORIZED | StatusCode::TEMPORARY_REDIRECT => StatusCode::FORBIDDEN,

@@ -1,21 +1,21 @@
-//! Where a request shows its caller's token. What the application itself wants in the same places stays.
+//! Extracts the caller's token from a request, and leaves the application's own credentials in place.
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
 use warren_identity::secret;
 use warren_protocols::http::parse_token;
 
-/// For callers whose application wants `Authorization` for itself.
+/// Carries the token when the application needs `Authorization` for itself.
 const TOKEN: HeaderName = HeaderName::from_static("warren-token");
 
-/// A token as it was shown. Never logged.
+/// A token from a request's headers. It does not implement `Debug`, so that it is never logged.
 pub(super) struct Shown {
     pub(super) token: String,
-    /// Browsers send it with each request, whatever page asks for that.
+    /// Whether it came with Basic authentication, which browsers attach to requests from any page.
     pub(super) is_kept_by_browsers: bool,
 }
 
 impl Shown {
-    /// Takes the token out of the headers, so that no application gets it.
+    /// Removes all tokens from the headers, so that the application never sees one, and returns the first.
     pub(super) fn take(headers: &mut HeaderMap) -> Option<Self> {
         let mut found = None;
         for name in [TOKEN, header::PROXY_AUTHORIZATION, header::AUTHORIZATION] {
@@ -32,7 +32,7 @@ impl Shown {
                         found = found.or(Some(Self { token, is_kept_by_browsers }));
                     }
                     None if name == TOKEN => {}
-                    // The application's own.
+                    // This value is the application's own credential.
                     None => drop(headers.append(&name, value)),
                 }
             }

@@ -1,7 +1,7 @@
-//! The body of a caller's request.
+//! A request body that is drained when it is dropped.
 //!
-//! An answer may come before the body was read, such as a refusal. HTTP/2 would then reset the request, and some callers report that
-//! instead of the answer. So what is left of a short body is read and thrown away.
+//! A response, such as a rejection, can be ready before the body was read. HTTP/2 would then reset the
+//! stream, and some clients report the reset instead of the response.
 
 use std::{
     pin::Pin,
@@ -14,11 +14,11 @@ use http_body_util::{BodyExt, Limited};
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use tokio::{runtime::Handle, time::timeout};
 
-/// Most of it that is thrown away, in bytes.
+/// Maximum number of bytes that are drained.
 const REST_MAX: usize = 1 << 20;
 const REST_WITHIN: Duration = Duration::from_secs(2);
 
-/// Absent only while it is dropped.
+/// The inner body is `None` only during `drop`.
 pub(super) struct Upload(Option<Incoming>);
 
 impl Upload {
