@@ -36,7 +36,7 @@ fn check_signature(input: &[u8]) -> bool {
             assert!(access_key_of(&hash).eq_ignore_ascii_case(&signature.access_key));
         }
         let check =
-            |key| signature.check(key, (&head.method, &head.uri, &head.headers), HOST, UNIX_EPOCH + NOW);
+            |key| signature.check(key, &head.method, &head.uri, &head.headers, HOST, UNIX_EPOCH + NOW);
         assert!(check("another key").is_err(), "accepted a signature made with another key");
         check(SECRET_KEY)
     });

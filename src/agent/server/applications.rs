@@ -5,6 +5,7 @@
 
 use std::{fmt, time::Duration};
 
+use parking_lot::Mutex;
 use tokio::time::timeout;
 use warren_core::{
     config::{Http, HttpTls, Offer, ResourceKind},
@@ -30,7 +31,9 @@ mod ntlm;
 mod pool;
 mod tokens;
 
+use answers::Answers;
 use credentials::ResourceSecrets;
+use exchange::State;
 pub(crate) use exchange::{Exchange, IsCurrent};
 use line::{Handshake, Line};
 use pool::{Key, Pool};
@@ -90,9 +93,11 @@ impl Applications {
     /// requests while `is_current` returns true.
     pub(crate) async fn open(
         &self,
-        (name, upstream): (&str, Upstream),
+        name: &str,
+        upstream: Upstream,
         preface: Preface,
-        (within, is_current): (Duration, IsCurrent),
+        within: Duration,
+        is_current: IsCurrent,
     ) -> Result<Exchange, LoginFailure> {
         let secrets = match upstream.application() {
             Some(application) => self.read_secrets(application).await?,
@@ -110,17 +115,20 @@ impl Applications {
         };
         if let Some(application) = upstream.application() {
             // Each request is checked again. Failing here lets the gateway record the reason and try another agent.
-            self.authorize((application, &secrets), line.handshake().peer.as_ref(), None, within).await?;
+            self.authorize(application, &secrets, line.handshake().peer.as_ref(), None, within).await?;
         }
         let may_repeat = preface.may_repeat && is_kept;
-        Ok(Exchange::new(
-            self.clone(),
-            (name, upstream),
-            (preface.is_http2, may_repeat),
+        Ok(Exchange {
+            applications: self.clone(),
+            upstream,
+            is_http2: preface.is_http2,
+            may_repeat,
             secrets,
-            line,
-            (within, is_current),
-        ))
+            within,
+            is_current,
+            answers: Answers::of(name),
+            state: Mutex::new(State::new(line)),
+        })
     }
 
     /// Checks that the application is reachable and its secrets are usable, without sending a request.
@@ -138,7 +146,7 @@ impl Applications {
         } else {
             self.connect_to(&application, &secrets, within).await?.peer()
         };
-        self.authorize((&application, &secrets), peer.as_ref(), None, within).await.map(drop)
+        self.authorize(&application, &secrets, peer.as_ref(), None, within).await.map(drop)
     }
 
     /// Checks that this agent can serve a folder or a command set.
@@ -205,13 +213,14 @@ impl Applications {
     ) -> Result<TargetStream, LoginFailure> {
         let (key, certificate) = (&application.key, secrets.tls.certificate.as_ref());
         let judgement = application.judgement(secrets)?;
-        self.connect((&key.target, key.host()), judgement, certificate, key.is_http2, within).await
+        self.connect(&key.target, key.host(), judgement, certificate, key.is_http2, within).await
     }
 
     /// Connects to `target`, without TLS if `verification` is `None`.
     async fn connect(
         &self,
-        (target, server_name): (&Target, &str),
+        target: &Target,
+        server_name: &str,
         judgement: Option<Judgement>,
         certificate: Option<&Secret>,
         is_http2: bool,

@@ -301,8 +301,8 @@ impl Sessions {
             let name: Result<Name, _> = name.parse();
             name.is_ok_and(|name| view.borrow().state.config.resources.get(&name) == Some(&first))
         });
-        let named = (&*incoming.request().name, upstream);
-        let opened = self.0.applications.open(named, preface, (within, is_current)).await;
+        let opened =
+            self.0.applications.open(&incoming.request().name, upstream, preface, within, is_current).await;
         opened.map_err(|failure| No::of(&incoming.request().name, &failure))
     }
 

@@ -162,17 +162,22 @@ impl Signature {
     pub fn check(
         &self,
         secret_key: &str,
-        (method, uri, headers): (&Method, &Uri, &HeaderMap),
+        method: &Method,
+        uri: &Uri,
+        headers: &HeaderMap,
         host: &str,
         now: SystemTime,
     ) -> Result<(), SignatureError> {
-        let request = self.request((method, uri, headers), host);
-        let digest = hex(digest::digest(&digest::SHA256, request.as_bytes()).as_ref());
+        let request = self.request(method, uri, headers, host);
+        let digest = hex::encode(digest::digest(&digest::SHA256, request.as_bytes()));
         let text = format!("{ALGORITHM}\n{}\n{}\n{digest}", self.time, self.scope);
         let first = format!("AWS4{secret_key}").into_bytes();
         let key = self.scope.split('/').fold(first, |key, part| signed(&key, part));
-        constant_time::verify_slices_are_equal(hex(&signed(&key, &text)).as_bytes(), self.digits.as_bytes())
-            .map_err(|_| SignatureError::Wrong)?;
+        constant_time::verify_slices_are_equal(
+            hex::encode(signed(&key, &text)).as_bytes(),
+            self.digits.as_bytes(),
+        )
+        .map_err(|_| SignatureError::Wrong)?;
         // These headers can change what the request does, for example by making it copy another file.
         let is_left_out = |name: &&HeaderName| {
             name.as_str().starts_with("x-amz-") && !self.headers.iter().any(|signed| signed == name.as_str())
@@ -202,7 +207,7 @@ impl Signature {
     }
 
     /// Returns the canonical request.
-    fn request(&self, (method, uri, headers): (&Method, &Uri, &HeaderMap), host: &str) -> String {
+    fn request(&self, method: &Method, uri: &Uri, headers: &HeaderMap, host: &str) -> String {
         let path = again(uri.path(), ESCAPED_IN_PATH);
         let query = parameters(uri).filter(|(name, _)| *name != "X-Amz-Signature");
         let mut query: Vec<_> = query.map(|pair| (again(pair.0, ESCAPED), again(pair.1, ESCAPED))).collect();
@@ -247,10 +252,6 @@ fn signed(key: &[u8], text: &str) -> Vec<u8> {
     hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), text.as_bytes()).as_ref().to_vec()
 }
 
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use hyper::Request;
@@ -268,11 +269,17 @@ mod tests {
         secret: &str,
         now: &str,
     ) -> Result<String, SignatureError> {
-        let Ok((head, ())) = request.body(()).map(Request::into_parts) else { panic!("no request") };
+        let Ok((head, ())) = request.body(()).map(Request::into_parts) else { panic!("invalid request") };
         assert!(super::super::is_signed(&head.uri, &head.headers));
         let signature = Signature::read(&head.uri, &head.headers)?;
-        let request = (&head.method, &head.uri, &head.headers);
-        signature.check(secret, request, "examplebucket.s3.amazonaws.com", at(now))?;
+        signature.check(
+            secret,
+            &head.method,
+            &head.uri,
+            &head.headers,
+            "examplebucket.s3.amazonaws.com",
+            at(now),
+        )?;
         Ok(signature.access_key)
     }
 

@@ -68,7 +68,8 @@ impl Applications {
     /// and returns what to add to it. `authority` is `None` before the request is known.
     pub(super) async fn authorize(
         &self,
-        (application, secrets): (&Application, &ResourceSecrets),
+        application: &Application,
+        secrets: &ResourceSecrets,
         peer: Option<&TlsPeer>,
         authority: Option<&str>,
         within: Duration,
@@ -101,7 +102,7 @@ impl Applications {
             }
             Credentials::Bearer(_) => (header::AUTHORIZATION, bearer(secret.release(&purpose, channel)?)),
             Credentials::OAuth(account) => {
-                let token = self.access_token((application, secrets), account, secret, within).await?;
+                let token = self.access_token(application, secrets, account, secret, within).await?;
                 (header::AUTHORIZATION, bearer(token.release(&purpose, channel)?))
             }
             Credentials::Header { name, .. } => {
@@ -121,7 +122,8 @@ impl Applications {
     /// Returns a cached or new OAuth access token, which has the policy of the client secret.
     async fn access_token(
         &self,
-        (application, secrets): (&Application, &ResourceSecrets),
+        application: &Application,
+        secrets: &ResourceSecrets,
         account: &OAuth,
         secret: &Secret,
         within: Duration,
@@ -137,7 +139,7 @@ impl Applications {
         let slot = self.tokens.slot(account);
         let fetching = async {
             let mut kept = slot.lock().await;
-            let failed = |why: String| unusable(target, &why);
+            let failed = |error: tokens::OAuthTokenError| unusable(target, &error.to_string());
             if let Some(kept) = kept.as_ref().filter(|kept| kept.is_for(secret)) {
                 return kept.answer.clone().map_err(failed);
             }
@@ -148,10 +150,11 @@ impl Applications {
                 Some(ca) => Some(ca.ca_bundle(&application.key.target)?),
                 None => Some(Judgement::Public),
             };
-            let stream = self.connect((target, target.host()), judgement, None, false, within).await?;
+            let stream = self.connect(target, target.host(), judgement, None, false, within).await?;
             let peer = stream.peer();
             let client_secret = secret.release(&purpose, Channel::to(peer.as_ref(), target.host()))?;
-            let line = Line::begin(stream, false).await.map_err(|error| failed(error.to_string()))?;
+            let line =
+                Line::begin(stream, false).await.map_err(|error| unusable(target, &error.to_string()))?;
             let fresh = tokens::fetch(line, account, secret, client_secret).await.map_err(failed)?;
             kept.insert(fresh).answer.clone().map_err(failed)
         };

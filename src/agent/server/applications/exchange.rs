@@ -1,12 +1,6 @@
 //! Proxies the HTTP requests of one session to an application, folder or command set.
 
-use std::{
-    convert::Infallible,
-    fmt,
-    future::poll_fn,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{convert::Infallible, fmt, future::poll_fn, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::FutureExt;
@@ -21,6 +15,7 @@ use hyper::{
     upgrade::{OnUpgrade, on},
 };
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::{
     io::{AsyncWriteExt, copy_bidirectional},
@@ -49,18 +44,18 @@ const BUFFER_MAX: usize = 64 << 10;
 
 /// A connection to an application, for the requests of one session.
 pub(crate) struct Exchange {
-    applications: Applications,
-    upstream: Upstream,
-    is_http2: bool,
+    pub(super) applications: Applications,
+    pub(super) upstream: Upstream,
+    pub(super) is_http2: bool,
     /// Whether the first request is retried if its pooled connection turns out to be closed.
-    may_repeat: bool,
+    pub(super) may_repeat: bool,
     /// The secrets for the first request. Later requests reload them.
-    secrets: ResourceSecrets,
-    within: Duration,
+    pub(super) secrets: ResourceSecrets,
+    pub(super) within: Duration,
     /// Returns whether the resource is unchanged since the session began.
-    is_current: IsCurrent,
-    answers: Answers,
-    state: Mutex<State>,
+    pub(super) is_current: IsCurrent,
+    pub(super) answers: Answers,
+    pub(super) state: Mutex<State>,
 }
 
 pub(crate) type IsCurrent = Box<dyn Fn() -> bool + Send + Sync>;
@@ -83,7 +78,7 @@ enum RequestError {
 }
 
 #[derive(Debug, Default)]
-struct State {
+pub(super) struct State {
     line: Option<Line>,
     /// Set if the application has switched protocols.
     upgrade: Option<OnUpgrade>,
@@ -93,6 +88,12 @@ struct State {
     has_begun: bool,
 }
 
+impl State {
+    pub(super) fn new(line: Line) -> Self {
+        Self { line: Some(line), ..Self::default() }
+    }
+}
+
 impl fmt::Debug for Exchange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Exchange").field("upstream", &self.upstream).finish_non_exhaustive()
@@ -100,28 +101,6 @@ impl fmt::Debug for Exchange {
 }
 
 impl Exchange {
-    pub(super) fn new(
-        applications: Applications,
-        (name, upstream): (&str, Upstream),
-        (is_http2, may_repeat): (bool, bool),
-        secrets: ResourceSecrets,
-        line: Line,
-        (within, is_current): (Duration, IsCurrent),
-    ) -> Self {
-        let state = Mutex::new(State { line: Some(line), ..State::default() });
-        Self {
-            applications,
-            upstream,
-            is_http2,
-            may_repeat,
-            secrets,
-            within,
-            is_current,
-            answers: Answers::of(name),
-            state,
-        }
-    }
-
     /// Serves the session's requests until it ends.
     pub(crate) async fn serve(self, session: SessionStream) -> SpliceReport {
         let (exchange, meter) = (Arc::new(self), session.meter());
@@ -164,7 +143,7 @@ impl Exchange {
             session.reset(reason, &detail);
             return SpliceEnd::Session(SessionError { reason, detail, by_peer: false });
         }
-        let upgrade = self.lock().upgrade.take();
+        let upgrade = self.state.lock().upgrade.take();
         let Some(upgrade) = upgrade else {
             session.part().await;
             return SpliceEnd::Finished;
@@ -179,7 +158,7 @@ impl Exchange {
 
     async fn pass(&self, request: Request<Incoming>) -> Result<Response<Body>, Stale> {
         let (head, body) = request.into_parts();
-        let is_first = !std::mem::replace(&mut self.lock().has_begun, true);
+        let is_first = !std::mem::replace(&mut self.state.lock().has_begun, true);
         let (secrets, repeats) = match is_first {
             true => (self.secrets.clone(), self.may_repeat),
             false => (self.renew().await?, may_repeat(&head)),
@@ -188,7 +167,7 @@ impl Exchange {
         let mut is_bound = has_ntlm || binds_connection(&head.headers);
         let repeats = repeats && body.is_end_stream();
         let answered = self.send(head, body, &secrets, repeats).await;
-        is_bound |= self.lock().is_bound;
+        is_bound |= self.state.lock().is_bound;
         let mut response = match answered {
             Ok(mut response) => {
                 is_bound |= binds_connection(response.headers());
@@ -204,7 +183,7 @@ impl Exchange {
                     response.headers_mut().remove(header::CONTENT_LENGTH);
                 }
                 if response.status() == StatusCode::SWITCHING_PROTOCOLS {
-                    self.lock().upgrade = Some(on(&mut response));
+                    self.state.lock().upgrade = Some(on(&mut response));
                 }
                 response.map(BodyExt::boxed_unsync)
             }
@@ -214,11 +193,11 @@ impl Exchange {
             }
         };
         self.answers.count(response.status());
-        let is_last = is_bound || self.lock().line.as_ref().is_some_and(Line::is_old);
+        let is_last = is_bound || self.state.lock().line.as_ref().is_some_and(Line::is_old);
         if is_last && response.status() != StatusCode::SWITCHING_PROTOCOLS {
             response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
         }
-        self.lock().is_bound = is_bound;
+        self.state.lock().is_bound = is_bound;
         Ok(response)
     }
 
@@ -227,13 +206,13 @@ impl Exchange {
     async fn renew(&self) -> Result<ResourceSecrets, Stale> {
         let Application { http, key } = self.upstream.application().ok_or(Stale)?;
         let now = self.applications.application(&key.resource, &key.target, http, self.is_http2);
-        let handshake = self.lock().line.as_ref().map(|line| line.handshake().clone()).ok_or(Stale)?;
+        let handshake = self.state.lock().line.as_ref().map(|line| line.handshake().clone()).ok_or(Stale)?;
         if !(self.is_current)() || now.key != *key {
             return Err(Stale);
         }
         let secrets = self.applications.read_secrets(&now).await.map_err(|_| Stale)?;
         let authorizing =
-            self.applications.authorize((&now, &secrets), handshake.peer.as_ref(), None, self.within);
+            self.applications.authorize(&now, &secrets, handshake.peer.as_ref(), None, self.within);
         if handshake.secrets != secrets.tls || authorizing.await.is_err() {
             return Err(Stale);
         }
@@ -257,21 +236,21 @@ impl Exchange {
         };
         let authority = prepared.as_ref().map(|prepared| prepared.authority.as_str());
         let again = may_repeat.then(|| head.clone());
-        let line = self.lock().line.take();
+        let line = self.state.lock().line.take();
         let mut line =
             line.ok_or_else(|| RequestError::Upstream("the upstream connection is closed".to_owned()))?;
-        self.lock().is_bound |= prepared.as_ref().is_some_and(|prepared| prepared.is_last);
-        let answered = self.ask(&mut line, head, body.boxed_unsync(), (secrets, authority)).await;
+        self.state.lock().is_bound |= prepared.as_ref().is_some_and(|prepared| prepared.is_last);
+        let answered = self.ask(&mut line, head, body.boxed_unsync(), secrets, authority).await;
         let (response, line) = match (answered, again) {
             (Ok(response), _) => (response, line),
             (Err(RequestError::Upstream(_)), Some(head)) => {
                 let mut line = self.applications.dial(&self.upstream, secrets, self.within).await?;
                 let empty = Empty::new().map_err(|never: Infallible| match never {}).boxed_unsync();
-                (self.ask(&mut line, head, empty, (secrets, authority)).await?, line)
+                (self.ask(&mut line, head, empty, secrets, authority).await?, line)
             }
             (Err(error), _) => return Err(error),
         };
-        self.lock().line = Some(line);
+        self.state.lock().line = Some(line);
         Ok(response)
     }
 
@@ -292,13 +271,14 @@ impl Exchange {
         line: &mut Line,
         mut head: request::Parts,
         body: Body,
-        (secrets, authority): (&ResourceSecrets, Option<&str>),
+        secrets: &ResourceSecrets,
+        authority: Option<&str>,
     ) -> Result<Response<Incoming>, RequestError> {
         let addition = match self.upstream.application() {
             Some(application) => {
                 let handshake = line.handshake().clone();
                 let peer = handshake.peer.as_ref();
-                self.applications.authorize((application, secrets), peer, authority, self.within).await?
+                self.applications.authorize(application, secrets, peer, authority, self.within).await?
             }
             None => None,
         };
@@ -306,8 +286,11 @@ impl Exchange {
             Some(Addition::Header(name, value)) => Some((name, Some(value))),
             Some(Addition::Ntlm(account)) => {
                 let login = timeout(self.within, ntlm::log_in(line, &head, &account)).await;
-                let login = login.unwrap_or_else(|_| Err("NTLM authentication timed out".to_owned()));
-                Some((header::AUTHORIZATION, login.map_err(RequestError::Upstream)?))
+                let login = login.unwrap_or(Err(ntlm::NtlmLoginError::Timeout));
+                Some((
+                    header::AUTHORIZATION,
+                    login.map_err(|error| RequestError::Upstream(error.to_string()))?,
+                ))
             }
             None => None,
         };
@@ -329,7 +312,8 @@ impl Exchange {
 
     /// Returns the connection to the pool if it can be reused.
     fn free(&self) {
-        let State { line, upgrade: None, is_bound: false, .. } = std::mem::take(&mut *self.lock()) else {
+        let State { line, upgrade: None, is_bound: false, .. } = std::mem::take(&mut *self.state.lock())
+        else {
             return;
         };
         // Only connections to applications are pooled.
@@ -346,10 +330,6 @@ impl Exchange {
                 pool.put(key, line);
             }
         });
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

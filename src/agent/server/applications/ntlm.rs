@@ -12,7 +12,8 @@ use hyper::{
     header::{self, HeaderValue},
     http::request,
 };
-use warren_protocols::ntlm::{self, Login};
+use thiserror::Error;
+use warren_protocols::ntlm::{self, Login, NtlmError};
 use zeroize::Zeroizing;
 
 use super::Line;
@@ -29,6 +30,23 @@ pub(super) struct Account {
     pub(super) host: String,
 }
 
+/// Why NTLM authentication failed.
+#[derive(Debug, Error)]
+pub(super) enum NtlmLoginError {
+    #[error("the server does not offer NTLM authentication")]
+    NotOffered,
+    #[error("NTLM authentication timed out")]
+    Timeout,
+    #[error(transparent)]
+    Challenge(#[from] NtlmError),
+    #[error(transparent)]
+    Connection(#[from] hyper::Error),
+    #[error(transparent)]
+    Request(#[from] hyper::http::Error),
+    #[error(transparent)]
+    Header(#[from] header::InvalidHeaderValue),
+}
+
 impl fmt::Debug for Account {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Account").field("user", &self.user).finish_non_exhaustive()
@@ -41,7 +59,7 @@ pub(super) async fn log_in(
     line: &mut Line,
     head: &request::Parts,
     account: &Account,
-) -> Result<Option<HeaderValue>, String> {
+) -> Result<Option<HeaderValue>, NtlmLoginError> {
     for scheme in SCHEMES {
         let asks = format!("{scheme} {}", BASE64_STANDARD.encode(ntlm::negotiate()));
         let mut request = Request::head(head.uri.clone()).header(header::AUTHORIZATION, asks);
@@ -49,8 +67,8 @@ pub(super) async fn log_in(
             request = request.header(header::HOST, host);
         }
         let empty = Empty::<Bytes>::new().map_err(|never| match never {}).boxed_unsync();
-        let request = request.body(empty).map_err(|error| error.to_string())?;
-        let response = line.send(request).await.map_err(|error| error.to_string())?;
+        let request = request.body(empty)?;
+        let response = line.send(request).await?;
         if response.status() != StatusCode::UNAUTHORIZED {
             return Ok(None);
         }
@@ -63,14 +81,12 @@ pub(super) async fn log_in(
         };
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         let time = (now.as_secs() + EPOCH) * 10_000_000;
-        let proof =
-            ntlm::prove(login, &challenge, rand::random(), time).map_err(|error| error.to_string())?;
-        let value = HeaderValue::from_str(&format!("{scheme} {}", BASE64_STANDARD.encode(proof)));
-        let mut value = value.map_err(|error| error.to_string())?;
+        let proof = ntlm::prove(login, &challenge, rand::random(), time)?;
+        let mut value = HeaderValue::from_str(&format!("{scheme} {}", BASE64_STANDARD.encode(proof)))?;
         value.set_sensitive(true);
         return Ok(Some(value));
     }
-    Err("the server does not offer NTLM authentication".to_owned())
+    Err(NtlmLoginError::NotOffered)
 }
 
 fn challenge(headers: &HeaderMap, scheme: &str) -> Option<Vec<u8>> {
@@ -114,7 +130,7 @@ mod tests {
         format!("HTTP/1.1 401 Unauthorized\r\nWWW-Authenticate: {offer}\r\nContent-Length: 2\r\n\r\n")
     }
 
-    async fn login(line: &mut Line) -> Result<Option<HeaderValue>, String> {
+    async fn login(line: &mut Line) -> Result<Option<HeaderValue>, NtlmLoginError> {
         let password = Arc::new(Zeroizing::new(b"hunter2".to_vec()));
         let account = Account { user: "CORP\\etl".to_owned(), password, host: "erp.corp".to_owned() };
         let (head, ()) = Request::post("/orders").header("host", "erp.corp").body(()).unwrap().into_parts();
@@ -137,11 +153,11 @@ mod tests {
     #[tokio::test]
     async fn who_needs_no_login_gets_none_and_who_offers_another_is_named() {
         let open = "HTTP/1.1 204 No Content\r\n\r\n".to_owned();
-        assert_eq!(login(&mut server(vec![open]).await.0).await, Ok(None));
+        assert_eq!(login(&mut server(vec![open]).await.0).await.unwrap(), None);
         let basic = vec![refusal("Basic realm=\"erp\""); 2];
         assert_eq!(
-            login(&mut server(basic).await.0).await,
-            Err("the server does not offer NTLM authentication".to_owned())
+            login(&mut server(basic).await.0).await.unwrap_err().to_string(),
+            "the server does not offer NTLM authentication"
         );
     }
 }

@@ -2,10 +2,11 @@
 
 use std::{
     collections::HashMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
+use parking_lot::Mutex;
 use tokio::time::sleep;
 use warren_core::{
     config::{Credentials, HttpTls},
@@ -50,7 +51,7 @@ struct Kept {
 
 impl Pool {
     pub(super) fn take(&self, key: &Key) -> Option<Line> {
-        let mut kept = self.lock();
+        let mut kept = self.0.lock();
         let lines = kept.lines.get_mut(key)?;
         while let Some((used, line)) = lines.pop() {
             if used.elapsed() < IDLE && line.is_ready() {
@@ -64,7 +65,7 @@ impl Pool {
         if line.is_old() || !line.is_ready() {
             return;
         }
-        let mut kept = self.lock();
+        let mut kept = self.0.lock();
         let lines = kept.lines.entry(key).or_default();
         if lines.len() < KEPT_MAX {
             lines.push((Instant::now(), line));
@@ -78,7 +79,7 @@ impl Pool {
     async fn sweep(self) {
         loop {
             sleep(IDLE).await;
-            let mut kept = self.lock();
+            let mut kept = self.0.lock();
             for lines in kept.lines.values_mut() {
                 lines.retain(|(used, line)| used.elapsed() < IDLE && line.is_ready());
             }
@@ -88,10 +89,6 @@ impl Pool {
                 return;
             }
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Kept> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

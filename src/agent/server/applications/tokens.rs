@@ -6,7 +6,7 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -14,9 +14,11 @@ use base64::{Engine, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::{Request, Response, StatusCode, body::Incoming, header};
+use parking_lot::Mutex;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 use serde_json::Value;
+use thiserror::Error;
 use warren_core::config::OAuth;
 use warren_secrets::Secret;
 use zeroize::Zeroizing;
@@ -50,7 +52,7 @@ pub(super) type Slot = tokio::sync::Mutex<Option<Kept>>;
 
 pub(super) struct Kept {
     /// The token, or the endpoint's rejection.
-    pub(super) answer: Result<Secret, String>,
+    pub(super) answer: Result<Secret, OAuthTokenError>,
     /// The client secret that was used, so that a new value or policy takes effect at once.
     secret: Secret,
     since: Instant,
@@ -72,9 +74,26 @@ struct Answer {
     error: Option<String>,
 }
 
+/// Why the token endpoint issued no token.
+#[derive(Debug, Clone, Error)]
+pub(super) enum OAuthTokenError {
+    #[error("{0}")]
+    Transport(String),
+    #[error("the OAuth token endpoint returned {0} with an invalid JSON body")]
+    InvalidBody(StatusCode),
+    #[error("{0}")]
+    Rejected(String),
+}
+
+impl OAuthTokenError {
+    fn transport(error: impl std::fmt::Display) -> Self {
+        Self::Transport(error.to_string())
+    }
+}
+
 impl Tokens {
     pub(super) fn slot(&self, of: &OAuth) -> Arc<Slot> {
-        let mut slots = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut slots = self.0.lock();
         // Drop the slots of accounts that are no longer used.
         slots.retain(|_, slot| {
             Arc::strong_count(slot) > 1
@@ -118,7 +137,7 @@ pub(super) async fn fetch(
     account: &OAuth,
     secret: &Secret,
     released: &[u8],
-) -> Result<Kept, String> {
+) -> Result<Kept, OAuthTokenError> {
     let encoded = |text: &[u8]| {
         let text = String::from_utf8_lossy(text);
         Zeroizing::new(utf8_percent_encode(&text, NON_ALPHANUMERIC).to_string())
@@ -138,8 +157,8 @@ pub(super) async fn fetch(
         .header(header::ACCEPT, "application/json")
         .header(header::CONTENT_TYPE, "application/x-www-form-urlencoded")
         .body(Full::new(Bytes::from(form)).map_err(|never| match never {}).boxed_unsync())
-        .map_err(|error| error.to_string())?;
-    let response = line.send(request).await.map_err(|error| error.to_string())?;
+        .map_err(OAuthTokenError::transport)?;
+    let response = line.send(request).await.map_err(OAuthTokenError::transport)?;
     let (answer, life) = read(response, secret).await?;
     let since = Instant::now();
     let until = since.checked_add(life).unwrap_or(since);
@@ -150,12 +169,12 @@ pub(super) async fn fetch(
 async fn read(
     response: Response<Incoming>,
     secret: &Secret,
-) -> Result<(Result<Secret, String>, Duration), String> {
+) -> Result<(Result<Secret, OAuthTokenError>, Duration), OAuthTokenError> {
     let status = response.status();
     let body = Limited::new(response.into_body(), ANSWER_MAX).collect().await;
-    let body = Zeroizing::new(body.map_err(|error| error.to_string())?.to_bytes().to_vec());
+    let body = Zeroizing::new(body.map_err(OAuthTokenError::transport)?.to_bytes().to_vec());
     let Ok(Answer { access_token, expires_in, error }) = serde_json::from_slice(&body) else {
-        return Err(format!("the OAuth token endpoint returned {status} with an invalid JSON body"));
+        return Err(OAuthTokenError::InvalidBody(status));
     };
     match access_token.map(String::into_bytes).map(Zeroizing::new).filter(|_| status.is_success()) {
         Some(token) => {
@@ -168,7 +187,7 @@ async fn read(
             Ok((Ok(secret.derive(token.into())), life.unwrap_or(USUAL_LIFE)))
         }
         None => {
-            let told = describe_refusal(status, error.as_deref());
+            let told = OAuthTokenError::Rejected(describe_refusal(status, error.as_deref()));
             if status.is_client_error() { Ok((Err(told), REFUSED_RESTS)) } else { Err(told) }
         }
     }

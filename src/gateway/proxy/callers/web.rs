@@ -8,7 +8,7 @@ use std::{
     net::{IpAddr, SocketAddr},
     pin::pin,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
@@ -24,6 +24,7 @@ use hyper_util::{
     rt::{TokioExecutor, TokioIo, TokioTimer},
     server::conn::auto,
 };
+use parking_lot::Mutex;
 use rustls::ServerConfig;
 use tokio::{
     net::TcpStream,
@@ -116,7 +117,12 @@ struct Visit {
     asked: AtomicU64,
 }
 
-type Known = (Who, Arc<Pass>);
+/// An authenticated caller whose token is being watched for revocation.
+#[derive(Clone)]
+struct Known {
+    who: Who,
+    pass: Arc<Pass>,
+}
 
 /// The settings of the resource as they apply to one request.
 struct Aim {
@@ -466,13 +472,10 @@ impl Visit {
             return ends::refused(StatusCode::URI_TOO_LONG, "uri_too_long", "the request URI is too long");
         }
         let signed_in = known.as_ref().filter(|_| is_basic);
-        let cookie = signed_in.and_then(|(who, _)| self.issue_session(who.token_hash, session, &origin));
+        let cookie = signed_in.and_then(|caller| self.issue_session(caller.who.token_hash, session, &origin));
         let is_served_by_agent = aim.is_folder || aim.has_commands;
         let is_index = aim.is_folder && !is_s3 && request.uri().path().ends_with('/');
         let mut response = self.exchange(request, aim, known).await;
-        if is_s3 {
-            response = s3::unless_old(response);
-        }
         if is_served_by_agent {
             response.headers_mut().remove(header::SET_COOKIE);
         }
@@ -515,8 +518,8 @@ impl Visit {
 
     /// Authenticates and authorizes a request. Returns `None` if it has no credential and needs none.
     async fn identify(&self, proof: Option<Proof<'_>>, wants_token: bool) -> Result<Option<Known>, Refused> {
-        let last = self.last.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let last = last.filter(|(_, pass)| !pass.has_ended());
+        let last = self.last.lock().clone();
+        let last = last.filter(|caller| !caller.pass.has_ended());
         if self.is_known {
             return last.map(Some).ok_or(Refused::UnknownToken);
         }
@@ -525,7 +528,7 @@ impl Visit {
             Some(Proof::Token(token)) => secret::hash_secret(token),
             Some(Proof::Signed(hash)) => hash,
         };
-        if let Some(known) = last.filter(|(who, _)| who.token_hash == hash) {
+        if let Some(known) = last.filter(|caller| caller.who.token_hash == hash) {
             return Ok(Some(known));
         }
         let who = match proof {
@@ -535,8 +538,8 @@ impl Visit {
         if !self.services().resolver.covers(&who, &self.wanted) {
             return Err(self.services().resolver.no_right(&who, &self.wanted));
         }
-        let known = (who.clone(), self.services().authenticator.passes.enter(&who));
-        *self.last.lock().unwrap_or_else(PoisonError::into_inner) = Some(known.clone());
+        let known = Known { pass: self.services().authenticator.passes.enter(&who), who };
+        *self.last.lock() = Some(known.clone());
         Ok(Some(known))
     }
 }

@@ -7,7 +7,7 @@ use std::{
     io,
     pin::Pin,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
     task::{Context, Poll},
@@ -15,6 +15,7 @@ use std::{
 };
 
 use bytes::{Buf, Bytes};
+use parking_lot::Mutex;
 use tokio::{
     io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf, copy, sink},
     net::TcpStream,
@@ -96,7 +97,7 @@ impl<S: Leaves> Door<S> {
     }
 
     fn with<T>(&self, work: impl FnOnce(Pin<&mut S>) -> Poll<io::Result<T>>) -> Poll<io::Result<T>> {
-        match self.shared.lock().as_mut() {
+        match self.shared.stream.lock().as_mut() {
             Some(stream) => work(Pin::new(stream)),
             None => Poll::Ready(Err(io::ErrorKind::NotConnected.into())),
         }
@@ -105,7 +106,7 @@ impl<S: Leaves> Door<S> {
     /// Like [`Self::with`], and records whether the write is blocked.
     fn give<T>(&self, work: impl FnOnce(Pin<&mut S>) -> Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         let written = self.with(work);
-        let mut stuck = self.shared.stuck.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut stuck = self.shared.stuck.lock();
         *stuck = if written.is_pending() { stuck.or_else(|| Some(Instant::now())) } else { None };
         written
     }
@@ -116,9 +117,9 @@ impl<S: Leaves> Watch<S> {
     pub(super) async fn hung_up(&self) {
         loop {
             sleep(LOOK_EVERY).await;
-            let stuck = *self.0.stuck.lock().unwrap_or_else(PoisonError::into_inner);
+            let stuck = *self.0.stuck.lock();
             let is_stuck = stuck.is_some_and(|since| since.elapsed() > TAKES_WITHIN);
-            if is_stuck || self.0.lock().as_ref().is_some_and(Leaves::has_left) {
+            if is_stuck || self.0.stream.lock().as_ref().is_some_and(Leaves::has_left) {
                 return;
             }
         }
@@ -126,7 +127,7 @@ impl<S: Leaves> Watch<S> {
 
     /// Closes the stream in the current task, after the caller has read what was written.
     pub(super) async fn leave(&self) {
-        let stream = self.0.lock().take();
+        let stream = self.0.stream.lock().take();
         if let Some(stream) = stream {
             stream.leave().await;
         }
@@ -138,17 +139,11 @@ impl<S: Leaves> Watch<S> {
     }
 }
 
-impl<S> Shared<S> {
-    fn lock(&self) -> MutexGuard<'_, Option<S>> {
-        self.stream.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
 impl<S: Leaves> Drop for Door<S> {
     /// After an incomplete response the stream is dropped abruptly, so that the caller cannot mistake it for
     /// a complete one.
     fn drop(&mut self) {
-        let stream = self.shared.lock().take();
+        let stream = self.shared.stream.lock().take();
         if let (Some(stream), true, Ok(runtime)) =
             (stream, self.shared.is_done.load(Relaxed), Handle::try_current())
         {
@@ -187,7 +182,7 @@ impl<S: Leaves> AsyncWrite for Door<S> {
     }
 
     fn is_write_vectored(&self) -> bool {
-        self.shared.lock().as_ref().is_some_and(AsyncWrite::is_write_vectored)
+        self.shared.stream.lock().as_ref().is_some_and(AsyncWrite::is_write_vectored)
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

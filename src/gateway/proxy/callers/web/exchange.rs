@@ -76,7 +76,7 @@ impl Visit {
         aim: Aim,
         known: Option<Known>,
     ) -> Response<Body> {
-        let (name, pass) = known.map(|(who, pass)| (who.name, pass)).unzip();
+        let (name, pass) = known.map(|caller| (caller.who.name, caller.pass)).unzip();
         let calling = Calling { from: self.from, name: name.unwrap_or_default() };
         let upgrading = wants_upgrade(request.headers()).then(|| on(&mut request));
         let (mut head, body) = request.into_parts();
@@ -114,7 +114,7 @@ impl Visit {
             (Some(application), reply) => {
                 let busy = self.busy.clone();
                 self.services().tasks.spawn(async move {
-                    join(upgrading, application, (lent, said), pass).await;
+                    join(upgrading, application, lent, said, pass).await;
                     // The client task must live until it has handed over the upgraded connection.
                     drop((reply, busy));
                 });
@@ -126,7 +126,7 @@ impl Visit {
             }
             (None, Reply::Coming(body, client, taker)) => {
                 let busy = self.busy.clone();
-                let mut passing = Passing::new(body, (lent, said), (client, taker, busy), pass);
+                let mut passing = Passing::new(body, lent, said, client, taker, busy, pass);
                 passing.is_command = aim.has_commands;
                 Body::new(passing)
             }
@@ -166,8 +166,8 @@ impl Visit {
     /// Sends the request on a pooled session. Returns `None` if the chosen agent has none, or the session
     /// fails.
     async fn send_on_kept(&self, request: Request<Body>, calling: &Calling) -> Option<Answered> {
-        let take = |on| {
-            let session = self.frontend.kept.take(&self.wanted, on)?;
+        let take = |(agent, revision)| {
+            let session = self.frontend.kept.take(&self.wanted, agent, revision)?;
             let carriage = session.carriage.clone();
             Some((session, carriage))
         };
@@ -295,7 +295,8 @@ async fn begin(request: Request<Body>, leg: Leg, is_http2: bool) -> hyper::Resul
 async fn join(
     caller: Option<OnUpgrade>,
     application: OnUpgrade,
-    (lent, said): (Lent, String),
+    lent: Lent,
+    said: String,
     pass: Option<Arc<Pass>>,
 ) {
     let Some(caller) = caller else { return lent.end(Outcome::Cut(ResetReason::Internal), said) };

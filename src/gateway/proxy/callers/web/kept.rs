@@ -2,12 +2,13 @@
 
 use std::{
     collections::HashMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
 use axum::body::Body;
 use hyper::client::conn::http1::SendRequest;
+use parking_lot::Mutex;
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 use warren_core::{
@@ -35,12 +36,18 @@ pub(super) struct Session {
     pub(super) carriage: Carriage,
 }
 
-type Key = (GroupId, Name, AgentId, Revision);
+#[derive(PartialEq, Eq, Hash)]
+struct SessionPoolKey {
+    group: GroupId,
+    resource: Name,
+    agent: AgentId,
+    revision: Revision,
+}
 
 #[derive(Default)]
 struct Sessions {
     /// Each session with the time of its last use, oldest first.
-    waiting: HashMap<Key, Vec<(Instant, Session)>>,
+    waiting: HashMap<SessionPoolKey, Vec<(Instant, Session)>>,
     /// Whether a task is running that closes expired sessions.
     has_sweeper: bool,
 }
@@ -48,11 +55,11 @@ struct Sessions {
 impl Kept {
     /// Returns whether the pool may have a session for the resource.
     pub(super) fn has(&self, wanted: &Wanted) -> bool {
-        self.lock().waiting.keys().any(|key| key.0 == wanted.group && key.1 == wanted.resource)
+        self.0.lock().waiting.keys().any(|key| key.group == wanted.group && key.resource == wanted.resource)
     }
 
-    pub(super) fn take(&self, wanted: &Wanted, (member, revision): (AgentId, Revision)) -> Option<Session> {
-        let mut sessions = self.lock();
+    pub(super) fn take(&self, wanted: &Wanted, member: AgentId, revision: Revision) -> Option<Session> {
+        let mut sessions = self.0.lock();
         let waiting = sessions.waiting.get_mut(&key(wanted, member, revision))?;
         while let Some((used, session)) = waiting.pop() {
             if used.elapsed() < IDLE && !session.sender.is_closed() {
@@ -64,7 +71,7 @@ impl Kept {
 
     pub(super) fn put(&self, wanted: &Wanted, session: Session) {
         let Some((member, revision)) = session.carriage.member else { return };
-        let mut sessions = self.lock();
+        let mut sessions = self.0.lock();
         let waiting = sessions.waiting.entry(key(wanted, member, revision)).or_default();
         if waiting.len() < EACH_MAX && !session.sender.is_closed() {
             waiting.push((Instant::now(), session));
@@ -77,7 +84,7 @@ impl Kept {
     async fn sweep(self) {
         loop {
             sleep(IDLE).await;
-            let mut sessions = self.lock();
+            let mut sessions = self.0.lock();
             for waiting in sessions.waiting.values_mut() {
                 waiting.retain(|(used, session)| used.elapsed() < IDLE && !session.sender.is_closed());
             }
@@ -88,10 +95,6 @@ impl Kept {
             }
         }
     }
-
-    fn lock(&self) -> MutexGuard<'_, Sessions> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl std::fmt::Debug for Kept {
@@ -100,6 +103,6 @@ impl std::fmt::Debug for Kept {
     }
 }
 
-fn key(wanted: &Wanted, member: AgentId, revision: Revision) -> Key {
-    (wanted.group, wanted.resource.clone(), member, revision)
+fn key(wanted: &Wanted, member: AgentId, revision: Revision) -> SessionPoolKey {
+    SessionPoolKey { group: wanted.group, resource: wanted.resource.clone(), agent: member, revision }
 }

@@ -16,7 +16,7 @@ use warren_protocols::{frontend::TLS_HANDSHAKE, stream::ProxyStream};
 use warren_tunnel::{Incoming, upgrade::Upgrading};
 
 use super::{
-    HttpFrontend, Visit,
+    HttpFrontend, Known, Visit,
     door::{Door, Leaves},
 };
 use crate::{
@@ -67,7 +67,7 @@ impl HttpFrontend {
     async fn visit(self: &Arc<Self>, stream: impl Leaves, first: Bytes, access: ResourceAccess) {
         let ResourceAccess { who, pass, from, wanted } = access;
         let door = Door::new(stream, first);
-        Arc::new(Visit::new(self, wanted, from, false, Some((who, pass)))).serve(door, None).await;
+        Arc::new(Visit::new(self, wanted, from, false, Some(Known { who, pass }))).serve(door, None).await;
     }
 
     async fn pass_unread(&self, access: &ResourceAccess) -> Option<Call> {

@@ -91,12 +91,23 @@ pub(super) enum Broken {
 impl Passing {
     pub(super) fn new(
         body: Incoming,
-        lent: (Lent, String),
-        (client, taker, busy): (AbortOnDropHandle<()>, Taker, Arc<()>),
+        lent: Lent,
+        said: String,
+        client: AbortOnDropHandle<()>,
+        taker: Taker,
+        busy: Arc<()>,
         pass: Option<Arc<Pass>>,
     ) -> Self {
         let ended = pass.map(|pass| Box::pin(ended(Some(pass))) as _);
-        Self { body, lent: Some(lent), client: Some(client), taker, _busy: busy, ended, is_command: false }
+        Self {
+            body,
+            lent: Some((lent, said)),
+            client: Some(client),
+            taker,
+            _busy: busy,
+            ended,
+            is_command: false,
+        }
     }
 
     fn end(&mut self, outcome: Outcome, detail: &str) {

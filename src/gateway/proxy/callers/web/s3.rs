@@ -12,7 +12,6 @@ use warren_identity::access_key::token_hash_of;
 use warren_protocols::s3::{self, BUCKET, REQUEST_ID, Signature};
 
 use super::{Refused, Visit, upload::Upload};
-use crate::ends;
 
 /// The `Retry-After` value, in seconds. Without it, S3 clients use up their retries within a second.
 const BACK_AFTER_S: u32 = 5;
@@ -39,7 +38,7 @@ impl Visit {
         let host = headers.get(header::HOST).and_then(|host| host.to_str().ok());
         let host = uri.authority().map(|host| host.as_str()).or(host).unwrap_or_default();
         let secret = self.services().authenticator.access_keys.secret_of(&hash);
-        signature.check(&secret, (request.method(), uri, headers), host, SystemTime::now())?;
+        signature.check(&secret, request.method(), uri, headers, host, SystemTime::now())?;
         Ok(hash)
     }
 }
@@ -58,16 +57,6 @@ pub(super) fn hand_over<B>(request: &mut Request<B>, bucket: &Name) -> bool {
         headers.insert(BUCKET, bucket);
     }
     true
-}
-
-/// An agent that knows no S3 answers as if the folder had no such file, and a program would believe it.
-pub(super) fn unless_old(response: Response<Body>) -> Response<Body> {
-    let headers = response.headers();
-    if headers.contains_key(REQUEST_ID) || headers.contains_key("warren-reason") {
-        return response;
-    }
-    let text = "this agent version does not support S3; upgrade the agent to the gateway's version";
-    ends::refused(StatusCode::SERVICE_UNAVAILABLE, "agent_too_old", text)
 }
 
 /// Converts an error that Warren generated into an S3 error response. Other responses are unchanged.
@@ -100,6 +89,7 @@ pub(super) async fn told(response: Response<Body>, path: &str) -> Response<Body>
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::ends;
 
     #[tokio::test]
     async fn refusals_are_told_in_the_words_of_s3_and_answers_of_agents_stay() {
@@ -121,18 +111,11 @@ mod tests {
     }
 
     #[test]
-    fn an_agent_that_knows_no_s3_finds_no_file_and_is_named() {
+    fn request_gets_the_s3_prefix_unless_its_uri_is_too_long() {
         let mut request = Request::delete("/drop/old/").body(()).unwrap();
         assert!(hand_over(&mut request, &"drop".parse().unwrap()));
-        // Such agents hide all names that begin like this.
         assert!(request.uri().path().starts_with("/.warren-part-"), "{}", request.uri());
         let long = format!("/{}", "a".repeat(65_530));
         assert!(!hand_over(&mut Request::get(long).body(()).unwrap(), &"drop".parse().unwrap()));
-
-        let answer = |name: &str| Response::builder().status(404).header(name, "1").body(Body::empty());
-        assert_eq!(unless_old(answer("content-length").unwrap()).status(), StatusCode::SERVICE_UNAVAILABLE);
-        for name in ["x-amz-request-id", "warren-reason"] {
-            assert_eq!(unless_old(answer(name).unwrap()).status(), StatusCode::NOT_FOUND);
-        }
     }
 }
