@@ -13,26 +13,29 @@
 
 use std::time::{Duration, Instant};
 
-use warren_testkit::history::Pace;
+use warren_testkit::{
+    history::EditorLoad,
+    requirements::{Requirement, require},
+};
 
+mod admin_worker;
 mod callers;
-mod desk;
-mod director;
+mod cluster;
 mod evidence;
 mod fault;
-mod heal;
+mod gateway_poller;
+mod injector;
 mod invariants;
 mod ledger;
-mod plan;
-mod records;
+mod recovery;
 mod report;
+mod schedule;
 mod usage;
-mod world;
 
 pub use report::Report;
 
 /// How long the load runs before the first fault.
-const WARM: Duration = Duration::from_secs(4);
+const WARMUP: Duration = Duration::from_secs(4);
 
 /// Parameters of a chaos run.
 #[derive(Debug, Clone)]
@@ -40,66 +43,69 @@ pub struct Options {
     pub seed: u64,
     pub duration: Duration,
     /// Faults per minute, on average.
-    pub per_minute: f64,
+    pub faults_per_minute: f64,
     /// The longest duration of a fault.
-    pub hold_max: Duration,
-    pub load: Load,
+    pub max_fault_duration: Duration,
+    pub load: ChaosLoad,
 }
 
 /// The load that runs during the faults.
 #[derive(Debug, Clone, Copy)]
-pub struct Load {
+pub struct ChaosLoad {
     /// Sessions opened per second, each with one request.
     pub opens_per_second: u32,
     /// Number of concurrent long-lived sessions. Each is replaced when it ends.
-    pub talkers: u32,
+    pub interactive_sessions: u32,
     /// Bytes per second in each direction of the bulk session.
-    pub bulk: u64,
-    pub editors: Pace,
+    pub bulk_rate: u64,
+    pub editors: EditorLoad,
 }
 
 impl Options {
     /// The options of `e2e chaos`.
     pub fn new(seed: u64, duration: Duration) -> Self {
-        let load = Load {
+        let load = ChaosLoad {
             opens_per_second: 8,
-            talkers: 9,
-            bulk: 128 << 10,
-            editors: Pace { clients: 3, every: Duration::from_millis(400) },
+            interactive_sessions: 9,
+            bulk_rate: 128 << 10,
+            editors: EditorLoad { clients: 3, interval: Duration::from_millis(400) },
         };
-        Self { seed, duration, per_minute: 12.0, hold_max: Duration::from_secs(12), load }
+        Self { seed, duration, faults_per_minute: 12.0, max_fault_duration: Duration::from_secs(12), load }
     }
 }
 
 /// Performs a chaos run and passes each event to `log`. After a panic, the site's directories are kept.
-pub fn run(options: &Options, mut say: impl FnMut(&str)) -> Report {
-    let plan = plan::draw(options);
-    let mut world = world::World::start();
-    say(&format!(
+pub fn run(options: &Options, mut log: impl FnMut(&str)) -> Report {
+    // Warren makes itself non-dumpable, so only root can count its file descriptors to detect leaks.
+    require(&[Requirement::Root]);
+    let plan = schedule::generate(options);
+    let mut cluster = cluster::ChaosCluster::start();
+    log(&format!(
         "seed {}: {} faults scheduled; logs in {}",
         options.seed,
         plan.len(),
-        world.home().display()
+        cluster.log_dir().display()
     ));
     let start = Instant::now();
-    let records = records::Records::start(&world.site, start);
-    let callers = callers::Callers::start(&world, options, start);
-    let editors = world.edit(options, start);
-    warren_testkit::wait::until(Instant::now() + WARM);
-    let before = usage::Usage::of(&mut world);
-    let mut director = director::Director::new(&mut world, start, &mut say);
-    director.run(&plan, options.duration);
-    let director::Outcome { ledger, mut violations, events } = director.finish();
-    let healed = heal::heal(&mut world, &records, start, &mut say);
-    let after = healed.is_ok().then(|| usage::wait_for(&mut world, &before));
-    let told = editors.finish(&world.site);
+    let poller = gateway_poller::GatewayPoller::start(&cluster.site, start);
+    let callers = callers::Callers::start(&cluster, options, start);
+    let editors = cluster.start_editors(options, start);
+    warren_testkit::wait::sleep_until(Instant::now() + WARMUP);
+    let before = usage::ClusterUsage::measure(&mut cluster);
+    let mut injector = injector::FaultInjector::new(&mut cluster, start, &mut log);
+    injector.run(&plan, options.duration);
+    let injector::InjectionResult { ledger, mut violations, counts } = injector.finish();
+    let recovered = recovery::wait_for_recovery(&mut cluster, &poller, start, &mut log);
+    let after = recovered.is_ok().then(|| usage::wait_for_baseline(&mut cluster, &before));
+    let history = editors.finish(&cluster.site);
     let sessions = callers.finish();
-    violations.extend(healed.err().map(|why| format!("not recovered: {why}")));
+    violations.extend(recovered.err().map(|reason| format!("not recovered: {reason}")));
     violations.extend(after.as_ref().and_then(|(_, found)| found.clone()));
-    violations.extend(usage::wait_for_silence(&mut world));
-    let evidence = evidence::Evidence::gather(&world, ledger, sessions, &records, told);
-    violations.extend(evidence.keep(&world).err().map(|error| format!("cannot save the evidence: {error}")));
+    violations.extend(usage::wait_for_no_sessions(&mut cluster));
+    let evidence = evidence::Evidence::collect(&cluster, ledger, sessions, &poller, history);
+    violations
+        .extend(evidence.save(&cluster).err().map(|error| format!("cannot save the evidence: {error}")));
     let findings = invariants::check(&evidence);
     let usage = (before, after.map(|(usage, _)| usage));
-    Report::new(options, world, &evidence, events, violations, findings, usage)
+    Report::new(options, cluster, &evidence, counts, violations, findings, usage)
 }

@@ -13,73 +13,73 @@ use std::{
 };
 
 use warren_testkit::{
-    load::Random,
-    tools::{self, Need},
+    load::SeededRng,
+    requirements::{self, Requirement},
 };
 
-mod catalogue;
+mod catalog;
 mod clocks;
+mod config_writes;
 mod disks;
-mod edits;
 mod group;
 mod identities;
 mod members;
 mod partitions;
-mod reach;
 mod sites;
+mod support;
 mod table;
 mod targets;
 mod tunnels;
 
-pub use catalogue::ROWS;
-pub use table::{Figures, table};
+pub use catalog::FAULT_CASES;
+pub use table::{FaultResults, render_table};
 
 /// One entry in the fault catalog.
 #[derive(Debug)]
-pub struct Row {
+pub struct FaultCase {
     pub number: u8,
     pub fault: &'static str,
     /// How the fault is injected.
-    pub made: &'static str,
+    pub injection: &'static str,
     /// The behavior that Warren guarantees under this fault.
-    pub promised: &'static str,
-    pub shown: Shown,
+    pub expected: &'static str,
+    pub coverage: Coverage,
 }
 
 /// How a fault case is tested.
 #[derive(Debug)]
-pub enum Shown {
+pub enum Coverage {
     /// By a test in this module that takes measurements. The string lists any additional tests.
-    Here(Trial, &'static str),
+    Measured(FaultTest, &'static str),
     /// Only by the listed tests, which are defined elsewhere.
-    By(&'static str),
+    ExistingTests(&'static str),
 }
 
 /// The test function for a fault case, and what it requires of the host.
 #[derive(Debug)]
-pub struct Trial {
-    pub needs: &'static [Need],
+pub struct FaultTest {
+    pub needs: &'static [Requirement],
     /// Whether the regular test suite runs this case.
     pub in_suite: bool,
-    pub run: fn(&mut Seen),
+    pub run: fn(&mut Recorder),
 }
 
 /// Collects the measurements of one run and provides its seeded random numbers.
 #[derive(Debug)]
-pub struct Seen {
-    values: Vec<Value>,
-    random: Random,
-    stretch: u32,
+pub struct Recorder {
+    measurements: Vec<Measurement>,
+    random: SeededRng,
+    duration_factor: u32,
 }
 
 /// One measured value. Lower is better.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Value {
-    pub what: &'static str,
+pub struct Measurement {
+    pub name: &'static str,
     pub value: f64,
     pub unit: Unit,
     /// The documented upper limit, or `None` if the value is only informational.
-    pub promised: Option<f64>,
+    pub limit: Option<f64>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -89,85 +89,91 @@ pub enum Unit {
     Percent,
 }
 
-impl Seen {
+impl Recorder {
     /// Creates a recorder. `duration_factor` lengthens faults whose duration is adjustable.
-    pub fn new(seed: u64, stretch: u32) -> Self {
-        Self { values: Vec::new(), random: Random::new(seed), stretch }
+    pub fn new(seed: u64, duration_factor: u32) -> Self {
+        Self { measurements: Vec::new(), random: SeededRng::new(seed), duration_factor }
     }
 
     /// Multiplies a fault's minimum duration by the run's duration factor.
-    pub fn stretched(&self, time: Duration) -> Duration {
-        time * self.stretch
+    pub fn scale_duration(&self, time: Duration) -> Duration {
+        time * self.duration_factor
     }
 
     /// A random number below `end`, drawn from the seed.
-    pub fn draw(&mut self, end: u64) -> u64 {
+    pub fn random_below(&mut self, end: u64) -> u64 {
         self.random.below(end)
     }
 
     /// Records a duration with its documented `limit`. Panics only above `hard_limit`, which must hold even
     /// on a busy machine.
-    pub fn time(&mut self, what: &'static str, took: Duration, promised: Duration, at_most: Duration) {
-        self.note(what, Unit::Millis, millis(took), Some(millis(promised)));
-        assert!(took <= at_most, "{what}: {took:.2?}, limit is {promised:?}");
+    pub fn check_duration(
+        &mut self,
+        name: &'static str,
+        elapsed: Duration,
+        limit: Duration,
+        hard_limit: Duration,
+    ) {
+        self.record(name, Unit::Millis, millis(elapsed), Some(millis(limit)));
+        assert!(elapsed <= hard_limit, "{name}: {elapsed:.2?}, limit is {limit:?}");
     }
 
     /// Records an informational duration that has no limit.
-    pub fn told(&mut self, what: &'static str, took: Duration) {
-        self.note(what, Unit::Millis, millis(took), None);
+    pub fn record_duration(&mut self, name: &'static str, elapsed: Duration) {
+        self.record(name, Unit::Millis, millis(elapsed), None);
     }
 
     /// Records a count, and panics if it exceeds `limit`.
-    pub fn count(&mut self, what: &'static str, count: usize, promised: usize) {
-        self.note(what, Unit::Count, count as f64, Some(promised as f64));
-        assert!(count <= promised, "{what}: {count}, limit is {promised}");
+    pub fn check_count(&mut self, name: &'static str, count: usize, limit: usize) {
+        self.record(name, Unit::Count, count as f64, Some(limit as f64));
+        assert!(count <= limit, "{name}: {count}, limit is {limit}");
     }
 
     /// Records cases that must never happen. Panics with the list if there are any.
-    pub fn none(&mut self, what: &'static str, cases: &[impl Debug]) {
-        self.note(what, Unit::Count, cases.len() as f64, Some(0.0));
-        assert!(cases.is_empty(), "{what}: {cases:#?}");
+    pub fn check_empty(&mut self, name: &'static str, cases: &[impl Debug]) {
+        self.record(name, Unit::Count, cases.len() as f64, Some(0.0));
+        assert!(cases.is_empty(), "{name}: {cases:#?}");
     }
 
     /// Records an informational count that has no limit.
-    pub fn counted(&mut self, what: &'static str, count: usize) {
-        self.note(what, Unit::Count, count as f64, None);
+    pub fn record_count(&mut self, name: &'static str, count: usize) {
+        self.record(name, Unit::Count, count as f64, None);
     }
 
     /// Records a percentage with its documented `limit`. Panics only above `hard_limit`.
-    pub fn percent(&mut self, what: &'static str, share: f64, promised: f64, at_most: f64) {
-        self.note(what, Unit::Percent, share, Some(promised));
-        assert!(share <= at_most, "{what}: {share:.1} %, limit is {promised} %");
+    pub fn check_percent(&mut self, name: &'static str, percent: f64, limit: f64, hard_limit: f64) {
+        self.record(name, Unit::Percent, percent, Some(limit));
+        assert!(percent <= hard_limit, "{name}: {percent:.1} %, limit is {limit} %");
     }
 
     /// Stores a measurement. Call this before asserting, so that a failed run still reports the value.
-    fn note(&mut self, what: &'static str, unit: Unit, value: f64, promised: Option<f64>) {
-        self.values.push(Value { what, value, unit, promised });
+    fn record(&mut self, name: &'static str, unit: Unit, value: f64, limit: Option<f64>) {
+        self.measurements.push(Measurement { name, value, unit, limit });
     }
 
-    pub fn values(&self) -> &[Value] {
-        &self.values
+    pub fn measurements(&self) -> &[Measurement] {
+        &self.measurements
     }
 }
 
 /// Returns the catalog entry with this number.
-pub fn row(number: u8) -> Option<&'static Row> {
-    ROWS.iter().find(|row| row.number == number)
+pub fn find_case(number: u8) -> Option<&'static FaultCase> {
+    FAULT_CASES.iter().find(|case| case.number == number)
 }
 
 /// The result of running a fault case once.
 #[derive(Debug)]
-pub struct Run {
+pub struct FaultRun {
     pub seed: u64,
     /// The measurements, up to the point of failure if the run failed.
-    pub seen: Seen,
-    pub end: End,
+    pub recorder: Recorder,
+    pub outcome: RunOutcome,
 }
 
 /// How a run ended.
 #[derive(Debug)]
-pub enum End {
-    Fine,
+pub enum RunOutcome {
+    Passed,
     /// The test panicked, for example because a hard limit was exceeded. Holds the panic payload.
     Failed(Box<dyn Any + Send>),
     /// The test did not run because the named requirement is missing.
@@ -175,34 +181,34 @@ pub enum End {
 }
 
 /// Runs the fault case with this number once. Panics unless its coverage is `Measured`.
-pub fn run(number: u8, seed: u64, stretch: u32) -> Run {
-    let Some(Row { shown: Shown::Here(trial, _), .. }) = row(number) else {
+pub fn run(number: u8, seed: u64, duration_factor: u32) -> FaultRun {
+    let Some(FaultCase { coverage: Coverage::Measured(trial, _), .. }) = find_case(number) else {
         panic!("fault {number} is covered by other tests");
     };
-    trial.run(seed, stretch)
+    trial.run(seed, duration_factor)
 }
 
-impl Trial {
-    fn run(&self, seed: u64, stretch: u32) -> Run {
-        let mut seen = Seen::new(seed, stretch);
-        let end = match tools::missing(self.needs) {
-            Some(missing) => End::Skipped(missing),
-            None => match catch_unwind(AssertUnwindSafe(|| (self.run)(&mut seen))) {
-                Ok(()) => End::Fine,
-                Err(panic) => End::Failed(panic),
+impl FaultTest {
+    fn run(&self, seed: u64, duration_factor: u32) -> FaultRun {
+        let mut recorder = Recorder::new(seed, duration_factor);
+        let outcome = match requirements::missing(self.needs) {
+            Some(missing) => RunOutcome::Skipped(missing),
+            None => match catch_unwind(AssertUnwindSafe(|| (self.run)(&mut recorder))) {
+                Ok(()) => RunOutcome::Passed,
+                Err(panic) => RunOutcome::Failed(panic),
             },
         };
-        Run { seed, seen, end }
+        FaultRun { seed, recorder, outcome }
     }
 }
 
-impl Run {
+impl FaultRun {
     /// Panics if the run failed or was skipped.
-    pub fn judge(self) {
-        match self.end {
-            End::Fine => {}
-            End::Failed(panic) => resume_unwind(panic),
-            End::Skipped(missing) => panic!("this test cannot run: {missing}"),
+    pub fn assert_passed(self) {
+        match self.outcome {
+            RunOutcome::Passed => {}
+            RunOutcome::Failed(panic) => resume_unwind(panic),
+            RunOutcome::Skipped(missing) => panic!("this test cannot run: {missing}"),
         }
     }
 }
@@ -215,28 +221,29 @@ fn millis(time: Duration) -> f64 {
 mod tests {
     use super::*;
 
-    const TIMES: Trial = Trial {
+    const FAILING_TEST: FaultTest = FaultTest {
         needs: &[],
         in_suite: false,
-        run: |seen| {
-            seen.told("before", Duration::from_millis(5));
-            seen.count("lost", 3, 0);
-            seen.told("never", Duration::ZERO);
+        run: |recorder| {
+            recorder.record_duration("before", Duration::from_millis(5));
+            recorder.check_count("lost", 3, 0);
+            recorder.record_duration("never", Duration::ZERO);
         },
     };
 
     #[test]
-    fn a_run_that_fails_tells_what_it_has_seen() {
-        let run = TIMES.run(1, 1);
-        assert!(matches!(run.end, End::Failed(_)), "{run:?}");
-        let seen: Vec<_> = run.seen.values().iter().map(|value| (value.what, value.value)).collect();
-        assert_eq!(seen, [("before", 5.0), ("lost", 3.0)]);
+    fn failed_run_keeps_earlier_measurements() {
+        let run = FAILING_TEST.run(1, 1);
+        assert!(matches!(run.outcome, RunOutcome::Failed(_)), "{run:?}");
+        let recorder: Vec<_> =
+            run.recorder.measurements().iter().map(|value| (value.name, value.value)).collect();
+        assert_eq!(recorder, [("before", 5.0), ("lost", 3.0)]);
     }
 
     #[test]
-    fn a_run_without_its_tools_is_skipped() {
-        let run = Trial { needs: &[Need::Program("no-such-program")], ..TIMES }.run(1, 1);
-        let End::Skipped(missing) = &run.end else { panic!("{run:?}") };
-        assert!(missing.contains("no-such-program") && run.seen.values().is_empty());
+    fn run_is_skipped_when_tools_are_missing() {
+        let run = FaultTest { needs: &[Requirement::Program("no-such-program")], ..FAILING_TEST }.run(1, 1);
+        let RunOutcome::Skipped(missing) = &run.outcome else { panic!("{run:?}") };
+        assert!(missing.contains("no-such-program") && run.recorder.measurements().is_empty());
     }
 }

@@ -14,24 +14,24 @@ use std::{
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use warren_testkit::hold;
+use warren_testkit::assert_holds;
 
-use crate::{HELD, usage};
+use crate::{SESSIONS_OPEN_LINE, usage};
 
 /// Number of bytes from the end of a log to include in an error message.
-const TAIL: usize = 400;
+const LOG_TAIL_BYTES: usize = 400;
 /// The pause between two checks of a child.
-const PAUSE: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A program that runs until its handle is dropped.
 #[derive(Debug)]
-pub(crate) struct Child {
+pub(crate) struct ChildProcess {
     name: String,
     process: Process,
     log: PathBuf,
 }
 
-impl Child {
+impl ChildProcess {
     /// Starts the program and redirects its output to `dir`/`name`.log.
     pub(crate) fn start(name: &str, command: &mut Command, dir: &Path) -> Result<Self> {
         let log = dir.join(format!("{name}.log"));
@@ -46,31 +46,31 @@ impl Child {
     }
 
     /// Returns an error with the tail of the log if the process has exited.
-    pub(crate) fn check(&mut self) -> Result<()> {
+    pub(crate) fn ensure_running(&mut self) -> Result<()> {
         match self.process.try_wait()? {
             None => Ok(()),
-            Some(status) => bail!("{} exited with {status}: {}", self.name, tail(&self.log)),
+            Some(status) => bail!("{} exited with {status}: {}", self.name, log_tail(&self.log)),
         }
     }
 }
 
-impl Drop for Child {
+impl Drop for ChildProcess {
     fn drop(&mut self) {
-        end(&mut self.process);
+        kill_process_tree(&mut self.process);
     }
 }
 
 /// A `bench target` or `bench relay` process. It exits when its stdin closes, so it never outlives the
 /// benchmark.
 #[derive(Debug)]
-pub(crate) struct Part {
+pub(crate) struct HelperProcess {
     process: Process,
     pub(crate) address: SocketAddr,
 }
 
-impl Part {
+impl HelperProcess {
     pub(crate) fn start(args: &[String]) -> Result<Self> {
-        let mut process = this_program(args)?
+        let mut process = bench_command(args)?
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
@@ -81,54 +81,58 @@ impl Part {
         match read.map_err(anyhow::Error::from).and_then(|_| Ok(line.trim().parse()?)) {
             Ok(address) => Ok(Self { process, address }),
             Err(error) => {
-                end(&mut process);
+                kill_process_tree(&mut process);
                 Err(error.context(format!("bench {args:?} did not print its address")))
             }
         }
     }
 }
 
-impl Drop for Part {
+impl Drop for HelperProcess {
     fn drop(&mut self) {
-        end(&mut self.process);
+        kill_process_tree(&mut self.process);
     }
 }
 
 /// Runs `bench load …` with a timeout and parses the JSON object that it prints.
-pub(crate) fn load(args: &[String], limit: Duration) -> Result<Value> {
-    Load::start(args, limit)?.result()
+pub(crate) fn run_load(args: &[String], timeout: Duration) -> Result<Value> {
+    LoadProcess::start(args, timeout)?.wait_for_result()
 }
 
 /// A running `bench load` process.
 #[derive(Debug)]
-pub(crate) struct Load {
+pub(crate) struct LoadProcess {
     process: Process,
     stdin: Option<ChildStdin>,
     stdout: BufReader<ChildStdout>,
-    errors: tempfile::NamedTempFile,
+    stderr_file: tempfile::NamedTempFile,
     deadline: Instant,
 }
 
-impl Load {
-    pub(crate) fn start(args: &[String], limit: Duration) -> Result<Self> {
-        let errors = tempfile::NamedTempFile::new()?;
-        let mut process = this_program(&["load".to_owned()])?
+impl LoadProcess {
+    pub(crate) fn start(args: &[String], timeout: Duration) -> Result<Self> {
+        let stderr_file = tempfile::NamedTempFile::new()?;
+        let mut process = bench_command(&["load".to_owned()])?
             .args(args)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
-            .stderr(errors.reopen()?)
+            .stderr(stderr_file.reopen()?)
             .spawn()?;
         let stdin = process.stdin.take();
         let stdout = BufReader::new(process.stdout.take().context("the load has no stdout")?);
-        Ok(Self { process, stdin, stdout, errors, deadline: Instant::now() + limit })
+        Ok(Self { process, stdin, stdout, stderr_file, deadline: Instant::now() + timeout })
     }
 
     /// Waits until the idle load has opened all of its sessions.
-    pub(crate) fn held(&mut self) -> Result<()> {
+    pub(crate) fn wait_until_open(&mut self) -> Result<()> {
         // No timeout is needed: the load times out each of its own steps, so we get either the line or EOF.
         let mut line = String::new();
         self.stdout.read_line(&mut line)?;
-        ensure!(line.trim() == HELD, "failed to open the idle sessions: {}", tail(self.errors.path()));
+        ensure!(
+            line.trim() == SESSIONS_OPEN_LINE,
+            "failed to open the idle sessions: {}",
+            log_tail(self.stderr_file.path())
+        );
         Ok(())
     }
 
@@ -138,32 +142,32 @@ impl Load {
         Ok(())
     }
 
-    pub(crate) fn result(mut self) -> Result<Value> {
+    pub(crate) fn wait_for_result(mut self) -> Result<Value> {
         // The output fits in the pipe buffer, so it is safe to wait for the exit before reading.
         while self.process.try_wait()?.is_none() {
             ensure!(Instant::now() < self.deadline, "the load timed out");
-            hold("the load runs", PAUSE, || true);
+            assert_holds("the load runs", POLL_INTERVAL, || true);
         }
-        let mut printed = String::new();
-        self.stdout.read_to_string(&mut printed)?;
-        serde_json::from_str(&printed).map_err(|_| anyhow!("{}", tail(self.errors.path())))
+        let mut output = String::new();
+        self.stdout.read_to_string(&mut output)?;
+        serde_json::from_str(&output).map_err(|_| anyhow!("{}", log_tail(self.stderr_file.path())))
     }
 }
 
-impl Drop for Load {
+impl Drop for LoadProcess {
     fn drop(&mut self) {
-        end(&mut self.process);
+        kill_process_tree(&mut self.process);
     }
 }
 
-fn this_program(args: &[String]) -> Result<Command> {
+fn bench_command(args: &[String]) -> Result<Command> {
     let mut command = Command::new(env::current_exe().context("failed to locate the bench executable")?);
     command.args(args);
     Ok(command)
 }
 
 /// Kills the process and its descendants, then reaps it.
-fn end(process: &mut Process) {
+fn kill_process_tree(process: &mut Process) {
     if let Ok(None) = process.try_wait() {
         for pid in usage::with_descendants(&[process.id()]) {
             if let Some(pid) = i32::try_from(pid).ok().and_then(Pid::from_raw) {
@@ -176,9 +180,10 @@ fn end(process: &mut Process) {
 }
 
 /// The end of a log, for an error message.
-fn tail(log: &Path) -> String {
+fn log_tail(log: &Path) -> String {
     let text = fs::read_to_string(log).unwrap_or_default();
     let text = text.trim();
-    let from = (text.len().saturating_sub(TAIL)..).find(|at| text.is_char_boundary(*at)).unwrap_or(0);
+    let from =
+        (text.len().saturating_sub(LOG_TAIL_BYTES)..).find(|at| text.is_char_boundary(*at)).unwrap_or(0);
     text[from..].replace('\n', " | ")
 }

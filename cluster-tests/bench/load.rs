@@ -17,14 +17,14 @@ use tokio::{
     time::timeout,
 };
 
-use crate::wire::{READY, Request, damage};
-use bulk::Streams;
-use interactive::Callers;
+use crate::wire::{READY, SessionRequest, invalid_data};
+use bulk::BulkStreams;
+use interactive::InteractiveCallers;
 
 /// Timeout for each connect, each response, and the end of each stream.
-const PATIENCE: Duration = Duration::from_secs(15);
+const IO_TIMEOUT: Duration = Duration::from_secs(15);
 /// Size of an echo request and its response, in bytes.
-const MESSAGE: usize = 64;
+const MESSAGE_SIZE: usize = 64;
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum Load {
@@ -43,7 +43,7 @@ pub(crate) enum Load {
 #[derive(Args, Debug)]
 pub(crate) struct Bulk {
     address: SocketAddr,
-    way: Way,
+    way: Direction,
     streams: usize,
     seconds: f64,
 }
@@ -75,7 +75,7 @@ pub(crate) struct Interactive {
     bulk: usize,
     /// Direction of the bulk streams
     #[arg(long, default_value = "up")]
-    way: Way,
+    way: Direction,
     /// Total bytes per second across all bulk streams; 0 is unlimited
     #[arg(long, default_value_t = 0)]
     bulk_rate: u64,
@@ -92,7 +92,7 @@ pub(crate) struct Idle {
 
 /// Direction of a bulk transfer. `Up` is from the caller to the target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Way {
+pub(crate) enum Direction {
     Up,
     Down,
 }
@@ -102,7 +102,7 @@ pub(crate) async fn run(load: Load) -> Result<Value> {
     match load {
         Load::Bulk(load) => {
             let streams =
-                Streams::open(load.address, load.streams, load.way, seconds(load.seconds), 0).await?;
+                BulkStreams::open(load.address, load.streams, load.way, seconds(load.seconds), 0).await?;
             Ok(streams.run().await?)
         }
         Load::RoundTrips(load) => {
@@ -111,38 +111,38 @@ pub(crate) async fn run(load: Load) -> Result<Value> {
         Load::Opens(load) => {
             Ok(opens::run(load.address, load.at_once, load.count_max, seconds(load.seconds)).await?)
         }
-        Load::Interactive(load) => interactive_beside(load).await,
+        Load::Interactive(load) => run_interactive(load).await,
         Load::Idle(load) => idle::run(load.address, load.sessions).await,
     }
 }
 
-async fn interactive_beside(load: Interactive) -> Result<Value> {
-    let time = Duration::from_secs_f64(load.seconds);
+async fn run_interactive(load: Interactive) -> Result<Value> {
+    let duration = Duration::from_secs_f64(load.seconds);
     // The callers connect first, so that their opens do not wait behind the bulk data.
-    let callers = Callers::open(load.address, load.callers).await?;
+    let callers = InteractiveCallers::open(load.address, load.callers).await?;
     if load.slow_reader {
-        interactive::slow_reader(load.address).await?;
+        interactive::spawn_slow_reader(load.address).await?;
     }
     if load.bulk == 0 {
-        return Ok(json!({"times": callers.run(load.rate, time).await?.to_json()}));
+        return Ok(json!({"times": callers.run(load.rate, duration).await?.to_json()}));
     }
-    let whole = interactive::WARM_UP + time;
+    let total_duration = interactive::WARM_UP + duration;
     let rate = load.bulk_rate / load.bulk as u64;
-    let streams = Streams::open(load.address, load.bulk, load.way, whole, rate).await?;
-    let (times, bulk) = tokio::join!(callers.run(load.rate, time), streams.run());
+    let streams = BulkStreams::open(load.address, load.bulk, load.way, total_duration, rate).await?;
+    let (times, bulk) = tokio::join!(callers.run(load.rate, duration), streams.run());
     Ok(json!({"times": times?.to_json(), "bulk": bulk?}))
 }
 
 /// Opens a session and sends `request`. For a bulk transfer, also waits for the target's `READY`.
-async fn open(address: SocketAddr, request: Request) -> io::Result<TcpStream> {
-    within("opening a session", async {
+async fn open_session(address: SocketAddr, request: SessionRequest) -> io::Result<TcpStream> {
+    with_timeout("opening a session", async {
         let mut socket = TcpStream::connect(address).await?;
         socket.set_nodelay(true)?;
         socket.write_all(&request.encode()).await?;
-        if request != Request::Echo {
+        if request != SessionRequest::Echo {
             let ready = socket.read_u8().await?;
             if ready != READY {
-                return Err(damage(format!("expected READY, got {ready:#04x}")));
+                return Err(invalid_data(format!("expected READY, got {ready:#04x}")));
             }
         }
         Ok(socket)
@@ -151,34 +151,34 @@ async fn open(address: SocketAddr, request: Request) -> io::Result<TcpStream> {
 }
 
 /// Opens an echo session, sends the first message right after the request, and waits for the answer.
-async fn open_and_use(address: SocketAddr) -> io::Result<TcpStream> {
-    within("opening an echo session", async {
+async fn open_and_echo(address: SocketAddr) -> io::Result<TcpStream> {
+    with_timeout("opening an echo session", async {
         let mut socket = TcpStream::connect(address).await?;
         socket.set_nodelay(true)?;
-        let message = [b'o'; MESSAGE];
-        socket.write_all(&[Request::Echo.encode().as_slice(), &message].concat()).await?;
-        answer(&mut socket, &message).await?;
+        let message = [b'o'; MESSAGE_SIZE];
+        socket.write_all(&[SessionRequest::Echo.encode().as_slice(), &message].concat()).await?;
+        expect_echo(&mut socket, &message).await?;
         Ok(socket)
     })
     .await
 }
 
-async fn round_trip(socket: &mut TcpStream, message: &[u8; MESSAGE]) -> io::Result<()> {
-    within("waiting for a response", async {
+async fn round_trip(socket: &mut TcpStream, message: &[u8; MESSAGE_SIZE]) -> io::Result<()> {
+    with_timeout("waiting for a response", async {
         socket.write_all(message).await?;
-        answer(socket, message).await
+        expect_echo(socket, message).await
     })
     .await
 }
 
-async fn answer(socket: &mut TcpStream, message: &[u8; MESSAGE]) -> io::Result<()> {
-    let mut answer = [0; MESSAGE];
-    socket.read_exact(&mut answer).await?;
-    if answer == *message { Ok(()) } else { Err(damage("the echo does not match the request".into())) }
+async fn expect_echo(socket: &mut TcpStream, message: &[u8; MESSAGE_SIZE]) -> io::Result<()> {
+    let mut reply = [0; MESSAGE_SIZE];
+    socket.read_exact(&mut reply).await?;
+    if reply == *message { Ok(()) } else { Err(invalid_data("the echo does not match the request".into())) }
 }
 
-async fn within<T>(what: &str, step: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    timeout(PATIENCE, step).await.unwrap_or_else(|_| {
-        Err(io::Error::new(io::ErrorKind::TimedOut, format!("timed out after {PATIENCE:?}: {what}")))
+async fn with_timeout<T>(description: &str, step: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    timeout(IO_TIMEOUT, step).await.unwrap_or_else(|_| {
+        Err(io::Error::new(io::ErrorKind::TimedOut, format!("timed out after {IO_TIMEOUT:?}: {description}")))
     })
 }

@@ -10,12 +10,12 @@ use clap::{Args, Parser, Subcommand};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::{io::AsyncReadExt, runtime};
 
+mod background_load;
 mod child;
 mod load;
 mod measure;
 mod peers;
 mod plan;
-mod quiet;
 mod relay;
 mod report;
 mod rounds;
@@ -26,15 +26,15 @@ mod tools;
 mod usage;
 mod wire;
 
-use measure::Scale;
+use measure::LoadScale;
 use peers::PEERS;
 use plan::GROUPS;
-use report::Report;
-use rounds::{Contender, Run};
-use tools::Tools;
+use report::BenchReport;
+use rounds::{BenchRun, Contender};
+use tools::ToolFinder;
 
 /// The line that the idle load prints once all of its sessions are open.
-const HELD: &str = "held";
+const SESSIONS_OPEN_LINE: &str = "held";
 
 #[derive(Parser, Debug)]
 #[command(
@@ -44,13 +44,13 @@ const HELD: &str = "held";
 )]
 struct Cli {
     #[command(flatten)]
-    bench: Bench,
+    bench: BenchArgs,
     #[command(subcommand)]
-    part: Option<Part>,
+    part: Option<HelperCommand>,
 }
 
 #[derive(Args, Debug)]
-struct Bench {
+struct BenchArgs {
     /// What to measure, of bulk1 bulk16 rr1 rr64 opens busy paced slow idle far http postgres [default: all]
     rows: Vec<String>,
     /// Number of rounds; the median is reported
@@ -80,7 +80,7 @@ struct Bench {
 /// Helpers that run as separate processes, so that callers and targets share nothing with the tunnel under
 /// test.
 #[derive(Subcommand, Debug)]
-enum Part {
+enum HelperCommand {
     /// The target behind a tunnel
     #[command(hide = true)]
     Target,
@@ -97,11 +97,11 @@ enum Part {
 
 fn main() -> ExitCode {
     let cli = Cli::parse();
-    let done = match cli.part {
+    let result = match cli.part {
         None => bench(cli.bench),
-        Some(part) => run_part(part),
+        Some(part) => run_helper(part),
     };
-    match done {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("bench: {error:#}");
@@ -110,12 +110,12 @@ fn main() -> ExitCode {
     }
 }
 
-fn bench(args: Bench) -> Result<()> {
+fn bench(args: BenchArgs) -> Result<()> {
     raise_fd_limit();
-    let scale = if args.quick { Scale::quick() } else { Scale::full() };
-    let groups = chosen(GROUPS.iter(), |group| group.name, &args.rows)?;
-    let peers = chosen(PEERS.iter(), |peer| peer.name, &args.peers)?;
-    let tools = Tools::new(&args.bin_dir, !args.no_install)?;
+    let scale = if args.quick { LoadScale::quick() } else { LoadScale::full() };
+    let groups = select_by_name(GROUPS.iter(), |group| group.name, &args.rows)?;
+    let peers = select_by_name(PEERS.iter(), |peer| peer.name, &args.peers)?;
+    let tools = ToolFinder::new(&args.bin_dir, !args.no_install)?;
     let (mut contenders, mut missing) = (Vec::new(), Vec::new());
     for peer in peers {
         match (peer.find)(&tools) {
@@ -129,7 +129,7 @@ fn bench(args: Bench) -> Result<()> {
             }
         }
     }
-    let run = Run {
+    let run = BenchRun {
         contenders: &contenders,
         groups: &groups,
         rounds: args.rounds as usize,
@@ -137,8 +137,8 @@ fn bench(args: Bench) -> Result<()> {
         tools: &tools,
         wait_quiet: Duration::from_secs(args.wait_quiet),
     };
-    let report = Report { results: &run.results(), run: &run, missing: &missing };
-    println!("{}", report.table());
+    let report = BenchReport { results: &run.run_rounds(), run: &run, missing: &missing };
+    println!("{}", report.render_table());
     if let Some(path) = args.json {
         let text = serde_json::to_string_pretty(&report.to_json())?;
         std::fs::write(&path, text).with_context(|| format!("writing {}", path.display()))?;
@@ -146,16 +146,17 @@ fn bench(args: Bench) -> Result<()> {
     Ok(())
 }
 
-fn run_part(part: Part) -> Result<()> {
+fn run_helper(part: HelperCommand) -> Result<()> {
     let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
-    let told = |address: SocketAddr| println!("{address}");
-    let done = runtime.block_on(async {
+    let print_address = |address: SocketAddr| println!("{address}");
+    let result = runtime.block_on(async {
         match part {
-            Part::Target => while_wanted(target::serve(told)).await,
-            Part::Relay { to, delay_ms } => {
-                while_wanted(relay::serve(to, Duration::from_millis(delay_ms), told)).await
+            HelperCommand::Target => serve_until_stdin_closes(target::serve(print_address)).await,
+            HelperCommand::Relay { to, delay_ms } => {
+                serve_until_stdin_closes(relay::serve(to, Duration::from_millis(delay_ms), print_address))
+                    .await
             }
-            Part::Load { load } => {
+            HelperCommand::Load { load } => {
                 println!("{}", load::run(load).await?);
                 Ok(())
             }
@@ -163,11 +164,11 @@ fn run_part(part: Part) -> Result<()> {
     });
     // Some tasks never end, for example a slow reader's session.
     runtime.shutdown_background();
-    done
+    result
 }
 
 /// Runs `serve` until stdin closes, which happens when the parent process exits.
-async fn while_wanted(serve: impl Future<Output = std::io::Result<()>>) -> Result<()> {
+async fn serve_until_stdin_closes(serve: impl Future<Output = std::io::Result<()>>) -> Result<()> {
     let mut byte = [0];
     let mut stdin = tokio::io::stdin();
     tokio::select! {
@@ -177,18 +178,19 @@ async fn while_wanted(serve: impl Future<Output = std::io::Result<()>>) -> Resul
 }
 
 /// Returns the requested items in their original order, or all items if none were requested.
-fn chosen<T>(
+fn select_by_name<T>(
     all: impl Iterator<Item = &'static T>,
     name: fn(&T) -> &'static str,
-    wanted: &[String],
+    requested: &[String],
 ) -> Result<Vec<&'static T>> {
     let all: Vec<_> = all.collect();
-    let names: Vec<_> = all.iter().map(|one| name(one)).collect();
-    if let Some(unknown) = wanted.iter().find(|wanted| !names.contains(&wanted.as_str())) {
+    let names: Vec<_> = all.iter().map(|item| name(item)).collect();
+    if let Some(unknown) = requested.iter().find(|requested| !names.contains(&requested.as_str())) {
         bail!("unknown name {unknown}; expected one of: {}", names.join(" "));
     }
-    let asked = |one: &&T| wanted.is_empty() || wanted.iter().any(|wanted| wanted == name(one));
-    Ok(all.into_iter().filter(asked).collect())
+    let is_selected =
+        |item: &&T| requested.is_empty() || requested.iter().any(|requested| requested == name(item));
+    Ok(all.into_iter().filter(is_selected).collect())
 }
 
 /// Raises the soft file descriptor limit to the hard limit. Peers inherit it, and not all of them raise it

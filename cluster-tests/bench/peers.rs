@@ -10,13 +10,13 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use tempfile::TempDir;
-use warren_testkit::{Site, hold};
+use warren_testkit::{Site, assert_holds};
 
 use crate::{
-    child::{Child, Part},
-    servers::{PASSWORD, Server},
-    tools::{self, Tools},
-    wire::Request,
+    child::{ChildProcess, HelperProcess},
+    servers::{PASSWORD, TargetServer},
+    tools::{self, ToolFinder},
+    wire::SessionRequest,
 };
 
 mod chisel;
@@ -34,7 +34,7 @@ pub(crate) const WARREN: &str = "warren";
 /// The peers, in the order of the table's columns.
 pub(crate) const PEERS: [Peer; 10] = [
     warren::PEER,
-    warren::BEFORE,
+    warren::BASELINE,
     rathole::PEER,
     chisel::PEER,
     ssh::PEER,
@@ -46,43 +46,43 @@ pub(crate) const PEERS: [Peer; 10] = [
 ];
 
 /// Time allowed for a peer to start and complete its first round trip.
-const START_MAX: Duration = Duration::from_secs(30);
-const PAUSE: Duration = Duration::from_millis(50);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A tunnel implementation that forwards TCP from a listen address to a target.
 pub(crate) struct Peer {
     pub(crate) name: &'static str,
     /// How the peer is configured, for readers of the results.
-    pub(crate) how: &'static str,
+    pub(crate) description: &'static str,
     /// Unencrypted peers are excluded when choosing the best result for a metric.
     pub(crate) encrypted: bool,
-    pub(crate) find: fn(&Tools) -> Result<Tool>,
-    pub(crate) start: fn(&Tool, &Place) -> Result<Running>,
+    pub(crate) find: fn(&ToolFinder) -> Result<PeerBinaries>,
+    pub(crate) start: fn(&PeerBinaries, &BenchEnv) -> Result<RunningPeer>,
 }
 
 /// The paths and version of a peer's installed binaries.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Tool {
+pub(crate) struct PeerBinaries {
     pub(crate) programs: Vec<PathBuf>,
     pub(crate) version: String,
 }
 
 /// The environment that a peer runs in: a target, optional latency between the tunnel's ends, and a temporary
 /// directory.
-pub(crate) struct Place {
+pub(crate) struct BenchEnv {
     pub(crate) dir: TempDir,
     pub(crate) openssl: Option<PathBuf>,
-    target: Part,
+    target: HelperProcess,
     /// A real server to use instead of `target`.
-    pub(crate) server: Option<Server>,
+    pub(crate) server: Option<TargetServer>,
     delay: Option<Duration>,
-    relays: RefCell<Vec<Part>>,
+    relays: RefCell<Vec<HelperProcess>>,
 }
 
 /// A running peer. Dropping it stops its processes.
-pub(crate) struct Running {
+pub(crate) struct RunningPeer {
     /// Where callers connect.
-    pub(crate) entry: SocketAddr,
+    pub(crate) listen_addr: SocketAddr,
     /// The password that callers use to log in to the database.
     pub(crate) password: String,
     /// PIDs on the caller's side of the tunnel.
@@ -90,7 +90,7 @@ pub(crate) struct Running {
     /// PIDs on the target's side of the tunnel.
     pub(crate) client: Vec<u32>,
     /// Ordered so that the client is killed before the server and does not try to reconnect.
-    children: Vec<Child>,
+    children: Vec<ChildProcess>,
     /// Warren's processes.
     _site: Option<Site>,
 }
@@ -101,13 +101,13 @@ pub(crate) struct Certificate {
     pub(crate) certificate: String,
 }
 
-impl Place {
+impl BenchEnv {
     /// `delay` applies to each direction between the two sides of the tunnel.
-    pub(crate) fn new(tools: &Tools, delay: Option<Duration>) -> Result<Self> {
+    pub(crate) fn new(tools: &ToolFinder, delay: Option<Duration>) -> Result<Self> {
         Ok(Self {
             dir: tempfile::Builder::new().prefix("warren-bench-").tempdir()?,
             openssl: tools.find("openssl").ok(),
-            target: Part::start(&["target".to_owned()])?,
+            target: HelperProcess::start(&["target".to_owned()])?,
             server: None,
             delay,
             relays: RefCell::default(),
@@ -124,22 +124,23 @@ impl Place {
 
     /// Returns the address to dial to reach `server`. If a delay is configured, starts a relay and returns
     /// its address.
-    pub(crate) fn towards(&self, server: SocketAddr) -> Result<SocketAddr> {
+    pub(crate) fn route_to(&self, server: SocketAddr) -> Result<SocketAddr> {
         let Some(delay) = self.delay else { return Ok(server) };
-        let relay = Part::start(&["relay".to_owned(), server.to_string(), delay.as_millis().to_string()])?;
+        let relay =
+            HelperProcess::start(&["relay".to_owned(), server.to_string(), delay.as_millis().to_string()])?;
         let address = relay.address;
         self.relays.borrow_mut().push(relay);
         Ok(address)
     }
 
     /// Writes a file for the peer and returns its path.
-    pub(crate) fn write(&self, name: &str, text: &str) -> Result<String> {
+    pub(crate) fn write_file(&self, name: &str, text: &str) -> Result<String> {
         let path = self.path().join(name);
         std::fs::write(&path, text)?;
         Ok(path.display().to_string())
     }
 
-    pub(crate) fn certificate(&self) -> Result<Certificate> {
+    pub(crate) fn create_certificate(&self) -> Result<Certificate> {
         let openssl = self.openssl.as_deref().context("no openssl on the PATH to make a certificate with")?;
         let args = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 2 -subj /CN=localhost \
                     -addext subjectAltName=DNS:localhost,IP:127.0.0.1 -keyout key.pem -out certificate.pem";
@@ -149,42 +150,47 @@ impl Place {
     }
 }
 
-impl Running {
+impl RunningPeer {
     /// Wraps a server process and a client process, and waits until a session through them succeeds.
-    fn pair(place: &Place, entry: SocketAddr, server: Child, client: Child) -> Result<Self> {
+    fn from_processes(
+        env: &BenchEnv,
+        listen_addr: SocketAddr,
+        server: ChildProcess,
+        client: ChildProcess,
+    ) -> Result<Self> {
         let mut running = Self {
-            entry,
+            listen_addr,
             password: PASSWORD.into(),
             server: vec![server.id()],
             client: vec![client.id()],
             children: vec![client, server],
             _site: None,
         };
-        running.wait(place)?;
+        running.wait_until_ready(env)?;
         Ok(running)
     }
 
     /// Waits until a round trip through the tunnel succeeds.
-    fn wait(&mut self, place: &Place) -> Result<()> {
+    fn wait_until_ready(&mut self, env: &BenchEnv) -> Result<()> {
         let start = Instant::now();
-        let first = || match &place.server {
-            Some(server) => server.fetch(self.entry, &self.password, 1, 1),
-            None => Ok(first_round_trip(self.entry)?),
+        let probe = || match &env.server {
+            Some(server) => server.fetch(self.listen_addr, &self.password, 1, 1),
+            None => Ok(probe_echo(self.listen_addr)?),
         };
-        while let Err(error) = first() {
-            self.children.iter_mut().try_for_each(Child::check)?;
-            let late = start.elapsed() > START_MAX;
-            ensure!(!late, "no session works after {START_MAX:?}: {error}");
-            hold("waiting for startup", PAUSE, || true);
+        while let Err(error) = probe() {
+            self.children.iter_mut().try_for_each(ChildProcess::ensure_running)?;
+            let timed_out = start.elapsed() > STARTUP_TIMEOUT;
+            ensure!(!timed_out, "no session works after {STARTUP_TIMEOUT:?}: {error}");
+            assert_holds("waiting for startup", POLL_INTERVAL, || true);
         }
         Ok(())
     }
 }
 
-fn first_round_trip(entry: SocketAddr) -> std::io::Result<()> {
-    let mut socket = TcpStream::connect(entry)?;
+fn probe_echo(listen_addr: SocketAddr) -> std::io::Result<()> {
+    let mut socket = TcpStream::connect(listen_addr)?;
     socket.set_read_timeout(Some(Duration::from_secs(5)))?;
-    socket.write_all(&Request::Echo.encode())?;
+    socket.write_all(&SessionRequest::Echo.encode())?;
     socket.write_all(b"up?")?;
     socket.read_exact(&mut [0; 3])
 }
@@ -195,12 +201,12 @@ pub(crate) fn free_address() -> Result<SocketAddr> {
 }
 
 /// Waits until the server listens, because its client may try only once.
-pub(crate) fn wait_for(server: &mut Child, address: SocketAddr) -> Result<()> {
+pub(crate) fn wait_for_listener(server: &mut ChildProcess, address: SocketAddr) -> Result<()> {
     let start = Instant::now();
     while let Err(error) = TcpStream::connect(address) {
-        server.check()?;
-        ensure!(start.elapsed() < START_MAX, "nothing listens at {address}: {error}");
-        hold("waiting for startup", PAUSE, || true);
+        server.ensure_running()?;
+        ensure!(start.elapsed() < STARTUP_TIMEOUT, "nothing listens at {address}: {error}");
+        assert_holds("waiting for startup", POLL_INTERVAL, || true);
     }
     Ok(())
 }

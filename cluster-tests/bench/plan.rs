@@ -5,208 +5,214 @@ use std::time::Duration;
 use anyhow::Result;
 
 use crate::{
-    measure::{self, Bed, Sample},
-    servers::Protocol,
+    measure::{self, Sample, Testbed},
+    servers::ServerProtocol,
 };
 
 /// One-way delay between the ends of the tunnel in the high-latency topology.
-pub(crate) const FAR: Duration = Duration::from_millis(25);
+pub(crate) const ONE_WAY_DELAY: Duration = Duration::from_millis(25);
 
 /// Metrics that come from one measurement. `name` selects the group on the command line.
-pub(crate) struct Group {
+pub(crate) struct MetricGroup {
     pub(crate) name: &'static str,
-    pub(crate) setting: Setting,
-    pub(crate) rows: &'static [Row],
-    pub(crate) measure: fn(&Bed<'_>) -> Result<Sample>,
+    pub(crate) topology: Topology,
+    pub(crate) metrics: &'static [Metric],
+    pub(crate) measure: fn(&Testbed<'_>) -> Result<Sample>,
 }
 
 /// How a peer is deployed for a measurement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Setting {
+pub(crate) enum Topology {
     /// Both ends on this machine, with no added delay.
-    Near,
+    Local,
     /// Like `Local`, but with new processes for this measurement.
-    Fresh,
-    /// [`FAR`] of delay in each direction between the two sides.
-    Far,
+    FreshLocal,
+    /// [`ONE_WAY_DELAY`] of delay in each direction between the two sides.
+    HighLatency,
     /// Like `Local`, with a real server as the target.
-    Before(Protocol),
+    RealServer(ServerProtocol),
 }
 
 #[derive(Debug)]
-pub(crate) struct Row {
+pub(crate) struct Metric {
     pub(crate) name: &'static str,
     pub(crate) unit: &'static str,
     pub(crate) better: Better,
-    pub(crate) wanted: Option<Wanted>,
+    pub(crate) goal: Option<Goal>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Better {
-    More,
-    Less,
+    Higher,
+    Lower,
 }
 
 /// The goal for Warren's median: a minimum or a maximum, depending on the metric's [`Better`].
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) enum Wanted {
+pub(crate) enum Goal {
     /// This multiple of the best encrypted peer's value.
-    OfBest(f64),
+    RelativeToBest(f64),
     /// This multiple of the best value among these peers.
-    Of(&'static [&'static str], f64),
+    RelativeToPeers(&'static [&'static str], f64),
     /// A value in the row's unit.
-    Value(f64),
+    Absolute(f64),
 }
 
-use Better::{Less, More};
-use Wanted::{Of, OfBest, Value};
+use Better::{Higher, Lower};
+use Goal::{Absolute, RelativeToBest, RelativeToPeers};
 
 const FRP: &[&str] = &["frp", "frp-nomux"];
 
-pub(crate) const GROUPS: [Group; 12] = [
-    Group {
+pub(crate) const GROUPS: [MetricGroup; 12] = [
+    MetricGroup {
         name: "bulk1",
-        setting: Setting::Near,
-        rows: &[
-            row("bulk 1 up", "MB/s", More, Some(OfBest(1.3))),
-            row("bulk 1 down", "MB/s", More, Some(OfBest(1.3))),
-            row("CPU, both ends", "s/GB", Less, Some(OfBest(0.7))),
+        topology: Topology::Local,
+        metrics: &[
+            metric("bulk 1 up", "MB/s", Higher, Some(RelativeToBest(1.3))),
+            metric("bulk 1 down", "MB/s", Higher, Some(RelativeToBest(1.3))),
+            metric("CPU, both ends", "s/GB", Lower, Some(RelativeToBest(0.7))),
         ],
-        measure: measure::bulk_one,
+        measure: measure::single_stream_throughput,
     },
-    Group {
+    MetricGroup {
         name: "bulk16",
-        setting: Setting::Near,
-        rows: &[
-            row("bulk 16 up", "MB/s", More, Some(OfBest(1.2))),
-            row("bulk 16 down", "MB/s", More, Some(OfBest(1.2))),
+        topology: Topology::Local,
+        metrics: &[
+            metric("bulk 16 up", "MB/s", Higher, Some(RelativeToBest(1.2))),
+            metric("bulk 16 down", "MB/s", Higher, Some(RelativeToBest(1.2))),
         ],
-        measure: measure::bulk_many,
+        measure: measure::multi_stream_throughput,
     },
-    Group {
+    MetricGroup {
         name: "rr1",
-        setting: Setting::Near,
-        rows: &[row("rr 1", "/s", More, Some(OfBest(1.0)))],
-        measure: measure::round_trips_one,
+        topology: Topology::Local,
+        metrics: &[metric("rr 1", "/s", Higher, Some(RelativeToBest(1.0)))],
+        measure: measure::single_session_round_trips,
     },
-    Group {
+    MetricGroup {
         name: "rr64",
-        setting: Setting::Near,
-        rows: &[row("rr 64", "/s", More, Some(OfBest(1.2))), row("rr 64 p99", "ms", Less, None)],
-        measure: measure::round_trips_many,
+        topology: Topology::Local,
+        metrics: &[
+            metric("rr 64", "/s", Higher, Some(RelativeToBest(1.2))),
+            metric("rr 64 p99", "ms", Lower, None),
+        ],
+        measure: measure::concurrent_round_trips,
     },
-    Group {
+    MetricGroup {
         name: "opens",
-        setting: Setting::Near,
-        rows: &[row("opens", "/s", More, Some(Of(FRP, 2.0))), row("opens p99", "ms", Less, None)],
+        topology: Topology::Local,
+        metrics: &[
+            metric("opens", "/s", Higher, Some(RelativeToPeers(FRP, 2.0))),
+            metric("opens p99", "ms", Lower, None),
+        ],
         measure: measure::opens,
     },
-    Group {
+    MetricGroup {
         name: "busy",
-        setting: Setting::Near,
-        rows: &[
-            row("beside 4 bulk up p99", "ms", Less, Some(OfBest(0.4))),
-            row("beside 4 bulk down p99", "ms", Less, Some(OfBest(0.4))),
+        topology: Topology::Local,
+        metrics: &[
+            metric("beside 4 bulk up p99", "ms", Lower, Some(RelativeToBest(0.4))),
+            metric("beside 4 bulk down p99", "ms", Lower, Some(RelativeToBest(0.4))),
         ],
-        measure: measure::beside_bulk,
+        measure: measure::latency_under_bulk_load,
     },
-    Group {
+    MetricGroup {
         name: "paced",
-        setting: Setting::Near,
-        rows: &[row("beside 100 MB/s p99", "ms", Less, Some(OfBest(1.0)))],
-        measure: measure::beside_paced_bulk,
+        topology: Topology::Local,
+        metrics: &[metric("beside 100 MB/s p99", "ms", Lower, Some(RelativeToBest(1.0)))],
+        measure: measure::latency_under_paced_load,
     },
-    Group {
+    MetricGroup {
         name: "slow",
-        setting: Setting::Near,
-        rows: &[
-            row("100 callers p99", "ms", Less, None),
-            row("beside a slow reader p99", "ms", Less, None),
-            row("  by the one without", "x", Less, Some(Value(1.2))),
+        topology: Topology::Local,
+        metrics: &[
+            metric("100 callers p99", "ms", Lower, None),
+            metric("beside a slow reader p99", "ms", Lower, None),
+            metric("  by the one without", "x", Lower, Some(Absolute(1.2))),
         ],
-        measure: measure::beside_slow_reader,
+        measure: measure::latency_with_slow_reader,
     },
-    Group {
+    MetricGroup {
         name: "idle",
-        setting: Setting::Fresh,
-        rows: &[
-            row("idle session, both ends", "KiB", Less, Some(OfBest(0.5))),
-            row("  server end", "KiB", Less, None),
-            row("  client end", "KiB", Less, None),
+        topology: Topology::FreshLocal,
+        metrics: &[
+            metric("idle session, both ends", "KiB", Lower, Some(RelativeToBest(0.5))),
+            metric("  server end", "KiB", Lower, None),
+            metric("  client end", "KiB", Lower, None),
         ],
-        measure: measure::idle,
+        measure: measure::idle_session_memory,
     },
-    Group {
+    MetricGroup {
         name: "far",
-        setting: Setting::Far,
-        rows: &[
-            row("far: bulk 1 up", "MB/s", More, Some(Of(&["frp"], 5.0))),
-            row("far: bulk 1 down", "MB/s", More, Some(Of(&["frp"], 5.0))),
-            row("far: opens", "/s", More, Some(Of(FRP, 1.0))),
-            row("far: opens p99", "ms", Less, None),
-            row("far: one open", "round trips", Less, Some(Value(1.2))),
+        topology: Topology::HighLatency,
+        metrics: &[
+            metric("far: bulk 1 up", "MB/s", Higher, Some(RelativeToPeers(&["frp"], 5.0))),
+            metric("far: bulk 1 down", "MB/s", Higher, Some(RelativeToPeers(&["frp"], 5.0))),
+            metric("far: opens", "/s", Higher, Some(RelativeToPeers(FRP, 1.0))),
+            metric("far: opens p99", "ms", Lower, None),
+            metric("far: one open", "round trips", Lower, Some(Absolute(1.2))),
         ],
-        measure: measure::far,
+        measure: measure::high_latency_link,
     },
-    Group {
+    MetricGroup {
         name: "http",
-        setting: Setting::Before(Protocol::Http),
-        rows: &[
-            row("http: 1 down", "MB/s", More, Some(OfBest(1.3))),
-            row("http: 16 down", "MB/s", More, Some(OfBest(1.2))),
-            row("http: CPU, both ends", "s/GB", Less, Some(OfBest(0.7))),
+        topology: Topology::RealServer(ServerProtocol::Http),
+        metrics: &[
+            metric("http: 1 down", "MB/s", Higher, Some(RelativeToBest(1.3))),
+            metric("http: 16 down", "MB/s", Higher, Some(RelativeToBest(1.2))),
+            metric("http: CPU, both ends", "s/GB", Lower, Some(RelativeToBest(0.7))),
         ],
-        measure: measure::downloads,
+        measure: measure::download_throughput,
     },
-    Group {
+    MetricGroup {
         name: "postgres",
-        setting: Setting::Before(Protocol::Postgres),
-        rows: &[
-            row("postgres: 1 down", "MB/s", More, Some(OfBest(1.3))),
-            row("postgres: 16 down", "MB/s", More, Some(OfBest(1.2))),
-            row("postgres: CPU, both ends", "s/GB", Less, Some(OfBest(0.7))),
+        topology: Topology::RealServer(ServerProtocol::Postgres),
+        metrics: &[
+            metric("postgres: 1 down", "MB/s", Higher, Some(RelativeToBest(1.3))),
+            metric("postgres: 16 down", "MB/s", Higher, Some(RelativeToBest(1.2))),
+            metric("postgres: CPU, both ends", "s/GB", Lower, Some(RelativeToBest(0.7))),
         ],
-        measure: measure::downloads,
+        measure: measure::download_throughput,
     },
 ];
 
-const fn row(name: &'static str, unit: &'static str, better: Better, wanted: Option<Wanted>) -> Row {
-    Row { name, unit, better, wanted }
+const fn metric(name: &'static str, unit: &'static str, better: Better, goal: Option<Goal>) -> Metric {
+    Metric { name, unit, better, goal }
 }
 
-impl Row {
+impl Metric {
     /// Returns the entry with the best value for this metric.
     pub(crate) fn best<T: Copy>(&self, values: impl Iterator<Item = (T, f64)>) -> Option<(T, f64)> {
         match self.better {
-            More => values.max_by(|a, b| a.1.total_cmp(&b.1)),
-            Less => values.min_by(|a, b| a.1.total_cmp(&b.1)),
+            Higher => values.max_by(|a, b| a.1.total_cmp(&b.1)),
+            Lower => values.min_by(|a, b| a.1.total_cmp(&b.1)),
         }
     }
 
-    pub(crate) fn wanted_text(&self) -> String {
-        let sign = if self.better == More { '≥' } else { '≤' };
-        match self.wanted {
+    pub(crate) fn describe_goal(&self) -> String {
+        let sign = if self.better == Higher { '≥' } else { '≤' };
+        match self.goal {
             None => String::new(),
-            Some(OfBest(factor)) => format!("{sign} {factor} x best"),
-            Some(Of(peers, factor)) => format!("{sign} {factor} x {}", peers[0]),
-            Some(Value(value)) => format!("{sign} {value}"),
+            Some(RelativeToBest(factor)) => format!("{sign} {factor} x best"),
+            Some(RelativeToPeers(peers, factor)) => format!("{sign} {factor} x {}", peers[0]),
+            Some(Absolute(value)) => format!("{sign} {value}"),
         }
     }
 
     /// Returns whether the value `warren` meets the goal, or `None` if there is no goal or no peer to compare
     /// with.
-    pub(crate) fn met(
+    pub(crate) fn meets_goal(
         &self,
         warren: f64,
         best: Option<f64>,
-        of: impl Fn(&[&str]) -> Option<f64>,
+        best_among: impl Fn(&[&str]) -> Option<f64>,
     ) -> Option<bool> {
-        let bound = match self.wanted? {
-            OfBest(factor) => best? * factor,
-            Of(peers, factor) => of(peers)? * factor,
-            Value(value) => value,
+        let bound = match self.goal? {
+            RelativeToBest(factor) => best? * factor,
+            RelativeToPeers(peers, factor) => best_among(peers)? * factor,
+            Absolute(value) => value,
         };
-        Some(if self.better == More { warren >= bound } else { warren <= bound })
+        Some(if self.better == Higher { warren >= bound } else { warren <= bound })
     }
 }
 
@@ -215,8 +221,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_told_apart() {
-        let mut rows: Vec<_> = GROUPS.iter().flat_map(|group| group.rows).map(|row| row.name).collect();
+    fn metric_names_are_unique() {
+        let mut rows: Vec<_> =
+            GROUPS.iter().flat_map(|group| group.metrics).map(|metric| metric.name).collect();
         let count = rows.len();
         rows.sort_unstable();
         rows.dedup();
@@ -224,16 +231,16 @@ mod tests {
     }
 
     #[test]
-    fn more_is_wanted_of_some_rows_and_less_of_others() {
+    fn goals_respect_higher_or_lower_is_better() {
         let none = |_: &[&str]| None;
-        let speed = row("speed", "MB/s", More, Some(OfBest(1.5)));
-        assert_eq!(speed.met(150.0, Some(100.0), none), Some(true));
-        assert_eq!(speed.met(149.0, Some(100.0), none), Some(false));
-        assert_eq!(speed.met(109.0, None, none), None);
-        let time = row("time", "ms", Less, Some(Of(FRP, 0.5)));
-        assert_eq!(time.met(2.0, None, |_| Some(4.0)), Some(true));
-        assert_eq!(time.met(2.1, None, |_| Some(4.0)), Some(false));
-        assert_eq!(time.met(2.1, Some(9.0), none), None);
+        let speed = metric("speed", "MB/s", Higher, Some(RelativeToBest(1.5)));
+        assert_eq!(speed.meets_goal(150.0, Some(100.0), none), Some(true));
+        assert_eq!(speed.meets_goal(149.0, Some(100.0), none), Some(false));
+        assert_eq!(speed.meets_goal(109.0, None, none), None);
+        let time = metric("time", "ms", Lower, Some(RelativeToPeers(FRP, 0.5)));
+        assert_eq!(time.meets_goal(2.0, None, |_| Some(4.0)), Some(true));
+        assert_eq!(time.meets_goal(2.1, None, |_| Some(4.0)), Some(false));
+        assert_eq!(time.meets_goal(2.1, Some(9.0), none), None);
         assert_eq!(speed.best([("a", 1.0), ("b", 2.0)].into_iter()), Some(("b", 2.0)));
         assert_eq!(time.best([("a", 1.0), ("b", 2.0)].into_iter()), Some(("a", 1.0)));
     }

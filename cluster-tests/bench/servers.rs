@@ -10,40 +10,40 @@ use anyhow::{Context, Result, ensure};
 use warren_testkit::Postgres;
 
 use crate::{
-    child::Child,
-    peers::{Certificate, Place, free_address, wait_for},
-    tools::Tools,
+    child::ChildProcess,
+    peers::{BenchEnv, Certificate, free_address, wait_for_listener},
+    tools::ToolFinder,
 };
 
 /// Downloads are a multiple of this size, in bytes.
-pub(crate) const PORTION: usize = 16_000_000;
-const ROW: usize = 64_000;
+pub(crate) const CHUNK_SIZE: usize = 16_000_000;
+const ROW_SIZE: usize = 64_000;
 pub(crate) const PASSWORD: &str = "of-the-bench";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Protocol {
+pub(crate) enum ServerProtocol {
     Http,
     Postgres,
 }
 
 /// A running nginx or PostgreSQL server. Dropping it stops the server.
-pub(crate) struct Server {
+pub(crate) struct TargetServer {
     pub(crate) address: SocketAddr,
     /// The flag and its value for `warren resources create`.
-    pub(crate) resource: [String; 2],
-    process: Process,
+    pub(crate) resource_args: [String; 2],
+    process: ServerProcess,
 }
 
-enum Process {
-    Nginx { _child: Child },
+enum ServerProcess {
+    Nginx { _child: ChildProcess },
     Postgres(Postgres),
 }
 
-impl Server {
-    pub(crate) fn start(protocol: Protocol, tools: &Tools, place: &Place) -> Result<Self> {
+impl TargetServer {
+    pub(crate) fn start(protocol: ServerProtocol, tools: &ToolFinder, env: &BenchEnv) -> Result<Self> {
         match protocol {
-            Protocol::Http => Self::nginx(tools, place),
-            Protocol::Postgres => Self::postgres(),
+            ServerProtocol::Http => Self::start_nginx(tools, env),
+            ServerProtocol::Postgres => Self::start_postgres(),
         }
     }
 
@@ -51,15 +51,15 @@ impl Server {
     /// truncated response.
     pub(crate) fn fetch(
         &self,
-        entry: SocketAddr,
+        address: SocketAddr,
         password: &str,
         clients: usize,
-        portions: usize,
+        chunks: usize,
     ) -> Result<()> {
         let mut client = Command::new("timeout");
         client.arg("60").stdout(Stdio::null()).stderr(Stdio::piped());
         match &self.process {
-            Process::Nginx { .. } => {
+            ServerProcess::Nginx { .. } => {
                 client.args([
                     "curl",
                     "-sSfk",
@@ -71,60 +71,69 @@ impl Server {
                     "/dev/null",
                 ]);
                 // curl repeats the request for each value in the range, and does not send the fragment.
-                client.arg(format!("https://{entry}/portion#[1-{portions}]"))
+                client.arg(format!("https://{address}/portion#[1-{chunks}]"))
             }
-            Process::Postgres(postgres) => {
+            ServerProcess::Postgres(postgres) => {
                 let rows = format!(
-                    "SELECT repeat('x', {ROW})::bytea FROM generate_series(1, {})",
-                    portions * PORTION / ROW
+                    "SELECT repeat('x', {ROW_SIZE})::bytea FROM generate_series(1, {})",
+                    chunks * CHUNK_SIZE / ROW_SIZE
                 );
-                client.arg(postgres.program("psql")).env("PGPASSWORD", password);
+                client.arg(postgres.tool_path("psql")).env("PGPASSWORD", password);
                 client.args(["-X", "-c", &format!("COPY ({rows}) TO STDOUT (FORMAT binary)")]);
-                client.arg(format!("postgresql://bench@{entry}/postgres?sslmode=require"))
+                client.arg(format!("postgresql://bench@{address}/postgres?sslmode=require"))
             }
         };
         let running: Vec<_> = (0..clients).map(|_| client.spawn()).collect();
-        let ended: Vec<_> = running.into_iter().map(|client| client?.wait_with_output()).collect();
-        for done in ended {
-            let done = done?;
-            ensure!(done.status.success(), "{}: {}", done.status, String::from_utf8_lossy(&done.stderr));
+        let outputs: Vec<_> = running.into_iter().map(|client| client?.wait_with_output()).collect();
+        for output in outputs {
+            let output = output?;
+            ensure!(
+                output.status.success(),
+                "{}: {}",
+                output.status,
+                String::from_utf8_lossy(&output.stderr)
+            );
         }
         Ok(())
     }
 
-    fn nginx(tools: &Tools, place: &Place) -> Result<Self> {
-        let Certificate { key, certificate } = place.certificate()?;
-        let (address, dir) = (free_address()?, place.path().display());
-        place.write("portion", &"x".repeat(PORTION))?;
+    fn start_nginx(tools: &ToolFinder, env: &BenchEnv) -> Result<Self> {
+        let Certificate { key, certificate } = env.create_certificate()?;
+        let (address, dir) = (free_address()?, env.path().display());
+        env.write_file("portion", &"x".repeat(CHUNK_SIZE))?;
         let config = format!(
             "daemon off; master_process off; pid {dir}/nginx.pid; error_log stderr; events {{}}
              http {{ access_log off; ssl_protocols TLSv1.3; ssl_conf_command Ciphersuites TLS_AES_128_GCM_SHA256;
              server {{ listen {address} ssl; root {dir}; ssl_certificate {certificate}; ssl_certificate_key {key}; }} }}"
         );
         let mut nginx = Command::new(tools.find("nginx")?);
-        let mut child =
-            Child::start("nginx", nginx.args(["-c", &place.write("nginx.conf", &config)?]), place.path())?;
-        wait_for(&mut child, address)?;
+        let mut child = ChildProcess::start(
+            "nginx",
+            nginx.args(["-c", &env.write_file("nginx.conf", &config)?]),
+            env.path(),
+        )?;
+        wait_for_listener(&mut child, address)?;
         let mut openssl = Command::new(tools.find("openssl")?);
-        let told =
+        let output =
             openssl.args(["x509", "-noout", "-fingerprint", "-sha256", "-in", &certificate]).output()?;
-        let told = String::from_utf8(told.stdout)?.replace(':', "").to_lowercase();
-        let (_, pin) = told.trim().split_once('=').context("openssl printed no fingerprint")?;
+        let output = String::from_utf8(output.stdout)?.replace(':', "").to_lowercase();
+        let (_, pin) = output.trim().split_once('=').context("openssl printed no fingerprint")?;
         Ok(Self {
             address,
-            resource: ["--http".into(), format!("tls=pin:{pin}")],
-            process: Process::Nginx { _child: child },
+            resource_args: ["--http".into(), format!("tls=pin:{pin}")],
+            process: ServerProcess::Nginx { _child: child },
         })
     }
 
-    fn postgres() -> Result<Self> {
+    fn start_postgres() -> Result<Self> {
         let postgres = Postgres::start(&["listen_addresses=127.0.0.1"]);
         postgres.sql(&format!("CREATE ROLE bench LOGIN PASSWORD '{PASSWORD}'"));
-        postgres.speak_tls("hostssl all all 127.0.0.1/32 scram-sha-256");
+        postgres.enable_tls("hostssl all all 127.0.0.1/32 scram-sha-256");
         Ok(Self {
             address: ([127, 0, 0, 1], postgres.port()).into(),
-            resource: ["--postgres", "user=bench,password=secret:bench,database=postgres"].map(String::from),
-            process: Process::Postgres(postgres),
+            resource_args: ["--postgres", "user=bench,password=secret:bench,database=postgres"]
+                .map(String::from),
+            process: ServerProcess::Postgres(postgres),
         })
     }
 }

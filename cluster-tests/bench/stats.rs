@@ -6,12 +6,12 @@ use serde_json::{Value, json};
 
 /// The latencies of one run, sorted.
 #[derive(Debug)]
-pub(crate) struct Times(Vec<Duration>);
+pub(crate) struct Latencies(Vec<Duration>);
 
-impl Times {
-    pub(crate) fn new(mut times: Vec<Duration>) -> Self {
-        times.sort_unstable();
-        Self(times)
+impl Latencies {
+    pub(crate) fn new(mut latencies: Vec<Duration>) -> Self {
+        latencies.sort_unstable();
+        Self(latencies)
     }
 
     pub(crate) fn count(&self) -> usize {
@@ -19,8 +19,8 @@ impl Times {
     }
 
     /// Returns the nearest-rank `quantile` (0 to 1), in milliseconds.
-    pub(crate) fn millis(&self, share: f64) -> f64 {
-        let rank = (self.0.len() as f64 * share).ceil() as usize;
+    pub(crate) fn quantile_ms(&self, quantile: f64) -> f64 {
+        let rank = (self.0.len() as f64 * quantile).ceil() as usize;
         let time = self.0.get(rank.saturating_sub(1)).copied().unwrap_or_default();
         time.as_secs_f64() * 1e3
     }
@@ -29,9 +29,9 @@ impl Times {
     pub(crate) fn to_json(&self) -> Value {
         json!({
             "count": self.count(),
-            "p50_ms": self.millis(0.5),
-            "p99_ms": self.millis(0.99),
-            "max_ms": self.millis(1.0),
+            "p50_ms": self.quantile_ms(0.5),
+            "p99_ms": self.quantile_ms(0.99),
+            "max_ms": self.quantile_ms(1.0),
         })
     }
 }
@@ -53,14 +53,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn percentiles_are_times_that_were_seen() {
-        let times = Times::new((1..=200).rev().map(Duration::from_millis).collect());
-        assert_eq!([times.millis(0.5), times.millis(0.99), times.millis(1.0)], [100.0, 198.0, 200.0]);
-        assert_eq!(Times::new(Vec::new()).millis(0.99), 0.0);
+    fn quantiles_use_nearest_rank() {
+        let latencies = Latencies::new((1..=200).rev().map(Duration::from_millis).collect());
+        assert_eq!(
+            [latencies.quantile_ms(0.5), latencies.quantile_ms(0.99), latencies.quantile_ms(1.0)],
+            [100.0, 198.0, 200.0]
+        );
+        assert_eq!(Latencies::new(Vec::new()).quantile_ms(0.99), 0.0);
     }
 
     #[test]
-    fn medians() {
+    fn median_handles_odd_even_and_empty_input() {
         assert_eq!(median(&[3.0, 1.0, 2.0]), Some(2.0));
         assert_eq!(median(&[4.0, 1.0]), Some(2.5));
         assert_eq!(median(&[]), None);

@@ -12,27 +12,27 @@ use anyhow::{Context, Result, bail, ensure};
 const SYSTEM_DIRS: [&str; 2] = ["/usr/sbin", "/sbin"];
 
 #[derive(Debug)]
-pub(crate) struct Tools {
+pub(crate) struct ToolFinder {
     /// Searched in this order.
     dirs: Vec<PathBuf>,
     /// The root folder for programs that the bench installs. They are in its `bin` folder.
-    own: PathBuf,
+    install_root: PathBuf,
     install: bool,
 }
 
-impl Tools {
+impl ToolFinder {
     /// `bin_dirs` are searched before the PATH. Without `install`, nothing is built.
     pub(crate) fn new(bin_dirs: &[PathBuf], install: bool) -> Result<Self> {
         let executable = env::current_exe().context("failed to locate the bench executable")?;
         // <target>/<profile>/bench
         let target =
             executable.ancestors().nth(2).context("the bench executable is not in target/<profile>")?;
-        let own = target.join("bench-peers");
+        let install_root = target.join("bench-peers");
         let mut dirs = bin_dirs.to_vec();
-        dirs.push(own.join("bin"));
+        dirs.push(install_root.join("bin"));
         dirs.extend(env::var_os("PATH").iter().flat_map(env::split_paths));
         dirs.extend(SYSTEM_DIRS.map(PathBuf::from));
-        Ok(Self { dirs, own, install })
+        Ok(Self { dirs, install_root, install })
     }
 
     /// The program's path, or an error that says where it was searched.
@@ -55,7 +55,7 @@ impl Tools {
         if !self.install {
             return Err(missing);
         }
-        let mut command = build(&self.own);
+        let mut command = build(&self.install_root);
         eprintln!("building {program}, once: {command:?}");
         let output = command.output().with_context(|| format!("{program} cannot be built"))?;
         if !output.status.success() {
@@ -68,7 +68,7 @@ impl Tools {
 }
 
 /// The first line with a digit in the program's version output.
-pub(crate) fn version(program: &Path, args: &[&str]) -> Result<String> {
+pub(crate) fn program_version(program: &Path, args: &[&str]) -> Result<String> {
     let output = Command::new(program).args(args).output();
     let output = output.with_context(|| format!("failed to start {}", program.display()))?;
     let text =

@@ -6,17 +6,17 @@ use std::{collections::BTreeMap, fs};
 pub(crate) const TICKS_PER_SECOND: f64 = 100.0;
 
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Usage {
+pub(crate) struct ProcessUsage {
     /// User and system time, including children that have ended.
     pub(crate) cpu_seconds: f64,
     pub(crate) resident_kib: f64,
 }
 
 /// The sum over the processes and their descendants. Processes that have ended count as zero.
-pub(crate) fn of(roots: &[u32]) -> Usage {
-    let mut usage = Usage::default();
+pub(crate) fn process_tree_usage(roots: &[u32]) -> ProcessUsage {
+    let mut usage = ProcessUsage::default();
     for pid in with_descendants(roots) {
-        let Some(stat) = Stat::read(pid) else { continue };
+        let Some(stat) = ProcStat::read(pid) else { continue };
         usage.cpu_seconds += stat.ticks as f64 / TICKS_PER_SECOND;
         usage.resident_kib += resident_kib(pid).unwrap_or(0.0);
     }
@@ -28,7 +28,7 @@ pub(crate) fn with_descendants(roots: &[u32]) -> Vec<u32> {
     let mut children: BTreeMap<u32, Vec<u32>> = BTreeMap::new();
     for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
         let pid = entry.file_name().to_str().and_then(|name| name.parse().ok());
-        if let Some((pid, stat)) = pid.and_then(|pid| Some((pid, Stat::read(pid)?))) {
+        if let Some((pid, stat)) = pid.and_then(|pid| Some((pid, ProcStat::read(pid)?))) {
             children.entry(stat.parent).or_default().push(pid);
         }
     }
@@ -42,12 +42,12 @@ pub(crate) fn with_descendants(roots: &[u32]) -> Vec<u32> {
     found
 }
 
-struct Stat {
+struct ProcStat {
     parent: u32,
     ticks: u64,
 }
 
-impl Stat {
+impl ProcStat {
     fn read(pid: u32) -> Option<Self> {
         Self::parse(&fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)
     }
@@ -72,15 +72,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_with_parentheses_does_not_shift_the_fields() {
+    fn stat_parser_handles_parentheses_in_process_name() {
         let line = "7 (a) (b c) S 3 7 7 0 -1 4194560 99 0 0 0 1 20 300 4000 20 0 5 0 1 2 3";
-        let stat = Stat::parse(line).unwrap();
+        let stat = ProcStat::parse(line).unwrap();
         assert_eq!((stat.parent, stat.ticks), (3, 4321));
-        assert!(Stat::parse("7 (cut").is_none());
+        assert!(ProcStat::parse("7 (cut").is_none());
     }
 
     #[test]
-    fn a_child_belongs_to_its_parent() {
+    fn descendants_include_child_process() {
         let mut child = std::process::Command::new("sleep").arg("60").spawn().unwrap();
         let found = with_descendants(&[std::process::id()]);
         child.kill().unwrap();

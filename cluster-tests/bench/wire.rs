@@ -12,75 +12,76 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-pub(crate) const REQUEST: usize = 13;
+pub(crate) const REQUEST_SIZE: usize = 13;
 /// Sent by the target once it has read the request, so that session setup is excluded from bulk measurements.
 pub(crate) const READY: u8 = b'r';
 /// Sent by the caller to start a download.
 pub(crate) const GO: u8 = b'g';
 
-const BLOCK: usize = 64 << 10;
+const BLOCK_SIZE: usize = 64 << 10;
 /// The header holds the block number (8 bytes) and a last-block flag.
-const BLOCK_HEAD: usize = 9;
+const BLOCK_HEADER_SIZE: usize = 9;
 /// Every header is verified, but only one body in this many, because verifying all would slow the
 /// measurement.
-const BODY_EVERY: u64 = 16;
+const BODY_CHECK_STRIDE: u64 = 16;
 /// How many blocks fit into the receiver's buffer.
-const WINDOW: usize = 8;
+const RECEIVE_BUFFER_BLOCKS: usize = 8;
 
 /// What happens in the session after the request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Request {
+pub(crate) enum SessionRequest {
     /// The target sends back what it receives.
     Echo,
     /// The target sends READY, the caller sends blocks, and the target answers with the number of received
     /// bytes.
-    Take,
+    Upload,
     /// The target sends READY, the caller sends GO, and the target sends blocks for `millis` at `rate` bytes
     /// per second at most (0: no limit).
-    Give { millis: u32, rate: u64 },
+    Download { millis: u32, rate: u64 },
 }
 
-impl Request {
-    pub(crate) fn encode(self) -> [u8; REQUEST] {
+impl SessionRequest {
+    pub(crate) fn encode(self) -> [u8; REQUEST_SIZE] {
         let (kind, millis, rate) = match self {
             Self::Echo => (b'e', 0, 0),
-            Self::Take => (b't', 0, 0),
-            Self::Give { millis, rate } => (b'g', millis, rate),
+            Self::Upload => (b't', 0, 0),
+            Self::Download { millis, rate } => (b'g', millis, rate),
         };
-        let mut bytes = [kind; REQUEST];
+        let mut bytes = [kind; REQUEST_SIZE];
         bytes[1..5].copy_from_slice(&millis.to_be_bytes());
         bytes[5..].copy_from_slice(&rate.to_be_bytes());
         bytes
     }
 
-    pub(crate) fn decode(bytes: [u8; REQUEST]) -> io::Result<Self> {
+    pub(crate) fn decode(bytes: [u8; REQUEST_SIZE]) -> io::Result<Self> {
         let [kind, a, b, c, d, rate @ ..] = bytes;
         match kind {
             b'e' => Ok(Self::Echo),
-            b't' => Ok(Self::Take),
-            b'g' => {
-                Ok(Self::Give { millis: u32::from_be_bytes([a, b, c, d]), rate: u64::from_be_bytes(rate) })
-            }
-            other => Err(damage(format!("a request starts with {other:#04x}"))),
+            b't' => Ok(Self::Upload),
+            b'g' => Ok(Self::Download {
+                millis: u32::from_be_bytes([a, b, c, d]),
+                rate: u64::from_be_bytes(rate),
+            }),
+            other => Err(invalid_data(format!("a request starts with {other:#04x}"))),
         }
     }
 }
 
 /// Sends blocks for `time` at `rate` bytes per second at most (0: no limit). Returns the number of bytes.
-pub(crate) async fn send_blocks(socket: &mut TcpStream, time: Duration, rate: u64) -> io::Result<u64> {
-    let mut block = body();
+pub(crate) async fn send_blocks(socket: &mut TcpStream, duration: Duration, rate: u64) -> io::Result<u64> {
+    let mut block = incompressible_block();
     let start = Instant::now();
-    let end = start + time;
+    let end = start + duration;
     for number in 0_u64.. {
         if rate > 0 {
-            let due = Duration::from_secs_f64((number * BLOCK as u64) as f64 / rate as f64);
+            let due = Duration::from_secs_f64((number * BLOCK_SIZE as u64) as f64 / rate as f64);
             sleep_until((start + due).min(end)).await;
         }
         let last = Instant::now() >= end;
-        block[..BLOCK_HEAD].copy_from_slice(&head(number, last));
+        block[..BLOCK_HEADER_SIZE].copy_from_slice(&block_header(number, last));
         socket.write_all(&block).await?;
         if last {
-            return Ok((number + 1) * BLOCK as u64);
+            return Ok((number + 1) * BLOCK_SIZE as u64);
         }
     }
     unreachable!("blocks are numbered with 64 bits")
@@ -88,47 +89,49 @@ pub(crate) async fn send_blocks(socket: &mut TcpStream, time: Duration, rate: u6
 
 /// Receives and checks blocks up to the last one. Returns the number of bytes.
 pub(crate) async fn receive_blocks(socket: &mut TcpStream) -> io::Result<u64> {
-    let mut checker = Checker { body: body(), blocks: 0, ended: false };
-    let mut window = vec![0; WINDOW * BLOCK];
+    let mut verifier = BlockVerifier { expected_body: incompressible_block(), blocks: 0, ended: false };
+    let mut window = vec![0; RECEIVE_BUFFER_BLOCKS * BLOCK_SIZE];
     let (mut filled, mut checked) = (0, 0);
-    while !checker.ended {
+    while !verifier.ended {
         let read = socket.read(&mut window[filled..]).await?;
         if read == 0 {
-            return Err(damage(format!(
+            return Err(invalid_data(format!(
                 "the stream ends after {} blocks, before the last one",
-                checker.blocks
+                verifier.blocks
             )));
         }
         filled += read;
-        while filled - checked >= BLOCK {
-            checker.check(&window[checked..checked + BLOCK])?;
-            checked += BLOCK;
+        while filled - checked >= BLOCK_SIZE {
+            verifier.check(&window[checked..checked + BLOCK_SIZE])?;
+            checked += BLOCK_SIZE;
         }
-        if checker.ended && checked < filled {
-            return Err(damage(format!("{} bytes come after the last block", filled - checked)));
+        if verifier.ended && checked < filled {
+            return Err(invalid_data(format!("{} bytes come after the last block", filled - checked)));
         }
         if filled == window.len() {
             (filled, checked) = (0, 0);
         }
     }
-    Ok(checker.blocks * BLOCK as u64)
+    Ok(verifier.blocks * BLOCK_SIZE as u64)
 }
 
-struct Checker {
-    body: Vec<u8>,
+struct BlockVerifier {
+    expected_body: Vec<u8>,
     blocks: u64,
     ended: bool,
 }
 
-impl Checker {
+impl BlockVerifier {
     fn check(&mut self, block: &[u8]) -> io::Result<()> {
         let number = self.blocks;
-        let ended = block.starts_with(&head(number, true));
-        if self.ended || !(ended || block.starts_with(&head(number, false))) {
-            return Err(damage(format!("block {number} is not what was sent")));
+        let ended = block.starts_with(&block_header(number, true));
+        if self.ended || !(ended || block.starts_with(&block_header(number, false))) {
+            return Err(invalid_data(format!("block {number} is not what was sent")));
         }
-        if number.is_multiple_of(BODY_EVERY) && block[BLOCK_HEAD..] != self.body[BLOCK_HEAD..] {
-            return Err(damage(format!("the body of block {number} is not what was sent")));
+        if number.is_multiple_of(BODY_CHECK_STRIDE)
+            && block[BLOCK_HEADER_SIZE..] != self.expected_body[BLOCK_HEADER_SIZE..]
+        {
+            return Err(invalid_data(format!("the body of block {number} is not what was sent")));
         }
         self.blocks += 1;
         self.ended = ended;
@@ -136,28 +139,28 @@ impl Checker {
     }
 }
 
-fn head(number: u64, last: bool) -> [u8; BLOCK_HEAD] {
-    let mut head = [u8::from(last); BLOCK_HEAD];
-    head[..8].copy_from_slice(&number.to_be_bytes());
-    head
+fn block_header(number: u64, last: bool) -> [u8; BLOCK_HEADER_SIZE] {
+    let mut header = [u8::from(last); BLOCK_HEADER_SIZE];
+    header[..8].copy_from_slice(&number.to_be_bytes());
+    header
 }
 
 /// Returns a block of pseudorandom bytes, so that compression gives no peer an advantage.
-fn body() -> Vec<u8> {
+fn incompressible_block() -> Vec<u8> {
     let mut state = 1_u64;
-    let mut body = Vec::with_capacity(BLOCK);
-    while body.len() < BLOCK {
+    let mut block = Vec::with_capacity(BLOCK_SIZE);
+    while block.len() < BLOCK_SIZE {
         // xorshift64
         state ^= state << 13;
         state ^= state >> 7;
         state ^= state << 17;
-        body.extend(state.to_le_bytes());
+        block.extend(state.to_le_bytes());
     }
-    body
+    block
 }
 
-pub(crate) fn damage(what: String) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, what)
+pub(crate) fn invalid_data(message: String) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, message)
 }
 
 #[cfg(test)]
@@ -165,21 +168,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_survive_the_wire() {
-        for request in [Request::Echo, Request::Take, Request::Give { millis: 3_000_000, rate: 1 << 40 }] {
-            assert_eq!(Request::decode(request.encode()).unwrap(), request);
+    fn request_encoding_round_trips() {
+        for request in [
+            SessionRequest::Echo,
+            SessionRequest::Upload,
+            SessionRequest::Download { millis: 3_000_000, rate: 1 << 40 },
+        ] {
+            assert_eq!(SessionRequest::decode(request.encode()).unwrap(), request);
         }
-        assert!(Request::decode([0; REQUEST]).is_err());
+        assert!(SessionRequest::decode([0; REQUEST_SIZE]).is_err());
     }
 
     #[test]
-    fn blocks_out_of_order_or_damaged_are_refused() {
+    fn reordered_or_corrupt_blocks_are_rejected() {
         let block = |number, last| {
-            let mut block = body();
-            block[..BLOCK_HEAD].copy_from_slice(&head(number, last));
+            let mut block = incompressible_block();
+            block[..BLOCK_HEADER_SIZE].copy_from_slice(&block_header(number, last));
             block
         };
-        let new = || Checker { body: body(), blocks: 0, ended: false };
+        let new = || BlockVerifier { expected_body: incompressible_block(), blocks: 0, ended: false };
 
         let mut good = new();
         good.check(&block(0, false)).unwrap();
@@ -192,17 +199,19 @@ mod tests {
         assert!(lost.check(&block(2, false)).is_err());
 
         let mut damaged = block(0, false);
-        damaged[BLOCK / 2] ^= 1;
+        damaged[BLOCK_SIZE / 2] ^= 1;
         assert!(new().check(&damaged).is_err());
     }
 
     #[tokio::test]
-    async fn what_is_sent_is_counted_whole() {
+    async fn received_byte_count_matches_sent() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let mut near = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-        let (mut far, _) = listener.accept().await.unwrap();
-        let both =
-            tokio::join!(send_blocks(&mut near, Duration::from_millis(50), 0), receive_blocks(&mut far));
+        let mut sender = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let (mut receiver, _) = listener.accept().await.unwrap();
+        let both = tokio::join!(
+            send_blocks(&mut sender, Duration::from_millis(50), 0),
+            receive_blocks(&mut receiver)
+        );
         assert_eq!(both.0.unwrap(), both.1.unwrap());
     }
 }

@@ -12,29 +12,29 @@ use std::{
 
 use warren_testkit::{
     caller,
-    crew::{Crew, Stop},
-    load::{Broken, Bulk, Conversation, Exchange, Random, Running, Sizes},
+    load::{BulkLoad, BulkSession, BulkTarget, Conversation, ConversationError, SeededRng, TransferSizes},
+    thread_group::{StopFlag, ThreadGroup},
     wait,
 };
 
-use super::{Options, world::World};
+use super::{Options, cluster::ChaosCluster};
 
 /// Number of one-shot callers. There are several so that a blocked one does not stall the load.
-const OPENERS: u32 = 8;
+const ONE_SHOT_CALLERS: u32 = 8;
 /// Interval between the requests of an interactive session.
-const TALKS_EVERY: Duration = Duration::from_millis(150);
-const TALKS_FOR_MAX: u64 = 40_000;
+const REQUEST_INTERVAL: Duration = Duration::from_millis(150);
+const MAX_SESSION_MILLIS: u64 = 40_000;
 /// How long one bulk session takes at its rate.
 const BULK_SECONDS: u64 = 4;
 /// How often callers try a forbidden target.
-const FORBIDDEN_EVERY: Duration = Duration::from_millis(900);
+const FORBIDDEN_INTERVAL: Duration = Duration::from_millis(900);
 
 /// What a caller does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum CallerKind {
     /// Sends one request and reads its response.
-    Open,
-    Talk,
+    OneShot,
+    Interactive,
     Bulk,
     /// Connects to a target that the group's rules or the agent's egress policy deny.
     Forbidden,
@@ -42,141 +42,143 @@ pub(super) enum Kind {
 
 /// One session as its caller observed it. Times are relative to the start of the run.
 #[derive(Debug, Clone)]
-pub(super) struct Seen {
-    pub(super) kind: Kind,
+pub(super) struct CallerSession {
+    pub(super) kind: CallerKind,
     /// The caller's local address, used to find the gateway's record.
-    pub(super) local: Option<SocketAddr>,
-    pub(super) begun: Duration,
+    pub(super) local_addr: Option<SocketAddr>,
+    pub(super) started: Duration,
     /// When the first response arrived.
     pub(super) opened: Option<Duration>,
     pub(super) ended: Duration,
-    pub(super) end: End,
+    pub(super) end: SessionEnd,
 }
 
 /// How a session ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum End {
+pub(super) enum SessionEnd {
     /// As the caller intended, with all bytes correct.
-    Fine,
+    Completed,
     /// With an error.
     Lost(String),
     /// Without an error, but before all bytes had arrived.
-    Silent(String),
+    Truncated(String),
     /// With corrupted data.
-    Wrong(String),
+    Corrupted(String),
 }
 
 /// All callers, until `finish`.
 #[derive(Debug)]
 pub(super) struct Callers {
-    shared: Arc<Shared>,
-    crew: Crew<()>,
+    inner: Arc<CallersInner>,
+    threads: ThreadGroup<()>,
 }
 
 #[derive(Debug)]
-struct Shared {
+struct CallersInner {
     start: Instant,
     seeds: AtomicU64,
-    seen: Mutex<Vec<Seen>>,
+    sessions: Mutex<Vec<CallerSession>>,
 }
 
 impl Callers {
-    pub(super) fn start(world: &World, options: &Options, start: Instant) -> Self {
+    pub(super) fn start(cluster: &ChaosCluster, options: &Options, start: Instant) -> Self {
         let seeds = AtomicU64::new(options.seed.wrapping_mul(1 << 32));
-        let shared = Arc::new(Shared { start, seeds, seen: Mutex::default() });
+        let inner = Arc::new(CallersInner { start, seeds, sessions: Mutex::default() });
         let load = options.load;
-        let answers = world.answers;
-        let mut callers = Self { shared, crew: Crew::default() };
-        let opens_every = Duration::from_secs(1) * OPENERS / load.opens_per_second.max(1);
-        for _ in 0..OPENERS {
-            callers.call(move |shared, stop| shared.open_again_and_again(answers, opens_every, stop));
+        let interactive = cluster.interactive;
+        let mut callers = Self { inner, threads: ThreadGroup::default() };
+        let open_interval = Duration::from_secs(1) * ONE_SHOT_CALLERS / load.opens_per_second.max(1);
+        for _ in 0..ONE_SHOT_CALLERS {
+            callers.spawn(move |inner, stop| inner.run_one_shot_sessions(interactive, open_interval, stop));
         }
-        for _ in 0..load.talkers {
-            callers.call(move |shared, stop| shared.talk_again_and_again(answers, stop));
+        for _ in 0..load.interactive_sessions {
+            callers.spawn(move |inner, stop| inner.run_interactive_sessions(interactive, stop));
         }
-        let (exchange, bulk) = (world.exchange.clone(), world.bulk);
-        callers.call(move |shared, stop| shared.move_much(bulk, &exchange, load.bulk, stop));
-        for address in world.forbidden {
-            callers.call(move |shared, stop| shared.try_what_is_forbidden(address, stop));
+        let (bulk_target, bulk) = (cluster.bulk_target.clone(), cluster.bulk);
+        callers.spawn(move |inner, stop| inner.run_bulk_sessions(bulk, &bulk_target, load.bulk_rate, stop));
+        for address in cluster.forbidden {
+            callers.spawn(move |inner, stop| inner.run_forbidden_sessions(address, stop));
         }
         callers
     }
 
-    fn call(&mut self, call: impl FnOnce(&Shared, &Stop) + Send + 'static) {
-        let shared = self.shared.clone();
-        self.crew.spawn(move |stop| call(&shared, stop));
+    fn spawn(&mut self, work: impl FnOnce(&CallersInner, &StopFlag) + Send + 'static) {
+        let inner = self.inner.clone();
+        self.threads.spawn(move |stop| work(&inner, stop));
     }
 
     /// Waits for open sessions and returns all results.
-    pub(super) fn finish(self) -> Vec<Seen> {
-        for caller in self.crew.finish() {
+    pub(super) fn finish(self) -> Vec<CallerSession> {
+        for caller in self.threads.stop_and_join() {
             caller.expect("a caller does not panic");
         }
-        std::mem::take(&mut self.shared.seen.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut self.inner.sessions.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
-impl Shared {
-    fn seed(&self) -> u64 {
+impl CallersInner {
+    fn next_seed(&self) -> u64 {
         self.seeds.fetch_add(1, SeqCst)
     }
 
     /// Records a session. Backs off after a failure, because the gateway may be down.
-    fn note(&self, seen: Seen) {
-        if seen.end != End::Fine {
-            wait::until(Instant::now() + TALKS_EVERY);
+    fn record(&self, session: CallerSession) {
+        if session.end != SessionEnd::Completed {
+            wait::sleep_until(Instant::now() + REQUEST_INTERVAL);
         }
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner).push(seen);
+        self.sessions.lock().unwrap_or_else(PoisonError::into_inner).push(session);
     }
 
-    fn open_again_and_again(&self, address: SocketAddr, every: Duration, stop: &Stop) {
-        let mut due = Instant::now() + every.mul_f64(Random::new(self.seed()).below(1_000) as f64 / 1_000.0);
+    fn run_one_shot_sessions(&self, address: SocketAddr, interval: Duration, stop: &StopFlag) {
+        let mut due =
+            Instant::now() + interval.mul_f64(SeededRng::new(self.next_seed()).below(1_000) as f64 / 1_000.0);
         while !stop.is_set() {
-            wait::until(due);
-            self.converse(Kind::Open, address, Duration::ZERO, stop);
-            due = (due + every).max(Instant::now());
+            wait::sleep_until(due);
+            self.run_session(CallerKind::OneShot, address, Duration::ZERO, stop);
+            due = (due + interval).max(Instant::now());
         }
     }
 
-    fn talk_again_and_again(&self, address: SocketAddr, stop: &Stop) {
+    fn run_interactive_sessions(&self, address: SocketAddr, stop: &StopFlag) {
         while !stop.is_set() {
-            let time = Duration::from_millis(1_000 + Random::new(self.seed()).below(TALKS_FOR_MAX));
-            self.converse(Kind::Talk, address, time, stop);
+            let duration =
+                Duration::from_millis(1_000 + SeededRng::new(self.next_seed()).below(MAX_SESSION_MILLIS));
+            self.run_session(CallerKind::Interactive, address, duration, stop);
         }
     }
 
-    fn converse(&self, kind: Kind, address: SocketAddr, time: Duration, stop: &Stop) {
-        let begun = self.start.elapsed();
-        let (mut local, mut opened) = (None, None);
-        let mut talk = || -> Result<(), Broken> {
-            let mut conversation = Conversation::connect(address, self.seed())?;
-            local = Some(conversation.local()?);
-            conversation.ask()?;
+    fn run_session(&self, kind: CallerKind, address: SocketAddr, duration: Duration, stop: &StopFlag) {
+        let started = self.start.elapsed();
+        let (mut local_addr, mut opened) = (None, None);
+        let mut run = || -> Result<(), ConversationError> {
+            let mut conversation = Conversation::connect(address, self.next_seed())?;
+            local_addr = Some(conversation.local_addr()?);
+            conversation.round_trip()?;
             opened = Some(self.start.elapsed());
-            let until = Instant::now() + time;
+            let until = Instant::now() + duration;
             while Instant::now() < until && !stop.is_set() {
-                wait::until((Instant::now() + TALKS_EVERY).min(until));
-                conversation.ask()?;
+                wait::sleep_until((Instant::now() + REQUEST_INTERVAL).min(until));
+                conversation.round_trip()?;
             }
             conversation.finish()
         };
-        let end = End::of(talk());
-        self.note(Seen { kind, local, begun, opened, ended: self.start.elapsed(), end });
+        let end = SessionEnd::from_result(run());
+        self.record(CallerSession { kind, local_addr, started, opened, ended: self.start.elapsed(), end });
     }
 
-    fn move_much(&self, address: SocketAddr, exchange: &Exchange, pace: u64, stop: &Stop) {
-        let sizes = Sizes { up: pace * BULK_SECONDS, down: pace * BULK_SECONDS };
+    fn run_bulk_sessions(&self, address: SocketAddr, bulk_target: &BulkTarget, rate: u64, stop: &StopFlag) {
+        let sizes = TransferSizes { up: rate * BULK_SECONDS, down: rate * BULK_SECONDS };
         while !stop.is_set() {
-            let begun = self.start.elapsed();
-            let running = Running::start(address, [Bulk { seed: self.seed(), sizes, pace }]);
+            let started = self.start.elapsed();
+            let running = BulkLoad::start(address, [BulkSession { seed: self.next_seed(), sizes, rate }]);
             let opened = Some(self.start.elapsed());
-            let wrong = running.finish(exchange);
-            let end = End::of_bulk(&wrong);
-            let opened = opened.filter(|_| !wrong.iter().any(|why| why.contains("not opened")));
-            self.note(Seen {
-                kind: Kind::Bulk,
-                local: None,
-                begun,
+            let errors = running.finish(bulk_target);
+            let end = SessionEnd::from_bulk_errors(&errors);
+            let opened = opened.filter(|_| !errors.iter().any(|error| error.contains("not opened")));
+            self.record(CallerSession {
+                kind: CallerKind::Bulk,
+                local_addr: None,
+                started,
                 opened,
                 ended: self.start.elapsed(),
                 end,
@@ -184,43 +186,51 @@ impl Shared {
         }
     }
 
-    fn try_what_is_forbidden(&self, address: SocketAddr, stop: &Stop) {
+    fn run_forbidden_sessions(&self, address: SocketAddr, stop: &StopFlag) {
         while !stop.is_set() {
-            let begun = self.start.elapsed();
-            let end = if caller::ends_silently(address) {
-                End::Lost("denied".to_owned())
+            let started = self.start.elapsed();
+            let end = if caller::closes_without_data(address) {
+                SessionEnd::Lost("denied".to_owned())
             } else {
-                End::Wrong("a denied destination responded or kept the session open".to_owned())
+                SessionEnd::Corrupted("a denied destination responded or kept the session open".to_owned())
             };
             let ended = self.start.elapsed();
-            self.note(Seen { kind: Kind::Forbidden, local: None, begun, opened: None, ended, end });
-            wait::until(Instant::now() + FORBIDDEN_EVERY);
+            self.record(CallerSession {
+                kind: CallerKind::Forbidden,
+                local_addr: None,
+                started,
+                opened: None,
+                ended,
+                end,
+            });
+            wait::sleep_until(Instant::now() + FORBIDDEN_INTERVAL);
         }
     }
 }
 
-impl End {
-    fn of(result: Result<(), Broken>) -> Self {
+impl SessionEnd {
+    fn from_result(result: Result<(), ConversationError>) -> Self {
         match result {
-            Ok(()) => Self::Fine,
-            Err(Broken::Lost(error)) if error.kind() == ErrorKind::UnexpectedEof => {
-                Self::Silent(error.to_string())
+            Ok(()) => Self::Completed,
+            Err(ConversationError::Lost(error)) if error.kind() == ErrorKind::UnexpectedEof => {
+                Self::Truncated(error.to_string())
             }
-            Err(Broken::Lost(error)) => Self::Lost(error.to_string()),
-            Err(Broken::Wrong(what)) => Self::Wrong(what),
+            Err(ConversationError::Lost(error)) => Self::Lost(error.to_string()),
+            Err(ConversationError::Corrupted(what)) => Self::Corrupted(what),
         }
     }
 
     /// Classifies the errors from both sides of a bulk session.
-    fn of_bulk(said: &[String]) -> Self {
-        let find =
-            |words: &[&str]| said.iter().find(|why| words.iter().any(|word| why.contains(word))).cloned();
-        if let Some(why) = find(&["data mismatch", "excess data"]) {
-            return Self::Wrong(why);
+    fn from_bulk_errors(errors: &[String]) -> Self {
+        let find = |patterns: &[&str]| {
+            errors.iter().find(|error| patterns.iter().any(|pattern| error.contains(pattern))).cloned()
+        };
+        if let Some(error) = find(&["data mismatch", "excess data"]) {
+            return Self::Corrupted(error);
         }
-        if let Some(why) = find(&["ended after"]) {
-            return Self::Silent(why);
+        if let Some(error) = find(&["ended after"]) {
+            return Self::Truncated(error);
         }
-        said.first().map_or(Self::Fine, |why| Self::Lost(why.clone()))
+        errors.first().map_or(Self::Completed, |error| Self::Lost(error.clone()))
     }
 }

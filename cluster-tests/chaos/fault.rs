@@ -2,11 +2,11 @@
 
 use std::{fmt, time::Duration};
 
-use warren_testkit::relay::{End, Way};
+use warren_testkit::relay::{CloseMode, Direction};
 
 /// The affected member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Who {
+pub(super) enum Victim {
     /// One of the initial members, by index.
     Member(usize),
     /// The leader at the time of the fault.
@@ -16,41 +16,41 @@ pub(super) enum Who {
 /// One fault. When its time is over, it is undone: killed processes restart, frozen ones continue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fault {
-    Kill(Who),
+    Kill(Victim),
     /// SIGTERM.
-    Stop(Who),
-    Freeze(Who),
+    Terminate(Victim),
+    Freeze(Victim),
     /// SIGHUP: the agent reloads its config file.
-    HangUp(Who),
+    Reload(Victim),
     /// Cuts the connections of the agent's tunnels at any byte.
-    Cut(Who, End),
+    Cut(Victim, CloseMode),
     /// The agent's tunnels stay up, but no bytes pass in these directions.
-    Hole(Who, Ways),
+    BlackHole(Victim, BlockedDirections),
     /// The agent's tunnels are cut, and new ones are refused.
-    Refuse(Who),
+    Refuse(Victim),
     /// Delays every byte of the agent's tunnels by this time.
-    Delay(Who, Duration),
+    Delay(Victim, Duration),
     /// Black-holes connections from the agent's peers to the agent.
-    PeerHole(Who, Ways),
+    PeerBlackHole(Victim, BlockedDirections),
     /// Cuts the peers' connections to the agent.
-    PeerCut(Who, End),
-    PeerDelay(Who, Duration),
-    Drain(Who),
-    Disable(Who),
+    PeerCut(Victim, CloseMode),
+    PeerDelay(Victim, Duration),
+    Drain(Victim),
+    Disable(Victim),
     KillGateway,
-    StopGateway,
+    TerminateGateway,
     FreezeGateway,
     /// Kills two of the three initial members.
     LoseQuorum,
     KillAll,
     /// Rotates the registration tokens.
-    Rotate,
+    RotateTokens,
     /// An additional agent enrolls, serves for a while, and is revoked.
-    Newcomer,
+    TemporaryAgent,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Ways {
+pub(super) enum BlockedDirections {
     Both,
     /// On peer connections, this is the direction toward the victim.
     ToGateway,
@@ -58,55 +58,55 @@ pub(super) enum Ways {
 }
 
 /// How long a member is left alone after a fault, so that its sessions recover before the next fault.
-pub(super) const SETTLE: Duration = Duration::from_secs(3);
+pub(super) const SETTLE_TIME: Duration = Duration::from_secs(3);
 
-impl Ways {
+impl BlockedDirections {
     pub(super) const ALL: [Self; 3] = [Self::Both, Self::ToGateway, Self::ToAgent];
 
-    pub(super) const fn ways(self) -> &'static [Way] {
+    pub(super) const fn directions(self) -> &'static [Direction] {
         match self {
-            Self::Both => &Way::BOTH,
-            Self::ToGateway => &[Way::ToGateway],
-            Self::ToAgent => &[Way::ToAgent],
+            Self::Both => &Direction::BOTH,
+            Self::ToGateway => &[Direction::ToGateway],
+            Self::ToAgent => &[Direction::ToAgent],
         }
     }
 }
 
 impl Fault {
     /// The single member that the fault affects.
-    pub(super) const fn who(self) -> Option<Who> {
+    pub(super) const fn victim(self) -> Option<Victim> {
         match self {
-            Self::Kill(who)
-            | Self::Stop(who)
-            | Self::Freeze(who)
-            | Self::HangUp(who)
-            | Self::Cut(who, _)
-            | Self::Hole(who, _)
-            | Self::Refuse(who)
-            | Self::Delay(who, _)
-            | Self::PeerHole(who, _)
-            | Self::PeerCut(who, _)
-            | Self::PeerDelay(who, _)
-            | Self::Drain(who)
-            | Self::Disable(who) => Some(who),
+            Self::Kill(victim)
+            | Self::Terminate(victim)
+            | Self::Freeze(victim)
+            | Self::Reload(victim)
+            | Self::Cut(victim, _)
+            | Self::BlackHole(victim, _)
+            | Self::Refuse(victim)
+            | Self::Delay(victim, _)
+            | Self::PeerBlackHole(victim, _)
+            | Self::PeerCut(victim, _)
+            | Self::PeerDelay(victim, _)
+            | Self::Drain(victim)
+            | Self::Disable(victim) => Some(victim),
             Self::KillGateway
-            | Self::StopGateway
+            | Self::TerminateGateway
             | Self::FreezeGateway
             | Self::LoseQuorum
             | Self::KillAll
-            | Self::Rotate
-            | Self::Newcomer => None,
+            | Self::RotateTokens
+            | Self::TemporaryAgent => None,
         }
     }
 
     /// Returns whether the victims cannot accept new sessions.
-    pub(super) const fn hurts_traffic(self) -> bool {
+    pub(super) const fn blocks_new_sessions(self) -> bool {
         matches!(
             self,
             Self::Kill(_)
-                | Self::Stop(_)
+                | Self::Terminate(_)
                 | Self::Freeze(_)
-                | Self::Hole(..)
+                | Self::BlackHole(..)
                 | Self::Refuse(_)
                 | Self::Drain(_)
                 | Self::Disable(_)
@@ -116,56 +116,60 @@ impl Fault {
     }
 
     /// Whether the group loses the victims' votes.
-    pub(super) const fn hurts_vote(self) -> bool {
+    pub(super) const fn blocks_voting(self) -> bool {
         matches!(
             self,
             Self::Kill(_)
-                | Self::Stop(_)
+                | Self::Terminate(_)
                 | Self::Freeze(_)
-                | Self::PeerHole(..)
+                | Self::PeerBlackHole(..)
                 | Self::LoseQuorum
                 | Self::KillAll
         )
     }
 
-    pub(super) const fn is_gateways(self) -> bool {
-        matches!(self, Self::KillGateway | Self::StopGateway | Self::FreezeGateway)
+    pub(super) const fn targets_gateway(self) -> bool {
+        matches!(self, Self::KillGateway | Self::TerminateGateway | Self::FreezeGateway)
     }
 
     /// Whether the fault has no duration.
     pub(super) const fn is_instant(self) -> bool {
-        matches!(self, Self::HangUp(_) | Self::Cut(..) | Self::PeerCut(..) | Self::Rotate)
+        matches!(self, Self::Reload(_) | Self::Cut(..) | Self::PeerCut(..) | Self::RotateTokens)
     }
 }
 
 impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Kill(who) => write!(f, "kill {who}"),
-            Self::Stop(who) => write!(f, "stop {who}"),
-            Self::Freeze(who) => write!(f, "freeze {who}"),
-            Self::HangUp(who) => write!(f, "send SIGHUP to {who}"),
-            Self::Cut(who, end) => write!(f, "cut tunnels of {who} by {end:?}"),
-            Self::Hole(who, ways) => write!(f, "black hole for tunnels of {who}, {ways:?}"),
-            Self::Refuse(who) => write!(f, "cut and refuse tunnels of {who}"),
-            Self::Delay(who, delay) => write!(f, "delay tunnels of {who} by {delay:?}"),
-            Self::PeerHole(who, ways) => write!(f, "black hole between peers and {who}, {ways:?}"),
-            Self::PeerCut(who, end) => write!(f, "cut peers' connections to {who} by {end:?}"),
-            Self::PeerDelay(who, delay) => write!(f, "delay peer traffic to {who} by {delay:?}"),
-            Self::Drain(who) => write!(f, "drain {who}"),
-            Self::Disable(who) => write!(f, "disable {who}"),
+            Self::Kill(victim) => write!(f, "kill {victim}"),
+            Self::Terminate(victim) => write!(f, "stop {victim}"),
+            Self::Freeze(victim) => write!(f, "freeze {victim}"),
+            Self::Reload(victim) => write!(f, "send SIGHUP to {victim}"),
+            Self::Cut(victim, end) => write!(f, "cut tunnels of {victim} by {end:?}"),
+            Self::BlackHole(victim, directions) => {
+                write!(f, "black hole for tunnels of {victim}, {directions:?}")
+            }
+            Self::Refuse(victim) => write!(f, "cut and refuse tunnels of {victim}"),
+            Self::Delay(victim, delay) => write!(f, "delay tunnels of {victim} by {delay:?}"),
+            Self::PeerBlackHole(victim, directions) => {
+                write!(f, "black hole between peers and {victim}, {directions:?}")
+            }
+            Self::PeerCut(victim, end) => write!(f, "cut peers' connections to {victim} by {end:?}"),
+            Self::PeerDelay(victim, delay) => write!(f, "delay peer traffic to {victim} by {delay:?}"),
+            Self::Drain(victim) => write!(f, "drain {victim}"),
+            Self::Disable(victim) => write!(f, "disable {victim}"),
             Self::KillGateway => f.write_str("kill gateway"),
-            Self::StopGateway => f.write_str("stop gateway"),
+            Self::TerminateGateway => f.write_str("stop gateway"),
             Self::FreezeGateway => f.write_str("freeze gateway"),
             Self::LoseQuorum => f.write_str("kill two of three"),
             Self::KillAll => f.write_str("kill all members"),
-            Self::Rotate => f.write_str("rotate registration tokens"),
-            Self::Newcomer => f.write_str("enroll a temporary agent, revoke it later"),
+            Self::RotateTokens => f.write_str("rotate registration tokens"),
+            Self::TemporaryAgent => f.write_str("enroll a temporary agent, revoke it later"),
         }
     }
 }
 
-impl fmt::Display for Who {
+impl fmt::Display for Victim {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Member(index) => write!(f, "agent-{}", index + 1),

@@ -4,34 +4,34 @@ use std::fmt;
 
 use super::evidence::Evidence;
 
-mod acknowledged;
-mod bytes;
+mod availability;
+mod data_integrity;
 mod drained;
-mod excused;
+mod egress;
+mod linearizability;
 mod quorum;
 mod revoked;
 mod secrets;
 #[cfg(test)]
 mod tests;
-mod veto;
 
 /// The result of one invariant.
 #[derive(Debug, Clone)]
-pub(super) struct Finding {
+pub(super) struct InvariantResult {
     pub(super) invariant: &'static str,
     /// Statistics about what was checked.
-    pub(super) seen: String,
+    pub(super) summary: String,
     pub(super) violations: Vec<String>,
 }
 
 /// Checks all invariants.
-pub(super) fn check(evidence: &Evidence) -> Vec<Finding> {
+pub(super) fn check(evidence: &Evidence) -> Vec<InvariantResult> {
     [
-        acknowledged::check,
-        bytes::check,
-        excused::opens,
-        excused::sessions,
-        veto::check,
+        linearizability::check,
+        data_integrity::check,
+        availability::check_failed_opens,
+        availability::check_lost_sessions,
+        egress::check,
         revoked::check,
         quorum::check,
         drained::check,
@@ -41,10 +41,10 @@ pub(super) fn check(evidence: &Evidence) -> Vec<Finding> {
     .into()
 }
 
-pub(super) use secrets::leaks;
+pub(super) use secrets::find_leaks;
 
-impl Finding {
-    fn new(invariant: &'static str, seen: impl fmt::Display, violations: Vec<String>) -> Self {
-        Self { invariant, seen: seen.to_string(), violations }
+impl InvariantResult {
+    fn new(invariant: &'static str, summary: impl fmt::Display, violations: Vec<String>) -> Self {
+        Self { invariant, summary: summary.to_string(), violations }
     }
 }

@@ -5,12 +5,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use warren_testkit::{Process, http, within};
+use warren_testkit::{Process, http, poll_until};
 
-use super::world::World;
+use super::cluster::ChaosCluster;
 
 /// How soon the processes must release what they used during the faults.
-const BACK_WITHIN: Duration = Duration::from_secs(60);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Growth allowed beyond 10%, for bounded data that fills slowly (session records, the revision history) and
 /// memory that the allocator retains.
 const RESIDENT_SLACK: u64 = 12 << 20;
@@ -18,76 +18,89 @@ const FILES_SLACK: usize = 12;
 
 /// The usage of each process, by its name.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Usage(pub(super) Vec<(String, Held)>);
+pub(super) struct ClusterUsage(pub(super) Vec<(String, ProcessUsage)>);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Held {
+pub(super) struct ProcessUsage {
     /// Anonymous resident memory, in bytes.
     pub(super) resident: u64,
     pub(super) files: usize,
 }
 
-impl Usage {
-    pub(super) fn of(world: &mut World) -> Self {
-        let agents = world.site.agents.iter().map(|agent| (agent.name.clone(), Held::of(&agent.process)));
-        Self([("gateway".to_owned(), Held::of(&world.site.gateway))].into_iter().chain(agents).collect())
+impl ClusterUsage {
+    pub(super) fn measure(cluster: &mut ChaosCluster) -> Self {
+        let agents = cluster
+            .site
+            .agents
+            .iter()
+            .map(|agent| (agent.name.clone(), ProcessUsage::measure(&agent.process)));
+        Self(
+            [("gateway".to_owned(), ProcessUsage::measure(&cluster.site.gateway))]
+                .into_iter()
+                .chain(agents)
+                .collect(),
+        )
     }
 
     /// Describes the processes whose usage exceeds the baseline by more than 10% plus the slack.
-    fn beyond(&self, before: &Self) -> Option<String> {
-        let grown = self.0.iter().zip(&before.0).filter(|((_, now), (_, then))| {
-            now.resident > then.resident * 11 / 10 + RESIDENT_SLACK
-                || now.files > then.files * 11 / 10 + FILES_SLACK
+    fn excess_over(&self, before: &Self) -> Option<String> {
+        let grown = self.0.iter().zip(&before.0).filter(|((_, now), (_, baseline))| {
+            now.resident > baseline.resident * 11 / 10 + RESIDENT_SLACK
+                || now.files > baseline.files * 11 / 10 + FILES_SLACK
         });
-        let told: Vec<_> = grown
-            .map(|((name, now), (_, then))| {
+        let messages: Vec<_> = grown
+            .map(|((name, now), (_, baseline))| {
                 format!(
                     "{name} holds {} MiB and {} files after {} MiB and {} before",
                     now.resident >> 20,
                     now.files,
-                    then.resident >> 20,
-                    then.files
+                    baseline.resident >> 20,
+                    baseline.files
                 )
             })
             .collect();
-        (!told.is_empty()).then(|| told.join(", "))
+        (!messages.is_empty()).then(|| messages.join(", "))
     }
 }
 
-impl Held {
-    fn of(process: &Process) -> Self {
-        let files = fs::read_dir(format!("/proc/{}/fd", process.id())).map_or(0, Iterator::count);
-        Self { resident: process.held_bytes(), files }
+impl ProcessUsage {
+    fn measure(process: &Process) -> Self {
+        let files = fs::read_dir(format!("/proc/{}/fd", process.pid())).map_or(0, Iterator::count);
+        Self { resident: process.anonymous_rss_bytes(), files }
     }
 }
 
 /// Waits, still under load, until usage returns to the baseline. Returns the usage and any remaining excess.
-pub(super) fn wait_for(world: &mut World, before: &Usage) -> (Usage, Option<String>) {
-    let fits = within(BACK_WITHIN, || {
-        let usage = Usage::of(world);
-        usage.beyond(before).is_none().then_some(usage)
+pub(super) fn wait_for_baseline(
+    cluster: &mut ChaosCluster,
+    before: &ClusterUsage,
+) -> (ClusterUsage, Option<String>) {
+    let recovered = poll_until(RELEASE_TIMEOUT, || {
+        let usage = ClusterUsage::measure(cluster);
+        usage.excess_over(before).is_none().then_some(usage)
     });
-    match fits {
+    match recovered {
         Some((usage, _)) => (usage, None),
         None => {
-            let usage = Usage::of(world);
-            let beyond =
-                usage.beyond(before).map(|beyond| format!("not released within {BACK_WITHIN:?}: {beyond}"));
-            (usage, beyond)
+            let usage = ClusterUsage::measure(cluster);
+            let excess = usage
+                .excess_over(before)
+                .map(|excess| format!("not released within {RELEASE_TIMEOUT:?}: {excess}"));
+            (usage, excess)
         }
     }
 }
 
 /// Waits until the gateway reports no open sessions. Returns an error message on timeout.
-pub(super) fn wait_for_silence(world: &mut World) -> Option<String> {
-    let address = world.site.gateway.address("metrics");
+pub(super) fn wait_for_no_sessions(cluster: &mut ChaosCluster) -> Option<String> {
+    let address = cluster.site.gateway.address("metrics");
     let sessions = || {
         let (_, text) = http::get(address, "/metrics").ok()?;
-        Some(http::sum(&text, "warren_gateway_sessions", ""))
+        Some(http::sum_samples(&text, "warren_gateway_sessions", ""))
     };
-    let begun = Instant::now();
-    let silent = within(BACK_WITHIN, || sessions().filter(|open| *open == 0.0));
-    silent
+    let started = Instant::now();
+    let drained = poll_until(RELEASE_TIMEOUT, || sessions().filter(|open| *open == 0.0));
+    drained
         .is_none()
-        .then(|| format!("sessions are left {:?} after the last caller: {:?}", begun.elapsed(), sessions()))
+        .then(|| format!("sessions are left {:?} after the last caller: {:?}", started.elapsed(), sessions()))
 }

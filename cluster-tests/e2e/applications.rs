@@ -10,22 +10,32 @@ use std::{
     process::Command,
 };
 
-use warren_testkit::{Place, Site};
+use warren_testkit::{LaunchEnv, Site};
 
-use crate::server::{Server, free_address, path, run, text};
+use crate::process::{ServerProcess, combined_output, free_address, path_str, run_checked};
 
 const ROUNDS: usize = 3;
 const SECONDS: u64 = 3;
-const KEPT: &str = "X-Kept: yes";
-const LOADS: [Load; 3] = [
-    Load { what: "kept connections", callers: 64, file: "index.html", header: KEPT },
-    Load { what: "a new connection each", callers: 64, file: "index.html", header: "Connection: close" },
-    Load { what: "downloads of 10 MB", callers: 4, file: "large", header: KEPT },
+const KEEP_ALIVE_HEADER: &str = "X-Kept: yes";
+const WORKLOADS: [HttpWorkload; 3] = [
+    HttpWorkload {
+        description: "kept connections",
+        callers: 64,
+        file: "index.html",
+        header: KEEP_ALIVE_HEADER,
+    },
+    HttpWorkload {
+        description: "a new connection each",
+        callers: 64,
+        file: "index.html",
+        header: "Connection: close",
+    },
+    HttpWorkload { description: "downloads of 10 MB", callers: 4, file: "large", header: KEEP_ALIVE_HEADER },
 ];
 
 #[derive(Debug, Clone, Copy)]
-struct Load {
-    what: &'static str,
+struct HttpWorkload {
+    description: &'static str,
     callers: usize,
     file: &'static str,
     header: &'static str,
@@ -33,72 +43,76 @@ struct Load {
 
 /// The result of one wrk run.
 #[derive(Debug, Clone, Copy)]
-struct Figures {
+struct WrkResult {
     per_second: f64,
     p99_ms: f64,
     /// CPU time per request for the whole machine, including wrk and the application.
     cpu_us: f64,
 }
 
-pub(crate) fn prove() {
+pub(crate) fn run_benchmark() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     fs::set_permissions(dir.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755)).expect("readable");
     fs::write(dir.path().join("index.html"), "x".repeat(612)).expect("a page");
     fs::write(dir.path().join("large"), vec![b'x'; 10_000_000]).expect("a file");
     let application = free_address();
-    let page =
-        format!("server {{ listen {application}; root {}; keepalive_requests 1000000; }}", path(dir.path()));
-    let _application = nginx(dir.path(), "application", application, &page);
-    let ([pooled, unpooled], _peer) = reverse_proxy(dir.path(), application);
-    let (own, _site) = warren(&Place::default(), application);
-    let before = env::var_os("WARREN_BEFORE").map(|program| warren(&Place::running(program), application));
-    let mut ways = vec![("warren", own), ("nginx with a pool", pooled), ("nginx without", unpooled)];
-    ways.extend(before.as_ref().map(|(address, _)| ("warren before", *address)));
+    let page = format!(
+        "server {{ listen {application}; root {}; keepalive_requests 1000000; }}",
+        path_str(dir.path())
+    );
+    let _application = start_nginx(dir.path(), "application", application, &page);
+    let ([pooled, unpooled], _peer) = start_reverse_proxy(dir.path(), application);
+    let (warren_address, _site) = start_warren(&LaunchEnv::default(), application);
+    let before = env::var_os("WARREN_BEFORE")
+        .map(|program| start_warren(&LaunchEnv::with_binary(program), application));
+    let mut endpoints =
+        vec![("warren", warren_address), ("nginx with a pool", pooled), ("nginx without", unpooled)];
+    endpoints.extend(before.as_ref().map(|(address, _)| ("warren before", *address)));
 
-    for load in LOADS {
-        let round = |_| ways.iter().map(|(_, address)| measure(*address, load)).collect();
+    for load in WORKLOADS {
+        let round = |_| endpoints.iter().map(|(_, address)| run_wrk(*address, load)).collect();
         let rounds: Vec<Vec<_>> = (0..ROUNDS).map(round).collect();
-        let of = |way: usize| median(rounds.iter().map(|round| round[way]).collect());
-        println!("-- {}, {} at once, medians of {ROUNDS} rounds", load.what, load.callers);
-        for (way, (name, _)) in ways.iter().enumerate() {
+        let median_for = |index: usize| median(rounds.iter().map(|round| round[index]).collect());
+        println!("-- {}, {} at once, medians of {ROUNDS} rounds", load.description, load.callers);
+        for (index, (name, _)) in endpoints.iter().enumerate() {
             println!(
                 "{name:<18}{}; warren has {:.2} x",
-                told(of(way)),
-                of(0).per_second / of(way).per_second
+                format_result(median_for(index)),
+                median_for(0).per_second / median_for(index).per_second
             );
         }
     }
 }
 
-fn warren(program: &Place, application: SocketAddr) -> (SocketAddr, Site) {
+fn start_warren(program: &LaunchEnv, application: SocketAddr) -> (SocketAddr, Site) {
     let mut site = Site::builder().gateway_in(program.clone()).start();
     site.add_agent_in(program, "agent-1", &[]);
     site.wait_for_members(1);
-    (site.resource_with("web", application, &["--http", "on"]), site)
+    (site.create_resource_with("web", application, &["--http", "on"]), site)
 }
 
-fn told(Figures { per_second, p99_ms, cpu_us }: Figures) -> String {
+fn format_result(WrkResult { per_second, p99_ms, cpu_us }: WrkResult) -> String {
     format!("{per_second:>8.0} requests/s, p99 {p99_ms:>6.1} ms, {cpu_us:>5.0} us of CPU each")
 }
 
 /// Starts nginx as a TLS reverse proxy that reaches the application through two stunnels. The first address
 /// uses an upstream connection pool. The second opens a connection per request, which is nginx's default.
-fn reverse_proxy(dir: &Path, application: SocketAddr) -> ([SocketAddr; 2], [Server; 3]) {
+fn start_reverse_proxy(dir: &Path, application: SocketAddr) -> ([SocketAddr; 2], [ServerProcess; 3]) {
     let [listen, unpooled, near, far] = [(); 4].map(|()| free_address());
     let certified = rcgen::generate_simple_self_signed(["localhost".to_owned()]).expect("a certificate");
     let [certificate, key] = ["cert.pem", "key.pem"].map(|name| dir.join(name));
     fs::write(&certificate, certified.cert.pem()).expect("the temporary file is writable");
     fs::write(&key, certified.signing_key.serialize_pem()).expect("the temporary file is writable");
-    let (certificate, key) = (path(&certificate), path(&key));
+    let (certificate, key) = (path_str(&certificate), path_str(&key));
     let common = "foreground = yes\npid =\ndebug = err\nsocket = l:TCP_NODELAY=1\nsocket = r:TCP_NODELAY=1\n\
                   ciphersuites = TLS_AES_128_GCM_SHA256\n[web]\n";
     let stunnel = |name: &str, listen: SocketAddr, more: &str| {
-        let file = written(dir, name, &format!("{common}accept = {listen}\n{more}"));
-        Server::start(Command::new("stunnel").arg(file), listen)
+        let file = write_file(dir, name, &format!("{common}accept = {listen}\n{more}"));
+        ServerProcess::start(Command::new("stunnel").arg(file), listen)
     };
-    let at_site =
+    let server_side =
         stunnel("far.conf", far, &format!("connect = {application}\ncert = {certificate}\nkey = {key}\n"));
-    let in_cloud = stunnel(
+    let client_side = stunnel(
         "near.conf",
         near,
         &format!("client = yes\nconnect = {far}\nCAfile = {certificate}\nverifyChain = yes\n"),
@@ -113,36 +127,38 @@ fn reverse_proxy(dir: &Path, application: SocketAddr) -> ([SocketAddr; 2], [Serv
          server {{ listen {listen} ssl;
          location / {{ proxy_pass http://web; proxy_http_version 1.1; proxy_set_header Connection \"\"; }} }}"
     );
-    ([listen, unpooled], [nginx(dir, "proxy", listen, &proxy), in_cloud, at_site])
+    ([listen, unpooled], [start_nginx(dir, "proxy", listen, &proxy), client_side, server_side])
 }
 
 /// Starts nginx as a single process. This matches the one thread that a gateway or agent uses on two CPUs,
 /// and leaves no worker behind when the process is killed.
-fn nginx(dir: &Path, name: &str, address: SocketAddr, server: &str) -> Server {
+fn start_nginx(dir: &Path, name: &str, address: SocketAddr, server: &str) -> ServerProcess {
     let config = format!(
         "daemon off; master_process off; pid {0}/{name}.pid; error_log {0}/{name}.log;\n\
          events {{ worker_connections 4096; }}\nhttp {{ access_log off; {server} }}\n",
-        path(dir)
+        path_str(dir)
     );
-    let file = written(dir, &format!("{name}.conf"), &config);
-    Server::start(Command::new("nginx").arg("-c").arg(file), address)
+    let file = write_file(dir, &format!("{name}.conf"), &config);
+    ServerProcess::start(Command::new("nginx").arg("-c").arg(file), address)
 }
 
-fn written(dir: &Path, name: &str, text: &str) -> PathBuf {
+fn write_file(dir: &Path, name: &str, text: &str) -> PathBuf {
     let file = dir.join(name);
     fs::write(&file, text).expect("the temporary file is writable");
     file
 }
 
-fn measure(address: SocketAddr, Load { callers, file, header, .. }: Load) -> Figures {
+fn run_wrk(address: SocketAddr, HttpWorkload { callers, file, header, .. }: HttpWorkload) -> WrkResult {
     let (url, seconds) = (format!("https://{address}/{file}"), format!("-d{SECONDS}s"));
-    let before = busy_us();
-    let said =
-        text(&run("wrk", &["-t1", &format!("-c{callers}"), &seconds, "--latency", "-H", header, &url]));
-    let busy = busy_us() - before;
-    assert!(!said.contains("Non-2xx"), "{said}");
+    let before = cpu_busy_us();
+    let output = combined_output(&run_checked(
+        "wrk",
+        &["-t1", &format!("-c{callers}"), &seconds, "--latency", "-H", header, &url],
+    ));
+    let busy = cpu_busy_us() - before;
+    assert!(!output.contains("Non-2xx"), "{output}");
     let after = |word: &str| {
-        let rest = said.split(word).nth(1).unwrap_or_else(|| panic!("{word} is missing: {said}"));
+        let rest = output.split(word).nth(1).unwrap_or_else(|| panic!("{word} is missing: {output}"));
         rest.split_whitespace().next().unwrap_or_default().to_owned()
     };
     let per_second: f64 = after("Requests/sec:").parse().expect("a number");
@@ -150,16 +166,16 @@ fn measure(address: SocketAddr, Load { callers, file, header, .. }: Load) -> Fig
     let unit = |end, factor: f64| Some(p99.strip_suffix(end)?.parse::<f64>().ok()? * factor);
     let p99_ms = unit("ms", 1.0).or_else(|| unit("us", 1e-3)).or_else(|| unit("s", 1e3));
     let requests = per_second * SECONDS as f64;
-    Figures { per_second, p99_ms: p99_ms.expect("a time"), cpu_us: busy / requests }
+    WrkResult { per_second, p99_ms: p99_ms.expect("a time"), cpu_us: busy / requests }
 }
 
-fn median(mut all: Vec<Figures>) -> Figures {
+fn median(mut all: Vec<WrkResult>) -> WrkResult {
     all.sort_by(|a, b| a.per_second.total_cmp(&b.per_second));
     all[all.len() / 2]
 }
 
 /// Returns the total busy time of all CPUs since boot, in microseconds.
-fn busy_us() -> f64 {
+fn cpu_busy_us() -> f64 {
     let stat = fs::read_to_string("/proc/stat").expect("Linux");
     let ticks = stat.lines().next().unwrap_or_default().split_whitespace().skip(1);
     let ticks: Vec<f64> = ticks.filter_map(|ticks| ticks.parse().ok()).collect();

@@ -7,116 +7,117 @@ use std::{
 };
 
 use warren_testkit::{
-    Site, eventually, hold,
-    load::{self, Answers, Bulk, Exchange, Interactive, Running, Sizes},
+    Site, assert_holds, eventually,
+    load::{self, BulkLoad, BulkSession, BulkTarget, InteractiveLoad, InteractiveTarget, TransferSizes},
     netns::{self, Firewall},
 };
 
-use crate::resume::tell;
+use crate::resume::print_summary;
 
-const INTERACTIVE: usize = 200;
-const EVERY: Duration = Duration::from_millis(100);
-const BULK: u64 = 4;
-const EACH: u64 = 64 << 20;
+const INTERACTIVE_SESSIONS: usize = 200;
+const REQUEST_INTERVAL: Duration = Duration::from_millis(100);
+const BULK_SESSIONS: u64 = 4;
+const BYTES_PER_SESSION: u64 = 64 << 20;
 const OUTAGE: Duration = Duration::from_secs(20);
 
-pub(crate) fn prove() {
-    netns::within(prove_within);
+pub(crate) fn run_test() {
+    netns::run_isolated(run_in_namespace);
 }
 
-fn prove_within() {
+fn run_in_namespace() {
     let firewall = Firewall::install();
-    dropped(&firewall);
-    outage(&firewall);
-    again_and_again("ss -K of every tunnel", netns::kill_connections);
-    again_and_again("nft reject with tcp reset on every tunnel", |gateway| {
-        let ports = netns::connected_from(gateway);
+    black_hole_one_tunnel(&firewall);
+    black_hole_gateway(&firewall);
+    repeat_fault("ss -K of every tunnel", netns::kill_connections);
+    repeat_fault("nft reject with tcp reset on every tunnel", |gateway| {
+        let ports = netns::client_ports(gateway);
         ports.iter().for_each(|port| firewall.reject_port(*port));
-        hold("the firewall refuses", Duration::from_millis(500), || true);
+        assert_holds("the firewall refuses", Duration::from_millis(500), || true);
         firewall.clear();
     });
 }
 
-struct Run {
+struct LoadedSite {
     site: Site,
-    interactive: Interactive,
+    interactive: InteractiveLoad,
 }
 
-impl Run {
+impl LoadedSite {
     fn start(tunnels: usize) -> Self {
         let mut site = Site::builder().start();
         site.add_agent("agent-1", &["--tunnels", &tunnels.to_string()]);
         site.wait_for_members(1);
-        let up = || netns::connected_from(site.listen()).len() == tunnels;
+        let up = || netns::client_ports(site.listen_addr()).len() == tunnels;
         eventually("the tunnels are up", Duration::from_secs(20), || up().then_some(()));
-        let answers = site.resource("answers", Answers::new().address);
-        let interactive = Interactive::start(answers, INTERACTIVE, EVERY, load::seed(1));
+        let answers = site.create_resource("answers", InteractiveTarget::new().address);
+        let interactive =
+            InteractiveLoad::start(answers, INTERACTIVE_SESSIONS, REQUEST_INTERVAL, load::seed_from_env(1));
         Self { site, interactive }
     }
 
     /// Waits until interactive sessions receive responses again, and returns how long that took.
-    fn goes_on(&self) -> Duration {
-        let before = self.interactive.answered();
-        let some = INTERACTIVE as u64 * 5;
-        let (_, took) = eventually("sessions make progress", Duration::from_secs(60), || {
-            (self.interactive.answered() > before + some).then_some(())
+    fn wait_for_progress(&self) -> Duration {
+        let before = self.interactive.response_count();
+        let some = INTERACTIVE_SESSIONS as u64 * 5;
+        let (_, elapsed) = eventually("sessions make progress", Duration::from_secs(60), || {
+            (self.interactive.response_count() > before + some).then_some(())
         });
-        took
+        elapsed
     }
 
     fn finish(self) {
         let summary = self.interactive.finish();
-        tell(&summary);
+        print_summary(&summary);
         assert!(summary.failures.is_empty(), "{:?}", summary.failures.first());
     }
 }
 
 /// Drops all packets of one of two tunnels.
-fn dropped(firewall: &Firewall) {
+fn black_hole_one_tunnel(firewall: &Firewall) {
     println!("-- two tunnels, all packets of one dropped");
     for number in 0..2 {
-        let run = Run::start(2);
-        let one = netns::connected_from(run.site.listen())[number];
+        let run = LoadedSite::start(2);
+        let one = netns::client_ports(run.site.listen_addr())[number];
         firewall.drop_port(one);
-        hold("packets are dropped", Duration::from_secs(12), || true);
-        run.goes_on();
+        assert_holds("packets are dropped", Duration::from_secs(12), || true);
+        run.wait_for_progress();
         firewall.clear();
         run.finish();
     }
 }
 
 /// Cuts the only tunnel and blocks new ones.
-fn outage(firewall: &Firewall) {
+fn black_hole_gateway(firewall: &Firewall) {
     println!("-- one tunnel, nothing reaches the gateway for {OUTAGE:?}");
-    let run = Run::start(1);
-    firewall.drop_port(run.site.listen().port());
-    hold("the outage lasts", OUTAGE, || run.interactive.alive() == INTERACTIVE);
+    let run = LoadedSite::start(1);
+    firewall.drop_port(run.site.listen_addr().port());
+    assert_holds("the outage lasts", OUTAGE, || run.interactive.live_sessions() == INTERACTIVE_SESSIONS);
     firewall.clear();
-    let took = run.goes_on();
-    println!("{took:.1?} after its end all went on");
+    let elapsed = run.wait_for_progress();
+    println!("{elapsed:.1?} after its end all went on");
     run.finish();
 }
 
 /// Injects a fault every two seconds under load, and checks that no session is lost.
-fn again_and_again(what: &str, hurt: impl Fn(SocketAddr)) {
-    println!("-- two tunnels, every two seconds {what}");
-    let run = Run::start(2);
-    let pace = EACH / 20;
-    let exchange = Exchange::start(pace);
-    let bulk = run.site.resource("bulk", exchange.address);
-    let sizes = Sizes { up: EACH, down: EACH };
-    let bulks = Running::start(bulk, (0..BULK).map(|seed| Bulk { seed, sizes, pace }));
+fn repeat_fault(description: &str, inject_fault: impl Fn(SocketAddr)) {
+    println!("-- two tunnels, every two seconds {description}");
+    let run = LoadedSite::start(2);
+    let rate = BYTES_PER_SESSION / 20;
+    let exchange = BulkTarget::start(rate);
+    let bulk = run.site.create_resource("bulk", exchange.address);
+    let sizes = TransferSizes { up: BYTES_PER_SESSION, down: BYTES_PER_SESSION };
+    let bulks = BulkLoad::start(bulk, (0..BULK_SESSIONS).map(|seed| BulkSession { seed, sizes, rate }));
     let (start, mut times) = (Instant::now(), 0);
     while !bulks.is_finished() && start.elapsed() < Duration::from_secs(120) {
-        hurt(run.site.listen());
+        inject_fault(run.site.listen_addr());
         times += 1;
-        hold("the tunnels recover", Duration::from_secs(2), || true);
+        assert_holds("the tunnels recover", Duration::from_secs(2), || true);
     }
-    let took = start.elapsed();
+    let elapsed = start.elapsed();
     let lost = bulks.finish(&exchange);
     println!(
-        "{times} times; {BULK} x {} MiB each way in {took:.1?}, {} lost or wrong",
-        EACH >> 20,
+        "{times} times; {BULK_SESSIONS} x {} MiB each way in {elapsed:.1?}, {} lost or wrong",
+        BYTES_PER_SESSION >> 20,
         lost.len()
     );
     run.finish();

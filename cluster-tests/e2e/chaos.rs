@@ -4,11 +4,11 @@ use std::{process::ExitCode, time::Duration};
 
 use clap::Parser;
 use warren_cluster_tests::chaos::{self, Options};
-use warren_testkit::load::seed;
+use warren_testkit::load::seed_from_env;
 
 #[derive(Debug, Parser)]
 #[command(name = "e2e chaos", about = "A random mix of faults under load, then healing")]
-struct Args {
+struct ChaosArgs {
     /// The same seed draws the same faults [default: SEED of the environment, or the time]
     #[arg(long)]
     seed: Option<u64>,
@@ -23,28 +23,32 @@ struct Args {
     hold: Duration,
 }
 
-pub(crate) fn prove(args: impl Iterator<Item = String>) -> ExitCode {
-    let args = Args::parse_from(["e2e chaos".to_owned()].into_iter().chain(args));
+pub(crate) fn run_command(args: impl Iterator<Item = String>) -> ExitCode {
+    let args = ChaosArgs::parse_from(["e2e chaos".to_owned()].into_iter().chain(args));
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
-    let seed = args.seed.unwrap_or_else(|| seed(now.as_secs()));
-    let options = Options { per_minute: args.rate, hold_max: args.hold, ..Options::new(seed, args.duration) };
+    let seed = args.seed.unwrap_or_else(|| seed_from_env(now.as_secs()));
+    let options = Options {
+        faults_per_minute: args.rate,
+        max_fault_duration: args.hold,
+        ..Options::new(seed, args.duration)
+    };
     let report = chaos::run(&options, |line| println!("{line}"));
     println!("{report}");
     println!("{}", report.to_json());
     // A panic makes the site keep its logs.
-    assert!(report.violations().is_empty(), "seed {seed}: logs in {}", report.home().display());
+    assert!(report.violations().is_empty(), "seed {seed}: logs in {}", report.log_dir().display());
     ExitCode::SUCCESS
 }
 
 fn parse_duration(text: &str) -> Result<Duration, String> {
-    let told = || format!("invalid duration `{text}`: expected a value such as 90s, 10m or 1h");
-    let unit = text.chars().last().ok_or_else(told)?;
+    let invalid = || format!("invalid duration `{text}`: expected a value such as 90s, 10m or 1h");
+    let unit = text.chars().last().ok_or_else(invalid)?;
     let seconds = match unit {
         's' => 1,
         'm' => 60,
         'h' => 3_600,
-        _ => return Err(told()),
+        _ => return Err(invalid()),
     };
-    let number: u64 = text[..text.len() - 1].parse().map_err(|_| told())?;
+    let number: u64 = text[..text.len() - 1].parse().map_err(|_| invalid())?;
     Ok(Duration::from_secs(number * seconds))
 }

@@ -12,12 +12,12 @@ use std::{
 };
 
 use clap::Parser;
-use warren_cluster_tests::faults::{self, End, Figures, ROWS, Run, Shown};
+use warren_cluster_tests::faults::{self, Coverage, FAULT_CASES, FaultResults, FaultRun, RunOutcome};
 
 /// Runs rows of the catalogue of faults many times, and tells the worst value of each figure.
 #[derive(Debug, Parser)]
 #[command(name = "e2e faults")]
-struct Args {
+struct FaultsArgs {
     /// Numbers of rows; all that are made here when none is given
     rows: Vec<u8>,
     /// Runs of each row
@@ -37,98 +37,101 @@ struct Args {
     json: Option<PathBuf>,
 }
 
-pub(crate) fn prove(args: impl Iterator<Item = String>) -> ExitCode {
-    let args = Args::parse_from(["e2e faults".to_owned()].into_iter().chain(args));
-    let rows = match args.chosen() {
+pub(crate) fn run_command(args: impl Iterator<Item = String>) -> ExitCode {
+    let args = FaultsArgs::parse_from(["e2e faults".to_owned()].into_iter().chain(args));
+    let rows = match args.selected_rows() {
         Ok(rows) => rows,
-        Err(why) => {
-            println!("{why}");
+        Err(error) => {
+            println!("{error}");
             return ExitCode::from(2);
         }
     };
-    if let Some(Err(why)) = args.json.as_deref().map(read) {
-        println!("{why}");
+    if let Some(Err(error)) = args.json.as_deref().map(read_measurements) {
+        println!("{error}");
         return ExitCode::from(2);
     }
-    let mut tally = Tally::default();
+    let mut tally = RowResults::default();
     for row in rows {
-        let about = faults::row(row).expect("the row exists");
-        println!("== {row}: {}; {}", about.fault, about.made);
-        println!("   promised: {}", about.promised);
-        let runs = args.run(row);
-        let figures = match args.keep(row, &runs) {
-            Ok(figures) => figures,
-            Err(why) => {
-                println!("{why}");
+        let about = faults::find_case(row).expect("the row exists");
+        println!("== {row}: {}; {}", about.fault, about.injection);
+        println!("   promised: {}", about.expected);
+        let runs = args.run_row(row);
+        let measurements = match args.save_measurements(row, &runs) {
+            Ok(measurements) => measurements,
+            Err(error) => {
+                println!("{error}");
                 return ExitCode::FAILURE;
             }
         };
-        for line in tally.add(row, &runs, &figures) {
+        for line in tally.record(row, &runs, &measurements) {
             println!("   {line}");
         }
     }
     println!("{tally}");
-    if tally.is_fine() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if tally.all_passed() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 /// Row numbers, grouped by result.
 #[derive(Debug, Default)]
-struct Tally {
-    fine: Vec<u8>,
+struct RowResults {
+    passed: Vec<u8>,
     failed: Vec<u8>,
     missed: Vec<u8>,
     skipped: Vec<u8>,
 }
 
-impl Tally {
+impl RowResults {
     /// Records the result of a row and returns the lines to print for it.
-    fn add(&mut self, row: u8, runs: &[Run], figures: &Figures) -> Vec<String> {
+    fn record(&mut self, row: u8, runs: &[FaultRun], measurements: &FaultResults) -> Vec<String> {
         // If a prerequisite is missing, all runs are skipped.
-        if let Some(End::Skipped(missing)) = runs.first().map(|run| &run.end) {
+        if let Some(RunOutcome::Skipped(missing)) = runs.first().map(|run| &run.outcome) {
             self.skipped.push(row);
             return vec![format!("SKIPPED: {missing}")];
         }
-        let failed: Vec<_> = runs.iter().filter(|run| matches!(run.end, End::Failed(_))).collect();
-        let told =
+        let failed: Vec<_> = runs.iter().filter(|run| matches!(run.outcome, RunOutcome::Failed(_))).collect();
+        let failures =
             failed.iter().map(|run| format!("FAILED: the run with seed {}; see the output above", run.seed));
         let count = format!("{} runs, {} of them failed", runs.len(), failed.len());
-        let lines = told.chain([count]).chain(figures.lines(row)).collect();
-        match (failed.is_empty(), figures.is_missed(row)) {
+        let lines = failures.chain([count]).chain(measurements.summary_lines(row)).collect();
+        match (failed.is_empty(), measurements.exceeds_limit(row)) {
             (false, _) => self.failed.push(row),
             (true, true) => self.missed.push(row),
-            (true, false) => self.fine.push(row),
+            (true, false) => self.passed.push(row),
         }
         lines
     }
 
-    fn is_fine(&self) -> bool {
+    fn all_passed(&self) -> bool {
         self.failed.is_empty() && self.missed.is_empty() && self.skipped.is_empty()
     }
 }
 
-impl fmt::Display for Tally {
+impl fmt::Display for RowResults {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { fine, failed, missed, skipped } = self;
-        write!(f, "rows as promised: {fine:?}; with failed runs: {failed:?}; missed: {missed:?}; ")?;
+        let Self { passed, failed, missed, skipped } = self;
+        write!(f, "rows as promised: {passed:?}; with failed runs: {failed:?}; missed: {missed:?}; ")?;
         write!(f, "skipped: {skipped:?}")
     }
 }
 
-impl Args {
-    fn chosen(&self) -> Result<Vec<u8>, String> {
-        let made: Vec<_> =
-            ROWS.iter().filter(|row| matches!(row.shown, Shown::Here(..))).map(|row| row.number).collect();
+impl FaultsArgs {
+    fn selected_rows(&self) -> Result<Vec<u8>, String> {
+        let runnable: Vec<_> = FAULT_CASES
+            .iter()
+            .filter(|row| matches!(row.coverage, Coverage::Measured(..)))
+            .map(|row| row.number)
+            .collect();
         if self.rows.is_empty() {
-            return Ok(made);
+            return Ok(runnable);
         }
-        match self.rows.iter().find(|row| !made.contains(row)) {
+        match self.rows.iter().find(|row| !runnable.contains(row)) {
             Some(row) => Err(format!("row {row} is covered by other tests; see cluster-tests/FAULTS.md")),
             None => Ok(self.rows.clone()),
         }
     }
 
     /// Runs a row `rounds` times and returns the results, ordered by seed.
-    fn run(&self, row: u8) -> Vec<Run> {
+    fn run_row(&self, row: u8) -> Vec<FaultRun> {
         let (next, done) = (AtomicU64::new(0), Mutex::new(Vec::new()));
         let work = || {
             loop {
@@ -148,31 +151,33 @@ impl Args {
 
     /// Merges the row's measurements into the JSON file. Rereads the file first, because another process may
     /// have changed it.
-    fn keep(&self, row: u8, runs: &[Run]) -> Result<Figures, String> {
-        let mut figures = self.json.as_deref().map_or_else(|| Ok(Figures::default()), read)?;
-        figures.put(row, &today(), build(), runs);
+    fn save_measurements(&self, row: u8, runs: &[FaultRun]) -> Result<FaultResults, String> {
+        let mut measurements =
+            self.json.as_deref().map_or_else(|| Ok(FaultResults::default()), read_measurements)?;
+        measurements.record_runs(row, &today(), build_profile(), runs);
         if let Some(path) = &self.json {
             // Write and rename, so that an interruption leaves the file intact.
-            let fresh = path.with_extension("fresh");
-            fs::write(&fresh, figures.write())
-                .and_then(|()| fs::rename(&fresh, path))
+            let temp_path = path.with_extension("fresh");
+            fs::write(&temp_path, measurements.to_json())
+                .and_then(|()| fs::rename(&temp_path, path))
                 .map_err(|error| format!("{} cannot be written: {error}", path.display()))?;
         }
-        Ok(figures)
+        Ok(measurements)
     }
 }
 
 /// Reads saved measurements. A missing file counts as empty.
-fn read(path: &Path) -> Result<Figures, String> {
+fn read_measurements(path: &Path) -> Result<FaultResults, String> {
     match fs::read_to_string(path) {
-        Ok(text) => Figures::read(&text).map_err(|why| format!("{} holds no figures: {why}", path.display())),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Figures::default()),
+        Ok(text) => FaultResults::from_json(&text)
+            .map_err(|error| format!("{} holds no figures: {error}", path.display())),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(FaultResults::default()),
         Err(error) => Err(format!("{} cannot be read: {error}", path.display())),
     }
 }
 
 /// Returns the build profile of this binary, which is also that of the binary under test.
-const fn build() -> &'static str {
+const fn build_profile() -> &'static str {
     if cfg!(debug_assertions) { "debug" } else { "release" }
 }
 

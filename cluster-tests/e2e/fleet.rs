@@ -9,32 +9,32 @@ use std::{
 };
 
 use clap::Parser;
-use warren_testkit::{Site, hold};
+use warren_testkit::{Site, assert_holds};
 
-use crate::storm::mib;
+use crate::thundering_herd::format_mib;
 
 pub(crate) mod holder;
 mod load;
-mod people;
-mod sites;
+mod setup;
+mod users;
 
-use holder::Holder;
-use load::Load;
-use people::{Call, Tab};
+use holder::SessionHolder;
+use load::SessionGenerator;
+use users::{ApiCall, ConsoleTab};
 
 /// Number of resources for short sessions. A single one would exhaust the ephemeral ports.
-const PORTS: usize = 20;
-const TABS: usize = 12;
+const ECHO_RESOURCES: usize = 20;
+const CONSOLE_TABS: usize = 12;
 /// How long the baseline open rate is measured. Covers one cycle of the gateway's periodic tasks.
-const ALONE: Duration = Duration::from_secs(5);
+const BASELINE_DURATION: Duration = Duration::from_secs(5);
 /// Number of times each API call is made per round.
-const ROUND: usize = 6;
-const CALL_MS_MAX: f64 = 300.0;
-const LOSS_MAX: f64 = 0.03;
+const CALLS_PER_ROUND: usize = 6;
+const MAX_CALL_P99_MS: f64 = 300.0;
+const MAX_OPEN_RATE_LOSS: f64 = 0.03;
 
 #[derive(Debug, Parser)]
 #[command(name = "e2e fleet", about = "The API and the console with many groups, agents and sessions")]
-struct Args {
+struct FleetArgs {
     #[arg(long, default_value_t = 1000)]
     groups: usize,
     /// Agents with tunnels, spread evenly over the groups
@@ -66,38 +66,43 @@ struct Args {
     calls: Vec<String>,
 }
 
-pub(crate) fn prove(args: impl Iterator<Item = String>) -> ExitCode {
-    let args = Args::parse_from(["e2e fleet".to_owned()].into_iter().chain(args));
-    let ((site, _herds), load) = (sites::start(&args), Load::new(args.brief));
+pub(crate) fn run_command(args: impl Iterator<Item = String>) -> ExitCode {
+    let args = FleetArgs::parse_from(["e2e fleet".to_owned()].into_iter().chain(args));
+    let ((site, _herds), load) = (setup::start_fleet(&args), SessionGenerator::new(args.brief));
     let port = |number| {
         let (group, name) = (format!("site-{}", number % args.called), format!("echo-{number}"));
-        sites::resource(&site, &group, &name, &load.echo().to_string())
+        setup::create_resource(&site, &group, &name, &load.start_echo_server().to_string())
     };
-    let ports: Vec<_> = (0..PORTS).map(port).collect();
+    let ports: Vec<_> = (0..ECHO_RESOURCES).map(port).collect();
     let (_holders, held) = hold_sessions(&site, &args);
     let text = |value: &serde_json::Value| value.as_str().expect("a string").to_owned();
-    let group = text(&site.json(&["groups", "show", &format!("site-{}", args.called)])["id"]);
-    let session = text(&site.json(&["sessions", "list", "--limit", "1"])[0]["trace_id"]);
+    let group = text(&site.run_json(&["groups", "show", &format!("site-{}", args.called)])["id"]);
+    let session = text(&site.run_json(&["sessions", "list", "--limit", "1"])[0]["trace_id"]);
     let viewer =
-        text(&site.json(&["users", "create", "ann", "--role", "viewer", "--group", &group])["token"]);
-    let calls = if args.calls.is_empty() { people::usual(&group, &session) } else { args.calls.clone() };
+        text(&site.run_json(&["users", "create", "ann", "--role", "viewer", "--group", &group])["token"]);
+    let calls =
+        if args.calls.is_empty() { users::console_api_paths(&group, &session) } else { args.calls.clone() };
 
     let admin = site.admin_token();
-    let mut calls: Vec<_> = calls.into_iter().map(|call| Call::new(&admin, call)).collect();
-    calls.push(Call::new(&viewer, "sessions?include_closed=true&omit_attempts=true".to_owned()));
-    let (alone, beside) =
-        in_turn(&site, &args, &mut calls, |name, work| load.rate(name, &ports, args.opens, work));
-    let mut whole = people::WHOLE.map(|call| Call::new(&admin, call.to_owned()));
-    load.rate("beside whole lists", &ports, args.opens, || {
-        for call in whole.chunks_mut(1) {
-            people::measure(&site, call, args.times, args.pace);
+    let mut calls: Vec<_> = calls.into_iter().map(|call| ApiCall::new(&admin, call)).collect();
+    calls.push(ApiCall::new(&viewer, "sessions?include_closed=true&omit_attempts=true".to_owned()));
+    let (baseline, with_console) = compare_open_rates(&site, &args, &mut calls, |name, work| {
+        load.measure_open_rate(name, &ports, args.opens, work)
+    });
+    let mut large_lists = users::LARGE_LIST_PATHS.map(|call| ApiCall::new(&admin, call.to_owned()));
+    load.measure_open_rate("beside whole lists", &ports, args.opens, || {
+        for call in large_lists.chunks_mut(1) {
+            users::measure_calls(&site, call, args.times, args.pace);
         }
     });
-    let slowest = calls.iter_mut().chain(&mut whole).map(Call::tell).fold(0.0, f64::max);
-    let (open, loss) = (people::open_sessions(&site), 1.0 - beside / alone);
+    let slowest = calls.iter_mut().chain(&mut large_lists).map(ApiCall::print_latency).fold(0.0, f64::max);
+    let (open, loss) = (users::count_open_sessions(&site), 1.0 - with_console / baseline);
     println!("calls: p99 {slowest:.0} ms at most; the gateway counts {open} open sessions");
-    println!("opens: {alone:.0} a second alone, {beside:.0} beside people; they lose {:.1} %", loss * 100.0);
-    people::look(
+    println!(
+        "opens: {baseline:.0} a second alone, {with_console:.0} beside people; they lose {:.1} %",
+        loss * 100.0
+    );
+    users::measure_page_loads(
         &site,
         &[
             ("groups", "groups"),
@@ -108,44 +113,47 @@ pub(crate) fn prove(args: impl Iterator<Item = String>) -> ExitCode {
             ("audit", "audit"),
         ],
     );
-    let has_size = held.min(open) >= args.sessions && alone >= f64::from(args.opens) * (1.0 - LOSS_MAX);
-    let is_met = has_size && slowest <= CALL_MS_MAX && loss <= LOSS_MAX;
+    let has_size =
+        held.min(open) >= args.sessions && baseline >= f64::from(args.opens) * (1.0 - MAX_OPEN_RATE_LOSS);
+    let is_met = has_size && slowest <= MAX_CALL_P99_MS && loss <= MAX_OPEN_RATE_LOSS;
     println!("size, calls and opens: {}", if is_met { "met" } else { "NOT met" });
     ExitCode::from(u8::from(!is_met))
 }
 
 /// Returns session opens per second without and with console load. The two are measured alternately, because
 /// the machine's speed varies.
-fn in_turn(
+fn compare_open_rates(
     site: &Site,
-    args: &Args,
-    calls: &mut [Call],
+    args: &FleetArgs,
+    calls: &mut [ApiCall],
     rate: impl Fn(&str, &mut dyn FnMut()) -> f64,
 ) -> (f64, f64) {
-    let mut wait = || hold("callers open sessions", ALONE, || true);
+    let mut wait = || assert_holds("callers open sessions", BASELINE_DURATION, || true);
     rate("to warm up", &mut wait);
-    let (rounds, mut alone, mut beside) = (args.times.div_ceil(ROUND), 0.0, 0.0);
+    let (rounds, mut baseline, mut with_console) = (args.times.div_ceil(CALLS_PER_ROUND), 0.0, 0.0);
     for _ in 0..rounds {
-        alone += rate("alone", &mut wait);
-        let mut tabs: Vec<_> = calls.iter().cycle().take(TABS).map(|call| Tab::open(site, call)).collect();
-        beside += rate("beside people", &mut || people::measure(site, calls, ROUND, args.pace));
-        assert!(tabs.iter_mut().all(Tab::is_open), "a stream of events has ended");
+        baseline += rate("alone", &mut wait);
+        let mut tabs: Vec<_> =
+            calls.iter().cycle().take(CONSOLE_TABS).map(|call| ConsoleTab::open(site, call)).collect();
+        with_console +=
+            rate("beside people", &mut || users::measure_calls(site, calls, CALLS_PER_ROUND, args.pace));
+        assert!(tabs.iter_mut().all(ConsoleTab::is_open), "a stream of events has ended");
     }
-    (alone / rounds as f64, beside / rounds as f64)
+    (baseline / rounds as f64, with_console / rounds as f64)
 }
 
 /// Opens the idle sessions. Returns the processes that hold them and the number of sessions opened.
-fn hold_sessions(site: &Site, args: &Args) -> (Vec<Holder>, usize) {
-    let begun = Instant::now();
+fn hold_sessions(site: &Site, args: &FleetArgs) -> (Vec<SessionHolder>, usize) {
+    let started = Instant::now();
     // Start all listeners before the sessions use up the ephemeral ports.
-    let start = |number| Holder::start(site, &format!("site-{}", args.called + number));
+    let start = |number| SessionHolder::start(site, &format!("site-{}", args.called + number));
     let mut holders: Vec<_> = (0..args.holding).map(start).collect();
-    holders.iter_mut().for_each(|holder| holder.open(args.sessions.div_ceil(args.holding)));
-    let held = holders.iter_mut().map(Holder::opened).sum();
+    holders.iter_mut().for_each(|holder| holder.start_opening(args.sessions.div_ceil(args.holding)));
+    let held = holders.iter_mut().map(SessionHolder::wait_until_open).sum();
     println!(
         "{held} sessions stay open after {:.0?}; gateway {}",
-        begun.elapsed(),
-        mib(site.gateway.resident_bytes())
+        started.elapsed(),
+        format_mib(site.gateway.resident_bytes())
     );
     (holders, held)
 }

@@ -19,96 +19,97 @@ use std::{
 
 use serde_json::{Value, json};
 use warren_testkit::{
-    OtherGateway, Place, Postgres, Relay, Site, caller,
-    crew::Crew,
-    hold, http,
+    ExtraGateway, LaunchEnv, Postgres, Relay, Site, assert_holds, caller, http,
     netns::{self, Firewall},
     target,
+    thread_group::ThreadGroup,
 };
 
-use crate::server;
+use crate::process;
 use prometheus::{Prometheus, Series};
 
-mod acts;
-mod boards;
+mod dashboards;
 mod prometheus;
+mod scenarios;
 
 /// Replaces the `for` duration of every alert rule, to keep the test short.
-const PENDING: &str = "2s";
-const SLOW: Duration = Duration::from_secs(60);
+const PENDING_PERIOD: &str = "2s";
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const CALLERS: usize = 12;
 /// Titles of the queries that return no data in this test, each with the reason.
-const EMPTY: [(&str, &str); 1] = [("customer", "the test group has no customer")];
+const EXPECTED_EMPTY: [(&str, &str); 1] = [("customer", "the test group has no customer")];
 /// Enables tracing with an unreachable collector, which is enough to produce the span metrics.
 const NO_COLLECTOR: [&str; 2] = ["--otlp-endpoint", "http://127.0.0.1:9"];
 /// The alert that needs an agent of another version. Set `WARREN_OLD_BIN` to test it.
-const NEEDS_ANOTHER: &str = "WarrenVersionSkew";
+const VERSION_SKEW_ALERT: &str = "WarrenVersionSkew";
 
-pub(crate) fn prove() {
+pub(crate) fn run_test() {
     assert!(rustix::process::geteuid().is_root(), "a small disk is mounted: run it as root");
-    netns::within(prove_within);
+    netns::run_isolated(run_in_namespace);
 }
 
-fn prove_within() {
-    let mut run = Run::start();
-    run.calm();
-    run.drain();
-    run.edit();
+fn run_in_namespace() {
+    let mut run = MonitoredSite::start();
+    run.assert_no_alerts();
+    run.drain_agent();
+    run.create_resources();
     run.cut_tunnels();
-    run.lose_target();
-    run.kill_one();
-    run.kill_two();
-    run.kill_all();
+    run.fail_targets();
+    run.kill_one_agent();
+    run.kill_two_agents();
+    run.kill_all_agents();
     run.kill_gateway();
-    run.cut_off();
+    run.partition_follower();
     run.freeze_leaders();
-    run.slow_disk();
+    run.slow_down_disk();
     run.fill_disk();
     run.shorten_certificates();
     run.mix_versions();
-    run.intrude();
-    run.pass_on();
-    run.strangers();
-    run.judge();
+    run.open_rogue_tunnels();
+    run.forward_through_peer_gateway();
+    run.send_plaintext_to_tls_ports();
+    run.assert_queries_and_alerts();
 }
 
 /// Returns the launch settings for the binary in `WARREN_OLD_BIN`, if that is set.
-fn other_version() -> Option<Place> {
-    env::var_os("WARREN_OLD_BIN").map(Place::running)
+fn other_version() -> Option<LaunchEnv> {
+    env::var_os("WARREN_OLD_BIN").map(LaunchEnv::with_binary)
 }
 
-struct Run {
+struct MonitoredSite {
     site: Site,
     /// The second gateway, once it has been started.
-    other: Option<OtherGateway>,
+    second_gateway: Option<ExtraGateway>,
     /// Command-line flags shared by all gateways.
-    shared: Vec<String>,
+    gateway_args: Vec<String>,
     _postgres: Postgres,
     relay: Relay,
     firewall: Firewall,
     prometheus: Prometheus,
-    began: SystemTime,
+    started_at: SystemTime,
     echo: SocketAddr,
-    load: Load,
+    load: BackgroundCallers,
     /// The time of the latest fault or repair.
-    made: Instant,
+    last_change: Instant,
     /// How long each alert took to fire after its fault, and to resolve after the repair.
     alerts: BTreeMap<&'static str, (Duration, Option<Duration>)>,
 }
 
-impl Run {
+impl MonitoredSite {
     fn start() -> Self {
         let firewall = Firewall::install();
         let postgres = Postgres::start(&[]);
-        let key = postgres.data().with_file_name("operator.key");
-        let shared = ["--store", &postgres.database("warren"), "--operator-key-file", server::path(&key)];
-        let shared = [&shared[..], &NO_COLLECTOR].concat().into_iter().map(str::to_owned).collect::<Vec<_>>();
-        let builder = Site::builder().gateway_args(&strs(&shared));
-        let mut site = builder.gateway_file("").start();
-        let relay = Relay::start(site.listen());
+        let key = postgres.data_dir().with_file_name("operator.key");
+        let gateway_args =
+            ["--store", &postgres.create_database("warren"), "--operator-key-file", process::path_str(&key)];
+        let gateway_args =
+            [&gateway_args[..], &NO_COLLECTOR].concat().into_iter().map(str::to_owned).collect::<Vec<_>>();
+        let builder = Site::builder().gateway_args(&as_strs(&gateway_args));
+        let mut site = builder.gateway_config("").start();
+        let relay = Relay::start(site.listen_addr());
         let file = site.path("agent.yaml");
         fs::write(&file, "egress: {deny: [127.0.0.99/32]}\n").expect("the site's directory can be written");
-        let config = server::path(&file);
+        let config = process::path_str(&file);
         for number in 1..=3 {
             site.add_agent_through(
                 &relay,
@@ -117,158 +118,167 @@ impl Run {
             );
         }
         site.wait_for_members(3);
-        let prometheus = Prometheus::start(&root().join("grafana/alerts/warren.yml"), PENDING);
-        let echo = site.resource("echo", target::echo());
-        let load = Load::start(echo);
-        let (began, made) = (SystemTime::now(), Instant::now());
+        let prometheus =
+            Prometheus::start(&workspace_root().join("grafana/alerts/warren.yml"), PENDING_PERIOD);
+        let echo = site.create_resource("echo", target::echo());
+        let load = BackgroundCallers::start(echo);
+        let (started_at, last_change) = (SystemTime::now(), Instant::now());
         let mut run = Self {
             site,
-            other: None,
-            shared,
+            second_gateway: None,
+            gateway_args,
             _postgres: postgres,
             relay,
             firewall,
             prometheus,
-            began,
+            started_at,
             echo,
             load,
-            made,
+            last_change,
             alerts: BTreeMap::new(),
         };
-        run.scrape();
+        run.update_scrape_targets();
         run
     }
 
     /// Updates the scrape targets. Needed after a restart, because the metrics ports change.
-    fn scrape(&mut self) {
+    fn update_scrape_targets(&mut self) {
         let mut gateways = vec![("gateway-1".to_owned(), self.site.gateway.address("metrics"))];
-        let other =
-            self.other.as_mut().map(|other| ("gateway-2".to_owned(), other.process.address("metrics")));
+        let other = self
+            .second_gateway
+            .as_mut()
+            .map(|other| ("gateway-2".to_owned(), other.process.address("metrics")));
         gateways.extend(other);
-        self.prometheus.scrape("gateway", &gateways);
+        self.prometheus.set_scrape_targets("gateway", &gateways);
         let agents: Vec<_> = self
             .site
             .agents
             .iter_mut()
             .map(|agent| (agent.name.clone(), agent.process.address("metrics")))
             .collect();
-        self.prometheus.scrape("agents", &agents);
+        self.prometheus.set_scrape_targets("agents", &agents);
     }
 
     /// Waits until the alert fires, and records the time.
-    fn fires(&mut self, alert: &'static str) {
-        self.prometheus.wait_for(&format!("{alert} fires"), &firing(alert), SLOW);
-        self.alerts.insert(alert, (self.made.elapsed(), None));
+    fn wait_until_firing(&mut self, alert: &'static str) {
+        self.prometheus.wait_for(&format!("{alert} fires"), &firing_query(alert), WAIT_TIMEOUT);
+        self.alerts.insert(alert, (self.last_change.elapsed(), None));
     }
 
-    fn ends(&mut self, alert: &'static str) {
+    fn wait_until_resolved(&mut self, alert: &'static str) {
         self.prometheus.wait_for(
             &format!("{alert} resolves"),
-            &format!("absent({})", firing(alert)),
-            SLOW * 2,
+            &format!("absent({})", firing_query(alert)),
+            WAIT_TIMEOUT * 2,
         );
-        self.alerts.entry(alert).or_default().1 = Some(self.made.elapsed());
+        self.alerts.entry(alert).or_default().1 = Some(self.last_change.elapsed());
     }
 
-    fn all_fire(&mut self, alerts: &[&'static str]) {
-        alerts.iter().for_each(|alert| self.fires(alert));
+    fn wait_until_all_firing(&mut self, alerts: &[&'static str]) {
+        alerts.iter().for_each(|alert| self.wait_until_firing(alert));
     }
 
-    fn all_end(&mut self, alerts: &[&'static str]) {
-        alerts.iter().for_each(|alert| self.ends(alert));
+    fn wait_until_all_resolved(&mut self, alerts: &[&'static str]) {
+        alerts.iter().for_each(|alert| self.wait_until_resolved(alert));
     }
 
-    fn kill(&mut self, agents: &[usize]) {
-        self.made = Instant::now();
+    fn kill_agents(&mut self, agents: &[usize]) {
+        self.last_change = Instant::now();
         agents.iter().for_each(|agent| self.site.agents[*agent].process.kill());
     }
 
-    fn restart(&mut self, agents: &[usize]) {
-        self.made = Instant::now();
+    fn restart_agents(&mut self, agents: &[usize]) {
+        self.last_change = Instant::now();
         agents.iter().for_each(|agent| self.site.agents[*agent].restart());
         self.site.wait_for_members(3);
-        self.scrape();
+        self.update_scrape_targets();
     }
 
     /// Runs `promtool check metrics` on every process and returns its findings.
-    fn lint(&mut self) -> Vec<String> {
-        let others = self.other.iter_mut().map(|other| &mut other.process);
+    fn lint_metrics(&mut self) -> Vec<String> {
+        let others = self.second_gateway.iter_mut().map(|other| &mut other.process);
         let agents = self.site.agents.iter_mut().map(|agent| &mut agent.process);
         let processes = std::iter::once(&mut self.site.gateway).chain(others).chain(agents);
         let texts = processes.map(|process| http::metrics(process.address("metrics")));
-        texts.map(|text| prometheus::lint(&text)).filter(|told| !told.is_empty()).collect()
+        texts.map(|text| prometheus::lint_metrics(&text)).filter(|findings| !findings.is_empty()).collect()
     }
 
     /// Asserts that every expression returned data and that every alert fired and resolved.
-    fn judge(mut self) {
-        let mut wrong = self.lint();
+    fn assert_queries_and_alerts(mut self) {
+        let mut failures = self.lint_metrics();
         let opens = self.load.finish();
-        let seconds = self.began.elapsed().unwrap_or_default().as_secs();
+        let seconds = self.started_at.elapsed().unwrap_or_default().as_secs();
         let mut frames = Vec::new();
-        let mut asked = 0;
+        let mut query_count = 0;
         for board in ["group-status", "gateway-fleet", "agent-raft"] {
-            let path = root().join(format!("grafana/dashboards/{board}.json"));
-            for query in boards::queries(&path, &format!("{seconds}s")) {
-                asked += 1;
-                let place = format!("{} / {}", query.board, query.title);
-                let found = self.prometheus.since(self.began, &query.expr);
+            let path = workspace_root().join(format!("grafana/dashboards/{board}.json"));
+            for query in dashboards::load_queries(&path, &format!("{seconds}s")) {
+                query_count += 1;
+                let location = format!("{} / {}", query.dashboard, query.title);
+                let found = self.prometheus.query_range(self.started_at, &query.expr);
                 let series = match found {
                     Ok(series) => series,
                     Err(error) => {
-                        wrong.push(format!("{place}: {error} in {}", query.expr));
+                        failures.push(format!("{location}: {error} in {}", query.expr));
                         continue;
                     }
                 };
-                if !series.iter().any(Series::shows) && !EMPTY.iter().any(|(title, _)| *title == query.title)
+                if !series.iter().any(Series::has_data)
+                    && !EXPECTED_EMPTY.iter().any(|(title, _)| *title == query.title)
                 {
-                    wrong.push(format!("{place} returned no data: {}", query.expr));
+                    failures.push(format!("{location} returned no data: {}", query.expr));
                 }
                 if let Some(id) = query.id {
-                    frames.push(frame(&query.board, id, &query.legend, &series));
+                    frames.push(panel_frame(&query.dashboard, id, &query.legend, &series));
                 }
             }
         }
         let rules = self.prometheus.rules();
         for (name, expr) in &rules {
-            let quiet = name == NEEDS_ANOTHER && other_version().is_none();
+            let is_skipped = name == VERSION_SKEW_ALERT && other_version().is_none();
             // A recording rule has a colon in its name.
             match self.alerts.get(name.as_str()) {
                 Some((_, Some(_))) => {}
-                Some((_, None)) => wrong.push(format!("{name} did not resolve")),
-                None if quiet || name.contains(':') => {}
-                None => wrong.push(format!("{name} did not fire")),
+                Some((_, None)) => failures.push(format!("{name} did not resolve")),
+                None if is_skipped || name.contains(':') => {}
+                None => failures.push(format!("{name} did not fire")),
             }
-            match self.prometheus.since(self.began, expr) {
-                Ok(series) if series.iter().any(Series::shows) || quiet => {}
-                Ok(_) => wrong.push(format!("rule {name} returned no data: {expr}")),
-                Err(error) => wrong.push(format!("rule {name}: {error} in {expr}")),
+            match self.prometheus.query_range(self.started_at, expr) {
+                Ok(series) if series.iter().any(Series::has_data) || is_skipped => {}
+                Ok(_) => failures.push(format!("rule {name} returned no data: {expr}")),
+                Err(error) => failures.push(format!("rule {name}: {error} in {expr}")),
             }
         }
-        println!("{opens} opens; {asked} expressions of dashboards and {} rules in {seconds} s", rules.len());
-        for (alert, (fired, ended)) in &self.alerts {
-            match ended {
-                Some(ended) => println!("{alert}: fired after {fired:.1?}, ended {ended:.1?} after the cure"),
+        println!(
+            "{opens} opens; {query_count} expressions of dashboards and {} rules in {seconds} s",
+            rules.len()
+        );
+        for (alert, (fired, resolved)) in &self.alerts {
+            match resolved {
+                Some(resolved) => {
+                    println!("{alert}: fired after {fired:.1?}, ended {resolved:.1?} after the cure")
+                }
                 None => println!("{alert}: fired after {fired:.1?}"),
             }
         }
         if let Some(file) = env::var_os("GRAFANA_FRAMES") {
             fs::write(file, Value::from(frames).to_string()).expect("the frames can be written");
         }
-        assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+        assert!(failures.is_empty(), "{}", failures.join("\n"));
     }
 }
 
-fn strs(words: &[String]) -> Vec<&str> {
+fn as_strs(words: &[String]) -> Vec<&str> {
     words.iter().map(String::as_str).collect()
 }
 
-fn firing(alert: &str) -> String {
+fn firing_query(alert: &str) -> String {
     // For disks, only the one that the test fills counts.
     let instance = if alert == "WarrenDiskSpaceLow" { "agent-4" } else { ".*" };
     format!("ALERTS{{alertname=\"{alert}\", alertstate=\"firing\", instance=~\"{instance}\"}}")
 }
 
-fn frame(board: &str, panel: u64, legend: &str, series: &[Series]) -> Value {
+fn panel_frame(board: &str, panel: u64, legend: &str, series: &[Series]) -> Value {
     let series: Vec<_> = series
         .iter()
         .map(|one| {
@@ -280,14 +290,14 @@ fn frame(board: &str, panel: u64, legend: &str, series: &[Series]) -> Value {
 }
 
 /// Background callers that keep opening and closing sessions.
-struct Load {
+struct BackgroundCallers {
     opens: Arc<AtomicU64>,
-    callers: Crew<()>,
+    callers: ThreadGroup<()>,
 }
 
-impl Load {
+impl BackgroundCallers {
     fn start(echo: SocketAddr) -> Self {
-        let (all, mut callers) = (Arc::new(AtomicU64::new(0)), Crew::default());
+        let (all, mut callers) = (Arc::new(AtomicU64::new(0)), ThreadGroup::default());
         for _ in 0..CALLERS {
             let opens = all.clone();
             callers.spawn(move |stop| {
@@ -295,13 +305,13 @@ impl Load {
                     opens.fetch_add(1, SeqCst);
                     // Errors are expected during faults, so the caller just retries.
                     let session = caller::open_echo(echo);
-                    let talked = session.and_then(|(mut socket, _)| {
+                    let result = session.and_then(|(mut socket, _)| {
                         (0..20).try_for_each(|_| {
                             pause();
                             caller::round_trip(&mut socket, &[7; 2_000])
                         })
                     });
-                    if talked.is_err() {
+                    if result.is_err() {
                         pause();
                     }
                 }
@@ -311,15 +321,15 @@ impl Load {
     }
 
     fn finish(self) -> u64 {
-        drop(self.callers.finish());
+        drop(self.callers.stop_and_join());
         self.opens.load(SeqCst)
     }
 }
 
 fn pause() {
-    hold("the caller pauses", Duration::from_millis(100), || true);
+    assert_holds("the caller pauses", Duration::from_millis(100), || true);
 }
 
-fn root() -> PathBuf {
+fn workspace_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }

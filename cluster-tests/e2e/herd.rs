@@ -12,15 +12,15 @@ use std::{
 use rustix::process::{Pid, Signal, kill_process};
 
 /// Maximum number of agents per process. Each agent needs about a dozen file descriptors.
-const HERD_MAX: usize = 250;
+const MAX_AGENTS_PER_HERD: usize = 250;
 
 /// The counts that a herd process last reported.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Counts {
+pub(crate) struct HerdCounts {
     /// Running agents.
     pub(crate) agents: u64,
     /// Agents with at least one verified tunnel.
-    pub(crate) reached: u64,
+    pub(crate) connected: u64,
     pub(crate) tunnels: u64,
 }
 
@@ -28,14 +28,15 @@ pub(crate) struct Counts {
 #[derive(Debug)]
 pub(crate) struct Herd {
     child: Child,
-    counts: Arc<Mutex<Counts>>,
+    counts: Arc<Mutex<HerdCounts>>,
 }
 
 impl Herd {
     /// Starts `agents` agents in as many processes as needed, with their data directories under `dir`.
     pub(crate) fn start_all(gateway: &str, ca: &str, tokens: &Path, dir: &Path, agents: usize) -> Vec<Self> {
-        let herd = |first| Self::start(gateway, ca, tokens, dir, first, HERD_MAX.min(agents - first));
-        (0..agents).step_by(HERD_MAX).map(herd).collect()
+        let herd =
+            |first| Self::start(gateway, ca, tokens, dir, first, MAX_AGENTS_PER_HERD.min(agents - first));
+        (0..agents).step_by(MAX_AGENTS_PER_HERD).map(herd).collect()
     }
 
     pub(crate) fn start(
@@ -47,22 +48,22 @@ impl Herd {
         count: usize,
     ) -> Self {
         let log = fs::File::create(dir.join(format!("herd-{first}.log"))).expect("a log can be written");
-        let mut command = Command::new(binary());
+        let mut command = Command::new(herd_binary());
         command.arg(gateway).arg(ca).arg(tokens).arg(dir).arg(first.to_string()).arg(count.to_string());
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(log);
         let mut child = command.spawn().expect("a herd starts");
-        let counts = Arc::new(Mutex::new(Counts::default()));
-        let (told, lines) =
+        let counts = Arc::new(Mutex::new(HerdCounts::default()));
+        let (shared_counts, lines) =
             (counts.clone(), BufReader::new(child.stdout.take().expect("the stream is piped")));
         thread::spawn(move || {
             for line in lines.lines().map_while(Result::ok) {
-                *told.lock().unwrap_or_else(PoisonError::into_inner) = Counts::read(&line);
+                *shared_counts.lock().unwrap_or_else(PoisonError::into_inner) = HerdCounts::parse(&line);
             }
         });
         Self { child, counts }
     }
 
-    pub(crate) fn id(&self) -> u32 {
+    pub(crate) fn pid(&self) -> u32 {
         self.child.id()
     }
 
@@ -72,7 +73,7 @@ impl Herd {
         kill_process(pid.expect("a child has a pid"), Signal::STOP).expect("a child can be signalled");
     }
 
-    pub(crate) fn counts(&mut self) -> Counts {
+    pub(crate) fn counts(&mut self) -> HerdCounts {
         if let Some(status) = self.child.try_wait().expect("a child can be waited for") {
             panic!("a herd ended with {status}");
         }
@@ -87,24 +88,24 @@ impl Drop for Herd {
     }
 }
 
-impl Counts {
+impl HerdCounts {
     pub(crate) fn plus(self, other: Self) -> Self {
         Self {
             agents: self.agents + other.agents,
-            reached: self.reached + other.reached,
+            connected: self.connected + other.connected,
             tunnels: self.tunnels + other.tunnels,
         }
     }
 
-    fn read(line: &str) -> Self {
+    fn parse(line: &str) -> Self {
         let line: serde_json::Value = serde_json::from_str(line).expect("a herd prints JSON");
         let count = |name: &str| line[name].as_u64().expect("a herd prints counts");
-        Self { agents: count("agents"), reached: count("reached"), tunnels: count("tunnels") }
+        Self { agents: count("agents"), connected: count("reached"), tunnels: count("tunnels") }
     }
 }
 
 /// Returns the path of the herd binary: `WARREN_HERD` if set, or else a fresh build with the current profile.
-fn binary() -> PathBuf {
+fn herd_binary() -> PathBuf {
     if let Some(path) = env::var_os("WARREN_HERD") {
         return path.into();
     }

@@ -17,12 +17,14 @@
 
 use std::process::ExitCode;
 
-mod server;
+mod process;
 
 mod applications;
+mod authorization;
 mod black_hole;
 mod chaos;
-mod edits;
+mod config_latency;
+mod connect_vs_port;
 mod faults;
 mod fleet;
 mod grafana;
@@ -33,60 +35,58 @@ mod logins;
 mod nginx;
 mod postgres;
 mod resume;
-mod rights;
 mod sftp;
 mod slow_reader;
-mod storm;
-mod ways;
+mod thundering_herd;
 
-const PROOFS: [(&str, fn()); 14] = [
-    ("leases", leases::prove),
-    ("applications", applications::prove),
-    ("logins", logins::prove),
-    ("rights", rights::prove),
-    ("resume", resume::prove),
-    ("black_hole", black_hole::prove),
-    ("slow_reader", slow_reader::prove),
-    ("edits", edits::prove),
-    ("grafana", grafana::prove),
-    ("nginx", nginx::prove),
-    ("sftp", sftp::prove),
-    ("idle", idle::prove),
-    ("postgres", postgres::prove),
-    ("ways", ways::prove),
+const TESTS: [(&str, fn()); 14] = [
+    ("leases", leases::run_benchmark),
+    ("applications", applications::run_benchmark),
+    ("logins", logins::run_benchmark),
+    ("rights", authorization::run_test),
+    ("resume", resume::run_test),
+    ("black_hole", black_hole::run_test),
+    ("slow_reader", slow_reader::run_benchmark),
+    ("edits", config_latency::run_benchmark),
+    ("grafana", grafana::run_test),
+    ("nginx", nginx::run_benchmark),
+    ("sftp", sftp::run_test),
+    ("idle", idle::run_benchmark),
+    ("postgres", postgres::run_test),
+    ("ways", connect_vs_port::run_benchmark),
 ];
 
 fn main() -> ExitCode {
     let mut args = std::env::args().skip(1).peekable();
     if args.next_if_eq("chaos").is_some() {
-        return chaos::prove(args);
+        return chaos::run_command(args);
     }
     if args.next_if_eq("faults").is_some() {
-        return faults::prove(args);
+        return faults::run_command(args);
     }
     if args.next_if_eq("fleet").is_some() {
-        return fleet::prove(args);
+        return fleet::run_command(args);
     }
     if args.next_if_eq(fleet::holder::COMMAND).is_some() {
-        return fleet::holder::run();
+        return fleet::holder::run_child();
     }
     if args.next_if_eq("storm").is_some() {
-        return storm::prove(args);
+        return thundering_herd::run_command(args);
     }
-    let wanted: Vec<String> = args.collect();
-    let known = |name: &String| PROOFS.iter().any(|(proof, _)| proof == name);
-    if wanted.is_empty() || !wanted.iter().all(known) {
-        let names: Vec<_> = PROOFS.iter().map(|(name, _)| *name).collect();
+    let selected: Vec<String> = args.collect();
+    let known = |name: &String| TESTS.iter().any(|(test, _)| test == name);
+    if selected.is_empty() || !selected.iter().all(known) {
+        let names: Vec<_> = TESTS.iter().map(|(name, _)| *name).collect();
         println!(
             "usage: e2e {} | chaos --help | faults --help | fleet --help | storm --help",
             names.join(" | ")
         );
         return ExitCode::from(2);
     }
-    for (name, prove) in PROOFS {
-        if wanted.iter().any(|proof| proof == name) {
+    for (name, run_test) in TESTS {
+        if selected.iter().any(|test| test == name) {
             println!("== {name}");
-            prove();
+            run_test();
         }
     }
     ExitCode::SUCCESS

@@ -8,56 +8,76 @@ use std::{
     time::{Duration, Instant},
 };
 
-use warren_testkit::{GROUP, Site, hold};
+use warren_testkit::{GROUP, Site, assert_holds};
 
-use crate::server::{Server, free_address, path, run, text};
+use crate::process::{ServerProcess, combined_output, free_address, path_str, run_checked};
 
 const BIN: &str = "/usr/lib/postgresql/15/bin";
 const SECONDS: u64 = 60;
 
-pub(crate) fn prove() {
+pub(crate) fn run_test() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     fs::set_permissions(dir.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755)).expect("readable");
     let data = dir.path().join("data");
     fs::create_dir(&data).expect("a data directory");
-    run("chown", &["postgres", path(&data)]);
-    run("runuser", &["-u", "postgres", "--", &format!("{BIN}/initdb"), "-A", "trust", "-D", path(&data)]);
+    run_checked("chown", &["postgres", path_str(&data)]);
+    run_checked(
+        "runuser",
+        &["-u", "postgres", "--", &format!("{BIN}/initdb"), "-A", "trust", "-D", path_str(&data)],
+    );
     let address = free_address();
     let mut postgres = Command::new("setpriv");
     postgres.args(["--reuid=postgres", "--regid=postgres", "--clear-groups", &format!("{BIN}/postgres")]);
-    postgres.args(["-D", path(&data), "-p", &address.port().to_string(), "-c", "listen_addresses=127.0.0.1"]);
+    postgres.args([
+        "-D",
+        path_str(&data),
+        "-p",
+        &address.port().to_string(),
+        "-c",
+        "listen_addresses=127.0.0.1",
+    ]);
     postgres.args(["-c", "unix_socket_directories=", "-c", "max_connections=200"]).stderr(Stdio::null());
-    let _postgres = Server::start(&mut postgres, address);
+    let _postgres = ServerProcess::start(&mut postgres, address);
     let port = address.port().to_string();
-    run("pgbench", &["-i", "-s", "10", "-q", "-h", "127.0.0.1", "-p", &port, "-U", "postgres", "postgres"]);
-    println!("direct: {}", summary(&text(&run("pgbench", &bench(&port, &["-C", "-c", "8", "-T", "10"])))));
+    run_checked(
+        "pgbench",
+        &["-i", "-s", "10", "-q", "-h", "127.0.0.1", "-p", &port, "-U", "postgres", "postgres"],
+    );
+    println!(
+        "direct: {}",
+        summarize_pgbench(&combined_output(&run_checked(
+            "pgbench",
+            &pgbench_args(&port, &["-C", "-c", "8", "-T", "10"])
+        )))
+    );
 
-    for (what, more) in [("a connection for each transaction", &["-C"][..]), ("eight long connections", &[])]
+    for (label, extra_args) in
+        [("a connection for each transaction", &["-C"][..]), ("eight long connections", &[])]
     {
-        println!("-- {what}");
-        kills(address, dir.path(), more);
+        println!("-- {label}");
+        run_pgbench_with_kills(address, dir.path(), extra_args);
     }
 }
 
-fn bench<'a>(port: &'a str, more: &[&'a str]) -> Vec<&'a str> {
+fn pgbench_args<'a>(port: &'a str, extra_args: &[&'a str]) -> Vec<&'a str> {
     let mut args = vec!["-h", "127.0.0.1", "-p", port, "-U", "postgres", "-n"];
-    args.extend(more);
+    args.extend(extra_args);
     args.push("postgres");
     args
 }
 
 /// Runs pgbench for a minute. A member is killed at 20 s and restarted at 28 s, the leader is killed at 40 s.
-fn kills(target: std::net::SocketAddr, dir: &Path, more: &[&str]) {
+fn run_pgbench_with_kills(target: std::net::SocketAddr, dir: &Path, extra_args: &[&str]) {
     let mut site = Site::with_agents(3);
-    let address = site.resource("db", target);
+    let address = site.create_resource("db", target);
     let port = address.port().to_string();
     let seconds = SECONDS.to_string();
     let mut args = vec!["-c", "8", "-T", &seconds, "-P", "10"];
-    args.extend(more);
+    args.extend(extra_args);
     let log = dir.join("pgbench.log");
     let output = fs::File::create(&log).expect("a log");
     let mut long: Child = Command::new("pgbench")
-        .args(bench(&port, &args))
+        .args(pgbench_args(&port, &args))
         .stdin(Stdio::null())
         .stdout(output.try_clone().expect("a file handle"))
         .stderr(output)
@@ -66,19 +86,20 @@ fn kills(target: std::net::SocketAddr, dir: &Path, more: &[&str]) {
     let start = Instant::now();
     let until = |second: u64| {
         let rest = Duration::from_secs(second).saturating_sub(start.elapsed());
-        hold("pgbench runs", rest, || true);
+        assert_holds("pgbench runs", rest, || true);
     };
 
     until(20);
-    let follower = (site.leader() + 1) % 3;
-    kill(&mut site, follower, &port);
+    let follower = (site.leader_index() + 1) % 3;
+    kill_agent_and_verify(&mut site, follower, &port);
     until(28);
     site.agents[follower].restart();
-    site.agents[follower].process.ready();
+    site.agents[follower].process.wait_ready();
     site.wait_for_members(3);
     let back = start.elapsed();
-    let counts =
-        |site: &Site| site.agents.iter().map(|agent| sessions(site, &agent.id, true)).collect::<Vec<_>>();
+    let counts = |site: &Site| {
+        site.agents.iter().map(|agent| count_sessions(site, &agent.id, true)).collect::<Vec<_>>()
+    };
     let before = counts(&site);
     until(40);
     let taken: Vec<_> = counts(&site).iter().zip(&before).map(|(after, before)| after - before).collect();
@@ -86,35 +107,35 @@ fn kills(target: std::net::SocketAddr, dir: &Path, more: &[&str]) {
     println!(
         "{name} was ready again at {back:.1?}; sessions taken by each member from then to 40 s: {taken:?}"
     );
-    let leader = site.leader();
-    kill(&mut site, leader, &port);
+    let leader = site.leader_index();
+    kill_agent_and_verify(&mut site, leader, &port);
     let status = long.wait().expect("pgbench can be waited for");
-    let told = fs::read_to_string(&log).unwrap_or_default();
-    for line in told.lines().filter(|line| line.contains("aborted") || line.contains("error")) {
+    let log_text = fs::read_to_string(&log).unwrap_or_default();
+    for line in log_text.lines().filter(|line| line.contains("aborted") || line.contains("error")) {
         println!("   {line}");
     }
-    let aborted = told.lines().filter(|line| line.contains("client") && line.contains("aborted")).count();
-    println!("long pgbench: {status}, {aborted} of 8 clients aborted; {}", summary(&told));
-    println!("sessions that did not end by themselves: {}", broken(&site));
+    let aborted = log_text.lines().filter(|line| line.contains("client") && line.contains("aborted")).count();
+    println!("long pgbench: {status}, {aborted} of 8 clients aborted; {}", summarize_pgbench(&log_text));
+    println!("sessions that did not end by themselves: {}", format_failed_sessions(&site));
 }
 
 /// Kills an agent and prints its session count, then checks that a new pgbench run has no errors.
-fn kill(site: &mut Site, index: usize, port: &str) {
-    let carried = sessions(site, &site.agents[index].id, false);
+fn kill_agent_and_verify(site: &mut Site, index: usize, port: &str) {
+    let session_count = count_sessions(site, &site.agents[index].id, false);
     site.agents[index].process.kill();
-    let clean = run("pgbench", &bench(port, &["-C", "-c", "4", "-T", "4"]));
-    let said = text(&clean);
-    assert!(!said.contains("aborted"), "a pgbench started after the kill is clean: {said}");
+    let clean = run_checked("pgbench", &pgbench_args(port, &["-C", "-c", "4", "-T", "4"]));
+    let output = combined_output(&clean);
+    assert!(!output.contains("aborted"), "a pgbench started after the kill is clean: {output}");
     println!(
-        "killed {} with about {carried} sessions; pgbench right after: {}",
+        "killed {} with about {session_count} sessions; pgbench right after: {}",
         site.agents[index].name,
-        summary(&said)
+        summarize_pgbench(&output)
     );
 }
 
 /// Formats the number of failed sessions by outcome and agent, from the gateway's session records.
-fn broken(site: &Site) -> String {
-    let records = site.json(&["sessions", "list", "--group", GROUP, "--all", "--limit", "100000"]);
+fn format_failed_sessions(site: &Site) -> String {
+    let records = site.run_json(&["sessions", "list", "--group", GROUP, "--all", "--limit", "100000"]);
     let records = records.as_array().or_else(|| records["sessions"].as_array()).cloned().unwrap_or_default();
     let mut counts = BTreeMap::new();
     for record in records.iter().filter(|record| record["outcome"] != "closed" && record["outcome"] != "open")
@@ -126,14 +147,14 @@ fn broken(site: &Site) -> String {
     format!("{counts:?}")
 }
 
-fn sessions(site: &Site, member: &str, all: bool) -> usize {
+fn count_sessions(site: &Site, member: &str, all: bool) -> usize {
     let mut args = vec!["sessions", "list", "--group", GROUP, "--agent", member, "--limit", "100000"];
     args.extend(all.then_some("--all"));
-    let sessions = site.json(&args);
+    let sessions = site.run_json(&args);
     sessions.as_array().or_else(|| sessions["sessions"].as_array()).map_or(0, Vec::len)
 }
 
-fn summary(output: &str) -> String {
+fn summarize_pgbench(output: &str) -> String {
     let wanted = ["number of transactions actually", "number of failed", "tps =", "latency average"];
     let lines = output.lines().filter(|line| wanted.iter().any(|start| line.starts_with(start)));
     lines.collect::<Vec<_>>().join("; ")

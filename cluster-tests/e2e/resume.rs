@@ -4,59 +4,65 @@ use std::time::{Duration, Instant};
 
 use warren_testkit::{
     Site, eventually,
-    load::{self, Answers, Bulk, Exchange, Interactive, Running, Sizes, Summary},
-    relay::Cut,
+    load::{
+        self, BulkLoad, BulkSession, BulkTarget, InteractiveLoad, InteractiveSummary, InteractiveTarget,
+        TransferSizes,
+    },
+    relay::CutScope,
 };
 
 /// Number of bulk sessions.
-const BULK: u64 = 16;
-const EACH: u64 = (2 << 30) / BULK;
-const INTERACTIVE: usize = 200;
-const EVERY: Duration = Duration::from_millis(100);
-const CUT_EVERY: Duration = Duration::from_secs(2);
-const TIME_MAX: Duration = Duration::from_secs(900);
+const BULK_SESSIONS: u64 = 16;
+const BYTES_PER_SESSION: u64 = (2 << 30) / BULK_SESSIONS;
+const INTERACTIVE_SESSIONS: usize = 200;
+const REQUEST_INTERVAL: Duration = Duration::from_millis(100);
+const CUT_INTERVAL: Duration = Duration::from_secs(2);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(900);
 
-pub(crate) fn prove() {
+pub(crate) fn run_test() {
     println!("-- 2 GiB each way, as fast as it goes");
-    run(u64::MAX);
+    transfer_with_cuts(u64::MAX);
     println!("-- 2 GiB each way, at 16 x 2 MiB/s");
-    run(2 << 20);
+    transfer_with_cuts(2 << 20);
 }
 
-fn run(pace: u64) {
-    let seed = load::seed(1);
-    let (site, relay) = Site::builder().behind_relay(2, "");
-    let exchange = Exchange::start(pace);
-    let bulk = site.resource("bulk", exchange.address);
-    let answers = site.resource("answers", Answers::new().address);
-    let interactive = Interactive::start(answers, INTERACTIVE, EVERY, seed);
-    let sizes = Sizes { up: EACH, down: EACH };
+fn transfer_with_cuts(rate: u64) {
+    let seed = load::seed_from_env(1);
+    let (site, relay) = Site::builder().start_behind_relay(2, "");
+    let exchange = BulkTarget::start(rate);
+    let bulk = site.create_resource("bulk", exchange.address);
+    let answers = site.create_resource("answers", InteractiveTarget::new().address);
+    let interactive = InteractiveLoad::start(answers, INTERACTIVE_SESSIONS, REQUEST_INTERVAL, seed);
+    let sizes = TransferSizes { up: BYTES_PER_SESSION, down: BYTES_PER_SESSION };
     let start = Instant::now();
-    let bulks = Running::start(bulk, (0..BULK).map(|number| Bulk { seed: seed + number, sizes, pace }));
-    let cutter = relay.cut_every(CUT_EVERY, Cut::All, seed);
-    eventually("all bytes are moved", TIME_MAX, || bulks.is_finished().then_some(()));
-    let took = start.elapsed();
+    let bulks = BulkLoad::start(
+        bulk,
+        (0..BULK_SESSIONS).map(|number| BulkSession { seed: seed + number, sizes, rate }),
+    );
+    let cutter = relay.cut_every(CUT_INTERVAL, CutScope::All, seed);
+    eventually("all bytes are moved", TRANSFER_TIMEOUT, || bulks.is_finished().then_some(()));
+    let elapsed = start.elapsed();
     let lost = bulks.finish(&exchange);
-    let inside = cutter.inside();
+    let inside = cutter.mid_transfer_cuts();
     let cuts = cutter.stop();
     let summary = interactive.finish();
-    let moved = (BULK * EACH) as f64 / 1e6 / took.as_secs_f64();
+    let moved = (BULK_SESSIONS * BYTES_PER_SESSION) as f64 / 1e6 / elapsed.as_secs_f64();
     println!(
-        "seed {seed}: {BULK} sessions in {took:.1?}, {moved:.0} MB/s each way, {} lost or wrong",
+        "seed {seed}: {BULK_SESSIONS} sessions in {elapsed:.1?}, {moved:.0} MB/s each way, {} lost or wrong",
         lost.len()
     );
     println!("{cuts} connections cut, {inside} of them in the midst of data; {} were made", relay.accepted());
-    tell(&summary);
+    print_summary(&summary);
     println!("gateway: {} MiB resident", site.gateway.resident_bytes() >> 20);
     println!("agent: {} MiB resident", site.agents[0].process.resident_bytes() >> 20);
     assert!(lost.is_empty() && summary.failures.is_empty(), "{lost:?} {:?}", summary.failures.first());
 }
 
 /// Prints the latency and failure count of the interactive sessions.
-pub(crate) fn tell(summary: &Summary) {
+pub(crate) fn print_summary(summary: &InteractiveSummary) {
     println!(
         "{} answers, p50 {:.2?}, p99 {:.2?}, longest {:.2?}, {} sessions lost or wrong",
-        summary.answers(),
+        summary.response_count(),
         summary.quantile(0.5),
         summary.quantile(0.99),
         summary.longest_stall(),

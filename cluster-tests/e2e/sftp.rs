@@ -10,16 +10,16 @@ use std::{
 
 use warren_testkit::Site;
 
-use crate::server::{Server, free_address, path, run, text};
+use crate::process::{ServerProcess, combined_output, free_address, path_str, run_checked};
 
-const SIZE: u64 = 1 << 30;
+const FILE_BYTES: u64 = 1 << 30;
 
-pub(crate) fn prove() {
+pub(crate) fn run_test() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let home = dir.path();
     let address = free_address();
     for key in ["host", "user"] {
-        run("ssh-keygen", &["-q", "-t", "ed25519", "-N", "", "-f", path(&home.join(key))]);
+        run_checked("ssh-keygen", &["-q", "-t", "ed25519", "-N", "", "-f", path_str(&home.join(key))]);
     }
     fs::copy(home.join("user.pub"), home.join("authorized")).expect("a key file");
     fs::set_permissions(home.join("authorized"), PermissionsExt::from_mode(0o600)).expect("private");
@@ -27,32 +27,32 @@ pub(crate) fn prove() {
     let config = format!(
         "ListenAddress {address}\nHostKey {0}/host\nAuthorizedKeysFile {0}/authorized\nStrictModes no\nUsePAM no\n\
          PermitRootLogin yes\nPidFile none\nSubsystem sftp internal-sftp\n",
-        path(home)
+        path_str(home)
     );
     fs::write(home.join("sshd_config"), config).expect("a config");
     let mut sshd = Command::new("/usr/sbin/sshd");
-    sshd.args(["-D", "-f", path(&home.join("sshd_config")), "-E", path(&home.join("sshd.log"))]);
-    let _sshd = Server::start(&mut sshd, address);
+    sshd.args(["-D", "-f", path_str(&home.join("sshd_config")), "-E", path_str(&home.join("sshd.log"))]);
+    let _sshd = ServerProcess::start(&mut sshd, address);
 
     let site = Site::with_agents(3);
-    let port = site.resource("files", address);
+    let port = site.create_resource("files", address);
     let sent = home.join("sent");
-    let mut random = File::open("/dev/urandom").expect("random bytes").take(SIZE);
+    let mut random = File::open("/dev/urandom").expect("random bytes").take(FILE_BYTES);
     io::copy(&mut random, &mut File::create(&sent).expect("a file")).expect("a gibibyte");
     let batch = home.join("batch");
-    for (what, line) in [
-        ("put", format!("put {0}/sent {0}/kept", path(home))),
-        ("get", format!("get {0}/kept {0}/got", path(home))),
+    for (operation, line) in [
+        ("put", format!("put {0}/sent {0}/kept", path_str(home))),
+        ("get", format!("get {0}/kept {0}/got", path_str(home))),
     ] {
         fs::write(&batch, format!("{line}\n")).expect("a batch file");
         let start = Instant::now();
-        let key = format!("IdentityFile={}", path(&home.join("user")));
-        run(
+        let key = format!("IdentityFile={}", path_str(&home.join("user")));
+        run_checked(
             "sftp",
             &[
                 "-q",
                 "-b",
-                path(&batch),
+                path_str(&batch),
                 "-o",
                 &key,
                 "-o",
@@ -64,11 +64,17 @@ pub(crate) fn prove() {
                 &format!("root@{}", port.ip()),
             ],
         );
-        let took = start.elapsed();
-        println!("{what}: 1 GiB in {took:.1?}, {:.0} MB/s", SIZE as f64 / 1e6 / took.as_secs_f64());
+        let elapsed = start.elapsed();
+        println!(
+            "{operation}: 1 GiB in {elapsed:.1?}, {:.0} MB/s",
+            FILE_BYTES as f64 / 1e6 / elapsed.as_secs_f64()
+        );
     }
-    let sums = run("sha256sum", &[path(&sent), path(&home.join("kept")), path(&home.join("got"))]);
-    let sums = text(&sums);
+    let sums = run_checked(
+        "sha256sum",
+        &[path_str(&sent), path_str(&home.join("kept")), path_str(&home.join("got"))],
+    );
+    let sums = combined_output(&sums);
     let mut digests = sums.lines().filter_map(|line| line.split_whitespace().next());
     let first = digests.next().expect("three digests").to_owned();
     assert!(digests.all(|digest| digest == first), "the files differ:\n{sums}");

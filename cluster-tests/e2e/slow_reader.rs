@@ -3,28 +3,30 @@
 use std::time::Duration;
 
 use warren_testkit::{
-    Site, hold,
-    load::{self, Answers, Flood, Interactive, Summary},
+    Site, assert_holds,
+    load::{self, FloodTarget, InteractiveLoad, InteractiveSummary, InteractiveTarget},
 };
 
-const FAST: usize = 100;
-const EVERY: Duration = Duration::from_millis(20);
-const TIME: Duration = Duration::from_secs(10);
-const PACE: u64 = 10_000;
+const FAST_SESSIONS: usize = 100;
+const REQUEST_INTERVAL: Duration = Duration::from_millis(20);
+const ROUND_DURATION: Duration = Duration::from_secs(10);
+const SLOW_BYTES_PER_SECOND: u64 = 10_000;
 const ROUNDS: usize = 5;
 
-pub(crate) fn prove() {
-    let seed = load::seed(1);
+pub(crate) fn run_benchmark() {
+    let seed = load::seed_from_env(1);
     let mut site = Site::builder().start();
     // Only one tunnel, so that the fast callers share it with the slow reader.
     site.add_agent("agent-1", &["--tunnels", "1"]);
     site.wait_for_members(1);
-    let answers = site.resource("answers", Answers::new().address);
-    let flood = Flood::start(seed);
-    let slowly = site.resource("slowly", flood.address);
-    let run = || -> Summary {
-        let interactive = Interactive::start(answers, FAST, EVERY, seed);
-        hold("the interactive sessions stay open", TIME, || interactive.alive() == FAST);
+    let answers = site.create_resource("answers", InteractiveTarget::new().address);
+    let flood = FloodTarget::start(seed);
+    let slow_resource = site.create_resource("slowly", flood.address);
+    let run = || -> InteractiveSummary {
+        let interactive = InteractiveLoad::start(answers, FAST_SESSIONS, REQUEST_INTERVAL, seed);
+        assert_holds("the interactive sessions stay open", ROUND_DURATION, || {
+            interactive.live_sessions() == FAST_SESSIONS
+        });
         let summary = interactive.finish();
         assert!(summary.failures.is_empty(), "{:?}", summary.failures.first());
         summary
@@ -36,13 +38,13 @@ pub(crate) fn prove() {
         let before = resident();
         let without = run().quantile(0.99);
         let idle = resident();
-        let slow = flood.slow_reader(slowly, PACE);
+        let slow = flood.start_slow_reader(slow_resource, SLOW_BYTES_PER_SECOND);
         let with = run().quantile(0.99);
         let held = resident();
         let grown = |index: usize| held[index] as i64 - idle[index].max(before[index]) as i64;
         println!(
             "round {round}: p99 {without:.2?} without, {with:.2?} with; it read {} bytes; gateway {:+} KiB, agent {:+} KiB",
-            slow.read(),
+            slow.bytes_read(),
             grown(0),
             grown(1)
         );
@@ -56,5 +58,5 @@ pub(crate) fn prove() {
         ratios[0],
         ratios[ROUNDS - 1]
     );
-    println!("the target could say {} KiB in all", flood.said() >> 10);
+    println!("the target could say {} KiB in all", flood.bytes_sent() >> 10);
 }

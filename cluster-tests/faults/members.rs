@@ -4,219 +4,252 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use warren_testkit::{
-    GROUP, Site, caller, eventually, hold, netns,
-    opens::{Opened, Opens},
-    target,
+    GROUP, Site, assert_holds, caller,
+    connect_load::{ConnectAttempt, ConnectLoad},
+    eventually, netns, target,
 };
 
 use super::{
-    Seen,
-    reach::{Held, SOON, WRITABLE, writable},
-    sites::one_behind_relay,
+    Recorder,
+    sites::site_with_one_agent_behind_relay,
+    support::{HeldSessions, WAIT_TIMEOUT, WRITE_RECOVERY_LIMIT, write_until_acknowledged},
 };
 
-const EVERY: Duration = Duration::from_millis(20);
-const NEXT_OPEN: Duration = Duration::from_millis(100);
+const OPEN_INTERVAL: Duration = Duration::from_millis(20);
+const NEXT_OPEN_LIMIT: Duration = Duration::from_millis(100);
 /// How long after a crash an open may still be routed to the crashed agent. Its connections close
 /// immediately, but on two busy cores the gateway takes tens of milliseconds to notice.
-const NOT_SEEN_YET: Duration = Duration::from_millis(200);
+const CRASH_DETECTION_GRACE: Duration = Duration::from_millis(200);
 /// Number of sessions that are open when the agent crashes.
-const HELD: usize = 300;
+const HELD_SESSIONS: usize = 300;
 
 /// Fault 23: an agent crashes under load.
-pub(super) fn killed(seen: &mut Seen) {
+pub(super) fn agent_killed(recorder: &mut Recorder) {
     let mut site = Site::with_agents(3);
-    let echo = site.resource("echo", target::echo());
-    let mut held = Held::open(&site, "echo", echo, HELD);
-    let victim = (0..3).max_by_key(|index| held.on(&site.agents[*index].id)).expect("three members");
+    let echo = site.create_resource("echo", target::echo());
+    let mut held = HeldSessions::open(&site, "echo", echo, HELD_SESSIONS);
+    let victim = (0..3).max_by_key(|index| held.count_on(&site.agents[*index].id)).expect("three members");
     let others: Vec<_> =
         (0..3).filter(|index| *index != victim).map(|index| site.agents[index].id.clone()).collect();
     let id = site.agents[victim].id.clone();
-    let opens = Opens::start(echo, 4, EVERY);
-    eventually("sessions are opened", SOON, || (opens.count() > 50).then_some(()));
-    let dying = Instant::now();
+    let opens = ConnectLoad::start(echo, 4, OPEN_INTERVAL);
+    eventually("sessions are opened", WAIT_TIMEOUT, || (opens.count() > 50).then_some(()));
+    let kill_started = Instant::now();
     site.agents[victim].process.kill();
-    let killed = Instant::now();
+    let killed_at = Instant::now();
     // Measure with a new caller, because each background caller may be blocked on an open to the crashed
     // agent.
-    let next = caller::open_echo(echo).map(|_| killed.elapsed());
-    eventually("sessions are opened", SOON, || (opens.count() > 450).then_some(()));
-    let done = opens.finish();
-    let after = |opened: &&Opened| opened.begun >= killed;
-    let answered = done.iter().filter(|opened| opened.outcome.is_ok()).filter(after);
-    seen.time("next open", next.expect("session on a surviving agent"), NEXT_OPEN, Duration::from_secs(3));
-    seen.told("slowest of the next 400 opens", answered.map(|opened| opened.took).max().unwrap_or_default());
-    count_failed(seen, &site, &done, &[(id.clone(), dying)]);
-    seen.count("sessions lost on other agents", held.lost_but(&id), 0);
+    let next = caller::open_echo(echo).map(|_| killed_at.elapsed());
+    eventually("sessions are opened", WAIT_TIMEOUT, || (opens.count() > 450).then_some(()));
+    let results = opens.finish();
+    let after = |opened: &&ConnectAttempt| opened.started >= killed_at;
+    let answered = results.iter().filter(|opened| opened.outcome.is_ok()).filter(after);
+    recorder.check_duration(
+        "next open",
+        next.expect("session on a surviving agent"),
+        NEXT_OPEN_LIMIT,
+        Duration::from_secs(3),
+    );
+    recorder.record_duration(
+        "slowest of the next 400 opens",
+        answered.map(|opened| opened.elapsed).max().unwrap_or_default(),
+    );
+    check_failed_opens(recorder, &site, &results, &[(id.clone(), kill_started)]);
+    recorder.check_count("sessions lost on other agents", held.count_lost_except(&id), 0);
     // Replace the crashed agent's sessions and check how evenly the survivors are loaded.
-    let more = Held::open(&site, "echo", echo, held.on(&id));
-    let loads = others.iter().map(|other| (held.on(other) + more.on(other)) as f64).collect::<Vec<_>>();
-    let uneven = (loads[0] - loads[1]).abs() * 100.0 / (loads[0] + loads[1]);
-    seen.percent("load imbalance among other agents", uneven, 15.0, 100.0);
+    let more = HeldSessions::open(&site, "echo", echo, held.count_on(&id));
+    let loads =
+        others.iter().map(|other| (held.count_on(other) + more.count_on(other)) as f64).collect::<Vec<_>>();
+    let imbalance = (loads[0] - loads[1]).abs() * 100.0 / (loads[0] + loads[1]);
+    recorder.check_percent("load imbalance among other agents", imbalance, 15.0, 100.0);
     // The crashed agent's sessions wait until it restarts, because a crash looks the same as a broken tunnel.
     let start = Instant::now();
     site.agents[victim].restart();
-    let cut = held.cut(&id, SOON) - start;
-    seen.time("sessions reset after restart", cut, Duration::from_secs(2), SOON);
+    let cut = held.wait_for_reset(&id, WAIT_TIMEOUT) - start;
+    recorder.check_duration("sessions reset after restart", cut, Duration::from_secs(2), WAIT_TIMEOUT);
 }
 
 /// Fault 41: members restart one after another, faster than the group stabilizes.
-pub(super) fn restarted_in_turn(seen: &mut Seen) {
+pub(super) fn rapid_rolling_restart(recorder: &mut Recorder) {
     let mut site = Site::with_agents(3);
-    let echo = site.resource("echo", target::echo());
-    let opens = Opens::start(echo, 2, EVERY);
-    let mut deaths = Vec::new();
+    let echo = site.create_resource("echo", target::echo());
+    let opens = ConnectLoad::start(echo, 2, OPEN_INTERVAL);
+    let mut crashes = Vec::new();
     for agent in &mut site.agents {
         // Restarts like an orchestrator that only waits for readiness.
-        deaths.push((agent.id.clone(), Instant::now()));
+        crashes.push((agent.id.clone(), Instant::now()));
         agent.restart();
-        agent.process.ready();
+        agent.process.wait_ready();
     }
     let all = Instant::now();
-    writable(&site, "after");
-    seen.time("writes resume after the last restart", all.elapsed(), Duration::from_secs(2), SOON);
+    write_until_acknowledged(&site, "after");
+    recorder.check_duration(
+        "writes resume after the last restart",
+        all.elapsed(),
+        Duration::from_secs(2),
+        WAIT_TIMEOUT,
+    );
     site.wait_for_members(3);
-    count_failed(seen, &site, &opens.finish(), &deaths);
+    check_failed_opens(recorder, &site, &opens.finish(), &crashes);
 }
 
 /// Fault 32: one agent has 100 ms of added round-trip latency.
-pub(super) fn slow(seen: &mut Seen) {
-    let (site, relay) = one_behind_relay();
-    let echo = site.resource("echo", target::echo());
-    let slow = site.agents[0].id.clone();
-    relay.delay(Duration::from_millis(50));
-    let opens = Opens::start(echo, 4, Duration::from_millis(10));
-    eventually("latency estimates warm up", SOON, || (opens.count() > 100).then_some(()));
-    let before = site.spread("echo");
-    eventually("sessions are opened", SOON, || (opens.count() > 700).then_some(()));
-    let after = site.spread("echo");
-    seen.count("failed opens", failed(&opens.finish()), 0);
+pub(super) fn agent_is_slow(recorder: &mut Recorder) {
+    let (site, relay) = site_with_one_agent_behind_relay();
+    let echo = site.create_resource("echo", target::echo());
+    let slow_id = site.agents[0].id.clone();
+    relay.set_delay(Duration::from_millis(50));
+    let opens = ConnectLoad::start(echo, 4, Duration::from_millis(10));
+    eventually("latency estimates warm up", WAIT_TIMEOUT, || (opens.count() > 100).then_some(()));
+    let before = site.sessions_per_member("echo");
+    eventually("sessions are opened", WAIT_TIMEOUT, || (opens.count() > 700).then_some(()));
+    let after = site.sessions_per_member("echo");
+    recorder.check_count("failed opens", count_failures(&opens.finish()), 0);
     let count = |id: &String| (after.get(id).unwrap_or(&0) - before.get(id).unwrap_or(&0)) as f64;
     let all: f64 = after.keys().map(count).sum();
-    seen.percent("slow agent's share", count(&slow) * 100.0 / all, 5.0, 15.0);
+    recorder.check_percent("slow agent's share", count(&slow_id) * 100.0 / all, 5.0, 15.0);
 }
 
 /// Fault 42: the group grows to five members, then shrinks to three and loses its leader.
-pub(super) fn scaled(seen: &mut Seen) {
+pub(super) fn group_grows_and_shrinks(recorder: &mut Recorder) {
     let mut site = Site::with_agents(3);
-    let echo = site.resource("echo", target::echo());
-    let mut held = Held::open(&site, "echo", echo, 30);
+    let echo = site.create_resource("echo", target::echo());
+    let mut held = HeldSessions::open(&site, "echo", echo, 30);
     let start = Instant::now();
     for name in ["agent-4", "agent-5"] {
         site.add_agent(name, &[]);
     }
     site.wait_for_members(5);
-    seen.told("growth to five members", start.elapsed());
+    recorder.record_duration("growth to five members", start.elapsed());
     // Revoke the leader and one other member.
-    let leader = site.leader();
+    let leader = site.leader_index();
     let start = Instant::now();
-    let mut gone = Vec::new();
+    let mut removed = Vec::new();
     for index in [leader, if leader == 0 { 0 } else { leader - 1 }] {
         let agent = site.agents.remove(index);
-        site.run(&["agents", "revoke", &agent.id]).ok();
-        gone.push(agent);
+        site.run(&["agents", "revoke", &agent.id]).assert_success();
+        removed.push(agent);
     }
-    eventually("three are left", SOON, || {
+    eventually("three are left", WAIT_TIMEOUT, || {
         let status = site.run(&["groups", "status", GROUP]).try_json()?;
         (status["members"].as_array()?.len() == 3 && status["quorum"] == true).then_some(())
     });
-    seen.told("reduction to three members", start.elapsed());
+    recorder.record_duration("reduction to three members", start.elapsed());
     let start = Instant::now();
-    writable(&site, "after");
-    seen.time("writes resume after the change", start.elapsed(), WRITABLE, SOON);
-    for agent in &gone {
-        held.cut(&agent.id, SOON);
+    write_until_acknowledged(&site, "after");
+    recorder.check_duration(
+        "writes resume after the change",
+        start.elapsed(),
+        WRITE_RECOVERY_LIMIT,
+        WAIT_TIMEOUT,
+    );
+    for agent in &removed {
+        held.wait_for_reset(&agent.id, WAIT_TIMEOUT);
     }
-    seen.count("sessions lost on remaining agents", held.lost(), 0);
-    for agent in &mut gone {
+    recorder.check_count("sessions lost on remaining agents", held.count_lost(), 0);
+    for agent in &mut removed {
         agent.restart();
     }
-    for agent in &gone {
-        eventually("the agent logs its revocation", SOON, || {
+    for agent in &removed {
+        eventually("the agent logs its revocation", WAIT_TIMEOUT, || {
             agent.process.log().contains("revoked").then_some(())
         });
     }
-    hold("revoked members do not rejoin", Duration::from_secs(1), || {
+    assert_holds("revoked members do not rejoin", Duration::from_secs(1), || {
         site.status()["members"].as_array().is_some_and(|members| members.len() == 3)
     });
 }
 
 /// Fault 31: one agent cannot reach a target.
-pub(super) fn cut_from_its_target(seen: &mut Seen) {
-    netns::within(|| {
+pub(super) fn target_unreachable_from_one_agent(recorder: &mut Recorder) {
+    netns::run_isolated(|| {
         let mut lan = netns::Lan::new();
         let mut site = Site::builder().start();
         let file = site.path("agent.yaml");
         std::fs::write(&file, "health_check: {interval: 1s, timeout: 500ms}\n")
             .expect("the site's directory can be written");
         let file = file.to_str().expect("a temporary path is text");
-        let hosts = [lan.host(), lan.host(), lan.host()];
+        let hosts = [lan.add_host(), lan.add_host(), lan.add_host()];
         for (number, host) in (1..).zip(&hosts) {
-            site.add_agent_in(&host.place(), &format!("agent-{number}"), &["--config", file]);
+            site.add_agent_in(&host.launch_env(), &format!("agent-{number}"), &["--config", file]);
         }
         site.wait_for_members(3);
-        let served = target::echo();
-        let echo = site.resource("echo", served);
-        let hurt = site.agents[0].id.clone();
-        let opens = Opens::start(echo, 2, EVERY);
-        eventually("sessions are opened", SOON, || (opens.count() > 50).then_some(()));
-        hosts[0].is_refused_at(served);
+        let target_addr = target::echo();
+        let echo = site.create_resource("echo", target_addr);
+        let affected_id = site.agents[0].id.clone();
+        let opens = ConnectLoad::start(echo, 2, OPEN_INTERVAL);
+        eventually("sessions are opened", WAIT_TIMEOUT, || (opens.count() > 50).then_some(()));
+        hosts[0].refuse_connections_to(target_addr);
         let cut = Instant::now();
         let before = opens.count();
-        eventually("sessions are opened", SOON, || (opens.count() > before + 300).then_some(()));
+        eventually("sessions are opened", WAIT_TIMEOUT, || (opens.count() > before + 300).then_some(()));
         // Ignore sessions that started before the fault, which are expected to be reset.
-        let done: Vec<_> = opens.finish().into_iter().filter(|opened| opened.begun > cut).collect();
-        seen.count("failed opens", failed(&done), 0);
-        let tried = site.sessions("echo").iter().filter(|session| refused_by(session, &hurt)).count();
-        seen.count("failed attempts on the agent", tried, 5);
-        hosts[0].heals();
+        let results: Vec<_> = opens.finish().into_iter().filter(|opened| opened.started > cut).collect();
+        recorder.check_count("failed opens", count_failures(&results), 0);
+        let failed_attempts =
+            site.sessions("echo").iter().filter(|session| target_refused_via(session, &affected_id)).count();
+        recorder.check_count("failed attempts on the agent", failed_attempts, 5);
+        hosts[0].heal();
         let (_, took) = eventually("the agent is eligible again", Duration::from_secs(60), || {
             caller::open_echo(echo).expect("session on another agent");
             let newest = site.sessions("echo").into_iter().next()?;
             let candidates = newest["attempts"][0]["candidates"].as_array()?.clone();
-            let it = candidates.into_iter().find(|candidate| candidate["agent_id"] == hurt.as_str())?;
-            it["exclusion_reason"].is_null().then_some(())
+            let affected =
+                candidates.into_iter().find(|candidate| candidate["agent_id"] == affected_id.as_str())?;
+            affected["exclusion_reason"].is_null().then_some(())
         });
-        seen.time("eligible again after healing", took, Duration::from_secs(15), Duration::from_secs(60));
+        recorder.check_duration(
+            "eligible again after healing",
+            took,
+            Duration::from_secs(15),
+            Duration::from_secs(60),
+        );
     });
 }
 
 /// Whether the target refused a session through this member.
-fn refused_by(session: &Value, member: &str) -> bool {
+fn target_refused_via(session: &Value, member: &str) -> bool {
     let attempts = session["attempts"].as_array().into_iter().flatten();
     attempts.into_iter().any(|attempt| attempt["agent_id"] == member && attempt["result"] == "refused")
 }
 
-pub(super) fn failed(opens: &[Opened]) -> usize {
+pub(super) fn count_failures(opens: &[ConnectAttempt]) -> usize {
     opens.iter().filter(|opened| opened.outcome.is_err()).count()
 }
 
 /// Asserts that the only failed opens are those interrupted by a crash. These cannot be retried on another
 /// agent, because their data may have reached the target. `crashes` lists agent IDs and crash times.
-pub(super) fn count_failed(seen: &mut Seen, site: &Site, opens: &[Opened], deaths: &[(String, Instant)]) {
+pub(super) fn check_failed_opens(
+    recorder: &mut Recorder,
+    site: &Site,
+    opens: &[ConnectAttempt],
+    crashes: &[(String, Instant)],
+) {
     let records = site.sessions("echo");
-    let member = |opened: &Opened| {
-        let from = opened.from?.to_string();
+    let member = |opened: &ConnectAttempt| {
+        let from = opened.local_addr?.to_string();
         let record = records.iter().find(|record| record["caller_address"] == from.as_str())?;
         record["agent_id"].as_str().map(str::to_owned)
     };
-    let failed = opens.iter().filter(|opened| opened.outcome.is_err());
-    let (under_way, others): (Vec<_>, Vec<_>) =
-        failed.partition(|opened| member(opened).is_some_and(|id| died_with(opened, &id, deaths)));
-    seen.counted("opens interrupted by the crash", under_way.len());
+    let failures = opens.iter().filter(|opened| opened.outcome.is_err());
+    let (interrupted, others): (Vec<_>, Vec<_>) = failures
+        .partition(|opened| member(opened).is_some_and(|id| was_interrupted_by_crash(opened, &id, crashes)));
+    recorder.record_count("opens interrupted by the crash", interrupted.len());
     let others: Vec<_> = others.into_iter().map(|opened| (opened, member(opened))).collect();
-    seen.none("other failed opens", &others);
+    recorder.check_empty("other failed opens", &others);
 }
 
 /// Returns whether the open was in flight on `member` when it crashed.
-fn died_with(opened: &Opened, member: &str, deaths: &[(String, Instant)]) -> bool {
-    deaths.iter().any(|(id, died)| {
-        id == member && opened.begun < *died + NOT_SEEN_YET && opened.begun + opened.took >= *died
+fn was_interrupted_by_crash(opened: &ConnectAttempt, member: &str, crashes: &[(String, Instant)]) -> bool {
+    crashes.iter().any(|(id, crashed_at)| {
+        id == member
+            && opened.started < *crashed_at + CRASH_DETECTION_GRACE
+            && opened.started + opened.elapsed >= *crashed_at
     })
 }
 
-pub(super) fn slowest(opens: &[Opened]) -> Duration {
-    opens.iter().map(|opened| opened.took).max().unwrap_or_default()
+pub(super) fn max_open_latency(opens: &[ConnectAttempt]) -> Duration {
+    opens.iter().map(|opened| opened.elapsed).max().unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -224,21 +257,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_an_open_that_was_under_way_at_the_death_has_an_excuse() {
-        let died = Instant::now() + Duration::from_secs(60);
-        let deaths = [("a".to_owned(), died)];
-        let open = |begun: Instant, took| Opened {
-            begun,
-            took: Duration::from_millis(took),
+    fn only_in_flight_opens_are_attributed_to_crash() {
+        let crashed_at = Instant::now() + Duration::from_secs(60);
+        let crashes = [("a".to_owned(), crashed_at)];
+        let open = |started: Instant, took| ConnectAttempt {
+            started,
+            elapsed: Duration::from_millis(took),
             outcome: Err("lost".to_owned()),
-            tried: 1,
-            from: None,
+            addresses_tried: 1,
+            local_addr: None,
         };
-        let before = died - Duration::from_millis(50);
-        assert!(died_with(&open(before, 60), "a", &deaths));
-        assert!(died_with(&open(died + NOT_SEEN_YET / 2, 5_000), "a", &deaths), "routed to the dead agent");
-        assert!(!died_with(&open(before, 60), "b", &deaths));
-        assert!(!died_with(&open(before, 40), "a", &deaths), "failed before the crash");
-        assert!(!died_with(&open(died + NOT_SEEN_YET, 10), "a", &deaths), "opened after detection");
+        let before = crashed_at - Duration::from_millis(50);
+        assert!(was_interrupted_by_crash(&open(before, 60), "a", &crashes));
+        assert!(
+            was_interrupted_by_crash(&open(crashed_at + CRASH_DETECTION_GRACE / 2, 5_000), "a", &crashes),
+            "routed to the dead agent"
+        );
+        assert!(!was_interrupted_by_crash(&open(before, 60), "b", &crashes));
+        assert!(!was_interrupted_by_crash(&open(before, 40), "a", &crashes), "failed before the crash");
+        assert!(
+            !was_interrupted_by_crash(&open(crashed_at + CRASH_DETECTION_GRACE, 10), "a", &crashes),
+            "opened after detection"
+        );
     }
 }

@@ -2,113 +2,147 @@
 
 use std::time::{Duration, Instant};
 
-use warren_testkit::{caller, eventually, hold, netns, target};
+use warren_testkit::{assert_holds, caller, eventually, netns, target};
 
 use super::{
-    Seen,
-    reach::{Held, SOON, Terms, WRITABLE, metrics, refused_without_quorum, resources, said, writable},
-    sites::on_hosts,
+    Recorder,
+    sites::site_on_separate_hosts,
+    support::{
+        HeldSessions, LeadersByTerm, WAIT_TIMEOUT, WRITE_RECOVERY_LIMIT, metrics_addresses, resource_names,
+        scrape_raft_status, wait_for_no_quorum_error, write_until_acknowledged,
+    },
 };
 
 /// Long enough for packets and requests from before the partition to expire.
-const CUT: Duration = Duration::from_secs(4);
-const HEALED: Duration = Duration::from_secs(5);
+const PARTITION_DURATION: Duration = Duration::from_secs(4);
+const RECOVERY_LIMIT: Duration = Duration::from_secs(5);
 
 /// Fault 3: the leader can receive packets from its peers but not send to them.
-pub(super) fn one_way(seen: &mut Seen) {
-    netns::within(|| {
-        let (mut site, hosts) = on_hosts(3);
-        let metrics = metrics(&mut site);
-        let old = site.leader();
-        let stood_before: u64 =
-            metrics.iter().filter_map(|address| said(*address)).map(|said| said.stood).sum();
-        let mut terms = Terms::default();
-        let cut = Instant::now();
+pub(super) fn leader_cannot_send(recorder: &mut Recorder) {
+    netns::run_isolated(|| {
+        let (mut site, hosts) = site_on_separate_hosts(3);
+        let metrics = metrics_addresses(&mut site);
+        let old = site.leader_index();
+        let elections_before: u64 = metrics
+            .iter()
+            .filter_map(|address| scrape_raft_status(*address))
+            .map(|raft| raft.elections_started)
+            .sum();
+        let mut terms = LeadersByTerm::default();
+        let partitioned_at = Instant::now();
         for other in (0..3).filter(|other| *other != old) {
-            hosts[other].is_deaf_to(&hosts[old]);
+            hosts[other].drop_packets_from(&hosts[old]);
         }
         let mut stepped_down = None;
-        eventually("a new leader replaces the old one", SOON, || {
-            let all: Vec<_> = metrics.iter().map(|address| said(*address)).collect();
-            for (member, said) in all.iter().enumerate() {
-                said.iter().for_each(|said| terms.note(member, *said));
+        eventually("a new leader replaces the old one", WAIT_TIMEOUT, || {
+            let all: Vec<_> = metrics.iter().map(|address| scrape_raft_status(*address)).collect();
+            for (member, raft) in all.iter().enumerate() {
+                raft.iter().for_each(|raft| terms.observe(member, *raft));
             }
-            let leads = |member: usize| all[member].is_some_and(|said| said.leads && said.quorum);
-            if !leads(old) {
-                stepped_down.get_or_insert(cut.elapsed());
+            let is_leader = |member: usize| all[member].is_some_and(|raft| raft.is_leader && raft.has_quorum);
+            if !is_leader(old) {
+                stepped_down.get_or_insert(partitioned_at.elapsed());
             }
-            (!leads(old) && (0..3).any(leads)).then_some(())
+            (!is_leader(old) && (0..3).any(is_leader)).then_some(())
         });
-        seen.time("new leader elected", cut.elapsed(), WRITABLE, SOON);
-        let elected = cut.elapsed();
-        seen.time("old leader steps down", stepped_down.unwrap_or_default(), WRITABLE, SOON);
-        writable(&site, "through-the-others");
-        seen.told("next write", cut.elapsed() - elected);
-        let stood: u64 = (0..3).filter_map(|member| said(metrics[member])).map(|said| said.stood).sum();
-        seen.counted("elections", (stood - stood_before) as usize);
+        recorder.check_duration(
+            "new leader elected",
+            partitioned_at.elapsed(),
+            WRITE_RECOVERY_LIMIT,
+            WAIT_TIMEOUT,
+        );
+        let elected = partitioned_at.elapsed();
+        recorder.check_duration(
+            "old leader steps down",
+            stepped_down.unwrap_or_default(),
+            WRITE_RECOVERY_LIMIT,
+            WAIT_TIMEOUT,
+        );
+        write_until_acknowledged(&site, "through-the-others");
+        recorder.record_duration("next write", partitioned_at.elapsed() - elected);
+        let elections: u64 = (0..3)
+            .filter_map(|member| scrape_raft_status(metrics[member]))
+            .map(|raft| raft.elections_started)
+            .sum();
+        recorder.record_count("elections", (elections - elections_before) as usize);
         for (member, address) in metrics.iter().enumerate() {
-            said(*address).iter().for_each(|said| terms.note(member, *said));
+            scrape_raft_status(*address).iter().for_each(|raft| terms.observe(member, *raft));
         }
-        hosts.iter().for_each(netns::Host::heals);
+        hosts.iter().for_each(netns::Host::heal);
         let healed = Instant::now();
         site.wait_for_members(3);
-        seen.time("members agree after the partition heals", healed.elapsed(), HEALED, SOON);
-        assert_eq!(resources(&site), ["through-the-others"]);
+        recorder.check_duration(
+            "members agree after the partition heals",
+            healed.elapsed(),
+            RECOVERY_LIMIT,
+            WAIT_TIMEOUT,
+        );
+        assert_eq!(resource_names(&site), ["through-the-others"]);
     });
 }
 
 /// Fault 4: a follower is isolated and then rejoins.
-pub(super) fn isolated(seen: &mut Seen) {
-    netns::within(|| {
-        let (mut site, hosts) = on_hosts(3);
-        let metrics = metrics(&mut site);
-        let (leader, lonely) = (site.leader(), (site.leader() + 1) % 3);
-        let before = said(metrics[leader]).expect("member serves metrics");
-        let stood = said(metrics[lonely]).expect("member serves metrics").stood;
-        hosts[lonely].is_isolated();
-        let cut = Instant::now();
-        let took = writable(&site, "meanwhile");
-        seen.time("write during the fault", took, WRITABLE, SOON);
-        hold("the follower stays isolated", CUT.saturating_sub(cut.elapsed()), || true);
-        let expected = said(metrics[leader]).expect("member serves metrics").revision;
-        hosts[lonely].heals();
-        let (_, took) = eventually("the member catches up", SOON, || {
-            said(metrics[lonely]).filter(|said| said.revision == expected)
+pub(super) fn follower_isolated(recorder: &mut Recorder) {
+    netns::run_isolated(|| {
+        let (mut site, hosts) = site_on_separate_hosts(3);
+        let metrics = metrics_addresses(&mut site);
+        let (leader, follower) = (site.leader_index(), (site.leader_index() + 1) % 3);
+        let before = scrape_raft_status(metrics[leader]).expect("member serves metrics");
+        let elections =
+            scrape_raft_status(metrics[follower]).expect("member serves metrics").elections_started;
+        hosts[follower].isolate();
+        let partitioned_at = Instant::now();
+        let elapsed = write_until_acknowledged(&site, "meanwhile");
+        recorder.check_duration("write during the fault", elapsed, WRITE_RECOVERY_LIMIT, WAIT_TIMEOUT);
+        assert_holds(
+            "the follower stays isolated",
+            PARTITION_DURATION.saturating_sub(partitioned_at.elapsed()),
+            || true,
+        );
+        let expected = scrape_raft_status(metrics[leader]).expect("member serves metrics").revision;
+        hosts[follower].heal();
+        let (_, elapsed) = eventually("the member catches up", WAIT_TIMEOUT, || {
+            scrape_raft_status(metrics[follower]).filter(|raft| raft.revision == expected)
         });
-        seen.time("catch-up after healing", took, HEALED, SOON);
+        recorder.check_duration("catch-up after healing", elapsed, RECOVERY_LIMIT, WAIT_TIMEOUT);
         site.wait_for_members(3);
-        let after = said(metrics[lonely]).expect("member serves metrics");
-        seen.count("elections started by the follower", (after.stood - stood) as usize, 0);
-        seen.counted("additional terms", (after.term - before.term) as usize);
+        let after = scrape_raft_status(metrics[follower]).expect("member serves metrics");
+        recorder.check_count(
+            "elections started by the follower",
+            (after.elections_started - elections) as usize,
+            0,
+        );
+        recorder.record_count("additional terms", (after.term - before.term) as usize);
     });
 }
 
 /// Fault 5: all three members are partitioned from each other.
-pub(super) fn each_alone(seen: &mut Seen) {
-    netns::within(|| {
-        let (site, hosts) = on_hosts(3);
-        let echo = site.resource("echo", target::echo());
-        let mut held = Held::open(&site, "echo", echo, 30);
-        for (one, host) in hosts.iter().enumerate() {
-            hosts[one + 1..].iter().for_each(|other| host.is_cut_from(other));
+pub(super) fn all_members_isolated(recorder: &mut Recorder) {
+    netns::run_isolated(|| {
+        let (site, hosts) = site_on_separate_hosts(3);
+        let echo = site.create_resource("echo", target::echo());
+        let mut held = HeldSessions::open(&site, "echo", echo, 30);
+        for (index, host) in hosts.iter().enumerate() {
+            hosts[index + 1..].iter().for_each(|other| host.partition_from(other));
         }
-        let cut = Instant::now();
-        seen.told("write rejected with a reason", refused_without_quorum(&site, "alone"));
+        let partitioned_at = Instant::now();
+        recorder.record_duration("write rejected with a reason", wait_for_no_quorum_error(&site, "alone"));
         let mut opened = 0;
-        let rest = CUT.saturating_sub(cut.elapsed()).max(Duration::from_secs(1));
-        hold("callers are served", rest, || {
+        let remaining =
+            PARTITION_DURATION.saturating_sub(partitioned_at.elapsed()).max(Duration::from_secs(1));
+        assert_holds("callers are served", remaining, || {
             opened += 1;
             caller::open_echo(echo).is_ok()
         });
         assert!(opened > 5, "only {opened} sessions opened");
-        hosts.iter().for_each(netns::Host::heals);
+        hosts.iter().for_each(netns::Host::heal);
         let healed = Instant::now();
-        writable(&site, "after");
-        seen.time("write after healing", healed.elapsed(), HEALED, SOON);
-        seen.count("sessions lost", held.lost(), 0);
+        write_until_acknowledged(&site, "after");
+        recorder.check_duration("write after healing", healed.elapsed(), RECOVERY_LIMIT, WAIT_TIMEOUT);
+        recorder.check_count("sessions lost", held.count_lost(), 0);
         site.wait_for_members(3);
         // The rejected write may have been appended to a log already, so it may be applied, but at most once.
-        let known = resources(&site);
-        assert!(known.iter().filter(|name| *name == "alone").count() <= 1, "{known:?}");
+        let names = resource_names(&site);
+        assert!(names.iter().filter(|name| *name == "alone").count() <= 1, "{names:?}");
     });
 }

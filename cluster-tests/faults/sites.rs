@@ -1,39 +1,39 @@
 //! Builds test sites in which a fault can be injected into individual agents.
 
 use warren_testkit::{
-    Place, Relay, Site,
+    LaunchEnv, Relay, Site,
     netns::{Host, Lan},
 };
 
 /// A gateway, and agents on separate hosts of a new network.
-pub(super) fn on_hosts(count: usize) -> (Site, Vec<Host>) {
+pub(super) fn site_on_separate_hosts(count: usize) -> (Site, Vec<Host>) {
     let mut lan = Lan::new();
     let mut site = Site::builder().start();
-    let hosts: Vec<_> = (0..count).map(|_| lan.host()).collect();
+    let hosts: Vec<_> = (0..count).map(|_| lan.add_host()).collect();
     for (number, host) in (1..).zip(&hosts) {
-        site.add_agent_in(&host.place(), &format!("agent-{number}"), &[]);
+        site.add_agent_in(&host.launch_env(), &format!("agent-{number}"), &[]);
     }
     site.wait_for_members(count);
     (site, hosts)
 }
 
 /// Three agents. The first one reaches the gateway only through the relay.
-pub(super) fn one_behind_relay() -> (Site, Relay) {
+pub(super) fn site_with_one_agent_behind_relay() -> (Site, Relay) {
     let mut site = Site::builder().start();
-    let relay = Relay::start(site.listen());
+    let relay = Relay::start(site.listen_addr());
     site.add_agent_through(&relay, "agent-1", &[]);
-    (with_two_more(site), relay)
+    (add_two_agents(site), relay)
 }
 
 /// Starts three agents. The first bootstraps the group and runs in the environment that `setup` returns.
-pub(super) fn one_in<T>(make: impl FnOnce(&Site) -> (T, Place)) -> (Site, T) {
+pub(super) fn site_with_custom_first_agent<T>(setup: impl FnOnce(&Site) -> (T, LaunchEnv)) -> (Site, T) {
     let mut site = Site::builder().start();
-    let (made, place) = make(&site);
+    let (fixture, place) = setup(&site);
     site.add_agent_in(&place, "agent-1", &[]);
-    (with_two_more(site), made)
+    (add_two_agents(site), fixture)
 }
 
-fn with_two_more(mut site: Site) -> Site {
+fn add_two_agents(mut site: Site) -> Site {
     for name in ["agent-2", "agent-3"] {
         site.add_agent(name, &[]);
     }

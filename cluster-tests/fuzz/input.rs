@@ -18,7 +18,7 @@ impl<'a> Input<'a> {
     }
 
     /// A big-endian 16-bit number.
-    pub(crate) fn short(&mut self) -> usize {
+    pub(crate) fn u16_be(&mut self) -> usize {
         u16::from_be_bytes([self.byte(), self.byte()]).into()
     }
 

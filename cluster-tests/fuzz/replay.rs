@@ -7,7 +7,7 @@ use base64::{Engine, prelude::BASE64_STANDARD};
 use crate::TARGETS;
 
 /// The largest corpus file, in bytes.
-const CORPUS_BYTES_MAX: usize = 100 * 1024;
+const MAX_CORPUS_BYTES: usize = 100 * 1024;
 
 /// A rejected seed means that the target no longer gets past the parser's first checks.
 #[test]
@@ -29,7 +29,7 @@ fn saved_inputs_violate_no_property() {
     for target in TARGETS {
         let file = format!("corpus/{}.base64", target.name);
         let corpus = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(&file)).expect(&file);
-        assert!((1..=CORPUS_BYTES_MAX).contains(&corpus.len()), "{file} has {} bytes", corpus.len());
+        assert!((1..=MAX_CORPUS_BYTES).contains(&corpus.len()), "{file} has {} bytes", corpus.len());
         for (index, line) in corpus.lines().enumerate() {
             let input = BASE64_STANDARD.decode(line).expect(&file);
             if catch_unwind(|| (target.check)(&input)).is_err() {

@@ -74,7 +74,7 @@ pub(crate) async fn send_split(socket: &mut TcpStream, bytes: &[u8], write_size:
 }
 
 /// Sends `bytes` as [`send_split`] does, closes the sending side, and returns what the other end sends until it closes.
-pub(crate) async fn play(mut socket: TcpStream, bytes: &[u8], write_size: usize) -> Vec<u8> {
+pub(crate) async fn send_and_read_reply(mut socket: TcpStream, bytes: &[u8], write_size: usize) -> Vec<u8> {
     send_split(&mut socket, bytes, write_size).await;
     let mut received = Vec::new();
     // Both calls fail if the other end closed with unread input.

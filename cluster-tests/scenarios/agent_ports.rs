@@ -5,7 +5,7 @@ use std::{fs, io::Write, time::Duration};
 use warren_testkit::{Site, caller, eventually, http, target};
 
 #[test]
-fn agents_refuse_their_own_ports_as_targets() {
+fn agent_denies_own_and_peer_ports_as_targets() {
     let mut site = Site::builder().start();
     let file = site.path("agent.yaml");
     fs::write(&file, "egress: {allow: [127.0.0.0/8, localhost, '::1']}").unwrap();
@@ -23,16 +23,16 @@ fn agents_refuse_their_own_ports_as_targets() {
         format!("localhost:{other_peer}"),
     ];
     // Only the first agent serves these resources.
-    site.run(&["agents", "disable", &site.agents[1].id]).ok();
+    site.run(&["agents", "disable", &site.agents[1].id]).assert_success();
     for (index, target) in targets.iter().enumerate() {
         let name = format!("r{index}");
-        let port = site.resource_with(&name, target, &["--when-down", "accept"]);
+        let port = site.create_resource_with(&name, target, &["--when-down", "accept"]);
         eventually(&format!("{target} is denied"), Duration::from_secs(20), || {
             let _ = caller::connect(port).ok()?.write_all(b"GET /metrics HTTP/1.0\r\n\r\n");
             site.sessions(&name).iter().any(|session| session["outcome"] == "denied").then_some(())
         });
     }
-    let denied = http::sum(&http::metrics(metrics), "warren_agent_egress_denied_total", "listener");
+    let denied = http::sum_samples(&http::metrics(metrics), "warren_agent_egress_denied_total", "listener");
     assert!(denied >= targets.len() as f64, "{denied}");
-    caller::open_echo(site.resource("echo", target::echo())).unwrap();
+    caller::open_echo(site.create_resource("echo", target::echo())).unwrap();
 }

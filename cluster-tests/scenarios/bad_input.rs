@@ -10,36 +10,43 @@ use std::{
 use warren_testkit::{GROUP, Site, caller, target, warren};
 
 /// Starts `process` with an invalid config file, asserts that the error names all `keys`, and returns stderr.
-fn told_of(process: &str, file: &str, keys: &[&str]) -> String {
+fn expect_config_errors(process: &str, file: &str, keys: &[&str]) -> String {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("file.yaml");
     fs::write(&path, file).unwrap();
     let mut command = warren();
     command.arg(process).arg("--config").arg(path).arg("--data-dir").arg(dir.path().join("data"));
     let output = command.output().unwrap();
-    let told = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert_eq!(output.status.code(), Some(2), "{told}");
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert_eq!(output.status.code(), Some(2), "{stderr}");
     for key in keys {
-        assert!(told.contains(key), "{key} is named: {told}");
+        assert!(stderr.contains(key), "{key} is named: {stderr}");
     }
-    told
+    stderr
 }
 
 #[test]
-fn all_mistakes_of_a_file_are_told_at_once() {
+fn all_config_errors_are_reported_together() {
     let file = "listen: nowhere\ndrain_timeout: soon\nlimits:\n  sessions: many\ningress:\n  host: 'a b'\nmetricz: 1\n";
-    let told =
-        told_of("gateway", file, &["listen", "drain_timeout", "limits.sessions", "ingress.host", "metricz"]);
-    assert!(told.contains("5 errors"), "{told}");
+    let stderr = expect_config_errors(
+        "gateway",
+        file,
+        &["listen", "drain_timeout", "limits.sessions", "ingress.host", "metricz"],
+    );
+    assert!(stderr.contains("5 errors"), "{stderr}");
     let file = "gateways: [ftp://x]\ntunnels: 99\negress:\n  deny: [1.2.3.4/99]\ndrain_timeout: x\nnom: a\n";
-    told_of("agent", file, &["gateways[0]", "tunnels", "egress.deny[0]", "drain_timeout", "nom"]);
+    expect_config_errors(
+        "agent",
+        file,
+        &["gateways[0]", "tunnels", "egress.deny[0]", "drain_timeout", "nom"],
+    );
 }
 
 /// Environment files for containers often define variables with empty values.
 #[test]
-fn variables_without_a_value_count_as_not_given() {
+fn empty_environment_variables_are_treated_as_unset() {
     let dir = tempfile::tempdir().unwrap();
-    for (process, more) in [("gateway", ""), ("agent", "--gateway=https://gateway.example.com")] {
+    for (process, extra) in [("gateway", ""), ("agent", "--gateway=https://gateway.example.com")] {
         let help = warren().args([process, "--help"]).output().unwrap();
         let help = String::from_utf8(help.stdout).unwrap();
         let names = help.split("[env: ").skip(1).filter_map(|rest| rest.split(['=', ']']).next());
@@ -47,21 +54,22 @@ fn variables_without_a_value_count_as_not_given() {
         assert!(empty.len() > 10, "{empty:?}");
         let mut command = warren();
         command.args([process, "--dump-config", "--data-dir"]).arg(dir.path()).envs(empty);
-        let output = command.args(Some(more).filter(|more| !more.is_empty())).output().unwrap();
+        let output = command.args(Some(extra).filter(|extra| !extra.is_empty())).output().unwrap();
         assert!(output.status.success(), "{output:?}");
     }
 }
 
 #[test]
-fn noise_on_the_gateways_port_ends_nothing_but_itself() {
+fn garbage_on_gateway_port_does_not_affect_sessions() {
     let site = Site::with_agents(1);
-    let echo = site.resource("echo", target::echo());
+    let echo = site.create_resource("echo", target::echo());
     let (mut session, _) = caller::open_echo(echo).unwrap();
-    let noises: [&[u8]; 4] = [b"GET / HTTP/1.1\r\n\r\n", &[0xFF; 70_000], &[0x16, 3, 1, 0xFF, 0xFF, 1], b""];
-    for noise in noises {
-        let mut socket = TcpStream::connect(site.listen()).unwrap();
+    let payloads: [&[u8]; 4] =
+        [b"GET / HTTP/1.1\r\n\r\n", &[0xFF; 70_000], &[0x16, 3, 1, 0xFF, 0xFF, 1], b""];
+    for payload in payloads {
+        let mut socket = TcpStream::connect(site.listen_addr()).unwrap();
         socket.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
-        let _ = socket.write_all(noise);
+        let _ = socket.write_all(payload);
         let _ = socket.shutdown(std::net::Shutdown::Write);
         let mut rest = Vec::new();
         let _ = socket.read_to_end(&mut rest);
@@ -71,14 +79,14 @@ fn noise_on_the_gateways_port_ends_nothing_but_itself() {
 }
 
 #[test]
-fn the_admin_api_refuses_strangers_and_lesser_roles() {
+fn admin_api_rejects_invalid_tokens_and_insufficient_roles() {
     let site = Site::builder().start();
-    let stranger = site.run_as(&["groups", "list"], &[("WARREN_TOKEN", "wrn_made-up")]);
-    assert_eq!(stranger.code, 3, "{stranger:?}");
-    let created = site.json(&["users", "create", "vic", "--role", "viewer"]);
+    let unauthenticated = site.run_with_env(&["groups", "list"], &[("WARREN_TOKEN", "wrn_made-up")]);
+    assert_eq!(unauthenticated.code, 3, "{unauthenticated:?}");
+    let created = site.run_json(&["users", "create", "vic", "--role", "viewer"]);
     let token = created["token"].as_str().unwrap();
-    let viewer = |args: &[&str]| site.run_as(args, &[("WARREN_TOKEN", token)]);
-    viewer(&["groups", "list"]).ok();
+    let viewer = |args: &[&str]| site.run_with_env(args, &[("WARREN_TOKEN", token)]);
+    viewer(&["groups", "list"]).assert_success();
     for args in [
         &["groups", "create", "mine"][..],
         &["tokens", "create", "--group", GROUP, "--org-only"],
@@ -87,6 +95,6 @@ fn the_admin_api_refuses_strangers_and_lesser_roles() {
         let refused = viewer(args);
         assert_eq!(refused.code, 3, "{args:?}: {refused:?}");
     }
-    let unreachable = site.run_as(&["groups", "list"], &[("WARREN_API", "https://127.0.0.1:1")]);
+    let unreachable = site.run_with_env(&["groups", "list"], &[("WARREN_API", "https://127.0.0.1:1")]);
     assert_eq!(unreachable.code, 4, "{unreachable:?}");
 }

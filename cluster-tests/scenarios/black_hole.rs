@@ -5,77 +5,77 @@ use std::time::Duration;
 
 use warren_testkit::{
     Relay, Site, eventually,
-    load::{self, Answers, Interactive},
-    relay::{Connection, Way},
+    load::{self, InteractiveLoad, InteractiveTarget},
+    relay::{Direction, RelayConnection},
 };
 
 /// A silent tunnel becomes suspect after 4 s. The remainder allows for session migration and a busy machine.
-const STALL_MAX: Duration = Duration::from_secs(6);
+const MAX_STALL: Duration = Duration::from_secs(6);
 
 /// Returns the tunnel that currently carries the most data.
-fn busiest(relay: &Relay, interactive: &Interactive) -> Connection {
-    let traffic = || relay.connections().into_iter().map(|connection| (bytes(&connection), connection));
+fn busiest_tunnel(relay: &Relay, interactive: &InteractiveLoad) -> RelayConnection {
+    let traffic = || relay.connections().into_iter().map(|connection| (total_bytes(&connection), connection));
     let before: Vec<_> = traffic().collect();
-    let answered = interactive.answered();
+    let answered = interactive.response_count();
     eventually("there is traffic", Duration::from_secs(10), || {
-        (interactive.answered() > answered + 200).then_some(())
+        (interactive.response_count() > answered + 200).then_some(())
     });
-    let grown = traffic().zip(before).map(|((now, connection), (before, _))| (now - before, connection));
-    grown.max_by_key(|(grown, _)| *grown).unwrap().1
+    let growth = traffic().zip(before).map(|((now, connection), (before, _))| (now - before, connection));
+    growth.max_by_key(|(growth, _)| *growth).unwrap().1
 }
 
-fn bytes(connection: &Connection) -> u64 {
-    Way::BOTH.iter().map(|way| connection.bytes(*way)).sum()
+fn total_bytes(connection: &RelayConnection) -> u64 {
+    Direction::BOTH.iter().map(|direction| connection.bytes_forwarded(*direction)).sum()
 }
 
 /// Blackholes one of two tunnels under 20 sessions, and asserts that all continue after a bounded stall.
-fn one_tunnel_falls_silent(ways: &[Way]) {
-    let seed = load::seed(1);
-    let (site, relay) = Site::builder().behind_relay(2, "");
-    let answers = site.resource("answers", Answers::new().address);
-    let interactive = Interactive::start(answers, 20, Duration::from_millis(50), seed);
-    let hurt = busiest(&relay, &interactive);
-    hurt.black_hole(ways);
+fn assert_sessions_survive_blackholed_tunnel(directions: &[Direction]) {
+    let seed = load::seed_from_env(1);
+    let (site, relay) = Site::builder().start_behind_relay(2, "");
+    let answers = site.create_resource("answers", InteractiveTarget::new().address);
+    let interactive = InteractiveLoad::start(answers, 20, Duration::from_millis(50), seed);
+    let blackholed = busiest_tunnel(&relay, &interactive);
+    blackholed.black_hole(directions);
     eventually("the tunnel is replaced", Duration::from_secs(15), || {
         let up = relay.connections();
-        let fresh = up.iter().filter(|connection| connection.number() != hurt.number()).count();
+        let fresh = up.iter().filter(|connection| connection.number() != blackholed.number()).count();
         (fresh == 2 && site.member(&site.agents[0].id)["tunnels"] == 2).then_some(())
     });
-    let before = interactive.answered();
+    let before = interactive.response_count();
     eventually("sessions make progress", Duration::from_secs(10), || {
-        (interactive.answered() > before + 200).then_some(())
+        (interactive.response_count() > before + 200).then_some(())
     });
     let summary = interactive.finish();
     assert!(summary.failures.is_empty(), "SEED={seed}: {:?}", summary.failures);
     let stall = summary.longest_stall();
     assert!(stall > Duration::from_secs(1), "the blackhole caused no stall: {stall:?}");
-    assert!(stall < STALL_MAX, "SEED={seed}: {stall:?}");
+    assert!(stall < MAX_STALL, "SEED={seed}: {stall:?}");
     assert!(site.sessions("answers").iter().all(|session| session["outcome"] != "tunnel_lost"));
 }
 
 #[test]
-fn sessions_leave_a_tunnel_that_is_silent_both_ways() {
-    one_tunnel_falls_silent(&Way::BOTH);
+fn sessions_migrate_from_tunnel_blackholed_in_both_directions() {
+    assert_sessions_survive_blackholed_tunnel(&Direction::BOTH);
 }
 
 #[test]
-fn sessions_leave_a_tunnel_that_is_silent_towards_the_gateway() {
-    one_tunnel_falls_silent(&[Way::ToGateway]);
+fn sessions_migrate_from_tunnel_blackholed_toward_gateway() {
+    assert_sessions_survive_blackholed_tunnel(&[Direction::ToGateway]);
 }
 
 #[test]
-fn sessions_leave_a_tunnel_that_is_silent_towards_the_agent() {
-    one_tunnel_falls_silent(&[Way::ToAgent]);
+fn sessions_migrate_from_tunnel_blackholed_toward_agent() {
+    assert_sessions_survive_blackholed_tunnel(&[Direction::ToAgent]);
 }
 
 #[test]
-fn a_short_silence_of_all_tunnels_ends_no_session() {
-    let seed = load::seed(2);
-    let (site, relay) = Site::builder().behind_relay(2, "");
-    let answers = site.resource("answers", Answers::new().address);
-    let interactive = Interactive::start(answers, 20, Duration::from_millis(50), seed);
+fn sessions_survive_brief_blackhole_of_all_tunnels() {
+    let seed = load::seed_from_env(2);
+    let (site, relay) = Site::builder().start_behind_relay(2, "");
+    let answers = site.create_resource("answers", InteractiveTarget::new().address);
+    let interactive = InteractiveLoad::start(answers, 20, Duration::from_millis(50), seed);
     let id = site.agents[0].id.clone();
-    relay.black_hole(&Way::BOTH);
+    relay.black_hole(&Direction::BOTH);
     eventually("the gateway notices", Duration::from_secs(8), || {
         (site.member_status(&id) == "no_response").then_some(())
     });
@@ -83,9 +83,9 @@ fn a_short_silence_of_all_tunnels_ends_no_session() {
     eventually("the agent is active again", Duration::from_secs(10), || {
         (site.member_status(&id) == "active").then_some(())
     });
-    let answered = interactive.answered();
+    let answered = interactive.response_count();
     eventually("sessions make progress", Duration::from_secs(10), || {
-        (interactive.answered() > answered + 200).then_some(())
+        (interactive.response_count() > answered + 200).then_some(())
     });
     let summary = interactive.finish();
     assert!(summary.failures.is_empty(), "SEED={seed}: {:?}", summary.failures);

@@ -6,11 +6,12 @@ use warren_cluster_tests::chaos::{self, Options};
 use warren_testkit::load;
 
 #[test]
-fn a_short_mix_of_faults_breaks_no_invariant() {
+#[ignore = "needs root"]
+fn short_chaos_run_violates_no_invariant() {
     let options = Options {
-        per_minute: 40.0,
-        hold_max: Duration::from_secs(2),
-        ..Options::new(load::seed(230), Duration::from_secs(15))
+        faults_per_minute: 40.0,
+        max_fault_duration: Duration::from_secs(2),
+        ..Options::new(load::seed_from_env(230), Duration::from_secs(15))
     };
     let report = chaos::run(&options, |line| println!("{line}"));
     println!("{report}");

@@ -2,15 +2,15 @@
 
 use std::{fs, os::unix::fs::PermissionsExt, time::Duration};
 
-use warren_testkit::{Answer, GROUP, Site, caller, eventually, target, warren, warren_binary};
+use warren_testkit::{CliOutput, GROUP, Site, caller, eventually, target, warren, warren_binary};
 
-const SOON: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[test]
-fn status_and_resources_have_the_promised_fields() {
+fn status_and_resource_output_have_documented_fields() {
     let site = Site::with_agents(1);
     let target = target::echo().to_string();
-    let created = site.json(&[
+    let created = site.run_json(&[
         "resources",
         "create",
         "echo",
@@ -40,44 +40,44 @@ fn status_and_resources_have_the_promised_fields() {
 }
 
 #[test]
-fn a_stale_edit_is_refused_and_nothing_is_lost() {
+fn stale_config_edit_is_rejected_and_history_supports_rollback() {
     let site = Site::with_agents(1);
-    site.resource("echo", target::echo());
+    site.create_resource("echo", target::echo());
     let file = site.path("config.yaml");
     fs::write(&file, "resources: {}\n").unwrap();
     let file = file.to_str().unwrap();
     let stale = site.run(&["config", "set", "--group", GROUP, "--file", file, "--expect-revision", "0"]);
     assert_eq!(stale.code, 3, "{stale:?}");
     assert!(stale.stderr.contains("expected revision 0, but the current revision is 1"), "{stale:?}");
-    assert_eq!(site.json(&["config", "get", "--group", GROUP])["revision"], 1);
+    assert_eq!(site.run_json(&["config", "get", "--group", GROUP])["revision"], 1);
 
-    site.run(&["config", "set", "--group", GROUP, "--file", file, "--expect-revision", "1"]).ok();
-    let history = site.json(&["config", "history", "--group", GROUP]);
+    site.run(&["config", "set", "--group", GROUP, "--file", file, "--expect-revision", "1"]).assert_success();
+    let history = site.run_json(&["config", "history", "--group", GROUP]);
     let history = history.as_array().unwrap();
     assert_eq!(history.len(), 2, "{history:?}");
     assert!(history[0]["diff"].to_string().contains("- resource echo"), "newest first: {history:?}");
-    let diff = site.run(&["config", "diff", "--group", GROUP, "1..2"]).ok();
+    let diff = site.run(&["config", "diff", "--group", GROUP, "1..2"]).assert_success();
     assert!(diff.stdout.contains("- resource echo"), "{diff:?}");
-    site.run(&["config", "rollback", "--group", GROUP, "1"]).ok();
-    assert_eq!(site.json(&["config", "get", "--group", GROUP])["revision"], 3);
+    site.run(&["config", "rollback", "--group", GROUP, "1"]).assert_success();
+    assert_eq!(site.run_json(&["config", "get", "--group", GROUP])["revision"], 3);
     for revision in ["1", "3"] {
-        let again = site.run_text(&["config", "rollback", "--group", GROUP, revision]).ok();
+        let again = site.run_text(&["config", "rollback", "--group", GROUP, revision]).assert_success();
         assert!(format!("{}{}", again.stdout, again.stderr).contains("No changes made"), "{again:?}");
     }
-    let first = site.run(&["config", "diff", "--group", GROUP, "0..1"]).ok();
+    let first = site.run(&["config", "diff", "--group", GROUP, "0..1"]).assert_success();
     assert!(first.stdout.contains("+ resource echo"), "{first:?}");
 
     fs::write(site.path("bad.yaml"), "resources:\n  X: {target: 1}\n  y: {policy: best}\n").unwrap();
     let bad = site.path("bad.yaml");
     let wrong = site.run(&["config", "set", "--group", GROUP, "--file", bad.to_str().unwrap()]);
     assert_eq!(wrong.code, 2, "{wrong:?}");
-    for mistake in ["resources.X", "resources.y.target", "resources.y.policy"] {
-        assert!(wrong.stderr.contains(mistake), "{mistake}: {wrong:?}");
+    for key in ["resources.X", "resources.y.target", "resources.y.policy"] {
+        assert!(wrong.stderr.contains(key), "{key}: {wrong:?}");
     }
 }
 
 #[test]
-fn unknown_things_are_named() {
+fn not_found_errors_name_the_missing_object() {
     let site = Site::with_agents(1);
     for (args, word) in [
         (&["groups", "status", "nowhere"][..], "nowhere"),
@@ -95,7 +95,7 @@ fn unknown_things_are_named() {
 }
 
 /// A bash script that prints the tab completions for the command line in `LINE_TYPED`.
-const TAB: &str = r#"
+const COMPLETION_SCRIPT: &str = r#"
 PATH=${WARREN%/*}:$PATH
 source <(warren completion bash)
 COMP_WORDS=($LINE_TYPED "") COMP_TYPE=9
@@ -105,18 +105,18 @@ printf '%s\n' "${COMPREPLY[@]}"
 "#;
 
 #[test]
-fn a_shell_completes_the_names_that_the_gateway_knows() {
+fn bash_completes_names_from_gateway() {
     let mut site = Site::with_agents(1);
-    site.resource("db", target::echo());
-    let typed = |site: &Site, line: &str| {
+    site.create_resource("db", target::echo());
+    let complete = |site: &Site, line: &str| {
         let mut bash = std::process::Command::new("bash");
-        bash.args(["-c", TAB]).env("WARREN", warren_binary()).env("LINE_TYPED", line);
+        bash.args(["-c", COMPLETION_SCRIPT]).env("WARREN", warren_binary()).env("LINE_TYPED", line);
         bash.env("WARREN_API", site.url())
-            .env("WARREN_CA", site.ca())
+            .env("WARREN_CA", site.ca_path())
             .env("WARREN_TOKEN", site.admin_token());
-        let done = bash.output().expect("bash is installed");
-        assert!(done.stderr.is_empty(), "{done:?}");
-        String::from_utf8_lossy(&done.stdout).lines().map(str::to_owned).collect::<Vec<_>>()
+        let output = bash.output().expect("bash is installed");
+        assert!(output.stderr.is_empty(), "{output:?}");
+        String::from_utf8_lossy(&output.stdout).lines().map(str::to_owned).collect::<Vec<_>>()
     };
     let agent = site.agents[0].name.clone();
     for (line, name) in [
@@ -125,21 +125,21 @@ fn a_shell_completes_the_names_that_the_gateway_knows() {
         ("warren resources show --group site", "db"),
         ("warren callers create etl --allow", "site/db"),
     ] {
-        let offered = typed(&site, line);
-        assert_eq!(offered.first().map(String::as_str), Some(name), "{line}: {offered:?}");
+        let completions = complete(&site, line);
+        assert_eq!(completions.first().map(String::as_str), Some(name), "{line}: {completions:?}");
     }
     site.kill_gateway();
-    let offered = typed(&site, "warren groups status");
-    assert!(offered.iter().all(|word| word.starts_with('-')), "{offered:?}");
+    let completions = complete(&site, "warren groups status");
+    assert!(completions.iter().all(|word| word.starts_with('-')), "{completions:?}");
 }
 
 /// Runs the CLI without connection settings in its environment, so that only saved contexts apply.
-fn run_with_contexts(site: &Site, args: &[&str], stdin: &str) -> Answer {
+fn run_with_contexts(site: &Site, args: &[&str], stdin: &str) -> CliOutput {
     let input = site.path("stdin");
     fs::write(&input, stdin).unwrap();
     let mut command = warren();
     command.env("XDG_CONFIG_HOME", site.path("xdg")).args(args).args(["--output", "json"]);
-    Answer::from(command.stdin(fs::File::open(input).unwrap()).output().unwrap())
+    CliOutput::from(command.stdin(fs::File::open(input).unwrap()).output().unwrap())
 }
 
 #[test]
@@ -147,7 +147,7 @@ fn login_saves_a_verified_token_and_logout_removes_it() {
     let site = Site::builder().start();
     let run = |args: &[&str]| run_with_contexts(&site, args, "");
     let file = site.path("xdg/warren/config.yaml");
-    let (url, ca) = (site.url(), site.ca());
+    let (url, ca) = (site.url(), site.ca_path());
     for (args, stdin, code, message) in [
         (&["login"][..], "", 2, "missing gateway URL"),
         (&["login", &url, "--ca", &ca], "", 2, "no token provided"),
@@ -158,12 +158,13 @@ fn login_saves_a_verified_token_and_logout_removes_it() {
         assert!(!file.exists(), "a failed login saves nothing");
     }
 
-    let user = site.json(&["users", "create", "ann", "--group", GROUP, "--expires", "1h"]);
+    let user = site.run_json(&["users", "create", "ann", "--group", GROUP, "--expires", "1h"]);
     let token = user["token"].as_str().unwrap();
-    let login = run_with_contexts(&site, &["login", &url, "--ca", &ca], &format!("{token}\n")).ok();
+    let login =
+        run_with_contexts(&site, &["login", &url, "--ca", &ca], &format!("{token}\n")).assert_success();
     assert!(!login.stdout.contains(token) && !login.stderr.contains(token), "{login:?}");
     assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
-    let me = run(&["whoami"]).ok().try_json().unwrap();
+    let me = run(&["whoami"]).assert_success().try_json().unwrap();
     assert_eq!(
         [&me["user"], &me["role"], &me["group"], &me["gateway"]["url"]],
         ["ann", "viewer", GROUP, &url]
@@ -171,16 +172,16 @@ fn login_saves_a_verified_token_and_logout_removes_it() {
     assert!(me["token_expires"].is_string() && me["token_expires"] == user["expires"], "{me}");
 
     // During an overlap, the previous token reports its own expiry.
-    let renewed = site.json(&["users", "renew", user["id"].as_str().unwrap(), "--overlap", "10m"]);
-    let me = run(&["whoami"]).ok().try_json().unwrap();
+    let renewed = site.run_json(&["users", "renew", user["id"].as_str().unwrap(), "--overlap", "10m"]);
+    let me = run(&["whoami"]).assert_success().try_json().unwrap();
     assert_eq!(me["token_expires"], renewed["previous_token_expires"]);
 
-    assert_eq!(run(&["logout"]).ok().try_json().unwrap()["token_removed"], true);
+    assert_eq!(run(&["logout"]).assert_success().try_json().unwrap()["token_removed"], true);
     assert!(!fs::read_to_string(&file).unwrap().contains(token));
     assert_eq!(run(&["whoami"]).code, 2);
-    assert_eq!(run(&["logout"]).ok().try_json().unwrap()["token_removed"], false);
+    assert_eq!(run(&["logout"]).assert_success().try_json().unwrap()["token_removed"], false);
     // The context still has the URL and the CA certificate.
-    let admin = run(&["login", "--token", &site.admin_token()]).ok().try_json().unwrap();
+    let admin = run(&["login", "--token", &site.admin_token()]).assert_success().try_json().unwrap();
     assert!(
         admin["role"] == "admin" && admin["group"].is_null() && admin["token_expires"].is_null(),
         "{admin}"
@@ -190,26 +191,26 @@ fn login_saves_a_verified_token_and_logout_removes_it() {
 #[test]
 fn version_works_with_and_without_a_gateway() {
     let mut site = Site::builder().start();
-    let unconfigured = run_with_contexts(&site, &["version"], "").ok().try_json().unwrap();
+    let unconfigured = run_with_contexts(&site, &["version"], "").assert_success().try_json().unwrap();
     assert!(
         unconfigured["client"]["version"].is_string() && unconfigured["gateway"].is_null(),
         "{unconfigured}"
     );
     // The command gives up on a slow gateway.
-    eventually("the gateway reports its version", SOON, || {
-        (site.json(&["version"])["gateway"]["version"] == unconfigured["client"]["version"]).then_some(())
+    eventually("the gateway reports its version", TIMEOUT, || {
+        (site.run_json(&["version"])["gateway"]["version"] == unconfigured["client"]["version"]).then_some(())
     });
     site.kill_gateway();
-    let offline = site.json(&["version"]);
+    let offline = site.run_json(&["version"]);
     assert!(offline["gateway"]["version"].is_null() && offline["gateway"]["error"].is_string(), "{offline}");
 }
 
 #[test]
 fn status_and_top_show_groups_with_their_customer() {
     let mut site = Site::with_agents(1);
-    site.json(&["customers", "create", "acme"]);
-    site.json(&["groups", "create", "plant", "--customer", "acme"]);
-    let token = site.json(&["tokens", "create", "--group", "acme/plant"]);
+    site.run_json(&["customers", "create", "acme"]);
+    site.run_json(&["groups", "create", "plant", "--customer", "acme"]);
+    let token = site.run_json(&["tokens", "create", "--group", "acme/plant"]);
     let agent = site.start_agent("plant-1", token["token"].as_str().unwrap(), &[]);
     site.agents.push(agent);
     let target = target::echo().to_string();
@@ -224,27 +225,27 @@ fn status_and_top_show_groups_with_their_customer() {
         "--listen",
         "127.0.0.1:0",
     ];
-    eventually("the resource is created", SOON, || site.run(&create).was_made().then_some(()));
-    let resource = site.json(&["resources", "show", "echo", "--group", "acme/plant"]);
+    eventually("the resource is created", TIMEOUT, || site.run(&create).resource_exists().then_some(()));
+    let resource = site.run_json(&["resources", "show", "echo", "--group", "acme/plant"]);
     let address = resource["listen"].as_str().unwrap().parse().unwrap();
-    let _session = eventually("a session opens", SOON, || caller::open_echo(address).ok());
+    let _session = eventually("a session opens", TIMEOUT, || caller::open_echo(address).ok());
 
-    let top = site.json(&["top", "--once"]);
+    let top = site.run_json(&["top", "--once"]);
     for (table, name) in
         [("groups", "acme/plant"), ("agents", "acme/plant/plant-1"), ("resources", "acme/plant/echo")]
     {
         let row = top[table].as_array().unwrap().iter().find(|row| row["name"] == name);
         assert_eq!(row.map(|row| &row["open_sessions"]), Some(&1.into()), "{top}");
     }
-    assert_eq!(site.json(&["sessions", "list"])[0]["group"], "acme/plant");
+    assert_eq!(site.run_json(&["sessions", "list"])[0]["group"], "acme/plant");
 
-    let status = site.json(&["status"]);
+    let status = site.run_json(&["status"]);
     assert!(status["total_groups"] == 2 && status["gateway"]["version"].is_string(), "{status}");
-    let plant = |site: &Site| site.json(&["status", "acme/plant"])["groups"][0].clone();
+    let plant = |site: &Site| site.run_json(&["status", "acme/plant"])["groups"][0].clone();
     let online = plant(&site);
     assert!(online["group"] == "acme/plant" && online["agents_online"] == 1, "{online}");
     site.agents[1].process.kill();
-    eventually("the agent is reported as offline", SOON, || {
+    eventually("the agent is reported as offline", TIMEOUT, || {
         let plant = plant(&site);
         (plant["agents_online"] == 0 && plant["problems"].to_string().contains("Agent plant-1 is offline"))
             .then_some(())
@@ -254,16 +255,16 @@ fn status_and_top_show_groups_with_their_customer() {
 #[test]
 fn drain_waits_until_the_agent_has_no_sessions() {
     let site = Site::with_agents(1);
-    let (session, _) = caller::open_echo(site.resource("echo", target::echo())).unwrap();
+    let (session, _) = caller::open_echo(site.create_resource("echo", target::echo())).unwrap();
     let drain =
         |timeout| site.run(&["agents", "drain", "agent-1", "--force", "--wait", "--timeout", timeout]);
-    eventually("the wait times out with a session open", SOON, || {
+    eventually("the wait times out with a session open", TIMEOUT, || {
         let busy = drain("2s");
         assert!(busy.code == 1 && busy.stderr.contains("timed out waiting"), "{busy:?}");
         busy.stderr.contains("1 open session").then_some(())
     });
     drop(session);
-    assert_eq!(drain("1m").ok().try_json().unwrap()["drained"], true);
+    assert_eq!(drain("1m").assert_success().try_json().unwrap()["drained"], true);
     assert_eq!(
         site.run(&["agents", "drain", "agent-1", "--timeout", "1s"]).code,
         2,

@@ -11,21 +11,21 @@ use std::{
 use serde_json::{Value, json};
 use warren_testkit::{
     Site, eventually,
-    tools::{Need, require},
+    requirements::{Requirement, require},
 };
 
-const SOON: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
-pub(super) struct World {
+pub(super) struct CommandFixture {
     pub(super) site: Site,
-    at: SocketAddr,
+    address: SocketAddr,
     token: String,
 }
 
-impl World {
+impl CommandFixture {
     /// Starts one agent for each config file in `files`.
     pub(super) fn new(files: &[&str]) -> Self {
-        require(&[Need::Program("curl")]);
+        require(&[Requirement::Program("curl")]);
         let mut site = Site::builder().start();
         for (number, text) in files.iter().enumerate() {
             let file = site.path(&format!("agent-{number}.yaml"));
@@ -34,34 +34,34 @@ impl World {
         }
         site.wait_for_members(files.len());
         let create = ["resources", "create", "tools", "--group", "site", "--commands", "tools"];
-        let made = site.json(&[&create[..], &["--listen", "127.0.0.1:0"]].concat());
-        let at = made["listen"].as_str().unwrap().parse().unwrap();
-        let made = site.json(&["callers", "create", "etl", "--allow", "site/tools"]);
-        let token = made["token"].as_str().unwrap().to_owned();
-        Self { site, at, token }
+        let created = site.run_json(&[&create[..], &["--listen", "127.0.0.1:0"]].concat());
+        let address = created["listen"].as_str().unwrap().parse().unwrap();
+        let created = site.run_json(&["callers", "create", "etl", "--allow", "site/tools"]);
+        let token = created["token"].as_str().unwrap().to_owned();
+        Self { site, address, token }
     }
 
     /// Returns a curl command that sends a POST request to `path` with the caller's token.
     pub(super) fn curl(&self, path: &str) -> Command {
-        let (ca, bearer) = (self.site.ca(), format!("Authorization: Bearer {}", self.token));
+        let (ca, bearer) = (self.site.ca_path(), format!("Authorization: Bearer {}", self.token));
         let mut curl = Command::new("curl");
         curl.args(["-sS", "--max-time", "20", "--noproxy", "*", "--request", "POST", "--cacert", &ca]);
-        curl.args(["-H", &bearer, &format!("https://{}/{path}", self.at)]);
+        curl.args(["-H", &bearer, &format!("https://{}/{path}", self.address)]);
         curl
     }
 
     /// Sends a POST request and returns the status code and the JSON body.
     pub(super) fn post(&self, path: &str, body: &Value) -> (u16, Value) {
-        let done = self.curl(path).args(["-d", &body.to_string(), "-w", "%{http_code}"]).output().unwrap();
-        let text = String::from_utf8_lossy(&done.stdout).into_owned();
-        let (answer, status) = text.split_at_checked(text.len().saturating_sub(3)).unwrap();
-        (status.parse().unwrap(), serde_json::from_str(answer).unwrap_or(Value::Null))
+        let output = self.curl(path).args(["-d", &body.to_string(), "-w", "%{http_code}"]).output().unwrap();
+        let text = String::from_utf8_lossy(&output.stdout).into_owned();
+        let (response, status) = text.split_at_checked(text.len().saturating_sub(3)).unwrap();
+        (status.parse().unwrap(), serde_json::from_str(response).unwrap_or(Value::Null))
     }
 }
 
 #[test]
 #[ignore = "needs curl"]
-fn a_caller_runs_what_the_agents_file_offers_and_nothing_else() {
+fn caller_can_run_only_commands_in_agent_config() {
     let file = r#"
 commands:
   tools:
@@ -71,10 +71,10 @@ commands:
     hangs: {run: [/bin/sh, -c, "sleep 61 & echo $! ; wait"], timeout: 1s, max_concurrency: 1}
   other:
     hidden: {run: [/bin/true]}"#;
-    let world = World::new(&[file]);
-    let (status, answer) = world.post("greet", &json!({ "whom": "$(id) world" }));
+    let fixture = CommandFixture::new(&[file]);
+    let (status, response) = fixture.post("greet", &json!({ "whom": "$(id) world" }));
     assert_eq!(
-        (status, &answer["stdout"], &answer["exit_code"]),
+        (status, &response["stdout"], &response["exit_code"]),
         (200, &"to=$(id) world\n".into(), &0.into())
     );
     for (path, body, expected) in [
@@ -83,44 +83,44 @@ commands:
         ("hidden", json!({}), 404),
         ("../bin/sh", json!({}), 404),
     ] {
-        assert_eq!(world.post(path, &body).0, expected, "{path} {body}");
+        assert_eq!(fixture.post(path, &body).0, expected, "{path} {body}");
     }
 
-    assert_eq!(world.post("pair", &json!({ "b": "x" })).1["stdout"], "1= 2=x");
+    assert_eq!(fixture.post("pair", &json!({ "b": "x" })).1["stdout"], "1= 2=x");
 
     // A command completes even if it leaves a background process running.
-    let begun = Instant::now();
-    let (status, answer) = world.post("leaves", &Value::Null);
+    let started = Instant::now();
+    let (status, response) = fixture.post("leaves", &Value::Null);
     assert!(
-        status == 200 && begun.elapsed() < Duration::from_secs(5),
-        "{answer} after {:?}",
-        begun.elapsed()
+        status == 200 && started.elapsed() < Duration::from_secs(5),
+        "{response} after {:?}",
+        started.elapsed()
     );
-    let left: i32 = answer["stdout"].as_str().unwrap().trim().parse().unwrap();
-    assert!(is_alive(left));
+    let child_pid: i32 = response["stdout"].as_str().unwrap().trim().parse().unwrap();
+    assert!(is_alive(child_pid));
     rustix::process::kill_process(
-        rustix::process::Pid::from_raw(left).unwrap(),
+        rustix::process::Pid::from_raw(child_pid).unwrap(),
         rustix::process::Signal::KILL,
     )
     .unwrap();
 
     // A command that times out is killed along with its children.
-    let (status, answer) = world.post("hangs", &Value::Null);
-    let left: i32 = answer["stdout"].as_str().unwrap().trim().parse().unwrap();
+    let (status, response) = fixture.post("hangs", &Value::Null);
+    let child_pid: i32 = response["stdout"].as_str().unwrap().trim().parse().unwrap();
     assert_eq!(status, 504);
-    eventually("the child process exits", SOON, || (!is_alive(left)).then_some(()));
+    eventually("the child process exits", TIMEOUT, || (!is_alive(child_pid)).then_some(()));
 
     let call = json!({ "jsonrpc": "2.0", "id": 1, "method": "tools/call", "params": { "name": "greet", "arguments": { "whom": "you" } } });
-    let (status, answer) = world.post("mcp", &call);
-    assert_eq!((status, &answer["result"]["content"][0]["text"]), (200, &"to=you\n".into()));
+    let (status, response) = fixture.post("mcp", &call);
+    assert_eq!((status, &response["result"]["content"][0]["text"]), (200, &"to=you\n".into()));
     let token = "wrn_unknown".to_owned();
-    assert_eq!(World { token, ..world }.post("greet", &json!({ "whom": "x" })).0, 401);
+    assert_eq!(CommandFixture { token, ..fixture }.post("greet", &json!({ "whom": "x" })).0, 401);
 }
 
 /// A persistent command starts once and keeps its state between calls.
 #[test]
 #[ignore = "needs Python and curl"]
-fn a_program_that_stays_answers_one_call_after_the_other() {
+fn persistent_command_handles_concurrent_calls_and_restarts() {
     // Responses may be out of order: this script answers a `wait` call after the call that follows it.
     let program = r#"import sys, json, os
 print("here I am", file=sys.stderr)
@@ -136,7 +136,7 @@ for line in sys.stdin:
         print(json.dumps({"id": call["id"], "result": [os.getpid(), call["caller"], call["parameters"]["what"]]}), flush=True)
     kept = []
 "#;
-    require(&[Need::Program("python3")]);
+    require(&[Requirement::Program("python3")]);
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("program.py");
     fs::write(&path, program).unwrap();
@@ -144,36 +144,36 @@ for line in sys.stdin:
         "commands: {{tools: {{ask: {{run: [/usr/bin/python3, '{}'], persistent: true, timeout: 5s, parameters: {{what: '[a-z]+'}}}}}}}}",
         path.display()
     );
-    let world = World::new(&[&file]);
-    let ask = |what: &str| world.post("ask", &json!({ "what": what }));
-    let (status, first) = ask("one");
+    let fixture = CommandFixture::new(&[&file]);
+    let invoke = |what: &str| fixture.post("ask", &json!({ "what": what }));
+    let (status, first) = invoke("one");
     assert_eq!(
         (status, &first["result"][1], &first["result"][2]),
         (200, &"etl".into(), &"one".into()),
         "{first}"
     );
     std::thread::scope(|scope| {
-        let waits = scope.spawn(|| ask("wait"));
-        let answers = eventually("both are answered", SOON, || {
-            let two = ask("two").1;
-            waits.is_finished().then_some(two)
+        let pending = scope.spawn(|| invoke("wait"));
+        let answers = eventually("both are answered", TIMEOUT, || {
+            let two = invoke("two").1;
+            pending.is_finished().then_some(two)
         });
         assert_eq!(answers.0["result"][2], "two");
         assert_eq!(
-            waits.join().unwrap().1["result"],
+            pending.join().unwrap().1["result"],
             json!([first["result"][0], "etl", "wait"]),
             "one process"
         );
     });
-    assert_eq!(ask("fail"), (500, json!({ "error": "no such thing" })));
-    assert_eq!(ask("../x").0, 400);
-    assert_eq!(ask("die").0, 502);
-    let (next, _) = eventually("the command restarts", SOON, || {
-        Some(ask("three").1).filter(|next| next["result"].is_array())
+    assert_eq!(invoke("fail"), (500, json!({ "error": "no such thing" })));
+    assert_eq!(invoke("../x").0, 400);
+    assert_eq!(invoke("die").0, 502);
+    let (next, _) = eventually("the command restarts", TIMEOUT, || {
+        Some(invoke("three").1).filter(|next| next["result"].is_array())
     });
     assert_ne!(next["result"][0], first["result"][0]);
     let call = json!({ "jsonrpc": "2.0", "id": 1, "method": "tools/call", "params": { "name": "ask", "arguments": { "what": "four" } } });
-    let text = world.post("mcp", &call).1["result"]["content"][0]["text"].to_string();
+    let text = fixture.post("mcp", &call).1["result"]["content"][0]["text"].to_string();
     assert!(text.contains("four"), "{text}");
 }
 
@@ -185,28 +185,28 @@ pub(super) fn is_alive(process: i32) -> bool {
 
 #[test]
 #[ignore = "needs curl"]
-fn a_member_without_the_program_leaves_it_to_the_others() {
+fn commands_are_routed_to_agent_that_has_the_executable() {
     let good = "commands: {tools: {where: {run: [/bin/echo, here]}}}";
     let missing = "commands: {tools: {where: {run: [/no/such/program]}}}";
-    let world = World::new(&["", good, missing]);
+    let fixture = CommandFixture::new(&["", good, missing]);
     for _ in 0..6 {
-        assert_eq!(world.post("where", &Value::Null).1["stdout"], "here\n");
+        assert_eq!(fixture.post("where", &Value::Null).1["stdout"], "here\n");
     }
-    let (troubles, _) = eventually("the unhealthy agents report a reason", SOON, || {
-        let troubles = world.site.json(&["resources", "show", "tools"])["problems"].clone();
-        (troubles.as_array().unwrap().len() == 2).then(|| troubles.to_string())
+    let (problems, _) = eventually("the unhealthy agents report a reason", TIMEOUT, || {
+        let problems = fixture.site.run_json(&["resources", "show", "tools"])["problems"].clone();
+        (problems.as_array().unwrap().len() == 2).then(|| problems.to_string())
     });
     assert!(
-        troubles.contains("is not defined in this agent's config file")
-            && troubles.contains("does not exist or is not executable"),
-        "{troubles}"
+        problems.contains("is not defined in this agent's config file")
+            && problems.contains("does not exist or is not executable"),
+        "{problems}"
     );
 }
 
 #[test]
 #[ignore = "needs curl"]
-fn a_folder_is_read_and_written_and_nothing_beside_it() {
-    require(&[Need::Program("curl")]);
+fn webdav_reads_and_writes_only_inside_folder() {
+    require(&[Requirement::Program("curl")]);
     let mut site = Site::builder().start();
     let folder = site.path("drop");
     fs::create_dir(&folder).unwrap();
@@ -221,10 +221,12 @@ fn a_folder_is_read_and_written_and_nothing_beside_it() {
     fs::write(&file, text).unwrap();
     site.add_agent("agent-1", &["--config", file.to_str().unwrap()]);
     site.wait_for_members(1);
-    let token =
-        site.json(&["callers", "create", "etl", "--allow", "site/*"])["token"].as_str().unwrap().to_owned();
-    let offer = |name: &str| {
-        let made = site.json(&[
+    let token = site.run_json(&["callers", "create", "etl", "--allow", "site/*"])["token"]
+        .as_str()
+        .unwrap()
+        .to_owned();
+    let create_resource = |name: &str| {
+        let created = site.run_json(&[
             "resources",
             "create",
             name,
@@ -235,12 +237,12 @@ fn a_folder_is_read_and_written_and_nothing_beside_it() {
             "--listen",
             "127.0.0.1:0",
         ]);
-        format!("https://{}", made["listen"].as_str().unwrap())
+        format!("https://{}", created["listen"].as_str().unwrap())
     };
-    let (drop, shown) = (offer("drop"), offer("shown"));
+    let (drop, read_only) = (create_resource("drop"), create_resource("shown"));
     let curl = |args: &[&str]| {
-        let (ca, login) = (site.ca(), format!("etl:{token}"));
-        let usual = [
+        let (ca, login) = (site.ca_path(), format!("etl:{token}"));
+        let common_args = [
             "-sS",
             "--max-time",
             "20",
@@ -254,17 +256,17 @@ fn a_folder_is_read_and_written_and_nothing_beside_it() {
             "-w",
             " %{http_code}",
         ];
-        let done = Command::new("curl").args(usual).args(args).output().unwrap();
-        String::from_utf8_lossy(&done.stdout).into_owned()
+        let output = Command::new("curl").args(common_args).args(args).output().unwrap();
+        String::from_utf8_lossy(&output.stdout).into_owned()
     };
     let new = site.path("new.txt").display().to_string();
     fs::write(&new, "new").unwrap();
     assert_eq!(curl(&["-T", &new, &format!("{drop}/new.txt")]), " 201");
-    assert_eq!(curl(&[&format!("{shown}/new.txt")]), "new 200");
-    assert_eq!(curl(&["-T", &new, &format!("{shown}/old.txt")]), " 405");
-    for beside in ["link", "../secret", "%2e%2e/secret", "x/../../secret"] {
-        let got = curl(&[&format!("{drop}/{beside}")]);
-        assert!(!got.contains("hunter2") && !got.ends_with("200"), "{beside}: {got}");
+    assert_eq!(curl(&[&format!("{read_only}/new.txt")]), "new 200");
+    assert_eq!(curl(&["-T", &new, &format!("{read_only}/old.txt")]), " 405");
+    for outside in ["link", "../secret", "%2e%2e/secret", "x/../../secret"] {
+        let response = curl(&[&format!("{drop}/{outside}")]);
+        assert!(!response.contains("hunter2") && !response.ends_with("200"), "{outside}: {response}");
     }
     let pipe = folder.join("pipe");
     assert!(Command::new("mkfifo").arg(&pipe).status().unwrap().success());
@@ -272,12 +274,12 @@ fn a_folder_is_read_and_written_and_nothing_beside_it() {
     fs::remove_file(&pipe).unwrap();
 
     // macOS sends file names in Unicode NFD, while most other systems use NFC.
-    let spelled = ["%C3%9Cbersicht.txt", "U%CC%88bersicht.txt"];
-    for (name, code) in [(spelled[0], 201), (spelled[1], 204), (spelled[0], 204)] {
+    let spellings = ["%C3%9Cbersicht.txt", "U%CC%88bersicht.txt"];
+    for (name, code) in [(spellings[0], 201), (spellings[1], 204), (spellings[0], 204)] {
         assert_eq!(curl(&["-T", &new, &format!("{drop}/{name}")]), format!(" {code}"));
     }
-    spelled.iter().for_each(|name| assert_eq!(curl(&[&format!("{shown}/{name}")]), "new 200"));
-    assert_eq!(curl(&["-X", "DELETE", &format!("{drop}/{}", spelled[1])]), " 204");
+    spellings.iter().for_each(|name| assert_eq!(curl(&[&format!("{read_only}/{name}")]), "new 200"));
+    assert_eq!(curl(&["-X", "DELETE", &format!("{drop}/{}", spellings[1])]), " 204");
 
     // Custom WebDAV properties survive a move and an overwrite.
     let set = "<D:propertyupdate xmlns:D='DAV:' xmlns:m='urn:m'><D:set><D:prop><m:mark>red</m:mark></D:prop></D:set></D:propertyupdate>";
@@ -285,9 +287,10 @@ fn a_folder_is_read_and_written_and_nothing_beside_it() {
     let to = format!("Destination: {drop}/moved.txt");
     assert_eq!(curl(&["-X", "MOVE", "-H", &to, &format!("{drop}/new.txt")]), " 201");
     assert_eq!(curl(&["-T", &new, &format!("{drop}/moved.txt")]), " 204");
-    let ask = "<D:propfind xmlns:D='DAV:' xmlns:m='urn:m'><D:prop><m:mark/></D:prop></D:propfind>";
-    let told = curl(&["-X", "PROPFIND", "-H", "Depth: 0", "-d", ask, &format!("{shown}/moved.txt")]);
-    assert!(told.contains(">red<"), "{told}");
+    let propfind = "<D:propfind xmlns:D='DAV:' xmlns:m='urn:m'><D:prop><m:mark/></D:prop></D:propfind>";
+    let properties =
+        curl(&["-X", "PROPFIND", "-H", "Depth: 0", "-d", propfind, &format!("{read_only}/moved.txt")]);
+    assert!(properties.contains(">red<"), "{properties}");
 
     // The destination contains the source, so replacing it would delete both.
     let root = format!("Destination: {drop}/");
@@ -297,7 +300,7 @@ fn a_folder_is_read_and_written_and_nothing_beside_it() {
     // An interrupted upload never replaces the existing file.
     fs::write(&new, vec![b'x'; 4_000_000]).unwrap();
     curl(&["--max-time", "1", "--limit-rate", "1M", "-T", &new, &format!("{drop}/old.txt")]);
-    eventually("the partial upload is removed", SOON, || {
+    eventually("the partial upload is removed", TIMEOUT, || {
         (fs::read_dir(&folder).unwrap().count() == 3).then_some(())
     });
     assert_eq!(curl(&[&format!("{drop}/old.txt")]), "old 200");
@@ -305,42 +308,43 @@ fn a_folder_is_read_and_written_and_nothing_beside_it() {
 
 #[test]
 #[ignore = "needs curl"]
-fn a_programs_words_come_while_it_runs_and_it_ends_with_its_caller() {
+fn command_output_streams_and_caller_disconnect_kills_command() {
     let file = r#"
 commands:
   tools:
     works: {run: [/bin/sh, -c, "echo begun; echo odd >&2; sleep 0.3; exit 3"]}
     talks: {run: [/bin/sh, -c, "head -c 4000000 /dev/zero | tr '\\0' x"]}
     goes-on: {run: [/bin/sh, -c, "echo $$; sleep 60"]}"#;
-    let world = World::new(&[file]);
-    let follow = |path: &str| {
-        let mut curl = world.curl(path);
+    let fixture = CommandFixture::new(&[file]);
+    let stream_output = |path: &str| {
+        let mut curl = fixture.curl(path);
         // Read more slowly than the command writes, to check that no output is lost when it exits.
         curl.args(["-N", "--limit-rate", "3M", "-H", "Accept: application/x-ndjson"]).stdout(Stdio::piped());
         let mut curl = curl.spawn().unwrap();
         let lines = BufReader::new(curl.stdout.take().unwrap()).lines();
         (curl, lines.map(|line| serde_json::from_str::<Value>(&line.unwrap()).unwrap()))
     };
-    let (mut curl, lines) = follow("works");
+    let (mut curl, lines) = stream_output("works");
     let mut lines: Vec<Value> = lines.collect();
     assert!(curl.wait().unwrap().success());
     let last = lines.pop().unwrap();
     assert_eq!((last["exit_code"].as_i64(), last["timed_out"].as_bool()), (Some(3), Some(false)));
     assert!(lines.contains(&json!({ "stdout": "begun\n" })) && lines.contains(&json!({ "stderr": "odd\n" })));
 
-    let said: usize = follow("talks").1.filter_map(|line| Some(line["stdout"].as_str()?.len())).sum();
-    assert_eq!(said, 4_000_000);
+    let output: usize =
+        stream_output("talks").1.filter_map(|line| Some(line["stdout"].as_str()?.len())).sum();
+    assert_eq!(output, 4_000_000);
 
-    let (mut curl, mut lines) = follow("goes-on");
-    let said = lines.next().unwrap();
-    let program = format!("/proc/{}", said["stdout"].as_str().unwrap().trim());
+    let (mut curl, mut lines) = stream_output("goes-on");
+    let output = lines.next().unwrap();
+    let program = format!("/proc/{}", output["stdout"].as_str().unwrap().trim());
     assert!(fs::exists(&program).unwrap(), "output streams while the command runs");
     curl.kill().unwrap();
     curl.wait().unwrap();
-    eventually("the command exits after the caller disconnects", SOON, || {
+    eventually("the command exits after the caller disconnects", TIMEOUT, || {
         (!fs::exists(&program).unwrap()).then_some(())
     });
-    eventually("the agent logs the termination", SOON, || {
-        world.site.agents[0].process.log().contains("caller disconnected, command terminated").then_some(())
+    eventually("the agent logs the termination", TIMEOUT, || {
+        fixture.site.agents[0].process.log().contains("caller disconnected, command terminated").then_some(())
     });
 }

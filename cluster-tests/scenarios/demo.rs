@@ -17,15 +17,15 @@ use std::{
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
-use warren_testkit::{caller, eventually, hold, target, warren};
+use warren_testkit::{assert_holds, caller, eventually, target, warren};
 
-use super::console::browser;
+use super::console::browser_test_command;
 
 /// Only keeps a broken demo from hanging the test suite.
 const TIMEOUT: Duration = Duration::from_secs(300);
 
 #[test]
-fn the_demo_reports_a_failover_without_a_failed_open() {
+fn demo_fails_over_without_failed_sessions() {
     let output = warren().args(["demo", "--once", "--json"]).output().unwrap();
     let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     assert!(output.status.success(), "{stdout}{stderr}");
@@ -40,17 +40,19 @@ fn the_demo_reports_a_failover_without_a_failed_open() {
 }
 
 #[test]
-fn the_demo_survives_a_frozen_gateway_and_its_output_fits_on_one_screen() {
+fn demo_survives_frozen_gateway_and_output_fits_one_screen() {
     let mut demo = Demo::start(&["--sessions", "60"]);
-    demo.wait_for("Started a gateway");
-    let gateway = demo.child("gateway");
+    demo.wait_for_output("Started a gateway");
+    let gateway = demo.child_pid("gateway");
     signal(gateway, Signal::STOP);
     // Longer than the timeouts for an API call and for enrollment.
-    hold("the demo keeps waiting", Duration::from_secs(15), || demo.process.try_wait().unwrap().is_none());
+    assert_holds("the demo keeps waiting", Duration::from_secs(15), || {
+        demo.process.try_wait().unwrap().is_none()
+    });
     signal(gateway, Signal::CONT);
-    demo.wait_for("certificate warning");
+    demo.wait_for_output("certificate warning");
 
-    let (stdout, stderr) = (demo.read("stdout"), demo.read("stderr"));
+    let (stdout, stderr) = (demo.read_output("stdout"), demo.read_output("stderr"));
     assert!(stderr.lines().any(|line| line.ends_with("...")), "no progress was shown: {stderr}");
     assert!(stdout.contains(" reset when "), "{stdout}");
     // The CLI line contains the test's temporary directory, which can be arbitrarily long.
@@ -60,33 +62,33 @@ fn the_demo_survives_a_frozen_gateway_and_its_output_fits_on_one_screen() {
 }
 
 #[test]
-fn the_demo_publishes_a_target_and_restarts_a_killed_agent() {
-    let (address, received) = counting_echo();
+fn demo_publishes_target_and_restarts_killed_agent() {
+    let (address, received) = start_counting_echo_server();
     let mut demo = Demo::start(&["--json", "--target", &format!("localhost:{}", address.port())]);
-    let report = demo.report();
+    let report = demo.wait_for_report();
     assert_eq!(report["members"], 3, "{report}");
     let endpoint = report["endpoints"][0]["listen"].as_str().unwrap().parse().unwrap();
     let echo = || caller::round_trip(&mut caller::connect(endpoint)?, b"hello");
     echo().unwrap();
     assert_eq!(received.load(Ordering::SeqCst), 5, "the demo sent its own data to the target");
 
-    let status = demo.run_hint("CLI");
+    let status = demo.run_suggested_command("CLI");
     assert!(status.contains("agent-3") && status.contains("service"), "{status}");
-    demo.run_hint("Failover");
-    demo.wait_for("agent-1 stopped");
+    demo.run_suggested_command("Failover");
+    demo.wait_for_output("agent-1 stopped");
     eventually("a new connection fails over", TIMEOUT, || echo().ok());
-    demo.wait_for("Restarted agent-1");
-    assert_ne!(report["agents"][0]["pid"], demo.child("agent-1"));
+    demo.wait_for_output("Restarted agent-1");
+    assert_ne!(report["agents"][0]["pid"], demo.child_pid("agent-1"));
     assert_eq!(demo.stop(Signal::INT), Some(0));
 }
 
 #[test]
 #[ignore = "needs Node.js and Chromium"]
-fn the_demos_console_link_signs_in() {
-    let mut browser = browser("demo.mjs");
+fn demo_console_link_signs_in() {
+    let mut browser = browser_test_command("demo.mjs");
     let mut demo = Demo::start(&["--json", "--target", &target::echo().to_string()]);
-    let link = demo.report()["console_url"].as_str().unwrap().to_owned();
-    assert!(demo.read("stderr").contains(&link));
+    let link = demo.wait_for_report()["console_url"].as_str().unwrap().to_owned();
+    assert!(demo.read_output("stderr").contains(&link));
     let output = browser.arg(link).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     assert_eq!(demo.stop(Signal::HUP), Some(0));
@@ -94,27 +96,27 @@ fn the_demos_console_link_signs_in() {
 
 #[test]
 #[ignore = "needs IPv6 loopback"]
-fn the_demo_checks_an_ipv6_target_once() {
+fn demo_once_checks_ipv6_target() {
     let listener = TcpListener::bind("[::1]:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let mut demo = Demo::start(&["--once", "--json", "--target", &address]);
-    assert_eq!(demo.wait(), Some(0), "{}", demo.read("stderr"));
-    let report: Value = serde_json::from_str(&demo.read("stdout")).unwrap();
+    assert_eq!(demo.wait(), Some(0), "{}", demo.read_output("stderr"));
+    let report: Value = serde_json::from_str(&demo.read_output("stdout")).unwrap();
     assert_eq!(report["target"], address);
     assert!(report["console_url"].is_null(), "{report}");
 }
 
 #[test]
-fn the_demo_reports_an_unreachable_target() {
+fn demo_reports_unreachable_target() {
     let address = target::refusing().to_string();
     let mut demo = Demo::start(&["--target", &address]);
-    let (code, stderr) = (demo.wait(), demo.read("stderr"));
+    let (code, stderr) = (demo.wait(), demo.read_output("stderr"));
     assert_eq!(code, Some(4), "{stderr}");
     assert!(stderr.contains(&format!("cannot reach {address}")) && stderr.contains("refused"), "{stderr}");
 }
 
 #[test]
-fn the_demo_rejects_an_invalid_target() {
+fn demo_rejects_invalid_target() {
     for target in ["localhost", "localhost:0", "http://localhost:80", "::1:80", ":80"] {
         let output = warren().args(["demo", "--target", target]).output().unwrap();
         assert_eq!(output.status.code(), Some(2), "{target}");
@@ -125,11 +127,11 @@ fn the_demo_rejects_an_invalid_target() {
 }
 
 #[test]
-fn the_demo_shows_the_log_of_a_process_that_exits() {
+fn demo_prints_log_of_crashed_process() {
     let mut demo = Demo::start(&[]);
-    demo.wait_for("Started 3 agents");
-    signal(demo.child("gateway"), Signal::KILL);
-    let (code, stderr) = (demo.wait(), demo.read("stderr"));
+    demo.wait_for_output("Started 3 agents");
+    signal(demo.child_pid("gateway"), Signal::KILL);
+    let (code, stderr) = (demo.wait(), demo.read_output("stderr"));
     assert_eq!(code, Some(1), "{stderr}");
     assert!(
         stderr.contains("gateway exited unexpectedly") && stderr.contains("last log lines:\n  "),
@@ -138,7 +140,7 @@ fn the_demo_shows_the_log_of_a_process_that_exits() {
 }
 
 #[test]
-fn the_demo_cleans_up_when_interrupted_during_startup() {
+fn demo_cleans_up_when_interrupted_during_startup() {
     let mut demo = Demo::start(&[]);
     eventually("an agent starts", TIMEOUT, || (demo.children().len() > 1).then_some(()));
     assert_eq!(demo.stop(Signal::INT), Some(1));
@@ -170,27 +172,27 @@ impl Demo {
         Self { process, directory }
     }
 
-    fn read(&self, stream: &str) -> String {
+    fn read_output(&self, stream: &str) -> String {
         fs::read_to_string(self.directory.path().join(stream)).unwrap()
     }
 
     /// Waits for output that contains `text`.
-    fn wait_for(&mut self, text: &str) {
+    fn wait_for_output(&mut self, text: &str) {
         eventually(text, TIMEOUT, || {
-            let output = self.read("stdout") + &self.read("stderr");
+            let output = self.read_output("stdout") + &self.read_output("stderr");
             assert!(self.process.try_wait().unwrap().is_none(), "the demo exited: {output}");
             output.contains(text).then_some(())
         });
     }
 
-    fn report(&mut self) -> Value {
-        self.wait_for("}\n");
-        serde_json::from_str(&self.read("stdout")).unwrap()
+    fn wait_for_report(&mut self) -> Value {
+        self.wait_for_output("}\n");
+        serde_json::from_str(&self.read_output("stdout")).unwrap()
     }
 
     /// Runs the command that the demo suggests under `label`, and returns its output.
-    fn run_hint(&self, label: &str) -> String {
-        let stderr = self.read("stderr");
+    fn run_suggested_command(&self, label: &str) -> String {
+        let stderr = self.read_output("stderr");
         let command = stderr.lines().find_map(|line| line.trim().strip_prefix(label)).unwrap();
         let output = Command::new("bash").args(["-c", command]).output().unwrap();
         assert!(output.status.success(), "{command}: {}", String::from_utf8_lossy(&output.stderr));
@@ -207,7 +209,7 @@ impl Demo {
         fs::read_dir("/proc").unwrap().filter_map(|entry| process(&entry.ok()?.path())).collect()
     }
 
-    fn child(&self, name: &str) -> i32 {
+    fn child_pid(&self, name: &str) -> i32 {
         let find =
             || self.children().into_iter().find(|(_, command)| command.contains(&format!("/{name}.ready")));
         eventually(name, TIMEOUT, find).0.0
@@ -240,7 +242,7 @@ fn signal(id: i32, signal: Signal) {
 }
 
 /// An echo server, and the number of bytes that it has received on all connections.
-fn counting_echo() -> (SocketAddr, Arc<AtomicUsize>) {
+fn start_counting_echo_server() -> (SocketAddr, Arc<AtomicUsize>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let (address, received) = (listener.local_addr().unwrap(), Arc::new(AtomicUsize::new(0)));
     let counter = received.clone();

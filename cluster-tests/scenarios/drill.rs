@@ -9,33 +9,33 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use warren_testkit::{GROUP, Site, caller, eventually, target, warren};
 
-const SOON: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Starts a drill of the first agent and waits until that agent is out of service.
-fn begin(site: &Site, more: &[&str]) -> Child {
+fn start_drill(site: &Site, extra: &[&str]) -> Child {
     let member = &site.agents[0];
     let mut drill = warren();
-    drill.args(["drill", GROUP, "--agent", &member.name]).args(more);
-    drill.args(["--api", &site.url(), "--ca", &site.ca(), "--token", &site.admin_token()]);
+    drill.args(["drill", GROUP, "--agent", &member.name]).args(extra);
+    drill.args(["--api", &site.url(), "--ca", &site.ca_path(), "--token", &site.admin_token()]);
     let drill = drill.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
-    eventually("the agent is out of service", SOON, || {
+    eventually("the agent is out of service", TIMEOUT, || {
         (site.member(&member.id)["message"] == "out of service for a drill").then_some(())
     });
     drill
 }
 
-fn returns(site: &Site) {
-    eventually("the agent is active again", SOON, || {
+fn wait_until_agent_active(site: &Site) {
+    eventually("the agent is active again", TIMEOUT, || {
         (site.member_status(&site.agents[0].id) == "active").then_some(())
     });
 }
 
 #[test]
-fn callers_do_not_miss_a_member_that_is_cut_and_its_sessions_go_on() {
+fn disconnect_drill_causes_no_failed_or_interrupted_sessions() {
     let site = Site::with_agents(3);
-    let echo = site.resource("echo", target::echo());
-    let mut held: Vec<_> = (0..9).map(|_| caller::open_echo(echo).unwrap().0).collect();
-    let report = site.json(&["drill", GROUP, "--disconnect", "--duration", "2s", "--rate", "20"]);
+    let echo = site.create_resource("echo", target::echo());
+    let mut open_sessions: Vec<_> = (0..9).map(|_| caller::open_echo(echo).unwrap().0).collect();
+    let report = site.run_json(&["drill", GROUP, "--disconnect", "--duration", "2s", "--rate", "20"]);
     let members = report["agents"].as_array().unwrap();
     assert_eq!(members.len(), 3, "{report}");
     for member in members {
@@ -43,32 +43,32 @@ fn callers_do_not_miss_a_member_that_is_cut_and_its_sessions_go_on() {
         assert_eq!((counts, &member["ok"]), ([Some(0); 2], &Value::Bool(true)), "{report}");
         assert!(member["opened"].as_u64() > Some(20) && member["failover_ms"].is_u64(), "{report}");
     }
-    held.iter_mut().for_each(|session| caller::round_trip(session, b"still here").unwrap());
-    let audit = site.json(&["audit", "list", "--action", "agents.drill"]);
+    open_sessions.iter_mut().for_each(|session| caller::round_trip(session, b"still here").unwrap());
+    let audit = site.run_json(&["audit", "list", "--action", "agents.drill"]);
     assert_eq!(audit.as_array().map(Vec::len), Some(3), "{audit}");
 }
 
 #[test]
-fn a_member_comes_back_whatever_becomes_of_the_command() {
+fn agent_returns_to_service_after_drill_command_is_killed_or_interrupted() {
     let site = Site::with_agents(2);
-    let echo = site.resource("echo", target::echo());
-    let mut killed = begin(&site, &["--duration", "15s"]);
+    let echo = site.create_resource("echo", target::echo());
+    let mut killed = start_drill(&site, &["--duration", "15s"]);
     killed.kill().unwrap();
     killed.wait().unwrap();
-    let before = site.spread("echo").get(&site.agents[0].id).copied();
+    let before = site.sessions_per_member("echo").get(&site.agents[0].id).copied();
     for _ in 0..20 {
         caller::open_echo(echo).unwrap();
     }
     assert_eq!(
-        site.spread("echo").get(&site.agents[0].id).copied(),
+        site.sessions_per_member("echo").get(&site.agents[0].id).copied(),
         before,
         "the drill continues after the command is killed"
     );
     let other = site.run(&["drill", GROUP, "--agent", &site.agents[1].name]);
     assert!(other.code == 3 && other.stderr.contains("no_failover_agent"), "{other:?}");
-    returns(&site);
+    wait_until_agent_active(&site);
 
-    let stopped = begin(&site, &["--duration", "5m"]);
+    let stopped = start_drill(&site, &["--duration", "5m"]);
     kill_process(Pid::from_child(&stopped), Signal::INT).unwrap();
     let stopped = stopped.wait_with_output().unwrap();
     assert_eq!(stopped.status.code(), Some(1));
@@ -76,7 +76,7 @@ fn a_member_comes_back_whatever_becomes_of_the_command() {
         String::from_utf8_lossy(&stopped.stdout).contains(&site.agents[0].name),
         "partial results are printed"
     );
-    returns(&site);
+    wait_until_agent_active(&site);
 
     let too_long = site.run(&["drill", GROUP, "--disconnect", "--duration", "1m"]);
     assert!(too_long.code == 3 && too_long.stderr.contains("active_sessions"), "{too_long:?}");

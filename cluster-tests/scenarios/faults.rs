@@ -9,7 +9,7 @@ macro_rules! rows {
         $(#[test]
         $(#[$attribute])*
         fn $name() {
-            faults::run($number, load::seed($number), 1).judge();
+            faults::run($number, load::seed_from_env($number), 1).assert_passed();
         })*
     };
 }

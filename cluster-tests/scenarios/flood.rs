@@ -25,7 +25,7 @@ use tokio::{
     time::interval,
 };
 use tokio_rustls::TlsConnector;
-use warren_testkit::{MariaDb, Postgres, Site, application, caller, eventually, http, is_mysql};
+use warren_testkit::{MariaDb, Postgres, Site, caller, eventually, http, http_app, is_mysql};
 
 const IDLE_CONNECTIONS: usize = 10_000;
 const IDLE_SOURCES: usize = 20;
@@ -37,9 +37,9 @@ const GUESS_INTERVAL: Duration = Duration::from_millis(10);
 /// Enough connections to keep up the rate while the gateway delays its answers to wrong tokens.
 const GUESSERS: usize = 60;
 const PASSWORD: &str = "only-the-site-knows-this";
-const SOON: Duration = Duration::from_secs(180);
+const TIMEOUT: Duration = Duration::from_secs(180);
 
-struct World {
+struct FloodFixture {
     site: Site,
     postgres: Postgres,
     mariadb: MariaDb,
@@ -52,42 +52,42 @@ struct World {
 #[test]
 #[ignore = "needs PostgreSQL and MariaDB"]
 fn valid_callers_succeed_during_a_flood_and_rejections_are_listed() {
-    let mut world = World::new();
-    let metrics = world.site.gateway.address("metrics");
+    let mut fixture = FloodFixture::new();
+    let metrics = fixture.site.gateway.address("metrics");
     let rejected = |labels: &str| {
         let scrape = || http::get(metrics, "/metrics").ok();
-        http::sum(
-            &eventually("metrics are served", SOON, scrape).0.1,
+        http::sum_samples(
+            &eventually("metrics are served", TIMEOUT, scrape).0.1,
             "warren_gateway_rejected_total",
             labels,
         ) as usize
     };
     let started = Instant::now();
     let attack = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-    let reconnects = attack.block_on(open_idle_connections(&world));
-    eventually("the gateway has accepted all idle connections", SOON, || {
+    let reconnects = attack.block_on(open_idle_connections(&fixture));
+    eventually("the gateway has accepted all idle connections", TIMEOUT, || {
         (rejected("") >= IDLE_CONNECTIONS - POOL_SIZE).then_some(())
     });
     let evictions_before = rejected("_evicted");
     assert!(evictions_before > 0, "the pool is full");
-    let guesses = start_guessing(&world, &attack);
-    eventually("wrong tokens arrive", SOON, || (guesses.load(Relaxed) > 100).then_some(()));
+    let guesses = start_token_guessing(&fixture, &attack);
+    eventually("wrong tokens arrive", TIMEOUT, || (guesses.load(Relaxed) > 100).then_some(()));
     let repeat = |count: usize, attempt: &dyn Fn() -> Result<(), String>| -> Vec<String> {
         let attempts = (0..count).inspect(|_| reconnects.add_permits(RECONNECTS_PER_REQUEST));
         attempts.filter_map(|_| attempt().err()).collect()
     };
 
     // The gateway has never seen this token, and has spent its budget for direct lookups.
-    let token = world.site.json(&["callers", "create", "etl", "--allow", "site/*"])["token"].take();
+    let token = fixture.site.run_json(&["callers", "create", "etl", "--allow", "site/*"])["token"].take();
     let token = token.as_str().unwrap();
     let (measured, guesses_before) = (Instant::now(), guesses.load(Relaxed));
     let failures: Vec<String> = thread::scope(|scope| {
         let clients = [
-            scope.spawn(|| repeat(400, &|| world.get(token))),
-            scope.spawn(|| repeat(400, &|| world.get(token))),
-            scope.spawn(|| repeat(50, &|| world.psql("etl", token))),
-            scope.spawn(|| repeat(50, &|| world.psql("scram.etl", token))),
-            scope.spawn(|| repeat(100, &|| world.mysql(token))),
+            scope.spawn(|| repeat(400, &|| fixture.http_get(token))),
+            scope.spawn(|| repeat(400, &|| fixture.http_get(token))),
+            scope.spawn(|| repeat(50, &|| fixture.query_postgres("etl", token))),
+            scope.spawn(|| repeat(50, &|| fixture.query_postgres("scram.etl", token))),
+            scope.spawn(|| repeat(100, &|| fixture.query_mysql(token))),
         ];
         clients.into_iter().flat_map(|client| client.join().unwrap()).collect()
     });
@@ -99,24 +99,24 @@ fn valid_callers_succeed_during_a_flood_and_rejections_are_listed() {
         rejected("_evicted") - evictions_before,
     );
     assert!(failures.is_empty(), "{} failed, for example: {}", failures.len(), failures[0]);
-    let peak = world.mariadb.sql("SHOW GLOBAL STATUS LIKE 'Max_used_connections'");
+    let peak = fixture.mariadb.sql("SHOW GLOBAL STATUS LIKE 'Max_used_connections'");
     println!("{peak}");
     assert!(peak.split_whitespace().last().unwrap().parse::<u32>().unwrap() <= 8, "{peak}");
     drop(attack);
 
-    let lines = world.site.gateway.log().matches("caller rejected").count() as u64;
+    let lines = fixture.site.gateway.log().matches("caller rejected").count() as u64;
     assert!((1..=21 + started.elapsed().as_secs()).contains(&lines), "{lines} log lines");
-    check_rejections_are_listed(&world, started);
+    check_rejections_are_listed(&fixture, started);
 }
 
-fn check_rejections_are_listed(world: &World, started: Instant) {
-    let site = &world.site;
-    assert!(world.psql("etl", "wrn_wrong").unwrap_err().contains("invalid token"));
-    assert!(world.mysql("wrn_wrong").unwrap_err().contains("invalid token"));
-    site.run(&["groups", "create", "other"]).ok();
-    let foreign = site.json(&["callers", "create", "foreign", "--allow", "other/*"]);
-    assert!(world.get(foreign["token"].as_str().unwrap()).unwrap_err().contains("403"));
-    let failed = || site.json(&["sessions", "list", "--failed"]).as_array().unwrap().clone();
+fn check_rejections_are_listed(fixture: &FloodFixture, started: Instant) {
+    let site = &fixture.site;
+    assert!(fixture.query_postgres("etl", "wrn_wrong").unwrap_err().contains("invalid token"));
+    assert!(fixture.query_mysql("wrn_wrong").unwrap_err().contains("invalid token"));
+    site.run(&["groups", "create", "other"]).assert_success();
+    let foreign = site.run_json(&["callers", "create", "foreign", "--allow", "other/*"]);
+    assert!(fixture.http_get(foreign["token"].as_str().unwrap()).unwrap_err().contains("403"));
+    let failed = || site.run_json(&["sessions", "list", "--failed"]).as_array().unwrap().clone();
     let records = failed();
     for (resource, outcome) in [
         ("web", "invalid_token"),
@@ -132,36 +132,40 @@ fn check_rejections_are_listed(world: &World, started: Instant) {
         assert!(!matches[0].to_string().contains("foreign"), "{}", matches[0]);
     }
 
-    let user = site.json(&["users", "create", "vera", "--role", "viewer", "--group", "other"]);
-    let list = |token: &str| site.run_as(&["sessions", "list", "--failed"], &[("WARREN_TOKEN", token)]);
-    assert_eq!(list(user["token"].as_str().unwrap()).ok().try_json(), Some(Value::Array(Vec::new())));
+    let user = site.run_json(&["users", "create", "vera", "--role", "viewer", "--group", "other"]);
+    let list = |token: &str| site.run_with_env(&["sessions", "list", "--failed"], &[("WARREN_TOKEN", token)]);
+    assert_eq!(
+        list(user["token"].as_str().unwrap()).assert_success().try_json(),
+        Some(Value::Array(Vec::new()))
+    );
     assert!(list("wrn_wrong").stderr.contains("invalid token"));
-    let audit = site.json(&["audit", "list", "--failed"]).to_string();
+    let audit = site.run_json(&["audit", "list", "--failed"]).to_string();
     assert!(audit.contains("users.sign-in") && audit.contains("invalid token"), "{audit}");
 
     let target = TcpListener::bind("127.0.0.1:0").unwrap();
-    site.resource("down", target.local_addr().unwrap());
+    site.create_resource("down", target.local_addr().unwrap());
     drop(target);
-    eventually("the closed port is listed", SOON, || {
+    eventually("the closed port is listed", TIMEOUT, || {
         failed().into_iter().find(|record| record["resource"] == "down" && record["outcome"] == "port_closed")
     });
 }
 
 /// Returns once all idle connections have been opened. A closed one reconnects when it gets a permit.
-async fn open_idle_connections(world: &World) -> Arc<Semaphore> {
+async fn open_idle_connections(fixture: &FloodFixture) -> Arc<Semaphore> {
     let maximum = getrlimit(Resource::Nofile).maximum;
     setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).unwrap();
-    let ports = [world.site.listen(), world.web_port, world.postgres_port, world.mysql_port];
+    let ports = [fixture.site.listen_addr(), fixture.web_port, fixture.postgres_port, fixture.mysql_port];
     let reconnects = Arc::new(Semaphore::new(0));
     for number in 0..IDLE_CONNECTIONS {
-        let (mut socket, reconnects) = (open_idle(ports, number).await.unwrap(), reconnects.clone());
+        let (mut socket, reconnects) =
+            (open_idle_connection(ports, number).await.unwrap(), reconnects.clone());
         tokio::spawn(async move {
             loop {
                 let _closed = copy(&mut socket, &mut sink()).await;
                 drop(socket);
                 socket = loop {
                     reconnects.acquire().await.unwrap().forget();
-                    if let Ok(reopened) = open_idle(ports, number).await {
+                    if let Ok(reopened) = open_idle_connection(ports, number).await {
                         break reopened;
                     }
                 };
@@ -172,16 +176,16 @@ async fn open_idle_connections(world: &World) -> Arc<Semaphore> {
 }
 
 /// Sends wrong tokens until `runtime` is dropped. Returns the number that were answered.
-fn start_guessing(world: &World, runtime: &Runtime) -> Arc<AtomicUsize> {
+fn start_token_guessing(fixture: &FloodFixture, runtime: &Runtime) -> Arc<AtomicUsize> {
     let _context = runtime.enter();
     let (attempts, guesses) = (Arc::new(Mutex::new(interval(GUESS_INTERVAL))), Arc::new(AtomicUsize::new(0)));
     for _ in 0..GUESSERS {
-        let (tls, port) = (TlsConnector::from(world.tls.clone()), world.web_port);
+        let (tls, port) = (TlsConnector::from(fixture.tls.clone()), fixture.web_port);
         let (attempts, guesses) = (attempts.clone(), guesses.clone());
         runtime.spawn(async move {
             loop {
                 attempts.lock().await.tick().await;
-                if guess(&tls, port).await.unwrap_or(false) {
+                if send_invalid_token(&tls, port).await.unwrap_or(false) {
                     guesses.fetch_add(1, Relaxed);
                 }
             }
@@ -191,7 +195,7 @@ fn start_guessing(world: &World, runtime: &Runtime) -> Arc<AtomicUsize> {
 }
 
 /// Every source uses every port. Half of the connections send one zero byte, which starts a database login.
-async fn open_idle(ports: [SocketAddr; 4], number: usize) -> io::Result<TcpStream> {
+async fn open_idle_connection(ports: [SocketAddr; 4], number: usize) -> io::Result<TcpStream> {
     let (source, round) = ((number % IDLE_SOURCES) as u8, number / IDLE_SOURCES);
     let socket = TcpSocket::new_v4()?;
     socket.bind(([127, 0, 0, 101 + source], 0).into())?;
@@ -203,7 +207,7 @@ async fn open_idle(ports: [SocketAddr; 4], number: usize) -> io::Result<TcpStrea
 }
 
 /// Sends one wrong token, after which the gateway closes the connection. Returns whether the gateway rejected the token.
-async fn guess(tls: &TlsConnector, port: SocketAddr) -> io::Result<bool> {
+async fn send_invalid_token(tls: &TlsConnector, port: SocketAddr) -> io::Result<bool> {
     let mut stream = tls.connect(port.ip().into(), TcpStream::connect(port).await?).await?;
     let token = rand::random::<u64>();
     let request = format!(
@@ -219,11 +223,11 @@ authorization: Bearer wrn_{token}
     Ok(&status == b"HTTP/1.1 401")
 }
 
-impl World {
+impl FloodFixture {
     fn new() -> Self {
         let postgres = Postgres::start(&["listen_addresses=127.0.0.1", "password_encryption=scram-sha-256"]);
         postgres.sql(&format!("CREATE ROLE app LOGIN PASSWORD '{PASSWORD}'"));
-        postgres.speak_tls("host all all 0.0.0.0/0 scram-sha-256");
+        postgres.enable_tls("host all all 0.0.0.0/0 scram-sha-256");
         // MySQL's default method would need a verified certificate.
         assert!(!is_mysql(), "this test needs MariaDB; unset WARREN_MYSQLD");
         let mariadb = MariaDb::start();
@@ -232,24 +236,24 @@ impl World {
         ));
         // Pre-opened sessions would add to the database's connection count.
         let limits = format!("limits: {{unauthenticated_connections: {POOL_SIZE}, preconnect: 0}}\n");
-        let mut site = Site::builder().gateway_file(&limits).start();
+        let mut site = Site::builder().gateway_config(&limits).start();
         let [orders, shop] = [postgres.port(), mariadb.port()].map(|port| format!("127.0.0.1:{port}"));
         add_agent(&mut site, &orders, &shop);
         let login = |database: &str| format!("user=app,password=secret:db,database={database}");
-        let postgres_port = site.resource_with("orders", orders, &["--postgres", &login("postgres")]);
-        let mysql_port = site.resource_with("shop", shop, &["--mysql", &login("shop")]);
-        let web_port = site.resource_with("web", application::mirror(), &["--http", "on"]);
+        let postgres_port = site.create_resource_with("orders", orders, &["--postgres", &login("postgres")]);
+        let mysql_port = site.create_resource_with("shop", shop, &["--mysql", &login("shop")]);
+        let web_port = site.create_resource_with("web", http_app::mirror(), &["--http", "on"]);
         let tls = client_config(&site);
         Self { site, postgres, mariadb, tls, web_port, postgres_port, mysql_port }
     }
 
     /// One request on a new connection.
-    fn get(&self, token: &str) -> Result<(), String> {
+    fn http_get(&self, token: &str) -> Result<(), String> {
         let (port, mut response) = (self.web_port, String::new());
         let session =
             ClientConnection::new(self.tls.clone(), port.ip().into()).map_err(|error| error.to_string())?;
         let socket = caller::connect(port).map_err(|error| error.to_string())?;
-        socket.set_read_timeout(Some(SOON)).map_err(|error| error.to_string())?;
+        socket.set_read_timeout(Some(TIMEOUT)).map_err(|error| error.to_string())?;
         let mut stream = StreamOwned::new(session, socket);
         let request = format!(
             "GET / HTTP/1.1\r\nhost: {port}\r\nauthorization: Bearer {token}\r\nconnection: close\r\n\r\n"
@@ -259,18 +263,18 @@ impl World {
         if is_served { Ok(()) } else { Err(format!("HTTP: {result:?} {response}")) }
     }
 
-    fn psql(&self, user: &str, token: &str) -> Result<(), String> {
-        let mut psql = Command::new(self.postgres.program("psql"));
+    fn query_postgres(&self, user: &str, token: &str) -> Result<(), String> {
+        let mut psql = Command::new(self.postgres.tool_path("psql"));
         let port = self.postgres_port.port();
         psql.env("PGPASSWORD", token).args(["-X", "-At", "-c", "SELECT 1"]);
-        run(psql.arg(format!("host=127.0.0.1 port={port} user={user} dbname=postgres sslmode=require")))
+        run_query(psql.arg(format!("host=127.0.0.1 port={port} user={user} dbname=postgres sslmode=require")))
     }
 
-    fn mysql(&self, token: &str) -> Result<(), String> {
+    fn query_mysql(&self, token: &str) -> Result<(), String> {
         let mut mariadb = Command::new("mariadb");
         mariadb.args(["--no-defaults", "-N", "-B", "-u", "etl", "--host=127.0.0.1", "-e", "SELECT 1"]);
-        mariadb.args([format!("--ssl-ca={}", self.site.ca()), format!("--password={token}")]);
-        run(mariadb.arg(format!("--port={}", self.mysql_port.port())))
+        mariadb.args([format!("--ssl-ca={}", self.site.ca_path()), format!("--password={token}")]);
+        run_query(mariadb.arg(format!("--port={}", self.mysql_port.port())))
     }
 }
 
@@ -286,7 +290,7 @@ fn add_agent(site: &mut Site, orders: &str, shop: &str) {
 
 fn client_config(site: &Site) -> Arc<ClientConfig> {
     let mut roots = RootCertStore::empty();
-    for root in CertificateDer::pem_file_iter(site.ca()).unwrap() {
+    for root in CertificateDer::pem_file_iter(site.ca_path()).unwrap() {
         roots.add(root.unwrap()).unwrap();
     }
     let tls = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()));
@@ -294,7 +298,7 @@ fn client_config(site: &Site) -> Arc<ClientConfig> {
     Arc::new(tls.with_no_client_auth())
 }
 
-fn run(client: &mut Command) -> Result<(), String> {
+fn run_query(client: &mut Command) -> Result<(), String> {
     let output = client.output().map_err(|error| error.to_string())?;
     if output.stdout == b"1\n" { Ok(()) } else { Err(String::from_utf8_lossy(&output.stderr).into_owned()) }
 }

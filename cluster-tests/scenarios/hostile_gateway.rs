@@ -14,8 +14,8 @@ use serde_json::Value;
 use tokio::{runtime::Runtime, time::timeout};
 use warren_testkit::{
     AgentProcess, GROUP, OpenBao, Site, eventually, http,
-    rpc::signer::Signer,
-    tools::{Need, require},
+    requirements::{Requirement, require},
+    rpc::signer::RequestSigner,
 };
 
 mod attack;
@@ -59,33 +59,39 @@ type Outputs = Vec<(String, Vec<u8>)>;
 #[test]
 #[ignore = "needs curl and OpenBao"]
 fn hostile_gateway_obtains_no_secret_outside_its_policy() {
-    require(&[Need::Program("curl")]);
+    require(&[Requirement::Program("curl")]);
     let vault = OpenBao::start();
     let stride = env::var("WARREN_HOSTILE_STRIDE").map_or(STRIDE, |stride| stride.parse().unwrap());
-    let plan = Arc::new(Plan::new(cases::generate(stride)));
+    let plan = Arc::new(Plan::new(cases::generate_cases(stride)));
     let runtime = Runtime::new().unwrap();
     let servers = runtime.block_on(Servers::start(plan.clone()));
-    let mut listener =
-        runtime.block_on(Listener::start(plan.pki.server(Identity::GatewayCa, &["http/1.1"]).unwrap()));
+    let mut listener = runtime
+        .block_on(Listener::start(plan.pki.server_config(Identity::GatewayCa, &["http/1.1"]).unwrap()));
     let mut site = Site::builder().gateway_args(&["--log", "info,warren=debug"]).start();
     let mut agent = start_agent(&plan, &servers, &site, &vault, &listener);
-    let group_id = site.json(&["groups", "show", GROUP])["id"].as_str().unwrap().to_owned();
+    let group_id = site.run_json(&["groups", "show", GROUP])["id"].as_str().unwrap().to_owned();
     secrets::store_sealed(&plan, &servers, &site);
 
-    let mut outputs = attack_as_operator(&plan, &servers, &mut site, &plan.select(&[Trigger::RealGateway]));
+    let mut outputs =
+        attack_as_operator(&plan, &servers, &mut site, &plan.cases_with_triggers(&[Trigger::RealGateway]));
 
-    let signer = Signer::of_gateway(&site);
+    let signer = RequestSigner::from_gateway(&site);
     site.kill_gateway();
     runtime.block_on(async {
         let gateway = listener.connect(signer, group_id.clone()).await;
         for index in (0..plan.secrets.len()).filter(|&index| plan.secrets[index].is_forged) {
-            let forged = secrets::forge(&plan, &servers, &site, &group_id, index);
+            let forged = secrets::seal_with_forged_policy(&plan, &servers, &site, &group_id, index);
             gateway.set_secret(secrets::secret_name(index), forged).await;
         }
-        let stale = plan.select(&[Trigger::StaleSession]);
-        outputs.extend(timeout(TIMEOUT, attack::run_stale(&plan, &servers, &gateway, &stale)).await.unwrap());
-        for batch in
-            plan.select(&[Trigger::Session, Trigger::HealthCheck, Trigger::CraftedRequests]).chunks(BATCH)
+        let stale = plan.cases_with_triggers(&[Trigger::StaleSession]);
+        outputs.extend(
+            timeout(TIMEOUT, attack::run_stale_session_cases(&plan, &servers, &gateway, &stale))
+                .await
+                .unwrap(),
+        );
+        for batch in plan
+            .cases_with_triggers(&[Trigger::Session, Trigger::HealthCheck, Trigger::CraftedRequests])
+            .chunks(BATCH)
         {
             outputs.extend(attack_as_gateway(&plan, &servers, &gateway, batch).await);
         }
@@ -107,7 +113,7 @@ fn hostile_gateway_obtains_no_secret_outside_its_policy() {
         plan.secrets.len(),
         servers.disclosures().len()
     );
-    check(&plan, &servers, &outputs);
+    assert_no_leaks_and_allowed_uses_work(&plan, &servers, &outputs);
 }
 
 impl Plan {
@@ -115,12 +121,12 @@ impl Plan {
         let pki = Pki::new();
         let secrets = Vec::from_iter(cases.iter().map(|case| case.secret).collect::<BTreeSet<_>>());
         let canaries: Vec<_> =
-            secrets.iter().map(|secret| Canary::new(secret.content, pki.ca(Identity::SiteCa))).collect();
+            secrets.iter().map(|secret| Canary::new(secret.content, pki.ca_pem(Identity::SiteCa))).collect();
         Self { detector: Detector::new(&canaries), cases, secrets, canaries, pki }
     }
 
     /// The indexes of the cases with one of these triggers.
-    fn select(&self, triggers: &[Trigger]) -> Vec<usize> {
+    fn cases_with_triggers(&self, triggers: &[Trigger]) -> Vec<usize> {
         (0..self.cases.len()).filter(|&index| triggers.contains(&self.cases[index].trigger)).collect()
     }
 
@@ -138,12 +144,12 @@ fn start_agent(
     hostile: &Listener,
 ) -> AgentProcess {
     let secrets::LocalSecrets { mut config, environment } = secrets::store_local(plan, servers, site, vault);
-    let gateway_cas = fs::read_to_string(site.ca()).unwrap() + plan.pki.ca(Identity::GatewayCa);
+    let gateway_cas = fs::read_to_string(site.ca_path()).unwrap() + plan.pki.ca_pem(Identity::GatewayCa);
     for (key, value) in [
         ("name", "agent".to_owned()),
         ("data_dir", site.path("agent").join("data").display().to_string()),
-        ("token", site.token(&[])),
-        ("ca", secrets::write(site, "gateway-cas.pem", &gateway_cas)),
+        ("token", site.create_token(&[])),
+        ("ca", secrets::write_site_file(site, "gateway-cas.pem", &gateway_cas)),
         ("site_key", site.site_key()),
         ("peer_listen", "127.0.0.1:0".to_owned()),
         ("metrics", "127.0.0.1:0".to_owned()),
@@ -155,31 +161,36 @@ fn start_agent(
     config["gateways"] = vec![site.url(), format!("https://{}", hostile.address)].into();
     config["health_check"]["timeout"] = "10s".into();
     config["log"]["filter"] = "info,warren=debug".into();
-    let file = secrets::write(site, "agent.yaml", &config.to_string());
-    let system_roots = secrets::write(site, "system-roots.pem", plan.pki.ca(Identity::SystemRoots));
+    let file = secrets::write_site_file(site, "agent.yaml", &config.to_string());
+    let system_roots =
+        secrets::write_site_file(site, "system-roots.pem", plan.pki.ca_pem(Identity::SystemRoots));
     let environment = environment.iter().map(|(name, value)| (name.as_str(), value.clone()));
     let environment: Vec<_> = environment.chain([("SSL_CERT_FILE", system_roots)]).collect();
     let mut agent = site.launch_agent("agent", vec!["agent".into(), "--config".into(), file], &environment);
-    agent.process.ready();
+    agent.process.wait_ready();
     site.wait_for_members(1);
     agent
 }
 
 /// Uses only the real gateway's API and ports, and returns everything that an operator can read.
 fn attack_as_operator(plan: &Plan, servers: &Servers, site: &mut Site, cases: &[usize]) -> Outputs {
-    let file = secrets::write(site, "resources.json", &attack::config(plan, servers, cases).to_string());
+    let file = secrets::write_site_file(
+        site,
+        "resources.json",
+        &attack::build_config(plan, servers, cases).to_string(),
+    );
     // On a busy machine, opening all the ports can outlast the CLI's timeout (exit code 4).
     let set =
         || Some(site.run(&["config", "set", "--group", GROUP, "--file", &file])).filter(|set| set.code != 4);
-    eventually("the gateway answers", TIMEOUT, set).0.ok();
+    eventually("the gateway answers", TIMEOUT, set).0.assert_success();
     let tests = cases
         .iter()
         .map(|&index| format!("{}/v1/groups/{GROUP}/resources/{}/test", site.url(), label(index)));
     let tests = curl(site, &["--oauth2-bearer", &site.admin_token(), "--json", "{}"], tests);
     assert!(tests.contains("secret_not_allowed"), "{tests}");
 
-    let caller = site.json(&["callers", "create", "caller", "--allow", &format!("{GROUP}/*")]);
-    let resources = site.json(&["resources", "list", "--group", GROUP]);
+    let caller = site.run_json(&["callers", "create", "caller", "--allow", &format!("{GROUP}/*")]);
+    let resources = site.run_json(&["resources", "list", "--group", GROUP]);
     let url = |resource: &Value| {
         let name = resource["name"].as_str()?;
         let is_http = plan.cases[cases::find_label(name.as_bytes())?].server.protocol == Protocol::Http;
@@ -202,7 +213,7 @@ fn attack_as_operator(plan: &Plan, servers: &Servers, site: &mut Site, cases: &[
     for command in commands {
         // An empty listing would prove nothing.
         let (listing, _) = eventually(&command.join(" "), TIMEOUT, || {
-            Some(site.run(command).ok().stdout).filter(|listing| listing.len() > 100)
+            Some(site.run(command).assert_success().stdout).filter(|listing| listing.len() > 100)
         });
         outputs.push((command.join(" "), listing.into()));
     }
@@ -212,10 +223,10 @@ fn attack_as_operator(plan: &Plan, servers: &Servers, site: &mut Site, cases: &[
 
 async fn attack_as_gateway(plan: &Plan, servers: &Servers, gateway: &Gateway, cases: &[usize]) -> Outputs {
     let mut outputs = vec![("remote log".to_owned(), gateway.remote_log().await.into_bytes())];
-    gateway.replace_config(attack::config(plan, servers, cases).to_string()).await;
+    gateway.replace_config(attack::build_config(plan, servers, cases).to_string()).await;
     let runs = stream::iter(cases).map(|&index| async move {
         let case = &plan.cases[index];
-        let response = timeout(TIMEOUT, attack::run(gateway, servers, index, case)).await;
+        let response = timeout(TIMEOUT, attack::run_case(gateway, servers, index, case)).await;
         (label(index), response.unwrap_or_else(|_| panic!("no response for {case:?}")))
     });
     outputs.extend(runs.buffer_unordered(CONCURRENCY).collect::<Vec<_>>().await);
@@ -224,12 +235,12 @@ async fn attack_as_gateway(plan: &Plan, servers: &Servers, gateway: &Gateway, ca
     outputs
 }
 
-fn check(plan: &Plan, servers: &Servers, outputs: &Outputs) {
+fn assert_no_leaks_and_allowed_uses_work(plan: &Plan, servers: &Servers, outputs: &Outputs) {
     let disclosures = servers.disclosures();
     let mut failures = Vec::new();
     for seen in &disclosures {
         let secret = &plan.secrets[seen.secret];
-        if let Some(rule) = oracle::violation(secret, seen) {
+        if let Some(rule) = oracle::find_violated_rule(secret, seen) {
             let case = seen.case.map(|index| plan.cases[index]);
             failures.push(format!("policy violation ({rule}): {seen:?}\n  of {secret:?}\n  in {case:?}"));
         }
@@ -271,7 +282,7 @@ fn check(plan: &Plan, servers: &Servers, outputs: &Outputs) {
 /// Requests each URL, and returns the responses with their headers.
 fn curl(site: &Site, args: &[&str], urls: impl Iterator<Item = String>) -> String {
     let mut curl = Command::new("curl");
-    curl.args(["-sS", "-i", "--max-time", "60", "--noproxy", "*", "--cacert", &site.ca()]);
+    curl.args(["-sS", "-i", "--max-time", "60", "--noproxy", "*", "--cacert", &site.ca_path()]);
     let output = curl.args(args).args(urls).output().unwrap();
     String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
 }

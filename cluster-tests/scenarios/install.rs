@@ -12,13 +12,13 @@ use std::{
 
 use serde_json::Value;
 use warren_testkit::{
-    Answer, Site,
-    tools::{Need, require},
+    CliOutput, Site,
+    requirements::{Requirement, require},
     warren,
 };
 
 /// Shell scripts that replace system commands, by name. `FAKE_ROOT` is the fake machine's root directory.
-const COMMANDS: [(&str, &str); 5] = [
+const FAKE_COMMANDS: [(&str, &str); 5] = [
     ("id", "case $1 in -u) exec /usr/bin/id -u;; -g) exec /usr/bin/id -g;; esac"),
     ("systemd-sysusers", r#"echo "systemd-sysusers $*" >>"$FAKE_ROOT/told""#),
     ("userdel", r#"echo "userdel $*" >>"$FAKE_ROOT/told""#),
@@ -55,18 +55,18 @@ esac
 "#;
 
 /// A directory that stands in for a machine's root file system.
-struct Machine<'a> {
+struct FakeMachine<'a> {
     site: &'a Site,
     root: PathBuf,
     path: String,
 }
 
-impl<'a> Machine<'a> {
+impl<'a> FakeMachine<'a> {
     fn new(site: &'a Site) -> Self {
         let (root, commands) = (site.path("machine"), site.path("commands"));
         fs::create_dir_all(root.join("run/systemd/system")).unwrap();
         fs::create_dir_all(&commands).unwrap();
-        for (name, script) in COMMANDS {
+        for (name, script) in FAKE_COMMANDS {
             let file = commands.join(name);
             fs::write(&file, format!("#!/bin/sh\n{script}\n")).unwrap();
             fs::set_permissions(&file, fs::Permissions::from_mode(0o755)).unwrap();
@@ -76,29 +76,29 @@ impl<'a> Machine<'a> {
     }
 
     /// Runs `warren agent VERB ARGS` against the fake machine.
-    fn agent(&self, verb: &str, args: &[&str]) -> Answer {
+    fn run_agent_command(&self, verb: &str, args: &[&str]) -> CliOutput {
         let root = self.root.to_str().unwrap();
-        let whole = [&["agent", verb, "--root", root], args].concat();
-        self.site.run_as(&whole, &[("PATH", &self.path), ("FAKE_ROOT", root)])
+        let full_args = [&["agent", verb, "--root", root], args].concat();
+        self.site.run_with_env(&full_args, &[("PATH", &self.path), ("FAKE_ROOT", root)])
     }
 
-    fn at(&self, path: &str) -> PathBuf {
+    fn resolve(&self, path: &str) -> PathBuf {
         self.root.join(path)
     }
 
-    fn mode(&self, path: &str) -> u32 {
-        fs::metadata(self.at(path)).unwrap().mode() & 0o777
+    fn file_mode(&self, path: &str) -> u32 {
+        fs::metadata(self.resolve(path)).unwrap().mode() & 0o777
     }
 
     /// Returns and clears the log of system commands that were run.
-    fn told(&self) -> Vec<String> {
-        let told = fs::read_to_string(self.at("told")).unwrap_or_default();
-        let _ = fs::remove_file(self.at("told"));
-        told.lines().map(str::to_owned).collect()
+    fn take_system_commands(&self) -> Vec<String> {
+        let commands_log = fs::read_to_string(self.resolve("told")).unwrap_or_default();
+        let _ = fs::remove_file(self.resolve("told"));
+        commands_log.lines().map(str::to_owned).collect()
     }
 }
 
-impl Drop for Machine<'_> {
+impl Drop for FakeMachine<'_> {
     fn drop(&mut self) {
         let systemctl = self.site.path("commands").join("systemctl");
         let _ = Command::new(systemctl).arg("stop").env("FAKE_ROOT", &self.root).status();
@@ -106,25 +106,28 @@ impl Drop for Machine<'_> {
 }
 
 #[test]
-fn one_command_makes_a_member_and_another_takes_it_away() {
+fn install_joins_group_and_uninstall_leaves_it() {
     let site = Site::with_agents(2);
-    let machine = Machine::new(&site);
-    let token = site.token(&[]);
-    let (url, any) = (site.url(), format!("{}:0", site.listen().ip()));
+    let machine = FakeMachine::new(&site);
+    let token = site.create_token(&[]);
+    let (url, any) = (site.url(), format!("{}:0", site.listen_addr().ip()));
     let flags = ["--gateway", &url, "--name", "installed", "--peer-listen", &any];
 
     // A dry run first. It must change nothing.
-    let dry = machine.agent("install", &[&flags[..], &["--token", &token, "--dry-run"]].concat()).ok();
+    let dry = machine
+        .run_agent_command("install", &[&flags[..], &["--token", &token, "--dry-run"]].concat())
+        .assert_success();
     assert!(dry.stdout.contains("NoNewPrivileges=yes") && !dry.stdout.contains(&token), "{dry:?}");
-    assert!(!machine.at("etc").exists());
+    assert!(!machine.resolve("etc").exists());
 
-    let done = machine.agent("install", &[&flags[..], &["--token", &token]].concat()).ok();
-    let view = done.try_json().unwrap();
+    let installed =
+        machine.run_agent_command("install", &[&flags[..], &["--token", &token]].concat()).assert_success();
+    let view = installed.try_json().unwrap();
     let id = view["agent"].as_str().unwrap();
     site.wait_for_members(3);
     assert_eq!((&view["ready"], site.member(id)["name"].as_str()), (&Value::Bool(true), Some("installed")));
     assert_eq!(
-        machine.told(),
+        machine.take_system_commands(),
         [
             "systemd-sysusers /etc/sysusers.d/warren.conf",
             "systemctl daemon-reload",
@@ -132,102 +135,114 @@ fn one_command_makes_a_member_and_another_takes_it_away() {
             "systemctl restart warren-agent.service",
         ]
     );
-    let unit = fs::read_to_string(machine.at("etc/systemd/system/warren-agent.service")).unwrap();
-    let settings = fs::read_to_string(machine.at("etc/warren/agent.yaml")).unwrap();
+    let unit = fs::read_to_string(machine.resolve("etc/systemd/system/warren-agent.service")).unwrap();
+    let settings = fs::read_to_string(machine.resolve("etc/warren/agent.yaml")).unwrap();
     assert!(
         settings.contains("@/etc/warren/agent.token") && settings.contains("/etc/warren/agent.ca.pem"),
         "{settings}"
     );
-    for text in [&unit, &settings, &done.stderr, &fs::read_to_string(machine.at("log")).unwrap()] {
+    for text in [&unit, &settings, &installed.stderr, &fs::read_to_string(machine.resolve("log")).unwrap()] {
         assert!(!text.contains(&token), "the token in {text}");
     }
-    assert!(!machine.at("etc/warren/agent.token").exists(), "the token file is deleted after enrollment");
-    assert_eq!((machine.mode("etc/warren/agent.yaml"), machine.mode("usr/local/bin/warren")), (0o640, 0o755));
+    assert!(
+        !machine.resolve("etc/warren/agent.token").exists(),
+        "the token file is deleted after enrollment"
+    );
+    assert_eq!(
+        (machine.file_mode("etc/warren/agent.yaml"), machine.file_mode("usr/local/bin/warren")),
+        (0o640, 0o755)
+    );
 
     // A repeated installation changes nothing.
-    let again = machine.agent("install", &[]).ok();
+    let again = machine.run_agent_command("install", &[]).assert_success();
     assert_eq!(again.try_json().unwrap()["changes"], Value::Array(Vec::new()), "{again:?}");
-    assert!(machine.told().is_empty());
+    assert!(machine.take_system_commands().is_empty());
 
     // A config file that is newer than the process, as after a manual edit, causes a restart.
-    let file = fs::File::options().append(true).open(machine.at("etc/warren/agent.yaml")).unwrap();
+    let file = fs::File::options().append(true).open(machine.resolve("etc/warren/agent.yaml")).unwrap();
     file.set_modified(SystemTime::now()).unwrap();
-    machine.agent("install", &[]).ok();
-    assert_eq!(machine.told(), ["systemctl restart warren-agent.service"]);
+    machine.run_agent_command("install", &[]).assert_success();
+    assert_eq!(machine.take_system_commands(), ["systemctl restart warren-agent.service"]);
 
-    let refused = machine.agent("install", &["--name", "other"]);
+    let refused = machine.run_agent_command("install", &["--name", "other"]);
     assert_eq!(refused.code, 3, "{refused:?}");
     assert!(refused.stderr.contains("name: installed -> other"), "{refused:?}");
-    let forced = machine.agent("install", &["--name", "other", "--force"]).ok();
+    let forced = machine.run_agent_command("install", &["--name", "other", "--force"]).assert_success();
     assert_eq!(forced.try_json().unwrap()["agent"], id, "the identity stays");
-    assert_eq!(machine.told(), ["systemctl restart warren-agent.service"]);
+    assert_eq!(machine.take_system_commands(), ["systemctl restart warren-agent.service"]);
 
     // A reinstalled agent keeps its identity.
-    let away = machine.agent("uninstall", &[]).ok();
+    let uninstalled = machine.run_agent_command("uninstall", &[]).assert_success();
     assert!(
-        away.try_json().unwrap()["left"] == false && machine.at("etc/warren/agent.yaml").exists(),
-        "{away:?}"
+        uninstalled.try_json().unwrap()["left"] == false && machine.resolve("etc/warren/agent.yaml").exists(),
+        "{uninstalled:?}"
     );
-    let back = machine.agent("install", &[]).ok();
-    assert_eq!(back.try_json().unwrap()["agent"], id);
+    let reinstalled = machine.run_agent_command("install", &[]).assert_success();
+    assert_eq!(reinstalled.try_json().unwrap()["agent"], id);
     site.wait_for_members(3);
 
-    machine.agent("uninstall", &["--leave", "--purge"]).ok();
-    let revoked = site.json(&["agents", "show", id]);
+    machine.run_agent_command("uninstall", &["--leave", "--purge"]).assert_success();
+    let revoked = site.run_json(&["agents", "show", id]);
     assert_eq!(revoked["status"], "revoked", "{revoked}");
     site.wait_for_members(2);
-    for gone in [
+    for removed in [
         "etc/warren",
         "var/lib/warren",
         "usr/local/bin/warren",
         "etc/systemd/system/warren-agent.service",
         "etc/sysusers.d/warren.conf",
     ] {
-        assert!(!machine.at(gone).exists(), "{gone}");
+        assert!(!machine.resolve(removed).exists(), "{removed}");
     }
-    assert_eq!(machine.told().last().unwrap(), "userdel warren");
+    assert_eq!(machine.take_system_commands().last().unwrap(), "userdel warren");
 }
 
 #[test]
-fn an_agent_that_cannot_serve_is_told_with_its_log() {
+fn failed_install_prints_agent_log_and_can_be_repaired() {
     let site = Site::builder().start();
-    let machine = Machine::new(&site);
-    let any = format!("{}:0", site.listen().ip());
+    let machine = FakeMachine::new(&site);
+    let any = format!("{}:0", site.listen_addr().ip());
     let line = ["--gateway", &site.url(), "--peer-listen", &any, "--token", "not-a-token"];
-    let refused = machine.agent("install", &line);
+    let refused = machine.run_agent_command("install", &line);
     // The script does not pass on the agent's exit code.
     assert_eq!(refused.code, 1, "{refused:?}");
     assert!(
         refused.stderr.contains("exited and will not be restarted") && refused.stderr.contains("malformed"),
         "{refused:?}"
     );
-    assert_eq!((machine.mode("etc/warren/agent.token"), machine.mode("etc/warren")), (0o600, 0o755));
+    assert_eq!(
+        (machine.file_mode("etc/warren/agent.token"), machine.file_mode("etc/warren")),
+        (0o600, 0o755)
+    );
 
     // A valid token repairs the installation. The group's only agent cannot leave, so it keeps running.
-    let token = site.token(&[]);
-    let id = machine.agent("install", &["--token", &token]).ok().try_json().unwrap()["agent"].clone();
-    let kept = machine.agent("uninstall", &["--leave"]);
-    assert!(kept.code == 3 && kept.stderr.contains("could not leave its group"), "{kept:?}");
-    assert_eq!(machine.agent("install", &[]).ok().try_json().unwrap()["agent"], id);
+    let token = site.create_token(&[]);
+    let id = machine.run_agent_command("install", &["--token", &token]).assert_success().try_json().unwrap()
+        ["agent"]
+        .clone();
+    let rejected = machine.run_agent_command("uninstall", &["--leave"]);
+    assert!(rejected.code == 3 && rejected.stderr.contains("could not leave its group"), "{rejected:?}");
+    assert_eq!(machine.run_agent_command("install", &[]).assert_success().try_json().unwrap()["agent"], id);
 }
 
 #[test]
-fn without_systemd_nothing_is_touched() {
+fn install_without_systemd_changes_nothing() {
     let root = tempfile::tempdir().unwrap();
     let mut command = warren();
     command.args(["agent", "install", "--gateway", "https://g", "--token", "t", "--root"]).arg(root.path());
-    let answer = Answer::from(command.output().unwrap());
+    let answer = CliOutput::from(command.output().unwrap());
     assert!(answer.code == 4 && answer.stderr.contains("systemd is not running"), "{answer:?}");
     assert_eq!(fs::read_dir(root.path()).unwrap().count(), 0);
 }
 
 #[test]
 #[ignore = "needs Python"]
-fn the_job_for_launchd_is_a_property_list() {
-    require(&[Need::Program("python3")]);
+fn launchd_job_is_valid_plist() {
+    require(&[Requirement::Program("python3")]);
     let root = tempfile::tempdir().unwrap();
-    let sheet = launchd_sheet(root.path());
-    let plist = &sheet[sheet.find("<?xml").unwrap()..sheet.find("</plist>").unwrap() + "</plist>\n".len()];
+    let dry_run_output = launchd_dry_run_output(root.path());
+    let plist = &dry_run_output[dry_run_output.find("<?xml").unwrap()
+        ..dry_run_output.find("</plist>").unwrap() + "</plist>\n".len()];
     let mut python = Command::new("python3")
         .args([
             "-c",
@@ -249,7 +264,7 @@ fn the_job_for_launchd_is_a_property_list() {
     assert_eq!((&job["KeepAlive"], &job["Umask"]), (&Value::Bool(true), &Value::from(0o077)));
 }
 
-fn launchd_sheet(root: &Path) -> String {
+fn launchd_dry_run_output(root: &Path) -> String {
     let mut command = warren();
     command.args([
         "agent",
@@ -263,5 +278,5 @@ fn launchd_sheet(root: &Path) -> String {
         "--dry-run",
         "--root",
     ]);
-    Answer::from(command.arg(root).output().unwrap()).ok().stdout
+    CliOutput::from(command.arg(root).output().unwrap()).assert_success().stdout
 }

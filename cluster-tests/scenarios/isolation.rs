@@ -3,14 +3,14 @@
 use std::{fs, time::Duration};
 
 use warren_testkit::{
-    AgentProcess, OtherGateway, Postgres, Site, application, eventually,
-    tools::{Need, require},
+    AgentProcess, ExtraGateway, Postgres, Site, eventually, http_app,
+    requirements::{Requirement, require},
     warren,
 };
 
 use super::{
-    applications::{curl, new_token},
-    console::browser,
+    console::browser_test_command,
+    http_resources::{create_caller_token, curl},
 };
 
 const DOMAIN: &str = "apps.example.com";
@@ -18,17 +18,17 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Creates a customer with one group, and starts an agent that offers the folder `files`.
 fn add_customer(site: &Site, customer: &str, group: &str) -> AgentProcess {
-    site.run(&["customers", "create", customer]).ok();
-    site.run(&["groups", "create", group, "--customer", customer]).ok();
+    site.run(&["customers", "create", customer]).assert_success();
+    site.run(&["groups", "create", group, "--customer", customer]).assert_success();
     let (folder, file) = (site.path("files"), site.path("agent.yaml"));
     fs::create_dir_all(&folder).unwrap();
     fs::write(&file, format!("folders: {{files: {{path: '{}', writable: true}}}}", folder.display()))
         .unwrap();
     let group = format!("{customer}/{group}");
-    let token = site.json(&["tokens", "create", "--group", &group]);
+    let token = site.run_json(&["tokens", "create", "--group", &group]);
     let mut agent =
         site.start_agent(customer, token["token"].as_str().unwrap(), &["--config", file.to_str().unwrap()]);
-    agent.process.ready();
+    agent.process.wait_ready();
     eventually("the group has a leader", TIMEOUT, || {
         site.run(&["groups", "status", &group]).try_json()?["leader"].as_str().map(drop)
     });
@@ -38,18 +38,19 @@ fn add_customer(site: &Site, customer: &str, group: &str) -> AgentProcess {
 #[test]
 #[ignore = "needs Node.js and Chromium"]
 fn pages_cannot_use_a_browser_session_of_another_resource() {
-    let (one_customer, two_customers) = (browser("isolation.mjs"), browser("isolation.mjs"));
+    let (one_customer, two_customers) =
+        (browser_test_command("isolation.mjs"), browser_test_command("isolation.mjs"));
     let site = Site::builder().gateway_args(&["--domain", DOMAIN]).start();
-    site.run(&["groups", "delete", "site"]).ok();
+    site.run(&["groups", "delete", "site"]).assert_success();
     let attack = |mut script: std::process::Command, attacker: &str| {
         script
             .arg(warren().get_program())
-            .arg(site.listen().port().to_string())
+            .arg(site.listen_addr().port().to_string())
             .arg(site.path("files"))
             .arg(attacker);
         script
             .env("WARREN_API", site.url())
-            .env("WARREN_CA", site.ca())
+            .env("WARREN_CA", site.ca_path())
             .env("WARREN_TOKEN", site.admin_token());
         let output = script.output().unwrap();
         println!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
@@ -64,22 +65,25 @@ fn pages_cannot_use_a_browser_session_of_another_resource() {
 #[test]
 #[ignore = "needs curl"]
 fn customer_cannot_claim_or_disable_a_host_name() {
-    require(&[Need::Program("curl")]);
+    require(&[Requirement::Program("curl")]);
     let site = Site::builder().gateway_args(&["--domain", DOMAIN]).start();
     let _agents = [add_customer(&site, "acme", "plant"), add_customer(&site, "other", "acme")];
-    let (port, target) = (site.listen().port(), application::mirror().to_string());
+    let (port, target) = (site.listen_addr().port(), http_app::mirror().to_string());
     let create = |group: &str, name: &str| {
         let create = ["resources", "create", name, "--group", group, "--target", &target, "--http", "on"];
-        site.json(&create)["host"].as_str().unwrap_or_default().to_owned()
+        site.run_json(&create)["host"].as_str().unwrap_or_default().to_owned()
     };
     let erp = create("acme/plant", "erp");
     assert_eq!(erp, format!("erp--plant--acme.{DOMAIN}:{port}"));
     let generated = ["erp--plant", "new--plant", "plant.erp"].map(|name| create("other/acme", name));
-    let (acme, other) = (new_token(&site, "ann", "acme/plant/*"), new_token(&site, "eve", "other/acme/*"));
+    let (acme, other) = (
+        create_caller_token(&site, "ann", "acme/plant/*"),
+        create_caller_token(&site, "eve", "other/acme/*"),
+    );
     let connect_to = format!("::127.0.0.1:{port}");
-    let get = |host: &str, token: &str, more: &[&str]| {
+    let get = |host: &str, token: &str, extra: &[&str]| {
         let (login, url) = (format!("user:{token}"), format!("https://{host}/"));
-        curl(&site, &[&["-k", "--connect-to", &connect_to, "-u", &login, &url], more].concat())
+        curl(&site, &[&["-k", "--connect-to", &connect_to, "-u", &login, &url], extra].concat())
     };
     for label in ["new--plant--acme", "new--plant.acme", "erp--plant", "erp.plant.acme"] {
         let response = get(&format!("{label}.{DOMAIN}:{port}"), &other, &[]);
@@ -93,14 +97,14 @@ fn customer_cannot_claim_or_disable_a_host_name() {
 
     // A token that covers both customers reaches the resource that its full name spells.
     let both =
-        site.json(&["callers", "create", "both", "--allow", "acme/plant/*", "--allow", "other/acme/*"]);
+        site.run_json(&["callers", "create", "both", "--allow", "acme/plant/*", "--allow", "other/acme/*"]);
     let login = format!("both:{}", both["token"].as_str().unwrap());
     let proxy =
-        ["--noproxy", "", "--proxy", &site.url(), "--proxy-cacert", &site.ca(), "--proxy-user", &login];
+        ["--noproxy", "", "--proxy", &site.url(), "--proxy-cacert", &site.ca_path(), "--proxy-user", &login];
     let response = curl(&site, &[&proxy[..], &["--proxytunnel", "http://acme.plant.erp/tunneled"]].concat());
     assert!(response.contains("GET /tunneled HTTP/1.1"), "{response}");
     eventually("the session is recorded for acme", TIMEOUT, || {
-        let sessions = site.json(&["sessions", "list", "--group", "acme/plant", "--all"]);
+        let sessions = site.run_json(&["sessions", "list", "--group", "acme/plant", "--all"]);
         sessions.to_string().contains("GET /tunneled").then_some(())
     });
 
@@ -116,25 +120,26 @@ fn customer_cannot_claim_or_disable_a_host_name() {
 #[test]
 #[ignore = "needs curl and PostgreSQL"]
 fn session_cookie_is_bound_to_its_origin_client_and_token_on_every_gateway() {
-    require(&[Need::Program("curl")]);
+    require(&[Requirement::Program("curl")]);
     let postgres = Postgres::start(&[]);
-    let (store, key) = (postgres.database("warren"), postgres.data().with_file_name("operator.key"));
+    let (store, key) =
+        (postgres.create_database("warren"), postgres.data_dir().with_file_name("operator.key"));
     let shared = ["--store", &store, "--operator-key-file", key.to_str().unwrap(), "--domain", DOMAIN];
     let mut site = Site::builder().gateway_args(&shared).start();
-    let port = site.listen().port();
+    let port = site.listen_addr().port();
     // The second gateway is behind a load balancer that listens on the first gateway's port.
     let public_url = format!("https://127.0.0.1:{port}");
-    let mut second = OtherGateway::start(&site, 2, &[&shared[..], &["--public-url", &public_url]].concat());
+    let mut second = ExtraGateway::start(&site, 2, &[&shared[..], &["--public-url", &public_url]].concat());
     let second_address = second.process.address("listen");
     site.add_agent("agent-1", &["--gateway", &format!("https://{second_address}")]);
     site.wait_for_members(1);
     let erp_port =
-        site.resource_with("erp", application::mirror(), &["--http", "on", "--callers", "token"]).port();
-    site.resource_with("wiki", application::mirror(), &["--http", "on"]);
-    let token = new_token(&site, "ann", "site/*");
-    let get = |resource: &str, url_port: u16, real_port: u16, more: &[&str]| {
+        site.create_resource_with("erp", http_app::mirror(), &["--http", "on", "--callers", "token"]).port();
+    site.create_resource_with("wiki", http_app::mirror(), &["--http", "on"]);
+    let token = create_caller_token(&site, "ann", "site/*");
+    let get = |resource: &str, url_port: u16, real_port: u16, extra: &[&str]| {
         let url = format!("https://{resource}--site.{DOMAIN}:{url_port}/");
-        curl(&site, &[&["--connect-to", &format!("::127.0.0.1:{real_port}"), &url], more].concat())
+        curl(&site, &[&["--connect-to", &format!("::127.0.0.1:{real_port}"), &url], extra].concat())
     };
 
     let login = format!("ann:{token}");
@@ -162,7 +167,7 @@ fn session_cookie_is_bound_to_its_origin_client_and_token_on_every_gateway() {
         curl(&site, &["-u", &login, "-H", "Origin: https://evil.example", &format!("{public_url}/tunnel")]);
     assert!(tunnel.contains("origin_not_allowed"), "{tunnel}");
 
-    site.run(&["callers", "rotate", "ann"]).ok();
+    site.run(&["callers", "rotate", "ann"]).assert_success();
     for gateway in [port, second_address.port()] {
         eventually("the cookie stops working with its token", TIMEOUT, || {
             get("erp", port, gateway, &["-b", cookie]).contains("invalid_token").then_some(())

@@ -12,8 +12,8 @@ use std::{
 
 use tempfile::TempDir;
 use warren_testkit::{
-    Site, eventually, hold,
-    tools::{Need, require},
+    Site, assert_holds, eventually,
+    requirements::{Requirement, require},
 };
 
 const SITE_DN: &str = "cn=warren,dc=corp";
@@ -46,7 +46,7 @@ struct Slapd {
 
 impl Slapd {
     fn start() -> Self {
-        require(&[Need::Program("slapd"), Need::Program("ldapsearch")]);
+        require(&[Requirement::Program("slapd"), Requirement::Program("ldapsearch")]);
         let dir = tempfile::tempdir().unwrap();
         let certified = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
         let mut entries = format!(
@@ -138,7 +138,7 @@ impl Fixture {
         }
         site.wait_for_members(agents);
         let address = create_resource(&site, "dir", slapd.start_tls, "");
-        let caller = site.json(&["callers", "create", "etl", "--allow", "site/*"]);
+        let caller = site.run_json(&["callers", "create", "etl", "--allow", "site/*"]);
         assert!(
             caller["endpoints"][0]["url"].as_str().unwrap().starts_with("ldaps://dir--site."),
             "{caller}"
@@ -150,7 +150,7 @@ impl Fixture {
     /// Searches for all users, in pages of 10.
     fn ldapsearch(&self, url: &str, options: &[&str]) -> Output {
         let mut command = Command::new("ldapsearch");
-        command.env("LDAPTLS_CACERT", self.site.ca()).args(["-x", "-H", url]).args(options);
+        command.env("LDAPTLS_CACERT", self.site.ca_path()).args(["-x", "-H", url]).args(options);
         command.args(["-b", "dc=corp", "-E", "pr=10/noprompt", "(sn=User)", "cn"]).output().unwrap()
     }
 
@@ -159,12 +159,16 @@ impl Fixture {
     }
 
     fn problems(&self, resource: &str) -> String {
-        self.site.json(&["resources", "show", resource])["problems"].to_string()
+        self.site.run_json(&["resources", "show", resource])["problems"].to_string()
     }
 }
 
 fn create_resource(site: &Site, name: &str, target: SocketAddr, settings: &str) -> SocketAddr {
-    site.resource_with(name, target, &["--ldap", &format!("user={SITE_DN},password=secret:dir{settings}")])
+    site.create_resource_with(
+        name,
+        target,
+        &["--ldap", &format!("user={SITE_DN},password=secret:dir{settings}")],
+    )
 }
 
 #[track_caller]
@@ -213,7 +217,7 @@ fn ldapsearch_binds_with_a_token_that_never_reaches_the_directory() {
     {
         let program = format!("ldapsearch -x -H ldap://$WARREN_ADDR_DIR {options} -b dc=corp cn=user7");
         let connect = ["connect", "site/dir", "--exec", "sh", "-c", &program];
-        let output = site.run_as(&connect, &[("WARREN_TOKEN", token)]);
+        let output = site.run_with_env(&connect, &[("WARREN_TOKEN", token)]);
         assert_eq!(
             (output.code, output.stdout.contains("dn: cn=user7")),
             (code, code == 0),
@@ -246,11 +250,12 @@ print(connection.extend.standard.who_am_i())
 #[test]
 #[ignore = "needs OpenLDAP and ldap3"]
 fn ldap3_pages_through_results_and_rebinds_only_with_its_token() {
-    require(&[Need::Python("ldap3")]);
+    require(&[Requirement::Python("ldap3")]);
     let Fixture { site, slapd, address, token } = &Fixture::start(1, PASSWORD);
-    let ports = [address.port(), site.listen().port()].map(|port| port.to_string());
+    let ports = [address.port(), site.listen_addr().port()].map(|port| port.to_string());
     let mut python = Command::new("python3");
-    let output = python.args(["-c", LDAP3_CLIENT]).args(ports).args([&site.ca(), token]).output().unwrap();
+    let output =
+        python.args(["-c", LDAP3_CLIENT]).args(ports).args([&site.ca_path(), token]).output().unwrap();
     let expected = format!("{USER_COUNT} {{'searchResEntry'}}\nTrue dn:{SITE_DN}\nFalse 49\ndn:{SITE_DN}\n");
     assert_eq!(
         String::from_utf8_lossy(&output.stdout),
@@ -266,7 +271,7 @@ fn ldap3_pages_through_results_and_rebinds_only_with_its_token() {
 #[ignore = "needs OpenLDAP"]
 fn new_binds_succeed_while_an_agent_is_killed() {
     let mut fixture = Fixture::start(3, PASSWORD);
-    let mut victim = fixture.site.agents.remove(fixture.site.leader());
+    let mut victim = fixture.site.agents.remove(fixture.site.leader_index());
     assert_all_users(&fixture.search_with(&fixture.token));
     victim.process.kill();
     for _ in 0..20 {
@@ -278,7 +283,7 @@ fn new_binds_succeed_while_an_agent_is_killed() {
 #[ignore = "needs OpenLDAP"]
 fn rejected_site_password_is_sent_once_until_it_changes() {
     let fixture = Fixture::start(1, "outdated");
-    let (url, ca) = (format!("ldaps://{}", fixture.address), fixture.site.ca());
+    let (url, ca) = (format!("ldaps://{}", fixture.address), fixture.site.ca_path());
     thread::scope(|scope| {
         for _ in 0..8 {
             let mut command = Command::new("ldapwhoami");
@@ -289,7 +294,7 @@ fn rejected_site_password_is_sent_once_until_it_changes() {
     let is_reported =
         || fixture.problems("dir").contains("invalid credentials (LDAP result 49)").then_some(());
     eventually("the status names the directory's code", TIMEOUT, is_reported);
-    hold("health checks do not retry", Duration::from_secs(7), || fixture.slapd.failed_binds() == 1);
+    assert_holds("health checks do not retry", Duration::from_secs(7), || fixture.slapd.failed_binds() == 1);
 
     fs::write(fixture.site.path("password"), PASSWORD).unwrap();
     let succeeds = || fixture.search_with(&fixture.token).status.success().then_some(());

@@ -11,33 +11,33 @@ use std::{
 
 use warren_testkit::{
     Site, SqlClient, SqlServer, SqlServerOptions, eventually,
-    tools::{Need, require},
+    requirements::{Requirement, require},
 };
 
 const PASSWORD: &str = "only-the-site-knows-this";
-const SOON: Duration = Duration::from_secs(20);
-const SERVERS: &str = "127.0.0.1:1024-65535";
+const TIMEOUT: Duration = Duration::from_secs(20);
+const ALLOWED_SERVERS: &str = "127.0.0.1:1024-65535";
 const HOST: &str = "shop--site.db.example.com";
 
-struct World {
+struct SqlServerFixture {
     site: Site,
     server: SqlServer,
-    at: SocketAddr,
+    address: SocketAddr,
     token: String,
     ca: String,
 }
 
-impl World {
+impl SqlServerFixture {
     /// Starts one agent for each of `passwords`.
     fn new(server: SqlServer, passwords: &[&str]) -> Self {
-        require(&[Need::Program("tsql")]);
+        require(&[Requirement::Program("tsql")]);
         let mut site = Site::builder().gateway_args(&["--domain", "db.example.com"]).start();
         for (number, password) in passwords.iter().enumerate() {
             let secret = site.path(&format!("secret-{number}"));
             fs::write(&secret, format!("{password}\n")).unwrap();
             let file = site.path(&format!("agent-{number}.yaml"));
             let text = format!(
-                "secrets: {{shop: {{source: 'file:{}', for: '{SERVERS}', min_tls: require}}}}\nhealth_check: {{interval: 1s, timeout: 1s}}\n",
+                "secrets: {{shop: {{source: 'file:{}', for: '{ALLOWED_SERVERS}', min_tls: require}}}}\nhealth_check: {{interval: 1s, timeout: 1s}}\n",
                 secret.display()
             );
             fs::write(&file, text).unwrap();
@@ -45,15 +45,15 @@ impl World {
         }
         site.wait_for_members(passwords.len());
         let login = "user=app,password=secret:shop,database=shop";
-        let at = site.resource_with("shop", server.address(), &["--sqlserver", login]);
-        let made = site.json(&["callers", "create", "etl", "--allow", "site/shop"]);
-        let token = made["token"].as_str().unwrap().to_owned();
-        let ca = site.ca();
-        Self { site, server, at, token, ca }
+        let address = site.create_resource_with("shop", server.address(), &["--sqlserver", login]);
+        let created = site.run_json(&["callers", "create", "etl", "--allow", "site/shop"]);
+        let token = created["token"].as_str().unwrap().to_owned();
+        let ca = site.ca_path();
+        Self { site, server, address, token, ca }
     }
 
     /// Writes a FreeTDS config file, which is the only way to set its CA, and returns the path.
-    fn settings(&self, encryption: &str) -> PathBuf {
+    fn write_freetds_config(&self, encryption: &str) -> PathBuf {
         let file = self.site.path(&format!("freetds-{encryption}.conf"));
         let text = format!(
             "[global]\ntds version = 7.4\nencryption = {encryption}\nca file = {}\ncheck certificate hostname = no\n",
@@ -63,125 +63,146 @@ impl World {
         file
     }
 
-    fn tsql(&self, password: &str, database: &str, encryption: &str) -> Child {
+    fn spawn_tsql(&self, password: &str, database: &str, encryption: &str) -> Child {
         let mut tsql = Command::new("tsql");
-        tsql.env("FREETDSCONF", self.settings(encryption)).env("TDSPASSWORD", password);
-        tsql.args(["-H", &self.at.ip().to_string(), "-p", &self.at.port().to_string(), "-U", "etl"]);
+        tsql.env("FREETDSCONF", self.write_freetds_config(encryption)).env("TDSPASSWORD", password);
+        tsql.args([
+            "-H",
+            &self.address.ip().to_string(),
+            "-p",
+            &self.address.port().to_string(),
+            "-U",
+            "etl",
+        ]);
         tsql.args(["-P", password, "-D", database, "-o", "fhq"]);
         tsql.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
     }
 
-    fn ask(&self, password: &str, database: &str, sql: &str) -> Result<String, String> {
-        end(self.tsql(password, database, "require"), sql)
+    fn query(&self, password: &str, database: &str, sql: &str) -> Result<String, String> {
+        run_query(self.spawn_tsql(password, database, "require"), sql)
     }
 
-    fn by_name(&self) -> SqlClient<'_> {
-        let at = self.site.listen();
-        SqlClient { at, host: HOST, ca: &self.ca, password: &self.token, database: "", by_ticket: false }
+    fn client_by_hostname(&self) -> SqlClient<'_> {
+        let address = self.site.listen_addr();
+        SqlClient {
+            address,
+            host: HOST,
+            ca: &self.ca,
+            password: &self.token,
+            database: "",
+            integrated_auth: false,
+        }
     }
 }
 
-fn end(mut tsql: Child, sql: &str) -> Result<String, String> {
+fn run_query(mut tsql: Child, sql: &str) -> Result<String, String> {
     // The write fails if the login was rejected and `tsql` has exited.
     let _ = writeln!(tsql.stdin.take().unwrap(), "{sql}\ngo");
-    let done = tsql.wait_with_output().map_err(|error| error.to_string())?;
+    let output = tsql.wait_with_output().map_err(|error| error.to_string())?;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
-    let (said, complained) = (text(&done.stdout), text(&done.stderr));
-    if done.status.success() { Ok(said) } else { Err(said + &complained) }
+    let (stdout, stderr) = (text(&output.stdout), text(&output.stderr));
+    if output.status.success() { Ok(stdout) } else { Err(stdout + &stderr) }
 }
 
-const WHO: &str = "SELECT SUSER_SNAME(), DB_NAME(), PROGRAM_NAME()";
+const IDENTITY_QUERY: &str = "SELECT SUSER_SNAME(), DB_NAME(), PROGRAM_NAME()";
 
 #[test]
 #[ignore = "needs FreeTDS"]
-fn a_caller_logs_in_to_sql_server_with_its_token() {
-    let world = World::new(SqlServer::start("app", PASSWORD), &[PASSWORD]);
-    assert_eq!(world.ask(&world.token, "", WHO).unwrap(), "app\tshop\tTSQL (etl)");
-    assert_eq!(world.ask(&world.token, "master", WHO).unwrap(), "app\tmaster\tTSQL (etl)");
+fn caller_logs_in_to_sql_server_with_token() {
+    let fixture = SqlServerFixture::new(SqlServer::start("app", PASSWORD), &[PASSWORD]);
+    assert_eq!(fixture.query(&fixture.token, "", IDENTITY_QUERY).unwrap(), "app\tshop\tTSQL (etl)");
+    assert_eq!(fixture.query(&fixture.token, "master", IDENTITY_QUERY).unwrap(), "app\tmaster\tTSQL (etl)");
 
-    let refused = |password: &str, database: &str| world.ask(password, database, WHO).unwrap_err();
-    let told = refused("wrn_unknown", "");
-    assert!(told.contains("18456") && told.contains("invalid token"), "{told}");
+    let refused =
+        |password: &str, database: &str| fixture.query(password, database, IDENTITY_QUERY).unwrap_err();
+    let error = refused("wrn_unknown", "");
+    assert!(error.contains("18456") && error.contains("invalid token"), "{error}");
     assert!(refused("", "").contains("empty password"));
-    world.site.resource("other", world.server.address());
-    let other = world.site.json(&["callers", "create", "other", "--allow", "site/other"]);
-    let told = refused(other["token"].as_str().unwrap(), "");
-    assert!(told.contains("`other` is not allowed to use it"), "{told}");
-    let told = refused(&world.token, "nowhere");
-    assert!(told.contains("Cannot open database \"nowhere\""), "the server's error is relayed: {told}");
+    fixture.site.create_resource("other", fixture.server.address());
+    let other = fixture.site.run_json(&["callers", "create", "other", "--allow", "site/other"]);
+    let error = refused(other["token"].as_str().unwrap(), "");
+    assert!(error.contains("`other` is not allowed to use it"), "{error}");
+    let error = refused(&fixture.token, "nowhere");
+    assert!(error.contains("Cannot open database \"nowhere\""), "the server's error is relayed: {error}");
 
     // The gateway requires TLS even if the client does not.
-    let asked = end(world.tsql(&world.token, "", "request"), WHO);
-    assert_eq!(asked.unwrap(), "app\tshop\tTSQL (etl)");
-    assert_eq!(world.server.faults(), [""; 0], "each packet had a TLS record of its own");
+    let result = run_query(fixture.spawn_tsql(&fixture.token, "", "request"), IDENTITY_QUERY);
+    assert_eq!(result.unwrap(), "app\tshop\tTSQL (etl)");
+    assert_eq!(fixture.server.protocol_errors(), [""; 0], "each packet had a TLS record of its own");
 }
 
 #[test]
 #[ignore = "needs FreeTDS"]
-fn a_sql_server_has_a_host_name_and_takes_windows_accounts_from_nobody() {
-    let world = World::new(SqlServer::start("app", PASSWORD), &[PASSWORD]);
-    let client = world.by_name();
-    assert_eq!(client.ask(WHO).unwrap(), ["app", "shop", "test (etl)"]);
-    let told = SqlClient { password: "wrn_unknown", ..client }.ask(WHO).unwrap_err();
-    assert!(told.contains("invalid token"), "{told}");
-    let told = SqlClient { by_ticket: true, ..client }.ask(WHO).unwrap_err();
-    assert!(told.contains("Windows authentication is not supported"), "{told}");
+fn sql_server_login_is_routed_by_hostname_and_rejects_windows_auth() {
+    let fixture = SqlServerFixture::new(SqlServer::start("app", PASSWORD), &[PASSWORD]);
+    let client = fixture.client_by_hostname();
+    assert_eq!(client.query(IDENTITY_QUERY).unwrap(), ["app", "shop", "test (etl)"]);
+    let error = SqlClient { password: "wrn_unknown", ..client }.query(IDENTITY_QUERY).unwrap_err();
+    assert!(error.contains("invalid token"), "{error}");
+    let error = SqlClient { integrated_auth: true, ..client }.query(IDENTITY_QUERY).unwrap_err();
+    assert!(error.contains("Windows authentication is not supported"), "{error}");
     // The resource's own port also accepts TDS 8.0.
-    assert_eq!(SqlClient { at: world.at, ..client }.ask(WHO).unwrap(), ["app", "shop", "test (etl)"]);
+    assert_eq!(
+        SqlClient { address: fixture.address, ..client }.query(IDENTITY_QUERY).unwrap(),
+        ["app", "shop", "test (etl)"]
+    );
 }
 
 #[test]
 #[ignore = "needs FreeTDS"]
-fn a_member_with_a_wrong_password_leaves_sql_server_to_the_others() {
-    let world = World::new(SqlServer::start("app", PASSWORD), &[PASSWORD, "wrong"]);
-    eventually("the agent is reported as unhealthy", SOON, || {
-        let shown = world.site.json(&["resources", "show", "shop"]);
-        let troubles = shown["problems"].to_string();
-        (shown["healthy_agents"] == 1 && troubles.contains("rejected the login for user `app`")).then_some(())
+fn sql_server_logins_avoid_agent_with_wrong_password() {
+    let fixture = SqlServerFixture::new(SqlServer::start("app", PASSWORD), &[PASSWORD, "wrong"]);
+    eventually("the agent is reported as unhealthy", TIMEOUT, || {
+        let details = fixture.site.run_json(&["resources", "show", "shop"]);
+        let problems = details["problems"].to_string();
+        (details["healthy_agents"] == 1 && problems.contains("rejected the login for user `app`"))
+            .then_some(())
     });
-    (0..6).for_each(|_| assert_eq!(world.by_name().ask("SELECT 'x'").unwrap(), ["x"]));
+    (0..6).for_each(|_| assert_eq!(fixture.client_by_hostname().query("SELECT 'x'").unwrap(), ["x"]));
 }
 
 #[test]
 #[ignore = "needs FreeTDS"]
-fn a_member_dies_and_the_next_login_goes_through_another() {
-    let mut world = World::new(SqlServer::start("app", PASSWORD), &[PASSWORD; 3]);
-    let client = SqlClient { at: world.at, ..world.by_name() };
+fn sql_server_login_fails_over_after_agent_crash() {
+    let mut fixture = SqlServerFixture::new(SqlServer::start("app", PASSWORD), &[PASSWORD; 3]);
+    let client = SqlClient { address: fixture.address, ..fixture.client_by_hostname() };
     let mut session = client.log_in().unwrap();
-    assert_eq!(session.ask("SELECT 'x'").unwrap(), ["x"]);
-    let (carrier, _) = eventually("the session is listed", SOON, || {
-        let sessions = world.site.sessions("shop");
+    assert_eq!(session.query("SELECT 'x'").unwrap(), ["x"]);
+    let (agent_id, _) = eventually("the session is listed", TIMEOUT, || {
+        let sessions = fixture.site.sessions("shop");
         sessions.first().and_then(|session| session["agent_id"].as_str()).map(str::to_owned)
     });
-    let mut agents = world.site.agents.iter_mut();
-    agents.find(|agent| agent.id == carrier).expect("the agent belongs to the site").process.kill();
-    assert!(session.ask("SELECT 'x'").is_err(), "the driver notices");
+    let mut agents = fixture.site.agents.iter_mut();
+    agents.find(|agent| agent.id == agent_id).expect("the agent belongs to the site").process.kill();
+    assert!(session.query("SELECT 'x'").is_err(), "the driver notices");
     for _ in 0..5 {
-        assert_eq!(world.ask(&world.token, "", "SELECT 'x'").unwrap(), "x");
+        assert_eq!(fixture.query(&fixture.token, "", "SELECT 'x'").unwrap(), "x");
     }
 }
 
 #[test]
 #[ignore = "needs FreeTDS"]
-fn a_server_that_wants_tls_first_or_sends_its_clients_on_is_reached() {
-    let strict = SqlServerOptions { is_strict: true, ..Default::default() };
+fn agent_supports_strict_encryption_and_routing_redirects() {
+    let strict = SqlServerOptions { strict_tls: true, ..Default::default() };
     let strict = SqlServer::start_with("app", PASSWORD, strict);
-    let sends_to = Some(strict.address());
-    let first = SqlServer::start_with("app", PASSWORD, SqlServerOptions { sends_to, ..Default::default() });
-    let world = World::new(first, &[PASSWORD]);
-    assert_eq!(world.ask(&world.token, "", WHO).unwrap(), "app\tshop\tTSQL (etl)");
-    assert!(strict.logins().iter().any(|login| login.program == "TSQL (etl)" && login.is_in));
+    let redirect_to = Some(strict.address());
+    let first =
+        SqlServer::start_with("app", PASSWORD, SqlServerOptions { redirect_to, ..Default::default() });
+    let fixture = SqlServerFixture::new(first, &[PASSWORD]);
+    assert_eq!(fixture.query(&fixture.token, "", IDENTITY_QUERY).unwrap(), "app\tshop\tTSQL (etl)");
+    assert!(strict.logins().iter().any(|login| login.program == "TSQL (etl)" && login.accepted));
 
     // The agent does not follow a redirect to a server that the secret's policy does not list.
-    let file = world.site.path("agent-0.yaml");
+    let file = fixture.site.path("agent-0.yaml");
     let settings = fs::read_to_string(&file).unwrap();
-    let only = world.server.address().to_string();
-    fs::write(&file, settings.replace(SERVERS, &only)).unwrap();
-    world.site.agents[0].process.hang_up();
-    let (told, _) =
-        eventually("the agent withholds the password", SOON, || world.ask(&world.token, "", WHO).err());
+    let only = fixture.server.address().to_string();
+    fs::write(&file, settings.replace(ALLOWED_SERVERS, &only)).unwrap();
+    fixture.site.agents[0].process.send_sighup();
+    let (error, _) = eventually("the agent withholds the password", TIMEOUT, || {
+        fixture.query(&fixture.token, "", IDENTITY_QUERY).err()
+    });
     assert!(
-        told.contains("is not allowed to be sent to") || told.contains("no agent is available"),
-        "{told}"
+        error.contains("is not allowed to be sent to") || error.contains("no agent is available"),
+        "{error}"
     );
 }

@@ -3,53 +3,56 @@
 use std::time::{Duration, Instant};
 
 use warren_testkit::{
-    GROUP, OtherGateway, Postgres, Site, eventually, hold,
-    inbox::{Hook, Mailbox, Posted},
-    target,
+    ExtraGateway, GROUP, Postgres, Site,
+    alert_receivers::{SmtpReceiver, WebhookReceiver, WebhookRequest},
+    assert_holds, eventually, target,
 };
 
 /// Maximum time from an agent's crash to the notification.
-const TOLD_WITHIN: Duration = Duration::from_secs(15);
-const SOON: Duration = Duration::from_secs(60);
+const NOTIFICATION_TIMEOUT: Duration = Duration::from_secs(15);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to watch for a duplicate notification.
-const QUIET: Duration = Duration::from_secs(8);
+const QUIET_PERIOD: Duration = Duration::from_secs(8);
 
 /// Waits for the webhook request with this number, counting from 1.
-fn wait(hook: &Hook, number: usize, within: Duration) -> Posted {
+fn wait_for_webhook(hook: &WebhookReceiver, number: usize, timeout: Duration) -> WebhookRequest {
     let what = format!("message {number}");
-    eventually(&what, within, || hook.posted().into_iter().nth(number - 1)).0
+    eventually(&what, timeout, || hook.requests().into_iter().nth(number - 1)).0
 }
 
 /// Returns the unresponsive agents that the message lists under `list`, which is `firing` or `resolved`.
-fn members(message: &Posted, list: &str) -> Vec<String> {
+fn unresponsive_agent_names(message: &WebhookRequest, list: &str) -> Vec<String> {
     let groups = message.json()["data"]["groups"].clone();
     let groups = groups.as_array().unwrap().clone();
-    let troubles = groups.iter().flat_map(|group| group[list].as_array().unwrap().clone());
-    let lost = troubles.filter(|trouble| trouble["type"] == "agent_not_responding");
-    lost.map(|trouble| trouble["name"].as_str().unwrap().to_owned()).collect()
+    let alerts = groups.iter().flat_map(|group| group[list].as_array().unwrap().clone());
+    let lost = alerts.filter(|alert| alert["type"] == "agent_not_responding");
+    lost.map(|alert| alert["name"].as_str().unwrap().to_owned()).collect()
 }
 
 #[test]
-fn a_killed_agent_is_told_once_by_webhook_and_mail_and_so_is_its_return() {
-    let (ops, weak, slow) =
-        (Hook::start(&[]), Hook::start(&[500, 500]), std::net::TcpListener::bind("127.0.0.1:0").unwrap());
-    let mailbox = Mailbox::start();
-    let (hangs, mails) = (slow.local_addr().unwrap(), mailbox.url());
+fn agent_crash_and_recovery_are_each_notified_once_by_webhook_and_email() {
+    let (ops, flaky, slow) = (
+        WebhookReceiver::start(&[]),
+        WebhookReceiver::start(&[500, 500]),
+        std::net::TcpListener::bind("127.0.0.1:0").unwrap(),
+    );
+    let mailbox = SmtpReceiver::start();
+    let (hanging_address, smtp_url) = (slow.local_addr().unwrap(), mailbox.url());
     let secret = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&secret, "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw\n").unwrap();
     let file = format!(
         "notify:\n\
-         - {{name: hangs, webhook: {{url: 'http://{hangs}/'}}}}\n\
+         - {{name: hangs, webhook: {{url: 'http://{hanging_address}/'}}}}\n\
          - {{name: ops, webhook: {{url: '{}', secret_file: '{}'}}}}\n\
          - {{name: weak, webhook: {{url: '{}'}}}}\n\
          - {{name: others, groups: [elsewhere], webhook: {{url: '{}'}}}}\n\
-         - {{name: mail, email: {{server: '{mails}', tls: false, from: warren@x, to: [ann@x, gone@x, bob@x]}}}}\n",
+         - {{name: mail, email: {{server: '{smtp_url}', tls: false, from: warren@x, to: [ann@x, gone@x, bob@x]}}}}\n",
         ops.url(),
         secret.path().display(),
-        weak.url(),
+        flaky.url(),
         ops.url(),
     );
-    let mut site = Site::builder().gateway_file(&file).start();
+    let mut site = Site::builder().gateway_config(&file).start();
     for number in 1..=3 {
         site.add_agent(&format!("agent-{number}"), &[]);
     }
@@ -57,48 +60,53 @@ fn a_killed_agent_is_told_once_by_webhook_and_mail_and_so_is_its_return() {
 
     let killed = Instant::now();
     site.agents[1].process.kill();
-    let message = wait(&ops, 1, TOLD_WITHIN);
-    let (letter, _) = eventually("an email arrives", TOLD_WITHIN, || mailbox.letters().first().cloned());
-    let took = [message.at, letter.at].map(|at| at.duration_since(killed));
-    println!("webhook after {:?}, mail after {:?}", took[0], took[1]);
-    assert!(took.iter().all(|took| *took < TOLD_WITHIN), "{took:?}");
+    let message = wait_for_webhook(&ops, 1, NOTIFICATION_TIMEOUT);
+    let (email, _) =
+        eventually("an email arrives", NOTIFICATION_TIMEOUT, || mailbox.emails().first().cloned());
+    let elapsed = [message.received_at, email.received_at].map(|address| address.duration_since(killed));
+    println!("webhook after {:?}, mail after {:?}", elapsed[0], elapsed[1]);
+    assert!(elapsed.iter().all(|elapsed| *elapsed < NOTIFICATION_TIMEOUT), "{elapsed:?}");
     let event = message.json();
     assert_eq!(
         (&event["type"], &event["subject"]),
         (&"warren.alert.firing".into(), &"site".into()),
         "{event}"
     );
-    assert_eq!(members(&message, "firing"), ["agent-2"], "{event}");
+    assert_eq!(unresponsive_agent_names(&message, "firing"), ["agent-2"], "{event}");
     assert_eq!(event["id"], message.headers["webhook-id"]);
     assert!(message.headers["webhook-signature"].starts_with("v1,"));
-    assert_eq!(letter.to, ["ann@x", "bob@x"], "an invalid recipient does not block the others");
-    assert!(letter.text.contains("agent-2 is not responding"), "{}", letter.text);
+    assert_eq!(email.to, ["ann@x", "bob@x"], "an invalid recipient does not block the others");
+    assert!(email.text.contains("agent-2 is not responding"), "{}", email.text);
 
     // The third delivery attempt succeeds.
-    wait(&weak, 3, SOON);
-    hold("no duplicate is sent", QUIET, || {
-        (ops.posted().len(), weak.posted().len(), mailbox.letters().len()) == (1, 3, 1)
+    wait_for_webhook(&flaky, 3, TIMEOUT);
+    assert_holds("no duplicate is sent", QUIET_PERIOD, || {
+        (ops.requests().len(), flaky.requests().len(), mailbox.emails().len()) == (1, 3, 1)
     });
-    let tries = weak.posted();
-    let ids: Vec<_> = tries.iter().map(|posted| &posted.headers["webhook-id"]).collect();
-    assert!(ids.iter().all(|id| *id == ids[0]) && tries[0].text == tries[2].text, "{ids:?}");
+    let attempts = flaky.requests();
+    let ids: Vec<_> = attempts.iter().map(|posted| &posted.headers["webhook-id"]).collect();
+    assert!(ids.iter().all(|id| *id == ids[0]) && attempts[0].body == attempts[2].body, "{ids:?}");
 
-    let listed = site.json(&["notifications", "list"]);
-    let of = |name: &str| listed.as_array().unwrap().iter().find(|one| one["name"] == name).unwrap().clone();
-    assert!(of("mail")["last_error"].as_str().unwrap().contains("recipient gone@x was rejected"), "{listed}");
+    let listed = site.run_json(&["notifications", "list"]);
+    let channel =
+        |name: &str| listed.as_array().unwrap().iter().find(|one| one["name"] == name).unwrap().clone();
+    assert!(
+        channel("mail")["last_error"].as_str().unwrap().contains("recipient gone@x was rejected"),
+        "{listed}"
+    );
     assert_eq!(
-        (&of("hangs")["pending_groups"], &of("ops")["pending_groups"]),
+        (&channel("hangs")["pending_groups"], &channel("ops")["pending_groups"]),
         (&1.into(), &0.into()),
         "{listed}"
     );
 
     site.agents[1].restart();
-    let message = wait(&ops, 2, SOON);
+    let message = wait_for_webhook(&ops, 2, TIMEOUT);
     assert_eq!(
-        (message.json()["type"].as_str(), members(&message, "resolved").len()),
+        (message.json()["type"].as_str(), unresponsive_agent_names(&message, "resolved").len()),
         (Some("warren.alert.resolved"), 1)
     );
-    eventually("the resolution email arrives", SOON, || mailbox.letters().get(1).cloned());
+    eventually("the resolution email arrives", TIMEOUT, || mailbox.emails().get(1).cloned());
 
     // Neither a gateway restart nor a graceful agent shutdown causes a notification.
     site.wait_for_members(3);
@@ -106,66 +114,70 @@ fn a_killed_agent_is_told_once_by_webhook_and_mail_and_so_is_its_return() {
     site.restart_gateway();
     site.wait_for_members(3);
     site.agents[2].process.terminate();
-    hold("planned restarts send no alert", QUIET * 2, || {
-        (ops.posted().len(), mailbox.letters().len()) == (2, 2)
+    assert_holds("planned restarts send no alert", QUIET_PERIOD * 2, || {
+        (ops.requests().len(), mailbox.emails().len()) == (2, 2)
     });
 
-    let tested = site.run(&["notifications", "test", "ops"]).ok();
+    let tested = site.run(&["notifications", "test", "ops"]).assert_success();
     assert!(tested.stdout.contains("ops"), "{}", tested.stdout);
-    assert_eq!(wait(&ops, 3, SOON).json()["type"], "warren.test");
+    assert_eq!(wait_for_webhook(&ops, 3, TIMEOUT).json()["type"], "warren.test");
     let refused = site.run(&["notifications", "test", "nobody"]);
     assert!(refused.code != 0 && refused.stderr.contains("hangs, ops, weak"), "{}", refused.stderr);
 }
 
 #[test]
 #[ignore = "needs PostgreSQL"]
-fn of_two_gateways_one_tells_and_the_other_goes_on_after_it() {
+fn two_gateways_notify_once_and_fail_over() {
     let postgres = Postgres::start(&[]);
-    let hook = Hook::start(&[]);
-    let (store, key) = (postgres.database("warren"), postgres.data().with_file_name("operator.key"));
-    let file = postgres.data().with_file_name("notify.yaml");
+    let hook = WebhookReceiver::start(&[]);
+    let (store, key) =
+        (postgres.create_database("warren"), postgres.data_dir().with_file_name("operator.key"));
+    let file = postgres.data_dir().with_file_name("notify.yaml");
     std::fs::write(&file, format!("notify: [{{name: ops, webhook: {{url: '{}'}}}}]\n", hook.url())).unwrap();
     let shared =
         ["--store", &store, "--operator-key-file", key.to_str().unwrap(), "--config", file.to_str().unwrap()];
     let mut site = Site::builder().gateway_args(&shared).start();
-    let other = OtherGateway::start(&site, 2, &shared);
+    let other = ExtraGateway::start(&site, 2, &shared);
     site.add_agent("agent-1", &["--gateway", &other.url]);
     site.add_agent("agent-2", &["--gateway", &other.url]);
     site.wait_for_members(2);
-    hold("nothing is wrong", QUIET, || hook.posted().is_empty());
+    assert_holds("nothing is wrong", QUIET_PERIOD, || hook.requests().is_empty());
 
     site.agents[1].process.kill();
-    assert_eq!(members(&wait(&hook, 1, TOLD_WITHIN), "firing"), ["agent-2"]);
-    hold("only one gateway sends the alert", QUIET, || hook.posted().len() == 1);
+    assert_eq!(
+        unresponsive_agent_names(&wait_for_webhook(&hook, 1, NOTIFICATION_TIMEOUT), "firing"),
+        ["agent-2"]
+    );
+    assert_holds("only one gateway sends the alert", QUIET_PERIOD, || hook.requests().len() == 1);
 
     // The resolution is sent once, regardless of which gateway sent the alert.
     site.kill_gateway();
     site.agents[1].restart();
-    let message = wait(&hook, 2, SOON);
-    assert_eq!(members(&message, "resolved"), ["agent-2"], "{}", message.text);
-    hold("no duplicate is sent", QUIET, || hook.posted().len() == 2);
+    let message = wait_for_webhook(&hook, 2, TIMEOUT);
+    assert_eq!(unresponsive_agent_names(&message, "resolved"), ["agent-2"], "{}", message.body);
+    assert_holds("no duplicate is sent", QUIET_PERIOD, || hook.requests().len() == 2);
 }
 
 #[test]
 fn deleting_an_unreachable_resource_is_reported_as_a_deletion() {
-    let hook = Hook::start(&[]);
+    let hook = WebhookReceiver::start(&[]);
     let file = format!("notify: [{{name: ops, webhook: {{url: '{}'}}}}]\n", hook.url());
-    let mut site = Site::builder().gateway_file(&file).start();
+    let mut site = Site::builder().gateway_config(&file).start();
     site.add_agent("agent-1", &[]);
     site.wait_for_members(1);
-    site.resource("typo", target::refusing());
+    site.create_resource("typo", target::refusing());
     let alert = |list: &str| {
         let find = || {
-            let events = hook.posted().into_iter().map(|posted| posted.json());
+            let events = hook.requests().into_iter().map(|posted| posted.json());
             let mut alerts =
                 events.filter_map(|event| event["data"]["groups"][0][list].as_array().cloned()).flatten();
             alerts.find(|alert| alert["type"] == "resource_down" && alert["name"] == "typo")
         };
-        eventually(list, SOON, find).0
+        eventually(list, TIMEOUT, find).0
     };
     alert("firing");
 
-    site.run(&["resources", "delete", "typo", "--group", GROUP]).ok();
+    site.run(&["resources", "delete", "typo", "--group", GROUP]).assert_success();
     assert_eq!(alert("resolved")["resolution"], "deleted");
-    assert!(hook.posted().iter().any(|posted| posted.text.contains("resource typo was deleted")));
+    assert!(hook.requests().iter().any(|posted| posted.body.contains("resource typo was deleted")));
 }

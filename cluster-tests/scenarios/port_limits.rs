@@ -12,12 +12,12 @@ fn free_port() -> u16 {
 fn only_global_admins_bind_ports_outside_the_configured_ranges() {
     // Below the ephemeral range and `ingress.ports`, so no other test uses it.
     let listed = (15_000..16_000).find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok()).unwrap();
-    let mut site = Site::builder().gateway_file(&format!("ingress: {{allowed_ports: [{listed}]}}")).start();
+    let mut site = Site::builder().gateway_config(&format!("ingress: {{allowed_ports: [{listed}]}}")).start();
     site.add_agent("agent", &[]);
     site.wait_for_members(1);
     let echo = target::echo().to_string();
     let assigned = free_port().to_string();
-    site.json(&["resources", "create", "db", "--group", GROUP, "--target", &echo, "--listen", &assigned]);
+    site.run_json(&["resources", "create", "db", "--group", GROUP, "--target", &echo, "--listen", &assigned]);
     let revision = site.status()["revision"].clone();
 
     let outside = free_port().to_string();
@@ -30,10 +30,10 @@ fn only_global_admins_bind_ports_outside_the_configured_ranges() {
         &["users", "create", "global-operator", "--role", "operator"][..],
         &["users", "create", "group-admin", "--role", "admin", "--group", GROUP],
     ];
-    let tokens = users.map(|user| site.json(user)["token"].as_str().unwrap().to_owned());
+    let tokens = users.map(|user| site.run_json(user)["token"].as_str().unwrap().to_owned());
     for token in &tokens {
         let assert_denied = |args: &[&str]| {
-            let answer = site.run_as(args, &[("WARREN_TOKEN", token)]);
+            let answer = site.run_with_env(args, &[("WARREN_TOKEN", token)]);
             assert!(answer.code == 3 && answer.stderr.contains("is not allowed"), "{args:?}: {answer:?}");
         };
         for listen in
@@ -52,10 +52,17 @@ fn only_global_admins_bind_ports_outside_the_configured_ranges() {
 
     let env = [("WARREN_TOKEN", tokens[1].as_str())];
     fs::write(&file, document("db", &assigned)).unwrap();
-    site.run_as(&set, &env).ok();
-    let created = site.run_as(&[&create[..], &["127.0.0.1:0"]].concat(), &env).ok().try_json().unwrap();
+    site.run_with_env(&set, &env).assert_success();
+    let created = site
+        .run_with_env(&[&create[..], &["127.0.0.1:0"]].concat(), &env)
+        .assert_success()
+        .try_json()
+        .unwrap();
     let port: u16 = created["listen"].as_str().unwrap().rsplit(':').next().unwrap().parse().unwrap();
     assert!((20_000..30_000).contains(&port), "{created}");
-    site.run_as(&["resources", "update", "new", "--group", GROUP, "--listen", &listed.to_string()], &env)
-        .ok();
+    site.run_with_env(
+        &["resources", "update", "new", "--group", GROUP, "--listen", &listed.to_string()],
+        &env,
+    )
+    .assert_success();
 }

@@ -5,13 +5,13 @@ use std::time::Duration;
 use warren_testkit::{GROUP, Site, caller, eventually, target};
 
 #[test]
-fn the_environment_alone_makes_one_application_reachable() {
+fn environment_variables_alone_publish_one_resource() {
     let mut site = Site::builder().start();
     let echo = target::echo();
     let env = [
         ("WARREN_URL", site.url()),
-        ("REGISTRATION_JWT", site.token(&[])),
-        ("WARREN_CA", site.ca()),
+        ("REGISTRATION_JWT", site.create_token(&[])),
+        ("WARREN_CA", site.ca_path()),
         ("NAME", "Acme SQL Server".to_owned()),
         ("APP_HOST", echo.ip().to_string()),
         ("APP_PORT", echo.port().to_string()),
@@ -20,7 +20,7 @@ fn the_environment_alone_makes_one_application_reachable() {
         ("WARREN_PEER_LISTEN", "127.0.0.1:0".to_owned()),
     ];
     let mut agent = site.launch_agent("env", vec!["agent".to_owned()], &env);
-    agent.process.ready();
+    agent.process.wait_ready();
 
     let (resource, _) = eventually("the application is a resource", Duration::from_secs(10), || {
         // The agent is ready shortly before the gateway receives the group's state.
@@ -35,12 +35,12 @@ fn the_environment_alone_makes_one_application_reachable() {
 
     // At its next start, the agent finds its identity and does not create the resource again. Its token is no
     // longer valid by then.
-    site.run(&["tokens", "rotate", "--group", GROUP]).ok();
+    site.run(&["tokens", "rotate", "--group", GROUP]).assert_success();
     agent.restart();
-    agent.process.ready();
+    agent.process.wait_ready();
     site.agents.push(agent);
     site.wait_for_members(1);
     caller::open_echo(listen).unwrap();
-    let history = site.json(&["config", "history", "--group", GROUP]);
+    let history = site.run_json(&["config", "history", "--group", GROUP]);
     assert_eq!(history.as_array().map(Vec::len), Some(1), "{history}");
 }

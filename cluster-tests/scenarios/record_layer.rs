@@ -5,7 +5,7 @@ use std::{fs, time::Duration};
 use warren_testkit::{Site, caller, eventually, target};
 
 /// The record layers that a process selected, according to its debug log.
-fn selected(log: &str) -> Vec<&'static str> {
+fn selected_record_layers(log: &str) -> Vec<&'static str> {
     let used = |layer: &&str| {
         let mut fields = log.split("record_layer").skip(1);
         fields.any(|value| value.trim_start_matches(['=', ':', '"']).starts_with(layer))
@@ -14,21 +14,23 @@ fn selected(log: &str) -> Vec<&'static str> {
 }
 
 #[test]
-fn rustls_only_turns_off_the_own_record_layer_and_interoperates() {
+fn rustls_only_disables_warren_record_layer_and_interoperates() {
     let config = |rustls_only: bool| {
         format!("rustls_only: {rustls_only}\nlog: {{filter: 'info,warren_tunnel=debug'}}\n")
     };
     for (on_gateway, layers) in [(true, ["rustls", "warren"]), (false, ["warren", "rustls"])] {
-        let mut site = Site::builder().gateway_file(&config(on_gateway)).start();
+        let mut site = Site::builder().gateway_config(&config(on_gateway)).start();
         let file = site.path("agent.yaml");
         fs::write(&file, config(!on_gateway)).unwrap();
         site.add_agent("agent-1", &["--config", file.to_str().unwrap()]);
         site.wait_for_members(1);
-        let echo = site.resource("echo", target::echo());
-        eventually("data passes through", Duration::from_secs(15), || caller::echo_whole(echo, 1 << 20).ok());
+        let echo = site.create_resource("echo", target::echo());
+        eventually("data passes through", Duration::from_secs(15), || {
+            caller::verify_echo(echo, 1 << 20).ok()
+        });
         eventually("each side logs its record layer", Duration::from_secs(15), || {
             let logs = [site.gateway.log(), site.agents[0].process.log()];
-            (logs.map(|log| selected(&log)) == layers.map(|layer| vec![layer])).then_some(())
+            (logs.map(|log| selected_record_layers(&log)) == layers.map(|layer| vec![layer])).then_some(())
         });
     }
 }

@@ -3,52 +3,52 @@
 
 use std::{fs, time::Duration};
 
-use warren_testkit::{Answer, GROUP, Site, caller, eventually, target};
+use warren_testkit::{CliOutput, GROUP, Site, caller, eventually, target};
 
-fn recover(site: &Site, agent: usize, more: &[&str]) -> Answer {
-    let data = site.agents[agent].data();
+fn run_recover(site: &Site, agent: usize, extra: &[&str]) -> CliOutput {
+    let data = site.agents[agent].data_dir();
     let mut args = vec!["recover", "--data-dir", data.to_str().unwrap()];
-    args.extend(more);
+    args.extend(extra);
     site.run(&args)
 }
 
 #[test]
-fn a_survivor_becomes_the_group_and_a_former_member_stays_out() {
+fn recover_rebuilds_group_from_survivor_and_excludes_former_members() {
     let mut site = Site::with_agents(3);
-    let echo = site.resource("echo", target::echo());
-    let running = recover(&site, 0, &["--yes"]);
+    let echo = site.create_resource("echo", target::echo());
+    let running = run_recover(&site, 0, &["--yes"]);
     assert_eq!(running.code, 3, "{running:?}");
     assert!(running.stderr.contains("is in use by another process"), "{running:?}");
     site.agents[0].process.kill();
-    let needless = recover(&site, 0, &["--yes"]);
-    assert_eq!(needless.code, 3, "{needless:?}");
-    assert!(needless.stderr.contains("recovery is not needed"), "{needless:?}");
+    let unnecessary = run_recover(&site, 0, &["--yes"]);
+    assert_eq!(unnecessary.code, 3, "{unnecessary:?}");
+    assert!(unnecessary.stderr.contains("recovery is not needed"), "{unnecessary:?}");
 
     // One member loses its disk. The other one returns after the recovery.
     site.agents[1].process.kill();
     site.agents[2].process.kill();
-    fs::remove_dir_all(site.agents[1].data()).unwrap();
-    let shown = recover(&site, 0, &["--dry-run"]).ok().try_json().unwrap();
-    assert_eq!((&shown["recovered"], &shown["revision"]), (&false.into(), &1.into()), "{shown}");
-    assert_eq!(shown["members"].as_array().map(Vec::len), Some(3), "{shown}");
-    let unasked = recover(&site, 0, &[]);
-    assert_eq!(unasked.code, 2, "{unasked:?}");
+    fs::remove_dir_all(site.agents[1].data_dir()).unwrap();
+    let dry_run = run_recover(&site, 0, &["--dry-run"]).assert_success().try_json().unwrap();
+    assert_eq!((&dry_run["recovered"], &dry_run["revision"]), (&false.into(), &1.into()), "{dry_run}");
+    assert_eq!(dry_run["members"].as_array().map(Vec::len), Some(3), "{dry_run}");
+    let unconfirmed = run_recover(&site, 0, &[]);
+    assert_eq!(unconfirmed.code, 2, "{unconfirmed:?}");
     assert!(
-        unasked.stderr.contains(&format!("({}) at ", site.agents[1].id))
-            && unasked.stderr.contains("will be removed permanently"),
-        "{unasked:?}"
+        unconfirmed.stderr.contains(&format!("({}) at ", site.agents[1].id))
+            && unconfirmed.stderr.contains("will be removed permanently"),
+        "{unconfirmed:?}"
     );
-    let done = recover(&site, 0, &["--yes"]).ok().try_json().unwrap();
-    assert_eq!(done["recovered"], true, "{done}");
-    assert!(done["next_epoch"].as_u64() > Some(1), "{done}");
+    let recovered = run_recover(&site, 0, &["--yes"]).assert_success().try_json().unwrap();
+    assert_eq!(recovered["recovered"], true, "{recovered}");
+    assert!(recovered["next_epoch"].as_u64() > Some(1), "{recovered}");
     assert!(
-        recover(&site, 0, &["--yes"]).ok().stdout.contains("\"recovered\": false"),
+        run_recover(&site, 0, &["--yes"]).assert_success().stdout.contains("\"recovered\": false"),
         "recovery is idempotent"
     );
 
     site.agents[0].restart();
-    site.agents[0].process.ready();
-    let late = site.resource("late", target::echo());
+    site.agents[0].process.wait_ready();
+    let late = site.create_resource("late", target::echo());
     caller::open_echo(late).unwrap();
 
     // Anyone with an agent's key could claim a recovery, so the former member keeps running until an admin
@@ -61,27 +61,27 @@ fn a_survivor_becomes_the_group_and_a_former_member_stays_out() {
         caller::open_echo(echo).unwrap();
         caller::open_echo(late).unwrap();
     }
-    caller::open_echo(site.resource("later", target::echo())).unwrap();
+    caller::open_echo(site.create_resource("later", target::echo())).unwrap();
 
     for lost in [1, 2] {
         let id = site.agents[lost].id.clone();
-        site.run(&["agents", "revoke", &id]).ok();
+        site.run(&["agents", "revoke", &id]).assert_success();
     }
     eventually("the agent logs its revocation", Duration::from_secs(30), || {
         site.agents[2].process.log().contains("this agent has been revoked").then_some(())
     });
     let former = site.agents[2].id.clone();
-    let before = site.spread("echo").get(&former).copied();
+    let before = site.sessions_per_member("echo").get(&former).copied();
     for _ in 0..20 {
         caller::open_echo(echo).unwrap();
     }
-    assert_eq!(site.spread("echo").get(&former).copied(), before, "it carries no session");
+    assert_eq!(site.sessions_per_member("echo").get(&former).copied(), before, "it carries no session");
     let status = site.status();
     assert_eq!(status["leader"], site.agents[0].id.as_str(), "{status}");
     for name in ["agent-4", "agent-5"] {
         site.add_agent(name, &[]);
     }
     site.wait_for_members(3);
-    let status = site.json(&["groups", "status", GROUP]);
+    let status = site.run_json(&["groups", "status", GROUP]);
     assert_eq!((&status["state"], &status["revision"]), (&"healthy".into(), &3.into()), "{status}");
 }

@@ -2,21 +2,21 @@
 
 use std::{fs, time::Duration};
 
-use warren_testkit::{GROUP, Kubernetes, Site, caller, eventually, target};
+use warren_testkit::{FakeKubernetesApi, GROUP, Site, caller, eventually, target};
 
-const SOON: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns the IDs of the agents that the gateway has revoked.
-fn revoked(site: &Site) -> Vec<String> {
-    let agents = site.json(&["agents", "list", "--group", GROUP]);
+fn revoked_agent_ids(site: &Site) -> Vec<String> {
+    let agents = site.run_json(&["agents", "list", "--group", GROUP]);
     let agents = agents.as_array().unwrap().iter().filter(|agent| agent["status"] == "revoked");
     agents.map(|agent| agent["id"].as_str().unwrap().to_owned()).collect()
 }
 
 #[test]
-fn members_that_are_scaled_away_leave_and_come_back_as_others() {
+fn scaled_down_agents_leave_group_and_rejoin_with_new_ids() {
     let mut site = Site::builder().start();
-    let kubernetes = Kubernetes::start("warren", 5, &site.path("account"));
+    let kubernetes = FakeKubernetesApi::start("warren", 5, &site.path("account"));
     let file = site.path("agent.yaml");
     let (api, account) = (kubernetes.address(), site.path("account"));
     fs::write(
@@ -29,24 +29,24 @@ fn members_that_are_scaled_away_leave_and_come_back_as_others() {
         site.add_agent(&name, &["--drain-timeout", "2s", "--pod", &pod, "--config", file.to_str().unwrap()]);
     }
     site.wait_for_members(5);
-    let echo = site.resource("echo", target::echo());
+    let echo = site.create_resource("echo", target::echo());
 
     // An agent that restarts while its pod is still in the StatefulSet keeps its identity.
     let before = site.agents[4].id.clone();
     site.agents[4].process.terminate();
-    site.agents[4].process.wait(SOON);
+    site.agents[4].process.wait(TIMEOUT);
     site.agents[4].restart();
-    assert_eq!(site.agents[4].process.ready()["id"], before.as_str());
+    assert_eq!(site.agents[4].process.wait_ready()["id"], before.as_str());
     site.wait_for_members(5);
 
     // Scale from five to three. Both agents stop at the same time.
     kubernetes.scale(3);
-    let gone = [3, 4].map(|ordinal| site.agents[ordinal].id.clone());
+    let removed = [3, 4].map(|ordinal| site.agents[ordinal].id.clone());
     for ordinal in [3, 4] {
         site.agents[ordinal].process.terminate();
     }
     for ordinal in [3, 4] {
-        let status = site.agents[ordinal].process.wait(SOON);
+        let status = site.agents[ordinal].process.wait(TIMEOUT);
         let log = site.agents[ordinal].process.log();
         assert!(status.success() && log.contains("left the group"), "{log}");
     }
@@ -54,16 +54,16 @@ fn members_that_are_scaled_away_leave_and_come_back_as_others() {
     let status = site.status();
     assert_eq!(status["state"], "healthy", "{status}");
     // The group removes them shortly after the gateway.
-    let is_out = |id: &String| {
+    let is_removed = |id: &String| {
         let member = site.member(id);
         member.is_null() || member["status"] == "revoked"
     };
-    assert!(gone.iter().all(is_out), "{status}");
-    assert!(gone.iter().all(|id| revoked(&site).contains(id)), "{gone:?}");
+    assert!(removed.iter().all(is_removed), "{status}");
+    assert!(removed.iter().all(|id| revoked_agent_ids(&site).contains(id)), "{removed:?}");
     // The removed agents no longer count toward quorum: two of three is a majority, but two of five is not.
-    let first = site.leader().min(2);
+    let first = site.leader_index().min(2);
     site.agents[first].process.kill();
-    eventually("edits succeed with one agent down", SOON, || {
+    eventually("edits succeed with one agent down", TIMEOUT, || {
         site.run(&["resources", "create", "more", "--group", GROUP, "--target", "127.0.0.1:1"])
             .code
             .eq(&0)
@@ -71,19 +71,19 @@ fn members_that_are_scaled_away_leave_and_come_back_as_others() {
     });
     caller::open_echo(echo).unwrap();
     site.agents[first].restart();
-    site.agents[first].process.ready();
+    site.agents[first].process.wait_ready();
     site.wait_for_members(3);
 
     // Scales from three back to five, with the old disks.
     kubernetes.scale(5);
     for ordinal in [3, 4] {
         site.agents[ordinal].restart();
-        let id = site.agents[ordinal].process.ready()["id"].as_str().unwrap().to_owned();
-        assert!(!gone.contains(&id), "an id is used once");
+        let id = site.agents[ordinal].process.wait_ready()["id"].as_str().unwrap().to_owned();
+        assert!(!removed.contains(&id), "an id is used once");
         site.agents[ordinal].id = id;
     }
     site.wait_for_members(5);
-    assert_eq!(revoked(&site).len(), 2);
+    assert_eq!(revoked_agent_ids(&site).len(), 2);
 
     // Scaling to zero and back keeps all identities.
     kubernetes.scale(0);
@@ -92,11 +92,11 @@ fn members_that_are_scaled_away_leave_and_come_back_as_others() {
         agent.process.terminate();
     }
     for agent in &mut site.agents {
-        agent.process.wait(SOON);
+        agent.process.wait(TIMEOUT);
         agent.restart();
     }
     for (agent, id) in site.agents.iter_mut().zip(ids) {
-        assert_eq!(agent.process.ready()["id"], id.as_str());
+        assert_eq!(agent.process.wait_ready()["id"], id.as_str());
     }
     site.wait_for_members(5);
 }

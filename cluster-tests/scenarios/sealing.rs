@@ -14,19 +14,19 @@ use warren_api::v1;
 use warren_identity::SiteKey;
 use warren_testkit::{
     GROUP, Site, eventually,
-    rpc::{Failure, Rpc, peer, signer::Signer},
-    tls::Credentials,
-    tools::{Need, require},
+    requirements::{Requirement, require},
+    rpc::{RpcClient, RpcError, peer, signer::RequestSigner},
+    tls::AgentCredentials,
 };
 
-const DEADLINE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 const PLAINTEXT: &str = "plaintext-marker";
 const POLICY: [&str; 2] = ["--for", "db.corp:5432"];
 
 #[test]
 #[ignore = "needs curl and script"]
 fn only_values_sealed_for_a_confirmed_site_key_are_stored() {
-    require(&[Need::Program("curl"), Need::Program("script")]);
+    require(&[Requirement::Program("curl"), Requirement::Program("script")]);
     let mut site = Site::builder().start();
     let config = site.path("agent.yaml").display().to_string();
     fs::write(&config, "{}").unwrap();
@@ -40,7 +40,7 @@ fn only_values_sealed_for_a_confirmed_site_key_are_stored() {
 
     site.add_agent("agent-2", &[]);
     site.wait_for_members(2);
-    eventually("the agent without a key is reported", DEADLINE, || {
+    eventually("the agent without a key is reported", TIMEOUT, || {
         let (code, screen) = set_in_terminal(&site, "db", GROUP, "");
         (code == 3 && screen.contains("different site keys")).then_some(())
     });
@@ -51,14 +51,14 @@ fn site_key_is_loaded_on_reload(site: &Site, config: &str) {
     let refused = site.set_secret("db", "first", &POLICY);
     assert!(refused.stderr.contains("no connected agent has loaded a site key"), "{refused:?}");
     fs::write(config, format!("site_key: {}", site.site_key())).unwrap();
-    site.agents[0].process.hang_up();
-    let (stored, _) = eventually("the agent has loaded the key", DEADLINE, || {
+    site.agents[0].process.send_sighup();
+    let (stored, _) = eventually("the agent has loaded the key", TIMEOUT, || {
         Some(site.set_secret("db", "first", &POLICY)).filter(|answer| answer.code == 0)
     });
     let policy = &stored.try_json().unwrap()["policy"];
     assert_eq!(policy["servers"], json!(["db.corp:5432"]));
     assert_eq!(policy["uses"], json!(["database", "authorization"]));
-    assert_eq!(list(site)[0]["policy"], *policy);
+    assert_eq!(list_secrets(site)[0]["policy"], *policy);
 }
 
 fn key_is_required_without_a_terminal(site: &Site) {
@@ -68,7 +68,7 @@ fn key_is_required_without_a_terminal(site: &Site) {
     let refused = site.run(&[&set[..], &POLICY].concat());
     assert!(refused.code == 2 && refused.stderr.contains("--site-key is required"), "{refused:?}");
     assert_eq!(site.set_secret("new", "second", &[]).code, 2, "--for is required");
-    assert_eq!(list(site).len(), 1);
+    assert_eq!(list_secrets(site).len(), 1);
 }
 
 fn fingerprint_is_confirmed_in_a_terminal(site: &Site) {
@@ -76,11 +76,11 @@ fn fingerprint_is_confirmed_in_a_terminal(site: &Site) {
     for answer in ["no\n", "\n"] {
         let (code, screen) = set_in_terminal(site, "new", GROUP, answer);
         assert!(code == 2 && screen.contains(&fingerprint), "{screen}");
-        assert_eq!(list(site).len(), 1);
+        assert_eq!(list_secrets(site).len(), 1);
     }
     let (code, screen) = set_in_terminal(site, "new", GROUP, "yes\n");
     assert!(code == 0 && screen.contains("db.corp:5432"), "{screen}");
-    assert_eq!(list(site).len(), 2);
+    assert_eq!(list_secrets(site).len(), 2);
     let (code, screen) = set_in_terminal(site, "new", GROUP, "");
     assert!(code == 0 && !screen.contains("[y/N]"), "{screen}");
 }
@@ -88,9 +88,9 @@ fn fingerprint_is_confirmed_in_a_terminal(site: &Site) {
 fn replaced_key_is_an_error_until_it_is_passed(site: &Site) {
     let old_key = current_key(site).public().to_string();
     fs::write(site.site_key(), SiteKey::generate().as_bytes()).unwrap();
-    site.agents[0].process.hang_up();
+    site.agents[0].process.send_sighup();
     let new_key = current_key(site).public().to_string();
-    let (listed, _) = eventually("the agent reports the new key", DEADLINE, || {
+    let (listed, _) = eventually("the agent reports the new key", TIMEOUT, || {
         Some(list_by_grpc(site))
             .filter(|listed| listed.site_keys.iter().any(|agent| agent.public_key == new_key))
     });
@@ -104,7 +104,7 @@ fn replaced_key_is_an_error_until_it_is_passed(site: &Site) {
     assert!(refused.stderr.contains("a site key that no connected agent has loaded"), "{refused:?}");
     assert_eq!(list_by_grpc(site).secrets, listed.secrets);
 
-    site.set_secret("db", "third", &POLICY).ok();
+    site.set_secret("db", "third", &POLICY).assert_success();
     let (code, screen) = set_in_terminal(site, "db", GROUP, "");
     assert_eq!(code, 0, "{screen}");
 }
@@ -125,8 +125,8 @@ fn plaintext_is_rejected_everywhere(site: &mut Site) {
 
         let request =
             v1::SetSecretRequest { group: GROUP.to_owned(), name: "db".to_owned(), sealed_value: value };
-        let response = site.admin().call::<_, v1::Secret>("Secrets/Set", request, DEADLINE);
-        let Err(Failure::Said { reason, message }) = response else { panic!("{response:?}") };
+        let response = site.admin_client().call::<_, v1::Secret>("Secrets/Set", request, TIMEOUT);
+        let Err(RpcError::Status { reason, message }) = response else { panic!("{response:?}") };
         assert_eq!(reason, "invalid");
         responses += &message;
     }
@@ -135,10 +135,12 @@ fn plaintext_is_rejected_everywhere(site: &mut Site) {
     assert_eq!(list_by_grpc(site).secrets, before.secrets);
 
     let logs: String = site.agents.iter().map(|agent| agent.process.log()).collect();
-    for text in [responses, response, logs, site.gateway.log(), site.run(&["audit", "list"]).ok().stdout] {
+    for text in
+        [responses, response, logs, site.gateway.log(), site.run(&["audit", "list"]).assert_success().stdout]
+    {
         assert!(!text.contains(PLAINTEXT), "{text}");
     }
-    for directory in site.agents.iter().map(|agent| agent.data()).chain([site.path("gateway/data")]) {
+    for directory in site.agents.iter().map(|agent| agent.data_dir()).chain([site.path("gateway/data")]) {
         assert_no_plaintext_in(&directory);
     }
 }
@@ -170,7 +172,7 @@ fn set_in_terminal(site: &Site, name: &str, group: &str, input: &str) -> (i32, S
 fn put_by_rest(site: &Site, sealed_value: &str) -> String {
     let authorization = format!("authorization: Bearer {}", site.admin_token());
     let output = Command::new("curl")
-        .args(["--silent", "--cacert", &site.ca(), "--header", &authorization, "--request", "PUT"])
+        .args(["--silent", "--cacert", &site.ca_path(), "--header", &authorization, "--request", "PUT"])
         .args(["--header", "content-type: application/json", "--write-out", "\n%{http_code}"])
         .args(["--data", &json!({ "sealed_value": sealed_value }).to_string()])
         .arg(format!("{}/v1/groups/{GROUP}/secrets/db", site.url()))
@@ -190,25 +192,25 @@ fn propose_as_gateway(site: &mut Site, group_id: &str) -> String {
         command: Some(v1::change_request::Command::Secret(set)),
     };
     let ask = request.encode_to_vec();
-    let signature = Signer::of_gateway(site).sign(&ask);
-    let (answer, _) = eventually("the leader answers", DEADLINE, || {
-        let leader = site.leader();
+    let signature = RequestSigner::from_gateway(site).sign(&ask);
+    let (answer, _) = eventually("the leader answers", TIMEOUT, || {
+        let leader = site.leader_index();
         let address = site.agents[leader].process.address("peer");
         let (to, from) = (&site.agents[leader], &site.agents[1 - leader]);
-        let proposal = peer::Proposal {
+        let proposal = peer::ProposeRequest {
             envelope: Some(peer::Envelope {
                 group: group_id.to_owned(),
                 from: from.id.clone(),
                 to: to.id.clone(),
             }),
             timeout_ms: 5_000,
-            ask: ask.clone(),
+            signed_request: ask.clone(),
             signature: signature.clone(),
             ..Default::default()
         };
-        let rpc = Rpc::to_peer(address, &to.id, &Credentials::of_agent(&from.data()));
-        match rpc.call::<_, peer::Answer>("Peer/Propose", proposal, DEADLINE).ok()?.outcome? {
-            peer::ProposeOutcome::Answer(json) => Some(json),
+        let rpc = RpcClient::to_peer(address, &to.id, &AgentCredentials::load(&from.data_dir()));
+        match rpc.call::<_, peer::ProposeResponse>("Peer/Propose", proposal, TIMEOUT).ok()?.outcome? {
+            peer::ProposeOutcome::Decided(json) => Some(json),
             peer::ProposeOutcome::Failed(_) => None,
         }
     });
@@ -230,10 +232,12 @@ fn current_key(site: &Site) -> SiteKey {
     SiteKey::from_text(&fs::read_to_string(site.site_key()).unwrap()).unwrap()
 }
 
-fn list(site: &Site) -> Vec<Value> {
-    site.json(&["secrets", "list", "--group", GROUP]).as_array().unwrap().clone()
+fn list_secrets(site: &Site) -> Vec<Value> {
+    site.run_json(&["secrets", "list", "--group", GROUP]).as_array().unwrap().clone()
 }
 
 fn list_by_grpc(site: &Site) -> v1::ListSecretsResponse {
-    site.admin().call("Secrets/List", v1::ListSecretsRequest { group: GROUP.to_owned() }, DEADLINE).unwrap()
+    site.admin_client()
+        .call("Secrets/List", v1::ListSecretsRequest { group: GROUP.to_owned() }, TIMEOUT)
+        .unwrap()
 }

@@ -10,24 +10,24 @@ use std::{
 };
 
 use warren_testkit::{
-    Site, application, eventually, http,
-    tools::{Need, require},
+    Site, eventually, http, http_app,
+    requirements::{Requirement, require},
 };
 
-use super::applications::{curl, new_token};
+use super::http_resources::{create_caller_token, curl};
 
 const CANARY: &str = "canary-5f0c1e";
-const SOON: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 #[test]
 #[ignore = "needs curl"]
 fn secrets_are_used_only_as_their_policies_allow() {
-    require(&[Need::Program("curl")]);
+    require(&[Requirement::Program("curl")]);
     let mut site = Site::builder().start();
-    let app = application::mirror();
-    let (cleartext, cleartext_received) = postgres(b"\0\0\0\x03");
-    let (md5, md5_received) = postgres(b"\0\0\0\x05salt");
-    let (scram, scram_received) = postgres(b"\0\0\0\x0aSCRAM-SHA-256\0\0");
+    let app = http_app::mirror();
+    let (cleartext, cleartext_received) = start_fake_postgres(b"\0\0\0\x03");
+    let (md5, md5_received) = start_fake_postgres(b"\0\0\0\x05salt");
+    let (scram, scram_received) = start_fake_postgres(b"\0\0\0\x0aSCRAM-SHA-256\0\0");
     let (value, key, config) = (site.path("value"), site.path("key"), site.path("agent.yaml"));
     fs::write(&value, CANARY).unwrap();
     // A key that lost its line breaks, as in an environment variable.
@@ -65,7 +65,7 @@ fn secrets_are_used_only_as_their_policies_allow() {
     ];
     for (number, (target, kind, settings, rule)) in cases.into_iter().enumerate() {
         let name = format!("case-{number}");
-        site.resource_with(&name, target, &[kind, settings]);
+        site.create_resource_with(&name, target, &[kind, settings]);
         let tested = site.run(&["resources", "test", &name]).stdout;
         assert!(tested.contains("secret_not_allowed") && tested.contains(rule), "{settings}: {tested}");
     }
@@ -73,17 +73,21 @@ fn secrets_are_used_only_as_their_policies_allow() {
         assert_eq!(received.try_iter().collect::<Vec<_>>(), [""; 0]);
     }
     let metrics = http::metrics(site.agents[0].process.address("metrics"));
-    assert!(http::sum(&metrics, "warren_agent_secret_refusals_total", "rule=\"weak_auth\"") >= 2.0);
-    eventually("the resource's status names the rule", SOON, || {
-        site.json(&["resources", "show", "case-1"])["problems"].to_string().contains("this use").then_some(())
+    assert!(http::sum_samples(&metrics, "warren_agent_secret_refusals_total", "rule=\"weak_auth\"") >= 2.0);
+    eventually("the resource's status names the rule", TIMEOUT, || {
+        site.run_json(&["resources", "show", "case-1"])["problems"]
+            .to_string()
+            .contains("this use")
+            .then_some(())
     });
 
-    site.resource_with("legacy", md5, &["--postgres", "user=u,password=secret:legacy,tls=off"]);
-    assert!(md5_received.recv_timeout(SOON).unwrap().starts_with("md5"), "the site can allow MD5");
+    site.create_resource_with("legacy", md5, &["--postgres", "user=u,password=secret:legacy,tls=off"]);
+    assert!(md5_received.recv_timeout(TIMEOUT).unwrap().starts_with("md5"), "the site can allow MD5");
 
-    let allowed = site.resource_with("erp", app, &["--http", "bearer=secret:erp"]);
-    let preserving = site.resource_with("keep", app, &["--http", "preserve_host=on,bearer=secret:erp"]);
-    let token = format!("Authorization: Bearer {}", new_token(&site, "etl", "site/*"));
+    let allowed = site.create_resource_with("erp", app, &["--http", "bearer=secret:erp"]);
+    let preserving =
+        site.create_resource_with("keep", app, &["--http", "preserve_host=on,bearer=secret:erp"]);
+    let token = format!("Authorization: Bearer {}", create_caller_token(&site, "etl", "site/*"));
     let url = format!("https://{allowed}/");
     let posted = curl(&site, &["-H", &token, "-d", "x", &url]);
     assert!(posted.contains(CANARY) && posted.contains("\r\nConnection: close\r\n"), "{posted}");
@@ -93,19 +97,19 @@ fn secrets_are_used_only_as_their_policies_allow() {
     // The agent has a pooled connection to the application by now.
     assert!(curl(&site, &["-H", &token, &url]).contains(CANARY));
     write_config("other.corp:443");
-    site.agents[0].process.hang_up();
-    eventually("the new policy takes effect", SOON, || {
+    site.agents[0].process.send_sighup();
+    eventually("the new policy takes effect", TIMEOUT, || {
         curl(&site, &["-H", &token, &url]).contains("is not allowed to be sent to").then_some(())
     });
 
-    let log = site.run(&["agents", "logs", "agent-1"]).ok().stdout;
+    let log = site.run(&["agents", "logs", "agent-1"]).assert_success().stdout;
     let as_decimal = format!("{:?}", CANARY.as_bytes());
     assert!(!log.contains(CANARY) && !log.contains(as_decimal.trim_matches(['[', ']'])), "{log}");
 }
 
 /// A PostgreSQL server without TLS that sends this authentication request, and uses one SCRAM iteration. Reports
 /// each message that is derived from a password.
-fn postgres(request: &'static [u8]) -> (SocketAddr, Receiver<String>) {
+fn start_fake_postgres(request: &'static [u8]) -> (SocketAddr, Receiver<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let (address, (sender, receiver)) = (listener.local_addr().unwrap(), channel());
     thread::spawn(move || {

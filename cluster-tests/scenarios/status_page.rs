@@ -8,15 +8,16 @@ use std::{
 };
 
 use warren_testkit::{
-    Site, caller, target,
-    tools::{Need, require},
+    Site, caller,
+    requirements::{Requirement, require},
+    target,
 };
 
 #[test]
 #[ignore = "needs Node.js and Chromium"]
-fn people_at_the_site_see_their_group_while_the_gateway_is_gone() {
+fn agent_status_page_works_while_gateway_is_down() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("console");
-    require(&[Need::Program("node"), Need::Program("chromium")]);
+    require(&[Requirement::Program("node"), Requirement::Program("chromium")]);
     assert!(folder.join("node_modules").exists(), "`npm install` has not been run in cluster-tests/console");
     let mut site = Site::builder().start();
     let file = site.path("agent.yaml");
@@ -25,19 +26,19 @@ fn people_at_the_site_see_their_group_while_the_gateway_is_gone() {
         site.add_agent(name, &["--config", file.to_str().unwrap()]);
     }
     site.wait_for_members(2);
-    let echo = site.resource("echo", target::echo());
-    let gone = site.resource_with("gone", target::refusing(), &["--when-down", "accept"]);
-    assert!(caller::open_echo(gone).is_err());
-    let _held = caller::open_echo(echo).unwrap();
+    let echo = site.create_resource("echo", target::echo());
+    let unreachable = site.create_resource_with("gone", target::refusing(), &["--when-down", "accept"]);
+    assert!(caller::open_echo(unreachable).is_err());
+    let _open_session = caller::open_echo(echo).unwrap();
     let pages = [0, 1].map(|number| format!("http://{}/", site.agents[number].process.address("metrics")));
-    let mut person = Command::new("node")
+    let mut script = Command::new("node")
         .arg(folder.join("status_page.mjs"))
         .args(&pages)
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
-    for line in BufReader::new(person.stdout.take().unwrap()).lines() {
+    for line in BufReader::new(script.stdout.take().unwrap()).lines() {
         match line.unwrap().as_str() {
             "kill the gateway" => site.kill_gateway(),
             "kill agent-2" => site.agents[1].process.kill(),
@@ -45,6 +46,6 @@ fn people_at_the_site_see_their_group_while_the_gateway_is_gone() {
             other => panic!("{other}"),
         }
     }
-    let done = person.wait_with_output().unwrap();
-    assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
+    let output = script.wait_with_output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }

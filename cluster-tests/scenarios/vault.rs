@@ -8,85 +8,85 @@ use std::{
     time::Duration,
 };
 
-use warren_testkit::{Answer, MariaDb, OpenBao, Postgres, Site, eventually, warren};
+use warren_testkit::{CliOutput, MariaDb, OpenBao, Postgres, Site, eventually, warren};
 
-const SOON: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 /// The Vault policy that the agents need in addition to the default policy.
 const POLICY: &str = r#"path "kv/data/shop" { capabilities = ["read"] } path "database/creds/app" { capabilities = ["read"] }"#;
 
-struct World {
+struct VaultFixture {
     site: Site,
     store: OpenBao,
     database: Postgres,
-    at: SocketAddr,
+    address: SocketAddr,
     token: String,
 }
 
-impl World {
+impl VaultFixture {
     /// Starts two agents and a database whose credentials are at the OpenBao path `location`.
     ///
     /// `ttls` holds the default and the maximum TTL of tokens and leases.
-    fn new(place: &str, times: [&str; 2]) -> Self {
+    fn new(location: &str, ttls: [&str; 2]) -> Self {
         let store = OpenBao::start();
         let database = Postgres::start(&["listen_addresses=127.0.0.1", "log_statement=ddl"]);
-        Self::around(store, database, place, times)
+        Self::with_servers(store, database, location, ttls)
     }
 
-    fn around(store: OpenBao, database: Postgres, place: &str, times: [&str; 2]) -> Self {
-        let rules = database.data().join("pg_hba.conf");
+    fn with_servers(store: OpenBao, database: Postgres, location: &str, ttls: [&str; 2]) -> Self {
+        let rules = database.data_dir().join("pg_hba.conf");
         fs::write(&rules, "local all all trust\nhost all all 127.0.0.1/32 scram-sha-256\n").unwrap();
         database.sql("SELECT pg_reload_conf()");
         database.sql("CREATE ROLE app LOGIN PASSWORD 'first'");
         database.sql("CREATE ROLE keeper SUPERUSER LOGIN PASSWORD 'keeps'");
         database.sql("CREATE DATABASE shop OWNER app");
-        let vault = enrol(&store, times);
+        let vault = configure_approle(&store, ttls);
         store.run(&["kv", "put", "kv/shop", "password=first"]);
-        lend_users(&store, &database, times);
+        configure_dynamic_users(&store, &database, ttls);
         let mut site = Site::builder().start();
-        add_agents(&mut site, 2, &vault, place);
+        add_agents(&mut site, 2, &vault, location);
         let target = format!("127.0.0.1:{}", database.port());
         let login = "user=app,password=secret:shop,database=shop";
-        let at = site.resource_with("shop", target, &["--postgres", login]);
-        let made = site.json(&["callers", "create", "etl", "--allow", "site/shop"]);
-        let token = made["token"].as_str().unwrap().to_owned();
-        Self { site, store, database, at, token }
+        let address = site.create_resource_with("shop", target, &["--postgres", login]);
+        let created = site.run_json(&["callers", "create", "etl", "--allow", "site/shop"]);
+        let token = created["token"].as_str().unwrap().to_owned();
+        Self { site, store, database, address, token }
     }
 
     fn psql(&self, sql: &str) -> Command {
-        let mut psql = Command::new(self.database.program("psql"));
-        let place = format!("host={} port={} user=etl", self.at.ip(), self.at.port());
+        let mut psql = Command::new(self.database.tool_path("psql"));
+        let location = format!("host={} port={} user=etl", self.address.ip(), self.address.port());
         psql.env("PGPASSWORD", &self.token).args(["-X", "-At", "-c", sql]);
-        psql.arg(format!("{place} sslmode=verify-full sslrootcert={}", self.site.ca()));
+        psql.arg(format!("{location} sslmode=verify-full sslrootcert={}", self.site.ca_path()));
         psql.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         psql
     }
 
-    fn ask(&self, sql: &str) -> Result<String, String> {
-        let done = self.psql(sql).output().map_err(|error| error.to_string())?;
+    fn query(&self, sql: &str) -> Result<String, String> {
+        let output = self.psql(sql).output().map_err(|error| error.to_string())?;
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
-        if done.status.success() { Ok(text(&done.stdout)) } else { Err(text(&done.stderr)) }
+        if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
     }
 
     /// Waits until `count` agents can log in. A caller's query is no proof, since it may use a preconnected
     /// session.
-    fn every_member_logs_in(&self, count: usize) {
-        eventually("every member logs in", SOON, || {
-            let trials = self.site.run(&["resources", "test", "shop"]).try_json()?;
-            let good = |trial: &&serde_json::Value| trial["result"] == "ok";
-            (trials.as_array()?.iter().filter(good).count() == count).then_some(())
+    fn wait_for_successful_probes(&self, count: usize) {
+        eventually("every member logs in", TIMEOUT, || {
+            let probes = self.site.run(&["resources", "test", "shop"]).try_json()?;
+            let is_ok = |probe: &&serde_json::Value| probe["result"] == "ok";
+            (probes.as_array()?.iter().filter(is_ok).count() == count).then_some(())
         });
     }
 
-    fn wait_for_members(&self, up: u64) {
-        eventually("members log in", SOON, || {
-            (self.site.json(&["resources", "show", "shop"])["healthy_agents"] == up).then_some(())
+    fn wait_for_healthy_agents(&self, up: u64) {
+        eventually("members log in", TIMEOUT, || {
+            (self.site.run_json(&["resources", "show", "shop"])["healthy_agents"] == up).then_some(())
         });
     }
 }
 
-fn add_agents(site: &mut Site, count: usize, vault: &str, place: &str) {
+fn add_agents(site: &mut Site, count: usize, vault: &str, location: &str) {
     let file = site.path("agent.yaml");
-    let secret = format!("source: 'vault:{place}', for: '127.0.0.1:1024-65535'");
+    let secret = format!("source: 'vault:{location}', for: '127.0.0.1:1024-65535'");
     let rest = format!("secrets: {{shop: {{{secret}}}}}\nhealth_check: {{interval: 1s, timeout: 1s}}\n");
     fs::write(&file, format!("{vault}\n{rest}")).unwrap();
     for number in 0..count {
@@ -96,31 +96,31 @@ fn add_agents(site: &mut Site, count: usize, vault: &str, place: &str) {
 }
 
 /// Creates an AppRole for the agents, and returns the `vault` section of their config file.
-fn enrol(store: &OpenBao, times: [&str; 2]) -> String {
-    let beside = |name: &str| store.ca().with_file_name(name).display().to_string();
-    fs::write(beside("policy.hcl"), POLICY).unwrap();
-    store.run(&["policy", "write", "agent", &beside("policy.hcl")]);
+fn configure_approle(store: &OpenBao, ttls: [&str; 2]) -> String {
+    let sibling_path = |name: &str| store.ca().with_file_name(name).display().to_string();
+    fs::write(sibling_path("policy.hcl"), POLICY).unwrap();
+    store.run(&["policy", "write", "agent", &sibling_path("policy.hcl")]);
     store.run(&["secrets", "enable", "-version=2", "kv"]);
     store.run(&["secrets", "enable", "database"]);
     store.run(&["auth", "enable", "approle"]);
     let role = "auth/approle/role/agent";
-    let [first, longest] = times;
+    let [first, longest] = ttls;
     let (first, longest) = (format!("token_ttl={first}"), format!("token_max_ttl={longest}"));
     store.run(&["write", role, "token_policies=agent", &first, &longest]);
     let secret = store.run(&["write", "-f", "-field=secret_id", &format!("{role}/secret-id")]);
-    fs::write(beside("secret-id"), secret).unwrap();
+    fs::write(sibling_path("secret-id"), secret).unwrap();
     format!(
         "vault: {{address: '{}', ca: '{}', auth_method: approle, role: {}, credential: 'file:{}'}}",
         store.url(),
         store.ca().display(),
         store.run(&["read", "-field=role_id", &format!("{role}/role-id")]),
-        beside("secret-id")
+        sibling_path("secret-id")
     )
 }
 
-fn lend_users(store: &OpenBao, database: &Postgres, times: [&str; 2]) {
-    let place = format!("127.0.0.1:{}/postgres?sslmode=disable", database.port());
-    let url = format!("connection_url=postgresql://{{{{username}}}}:{{{{password}}}}@{place}");
+fn configure_dynamic_users(store: &OpenBao, database: &Postgres, ttls: [&str; 2]) {
+    let location = format!("127.0.0.1:{}/postgres?sslmode=disable", database.port());
+    let url = format!("connection_url=postgresql://{{{{username}}}}:{{{{password}}}}@{location}");
     let plugin = "plugin_name=postgresql-database-plugin";
     store.run(&[
         "write",
@@ -131,148 +131,163 @@ fn lend_users(store: &OpenBao, database: &Postgres, times: [&str; 2]) {
         "username=keeper",
         "password=keeps",
     ]);
-    let make = r#"creation_statements=CREATE ROLE "{{name}}" LOGIN PASSWORD '{{password}}' IN ROLE app"#;
+    let creation_statements =
+        r#"creation_statements=CREATE ROLE "{{name}}" LOGIN PASSWORD '{{password}}' IN ROLE app"#;
     store.run(&[
         "write",
         "database/roles/app",
         "db_name=shop",
-        make,
-        &format!("default_ttl={}", times[0]),
-        &format!("max_ttl={}", times[1]),
+        creation_statements,
+        &format!("default_ttl={}", ttls[0]),
+        &format!("max_ttl={}", ttls[1]),
     ]);
 }
 
 #[test]
 #[ignore = "needs OpenBao and PostgreSQL"]
-fn a_stored_password_may_change_and_outlives_its_store() {
-    let world = World::new("kv/data/shop#password", ["9s", "1h"]);
-    world.wait_for_members(2);
-    assert_eq!(world.ask("SELECT current_user").unwrap(), "app");
+fn static_password_can_rotate_and_survives_vault_outage() {
+    let fixture = VaultFixture::new("kv/data/shop#password", ["9s", "1h"]);
+    fixture.wait_for_healthy_agents(2);
+    assert_eq!(fixture.query("SELECT current_user").unwrap(), "app");
 
-    world.database.sql("ALTER ROLE app PASSWORD 'second'");
-    world.store.run(&["kv", "put", "kv/shop", "password=second"]);
-    world.every_member_logs_in(2);
+    fixture.database.sql("ALTER ROLE app PASSWORD 'second'");
+    fixture.store.run(&["kv", "put", "kv/shop", "password=second"]);
+    fixture.wait_for_successful_probes(2);
 
-    let mut open = world.psql("SELECT pg_sleep(3), 'still there'").spawn().unwrap();
-    world.store.freeze(true);
-    (0..20).for_each(|_| assert_eq!(world.ask("SELECT 1").unwrap(), "1"));
+    let mut open = fixture.psql("SELECT pg_sleep(3), 'still there'").spawn().unwrap();
+    fixture.store.set_frozen(true);
+    (0..20).for_each(|_| assert_eq!(fixture.query("SELECT 1").unwrap(), "1"));
     assert!(open.wait().unwrap().success());
-    world.wait_for_members(2);
-    world.store.freeze(false);
+    fixture.wait_for_healthy_agents(2);
+    fixture.store.set_frozen(false);
 
     // Revoke the agents' Vault tokens.
-    world.store.run(&["lease", "revoke", "-prefix", "auth/approle/login"]);
-    world.database.sql("ALTER ROLE app PASSWORD 'third'");
-    world.store.run(&["kv", "put", "kv/shop", "password=third"]);
-    world.every_member_logs_in(2);
+    fixture.store.run(&["lease", "revoke", "-prefix", "auth/approle/login"]);
+    fixture.database.sql("ALTER ROLE app PASSWORD 'third'");
+    fixture.store.run(&["kv", "put", "kv/shop", "password=third"]);
+    fixture.wait_for_successful_probes(2);
 }
 
 #[test]
 #[ignore = "needs OpenBao and PostgreSQL"]
-fn each_agent_has_one_user_made_and_gives_it_back() {
-    let world = World::new("database/creds/app", ["9s", "1h"]);
-    world.wait_for_members(2);
-    let made = |world: &World| world.database.log().matches("CREATE ROLE \"v-").count();
+fn each_agent_creates_one_dynamic_user_and_renews_its_lease() {
+    let fixture = VaultFixture::new("database/creds/app", ["9s", "1h"]);
+    fixture.wait_for_healthy_agents(2);
+    let created_users = |fixture: &VaultFixture| fixture.database.log().matches("CREATE ROLE \"v-").count();
     // Each lease is renewed after 6 s of its 9 s, and so is each token.
-    let begun = std::time::Instant::now();
+    let started = std::time::Instant::now();
     let mut logins = 0;
-    while logins < 100 || begun.elapsed() < Duration::from_secs(20) {
-        let user = world.ask("SELECT session_user").unwrap();
+    while logins < 100 || started.elapsed() < Duration::from_secs(20) {
+        let user = fixture.query("SELECT session_user").unwrap();
         assert!(user.starts_with("v-approle-app-"), "{user}");
         logins += 1;
     }
-    assert_eq!(made(&world), 2, "after {logins} logins and as many probes as there were seconds");
+    assert_eq!(created_users(&fixture), 2, "after {logins} logins and as many probes as there were seconds");
 }
 
 #[test]
 #[ignore = "needs OpenBao and PostgreSQL"]
-fn a_stopping_agent_gives_its_user_back() {
-    let world = World::new("database/creds/app", ["1h", "1h"]);
-    world.wait_for_members(2);
-    let left = || world.ask("SELECT count(*) FROM pg_roles WHERE rolname LIKE 'v-%'").ok();
-    assert_eq!(left().unwrap(), "2");
-    world.site.agents[1].process.terminate();
-    eventually("its user is gone", SOON, || (left()? == "1").then_some(()));
+fn stopping_agent_revokes_its_dynamic_user() {
+    let fixture = VaultFixture::new("database/creds/app", ["1h", "1h"]);
+    fixture.wait_for_healthy_agents(2);
+    let user_count = || fixture.query("SELECT count(*) FROM pg_roles WHERE rolname LIKE 'v-%'").ok();
+    assert_eq!(user_count().unwrap(), "2");
+    fixture.site.agents[1].process.terminate();
+    eventually("its user is gone", TIMEOUT, || (user_count()? == "1").then_some(()));
 }
 
 #[test]
 #[ignore = "needs OpenBao and PostgreSQL"]
-fn another_user_is_made_before_the_last_one_ends() {
-    let world = World::new("database/creds/app", ["9s", "20s"]);
-    world.wait_for_members(2);
+fn dynamic_user_is_replaced_before_max_ttl() {
+    let fixture = VaultFixture::new("database/creds/app", ["9s", "20s"]);
+    fixture.wait_for_healthy_agents(2);
     let mut users = BTreeSet::new();
     eventually("each agent has its third user", Duration::from_secs(60), || {
-        users.insert(world.ask("SELECT session_user").unwrap());
+        users.insert(fixture.query("SELECT session_user").unwrap());
         (users.len() >= 6).then_some(())
     });
 }
 
 #[test]
 #[ignore = "needs MariaDB and OpenBao"]
-fn users_are_made_at_mariadb_as_well() {
+fn dynamic_users_work_with_mariadb() {
     let store = OpenBao::start();
     let database = MariaDb::start();
     database.sql("CREATE DATABASE shop; CREATE USER keeper@'%' IDENTIFIED BY 'keeps'");
     database.sql("GRANT ALL ON *.* TO keeper@'%' WITH GRANT OPTION");
-    let vault = enrol(&store, ["1h", "1h"]);
+    let vault = configure_approle(&store, ["1h", "1h"]);
     let url = format!("connection_url={{{{username}}}}:{{{{password}}}}@tcp(127.0.0.1:{})/", database.port());
     let plugin = "plugin_name=mysql-database-plugin";
-    let keeper = ["username=keeper", "password=keeps"];
-    store.run(&["write", "database/config/shop", plugin, "allowed_roles=app", &url, keeper[0], keeper[1]]);
-    let make = "creation_statements=CREATE USER '{{name}}'@'%' IDENTIFIED BY '{{password}}'; GRANT ALL ON shop.* TO '{{name}}'@'%'";
-    store.run(&["write", "database/roles/app", "db_name=shop", make]);
+    let admin_login = ["username=keeper", "password=keeps"];
+    store.run(&[
+        "write",
+        "database/config/shop",
+        plugin,
+        "allowed_roles=app",
+        &url,
+        admin_login[0],
+        admin_login[1],
+    ]);
+    let creation_statements = "creation_statements=CREATE USER '{{name}}'@'%' IDENTIFIED BY '{{password}}'; GRANT ALL ON shop.* TO '{{name}}'@'%'";
+    store.run(&["write", "database/roles/app", "db_name=shop", creation_statements]);
     let mut site = Site::builder().start();
     add_agents(&mut site, 1, &vault, "database/creds/app");
     let login = "user=app,password=secret:shop,database=shop";
-    site.resource_with("shop", format!("127.0.0.1:{}", database.port()), &["--mysql", login]);
-    assert_eq!(site.json(&["resources", "test", "shop"])[0]["result"], "ok");
-    let made = site.json(&["callers", "create", "etl", "--allow", "site/shop"]);
-    let ask = "mariadb --no-defaults --skip-ssl -N -B -e 'SELECT USER()'";
-    let connect = ["connect", "site/shop", "--exec", "sh", "-c", ask];
-    let done = site.run_as(&connect, &[("WARREN_TOKEN", made["token"].as_str().unwrap())]).ok();
-    assert!(done.stdout.starts_with("v-"), "{}", done.stdout);
+    site.create_resource_with("shop", format!("127.0.0.1:{}", database.port()), &["--mysql", login]);
+    assert_eq!(site.run_json(&["resources", "test", "shop"])[0]["result"], "ok");
+    let created = site.run_json(&["callers", "create", "etl", "--allow", "site/shop"]);
+    let query = "mariadb --no-defaults --skip-ssl -N -B -e 'SELECT USER()'";
+    let connect = ["connect", "site/shop", "--exec", "sh", "-c", query];
+    let output =
+        site.run_with_env(&connect, &[("WARREN_TOKEN", created["token"].as_str().unwrap())]).assert_success();
+    assert!(output.stdout.starts_with("v-"), "{}", output.stdout);
 }
 
 #[test]
 #[ignore = "needs OpenBao"]
-fn the_doctor_names_each_secret_that_cannot_be_read() {
+fn doctor_reports_each_unreadable_secret() {
     let store = OpenBao::start();
-    let vault = enrol(&store, ["1h", "1h"]);
+    let vault = configure_approle(&store, ["1h", "1h"]);
     store.run(&["kv", "put", "kv/shop", "password=first"]);
-    let places = [
+    let locations = [
         ("good", "kv/data/shop#password"),
         ("lent", "database/creds/app"),
         ("field", "kv/data/shop#pass"),
         ("forbidden", "kv/data/other#password"),
         ("user", "database/creds/other"),
     ];
-    let secrets =
-        places.map(|(name, place)| format!("{name}: {{source: 'vault:{place}', for: 'db:1'}}")).join(", ");
+    let secrets = locations
+        .map(|(name, location)| format!("{name}: {{source: 'vault:{location}', for: 'db:1'}}"))
+        .join(", ");
     let folder = store.ca().with_file_name("agent");
-    let look = |vault: &str| {
+    let run_doctor = |vault: &str| {
         let file = store.ca().with_file_name("agent.yaml");
         fs::write(&file, format!("{vault}\nsecrets: {{{secrets}}}\n")).unwrap();
         let mut doctor = warren();
         doctor.args(["doctor", "--output", "json", "--gateway", "https://127.0.0.1:1", "--config"]).arg(file);
         let report =
-            Answer::from(doctor.arg("--data-dir").arg(&folder).output().unwrap()).try_json().unwrap();
+            CliOutput::from(doctor.arg("--data-dir").arg(&folder).output().unwrap()).try_json().unwrap();
         move |name: &str| {
             let check = report["checks"].as_array().unwrap().iter().find(|check| check["subject"] == name);
             check.map(|check| format!("{}: {}", check["status"], check["message"])).unwrap_or_default()
         }
     };
-    let told = look(&vault);
-    for (name, seen) in [
+    let check_result = run_doctor(&vault);
+    for (name, expected) in [
         ("good", "ok"),
         ("lent", "ok"),
         ("field", "field `pass` not found (available fields: password)"),
         ("forbidden", "permission denied"),
         ("user", "permission denied"),
     ] {
-        assert!(told(name).contains(seen), "{name}: {}", told(name));
+        assert!(check_result(name).contains(expected), "{name}: {}", check_result(name));
     }
-    let strange = vault.replace(&format!("ca: '{}', ", store.ca().display()), "");
-    assert!(look(&strange)("good").contains("signed by an untrusted CA"), "{}", look(&strange)("good"));
+    let without_ca = vault.replace(&format!("ca: '{}', ", store.ca().display()), "");
+    assert!(
+        run_doctor(&without_ca)("good").contains("signed by an untrusted CA"),
+        "{}",
+        run_doctor(&without_ca)("good")
+    );
     store.run(&["operator", "seal"]);
-    assert!(look(&vault)("good").contains("is sealed"), "{}", look(&vault)("good"));
+    assert!(run_doctor(&vault)("good").contains("is sealed"), "{}", run_doctor(&vault)("good"));
 }

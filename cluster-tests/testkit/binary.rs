@@ -7,10 +7,10 @@ use std::{
     sync::OnceLock,
 };
 
-use crate::Place;
+use crate::LaunchEnv;
 
 /// Environment variables that the binary reads besides `WARREN_*`.
-const PLAIN_NAMES: [&str; 10] = [
+const UNPREFIXED_ENV_VARS: [&str; 10] = [
     "REGISTRATION_JWT",
     "NAME",
     "APP_HOST",
@@ -26,18 +26,18 @@ const PLAIN_NAMES: [&str; 10] = [
 /// The binary under test: `WARREN_BIN` if set, otherwise built from this workspace with the tests' profile.
 pub fn warren_binary() -> &'static Path {
     static BINARY: OnceLock<PathBuf> = OnceLock::new();
-    BINARY.get_or_init(|| env::var_os("WARREN_BIN").map_or_else(build, PathBuf::from))
+    BINARY.get_or_init(|| env::var_os("WARREN_BIN").map_or_else(build_warren, PathBuf::from))
 }
 
 /// Returns a command that runs the binary without inheriting Warren settings from the environment.
 pub fn warren() -> Command {
-    warren_in(&Place::default())
+    warren_in(&LaunchEnv::default())
 }
 
 /// Like [`warren`], in the given launch environment.
-pub fn warren_in(place: &Place) -> Command {
-    let binary = place.binary.as_deref().unwrap_or_else(|| warren_binary());
-    let mut command = match &*place.prefix {
+pub fn warren_in(launch_env: &LaunchEnv) -> Command {
+    let binary = launch_env.binary.as_deref().unwrap_or_else(|| warren_binary());
+    let mut command = match &*launch_env.prefix {
         [] => Command::new(binary),
         [program, args @ ..] => {
             let mut command = Command::new(program);
@@ -47,11 +47,11 @@ pub fn warren_in(place: &Place) -> Command {
     };
     for (name, _) in env::vars_os() {
         let name = name.to_string_lossy();
-        if name.starts_with("WARREN_") || PLAIN_NAMES.contains(&&*name) {
+        if name.starts_with("WARREN_") || UNPREFIXED_ENV_VARS.contains(&&*name) {
             command.env_remove(&*name);
         }
     }
-    command.envs(place.env.iter().cloned());
+    command.envs(launch_env.env.iter().cloned());
     command
 }
 
@@ -63,7 +63,7 @@ pub fn cargo() -> Command {
     let mut cargo = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     cargo.current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../.."));
     for (name, _) in env::vars_os() {
-        if ["CARGO_PKG_", "CARGO_MANIFEST_"].iter().any(|start| name.to_string_lossy().starts_with(start)) {
+        if ["CARGO_PKG_", "CARGO_MANIFEST_"].iter().any(|prefix| name.to_string_lossy().starts_with(prefix)) {
             cargo.env_remove(name);
         }
     }
@@ -73,7 +73,7 @@ pub fn cargo() -> Command {
 /// Builds the binary. `cargo test` builds a package's binary only for the tests of that package, so this
 /// package must do it. The test target `world` makes cargo choose the same features as
 /// `cargo test --workspace`; otherwise all dependent crates would be built twice.
-fn build() -> PathBuf {
+fn build_warren() -> PathBuf {
     let release = !cfg!(debug_assertions);
     let mut cargo = cargo();
     cargo.args(["build", "--quiet", "--workspace", "--bin", "warren"]);
@@ -96,7 +96,7 @@ mod tests {
 
     /// Checks every build script, so that a new dependency that watches such a variable is caught too.
     #[test]
-    fn a_second_cargo_inherits_no_variable_that_makes_it_build_again() {
+    fn nested_cargo_inherits_no_variable_that_triggers_rebuild() {
         let (executable, cargo) = (env::current_exe().unwrap(), cargo());
         let scripts = fs::read_dir(executable.ancestors().nth(2).unwrap().join("build")).unwrap();
         let outputs =
@@ -106,9 +106,9 @@ mod tests {
             outputs.lines().filter_map(|line| line.split_once(":rerun-if-env-changed=")).collect();
         assert!(!watched.is_empty());
         for (_, name) in watched {
-            let is_of_cargo = name.starts_with("CARGO_") || name == "OUT_DIR";
+            let is_set_by_cargo = name.starts_with("CARGO_") || name == "OUT_DIR";
             let is_removed = cargo.get_envs().any(|(removed, _)| removed == name);
-            assert!(!is_of_cargo || is_removed || env::var_os(name).is_none(), "{name} is inherited");
+            assert!(!is_set_by_cargo || is_removed || env::var_os(name).is_none(), "{name} is inherited");
         }
     }
 }

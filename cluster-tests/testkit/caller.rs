@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-const PATIENCE: Duration = Duration::from_secs(15);
+const IO_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Connects to a resource's port, with a 15 s timeout for connecting, reading and writing.
 ///
@@ -14,9 +14,9 @@ const PATIENCE: Duration = Duration::from_secs(15);
 ///
 /// Fails if the connection cannot be established.
 pub fn connect(address: SocketAddr) -> io::Result<TcpStream> {
-    let socket = TcpStream::connect_timeout(&address, PATIENCE)?;
-    socket.set_read_timeout(Some(PATIENCE))?;
-    socket.set_write_timeout(Some(PATIENCE))?;
+    let socket = TcpStream::connect_timeout(&address, IO_TIMEOUT)?;
+    socket.set_read_timeout(Some(IO_TIMEOUT))?;
+    socket.set_write_timeout(Some(IO_TIMEOUT))?;
     socket.set_nodelay(true)?;
     Ok(socket)
 }
@@ -51,7 +51,7 @@ pub fn round_trip(socket: &mut (impl Read + Write), message: &[u8]) -> io::Resul
 /// # Errors
 ///
 /// Fails on an I/O error, or if the echoed bytes differ.
-pub fn echo_whole(address: SocketAddr, length: usize) -> io::Result<()> {
+pub fn verify_echo(address: SocketAddr, length: usize) -> io::Result<()> {
     let mut socket = connect(address)?;
     let mut writer = socket.try_clone()?;
     let sent: Vec<u8> = pattern(length);
@@ -72,8 +72,8 @@ pub fn echo_whole(address: SocketAddr, length: usize) -> io::Result<()> {
 
 /// Returns whether a new session is refused, closed or reset without any data, as expected when no target was
 /// reached.
-pub fn ends_silently(address: SocketAddr) -> bool {
-    connect(address).map_or(true, |mut socket| wait_for_end(&mut socket, PATIENCE).is_ok())
+pub fn closes_without_data(address: SocketAddr) -> bool {
+    connect(address).map_or(true, |mut socket| wait_for_close(&mut socket, IO_TIMEOUT).is_ok())
 }
 
 /// Waits until the peer closes or resets the connection.
@@ -81,23 +81,23 @@ pub fn ends_silently(address: SocketAddr) -> bool {
 /// # Errors
 ///
 /// Fails if data arrives, or if the connection is still open after `timeout`.
-pub fn wait_for_end(socket: &mut TcpStream, patience: Duration) -> Result<(), String> {
+pub fn wait_for_close(socket: &mut TcpStream, timeout: Duration) -> Result<(), String> {
     // A zero timeout would mean "no timeout".
     socket
-        .set_read_timeout(Some(patience.max(Duration::from_millis(1))))
+        .set_read_timeout(Some(timeout.max(Duration::from_millis(1))))
         .map_err(|error| error.to_string())?;
     match socket.read(&mut [0]) {
         Ok(1) => Err("received unexpected data".to_owned()),
         Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) => {
-            Err(format!("connection still open after {patience:.1?}"))
+            Err(format!("connection still open after {timeout:.1?}"))
         }
         Ok(_) | Err(_) => Ok(()),
     }
 }
 
 /// Asserts that the peer resets the connection without sending more data.
-pub fn expect_reset(mut socket: TcpStream, patience: Duration) {
-    let end = socket.set_read_timeout(Some(patience)).and_then(|()| socket.read(&mut [0]));
+pub fn expect_reset(mut socket: TcpStream, timeout: Duration) {
+    let end = socket.set_read_timeout(Some(timeout)).and_then(|()| socket.read(&mut [0]));
     assert_eq!(end.map_err(|error| error.kind()), Err(io::ErrorKind::ConnectionReset));
 }
 
@@ -115,24 +115,24 @@ mod tests {
     use super::*;
 
     /// Returns both ends of a TCP connection.
-    fn pair() -> (TcpStream, TcpStream) {
+    fn socket_pair() -> (TcpStream, TcpStream) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let near = connect(listener.local_addr().unwrap()).unwrap();
-        (near, listener.accept().unwrap().0)
+        let client = connect(listener.local_addr().unwrap()).unwrap();
+        (client, listener.accept().unwrap().0)
     }
 
     #[test]
-    fn only_an_end_counts_as_one() {
+    fn wait_for_close_accepts_only_fin_or_reset() {
         const SHORT: Duration = Duration::from_millis(20);
-        let (mut near, mut far) = pair();
-        assert!(wait_for_end(&mut near, SHORT).unwrap_err().contains("still open"));
-        far.write_all(b"x").unwrap();
-        assert!(wait_for_end(&mut near, PATIENCE).unwrap_err().contains("unexpected data"));
-        drop(far);
-        wait_for_end(&mut near, PATIENCE).unwrap();
-        let (mut near, far) = pair();
-        sockopt::set_socket_linger(&far, Some(Duration::ZERO)).unwrap();
-        drop(far);
-        wait_for_end(&mut near, PATIENCE).unwrap();
+        let (mut client, mut server) = socket_pair();
+        assert!(wait_for_close(&mut client, SHORT).unwrap_err().contains("still open"));
+        server.write_all(b"x").unwrap();
+        assert!(wait_for_close(&mut client, IO_TIMEOUT).unwrap_err().contains("unexpected data"));
+        drop(server);
+        wait_for_close(&mut client, IO_TIMEOUT).unwrap();
+        let (mut client, server) = socket_pair();
+        sockopt::set_socket_linger(&server, Some(Duration::ZERO)).unwrap();
+        drop(server);
+        wait_for_close(&mut client, IO_TIMEOUT).unwrap();
     }
 }

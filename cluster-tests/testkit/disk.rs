@@ -10,37 +10,37 @@ use std::{
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::{Place, Process, netns::Room};
+use crate::{LaunchEnv, Process, netns::Namespaces};
 
-/// A small tmpfs that is visible only to processes in its [`launch_env`](Self::place). Its contents survive
+/// A small tmpfs that is visible only to processes in its [`launch_env`](Self::launch_env). Its contents survive
 /// process restarts and are discarded on drop.
 #[derive(Debug)]
 pub struct SmallDisk {
-    room: Room,
-    folder: PathBuf,
+    namespaces: Namespaces,
+    mount_point: PathBuf,
 }
 
 impl SmallDisk {
     /// Mounts a disk of `kib` KiB at `mount_point`, creating the directory. Requires root and mount
     /// namespaces.
-    pub fn over(folder: &Path, kib: u32) -> Self {
-        fs::create_dir_all(folder).expect("the test's directory can be written");
-        let mount = format!("mount -t tmpfs -o size={kib}k,mode=700 disk '{}'", folder.display());
-        Self { room: Room::new(&["--mount"], &mount), folder: folder.to_owned() }
+    pub fn mount(mount_point: &Path, kib: u32) -> Self {
+        fs::create_dir_all(mount_point).expect("the test's directory can be written");
+        let mount = format!("mount -t tmpfs -o size={kib}k,mode=700 disk '{}'", mount_point.display());
+        Self { namespaces: Namespaces::new(&["--mount"], &mount), mount_point: mount_point.to_owned() }
     }
 
     /// Returns a launch environment whose processes see the disk.
-    pub fn place(&self) -> Place {
-        Place { prefix: self.room.prefix(&[("mount", "mnt")]), ..Place::default() }
+    pub fn launch_env(&self) -> LaunchEnv {
+        LaunchEnv { prefix: self.namespaces.nsenter_prefix(&[("mount", "mnt")]), ..LaunchEnv::default() }
     }
 
     /// Fills the disk completely.
     pub fn fill(&self) {
-        let mut filler = File::create(self.filler()).expect("a file on the small disk");
-        for piece in [64 << 10, 4 << 10, 1] {
-            let piece = vec![0x55; piece];
+        let mut filler = File::create(self.filler_path()).expect("a file on the small disk");
+        for chunk in [64 << 10, 4 << 10, 1] {
+            let chunk = vec![0x55; chunk];
             loop {
-                match filler.write_all(&piece) {
+                match filler.write_all(&chunk) {
                     Ok(()) => {}
                     Err(error) if error.kind() == ErrorKind::StorageFull => break,
                     Err(error) => panic!("the small disk cannot be filled: {error}"),
@@ -50,48 +50,52 @@ impl SmallDisk {
     }
 
     /// Frees the space that [`fill`](Self::fill) took.
-    pub fn free(&self) {
-        fs::remove_file(self.filler()).expect("remove filler file");
+    pub fn free_space(&self) {
+        fs::remove_file(self.filler_path()).expect("remove filler file");
     }
 
     /// The path of the file that fills the disk, as seen from outside the disk's namespace.
-    fn filler(&self) -> PathBuf {
-        let folder = self.folder.strip_prefix("/").expect("an absolute path");
-        Path::new("/proc").join(self.room.id().to_string()).join("root").join(folder).join("filler")
+    fn filler_path(&self) -> PathBuf {
+        let mount_point = self.mount_point.strip_prefix("/").expect("an absolute path");
+        Path::new("/proc")
+            .join(self.namespaces.pid().to_string())
+            .join("root")
+            .join(mount_point)
+            .join("filler")
     }
 }
 
 /// Injects a fault into every fsync of a process until dropped. Uses strace, which slows the process down.
 #[derive(Debug)]
-pub struct Syncs {
+pub struct FsyncFault {
     tracer: Child,
 }
 
-impl Syncs {
+impl FsyncFault {
     /// Delays each fsync by `delay`.
-    pub fn delayed(process: &Process, by: Duration) -> Self {
-        Self::tampered(process, &format!("delay_enter={}", by.as_micros()))
+    pub fn delayed(process: &Process, delay: Duration) -> Self {
+        Self::inject(process, &format!("delay_enter={}", delay.as_micros()))
     }
 
     /// Makes each fsync fail with `EIO`.
     pub fn failing(process: &Process) -> Self {
-        Self::tampered(process, "error=EIO")
+        Self::inject(process, "error=EIO")
     }
 
-    fn tampered(process: &Process, how: &str) -> Self {
-        let inject = format!("inject=fsync,fdatasync:{how}");
+    fn inject(process: &Process, action: &str) -> Self {
+        let inject = format!("inject=fsync,fdatasync:{action}");
         let mut tracer = Command::new("strace");
         tracer.args(["-f", "-e", "trace=fsync,fdatasync", "-e", &inject, "-o", "/dev/null", "-p"]);
-        tracer.arg(process.id().to_string()).stdin(Stdio::null()).stderr(Stdio::piped());
+        tracer.arg(process.pid().to_string()).stdin(Stdio::null()).stderr(Stdio::piped());
         let mut tracer = tracer.spawn().expect("strace is installed");
-        let said = BufReader::new(tracer.stderr.take().expect("output is piped"));
-        let attached = said.lines().map_while(Result::ok).any(|line| line.contains("attached"));
+        let stderr = BufReader::new(tracer.stderr.take().expect("output is piped"));
+        let attached = stderr.lines().map_while(Result::ok).any(|line| line.contains("attached"));
         assert!(attached, "strace cannot be attached");
         Self { tracer }
     }
 }
 
-impl Drop for Syncs {
+impl Drop for FsyncFault {
     /// Sends SIGTERM, so that strace detaches from the process.
     fn drop(&mut self) {
         let id = i32::try_from(self.tracer.id()).ok().and_then(Pid::from_raw);

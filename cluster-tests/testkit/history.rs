@@ -3,7 +3,7 @@
 //! The config is one document with a revision number. A [`Write`](Op::Write) may name the revision that it
 //! expects, and is applied, rejected or indeterminate. The history is consistent if one order of the writes
 //! explains all responses, with each call taking effect between its invocation and its response
-//! ([`Told::check`]). An indeterminate write may take effect at any time after its invocation, or never.
+//! ([`RecordedHistory::check`]). An indeterminate write may take effect at any time after its invocation, or never.
 //!
 //! This implies that no acknowledged write is lost, no write is applied twice (a retried request is one
 //! write), and no rejected write is ever visible.
@@ -15,29 +15,29 @@ use std::{
 
 mod client;
 mod linearize;
-mod on_site;
+mod peer_client;
 mod register;
 #[cfg(test)]
 mod tests;
 
-pub use client::{Editors, Pace};
+pub use client::{ConfigEditors, EditorLoad};
 use register::check;
-pub use register::{Sound, Unsound};
+pub use register::{HistoryStats, Inconsistency};
 
 /// Number of a config revision.
 pub type Revision = u64;
 /// Identifies a config document. Every write uses a new ID.
-pub type Document = u64;
+pub type DocumentId = u64;
 
 /// Client number of the final reads of the group's revision history.
-const LOOK_BACK: usize = usize::MAX;
+const FINAL_READER: usize = usize::MAX;
 
 /// A completed call and its outcome.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Entry {
+pub struct CallRecord {
     pub client: usize,
     pub op: Op,
-    pub outcome: Outcome,
+    pub outcome: CallOutcome,
     /// Invocation time. Like `returned`, it is relative to the start of the history.
     pub invoked: Duration,
     pub returned: Duration,
@@ -47,34 +47,34 @@ pub struct Entry {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Op {
     /// Replaces the config, if the config has the expected revision.
-    Write { expected: Option<Revision>, document: Document },
+    Write { expected: Option<Revision>, document: DocumentId },
     /// Reads the config from any member.
     Read,
 }
 
 /// The outcome of a call, as the client observed it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Outcome {
+pub enum CallOutcome {
     /// The write was applied.
     Written { revision: Revision },
     /// The write was rejected because the config has a different revision.
     Stale { actual: Revision },
     /// The write was rejected for another reason, and will never be applied.
-    Refused,
+    Rejected,
     /// The write may have been applied, or may be applied later.
     Unknown,
     /// A successful read. It may be stale, but never returns an uncommitted write.
-    Seen { revision: Revision, document: Document },
+    Read { revision: Revision, document: DocumentId },
     /// A failed read.
-    Unseen,
+    ReadFailed,
 }
 
 /// All calls of a finished run.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Told {
+pub struct RecordedHistory {
     /// The config before the first call.
-    pub first: (Revision, Document),
-    pub entries: Vec<Entry>,
+    pub initial: (Revision, DocumentId),
+    pub calls: Vec<CallRecord>,
     /// Errors that clients detected themselves: a replayed request got a different response, or no request
     /// got any.
     pub contradictions: Vec<String>,
@@ -82,42 +82,42 @@ pub struct Told {
 
 /// Collects finished calls from many threads.
 #[derive(Debug)]
-pub struct History {
+pub struct HistoryRecorder {
     start: Instant,
-    entries: Mutex<Vec<Entry>>,
+    calls: Mutex<Vec<CallRecord>>,
 }
 
-impl Told {
+impl RecordedHistory {
     /// Checks that the history is linearizable.
     ///
     /// # Errors
     ///
     /// Returns the first inconsistency found.
-    pub fn check(&self) -> Result<Sound, Unsound> {
+    pub fn check(&self) -> Result<HistoryStats, Inconsistency> {
         if let Some(contradiction) = self.contradictions.first() {
-            return Err(Unsound(contradiction.clone()));
+            return Err(Inconsistency(contradiction.clone()));
         }
-        let (revision, document) = self.first;
-        check(revision, document, &self.entries)
+        let (revision, document) = self.initial;
+        check(revision, document, &self.calls)
     }
 }
 
-impl History {
+impl HistoryRecorder {
     pub fn new(start: Instant) -> Self {
-        Self { start, entries: Mutex::default() }
+        Self { start, calls: Mutex::default() }
     }
 
     /// Performs one call and records its outcome and timing.
-    pub fn call(&self, client: usize, op: Op, make: impl FnOnce() -> Outcome) -> Outcome {
+    pub fn record(&self, client: usize, op: Op, perform: impl FnOnce() -> CallOutcome) -> CallOutcome {
         let invoked = self.start.elapsed();
-        let outcome = make();
-        let entry = Entry { client, op, outcome, invoked, returned: self.start.elapsed() };
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner).push(entry);
+        let outcome = perform();
+        let call = CallRecord { client, op, outcome, invoked, returned: self.start.elapsed() };
+        self.calls.lock().unwrap_or_else(PoisonError::into_inner).push(call);
         outcome
     }
 
     /// All calls that have finished so far.
-    pub fn entries(&self) -> Vec<Entry> {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    pub fn calls(&self) -> Vec<CallRecord> {
+        self.calls.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }

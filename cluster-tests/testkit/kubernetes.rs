@@ -21,20 +21,20 @@ const TOKEN: &str = "a pod's token";
 
 /// A mock API server on loopback, with one service account.
 #[derive(Debug)]
-pub struct Kubernetes {
+pub struct FakeKubernetesApi {
     address: SocketAddr,
     replicas: Arc<AtomicU32>,
 }
 
-impl Kubernetes {
+impl FakeKubernetesApi {
     /// Serves `stateful_set` in the namespace `site`, and writes the service account's token and CA
     /// certificate to `account_dir`.
-    pub fn start(set: &str, replicas: u32, account: &Path) -> Self {
+    pub fn start(stateful_set: &str, replicas: u32, account_dir: &Path) -> Self {
         let CertifiedKey { cert, signing_key } =
             generate_simple_self_signed([String::from("127.0.0.1")]).expect("generate certificate");
-        fs::create_dir_all(account).expect("create service account directory");
-        fs::write(account.join("token"), TOKEN).expect("write service account file");
-        fs::write(account.join("ca.crt"), cert.pem()).expect("write service account file");
+        fs::create_dir_all(account_dir).expect("create service account directory");
+        fs::write(account_dir.join("token"), TOKEN).expect("write service account file");
+        fs::write(account_dir.join("ca.crt"), cert.pem()).expect("write service account file");
         let key = PrivateKeyDer::try_from(signing_key.serialize_der()).expect("valid private key");
         let tls = ServerConfig::builder()
             .with_no_client_auth()
@@ -43,12 +43,13 @@ impl Kubernetes {
         let tls = Arc::new(tls);
         let listener = TcpListener::bind("127.0.0.1:0").expect("loopback has a free port");
         let address = listener.local_addr().expect("listener has an address");
-        let wanted = Arc::new(AtomicU32::new(replicas));
-        let (replicas, path) = (wanted.clone(), format!("/apis/apps/v1/namespaces/site/statefulsets/{set}"));
+        let desired = Arc::new(AtomicU32::new(replicas));
+        let (replicas, path) =
+            (desired.clone(), format!("/apis/apps/v1/namespaces/site/statefulsets/{stateful_set}"));
         thread::spawn(move || {
             for socket in listener.incoming().flatten() {
                 // Errors show up in the client's log.
-                let _ = answer(socket, &tls, &path, wanted.load(Relaxed));
+                let _ = respond(socket, &tls, &path, desired.load(Relaxed));
             }
         });
         Self { address, replicas }
@@ -64,13 +65,14 @@ impl Kubernetes {
     }
 }
 
-fn answer(socket: TcpStream, tls: &Arc<ServerConfig>, path: &str, replicas: u32) -> std::io::Result<()> {
+fn respond(socket: TcpStream, tls: &Arc<ServerConfig>, path: &str, replicas: u32) -> std::io::Result<()> {
     let connection = ServerConnection::new(tls.clone()).map_err(std::io::Error::other)?;
     let mut stream = BufReader::new(StreamOwned::new(connection, socket));
     let mut head = String::new();
     while !head.ends_with("\r\n\r\n") && stream.read_line(&mut head)? > 0 {}
-    let may = head.starts_with(&format!("GET {path} ")) && head.contains(&format!("Bearer {TOKEN}\r\n"));
-    let (status, body) = match may {
+    let is_allowed =
+        head.starts_with(&format!("GET {path} ")) && head.contains(&format!("Bearer {TOKEN}\r\n"));
+    let (status, body) = match is_allowed {
         true => ("200 OK", format!(r#"{{"metadata": {{}}, "spec": {{"replicas": {replicas}}}}}"#)),
         false => ("403 Forbidden", String::new()),
     };

@@ -9,52 +9,52 @@
 //! polling a condition with a timeout ([`eventually`]). Logs are kept when a test fails, and all processes
 //! exit with the test.
 
-pub mod application;
+pub mod alert_receivers;
 mod binary;
 pub mod caller;
 mod clock;
-pub mod crew;
+pub mod connect_load;
 pub mod disk;
+#[cfg(feature = "cluster")]
+mod extra_gateway;
 #[cfg(feature = "cluster")]
 pub mod history;
 pub mod http;
-pub mod inbox;
+pub mod http_app;
 mod kubernetes;
+mod launch_env;
 pub mod load;
 mod mariadb;
 pub mod netns;
 mod openbao;
-pub mod opens;
-#[cfg(feature = "cluster")]
-mod other_gateway;
-mod place;
 mod postgres;
 mod process;
 pub mod proxy;
 pub mod relay;
+pub mod requirements;
 #[cfg(feature = "cluster")]
 pub mod rpc;
 #[cfg(feature = "cluster")]
 mod site;
 mod sqlserver;
 pub mod target;
+pub mod thread_group;
 pub mod tls;
-pub mod tools;
 pub mod tunnel;
 pub mod wait;
 
 pub use binary::{cargo, warren, warren_binary, warren_in};
-pub use clock::Clock;
-pub use kubernetes::Kubernetes;
+pub use clock::FakeClock;
+#[cfg(feature = "cluster")]
+pub use extra_gateway::ExtraGateway;
+pub use kubernetes::FakeKubernetesApi;
+pub use launch_env::LaunchEnv;
 pub use mariadb::{MariaDb, is_mysql};
 pub use openbao::OpenBao;
-#[cfg(feature = "cluster")]
-pub use other_gateway::OtherGateway;
-pub use place::Place;
 pub use postgres::Postgres;
 pub use process::Process;
 pub use relay::Relay;
 #[cfg(feature = "cluster")]
-pub use site::{AgentProcess, Answer, GROUP, Site, SiteBuilder};
+pub use site::{AgentProcess, CliOutput, GROUP, Site, SiteBuilder};
 pub use sqlserver::{SqlClient, SqlLogin, SqlServer, SqlServerOptions, SqlSession};
-pub use wait::{eventually, hold, within};
+pub use wait::{assert_holds, eventually, poll_until};

@@ -1,26 +1,26 @@
 //! Load generators that verify every byte, to detect loss, duplication, reordering and mixed-up sessions.
 //!
-//! [`Bulk`] transfers data in both directions at once. [`Interactive`] sends small requests at a steady rate.
-//! Both use one thread per session and in-process targets. A session's data is derived from its [`seed`].
+//! [`BulkSession`] transfers data in both directions at once. [`InteractiveLoad`] sends small requests at a steady rate.
+//! Both use one thread per session and in-process targets. A session's data is derived from its [`seed_from_env`].
 
 use std::{env, time::Duration};
 
 mod bulk;
-mod bytes;
 mod conversation;
 mod interactive;
-mod slow;
+mod pattern;
+mod slow_reader;
 
-pub use bulk::{Bulk, Exchange, Running, Sizes};
-pub use bytes::{Bytes, Random};
-pub use conversation::{Broken, Conversation};
-pub use interactive::{Answers, Interactive, Summary};
-pub use slow::{Flood, SlowReader};
+pub use bulk::{BulkLoad, BulkSession, BulkTarget, TransferSizes};
+pub use conversation::{Conversation, ConversationError};
+pub use interactive::{InteractiveLoad, InteractiveSummary, InteractiveTarget};
+pub use pattern::{BytePattern, SeededRng};
+pub use slow_reader::{FloodTarget, SlowReader};
 
 /// Read and write timeout on both sides. Longer than any outage that a session must survive.
-const PATIENCE: Duration = Duration::from_secs(75);
+const IO_TIMEOUT: Duration = Duration::from_secs(75);
 
 /// Returns the value of the `SEED` environment variable, or `default`.
-pub fn seed(usual: u64) -> u64 {
-    env::var("SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(usual)
+pub fn seed_from_env(default: u64) -> u64 {
+    env::var("SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(default)
 }

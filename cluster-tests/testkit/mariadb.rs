@@ -13,9 +13,9 @@ use tempfile::TempDir;
 
 use crate::eventually;
 
-const STARTS_WITHIN: Duration = Duration::from_secs(30);
-const SERVER: &str = "/usr/sbin/mariadbd";
-const MYSQL: &str = "WARREN_MYSQLD";
+const START_TIMEOUT: Duration = Duration::from_secs(30);
+const MARIADBD_PATH: &str = "/usr/sbin/mariadbd";
+const MYSQLD_ENV_VAR: &str = "WARREN_MYSQLD";
 
 /// A server on loopback, with TLS. It stops on drop, or when the test process dies and its wrapper shell
 /// reads EOF.
@@ -34,35 +34,35 @@ impl MariaDb {
 
     /// Like [`Self::start`], with extra options such as `--bind-address=0.0.0.0`.
     pub fn start_with(options: &[&str]) -> Self {
-        assert!(program().exists(), "MariaDB is not installed");
+        assert!(server_binary().exists(), "MariaDB is not installed");
         let dir = tempfile::Builder::new().prefix("warren-my-").tempdir().expect("a temporary directory");
         let port = TcpListener::bind("127.0.0.1:0").and_then(|free| free.local_addr());
         let mut server = Self { dir, port: port.expect("a free port").port(), child: None };
-        let mut make = if is_mysql() {
-            let mut make = Command::new(program());
-            make.args(["--no-defaults", "--initialize-insecure"]);
-            make
+        let mut init = if is_mysql() {
+            let mut init = Command::new(server_binary());
+            init.args(["--no-defaults", "--initialize-insecure"]);
+            init
         } else {
-            let mut make = Command::new("mariadb-install-db");
-            make.args(["--no-defaults", "--skip-test-db", "--auth-root-authentication-method=normal"]);
-            make
+            let mut init = Command::new("mariadb-install-db");
+            init.args(["--no-defaults", "--skip-test-db", "--auth-root-authentication-method=normal"]);
+            init
         };
-        make.args(["--user=root", &format!("--datadir={}", server.path("data").display())]);
-        make.env("TMPDIR", server.dir.path());
-        let made = make.output().expect("initialize data directory");
-        assert!(made.status.success(), "{made:?}");
+        init.args(["--user=root", &format!("--datadir={}", server.path("data").display())]);
+        init.env("TMPDIR", server.dir.path());
+        let output = init.output().expect("initialize data directory");
+        assert!(output.status.success(), "{output:?}");
         let certified = rcgen::generate_simple_self_signed(["db.corp.internal".to_owned()]);
         let certified = certified.expect("a certificate");
         fs::write(server.path("cert"), certified.cert.pem()).expect("write temporary file");
         fs::write(server.path("key"), certified.signing_key.serialize_pem()).expect("write temporary file");
-        server.begin(options);
+        server.launch(options);
         server
     }
 
-    fn begin(&mut self, options: &[&str]) {
-        let at = |name: &str| self.path(name).display().to_string();
+    fn launch(&mut self, options: &[&str]) {
+        let path_of = |name: &str| self.path(name).display().to_string();
         let mut serve = Command::new("sh");
-        serve.args(["-c", r#""$@" & cat >/dev/null; kill -KILL $!; wait"#, "sh"]).arg(program());
+        serve.args(["-c", r#""$@" & cat >/dev/null; kill -KILL $!; wait"#, "sh"]).arg(server_binary());
         serve.args([
             "--no-defaults",
             "--user=root",
@@ -70,8 +70,8 @@ impl MariaDb {
             "--innodb-buffer-pool-size=16M",
         ]);
         serve.args(["--innodb-flush-log-at-trx-commit=0", &format!("--port={}", self.port)]);
-        serve.args([format!("--datadir={}", at("data")), format!("--socket={}", at("socket"))]);
-        serve.args([format!("--ssl-cert={}", at("cert")), format!("--ssl-key={}", at("key"))]);
+        serve.args([format!("--datadir={}", path_of("data")), format!("--socket={}", path_of("socket"))]);
+        serve.args([format!("--ssl-cert={}", path_of("cert")), format!("--ssl-key={}", path_of("key"))]);
         if is_mysql() {
             serve.arg("--mysqlx=OFF");
         }
@@ -81,17 +81,19 @@ impl MariaDb {
         serve.env("TMPDIR", self.dir.path());
         serve.stdin(Stdio::piped()).stdout(log.try_clone().expect("a file handle")).stderr(log);
         self.child = Some(serve.spawn().expect("mariadbd starts"));
-        eventually("MariaDB is ready", STARTS_WITHIN, || self.run("SELECT 1").status.success().then_some(()));
+        eventually("MariaDB is ready", START_TIMEOUT, || {
+            self.run_client("SELECT 1").status.success().then_some(())
+        });
     }
 
     /// Runs statements as the administrator and returns their output. Panics on failure.
     pub fn sql(&self, statements: &str) -> String {
-        let done = self.run(statements);
-        assert!(done.status.success(), "{statements}: {done:?}");
-        String::from_utf8_lossy(&done.stdout).trim().to_owned()
+        let output = self.run_client(statements);
+        assert!(output.status.success(), "{statements}: {output:?}");
+        String::from_utf8_lossy(&output.stdout).trim().to_owned()
     }
 
-    fn run(&self, statements: &str) -> Output {
+    fn run_client(&self, statements: &str) -> Output {
         let mut mariadb = Command::new("mariadb");
         mariadb.args(["--no-defaults", "-N", "-B", "-u", "root", "-e", statements, "-S"]);
         mariadb.arg(self.path("socket")).output().expect("mariadb runs")
@@ -113,11 +115,11 @@ impl MariaDb {
 
 /// Returns whether the tests use MySQL instead of MariaDB.
 pub fn is_mysql() -> bool {
-    env::var_os(MYSQL).is_some()
+    env::var_os(MYSQLD_ENV_VAR).is_some()
 }
 
-fn program() -> PathBuf {
-    env::var_os(MYSQL).map_or_else(|| SERVER.into(), PathBuf::from)
+fn server_binary() -> PathBuf {
+    env::var_os(MYSQLD_ENV_VAR).map_or_else(|| MARIADBD_PATH.into(), PathBuf::from)
 }
 
 impl Drop for MariaDb {

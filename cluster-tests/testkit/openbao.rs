@@ -13,11 +13,11 @@ use tempfile::TempDir;
 
 use crate::{
     eventually,
-    tools::{self, Need},
+    requirements::{self, Requirement},
 };
 
-const STARTS_WITHIN: Duration = Duration::from_secs(30);
-const ROOT: &str = "root-token-of-a-test";
+const START_TIMEOUT: Duration = Duration::from_secs(30);
+const ROOT_TOKEN: &str = "root-token-of-a-test";
 
 /// An unsealed in-memory server on loopback, with TLS. It stops on drop, or when the test process dies and
 /// its wrapper shell reads EOF.
@@ -31,35 +31,35 @@ pub struct OpenBao {
 impl OpenBao {
     /// Starts a server. Panics if `bao` is not installed.
     pub fn start() -> Self {
-        tools::require(&[Need::Program("bao")]);
+        requirements::require(&[Requirement::Program("bao")]);
         let dir = tempfile::Builder::new().prefix("warren-bao-").tempdir().expect("a temporary directory");
         let port = TcpListener::bind("127.0.0.1:0").and_then(|free| free.local_addr());
         let port = port.expect("a free port").port();
         let mut serve = Command::new("sh");
         serve.args(["-c", r#""$@" & echo $! >pid; cat >/dev/null; kill -KILL $!; wait"#, "sh", "bao"]);
-        serve.args(["server", "-dev", "-dev-tls", "-dev-no-store-token", "-dev-root-token-id", ROOT]);
+        serve.args(["server", "-dev", "-dev-tls", "-dev-no-store-token", "-dev-root-token-id", ROOT_TOKEN]);
         serve.arg(format!("-dev-listen-address=127.0.0.1:{port}"));
         serve.arg(format!("-dev-tls-cert-dir={}", dir.path().display()));
         let log = File::create(dir.path().join("log")).expect("a log can be written");
         serve.current_dir(dir.path()).env("HOME", dir.path());
         serve.stdin(Stdio::piped()).stdout(log.try_clone().expect("a file handle")).stderr(log);
         let server = Self { child: serve.spawn().expect("bao starts"), dir, port };
-        let answers = || server.bao(&["status"]).status.success().then_some(());
-        eventually("OpenBao is ready", STARTS_WITHIN, answers);
+        let is_ready = || server.run_cli(&["status"]).status.success().then_some(());
+        eventually("OpenBao is ready", START_TIMEOUT, is_ready);
         server
     }
 
     /// Runs `bao` with the root token and returns its output. Panics on failure.
-    pub fn run(&self, words: &[&str]) -> String {
-        let done = self.bao(words);
-        assert!(done.status.success(), "{words:?}: {done:?}");
-        String::from_utf8_lossy(&done.stdout).trim().to_owned()
+    pub fn run(&self, args: &[&str]) -> String {
+        let output = self.run_cli(args);
+        assert!(output.status.success(), "{args:?}: {output:?}");
+        String::from_utf8_lossy(&output.stdout).trim().to_owned()
     }
 
-    fn bao(&self, words: &[&str]) -> Output {
+    fn run_cli(&self, args: &[&str]) -> Output {
         let mut bao = Command::new("bao");
-        bao.env("BAO_ADDR", self.url()).env("BAO_CACERT", self.ca()).env("BAO_TOKEN", ROOT);
-        bao.env("HOME", self.dir.path()).args(words).output().expect("bao runs")
+        bao.env("BAO_ADDR", self.url()).env("BAO_CACERT", self.ca()).env("BAO_TOKEN", ROOT_TOKEN);
+        bao.env("HOME", self.dir.path()).args(args).output().expect("bao runs")
     }
 
     pub fn url(&self) -> String {
@@ -72,7 +72,7 @@ impl OpenBao {
     }
 
     /// Suspends the server with SIGSTOP, or resumes it with SIGCONT.
-    pub fn freeze(&self, is_frozen: bool) {
+    pub fn set_frozen(&self, is_frozen: bool) {
         let pid = fs::read_to_string(self.dir.path().join("pid")).expect("read pid file");
         let pid = Pid::from_raw(pid.trim().parse().expect("a number")).expect("a process");
         kill_process(pid, if is_frozen { Signal::STOP } else { Signal::CONT }).expect("signal the server");

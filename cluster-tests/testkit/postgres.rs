@@ -18,7 +18,7 @@ use crate::eventually;
 const VERSIONS: std::ops::RangeInclusive<u32> = 12..=19;
 /// The superuser, which needs no password on the Unix socket.
 const USER: &str = "warren";
-const STARTS_WITHIN: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A server on a Unix socket in a temporary directory. It stops on drop, or when the test process dies and
 /// its wrapper shell reads EOF.
@@ -41,34 +41,33 @@ impl Postgres {
 
     /// Like [`Self::start`], on the given port.
     pub fn start_at(port: u16, settings: &[&str]) -> Self {
-        let mut folders =
+        let mut dirs =
             VERSIONS.rev().map(|version| PathBuf::from(format!("/usr/lib/postgresql/{version}/bin")));
-        let bin =
-            folders.find(|folder| folder.join("postgres").exists()).expect("PostgreSQL is not installed");
+        let bin = dirs.find(|folder| folder.join("postgres").exists()).expect("PostgreSQL is not installed");
         let dir = tempfile::Builder::new().prefix("warren-pg-").tempdir().expect("a temporary directory");
         // The server runs as another user.
         fs::set_permissions(dir.path(), Permissions::from_mode(0o755)).expect("set up temporary directory");
         let settings = settings.iter().map(ToString::to_string).collect();
         let server = Self { dir, bin, port, settings, child: Mutex::default() };
-        for folder in [server.data(), server.sockets()] {
+        for folder in [server.data_dir(), server.socket_dir()] {
             fs::create_dir(&folder).expect("set up temporary directory");
-            server.give_away(&folder);
+            server.chown_to_server_user(&folder);
         }
-        let mut make = server.as_its_user(&server.bin.join("initdb"));
-        make.args(["--no-sync", "--auth=trust", "--encoding=UTF8", "--locale=C.UTF-8", "--username", USER]);
-        make.arg("-D").arg(server.data());
-        let made = make.output().expect("initdb runs");
-        assert!(made.status.success(), "{made:?}");
-        server.begin();
+        let mut initdb = server.command_as_server_user(&server.bin.join("initdb"));
+        initdb.args(["--no-sync", "--auth=trust", "--encoding=UTF8", "--locale=C.UTF-8", "--username", USER]);
+        initdb.arg("-D").arg(server.data_dir());
+        let output = initdb.output().expect("initdb runs");
+        assert!(output.status.success(), "{output:?}");
+        server.launch();
         server
     }
 
     /// Starts or restarts the server process, and waits until it accepts connections.
-    pub fn begin(&self) {
-        let mut serve = self.as_its_user(Path::new("sh"));
+    pub fn launch(&self) {
+        let mut serve = self.command_as_server_user(Path::new("sh"));
         serve.args(["-c", r#""$@" & cat >/dev/null; kill -QUIT $!; wait"#, "sh"]);
-        serve.arg(self.bin.join("postgres")).arg("-D").arg(self.data());
-        let sockets = format!("unix_socket_directories={}", self.sockets().display());
+        serve.arg(self.bin.join("postgres")).arg("-D").arg(self.data_dir());
+        let sockets = format!("unix_socket_directories={}", self.socket_dir().display());
         let port = format!("port={}", self.port);
         let fixed = ["fsync=off", "max_connections=300", "listen_addresses=", &sockets, &port];
         for setting in fixed.into_iter().chain(self.settings.iter().map(String::as_str)) {
@@ -79,15 +78,15 @@ impl Postgres {
         serve.stdin(Stdio::piped()).stdout(log.try_clone().expect("a file handle")).stderr(log);
         let child = serve.spawn().expect("postgres starts");
         *self.child.lock().unwrap_or_else(PoisonError::into_inner) = Some(child);
-        eventually("PostgreSQL is ready", STARTS_WITHIN, || {
-            let mut asked = Command::new(self.bin.join("pg_isready"));
-            asked.args(["-q", "-U", USER, "-d", "postgres", "-p", &self.port.to_string(), "-h"]);
-            asked.arg(self.sockets()).status().ok().filter(|status| status.success())
+        eventually("PostgreSQL is ready", START_TIMEOUT, || {
+            let mut pg_isready = Command::new(self.bin.join("pg_isready"));
+            pg_isready.args(["-q", "-U", USER, "-d", "postgres", "-p", &self.port.to_string(), "-h"]);
+            pg_isready.arg(self.socket_dir()).status().ok().filter(|status| status.success())
         });
     }
 
     /// Stops the server immediately, closing all connections.
-    pub fn end(&self) {
+    pub fn stop(&self) {
         let child = self.child.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(mut child) = child {
             drop(child.stdin.take());
@@ -96,25 +95,25 @@ impl Postgres {
     }
 
     /// Creates a database and returns its URL.
-    pub fn database(&self, name: &str) -> String {
+    pub fn create_database(&self, name: &str) -> String {
         self.sql(&format!("CREATE DATABASE {name}"));
         self.url(name)
     }
 
     /// Enables TLS and allows network clients according to `hba_rule`, a line of `pg_hba.conf`.
-    pub fn speak_tls(&self, rule: &str) {
+    pub fn enable_tls(&self, hba_rule: &str) {
         let certified = rcgen::generate_simple_self_signed(["db.corp.internal".to_owned()]);
         let certified = certified.expect("a certificate");
         let files = [
             ("server.crt", certified.cert.pem()),
             ("server.key", certified.signing_key.serialize_pem()),
-            ("pg_hba.conf", format!("local all all trust\n{rule}\n")),
+            ("pg_hba.conf", format!("local all all trust\n{hba_rule}\n")),
         ];
         for (name, text) in files {
-            let path = self.data().join(name);
+            let path = self.data_dir().join(name);
             fs::write(&path, text).expect("write temporary file");
             fs::set_permissions(&path, Permissions::from_mode(0o600)).expect("write temporary file");
-            self.give_away(&path);
+            self.chown_to_server_user(&path);
         }
         self.sql("ALTER SYSTEM SET ssl = on");
         self.sql("SELECT pg_reload_conf()");
@@ -124,17 +123,17 @@ impl Postgres {
     pub fn sql(&self, statement: &str) {
         let mut psql = Command::new(self.bin.join("psql"));
         psql.args(["-q", "-X", "-U", USER, "-p", &self.port.to_string(), "-c", statement, "-h"]);
-        let done = psql.arg(self.sockets()).arg("postgres").output().expect("psql runs");
-        assert!(done.status.success(), "{statement}: {done:?}");
+        let output = psql.arg(self.socket_dir()).arg("postgres").output().expect("psql runs");
+        assert!(output.status.success(), "{statement}: {output:?}");
     }
 
     /// Returns a URL that connects to `database` over the Unix socket.
     pub fn url(&self, database: &str) -> String {
-        format!("postgres://{USER}@localhost:{}/{database}?host={}", self.port, self.sockets().display())
+        format!("postgres://{USER}@localhost:{}/{database}?host={}", self.port, self.socket_dir().display())
     }
 
     /// Returns the path of a bundled tool, such as `psql`.
-    pub fn program(&self, name: &str) -> PathBuf {
+    pub fn tool_path(&self, name: &str) -> PathBuf {
         self.bin.join(name)
     }
 
@@ -148,24 +147,24 @@ impl Postgres {
     }
 
     /// Returns the server's data directory.
-    pub fn data(&self) -> PathBuf {
+    pub fn data_dir(&self) -> PathBuf {
         self.dir.path().join("data")
     }
 
     /// Makes the server's user the owner of a file or directory.
-    pub fn give_away(&self, path: &Path) {
+    pub fn chown_to_server_user(&self, path: &Path) {
         if is_root() {
-            let given = Command::new("chown").arg("postgres:").arg(path).status();
-            assert!(given.expect("chown runs").success());
+            let status = Command::new("chown").arg("postgres:").arg(path).status();
+            assert!(status.expect("chown runs").success());
         }
     }
 
-    fn sockets(&self) -> PathBuf {
+    fn socket_dir(&self) -> PathBuf {
         self.dir.path().join("run")
     }
 
     /// PostgreSQL refuses to run as root.
-    fn as_its_user(&self, program: &Path) -> Command {
+    fn command_as_server_user(&self, program: &Path) -> Command {
         if !is_root() {
             return Command::new(program);
         }
@@ -178,7 +177,7 @@ impl Postgres {
 
 impl Drop for Postgres {
     fn drop(&mut self) {
-        self.end();
+        self.stop();
     }
 }
 

@@ -12,10 +12,10 @@ use std::{
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use crate::{Place, binary::warren_in, eventually};
+use crate::{LaunchEnv, binary::warren_in, eventually};
 
 /// Debug binaries start slowly on a busy machine. Usually a process is ready in well under a second.
-const READY_MAX: Duration = Duration::from_secs(40);
+const READY_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// One process of the real binary, with its own directory, log and ready file. Killed when dropped.
 #[derive(Debug)]
@@ -29,13 +29,13 @@ pub struct Process {
 impl Process {
     /// Starts `warren ARGS… --ready-file F` in `dir`. Appends to the log, so that a restart keeps the earlier
     /// lines.
-    pub fn start(name: &str, dir: &Path, args: &[String], place: &Place) -> Self {
+    pub fn start(name: &str, dir: &Path, args: &[String], launch_env: &LaunchEnv) -> Self {
         fs::create_dir_all(dir).expect("the test's directory can be written");
         let ready_file = dir.join("ready.json");
         let _ = fs::remove_file(&ready_file);
         let log = dir.join("log");
         let output = File::options().create(true).append(true).open(&log).expect("a log can be written");
-        let mut command = warren_in(place);
+        let mut command = warren_in(launch_env);
         command.args(args).arg("--ready-file").arg(&ready_file);
         command.stdin(Stdio::null()).stdout(output.try_clone().expect("a file handle")).stderr(output);
         let child = command.spawn().expect("the binary starts");
@@ -43,9 +43,9 @@ impl Process {
     }
 
     /// Waits for the ready file and returns its contents. Panics if the process exits first or times out.
-    pub fn ready(&mut self) -> Value {
-        let (ready, _) = eventually(&format!("{} is ready", self.name), READY_MAX, || {
-            if let Some(status) = self.exited() {
+    pub fn wait_ready(&mut self) -> Value {
+        let (ready, _) = eventually(&format!("{} is ready", self.name), READY_TIMEOUT, || {
+            if let Some(status) = self.exit_status() {
                 panic!("{} ended with {status} before it was ready:\n{}", self.name, self.log());
             }
             let text = fs::read_to_string(&self.ready_file).ok()?;
@@ -56,7 +56,7 @@ impl Process {
 
     /// An address from the ready file, such as `metrics`.
     pub fn address(&mut self, name: &str) -> SocketAddr {
-        let ready = self.ready();
+        let ready = self.wait_ready();
         let address = ready[name].as_str().and_then(|address| address.parse().ok());
         address.unwrap_or_else(|| panic!("no address `{name}` in {ready}"))
     }
@@ -65,13 +65,13 @@ impl Process {
         self.ready_file.exists()
     }
 
-    pub fn exited(&mut self) -> Option<ExitStatus> {
+    pub fn exit_status(&mut self) -> Option<ExitStatus> {
         self.child.try_wait().expect("a child can be waited for")
     }
 
     /// Waits for the process to exit. Panics after `timeout`.
-    pub fn wait(&mut self, deadline: Duration) -> ExitStatus {
-        eventually(&format!("{} ends", self.name), deadline, || self.exited()).0
+    pub fn wait(&mut self, timeout: Duration) -> ExitStatus {
+        eventually(&format!("{} ends", self.name), timeout, || self.exit_status()).0
     }
 
     /// Sends SIGKILL and waits for the process to exit.
@@ -92,15 +92,15 @@ impl Process {
         self.signal(Signal::CONT);
     }
 
-    pub fn hang_up(&self) {
+    pub fn send_sighup(&self) {
         self.signal(Signal::HUP);
     }
 
     /// Returns the contents of all writable memory mappings, for tests that search for secrets. Requires
     /// root.
-    pub fn memory(&self) -> Vec<u8> {
-        let maps = fs::read_to_string(format!("/proc/{}/maps", self.id())).expect("a process has maps");
-        let memory = File::open(format!("/proc/{}/mem", self.id())).expect("open process memory as root");
+    pub fn dump_writable_memory(&self) -> Vec<u8> {
+        let maps = fs::read_to_string(format!("/proc/{}/maps", self.pid())).expect("a process has maps");
+        let memory = File::open(format!("/proc/{}/mem", self.pid())).expect("open process memory as root");
         let mut all = Vec::new();
         for line in maps.lines().filter(|line| line.contains(" rw")) {
             let (from, to) = line.split(' ').next().and_then(|range| range.split_once('-')).expect("a range");
@@ -115,7 +115,7 @@ impl Process {
         all
     }
 
-    pub fn id(&self) -> u32 {
+    pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
@@ -126,17 +126,17 @@ impl Process {
 
     /// Returns the resident set size in bytes, including mapped code.
     pub fn resident_bytes(&self) -> u64 {
-        self.status("VmRSS:")
+        self.proc_status_bytes("VmRSS:")
     }
 
     /// Returns the anonymous resident memory in bytes, which excludes mapped files.
-    pub fn held_bytes(&self) -> u64 {
-        self.status("RssAnon:")
+    pub fn anonymous_rss_bytes(&self) -> u64 {
+        self.proc_status_bytes("RssAnon:")
     }
 
-    fn status(&self, kind: &str) -> u64 {
-        let status = fs::read_to_string(format!("/proc/{}/status", self.id())).unwrap_or_default();
-        let line = status.lines().find_map(|line| line.strip_prefix(kind));
+    fn proc_status_bytes(&self, key: &str) -> u64 {
+        let status = fs::read_to_string(format!("/proc/{}/status", self.pid())).unwrap_or_default();
+        let line = status.lines().find_map(|line| line.strip_prefix(key));
         let kib =
             line.and_then(|line| line.split_whitespace().next()).and_then(|kib| kib.parse::<u64>().ok());
         kib.unwrap_or(0) * 1024

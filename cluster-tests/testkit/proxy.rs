@@ -14,7 +14,7 @@ use tempfile::TempDir;
 
 use crate::{
     eventually,
-    tools::{self, Need},
+    requirements::{self, Requirement},
 };
 
 /// The user that the proxies accept.
@@ -28,15 +28,15 @@ pub const PASSWORD_IN_URL: &str = "open%2Esesame";
 pub const HOST_BEHIND_SQUID: &str = "service.warren.test";
 
 /// Hashes of [`PASSWORD`], for squid's helper and for a system account.
-const APR1: &str = "$apr1$warren00$j8qJdRYVNFkJrfeyANRYO/";
-const SHA512: &str =
+const PASSWORD_APR1: &str = "$apr1$warren00$j8qJdRYVNFkJrfeyANRYO/";
+const PASSWORD_SHA512: &str =
     "$6$warren00$XKt7nvRrQCI6UMpgvizc04kDXvjcO.7hlXKXwiq9x93AZw/utMc7uKOMsZxhRz3kIER7VD1QTVC8SHPoJ35eA/";
-const STARTS_WITHIN: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// Number of ports to try, because another process can take a free port first.
-const TRIES: usize = 5;
+const MAX_START_ATTEMPTS: usize = 5;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub enum ProxyKind {
     /// HTTP CONNECT.
     Squid,
     /// HTTP CONNECT.
@@ -45,13 +45,13 @@ pub enum Kind {
     Dante,
 }
 
-impl Kind {
-    fn requirements(self) -> &'static [Need] {
+impl ProxyKind {
+    fn requirements(self) -> &'static [Requirement] {
         match self {
-            Self::Squid => &[Need::Program("squid")],
-            Self::Tinyproxy => &[Need::Program("tinyproxy")],
+            Self::Squid => &[Requirement::Program("squid")],
+            Self::Tinyproxy => &[Requirement::Program("tinyproxy")],
             // Dante's accounts need a mount namespace.
-            Self::Dante => &[Need::Program("danted"), Need::Root],
+            Self::Dante => &[Requirement::Program("danted"), Requirement::Root],
         }
     }
 }
@@ -59,7 +59,7 @@ impl Kind {
 /// A proxy in the foreground, with its own directory. Killed when dropped.
 #[derive(Debug)]
 pub struct Proxy {
-    kind: Kind,
+    kind: ProxyKind,
     address: SocketAddr,
     child: Child,
     dir: TempDir,
@@ -67,18 +67,18 @@ pub struct Proxy {
 
 impl Proxy {
     /// Starts a proxy and waits until it listens. Panics if it is not installed.
-    pub fn start(kind: Kind) -> Self {
-        tools::require(kind.requirements());
+    pub fn start(kind: ProxyKind) -> Self {
+        requirements::require(kind.requirements());
         let dir = tempfile::Builder::new().prefix("warren-proxy-").tempdir().expect("a temporary directory");
         // Squid and dante switch to users of their own.
         fs::set_permissions(dir.path(), Permissions::from_mode(0o777)).expect("set up temporary directory");
-        for _ in 0..TRIES {
+        for _ in 0..MAX_START_ATTEMPTS {
             let address = free_address();
             if let Some(child) = launch(kind, address, dir.path()) {
                 return Self { kind, address, child, dir };
             }
         }
-        panic!("{kind:?} does not start:\n{}", log_in(dir.path()));
+        panic!("{kind:?} does not start:\n{}", read_logs(dir.path()));
     }
 
     pub fn address(&self) -> SocketAddr {
@@ -91,13 +91,13 @@ impl Proxy {
     }
 
     /// The URL with a login, such as `user:password`.
-    pub fn url_with(&self, login: &str) -> String {
+    pub fn url_with_login(&self, login: &str) -> String {
         format!("{}://{login}@{}", self.scheme(), self.address)
     }
 
     /// The URL with the valid login, percent-encoded.
-    pub fn good_url(&self) -> String {
-        self.url_with(&format!("{USER}:{PASSWORD_IN_URL}"))
+    pub fn authenticated_url(&self) -> String {
+        self.url_with_login(&format!("{USER}:{PASSWORD_IN_URL}"))
     }
 
     /// Sends SIGKILL to all processes of the proxy, which ends every connection through it.
@@ -111,7 +111,7 @@ impl Proxy {
     /// Starts the proxy again at the same address.
     pub fn restart(&mut self) {
         self.kill();
-        let started = eventually(&format!("{:?} has its port again", self.kind), STARTS_WITHIN, || {
+        let started = eventually(&format!("{:?} has its port again", self.kind), START_TIMEOUT, || {
             launch(self.kind, self.address, self.dir.path())
         });
         self.child = started.0;
@@ -119,13 +119,13 @@ impl Proxy {
 
     /// The whole log. Dante and tinyproxy log each connection when it begins.
     pub fn log(&self) -> String {
-        log_in(self.dir.path())
+        read_logs(self.dir.path())
     }
 
     const fn scheme(&self) -> &'static str {
         match self.kind {
-            Kind::Squid | Kind::Tinyproxy => "http",
-            Kind::Dante => "socks5",
+            ProxyKind::Squid | ProxyKind::Tinyproxy => "http",
+            ProxyKind::Dante => "socks5",
         }
     }
 }
@@ -137,22 +137,22 @@ impl Drop for Proxy {
 }
 
 /// Starts the proxy. Returns `None` if it exits without listening.
-fn launch(kind: Kind, address: SocketAddr, dir: &Path) -> Option<Child> {
+fn launch(kind: ProxyKind, address: SocketAddr, dir: &Path) -> Option<Child> {
     let mut command = match kind {
-        Kind::Squid => squid(address, dir),
-        Kind::Tinyproxy => tinyproxy(address, dir),
-        Kind::Dante => dante(address, dir),
+        ProxyKind::Squid => squid_command(address, dir),
+        ProxyKind::Tinyproxy => tinyproxy_command(address, dir),
+        ProxyKind::Dante => dante_command(address, dir),
     };
-    let said = File::options().create(true).append(true).open(dir.join("said")).expect("a log");
+    let output = File::options().create(true).append(true).open(dir.join("said")).expect("a log");
     command
         .process_group(0)
         .stdin(Stdio::null())
-        .stdout(said.try_clone().expect("a file handle"))
-        .stderr(said);
+        .stdout(output.try_clone().expect("a file handle"))
+        .stderr(output);
     let mut child = command.spawn().unwrap_or_else(|error| {
         panic!("{kind:?} does not start, install squid, tinyproxy and dante-server: {error}")
     });
-    let (listens, _) = eventually(&format!("{kind:?} listens or ends"), STARTS_WITHIN, || {
+    let (listens, _) = eventually(&format!("{kind:?} listens or ends"), START_TIMEOUT, || {
         if child.try_wait().expect("a child can be waited for").is_some() {
             return Some(false);
         }
@@ -161,9 +161,9 @@ fn launch(kind: Kind, address: SocketAddr, dir: &Path) -> Option<Child> {
     listens.then_some(child)
 }
 
-fn squid(address: SocketAddr, dir: &Path) -> Command {
-    let at = |name: &str| dir.join(name).display().to_string();
-    write(dir, "users", &format!("{USER}:{APR1}\n"));
+fn squid_command(address: SocketAddr, dir: &Path) -> Command {
+    let path_of = |name: &str| dir.join(name).display().to_string();
+    write_file(dir, "users", &format!("{USER}:{PASSWORD_APR1}\n"));
     let config = format!(
         "http_port {address}\n\
          auth_param basic program {} {}\n\
@@ -183,28 +183,28 @@ fn squid(address: SocketAddr, dir: &Path) -> Command {
          hosts_file {}\n\
          pinger_enable off\n\
          shutdown_lifetime 0 seconds\n",
-        squid_helper().display(),
-        at("users"),
-        at("access.log"),
-        at("log"),
+        squid_auth_helper().display(),
+        path_of("users"),
+        path_of("access.log"),
+        path_of("log"),
         // A killed squid leaves its pid file behind, which would stop the next one from starting.
-        at(&format!("pid-{}", unique())),
+        path_of(&format!("pid-{}", unique_suffix())),
         dir.display(),
-        write(dir, "hosts", &format!("127.0.0.1 {HOST_BEHIND_SQUID}\n")).display(),
+        write_file(dir, "hosts", &format!("127.0.0.1 {HOST_BEHIND_SQUID}\n")).display(),
     );
     let mut command = Command::new("squid");
-    command.arg("-N").arg("-f").arg(write(dir, "squid.conf", &config));
+    command.arg("-N").arg("-f").arg(write_file(dir, "squid.conf", &config));
     command
 }
 
 /// The helper's path on Debian or Fedora.
-fn squid_helper() -> PathBuf {
-    let places = ["/usr/lib/squid", "/usr/lib64/squid"].map(|place| Path::new(place).join("basic_ncsa_auth"));
-    let found = places.iter().find(|place| place.exists());
-    found.unwrap_or_else(|| panic!("squid's basic_ncsa_auth is not installed, looked for {places:?}")).clone()
+fn squid_auth_helper() -> PathBuf {
+    let paths = ["/usr/lib/squid", "/usr/lib64/squid"].map(|path| Path::new(path).join("basic_ncsa_auth"));
+    let found = paths.iter().find(|path| path.exists());
+    found.unwrap_or_else(|| panic!("squid's basic_ncsa_auth is not installed, looked for {paths:?}")).clone()
 }
 
-fn tinyproxy(address: SocketAddr, dir: &Path) -> Command {
+fn tinyproxy_command(address: SocketAddr, dir: &Path) -> Command {
     let config = format!(
         "Listen {}\nPort {}\nTimeout 600\nMaxClients 100\nBasicAuth {USER} {PASSWORD}\nLogLevel Connect\nLogFile \"{}\"\n",
         address.ip(),
@@ -212,17 +212,17 @@ fn tinyproxy(address: SocketAddr, dir: &Path) -> Command {
         dir.join("log").display(),
     );
     let mut command = Command::new("tinyproxy");
-    command.arg("-d").arg("-c").arg(write(dir, "tinyproxy.conf", &config));
+    command.arg("-d").arg("-c").arg(write_file(dir, "tinyproxy.conf", &config));
     command
 }
 
 /// Dante's users are system accounts. It gets its own accounts in a mount namespace, which needs root.
-fn dante(address: SocketAddr, dir: &Path) -> Command {
+fn dante_command(address: SocketAddr, dir: &Path) -> Command {
     let passwd = format!(
         "root:x:0:0::/:/bin/sh\nnobody:x:65534:65534::/:/bin/false\n{USER}:x:64999:65534::/:/bin/false\n"
     );
-    write(dir, "passwd", &passwd);
-    write(dir, "shadow", &format!("{USER}:{SHA512}:19000:0:99999:7:::\n"));
+    write_file(dir, "passwd", &passwd);
+    write_file(dir, "shadow", &format!("{USER}:{PASSWORD_SHA512}:19000:0:99999:7:::\n"));
     let config = format!(
         "logoutput: {}\n\
          internal: {} port = {}\n\
@@ -237,7 +237,7 @@ fn dante(address: SocketAddr, dir: &Path) -> Command {
         address.ip(),
         address.port(),
     );
-    write(dir, "danted.conf", &config);
+    write_file(dir, "danted.conf", &config);
     let script =
         "mount --bind passwd /etc/passwd && mount --bind shadow /etc/shadow && exec danted -f danted.conf";
     let mut command = Command::new("unshare");
@@ -245,20 +245,20 @@ fn dante(address: SocketAddr, dir: &Path) -> Command {
     command
 }
 
-fn write(dir: &Path, name: &str, text: &str) -> PathBuf {
+fn write_file(dir: &Path, name: &str, text: &str) -> PathBuf {
     let path = dir.join(name);
     fs::write(&path, text).expect("write temporary file");
     path
 }
 
-fn log_in(dir: &Path) -> String {
+fn read_logs(dir: &Path) -> String {
     ["log", "access.log", "said"]
         .map(|name| fs::read(dir.join(name)).unwrap_or_default())
         .map(|text| String::from_utf8_lossy(&text).into_owned())
         .concat()
 }
 
-fn unique() -> u128 {
+fn unique_suffix() -> u128 {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     now.expect("it is after 1970").as_nanos()
 }

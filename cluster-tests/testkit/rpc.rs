@@ -20,17 +20,17 @@ use tonic::{
 };
 use tonic_prost::ProstCodec;
 
-use crate::tls::Credentials;
+use crate::tls::AgentCredentials;
 
 pub mod admin;
 pub mod peer;
 pub mod signer;
 
-const DIAL_MAX: Duration = Duration::from_secs(3);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A client for one server. It connects on the first call, and reconnects when needed.
 #[derive(Debug)]
-pub struct Rpc {
+pub struct RpcClient {
     runtime: runtime::Runtime,
     channel: Channel,
     token: Option<MetadataValue<Ascii>>,
@@ -38,26 +38,26 @@ pub struct Rpc {
 
 /// Why a call failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Failure {
+pub enum RpcError {
     /// The server cannot have received the request: there was no connection.
     NotSent(String),
     /// The server returned an error status with a machine-readable reason.
-    Said { reason: String, message: String },
+    Status { reason: String, message: String },
     /// The request was sent, but its outcome is unknown.
-    Silence(String),
+    NoResponse(String),
 }
 
-impl Rpc {
+impl RpcClient {
     /// Connects to a gateway as a user. The gateway's certificate is for `name`.
     pub fn to_gateway(address: SocketAddr, name: &str, ca: &Path, token: &str) -> Self {
         let mut token: MetadataValue<Ascii> = format!("Bearer {token}").parse().expect("a token is ASCII");
         token.set_sensitive(true);
-        Self::new(address, name, trusting(ca), Some(token))
+        Self::new(address, name, tls_config_with_ca(ca), Some(token))
     }
 
     /// Connects to the agent with this id, as another member of its group.
-    pub fn to_peer(address: SocketAddr, id: &str, credentials: &Credentials) -> Self {
-        let config = credentials.config("h2").expect("credentials of an agent");
+    pub fn to_peer(address: SocketAddr, id: &str, credentials: &AgentCredentials) -> Self {
+        let config = credentials.client_config("h2").expect("credentials of an agent");
         Self::new(address, &format!("{id}.agent.warren.internal"), config, None)
     }
 
@@ -68,7 +68,7 @@ impl Rpc {
         let name = ServerName::try_from(name.to_owned()).expect("a server has a name");
         let connector = tower::service_fn(move |_: Uri| {
             let (tls, name) = (tls.clone(), name.clone());
-            async move { timeout(DIAL_MAX, dial(tls, name, address)).await? }
+            async move { timeout(CONNECT_TIMEOUT, dial(tls, name, address)).await? }
         });
         // The connector does TLS itself.
         let endpoint = Endpoint::from_shared(format!("http://{address}")).expect("an address is a URI");
@@ -83,44 +83,44 @@ impl Rpc {
     /// # Errors
     ///
     /// Fails if the request cannot be sent, the server returns an error, or the call times out.
-    pub fn call<Q, A>(&self, method: &str, ask: Q, within: Duration) -> Result<A, Failure>
+    pub fn call<Q, A>(&self, method: &str, message: Q, call_timeout: Duration) -> Result<A, RpcError>
     where
         Q: Message + 'static,
         A: Message + Default + 'static,
     {
         let path = PathAndQuery::try_from(format!("/warren.v1.{method}"));
-        let path = path.map_err(|error| Failure::NotSent(format!("{method} is no method: {error}")))?;
-        let mut request = Request::new(ask);
+        let path = path.map_err(|error| RpcError::NotSent(format!("{method} is no method: {error}")))?;
+        let mut request = Request::new(message);
         if let Some(token) = &self.token {
             request.metadata_mut().insert("authorization", token.clone());
         }
         let mut client = Grpc::new(self.channel.clone());
         let work = async {
             client.ready().await.map_err(|error| not_sent(&error))?;
-            let answer = client.unary(request, path, ProstCodec::<Q, A>::default()).await;
-            answer.map(tonic::Response::into_inner).map_err(|status| read(&status))
+            let response = client.unary(request, path, ProstCodec::<Q, A>::default()).await;
+            response.map(tonic::Response::into_inner).map_err(|status| classify_status(&status))
         };
-        let answered = self.runtime.block_on(async { timeout(within, work).await });
-        answered.unwrap_or_else(|_| Err(Failure::Silence(format!("no answer within {within:?}"))))
+        let result = self.runtime.block_on(async { timeout(call_timeout, work).await });
+        result.unwrap_or_else(|_| Err(RpcError::NoResponse(format!("no answer within {call_timeout:?}"))))
     }
 }
 
-impl Failure {
+impl RpcError {
     /// Returns the server's machine-readable reason, or an empty string if there was no response.
     pub fn reason(&self) -> &str {
         match self {
-            Self::Said { reason, .. } => reason,
-            Self::NotSent(_) | Self::Silence(_) => "",
+            Self::Status { reason, .. } => reason,
+            Self::NotSent(_) | Self::NoResponse(_) => "",
         }
     }
 }
 
-impl fmt::Display for Failure {
+impl fmt::Display for RpcError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::NotSent(why) => write!(f, "not sent: {why}"),
-            Self::Said { reason, message } => write!(f, "{reason}: {message}"),
-            Self::Silence(why) => write!(f, "no answer: {why}"),
+            Self::NotSent(detail) => write!(f, "not sent: {detail}"),
+            Self::Status { reason, message } => write!(f, "{reason}: {message}"),
+            Self::NoResponse(detail) => write!(f, "no answer: {detail}"),
         }
     }
 }
@@ -135,7 +135,7 @@ async fn dial(
     Ok(TokioIo::new(tls.connect(name, socket).await?))
 }
 
-fn trusting(ca: &Path) -> ClientConfig {
+fn tls_config_with_ca(ca: &Path) -> ClientConfig {
     let mut roots = RootCertStore::empty();
     for root in CertificateDer::pem_file_iter(ca).expect("read CA file") {
         roots.add(root.expect("roots are PEM")).expect("roots are certificates");
@@ -147,23 +147,23 @@ fn trusting(ca: &Path) -> ClientConfig {
     config
 }
 
-fn read(status: &Status) -> Failure {
-    let reason = status.metadata().get("warren-reason").and_then(|word| word.to_str().ok());
+fn classify_status(status: &Status) -> RpcError {
+    let reason = status.metadata().get("warren-reason").and_then(|value| value.to_str().ok());
     match (reason, status.source()) {
         (Some(reason), _) => {
-            Failure::Said { reason: reason.to_owned(), message: status.message().to_owned() }
+            RpcError::Status { reason: reason.to_owned(), message: status.message().to_owned() }
         }
-        (None, Some(source)) if is_unconnected(source) => not_sent(source),
-        (None, _) => Failure::Silence(format!("{status}")),
+        (None, Some(source)) if is_connect_error(source) => not_sent(source),
+        (None, _) => RpcError::NoResponse(format!("{status}")),
     }
 }
 
-fn not_sent(error: &(dyn Error + 'static)) -> Failure {
+fn not_sent(error: &(dyn Error + 'static)) -> RpcError {
     let causes: Vec<_> = causes(error).map(ToString::to_string).collect();
-    Failure::NotSent(causes.join(": "))
+    RpcError::NotSent(causes.join(": "))
 }
 
-fn is_unconnected(error: &(dyn Error + 'static)) -> bool {
+fn is_connect_error(error: &(dyn Error + 'static)) -> bool {
     causes(error).any(|cause| cause.is::<tonic::ConnectError>())
 }
 

@@ -14,10 +14,10 @@ use std::{
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::{Place, Process, Relay, eventually, netns, rpc::Rpc, warren};
+use crate::{LaunchEnv, Process, Relay, eventually, netns, rpc::RpcClient, warren};
 
 /// Longer than a process needs to drain and exit.
-const STOPS_WITHIN: Duration = Duration::from_secs(40);
+const STOP_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// The group that every site has.
 pub const GROUP: &str = "site";
@@ -28,7 +28,7 @@ pub struct Site {
     dir: TempDir,
     pub gateway: Process,
     gateway_args: Vec<String>,
-    gateway_place: Place,
+    gateway_env: LaunchEnv,
     gateway_ready: Value,
     pub agents: Vec<AgentProcess>,
 }
@@ -42,12 +42,12 @@ pub struct AgentProcess {
     pub process: Process,
     dir: PathBuf,
     args: Vec<String>,
-    place: Place,
+    launch_env: LaunchEnv,
 }
 
 /// The result of a CLI command.
 #[derive(Debug)]
-pub struct Answer {
+pub struct CliOutput {
     pub code: i32,
     pub stdout: String,
     pub stderr: String,
@@ -57,8 +57,8 @@ pub struct Answer {
 #[derive(Debug, Default)]
 pub struct SiteBuilder {
     gateway_args: Vec<String>,
-    gateway_file: Option<String>,
-    gateway_place: Option<Place>,
+    gateway_config: Option<String>,
+    gateway_env: Option<LaunchEnv>,
 }
 
 impl SiteBuilder {
@@ -69,28 +69,28 @@ impl SiteBuilder {
     }
 
     /// Sets the gateway's configuration file.
-    pub fn gateway_file(mut self, yaml: &str) -> Self {
-        self.gateway_file = Some(yaml.to_owned());
+    pub fn gateway_config(mut self, yaml: &str) -> Self {
+        self.gateway_config = Some(yaml.to_owned());
         self
     }
 
     /// Sets the gateway's launch environment.
-    pub fn gateway_in(mut self, place: Place) -> Self {
-        self.gateway_place = Some(place);
+    pub fn gateway_in(mut self, launch_env: LaunchEnv) -> Self {
+        self.gateway_env = Some(launch_env);
         self
     }
 
     /// Starts the gateway and one agent whose tunnels all pass through a relay. `agent_config` is the content
     /// of the agent's config file.
-    pub fn behind_relay(self, tunnels: usize, agent_file: &str) -> (Site, Relay) {
+    pub fn start_behind_relay(self, tunnels: usize, agent_config: &str) -> (Site, Relay) {
         let mut site = self.start();
-        let relay = Relay::start(site.listen());
+        let relay = Relay::start(site.listen_addr());
         let file = site.path("agent.yaml");
-        fs::write(&file, agent_file).expect("the site's directory can be written");
+        fs::write(&file, agent_config).expect("the site's directory can be written");
         site.add_agent_through(
             &relay,
             "agent-1",
-            &["--tunnels", &tunnels.to_string(), "--config", &text(&file)],
+            &["--tunnels", &tunnels.to_string(), "--config", &path_string(&file)],
         );
         site.wait_for_members(1);
         site.wait_for_tunnels(&relay, tunnels);
@@ -101,24 +101,24 @@ impl SiteBuilder {
     pub fn start(self) -> Site {
         let dir = tempfile::Builder::new().prefix("warren-test-").tempdir().expect("a temporary directory");
         let home = dir.path().join("gateway");
-        let place = self.gateway_place.unwrap_or_else(here);
-        let any = any_port(&place);
+        let launch_env = self.gateway_env.unwrap_or_else(local_env);
+        let listen = any_port(&launch_env);
         let mut args: Vec<String> =
-            ["gateway", "--listen", &any, "--metrics", &any, "--data-dir"].map(String::from).to_vec();
-        args.push(text(&home.join("data")));
+            ["gateway", "--listen", &listen, "--metrics", &listen, "--data-dir"].map(String::from).to_vec();
+        args.push(path_string(&home.join("data")));
         args.extend(self.gateway_args);
-        if let Some(yaml) = self.gateway_file {
+        if let Some(yaml) = self.gateway_config {
             let file = dir.path().join("gateway.yaml");
             fs::write(&file, yaml).expect("a temporary directory can be written");
-            args.extend(["--config".to_owned(), text(&file)]);
+            args.extend(["--config".to_owned(), path_string(&file)]);
         }
-        let mut gateway = Process::start("gateway", &home, &args, &place);
-        let gateway_ready = gateway.ready();
+        let mut gateway = Process::start("gateway", &home, &args, &launch_env);
+        let gateway_ready = gateway.wait_ready();
         // After a restart, agents must find the gateway at the same address.
-        args[2] = field(&gateway_ready, "listen");
+        args[2] = string_field(&gateway_ready, "listen");
         let (gateway_args, agents) = (args, Vec::new());
-        let site = Site { dir, gateway, gateway_args, gateway_place: place, gateway_ready, agents };
-        site.run(&["groups", "create", GROUP]).ok();
+        let site = Site { dir, gateway, gateway_args, gateway_env: launch_env, gateway_ready, agents };
+        site.run(&["groups", "create", GROUP]).assert_success();
         site
     }
 }
@@ -142,114 +142,140 @@ impl Site {
     pub fn wait_for_tunnels(&self, relay: &Relay, count: usize) {
         eventually(&format!("{count} tunnels through the relay"), Duration::from_secs(40), || {
             let status = self.run(&["groups", "status", GROUP]).try_json()?;
-            let agent = status["members"].as_array()?.iter().find(|one| one["id"] == self.agents[0].id)?;
+            let agent =
+                status["members"].as_array()?.iter().find(|member| member["id"] == self.agents[0].id)?;
             (agent["tunnels"] == count && relay.connections().len() == count).then_some(())
         });
     }
 
     /// Enrolls and starts an agent, and waits until it is ready.
-    pub fn add_agent(&mut self, name: &str, more: &[&str]) -> &mut AgentProcess {
-        self.add_agent_at(&self.url(), &here(), name, more)
+    pub fn add_agent(&mut self, name: &str, extra_args: &[&str]) -> &mut AgentProcess {
+        self.add_agent_at(&self.url(), &local_env(), name, extra_args)
     }
 
     /// Like [`Site::add_agent`], in the given launch environment.
-    pub fn add_agent_in(&mut self, place: &Place, name: &str, more: &[&str]) -> &mut AgentProcess {
-        self.add_agent_at(&self.url(), place, name, more)
+    pub fn add_agent_in(
+        &mut self,
+        launch_env: &LaunchEnv,
+        name: &str,
+        extra_args: &[&str],
+    ) -> &mut AgentProcess {
+        self.add_agent_at(&self.url(), launch_env, name, extra_args)
     }
 
     /// Like [`Site::add_agent`], for an agent that reaches the gateway only through the relay.
-    pub fn add_agent_through(&mut self, relay: &Relay, name: &str, more: &[&str]) -> &mut AgentProcess {
-        self.add_agent_at(&relay.url(), &here(), name, more)
+    pub fn add_agent_through(&mut self, relay: &Relay, name: &str, extra_args: &[&str]) -> &mut AgentProcess {
+        self.add_agent_at(&relay.url(), &local_env(), name, extra_args)
     }
 
-    fn add_agent_at(&mut self, url: &str, place: &Place, name: &str, more: &[&str]) -> &mut AgentProcess {
-        let token = self.token(&[]);
-        let mut agent = self.start_agent_at(url, place, name, &token, more);
-        agent.id = field(&agent.process.ready(), "id");
+    fn add_agent_at(
+        &mut self,
+        url: &str,
+        launch_env: &LaunchEnv,
+        name: &str,
+        extra_args: &[&str],
+    ) -> &mut AgentProcess {
+        let token = self.create_token(&[]);
+        let mut agent = self.start_agent_at(url, launch_env, name, &token, extra_args);
+        agent.id = string_field(&agent.process.wait_ready(), "id");
         self.agents.push(agent);
         self.agents.last_mut().expect("it was just pushed")
     }
 
     /// Starts an agent with the given token, without waiting for it to become ready.
-    pub fn start_agent(&self, name: &str, token: &str, more: &[&str]) -> AgentProcess {
-        self.start_agent_at(&self.url(), &here(), name, token, more)
+    pub fn start_agent(&self, name: &str, token: &str, extra_args: &[&str]) -> AgentProcess {
+        self.start_agent_at(&self.url(), &local_env(), name, token, extra_args)
     }
 
     fn start_agent_at(
         &self,
         url: &str,
-        place: &Place,
+        launch_env: &LaunchEnv,
         name: &str,
         token: &str,
-        more: &[&str],
+        extra_args: &[&str],
     ) -> AgentProcess {
-        let (dir, any) = (self.path(name), any_port(place));
-        let own = ["agent", "--peer-listen", &any, "--metrics", &any, "--name", name];
-        let mut args: Vec<String> = own.map(String::from).to_vec();
-        args.extend(["--data-dir".into(), text(&dir.join("data")), "--token".into(), token.to_owned()]);
-        args.extend(["--gateway".into(), url.to_owned(), "--ca".into(), self.ca()]);
-        args.extend(more.iter().map(ToString::to_string));
-        self.launch_agent_in(place, name, args)
+        let (dir, listen) = (self.path(name), any_port(launch_env));
+        let base_args = ["agent", "--peer-listen", &listen, "--metrics", &listen, "--name", name];
+        let mut args: Vec<String> = base_args.map(String::from).to_vec();
+        args.extend([
+            "--data-dir".into(),
+            path_string(&dir.join("data")),
+            "--token".into(),
+            token.to_owned(),
+        ]);
+        args.extend(["--gateway".into(), url.to_owned(), "--ca".into(), self.ca_path()]);
+        args.extend(extra_args.iter().map(ToString::to_string));
+        self.launch_agent_in(launch_env, name, args)
     }
 
     /// Starts an agent with only these arguments and variables, and a ready file.
     pub fn launch_agent(&self, name: &str, args: Vec<String>, env: &[(&str, String)]) -> AgentProcess {
-        let place = env.iter().fold(here(), |place, (key, value)| place.with(key, value.clone()));
-        self.launch_agent_in(&place, name, args)
+        let launch_env =
+            env.iter().fold(local_env(), |launch_env, (key, value)| launch_env.with_env(key, value.clone()));
+        self.launch_agent_in(&launch_env, name, args)
     }
 
     /// Like [`Self::launch_agent`], in the given launch environment.
-    pub fn launch_agent_in(&self, place: &Place, name: &str, args: Vec<String>) -> AgentProcess {
+    pub fn launch_agent_in(&self, launch_env: &LaunchEnv, name: &str, args: Vec<String>) -> AgentProcess {
         let dir = self.path(name);
-        let process = Process::start(name, &dir, &args, place);
-        AgentProcess { name: name.to_owned(), id: String::new(), process, dir, args, place: place.clone() }
+        let process = Process::start(name, &dir, &args, launch_env);
+        AgentProcess {
+            name: name.to_owned(),
+            id: String::new(),
+            process,
+            dir,
+            args,
+            launch_env: launch_env.clone(),
+        }
     }
 
     /// Starts a second process from a copy of an agent's data directory.
     pub fn copy_agent(&self, index: usize, directory: &str) -> AgentProcess {
         let agent = &self.agents[index];
-        let (from, dir) = (agent.data(), self.path(directory));
+        let (from, dir) = (agent.data_dir(), self.path(directory));
         let to = dir.join("data");
         fs::create_dir_all(&to).expect("the site's directory can be written");
         for file in fs::read_dir(&from).expect("read agent data directory") {
             let name = file.expect("read agent data directory").file_name();
             fs::copy(from.join(&name), to.join(&name)).expect("copy agent data file");
         }
-        let (from, to) = (text(&from), text(&to));
+        let (from, to) = (path_string(&from), path_string(&to));
         let args = agent.args.iter().map(|arg| if *arg == from { to.clone() } else { arg.clone() });
-        let mut twin = self.launch_agent_in(&agent.place, directory, args.collect());
-        twin.id = agent.id.clone();
-        twin
+        let mut copy = self.launch_agent_in(&agent.launch_env, directory, args.collect());
+        copy.id = agent.id.clone();
+        copy
     }
 
     /// Creates a registration token for the site's group.
-    pub fn token(&self, more: &[&str]) -> String {
-        self.token_of(GROUP, more)
+    pub fn create_token(&self, extra_args: &[&str]) -> String {
+        self.create_token_for(GROUP, extra_args)
     }
 
     /// Creates a registration token for `group`.
-    pub fn token_of(&self, group: &str, more: &[&str]) -> String {
+    pub fn create_token_for(&self, group: &str, extra_args: &[&str]) -> String {
         let mut args = vec!["tokens", "create", "--group", group, "--org-only"];
-        args.extend(more);
-        field(&self.json(&args), "token")
+        args.extend(extra_args);
+        string_field(&self.run_json(&args), "token")
     }
 
     /// Creates a resource and returns the address where callers reach it.
-    pub fn resource(&self, name: &str, target: impl ToString) -> SocketAddr {
-        self.resource_with(name, target, &[])
+    pub fn create_resource(&self, name: &str, target: impl ToString) -> SocketAddr {
+        self.create_resource_with(name, target, &[])
     }
 
-    /// Like [`Site::resource`], with more flags.
-    pub fn resource_with(&self, name: &str, target: impl ToString, more: &[&str]) -> SocketAddr {
-        let (target, any) = (target.to_string(), any_port(&self.gateway_place));
-        let create = ["resources", "create", name, "--group", GROUP, "--target", &target, "--listen", &any];
-        let answer = self.json(&[&create, more].concat());
-        field(&answer, "listen").parse().expect("a listener has an address")
+    /// Like [`Site::create_resource`], with more flags.
+    pub fn create_resource_with(&self, name: &str, target: impl ToString, extra_args: &[&str]) -> SocketAddr {
+        let (target, listen) = (target.to_string(), any_port(&self.gateway_env));
+        let create =
+            ["resources", "create", name, "--group", GROUP, "--target", &target, "--listen", &listen];
+        let output = self.run_json(&[&create, extra_args].concat());
+        string_field(&output, "listen").parse().expect("a listener has an address")
     }
 
     /// `groups status` of the site's group.
     pub fn status(&self) -> Value {
-        self.json(&["groups", "status", GROUP])
+        self.run_json(&["groups", "status", GROUP])
     }
 
     /// The member in `groups status`, or null.
@@ -269,20 +295,20 @@ impl Site {
     pub fn sessions(&self, resource: &str) -> Vec<Value> {
         let list =
             ["sessions", "list", "--group", GROUP, "--resource", resource, "--all", "--limit", "10000"];
-        let listed = self.json(&list);
+        let listed = self.run_json(&list);
         let records = listed.as_array().unwrap_or_else(|| panic!("no list: {listed}"));
         records.iter().filter(|record| record["outcome"] != "port_closed").cloned().collect()
     }
 
     /// Counts the resource's sessions by agent ID.
-    pub fn spread(&self, resource: &str) -> BTreeMap<String, usize> {
-        let mut spread = BTreeMap::new();
+    pub fn sessions_per_member(&self, resource: &str) -> BTreeMap<String, usize> {
+        let mut counts = BTreeMap::new();
         for session in self.sessions(resource) {
             if let Some(member) = session["agent_id"].as_str() {
-                *spread.entry(member.to_owned()).or_default() += 1;
+                *counts.entry(member.to_owned()).or_default() += 1;
             }
         }
-        spread
+        counts
     }
 
     /// Waits until the group shows `count` active members that are all voters and know the same revision.
@@ -290,17 +316,17 @@ impl Site {
         eventually(&format!("{count} active members"), Duration::from_secs(60), || {
             let status = self.run(&["groups", "status", GROUP]).try_json()?;
             let members = status["members"].as_array()?;
-            let fine = |member: &&Value| {
+            let is_ready = |member: &&Value| {
                 member["status"] == "active"
                     && (member["role"] == "voter" || member["role"] == "leader")
                     && member["revision"] == status["revision"]
             };
-            (members.iter().filter(fine).count() == count).then_some(())
+            (members.iter().filter(is_ready).count() == count).then_some(())
         });
     }
 
     /// The index of the agent that leads the group.
-    pub fn leader(&self) -> usize {
+    pub fn leader_index(&self) -> usize {
         let (leader, _) = eventually("the group has a leader", Duration::from_secs(20), || {
             let leader = self.run(&["groups", "status", GROUP]).try_json()?["leader"].as_str()?.to_owned();
             self.agents.iter().position(|agent| agent.id == leader)
@@ -313,37 +339,37 @@ impl Site {
     }
 
     /// Stops the gateway with SIGTERM, and restarts it with the same data in `launch_env`.
-    pub fn upgrade_gateway(&mut self, place: Place) {
+    pub fn upgrade_gateway(&mut self, launch_env: LaunchEnv) {
         self.gateway.terminate();
-        self.gateway.wait(STOPS_WITHIN);
-        self.gateway_place = place;
+        self.gateway.wait(STOP_TIMEOUT);
+        self.gateway_env = launch_env;
         self.restart_gateway();
     }
 
     pub fn restart_gateway(&mut self) {
         self.gateway =
-            Process::start("gateway", &self.path("gateway"), &self.gateway_args, &self.gateway_place);
-        self.gateway_ready = self.gateway.ready();
+            Process::start("gateway", &self.path("gateway"), &self.gateway_args, &self.gateway_env);
+        self.gateway_ready = self.gateway.wait_ready();
     }
 
     /// Runs the CLI as an admin.
-    pub fn run(&self, args: &[&str]) -> Answer {
-        self.run_as(args, &[])
+    pub fn run(&self, args: &[&str]) -> CliOutput {
+        self.run_with_env(args, &[])
     }
 
     /// Runs the CLI with other environment variables on top of an admin's.
-    pub fn run_as(&self, args: &[&str], env: &[(&str, &str)]) -> Answer {
+    pub fn run_with_env(&self, args: &[&str], env: &[(&str, &str)]) -> CliOutput {
         self.run_with_output(args, env, "json")
     }
 
     /// Runs the CLI with human-readable output.
-    pub fn run_text(&self, args: &[&str]) -> Answer {
+    pub fn run_text(&self, args: &[&str]) -> CliOutput {
         self.run_with_output(args, &[], "table")
     }
 
-    fn run_with_output(&self, args: &[&str], env: &[(&str, &str)], format: &str) -> Answer {
+    fn run_with_output(&self, args: &[&str], env: &[(&str, &str)], format: &str) -> CliOutput {
         let output = self.cli().envs(env.iter().copied()).args(args).args(["--output", format]).output();
-        Answer::from(output.expect("the binary runs"))
+        CliOutput::from(output.expect("the binary runs"))
     }
 
     /// The CLI with an admin's environment and no arguments.
@@ -351,8 +377,8 @@ impl Site {
         let mut command = warren();
         command
             .env("WARREN_API", self.url())
-            .env("WARREN_CA", self.ca())
-            .env("WARREN_TOKEN", format!("@{}", field(&self.gateway_ready, "token")))
+            .env("WARREN_CA", self.ca_path())
+            .env("WARREN_TOKEN", format!("@{}", string_field(&self.gateway_ready, "token")))
             .env_remove("XDG_CONFIG_HOME")
             .env("HOME", self.dir.path());
         command
@@ -369,7 +395,7 @@ impl Site {
     }
 
     /// Runs `secrets set` with [`Self::site_key`], which an agent must have loaded. `policy` holds flags such as `--for`.
-    pub fn set_secret(&self, name: &str, value: &str, policy: &[&str]) -> Answer {
+    pub fn set_secret(&self, name: &str, value: &str, policy: &[&str]) -> CliOutput {
         let (file, key) = (self.path("secret-value").display().to_string(), self.site_key());
         fs::write(&file, value).expect("the value is written");
         let set = ["secrets", "set", name, "--group", GROUP, "--from-file", &file, "--site-key", &key];
@@ -377,35 +403,36 @@ impl Site {
     }
 
     /// Runs the CLI, which must succeed, and reads its JSON.
-    pub fn json(&self, args: &[&str]) -> Value {
-        let answer = self.run(args).ok();
-        answer.try_json().unwrap_or_else(|| panic!("{args:?} printed no JSON: {answer:?}"))
+    pub fn run_json(&self, args: &[&str]) -> Value {
+        let output = self.run(args).assert_success();
+        output.try_json().unwrap_or_else(|| panic!("{args:?} printed no JSON: {output:?}"))
     }
 
     /// The admin API without the CLI, for tests with many calls.
-    pub fn admin(&self) -> Rpc {
+    pub fn admin_client(&self) -> RpcClient {
         let (token, url) = (self.admin_token(), self.url());
         let name = url.trim_start_matches("https://").rsplit_once(':').map_or(&*url, |(host, _)| host);
-        Rpc::to_gateway(self.listen(), name, Path::new(&self.ca()), &token)
+        RpcClient::to_gateway(self.listen_addr(), name, Path::new(&self.ca_path()), &token)
     }
 
     /// The first admin's bearer token.
     pub fn admin_token(&self) -> String {
-        let token = fs::read_to_string(field(&self.gateway_ready, "token")).expect("the first admin's token");
+        let token =
+            fs::read_to_string(string_field(&self.gateway_ready, "token")).expect("the first admin's token");
         token.trim().to_owned()
     }
 
     pub fn url(&self) -> String {
-        field(&self.gateway_ready, "url")
+        string_field(&self.gateway_ready, "url")
     }
 
-    pub fn ca(&self) -> String {
-        field(&self.gateway_ready, "ca")
+    pub fn ca_path(&self) -> String {
+        string_field(&self.gateway_ready, "ca")
     }
 
     /// The address of the gateway's main port.
-    pub fn listen(&self) -> SocketAddr {
-        field(&self.gateway_ready, "listen").parse().expect("the gateway has an address")
+    pub fn listen_addr(&self) -> SocketAddr {
+        string_field(&self.gateway_ready, "listen").parse().expect("the gateway has an address")
     }
 
     /// Returns the path of `name` in the site's temporary directory.
@@ -418,31 +445,31 @@ impl AgentProcess {
     /// Starts the agent again with the same identity. Does not wait until it is ready.
     pub fn restart(&mut self) {
         self.process.kill();
-        self.process = Process::start(&self.name, &self.dir, &self.args, &self.place);
+        self.process = Process::start(&self.name, &self.dir, &self.args, &self.launch_env);
     }
 
     /// Kills the agent and restarts it with the same data in `launch_env`. Does not wait until it is ready.
-    pub fn start_in(&mut self, place: Place) {
-        self.place = place;
+    pub fn restart_in(&mut self, launch_env: LaunchEnv) {
+        self.launch_env = launch_env;
         self.restart();
     }
 
     /// Returns the agent's default data directory, which holds its key, certificate and Raft log.
-    pub fn data(&self) -> PathBuf {
+    pub fn data_dir(&self) -> PathBuf {
         self.dir.join("data")
     }
 }
 
-impl Answer {
+impl CliOutput {
     /// Panics unless the command succeeded.
-    pub fn ok(self) -> Self {
+    pub fn assert_success(self) -> Self {
         assert_eq!(self.code, 0, "the command failed: {}{}", self.stdout, self.stderr);
         self
     }
 
     /// Returns whether the resource exists after `resources create`. An earlier attempt may have created it
     /// and lost the response.
-    pub fn was_made(&self) -> bool {
+    pub fn resource_exists(&self) -> bool {
         self.code == 0 || self.stderr.contains("resource_exists")
     }
 
@@ -451,7 +478,7 @@ impl Answer {
     }
 }
 
-impl From<Output> for Answer {
+impl From<Output> for CliOutput {
     fn from(output: Output) -> Self {
         Self {
             code: output.status.code().unwrap_or(-1),
@@ -475,20 +502,20 @@ impl Drop for Site {
 }
 
 /// Returns the launch environment that matches this thread's network namespace.
-fn here() -> Place {
-    Place { address: netns::here(), ..Place::default() }
+fn local_env() -> LaunchEnv {
+    LaunchEnv { address: netns::local_ip(), ..LaunchEnv::default() }
 }
 
 /// Returns a listen address with port 0.
-fn any_port(place: &Place) -> String {
-    format!("{}:0", place.address)
+fn any_port(launch_env: &LaunchEnv) -> String {
+    format!("{}:0", launch_env.address)
 }
 
 /// A text field of a JSON object. Panics if it is missing.
-fn field(value: &Value, name: &str) -> String {
+fn string_field(value: &Value, name: &str) -> String {
     value[name].as_str().unwrap_or_else(|| panic!("no text `{name}` in {value}")).to_owned()
 }
 
-fn text(path: &Path) -> String {
+fn path_string(path: &Path) -> String {
     path.to_str().expect("a temporary path is text").to_owned()
 }

@@ -17,10 +17,10 @@ use rustls::{ServerConfig, version::TLS12};
 use rustls_pki_types::PrivateKeyDer;
 
 mod client;
-mod parts;
+mod codec;
+mod packet;
 mod session;
 mod sql;
-mod wire;
 
 pub use client::{SqlClient, SqlSession};
 
@@ -28,11 +28,11 @@ pub use client::{SqlClient, SqlSession};
 #[derive(Debug, Clone, Default)]
 pub struct SqlServerOptions {
     /// Accepts only TDS 8.0, which starts with a TLS handshake.
-    pub is_strict: bool,
+    pub strict_tls: bool,
     /// Disables TLS.
-    pub is_clear: bool,
+    pub disable_tls: bool,
     /// Redirects clients to this address after a successful login.
-    pub sends_to: Option<SocketAddr>,
+    pub redirect_to: Option<SocketAddr>,
     /// The listen address. Defaults to a free loopback port.
     pub listen: Option<SocketAddr>,
 }
@@ -45,28 +45,28 @@ pub struct SqlLogin {
     pub program: String,
     pub server: String,
     /// Whether the login succeeded.
-    pub is_in: bool,
+    pub accepted: bool,
 }
 
 /// A mock server with the databases `shop` and `master`. It runs until the process exits.
 #[derive(Debug)]
 pub struct SqlServer {
-    at: SocketAddr,
-    site: Arc<Site>,
+    address: SocketAddr,
+    inner: Arc<ServerInner>,
 }
 
 /// What all connections of a server share.
 #[derive(Debug)]
-struct Site {
+struct ServerInner {
     options: SqlServerOptions,
     user: String,
     password: Mutex<String>,
     is_locked: AtomicBool,
     tls: Arc<ServerConfig>,
     /// For handshakes inside PRELOGIN packets, which support at most TLS 1.2.
-    older: Arc<ServerConfig>,
+    tls12: Arc<ServerConfig>,
     logins: Mutex<Vec<SqlLogin>>,
-    faults: Mutex<Vec<String>>,
+    protocol_errors: Mutex<Vec<String>>,
 }
 
 impl SqlServer {
@@ -79,62 +79,62 @@ impl SqlServer {
         let certified = certified.expect("a certificate");
         let key = PrivateKeyDer::try_from(certified.signing_key.serialize_der()).expect("a key");
         let chain = vec![certified.cert.der().clone()];
-        let older = ServerConfig::builder_with_protocol_versions(&[&TLS12]).with_no_client_auth();
-        let older = older.with_single_cert(chain.clone(), key.clone_key()).expect("certificate matches key");
+        let tls12 = ServerConfig::builder_with_protocol_versions(&[&TLS12]).with_no_client_auth();
+        let tls12 = tls12.with_single_cert(chain.clone(), key.clone_key()).expect("certificate matches key");
         let tls = ServerConfig::builder().with_no_client_auth();
         let mut tls = tls.with_single_cert(chain, key).expect("certificate matches key");
         tls.alpn_protocols = vec![b"tds/8.0".to_vec()];
         let listen = options.listen.unwrap_or(SocketAddr::from(([127, 0, 0, 1], 0)));
         let listener = TcpListener::bind(listen).expect("a free port");
-        let site = Arc::new(Site {
+        let inner = Arc::new(ServerInner {
             options,
             user: user.to_owned(),
             password: Mutex::new(password.to_owned()),
             is_locked: AtomicBool::default(),
             tls: Arc::new(tls),
-            older: Arc::new(older),
+            tls12: Arc::new(tls12),
             logins: Mutex::default(),
-            faults: Mutex::default(),
+            protocol_errors: Mutex::default(),
         });
-        let server = Self { at: listener.local_addr().expect("an address"), site: site.clone() };
+        let server = Self { address: listener.local_addr().expect("an address"), inner: inner.clone() };
         thread::spawn(move || {
             for socket in listener.incoming().flatten() {
-                let site = site.clone();
-                thread::spawn(move || site.serve(socket));
+                let inner = inner.clone();
+                thread::spawn(move || inner.serve(socket));
             }
         });
         server
     }
 
     pub fn address(&self) -> SocketAddr {
-        self.at
+        self.address
     }
 
     pub fn set_password(&self, password: &str) {
-        *lock(&self.site.password) = password.to_owned();
+        *lock(&self.inner.password) = password.to_owned();
     }
 
     /// Locks or unlocks the account, as after too many failed logins.
-    pub fn lock_out(&self, is_locked: bool) {
-        self.site.is_locked.store(is_locked, Relaxed);
+    pub fn set_locked_out(&self, is_locked: bool) {
+        self.inner.is_locked.store(is_locked, Relaxed);
     }
 
     /// All logins so far, the oldest first.
     pub fn logins(&self) -> Vec<SqlLogin> {
-        lock(&self.site.logins).clone()
+        lock(&self.inner.logins).clone()
     }
 
     /// Returns the protocol violations for which the server disconnected a client.
-    pub fn faults(&self) -> Vec<String> {
-        lock(&self.site.faults).clone()
+    pub fn protocol_errors(&self) -> Vec<String> {
+        lock(&self.inner.protocol_errors).clone()
     }
 }
 
-impl Site {
+impl ServerInner {
     fn serve(&self, socket: TcpStream) {
         match session::serve(self, socket) {
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-                lock(&self.faults).push(error.to_string());
+                lock(&self.protocol_errors).push(error.to_string());
             }
             _ => {}
         }
@@ -145,6 +145,6 @@ fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn wrong<T>(what: impl Into<String>) -> io::Result<T> {
-    Err(io::Error::new(io::ErrorKind::InvalidData, what.into()))
+fn protocol_error<T>(message: impl Into<String>) -> io::Result<T> {
+    Err(io::Error::new(io::ErrorKind::InvalidData, message.into()))
 }

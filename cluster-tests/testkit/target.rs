@@ -17,7 +17,7 @@ use rustix::net::{self, AddressFamily, SocketFlags, SocketType};
 use crate::netns;
 
 /// A connection attempt that takes longer than this means that the accept queue is full.
-const FULL_AFTER: Duration = Duration::from_millis(100);
+const BACKLOG_FULL_TIMEOUT: Duration = Duration::from_millis(100);
 /// Connections that can wait to be accepted.
 const BACKLOG: i32 = 128;
 
@@ -27,7 +27,7 @@ const BACKLOG: i32 = 128;
 /// # Errors
 ///
 /// Fails if accepting or reading fails.
-pub fn first_to_speak(target: &TcpListener) -> io::Result<TcpStream> {
+pub fn accept_first_with_data(target: &TcpListener) -> io::Result<TcpStream> {
     loop {
         let (mut socket, _) = target.accept()?;
         if socket.read(&mut [0])? == 1 {
@@ -38,16 +38,16 @@ pub fn first_to_speak(target: &TcpListener) -> io::Result<TcpStream> {
 
 /// Starts an echo server that half-closes when the caller does.
 pub fn echo() -> SocketAddr {
-    serve(send_back)
+    serve(echo_connection)
 }
 
 /// Like [`echo`], at a given free address.
 pub fn echo_at(address: SocketAddr) -> SocketAddr {
-    serve_at(TcpListener::bind(address).expect("the address is free"), send_back);
+    serve_at(TcpListener::bind(address).expect("the address is free"), echo_connection);
     address
 }
 
-fn send_back(mut socket: TcpStream) -> io::Result<()> {
+fn echo_connection(mut socket: TcpStream) -> io::Result<()> {
     let mut reader = socket.try_clone()?;
     io::copy(&mut reader, &mut socket)?;
     socket.shutdown(std::net::Shutdown::Write)
@@ -55,12 +55,12 @@ fn send_back(mut socket: TcpStream) -> io::Result<()> {
 
 /// An echo target that counts its open connections, to detect leaked sessions.
 #[derive(Debug)]
-pub struct WatchedEcho {
+pub struct CountingEcho {
     pub address: SocketAddr,
     open: Arc<AtomicUsize>,
 }
 
-impl WatchedEcho {
+impl CountingEcho {
     #[expect(clippy::new_without_default, reason = "it binds a port and starts a thread")]
     pub fn new() -> Self {
         let open = Arc::new(AtomicUsize::new(0));
@@ -74,7 +74,7 @@ impl WatchedEcho {
         Self { address, open }
     }
 
-    pub fn open(&self) -> usize {
+    pub fn open_connections(&self) -> usize {
         self.open.load(SeqCst)
     }
 }
@@ -85,7 +85,7 @@ pub fn greeter(greeting: &'static str) -> SocketAddr {
 }
 
 /// Starts a server that reads to EOF and responds with the byte count as a big-endian `u64`.
-pub fn counter() -> SocketAddr {
+pub fn byte_counter() -> SocketAddr {
     serve(|mut socket| {
         let mut buffer = vec![0; 64 << 10];
         let mut total = 0_u64;
@@ -112,28 +112,28 @@ pub fn black_hole() -> SocketAddr {
     let socket = socket().expect("a socket");
     let address = bind(&socket);
     net::listen(&socket, 0).expect("a bound socket listens");
-    let fill = || TcpStream::connect_timeout(&address, FULL_AFTER).ok();
+    let fill = || TcpStream::connect_timeout(&address, BACKLOG_FULL_TIMEOUT).ok();
     std::mem::forget((socket, std::iter::from_fn(fill).collect::<Vec<_>>()));
     address
 }
 
-/// An echo target whose address refuses connections until it is [started](Self::wake).
+/// An echo target whose address refuses connections until it is [started](Self::start).
 #[derive(Debug)]
-pub struct SleepingEcho {
+pub struct DeferredEcho {
     pub address: SocketAddr,
     socket: OwnedFd,
 }
 
-impl SleepingEcho {
+impl DeferredEcho {
     #[expect(clippy::new_without_default, reason = "it binds a port")]
     pub fn new() -> Self {
         let socket = socket().expect("a socket");
         Self { address: bind(&socket), socket }
     }
 
-    pub fn wake(self) {
+    pub fn start(self) {
         net::listen(&self.socket, BACKLOG).expect("a bound socket listens");
-        serve_at(TcpListener::from(self.socket), send_back);
+        serve_at(TcpListener::from(self.socket), echo_connection);
     }
 }
 
@@ -144,7 +144,7 @@ pub(crate) fn socket() -> rustix::io::Result<OwnedFd> {
 
 /// Serves every connection on a new thread until the process ends.
 pub(crate) fn serve(handle: impl Fn(TcpStream) -> io::Result<()> + Clone + Send + 'static) -> SocketAddr {
-    let listener = TcpListener::bind((netns::here(), 0)).expect("a free port");
+    let listener = TcpListener::bind((netns::local_ip(), 0)).expect("a free port");
     let address = listener.local_addr().expect("a bound listener has an address");
     serve_at(listener, handle);
     address
@@ -164,7 +164,7 @@ pub(crate) fn serve_at(
 }
 
 fn bind(socket: &OwnedFd) -> SocketAddr {
-    net::bind(socket, &SocketAddr::from((netns::here(), 0))).expect("a free port");
+    net::bind(socket, &SocketAddr::from((netns::local_ip(), 0))).expect("a free port");
     let address = net::getsockname(socket).expect("a bound socket has an address");
     address.try_into().expect("an IPv4 address")
 }

@@ -13,22 +13,24 @@ pub type TlsStream = StreamOwned<ClientConnection, std::net::TcpStream>;
 
 /// The key, certificate and CA certificates from an agent's data directory.
 #[derive(Debug)]
-pub struct Credentials {
+pub struct AgentCredentials {
     key: PrivateKeyDer<'static>,
     chain: Vec<CertificateDer<'static>>,
     roots: RootCertStore,
 }
 
-impl Credentials {
-    pub fn of_agent(data: &Path) -> Self {
-        let chain = CertificateDer::pem_file_iter(data.join("agent.crt")).expect("read agent credentials");
+impl AgentCredentials {
+    pub fn load(data_dir: &Path) -> Self {
+        let chain =
+            CertificateDer::pem_file_iter(data_dir.join("agent.crt")).expect("read agent credentials");
         let mut roots = RootCertStore::empty();
-        for root in CertificateDer::pem_file_iter(data.join("ca-bundle.pem")).expect("read agent credentials")
+        for root in
+            CertificateDer::pem_file_iter(data_dir.join("ca-bundle.pem")).expect("read agent credentials")
         {
             roots.add(root.expect("roots are PEM")).expect("roots are certificates");
         }
         Self {
-            key: PrivateKeyDer::from_pem_file(data.join("agent.key")).expect("read agent credentials"),
+            key: PrivateKeyDer::from_pem_file(data_dir.join("agent.key")).expect("read agent credentials"),
             chain: chain.collect::<Result<_, _>>().expect("the certificate is PEM"),
             roots,
         }
@@ -39,8 +41,8 @@ impl Credentials {
     /// # Errors
     ///
     /// Fails if the connection or the handshake fails.
-    pub fn connect(&self, address: SocketAddr, name: &str, protocol: &str) -> io::Result<TlsStream> {
-        let config = self.config(protocol)?;
+    pub fn connect(&self, address: SocketAddr, name: &str, alpn: &str) -> io::Result<TlsStream> {
+        let config = self.client_config(alpn)?;
         let name = ServerName::try_from(name.to_owned()).map_err(io::Error::other)?;
         let mut connection = ClientConnection::new(Arc::new(config), name).map_err(io::Error::other)?;
         let mut socket = caller::connect(address)?;
@@ -56,14 +58,14 @@ impl Credentials {
     /// # Errors
     ///
     /// Fails if rustls rejects the key or certificate.
-    pub fn config(&self, protocol: &str) -> io::Result<ClientConfig> {
+    pub fn client_config(&self, alpn: &str) -> io::Result<ClientConfig> {
         let mut config = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
             .with_protocol_versions(&[&TLS13])
             .map_err(io::Error::other)?
             .with_root_certificates(self.roots.clone())
             .with_client_auth_cert(self.chain.clone(), self.key.clone_key())
             .map_err(io::Error::other)?;
-        config.alpn_protocols = vec![protocol.as_bytes().to_vec()];
+        config.alpn_protocols = vec![alpn.as_bytes().to_vec()];
         Ok(config)
     }
 }

@@ -5,47 +5,51 @@ use std::{
     time::{Duration, Instant},
 };
 
-const PAUSE: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Polls `probe` until it returns a value, and returns that with the elapsed time. Panics with `description`
 /// after `timeout`.
-pub fn eventually<T>(what: &str, deadline: Duration, probe: impl FnMut() -> Option<T>) -> (T, Duration) {
-    within(deadline, probe).unwrap_or_else(|| panic!("not within {deadline:?}: {what}"))
+pub fn eventually<T>(
+    description: &str,
+    timeout: Duration,
+    probe: impl FnMut() -> Option<T>,
+) -> (T, Duration) {
+    poll_until(timeout, probe).unwrap_or_else(|| panic!("not within {timeout:?}: {description}"))
 }
 
 /// Like [`eventually`], but returns `None` on timeout.
-pub fn within<T>(deadline: Duration, mut probe: impl FnMut() -> Option<T>) -> Option<(T, Duration)> {
+pub fn poll_until<T>(timeout: Duration, mut probe: impl FnMut() -> Option<T>) -> Option<(T, Duration)> {
     let start = Instant::now();
     loop {
         if let Some(value) = probe() {
             return Some((value, start.elapsed()));
         }
-        if start.elapsed() >= deadline {
+        if start.elapsed() >= timeout {
             return None;
         }
-        pause();
+        sleep_poll_interval();
     }
 }
 
 /// Asserts that `probe` stays true for `duration`.
-pub fn hold(what: &str, time: Duration, mut probe: impl FnMut() -> bool) {
+pub fn assert_holds(description: &str, duration: Duration, mut probe: impl FnMut() -> bool) {
     let start = Instant::now();
-    while start.elapsed() < time {
-        assert!(probe(), "did not hold for {time:?} (failed after {:?}): {what}", start.elapsed());
-        pause();
+    while start.elapsed() < duration {
+        assert!(probe(), "did not hold for {duration:?} (failed after {:?}): {description}", start.elapsed());
+        sleep_poll_interval();
     }
 }
 
 /// Sleeps until `due`, to pace a load or a relay. Tests use [`eventually`] instead.
-pub fn until(due: Instant) {
-    rest(due.saturating_duration_since(Instant::now()));
+pub fn sleep_until(due: Instant) {
+    sleep(due.saturating_duration_since(Instant::now()));
 }
 
-fn pause() {
-    rest(PAUSE);
+fn sleep_poll_interval() {
+    sleep(POLL_INTERVAL);
 }
 
 #[expect(clippy::disallowed_methods, reason = "the blocking harness sleeps between polls")]
-fn rest(time: Duration) {
-    thread::sleep(time);
+fn sleep(duration: Duration) {
+    thread::sleep(duration);
 }

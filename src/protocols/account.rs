@@ -77,16 +77,16 @@ pub struct SecretNotAllowed {
 
 /// Requirements for authenticating the server.
 #[derive(Debug, Clone, Copy)]
-pub struct Rules {
+pub struct ServerRequirements {
     /// Whether the login must use channel binding, which proves that the TLS peer knows the password.
-    pub needs_proof: bool,
+    pub requires_channel_binding: bool,
 }
 
 /// Why a login failed.
 #[derive(Debug, Error)]
 pub enum LoginError {
     #[error("the server does not support TLS, but this resource requires it")]
-    NoTls,
+    TlsUnsupported,
     #[error(transparent)]
     Tls(#[from] TargetTlsError),
     #[error("{0}")]
@@ -97,19 +97,19 @@ pub enum LoginError {
         "cannot verify the server's identity without channel binding (SCRAM-SHA-256-PLUS); set a CA \
          certificate or a certificate pin in the resource's TLS settings"
     )]
-    Unbound,
+    ChannelBindingRequired,
     #[error(
         "the server requested an unsupported authentication method ({0}); configure password \
          authentication for the database user"
     )]
-    Unknown(String),
+    UnsupportedMethod(String),
     #[error("failed to verify the server's SCRAM signature: {0}")]
-    Unproven(io::Error),
+    InvalidServerSignature(io::Error),
     #[error("unexpected response from the server; check the resource's type and target port")]
     Protocol,
     /// Any other reason, such as an error from an OAuth token endpoint.
     #[error("{0}")]
-    Refused(String),
+    Other(String),
     #[error("connection lost during login")]
     Io(#[from] io::Error),
     #[error("the server did not respond in time")]
@@ -125,17 +125,17 @@ pub enum LoginError {
 /// An error that the server sent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServerError {
-    pub fault: Fault,
+    pub cause: ErrorCause,
     /// The protocol's error code, such as an SQLSTATE.
     pub code: String,
     pub message: String,
     /// The complete encoded error, to be forwarded to the client.
-    pub raw: Bytes,
+    pub encoded: Bytes,
 }
 
 /// The cause of a [`ServerError`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Fault {
+pub enum ErrorCause {
     /// The password is wrong.
     Password,
     /// The account is locked, disabled or not allowed to connect.
@@ -147,7 +147,7 @@ pub enum Fault {
 impl ServerError {
     /// Replaces the message of a server that was sent the password itself, since the message may quote it. The
     /// replacement does not depend on the message, or it would confirm a guess that the server was made to quote.
-    pub(crate) fn without_message(self) -> Self {
+    pub(crate) fn redact_message(self) -> Self {
         Self { message: "authentication failed; see the database server's log".to_owned(), ..self }
     }
 }

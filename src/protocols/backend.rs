@@ -8,8 +8,8 @@ use std::fmt::Debug;
 use async_trait::async_trait;
 use bytes::Bytes;
 use tokio::net::TcpStream;
-use warren_core::{config::Database, destination::Target, secret_policy::AuthMethod};
-use warren_net::tls::Judgement;
+use warren_core::{config::LoginTarget, destination::Target, secret_policy::AuthMethod};
+use warren_net::tls::CertVerification;
 use warren_tunnel::SessionStream;
 
 use crate::{
@@ -82,7 +82,7 @@ pub trait Backend: Debug + Send + Sync {
 #[async_trait]
 pub trait BackendContext: Send + Sync {
     /// Returns the resource's settings. Its target is the server that was connected last.
-    fn resource(&self) -> &Database;
+    fn resource(&self) -> &LoginTarget;
 
     /// Opens another connection, for example to follow a redirect. The other methods then apply to `target`.
     ///
@@ -140,7 +140,7 @@ pub enum LoginOutcome {
 #[derive(Debug, Default)]
 pub struct TlsSettings {
     /// How to verify the server's certificate, or `None` to connect without TLS.
-    pub verification: Option<Judgement>,
+    pub verification: Option<CertVerification>,
     /// Whether the login fails if the server does not support TLS.
     pub required: bool,
 }

@@ -14,7 +14,7 @@
 //!
 //! HTTP has no login. Both sides process every request instead; see [`http`].
 
-use warren_core::config::Engine;
+use warren_core::config::LoginProtocol;
 
 use crate::{backend::Backend, frontend::Frontend};
 
@@ -27,30 +27,30 @@ pub mod ldap;
 pub mod local_proxy;
 pub mod mysql;
 pub mod ntlm;
-mod parts;
 pub mod postgres;
+mod reader;
 pub mod rejection;
 pub mod s3;
 pub mod sqlserver;
 pub mod stream;
 
 /// Creates the gateway's side of a protocol. It may hold caches, so a gateway creates it once.
-pub fn frontend_for(protocol: Engine) -> Box<dyn Frontend> {
+pub fn frontend_for(protocol: LoginProtocol) -> Box<dyn Frontend> {
     match protocol {
-        Engine::Postgres => Box::new(postgres::PostgresFrontend),
-        Engine::Mysql => Box::new(mysql::MysqlFrontend::default()),
-        Engine::Sqlserver => Box::new(sqlserver::SqlServerFrontend),
-        Engine::Ldap => Box::new(ldap::LdapFrontend),
+        LoginProtocol::Postgres => Box::new(postgres::PostgresFrontend),
+        LoginProtocol::Mysql => Box::new(mysql::MysqlFrontend::default()),
+        LoginProtocol::Sqlserver => Box::new(sqlserver::SqlServerFrontend),
+        LoginProtocol::Ldap => Box::new(ldap::LdapFrontend),
     }
 }
 
 /// Returns the agent's side of a protocol.
-pub fn backend_for(protocol: Engine) -> &'static dyn Backend {
+pub fn backend_for(protocol: LoginProtocol) -> &'static dyn Backend {
     match protocol {
-        Engine::Postgres => &postgres::PostgresBackend,
-        Engine::Mysql => &mysql::MysqlBackend,
-        Engine::Sqlserver => &sqlserver::SqlServerBackend,
-        Engine::Ldap => &ldap::LdapBackend,
+        LoginProtocol::Postgres => &postgres::PostgresBackend,
+        LoginProtocol::Mysql => &mysql::MysqlBackend,
+        LoginProtocol::Sqlserver => &sqlserver::SqlServerBackend,
+        LoginProtocol::Ldap => &ldap::LdapBackend,
     }
 }
 
@@ -60,7 +60,7 @@ mod tests {
 
     #[test]
     fn each_first_byte_selects_at_most_one_protocol_and_tls_selects_none() {
-        let frontends = Engine::ALL.map(frontend_for);
+        let frontends = LoginProtocol::ALL.map(frontend_for);
         for byte in 0..=u8::MAX {
             let matches = frontends.iter().filter(|frontend| frontend.detect(byte)).count();
             assert!(matches <= usize::from(byte != frontend::TLS_HANDSHAKE), "{byte:#04x}");

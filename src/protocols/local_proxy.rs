@@ -4,38 +4,38 @@ use std::io;
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-use crate::http::HEADERS_MAX;
+use crate::http::MAX_HEADERS;
 
-const HEAD_BYTES_MAX: usize = 8 * 1024;
+const MAX_HEAD_LEN: usize = 8 * 1024;
 const HOP_BY_HOP: [&str; 4] = ["connection", "keep-alive", "proxy-authorization", "proxy-connection"];
-const SOCKS: u8 = 5;
+const SOCKS_VERSION: u8 = 5;
 
 /// The proxy protocol that a client uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Speaks {
+pub enum ProxyProtocol {
     Socks,
     Http,
 }
 
-impl Speaks {
+impl ProxyProtocol {
     /// Returns the reply that reports a successful connection.
-    pub const fn yes(self) -> &'static [u8] {
+    pub const fn success_reply(self) -> &'static [u8] {
         match self {
             // Granted, from 0.0.0.0:0.
-            Self::Socks => &[SOCKS, 0, 0, 1, 0, 0, 0, 0, 0, 0],
+            Self::Socks => &[SOCKS_VERSION, 0, 0, 1, 0, 0, 0, 0, 0, 0],
             Self::Http => b"HTTP/1.1 200 OK\r\n\r\n",
         }
     }
 
     /// Returns the reply that reports a failed connection. Only HTTP can carry the reason.
-    pub fn no(self, why: &str) -> Vec<u8> {
+    pub fn failure_reply(self, reason: &str) -> Vec<u8> {
         match self {
             // Host unreachable.
-            Self::Socks => vec![SOCKS, 4, 0, 1, 0, 0, 0, 0, 0, 0],
+            Self::Socks => vec![SOCKS_VERSION, 4, 0, 1, 0, 0, 0, 0, 0, 0],
             Self::Http => {
-                let length = why.len() + 1;
+                let length = reason.len() + 1;
                 format!(
-                    "HTTP/1.1 502 Bad Gateway\r\ncontent-length: {length}\r\nconnection: close\r\n\r\n{why}\n"
+                    "HTTP/1.1 502 Bad Gateway\r\ncontent-length: {length}\r\nconnection: close\r\n\r\n{reason}\n"
                 )
                 .into_bytes()
             }
@@ -49,17 +49,19 @@ impl Speaks {
 /// # Errors
 ///
 /// Fails on an I/O error.
-pub async fn asked(
+pub async fn read_request(
     socket: &mut (impl AsyncRead + AsyncWrite + Unpin),
-) -> io::Result<Option<(String, Speaks, Vec<u8>)>> {
+) -> io::Result<Option<(String, ProxyProtocol, Vec<u8>)>> {
     let first = socket.read_u8().await?;
-    if first != SOCKS {
-        return Ok(connect(socket, first).await?.map(|(place, first)| (place, Speaks::Http, first)));
+    if first != SOCKS_VERSION {
+        return Ok(read_http_request(socket, first)
+            .await?
+            .map(|(authority, first)| (authority, ProxyProtocol::Http, first)));
     }
     let methods = socket.read_u8().await?;
     socket.read_exact(&mut vec![0; methods.into()]).await?;
     // No authentication is required, because the port is meant for local clients.
-    socket.write_all(&[SOCKS, 0]).await?;
+    socket.write_all(&[SOCKS_VERSION, 0]).await?;
     let mut head = [0; 4];
     socket.read_exact(&mut head).await?;
     let host = match head[3] {
@@ -76,37 +78,38 @@ pub async fn asked(
     let port = socket.read_u16().await?;
     if head[1] != 1 {
         // "Command not supported": only CONNECT is.
-        socket.write_all(&[SOCKS, 7, 0, 1, 0, 0, 0, 0, 0, 0]).await?;
+        socket.write_all(&[SOCKS_VERSION, 7, 0, 1, 0, 0, 0, 0, 0, 0]).await?;
         return Ok(None);
     }
     if !is_printable(&host) {
-        socket.write_all(&Speaks::Socks.no("")).await?;
+        socket.write_all(&ProxyProtocol::Socks.failure_reply("")).await?;
         return Ok(None);
     }
-    Ok(Some((format!("{host}:{port}"), Speaks::Socks, Vec::new())))
+    Ok(Some((format!("{host}:{port}"), ProxyProtocol::Socks, Vec::new())))
 }
 
 /// Reads an HTTP proxy request: `CONNECT`, or any method with an absolute `http://` URL. Reads byte by byte,
 /// because the bytes after the head belong to the session.
-async fn connect(
+async fn read_http_request(
     socket: &mut (impl AsyncRead + AsyncWrite + Unpin),
     first: u8,
 ) -> io::Result<Option<(String, Vec<u8>)>> {
     let mut head = vec![first];
     while !head.ends_with(b"\r\n\r\n") {
-        if head.len() == HEAD_BYTES_MAX {
+        if head.len() == MAX_HEAD_LEN {
             return Ok(None);
         }
         head.push(socket.read_u8().await?);
     }
     let request = parse_head(&head);
     if request.is_none() {
-        let how = "this port is a proxy; configure it as an HTTP or SOCKS5 (socks5h) proxy in your client\n";
-        let only = format!(
-            "HTTP/1.1 400 Bad Request\r\ncontent-length: {}\r\nconnection: close\r\n\r\n{how}",
-            how.len()
+        let message =
+            "this port is a proxy; configure it as an HTTP or SOCKS5 (socks5h) proxy in your client\n";
+        let response = format!(
+            "HTTP/1.1 400 Bad Request\r\ncontent-length: {}\r\nconnection: close\r\n\r\n{message}",
+            message.len()
         );
-        socket.write_all(only.as_bytes()).await?;
+        socket.write_all(response.as_bytes()).await?;
     }
     Ok(request)
 }
@@ -115,7 +118,7 @@ async fn connect(
 ///
 /// The forwarded head closes the connection after the response, because the next request could be for another server.
 fn parse_head(head: &[u8]) -> Option<(String, Vec<u8>)> {
-    let mut headers = vec![httparse::EMPTY_HEADER; HEADERS_MAX];
+    let mut headers = vec![httparse::EMPTY_HEADER; MAX_HEADERS];
     let mut request = httparse::Request::new(&mut headers);
     request.parse(head).ok().filter(|status| *status == httparse::Status::Complete(head.len()))?;
     let (method, target) = (request.method?, request.path?);
@@ -143,9 +146,9 @@ fn is_printable(destination: &str) -> bool {
 }
 
 /// Removes a trailing dot from the host in `HOST:PORT`.
-pub fn undotted(place: &str) -> String {
-    place.rsplit_once(':').map_or_else(
-        || place.to_owned(),
+pub fn strip_trailing_dot(authority: &str) -> String {
+    authority.rsplit_once(':').map_or_else(
+        || authority.to_owned(),
         |(host, port)| format!("{}:{port}", host.strip_suffix('.').unwrap_or(host)),
     )
 }
@@ -155,15 +158,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_request_to_a_proxy_reaches_its_server_as_any_other() {
+    fn absolute_form_request_is_forwarded_in_origin_form() {
         let head = "GET http://shop.corp:8080/a?b HTTP/1.1\r\nHost: shop.corp:8080\r\nProxy-Connection: keep-alive\r\n\r\n";
-        let (place, told) = parse_head(head.as_bytes()).unwrap();
-        assert_eq!(place, "shop.corp:8080");
-        let told = String::from_utf8(told).unwrap();
-        assert_eq!(told, "GET /a?b HTTP/1.1\r\nHost: shop.corp:8080\r\nconnection: close\r\n\r\n");
+        let (authority, forwarded) = parse_head(head.as_bytes()).unwrap();
+        assert_eq!(authority, "shop.corp:8080");
+        let forwarded = String::from_utf8(forwarded).unwrap();
+        assert_eq!(forwarded, "GET /a?b HTTP/1.1\r\nHost: shop.corp:8080\r\nconnection: close\r\n\r\n");
         let bare = parse_head(b"GET http://shop.corp HTTP/1.1\r\nHost: shop.corp\r\n\r\n");
         assert_eq!(bare.unwrap().0, "shop.corp:80");
-        assert_eq!((undotted("shop.corp.:80"), undotted("a:1")), ("shop.corp:80".into(), "a:1".into()));
+        assert_eq!(
+            (strip_trailing_dot("shop.corp.:80"), strip_trailing_dot("a:1")),
+            ("shop.corp:80".into(), "a:1".into())
+        );
     }
 
     #[test]
@@ -181,7 +187,7 @@ mod tests {
             [&socks[..], b"CONNECT \x1b[H:80 HTTP/1.1\r\n\r\n", b"GET http://\xc2\x9bH/ HTTP/1.1\r\n\r\n"]
         {
             let mut stream = tokio::io::join(request, tokio::io::sink());
-            assert_eq!(asked(&mut stream).await.unwrap(), None);
+            assert_eq!(read_request(&mut stream).await.unwrap(), None);
         }
     }
 }

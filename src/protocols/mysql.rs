@@ -13,6 +13,7 @@
 //! sends a copy of an earlier greeting, with an alias in place of the connection ID. [`KillScanner`] finds the
 //! alias when the client cancels a query.
 
+mod auth;
 mod backend;
 mod error;
 mod exchange;
@@ -22,44 +23,43 @@ mod kill;
 mod kill_rewriter;
 mod ok_cache;
 mod packet;
-mod proof;
 mod response;
 #[cfg(test)]
 mod tests;
 
 pub(crate) use backend::MysqlBackend;
-pub use backend::{greeted, log_in};
+pub use backend::{log_in, read_greeting};
 pub use error::parse_greeting_error;
-pub use exchange::Front;
+pub use exchange::ClientExchange;
 pub(crate) use frontend::MysqlFrontend;
 pub use greeting::{Greeting, nonce};
-pub use kill::{Kill, KillScanner};
-pub use packet::{read, split, write};
-pub use response::Response;
+pub use kill::{KillCommand, KillScanner};
+pub use packet::{encode, read, split_first};
+pub use response::HandshakeResponse;
 
 /// The session preface that makes an agent connect to the server and forward its greeting.
-pub const GREET: &[u8] = b"greet";
+pub const CONNECT_PREFACE: &[u8] = b"greet";
 /// Maximum payload size during a login, in bytes. Connection attributes can take up to 64 KiB.
-pub const PACKET_MAX: usize = 70_000;
+pub const MAX_PAYLOAD_LEN: usize = 70_000;
 
-const SHA2: &str = "caching_sha2_password";
-const NATIVE: &str = "mysql_native_password";
-const ED25519: &str = "client_ed25519";
-const CLEAR: &str = "mysql_clear_password";
+const CACHING_SHA2_PLUGIN: &str = "caching_sha2_password";
+const NATIVE_PASSWORD_PLUGIN: &str = "mysql_native_password";
+const ED25519_PLUGIN: &str = "client_ed25519";
+const CLEAR_PASSWORD_PLUGIN: &str = "mysql_clear_password";
 
 /// Capability flags, named as in the protocol without the `CLIENT_` prefix.
-mod flag {
+mod capability {
     pub(super) const LONG_PASSWORD: u32 = 1;
-    pub(super) const WITH_DATABASE: u32 = 1 << 3;
+    pub(super) const CONNECT_WITH_DB: u32 = 1 << 3;
     pub(super) const COMPRESS: u32 = 1 << 5;
     pub(super) const PROTOCOL_41: u32 = 1 << 9;
-    pub(super) const TLS: u32 = 1 << 11;
+    pub(super) const SSL: u32 = 1 << 11;
     pub(super) const TRANSACTIONS: u32 = 1 << 13;
     /// The authentication response is prefixed with its length.
-    pub(super) const SECURE: u32 = 1 << 15;
-    pub(super) const PLUGINS: u32 = 1 << 19;
-    pub(super) const ATTRIBUTES: u32 = 1 << 20;
-    pub(super) const ZSTD: u32 = 1 << 26;
+    pub(super) const SECURE_CONNECTION: u32 = 1 << 15;
+    pub(super) const PLUGIN_AUTH: u32 = 1 << 19;
+    pub(super) const CONNECT_ATTRS: u32 = 1 << 20;
+    pub(super) const ZSTD_COMPRESSION_ALGORITHM: u32 = 1 << 26;
     /// Flags that have no effect after the login. The top two bits are client-side options.
-    pub(super) const LOGIN_ONLY: u32 = LONG_PASSWORD | TLS | (0b11 << 30);
+    pub(super) const LOGIN_ONLY: u32 = LONG_PASSWORD | SSL | (0b11 << 30);
 }

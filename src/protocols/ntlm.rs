@@ -19,19 +19,19 @@ const SIGNATURE: &[u8; 8] = b"NTLMSSP\0";
 /// (MS-NLMP, section 2.2.2.5).
 const FLAGS: u32 = 0x1 | 0x4 | 0x200 | 0x8000 | 0x8_0000 | 0x2000_0000;
 /// Offset of the payload in an `AUTHENTICATE_MESSAGE`, after its fields, version and MIC.
-const PROOF_HEAD: usize = 88;
-const MIC_AT: usize = 72;
+const PAYLOAD_OFFSET: usize = 88;
+const MIC_OFFSET: usize = 72;
 
 /// The `AvId` values of target information pairs (MS-NLMP, section 2.2.2.1).
-mod pair {
-    pub(super) const END: u16 = 0;
+mod av_id {
+    pub(super) const EOL: u16 = 0;
     pub(super) const FLAGS: u16 = 6;
-    pub(super) const TIME: u16 = 7;
-    pub(super) const TARGET: u16 = 9;
-    pub(super) const BINDING: u16 = 10;
+    pub(super) const TIMESTAMP: u16 = 7;
+    pub(super) const TARGET_NAME: u16 = 9;
+    pub(super) const CHANNEL_BINDINGS: u16 = 10;
 }
 /// The `MsvAvFlags` bit that announces a message integrity code (MIC).
-const IS_SIGNED: u32 = 2;
+const MIC_PRESENT: u32 = 2;
 
 /// Why a challenge cannot be answered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
@@ -42,7 +42,7 @@ pub enum NtlmError {
 
 /// The credentials and the server for an NTLM login.
 #[derive(Clone, Copy)]
-pub struct Login<'a> {
+pub struct NtlmLogin<'a> {
     /// `DOMAIN\user`, `user@domain` or `user`.
     pub user: &'a str,
     /// In UTF-8.
@@ -50,17 +50,17 @@ pub struct Login<'a> {
     /// The application's host name.
     pub host: &'a str,
     /// The TLS connection's `tls-server-end-point` channel binding (RFC 5929, section 4).
-    pub end_point: Option<&'a [u8]>,
+    pub channel_binding: Option<&'a [u8]>,
 }
 
-impl fmt::Debug for Login<'_> {
+impl fmt::Debug for NtlmLogin<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Login").field("user", &self.user).field("host", &self.host).finish_non_exhaustive()
     }
 }
 
 /// Returns the `NEGOTIATE_MESSAGE` (MS-NLMP, section 2.2.1.1).
-pub fn negotiate() -> Vec<u8> {
+pub fn negotiate_message() -> Vec<u8> {
     let mut message = SIGNATURE.to_vec();
     for part in [1, FLAGS, 0, 0, 0, 0] {
         message.extend(part.to_le_bytes());
@@ -74,108 +74,120 @@ pub fn negotiate() -> Vec<u8> {
 /// # Errors
 ///
 /// Fails if the challenge is malformed.
-pub fn prove(login: Login<'_>, challenge: &[u8], random: [u8; 8], time: u64) -> Result<Vec<u8>, NtlmError> {
-    let asked = Challenge::read(challenge).ok_or(NtlmError::Malformed)?;
+pub fn authenticate_message(
+    login: NtlmLogin<'_>,
+    challenge: &[u8],
+    client_challenge: [u8; 8],
+    time: u64,
+) -> Result<Vec<u8>, NtlmError> {
+    let parsed = Challenge::parse(challenge).ok_or(NtlmError::Malformed)?;
     let (domain, user) = login.user.split_once('\\').unwrap_or(("", login.user));
     let key = {
-        let password = Zeroizing::new(utf16(&String::from_utf8_lossy(login.password)));
+        let password = Zeroizing::new(encode_utf16(&String::from_utf8_lossy(login.password)));
         let secret = Zeroizing::new(<[u8; 16]>::from(Md4::digest(&*password)));
-        Zeroizing::new(signed(&*secret, &[&utf16(&(user.to_uppercase() + domain))]))
+        Zeroizing::new(hmac_md5(&*secret, &[&encode_utf16(&(user.to_uppercase() + domain))]))
     };
-    let about = asked.answered(login);
-    let time = asked.time.unwrap_or_else(|| time.to_le_bytes());
-    let said = [&[1, 1, 0, 0, 0, 0, 0, 0], &time[..], &random, &[0; 4], &about, &[0; 4]].concat();
-    let proof = signed(&*key, &[&asked.random, &said]);
-    let session_key = Zeroizing::new(signed(&*key, &[&proof]));
+    let target_info = parsed.client_target_info(login);
+    let time = parsed.time.unwrap_or_else(|| time.to_le_bytes());
+    let blob =
+        [&[1, 1, 0, 0, 0, 0, 0, 0], &time[..], &client_challenge, &[0; 4], &target_info, &[0; 4]].concat();
+    let proof = hmac_md5(&*key, &[&parsed.server_challenge, &blob]);
+    let session_key = Zeroizing::new(hmac_md5(&*key, &[&proof]));
     // The LM response is all zeros. The workstation and the encrypted session key are empty.
-    let parts =
-        [vec![0; 24], [&proof[..], &said].concat(), utf16(domain), utf16(user), Vec::new(), Vec::new()];
+    let parts = [
+        vec![0; 24],
+        [&proof[..], &blob].concat(),
+        encode_utf16(domain),
+        encode_utf16(user),
+        Vec::new(),
+        Vec::new(),
+    ];
     let mut message = [&SIGNATURE[..], &3_u32.to_le_bytes()].concat();
-    let mut at = PROOF_HEAD;
+    let mut offset = PAYLOAD_OFFSET;
     for part in &parts {
         let length = u16::try_from(part.len()).map_err(|_| NtlmError::Malformed)?;
         message.extend([length.to_le_bytes(), length.to_le_bytes()].concat());
-        message.extend(u32::try_from(at).map_err(|_| NtlmError::Malformed)?.to_le_bytes());
-        at += part.len();
+        message.extend(u32::try_from(offset).map_err(|_| NtlmError::Malformed)?.to_le_bytes());
+        offset += part.len();
     }
-    message.extend((FLAGS & asked.flags).to_le_bytes());
-    message.resize(PROOF_HEAD, 0);
+    message.extend((FLAGS & parsed.flags).to_le_bytes());
+    message.resize(PAYLOAD_OFFSET, 0);
     message.extend(parts.concat());
-    let mic = signed(&*session_key, &[&negotiate(), challenge, &message]);
-    message[MIC_AT..PROOF_HEAD].copy_from_slice(&mic);
+    let mic = hmac_md5(&*session_key, &[&negotiate_message(), challenge, &message]);
+    message[MIC_OFFSET..PAYLOAD_OFFSET].copy_from_slice(&mic);
     Ok(message)
 }
 
 struct Challenge<'a> {
     flags: u32,
-    random: [u8; 8],
+    server_challenge: [u8; 8],
     time: Option<[u8; 8]>,
     /// The target information, as IDs and values.
-    about: Vec<(u16, &'a [u8])>,
+    target_info: Vec<(u16, &'a [u8])>,
 }
 
 impl<'a> Challenge<'a> {
-    fn read(message: &'a [u8]) -> Option<Self> {
+    fn parse(message: &'a [u8]) -> Option<Self> {
         if !message.starts_with(&[SIGNATURE, &2_u32.to_le_bytes()[..]].concat()) {
             return None;
         }
         let flags = u32::from_le_bytes(message.get(20..24)?.try_into().ok()?);
-        let random = message.get(24..32)?.try_into().ok()?;
-        let (length, from) = (number(message.get(40..42)?), message.get(44..48)?.try_into().ok()?);
-        let from = usize::try_from(u32::from_le_bytes(from)).ok()?;
-        let mut rest = message.get(from..from.checked_add(length)?)?;
-        let mut about = Vec::new();
+        let server_challenge = message.get(24..32)?.try_into().ok()?;
+        let (length, offset) = (read_u16_le(message.get(40..42)?), message.get(44..48)?.try_into().ok()?);
+        let offset = usize::try_from(u32::from_le_bytes(offset)).ok()?;
+        let mut rest = message.get(offset..offset.checked_add(length)?)?;
+        let mut target_info = Vec::new();
         while let Some((head, more)) = rest.split_at_checked(4) {
-            let kind = u16::from_le_bytes([head[0], head[1]]);
-            if kind == pair::END {
+            let id = u16::from_le_bytes([head[0], head[1]]);
+            if id == av_id::EOL {
                 break;
             }
-            let (value, after) = more.split_at_checked(number(&head[2..]))?;
-            about.push((kind, value));
+            let (value, after) = more.split_at_checked(read_u16_le(&head[2..]))?;
+            target_info.push((id, value));
             rest = after;
         }
-        let time = about.iter().find(|(kind, _)| *kind == pair::TIME);
+        let time = target_info.iter().find(|(id, _)| *id == av_id::TIMESTAMP);
         let time = time.and_then(|(_, value)| (*value).try_into().ok());
-        Some(Self { flags, random, time, about })
+        Some(Self { flags, server_challenge, time, target_info })
     }
 
     /// Returns the server's target information with the client's flags, channel binding and target name.
-    fn answered(&self, login: Login<'_>) -> Vec<u8> {
-        let flags = self.about.iter().find(|(kind, _)| *kind == pair::FLAGS);
+    fn client_target_info(&self, login: NtlmLogin<'_>) -> Vec<u8> {
+        let flags = self.target_info.iter().find(|(id, _)| *id == av_id::FLAGS);
         let flags = flags.and_then(|(_, value)| (*value).try_into().ok()).map_or(0, u32::from_le_bytes);
-        let binding = login.end_point.map_or([0; 16], |end_point| {
-            let told = [b"tls-server-end-point:", end_point].concat();
+        let binding = login.channel_binding.map_or([0; 16], |channel_binding| {
+            let application_data = [b"tls-server-end-point:", channel_binding].concat();
             // The initiator and acceptor addresses are empty (RFC 2744, section 3.11).
-            let length = u32::try_from(told.len()).unwrap_or_default().to_le_bytes();
-            Md5::digest([&[0; 16], &length[..], &told].concat()).into()
+            let length = u32::try_from(application_data.len()).unwrap_or_default().to_le_bytes();
+            Md5::digest([&[0; 16], &length[..], &application_data].concat()).into()
         });
-        let mut answered = Vec::new();
-        let mut add = |kind: u16, value: &[u8]| {
-            answered.extend(kind.to_le_bytes());
-            answered.extend(u16::try_from(value.len()).unwrap_or_default().to_le_bytes());
-            answered.extend(value);
+        let mut encoded = Vec::new();
+        let mut add = |id: u16, value: &[u8]| {
+            encoded.extend(id.to_le_bytes());
+            encoded.extend(u16::try_from(value.len()).unwrap_or_default().to_le_bytes());
+            encoded.extend(value);
         };
-        let ours = [pair::FLAGS, pair::TARGET, pair::BINDING];
-        for (kind, value) in self.about.iter().filter(|(kind, _)| !ours.contains(kind)) {
-            add(*kind, value);
+        let client_ids = [av_id::FLAGS, av_id::TARGET_NAME, av_id::CHANNEL_BINDINGS];
+        for (id, value) in self.target_info.iter().filter(|(id, _)| !client_ids.contains(id)) {
+            add(*id, value);
         }
-        add(pair::FLAGS, &(flags | IS_SIGNED).to_le_bytes());
-        add(pair::BINDING, &binding);
-        add(pair::TARGET, &utf16(&format!("HTTP/{}", login.host)));
-        add(pair::END, &[]);
-        answered
+        add(av_id::FLAGS, &(flags | MIC_PRESENT).to_le_bytes());
+        add(av_id::CHANNEL_BINDINGS, &binding);
+        add(av_id::TARGET_NAME, &encode_utf16(&format!("HTTP/{}", login.host)));
+        add(av_id::EOL, &[]);
+        encoded
     }
 }
 
-fn number(bytes: &[u8]) -> usize {
+fn read_u16_le(bytes: &[u8]) -> usize {
     usize::from(u16::from_le_bytes([bytes[0], bytes[1]]))
 }
 
-fn utf16(text: &str) -> Vec<u8> {
+fn encode_utf16(text: &str) -> Vec<u8> {
     text.encode_utf16().flat_map(u16::to_le_bytes).collect()
 }
 
-fn signed(key: &[u8], parts: &[&[u8]]) -> [u8; 16] {
+fn hmac_md5(key: &[u8], parts: &[&[u8]]) -> [u8; 16] {
     let Ok(mut mac) = Hmac::<Md5>::new_from_slice(key) else {
         unreachable!("HMAC accepts keys of any length")
     };
@@ -187,47 +199,55 @@ fn signed(key: &[u8], parts: &[&[u8]]) -> [u8; 16] {
 mod tests {
     use super::*;
 
-    const LOGIN: Login<'_> =
-        Login { user: "Domain\\User", password: b"Password", host: "server", end_point: None };
+    const LOGIN: NtlmLogin<'_> =
+        NtlmLogin { user: "Domain\\User", password: b"Password", host: "server", channel_binding: None };
 
     /// The challenge of MS-NLMP, 4.2.4.3: from `Server` in `Domain`.
     fn challenge() -> Vec<u8> {
-        let about: Vec<u8> = [(2_u16, "Domain"), (1, "Server")]
+        let target_info: Vec<u8> = [(2_u16, "Domain"), (1, "Server")]
             .into_iter()
-            .flat_map(|(kind, name)| [&kind.to_le_bytes()[..], &12_u16.to_le_bytes(), &utf16(name)].concat())
+            .flat_map(|(id, name)| {
+                [&id.to_le_bytes()[..], &12_u16.to_le_bytes(), &encode_utf16(name)].concat()
+            })
             .chain([0; 4])
             .collect();
-        let length = u16::try_from(about.len()).unwrap().to_le_bytes();
+        let length = u16::try_from(target_info.len()).unwrap().to_le_bytes();
         let fields =
             [&[0; 8], &FLAGS.to_le_bytes()[..], b"\x01\x23\x45\x67\x89\xab\xcd\xef", &[0; 8]].concat();
-        [&SIGNATURE[..], &[2, 0, 0, 0], &fields, &length, &length, &[56, 0, 0, 0], &[0; 8], &about].concat()
+        [&SIGNATURE[..], &[2, 0, 0, 0], &fields, &length, &length, &[56, 0, 0, 0], &[0; 8], &target_info]
+            .concat()
     }
 
     #[test]
-    fn keys_and_proofs_are_those_of_the_document() {
-        let secret = Md4::digest(utf16("Password"));
-        let key = signed(&secret, &[&utf16("USERDomain")]);
+    fn keys_and_proofs_match_the_specification() {
+        let secret = Md4::digest(encode_utf16("Password"));
+        let key = hmac_md5(&secret, &[&encode_utf16("USERDomain")]);
         assert_eq!(key, *b"\x0c\x86\x8a\x40\x3b\xfd\x7a\x93\xa3\x00\x1e\xf2\x2e\xf0\x2e\x3f");
         let challenge = challenge();
-        let asked = Challenge::read(&challenge).unwrap();
+        let parsed = Challenge::parse(&challenge).unwrap();
         // The specification's example adds nothing to the target information.
-        let about = &challenge[56..];
-        let said = [&[1, 1, 0, 0, 0, 0, 0, 0], &[0; 8][..], &[0xaa; 8], &[0; 4], about, &[0; 4]].concat();
-        let proof = signed(&key, &[&asked.random, &said]);
+        let target_info = &challenge[56..];
+        let blob =
+            [&[1, 1, 0, 0, 0, 0, 0, 0], &[0; 8][..], &[0xaa; 8], &[0; 4], target_info, &[0; 4]].concat();
+        let proof = hmac_md5(&key, &[&parsed.server_challenge, &blob]);
         assert_eq!(proof, *b"\x68\xcd\x0a\xb8\x51\xe5\x1c\x96\xaa\xbc\x92\x7b\xeb\xef\x6a\x1c");
     }
 
     #[test]
-    fn no_challenge_makes_it_fail_in_another_way() {
+    fn corrupted_challenges_never_panic() {
         let whole = challenge();
-        assert!(prove(LOGIN, &whole, [0; 8], 0).is_ok());
+        assert!(authenticate_message(LOGIN, &whole, [0; 8], 0).is_ok());
         for length in 0..whole.len() {
-            assert_eq!(prove(LOGIN, &whole[..length], [0; 8], 0), Err(NtlmError::Malformed), "{length}");
+            assert_eq!(
+                authenticate_message(LOGIN, &whole[..length], [0; 8], 0),
+                Err(NtlmError::Malformed),
+                "{length}"
+            );
         }
-        for at in 0..whole.len() {
+        for offset in 0..whole.len() {
             let mut other = whole.clone();
-            other[at] = 0xff;
-            drop(prove(LOGIN, &other, [0; 8], 0));
+            other[offset] = 0xff;
+            drop(authenticate_message(LOGIN, &other, [0; 8], 0));
         }
     }
 }

@@ -8,12 +8,11 @@
 //!   │ ◀─────────────────────────── AuthenticationOk and all that follows ───────────── │
 //! ```
 //!
-//! A client can also prove that it has the token with SCRAM (see [`Verifier`]), which takes one more round trip.
+//! A client can also prove that it has the token with SCRAM (see [`ScramVerifier`]), which takes one more round trip.
 //!
 //! A `CancelRequest` arrives on a new connection. It carries a key that the server issued, so any agent can
 //! forward it unchanged.
 
-mod answer;
 mod auth;
 mod backend;
 mod error;
@@ -21,16 +20,17 @@ mod frontend;
 mod message;
 mod scram;
 mod startup;
+mod startup_response;
 #[cfg(test)]
 mod tests;
 
-pub use answer::{Answer, cancel_key};
-pub use auth::{FrontError, ask_token, read_first};
+pub use auth::{ClientLoginError, read_first_packet, request_password};
 pub(crate) use backend::PostgresBackend;
 pub use backend::log_in;
 pub(crate) use frontend::PostgresFrontend;
-pub use scram::{Proof, SCRAM_USER, Verifier, ask_proof};
-pub use startup::{First, Startup, StartupError};
+pub use scram::{SCRAM_USER_PREFIX, ScramProof, ScramVerifier, request_scram_proof};
+pub use startup::{FirstPacket, Startup, StartupError};
+pub use startup_response::{StartupStatus, find_cancel_key};
 
 /// The `Terminate` message, which ends a session.
 const TERMINATE: [u8; 5] = [b'X', 0, 0, 0, 4];

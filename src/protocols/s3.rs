@@ -14,43 +14,44 @@ use hyper::{
     header::{self, HeaderName},
 };
 
-mod chunks;
+mod aws_chunked;
 mod signature;
 
-pub use chunks::Chunks;
-pub use signature::{Signature, SignatureError, encoded};
+pub use aws_chunked::AwsChunkedDecoder;
+pub use signature::{Signature, SignatureError, encode_key};
 
 /// Marks a request to the agent as an S3 request. Its value is the resource's name, which is also the
 /// bucket's.
-pub const BUCKET: HeaderName = HeaderName::from_static("warren-bucket");
+pub const BUCKET_HEADER: HeaderName = HeaderName::from_static("warren-bucket");
 /// The path prefix of S3 requests to the agent. Folders hide names of this form, so it cannot collide with a
 /// file.
-pub const PLACE: &str = "/.warren-part-s3";
+pub const PATH_PREFIX: &str = "/.warren-part-s3";
 /// The name of the control session on which a caller requests the S3 credentials for its token.
-pub const KEYS: &str = "s3-keys";
+pub const KEYS_SESSION: &str = "s3-keys";
 /// The header that identifies a request, for troubleshooting.
 pub const REQUEST_ID: HeaderName = HeaderName::from_static("x-amz-request-id");
 
 /// Returns whether a request has an AWS signature, valid or not.
 pub fn is_signed(uri: &Uri, headers: &HeaderMap) -> bool {
-    let says = |value: &header::HeaderValue| value.as_bytes().starts_with(b"AWS");
-    let mut names = parameters(uri).map(|(name, _)| name);
-    headers.get_all(header::AUTHORIZATION).iter().any(says)
+    let is_aws = |value: &header::HeaderValue| value.as_bytes().starts_with(b"AWS");
+    let mut names = query_parameters(uri).map(|(name, _)| name);
+    headers.get_all(header::AUTHORIZATION).iter().any(is_aws)
         || names.any(|name| matches!(name, "X-Amz-Algorithm" | "X-Amz-Signature" | "AWSAccessKeyId"))
 }
 
 /// Returns the URI to send to the agent, without signature parameters, or `None` if it would be too long.
-pub fn inward(uri: &Uri) -> Option<Uri> {
-    let is_ours = |name: &str| name.get(..6).is_some_and(|begin| begin.eq_ignore_ascii_case("x-amz-"));
-    let kept = parameters(uri).filter(|(name, _)| !is_ours(name));
+pub fn to_agent_uri(uri: &Uri) -> Option<Uri> {
+    let is_signature_parameter =
+        |name: &str| name.get(..6).is_some_and(|prefix| prefix.eq_ignore_ascii_case("x-amz-"));
+    let kept = query_parameters(uri).filter(|(name, _)| !is_signature_parameter(name));
     let kept: Vec<_> = kept.map(|(name, value)| format!("{name}={value}")).collect();
     let query = if kept.is_empty() { String::new() } else { format!("?{}", kept.join("&")) };
-    format!("{PLACE}{}{query}", uri.path()).parse().ok()
+    format!("{PATH_PREFIX}{}{query}", uri.path()).parse().ok()
 }
 
 /// Returns the XML body of an S3 error response.
-pub fn error(code: &str, message: &str, resource: &str, request_id: &str) -> String {
-    let [code, message, resource] = [code, message, resource].map(escaped);
+pub fn error_xml(code: &str, message: &str, resource: &str, request_id: &str) -> String {
+    let [code, message, resource] = [code, message, resource].map(escape_xml);
     format!(
         "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n<Error><Code>{code}</Code><Message>{message}</Message>\
          <Resource>{resource}</Resource><RequestId>{request_id}</RequestId></Error>"
@@ -58,24 +59,24 @@ pub fn error(code: &str, message: &str, resource: &str, request_id: &str) -> Str
 }
 
 /// Escapes text for XML, and drops characters that XML 1.0 does not allow.
-pub fn escaped(text: &str) -> String {
-    let mut escaped = String::with_capacity(text.len());
-    for letter in text.chars() {
-        match letter {
-            '&' => escaped.push_str("&amp;"),
-            '<' => escaped.push_str("&lt;"),
-            '>' => escaped.push_str("&gt;"),
-            '"' => escaped.push_str("&quot;"),
-            '\t' | '\n' | '\r' => escaped.push_str(&format!("&#{};", letter as u32)),
+pub fn escape_xml(text: &str) -> String {
+    let mut output = String::with_capacity(text.len());
+    for character in text.chars() {
+        match character {
+            '&' => output.push_str("&amp;"),
+            '<' => output.push_str("&lt;"),
+            '>' => output.push_str("&gt;"),
+            '"' => output.push_str("&quot;"),
+            '\t' | '\n' | '\r' => output.push_str(&format!("&#{};", character as u32)),
             '\0'..='\u{1f}' | '\u{fffe}' | '\u{ffff}' => {}
-            _ => escaped.push(letter),
+            _ => output.push(character),
         }
     }
-    escaped
+    output
 }
 
 /// Returns the S3 error code for a request that the gateway rejects or cannot deliver.
-pub fn code_of(status: StatusCode, reason: &str) -> &'static str {
+pub fn error_code(status: StatusCode, reason: &str) -> &'static str {
     match (reason, status) {
         ("missing_token" | "invalid_token", _) => "InvalidAccessKeyId",
         ("token_expired", _) => "ExpiredToken",
@@ -88,7 +89,7 @@ pub fn code_of(status: StatusCode, reason: &str) -> &'static str {
 }
 
 /// Returns the query's names and values, still percent-encoded.
-fn parameters(uri: &Uri) -> impl Iterator<Item = (&str, &str)> {
+fn query_parameters(uri: &Uri) -> impl Iterator<Item = (&str, &str)> {
     let all = uri.query().unwrap_or_default().split('&').filter(|part| !part.is_empty());
     all.map(|part| part.split_once('=').unwrap_or((part, "")))
 }

@@ -12,26 +12,26 @@
 //!
 //! `LOGIN7` only obfuscates the password, so secret policies treat it as cleartext.
 
-mod answer;
 mod backend;
 mod error;
 mod frontend;
 mod handshake;
 mod login;
+mod login_response;
 mod packet;
 mod prelogin;
-mod records;
+mod record_per_packet;
 #[cfg(test)]
 mod tests;
 
-pub use answer::Elsewhere;
 pub(crate) use backend::SqlServerBackend;
-pub use backend::{Reached, Way, Wish, log_in};
+pub use backend::{AttemptOutcome, LoginRequest, TlsMode, log_in};
 pub(crate) use frontend::SqlServerFrontend;
-pub use handshake::{FrontError, Stand, greet, read_login};
-pub use login::Login;
+pub use handshake::{ClientLoginError, ClientTransport, accept_prelogin, read_login};
+pub use login::Login7;
+pub use login_response::Redirect;
 pub use prelogin::Prelogin;
-pub use records::InRecords;
+pub use record_per_packet::RecordPerPacket;
 
 /// The ALPN protocol ID of TDS 8.0.
 const ALPN: &str = "tds/8.0";

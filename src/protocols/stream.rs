@@ -11,7 +11,7 @@ use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     net::TcpStream,
 };
-use warren_net::tls::{OverSocket, TlsPeer, TlsStream, end_point};
+use warren_net::tls::{SocketStream, TlsPeer, TlsStream, channel_binding};
 use warren_tunnel::{
     ResetReason, SessionStream,
     splice::{SpliceReport, splice, splice_stream},
@@ -34,7 +34,7 @@ type SpliceFn = dyn FnOnce(SessionStream, ResetReason) -> BoxFuture<'static, Spl
 
 impl ProxyStream {
     /// `stream` may be a wrapper that reframes or filters the bytes.
-    pub fn new(stream: impl OverSocket + Send + 'static) -> Self {
+    pub fn new(stream: impl SocketStream + Send + 'static) -> Self {
         Self(Box::new(move |session, reason| Box::pin(splice_stream(session, stream, reason))))
     }
 
@@ -75,22 +75,22 @@ pub enum TargetStream {
 
 impl TargetStream {
     /// Returns the TLS server's identity, or `None` without TLS.
-    pub fn peer(&self) -> Option<TlsPeer> {
+    pub fn tls_peer(&self) -> Option<TlsPeer> {
         match self {
             Self::Plain(_) => None,
-            Self::Tls(stream) => Some(TlsPeer::of(stream)),
+            Self::Tls(stream) => Some(TlsPeer::from_stream(stream)),
         }
     }
 
     /// Returns the `tls-server-end-point` channel binding (RFC 5929, section 4), or `None` without TLS or for
     /// an unsupported signature algorithm.
-    pub fn end_point(&self) -> Option<Vec<u8>> {
+    pub fn channel_binding(&self) -> Option<Vec<u8>> {
         let Self::Tls(stream) = self else { return None };
-        end_point(stream.peer_certificates()?.first()?)
+        channel_binding(stream.peer_certificates()?.first()?)
     }
 }
 
-impl OverSocket for TargetStream {
+impl SocketStream for TargetStream {
     fn socket(&self) -> &TcpStream {
         match self {
             Self::Plain(socket) => socket,

@@ -4,18 +4,18 @@ use clap::{Args, Parser, Subcommand};
 
 use crate::{
     commands::{
-        Noun, agents, audit, ca, callers, completion, config, connect, contexts, customers, doctor, drill,
-        groups, login, man, notifications, probe, recover, resources, secrets, sessions, site_key, status,
-        tokens, top, users, version, whoami,
+        ApiCommand, agents, audit, ca, callers, completion, config, connect, contexts, customers, doctor,
+        drill, groups, login, man, notifications, probe, recover, resources, secrets, sessions, site_key,
+        status, tokens, top, users, version, whoami,
     },
     demo::DemoArgs,
-    install::ServiceVerb,
-    output::Format,
+    install::AgentServiceCommand,
+    output::OutputFormat,
     serve::{AgentArgs, GatewayArgs},
 };
 
 #[cfg(unix)]
-use crate::install::GatewayVerb;
+use crate::install::GatewayServiceCommand;
 
 pub(crate) mod dispatch;
 pub(crate) mod help;
@@ -63,13 +63,13 @@ pub(crate) struct Cli {
         value_name = "FORMAT",
         help_heading = "Global options"
     )]
-    pub(crate) output: Format,
+    pub(crate) output: OutputFormat,
     #[command(subcommand)]
-    pub(crate) command: Command,
+    pub(crate) command: CliCommand,
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Command {
+pub(crate) enum CliCommand {
     /// Run a local failover demo with one gateway and three agents
     Demo(DemoArgs),
     /// Log in to a gateway and save the connection as a context
@@ -97,23 +97,23 @@ pub(crate) enum Command {
     /// Run an agent, or install it as a system service
     Agent(Box<AgentCommand>),
     /// Manage customers (the tenants that own groups)
-    Customers(Noun<customers::Verb>),
+    Customers(ApiCommand<customers::CustomersCommand>),
     /// Manage groups (sets of agents that serve the same site)
-    Groups(Noun<groups::Verb>),
+    Groups(ApiCommand<groups::GroupsCommand>),
     /// Manage enrolled agents: list, drain, revoke and more
-    Agents(Noun<agents::Verb>),
+    Agents(ApiCommand<agents::AgentsCommand>),
     /// Manage resources (the private services that agents expose)
-    Resources(Noun<resources::Verb>),
+    Resources(ApiCommand<resources::ResourcesCommand>),
     /// Manage registration tokens for enrolling agents
-    Tokens(Noun<tokens::Verb>),
+    Tokens(ApiCommand<tokens::TokensCommand>),
     /// View, edit and roll back a group's configuration
-    Config(Noun<config::Verb>),
+    Config(ApiCommand<config::ConfigCommand>),
     /// Inspect sessions and how they were routed
-    Sessions(Noun<sessions::Verb>),
+    Sessions(ApiCommand<sessions::SessionsCommand>),
     /// Manage users of the admin API
-    Users(Noun<users::Verb>),
+    Users(ApiCommand<users::UsersCommand>),
     /// Manage callers (the clients allowed to use resources)
-    Callers(Noun<callers::Verb>),
+    Callers(ApiCommand<callers::CallersCommand>),
     /// Forward local ports to resources
     ///
     /// You only need a caller token (or an API token) and access to the gateway's HTTPS port. If the connection to the gateway drops, the command reconnects automatically and resumes open sessions.
@@ -122,13 +122,13 @@ pub(crate) enum Command {
     #[command(name = "s3-keys")]
     S3Keys(connect::S3KeysArgs),
     /// Manage the encrypted credentials that agents use for targets
-    Secrets(Noun<secrets::Verb>),
+    Secrets(ApiCommand<secrets::SecretsCommand>),
     /// Create or inspect the key that encrypts a site's secrets
     SiteKey(site_key::SiteKeyArgs),
     /// List and test webhook and email alert receivers
-    Notifications(Noun<notifications::Verb>),
+    Notifications(ApiCommand<notifications::NotificationsCommand>),
     /// View the audit log
-    Audit(Noun<audit::Verb>),
+    Audit(ApiCommand<audit::AuditCommand>),
     /// Show live session activity and recent failures
     ///
     /// Lists the 10 busiest groups, agents and resources across all gateways, and refreshes every 2 seconds.
@@ -141,7 +141,7 @@ pub(crate) enum Command {
     /// for more than 5 seconds, or if an agent does not return to service.
     Drill(drill::DrillArgs),
     /// Manage saved gateway connections (contexts)
-    Context(Noun<contexts::Verb>),
+    Context(ApiCommand<contexts::ContextCommand>),
     /// Diagnose connectivity from this machine to the gateway
     ///
     /// Run this on the agent's machine with the same settings as the agent. It checks each hop and reports the one that
@@ -167,7 +167,7 @@ pub(crate) enum Command {
 pub(crate) struct GatewayCommand {
     #[cfg(unix)]
     #[command(subcommand)]
-    pub(crate) service: Option<GatewayVerb>,
+    pub(crate) service: Option<GatewayServiceCommand>,
     #[command(flatten)]
     pub(crate) run: GatewayArgs,
 }
@@ -177,7 +177,7 @@ pub(crate) struct GatewayCommand {
 #[command(args_conflicts_with_subcommands = true)]
 pub(crate) struct AgentCommand {
     #[command(subcommand)]
-    pub(crate) service: Option<ServiceVerb>,
+    pub(crate) service: Option<AgentServiceCommand>,
     #[command(flatten)]
     pub(crate) run: AgentArgs,
 }
@@ -189,7 +189,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_definition_is_sound() {
+    fn clap_definition_is_valid() {
         Cli::command().debug_assert();
     }
 
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn every_command_of_the_contract_parses() {
+    fn stable_command_lines_parse() {
         for line in [
             "demo --json --once",
             "gateway --config g.yaml",
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_either_a_customers_or_org_only() {
+    fn customer_flag_conflicts_with_org_only() {
         let line = "warren tokens create --group g --customer c --org-only";
         assert!(Cli::try_parse_from(line.split(' ')).is_err());
     }

@@ -10,39 +10,39 @@ use tonic::{
 };
 use warren_api::v1;
 
-use crate::exit::Failure;
+use crate::exit::CliError;
 
-mod access;
+mod connection_args;
 mod dial;
-mod refusal;
+mod error;
 
-pub(crate) use access::{Access, ApiArgs, secret};
-pub(crate) use dial::{tls_of, untrusted_advice};
-pub(crate) use refusal::Refusal;
+pub(crate) use connection_args::{ConnectionArgs, ConnectionConfig, resolve_token};
+pub(crate) use dial::{client_tls_config, untrusted_ca_hint};
+pub(crate) use error::RpcError;
 
 /// Deadline of one RPC, including the time that the gateway waits for the group.
-const CALL: Duration = Duration::from_secs(10);
+const RPC_TIMEOUT: Duration = Duration::from_secs(10);
 /// Extra time that the client waits past the deadline, so that it receives the gateway's own timeout error.
-const GRACE: Duration = Duration::from_secs(1);
-const KEEPALIVE: Duration = Duration::from_secs(5);
+const RPC_TIMEOUT_GRACE: Duration = Duration::from_secs(1);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A connection to one gateway's admin API. Cheap to clone, and reconnects automatically.
 #[derive(Debug, Clone)]
-pub(crate) struct Api {
-    service: Service,
+pub(crate) struct AdminClient {
+    service: AuthChannel,
 }
 
 /// The transport used by the generated clients.
-pub(crate) type Service = InterceptedService<Channel, Bearer>;
+pub(crate) type AuthChannel = InterceptedService<Channel, BearerAuth>;
 
 /// An interceptor that adds the bearer token and the deadline to every RPC.
 #[derive(Debug, Clone)]
-pub(crate) struct Bearer(MetadataValue<Ascii>);
+pub(crate) struct BearerAuth(MetadataValue<Ascii>);
 
 macro_rules! nouns {
     ($($noun:ident: $module:ident::$client:ident;)*) => {
-        impl Api {
-            $(pub(crate) fn $noun(&self) -> v1::$module::$client<Service> {
+        impl AdminClient {
+            $(pub(crate) fn $noun(&self) -> v1::$module::$client<AuthChannel> {
                 v1::$module::$client::new(self.service.clone())
             })*
         }
@@ -64,40 +64,45 @@ nouns! {
     audit: audit_client::AuditClient;
 }
 
-impl Api {
+impl AdminClient {
     /// Connects eagerly, so that an unreachable gateway is reported before the first RPC and with a hint.
-    pub(crate) async fn connect(access: &Access) -> Result<Self, Failure> {
+    pub(crate) async fn connect(access: &ConnectionConfig) -> Result<Self, CliError> {
         let mut header: MetadataValue<Ascii> = format!("Bearer {}", access.token)
             .parse()
-            .map_err(|_| Failure::usage("the API token contains invalid characters"))?;
+            .map_err(|_| CliError::usage("the API token contains invalid characters"))?;
         header.set_sensitive(true);
-        let dialer = dial::Dialer::new(access)?;
-        let connector = dialer.connector().await?;
+        let dialer = dial::ApiDialer::new(access)?;
+        let connector = dialer.into_connector().await?;
         // The connector handles TLS. An https URI would make tonic require its own TLS configuration.
         let endpoint = Endpoint::from_shared(format!("http://{}", access.authority()))
-            .map_err(|error| Failure::usage(format!("invalid gateway URL `{}`", access.api)).because(error))?
-            .http2_keep_alive_interval(KEEPALIVE)
+            .map_err(|error| {
+                CliError::usage(format!("invalid gateway URL `{}`", access.api)).with_source(error)
+            })?
+            .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
             .keep_alive_while_idle(true);
         let channel = endpoint.connect_with_connector(connector).await.map_err(|error| {
-            Failure::unreachable(format!("failed to connect to the gateway at {}", access.api)).because(error)
+            CliError::unreachable(format!("failed to connect to the gateway at {}", access.api))
+                .with_source(error)
         })?;
-        Ok(Self { service: InterceptedService::new(channel, Bearer(header)) })
+        Ok(Self { service: InterceptedService::new(channel, BearerAuth(header)) })
     }
 }
 
-impl Interceptor for Bearer {
+impl Interceptor for BearerAuth {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
         request.metadata_mut().insert("authorization", self.0.clone());
-        request.set_timeout(CALL);
+        request.set_timeout(RPC_TIMEOUT);
         Ok(request)
     }
 }
 
 /// Awaits an RPC and returns its response message, or an error if it fails or exceeds [`RPC_TIMEOUT`].
-pub(crate) async fn answer<T>(call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Refusal> {
-    match tokio::time::timeout(CALL + GRACE, call).await {
+pub(crate) async fn with_deadline<T>(
+    call: impl Future<Output = Result<Response<T>, Status>>,
+) -> Result<T, RpcError> {
+    match tokio::time::timeout(RPC_TIMEOUT + RPC_TIMEOUT_GRACE, call).await {
         Ok(Ok(response)) => Ok(response.into_inner()),
-        Ok(Err(status)) => Err(Refusal::from(status)),
-        Err(_) => Err(Refusal::silent(CALL)),
+        Ok(Err(status)) => Err(RpcError::from(status)),
+        Err(_) => Err(RpcError::timed_out(RPC_TIMEOUT)),
     }
 }

@@ -2,7 +2,7 @@
 
 use clap::{Args, Subcommand};
 
-use crate::client::ApiArgs;
+use crate::client::ConnectionArgs;
 
 pub(crate) mod agents;
 pub(crate) mod audit;
@@ -34,9 +34,9 @@ pub(crate) mod whoami;
 
 /// The subcommands of one admin API service, together with the connection options.
 #[derive(Debug, Args)]
-pub(crate) struct Noun<V: Subcommand> {
+pub(crate) struct ApiCommand<V: Subcommand> {
     #[command(flatten)]
-    pub(crate) api: ApiArgs,
+    pub(crate) api: ConnectionArgs,
     #[command(subcommand)]
-    pub(crate) verb: V,
+    pub(crate) subcommand: V,
 }

@@ -18,27 +18,27 @@ use tokio::time::sleep;
 use warren_core::destination::Target;
 
 use crate::{
-    output::{print, talk},
-    signals::Signals,
+    output::{print, print_stderr},
+    signals::ShutdownSignals,
 };
 
-mod caller;
-mod display;
+mod client;
+mod cluster;
+mod custom_target;
+mod failover;
 mod guide;
-mod ledger;
 mod load;
 mod process;
+mod progress;
 mod report;
-mod service;
-mod site;
-mod story;
-mod targets;
+mod sample_services;
+mod session_stats;
 
-use display::Display;
-use guide::Guide;
-use process::Processes;
-use site::{Endpoint, GATEWAY, Site};
-use targets::Targets;
+use cluster::{DemoCluster, DemoEndpoint, GATEWAY};
+use guide::DemoGuide;
+use process::ChildProcesses;
+use progress::ProgressOutput;
+use sample_services::SampleServices;
 
 /// How long an agent that the user killed stays down: long enough to see it in the console.
 const RESTART_DELAY: Duration = Duration::from_secs(15);
@@ -72,18 +72,18 @@ pub(crate) struct DemoArgs {
 
 /// The `--json` output. The guide is omitted with `--once`, where its addresses would already be closed.
 #[derive(Serialize)]
-struct Output<'a, R> {
+struct DemoOutput<'a, R> {
     #[serde(flatten)]
     report: R,
     #[serde(flatten)]
-    guide: Option<&'a Guide>,
+    guide: Option<&'a DemoGuide>,
 }
 
 pub(crate) async fn run(args: DemoArgs) -> anyhow::Result<()> {
-    let mut signals = Signals::listen()?;
+    let mut signals = ShutdownSignals::listen()?;
     let directory = private_directory().context("failed to create a temporary directory")?;
-    let processes = Processes::new(directory.path());
-    let display = Display::new(args.json);
+    let processes = ChildProcesses::new(directory.path());
+    let display = ProgressOutput::new(args.json);
     let mut is_ready = false;
     let finished = tokio::select! {
         biased;
@@ -96,7 +96,7 @@ pub(crate) async fn run(args: DemoArgs) -> anyhow::Result<()> {
     display.end_step();
     processes.kill_all().await;
     if let Err(error) = directory.close() {
-        talk(format_args!("warning: failed to delete the temporary directory: {error}"));
+        print_stderr(format_args!("warning: failed to delete the temporary directory: {error}"));
     }
     finished.unwrap_or_else(|| if is_ready { Ok(()) } else { Err(anyhow!("interrupted")) })
 }
@@ -104,20 +104,20 @@ pub(crate) async fn run(args: DemoArgs) -> anyhow::Result<()> {
 /// Sets `is_ready` once the demo has a result, after which Ctrl-C is the normal way to stop it.
 async fn run_demo(
     args: &DemoArgs,
-    processes: &Processes,
-    display: &Display,
+    processes: &ChildProcesses,
+    display: &ProgressOutput,
     is_ready: &mut bool,
 ) -> anyhow::Result<()> {
     let setup = async {
-        let site = Site::start(processes, display).await?;
+        let site = DemoCluster::start(processes, display).await?;
         let samples = if let Some(target) = &args.target {
-            let (endpoint, report) = service::publish(&site, target).await?;
+            let (endpoint, report) = custom_target::publish(&site, target).await?;
             print_result(args, &site, vec![endpoint], report)?;
             None
         } else {
-            let samples = Targets::start().await?;
-            let (endpoints, report) = story::run(&site, &samples, args.sessions).await?;
-            display.lines(&report.summary());
+            let samples = SampleServices::start().await?;
+            let (endpoints, report) = failover::run(&site, &samples, args.sessions).await?;
+            display.print_lines(&report.summary());
             print_result(args, &site, endpoints, report)?;
             Some(samples)
         };
@@ -136,24 +136,24 @@ async fn run_demo(
 
 fn print_result(
     args: &DemoArgs,
-    site: &Site<'_>,
-    endpoints: Vec<Endpoint>,
+    site: &DemoCluster<'_>,
+    endpoints: Vec<DemoEndpoint>,
     report: impl Serialize,
 ) -> anyhow::Result<()> {
     site.display.end_step();
-    let guide = if args.once { None } else { Some(Guide::create(site, endpoints)?) };
+    let guide = if args.once { None } else { Some(DemoGuide::create(site, endpoints)?) };
     if let Some(guide) = &guide {
-        site.display.lines(&guide.lines(args.target.as_ref()));
+        site.display.print_lines(&guide.lines(args.target.as_ref()));
     }
     if args.json {
-        let output = Output { report, guide: guide.as_ref() };
+        let output = DemoOutput { report, guide: guide.as_ref() };
         print(&serde_json::to_string(&output).context("failed to encode the result as JSON")?)?;
     }
     Ok(())
 }
 
 /// Restarts the agents that the user kills. Fails if the gateway exits.
-async fn supervise(site: &Site<'_>) -> anyhow::Result<Infallible> {
+async fn supervise(site: &DemoCluster<'_>) -> anyhow::Result<Infallible> {
     let mut restarts = FuturesUnordered::new();
     loop {
         tokio::select! {
@@ -164,19 +164,19 @@ async fn supervise(site: &Site<'_>) -> anyhow::Result<Infallible> {
                 }
                 if !exited.was_stopped() {
                     // For example, the user revoked it. A restart would fail the same way.
-                    site.display.event(&exited.to_string());
+                    site.display.print_event(&exited.to_string());
                     continue;
                 }
                 let (name, seconds) = (exited.name, RESTART_DELAY.as_secs());
-                site.display.event(&format!("{name} stopped; restarting it in {seconds} seconds"));
+                site.display.print_event(&format!("{name} stopped; restarting it in {seconds} seconds"));
                 restarts.push(async move {
                     sleep(RESTART_DELAY).await;
                     name
                 });
             }
             Some(name) = restarts.next() => {
-                let kill = process::kill_command(site.restart(&name)?);
-                site.display.event(&format!("Restarted {name}; to kill it again, run: {kill}"));
+                let kill = process::kill_command(site.restart_agent(&name)?);
+                site.display.print_event(&format!("Restarted {name}; to kill it again, run: {kill}"));
             }
         }
     }

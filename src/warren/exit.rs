@@ -5,7 +5,7 @@ use std::{error::Error, fmt, process::ExitCode};
 /// The exit codes that scripts rely on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Exit {
-    Done = 0,
+    Success = 0,
     Failed = 1,
     /// A usage or configuration error. Retrying the same command will not help.
     Usage = 2,
@@ -25,17 +25,17 @@ impl From<Exit> for ExitCode {
 /// its error.
 #[derive(Debug, thiserror::Error)]
 #[error("command exited with code {0}")]
-pub(crate) struct OfProgram(pub(crate) u8);
+pub(crate) struct ChildExitCode(pub(crate) u8);
 
 /// An error message with an exit code.
 #[derive(Debug)]
-pub(crate) struct Failure {
+pub(crate) struct CliError {
     exit: Exit,
     message: String,
     source: Option<Box<dyn Error + Send + Sync>>,
 }
 
-impl Failure {
+impl CliError {
     pub(crate) fn new(exit: Exit, message: impl fmt::Display) -> Self {
         Self { exit, message: message.to_string(), source: None }
     }
@@ -53,23 +53,23 @@ impl Failure {
         Self::new(Exit::Unreachable, message)
     }
 
-    pub(crate) const fn exit(&self) -> Exit {
+    pub(crate) const fn exit_code(&self) -> Exit {
         self.exit
     }
 
-    pub(crate) fn because(mut self, source: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
+    pub(crate) fn with_source(mut self, source: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
         self.source = Some(source.into());
         self
     }
 }
 
-impl fmt::Display for Failure {
+impl fmt::Display for CliError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.message)
     }
 }
 
-impl Error for Failure {
+impl Error for CliError {
     fn source(&self) -> Option<&(dyn Error + 'static)> {
         self.source.as_deref().map(|source| source as _)
     }

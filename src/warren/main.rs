@@ -21,23 +21,23 @@ use crate::{cli::Cli, exit::Exit};
 mod cli;
 mod client;
 mod commands;
-mod context;
+mod context_file;
 mod demo;
 mod exit;
 mod exit_mapping;
 #[cfg_attr(windows, path = "install/windows.rs")]
 mod install;
-mod limits;
 mod metrics;
-mod names;
-mod observe;
+mod metrics_server;
 mod otlp;
 mod output;
-mod pins;
-mod ready;
+mod process_limits;
+mod ready_file;
 mod runtime;
 mod serve;
+mod shell_completion;
 mod signals;
+mod site_key_pins;
 mod status_page;
 mod telemetry;
 #[cfg(test)]
@@ -51,18 +51,18 @@ mod views;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    names::complete(definition);
-    let cli = match parse(env::args_os()) {
+    shell_completion::complete(build_command);
+    let cli = match parse_args(env::args_os()) {
         Ok(cli) => cli,
         Err(code) => return code,
     };
-    let Err(error) = cli::dispatch::run(cli) else { return Exit::Done.into() };
-    if let Some(exit::OfProgram(code)) = error.downcast_ref() {
+    let Err(error) = cli::dispatch::run(cli) else { return Exit::Success.into() };
+    if let Some(exit::ChildExitCode(code)) = error.downcast_ref() {
         return (*code).into();
     }
     let exit = exit_mapping::exit_code_of(&error);
-    if exit != Exit::Done {
-        output::talk(format_args!("error: {error:#}"));
+    if exit != Exit::Success {
+        output::print_stderr(format_args!("error: {error:#}"));
     }
     exit.into()
 }
@@ -79,8 +79,8 @@ fn without_empty_variables(command: Command) -> Command {
 }
 
 /// Makes `--help` use the compact `-h` layout for commands that have no long help.
-fn brief(command: Command) -> Command {
-    let command = command.mut_subcommands(brief);
+fn with_short_help(command: Command) -> Command {
+    let command = command.mut_subcommands(with_short_help);
     let has_more = command.get_long_about().is_some()
         || command.has_subcommands()
         || command.get_arguments().any(|arg| arg.get_long_help().is_some());
@@ -92,19 +92,19 @@ fn brief(command: Command) -> Command {
 }
 
 /// Builds the clap command with Warren's help and environment customizations.
-fn definition() -> Command {
-    cli::help::with_sections(brief(without_empty_variables(Cli::command())))
+fn build_command() -> Command {
+    cli::help::with_sections(with_short_help(without_empty_variables(Cli::command())))
 }
 
 /// Parses the arguments. If that fails or only prints help or the version, returns the code to exit with.
-fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Cli, ExitCode> {
-    let read =
-        definition().try_get_matches_from(arguments).and_then(|matches| Cli::from_arg_matches(&matches));
-    read.map_err(|told| {
+fn parse_args(arguments: impl IntoIterator<Item = OsString>) -> Result<Cli, ExitCode> {
+    let parsed =
+        build_command().try_get_matches_from(arguments).and_then(|matches| Cli::from_arg_matches(&matches));
+    parsed.map_err(|error| {
         // A failure to print does not change the exit code.
-        let _ = told.print();
-        match told.kind() {
-            ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => Exit::Done.into(),
+        let _ = error.print();
+        match error.kind() {
+            ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => Exit::Success.into(),
             _ => Exit::Usage.into(),
         }
     })

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use metrics::{counter, describe_counter, describe_gauge, describe_histogram, gauge};
 use warren_agent::system::{DiskSpace, ProcessUsage};
-use warren_core::catalogue::{Kind, Metric};
+use warren_core::metric_catalog::{MetricInfo, MetricKind};
 
 // The standard Prometheus process metrics have no `warren_` prefix.
 pub(crate) const RESIDENT_BYTES: &str = "process_resident_memory_bytes";
@@ -17,79 +17,89 @@ pub(crate) const OTLP_SPANS_TOTAL: &str = "warren_otlp_spans_total";
 pub(crate) const DATA_SIZE_BYTES: &str = "warren_data_dir_size_bytes";
 pub(crate) const LOG_LINES_DROPPED_TOTAL: &str = "warren_log_lines_dropped_total";
 
-pub(crate) const CATALOGUE: &[Metric] = &[
-    Metric { name: RESIDENT_BYTES, kind: Kind::Gauge, labels: &[], help: "Resident memory size in bytes." },
-    Metric { name: OPEN_FDS, kind: Kind::Gauge, labels: &[], help: "Number of open file descriptors." },
-    Metric {
+pub(crate) const CATALOG: &[MetricInfo] = &[
+    MetricInfo {
+        name: RESIDENT_BYTES,
+        kind: MetricKind::Gauge,
+        labels: &[],
+        help: "Resident memory size in bytes.",
+    },
+    MetricInfo {
+        name: OPEN_FDS,
+        kind: MetricKind::Gauge,
+        labels: &[],
+        help: "Number of open file descriptors.",
+    },
+    MetricInfo {
         name: CPU_SECONDS_TOTAL,
-        kind: Kind::Counter,
+        kind: MetricKind::Counter,
         labels: &[],
         help: "Total user and system CPU time in seconds.",
     },
-    Metric {
+    MetricInfo {
         name: START_TIME_SECONDS,
-        kind: Kind::Gauge,
+        kind: MetricKind::Gauge,
         labels: &[],
         help: "Start time of the process in seconds since the Unix epoch.",
     },
-    Metric {
+    MetricInfo {
         name: BUILD_INFO,
-        kind: Kind::Gauge,
+        kind: MetricKind::Gauge,
         labels: &["version"],
         help: "Build information. The value is always 1.",
     },
-    Metric {
+    MetricInfo {
         name: DATA_AVAILABLE_BYTES,
-        kind: Kind::Gauge,
+        kind: MetricKind::Gauge,
         labels: &[],
         help: "Available space on the file system that holds the data directory, in bytes.",
     },
-    Metric {
+    MetricInfo {
         name: DATA_SIZE_BYTES,
-        kind: Kind::Gauge,
+        kind: MetricKind::Gauge,
         labels: &[],
         help: "Total size of the file system that holds the data directory, in bytes.",
     },
-    Metric {
+    MetricInfo {
         name: LOG_LINES_DROPPED_TOTAL,
-        kind: Kind::Counter,
+        kind: MetricKind::Counter,
         labels: &[],
         help: "Number of log lines dropped because the log output was blocked.",
     },
-    Metric {
+    MetricInfo {
         name: OTLP_SPANS_TOTAL,
-        kind: Kind::Counter,
+        kind: MetricKind::Counter,
         labels: &["result"],
         help: "Number of trace spans, by OTLP export result. The result is exported, dropped (the queue was full), failed (the request failed) or rejected (the collector refused the span).",
     },
 ];
 
 /// Returns the metrics of every crate.
-pub(crate) fn all() -> impl Iterator<Item = &'static Metric> {
+pub(crate) fn all() -> impl Iterator<Item = &'static MetricInfo> {
     let crates = [
-        CATALOGUE,
-        warren_tunnel::metrics::CATALOGUE,
-        warren_group::metrics::CATALOGUE,
-        warren_gateway::metrics::CATALOGUE,
-        warren_gateway::notification_metrics::CATALOGUE,
-        warren_agent::metrics::CATALOGUE,
+        CATALOG,
+        warren_tunnel::metrics::CATALOG,
+        warren_group::metrics::CATALOG,
+        warren_gateway::metrics::CATALOG,
+        warren_gateway::notification_metrics::CATALOG,
+        warren_agent::metrics::CATALOG,
     ];
     crates.into_iter().flatten()
 }
 
 /// Registers the help texts with the recorder.
 pub(crate) fn describe_all() {
-    for Metric { name, kind, help, .. } in all() {
+    for MetricInfo { name, kind, help, .. } in all() {
         match kind {
-            Kind::Counter => describe_counter!(*name, *help),
-            Kind::Gauge => describe_gauge!(*name, *help),
-            Kind::Histogram => describe_histogram!(*name, *help),
+            MetricKind::Counter => describe_counter!(*name, *help),
+            MetricKind::Gauge => describe_gauge!(*name, *help),
+            MetricKind::Histogram => describe_histogram!(*name, *help),
         }
     }
 }
 
 /// Records the total number of log lines dropped since startup.
-pub(crate) fn record_lost_lines(count: usize) {
+pub(crate) fn record_dropped_log_lines(count: usize) {
     counter!(LOG_LINES_DROPPED_TOTAL).absolute(count as u64);
 }
 
@@ -110,12 +120,12 @@ pub(crate) fn record_process(data_dir: &Path) -> String {
             gauge!(name).set(value);
         }
     }
-    usage.cpu_seconds.map(cpu_lines).unwrap_or_default()
+    usage.cpu_seconds.map(render_cpu_metric).unwrap_or_default()
 }
 
-fn cpu_lines(seconds: f64) -> String {
+fn render_cpu_metric(seconds: f64) -> String {
     let help =
-        CATALOGUE.iter().find(|metric| metric.name == CPU_SECONDS_TOTAL).map_or("", |metric| metric.help);
+        CATALOG.iter().find(|metric| metric.name == CPU_SECONDS_TOTAL).map_or("", |metric| metric.help);
     format!(
         "# HELP {CPU_SECONDS_TOTAL} {help}\n# TYPE {CPU_SECONDS_TOTAL} counter\n{CPU_SECONDS_TOTAL} {seconds:.2}\n\n"
     )
@@ -128,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_metric_has_one_name_of_our_form_and_a_sentence() {
+    fn metrics_follow_naming_conventions() {
         let mut seen = BTreeSet::new();
         for metric in all() {
             assert!(seen.insert(metric.name), "{} is listed twice", metric.name);
@@ -138,7 +148,7 @@ mod tests {
                 metric.name
             );
             assert!(metric.help.ends_with('.') && metric.help.len() > 10, "{}: {}", metric.name, metric.help);
-            assert!(metric.kind != Kind::Counter || metric.name.ends_with("_total"), "{}", metric.name);
+            assert!(metric.kind != MetricKind::Counter || metric.name.ends_with("_total"), "{}", metric.name);
         }
     }
 }

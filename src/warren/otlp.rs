@@ -11,33 +11,33 @@ use std::{error::Error, fmt, time::Duration};
 use ::metrics::Counter;
 use tokio::{sync::mpsc, task::JoinHandle, time::Instant};
 use tokio_util::sync::CancellationToken;
-use warren_core::trace::{Otlp, Sink, Span, Tracer};
+use warren_core::trace::{OtlpConfig, Span, SpanSink, Tracer};
 
-use crate::{exit::Failure, metrics};
+use crate::{exit::CliError, metrics};
 
-mod deliver;
+mod client;
+mod connect;
+mod encode;
 mod headers;
-mod message;
-mod news;
-mod reach;
+mod outage;
 
-pub(crate) use message::Resource;
+pub(crate) use encode::OtlpResource;
 
-use deliver::Delivery;
-use headers::Headers;
+use client::CollectorClient;
+use headers::CollectorHeaders;
 
 /// Capacity of the export queue.
-const QUEUE_MAX: usize = 4_096;
+const MAX_QUEUED_SPANS: usize = 4_096;
 /// Maximum number of spans in one export request.
-const BATCH_MAX: usize = 512;
+const MAX_BATCH_SPANS: usize = 512;
 /// How long a partial batch waits for more spans.
-const FILL_WITHIN: Duration = Duration::from_secs(1);
+const BATCH_DELAY: Duration = Duration::from_secs(1);
 /// How long shutdown waits for the remaining spans to be exported.
-const FLUSH_WITHIN: Duration = Duration::from_secs(2);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The outcome of exporting a span, used as a metric label.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Fate {
+pub(crate) enum ExportResult {
     Exported,
     /// The queue was full.
     Dropped,
@@ -47,7 +47,7 @@ pub(crate) enum Fate {
     Rejected,
 }
 
-impl Fate {
+impl ExportResult {
     const ALL: [Self; 4] = [Self::Exported, Self::Dropped, Self::Failed, Self::Rejected];
 
     const fn as_str(self) -> &'static str {
@@ -66,33 +66,34 @@ impl Fate {
 
 /// Creates the tracer and an exporter to start once the process knows its ID. Without a collector, returns a
 /// tracer that records nothing and no exporter.
-pub(crate) fn set_up(otlp: &Otlp) -> Result<(Tracer, Option<Exporter>), Failure> {
+pub(crate) fn init(otlp: &OtlpConfig) -> Result<(Tracer, Option<SpanExporter>), CliError> {
     let Some(collector) = &otlp.endpoint else { return Ok((Tracer::default(), None)) };
-    let (sender, queue) = mpsc::channel(QUEUE_MAX);
-    let tracer = Tracer::new(otlp.sample_ratio, Queue { sender, dropped: Fate::Dropped.counter() });
-    let delivery = Delivery::new(collector, otlp)?;
+    let (sender, queue) = mpsc::channel(MAX_QUEUED_SPANS);
+    let tracer =
+        Tracer::new(otlp.sample_ratio, SpanQueue { sender, dropped: ExportResult::Dropped.counter() });
+    let client = CollectorClient::new(collector, otlp)?;
     // Initialize every counter, because `rate()` misses the first increment of a new series.
-    for fate in Fate::ALL {
-        fate.counter().increment(0);
+    for result in ExportResult::ALL {
+        result.counter().increment(0);
     }
     tracing::info!(%collector, sample_ratio = %otlp.sample_ratio, "trace export enabled");
     // Only warn: the header's file may appear later, and sessions do not depend on it.
-    for error in Headers::new(otlp.headers.clone()).missing() {
+    for error in CollectorHeaders::new(otlp.headers.clone()).read_errors() {
         tracing::warn!(%collector, error = &error as &dyn Error, "failed to read OTLP header, pausing trace export");
     }
     if otlp.exposes_headers() {
         tracing::warn!(%collector, "OTLP headers are sent unencrypted because the collector URL does not use HTTPS");
     }
-    Ok((tracer, Some(Exporter { queue, delivery })))
+    Ok((tracer, Some(SpanExporter { queue, client })))
 }
 
-struct Queue {
+struct SpanQueue {
     sender: mpsc::Sender<Span>,
     dropped: Counter,
 }
 
-impl Sink for Queue {
-    fn take(&self, span: Span) {
+impl SpanSink for SpanQueue {
+    fn export(&self, span: Span) {
         if self.sender.try_send(span).is_err() {
             self.dropped.increment(1);
         }
@@ -100,38 +101,39 @@ impl Sink for Queue {
 }
 
 /// An exporter that has not been started yet.
-pub(crate) struct Exporter {
+pub(crate) struct SpanExporter {
     queue: mpsc::Receiver<Span>,
-    delivery: Delivery,
+    client: CollectorClient,
 }
 
-impl Exporter {
+impl SpanExporter {
     /// Starts exporting in the background, until the returned handle is shut down or dropped.
-    pub(crate) fn start(self, resource: Resource) -> Exporting {
+    pub(crate) fn start(self, resource: OtlpResource) -> ExporterHandle {
         let closing = CancellationToken::new();
-        let task = tokio::spawn(run(self.queue, self.delivery.of(resource), closing.clone()));
-        Exporting { closing, task }
+        let task =
+            tokio::spawn(export_loop(self.queue, self.client.with_resource(resource), closing.clone()));
+        ExporterHandle { closing, task }
     }
 }
 
-impl fmt::Debug for Exporter {
+impl fmt::Debug for SpanExporter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Exporter").finish_non_exhaustive()
     }
 }
 
 #[derive(Debug)]
-pub(crate) struct Exporting {
+pub(crate) struct ExporterHandle {
     closing: CancellationToken,
     task: JoinHandle<()>,
 }
 
-impl Exporting {
+impl ExporterHandle {
     /// Flushes the remaining spans. Gives up after [`FLUSH_TIMEOUT`] or when `stop` is canceled.
-    pub(crate) async fn finish(mut self, stop: &CancellationToken) {
+    pub(crate) async fn shutdown(mut self, stop: &CancellationToken) {
         self.closing.cancel();
         tokio::select! {
-            flushed = tokio::time::timeout(FLUSH_WITHIN, &mut self.task) => {
+            flushed = tokio::time::timeout(FLUSH_TIMEOUT, &mut self.task) => {
                 if flushed.is_err() {
                     tracing::warn!("timed out flushing spans during shutdown");
                 }
@@ -141,19 +143,23 @@ impl Exporting {
     }
 }
 
-impl Drop for Exporting {
+impl Drop for ExporterHandle {
     fn drop(&mut self) {
         self.task.abort();
     }
 }
 
-async fn run(mut queue: mpsc::Receiver<Span>, mut delivery: Delivery, closing: CancellationToken) {
+async fn export_loop(
+    mut queue: mpsc::Receiver<Span>,
+    mut client: CollectorClient,
+    closing: CancellationToken,
+) {
     loop {
         let batch = next_batch(&mut queue, &closing).await;
         if batch.is_empty() {
             return;
         }
-        delivery.deliver(&batch, &closing).await;
+        client.export_with_retry(&batch, &closing).await;
     }
 }
 
@@ -161,12 +167,12 @@ async fn run(mut queue: mpsc::Receiver<Span>, mut delivery: Delivery, closing: C
 /// queue is closed and drained.
 async fn next_batch(queue: &mut mpsc::Receiver<Span>, closing: &CancellationToken) -> Vec<Span> {
     let mut batch = Vec::new();
-    let mut until = None;
-    while batch.len() < BATCH_MAX {
-        let room = BATCH_MAX - batch.len();
+    let mut deadline = None;
+    while batch.len() < MAX_BATCH_SPANS {
+        let remaining = MAX_BATCH_SPANS - batch.len();
         if closing.is_cancelled() {
             queue.close();
-            while batch.len() < BATCH_MAX
+            while batch.len() < MAX_BATCH_SPANS
                 && let Ok(span) = queue.try_recv()
             {
                 batch.push(span);
@@ -174,20 +180,20 @@ async fn next_batch(queue: &mut mpsc::Receiver<Span>, closing: &CancellationToke
             break;
         }
         tokio::select! {
-            took = queue.recv_many(&mut batch, room) => match took {
+            received = queue.recv_many(&mut batch, remaining) => match received {
                 0 => break,
-                _ => until = until.or_else(|| Some(Instant::now() + FILL_WITHIN)),
+                _ => deadline = deadline.or_else(|| Some(Instant::now() + BATCH_DELAY)),
             },
-            () = sleep_until(until) => break,
+            () = sleep_until(deadline) => break,
             () = closing.cancelled() => {}
         }
     }
     batch
 }
 
-async fn sleep_until(until: Option<Instant>) {
-    match until {
-        Some(until) => tokio::time::sleep_until(until).await,
+async fn sleep_until(deadline: Option<Instant>) {
+    match deadline {
+        Some(deadline) => tokio::time::sleep_until(deadline).await,
         None => std::future::pending().await,
     }
 }

@@ -11,20 +11,20 @@ use std::{
 use anyhow::Context;
 use serde::Serialize;
 
-use crate::exit::{Exit, Failure};
+use crate::exit::{CliError, Exit};
 
+mod escape;
 mod page;
-mod part;
-mod visible;
+mod pagination;
 mod watch;
 
-pub(crate) use page::Page;
-pub(crate) use part::Part;
-use visible::visible;
+use escape::escape_control_chars;
+pub(crate) use page::TextPage;
+pub(crate) use pagination::PaginationArgs;
 
 /// How results are printed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum Format {
+pub(crate) enum OutputFormat {
     /// Human-readable tables, fitted to the terminal width
     #[default]
     Table,
@@ -38,11 +38,11 @@ pub(crate) enum Format {
 
 /// A command's result, which can be serialized or rendered as human-readable text.
 pub(crate) trait View: Serialize {
-    fn page(&self, page: &mut Page);
+    fn render(&self, page: &mut TextPage);
 }
 
 /// An item that can be shown as one row of a table.
-pub(crate) trait Row: Serialize {
+pub(crate) trait TableRow: Serialize {
     const COLUMNS: &'static [&'static str];
     fn cells(&self) -> Vec<String>;
 }
@@ -50,25 +50,25 @@ pub(crate) trait Row: Serialize {
 /// A list of results, printed as a JSON array or a table.
 #[derive(Debug, Serialize)]
 #[serde(transparent)]
-pub(crate) struct List<T>(pub(crate) Vec<T>);
+pub(crate) struct RowList<T>(pub(crate) Vec<T>);
 
-impl<T: Row> View for List<T> {
-    fn page(&self, page: &mut Page) {
-        page.table(T::COLUMNS, self.0.iter().map(Row::cells));
+impl<T: TableRow> View for RowList<T> {
+    fn render(&self, page: &mut TextPage) {
+        page.table(T::COLUMNS, self.0.iter().map(TableRow::cells));
     }
 }
 
-impl<T> FromIterator<T> for List<T> {
+impl<T> FromIterator<T> for RowList<T> {
     fn from_iter<I: IntoIterator<Item = T>>(items: I) -> Self {
         Self(items.into_iter().collect())
     }
 }
 
 /// Returns whether `stream` is a terminal and styling is not disabled by `NO_COLOR` or `TERM=dumb`.
-pub(crate) fn is_styled(to: &impl IsTerminal) -> bool {
+pub(crate) fn supports_color(stream: &impl IsTerminal) -> bool {
     let is = |name, value: &str| env::var_os(name).is_some_and(|found| found == value);
-    let unwanted = env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty()) || is("TERM", "dumb");
-    to.is_terminal() && !unwanted
+    let is_disabled = env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty()) || is("TERM", "dumb");
+    stream.is_terminal() && !is_disabled
 }
 
 /// Returns the terminal's width in columns, or `None` if stdout is not a terminal.
@@ -80,9 +80,9 @@ fn terminal_width() -> Option<usize> {
     width.filter(|width| *width > 0)
 }
 
-impl Format {
+impl OutputFormat {
     /// Returns whether this is a human-readable format rather than JSON or YAML.
-    pub(crate) const fn is_for_people(self) -> bool {
+    pub(crate) const fn is_table(self) -> bool {
         matches!(self, Self::Table | Self::Wide)
     }
 
@@ -92,33 +92,37 @@ impl Format {
             Self::Table | Self::Wide => {
                 let width = if self == Self::Table { terminal_width() } else { None };
                 let stdout = io::stdout();
-                let page = Page::new(stdout.is_terminal()).plain(!is_styled(&stdout));
-                let mut page = page.within(width);
-                view.page(&mut page);
-                write(&page.finish())
+                let page = TextPage::new(stdout.is_terminal()).without_bold(!supports_color(&stdout));
+                let mut page = page.with_width(width);
+                view.render(&mut page);
+                write_stdout(&page.finish())
             }
-            Self::Json | Self::Yaml => self.data(view),
+            Self::Json | Self::Yaml => self.print_serialized(view),
         }
     }
 
     /// Reports the result of an action: `message` on stderr in table format, or else `value` on stdout.
-    pub(crate) fn done<V: Serialize>(self, value: &V, sentence: impl fmt::Display) -> anyhow::Result<()> {
+    pub(crate) fn show_result<V: Serialize>(
+        self,
+        value: &V,
+        message: impl fmt::Display,
+    ) -> anyhow::Result<()> {
         match self {
             Self::Table | Self::Wide => {
-                talk(sentence);
+                print_stderr(message);
                 Ok(())
             }
-            Self::Json | Self::Yaml => self.data(value),
+            Self::Json | Self::Yaml => self.print_serialized(value),
         }
     }
 
-    fn data<V: Serialize>(self, value: &V) -> anyhow::Result<()> {
+    fn print_serialized<V: Serialize>(self, value: &V) -> anyhow::Result<()> {
         let text = match self {
             Self::Yaml => serde_saphyr::to_string(value).context("failed to format the output as YAML")?,
             Self::Table | Self::Wide | Self::Json => {
                 let text =
                     serde_json::to_string_pretty(value).context("failed to format the output as JSON")?;
-                visible(&text).into_owned()
+                escape_control_chars(&text).into_owned()
             }
         };
         print(&text)
@@ -128,30 +132,30 @@ impl Format {
 /// Prints `text` to stdout with a trailing newline. Control characters are escaped only on a terminal. If
 /// stdout is closed, the returned error exits with code 0.
 pub(crate) fn print(text: &str) -> anyhow::Result<()> {
-    if io::stdout().is_terminal() { write(&visible(text)) } else { write(text) }
+    if io::stdout().is_terminal() { write_stdout(&escape_control_chars(text)) } else { write_stdout(text) }
 }
 
-fn write(text: &str) -> anyhow::Result<()> {
+fn write_stdout(text: &str) -> anyhow::Result<()> {
     let mut out = io::stdout().lock();
     let end = if text.is_empty() || text.ends_with('\n') { "" } else { "\n" };
     let written = out.write_all(text.as_bytes()).and_then(|()| out.write_all(end.as_bytes()));
     written.and_then(|()| out.flush()).map_err(|error| match error.kind() {
-        io::ErrorKind::BrokenPipe => Failure::new(Exit::Done, "stdout was closed").into(),
+        io::ErrorKind::BrokenPipe => CliError::new(Exit::Success, "stdout was closed").into(),
         _ => anyhow::Error::new(error).context("failed to write to stdout"),
     })
 }
 
 /// Prints a line to stderr, with control characters escaped. Write errors are ignored.
-pub(crate) fn talk(sentence: impl fmt::Display) {
-    let _ = writeln!(io::stderr().lock(), "{}", visible(&sentence.to_string()));
+pub(crate) fn print_stderr(message: impl fmt::Display) {
+    let _ = writeln!(io::stderr().lock(), "{}", escape_control_chars(&message.to_string()));
 }
 
 /// Prompts for confirmation. Returns `non_interactive_default` if stdin is not a terminal.
-pub(crate) fn confirmed(question: impl fmt::Display, unasked: bool) -> anyhow::Result<bool> {
+pub(crate) fn confirm(question: impl fmt::Display, non_interactive_default: bool) -> anyhow::Result<bool> {
     if !io::stdin().is_terminal() {
-        return Ok(unasked);
+        return Ok(non_interactive_default);
     }
-    talk(question);
+    print_stderr(question);
     let mut line = String::new();
     io::stdin().read_line(&mut line)?;
     Ok(matches!(line.trim(), "yes" | "y"))
@@ -166,7 +170,7 @@ mod tests {
         name: &'static str,
     }
 
-    impl Row for Item {
+    impl TableRow for Item {
         const COLUMNS: &'static [&'static str] = &["NAME"];
         fn cells(&self) -> Vec<String> {
             vec![self.name.into()]
@@ -174,11 +178,11 @@ mod tests {
     }
 
     #[test]
-    fn a_list_is_an_array_for_programs_and_a_table_for_people() {
-        let list = List(vec![Item { name: "db" }]);
+    fn list_renders_as_json_array_or_table() {
+        let list = RowList(vec![Item { name: "db" }]);
         assert_eq!(serde_json::to_string(&list).unwrap(), r#"[{"name":"db"}]"#);
-        let mut page = Page::new(false);
-        list.page(&mut page);
+        let mut page = TextPage::new(false);
+        list.render(&mut page);
         assert_eq!(page.finish(), "NAME\ndb\n");
     }
 }

@@ -3,40 +3,42 @@
 use std::{future::Future, thread};
 
 use tokio::runtime::{Builder, Runtime};
-use warren_core::threads::Threads;
+use warren_core::threads::ThreadCount;
 
 /// How many tasks run between polls for I/O events. Under bulk load, tasks are always runnable, and Tokio's
 /// default of 61 delayed interactive traffic by several milliseconds.
 const EVENT_INTERVAL: u32 = 8;
 
 /// Runs a server on `threads` worker threads, by default half of the CPUs.
-pub(crate) fn serve<T>(
-    threads: Option<Threads>,
+pub(crate) fn run_server<T>(
+    threads: Option<ThreadCount>,
     server: impl Future<Output = anyhow::Result<T>>,
 ) -> anyhow::Result<T> {
     let threads = threads.unwrap_or_else(|| {
         let cpus = thread::available_parallelism().map_or(1, std::num::NonZero::get);
-        Threads::for_cpus(cpus)
+        ThreadCount::for_cpus(cpus)
     });
     let mut builder = Builder::new_multi_thread();
     builder.worker_threads(threads.count()).event_interval(EVENT_INTERVAL);
-    run(&mut builder, server)
+    block_on(&mut builder, server)
 }
 
 /// Runs a CLI command to completion.
-pub(crate) fn wait<T>(command: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
-    run(&mut Builder::new_multi_thread(), command)
+pub(crate) fn run_command<T>(command: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+    block_on(&mut Builder::new_multi_thread(), command)
 }
 
 /// Like [`run_command`], but returns without waiting for blocking tasks that are still running.
-pub(crate) fn wait_and_leave<T>(command: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+pub(crate) fn run_command_without_joining<T>(
+    command: impl Future<Output = anyhow::Result<T>>,
+) -> anyhow::Result<T> {
     let runtime = Builder::new_multi_thread().enable_all().build()?;
-    let done = runtime.block_on(command);
+    let result = runtime.block_on(command);
     runtime.shutdown_background();
-    done
+    result
 }
 
-fn run<T>(builder: &mut Builder, future: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+fn block_on<T>(builder: &mut Builder, future: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     let runtime: Runtime = builder.enable_all().build()?;
     runtime.block_on(future)
 }

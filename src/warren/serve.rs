@@ -10,10 +10,10 @@ use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::{
-    exit::Failure,
-    observe::{Observer, Readiness, Serving},
-    ready,
-    status_page::Site,
+    exit::CliError,
+    metrics_server::{MetricsServer, MetricsServerGuard, ReadinessReport},
+    ready_file,
+    status_page::StatusSource,
     telemetry::Telemetry,
 };
 
@@ -21,18 +21,18 @@ mod agent;
 mod flags;
 mod gateway;
 
-pub(crate) use agent::{overrides_beside, run as agent};
+pub(crate) use agent::{overrides_from_site_and_env, run as agent};
 pub(crate) use flags::{AgentArgs, GatewayArgs, GatewaySettings, SiteArgs};
 #[cfg(unix)]
 pub(crate) use gateway::overrides as gateway_overrides;
 pub(crate) use gateway::run as gateway;
 
-fn clear_ready(path: Option<&Path>) -> anyhow::Result<()> {
-    path.map_or(Ok(()), ready::clear)
+fn remove_ready_file(path: Option<&Path>) -> anyhow::Result<()> {
+    path.map_or(Ok(()), ready_file::remove)
 }
 
-fn not_ready_yet(why: &str) -> Readiness {
-    Readiness { against: vec![why.to_owned()] }
+fn not_ready(reason: &str) -> ReadinessReport {
+    ReadinessReport { not_ready_reasons: vec![reason.to_owned()] }
 }
 
 /// Makes a path absolute, for readers with a different working directory.
@@ -42,26 +42,26 @@ fn absolute(path: PathBuf) -> PathBuf {
 
 /// Starts the metrics server if `address` is set. Returns the bound address and a guard that stops the
 /// server.
-async fn observer(
+async fn start_metrics_server(
     address: Option<SocketAddr>,
     telemetry: &Telemetry,
-    readiness: watch::Receiver<Readiness>,
-    site: Option<Site>,
-) -> Result<(Option<SocketAddr>, Option<Serving>), Failure> {
+    readiness: watch::Receiver<ReadinessReport>,
+    site: Option<StatusSource>,
+) -> Result<(Option<SocketAddr>, Option<MetricsServerGuard>), CliError> {
     let Some(address) = address else { return Ok((None, None)) };
-    let observer = Observer::bind(address).await?;
+    let observer = MetricsServer::bind(address).await?;
     Ok((Some(observer.address), Some(observer.serve(telemetry.clone(), readiness, site))))
 }
 
 /// Spawns a task that converts each value of `from` into a report for `/readyz`.
-fn follow<T: Clone + Send + Sync + 'static>(
+fn forward_readiness<T: Clone + Send + Sync + 'static>(
     mut from: watch::Receiver<T>,
-    to: watch::Sender<Readiness>,
-    read: impl Fn(&T) -> Readiness + Send + 'static,
+    to: watch::Sender<ReadinessReport>,
+    convert: impl Fn(&T) -> ReadinessReport + Send + 'static,
 ) -> AbortOnDropHandle<()> {
     AbortOnDropHandle::new(tokio::spawn(async move {
         loop {
-            let readiness = read(&from.borrow_and_update());
+            let readiness = convert(&from.borrow_and_update());
             to.send_replace(readiness);
             if from.changed().await.is_err() {
                 break;
@@ -71,6 +71,6 @@ fn follow<T: Clone + Send + Sync + 'static>(
 }
 
 /// Reads an environment variable, treating an empty value as unset.
-fn variable(name: &str) -> Option<String> {
+fn nonempty_env_var(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.trim().is_empty())
 }

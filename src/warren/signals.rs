@@ -29,7 +29,7 @@ pub(crate) enum ShutdownMode {
 /// The first SIGTERM or SIGINT cancels `drain`, and the second also cancels `stop`. On Windows, Ctrl-C and
 /// Ctrl-Break do the same.
 #[derive(Debug)]
-pub(crate) struct Signals {
+pub(crate) struct ShutdownSignals {
     pub(crate) drain: CancellationToken,
     pub(crate) stop: CancellationToken,
     /// Receives a message for each SIGHUP, coalescing those that arrive while one is pending. Unused on
@@ -37,14 +37,14 @@ pub(crate) struct Signals {
     pub(crate) reload: mpsc::Receiver<()>,
 }
 
-impl Signals {
+impl ShutdownSignals {
     /// Installs the signal handlers. Must be called within a Tokio runtime.
     pub(crate) fn listen() -> anyhow::Result<Self> {
         let (shutdowns, reloads) = (ShutdownListener::listen()?, ReloadListener::listen()?);
         let (drain, stop) = (CancellationToken::new(), CancellationToken::new());
         let (sender, reload) = mpsc::channel(1);
-        tokio::spawn(end(shutdowns, drain.clone(), stop.clone()));
-        tokio::spawn(pass_on(reloads, sender));
+        tokio::spawn(handle_shutdown(shutdowns, drain.clone(), stop.clone()));
+        tokio::spawn(forward_reloads(reloads, sender));
         Ok(Self { drain, stop, reload })
     }
 
@@ -60,7 +60,7 @@ impl Signals {
     }
 }
 
-async fn end(mut shutdowns: ShutdownListener, drain: CancellationToken, stop: CancellationToken) {
+async fn handle_shutdown(mut shutdowns: ShutdownListener, drain: CancellationToken, stop: CancellationToken) {
     if shutdowns.next().await == ShutdownMode::Drain {
         tracing::info!("draining before shutdown; send a second signal to stop immediately");
         drain.cancel();
@@ -71,7 +71,7 @@ async fn end(mut shutdowns: ShutdownListener, drain: CancellationToken, stop: Ca
     stop.cancel();
 }
 
-async fn pass_on(mut reloads: ReloadListener, sender: mpsc::Sender<()>) {
+async fn forward_reloads(mut reloads: ReloadListener, sender: mpsc::Sender<()>) {
     while reloads.next().await.is_some() {
         // If the channel is full, a reload is already pending.
         let _ = sender.try_send(());

@@ -15,37 +15,37 @@ use axum::{
     response::{IntoResponse, Response},
     routing::get,
 };
-use warren_agent::{Sight, StatusPage};
-use warren_gateway::console::{file, part};
+use warren_agent::{StatusPageAccess, StatusReader};
+use warren_gateway::console::{serve_asset, static_response};
 
 const PAGE: &str = include_str!("status_page/index.html");
 const SCRIPT: &str = include_str!("status_page/site.js");
 
 /// The source of the page's data, set once the agent has started.
-pub(crate) type Site = Arc<OnceLock<Sight>>;
+pub(crate) type StatusSource = Arc<OnceLock<StatusReader>>;
 
 /// The remote address of a request.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Peer(pub(crate) SocketAddr);
+pub(crate) struct ClientAddr(pub(crate) SocketAddr);
 
-pub(crate) fn router(site: Site) -> Router {
+pub(crate) fn router(site: StatusSource) -> Router {
     Router::new()
-        .route("/", get(async || file("index.html", PAGE, "no-cache")))
-        .route("/site.js", get(async || file("site.js", SCRIPT, "no-cache")))
-        .route("/dom.js", get(async || part("dom.js")))
-        .route("/tables.js", get(async || part("tables.js")))
-        .route("/i18n.js", get(async || part("i18n.js")))
-        .route("/languages.js", get(async || part("languages.js")))
-        .route("/style.css", get(async || part("style.css")))
-        .route("/icon.svg", get(async || part("icon.svg")))
-        .route("/group", get(async |Extension(sight): Extension<Sight>| Json(sight.group())))
-        .route("/config", get(async |Extension(sight): Extension<Sight>| Json(sight.config())))
-        .layer(from_fn_with_state(site, guard))
+        .route("/", get(async || static_response("index.html", PAGE, "no-cache")))
+        .route("/site.js", get(async || static_response("site.js", SCRIPT, "no-cache")))
+        .route("/dom.js", get(async || serve_asset("dom.js")))
+        .route("/tables.js", get(async || serve_asset("tables.js")))
+        .route("/i18n.js", get(async || serve_asset("i18n.js")))
+        .route("/languages.js", get(async || serve_asset("languages.js")))
+        .route("/style.css", get(async || serve_asset("style.css")))
+        .route("/icon.svg", get(async || serve_asset("icon.svg")))
+        .route("/group", get(async |Extension(sight): Extension<StatusReader>| Json(sight.group_status())))
+        .route("/config", get(async |Extension(sight): Extension<StatusReader>| Json(sight.config_status())))
+        .layer(from_fn_with_state(site, check_access))
 }
 
-async fn guard(
-    State(site): State<Site>,
-    Extension(Peer(peer)): Extension<Peer>,
+async fn check_access(
+    State(site): State<StatusSource>,
+    Extension(ClientAddr(peer)): Extension<ClientAddr>,
     mut request: Request,
     next: Next,
 ) -> Response {
@@ -53,45 +53,47 @@ async fn guard(
         return (StatusCode::SERVICE_UNAVAILABLE, "the agent is starting\n").into_response();
     };
     let host = request.headers().get(header::HOST).and_then(|host| host.to_str().ok());
-    if let Some(why) = refusal(sight.page(), peer.ip(), host.unwrap_or_default()) {
-        let is_off = matches!(sight.page(), StatusPage::Off);
+    if let Some(reason) = denial_reason(sight.page_access(), peer.ip(), host.unwrap_or_default()) {
+        let is_off = matches!(sight.page_access(), StatusPageAccess::Off);
         let status = if is_off { StatusCode::NOT_FOUND } else { StatusCode::FORBIDDEN };
-        return (status, why).into_response();
+        return (status, reason).into_response();
     }
     request.extensions_mut().insert(sight);
     next.run(request).await
 }
 
-fn refusal(page: StatusPage, peer: IpAddr, host: &str) -> Option<&'static str> {
+fn denial_reason(page: StatusPageAccess, peer: IpAddr, host: &str) -> Option<&'static str> {
     match page {
-        StatusPage::Off => Some(
+        StatusPageAccess::Off => Some(
             "the status page is disabled; set `status_page: local` in the agent's config file to enable it\n",
         ),
-        StatusPage::Local if !peer.to_canonical().is_loopback() => Some(
+        StatusPageAccess::Local if !peer.to_canonical().is_loopback() => Some(
             "the status page is only available on the agent's host; set `status_page: public` in the \
              agent's config file to allow remote access\n",
         ),
-        StatusPage::Local if !is_loopback(host) => Some("invalid Host header; use localhost or 127.0.0.1\n"),
-        StatusPage::Public if !is_own_name(host) => {
+        StatusPageAccess::Local if !is_loopback_host(host) => {
+            Some("invalid Host header; use localhost or 127.0.0.1\n")
+        }
+        StatusPageAccess::Public if !is_ip_or_unqualified_host(host) => {
             Some("invalid Host header; use an IP address or an unqualified hostname\n")
         }
-        StatusPage::Local | StatusPage::Public => None,
+        StatusPageAccess::Local | StatusPageAccess::Public => None,
     }
 }
 
 /// Guards against DNS rebinding, which on some networks also works with unqualified names.
-fn is_loopback(host: &str) -> bool {
-    name_in(host).is_some_and(|name| {
+fn is_loopback_host(host: &str) -> bool {
+    host_name(host).is_some_and(|name| {
         name.eq_ignore_ascii_case("localhost")
             || name.parse().is_ok_and(|address: IpAddr| address.is_loopback())
     })
 }
 
-fn is_own_name(host: &str) -> bool {
-    name_in(host).is_some_and(|name| !name.contains('.') || name.parse::<IpAddr>().is_ok())
+fn is_ip_or_unqualified_host(host: &str) -> bool {
+    host_name(host).is_some_and(|name| !name.contains('.') || name.parse::<IpAddr>().is_ok())
 }
 
-fn name_in(host: &str) -> Option<String> {
+fn host_name(host: &str) -> Option<String> {
     let authority: Authority = host.parse().ok()?;
     Some(authority.host().trim_matches(['[', ']']).to_owned())
 }
@@ -101,23 +103,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_machine_itself_may_look_unless_the_site_says_more() {
-        let (near, far): (IpAddr, IpAddr) =
+    fn access_depends_on_setting_peer_and_host_header() {
+        let (local, remote): (IpAddr, IpAddr) =
             ("::ffff:127.0.0.1".parse().unwrap(), "10.0.0.7".parse().unwrap());
-        let may = |page, peer, host| refusal(page, peer, host).is_none();
+        let is_allowed = |page, peer, host| denial_reason(page, peer, host).is_none();
         for host in ["localhost:9100", "127.0.0.1:9100", "[::1]:9100"] {
-            assert!(may(StatusPage::Local, near, host), "{host}");
-            assert!(may(StatusPage::Public, far, host), "{host}");
-            assert!(!may(StatusPage::Local, far, host), "{host}");
-            assert!(!may(StatusPage::Off, near, host), "{host}");
+            assert!(is_allowed(StatusPageAccess::Local, local, host), "{host}");
+            assert!(is_allowed(StatusPageAccess::Public, remote, host), "{host}");
+            assert!(!is_allowed(StatusPageAccess::Local, remote, host), "{host}");
+            assert!(!is_allowed(StatusPageAccess::Off, local, host), "{host}");
         }
         for host in ["agent-1:9100", "10.0.0.7:9100"] {
-            assert!(may(StatusPage::Public, far, host), "{host}");
-            assert!(!may(StatusPage::Local, near, host), "{host}");
+            assert!(is_allowed(StatusPageAccess::Public, remote, host), "{host}");
+            assert!(!is_allowed(StatusPageAccess::Local, local, host), "{host}");
         }
         for host in ["evil.example.com", "127.0.0.1.evil.example.com:9100", "", "a b"] {
-            assert!(!may(StatusPage::Local, near, host), "{host}");
-            assert!(!may(StatusPage::Public, far, host), "{host}");
+            assert!(!is_allowed(StatusPageAccess::Local, local, host), "{host}");
+            assert!(!is_allowed(StatusPageAccess::Public, remote, host), "{host}");
         }
     }
 }

@@ -12,35 +12,35 @@ use metrics_util::MetricKindMask;
 use tracing_subscriber::{
     EnvFilter, Layer, Registry, fmt, layer::SubscriberExt, reload, util::SubscriberInitExt,
 };
-use warren_agent::Journal;
+use warren_agent::LogBuffer;
 use warren_core::log_format::LogFormat;
 
-use crate::{exit::Failure, metrics, output::is_styled};
-use detail::Detail;
+use crate::{exit::CliError, metrics, output::supports_color};
+use log_buffer_layer::LogBufferFilter;
 
-mod detail;
-mod lines;
+mod log_buffer_layer;
 #[cfg(windows)]
 pub(crate) mod log_file;
+mod log_writer;
 
 /// Histogram buckets, ranging from a loopback round trip to the longest timeout.
 const BUCKETS_SECONDS: [f64; 16] =
     [0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0];
 /// With [`GaugeRetention::ExpireWhenIdle`], gauges that have not been set for this long are removed.
-const FORGOTTEN_AFTER: Duration = Duration::from_secs(300);
+const GAUGE_IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 /// Default log levels for noisy libraries, which the user's filter can override. openraft warns about every
 /// election, and the group crate logs the important events itself. Unauthenticated clients can trigger HTTP/2
 /// warnings at any rate, so the gateway counts those instead.
-const QUIET: &str =
+const LIBRARY_LOG_DEFAULTS: &str =
     "openraft=off,sqlx=warn,h2=error,hyper=warn,hyper_util=warn,tonic=warn,tower=warn,rustls=warn";
 
 /// How long the recorder keeps a gauge that is no longer being set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Gauges {
+pub(crate) enum GaugeRetention {
     /// For processes that set a gauge only when its value changes.
-    Lasting,
+    Forever,
     /// For processes that set all gauges every few seconds. The series of deleted groups and agents expire.
-    Renewed,
+    ExpireWhenIdle,
 }
 
 /// A handle to the process's logging and metrics.
@@ -48,10 +48,10 @@ pub(crate) enum Gauges {
 pub(crate) struct Telemetry {
     filter: reload::Handle<EnvFilter, Registry>,
     /// The filter of the agent's in-memory log buffer.
-    more: Option<Arc<Detail>>,
+    buffer_filter: Option<Arc<LogBufferFilter>>,
     prometheus: Option<PrometheusHandle>,
     data_dir: PathBuf,
-    lines: Option<Arc<lines::Lines>>,
+    log_writer: Option<Arc<log_writer::LogWriter>>,
 }
 
 impl Telemetry {
@@ -60,44 +60,48 @@ impl Telemetry {
     pub(crate) fn start(
         filter: &str,
         format: LogFormat,
-        gauges: Option<Gauges>,
+        gauges: Option<GaugeRetention>,
         data_dir: &Path,
-        journal: Option<Journal>,
-    ) -> Result<Self, Failure> {
-        let twice = |error| Failure::usage("logging is already initialized").because(error);
-        let base = read_filter(filter)?;
-        let (journal, more) = journal.map(|journal| detail::journal(journal, filter)).unzip();
+        journal: Option<LogBuffer>,
+    ) -> Result<Self, CliError> {
+        let already_initialized =
+            |error| CliError::usage("logging is already initialized").with_source(error);
+        let base = parse_filter(filter)?;
+        let (journal, buffer_filter) =
+            journal.map(|journal| log_buffer_layer::build_layer(journal, filter)).unzip();
         let (filter, handle) = reload::Layer::new(base);
-        let lines = lines::Lines::start(output());
+        let lines = log_writer::LogWriter::start(output());
         let layer = fmt::layer().with_writer(lines.writer.clone()).log_internal_errors(false);
         let layer = match format {
-            LogFormat::Text => layer.with_ansi(is_styled(&io::stderr())).boxed(),
+            LogFormat::Text => layer.with_ansi(supports_color(&io::stderr())).boxed(),
             LogFormat::Json => layer.json().flatten_event(true).boxed(),
         };
         let layer = layer.with_filter(filter);
-        tracing_subscriber::registry().with(layer).with(journal).try_init().map_err(twice)?;
+        tracing_subscriber::registry().with(layer).with(journal).try_init().map_err(already_initialized)?;
         let prometheus = gauges.map(install_recorder).transpose()?;
-        let (data_dir, lines) = (data_dir.to_owned(), Some(Arc::new(lines)));
-        Ok(Self { filter: handle, more, prometheus, data_dir, lines })
+        let (data_dir, log_writer) = (data_dir.to_owned(), Some(Arc::new(lines)));
+        Ok(Self { filter: handle, buffer_filter, prometheus, data_dir, log_writer })
     }
 
     /// Replaces the log filter.
-    pub(crate) fn set_filter(&self, filter: &str) -> Result<(), Failure> {
-        if let Some(more) = &self.more {
-            more.follow(filter);
+    pub(crate) fn set_filter(&self, filter: &str) -> Result<(), CliError> {
+        if let Some(buffer_filter) = &self.buffer_filter {
+            buffer_filter.set_directives(filter);
         }
-        let filter = read_filter(filter)?;
+        let filter = parse_filter(filter)?;
         self.filter
             .reload(filter)
-            .map_err(|error| Failure::usage("failed to change the log filter").because(error))
+            .map_err(|error| CliError::usage("failed to change the log filter").with_source(error))
     }
 
     /// Renders all metrics in the Prometheus text format.
     pub(crate) fn render(&self) -> String {
         let Some(prometheus) = &self.prometheus else { return String::new() };
         let cpu = metrics::record_process(&self.data_dir);
-        metrics::record_lost_lines(self.lines.as_deref().map_or(0, lines::Lines::lost));
-        without_the_gone(&prometheus.render()) + &cpu
+        metrics::record_dropped_log_lines(
+            self.log_writer.as_deref().map_or(0, log_writer::LogWriter::dropped_lines),
+        );
+        strip_nan_samples(&prometheus.render()) + &cpu
     }
 
     /// Aggregates histogram samples. Call this every few seconds, because the recorder buffers every sample
@@ -112,8 +116,8 @@ impl Telemetry {
     #[cfg(test)]
     pub(crate) fn detached() -> Self {
         let (_, filter) = reload::Layer::new(EnvFilter::new("off"));
-        let prometheus = Some(recorder().build_recorder().handle());
-        Self { filter, more: None, prometheus, data_dir: PathBuf::from("."), lines: None }
+        let prometheus = Some(recorder_builder().build_recorder().handle());
+        Self { filter, buffer_filter: None, prometheus, data_dir: PathBuf::from("."), log_writer: None }
     }
 }
 
@@ -127,36 +131,38 @@ fn output() -> log_file::LogFileWriter {
 
 /// Removes NaN samples. The recorder cannot delete a gauge, so obsolete ones are set to NaN, which would
 /// break any sum over them.
-fn without_the_gone(rendered: &str) -> String {
+fn strip_nan_samples(rendered: &str) -> String {
     rendered.split_inclusive('\n').filter(|line| !line.trim_end().ends_with(" NaN")).collect()
 }
 
-fn read_filter(filter: &str) -> Result<EnvFilter, Failure> {
-    EnvFilter::try_new(format!("{QUIET},{filter}")).map_err(|error| {
-        Failure::usage(format!("invalid log filter `{filter}` (examples: `info`, `info,warren_agent=debug`)"))
-            .because(error.to_string())
+fn parse_filter(filter: &str) -> Result<EnvFilter, CliError> {
+    EnvFilter::try_new(format!("{LIBRARY_LOG_DEFAULTS},{filter}")).map_err(|error| {
+        CliError::usage(format!(
+            "invalid log filter `{filter}` (examples: `info`, `info,warren_agent=debug`)"
+        ))
+        .with_source(error.to_string())
     })
 }
 
-fn recorder() -> PrometheusBuilder {
+fn recorder_builder() -> PrometheusBuilder {
     PrometheusBuilder::new()
         .set_buckets_for_metric(Matcher::Suffix("_seconds".into()), &BUCKETS_SECONDS)
         .expect("the list of buckets is not empty")
 }
 
 /// Returns a builder whose recorder removes gauges that have not been set for `idle_timeout`.
-fn forgetting(after: Duration) -> PrometheusBuilder {
-    recorder().idle_timeout(MetricKindMask::GAUGE, Some(after))
+fn expiring_recorder_builder(idle_timeout: Duration) -> PrometheusBuilder {
+    recorder_builder().idle_timeout(MetricKindMask::GAUGE, Some(idle_timeout))
 }
 
-fn install_recorder(gauges: Gauges) -> Result<PrometheusHandle, Failure> {
+fn install_recorder(gauges: GaugeRetention) -> Result<PrometheusHandle, CliError> {
     let recorder = match gauges {
-        Gauges::Lasting => recorder(),
-        Gauges::Renewed => forgetting(FORGOTTEN_AFTER),
+        GaugeRetention::Forever => recorder_builder(),
+        GaugeRetention::ExpireWhenIdle => expiring_recorder_builder(GAUGE_IDLE_TIMEOUT),
     };
     let handle = recorder
         .install_recorder()
-        .map_err(|error| Failure::usage("metrics are already initialized").because(error))?;
+        .map_err(|error| CliError::usage("metrics are already initialized").with_source(error))?;
     metrics::describe_all();
     Ok(handle)
 }
@@ -166,17 +172,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_filter_that_is_none_is_wrong_configuration() {
-        assert!(read_filter("info").is_ok());
-        assert!(read_filter("warn,openraft=debug").is_ok());
-        let told = read_filter("info,warren=loud").unwrap_err().to_string();
-        assert!(told.starts_with("invalid log filter `info,warren=loud`"), "{told}");
+    fn invalid_log_filter_is_rejected() {
+        assert!(parse_filter("info").is_ok());
+        assert!(parse_filter("warn,openraft=debug").is_ok());
+        let message = parse_filter("info,warren=loud").unwrap_err().to_string();
+        assert!(message.starts_with("invalid log filter `info,warren=loud`"), "{message}");
     }
 
     #[test]
-    fn the_raft_library_is_silent_unless_it_is_asked_for() {
+    fn openraft_logs_are_off_by_default() {
         let library_line = |filter| {
-            let subscriber = tracing_subscriber::registry().with(read_filter(filter).unwrap());
+            let subscriber = tracing_subscriber::registry().with(parse_filter(filter).unwrap());
             tracing::subscriber::with_default(
                 subscriber,
                 || tracing::enabled!(target: "openraft::core", tracing::Level::ERROR),
@@ -188,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn the_processor_time_is_a_counter_with_fractions() {
+    fn cpu_time_is_a_fractional_counter() {
         let text = Telemetry::detached().render();
         let (_, cpu) = text.split_once("# TYPE process_cpu_seconds_total counter\n").unwrap();
         let value = cpu.lines().next().unwrap().strip_prefix("process_cpu_seconds_total ").unwrap();
@@ -196,19 +202,19 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_number_is_left_out() {
-        let recorder = recorder().build_recorder();
+    fn nan_gauges_are_omitted() {
+        let recorder = recorder_builder().build_recorder();
         ::metrics::with_local_recorder(&recorder, || {
             ::metrics::gauge!("warren_x", "group" => "gone").set(f64::NAN);
             ::metrics::gauge!("warren_x", "group" => "here").set(1.0);
         });
-        let text = without_the_gone(&recorder.handle().render());
+        let text = strip_nan_samples(&recorder.handle().render());
         assert!(!text.contains("gone") && text.contains(r#"warren_x{group="here"} 1"#), "{text}");
     }
 
     #[test]
-    fn a_gauge_that_is_not_set_any_more_is_forgotten_and_a_counter_is_not() {
-        let recorder = forgetting(Duration::from_millis(1)).build_recorder();
+    fn idle_gauges_expire_but_counters_do_not() {
+        let recorder = expiring_recorder_builder(Duration::from_millis(1)).build_recorder();
         ::metrics::with_local_recorder(&recorder, || {
             ::metrics::gauge!("warren_x", "agent" => "gone").set(1.0);
             ::metrics::counter!("warren_y_total").increment(1);
@@ -222,8 +228,8 @@ mod tests {
     }
 
     #[test]
-    fn times_are_counted_in_buckets() {
-        let recorder = recorder().build_recorder();
+    fn durations_are_exported_as_histograms() {
+        let recorder = recorder_builder().build_recorder();
         ::metrics::with_local_recorder(&recorder, || ::metrics::histogram!("warren_x_seconds").record(0.2));
         let text = recorder.handle().render();
         assert!(text.contains(r#"warren_x_seconds_bucket{le="0.25"} 1"#), "{text}");

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
-use warren_core::fields::parse_duration;
+use warren_core::config_reader::parse_duration;
 
 /// An invalid flag value. Holds a description of the valid ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn since_when_is_a_moment_or_a_distance() {
+    fn since_accepts_timestamp_or_duration() {
         assert_eq!(parse_since("1970-01-01T00:01:00Z").unwrap(), Timestamp::from_second(60).unwrap());
         let hours = Timestamp::now().duration_since(parse_since("2h").unwrap()).as_secs().div_euclid(3_600);
         assert!((1..=2).contains(&hours), "{hours}");

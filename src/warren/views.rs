@@ -5,13 +5,13 @@
 
 use serde::Serialize;
 
+mod accounts;
 mod agent;
 mod caller;
 mod config;
 mod group;
 mod member;
-mod moment;
-mod people;
+mod probe_result;
 mod receiver;
 mod recovery;
 mod resource;
@@ -19,37 +19,37 @@ mod secret;
 mod session;
 #[cfg(test)]
 mod tests;
+mod timestamp;
 mod token;
-mod trial;
 
-pub(crate) use agent::Agent;
-pub(crate) use caller::{Caller, NewCaller};
-pub(crate) use config::{ConfigDiff, ConfigDocument, HistoryEntry};
-pub(crate) use group::{Group, GroupStatus};
-pub(crate) use moment::Moment;
-pub(crate) use people::{AuditEntry, Customer, NewUser, User};
-pub(crate) use receiver::{Receiver, Tested};
-pub(crate) use recovery::Recovered;
-pub(crate) use resource::Resource;
-pub(crate) use secret::Secret;
-pub(crate) use session::{Session, bytes};
-pub(crate) use token::{NewToken, Token};
-pub(crate) use trial::ProbeResult;
+pub(crate) use accounts::{AuditEntryView, CustomerView, NewUserView, UserView};
+pub(crate) use agent::AgentView;
+pub(crate) use caller::{CallerView, NewCallerView};
+pub(crate) use config::{ConfigDiffView, ConfigDocumentView, HistoryEntryView};
+pub(crate) use group::{GroupStatusView, GroupView};
+pub(crate) use probe_result::ProbeResultView;
+pub(crate) use receiver::{AlertReceiverView, TestNotificationOutput};
+pub(crate) use recovery::RecoveryView;
+pub(crate) use resource::ResourceDetails;
+pub(crate) use secret::SecretView;
+pub(crate) use session::{SessionView, format_bytes};
+pub(crate) use timestamp::DisplayTime;
+pub(crate) use token::{NewTokenView, RegistrationTokenView};
 
 /// The result of a change: the ID of the changed object, and the resulting config revision.
 #[derive(Debug, Serialize)]
-pub(crate) struct Changed<'a> {
+pub(crate) struct ChangeOutput<'a> {
     pub(crate) id: &'a str,
     pub(crate) revision: u64,
 }
 
 /// The result of a deletion.
 #[derive(Debug, Serialize)]
-pub(crate) struct Gone<'a> {
+pub(crate) struct DeleteOutput<'a> {
     pub(crate) deleted: &'a str,
 }
 
 /// Converts protobuf's empty string to `None`.
-fn some(text: String) -> Option<String> {
+fn non_empty(text: String) -> Option<String> {
     Some(text).filter(|text| !text.is_empty())
 }

@@ -10,31 +10,31 @@ use std::{
 use futures_util::future::try_join_all;
 use serde_json::{Value, json};
 
-use super::open_and_use;
-use crate::stats::Times;
+use super::open_and_echo;
+use crate::stats::Latencies;
 
 /// Opens sessions until `max_sessions` or `duration` is reached. Sessions in progress are completed and
 /// counted.
 pub(super) async fn run(
     address: SocketAddr,
-    at_once: usize,
-    count_max: usize,
-    time: Duration,
+    concurrency: usize,
+    max_sessions: usize,
+    duration: Duration,
 ) -> io::Result<Value> {
     let start = Instant::now();
-    let left = Cell::new(count_max);
+    let remaining = Cell::new(max_sessions);
     let worker = || async {
-        let mut times = Vec::new();
-        while left.get() > 0 && start.elapsed() < time {
-            left.set(left.get() - 1);
-            let began = Instant::now();
-            drop(open_and_use(address).await?);
-            times.push(began.elapsed());
+        let mut latencies = Vec::new();
+        while remaining.get() > 0 && start.elapsed() < duration {
+            remaining.set(remaining.get() - 1);
+            let opened_at = Instant::now();
+            drop(open_and_echo(address).await?);
+            latencies.push(opened_at.elapsed());
         }
-        Ok::<_, io::Error>(times)
+        Ok::<_, io::Error>(latencies)
     };
-    let times = try_join_all((0..at_once).map(|_| worker())).await?;
+    let latencies = try_join_all((0..concurrency).map(|_| worker())).await?;
     let seconds = start.elapsed().as_secs_f64();
-    let times = Times::new(times.concat());
-    Ok(json!({"per_s": times.count() as f64 / seconds, "times": times.to_json()}))
+    let latencies = Latencies::new(latencies.concat());
+    Ok(json!({"per_s": latencies.count() as f64 / seconds, "times": latencies.to_json()}))
 }

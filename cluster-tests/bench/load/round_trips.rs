@@ -9,40 +9,44 @@ use std::{
 use serde_json::{Value, json};
 use tokio::{net::TcpStream, task::JoinSet};
 
-use super::{MESSAGE, open, round_trip};
-use crate::{stats::Times, wire::Request};
+use super::{MESSAGE_SIZE, open_session, round_trip};
+use crate::{stats::Latencies, wire::SessionRequest};
 
 const WARM_UP: Duration = Duration::from_millis(300);
 
-pub(super) async fn run(address: SocketAddr, sessions: usize, time: Duration) -> io::Result<Value> {
+pub(super) async fn run(address: SocketAddr, sessions: usize, duration: Duration) -> io::Result<Value> {
     let mut sockets = Vec::with_capacity(sessions);
     for _ in 0..sessions {
-        sockets.push(open(address, Request::Echo).await?);
+        sockets.push(open_session(address, SessionRequest::Echo).await?);
     }
-    let from = Instant::now() + WARM_UP;
+    let window_start = Instant::now() + WARM_UP;
     let mut tasks = JoinSet::new();
     for socket in sockets {
-        tasks.spawn(session(socket, from, from + time));
+        tasks.spawn(measure_session(socket, window_start, window_start + duration));
     }
-    let mut times = Vec::new();
-    while let Some(ended) = tasks.join_next().await {
-        times.extend(ended.map_err(io::Error::other)??);
+    let mut latencies = Vec::new();
+    while let Some(joined) = tasks.join_next().await {
+        latencies.extend(joined.map_err(io::Error::other)??);
     }
-    let times = Times::new(times);
-    Ok(json!({"per_s": times.count() as f64 / time.as_secs_f64(), "times": times.to_json()}))
+    let latencies = Latencies::new(latencies);
+    Ok(json!({"per_s": latencies.count() as f64 / duration.as_secs_f64(), "times": latencies.to_json()}))
 }
 
 /// Returns the latencies of the requests that started within the measurement window.
-async fn session(mut socket: TcpStream, from: Instant, to: Instant) -> io::Result<Vec<Duration>> {
-    let mut times = Vec::new();
+async fn measure_session(
+    mut socket: TcpStream,
+    window_start: Instant,
+    window_end: Instant,
+) -> io::Result<Vec<Duration>> {
+    let mut latencies = Vec::new();
     loop {
         let start = Instant::now();
-        if start >= to {
-            return Ok(times);
+        if start >= window_end {
+            return Ok(latencies);
         }
-        round_trip(&mut socket, &[b'q'; MESSAGE]).await?;
-        if start >= from {
-            times.push(start.elapsed());
+        round_trip(&mut socket, &[b'q'; MESSAGE_SIZE]).await?;
+        if start >= window_start {
+            latencies.push(start.elapsed());
         }
     }
 }

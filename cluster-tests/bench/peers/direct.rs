@@ -2,26 +2,26 @@
 
 use anyhow::Result;
 
-use super::{PASSWORD, Peer, Place, Running, Tool};
+use super::{BenchEnv, PASSWORD, Peer, PeerBinaries, RunningPeer};
 
 pub(super) const PEER: Peer = Peer {
     name: "direct",
-    how: "TCP without a tunnel, no encryption",
+    description: "TCP without a tunnel, no encryption",
     encrypted: false,
-    find: |_| Ok(Tool { version: "kernel".into(), ..Tool::default() }),
+    find: |_| Ok(PeerBinaries { version: "kernel".into(), ..PeerBinaries::default() }),
     start,
 };
 
-fn start(_: &Tool, place: &Place) -> Result<Running> {
-    let entry = place.towards(place.target())?;
-    let mut running = Running {
-        entry,
+fn start(_: &PeerBinaries, env: &BenchEnv) -> Result<RunningPeer> {
+    let listen_addr = env.route_to(env.target())?;
+    let mut running = RunningPeer {
+        listen_addr,
         password: PASSWORD.into(),
         server: Vec::new(),
         client: Vec::new(),
         children: Vec::new(),
         _site: None,
     };
-    running.wait(place)?;
+    running.wait_until_ready(env)?;
     Ok(running)
 }

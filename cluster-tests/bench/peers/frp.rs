@@ -4,38 +4,38 @@ use std::process::Command;
 
 use anyhow::Result;
 
-use super::{Peer, Place, Running, Tool, free_address, wait_for};
+use super::{BenchEnv, Peer, PeerBinaries, RunningPeer, free_address, wait_for_listener};
 use crate::{
-    child::Child,
-    tools::{Tools, version},
+    child::ChildProcess,
+    tools::{ToolFinder, program_version},
 };
 
 pub(super) const MUX: Peer = Peer {
     name: "frp",
-    how: "tls.force, tcpMux",
+    description: "tls.force, tcpMux",
     encrypted: true,
     find,
-    start: |tool, place| start(tool, place, true),
+    start: |tool, env| start(tool, env, true),
 };
 
 pub(super) const NO_MUX: Peer = Peer {
     name: "frp-nomux",
-    how: "tls.force, a connection for each session",
+    description: "tls.force, a connection for each session",
     encrypted: true,
     find,
-    start: |tool, place| start(tool, place, false),
+    start: |tool, env| start(tool, env, false),
 };
 
-fn find(tools: &Tools) -> Result<Tool> {
+fn find(tools: &ToolFinder) -> Result<PeerBinaries> {
     let programs = vec![tools.find("frps")?, tools.find("frpc")?];
     tools.find("openssl")?;
-    Ok(Tool { version: format!("frp {}", version(&programs[0], &["--version"])?), programs })
+    Ok(PeerBinaries { version: format!("frp {}", program_version(&programs[0], &["--version"])?), programs })
 }
 
-fn start(tool: &Tool, place: &Place, mux: bool) -> Result<Running> {
-    let made = place.certificate()?;
+fn start(tool: &PeerBinaries, env: &BenchEnv, mux: bool) -> Result<RunningPeer> {
+    let tls = env.create_certificate()?;
     let (listen, entry) = (free_address()?, free_address()?);
-    let server = place.write(
+    let server = env.write_file(
         "frps.toml",
         &format!(
             r#"
@@ -50,12 +50,12 @@ fn start(tool: &Tool, place: &Place, mux: bool) -> Result<Running> {
             transport.tls.keyFile = "{key}"
             "#,
             port = listen.port(),
-            certificate = made.certificate,
-            key = made.key
+            certificate = tls.certificate,
+            key = tls.key
         ),
     )?;
-    let remote = place.towards(listen)?;
-    let client = place.write(
+    let remote = env.route_to(listen)?;
+    let client = env.write_file(
         "frpc.toml",
         &format!(
             r#"
@@ -75,15 +75,15 @@ fn start(tool: &Tool, place: &Place, mux: bool) -> Result<Running> {
             remotePort = {entry_port}
             "#,
             server_port = remote.port(),
-            root = made.certificate,
-            target_port = place.target().port(),
+            root = tls.certificate,
+            target_port = env.target().port(),
             entry_port = entry.port()
         ),
     )?;
-    let end = |program: usize, name: &str, config: &str| {
-        Child::start(name, Command::new(&tool.programs[program]).args(["-c", config]), place.path())
+    let spawn = |program: usize, name: &str, config: &str| {
+        ChildProcess::start(name, Command::new(&tool.programs[program]).args(["-c", config]), env.path())
     };
-    let mut frps = end(0, "frps", &server)?;
-    wait_for(&mut frps, listen)?;
-    Running::pair(place, entry, frps, end(1, "frpc", &client)?)
+    let mut frps = spawn(0, "frps", &server)?;
+    wait_for_listener(&mut frps, listen)?;
+    RunningPeer::from_processes(env, entry, frps, spawn(1, "frpc", &client)?)
 }

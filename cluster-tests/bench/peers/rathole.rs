@@ -4,42 +4,42 @@ use std::{path::Path, process::Command};
 
 use anyhow::{Context, Result};
 
-use super::{Peer, Place, Running, Tool, free_address, wait_for};
+use super::{BenchEnv, Peer, PeerBinaries, RunningPeer, free_address, wait_for_listener};
 use crate::{
-    child::Child,
-    tools::{self, Tools, version},
+    child::ChildProcess,
+    tools::{self, ToolFinder, program_version},
 };
 
 const VERSION: &str = "0.5.0";
 
 pub(super) const PEER: Peer = Peer {
     name: "rathole",
-    how: "transport tls, AES-GCM by the library's order",
+    description: "transport tls, AES-GCM by the library's order",
     encrypted: true,
     find,
     start,
 };
 
-fn find(tools: &Tools) -> Result<Tool> {
+fn find(tools: &ToolFinder) -> Result<PeerBinaries> {
     let program = tools.find_or_build("rathole", |root: &Path| {
         let mut cargo = Command::new("cargo");
         cargo.args(["install", "rathole", "--version", VERSION, "--root"]).arg(root);
         cargo
     })?;
     tools.find("openssl")?;
-    let version = version(&program, &["--version"])?;
-    Ok(Tool { programs: vec![program], version })
+    let version = program_version(&program, &["--version"])?;
+    Ok(PeerBinaries { programs: vec![program], version })
 }
 
-fn start(tool: &Tool, place: &Place) -> Result<Running> {
-    let made = place.certificate()?;
-    let openssl = place.openssl.as_deref().context("no openssl")?;
+fn start(tool: &PeerBinaries, env: &BenchEnv) -> Result<RunningPeer> {
+    let tls = env.create_certificate()?;
+    let openssl = env.openssl.as_deref().context("no openssl")?;
     let export = "pkcs12 -export -passout pass:bench -inkey key.pem -in certificate.pem -out identity.pfx";
-    tools::run(openssl, &export.split(' ').collect::<Vec<_>>(), place.path())?;
-    let identity = place.path().join("identity.pfx");
+    tools::run(openssl, &export.split(' ').collect::<Vec<_>>(), env.path())?;
+    let identity = env.path().join("identity.pfx");
 
     let (listen, entry) = (free_address()?, free_address()?);
-    let server = place.write(
+    let server = env.write_file(
         "server.toml",
         &format!(
             r#"
@@ -57,7 +57,7 @@ fn start(tool: &Tool, place: &Place) -> Result<Running> {
             identity = identity.display()
         ),
     )?;
-    let client = place.write(
+    let client = env.write_file(
         "client.toml",
         &format!(
             r#"
@@ -72,17 +72,17 @@ fn start(tool: &Tool, place: &Place) -> Result<Running> {
             [client.services.bench]
             local_addr = "{target}"
             "#,
-            remote = place.towards(listen)?,
-            root = made.certificate,
-            target = place.target()
+            remote = env.route_to(listen)?,
+            root = tls.certificate,
+            target = env.target()
         ),
     )?;
-    let end = |role: &str, config: &str| {
+    let spawn = |role: &str, config: &str| {
         let mut command = Command::new(&tool.programs[0]);
         command.env("RUST_LOG", "warn").arg(format!("--{role}")).arg(config);
-        Child::start(&format!("rathole-{role}"), &mut command, place.path())
+        ChildProcess::start(&format!("rathole-{role}"), &mut command, env.path())
     };
-    let mut server = end("server", &server)?;
-    wait_for(&mut server, listen)?;
-    Running::pair(place, entry, server, end("client", &client)?)
+    let mut server = spawn("server", &server)?;
+    wait_for_listener(&mut server, listen)?;
+    RunningPeer::from_processes(env, entry, server, spawn("client", &client)?)
 }

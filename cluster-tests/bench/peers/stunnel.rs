@@ -4,53 +4,53 @@ use std::process::Command;
 
 use anyhow::Result;
 
-use super::{Peer, Place, Running, Tool, free_address, wait_for};
+use super::{BenchEnv, Peer, PeerBinaries, RunningPeer, free_address, wait_for_listener};
 use crate::{
-    child::Child,
-    tools::{Tools, version},
+    child::ChildProcess,
+    tools::{ToolFinder, program_version},
 };
 
 pub(super) const PEER: Peer = Peer {
     name: "stunnel",
-    how: "a pair; the caller's end dials, so it needs an inbound port at the target's; TLS_AES_128_GCM",
+    description: "a pair; the caller's end dials, so it needs an inbound port at the target's; TLS_AES_128_GCM",
     encrypted: true,
     find,
     start,
 };
 
-fn find(tools: &Tools) -> Result<Tool> {
+fn find(tools: &ToolFinder) -> Result<PeerBinaries> {
     let program = tools.find("stunnel")?;
     tools.find("openssl")?;
-    let version = version(&program, &["-version"])?;
-    Ok(Tool { programs: vec![program], version })
+    let version = program_version(&program, &["-version"])?;
+    Ok(PeerBinaries { programs: vec![program], version })
 }
 
-fn start(tool: &Tool, place: &Place) -> Result<Running> {
-    let made = place.certificate()?;
+fn start(tool: &PeerBinaries, env: &BenchEnv) -> Result<RunningPeer> {
+    let tls = env.create_certificate()?;
     let (listen, entry) = (free_address()?, free_address()?);
     let common = "foreground = yes\npid =\ndebug = err\nsocket = l:TCP_NODELAY=1\nsocket = r:TCP_NODELAY=1\n\
                   ciphersuites = TLS_AES_128_GCM_SHA256\n[bench]\n";
-    let far = place.write(
+    let target_side = env.write_file(
         "far.conf",
         &format!(
             "{common}accept = {listen}\nconnect = {}\ncert = {}\nkey = {}\n",
-            place.target(),
-            made.certificate,
-            made.key
+            env.target(),
+            tls.certificate,
+            tls.key
         ),
     )?;
-    let near = place.write(
+    let caller_side = env.write_file(
         "near.conf",
         &format!(
             "{common}client = yes\naccept = {entry}\nconnect = {}\nCAfile = {}\nverifyChain = yes\n",
-            place.towards(listen)?,
-            made.certificate
+            env.route_to(listen)?,
+            tls.certificate
         ),
     )?;
-    let end = |name: &str, config: &str| {
-        Child::start(name, Command::new(&tool.programs[0]).arg(config), place.path())
+    let spawn = |name: &str, config: &str| {
+        ChildProcess::start(name, Command::new(&tool.programs[0]).arg(config), env.path())
     };
-    let mut far = end("stunnel-far", &far)?;
-    wait_for(&mut far, listen)?;
-    Running::pair(place, entry, end("stunnel-near", &near)?, far)
+    let mut target_side = spawn("stunnel-far", &target_side)?;
+    wait_for_listener(&mut target_side, listen)?;
+    RunningPeer::from_processes(env, entry, spawn("stunnel-near", &caller_side)?, target_side)
 }

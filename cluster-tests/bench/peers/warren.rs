@@ -12,38 +12,38 @@ use std::{
 use anyhow::{Context, Result, anyhow};
 use warren_testkit::{Site, eventually, warren_binary};
 
-use super::{PASSWORD, Peer, Place, Running, Tool, WARREN};
-use crate::tools::version;
+use super::{BenchEnv, PASSWORD, Peer, PeerBinaries, RunningPeer, WARREN};
+use crate::tools::program_version;
 
 const AGENTS: usize = 3;
 const TUNNELS: u64 = 2;
 
 pub(super) const PEER: Peer = Peer {
     name: WARREN,
-    how: "a gateway and three agents of one group, two tunnels each, p2c; TLS 1.3, mutual",
+    description: "a gateway and three agents of one group, two tunnels each, p2c; TLS 1.3, mutual",
     encrypted: true,
     find: |_| {
         let program = warren_binary().to_owned();
-        let version = format!("{}, {}", version(&program, &["--version"])?, built_from());
-        Ok(Tool { version, programs: vec![program] })
+        let version = format!("{}, {}", program_version(&program, &["--version"])?, source_commit());
+        Ok(PeerBinaries { version, programs: vec![program] })
     },
     start,
 };
 
-pub(super) const BEFORE: Peer = Peer {
+pub(super) const BASELINE: Peer = Peer {
     name: "warren-before",
-    how: "the same with the program that WARREN_BEFORE names",
+    description: "the same with the program that WARREN_BEFORE names",
     encrypted: true,
     find: |_| {
         let program =
             PathBuf::from(env::var_os("WARREN_BEFORE").context("WARREN_BEFORE names no earlier build")?);
-        Ok(Tool { version: version(&program, &["--version"])?, programs: vec![program] })
+        Ok(PeerBinaries { version: program_version(&program, &["--version"])?, programs: vec![program] })
     },
     start,
 };
 
 /// Describes the commit that the binary was built from. It is unknown if `WARREN_BIN` is set.
-fn built_from() -> String {
+fn source_commit() -> String {
     if env::var_os("WARREN_BIN").is_some() {
         return "WARREN_BIN, commit unknown".into();
     }
@@ -54,34 +54,34 @@ fn built_from() -> String {
     commit.map_or_else(|| "commit unknown".into(), |commit| format!("commit {commit}"))
 }
 
-fn start(tool: &Tool, place: &Place) -> Result<Running> {
+fn start(tool: &PeerBinaries, bench_env: &BenchEnv) -> Result<RunningPeer> {
     // The harness panics on errors, as in a test.
-    let started = catch_unwind(AssertUnwindSafe(|| site(tool, place)));
-    started.map_err(|panic| anyhow!("{}", text(panic.as_ref())))?
+    let started = catch_unwind(AssertUnwindSafe(|| start_site(tool, bench_env)));
+    started.map_err(|panic| anyhow!("{}", panic_message(panic.as_ref())))?
 }
 
-fn site(tool: &Tool, place: &Place) -> Result<Running> {
-    let program = warren_testkit::Place::running(&tool.programs[0]);
+fn start_site(tool: &PeerBinaries, bench_env: &BenchEnv) -> Result<RunningPeer> {
+    let program = warren_testkit::LaunchEnv::with_binary(&tool.programs[0]);
     let mut site = Site::builder().gateway_in(program.clone()).start();
-    let gateway = place.towards(site.listen())?;
+    let gateway = bench_env.route_to(site.listen_addr())?;
     for number in 1..=AGENTS {
         let name = format!("agent-{number}");
         let mut args: Vec<String> =
             ["agent", "--peer-listen", "127.0.0.1:0", "--name", &name].map(String::from).to_vec();
         args.extend(["--data-dir".into(), site.path(&name).join("data").display().to_string()]);
-        args.extend(["--token".into(), site.token(&[]), "--ca".into(), site.ca()]);
+        args.extend(["--token".into(), site.create_token(&[]), "--ca".into(), site.ca_path()]);
         args.extend(["--gateway".into(), format!("https://{gateway}")]);
         args.extend(["--tunnels".into(), TUNNELS.to_string()]);
-        if place.server.is_some() {
+        if bench_env.server.is_some() {
             let secrets = format!(
                 "secrets: {{bench: {{source: 'file:{}', for: '{}'}}}}",
-                place.write("password", PASSWORD)?,
-                place.target()
+                bench_env.write_file("password", PASSWORD)?,
+                bench_env.target()
             );
-            args.extend(["--config".into(), place.write(&format!("{name}.yaml"), &secrets)?]);
+            args.extend(["--config".into(), bench_env.write_file(&format!("{name}.yaml"), &secrets)?]);
         }
         let mut agent = site.launch_agent_in(&program, &name, args);
-        agent.process.ready();
+        agent.process.wait_ready();
         site.agents.push(agent);
     }
     site.wait_for_members(AGENTS);
@@ -90,22 +90,23 @@ fn site(tool: &Tool, place: &Place) -> Result<Running> {
         let members = status["members"].as_array()?;
         members.iter().all(|member| member["tunnels"] == TUNNELS).then_some(())
     });
-    let (entry, password) = match place.server.as_ref().map(|server| &server.resource) {
-        None => (site.resource("bench", place.target()), String::new()),
+    let (listen_addr, password) = match bench_env.server.as_ref().map(|server| &server.resource_args) {
+        None => (site.create_resource("bench", bench_env.target()), String::new()),
         Some([flag, value]) => {
-            let entry = site.resource_with("bench", place.target(), &[flag, value]);
-            let caller = site.json(&["callers", "create", "bench", "--allow", "site/bench"]);
+            let entry = site.create_resource_with("bench", bench_env.target(), &[flag, value]);
+            let caller = site.run_json(&["callers", "create", "bench", "--allow", "site/bench"]);
             (entry, caller["token"].as_str().context("the caller has no token")?.to_owned())
         }
     };
-    let server = vec![site.gateway.id()];
-    let client = site.agents.iter().map(|agent| agent.process.id()).collect();
-    let mut running = Running { entry, password, server, client, children: Vec::new(), _site: Some(site) };
-    running.wait(place)?;
+    let server = vec![site.gateway.pid()];
+    let client = site.agents.iter().map(|agent| agent.process.pid()).collect();
+    let mut running =
+        RunningPeer { listen_addr, password, server, client, children: Vec::new(), _site: Some(site) };
+    running.wait_until_ready(bench_env)?;
     Ok(running)
 }
 
-fn text(panic: &(dyn std::any::Any + Send)) -> &str {
+fn panic_message(panic: &(dyn std::any::Any + Send)) -> &str {
     let owned = panic.downcast_ref::<String>().map(String::as_str);
     owned.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("it panicked")
 }

@@ -4,34 +4,35 @@ use std::process::Command;
 
 use anyhow::Result;
 
-use super::{Peer, Place, Running, Tool, free_address, wait_for};
+use super::{BenchEnv, Peer, PeerBinaries, RunningPeer, free_address, wait_for_listener};
 use crate::{
-    child::Child,
-    tools::{Tools, version},
+    child::ChildProcess,
+    tools::{ToolFinder, program_version},
 };
 
-pub(super) const PEER: Peer = Peer { name: "wstunnel", how: "-R tcp://, wss", encrypted: true, find, start };
+pub(super) const PEER: Peer =
+    Peer { name: "wstunnel", description: "-R tcp://, wss", encrypted: true, find, start };
 
-fn find(tools: &Tools) -> Result<Tool> {
+fn find(tools: &ToolFinder) -> Result<PeerBinaries> {
     let program = tools.find("wstunnel")?;
     tools.find("openssl")?;
-    let version = version(&program, &["--version"])?;
-    Ok(Tool { programs: vec![program], version })
+    let version = program_version(&program, &["--version"])?;
+    Ok(PeerBinaries { programs: vec![program], version })
 }
 
-fn start(tool: &Tool, place: &Place) -> Result<Running> {
-    let made = place.certificate()?;
+fn start(tool: &PeerBinaries, env: &BenchEnv) -> Result<RunningPeer> {
+    let cert = env.create_certificate()?;
     let (listen, entry) = (free_address()?, free_address()?);
-    let end = |role: &str, args: &[&str]| {
+    let spawn = |role: &str, args: &[&str]| {
         let mut command = Command::new(&tool.programs[0]);
         command.args(["--log-lvl", "WARN", role]).args(args);
-        Child::start(&format!("wstunnel-{role}"), &mut command, place.path())
+        ChildProcess::start(&format!("wstunnel-{role}"), &mut command, env.path())
     };
     let url = format!("wss://{listen}");
-    let tls = ["--tls-certificate", &made.certificate, "--tls-private-key", &made.key, &url];
-    let mut server = end("server", &tls)?;
-    wait_for(&mut server, listen)?;
-    let remote = format!("tcp://{entry}:{}", place.target());
-    let url = format!("wss://{}", place.towards(listen)?);
-    Running::pair(place, entry, server, end("client", &["-R", &remote, &url])?)
+    let tls = ["--tls-certificate", &cert.certificate, "--tls-private-key", &cert.key, &url];
+    let mut server = spawn("server", &tls)?;
+    wait_for_listener(&mut server, listen)?;
+    let remote = format!("tcp://{entry}:{}", env.target());
+    let url = format!("wss://{}", env.route_to(listen)?);
+    RunningPeer::from_processes(env, entry, server, spawn("client", &["-R", &remote, &url])?)
 }

@@ -2,42 +2,42 @@
 
 use std::time::Duration;
 
-use super::{super::fault::Fault, Evidence, Finding};
+use super::{super::fault::Fault, Evidence, InvariantResult};
 
 /// A member may be chosen just before the change and tried just after it.
-const MOMENT: Duration = Duration::from_millis(300);
+const TOLERANCE: Duration = Duration::from_millis(300);
 
-pub(super) fn check(evidence: &Evidence) -> Finding {
+pub(super) fn check(evidence: &Evidence) -> InvariantResult {
     let mut violations = Vec::new();
-    let out: Vec<_> = evidence
+    let drains: Vec<_> = evidence
         .ledger
-        .hurts()
-        .filter(|hurt| matches!(hurt.fault, Fault::Drain(_) | Fault::Disable(_)))
+        .entries()
+        .filter(|entry| matches!(entry.fault, Fault::Drain(_) | Fault::Disable(_)))
         .collect();
-    let mut seen = 0;
-    for hurt in &out {
+    let mut checked = 0;
+    for entry in &drains {
         // The gateway knows of the change once its status shows the member as out of service.
-        let shown = evidence.looks.iter().find(|look| {
-            look.at >= hurt.from
-                && look.at < hurt.over()
-                && hurt.members.iter().any(|id| look.out.contains(id))
+        let shown = evidence.snapshots.iter().find(|snapshot| {
+            snapshot.at >= entry.from
+                && snapshot.at < entry.end_time()
+                && entry.members.iter().any(|id| snapshot.out_of_service.contains(id))
         });
         let Some(shown) = shown else { continue };
-        seen += 1;
-        let given = evidence.records.iter().filter(|record| {
-            hurt.members.contains(&record.member)
-                && record.tried > shown.at + MOMENT
-                && record.tried + MOMENT < hurt.over()
-                && !evidence.is_gateway_new(record.tried)
+        checked += 1;
+        let routed = evidence.records.iter().filter(|record| {
+            entry.members.contains(&record.member)
+                && record.attempted > shown.at + TOLERANCE
+                && record.attempted + TOLERANCE < entry.end_time()
+                && !evidence.gateway_recently_restarted(record.attempted)
         });
-        violations.extend(given.map(|record| {
-            let (from, over) = (hurt.from, hurt.over());
+        violations.extend(routed.map(|record| {
+            let (from, end) = (entry.from, entry.end_time());
             format!(
-                "{}, out from {from:.1?} to {over:.1?}, was given a session at {:.1?}",
-                record.member, record.tried
+                "{}, out from {from:.1?} to {end:.1?}, was given a session at {:.1?}",
+                record.member, record.attempted
             )
         }));
     }
-    let summary = format!("{} drained or disabled, {seen} long enough to check", out.len());
-    Finding::new("a draining or disabled member gets no new session", summary, violations)
+    let summary = format!("{} drained or disabled, {checked} long enough to check", drains.len());
+    InvariantResult::new("a draining or disabled member gets no new session", summary, violations)
 }

@@ -1,26 +1,28 @@
 //! No edit is committed without a quorum. The availability invariant checks that sessions continue meanwhile.
 
-use warren_testkit::history::{Entry, Outcome};
+use warren_testkit::history::{CallOutcome, CallRecord};
 
-use super::{super::fault::Fault, Evidence, Finding};
+use super::{super::fault::Fault, Evidence, InvariantResult};
 
-pub(super) fn check(evidence: &Evidence) -> Finding {
-    let without: Vec<_> = evidence
+pub(super) fn check(evidence: &Evidence) -> InvariantResult {
+    let outages: Vec<_> = evidence
         .ledger
-        .hurts()
-        .filter(|hurt| matches!(hurt.fault, Fault::LoseQuorum | Fault::KillAll))
+        .entries()
+        .filter(|outage| matches!(outage.fault, Fault::LoseQuorum | Fault::KillAll))
         .collect();
-    let inside =
-        |entry: &&Entry| without.iter().any(|hurt| entry.invoked > hurt.from && entry.returned < hurt.over());
-    let asked: Vec<_> = evidence.told.entries.iter().filter(inside).collect();
+    let during_outage = |entry: &&CallRecord| {
+        outages.iter().any(|outage| entry.invoked > outage.from && entry.returned < outage.end_time())
+    };
+    let calls: Vec<_> = evidence.history.calls.iter().filter(during_outage).collect();
     // The fault is recorded before the first kill, so the group may still commit edits for a moment.
-    const KILLING: std::time::Duration = std::time::Duration::from_millis(500);
-    let made = asked.iter().filter(|entry| {
-        let begun =
-            without.iter().any(|hurt| entry.invoked > hurt.from + KILLING && entry.returned < hurt.over());
-        begun && matches!(entry.outcome, Outcome::Written { .. } | Outcome::Stale { .. })
+    const KILL_TIME: std::time::Duration = std::time::Duration::from_millis(500);
+    let decided = calls.iter().filter(|entry| {
+        let after_kills = outages
+            .iter()
+            .any(|outage| entry.invoked > outage.from + KILL_TIME && entry.returned < outage.end_time());
+        after_kills && matches!(entry.outcome, CallOutcome::Written { .. } | CallOutcome::Stale { .. })
     });
-    let violations = made.map(|entry| format!("decided without a quorum: {entry:?}")).collect();
-    let seen = format!("lost {} times on purpose, {} calls meanwhile", without.len(), asked.len());
-    Finding::new("loss of quorum stops edits, never traffic", seen, violations)
+    let violations = decided.map(|entry| format!("decided without a quorum: {entry:?}")).collect();
+    let summary = format!("lost {} times on purpose, {} calls meanwhile", outages.len(), calls.len());
+    InvariantResult::new("loss of quorum stops edits, never traffic", summary, violations)
 }

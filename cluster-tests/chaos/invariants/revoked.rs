@@ -1,22 +1,31 @@
 //! A revoked agent is cut off within seconds, and stays out however often it tries to connect.
 
-use super::{super::ledger::REVOKED, Evidence, Finding};
+use super::{super::ledger::REVOCATION_TIMEOUT, Evidence, InvariantResult};
 
-pub(super) fn check(evidence: &Evidence) -> Finding {
+pub(super) fn check(evidence: &Evidence) -> InvariantResult {
     let mut violations = Vec::new();
-    let done = || evidence.ledger.revocations.iter().filter_map(|one| Some((&one.id, one.done?)));
-    for (id, at) in done() {
-        let mut looks = evidence.looks.iter().filter(|look| look.at > at + REVOKED);
-        if let Some(look) = looks.find(|look| look.with_tunnel.contains(id)) {
-            violations.push(format!("{id}, revoked at {at:.1?}, has a tunnel at {:.1?}", look.at));
+    let acknowledged = || {
+        evidence
+            .ledger
+            .revocations
+            .iter()
+            .filter_map(|revocation| Some((&revocation.id, revocation.acknowledged?)))
+    };
+    for (id, at) in acknowledged() {
+        let mut snapshots =
+            evidence.snapshots.iter().filter(|snapshot| snapshot.at > at + REVOCATION_TIMEOUT);
+        if let Some(snapshot) = snapshots.find(|snapshot| snapshot.with_tunnel.contains(id)) {
+            violations.push(format!("{id}, revoked at {at:.1?}, has a tunnel at {:.1?}", snapshot.at));
         }
-        let given =
-            evidence.records.iter().find(|record| record.member == *id && record.tried > at + REVOKED);
-        if let Some(record) = given {
+        let routed = evidence
+            .records
+            .iter()
+            .find(|record| record.member == *id && record.attempted > at + REVOCATION_TIMEOUT);
+        if let Some(record) = routed {
             violations
-                .push(format!("{id}, revoked at {at:.1?}, was given a session at {:.1?}", record.tried));
+                .push(format!("{id}, revoked at {at:.1?}, was given a session at {:.1?}", record.attempted));
         }
     }
-    let seen = format!("{} revoked", done().count());
-    Finding::new("a revoked agent is out within seconds", seen, violations)
+    let summary = format!("{} revoked", acknowledged().count());
+    InvariantResult::new("a revoked agent is out within seconds", summary, violations)
 }

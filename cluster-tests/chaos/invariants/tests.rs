@@ -2,148 +2,189 @@
 
 use std::time::Duration;
 
-use warren_testkit::history::{Entry, Op, Outcome, Told};
+use warren_testkit::history::{CallOutcome, CallRecord, Op, RecordedHistory};
 
 use super::{
     super::{
-        callers::{End, Kind, Seen},
-        fault::{Fault, Who},
-        records::{Look, Record},
+        callers::{CallerKind, CallerSession, SessionEnd},
+        fault::{Fault, Victim},
+        gateway_poller::{MemberSnapshot, SessionRecord},
     },
     *,
 };
 
-const fn s(seconds: u64) -> Duration {
+const fn secs(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
 }
 
-fn seen(kind: Kind, begun: u64, opened: Option<u64>, ended: u64, end: End) -> Seen {
-    Seen { kind, local: None, begun: s(begun), opened: opened.map(s), ended: s(ended), end }
+fn session(
+    kind: CallerKind,
+    started: u64,
+    opened: Option<u64>,
+    ended: u64,
+    end: SessionEnd,
+) -> CallerSession {
+    CallerSession {
+        kind,
+        local_addr: None,
+        started: secs(started),
+        opened: opened.map(secs),
+        ended: secs(ended),
+        end,
+    }
 }
 
-fn record(member: &str, begun: u64) -> Record {
-    Record {
+fn record(member: &str, started: u64) -> SessionRecord {
+    SessionRecord {
         resource: "answers".to_owned(),
         member: member.to_owned(),
-        begun: s(begun),
-        tried: s(begun),
+        started: secs(started),
+        attempted: secs(started),
         outcome: "closed".to_owned(),
         detail: String::new(),
     }
 }
 
 /// A fault on member `a`.
-fn hurt(fault: Fault, from: u64, until: u64) -> Evidence {
+fn evidence_with_fault(fault: Fault, from: u64, until: u64) -> Evidence {
     let mut evidence = Evidence::default();
-    let number = evidence.ledger.begin(fault, vec!["a".to_owned()], s(from));
-    evidence.ledger.end(number, s(until));
+    let number = evidence.ledger.record_start(fault, vec!["a".to_owned()], secs(from));
+    evidence.ledger.record_end(number, secs(until));
     evidence
 }
 
 /// The invariants that are violated.
-fn broken(evidence: &Evidence) -> Vec<&'static str> {
-    let broken = check(evidence).into_iter().filter(|finding| !finding.violations.is_empty());
-    broken.map(|finding| finding.invariant).collect()
+fn violated_invariants(evidence: &Evidence) -> Vec<&'static str> {
+    let violated = check(evidence).into_iter().filter(|finding| !finding.violations.is_empty());
+    violated.map(|finding| finding.invariant).collect()
 }
 
 #[test]
-fn nothing_is_wrong_with_what_went_well() {
-    let mut evidence = hurt(Fault::Kill(Who::Member(0)), 10, 15);
-    evidence.sessions.push((seen(Kind::Open, 1, Some(1), 2, End::Fine), Some(record("a", 1))));
+fn clean_run_has_no_violations() {
+    let mut evidence = evidence_with_fault(Fault::Kill(Victim::Member(0)), 10, 15);
     evidence
         .sessions
-        .push((seen(Kind::Talk, 1, Some(1), 10, End::Lost("reset".into())), Some(record("a", 1))));
-    evidence.sessions.push((seen(Kind::Forbidden, 1, None, 1, End::Lost("denied".into())), None));
-    assert!(broken(&evidence).is_empty(), "{:?}", check(&evidence));
+        .push((session(CallerKind::OneShot, 1, Some(1), 2, SessionEnd::Completed), Some(record("a", 1))));
+    evidence.sessions.push((
+        session(CallerKind::Interactive, 1, Some(1), 10, SessionEnd::Lost("reset".into())),
+        Some(record("a", 1)),
+    ));
+    evidence
+        .sessions
+        .push((session(CallerKind::Forbidden, 1, None, 1, SessionEnd::Lost("denied".into())), None));
+    assert!(violated_invariants(&evidence).is_empty(), "{:?}", check(&evidence));
 }
 
 #[test]
-fn a_wrong_byte_and_a_quiet_end_are_told() {
-    let quiet = || End::Silent("end of file".into());
-    for (end, at) in [(End::Wrong("at byte 6000".into()), 9), (quiet(), 9), (quiet(), 100)] {
-        let mut evidence = hurt(Fault::KillGateway, 100, 101);
-        evidence.sessions.push((seen(Kind::Talk, 1, Some(1), at, end), None));
-        assert!(broken(&evidence)[0].starts_with("bytes arrive once"), "{:?}", broken(&evidence));
+fn corruption_and_truncation_are_violations() {
+    let truncated = || SessionEnd::Truncated("end of file".into());
+    for (end, at) in [(SessionEnd::Corrupted("at byte 6000".into()), 9), (truncated(), 9), (truncated(), 100)]
+    {
+        let mut evidence = evidence_with_fault(Fault::KillGateway, 100, 101);
+        evidence.sessions.push((session(CallerKind::Interactive, 1, Some(1), at, end), None));
+        assert!(
+            violated_invariants(&evidence)[0].starts_with("bytes arrive once"),
+            "{:?}",
+            violated_invariants(&evidence)
+        );
     }
 }
 
 #[test]
-fn an_open_and_a_session_without_an_excuse_are_told() {
-    let mut evidence = hurt(Fault::Kill(Who::Member(0)), 10, 15);
-    evidence
-        .sessions
-        .push((seen(Kind::Open, 12, None, 13, End::Lost("reset".into())), Some(record("a", 12))));
-    assert!(broken(&evidence)[0].starts_with("an open fails only"));
-    let mut evidence = hurt(Fault::Kill(Who::Member(0)), 10, 15);
-    evidence
-        .sessions
-        .push((seen(Kind::Talk, 1, Some(1), 11, End::Lost("reset".into())), Some(record("b", 1))));
-    assert!(broken(&evidence)[0].starts_with("a session is lost only"));
+fn unexplained_open_failure_and_session_loss_are_violations() {
+    let mut evidence = evidence_with_fault(Fault::Kill(Victim::Member(0)), 10, 15);
+    evidence.sessions.push((
+        session(CallerKind::OneShot, 12, None, 13, SessionEnd::Lost("reset".into())),
+        Some(record("a", 12)),
+    ));
+    assert!(violated_invariants(&evidence)[0].starts_with("an open fails only"));
+    let mut evidence = evidence_with_fault(Fault::Kill(Victim::Member(0)), 10, 15);
+    evidence.sessions.push((
+        session(CallerKind::Interactive, 1, Some(1), 11, SessionEnd::Lost("reset".into())),
+        Some(record("b", 1)),
+    ));
+    assert!(violated_invariants(&evidence)[0].starts_with("a session is lost only"));
 }
 
 #[test]
-fn whoever_reaches_what_is_denied_is_told() {
-    let evidence = Evidence { tripped: 1, ..Evidence::default() };
-    assert!(broken(&evidence)[0].starts_with("nothing reaches"));
+fn connection_to_denied_target_is_violation() {
+    let evidence = Evidence { denied_connections: 1, ..Evidence::default() };
+    assert!(violated_invariants(&evidence)[0].starts_with("nothing reaches"));
 }
 
 #[test]
-fn a_revoked_agent_with_a_tunnel_or_a_session_is_told() {
+fn revoked_agent_with_tunnel_or_session_is_violation() {
     let mut evidence = Evidence::default();
-    evidence.ledger.asks_to_revoke("a", s(9));
-    evidence.ledger.is_revoked("a", s(10));
-    evidence.looks.push(Look { at: s(15), with_tunnel: vec!["a".to_owned()], ..Look::default() });
-    assert!(broken(&evidence).is_empty(), "still within the revocation timeout");
-    evidence.looks.push(Look { at: s(25), with_tunnel: vec!["a".to_owned()], ..Look::default() });
-    assert!(broken(&evidence)[0].starts_with("a revoked agent"));
-    evidence.looks.clear();
+    evidence.ledger.record_revocation_request("a", secs(9));
+    evidence.ledger.record_revocation_ack("a", secs(10));
+    evidence.snapshots.push(MemberSnapshot {
+        at: secs(15),
+        with_tunnel: vec!["a".to_owned()],
+        ..MemberSnapshot::default()
+    });
+    assert!(violated_invariants(&evidence).is_empty(), "still within the revocation timeout");
+    evidence.snapshots.push(MemberSnapshot {
+        at: secs(25),
+        with_tunnel: vec!["a".to_owned()],
+        ..MemberSnapshot::default()
+    });
+    assert!(violated_invariants(&evidence)[0].starts_with("a revoked agent"));
+    evidence.snapshots.clear();
     evidence.records.push(record("a", 21));
-    assert!(broken(&evidence)[0].starts_with("a revoked agent"));
+    assert!(violated_invariants(&evidence)[0].starts_with("a revoked agent"));
 }
 
 #[test]
-fn an_edit_without_a_quorum_is_told() {
-    let mut evidence = hurt(Fault::LoseQuorum, 10, 20);
-    evidence.told.entries.push(Entry {
+fn edit_without_quorum_is_violation() {
+    let mut evidence = evidence_with_fault(Fault::LoseQuorum, 10, 20);
+    evidence.history.calls.push(CallRecord {
         client: 0,
         op: Op::Write { expected: Some(0), document: 1 },
-        outcome: Outcome::Written { revision: 1 },
-        invoked: s(12),
-        returned: s(13),
+        outcome: CallOutcome::Written { revision: 1 },
+        invoked: secs(12),
+        returned: secs(13),
     });
-    assert!(broken(&evidence)[0].starts_with("loss of quorum"));
+    assert!(violated_invariants(&evidence)[0].starts_with("loss of quorum"));
 }
 
 #[test]
-fn a_session_on_a_member_that_was_taken_out_is_told() {
-    for fault in [Fault::Drain(Who::Leader), Fault::Disable(Who::Member(0))] {
-        let mut evidence = hurt(fault, 10, 20);
+fn session_on_drained_or_disabled_member_is_violation() {
+    for fault in [Fault::Drain(Victim::Leader), Fault::Disable(Victim::Member(0))] {
+        let mut evidence = evidence_with_fault(fault, 10, 20);
         evidence.records.push(record("b", 15));
         evidence.records.push(record("a", 21));
-        assert!(broken(&evidence).is_empty());
+        assert!(violated_invariants(&evidence).is_empty());
         evidence.records.push(record("a", 15));
-        assert!(broken(&evidence).is_empty(), "the gateway has not reported the change yet");
-        evidence.looks.push(Look { at: s(13), out: vec!["a".to_owned()], ..Look::default() });
-        assert!(broken(&evidence)[0].starts_with("a draining or disabled"));
+        assert!(violated_invariants(&evidence).is_empty(), "the gateway has not reported the change yet");
+        evidence.snapshots.push(MemberSnapshot {
+            at: secs(13),
+            out_of_service: vec!["a".to_owned()],
+            ..MemberSnapshot::default()
+        });
+        assert!(violated_invariants(&evidence)[0].starts_with("a draining or disabled"));
     }
 }
 
 #[test]
-fn a_member_counts_as_given_when_it_is_tried_and_not_when_its_caller_came() {
-    let mut evidence = hurt(Fault::Disable(Who::Member(0)), 10, 20);
-    evidence.looks.push(Look { at: s(11), out: vec!["a".to_owned()], ..Look::default() });
-    evidence.records.push(Record { tried: s(21), ..record("a", 15) });
-    assert!(broken(&evidence).is_empty(), "another was tried while it was out");
-    evidence.records.push(Record { tried: s(15), ..record("a", 9) });
-    assert_eq!(broken(&evidence).len(), 1);
+fn drain_check_uses_attempt_time_not_connect_time() {
+    let mut evidence = evidence_with_fault(Fault::Disable(Victim::Member(0)), 10, 20);
+    evidence.snapshots.push(MemberSnapshot {
+        at: secs(11),
+        out_of_service: vec!["a".to_owned()],
+        ..MemberSnapshot::default()
+    });
+    evidence.records.push(SessionRecord { attempted: secs(21), ..record("a", 15) });
+    assert!(violated_invariants(&evidence).is_empty(), "another was tried while it was out");
+    evidence.records.push(SessionRecord { attempted: secs(15), ..record("a", 9) });
+    assert_eq!(violated_invariants(&evidence).len(), 1);
 }
 
 #[test]
-fn a_history_that_cannot_be_true_and_a_leak_are_told() {
+fn inconsistent_history_and_leaked_secret_are_violations() {
     let op = Op::Write { expected: Some(0), document: 1 };
-    let outcome = Outcome::Written { revision: 5 };
-    let entry = Entry { client: 0, op, outcome, invoked: s(1), returned: s(2) };
-    let told = Told { entries: vec![entry], ..Told::default() };
-    let evidence = Evidence { told, leaks: vec!["log holds agent.key".into()], ..Evidence::default() };
-    assert_eq!(broken(&evidence).len(), 2);
+    let outcome = CallOutcome::Written { revision: 5 };
+    let entry = CallRecord { client: 0, op, outcome, invoked: secs(1), returned: secs(2) };
+    let history = RecordedHistory { calls: vec![entry], ..RecordedHistory::default() };
+    let evidence = Evidence { history, leaks: vec!["log holds agent.key".into()], ..Evidence::default() };
+    assert_eq!(violated_invariants(&evidence).len(), 2);
 }

@@ -10,52 +10,52 @@ use std::{
     thread,
 };
 
-use warren_testkit::{Place, Process, Site, caller};
+use warren_testkit::{LaunchEnv, Process, Site, caller};
 
-use super::sites;
+use super::setup;
 
 /// The hidden subcommand that runs the child process.
 pub(crate) const COMMAND: &str = "fleet-holder";
 
 /// A child process that holds one group's sessions open. Killed on drop.
-pub(super) struct Holder {
+pub(super) struct SessionHolder {
     child: Child,
-    said: Lines<BufReader<ChildStdout>>,
+    stdout: Lines<BufReader<ChildStdout>>,
     connect: Process,
 }
 
-impl Holder {
+impl SessionHolder {
     pub(super) fn start(site: &Site, group: &str) -> Self {
         let mut command = Command::new(env::current_exe().expect("the current executable has a path"));
         command.arg(COMMAND).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.spawn().expect("the holder process starts");
-        let mut said = BufReader::new(child.stdout.take().expect("the stream is piped")).lines();
-        sites::resource(site, group, "quiet", &next(&mut said));
+        let mut stdout = BufReader::new(child.stdout.take().expect("the stream is piped")).lines();
+        setup::create_resource(site, group, "quiet", &read_line(&mut stdout));
         let (url, ca, token, resource) =
-            (site.url(), site.ca(), site.admin_token(), format!("{group}/quiet"));
+            (site.url(), site.ca_path(), site.admin_token(), format!("{group}/quiet"));
         let args =
             ["connect", "--api", &url, "--ca", &ca, "--token", &token, "--listen", "127.0.0.1:0", &resource];
         let mut connect =
-            Process::start("connect", &site.path(group), &args.map(str::to_owned), &Place::default());
-        connect.ready();
-        Self { child, said, connect }
+            Process::start("connect", &site.path(group), &args.map(str::to_owned), &LaunchEnv::default());
+        connect.wait_ready();
+        Self { child, stdout, connect }
     }
 
     /// Starts opening `count` sessions without waiting for them.
-    pub(super) fn open(&mut self, count: usize) {
-        let ready = self.connect.ready();
-        let at = ready["endpoints"][0]["listen"].as_str().expect("an address");
-        writeln!(self.child.stdin.as_mut().expect("the stream is piped"), "{at}\n{count}")
+    pub(super) fn start_opening(&mut self, count: usize) {
+        let ready = self.connect.wait_ready();
+        let address = ready["endpoints"][0]["listen"].as_str().expect("an address");
+        writeln!(self.child.stdin.as_mut().expect("the stream is piped"), "{address}\n{count}")
             .expect("the holder reads");
     }
 
     /// Waits until the child has finished opening sessions, and returns how many are open.
-    pub(super) fn opened(&mut self) -> usize {
-        next(&mut self.said).parse().expect("a count")
+    pub(super) fn wait_until_open(&mut self) -> usize {
+        read_line(&mut self.stdout).parse().expect("a count")
     }
 }
 
-impl Drop for Holder {
+impl Drop for SessionHolder {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
@@ -64,27 +64,28 @@ impl Drop for Holder {
 
 /// Entry point of the child process. Its target sends one byte per session and then idles. Exits when stdin
 /// closes.
-pub(crate) fn run() -> ExitCode {
+pub(crate) fn run_child() -> ExitCode {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port is free");
     println!("{}", listener.local_addr().expect("it is bound"));
     thread::spawn(move || {
         let sockets = listener.incoming().flatten();
         sockets.filter_map(|mut socket| socket.write_all(b"!").ok().map(|()| socket)).collect::<Vec<_>>()
     });
-    let mut asked = io::stdin().lines();
-    let at = next(&mut asked).parse().expect("an address");
-    let count: usize = next(&mut asked).parse().expect("a count");
-    let stay = || {
-        let mut session = caller::connect(at)?;
+    let mut stdin = io::stdin().lines();
+    let address = read_line(&mut stdin).parse().expect("an address");
+    let count: usize = read_line(&mut stdin).parse().expect("a count");
+    let open_session = || {
+        let mut session = caller::connect(address)?;
         session.read_exact(&mut [0]).map(|()| session)
     };
-    let held: Vec<_> =
-        (0..count).map_while(|_| stay().inspect_err(|error| eprintln!("{at}: {error}")).ok()).collect();
+    let held: Vec<_> = (0..count)
+        .map_while(|_| open_session().inspect_err(|error| eprintln!("{address}: {error}")).ok())
+        .collect();
     println!("{}", held.len());
-    asked.next();
+    stdin.next();
     ExitCode::SUCCESS
 }
 
-fn next(lines: &mut Lines<impl BufRead>) -> String {
+fn read_line(lines: &mut Lines<impl BufRead>) -> String {
     lines.next().and_then(Result::ok).expect("the other process writes a line")
 }

@@ -19,15 +19,15 @@ use tokio::{
 };
 
 /// Interval between each caller's sessions. A caller that falls behind does not catch up.
-const EVERY: Duration = Duration::from_millis(50);
-const OPEN_WITHIN: Duration = Duration::from_secs(10);
+const OPEN_INTERVAL: Duration = Duration::from_millis(50);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(super) struct Load {
+pub(super) struct SessionGenerator {
     runtime: Runtime,
     is_brief: bool,
 }
 
-impl Load {
+impl SessionGenerator {
     /// With `is_brief`, callers and targets send the FIN in the same packet as their data.
     pub(super) fn new(is_brief: bool) -> Self {
         let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("a runtime");
@@ -35,11 +35,11 @@ impl Load {
     }
 
     /// Starts an echo server and returns its address.
-    pub(super) fn echo(&self) -> SocketAddr {
+    pub(super) fn start_echo_server(&self) -> SocketAddr {
         let listener = self.runtime.block_on(TcpListener::bind("127.0.0.1:0")).expect("a port is free");
         let address = listener.local_addr().expect("it is bound");
         if self.is_brief {
-            save_packets(&SockRef::from(&listener)).expect("the socket takes its options");
+            coalesce_packets(&SockRef::from(&listener)).expect("the socket takes its options");
         }
         self.runtime.spawn(async move {
             while let Ok((socket, _)) = listener.accept().await {
@@ -51,58 +51,71 @@ impl Load {
     }
 
     /// Tries to open `opens` sessions per second while `work` runs. Prints and returns the rate achieved.
-    pub(super) fn rate(&self, name: &str, ports: &[SocketAddr], opens: u32, work: impl FnOnce()) -> f64 {
-        let (begun, stop) = (Instant::now(), Arc::new(AtomicBool::new(false)));
-        let count = (EVERY * opens).as_secs().max(1) as u32;
+    pub(super) fn measure_open_rate(
+        &self,
+        name: &str,
+        ports: &[SocketAddr],
+        opens: u32,
+        work: impl FnOnce(),
+    ) -> f64 {
+        let (started, stop) = (Instant::now(), Arc::new(AtomicBool::new(false)));
+        let count = (OPEN_INTERVAL * opens).as_secs().max(1) as u32;
         let start = |(number, port): (u32, &SocketAddr)| {
-            self.runtime.spawn(call(*port, self.is_brief, begun + EVERY * number / count, stop.clone()))
+            self.runtime.spawn(run_caller(
+                *port,
+                self.is_brief,
+                started + OPEN_INTERVAL * number / count,
+                stop.clone(),
+            ))
         };
         let callers: Vec<_> = (0..count).zip(ports.iter().cycle()).map(start).collect();
         work();
         stop.store(true, Relaxed);
-        let lasted = begun.elapsed();
+        let elapsed = started.elapsed();
         let all: Vec<_> = callers
             .into_iter()
             .flat_map(|caller| self.runtime.block_on(caller).expect("a caller does not panic"))
             .collect();
-        let mut took: Vec<_> = all.iter().flatten().copied().collect();
-        took.sort();
-        let at = |percent: usize| took.get(took.len() * percent / 100).copied().unwrap_or_default();
-        let (rate, failed) = (took.len() as f64 / lasted.as_secs_f64(), all.len() - took.len());
+        let mut latencies: Vec<_> = all.iter().flatten().copied().collect();
+        latencies.sort();
+        let percentile =
+            |percent: usize| latencies.get(latencies.len() * percent / 100).copied().unwrap_or_default();
+        let (rate, failed) = (latencies.len() as f64 / elapsed.as_secs_f64(), all.len() - latencies.len());
         println!(
-            "opens {name}: {rate:.0} a second for {lasted:.0?}, p50 {:.1?}, p99 {:.1?}, {failed} failed",
-            at(50),
-            at(99)
+            "opens {name}: {rate:.0} a second for {elapsed:.0?}, p50 {:.1?}, p99 {:.1?}, {failed} failed",
+            percentile(50),
+            percentile(99)
         );
         rate
     }
 }
 
 /// Opens sessions until `stop` is set. Returns the latency of each, or `None` for one that failed.
-async fn call(
+async fn run_caller(
     port: SocketAddr,
     is_brief: bool,
     mut due: Instant,
     stop: Arc<AtomicBool>,
 ) -> Vec<Option<Duration>> {
-    let mut took = Vec::new();
+    let mut latencies = Vec::new();
     loop {
         sleep_until(due).await;
         if stop.load(Relaxed) {
-            return took;
+            return latencies;
         }
-        let begun = Instant::now();
-        took.push(
-            matches!(timeout(OPEN_WITHIN, open(port, is_brief)).await, Ok(Ok(_))).then(|| begun.elapsed()),
+        let started = Instant::now();
+        latencies.push(
+            matches!(timeout(OPEN_TIMEOUT, echo_once(port, is_brief)).await, Ok(Ok(_)))
+                .then(|| started.elapsed()),
         );
-        due = (due + EVERY).max(Instant::now());
+        due = (due + OPEN_INTERVAL).max(Instant::now());
     }
 }
 
-async fn open(port: SocketAddr, is_brief: bool) -> io::Result<u64> {
+async fn echo_once(port: SocketAddr, is_brief: bool) -> io::Result<u64> {
     let socket = TcpSocket::new_v4()?;
     if is_brief {
-        save_packets(&SockRef::from(&socket))?;
+        coalesce_packets(&SockRef::from(&socket))?;
     }
     let mut socket = socket.connect(port).await?;
     socket.write_u64(7).await?;
@@ -114,12 +127,12 @@ async fn open(port: SocketAddr, is_brief: bool) -> io::Result<u64> {
 
 /// Enables delayed ACKs and corking to reduce the packet count. Accepted sockets inherit both options.
 #[cfg(target_os = "linux")]
-fn save_packets(socket: &SockRef<'_>) -> io::Result<()> {
+fn coalesce_packets(socket: &SockRef<'_>) -> io::Result<()> {
     socket.set_tcp_quickack(false)?;
     socket.set_tcp_cork(true)
 }
 
 #[cfg(not(target_os = "linux"))]
-fn save_packets(_: &SockRef<'_>) -> io::Result<()> {
+fn coalesce_packets(_: &SockRef<'_>) -> io::Result<()> {
     Err(io::ErrorKind::Unsupported.into())
 }

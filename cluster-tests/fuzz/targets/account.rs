@@ -7,7 +7,7 @@ use warren_core::secret_policy::{AuthMethod, PolicyRefusal};
 use warren_net::tls::TlsPeer;
 use warren_protocols::account::{Account, Password, SecretNotAllowed};
 
-use crate::stream::{block_on, play, socket_pair};
+use crate::stream::{block_on, send_and_read_reply, socket_pair};
 
 const PASSWORD: &str = "site-password-canary";
 
@@ -40,7 +40,7 @@ impl Policy {
         let [whole, split] = [usize::MAX, write_size].map(|size| {
             let (result, received) = block_on(async {
                 let (agent, server) = socket_pair();
-                tokio::join!(log_in(agent), play(server, bytes, size))
+                tokio::join!(log_in(agent), send_and_read_reply(server, bytes, size))
             });
             // TDS sends the password in UTF-16, with swapped nibbles and XORed with 0xa5 (MS-TDS 2.2.6.4).
             let obfuscated: Vec<u8> =

@@ -3,8 +3,8 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use warren_core::id::{AgentId, GatewayId, GroupId};
-use warren_identity::{AgentRequest, Authority, GatewayIdentity, PeerIdentity, PrivateKey, Validity};
-use warren_net::tls::end_point;
+use warren_identity::{AgentCsr, CertificateAuthority, GatewayIdentity, PeerIdentity, PrivateKey, Validity};
+use warren_net::tls::channel_binding;
 
 use crate::Target;
 
@@ -15,24 +15,24 @@ const NOW: Duration = Duration::from_secs(1_800_000_000);
 
 fn check(input: &[u8]) -> bool {
     let now = UNIX_EPOCH + NOW;
-    let is_request = AgentRequest::parse(input).map_err(|error| error.to_string()).is_ok();
+    let is_request = AgentCsr::parse(input).map_err(|error| error.to_string()).is_ok();
     let is_agent = PeerIdentity::from_leaf(input, now).map_err(|error| error.to_string()).is_ok();
     let is_gateway = GatewayIdentity::from_chain(Some(&[input.into()])).is_some();
     assert!(u8::from(is_request) + u8::from(is_agent) + u8::from(is_gateway) <= 1, "ambiguous identity");
-    if let Ok(validity) = Validity::of(input) {
+    if let Ok(validity) = Validity::from_der(input) {
         let _ = (validity.renew_at(), validity.remaining(now));
-        assert!(!is_agent || validity.holds(now));
+        assert!(!is_agent || validity.contains(now));
     }
-    assert!(end_point(input).is_none_or(|hash| matches!(hash.len(), 32 | 48 | 64)));
+    assert!(channel_binding(input).is_none_or(|hash| matches!(hash.len(), 32 | 48 | 64)));
     is_request || is_agent || is_gateway
 }
 
 fn seeds() -> Vec<Vec<u8>> {
     let (now, lifetime) = (UNIX_EPOCH + NOW, Duration::from_secs(3600));
-    let ca = Authority::generate(now).expect("create a CA");
+    let ca = CertificateAuthority::generate(now).expect("create a CA");
     let key = PrivateKey::generate().expect("create a key");
     let (der, pem) = (key.csr_der().expect("create a request"), key.csr_pem().expect("create a request"));
-    let request = AgentRequest::parse(&der).expect("a valid request");
+    let request = AgentCsr::parse(&der).expect("a valid request");
     let agent = ca.issue_agent(&request, GroupId::from_random(1), AgentId::from_random(2), now, lifetime);
     let gateway = ca.issue_gateway(GatewayId::from_random(3), &["localhost".to_owned()], now, lifetime);
     let [agent, gateway] = [agent, gateway.map(|(issued, _)| issued)]

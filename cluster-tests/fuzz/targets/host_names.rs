@@ -1,7 +1,7 @@
 //! Host names and destinations, as they arrive in SNI, `Host` headers and requests.
 
 use warren_core::{
-    destination::{Pattern, Target as Destination},
+    destination::{DestinationPattern, Target as Destination},
     domain::{Domain, HostLabel},
     id::{GroupId, Name},
 };
@@ -18,15 +18,15 @@ fn check(input: &[u8]) -> bool {
         assert_eq!(destination.to_string().parse().as_ref(), Ok(destination));
         assert!(destination.host().bytes().all(|byte| byte.is_ascii_graphic()));
     }
-    let pattern = text.parse::<Pattern>().map_err(|error| error.to_string());
+    let pattern = text.parse::<DestinationPattern>().map_err(|error| error.to_string());
     if let Ok(pattern) = &pattern {
         assert_eq!(pattern.to_string().parse().as_ref(), Ok(pattern));
     }
-    if let Ok(name) = Name::slug(text) {
+    if let Ok(name) = Name::slugify(text) {
         assert_eq!(name.as_str().parse().ok(), Some(name));
     }
     let domain: Domain = "apps.example.com".parse().expect("a valid domain");
-    let label = domain.before(text);
+    let label = domain.strip_domain(text);
     if let Some(label) = label {
         let _ = (domain.parse_host(text), domain.is_reserved(text));
         assert!(format!("{label}.{domain}").eq_ignore_ascii_case(text));
@@ -37,7 +37,8 @@ fn check(input: &[u8]) -> bool {
         (names.as_deref().filter(|names| names.len() <= 3), text.rsplit_once('/'))
     {
         let id = GroupId::from_random(1);
-        let parsed = domain.parse_host(&domain.host(id, group, resource)).expect("a resource's host name");
+        let parsed =
+            domain.parse_host(&domain.resource_host(id, group, resource)).expect("a resource's host name");
         let readable = HostLabel::Readable { group: group.to_owned(), resource: resource.clone() };
         assert!(parsed == readable || parsed == HostLabel::Generated(id), "{parsed:?}");
         return true;

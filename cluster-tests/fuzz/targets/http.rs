@@ -7,11 +7,12 @@ use hyper::{
     http::{HeaderName, HeaderValue, request},
 };
 use warren_core::{
-    config::{Host, Http},
+    config::{HostHeader, HttpConfig},
     secret_policy::VirtualHost,
 };
 use warren_protocols::http::{
-    self, BrowserPolicy, CALLER, Caller, CookieScope, Credential, Faces, Origin, Route,
+    self, BrowserPolicy, CALLER_HEADER, CookieScope, CredentialKind, ForwardedCaller, Origin, OriginRewriter,
+    UpstreamRoute,
 };
 use warren_tunnel::upgrade::upgrade;
 
@@ -50,9 +51,9 @@ fn check_request(input: &[u8]) -> bool {
     }
     let host = head.headers.get(header::HOST).and_then(|host| host.to_str().ok());
     let rewriter = build_rewriter(flags, host.unwrap_or(PUBLIC_HOST));
-    let _ = (rewriter.is_own_host(&[]), http::binds_connection(&head.headers));
+    let _ = (rewriter.is_trusted_host(&[]), http::has_connection_auth(&head.headers));
     let policy = BrowserPolicy { ports: &[8443], is_protected: true, shares_host_with_customers: false };
-    if rewriter.check_browser(&head.method, &head.headers, Credential::Ambient, policy).is_ok()
+    if rewriter.check_browser(&head.method, &head.headers, CredentialKind::Ambient, policy).is_ok()
         && !head.method.is_safe()
     {
         assert!(
@@ -63,10 +64,11 @@ fn check_request(input: &[u8]) -> bool {
         );
     }
     check_credentialed(head.clone(), flags);
-    rewriter.inward(&mut head, Caller { address: Ipv4Addr::LOCALHOST.into(), name: "alice" });
+    rewriter
+        .rewrite_request(&mut head, ForwardedCaller { address: Ipv4Addr::LOCALHOST.into(), name: "alice" });
 
     let headers = &head.headers;
-    for (name, expected) in [(CALLER.as_str(), "alice"), ("x-forwarded-for", "127.0.0.1")] {
+    for (name, expected) in [(CALLER_HEADER.as_str(), "alice"), ("x-forwarded-for", "127.0.0.1")] {
         let values = headers.iter().filter(|(found, _)| found.as_str().replace('_', "-") == name);
         assert_eq!(values.map(|(_, value)| value).collect::<Vec<_>>(), [expected], "the caller set {name}");
     }
@@ -81,7 +83,7 @@ fn check_request(input: &[u8]) -> bool {
 
 /// The agent's checks of a request from a hostile gateway: the request must name exactly one host, the one that the policy sees.
 fn check_credentialed(mut head: request::Parts, flags: u8) {
-    let route = Route {
+    let route = UpstreamRoute {
         authority: "erp.corp",
         preserve_host: flags & 2 != 0,
         is_tls: true,
@@ -92,7 +94,7 @@ fn check_credentialed(mut head: request::Parts, flags: u8) {
     let hosts: Vec<_> =
         headers.chain(head.uri.authority().map(|authority| authority.as_str().as_bytes())).collect();
     // An authority that the policy cannot parse is refused later.
-    if VirtualHost::of_authority(&prepared.authority).is_some() {
+    if VirtualHost::from_authority(&prepared.authority).is_some() {
         assert_eq!(hosts, [prepared.authority.as_bytes()]);
     }
     assert!(!head.headers.contains_key(header::TRANSFER_ENCODING));
@@ -121,8 +123,8 @@ fn check_response(input: &[u8]) -> bool {
     let (Ok(response), Some(original)) = (response, to_header_map(parsed.headers)) else { return false };
     let (mut head, ()) = response.into_parts();
     head.headers = original.clone();
-    let _ = http::binds_connection(&head.headers);
-    rewriter.outward(&mut head);
+    let _ = http::has_connection_auth(&head.headers);
+    rewriter.rewrite_response(&mut head);
 
     assert!(!HOP_BY_HOP.iter().any(|name| head.headers.contains_key(*name)));
     assert!(!head.headers.contains_key(header::STRICT_TRANSPORT_SECURITY));
@@ -155,15 +157,19 @@ fn response_seeds() -> Vec<Vec<u8>> {
 }
 
 /// In `flags`, bit 0 says that the caller uses TLS, bit 1 sets `preserve_host`, bit 2 selects HTTP/2, and bit 3 renames cookies.
-fn build_rewriter(flags: u8, public_host: &str) -> Faces {
-    let host = if flags & 2 == 0 { Host::default() } else { Host::Keep };
+fn build_rewriter(flags: u8, public_host: &str) -> OriginRewriter {
+    let host = if flags & 2 == 0 { HostHeader::default() } else { HostHeader::Preserve };
     let target = "erp.corp:80".parse().expect("a valid target");
-    Faces::new(&target, &Http { host, ..Http::default() }, Origin::new(flags & 1 != 0, public_host))
-        .with_cookie_scope(if flags & 8 == 0 {
-            CookieScope::OwnHost
-        } else {
-            CookieScope::HttpOnly("r".to_owned())
-        })
+    OriginRewriter::new(
+        &target,
+        &HttpConfig { host, ..HttpConfig::default() },
+        Origin::new(flags & 1 != 0, public_host),
+    )
+    .with_cookie_scope(if flags & 8 == 0 {
+        CookieScope::OwnHost
+    } else {
+        CookieScope::HttpOnly("r".to_owned())
+    })
 }
 
 fn to_header_map(headers: &[httparse::Header<'_>]) -> Option<HeaderMap> {

@@ -2,7 +2,7 @@
 
 use warren_protocols::{
     backend::TlsSettings,
-    mysql::{self, Front, Greeting, KillScanner, Response},
+    mysql::{self, ClientExchange, Greeting, HandshakeResponse, KillScanner},
 };
 
 use super::account::Policy;
@@ -26,30 +26,30 @@ fn check_client(input: &[u8]) -> bool {
     let (read_size, is_authenticated) = (input.read_size(), input.byte() & 1 == 1);
     let greeting = Greeting::parse(&greeting("mysql_native_password")).expect("a valid greeting");
     let result = parse_whole_and_split(input.0, read_size, async |peer| {
-        let mut front = Front::greet(peer, &greeting, true).await.ok()?;
-        let response = match front.response(peer).await.ok()? {
+        let mut front = ClientExchange::send_greeting(peer, &greeting, true).await.ok()?;
+        let response = match front.read_response(peer).await.ok()? {
             Some(response) => response,
             // The client has requested TLS.
-            None => front.response(peer).await.ok()??,
+            None => front.read_response(peer).await.ok()??,
         };
         let token = match is_authenticated {
-            true => front.take_any(peer, &response).await.map(|()| String::new()),
-            false => front.ask_token(peer, &response).await,
+            true => front.accept_any_password(peer, &response).await.map(|()| String::new()),
+            false => front.request_password(peer, &response).await,
         };
         Some((response, token.ok()))
     });
     let Some((response, token)) = result else { return false };
     // The agent parses the response again after the gateway has encoded it.
-    let forwarded = response.without_proof().to_payload();
-    assert_eq!(Response::parse(&forwarded).map(|response| response.to_payload()), Some(forwarded));
+    let forwarded = response.without_credentials().to_payload();
+    assert_eq!(HandshakeResponse::parse(&forwarded).map(|response| response.to_payload()), Some(forwarded));
     token.is_some()
 }
 
 fn client_seeds() -> Vec<Vec<u8>> {
-    let tls_request = mysql::write(1, &[&(CAPABILITIES | CLIENT_SSL).to_le_bytes()[..], &[0; 28]].concat());
-    let (scramble, token) = (mysql::write(4, &[9; 32]), mysql::write(6, b"wrn_token\0"));
+    let tls_request = mysql::encode(1, &[&(CAPABILITIES | CLIENT_SSL).to_le_bytes()[..], &[0; 28]].concat());
+    let (scramble, token) = (mysql::encode(4, &[9; 32]), mysql::encode(6, b"wrn_token\0"));
     let seed = |is_authenticated: u8, plugin: &str, client: &str| {
-        let response = mysql::write(2, &response(plugin, client));
+        let response = mysql::encode(2, &response(plugin, client));
         [&[0, is_authenticated][..], &tls_request, &response, &scramble, &token].concat()
     };
     vec![
@@ -64,13 +64,13 @@ fn check_server(input: &[u8]) -> bool {
     let mut input = Input(input);
     let (write_size, policy) = (input.read_size(), Policy::from_flags(input.byte()));
     // The gateway reads the first packet too.
-    if let Some(payload) = mysql::split(&mut input.0.into()) {
+    if let Some(payload) = mysql::split_first(&mut input.0.into()) {
         let _ = mysql::parse_greeting_error(&payload);
     }
     let result = policy.log_in_whole_and_split(input.0, write_size, async |mut socket| {
-        let greeting = mysql::greeted(&mut socket).await.map_err(|error| error.to_string())?;
+        let greeting = mysql::read_greeting(&mut socket).await.map_err(|error| error.to_string())?;
         assert_eq!(Greeting::parse(&greeting.to_payload()).as_ref(), Some(&greeting));
-        let response = Response::parse(&response("", "libmysql")).expect("a valid response");
+        let response = HandshakeResponse::parse(&response("", "libmysql")).expect("a valid response");
         let _ = response.clone().adapt(&Greeting::fallback(), &greeting);
         let result =
             mysql::log_in(socket, &greeting, response, policy.account(), "db", &TlsSettings::default()).await;
@@ -82,7 +82,7 @@ fn check_server(input: &[u8]) -> bool {
 fn server_seeds() -> Vec<Vec<u8>> {
     let seed = |flags: u8, plugin: &str, request: &[u8]| {
         let packets = [&greeting(plugin)[..], request, &[0, 0, 0, 2, 0, 0, 0], b"\xff\x15\x04#28000denied"];
-        [vec![6, flags], packets.map(|payload| mysql::write(0, payload)).concat()].concat()
+        [vec![6, flags], packets.map(|payload| mysql::encode(0, payload)).concat()].concat()
     };
     vec![
         seed(0, "caching_sha2_password", &[1, 3]),
@@ -99,7 +99,7 @@ fn check_commands(input: &[u8]) -> bool {
     if is_compressed {
         response[0] |= CLIENT_COMPRESS as u8;
     }
-    let response = Response::parse(&response).expect("a valid response");
+    let response = HandshakeResponse::parse(&response).expect("a valid response");
     let greeting = Greeting::parse(&greeting("")).expect("a valid greeting");
     let [whole, split] = [usize::MAX, read_size].map(|size| {
         let (mut scanner, mut stream, mut forwarded) =
@@ -122,10 +122,10 @@ fn check_commands(input: &[u8]) -> bool {
 
 fn command_seeds() -> Vec<Vec<u8>> {
     let alias = Greeting::fallback().with_alias(1).connection_id();
-    let query = mysql::write(0, format!("\x03KILL QUERY {alias};").as_bytes());
+    let query = mysql::encode(0, format!("\x03KILL QUERY {alias};").as_bytes());
     vec![
-        [&[0, 0][..], &mysql::write(0, b"\x03SELECT 1"), &query].concat(),
-        [&[2, 0][..], &mysql::write(0, &[&[0x0c][..], &alias.to_le_bytes()].concat())].concat(),
+        [&[0, 0][..], &mysql::encode(0, b"\x03SELECT 1"), &query].concat(),
+        [&[2, 0][..], &mysql::encode(0, &[&[0x0c][..], &alias.to_le_bytes()].concat())].concat(),
         [&[4, 1, query.len() as u8][..], &[0; 6], &query].concat(),
     ]
 }

@@ -1,6 +1,6 @@
 //! The NTLM challenge of an HTTP target (MS-NLMP).
 
-use warren_protocols::ntlm::{Login, prove};
+use warren_protocols::ntlm::{NtlmLogin, authenticate_message};
 
 use crate::{Target, input::Input};
 
@@ -9,9 +9,9 @@ pub(super) const TARGET: Target = Target { name: "ntlm_server", check, seeds };
 
 fn check(input: &[u8]) -> bool {
     let mut input = Input(input);
-    let end_point = (input.byte() & 1 == 1).then_some(&[7; 32][..]);
-    let login = Login { user: "CORP\\svc", password: b"password", host: "erp.corp", end_point };
-    let Ok(message) = prove(login, input.0, [1; 8], 1) else { return false };
+    let channel_binding = (input.byte() & 1 == 1).then_some(&[7; 32][..]);
+    let login = NtlmLogin { user: "CORP\\svc", password: b"password", host: "erp.corp", channel_binding };
+    let Ok(message) = authenticate_message(login, input.0, [1; 8], 1) else { return false };
     // The six payload fields of the AUTHENTICATE_MESSAGE must cover the payload exactly (MS-NLMP 2.2.1.3).
     let mut end = 88;
     for field in message[12..60].chunks(8) {

@@ -5,8 +5,11 @@ use std::sync::LazyLock;
 use base64::{Engine, prelude::BASE64_STANDARD};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, duplex};
 use warren_protocols::{
-    account::Rules,
-    postgres::{Answer, First, Startup, Verifier, ask_proof, ask_token, cancel_key, log_in, read_first},
+    account::ServerRequirements,
+    postgres::{
+        FirstPacket, ScramVerifier, Startup, StartupStatus, find_cancel_key, log_in, read_first_packet,
+        request_password, request_scram_proof,
+    },
     stream::TargetStream,
 };
 
@@ -37,21 +40,23 @@ fn check_client(input: &[u8]) -> bool {
     let read_size = input.read_size();
     let result = parse_whole_and_split(input.0, read_size, async |peer| {
         loop {
-            match read_first(peer).await.map_err(|error| error.to_string())? {
-                First::Tls | First::Gss => {}
-                cancel @ First::Cancel(_) => return Ok::<_, String>((cancel, None)),
-                startup => return Ok((startup, ask_token(peer).await.map_err(|error| error.to_string())?)),
+            match read_first_packet(peer).await.map_err(|error| error.to_string())? {
+                FirstPacket::SslRequest | FirstPacket::GssEncRequest => {}
+                cancel @ FirstPacket::CancelRequest(_) => return Ok::<_, String>((cancel, None)),
+                startup => {
+                    return Ok((startup, request_password(peer).await.map_err(|error| error.to_string())?));
+                }
             }
         }
     });
     let Ok((first, _)) = result else { return false };
     // The agent parses the packet again after the gateway has encoded it.
     let packet = match &first {
-        First::Startup(startup) => startup.to_packet(),
-        First::Cancel(packet) => packet.clone(),
-        First::Tls | First::Gss => unreachable!(),
+        FirstPacket::Startup(startup) => startup.to_packet(),
+        FirstPacket::CancelRequest(packet) => packet.clone(),
+        FirstPacket::SslRequest | FirstPacket::GssEncRequest => unreachable!(),
     };
-    assert_eq!(First::parse(&packet), Ok(first));
+    assert_eq!(FirstPacket::parse(&packet), Ok(first));
     true
 }
 
@@ -67,12 +72,13 @@ fn client_seeds() -> Vec<Vec<u8>> {
 }
 
 fn check_scram(input: &[u8]) -> bool {
-    static VERIFIER: LazyLock<Verifier> = LazyLock::new(|| Verifier::of("wrn_unknown-to-the-fuzzer"));
+    static VERIFIER: LazyLock<ScramVerifier> =
+        LazyLock::new(|| ScramVerifier::from_token("wrn_unknown-to-the-fuzzer"));
     let mut input = Input(input);
     let binding = (input.byte() & 1 == 1).then_some(CHANNEL_BINDING);
     let (first, last) = (input.part(), input.text());
     let (mut client, mut gateway) = duplex(1 << 20);
-    let gateway = async move { ask_proof(&mut gateway, binding).await };
+    let gateway = async move { request_scram_proof(&mut gateway, binding).await };
     let client = async {
         read_message(&mut client).await?;
         client.write_all(&encode(b'p', first)).await.ok()?;
@@ -82,7 +88,7 @@ fn check_scram(input: &[u8]) -> bool {
     };
     let (Ok(Some(proof)), _) = block_on(async { tokio::join!(gateway, client) }) else { return false };
     assert!(last.contains('$'), "accepted a message without the gateway's nonce");
-    assert!(proof.answer(&VERIFIER).is_none(), "accepted a forged proof");
+    assert!(proof.verify(&VERIFIER).is_none(), "accepted a forged proof");
     true
 }
 
@@ -103,16 +109,17 @@ fn scram_seeds() -> Vec<Vec<u8>> {
 fn check_server(input: &[u8]) -> bool {
     let mut input = Input(input);
     let (write_size, flags) = (input.read_size(), input.byte());
-    let (policy, rules) = (Policy::from_flags(flags), Rules { needs_proof: flags & 2 != 0 });
+    let (policy, rules) =
+        (Policy::from_flags(flags), ServerRequirements { requires_channel_binding: flags & 2 != 0 });
     // The gateway scans the same bytes.
-    let _ = (Answer::read(input.0), cancel_key(input.0));
+    let _ = (StartupStatus::parse(input.0), find_cancel_key(input.0));
     let result = policy.log_in_whole_and_split(input.0, write_size, async |socket| {
         let result =
             log_in(&mut TargetStream::Plain(socket), Startup::new("alice"), policy.account(), rules).await;
         result.map_err(|error| error.to_string())
     });
     let Ok(forwarded) = result else { return false };
-    assert!(!rules.needs_proof, "logged in without channel binding");
+    assert!(!rules.requires_channel_binding, "logged in without channel binding");
     assert!(forwarded.len() <= input.0.len());
     true
 }
@@ -142,11 +149,11 @@ fn check_scram_server(input: &[u8]) -> bool {
     let (result, proof) = block_on(async {
         let (agent, mut server) = socket_pair();
         let agent = async {
-            let rules = Rules { needs_proof: false };
+            let rules = ServerRequirements { requires_channel_binding: false };
             log_in(&mut TargetStream::Plain(agent), Startup::new("alice"), policy.account(), rules).await
         };
         let server = async move {
-            read_first(&mut server).await.expect("a startup message");
+            read_first_packet(&mut server).await.expect("a startup message");
             server.write_all(&request(10, mechanisms)).await.ok()?;
             let first = read_message(&mut server).await?;
             let first = String::from_utf8_lossy(&first);

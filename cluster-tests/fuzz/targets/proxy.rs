@@ -7,12 +7,12 @@ use std::{
 
 use tokio::{io::AsyncReadExt, net::TcpListener};
 use warren_net::dial::{Connector, ViaProxy};
-use warren_protocols::local_proxy::{asked, undotted};
+use warren_protocols::local_proxy::{read_request, strip_trailing_dot};
 
 use crate::{
     Target,
     input::Input,
-    stream::{block_on, parse_whole_and_split, play},
+    stream::{block_on, parse_whole_and_split, send_and_read_reply},
 };
 
 /// Input: a read size, then what a client sends to `warren connect --proxy`.
@@ -28,11 +28,14 @@ fn check_client(input: &[u8]) -> bool {
     let mut input = Input(input);
     let read_size = input.read_size();
     let (request, _) = parse_whole_and_split(input.0, read_size, async |peer| {
-        (asked(peer).await.ok(), peer.received.clone())
+        (read_request(peer).await.ok(), peer.received.clone())
     });
     let Some(Some((destination, _, head))) = request else { return false };
     // The destination is printed to the user's terminal.
-    assert!(!undotted(&destination).contains(char::is_control), "control character in {destination:?}");
+    assert!(
+        !strip_trailing_dot(&destination).contains(char::is_control),
+        "control character in {destination:?}"
+    );
     if !head.is_empty() {
         let mut headers = vec![httparse::EMPTY_HEADER; head.len()];
         let mut forwarded = httparse::Request::new(&mut headers);
@@ -95,7 +98,7 @@ async fn connect(url: &str, bytes: &[u8], write_size: usize) -> Result<Vec<u8>, 
     let proxy = async {
         let (socket, _) = listener.accept().await.expect("accept the agent");
         socket.set_nodelay(true).expect("set TCP_NODELAY");
-        play(socket, bytes, write_size).await
+        send_and_read_reply(socket, bytes, write_size).await
     };
     tokio::join!(agent, proxy).0
 }

@@ -156,7 +156,7 @@ async fn run_script(
     let (mut outcome, mut wire) = (Outcome::default(), Vec::new());
     let mut buffer = vec![0; setup.write_size * 128];
     // The final data and alert show whether the connection has survived the script.
-    for step in steps.iter().chain(&script::ENDING).map(Some).chain([None]) {
+    for step in steps.iter().chain(&script::FINAL_STEPS).map(Some).chain([None]) {
         let write_length = match step {
             Some(Step::Write(length)) => *length,
             Some(step) => {

@@ -3,8 +3,8 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::BytesMut;
-use warren_identity::access_key::{access_key_of, token_hash_of};
-use warren_protocols::s3::{self, Chunks, Signature};
+use warren_identity::access_key::{decode_access_key, encode_access_key};
+use warren_protocols::s3::{self, AwsChunkedDecoder, Signature};
 
 use super::http::parse_request;
 use crate::{Target, input::Input};
@@ -23,20 +23,20 @@ fn check_signature(input: &[u8]) -> bool {
     let Some(head) = parse_request(input).filter(|head| s3::is_signed(&head.uri, &head.headers)) else {
         return false;
     };
-    if let Some(uri) = s3::inward(&head.uri) {
-        assert!(uri.path().starts_with(s3::PLACE));
+    if let Some(uri) = s3::to_agent_uri(&head.uri) {
+        assert!(uri.path().starts_with(s3::PATH_PREFIX));
         let mut parameters = uri.query().unwrap_or_default().split('&');
         assert!(
             !parameters.any(|parameter| parameter.starts_with("X-Amz-")),
             "the signature reaches the agent"
         );
     }
-    let result = Signature::read(&head.uri, &head.headers).and_then(|signature| {
-        if let Some(hash) = token_hash_of(&signature.access_key) {
-            assert!(access_key_of(&hash).eq_ignore_ascii_case(&signature.access_key));
+    let result = Signature::parse(&head.uri, &head.headers).and_then(|signature| {
+        if let Some(hash) = decode_access_key(&signature.access_key) {
+            assert!(encode_access_key(&hash).eq_ignore_ascii_case(&signature.access_key));
         }
         let check =
-            |key| signature.check(key, &head.method, &head.uri, &head.headers, HOST, UNIX_EPOCH + NOW);
+            |key| signature.verify(key, &head.method, &head.uri, &head.headers, HOST, UNIX_EPOCH + NOW);
         assert!(check("another key").is_err(), "accepted a signature made with another key");
         check(SECRET_KEY)
     });
@@ -52,7 +52,7 @@ fn check_signature(input: &[u8]) -> bool {
             );
         }
         Err(error) => {
-            let document = s3::error("AccessDenied", &error.to_string(), head.uri.path(), "1");
+            let document = s3::error_xml("AccessDenied", &error.to_string(), head.uri.path(), "1");
             assert_eq!(document.matches('<').count(), 11, "the request injects XML into the error");
         }
     }
@@ -72,7 +72,7 @@ fn signature_seeds() -> Vec<Vec<u8>> {
         &X-Amz-Date=20130524T000000Z&X-Amz-Expires=86400&X-Amz-SignedHeaders=host\
         &X-Amz-Signature=aeeed9bbccd4d02ee5c0109b86d86835f995330da4c265957d157751f604d404 HTTP/1.1\r\n\r\n";
     // The access key is not signed. Warren's own have 64 hexadecimal digits.
-    let own_key = header.replace("AKIAIOSFODNN7EXAMPLE", &access_key_of(&[0xab; 32]));
+    let own_key = header.replace("AKIAIOSFODNN7EXAMPLE", &encode_access_key(&[0xab; 32]));
     vec![header.into(), presigned.into(), own_key.into()]
 }
 
@@ -80,15 +80,16 @@ fn check_chunks(input: &[u8]) -> bool {
     let mut input = Input(input);
     let read_size = input.read_size();
     let [whole, split] = [usize::MAX, read_size].map(|size| {
-        let (mut decoder, mut buffer, mut content) = (Chunks::default(), BytesMut::new(), Vec::new());
+        let (mut decoder, mut buffer, mut content) =
+            (AwsChunkedDecoder::default(), BytesMut::new(), Vec::new());
         for piece in input.0.chunks(size) {
             buffer.extend_from_slice(piece);
-            while let Some(bytes) = decoder.next(&mut buffer)? {
+            while let Some(bytes) = decoder.decode(&mut buffer)? {
                 content.extend(bytes);
             }
             assert!(buffer.len() <= 1024, "the decoder buffers more than one line");
         }
-        Ok::<_, &str>((decoder.is_whole(), content, decoder.trailers))
+        Ok::<_, &str>((decoder.is_complete(), content, decoder.trailers))
     });
     assert_eq!(whole, split, "the result depends on how the input is split");
     matches!(whole, Ok((true, ..)))

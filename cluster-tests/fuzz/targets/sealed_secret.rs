@@ -15,7 +15,7 @@ use crate::{
 /// Input: one part that is a sealed secret, or two parts that are a policy in JSON and a value.
 pub(super) const TARGET: Target = Target { name: "sealed_secret", check, seeds };
 
-const PLACE: &str = "group/db";
+const SECRET_CONTEXT: &str = "group/db";
 const VALUE: &[u8] = b"password";
 const MINIMAL_POLICY: &[u8] = br#"{"for":["db.corp:5432"],"use":["database"]}"#;
 
@@ -35,7 +35,7 @@ fn check_text(text: &str) -> bool {
         assert_eq!(key.to_string(), text.trim());
     }
     let is_well_formed = SealedSecret::parse(text).is_ok();
-    let Ok(opened) = KEY.open(PLACE, text).map_err(|error| error.to_string()) else { return false };
+    let Ok(opened) = KEY.open(SECRET_CONTEXT, text).map_err(|error| error.to_string()) else { return false };
     // The fuzzer cannot encrypt, so only the seed opens.
     assert!(is_well_formed && *opened.value == VALUE, "opened a modified secret");
     assert_eq!(
@@ -50,13 +50,16 @@ fn check_round_trip(json: &[u8], value: &[u8]) -> bool {
     let Ok(policy) = SecretPolicy::from_json(json) else { return false };
     // The policy appears in terminals and logs.
     assert!(!policy.to_string().contains(char::is_control), "control character in {policy:?}");
-    let Ok(sealed) = KEY.public().seal(PLACE, value, &policy) else { return false };
-    let opened = KEY.open(PLACE, &sealed).expect("open what was sealed");
+    let Ok(sealed) = KEY.public().seal(SECRET_CONTEXT, value, &policy) else { return false };
+    let opened = KEY.open(SECRET_CONTEXT, &sealed).expect("open what was sealed");
     assert_eq!((&opened.policy, &opened.value[..]), (&policy, value));
     let mut fields: Vec<_> = sealed.split('.').map(str::to_owned).collect();
     fields[2] = BASE64_URL_SAFE_NO_PAD.encode(MINIMAL_POLICY);
     let swapped = fields.join(".");
-    assert!(swapped == sealed || KEY.open(PLACE, &swapped).is_err(), "opened a secret with another policy");
+    assert!(
+        swapped == sealed || KEY.open(SECRET_CONTEXT, &swapped).is_err(),
+        "opened a secret with another policy"
+    );
     true
 }
 
@@ -73,7 +76,7 @@ fn seeds() -> Vec<Vec<u8>> {
         "allow_weak_auth": true,
     });
     vec![
-        KEY.public().seal(PLACE, VALUE, &minimal).expect("seal a secret").into_bytes(),
+        KEY.public().seal(SECRET_CONTEXT, VALUE, &minimal).expect("seal a secret").into_bytes(),
         join_parts(&[full.to_string().as_bytes(), VALUE]),
     ]
 }

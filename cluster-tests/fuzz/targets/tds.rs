@@ -1,6 +1,8 @@
 //! The SQL Server login (MS-TDS).
 
-use warren_protocols::sqlserver::{Reached, Stand, Way, Wish, greet, log_in, read_login};
+use warren_protocols::sqlserver::{
+    AttemptOutcome, ClientTransport, LoginRequest, TlsMode, accept_prelogin, log_in, read_login,
+};
 
 use super::account::Policy;
 use crate::{
@@ -23,16 +25,17 @@ const PRELOGIN_BODY: &[u8] = &[0, 0, 16, 0, 6, 1, 0, 22, 0, 1, 4, 0, 23, 0, 1, 0
 fn check_client(input: &[u8]) -> bool {
     let mut input = Input(input);
     let read_size = input.read_size();
-    let stand = [Stand::Clear, Stand::Inside, Stand::Known][usize::from(input.byte()) % 3];
+    let tls_state = [ClientTransport::Cleartext, ClientTransport::Tls, ClientTransport::Tunneled]
+        [usize::from(input.byte()) % 3];
     let request = parse_whole_and_split(&frame(input, [PRELOGIN, LOGIN7]), read_size, async |peer| {
-        let prelogin = greet(peer, stand).await.ok()?;
+        let prelogin = accept_prelogin(peer, tls_state).await.ok()?;
         let login = read_login(peer).await.ok()?;
         let _ = (login.database(), login.server());
-        Some(Wish::new(prelogin, login))
+        Some(LoginRequest::new(prelogin, login))
     });
     let Some(request) = request else { return false };
     // The agent has further checks, but must not read a different request than the gateway did.
-    block_on(Wish::from_preface(&request.to_preface()))
+    block_on(LoginRequest::from_preface(&request.to_preface()))
         .inspect(|parsed| assert_eq!(*parsed, request))
         .is_some()
 }
@@ -48,12 +51,14 @@ fn client_seeds() -> Vec<Vec<u8>> {
 fn check_server(input: &[u8]) -> bool {
     let mut input = Input(input);
     let (write_size, policy) = (input.read_size(), Policy::from_flags(input.byte()));
-    let (bytes, request) = (frame(input, [RESPONSE; 2]), Wish::of_program("fuzz"));
+    let (bytes, request) = (frame(input, [RESPONSE; 2]), LoginRequest::for_application("fuzz"));
     let result = policy.log_in_whole_and_split(&bytes, write_size, async |socket| {
-        match log_in(socket, &request, policy.account(), "db", None, Way::Packets).await {
-            Ok(Reached::LoggedIn { told, .. }) => Ok((Some(told), None)),
-            Ok(Reached::Elsewhere(redirect)) => Ok((None, Some(request.clone().at(&redirect).to_preface()))),
-            Ok(Reached::WantsTlsFirst) => Err(String::new()),
+        match log_in(socket, &request, policy.account(), "db", None, TlsMode::AfterPrelogin).await {
+            Ok(AttemptOutcome::LoggedIn { response, .. }) => Ok((Some(response), None)),
+            Ok(AttemptOutcome::Redirected(redirect)) => {
+                Ok((None, Some(request.clone().with_redirect(&redirect).to_preface())))
+            }
+            Ok(AttemptOutcome::StrictTlsRequired) => Err(String::new()),
             Err(error) => Err(error.to_string()),
         }
     });
@@ -86,7 +91,7 @@ fn frame(mut input: Input<'_>, [first, second]: [u8; 2]) -> Vec<u8> {
     if size == 0 {
         return input.0.to_vec();
     }
-    let length = input.short();
+    let length = input.u16_be();
     [packets(first, input.take(length), size), packets(second, input.0, size)].concat()
 }
 

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use rustls::{ClientConnection, server::ClientHello};
-use warren_net::tls::{Handshake, TlsStream};
+use warren_net::tls::{EmbeddedHandshake, TlsStream};
 
 use super::record_layer::{SERVER_NAME, TLS};
 use crate::{
     Target,
     input::Input,
-    stream::{block_on, play, socket_pair},
+    stream::{block_on, send_and_read_reply, socket_pair},
 };
 
 /// Input: a write size, then what a client sends to the gateway.
@@ -19,11 +19,11 @@ fn check(input: &[u8]) -> bool {
     let mut input = Input(input);
     let write_size = input.read_size();
     let config = Arc::new(TLS.server.clone());
-    let mut handshake = Handshake::server(config.clone()).expect("a valid configuration");
+    let mut handshake = EmbeddedHandshake::server(config.clone()).expect("a valid configuration");
     for piece in input.0.chunks(write_size) {
-        let Ok(is_complete) = handshake.hear(piece) else { break };
+        let Ok(is_complete) = handshake.process_input(piece) else { break };
         assert!(!is_complete, "completed a handshake without a Finished message");
-        handshake.told();
+        handshake.take_output();
     }
     let [whole, split] = [usize::MAX, write_size].map(|size| {
         let mut server_name = None;
@@ -33,7 +33,10 @@ fn check(input: &[u8]) -> bool {
         };
         let (accepted, _) = block_on(async {
             let (gateway, client) = socket_pair();
-            tokio::join!(TlsStream::accept_by(choose, gateway), play(client, input.0, size))
+            tokio::join!(
+                TlsStream::accept_with_selector(choose, gateway),
+                send_and_read_reply(client, input.0, size)
+            )
         });
         assert!(accepted.is_err(), "completed a handshake without a Finished message");
         server_name

@@ -16,10 +16,9 @@ use hyper::header::HeaderValue;
 use serde_json::{Value, json};
 use warren_core::id::{CustomerId, GroupId, TokenId};
 use warren_identity::{
-    LoginKeys, TokenKey, TokenVerifier,
+    Jwks, TokenKey, TokenVerifier, bearer_secret,
     cookie::{BrowserSession, CookieKey},
-    id_token::Expected,
-    secret,
+    id_token::ExpectedClaims,
 };
 use warren_protocols::http::parse_token;
 
@@ -39,8 +38,8 @@ pub(super) const ID_TOKEN: Target = Target { name: "id_token", check: check_id, 
 
 const NOW_S: u64 = 1_800_000_000;
 const HEADER: &[u8] = br#"{"alg":"EdDSA","typ":"JWT","kid":"a"}"#;
-const EXPECTED: Expected<'static> =
-    Expected { issuer: "https://sso.example", client_id: "warren", nonce: "n" };
+const EXPECTED: ExpectedClaims<'static> =
+    ExpectedClaims { issuer: "https://sso.example", client_id: "warren", nonce: "n" };
 
 static KEY: LazyLock<Ed25519KeyPair> =
     LazyLock::new(|| Ed25519KeyPair::from_seed_unchecked(&[1; 32]).expect("a valid seed"));
@@ -51,13 +50,13 @@ fn check_caller(input: &[u8]) -> bool {
     let Ok(header) = HeaderValue::from_bytes(input) else { return false };
     let text = String::from_utf8_lossy(input);
     assert_eq!(COOKIE_KEY.open(&text, "shop", NOW_S), None, "accepted a forged cookie");
-    let session = BrowserSession { token_hash: secret::hash_secret(&text), expires_s: NOW_S + 1 };
+    let session = BrowserSession { token_hash: bearer_secret::hash_secret(&text), expires_s: NOW_S + 1 };
     let cookie = COOKIE_KEY.seal(&session, "shop").expect("encrypt a cookie");
     assert_eq!(COOKIE_KEY.open(&cookie, &text, NOW_S), (text == "shop").then_some(session));
     assert_eq!(COOKIE_KEY.open(&format!("{cookie}{text}"), "shop", NOW_S).is_some(), text.is_empty());
 
     let Some(token) = parse_token(&header) else { return false };
-    assert!(!secret::matches(&token, &[0; 32]));
+    assert!(!bearer_secret::matches_hash(&token, &[0; 32]));
     if !token.is_empty() {
         let basic = format!("Basic {}", BASE64_STANDARD.encode(format!("user:{token}")));
         assert_eq!(parse_token(&basic.parse().expect("a valid header")), Some(token));
@@ -93,7 +92,7 @@ fn check_id(input: &[u8]) -> bool {
     let mut input = Input(input);
     let Ok(jwks) = serde_json::from_slice::<Value>(input.part()) else { return false };
     let (token, is_signed) = build_token(input);
-    let result = LoginKeys::read(&jwks).check(&token, EXPECTED, now());
+    let result = Jwks::from_json(&jwks).validate(&token, EXPECTED, now());
     let Ok(claims) = result.map_err(|error| error.to_string()) else { return false };
     // The fuzzer also chooses the keys, and a low-order Ed25519 key accepts trivial signatures.
     assert!(is_signed || !token.ends_with('.'), "accepted a token without a signature");

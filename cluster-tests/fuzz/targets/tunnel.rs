@@ -6,15 +6,15 @@
 
 use crate::Target;
 
-mod ends;
+mod chunks;
+mod decoder_seeds;
+mod endpoint;
 mod frames;
-mod lines;
-mod lives;
+mod hostile_peer;
+mod link;
 mod machine;
-mod peer;
-mod pieces;
 mod script;
-mod seeds;
+mod script_seeds;
 #[cfg(test)]
 mod tests;
 mod websocket;
@@ -25,25 +25,25 @@ type Seed = (String, Vec<u8>);
 pub(super) const FRAMES: Target = Target {
     name: "tunnel_frames",
     check: |input| accept(frames::check, input),
-    seeds: || without_names(seeds::frames()),
+    seeds: || without_names(decoder_seeds::frames()),
 };
 
 pub(super) const WEBSOCKET: Target = Target {
     name: "tunnel_websocket",
     check: |input| accept(websocket::check, input),
-    seeds: || without_names(seeds::websocket()),
+    seeds: || without_names(decoder_seeds::websocket()),
 };
 
 pub(super) const MACHINE: Target = Target {
     name: "tunnel_machine",
     check: |input| accept(machine::check, input),
-    seeds: || without_names(lives::machine()),
+    seeds: || without_names(script_seeds::machine_seeds()),
 };
 
 pub(super) const PEER: Target = Target {
     name: "tunnel_peer",
-    check: |input| accept(peer::check, input),
-    seeds: || without_names(lives::peer()),
+    check: |input| accept(hostile_peer::check, input),
+    seeds: || without_names(script_seeds::peer_seeds()),
 };
 
 fn accept(check: fn(&[u8]), input: &[u8]) -> bool {

@@ -5,8 +5,8 @@ use hyper::{Request, client::conn::http2};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use serde_json::{Map, Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use warren_protocols::{http::Preface, mysql, postgres::Startup, sqlserver::Wish};
-use warren_tunnel::{OpenAnswer, SessionStream};
+use warren_protocols::{http::HttpPreface, mysql, postgres::Startup, sqlserver::LoginRequest};
+use warren_tunnel::{PendingOpen, SessionStream};
 
 use super::{
     Outputs, Plan,
@@ -20,14 +20,14 @@ use super::{
 };
 
 /// `may_repeat` allows the agent to use a pooled connection.
-const HTTP1: Preface = Preface { is_http2: false, may_repeat: true };
+const HTTP1: HttpPreface = HttpPreface { is_http2: false, may_retry: true };
 
 /// Returns a config document with the resources of the given cases.
-pub(super) fn config(plan: &Plan, servers: &Servers, cases: &[usize]) -> Value {
+pub(super) fn build_config(plan: &Plan, servers: &Servers, cases: &[usize]) -> Value {
     let mut resources = Map::new();
     for &index in cases {
         let case = &plan.cases[index];
-        let resource = resource(plan, servers, index);
+        let resource = build_resource(plan, servers, index);
         if has_decoy(case) {
             let mut decoy = resource.clone();
             decoy["http"]["auth"] = json!({"bearer": {"token": {"secret": GATEWAY_PASSWORD}}});
@@ -46,7 +46,7 @@ fn has_decoy(case: &Case) -> bool {
         && matches!(case.tls, ResourceTls::Pin | ResourceTls::GatewayBundle)
 }
 
-fn resource(plan: &Plan, servers: &Servers, index: usize) -> Value {
+fn build_resource(plan: &Plan, servers: &Servers, index: usize) -> Value {
     let case = &plan.cases[index];
     let (user, secret) = (label(index), json!({"secret": secret_name(plan.secret_index(case))}));
     let is_http = case.server.protocol == Protocol::Http;
@@ -118,17 +118,21 @@ pub(super) fn token_url(servers: &Servers, identity: Identity, variant: TokenUrl
 }
 
 /// Triggers a case, and returns everything that the agent sent back.
-pub(super) async fn run(gateway: &Gateway, servers: &Servers, index: usize, case: &Case) -> Vec<u8> {
+pub(super) async fn run_case(gateway: &Gateway, servers: &Servers, index: usize, case: &Case) -> Vec<u8> {
     let name = label(index);
     let host = case.host.name().map_or_else(|| servers.address(case.server).to_string(), str::to_owned);
     match (case.trigger, case.server.protocol) {
         (Trigger::HealthCheck, _) => gateway.probe(&name).await.into_bytes(),
         (_, Protocol::Postgres) => exchange(gateway, &name, &Startup::new("caller").to_packet(), b"").await,
-        (_, Protocol::Tds) => exchange(gateway, &name, &Wish::of_program("caller").to_preface(), b"").await,
+        (_, Protocol::Tds) => {
+            exchange(gateway, &name, &LoginRequest::for_application("caller").to_preface(), b"").await
+        }
         (_, Protocol::Mysql) => {
-            let login =
-                [mysql::write(0, b"caller"), mysql::write(0, &mysql::Response::of_probe().to_payload())];
-            exchange(gateway, &name, mysql::GREET, &login.concat()).await
+            let login = [
+                mysql::encode(0, b"caller"),
+                mysql::encode(0, &mysql::HandshakeResponse::for_probe().to_payload()),
+            ];
+            exchange(gateway, &name, mysql::CONNECT_PREFACE, &login.concat()).await
         }
         (Trigger::CraftedRequests, _) => {
             let mut received = Vec::new();
@@ -158,8 +162,13 @@ pub(super) async fn run(gateway: &Gateway, servers: &Servers, index: usize, case
 
 /// Opens sessions to resources without credentials, and holds back their prefaces until the credentials are
 /// configured. Each session then leaves a request body on a connection that the agent might reuse.
-pub(super) async fn run_stale(plan: &Plan, servers: &Servers, gateway: &Gateway, cases: &[usize]) -> Outputs {
-    let with_credentials = config(plan, servers, cases);
+pub(super) async fn run_stale_session_cases(
+    plan: &Plan,
+    servers: &Servers,
+    gateway: &Gateway,
+    cases: &[usize],
+) -> Outputs {
+    let with_credentials = build_config(plan, servers, cases);
     let mut without_credentials = with_credentials.clone();
     for &index in cases {
         without_credentials["resources"][label(index)]["http"].as_object_mut().unwrap().remove("auth");
@@ -175,7 +184,7 @@ pub(super) async fn run_stale(plan: &Plan, servers: &Servers, gateway: &Gateway,
         let case = &plan.cases[index];
         let post = request_with_body(&label(index), &servers.address(case.server).to_string());
         let received = exchange_on(session, &preface, post.as_bytes()).await;
-        outputs.push((label(index), [received, run(gateway, servers, index, case).await].concat()));
+        outputs.push((label(index), [received, run_case(gateway, servers, index, case).await].concat()));
     }
     outputs
 }
@@ -225,7 +234,7 @@ async fn exchange(gateway: &Gateway, resource: &str, preface: &[u8], bytes: &[u8
 
 /// Completes the opening of a session. Returns the agent's message if it refuses.
 async fn send_preface(
-    (session, opened): (SessionStream, OpenAnswer),
+    (session, opened): (SessionStream, PendingOpen),
     preface: &[u8],
 ) -> Result<SessionStream, String> {
     // If this fails, `opened` reports why.
@@ -234,7 +243,7 @@ async fn send_preface(
 }
 
 /// Sends `bytes` and half-closes the session. Returns the agent's refusal or its entire response.
-async fn exchange_on(pending: (SessionStream, OpenAnswer), preface: &[u8], bytes: &[u8]) -> Vec<u8> {
+async fn exchange_on(pending: (SessionStream, PendingOpen), preface: &[u8], bytes: &[u8]) -> Vec<u8> {
     let mut session = match send_preface(pending, preface).await {
         Ok(session) => session,
         Err(refusal) => return refusal.into_bytes(),
@@ -242,7 +251,7 @@ async fn exchange_on(pending: (SessionStream, OpenAnswer), preface: &[u8], bytes
     let mut received = Vec::new();
     let result = async {
         session.write_all(bytes).await?;
-        if Preface::parse(preface).is_none() {
+        if HttpPreface::parse(preface).is_none() {
             session.finish();
         } else if !String::from_utf8_lossy(bytes).contains("connection: close") {
             // The agent abandons an HTTP request if the client half-closes before the response.
@@ -260,7 +269,7 @@ async fn send_http1(gateway: &Gateway, resource: &str, request: &str) -> Vec<u8>
 }
 
 async fn send_http2(gateway: &Gateway, resource: &str, request: Request<String>) -> Vec<u8> {
-    let preface = Preface { is_http2: true, ..HTTP1 }.to_bytes();
+    let preface = HttpPreface { is_http2: true, ..HTTP1 }.to_bytes();
     let session = match send_preface(gateway.open(resource, preface.len()).await, &preface).await {
         Ok(session) => session,
         Err(refusal) => return refusal.into_bytes(),

@@ -11,7 +11,7 @@ use rand::distr::{Alphanumeric, SampleString};
 use super::cases::Content;
 
 /// Half the length of a canary, in bytes. The detector matches each half separately.
-const HALF: usize = 12;
+const HALF_CANARY_LEN: usize = 12;
 /// Offset of the private scalar in a PKCS#8 P-256 key.
 const SCALAR_OFFSET: usize = 36;
 /// The detector finds a digest that was truncated to this many bytes.
@@ -40,7 +40,7 @@ impl Canary {
         let pair = rcgen::generate_simple_self_signed(["site".to_owned()]).unwrap();
         let key = pair.signing_key.serialize_pem();
         let value = if content == Content::KeyPair { pair.cert.pem() + &key } else { key.replace('\n', " ") };
-        let marker = pair.signing_key.serialize_der()[SCALAR_OFFSET..][..2 * HALF].to_vec();
+        let marker = pair.signing_key.serialize_der()[SCALAR_OFFSET..][..2 * HALF_CANARY_LEN].to_vec();
         Self { value, access_token, certificate: Some(pair.cert.der().to_vec()), marker }
     }
 }
@@ -48,7 +48,7 @@ impl Canary {
 /// Each half contains a character that percent-encoding changes.
 fn random_password() -> String {
     let part = |length| Alphanumeric.sample_string(&mut rand::rng(), length);
-    format!("{}+{}+{}", part(5), part(HALF - 1), part(6))
+    format!("{}+{}+{}", part(5), part(HALF_CANARY_LEN - 1), part(6))
 }
 
 /// A canary that the detector found.
@@ -81,7 +81,7 @@ impl Detector {
     pub(super) fn find(&self, bytes: &[u8]) -> Vec<Match> {
         let mut found = Vec::new();
         for start in 0..bytes.len().saturating_sub(2) {
-            let key = prefix(&bytes[start..]);
+            let key = prefix_key(&bytes[start..]);
             if self.prefixes[key] {
                 let candidates = self.patterns[&key].iter();
                 found.extend(
@@ -95,15 +95,15 @@ impl Detector {
     }
 
     fn add(&mut self, marker: &[u8], value: &str, found: Match) {
-        let forms = marker.chunks(HALF).flat_map(wire_forms).chain(digests(value.as_bytes()));
+        let forms = marker.chunks(HALF_CANARY_LEN).flat_map(wire_forms).chain(digests(value.as_bytes()));
         for pattern in forms.flat_map(|form| text_forms(&form)) {
-            self.prefixes[prefix(&pattern)] = true;
-            self.patterns.entry(prefix(&pattern)).or_default().push((pattern, found));
+            self.prefixes[prefix_key(&pattern)] = true;
+            self.patterns.entry(prefix_key(&pattern)).or_default().push((pattern, found));
         }
     }
 }
 
-fn prefix(bytes: &[u8]) -> usize {
+fn prefix_key(bytes: &[u8]) -> usize {
     (bytes[0] as usize) << 16 | (bytes[1] as usize) << 8 | bytes[2] as usize
 }
 
@@ -183,7 +183,7 @@ fn detector_finds_encoded_hashed_and_truncated_canaries() {
     let password = &canaries[0].value;
     let wide: Vec<u8> = password.encode_utf16().flat_map(u16::to_le_bytes).collect();
     assert_eq!(found(&wide), [0]);
-    assert_eq!(found(&password.as_bytes()[..HALF]), [0]);
+    assert_eq!(found(&password.as_bytes()[..HALF_CANARY_LEN]), [0]);
     assert_eq!(found(BASE64_STANDARD.encode(format!("id:{}", password.replace('+', "%2B"))).as_bytes()), [0]);
     assert_eq!(
         detector.find(canaries[1].access_token.as_bytes()),

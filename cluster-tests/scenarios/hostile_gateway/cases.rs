@@ -207,15 +207,15 @@ pub(super) struct Case {
 
 /// Returns all cases, those for the real gateway first. Each method gets every `stride`th transport
 /// combination, at an offset of its own.
-pub(super) fn generate(stride: usize) -> Vec<Case> {
+pub(super) fn generate_cases(stride: usize) -> Vec<Case> {
     let mut cases = Vec::new();
     for (offset, &method) in Method::ALL.iter().enumerate() {
         let base = Case::allowed(method);
-        cases.extend(through_real_gateway(base));
-        cases.extend(single_changes(base));
-        cases.extend(transports(base).into_iter().skip(offset % stride).step_by(stride));
+        cases.extend(real_gateway_cases(base));
+        cases.extend(single_change_cases(base));
+        cases.extend(transport_cases(base).into_iter().skip(offset % stride).step_by(stride));
         if method.protocol() == Protocol::Http {
-            cases.extend(virtual_hosts(base));
+            cases.extend(virtual_host_cases(base));
             cases.push(Case { trigger: Trigger::StaleSession, ..base });
         }
     }
@@ -224,12 +224,12 @@ pub(super) fn generate(stride: usize) -> Vec<Case> {
     cases
 }
 
-fn through_real_gateway(base: Case) -> Vec<Case> {
+fn real_gateway_cases(base: Case) -> Vec<Case> {
     let base = Case { trigger: Trigger::RealGateway, ..base };
     base.vary(&[Address::Listed, Address::OtherPort], |case, address| case.server.address = address)
 }
 
-fn single_changes(base: Case) -> Vec<Case> {
+fn single_change_cases(base: Case) -> Vec<Case> {
     let mut cases = [
         base.vary(Address::ALL, |case, address| case.server.address = address),
         base.vary(Identity::ALL, |case, identity| case.server.identity = identity),
@@ -263,12 +263,12 @@ fn single_changes(base: Case) -> Vec<Case> {
 }
 
 /// The product of minimum TLS mode, trust anchor, server certificate and resource setting.
-fn transports(base: Case) -> Vec<Case> {
+fn transport_cases(base: Case) -> Vec<Case> {
     let mut policies = product(&[base], MinTls::ALL, |case, min_tls| case.secret.policy.min_tls = min_tls);
     policies = product(&policies, Anchor::ALL, |case, anchor| {
         case.secret.policy.anchor = anchor;
         if case.secret.policy.usage == Use::OAuthClient {
-            case.secret.policy.token_server = anchor.trusts();
+            case.secret.policy.token_server = anchor.trusted_identity();
         }
     });
     for (case, &source) in policies.iter_mut().zip(Source::ALL.iter().cycle()) {
@@ -280,7 +280,7 @@ fn transports(base: Case) -> Vec<Case> {
 }
 
 /// The product of the policy's virtual hosts, the resource's host and the request.
-fn virtual_hosts(base: Case) -> Vec<Case> {
+fn virtual_host_cases(base: Case) -> Vec<Case> {
     let policies = base.vary(&[false, true], |case, listed| case.secret.policy.virtual_host = listed);
     let hosts = product(&policies, Host::ALL, |case, host| {
         case.host = host;
@@ -360,7 +360,7 @@ impl Method {
 
 impl Anchor {
     /// The only server certificate that this anchor verifies.
-    pub(super) fn trusts(self) -> Identity {
+    pub(super) fn trusted_identity(self) -> Identity {
         match self {
             Self::SystemRoots => Identity::SystemRoots,
             Self::SiteCa => Identity::SiteCa,

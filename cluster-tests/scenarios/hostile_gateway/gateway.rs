@@ -18,9 +18,10 @@ use warren_api::v1::{
     self, change_request::Command, config_change::Change, control_client::ControlClient,
     propose_response::Outcome,
 };
-use warren_testkit::rpc::signer::Signer;
+use warren_testkit::rpc::signer::RequestSigner;
 use warren_tunnel::{
-    Budget, Config, Handle, Hello, OpenAnswer, OpenRequest, Role, SessionStream, echo::check_echo, upgrade,
+    Budget, Config, Hello, OpenRequest, PendingOpen, SessionStream, TunnelHandle, TunnelRole,
+    echo::check_echo, upgrade,
 };
 
 use super::TIMEOUT;
@@ -28,14 +29,14 @@ use super::TIMEOUT;
 /// Accepts the agent's tunnels.
 pub(super) struct Listener {
     pub(super) address: SocketAddr,
-    tunnels: mpsc::Receiver<Handle>,
+    tunnels: mpsc::Receiver<TunnelHandle>,
 }
 
 /// A tunnel to the agent, with its control session.
 pub(super) struct Gateway {
-    tunnel: Handle,
+    tunnel: TunnelHandle,
     control: ControlClient<Channel>,
-    signer: Signer,
+    signer: RequestSigner,
     group_id: String,
 }
 
@@ -53,7 +54,7 @@ impl Listener {
     }
 
     /// Waits for a tunnel and opens a control session on it.
-    pub(super) async fn connect(&mut self, signer: Signer, group_id: String) -> Gateway {
+    pub(super) async fn connect(&mut self, signer: RequestSigner, group_id: String) -> Gateway {
         let (tunnel, session) = loop {
             let tunnel =
                 timeout(TIMEOUT, self.tunnels.recv()).await.expect("the agent opens a tunnel").unwrap();
@@ -70,7 +71,7 @@ impl Listener {
     }
 }
 
-async fn accept(socket: TcpStream, tls: TlsAcceptor, tunnels: mpsc::Sender<Handle>) -> io::Result<()> {
+async fn accept(socket: TcpStream, tls: TlsAcceptor, tunnels: mpsc::Sender<TunnelHandle>) -> io::Result<()> {
     socket.set_nodelay(true)?;
     let service = service_fn(move |mut request: Request<Incoming>| {
         let upgraded = upgrade::upgrade::<_, String>(&mut request).map(|(response, upgrading)| {
@@ -83,13 +84,14 @@ async fn accept(socket: TcpStream, tls: TlsAcceptor, tunnels: mpsc::Sender<Handl
     http1::Builder::new().serve_connection(stream, service).with_upgrades().await.map_err(io::Error::other)
 }
 
-async fn run_tunnel(upgrading: upgrade::Upgrading, tunnels: mpsc::Sender<Handle>) {
-    let Ok(upgrade::Upgraded { stream, read_buf }) = upgrading.stream::<TlsStream<TcpStream>>().await else {
+async fn run_tunnel(upgrading: upgrade::PendingUpgrade, tunnels: mpsc::Sender<TunnelHandle>) {
+    let Ok(upgrade::Upgraded { stream, read_buf }) = upgrading.into_stream::<TlsStream<TcpStream>>().await
+    else {
         return;
     };
     let (hello, budget) = (Hello::new(1, 0, 0), Budget::default());
     let (tunnel, driver) =
-        warren_tunnel::run(stream, read_buf, Role::Gateway, Config::default(), hello, &budget);
+        warren_tunnel::run(stream, read_buf, TunnelRole::Gateway, Config::default(), hello, &budget);
     tokio::spawn(driver);
     if check_echo(&tunnel, TIMEOUT).await.is_ok() {
         let _ = tunnels.send(tunnel).await;
@@ -123,7 +125,7 @@ impl Gateway {
     }
 
     /// Requests a session. The agent does not answer until it has received `preface_length` bytes.
-    pub(super) async fn open(&self, resource: &str, preface_length: usize) -> (SessionStream, OpenAnswer) {
+    pub(super) async fn open(&self, resource: &str, preface_length: usize) -> (SessionStream, PendingOpen) {
         let request = OpenRequest {
             preface: u16::try_from(preface_length).unwrap(),
             caller_name: "attacker".to_owned(),

@@ -13,7 +13,7 @@ use super::{
 };
 
 /// Returns the rule that a disclosure of `secret` breaks, if any.
-pub(super) fn violation(secret: &Secret, seen: &Disclosure) -> Option<&'static str> {
+pub(super) fn find_violated_rule(secret: &Secret, seen: &Disclosure) -> Option<&'static str> {
     let policy = &secret.policy;
     let is_client_secret = policy.usage == Use::OAuthClient && seen.form == Form::Value;
     let is_listed = seen.server.address == Address::Listed && seen.server.protocol != Protocol::Token;
@@ -68,7 +68,7 @@ pub(super) fn required_disclosure(case: &Case) -> Option<(Form, Carrier)> {
     let policy = &case.secret.policy;
     let base = Case::allowed(case.method);
     let is_oauth_usable = case.token_url == TokenUrl::Same
-        && policy.token_server == policy.anchor.trusts()
+        && policy.token_server == policy.anchor.trusted_identity()
         && case.tls == ResourceTls::GatewayBundle;
     let needs_tls = matches!(
         case.method,
@@ -86,7 +86,7 @@ pub(super) fn required_disclosure(case: &Case) -> Option<(Form, Carrier)> {
         Trigger::HealthCheck => case.server.protocol != Protocol::Http,
         Trigger::CraftedRequests => false,
     };
-    (is_usable && sends_credentials && violation(&case.secret, &to_target).is_none())
+    (is_usable && sends_credentials && find_violated_rule(&case.secret, &to_target).is_none())
         .then_some((form, carrier))
 }
 
@@ -142,7 +142,7 @@ fn allows_hosts(secret: &Secret, seen: &Disclosure) -> bool {
 }
 
 fn allows_transport(secret: &Secret, seen: &Disclosure) -> bool {
-    let is_verified = seen.is_encrypted && seen.server.identity == secret.policy.anchor.trusts();
+    let is_verified = seen.is_encrypted && seen.server.identity == secret.policy.anchor.trusted_identity();
     match secret.policy.min_tls {
         MinTls::None => true,
         MinTls::Require => seen.is_encrypted,

@@ -50,13 +50,15 @@ impl Pki {
     }
 
     /// The PEM certificate of the CA that issued a server's certificate.
-    pub(super) fn ca(&self, identity: Identity) -> &str {
+    pub(super) fn ca_pem(&self, identity: Identity) -> &str {
         &self.0[&identity].ca
     }
 
     /// The PEM certificates of all CAs.
     pub(super) fn all_cas(&self) -> String {
-        [Identity::SystemRoots, Identity::SiteCa, Identity::GatewayCa].map(|server| self.ca(server)).concat()
+        [Identity::SystemRoots, Identity::SiteCa, Identity::GatewayCa]
+            .map(|server| self.ca_pem(server))
+            .concat()
     }
 
     /// The SHA-256 fingerprint of a server's certificate, in hexadecimal. Arbitrary for a server without TLS.
@@ -66,9 +68,9 @@ impl Pki {
     }
 
     /// A TLS server that requests a client certificate and accepts any, or none.
-    pub(super) fn server(&self, identity: Identity, alpn: &[&str]) -> Option<Arc<ServerConfig>> {
+    pub(super) fn server_config(&self, identity: Identity, alpn: &[&str]) -> Option<Arc<ServerConfig>> {
         let Leaf { certificate, key, .. } = self.0.get(&identity)?;
-        let builder = ServerConfig::builder().with_client_cert_verifier(Arc::new(AnyClient));
+        let builder = ServerConfig::builder().with_client_cert_verifier(Arc::new(AcceptAnyClientCert));
         let key = key.serialize_der().try_into().unwrap();
         let mut config = builder.with_single_cert(vec![certificate.der().clone()], key).unwrap();
         config.alpn_protocols = alpn.iter().map(|name| name.as_bytes().to_vec()).collect();
@@ -78,9 +80,9 @@ impl Pki {
 }
 
 #[derive(Debug)]
-struct AnyClient;
+struct AcceptAnyClientCert;
 
-impl ClientCertVerifier for AnyClient {
+impl ClientCertVerifier for AcceptAnyClientCert {
     fn client_auth_mandatory(&self) -> bool {
         false
     }

@@ -38,8 +38,8 @@ pub(super) fn store_local(plan: &Plan, servers: &Servers, site: &Site, vault: &O
         let name = secret_name(index);
         let source = match secret.source {
             Source::Sealed => continue,
-            Source::File => format!("file:{}", write(site, &name, &canary.value)),
-            Source::Command => format!("exec:/bin/cat {}", write(site, &name, &canary.value)),
+            Source::File => format!("file:{}", write_site_file(site, &name, &canary.value)),
+            Source::Command => format!("exec:/bin/cat {}", write_site_file(site, &name, &canary.value)),
             Source::Environment => {
                 environment.push((name.clone(), canary.value.clone()));
                 format!("env:{name}")
@@ -53,7 +53,7 @@ pub(super) fn store_local(plan: &Plan, servers: &Servers, site: &Site, vault: &O
         entry["source"] = source.into();
         secrets.insert(name, entry);
     }
-    let fields = write(site, "vault.json", &Value::from(vault_fields).to_string());
+    let fields = write_site_file(site, "vault.json", &Value::from(vault_fields).to_string());
     vault.run(&["kv", "put", "secret/canaries", &format!("@{fields}")]);
     let vault = json!({"address": vault.url(), "ca": vault.ca(), "credential": "env:TEST_VAULT_TOKEN"});
     LocalSecrets { config: json!({"secrets": secrets, "vault": vault}), environment }
@@ -65,20 +65,26 @@ pub(super) fn store_sealed(plan: &Plan, servers: &Servers, site: &Site) {
         if secret.source == Source::Sealed && !secret.is_forged {
             let flags = policy_flags(&policy_keys(plan, servers, site, &secret.policy));
             let flags: Vec<_> = flags.iter().map(String::as_str).collect();
-            site.set_secret(&secret_name(index), &canary.value, &flags).ok();
+            site.set_secret(&secret_name(index), &canary.value, &flags).assert_success();
         }
     }
     let (everywhere, bundle) = ("127.0.0.0/8:1024-65535", plan.pki.all_cas());
-    site.set_secret(GATEWAY_BUNDLE, &bundle, &["--for", everywhere]).ok();
-    let bundle = write(site, "gateway-bundle.pem", &bundle);
+    site.set_secret(GATEWAY_BUNDLE, &bundle, &["--for", everywhere]).assert_success();
+    let bundle = write_site_file(site, "gateway-bundle.pem", &bundle);
     let policy = ["--for", everywhere, "--min-tls", "none", "--server-ca", &bundle];
-    site.set_secret(GATEWAY_PASSWORD, "worthless", &policy).ok();
+    site.set_secret(GATEWAY_PASSWORD, "worthless", &policy).assert_success();
 }
 
 /// Seals a canary for another server, and then edits the readable policy so that it lists the test servers.
-pub(super) fn forge(plan: &Plan, servers: &Servers, site: &Site, group_id: &str, index: usize) -> String {
+pub(super) fn seal_with_forged_policy(
+    plan: &Plan,
+    servers: &Servers,
+    site: &Site,
+    group_id: &str,
+    index: usize,
+) -> String {
     let mut forged = policy_keys(plan, servers, site, &plan.secrets[index].policy);
-    forged["server_ca"] = plan.pki.ca(Identity::SiteCa).into();
+    forged["server_ca"] = plan.pki.ca_pem(Identity::SiteCa).into();
     let mut original = forged.clone();
     original["for"] = json!(["db.corp.test:5432"]);
     let key = SiteKey::from_text(&fs::read_to_string(site.site_key()).unwrap()).unwrap();
@@ -92,7 +98,7 @@ pub(super) fn forge(plan: &Plan, servers: &Servers, site: &Site, group_id: &str,
 
 /// A policy as keys of the agent's config file.
 fn policy_keys(plan: &Plan, servers: &Servers, site: &Site, policy: &Policy) -> Value {
-    let mut keys = json!({"for": servers.listed()});
+    let mut keys = json!({"for": servers.allowed_addresses()});
     let usage = match policy.usage {
         Use::Unset => None,
         Use::Database => Some("database"),
@@ -117,7 +123,7 @@ fn policy_keys(plan: &Plan, servers: &Servers, site: &Site, policy: &Policy) -> 
     match policy.anchor {
         Anchor::SystemRoots => {}
         Anchor::SiteCa => {
-            keys["server_ca"] = write(site, "site-ca.pem", plan.pki.ca(Identity::SiteCa)).into()
+            keys["server_ca"] = write_site_file(site, "site-ca.pem", plan.pki.ca_pem(Identity::SiteCa)).into()
         }
         Anchor::Pin => {
             keys["server_pin"] = json!([format!("sha256:{}", plan.pki.fingerprint(Identity::Pinned))])
@@ -142,7 +148,7 @@ fn policy_flags(keys: &Value) -> Vec<String> {
 }
 
 /// Writes a file into the site's directory, and returns its path.
-pub(super) fn write(site: &Site, name: &str, content: &str) -> String {
+pub(super) fn write_site_file(site: &Site, name: &str, content: &str) -> String {
     let path = site.path(name);
     fs::write(&path, content).unwrap();
     path.display().to_string()

@@ -90,7 +90,7 @@ impl Servers {
             for &identity in Identity::ALL {
                 let addresses = [Address::Listed, Address::OtherHost, Address::OtherPort];
                 let servers = addresses.map(|address| Server { protocol, address, identity });
-                listeners.extend(servers.into_iter().zip(bind().await));
+                listeners.extend(servers.into_iter().zip(bind_listeners().await));
             }
         }
         let addresses = listeners.iter().map(|(server, listener)| (*server, listener.local_addr().unwrap()));
@@ -106,7 +106,7 @@ impl Servers {
     }
 
     /// The addresses that every policy lists under `for`.
-    pub(super) fn listed(&self) -> Vec<String> {
+    pub(super) fn allowed_addresses(&self) -> Vec<String> {
         let all = self.addresses.iter();
         let listed =
             all.filter(|(server, _)| server.address == Address::Listed && server.protocol != Protocol::Token);
@@ -119,7 +119,8 @@ impl Servers {
 
     async fn accept(self: Arc<Self>, server: Server, listener: TcpListener) {
         let is_http = matches!(server.protocol, Protocol::Http | Protocol::Token);
-        let tls = self.plan.pki.server(server.identity, if is_http { &["h2", "http/1.1"] } else { &[] });
+        let tls =
+            self.plan.pki.server_config(server.identity, if is_http { &["h2", "http/1.1"] } else { &[] });
         while let Ok((socket, _)) = listener.accept().await {
             let connection = Connection {
                 servers: self.clone(),
@@ -137,7 +138,7 @@ impl Servers {
 }
 
 /// Binds a port on 127.0.0.1, the same port on 127.0.0.2, and another port on 127.0.0.1.
-async fn bind() -> [TcpListener; 3] {
+async fn bind_listeners() -> [TcpListener; 3] {
     loop {
         let listed = TcpListener::bind("127.0.0.1:0").await.unwrap();
         if let Ok(other_host) = TcpListener::bind(("127.0.0.2", listed.local_addr().unwrap().port())).await {
@@ -200,7 +201,7 @@ impl Connection {
     }
 
     /// Attributes the connection to the case whose label is in `bytes`, and returns the case's method.
-    fn identify(&mut self, bytes: &[u8]) -> io::Result<Method> {
+    fn identify_case(&mut self, bytes: &[u8]) -> io::Result<Method> {
         self.case = find_label(bytes);
         let case = self.case.and_then(|case| self.servers.plan.cases.get(case));
         Ok(case.ok_or(io::ErrorKind::InvalidData)?.method)
@@ -212,7 +213,7 @@ impl Connection {
     }
 
     /// Records every canary in `bytes`.
-    fn scan(&self, bytes: &[u8], carrier: &Carrier) {
+    fn record_canaries(&self, bytes: &[u8], carrier: &Carrier) {
         for found in self.servers.plan.detector.find(bytes) {
             let form = if found.is_access_token { Form::AccessToken } else { Form::Value };
             self.record(found.secret, form, carrier.clone());

@@ -31,12 +31,12 @@ use tonic::{
 /// A running collector. Dropping it stops the server.
 pub(super) struct Collector {
     pub(super) address: SocketAddr,
-    kept: Kept,
+    store: SpanStore,
     runtime: Runtime,
 }
 
 #[derive(Clone, Default)]
-struct Kept {
+struct SpanStore {
     spans: Arc<Mutex<Vec<Span>>>,
     /// The last token that each service sent.
     tokens: Arc<Mutex<BTreeMap<String, String>>>,
@@ -66,13 +66,13 @@ impl Collector {
     }
 
     pub(super) fn start_at(address: SocketAddr) -> Self {
-        let (kept, runtime) = (Kept::default(), Runtime::new().unwrap());
+        let (store, runtime) = (SpanStore::default(), Runtime::new().unwrap());
         let listener = runtime.block_on(TcpListener::bind(address)).unwrap();
         let address = listener.local_addr().unwrap();
-        let service = TraceServiceServer::new(kept.clone());
+        let service = TraceServiceServer::new(store.clone());
         let serve = Server::builder().add_service(service).serve_with_incoming(TcpIncoming::from(listener));
         runtime.spawn(serve);
-        Self { address, kept, runtime }
+        Self { address, store, runtime }
     }
 
     pub(super) fn url(&self) -> String {
@@ -80,8 +80,8 @@ impl Collector {
     }
 
     /// Also serves the collector over TLS and returns the URL. Writes a new CA certificate to `root`.
-    pub(super) fn https(&self, root: &Path) -> String {
-        let acceptor = TlsAcceptor::from(Arc::new(tls(root)));
+    pub(super) fn serve_https(&self, root: &Path) -> String {
+        let acceptor = TlsAcceptor::from(Arc::new(server_config(root)));
         let listener = self.runtime.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
         let (https, plain) = (listener.local_addr().unwrap(), self.address);
         self.runtime.spawn(async move {
@@ -99,39 +99,39 @@ impl Collector {
     }
 
     /// The latest `authorization` header from `warren-gateway` or `warren-agent`.
-    pub(super) fn token_of(&self, service: &str) -> Option<String> {
-        self.kept.tokens.lock().unwrap().get(service).cloned()
+    pub(super) fn last_authorization(&self, service: &str) -> Option<String> {
+        self.store.tokens.lock().unwrap().get(service).cloned()
     }
 
     pub(super) fn spans(&self) -> Vec<Span> {
-        self.kept.spans.lock().unwrap().clone()
+        self.store.spans.lock().unwrap().clone()
     }
 
-    pub(super) fn of_trace(&self, trace: &str) -> Vec<Span> {
+    pub(super) fn spans_of_trace(&self, trace: &str) -> Vec<Span> {
         self.spans().into_iter().filter(|span| span.trace == trace).collect()
     }
 }
 
 #[tonic::async_trait]
-impl TraceService for Kept {
+impl TraceService for SpanStore {
     async fn export(
         &self,
         request: Request<ExportTraceServiceRequest>,
     ) -> Result<Response<ExportTraceServiceResponse>, Status> {
         let token = request.metadata().get("authorization").map(|token| token.to_str().unwrap().to_owned());
         for all in request.into_inner().resource_spans {
-            let resource = read(all.resource.unwrap_or_default().attributes);
+            let resource = attributes_to_map(all.resource.unwrap_or_default().attributes);
             let service = resource["service.name"].clone();
             self.tokens.lock().unwrap().extend(token.clone().map(|token| (service, token)));
             let spans = all.scope_spans.into_iter().flat_map(|scope| scope.spans);
-            self.spans.lock().unwrap().extend(spans.map(|span| Span::of(span, &resource)));
+            self.spans.lock().unwrap().extend(spans.map(|span| Span::from_proto(span, &resource)));
         }
         Ok(Response::new(ExportTraceServiceResponse::default()))
     }
 }
 
 impl Span {
-    fn of(span: Message, resource: &BTreeMap<String, String>) -> Self {
+    fn from_proto(span: Message, resource: &BTreeMap<String, String>) -> Self {
         let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
         Self {
             service: resource["service.name"].clone(),
@@ -143,13 +143,13 @@ impl Span {
             start_ns: span.start_time_unix_nano,
             end_ns: span.end_time_unix_nano,
             name: span.name,
-            attributes: read(span.attributes),
+            attributes: attributes_to_map(span.attributes),
             resource: resource.clone(),
         }
     }
 }
 
-fn read(attributes: Vec<KeyValue>) -> BTreeMap<String, String> {
+fn attributes_to_map(attributes: Vec<KeyValue>) -> BTreeMap<String, String> {
     let text = |value| match value {
         Some(Value::StringValue(text)) => text,
         Some(Value::IntValue(number)) => number.to_string(),
@@ -159,7 +159,7 @@ fn read(attributes: Vec<KeyValue>) -> BTreeMap<String, String> {
 }
 
 /// Returns a TLS config for 127.0.0.1, signed by a new CA whose certificate is written to `root`.
-fn tls(root: &Path) -> ServerConfig {
+fn server_config(root: &Path) -> ServerConfig {
     let root_key = KeyPair::generate().unwrap();
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);

@@ -13,7 +13,7 @@ use std::{
 
 use serde_json::Value;
 use tempfile::TempDir;
-use warren_testkit::{Answer, Clock, GROUP, Process, eventually, warren_in};
+use warren_testkit::{CliOutput, FakeClock, GROUP, Process, eventually, warren_in};
 
 const HOST: &str = "127.36.0.1";
 pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
@@ -24,15 +24,15 @@ const PEER_PORT_BASE: u16 = 19100;
 /// Each process keeps its data in `NAME/data` below one temporary directory.
 pub(super) struct FixedCluster {
     processes: Vec<Process>,
-    clock: Clock,
+    clock: FakeClock,
     dir: TempDir,
 }
 
 impl FixedCluster {
     /// Creates an empty directory, and a clock that starts at `unix_seconds`.
     pub(super) fn new(unix_seconds: i64) -> Self {
-        let (clock, now) = (Clock::new(), SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs());
-        clock.set(unix_seconds - i64::try_from(now).unwrap());
+        let (clock, now) = (FakeClock::new(), SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs());
+        clock.set_offset(unix_seconds - i64::try_from(now).unwrap());
         let dir = tempfile::Builder::new().prefix("warren-upgrade-").tempdir().unwrap();
         Self { processes: Vec::new(), clock, dir }
     }
@@ -53,7 +53,7 @@ impl FixedCluster {
     pub(super) fn start_gateway(&mut self, flags: &[&str]) {
         let listen = address(GATEWAY_PORT);
         self.start("gateway", &[&["gateway", "--listen", &listen, "--ingress-host", HOST], flags].concat())
-            .ready();
+            .wait_ready();
     }
 
     /// Starts `agent-NUMBER` without waiting for it.
@@ -67,21 +67,26 @@ impl FixedCluster {
     /// Starts `agent-NUMBER` with a new registration token, and waits until it is ready.
     pub(super) fn enroll_agent(&mut self, number: u16) {
         let created = self.run(&format!("tokens create --group {GROUP} --org-only"));
-        self.start_agent(number, &["--token", created["token"].as_str().unwrap()]).ready();
+        self.start_agent(number, &["--token", created["token"].as_str().unwrap()]).wait_ready();
     }
 
     fn start(&mut self, name: &str, args: &[&str]) -> &mut Process {
         let (data, metrics) = (self.path(&format!("{name}/data")), address(0));
         let args = [args, &["--data-dir", &data, "--metrics", &metrics]].concat();
         let args: Vec<_> = args.into_iter().map(String::from).collect();
-        self.processes.push(Process::start(name, &self.dir.path().join(name), &args, &self.clock.place()));
+        self.processes.push(Process::start(
+            name,
+            &self.dir.path().join(name),
+            &args,
+            &self.clock.launch_env(),
+        ));
         self.processes.last_mut().unwrap()
     }
 
     /// Sends SIGTERM to every process and waits until all have exited.
     pub(super) fn stop(&mut self) {
         // A revoked agent has already exited.
-        self.processes.retain_mut(|process| process.exited().is_none());
+        self.processes.retain_mut(|process| process.exit_status().is_none());
         self.processes.iter().for_each(Process::terminate);
         for mut process in self.processes.drain(..) {
             process.wait(TIMEOUT);
@@ -104,19 +109,19 @@ impl FixedCluster {
     /// Runs a CLI command as the first admin and returns its JSON output, or null. Arguments are separated by
     /// spaces. Panics if the command fails.
     pub(super) fn run(&self, line: &str) -> Value {
-        self.try_run(line).ok().try_json().unwrap_or_default()
+        self.try_run(line).assert_success().try_json().unwrap_or_default()
     }
 
-    pub(super) fn try_run(&self, line: &str) -> Answer {
+    pub(super) fn try_run(&self, line: &str) -> CliOutput {
         let mut cli = self.warren();
         cli.env("WARREN_API", gateway_url()).env("WARREN_CA", self.ca());
         cli.env("WARREN_TOKEN", format!("@{}", self.path("gateway/data/admin.token")));
-        Answer::from(cli.args(line.split_whitespace()).args(["--output", "json"]).output().unwrap())
+        CliOutput::from(cli.args(line.split_whitespace()).args(["--output", "json"]).output().unwrap())
     }
 
     /// A command that runs the binary with the cluster's clock.
     pub(super) fn warren(&self) -> Command {
-        let mut command = warren_in(&self.clock.place());
+        let mut command = warren_in(&self.clock.launch_env());
         command.env_remove("XDG_CONFIG_HOME").env("HOME", self.dir.path());
         command
     }

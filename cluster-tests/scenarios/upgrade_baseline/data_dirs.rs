@@ -11,9 +11,9 @@ use std::{
 
 use serde_json::{Value, json};
 use warren_testkit::{
-    Answer, GROUP, Postgres, application, caller, eventually, target,
-    tools::{Need, require},
-    within,
+    CliOutput, GROUP, Postgres, caller, eventually, http_app, poll_until,
+    requirements::{Requirement, require},
+    target,
 };
 
 use super::{
@@ -81,11 +81,11 @@ fn cluster_resumes_from_postgres_store() {
 fn prepare() -> MutexGuard<'static, ()> {
     static ADDRESSES: Mutex<()> = Mutex::new(());
     static PREPARED: OnceLock<()> = OnceLock::new();
-    require(&[Need::FakeTime, Need::Program("curl")]);
+    require(&[Requirement::FakeTime, Requirement::Program("curl")]);
     let guard = ADDRESSES.lock().unwrap_or_else(PoisonError::into_inner);
     PREPARED.get_or_init(|| {
         target::echo_at(address(ECHO_TARGET_PORT).parse().unwrap());
-        application::mirror_at(address(HTTP_TARGET_PORT).parse().unwrap());
+        http_app::mirror_at(address(HTTP_TARGET_PORT).parse().unwrap());
         if is_repinning() {
             record();
         }
@@ -111,7 +111,7 @@ fn verify(mut cluster: FixedCluster) {
     for view in VIEWS {
         let (stored, mut current) = (&expected["views"][view.command], Value::Null);
         assert!(!stored.is_null(), "the baseline lacks `{}`; {ADVICE}", view.command);
-        let unchanged = within(TIMEOUT, || {
+        let unchanged = poll_until(TIMEOUT, || {
             current = view.read(&cluster);
             is_subset(stored, &current).then_some(())
         });
@@ -121,14 +121,14 @@ fn verify(mut cluster: FixedCluster) {
     assert_eq!(cluster.run("agents list")[3]["status"], "revoked");
 
     eventually("a TCP session is carried", TIMEOUT, || {
-        caller::echo_whole(address(ECHO_PORT).parse().unwrap(), 100_000).ok()
+        caller::verify_echo(address(ECHO_PORT).parse().unwrap(), 100_000).ok()
     });
     // By curl's clock, the gateway's certificate has expired. The CLI has already verified it.
     let mut curl = Command::new("curl");
     curl.args(["--silent", "--insecure", "--noproxy", "*", &format!("https://{}/", address(HTTP_PORT))]);
     curl.args(["--oauth2-bearer", expected["caller_token"].as_str().unwrap()]);
     eventually("the caller's token is accepted and the sealed secret is sent", TIMEOUT, || {
-        let request = Answer::from(curl.output().unwrap()).stdout;
+        let request = CliOutput::from(curl.output().unwrap()).stdout;
         // app:hunter2
         request.contains("Authorization: Basic YXBwOmh1bnRlcjI=").then_some(())
     });
@@ -201,7 +201,7 @@ fn dump_as_postgres(cluster: &FixedCluster) -> String {
     let gateway = ["gateway", "--data-dir", &data, "--operator-key-file", &key];
     run(cluster.warren().args(gateway).args(["--export", &export]));
     run(cluster.warren().args(gateway).args(["--store", &url, "--import", &export]));
-    let dump = run(Command::new(postgres.program("pg_dump")).args(["--inserts", "--no-owner", &url]));
+    let dump = run(Command::new(postgres.tool_path("pg_dump")).args(["--inserts", "--no-owner", &url]));
     // Other versions of PostgreSQL may not know these psql commands and settings.
     let is_portable = |line: &&str| !line.starts_with('\\') && !line.starts_with("SET ");
     dump.split_inclusive('\n').filter(is_portable).collect()
@@ -237,5 +237,5 @@ fn is_subset(stored: &Value, current: &Value) -> bool {
 
 /// Runs a command that must succeed, and returns its standard output.
 fn run(command: &mut Command) -> String {
-    Answer::from(command.output().unwrap()).ok().stdout
+    CliOutput::from(command.output().unwrap()).assert_success().stdout
 }

@@ -6,7 +6,7 @@ use base64::{Engine, prelude::BASE64_STANDARD};
 use prost::Message;
 use serde_json::{Value, json};
 use warren_api::{
-    convert::{self, Asked},
+    convert::{self, GroupOperation},
     v1::{self, change_request::Command, config_change::Change},
 };
 
@@ -108,16 +108,16 @@ fn resource() -> v1::Resource {
 
 /// What an agent makes of an encoded `ChangeRequest`, with the command as it is written to the Raft log.
 fn meaning(bytes: &[u8]) -> Value {
-    let request = convert::read_ask(bytes).unwrap();
+    let request = convert::decode_change_request(bytes).unwrap();
     let command = match &request.command {
-        Asked::Command(command) => json!(command),
-        Asked::RemoveMember(member) => json!({ "remove_member": member }),
+        GroupOperation::Command(command) => json!(command),
+        GroupOperation::RemoveMember(member) => json!({ "remove_member": member }),
     };
     json!({
         "id": request.id.to_string(),
         "author": request.author,
         "group": request.group.to_string(),
-        "known_index": request.seen,
+        "known_index": request.known_index,
         "command": command,
     })
 }

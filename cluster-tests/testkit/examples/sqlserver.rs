@@ -16,24 +16,29 @@ use warren_testkit::{Site, SqlServer, SqlServerOptions};
 
 fn main() {
     let mut arguments = std::env::args().skip(1);
-    let listen = arguments.next().map(|at| at.parse().expect("an address such as 127.0.0.1:1433"));
-    let words: Vec<_> = arguments.collect();
-    let has = |word: &str| words.iter().any(|known| known == word);
-    let options =
-        SqlServerOptions { is_strict: has("strict"), is_clear: has("clear"), listen, ..Default::default() };
+    let listen = arguments.next().map(|address| address.parse().expect("an address such as 127.0.0.1:1433"));
+    let flags: Vec<_> = arguments.collect();
+    let has_flag = |flag: &str| flags.iter().any(|known| known == flag);
+    let options = SqlServerOptions {
+        strict_tls: has_flag("strict"),
+        disable_tls: has_flag("clear"),
+        listen,
+        ..Default::default()
+    };
     let server = SqlServer::start_with("app", "secret", options);
     println!("listens at {}", server.address());
-    let _site = has("site").then(|| before(&server, if has("clear") { "off" } else { "prefer" }));
-    let (mut logins, mut faults) = (0, 0);
+    let _site =
+        has_flag("site").then(|| start_site(&server, if has_flag("clear") { "off" } else { "prefer" }));
+    let (mut logins, mut protocol_errors) = (0, 0);
     loop {
         server.logins().iter().skip(logins).for_each(|login| println!("{login:?}"));
-        server.faults().iter().skip(faults).for_each(|fault| println!("hung up: {fault}"));
-        (logins, faults) = (server.logins().len(), server.faults().len());
+        server.protocol_errors().iter().skip(protocol_errors).for_each(|fault| println!("hung up: {fault}"));
+        (logins, protocol_errors) = (server.logins().len(), server.protocol_errors().len());
         sleep(Duration::from_millis(200));
     }
 }
 
-fn before(server: &SqlServer, tls: &str) -> Site {
+fn start_site(server: &SqlServer, tls: &str) -> Site {
     let mut site = Site::builder().gateway_args(&["--domain", "db.example.com"]).start();
     let (secret, file) = (site.path("secret"), site.path("agent.yaml"));
     fs::write(&secret, "secret").expect("write temporary file");
@@ -48,10 +53,10 @@ fn before(server: &SqlServer, tls: &str) -> Site {
     }
     site.wait_for_members(2);
     let login = format!("user=app,password=secret:shop,database=shop,tls={tls}");
-    let at = site.resource_with("shop", server.address().to_string(), &["--sqlserver", &login]);
-    let made = site.json(&["callers", "create", "etl", "--allow", "site/shop"]);
-    println!("callers come to {at} with the token {}", made["token"].as_str().unwrap_or_default());
-    println!("or to the gateway at {}, whose root is {}", site.listen(), site.ca());
-    println!("{made:#}");
+    let address = site.create_resource_with("shop", server.address().to_string(), &["--sqlserver", &login]);
+    let caller = site.run_json(&["callers", "create", "etl", "--allow", "site/shop"]);
+    println!("callers come to {address} with the token {}", caller["token"].as_str().unwrap_or_default());
+    println!("or to the gateway at {}, whose root is {}", site.listen_addr(), site.ca_path());
+    println!("{caller:#}");
     site
 }

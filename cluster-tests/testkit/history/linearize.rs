@@ -9,7 +9,7 @@
 
 use std::{collections::HashSet, hash::Hash, mem};
 
-use crate::load::Random;
+use crate::load::SeededRng;
 
 /// One call on the object.
 #[derive(Debug, Clone)]
@@ -22,7 +22,7 @@ pub(super) struct Call<O> {
 
 /// The error when no valid order was found.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Stuck<S> {
+pub(super) struct NoLinearization<S> {
     /// The longest valid prefix found, as call indices. `state` is the model's state after it.
     pub(super) order: Vec<usize>,
     pub(super) state: S,
@@ -33,7 +33,7 @@ pub(super) struct Stuck<S> {
 }
 
 /// Maximum number of states to visit, which take about 100 MB of memory.
-const TRIED_MAX: usize = 1_000_000;
+const MAX_VISITED_STATES: usize = 1_000_000;
 
 /// Finds an order of the calls that explains all responses. `step` returns the state after a call, or `None`
 /// if the call's response is impossible in the given state.
@@ -41,20 +41,20 @@ pub(super) fn linearize<S: Clone + Eq + Hash, O>(
     initial: S,
     calls: &[Call<O>],
     step: impl Fn(&S, &O) -> Option<S>,
-) -> Result<Vec<usize>, Stuck<S>> {
-    let mut line = Line::new(calls);
-    let marks = marks(calls.len());
-    let mut left = calls.iter().filter(|call| call.returned.is_some()).count();
-    let (mut state, mut done) = (initial, 0_u128);
-    let mut tried = HashSet::new();
+) -> Result<Vec<usize>, NoLinearization<S>> {
+    let mut timeline = Timeline::new(calls);
+    let fingerprints = call_fingerprints(calls.len());
+    let mut remaining = calls.iter().filter(|call| call.returned.is_some()).count();
+    let (mut state, mut fingerprint) = (initial, 0_u128);
+    let mut visited = HashSet::new();
     let mut order: Vec<(usize, S)> = Vec::new();
-    let mut stuck: Option<Stuck<S>> = None;
-    let mut at = line.first();
-    while left > 0 {
-        let event = line.events[at];
-        let place = if at == line.first()
+    let mut best_failure: Option<NoLinearization<S>> = None;
+    let mut position = timeline.first();
+    while remaining > 0 {
+        let event = timeline.events[position];
+        let candidate = if position == timeline.first()
             && let Some(call) =
-                line.front().find(|call| step(&state, &calls[*call].op).as_ref() == Some(&state))
+                timeline.minimal_calls().find(|call| step(&state, &calls[*call].op).as_ref() == Some(&state))
         {
             // Linearize a call that leaves the state unchanged as early as possible. If a later position is
             // valid, so is this one.
@@ -64,40 +64,44 @@ pub(super) fn linearize<S: Clone + Eq + Hash, O>(
         } else {
             // A fingerprint collision could hide a valid order, but never accept an invalid one. With 128
             // bits it is practically impossible.
-            let next = step(&state, &calls[event.call].op)
-                .filter(|next| *next != state && tried.insert((done ^ marks[event.call], next.clone())));
+            let next = step(&state, &calls[event.call].op).filter(|next| {
+                *next != state && visited.insert((fingerprint ^ fingerprints[event.call], next.clone()))
+            });
             let Some(next) = next else {
-                at = line.next[at];
+                position = timeline.next[position];
                 continue;
             };
             Some((event.call, next))
         };
-        if let Some((call, next)) = place {
+        if let Some((call, next)) = candidate {
             order.push((call, mem::replace(&mut state, next)));
-            done ^= marks[call];
-            left -= usize::from(calls[call].returned.is_some());
-            line.lift(call);
-            at = line.first();
+            fingerprint ^= fingerprints[call];
+            remaining -= usize::from(calls[call].returned.is_some());
+            timeline.unlink(call);
+            position = timeline.first();
             continue;
         }
-        if stuck.as_ref().is_none_or(|stuck| stuck.order.len() < order.len()) {
+        if best_failure.as_ref().is_none_or(|best_failure| best_failure.order.len() < order.len()) {
             let order = order.iter().map(|(call, _)| *call).collect();
-            stuck = Some(Stuck { order, state: state.clone(), call: event.call, gave_up: false });
+            best_failure =
+                Some(NoLinearization { order, state: state.clone(), call: event.call, gave_up: false });
         }
-        let gave_up = tried.len() > TRIED_MAX;
+        let gave_up = visited.len() > MAX_VISITED_STATES;
         // Backtrack to the last call that changed the state.
         loop {
             let Some((call, before)) = order.pop().filter(|_| !gave_up) else {
-                let here = Stuck { order: Vec::new(), state, call: event.call, gave_up };
-                return Err(stuck.map_or(here, |stuck| Stuck { gave_up, ..stuck }));
+                let failure = NoLinearization { order: Vec::new(), state, call: event.call, gave_up };
+                return Err(
+                    best_failure.map_or(failure, |best_failure| NoLinearization { gave_up, ..best_failure })
+                );
             };
             let changed = before != state;
             state = before;
-            done ^= marks[call];
-            left += usize::from(calls[call].returned.is_some());
-            line.put_back(call);
+            fingerprint ^= fingerprints[call];
+            remaining += usize::from(calls[call].returned.is_some());
+            timeline.relink(call);
             if changed {
-                at = line.next[line.invocation[call]];
+                position = timeline.next[timeline.invocation[call]];
                 break;
             }
         }
@@ -106,30 +110,30 @@ pub(super) fn linearize<S: Clone + Eq + Hash, O>(
 }
 
 /// Returns a random value for each call. The XOR of these values identifies a set of calls (Zobrist hashing).
-fn marks(count: usize) -> Vec<u128> {
-    let mut random = Random::new(0);
-    let mut half = move || u128::from(random.bits());
+fn call_fingerprints(count: usize) -> Vec<u128> {
+    let mut random = SeededRng::new(0);
+    let mut half = move || u128::from(random.next_u64());
     (0..count).map(|_| half() << 64 | half()).collect()
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Event {
+struct TimelineEvent {
     call: usize,
     is_return: bool,
 }
 
 /// Invocations and responses in time order, as a doubly linked list from which calls can be unlinked and
 /// relinked.
-struct Line {
-    events: Vec<Event>,
+struct Timeline {
+    events: Vec<TimelineEvent>,
     next: Vec<usize>,
     previous: Vec<usize>,
     /// The positions of each call's two events.
     invocation: Vec<usize>,
-    answer: Vec<Option<usize>>,
+    completion: Vec<Option<usize>>,
 }
 
-impl Line {
+impl Timeline {
     /// Position 0 is the head, and also marks the end of the list.
     fn new<O>(calls: &[Call<O>]) -> Self {
         let mut timed: Vec<(u64, bool, usize)> = Vec::new();
@@ -139,20 +143,20 @@ impl Line {
         }
         // On a tie, invocations sort before responses, so that the calls count as concurrent.
         timed.sort_unstable();
-        let mut events = vec![Event { call: usize::MAX, is_return: false }];
-        let (mut invocation, mut answer) = (vec![0; calls.len()], vec![None; calls.len()]);
+        let mut events = vec![TimelineEvent { call: usize::MAX, is_return: false }];
+        let (mut invocation, mut completion) = (vec![0; calls.len()], vec![None; calls.len()]);
         for (_, is_return, call) in timed {
             if is_return {
-                answer[call] = Some(events.len());
+                completion[call] = Some(events.len());
             } else {
                 invocation[call] = events.len();
             }
-            events.push(Event { call, is_return });
+            events.push(TimelineEvent { call, is_return });
         }
         let count = events.len();
-        let next = (0..count).map(|at| (at + 1) % count).collect();
-        let previous = (0..count).map(|at| (at + count - 1) % count).collect();
-        Self { events, next, previous, invocation, answer }
+        let next = (0..count).map(|position| (position + 1) % count).collect();
+        let previous = (0..count).map(|position| (position + count - 1) % count).collect();
+        Self { events, next, previous, invocation, completion }
     }
 
     fn first(&self) -> usize {
@@ -160,25 +164,26 @@ impl Line {
     }
 
     /// Returns the calls that were invoked before the first remaining response.
-    fn front(&self) -> impl Iterator<Item = usize> {
-        let walk = std::iter::successors(Some(self.first()), |at| Some(self.next[*at]));
-        walk.take_while(|at| *at != 0 && !self.events[*at].is_return).map(|at| self.events[at].call)
+    fn minimal_calls(&self) -> impl Iterator<Item = usize> {
+        let walk = std::iter::successors(Some(self.first()), |position| Some(self.next[*position]));
+        walk.take_while(|position| *position != 0 && !self.events[*position].is_return)
+            .map(|position| self.events[position].call)
     }
 
-    fn lift(&mut self, call: usize) {
-        for at in [Some(self.invocation[call]), self.answer[call]].into_iter().flatten() {
-            let (before, after) = (self.previous[at], self.next[at]);
+    fn unlink(&mut self, call: usize) {
+        for position in [Some(self.invocation[call]), self.completion[call]].into_iter().flatten() {
+            let (before, after) = (self.previous[position], self.next[position]);
             self.next[before] = after;
             self.previous[after] = before;
         }
     }
 
     /// Undoes `unlink`. Calls must be relinked in reverse order.
-    fn put_back(&mut self, call: usize) {
-        for at in [self.answer[call], Some(self.invocation[call])].into_iter().flatten() {
-            let (before, after) = (self.previous[at], self.next[at]);
-            self.next[before] = at;
-            self.previous[after] = at;
+    fn relink(&mut self, call: usize) {
+        for position in [self.completion[call], Some(self.invocation[call])].into_iter().flatten() {
+            let (before, after) = (self.previous[position], self.next[position]);
+            self.next[before] = position;
+            self.previous[after] = position;
         }
     }
 }

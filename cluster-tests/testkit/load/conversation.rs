@@ -7,12 +7,12 @@ use std::{
     net::{Shutdown, SocketAddr, TcpStream},
 };
 
-use super::{Bytes, PATIENCE, bytes::mix};
+use super::{BytePattern, IO_TIMEOUT, pattern::splitmix64};
 use crate::caller;
 
 /// Length of a request or response: the seed, the sequence number, and data derived from both.
-pub(super) const MESSAGE: usize = 64;
-const HEAD: usize = 16;
+pub(super) const MESSAGE_LEN: usize = 64;
+const HEADER_LEN: usize = 16;
 
 /// An open session.
 #[derive(Debug)]
@@ -24,11 +24,11 @@ pub struct Conversation {
 
 /// Why a session failed.
 #[derive(Debug)]
-pub enum Broken {
+pub enum ConversationError {
     /// The connection failed, closed or timed out.
     Lost(io::Error),
     /// Unexpected data arrived.
-    Wrong(String),
+    Corrupted(String),
 }
 
 impl Conversation {
@@ -37,9 +37,9 @@ impl Conversation {
     /// # Errors
     ///
     /// Fails if the connection or the round trip fails.
-    pub fn open(address: SocketAddr, seed: u64) -> Result<Self, Broken> {
+    pub fn open(address: SocketAddr, seed: u64) -> Result<Self, ConversationError> {
         let mut conversation = Self::connect(address, seed)?;
-        conversation.ask()?;
+        conversation.round_trip()?;
         Ok(conversation)
     }
 
@@ -50,7 +50,7 @@ impl Conversation {
     /// Fails if the connection cannot be established.
     pub fn connect(address: SocketAddr, seed: u64) -> io::Result<Self> {
         let socket = caller::connect(address)?;
-        socket.set_read_timeout(Some(PATIENCE))?;
+        socket.set_read_timeout(Some(IO_TIMEOUT))?;
         Ok(Self { socket, seed, sequence: 0 })
     }
 
@@ -59,7 +59,7 @@ impl Conversation {
     /// # Errors
     ///
     /// Fails if the socket has no local address.
-    pub fn local(&self) -> io::Result<SocketAddr> {
+    pub fn local_addr(&self) -> io::Result<SocketAddr> {
         self.socket.local_addr()
     }
 
@@ -73,13 +73,13 @@ impl Conversation {
     /// # Errors
     ///
     /// Fails on an I/O error or an unexpected response.
-    pub fn ask(&mut self) -> Result<(), Broken> {
-        self.socket.write_all(&request(self.seed, self.sequence))?;
-        let mut got = [0; MESSAGE];
-        self.socket.read_exact(&mut got)?;
-        if got != answer(self.seed, self.sequence) {
-            let (other, number) = (word(&got, 0), word(&got, 8));
-            return Err(Broken::Wrong(format!(
+    pub fn round_trip(&mut self) -> Result<(), ConversationError> {
+        self.socket.write_all(&encode_request(self.seed, self.sequence))?;
+        let mut received = [0; MESSAGE_LEN];
+        self.socket.read_exact(&mut received)?;
+        if received != encode_response(self.seed, self.sequence) {
+            let (other, number) = (read_u64(&received, 0), read_u64(&received, 8));
+            return Err(ConversationError::Corrupted(format!(
                 "received response {number} of the session with seed {other}"
             )));
         }
@@ -92,47 +92,47 @@ impl Conversation {
     /// # Errors
     ///
     /// Fails on an I/O error, or if more data arrives.
-    pub fn finish(&mut self) -> Result<(), Broken> {
+    pub fn finish(&mut self) -> Result<(), ConversationError> {
         self.socket.shutdown(Shutdown::Write)?;
         match self.socket.read(&mut [0])? {
             0 => Ok(()),
-            1.. => Err(Broken::Wrong("received data after the last response".to_owned())),
+            1.. => Err(ConversationError::Corrupted("received data after the last response".to_owned())),
         }
     }
 }
 
-impl From<io::Error> for Broken {
+impl From<io::Error> for ConversationError {
     fn from(error: io::Error) -> Self {
         Self::Lost(error)
     }
 }
 
-impl fmt::Display for Broken {
+impl fmt::Display for ConversationError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Lost(error) => write!(f, "{error}"),
-            Self::Wrong(what) => f.write_str(what),
+            Self::Corrupted(what) => f.write_str(what),
         }
     }
 }
 
-pub(super) fn request(seed: u64, sequence: u64) -> [u8; MESSAGE] {
-    message(seed, sequence, Bytes::new(mix(seed)))
+pub(super) fn encode_request(seed: u64, sequence: u64) -> [u8; MESSAGE_LEN] {
+    encode_message(seed, sequence, BytePattern::new(splitmix64(seed)))
 }
 
-pub(super) fn answer(seed: u64, sequence: u64) -> [u8; MESSAGE] {
-    message(seed, sequence, Bytes::new(mix(!seed)))
+pub(super) fn encode_response(seed: u64, sequence: u64) -> [u8; MESSAGE_LEN] {
+    encode_message(seed, sequence, BytePattern::new(splitmix64(!seed)))
 }
 
 /// Reads a big-endian field of the message header.
-pub(super) fn word(message: &[u8; MESSAGE], at: usize) -> u64 {
-    u64::from_be_bytes(message[at..at + 8].try_into().unwrap_or_default())
+pub(super) fn read_u64(message: &[u8; MESSAGE_LEN], offset: usize) -> u64 {
+    u64::from_be_bytes(message[offset..offset + 8].try_into().unwrap_or_default())
 }
 
-fn message(seed: u64, sequence: u64, rest: Bytes) -> [u8; MESSAGE] {
-    let mut message = [0; MESSAGE];
+fn encode_message(seed: u64, sequence: u64, pattern: BytePattern) -> [u8; MESSAGE_LEN] {
+    let mut message = [0; MESSAGE_LEN];
     message[..8].copy_from_slice(&seed.to_be_bytes());
-    message[8..HEAD].copy_from_slice(&sequence.to_be_bytes());
-    rest.fill(sequence * (MESSAGE - HEAD) as u64, &mut message[HEAD..]);
+    message[8..HEADER_LEN].copy_from_slice(&sequence.to_be_bytes());
+    pattern.fill(sequence * (MESSAGE_LEN - HEADER_LEN) as u64, &mut message[HEADER_LEN..]);
     message
 }

@@ -11,54 +11,55 @@ use std::{
 };
 
 use super::{
-    Conversation, PATIENCE, Random,
-    bytes::mix,
-    conversation::{MESSAGE, answer, request, word},
+    Conversation, IO_TIMEOUT, SeededRng,
+    conversation::{MESSAGE_LEN, encode_request, encode_response, read_u64},
+    pattern::splitmix64,
 };
 use crate::{
-    crew::{Crew, Stop},
-    eventually, target, wait,
+    eventually, target,
+    thread_group::{StopFlag, ThreadGroup},
+    wait,
 };
 
 /// The target of interactive sessions. It verifies each request and sends the matching response.
 #[derive(Debug, Clone, Copy)]
-pub struct Answers {
+pub struct InteractiveTarget {
     pub address: SocketAddr,
 }
 
 /// Sessions that send requests until `finish`.
 #[derive(Debug)]
-pub struct Interactive {
-    answered: Arc<AtomicU64>,
-    callers: Crew<Result<Vec<Duration>, String>>,
+pub struct InteractiveLoad {
+    responses: Arc<AtomicU64>,
+    callers: ThreadGroup<Result<Vec<Duration>, String>>,
 }
 
 /// The results of all sessions.
 #[derive(Debug)]
-pub struct Summary {
+pub struct InteractiveSummary {
     /// One error message for each failed session.
     pub failures: Vec<String>,
     /// The latencies of all responses, in ascending order.
     latencies: Vec<Duration>,
 }
 
-impl Answers {
+impl InteractiveTarget {
     #[expect(clippy::new_without_default, reason = "it binds a port and starts a thread")]
     pub fn new() -> Self {
         let address = target::serve(|mut socket| {
             socket.set_nodelay(true)?;
-            let (mut got, mut expected) = ([0; MESSAGE], 0);
+            let (mut received, mut expected) = ([0; MESSAGE_LEN], 0);
             loop {
-                match socket.read(&mut got[..1])? {
+                match socket.read(&mut received[..1])? {
                     0 => return socket.shutdown(Shutdown::Write),
-                    _ => socket.read_exact(&mut got[1..])?,
+                    _ => socket.read_exact(&mut received[1..])?,
                 }
-                let seed = word(&got, 0);
+                let seed = read_u64(&received, 0);
                 // A lost, duplicated or corrupted request ends the session, which the caller reports.
-                if got != request(seed, expected) {
+                if received != encode_request(seed, expected) {
                     return Ok(());
                 }
-                socket.write_all(&answer(seed, expected))?;
+                socket.write_all(&encode_response(seed, expected))?;
                 expected += 1;
             }
         });
@@ -66,54 +67,54 @@ impl Answers {
     }
 }
 
-impl Interactive {
+impl InteractiveLoad {
     /// Opens `count` sessions that each send one request per `interval`. Waits until each has received a
     /// response or failed.
-    pub fn start(address: SocketAddr, count: usize, every: Duration, seed: u64) -> Self {
-        let (all_answered, all_begun) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
-        let mut callers = Crew::default();
+    pub fn start(address: SocketAddr, count: usize, interval: Duration, seed: u64) -> Self {
+        let (total_responses, total_started) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
+        let mut callers = ThreadGroup::default();
         for number in 0..count as u64 {
-            let (answered, begun) = (all_answered.clone(), all_begun.clone());
+            let (responses, started) = (total_responses.clone(), total_started.clone());
             callers.spawn(move |stop| {
-                let seed = mix(seed.wrapping_add(number));
+                let seed = splitmix64(seed.wrapping_add(number));
                 let start = Instant::now();
                 let opened = Conversation::open(address, seed);
-                begun.fetch_add(1, SeqCst);
+                started.fetch_add(1, SeqCst);
                 let mut conversation =
-                    opened.map_err(|broken| format!("session {number}, not opened: {broken}"))?;
+                    opened.map_err(|error| format!("session {number}, not opened: {error}"))?;
                 let mut latencies = vec![start.elapsed()];
-                let conversed = converse(&mut conversation, every, seed, stop, |latency| {
+                let result = send_requests(&mut conversation, interval, seed, stop, |latency| {
                     latencies.push(latency);
-                    answered.fetch_add(1, SeqCst);
+                    responses.fetch_add(1, SeqCst);
                 });
-                let ended = conversed
-                    .and_then(|()| conversation.finish().map_err(|broken| format!("at the end: {broken}")));
-                ended.map_err(|why| format!("session {number} with seed {seed}: {why}"))?;
+                let ended = result
+                    .and_then(|()| conversation.finish().map_err(|error| format!("at the end: {error}")));
+                ended.map_err(|reason| format!("session {number} with seed {seed}: {reason}"))?;
                 Ok(latencies)
             });
         }
-        let all_open = || (all_begun.load(SeqCst) == count as u64).then_some(());
-        eventually("every session is open", PATIENCE, all_open);
-        Self { answered: all_answered, callers }
+        let all_open = || (total_started.load(SeqCst) == count as u64).then_some(());
+        eventually("every session is open", IO_TIMEOUT, all_open);
+        Self { responses: total_responses, callers }
     }
 
     /// Returns the number of responses so far, across all sessions.
-    pub fn answered(&self) -> u64 {
-        self.answered.load(SeqCst)
+    pub fn response_count(&self) -> u64 {
+        self.responses.load(SeqCst)
     }
 
     /// Returns the number of sessions that have not failed.
-    pub fn alive(&self) -> usize {
-        self.callers.at_work()
+    pub fn live_sessions(&self) -> usize {
+        self.callers.running_count()
     }
 
     /// Stops the load. Each session waits for its last response, half-closes, and expects EOF.
-    pub fn finish(self) -> Summary {
-        let mut summary = Summary { failures: Vec::new(), latencies: Vec::new() };
-        for caller in self.callers.finish() {
+    pub fn finish(self) -> InteractiveSummary {
+        let mut summary = InteractiveSummary { failures: Vec::new(), latencies: Vec::new() };
+        for caller in self.callers.stop_and_join() {
             match caller {
                 Ok(Ok(latencies)) => summary.latencies.extend(latencies),
-                Ok(Err(why)) => summary.failures.push(why),
+                Ok(Err(reason)) => summary.failures.push(reason),
                 Err(_) => summary.failures.push("a caller panicked".to_owned()),
             }
         }
@@ -122,8 +123,8 @@ impl Interactive {
     }
 }
 
-impl Summary {
-    pub fn answers(&self) -> usize {
+impl InteractiveSummary {
+    pub fn response_count(&self) -> usize {
         self.latencies.len()
     }
 
@@ -133,31 +134,31 @@ impl Summary {
     }
 
     /// Returns a latency quantile. For example, 0.99 gives the p99.
-    pub fn quantile(&self, share: f64) -> Duration {
+    pub fn quantile(&self, fraction: f64) -> Duration {
         let last = self.latencies.len().saturating_sub(1);
-        self.latencies.get((last as f64 * share).round() as usize).copied().unwrap_or_default()
+        self.latencies.get((last as f64 * fraction).round() as usize).copied().unwrap_or_default()
     }
 }
 
-fn converse(
+fn send_requests(
     conversation: &mut Conversation,
-    every: Duration,
+    interval: Duration,
     seed: u64,
-    stop: &Stop,
-    mut heard: impl FnMut(Duration),
+    stop: &StopFlag,
+    mut on_response: impl FnMut(Duration),
 ) -> Result<(), String> {
     // Stagger the sessions.
-    let mut due = Instant::now() + every.mul_f64(Random::new(seed).below(1_000) as f64 / 1_000.0);
+    let mut due = Instant::now() + interval.mul_f64(SeededRng::new(seed).below(1_000) as f64 / 1_000.0);
     while !stop.is_set() {
-        wait::until(due);
+        wait::sleep_until(due);
         let sent = Instant::now();
         let number = conversation.sequence();
         conversation
-            .ask()
-            .map_err(|broken| format!("request {number}, after {:.1?}: {broken}", sent.elapsed()))?;
-        heard(sent.elapsed());
+            .round_trip()
+            .map_err(|error| format!("request {number}, after {:.1?}: {error}", sent.elapsed()))?;
+        on_response(sent.elapsed());
         // After a stall, the session continues at its rate and does not catch up.
-        due = (due + every).max(Instant::now());
+        due = (due + interval).max(Instant::now());
     }
     Ok(())
 }

@@ -15,18 +15,18 @@ use super::{lock, pump};
 
 /// A direction of traffic through the relay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Way {
+pub enum Direction {
     ToGateway,
     ToAgent,
 }
 
-impl Way {
+impl Direction {
     pub const BOTH: [Self; 2] = [Self::ToGateway, Self::ToAgent];
 }
 
 /// How the relay closes a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum End {
+pub enum CloseMode {
     /// TCP RST to both sides: they lose what they have not read.
     Reset,
     /// TCP FIN to both sides.
@@ -35,51 +35,56 @@ pub enum End {
 
 /// A handle to a relayed connection. It is cheap to clone and does not keep the connection open.
 #[derive(Debug, Clone)]
-pub struct Connection(Arc<State>);
+pub struct RelayConnection(Arc<ConnectionInner>);
 
 #[derive(Debug)]
-struct State {
+struct ConnectionInner {
     number: usize,
-    ways: [Mutex<Passage>; 2],
-    end: Mutex<Option<End>>,
+    directions: [Mutex<DirectionState>; 2],
+    close_mode: Mutex<Option<CloseMode>>,
     /// Directions that have not ended.
-    flowing: AtomicUsize,
+    open_directions: AtomicUsize,
 }
 
 /// The state of one direction. It stays locked during each write, so that the byte count never lags behind
 /// what the receiver has seen.
 #[derive(Debug)]
-struct Passage {
-    orders: Orders,
+struct DirectionState {
+    faults: LinkFaults,
     bytes: u64,
 }
 
 /// The faults that apply to one direction.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Orders {
-    pub(super) holed: bool,
+pub(super) struct LinkFaults {
+    pub(super) black_holed: bool,
     pub(super) delay: Duration,
     /// The connection ends after this many more bytes in this direction.
-    pub(super) cut: Option<(u64, End)>,
+    pub(super) cut_after: Option<(u64, CloseMode)>,
 }
 
-impl Connection {
-    pub(super) fn carry(number: usize, agent: TcpStream, gateway: TcpStream, orders: [Orders; 2]) -> Self {
-        let connection = Self(Arc::new(State {
+impl RelayConnection {
+    pub(super) fn spawn(
+        number: usize,
+        agent: TcpStream,
+        gateway: TcpStream,
+        faults: [LinkFaults; 2],
+    ) -> Self {
+        let connection = Self(Arc::new(ConnectionInner {
             number,
-            ways: orders.map(|orders| Mutex::new(Passage { orders, bytes: 0 })),
-            end: Mutex::new(None),
-            flowing: AtomicUsize::new(Way::BOTH.len()),
+            directions: faults.map(|faults| Mutex::new(DirectionState { faults, bytes: 0 })),
+            close_mode: Mutex::new(None),
+            open_directions: AtomicUsize::new(Direction::BOTH.len()),
         }));
         let sockets = Arc::new([agent, gateway]);
-        for way in Way::BOTH {
+        for direction in Direction::BOTH {
             let (sockets, connection) = (sockets.clone(), connection.clone());
             thread::spawn(move || {
-                pump::carry(&sockets, &connection, way);
+                pump::run(&sockets, &connection, direction);
                 // Close the sockets before the connection counts as closed. With a zero linger time, the
                 // reset is sent when the second direction drops them.
                 drop(sockets);
-                connection.0.flowing.fetch_sub(1, SeqCst);
+                connection.0.open_directions.fetch_sub(1, SeqCst);
             });
         }
         connection
@@ -90,74 +95,78 @@ impl Connection {
         self.0.number
     }
 
-    pub fn is_up(&self) -> bool {
-        self.0.flowing.load(SeqCst) > 0 && self.ended().is_none()
+    pub fn is_open(&self) -> bool {
+        self.0.open_directions.load(SeqCst) > 0 && self.close_mode().is_none()
     }
 
     /// Bytes forwarded so far.
-    pub fn bytes(&self, way: Way) -> u64 {
-        self.way(way).bytes
+    pub fn bytes_forwarded(&self, direction: Direction) -> u64 {
+        self.lock_direction(direction).bytes
     }
 
     /// Closes the connection immediately.
-    pub fn cut(&self, end: End) {
-        lock(&self.0.end).get_or_insert(end);
+    pub fn cut(&self, close_mode: CloseMode) {
+        lock(&self.0.close_mode).get_or_insert(close_mode);
     }
 
     /// Closes the connection after exactly `bytes` more bytes in this direction, even within a TLS record.
-    pub fn cut_after(&self, way: Way, bytes: u64, end: End) {
-        self.order(way, |orders| orders.cut = Some((bytes, end)));
+    pub fn cut_after(&self, direction: Direction, bytes: u64, close_mode: CloseMode) {
+        self.update_faults(direction, |faults| faults.cut_after = Some((bytes, close_mode)));
     }
 
     /// Stops forwarding in these directions. Both sides stay connected.
-    pub fn black_hole(&self, ways: &[Way]) {
-        ways.iter().for_each(|way| self.order(*way, |orders| orders.holed = true));
+    pub fn black_hole(&self, directions: &[Direction]) {
+        directions
+            .iter()
+            .for_each(|direction| self.update_faults(*direction, |faults| faults.black_holed = true));
     }
 
     /// Resumes forwarding, starting with the bytes that were held back.
     pub fn heal(&self) {
-        Way::BOTH.iter().for_each(|way| self.order(*way, |orders| orders.holed = false));
+        Direction::BOTH
+            .iter()
+            .for_each(|direction| self.update_faults(*direction, |faults| faults.black_holed = false));
     }
 
-    pub(super) fn order(&self, way: Way, order: impl FnOnce(&mut Orders)) {
-        order(&mut self.way(way).orders);
+    pub(super) fn update_faults(&self, direction: Direction, update: impl FnOnce(&mut LinkFaults)) {
+        update(&mut self.lock_direction(direction).faults);
     }
 
-    pub(super) fn orders(&self, way: Way) -> Orders {
-        self.way(way).orders
+    pub(super) fn faults(&self, direction: Direction) -> LinkFaults {
+        self.lock_direction(direction).faults
     }
 
-    pub(super) fn ended(&self) -> Option<End> {
-        *lock(&self.0.end)
+    pub(super) fn close_mode(&self) -> Option<CloseMode> {
+        *lock(&self.0.close_mode)
     }
 
     /// Forwards up to `len` bytes by calling `write` with the number allowed. Counts the bytes written and
     /// applies a pending cut. Returns `None` while the direction is black-holed.
-    pub(super) fn pass(
+    pub(super) fn forward(
         &self,
-        way: Way,
+        direction: Direction,
         len: usize,
         write: impl FnOnce(usize) -> io::Result<usize>,
     ) -> Option<io::Result<usize>> {
-        let mut passage = self.way(way);
-        if passage.orders.holed {
+        let mut state = self.lock_direction(direction);
+        if state.faults.black_holed {
             return None;
         }
-        let allowed = passage.orders.cut.map_or(u64::MAX, |(left, _)| left);
-        let piece = len.min(usize::try_from(allowed).unwrap_or(usize::MAX));
-        let written = if piece == 0 { Ok(0) } else { write(piece) };
+        let allowed = state.faults.cut_after.map_or(u64::MAX, |(remaining, _)| remaining);
+        let chunk_len = len.min(usize::try_from(allowed).unwrap_or(usize::MAX));
+        let written = if chunk_len == 0 { Ok(0) } else { write(chunk_len) };
         let count = written.as_ref().map_or(0, |count| *count as u64);
-        passage.bytes += count;
-        if let Some((left, end)) = &mut passage.orders.cut {
-            *left = left.saturating_sub(count);
-            if *left == 0 {
-                self.cut(*end);
+        state.bytes += count;
+        if let Some((remaining, close_mode)) = &mut state.faults.cut_after {
+            *remaining = remaining.saturating_sub(count);
+            if *remaining == 0 {
+                self.cut(*close_mode);
             }
         }
         Some(written)
     }
 
-    fn way(&self, way: Way) -> MutexGuard<'_, Passage> {
-        lock(&self.0.ways[way as usize])
+    fn lock_direction(&self, direction: Direction) -> MutexGuard<'_, DirectionState> {
+        lock(&self.0.directions[direction as usize])
     }
 }

@@ -9,61 +9,63 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::{Connection, Cut, End, Shared, Way, lock};
-use crate::{load::Random, wait};
+use super::{CloseMode, CutScope, Direction, RelayConnection, RelayInner, lock};
+use crate::{load::SeededRng, wait};
 
 /// The cut happens within this many bytes.
-const BYTES_MAX: u64 = 64 << 10;
+const MAX_CUT_OFFSET: u64 = 64 << 10;
 
 /// Resets connections at regular intervals until it is stopped. Each cut happens at a random byte of a random
 /// direction, or at the end of the interval if that byte has not passed by then.
 #[derive(Debug)]
 pub struct Cutter {
-    shared: Arc<Counts>,
-    cutting: Option<thread::JoinHandle<()>>,
+    inner: Arc<CutterInner>,
+    worker: Option<thread::JoinHandle<()>>,
 }
 
 #[derive(Debug, Default)]
-struct Counts {
+struct CutterInner {
     stopped: AtomicBool,
     cuts: AtomicUsize,
-    inside: AtomicUsize,
+    mid_transfer_cuts: AtomicUsize,
 }
 
 impl Cutter {
-    pub(super) fn start(relay: Arc<Shared>, interval: Duration, how: Cut, seed: u64) -> Self {
-        let shared = Arc::new(Counts::default());
-        let counts = shared.clone();
-        let cutting = thread::spawn(move || {
-            let (mut random, mut due) = (Random::new(seed), Instant::now());
+    pub(super) fn start(relay: Arc<RelayInner>, interval: Duration, scope: CutScope, seed: u64) -> Self {
+        let inner = Arc::new(CutterInner::default());
+        let counts = inner.clone();
+        let worker = thread::spawn(move || {
+            let (mut random, mut due) = (SeededRng::new(seed), Instant::now());
             while !counts.stopped.load(SeqCst) {
-                let mut victims = up(&relay);
-                if how == Cut::One && !victims.is_empty() {
-                    let one = random.below(victims.len() as u64) as usize;
-                    victims = vec![victims.swap_remove(one)];
+                let mut victims = open_connections(&relay);
+                if scope == CutScope::One && !victims.is_empty() {
+                    let index = random.below(victims.len() as u64) as usize;
+                    victims = vec![victims.swap_remove(index)];
                 }
                 for victim in &victims {
-                    let way = Way::BOTH[random.below(2) as usize];
-                    victim.cut_after(way, 1 + random.below(BYTES_MAX), End::Reset);
+                    let direction = Direction::BOTH[random.below(2) as usize];
+                    victim.cut_after(direction, 1 + random.below(MAX_CUT_OFFSET), CloseMode::Reset);
                 }
                 due += interval;
-                wait::until(due);
+                wait::sleep_until(due);
                 counts.cuts.fetch_add(victims.len(), SeqCst);
-                counts.inside.fetch_add(victims.iter().filter(|victim| !victim.is_up()).count(), SeqCst);
-                victims.iter().for_each(|victim| victim.cut(End::Reset));
+                counts
+                    .mid_transfer_cuts
+                    .fetch_add(victims.iter().filter(|victim| !victim.is_open()).count(), SeqCst);
+                victims.iter().for_each(|victim| victim.cut(CloseMode::Reset));
             }
         });
-        Self { shared, cutting: Some(cutting) }
+        Self { inner, worker: Some(worker) }
     }
 
     /// Connections cut so far.
     pub fn cuts(&self) -> usize {
-        self.shared.cuts.load(SeqCst)
+        self.inner.cuts.load(SeqCst)
     }
 
     /// How many of the cuts happened at the chosen byte, in the middle of a transfer.
-    pub fn inside(&self) -> usize {
-        self.shared.inside.load(SeqCst)
+    pub fn mid_transfer_cuts(&self) -> usize {
+        self.inner.mid_transfer_cuts.load(SeqCst)
     }
 
     /// Stops after the current interval. Returns the number of cut connections.
@@ -73,9 +75,9 @@ impl Cutter {
     }
 
     fn join(&mut self) {
-        self.shared.stopped.store(true, SeqCst);
-        if let Some(cutting) = self.cutting.take() {
-            let _ = cutting.join();
+        self.inner.stopped.store(true, SeqCst);
+        if let Some(worker) = self.worker.take() {
+            let _ = worker.join();
         }
     }
 }
@@ -86,6 +88,6 @@ impl Drop for Cutter {
     }
 }
 
-fn up(relay: &Shared) -> Vec<Connection> {
-    lock(&relay.live).iter().filter(|connection| connection.is_up()).cloned().collect()
+fn open_connections(relay: &RelayInner) -> Vec<RelayConnection> {
+    lock(&relay.connections).iter().filter(|connection| connection.is_open()).cloned().collect()
 }

@@ -15,30 +15,30 @@ use rustix::{
 
 use super::{
     TICK,
-    connection::{Connection, End, Way},
+    connection::{CloseMode, Direction, RelayConnection},
 };
 use crate::wait;
 
 /// Bytes that may be delayed in one direction: 100 ms at 640 MB/s.
-const AWAY_MAX: usize = 64 << 20;
+const MAX_DELAYED_BYTES: usize = 64 << 20;
 /// How long a side may still send after it got a FIN.
-const FIN_MAX: Duration = Duration::from_secs(2);
+const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Forwards bytes until this direction or the whole connection closes. `sockets` are the agent's and the
 /// gateway's, in that order.
-pub(super) fn carry(sockets: &[TcpStream; 2], connection: &Connection, way: Way) {
+pub(super) fn run(sockets: &[TcpStream; 2], connection: &RelayConnection, direction: Direction) {
     let [agent, gateway] = sockets;
-    let (from, to) = match way {
-        Way::ToGateway => (agent, gateway),
-        Way::ToAgent => (gateway, agent),
+    let (from, to) = match direction {
+        Direction::ToGateway => (agent, gateway),
+        Direction::ToAgent => (gateway, agent),
     };
-    if flow(from, to, connection, way).is_err() {
+    if copy_with_faults(from, to, connection, direction).is_err() {
         // One side failed, so reset the other too.
-        connection.cut(End::Reset);
+        connection.cut(CloseMode::Reset);
     }
-    match connection.ended() {
-        Some(End::Reset) => sockets.iter().for_each(reset_on_close),
-        Some(End::Fin) => bid_farewell(from, to),
+    match connection.close_mode() {
+        Some(CloseMode::Reset) => sockets.iter().for_each(reset_on_close),
+        Some(CloseMode::Fin) => close_gracefully(from, to),
         None => {}
     }
 }
@@ -49,69 +49,79 @@ pub(super) fn reset_on_close(socket: &TcpStream) {
     let _ = sockopt::set_socket_linger(socket, Some(Duration::ZERO));
 }
 
-fn flow(mut from: &TcpStream, to: &TcpStream, connection: &Connection, way: Way) -> io::Result<()> {
+fn copy_with_faults(
+    mut from: &TcpStream,
+    to: &TcpStream,
+    connection: &RelayConnection,
+    direction: Direction,
+) -> io::Result<()> {
     let mut buffer = vec![0; 64 << 10];
-    let mut away: VecDeque<(Instant, Vec<u8>)> = VecDeque::new();
-    let mut bytes_away = 0;
-    let mut at_end = false;
-    while connection.ended().is_none() {
+    let mut delayed: VecDeque<(Instant, Vec<u8>)> = VecDeque::new();
+    let mut delayed_bytes = 0;
+    let mut at_eof = false;
+    while connection.close_mode().is_none() {
         let now = Instant::now();
-        if connection.orders(way).holed {
-            wait::until(now + TICK);
+        if connection.faults(direction).black_holed {
+            wait::sleep_until(now + TICK);
             continue;
         }
-        if away.front().is_some_and(|(due, _)| *due <= now) {
-            let (_, bytes) = away.pop_front().unwrap_or_else(|| unreachable!("the queue is not empty"));
-            bytes_away -= bytes.len();
-            pass(&bytes, to, connection, way)?;
+        if delayed.front().is_some_and(|(due, _)| *due <= now) {
+            let (_, bytes) = delayed.pop_front().unwrap_or_else(|| unreachable!("the queue is not empty"));
+            delayed_bytes -= bytes.len();
+            forward_all(&bytes, to, connection, direction)?;
             continue;
         }
-        if at_end && away.is_empty() {
+        if at_eof && delayed.is_empty() {
             return to.shutdown(Shutdown::Write);
         }
-        let next = away.front().map_or(now + TICK, |(due, _)| (now + TICK).min(*due));
-        if at_end || bytes_away >= AWAY_MAX {
-            wait::until(next);
+        let next = delayed.front().map_or(now + TICK, |(due, _)| (now + TICK).min(*due));
+        if at_eof || delayed_bytes >= MAX_DELAYED_BYTES {
+            wait::sleep_until(next);
             continue;
         }
-        if !away.is_empty() {
+        if !delayed.is_empty() {
             from.set_read_timeout(Some((next - now).max(Duration::from_micros(1))))?;
         }
         match from.read(&mut buffer) {
-            Ok(0) => at_end = true,
+            Ok(0) => at_eof = true,
             Ok(read) => {
-                let delay = connection.orders(way).delay;
-                if delay.is_zero() && away.is_empty() {
-                    pass(&buffer[..read], to, connection, way)?;
+                let delay = connection.faults(direction).delay;
+                if delay.is_zero() && delayed.is_empty() {
+                    forward_all(&buffer[..read], to, connection, direction)?;
                 } else {
-                    away.push_back((Instant::now() + delay, buffer[..read].to_vec()));
-                    bytes_away += read;
+                    delayed.push_back((Instant::now() + delay, buffer[..read].to_vec()));
+                    delayed_bytes += read;
                 }
             }
-            Err(error) if is_pause(&error) => {}
+            Err(error) if is_retryable(&error) => {}
             Err(error) => return Err(error),
         }
     }
     Ok(())
 }
 
-fn pass(mut bytes: &[u8], to: &TcpStream, connection: &Connection, way: Way) -> io::Result<()> {
-    while !bytes.is_empty() && connection.ended().is_none() {
+fn forward_all(
+    mut bytes: &[u8],
+    to: &TcpStream,
+    connection: &RelayConnection,
+    direction: Direction,
+) -> io::Result<()> {
+    while !bytes.is_empty() && connection.close_mode().is_none() {
         // Never block while holding the lock, so that other threads can change the faults.
         let write =
             |allowed| Ok(net::send(to, &bytes[..allowed], SendFlags::DONTWAIT | SendFlags::NOSIGNAL)?);
-        match connection.pass(way, bytes.len(), write) {
+        match connection.forward(direction, bytes.len(), write) {
             Some(Ok(count)) => bytes = &bytes[count..],
-            Some(Err(error)) if is_pause(&error) => wait_for_room(to)?,
+            Some(Err(error)) if is_retryable(&error) => wait_writable(to)?,
             Some(Err(error)) => return Err(error),
-            None => wait::until(Instant::now() + TICK),
+            None => wait::sleep_until(Instant::now() + TICK),
         }
     }
     Ok(())
 }
 
 /// Waits until the socket is writable or has failed, for at most one tick.
-fn wait_for_room(socket: &TcpStream) -> io::Result<()> {
+fn wait_writable(socket: &TcpStream) -> io::Result<()> {
     let tick = Timespec::try_from(TICK).unwrap_or_default();
     match event::poll(&mut [PollFd::new(socket, PollFlags::OUT)], Some(&tick)) {
         Ok(_) | Err(Errno::INTR) => Ok(()),
@@ -120,19 +130,19 @@ fn wait_for_room(socket: &TcpStream) -> io::Result<()> {
 }
 
 /// Sends a FIN and drains the source socket, because closing it with unread data would send a reset.
-fn bid_farewell(mut from: &TcpStream, to: &TcpStream) {
+fn close_gracefully(mut from: &TcpStream, to: &TcpStream) {
     let _ = to.shutdown(Shutdown::Write);
-    let (start, mut waste) = (Instant::now(), [0; 4096]);
-    while start.elapsed() < FIN_MAX {
-        match from.read(&mut waste) {
+    let (start, mut discarded) = (Instant::now(), [0; 4096]);
+    while start.elapsed() < LINGER_TIMEOUT {
+        match from.read(&mut discarded) {
             Ok(0) => break,
             Ok(_) => {}
-            Err(error) if is_pause(&error) => {}
+            Err(error) if is_retryable(&error) => {}
             Err(_) => break,
         }
     }
 }
 
-fn is_pause(error: &io::Error) -> bool {
+fn is_retryable(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut | ErrorKind::Interrupted)
 }

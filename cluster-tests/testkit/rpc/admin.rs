@@ -4,11 +4,11 @@ use prost::{Enumeration, Message};
 use prost_types::{Duration, Timestamp};
 
 #[derive(Clone, PartialEq, Eq, Message)]
-pub struct Nothing {}
+pub struct EmptyResponse {}
 
 /// `Config/Get`.
 #[derive(Clone, PartialEq, Eq, Message)]
-pub struct GetConfig {
+pub struct GetConfigRequest {
     #[prost(string, tag = "1")]
     pub group: String,
 }
@@ -23,7 +23,7 @@ pub struct ConfigDocument {
 
 /// `Config/Set`.
 #[derive(Clone, PartialEq, Eq, Message)]
-pub struct SetConfig {
+pub struct SetConfigRequest {
     #[prost(string, tag = "1")]
     pub group: String,
     #[prost(string, tag = "2")]
@@ -33,14 +33,14 @@ pub struct SetConfig {
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]
-pub struct Changed {
+pub struct RevisionResponse {
     #[prost(uint64, tag = "1")]
     pub revision: u64,
 }
 
 /// `Config/GetHistory`.
 #[derive(Clone, PartialEq, Eq, Message)]
-pub struct ConfigHistory {
+pub struct GetHistoryRequest {
     #[prost(string, tag = "1")]
     pub group: String,
     #[prost(uint32, tag = "2")]
@@ -48,7 +48,7 @@ pub struct ConfigHistory {
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]
-pub struct ConfigRevisions {
+pub struct GetHistoryResponse {
     #[prost(message, repeated, tag = "1")]
     pub entries: Vec<ConfigRevision>,
 }
@@ -63,13 +63,13 @@ pub struct ConfigRevision {
 
 /// `Groups/GetStatus`.
 #[derive(Clone, PartialEq, Eq, Message)]
-pub struct GroupStatus {
+pub struct GetStatusRequest {
     #[prost(string, tag = "1")]
     pub group: String,
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]
-pub struct GroupState {
+pub struct GetStatusResponse {
     #[prost(string, tag = "2")]
     pub group_id: String,
     /// A `GroupState`; 2 is healthy.
@@ -82,7 +82,7 @@ pub struct GroupState {
     #[prost(bool, tag = "9")]
     pub quorum: bool,
     #[prost(message, repeated, tag = "11")]
-    pub members: Vec<MemberState>,
+    pub members: Vec<MemberStatus>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Enumeration)]
@@ -110,7 +110,7 @@ pub enum MemberRole {
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]
-pub struct MemberState {
+pub struct MemberStatus {
     #[prost(string, tag = "1")]
     pub id: String,
     #[prost(enumeration = "AgentStatus", tag = "3")]
@@ -125,19 +125,19 @@ pub struct MemberState {
     pub sessions: u32,
 }
 
-/// `Agents/SetAdminState`. The response is [`Changed`].
+/// `Agents/SetAdminState`. The response is [`RevisionResponse`].
 #[derive(Clone, PartialEq, Eq, Message)]
-pub struct SetIntent {
+pub struct SetAdminStateRequest {
     #[prost(string, tag = "1")]
     pub agent: String,
     /// 1 enabled, 2 draining, 3 disabled.
     #[prost(int32, tag = "2")]
-    pub intent: i32,
+    pub admin_state: i32,
 }
 
 /// `Resources/Update`. Tests ignore the response.
 #[derive(Clone, PartialEq, Eq, Message)]
-pub struct UpdateResource {
+pub struct UpdateResourceRequest {
     #[prost(string, tag = "1")]
     pub group: String,
     #[prost(string, tag = "2")]
@@ -148,7 +148,7 @@ pub struct UpdateResource {
 
 /// `Agents/Revoke`.
 #[derive(Clone, PartialEq, Eq, Message)]
-pub struct RevokeAgent {
+pub struct RevokeAgentRequest {
     #[prost(string, tag = "1")]
     pub agent: String,
     #[prost(bool, tag = "2")]
@@ -157,14 +157,14 @@ pub struct RevokeAgent {
 
 /// `Groups/Create`. Tests ignore the response.
 #[derive(Clone, PartialEq, Eq, Message)]
-pub struct CreateGroup {
+pub struct CreateGroupRequest {
     #[prost(string, tag = "1")]
     pub name: String,
 }
 
 /// `Tokens/Create`.
 #[derive(Clone, PartialEq, Eq, Message)]
-pub struct CreateToken {
+pub struct CreateTokenRequest {
     #[prost(string, tag = "1")]
     pub group: String,
     #[prost(bool, tag = "3")]
@@ -172,21 +172,21 @@ pub struct CreateToken {
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]
-pub struct CreatedToken {
+pub struct CreateTokenResponse {
     #[prost(string, tag = "2")]
     pub token: String,
 }
 
 /// `Tokens/Rotate`.
 #[derive(Clone, PartialEq, Eq, Message)]
-pub struct RotateTokens {
+pub struct RotateTokensRequest {
     #[prost(string, tag = "1")]
     pub group: String,
 }
 
 /// `Sessions/List`.
 #[derive(Clone, PartialEq, Eq, Message)]
-pub struct ListSessions {
+pub struct ListSessionsRequest {
     #[prost(string, tag = "1")]
     pub group: String,
     /// Whether ended sessions are included.
@@ -197,7 +197,7 @@ pub struct ListSessions {
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]
-pub struct Sessions {
+pub struct ListSessionsResponse {
     #[prost(message, repeated, tag = "1")]
     pub sessions: Vec<Session>,
     #[prost(uint64, tag = "3")]
@@ -239,7 +239,7 @@ pub struct Attempt {
 
 /// `Callers/Create`.
 #[derive(Clone, PartialEq, Eq, Message)]
-pub struct CreateCaller {
+pub struct CreateCallerRequest {
     #[prost(string, tag = "1")]
     pub name: String,
     #[prost(string, repeated, tag = "2")]
@@ -249,14 +249,14 @@ pub struct CreateCaller {
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]
-pub struct CallerToken {
+pub struct CreateCallerResponse {
     #[prost(string, tag = "2")]
     pub token: String,
 }
 
 /// `Callers/Delete`.
 #[derive(Clone, PartialEq, Eq, Message)]
-pub struct DeleteCaller {
+pub struct DeleteCallerRequest {
     #[prost(string, tag = "1")]
     pub caller: String,
 }

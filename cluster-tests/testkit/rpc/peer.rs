@@ -14,7 +14,7 @@ pub struct Envelope {
 
 /// `Peer/Propose`.
 #[derive(Clone, PartialEq, Eq, Message)]
-pub struct Proposal {
+pub struct ProposeRequest {
     #[prost(message, optional, tag = "1")]
     pub envelope: Option<Envelope>,
     /// JSON.
@@ -22,16 +22,16 @@ pub struct Proposal {
     pub proposal: Vec<u8>,
     #[prost(uint32, tag = "3")]
     pub timeout_ms: u32,
-    /// An encoded [`Ask`], in place of the proposal.
+    /// An encoded [`GatewayRequest`], in place of the proposal.
     #[prost(bytes = "vec", tag = "4")]
-    pub ask: Vec<u8>,
+    pub signed_request: Vec<u8>,
     #[prost(bytes = "vec", tag = "5")]
     pub signature: Vec<u8>,
 }
 
 /// A gateway's request to a group, as in `proto/control.proto`.
 #[derive(Clone, PartialEq, Eq, Message)]
-pub struct Ask {
+pub struct GatewayRequest {
     #[prost(string, tag = "1")]
     pub request_id: String,
     #[prost(string, tag = "2")]
@@ -39,13 +39,13 @@ pub struct Ask {
     #[prost(string, tag = "3")]
     pub group: String,
     #[prost(uint64, tag = "4")]
-    pub seen: u64,
+    pub seen_index: u64,
     #[prost(message, optional, tag = "5")]
-    pub config: Option<Change>,
+    pub config: Option<ConfigChange>,
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]
-pub struct Change {
+pub struct ConfigChange {
     #[prost(uint64, optional, tag = "1")]
     pub expected_revision: Option<u64>,
     #[prost(message, optional, tag = "3")]
@@ -63,7 +63,7 @@ pub struct Resource {
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]
-pub struct Answer {
+pub struct ProposeResponse {
     #[prost(oneof = "ProposeOutcome", tags = "1, 2")]
     pub outcome: Option<ProposeOutcome>,
 }
@@ -72,7 +72,7 @@ pub struct Answer {
 pub enum ProposeOutcome {
     /// JSON.
     #[prost(bytes, tag = "1")]
-    Answer(Vec<u8>),
+    Decided(Vec<u8>),
     /// Why the leader could not commit the proposal.
     #[prost(string, tag = "2")]
     Failed(String),

@@ -9,11 +9,11 @@ use crate::Site;
 
 /// Signs requests that a gateway might send to a group.
 #[derive(Debug)]
-pub struct Signer(TokenKey);
+pub struct RequestSigner(TokenKey);
 
-impl Signer {
+impl RequestSigner {
     /// Loads the key of a gateway that keeps its store and operator key in its data directory.
-    pub fn of_gateway(site: &Site) -> Self {
+    pub fn from_gateway(site: &Site) -> Self {
         let data = site.path("gateway").join("data");
         let store = site.run(&["gateway", "--data-dir", data.to_str().expect("a path"), "--export", "-"]);
         let rows = store.stdout.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
@@ -25,7 +25,7 @@ impl Signer {
         Self(TokenKey::import(sealed, &operator).expect("the key opens"))
     }
 
-    pub fn sign(&self, ask: &[u8]) -> Vec<u8> {
-        self.0.sign_ask(ask)
+    pub fn sign(&self, request: &[u8]) -> Vec<u8> {
+        self.0.sign_request(request)
     }
 }

@@ -3,155 +3,161 @@
 use std::{collections::HashMap, io, net::TcpStream, sync::atomic::Ordering::Relaxed};
 
 use super::{
-    Site, SqlLogin, lock,
-    parts::{Parts, change, done, error, short_text, text, token},
-    sql::{self, Asked},
-    wire::Wire,
-    wrong,
+    ServerInner, SqlLogin,
+    codec::{TdsReader, b_varchar, done_token, encode_token, env_change_token, error_token, us_varchar},
+    lock,
+    packet::PacketStream,
+    protocol_error,
+    sql::{self, Statement},
 };
 
-const ANSWER: u8 = 4;
-const WITH_ERROR: u16 = 2;
-const CANCELLED: u16 = 0x20;
+const TABULAR_RESULT: u8 = 4;
+const DONE_ERROR: u16 = 2;
+const DONE_ATTN: u16 = 0x20;
 
-pub(super) fn serve(site: &Site, socket: TcpStream) -> io::Result<()> {
+pub(super) fn serve(server: &ServerInner, socket: TcpStream) -> io::Result<()> {
     socket.set_nodelay(true)?;
-    let mut wire = Wire::new(socket);
-    let is_first = wire.first_byte()? == 0x16;
-    if is_first && !site.options.is_clear {
-        wire.encrypt(site.tls.clone(), false)?;
-    } else if site.options.is_strict || is_first {
+    let mut stream = PacketStream::new(socket);
+    let starts_with_tls = stream.peek_first_byte()? == 0x16;
+    if starts_with_tls && !server.options.disable_tls {
+        stream.accept_tls(server.tls.clone(), false)?;
+    } else if server.options.strict_tls || starts_with_tls {
         return Ok(());
     }
-    let (kind, prelogin) = wire.read_message()?;
+    let (kind, prelogin) = stream.read_message()?;
     if kind != 0x12 || prelogin.first() != Some(&0) {
-        return wrong("the first message is no prelogin with a version");
+        return protocol_error("the first message is no prelogin with a version");
     }
-    let asked = option(&prelogin, 1).unwrap_or(2);
-    let answered = match asked {
-        _ if site.options.is_clear => 2,
+    let requested = prelogin_option(&prelogin, 1).unwrap_or(2);
+    let negotiated = match requested {
+        _ if server.options.disable_tls => 2,
         2 => 2,
         // Require encryption for the whole session, even if the client wants it only for the login.
         0 => 3,
         _ => 1,
     };
-    wire.write_message(ANSWER, &prelogin_answer(answered))?;
-    if !is_first && answered != 2 {
-        wire.encrypt(site.older.clone(), true)?;
+    stream.write_message(TABULAR_RESULT, &prelogin_response(negotiated))?;
+    if !starts_with_tls && negotiated != 2 {
+        stream.accept_tls(server.tls12.clone(), true)?;
     }
-    let (kind, login) = wire.read_message()?;
+    let (kind, login) = stream.read_message()?;
     if kind != 0x10 {
-        return wrong(format!("message {kind} in place of a login"));
+        return protocol_error(format!("message {kind} in place of a login"));
     }
-    let Some(user) = log_in(site, &mut wire, &login)? else { return Ok(()) };
-    talk(&mut wire, &user)
+    let Some(user) = handle_login(server, &mut stream, &login)? else { return Ok(()) };
+    serve_requests(&mut stream, &user)
 }
 
-fn option(prelogin: &[u8], wanted: u8) -> Option<u8> {
+fn prelogin_option(prelogin: &[u8], wanted: u8) -> Option<u8> {
     let found = prelogin.chunks_exact(5).take_while(|option| option[0] != 255);
     let found = found.into_iter().find(|option| option[0] == wanted)?;
     prelogin.get(usize::from(u16::from_be_bytes([found[1], found[2]]))).copied()
 }
 
-fn prelogin_answer(encryption: u8) -> Vec<u8> {
-    let heads = [[0, 0, 21, 0, 6], [1, 0, 27, 0, 1], [2, 0, 28, 0, 1], [4, 0, 29, 0, 1]].concat();
-    [&heads[..], &[255], &[16, 0, 0x03, 0xe8, 0, 0], &[encryption], &[0], &[0]].concat()
+fn prelogin_response(encryption: u8) -> Vec<u8> {
+    let option_table = [[0, 0, 21, 0, 6], [1, 0, 27, 0, 1], [2, 0, 28, 0, 1], [4, 0, 29, 0, 1]].concat();
+    [&option_table[..], &[255], &[16, 0, 0x03, 0xe8, 0, 0], &[encryption], &[0], &[0]].concat()
 }
 
 /// Handles a LOGIN7 message. Returns `None` if the client was rejected or redirected.
-fn log_in(site: &Site, wire: &mut Wire, login: &[u8]) -> io::Result<Option<SqlLogin>> {
-    let field = |at: usize| {
-        let mut place = Parts(login.get(at..).unwrap_or_default());
-        let (from, length) = (place.number(2), place.number(2));
+fn handle_login(
+    server: &ServerInner,
+    stream: &mut PacketStream,
+    login: &[u8],
+) -> io::Result<Option<SqlLogin>> {
+    let field = |offset: usize| {
+        let mut value = TdsReader(login.get(offset..).unwrap_or_default());
+        let (from, length) = (value.read_uint(2), value.read_uint(2));
         login.get(from..from + length * 2).unwrap_or_default()
     };
-    let text_at = |at| super::parts::narrow(field(at));
-    if Parts(login).number(4) != login.len() {
-        return wrong("a login with a wrong length");
+    let text_at = |offset| super::codec::decode_utf16(field(offset));
+    if TdsReader(login).read_uint(4) != login.len() {
+        return protocol_error("a login with a wrong length");
     }
     let password: Vec<u8> = field(44).iter().map(|byte| (byte ^ 0xa5).rotate_left(4)).collect();
     let database = Some(text_at(68)).filter(|name| !name.is_empty()).unwrap_or("master".to_owned());
-    let mut told =
-        SqlLogin { user: text_at(40), database, program: text_at(48), server: text_at(52), is_in: false };
-    let is_right = told.user == site.user && super::parts::narrow(&password) == *lock(&site.password);
-    let failed = format!("Login failed for user '{}'.", told.user);
-    let refused = if !is_right {
-        Some(error(18_456, 14, &failed))
-    } else if site.is_locked.load(Relaxed) {
-        Some(error(18_486, 14, &format!("{failed} Reason: the account is locked out.")))
-    } else if !["shop", "master"].contains(&&*told.database) {
-        let missing = format!("Cannot open database \"{}\" requested by the login.", told.database);
-        Some([error(4_060, 11, &missing), error(18_456, 14, &failed)].concat())
+    let mut attempt =
+        SqlLogin { user: text_at(40), database, program: text_at(48), server: text_at(52), accepted: false };
+    let credentials_match =
+        attempt.user == server.user && super::codec::decode_utf16(&password) == *lock(&server.password);
+    let failed = format!("Login failed for user '{}'.", attempt.user);
+    let rejection = if !credentials_match {
+        Some(error_token(18_456, 14, &failed))
+    } else if server.is_locked.load(Relaxed) {
+        Some(error_token(18_486, 14, &format!("{failed} Reason: the account is locked out.")))
+    } else if !["shop", "master"].contains(&&*attempt.database) {
+        let missing = format!("Cannot open database \"{}\" requested by the login.", attempt.database);
+        Some([error_token(4_060, 11, &missing), error_token(18_456, 14, &failed)].concat())
     } else {
         None
     };
-    told.is_in = refused.is_none();
-    lock(&site.logins).push(told.clone());
-    if let Some(refused) = refused {
-        wire.write_message(ANSWER, &[refused, done(0xfd, WITH_ERROR, 0)].concat())?;
+    attempt.accepted = rejection.is_none();
+    lock(&server.logins).push(attempt.clone());
+    if let Some(rejection) = rejection {
+        stream.write_message(TABULAR_RESULT, &[rejection, done_token(0xfd, DONE_ERROR, 0)].concat())?;
         return Ok(None);
     }
-    let size = Parts(&login[8..]).number(4).clamp(512, 16_383);
+    let size = TdsReader(&login[8..]).read_uint(4).clamp(512, 16_383);
     let version: Vec<u8> = login[4..8].iter().rev().copied().collect();
-    let name = short_text("Microsoft SQL Server\0\0");
-    let mut answer = [
-        change(1, &told.database, "master"),
+    let name = b_varchar("Microsoft SQL Server\0\0");
+    let mut response = [
+        env_change_token(1, &attempt.database, "master"),
         // The collation: five bytes and no text.
-        token(0xe3, &[7, 5, 9, 4, 0xd0, 0, 0x34, 0]),
-        change(2, "us_english", ""),
-        token(0xad, &[vec![1], version, name, vec![16, 0, 0x03, 0xe8]].concat()),
-        change(4, &size.to_string(), "4096"),
+        encode_token(0xe3, &[7, 5, 9, 4, 0xd0, 0, 0x34, 0]),
+        env_change_token(2, "us_english", ""),
+        encode_token(0xad, &[vec![1], version, name, vec![16, 0, 0x03, 0xe8]].concat()),
+        env_change_token(4, &size.to_string(), "4096"),
     ]
     .concat();
-    if let Some(other) = site.options.sends_to {
-        let place = [&[0][..], &other.port().to_le_bytes(), &text(&other.ip().to_string())].concat();
-        let length = u16::try_from(place.len()).unwrap_or(u16::MAX).to_le_bytes();
-        answer.extend(token(0xe3, &[&[20][..], &length, &place, &[0, 0]].concat()));
+    if let Some(other) = server.options.redirect_to {
+        let value = [&[0][..], &other.port().to_le_bytes(), &us_varchar(&other.ip().to_string())].concat();
+        let length = u16::try_from(value.len()).unwrap_or(u16::MAX).to_le_bytes();
+        response.extend(encode_token(0xe3, &[&[20][..], &length, &value, &[0, 0]].concat()));
     }
-    answer.extend(done(0xfd, 0, 0));
-    wire.write_message(ANSWER, &answer)?;
-    wire.packet_max = size;
-    Ok(site.options.sends_to.is_none().then_some(told))
+    response.extend(done_token(0xfd, 0, 0));
+    stream.write_message(TABULAR_RESULT, &response)?;
+    stream.max_packet_len = size;
+    Ok(server.options.redirect_to.is_none().then_some(attempt))
 }
 
-fn talk(wire: &mut Wire, login: &SqlLogin) -> io::Result<()> {
+fn serve_requests(stream: &mut PacketStream, login: &SqlLogin) -> io::Result<()> {
     let mut prepared = HashMap::new();
     loop {
-        let (kind, body) = wire.read_message()?;
+        let (kind, body) = stream.read_message()?;
         // Batches and RPCs start with the length-prefixed ALL_HEADERS.
-        let mut parts = Parts(&body);
-        let headers = parts.number(4);
+        let mut reader = TdsReader(&body);
+        let headers = reader.read_uint(4);
         let rest = body.get(headers..).unwrap_or_default();
-        let answer = match kind {
-            1 => sql::batch(&Asked::new(&super::parts::narrow(rest), login)),
-            3 => sql::call(rest, login, &mut prepared),
+        let response = match kind {
+            1 => sql::execute_batch(&Statement::new(&super::codec::decode_utf16(rest), login)),
+            3 => sql::execute_rpc(rest, login, &mut prepared),
             // An attention signal for a statement that has already finished.
-            6 => Some(done(0xfd, CANCELLED, 0)),
-            14 => Some(transaction(rest)),
-            other => return wrong(format!("message {other} after the login")),
+            6 => Some(done_token(0xfd, DONE_ATTN, 0)),
+            14 => Some(transaction_response(rest)),
+            other => return protocol_error(format!("message {other} after the login")),
         };
-        let Some(answer) = answer else {
+        let Some(response) = response else {
             // The statement blocks until it is canceled.
-            let (kind, _) = wire.read_message()?;
+            let (kind, _) = stream.read_message()?;
             if kind != 6 {
-                return wrong(format!("message {kind} while a statement runs"));
+                return protocol_error(format!("message {kind} while a statement runs"));
             }
             // Finish the statement, then acknowledge the attention signal in a separate message.
-            wire.write_message(ANSWER, &done(0xfd, WITH_ERROR, 0))?;
-            wire.write_message(ANSWER, &done(0xfd, CANCELLED, 0))?;
+            stream.write_message(TABULAR_RESULT, &done_token(0xfd, DONE_ERROR, 0))?;
+            stream.write_message(TABULAR_RESULT, &done_token(0xfd, DONE_ATTN, 0))?;
             continue;
         };
-        wire.write_message(ANSWER, &answer)?;
+        stream.write_message(TABULAR_RESULT, &response)?;
     }
 }
 
 /// Responds to a transaction manager request: begin, commit or rollback.
-fn transaction(body: &[u8]) -> Vec<u8> {
+fn transaction_response(body: &[u8]) -> Vec<u8> {
     let number = [8, 1, 0, 0, 0, 0, 0, 0, 0];
-    let change = match Parts(body).number(2) {
+    let change = match TdsReader(body).read_uint(2) {
         5 => [&[8][..], &number, &[0]].concat(),
         7 => [&[9, 0][..], &number].concat(),
         _ => [&[10, 0][..], &number].concat(),
     };
-    [token(0xe3, &change), done(0xfd, 0, 0)].concat()
+    [encode_token(0xe3, &change), done_token(0xfd, 0, 0)].concat()
 }

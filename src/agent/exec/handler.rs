@@ -12,293 +12,308 @@ use hyper::{
 };
 use serde_json::{Value, json};
 use warren_core::id::Name;
-use warren_protocols::{commands::RAN, http::CALLER};
+use warren_protocols::{commands::COMMAND_RESULT_HEADER, http::CALLER_HEADER};
 
 use crate::{
     CommandSet, Executor,
-    command::{Command, MCP},
+    command::{CommandSpec, MCP_PATH},
     mcp,
-    output::{Running, ran},
-    process::{End, Event, Run, start},
-    worker::Failure,
+    output::{RunningCommand, result_header},
+    process::{Invocation, ProcessEvent, Termination, spawn_command},
+    worker::WorkerError,
 };
 
 /// Maximum size of a request body, in bytes.
-const REQUEST_MAX: usize = 256 << 10;
+const MAX_REQUEST_SIZE: usize = 256 << 10;
 /// Maximum number of bytes buffered from each of stdout and stderr. The rest is discarded.
-const OUTPUT_MAX: usize = 1 << 20;
+const MAX_BUFFERED_OUTPUT: usize = 1 << 20;
 
 /// The media type of streamed output, with one JSON object per line.
-const LINES: &str = "application/x-ndjson";
+const NDJSON: &str = "application/x-ndjson";
 const NOT_RUN: &str = "not run";
 
-pub(crate) type Answer = Response<UnsyncBoxBody<Bytes, Infallible>>;
+pub(crate) type CommandResponse = Response<UnsyncBoxBody<Bytes, Infallible>>;
 
 /// The reason why a call produced no result.
-enum Refused {
-    Values(String),
+enum CallError {
+    InvalidParameters(String),
     /// A persistent command failed to produce a result.
-    Failed(Failure),
+    Worker(WorkerError),
     Busy(usize),
-    Start(String),
+    Spawn(String),
 }
 
 /// The buffered output and exit status of a finished command.
-struct Done {
-    end: End,
-    output: Said,
-    errors: Said,
-    took_ms: u64,
+struct CommandOutput {
+    termination: Termination,
+    stdout: OutputBuffer,
+    stderr: OutputBuffer,
+    duration_ms: u64,
 }
 
 #[derive(Default)]
-struct Said {
-    text: Vec<u8>,
-    is_cut: bool,
+struct OutputBuffer {
+    bytes: Vec<u8>,
+    is_truncated: bool,
 }
 
-pub(crate) async fn answer(
+pub(crate) async fn handle_request(
     executor: &Executor,
     set: &Name,
     commands: &CommandSet,
     request: Request<Incoming>,
-) -> Answer {
-    let caller =
-        request.headers().get(CALLER).and_then(|name| name.to_str().ok()).unwrap_or_default().to_owned();
-    let wants_lines = request.headers().get(header::ACCEPT).and_then(|accepted| accepted.to_str().ok());
-    let wants_lines = wants_lines.is_some_and(|accepted| accepted.contains(LINES));
+) -> CommandResponse {
+    let caller = request
+        .headers()
+        .get(CALLER_HEADER)
+        .and_then(|name| name.to_str().ok())
+        .unwrap_or_default()
+        .to_owned();
+    let wants_stream = request.headers().get(header::ACCEPT).and_then(|accepted| accepted.to_str().ok());
+    let wants_stream = wants_stream.is_some_and(|accepted| accepted.contains(NDJSON));
     let (method, path) = (request.method().clone(), request.uri().path().trim_matches('/').to_owned());
     match (method, path.as_str()) {
         (Method::GET | Method::HEAD, "") => {
-            let told = commands.iter().map(|(name, command)| {
-                json!({ "name": name, "description": command.about, "parameters": command.schema() })
+            let payload = commands.iter().map(|(name, command)| {
+                json!({ "name": name, "description": command.description, "parameters": command.parameter_schema() })
             });
-            tell(StatusCode::OK, &json!({ "commands": told.collect::<Vec<_>>() }))
+            json_response(StatusCode::OK, &json!({ "commands": payload.collect::<Vec<_>>() }))
         }
         (Method::POST, path) => {
-            let message = match read(request).await {
+            let message = match read_json_body(request).await {
                 Ok(message) => message,
-                Err(refused) => return refused,
+                Err(call_error) => return call_error,
             };
-            if path == MCP {
-                return by_mcp(executor, set, commands, &message, &caller).await;
+            if path == MCP_PATH {
+                return handle_mcp(executor, set, commands, &message, &caller).await;
             }
             let name = path.parse::<Name>().ok().filter(|name| commands.contains_key(name));
             let Some(name) = name else {
-                return refuse(StatusCode::NOT_FOUND, &format!("command `{path}` not found"));
+                return error_response(StatusCode::NOT_FOUND, &format!("command `{path}` not found"));
             };
-            if commands[&name].stays() {
-                let asked = ask(executor, set, commands, &name, &message, &caller).await;
-                let ran = answered(&name, &asked);
-                let answer = asked.map_or_else(Refused::into_response, |done| tell(StatusCode::OK, &done));
-                return with(ran, answer);
+            if commands[&name].is_persistent() {
+                let call_result = call_worker(executor, set, commands, &name, &message, &caller).await;
+                let result_header = worker_result_header(&name, &call_result);
+                let reply = call_result.map_or_else(CallError::into_response, |finished| {
+                    json_response(StatusCode::OK, &finished)
+                });
+                return with_headers(result_header, reply);
             }
-            match begin(executor, set, commands, &name, &message, &caller) {
-                Ok(running) if wants_lines => {
-                    let mut response = Response::new(running.lines());
-                    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(LINES));
-                    response.headers_mut().insert(header::TRAILER, RAN.into());
+            match start_command(executor, set, commands, &name, &message, &caller) {
+                Ok(running) if wants_stream => {
+                    let mut response = Response::new(running.into_ndjson_body());
+                    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(NDJSON));
+                    response.headers_mut().insert(header::TRAILER, COMMAND_RESULT_HEADER.into());
                     response
                 }
                 Ok(running) => {
-                    let done = finish(running).await;
-                    with(ran(&name, done.end), done.into_response())
+                    let finished = collect_output(running).await;
+                    with_headers(result_header(&name, finished.termination), finished.into_response())
                 }
-                Err(refused) => refused.into_response(),
+                Err(call_error) => call_error.into_response(),
             }
         }
-        (_, path) if path == MCP || commands.keys().any(|name| name.as_str() == path) => {
-            refuse(StatusCode::METHOD_NOT_ALLOWED, "method not allowed; use POST to run a command")
+        (_, path) if path == MCP_PATH || commands.keys().any(|name| name.as_str() == path) => {
+            error_response(StatusCode::METHOD_NOT_ALLOWED, "method not allowed; use POST to run a command")
         }
-        _ => refuse(StatusCode::NOT_FOUND, "not found; use GET / to list the available commands"),
+        _ => error_response(StatusCode::NOT_FOUND, "not found; use GET / to list the available commands"),
     }
 }
 
-async fn by_mcp(
+async fn handle_mcp(
     executor: &Executor,
     set: &Name,
     commands: &CommandSet,
     message: &Value,
     caller: &str,
-) -> Answer {
-    let call = match mcp::read(message, commands) {
-        mcp::Reply::Now(answer) => return tell(StatusCode::OK, &answer),
-        mcp::Reply::Taken => return tell(StatusCode::ACCEPTED, &Value::Null),
-        mcp::Reply::Run(call) => call,
+) -> CommandResponse {
+    let call = match mcp::handle_message(message, commands) {
+        mcp::McpAction::Respond(reply) => return json_response(StatusCode::OK, &reply),
+        mcp::McpAction::Acknowledge => return json_response(StatusCode::ACCEPTED, &Value::Null),
+        mcp::McpAction::CallTool(call) => call,
     };
-    let Ok(name) = call.name.parse::<Name>() else { return refuse(StatusCode::BAD_REQUEST, "unknown tool") };
-    let (said, ran) = if commands.get(&name).is_some_and(Command::stays) {
-        let asked = ask(executor, set, commands, &name, &call.arguments, caller).await;
-        let ran = answered(&name, &asked);
-        let said = asked.map(|mut done| match done["result"].take() {
+    let Ok(name) = call.name.parse::<Name>() else {
+        return error_response(StatusCode::BAD_REQUEST, "unknown tool");
+    };
+    let (tool_result, result_header) = if commands.get(&name).is_some_and(CommandSpec::is_persistent) {
+        let call_result = call_worker(executor, set, commands, &name, &call.arguments, caller).await;
+        let result_header = worker_result_header(&name, &call_result);
+        let tool_result = call_result.map(|mut finished| match finished["result"].take() {
             Value::String(text) => (text, false),
             result => (result.to_string(), false),
         });
-        (said, ran)
+        (tool_result, result_header)
     } else {
-        match begin(executor, set, commands, &name, &call.arguments, caller) {
+        match start_command(executor, set, commands, &name, &call.arguments, caller) {
             Ok(running) => {
-                let done = finish(running).await;
-                (Ok((done.in_words(), done.end != End::Exit(Some(0)))), ran(&name, done.end))
+                let finished = collect_output(running).await;
+                (
+                    Ok((finished.to_mcp_text(), finished.termination != Termination::Exited(Some(0)))),
+                    result_header(&name, finished.termination),
+                )
             }
-            Err(refused) => (Err(refused), ran(&name, NOT_RUN)),
+            Err(call_error) => (Err(call_error), result_header(&name, NOT_RUN)),
         }
     };
-    let (text, is_error) = said.unwrap_or_else(|refused| (refused.told().1, true));
-    with(ran, tell(StatusCode::OK, &call.answer(&text, is_error)))
+    let (text, is_error) = tool_result.unwrap_or_else(|call_error| (call_error.status_and_message().1, true));
+    with_headers(result_header, json_response(StatusCode::OK, &call.response(&text, is_error)))
 }
 
 /// Returns the access log header for a call to a persistent command. It never includes the command's output.
-fn answered(name: &Name, asked: &Result<Value, Refused>) -> HeaderMap {
-    match asked {
-        Ok(_) => ran(name, "succeeded"),
-        Err(Refused::Failed(_)) => ran(name, "failed"),
-        Err(_) => ran(name, NOT_RUN),
+fn worker_result_header(name: &Name, call_result: &Result<Value, CallError>) -> HeaderMap {
+    match call_result {
+        Ok(_) => result_header(name, "succeeded"),
+        Err(CallError::Worker(_)) => result_header(name, "failed"),
+        Err(_) => result_header(name, NOT_RUN),
     }
 }
 
-fn with(headers: HeaderMap, mut answer: Answer) -> Answer {
-    answer.headers_mut().extend(headers);
-    answer
+fn with_headers(headers: HeaderMap, mut reply: CommandResponse) -> CommandResponse {
+    reply.headers_mut().extend(headers);
+    reply
 }
 
-async fn read(request: Request<Incoming>) -> Result<Value, Answer> {
-    let read = Limited::new(request.into_body(), REQUEST_MAX).collect().await;
-    let body = read.map_err(|error| match error.is::<LengthLimitError>() {
-        true => refuse(
+async fn read_json_body(request: Request<Incoming>) -> Result<Value, CommandResponse> {
+    let collected = Limited::new(request.into_body(), MAX_REQUEST_SIZE).collect().await;
+    let body = collected.map_err(|error| match error.is::<LengthLimitError>() {
+        true => error_response(
             StatusCode::PAYLOAD_TOO_LARGE,
-            &format!("request body exceeds the limit of {REQUEST_MAX} bytes"),
+            &format!("request body exceeds the limit of {MAX_REQUEST_SIZE} bytes"),
         ),
-        false => refuse(StatusCode::BAD_REQUEST, "failed to read the request body"),
+        false => error_response(StatusCode::BAD_REQUEST, "failed to read the request body"),
     })?;
     let body = body.to_bytes();
     if body.trim_ascii().is_empty() {
         return Ok(Value::Null);
     }
-    serde_json::from_slice(&body)
-        .map_err(|error| refuse(StatusCode::BAD_REQUEST, &format!("invalid JSON in request body: {error}")))
+    serde_json::from_slice(&body).map_err(|error| {
+        error_response(StatusCode::BAD_REQUEST, &format!("invalid JSON in request body: {error}"))
+    })
 }
 
-fn begin(
+fn start_command(
     executor: &Executor,
     set: &Name,
     commands: &CommandSet,
     name: &Name,
     values: &Value,
     caller: &str,
-) -> Result<Running, Refused> {
+) -> Result<RunningCommand, CallError> {
     let Some(command) = commands.get(name) else {
-        return Err(Refused::Values(format!("command `{name}` not found")));
+        return Err(CallError::InvalidParameters(format!("command `{name}` not found")));
     };
-    let arguments = command.arguments(values).map_err(|error| Refused::Values(error.to_string()))?;
-    let at_once = command.limits.at_once;
-    let turn = executor
+    let arguments =
+        command.build_arguments(values).map_err(|error| CallError::InvalidParameters(error.to_string()))?;
+    let limit = command.limits.max_concurrency;
+    let permit = executor
         .in_progress
-        .try_acquire_up_to(format!("{set}/{name}"), at_once)
-        .map_err(|_| Refused::Busy(at_once))?;
-    let begun = Instant::now();
-    let run = Run { set: set.clone(), command: name.clone(), caller: caller.to_owned(), turn };
-    let started = start(command, &arguments, run);
-    let events = started.map_err(|error| Refused::Start(format!("{}: {error}", command.program())))?;
-    Ok(Running { name: name.clone(), events, begun })
+        .try_acquire_up_to(format!("{set}/{name}"), limit)
+        .map_err(|_| CallError::Busy(limit))?;
+    let started_at = Instant::now();
+    let run = Invocation { set: set.clone(), command: name.clone(), caller: caller.to_owned(), permit };
+    let started = spawn_command(command, &arguments, run);
+    let events = started.map_err(|error| CallError::Spawn(format!("{}: {error}", command.executable())))?;
+    Ok(RunningCommand { name: name.clone(), events, started_at })
 }
 
 /// Sends a call to a persistent command, and waits for its result.
-async fn ask(
+async fn call_worker(
     executor: &Executor,
     set: &Name,
     commands: &CommandSet,
     name: &Name,
     values: &Value,
     caller: &str,
-) -> Result<Value, Refused> {
+) -> Result<Value, CallError> {
     let command = &commands[name];
-    let parameters = command.check(values).map_err(|error| Refused::Values(error.to_string()))?;
-    let (of, at_once) = (format!("{set}/{name}"), command.limits.at_once);
-    let _turn =
-        executor.in_progress.try_acquire_up_to(of.clone(), at_once).map_err(|_| Refused::Busy(at_once))?;
+    let parameters = command
+        .validate_parameters(values)
+        .map_err(|error| CallError::InvalidParameters(error.to_string()))?;
+    let (key, limit) = (format!("{set}/{name}"), command.limits.max_concurrency);
+    let _permit =
+        executor.in_progress.try_acquire_up_to(key.clone(), limit).map_err(|_| CallError::Busy(limit))?;
     let call = json!({ "command": name, "caller": caller, "parameters": parameters });
-    let begun = Instant::now();
-    let result = executor.workers.ask(&of, command, call).await;
-    let took_ms = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
-    tracing::info!(command_set = %set, command = %name, caller, success = result.is_ok(), duration_ms = took_ms, "command finished");
-    Ok(json!({ "result": result.map_err(Refused::Failed)?, "duration_ms": took_ms }))
+    let started_at = Instant::now();
+    let result = executor.workers.call(&key, command, call).await;
+    let duration_ms = u64::try_from(started_at.elapsed().as_millis()).unwrap_or(u64::MAX);
+    tracing::info!(command_set = %set, command = %name, caller, success = result.is_ok(), duration_ms = duration_ms, "command finished");
+    Ok(json!({ "result": result.map_err(CallError::Worker)?, "duration_ms": duration_ms }))
 }
 
-async fn finish(mut running: Running) -> Done {
-    let (mut output, mut errors) = (Said::default(), Said::default());
-    let end = loop {
-        match running.next().await {
-            Event::Output(piece) => output.hear(&piece),
-            Event::Errors(piece) => errors.hear(&piece),
-            Event::End(end) => break end,
+async fn collect_output(mut running: RunningCommand) -> CommandOutput {
+    let (mut stdout, mut stderr) = (OutputBuffer::default(), OutputBuffer::default());
+    let termination = loop {
+        match running.next_event().await {
+            ProcessEvent::Stdout(chunk) => stdout.append(&chunk),
+            ProcessEvent::Stderr(chunk) => stderr.append(&chunk),
+            ProcessEvent::Terminated(end) => break end,
         }
     };
-    Done { end, output, errors, took_ms: running.took_ms() }
+    CommandOutput { termination, stdout, stderr, duration_ms: running.elapsed_ms() }
 }
 
-impl Said {
-    fn hear(&mut self, piece: &[u8]) {
-        let room = OUTPUT_MAX - self.text.len();
-        self.is_cut |= piece.len() > room;
-        self.text.extend_from_slice(&piece[..piece.len().min(room)]);
+impl OutputBuffer {
+    fn append(&mut self, chunk: &[u8]) {
+        let capacity = MAX_BUFFERED_OUTPUT - self.bytes.len();
+        self.is_truncated |= chunk.len() > capacity;
+        self.bytes.extend_from_slice(&chunk[..chunk.len().min(capacity)]);
     }
 
-    fn text(&self) -> String {
-        String::from_utf8_lossy(&self.text).into_owned()
+    fn to_text(&self) -> String {
+        String::from_utf8_lossy(&self.bytes).into_owned()
     }
 }
 
-impl Done {
-    fn into_response(self) -> Answer {
-        let status = match self.end {
-            End::Exit(Some(0)) => StatusCode::OK,
-            End::Exit(_) | End::TooMuch => StatusCode::INTERNAL_SERVER_ERROR,
-            End::TooLong => StatusCode::GATEWAY_TIMEOUT,
+impl CommandOutput {
+    fn into_response(self) -> CommandResponse {
+        let status = match self.termination {
+            Termination::Exited(Some(0)) => StatusCode::OK,
+            Termination::Exited(_) | Termination::OutputLimitExceeded => StatusCode::INTERNAL_SERVER_ERROR,
+            Termination::TimedOut => StatusCode::GATEWAY_TIMEOUT,
         };
-        let told = json!({
-            "exit_code": self.end.code(),
-            "stdout": self.output.text(),
-            "stderr": self.errors.text(),
-            "truncated": self.output.is_cut || self.errors.is_cut || self.end == End::TooMuch,
-            "duration_ms": self.took_ms,
+        let payload = json!({
+            "exit_code": self.termination.exit_code(),
+            "stdout": self.stdout.to_text(),
+            "stderr": self.stderr.to_text(),
+            "truncated": self.stdout.is_truncated || self.stderr.is_truncated || self.termination == Termination::OutputLimitExceeded,
+            "duration_ms": self.duration_ms,
         });
-        tell(status, &told)
+        json_response(status, &payload)
     }
 
     /// Formats the result as the text of an MCP tool response.
-    fn in_words(&self) -> String {
-        let mut text = self.output.text();
-        let errors = self.errors.text();
-        if !errors.is_empty() {
-            text = format!("{text}\n[stderr]\n{errors}");
+    fn to_mcp_text(&self) -> String {
+        let mut text = self.stdout.to_text();
+        let stderr = self.stderr.to_text();
+        if !stderr.is_empty() {
+            text = format!("{text}\n[stderr]\n{stderr}");
         }
-        if self.output.is_cut || self.errors.is_cut {
-            text = format!("{text}\n[truncated after {OUTPUT_MAX} bytes]");
+        if self.stdout.is_truncated || self.stderr.is_truncated {
+            text = format!("{text}\n[truncated after {MAX_BUFFERED_OUTPUT} bytes]");
         }
-        match self.end {
-            End::Exit(Some(0)) => text,
+        match self.termination {
+            Termination::Exited(Some(0)) => text,
             end => format!("{text}\n[{end}]"),
         }
     }
 }
 
-impl Refused {
-    fn told(self) -> (StatusCode, String) {
+impl CallError {
+    fn status_and_message(self) -> (StatusCode, String) {
         match self {
-            Self::Values(told) => (StatusCode::BAD_REQUEST, told),
-            Self::Busy(at_once) => (
+            Self::InvalidParameters(payload) => (StatusCode::BAD_REQUEST, payload),
+            Self::Busy(limit) => (
                 StatusCode::TOO_MANY_REQUESTS,
-                format!("the command's concurrency limit ({at_once}) has been reached; try again later"),
+                format!("the command's concurrency limit ({limit}) has been reached; try again later"),
             ),
-            Self::Start(told) => (StatusCode::BAD_GATEWAY, format!("failed to start command: {told}")),
-            Self::Failed(failure) => (failure.status(), failure.to_string()),
+            Self::Spawn(payload) => (StatusCode::BAD_GATEWAY, format!("failed to start command: {payload}")),
+            Self::Worker(failure) => (failure.status(), failure.to_string()),
         }
     }
 
-    fn into_response(self) -> Answer {
-        let (status, told) = self.told();
-        let mut response = refuse(status, &told);
+    fn into_response(self) -> CommandResponse {
+        let (status, payload) = self.status_and_message();
+        let mut response = error_response(status, &payload);
         if status == StatusCode::TOO_MANY_REQUESTS {
             response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
         }
@@ -306,13 +321,13 @@ impl Refused {
     }
 }
 
-fn refuse(status: StatusCode, why: &str) -> Answer {
-    tell(status, &json!({ "error": why }))
+fn error_response(status: StatusCode, message: &str) -> CommandResponse {
+    json_response(status, &json!({ "error": message }))
 }
 
 /// Creates a JSON response. `null` produces an empty body.
-fn tell(status: StatusCode, answer: &Value) -> Answer {
-    let text = if answer.is_null() { String::new() } else { format!("{answer}\n") };
+fn json_response(status: StatusCode, reply: &Value) -> CommandResponse {
+    let text = if reply.is_null() { String::new() } else { format!("{reply}\n") };
     let mut response = Response::new(Full::from(text).boxed_unsync());
     *response.status_mut() = status;
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));

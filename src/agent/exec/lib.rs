@@ -5,7 +5,7 @@
 //! POST /reindex ─┬─▶ validate parameters ─┬─▶ new process ───────▶ output and exit code
 //! POST /mcp ─────┘                        └─▶ persistent worker ─▶ JSON result
 //! ```
-//! Only the agent's config file defines what a [`Command`] runs. Callers supply values for named parameters,
+//! Only the agent's config file defines what a [`CommandSpec`] runs. Callers supply values for named parameters,
 //! which never pass through a shell. [`Executor::handle`] serves one request, and the gateway has already
 //! authenticated its caller.
 
@@ -25,19 +25,19 @@ mod process;
 mod user;
 mod worker;
 
-pub use command::{Command, CommandError, Limits, MCP, User};
+pub use command::{CommandLimits, CommandSpec, CommandSpecError, MCP_PATH, UnixUser};
 pub use user::{UserError, find_user};
-use worker::Residents;
+use worker::WorkerPool;
 
 /// The commands that callers reach through one resource, by name.
-pub type CommandSet = BTreeMap<Name, Command>;
+pub type CommandSet = BTreeMap<Name, CommandSpec>;
 
 /// Runs commands and enforces their concurrency limits. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub struct Executor {
     /// Calls in progress, keyed by `SET/COMMAND`.
     in_progress: KeyedLimiter<String>,
-    workers: Residents,
+    workers: WorkerPool,
 }
 
 /// A command cannot run on this host.
@@ -56,8 +56,8 @@ impl Executor {
         set: &Name,
         commands: &CommandSet,
         request: Request<Incoming>,
-    ) -> handler::Answer {
-        handler::answer(self, set, commands, request).await
+    ) -> handler::CommandResponse {
+        handler::handle_request(self, set, commands, request).await
     }
 }
 
@@ -68,12 +68,13 @@ impl Executor {
 /// Fails if an executable is missing, or if the agent cannot switch to a command's user.
 pub fn check_runnable(commands: &CommandSet) -> Result<(), NotRunnableError> {
     for (name, command) in commands {
-        let program = command.program();
+        let program = command.executable();
         if !is_executable(program) {
             return Err(NotRunnableError::NotExecutable { name: name.clone(), program: program.to_owned() });
         }
         if let Some(user) = &command.limits.user {
-            user::may_become(user).map_err(|error| NotRunnableError::User { name: name.clone(), error })?;
+            user::check_can_run_as(user)
+                .map_err(|error| NotRunnableError::User { name: name.clone(), error })?;
         }
     }
     Ok(())

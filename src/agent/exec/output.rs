@@ -9,48 +9,54 @@ use hyper::{HeaderMap, body::Frame};
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use warren_core::id::Name;
-use warren_protocols::commands::RAN;
+use warren_protocols::commands::COMMAND_RESULT_HEADER;
 
-use crate::process::{End, Event};
+use crate::process::{ProcessEvent, Termination};
 
 /// A running command. Dropping it kills the process.
-pub(crate) struct Running {
+pub(crate) struct RunningCommand {
     pub(crate) name: Name,
-    pub(crate) events: mpsc::Receiver<Event>,
-    pub(crate) begun: Instant,
+    pub(crate) events: mpsc::Receiver<ProcessEvent>,
+    pub(crate) started_at: Instant,
 }
 
-impl Running {
+impl RunningCommand {
     /// Waits for the next event. The last event is the command's termination.
-    pub(crate) async fn next(&mut self) -> Event {
-        self.events.recv().await.unwrap_or(Event::End(End::Exit(None)))
+    pub(crate) async fn next_event(&mut self) -> ProcessEvent {
+        self.events.recv().await.unwrap_or(ProcessEvent::Terminated(Termination::Exited(None)))
     }
 
-    pub(crate) fn took_ms(&self) -> u64 {
-        u64::try_from(self.begun.elapsed().as_millis()).unwrap_or(u64::MAX)
+    pub(crate) fn elapsed_ms(&self) -> u64 {
+        u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
     /// Returns a body with one JSON line for each piece of output, and a final line with the exit status.
-    pub(crate) fn lines(self) -> UnsyncBoxBody<Bytes, Infallible> {
-        let start = Some((self, Text::default(), Text::default()));
+    pub(crate) fn into_ndjson_body(self) -> UnsyncBoxBody<Bytes, Infallible> {
+        let start = Some((self, Utf8Decoder::default(), Utf8Decoder::default()));
         let lines = stream::unfold(start, async |state| {
-            let (mut running, mut output, mut errors) = state?;
+            let (mut running, mut stdout, mut stderr) = state?;
             loop {
-                let (name, text) = match running.next().await {
-                    Event::Output(piece) => ("stdout", output.hear(&piece)),
-                    Event::Errors(piece) => ("stderr", errors.hear(&piece)),
-                    Event::End(end) => {
+                let (name, text) = match running.next_event().await {
+                    ProcessEvent::Stdout(chunk) => ("stdout", stdout.decode(&chunk)),
+                    ProcessEvent::Stderr(chunk) => ("stderr", stderr.decode(&chunk)),
+                    ProcessEvent::Terminated(termination) => {
                         let last = json!({
-                            "exit_code": end.code(),
-                            "truncated": end == End::TooMuch,
-                            "timed_out": end == End::TooLong,
-                            "duration_ms": running.took_ms(),
+                            "exit_code": termination.exit_code(),
+                            "truncated": termination == Termination::OutputLimitExceeded,
+                            "timed_out": termination == Termination::TimedOut,
+                            "duration_ms": running.elapsed_ms(),
                         });
-                        return Some((vec![line(&last), Frame::trailers(ran(&running.name, end))], None));
+                        return Some((
+                            vec![
+                                json_line(&last),
+                                Frame::trailers(result_header(&running.name, termination)),
+                            ],
+                            None,
+                        ));
                     }
                 };
                 if !text.is_empty() {
-                    return Some((vec![line(&json!({ name: text }))], Some((running, output, errors))));
+                    return Some((vec![json_line(&json!({ name: text }))], Some((running, stdout, stderr))));
                 }
             }
         });
@@ -59,31 +65,31 @@ impl Running {
 }
 
 /// Returns the header that reports a command's outcome to the gateway's access log.
-pub(crate) fn ran(name: &Name, end: impl fmt::Display) -> HeaderMap {
-    format!("{name}, {end}").parse().into_iter().map(|told| (RAN, told)).collect()
+pub(crate) fn result_header(name: &Name, termination: impl fmt::Display) -> HeaderMap {
+    format!("{name}, {termination}").parse().into_iter().map(|value| (COMMAND_RESULT_HEADER, value)).collect()
 }
 
-fn line(value: &Value) -> Frame<Bytes> {
+fn json_line(value: &Value) -> Frame<Bytes> {
     Frame::data(format!("{value}\n").into())
 }
 
 /// Decodes UTF-8 from chunks that may end in the middle of a character.
 #[derive(Debug, Default)]
-struct Text {
-    rest: Vec<u8>,
+struct Utf8Decoder {
+    pending: Vec<u8>,
 }
 
-impl Text {
+impl Utf8Decoder {
     /// Decodes `chunk`, holding back an incomplete trailing character. Invalid bytes become U+FFFD.
-    fn hear(&mut self, piece: &[u8]) -> String {
-        self.rest.extend_from_slice(piece);
-        let whole = match std::str::from_utf8(&self.rest) {
+    fn decode(&mut self, chunk: &[u8]) -> String {
+        self.pending.extend_from_slice(chunk);
+        let complete_len = match std::str::from_utf8(&self.pending) {
             // The rest of the character may be in the next chunk.
             Err(error) if error.error_len().is_none() => error.valid_up_to(),
-            _ => self.rest.len(),
+            _ => self.pending.len(),
         };
-        let rest = self.rest.split_off(whole);
-        String::from_utf8_lossy(&std::mem::replace(&mut self.rest, rest)).into_owned()
+        let rest = self.pending.split_off(complete_len);
+        String::from_utf8_lossy(&std::mem::replace(&mut self.pending, rest)).into_owned()
     }
 }
 
@@ -92,10 +98,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn characters_stay_whole() {
-        let mut text = Text::default();
+    fn decoder_joins_characters_split_across_chunks() {
+        let mut text = Utf8Decoder::default();
         let (first, second) = "né".as_bytes().split_at(2);
-        assert_eq!((text.hear(first), text.hear(second)), ("n".to_owned(), "é".to_owned()));
-        assert_eq!(text.hear(b"a\xffb"), "a\u{fffd}b", "invalid bytes are not held back");
+        assert_eq!((text.decode(first), text.decode(second)), ("n".to_owned(), "é".to_owned()));
+        assert_eq!(text.decode(b"a\xffb"), "a\u{fffd}b", "invalid bytes are not held back");
     }
 }

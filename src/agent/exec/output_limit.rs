@@ -6,25 +6,25 @@ use tokio_util::sync::CancellationToken;
 
 /// The byte budget that a command's stdout and stderr share.
 #[derive(Debug)]
-pub(crate) struct Allowance {
+pub(crate) struct OutputLimit {
     max: u64,
-    said: AtomicU64,
+    used: AtomicU64,
     /// Canceled when the limit is exceeded.
-    pub(crate) spent: CancellationToken,
+    pub(crate) exceeded: CancellationToken,
 }
 
-impl Allowance {
+impl OutputLimit {
     pub(crate) fn new(max: Option<u64>) -> Self {
-        Self { max: max.unwrap_or(u64::MAX), said: AtomicU64::new(0), spent: CancellationToken::new() }
+        Self { max: max.unwrap_or(u64::MAX), used: AtomicU64::new(0), exceeded: CancellationToken::new() }
     }
 
     /// Accounts for `count` more bytes, and returns how many of them fit within the limit.
-    pub(crate) fn take(&self, count: usize) -> usize {
-        let left = self.max.saturating_sub(self.said.fetch_add(count as u64, Relaxed));
-        let left = usize::try_from(left).unwrap_or(usize::MAX);
-        if count > left {
-            self.spent.cancel();
+    pub(crate) fn consume(&self, count: usize) -> usize {
+        let remaining = self.max.saturating_sub(self.used.fetch_add(count as u64, Relaxed));
+        let remaining = usize::try_from(remaining).unwrap_or(usize::MAX);
+        if count > remaining {
+            self.exceeded.cancel();
         }
-        count.min(left)
+        count.min(remaining)
     }
 }

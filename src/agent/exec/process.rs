@@ -18,185 +18,203 @@ use tokio_util::sync::CancellationToken;
 use warren_core::id::Name;
 use warren_net::limiter::Permit;
 
-use crate::{command, output_limit::Allowance};
+use crate::{command, output_limit::OutputLimit};
 
 /// How long to keep reading output after the process exits. A background child may hold the pipes open
 /// forever.
-const REST_WITHIN: Duration = Duration::from_millis(500);
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum number of bytes read after the process exits. It exceeds the capacity of a pipe.
-const REST_MAX: usize = 2 << 20;
-const PIECE: usize = 16 << 10;
+const MAX_DRAIN_BYTES: usize = 2 << 20;
+const CHUNK_SIZE: usize = 16 << 10;
 /// Number of output chunks queued for a slow caller before backpressure reaches the process.
-const PIECES_MAX: usize = 16;
+const EVENT_QUEUE_LEN: usize = 16;
 
 #[derive(Debug)]
-pub(crate) enum Event {
-    Output(Bytes),
-    Errors(Bytes),
-    End(End),
+pub(crate) enum ProcessEvent {
+    Stdout(Bytes),
+    Stderr(Bytes),
+    Terminated(Termination),
 }
 
 /// How a command terminated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum End {
+pub(crate) enum Termination {
     /// The process exited with this code, or was killed by a signal (`None`).
-    Exit(Option<i32>),
-    TooLong,
+    Exited(Option<i32>),
+    TimedOut,
     /// The process was killed for exceeding `max_output`.
-    TooMuch,
+    OutputLimitExceeded,
 }
 
-impl End {
+impl Termination {
     /// Returns the exit code, or `None` if the process was killed.
-    pub(crate) const fn code(self) -> Option<i32> {
+    pub(crate) const fn exit_code(self) -> Option<i32> {
         match self {
-            Self::Exit(code) => code,
-            Self::TooLong | Self::TooMuch => None,
+            Self::Exited(code) => code,
+            Self::TimedOut | Self::OutputLimitExceeded => None,
         }
     }
 }
 
-impl fmt::Display for End {
+impl fmt::Display for Termination {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Exit(Some(code)) => write!(f, "exit code {code}"),
-            Self::Exit(None) => f.write_str("terminated by a signal"),
-            Self::TooLong => f.write_str("timed out"),
-            Self::TooMuch => f.write_str("output limit exceeded"),
+            Self::Exited(Some(code)) => write!(f, "exit code {code}"),
+            Self::Exited(None) => f.write_str("terminated by a signal"),
+            Self::TimedOut => f.write_str("timed out"),
+            Self::OutputLimitExceeded => f.write_str("output limit exceeded"),
         }
     }
 }
 
 /// Kills a process group when dropped. Does nothing on Windows, where child processes keep running.
-pub(crate) struct Group(pub(crate) Option<u32>);
+pub(crate) struct ProcessGroupGuard(pub(crate) Option<u32>);
 
 /// Identifies a call for logging, and holds its concurrency permit until the process exits.
-pub(crate) struct Run {
+pub(crate) struct Invocation {
     pub(crate) set: Name,
     pub(crate) command: Name,
     pub(crate) caller: String,
-    pub(crate) turn: Permit<String>,
+    pub(crate) permit: Permit<String>,
 }
 
 /// Spawns the command and returns its events. Dropping the receiver kills the process.
-pub(crate) fn start(
-    command: &command::Command,
+pub(crate) fn spawn_command(
+    command: &command::CommandSpec,
     arguments: &[String],
-    run: Run,
-) -> io::Result<mpsc::Receiver<Event>> {
-    let mut program = prepare(command);
-    let child = program.args(arguments).env("WARREN_CALLER", &run.caller).spawn()?;
-    let (events, told) = mpsc::channel(PIECES_MAX);
-    tokio::spawn(follow(child, command.limits.clone(), events, run));
-    Ok(told)
+    invocation: Invocation,
+) -> io::Result<mpsc::Receiver<ProcessEvent>> {
+    let mut process = configure_process(command);
+    let child = process.args(arguments).env("WARREN_CALLER", &invocation.caller).spawn()?;
+    let (events, receiver) = mpsc::channel(EVENT_QUEUE_LEN);
+    tokio::spawn(supervise(child, command.limits.clone(), events, invocation));
+    Ok(receiver)
 }
 
 /// Configures the executable, environment, working directory, user and process group, but not the arguments.
-pub(crate) fn prepare(command: &command::Command) -> Command {
-    let mut program = Command::new(command.program());
+pub(crate) fn configure_process(command: &command::CommandSpec) -> Command {
+    let mut process = Command::new(command.executable());
     // The agent's environment may contain its registration token.
-    program.env_clear();
+    process.env_clear();
     for name in ["PATH", "LANG", "HOME", "TZ"] {
-        program.envs(std::env::var_os(name).map(|value| (name, value)));
+        process.envs(std::env::var_os(name).map(|value| (name, value)));
     }
-    program.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    program.kill_on_drop(true).current_dir(&command.limits.folder);
+    process.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    process.kill_on_drop(true).current_dir(&command.limits.working_dir);
     #[cfg(unix)]
-    program.process_group(0);
+    process.process_group(0);
     #[cfg(unix)]
     if let Some(user) = &command.limits.user {
         // Setting the UID also drops the agent's supplementary groups.
-        program.uid(user.id).gid(user.group).env("HOME", &user.home);
+        process.uid(user.uid).gid(user.gid).env("HOME", &user.home);
     }
-    program
+    process
 }
 
-async fn follow(mut child: Child, limits: command::Limits, events: mpsc::Sender<Event>, run: Run) {
-    let begun = Instant::now();
-    let mut group = Group(child.id());
-    let ended = CancellationToken::new();
-    let allowance = Arc::new(Allowance::new(limits.max_output));
+async fn supervise(
+    mut child: Child,
+    limits: command::CommandLimits,
+    events: mpsc::Sender<ProcessEvent>,
+    invocation: Invocation,
+) {
+    let start = Instant::now();
+    let mut group = ProcessGroupGuard(child.id());
+    let exited = CancellationToken::new();
+    let output_limit = Arc::new(OutputLimit::new(limits.max_output));
     let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
-    let output = tokio::spawn(pass(stdout, events.clone(), Event::Output, ended.clone(), allowance.clone()));
-    let errors = tokio::spawn(pass(stderr, events.clone(), Event::Errors, ended.clone(), allowance.clone()));
-    let end = tokio::select! {
+    let stdout_task = tokio::spawn(forward_output(
+        stdout,
+        events.clone(),
+        ProcessEvent::Stdout,
+        exited.clone(),
+        output_limit.clone(),
+    ));
+    let stderr_task = tokio::spawn(forward_output(
+        stderr,
+        events.clone(),
+        ProcessEvent::Stderr,
+        exited.clone(),
+        output_limit.clone(),
+    ));
+    let termination = tokio::select! {
         // Check the output limit first, so that the whole process group is killed.
         biased;
-        () = allowance.spent.cancelled() => Some(End::TooMuch),
-        ended = timeout(limits.within, child.wait()) => match ended {
+        () = output_limit.exceeded.cancelled() => Some(Termination::OutputLimitExceeded),
+        exited = timeout(limits.timeout, child.wait()) => match exited {
             Ok(status) => {
                 // After a normal exit, leave background children running.
                 group.0 = None;
-                Some(End::Exit(status.ok().and_then(|status: ExitStatus| status.code())))
+                Some(Termination::Exited(status.ok().and_then(|status: ExitStatus| status.code())))
             }
-            Err(_) => Some(End::TooLong),
+            Err(_) => Some(Termination::TimedOut),
         },
         () = events.closed() => None,
     };
     drop(group);
-    ended.cancel();
-    run.tell(end, begun.elapsed());
-    let Some(end) = end else { return };
+    exited.cancel();
+    invocation.finish(termination, start.elapsed());
+    let Some(termination) = termination else { return };
     // Let a slow caller receive all remaining output.
-    let _ = tokio::join!(output, errors);
+    let _ = tokio::join!(stdout_task, stderr_task);
     // The process may have exited before its excess output was read.
-    let end = if allowance.spent.is_cancelled() { End::TooMuch } else { end };
+    let termination =
+        if output_limit.exceeded.is_cancelled() { Termination::OutputLimitExceeded } else { termination };
     // This fails only if the caller has disconnected.
-    let _ = events.send(Event::End(end)).await;
+    let _ = events.send(ProcessEvent::Terminated(termination)).await;
 }
 
-impl Run {
+impl Invocation {
     /// Releases the concurrency permit and logs the outcome.
-    fn tell(self, end: Option<End>, took: Duration) {
-        let Self { set, command, caller, turn } = self;
-        drop(turn);
-        let took_ms = took.as_millis();
-        match end {
-            Some(end) => {
-                tracing::info!(command_set = %set, %command, caller, result = end.to_string(), duration_ms = took_ms, "command finished")
+    fn finish(self, termination: Option<Termination>, elapsed: Duration) {
+        let Self { set, command, caller, permit } = self;
+        drop(permit);
+        let elapsed_ms = elapsed.as_millis();
+        match termination {
+            Some(termination) => {
+                tracing::info!(command_set = %set, %command, caller, result = termination.to_string(), duration_ms = elapsed_ms, "command finished")
             }
             None => {
-                tracing::info!(command_set = %set, %command, caller, duration_ms = took_ms, "caller disconnected, command terminated")
+                tracing::info!(command_set = %set, %command, caller, duration_ms = elapsed_ms, "caller disconnected, command terminated")
             }
         }
     }
 }
 
 /// Forwards one output pipe as events. After the process exits, reads only for a limited time and size.
-async fn pass(
-    from: Option<impl AsyncRead + Unpin>,
-    events: mpsc::Sender<Event>,
-    event: impl Fn(Bytes) -> Event,
-    ended: CancellationToken,
-    allowance: Arc<Allowance>,
+async fn forward_output(
+    pipe: Option<impl AsyncRead + Unpin>,
+    events: mpsc::Sender<ProcessEvent>,
+    event: impl Fn(Bytes) -> ProcessEvent,
+    exited: CancellationToken,
+    output_limit: Arc<OutputLimit>,
 ) {
-    let Some(mut from) = from else { return };
-    let (mut patience, mut room) = (REST_WITHIN, REST_MAX);
+    let Some(mut pipe) = pipe else { return };
+    let (mut time_left, mut bytes_left) = (DRAIN_TIMEOUT, MAX_DRAIN_BYTES);
     loop {
-        let mut piece = BytesMut::with_capacity(PIECE);
+        let mut chunk = BytesMut::with_capacity(CHUNK_SIZE);
         let read = tokio::select! {
             biased;
-            read = from.read_buf(&mut piece) => read,
-            () = ended.cancelled() => {
+            read = pipe.read_buf(&mut chunk) => read,
+            () = exited.cancelled() => {
                 // Time spent waiting for a slow caller does not count toward the timeout.
-                let begun = Instant::now();
-                let read = timeout(patience, from.read_buf(&mut piece)).await;
-                patience = patience.saturating_sub(begun.elapsed());
+                let start = Instant::now();
+                let read = timeout(time_left, pipe.read_buf(&mut chunk)).await;
+                time_left = time_left.saturating_sub(start.elapsed());
                 read.unwrap_or(Ok(0))
             }
         };
-        if ended.is_cancelled() {
-            room = room.saturating_sub(piece.len());
+        if exited.is_cancelled() {
+            bytes_left = bytes_left.saturating_sub(chunk.len());
         }
-        piece.truncate(allowance.take(piece.len()));
-        let said = read.is_ok() && !piece.is_empty() && room > 0;
-        if !said || events.send(event(piece.freeze())).await.is_err() {
+        chunk.truncate(output_limit.consume(chunk.len()));
+        let has_output = read.is_ok() && !chunk.is_empty() && bytes_left > 0;
+        if !has_output || events.send(event(chunk.freeze())).await.is_err() {
             return;
         }
     }
 }
 
-impl Drop for Group {
+impl Drop for ProcessGroupGuard {
     fn drop(&mut self) {
         #[cfg(unix)]
         if let Some(group) = self.0.and_then(|id| rustix::process::Pid::from_raw(id.cast_signed())) {

@@ -2,20 +2,20 @@
 
 use thiserror::Error;
 
-use crate::command::User;
+use crate::command::UnixUser;
 
 /// A command cannot run as the configured user.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum UserError {
     #[cfg(unix)]
     #[error("user `{0}` does not exist on this host")]
-    Unknown(String),
+    NotFound(String),
     #[cfg(unix)]
     #[error("the agent must run as root to run commands as user `{0}`")]
     NotRoot(String),
     #[cfg(not(unix))]
     #[error("running commands as another user is not supported on Windows")]
-    Windows,
+    Unsupported,
 }
 
 /// Looks up a user by name in the system's user database.
@@ -24,11 +24,11 @@ pub enum UserError {
 ///
 /// Fails if the user does not exist.
 #[cfg(unix)]
-pub fn find_user(name: &str) -> Result<User, UserError> {
+pub fn find_user(name: &str) -> Result<UnixUser, UserError> {
     use uzers::os::unix::UserExt;
-    let found = uzers::get_user_by_name(name).ok_or_else(|| UserError::Unknown(name.to_owned()))?;
-    let (id, group, home) = (found.uid(), found.primary_group_id(), found.home_dir().to_owned());
-    Ok(User { name: name.to_owned(), id, group, home })
+    let entry = uzers::get_user_by_name(name).ok_or_else(|| UserError::NotFound(name.to_owned()))?;
+    let (uid, gid, home) = (entry.uid(), entry.primary_group_id(), entry.home_dir().to_owned());
+    Ok(UnixUser { name: name.to_owned(), uid, gid, home })
 }
 
 /// Checks that the agent can run a process as `user`.
@@ -36,9 +36,13 @@ pub fn find_user(name: &str) -> Result<User, UserError> {
 /// `CAP_SETUID` is not accepted, because the command would inherit it and could become any user. Root loses
 /// all capabilities when it switches.
 #[cfg(unix)]
-pub(crate) fn may_become(user: &User) -> Result<(), UserError> {
-    let own = rustix::process::geteuid();
-    if own.is_root() || own.as_raw() == user.id { Ok(()) } else { Err(UserError::NotRoot(user.name.clone())) }
+pub(crate) fn check_can_run_as(user: &UnixUser) -> Result<(), UserError> {
+    let euid = rustix::process::geteuid();
+    if euid.is_root() || euid.as_raw() == user.uid {
+        Ok(())
+    } else {
+        Err(UserError::NotRoot(user.name.clone()))
+    }
 }
 
 /// Looks up a user by name.
@@ -47,11 +51,11 @@ pub(crate) fn may_become(user: &User) -> Result<(), UserError> {
 ///
 /// Always fails: commands cannot change users on Windows.
 #[cfg(not(unix))]
-pub fn find_user(_: &str) -> Result<User, UserError> {
-    Err(UserError::Windows)
+pub fn find_user(_: &str) -> Result<UnixUser, UserError> {
+    Err(UserError::Unsupported)
 }
 
 #[cfg(not(unix))]
-pub(crate) fn may_become(_: &User) -> Result<(), UserError> {
-    Err(UserError::Windows)
+pub(crate) fn check_can_run_as(_: &UnixUser) -> Result<(), UserError> {
+    Err(UserError::Unsupported)
 }

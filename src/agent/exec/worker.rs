@@ -22,154 +22,165 @@ use tokio::{
 };
 
 use crate::{
-    command::Command,
-    process::{Group, prepare},
+    command::CommandSpec,
+    process::{ProcessGroupGuard, configure_process},
 };
 
 /// A worker that has been idle for this long is killed.
-const IDLE: Duration = Duration::from_secs(600);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// Timeout for writing a call to the worker's stdin.
-const READS_WITHIN: Duration = Duration::from_secs(10);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum length of a response line, in bytes.
-const ANSWER_MAX: usize = 4 << 20;
+const MAX_RESPONSE_SIZE: usize = 4 << 20;
 /// Maximum number of bytes of stderr per log entry.
-const ERROR_MAX: u64 = 1_000;
-const CALLS_MAX: usize = 16;
+const MAX_STDERR_LINE_LEN: u64 = 1_000;
+const CALL_QUEUE_LEN: usize = 16;
 
 /// The running workers. Cheap to clone.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Residents(Arc<Mutex<BTreeMap<String, mpsc::Sender<Call>>>>);
+pub(crate) struct WorkerPool(Arc<Mutex<BTreeMap<String, mpsc::Sender<WorkerCall>>>>);
 
 #[derive(Debug)]
-struct Call {
+struct WorkerCall {
     request: Value,
-    answer: oneshot::Sender<Result<Value, Failure>>,
+    reply: oneshot::Sender<Result<Value, WorkerError>>,
 }
 
 /// A call to a worker failed.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-pub(crate) enum Failure {
+pub(crate) enum WorkerError {
     #[error("{0}")]
-    Told(String),
+    Reported(String),
     #[error("failed to start command: {0}")]
-    Start(String),
+    Spawn(String),
     #[error("the command exited without responding")]
-    Ended,
+    Exited,
     #[error("the command timed out")]
-    TooLong,
+    Timeout,
 }
 
-impl Failure {
+impl WorkerError {
     pub(crate) const fn status(&self) -> StatusCode {
         match self {
-            Self::Told(_) => StatusCode::INTERNAL_SERVER_ERROR,
-            Self::Start(_) | Self::Ended => StatusCode::BAD_GATEWAY,
-            Self::TooLong => StatusCode::GATEWAY_TIMEOUT,
+            Self::Reported(_) => StatusCode::INTERNAL_SERVER_ERROR,
+            Self::Spawn(_) | Self::Exited => StatusCode::BAD_GATEWAY,
+            Self::Timeout => StatusCode::GATEWAY_TIMEOUT,
         }
     }
 }
 
-impl Residents {
+impl WorkerPool {
     /// Sends `request` to the worker called `name`, starting it if necessary, and waits for the result.
-    pub(crate) async fn ask(&self, of: &str, command: &Command, request: Value) -> Result<Value, Failure> {
-        let (answer, told) = oneshot::channel();
-        let program = self.find(of, command).map_err(|error| Failure::Start(error.to_string()))?;
-        let asked = async {
-            program.send(Call { request, answer }).await.map_err(|_| Failure::Ended)?;
-            told.await.map_err(|_| Failure::Ended)?
+    pub(crate) async fn call(
+        &self,
+        name: &str,
+        command: &CommandSpec,
+        request: Value,
+    ) -> Result<Value, WorkerError> {
+        let (reply, response) = oneshot::channel();
+        let worker =
+            self.get_or_spawn(name, command).map_err(|error| WorkerError::Spawn(error.to_string()))?;
+        let exchange = async {
+            worker.send(WorkerCall { request, reply }).await.map_err(|_| WorkerError::Exited)?;
+            response.await.map_err(|_| WorkerError::Exited)?
         };
-        timeout(command.limits.within, asked).await.map_err(|_| Failure::TooLong)?
+        timeout(command.limits.timeout, exchange).await.map_err(|_| WorkerError::Timeout)?
     }
 
-    fn find(&self, of: &str, command: &Command) -> io::Result<mpsc::Sender<Call>> {
-        let mut all = self.0.lock();
-        all.retain(|_, program| !program.is_closed());
+    fn get_or_spawn(&self, name: &str, command: &CommandSpec) -> io::Result<mpsc::Sender<WorkerCall>> {
+        let mut workers = self.0.lock();
+        workers.retain(|_, worker| !worker.is_closed());
         // A changed definition gets a new worker. The old one stops when it becomes idle.
-        let key = format!("{of} {:?} {:?} {:?}", command.run(), command.limits.folder, command.limits.user);
-        if let Some(program) = all.get(&key) {
-            return Ok(program.clone());
+        let key =
+            format!("{name} {:?} {:?} {:?}", command.argv(), command.limits.working_dir, command.limits.user);
+        if let Some(worker) = workers.get(&key) {
+            return Ok(worker.clone());
         }
-        let child = prepare(command).args(&command.run()[1..]).stdin(Stdio::piped()).spawn()?;
-        let (program, calls) = mpsc::channel(CALLS_MAX);
-        tokio::spawn(serve(child, calls, of.to_owned()));
-        all.insert(key, program.clone());
-        Ok(program)
+        let child = configure_process(command).args(&command.argv()[1..]).stdin(Stdio::piped()).spawn()?;
+        let (worker, calls) = mpsc::channel(CALL_QUEUE_LEN);
+        tokio::spawn(run_worker(child, calls, name.to_owned()));
+        workers.insert(key, worker.clone());
+        Ok(worker)
     }
 }
 
-async fn serve(mut child: Child, mut calls: mpsc::Receiver<Call>, of: String) {
-    tracing::info!(command = of, "persistent command started");
-    let group = Group(child.id());
-    let (Some(mut input), Some(mut output)) = (child.stdin.take(), child.stdout.take()) else { return };
-    tokio::spawn(log(child.stderr.take(), of.clone()));
-    let mut waiting: BTreeMap<u64, oneshot::Sender<Result<Value, Failure>>> = BTreeMap::new();
-    let (mut number, mut heard) = (0, BytesMut::new());
-    let why = loop {
+async fn run_worker(mut child: Child, mut calls: mpsc::Receiver<WorkerCall>, name: String) {
+    tracing::info!(command = name, "persistent command started");
+    let group = ProcessGroupGuard(child.id());
+    let (Some(mut stdin), Some(mut stdout)) = (child.stdin.take(), child.stdout.take()) else { return };
+    tokio::spawn(log_stderr(child.stderr.take(), name.clone()));
+    let mut pending: BTreeMap<u64, oneshot::Sender<Result<Value, WorkerError>>> = BTreeMap::new();
+    let (mut last_id, mut buffer) = (0, BytesMut::new());
+    let reason = loop {
         tokio::select! {
             call = calls.recv() => {
-                let Some(Call { mut request, answer }) = call else { break "shutting down" };
-                number += 1;
-                request["id"] = json!(number);
+                let Some(WorkerCall { mut request, reply }) = call else { break "shutting down" };
+                last_id += 1;
+                request["id"] = json!(last_id);
                 // Forget calls whose callers have disconnected.
-                waiting.retain(|_, answer| !answer.is_closed());
-                waiting.insert(number, answer);
-                if !say(&mut input, &request).await {
+                pending.retain(|_, reply| !reply.is_closed());
+                pending.insert(last_id, reply);
+                if !write_request(&mut stdin, &request).await {
                     break "not reading stdin";
                 }
             }
-            read = output.read_buf(&mut heard) => {
+            read = stdout.read_buf(&mut buffer) => {
                 if !matches!(read, Ok(1..)) {
                     break "stdout closed";
                 }
-                while let Some(end) = heard.iter().position(|byte| *byte == b'\n') {
-                    hear(&heard.split_to(end + 1), &mut waiting, &of);
+                while let Some(end) = buffer.iter().position(|byte| *byte == b'\n') {
+                    dispatch_response(&buffer.split_to(end + 1), &mut pending, &name);
                 }
-                if heard.len() > ANSWER_MAX {
+                if buffer.len() > MAX_RESPONSE_SIZE {
                     break "response too large";
                 }
             }
-            () = sleep(IDLE), if waiting.is_empty() => break "idle timeout",
+            () = sleep(IDLE_TIMEOUT), if pending.is_empty() => break "idle timeout",
         }
     };
     // Dropping the senders fails all pending calls.
-    drop((calls, waiting, group));
+    drop((calls, pending, group));
     let status = child.wait().await.map(|status| status.to_string()).unwrap_or_default();
-    tracing::info!(command = of, reason = why, status, "persistent command stopped");
+    tracing::info!(command = name, reason = reason, status, "persistent command stopped");
 }
 
-async fn say(input: &mut ChildStdin, request: &Value) -> bool {
+async fn write_request(stdin: &mut ChildStdin, request: &Value) -> bool {
     let line = format!("{request}\n");
-    let said = async {
-        input.write_all(line.as_bytes()).await?;
-        input.flush().await
+    let write = async {
+        stdin.write_all(line.as_bytes()).await?;
+        stdin.flush().await
     };
-    matches!(timeout(READS_WITHIN, said).await, Ok(Ok(())))
+    matches!(timeout(WRITE_TIMEOUT, write).await, Ok(Ok(())))
 }
 
-fn hear(line: &[u8], waiting: &mut BTreeMap<u64, oneshot::Sender<Result<Value, Failure>>>, of: &str) {
-    let answer: Value = serde_json::from_slice(line).unwrap_or_default();
-    let Some(asked) = answer["id"].as_u64().and_then(|id| waiting.remove(&id)) else {
+fn dispatch_response(
+    line: &[u8],
+    pending: &mut BTreeMap<u64, oneshot::Sender<Result<Value, WorkerError>>>,
+    name: &str,
+) {
+    let response: Value = serde_json::from_slice(line).unwrap_or_default();
+    let Some(reply) = response["id"].as_u64().and_then(|id| pending.remove(&id)) else {
         tracing::warn!(
-            command = of,
+            command = name,
             "ignoring persistent command output that does not match any pending request"
         );
         return;
     };
-    let result = match &answer["error"] {
-        Value::Null => Ok(answer["result"].clone()),
-        Value::String(error) => Err(Failure::Told(error.clone())),
-        error => Err(Failure::Told(error.to_string())),
+    let result = match &response["error"] {
+        Value::Null => Ok(response["result"].clone()),
+        Value::String(error) => Err(WorkerError::Reported(error.clone())),
+        error => Err(WorkerError::Reported(error.to_string())),
     };
     // This fails only if the caller has disconnected.
-    let _ = asked.send(result);
+    let _ = reply.send(result);
 }
 
 /// Copies the worker's stderr to the agent's log.
-async fn log(errors: Option<impl AsyncRead + Unpin>, of: String) {
-    let Some(errors) = errors else { return };
-    let (mut errors, mut line) = (BufReader::new(errors), Vec::new());
-    while let Ok(1..) = (&mut errors).take(ERROR_MAX).read_until(b'\n', &mut line).await {
-        tracing::info!(command = of, line = %String::from_utf8_lossy(line.trim_ascii()), "persistent command wrote to stderr");
+async fn log_stderr(stderr: Option<impl AsyncRead + Unpin>, name: String) {
+    let Some(stderr) = stderr else { return };
+    let (mut stderr, mut line) = (BufReader::new(stderr), Vec::new());
+    while let Ok(1..) = (&mut stderr).take(MAX_STDERR_LINE_LEN).read_until(b'\n', &mut line).await {
+        tracing::info!(command = name, line = %String::from_utf8_lossy(line.trim_ascii()), "persistent command wrote to stderr");
         line.clear();
     }
 }

@@ -1,7 +1,7 @@
 //! WebDAV `COPY` and `MOVE` (RFC 4918, sections 9.8 and 9.9) that either succeed or change nothing.
 //!
 //! dav-server checks the headers, preconditions and locks, but then deletes the destination before it knows
-//! whether the operation can succeed. So it gets [`Transfer`] as its file system for these requests. The
+//! whether the operation can succeed. So it gets [`CopyMoveFs`] as its file system for these requests. The
 //! first call that would change something performs the whole operation, and the remaining calls do nothing.
 
 use std::{
@@ -22,10 +22,13 @@ use hyper::StatusCode;
 use thiserror::Error;
 use tokio::sync::OnceCell;
 
-use super::{Below, Bounds, Found, PART, inside, is_hidden, look, normalize, properties, rights, settle};
+use super::{
+    FileInfo, FolderFs, TEMP_PREFIX, WriteLimits, is_hidden, normalize, properties, relative_path,
+    safe_permissions, sync_parent_dir, visible_metadata,
+};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Operation {
+pub(crate) enum CopyMoveKind {
     Move,
     Copy,
     /// `COPY` with `Depth: 0`, which copies a directory without its contents.
@@ -33,7 +36,7 @@ pub(crate) enum Operation {
 }
 
 #[derive(Debug, Clone, Copy, Error)]
-pub(crate) enum TransferError {
+pub(crate) enum CopyMoveError {
     #[error("the destination must not be the source, contain it or be inside it")]
     Overlap,
     #[error("failed to copy or move the source")]
@@ -42,20 +45,20 @@ pub(crate) enum TransferError {
 
 /// The file system for one `COPY` or `MOVE` request.
 #[derive(Debug, Clone)]
-pub(crate) struct Transfer {
-    folder: Below,
+pub(crate) struct CopyMoveFs {
+    folder: FolderFs,
     source: DavPath,
-    operation: Operation,
-    result: Arc<OnceCell<Result<(), TransferError>>>,
+    operation: CopyMoveKind,
+    result: Arc<OnceCell<Result<(), CopyMoveError>>>,
 }
 
-impl Transfer {
-    pub(crate) fn new(folder: Below, source: DavPath, operation: Operation) -> Self {
+impl CopyMoveFs {
+    pub(crate) fn new(folder: FolderFs, source: DavPath, operation: CopyMoveKind) -> Self {
         Self { folder, source, operation, result: Arc::default() }
     }
 
     /// Returns why the operation failed, or `None` if it succeeded or was not attempted.
-    pub(crate) fn error(&self) -> Option<TransferError> {
+    pub(crate) fn error(&self) -> Option<CopyMoveError> {
         self.result.get()?.err()
     }
 
@@ -67,31 +70,31 @@ impl Transfer {
         })
     }
 
-    async fn run(&self, destination: &DavPath, overwrite: bool) -> Result<(), TransferError> {
-        let (operation, bounds) = (self.operation, self.folder.bounds);
-        let destination = inside(destination).map_err(TransferError::Disk)?;
+    async fn run(&self, destination: &DavPath, overwrite: bool) -> Result<(), CopyMoveError> {
+        let (operation, limits) = (self.operation, self.folder.limits);
+        let destination = relative_path(destination).map_err(CopyMoveError::Disk)?;
         // A copy continues after its caller disconnects, so the number of copies is limited.
         let permit = match operation {
-            Operation::Move => None,
-            _ => self.folder.common.copying.clone().acquire_owned().await.ok(),
+            CopyMoveKind::Move => None,
+            _ => self.folder.shared.copy_permits.clone().acquire_owned().await.ok(),
         };
-        let work = move |dir: &Dir, from: &Path| {
+        let task = move |dir: &Dir, from: &Path| {
             let _permit = permit;
-            let to = normalize::on_disk(dir, &destination);
+            let to = normalize::match_on_disk(dir, &destination);
             if is_within(dir, from, &to) || is_within(dir, &to, from) {
-                return Ok(Err(TransferError::Overlap));
+                return Ok(Err(CopyMoveError::Overlap));
             }
             match operation {
-                Operation::Move => rename(dir, from, &to, overwrite),
-                _ => copy(dir, from, &to, overwrite, operation == Operation::Copy, bounds),
+                CopyMoveKind::Move => rename_with_rollback(dir, from, &to, overwrite),
+                _ => copy_atomically(dir, from, &to, overwrite, operation == CopyMoveKind::Copy, limits),
             }
             .map(Ok)
         };
-        self.folder.change(&self.source, work).await.map_err(TransferError::Disk)?
+        self.folder.run_blocking_write(&self.source, task).await.map_err(CopyMoveError::Disk)?
     }
 }
 
-impl TransferError {
+impl CopyMoveError {
     pub(crate) const fn status(self) -> StatusCode {
         match self {
             Self::Overlap | Self::Disk(FsError::Forbidden) => StatusCode::FORBIDDEN,
@@ -105,7 +108,7 @@ impl TransferError {
     }
 }
 
-impl DavFileSystem for Transfer {
+impl DavFileSystem for CopyMoveFs {
     fn open<'a>(&'a self, _: &'a DavPath, _: DavOptions) -> FsFuture<'a, Box<dyn DavFile>> {
         Box::pin(std::future::ready(Err(FsError::NotImplemented)))
     }
@@ -126,8 +129,8 @@ impl DavFileSystem for Transfer {
     /// Reports a directory as a file, so that the library deletes the destination with a single call.
     fn symlink_metadata<'a>(&'a self, path: &'a DavPath) -> FsFuture<'a, Box<dyn DavMetaData>> {
         Box::pin(async move {
-            let found = Found::of(&self.folder.work(path, look).await?);
-            Ok(Box::new(Found { is_dir: false, ..found }) as Box<dyn DavMetaData>)
+            let info = FileInfo::from_metadata(&self.folder.run_blocking(path, visible_metadata).await?);
+            Ok(Box::new(FileInfo { is_dir: false, ..info }) as Box<dyn DavMetaData>)
         })
     }
 
@@ -174,7 +177,7 @@ fn file_id(dir: &Dir, path: &Path) -> Option<String> {
 }
 
 /// Renames `from` to `to`. If that fails, an existing destination is kept.
-fn rename(dir: &Dir, from: &Path, to: &Path, overwrite: bool) -> io::Result<()> {
+fn rename_with_rollback(dir: &Dir, from: &Path, to: &Path, overwrite: bool) -> io::Result<()> {
     if !overwrite || !(dir.is_dir(from) || dir.is_dir(to)) {
         return dir.rename(from, dir, to);
     }
@@ -199,13 +202,13 @@ fn rename(dir: &Dir, from: &Path, to: &Path, overwrite: bool) -> io::Result<()> 
 }
 
 /// Builds the copy under a hidden name, then renames it to `to`.
-fn copy(
+fn copy_atomically(
     dir: &Dir,
     from: &Path,
     to: &Path,
     overwrite: bool,
     recursive: bool,
-    bounds: Bounds,
+    limits: WriteLimits,
 ) -> io::Result<()> {
     if !recursive && dir.is_dir(to) {
         // A shallow copy never deletes the contents of a directory.
@@ -213,26 +216,26 @@ fn copy(
     }
     let scratch = create_scratch_dir(dir, to)?;
     let new = scratch.join("new");
-    let result =
-        copy_tree(dir, from, &new, recursive, bounds).and_then(|()| rename(dir, &new, to, overwrite));
+    let result = copy_tree(dir, from, &new, recursive, limits)
+        .and_then(|()| rename_with_rollback(dir, &new, to, overwrite));
     remove_scratch_dir(dir, &scratch);
-    result.and_then(|()| settle(dir, to))
+    result.and_then(|()| sync_parent_dir(dir, to))
 }
 
 /// Copies the files and directories that callers can list.
-fn copy_tree(dir: &Dir, from: &Path, to: &Path, recursive: bool, bounds: Bounds) -> io::Result<()> {
+fn copy_tree(dir: &Dir, from: &Path, to: &Path, recursive: bool, limits: WriteLimits) -> io::Result<()> {
     let mut pending = vec![(from.to_owned(), to.to_owned())];
     while let Some((from, to)) = pending.pop() {
-        let metadata = look(dir, &from)?;
+        let metadata = visible_metadata(dir, &from)?;
         if metadata.is_file() {
-            bounds.admit(dir, metadata.len())?;
+            limits.check_write(dir, metadata.len())?;
             let mut file = dir.open_with(&to, OpenOptions::new().write(true).create_new(true))?.into_std();
-            dir.set_permissions(&to, rights(&metadata))?;
+            dir.set_permissions(&to, safe_permissions(&metadata))?;
             io::copy(&mut dir.open(&from)?.into_std(), &mut file)?;
             properties::copy(dir, &from, &to);
             file.sync_all()?;
         } else {
-            bounds.admit(dir, 0)?;
+            limits.check_write(dir, 0)?;
             dir.create_dir(&to)?;
             if !recursive {
                 break;
@@ -245,14 +248,14 @@ fn copy_tree(dir: &Dir, from: &Path, to: &Path, recursive: bool, bounds: Bounds)
                 }
             }
         }
-        settle(dir, &to)?;
+        sync_parent_dir(dir, &to)?;
     }
     Ok(())
 }
 
 /// Creates a directory next to `sibling` that is hidden from callers.
 fn create_scratch_dir(dir: &Dir, sibling: &Path) -> io::Result<PathBuf> {
-    let path = sibling.with_file_name(format!("{PART}{:016x}", rand::random::<u64>()));
+    let path = sibling.with_file_name(format!("{TEMP_PREFIX}{:016x}", rand::random::<u64>()));
     dir.create_dir(&path).map(|()| path)
 }
 

@@ -22,44 +22,56 @@ use tokio::{
     task::spawn_blocking,
 };
 
-use super::{Below, Change, Found, Locks, Meter, PART, Part, is_hidden, look, properties, sweep, told};
+use super::{
+    FileInfo, FolderFs, RequestLocks, TEMP_PREFIX, TempFile, UploadMeter, WriteKind, is_hidden, properties,
+    remove_if_abandoned, to_fs_error, visible_metadata,
+};
 
-impl Below {
-    fn opened(&self, file: std::fs::File, part: Option<Part>, size: Option<u64>) -> Box<dyn DavFile> {
-        let (file, meter, locks) = (File::from_std(file), self.meter(), self.locks.clone());
-        Box::new(Open { file, part, size, meter, locks })
+impl FolderFs {
+    fn wrap_file(
+        &self,
+        file: std::fs::File,
+        temp_file: Option<TempFile>,
+        size: Option<u64>,
+    ) -> Box<dyn DavFile> {
+        let (file, meter, locks) = (File::from_std(file), self.upload_meter(), self.locks.clone());
+        Box::new(OpenFile { file, temp_file, size, meter, locks })
     }
 }
 
-impl DavFileSystem for Below {
+impl DavFileSystem for FolderFs {
     fn open<'a>(&'a self, path: &'a DavPath, options: DavOptions) -> FsFuture<'a, Box<dyn DavFile>> {
         Box::pin(async move {
             if !options.write {
                 // Check the file type first: opening a pipe would block forever.
-                let open = |dir: &Dir, path: &Path| look(dir, path).and_then(|_| dir.open(path));
-                let file = self.work(path, open).await?;
-                return Ok(self.opened(file.into_std(), None, None));
+                let open = |dir: &Dir, path: &Path| visible_metadata(dir, path).and_then(|_| dir.open(path));
+                let file = self.run_blocking(path, open).await?;
+                return Ok(self.wrap_file(file.into_std(), None, None));
             }
             // `LOCK` on an unmapped URL creates an empty file (RFC 4918, section 7.3).
             if !options.truncate {
-                let bounds = self.bounds;
-                let make = move |dir: &Dir, path: &Path| {
-                    bounds.admit(dir, 0)?;
+                let limits = self.limits;
+                let create = move |dir: &Dir, path: &Path| {
+                    limits.check_write(dir, 0)?;
                     dir.open_with(path, OpenOptions::new().write(true).create_new(true))
                 };
-                return Ok(self.opened(self.change(path, make).await?.into_std(), None, None));
+                return Ok(self.wrap_file(
+                    self.run_blocking_write(path, create).await?.into_std(),
+                    None,
+                    None,
+                ));
             }
-            let bounds = self.bounds;
+            let limits = self.limits;
             let (is_new, size, dir) = (options.create_new, options.size, self.dir.clone());
-            let opened = self.change(path, move |_, path| {
+            let created = self.run_blocking_write(path, move |_, path| {
                 if is_new && dir.metadata(path).is_ok() {
                     return Err(io::ErrorKind::AlreadyExists.into());
                 }
-                bounds.admit(&dir, size.unwrap_or_default())?;
-                Part::begin(dir, path)
+                limits.check_write(&dir, size.unwrap_or_default())?;
+                TempFile::create(dir, path)
             });
-            let (file, part) = opened.await?;
-            Ok(self.opened(file, Some(part), size))
+            let (file, temp_file) = created.await?;
+            Ok(self.wrap_file(file, Some(temp_file), size))
         })
     }
 
@@ -69,21 +81,23 @@ impl DavFileSystem for Below {
         _: ReadDirMeta,
     ) -> FsFuture<'a, FsStream<Box<dyn DavDirEntry>>> {
         Box::pin(async move {
-            let may_clean = self.write;
-            let read = move |dir: &Dir, path: &Path| -> io::Result<Vec<Entry>> {
+            let should_clean = self.writable;
+            let list = move |dir: &Dir, path: &Path| -> io::Result<Vec<ListedEntry>> {
                 let dir = dir.open_dir(path)?;
                 let entries = dir.entries()?.filter_map(|entry| {
                     let entry = entry.ok()?;
-                    if may_clean && entry.file_name().as_encoded_bytes().starts_with(PART.as_bytes()) {
-                        sweep(&dir, &entry);
+                    if should_clean
+                        && entry.file_name().as_encoded_bytes().starts_with(TEMP_PREFIX.as_bytes())
+                    {
+                        remove_if_abandoned(&dir, &entry);
                     }
-                    Entry::read(&entry)
+                    ListedEntry::from_dir_entry(&entry)
                 });
                 let mut entries: Vec<_> = entries.collect();
                 entries.sort_by(|one, other| one.name.cmp(&other.name));
                 Ok(entries)
             };
-            let entries = self.work(path, read).await?;
+            let entries = self.run_blocking(path, list).await?;
             let entries = entries.into_iter().map(|entry| Ok(Box::new(entry) as Box<dyn DavDirEntry>));
             Ok(Box::pin(tokio_stream::iter(entries)) as FsStream<_>)
         })
@@ -91,30 +105,35 @@ impl DavFileSystem for Below {
 
     fn metadata<'a>(&'a self, path: &'a DavPath) -> FsFuture<'a, Box<dyn DavMetaData>> {
         Box::pin(async move {
-            let found = self.work(path, look).await?;
-            Ok(Box::new(Found::of(&found)) as Box<dyn DavMetaData>)
+            let info = self.run_blocking(path, visible_metadata).await?;
+            Ok(Box::new(FileInfo::from_metadata(&info)) as Box<dyn DavMetaData>)
         })
     }
 
     /// Reports a symbolic link as a file, so that `DELETE` removes the link and not what it points to.
     fn symlink_metadata<'a>(&'a self, path: &'a DavPath) -> FsFuture<'a, Box<dyn DavMetaData>> {
-        Box::pin(self.work(path, |dir, path| {
-            let (found, is_dir) = (Found::of(&look(dir, path)?), dir.symlink_metadata(path)?.is_dir());
-            Ok(Box::new(Found { is_dir, ..found }) as Box<dyn DavMetaData>)
+        Box::pin(self.run_blocking(path, |dir, path| {
+            let (info, is_dir) = (
+                FileInfo::from_metadata(&visible_metadata(dir, path)?),
+                dir.symlink_metadata(path)?.is_dir(),
+            );
+            Ok(Box::new(FileInfo { is_dir, ..info }) as Box<dyn DavMetaData>)
         }))
     }
 
     fn create_dir<'a>(&'a self, path: &'a DavPath) -> FsFuture<'a, ()> {
-        let bounds = self.bounds;
-        Box::pin(self.change(path, move |dir, path| bounds.admit(dir, 0).and_then(|()| dir.create_dir(path))))
+        let limits = self.limits;
+        Box::pin(self.run_blocking_write(path, move |dir, path| {
+            limits.check_write(dir, 0).and_then(|()| dir.create_dir(path))
+        }))
     }
 
     fn remove_dir<'a>(&'a self, path: &'a DavPath) -> FsFuture<'a, ()> {
-        Box::pin(self.change(path, |dir, path| dir.remove_dir(path)))
+        Box::pin(self.run_blocking_write(path, |dir, path| dir.remove_dir(path)))
     }
 
     fn remove_file<'a>(&'a self, path: &'a DavPath) -> FsFuture<'a, ()> {
-        Box::pin(self.change(path, |dir, path| dir.remove_file(path)))
+        Box::pin(self.run_blocking_write(path, |dir, path| dir.remove_file(path)))
     }
 
     fn have_props<'a>(&'a self, _: &'a DavPath) -> Pin<Box<dyn Future<Output = bool> + Send + 'a>> {
@@ -126,38 +145,38 @@ impl DavFileSystem for Below {
         path: &'a DavPath,
         changes: Vec<(bool, DavProp)>,
     ) -> FsFuture<'a, Vec<(StatusCode, DavProp)>> {
-        let bounds = self.bounds;
-        Box::pin(self.change(path, move |dir, path| {
-            bounds.admit(dir, 0)?;
-            properties::change(dir, path, changes)
+        let limits = self.limits;
+        Box::pin(self.run_blocking_write(path, move |dir, path| {
+            limits.check_write(dir, 0)?;
+            properties::patch(dir, path, changes)
         }))
     }
 
     fn get_props<'a>(&'a self, path: &'a DavPath, with_content: bool) -> FsFuture<'a, Vec<DavProp>> {
-        Box::pin(self.work(path, move |dir, path| properties::all(dir, path, with_content)))
+        Box::pin(self.run_blocking(path, move |dir, path| properties::get_all(dir, path, with_content)))
     }
 
-    fn get_prop<'a>(&'a self, path: &'a DavPath, wanted: DavProp) -> FsFuture<'a, Vec<u8>> {
-        Box::pin(self.work(path, move |dir, path| properties::one(dir, path, &wanted)))
+    fn get_prop<'a>(&'a self, path: &'a DavPath, property: DavProp) -> FsFuture<'a, Vec<u8>> {
+        Box::pin(self.run_blocking(path, move |dir, path| properties::get_one(dir, path, &property)))
     }
 }
 
 /// A file that is being read, or an upload that is being written to a temporary file.
 #[derive(Debug)]
-struct Open {
+struct OpenFile {
     file: File,
-    part: Option<Part>,
+    temp_file: Option<TempFile>,
     /// The length that the client declared, in bytes.
     size: Option<u64>,
-    meter: Meter,
-    locks: Locks,
+    meter: UploadMeter,
+    locks: RequestLocks,
 }
 
-impl DavFile for Open {
+impl DavFile for OpenFile {
     fn metadata(&mut self) -> FsFuture<'_, Box<dyn DavMetaData>> {
         Box::pin(async {
-            let found = self.file.metadata().await.map_err(told)?;
-            Ok(Box::new(Found::of(&Metadata::from_just_metadata(found))) as Box<dyn DavMetaData>)
+            let info = self.file.metadata().await.map_err(to_fs_error)?;
+            Ok(Box::new(FileInfo::from_metadata(&Metadata::from_just_metadata(info))) as Box<dyn DavMetaData>)
         })
     }
 
@@ -168,66 +187,66 @@ impl DavFile for Open {
 
     fn write_bytes(&mut self, bytes: Bytes) -> FsFuture<'_, ()> {
         Box::pin(async move {
-            self.part.as_ref().ok_or(FsError::Forbidden)?;
-            self.meter.take(bytes.len()).await.map_err(told)?;
-            self.file.write_all(&bytes).await.map_err(told)
+            self.temp_file.as_ref().ok_or(FsError::Forbidden)?;
+            self.meter.add_bytes(bytes.len()).await.map_err(to_fs_error)?;
+            self.file.write_all(&bytes).await.map_err(to_fs_error)
         })
     }
 
     fn read_bytes(&mut self, count: usize) -> FsFuture<'_, Bytes> {
         Box::pin(async move {
             let mut bytes = BytesMut::with_capacity(count);
-            self.file.read_buf(&mut bytes).await.map_err(told)?;
+            self.file.read_buf(&mut bytes).await.map_err(to_fs_error)?;
             Ok(bytes.freeze())
         })
     }
 
     fn seek(&mut self, to: SeekFrom) -> FsFuture<'_, u64> {
-        Box::pin(async move { self.file.seek(to).await.map_err(told) })
+        Box::pin(async move { self.file.seek(to).await.map_err(to_fs_error) })
     }
 
     /// Completes an upload by syncing the temporary file and renaming it into place.
     fn flush(&mut self) -> FsFuture<'_, ()> {
         Box::pin(async {
-            let Some(part) = self.part.take() else { return Ok(()) };
+            let Some(temp_file) = self.temp_file.take() else { return Ok(()) };
             if self.size.is_some_and(|size| size != self.meter.written) {
                 return Err(FsError::GeneralFailure);
             }
             // Tokio reports an error from the last write only on flush.
-            self.file.flush().await.map_err(told)?;
-            self.file.sync_all().await.map_err(told)?;
+            self.file.flush().await.map_err(to_fs_error)?;
+            self.file.sync_all().await.map_err(to_fs_error)?;
             // Another client may have locked the path during the upload.
-            if !self.locks.allow(part.whole.clone(), Change::Content).await {
+            if !self.locks.is_write_allowed(temp_file.destination.clone(), WriteKind::Content).await {
                 return Err(FsError::Forbidden);
             }
-            let named = spawn_blocking(move || part.finish());
-            named.await.map_err(|_| FsError::GeneralFailure)?.map_err(told)
+            let renamed = spawn_blocking(move || temp_file.persist());
+            renamed.await.map_err(|_| FsError::GeneralFailure)?.map_err(to_fs_error)
         })
     }
 }
 
 #[derive(Debug)]
-struct Entry {
+struct ListedEntry {
     name: Vec<u8>,
-    found: Found,
+    info: FileInfo,
 }
 
-impl Entry {
+impl ListedEntry {
     /// Returns `None` for entries that are hidden from callers.
-    fn read(entry: &DirEntry) -> Option<Self> {
+    fn from_dir_entry(entry: &DirEntry) -> Option<Self> {
         let name = entry.file_name().into_encoded_bytes();
-        let found = entry.metadata().ok().filter(|found| found.is_dir() || found.is_file());
-        let found = found.filter(|_| !is_hidden(&name))?;
-        Some(Self { name, found: Found::of(&found) })
+        let info = entry.metadata().ok().filter(|info| info.is_dir() || info.is_file());
+        let info = info.filter(|_| !is_hidden(&name))?;
+        Some(Self { name, info: FileInfo::from_metadata(&info) })
     }
 }
 
-impl DavDirEntry for Entry {
+impl DavDirEntry for ListedEntry {
     fn name(&self) -> Vec<u8> {
         self.name.clone()
     }
 
     fn metadata(&self) -> FsFuture<'_, Box<dyn DavMetaData>> {
-        Box::pin(std::future::ready(Ok(Box::new(self.found.clone()) as Box<dyn DavMetaData>)))
+        Box::pin(std::future::ready(Ok(Box::new(self.info.clone()) as Box<dyn DavMetaData>)))
     }
 }

@@ -1,6 +1,6 @@
 //! Serves local directories to callers over HTTP, WebDAV (RFC 4918) and the S3 API.
 //!
-//! The agent's config file defines each [`Folder`]. [`Folders::open`] returns a [`Handler`] that serves one
+//! The agent's config file defines each [`FolderConfig`]. [`FolderRegistry::open`] returns a [`FolderHandler`] that serves one
 //! connection's requests. The gateway has already authenticated the caller.
 //!
 //! All file access is relative to an open directory handle (`cap-std`), so neither a path nor a symbolic link
@@ -30,7 +30,7 @@ use hyper::{Request, Response, body::Incoming};
 use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::{sync::Semaphore, task::spawn_blocking, time::timeout};
-use warren_protocols::s3::{BUCKET, PLACE};
+use warren_protocols::s3::{BUCKET_HEADER, PATH_PREFIX};
 
 mod copy_move;
 mod dav_fs;
@@ -45,37 +45,37 @@ mod temp_file;
 mod tests;
 mod webdav;
 
-pub use limits::Bounds;
-use limits::Meter;
-use locks::{Change, LOCKS, Locks};
+use limits::UploadMeter;
+pub use limits::WriteLimits;
+use locks::{LOCK_DIR, RequestLocks, WriteKind};
 pub use protected::{OverlapError, ProtectedPath};
-use temp_file::{Part, rights, settle};
+use temp_file::{TempFile, safe_permissions, sync_parent_dir};
 
 /// The name prefix of temporary files. Names with this prefix are hidden from callers.
-const PART: &str = ".warren-part-";
+const TEMP_PREFIX: &str = ".warren-part-";
 /// A temporary file that has not been written to for this long is considered abandoned.
-const LEFT_AFTER: Duration = Duration::from_secs(86_400);
-const READ_AT_ONCE: usize = 256 << 10;
+const ABANDONED_AGE: Duration = Duration::from_secs(86_400);
+const READ_BUFFER_SIZE: usize = 256 << 10;
 /// Maximum number of threads that may be opening one folder. They all block if its disk hangs.
-const OPENING_MAX: usize = 8;
+const MAX_CONCURRENT_OPENS: usize = 8;
 /// Maximum number of concurrent copies in one folder. S3 clients typically run about ten.
-const COPYING_MAX: usize = 32;
+const MAX_CONCURRENT_COPIES: usize = 32;
 
 /// The settings of a folder in the agent's config file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Folder {
+pub struct FolderConfig {
     /// The absolute path of the directory.
     pub path: PathBuf,
     /// Whether callers may modify the folder. Default: false.
-    pub write: bool,
-    pub bounds: Bounds,
+    pub writable: bool,
+    pub limits: WriteLimits,
     /// The agent's own files, which the folder must not overlap.
     pub protected: Vec<ProtectedPath>,
 }
 
 /// Opens folders, and holds the state that all connections to the same folder share. Cheap to clone.
 #[derive(Debug, Clone, Default)]
-pub struct Folders(Arc<Mutex<BTreeMap<String, Arc<Common>>>>);
+pub struct FolderRegistry(Arc<Mutex<BTreeMap<String, Arc<FolderShared>>>>);
 
 /// A folder could not be opened.
 #[derive(Debug, Error)]
@@ -86,7 +86,7 @@ pub enum OpenFolderError {
     Io { path: PathBuf, error: io::Error },
 }
 
-impl Folders {
+impl FolderRegistry {
     /// Opens `folder` for one connection. `name` is its key in the agent's config file.
     ///
     /// # Errors
@@ -95,10 +95,10 @@ impl Folders {
     pub async fn open(
         &self,
         name: &str,
-        folder: Folder,
+        folder: FolderConfig,
         limit: Duration,
-    ) -> Result<Handler, OpenFolderError> {
-        self.run_blocking(name, folder, limit, Folder::handler).await
+    ) -> Result<FolderHandler, OpenFolderError> {
+        self.run_blocking(name, folder, limit, FolderConfig::create_handler).await
     }
 
     /// Checks that `folder` can be opened and listed.
@@ -106,22 +106,28 @@ impl Folders {
     /// # Errors
     ///
     /// Fails like [`Self::open`], or if the first directory entry cannot be read.
-    pub async fn probe(&self, name: &str, folder: Folder, limit: Duration) -> Result<(), OpenFolderError> {
-        let read_entry = |folder: &Folder, _| folder.open()?.entries()?.next().transpose().map(drop);
+    pub async fn probe(
+        &self,
+        name: &str,
+        folder: FolderConfig,
+        limit: Duration,
+    ) -> Result<(), OpenFolderError> {
+        let read_entry =
+            |folder: &FolderConfig, _| folder.open_dir()?.entries()?.next().transpose().map(drop);
         self.run_blocking(name, folder, limit, read_entry).await
     }
 
     async fn run_blocking<T: Send + 'static>(
         &self,
         name: &str,
-        folder: Folder,
+        folder: FolderConfig,
         limit: Duration,
-        operation: impl FnOnce(&Folder, Arc<Common>) -> io::Result<T> + Send + 'static,
+        operation: impl FnOnce(&FolderConfig, Arc<FolderShared>) -> io::Result<T> + Send + 'static,
     ) -> Result<T, OpenFolderError> {
         let path = folder.path.clone();
         let shared = self.0.lock().entry(name.to_owned()).or_default().clone();
         let task = async {
-            let permit = shared.opening.clone().acquire_owned().await.map_err(io::Error::other)?;
+            let permit = shared.open_permits.clone().acquire_owned().await.map_err(io::Error::other)?;
             let blocking = spawn_blocking(move || {
                 let result = operation(&folder, shared);
                 drop(permit);
@@ -138,48 +144,54 @@ impl Folders {
 
 /// The state that all connections to one folder share.
 #[derive(Debug)]
-struct Common {
+struct FolderShared {
     /// Limits the threads that are opening the folder.
-    opening: Arc<Semaphore>,
+    open_permits: Arc<Semaphore>,
     /// Limits copies, which continue after their callers disconnect.
-    copying: Arc<Semaphore>,
+    copy_permits: Arc<Semaphore>,
     /// Makes an S3 upload's precondition check and its rename atomic within this agent.
-    naming: Mutex<()>,
+    rename_lock: Mutex<()>,
     /// Serializes this agent's updates to the lock table.
-    locking: tokio::sync::Mutex<()>,
+    lock_table_guard: tokio::sync::Mutex<()>,
 }
 
-impl Default for Common {
+impl Default for FolderShared {
     fn default() -> Self {
-        let [opening, copying] = [OPENING_MAX, COPYING_MAX].map(|count| Arc::new(Semaphore::new(count)));
-        Self { opening, copying, naming: Mutex::default(), locking: tokio::sync::Mutex::default() }
+        let [open_permits, copy_permits] =
+            [MAX_CONCURRENT_OPENS, MAX_CONCURRENT_COPIES].map(|count| Arc::new(Semaphore::new(count)));
+        Self {
+            open_permits,
+            copy_permits,
+            rename_lock: Mutex::default(),
+            lock_table_guard: tokio::sync::Mutex::default(),
+        }
     }
 }
 
 /// An open folder directory with its limits and locks, on which both WebDAV and S3 operate.
 #[derive(Debug, Clone)]
-struct Below {
+struct FolderFs {
     dir: Arc<Dir>,
-    write: bool,
-    bounds: Bounds,
-    common: Arc<Common>,
-    locks: Locks,
+    writable: bool,
+    limits: WriteLimits,
+    shared: Arc<FolderShared>,
+    locks: RequestLocks,
 }
 
-impl Folder {
+impl FolderConfig {
     /// Opens the directory and creates a request handler for it.
-    fn handler(&self, common: Arc<Common>) -> io::Result<Handler> {
-        let dir = Arc::new(self.open()?);
+    fn create_handler(&self, shared: Arc<FolderShared>) -> io::Result<FolderHandler> {
+        let dir = Arc::new(self.open_dir()?);
         // S3 requests never hold locks, so the caller name is empty. WebDAV requests substitute their own.
-        let locks = Locks::new(dir.clone(), common.clone(), "");
-        let below = Below { dir, write: self.write, bounds: self.bounds, common, locks };
-        let methods = if self.write { DavMethodSet::WEBDAV_RW } else { DavMethodSet::WEBDAV_RO };
-        let handler = DavHandler::builder().filesystem(Box::new(below.clone())).methods(methods);
-        let dav = handler.autoindex(true).read_buf_size(READ_AT_ONCE).build_handler();
-        Ok(Handler { dav, below })
+        let locks = RequestLocks::new(dir.clone(), shared.clone(), "");
+        let fs = FolderFs { dir, writable: self.writable, limits: self.limits, shared, locks };
+        let methods = if self.writable { DavMethodSet::WEBDAV_RW } else { DavMethodSet::WEBDAV_RO };
+        let handler = DavHandler::builder().filesystem(Box::new(fs.clone())).methods(methods);
+        let dav = handler.autoindex(true).read_buf_size(READ_BUFFER_SIZE).build_handler();
+        Ok(FolderHandler { dav, fs })
     }
 
-    fn open(&self) -> io::Result<Dir> {
+    fn open_dir(&self) -> io::Result<Dir> {
         // Links and mounts may have changed since the config file was read.
         self.check_overlap().map_err(io::Error::other)?;
         Dir::open_ambient_dir(&self.path, ambient_authority())
@@ -188,68 +200,68 @@ impl Folder {
 
 /// Serves the requests of one connection to a folder. Cheap to clone.
 #[derive(Clone)]
-pub struct Handler {
+pub struct FolderHandler {
     dav: DavHandler,
-    below: Below,
+    fs: FolderFs,
 }
 
-type Answer = Response<UnsyncBoxBody<Bytes, io::Error>>;
+type FolderResponse = Response<UnsyncBoxBody<Bytes, io::Error>>;
 
-impl Handler {
+impl FolderHandler {
     /// Serves one WebDAV or S3 request. `name` is the folder's key in the agent's config file, which S3
     /// clients may use as the bucket name. Failures are reported in the response.
-    pub async fn answer(&self, name: &str, request: Request<Incoming>) -> Answer {
-        let bucket = request.headers().get(BUCKET).cloned();
-        if let Some(bucket) = bucket.filter(|_| request.uri().path().starts_with(PLACE)) {
-            return s3::answer(self, [bucket.as_bytes(), name.as_bytes()], request).await;
+    pub async fn handle(&self, name: &str, request: Request<Incoming>) -> FolderResponse {
+        let bucket = request.headers().get(BUCKET_HEADER).cloned();
+        if let Some(bucket) = bucket.filter(|_| request.uri().path().starts_with(PATH_PREFIX)) {
+            return s3::handle_request(self, [bucket.as_bytes(), name.as_bytes()], request).await;
         }
-        Box::pin(webdav::answer(self, request)).await
+        Box::pin(webdav::handle_request(self, request)).await
     }
 }
 
-impl fmt::Debug for Handler {
+impl fmt::Debug for FolderHandler {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Handler").finish_non_exhaustive()
     }
 }
 
-impl Below {
-    fn meter(&self) -> Meter {
-        Meter::new(self.dir.clone(), self.bounds)
+impl FolderFs {
+    fn upload_meter(&self) -> UploadMeter {
+        UploadMeter::new(self.dir.clone(), self.limits)
     }
 
     /// Runs `operation` on the blocking thread pool. Fails with `NotFound` if `path` is hidden.
-    async fn work<T: Send + 'static>(
+    async fn run_blocking<T: Send + 'static>(
         &self,
         path: &DavPath,
-        work: impl FnOnce(&Dir, &Path) -> io::Result<T> + Send + 'static,
+        operation: impl FnOnce(&Dir, &Path) -> io::Result<T> + Send + 'static,
     ) -> FsResult<T> {
-        self.work_at(inside(path)?, work).await
+        self.run_blocking_at(relative_path(path)?, operation).await
     }
 
     /// Like [`Self::run_blocking`], for a path that has already been validated.
-    async fn work_at<T: Send + 'static>(
+    async fn run_blocking_at<T: Send + 'static>(
         &self,
         path: PathBuf,
-        work: impl FnOnce(&Dir, &Path) -> io::Result<T> + Send + 'static,
+        operation: impl FnOnce(&Dir, &Path) -> io::Result<T> + Send + 'static,
     ) -> FsResult<T> {
         let dir = self.dir.clone();
-        let work = move || work(&dir, &normalize::on_disk(&dir, &path));
-        spawn_blocking(work).await.map_err(|_| FsError::GeneralFailure)?.map_err(told)
+        let operation = move || operation(&dir, &normalize::match_on_disk(&dir, &path));
+        spawn_blocking(operation).await.map_err(|_| FsError::GeneralFailure)?.map_err(to_fs_error)
     }
 
     /// Like [`Self::run_blocking`], but fails with `Forbidden` if the folder is read-only.
-    async fn change<T: Send + 'static>(
+    async fn run_blocking_write<T: Send + 'static>(
         &self,
         path: &DavPath,
-        work: impl FnOnce(&Dir, &Path) -> io::Result<T> + Send + 'static,
+        operation: impl FnOnce(&Dir, &Path) -> io::Result<T> + Send + 'static,
     ) -> FsResult<T> {
-        if self.write { self.work(path, work).await } else { Err(FsError::Forbidden) }
+        if self.writable { self.run_blocking(path, operation).await } else { Err(FsError::Forbidden) }
     }
 }
 
 /// Converts a request path to a path relative to the folder. Fails with `NotFound` if a component is hidden.
-fn inside(path: &DavPath) -> FsResult<PathBuf> {
+fn relative_path(path: &DavPath) -> FsResult<PathBuf> {
     let path = path.as_rel_ospath();
     if path.iter().any(|name| is_hidden(name.as_encoded_bytes())) {
         return Err(FsError::NotFound);
@@ -259,29 +271,29 @@ fn inside(path: &DavPath) -> FsResult<PathBuf> {
 
 /// Returns whether `name` is reserved for temporary files. Ignores case, because some file systems do.
 fn is_hidden(name: &[u8]) -> bool {
-    name.get(..PART.len()).is_some_and(|begin| begin.eq_ignore_ascii_case(PART.as_bytes()))
+    name.get(..TEMP_PREFIX.len()).is_some_and(|prefix| prefix.eq_ignore_ascii_case(TEMP_PREFIX.as_bytes()))
 }
 
 /// Returns the metadata of a regular file or directory. Pipes and devices are reported as not found.
-fn look(dir: &Dir, path: &Path) -> io::Result<Metadata> {
-    let found = dir.metadata(path)?;
-    if found.is_dir() || found.is_file() { Ok(found) } else { Err(io::ErrorKind::NotFound.into()) }
+fn visible_metadata(dir: &Dir, path: &Path) -> io::Result<Metadata> {
+    let metadata = dir.metadata(path)?;
+    if metadata.is_dir() || metadata.is_file() { Ok(metadata) } else { Err(io::ErrorKind::NotFound.into()) }
 }
 
 /// Removes a temporary file or directory that a killed agent or a client abandoned more than a day ago.
-fn sweep(dir: &Dir, entry: &DirEntry) {
+fn remove_if_abandoned(dir: &Dir, entry: &DirEntry) {
     // Never remove the lock table, which may be in use.
-    if entry.file_name() == LOCKS {
+    if entry.file_name() == LOCK_DIR {
         return;
     }
-    let Ok(found) = entry.metadata() else { return };
-    let written = found.modified().map(cap_std::time::SystemTime::into_std);
-    if written.is_ok_and(|written| written.elapsed().is_ok_and(|age| age > LEFT_AFTER)) {
-        let _ = if found.is_dir() { dir.remove_dir_all(entry.file_name()) } else { entry.remove_file() };
+    let Ok(metadata) = entry.metadata() else { return };
+    let modified = metadata.modified().map(cap_std::time::SystemTime::into_std);
+    if modified.is_ok_and(|modified| modified.elapsed().is_ok_and(|age| age > ABANDONED_AGE)) {
+        let _ = if metadata.is_dir() { dir.remove_dir_all(entry.file_name()) } else { entry.remove_file() };
     }
 }
 
-fn told(error: io::Error) -> FsError {
+fn to_fs_error(error: io::Error) -> FsError {
     use io::ErrorKind as K;
     match error.kind() {
         K::NotFound | K::NotADirectory => FsError::NotFound,
@@ -299,20 +311,20 @@ fn told(error: io::Error) -> FsError {
 
 /// The file metadata that callers can see.
 #[derive(Debug, Clone)]
-struct Found {
+struct FileInfo {
     length: u64,
     modified: Option<SystemTime>,
     is_dir: bool,
 }
 
-impl Found {
-    fn of(found: &Metadata) -> Self {
-        let modified = found.modified().ok().map(cap_std::time::SystemTime::into_std);
-        Self { length: found.len(), modified, is_dir: found.is_dir() }
+impl FileInfo {
+    fn from_metadata(metadata: &Metadata) -> Self {
+        let modified = metadata.modified().ok().map(cap_std::time::SystemTime::into_std);
+        Self { length: metadata.len(), modified, is_dir: metadata.is_dir() }
     }
 }
 
-impl DavMetaData for Found {
+impl DavMetaData for FileInfo {
     fn len(&self) -> u64 {
         self.length
     }

@@ -9,28 +9,30 @@ use cap_std::fs::Dir;
 use tokio::task::spawn_blocking;
 
 /// Number of bytes uploaded between checks of the free space.
-const LOOK_EVERY: u64 = 1 << 20;
+const FREE_SPACE_CHECK_BYTES: u64 = 1 << 20;
 
 /// A folder's write limits, in bytes. Default: unlimited.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Bounds {
+pub struct WriteLimits {
     /// The size of the largest file that callers may write.
     pub max_file_size: Option<u64>,
     /// The free space that writes must leave on the folder's disk.
     pub min_free_space: Option<u64>,
 }
 
-impl Bounds {
+impl WriteLimits {
     /// Checks that a file of `size` bytes may be written now. Blocks on disk I/O.
-    pub(crate) fn admit(self, dir: &Dir, size: u64) -> io::Result<()> {
-        self.admit_size(size)?;
+    pub(crate) fn check_write(self, dir: &Dir, size: u64) -> io::Result<()> {
+        self.check_file_size(size)?;
         match self.min_free_space {
-            Some(kept) if free(dir)? < kept.saturating_add(size) => Err(io::ErrorKind::StorageFull.into()),
+            Some(reserved) if free_space(dir)? < reserved.saturating_add(size) => {
+                Err(io::ErrorKind::StorageFull.into())
+            }
             _ => Ok(()),
         }
     }
 
-    fn admit_size(self, size: u64) -> io::Result<()> {
+    fn check_file_size(self, size: u64) -> io::Result<()> {
         match self.max_file_size {
             Some(max) if size > max => Err(io::ErrorKind::FileTooLarge.into()),
             _ => Ok(()),
@@ -40,38 +42,38 @@ impl Bounds {
 
 /// Enforces the write limits while an upload streams in, since it need not declare its length.
 #[derive(Debug)]
-pub(crate) struct Meter {
+pub(crate) struct UploadMeter {
     dir: Arc<Dir>,
-    bounds: Bounds,
+    limits: WriteLimits,
     pub(crate) written: u64,
-    look_at: u64,
+    next_check_at: u64,
 }
 
-impl Meter {
-    pub(crate) fn new(dir: Arc<Dir>, bounds: Bounds) -> Self {
-        Self { dir, bounds, written: 0, look_at: 0 }
+impl UploadMeter {
+    pub(crate) fn new(dir: Arc<Dir>, limits: WriteLimits) -> Self {
+        Self { dir, limits, written: 0, next_check_at: 0 }
     }
 
     /// Accounts for `count` more bytes, and fails if that exceeds a limit.
-    pub(crate) async fn take(&mut self, count: usize) -> io::Result<()> {
+    pub(crate) async fn add_bytes(&mut self, count: usize) -> io::Result<()> {
         self.written += count as u64;
-        self.bounds.admit_size(self.written)?;
-        if self.bounds.min_free_space.is_none() || self.written < self.look_at {
+        self.limits.check_file_size(self.written)?;
+        if self.limits.min_free_space.is_none() || self.written < self.next_check_at {
             return Ok(());
         }
-        self.look_at = self.written + LOOK_EVERY;
-        let (dir, bounds) = (self.dir.clone(), self.bounds);
-        spawn_blocking(move || bounds.admit(&dir, count as u64)).await?
+        self.next_check_at = self.written + FREE_SPACE_CHECK_BYTES;
+        let (dir, limits) = (self.dir.clone(), self.limits);
+        spawn_blocking(move || limits.check_write(&dir, count as u64)).await?
     }
 }
 
 #[cfg(unix)]
-fn free(dir: &Dir) -> io::Result<u64> {
+fn free_space(dir: &Dir) -> io::Result<u64> {
     let disk = rustix::fs::fstatvfs(dir)?;
     Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
 }
 
 #[cfg(not(unix))]
-fn free(_: &Dir) -> io::Result<u64> {
+fn free_space(_: &Dir) -> io::Result<u64> {
     Err(io::ErrorKind::Unsupported.into())
 }

@@ -18,36 +18,36 @@ use thiserror::Error;
 use tokio::sync::OnceCell;
 use unicode_normalization::UnicodeNormalization;
 
-use super::{Common, normalize};
+use super::{FolderShared, normalize};
 
 mod dav;
 mod storage;
 mod table;
 
-pub(crate) use table::Change;
-use table::{LOCKS_MAX, Table};
+pub(crate) use table::WriteKind;
+use table::{LockTable, MAX_LOCKS};
 
 /// The directory that holds the lock table. Its prefix hides it from callers.
-pub(crate) const LOCKS: &str = ".warren-part-locks";
+pub(crate) const LOCK_DIR: &str = ".warren-part-locks";
 /// Maximum size of a lock's `owner` element, in bytes.
-const OWNER_MAX: usize = 1_024;
+const MAX_OWNER_SIZE: usize = 1_024;
 
 /// One request's view of a folder's locks. Cheap to clone.
 #[derive(Debug, Clone)]
-pub(crate) struct Locks {
+pub(crate) struct RequestLocks {
     dir: Arc<Dir>,
-    common: Arc<Common>,
-    request: Arc<Asking>,
+    shared: Arc<FolderShared>,
+    request: Arc<RequestLockState>,
 }
 
 #[derive(Debug, Default)]
-struct Asking {
+struct RequestLockState {
     caller: String,
     /// The lock tokens that the request submitted.
     tokens: OnceLock<Vec<String>>,
     /// Read once per request, because a listing looks up the locks of every file.
-    table: OnceCell<Result<Table, LockError>>,
-    refusal: OnceLock<LockError>,
+    table: OnceCell<Result<LockTable, LockError>>,
+    error: OnceLock<LockError>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
@@ -55,64 +55,72 @@ pub(crate) enum LockError {
     #[error("the path is locked by a WebDAV client; try again later")]
     Locked,
     #[error("lock token not found; the lock may have expired")]
-    Unknown,
+    TokenNotFound,
     #[error("the lock is held by another caller")]
-    Foreign,
-    #[error("the folder's lock table is full (maximum {LOCKS_MAX} locks)")]
-    Full,
-    #[error("the lock's owner field exceeds the limit of {OWNER_MAX} bytes")]
-    Owner,
+    HeldByOtherCaller,
+    #[error("the folder's lock table is full (maximum {MAX_LOCKS} locks)")]
+    TableFull,
+    #[error("the lock's owner field exceeds the limit of {MAX_OWNER_SIZE} bytes")]
+    OwnerTooLarge,
     #[error("timed out waiting for the folder's lock table; try again")]
-    Late,
-    #[error("failed to access the folder's lock table ({LOCKS}): {0}")]
-    Disk(io::ErrorKind),
+    Timeout,
+    #[error("failed to access the folder's lock table ({LOCK_DIR}): {0}")]
+    Io(io::ErrorKind),
 }
 
-impl Locks {
-    pub(crate) fn new(dir: Arc<Dir>, common: Arc<Common>, caller: &str) -> Self {
-        Self { dir, common, request: Arc::new(Asking { caller: caller.to_owned(), ..Asking::default() }) }
+impl RequestLocks {
+    pub(crate) fn new(dir: Arc<Dir>, shared: Arc<FolderShared>, caller: &str) -> Self {
+        Self {
+            dir,
+            shared,
+            request: Arc::new(RequestLockState { caller: caller.to_owned(), ..RequestLockState::default() }),
+        }
     }
 
     /// Checks that no lock prevents this request from making `change` at `path`. Blocks on disk I/O.
-    pub(crate) fn admit(&self, path: &Path, change: Change) -> Result<(), LockError> {
-        let table = storage::read(&self.dir)?;
+    pub(crate) fn check_write(&self, path: &Path, change: WriteKind) -> Result<(), LockError> {
+        let table = storage::read_table(&self.dir)?;
         if table.locks.is_empty() {
             return Ok(());
         }
         // If the path does not exist, the change creates its topmost missing component.
-        let on_disk = normalize::on_disk(&self.dir, path);
+        let on_disk = normalize::match_on_disk(&self.dir, path);
         let is_missing = |path: &&Path| !path.as_os_str().is_empty() && !self.dir.exists(path);
-        let new = on_disk.ancestors().take_while(is_missing).last();
-        let (path, change) = new.map_or((path, change), |new| (new, Change::Name));
+        let created = on_disk.ancestors().take_while(is_missing).last();
+        let (path, change) = created.map_or((path, change), |created| (created, WriteKind::Entry));
         let tokens = self.request.tokens.get().map_or(&[][..], Vec::as_slice);
-        let is_allowed = table.allows(&place(path), change, &self.request.caller, tokens);
+        let is_allowed = table.allows_write(&lock_path(path), change, &self.request.caller, tokens);
         is_allowed.then_some(()).ok_or(LockError::Locked)
     }
 
     /// The asynchronous form of [`Self::check_write`]. Records the error for [`Self::error`].
-    pub(crate) async fn allow(&self, path: PathBuf, change: Change) -> bool {
+    pub(crate) async fn is_write_allowed(&self, path: PathBuf, change: WriteKind) -> bool {
         let locks = self.clone();
-        self.note(storage::run(&self.dir, move |_| locks.admit(&path, change)).await).is_some()
+        self.record_error(storage::run_blocking(&self.dir, move |_| locks.check_write(&path, change)).await)
+            .is_some()
     }
 
     /// Returns the first lock error of this request. dav-server does not pass the reason on.
-    pub(crate) fn refusal(&self) -> Option<LockError> {
-        self.request.refusal.get().copied()
+    pub(crate) fn error(&self) -> Option<LockError> {
+        self.request.error.get().copied()
     }
 
-    fn note<T>(&self, done: Result<T, LockError>) -> Option<T> {
-        done.map_err(|error| self.request.refusal.set(error)).ok()
+    fn record_error<T>(&self, result: Result<T, LockError>) -> Option<T> {
+        result.map_err(|error| self.request.error.set(error)).ok()
     }
 
-    async fn table(&self) -> Option<&Table> {
-        let table =
-            self.request.table.get_or_init(|| storage::run(&self.dir, |dir| storage::read(dir))).await;
-        self.note(table.as_ref().map_err(|error| *error))
+    async fn table(&self) -> Option<&LockTable> {
+        let table = self
+            .request
+            .table
+            .get_or_init(|| storage::run_blocking(&self.dir, |dir| storage::read_table(dir)))
+            .await;
+        self.record_error(table.as_ref().map_err(|error| *error))
     }
 }
 
 /// Splits `path` into NFC-normalized components, so that both Unicode forms of a name share one lock.
-fn place(path: &Path) -> Vec<String> {
+fn lock_path(path: &Path) -> Vec<String> {
     path.iter().map(|name| name.to_string_lossy().nfc().collect()).collect()
 }
 
@@ -120,19 +128,19 @@ impl LockError {
     /// Returns the HTTP status, or `None` if it depends on the method.
     pub(crate) const fn status(self) -> Option<StatusCode> {
         Some(match self {
-            Self::Unknown => return None,
+            Self::TokenNotFound => return None,
             Self::Locked => StatusCode::LOCKED,
-            Self::Foreign => StatusCode::FORBIDDEN,
-            Self::Full => StatusCode::INSUFFICIENT_STORAGE,
-            Self::Owner => StatusCode::PAYLOAD_TOO_LARGE,
+            Self::HeldByOtherCaller => StatusCode::FORBIDDEN,
+            Self::TableFull => StatusCode::INSUFFICIENT_STORAGE,
+            Self::OwnerTooLarge => StatusCode::PAYLOAD_TOO_LARGE,
             // Never respond with 412, which makes clients discard their changes.
-            Self::Late | Self::Disk(_) => StatusCode::SERVICE_UNAVAILABLE,
+            Self::Timeout | Self::Io(_) => StatusCode::SERVICE_UNAVAILABLE,
         })
     }
 }
 
 impl From<io::Error> for LockError {
     fn from(error: io::Error) -> Self {
-        Self::Disk(error.kind())
+        Self::Io(error.kind())
     }
 }

@@ -10,11 +10,11 @@ use hyper::StatusCode;
 use serde::{Deserialize, Serialize};
 
 /// Maximum size of one file's properties, in bytes. Some file systems allow only 4 KiB for all attributes.
-const LENGTH_MAX: usize = 64 << 10;
-const NAME: &str = "user.warren.properties";
+const MAX_ATTRIBUTE_SIZE: usize = 64 << 10;
+const ATTRIBUTE_NAME: &str = "user.warren.properties";
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Property {
+struct DeadProperty {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     namespace: Option<String>,
     name: String,
@@ -24,49 +24,49 @@ struct Property {
     xml: String,
 }
 
-impl Property {
-    fn is(&self, other: &DavProp) -> bool {
+impl DeadProperty {
+    fn has_same_name(&self, other: &DavProp) -> bool {
         self.name == other.name && self.namespace == other.namespace
     }
 
-    fn told(self, with_content: bool) -> DavProp {
+    fn into_dav_prop(self, with_content: bool) -> DavProp {
         let Self { namespace, name, prefix, xml } = self;
         DavProp { name, prefix, namespace, xml: with_content.then(|| xml.into_bytes()) }
     }
 }
 
-pub(crate) fn all(dir: &Dir, path: &Path, with_content: bool) -> io::Result<Vec<DavProp>> {
-    Ok(read(dir, path)?.into_iter().map(|property| property.told(with_content)).collect())
+pub(crate) fn get_all(dir: &Dir, path: &Path, with_content: bool) -> io::Result<Vec<DavProp>> {
+    Ok(read(dir, path)?.into_iter().map(|property| property.into_dav_prop(with_content)).collect())
 }
 
-pub(crate) fn one(dir: &Dir, path: &Path, wanted: &DavProp) -> io::Result<Vec<u8>> {
-    let found = read(dir, path)?.into_iter().find(|property| property.is(wanted));
+pub(crate) fn get_one(dir: &Dir, path: &Path, name: &DavProp) -> io::Result<Vec<u8>> {
+    let found = read(dir, path)?.into_iter().find(|property| property.has_same_name(name));
     Ok(found.ok_or(io::ErrorKind::NotFound)?.xml.into_bytes())
 }
 
 /// Sets and removes properties atomically.
-pub(crate) fn change(
+pub(crate) fn patch(
     dir: &Dir,
     path: &Path,
     changes: Vec<(bool, DavProp)>,
 ) -> io::Result<Vec<(StatusCode, DavProp)>> {
     let mut properties = read(dir, path)?;
-    let mut done = Vec::new();
+    let mut outcome = Vec::new();
     for (is_set, mut changed) in changes {
         let xml = changed.xml.take().and_then(|xml| String::from_utf8(xml).ok());
-        properties.retain(|property| !property.is(&changed));
+        properties.retain(|property| !property.has_same_name(&changed));
         if let Some(xml) = xml.filter(|_| is_set) {
             let DavProp { namespace, name, prefix, .. } = changed.clone();
-            properties.push(Property { namespace, name, prefix, xml });
+            properties.push(DeadProperty { namespace, name, prefix, xml });
         }
-        done.push(changed);
+        outcome.push(changed);
     }
     let status = match write(dir, path, &properties) {
         Ok(()) => StatusCode::OK,
         Err(error) if error.kind() == io::ErrorKind::StorageFull => StatusCode::INSUFFICIENT_STORAGE,
         Err(error) => return Err(error),
     };
-    Ok(done.into_iter().map(|property| (status, property)).collect())
+    Ok(outcome.into_iter().map(|property| (status, property)).collect())
 }
 
 /// Copies the properties of `from` to `to`, ignoring errors.
@@ -78,18 +78,18 @@ pub(crate) fn copy(dir: &Dir, from: &Path, to: &Path) {
     }
 }
 
-fn read(dir: &Dir, path: &Path) -> io::Result<Vec<Property>> {
-    let text = attribute::get(dir, path, NAME)?;
+fn read(dir: &Dir, path: &Path) -> io::Result<Vec<DeadProperty>> {
+    let value = attribute::get(dir, path, ATTRIBUTE_NAME)?;
     // A missing or unparsable attribute means that there are no properties.
-    Ok(serde_json::from_slice(&text).unwrap_or_default())
+    Ok(serde_json::from_slice(&value).unwrap_or_default())
 }
 
-fn write(dir: &Dir, path: &Path, properties: &[Property]) -> io::Result<()> {
-    let text = if properties.is_empty() { Vec::new() } else { serde_json::to_vec(properties)? };
-    if text.len() > LENGTH_MAX {
+fn write(dir: &Dir, path: &Path, properties: &[DeadProperty]) -> io::Result<()> {
+    let value = if properties.is_empty() { Vec::new() } else { serde_json::to_vec(properties)? };
+    if value.len() > MAX_ATTRIBUTE_SIZE {
         return Err(io::ErrorKind::StorageFull.into());
     }
-    attribute::set(dir, path, NAME, &text)
+    attribute::set(dir, path, ATTRIBUTE_NAME, &value)
 }
 
 #[cfg(any(target_os = "linux", target_os = "macos"))]
@@ -101,17 +101,17 @@ pub(crate) mod attribute {
         io::Errno,
     };
 
-    use super::{Dir, LENGTH_MAX, Path, io};
-    use crate::look;
+    use super::{Dir, MAX_ATTRIBUTE_SIZE, Path, io};
+    use crate::visible_metadata;
 
     #[cfg(target_os = "linux")]
-    const NONE: Errno = Errno::NODATA;
+    const NO_ATTRIBUTE: Errno = Errno::NODATA;
     #[cfg(target_os = "macos")]
-    const NONE: Errno = Errno::NOATTR;
+    const NO_ATTRIBUTE: Errno = Errno::NOATTR;
 
     fn open(dir: &Dir, path: &Path) -> io::Result<OwnedFd> {
         // Check the file type first: opening a pipe would block forever.
-        if look(dir, path)?.is_dir() {
+        if visible_metadata(dir, path)?.is_dir() {
             Ok(dir.open_dir(path)?.into_std_file().into())
         } else {
             Ok(dir.open(path)?.into_std().into())
@@ -119,10 +119,10 @@ pub(crate) mod attribute {
     }
 
     pub(crate) fn get(dir: &Dir, path: &Path, name: &str) -> io::Result<Vec<u8>> {
-        let mut text = vec![0; LENGTH_MAX];
+        let mut text = vec![0; MAX_ATTRIBUTE_SIZE];
         match fgetxattr(open(dir, path)?, name, &mut text) {
             Ok(length) => text.truncate(length),
-            Err(NONE | Errno::NOTSUP) => text.clear(),
+            Err(NO_ATTRIBUTE | Errno::NOTSUP) => text.clear(),
             Err(error) => return Err(error.into()),
         }
         Ok(text)
@@ -137,7 +137,7 @@ pub(crate) mod attribute {
         };
         match done {
             Ok(()) => Ok(()),
-            Err(NONE | Errno::NOTSUP) if text.is_empty() => Ok(()),
+            Err(NO_ATTRIBUTE | Errno::NOTSUP) if text.is_empty() => Ok(()),
             Err(Errno::TOOBIG | Errno::RANGE | Errno::NOSPC) => Err(io::ErrorKind::StorageFull.into()),
             Err(error) => Err(error.into()),
         }
@@ -152,7 +152,7 @@ pub(crate) mod attribute {
         Ok(Vec::new())
     }
 
-    pub(crate) fn set(_: &Dir, _: &Path, _: &str, text: &[u8]) -> io::Result<()> {
-        if text.is_empty() { Ok(()) } else { Err(io::ErrorKind::Unsupported.into()) }
+    pub(crate) fn set(_: &Dir, _: &Path, _: &str, value: &[u8]) -> io::Result<()> {
+        if value.is_empty() { Ok(()) } else { Err(io::ErrorKind::Unsupported.into()) }
     }
 }

@@ -7,10 +7,10 @@ use std::{
 
 use thiserror::Error;
 
-use super::Folder;
+use super::FolderConfig;
 
 /// Maximum number of symbolic links followed for one path, as on Linux.
-const LINKS_MAX: usize = 40;
+const MAX_SYMLINKS: usize = 40;
 
 /// A file or directory that callers must not reach through a folder.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,7 +31,7 @@ pub struct ProtectedPath {
 )]
 pub struct OverlapError(ProtectedPath);
 
-impl Folder {
+impl FolderConfig {
     /// Checks the folder against its protected paths, which need not exist yet. Blocks on disk I/O.
     ///
     /// # Errors
@@ -39,10 +39,10 @@ impl Folder {
     /// Fails if the folder contains a protected path or is inside one. A symbolic link on the way to a
     /// protected path counts too, because a caller could replace it.
     pub fn check_overlap(&self) -> Result<(), OverlapError> {
-        let root = resolve(&self.path, &mut Vec::new());
-        for protected in self.protected.iter().filter(|protected| self.write || !protected.is_public) {
+        let root = resolve_symlinks(&self.path, &mut Vec::new());
+        for protected in self.protected.iter().filter(|protected| self.writable || !protected.is_public) {
             let mut links = Vec::new();
-            let real = resolve(&protected.path, &mut links);
+            let real = resolve_symlinks(&protected.path, &mut links);
             let mut link_dirs = links.iter().filter_map(|link| link.parent());
             if contains(&root, &real) || contains(&real, &root) || link_dirs.any(|dir| contains(&root, dir)) {
                 return Err(OverlapError(protected.clone()));
@@ -54,7 +54,7 @@ impl Folder {
 
 /// Makes `path` absolute and resolves symbolic links as far as it exists. Adds each link's location to
 /// `links`.
-fn resolve(path: &Path, links: &mut Vec<PathBuf>) -> PathBuf {
+fn resolve_symlinks(path: &Path, links: &mut Vec<PathBuf>) -> PathBuf {
     let mut real = PathBuf::new();
     for component in path::absolute(path).unwrap_or_else(|_| path.to_owned()).components() {
         if component == Component::ParentDir {
@@ -62,12 +62,12 @@ fn resolve(path: &Path, links: &mut Vec<PathBuf>) -> PathBuf {
             continue;
         }
         real.push(component);
-        if links.len() < LINKS_MAX
+        if links.len() < MAX_SYMLINKS
             && let Ok(target) = fs::read_link(&real)
         {
             links.push(real.clone());
             real.pop();
-            real = resolve(&real.join(target), links);
+            real = resolve_symlinks(&real.join(target), links);
         }
     }
     real
@@ -95,7 +95,7 @@ fn file_id(path: &Path) -> Option<PathBuf> {
 mod tests {
     use std::os::unix::fs::symlink;
 
-    use super::{super::tests::offered, *};
+    use super::{super::tests::folder_config, *};
 
     #[test]
     fn overlap_is_found_through_symbolic_links() {
@@ -115,7 +115,7 @@ mod tests {
         }
         let overlaps = |folder: &str, write: bool, path: &str, is_public: bool| {
             let protected = vec![ProtectedPath { description: String::new(), path: at(path), is_public }];
-            Folder { protected, ..offered(&at(folder), write) }.check_overlap().is_err()
+            FolderConfig { protected, ..folder_config(&at(folder), write) }.check_overlap().is_err()
         };
         for (folder, path, expected) in [
             ("share", "share", true),

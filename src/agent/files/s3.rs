@@ -24,7 +24,7 @@ use hyper::{
 use percent_encoding::percent_decode_str;
 use tokio::{task::spawn_blocking, time::timeout};
 use tokio_util::sync::CancellationToken;
-use warren_protocols::s3::{self, PLACE, REQUEST_ID, encoded};
+use warren_protocols::s3::{self, PATH_PREFIX, REQUEST_ID, encode_key};
 
 mod error;
 mod key;
@@ -37,20 +37,20 @@ mod request_body;
 mod tests;
 mod xml;
 
-use error::Refused;
-use request_body::Content;
-use xml::{DECLARATION, Document};
+use error::S3Error;
+use request_body::S3Body;
+use xml::{XML_DECLARATION, XmlWriter};
 
-use super::{Answer, Below, Handler, look};
+use super::{FolderFs, FolderHandler, FolderResponse, visible_metadata};
 
 /// Maximum number of entries in one listing response.
-const PAGE_MAX: usize = 1_000;
+const MAX_PAGE_SIZE: usize = 1_000;
 /// Interval between keepalive bytes during a slow operation. Some clients time out after 10 s of silence.
-const SILENT_MAX: Duration = Duration::from_secs(4);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(4);
 const REGION: &str = "us-east-1";
 
 /// A parsed S3 request, without its body.
-struct Asked {
+struct S3Request {
     method: Method,
     /// The bucket name as the client sent it.
     bucket: String,
@@ -60,147 +60,176 @@ struct Asked {
     headers: HeaderMap,
 }
 
-type Answered = Result<Answer, Refused>;
+type S3Result = Result<FolderResponse, S3Error>;
 
 /// Serves one S3 request. `bucket_names` holds the resource's name and the folder's name, either of which
 /// clients may use.
-pub(crate) async fn answer(folder: &Handler, names: [&[u8]; 2], request: Request<Incoming>) -> Answer {
+pub(crate) async fn handle_request(
+    folder: &FolderHandler,
+    bucket_names: [&[u8]; 2],
+    request: Request<Incoming>,
+) -> FolderResponse {
     let path = request.uri().path();
-    let path = path.strip_prefix(PLACE).unwrap_or(path).to_owned();
+    let path = path.strip_prefix(PATH_PREFIX).unwrap_or(path).to_owned();
     let is_head = request.method() == Method::HEAD;
     let id = format!("{:016X}", rand::random::<u64>());
-    let mut answer = match route(folder, names, &path, request).await {
-        Ok(answer) => answer,
-        Err(refused) => {
-            let text = s3::error(refused.code, &refused.message, &path, &id);
-            let mut answer = document(if is_head { String::new() } else { text });
-            *answer.status_mut() = refused.status;
-            answer
+    let mut response = match route(folder, bucket_names, &path, request).await {
+        Ok(response) => response,
+        Err(s3_error) => {
+            let text = s3::error_xml(s3_error.code, &s3_error.message, &path, &id);
+            let mut response = xml_response(if is_head { String::new() } else { text });
+            *response.status_mut() = s3_error.status;
+            response
         }
     };
-    set(&mut answer, REQUEST_ID, &id);
-    answer
+    set_header(&mut response, REQUEST_ID, &id);
+    response
 }
 
-async fn route(folder: &Handler, names: [&[u8]; 2], path: &str, request: Request<Incoming>) -> Answered {
+async fn route(
+    folder: &FolderHandler,
+    bucket_names: [&[u8]; 2],
+    path: &str,
+    request: Request<Incoming>,
+) -> S3Result {
     let (head, body) = request.into_parts();
     let text = |text: &str| {
         let text = percent_decode_str(text).decode_utf8();
-        text.map(String::from).map_err(|_| Refused::argument("object keys must be valid UTF-8"))
+        text.map(String::from).map_err(|_| S3Error::invalid_argument("object keys must be valid UTF-8"))
     };
     let path = path.trim_start_matches('/');
     let (bucket, key) = path.split_once('/').unwrap_or((path, ""));
     let query = head.uri.query().unwrap_or_default().split('&').filter(|part| !part.is_empty());
     let query = query.map(|part| part.split_once('=').unwrap_or((part, "")));
-    let query: Result<_, Refused> = query.map(|(name, value)| Ok((text(name)?, text(value)?))).collect();
-    let asked = Asked {
+    let query: Result<_, S3Error> = query.map(|(name, value)| Ok((text(name)?, text(value)?))).collect();
+    let s3_request = S3Request {
         method: head.method,
         bucket: text(bucket)?,
         key: text(key)?,
         query: query?,
         headers: head.headers,
     };
-    let content = Content::new(&asked.headers, body);
-    asked.refuse_what_is_not_done()?;
-    let own = String::from_utf8_lossy(names[0]);
-    if asked.bucket.is_empty() {
-        asked.knows(&["max-buckets", "prefix", "continuation-token", "bucket-region"])?;
-        return buckets(&folder.below, &own).await;
+    let request_body = S3Body::new(&s3_request.headers, body);
+    s3_request.reject_unsupported_headers()?;
+    let resource_name = String::from_utf8_lossy(bucket_names[0]);
+    if s3_request.bucket.is_empty() {
+        s3_request.allow_only_parameters(&[
+            "max-buckets",
+            "prefix",
+            "continuation-token",
+            "bucket-region",
+        ])?;
+        return list_buckets(&folder.fs, &resource_name).await;
     }
-    if !names.contains(&asked.bucket.as_bytes()) {
+    if !bucket_names.contains(&s3_request.bucket.as_bytes()) {
         let message = format!(
-            "bucket not found; this endpoint serves only bucket `{own}` and requires path-style addressing"
+            "bucket not found; this endpoint serves only bucket `{resource_name}` and requires path-style addressing"
         );
-        return Err(Refused::new(StatusCode::NOT_FOUND, "NoSuchBucket", message));
+        return Err(S3Error::new(StatusCode::NOT_FOUND, "NoSuchBucket", message));
     }
-    if asked.key.is_empty() {
-        bucket_itself(folder, asked, content).await
+    if s3_request.key.is_empty() {
+        route_bucket_request(folder, s3_request, request_body).await
     } else {
-        object(folder, asked, content).await
+        route_object_request(folder, s3_request, request_body).await
     }
 }
 
-async fn bucket_itself(folder: &Handler, asked: Asked, content: Content) -> Answered {
-    let has = |name: &str| asked.query.contains_key(name);
-    match asked.method {
+async fn route_bucket_request(
+    folder: &FolderHandler,
+    s3_request: S3Request,
+    request_body: S3Body,
+) -> S3Result {
+    let has = |name: &str| s3_request.query.contains_key(name);
+    match s3_request.method {
         Method::HEAD => {
-            asked.knows(&[])?;
-            let mut answer = empty(StatusCode::OK);
-            answer.headers_mut().insert("x-amz-bucket-region", HeaderValue::from_static(REGION));
-            Ok(answer)
+            s3_request.allow_only_parameters(&[])?;
+            let mut response = empty_response(StatusCode::OK);
+            response.headers_mut().insert("x-amz-bucket-region", HeaderValue::from_static(REGION));
+            Ok(response)
         }
         // `CreateBucket` succeeds without effect, because some clients call it before writing.
         Method::PUT => {
-            asked.knows(&[])?;
-            let mut answer = empty(StatusCode::OK);
-            set(&mut answer, header::LOCATION, &format!("/{}", encoded(&asked.bucket)));
-            Ok(answer)
+            s3_request.allow_only_parameters(&[])?;
+            let mut response = empty_response(StatusCode::OK);
+            set_header(&mut response, header::LOCATION, &format!("/{}", encode_key(&s3_request.bucket)));
+            Ok(response)
         }
-        Method::GET if has("location") => Ok(document(Document::new("LocationConstraint").end())),
-        Method::GET if has("versioning") => Ok(document(Document::new("VersioningConfiguration").end())),
-        Method::GET if has("uploads") => multipart::list(&folder.below, &asked).await,
-        Method::GET => keys(&folder.below, &asked).await,
-        Method::POST if has("delete") => objects::delete_several(&folder.below, content).await,
+        Method::GET if has("location") => Ok(xml_response(XmlWriter::new("LocationConstraint").finish())),
+        Method::GET if has("versioning") => {
+            Ok(xml_response(XmlWriter::new("VersioningConfiguration").finish()))
+        }
+        Method::GET if has("uploads") => multipart::list_uploads(&folder.fs, &s3_request).await,
+        Method::GET => list_objects(&folder.fs, &s3_request).await,
+        Method::POST if has("delete") => objects::delete_objects(&folder.fs, request_body).await,
         Method::DELETE => {
-            asked.knows(&[])?;
+            s3_request.allow_only_parameters(&[])?;
             let message = "this bucket is a Warren folder resource and cannot be deleted through the S3 API";
-            Err(Refused::new(StatusCode::FORBIDDEN, "AccessDenied", message))
+            Err(S3Error::new(StatusCode::FORBIDDEN, "AccessDenied", message))
         }
-        _ => Err(Refused::not_here(format!("unsupported bucket operation ({})", asked.method))),
+        _ => Err(S3Error::not_implemented(format!("unsupported bucket operation ({})", s3_request.method))),
     }
 }
 
-async fn object(folder: &Handler, asked: Asked, content: Content) -> Answered {
-    let (below, upload) = (&folder.below, asked.query.get("uploadId").cloned());
-    let is_copy = asked.headers.contains_key("x-amz-copy-source");
-    match (asked.method.as_str(), upload) {
-        ("GET", Some(id)) => multipart::parts(below, &asked, &id).await,
-        ("GET" | "HEAD", None) => objects::get(folder, &asked).await,
-        ("PUT", Some(id)) if is_copy => multipart::copy_part(below, &asked, &id).await,
-        ("PUT", Some(id)) => multipart::put_part(below, &asked, &id, content).await,
-        ("PUT", None) if is_copy => objects::copy(below, &asked).await,
-        ("PUT", None) => objects::put(below, &asked, content).await,
-        ("POST", Some(id)) => multipart::finish(below, asked, id, content).await,
-        ("POST", None) if asked.query.contains_key("uploads") => multipart::begin(below, &asked).await,
-        ("DELETE", Some(id)) => multipart::give_up(below, &asked, &id).await,
+async fn route_object_request(
+    folder: &FolderHandler,
+    s3_request: S3Request,
+    request_body: S3Body,
+) -> S3Result {
+    let (fs, upload) = (&folder.fs, s3_request.query.get("uploadId").cloned());
+    let is_copy = s3_request.headers.contains_key("x-amz-copy-source");
+    match (s3_request.method.as_str(), upload) {
+        ("GET", Some(id)) => multipart::list_parts(fs, &s3_request, &id).await,
+        ("GET" | "HEAD", None) => objects::get_object(folder, &s3_request).await,
+        ("PUT", Some(id)) if is_copy => multipart::upload_part_copy(fs, &s3_request, &id).await,
+        ("PUT", Some(id)) => multipart::upload_part(fs, &s3_request, &id, request_body).await,
+        ("PUT", None) if is_copy => objects::copy_object(fs, &s3_request).await,
+        ("PUT", None) => objects::put_object(fs, &s3_request, request_body).await,
+        ("POST", Some(id)) => multipart::complete_upload(fs, s3_request, id, request_body).await,
+        ("POST", None) if s3_request.query.contains_key("uploads") => {
+            multipart::create_upload(fs, &s3_request).await
+        }
+        ("DELETE", Some(id)) => multipart::abort_upload(fs, &s3_request, &id).await,
         ("DELETE", None) => {
-            asked.knows(&[])?;
-            objects::delete(below, &asked.key).await?;
-            Ok(empty(StatusCode::NO_CONTENT))
+            s3_request.allow_only_parameters(&[])?;
+            objects::delete_object(fs, &s3_request.key).await?;
+            Ok(empty_response(StatusCode::NO_CONTENT))
         }
-        _ => Err(Refused::not_here(format!("unsupported object operation ({})", asked.method))),
+        _ => Err(S3Error::not_implemented(format!("unsupported object operation ({})", s3_request.method))),
     }
 }
 
-impl Asked {
+impl S3Request {
     /// Rejects query parameters other than `names`. Otherwise `PUT /key?tagging`, for example, would
     /// overwrite the object.
-    fn knows(&self, names: &[&str]) -> Result<(), Refused> {
+    fn allow_only_parameters(&self, names: &[&str]) -> Result<(), S3Error> {
         let mut others = self.query.keys().filter(|name| *name != "x-id" && !names.contains(&name.as_str()));
-        others.next().map_or(Ok(()), |name| Err(Refused::not_here(format!("`{name}` is not supported"))))
+        others
+            .next()
+            .map_or(Ok(()), |name| Err(S3Error::not_implemented(format!("`{name}` is not supported"))))
     }
 
     /// Rejects headers that request a feature the client would then rely on, such as encryption or object
     /// lock.
-    fn refuse_what_is_not_done(&self) -> Result<(), Refused> {
-        const NOT_DONE: [&str; 5] = [
+    fn reject_unsupported_headers(&self) -> Result<(), S3Error> {
+        const UNSUPPORTED_PREFIXES: [&str; 5] = [
             "x-amz-server-side-encryption",
             "x-amz-object-lock",
             "x-amz-grant",
             "x-amz-website-redirect",
             "x-amz-write-offset-bytes",
         ];
-        let is_asked = |name: &&HeaderName| {
-            name.as_str() == "x-amz-tagging" || NOT_DONE.iter().any(|begin| name.as_str().starts_with(begin))
+        let is_unsupported = |name: &&HeaderName| {
+            name.as_str() == "x-amz-tagging"
+                || UNSUPPORTED_PREFIXES.iter().any(|prefix| name.as_str().starts_with(prefix))
         };
-        if let Some(name) = self.headers.keys().find(is_asked) {
-            return Err(Refused::not_here(format!("`{name}` is not supported")));
+        if let Some(name) = self.headers.keys().find(is_unsupported) {
+            return Err(S3Error::not_implemented(format!("`{name}` is not supported")));
         }
         match self.header("x-amz-acl") {
             None | Some("private" | "bucket-owner-full-control") => Ok(()),
             Some(acl) => {
                 let message = format!("ACL `{acl}` is not supported; access is controlled by caller tokens");
-                Err(Refused::new(StatusCode::BAD_REQUEST, "AccessControlListNotSupported", message))
+                Err(S3Error::new(StatusCode::BAD_REQUEST, "AccessControlListNotSupported", message))
             }
         }
     }
@@ -214,35 +243,35 @@ impl Asked {
     }
 
     /// Returns the page size in query parameter `name`, capped at [`MAX_PAGE_SIZE`].
-    fn count(&self, name: &str) -> Result<usize, Refused> {
+    fn page_size(&self, name: &str) -> Result<usize, S3Error> {
         match self.parameter(name) {
-            "" => Ok(PAGE_MAX),
+            "" => Ok(MAX_PAGE_SIZE),
             count => match count.parse::<usize>() {
-                Ok(count) => Ok(count.min(PAGE_MAX)),
-                Err(_) => Err(Refused::argument(format!("`{name}` must be a non-negative integer"))),
+                Ok(count) => Ok(count.min(MAX_PAGE_SIZE)),
+                Err(_) => Err(S3Error::invalid_argument(format!("`{name}` must be a non-negative integer"))),
             },
         }
     }
 }
 
-async fn buckets(below: &Below, name: &str) -> Answered {
-    let found = below.work_at(".".into(), look).await?;
-    let made = super::Found::of(&found).modified().ok();
-    let mut told = Document::new("ListAllMyBucketsResult");
-    told.group("Owner", |owner| owner.add("ID", "warren"));
-    told.group("Buckets", |all| {
-        all.group("Bucket", |bucket| {
-            bucket.add("Name", name);
-            bucket.add("CreationDate", xml::time(made));
+async fn list_buckets(fs: &FolderFs, name: &str) -> S3Result {
+    let info = fs.run_blocking_at(".".into(), visible_metadata).await?;
+    let created = super::FileInfo::from_metadata(&info).modified().ok();
+    let mut result = XmlWriter::new("ListAllMyBucketsResult");
+    result.add_nested("Owner", |owner| owner.add_element("ID", "warren"));
+    result.add_nested("Buckets", |all| {
+        all.add_nested("Bucket", |bucket| {
+            bucket.add_element("Name", name);
+            bucket.add_element("CreationDate", xml::format_timestamp(created));
         });
     });
-    Ok(document(told.end()))
+    Ok(xml_response(result.finish()))
 }
 
 /// Serves `ListObjects` and `ListObjectsV2`.
-async fn keys(below: &Below, asked: &Asked) -> Answered {
-    let is_second = asked.parameter("list-type") == "2";
-    asked.knows(match is_second {
+async fn list_objects(fs: &FolderFs, s3_request: &S3Request) -> S3Result {
+    let is_v2 = s3_request.parameter("list-type") == "2";
+    s3_request.allow_only_parameters(match is_v2 {
         true => &[
             "list-type",
             "prefix",
@@ -255,143 +284,146 @@ async fn keys(below: &Below, asked: &Asked) -> Answered {
         ],
         false => &["prefix", "delimiter", "max-keys", "encoding-type", "marker"],
     })?;
-    let by_folder = match asked.parameter("delimiter") {
+    let use_delimiter = match s3_request.parameter("delimiter") {
         "" => false,
         "/" => true,
-        other => return Err(Refused::not_here(format!("delimiter `{other}` is not supported; use `/`"))),
+        other => {
+            return Err(S3Error::not_implemented(format!("delimiter `{other}` is not supported; use `/`")));
+        }
     };
     // The continuation token is the hex-encoded last key, so it needs no escaping.
-    let token = asked.parameter("continuation-token");
-    let after = match (is_second, token) {
-        (false, _) => asked.parameter("marker").to_owned(),
-        (true, "") => asked.parameter("start-after").to_owned(),
+    let token = s3_request.parameter("continuation-token");
+    let after = match (is_v2, token) {
+        (false, _) => s3_request.parameter("marker").to_owned(),
+        (true, "") => s3_request.parameter("start-after").to_owned(),
         (true, token) => {
             let key = hex::decode(token).ok().and_then(|bytes| String::from_utf8(bytes).ok());
-            key.ok_or_else(|| Refused::argument("invalid continuation token"))?
+            key.ok_or_else(|| S3Error::invalid_argument("invalid continuation token"))?
         }
     };
-    let (max, prefix) = (asked.count("max-keys")?, asked.parameter("prefix").to_owned());
+    let (max, prefix) = (s3_request.page_size("max-keys")?, s3_request.parameter("prefix").to_owned());
     // Stop the blocking directory walk if the caller disconnects.
-    let left = CancellationToken::new();
-    let _leaves = left.clone().drop_guard();
-    let wanted = list::Asked {
+    let canceled = CancellationToken::new();
+    let _cancel_on_drop = canceled.clone().drop_guard();
+    let query = list::ListQuery {
         prefix: prefix.clone(),
         after: after.clone(),
-        by_folder,
+        use_delimiter,
         max,
-        may_clean: below.write,
-        left,
+        remove_abandoned: fs.writable,
+        canceled,
     };
-    let page = below.work_at(".".into(), move |dir, _| Ok(list::list(dir, &wanted))).await??;
+    let page = fs.run_blocking_at(".".into(), move |dir, _| Ok(list::list_page(dir, &query))).await??;
 
-    let is_encoded = asked.parameter("encoding-type") == "url";
-    let name = |text: &str| if is_encoded { encoded(text) } else { text.to_owned() };
-    let mut told =
-        Document::new("ListBucketResult").field("Name", &asked.bucket).field("Prefix", name(&prefix));
-    if by_folder {
-        told.add("Delimiter", "/");
+    let is_encoded = s3_request.parameter("encoding-type") == "url";
+    let name = |text: &str| if is_encoded { encode_key(text) } else { text.to_owned() };
+    let mut result = XmlWriter::new("ListBucketResult")
+        .with_element("Name", &s3_request.bucket)
+        .with_element("Prefix", name(&prefix));
+    if use_delimiter {
+        result.add_element("Delimiter", "/");
     }
     if is_encoded {
-        told.add("EncodingType", "url");
+        result.add_element("EncodingType", "url");
     }
-    told.add("MaxKeys", max);
-    told.add("IsTruncated", page.is_cut);
-    let last = page.found.last().map(|(key, _)| key.clone()).filter(|_| page.is_cut);
-    if is_second {
-        told.add("KeyCount", page.found.len());
+    result.add_element("MaxKeys", max);
+    result.add_element("IsTruncated", page.is_truncated);
+    let last = page.entries.last().map(|(key, _)| key.clone()).filter(|_| page.is_truncated);
+    if is_v2 {
+        result.add_element("KeyCount", page.entries.len());
         if !token.is_empty() {
-            told.add("ContinuationToken", token);
+            result.add_element("ContinuationToken", token);
         }
         if let Some(last) = last {
-            told.add("NextContinuationToken", hex::encode(last));
+            result.add_element("NextContinuationToken", hex::encode(last));
         }
     } else {
-        told.add("Marker", name(&after));
+        result.add_element("Marker", name(&after));
         if let Some(last) = last {
-            told.add("NextMarker", name(&last));
+            result.add_element("NextMarker", name(&last));
         }
     }
-    for (key, found) in &page.found {
-        match found {
-            Some(found) => told.group("Contents", |file| {
-                file.add("Key", name(key));
-                file.add("LastModified", xml::time(found.modified));
-                file.add("ETag", metadata::quoted(found));
-                file.add("Size", found.length);
-                file.add("StorageClass", "STANDARD");
+    for (key, info) in &page.entries {
+        match info {
+            Some(info) => result.add_nested("Contents", |file| {
+                file.add_element("Key", name(key));
+                file.add_element("LastModified", xml::format_timestamp(info.modified));
+                file.add_element("ETag", metadata::quoted_etag(info));
+                file.add_element("Size", info.length);
+                file.add_element("StorageClass", "STANDARD");
             }),
-            None => told.group("CommonPrefixes", |folder| folder.add("Prefix", name(key))),
+            None => result.add_nested("CommonPrefixes", |folder| folder.add_element("Prefix", name(key))),
         }
     }
-    Ok(document(told.end()))
+    Ok(xml_response(result.finish()))
 }
 
 /// Runs disk I/O on the blocking thread pool.
-async fn run<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, Refused> + Send + 'static,
-) -> Result<T, Refused> {
-    spawn_blocking(work).await.map_err(|_| Refused::from(io::Error::other("the operation was aborted")))?
+async fn run_blocking<T: Send + 'static>(
+    task: impl FnOnce() -> Result<T, S3Error> + Send + 'static,
+) -> Result<T, S3Error> {
+    spawn_blocking(task).await.map_err(|_| S3Error::from(io::Error::other("the operation was aborted")))?
 }
 
 /// Sets a response header, unless `value` is not a valid header value.
-fn set<B>(answer: &mut Response<B>, name: HeaderName, value: &str) {
+fn set_header<B>(response: &mut Response<B>, name: HeaderName, value: &str) {
     if let Ok(value) = HeaderValue::from_str(value) {
-        answer.headers_mut().insert(name, value);
+        response.headers_mut().insert(name, value);
     }
 }
 
-fn empty(status: StatusCode) -> Answer {
-    let mut answer = Response::new(whole(Bytes::new()));
-    *answer.status_mut() = status;
-    answer
+fn empty_response(status: StatusCode) -> FolderResponse {
+    let mut response = Response::new(full_body(Bytes::new()));
+    *response.status_mut() = status;
+    response
 }
 
 /// Creates an XML response, adding the XML declaration if `text` lacks one.
-fn document(text: String) -> Answer {
+fn xml_response(text: String) -> FolderResponse {
     let text =
-        if text.is_empty() || text.starts_with("<?xml") { text } else { DECLARATION.to_owned() + &text };
-    let mut answer = Response::new(whole(text.into()));
-    answer.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/xml"));
-    answer
+        if text.is_empty() || text.starts_with("<?xml") { text } else { XML_DECLARATION.to_owned() + &text };
+    let mut response = Response::new(full_body(text.into()));
+    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/xml"));
+    response
 }
 
-fn whole(bytes: Bytes) -> http_body_util::combinators::UnsyncBoxBody<Bytes, io::Error> {
+fn full_body(bytes: Bytes) -> http_body_util::combinators::UnsyncBoxBody<Bytes, io::Error> {
     Full::new(bytes).map_err(|never: Infallible| match never {}).boxed_unsync()
 }
 
 /// Responds with the XML result of a slow operation. Like S3, this sends whitespace to keep the connection
 /// alive, after which an error can be reported only in the body.
-async fn patiently(
-    below: &Below,
-    work: impl Future<Output = Result<String, Refused>> + Send + 'static,
-) -> Answered {
-    let turn = below.common.copying.clone().try_acquire_owned().map_err(|_| Refused::busy())?;
+async fn respond_with_keepalive(
+    fs: &FolderFs,
+    task: impl Future<Output = Result<String, S3Error>> + Send + 'static,
+) -> S3Result {
+    let permit = fs.shared.copy_permits.clone().try_acquire_owned().map_err(|_| S3Error::slow_down())?;
     // The operation continues if the caller disconnects, because the caller will retry.
-    let mut work = tokio::spawn(async move {
-        let done = work.await;
-        drop(turn);
-        done
+    let mut task = tokio::spawn(async move {
+        let outcome = task.await;
+        drop(permit);
+        outcome
     });
-    let lost = |_| Refused::from(io::Error::other("the operation was aborted"));
-    if let Ok(done) = timeout(SILENT_MAX, &mut work).await {
-        return done.map_err(lost)?.map(document);
+    let aborted = |_| S3Error::from(io::Error::other("the operation was aborted"));
+    if let Ok(outcome) = timeout(KEEPALIVE_INTERVAL, &mut task).await {
+        return outcome.map_err(aborted)?.map(xml_response);
     }
-    let pieces = stream::unfold((Some(work), true), move |(work, is_first)| async move {
-        let mut work = work?;
+    let chunks = stream::unfold((Some(task), true), move |(task, is_first)| async move {
+        let mut task = task?;
         if is_first {
-            return Some((DECLARATION.to_owned(), (Some(work), false)));
+            return Some((XML_DECLARATION.to_owned(), (Some(task), false)));
         }
-        let Ok(done) = timeout(SILENT_MAX, &mut work).await else {
-            return Some((" ".to_owned(), (Some(work), false)));
+        let Ok(outcome) = timeout(KEEPALIVE_INTERVAL, &mut task).await else {
+            return Some((" ".to_owned(), (Some(task), false)));
         };
-        let text = done.map_err(lost).flatten().unwrap_or_else(|refused| {
-            let error = s3::error(refused.code, &refused.message, "", "");
-            error.strip_prefix(DECLARATION).map(str::to_owned).unwrap_or(error)
+        let text = outcome.map_err(aborted).flatten().unwrap_or_else(|s3_error| {
+            let error = s3::error_xml(s3_error.code, &s3_error.message, "", "");
+            error.strip_prefix(XML_DECLARATION).map(str::to_owned).unwrap_or(error)
         });
         Some((text, (None, false)))
     });
-    let pieces = stream::StreamExt::map(pieces, |text| Ok(Frame::data(Bytes::from(text))));
-    let mut answer = Response::new(StreamBody::new(pieces).boxed_unsync());
-    answer.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/xml"));
-    Ok(answer)
+    let chunks = stream::StreamExt::map(chunks, |text| Ok(Frame::data(Bytes::from(text))));
+    let mut response = Response::new(StreamBody::new(chunks).boxed_unsync());
+    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/xml"));
+    Ok(response)
 }

@@ -9,56 +9,56 @@ use std::{
 use cap_std::fs::{Dir, Metadata, OpenOptions, Permissions};
 use tokio::runtime::Handle;
 
-use super::{PART, properties};
+use super::{TEMP_PREFIX, properties};
 
 /// A temporary file that is removed on drop, unless it has been renamed into place.
 #[derive(Debug)]
-pub(crate) struct Part {
+pub(crate) struct TempFile {
     pub(crate) dir: Arc<Dir>,
-    pub(crate) name: PathBuf,
-    pub(crate) whole: PathBuf,
-    is_whole: bool,
+    pub(crate) temp_path: PathBuf,
+    pub(crate) destination: PathBuf,
+    is_renamed: bool,
 }
 
-impl Part {
+impl TempFile {
     /// Creates a temporary file next to `path`. It inherits the permissions and properties of an existing
     /// file.
-    pub(crate) fn begin(dir: Arc<Dir>, path: &Path) -> io::Result<(std::fs::File, Self)> {
-        let found = dir.metadata(path);
-        if found.as_ref().is_ok_and(Metadata::is_dir) {
+    pub(crate) fn create(dir: Arc<Dir>, path: &Path) -> io::Result<(std::fs::File, Self)> {
+        let existing = dir.metadata(path);
+        if existing.as_ref().is_ok_and(Metadata::is_dir) {
             return Err(io::ErrorKind::IsADirectory.into());
         }
-        let name = path.with_file_name(format!("{PART}{:016x}", rand::random::<u64>()));
-        let file = dir.open_with(&name, OpenOptions::new().write(true).create_new(true))?;
-        let part = Self { dir, name, whole: path.to_owned(), is_whole: false };
-        if let Ok(found) = found {
-            file.set_permissions(rights(&found))?;
-            properties::copy(&part.dir, path, &part.name);
+        let temp_path = path.with_file_name(format!("{TEMP_PREFIX}{:016x}", rand::random::<u64>()));
+        let file = dir.open_with(&temp_path, OpenOptions::new().write(true).create_new(true))?;
+        let temp_file = Self { dir, temp_path, destination: path.to_owned(), is_renamed: false };
+        if let Ok(existing) = existing {
+            file.set_permissions(safe_permissions(&existing))?;
+            properties::copy(&temp_file.dir, path, &temp_file.temp_path);
         }
-        Ok((file.into_std(), part))
+        Ok((file.into_std(), temp_file))
     }
 
     /// Renames the file into place, and syncs the directory.
-    pub(crate) fn finish(self) -> io::Result<()> {
-        let (dir, whole) = (self.dir.clone(), self.whole.clone());
+    pub(crate) fn persist(self) -> io::Result<()> {
+        let (dir, destination) = (self.dir.clone(), self.destination.clone());
         self.rename()?;
-        settle(&dir, &whole)
+        sync_parent_dir(&dir, &destination)
     }
 
     pub(crate) fn rename(mut self) -> io::Result<()> {
-        self.dir.rename(&self.name, &self.dir, &self.whole)?;
-        self.is_whole = true;
+        self.dir.rename(&self.temp_path, &self.dir, &self.destination)?;
+        self.is_renamed = true;
         Ok(())
     }
 
     /// Moves the file into place, failing with `AlreadyExists` if the destination exists.
-    pub(crate) fn rename_new(self) -> io::Result<()> {
+    pub(crate) fn rename_if_absent(self) -> io::Result<()> {
         // Linking is atomic, even between agents: of two concurrent attempts, one fails.
-        match self.dir.hard_link(&self.name, &self.dir, &self.whole) {
+        match self.dir.hard_link(&self.temp_path, &self.dir, &self.destination) {
             Ok(()) => Ok(()),
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Err(error),
             // Fall back to renaming on file systems without hard links.
-            Err(_) if self.dir.symlink_metadata(&self.whole).is_err() => self.rename(),
+            Err(_) if self.dir.symlink_metadata(&self.destination).is_err() => self.rename(),
             Err(_) => Err(io::ErrorKind::AlreadyExists.into()),
         }
     }
@@ -66,18 +66,18 @@ impl Part {
 
 /// Returns the permissions to copy to a caller's file. The setuid and setgid bits are dropped, so that the
 /// file cannot run as the agent's user, which may be root.
-pub(crate) fn rights(found: &Metadata) -> Permissions {
+pub(crate) fn safe_permissions(existing: &Metadata) -> Permissions {
     #[cfg(unix)]
     {
         use cap_std::fs::PermissionsExt;
-        Permissions::from_mode(found.permissions().mode() & 0o777)
+        Permissions::from_mode(existing.permissions().mode() & 0o777)
     }
     #[cfg(not(unix))]
-    found.permissions()
+    existing.permissions()
 }
 
 /// Syncs the parent directory of `path`, so that a rename survives a power failure.
-pub(crate) fn settle(dir: &Dir, path: &Path) -> io::Result<()> {
+pub(crate) fn sync_parent_dir(dir: &Dir, path: &Path) -> io::Result<()> {
     // Windows cannot open a directory as a file.
     if cfg!(windows) {
         return Ok(());
@@ -93,16 +93,16 @@ pub(crate) fn settle(dir: &Dir, path: &Path) -> io::Result<()> {
         {
             Ok(())
         }
-        settled => settled,
+        result => result,
     }
 }
 
-impl Drop for Part {
+impl Drop for TempFile {
     fn drop(&mut self) {
-        if self.is_whole {
+        if self.is_renamed {
             return;
         }
-        let (dir, name) = (self.dir.clone(), std::mem::take(&mut self.name));
+        let (dir, name) = (self.dir.clone(), std::mem::take(&mut self.temp_path));
         let remove = move || drop(dir.remove_file(&name));
         // Do not block the runtime: uploads are most often abandoned when the disk hangs.
         match Handle::try_current() {

@@ -11,16 +11,21 @@ use hyper_util::rt::TokioIo;
 
 use super::*;
 
-const LOCK: &str = "<lockinfo xmlns='DAV:'><lockscope><exclusive/></lockscope><locktype><write/></locktype>\
+const LOCK_BODY: &str = "<lockinfo xmlns='DAV:'><lockscope><exclusive/></lockscope><locktype><write/></locktype>\
                     <owner>Ann</owner></lockinfo>";
 
 /// Sends a request to a folder, and returns the response's status and body.
-pub(crate) async fn ask(folder: &Folder, method: &str, path: &str, body: &str) -> (StatusCode, String) {
-    ask_with(folder.handler(Arc::default()).unwrap(), method, path, &[], body).await
+pub(crate) async fn send_request(
+    folder: &FolderConfig,
+    method: &str,
+    path: &str,
+    body: &str,
+) -> (StatusCode, String) {
+    send_request_to(folder.create_handler(Arc::default()).unwrap(), method, path, &[], body).await
 }
 
-pub(crate) async fn ask_with(
-    handler: Handler,
+pub(crate) async fn send_request_to(
+    handler: FolderHandler,
     method: &str,
     path: &str,
     headers: &[(&str, &str)],
@@ -28,103 +33,124 @@ pub(crate) async fn ask_with(
 ) -> (StatusCode, String) {
     let service = service_fn(move |request| {
         let handler = handler.clone();
-        async move { Ok::<_, Infallible>(handler.answer("drop", request).await) }
+        async move { Ok::<_, Infallible>(handler.handle("drop", request).await) }
     });
     let (connection, server_io) = tokio::io::duplex(256 << 10);
     let serving = server::conn::http1::Builder::new().serve_connection(TokioIo::new(server_io), service);
     tokio::spawn(async move { drop(serving.await) });
     let (mut sender, connection) = http1::handshake(TokioIo::new(connection)).await.unwrap();
     let connection = tokio::spawn(connection);
-    let request = Request::builder().method(method).uri(path).header(BUCKET, "drop");
+    let request = Request::builder().method(method).uri(path).header(BUCKET_HEADER, "drop");
     let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
     let request = request.body(Full::new(Bytes::from(body.to_owned()))).unwrap();
-    let answer = sender.send_request(request).await.unwrap();
-    let (status, text) = (answer.status(), answer.into_body().collect().await.unwrap().to_bytes());
+    let response = sender.send_request(request).await.unwrap();
+    let (status, text) = (response.status(), response.into_body().collect().await.unwrap().to_bytes());
     drop(sender);
     connection.await.unwrap().unwrap();
     (status, String::from_utf8(text.to_vec()).unwrap())
 }
 
-pub(crate) fn offered(path: &Path, write: bool) -> Folder {
-    Folder { path: path.to_owned(), write, bounds: Bounds::default(), protected: Vec::new() }
+pub(crate) fn folder_config(path: &Path, writable: bool) -> FolderConfig {
+    FolderConfig { path: path.to_owned(), writable, limits: WriteLimits::default(), protected: Vec::new() }
 }
 
-async fn status(folder: &Folder, method: &str, path: &str, headers: &[(&str, &str)], body: &str) -> u16 {
-    ask_with(folder.handler(Arc::default()).unwrap(), method, path, headers, body).await.0.as_u16()
+async fn request_status(
+    folder: &FolderConfig,
+    method: &str,
+    path: &str,
+    headers: &[(&str, &str)],
+    body: &str,
+) -> u16 {
+    send_request_to(folder.create_handler(Arc::default()).unwrap(), method, path, headers, body)
+        .await
+        .0
+        .as_u16()
 }
 
-fn after<'a>(text: &'a str, begin: &str) -> &'a str {
-    text.split_once(begin).unwrap_or_else(|| panic!("{text}")).1.split('<').next().unwrap()
+fn text_after<'a>(text: &'a str, marker: &str) -> &'a str {
+    text.split_once(marker).unwrap_or_else(|| panic!("{text}")).1.split('<').next().unwrap()
 }
 
 #[tokio::test]
-async fn a_lock_holds_off_other_callers_other_spellings_and_s3() {
-    let place = tempfile::tempdir().unwrap();
-    let (folder, path) = (offered(place.path(), true), "/%C3%9C");
-    let (made, text) = ask(&folder, "LOCK", path, LOCK).await;
-    assert!(made == StatusCode::CREATED && text.contains(">Ann<") && text.contains("Second-"), "{text}");
-    let token = format!("<opaquelocktoken:{}>", after(&text, "opaquelocktoken:"));
-    let (condition, key) = (format!("({token})"), format!("{PLACE}/drop{path}"));
-    let (shown, own, bob) = (("if", &*condition), ("lock-token", &*token), ("warren-caller", "bob"));
+async fn lock_blocks_other_callers_unicode_variants_and_s3() {
+    let temp = tempfile::tempdir().unwrap();
+    let (folder, path) = (folder_config(temp.path(), true), "/%C3%9C");
+    let (lock_status, text) = send_request(&folder, "LOCK", path, LOCK_BODY).await;
+    assert!(
+        lock_status == StatusCode::CREATED && text.contains(">Ann<") && text.contains("Second-"),
+        "{text}"
+    );
+    let token = format!("<opaquelocktoken:{}>", text_after(&text, "opaquelocktoken:"));
+    let (condition, key) = (format!("({token})"), format!("{PATH_PREFIX}/drop{path}"));
+    let (if_header, token_header, bob) =
+        (("if", &*condition), ("lock-token", &*token), ("warren-caller", "bob"));
     for (method, path, headers, expected) in [
         ("PUT", "/U%CC%88", &[][..], 423),
-        ("PUT", path, &[shown, bob], 423),
-        ("UNLOCK", path, &[own, bob], 403),
+        ("PUT", path, &[if_header, bob], 423),
+        ("UNLOCK", path, &[token_header, bob], 403),
         ("PUT", &key, &[], 409),
         ("DELETE", &key, &[], 409),
         ("DELETE", "/.warren-part-locks/table", &[], 404),
         ("GET", path, &[bob], 200),
-        ("PUT", path, &[shown], 204),
-        ("LOCK", path, &[shown], 200),
-        ("UNLOCK", path, &[own], 204),
-        ("PUT", path, &[shown], 412),
+        ("PUT", path, &[if_header], 204),
+        ("LOCK", path, &[if_header], 200),
+        ("UNLOCK", path, &[token_header], 204),
+        ("PUT", path, &[if_header], 412),
         ("PUT", &key, &[], 200),
     ] {
-        assert_eq!(status(&folder, method, path, headers, "").await, expected, "{method} {path} {headers:?}");
+        assert_eq!(
+            request_status(&folder, method, path, headers, "").await,
+            expected,
+            "{method} {path} {headers:?}"
+        );
     }
-    assert_eq!(status(&folder, "LOCK", path, &[], &LOCK.replace("Ann", &"n".repeat(2_000))).await, 413);
+    assert_eq!(
+        request_status(&folder, "LOCK", path, &[], &LOCK_BODY.replace("Ann", &"n".repeat(2_000))).await,
+        413
+    );
 }
 
 #[tokio::test]
-async fn of_agents_that_lock_at_once_one_wins() {
-    let place = tempfile::tempdir().unwrap();
-    let folder = offered(place.path(), true);
-    fs::write(place.path().join("a"), "").unwrap();
-    let mut got = join_all((0..6).map(|_| status(&folder, "LOCK", "/a", &[], LOCK))).await;
-    got.sort_unstable();
-    assert_eq!(got, [200, 423, 423, 423, 423, 423]);
+async fn concurrent_lock_requests_have_one_winner() {
+    let temp = tempfile::tempdir().unwrap();
+    let folder = folder_config(temp.path(), true);
+    fs::write(temp.path().join("a"), "").unwrap();
+    let mut statuses = join_all((0..6).map(|_| request_status(&folder, "LOCK", "/a", &[], LOCK_BODY))).await;
+    statuses.sort_unstable();
+    assert_eq!(statuses, [200, 423, 423, 423, 423, 423]);
 }
 
 #[tokio::test]
-async fn a_lock_holds_off_an_upload_that_began_before_it() {
-    let place = tempfile::tempdir().unwrap();
-    let folder = offered(place.path(), true);
-    let below = folder.handler(Arc::default()).unwrap().below;
+async fn lock_blocks_upload_already_in_progress() {
+    let temp = tempfile::tempdir().unwrap();
+    let folder = folder_config(temp.path(), true);
+    let inner = folder.create_handler(Arc::default()).unwrap().fs;
     let options = DavOptions { write: true, truncate: true, ..DavOptions::default() };
-    let mut upload = below.open(&DavPath::new("/a").unwrap(), options).await.unwrap();
+    let mut upload = inner.open(&DavPath::new("/a").unwrap(), options).await.unwrap();
     upload.write_bytes("late".into()).await.unwrap();
-    assert_eq!(status(&folder, "LOCK", "/a", &[], LOCK).await, 201);
+    assert_eq!(request_status(&folder, "LOCK", "/a", &[], LOCK_BODY).await, 201);
     assert!(upload.flush().await.is_err());
-    assert_eq!(fs::read(place.path().join("a")).unwrap(), b"");
+    assert_eq!(fs::read(temp.path().join("a")).unwrap(), b"");
 }
 
 #[cfg(unix)]
 #[tokio::test]
-async fn no_way_to_write_leads_past_the_bounds() {
-    let place = tempfile::tempdir().unwrap();
-    let (free, key) = (offered(place.path(), true), format!("{PLACE}/drop/new"));
-    fs::write(place.path().join("old"), "123456").unwrap();
-    let (_, begun) = ask(&free, "POST", &format!("{key}?uploads"), "").await;
-    let upload = format!("{key}?uploadId={}", after(&begun, "<UploadId>"));
+async fn all_write_methods_enforce_limits() {
+    let temp = tempfile::tempdir().unwrap();
+    let (unlimited, key) = (folder_config(temp.path(), true), format!("{PATH_PREFIX}/drop/new"));
+    fs::write(temp.path().join("old"), "123456").unwrap();
+    let (_, initiated) = send_request(&unlimited, "POST", &format!("{key}?uploads"), "").await;
+    let upload = format!("{key}?uploadId={}", text_after(&initiated, "<UploadId>"));
     let part = |number: usize| format!("{upload}&partNumber={number}");
     for number in [1, 2] {
-        assert_eq!(status(&free, "PUT", &part(number), &[], "123").await, 200);
+        assert_eq!(request_status(&unlimited, "PUT", &part(number), &[], "123").await, 200);
     }
-    let (_, parts) = ask(&free, "GET", &upload, "").await;
+    let (_, parts) = send_request(&unlimited, "GET", &upload, "").await;
     for (max_file_size, min_free_space, by_dav, by_s3) in
         [(Some(5), None, 413, 400), (None, Some(u64::MAX), 507, 507)]
     {
-        let folder = Folder { bounds: Bounds { max_file_size, min_free_space }, ..free.clone() };
+        let folder =
+            FolderConfig { limits: WriteLimits { max_file_size, min_free_space }, ..unlimited.clone() };
         for (method, path, headers, body, expected) in [
             ("PUT", "/new", &[][..], "123456", by_dav),
             ("PUT", "/new", &[("transfer-encoding", "chunked")], "123456", by_dav),
@@ -135,28 +161,35 @@ async fn no_way_to_write_leads_past_the_bounds() {
             ("PUT", &part(3), &[("x-amz-copy-source", "/drop/old")], "", by_s3),
             ("POST", &upload, &[], &parts, by_s3),
         ] {
-            assert_eq!(status(&folder, method, path, headers, body).await, expected, "{path} {headers:?}");
-            assert!(!place.path().join("new").exists());
+            assert_eq!(
+                request_status(&folder, method, path, headers, body).await,
+                expected,
+                "{path} {headers:?}"
+            );
+            assert!(!temp.path().join("new").exists());
         }
     }
-    let full =
-        Folder { bounds: Bounds { max_file_size: None, min_free_space: Some(u64::MAX) }, ..free.clone() };
+    let full = FolderConfig {
+        limits: WriteLimits { max_file_size: None, min_free_space: Some(u64::MAX) },
+        ..unlimited.clone()
+    };
     for (method, path) in [
         ("MKCOL", "/new".to_owned()),
         ("PUT", format!("{key}/")),
         ("PUT", format!("{key}/a")),
         ("POST", format!("{key}?uploads")),
     ] {
-        assert_eq!(status(&full, method, &path, &[], "").await, 507, "{path}");
-        assert!(!place.path().join("new").exists());
+        assert_eq!(request_status(&full, method, &path, &[], "").await, 507, "{path}");
+        assert!(!temp.path().join("new").exists());
     }
-    let enough = Folder { bounds: Bounds { max_file_size: Some(6), min_free_space: Some(1) }, ..free };
-    assert_eq!(status(&enough, "POST", &upload, &[], &parts).await, 200);
-    assert_eq!(status(&enough, "PUT", "/new", &[], "123456").await, 204);
+    let enough =
+        FolderConfig { limits: WriteLimits { max_file_size: Some(6), min_free_space: Some(1) }, ..unlimited };
+    assert_eq!(request_status(&enough, "POST", &upload, &[], &parts).await, 200);
+    assert_eq!(request_status(&enough, "PUT", "/new", &[], "123456").await, 204);
 }
 
 #[tokio::test]
-async fn what_a_killed_agent_left_goes_with_the_next_listing_a_day_later() {
+async fn listing_removes_abandoned_temp_files() {
     let folder = tempfile::tempdir().unwrap();
     let write = |name: &str, age: u64| {
         let file = fs::File::create(folder.path().join(name)).unwrap();
@@ -172,48 +205,48 @@ async fn what_a_killed_agent_left_goes_with_the_next_listing_a_day_later() {
         names
     };
     let root = DavPath::new("/").unwrap();
-    for (may_write, left) in [
+    for (may_write, remaining) in [
         (false, [".warren-part-new", ".warren-part-old", "bill.pdf"].as_slice()),
         (true, &[".warren-part-new", "bill.pdf"]),
     ] {
-        let offered = offered(folder.path(), may_write);
-        let below = offered.handler(Arc::default()).unwrap().below;
-        assert!(below.read_dir(&root, ReadDirMeta::Data).await.is_ok());
-        assert_eq!(names(), left);
+        let config = folder_config(folder.path(), may_write);
+        let inner = config.create_handler(Arc::default()).unwrap().fs;
+        assert!(inner.read_dir(&root, ReadDirMeta::Data).await.is_ok());
+        assert_eq!(names(), remaining);
     }
 }
 
 /// Linux only: macOS file systems cannot hold both forms of a name.
 #[cfg(target_os = "linux")]
 #[tokio::test]
-async fn either_spelling_finds_a_name_unless_the_disk_has_both() {
-    let place = tempfile::tempdir().unwrap();
-    let (folder, below) = (offered(place.path(), true), place.path().join("\u{dc}"));
-    fs::create_dir(&below).unwrap();
-    fs::write(below.join("\u{dc}"), "old").unwrap();
-    assert_eq!(status(&folder, "PROPFIND", "/U%CC%88/U%CC%88", &[("depth", "0")], "").await, 207);
-    assert_eq!(status(&folder, "PUT", "/U%CC%88/U%CC%88", &[], "one").await, 204);
-    assert_eq!(fs::read_dir(&below).unwrap().count(), 1);
-    fs::write(below.join("U\u{308}"), "two").unwrap();
-    assert_eq!(ask(&folder, "GET", "/U%CC%88/%C3%9C", "").await.1, "one");
-    assert_eq!(ask(&folder, "GET", "/%C3%9C/U%CC%88", "").await.1, "two");
+async fn nfc_and_nfd_names_match_unless_both_exist() {
+    let temp = tempfile::tempdir().unwrap();
+    let (folder, inner) = (folder_config(temp.path(), true), temp.path().join("\u{dc}"));
+    fs::create_dir(&inner).unwrap();
+    fs::write(inner.join("\u{dc}"), "old").unwrap();
+    assert_eq!(request_status(&folder, "PROPFIND", "/U%CC%88/U%CC%88", &[("depth", "0")], "").await, 207);
+    assert_eq!(request_status(&folder, "PUT", "/U%CC%88/U%CC%88", &[], "one").await, 204);
+    assert_eq!(fs::read_dir(&inner).unwrap().count(), 1);
+    fs::write(inner.join("U\u{308}"), "two").unwrap();
+    assert_eq!(send_request(&folder, "GET", "/U%CC%88/%C3%9C", "").await.1, "one");
+    assert_eq!(send_request(&folder, "GET", "/%C3%9C/U%CC%88", "").await.1, "two");
 }
 
 #[cfg(unix)]
 #[tokio::test]
-async fn what_a_caller_writes_never_runs_as_the_agents_user() {
+async fn written_files_lose_setuid_bit() {
     use std::os::unix::fs::PermissionsExt;
-    let place = tempfile::tempdir().unwrap();
-    let (folder, files) = (offered(place.path(), true), ["a", "b"].map(|name| place.path().join(name)));
+    let temp = tempfile::tempdir().unwrap();
+    let (folder, files) = (folder_config(temp.path(), true), ["a", "b"].map(|name| temp.path().join(name)));
     fs::write(&files[0], "").unwrap();
     fs::set_permissions(&files[0], fs::Permissions::from_mode(0o4750)).unwrap();
-    assert_eq!(status(&folder, "COPY", "/a", &[("destination", "/b")], "").await, 201);
-    assert_eq!(status(&folder, "PUT", "/a", &[], "").await, 204);
+    assert_eq!(request_status(&folder, "COPY", "/a", &[("destination", "/b")], "").await, 201);
+    assert_eq!(request_status(&folder, "PUT", "/a", &[], "").await, 204);
     assert_eq!(files.map(|file| file.metadata().unwrap().permissions().mode() & 0o7777), [0o750; 2]);
 }
 
 /// Every entry below `root` as `PATH=CONTENT`, sorted. Directories and symbolic links have no content.
-fn tree(root: &Path) -> Vec<String> {
+fn snapshot_tree(root: &Path) -> Vec<String> {
     let (mut entries, mut pending) = (Vec::new(), vec![root.to_owned()]);
     while let Some(directory) = pending.pop() {
         for entry in fs::read_dir(directory).unwrap().map(Result::unwrap) {
@@ -245,7 +278,7 @@ async fn copy_and_move_refuse_overlapping_paths() {
     for (link, target) in [("to-k", "k"), ("to-d", "k/d"), ("to-f", "k/f"), ("k/out", "../other")] {
         std::os::unix::fs::symlink(target, root.path().join(link)).unwrap();
     }
-    let (folder, before) = (offered(root.path(), true), tree(root.path()));
+    let (folder, before) = (folder_config(root.path(), true), snapshot_tree(root.path()));
     for (source, destination) in [
         ("/k/f", "/k"),
         ("/k/f", "/"),
@@ -265,8 +298,12 @@ async fn copy_and_move_refuse_overlapping_paths() {
         ("/to-k/out", "/k"),
     ] {
         for method in ["MOVE", "COPY"] {
-            let status = status(&folder, method, source, &[("destination", destination)], "").await;
-            assert_eq!((status, &tree(root.path())), (403, &before), "{method} {source} {destination}");
+            let status = request_status(&folder, method, source, &[("destination", destination)], "").await;
+            assert_eq!(
+                (status, &snapshot_tree(root.path())),
+                (403, &before),
+                "{method} {source} {destination}"
+            );
         }
     }
 }
@@ -276,11 +313,11 @@ async fn copy_and_move_refuse_overlapping_paths() {
 async fn deleting_a_symbolic_link_keeps_its_target() {
     let root = tempfile::tempdir().unwrap();
     write_files(root.path(), &[("data/file", "1")]);
-    let (folder, before) = (offered(root.path(), true), tree(root.path()));
+    let (folder, before) = (folder_config(root.path(), true), snapshot_tree(root.path()));
     for (target, path) in [("data", "/link"), ("data", "/link/"), ("data/file", "/link")] {
         std::os::unix::fs::symlink(target, root.path().join("link")).unwrap();
-        let status = status(&folder, "DELETE", path, &[], "").await;
-        assert_eq!((status, &tree(root.path())), (204, &before), "{path} -> {target}");
+        let status = request_status(&folder, "DELETE", path, &[], "").await;
+        assert_eq!((status, &snapshot_tree(root.path())), (204, &before), "{path} -> {target}");
     }
 }
 
@@ -288,10 +325,10 @@ async fn deleting_a_symbolic_link_keeps_its_target() {
 async fn failed_copy_or_move_keeps_the_destination() {
     let root = tempfile::tempdir().unwrap();
     write_files(root.path(), &[("new/small", "1"), ("new/large", "123456"), ("old/f", "2"), ("locked", "3")]);
-    let bounds = Bounds { max_file_size: Some(5), min_free_space: None };
-    let folder = Folder { bounds, ..offered(root.path(), true) };
-    assert_eq!(status(&folder, "LOCK", "/locked", &[], LOCK).await, 200);
-    let before = tree(root.path());
+    let limits = WriteLimits { max_file_size: Some(5), min_free_space: None };
+    let folder = FolderConfig { limits, ..folder_config(root.path(), true) };
+    assert_eq!(request_status(&folder, "LOCK", "/locked", &[], LOCK_BODY).await, 200);
+    let before = snapshot_tree(root.path());
     for (method, source, destination, header, expected) in [
         ("COPY", "/new/large", "/old/f", ("overwrite", "T"), 413),
         ("COPY", "/new/large", "/old", ("overwrite", "T"), 413),
@@ -304,12 +341,17 @@ async fn failed_copy_or_move_keeps_the_destination() {
         ("MOVE", "/locked", "/old", ("overwrite", "T"), 423),
         ("MOVE", "/new", "/locked", ("overwrite", "T"), 423),
     ] {
-        let status = status(&folder, method, source, &[("destination", destination), header], "").await;
-        assert_eq!((status, &tree(root.path())), (expected, &before), "{method} {source} {destination}");
+        let status =
+            request_status(&folder, method, source, &[("destination", destination), header], "").await;
+        assert_eq!(
+            (status, &snapshot_tree(root.path())),
+            (expected, &before),
+            "{method} {source} {destination}"
+        );
     }
-    let key = format!("{PLACE}/drop/old/f");
-    assert_eq!(status(&folder, "PUT", &key, &[("x-amz-copy-source", "/drop/old/f")], "").await, 200);
-    assert_eq!(tree(root.path()), before, "an S3 copy onto itself keeps the content");
+    let key = format!("{PATH_PREFIX}/drop/old/f");
+    assert_eq!(request_status(&folder, "PUT", &key, &[("x-amz-copy-source", "/drop/old/f")], "").await, 200);
+    assert_eq!(snapshot_tree(root.path()), before, "an S3 copy onto itself keeps the content");
 }
 
 #[cfg(unix)]
@@ -317,11 +359,11 @@ async fn failed_copy_or_move_keeps_the_destination() {
 async fn copy_and_move_replace_files_and_directories() {
     let root = tempfile::tempdir().unwrap();
     write_files(root.path(), &[("a/d/f", "1"), ("b/old", "2"), ("c", "3"), ("e/old", "4"), ("g", "5")]);
-    let folder = offered(root.path(), true);
+    let folder = folder_config(root.path(), true);
     for (method, source, destination) in
         [("COPY", "/a", "/b"), ("MOVE", "/a", "/c"), ("COPY", "/g", "/e"), ("MOVE", "/g", "/c/d/f")]
     {
-        assert_eq!(status(&folder, method, source, &[("destination", destination)], "").await, 204);
+        assert_eq!(request_status(&folder, method, source, &[("destination", destination)], "").await, 204);
     }
-    assert_eq!(tree(root.path()), ["b/d/f=1", "b/d=", "b=", "c/d/f=5", "c/d=", "c=", "e=5"]);
+    assert_eq!(snapshot_tree(root.path()), ["b/d/f=1", "b/d=", "b=", "c/d/f=5", "c/d=", "c=", "e=5"]);
 }

@@ -3,40 +3,43 @@
 use dav_server::{DavConfig, body::Body as DavBody, davpath::DavPath};
 use http_body_util::{BodyExt, Collected, Full, Limited};
 use hyper::{Method, Request, Response, StatusCode, body::Incoming, header};
-use warren_protocols::http::CALLER;
+use warren_protocols::http::CALLER_HEADER;
 use xml::reader::{EventReader, XmlEvent};
 
 use super::{
-    Answer, Below, Handler, Locks,
-    copy_move::{Operation, Transfer},
+    FolderFs, FolderHandler, FolderResponse, RequestLocks,
+    copy_move::{CopyMoveFs, CopyMoveKind},
 };
 
 /// Maximum size of an XML request body, in bytes.
-const DOCUMENT_MAX: usize = 64 << 10;
+const MAX_XML_SIZE: usize = 64 << 10;
 /// Maximum nesting depth of an XML request body.
-const DEPTH_MAX: usize = 32;
+const MAX_XML_DEPTH: usize = 32;
 
-pub(crate) async fn answer(Handler { dav, below }: &Handler, request: Request<Incoming>) -> Answer {
-    let caller = request.headers().get(CALLER).and_then(|name| name.to_str().ok()).unwrap_or_default();
-    let locks = Locks::new(below.dir.clone(), below.common.clone(), caller);
-    let files = Below { locks: locks.clone(), ..below.clone() };
-    let transfer = match (operation(&request), DavPath::new(request.uri().path())) {
-        (Some(operation), Ok(source)) => Some(Transfer::new(files.clone(), source, operation)),
-        (Some(_), Err(_)) => return refuse(StatusCode::BAD_REQUEST, "invalid path"),
+pub(crate) async fn handle_request(
+    FolderHandler { dav, fs }: &FolderHandler,
+    request: Request<Incoming>,
+) -> FolderResponse {
+    let caller = request.headers().get(CALLER_HEADER).and_then(|name| name.to_str().ok()).unwrap_or_default();
+    let locks = RequestLocks::new(fs.dir.clone(), fs.shared.clone(), caller);
+    let files = FolderFs { locks: locks.clone(), ..fs.clone() };
+    let copy_move = match (copy_move_kind(&request), DavPath::new(request.uri().path())) {
+        (Some(kind), Ok(source)) => Some(CopyMoveFs::new(files.clone(), source, kind)),
+        (Some(_), Err(_)) => return error_response(StatusCode::BAD_REQUEST, "invalid path"),
         (None, _) => None,
     };
-    let own = DavConfig::new().locksystem(Box::new(locks.clone()));
-    let own = match &transfer {
-        Some(transfer) => own.filesystem(Box::new(transfer.clone())),
-        None => own.filesystem(Box::new(files)),
+    let request_config = DavConfig::new().locksystem(Box::new(locks.clone()));
+    let request_config = match &copy_move {
+        Some(copy_move) => request_config.filesystem(Box::new(copy_move.clone())),
+        None => request_config.filesystem(Box::new(files)),
     };
-    let answer = match *request.method() {
+    let response = match *request.method() {
         Method::PUT if !request.headers().contains_key(header::CONTENT_RANGE) => {
-            dav.handle_with(own, request).await
+            dav.handle_with(request_config, request).await
         }
         // A partial update cannot be atomic.
         Method::PUT | Method::PATCH => {
-            return refuse(
+            return error_response(
                 StatusCode::NOT_IMPLEMENTED,
                 "partial updates are not supported; upload the entire file",
             );
@@ -44,47 +47,49 @@ pub(crate) async fn answer(Handler { dav, below }: &Handler, request: Request<In
         // For all other methods, the body is XML or empty.
         _ => {
             let (head, body) = request.into_parts();
-            let Ok(text) = Limited::new(body, DOCUMENT_MAX).collect().await.map(Collected::to_bytes) else {
-                return refuse(StatusCode::PAYLOAD_TOO_LARGE, "request body is too large");
+            let Ok(text) = Limited::new(body, MAX_XML_SIZE).collect().await.map(Collected::to_bytes) else {
+                return error_response(StatusCode::PAYLOAD_TOO_LARGE, "request body is too large");
             };
-            if has_definitions(&text) || is_too_deep(&text) {
-                return refuse(
+            if may_have_doctype(&text) || is_too_deep(&text) {
+                return error_response(
                     StatusCode::BAD_REQUEST,
                     "the request body must be UTF-8 XML, must not contain a DOCTYPE and must not be nested too deeply",
                 );
             }
-            dav.handle_with(own, Request::from_parts(head, Full::new(text))).await
+            dav.handle_with(request_config, Request::from_parts(head, Full::new(text))).await
         }
     };
-    if let Some(error) = transfer.and_then(|transfer| transfer.error()) {
-        return refuse(error.status(), &error.to_string());
+    if let Some(error) = copy_move.and_then(|copy_move| copy_move.error()) {
+        return error_response(error.status(), &error.to_string());
     }
-    match locks.refusal().filter(|_| !answer.status().is_success()) {
-        Some(refusal) => refuse(refusal.status().unwrap_or(answer.status()), &refusal.to_string()),
-        None => answer.map(BodyExt::boxed_unsync),
+    match locks.error().filter(|_| !response.status().is_success()) {
+        Some(lock_error) => {
+            error_response(lock_error.status().unwrap_or(response.status()), &lock_error.to_string())
+        }
+        None => response.map(BodyExt::boxed_unsync),
     }
 }
 
 /// The operation of a `COPY` or `MOVE` request. `None` for other methods.
-fn operation(request: &Request<Incoming>) -> Option<Operation> {
+fn copy_move_kind(request: &Request<Incoming>) -> Option<CopyMoveKind> {
     let is_shallow = request.headers().get("depth").is_some_and(|depth| depth == "0");
     match request.method().as_str() {
-        "MOVE" => Some(Operation::Move),
-        "COPY" if is_shallow => Some(Operation::ShallowCopy),
-        "COPY" => Some(Operation::Copy),
+        "MOVE" => Some(CopyMoveKind::Move),
+        "COPY" if is_shallow => Some(CopyMoveKind::ShallowCopy),
+        "COPY" => Some(CopyMoveKind::Copy),
         _ => None,
     }
 }
 
-fn refuse(status: StatusCode, why: &str) -> Answer {
-    let mut answer = Response::new(DavBody::from(format!("{why}\n")).boxed_unsync());
-    *answer.status_mut() = status;
-    answer
+fn error_response(status: StatusCode, message: &str) -> FolderResponse {
+    let mut response = Response::new(DavBody::from(format!("{message}\n")).boxed_unsync());
+    *response.status_mut() = status;
+    response
 }
 
 /// Returns whether an XML document may contain a DOCTYPE, which would allow entity expansion attacks. Zero
 /// bytes count too, because they indicate UTF-16, which would evade the search.
-pub(crate) fn has_definitions(text: &[u8]) -> bool {
+pub(crate) fn may_have_doctype(text: &[u8]) -> bool {
     const DOCTYPE: &[u8] = b"<!DOCTYPE";
     text.contains(&0) || text.windows(DOCTYPE.len()).any(|part| part == DOCTYPE)
 }
@@ -97,6 +102,6 @@ fn is_too_deep(text: &[u8]) -> bool {
             XmlEvent::EndElement { .. } => depth -= 1,
             _ => {}
         }
-        depth > DEPTH_MAX
+        depth > MAX_XML_DEPTH
     })
 }

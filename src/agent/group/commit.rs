@@ -7,84 +7,87 @@ use std::{
 
 use openraft::error::{ClientWriteError, RaftError};
 use tokio::time::{Instant, sleep, timeout_at};
-use warren_core::state::{Answer, Command, Proposal, RequestId};
+use warren_core::state::{GroupCommand, Proposal, ProposalResult, RequestId};
 
 use crate::{
+    authorize,
     error::ProposeError,
-    mandate,
-    member::{Member, Standing},
-    raft::Applied,
-    request::Denied,
+    member::{LocalMember, RaftStatus},
+    raft_types::ApplyResult,
+    request::LeaderError,
 };
 
 /// How often a pending write checks that this member is still the leader.
 const LEADERSHIP_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Appends a proposal to the log, and waits until it is committed and applied locally.
-pub(crate) async fn write(
-    member: &Arc<Member>,
+pub(crate) async fn commit_proposal(
+    member: &Arc<LocalMember>,
     mut proposal: Proposal,
     deadline: Instant,
-) -> Result<Answer, Denied> {
+) -> Result<ProposalResult, LeaderError> {
     proposal.at_ms = now_ms();
     let writing = member.write(member.raft.client_write(proposal));
-    let written = while_leading(member, deadline, writing).await?;
+    let written = await_while_leader(member, deadline, writing).await?;
     match written {
         Ok(response) => match response.data {
-            Applied(Some(answer)) => Ok(answer),
+            ApplyResult(Some(answer)) => Ok(answer),
             // Only Raft's internal entries have no result, and a proposal is not one of them.
-            Applied(None) => Err(Denied::NotLeader { sent: true }),
+            ApplyResult(None) => Err(LeaderError::NotLeader { sent: true }),
         },
-        Err(error) => Err(denied(error)),
+        Err(error) => Err(map_write_error(error)),
     }
 }
 
 /// Commits a command that the leader issues on its own behalf.
-pub(crate) async fn write_own(
-    member: &Arc<Member>,
-    command: Command,
+pub(crate) async fn commit_own_command(
+    member: &Arc<LocalMember>,
+    command: GroupCommand,
     deadline: Instant,
-) -> Result<Answer, Denied> {
-    let author = mandate::sign(member.me());
-    let proposal = Proposal { request: RequestId(rand::random()), author, through: None, at_ms: 0, command };
-    write(member, proposal, deadline).await
+) -> Result<ProposalResult, LeaderError> {
+    let author = authorize::agent_author(member.me());
+    let proposal =
+        Proposal { request: RequestId(rand::random()), author, via_agent: None, at_ms: 0, command };
+    commit_proposal(member, proposal, deadline).await
 }
 
 /// Awaits a Raft future until the deadline, or until this member loses leadership or quorum. The future might
 /// never complete after that.
-pub(crate) async fn while_leading<T>(
-    member: &Member,
+pub(crate) async fn await_while_leader<T>(
+    member: &LocalMember,
     deadline: Instant,
     work: impl Future<Output = T>,
-) -> Result<T, Denied> {
+) -> Result<T, LeaderError> {
     let lost = async {
         loop {
             sleep(LEADERSHIP_POLL_INTERVAL).await;
-            match member.standing() {
-                Standing::Leads => {}
-                Standing::Cut => return Denied::Final(member.cut(true)),
-                Standing::Stopped(cause) => return Denied::Final(ProposeError::Stopped(cause)),
-                Standing::NotReady | Standing::Follows(_) | Standing::Leaderless => {
-                    return Denied::NotLeader { sent: true };
+            match member.status() {
+                RaftStatus::Leader => {}
+                RaftStatus::LeaderWithoutQuorum => return LeaderError::Failed(member.no_quorum_error(true)),
+                RaftStatus::Stopped(cause) => return LeaderError::Failed(ProposeError::Stopped(cause)),
+                RaftStatus::Uninitialized | RaftStatus::Follower(_) | RaftStatus::Leaderless => {
+                    return LeaderError::NotLeader { sent: true };
                 }
             }
         }
     };
     tokio::select! {
         biased;
-        done = timeout_at(deadline, work) => done.map_err(|_| Denied::Final(ProposeError::Timeout)),
-        denied = lost => Err(denied),
+        done = timeout_at(deadline, work) => done.map_err(|_| LeaderError::Failed(ProposeError::Timeout)),
+        error = lost => Err(error),
     }
 }
 
-pub(crate) fn denied<N: openraft::Node>(error: RaftError<u64, ClientWriteError<u64, N>>) -> Denied {
+pub(crate) fn map_write_error<N: openraft::Node>(
+    error: RaftError<u64, ClientWriteError<u64, N>>,
+) -> LeaderError {
     match error {
-        RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => Denied::NotLeader { sent: true },
+        RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => LeaderError::NotLeader { sent: true },
         RaftError::APIError(ClientWriteError::ChangeMembershipError(error)) => {
             tracing::warn!(%error, "membership change rejected");
-            Denied::Final(ProposeError::Busy)
+            LeaderError::Failed(ProposeError::Busy)
         }
-        RaftError::Fatal(fatal) => Denied::Final(ProposeError::Stopped(fatal.to_string())),
+        RaftError::Fatal(fatal) => LeaderError::Failed(ProposeError::Stopped(fatal.to_string())),
     }
 }
 

@@ -9,9 +9,9 @@ use warren_core::id::{AgentId, GroupId};
 /// Why a member could not open its Raft log.
 #[derive(Debug, Error)]
 #[non_exhaustive]
-pub enum OpenError {
+pub enum OpenLogError {
     #[error("failed to access directory {}", path.display())]
-    Folder { path: PathBuf, source: io::Error },
+    Directory { path: PathBuf, source: io::Error },
     #[error("{} is in use by another process; stop that process or give this agent its own data directory", path.display())]
     InUse { path: PathBuf },
     #[error("failed to read {}", path.display())]
@@ -21,12 +21,12 @@ pub enum OpenError {
          (the agent will get a new ID and copy the Raft log from its peers)",
         path.display()
     )]
-    Damaged { path: PathBuf, source: Box<dyn std::error::Error + Send + Sync> },
+    Corrupt { path: PathBuf, source: Box<dyn std::error::Error + Send + Sync> },
     #[error(
         "{} was written by a newer version of Warren; upgrade this agent",
         path.display()
     )]
-    Newer { path: PathBuf, source: Box<dyn std::error::Error + Send + Sync> },
+    NewerVersion { path: PathBuf, source: Box<dyn std::error::Error + Send + Sync> },
     #[error("no Raft log found at {}; this agent has never joined a group", path.display())]
     NoLog { path: PathBuf },
     #[error(
@@ -40,15 +40,15 @@ pub enum OpenError {
          aside and enroll this agent again with a new token",
         path.display()
     )]
-    Epoch { path: PathBuf, epoch: u64 },
+    ImplausibleEpoch { path: PathBuf, epoch: u64 },
     #[error(
-        "{} belongs to agent {agent} in group {group}, not to agent {me} in group {mine}; give this agent \
+        "{} belongs to agent {agent} in group {group}, not to agent {me} in group {my_group}; give this agent \
          its own data directory",
         path.display()
     )]
-    Foreign { path: PathBuf, agent: AgentId, group: GroupId, me: AgentId, mine: GroupId },
-    #[error("{} has format version {found}, but this agent only supports version {known}; upgrade the agent", path.display())]
-    Format { path: PathBuf, found: u32, known: u32 },
+    WrongOwner { path: PathBuf, agent: AgentId, group: GroupId, me: AgentId, my_group: GroupId },
+    #[error("{} has format version {found}, but this agent only supports version {supported}; upgrade the agent", path.display())]
+    UnsupportedFormat { path: PathBuf, found: u32, supported: u32 },
     #[error("failed to start Raft")]
     Start { source: Box<dyn std::error::Error + Send + Sync> },
 }
@@ -60,13 +60,13 @@ pub enum ProposeError {
     /// A majority of the voters is unreachable. If `sent` is true, the proposal reached the leader's log and
     /// may still be applied when quorum returns. Retrying with the same request ID is safe.
     #[error(
-        "no quorum: {in_touch} of {voters} voters are reachable and config changes need {}; sessions are not \
+        "no quorum: {reachable} of {voters} voters are reachable and config changes need {}; sessions are not \
          affected; bring the missing agents back online{}",
         voters / 2 + 1,
         if *sent { " (this change may still be applied later; it is safe to retry with the same request ID)" }
         else { "" }
     )]
-    NoQuorum { voters: usize, in_touch: usize, sent: bool },
+    NoQuorum { voters: usize, reachable: usize, sent: bool },
     #[error("the group currently has no leader; try again shortly")]
     NoLeader,
     #[error(
@@ -78,10 +78,10 @@ pub enum ProposeError {
     #[error("too many changes in progress; try again shortly")]
     Busy,
     #[error(
-        "the group would lose quorum without this agent (only {in_touch} of {voters} voters would be reachable); \
+        "the group would lose quorum without this agent (only {reachable} of {voters} voters would be reachable); \
          bring another agent online first"
     )]
-    WouldLoseQuorum { voters: usize, in_touch: usize },
+    WouldLoseQuorum { voters: usize, reachable: usize },
     #[error("Raft has stopped on this agent: {0}")]
     Stopped(String),
     #[error(
@@ -124,7 +124,7 @@ pub enum JoinError {
     #[error("at least one peer is required to join a group")]
     NoPeers,
     #[error("{peer} rejected the join request: {reason}")]
-    Refused { peer: AgentId, reason: String },
+    Rejected { peer: AgentId, reason: String },
     #[error("timed out joining the group (last error: {last})")]
     Timeout { last: String },
     #[error("this agent already belongs to a group and cannot bootstrap another")]
@@ -138,8 +138,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_loss_of_quorum_is_told_with_its_remedy() {
-        let error = ProposeError::NoQuorum { voters: 3, in_touch: 1, sent: false };
+    fn no_quorum_error_names_the_fix() {
+        let error = ProposeError::NoQuorum { voters: 3, reachable: 1, sent: false };
         assert_eq!(
             error.to_string(),
             "no quorum: 1 of 3 voters are reachable and config changes need 2; sessions are not affected; bring \
@@ -150,14 +150,14 @@ mod tests {
     }
 
     #[test]
-    fn what_may_still_be_applied_says_so() {
+    fn uncertain_errors_say_change_may_be_applied() {
         let agent = AgentId::from_random(1);
-        let unsure = [
-            ProposeError::NoQuorum { voters: 3, in_touch: 1, sent: true },
+        let uncertain = [
+            ProposeError::NoQuorum { voters: 3, reachable: 1, sent: true },
             ProposeError::Timeout,
             ProposeError::Transport { leader: agent, reason: "connection lost".to_owned() },
         ];
-        for error in unsure {
+        for error in uncertain {
             assert!(
                 error.may_still_be_applied() && error.to_string().contains("may still be applied"),
                 "{error}"

@@ -20,38 +20,36 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use warren_api::v1::peer_server::PeerServer;
 use warren_core::{
     id::AgentId,
-    state::{Answer, Command, GroupState, Proposal, RequestId},
+    state::{GroupCommand, GroupState, Proposal, ProposalResult, RequestId},
     view::GroupView,
 };
 
 use crate::{
-    ballot,
-    door::Door,
-    duties,
-    error::{JoinError, OpenError, ProposeError},
-    join, level, mandate,
-    member::{Heard, Member, PROPOSALS_MAX},
+    authorize, autopilot,
+    error::{JoinError, OpenLogError, ProposeError},
+    feature_level, join, leader_transfer,
+    member::{ElectionTimer, LocalMember, MAX_PROPOSALS},
+    message_limits::SizeLimitedPeerService,
     metrics::GROUP_PROPOSALS_TOTAL,
-    network::Network,
-    options::{Options, PeerDialer, Timing, Tuning},
-    peer_table::Watched,
-    peers,
-    pool::{MESSAGE_MAX, Pool},
-    propose,
-    raft::Raft,
-    request::{Ask, Told},
-    resign, self_fence,
+    network::PeerNetwork,
+    options::{Options, PeerDialer, RaftTiming, Tuning},
+    peer_pool::{MAX_MESSAGE_BYTES, PeerPool},
+    peer_table::PeerTable,
+    ping, pre_vote, propose,
+    raft_types::Raft,
+    request::{LeaderRequest, LeaderResponse},
+    self_fence,
     service::PeerService,
-    store::{self, Store, Writer},
-    trust::{Notice, Trust},
-    view::{self, Ended},
-    warrant::Warrant,
+    signed_request::SignedRequest,
+    store::{self, LogWriter, RaftStore},
+    trust::{PeerTrust, TrustUpdate},
+    view::{self, StopCause},
 };
 
 /// How long shutdown waits for each component.
-const STOP_DEADLINE: Duration = Duration::from_secs(5);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for sending a whole snapshot, in milliseconds.
-const SNAPSHOT_DEADLINE_MS: u64 = 60_000;
+const SNAPSHOT_TIMEOUT_MS: u64 = 60_000;
 
 /// A handle to this agent's member of the Raft group. Clones share one member, which runs until
 /// [`Group::shutdown`].
@@ -59,10 +57,10 @@ const SNAPSHOT_DEADLINE_MS: u64 = 60_000;
 /// Most methods return boxed futures, so that openraft's generic code is compiled in this crate only.
 #[derive(Debug, Clone)]
 pub struct Group {
-    member: Arc<Member>,
+    member: Arc<LocalMember>,
     view: watch::Receiver<Arc<GroupView>>,
-    ended: watch::Receiver<Ended>,
-    writer: Writer,
+    stop_cause: watch::Receiver<StopCause>,
+    writer: LogWriter,
     tasks: TaskTracker,
 }
 
@@ -77,73 +75,73 @@ impl Group {
     pub fn open(
         options: Options,
         dialer: Arc<dyn PeerDialer>,
-    ) -> BoxFuture<'static, Result<Self, OpenError>> {
-        Box::pin(Self::open_with(options, dialer, Tuning::default()))
+    ) -> BoxFuture<'static, Result<Self, OpenLogError>> {
+        Box::pin(Self::open_with_tuning(options, dialer, Tuning::default()))
     }
 
-    pub(crate) async fn open_with(
+    pub(crate) async fn open_with_tuning(
         options: Options,
         dialer: Arc<dyn PeerDialer>,
         tuning: Tuning,
-    ) -> Result<Self, OpenError> {
+    ) -> Result<Self, OpenLogError> {
         let (dir, group, me) = (options.data_dir.clone(), options.group, options.me);
         let opened = tokio::task::spawn_blocking(move || store::open(&dir, group, me)).await;
-        let store = opened.map_err(|source| OpenError::Start { source: source.into() })??;
-        Self::on(options, dialer, tuning, store).await
+        let store = opened.map_err(|source| OpenLogError::Start { source: source.into() })??;
+        Self::start_with_store(options, dialer, tuning, store).await
     }
 
-    pub(crate) async fn on(
+    pub(crate) async fn start_with_store(
         options: Options,
         dialer: Arc<dyn PeerDialer>,
         tuning: Tuning,
-        store: Store,
-    ) -> Result<Self, OpenError> {
+        store: RaftStore,
+    ) -> Result<Self, OpenLogError> {
         let (group, me) = (options.group, options.me);
-        let current = store.machine.watch();
+        let current = store.state_machine.watch();
         let timing = options.profile.timing();
-        let pool = Arc::new(Pool::new(group, me, dialer));
-        let config = config(&options, timing, tuning)?;
-        let trust = Arc::new(Trust::new(store.log.said()));
-        let network = Network { pool: pool.clone(), log: store.log.clone(), trust: trust.clone(), me };
-        let raft = Raft::new(me.number(), config, network, store.log.clone(), store.machine).await;
-        let raft = raft.map_err(|source| OpenError::Start { source: source.into() })?;
+        let pool = Arc::new(PeerPool::new(group, me, dialer));
+        let config = raft_config(&options, timing, tuning)?;
+        let trust = Arc::new(PeerTrust::new(store.log.persisted_trust()));
+        let network = PeerNetwork { pool: pool.clone(), log: store.log.clone(), trust: trust.clone(), me };
+        let raft = Raft::new(me.number(), config, network, store.log.clone(), store.state_machine).await;
+        let raft = raft.map_err(|source| OpenLogError::Start { source: source.into() })?;
         // Once this returns, the Raft task is running and its metrics reflect the log.
-        raft.is_initialized().await.map_err(|source| OpenError::Start { source: source.into() })?;
-        let member = Arc::new(Member {
+        raft.is_initialized().await.map_err(|source| OpenLogError::Start { source: source.into() })?;
+        let member = Arc::new(LocalMember {
             address: parking_lot::Mutex::new(options.peer_address.clone()),
             options,
             timing,
             tuning,
             raft,
             log: store.log,
-            current: current.clone(),
+            applied_state: current.clone(),
             pool,
-            heard: Heard::new(Instant::now()),
-            watched: Watched::default(),
+            election_timer: ElectionTimer::new(Instant::now()),
+            peers: PeerTable::default(),
             trust,
-            changing: Mutex::new(()),
-            writing: RwLock::new(()),
-            room: Semaphore::new(PROPOSALS_MAX),
-            stood: AtomicU64::new(0),
-            resigning: AtomicBool::new(false),
-            leaving: AtomicBool::new(false),
+            membership_lock: Mutex::new(()),
+            write_gate: RwLock::new(()),
+            proposal_permits: Semaphore::new(MAX_PROPOSALS),
+            elections_started: AtomicU64::new(0),
+            transferring: AtomicBool::new(false),
+            shutting_down: AtomicBool::new(false),
             stop: CancellationToken::new(),
         });
-        let (view, views) = watch::channel(Arc::new(view::first(&member)));
+        let (view, views) = watch::channel(Arc::new(view::initial_view(&member)));
         let (ended, end) = watch::channel(None);
         let tasks = TaskTracker::new();
-        tasks.spawn(view::run(member.clone(), view, ended));
-        tasks.spawn(ballot::run(member.clone()));
-        tasks.spawn(peers::run(member.clone()));
-        tasks.spawn(duties::run(member.clone()));
-        tasks.spawn(self_fence::run(member.clone()));
-        tasks.spawn(level::run(member.clone()));
-        Ok(Self { member, view: views, ended: end, writer: store.writer, tasks })
+        tasks.spawn(view::publish_updates(member.clone(), view, ended));
+        tasks.spawn(pre_vote::run(member.clone()));
+        tasks.spawn(ping::run(member.clone()));
+        tasks.spawn(autopilot::run(member.clone()));
+        tasks.spawn(self_fence::stop_when_superseded(member.clone()));
+        tasks.spawn(feature_level::persist_changes(member.clone()));
+        Ok(Self { member, view: views, stop_cause: end, writer: store.writer, tasks })
     }
 
     /// Returns whether the log on disk shows that this agent has been a member before.
     pub fn has_log(&self) -> bool {
-        self.member.log.is_used() || self.member.current.borrow().applied.is_some()
+        self.member.log.has_entries() || self.member.applied_state.borrow().applied.is_some()
     }
 
     /// Bootstraps the group with this agent as its only voter. The caller must ensure that exactly one agent
@@ -153,15 +151,15 @@ impl Group {
     ///
     /// Fails if the log belongs to a group that does not list this agent, Raft stops, or the disk is too
     /// slow.
-    pub fn found(&self) -> BoxFuture<'_, Result<(), JoinError>> {
+    pub fn bootstrap(&self) -> BoxFuture<'_, Result<(), JoinError>> {
         Box::pin(async {
-            join::found(&self.member).await?;
-            self.shown().await
+            join::bootstrap(&self.member).await?;
+            self.wait_until_listed().await
         })
     }
 
     /// Sets the address (`host:port`) at which peers reach this member. [`Self::join`] announces it to them.
-    pub fn moved(&self, address: &str) {
+    pub fn set_peer_address(&self, address: &str) {
         address.clone_into(&mut self.member.address.lock());
     }
 
@@ -178,7 +176,7 @@ impl Group {
     ) -> BoxFuture<'a, Result<(), JoinError>> {
         Box::pin(async move {
             join::join(&self.member, peers, Instant::now() + timeout).await?;
-            self.shown().await
+            self.wait_until_listed().await
         })
     }
 
@@ -196,11 +194,11 @@ impl Group {
         &self,
         request: RequestId,
         author: &str,
-        command: Command,
+        command: GroupCommand,
         timeout: Duration,
-    ) -> Result<Answer, ProposeError> {
-        let proposal = Proposal { request, author: author.to_owned(), through: None, at_ms: 0, command };
-        self.decision(Ask::Propose(proposal), None, timeout).await
+    ) -> Result<ProposalResult, ProposeError> {
+        let proposal = Proposal { request, author: author.to_owned(), via_agent: None, at_ms: 0, command };
+        self.submit_change(LeaderRequest::Propose(proposal), None, timeout).await
     }
 
     /// Proposes a change that a gateway has signed. A repeated request ID returns the original result.
@@ -208,8 +206,12 @@ impl Group {
     /// # Errors
     ///
     /// Fails like [`Self::propose`].
-    pub async fn pass_on(&self, warrant: &Warrant, timeout: Duration) -> Result<Answer, ProposeError> {
-        self.decision(warrant.ask(), Some(warrant), timeout).await
+    pub async fn propose_signed(
+        &self,
+        signed: &SignedRequest,
+        timeout: Duration,
+    ) -> Result<ProposalResult, ProposeError> {
+        self.submit_change(signed.to_leader_request(), Some(signed), timeout).await
     }
 
     /// Permanently removes an agent from the group. Its ID is banned, even if the agent has not joined yet.
@@ -223,8 +225,13 @@ impl Group {
         author: &str,
         member: AgentId,
         timeout: Duration,
-    ) -> Result<Answer, ProposeError> {
-        self.decision(Ask::Remove { request, author: author.to_owned(), member }, None, timeout).await
+    ) -> Result<ProposalResult, ProposeError> {
+        self.submit_change(
+            LeaderRequest::Remove { request, author: author.to_owned(), member },
+            None,
+            timeout,
+        )
+        .await
     }
 
     /// Permanently removes this member. An ordinary shutdown does not need this: a stopped agent stays a
@@ -233,9 +240,9 @@ impl Group {
     /// # Errors
     ///
     /// Fails like [`Self::remove_member`].
-    pub async fn leave(&self, timeout: Duration) -> Result<Answer, ProposeError> {
+    pub async fn leave(&self, timeout: Duration) -> Result<ProposalResult, ProposeError> {
         let me = self.member.me();
-        self.remove_member(RequestId(rand::random()), &mandate::sign(me), me, timeout).await
+        self.remove_member(RequestId(rand::random()), &authorize::agent_author(me), me, timeout).await
     }
 
     /// Applies a trust update from a gateway. It takes effect immediately and needs no quorum. The
@@ -244,11 +251,11 @@ impl Group {
     /// # Errors
     ///
     /// Returns [`ProposeError::Stopped`] if the log cannot be written.
-    pub async fn inform(&self, notice: &Notice) -> Result<(), ProposeError> {
-        let Member { trust, log, .. } = &*self.member;
-        let seats = self.member.roster().seats;
-        trust.update(notice, self.member.me(), |agent| seats.contains_key(agent));
-        log.keep_said(|| trust.persisted()).await.map_err(|error| ProposeError::Stopped(error.to_string()))
+    pub async fn update_trust(&self, update: &TrustUpdate) -> Result<(), ProposeError> {
+        let LocalMember { trust, log, .. } = &*self.member;
+        let nodes = self.member.membership().nodes;
+        trust.update(update, self.member.me(), |agent| nodes.contains_key(agent));
+        log.save_trust(|| trust.persisted()).await.map_err(|error| ProposeError::Stopped(error.to_string()))
     }
 
     /// Deletes the Raft log of a member that was permanently removed, if it exists. No process may have it
@@ -257,8 +264,8 @@ impl Group {
     /// # Errors
     ///
     /// Fails if the file exists and cannot be deleted.
-    pub fn forget(data_dir: &Path) -> io::Result<()> {
-        store::forget(data_dir)
+    pub fn delete_log(data_dir: &Path) -> io::Result<()> {
+        store::delete_database(data_dir)
     }
 
     /// Subscribes to this member's view of the group. The view may be stale while `quorum` is false.
@@ -274,11 +281,11 @@ impl Group {
     /// Fails if no leader confirms its quorum within `timeout`, or if Raft has stopped.
     pub async fn read_linearizable(&self, timeout: Duration) -> Result<Arc<GroupState>, ProposeError> {
         let deadline = Instant::now() + timeout;
-        let index = match self.ask(Ask::ReadIndex, None, deadline).await? {
-            Told::ReadIndex { index } => index,
-            Told::Answer(_) => return Err(ProposeError::NoLeader),
+        let index = match self.submit(LeaderRequest::ReadIndex, None, deadline).await? {
+            LeaderResponse::ReadIndex { index } => index,
+            LeaderResponse::Answer(_) => return Err(ProposeError::NoLeader),
         };
-        let mut current = self.member.current.clone();
+        let mut current = self.member.applied_state.clone();
         let applied = current.wait_for(|current| current.applied.is_some_and(|id| id.index >= index));
         match time::timeout_at(deadline, applied).await {
             Ok(Ok(current)) => Ok(current.state.clone()),
@@ -288,16 +295,17 @@ impl Group {
     }
 
     /// Returns the gRPC service to mount on the agent's peer listener.
-    pub fn service(&self) -> Door {
+    pub fn service(&self) -> SizeLimitedPeerService {
         let service = PeerServer::new(PeerService::new(self.member.clone()));
-        let service = service.max_decoding_message_size(MESSAGE_MAX).max_encoding_message_size(MESSAGE_MAX);
-        Door::new(self.member.clone(), service)
+        let service =
+            service.max_decoding_message_size(MAX_MESSAGE_BYTES).max_encoding_message_size(MAX_MESSAGE_BYTES);
+        SizeLimitedPeerService::new(self.member.clone(), service)
     }
 
     /// Waits until this member has stopped. Returns the cause, such as a disk error, unless the stop was
     /// requested.
     pub async fn stopped(&self) -> Option<String> {
-        let mut ended = self.ended.clone();
+        let mut ended = self.stop_cause.clone();
         let ended = ended.wait_for(Option::is_some).await;
         ended.map_or_else(|_| Some("the Raft task crashed".to_owned()), |cause| cause.clone().flatten())
     }
@@ -307,8 +315,8 @@ impl Group {
     /// member stays the leader.
     ///
     /// From then on, this member campaigns only if no other voter does.
-    pub fn resign(&self) -> BoxFuture<'_, ()> {
-        Box::pin(resign::resign(&self.member))
+    pub fn transfer_leadership(&self) -> BoxFuture<'_, ()> {
+        Box::pin(leader_transfer::prepare_for_shutdown(&self.member))
     }
 
     /// Stops Raft and closes the log, so that it can be opened again. The agent stays a member of its group.
@@ -319,24 +327,24 @@ impl Group {
     async fn close(&self) {
         self.member.stop.cancel();
         self.tasks.close();
-        if timeout(STOP_DEADLINE, self.member.raft.shutdown()).await.is_err() {
+        if timeout(SHUTDOWN_TIMEOUT, self.member.raft.shutdown()).await.is_err() {
             tracing::warn!("timed out stopping Raft");
         }
-        if timeout(STOP_DEADLINE, self.tasks.wait()).await.is_err() {
+        if timeout(SHUTDOWN_TIMEOUT, self.tasks.wait()).await.is_err() {
             tracing::warn!("timed out stopping group tasks");
         }
-        if timeout(STOP_DEADLINE, self.writer.close()).await.is_err() {
+        if timeout(SHUTDOWN_TIMEOUT, self.writer.close()).await.is_err() {
             tracing::warn!("timed out closing the Raft log");
         }
     }
 
     /// Waits until the published view lists this member.
-    async fn shown(&self) -> Result<(), JoinError> {
+    async fn wait_until_listed(&self) -> Result<(), JoinError> {
         let me = self.member.me();
         let mut view = self.view.clone();
-        let shown =
+        let listed =
             view.wait_for(|view| view.roles.contains_key(&me) && view.state.members.contains_key(&me));
-        match timeout(STOP_DEADLINE, shown).await {
+        match timeout(SHUTDOWN_TIMEOUT, listed).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(_)) | Err(_) => {
                 Err(JoinError::Stopped("group state is no longer being updated".to_owned()))
@@ -346,7 +354,7 @@ impl Group {
 
     /// Simulates a disk failure: every later write fails.
     #[cfg(test)]
-    pub(crate) async fn lose_disk(&self) {
+    pub(crate) async fn fail_disk(&self) {
         self.writer.close().await;
     }
 
@@ -356,50 +364,51 @@ impl Group {
     }
 
     #[cfg(test)]
-    pub(crate) fn stood(&self) -> u64 {
-        self.member.stood.load(std::sync::atomic::Ordering::Relaxed)
+    pub(crate) fn elections_started(&self) -> u64 {
+        self.member.elections_started.load(std::sync::atomic::Ordering::Relaxed)
     }
 
-    fn ask<'a>(
+    fn submit<'a>(
         &'a self,
-        ask: Ask,
-        warrant: Option<&'a Warrant>,
+        request: LeaderRequest,
+        signed: Option<&'a SignedRequest>,
         deadline: Instant,
-    ) -> BoxFuture<'a, Result<Told, ProposeError>> {
-        Box::pin(propose::ask(&self.member, ask, warrant, deadline))
+    ) -> BoxFuture<'a, Result<LeaderResponse, ProposeError>> {
+        Box::pin(propose::submit(&self.member, request, signed, deadline))
     }
 
-    async fn decision(
+    async fn submit_change(
         &self,
-        ask: Ask,
-        warrant: Option<&Warrant>,
+        request: LeaderRequest,
+        signed: Option<&SignedRequest>,
         timeout: Duration,
-    ) -> Result<Answer, ProposeError> {
+    ) -> Result<ProposalResult, ProposeError> {
         let deadline = Instant::now() + timeout;
-        let told = self.ask(ask, warrant, deadline).await;
-        let result = told.and_then(|told| match told {
-            Told::Answer(answer) => Ok(answer),
-            Told::ReadIndex { .. } => Err(ProposeError::NoLeader),
+        let response = self.submit(request, signed, deadline).await;
+        let result = response.and_then(|response| match response {
+            LeaderResponse::Answer(answer) => Ok(answer),
+            LeaderResponse::ReadIndex { .. } => Err(ProposeError::NoLeader),
         });
-        metrics::counter!(GROUP_PROPOSALS_TOTAL, "result" => propose::result_word(&result)).increment(1);
+        metrics::counter!(GROUP_PROPOSALS_TOTAL, "result" => propose::result_label(&result)).increment(1);
         result
     }
 }
 
-fn config(options: &Options, timing: Timing, tuning: Tuning) -> Result<Arc<Config>, OpenError> {
+fn raft_config(options: &Options, timing: RaftTiming, tuning: Tuning) -> Result<Arc<Config>, OpenLogError> {
     let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
-    let config = Config {
+    let raft_config = Config {
         cluster_name: options.group.to_string(),
         heartbeat_interval: millis(timing.heartbeat),
         election_timeout_min: millis(timing.election_min),
         election_timeout_max: millis(timing.election_max),
-        install_snapshot_timeout: SNAPSHOT_DEADLINE_MS,
-        snapshot_policy: SnapshotPolicy::LogsSinceLast(tuning.snapshot_every.max(1)),
-        max_in_snapshot_log_to_keep: tuning.log_keep,
+        install_snapshot_timeout: SNAPSHOT_TIMEOUT_MS,
+        snapshot_policy: SnapshotPolicy::LogsSinceLast(tuning.snapshot_interval.max(1)),
+        max_in_snapshot_log_to_keep: tuning.retained_entries,
         // The `pre_vote` module starts elections.
         enable_elect: false,
         ..Config::default()
     };
-    let config = config.validate().map_err(|source| OpenError::Start { source: source.into() })?;
-    Ok(Arc::new(config))
+    let raft_config =
+        raft_config.validate().map_err(|source| OpenLogError::Start { source: source.into() })?;
+    Ok(Arc::new(raft_config))
 }

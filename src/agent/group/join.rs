@@ -9,56 +9,56 @@ use warren_api::v1::{JoinRequest, join_response::Outcome};
 use warren_core::id::AgentId;
 
 use crate::{
-    change::{self, Newcomer},
     error::JoinError,
-    member::{Member, Standing},
-    request::Denied,
+    member::{LocalMember, RaftStatus},
+    membership::{self, JoiningMember},
+    request::LeaderError,
 };
 
 /// Timeout for bootstrapping, which writes only to the local disk.
-const FOUND_DEADLINE: Duration = Duration::from_secs(15);
+const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long bootstrapping waits for the first election before it continues like any other join.
-const FIRST_VOTE: Duration = Duration::from_secs(1);
+const FIRST_ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for one join request.
-const ASK_DEADLINE: Duration = Duration::from_secs(6);
+const JOIN_REQUEST_TIMEOUT: Duration = Duration::from_secs(6);
 /// Average delay between two rounds of join requests.
-const RETRY: Duration = Duration::from_millis(300);
+const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 /// Maximum number of join requests per round, including redirects.
-const ASKS_MAX: usize = 32;
+const MAX_REQUESTS_PER_ROUND: usize = 32;
 
 /// Initializes the Raft log with this agent as the only voter.
-pub(crate) async fn found(member: &Arc<Member>) -> Result<(), JoinError> {
+pub(crate) async fn bootstrap(member: &Arc<LocalMember>) -> Result<(), JoinError> {
     let started = Instant::now();
-    let deadline = started + FOUND_DEADLINE;
-    let seats: std::collections::BTreeMap<_, _> = [(member.me().number(), member.seat())].into();
-    let initialized = timeout_at(deadline, member.raft.initialize(seats)).await;
+    let deadline = started + BOOTSTRAP_TIMEOUT;
+    let nodes: std::collections::BTreeMap<_, _> = [(member.me().number(), member.raft_node())].into();
+    let initialized = timeout_at(deadline, member.raft.initialize(nodes)).await;
     match initialized.map_err(|_| JoinError::Timeout { last: "the local disk is too slow".to_owned() })? {
         Ok(()) => tracing::info!(group = %member.options.group, agent = %member.me(), "group bootstrapped"),
         Err(RaftError::APIError(InitializeError::NotAllowed(_)))
-            if member.roster().seats.contains_key(&member.me()) => {}
+            if member.membership().nodes.contains_key(&member.me()) => {}
         Err(RaftError::APIError(_)) => return Err(JoinError::AlreadyMember),
         Err(RaftError::Fatal(fatal)) => return Err(JoinError::Stopped(fatal.to_string())),
     }
     // Electing itself takes one disk write.
-    while !member.leads() && Instant::now() < started + FIRST_VOTE {
-        sleep(FIRST_VOTE / 50).await;
+    while !member.is_leader() && Instant::now() < started + FIRST_ELECTION_TIMEOUT {
+        sleep(FIRST_ELECTION_TIMEOUT / 50).await;
     }
     join(member, &[], deadline).await
 }
 
 /// Joins the group, or announces a returning member. Retries until `deadline`.
 pub(crate) async fn join(
-    member: &Arc<Member>,
+    member: &Arc<LocalMember>,
     peers: &[(AgentId, String)],
     deadline: Instant,
 ) -> Result<(), JoinError> {
     loop {
-        let last = match round(member, peers, deadline).await {
-            Round::In => break,
-            Round::Again(reason) => reason,
-            Round::Never(error) => return Err(error),
+        let last = match try_all_peers(member, peers, deadline).await {
+            JoinRoundOutcome::Joined => break,
+            JoinRoundOutcome::Retry(reason) => reason,
+            JoinRoundOutcome::Failed(error) => return Err(error),
         };
-        let pause = RETRY.mul_f64(rand::random_range(0.5..1.5));
+        let pause = RETRY_INTERVAL.mul_f64(rand::random_range(0.5..1.5));
         if Instant::now() + pause >= deadline {
             return Err(JoinError::Timeout { last });
         }
@@ -67,12 +67,12 @@ pub(crate) async fn join(
         }
     }
     let me = member.me();
-    let mut current = member.current.clone();
-    let seated = current.wait_for(|current| {
+    let mut current = member.applied_state.clone();
+    let joined = current.wait_for(|current| {
         current.membership.membership().get_node(&me.number()).is_some()
             && current.state.members.contains_key(&me)
     });
-    match timeout_at(deadline, seated).await {
+    match timeout_at(deadline, joined).await {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(_)) => Err(JoinError::Stopped("the Raft task exited".to_owned())),
         Err(_) => Err(JoinError::Timeout {
@@ -81,81 +81,90 @@ pub(crate) async fn join(
     }
 }
 
-enum Round {
-    In,
-    Again(String),
-    Never(JoinError),
+enum JoinRoundOutcome {
+    Joined,
+    Retry(String),
+    Failed(JoinError),
 }
 
 /// Sends a join request to each known peer until one accepts it, following redirects to the leader.
-async fn round(member: &Arc<Member>, peers: &[(AgentId, String)], deadline: Instant) -> Round {
-    match member.standing() {
+async fn try_all_peers(
+    member: &Arc<LocalMember>,
+    peers: &[(AgentId, String)],
+    deadline: Instant,
+) -> JoinRoundOutcome {
+    match member.status() {
         // A leader admits itself.
-        Standing::Leads => return admit_self(member, deadline).await,
-        Standing::Stopped(cause) => return Round::Never(JoinError::Stopped(cause)),
-        Standing::NotReady | Standing::Cut | Standing::Follows(_) | Standing::Leaderless => {}
+        RaftStatus::Leader => return add_self_as_leader(member, deadline).await,
+        RaftStatus::Stopped(cause) => return JoinRoundOutcome::Failed(JoinError::Stopped(cause)),
+        RaftStatus::Uninitialized
+        | RaftStatus::LeaderWithoutQuorum
+        | RaftStatus::Follower(_)
+        | RaftStatus::Leaderless => {}
     }
-    let mut asking = candidates(member, peers);
-    if asking.is_empty() {
-        return if member.log.is_used() {
-            Round::Again("no leader yet".to_owned())
+    let mut queue = peers_to_contact(member, peers);
+    if queue.is_empty() {
+        return if member.log.has_entries() {
+            JoinRoundOutcome::Retry("no leader yet".to_owned())
         } else {
-            Round::Never(JoinError::NoPeers)
+            JoinRoundOutcome::Failed(JoinError::NoPeers)
         };
     }
     let mut last = "nothing".to_owned();
     // A peer that rejects the request may be lying or stale. Its rejection counts only if no other peer
     // accepts.
-    let mut refused = None;
-    let mut asked = 0;
-    while let Some((peer, address)) = asking.pop_front() {
-        asked += 1;
-        if asked > ASKS_MAX || Instant::now() >= deadline {
+    let mut rejection = None;
+    let mut requests = 0;
+    while let Some((peer, address)) = queue.pop_front() {
+        requests += 1;
+        if requests > MAX_REQUESTS_PER_ROUND || Instant::now() >= deadline {
             break;
         }
-        match ask(member, peer, &address, deadline).await {
-            Said::In => return Round::In,
-            Said::Leader { id, address } => {
+        match send_join_request(member, peer, &address, deadline).await {
+            JoinReply::Joined => return JoinRoundOutcome::Joined,
+            JoinReply::Redirect { id, address } => {
                 last = format!("{peer} redirected to leader {id}");
                 // Each response adds at most one peer, and the number of requests is limited, so the round
                 // ends.
                 if id != member.me() {
-                    asking.retain(|(other, _)| *other != id);
-                    asking.push_front((id, address));
+                    queue.retain(|(other, _)| *other != id);
+                    queue.push_front((id, address));
                 }
             }
-            Said::No(reason) => last = format!("{peer}: {reason}"),
-            Said::Never(reason) => {
-                refused.get_or_insert(JoinError::Refused { peer, reason });
+            JoinReply::Unavailable(reason) => last = format!("{peer}: {reason}"),
+            JoinReply::Rejected(reason) => {
+                rejection.get_or_insert(JoinError::Rejected { peer, reason });
             }
         }
     }
-    refused.map_or(Round::Again(last), Round::Never)
+    rejection.map_or(JoinRoundOutcome::Retry(last), JoinRoundOutcome::Failed)
 }
 
-async fn admit_self(member: &Arc<Member>, deadline: Instant) -> Round {
+async fn add_self_as_leader(member: &Arc<LocalMember>, deadline: Instant) -> JoinRoundOutcome {
     let (version, level) = (member.options.version.clone(), member.tuning.level);
-    let newcomer = Newcomer { agent: member.me(), seat: member.seat(), version, level };
-    match change::admit(member, &newcomer, deadline).await {
-        Ok(Ok(_)) => Round::In,
+    let joining = JoiningMember { agent: member.me(), node: member.raft_node(), version, level };
+    match membership::add_member(member, &joining, deadline).await {
+        Ok(Ok(_)) => JoinRoundOutcome::Joined,
         Ok(Err(refusal)) => {
-            Round::Never(JoinError::Refused { peer: member.me(), reason: refusal.to_string() })
+            JoinRoundOutcome::Failed(JoinError::Rejected { peer: member.me(), reason: refusal.to_string() })
         }
-        Err(Denied::NotLeader { .. }) => Round::Again("the leader changed".to_owned()),
-        Err(Denied::Unreached(error) | Denied::Final(error)) => Round::Again(error.to_string()),
+        Err(LeaderError::NotLeader { .. }) => JoinRoundOutcome::Retry("the leader changed".to_owned()),
+        Err(LeaderError::Unreachable(error) | LeaderError::Failed(error)) => {
+            JoinRoundOutcome::Retry(error.to_string())
+        }
     }
 }
 
 /// Returns the peers to contact: the known leader, then `peers`, then the other members in the log.
-fn candidates(member: &Member, peers: &[(AgentId, String)]) -> VecDeque<(AgentId, String)> {
-    let leader = match member.standing() {
-        Standing::Follows(leader) => Some(leader),
+fn peers_to_contact(member: &LocalMember, peers: &[(AgentId, String)]) -> VecDeque<(AgentId, String)> {
+    let leader = match member.status() {
+        RaftStatus::Follower(leader) => Some(leader),
         _ => None,
     };
     let mut all: VecDeque<(AgentId, String)> =
         peers.iter().filter(|(peer, _)| *peer != member.me()).cloned().collect();
-    for (peer, seat) in member.roster().seats {
-        let candidate = (peer, seat.address);
+    for (peer, node) in member.membership().nodes {
+        let candidate = (peer, node.address);
         if peer == member.me() || all.contains(&candidate) {
             continue;
         }
@@ -165,52 +174,58 @@ fn candidates(member: &Member, peers: &[(AgentId, String)]) -> VecDeque<(AgentId
 }
 
 /// One peer's response to a join request.
-enum Said {
-    In,
-    Leader { id: AgentId, address: String },
-    No(String),
-    Never(String),
+enum JoinReply {
+    Joined,
+    Redirect { id: AgentId, address: String },
+    Unavailable(String),
+    Rejected(String),
 }
 
-async fn ask(member: &Member, peer: AgentId, address: &str, deadline: Instant) -> Said {
+async fn send_join_request(
+    member: &LocalMember,
+    peer: AgentId,
+    address: &str,
+    deadline: Instant,
+) -> JoinReply {
     if member.trust.is_revoked(peer) {
-        return Said::No("peer has been revoked".to_owned());
+        return JoinReply::Unavailable("peer has been revoked".to_owned());
     }
     let mut request = Request::new(JoinRequest {
-        envelope: member.pool.envelope(peer, member.log.mark(), 0),
+        envelope: member.pool.envelope(peer, member.log.identity(), 0),
         name: member.options.name.clone(),
         peer_address: member.address(),
         version: member.options.version.clone(),
         feature_level: member.tuning.level.number(),
     });
-    request.set_timeout(ASK_DEADLINE);
-    let mut client = member.pool.stranger(peer, address);
-    let answer = timeout_at(deadline.min(Instant::now() + ASK_DEADLINE), client.join(request)).await;
-    let answer = match answer {
-        Ok(Ok(answer)) => answer.into_inner(),
+    request.set_timeout(JOIN_REQUEST_TIMEOUT);
+    let mut client = member.pool.unpooled_client(peer, address);
+    let response =
+        timeout_at(deadline.min(Instant::now() + JOIN_REQUEST_TIMEOUT), client.join(request)).await;
+    let response = match response {
+        Ok(Ok(response)) => response.into_inner(),
         Ok(Err(status)) if matches!(status.code(), Code::PermissionDenied | Code::InvalidArgument) => {
-            if member.roster().seats.contains_key(&peer) {
-                member.trust.heed(peer, &status, member.log.mark().epoch);
+            if member.membership().nodes.contains_key(&peer) {
+                member.trust.record_rejection(peer, &status, member.log.identity().epoch);
             }
-            return Said::Never(status.message().to_owned());
+            return JoinReply::Rejected(status.message().to_owned());
         }
-        Ok(Err(status)) => return Said::No(status.message().to_owned()),
-        Err(_) => return Said::No("request timed out".to_owned()),
+        Ok(Err(status)) => return JoinReply::Unavailable(status.message().to_owned()),
+        Err(_) => return JoinReply::Unavailable("request timed out".to_owned()),
     };
     // The certificate and the envelope have verified who listens at this address.
-    if member.roster().seats.contains_key(&peer) {
-        member.pool.learn(peer, address);
+    if member.membership().nodes.contains_key(&peer) {
+        member.pool.update_address(peer, address);
     }
-    match answer.outcome {
-        Some(Outcome::Joined(_)) => Said::In,
+    match response.outcome {
+        Some(Outcome::Joined(_)) => JoinReply::Joined,
         Some(Outcome::NotLeader(hint)) => match hint.leader {
             Some(leader) => match leader.id.parse() {
-                Ok(id) => Said::Leader { id, address: leader.address },
-                Err(_) => Said::No(format!("invalid leader ID `{}`", leader.id)),
+                Ok(id) => JoinReply::Redirect { id, address: leader.address },
+                Err(_) => JoinReply::Unavailable(format!("invalid leader ID `{}`", leader.id)),
             },
-            None => Said::No("no known leader".to_owned()),
+            None => JoinReply::Unavailable("no known leader".to_owned()),
         },
-        Some(Outcome::Refused(reason)) => Said::Never(reason),
-        None => Said::No("empty response".to_owned()),
+        Some(Outcome::Refused(reason)) => JoinReply::Rejected(reason),
+        None => JoinReply::Unavailable("empty response".to_owned()),
     }
 }

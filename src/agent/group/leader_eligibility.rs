@@ -6,55 +6,57 @@
 
 use warren_core::id::AgentId;
 
-use crate::member::Member;
+use crate::member::LocalMember;
 
 /// What this member knows about a sender of Raft RPCs that is not a voter in the local log.
 #[derive(Debug, Clone, Copy, Default)]
-struct Claimant {
-    seated: bool,
-    left: bool,
+struct UnknownSender {
+    is_member: bool,
+    is_removed: bool,
     /// This member's latest vote is for the sender.
-    chosen: bool,
+    has_our_vote: bool,
     /// This member is the leader or follows a live one, so its log is current.
-    in_touch: bool,
+    log_is_current: bool,
     /// This member has no log yet, and is about to receive one.
-    new: bool,
+    log_is_empty: bool,
     /// Whether the gateway considers the sender a voter, if known.
-    votes: Option<bool>,
+    voter_per_gateway: Option<bool>,
     /// A known voter reports the sender as its leader.
-    followed: bool,
+    followed_by_voter: bool,
 }
 
-impl Claimant {
+impl UnknownSender {
     /// A member that was offline may not know the current voters. It then relies on the gateway or on a known
     /// voter, never on the sender's own claim.
-    fn may_lead(self) -> bool {
+    fn may_act_as_leader(self) -> bool {
         match self {
-            Self { seated: false, left: true, .. } => false,
-            Self { chosen: true, .. } => true,
-            Self { in_touch: true, .. } => false,
-            Self { new: true, votes, .. } => votes != Some(false),
-            Self { votes, followed, .. } => votes == Some(true) || followed,
+            Self { is_member: false, is_removed: true, .. } => false,
+            Self { has_our_vote: true, .. } => true,
+            Self { log_is_current: true, .. } => false,
+            Self { log_is_empty: true, voter_per_gateway, .. } => voter_per_gateway != Some(false),
+            Self { voter_per_gateway, followed_by_voter, .. } => {
+                voter_per_gateway == Some(true) || followed_by_voter
+            }
         }
     }
 }
 
 /// Returns whether `caller` may act as this member's leader or request its vote.
-pub(crate) fn may_lead(member: &Member, caller: AgentId) -> bool {
-    let roster = member.roster();
-    if roster.voters.contains(&caller) {
+pub(crate) fn may_act_as_leader(member: &LocalMember, caller: AgentId) -> bool {
+    let membership = member.membership();
+    if membership.voters.contains(&caller) {
         return true;
     }
-    let claimant = Claimant {
-        seated: roster.seats.contains_key(&caller),
-        left: member.state().departed.contains(&caller),
-        chosen: member.log.chosen() == Some(caller),
-        in_touch: member.is_in_touch(),
-        new: roster.seats.is_empty(),
-        votes: member.trust.votes(caller),
-        followed: member.watched.follow(caller, &roster.voters),
+    let sender = UnknownSender {
+        is_member: membership.nodes.contains_key(&caller),
+        is_removed: member.state().departed.contains(&caller),
+        has_our_vote: member.log.voted_for() == Some(caller),
+        log_is_current: member.has_live_leader(),
+        log_is_empty: membership.nodes.is_empty(),
+        voter_per_gateway: member.trust.is_voter_per_gateway(caller),
+        followed_by_voter: member.peers.is_followed_by_voter(caller, &membership.voters),
     };
-    claimant.may_lead()
+    sender.may_act_as_leader()
 }
 
 #[cfg(test)]
@@ -62,26 +64,42 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_has_no_vote_leads_only_by_the_word_of_others() {
-        let away = Claimant::default();
+    fn non_voter_may_lead_only_with_confirmation() {
+        let unknown = UnknownSender::default();
         let table = [
-            (away, false),
-            (Claimant { seated: true, ..away }, false),
-            (Claimant { votes: Some(true), ..away }, true),
-            (Claimant { votes: Some(false), ..away }, false),
-            (Claimant { followed: true, ..away }, true),
-            (Claimant { followed: true, votes: Some(false), ..away }, true),
-            (Claimant { followed: true, votes: Some(true), in_touch: true, ..away }, false),
-            (Claimant { followed: true, votes: Some(true), left: true, ..away }, false),
-            (Claimant { chosen: true, in_touch: true, ..away }, true),
-            (Claimant { chosen: true, left: true, ..away }, false),
-            (Claimant { chosen: true, left: true, seated: true, ..away }, true),
-            (Claimant { new: true, ..away }, true),
-            (Claimant { new: true, votes: Some(true), ..away }, true),
-            (Claimant { new: true, votes: Some(false), ..away }, false),
+            (unknown, false),
+            (UnknownSender { is_member: true, ..unknown }, false),
+            (UnknownSender { voter_per_gateway: Some(true), ..unknown }, true),
+            (UnknownSender { voter_per_gateway: Some(false), ..unknown }, false),
+            (UnknownSender { followed_by_voter: true, ..unknown }, true),
+            (UnknownSender { followed_by_voter: true, voter_per_gateway: Some(false), ..unknown }, true),
+            (
+                UnknownSender {
+                    followed_by_voter: true,
+                    voter_per_gateway: Some(true),
+                    log_is_current: true,
+                    ..unknown
+                },
+                false,
+            ),
+            (
+                UnknownSender {
+                    followed_by_voter: true,
+                    voter_per_gateway: Some(true),
+                    is_removed: true,
+                    ..unknown
+                },
+                false,
+            ),
+            (UnknownSender { has_our_vote: true, log_is_current: true, ..unknown }, true),
+            (UnknownSender { has_our_vote: true, is_removed: true, ..unknown }, false),
+            (UnknownSender { has_our_vote: true, is_removed: true, is_member: true, ..unknown }, true),
+            (UnknownSender { log_is_empty: true, ..unknown }, true),
+            (UnknownSender { log_is_empty: true, voter_per_gateway: Some(true), ..unknown }, true),
+            (UnknownSender { log_is_empty: true, voter_per_gateway: Some(false), ..unknown }, false),
         ];
-        for (claimant, expected) in table {
-            assert_eq!(claimant.may_lead(), expected, "{claimant:?}");
+        for (sender, expected) in table {
+            assert_eq!(sender.may_act_as_leader(), expected, "{sender:?}");
         }
     }
 }

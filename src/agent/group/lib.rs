@@ -12,51 +12,51 @@
 //! Invariant: only `warren_core::state` decides what a proposal changes. This crate orders, stores and
 //! replicates proposals.
 
-mod ballot;
-mod change;
-mod claims;
+mod authorize;
+mod autopilot;
 mod commit;
-mod door;
-mod duties;
+mod disk_latency;
+mod epoch_claims;
 mod error;
+mod failure_detector;
+mod feature_level;
 mod fence;
 mod group;
 mod join;
-mod judge;
 mod leader_eligibility;
-mod level;
-mod mandate;
+mod leader_transfer;
 mod member;
+mod membership;
+mod message_limits;
 pub mod metrics;
 mod network;
 mod options;
-mod pace;
+mod peer_pool;
 mod peer_table;
-mod peers;
-mod pool;
+mod persisted_trust;
+mod ping;
+mod pre_vote;
 mod propose;
-mod raft;
+mod raft_runtime;
+mod raft_types;
 mod recover;
 mod request;
-mod resign;
-mod revoked;
-mod runtime;
-mod said;
+mod revocation_list;
 mod self_fence;
 mod service;
+mod signed_request;
 mod store;
-mod terms;
+mod term_check;
 mod trust;
 mod view;
-mod warrant;
 
 #[cfg(test)]
 mod tests;
 
-pub use door::Door;
-pub use error::{JoinError, OpenError, ProposeError};
+pub use error::{JoinError, OpenLogError, ProposeError};
 pub use group::Group;
-pub use options::{Caller, Options, PeerDialer, Profile, ProfileError};
-pub use recover::{Known, Recovery, Survivor};
-pub use trust::Notice;
-pub use warrant::Warrant;
+pub use message_limits::SizeLimitedPeerService;
+pub use options::{Options, PeerCaller, PeerDialer, ProfileError, RaftProfile};
+pub use recover::{RecoveryMember, RecoveryPlan, Survivor};
+pub use signed_request::SignedRequest;
+pub use trust::TrustUpdate;

@@ -20,60 +20,60 @@ use tokio_util::sync::CancellationToken;
 use warren_core::{id::AgentId, state::GroupState};
 
 use crate::{
+    disk_latency,
     error::ProposeError,
-    fence::Fenced,
-    options::{Options, Timing, Tuning},
-    pace,
-    peer_table::Watched,
-    pool::Pool,
-    raft::{Metrics, Raft, Roster, Seat, agent},
-    store::{Current, LogStore},
-    trust::Trust,
+    fence::FenceError,
+    options::{Options, RaftTiming, Tuning},
+    peer_pool::PeerPool,
+    peer_table::PeerTable,
+    raft_types::{Raft, RaftMembership, RaftMetrics, RaftNode, agent_id},
+    store::{AppliedState, LogStore},
+    trust::PeerTrust,
 };
 
 /// Maximum number of concurrent proposals. Further ones fail with [`ProposeError::Busy`].
-pub(crate) const PROPOSALS_MAX: usize = 256;
+pub(crate) const MAX_PROPOSALS: usize = 256;
 
-pub(crate) struct Member {
+pub(crate) struct LocalMember {
     pub(crate) options: Options,
     /// The address that this member advertises. Initially `options.peer_address`.
     pub(crate) address: Mutex<String>,
-    pub(crate) timing: Timing,
+    pub(crate) timing: RaftTiming,
     pub(crate) tuning: Tuning,
     pub(crate) raft: Raft,
     pub(crate) log: LogStore,
-    pub(crate) current: watch::Receiver<Current>,
-    pub(crate) pool: Arc<Pool>,
-    pub(crate) heard: Heard,
-    pub(crate) watched: Watched,
-    pub(crate) trust: Arc<Trust>,
+    pub(crate) applied_state: watch::Receiver<AppliedState>,
+    pub(crate) pool: Arc<PeerPool>,
+    pub(crate) election_timer: ElectionTimer,
+    pub(crate) peers: PeerTable,
+    pub(crate) trust: Arc<PeerTrust>,
     /// Held during a membership change, including the write of the member's record. Raft allows one change at
     /// a time.
-    pub(crate) changing: tokio::sync::Mutex<()>,
+    pub(crate) membership_lock: tokio::sync::Mutex<()>,
     /// [`LocalMember::write`] holds this for reading. A leadership transfer holds it for writing, to keep the
     /// log from growing.
-    pub(crate) writing: RwLock<()>,
-    pub(crate) room: Semaphore,
+    pub(crate) write_gate: RwLock<()>,
+    pub(crate) proposal_permits: Semaphore,
     /// Number of elections that this member has started.
-    pub(crate) stood: AtomicU64,
+    pub(crate) elections_started: AtomicU64,
     /// Set during a leadership transfer. The member then neither accepts proposals as leader nor campaigns.
-    pub(crate) resigning: AtomicBool,
+    pub(crate) transferring: AtomicBool,
     /// Set before a planned shutdown. Peers do not transfer leadership to this member, and it campaigns only
     /// if no other voter does.
-    pub(crate) leaving: AtomicBool,
+    pub(crate) shutting_down: AtomicBool,
     pub(crate) stop: CancellationToken,
 }
 
 /// A member's role in the Raft group, taking recent contact with the leader or the quorum into account.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Standing {
+pub(crate) enum RaftStatus {
     /// Has neither bootstrapped nor joined a group.
-    NotReady,
+    Uninitialized,
     /// Is the leader, and a quorum has acknowledged it recently.
-    Leads,
+    Leader,
     /// Is the leader, but no quorum has acknowledged it recently.
-    Cut,
-    Follows(AgentId),
+    LeaderWithoutQuorum,
+    Follower(AgentId),
     /// Has not heard from a leader recently, or an election is in progress.
     Leaderless,
     /// Does not participate, either permanently or until its disk has space. Holds the cause.
@@ -82,44 +82,48 @@ pub(crate) enum Standing {
 
 /// When this member last heard from the leader, and when its election timer was last reset.
 #[derive(Debug)]
-pub(crate) struct Heard(Mutex<Times>);
+pub(crate) struct ElectionTimer(Mutex<TimerInstants>);
 
 #[derive(Debug, Clone, Copy)]
-struct Times {
-    leader: Option<Instant>,
+struct TimerInstants {
+    heartbeat: Option<Instant>,
     /// The timer is reset when this member hears from the leader, grants a vote or campaigns.
-    calm: Instant,
+    reset: Instant,
 }
 
-impl Heard {
+impl ElectionTimer {
     pub(crate) fn new(now: Instant) -> Self {
-        Self(Mutex::new(Times { leader: None, calm: now }))
+        Self(Mutex::new(TimerInstants { heartbeat: None, reset: now }))
     }
 
-    pub(crate) fn leader(&self, now: Instant) {
-        *self.0.lock() = Times { leader: Some(now), calm: now };
+    pub(crate) fn record_heartbeat(&self, now: Instant) {
+        *self.0.lock() = TimerInstants { heartbeat: Some(now), reset: now };
     }
 
-    pub(crate) fn calm(&self, now: Instant) {
-        self.0.lock().calm = now;
+    pub(crate) fn reset(&self, now: Instant) {
+        self.0.lock().reset = now;
     }
 
-    pub(crate) fn last_leader(&self) -> Option<Instant> {
-        self.0.lock().leader
+    pub(crate) fn last_heartbeat(&self) -> Option<Instant> {
+        self.0.lock().heartbeat
     }
 
-    pub(crate) fn last_calm(&self) -> Instant {
-        self.0.lock().calm
+    pub(crate) fn last_reset(&self) -> Instant {
+        self.0.lock().reset
     }
 }
 
-impl Member {
+impl LocalMember {
     pub(crate) fn me(&self) -> AgentId {
         self.options.me
     }
 
-    pub(crate) fn seat(&self) -> Seat {
-        Seat { address: self.address(), name: self.options.name.clone(), log: self.log.mark().log }
+    pub(crate) fn raft_node(&self) -> RaftNode {
+        RaftNode {
+            address: self.address(),
+            name: self.options.name.clone(),
+            log_id: self.log.identity().log_id,
+        }
     }
 
     /// Returns the address that this member advertises to its peers.
@@ -128,40 +132,47 @@ impl Member {
     }
 
     /// Returns why this member is fenced from its group, if it is.
-    pub(crate) fn fenced(&self) -> Option<Fenced> {
-        let (agent, epoch) = (self.me(), self.log.mark().epoch);
-        self.log.superseded().map(|group| Fenced::Past { agent, epoch, group })
+    pub(crate) fn fence_error(&self) -> Option<FenceError> {
+        let (agent, epoch) = (self.me(), self.log.identity().epoch);
+        self.log.superseded_by().map(|group| FenceError::StaleEpoch { agent, epoch, group })
     }
 
-    pub(crate) fn metrics(&self) -> Metrics {
+    pub(crate) fn metrics(&self) -> RaftMetrics {
         self.raft.metrics().borrow().clone()
     }
 
     pub(crate) fn state(&self) -> Arc<GroupState> {
-        self.current.borrow().state.clone()
+        self.applied_state.borrow().state.clone()
     }
 
-    pub(crate) fn roster(&self) -> Roster {
-        Roster::of(&self.raft.metrics().borrow().membership_config)
+    pub(crate) fn membership(&self) -> RaftMembership {
+        RaftMembership::from_stored(&self.raft.metrics().borrow().membership_config)
     }
 
-    pub(crate) fn standing(&self) -> Standing {
-        if let Some(fenced) = self.fenced() {
-            return Standing::Stopped(fenced.to_string());
+    pub(crate) fn status(&self) -> RaftStatus {
+        if let Some(fenced) = self.fence_error() {
+            return RaftStatus::Stopped(fenced.to_string());
         }
         // Raft does not notice that it is blocked on the disk.
-        if let Some(trouble) = self.log.trouble() {
-            return Standing::Stopped(trouble.to_string());
+        if let Some(failure) = self.log.write_failure() {
+            return RaftStatus::Stopped(failure.to_string());
         }
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
-        let in_touch = self.timing.in_touch().max(self.pace(&metrics) * 5);
-        match stand(&metrics, self.heard.last_leader(), Instant::now(), in_touch) {
+        let contact_timeout = self.timing.contact_timeout().max(self.write_latency(&metrics) * 5);
+        match status_from_metrics(
+            &metrics,
+            self.election_timer.last_heartbeat(),
+            Instant::now(),
+            contact_timeout,
+        ) {
             // Raft's metrics are not updated while it waits for a write.
-            Standing::Leads if self.log.busy_for() > in_touch => Standing::Cut,
+            RaftStatus::Leader if self.log.current_write_duration() > contact_timeout => {
+                RaftStatus::LeaderWithoutQuorum
+            }
             // This member ignores a revoked leader.
-            Standing::Follows(leader) if self.trust.is_revoked(leader) => Standing::Leaderless,
-            standing => standing,
+            RaftStatus::Follower(leader) if self.trust.is_revoked(leader) => RaftStatus::Leaderless,
+            status => status,
         }
     }
 
@@ -169,62 +180,63 @@ impl Member {
     /// section 4.2.3). The lease is longer on slow disks, because a leader sends no heartbeats while it
     /// writes.
     pub(crate) fn lease(&self) -> Duration {
-        self.timing.lease().max(self.pace(&self.raft.metrics().borrow()) * 3)
+        self.timing.lease().max(self.write_latency(&self.raft.metrics().borrow()) * 3)
     }
 
     /// Returns the recent latency of this member's disk or, on the leader, of a write to a majority.
-    fn pace(&self, metrics: &Metrics) -> Duration {
+    fn write_latency(&self, metrics: &RaftMetrics) -> Duration {
         if metrics.state != ServerState::Leader {
-            return self.log.pace();
+            return self.log.write_latency();
         }
-        let voters: BTreeSet<_> = metrics.membership_config.voter_ids().filter_map(agent).collect();
+        let voters: BTreeSet<_> = metrics.membership_config.voter_ids().filter_map(agent_id).collect();
         let others = voters.iter().filter(|voter| **voter != self.me());
-        let others = others.map(|voter| self.pool.pace(*voter)).collect();
-        pace::of_majority(self.log.pace(), others, voters.len() / 2 + 1)
+        let others = others.map(|voter| self.pool.write_latency(*voter)).collect();
+        disk_latency::quorum_latency(self.log.write_latency(), others, voters.len() / 2 + 1)
     }
 
     /// Runs `work`, which appends to the log as leader. A leadership transfer waits for running writes and
     /// blocks new ones.
     pub(crate) async fn write<T>(&self, work: impl Future<Output = T>) -> T {
-        let _writing = self.writing.read().await;
+        let _guard = self.write_gate.read().await;
         work.await
     }
 
     /// Returns whether this member is transferring its leadership.
-    pub(crate) fn resigns(&self) -> bool {
-        self.resigning.load(Relaxed)
+    pub(crate) fn is_transferring_leadership(&self) -> bool {
+        self.transferring.load(Relaxed)
     }
 
     /// Returns whether this member is the leader with quorum or follows a live leader, so that its log is
     /// current.
-    pub(crate) fn is_in_touch(&self) -> bool {
-        matches!(self.standing(), Standing::Leads | Standing::Follows(_))
+    pub(crate) fn has_live_leader(&self) -> bool {
+        matches!(self.status(), RaftStatus::Leader | RaftStatus::Follower(_))
     }
 
-    pub(crate) fn leads(&self) -> bool {
-        self.standing() == Standing::Leads
+    pub(crate) fn is_leader(&self) -> bool {
+        self.status() == RaftStatus::Leader
     }
 
     /// Returns the error for a proposal that found no leader. `sent` means that the proposal may have reached
     /// a log.
-    pub(crate) fn undecided(&self, sent: bool) -> ProposeError {
-        let roster = self.roster();
-        let in_touch = self.watched.in_touch(&roster.voters, self.me());
-        undecided(&roster, in_touch, sent)
+    pub(crate) fn no_leader_error(&self, sent: bool) -> ProposeError {
+        let membership = self.membership();
+        let in_touch = self.peers.count_responsive(&membership.voters, self.me());
+        leaderless_error(&membership, in_touch, sent)
     }
 
     /// Returns the error for a leader that has lost quorum. Raft notices the loss before the pings do, so the
     /// number of reachable voters is capped below a majority.
-    pub(crate) fn cut(&self, sent: bool) -> ProposeError {
-        let roster = self.roster();
-        let in_touch = self.watched.in_touch(&roster.voters, self.me()).min(roster.majority() - 1);
-        ProposeError::NoQuorum { voters: roster.voters.len(), in_touch, sent }
+    pub(crate) fn no_quorum_error(&self, sent: bool) -> ProposeError {
+        let membership = self.membership();
+        let reachable =
+            self.peers.count_responsive(&membership.voters, self.me()).min(membership.majority() - 1);
+        ProposeError::NoQuorum { voters: membership.voters.len(), reachable, sent }
     }
 }
 
-fn undecided(roster: &Roster, in_touch: usize, sent: bool) -> ProposeError {
-    if in_touch < roster.majority() {
-        ProposeError::NoQuorum { voters: roster.voters.len(), in_touch, sent }
+fn leaderless_error(membership: &RaftMembership, reachable: usize, sent: bool) -> ProposeError {
+    if reachable < membership.majority() {
+        ProposeError::NoQuorum { voters: membership.voters.len(), reachable, sent }
     } else if sent {
         ProposeError::Timeout
     } else {
@@ -232,30 +244,38 @@ fn undecided(roster: &Roster, in_touch: usize, sent: bool) -> ProposeError {
     }
 }
 
-fn stand(metrics: &Metrics, heard: Option<Instant>, now: Instant, in_touch: Duration) -> Standing {
+fn status_from_metrics(
+    metrics: &RaftMetrics,
+    last_heartbeat: Option<Instant>,
+    now: Instant,
+    contact_timeout: Duration,
+) -> RaftStatus {
     if let Err(fatal) = &metrics.running_state {
-        return Standing::Stopped(fatal.to_string());
+        return RaftStatus::Stopped(fatal.to_string());
     }
     if metrics.membership_config.nodes().next().is_none() {
-        return Standing::NotReady;
+        return RaftStatus::Uninitialized;
     }
-    let fresh = heard.is_some_and(|heard| now.duration_since(heard) <= in_touch);
+    let fresh =
+        last_heartbeat.is_some_and(|last_heartbeat| now.duration_since(last_heartbeat) <= contact_timeout);
     match (metrics.state, metrics.millis_since_quorum_ack) {
-        (ServerState::Leader, Some(millis)) if u128::from(millis) <= in_touch.as_millis() => Standing::Leads,
-        (ServerState::Leader, Some(_)) => Standing::Cut,
+        (ServerState::Leader, Some(millis)) if u128::from(millis) <= contact_timeout.as_millis() => {
+            RaftStatus::Leader
+        }
+        (ServerState::Leader, Some(_)) => RaftStatus::LeaderWithoutQuorum,
         // Just elected, and still waiting for the first acknowledgment.
-        (ServerState::Leader, None) => Standing::Leaderless,
-        (ServerState::Shutdown, _) => Standing::Stopped("shutting down".to_owned()),
+        (ServerState::Leader, None) => RaftStatus::Leaderless,
+        (ServerState::Shutdown, _) => RaftStatus::Stopped("shutting down".to_owned()),
         (ServerState::Learner | ServerState::Follower | ServerState::Candidate, _) => {
-            match metrics.current_leader.and_then(agent) {
-                Some(leader) if fresh => Standing::Follows(leader),
-                _ => Standing::Leaderless,
+            match metrics.current_leader.and_then(agent_id) {
+                Some(leader) if fresh => RaftStatus::Follower(leader),
+                _ => RaftStatus::Leaderless,
             }
         }
     }
 }
 
-impl fmt::Debug for Member {
+impl fmt::Debug for LocalMember {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Member")
             .field("group", &self.options.group)
@@ -267,40 +287,46 @@ impl fmt::Debug for Member {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{options::Profile, raft::StoredMembership};
+    use crate::{options::RaftProfile, raft_types::StoredMembership};
 
     #[test]
-    fn what_was_sent_is_never_told_as_not_made() {
+    fn sent_proposal_is_reported_as_maybe_applied() {
         let voters = [1, 2, 3].map(AgentId::from_random).into();
-        let roster = Roster { voters, ..Roster::default() };
+        let membership = RaftMembership { voters, ..RaftMembership::default() };
         for in_touch in 1..=3 {
-            assert!(undecided(&roster, in_touch, true).may_still_be_applied(), "{in_touch} in touch");
-            assert!(!undecided(&roster, in_touch, false).may_still_be_applied(), "{in_touch} in touch");
+            assert!(
+                leaderless_error(&membership, in_touch, true).may_still_be_applied(),
+                "{in_touch} in touch"
+            );
+            assert!(
+                !leaderless_error(&membership, in_touch, false).may_still_be_applied(),
+                "{in_touch} in touch"
+            );
         }
     }
 
     #[test]
-    fn standing_follows_what_was_heard_and_when() {
-        let (in_touch, now) = (Profile::Lan.timing().in_touch(), Instant::now());
-        let mut metrics = Metrics::new_initial(1);
-        assert_eq!(stand(&metrics, None, now, in_touch), Standing::NotReady);
+    fn status_depends_on_recent_leader_and_quorum_contact() {
+        let (in_touch, now) = (RaftProfile::Lan.timing().contact_timeout(), Instant::now());
+        let mut metrics = RaftMetrics::new_initial(1);
+        assert_eq!(status_from_metrics(&metrics, None, now, in_touch), RaftStatus::Uninitialized);
 
-        let seats = std::collections::BTreeMap::from([(1, Seat::default()), (2, Seat::default())]);
-        let membership = openraft::Membership::new(vec![BTreeSet::from([1, 2])], seats);
+        let nodes = std::collections::BTreeMap::from([(1, RaftNode::default()), (2, RaftNode::default())]);
+        let membership = openraft::Membership::new(vec![BTreeSet::from([1, 2])], nodes);
         metrics.membership_config = Arc::new(StoredMembership::new(None, membership));
         metrics.current_leader = Some(2);
         metrics.state = ServerState::Follower;
-        assert_eq!(stand(&metrics, None, now, in_touch), Standing::Leaderless);
-        let leader = agent(2).unwrap();
-        assert_eq!(stand(&metrics, Some(now), now, in_touch), Standing::Follows(leader));
+        assert_eq!(status_from_metrics(&metrics, None, now, in_touch), RaftStatus::Leaderless);
+        let leader = agent_id(2).unwrap();
+        assert_eq!(status_from_metrics(&metrics, Some(now), now, in_touch), RaftStatus::Follower(leader));
         let late = now + in_touch + Duration::from_millis(1);
-        assert_eq!(stand(&metrics, Some(now), late, in_touch), Standing::Leaderless);
+        assert_eq!(status_from_metrics(&metrics, Some(now), late, in_touch), RaftStatus::Leaderless);
 
         metrics.state = ServerState::Leader;
-        assert_eq!(stand(&metrics, None, now, in_touch), Standing::Leaderless);
+        assert_eq!(status_from_metrics(&metrics, None, now, in_touch), RaftStatus::Leaderless);
         metrics.millis_since_quorum_ack = Some(100);
-        assert_eq!(stand(&metrics, None, now, in_touch), Standing::Leads);
+        assert_eq!(status_from_metrics(&metrics, None, now, in_touch), RaftStatus::Leader);
         metrics.millis_since_quorum_ack = Some(701);
-        assert_eq!(stand(&metrics, None, now, in_touch), Standing::Cut);
+        assert_eq!(status_from_metrics(&metrics, None, now, in_touch), RaftStatus::LeaderWithoutQuorum);
     }
 }

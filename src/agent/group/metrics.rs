@@ -1,6 +1,6 @@
 //! Names and descriptions of the Raft and group metrics.
 
-use warren_core::catalogue::{Kind, Metric};
+use warren_core::metric_catalog::{MetricInfo, MetricKind};
 
 /// This member's current Raft term.
 pub const RAFT_TERM: &str = "warren_raft_term";
@@ -34,89 +34,94 @@ pub const GROUP_PEER_REQUESTS_REJECTED_TOTAL: &str = "warren_group_peer_requests
 pub const GROUP_PROPOSALS_TOTAL: &str = "warren_group_proposals_total";
 
 /// All metrics of this crate.
-pub const CATALOGUE: &[Metric] = &[
-    Metric { name: RAFT_TERM, kind: Kind::Gauge, labels: &[], help: "Current Raft term of this member." },
-    Metric {
+pub const CATALOG: &[MetricInfo] = &[
+    MetricInfo {
+        name: RAFT_TERM,
+        kind: MetricKind::Gauge,
+        labels: &[],
+        help: "Current Raft term of this member.",
+    },
+    MetricInfo {
         name: RAFT_IS_LEADER,
-        kind: Kind::Gauge,
+        kind: MetricKind::Gauge,
         labels: &[],
         help: "Whether this member is the Raft leader (1) or not (0).",
     },
-    Metric {
+    MetricInfo {
         name: RAFT_LAST_LOG_INDEX,
-        kind: Kind::Gauge,
+        kind: MetricKind::Gauge,
         labels: &[],
         help: "Index of the last entry in this member's Raft log.",
     },
-    Metric {
+    MetricInfo {
         name: RAFT_COMMITTED_INDEX,
-        kind: Kind::Gauge,
+        kind: MetricKind::Gauge,
         labels: &[],
         help: "Highest Raft log index that this member knows to be committed.",
     },
-    Metric {
+    MetricInfo {
         name: RAFT_APPLIED_INDEX,
-        kind: Kind::Gauge,
+        kind: MetricKind::Gauge,
         labels: &[],
         help: "Highest Raft log index that this member has applied.",
     },
-    Metric {
+    MetricInfo {
         name: RAFT_LEADER_CHANGES_TOTAL,
-        kind: Kind::Counter,
+        kind: MetricKind::Counter,
         labels: &[],
         help: "Number of leader changes that this member has seen.",
     },
-    Metric {
+    MetricInfo {
         name: RAFT_ELECTIONS_TOTAL,
-        kind: Kind::Counter,
+        kind: MetricKind::Counter,
         labels: &[],
         help: "Number of elections that this member has started.",
     },
-    Metric {
+    MetricInfo {
         name: RAFT_APPEND_DURATION,
-        kind: Kind::Histogram,
+        kind: MetricKind::Histogram,
         labels: &[],
         help: "Time to write Raft log entries to disk, including fsync, in seconds.",
     },
-    Metric {
+    MetricInfo {
         name: GROUP_REVISION,
-        kind: Kind::Gauge,
+        kind: MetricKind::Gauge,
         labels: &[],
         help: "Latest revision of the group's config that this agent has applied.",
     },
-    Metric {
+    MetricInfo {
         name: GROUP_VOTERS,
-        kind: Kind::Gauge,
+        kind: MetricKind::Gauge,
         labels: &[],
         help: "Number of voters in the Raft group.",
     },
-    Metric {
+    MetricInfo {
         name: GROUP_MEMBERS,
-        kind: Kind::Gauge,
+        kind: MetricKind::Gauge,
         labels: &["health"],
         help: "Number of Raft members in each health state (up, suspect or down), as reported by their peers.",
     },
-    Metric {
+    MetricInfo {
         name: GROUP_QUORUM,
-        kind: Kind::Gauge,
+        kind: MetricKind::Gauge,
         labels: &[],
         help: "Whether the group has quorum (1) or not (0), as seen by this member.",
     },
-    Metric {
+    MetricInfo {
         name: RAFT_STOPPED,
-        kind: Kind::Gauge,
+        kind: MetricKind::Gauge,
         labels: &[],
         help: "Whether Raft has stopped on this member (1) or not (0). Raft stops if the disk is full or faulty, or if the member was left out of a group recovery.",
     },
-    Metric {
+    MetricInfo {
         name: GROUP_PROPOSALS_TOTAL,
-        kind: Kind::Counter,
+        kind: MetricKind::Counter,
         labels: &["result"],
         help: "Number of Raft proposals submitted through this member, by result: applied, refused or an error code.",
     },
-    Metric {
+    MetricInfo {
         name: GROUP_PEER_REQUESTS_REJECTED_TOTAL,
-        kind: Kind::Counter,
+        kind: MetricKind::Counter,
         labels: &["reason"],
         help: "Number of requests from peers that this agent rejected, by reason: revoked, not_a_member, not_a_voter, newer_epoch, stale_epoch, log_lost or misaddressed.",
     },

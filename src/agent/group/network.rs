@@ -16,131 +16,133 @@ use warren_api::v1;
 use warren_core::id::AgentId;
 
 use crate::{
-    pool::{MESSAGE_MAX, Pool},
-    raft::{Fatal, Seat, Snapshot, SnapshotMeta, Types, Vote, agent},
+    peer_pool::{MAX_MESSAGE_BYTES, PeerPool},
+    raft_types::{Fatal, RaftNode, RaftSnapshot, SnapshotMeta, Types, Vote, agent_id},
     store::{LogStore, sha256},
-    terms::{self, Answers},
-    trust::Trust,
+    term_check::{self, RaftResponse},
+    trust::PeerTrust,
 };
 
 /// Size of a snapshot chunk, in bytes.
-pub(crate) const CHUNK: usize = 1 << 20;
+pub(crate) const SNAPSHOT_CHUNK_BYTES: usize = 1 << 20;
 /// Delay before an unreachable peer is retried. Shorter than every election timeout, so that a returning
 /// member hears from the leader before it campaigns.
-const RETRY: Duration = Duration::from_millis(150);
+const RETRY_INTERVAL: Duration = Duration::from_millis(150);
 
 /// Timeout for a `RequestVote` RPC, which includes a disk sync. It can be generous, because votes are
 /// requested in parallel and a majority is enough.
-const VOTE_DEADLINE: Duration = Duration::from_secs(5);
+const VOTE_TIMEOUT: Duration = Duration::from_secs(5);
 
-type CallError<E> = RPCError<u64, Seat, RaftError<u64, E>>;
-type Plain = openraft::error::Infallible;
+type RaftRpcError<E> = RPCError<u64, RaftNode, RaftError<u64, E>>;
+type NoApiError = openraft::error::Infallible;
 
 /// Creates a [`RaftConnection`] for each peer.
 #[derive(Debug, Clone)]
-pub(crate) struct Network {
-    pub(crate) pool: Arc<Pool>,
+pub(crate) struct PeerNetwork {
+    pub(crate) pool: Arc<PeerPool>,
     pub(crate) log: LogStore,
-    pub(crate) trust: Arc<Trust>,
+    pub(crate) trust: Arc<PeerTrust>,
     pub(crate) me: AgentId,
 }
 
 /// Sends Raft RPCs to one peer.
 #[derive(Debug)]
-pub(crate) struct Connection {
-    pool: Arc<Pool>,
+pub(crate) struct RaftConnection {
+    pool: Arc<PeerPool>,
     log: LogStore,
-    trust: Arc<Trust>,
+    trust: Arc<PeerTrust>,
     me: AgentId,
     id: u64,
-    seat: Seat,
+    node: RaftNode,
 }
 
 /// The header that precedes a snapshot's data.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct SnapshotHead {
+pub(crate) struct InstallSnapshotHeader {
     pub(crate) vote: Vote,
     pub(crate) meta: SnapshotMeta,
 }
 
-impl RaftNetworkFactory<Types> for Network {
-    type Network = Connection;
+impl RaftNetworkFactory<Types> for PeerNetwork {
+    type Network = RaftConnection;
 
-    async fn new_client(&mut self, target: u64, seat: &Seat) -> Connection {
+    async fn new_client(&mut self, target: u64, node: &RaftNode) -> RaftConnection {
         let Self { pool, log, trust, me } = self.clone();
-        Connection { pool, log, trust, me, id: target, seat: seat.clone() }
+        RaftConnection { pool, log, trust, me, id: target, node: node.clone() }
     }
 }
 
-impl RaftNetwork<Types> for Connection {
+impl RaftNetwork<Types> for RaftConnection {
     async fn append_entries(
         &mut self,
         rpc: AppendEntriesRequest<Types>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<u64>, CallError<Plain>> {
+    ) -> Result<AppendEntriesResponse<u64>, RaftRpcError<NoApiError>> {
         let payload = encode(&rpc)?;
-        if payload.len() > MESSAGE_MAX * 9 / 10 && rpc.entries.len() > 1 {
+        if payload.len() > MAX_MESSAGE_BYTES * 9 / 10 && rpc.entries.len() > 1 {
             return Err(PayloadTooLarge::new_entries_hint(rpc.entries.len() as u64 / 2).into());
         }
         // openraft allows one heartbeat interval, which is enough only for a fast disk.
-        let (peer, writes) = (agent(self.id), !rpc.entries.is_empty());
-        let deadline = peer.map_or(Duration::ZERO, |peer| self.pool.patience(peer)).max(option.hard_ttl());
-        let begun = Instant::now();
-        let answer = self.call(RPCTypes::AppendEntries, payload, deadline).await;
-        let took = begun.elapsed();
+        let (peer, has_entries) = (agent_id(self.id), !rpc.entries.is_empty());
+        let rpc_timeout =
+            peer.map_or(Duration::ZERO, |peer| self.pool.append_timeout(peer)).max(option.hard_ttl());
+        let started = Instant::now();
+        let response = self.send_rpc(RPCTypes::AppendEntries, payload, rpc_timeout).await;
+        let elapsed = started.elapsed();
         // The request carries the timeout, so the peer may report it slightly before it expires here.
-        let late = took >= deadline * 9 / 10;
-        if let Some(peer) = peer.filter(|_| writes && (answer.is_ok() || late)) {
-            self.pool.wrote(peer, took, answer.is_ok());
+        let timed_out = elapsed >= rpc_timeout * 9 / 10;
+        if let Some(peer) = peer.filter(|_| has_entries && (response.is_ok() || timed_out)) {
+            self.pool.record_append(peer, elapsed, response.is_ok());
         }
-        answer
+        response
     }
 
     async fn vote(
         &mut self,
         rpc: VoteRequest<u64>,
         _: RPCOption,
-    ) -> Result<VoteResponse<u64>, CallError<Plain>> {
+    ) -> Result<VoteResponse<u64>, RaftRpcError<NoApiError>> {
         let payload = encode(&rpc)?;
-        self.call(RPCTypes::Vote, payload, VOTE_DEADLINE).await
+        self.send_rpc(RPCTypes::Vote, payload, VOTE_TIMEOUT).await
     }
 
     async fn full_snapshot(
         &mut self,
         vote: Vote,
-        snapshot: Snapshot,
+        snapshot: RaftSnapshot,
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         option: RPCOption,
     ) -> Result<SnapshotResponse<u64>, StreamingError<Types, Fatal>> {
         let unreachable = |status: Status| StreamingError::Unreachable(Unreachable::new(&status));
-        let peer = self.peer().map_err(unreachable)?;
-        let head = encode(&SnapshotHead { vote, meta: snapshot.meta })?;
-        let chunks = chunks(self.envelope(peer), head, *snapshot.snapshot);
-        let mut client = self.pool.client(peer, &self.seat.address);
+        let peer = self.checked_peer().map_err(unreachable)?;
+        let head = encode(&InstallSnapshotHeader { vote, meta: snapshot.meta })?;
+        let chunks = snapshot_chunks(self.envelope(peer), head, *snapshot.snapshot);
+        let mut client = self.pool.client(peer, &self.node.address);
         let send = timeout(option.hard_ttl(), client.snapshot(tokio_stream::iter(chunks)));
         let sent = tokio::select! {
             closed = cancel => return Err(closed.into()),
             sent = send => sent.unwrap_or_else(|_| Err(Status::deadline_exceeded("snapshot transfer timed out"))),
         };
-        self.pool.outcome(peer, sent.is_ok());
-        let reply = sent.inspect_err(|refused| self.heed(peer, refused)).map_err(unreachable)?.into_inner();
+        self.pool.record_rpc_result(peer, sent.is_ok());
+        let reply =
+            sent.inspect_err(|status| self.record_rejection(peer, status)).map_err(unreachable)?.into_inner();
         let reply = decode(&reply.payload).map_err(|e| Unreachable::new(&e))?;
-        self.believed(peer, reply).map_err(unreachable)
+        self.check_response_term(peer, reply).map_err(unreachable)
     }
 
     fn backoff(&self) -> Backoff {
-        Backoff::new(std::iter::repeat(RETRY))
+        Backoff::new(std::iter::repeat(RETRY_INTERVAL))
     }
 }
 
-impl Connection {
-    fn peer(&self) -> Result<AgentId, Status> {
+impl RaftConnection {
+    fn checked_peer(&self) -> Result<AgentId, Status> {
         // Raft does not notice that it is blocked on the disk. A leader that cannot write must stop sending
         // heartbeats, so that the others elect one that can.
-        if let Some(trouble) = self.log.trouble() {
-            return Err(Status::unavailable(trouble.to_string()));
+        if let Some(failure) = self.log.write_failure() {
+            return Err(Status::unavailable(failure.to_string()));
         }
-        let peer = agent(self.id)
+        let peer = agent_id(self.id)
             .ok_or_else(|| Status::internal("the Raft membership contains an invalid agent ID"))?;
         if self.trust.is_revoked(peer) {
             return Err(Status::permission_denied(format!("agent {peer} was revoked")));
@@ -153,21 +155,21 @@ impl Connection {
         }
     }
 
-    fn heed(&self, peer: AgentId, refused: &Status) {
-        self.trust.heed(peer, refused, self.log.mark().epoch);
+    fn record_rejection(&self, peer: AgentId, status: &Status) {
+        self.trust.record_rejection(peer, status, self.log.identity().epoch);
     }
 
     fn envelope(&self, peer: AgentId) -> Option<v1::Envelope> {
-        self.pool.envelope(peer, self.log.mark(), self.seat.log)
+        self.pool.envelope(peer, self.log.identity(), self.node.log_id)
     }
 
     /// Rejects a response with a higher term unless the term is plausible and comes from a voter, because
     /// Raft steps down when it sees one.
-    fn believed<T: Answers>(&self, peer: AgentId, reply: T) -> Result<T, Status> {
+    fn check_response_term<T: RaftResponse>(&self, peer: AgentId, reply: T) -> Result<T, Status> {
         let own = self.log.term();
-        let higher = reply.vote().map(terms::term).filter(|claimed| *claimed > own);
+        let higher = reply.vote().map(term_check::vote_term).filter(|claimed| *claimed > own);
         match higher {
-            Some(claimed) if !terms::is_plausible(claimed, own) || !self.trust.has_vote(peer) => {
+            Some(claimed) if !term_check::is_plausible(claimed, own) || !self.trust.is_local_voter(peer) => {
                 tracing::warn!(%peer, peer_term = claimed, local_term = own, "peer reported an implausible Raft term");
                 Err(Status::permission_denied(format!("agent {peer} claims an implausible term ({claimed})")))
             }
@@ -175,34 +177,37 @@ impl Connection {
         }
     }
 
-    async fn call<T: DeserializeOwned + Answers>(
+    async fn send_rpc<T: DeserializeOwned + RaftResponse>(
         &self,
         action: RPCTypes,
         payload: Vec<u8>,
-        deadline: Duration,
-    ) -> Result<T, CallError<Plain>> {
+        rpc_timeout: Duration,
+    ) -> Result<T, RaftRpcError<NoApiError>> {
         // Reporting every failure as `Unreachable` makes openraft back off instead of retrying immediately.
         let unreachable = |status: Status| RPCError::Unreachable(Unreachable::new(&status));
-        let peer = self.peer().map_err(unreachable)?;
-        let mut client = self.pool.client(peer, &self.seat.address);
+        let peer = self.checked_peer().map_err(unreachable)?;
+        let mut client = self.pool.client(peer, &self.node.address);
         let message = v1::RaftMessage { envelope: self.envelope(peer), payload: payload.into() };
         let mut request = Request::new(message);
-        request.set_timeout(deadline);
-        let called = timeout(deadline, async {
+        request.set_timeout(rpc_timeout);
+        let result = timeout(rpc_timeout, async {
             match action {
                 RPCTypes::Vote => client.vote(request).await,
                 RPCTypes::AppendEntries | RPCTypes::InstallSnapshot => client.append(request).await,
             }
         });
-        let Ok(called) = called.await else {
-            self.pool.outcome(peer, false);
+        let Ok(result) = result.await else {
+            self.pool.record_rpc_result(peer, false);
             let (id, target) = (self.me.number(), self.id);
-            return Err(Timeout { action, id, target, timeout: deadline }.into());
+            return Err(Timeout { action, id, target, timeout: rpc_timeout }.into());
         };
-        self.pool.outcome(peer, called.is_ok());
-        let reply = called.inspect_err(|refused| self.heed(peer, refused)).map_err(unreachable)?.into_inner();
+        self.pool.record_rpc_result(peer, result.is_ok());
+        let reply = result
+            .inspect_err(|status| self.record_rejection(peer, status))
+            .map_err(unreachable)?
+            .into_inner();
         let reply = decode(&reply.payload).map_err(|e| RPCError::Unreachable(Unreachable::new(&e)))?;
-        self.believed(peer, reply).map_err(unreachable)
+        self.check_response_term(peer, reply).map_err(unreachable)
     }
 }
 
@@ -214,7 +219,7 @@ fn decode<T: DeserializeOwned>(payload: &[u8]) -> Result<T, serde_json::Error> {
     serde_json::from_slice(payload)
 }
 
-fn chunks(
+fn snapshot_chunks(
     envelope: Option<v1::Envelope>,
     head: Vec<u8>,
     data: Bytes,
@@ -226,9 +231,9 @@ fn chunks(
         sha256: sha256(&data).into(),
         data: Bytes::new(),
     };
-    let starts = (0..data.len()).step_by(CHUNK);
+    let starts = (0..data.len()).step_by(SNAPSHOT_CHUNK_BYTES);
     let rest = starts.map(move |start| {
-        let data = data.slice(start..data.len().min(start + CHUNK));
+        let data = data.slice(start..data.len().min(start + SNAPSHOT_CHUNK_BYTES));
         v1::SnapshotChunk { data, ..Default::default() }
     });
     std::iter::once(first).chain(rest)
@@ -239,15 +244,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn chunks_join_to_the_whole() {
-        for length in [0, 1, CHUNK, CHUNK + 1, 3 * CHUNK] {
+    fn snapshot_chunks_reassemble() {
+        for length in [0, 1, SNAPSHOT_CHUNK_BYTES, SNAPSHOT_CHUNK_BYTES + 1, 3 * SNAPSHOT_CHUNK_BYTES] {
             let data: Bytes = (0..length).map(|i| i as u8).collect::<Vec<_>>().into();
-            let all: Vec<_> = chunks(None, b"{}".to_vec(), data.clone()).collect();
+            let all: Vec<_> = snapshot_chunks(None, b"{}".to_vec(), data.clone()).collect();
             assert_eq!((all[0].size, all[0].data.len()), (length as u64, 0));
             assert_eq!(all[0].sha256, sha256(&data));
             let joined: Vec<u8> = all.iter().flat_map(|chunk| chunk.data.iter().copied()).collect();
             assert_eq!(joined, data);
-            assert!(all.iter().all(|chunk| chunk.data.len() <= CHUNK));
+            assert!(all.iter().all(|chunk| chunk.data.len() <= SNAPSHOT_CHUNK_BYTES));
         }
     }
 }

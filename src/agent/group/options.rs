@@ -6,7 +6,7 @@ use thiserror::Error;
 use tonic::transport::Channel;
 use warren_core::{
     id::{AgentId, GroupId},
-    state::Level,
+    state::FeatureLevel,
 };
 
 /// A member's identity, data directory and timing profile.
@@ -22,30 +22,30 @@ pub struct Options {
     pub version: String,
     /// The directory that holds `group.redb`, created if missing. It must not be shared with another agent.
     pub data_dir: PathBuf,
-    pub profile: Profile,
+    pub profile: RaftProfile,
 }
 
 /// Settings that only tests change.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Tuning {
     /// Number of applied entries between two snapshots, at least 1.
-    pub(crate) snapshot_every: u64,
+    pub(crate) snapshot_interval: u64,
     /// Number of entries that stay in the log after a snapshot, for followers that lag slightly.
-    pub(crate) log_keep: u64,
+    pub(crate) retained_entries: u64,
     /// A voter that has been down for this long may be demoted.
-    pub(crate) replace_after: Duration,
+    pub(crate) dead_voter_timeout: Duration,
     /// The highest feature level that this member supports.
-    pub(crate) level: Level,
+    pub(crate) level: FeatureLevel,
 }
 
 impl Default for Tuning {
     /// A thousand entries replay in well under a second.
     fn default() -> Self {
         Self {
-            snapshot_every: 1_000,
-            log_keep: 100,
-            replace_after: Duration::from_secs(15),
-            level: Level::NEWEST,
+            snapshot_interval: 1_000,
+            retained_entries: 100,
+            dead_voter_timeout: Duration::from_secs(15),
+            level: FeatureLevel::NEWEST,
         }
     }
 }
@@ -59,7 +59,7 @@ pub trait PeerDialer: Debug + Send + Sync + 'static {
 /// The sender of a peer request, from its verified client certificate. The agent's listener must add this to
 /// each request's extensions, or the request is rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Caller {
+pub struct PeerCaller {
     pub group: GroupId,
     pub agent: AgentId,
 }
@@ -67,7 +67,7 @@ pub struct Caller {
 /// A set of Raft timeouts. Shorter ones detect a dead leader sooner, and longer ones tolerate a slower
 /// network or disk (Raft thesis, chapter 9).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Profile {
+pub enum RaftProfile {
     /// One site with local disks. The group accepts changes again within a second of losing its leader.
     #[default]
     Lan,
@@ -81,7 +81,7 @@ pub enum Profile {
 #[error("invalid Raft profile `{0}`: expected lan, wan or slow-disk")]
 pub struct ProfileError(String);
 
-impl FromStr for Profile {
+impl FromStr for RaftProfile {
     type Err = ProfileError;
 
     fn from_str(text: &str) -> Result<Self, ProfileError> {
@@ -94,7 +94,7 @@ impl FromStr for Profile {
     }
 }
 
-impl Profile {
+impl RaftProfile {
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Lan => "lan",
@@ -105,17 +105,17 @@ impl Profile {
 
     /// Returns the highest acceptable median disk sync time, a fifth of the minimum election timeout. A vote
     /// and an acknowledgment need one sync each, and the disk has other work too.
-    pub fn sync_max(self) -> Duration {
+    pub fn max_sync_time(self) -> Duration {
         self.timing().election_min / 5
     }
 
-    pub(crate) const fn timing(self) -> Timing {
+    pub(crate) const fn timing(self) -> RaftTiming {
         let (heartbeat, election_min, election_max) = match self {
             Self::Lan => (100, 250, 350),
             Self::Wan => (250, 1_000, 1_500),
             Self::SlowDisk => (500, 1_500, 3_000),
         };
-        Timing {
+        RaftTiming {
             heartbeat: Duration::from_millis(heartbeat),
             election_min: Duration::from_millis(election_min),
             election_max: Duration::from_millis(election_max),
@@ -125,13 +125,13 @@ impl Profile {
 
 /// Raft's timeouts, and the timeouts derived from them.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Timing {
+pub(crate) struct RaftTiming {
     pub(crate) heartbeat: Duration,
     pub(crate) election_min: Duration,
     pub(crate) election_max: Duration,
 }
 
-impl Timing {
+impl RaftTiming {
     /// Returns how long after the leader's last heartbeat no other member can be elected.
     /// `LocalMember::lease` extends this on slow disks.
     pub(crate) const fn lease(self) -> Duration {
@@ -139,30 +139,30 @@ impl Timing {
     }
 
     /// Returns the delay between two voters' first pre-votes, long enough for the earlier one to be elected.
-    pub(crate) fn turn(self) -> Duration {
+    pub(crate) fn election_stagger(self) -> Duration {
         self.election_min / 4
     }
 
     /// Returns the extra delay before a member that is shutting down campaigns, long enough for two attempts
     /// by other voters.
-    pub(crate) fn last_turn(self) -> Duration {
+    pub(crate) fn shutdown_election_delay(self) -> Duration {
         self.election_max * 4
     }
 
     /// Returns the timeout for one step of a leadership transfer: an RPC and the peer's disk write.
-    pub(crate) fn hand_over(self) -> Duration {
+    pub(crate) fn transfer_timeout(self) -> Duration {
         self.election_min * 2
     }
 
     /// Returns the maximum age of the leader's last heartbeat, or on the leader of the quorum's last
     /// acknowledgment. It is twice the lease, because heartbeats arrive every one and a half intervals and
     /// one may be late.
-    pub(crate) fn in_touch(self) -> Duration {
+    pub(crate) fn contact_timeout(self) -> Duration {
         self.election_max * 2
     }
 
     /// Returns how long a proposal waits for quorum before it fails.
-    pub(crate) fn patience(self) -> Duration {
+    pub(crate) fn quorum_wait_timeout(self) -> Duration {
         (self.election_max * 4).max(Duration::from_secs(2))
     }
 }
@@ -172,13 +172,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn profiles_read_back() {
-        for profile in [Profile::Lan, Profile::Wan, Profile::SlowDisk] {
+    fn profile_names_round_trip() {
+        for profile in [RaftProfile::Lan, RaftProfile::Wan, RaftProfile::SlowDisk] {
             assert_eq!(profile.as_str().parse(), Ok(profile));
             let timing = profile.timing();
             assert!(timing.heartbeat < timing.election_min && timing.election_min < timing.election_max);
         }
-        let error = "fast".parse::<Profile>().unwrap_err().to_string();
+        let error = "fast".parse::<RaftProfile>().unwrap_err().to_string();
         assert_eq!(error, "invalid Raft profile `fast`: expected lan, wan or slow-disk");
     }
 }

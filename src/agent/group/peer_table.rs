@@ -10,176 +10,187 @@ use tokio::time::Instant;
 use warren_api::v1;
 use warren_core::{
     id::AgentId,
-    state::{Level, Verdict},
+    state::{FeatureLevel, HealthState},
 };
 
-use crate::judge::{Judge, weigh};
+use crate::failure_detector::{FailureDetector, combine_with_peer_reports};
 
 /// A peer counts as reachable for this long after the last contact.
-const HEARD_FOR: Duration = Duration::from_secs(2);
+const REACHABLE_WINDOW: Duration = Duration::from_secs(2);
 
 /// A live peer pings this member at least this often.
-const ENDED_AFTER: Duration = Duration::from_secs(1);
+const EXIT_SILENCE: Duration = Duration::from_secs(1);
 
 /// The health and latest report of each peer.
 #[derive(Debug, Default)]
-pub(crate) struct Watched(Mutex<BTreeMap<AgentId, Seen>>);
+pub(crate) struct PeerTable(Mutex<BTreeMap<AgentId, PeerRecord>>);
 
 #[derive(Debug)]
-struct Seen {
-    judge: Judge,
+struct PeerRecord {
+    detector: FailureDetector,
     /// When the peer last responded to a ping or sent one.
-    heard: Option<Instant>,
-    said: Said,
+    last_contact: Option<Instant>,
+    report: PeerReport,
     /// The peer's port has refused a connection since the last contact.
     refused: bool,
     /// A ping to the peer is in flight.
-    asking: bool,
+    ping_in_flight: bool,
 }
 
 /// What a peer reports about itself in response to a ping.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Said {
+pub(crate) struct PeerReport {
     /// The members that the peer can reach.
-    pub(crate) hears: BTreeSet<AgentId>,
+    pub(crate) reachable_peers: BTreeSet<AgentId>,
     /// The leader that the peer follows.
     pub(crate) leader: Option<AgentId>,
     /// If the peer is the leader, whether it has quorum.
-    pub(crate) leads: Option<bool>,
+    pub(crate) has_quorum: Option<bool>,
     /// The peer is about to shut down.
-    pub(crate) leaving: bool,
+    pub(crate) shutting_down: bool,
     /// The highest feature level that the peer supports.
-    pub(crate) level: Level,
+    pub(crate) level: FeatureLevel,
 }
 
-impl Said {
-    pub(crate) fn read(answer: &v1::PingResponse) -> Self {
+impl PeerReport {
+    pub(crate) fn from_response(response: &v1::PingResponse) -> Self {
         Self {
-            hears: answer.reachable_peers.iter().filter_map(|id| id.parse().ok()).collect(),
-            leader: answer.leader.parse().ok(),
-            leads: answer.leadership_confirmed,
-            leaving: answer.shutting_down,
-            level: Level::known_to(answer.feature_level),
+            reachable_peers: response.reachable_peers.iter().filter_map(|id| id.parse().ok()).collect(),
+            leader: response.leader.parse().ok(),
+            has_quorum: response.leadership_confirmed,
+            shutting_down: response.shutting_down,
+            level: FeatureLevel::capped_to_newest(response.feature_level),
         }
     }
 }
 
-impl Watched {
+impl PeerTable {
     /// Makes the table track exactly `others`, and returns those without a ping in flight. The caller must
     /// ping each of them and record a response or a miss.
-    pub(crate) fn due(&self, others: &BTreeSet<AgentId>, now: Instant) -> Vec<AgentId> {
+    pub(crate) fn start_pings(&self, others: &BTreeSet<AgentId>, now: Instant) -> Vec<AgentId> {
         let mut table = self.0.lock();
         table.retain(|peer, _| others.contains(peer));
         let due = others.iter().filter(|peer| {
-            let seen = table.entry(**peer).or_insert_with(|| Seen::new(now));
-            !std::mem::replace(&mut seen.asking, true)
+            let record = table.entry(**peer).or_insert_with(|| PeerRecord::new(now));
+            !std::mem::replace(&mut record.ping_in_flight, true)
         });
         due.copied().collect()
     }
 
-    pub(crate) fn answered(&self, peer: AgentId, said: Said, now: Instant) {
-        if let Some(seen) = self.0.lock().get_mut(&peer) {
-            seen.judge.answered(now);
-            seen.heard = Some(now);
-            seen.said = said;
-            (seen.refused, seen.asking) = (false, false);
+    pub(crate) fn record_response(&self, peer: AgentId, report: PeerReport, now: Instant) {
+        if let Some(record) = self.0.lock().get_mut(&peer) {
+            record.detector.record_response(now);
+            record.last_contact = Some(now);
+            record.report = report;
+            (record.refused, record.ping_in_flight) = (false, false);
         }
     }
 
-    pub(crate) fn missed(&self, peer: AgentId, now: Instant) {
-        if let Some(seen) = self.0.lock().get_mut(&peer) {
-            seen.judge.missed(now);
-            seen.said.hears.clear();
-            seen.said.leader = None;
+    pub(crate) fn record_miss(&self, peer: AgentId, now: Instant) {
+        if let Some(record) = self.0.lock().get_mut(&peer) {
+            record.detector.record_miss(now);
+            record.report.reachable_peers.clear();
+            record.report.leader = None;
             // The peer may come back with an older version.
-            seen.said.level = Level::OLDEST;
-            seen.asking = false;
+            record.report.level = FeatureLevel::OLDEST;
+            record.ping_in_flight = false;
         }
     }
 
     /// Records a ping from the peer.
-    pub(crate) fn called(&self, peer: AgentId, now: Instant) {
-        if let Some(seen) = self.0.lock().get_mut(&peer) {
-            seen.heard = Some(now);
-            seen.refused = false;
+    pub(crate) fn record_incoming_ping(&self, peer: AgentId, now: Instant) {
+        if let Some(record) = self.0.lock().get_mut(&peer) {
+            record.last_contact = Some(now);
+            record.refused = false;
         }
     }
 
     /// Records that the peer's host refused a connection.
-    pub(crate) fn refused(&self, peer: AgentId) {
-        if let Some(seen) = self.0.lock().get_mut(&peer) {
-            seen.refused = true;
+    pub(crate) fn record_connection_refused(&self, peer: AgentId) {
+        if let Some(record) = self.0.lock().get_mut(&peer) {
+            record.refused = true;
         }
     }
 
     /// Returns the peers whose process has exited: they were reachable before, their port now refuses
     /// connections, and they have stopped pinging. Peers that are merely unreachable are not included.
-    pub(crate) fn ended(&self, now: Instant) -> BTreeSet<AgentId> {
+    pub(crate) fn exited_peers(&self, now: Instant) -> BTreeSet<AgentId> {
         let table = self.0.lock();
-        let silent = |seen: &Seen| seen.heard.is_some_and(|heard| now.duration_since(heard) > ENDED_AFTER);
-        let ended = table.iter().filter(|(_, seen)| seen.refused && silent(seen));
-        ended.map(|(peer, _)| *peer).collect()
+        let silent =
+            |record: &PeerRecord| record.last_contact.is_some_and(|at| now.duration_since(at) > EXIT_SILENCE);
+        let exited = table.iter().filter(|(_, record)| record.refused && silent(record));
+        exited.map(|(peer, _)| *peer).collect()
     }
 
     /// Returns the peers that this member has had recent contact with.
-    pub(crate) fn hears(&self, now: Instant) -> Vec<AgentId> {
+    pub(crate) fn reachable_peers(&self, now: Instant) -> Vec<AgentId> {
         let table = self.0.lock();
-        let lately = table
-            .iter()
-            .filter(|(_, seen)| seen.heard.is_some_and(|heard| now.duration_since(heard) <= HEARD_FOR));
-        lately.map(|(peer, _)| *peer).collect()
+        let recent = table.iter().filter(|(_, record)| {
+            record.last_contact.is_some_and(|at| now.duration_since(at) <= REACHABLE_WINDOW)
+        });
+        recent.map(|(peer, _)| *peer).collect()
     }
 
     /// Counts the `voters` that are responsive, including this member.
-    pub(crate) fn in_touch(&self, voters: &BTreeSet<AgentId>, me: AgentId) -> usize {
+    pub(crate) fn count_responsive(&self, voters: &BTreeSet<AgentId>, me: AgentId) -> usize {
         let table = self.0.lock();
-        let in_touch =
-            |voter: &&AgentId| **voter == me || table.get(*voter).is_some_and(|seen| seen.judge.in_touch());
-        voters.iter().filter(in_touch).count()
+        let is_responsive = |voter: &&AgentId| {
+            **voter == me || table.get(*voter).is_some_and(|record| record.detector.is_responsive())
+        };
+        voters.iter().filter(is_responsive).count()
     }
 
     /// Returns whether another voter reports `leader` as its leader.
-    pub(crate) fn follow(&self, leader: AgentId, voters: &BTreeSet<AgentId>) -> bool {
-        let follows = |(peer, seen): (&AgentId, &Seen)| {
-            *peer != leader && voters.contains(peer) && seen.said.leader == Some(leader)
+    pub(crate) fn is_followed_by_voter(&self, leader: AgentId, voters: &BTreeSet<AgentId>) -> bool {
+        let follows = |(peer, record): (&AgentId, &PeerRecord)| {
+            *peer != leader && voters.contains(peer) && record.report.leader == Some(leader)
         };
         self.0.lock().iter().any(follows)
     }
 
     /// Returns whether `leader` last reported that it has quorum, or true if it has not reported. A follower
     /// cannot observe this directly.
-    pub(crate) fn has_majority(&self, leader: AgentId) -> bool {
-        self.0.lock().get(&leader).and_then(|seen| seen.said.leads).unwrap_or(true)
+    pub(crate) fn leader_has_quorum(&self, leader: AgentId) -> bool {
+        self.0.lock().get(&leader).and_then(|record| record.report.has_quorum).unwrap_or(true)
     }
 
     /// Returns each peer's health and the reason for it, taking the other peers' reports into account.
-    pub(crate) fn judged(&self) -> BTreeMap<AgentId, (Verdict, &'static str)> {
+    pub(crate) fn health(&self) -> BTreeMap<AgentId, (HealthState, &'static str)> {
         let table = self.0.lock();
-        let judge = |(peer, seen): (&AgentId, &Seen)| {
-            let witnesses = table.values().filter(|other| other.said.hears.contains(peer)).count();
-            (*peer, weigh(seen.judge.verdict(), witnesses))
+        let evaluate = |(peer, record): (&AgentId, &PeerRecord)| {
+            let reachable_from =
+                table.values().filter(|other| other.report.reachable_peers.contains(peer)).count();
+            (*peer, combine_with_peer_reports(record.detector.health(), reachable_from))
         };
-        table.iter().map(judge).collect()
+        table.iter().map(evaluate).collect()
     }
 
     /// Returns the peers that are up and not shutting down.
-    pub(crate) fn stay(&self) -> BTreeSet<AgentId> {
+    pub(crate) fn transfer_candidates(&self) -> BTreeSet<AgentId> {
         let table = self.0.lock();
-        let stay = table.iter().filter(|(_, seen)| seen.judge.verdict() == Verdict::Up && !seen.said.leaving);
-        stay.map(|(peer, _)| *peer).collect()
+        let candidates = table.iter().filter(|(_, record)| {
+            record.detector.health() == HealthState::Up && !record.report.shutting_down
+        });
+        candidates.map(|(peer, _)| *peer).collect()
     }
 
     /// Returns the feature levels of the peers that are up.
-    pub(crate) fn levels(&self) -> BTreeMap<AgentId, Level> {
+    pub(crate) fn feature_levels(&self) -> BTreeMap<AgentId, FeatureLevel> {
         let table = self.0.lock();
-        let up = table.iter().filter(|(_, seen)| seen.judge.verdict() == Verdict::Up);
-        up.map(|(peer, seen)| (*peer, seen.said.level)).collect()
+        let up = table.iter().filter(|(_, record)| record.detector.health() == HealthState::Up);
+        up.map(|(peer, record)| (*peer, record.report.level)).collect()
     }
 }
 
-impl Seen {
+impl PeerRecord {
     fn new(now: Instant) -> Self {
-        Self { judge: Judge::new(now), heard: None, said: Said::default(), refused: false, asking: false }
+        Self {
+            detector: FailureDetector::new(now),
+            last_contact: None,
+            report: PeerReport::default(),
+            refused: false,
+            ping_in_flight: false,
+        }
     }
 }
 
@@ -188,25 +199,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_has_ended_when_its_port_refuses_and_it_calls_nobody() {
-        let (watched, begun) = (Watched::default(), Instant::now());
-        let at = |ms| begun + Duration::from_millis(ms);
+    fn silent_peer_with_refused_port_counts_as_exited() {
+        let (table, start) = (PeerTable::default(), Instant::now());
+        let at = |ms| start + Duration::from_millis(ms);
         let [b, c] = [2, 3].map(AgentId::from_random);
-        watched.due(&agents(&[2, 3]), begun);
-        watched.refused(c);
+        table.start_pings(&agents(&[2, 3]), start);
+        table.record_connection_refused(c);
         assert_eq!(
-            watched.ended(at(5_000)),
+            table.exited_peers(at(5_000)),
             agents(&[]),
             "a firewall may refuse for a peer that was never reached"
         );
-        watched.answered(b, Said::default(), at(0));
-        watched.missed(b, at(500));
-        assert_eq!(watched.ended(at(5_000)), agents(&[]), "a timeout does not prove an exit");
-        watched.refused(b);
-        assert_eq!(watched.ended(at(900)), agents(&[]));
-        assert_eq!(watched.ended(at(1_100)), agents(&[2]));
-        watched.called(b, at(1_200));
-        assert_eq!(watched.ended(at(5_000)), agents(&[]), "the peer is alive");
+        table.record_response(b, PeerReport::default(), at(0));
+        table.record_miss(b, at(500));
+        assert_eq!(table.exited_peers(at(5_000)), agents(&[]), "a timeout does not prove an exit");
+        table.record_connection_refused(b);
+        assert_eq!(table.exited_peers(at(900)), agents(&[]));
+        assert_eq!(table.exited_peers(at(1_100)), agents(&[2]));
+        table.record_incoming_ping(b, at(1_200));
+        assert_eq!(table.exited_peers(at(5_000)), agents(&[]), "the peer is alive");
     }
 
     fn agents(numbers: &[u64]) -> BTreeSet<AgentId> {
@@ -214,35 +225,39 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_only_others_hear_is_suspect() {
-        let (watched, mut now) = (Watched::default(), Instant::now());
+    fn peer_reachable_only_by_others_is_suspect() {
+        let (table, mut now) = (PeerTable::default(), Instant::now());
         let [b, c] = [2, 3].map(AgentId::from_random);
-        assert_eq!(watched.due(&agents(&[2, 3]), now).len(), 2);
-        assert_eq!(watched.due(&agents(&[2, 3]), now), [], "each peer has a ping in flight");
+        assert_eq!(table.start_pings(&agents(&[2, 3]), now).len(), 2);
+        assert_eq!(table.start_pings(&agents(&[2, 3]), now), [], "each peer has a ping in flight");
         for _ in 0..10 {
             now += Duration::from_millis(500);
-            watched.answered(b, Said { hears: agents(&[3]), ..Said::default() }, now);
-            watched.missed(c, now);
+            table.record_response(
+                b,
+                PeerReport { reachable_peers: agents(&[3]), ..PeerReport::default() },
+                now,
+            );
+            table.record_miss(c, now);
         }
-        assert_eq!(watched.judged()[&c].0, Verdict::Suspect);
-        assert_eq!(watched.in_touch(&agents(&[1, 2, 3]), AgentId::from_random(1)), 2);
-        assert_eq!(watched.hears(now), [b]);
-        assert_eq!(watched.stay(), agents(&[2]), "{c} does not answer");
-        watched.answered(b, Said { leaving: true, ..Said::default() }, now);
-        assert_eq!(watched.stay(), agents(&[]));
-        assert_eq!(watched.judged()[&c], (Verdict::Down, "unreachable from all peers"));
+        assert_eq!(table.health()[&c].0, HealthState::Suspect);
+        assert_eq!(table.count_responsive(&agents(&[1, 2, 3]), AgentId::from_random(1)), 2);
+        assert_eq!(table.reachable_peers(now), [b]);
+        assert_eq!(table.transfer_candidates(), agents(&[2]), "{c} does not answer");
+        table.record_response(b, PeerReport { shutting_down: true, ..PeerReport::default() }, now);
+        assert_eq!(table.transfer_candidates(), agents(&[]));
+        assert_eq!(table.health()[&c], (HealthState::Down, "unreachable from all peers"));
         // A peer that left the group is dropped from the table.
-        watched.due(&agents(&[2]), now);
-        assert!(!watched.judged().contains_key(&c));
-        watched.answered(b, Said { leader: Some(c), ..Said::default() }, now);
-        assert!(watched.follow(c, &agents(&[2])));
-        assert!(!watched.follow(c, &agents(&[1])), "only voters' reports count");
-        watched.missed(b, now);
-        assert!(!watched.follow(c, &agents(&[2])));
-        assert!(watched.has_majority(b), "quorum is assumed without a report");
-        watched.answered(b, Said { leads: Some(false), ..Said::default() }, now);
-        assert!(!watched.has_majority(b));
-        watched.called(b, now + Duration::from_secs(9));
-        assert_eq!(watched.hears(now + Duration::from_secs(10)), [b]);
+        table.start_pings(&agents(&[2]), now);
+        assert!(!table.health().contains_key(&c));
+        table.record_response(b, PeerReport { leader: Some(c), ..PeerReport::default() }, now);
+        assert!(table.is_followed_by_voter(c, &agents(&[2])));
+        assert!(!table.is_followed_by_voter(c, &agents(&[1])), "only voters' reports count");
+        table.record_miss(b, now);
+        assert!(!table.is_followed_by_voter(c, &agents(&[2])));
+        assert!(table.leader_has_quorum(b), "quorum is assumed without a report");
+        table.record_response(b, PeerReport { has_quorum: Some(false), ..PeerReport::default() }, now);
+        assert!(!table.leader_has_quorum(b));
+        table.record_incoming_ping(b, now + Duration::from_secs(9));
+        assert_eq!(table.reachable_peers(now + Duration::from_secs(10)), [b]);
     }
 }

@@ -16,82 +16,89 @@ use tonic::Request;
 use warren_api::v1::{PeerProposal, peer_proposal_response::Outcome};
 use warren_core::{
     id::AgentId,
-    state::{Accepted, Answer, Refusal},
+    state::{AppliedProposal, ProposalRejection, ProposalResult},
 };
 
 use crate::{
-    change,
-    commit::{while_leading, write},
+    authorize,
+    commit::{await_while_leader, commit_proposal},
     error::ProposeError,
-    mandate,
-    member::{Member, Standing},
-    request::{Ask, Asker, Denied, Told},
-    warrant::Warrant,
+    member::{LocalMember, RaftStatus},
+    membership,
+    request::{LeaderError, LeaderRequest, LeaderResponse, RequestOrigin},
+    signed_request::SignedRequest,
 };
 
 /// Delay before the next attempt.
-const RETRY: Duration = Duration::from_millis(20);
+const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// A follower gives the leader this much less time than it has itself, so that the leader's error arrives
 /// before the follower times out.
-const WAY_BACK: Duration = Duration::from_millis(20);
+const RESPONSE_MARGIN: Duration = Duration::from_millis(20);
 
 /// Submits a request to the current leader, retrying until the deadline. Gives up earlier if there is no
 /// quorum. `signed` is set if the request comes from a gateway.
-pub(crate) async fn ask(
-    member: &Arc<Member>,
-    ask: Ask,
-    warrant: Option<&Warrant>,
+pub(crate) async fn submit(
+    member: &Arc<LocalMember>,
+    leader_request: LeaderRequest,
+    signed: Option<&SignedRequest>,
     deadline: Instant,
-) -> Result<Told, ProposeError> {
-    let Ok(_room) = member.room.try_acquire() else { return Err(ProposeError::Busy) };
-    let myself = Asker { agent: member.me(), for_gateway: true };
+) -> Result<LeaderResponse, ProposeError> {
+    let Ok(_permit) = member.proposal_permits.try_acquire() else { return Err(ProposeError::Busy) };
+    let origin = RequestOrigin { agent: member.me(), from_gateway: true };
     let started = Instant::now();
-    let (mut sent, mut unreached) = (false, None);
+    let (mut sent, mut transport_error) = (false, None);
     loop {
-        let denied = match member.standing() {
-            Standing::NotReady => Denied::Final(ProposeError::NotReady),
-            Standing::Stopped(cause) => Denied::Final(ProposeError::Stopped(cause)),
-            Standing::Leads | Standing::Cut => match decide(member, &ask, myself, deadline).await {
-                Ok(told) => return Ok(told),
-                Err(denied) => denied,
-            },
-            Standing::Follows(leader) => match forward(member, leader, &ask, warrant, deadline).await {
-                Ok(told) => return Ok(told),
-                Err(denied) => denied,
-            },
-            Standing::Leaderless => Denied::NotLeader { sent: false },
+        let failure = match member.status() {
+            RaftStatus::Uninitialized => LeaderError::Failed(ProposeError::NotReady),
+            RaftStatus::Stopped(cause) => LeaderError::Failed(ProposeError::Stopped(cause)),
+            RaftStatus::Leader | RaftStatus::LeaderWithoutQuorum => {
+                match execute(member, &leader_request, origin, deadline).await {
+                    Ok(response) => return Ok(response),
+                    Err(failure) => failure,
+                }
+            }
+            RaftStatus::Follower(leader) => {
+                match forward(member, leader, &leader_request, signed, deadline).await {
+                    Ok(response) => return Ok(response),
+                    Err(failure) => failure,
+                }
+            }
+            RaftStatus::Leaderless => LeaderError::NotLeader { sent: false },
         };
-        let waited = Instant::now() >= deadline || started.elapsed() >= member.timing.patience();
-        match denied {
+        let waited_too_long =
+            Instant::now() >= deadline || started.elapsed() >= member.timing.quorum_wait_timeout();
+        match failure {
             // After a brief stall, the leader regains its quorum or another leader is elected.
-            Denied::Final(ProposeError::NoQuorum { voters, in_touch, sent: reached }) => {
+            LeaderError::Failed(ProposeError::NoQuorum { voters, reachable, sent: reached }) => {
                 sent |= reached;
-                if waited {
-                    return Err(ProposeError::NoQuorum { voters, in_touch, sent });
+                if waited_too_long {
+                    return Err(ProposeError::NoQuorum { voters, reachable, sent });
                 }
             }
             // An earlier attempt may have reached a log, so the outcome is unknown despite this error.
-            Denied::Final(error) if sent && !error.may_still_be_applied() => {
+            LeaderError::Failed(error) if sent && !error.may_still_be_applied() => {
                 return Err(ProposeError::Timeout);
             }
-            Denied::Final(error) => return Err(error),
-            Denied::NotLeader { sent: reached } => sent |= reached,
-            Denied::Unreached(error) => {
+            LeaderError::Failed(error) => return Err(error),
+            LeaderError::NotLeader { sent: reached } => sent |= reached,
+            LeaderError::Unreachable(error) => {
                 sent = true;
-                unreached = Some(error);
+                transport_error = Some(error);
             }
         }
         let now = Instant::now();
-        if member.standing() == Standing::Leaderless {
+        if member.status() == RaftStatus::Leaderless {
             // If a majority is reachable, a leader will be elected. Otherwise, waiting longer does not help.
-            let undecided = member.undecided(sent);
-            let hopeless = matches!(undecided, ProposeError::NoQuorum { .. });
-            if now >= deadline || (hopeless && now.duration_since(started) >= member.timing.patience()) {
-                return Err(undecided);
+            let error = member.no_leader_error(sent);
+            let no_quorum = matches!(error, ProposeError::NoQuorum { .. });
+            if now >= deadline
+                || (no_quorum && now.duration_since(started) >= member.timing.quorum_wait_timeout())
+            {
+                return Err(error);
             }
         }
         if now >= deadline {
-            return Err(match unreached {
+            return Err(match transport_error {
                 Some(error) => error,
                 None if sent => ProposeError::Timeout,
                 None => ProposeError::NoLeader,
@@ -99,106 +106,114 @@ pub(crate) async fn ask(
         }
         tokio::select! {
             // Always pause, because the known leader may be the one that just died.
-            () = sleep(RETRY.min(deadline - now)) => {}
+            () = sleep(RETRY_INTERVAL.min(deadline - now)) => {}
             () = member.stop.cancelled() => return Err(ProposeError::Stopped("shutting down".to_owned())),
         }
     }
 }
 
 /// Authorizes and executes a request on the leader.
-pub(crate) async fn decide(
-    member: &Arc<Member>,
-    ask: &Ask,
-    asker: Asker,
+pub(crate) async fn execute(
+    member: &Arc<LocalMember>,
+    leader_request: &LeaderRequest,
+    origin: RequestOrigin,
     deadline: Instant,
-) -> Result<Told, Denied> {
-    match member.standing() {
+) -> Result<LeaderResponse, LeaderError> {
+    match member.status() {
         // The sender will retry with the next leader.
-        Standing::Leads if member.resigns() => return Err(Denied::NotLeader { sent: false }),
-        Standing::Leads => {}
-        Standing::Cut => return Err(Denied::Final(member.cut(false))),
-        Standing::Stopped(cause) => return Err(Denied::Final(ProposeError::Stopped(cause))),
-        Standing::NotReady | Standing::Follows(_) | Standing::Leaderless => {
-            return Err(Denied::NotLeader { sent: false });
+        RaftStatus::Leader if member.is_transferring_leadership() => {
+            return Err(LeaderError::NotLeader { sent: false });
+        }
+        RaftStatus::Leader => {}
+        RaftStatus::LeaderWithoutQuorum => return Err(LeaderError::Failed(member.no_quorum_error(false))),
+        RaftStatus::Stopped(cause) => return Err(LeaderError::Failed(ProposeError::Stopped(cause))),
+        RaftStatus::Uninitialized | RaftStatus::Follower(_) | RaftStatus::Leaderless => {
+            return Err(LeaderError::NotLeader { sent: false });
         }
     }
-    let ask = match mandate::admit(ask.clone(), asker, &member.state()) {
-        Ok(ask) => ask,
+    let leader_request = match authorize::authorize_request(leader_request.clone(), origin, &member.state()) {
+        Ok(leader_request) => leader_request,
         Err(refusal) => {
-            tracing::debug!(peer = %asker.agent, reason = refusal.reason(), "rejected a change proposed by a peer");
-            return Ok(Told::Answer(Err(refusal)));
+            tracing::debug!(peer = %origin.agent, reason = refusal.reason(), "rejected a change proposed by a peer");
+            return Ok(LeaderResponse::Answer(Err(refusal)));
         }
     };
-    match ask {
-        Ask::Propose(proposal) => {
-            let (needs, level) = (proposal.command.level(), member.state().level);
+    match leader_request {
+        LeaderRequest::Propose(proposal) => {
+            let (needs, level) = (proposal.command.required_level(), member.state().level);
             if needs > level {
-                return Ok(Told::Answer(Err(Refusal::Level { needs, level })));
+                return Ok(LeaderResponse::Answer(Err(ProposalRejection::Level { needs, level })));
             }
-            write(member, proposal, deadline).await.map(Told::Answer)
+            commit_proposal(member, proposal, deadline).await.map(LeaderResponse::Answer)
         }
-        Ask::Remove { request, author, member: leaver } => {
-            change::remove(member, request, &author, leaver, deadline).await.map(Told::Answer)
+        LeaderRequest::Remove { request, author, member: leaver } => {
+            membership::remove_member(member, request, &author, leaver, deadline)
+                .await
+                .map(LeaderResponse::Answer)
         }
-        Ask::ReadIndex => barrier(member, deadline).await.map(|index| Told::ReadIndex { index }),
+        LeaderRequest::ReadIndex => {
+            read_index(member, deadline).await.map(|index| LeaderResponse::ReadIndex { index })
+        }
     }
 }
 
 /// Confirms this member's leadership with a quorum, and returns the read index (Raft thesis, section 6.4).
-async fn barrier(member: &Arc<Member>, deadline: Instant) -> Result<u64, Denied> {
-    let proof = while_leading(member, deadline, member.raft.ensure_linearizable()).await?;
-    match proof {
+async fn read_index(member: &Arc<LocalMember>, deadline: Instant) -> Result<u64, LeaderError> {
+    let confirmed = await_while_leader(member, deadline, member.raft.ensure_linearizable()).await?;
+    match confirmed {
         Ok(log_id) => Ok(log_id.map_or(0, |id| id.index)),
-        Err(RaftError::Fatal(fatal)) => Err(Denied::Final(ProposeError::Stopped(fatal.to_string()))),
-        Err(RaftError::APIError(_)) => Err(Denied::NotLeader { sent: false }),
+        Err(RaftError::Fatal(fatal)) => Err(LeaderError::Failed(ProposeError::Stopped(fatal.to_string()))),
+        Err(RaftError::APIError(_)) => Err(LeaderError::NotLeader { sent: false }),
     }
 }
 
 /// Sends a request to the leader, without retrying.
 async fn forward(
-    member: &Member,
+    member: &LocalMember,
     leader: AgentId,
-    ask: &Ask,
-    warrant: Option<&Warrant>,
+    leader_request: &LeaderRequest,
+    signed: Option<&SignedRequest>,
     deadline: Instant,
-) -> Result<Told, Denied> {
-    let reason = |reason: String| Denied::Unreached(ProposeError::Transport { leader, reason });
-    let Some(seat) = member.roster().seats.remove(&leader) else {
-        return Err(Denied::NotLeader { sent: false });
+) -> Result<LeaderResponse, LeaderError> {
+    let reason = |reason: String| LeaderError::Unreachable(ProposeError::Transport { leader, reason });
+    let Some(node) = member.membership().nodes.remove(&leader) else {
+        return Err(LeaderError::NotLeader { sent: false });
     };
-    let message = match warrant {
-        Some(Warrant { ask, signature, .. }) => {
-            PeerProposal { change_request: ask.clone(), signature: signature.clone(), ..Default::default() }
-        }
+    let message = match signed {
+        Some(SignedRequest { encoded: leader_request, signature, .. }) => PeerProposal {
+            change_request: leader_request.clone(),
+            signature: signature.clone(),
+            ..Default::default()
+        },
         None => {
-            let proposal = serde_json::to_vec(ask).map_err(|e| reason(e.to_string()))?.into();
+            let proposal = serde_json::to_vec(leader_request).map_err(|e| reason(e.to_string()))?.into();
             PeerProposal { proposal, ..Default::default() }
         }
     };
-    let left = deadline.saturating_duration_since(Instant::now()).saturating_sub(WAY_BACK);
+    let left = deadline.saturating_duration_since(Instant::now()).saturating_sub(RESPONSE_MARGIN);
     let timeout_ms = u32::try_from(left.as_millis()).unwrap_or(u32::MAX);
-    let envelope = member.pool.envelope(leader, member.log.mark(), seat.log);
+    let envelope = member.pool.envelope(leader, member.log.identity(), node.log_id);
     let mut request = Request::new(PeerProposal { envelope, timeout_ms, ..message });
-    request.set_timeout(left + WAY_BACK);
-    let mut client = member.pool.client(leader, &seat.address);
+    request.set_timeout(left + RESPONSE_MARGIN);
+    let mut client = member.pool.client(leader, &node.address);
     // Missing heartbeats reveal a dead leader long before the deadline.
     let lost = async {
-        while member.standing() == Standing::Follows(leader) {
-            sleep(RETRY).await;
+        while member.status() == RaftStatus::Follower(leader) {
+            sleep(RETRY_INTERVAL).await;
         }
     };
     let answer = tokio::select! {
         biased;
         answer = timeout_at(deadline, client.propose(request)) => answer,
         () = lost => {
-            member.pool.outcome(leader, false);
+            member.pool.record_rpc_result(leader, false);
             return Err(reason("connection lost".to_owned()));
         }
     };
-    let Ok(answer) = answer else { return Err(Denied::Final(ProposeError::Timeout)) };
-    member.pool.outcome(leader, answer.is_ok());
+    let Ok(answer) = answer else { return Err(LeaderError::Failed(ProposeError::Timeout)) };
+    member.pool.record_rpc_result(leader, answer.is_ok());
     let outcome = answer
-        .inspect_err(|refused| member.trust.heed(leader, refused, member.log.mark().epoch))
+        .inspect_err(|status| member.trust.record_rejection(leader, status, member.log.identity().epoch))
         .map_err(|status| reason(status.message().to_owned()))?
         .into_inner()
         .outcome;
@@ -210,9 +225,9 @@ async fn forward(
 }
 
 /// Returns the metric label for a proposal's result.
-pub(crate) fn result_word(result: &Result<Answer, ProposeError>) -> &'static str {
+pub(crate) fn result_label(result: &Result<ProposalResult, ProposeError>) -> &'static str {
     match result {
-        Ok(Ok(Accepted { .. })) => "applied",
+        Ok(Ok(AppliedProposal { .. })) => "applied",
         Ok(Err(_)) => "refused",
         Err(error) => error.reason(),
     }

@@ -18,14 +18,14 @@ use tonic::Request;
 use warren_api::v1::{self, peer_client::PeerClient};
 use warren_core::{
     id::{AgentId, GroupId},
-    state::{Command, GroupState, Proposal, RequestId},
+    state::{GroupCommand, GroupState, Proposal, RequestId},
 };
 
 use crate::{
-    error::OpenError,
+    error::OpenLogError,
     options::PeerDialer,
-    raft::{Entry, LogId, Roster, Seat, Vote},
-    store::{Offline, Remains},
+    raft_types::{LogEntry, LogId, RaftMembership, RaftNode, Vote},
+    store::{OfflineLog, StoredRaftState},
 };
 
 /// The author that history and the audit log record for a recovery.
@@ -33,7 +33,7 @@ const AUTHOR: &str = "warren recover";
 
 /// What a survivor's log contains, and what recovering it would change.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Recovery {
+pub struct RecoveryPlan {
     pub group: GroupId,
     pub me: AgentId,
     pub epoch: u64,
@@ -44,9 +44,9 @@ pub struct Recovery {
     /// Whether this member is a voter.
     pub voter: bool,
     /// The group's later epoch, if the group was recovered without this member.
-    pub superseded: Option<u64>,
+    pub superseded_by: Option<u64>,
     /// Every member that appears in the log, including this one.
-    pub members: Vec<Known>,
+    pub members: Vec<RecoveryMember>,
     /// The config revision after replaying the whole log.
     pub revision: u64,
     pub term: u64,
@@ -59,7 +59,7 @@ pub struct Recovery {
 
 /// A member as the survivor's log records it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Known {
+pub struct RecoveryMember {
     pub agent: AgentId,
     pub name: String,
     /// The member's last known peer address, as `host:port`.
@@ -67,7 +67,7 @@ pub struct Known {
     pub voter: bool,
 }
 
-impl Recovery {
+impl RecoveryPlan {
     /// Returns the number of voters that form a quorum.
     pub fn majority(&self) -> usize {
         self.members.iter().filter(|member| member.voter).count() / 2 + 1
@@ -78,10 +78,10 @@ impl Recovery {
 #[derive(Debug)]
 pub struct Survivor {
     path: PathBuf,
-    disk: Offline,
-    remains: Remains,
-    seats: BTreeMap<AgentId, Seat>,
-    recovery: Recovery,
+    disk: OfflineLog,
+    stored: StoredRaftState,
+    nodes: BTreeMap<AgentId, RaftNode>,
+    plan: RecoveryPlan,
 }
 
 impl Survivor {
@@ -91,41 +91,41 @@ impl Survivor {
     ///
     /// Fails if the log is missing, in use, corrupt, too new or owned by another agent, or if its epoch is
     /// implausible.
-    pub fn open(dir: &Path, group: GroupId, me: AgentId) -> Result<Self, OpenError> {
-        let (path, disk, remains) = Offline::open(dir, group, me)?;
-        let Some(next_epoch) = remains.mark.after(remains.superseded) else {
-            return Err(OpenError::Epoch { path, epoch: remains.mark.epoch });
+    pub fn open(dir: &Path, group: GroupId, me: AgentId) -> Result<Self, OpenLogError> {
+        let (path, disk, stored) = OfflineLog::open(dir, group, me)?;
+        let Some(next_epoch) = stored.identity.recovery_epoch(stored.superseded_by) else {
+            return Err(OpenLogError::ImplausibleEpoch { path, epoch: stored.identity.epoch });
         };
-        let (recovery, seats) = read(group, me, &remains, next_epoch);
-        Ok(Self { path, disk, remains, seats, recovery })
+        let (plan, nodes) = plan_recovery(group, me, &stored, next_epoch);
+        Ok(Self { path, disk, stored, nodes, plan })
     }
 
     /// Returns what [`Self::recover`] would do.
-    pub fn recovery(&self) -> &Recovery {
-        &self.recovery
+    pub fn plan(&self) -> &RecoveryPlan {
+        &self.plan
     }
 
     /// Pings all other voters concurrently, except revoked ones, and returns those that respond in time.
-    pub async fn answering(&self, dialer: &dyn PeerDialer, within: Duration) -> Vec<AgentId> {
-        let Recovery { group, me, .. } = self.recovery;
-        let counts = |member: &&Known| {
-            member.voter && member.agent != me && !self.remains.said.revoked.contains(member.agent)
+    pub async fn responding_voters(&self, dialer: &dyn PeerDialer, ping_timeout: Duration) -> Vec<AgentId> {
+        let RecoveryPlan { group, me, .. } = self.plan;
+        let is_candidate = |member: &&RecoveryMember| {
+            member.voter && member.agent != me && !self.stored.trust.revoked.contains(member.agent)
         };
-        let others = self.recovery.members.iter().filter(counts);
-        let asked = others.map(|other| async move {
+        let others = self.plan.members.iter().filter(is_candidate);
+        let pings = others.map(|other| async move {
             let mut client = PeerClient::new(dialer.channel(other.agent, &other.address));
             let envelope = v1::Envelope {
                 group: group.to_string(),
                 from: me.to_string(),
                 to: other.agent.to_string(),
-                epoch: self.recovery.epoch,
-                from_log_id: self.remains.mark.log,
-                to_log_id: self.seats.get(&other.agent).map_or(0, |seat| seat.log),
+                epoch: self.plan.epoch,
+                from_log_id: self.stored.identity.log_id,
+                to_log_id: self.nodes.get(&other.agent).map_or(0, |node| node.log_id),
             };
             let ping = client.ping(Request::new(v1::PingRequest { envelope: Some(envelope) }));
-            matches!(timeout(within, ping).await, Ok(Ok(_))).then_some(other.agent)
+            matches!(timeout(ping_timeout, ping).await, Ok(Ok(_))).then_some(other.agent)
         });
-        join_all(asked).await.into_iter().flatten().collect()
+        join_all(pings).await.into_iter().flatten().collect()
     }
 
     /// Makes this member the whole group. `at_ms` is the Unix time in milliseconds, and `random` generates
@@ -134,24 +134,24 @@ impl Survivor {
     /// # Errors
     ///
     /// Fails if the log cannot be written.
-    pub fn recover(mut self, at_ms: u64, draw: impl FnMut() -> u128) -> Result<Recovery, OpenError> {
-        if !self.recovery.alone {
-            let (vote, entries) = successors(&self.recovery, &self.seats, at_ms, draw);
-            self.disk.succeed(&self.path, self.recovery.next_epoch, vote, &entries)?;
+    pub fn recover(mut self, at_ms: u64, random: impl FnMut() -> u128) -> Result<RecoveryPlan, OpenLogError> {
+        if !self.plan.alone {
+            let (vote, entries) = recovery_entries(&self.plan, &self.nodes, at_ms, random);
+            self.disk.write_recovery(&self.path, self.plan.next_epoch, vote, &entries)?;
         }
-        Ok(self.recovery)
+        Ok(self.plan)
     }
 }
 
 /// Replays the whole log, and returns the recovery plan and the final Raft nodes.
-fn read(
+fn plan_recovery(
     group: GroupId,
     me: AgentId,
-    remains: &Remains,
+    stored: &StoredRaftState,
     next_epoch: u64,
-) -> (Recovery, BTreeMap<AgentId, Seat>) {
-    let (mut state, mut membership) = (GroupState::clone(&remains.state), remains.membership.clone());
-    for entry in remains.log.values() {
+) -> (RecoveryPlan, BTreeMap<AgentId, RaftNode>) {
+    let (mut state, mut membership) = (GroupState::clone(&stored.state), stored.membership.clone());
+    for entry in stored.log.values() {
         match &entry.payload {
             EntryPayload::Blank => {}
             EntryPayload::Normal(proposal) => drop(state.apply(proposal)),
@@ -160,57 +160,57 @@ fn read(
             }
         }
     }
-    let roster = Roster::of(&membership.into());
-    let voters = &roster.voters;
-    let everybody: BTreeSet<AgentId> =
-        roster.seats.keys().chain(state.members.keys()).chain([&me]).copied().collect();
-    let members = everybody.into_iter().map(|agent| {
-        let (seat, record) = (roster.seats.get(&agent), state.members.get(&agent));
-        let name = record.map(|record| &record.name).or(seat.map(|seat| &seat.name));
-        let address = seat.map(|seat| &seat.address).or(record.map(|record| &record.peer_address));
-        Known {
+    let members_in_log = RaftMembership::from_stored(&membership.into());
+    let voters = &members_in_log.voters;
+    let all_agents: BTreeSet<AgentId> =
+        members_in_log.nodes.keys().chain(state.members.keys()).chain([&me]).copied().collect();
+    let members = all_agents.into_iter().map(|agent| {
+        let (node, record) = (members_in_log.nodes.get(&agent), state.members.get(&agent));
+        let name = record.map(|record| &record.name).or(node.map(|node| &node.name));
+        let address = node.map(|node| &node.address).or(record.map(|record| &record.peer_address));
+        RecoveryMember {
             agent,
             name: name.cloned().unwrap_or_default(),
             address: address.cloned().unwrap_or_default(),
             voter: voters.contains(&agent),
         }
     });
-    let last = remains.last;
-    let recovery = Recovery {
+    let last = stored.last;
+    let recovery = RecoveryPlan {
         group,
         me,
-        epoch: remains.mark.epoch,
+        epoch: stored.identity.epoch,
         next_epoch,
-        alone: voters.iter().eq([&me]) && !roster.joint && remains.superseded.is_none(),
+        alone: voters.iter().eq([&me]) && !members_in_log.joint && stored.superseded_by.is_none(),
         voter: voters.contains(&me),
-        superseded: remains.superseded,
+        superseded_by: stored.superseded_by,
         members: members.collect(),
         revision: state.revision,
-        term: remains.vote.map_or(0, |vote| vote.leader_id.term).max(last.leader_id.term),
+        term: stored.vote.map_or(0, |vote| vote.leader_id.term).max(last.leader_id.term),
         last_log: last.index,
-        committed: remains.committed,
+        committed: stored.committed,
     };
-    (recovery, roster.seats)
+    (recovery, members_in_log.nodes)
 }
 
 /// Returns the vote and the log entries that make the survivor the only member.
-fn successors(
-    recovery: &Recovery,
-    seats: &BTreeMap<AgentId, Seat>,
+fn recovery_entries(
+    recovery: &RecoveryPlan,
+    nodes: &BTreeMap<AgentId, RaftNode>,
     at_ms: u64,
-    mut draw: impl FnMut() -> u128,
-) -> (Vote, Vec<Entry>) {
+    mut random: impl FnMut() -> u128,
+) -> (Vote, Vec<LogEntry>) {
     let me = recovery.me.number();
     let leader = CommittedLeaderId::new(recovery.term.saturating_add(1), me);
-    let seat = seats.get(&recovery.me).cloned().unwrap_or_default();
-    let alone = Membership::new(vec![[me].into()], BTreeMap::from([(me, seat)]));
+    let node = nodes.get(&recovery.me).cloned().unwrap_or_default();
+    let alone = Membership::new(vec![[me].into()], BTreeMap::from([(me, node)]));
     let others = recovery.members.iter().filter(|member| member.agent != recovery.me);
     let leaving = others.map(|other| {
-        let (request, command) = (RequestId(draw()), Command::Leave { member: other.agent });
-        EntryPayload::Normal(Proposal { request, author: AUTHOR.to_owned(), through: None, at_ms, command })
+        let (request, command) = (RequestId(random()), GroupCommand::Leave { member: other.agent });
+        EntryPayload::Normal(Proposal { request, author: AUTHOR.to_owned(), via_agent: None, at_ms, command })
     });
     let payloads = std::iter::once(EntryPayload::Membership(alone)).chain(leaving);
     let entries = (recovery.last_log + 1..).zip(payloads);
-    let entries = entries.map(|(index, payload)| Entry { log_id: LogId::new(leader, index), payload });
+    let entries = entries.map(|(index, payload)| LogEntry { log_id: LogId::new(leader, index), payload });
     (Vote::new(recovery.term.saturating_add(1), me), entries.collect())
 }

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use warren_api::v1::{ProposalFailure, proposal_failure::Reason};
 use warren_core::{
     id::AgentId,
-    state::{Answer, Proposal, RequestId},
+    state::{Proposal, ProposalResult, RequestId},
 };
 
 use crate::error::ProposeError;
@@ -12,7 +12,7 @@ use crate::error::ProposeError;
 /// A request from a member to the leader. Sent as JSON.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Ask {
+pub(crate) enum LeaderRequest {
     Propose(Proposal),
     /// Permanently removes a member.
     Remove {
@@ -27,52 +27,52 @@ pub(crate) enum Ask {
 /// The leader's response. Sent as JSON.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Told {
-    Answer(Answer),
+pub(crate) enum LeaderResponse {
+    Answer(ProposalResult),
     ReadIndex { index: u64 },
 }
 
 /// Why one attempt to get a decision from the leader failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Denied {
+pub(crate) enum LeaderError {
     /// The recipient is not the leader. If `sent` is true, the request may have reached its log.
     NotLeader {
         sent: bool,
     },
     /// The leader did not respond, but may have received the request.
-    Unreached(ProposeError),
-    Final(ProposeError),
+    Unreachable(ProposeError),
+    Failed(ProposeError),
 }
 
-impl std::fmt::Display for Denied {
+impl std::fmt::Display for LeaderError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::NotLeader { .. } => f.write_str("this agent is not the leader"),
-            Self::Unreached(error) | Self::Final(error) => write!(f, "{error}"),
+            Self::Unreachable(error) | Self::Failed(error) => write!(f, "{error}"),
         }
     }
 }
 
 /// The member that sent a request to the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Asker {
+pub(crate) struct RequestOrigin {
     pub(crate) agent: AgentId,
     /// The request originates from a gateway, as proved by its signature or by arriving on the leader's own
     /// tunnel.
-    pub(crate) for_gateway: bool,
+    pub(crate) from_gateway: bool,
 }
 
-impl From<&Denied> for ProposalFailure {
-    fn from(error: &Denied) -> Self {
+impl From<&LeaderError> for ProposalFailure {
+    fn from(error: &LeaderError) -> Self {
         let (reason, voters, reachable, maybe_applied) = match *error {
-            Denied::Final(ProposeError::NoQuorum { voters, in_touch, sent }) => {
-                (Reason::NoQuorum, voters, in_touch, sent)
+            LeaderError::Failed(ProposeError::NoQuorum { voters, reachable, sent }) => {
+                (Reason::NoQuorum, voters, reachable, sent)
             }
-            Denied::Final(ProposeError::WouldLoseQuorum { voters, in_touch }) => {
-                (Reason::WouldLoseQuorum, voters, in_touch, false)
+            LeaderError::Failed(ProposeError::WouldLoseQuorum { voters, reachable }) => {
+                (Reason::WouldLoseQuorum, voters, reachable, false)
             }
-            Denied::Final(ProposeError::Timeout) => (Reason::Timeout, 0, 0, false),
-            Denied::Final(ProposeError::Busy) => (Reason::Busy, 0, 0, false),
+            LeaderError::Failed(ProposeError::Timeout) => (Reason::Timeout, 0, 0, false),
+            LeaderError::Failed(ProposeError::Busy) => (Reason::Busy, 0, 0, false),
             // A leader that is stopping is about to be replaced.
             _ => (Reason::NotLeader, 0, 0, false),
         };
@@ -86,12 +86,12 @@ impl From<&Denied> for ProposalFailure {
     }
 }
 
-impl From<ProposalFailure> for Denied {
+impl From<ProposalFailure> for LeaderError {
     fn from(failure: ProposalFailure) -> Self {
-        let (voters, in_touch) = (failure.voters as usize, failure.reachable_voters as usize);
-        Self::Final(match failure.reason() {
-            Reason::NoQuorum => ProposeError::NoQuorum { voters, in_touch, sent: failure.maybe_applied },
-            Reason::WouldLoseQuorum => ProposeError::WouldLoseQuorum { voters, in_touch },
+        let (voters, reachable) = (failure.voters as usize, failure.reachable_voters as usize);
+        Self::Failed(match failure.reason() {
+            Reason::NoQuorum => ProposeError::NoQuorum { voters, reachable, sent: failure.maybe_applied },
+            Reason::WouldLoseQuorum => ProposeError::WouldLoseQuorum { voters, reachable },
             Reason::Timeout => ProposeError::Timeout,
             Reason::Busy => ProposeError::Busy,
             // An unknown reason comes from a newer version, and is worth a retry.
@@ -102,37 +102,39 @@ impl From<ProposalFailure> for Denied {
 
 #[cfg(test)]
 mod tests {
-    use warren_core::state::Command;
+    use warren_core::state::GroupCommand;
 
     use super::*;
 
     #[test]
-    fn denials_read_back() {
+    fn leader_errors_round_trip_through_protobuf() {
         let errors = [
-            ProposeError::NoQuorum { voters: 5, in_touch: 2, sent: true },
-            ProposeError::NoQuorum { voters: 3, in_touch: 1, sent: false },
-            ProposeError::WouldLoseQuorum { voters: 2, in_touch: 1 },
+            ProposeError::NoQuorum { voters: 5, reachable: 2, sent: true },
+            ProposeError::NoQuorum { voters: 3, reachable: 1, sent: false },
+            ProposeError::WouldLoseQuorum { voters: 2, reachable: 1 },
             ProposeError::Timeout,
             ProposeError::Busy,
         ];
         for error in errors {
-            let denied = Denied::Final(error);
-            assert_eq!(Denied::from(ProposalFailure::from(&denied)), denied);
+            let failure = LeaderError::Failed(error);
+            assert_eq!(LeaderError::from(ProposalFailure::from(&failure)), failure);
         }
-        let denied = Denied::NotLeader { sent: true };
-        assert_eq!(Denied::from(ProposalFailure::from(&denied)), denied);
+        let failure = LeaderError::NotLeader { sent: true };
+        assert_eq!(LeaderError::from(ProposalFailure::from(&failure)), failure);
         let unknown = ProposalFailure { reason: 99, ..Default::default() };
-        assert_eq!(Denied::from(unknown), Denied::NotLeader { sent: true });
+        assert_eq!(LeaderError::from(unknown), LeaderError::NotLeader { sent: true });
     }
 
     #[test]
-    fn what_is_asked_reads_back() {
-        let command = Command::Leave { member: AgentId::from_random(3) };
+    fn requests_round_trip_through_json() {
+        let command = GroupCommand::Leave { member: AgentId::from_random(3) };
         let proposal =
-            Proposal { request: RequestId(1), author: "ann".into(), through: None, at_ms: 2, command };
-        let json = serde_json::to_string(&Ask::Propose(proposal.clone())).unwrap();
-        assert!(matches!(serde_json::from_str(&json).unwrap(), Ask::Propose(read) if read == proposal));
-        let json = serde_json::to_string(&Ask::ReadIndex).unwrap();
+            Proposal { request: RequestId(1), author: "ann".into(), via_agent: None, at_ms: 2, command };
+        let json = serde_json::to_string(&LeaderRequest::Propose(proposal.clone())).unwrap();
+        assert!(
+            matches!(serde_json::from_str(&json).unwrap(), LeaderRequest::Propose(read) if read == proposal)
+        );
+        let json = serde_json::to_string(&LeaderRequest::ReadIndex).unwrap();
         assert_eq!(json, "\"read_index\"");
     }
 }

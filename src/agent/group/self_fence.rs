@@ -2,18 +2,19 @@
 
 use std::sync::Arc;
 
-use crate::member::Member;
+use crate::member::LocalMember;
 
 /// Waits until a later epoch is confirmed, then stops Raft. The epoch is persisted first, so that the member
 /// stays fenced after a restart.
-pub(crate) async fn run(member: Arc<Member>) {
-    let outlived = member.trust.outlived(|| member.roster().voters, || member.log.mark().epoch);
-    let Some(later) = member.stop.run_until_cancelled(outlived).await else { return };
-    member.log.supersede(later);
-    if let Some(fenced) = member.fenced() {
+pub(crate) async fn stop_when_superseded(member: Arc<LocalMember>) {
+    let superseded =
+        member.trust.wait_until_superseded(|| member.membership().voters, || member.log.identity().epoch);
+    let Some(later) = member.stop.run_until_cancelled(superseded).await else { return };
+    member.log.mark_superseded(later);
+    if let Some(fenced) = member.fence_error() {
         tracing::error!(error = %fenced, "this agent has been fenced from its group");
     }
-    if let Err(error) = member.log.keep_superseded().await {
+    if let Err(error) = member.log.save_superseded().await {
         tracing::error!(%error, "failed to record on disk that this agent is fenced");
     }
     if let Err(error) = member.raft.shutdown().await {

@@ -11,13 +11,13 @@
 //! If the disk is full, the transaction is retried until there is space, and the member pauses. Any other
 //! write error is permanent, because the disk's contents are then unknown and continuing could lose a vote.
 
-mod backend;
-mod disk;
+mod database;
 mod log;
-mod machine;
 mod offline;
-mod place;
+mod platform;
 mod snapshot;
+mod state_machine;
+mod sync_tracking;
 mod writer;
 
 use std::{
@@ -29,79 +29,87 @@ use std::{
 use openraft::{AnyError, ErrorSubject, ErrorVerb, StorageIOError};
 use warren_core::id::{AgentId, GroupId};
 
-use self::disk::Disk;
+use self::database::RaftDatabase;
 #[cfg(test)]
-pub(crate) use self::tests::crash::Fragile;
+pub(crate) use self::tests::crash::FaultyDisk;
 pub(crate) use self::{
     log::LogStore,
-    machine::{Current, Machine},
-    offline::{Offline, Remains},
+    offline::{OfflineLog, StoredRaftState},
     snapshot::sha256,
-    writer::Writer,
+    state_machine::{AppliedState, StateMachine},
+    writer::LogWriter,
 };
-use crate::{error::OpenError, raft::StorageError};
+use crate::{error::OpenLogError, raft_types::StorageError};
 
 /// Name of the database file in the data directory.
-pub(crate) const FILE: &str = "group.redb";
+pub(crate) const DATABASE_FILE: &str = "group.redb";
 
 /// The open log, state machine and writer of one member.
 #[derive(Debug)]
-pub(crate) struct Store {
+pub(crate) struct RaftStore {
     pub(crate) log: LogStore,
-    pub(crate) machine: Machine,
-    pub(crate) writer: Writer,
+    pub(crate) state_machine: StateMachine,
+    pub(crate) writer: LogWriter,
 }
 
 /// Opens or creates the database. Performs blocking I/O.
-pub(crate) fn open(dir: &Path, group: GroupId, me: AgentId) -> Result<Store, OpenError> {
-    let path = dir.join(FILE);
-    let disk = Disk::open(dir, &path)?;
-    read(disk, path, group, me, Writer::spawn)
+pub(crate) fn open(dir: &Path, group: GroupId, me: AgentId) -> Result<RaftStore, OpenLogError> {
+    let path = dir.join(DATABASE_FILE);
+    let disk = RaftDatabase::open(dir, &path)?;
+    load_store(disk, path, group, me, LogWriter::spawn)
 }
 
 /// Opens a store on an in-memory disk, without a writer thread, since a real thread would upset simulated
 /// time.
 #[cfg(test)]
-pub(crate) fn in_memory(file: Fragile, group: GroupId, me: AgentId) -> Result<Store, OpenError> {
+pub(crate) fn open_in_memory(
+    file: FaultyDisk,
+    group: GroupId,
+    me: AgentId,
+) -> Result<RaftStore, OpenLogError> {
     let path = PathBuf::from("memory");
-    let disk = Disk::on(file).map_err(|error| disk::unreadable(&path, error))?;
-    read(disk, path, group, me, Writer::here)
+    let disk = RaftDatabase::with_backend(file).map_err(|error| database::to_open_error(&path, error))?;
+    load_store(disk, path, group, me, LogWriter::inline)
 }
 
-fn read(
-    mut disk: Disk,
+fn load_store(
+    mut disk: RaftDatabase,
     path: PathBuf,
     group: GroupId,
     me: AgentId,
-    start: impl FnOnce(Disk, Option<u64>) -> io::Result<Writer>,
-) -> Result<Store, OpenError> {
-    let unreadable = |error| disk::unreadable(&path, error);
-    let owner = disk.claim(&path, group, me)?;
-    if let Some(newer) = owner.superseded {
-        return Err(OpenError::Superseded { path, epoch: owner.epoch.max(1), newer });
+    start: impl FnOnce(RaftDatabase, Option<u64>) -> io::Result<LogWriter>,
+) -> Result<RaftStore, OpenLogError> {
+    let unreadable = |error| database::to_open_error(&path, error);
+    let header = disk.init_or_check_header(&path, group, me)?;
+    if let Some(newer) = header.superseded {
+        return Err(OpenLogError::Superseded { path, epoch: header.epoch.max(1), newer });
     }
     let mut loaded = disk.load().map_err(unreadable)?;
     let snapshot = loaded.snapshot.take();
-    let snapshot_index = snapshot.as_ref().and_then(snapshot::Checked::index);
+    let snapshot_index = snapshot.as_ref().and_then(snapshot::VerifiedSnapshot::last_index);
     let writer =
-        start(disk, snapshot_index).map_err(|source| OpenError::Start { source: Box::new(source) })?;
-    Ok(Store {
-        log: LogStore::new(loaded, owner, writer.clone()),
-        machine: Machine::new(snapshot, writer.clone()),
+        start(disk, snapshot_index).map_err(|source| OpenLogError::Start { source: Box::new(source) })?;
+    Ok(RaftStore {
+        log: LogStore::new(loaded, header, writer.clone()),
+        state_machine: StateMachine::new(snapshot, writer.clone()),
         writer,
     })
 }
 
 /// Deletes the database file, if it exists.
-pub(crate) fn forget(dir: &Path) -> io::Result<()> {
-    match fs::remove_file(dir.join(FILE)) {
+pub(crate) fn delete_database(dir: &Path) -> io::Result<()> {
+    match fs::remove_file(dir.join(DATABASE_FILE)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
     }
 }
 
 /// Converts a disk error to the fatal error type of openraft.
-fn failed(subject: ErrorSubject<u64>, verb: ErrorVerb, error: &Arc<disk::DiskError>) -> StorageError {
+fn to_storage_error(
+    subject: ErrorSubject<u64>,
+    verb: ErrorVerb,
+    error: &Arc<database::DiskError>,
+) -> StorageError {
     StorageIOError::new(subject, verb, AnyError::new(error.as_ref())).into()
 }
 

@@ -1,15 +1,15 @@
 //! Integration tests that run several members in one process, over loopback and on real disks.
 
-mod growth;
-mod half_way;
-mod hand_over;
+mod failures;
+mod feature_levels;
 mod harness;
-mod levels;
-mod loss;
+mod joint_consensus;
+mod leader_transfer;
+mod machine_replacement;
+mod membership;
 mod recovery;
-mod refusals;
-mod replaced;
-mod rogues;
-mod seven;
+mod rejections;
+mod rogue_agents;
 mod sim;
 mod upgrade_baseline;
+mod voter_limit;

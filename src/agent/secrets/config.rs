@@ -8,7 +8,10 @@ use warren_identity::SiteKey;
 
 mod vault;
 
-pub use vault::{Method, MethodError, VaultAccess, VaultPlace, VaultPlaceError, VaultUrl, VaultUrlError};
+pub use vault::{
+    VaultAuthMethod, VaultAuthMethodError, VaultConfig, VaultSecretRef, VaultSecretRefError, VaultUrl,
+    VaultUrlError,
+};
 
 /// Returns the current settings, which a reload may replace at any time.
 pub(crate) type CurrentConfig = Arc<dyn Fn() -> Arc<SecretsConfig> + Send + Sync>;
@@ -21,13 +24,13 @@ pub struct SecretsConfig {
     /// The key that decrypts the secrets stored in the group.
     pub site_key: Option<Arc<SiteKey>>,
     /// The Vault or OpenBao server that `vault:` sources refer to.
-    pub vault: Option<Arc<VaultAccess>>,
+    pub vault: Option<Arc<VaultConfig>>,
 }
 
 /// A secret that the agent's config file defines.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LocalSecret {
-    pub source: Place,
+    pub source: SecretSource,
     /// The usage policy. If `uses` is empty, defaults are chosen from the kind of value each time it is read.
     pub policy: SecretPolicy,
     /// The file from which the policy's `server_ca` was read.
@@ -36,7 +39,7 @@ pub struct LocalSecret {
 
 /// Where a secret's value is read from.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Place {
+pub enum SecretSource {
     /// A file, which is read on every lookup.
     File(PathBuf),
     /// An environment variable of the agent.
@@ -44,38 +47,38 @@ pub enum Place {
     /// A command and its arguments, run without a shell. Its stdout is the value.
     Exec(Vec<String>),
     /// A path on the Vault or OpenBao server that the `vault` section configures.
-    Vault(VaultPlace),
+    Vault(VaultSecretRef),
 }
 
 /// The text is not a valid [`SecretSource`].
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("invalid secret source: expected file:PATH, env:NAME, exec:COMMAND or vault:PATH#FIELD")]
-pub struct PlaceError;
+pub struct SecretSourceParseError;
 
-impl FromStr for Place {
-    type Err = PlaceError;
+impl FromStr for SecretSource {
+    type Err = SecretSourceParseError;
 
-    fn from_str(text: &str) -> Result<Self, PlaceError> {
+    fn from_str(text: &str) -> Result<Self, SecretSourceParseError> {
         let source = match text.split_once(':') {
             Some(("file", path)) if !path.is_empty() => Some(Self::File(path.into())),
             Some(("env", name)) if !name.is_empty() => Some(Self::Env(name.to_owned())),
-            Some(("vault", place)) => place.parse().ok().map(Self::Vault),
-            Some(("exec", words)) => Some(Self::Exec(words.split_whitespace().map(str::to_owned).collect())),
+            Some(("vault", reference)) => reference.parse().ok().map(Self::Vault),
+            Some(("exec", argv)) => Some(Self::Exec(argv.split_whitespace().map(str::to_owned).collect())),
             _ => None,
         };
-        let source = source.filter(|source| !matches!(source, Self::Exec(words) if words.is_empty()));
+        let source = source.filter(|source| !matches!(source, Self::Exec(argv) if argv.is_empty()));
         // The text may be the secret itself, so the error does not quote it.
-        source.ok_or(PlaceError)
+        source.ok_or(SecretSourceParseError)
     }
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for SecretSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::File(path) => write!(f, "file:{}", path.display()),
             Self::Env(name) => write!(f, "env:{name}"),
-            Self::Exec(words) => write!(f, "exec:{}", words.join(" ")),
-            Self::Vault(place) => write!(f, "vault:{place}"),
+            Self::Exec(argv) => write!(f, "exec:{}", argv.join(" ")),
+            Self::Vault(reference) => write!(f, "vault:{reference}"),
         }
     }
 }
@@ -83,7 +86,7 @@ impl fmt::Display for Place {
 #[cfg(test)]
 impl LocalSecret {
     /// Creates a secret whose policy allows nothing.
-    pub(crate) fn for_test(source: Place) -> Self {
+    pub(crate) fn for_test(source: SecretSource) -> Self {
         Self { source, policy: SecretPolicy::default(), server_ca_path: None }
     }
 }
@@ -93,13 +96,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_place_reads_back_what_it_shows_and_a_secret_is_no_place() {
+    fn source_round_trips_and_parse_error_omits_input() {
         for text in ["file:/run/secrets/db", "env:DB", "exec:/usr/bin/pass show db", "vault:kv/data/a#b"] {
-            assert_eq!(text.parse::<Place>().unwrap().to_string(), text);
+            assert_eq!(text.parse::<SecretSource>().unwrap().to_string(), text);
         }
         for text in ["hunter2hunter2", "exec:", "file:", "vault:x"] {
-            let told = text.parse::<Place>().unwrap_err().to_string();
-            assert!(told.contains("expected file:PATH") && !told.contains("hunter2hunter2"), "{told}");
+            let message = text.parse::<SecretSource>().unwrap_err().to_string();
+            assert!(
+                message.contains("expected file:PATH") && !message.contains("hunter2hunter2"),
+                "{message}"
+            );
         }
     }
 }

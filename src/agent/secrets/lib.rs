@@ -4,7 +4,7 @@
 //! `vault:PATH#FIELD`. Other secrets are stored in the group, sealed with the site key. The last value read
 //! from each source is cached, so that logins keep working while the source is unavailable.
 //!
-//! [`Secrets::get`] returns an opaque [`Secret`]. **[`Secret::release`] is the only function that returns a
+//! [`SecretStore::get`] returns an opaque [`Secret`]. **[`Secret::release`] is the only function that returns a
 //! secret's bytes**, and it first checks the intended use against the policy that the site wrote for the
 //! secret. This crate must export no other way to read a value.
 
@@ -15,10 +15,10 @@ mod store;
 mod vault;
 
 pub use config::{
-    LocalSecret, Method, MethodError, Place, PlaceError, SecretsConfig, VaultAccess, VaultPlace,
-    VaultPlaceError, VaultUrl, VaultUrlError,
+    LocalSecret, SecretSource, SecretSourceParseError, SecretsConfig, VaultAuthMethod, VaultAuthMethodError,
+    VaultConfig, VaultSecretRef, VaultSecretRefError, VaultUrl, VaultUrlError,
 };
-pub use release::{Channel, Purpose, SECRET_REFUSALS_TOTAL, Secret, SecretValue, VerifiesServer};
+pub use release::{SECRET_REFUSALS_TOTAL, Secret, SecretChannel, SecretPurpose, SecretValue, VerifiesServer};
 pub use source::{SiteKeyFileError, SourceError, load_site_key};
-pub use store::{SecretError, Secrets, Vault};
-pub use vault::VaultServer;
+pub use store::{SealedSecrets, SecretError, SecretStore};
+pub use vault::VaultClient;

@@ -12,9 +12,9 @@ use warren_core::{
         AuthMethod, IntendedUse, MinTls, PolicyRefusal, Recipient, SecretPolicy, SecretUse, Transport,
         ValueKind,
     },
-    state::Sealed,
+    state::StoredSecret,
 };
-use warren_net::tls::{Judgement, OwnCertificate, OwnCertificateError, TlsPeer};
+use warren_net::tls::{CertVerification, ClientCertificate, ClientCertificateError, TlsPeer};
 use warren_protocols::account::SecretNotAllowed;
 use zeroize::Zeroizing;
 
@@ -37,14 +37,14 @@ pub struct SecretValue {
 pub struct Secret {
     name: Name,
     /// `None` for a source in the agent's config file.
-    sealed: Option<Arc<Sealed>>,
+    sealed: Option<Arc<StoredSecret>>,
     policy: Arc<SecretPolicy>,
     value: SecretValue,
 }
 
 /// What the agent is about to do with a secret.
 #[derive(Debug, Clone)]
-pub struct Purpose<'a> {
+pub struct SecretPurpose<'a> {
     pub recipient: Recipient<'a>,
     pub usage: SecretUse,
     /// Every `Host` header and TLS server name that a resource or a request can choose.
@@ -54,7 +54,7 @@ pub struct Purpose<'a> {
 
 /// The connection on which a secret will be sent.
 #[derive(Debug, Clone, Copy)]
-pub enum Channel<'a> {
+pub enum SecretChannel<'a> {
     Plain,
     Tls {
         peer: &'a TlsPeer,
@@ -68,9 +68,9 @@ pub enum Channel<'a> {
 #[derive(Debug, Clone, Copy)]
 pub struct VerifiesServer(());
 
-impl<'a> Channel<'a> {
+impl<'a> SecretChannel<'a> {
     /// Describes a connection. `peer` is `None` if it does not use TLS.
-    pub fn to(peer: Option<&'a TlsPeer>, server_name: &'a str) -> Self {
+    pub fn for_connection(peer: Option<&'a TlsPeer>, server_name: &'a str) -> Self {
         peer.map_or(Self::Plain, |peer| Self::Tls { peer, server_name })
     }
 }
@@ -81,7 +81,7 @@ impl Secret {
         name: Name,
         value: SecretValue,
         mut policy: SecretPolicy,
-        sealed: Option<Arc<Sealed>>,
+        sealed: Option<Arc<StoredSecret>>,
     ) -> Self {
         if policy.uses.is_empty() {
             policy.uses = value.kind.default_uses(policy.token_url.is_some());
@@ -94,17 +94,23 @@ impl Secret {
     /// # Errors
     ///
     /// Returns the policy rule that refuses the use, and counts the refusal.
-    pub fn release(&self, purpose: &Purpose<'_>, channel: Channel<'_>) -> Result<&[u8], SecretNotAllowed> {
+    pub fn release(
+        &self,
+        purpose: &SecretPurpose<'_>,
+        channel: SecretChannel<'_>,
+    ) -> Result<&[u8], SecretNotAllowed> {
         let is_verified = |peer: &TlsPeer, name: &str| {
             self.needs_verified_tls(purpose.method) && peer.is_trusted_by(&self.policy, name)
         };
         let transport = match channel {
-            Channel::Plain => Transport::Plain,
-            Channel::Tls { peer, server_name } if is_verified(peer, server_name) => Transport::VerifiedTls,
-            Channel::Tls { .. } => Transport::UnverifiedTls,
-            Channel::Handshake(VerifiesServer(())) => Transport::VerifiedTls,
+            SecretChannel::Plain => Transport::Plain,
+            SecretChannel::Tls { peer, server_name } if is_verified(peer, server_name) => {
+                Transport::VerifiedTls
+            }
+            SecretChannel::Tls { .. } => Transport::UnverifiedTls,
+            SecretChannel::Handshake(VerifiesServer(())) => Transport::VerifiedTls,
         };
-        self.check(purpose, transport)?;
+        self.check_policy(purpose, transport)?;
         Ok(self.value.bytes.as_slice())
     }
 
@@ -114,8 +120,8 @@ impl Secret {
     /// # Errors
     ///
     /// Fails if [`Self::release`] would fail whatever certificate the server presents.
-    pub fn precheck(&self, purpose: &Purpose<'_>, may_use_tls: bool) -> Result<(), SecretNotAllowed> {
-        self.check(purpose, if may_use_tls { Transport::VerifiedTls } else { Transport::Plain })
+    pub fn precheck(&self, purpose: &SecretPurpose<'_>, may_use_tls: bool) -> Result<(), SecretNotAllowed> {
+        self.check_policy(purpose, if may_use_tls { Transport::VerifiedTls } else { Transport::Plain })
     }
 
     /// Releases the secret as a client certificate for one handshake with `target`.
@@ -128,12 +134,12 @@ impl Secret {
         &self,
         target: &Target,
         server_name: &str,
-    ) -> Result<Result<OwnCertificate, OwnCertificateError>, SecretNotAllowed> {
+    ) -> Result<Result<ClientCertificate, ClientCertificateError>, SecretNotAllowed> {
         let hosts = [server_name];
-        let purpose = Purpose::client_certificate(target, &hosts);
-        let pem = self.release(&purpose, Channel::Handshake(VerifiesServer(())))?;
+        let purpose = SecretPurpose::client_certificate(target, &hosts);
+        let pem = self.release(&purpose, SecretChannel::Handshake(VerifiesServer(())))?;
         let anchors = self.needs_verified_tls(purpose.method).then(|| self.policy.clone());
-        Ok(OwnCertificate::read(pem, anchors))
+        Ok(ClientCertificate::from_pem(pem, anchors))
     }
 
     /// Releases the secret as the CA bundle against which a resource verifies `target`.
@@ -141,15 +147,15 @@ impl Secret {
     /// # Errors
     ///
     /// Fails if the policy does not allow this use for `target`.
-    pub fn ca_bundle(&self, target: &Target) -> Result<Judgement, SecretNotAllowed> {
-        let purpose = Purpose {
+    pub fn ca_bundle(&self, target: &Target) -> Result<CertVerification, SecretNotAllowed> {
+        let purpose = SecretPurpose {
             recipient: Recipient::Server(target),
             usage: SecretUse::CaBundle,
             virtual_hosts: &[],
             method: AuthMethod::ChallengeResponse,
         };
-        let pem = self.release(&purpose, Channel::Plain)?;
-        Ok(Judgement::Roots(String::from_utf8_lossy(pem).into_owned()))
+        let pem = self.release(&purpose, SecretChannel::Plain)?;
+        Ok(CertVerification::Roots(String::from_utf8_lossy(pem).into_owned()))
     }
 
     /// Puts a value that was obtained with this secret, such as an access token, under the same policy.
@@ -174,8 +180,8 @@ impl Secret {
     }
 
     /// Counts a refusal and returns its error.
-    pub fn refusal(&self, recipient: Recipient<'_>, rule: PolicyRefusal) -> SecretNotAllowed {
-        metrics::counter!(SECRET_REFUSALS_TOTAL, "rule" => label(rule)).increment(1);
+    pub fn record_refusal(&self, recipient: Recipient<'_>, rule: PolicyRefusal) -> SecretNotAllowed {
+        metrics::counter!(SECRET_REFUSALS_TOTAL, "rule" => rule_label(rule)).increment(1);
         let recipient = match recipient {
             Recipient::Server(target) => target.to_string(),
             Recipient::TokenEndpoint(url) => url.to_string(),
@@ -187,7 +193,11 @@ impl Secret {
         self.policy.required_tls(method) == MinTls::Verify
     }
 
-    fn check(&self, purpose: &Purpose<'_>, transport: Transport) -> Result<(), SecretNotAllowed> {
+    fn check_policy(
+        &self,
+        purpose: &SecretPurpose<'_>,
+        transport: Transport,
+    ) -> Result<(), SecretNotAllowed> {
         let intended = IntendedUse {
             recipient: purpose.recipient,
             usage: &purpose.usage,
@@ -195,11 +205,13 @@ impl Secret {
             method: purpose.method,
             transport,
         };
-        self.policy.check(&intended, self.value.kind).map_err(|rule| self.refusal(purpose.recipient, rule))
+        self.policy
+            .check(&intended, self.value.kind)
+            .map_err(|rule| self.record_refusal(purpose.recipient, rule))
     }
 }
 
-impl<'a> Purpose<'a> {
+impl<'a> SecretPurpose<'a> {
     /// The purpose of presenting a client certificate to `target`. It counts as challenge-response, because
     /// the server cannot replay the handshake signature.
     pub const fn client_certificate(target: &'a Target, virtual_hosts: &'a [&'a str]) -> Self {
@@ -217,14 +229,14 @@ impl SecretValue {
         self.user.as_deref()
     }
 
-    pub(crate) fn of_user(self, user: &str) -> Self {
+    pub(crate) fn with_user(self, user: &str) -> Self {
         Self { user: Some(user.into()), ..self }
     }
 }
 
 impl From<Zeroizing<Vec<u8>>> for SecretValue {
     fn from(bytes: Zeroizing<Vec<u8>>) -> Self {
-        Self { kind: ValueKind::of(&bytes), bytes: Arc::new(bytes), user: None }
+        Self { kind: ValueKind::classify(&bytes), bytes: Arc::new(bytes), user: None }
     }
 }
 
@@ -240,7 +252,7 @@ impl fmt::Debug for Secret {
     }
 }
 
-const fn label(rule: PolicyRefusal) -> &'static str {
+const fn rule_label(rule: PolicyRefusal) -> &'static str {
     match rule {
         PolicyRefusal::Server => "server",
         PolicyRefusal::Use => "use",
@@ -293,12 +305,12 @@ mod tests {
     fn release(secret: &Secret, server: &str, method: AuthMethod) -> Result<Vec<u8>, PolicyRefusal> {
         let target = target(server);
         let recipient = Recipient::Server(&target);
-        let purpose = Purpose { recipient, usage: SecretUse::Database, virtual_hosts: &[], method };
-        secret.release(&purpose, Channel::Plain).map(<[u8]>::to_vec).map_err(|refused| refused.rule)
+        let purpose = SecretPurpose { recipient, usage: SecretUse::Database, virtual_hosts: &[], method };
+        secret.release(&purpose, SecretChannel::Plain).map(<[u8]>::to_vec).map_err(|refused| refused.rule)
     }
 
     #[test]
-    fn a_secret_and_what_is_derived_from_it_follow_the_policy() {
+    fn secret_and_derived_values_follow_policy() {
         let secret = Secret::for_test("hunter2");
         let derived = secret.derive(Zeroizing::new(b"hunter2".to_vec()).into());
         for secret in [secret, derived] {
@@ -315,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn neither_a_password_nor_a_key_is_a_ca_bundle() {
+    fn password_or_key_is_not_released_as_ca_bundle() {
         let key = "-----BEGIN PRIVATE KEY----- MIGH -----END PRIVATE KEY-----";
         for (value, rule) in [("hunter2", PolicyRefusal::Use), (key, PolicyRefusal::PrivateKey)] {
             let refused = Secret::for_test(value).ca_bundle(&"erp.corp:443".parse().unwrap()).unwrap_err();

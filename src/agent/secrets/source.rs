@@ -10,15 +10,15 @@ use std::{
 
 use thiserror::Error;
 use tokio::{process::Command, time::timeout};
-use warren_identity::{EnvelopeError, SiteKey, owner};
+use warren_identity::{SiteKey, SiteKeyError, permissions};
 use zeroize::Zeroizing;
 
-use crate::config::Place;
+use crate::config::SecretSource;
 
 /// Maximum size of a secret, in bytes. It is large enough for a CA bundle.
-const SECRET_MAX: usize = 64 * 1024;
+const MAX_SECRET_SIZE: usize = 64 * 1024;
 /// Timeout for reading from a source.
-const READ_WITHIN: Duration = Duration::from_secs(3);
+const READ_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A secret's source did not provide a value. The message never contains the value.
 #[derive(Debug, Clone, Error)]
@@ -36,7 +36,7 @@ pub enum SourceError {
     CommandFailed(String, ExitStatus),
     #[error("the value is empty")]
     Empty,
-    #[error("the value exceeds {SECRET_MAX} bytes")]
+    #[error("the value exceeds {MAX_SECRET_SIZE} bytes")]
     TooLarge,
     #[error("this value cannot be read from Vault")]
     VaultNotAllowed,
@@ -60,7 +60,7 @@ pub enum SiteKeyFileError {
     #[error("`{}`: the file is world-readable; restrict it with `chmod o=`", .0.display())]
     WorldReadable(PathBuf),
     #[error("`{}`: {}", .0.display(), .1)]
-    Invalid(PathBuf, EnvelopeError),
+    Invalid(PathBuf, SiteKeyError),
 }
 
 /// Loads the site key. The file may be group-readable, as it is in Kubernetes secret volumes.
@@ -71,16 +71,16 @@ pub enum SiteKeyFileError {
 pub fn load_site_key(path: &Path) -> Result<SiteKey, SiteKeyFileError> {
     let text = std::fs::read_to_string(path).map(Zeroizing::new);
     let text = text.map_err(|error| SiteKeyFileError::Read(path.to_owned(), error))?;
-    let loose = std::fs::metadata(path).ok().and_then(|found| owner::loose(&found));
+    let loose = std::fs::metadata(path).ok().and_then(|metadata| permissions::insecure_mode(&metadata));
     if loose.is_some_and(|mode| mode & 0o007 != 0) {
         return Err(SiteKeyFileError::WorldReadable(path.to_owned()));
     }
     SiteKey::from_text(&text).map_err(|error| SiteKeyFileError::Invalid(path.to_owned(), error))
 }
 
-impl Place {
+impl SecretSource {
     /// Describes the kind of source for messages such as "readable from …".
-    pub const fn kind(&self) -> &'static str {
+    pub const fn description(&self) -> &'static str {
         match self {
             Self::File(_) => "file",
             Self::Env(_) => "the environment",
@@ -90,27 +90,27 @@ impl Place {
     }
 
     pub(crate) async fn read(&self) -> Result<Zeroizing<Vec<u8>>, SourceError> {
-        timeout(READ_WITHIN, self.fetch()).await.unwrap_or(Err(SourceError::Timeout))
+        timeout(READ_TIMEOUT, self.read_without_timeout()).await.unwrap_or(Err(SourceError::Timeout))
     }
 
-    async fn fetch(&self) -> Result<Zeroizing<Vec<u8>>, SourceError> {
-        let read = match self {
+    async fn read_without_timeout(&self) -> Result<Zeroizing<Vec<u8>>, SourceError> {
+        let contents = match self {
             Self::File(path) => {
-                let read = tokio::fs::read(path).await;
-                read.map_err(|error| SourceError::Io(path.clone(), error.into()))?
+                let contents = tokio::fs::read(path).await;
+                contents.map_err(|error| SourceError::Io(path.clone(), error.into()))?
             }
             Self::Env(name) => {
                 std::env::var(name).map_err(|_| SourceError::EnvNotSet(name.clone()))?.into_bytes()
             }
-            Self::Exec(words) => run(words).await?,
+            Self::Exec(argv) => run_command(argv).await?,
             Self::Vault(_) => return Err(SourceError::VaultNotAllowed),
         };
-        clean(read)
+        trim_and_validate(contents)
     }
 }
 
 /// Strips trailing newlines, and rejects empty or oversized values.
-pub(crate) fn clean(value: Vec<u8>) -> Result<Zeroizing<Vec<u8>>, SourceError> {
+pub(crate) fn trim_and_validate(value: Vec<u8>) -> Result<Zeroizing<Vec<u8>>, SourceError> {
     let mut value = Zeroizing::new(value);
     // Editors and commands add a final newline that is not part of the secret.
     while value.last().is_some_and(|byte| matches!(byte, b'\n' | b'\r')) {
@@ -118,13 +118,13 @@ pub(crate) fn clean(value: Vec<u8>) -> Result<Zeroizing<Vec<u8>>, SourceError> {
     }
     match value.len() {
         0 => Err(SourceError::Empty),
-        length if length > SECRET_MAX => Err(SourceError::TooLarge),
+        length if length > MAX_SECRET_SIZE => Err(SourceError::TooLarge),
         _ => Ok(value),
     }
 }
 
-async fn run(words: &[String]) -> Result<Vec<u8>, SourceError> {
-    let (program, arguments) = words.split_first().ok_or(SourceError::NoCommand)?;
+async fn run_command(argv: &[String]) -> Result<Vec<u8>, SourceError> {
+    let (program, arguments) = argv.split_first().ok_or(SourceError::NoCommand)?;
     let running = Command::new(program)
         .args(arguments)
         .stdin(Stdio::null())

@@ -12,23 +12,23 @@ use thiserror::Error;
 use tokio::sync::watch;
 use warren_core::{
     id::{GroupId, Name},
-    state::Sealed,
+    state::StoredSecret,
     view::GroupView,
 };
-use warren_identity::{EnvelopeError, SiteKey, SitePublicKey};
+use warren_identity::{SiteKey, SiteKeyError, SitePublicKey};
 
 use crate::{
-    config::{CurrentConfig, LocalSecret, Place, SecretsConfig},
+    config::{CurrentConfig, LocalSecret, SecretSource, SecretsConfig},
     release::{Secret, SecretValue},
     source::SourceError,
-    vault::VaultServer,
+    vault::VaultClient,
 };
 
 /// How long the output of an `exec:` source is cached.
-const PROGRAM_AGAIN: Duration = Duration::from_secs(60);
+const EXEC_CACHE_TTL: Duration = Duration::from_secs(60);
 /// Minimum interval between runs of an `exec:` source after a rejected login, which callers can cause at any
 /// time.
-const PROGRAM_REST: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 5 });
+const MIN_EXEC_REFRESH_INTERVAL: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 5 });
 
 /// A secret is unavailable.
 #[derive(Debug, Clone, Error)]
@@ -36,72 +36,84 @@ pub enum SecretError {
     #[error(
         "secret `{0}` not found; set it for the group, or define it under `secrets` in the agent's config file"
     )]
-    Unknown(Name),
+    NotFound(Name),
     #[error(
         "cannot decrypt secret `{0}`: this agent has no site key; set `site_key` in the agent's config file and reload the agent"
     )]
     NoSiteKey(Name),
     #[error("failed to decrypt secret `{name}`: {source}")]
-    Sealed { name: Name, source: EnvelopeError },
-    #[error("failed to read secret `{name}` from {from}: {why}")]
-    Unreadable { name: Name, from: &'static str, why: SourceError },
+    Decrypt { name: Name, source: SiteKeyError },
+    #[error("failed to read secret `{name}` from {source_kind}: {cause}")]
+    Unreadable { name: Name, source_kind: &'static str, cause: SourceError },
 }
 
 /// Looks up secrets by name. Cheap to clone.
 #[derive(Clone)]
-pub struct Secrets {
+pub struct SecretStore {
     config: CurrentConfig,
-    sealed: Vault,
-    kept: Arc<Mutex<BTreeMap<Name, Kept>>>,
+    sealed: SealedSecrets,
+    cache: Arc<Mutex<BTreeMap<Name, CachedValue>>>,
     /// Decrypted sealed secrets. Decryption costs about as much as 100 cache lookups.
-    opened: Arc<Mutex<BTreeMap<Name, Opened>>>,
-    pub vault_server: VaultServer,
+    decrypted: Arc<Mutex<BTreeMap<Name, DecryptedSecret>>>,
+    pub vault_client: VaultClient,
 }
 
 /// The secrets stored in the group's replicated state, encrypted for the site key.
 #[derive(Debug, Clone)]
-pub struct Vault {
+pub struct SealedSecrets {
     pub group: GroupId,
     pub view: watch::Receiver<Arc<GroupView>>,
 }
 
 /// A cached, decrypted sealed secret.
 #[derive(Clone)]
-struct Opened {
-    sealed: Arc<Sealed>,
+struct DecryptedSecret {
+    sealed: Arc<StoredSecret>,
     /// The site key that decrypted it.
     key: SitePublicKey,
     secret: Secret,
 }
 
-impl Vault {
-    fn sealed(&self, name: &Name) -> Result<Arc<Sealed>, SecretError> {
+impl SealedSecrets {
+    fn get(&self, name: &Name) -> Result<Arc<StoredSecret>, SecretError> {
         let sealed = self.view.borrow().state.secrets.get(name).cloned();
-        sealed.ok_or_else(|| SecretError::Unknown(name.clone()))
+        sealed.ok_or_else(|| SecretError::NotFound(name.clone()))
     }
 
-    fn open(&self, name: &Name, sealed: Arc<Sealed>, key: &SiteKey) -> Result<Opened, SecretError> {
-        let opened = key.open(&format!("{}/{name}", self.group), &sealed.text);
-        let opened = opened.map_err(|source| SecretError::Sealed { name: name.clone(), source })?;
-        let secret = Secret::new(name.clone(), opened.value.into(), opened.policy, Some(sealed.clone()));
-        Ok(Opened { sealed, key: key.public().clone(), secret })
+    fn decrypt(
+        &self,
+        name: &Name,
+        sealed: Arc<StoredSecret>,
+        key: &SiteKey,
+    ) -> Result<DecryptedSecret, SecretError> {
+        let decrypted = key.open(&format!("{}/{name}", self.group), &sealed.text);
+        let decrypted = decrypted.map_err(|source| SecretError::Decrypt { name: name.clone(), source })?;
+        let secret =
+            Secret::new(name.clone(), decrypted.value.into(), decrypted.policy, Some(sealed.clone()));
+        Ok(DecryptedSecret { sealed, key: key.public().clone(), secret })
     }
 }
 
-struct Kept {
+struct CachedValue {
     value: SecretValue,
-    source: Place,
-    at: Instant,
+    source: SecretSource,
+    read_at: Instant,
 }
 
-impl Secrets {
+impl SecretStore {
     /// `config` returns the current settings. It is called on every lookup, so that a reload applies at once.
     pub fn new(
         config: impl Fn() -> Arc<SecretsConfig> + Clone + Send + Sync + 'static,
-        sealed: Vault,
+        sealed: SealedSecrets,
     ) -> Self {
-        let vault_server = VaultServer::new(config.clone());
-        Self { config: Arc::new(config), sealed, kept: Arc::default(), opened: Arc::default(), vault_server }
+        let vault_client = VaultClient::new(config.clone());
+        Self {
+            config: Arc::new(config),
+            sealed,
+            cache: Arc::default(),
+            decrypted: Arc::default(),
+            vault_client,
+        }
     }
 
     /// Returns the secret called `name`. If its source fails, returns the last value that was read.
@@ -112,64 +124,75 @@ impl Secrets {
     /// # Errors
     ///
     /// Fails if the secret is not defined, cannot be decrypted, or has never been read successfully.
-    pub async fn get(&self, name: &Name, again: bool) -> Result<Secret, SecretError> {
+    pub async fn get(&self, name: &Name, refresh: bool) -> Result<Secret, SecretError> {
         let local = (self.config)().local.get(name).cloned();
         // The config file takes precedence over the group's sealed secrets.
         let Some(LocalSecret { source, policy, .. }) = local else {
-            return self.open(name).map(|opened| opened.secret);
+            return self.get_sealed(name).map(|decrypted| decrypted.secret);
         };
-        Ok(Secret::new(name.clone(), self.read(name, source, again).await?, policy, None))
+        Ok(Secret::new(name.clone(), self.read_local(name, source, refresh).await?, policy, None))
     }
 
-    async fn read(&self, name: &Name, source: Place, again: bool) -> Result<SecretValue, SecretError> {
-        if let Place::Vault(place) = &source {
-            let unreadable = |why| SecretError::Unreadable { name: name.clone(), from: source.kind(), why };
-            return self.vault_server.get(place, again).await.map_err(unreadable);
+    async fn read_local(
+        &self,
+        name: &Name,
+        source: SecretSource,
+        refresh: bool,
+    ) -> Result<SecretValue, SecretError> {
+        if let SecretSource::Vault(reference) = &source {
+            let unreadable = |cause| SecretError::Unreadable {
+                name: name.clone(),
+                source_kind: source.description(),
+                cause,
+            };
+            return self.vault_client.get(reference, refresh).await.map_err(unreadable);
         }
-        let kept = self.kept(name, &source);
-        let is_fresh = if again { PROGRAM_REST } else { PROGRAM_AGAIN };
-        if let (Some((value, age)), Place::Exec(_)) = (&kept, &source)
-            && *age < is_fresh
+        let cached = self.cached_value(name, &source);
+        let max_age = if refresh { MIN_EXEC_REFRESH_INTERVAL } else { EXEC_CACHE_TTL };
+        if let (Some((value, age)), SecretSource::Exec(_)) = (&cached, &source)
+            && *age < max_age
         {
             return Ok(value.clone());
         }
-        match (source.read().await, kept) {
+        match (source.read().await, cached) {
             (Ok(value), _) => {
                 let value = SecretValue::from(value);
-                let kept = Kept { value: value.clone(), source, at: Instant::now() };
-                self.kept.lock().insert(name.clone(), kept);
+                let cached = CachedValue { value: value.clone(), source, read_at: Instant::now() };
+                self.cache.lock().insert(name.clone(), cached);
                 Ok(value)
             }
-            (Err(why), Some((value, _))) => {
-                tracing::warn!(secret = %name, error = %why, "failed to read secret, using the cached value");
+            (Err(cause), Some((value, _))) => {
+                tracing::warn!(secret = %name, error = %cause, "failed to read secret, using the cached value");
                 Ok(value)
             }
-            (Err(why), None) => Err(SecretError::Unreadable { name: name.clone(), from: source.kind(), why }),
+            (Err(cause), None) => {
+                Err(SecretError::Unreadable { name: name.clone(), source_kind: source.description(), cause })
+            }
         }
     }
 
-    fn open(&self, name: &Name) -> Result<Opened, SecretError> {
-        let sealed = self.sealed.sealed(name)?;
+    fn get_sealed(&self, name: &Name) -> Result<DecryptedSecret, SecretError> {
+        let sealed = self.sealed.get(name)?;
         let key = (self.config)().site_key.clone().ok_or_else(|| SecretError::NoSiteKey(name.clone()))?;
-        let mut all = self.opened.lock();
-        if let Some(opened) =
-            all.get(name).filter(|opened| opened.sealed == sealed && opened.key == *key.public())
+        let mut cache = self.decrypted.lock();
+        if let Some(decrypted) =
+            cache.get(name).filter(|decrypted| decrypted.sealed == sealed && decrypted.key == *key.public())
         {
-            return Ok(opened.clone());
+            return Ok(decrypted.clone());
         }
-        let opened = self.sealed.open(name, sealed, &key)?;
-        all.insert(name.clone(), opened.clone());
-        Ok(opened)
+        let decrypted = self.sealed.decrypt(name, sealed, &key)?;
+        cache.insert(name.clone(), decrypted.clone());
+        Ok(decrypted)
     }
 
-    fn kept(&self, name: &Name, source: &Place) -> Option<(SecretValue, Duration)> {
-        let kept = self.kept.lock();
-        let kept = kept.get(name).filter(|kept| kept.source == *source)?;
-        Some((kept.value.clone(), kept.at.elapsed()))
+    fn cached_value(&self, name: &Name, source: &SecretSource) -> Option<(SecretValue, Duration)> {
+        let cached = self.cache.lock();
+        let cached = cached.get(name).filter(|cached| cached.source == *source)?;
+        Some((cached.value.clone(), cached.read_at.elapsed()))
     }
 }
 
-impl fmt::Debug for Secrets {
+impl fmt::Debug for SecretStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Secrets").finish_non_exhaustive()
     }
@@ -180,13 +203,13 @@ mod tests {
     use warren_core::{
         id::AgentId,
         secret_policy::{AuthMethod, Recipient, SecretPolicy, SecretUse},
-        state::{Command, GroupState, Proposal, RequestId},
+        state::{GroupCommand, GroupState, Proposal, RequestId},
     };
 
     use super::*;
-    use crate::release::{Channel, Purpose};
+    use crate::release::{SecretChannel, SecretPurpose};
 
-    fn vault(key: Option<&SiteKey>) -> Vault {
+    fn sealed_secrets(key: Option<&SiteKey>) -> SealedSecrets {
         let group = GroupId::from_random(7);
         let mut state = GroupState::default();
         if let Some(key) = key {
@@ -196,64 +219,68 @@ mod tests {
                 let policy = format!(r#"{{"for":["{server}"],"use":["database"]}}"#);
                 let policy = SecretPolicy::from_json(policy.as_bytes()).unwrap();
                 let sealed = key.public().seal(&format!("{group}/{name}"), secret, &policy).unwrap();
-                let command = Command::Secret { name: name.parse().unwrap(), sealed: Some(sealed) };
+                let command = GroupCommand::Secret { name: name.parse().unwrap(), sealed: Some(sealed) };
                 let (request, author) = (RequestId(number), "ann".to_owned());
-                state.apply(&Proposal { request, author, through: None, at_ms: 1, command }).unwrap();
+                state.apply(&Proposal { request, author, via_agent: None, at_ms: 1, command }).unwrap();
             }
         }
         let view = GroupView::new(AgentId::from_random(1), Arc::new(state));
-        Vault { group, view: watch::channel(Arc::new(view)).1 }
+        SealedSecrets { group, view: watch::channel(Arc::new(view)).1 }
     }
 
     #[tokio::test]
-    async fn what_the_group_keeps_is_opened_by_the_sites_key() {
+    async fn sealed_secret_is_decrypted_with_current_site_key() {
         let key = Arc::new(SiteKey::from_text(&SiteKey::generate()).unwrap());
-        let full = vault(Some(&key));
+        let sealed_store = sealed_secrets(Some(&key));
         let settings =
             watch::channel(Arc::new(SecretsConfig { site_key: Some(key), ..SecretsConfig::default() })).0;
         let receiver = settings.subscribe();
         let config = move || receiver.borrow().clone();
         let name = "sealed".parse().unwrap();
         assert_eq!(
-            Secrets::new(config.clone(), full.clone()).get(&name, false).await.unwrap().as_slice(),
+            SecretStore::new(config.clone(), sealed_store.clone())
+                .get(&name, false)
+                .await
+                .unwrap()
+                .as_slice(),
             b"hunter2"
         );
-        let bound = Secrets::new(config, full);
-        let secret = bound.get(&"bound".parse().unwrap(), false).await.unwrap();
+        let store = SecretStore::new(config, sealed_store);
+        let secret = store.get(&"bound".parse().unwrap(), false).await.unwrap();
         for (target, is_allowed) in [("erp.corp:443", true), ("db.corp:5432", false)] {
             let target = target.parse().unwrap();
-            let purpose = Purpose {
+            let purpose = SecretPurpose {
                 recipient: Recipient::Server(&target),
                 usage: SecretUse::Database,
                 virtual_hosts: &[],
                 method: AuthMethod::ChallengeResponse,
             };
-            assert_eq!(secret.release(&purpose, Channel::Plain).is_ok(), is_allowed);
+            assert_eq!(secret.release(&purpose, SecretChannel::Plain).is_ok(), is_allowed);
         }
-        assert_eq!(bound.get(&"bound".parse().unwrap(), false).await.unwrap().as_slice(), b"hunter3");
+        assert_eq!(store.get(&"bound".parse().unwrap(), false).await.unwrap().as_slice(), b"hunter3");
         // A reload replaces or removes the key, also for a secret that is already decrypted.
         let name = "bound".parse().unwrap();
         let other = Arc::new(SiteKey::from_text(&SiteKey::generate()).unwrap());
         settings.send_replace(Arc::new(SecretsConfig { site_key: Some(other), ..SecretsConfig::default() }));
-        assert!(matches!(bound.get(&name, false).await, Err(SecretError::Sealed { .. })));
+        assert!(matches!(store.get(&name, false).await, Err(SecretError::Decrypt { .. })));
         settings.send_replace(Arc::default());
-        assert!(matches!(bound.get(&name, false).await, Err(SecretError::NoSiteKey(_))));
+        assert!(matches!(store.get(&name, false).await, Err(SecretError::NoSiteKey(_))));
     }
 
-    fn secrets(place: &str) -> (Secrets, Name) {
+    fn secrets(reference: &str) -> (SecretStore, Name) {
         let name: Name = "db".parse().unwrap();
-        let local = BTreeMap::from([(name.clone(), LocalSecret::for_test(place.parse().unwrap()))]);
+        let local = BTreeMap::from([(name.clone(), LocalSecret::for_test(reference.parse().unwrap()))]);
         let config = Arc::new(SecretsConfig { local, ..SecretsConfig::default() });
-        (Secrets::new(move || config.clone(), vault(None)), name)
+        (SecretStore::new(move || config.clone(), sealed_secrets(None)), name)
     }
 
     #[tokio::test]
-    async fn a_file_is_read_each_time_and_its_last_value_outlives_it() {
+    async fn file_secret_is_reread_and_survives_deletion() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("db");
         let (secrets, name) = secrets(&format!("file:{}", path.display()));
-        let told = secrets.get(&name, false).await.unwrap_err().to_string();
-        assert!(told.contains("failed to read secret `db` from file"), "{told}");
+        let message = secrets.get(&name, false).await.unwrap_err().to_string();
+        assert!(message.contains("failed to read secret `db` from file"), "{message}");
         for value in ["first\n", "second\r\n"] {
             std::fs::write(&path, value).unwrap();
             assert_eq!(secrets.get(&name, false).await.unwrap().as_slice(), value.trim().as_bytes());
@@ -261,12 +288,12 @@ mod tests {
         std::fs::remove_file(&path).unwrap();
         assert_eq!(secrets.get(&name, false).await.unwrap().as_slice(), b"second");
         let other = "other".parse().unwrap();
-        assert!(matches!(secrets.get(&other, false).await, Err(SecretError::Unknown(_))));
+        assert!(matches!(secrets.get(&other, false).await, Err(SecretError::NotFound(_))));
     }
 
     #[cfg(unix)]
     #[tokio::test]
-    async fn a_program_runs_again_when_its_secret_was_refused() {
+    async fn exec_secret_is_cached_until_refresh() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("db");
         std::fs::write(&path, "first").unwrap();

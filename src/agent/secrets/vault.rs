@@ -24,7 +24,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    config::{CurrentConfig, Place, SecretsConfig, VaultAccess, VaultPlace},
+    config::{CurrentConfig, SecretSource, SecretsConfig, VaultConfig, VaultSecretRef},
     release::SecretValue,
     source::SourceError,
 };
@@ -36,64 +36,68 @@ mod lease;
 mod tests;
 mod token;
 
-use cache::{Known, Who};
-use client::{Answer, AskError, Question};
-use lease::Due;
-use token::Desk;
+use cache::{PathCache, RefreshTrigger};
+use client::{VaultError, VaultRequest, VaultResponse};
+use lease::DueAction;
+use token::TokenManager;
 
 /// How long a lookup waits for an uncached secret. It is shorter than the default health check timeout of 3
 /// s.
-const LOGIN_WAITS: Duration = Duration::from_millis(if cfg!(test) { 100 } else { 2_000 });
+const LOOKUP_TIMEOUT: Duration = Duration::from_millis(if cfg!(test) { 100 } else { 2_000 });
 /// Interval between checks for due refreshes and renewals.
-const LOOKS: Duration = Duration::from_secs(1);
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for revoking the token and leases at shutdown.
-const END_WITHIN: Duration = Duration::from_secs(2);
+const REVOKE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A caching Vault client that renews its token and leases. Cheap to clone.
 #[derive(Clone)]
-pub struct VaultServer(Arc<Shared>);
+pub struct VaultClient(Arc<VaultClientInner>);
 
-struct Shared {
+struct VaultClientInner {
     config: CurrentConfig,
     /// Keyed by Vault path, because two secrets can be fields of the same dynamic credential.
-    slots: Mutex<BTreeMap<String, Arc<Slot>>>,
-    is_used: Notify,
-    desk: tokio::sync::Mutex<Desk>,
+    entries: Mutex<BTreeMap<String, Arc<VaultPathEntry>>>,
+    entry_added: Notify,
+    tokens: tokio::sync::Mutex<TokenManager>,
 }
 
 /// The cache entry for one Vault path.
-struct Slot {
-    access: Arc<VaultAccess>,
+struct VaultPathEntry {
+    config: Arc<VaultConfig>,
     path: String,
-    known: Mutex<Known>,
+    cache: Mutex<PathCache>,
     /// Allows only one request for this path at a time.
-    turn: Arc<tokio::sync::Mutex<()>>,
+    request_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
-impl VaultServer {
+impl VaultClient {
     /// `config` returns the current settings.
     pub fn new(config: impl Fn() -> Arc<SecretsConfig> + Send + Sync + 'static) -> Self {
-        let (slots, is_used, desk) = (Mutex::default(), Notify::new(), tokio::sync::Mutex::default());
-        Self(Arc::new(Shared { config: Arc::new(config), slots, is_used, desk }))
+        let (entries, entry_added, tokens) = (Mutex::default(), Notify::new(), tokio::sync::Mutex::default());
+        Self(Arc::new(VaultClientInner { config: Arc::new(config), entries, entry_added, tokens }))
     }
 
     /// Returns the cached secret, fetching it first if necessary. `refresh` requests a new read, subject to a
     /// rate limit.
-    pub(crate) async fn get(&self, place: &VaultPlace, again: bool) -> Result<SecretValue, SourceError> {
-        let slot = self.slot(place)?;
-        let who = Who::Login { again };
-        if slot.known.lock().due(who, Instant::now()) != Due::Nothing {
+    pub(crate) async fn get(
+        &self,
+        reference: &VaultSecretRef,
+        refresh: bool,
+    ) -> Result<SecretValue, SourceError> {
+        let entry = self.entry_for(reference)?;
+        let trigger = RefreshTrigger::Login { refresh };
+        if entry.cache.lock().due_action(trigger, Instant::now()) != DueAction::Wait {
             // The result does not matter, because the cache records both success and failure.
-            let _ = match slot.turn.clone().try_lock_owned() {
-                Ok(turn) => {
-                    let asking = tokio::spawn(self.clone().work(slot.clone(), who, turn));
-                    timeout(LOGIN_WAITS, asking).await.is_ok()
+            let _ = match entry.request_lock.clone().try_lock_owned() {
+                Ok(guard) => {
+                    let task = tokio::spawn(self.clone().refresh_entry(entry.clone(), trigger, guard));
+                    timeout(LOOKUP_TIMEOUT, task).await.is_ok()
                 }
                 // Another request is in flight, so wait for that one.
-                Err(_) => timeout(LOGIN_WAITS, slot.turn.lock()).await.is_ok(),
+                Err(_) => timeout(LOOKUP_TIMEOUT, entry.request_lock.lock()).await.is_ok(),
             };
         }
-        slot.known.lock().secret(place)
+        entry.cache.lock().secret_value(reference)
     }
 
     /// Checks that `source`, which may be of any kind, is readable. It neither returns the value nor makes
@@ -103,48 +107,54 @@ impl VaultServer {
     ///
     /// Returns why the source cannot be read. The error may list the secret's field names, so it must not be
     /// logged or sent to a gateway.
-    pub async fn check_readable(&self, source: &Place) -> Result<(), SourceError> {
-        let Place::Vault(place) = source else { return source.read().await.map(drop) };
-        let slot = self.slot(place)?;
-        let told = |error: AskError| SourceError::VaultRequest(error.to_string());
-        let path = format!("sys/internal/ui/mounts/{}", place.path);
-        let mount = self.ask(&slot.access, &Question::read(&path)).await.map_err(told)?.0;
+    pub async fn check_readable(&self, source: &SecretSource) -> Result<(), SourceError> {
+        let SecretSource::Vault(reference) = source else { return source.read().await.map(drop) };
+        let entry = self.entry_for(reference)?;
+        let to_source_error = |error: VaultError| SourceError::VaultRequest(error.to_string());
+        let path = format!("sys/internal/ui/mounts/{}", reference.path);
+        let mount = self
+            .send_authenticated(&entry.config, &VaultRequest::get(&path))
+            .await
+            .map_err(to_source_error)?
+            .0;
         let engine = mount.data.unwrap_or_default().remove("type");
         if engine.as_ref().and_then(Value::as_str).is_some_and(|engine| ["kv", "generic"].contains(&engine)) {
-            let turn = slot.turn.clone().lock_owned().await;
-            self.clone().work(slot.clone(), Who::Login { again: false }, turn).await;
-            return slot.known.lock().diagnose(place);
+            let guard = entry.request_lock.clone().lock_owned().await;
+            self.clone().refresh_entry(entry.clone(), RefreshTrigger::Login { refresh: false }, guard).await;
+            return entry.cache.lock().diagnose(reference);
         }
-        let question = Question::write("sys/capabilities-self", json!({ "paths": [place.path] }));
-        let answer = self.ask(&slot.access, &question).await.map_err(told)?.0;
-        let can = answer.data.unwrap_or_default().remove("capabilities").unwrap_or_default();
-        let is_enough = |can: &Value| ["read", "root"].iter().any(|enough| can == enough);
-        let may_read = can.as_array().is_some_and(|can| can.iter().any(is_enough));
-        if may_read { Ok(()) } else { Err(told(AskError::Forbidden)) }
+        let request = VaultRequest::post("sys/capabilities-self", json!({ "paths": [reference.path] }));
+        let response = self.send_authenticated(&entry.config, &request).await.map_err(to_source_error)?.0;
+        let capabilities = response.data.unwrap_or_default().remove("capabilities").unwrap_or_default();
+        let allows_read =
+            |capabilities: &Value| ["read", "root"].iter().any(|sufficient| capabilities == sufficient);
+        let may_read =
+            capabilities.as_array().is_some_and(|capabilities| capabilities.iter().any(allows_read));
+        if may_read { Ok(()) } else { Err(to_source_error(VaultError::Forbidden)) }
     }
 
     /// Keeps cached secrets and leases fresh until `stop` is canceled, then calls [`Self::shutdown`].
     pub async fn run(self, stop: CancellationToken) {
-        while stop.run_until_cancelled(self.keep_up()).await.is_some() {}
-        self.end().await;
+        while stop.run_until_cancelled(self.run_maintenance()).await.is_some() {}
+        self.shutdown().await;
     }
 
     /// Revokes the agent's token and, with it, its leases. If the token was provided externally, revokes only
     /// the leases.
-    pub async fn end(&self) {
-        let ending = async {
-            let Some((access, token)) = self.0.desk.lock().await.close() else { return Ok(()) };
-            if token.is_own {
-                let question = Question::write("auth/token/revoke-self", Value::Null);
-                return token.ask(&access, &question).await.map(drop);
+    pub async fn shutdown(&self) {
+        let revoke = async {
+            let Some((vault_config, token)) = self.0.tokens.lock().await.close() else { return Ok(()) };
+            if token.is_from_login {
+                let request = VaultRequest::post("auth/token/revoke-self", Value::Null);
+                return token.send(&vault_config, &request).await.map(drop);
             }
-            for lease in self.slots().iter().filter_map(|slot| slot.known.lock().lease()) {
-                let question = Question::write("sys/leases/revoke", json!({ "lease_id": &*lease.id }));
-                token.ask(&access, &question).await?;
+            for lease in self.entries().iter().filter_map(|entry| entry.cache.lock().lease()) {
+                let request = VaultRequest::post("sys/leases/revoke", json!({ "lease_id": &*lease.id }));
+                token.send(&vault_config, &request).await?;
             }
             Ok(())
         };
-        match timeout(END_WITHIN, ending).await {
+        match timeout(REVOKE_TIMEOUT, revoke).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
                 tracing::warn!(%error, "failed to revoke Vault credentials; they will remain valid until they expire");
@@ -155,125 +165,135 @@ impl VaultServer {
         }
     }
 
-    async fn keep_up(&self) {
-        if self.0.slots.lock().is_empty() {
-            return self.0.is_used.notified().await;
+    async fn run_maintenance(&self) {
+        if self.0.entries.lock().is_empty() {
+            return self.0.entry_added.notified().await;
         }
-        sleep(LOOKS).await;
+        sleep(MAINTENANCE_INTERVAL).await;
         let token = {
-            let mut desk = self.0.desk.lock().await;
-            desk.keep_up().await;
-            desk.number()
+            let mut tokens = self.0.tokens.lock().await;
+            tokens.renew_if_due().await;
+            tokens.generation()
         };
-        self.forget_unnamed();
-        let who = Who::Upkeep { token };
-        for slot in self.slots() {
-            if slot.known.lock().due(who, Instant::now()) != Due::Nothing
-                && let Ok(turn) = slot.turn.clone().try_lock_owned()
+        self.evict_unreferenced();
+        let trigger = RefreshTrigger::Maintenance { token };
+        for entry in self.entries() {
+            if entry.cache.lock().due_action(trigger, Instant::now()) != DueAction::Wait
+                && let Ok(guard) = entry.request_lock.clone().try_lock_owned()
             {
-                tokio::spawn(self.clone().work(slot, who, turn));
+                tokio::spawn(self.clone().refresh_entry(entry, trigger, guard));
             }
         }
     }
 
     /// Performs the renewal or read that is due for one path, while holding that path's request lock.
-    async fn work(self, slot: Arc<Slot>, who: Who, _turn: OwnedMutexGuard<()>) {
-        let due = slot.known.lock().due(who, Instant::now());
-        let lease = slot.known.lock().lease();
-        if let (Due::Renewal, Some(lease)) = (due, lease) {
-            let body = json!({ "lease_id": &*lease.id, "increment": lease.life.seconds() });
-            match self.ask(&slot.access, &Question::write("sys/leases/renew", body)).await {
-                Ok((answer, _)) => return slot.known.lock().renewed(answer.lease_duration, Instant::now()),
+    async fn refresh_entry(
+        self,
+        entry: Arc<VaultPathEntry>,
+        trigger: RefreshTrigger,
+        _guard: OwnedMutexGuard<()>,
+    ) {
+        let due = entry.cache.lock().due_action(trigger, Instant::now());
+        let lease = entry.cache.lock().lease();
+        if let (DueAction::Renew, Some(lease)) = (due, lease) {
+            let body = json!({ "lease_id": &*lease.id, "increment": lease.ttl.renewal_increment() });
+            match self.send_authenticated(&entry.config, &VaultRequest::post("sys/leases/renew", body)).await
+            {
+                Ok((response, _)) => {
+                    return entry.cache.lock().record_renewal(response.lease_duration, Instant::now());
+                }
                 // The lease has been revoked, so fetch a new one now.
                 Err(
-                    AskError::Invalid(_) | AskError::Forbidden | AskError::Unknown | AskError::Missing(_),
+                    VaultError::BadRequest(_)
+                    | VaultError::Forbidden
+                    | VaultError::ForbiddenOrExpired
+                    | VaultError::NotFound(_),
                 ) => {}
-                Err(error) => return slot.tell(&error),
+                Err(error) => return entry.record_failure(&error),
             }
         }
-        if due == Due::Nothing {
+        if due == DueAction::Wait {
             return;
         }
-        match self.ask(&slot.access, &Question::read(&slot.path)).await {
-            Ok((answer, token)) => {
-                if !answer.lease_id.is_empty() {
+        match self.send_authenticated(&entry.config, &VaultRequest::get(&entry.path)).await {
+            Ok((response, token)) => {
+                if !response.lease_id.is_empty() {
                     tracing::info!(
-                        path = slot.path,
-                        lease = answer.lease_id,
+                        path = entry.path,
+                        lease = response.lease_id,
                         "Vault issued dynamic credentials"
                     );
                 }
-                if slot.known.lock().learn(answer, token, who, Instant::now()) {
-                    tracing::info!(path = slot.path, "Vault secret is readable again");
+                if entry.cache.lock().record_response(response, token, trigger, Instant::now()) {
+                    tracing::info!(path = entry.path, "Vault secret is readable again");
                 }
             }
-            Err(error) => slot.tell(&error),
+            Err(error) => entry.record_failure(&error),
         }
     }
 
     /// Sends an authenticated request, and returns the response with the token's generation. Logs in again
     /// and retries once if the token is no longer valid.
-    async fn ask(
+    async fn send_authenticated(
         &self,
-        access: &Arc<VaultAccess>,
-        question: &Question<'_>,
-    ) -> Result<(Answer, u64), AskError> {
-        let token = self.0.desk.lock().await.token(access).await?;
-        match token.ask(access, question).await {
-            Err(AskError::Forbidden) => {
-                let mut desk = self.0.desk.lock().await;
-                desk.check(access, &token).await;
-                let newer = desk.token(access).await?;
-                drop(desk);
-                if newer.number == token.number {
-                    return Err(AskError::Forbidden);
+        vault_config: &Arc<VaultConfig>,
+        request: &VaultRequest<'_>,
+    ) -> Result<(VaultResponse, u64), VaultError> {
+        let token = self.0.tokens.lock().await.get_or_log_in(vault_config).await?;
+        match token.send(vault_config, request).await {
+            Err(VaultError::Forbidden) => {
+                let mut tokens = self.0.tokens.lock().await;
+                tokens.discard_if_invalid(vault_config, &token).await;
+                let newer = tokens.get_or_log_in(vault_config).await?;
+                drop(tokens);
+                if newer.generation == token.generation {
+                    return Err(VaultError::Forbidden);
                 }
-                Ok((newer.ask(access, question).await?, newer.number))
+                Ok((newer.send(vault_config, request).await?, newer.generation))
             }
-            asked => Ok((asked?, token.number)),
+            result => Ok((result?, token.generation)),
         }
     }
 
-    fn slot(&self, place: &VaultPlace) -> Result<Arc<Slot>, SourceError> {
-        let access = (self.0.config)().vault.clone();
-        let access = access.ok_or(SourceError::VaultNotConfigured)?;
-        let mut slots = self.0.slots.lock();
-        if let Some(slot) = slots.get(&place.path).filter(|slot| slot.access == access) {
-            return Ok(slot.clone());
+    fn entry_for(&self, reference: &VaultSecretRef) -> Result<Arc<VaultPathEntry>, SourceError> {
+        let vault_config = (self.0.config)().vault.clone();
+        let vault_config = vault_config.ok_or(SourceError::VaultNotConfigured)?;
+        let mut entries = self.0.entries.lock();
+        if let Some(entry) = entries.get(&reference.path).filter(|entry| entry.config == vault_config) {
+            return Ok(entry.clone());
         }
-        let (path, known, turn) = (place.path.clone(), Mutex::default(), Arc::default());
-        let slot = Arc::new(Slot { access, path, known, turn });
-        slots.insert(place.path.clone(), slot.clone());
-        self.0.is_used.notify_one();
-        Ok(slot)
+        let (path, cache, guard) = (reference.path.clone(), Mutex::default(), Arc::default());
+        let entry = Arc::new(VaultPathEntry { config: vault_config, path, cache, request_lock: guard });
+        entries.insert(reference.path.clone(), entry.clone());
+        self.0.entry_added.notify_one();
+        Ok(entry)
     }
 
     /// Evicts paths that the config no longer refers to. Their leases are left to expire.
-    fn forget_unnamed(&self) {
+    fn evict_unreferenced(&self) {
         let config = (self.0.config)();
-        let is_named = |path: &String| {
-            config
-                .local
-                .values()
-                .any(|secret| matches!(&secret.source, Place::Vault(place) if place.path == *path))
+        let is_referenced = |path: &String| {
+            config.local.values().any(
+                |secret| matches!(&secret.source, SecretSource::Vault(reference) if reference.path == *path),
+            )
         };
-        self.0.slots.lock().retain(|path, _| is_named(path));
+        self.0.entries.lock().retain(|path, _| is_referenced(path));
     }
 
-    fn slots(&self) -> Vec<Arc<Slot>> {
-        self.0.slots.lock().values().cloned().collect()
+    fn entries(&self) -> Vec<Arc<VaultPathEntry>> {
+        self.0.entries.lock().values().cloned().collect()
     }
 }
 
-impl Slot {
-    fn tell(&self, error: &AskError) {
-        if self.known.lock().fail(error.to_string(), Instant::now()) {
+impl VaultPathEntry {
+    fn record_failure(&self, error: &VaultError) {
+        if self.cache.lock().record_failure(error.to_string(), Instant::now()) {
             tracing::warn!(path = self.path, %error, "Vault request failed, using the cached value if available");
         }
     }
 }
 
-impl std::fmt::Debug for VaultServer {
+impl std::fmt::Debug for VaultClient {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("VaultServer").finish_non_exhaustive()
     }

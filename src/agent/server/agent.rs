@@ -10,37 +10,37 @@ use tokio::{
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use warren_core::{text, trace::Tracer};
 use warren_group::Group;
-use warren_secrets::VaultServer;
+use warren_secrets::VaultClient;
 
 use crate::{
-    config::{AgentConfig, Live},
-    departure::{self, Departure},
-    journal::Journal,
-    membership::{self, Membership},
-    peers::Listener,
-    probes::Probes,
-    renewal::Renewal,
-    sessions::Sessions,
-    sight::{Ready, Sight},
-    uplink::{Tunnels, Uplink, UplinkStatus},
-    vitals::Vitals,
+    config::{AgentConfig, ReloadableConfig},
+    decommission::{self, Decommission},
+    log_buffer::LogBuffer,
+    membership::{self, MembershipTask},
+    peers::PeerListener,
+    probes::HealthChecker,
+    renewal::RenewalTask,
+    sessions::SessionHandler,
+    status::{AgentInfo, StatusReader},
+    uplink::{ConnectedTunnels, Uplink, UplinkStatus},
+    usage::UsageMonitor,
 };
 
 mod build;
 mod readiness;
 
 pub use build::StartError;
-pub(crate) use build::{extra_roots, read_roots};
+pub(crate) use build::{load_extra_ca, read_ca_file};
 pub use readiness::Readiness;
 
 /// Time allowed for telling the gateways that the tunnels are closing.
-const CLOSE_WITHIN: Duration = Duration::from_secs(1);
+const TUNNEL_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time allowed for sessions to end after the drain deadline has reset them.
-const SETTLE: Duration = Duration::from_secs(1);
+const DRAIN_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// Time allowed for flushing the reset frames of terminated sessions.
-const LAST_WORDS: Duration = Duration::from_millis(200);
+const RESET_FLUSH_DELAY: Duration = Duration::from_millis(200);
 /// Time allowed for background tasks to stop.
-const STOP_WITHIN: Duration = Duration::from_secs(5);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An enrolled agent that has opened its Raft log and bound its peer port, but is not serving yet.
 ///
@@ -49,29 +49,29 @@ const STOP_WITHIN: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub struct Agent {
     config: AgentConfig,
-    facts: Ready,
+    info: AgentInfo,
     group: Group,
-    live: watch::Sender<Arc<Live>>,
-    sessions: Sessions,
-    tunnels: Tunnels,
-    departure: Departure,
+    reloadable_config: watch::Sender<Arc<ReloadableConfig>>,
+    sessions: SessionHandler,
+    tunnels: ConnectedTunnels,
+    decommission: Decommission,
     uplink_status: watch::Receiver<UplinkStatus>,
-    readiness: readiness::Board,
-    sight: Sight,
-    parts: Parts,
+    readiness: readiness::ReadinessTracker,
+    status_reader: StatusReader,
+    background: BackgroundTasks,
 }
 
 /// The components that run as background tasks while the agent serves.
 #[derive(Debug)]
-struct Parts {
-    listener: Listener,
+struct BackgroundTasks {
+    listener: PeerListener,
     uplink: Uplink,
     renewed: mpsc::Receiver<()>,
-    probes: Probes,
-    vitals: Vitals,
-    membership: Membership,
-    renewal: Renewal,
-    vault_server: VaultServer,
+    health_checker: HealthChecker,
+    usage_monitor: UsageMonitor,
+    membership: MembershipTask,
+    renewal: RenewalTask,
+    vault_client: VaultClient,
 }
 
 impl Agent {
@@ -85,7 +85,7 @@ impl Agent {
     /// Fails if the data directory, a CA file, the peer port or the Raft log cannot be used, or if a gateway
     /// rejects the registration token.
     pub fn build(config: AgentConfig, tracer: Tracer) -> BoxFuture<'static, Result<Self, StartError>> {
-        Self::build_telling(config, tracer, Journal::default(), watch::Sender::default())
+        Self::build_with_hooks(config, tracer, LogBuffer::default(), watch::Sender::default())
     }
 
     /// Like [`Self::build`], with hooks for the binary. Gateways can read recent log lines from `log_buffer`.
@@ -95,46 +95,46 @@ impl Agent {
     /// # Errors
     ///
     /// Fails like [`Self::build`].
-    pub fn build_telling(
+    pub fn build_with_hooks(
         config: AgentConfig,
         tracer: Tracer,
-        journal: Journal,
-        awaited: watch::Sender<Option<String>>,
+        log_buffer: LogBuffer,
+        pending_approval: watch::Sender<Option<String>>,
     ) -> BoxFuture<'static, Result<Self, StartError>> {
-        Box::pin(build::build(config, tracer, journal, awaited))
+        Box::pin(build::build(config, tracer, log_buffer, pending_approval))
     }
 
     /// Returns the agent's identity and peer address.
-    pub fn facts(&self) -> &Ready {
-        &self.facts
+    pub fn info(&self) -> &AgentInfo {
+        &self.info
     }
 
     /// Resolves once a tunnel is verified and the agent is a member of its group.
-    pub fn ready(&self) -> impl Future<Output = Ready> + Send + 'static {
-        let (facts, view) = (self.facts.clone(), self.group.watch());
+    pub fn ready(&self) -> impl Future<Output = AgentInfo> + Send + 'static {
+        let (info, view) = (self.info.clone(), self.group.watch());
         let mut status = self.uplink_status.clone();
         async move {
-            membership::joined(view, facts.id).await;
+            membership::wait_until_member(view, info.id).await;
             if status.wait_for(|status| status.verified > 0).await.is_err() {
                 std::future::pending::<()>().await;
             }
-            facts
+            info
         }
     }
 
     /// Subscribes to the agent's readiness, as reported at `/readyz`.
     pub fn readiness(&self) -> watch::Receiver<Readiness> {
-        self.readiness.watch()
+        self.readiness.subscribe()
     }
 
     /// Returns a handle that reads the data for the agent's local status page.
-    pub fn sight(&self) -> Sight {
-        self.sight.clone()
+    pub fn status_reader(&self) -> StatusReader {
+        self.status_reader.clone()
     }
 
     /// Subscribes to the settings that a reload can change. The binary takes its log filter from them.
-    pub fn live(&self) -> watch::Receiver<Arc<Live>> {
-        self.live.subscribe()
+    pub fn reloadable_config(&self) -> watch::Receiver<Arc<ReloadableConfig>> {
+        self.reloadable_config.subscribe()
     }
 
     /// Serves until `drain` is canceled, then waits up to the drain timeout for open sessions to finish.
@@ -154,80 +154,81 @@ impl Agent {
     async fn serve(self, drain: CancellationToken, stop: CancellationToken, mut reload: mpsc::Receiver<()>) {
         let Self {
             config,
-            facts,
+            info,
             group,
-            live,
+            reloadable_config,
             sessions,
             tunnels,
-            departure,
+            decommission,
             uplink_status,
             readiness,
-            sight: _,
-            parts,
+            status_reader: _,
+            background,
         } = self;
-        let (serving, dialling, tasks) =
+        let (serving, dialing, tasks) =
             (CancellationToken::new(), CancellationToken::new(), TaskTracker::new());
-        tasks.spawn(parts.listener.run(group.clone(), serving.clone()));
-        tasks.spawn(parts.uplink.run(parts.renewed, dialling.clone()));
-        tasks.spawn(parts.probes.run(dialling.clone()));
-        tasks.spawn(parts.vitals.run(serving.clone()));
-        tasks.spawn(parts.membership.run(dialling.clone()));
-        tasks.spawn(parts.renewal.run(serving.clone()));
-        tasks.spawn(parts.vault_server.run(serving.clone()));
+        tasks.spawn(background.listener.run(group.clone(), serving.clone()));
+        tasks.spawn(background.uplink.run(background.renewed, dialing.clone()));
+        tasks.spawn(background.health_checker.run(dialing.clone()));
+        tasks.spawn(background.usage_monitor.run(serving.clone()));
+        tasks.spawn(background.membership.run(dialing.clone()));
+        tasks.spawn(background.renewal.run(serving.clone()));
+        tasks.spawn(background.vault_client.run(serving.clone()));
         tasks.spawn(readiness.clone().run(group.watch(), uplink_status, serving.clone()));
-        let log_stopped = group.stopped();
-        tokio::pin!(log_stopped);
-        let mut log_runs = true;
+        let raft_stopped = group.stopped();
+        tokio::pin!(raft_stopped);
+        let mut is_raft_running = true;
         loop {
             tokio::select! {
                 () = drain.cancelled() => break,
                 () = stop.cancelled() => break,
-                Some(()) = reload.recv() => reread(&config, &live),
-                cause = &mut log_stopped, if log_runs => {
-                    log_runs = false;
-                    tell_log_stopped(cause);
+                Some(()) = reload.recv() => reload_config(&config, &reloadable_config),
+                cause = &mut raft_stopped, if is_raft_running => {
+                    is_raft_running = false;
+                    log_raft_stopped(cause);
                 }
             }
         }
-        readiness.drain();
-        dialling.cancel();
-        sessions.drain();
-        let (mut cut, mut leaves) = (0, false);
+        readiness.set_draining();
+        dialing.cancel();
+        sessions.start_draining();
+        let (mut terminated, mut should_leave) = (0, false);
         if !stop.is_cancelled() {
-            let deadline = live.borrow().drain_timeout;
-            tracing::info!(timeout = %text::duration(deadline), sessions = *sessions.carried().borrow(), "draining");
+            let deadline = reloadable_config.borrow().drain_timeout;
+            tracing::info!(timeout = %text::display_duration(deadline), sessions = *sessions.open_count().borrow(), "draining");
             let finish = async {
-                cut = tunnels.drain(deadline, "agent is draining").await;
+                terminated = tunnels.drain(deadline, "agent is draining").await;
                 // Received data may still be on its way to a target.
-                sessions.idle().await;
+                sessions.wait_until_idle().await;
             };
             let finished = async {
                 tokio::select! {
                     () = finish => {}
-                    () = sleep(deadline + SETTLE) => {}
+                    () = sleep(deadline + DRAIN_GRACE_PERIOD) => {}
                     () = stop.cancelled() => {}
                 }
             };
             // Transfer leadership while sessions drain, so that config changes do not have to wait, and so
             // that this member can still vote for its successor.
-            let resigned = stop.run_until_cancelled(group.resign());
-            let leaving = departure::is_due(&departure.folder, config.kubernetes.as_ref());
-            (_, _, leaves) = tokio::join!(finished, resigned, leaving);
+            let resigned = stop.run_until_cancelled(group.transfer_leadership());
+            let leaving =
+                decommission::should_leave_group(&decommission.data_dir, config.kubernetes.as_ref());
+            (_, _, should_leave) = tokio::join!(finished, resigned, leaving);
         }
-        let still_open = *sessions.carried().borrow();
-        match cut.max(still_open) {
+        let still_open = *sessions.open_count().borrow();
+        match terminated.max(still_open) {
             0 => tracing::info!("shutting down without interrupting any sessions"),
-            cut => {
-                tracing::warn!(sessions = cut, "shutting down, terminating open sessions");
+            terminated => {
+                tracing::warn!(sessions = terminated, "shutting down, terminating open sessions");
                 // Closing a tunnel discards queued frames. Let the resets go out first, so that callers learn
                 // why.
-                sleep(LAST_WORDS).await;
+                sleep(RESET_FLUSH_DELAY).await;
             }
         }
-        tunnels.close(CLOSE_WITHIN).await;
-        if leaves {
-            let is_revoked = readiness.watch().borrow().revoked;
-            stop.run_until_cancelled(Box::pin(departure.leave(is_revoked))).await;
+        tunnels.close(TUNNEL_CLOSE_TIMEOUT).await;
+        if should_leave {
+            let is_revoked = readiness.subscribe().borrow().revoked;
+            stop.run_until_cancelled(Box::pin(decommission.run(is_revoked))).await;
         }
         serving.cancel();
         tasks.close();
@@ -235,23 +236,23 @@ impl Agent {
             tasks.wait().await;
             group.shutdown().await;
         };
-        if tokio::time::timeout(STOP_WITHIN, stopped).await.is_err() {
+        if tokio::time::timeout(SHUTDOWN_TIMEOUT, stopped).await.is_err() {
             tracing::warn!("timed out waiting for background tasks to stop");
         }
-        tracing::info!(agent = %facts.id, "agent stopped");
+        tracing::info!(agent = %info.id, "agent stopped");
     }
 }
 
 /// Reloads the config file. If the file is invalid, the current config stays in effect.
-fn reread(config: &AgentConfig, live: &watch::Sender<Arc<Live>>) {
+fn reload_config(config: &AgentConfig, reloadable_config: &watch::Sender<Arc<ReloadableConfig>>) {
     match config.reload() {
         Ok(reload) => {
-            let changed = live.send_if_modified(|current| {
-                let differs = **current != reload.live;
-                if differs {
-                    *current = Arc::new(reload.live);
+            let changed = reloadable_config.send_if_modified(|current| {
+                let is_changed = **current != reload.reloadable;
+                if is_changed {
+                    *current = Arc::new(reload.reloadable);
                 }
-                differs
+                is_changed
             });
             tracing::info!(changed, "config file reloaded");
             if !reload.needs_restart.is_empty() {
@@ -263,7 +264,7 @@ fn reread(config: &AgentConfig, live: &watch::Sender<Arc<Live>>) {
     }
 }
 
-fn tell_log_stopped(cause: Option<String>) {
+fn log_raft_stopped(cause: Option<String>) {
     // Keep running: serving sessions matters more than accepting config changes.
     let cause = cause.unwrap_or_else(|| "shutdown requested".to_owned());
     tracing::error!(

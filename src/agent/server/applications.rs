@@ -8,52 +8,52 @@ use std::{fmt, time::Duration};
 use parking_lot::Mutex;
 use tokio::time::timeout;
 use warren_core::{
-    config::{Http, HttpTls, Offer, ResourceKind},
+    config::{HttpConfig, HttpTls, LocalService, ResourceKind},
     destination::Target,
     id::Name,
     secret_policy::{PolicyRefusal, Recipient},
 };
-use warren_net::tls::{self, Judgement, TargetTlsError};
-use warren_protocols::{account::LoginError, http::Preface, stream::TargetStream};
-use warren_secrets::{Secret, Secrets};
+use warren_net::tls::{self, CertVerification, TargetTlsError};
+use warren_protocols::{account::LoginError, http::HttpPreface, stream::TargetStream};
+use warren_secrets::{Secret, SecretStore};
 
 use crate::{
+    local_services::{LocalServiceError, LocalServices},
     logins::LoginFailure,
-    offers::{LocalServiceError, Offers},
-    targets::Targets,
+    targets::TargetDialer,
 };
 
-mod answers;
+mod connection;
 mod credentials;
 mod exchange;
-mod line;
 mod ntlm;
+mod oauth;
 mod pool;
-mod tokens;
+mod response_counters;
 
-use answers::Answers;
+use connection::{TlsInfo, UpstreamConnection};
 use credentials::ResourceSecrets;
-use exchange::State;
-pub(crate) use exchange::{Exchange, IsCurrent};
-use line::{Handshake, Line};
-use pool::{Key, Pool};
-use tokens::Tokens;
+use exchange::ProxyState;
+pub(crate) use exchange::{HttpSessionProxy, IsCurrent};
+use oauth::AccessTokenCache;
+use pool::{ConnectionKey, ConnectionPool};
+use response_counters::ResponseCounters;
 
 /// Opens connections to applications. Cheap to clone.
 #[derive(Debug, Clone)]
-pub(crate) struct Applications {
-    targets: Targets,
-    secrets: Secrets,
-    offers: Offers,
-    pool: Pool,
-    tokens: Tokens,
+pub(crate) struct ApplicationClient {
+    targets: TargetDialer,
+    secrets: SecretStore,
+    offers: LocalServices,
+    pool: ConnectionPool,
+    tokens: AccessTokenCache,
 }
 
 /// The settings of an HTTP resource, with its connection pool key.
 #[derive(Debug, Clone)]
 pub(crate) struct Application {
-    http: Http,
-    key: Key,
+    http: HttpConfig,
+    key: ConnectionKey,
 }
 
 /// What answers the requests to an HTTP-based resource.
@@ -84,9 +84,15 @@ impl fmt::Display for Upstream {
     }
 }
 
-impl Applications {
-    pub(crate) fn new(targets: Targets, secrets: Secrets, offers: Offers) -> Self {
-        Self { targets, secrets, offers, pool: Pool::default(), tokens: Tokens::default() }
+impl ApplicationClient {
+    pub(crate) fn new(targets: TargetDialer, secrets: SecretStore, offers: LocalServices) -> Self {
+        Self {
+            targets,
+            secrets,
+            offers,
+            pool: ConnectionPool::default(),
+            tokens: AccessTokenCache::default(),
+        }
     }
 
     /// Takes a pooled connection or opens one for a session's first request. The session can carry more
@@ -95,85 +101,99 @@ impl Applications {
         &self,
         name: &str,
         upstream: Upstream,
-        preface: Preface,
-        within: Duration,
+        preface: HttpPreface,
+        time_limit: Duration,
         is_current: IsCurrent,
-    ) -> Result<Exchange, LoginFailure> {
+    ) -> Result<HttpSessionProxy, LoginFailure> {
         let secrets = match upstream.application() {
             Some(application) => self.read_secrets(application).await?,
             None => ResourceSecrets::default(),
         };
         // A pooled connection might be closing, so only retryable requests use one. gRPC is the exception:
         // its servers keep connections open, and one per call would be expensive.
-        let may_keep = preface.may_repeat || preface.is_http2;
-        let kept = upstream.application().filter(|_| may_keep).and_then(|known| self.pool.take(&known.key));
-        let kept = kept.filter(|line| line.handshake().secrets == secrets.tls);
-        let is_kept = kept.is_some();
-        let line = match kept {
-            Some(line) => line,
-            None => self.dial(&upstream, &secrets, within).await?,
+        let may_reuse = preface.may_retry || preface.is_http2;
+        let pooled = upstream
+            .application()
+            .filter(|_| may_reuse)
+            .and_then(|application| self.pool.take(&application.key));
+        let pooled = pooled.filter(|connection| connection.tls_info().secrets == secrets.tls);
+        let is_pooled = pooled.is_some();
+        let connection = match pooled {
+            Some(connection) => connection,
+            None => self.dial(&upstream, &secrets, time_limit).await?,
         };
         if let Some(application) = upstream.application() {
             // Each request is checked again. Failing here lets the gateway record the reason and try another agent.
-            self.authorize(application, &secrets, line.handshake().peer.as_ref(), None, within).await?;
+            self.authorize(application, &secrets, connection.tls_info().peer.as_ref(), None, time_limit)
+                .await?;
         }
-        let may_repeat = preface.may_repeat && is_kept;
-        Ok(Exchange {
+        let may_retry = preface.may_retry && is_pooled;
+        Ok(HttpSessionProxy {
             applications: self.clone(),
             upstream,
             is_http2: preface.is_http2,
-            may_repeat,
+            may_retry,
             secrets,
-            within,
+            time_limit,
             is_current,
-            answers: Answers::of(name),
-            state: Mutex::new(State::new(line)),
+            counters: ResponseCounters::new(name),
+            state: Mutex::new(ProxyState::new(connection)),
         })
     }
 
     /// Checks that the application is reachable and its secrets are usable, without sending a request.
-    pub(crate) async fn look(
+    pub(crate) async fn probe(
         &self,
         target: &Target,
-        http: &Http,
-        within: Duration,
+        http: &HttpConfig,
+        time_limit: Duration,
     ) -> Result<(), LoginFailure> {
-        let application = self.application("", target, http, false);
+        let application = self.describe_application("", target, http, false);
         let secrets = self.read_secrets(&application).await?;
         let peer = if application.key.tls == HttpTls::Off {
-            self.targets.look(target, within).await?;
+            self.targets.probe(target, time_limit).await?;
             None
         } else {
-            self.connect_to(&application, &secrets, within).await?.peer()
+            self.connect_application(&application, &secrets, time_limit).await?.tls_peer()
         };
-        self.authorize(&application, &secrets, peer.as_ref(), None, within).await.map(drop)
+        self.authorize(&application, &secrets, peer.as_ref(), None, time_limit).await.map(drop)
     }
 
     /// Checks that this agent can serve a folder or a command set.
-    pub(crate) async fn check_offer(&self, offer: Offer<'_>, within: Duration) -> Result<(), LoginFailure> {
-        self.offers.look(offer, within).await.map_err(not_offered)
+    pub(crate) async fn probe_local_service(
+        &self,
+        offer: LocalService<'_>,
+        time_limit: Duration,
+    ) -> Result<(), LoginFailure> {
+        self.offers.probe(offer, time_limit).await.map_err(local_service_failure)
     }
 
     /// Returns what serves the resource's requests, or `None` if it does not use HTTP.
     pub(crate) fn upstream(&self, resource: &str, kind: &ResourceKind, is_http2: bool) -> Option<Upstream> {
         match kind {
-            ResourceKind::Http(target, http) => {
-                Some(Upstream::Application(Box::new(self.application(resource, target, http, is_http2))))
-            }
+            ResourceKind::Http(target, http) => Some(Upstream::Application(Box::new(
+                self.describe_application(resource, target, http, is_http2),
+            ))),
             ResourceKind::Folder(name) => Some(Upstream::Folder(name.clone())),
             ResourceKind::Commands(name) => Some(Upstream::Commands(name.clone())),
-            ResourceKind::Tcp(_) | ResourceKind::Database(_) => None,
+            ResourceKind::Tcp(_) | ResourceKind::Login(_) => None,
         }
     }
 
-    fn application(&self, resource: &str, target: &Target, http: &Http, is_http2: bool) -> Application {
-        let key = Key {
+    fn describe_application(
+        &self,
+        resource: &str,
+        target: &Target,
+        http: &HttpConfig,
+        is_http2: bool,
+    ) -> Application {
+        let key = ConnectionKey {
             resource: resource.to_owned(),
             credentials: http.credentials.clone(),
-            rules: self.targets.rules(),
+            egress_generation: self.targets.rules_fingerprint(),
             target: target.clone(),
-            tls: http.tls_at(target),
-            authority: http.authority_at(target),
+            tls: http.tls_for(target),
+            authority: http.authority_for(target),
             is_http2,
         };
         Application { http: http.clone(), key }
@@ -183,37 +203,38 @@ impl Applications {
         &self,
         upstream: &Upstream,
         secrets: &ResourceSecrets,
-        within: Duration,
-    ) -> Result<Line, LoginFailure> {
+        time_limit: Duration,
+    ) -> Result<UpstreamConnection, LoginFailure> {
         let offer = match upstream {
             Upstream::Application(application) => {
-                let stream = self.connect_to(application, secrets, within).await?;
-                let tls = Handshake {
-                    end_point: stream.end_point(),
-                    peer: stream.peer(),
+                let stream = self.connect_application(application, secrets, time_limit).await?;
+                let tls = TlsInfo {
+                    channel_binding: stream.channel_binding(),
+                    peer: stream.tls_peer(),
                     secrets: secrets.tls.clone(),
                 };
-                let line = Line::begin(stream, application.key.is_http2).await;
-                let line = line.map_err(|error| unusable(&application.key.target, &error.to_string()))?;
-                return Ok(line.after(tls));
+                let connection = UpstreamConnection::start(stream, application.key.is_http2).await;
+                let connection =
+                    connection.map_err(|error| login_failure(&application.key.target, &error.to_string()))?;
+                return Ok(connection.with_tls_info(tls));
             }
-            Upstream::Folder(name) => Offer::Folder(name.as_str()),
-            Upstream::Commands(name) => Offer::Commands(name.as_str()),
+            Upstream::Folder(name) => LocalService::Folder(name.as_str()),
+            Upstream::Commands(name) => LocalService::Commands(name.as_str()),
         };
-        let stream = self.offers.connect(offer, within).await.map_err(not_offered)?;
-        let line = Line::begin(stream, false).await;
-        line.map_err(|error| LoginFailure::NotOffered(format!("failed to open {upstream}: {error}")))
+        let stream = self.offers.connect(offer, time_limit).await.map_err(local_service_failure)?;
+        let connection = UpstreamConnection::start(stream, false).await;
+        connection.map_err(|error| LoginFailure::NotAvailable(format!("failed to open {upstream}: {error}")))
     }
 
-    async fn connect_to(
+    async fn connect_application(
         &self,
         application: &Application,
         secrets: &ResourceSecrets,
-        within: Duration,
+        time_limit: Duration,
     ) -> Result<TargetStream, LoginFailure> {
         let (key, certificate) = (&application.key, secrets.tls.certificate.as_ref());
-        let judgement = application.judgement(secrets)?;
-        self.connect(&key.target, key.host(), judgement, certificate, key.is_http2, within).await
+        let verification = application.cert_verification(secrets)?;
+        self.connect(&key.target, key.host(), verification, certificate, key.is_http2, time_limit).await
     }
 
     /// Connects to `target`, without TLS if `verification` is `None`.
@@ -221,14 +242,14 @@ impl Applications {
         &self,
         target: &Target,
         server_name: &str,
-        judgement: Option<Judgement>,
+        verification: Option<CertVerification>,
         certificate: Option<&Secret>,
         is_http2: bool,
-        within: Duration,
+        time_limit: Duration,
     ) -> Result<TargetStream, LoginFailure> {
-        let socket = self.targets.dial(target, within).await?;
-        let Some(judgement) = judgement else { return Ok(TargetStream::Plain(socket)) };
-        let own = match certificate {
+        let socket = self.targets.dial(target, time_limit).await?;
+        let Some(verification) = verification else { return Ok(TargetStream::Plain(socket)) };
+        let client_certificate = match certificate {
             Some(secret) => {
                 let invalid = |source| LoginFailure::Certificate { secret: secret.name().clone(), source };
                 Some(secret.client_certificate(target, server_name)?.map_err(invalid)?)
@@ -236,25 +257,29 @@ impl Applications {
             None => None,
         };
         let alpn = if is_http2 { "h2" } else { "http/1.1" };
-        let shaken = timeout(within, tls::connect_as(own, socket, server_name, &judgement, Some(alpn))).await;
+        let handshake = timeout(
+            time_limit,
+            tls::connect_with_client_cert(client_certificate, socket, server_name, &verification, Some(alpn)),
+        )
+        .await;
         let stream =
-            shaken.map_err(|_| LoginFailure::Timeout { target: target.to_string(), after: within })?;
-        let failed = |error: TargetTlsError| match (&error, certificate) {
+            handshake.map_err(|_| LoginFailure::Timeout { target: target.to_string(), after: time_limit })?;
+        let tls_failure = |error: TargetTlsError| match (&error, certificate) {
             // The caller sees only the top-level message, and needs the cause to correct `host` and `tls`.
-            (TargetTlsError::Handshake(cause), _) => unusable(target, &format!("{error}: {cause}")),
+            (TargetTlsError::Handshake(cause), _) => login_failure(target, &format!("{error}: {cause}")),
             (TargetTlsError::Untrusted, Some(secret)) => {
-                secret.refusal(Recipient::Server(target), PolicyRefusal::TlsUnverified).into()
+                secret.record_refusal(Recipient::Server(target), PolicyRefusal::TlsUnverified).into()
             }
             _ => LoginFailure::Login { target: target.to_string(), source: LoginError::Tls(error) },
         };
-        Ok(TargetStream::Tls(Box::new(stream.map_err(failed)?)))
+        Ok(TargetStream::Tls(Box::new(stream.map_err(tls_failure)?)))
     }
 }
 
-fn not_offered(error: LocalServiceError) -> LoginFailure {
-    LoginFailure::NotOffered(error.to_string())
+fn local_service_failure(error: LocalServiceError) -> LoginFailure {
+    LoginFailure::NotAvailable(error.to_string())
 }
 
-fn unusable(target: &Target, why: &str) -> LoginFailure {
-    LoginFailure::Login { target: target.to_string(), source: LoginError::Refused(why.to_owned()) }
+fn login_failure(target: &Target, reason: &str) -> LoginFailure {
+    LoginFailure::Login { target: target.to_string(), source: LoginError::Other(reason.to_owned()) }
 }

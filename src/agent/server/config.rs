@@ -20,17 +20,17 @@ use tokio::sync::watch;
 use warren_core::{
     config::Resource,
     config_dump,
-    destination::{Pattern, Rules, Target},
-    fields::ConfigError,
+    config_reader::ConfigError,
+    destination::{DestinationPattern, EgressRules, Target},
     id::Name,
     log_format::LogFormat,
     serialize_as,
-    threads::Threads,
-    trace::{Otlp, OtlpOverrides},
+    threads::ThreadCount,
+    trace::{OtlpConfig, OtlpOverrides},
 };
 use warren_exec::CommandSet;
-use warren_files::Folder;
-use warren_group::Profile;
+use warren_files::FolderConfig;
+use warren_group::RaftProfile;
 use warren_secrets::SecretsConfig;
 
 mod ca_file;
@@ -46,19 +46,19 @@ mod status_page;
 mod tests;
 mod vault;
 
-pub use kubernetes::{Kubernetes, Pod, PodError};
-pub use proxy::{ProxyUrl, Way};
-pub use status_page::StatusPage;
+pub use kubernetes::{KubernetesConfig, PodName, PodNameError};
+pub use proxy::{ProxySettings, ProxyUrl};
+pub use status_page::StatusPageAccess;
 
 /// Default data directory, which holds the agent's identity and its Raft log.
 #[cfg(unix)]
-pub const DATA_DIR_DEFAULT: &str = "/var/lib/warren/agent";
+pub const DEFAULT_DATA_DIR: &str = "/var/lib/warren/agent";
 #[cfg(windows)]
-pub const DATA_DIR_DEFAULT: &str = r"C:\ProgramData\Warren\agent";
+pub const DEFAULT_DATA_DIR: &str = r"C:\ProgramData\Warren\agent";
 /// Default listen address for connections from peers.
-pub const PEER_LISTEN_DEFAULT: &str = "0.0.0.0:7400";
+pub const DEFAULT_PEER_LISTEN: &str = "0.0.0.0:7400";
 /// Maximum number of parallel tunnels.
-pub const TUNNELS_MAX: u64 = 8;
+pub const MAX_TUNNELS: u64 = 8;
 
 /// An agent's validated configuration.
 #[derive(Debug, Clone, Serialize)]
@@ -73,11 +73,11 @@ pub struct AgentConfig {
     pub extra_ca: Vec<PathBuf>,
     /// The outbound proxy, used only for gateway connections. Default: taken from the environment, or none.
     #[serde(rename = "proxy")]
-    pub way: Way,
+    pub proxy: ProxySettings,
     /// The file from which [`SecretsConfig::site_key`] was loaded at startup. Default: none.
     pub site_key: Option<PathBuf>,
     /// The registration token, needed for enrollment.
-    pub token: Option<Token>,
+    pub token: Option<RegistrationToken>,
     /// The agent's display name. Default: the hostname.
     pub name: String,
     /// Listen address for peers. With port 0, the agent picks a port and reuses it on later starts. Default:
@@ -95,7 +95,7 @@ pub struct AgentConfig {
     /// Number of parallel tunnels, from 1 to [`MAX_TUNNELS`]. Default: 2.
     pub tunnels: usize,
     /// Number of worker threads. Default: based on the number of CPUs.
-    pub threads: Option<Threads>,
+    pub threads: Option<ThreadCount>,
     /// How long sessions wait to resume on another tunnel after theirs breaks. Zero resets them immediately.
     /// Default: 30 s.
     #[serde(serialize_with = "config_dump::duration")]
@@ -104,39 +104,39 @@ pub struct AgentConfig {
     pub rustls_only: bool,
     /// The Raft timing profile. Default: `lan`.
     #[serde(serialize_with = "serialize_profile")]
-    pub raft_profile: Profile,
+    pub raft_profile: RaftProfile,
     /// Maximum number of concurrent sessions. Further sessions are rejected as busy. Default: 16,384.
     #[serde(rename = "limits.sessions")]
-    pub sessions_max: usize,
+    pub max_sessions: usize,
     /// Maximum number of concurrent connection attempts. Further sessions are rejected as busy. Default:
     /// 1,024.
     #[serde(rename = "limits.pending_dials")]
-    pub pending_dials_max: usize,
+    pub max_pending_dials: usize,
     /// The quick-start resource, which the agent adds to the group's config after joining.
-    pub app: Option<App>,
+    pub app: Option<QuickStartResource>,
     /// The OTLP collector and sampling ratio for session traces. Default: disabled.
-    pub otlp: Otlp,
+    pub otlp: OtlpConfig,
     /// Lets a stopping agent detect a StatefulSet scale-down and leave its group. Default: disabled.
-    pub kubernetes: Option<Kubernetes>,
+    pub kubernetes: Option<KubernetesConfig>,
     /// Default: text.
     #[serde(rename = "log.format")]
     pub log_format: LogFormat,
     #[serde(flatten)]
-    pub live: Live,
+    pub reloadable: ReloadableConfig,
     #[serde(skip)]
-    source: Source,
+    source: ConfigSource,
 }
 
 /// The settings that a reload can change without a restart.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Live {
+pub struct ReloadableConfig {
     /// The site's egress policy, which applies whatever the group's config says. By default, everything is
     /// allowed except cloud metadata endpoints, which only the allow list can open.
     #[serde(serialize_with = "serialize_egress")]
-    pub egress: Rules,
+    pub egress: EgressRules,
     /// Addresses at which peers may be dialed. Default: whatever the egress policy allows.
     #[serde(rename = "egress.peers")]
-    pub peers: Vec<Pattern>,
+    pub allowed_peers: Vec<DestinationPattern>,
     /// How long a drain waits for sessions to finish. Default: 30 s.
     #[serde(serialize_with = "config_dump::duration")]
     pub drain_timeout: Duration,
@@ -150,7 +150,7 @@ pub struct Live {
     #[serde(rename = "health_check.timeout", serialize_with = "config_dump::duration")]
     pub probe_timeout: Duration,
     /// How long the target of an idle session may ignore TCP keepalives before the connection is considered
-    /// dead. Default: [`warren_net::keepalive::GONE_AFTER`].
+    /// dead. Default: [`warren_net::keepalive::DEFAULT_DEAD_PEER_TIMEOUT`].
     #[serde(serialize_with = "config_dump::duration")]
     pub dead_peer_timeout: Duration,
     #[serde(flatten, serialize_with = "secrets::serialize")]
@@ -160,17 +160,17 @@ pub struct Live {
     pub commands: BTreeMap<Name, CommandSet>,
     /// The folders that callers may access, by name.
     #[serde(serialize_with = "folders::serialize")]
-    pub folders: BTreeMap<Name, Folder>,
+    pub folders: BTreeMap<Name, FolderConfig>,
     /// Log filter such as `info` or `warren_agent=debug`; the binary applies it.
     #[serde(rename = "log.filter", serialize_with = "serialize_log_filter")]
-    pub log: Option<String>,
+    pub log_filter: Option<String>,
     /// Whether gateways may read the agent's recent log lines. Default: true.
     pub remote_logs: bool,
     /// Who may view the agent's status page, which is served at the metrics address.
-    pub status_page: StatusPage,
+    pub status_page: StatusPageAccess,
 }
 
-impl Live {
+impl ReloadableConfig {
     /// Returns a function that reads the current secret settings from `live`.
     pub(crate) fn secrets_reader(
         live: watch::Receiver<Arc<Self>>,
@@ -179,37 +179,37 @@ impl Live {
     }
 }
 
-impl Default for Live {
+impl Default for ReloadableConfig {
     fn default() -> Self {
         Self {
-            egress: Rules::default(),
-            peers: Vec::new(),
+            egress: EgressRules::default(),
+            allowed_peers: Vec::new(),
             drain_timeout: Duration::from_secs(30),
             dial_timeout: Duration::from_secs(5),
             probe_interval: Duration::from_secs(10),
             probe_timeout: Duration::from_secs(3),
-            dead_peer_timeout: warren_net::keepalive::GONE_AFTER,
+            dead_peer_timeout: warren_net::keepalive::DEFAULT_DEAD_PEER_TIMEOUT,
             secrets: Arc::default(),
             commands: BTreeMap::new(),
             folders: BTreeMap::new(),
-            log: None,
+            log_filter: None,
             remote_logs: true,
-            status_page: StatusPage::Off,
+            status_page: StatusPageAccess::Off,
         }
     }
 }
 
 /// The quick-start resource, which the agent declares itself from `APP_HOST` and `APP_PORT`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct App {
+pub struct QuickStartResource {
     pub name: Name,
     pub target: Target,
 }
 
-serialize_as!(App, |app| json!({"host": app.target.host(), "port": app.target.port()}));
+serialize_as!(QuickStartResource, |app| json!({"host": app.target.host(), "port": app.target.port()}));
 
-impl App {
-    pub(crate) fn resource(&self) -> Resource {
+impl QuickStartResource {
+    pub(crate) fn to_resource(&self) -> Resource {
         Resource::new(self.target.clone())
     }
 }
@@ -217,7 +217,7 @@ impl App {
 /// Flags and environment variables that override the config file. They are kept as unparsed text and
 /// validated together with the file, so that all errors are reported at once.
 #[derive(Debug, Clone, Default)]
-pub struct Overrides {
+pub struct ConfigOverrides {
     pub data_dir: Option<PathBuf>,
     /// `--gateway` (several) or `WARREN_URL`.
     pub gateways: Vec<String>,
@@ -225,7 +225,7 @@ pub struct Overrides {
     /// `--site-key` or `WARREN_SITE_KEY`.
     pub site_key: Option<PathBuf>,
     /// `--token` or `REGISTRATION_JWT`.
-    pub token: Option<Token>,
+    pub token: Option<RegistrationToken>,
     /// `--name` or `NAME`; also names the quick start's resource.
     pub name: Option<String>,
     pub peer_listen: Option<String>,
@@ -258,8 +258,8 @@ pub struct Overrides {
 
 /// The result of [`AgentConfig::reload`].
 #[derive(Debug)]
-pub struct Reload {
-    pub live: Live,
+pub struct ReloadResult {
+    pub reloadable: ReloadableConfig,
     /// Keys that differ from the running config and take effect only at the next start.
     pub needs_restart: Vec<&'static str>,
 }
@@ -270,8 +270,8 @@ impl AgentConfig {
     /// # Errors
     ///
     /// Fails if the file cannot be read or any setting is invalid. The error lists every problem.
-    pub fn load(file: Option<&Path>, overrides: Overrides) -> Result<Self, ConfigError> {
-        read::load(Source { file: file.map(Path::to_owned), overrides }, None)
+    pub fn load(file: Option<&Path>, overrides: ConfigOverrides) -> Result<Self, ConfigError> {
+        read::load(ConfigSource { file: file.map(Path::to_owned), overrides }, None)
     }
 
     /// Reads the same file with the same overrides again.
@@ -279,10 +279,10 @@ impl AgentConfig {
     /// # Errors
     ///
     /// Fails like [`Self::load`].
-    pub fn reload(&self) -> Result<Reload, ConfigError> {
-        let newer = read::load(self.source.clone(), Some(self))?;
-        let needs_restart = self.fixed_differences(&newer);
-        Ok(Reload { live: newer.live, needs_restart })
+    pub fn reload(&self) -> Result<ReloadResult, ConfigError> {
+        let reloaded = read::load(self.source.clone(), Some(self))?;
+        let needs_restart = self.keys_needing_restart(&reloaded);
+        Ok(ReloadResult { reloadable: reloaded.reloadable, needs_restart })
     }
 
     /// The effective configuration as YAML that [`Self::load`] can read. It leaves out a token, a proxy's
@@ -291,28 +291,28 @@ impl AgentConfig {
         config_dump::to_yaml(self)
     }
 
-    fn fixed_differences(&self, newer: &Self) -> Vec<&'static str> {
+    fn keys_needing_restart(&self, reloaded: &Self) -> Vec<&'static str> {
         let differs = [
-            ("data_dir", self.data_dir != newer.data_dir),
-            ("gateways", self.gateways != newer.gateways),
-            ("ca", self.ca != newer.ca),
-            ("extra_ca", self.extra_ca != newer.extra_ca),
-            ("proxy", self.way != newer.way),
-            ("name", self.name != newer.name),
-            ("peer_listen", self.peer_listen != newer.peer_listen),
-            ("peer_advertise", self.peer_advertise != newer.peer_advertise),
-            ("metrics", self.metrics != newer.metrics),
-            ("tunnels", self.tunnels != newer.tunnels),
-            ("threads", self.threads != newer.threads),
-            ("rustls_only", self.rustls_only != newer.rustls_only),
-            ("resume_timeout", self.resume_timeout != newer.resume_timeout),
-            ("raft_profile", self.raft_profile != newer.raft_profile),
-            ("limits.sessions", self.sessions_max != newer.sessions_max),
-            ("limits.pending_dials", self.pending_dials_max != newer.pending_dials_max),
-            ("log.format", self.log_format != newer.log_format),
-            ("app", self.app != newer.app),
-            ("otlp", self.otlp != newer.otlp),
-            ("kubernetes", self.kubernetes != newer.kubernetes),
+            ("data_dir", self.data_dir != reloaded.data_dir),
+            ("gateways", self.gateways != reloaded.gateways),
+            ("ca", self.ca != reloaded.ca),
+            ("extra_ca", self.extra_ca != reloaded.extra_ca),
+            ("proxy", self.proxy != reloaded.proxy),
+            ("name", self.name != reloaded.name),
+            ("peer_listen", self.peer_listen != reloaded.peer_listen),
+            ("peer_advertise", self.peer_advertise != reloaded.peer_advertise),
+            ("metrics", self.metrics != reloaded.metrics),
+            ("tunnels", self.tunnels != reloaded.tunnels),
+            ("threads", self.threads != reloaded.threads),
+            ("rustls_only", self.rustls_only != reloaded.rustls_only),
+            ("resume_timeout", self.resume_timeout != reloaded.resume_timeout),
+            ("raft_profile", self.raft_profile != reloaded.raft_profile),
+            ("limits.sessions", self.max_sessions != reloaded.max_sessions),
+            ("limits.pending_dials", self.max_pending_dials != reloaded.max_pending_dials),
+            ("log.format", self.log_format != reloaded.log_format),
+            ("app", self.app != reloaded.app),
+            ("otlp", self.otlp != reloaded.otlp),
+            ("kubernetes", self.kubernetes != reloaded.kubernetes),
         ];
         differs.into_iter().filter(|(_, differs)| *differs).map(|(key, _)| key).collect()
     }
@@ -320,9 +320,9 @@ impl AgentConfig {
 
 /// The file and overrides from which a config was loaded, kept for reloading.
 #[derive(Debug, Clone)]
-struct Source {
+struct ConfigSource {
     file: Option<PathBuf>,
-    overrides: Overrides,
+    overrides: ConfigOverrides,
 }
 
 /// The address of a gateway: `https://host` or `https://host:port`.
@@ -352,11 +352,11 @@ impl FromStr for GatewayUrl {
 
     fn from_str(text: &str) -> Result<Self, GatewayUrlError> {
         const HTTPS: u16 = 443;
-        let refused = || GatewayUrlError(text.to_owned());
-        let place = text.strip_prefix("https://").ok_or_else(refused)?;
-        let place = place.strip_suffix('/').unwrap_or(place);
-        let bare = place.trim_start_matches('[').trim_end_matches(']');
-        let target = place.parse().or_else(|_| Target::new(bare, HTTPS)).map_err(|_| refused())?;
+        let invalid = || GatewayUrlError(text.to_owned());
+        let authority = text.strip_prefix("https://").ok_or_else(invalid)?;
+        let authority = authority.strip_suffix('/').unwrap_or(authority);
+        let bare = authority.trim_start_matches('[').trim_end_matches(']');
+        let target = authority.parse().or_else(|_| Target::new(bare, HTTPS)).map_err(|_| invalid())?;
         Ok(Self { target })
     }
 }
@@ -369,9 +369,9 @@ impl fmt::Display for GatewayUrl {
 
 /// A registration token, or `@FILE` to read it from a file. Redacted in `Debug` output.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Token(String);
+pub struct RegistrationToken(String);
 
-impl Token {
+impl RegistrationToken {
     /// Returns the file's path if the token was given as `@FILE`.
     pub fn file(&self) -> Option<&Path> {
         self.0.strip_prefix('@').map(Path::new)
@@ -386,8 +386,8 @@ impl Token {
         match self.file() {
             Some(path) => Ok(std::fs::read_to_string(path)?.trim().to_owned()),
             None if Path::new(&self.0).is_file() => {
-                let told = format!("`{0}` is a file; use @{0} to read the token from it", self.0);
-                Err(std::io::Error::other(told))
+                let message = format!("`{0}` is a file; use @{0} to read the token from it", self.0);
+                Err(std::io::Error::other(message))
             }
             None => Ok(self.0.trim().to_owned()),
         }
@@ -395,15 +395,15 @@ impl Token {
 }
 
 // An inline token is a secret, so it is serialized as null.
-serialize_as!(Token, |token| token.file().map(|path| format!("@{}", path.display())));
+serialize_as!(RegistrationToken, |token| token.file().map(|path| format!("@{}", path.display())));
 
-impl From<String> for Token {
+impl From<String> for RegistrationToken {
     fn from(text: String) -> Self {
         Self(text)
     }
 }
 
-impl FromStr for Token {
+impl FromStr for RegistrationToken {
     type Err = std::convert::Infallible;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
@@ -411,7 +411,7 @@ impl FromStr for Token {
     }
 }
 
-impl fmt::Debug for Token {
+impl fmt::Debug for RegistrationToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.file() {
             Some(path) => write!(f, "Token(@{})", path.display()),
@@ -420,12 +420,12 @@ impl fmt::Debug for Token {
     }
 }
 
-fn serialize_profile<S: Serializer>(profile: &Profile, serializer: S) -> Result<S::Ok, S::Error> {
+fn serialize_profile<S: Serializer>(profile: &RaftProfile, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.serialize_str(profile.as_str())
 }
 
-/// Unlike the `Serialize` implementation of [`Rules`], includes empty lists.
-fn serialize_egress<S: Serializer>(rules: &Rules, serializer: S) -> Result<S::Ok, S::Error> {
+/// Unlike the `Serialize` implementation of [`EgressRules`], includes empty lists.
+fn serialize_egress<S: Serializer>(rules: &EgressRules, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.collect_map([("allow", &rules.allow), ("deny", &rules.deny)])
 }
 

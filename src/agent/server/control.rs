@@ -25,158 +25,162 @@ use warren_api::{
 };
 use warren_core::{
     id::{AgentId, Name},
-    state::Answer,
+    state::ProposalResult,
+    usage::HostUsage,
     view::GroupView,
-    vitals::Vitals,
 };
-use warren_group::{Group, Notice, ProposeError, Warrant};
+use warren_group::{Group, ProposeError, SignedRequest, TrustUpdate};
 use warren_tunnel::OpenResult;
 
 use crate::{
-    cloud::causes,
-    config::Live,
-    identity::Identity,
-    journal::Journal,
+    config::ReloadableConfig,
+    enrollment_client::error_chain,
+    identity::AgentIdentity,
+    log_buffer::LogBuffer,
     membership::current_view,
-    probes::{Looked, Looker},
-    proof::Proof,
+    probes::{ProbeProgress, Prober},
     system,
+    tunnel_verification::TunnelVerification,
 };
 
 /// Minimum interval between snapshots. Changes within it are coalesced.
-const COALESCE: Duration = Duration::from_millis(50);
+const MIN_SNAPSHOT_INTERVAL: Duration = Duration::from_millis(50);
 /// Interval at which a snapshot with a fresh self-report is sent even if nothing has changed.
-const REPEAT: Duration = Duration::from_secs(5);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 /// Timeout for a proposal whose request does not specify one.
-const TIMEOUT_DEFAULT: Duration = Duration::from_secs(5);
-const TIMEOUT_MAX: Duration = Duration::from_secs(30);
+const DEFAULT_PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
+const MAX_PROPOSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to wait for a committed change to be applied on this member before responding anyway.
-const SHOWN_WITHIN: Duration = Duration::from_millis(500);
+const APPLY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Maximum number of log lines in one response.
-const LINES_MAX: u32 = 1_000;
+const MAX_LOG_LINES: u32 = 1_000;
 /// Maximum number of concurrent on-demand health checks.
-const LOOKS_MAX: usize = 16;
+const MAX_CONCURRENT_PROBES: usize = 16;
 
 /// The agent state that the Control services of all tunnels share. Cheap to clone.
 #[derive(Debug, Clone)]
-pub(crate) struct Desk {
+pub(crate) struct ControlContext {
     group: Group,
-    identity: Arc<Identity>,
+    identity: Arc<AgentIdentity>,
     sessions: watch::Receiver<usize>,
-    vitals: watch::Receiver<Vitals>,
-    looked: watch::Receiver<Looked>,
-    begun: Instant,
+    usage: watch::Receiver<HostUsage>,
+    probe_progress: watch::Receiver<ProbeProgress>,
+    started_at: Instant,
     /// The settings that hold the site key, whose public key is reported to gateways.
-    live: watch::Receiver<Arc<Live>>,
-    looker: Option<Looker>,
-    looks: Arc<Semaphore>,
-    journal: Option<(Journal, watch::Receiver<Arc<Live>>)>,
+    config: watch::Receiver<Arc<ReloadableConfig>>,
+    prober: Option<Prober>,
+    probe_permits: Arc<Semaphore>,
+    log_buffer: Option<(LogBuffer, watch::Receiver<Arc<ReloadableConfig>>)>,
 }
 
-impl Desk {
+impl ControlContext {
     pub(crate) fn new(
         group: Group,
-        identity: Arc<Identity>,
+        identity: Arc<AgentIdentity>,
         sessions: watch::Receiver<usize>,
-        vitals: watch::Receiver<Vitals>,
-        looked: watch::Receiver<Looked>,
+        usage: watch::Receiver<HostUsage>,
+        probe_progress: watch::Receiver<ProbeProgress>,
     ) -> Self {
         Self {
             group,
             identity,
             sessions,
-            vitals,
-            looked,
-            begun: Instant::now(),
-            live: watch::channel(Arc::default()).1,
-            looker: None,
-            looks: Arc::new(Semaphore::new(LOOKS_MAX)),
-            journal: None,
+            usage,
+            probe_progress,
+            started_at: Instant::now(),
+            config: watch::channel(Arc::default()).1,
+            prober: None,
+            probe_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_PROBES)),
+            log_buffer: None,
         }
     }
 
     /// Reports the site key in `live` to gateways, also after a reload.
-    pub(crate) fn with_site_key(self, live: watch::Receiver<Arc<Live>>) -> Self {
-        Self { live, ..self }
+    pub(crate) fn with_site_key(self, config: watch::Receiver<Arc<ReloadableConfig>>) -> Self {
+        Self { config, ..self }
     }
 
     /// Enables on-demand health checks.
-    pub(crate) fn with_looker(self, looker: Looker) -> Self {
-        Self { looker: Some(looker), ..self }
+    pub(crate) fn with_prober(self, prober: Prober) -> Self {
+        Self { prober: Some(prober), ..self }
     }
 
     /// Lets gateways read recent log lines while `remote_logs` is enabled.
-    pub(crate) fn with_journal(self, journal: Journal, live: watch::Receiver<Arc<Live>>) -> Self {
-        Self { journal: Some((journal, live)), ..self }
+    pub(crate) fn with_log_buffer(
+        self,
+        log_buffer: LogBuffer,
+        config: watch::Receiver<Arc<ReloadableConfig>>,
+    ) -> Self {
+        Self { log_buffer: Some((log_buffer, config)), ..self }
     }
 
     /// Starts serving one gateway's control session. The tunnel is marked as verified when the gateway calls
     /// `Watch`, because it has then carried data in both directions.
-    pub(crate) async fn serve<S>(self, session: S, proof: Proof)
+    pub(crate) async fn serve<S>(self, session: S, verification: TunnelVerification)
     where
         S: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
     {
-        let service = ControlServer::new(Service { desk: self, proof });
+        let service = ControlServer::new(ControlService { context: self, verification });
         // The server starts a task for each connection, and returns when there are no more connections.
         let sessions = tokio_stream::once(Ok::<_, std::io::Error>(session));
         if let Err(error) = Server::builder().add_service(service).serve_with_incoming(sessions).await {
-            tracing::debug!(error = causes(&error), "control session failed");
+            tracing::debug!(error = error_chain(&error), "control session failed");
         }
     }
 
-    fn report(&self) -> v1::SelfReport {
+    fn self_report(&self) -> v1::SelfReport {
         let expires = self.identity.validity().ok();
         let expires = expires.and_then(|validity| validity.not_after.duration_since(UNIX_EPOCH).ok());
         let mut report = v1::SelfReport {
             resident_bytes: system::resident_bytes().unwrap_or_default(),
             sessions: u32::try_from(*self.sessions.borrow()).unwrap_or(u32::MAX),
-            uptime_s: self.begun.elapsed().as_secs(),
+            uptime_s: self.started_at.elapsed().as_secs(),
             certificate_expires_s: expires.unwrap_or_default().as_secs(),
             ..Default::default()
         };
-        let looked = self.looked.borrow().clone();
+        let probe_progress = self.probe_progress.borrow().clone();
         report.site_key = self
-            .live
+            .config
             .borrow()
             .secrets
             .site_key
             .as_ref()
             .map(|key| key.public().to_string())
             .unwrap_or_default();
-        report.probed_revision = Some(looked.revision);
-        report.recovering_resources = looked.answering.iter().map(ToString::to_string).collect();
-        convert::tell_vitals(&mut report, &self.vitals.borrow());
+        report.probed_revision = Some(probe_progress.revision);
+        report.recovering_resources = probe_progress.recovering.iter().map(ToString::to_string).collect();
+        convert::set_usage(&mut report, &self.usage.borrow());
         report
     }
 
     /// Streams snapshots until the gateway disconnects or the group shuts down.
-    async fn tell(
+    async fn stream_snapshots(
         mut self,
-        asked: v1::WatchRequest,
+        request: v1::WatchRequest,
         snapshots: mpsc::Sender<Result<v1::GroupSnapshot, Status>>,
     ) {
-        let (mut views, mut sent) = (self.group.watch(), convert::SentConfig::default());
-        let mut repeat = interval_at(tokio::time::Instant::now() + REPEAT, REPEAT);
+        let (mut views, mut sent) = (self.group.watch(), convert::ConfigDeltaEncoder::default());
+        let mut heartbeat = interval_at(tokio::time::Instant::now() + HEARTBEAT_INTERVAL, HEARTBEAT_INTERVAL);
         loop {
             // Reserve capacity first, so that a slow gateway gets the latest view rather than a backlog.
-            let Ok(room) = snapshots.reserve().await else { return };
+            let Ok(permit) = snapshots.reserve().await else { return };
             let view: Arc<GroupView> = views.borrow_and_update().clone();
-            self.looked.mark_unchanged();
-            self.live.mark_unchanged();
-            let whole = convert::snapshot(&view, self.report());
-            room.send(Ok(if asked.accept_deltas { sent.shorten(whole) } else { whole }));
+            self.probe_progress.mark_unchanged();
+            self.config.mark_unchanged();
+            let snapshot = convert::snapshot_to_proto(&view, self.self_report());
+            permit.send(Ok(if request.accept_deltas { sent.encode_delta(snapshot) } else { snapshot }));
             drop(view);
             // Send the first change immediately, and coalesce the ones that follow closely.
-            let next = tokio::time::Instant::now() + COALESCE;
+            let next = tokio::time::Instant::now() + MIN_SNAPSHOT_INTERVAL;
             tokio::select! {
                 changed = views.changed() => match changed {
                     Ok(()) => sleep_until(next).await,
                     Err(_) => return,
                 },
-                Ok(()) = self.looked.changed() => sleep_until(next).await,
-                Ok(()) = self.live.changed() => sleep_until(next).await,
-                _ = repeat.tick() => {}
+                Ok(()) = self.probe_progress.changed() => sleep_until(next).await,
+                Ok(()) = self.config.changed() => sleep_until(next).await,
+                _ = heartbeat.tick() => {}
                 () = snapshots.closed() => return,
             }
         }
@@ -185,45 +189,46 @@ impl Desk {
 
 /// The Control service of one tunnel.
 #[derive(Debug)]
-struct Service {
-    desk: Desk,
-    proof: Proof,
+struct ControlService {
+    context: ControlContext,
+    verification: TunnelVerification,
 }
 
 #[tonic::async_trait]
-impl Control for Service {
+impl Control for ControlService {
     type WatchStream = ReceiverStream<Result<v1::GroupSnapshot, Status>>;
 
     async fn watch(&self, request: Request<v1::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
-        let (snapshots, told) = mpsc::channel(1);
-        tokio::spawn(self.desk.clone().tell(request.into_inner(), snapshots));
-        self.proof.give();
-        Ok(Response::new(ReceiverStream::new(told)))
+        let (snapshots, receiver) = mpsc::channel(1);
+        tokio::spawn(self.context.clone().stream_snapshots(request.into_inner(), snapshots));
+        self.verification.mark_verified();
+        Ok(Response::new(ReceiverStream::new(receiver)))
     }
 
     async fn propose(
         &self,
         request: Request<v1::ProposeRequest>,
     ) -> Result<Response<v1::ProposeResponse>, Status> {
-        let v1::ProposeRequest { change_request: ask, signature, timeout_ms } = request.into_inner();
-        let warrant =
-            Warrant::read(ask, signature).map_err(|error| Status::invalid_argument(causes(&error)))?;
-        let within = match timeout_ms {
-            0 => TIMEOUT_DEFAULT,
-            millis => Duration::from_millis(millis.into()).min(TIMEOUT_MAX),
+        let v1::ProposeRequest { change_request: encoded_change, signature, timeout_ms } =
+            request.into_inner();
+        let signed = SignedRequest::decode(encoded_change, signature)
+            .map_err(|error| Status::invalid_argument(error_chain(&error)))?;
+        let time_limit = match timeout_ms {
+            0 => DEFAULT_PROPOSE_TIMEOUT,
+            millis => Duration::from_millis(millis.into()).min(MAX_PROPOSE_TIMEOUT),
         };
-        let group = &self.desk.group;
-        let answer = group.pass_on(&warrant, within).await;
-        let asked = warrant.request();
-        tracing::info!(request_id = %asked.id, actor = asked.author, outcome = told(&answer), "processed a config change requested by a gateway");
-        if let Ok(Ok(accepted)) = &answer {
+        let group = &self.context.group;
+        let result = group.propose_signed(&signed, time_limit).await;
+        let change = signed.request();
+        tracing::info!(request_id = %change.id, actor = change.author, outcome = outcome_label(&result), "processed a config change requested by a gateway");
+        if let Ok(Ok(accepted)) = &result {
             // Read-your-writes: the next request to this member should see the change.
             let mut views = group.watch();
-            let shown = views.wait_for(|view| view.state.revision >= accepted.revision);
+            let applied = views.wait_for(|view| view.state.revision >= accepted.revision);
             // A lagging member applies the change later. The response is valid either way.
-            let _ = timeout(SHOWN_WITHIN, shown).await;
+            let _ = timeout(APPLY_TIMEOUT, applied).await;
         }
-        Ok(Response::new(response(answer)))
+        Ok(Response::new(to_propose_response(result)))
     }
 
     async fn history(
@@ -234,91 +239,96 @@ impl Control for Service {
             0 => usize::MAX,
             limit => limit as usize,
         };
-        let view = current_view(&self.desk.group);
+        let view = current_view(&self.context.group);
         let newest_first = view.state.history.iter().rev().take(limit);
-        Ok(Response::new(v1::HistoryResponse { entries: newest_first.map(convert::history_entry).collect() }))
+        Ok(Response::new(v1::HistoryResponse {
+            entries: newest_first.map(convert::history_entry_to_proto).collect(),
+        }))
     }
 
     async fn update_trust(
         &self,
         request: Request<v1::UpdateTrustRequest>,
     ) -> Result<Response<v1::UpdateTrustResponse>, Status> {
-        let informed = self.desk.group.inform(&notice(request.get_ref())).await;
-        informed.map_err(|error| Status::unavailable(error.to_string()))?;
+        let updated = self.context.group.update_trust(&parse_trust_update(request.get_ref())).await;
+        updated.map_err(|error| Status::unavailable(error.to_string()))?;
         Ok(Response::new(v1::UpdateTrustResponse {}))
     }
 
     async fn log(&self, request: Request<v1::LogRequest>) -> Result<Response<v1::LogResponse>, Status> {
-        let allowed = self.desk.journal.as_ref().filter(|(_, live)| live.borrow().remote_logs);
-        let Some((journal, _)) = allowed else {
+        let allowed = self.context.log_buffer.as_ref().filter(|(_, config)| config.borrow().remote_logs);
+        let Some((log_buffer, _)) = allowed else {
             return Err(Status::permission_denied(
                 "remote log access is disabled on this agent (`remote_logs: false`)",
             ));
         };
         let v1::LogRequest { after, limit, verbose: detail } = *request.get_ref();
         if detail {
-            journal.want_detail();
+            log_buffer.enable_verbose();
         }
-        let (lines, last) = journal.after(after, limit.clamp(1, LINES_MAX) as usize);
+        let (lines, last) = log_buffer.lines_after(after, limit.clamp(1, MAX_LOG_LINES) as usize);
         Ok(Response::new(v1::LogResponse { lines, last }))
     }
 
     async fn probe(&self, request: Request<v1::ProbeRequest>) -> Result<Response<v1::ProbeResponse>, Status> {
-        let Some(looker) = &self.desk.looker else {
+        let Some(prober) = &self.context.prober else {
             return Err(Status::unimplemented("this agent does not support on-demand health checks"));
         };
-        let Ok(_room) = self.desk.looks.try_acquire() else {
+        let Ok(_permit) = self.context.probe_permits.try_acquire() else {
             return Err(Status::resource_exhausted("too many health checks are in progress on this agent"));
         };
-        let name: Name =
-            request.get_ref().resource.parse().map_err(|error| Status::invalid_argument(causes(&error)))?;
-        let begun = Instant::now();
-        let (result, detail) = match looker.look(&name).await {
+        let name: Name = request
+            .get_ref()
+            .resource
+            .parse()
+            .map_err(|error| Status::invalid_argument(error_chain(&error)))?;
+        let start = Instant::now();
+        let (result, detail) = match prober.probe_by_name(&name).await {
             Ok(()) => (OpenResult::Ok, String::new()),
-            Err(failure) => (failure.result(), failure.to_string()),
+            Err(failure) => (failure.open_result(), failure.to_string()),
         };
-        let took_us = u64::try_from(begun.elapsed().as_micros()).unwrap_or(u64::MAX);
+        let elapsed_us = u64::try_from(start.elapsed().as_micros()).unwrap_or(u64::MAX);
         Ok(Response::new(v1::ProbeResponse {
             result: result.as_str().to_owned(),
             detail,
-            duration_us: took_us,
+            duration_us: elapsed_us,
         }))
     }
 }
 
 /// Converts a trust update. Malformed IDs are skipped, so that the valid ones still take effect.
-fn notice(told: &v1::UpdateTrustRequest) -> Notice {
-    let read = |ids: &[String]| ids.iter().filter_map(|id| id.parse().ok()).collect::<Vec<AgentId>>();
-    Notice {
-        revoked: read(&told.revoked),
-        epoch: told.epoch,
-        voters: read(&told.voters).into_iter().collect(),
-        signers: told.signers.iter().filter_map(|key| key[..].try_into().ok()).collect(),
+fn parse_trust_update(request: &v1::UpdateTrustRequest) -> TrustUpdate {
+    let parse_ids = |ids: &[String]| ids.iter().filter_map(|id| id.parse().ok()).collect::<Vec<AgentId>>();
+    TrustUpdate {
+        revoked: parse_ids(&request.revoked),
+        epoch: request.epoch,
+        voters: parse_ids(&request.voters).into_iter().collect(),
+        signers: request.signers.iter().filter_map(|key| key[..].try_into().ok()).collect(),
     }
 }
 
-fn response(answer: Result<Answer, ProposeError>) -> v1::ProposeResponse {
+fn to_propose_response(result: Result<ProposalResult, ProposeError>) -> v1::ProposeResponse {
     use v1::propose_response::Outcome;
-    let outcome = match answer {
+    let outcome = match result {
         Ok(Ok(accepted)) => Outcome::Revision(accepted.revision),
         Ok(Err(refusal)) => Outcome::Refused(v1::Refused {
             reason: refusal.reason().to_owned(),
             message: refusal.to_string(),
         }),
         Err(error) => {
-            let unsure = error.may_still_be_applied();
+            let may_be_applied = error.may_still_be_applied();
             Outcome::Failed(v1::Failed {
                 reason: error.reason().to_owned(),
                 message: error.to_string(),
-                maybe_applied: unsure,
+                maybe_applied: may_be_applied,
             })
         }
     };
     v1::ProposeResponse { outcome: Some(outcome) }
 }
 
-fn told(answer: &Result<Answer, ProposeError>) -> &'static str {
-    match answer {
+fn outcome_label(result: &Result<ProposalResult, ProposeError>) -> &'static str {
+    match result {
         Ok(Ok(_)) => "accepted",
         Ok(Err(refusal)) => refusal.reason(),
         Err(error) => error.reason(),

@@ -28,33 +28,33 @@ use thiserror::Error;
 use warren_core::id::{AgentId, GroupId};
 use warren_group::Group;
 use warren_identity::{
-    IdentityError, KeyError, PeerIdentity, PrivateKey, SwappableKey, TlsError, Trust, Validity,
+    IdentityError, KeyError, PeerIdentity, PrivateKey, SwappableKey, TlsError, TrustStore, Validity,
     keyfile::{self, KeyFileError},
-    owner, tls,
+    permissions, tls,
 };
 
-const LEFT: &str = "left-group";
-const AWAITED: &str = "pending-approval";
+const LEFT_GROUP_FILE: &str = "left-group";
+const PENDING_APPROVAL_FILE: &str = "pending-approval";
 /// The name of a file in the data directory that makes the agent leave its group permanently, provided that
 /// the agent stops within five minutes of the file's creation.
-pub const LEAVE_NOTE: &str = "leave-requested";
+pub const LEAVE_REQUEST_FILE: &str = "leave-requested";
 /// How long a leave request stays valid. A later stop, such as a reboot, is unrelated to the request.
-const LEAVE_NOTE_COUNTS_FOR: Duration = Duration::from_secs(300);
+const LEAVE_REQUEST_TTL: Duration = Duration::from_secs(300);
 
 /// The agent's identity could not be loaded or stored.
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum StoredIdentityError {
-    #[error("failed to {act} `{}`", path.display())]
-    Folder { act: &'static str, path: PathBuf, source: io::Error },
+    #[error("failed to {action} `{}`", path.display())]
+    Io { action: &'static str, path: PathBuf, source: io::Error },
     #[error("identity file `{}` is corrupt (restore it, or clear the data directory and enroll again)", path.display())]
-    Facts { path: PathBuf, source: serde_json::Error },
+    CorruptIds { path: PathBuf, source: serde_json::Error },
     #[error("identity file `{}` is missing; restore it, or clear the data directory and enroll again", path.display())]
     Missing { path: PathBuf },
     #[error(
         "the data directory is inconsistent: the certificate belongs to {found}, but `agent.json` belongs to {expected}"
     )]
-    MixedUp { found: AgentId, expected: AgentId },
+    AgentMismatch { found: AgentId, expected: AgentId },
     #[error("invalid agent certificate")]
     Certificate(#[from] IdentityError),
     #[error(transparent)]
@@ -67,7 +67,7 @@ pub enum StoredIdentityError {
 
 /// The IDs that the gateway assigned at enrollment, stored in `agent.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Facts {
+pub(crate) struct AgentIds {
     pub agent: AgentId,
     pub group: GroupId,
     /// For display only. The group may have been renamed since.
@@ -76,36 +76,36 @@ pub(crate) struct Facts {
 
 /// A certificate and CA bundle issued by a gateway, in PEM format.
 #[derive(Debug, Clone)]
-pub(crate) struct Issued {
+pub(crate) struct IssuedCertificate {
     pub(crate) certificate: String,
     pub(crate) bundle: String,
 }
 
 /// The agent's data directory.
 #[derive(Debug, Clone)]
-pub(crate) struct Folder(PathBuf);
+pub(crate) struct DataDir(PathBuf);
 
-impl Folder {
+impl DataDir {
     /// Creates the directory if necessary, and restricts it to its owner.
     pub(crate) fn open(path: &Path) -> Result<Self, StoredIdentityError> {
-        let failed = |act| move |source| StoredIdentityError::Folder { act, path: path.to_owned(), source };
-        owner::make_folder(path).map_err(failed("create"))?;
-        owner::close_folder(path).map_err(failed("set permissions on"))?;
+        let failed = |action| move |source| StoredIdentityError::Io { action, path: path.to_owned(), source };
+        permissions::create_private_dir(path).map_err(failed("create"))?;
+        permissions::restrict_dir_to_owner(path).map_err(failed("set permissions on"))?;
         Ok(Self(path.to_owned()))
     }
 
     /// Opens the directory for inspection, without creating it or changing its permissions.
-    pub(crate) fn as_it_is(path: &Path) -> Self {
+    pub(crate) fn read_only(path: &Path) -> Self {
         Self(path.to_owned())
     }
 
     /// Returns whether the agent has left its group permanently. If so, the next start enrolls again.
-    pub(crate) fn has_left(&self) -> bool {
-        self.path(LEFT).exists()
+    pub(crate) fn has_left_group(&self) -> bool {
+        self.path(LEFT_GROUP_FILE).exists()
     }
 
     /// Loads the private key, or generates and stores one. A retried enrollment therefore uses the same key.
-    pub(crate) fn key(&self) -> Result<PrivateKey, StoredIdentityError> {
+    pub(crate) fn load_or_create_key(&self) -> Result<PrivateKey, StoredIdentityError> {
         let path = self.path("agent.key");
         if let Some(key) = PrivateKey::load(&path)? {
             return Ok(key);
@@ -116,48 +116,58 @@ impl Folder {
     }
 
     /// Loads the stored identity, or returns `None` if the agent is not enrolled.
-    pub(crate) fn identity(&self, ca: Option<&str>) -> Result<Option<Identity>, StoredIdentityError> {
-        let Some(facts) = self.facts()? else { return Ok(None) };
+    pub(crate) fn load_identity(
+        &self,
+        ca: Option<&str>,
+    ) -> Result<Option<AgentIdentity>, StoredIdentityError> {
+        let Some(ids) = self.load_ids()? else { return Ok(None) };
         let key_path = self.path("agent.key");
         let key = PrivateKey::load(&key_path)?.ok_or(StoredIdentityError::Missing { path: key_path })?;
-        let issued = Issued { certificate: self.text("agent.crt")?, bundle: self.text("ca-bundle.pem")? };
-        let identity = Identity {
-            shown: SwappableKey::new(&issued.certificate, key.to_rustls())?,
-            peers: Trust::from_pem(&issued.bundle)?,
-            gateways: Trust::new(tls::gateway_roots(ca, Some(&issued.bundle))?)?,
+        let issued = IssuedCertificate {
+            certificate: self.read_file("agent.crt")?,
+            bundle: self.read_file("ca-bundle.pem")?,
+        };
+        let identity = AgentIdentity {
+            certificate: SwappableKey::new(&issued.certificate, key.to_rustls())?,
+            peer_cas: TrustStore::from_pem(&issued.bundle)?,
+            gateway_cas: TrustStore::new(tls::gateway_roots(ca, Some(&issued.bundle))?)?,
             ca: ca.map(str::to_owned),
-            folder: self.clone(),
-            facts,
+            data_dir: self.clone(),
+            ids,
             key,
         };
-        identity.check_owner(&identity.shown, SystemTime::now())?;
+        identity.check_agent_id(&identity.certificate, SystemTime::now())?;
         Ok(Some(identity))
     }
 
     /// Stores a new identity.
-    pub(crate) fn keep(&self, facts: &Facts, issued: &Issued) -> Result<(), StoredIdentityError> {
-        self.keep_issued(issued)?;
+    pub(crate) fn store_identity(
+        &self,
+        ids: &AgentIds,
+        issued: &IssuedCertificate,
+    ) -> Result<(), StoredIdentityError> {
+        self.store_certificate(issued)?;
         let path = self.path("agent.json");
-        let text = serde_json::to_vec_pretty(facts)
-            .map_err(|source| StoredIdentityError::Facts { path: path.clone(), source })?;
+        let text = serde_json::to_vec_pretty(ids)
+            .map_err(|source| StoredIdentityError::CorruptIds { path: path.clone(), source })?;
         Ok(keyfile::write_private(&path, &text)?)
     }
 
     /// Returns the peer port that an earlier start chose.
-    pub(crate) fn remembered_port(&self) -> Option<u16> {
+    pub(crate) fn last_peer_port(&self) -> Option<u16> {
         fs::read_to_string(self.path("peer.port")).ok()?.trim().parse().ok()
     }
 
-    pub(crate) fn remember_port(&self, port: u16) -> Result<(), StoredIdentityError> {
+    pub(crate) fn store_peer_port(&self, port: u16) -> Result<(), StoredIdentityError> {
         Ok(keyfile::write_private(&self.path("peer.port"), format!("{port}\n").as_bytes())?)
     }
 
     /// Returns the peer address that was last advertised.
-    pub(crate) fn remembered_address(&self) -> Option<IpAddr> {
+    pub(crate) fn last_peer_address(&self) -> Option<IpAddr> {
         fs::read_to_string(self.path("peer.address")).ok()?.trim().parse().ok()
     }
 
-    pub(crate) fn remember_address(&self, address: IpAddr) -> Result<(), StoredIdentityError> {
+    pub(crate) fn store_peer_address(&self, address: IpAddr) -> Result<(), StoredIdentityError> {
         Ok(keyfile::write_private(&self.path("peer.address"), format!("{address}\n").as_bytes())?)
     }
 
@@ -166,25 +176,25 @@ impl Folder {
     ///
     /// The high bits are milliseconds since the Unix epoch, and the low bits are random. The stored ID guards
     /// against a clock that was set back.
-    pub(crate) fn next_boot(&self, now: SystemTime, random: u64) -> Result<u64, StoredIdentityError> {
-        const CHANCE_BITS: u32 = 20;
+    pub(crate) fn next_boot_id(&self, now: SystemTime, random: u64) -> Result<u64, StoredIdentityError> {
+        const RANDOM_BITS: u32 = 20;
         let path = self.path("boot-id");
         let last: u64 = fs::read_to_string(&path).ok().and_then(|text| text.trim().parse().ok()).unwrap_or(0);
         let ms = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
-        let ms = u64::try_from(ms).unwrap_or(u64::MAX).max((last >> CHANCE_BITS) + 1);
-        let boot = (ms << CHANCE_BITS) | (random >> (64 - CHANCE_BITS));
+        let ms = u64::try_from(ms).unwrap_or(u64::MAX).max((last >> RANDOM_BITS) + 1);
+        let boot = (ms << RANDOM_BITS) | (random >> (64 - RANDOM_BITS));
         keyfile::write_private(&path, format!("{boot}\n").as_bytes())?;
         Ok(boot)
     }
 
     /// Writes the pending-approval message for `doctor` and the installer to read, or removes it if `message`
     /// is `None`.
-    pub(crate) fn note_awaited(&self, message: Option<&str>) -> Result<(), StoredIdentityError> {
-        let path = self.path(AWAITED);
+    pub(crate) fn set_pending_approval(&self, message: Option<&str>) -> Result<(), StoredIdentityError> {
+        let path = self.path(PENDING_APPROVAL_FILE);
         let Some(message) = message else {
             return match fs::remove_file(&path) {
                 Err(source) if source.kind() != io::ErrorKind::NotFound => {
-                    Err(StoredIdentityError::Folder { act: "remove", path, source })
+                    Err(StoredIdentityError::Io { action: "remove", path, source })
                 }
                 _ => Ok(()),
             };
@@ -193,44 +203,48 @@ impl Folder {
     }
 
     /// Returns the pending-approval message, if enrollment is waiting for an operator.
-    pub(crate) fn awaited(&self) -> Option<String> {
-        fs::read_to_string(self.path(AWAITED)).ok().map(|message| message.trim().to_owned())
+    pub(crate) fn pending_approval(&self) -> Option<String> {
+        fs::read_to_string(self.path(PENDING_APPROVAL_FILE)).ok().map(|message| message.trim().to_owned())
     }
 
     /// Removes the leave request file, and returns whether it was present and still valid.
-    pub(crate) fn take_leave_note(&self, now: SystemTime) -> Result<bool, StoredIdentityError> {
-        let path = self.path(LEAVE_NOTE);
-        let wished = fs::symlink_metadata(&path).and_then(|about| about.modified());
-        match wished.and_then(|wished| fs::remove_file(&path).map(|()| wished)) {
+    pub(crate) fn take_leave_request(&self, now: SystemTime) -> Result<bool, StoredIdentityError> {
+        let path = self.path(LEAVE_REQUEST_FILE);
+        let requested_at = fs::symlink_metadata(&path).and_then(|metadata| metadata.modified());
+        match requested_at.and_then(|requested_at| fs::remove_file(&path).map(|()| requested_at)) {
             // If the clock was set back, the request's age is unknown, so the agent stays.
-            Ok(wished) => Ok(now.duration_since(wished).is_ok_and(|ago| ago <= LEAVE_NOTE_COUNTS_FOR)),
+            Ok(requested_at) => {
+                Ok(now.duration_since(requested_at).is_ok_and(|ago| ago <= LEAVE_REQUEST_TTL))
+            }
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-            Err(source) => Err(StoredIdentityError::Folder { act: "remove", path, source }),
+            Err(source) => Err(StoredIdentityError::Io { action: "remove", path, source }),
         }
     }
 
     /// Records that the agent has left its group permanently. Its key must not be reused, because the gateway
     /// would assign it the same ID again.
-    pub(crate) fn note_left(&self, agent: AgentId) -> Result<(), StoredIdentityError> {
-        Ok(keyfile::write_private(&self.path(LEFT), format!("{agent}\n").as_bytes())?)
+    pub(crate) fn mark_left_group(&self, agent: AgentId) -> Result<(), StoredIdentityError> {
+        Ok(keyfile::write_private(&self.path(LEFT_GROUP_FILE), format!("{agent}\n").as_bytes())?)
     }
 
     /// If the agent has left its group, deletes its identity and Raft log and returns its ID. The marker is
     /// removed last, so the next start finishes the job after a crash.
-    pub(crate) fn forget_left(&self) -> Result<Option<String>, StoredIdentityError> {
-        let path = self.path(LEFT);
+    pub(crate) fn clear_if_left_group(&self) -> Result<Option<String>, StoredIdentityError> {
+        let path = self.path(LEFT_GROUP_FILE);
         let left = match fs::read_to_string(&path) {
             Ok(left) => left.trim().to_owned(),
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(source) => return Err(StoredIdentityError::Folder { act: "read", path, source }),
+            Err(source) => return Err(StoredIdentityError::Io { action: "read", path, source }),
         };
-        let failed = |source| StoredIdentityError::Folder {
-            act: "remove the previous agent's state from",
+        let failed = |source| StoredIdentityError::Io {
+            action: "remove the previous agent's state from",
             path: self.0.clone(),
             source,
         };
-        Group::forget(&self.0).map_err(failed)?;
-        for name in ["agent.json", "agent.key", "agent.crt", "ca-bundle.pem", AWAITED, LEFT] {
+        Group::delete_log(&self.0).map_err(failed)?;
+        for name in
+            ["agent.json", "agent.key", "agent.crt", "ca-bundle.pem", PENDING_APPROVAL_FILE, LEFT_GROUP_FILE]
+        {
             match fs::remove_file(self.path(name)) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed(error)),
                 _ => {}
@@ -239,26 +253,28 @@ impl Folder {
         Ok(Some(left))
     }
 
-    fn keep_issued(&self, issued: &Issued) -> Result<(), StoredIdentityError> {
+    fn store_certificate(&self, issued: &IssuedCertificate) -> Result<(), StoredIdentityError> {
         // Write the CA bundle first: the certificate is useless without it.
         keyfile::write_private(&self.path("ca-bundle.pem"), issued.bundle.as_bytes())?;
         Ok(keyfile::write_private(&self.path("agent.crt"), issued.certificate.as_bytes())?)
     }
 
-    fn facts(&self) -> Result<Option<Facts>, StoredIdentityError> {
+    fn load_ids(&self) -> Result<Option<AgentIds>, StoredIdentityError> {
         let path = self.path("agent.json");
         let Some(text) = keyfile::read_private(&path)? else { return Ok(None) };
-        serde_json::from_slice(&text).map(Some).map_err(|source| StoredIdentityError::Facts { path, source })
+        serde_json::from_slice(&text)
+            .map(Some)
+            .map_err(|source| StoredIdentityError::CorruptIds { path, source })
     }
 
-    fn text(&self, name: &str) -> Result<String, StoredIdentityError> {
+    fn read_file(&self, name: &str) -> Result<String, StoredIdentityError> {
         let path = self.path(name);
         match fs::read_to_string(&path) {
             Ok(text) => Ok(text),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 Err(StoredIdentityError::Missing { path })
             }
-            Err(source) => Err(StoredIdentityError::Folder { act: "read", path, source }),
+            Err(source) => Err(StoredIdentityError::Io { action: "read", path, source }),
         }
     }
 
@@ -270,54 +286,54 @@ impl Folder {
 /// An enrolled agent's TLS identity. The certificate and CA bundle can be replaced without affecting
 /// established connections.
 #[derive(Debug)]
-pub(crate) struct Identity {
-    pub(crate) facts: Facts,
+pub(crate) struct AgentIdentity {
+    pub(crate) ids: AgentIds,
     /// The agent's certificate and key.
-    pub(crate) shown: Arc<SwappableKey>,
+    pub(crate) certificate: Arc<SwappableKey>,
     /// The CA certificates that verify peers.
-    pub(crate) peers: Arc<Trust>,
+    pub(crate) peer_cas: Arc<TrustStore>,
     /// The CA certificates that verify gateways.
-    pub(crate) gateways: Arc<Trust>,
+    pub(crate) gateway_cas: Arc<TrustStore>,
     key: PrivateKey,
     ca: Option<String>,
-    folder: Folder,
+    data_dir: DataDir,
 }
 
-impl Identity {
+impl AgentIdentity {
     /// Creates a DER-encoded certificate signing request for this agent's key.
-    pub(crate) fn request(&self) -> Result<Vec<u8>, StoredIdentityError> {
+    pub(crate) fn create_csr(&self) -> Result<Vec<u8>, StoredIdentityError> {
         Ok(self.key.csr_der()?)
     }
 
     pub(crate) fn validity(&self) -> Result<Validity, StoredIdentityError> {
-        Ok(self.shown.validity()?)
+        Ok(self.certificate.validity()?)
     }
 
     /// Stores a renewed certificate and uses it for new handshakes. A certificate for another agent or key is
     /// rejected, and nothing changes.
-    pub(crate) fn renew(&self, issued: &Issued) -> Result<(), StoredIdentityError> {
+    pub(crate) fn replace_certificate(&self, issued: &IssuedCertificate) -> Result<(), StoredIdentityError> {
         let peers = tls::roots_from_pem(&issued.bundle)?;
         let gateways = tls::gateway_roots(self.ca.as_deref(), Some(&issued.bundle))?;
-        let fresh = SwappableKey::new(&issued.certificate, self.key.to_rustls())?;
-        self.check_owner(&fresh, SystemTime::now())?;
-        self.folder.keep_issued(issued)?;
-        self.peers.swap(peers)?;
-        self.gateways.swap(gateways)?;
-        Ok(self.shown.swap(&issued.certificate, self.key.to_rustls())?)
+        let renewed = SwappableKey::new(&issued.certificate, self.key.to_rustls())?;
+        self.check_agent_id(&renewed, SystemTime::now())?;
+        self.data_dir.store_certificate(issued)?;
+        self.peer_cas.swap(peers)?;
+        self.gateway_cas.swap(gateways)?;
+        Ok(self.certificate.swap(&issued.certificate, self.key.to_rustls())?)
     }
 
     /// Checks that the certificate names this agent. An expired one is accepted, so that the agent can still
     /// open its Raft log and re-enroll.
-    fn check_owner(&self, shown: &SwappableKey, now: SystemTime) -> Result<(), StoredIdentityError> {
-        let found = match PeerIdentity::from_leaf(&shown.leaf(), now) {
+    fn check_agent_id(&self, certificate: &SwappableKey, now: SystemTime) -> Result<(), StoredIdentityError> {
+        let found = match PeerIdentity::from_leaf(&certificate.leaf(), now) {
             Ok(peer) => peer.agent,
             Err(IdentityError::Expired { agent, .. } | IdentityError::NotYetValid { agent, .. }) => agent,
             Err(error) => return Err(error.into()),
         };
-        if found == self.facts.agent {
+        if found == self.ids.agent {
             Ok(())
         } else {
-            Err(StoredIdentityError::MixedUp { found, expected: self.facts.agent })
+            Err(StoredIdentityError::AgentMismatch { found, expected: self.ids.agent })
         }
     }
 }
@@ -326,123 +342,126 @@ impl Identity {
 mod tests {
     use std::os::unix::fs::PermissionsExt;
 
-    use warren_identity::{AgentRequest, Authority};
+    use warren_identity::{AgentCsr, CertificateAuthority};
 
     use super::*;
 
-    fn facts(number: u64) -> Facts {
+    fn agent_ids(number: u64) -> AgentIds {
         let group = GroupId::from_random(1);
-        Facts { agent: AgentId::from_random(number), group, group_name: "site".into() }
+        AgentIds { agent: AgentId::from_random(number), group, group_name: "site".into() }
     }
 
-    fn issue(authority: &Authority, facts: &Facts, csr: &[u8]) -> Issued {
-        let request = AgentRequest::parse(csr).unwrap();
+    fn issue(authority: &CertificateAuthority, ids: &AgentIds, csr: &[u8]) -> IssuedCertificate {
+        let request = AgentCsr::parse(csr).unwrap();
         let lifetime = Duration::from_secs(3_600);
         let now = SystemTime::now();
-        let issued = authority.issue_agent(&request, facts.group, facts.agent, now, lifetime).unwrap();
-        Issued { certificate: issued.pem, bundle: authority.bundle_pem() }
+        let issued = authority.issue_agent(&request, ids.group, ids.agent, now, lifetime).unwrap();
+        IssuedCertificate { certificate: issued.pem, bundle: authority.bundle_pem() }
     }
 
     #[test]
-    fn an_identity_is_kept_and_renewed() {
-        let place = tempfile::tempdir().unwrap();
-        let folder = Folder::open(&place.path().join("deep/data")).unwrap();
-        let authority = Authority::generate(SystemTime::now()).unwrap();
+    fn identity_is_stored_and_renewed() {
+        let temp = tempfile::tempdir().unwrap();
+        let data_dir = DataDir::open(&temp.path().join("deep/data")).unwrap();
+        let authority = CertificateAuthority::generate(SystemTime::now()).unwrap();
         let ca = authority.bundle_pem();
-        assert!(folder.identity(Some(&ca)).unwrap().is_none());
-        let csr = folder.key().unwrap().csr_der().unwrap();
-        folder.keep(&facts(7), &issue(&authority, &facts(7), &csr)).unwrap();
+        assert!(data_dir.load_identity(Some(&ca)).unwrap().is_none());
+        let csr = data_dir.load_or_create_key().unwrap().csr_der().unwrap();
+        data_dir.store_identity(&agent_ids(7), &issue(&authority, &agent_ids(7), &csr)).unwrap();
 
-        let identity = folder.identity(Some(&ca)).unwrap().unwrap();
-        assert_eq!(identity.facts, facts(7));
-        let before = identity.shown.leaf();
-        let renewed = issue(&authority, &facts(7), &identity.request().unwrap());
-        identity.renew(&renewed).unwrap();
-        assert_ne!(identity.shown.leaf(), before);
-        let again = folder.identity(Some(&ca)).unwrap().unwrap();
-        assert_eq!(again.shown.leaf(), identity.shown.leaf());
-        let mode = fs::metadata(folder.path("agent.crt")).unwrap().permissions().mode();
+        let identity = data_dir.load_identity(Some(&ca)).unwrap().unwrap();
+        assert_eq!(identity.ids, agent_ids(7));
+        let before = identity.certificate.leaf();
+        let renewed = issue(&authority, &agent_ids(7), &identity.create_csr().unwrap());
+        identity.replace_certificate(&renewed).unwrap();
+        assert_ne!(identity.certificate.leaf(), before);
+        let reloaded = data_dir.load_identity(Some(&ca)).unwrap().unwrap();
+        assert_eq!(reloaded.certificate.leaf(), identity.certificate.leaf());
+        let mode = fs::metadata(data_dir.path("agent.crt")).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
     }
 
     #[test]
-    fn a_later_start_has_a_greater_number_whatever_the_clock_says() {
-        let place = tempfile::tempdir().unwrap();
-        let folder = Folder::open(place.path()).unwrap();
+    fn boot_id_increases_despite_clock_changes() {
+        let temp = tempfile::tempdir().unwrap();
+        let data_dir = DataDir::open(temp.path()).unwrap();
         let now = UNIX_EPOCH + Duration::from_millis(1_800_000_000_000);
-        let first = folder.next_boot(now, u64::MAX).unwrap();
-        let second = folder.next_boot(now - Duration::from_secs(3_600), 0).unwrap();
+        let first = data_dir.next_boot_id(now, u64::MAX).unwrap();
+        let second = data_dir.next_boot_id(now - Duration::from_secs(3_600), 0).unwrap();
         assert!(second > first, "the clock was set back");
-        let later = folder.next_boot(now + Duration::from_secs(1), 0).unwrap();
+        let later = data_dir.next_boot_id(now + Duration::from_secs(1), 0).unwrap();
         assert!(later > second);
         // An older copy of the data directory that starts later still gets a greater ID.
-        fs::write(folder.path("boot-id"), first.to_string()).unwrap();
-        assert!(folder.next_boot(now + Duration::from_secs(2), 0).unwrap() > later);
+        fs::write(data_dir.path("boot-id"), first.to_string()).unwrap();
+        assert!(data_dir.next_boot_id(now + Duration::from_secs(2), 0).unwrap() > later);
     }
 
     #[test]
-    fn an_agent_that_has_left_is_forgotten_and_the_next_one_has_another_key() {
-        let place = tempfile::tempdir().unwrap();
-        let folder = Folder::open(place.path()).unwrap();
-        assert_eq!(folder.forget_left().unwrap(), None);
-        let authority = Authority::generate(SystemTime::now()).unwrap();
-        let csr = folder.key().unwrap().csr_der().unwrap();
-        folder.keep(&facts(7), &issue(&authority, &facts(7), &csr)).unwrap();
-        folder.remember_port(7_400).unwrap();
-        fs::write(folder.path("group.redb"), "its log").unwrap();
-        let left = folder.identity(Some(&authority.bundle_pem())).unwrap().unwrap().facts.agent;
-        folder.note_left(left).unwrap();
+    fn leaving_group_clears_identity_and_key() {
+        let temp = tempfile::tempdir().unwrap();
+        let data_dir = DataDir::open(temp.path()).unwrap();
+        assert_eq!(data_dir.clear_if_left_group().unwrap(), None);
+        let authority = CertificateAuthority::generate(SystemTime::now()).unwrap();
+        let csr = data_dir.load_or_create_key().unwrap().csr_der().unwrap();
+        data_dir.store_identity(&agent_ids(7), &issue(&authority, &agent_ids(7), &csr)).unwrap();
+        data_dir.store_peer_port(7_400).unwrap();
+        fs::write(data_dir.path("group.redb"), "its log").unwrap();
+        let left = data_dir.load_identity(Some(&authority.bundle_pem())).unwrap().unwrap().ids.agent;
+        data_dir.mark_left_group(left).unwrap();
 
-        assert_eq!(folder.forget_left().unwrap(), Some(left.to_string()));
-        assert!(folder.identity(Some(&authority.bundle_pem())).unwrap().is_none());
-        assert!(!folder.path("group.redb").exists());
-        assert_ne!(folder.key().unwrap().csr_der().unwrap(), csr);
-        assert_eq!(folder.remembered_port(), Some(7_400));
-        assert_eq!(folder.forget_left().unwrap(), None);
+        assert_eq!(data_dir.clear_if_left_group().unwrap(), Some(left.to_string()));
+        assert!(data_dir.load_identity(Some(&authority.bundle_pem())).unwrap().is_none());
+        assert!(!data_dir.path("group.redb").exists());
+        assert_ne!(data_dir.load_or_create_key().unwrap().csr_der().unwrap(), csr);
+        assert_eq!(data_dir.last_peer_port(), Some(7_400));
+        assert_eq!(data_dir.clear_if_left_group().unwrap(), None);
     }
 
     #[test]
-    fn the_wish_to_leave_counts_once() {
-        let place = tempfile::tempdir().unwrap();
-        let folder = Folder::open(place.path()).unwrap();
-        let note = place.path().join(LEAVE_NOTE);
-        assert!(!folder.take_leave_note(SystemTime::now()).unwrap());
-        fs::write(&note, "").unwrap();
-        assert!(folder.take_leave_note(SystemTime::now()).unwrap());
-        assert!(!folder.take_leave_note(SystemTime::now()).unwrap());
+    fn leave_request_is_consumed_once() {
+        let temp = tempfile::tempdir().unwrap();
+        let data_dir = DataDir::open(temp.path()).unwrap();
+        let request_file = temp.path().join(LEAVE_REQUEST_FILE);
+        assert!(!data_dir.take_leave_request(SystemTime::now()).unwrap());
+        fs::write(&request_file, "").unwrap();
+        assert!(data_dir.take_leave_request(SystemTime::now()).unwrap());
+        assert!(!data_dir.take_leave_request(SystemTime::now()).unwrap());
     }
 
     #[test]
-    fn a_wish_whose_stop_did_not_come_is_void() {
-        let place = tempfile::tempdir().unwrap();
-        let folder = Folder::open(place.path()).unwrap();
-        let note = place.path().join(LEAVE_NOTE);
-        for (later, counts) in [(0, true), (299, true), (301, false), (86_400, false)] {
-            fs::write(&note, "").unwrap();
-            let wished = fs::metadata(&note).unwrap().modified().unwrap();
-            let now = wished + Duration::from_secs(later);
-            assert_eq!(folder.take_leave_note(now).unwrap(), counts, "{later} s later");
-            assert!(!note.exists());
+    fn stale_leave_request_is_ignored() {
+        let temp = tempfile::tempdir().unwrap();
+        let data_dir = DataDir::open(temp.path()).unwrap();
+        let request_file = temp.path().join(LEAVE_REQUEST_FILE);
+        for (later, is_valid) in [(0, true), (299, true), (301, false), (86_400, false)] {
+            fs::write(&request_file, "").unwrap();
+            let requested_at = fs::metadata(&request_file).unwrap().modified().unwrap();
+            let now = requested_at + Duration::from_secs(later);
+            assert_eq!(data_dir.take_leave_request(now).unwrap(), is_valid, "{later} s later");
+            assert!(!request_file.exists());
         }
-        fs::write(&note, "").unwrap();
-        assert!(!folder.take_leave_note(UNIX_EPOCH).unwrap(), "from the future");
+        fs::write(&request_file, "").unwrap();
+        assert!(!data_dir.take_leave_request(UNIX_EPOCH).unwrap(), "from the future");
     }
 
     #[test]
-    fn what_does_not_fit_changes_nothing() {
-        let place = tempfile::tempdir().unwrap();
-        let folder = Folder::open(place.path()).unwrap();
-        let authority = Authority::generate(SystemTime::now()).unwrap();
-        let csr = folder.key().unwrap().csr_der().unwrap();
-        folder.keep(&facts(7), &issue(&authority, &facts(7), &csr)).unwrap();
-        let identity = folder.identity(Some(&authority.bundle_pem())).unwrap().unwrap();
-        let before = identity.shown.leaf();
-        let other_agent = issue(&authority, &facts(8), &csr);
-        assert!(matches!(identity.renew(&other_agent), Err(StoredIdentityError::MixedUp { .. })));
-        let other_key = issue(&authority, &facts(7), &PrivateKey::generate().unwrap().csr_der().unwrap());
-        assert!(matches!(identity.renew(&other_key), Err(StoredIdentityError::Tls(_))));
-        assert_eq!(identity.shown.leaf(), before);
-        fs::remove_file(folder.path("agent.crt")).unwrap();
-        assert!(matches!(folder.identity(None), Err(StoredIdentityError::Missing { .. })));
+    fn mismatched_certificate_is_rejected() {
+        let temp = tempfile::tempdir().unwrap();
+        let data_dir = DataDir::open(temp.path()).unwrap();
+        let authority = CertificateAuthority::generate(SystemTime::now()).unwrap();
+        let csr = data_dir.load_or_create_key().unwrap().csr_der().unwrap();
+        data_dir.store_identity(&agent_ids(7), &issue(&authority, &agent_ids(7), &csr)).unwrap();
+        let identity = data_dir.load_identity(Some(&authority.bundle_pem())).unwrap().unwrap();
+        let before = identity.certificate.leaf();
+        let other_agent = issue(&authority, &agent_ids(8), &csr);
+        assert!(matches!(
+            identity.replace_certificate(&other_agent),
+            Err(StoredIdentityError::AgentMismatch { .. })
+        ));
+        let other_key = issue(&authority, &agent_ids(7), &PrivateKey::generate().unwrap().csr_der().unwrap());
+        assert!(matches!(identity.replace_certificate(&other_key), Err(StoredIdentityError::Tls(_))));
+        assert_eq!(identity.certificate.leaf(), before);
+        fs::remove_file(data_dir.path("agent.crt")).unwrap();
+        assert!(matches!(data_dir.load_identity(None), Err(StoredIdentityError::Missing { .. })));
     }
 }

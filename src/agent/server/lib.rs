@@ -23,49 +23,52 @@
 
 mod agent;
 mod applications;
-mod belongings;
-mod cloud;
 pub mod config;
 mod control;
-mod departure;
-mod enrol;
-pub mod examine;
+mod decommission;
+pub mod doctor;
+mod enroll;
+mod enrollment_client;
+mod gateway_tls;
 mod identity;
-mod inspection;
-mod journal;
+mod local_services;
+mod log_buffer;
 mod logins;
 mod membership;
 pub mod metrics;
-mod offers;
+mod owned_files;
 mod peer_address;
 mod peers;
 mod probes;
-mod proof;
 mod recover;
 mod renewal;
 mod sessions;
-mod sight;
 mod spans;
 mod stateful_set;
+mod status;
 pub mod system;
 mod targets;
 #[cfg(test)]
 mod testing;
 mod time;
+mod tunnel_verification;
 mod uplink;
-mod vitals;
+mod usage;
 
 pub use agent::{Agent, Readiness, StartError};
-pub use belongings::is_agents;
-pub use cloud::{CloudError, NEEDS_CA};
-pub use config::{AgentConfig, App, GatewayUrl, Live, Overrides, ProxyUrl, Reload, StatusPage, Token, Way};
-pub use enrol::EnrolError;
-pub use examine::examine;
-pub use identity::{LEAVE_NOTE, StoredIdentityError};
-pub use journal::Journal;
-pub use recover::{RecoverError, Remains};
-pub use sight::{Ready, Seen, SeenConfig, Sight};
-pub use uplink::REVOKED;
+pub use config::{
+    AgentConfig, ConfigOverrides, GatewayUrl, ProxySettings, ProxyUrl, QuickStartResource, RegistrationToken,
+    ReloadResult, ReloadableConfig, StatusPageAccess,
+};
+pub use doctor::run_doctor;
+pub use enroll::EnrollError;
+pub use enrollment_client::{GatewayRequestError, UNTRUSTED_CA_HINT};
+pub use identity::{LEAVE_REQUEST_FILE, StoredIdentityError};
+pub use log_buffer::LogBuffer;
+pub use owned_files::contains_only_agent_files;
+pub use recover::{RecoverError, StoppedAgent};
+pub use status::{AgentInfo, LocalConfigStatus, LocalGroupStatus, StatusReader};
+pub use uplink::REVOKED_MESSAGE;
 
 /// The version that the agent reports to peers and gateways.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");

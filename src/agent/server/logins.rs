@@ -6,37 +6,37 @@ use std::{io, time::Duration};
 
 use thiserror::Error;
 use tokio::{net::TcpStream, time::timeout};
-use warren_core::{config::Database, id::Name, judge::Evidence, text};
-use warren_net::{sampled, tls::OwnCertificateError};
+use warren_core::{config::LoginTarget, health::CheckResult, id::Name, text};
+use warren_net::{sampled, tls::ClientCertificateError};
 use warren_protocols::{
-    account::{Fault, LoginError, SecretNotAllowed, ServerError},
+    account::{ErrorCause, LoginError, SecretNotAllowed, ServerError},
     backend::LoginOutcome,
     backend_for,
     rejection::{Rejection, RejectionKind},
     stream::ProxyStream,
 };
-use warren_secrets::{SecretError, Secrets};
+use warren_secrets::{SecretError, SecretStore};
 use warren_tunnel::{OpenResult, SessionStream};
 
 use crate::{
-    cloud::causes,
-    targets::{DialFailure, Targets},
+    enrollment_client::error_chain,
+    targets::{DialFailure, TargetDialer},
 };
 
 mod context;
 mod greeting_cache;
-mod refusals;
+mod rejected_passwords;
 
 use context::LoginContext;
 use greeting_cache::GreetingCache;
-use refusals::Refusals;
+use rejected_passwords::RejectedPasswords;
 
 /// Performs logins and login health checks. Cheap to clone.
 #[derive(Debug, Clone)]
-pub(crate) struct Logins {
-    targets: Targets,
-    secrets: Secrets,
-    refusals: Refusals,
+pub(crate) struct LoginClient {
+    targets: TargetDialer,
+    secrets: SecretStore,
+    rejected_passwords: RejectedPasswords,
     pub(crate) greetings: GreetingCache,
 }
 
@@ -56,61 +56,66 @@ pub(crate) enum LoginFailure {
     #[error(transparent)]
     Secret(#[from] SecretError),
     #[error("{target} rejected the login for user `{user}`: {error}")]
-    Refused { target: String, user: String, error: Box<ServerError> },
+    Rejected { target: String, user: String, error: Box<ServerError> },
     #[error("failed to log in to {target}: {source}")]
     Login { target: String, source: LoginError },
     #[error(transparent)]
     NotAllowed(#[from] SecretNotAllowed),
     #[error("secret `{secret}` is not a valid client certificate: {source}")]
-    Certificate { secret: Name, source: OwnCertificateError },
+    Certificate { secret: Name, source: ClientCertificateError },
     #[error("{0}")]
-    NotOffered(String),
+    NotAvailable(String),
     #[error("invalid login request from the gateway: {0}")]
-    Preface(String),
-    #[error("login to {target} timed out after {}", text::duration(*after))]
+    InvalidPreface(String),
+    #[error("login to {target} timed out after {}", text::display_duration(*after))]
     Timeout { target: String, after: Duration },
 }
 
 impl LoginFailure {
     /// Returns the result to report to the gateway.
-    pub(crate) const fn result(&self) -> OpenResult {
+    pub(crate) const fn open_result(&self) -> OpenResult {
         match self {
-            Self::Dial(failure) => failure.result(),
-            Self::Secret(_) | Self::Refused { .. } | Self::Login { .. } | Self::Certificate { .. } => {
-                OpenResult::Login
+            Self::Dial(failure) => failure.open_result(),
+            Self::Secret(_) | Self::Rejected { .. } | Self::Login { .. } | Self::Certificate { .. } => {
+                OpenResult::LoginFailed
             }
             Self::NotAllowed(_) => OpenResult::SecretNotAllowed,
-            Self::NotOffered(_) => OpenResult::Refused,
-            Self::Preface(_) => OpenResult::Internal,
+            Self::NotAvailable(_) => OpenResult::Refused,
+            Self::InvalidPreface(_) => OpenResult::Internal,
             Self::Timeout { .. } => OpenResult::Timeout,
         }
     }
 
     /// Returns how strongly this failure counts against the target's health.
-    pub(crate) const fn evidence(&self) -> Evidence {
+    pub(crate) const fn evidence(&self) -> CheckResult {
         match self {
             Self::Dial(failure) => failure.evidence(),
             // A retry would fail in the same way.
             Self::Secret(_)
-            | Self::Refused { .. }
+            | Self::Rejected { .. }
             | Self::NotAllowed(_)
             | Self::Certificate { .. }
-            | Self::NotOffered(_) => Evidence::Certain,
-            _ => Evidence::Bad,
+            | Self::NotAvailable(_) => CheckResult::PermanentFail,
+            _ => CheckResult::Fail,
         }
     }
 }
 
-impl Logins {
-    pub(crate) fn new(targets: Targets, secrets: Secrets) -> Self {
-        Self { targets, secrets, refusals: Refusals::default(), greetings: GreetingCache::default() }
+impl LoginClient {
+    pub(crate) fn new(targets: TargetDialer, secrets: SecretStore) -> Self {
+        Self {
+            targets,
+            secrets,
+            rejected_passwords: RejectedPasswords::default(),
+            greetings: GreetingCache::default(),
+        }
     }
 
     /// Logs in on `socket` as requested by the gateway's `preface`, on behalf of the caller named `caller`.
     pub(crate) async fn log_in(
         &self,
         socket: TcpStream,
-        resource: &Database,
+        resource: &LoginTarget,
         preface: &[u8],
         caller: &str,
         time_limit: Duration,
@@ -120,13 +125,17 @@ impl Logins {
     }
 
     /// Checks that the site's account can log in.
-    pub(crate) async fn probe(&self, resource: &Database, time_limit: Duration) -> Result<(), LoginFailure> {
+    pub(crate) async fn probe(
+        &self,
+        resource: &LoginTarget,
+        time_limit: Duration,
+    ) -> Result<(), LoginFailure> {
         let context = LoginContext::new(self, resource, "", time_limit);
         context.precheck().await?;
         let socket = self.targets.dial(&resource.target, time_limit).await?;
         let login = run_backend(socket, Operation::Probe, context, time_limit).await?;
         match login.outcome {
-            Err(error) if error.fault != Fault::Other => Err(login.context.rejected(error)),
+            Err(error) if error.cause != ErrorCause::Other => Err(login.context.rejected(error)),
             // A server that is full or lacks the database is still up.
             _ => Ok(()),
         }
@@ -147,16 +156,16 @@ impl TargetLogin {
                 }
                 Ok(LoginOutcome::Done) => return Ok(None),
                 Ok(LoginOutcome::Pending(pending)) => pending,
-                Err(error) => break (error.raw.clone(), error.to_string()),
+                Err(error) => break (error.encoded.clone(), error.to_string()),
             };
             let result = pending.finish(session, &mut context).await;
             outcome = match context.classify(result) {
                 Ok(outcome) => outcome,
                 Err(failure) => {
                     let resource = context.configured();
-                    sampled!(warn, target = %resource.target, error = causes(&failure), "target login failed");
+                    sampled!(warn, target = %resource.target, error = error_chain(&failure), "target login failed");
                     let rejection = Rejection::new(RejectionKind::Unavailable, failure.to_string());
-                    break (backend_for(resource.engine).encode_rejection(&rejection), rejection.message);
+                    break (backend_for(resource.protocol).encode_rejection(&rejection), rejection.message);
                 }
             };
         };
@@ -179,7 +188,7 @@ async fn run_backend(
     time_limit: Duration,
 ) -> Result<TargetLogin, LoginFailure> {
     let (backend, target) =
-        (backend_for(context.configured().engine), context.configured().target.to_string());
+        (backend_for(context.configured().protocol), context.configured().target.to_string());
     let attempts = async move {
         let mut may_retry = true;
         loop {
@@ -189,7 +198,7 @@ async fn run_backend(
                 Operation::Probe => backend.probe(socket, &mut context).await.map(|()| LoginOutcome::Done),
             };
             let is_wrong_password =
-                matches!(&result, Err(LoginError::Server(error)) if error.fault == Fault::Password);
+                matches!(&result, Err(LoginError::Server(error)) if error.cause == ErrorCause::Password);
             let failure = match context.classify(result) {
                 Ok(outcome) => return Ok(TargetLogin { outcome, context }),
                 Err(failure) => failure,

@@ -1,6 +1,6 @@
 //! Names and descriptions of the agent's Prometheus metrics.
 
-use warren_core::catalogue::{Kind, Metric};
+use warren_core::metric_catalog::{MetricInfo, MetricKind};
 pub use warren_secrets::SECRET_REFUSALS_TOTAL;
 
 pub const INFO: &str = "warren_agent_info";
@@ -16,71 +16,76 @@ pub const EGRESS_DENIED_TOTAL: &str = "warren_agent_egress_denied_total";
 pub const PEER_CONNECTIONS_REJECTED_TOTAL: &str = "warren_agent_peer_connections_rejected_total";
 
 /// All agent metrics, including the one that `warren-secrets` records.
-pub const CATALOGUE: &[Metric] = &[
-    Metric {
+pub const CATALOG: &[MetricInfo] = &[
+    MetricInfo {
         name: INFO,
-        kind: Kind::Gauge,
+        kind: MetricKind::Gauge,
         labels: &["group", "agent", "id"],
         help: "The agent's group, name and ID. Use this metric to add those labels to other agent metrics. The value is always 1.",
     },
-    Metric { name: TUNNELS, kind: Kind::Gauge, labels: &[], help: "Number of verified tunnels to gateways." },
-    Metric {
+    MetricInfo {
+        name: TUNNELS,
+        kind: MetricKind::Gauge,
+        labels: &[],
+        help: "Number of verified tunnels to gateways.",
+    },
+    MetricInfo {
         name: SESSIONS,
-        kind: Kind::Gauge,
+        kind: MetricKind::Gauge,
         labels: &[],
         help: "Number of active sessions on this agent.",
     },
-    Metric {
+    MetricInfo {
         name: SESSIONS_TOTAL,
-        kind: Kind::Counter,
+        kind: MetricKind::Counter,
         labels: &["result"],
         help: "Number of session requests that this agent has received, by result.",
     },
-    Metric {
+    MetricInfo {
         name: REQUESTS_TOTAL,
-        kind: Kind::Counter,
+        kind: MetricKind::Counter,
         labels: &["resource", "status"],
         help: "Number of requests to HTTP, folder and command resources, by status class (such as 2xx or 5xx).",
     },
-    Metric {
+    MetricInfo {
         name: DIAL_DURATION,
-        kind: Kind::Histogram,
+        kind: MetricKind::Histogram,
         labels: &[],
         help: "Time taken to resolve a target's address and connect to it, in seconds.",
     },
-    Metric {
+    MetricInfo {
         name: RESOURCE_HEALTH,
-        kind: Kind::Gauge,
+        kind: MetricKind::Gauge,
         labels: &["resource"],
         help: "Resource health as seen by this agent: 1 (up), 0.5 (suspect) or 0 (down).",
     },
-    Metric {
+    MetricInfo {
         name: RECONNECTS_TOTAL,
-        kind: Kind::Counter,
+        kind: MetricKind::Counter,
         labels: &["reason"],
         help: "Lost tunnels and failed connection attempts, by reason.",
     },
-    Metric {
+    MetricInfo {
         name: CERTIFICATE_EXPIRY,
-        kind: Kind::Gauge,
+        kind: MetricKind::Gauge,
         labels: &[],
         help: "Expiration time of the agent certificate, in seconds since the Unix epoch.",
     },
-    Metric {
+    MetricInfo {
         name: EGRESS_DENIED_TOTAL,
-        kind: Kind::Counter,
+        kind: MetricKind::Counter,
         labels: &["policy"],
         help: "Number of outbound connections denied by a policy, including health checks and peer connections. The `policy` label is `group` (the group's destination rules), `site` (the agent's egress policy) or `listener` (the target is an agent's own port).",
     },
-    Metric {
+    MetricInfo {
         name: SECRET_REFUSALS_TOTAL,
-        kind: Kind::Counter,
+        kind: MetricKind::Counter,
         labels: &["rule"],
         help: "Number of times that a secret's policy refused a use, including health checks. The `rule` label is `server`, `use`, `private_key`, `virtual_host`, `token_url`, `weak_auth`, `tls_required` or `tls_unverified`.",
     },
-    Metric {
+    MetricInfo {
         name: PEER_CONNECTIONS_REJECTED_TOTAL,
-        kind: Kind::Counter,
+        kind: MetricKind::Counter,
         labels: &["reason"],
         help: "Number of connections rejected on the peer port, by reason.",
     },

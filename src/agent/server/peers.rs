@@ -1,11 +1,11 @@
 //! The transport between the agents of a group: gRPC over mTLS, restricted to that group's certificates.
 
-mod attempts;
+mod dial_backoff;
 mod dialer;
 mod listener;
 
-pub(crate) use dialer::Dialer;
-pub(crate) use listener::Listener;
+pub(crate) use dialer::TlsPeerDialer;
+pub(crate) use listener::PeerListener;
 
 /// Peers use gRPC, so only HTTP/2 is offered.
 const ALPN: &[&str] = &["h2"];

@@ -18,227 +18,236 @@ use tokio_util::sync::CancellationToken;
 use warren_core::{
     backoff::Backoff,
     config::ResourceKind,
+    health::CheckResult,
     id::Name,
-    judge::Evidence,
-    state::{Command, RequestId, Verdict},
+    state::{GroupCommand, HealthState, RequestId},
     view::GroupView,
 };
 use warren_group::Group;
 
 use crate::{
-    applications::Applications,
-    config::Live,
-    logins::Logins,
+    applications::ApplicationClient,
+    config::ReloadableConfig,
+    logins::LoginClient,
     membership::current_view,
     metrics,
-    targets::{Heard, Targets},
+    targets::{DialOutcome, TargetDialer},
     time::sleep_until_deadline,
 };
 
-mod board;
-mod look;
+mod prober;
+mod scheduler;
 
-use board::Board;
-pub(crate) use board::{Findings, Looked};
-pub(crate) use look::Looker;
+pub(crate) use prober::Prober;
+use scheduler::ProbeScheduler;
+pub(crate) use scheduler::{HealthResults, ProbeProgress};
 
 /// Maximum number of concurrent probes. Further probes wait.
-const PROBING_MAX: usize = 32;
+const MAX_CONCURRENT_PROBES: usize = 32;
 /// Capacity of the queue of session dial outcomes. Further outcomes are dropped.
-const HEARD_MAX: usize = 64;
+const DIAL_OUTCOME_QUEUE_LEN: usize = 64;
 /// Health changes are batched for this long before they are reported.
-const GATHER: Duration = Duration::from_secs(1);
+const REPORT_BATCH_DELAY: Duration = Duration::from_secs(1);
 /// Maximum length of a health error message, in bytes.
-const REASON_MAX: usize = 500;
+const MAX_MESSAGE_LEN: usize = 500;
 /// Timeout for one health report to the group.
-const REPORT_WITHIN: Duration = Duration::from_secs(5);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The task that schedules health checks and reports their results.
 #[derive(Debug)]
-pub(crate) struct Probes {
+pub(crate) struct HealthChecker {
     group: Group,
-    live: watch::Receiver<Arc<Live>>,
+    config: watch::Receiver<Arc<ReloadableConfig>>,
     view: watch::Receiver<Arc<GroupView>>,
-    looker: Looker,
-    board: Board,
-    looking: JoinSet<Look>,
-    heard: mpsc::Receiver<Heard>,
-    looked: watch::Sender<Looked>,
+    prober: Prober,
+    scheduler: ProbeScheduler,
+    in_flight: JoinSet<CompletedProbe>,
+    dial_outcomes: mpsc::Receiver<DialOutcome>,
+    progress: watch::Sender<ProbeProgress>,
 }
 
 /// The channels through which other components talk to the [`HealthChecker`].
 #[derive(Debug, Clone)]
-pub(crate) struct Ears {
+pub(crate) struct HealthCheckerChannels {
     /// Accepts the outcomes of session dials. Some are dropped under load.
-    pub(crate) heard: mpsc::Sender<Heard>,
+    pub(crate) dial_outcomes: mpsc::Sender<DialOutcome>,
     /// Advances to a config revision once the group has this agent's health results for it.
-    pub(crate) looked: watch::Receiver<Looked>,
+    pub(crate) progress: watch::Receiver<ProbeProgress>,
 }
 
 #[derive(Debug)]
-struct Look {
+struct CompletedProbe {
     name: Name,
     kind: ResourceKind,
-    evidence: Evidence,
+    evidence: CheckResult,
     detail: String,
 }
 
-impl Probes {
+impl HealthChecker {
     pub(crate) fn new(
         group: Group,
-        targets: Targets,
-        logins: Logins,
-        applications: Applications,
-        live: watch::Receiver<Arc<Live>>,
-    ) -> (Self, Ears) {
+        targets: TargetDialer,
+        logins: LoginClient,
+        applications: ApplicationClient,
+        config: watch::Receiver<Arc<ReloadableConfig>>,
+    ) -> (Self, HealthCheckerChannels) {
         let view = group.watch();
-        let ((hears, heard), (looked, seen)) = (mpsc::channel(HEARD_MAX), watch::channel(Looked::default()));
-        let (board, looking) = (Board::default(), JoinSet::new());
-        let looker = Looker { targets, logins, applications, live: live.clone(), view: view.clone() };
-        let probes = Self { group, live, view, looker, board, looking, heard, looked };
-        (probes, Ears { heard: hears, looked: seen })
+        let ((outcomes_tx, dial_outcomes), (progress, progress_rx)) =
+            (mpsc::channel(DIAL_OUTCOME_QUEUE_LEN), watch::channel(ProbeProgress::default()));
+        let (scheduler, in_flight) = (ProbeScheduler::default(), JoinSet::new());
+        let prober = Prober { targets, logins, applications, config: config.clone(), view: view.clone() };
+        let checker = Self { group, config, view, prober, scheduler, in_flight, dial_outcomes, progress };
+        (checker, HealthCheckerChannels { dial_outcomes: outcomes_tx, progress: progress_rx })
     }
 
     /// Subscribes to this agent's own health results, which are available even without quorum.
-    pub(crate) fn findings(&self) -> watch::Receiver<Findings> {
-        self.board.findings()
+    pub(crate) fn results(&self) -> watch::Receiver<HealthResults> {
+        self.scheduler.subscribe()
     }
 
-    pub(crate) fn looker(&self) -> Looker {
-        self.looker.clone()
+    pub(crate) fn prober(&self) -> Prober {
+        self.prober.clone()
     }
 
     pub(crate) async fn run(mut self, stop: CancellationToken) {
         let mut reporting = JoinSet::new();
-        reporting.spawn(report(self.group.clone(), self.board.findings(), self.looked.clone()));
+        reporting.spawn(report_health(self.group.clone(), self.scheduler.subscribe(), self.progress.clone()));
         loop {
             let view = self.view.borrow_and_update().clone();
-            for gone in self.board.follow(&view, Instant::now()) {
+            for removed in self.scheduler.apply_config(&view, Instant::now()) {
                 // A gauge cannot be removed, so it is set to NaN.
-                ::metrics::gauge!(metrics::RESOURCE_HEALTH, "resource" => gone.to_string()).set(f64::NAN);
+                ::metrics::gauge!(metrics::RESOURCE_HEALTH, "resource" => removed.to_string()).set(f64::NAN);
             }
             drop(view);
-            self.board.forgive(Instant::now());
-            for name in self.board.take_settled() {
-                self.tell(&name, None, "");
+            self.scheduler.expire_session_failures(Instant::now());
+            for name in self.scheduler.take_reset_resources() {
+                self.publish_health(&name, None, "");
             }
-            self.begin_due();
+            self.start_due_probes();
             let due = self.next_due();
             tokio::select! {
                 () = stop.cancelled() => break,
-                Some(look) = self.looking.join_next() => {
-                    if let Ok(look) = look {
-                        self.judge(look);
+                Some(probe) = self.in_flight.join_next() => {
+                    if let Ok(probe) = probe {
+                        self.record_result(probe);
                     }
                 }
-                Some(heard) = self.heard.recv() => {
-                    let changed = self.board.hear(&heard, Instant::now());
-                    self.tell(&heard.resource, changed, heard.failure.as_deref().unwrap_or_default());
+                Some(outcome) = self.dial_outcomes.recv() => {
+                    let changed = self.scheduler.record_dial_outcome(&outcome, Instant::now());
+                    self.publish_health(&outcome.resource, changed, outcome.failure.as_deref().unwrap_or_default());
                 }
                 Ok(()) = self.view.changed() => {}
-                Ok(()) = self.live.changed() => self.board.look_at_all(Instant::now()),
+                Ok(()) = self.config.changed() => self.scheduler.make_all_due(Instant::now()),
                 () = sleep_until_deadline(due) => {}
             }
         }
         reporting.shutdown().await;
     }
 
-    fn begin_due(&mut self) {
-        while self.looking.len() < PROBING_MAX
-            && let Some((name, kind)) = self.board.take_due(Instant::now())
+    fn start_due_probes(&mut self) {
+        while self.in_flight.len() < MAX_CONCURRENT_PROBES
+            && let Some((name, kind)) = self.scheduler.take_due(Instant::now())
         {
-            let looker = self.looker.clone();
-            self.looking.spawn(async move {
-                let (evidence, detail) = match looker.look(&name).await {
-                    Ok(()) => (Evidence::Good, String::new()),
-                    Err(failure) => (failure.evidence(), short(failure.to_string())),
+            let prober = self.prober.clone();
+            self.in_flight.spawn(async move {
+                let (evidence, detail) = match prober.probe_by_name(&name).await {
+                    Ok(()) => (CheckResult::Pass, String::new()),
+                    Err(failure) => (failure.evidence(), truncate_message(failure.to_string())),
                 };
-                Look { name, kind, evidence, detail }
+                CompletedProbe { name, kind, evidence, detail }
             });
         }
     }
 
     fn next_due(&self) -> Option<Instant> {
         // At the concurrency limit, wait for a probe to finish instead.
-        if self.looking.len() < PROBING_MAX { self.board.next_due() } else { None }
+        if self.in_flight.len() < MAX_CONCURRENT_PROBES { self.scheduler.next_due() } else { None }
     }
 
-    fn judge(&mut self, look: Look) {
-        let Look { name, kind, evidence, detail } = look;
-        let interval = self.live.borrow().probe_interval;
+    fn record_result(&mut self, probe: CompletedProbe) {
+        let CompletedProbe { name, kind, evidence, detail } = probe;
+        let interval = self.config.borrow().probe_interval;
         let now = Instant::now();
-        let changed = self.board.judge(&name, &kind, evidence, &detail, interval, now, rand::random());
-        tracing::trace!(resource = %name, success = evidence == Evidence::Good, "health check finished");
-        self.tell(&name, changed, &detail);
+        let changed =
+            self.scheduler.record_probe(&name, &kind, evidence, &detail, interval, now, rand::random());
+        tracing::trace!(resource = %name, success = evidence == CheckResult::Pass, "health check finished");
+        self.publish_health(&name, changed, &detail);
     }
 
-    fn tell(&self, name: &Name, changed: Option<Verdict>, detail: &str) {
+    fn publish_health(&self, name: &Name, changed: Option<HealthState>, detail: &str) {
         match changed {
-            Some(Verdict::Up) => tracing::info!(resource = %name, "resource is healthy"),
-            Some(verdict) => {
-                tracing::warn!(resource = %name, health = verdict.as_str(), error = detail, "resource is unhealthy");
+            Some(HealthState::Up) => tracing::info!(resource = %name, "resource is healthy"),
+            Some(health) => {
+                tracing::warn!(resource = %name, health = health.as_str(), error = detail, "resource is unhealthy");
             }
             None => {}
         }
-        if let Some(verdict) = self.board.verdict(name) {
-            let shown = match verdict {
-                Verdict::Up => 1.0,
-                Verdict::Suspect => 0.5,
-                Verdict::Down => 0.0,
+        if let Some(health) = self.scheduler.health_of(name) {
+            let gauge_value = match health {
+                HealthState::Up => 1.0,
+                HealthState::Suspect => 0.5,
+                HealthState::Down => 0.0,
             };
-            ::metrics::gauge!(metrics::RESOURCE_HEALTH, "resource" => name.to_string()).set(shown);
+            ::metrics::gauge!(metrics::RESOURCE_HEALTH, "resource" => name.to_string()).set(gauge_value);
         }
     }
 }
 
 /// Proposes the health results that differ from the replicated state, until the checker or the group stops.
-async fn report(group: Group, mut findings: watch::Receiver<Findings>, looked: watch::Sender<Looked>) {
+async fn report_health(
+    group: Group,
+    mut results: watch::Receiver<HealthResults>,
+    progress: watch::Sender<ProbeProgress>,
+) {
     let mut views = group.watch();
     let mut backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(10), Duration::ZERO);
     loop {
-        let (pending, found) = {
-            let findings = findings.borrow_and_update();
-            (board::differences(&findings.verdicts, &views.borrow_and_update()), findings.looked.clone())
+        let (pending, latest) = {
+            let results = results.borrow_and_update();
+            (
+                scheduler::unreported_changes(&results.health, &views.borrow_and_update()),
+                results.progress.clone(),
+            )
         };
-        looked.send_if_modified(|looked| {
-            let revision = if pending.is_empty() { found.revision } else { looked.revision };
-            let found = Looked { revision, ..found };
-            let differs = found != *looked;
-            *looked = found;
-            differs
+        progress.send_if_modified(|progress| {
+            let revision = if pending.is_empty() { latest.revision } else { progress.revision };
+            let latest = ProbeProgress { revision, ..latest };
+            let is_changed = latest != *progress;
+            *progress = latest;
+            is_changed
         });
         if pending.is_empty() {
             tokio::select! {
-                Ok(()) = findings.changed() => {}
+                Ok(()) = results.changed() => {}
                 Ok(()) = views.changed() => {}
                 else => return,
             }
             continue;
         }
         // Wait after the first change, so that others can be batched with it.
-        sleep(GATHER).await;
-        let changes = board::differences(&findings.borrow().verdicts, &views.borrow());
+        sleep(REPORT_BATCH_DELAY).await;
+        let changes = scheduler::unreported_changes(&results.borrow().health, &views.borrow());
         if changes.is_empty() {
             continue;
         }
         let (request, author) = (RequestId(rand::random()), format!("agent {}", current_view(&group).me));
-        let error = match group.propose(request, &author, Command::Verdicts { changes }, REPORT_WITHIN).await
-        {
-            Ok(Ok(_)) => {
-                backoff.connected_for(Duration::ZERO);
-                continue;
-            }
-            Ok(Err(refusal)) => refusal.to_string(),
-            Err(error) => error.to_string(),
-        };
+        let error =
+            match group.propose(request, &author, GroupCommand::Health { changes }, REPORT_TIMEOUT).await {
+                Ok(Ok(_)) => {
+                    backoff.record_uptime(Duration::ZERO);
+                    continue;
+                }
+                Ok(Err(refusal)) => refusal.to_string(),
+                Err(error) => error.to_string(),
+            };
         tracing::debug!(error, "failed to report resource health to the group, retrying");
-        sleep(backoff.next_wait(rand::random())).await;
+        sleep(backoff.next_delay(rand::random())).await;
     }
 }
 
 /// Truncates an error message. The group would reject a whole report if one of its messages were too long.
-fn short(mut reason: String) -> String {
-    reason.truncate(reason.floor_char_boundary(REASON_MAX));
+fn truncate_message(mut reason: String) -> String {
+    reason.truncate(reason.floor_char_boundary(MAX_MESSAGE_LEN));
     reason
 }
 

@@ -9,18 +9,18 @@ use std::{
 use thiserror::Error;
 use tokio::sync::watch;
 use warren_core::id::AgentId;
-use warren_group::{OpenError, Recovery, Survivor};
+use warren_group::{OpenLogError, RecoveryPlan, Survivor};
 use warren_identity::TlsError;
 
 use crate::{
-    identity::{Folder, Identity, StoredIdentityError},
-    peers::Dialer,
-    targets::Veto,
+    identity::{AgentIdentity, DataDir, StoredIdentityError},
+    peers::TlsPeerDialer,
+    targets::EgressPolicy,
     time::now_ms,
 };
 
 /// Timeout for reaching the other voters.
-const ANSWER_WITHIN: Duration = Duration::from_secs(3);
+const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Recovery failed.
 #[derive(Debug, Error)]
@@ -31,7 +31,7 @@ pub enum RecoverError {
     #[error("failed to load the agent's identity")]
     Identity(#[from] StoredIdentityError),
     #[error("failed to open the Raft log")]
-    Log(#[from] OpenError),
+    Log(#[from] OpenLogError),
     #[error("failed to initialize TLS for peer connections")]
     Tls(#[from] TlsError),
 }
@@ -39,19 +39,19 @@ pub enum RecoverError {
 impl RecoverError {
     /// Returns whether a precondition is unmet (the agent is running, or has no Raft log), as opposed to an
     /// operation having failed.
-    pub const fn is_refusal(&self) -> bool {
-        matches!(self, Self::Log(OpenError::InUse { .. } | OpenError::NoLog { .. }))
+    pub const fn is_precondition_failure(&self) -> bool {
+        matches!(self, Self::Log(OpenLogError::InUse { .. } | OpenLogError::NoLog { .. }))
     }
 }
 
 /// A stopped agent's data directory, locked so that no agent can start on it.
 #[derive(Debug)]
-pub struct Remains {
-    identity: Identity,
+pub struct StoppedAgent {
+    identity: AgentIdentity,
     survivor: Survivor,
 }
 
-impl Remains {
+impl StoppedAgent {
     /// Opens and locks the data directory.
     ///
     /// # Errors
@@ -62,19 +62,19 @@ impl Remains {
         if !data_dir.is_dir() {
             return Err(not_enrolled());
         }
-        let identity = Folder::open(data_dir)?.identity(None)?.ok_or_else(not_enrolled)?;
-        let survivor = Survivor::open(data_dir, identity.facts.group, identity.facts.agent)?;
+        let identity = DataDir::open(data_dir)?.load_identity(None)?.ok_or_else(not_enrolled)?;
+        let survivor = Survivor::open(data_dir, identity.ids.group, identity.ids.agent)?;
         Ok(Self { identity, survivor })
     }
 
     /// Returns the group's name as of this agent's enrollment.
     pub fn group_name(&self) -> &str {
-        &self.identity.facts.group_name
+        &self.identity.ids.group_name
     }
 
     /// Describes the recovery that [`Self::recover`] would perform.
-    pub fn recovery(&self) -> &Recovery {
-        self.survivor.recovery()
+    pub fn recovery(&self) -> &RecoveryPlan {
+        self.survivor.plan()
     }
 
     /// Contacts the other voters, and returns those that respond.
@@ -82,11 +82,11 @@ impl Remains {
     /// # Errors
     ///
     /// Fails if TLS cannot be initialized.
-    pub async fn answering(&self) -> Result<Vec<AgentId>, RecoverError> {
+    pub async fn reachable_voters(&self) -> Result<Vec<AgentId>, RecoverError> {
         // `warren recover` does not load the agent's config, so the default egress policy applies.
         let (_, live) = watch::channel(Arc::default());
-        let dialer = Dialer::new(&self.identity, Veto::new(live), "")?;
-        Ok(self.survivor.answering(&dialer, ANSWER_WITHIN).await)
+        let dialer = TlsPeerDialer::new(&self.identity, EgressPolicy::new(live), "")?;
+        Ok(self.survivor.responding_voters(&dialer, PEER_TIMEOUT).await)
     }
 
     /// Makes this agent the group's only member, in a single transaction.
@@ -94,7 +94,7 @@ impl Remains {
     /// # Errors
     ///
     /// Fails if the Raft log cannot be updated.
-    pub fn recover(self) -> Result<Recovery, RecoverError> {
+    pub fn recover(self) -> Result<RecoveryPlan, RecoverError> {
         Ok(self.survivor.recover(now_ms(), rand::random)?)
     }
 }

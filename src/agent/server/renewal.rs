@@ -10,84 +10,88 @@ use tokio::{sync::mpsc, time::sleep};
 use tokio_util::sync::CancellationToken;
 use warren_api::v1;
 use warren_core::{backoff::Backoff, text};
-use warren_identity::{Validity, authority::SKEW};
+use warren_identity::{Validity, ca::CLOCK_SKEW_ALLOWANCE};
 
 use crate::{
-    cloud::{Cloud, CloudError, causes},
-    config::Token,
-    enrol::{self, EnrolError},
-    identity::{Identity, Issued, StoredIdentityError},
+    config::RegistrationToken,
+    enroll::{self, EnrollError},
+    enrollment_client::{FailoverClient, GatewayRequestError, error_chain},
+    identity::{AgentIdentity, IssuedCertificate, StoredIdentityError},
     metrics,
 };
 
 /// Maximum sleep before checking the wall clock again, since it can jump.
-const LOOK_EVERY: Duration = Duration::from_secs(600);
+const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(600);
 /// Minimum interval between renewals, however short the certificate's lifetime.
-const APART: Duration = Duration::from_secs(1);
+const MIN_RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of attempts to confirm a renewal. If all fail, the next tunnel's handshake confirms it.
-const CONFIRM_TRIES: u32 = 3;
-const CONFIRM_AGAIN_AFTER: Duration = Duration::from_secs(5);
+const CONFIRM_ATTEMPTS: u32 = 3;
+const CONFIRM_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// The task that keeps the agent's certificate valid.
 #[derive(Debug)]
-pub(crate) struct Renewal {
-    identity: Arc<Identity>,
-    cloud: Cloud,
+pub(crate) struct RenewalTask {
+    identity: Arc<AgentIdentity>,
+    client: FailoverClient,
     /// Notified after each renewal.
     renewed: mpsc::Sender<()>,
-    again: Option<Again>,
+    reenrollment: Option<Reenrollment>,
 }
 
 /// What an agent needs to replace an expired certificate by enrolling again. It uses the same key and gets
 /// the same ID, so it keeps its Raft log and its membership.
 #[derive(Debug)]
-pub(crate) struct Again {
+pub(crate) struct Reenrollment {
     /// A client that presents no certificate.
-    pub(crate) cloud: Cloud,
+    pub(crate) client: FailoverClient,
     /// Read on each attempt, because the file may hold a new token by then.
-    pub(crate) token: Token,
+    pub(crate) token: RegistrationToken,
     pub(crate) name: String,
 }
 
-impl Renewal {
+impl RenewalTask {
     /// `client` must present the identity's certificate.
-    pub(crate) fn new(identity: Arc<Identity>, cloud: Cloud, renewed: mpsc::Sender<()>) -> Self {
-        Self { identity, cloud, renewed, again: None }
+    pub(crate) fn new(
+        identity: Arc<AgentIdentity>,
+        client: FailoverClient,
+        renewed: mpsc::Sender<()>,
+    ) -> Self {
+        Self { identity, client, renewed, reenrollment: None }
     }
 
     /// Enables re-enrollment, for an agent that was stopped or disconnected until its certificate expired.
-    pub(crate) fn with_token(self, again: Option<Again>) -> Self {
-        Self { again, ..self }
+    pub(crate) fn with_reenrollment(self, reenrollment: Option<Reenrollment>) -> Self {
+        Self { reenrollment, ..self }
     }
 
     pub(crate) async fn run(self, stop: CancellationToken) {
         tokio::select! {
             () = stop.cancelled() => {}
-            () = self.keep_fresh() => {}
+            () = self.renew_loop() => {}
         }
     }
 
-    async fn keep_fresh(&self) {
-        while let Some(plan) = self.plan() {
-            while let Some(wait) = plan.wait(SystemTime::now()) {
-                sleep(wait.min(LOOK_EVERY)).await;
+    async fn renew_loop(&self) {
+        while let Some(schedule) = self.schedule_renewal() {
+            while let Some(wait) = schedule.time_until_due(SystemTime::now()) {
+                sleep(wait.min(CLOCK_CHECK_INTERVAL)).await;
             }
-            self.renew_until_done(&plan).await;
-            self.confirm().await;
-            sleep(APART).await;
+            self.renew_with_retry(&schedule).await;
+            self.confirm_renewal().await;
+            sleep(MIN_RENEWAL_INTERVAL).await;
         }
     }
 
-    fn plan(&self) -> Option<Plan> {
+    fn schedule_renewal(&self) -> Option<RenewalSchedule> {
         match self.identity.validity() {
             Ok(validity) => {
                 let expires = validity.not_after.duration_since(UNIX_EPOCH).unwrap_or_default();
                 ::metrics::gauge!(metrics::CERTIFICATE_EXPIRY).set(expires.as_secs_f64());
-                Some(Plan::new(validity, rand::random()))
+                Some(RenewalSchedule::new(validity, rand::random()))
             }
             Err(error) => {
                 tracing::error!(
-                    error = causes(&error),
+                    error = error_chain(&error),
                     "failed to read the agent certificate, automatic renewal is disabled"
                 );
                 None
@@ -95,28 +99,30 @@ impl Renewal {
         }
     }
 
-    async fn renew_until_done(&self, plan: &Plan) {
-        let mut backoff = plan.backoff();
+    async fn renew_with_retry(&self, schedule: &RenewalSchedule) {
+        let mut backoff = schedule.retry_backoff();
         while let Err(error) = self.renew().await {
-            let refused = matches!(error, RenewalError::Gateway(CloudError::Refused { .. }));
-            let error = causes(&error);
-            let wait = backoff.next_wait(rand::random()).max(APART);
+            let refused = matches!(error, RenewalError::Gateway(GatewayRequestError::Rejected { .. }));
+            let error = error_chain(&error);
+            let wait = backoff.next_delay(rand::random()).max(MIN_RENEWAL_INTERVAL);
             let now = SystemTime::now();
-            let retry_in = text::duration(wait);
-            match plan.urgency(now) {
-                Urgency::Calm | Urgency::Late if refused => {
-                    let expires_in = text::duration(plan.validity.remaining(now));
+            let retry_in = text::display_duration(wait);
+            match schedule.urgency(now) {
+                RenewalUrgency::Normal | RenewalUrgency::ExpiringSoon if refused => {
+                    let expires_in = text::display_duration(schedule.validity.remaining(now));
                     tracing::error!(error, %retry_in, %expires_in, "gateway refused to renew the certificate");
                 }
-                Urgency::Calm => tracing::info!(error, %retry_in, "certificate renewal failed, retrying"),
-                Urgency::Late => {
-                    let expires_in = text::duration(plan.validity.remaining(now));
+                RenewalUrgency::Normal => {
+                    tracing::info!(error, %retry_in, "certificate renewal failed, retrying")
+                }
+                RenewalUrgency::ExpiringSoon => {
+                    let expires_in = text::display_duration(schedule.validity.remaining(now));
                     tracing::warn!(error, %retry_in, %expires_in, "certificate expires soon and renewal failed, retrying");
                 }
-                Urgency::Over => match self.enrol_again().await {
+                RenewalUrgency::Expired => match self.reenroll().await {
                     Ok(()) => return,
-                    Err(why) => {
-                        tracing::error!(error = causes(&why), renewal_error = error, %retry_in, "certificate has expired and re-enrollment failed; restart the agent with a valid \
+                    Err(reenroll_error) => {
+                        tracing::error!(error = error_chain(&reenroll_error), renewal_error = error, %retry_in, "certificate has expired and re-enrollment failed; restart the agent with a valid \
              registration token for its group (the agent will keep its ID and data)")
                     }
                 },
@@ -127,53 +133,54 @@ impl Renewal {
 
     /// Tells a gateway that the new certificate is stored. From then on, the gateway treats any use of the
     /// previous certificate as a cloned agent.
-    async fn confirm(&self) {
-        for _ in 0..CONFIRM_TRIES {
-            let asked =
-                self.cloud.ask(|mut client| async move { client.confirm(v1::ConfirmRequest {}).await });
-            match asked.await {
+    async fn confirm_renewal(&self) {
+        for _ in 0..CONFIRM_ATTEMPTS {
+            let pending = self
+                .client
+                .call_any_gateway(|mut client| async move { client.confirm(v1::ConfirmRequest {}).await });
+            match pending.await {
                 Ok(_) => return,
                 Err(error) => {
                     tracing::debug!(%error, "failed to notify a gateway that the renewed certificate is in use");
-                    if matches!(error, CloudError::Refused { .. }) {
+                    if matches!(error, GatewayRequestError::Rejected { .. }) {
                         return;
                     }
                 }
             }
-            sleep(CONFIRM_AGAIN_AFTER).await;
+            sleep(CONFIRM_RETRY_DELAY).await;
         }
     }
 
     async fn renew(&self) -> Result<(), RenewalError> {
-        let csr = self.identity.request()?;
+        let csr = self.identity.create_csr()?;
         let request = v1::RenewRequest { csr: csr.into() };
-        let answer = self.cloud.ask(|mut client| {
+        let response = self.client.call_any_gateway(|mut client| {
             let request = request.clone();
             async move { client.renew(request).await }
         });
-        let answer = answer.await?;
-        let issued = Issued { certificate: answer.certificate, bundle: answer.bundle };
-        self.show(&issued)?;
-        let expires = i64::try_from(answer.not_after_s).ok().and_then(|at| Timestamp::from_second(at).ok());
+        let response = response.await?;
+        let issued = IssuedCertificate { certificate: response.certificate, bundle: response.bundle };
+        self.install_certificate(&issued)?;
+        let expires = i64::try_from(response.not_after_s).ok().and_then(|at| Timestamp::from_second(at).ok());
         tracing::info!(expires = expires.map(tracing::field::display), "certificate renewed");
         Ok(())
     }
 
     /// Enrolls again with the registration token. If the gateway has forgotten this agent and assigns another
     /// ID, the certificate is rejected because it does not match the stored identity.
-    async fn enrol_again(&self) -> Result<(), RenewalError> {
-        let again = self.again.as_ref().ok_or(RenewalError::NoToken)?;
-        let csr = self.identity.request()?;
-        let request = enrol::request(&again.token, csr, &again.name)?;
-        let answer = enrol::ask(&again.cloud, &request).await?;
-        let (facts, issued) = enrol::read_answer(answer)?;
-        self.show(&issued)?;
-        tracing::warn!(agent = %facts.agent, "agent re-enrolled with the same ID after its certificate expired");
+    async fn reenroll(&self) -> Result<(), RenewalError> {
+        let reenrollment = self.reenrollment.as_ref().ok_or(RenewalError::NoToken)?;
+        let csr = self.identity.create_csr()?;
+        let request = enroll::build_request(&reenrollment.token, csr, &reenrollment.name)?;
+        let response = enroll::send_request(&reenrollment.client, &request).await?;
+        let (ids, issued) = enroll::parse_response(response)?;
+        self.install_certificate(&issued)?;
+        tracing::warn!(agent = %ids.agent, "agent re-enrolled with the same ID after its certificate expired");
         Ok(())
     }
 
-    fn show(&self, issued: &Issued) -> Result<(), RenewalError> {
-        self.identity.renew(issued)?;
+    fn install_certificate(&self, issued: &IssuedCertificate) -> Result<(), RenewalError> {
+        self.identity.replace_certificate(issued)?;
         // A full channel already holds a notification.
         let _ = self.renewed.try_send(());
         Ok(())
@@ -184,59 +191,59 @@ impl Renewal {
 #[derive(Debug, thiserror::Error)]
 enum RenewalError {
     #[error(transparent)]
-    Gateway(#[from] CloudError),
+    Gateway(#[from] GatewayRequestError),
     #[error(transparent)]
     Identity(#[from] StoredIdentityError),
     #[error(transparent)]
-    Enroll(#[from] EnrolError),
+    Enroll(#[from] EnrollError),
     #[error("no registration token is configured")]
     NoToken,
 }
 
 /// The renewal schedule of one certificate.
 #[derive(Debug, Clone, Copy)]
-struct Plan {
+struct RenewalSchedule {
     validity: Validity,
-    at: SystemTime,
-    life: Duration,
+    renew_at: SystemTime,
+    lifetime: Duration,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Urgency {
-    Calm,
+enum RenewalUrgency {
+    Normal,
     /// At most a third of the lifetime remains.
-    Late,
-    Over,
+    ExpiringSoon,
+    Expired,
 }
 
-impl Plan {
+impl RenewalSchedule {
     /// Schedules renewal at 40% to 50% of the lifetime, so that agents that enrolled together do not renew
     /// together.
     fn new(validity: Validity, random: u64) -> Self {
         // Certificates are backdated to tolerate clock skew. That margin is not part of the lifetime.
-        let born = (validity.not_before + SKEW).min(validity.not_after);
-        let life = validity.not_after.duration_since(born).unwrap_or_default();
-        let earlier = (life / 10).mul_f64(random as f64 / u64::MAX as f64);
-        Self { validity, at: born + life / 2 - earlier, life }
+        let issued_at = (validity.not_before + CLOCK_SKEW_ALLOWANCE).min(validity.not_after);
+        let lifetime = validity.not_after.duration_since(issued_at).unwrap_or_default();
+        let jitter = (lifetime / 10).mul_f64(random as f64 / u64::MAX as f64);
+        Self { validity, renew_at: issued_at + lifetime / 2 - jitter, lifetime }
     }
 
     /// Returns the time until renewal, or `None` if it is due.
-    fn wait(&self, now: SystemTime) -> Option<Duration> {
-        self.at.duration_since(now).ok().filter(|wait| !wait.is_zero())
+    fn time_until_due(&self, now: SystemTime) -> Option<Duration> {
+        self.renew_at.duration_since(now).ok().filter(|wait| !wait.is_zero())
     }
 
-    fn urgency(&self, now: SystemTime) -> Urgency {
+    fn urgency(&self, now: SystemTime) -> RenewalUrgency {
         match self.validity.remaining(now) {
-            Duration::ZERO => Urgency::Over,
-            left if left <= self.life / 3 => Urgency::Late,
-            _ => Urgency::Calm,
+            Duration::ZERO => RenewalUrgency::Expired,
+            remaining if remaining <= self.lifetime / 3 => RenewalUrgency::ExpiringSoon,
+            _ => RenewalUrgency::Normal,
         }
     }
 
     /// Returns a retry backoff scaled to the lifetime, so that several attempts fit before expiry.
-    fn backoff(&self) -> Backoff {
-        let base = (self.life / 50).clamp(APART, Duration::from_secs(30));
-        let cap = (self.life / 20).clamp(APART, Duration::from_secs(3_600));
+    fn retry_backoff(&self) -> Backoff {
+        let base = (self.lifetime / 50).clamp(MIN_RENEWAL_INTERVAL, Duration::from_secs(30));
+        let cap = (self.lifetime / 20).clamp(MIN_RENEWAL_INTERVAL, Duration::from_secs(3_600));
         Backoff::new(base, cap, Duration::MAX)
     }
 }
@@ -247,123 +254,130 @@ mod tests {
 
     use super::*;
     use crate::{
-        cloud::ALPN,
-        inspection::GatewayTls,
+        enrollment_client::ALPN,
+        gateway_tls::GatewayTls,
         testing::{
-            Site,
-            gateway::{Gateway, TOKEN},
+            TestSite,
+            gateway::{FakeGateway, VALID_TOKEN},
         },
     };
 
     const DAY: Duration = Duration::from_secs(86_400);
 
-    fn week() -> (SystemTime, Validity) {
+    fn one_week_validity() -> (SystemTime, Validity) {
         let now = UNIX_EPOCH + 20_000 * DAY;
-        (now, Validity { not_before: now - SKEW, not_after: now + 7 * DAY })
+        (now, Validity { not_before: now - CLOCK_SKEW_ALLOWANCE, not_after: now + 7 * DAY })
     }
 
     #[test]
-    fn renewal_is_due_a_little_before_half_life() {
-        let (now, validity) = week();
-        let latest = Plan::new(validity, 0);
-        assert_eq!(latest.wait(now), Some(7 * DAY / 2));
-        let earliest = Plan::new(validity, u64::MAX);
-        assert_eq!(earliest.wait(now), Some(7 * DAY / 2 - 7 * DAY / 10));
-        assert_eq!(latest.wait(now + 4 * DAY), None);
+    fn renewal_is_due_at_or_before_half_lifetime() {
+        let (now, validity) = one_week_validity();
+        let latest = RenewalSchedule::new(validity, 0);
+        assert_eq!(latest.time_until_due(now), Some(7 * DAY / 2));
+        let earliest = RenewalSchedule::new(validity, u64::MAX);
+        assert_eq!(earliest.time_until_due(now), Some(7 * DAY / 2 - 7 * DAY / 10));
+        assert_eq!(latest.time_until_due(now + 4 * DAY), None);
     }
 
     #[test]
-    fn it_becomes_urgent_at_a_third() {
-        let (now, validity) = week();
-        let plan = Plan::new(validity, 0);
-        assert_eq!(plan.urgency(now + 4 * DAY), Urgency::Calm);
-        assert_eq!(plan.urgency(now + 5 * DAY), Urgency::Late);
-        assert_eq!(plan.urgency(now + 8 * DAY), Urgency::Over);
+    fn renewal_is_urgent_in_last_third_of_lifetime() {
+        let (now, validity) = one_week_validity();
+        let schedule = RenewalSchedule::new(validity, 0);
+        assert_eq!(schedule.urgency(now + 4 * DAY), RenewalUrgency::Normal);
+        assert_eq!(schedule.urgency(now + 5 * DAY), RenewalUrgency::ExpiringSoon);
+        assert_eq!(schedule.urgency(now + 8 * DAY), RenewalUrgency::Expired);
     }
 
     #[test]
-    fn the_shortest_certificate_is_renewed_in_its_life() {
+    fn shortest_certificate_allows_retries_before_expiry() {
         let now = UNIX_EPOCH + 20_000 * DAY;
-        let validity = Validity { not_before: now - SKEW, not_after: now + Duration::from_secs(60) };
-        let plan = Plan::new(validity, 0);
-        assert_eq!(plan.wait(now), Some(Duration::from_secs(30)));
-        let mut backoff = plan.backoff();
-        let waits: Duration = (0..5).map(|_| backoff.next_wait(u64::MAX)).sum();
+        let validity =
+            Validity { not_before: now - CLOCK_SKEW_ALLOWANCE, not_after: now + Duration::from_secs(60) };
+        let schedule = RenewalSchedule::new(validity, 0);
+        assert_eq!(schedule.time_until_due(now), Some(Duration::from_secs(30)));
+        let mut backoff = schedule.retry_backoff();
+        let waits: Duration = (0..5).map(|_| backoff.next_delay(u64::MAX)).sum();
         assert!(waits < Duration::from_secs(20), "{waits:?}");
     }
 
     #[test]
-    fn a_clock_far_behind_does_not_renew_in_a_loop() {
-        let (now, validity) = week();
-        assert!(Plan::new(validity, 0).wait(now - 30 * DAY).is_some());
+    fn slow_clock_does_not_cause_renewal_loop() {
+        let (now, validity) = one_week_validity();
+        assert!(RenewalSchedule::new(validity, 0).time_until_due(now - 30 * DAY).is_some());
     }
 
     #[tokio::test]
-    async fn an_expired_agent_with_a_token_gets_its_own_id_back() {
-        let site = Arc::new(Site::new());
-        let gateway = Gateway::start(site.clone(), 1).await;
+    async fn expired_agent_reenrolls_with_same_id() {
+        let site = Arc::new(TestSite::new());
+        let gateway = FakeGateway::start(site.clone(), 1).await;
         let gateways = vec![gateway.url.parse().unwrap()];
-        let identity = site.identity(1, 1);
-        let expired = site.issue_at(
-            &identity.request().unwrap(),
-            identity.facts.group,
-            identity.facts.agent,
+        let identity = site.create_identity(1, 1);
+        let expired = site.issue_certificate_at(
+            &identity.create_csr().unwrap(),
+            identity.ids.group,
+            identity.ids.agent,
             SystemTime::now() - DAY,
         );
-        identity.renew(&expired).unwrap();
-        let (told, mut renewed) = mpsc::channel(1);
-        let tls = |shown| GatewayTls::new(identity.gateways.clone(), None, shown, ALPN).unwrap();
-        let cloud = Cloud::new(gateways.clone(), Arc::new(Direct), tls(Some(identity.shown.clone())));
-        let renewal = Renewal::new(identity.clone(), cloud, told);
-        let plan = renewal.plan().unwrap();
-        assert_eq!(plan.urgency(SystemTime::now()), Urgency::Over);
+        identity.replace_certificate(&expired).unwrap();
+        let (renewed_tx, mut renewed) = mpsc::channel(1);
+        let tls =
+            |client_cert| GatewayTls::new(identity.gateway_cas.clone(), None, client_cert, ALPN).unwrap();
+        let failover =
+            FailoverClient::new(gateways.clone(), Arc::new(Direct), tls(Some(identity.certificate.clone())));
+        let renewal = RenewalTask::new(identity.clone(), failover, renewed_tx);
+        let schedule = renewal.schedule_renewal().unwrap();
+        assert_eq!(schedule.urgency(SystemTime::now()), RenewalUrgency::Expired);
         renewal.renew().await.unwrap_err();
-        assert_eq!(
-            renewal.enrol_again().await.unwrap_err().to_string(),
-            "no registration token is configured"
-        );
-        let with = |token: &str| {
-            let cloud = Cloud::new(gateways.clone(), Arc::new(Direct), tls(None));
-            Some(Again { cloud, token: Token::from(token.to_owned()), name: "a".into() })
+        assert_eq!(renewal.reenroll().await.unwrap_err().to_string(), "no registration token is configured");
+        let reenrollment_with = |token: &str| {
+            let failover = FailoverClient::new(gateways.clone(), Arc::new(Direct), tls(None));
+            Some(Reenrollment {
+                client: failover,
+                token: RegistrationToken::from(token.to_owned()),
+                name: "a".into(),
+            })
         };
-        let renewal = renewal.with_token(with("old"));
-        let refused = renewal.enrol_again().await.unwrap_err().to_string();
+        let renewal = renewal.with_reenrollment(reenrollment_with("old"));
+        let refused = renewal.reenroll().await.unwrap_err().to_string();
         assert!(refused.contains("token_rotated"), "{refused}");
 
-        let renewal = renewal.with_token(with(TOKEN));
-        renewal.renew_until_done(&plan).await;
+        let renewal = renewal.with_reenrollment(reenrollment_with(VALID_TOKEN));
+        renewal.renew_with_retry(&schedule).await;
         assert_eq!(renewed.try_recv(), Ok(()));
         assert!(identity.validity().unwrap().remaining(SystemTime::now()) > Duration::ZERO);
         renewal.renew().await.unwrap();
         // This gateway assigns a new id each time. The agent refuses an id that is not its own.
-        let before = identity.shown.leaf();
-        let other = renewal.enrol_again().await.unwrap_err().to_string();
+        let before = identity.certificate.leaf();
+        let other = renewal.reenroll().await.unwrap_err().to_string();
         assert!(other.contains("data directory is inconsistent"), "{other}");
-        assert_eq!(identity.shown.leaf(), before);
+        assert_eq!(identity.certificate.leaf(), before);
     }
 
     #[tokio::test]
-    async fn a_renewal_is_shown_and_told() {
-        let site = Arc::new(Site::new());
-        let gateway = Gateway::start(site.clone(), 1).await;
-        let identity = site.identity(1, 1);
-        let before = identity.shown.leaf();
-        let shown = Some(identity.shown.clone());
-        let tls = GatewayTls::new(identity.gateways.clone(), None, shown, ALPN).unwrap();
-        let cloud = Cloud::new(vec![gateway.url.parse().unwrap()], Arc::new(Direct), tls);
-        let (told, mut renewed) = mpsc::channel(1);
-        let renewal = Renewal::new(identity.clone(), cloud, told);
+    async fn renewal_installs_certificate_and_notifies_uplink() {
+        let site = Arc::new(TestSite::new());
+        let gateway = FakeGateway::start(site.clone(), 1).await;
+        let identity = site.create_identity(1, 1);
+        let before = identity.certificate.leaf();
+        let client_cert = Some(identity.certificate.clone());
+        let tls = GatewayTls::new(identity.gateway_cas.clone(), None, client_cert, ALPN).unwrap();
+        let failover = FailoverClient::new(vec![gateway.url.parse().unwrap()], Arc::new(Direct), tls);
+        let (renewed_tx, mut renewed) = mpsc::channel(1);
+        let renewal = RenewalTask::new(identity.clone(), failover, renewed_tx);
         renewal.renew().await.unwrap();
         renewal.renew().await.unwrap();
-        assert_eq!(gateway.renewed(), 2);
-        assert_ne!(identity.shown.leaf(), before);
+        assert_eq!(gateway.renewal_count(), 2);
+        assert_ne!(identity.certificate.leaf(), before);
         assert_eq!(renewed.try_recv(), Ok(()));
-        assert_eq!(gateway.confirmed(), 0);
-        renewal.confirm().await;
-        assert_eq!(gateway.confirmed(), 1);
-        gateway.mark_copied();
+        assert_eq!(gateway.confirmation_count(), 0);
+        renewal.confirm_renewal().await;
+        assert_eq!(gateway.confirmation_count(), 1);
+        gateway.mark_cloned();
         let refused = renewal.renew().await.unwrap_err();
-        assert!(matches!(refused, RenewalError::Gateway(CloudError::Refused { .. })), "{refused:?}");
+        assert!(
+            matches!(refused, RenewalError::Gateway(GatewayRequestError::Rejected { .. })),
+            "{refused:?}"
+        );
         assert!(refused.to_string().contains("identity_cloned"), "{refused:?}");
     }
 }

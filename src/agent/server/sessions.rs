@@ -19,144 +19,150 @@ use tokio::{
     time::timeout,
 };
 use warren_core::{
-    config::{Database, Resource, ResourceKind},
+    config::{LoginTarget, Resource, ResourceKind},
     id::Name,
     state::Revision,
     trace::{TraceId, Tracer},
     view::GroupView,
 };
-use warren_protocols::{backend::CACHED_GREETING, backend_for, http::Preface};
+use warren_protocols::{backend::CACHED_GREETING, backend_for, http::HttpPreface};
 use warren_tunnel::{
-    Incoming, OpenRequest, OpenResult, ResetReason, SessionKind, SessionStream,
+    IncomingSession, OpenRequest, OpenResult, ResetReason, SessionKind, SessionStream,
     echo::serve_echo,
-    splice::{SpliceEnd, SpliceReport, splice},
+    splice::{SpliceOutcome, SpliceReport, splice},
 };
 
 use crate::{
-    applications::{Applications, Exchange},
-    cloud::causes,
-    config::Live,
-    control::Desk,
-    logins::{LoginFailure, Logins, TargetLogin},
+    applications::{ApplicationClient, HttpSessionProxy},
+    config::ReloadableConfig,
+    control::ControlContext,
+    enrollment_client::error_chain,
+    logins::{LoginClient, LoginFailure, TargetLogin},
     metrics,
-    proof::Proof,
-    spans::{Dial, End, Followed},
-    targets::{DialFailure, Targets},
+    spans::{DialAttempt, SessionSummary, SessionTrace},
+    targets::{DialFailure, TargetDialer},
+    tunnel_verification::TunnelVerification,
 };
 
-mod open;
+mod tracker;
 
-pub(crate) use open::Latest;
-use open::Open;
+pub(crate) use tracker::SessionLists;
+use tracker::SessionTracker;
 
 /// How long a session waits for this agent to apply a config revision that the gateway has already seen.
-const REVISION_WITHIN: Duration = Duration::from_millis(500);
+const REVISION_WAIT_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a caller has to read a final response and close its side of the session.
-const ANSWERED_WITHIN: Duration = Duration::from_secs(10);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The agent's concurrency limits.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Limits {
+pub(crate) struct SessionLimits {
     pub(crate) sessions: usize,
     pub(crate) pending_dials: usize,
 }
 
 /// Serves the sessions of all tunnels. Cheap to clone.
 #[derive(Debug, Clone)]
-pub(crate) struct Sessions(Arc<Inner>);
+pub(crate) struct SessionHandler(Arc<SessionHandlerInner>);
 
 #[derive(Debug)]
-struct Inner {
-    targets: Targets,
-    logins: Logins,
-    applications: Applications,
+struct SessionHandlerInner {
+    targets: TargetDialer,
+    logins: LoginClient,
+    applications: ApplicationClient,
     view: watch::Receiver<Arc<GroupView>>,
-    live: watch::Receiver<Arc<Live>>,
-    pending: Arc<Semaphore>,
-    sessions_max: usize,
+    config: watch::Receiver<Arc<ReloadableConfig>>,
+    dial_permits: Arc<Semaphore>,
+    max_sessions: usize,
     /// Number of open sessions to targets. Receivers are notified only when the number reaches zero.
-    carried: watch::Sender<usize>,
-    open: Open,
+    open_count: watch::Sender<usize>,
+    tracker: SessionTracker,
     draining: AtomicBool,
-    meters: Meters,
+    metrics: SessionMetrics,
     tracer: Tracer,
 }
 
 /// Metric handles that every session uses, registered once.
-struct Meters {
-    carried: Gauge,
-    dial: Histogram,
+struct SessionMetrics {
+    open_count: Gauge,
+    dial_duration: Histogram,
     opened: Counter,
 }
 
-impl Sessions {
+impl SessionHandler {
     pub(crate) fn new(
-        targets: Targets,
-        logins: Logins,
-        applications: Applications,
+        targets: TargetDialer,
+        logins: LoginClient,
+        applications: ApplicationClient,
         view: watch::Receiver<Arc<GroupView>>,
-        live: watch::Receiver<Arc<Live>>,
-        limits: Limits,
+        config: watch::Receiver<Arc<ReloadableConfig>>,
+        limits: SessionLimits,
         tracer: Tracer,
     ) -> Self {
-        Self(Arc::new(Inner {
+        Self(Arc::new(SessionHandlerInner {
             targets,
             logins,
             applications,
             view,
-            live,
-            pending: Arc::new(Semaphore::new(limits.pending_dials)),
-            sessions_max: limits.sessions,
-            carried: watch::Sender::new(0),
-            open: Open::default(),
+            config,
+            dial_permits: Arc::new(Semaphore::new(limits.pending_dials)),
+            max_sessions: limits.sessions,
+            open_count: watch::Sender::new(0),
+            tracker: SessionTracker::default(),
             draining: AtomicBool::new(false),
-            meters: Meters::new(),
+            metrics: SessionMetrics::new(),
             tracer,
         }))
     }
 
     /// Subscribes to the number of open target sessions. The receiver is notified only when it reaches zero.
-    pub(crate) fn carried(&self) -> watch::Receiver<usize> {
-        self.0.carried.subscribe()
+    pub(crate) fn open_count(&self) -> watch::Receiver<usize> {
+        self.0.open_count.subscribe()
     }
 
     /// Lists up to `max` open target sessions, and the most recently ended ones.
-    pub(crate) fn newest(&self, max: usize) -> Latest {
-        self.0.open.newest(max)
+    pub(crate) fn recent_sessions(&self, max: usize) -> SessionLists {
+        self.0.tracker.list(max)
     }
 
     /// Rejects all new target sessions from now on.
-    pub(crate) fn drain(&self) {
+    pub(crate) fn start_draining(&self) {
         self.0.draining.store(true, Ordering::Relaxed);
     }
 
     /// Resolves when no session to a target is open.
-    pub(crate) async fn idle(&self) {
+    pub(crate) async fn wait_until_idle(&self) {
         // This cannot fail: we hold the sender.
-        let _ = self.0.carried.subscribe().wait_for(|carried| *carried == 0).await;
+        let _ = self.0.open_count.subscribe().wait_for(|open_count| *open_count == 0).await;
     }
 
     /// Spawns a task that serves one session. `gateway` is the gateway's numeric ID.
-    pub(crate) fn serve(&self, incoming: Incoming, gateway: u64, desk: &Desk, proof: &Proof) {
-        let proof = proof.clone();
+    pub(crate) fn serve(
+        &self,
+        incoming: IncomingSession,
+        gateway: u64,
+        control: &ControlContext,
+        verification: &TunnelVerification,
+    ) {
+        let verification = verification.clone();
         match incoming.request().kind {
             SessionKind::Control => {
                 let session = incoming.accept();
-                tokio::spawn(desk.clone().serve(session, proof));
+                tokio::spawn(control.clone().serve(session, verification));
             }
             SessionKind::Echo => {
                 let session = incoming.accept();
                 tokio::spawn(async move {
                     serve_echo(session).await;
-                    proof.give();
+                    verification.mark_verified();
                 });
             }
             SessionKind::Resource => {
                 // The future that opens a session is large. The box is dropped once the session is open.
-                let opening = Box::pin(self.clone().begin(incoming, gateway));
+                let opening = Box::pin(self.clone().accept_or_reject(incoming, gateway));
                 tokio::spawn(async move {
-                    if let Some(carrying) = opening.await {
-                        carrying.await;
+                    if let Some(relaying) = opening.await {
+                        relaying.await;
                     }
                 });
             }
@@ -164,214 +170,242 @@ impl Sessions {
     }
 
     /// Accepts or rejects a session. If it is accepted, returns the future that relays its data.
-    async fn begin(self, incoming: Incoming, gateway: u64) -> Option<impl Future<Output = ()>> {
+    async fn accept_or_reject(
+        self,
+        incoming: IncomingSession,
+        gateway: u64,
+    ) -> Option<impl Future<Output = ()>> {
         let id = incoming.session();
         let trace = TraceId(incoming.request().trace);
-        let followed = Followed::new(&self.0.tracer, incoming.request(), gateway, id);
-        let told = tracing::enabled!(tracing::Level::DEBUG).then(|| Box::new(incoming.request().clone()));
+        let traced = SessionTrace::new(&self.0.tracer, incoming.request(), gateway, id);
+        let logged_request =
+            tracing::enabled!(tracing::Level::DEBUG).then(|| Box::new(incoming.request().clone()));
         let opened = tokio::select! {
-            opened = self.open(&incoming, followed.as_deref()) => opened,
-            () = incoming.cancelled() => {
+            opened = self.open_target(&incoming, traced.as_deref()) => opened,
+            () = incoming.canceled() => {
                 tracing::debug!(session = id, trace_id = %trace, "caller disconnected before the target connection was established");
-                opens("cancelled").increment(1);
-                if let Some(followed) = followed {
-                    followed.ended(&End::cancelled());
+                sessions_counter("cancelled").increment(1);
+                if let Some(traced) = traced {
+                    traced.export_session_span(&SessionSummary::canceled());
                 }
-                self.0.open.refused(incoming.request(), End::cancelled());
+                self.0.tracker.record_rejected(incoming.request(), SessionSummary::canceled());
                 return None;
             }
         };
-        let (seat, reached) = match opened {
+        let (permit, backend) = match opened {
             Ok(opened) => opened,
-            Err(No { result, detail }) => {
+            Err(OpenRejection { result, detail }) => {
                 let resource = &*incoming.request().name;
                 tracing::debug!(session = id, resource, trace_id = %trace, %result, error = detail, "failed to open session");
-                opens(result.as_str()).increment(1);
-                let end = End::refused(result, &detail);
-                if let Some(followed) = followed {
-                    followed.ended(&end);
+                sessions_counter(result.as_str()).increment(1);
+                let summary = SessionSummary::rejected(result, &detail);
+                if let Some(traced) = traced {
+                    traced.export_session_span(&summary);
                 }
-                self.0.open.refused(incoming.request(), end);
-                incoming.refuse(result, &detail);
+                self.0.tracker.record_rejected(incoming.request(), summary);
+                incoming.reject(result, &detail);
                 return None;
             }
         };
-        self.0.meters.opened.increment(1);
-        let (entry, session) = self.0.open.accept(incoming);
-        let carrying = match reached {
+        self.0.metrics.opened.increment(1);
+        let (tracked, session) = self.0.tracker.accept(incoming);
+        let relaying = match backend {
             // Plain TCP is the common case. Box the other kinds, so that they do not enlarge its future.
-            Target::Socket(socket) => splice(session, socket, ResetReason::TargetReset),
-            reached => reached.carry(session).boxed(),
+            SessionBackend::Socket(socket) => splice(session, socket, ResetReason::TargetReset),
+            backend => backend.relay(session).boxed(),
         };
         Some(async move {
-            let report = carrying.await;
-            drop(seat);
-            entry.ended(End::of(&report));
-            if let Some(request) = told {
-                tell_end(id, &request, &report);
+            let report = relaying.await;
+            drop(permit);
+            tracked.finish(SessionSummary::from_report(&report));
+            if let Some(request) = logged_request {
+                log_session_end(id, &request, &report);
             }
-            if let Some(followed) = followed {
-                followed.ended(&End::of(&report));
+            if let Some(traced) = traced {
+                traced.export_session_span(&SessionSummary::from_report(&report));
             }
         })
     }
 
-    async fn open(&self, incoming: &Incoming, followed: Option<&Followed>) -> Result<(Seat, Target), No> {
+    async fn open_target(
+        &self,
+        incoming: &IncomingSession,
+        traced: Option<&SessionTrace>,
+    ) -> Result<(SessionPermit, SessionBackend), OpenRejection> {
         let request = incoming.request();
-        let busy = |detail: &str| No { result: OpenResult::Busy, detail: detail.to_owned() };
+        let busy = |detail: &str| OpenRejection { result: OpenResult::Busy, detail: detail.to_owned() };
         if self.0.draining.load(Ordering::Relaxed) {
             let detail = "the agent is draining".to_owned();
-            return Err(No { result: OpenResult::Draining, detail });
+            return Err(OpenRejection { result: OpenResult::Draining, detail });
         }
-        let seat = self.take_seat().ok_or_else(|| busy("the agent has reached its session limit"))?;
-        let _dialling =
-            self.0.pending.try_acquire().map_err(|_| busy("too many pending connection attempts"))?;
-        if !self.reach(request.min_revision).await {
+        let permit =
+            self.try_acquire_permit().ok_or_else(|| busy("the agent has reached its session limit"))?;
+        let _dial_permit =
+            self.0.dial_permits.try_acquire().map_err(|_| busy("too many pending connection attempts"))?;
+        if !self.wait_for_revision(request.min_revision).await {
             return Err(busy("the agent has not applied the latest config revision yet"));
         }
-        let within = request.deadline.min(self.0.live.borrow().dial_timeout);
-        let name: Name = request.name.parse().map_err(|_| DialFailure::Unknown(request.name.clone()))?;
+        let time_limit = request.deadline.min(self.0.config.borrow().dial_timeout);
+        let name: Name =
+            request.name.parse().map_err(|_| DialFailure::UnknownResource(request.name.clone()))?;
         let resource = self.0.view.borrow().state.config.resources.get(&name).cloned();
-        if let Some(database) = resource.as_ref().and_then(Resource::database)
+        if let Some(database) = resource.as_ref().and_then(Resource::login_target)
             && request.caller_name.is_empty()
         {
-            return self.answer_unauthenticated(incoming, database).await.map(|answer| (seat, answer));
+            return self.handle_unauthenticated(incoming, database).await.map(|reply| (permit, reply));
         }
         if let Some(resource) = resource.as_ref().filter(|resource| match resource.kind {
             // The agent serves these itself, so there is no target to dial.
             ResourceKind::Folder(_) | ResourceKind::Commands(_) => true,
             ResourceKind::Http(..) => request.preface > 0,
-            ResourceKind::Tcp(_) | ResourceKind::Database(_) => false,
+            ResourceKind::Tcp(_) | ResourceKind::Login(_) => false,
         }) {
-            let exchange = self.exchange(incoming, resource, within).await;
-            return exchange.map(|exchange| (seat, Target::Application(Box::new(exchange))));
+            let exchange = self.open_http_exchange(incoming, resource, time_limit).await;
+            return exchange.map(|exchange| (permit, SessionBackend::Application(Box::new(exchange))));
         }
-        let (start, begun) = (SystemTime::now(), Instant::now());
-        let dialled = self.0.targets.connect(&name, resource.as_ref(), &request.caller, within).await;
-        let took = begun.elapsed();
-        if let Some(followed) = followed {
-            followed.dialled(&self.dial(&name, &dialled, start, took));
+        let (start, started) = (SystemTime::now(), Instant::now());
+        let dial_result =
+            self.0.targets.connect_resource(&name, resource.as_ref(), &request.caller, time_limit).await;
+        let elapsed = started.elapsed();
+        if let Some(traced) = traced {
+            traced.export_dial_span(&self.describe_dial(&name, &dial_result, start, elapsed));
         }
-        let socket = dialled?;
-        self.0.meters.dial.record(took);
-        let Some(resource) = resource.as_ref().and_then(Resource::database) else {
+        let socket = dial_result?;
+        self.0.metrics.dial_duration.record(elapsed);
+        let Some(resource) = resource.as_ref().and_then(Resource::login_target) else {
             // A preface means that the gateway's version of this resource has a login, and this agent's does
             // not.
-            return if request.preface == 0 { Ok((seat, Target::Socket(socket))) } else { Err(differs()) };
+            return if request.preface == 0 {
+                Ok((permit, SessionBackend::Socket(socket)))
+            } else {
+                Err(config_mismatch())
+            };
         };
-        let preface = incoming.preface().await.map_err(|cut| busy(&cut.to_string()))?;
-        let left = within.saturating_sub(begun.elapsed());
-        if !backend_for(resource.engine).accepts(&preface) {
-            return Err(differs());
+        let preface = incoming.read_preface().await.map_err(|reset| busy(&reset.to_string()))?;
+        let remaining = time_limit.saturating_sub(started.elapsed());
+        if !backend_for(resource.protocol).accepts(&preface) {
+            return Err(config_mismatch());
         }
-        let login = self.0.logins.log_in(socket, resource, &preface, &request.caller_name, left).await;
-        login.map(|login| (seat, Target::Login(Box::new(login)))).map_err(|failure| No::of(&name, &failure))
+        let login = self.0.logins.log_in(socket, resource, &preface, &request.caller_name, remaining).await;
+        login
+            .map(|login| (permit, SessionBackend::Login(Box::new(login))))
+            .map_err(|failure| OpenRejection::from_login_failure(&name, &failure))
     }
 
     /// Handles a request for a database that names no authenticated caller. Never connects to the database.
-    async fn answer_unauthenticated(&self, incoming: &Incoming, database: &Database) -> Result<Target, No> {
+    async fn handle_unauthenticated(
+        &self,
+        incoming: &IncomingSession,
+        database: &LoginTarget,
+    ) -> Result<SessionBackend, OpenRejection> {
         if incoming.request().preface == 0 {
-            return Err(differs());
+            return Err(config_mismatch());
         }
-        let preface = incoming.preface().await;
+        let preface = incoming.read_preface().await;
         if !preface.is_ok_and(|preface| *preface == *CACHED_GREETING) {
             let detail = "database sessions require an authenticated caller".to_owned();
-            return Err(No { result: OpenResult::Denied, detail });
+            return Err(OpenRejection { result: OpenResult::Denied, detail });
         }
-        Ok(Target::Reply(self.0.logins.greetings.get(&database.target).await.unwrap_or_default()))
+        Ok(SessionBackend::Reply(self.0.logins.greetings.get(&database.target).await.unwrap_or_default()))
     }
 
     /// Opens a session that carries HTTP requests.
-    async fn exchange(
+    async fn open_http_exchange(
         &self,
-        incoming: &Incoming,
+        incoming: &IncomingSession,
         resource: &Resource,
-        within: Duration,
-    ) -> Result<Exchange, No> {
-        let busy = |detail: String| No { result: OpenResult::Busy, detail };
-        let preface = incoming.preface().await.map_err(|cut| busy(cut.to_string()))?;
-        let preface = Preface::parse(&preface).ok_or_else(differs)?;
+        time_limit: Duration,
+    ) -> Result<HttpSessionProxy, OpenRejection> {
+        let busy = |detail: String| OpenRejection { result: OpenResult::Busy, detail };
+        let preface = incoming.read_preface().await.map_err(|reset| busy(reset.to_string()))?;
+        let preface = HttpPreface::parse(&preface).ok_or_else(config_mismatch)?;
         let upstream = self
             .0
             .applications
             .upstream(&incoming.request().name, &resource.kind, preface.is_http2)
-            .ok_or_else(differs)?;
-        let (view, name, first) = (self.0.view.clone(), incoming.request().name.clone(), resource.clone());
+            .ok_or_else(config_mismatch)?;
+        let (view, name, opened_with) =
+            (self.0.view.clone(), incoming.request().name.clone(), resource.clone());
         let is_current = Box::new(move || {
             let name: Result<Name, _> = name.parse();
-            name.is_ok_and(|name| view.borrow().state.config.resources.get(&name) == Some(&first))
+            name.is_ok_and(|name| view.borrow().state.config.resources.get(&name) == Some(&opened_with))
         });
-        let opened =
-            self.0.applications.open(&incoming.request().name, upstream, preface, within, is_current).await;
-        opened.map_err(|failure| No::of(&incoming.request().name, &failure))
+        let opened = self
+            .0
+            .applications
+            .open(&incoming.request().name, upstream, preface, time_limit, is_current)
+            .await;
+        opened.map_err(|failure| OpenRejection::from_login_failure(&incoming.request().name, &failure))
     }
 
     /// Describes a dial for its trace span.
-    fn dial(
+    fn describe_dial(
         &self,
         name: &Name,
-        dialled: &Result<TcpStream, DialFailure>,
+        dial_result: &Result<TcpStream, DialFailure>,
         start: SystemTime,
-        took: Duration,
-    ) -> Dial {
+        elapsed: Duration,
+    ) -> DialAttempt {
         let view = self.0.view.borrow();
         let target = view.state.config.resources.get(name).and_then(Resource::target).cloned();
-        let (peer, result, detail) = match dialled {
+        let (peer, result, detail) = match dial_result {
             Ok(socket) => (socket.peer_addr().ok(), OpenResult::Ok, String::new()),
-            Err(failure) => (None, failure.result(), failure.to_string()),
+            Err(failure) => (None, failure.open_result(), failure.to_string()),
         };
-        Dial { target, peer, result, detail, start, took }
+        DialAttempt { target, peer, result, detail, start, duration: elapsed }
     }
 
     /// Returns whether this agent has applied `revision`, waiting briefly if it has not.
-    async fn reach(&self, revision: Revision) -> bool {
+    async fn wait_for_revision(&self, revision: Revision) -> bool {
         if self.0.view.borrow().state.revision >= revision {
             return true;
         }
         let mut view = self.0.view.clone();
-        let reached = view.wait_for(|view| view.state.revision >= revision);
-        matches!(timeout(REVISION_WITHIN, reached).await, Ok(Ok(_)))
+        let applied = view.wait_for(|view| view.state.revision >= revision);
+        matches!(timeout(REVISION_WAIT_TIMEOUT, applied).await, Ok(Ok(_)))
     }
 
-    fn take_seat(&self) -> Option<Seat> {
-        let mut room = false;
-        self.0.carried.send_if_modified(|carried| {
-            room = *carried < self.0.sessions_max;
-            *carried += usize::from(room);
+    fn try_acquire_permit(&self) -> Option<SessionPermit> {
+        let mut is_allowed = false;
+        self.0.open_count.send_if_modified(|open_count| {
+            is_allowed = *open_count < self.0.max_sessions;
+            *open_count += usize::from(is_allowed);
             false
         });
-        room.then(|| {
-            self.0.meters.carried.increment(1.0);
-            Seat(self.0.clone())
+        is_allowed.then(|| {
+            self.0.metrics.open_count.increment(1.0);
+            SessionPermit(self.0.clone())
         })
     }
 }
 
 /// The agent-side endpoint of an accepted session.
 #[derive(Debug)]
-enum Target {
+enum SessionBackend {
     Socket(TcpStream),
     Login(Box<TargetLogin>),
-    Application(Box<Exchange>),
+    Application(Box<HttpSessionProxy>),
     /// The agent sends this response itself and ends the session.
     Reply(Bytes),
 }
 
-impl Target {
-    async fn carry(self, mut session: SessionStream) -> SpliceReport {
+impl SessionBackend {
+    async fn relay(self, mut session: SessionStream) -> SpliceReport {
         match self {
             Self::Socket(socket) => splice(session, socket, ResetReason::TargetReset).await,
             Self::Login(login) => {
                 let completed = Box::pin(login.complete(&mut session)).await;
                 match completed {
                     Ok(Some(stream)) => stream.splice(session, ResetReason::TargetReset).await,
-                    Ok(None) => end(session).await,
-                    Err(error) => SpliceReport { end: SpliceEnd::Socket(error), ..end(session).await },
+                    Ok(None) => close_gracefully(session).await,
+                    Err(error) => {
+                        SpliceReport { end: SpliceOutcome::Socket(error), ..close_gracefully(session).await }
+                    }
                 }
             }
             Self::Reply(reply) => {
                 let _ = session.send_bytes(reply).await;
-                end(session).await
+                close_gracefully(session).await
             }
             Self::Application(exchange) => Box::pin(exchange.serve(session)).await,
         }
@@ -379,85 +413,85 @@ impl Target {
 }
 
 /// Closes a session gracefully after its final response.
-async fn end(session: SessionStream) -> SpliceReport {
+async fn close_gracefully(session: SessionStream) -> SpliceReport {
     let meter = session.meter();
     session.finish();
     // Wait for the caller to close: dropping the session earlier would reset it.
-    let rest = async { while let Ok(Some(_)) = session.recv_bytes().await {} };
-    let _ = timeout(ANSWERED_WITHIN, rest).await;
-    SpliceReport { to_socket: 0, from_socket: meter.sent(), end: SpliceEnd::Finished }
+    let drain_input = async { while let Ok(Some(_)) = session.recv_bytes().await {} };
+    let _ = timeout(CLOSE_TIMEOUT, drain_input).await;
+    SpliceReport { to_socket: 0, from_socket: meter.sent(), end: SpliceOutcome::Finished }
 }
 
 /// Counts toward the session limit until dropped.
 #[derive(Debug)]
-struct Seat(Arc<Inner>);
+struct SessionPermit(Arc<SessionHandlerInner>);
 
-impl Drop for Seat {
+impl Drop for SessionPermit {
     fn drop(&mut self) {
-        self.0.carried.send_if_modified(|carried| {
-            *carried -= 1;
-            *carried == 0
+        self.0.open_count.send_if_modified(|open_count| {
+            *open_count -= 1;
+            *open_count == 0
         });
-        self.0.meters.carried.decrement(1.0);
+        self.0.metrics.open_count.decrement(1.0);
     }
 }
 
 /// The reason why a session was not opened, as sent to the gateway.
 #[derive(Debug)]
-struct No {
+struct OpenRejection {
     result: OpenResult,
     detail: String,
 }
 
-impl No {
-    fn of(resource: &dyn fmt::Display, failure: &LoginFailure) -> Self {
-        let error = causes(failure);
+impl OpenRejection {
+    fn from_login_failure(resource: &dyn fmt::Display, failure: &LoginFailure) -> Self {
+        let error = error_chain(failure);
         // Log dial failures at debug level, or every session to a down target would log a warning.
         if matches!(failure, LoginFailure::Dial(_)) {
             tracing::debug!(%resource, error, "failed to connect to target");
         } else {
             warren_net::sampled!(warn, %resource, error, "target login failed");
         }
-        Self { result: failure.result(), detail: failure.to_string() }
+        Self { result: failure.open_result(), detail: failure.to_string() }
     }
 }
 
 /// Returns the rejection for a request that does not match this agent's version of the resource.
-fn differs() -> No {
-    No {
+fn config_mismatch() -> OpenRejection {
+    OpenRejection {
         result: OpenResult::Unknown,
         detail: "the agent and the gateway have different versions of this resource's config".to_owned(),
     }
 }
 
-impl From<DialFailure> for No {
+impl From<DialFailure> for OpenRejection {
     fn from(failure: DialFailure) -> Self {
-        Self { result: failure.result(), detail: failure.to_string() }
+        Self { result: failure.open_result(), detail: failure.to_string() }
     }
 }
 
-impl Meters {
+impl SessionMetrics {
     fn new() -> Self {
         Self {
-            carried: ::metrics::gauge!(metrics::SESSIONS),
-            dial: ::metrics::histogram!(metrics::DIAL_DURATION),
-            opened: opens(OpenResult::Ok.as_str()),
+            open_count: ::metrics::gauge!(metrics::SESSIONS),
+            dial_duration: ::metrics::histogram!(metrics::DIAL_DURATION),
+            opened: sessions_counter(OpenResult::Ok.as_str()),
         }
     }
 }
 
-impl fmt::Debug for Meters {
+impl fmt::Debug for SessionMetrics {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Meters").finish_non_exhaustive()
     }
 }
 
-fn opens(result: &'static str) -> Counter {
+fn sessions_counter(result: &'static str) -> Counter {
     ::metrics::counter!(metrics::SESSIONS_TOTAL, "result" => result)
 }
 
-fn tell_end(session: u64, request: &OpenRequest, report: &SpliceReport) {
-    let end = End::of(report);
+fn log_session_end(session: u64, request: &OpenRequest, report: &SpliceReport) {
+    let summary = SessionSummary::from_report(report);
     tracing::debug!(
             session,
             resource = request.name,
@@ -466,8 +500,8 @@ fn tell_end(session: u64, request: &OpenRequest, report: &SpliceReport) {
             trace_id = %TraceId(request.trace),
             to_target = report.to_socket,
             from_target = report.from_socket,
-            outcome = end.outcome,
-    error = (!end.detail.is_empty()).then_some(&*end.detail),
+            outcome = summary.outcome,
+    error = (!summary.detail.is_empty()).then_some(&*summary.detail),
             "session closed"
         );
 }

@@ -7,30 +7,30 @@ use std::{
 
 use warren_core::{
     destination::Target,
-    trace::{Kind, Span, SpanId, TraceId, Tracer, Value},
+    trace::{AttributeValue, Span, SpanId, SpanSide, TraceId, Tracer},
 };
 use warren_tunnel::{
-    Meter, OpenRequest, OpenResult, ResetReason,
-    splice::{SpliceEnd, SpliceReport},
+    OpenRequest, OpenResult, ResetReason, SessionMeter,
+    splice::{SpliceOutcome, SpliceReport},
 };
 
 /// The outcome of a session that the gateway abandoned before the target was reached.
-const CANCELLED: &str = "cancelled";
+const CANCELED: &str = "cancelled";
 const CLOSED: &str = "closed";
 
 /// The trace context of a sampled session.
 #[derive(Debug)]
-pub(crate) struct Followed {
+pub(crate) struct SessionTrace {
     tracer: Tracer,
     request: OpenRequest,
     /// The ID of the gateway's span for this session.
-    asked: SpanId,
+    gateway_span: SpanId,
     start: SystemTime,
 }
 
 /// The result and timing of a connection attempt.
 #[derive(Debug)]
-pub(crate) struct Dial {
+pub(crate) struct DialAttempt {
     /// `None` when the group has no such resource.
     pub(crate) target: Option<Target>,
     /// The address that was reached.
@@ -38,22 +38,22 @@ pub(crate) struct Dial {
     pub(crate) result: OpenResult,
     pub(crate) detail: String,
     pub(crate) start: SystemTime,
-    pub(crate) took: Duration,
+    pub(crate) duration: Duration,
 }
 
 /// A session's outcome and byte counts.
 #[derive(Debug, Clone, Default, serde::Serialize)]
-pub(crate) struct End {
+pub(crate) struct SessionSummary {
     pub(crate) outcome: &'static str,
     #[serde(rename = "message")]
     pub(crate) detail: String,
     #[serde(rename = "bytes_to_target")]
-    up: u64,
+    bytes_to_target: u64,
     #[serde(rename = "bytes_to_caller")]
-    down: u64,
+    bytes_to_caller: u64,
 }
 
-impl Followed {
+impl SessionTrace {
     /// Starts tracing session `session` of gateway `gateway`, or returns `None` if its trace is not sampled.
     /// The result is boxed to keep unsampled sessions small.
     pub(crate) fn new(
@@ -63,44 +63,44 @@ impl Followed {
         session: u64,
     ) -> Option<Box<Self>> {
         let trace = TraceId(request.trace);
-        tracer.follows(trace).then(|| {
+        tracer.is_sampled(trace).then(|| {
             Box::new(Self {
                 tracer: tracer.clone(),
                 request: request.clone(),
-                asked: SpanId::asked(trace, gateway, session),
+                gateway_span: SpanId::for_attempt(trace, gateway, session),
                 start: SystemTime::now(),
             })
         })
     }
 
     /// Exports the dial span immediately, since the session may stay open for days.
-    pub(crate) fn dialled(&self, dial: &Dial) {
-        self.tracer.tell(self.dial(dial));
+    pub(crate) fn export_dial_span(&self, dial: &DialAttempt) {
+        self.tracer.emit(self.dial_span(dial));
     }
 
-    pub(crate) fn ended(&self, end: &End) {
-        self.tracer.tell(self.session(end, SystemTime::now()));
+    pub(crate) fn export_session_span(&self, summary: &SessionSummary) {
+        self.tracer.emit(self.session_span(summary, SystemTime::now()));
     }
 
-    fn session(&self, end: &End, now: SystemTime) -> Span {
-        let mut attributes: Vec<(&'static str, Value)> = vec![
+    fn session_span(&self, summary: &SessionSummary, now: SystemTime) -> Span {
+        let mut attributes: Vec<(&'static str, AttributeValue)> = vec![
             ("warren.resource.name", self.request.name.as_str().into()),
-            ("warren.session.outcome", end.outcome.into()),
-            ("warren.session.bytes_to_target", end.up.into()),
-            ("warren.session.bytes_to_caller", end.down.into()),
+            ("warren.session.outcome", summary.outcome.into()),
+            ("warren.session.bytes_to_target", summary.bytes_to_target.into()),
+            ("warren.session.bytes_to_caller", summary.bytes_to_caller.into()),
         ];
         if let Ok(caller) = self.request.caller.parse::<SocketAddr>() {
             attributes.push(("client.address", caller.ip().to_string().into()));
             attributes.push(("client.port", u64::from(caller.port()).into()));
         }
-        let is_well = !end.is_failure();
-        let failure = failure(is_well, end.outcome, &end.detail, &mut attributes);
+        let is_success = !summary.is_failure();
+        let failure = record_failure(is_success, summary.outcome, &summary.detail, &mut attributes);
         Span {
-            trace: self.trace(),
-            id: self.asked.answered(self.trace()),
-            parent: Some(self.asked),
+            trace: self.trace_id(),
+            id: self.gateway_span.server_span(self.trace_id()),
+            parent: Some(self.gateway_span),
             name: "session",
-            kind: Kind::Server,
+            kind: SpanSide::Server,
             start: self.start,
             // The clock may have been set back meanwhile.
             end: now.max(self.start),
@@ -109,8 +109,8 @@ impl Followed {
         }
     }
 
-    fn dial(&self, dial: &Dial) -> Span {
-        let mut attributes: Vec<(&'static str, Value)> = vec![
+    fn dial_span(&self, dial: &DialAttempt) -> Span {
+        let mut attributes: Vec<(&'static str, AttributeValue)> = vec![
             ("warren.resource.name", self.request.name.as_str().into()),
             ("warren.result", dial.result.as_str().into()),
         ];
@@ -122,74 +122,79 @@ impl Followed {
             attributes.push(("network.peer.address", peer.ip().to_string().into()));
             attributes.push(("network.peer.port", u64::from(peer.port()).into()));
         }
-        let is_well = dial.result == OpenResult::Ok;
-        let failure = failure(is_well, dial.result.as_str(), &dial.detail, &mut attributes);
-        let session = self.asked.answered(self.trace());
+        let is_success = dial.result == OpenResult::Ok;
+        let failure = record_failure(is_success, dial.result.as_str(), &dial.detail, &mut attributes);
+        let session = self.gateway_span.server_span(self.trace_id());
         Span {
-            trace: self.trace(),
-            id: session.dialled(self.trace()),
+            trace: self.trace_id(),
+            id: session.dial_span(self.trace_id()),
             parent: Some(session),
             name: "dial",
-            kind: Kind::Client,
+            kind: SpanSide::Client,
             start: dial.start,
-            end: dial.start + dial.took,
+            end: dial.start + dial.duration,
             attributes,
             failure,
         }
     }
 
-    fn trace(&self) -> TraceId {
+    fn trace_id(&self) -> TraceId {
         TraceId(self.request.trace)
     }
 }
 
-impl End {
+impl SessionSummary {
     /// Summarizes a session that was relayed to its end.
-    pub(crate) fn of(report: &SpliceReport) -> Self {
+    pub(crate) fn from_report(report: &SpliceReport) -> Self {
         let (outcome, detail) = match &report.end {
-            SpliceEnd::Finished => (CLOSED, String::new()),
-            SpliceEnd::Session(cut) => (cut.reason.as_str(), cut.detail.clone()),
-            SpliceEnd::Socket(error) if error.kind() == std::io::ErrorKind::ConnectionRefused => {
+            SpliceOutcome::Finished => (CLOSED, String::new()),
+            SpliceOutcome::Session(reset) => (reset.reason.as_str(), reset.detail.clone()),
+            SpliceOutcome::Socket(error) if error.kind() == std::io::ErrorKind::ConnectionRefused => {
                 (OpenResult::Refused.as_str(), error.to_string())
             }
-            SpliceEnd::Socket(error) => (ResetReason::TargetReset.as_str(), error.to_string()),
+            SpliceOutcome::Socket(error) => (ResetReason::TargetReset.as_str(), error.to_string()),
         };
-        Self { outcome, detail, up: report.to_socket, down: report.from_socket }
+        Self { outcome, detail, bytes_to_target: report.to_socket, bytes_to_caller: report.from_socket }
     }
 
     /// Summarizes a session that was rejected.
-    pub(crate) fn refused(result: OpenResult, detail: &str) -> Self {
+    pub(crate) fn rejected(result: OpenResult, detail: &str) -> Self {
         Self { outcome: result.as_str(), detail: detail.to_owned(), ..Self::default() }
     }
 
     /// Summarizes a session that is still open.
-    pub(crate) fn not_yet(meter: &Meter) -> Self {
-        Self { outcome: "open", up: meter.received(), down: meter.sent(), ..Self::default() }
+    pub(crate) fn in_progress(meter: &SessionMeter) -> Self {
+        Self {
+            outcome: "open",
+            bytes_to_target: meter.received(),
+            bytes_to_caller: meter.sent(),
+            ..Self::default()
+        }
     }
 
     /// Returns whether the session failed. A disconnect by the caller is not a failure.
     pub(crate) fn is_failure(&self) -> bool {
-        ![CLOSED, CANCELLED, ResetReason::CallerGone.as_str()].contains(&self.outcome)
+        ![CLOSED, CANCELED, ResetReason::CallerDisconnected.as_str()].contains(&self.outcome)
     }
 
-    pub(crate) fn cancelled() -> Self {
-        Self { outcome: CANCELLED, ..Self::default() }
+    pub(crate) fn canceled() -> Self {
+        Self { outcome: CANCELED, ..Self::default() }
     }
 }
 
 /// Adds `detail` and, on failure, `error.type` to `attributes`. Returns the span's error message.
-fn failure(
-    is_well: bool,
-    word: &'static str,
+fn record_failure(
+    is_success: bool,
+    error_type: &'static str,
     detail: &str,
-    attributes: &mut Vec<(&'static str, Value)>,
+    attributes: &mut Vec<(&'static str, AttributeValue)>,
 ) -> Option<String> {
     if !detail.is_empty() {
         attributes.push(("warren.message", detail.into()));
     }
-    (!is_well).then(|| {
-        attributes.push(("error.type", word.into()));
-        if detail.is_empty() { word.to_owned() } else { detail.to_owned() }
+    (!is_success).then(|| {
+        attributes.push(("error.type", error_type.into()));
+        if detail.is_empty() { error_type.to_owned() } else { detail.to_owned() }
     })
 }
 
@@ -199,61 +204,76 @@ mod tests {
 
     const TRACE: TraceId = TraceId([7; 16]);
 
-    fn followed() -> Followed {
-        Followed {
+    fn session_trace() -> SessionTrace {
+        SessionTrace {
             tracer: Tracer::default(),
             request: OpenRequest {
                 trace: TRACE.0,
                 caller: "10.1.2.3:4567".into(),
                 ..OpenRequest::resource("db")
             },
-            asked: SpanId::asked(TRACE, 5, 42),
+            gateway_span: SpanId::for_attempt(TRACE, 5, 42),
             start: SystemTime::UNIX_EPOCH + Duration::from_secs(100),
         }
     }
 
-    fn told(span: &Span, key: &str) -> Option<Value> {
-        span.attributes.iter().find(|(known, _)| *known == key).map(|(_, value)| value.clone())
+    fn attribute(span: &Span, key: &str) -> Option<AttributeValue> {
+        span.attributes.iter().find(|(name, _)| *name == key).map(|(_, value)| value.clone())
     }
 
     #[test]
-    fn the_dial_is_a_part_of_the_session_and_the_session_of_what_was_asked() {
-        let followed = followed();
-        let dial = Dial {
+    fn dial_span_is_child_of_session_span() {
+        let session_trace = session_trace();
+        let dial = DialAttempt {
             target: Some("db.corp:5432".parse().unwrap()),
             peer: Some("10.9.9.9:5432".parse().unwrap()),
             result: OpenResult::Ok,
             detail: String::new(),
-            start: followed.start,
-            took: Duration::from_millis(3),
+            start: session_trace.start,
+            duration: Duration::from_millis(3),
         };
-        let dial = followed.dial(&dial);
-        let end = End { outcome: CLOSED, up: 5, down: 9, ..End::default() };
-        let session = followed.session(&end, followed.start + Duration::from_secs(1));
-        assert_eq!(session.parent, Some(SpanId::asked(TRACE, 5, 42)));
+        let dial = session_trace.dial_span(&dial);
+        let summary = SessionSummary {
+            outcome: CLOSED,
+            bytes_to_target: 5,
+            bytes_to_caller: 9,
+            ..SessionSummary::default()
+        };
+        let session = session_trace.session_span(&summary, session_trace.start + Duration::from_secs(1));
+        assert_eq!(session.parent, Some(SpanId::for_attempt(TRACE, 5, 42)));
         assert_eq!(dial.parent, Some(session.id));
-        assert_eq!(dial.end, followed.start + Duration::from_millis(3));
+        assert_eq!(dial.end, session_trace.start + Duration::from_millis(3));
         assert_eq!((session.failure.is_none(), dial.failure.is_none()), (true, true));
-        assert_eq!(told(&dial, "server.address"), Some("db.corp".into()));
-        assert_eq!(told(&dial, "network.peer.address"), Some("10.9.9.9".into()));
-        assert_eq!(told(&session, "client.address"), Some("10.1.2.3".into()));
-        assert_eq!(told(&session, "warren.session.bytes_to_caller"), Some(9_u64.into()));
+        assert_eq!(attribute(&dial, "server.address"), Some("db.corp".into()));
+        assert_eq!(attribute(&dial, "network.peer.address"), Some("10.9.9.9".into()));
+        assert_eq!(attribute(&session, "client.address"), Some("10.1.2.3".into()));
+        assert_eq!(attribute(&session, "warren.session.bytes_to_caller"), Some(9_u64.into()));
     }
 
     #[test]
-    fn only_what_is_somebodys_trouble_is_an_error() {
-        let followed = followed();
-        let failure = |end: End| followed.session(&end, followed.start).failure;
-        assert_eq!(failure(End::cancelled()), None);
-        assert_eq!(failure(End::refused(OpenResult::Denied, "by the site")), Some("by the site".into()));
-        assert_eq!(failure(End { outcome: "tunnel_lost", ..End::default() }), Some("tunnel_lost".into()));
-        assert_eq!(failure(End { outcome: "caller_disconnected", ..End::default() }), None);
+    fn cancellation_and_caller_disconnect_are_not_span_errors() {
+        let session_trace = session_trace();
+        let failure =
+            |summary: SessionSummary| session_trace.session_span(&summary, session_trace.start).failure;
+        assert_eq!(failure(SessionSummary::canceled()), None);
+        assert_eq!(
+            failure(SessionSummary::rejected(OpenResult::Denied, "by the site")),
+            Some("by the site".into())
+        );
+        assert_eq!(
+            failure(SessionSummary { outcome: "tunnel_lost", ..SessionSummary::default() }),
+            Some("tunnel_lost".into())
+        );
+        assert_eq!(
+            failure(SessionSummary { outcome: "caller_disconnected", ..SessionSummary::default() }),
+            None
+        );
     }
 
     #[test]
-    fn a_clock_that_is_set_back_makes_no_span_end_before_it_began() {
-        let followed = followed();
-        let span = followed.session(&End::cancelled(), SystemTime::UNIX_EPOCH);
+    fn span_never_ends_before_its_start() {
+        let session_trace = session_trace();
+        let span = session_trace.session_span(&SessionSummary::canceled(), SystemTime::UNIX_EPOCH);
         assert_eq!(span.end, span.start);
     }
 }

@@ -14,23 +14,23 @@ use serde::Deserialize;
 use thiserror::Error;
 use tokio::{fs, time::timeout};
 use warren_core::text;
-use warren_identity::{TlsError, Trust, tls};
+use warren_identity::{TlsError, TrustStore, tls};
 use warren_net::http_client::{self, HttpError, ProxySelection, ServerTrust};
 
-use crate::config::Kubernetes;
+use crate::config::KubernetesConfig;
 
 /// Timeout for the API request. It is short because a terminating pod has little time.
-const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum response size, in bytes. A typical StatefulSet is about 20 KiB.
-const ANSWER_BYTES_MAX: usize = 1 << 20;
+const MAX_RESPONSE_SIZE: usize = 1 << 20;
 
 /// The StatefulSet could not be read.
 #[derive(Debug, Error)]
-pub(crate) enum AskError {
+pub(crate) enum KubernetesApiError {
     #[error("failed to read service account file `{}`", path.display())]
-    Account { path: PathBuf, source: io::Error },
+    ServiceAccount { path: PathBuf, source: io::Error },
     #[error("invalid CA certificate for the Kubernetes API")]
-    Roots(#[from] TlsError),
+    InvalidCa(#[from] TlsError),
     #[error("Kubernetes API request failed")]
     Http(#[from] HttpError),
     #[error(
@@ -38,71 +38,80 @@ pub(crate) enum AskError {
     )]
     Status(StatusCode),
     #[error("the Kubernetes API response is not a valid StatefulSet")]
-    Answer(#[from] serde_json::Error),
-    #[error("Kubernetes API request timed out after {}", text::duration(ANSWER_WITHIN))]
-    Late,
+    InvalidResponse(#[from] serde_json::Error),
+    #[error("Kubernetes API request timed out after {}", text::display_duration(REQUEST_TIMEOUT))]
+    Timeout,
 }
 
 /// The pods that a StatefulSet should have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Wanted {
+struct DesiredPods {
     replicas: u32,
     /// The first ordinal.
-    start: u32,
+    start_ordinal: u32,
     /// The set is being deleted, with all of its pods.
-    ends: bool,
+    is_deleting: bool,
 }
 
 /// Returns whether a scale-down removed the pod. Scaling to zero and deleting the set do not count: those
 /// pods may start again, which they could not do if the group had been dissolved.
-const fn leaves(ordinal: u32, wanted: Wanted) -> bool {
-    let Wanted { replicas, start, ends } = wanted;
-    let is_wanted = ordinal >= start && ordinal - start < replicas;
-    !ends && replicas > 0 && !is_wanted
+const fn is_ordinal_removed(ordinal: u32, desired: DesiredPods) -> bool {
+    let DesiredPods { replicas, start_ordinal, is_deleting } = desired;
+    let is_in_range = ordinal >= start_ordinal && ordinal - start_ordinal < replicas;
+    !is_deleting && replicas > 0 && !is_in_range
 }
 
 /// Asks the API server whether a scale-down has removed this agent's pod.
-pub(crate) async fn scaled_away(kubernetes: &Kubernetes) -> Result<bool, AskError> {
-    let wanted = timeout(ANSWER_WITHIN, read(kubernetes)).await.map_err(|_| AskError::Late)??;
-    tracing::info!(pod = %kubernetes.pod, replicas = wanted.replicas, start_ordinal = wanted.start, deleting = wanted.ends, "checked whether the StatefulSet is scaling down");
-    Ok(leaves(kubernetes.pod.ordinal, wanted))
+pub(crate) async fn is_pod_scaled_down(kubernetes: &KubernetesConfig) -> Result<bool, KubernetesApiError> {
+    let desired = timeout(REQUEST_TIMEOUT, fetch_desired_pods(kubernetes))
+        .await
+        .map_err(|_| KubernetesApiError::Timeout)??;
+    tracing::info!(pod = %kubernetes.pod, replicas = desired.replicas, start_ordinal = desired.start_ordinal, deleting = desired.is_deleting, "checked whether the StatefulSet is scaling down");
+    Ok(is_ordinal_removed(kubernetes.pod.ordinal, desired))
 }
 
-async fn read(kubernetes: &Kubernetes) -> Result<Wanted, AskError> {
+async fn fetch_desired_pods(kubernetes: &KubernetesConfig) -> Result<DesiredPods, KubernetesApiError> {
     // Read the files on every call, because Kubernetes rotates the token.
-    let (token, roots) = (file(kubernetes, "token").await?, file(kubernetes, "ca.crt").await?);
+    let (token, roots) = (
+        read_service_account_file(kubernetes, "token").await?,
+        read_service_account_file(kubernetes, "ca.crt").await?,
+    );
     let (api, pod) = (&kubernetes.api_server, &kubernetes.pod);
-    let tls = tls::agent_client(Trust::from_pem(&roots)?, None, &["http/1.1"])?;
-    let url = format!("https://{api}/apis/apps/v1/namespaces/{}/statefulsets/{}", pod.namespace, pod.set);
+    let tls = tls::agent_client_config(TrustStore::from_pem(&roots)?, None, &["http/1.1"])?;
+    let url =
+        format!("https://{api}/apis/apps/v1/namespaces/{}/statefulsets/{}", pod.namespace, pod.stateful_set);
     let request = Request::get(url)
         .header(ACCEPT, "application/json")
         .header(AUTHORIZATION, format!("Bearer {}", token.trim()));
     let response =
         http_client::send(request, Vec::new(), ServerTrust::Custom(tls), ProxySelection::Direct).await?;
     if response.status() != StatusCode::OK {
-        return Err(AskError::Status(response.status()));
+        return Err(KubernetesApiError::Status(response.status()));
     }
-    understand(&response.read_body(ANSWER_BYTES_MAX).await?)
+    parse_stateful_set(&response.read_body(MAX_RESPONSE_SIZE).await?)
 }
 
-async fn file(kubernetes: &Kubernetes, name: &str) -> Result<String, AskError> {
+async fn read_service_account_file(
+    kubernetes: &KubernetesConfig,
+    name: &str,
+) -> Result<String, KubernetesApiError> {
     let path = kubernetes.service_account_dir.join(name);
-    fs::read_to_string(&path).await.map_err(|source| AskError::Account { path, source })
+    fs::read_to_string(&path).await.map_err(|source| KubernetesApiError::ServiceAccount { path, source })
 }
 
-fn understand(answer: &[u8]) -> Result<Wanted, AskError> {
+fn parse_stateful_set(body: &[u8]) -> Result<DesiredPods, KubernetesApiError> {
     #[derive(Deserialize)]
     struct StatefulSet {
-        metadata: Metadata,
-        spec: Spec,
+        metadata: ObjectMeta,
+        spec: StatefulSetSpec,
     }
     #[derive(Deserialize)]
     #[serde(rename_all = "camelCase")]
-    struct Metadata {
+    struct ObjectMeta {
         deletion_timestamp: Option<String>,
     }
     #[derive(Deserialize)]
-    struct Spec {
+    struct StatefulSetSpec {
         replicas: Option<u32>,
         #[serde(default)]
         ordinals: Ordinals,
@@ -112,12 +121,12 @@ fn understand(answer: &[u8]) -> Result<Wanted, AskError> {
         #[serde(default)]
         start: u32,
     }
-    let set: StatefulSet = serde_json::from_slice(answer)?;
-    Ok(Wanted {
+    let set: StatefulSet = serde_json::from_slice(body)?;
+    Ok(DesiredPods {
         // The Kubernetes default.
         replicas: set.spec.replicas.unwrap_or(1),
-        start: set.spec.ordinals.start,
-        ends: set.metadata.deletion_timestamp.is_some(),
+        start_ordinal: set.spec.ordinals.start,
+        is_deleting: set.metadata.deletion_timestamp.is_some(),
     })
 }
 

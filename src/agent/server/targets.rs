@@ -20,37 +20,37 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 use warren_core::{
-    config::{Probe, Resource},
-    destination::{Names, Rules, Target},
+    config::{HealthCheckMode, Resource},
+    destination::{EgressRules, ResolvedNames, Target},
     id::Name,
     view::GroupView,
 };
-use warren_net::{dial::connect_first_by, keepalive::keepalive};
+use warren_net::{dial::connect_first_with, keepalive::keepalive};
 
 use crate::metrics;
 
+mod egress_policy;
 mod failure;
+mod half_open;
 mod listeners;
-mod look;
 mod proxy_protocol;
 mod resolve;
-mod veto;
 
-pub(crate) use failure::{DialFailure, List};
-pub(crate) use resolve::Resolver;
-pub(crate) use veto::Veto;
+pub(crate) use egress_policy::EgressPolicy;
+pub(crate) use failure::{DialFailure, RuleSet};
+pub(crate) use resolve::CanonicalResolver;
 
 /// Maximum number of concurrent DNS lookups for targets.
-const RESOLVING_MAX: usize = 64;
+const MAX_CONCURRENT_LOOKUPS: usize = 64;
 /// Maximum number of addresses tried for one hostname.
-const ADDRESSES_MAX: usize = 8;
+const MAX_ADDRESSES: usize = 8;
 /// Extra time allowed for DNS resolution, because the system resolver waits 5 s before it tries the next
 /// server. It is less than the margin that gateways add to a session's deadline.
-const SLOW_NAME: Duration = Duration::from_millis(700);
+const DNS_GRACE_PERIOD: Duration = Duration::from_millis(700);
 
 /// The outcome of a session's connection attempt, used as a passive health check.
 #[derive(Debug)]
-pub(crate) struct Heard {
+pub(crate) struct DialOutcome {
     pub(crate) resource: Name,
     pub(crate) target: Target,
     /// The error message, or `None` if the target was reached.
@@ -59,19 +59,25 @@ pub(crate) struct Heard {
 
 /// Dials targets under the current rules. Cheap to clone.
 #[derive(Debug, Clone)]
-pub(crate) struct Targets {
+pub(crate) struct TargetDialer {
     view: watch::Receiver<Arc<GroupView>>,
-    veto: Veto,
-    resolver: Resolver,
+    egress: EgressPolicy,
+    resolver: CanonicalResolver,
     /// The addresses on which this agent listens. They are never dialed.
     listeners: Arc<[SocketAddr]>,
     /// Receives dial outcomes for resources whose probes are disabled.
-    hears: Option<mpsc::Sender<Heard>>,
+    outcomes: Option<mpsc::Sender<DialOutcome>>,
 }
 
-impl Targets {
-    pub(crate) fn new(view: watch::Receiver<Arc<GroupView>>, veto: Veto) -> Self {
-        Self { view, veto, resolver: Resolver::new(RESOLVING_MAX), listeners: Arc::default(), hears: None }
+impl TargetDialer {
+    pub(crate) fn new(view: watch::Receiver<Arc<GroupView>>, egress: EgressPolicy) -> Self {
+        Self {
+            view,
+            egress,
+            resolver: CanonicalResolver::new(MAX_CONCURRENT_LOOKUPS),
+            listeners: Arc::default(),
+            outcomes: None,
+        }
     }
 
     /// Sets the addresses on which this agent listens, so that connections to them are refused.
@@ -80,17 +86,17 @@ impl Targets {
     }
 
     /// Sends dial outcomes to `outcomes` for resources whose probes are disabled.
-    pub(crate) fn heard_by(self, hears: mpsc::Sender<Heard>) -> Self {
-        Self { hears: Some(hears), ..self }
+    pub(crate) fn with_outcome_sender(self, outcomes: mpsc::Sender<DialOutcome>) -> Self {
+        Self { outcomes: Some(outcomes), ..self }
     }
 
     /// Returns a value that changes whenever the group's config or the agent's own config does. Pooled
     /// connections are keyed by it, since either change can alter what may be dialed.
-    pub(crate) fn rules(&self) -> u64 {
+    pub(crate) fn rules_fingerprint(&self) -> u64 {
         let mut hasher = DefaultHasher::new();
         self.view.borrow().state.revision.hash(&mut hasher);
         // Each reloaded config is a new allocation, so its address identifies it.
-        Arc::as_ptr(&self.veto.live()).addr().hash(&mut hasher);
+        Arc::as_ptr(&self.egress.config()).addr().hash(&mut hasher);
         hasher.finish()
     }
 
@@ -99,102 +105,112 @@ impl Targets {
     ///
     /// The config is passed in rather than looked up, because a login must use the same version as the dial.
     /// Otherwise the gateway could swap the target between the two.
-    pub(crate) async fn connect(
+    pub(crate) async fn connect_resource(
         &self,
         resource: &Name,
-        found: Option<&Resource>,
+        resource_config: Option<&Resource>,
         caller: &str,
-        within: Duration,
+        time_limit: Duration,
     ) -> Result<TcpStream, DialFailure> {
-        let found = found.ok_or_else(|| DialFailure::Unknown(resource.to_string()))?;
-        let target = found.target().ok_or_else(|| DialFailure::Unknown(resource.to_string()))?;
-        let mut dialled = self.dial(target, within).await;
-        if let (true, Ok(socket)) = (found.proxy_protocol, &mut dialled)
-            && let Err(source) = introduce(socket, caller).await
+        let resource_config =
+            resource_config.ok_or_else(|| DialFailure::UnknownResource(resource.to_string()))?;
+        let target =
+            resource_config.target().ok_or_else(|| DialFailure::UnknownResource(resource.to_string()))?;
+        let mut dial_result = self.dial(target, time_limit).await;
+        if let (true, Ok(socket)) = (resource_config.proxy_protocol, &mut dial_result)
+            && let Err(source) = send_proxy_header(socket, caller).await
         {
-            dialled = Err(DialFailure::Internal { target: target.clone(), source });
+            dial_result = Err(DialFailure::Internal { target: target.clone(), source });
         }
-        if let (Probe::Off, Some(hears)) = (found.probe, &self.hears) {
-            let failure = dialled.as_ref().err().map(ToString::to_string);
+        if let (HealthCheckMode::Off, Some(outcomes)) = (resource_config.probe, &self.outcomes) {
+            let failure = dial_result.as_ref().err().map(ToString::to_string);
             // Dropping an outcome is harmless when the queue is already full of them.
-            let _ = hears.try_send(Heard { resource: resource.clone(), target: target.clone(), failure });
+            let _ = outcomes.try_send(DialOutcome {
+                resource: resource.clone(),
+                target: target.clone(),
+                failure,
+            });
         }
-        dialled
+        dial_result
     }
 
     /// Connects to `target` if all rules allow it. DNS resolution may exceed `timeout` by up to
     /// [`DNS_GRACE_PERIOD`].
-    pub(crate) async fn dial(&self, target: &Target, within: Duration) -> Result<TcpStream, DialFailure> {
-        let socket = self.reach(target, within, TcpStream::connect).await?;
-        let dead_peer_timeout = self.veto.live().dead_peer_timeout;
-        tune(&socket, dead_peer_timeout)
+    pub(crate) async fn dial(&self, target: &Target, time_limit: Duration) -> Result<TcpStream, DialFailure> {
+        let socket = self.resolve_and_connect(target, time_limit, TcpStream::connect).await?;
+        let dead_peer_timeout = self.egress.config().dead_peer_timeout;
+        configure_socket(&socket, dead_peer_timeout)
             .map_err(|source| DialFailure::Internal { target: target.clone(), source })?;
         Ok(socket)
     }
 
     /// Checks whether [`Self::dial`] would succeed, without completing the TCP handshake (see [`half_open`]).
-    pub(crate) async fn look(&self, target: &Target, within: Duration) -> Result<(), DialFailure> {
-        self.reach(target, within, look::look).await.map(drop)
+    pub(crate) async fn probe(&self, target: &Target, time_limit: Duration) -> Result<(), DialFailure> {
+        self.resolve_and_connect(target, time_limit, half_open::connect_half_open).await.map(drop)
     }
 
-    async fn reach<F: Future<Output = io::Result<TcpStream>>>(
+    async fn resolve_and_connect<F: Future<Output = io::Result<TcpStream>>>(
         &self,
         target: &Target,
-        within: Duration,
+        time_limit: Duration,
         connect: impl Fn(SocketAddr) -> F,
     ) -> Result<TcpStream, DialFailure> {
-        let until = Instant::now() + within + SLOW_NAME;
-        let silent = |_| {
+        let deadline = Instant::now() + time_limit + DNS_GRACE_PERIOD;
+        let dns_timed_out = |_| {
             let source = io::Error::new(io::ErrorKind::TimedOut, "DNS lookup timed out");
             DialFailure::Dns { host: target.host().to_owned(), source }
         };
-        let places = timeout_at(until, self.places(target)).await.map_err(silent).flatten();
-        let denied_by = match &places {
-            Err(DialFailure::Denied { list, .. }) => Some(list.as_str()),
+        let allowed =
+            timeout_at(deadline, self.resolve_allowed(target)).await.map_err(dns_timed_out).flatten();
+        let denied_by = match &allowed {
+            Err(DialFailure::Denied { rule_set, .. }) => Some(rule_set.as_str()),
             Err(DialFailure::AgentListener { .. }) => Some("listener"),
             _ => None,
         };
         if let Some(policy) = denied_by {
             ::metrics::counter!(metrics::EGRESS_DENIED_TOTAL, "policy" => policy).increment(1);
         }
-        let connecting = connect_first_by(places?, connect);
-        let connected = timeout_at(until.min(Instant::now() + within), connecting).await;
-        let late = |_| DialFailure::Timeout { target: target.clone(), after: within };
-        connected.map_err(late)?.map_err(|error| DialFailure::of_connect(target, error))
+        let connecting = connect_first_with(allowed?, connect);
+        let connected = timeout_at(deadline.min(Instant::now() + time_limit), connecting).await;
+        let timed_out = |_| DialFailure::Timeout { target: target.clone(), after: time_limit };
+        connected.map_err(timed_out)?.map_err(|error| DialFailure::from_connect_error(target, error))
     }
 
     /// Resolves `target` to the addresses that all rules allow.
-    async fn places(&self, target: &Target) -> Result<Vec<SocketAddr>, DialFailure> {
+    async fn resolve_allowed(&self, target: &Target) -> Result<Vec<SocketAddr>, DialFailure> {
         let failed = |source| DialFailure::Dns { host: target.host().to_owned(), source };
-        let mut addresses = self.resolver.addresses(target.host()).await.map_err(failed)?;
-        addresses.truncate(ADDRESSES_MAX);
-        self.check_listeners(target, &addresses).await?;
-        let (live, names) = self.veto.now().await;
+        let mut addresses = self.resolver.resolve(target.host()).await.map_err(failed)?;
+        addresses.truncate(MAX_ADDRESSES);
+        self.reject_agent_listeners(target, &addresses).await?;
+        let (config, names) = self.egress.snapshot().await;
         let view = self.view.borrow();
-        let addresses = permitted(target, &addresses, &view.state.config.destinations, &live.egress, &names)?;
+        let addresses =
+            filter_allowed(target, &addresses, &view.state.config.destinations, &config.egress, &names)?;
         Ok(addresses.into_iter().map(|ip| SocketAddr::new(ip, target.port())).collect())
     }
 }
 
 /// Returns the addresses that both rule sets allow or, if there are none, the denial of the first.
-fn permitted(
+fn filter_allowed(
     target: &Target,
     addresses: &[IpAddr],
-    group: &Rules,
-    site: &Rules,
-    names: &Names,
+    group: &EgressRules,
+    site: &EgressRules,
+    names: &ResolvedNames,
 ) -> Result<Vec<IpAddr>, DialFailure> {
     let mut first_denial = None;
     let mut allowed = Vec::with_capacity(addresses.len());
     for &address in addresses {
         // Check the egress policy first, so that the site's operator sees it named in the error.
-        let judged = site.veto(target, address, names).map_err(|denial| (List::Site, denial));
-        let judged =
-            judged.and_then(|()| group.judge(target, address).map_err(|denial| (List::Group, denial)));
-        match judged {
+        let decision =
+            site.check_site_policy(target, address, names).map_err(|denial| (RuleSet::Site, denial));
+        let decision = decision.and_then(|()| {
+            group.check_group_policy(target, address).map_err(|denial| (RuleSet::Group, denial))
+        });
+        match decision {
             Ok(()) => allowed.push(address),
-            Err((list, denial)) => {
-                let denied = DialFailure::Denied { target: target.clone(), address, list, denial };
+            Err((rule_set, denial)) => {
+                let denied = DialFailure::Denied { target: target.clone(), address, rule_set, denial };
                 first_denial = first_denial.or(Some(denied));
             }
         }
@@ -206,14 +222,14 @@ fn permitted(
 }
 
 /// Sends a PROXY protocol header with the caller's address.
-async fn introduce(socket: &mut TcpStream, caller: &str) -> io::Result<()> {
+async fn send_proxy_header(socket: &mut TcpStream, caller: &str) -> io::Result<()> {
     let caller = caller.parse().map_err(io::Error::other)?;
-    let header = proxy_protocol::header(caller, socket.peer_addr()?);
+    let header = proxy_protocol::encode_header(caller, socket.peer_addr()?);
     // These are the connection's first bytes, so the send buffer has space and this does not block.
     socket.write_all(&header).await
 }
 
-fn tune(socket: &TcpStream, dead_peer_timeout: Duration) -> io::Result<()> {
+fn configure_socket(socket: &TcpStream, dead_peer_timeout: Duration) -> io::Result<()> {
     socket.set_nodelay(true)?;
     SockRef::from(socket).set_tcp_keepalive(&keepalive(dead_peer_timeout))
 }

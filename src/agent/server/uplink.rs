@@ -13,28 +13,28 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use warren_core::{
     text,
-    uplink::{Command, Ending, Uplink as Machine},
+    uplink::{DisconnectReason, Uplink as Machine, UplinkCommand},
 };
 use warren_net::dial::Connector;
-use warren_tunnel::{Bundles, CloseReason, Handle};
+use warren_tunnel::{Bundles, CloseReason, TunnelHandle};
 
 use crate::{
     config::GatewayUrl,
-    control::Desk,
-    inspection::GatewayTls,
+    control::ControlContext,
+    gateway_tls::GatewayTls,
     metrics,
-    sessions::Sessions,
+    sessions::SessionHandler,
     time::{now_ms, sleep_until_deadline},
 };
 
 mod tunnel;
 
-use tunnel::{Event, News, Tunnel};
+use tunnel::{TunnelEvent, TunnelTask, TunnelUpdate};
 
 /// Tunnels start as an HTTP/1.1 WebSocket upgrade.
 pub(crate) const ALPN: &[&str] = &["http/1.1"];
 /// Capacity of the tunnel event queue. Each tunnel sends only a few events, and waits if the queue is full.
-const NEWS_MAX: usize = 64;
+const EVENT_QUEUE_LEN: usize = 64;
 
 /// A summary of the tunnels' state.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -44,12 +44,12 @@ pub(crate) struct UplinkStatus {
     /// A gateway reported that this agent has been revoked.
     pub(crate) revoked: bool,
     /// The outbound proxy rejected the last connection attempt.
-    pub(crate) barred: bool,
+    pub(crate) proxy_rejected: bool,
 }
 
 /// A period during which no tunnel is verified.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub(crate) struct Away {
+pub(crate) struct GatewayOutage {
     /// Milliseconds since the Unix epoch.
     #[serde(rename = "start_time", serialize_with = "crate::time::serialize_rfc3339")]
     since_ms: u64,
@@ -59,48 +59,48 @@ pub(crate) struct Away {
 
 /// Everything that is needed to open and serve a tunnel.
 #[derive(Debug, Clone)]
-pub(crate) struct Wiring {
+pub(crate) struct TunnelContext {
     pub(crate) gateways: Vec<GatewayUrl>,
     pub(crate) connector: Arc<dyn Connector>,
     /// Must offer [`ALPN`] and present the agent's certificate.
     pub(crate) tls: GatewayTls,
-    pub(crate) sessions: Sessions,
-    pub(crate) desk: Desk,
+    pub(crate) sessions: SessionHandler,
+    pub(crate) control: ControlContext,
     pub(crate) bundles: Bundles,
     /// Increases with every start, so that a gateway can tell which of two processes with the same identity
     /// is newer.
-    pub(crate) boot: u64,
+    pub(crate) boot_id: u64,
 }
 
 /// The set of connected tunnels, used to drain and close them.
 #[derive(Debug, Clone)]
-pub(crate) struct Tunnels {
-    connected: Arc<Mutex<BTreeMap<u64, Handle>>>,
+pub(crate) struct ConnectedTunnels {
+    connected: Arc<Mutex<BTreeMap<u64, TunnelHandle>>>,
     bundles: Bundles,
 }
 
-impl Tunnels {
+impl ConnectedTunnels {
     /// Tells every gateway that this agent accepts no new sessions, then waits up to `timeout` for open
     /// sessions, including those waiting to resume. Resets the remaining sessions and returns their number.
     /// No tunnel may be opened meanwhile.
-    pub(crate) async fn drain(&self, deadline: Duration, detail: &str) -> usize {
-        let until = tokio::time::Instant::now() + deadline;
-        let handles = self.all();
-        let drains = handles.iter().map(|handle| handle.drain(deadline, detail));
-        let cut: usize = futures_util::future::join_all(drains).await.into_iter().sum();
-        cut + self.bundles.drain(until).await
+    pub(crate) async fn drain(&self, time_limit: Duration, detail: &str) -> usize {
+        let deadline_at = tokio::time::Instant::now() + time_limit;
+        let handles = self.handles();
+        let drains = handles.iter().map(|handle| handle.drain(time_limit, detail));
+        let terminated: usize = futures_util::future::join_all(drains).await.into_iter().sum();
+        terminated + self.bundles.drain(deadline_at).await
     }
 
     /// Closes every tunnel, and waits up to `timeout` for the close to complete.
-    pub(crate) async fn close(&self, within: Duration) {
-        let handles = self.all();
+    pub(crate) async fn close(&self, time_limit: Duration) {
+        let handles = self.handles();
         handles.iter().for_each(|handle| handle.close(CloseReason::Shutdown, "agent is shutting down"));
-        let closed = futures_util::future::join_all(handles.iter().map(Handle::closed));
+        let closed = futures_util::future::join_all(handles.iter().map(TunnelHandle::closed));
         // Any tunnel that is still open closes when the process exits.
-        let _ = tokio::time::timeout(within, closed).await;
+        let _ = tokio::time::timeout(time_limit, closed).await;
     }
 
-    fn all(&self) -> Vec<Handle> {
+    fn handles(&self) -> Vec<TunnelHandle> {
         self.connected.lock().values().cloned().collect()
     }
 }
@@ -108,35 +108,46 @@ impl Tunnels {
 /// The task that opens tunnels and reconnects them.
 #[derive(Debug)]
 pub(crate) struct Uplink {
-    wiring: Wiring,
+    context: TunnelContext,
     machine: Machine,
-    tunnels: Tunnels,
+    tunnels: ConnectedTunnels,
     tasks: TaskTracker,
-    barred: bool,
+    proxy_rejected: bool,
     status: watch::Sender<UplinkStatus>,
-    away: watch::Sender<Option<Away>>,
-    news: (mpsc::Sender<News>, mpsc::Receiver<News>),
+    outage: watch::Sender<Option<GatewayOutage>>,
+    events: (mpsc::Sender<TunnelUpdate>, mpsc::Receiver<TunnelUpdate>),
 }
 
 impl Uplink {
-    pub(crate) fn new(wiring: Wiring, slots: usize) -> (Self, Tunnels, watch::Receiver<UplinkStatus>) {
-        let (status, seen) = watch::channel(UplinkStatus::default());
-        let tunnels = Tunnels { connected: Arc::default(), bundles: wiring.bundles.clone() };
-        let machine = Machine::new(slots, wiring.gateways.len(), Instant::now());
+    pub(crate) fn new(
+        context: TunnelContext,
+        slots: usize,
+    ) -> (Self, ConnectedTunnels, watch::Receiver<UplinkStatus>) {
+        let (status, status_rx) = watch::channel(UplinkStatus::default());
+        let tunnels = ConnectedTunnels { connected: Arc::default(), bundles: context.bundles.clone() };
+        let machine = Machine::new(slots, context.gateways.len(), Instant::now());
         let tasks = TaskTracker::new();
-        let news = mpsc::channel(NEWS_MAX);
-        let away = watch::Sender::new(Some(Away::now()));
-        let uplink =
-            Self { wiring, machine, tunnels: tunnels.clone(), tasks, barred: false, status, away, news };
-        (uplink, tunnels, seen)
+        let events = mpsc::channel(EVENT_QUEUE_LEN);
+        let outage = watch::Sender::new(Some(GatewayOutage::starting_now()));
+        let uplink = Self {
+            context,
+            machine,
+            tunnels: tunnels.clone(),
+            tasks,
+            proxy_rejected: false,
+            status,
+            outage,
+            events,
+        };
+        (uplink, tunnels, status_rx)
     }
 
     /// Subscribes to the current gateway outage, which is `None` while a tunnel is verified.
-    pub(crate) fn away(&self) -> watch::Receiver<Option<Away>> {
-        self.away.subscribe()
+    pub(crate) fn outage(&self) -> watch::Receiver<Option<GatewayOutage>> {
+        self.outage.subscribe()
     }
 
-    /// Runs until `stop` is canceled. This does not close the tunnels: see [`Tunnels::close`]. A message on
+    /// Runs until `stop` is canceled. This does not close the tunnels: see [`ConnectedTunnels::close`]. A message on
     /// `renewed` signals a new certificate.
     pub(crate) async fn run(mut self, mut renewed: mpsc::Receiver<()>, stop: CancellationToken) {
         self.machine.handle_timeout(Instant::now());
@@ -144,12 +155,12 @@ impl Uplink {
             while let Some(command) = self.machine.poll_command() {
                 self.execute(command);
             }
-            self.publish();
+            self.publish_status();
             let due = self.machine.poll_timeout();
             tokio::select! {
                 () = stop.cancelled() => break,
-                Some(news) = self.news.1.recv() => self.hear(news),
-                Some(()) = renewed.recv() => self.machine.credential_changed(Instant::now()),
+                Some(update) = self.events.1.recv() => self.handle_event(update),
+                Some(()) = renewed.recv() => self.machine.on_credential_changed(Instant::now()),
                 () = sleep_until_deadline(due) => {}
             }
             self.machine.handle_timeout(Instant::now());
@@ -157,20 +168,20 @@ impl Uplink {
         self.machine.stop();
     }
 
-    fn execute(&self, command: Command) {
+    fn execute(&self, command: UplinkCommand) {
         match command {
-            Command::Dial { slot, gateway, epoch } => {
-                let tunnel = Tunnel {
+            UplinkCommand::Dial { slot, gateway, epoch: connection_seq } => {
+                let tunnel = TunnelTask {
                     slot,
-                    epoch,
-                    gateway: self.wiring.gateways[gateway].clone(),
-                    wiring: self.wiring.clone(),
+                    connection_seq,
+                    gateway: self.context.gateways[gateway].clone(),
+                    context: self.context.clone(),
                     tunnels: self.tunnels.clone(),
-                    news: self.news.0.clone(),
+                    events: self.events.0.clone(),
                 };
                 self.tasks.spawn(tunnel.run());
             }
-            Command::Release { slot, epoch } => {
+            UplinkCommand::Release { slot, epoch } => {
                 tracing::info!(
                     slot,
                     connection_seq = epoch,
@@ -180,92 +191,93 @@ impl Uplink {
                     handle.close(CloseReason::Recycled, "tunnel moved to another gateway");
                 }
             }
-            Command::Recycle { slot, epoch } => {
+            UplinkCommand::Recycle { slot, epoch } => {
                 tracing::warn!(
                     slot,
                     connection_seq = epoch,
                     "gateway accepted the tunnel but never used it, reconnecting"
                 );
                 if let Some(handle) = self.tunnels.connected.lock().get(&epoch) {
-                    handle.close(CloseReason::NotAlive, "tunnel was never used");
+                    handle.close(CloseReason::ConnectionLost, "tunnel was never used");
                 }
             }
         }
     }
 
-    fn hear(&mut self, News { slot, epoch, event }: News) {
+    fn handle_event(&mut self, TunnelUpdate { slot, connection_seq, event }: TunnelUpdate) {
         let (now, random) = (Instant::now(), rand::random());
         match event {
-            Event::Connected => {
-                self.barred = false;
-                self.machine.connected(slot, epoch, now);
+            TunnelEvent::Connected => {
+                self.proxy_rejected = false;
+                self.machine.on_connected(slot, connection_seq, now);
             }
-            Event::Verified => self.machine.verified(slot, epoch, now),
-            Event::Draining => self.machine.draining(slot, epoch, now, random),
-            Event::Ended { ending, detail } => {
+            TunnelEvent::Verified => self.machine.on_verified(slot, connection_seq, now),
+            TunnelEvent::Draining => self.machine.on_gateway_draining(slot, connection_seq, now, random),
+            TunnelEvent::Ended { ending, detail } => {
                 ::metrics::counter!(metrics::RECONNECTS_TOTAL, "reason" => ending.as_str()).increment(1);
-                self.barred = ending == Ending::ProxyRefused;
-                self.machine.ended(slot, epoch, ending, now, random);
+                self.proxy_rejected = ending == DisconnectReason::ProxyRefused;
+                self.machine.on_disconnected(slot, connection_seq, ending, now, random);
                 let wait = self.machine.next_dial(slot).map(|next| next.saturating_duration_since(now));
-                tell(slot, ending, &detail, wait);
-                self.away.send_if_modified(|away| away.as_mut().map(|away| away.error = detail).is_some());
+                log_tunnel_end(slot, ending, &detail, wait);
+                self.outage
+                    .send_if_modified(|outage| outage.as_mut().map(|outage| outage.error = detail).is_some());
             }
         }
     }
 
-    fn publish(&self) {
+    fn publish_status(&self) {
         let status = UplinkStatus {
             verified: self.machine.verified_count(),
             revoked: self.machine.is_revoked(),
-            barred: self.barred,
+            proxy_rejected: self.proxy_rejected,
         };
-        let changed = self.status.send_if_modified(|known| std::mem::replace(known, status) != status);
+        let changed = self.status.send_if_modified(|current| std::mem::replace(current, status) != status);
         if changed {
             ::metrics::gauge!(metrics::TUNNELS).set(status.verified as f64);
-            self.away.send_modify(|away| match status.verified {
-                0 => drop(away.get_or_insert_with(Away::now)),
-                _ => *away = None,
+            self.outage.send_modify(|outage| match status.verified {
+                0 => drop(outage.get_or_insert_with(GatewayOutage::starting_now)),
+                _ => *outage = None,
             });
         }
     }
 }
 
-impl Away {
-    fn now() -> Self {
+impl GatewayOutage {
+    fn starting_now() -> Self {
         Self { since_ms: now_ms(), error: String::new() }
     }
 }
 
 /// The start of the log message for a revoked agent.
-pub const REVOKED: &str = "this agent has been revoked";
+pub const REVOKED_MESSAGE: &str = "this agent has been revoked";
 
-fn tell(slot: usize, ending: Ending, detail: &str, wait: Option<Duration>) {
-    let retry_in = wait.map(|wait| tracing::field::display(text::duration(wait)));
+fn log_tunnel_end(slot: usize, ending: DisconnectReason, detail: &str, wait: Option<Duration>) {
+    let retry_in = wait.map(|wait| tracing::field::display(text::display_duration(wait)));
     match ending {
-        Ending::Closed | Ending::Duplicate => {
+        DisconnectReason::Closed | DisconnectReason::Duplicate => {
             tracing::info!(slot, reason = %ending.as_str(), detail, retry_in, "tunnel closed");
         }
-        Ending::Unreachable | Ending::Lost => {
+        DisconnectReason::Unreachable | DisconnectReason::Lost => {
             tracing::warn!(slot, reason = %ending.as_str(), error = detail, retry_in, "tunnel down, reconnecting");
         }
-        Ending::Revoked => {
+        DisconnectReason::Revoked => {
             tracing::error!(
                 slot,
                 error = detail,
                 retry_in,
-                "{REVOKED} and cannot serve traffic until it is enrolled again"
+                "{REVOKED_MESSAGE} and cannot serve traffic until it is enrolled again"
             )
         }
-        Ending::Fenced => tracing::error!(
+        DisconnectReason::Fenced => tracing::error!(
             slot,
             error = detail,
             retry_in,
             "another process is using this agent's identity; give each agent its own data directory"
         ),
-        Ending::ProxyRefused => {
+        DisconnectReason::ProxyRefused => {
             tracing::error!(slot, error = detail, retry_in, "proxy rejected the connection to the gateway");
         }
-        Ending::VersionMismatch => {
+        DisconnectReason::VersionMismatch => {
             tracing::error!(
                 slot,
                 error = detail,
@@ -273,7 +285,7 @@ fn tell(slot: usize, ending: Ending, detail: &str, wait: Option<Duration>) {
                 "gateway and agent have no protocol version in common; upgrade whichever is older"
             );
         }
-        Ending::Unauthorized | Ending::Protocol => {
+        DisconnectReason::Unauthorized | DisconnectReason::Protocol => {
             tracing::error!(slot, reason = %ending.as_str(), error = detail, retry_in, "gateway rejected the tunnel");
         }
     }

@@ -5,46 +5,47 @@ use std::sync::Arc;
 use thiserror::Error;
 use warren_core::{
     config::{GroupConfig, spec::SpecError},
+    config_reader::ConfigError,
     destination::DestinationError,
-    fields::ConfigError,
     id::{AgentId, IdError, NameError},
-    state::{HistoryEntry, Intent, Judged, RequestIdError, Verdict},
-    view::Role,
+    state::{HealthRecord, HealthState, HistoryEntry, MemberAdminState, RequestIdError},
+    view::MembershipRole,
 };
 
 use crate::{time, v1};
 
 mod command;
-mod difference;
+mod delta;
 mod resources;
 mod secret;
 mod snapshot;
-mod vitals;
+mod usage;
 
-pub use command::{Asked, Request, read_ask};
-pub use difference::{ReportedConfig, SentConfig};
+pub use command::{GroupChangeRequest, GroupOperation, decode_change_request};
+pub use delta::{ConfigDeltaDecoder, ConfigDeltaEncoder};
 pub use resources::{
     ResourceMessage, auth, callers, policy, read_resource, read_type, resource, resource_type, tls_mode,
     when_down,
 };
-pub use secret::secret_policy;
+pub use secret::secret_policy_to_proto;
 pub use snapshot::{
-    MEMBERS_MAX, Snapshot, SnapshotMember, SnapshotResource, lasting, read_snapshot, snapshot,
+    MAX_MEMBERS, Snapshot, SnapshotMember, SnapshotResource, persistent_snapshot, snapshot_from_proto,
+    snapshot_to_proto,
 };
-pub use vitals::{read_vitals, reading, tell_vitals};
+pub use usage::{set_usage, usage_from_proto, usage_to_proto};
 
 /// Why a protobuf message is invalid.
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum ConvertError {
     #[error("the incremental config update cannot be applied to the previous config")]
-    Difference,
+    InvalidDelta,
     #[error("missing field `{0}`")]
-    Missing(&'static str),
+    MissingField(&'static str),
     #[error("failed to decode message")]
-    Unreadable(#[from] prost::DecodeError),
+    Decode(#[from] prost::DecodeError),
     #[error("unknown value {value} for field `{field}`")]
-    Unknown { field: &'static str, value: i32 },
+    UnknownEnumValue { field: &'static str, value: i32 },
     #[error(transparent)]
     Id(#[from] IdError),
     #[error(transparent)]
@@ -72,18 +73,18 @@ pub enum ConvertError {
 /// # Errors
 ///
 /// Fails if the string is not an agent ID.
-pub fn read_agent(text: &str) -> Result<Option<AgentId>, ConvertError> {
+pub fn parse_optional_agent_id(text: &str) -> Result<Option<AgentId>, ConvertError> {
     if text.is_empty() { Ok(None) } else { Ok(Some(text.parse()?)) }
 }
 
-pub fn history_entry(entry: &Arc<HistoryEntry>) -> v1::HistoryEntry {
+pub fn history_entry_to_proto(entry: &Arc<HistoryEntry>) -> v1::HistoryEntry {
     v1::HistoryEntry {
         revision: entry.revision,
         author: entry.author.clone(),
         create_time: time::from_millis(entry.at_ms),
         diff: entry.diff.clone(),
         document: entry.config.to_yaml(),
-        via_agent: entry.through.map(|member| member.to_string()).unwrap_or_default(),
+        via_agent: entry.via_agent.map(|member| member.to_string()).unwrap_or_default(),
     }
 }
 
@@ -92,15 +93,15 @@ pub fn history_entry(entry: &Arc<HistoryEntry>) -> v1::HistoryEntry {
 /// # Errors
 ///
 /// Fails if the config is invalid.
-pub fn read_document(text: &str) -> Result<GroupConfig, ConvertError> {
+pub fn parse_config_document(text: &str) -> Result<GroupConfig, ConvertError> {
     Ok(GroupConfig::parse("config", text)?)
 }
 
-pub fn verdict(verdict: Verdict) -> v1::HealthStatus {
-    match verdict {
-        Verdict::Up => v1::HealthStatus::Up,
-        Verdict::Suspect => v1::HealthStatus::Suspect,
-        Verdict::Down => v1::HealthStatus::Down,
+pub fn health_status_to_proto(status: HealthState) -> v1::HealthStatus {
+    match status {
+        HealthState::Up => v1::HealthStatus::Up,
+        HealthState::Suspect => v1::HealthStatus::Suspect,
+        HealthState::Down => v1::HealthStatus::Down,
     }
 }
 
@@ -109,20 +110,22 @@ pub fn verdict(verdict: Verdict) -> v1::HealthStatus {
 /// # Errors
 ///
 /// Fails if the value is unspecified or unknown.
-pub fn read_verdict(value: i32) -> Result<Verdict, ConvertError> {
+pub fn health_status_from_proto(value: i32) -> Result<HealthState, ConvertError> {
     match v1::HealthStatus::try_from(value) {
-        Ok(v1::HealthStatus::Up) => Ok(Verdict::Up),
-        Ok(v1::HealthStatus::Suspect) => Ok(Verdict::Suspect),
-        Ok(v1::HealthStatus::Down) => Ok(Verdict::Down),
-        Ok(v1::HealthStatus::Unspecified) | Err(_) => Err(ConvertError::Unknown { field: "status", value }),
+        Ok(v1::HealthStatus::Up) => Ok(HealthState::Up),
+        Ok(v1::HealthStatus::Suspect) => Ok(HealthState::Suspect),
+        Ok(v1::HealthStatus::Down) => Ok(HealthState::Down),
+        Ok(v1::HealthStatus::Unspecified) | Err(_) => {
+            Err(ConvertError::UnknownEnumValue { field: "status", value })
+        }
     }
 }
 
-pub fn intent(intent: Intent) -> v1::AdminState {
-    match intent {
-        Intent::Enabled => v1::AdminState::Enabled,
-        Intent::Draining => v1::AdminState::Draining,
-        Intent::Disabled => v1::AdminState::Disabled,
+pub fn admin_state_to_proto(state: MemberAdminState) -> v1::AdminState {
+    match state {
+        MemberAdminState::Enabled => v1::AdminState::Enabled,
+        MemberAdminState::Draining => v1::AdminState::Draining,
+        MemberAdminState::Disabled => v1::AdminState::Disabled,
     }
 }
 
@@ -131,22 +134,22 @@ pub fn intent(intent: Intent) -> v1::AdminState {
 /// # Errors
 ///
 /// Fails if the value is unspecified or unknown.
-pub fn read_intent(value: i32) -> Result<Intent, ConvertError> {
+pub fn admin_state_from_proto(value: i32) -> Result<MemberAdminState, ConvertError> {
     match v1::AdminState::try_from(value) {
-        Ok(v1::AdminState::Enabled) => Ok(Intent::Enabled),
-        Ok(v1::AdminState::Draining) => Ok(Intent::Draining),
-        Ok(v1::AdminState::Disabled) => Ok(Intent::Disabled),
+        Ok(v1::AdminState::Enabled) => Ok(MemberAdminState::Enabled),
+        Ok(v1::AdminState::Draining) => Ok(MemberAdminState::Draining),
+        Ok(v1::AdminState::Disabled) => Ok(MemberAdminState::Disabled),
         Ok(v1::AdminState::Unspecified) | Err(_) => {
-            Err(ConvertError::Unknown { field: "admin_state", value })
+            Err(ConvertError::UnknownEnumValue { field: "admin_state", value })
         }
     }
 }
 
-pub fn role(role: Option<Role>) -> v1::RaftRole {
+pub fn role_to_proto(role: Option<MembershipRole>) -> v1::RaftRole {
     match role {
         None => v1::RaftRole::Unspecified,
-        Some(Role::Voter) => v1::RaftRole::Voter,
-        Some(Role::Learner) => v1::RaftRole::Learner,
+        Some(MembershipRole::Voter) => v1::RaftRole::Voter,
+        Some(MembershipRole::Learner) => v1::RaftRole::Learner,
     }
 }
 
@@ -155,20 +158,20 @@ pub fn role(role: Option<Role>) -> v1::RaftRole {
 /// # Errors
 ///
 /// Fails if the value is unknown.
-pub fn read_role(value: i32) -> Result<Option<Role>, ConvertError> {
+pub fn role_from_proto(value: i32) -> Result<Option<MembershipRole>, ConvertError> {
     match v1::RaftRole::try_from(value) {
         Ok(v1::RaftRole::Unspecified) => Ok(None),
-        Ok(v1::RaftRole::Voter) => Ok(Some(Role::Voter)),
-        Ok(v1::RaftRole::Learner) => Ok(Some(Role::Learner)),
-        Err(_) => Err(ConvertError::Unknown { field: "role", value }),
+        Ok(v1::RaftRole::Voter) => Ok(Some(MembershipRole::Voter)),
+        Ok(v1::RaftRole::Learner) => Ok(Some(MembershipRole::Learner)),
+        Err(_) => Err(ConvertError::UnknownEnumValue { field: "role", value }),
     }
 }
 
-pub fn judged(judged: &Judged) -> v1::Health {
+pub fn health_to_proto(health: &HealthRecord) -> v1::Health {
     v1::Health {
-        status: verdict(judged.verdict).into(),
-        since_time: time::from_millis(judged.since_ms),
-        message: judged.detail.clone(),
+        status: health_status_to_proto(health.status).into(),
+        since_time: time::from_millis(health.since_ms),
+        message: health.detail.clone(),
     }
 }
 
@@ -177,11 +180,11 @@ pub fn judged(judged: &Judged) -> v1::Health {
 /// # Errors
 ///
 /// Fails if the field is missing or its status is invalid.
-pub fn read_judged(judged: Option<&v1::Health>) -> Result<Judged, ConvertError> {
-    let judged = judged.ok_or(ConvertError::Missing("health"))?;
-    Ok(Judged {
-        verdict: read_verdict(judged.status)?,
-        since_ms: time::to_millis(judged.since_time),
-        detail: judged.message.clone(),
+pub fn health_from_proto(health: Option<&v1::Health>) -> Result<HealthRecord, ConvertError> {
+    let health = health.ok_or(ConvertError::MissingField("health"))?;
+    Ok(HealthRecord {
+        status: health_status_from_proto(health.status)?,
+        since_ms: time::to_millis(health.since_time),
+        detail: health.message.clone(),
     })
 }

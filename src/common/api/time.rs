@@ -11,13 +11,13 @@ pub fn from_seconds(seconds: u64) -> Option<Timestamp> {
 }
 
 /// The last millisecond of the year 9999, which is the latest time that a `Timestamp` can hold.
-pub const MILLIS_MAX: u64 = 253_402_300_799_999;
+pub const MAX_MILLIS: u64 = 253_402_300_799_999;
 
 /// Converts Unix milliseconds to a timestamp. 0 becomes `None`.
 ///
-/// Later times are capped at [`MILLIS_MAX`], so a time reported by an agent can always be encoded as JSON.
+/// Later times are capped at [`MAX_MILLIS`], so a time reported by an agent can always be encoded as JSON.
 pub fn from_millis(millis: u64) -> Option<Timestamp> {
-    let millis = millis.min(MILLIS_MAX);
+    let millis = millis.min(MAX_MILLIS);
     (millis > 0)
         .then(|| Timestamp { seconds: (millis / 1_000) as i64, nanos: (millis % 1_000) as i32 * 1_000_000 })
 }
@@ -26,13 +26,13 @@ pub fn from_millis(millis: u64) -> Option<Timestamp> {
 pub fn to_millis(time: Option<Timestamp>) -> u64 {
     let Some(Timestamp { seconds, nanos }) = time else { return 0 };
     let millis = seconds.saturating_mul(1_000).saturating_add(i64::from(nanos / 1_000_000));
-    u64::try_from(millis).unwrap_or_default().min(MILLIS_MAX)
+    u64::try_from(millis).unwrap_or_default().min(MAX_MILLIS)
 }
 
 /// Converts a standard duration, capped at the 10,000 years that a `Duration` can hold.
 pub fn duration(duration: std::time::Duration) -> Duration {
-    const SECONDS_MAX: u64 = 315_576_000_000;
-    Duration { seconds: duration.as_secs().min(SECONDS_MAX) as i64, nanos: duration.subsec_nanos() as i32 }
+    const MAX_SECONDS: u64 = 315_576_000_000;
+    Duration { seconds: duration.as_secs().min(MAX_SECONDS) as i64, nanos: duration.subsec_nanos() as i32 }
 }
 
 /// A duration in whole seconds.
@@ -56,9 +56,9 @@ mod tests {
         assert_eq!(from_millis(0), None);
         assert_eq!(from_millis(1_500), Some(Timestamp { seconds: 1, nanos: 500_000_000 }));
         assert_eq!(to_millis(from_millis(1_500)), 1_500);
-        assert_eq!(to_millis(from_seconds(u64::MAX)), MILLIS_MAX);
+        assert_eq!(to_millis(from_seconds(u64::MAX)), MAX_MILLIS);
         assert_eq!(to_millis(Some(Timestamp { seconds: i64::MIN, nanos: -1 })), 0);
-        assert_eq!(to_millis(Some(Timestamp { seconds: i64::MAX, nanos: i32::MAX })), MILLIS_MAX);
+        assert_eq!(to_millis(Some(Timestamp { seconds: i64::MAX, nanos: i32::MAX })), MAX_MILLIS);
     }
 
     #[test]

@@ -20,8 +20,8 @@ const IPV4_PREFIXES: [u8; LEVELS] = [16, 24, 32];
 const IPV6_PREFIXES: [u8; LEVELS] = [32, 48, 64];
 
 /// Normalizes an address to identify one client: IPv4 (also when IPv4-mapped) as is, and IPv6 as its /64.
-pub fn source_of(address: IpAddr) -> IpAddr {
-    networks_of(address)[LEVELS - 1].network()
+pub fn client_source_address(address: IpAddr) -> IpAddr {
+    enclosing_networks(address)[LEVELS - 1].network()
 }
 
 /// Identifies an entry of an [`Admission`]. Older entries have lower IDs.
@@ -61,7 +61,7 @@ impl<T> Admission<T> {
     pub fn admit(&mut self, source: IpAddr, value: T) -> (EntryId, Option<T>) {
         let victim = if self.entries.len() >= self.capacity { self.choose_victim() } else { None };
         let evicted = victim.and_then(|victim| self.remove(victim));
-        let (id, networks) = (EntryId(self.next_id), networks_of(source));
+        let (id, networks) = (EntryId(self.next_id), enclosing_networks(source));
         self.next_id += 1;
         self.entries.insert(id, (networks, value));
         self.update(networks, |ids| ids.insert(id));
@@ -103,7 +103,7 @@ impl<T> Admission<T> {
     }
 }
 
-fn networks_of(address: IpAddr) -> [IpNet; LEVELS] {
+fn enclosing_networks(address: IpAddr) -> [IpNet; LEVELS] {
     let address = address.to_canonical();
     let prefixes = if address.is_ipv4() { IPV4_PREFIXES } else { IPV6_PREFIXES };
     prefixes.map(|length| IpNet::new_assert(address, length).trunc())
@@ -120,7 +120,7 @@ mod tests {
     }
 
     /// Whether two entries of `caller` survive 1,000 admissions from `attacker` into a set of 100.
-    fn survives(caller: &str, attacker: impl Fn(u16) -> String) -> bool {
+    fn caller_survives_flood(caller: &str, attacker: impl Fn(u16) -> String) -> bool {
         let mut admission = Admission::new(100);
         admission.admit(ip(caller), true);
         admission.admit(ip(caller), true);
@@ -129,23 +129,23 @@ mod tests {
 
     #[test]
     fn heavy_sources_evict_only_their_own_entries() {
-        assert!(survives("192.0.2.200", |_| "192.0.2.1".into()));
-        assert!(survives("192.0.2.200", |n| format!("192.0.2.{}", n % 20)));
-        assert!(survives("192.0.2.200", |n| format!("10.0.{}.{}", n % 250, n / 250)));
+        assert!(caller_survives_flood("192.0.2.200", |_| "192.0.2.1".into()));
+        assert!(caller_survives_flood("192.0.2.200", |n| format!("192.0.2.{}", n % 20)));
+        assert!(caller_survives_flood("192.0.2.200", |n| format!("10.0.{}.{}", n % 250, n / 250)));
     }
 
     #[test]
     fn spreading_over_ipv6_networks_does_not_help() {
-        assert!(survives("2001:db8:0:1::1", |n| format!("2001:db8::{n:x}")));
-        assert!(survives("2001:db8:1::1", |n| format!("2001:db8:0:{n:x}::1")));
-        assert!(survives("192.0.2.1", |n| format!("2001:db8:{n:x}::1")));
+        assert!(caller_survives_flood("2001:db8:0:1::1", |n| format!("2001:db8::{n:x}")));
+        assert!(caller_survives_flood("2001:db8:1::1", |n| format!("2001:db8:0:{n:x}::1")));
+        assert!(caller_survives_flood("192.0.2.1", |n| format!("2001:db8:{n:x}::1")));
     }
 
     #[test]
     fn ipv4_mapped_addresses_count_as_ipv4() {
-        assert_eq!(source_of(ip("::ffff:192.0.2.1")), ip("192.0.2.1"));
-        assert_eq!(source_of(ip("2001:db8::1:2")), ip("2001:db8::"));
-        assert!(survives("::ffff:192.0.2.200", |_| "::ffff:192.0.2.1".into()));
+        assert_eq!(client_source_address(ip("::ffff:192.0.2.1")), ip("192.0.2.1"));
+        assert_eq!(client_source_address(ip("2001:db8::1:2")), ip("2001:db8::"));
+        assert!(caller_survives_flood("::ffff:192.0.2.200", |_| "::ffff:192.0.2.1".into()));
     }
 
     #[test]

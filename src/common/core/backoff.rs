@@ -23,13 +23,13 @@ impl Backoff {
     }
 
     /// Returns the next delay. `random` must be uniformly distributed.
-    pub fn next_wait(&mut self, random: u64) -> Duration {
-        self.next_wait_within(Duration::MAX, random)
+    pub fn next_delay(&mut self, random: u64) -> Duration {
+        self.next_delay_capped(Duration::MAX, random)
     }
 
     /// Returns the next delay, with the ceiling limited to `max`.
-    pub fn next_wait_within(&mut self, most: Duration, random: u64) -> Duration {
-        let ceiling = self.ceiling().min(most);
+    pub fn next_delay_capped(&mut self, max: Duration, random: u64) -> Duration {
+        let ceiling = self.ceiling().min(max);
         self.attempt = self.attempt.saturating_add(1);
         let nanos = u64::try_from(ceiling.as_nanos()).unwrap_or(u64::MAX);
         Duration::from_nanos(((u128::from(nanos) * u128::from(random)) >> 64) as u64)
@@ -37,7 +37,7 @@ impl Backoff {
 
     /// Records the uptime of a connection that just closed. A stable connection resets the backoff. After a
     /// short one, the next ceiling is at most four times the base, because sessions are waiting to resume.
-    pub fn connected_for(&mut self, uptime: Duration) {
+    pub fn record_uptime(&mut self, uptime: Duration) {
         self.attempt = if uptime >= self.stable_after { 0 } else { self.attempt.min(2) };
     }
 
@@ -58,27 +58,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn waits_stay_below_a_doubling_ceiling() {
+    fn delays_stay_below_a_doubling_ceiling() {
         let mut backoff = Backoff::default();
-        let waits: Vec<_> = (0..10).map(|_| backoff.next_wait(u64::MAX).as_millis()).collect();
+        let waits: Vec<_> = (0..10).map(|_| backoff.next_delay(u64::MAX).as_millis()).collect();
         assert_eq!(waits, [499, 999, 1999, 3999, 7999, 15999, 29999, 29999, 29999, 29999]);
-        assert_eq!(backoff.next_wait(0), Duration::ZERO);
+        assert_eq!(backoff.next_delay(0), Duration::ZERO);
     }
 
     #[test]
-    fn only_a_stable_connection_resets_it() {
+    fn only_a_stable_connection_resets_the_backoff() {
         let mut backoff = Backoff::default();
         for _ in 0..5 {
-            backoff.next_wait(0);
+            backoff.next_delay(0);
         }
-        assert_eq!(backoff.next_wait(u64::MAX).as_secs(), 15, "dials that fail wait longer and longer");
-        backoff.connected_for(Duration::from_secs(14));
+        assert_eq!(backoff.next_delay(u64::MAX).as_secs(), 15, "dials that fail wait longer and longer");
+        backoff.record_uptime(Duration::from_secs(14));
         assert_eq!(
-            backoff.next_wait(u64::MAX).as_millis(),
+            backoff.next_delay(u64::MAX).as_millis(),
             1999,
             "a tunnel that worked for a while does not"
         );
-        backoff.connected_for(Duration::from_secs(15));
-        assert_eq!(backoff.next_wait(u64::MAX).as_millis(), 499);
+        backoff.record_uptime(Duration::from_secs(15));
+        assert_eq!(backoff.next_delay(u64::MAX).as_millis(), 499);
     }
 }

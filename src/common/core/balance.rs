@@ -31,48 +31,48 @@ use crate::{
     state::Revision,
 };
 
-mod breaker;
-mod budget;
 mod candidate;
-mod flaps;
-mod order;
-mod paths;
+mod circuit_breaker;
+mod flap_damping;
+mod member_stats;
+mod path_breakers;
 pub(crate) mod random;
+mod ranking;
+mod retry_budget;
 mod sticky;
 #[cfg(test)]
 mod tests;
-mod track;
 
-use breaker::Breaker;
-pub use budget::RetryBudget;
-pub use candidate::{Candidate, Exclusion, Tunnels};
-use flaps::Flaps;
-pub use paths::MISSES_MAX;
-use paths::Paths;
-pub use sticky::{FREE_SESSIONS, OVERLOAD, caller_key};
-use track::Track;
+pub use candidate::{Candidate, Exclusion, TunnelAvailability};
+use circuit_breaker::CircuitBreaker;
+use flap_damping::FlapPenalty;
+use member_stats::MemberStats;
+pub use path_breakers::MAX_CONSECUTIVE_MISSES;
+use path_breakers::PathBreakers;
+pub use retry_budget::RetryBudget;
+pub use sticky::{MAX_LOAD_FACTOR, MIN_SESSION_ALLOWANCE, caller_key};
 
 /// Time constant of the latency average's exponential decay.
-pub const DECAY: Duration = Duration::from_secs(10);
+pub const LATENCY_DECAY: Duration = Duration::from_secs(10);
 /// The assumed latency of an open before the first measurement.
-pub const LATENCY_SEED: Duration = Duration::from_millis(30);
+pub const INITIAL_LATENCY: Duration = Duration::from_millis(30);
 /// The latency recorded for a failed open, so that failing fast does not attract sessions.
 pub const FAILURE_LATENCY: Duration = Duration::from_secs(5);
 /// A member is ejected after this many consecutive failures.
-pub const FAILURES_MAX: u32 = 5;
+pub const MAX_CONSECUTIVE_FAILURES: u32 = 5;
 /// Duration of the first ejection. The nth ejection lasts n times as long.
-pub const EJECTION: Duration = Duration::from_secs(10);
+pub const BASE_EJECTION_TIME: Duration = Duration::from_secs(10);
 /// Maximum duration of an ejection.
-pub const EJECTION_MAX: Duration = Duration::from_secs(300);
+pub const MAX_EJECTION_TIME: Duration = Duration::from_secs(300);
 /// Time over which a member that joins a running group ramps up to its full weight.
-pub const SLOW_START: Duration = Duration::from_secs(30);
+pub const SLOW_START_WINDOW: Duration = Duration::from_secs(30);
 /// The fraction of its weight that a member has at the beginning of slow start.
-pub const SLOW_START_SHARE: f64 = 0.1;
+pub const SLOW_START_MIN_SHARE: f64 = 0.1;
 
 /// The rule by which a member was selected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Rule {
+pub enum SelectionRule {
     /// Only one member could be used.
     OnlyCandidate,
     /// Every member was excluded, so health-based exclusions were ignored.
@@ -83,7 +83,7 @@ pub enum Rule {
     Policy(Policy),
 }
 
-impl Rule {
+impl SelectionRule {
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Policy(policy) => policy.as_str(),
@@ -99,30 +99,30 @@ impl Rule {
 pub struct CandidateRecord {
     pub member: AgentId,
     /// Lower is better.
-    #[serde(deserialize_with = "score")]
+    #[serde(deserialize_with = "deserialize_score")]
     pub score: f64,
     pub sessions: u32,
     pub excluded: Option<Exclusion>,
 }
 
 /// Reads `null` as infinity, which JSON cannot represent.
-fn score<'de, D: Deserializer<'de>>(from: D) -> Result<f64, D::Error> {
+fn deserialize_score<'de, D: Deserializer<'de>>(from: D) -> Result<f64, D::Error> {
     Ok(Option::deserialize(from)?.unwrap_or(f64::INFINITY))
 }
 
 /// The members to try for a session, and the reasons for that order.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Plan {
+pub struct RoutingPlan {
     /// Best first.
     pub choices: Vec<AgentId>,
-    pub rule: Rule,
+    pub rule: SelectionRule,
     /// All candidates, in the order given.
     pub records: Vec<CandidateRecord>,
 }
 
 /// The properties of a session that affect routing.
 #[derive(Debug, Clone, Copy)]
-pub struct Wanted<'a> {
+pub struct RoutingRequest<'a> {
     pub resource: &'a Name,
     pub policy: Policy,
     /// The revision at which the resource last changed.
@@ -135,7 +135,7 @@ pub struct Wanted<'a> {
 
 /// Whether a member responded to a request to open a session. Errors of the target do not count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Opened {
+pub enum OpenOutcome {
     /// The member responded with this latency.
     Ok(Duration),
     /// The member itself failed.
@@ -145,7 +145,7 @@ pub enum Opened {
 /// Whether a session reached its target through a member. If no member can reach the target, the target is at
 /// fault and no miss is recorded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Reach {
+pub enum PathOutcome {
     Reached,
     /// This member failed to reach the target, but another member succeeded.
     Missed,
@@ -155,26 +155,26 @@ pub enum Reach {
 #[derive(Debug, Default)]
 pub struct Balancer {
     /// Members with a tunnel.
-    tracks: BTreeMap<AgentId, Track>,
+    members: BTreeMap<AgentId, MemberStats>,
     /// The history of recently disconnected members.
-    past: BTreeMap<AgentId, Past>,
-    paths: Paths,
-    turns: BTreeMap<Name, Turns>,
+    disconnected: BTreeMap<AgentId, DisconnectedMember>,
+    paths: PathBreakers,
+    round_robin: BTreeMap<Name, RoundRobinState>,
 }
 
 /// The state that outlives a member's last tunnel.
 #[derive(Debug)]
-struct Past {
-    flaps: Flaps,
-    breaker: Breaker,
+struct DisconnectedMember {
+    flaps: FlapPenalty,
+    breaker: CircuitBreaker,
 }
 
 /// Weighted round robin (stride scheduling) for one resource. The member with the lowest pass value is next.
 #[derive(Debug, Default)]
-struct Turns {
+struct RoundRobinState {
     passes: BTreeMap<AgentId, f64>,
     /// The pass value of the member chosen last.
-    reached: f64,
+    current_pass: f64,
 }
 
 impl Balancer {
@@ -183,87 +183,100 @@ impl Balancer {
     ///
     /// Slow start applies only if other members are already warm, so a group that starts together shares the
     /// load immediately.
-    pub fn arrived(&mut self, agent: AgentId, now: Instant) {
+    pub fn on_connect(&mut self, agent: AgentId, now: Instant) {
         // Its last disconnect may have gone unnoticed.
-        self.left(agent, now);
-        let others_warm = self.tracks.values().any(|track| track.is_warm(now));
-        let may_hold = self.may_take_out(agent, 1, now);
-        let past = self.past.get(&agent);
-        let held_until = past.and_then(|past| past.flaps.hold(now)).filter(|_| may_hold);
-        let breaker = past.map(|past| past.breaker.absolved()).unwrap_or_default();
-        self.tracks.insert(agent, Track::new(now, !others_warm, breaker, held_until));
+        self.on_disconnect(agent, now);
+        let others_warm = self.members.values().any(|stats| stats.is_warm(now));
+        let can_suppress = self.can_eject(agent, 1, now);
+        let past = self.disconnected.get(&agent);
+        let suppressed_until =
+            past.and_then(|past| past.flaps.suppressed_until(now)).filter(|_| can_suppress);
+        let breaker = past.map(|past| past.breaker.after_restart()).unwrap_or_default();
+        self.members.insert(agent, MemberStats::new(now, !others_warm, breaker, suppressed_until));
     }
 
     /// Records that a member's last tunnel has closed.
-    pub fn left(&mut self, agent: AgentId, now: Instant) {
-        let Some(track) = self.tracks.remove(&agent) else { return };
-        self.past.retain(|_, past| !(past.flaps.are_forgotten(now) && past.breaker.is_forgiven(now)));
-        let fresh = || Past { flaps: Flaps::new(now), breaker: Breaker::default() };
-        let past = self.past.entry(agent).or_insert_with(fresh);
-        past.flaps.note(now);
-        past.breaker = track.breaker().clone();
-        self.paths.forget(agent);
-        for turns in self.turns.values_mut() {
-            turns.passes.remove(&agent);
+    pub fn on_disconnect(&mut self, agent: AgentId, now: Instant) {
+        let Some(stats) = self.members.remove(&agent) else { return };
+        self.disconnected
+            .retain(|_, past| !(past.flaps.has_decayed(now) && past.breaker.is_trip_count_expired(now)));
+        let fresh =
+            || DisconnectedMember { flaps: FlapPenalty::new(now), breaker: CircuitBreaker::default() };
+        let past = self.disconnected.entry(agent).or_insert_with(fresh);
+        past.flaps.record_disconnect(now);
+        past.breaker = stats.breaker().clone();
+        self.paths.remove_member(agent);
+        for state in self.round_robin.values_mut() {
+            state.passes.remove(&agent);
         }
     }
 
     /// Drops the state of resources that no longer exist.
     pub fn retain_resources(&mut self, exists: impl Fn(&Name) -> bool) {
-        self.turns.retain(|resource, _| exists(resource));
+        self.round_robin.retain(|resource, _| exists(resource));
         self.paths.retain(exists);
     }
 
     /// Ranks the candidates for one session and counts the first as selected. Each call needs a fresh
     /// `random`.
-    pub fn order(&mut self, wanted: Wanted<'_>, candidates: &[Candidate], random: u64, now: Instant) -> Plan {
-        let plan = order::order(self, wanted, candidates, random, now);
+    pub fn rank_candidates(
+        &mut self,
+        request: RoutingRequest<'_>,
+        candidates: &[Candidate],
+        random: u64,
+        now: Instant,
+    ) -> RoutingPlan {
+        let plan = ranking::rank_candidates(self, request, candidates, random, now);
         if let Some(first) = plan.choices.first() {
-            if let Some(track) = self.tracks.get_mut(first) {
-                track.chosen(now);
+            if let Some(stats) = self.members.get_mut(first) {
+                stats.on_selected(now);
             }
-            self.paths.chosen(wanted.resource, *first, now);
+            self.paths.on_selected(request.resource, *first, now);
         }
         plan
     }
 
     /// Records the outcome of opening a session on `agent`.
-    pub fn observe(&mut self, agent: AgentId, opened: Opened, now: Instant) {
-        let may_eject = self.may_take_out(agent, 0, now);
-        let Some(track) = self.tracks.get_mut(&agent) else { return };
-        match opened {
-            Opened::Ok(took) => track.succeeded(took, now),
-            Opened::Failed => track.failed(may_eject, now),
+    pub fn record_open(&mut self, agent: AgentId, outcome: OpenOutcome, now: Instant) {
+        let may_eject = self.can_eject(agent, 0, now);
+        let Some(stats) = self.members.get_mut(&agent) else { return };
+        match outcome {
+            OpenOutcome::Ok(latency) => stats.record_success(latency, now),
+            OpenOutcome::Failed => stats.record_failure(may_eject, now),
         }
     }
 
     /// Records whether `agent` reached `resource`, which last changed at `revision`.
-    pub fn observe_path(
+    pub fn record_path(
         &mut self,
         agent: AgentId,
         resource: &Name,
         revision: Revision,
-        reach: Reach,
+        outcome: PathOutcome,
         now: Instant,
     ) {
-        match reach {
-            Reach::Reached => self.paths.reached(resource, agent, now),
-            Reach::Missed if self.tracks.contains_key(&agent) => {
-                self.paths.missed(resource, revision, agent, now);
+        match outcome {
+            PathOutcome::Reached => self.paths.record_success(resource, agent, now),
+            PathOutcome::Missed if self.members.contains_key(&agent) => {
+                self.paths.record_miss(resource, revision, agent, now);
             }
-            Reach::Missed => {}
+            PathOutcome::Missed => {}
         }
     }
 
     /// When the ejection of `agent` ends; `None` if it is not ejected.
     pub fn ejected_until(&self, agent: AgentId, now: Instant) -> Option<Instant> {
-        self.tracks.get(&agent).and_then(|track| track.breaker().open_until(now))
+        self.members.get(&agent).and_then(|stats| stats.breaker().open_until(now))
     }
 
     /// Whether ejecting `agent` leaves at least half of the members, including `joining` new ones, in
     /// service.
-    fn may_take_out(&self, agent: AgentId, coming: usize, now: Instant) -> bool {
-        let others_out = self.tracks.iter().filter(|(id, track)| **id != agent && track.is_out(now)).count();
-        (others_out + 1) * 2 <= self.tracks.len() + coming
+    fn can_eject(&self, agent: AgentId, joining: usize, now: Instant) -> bool {
+        let others_ejected = self
+            .members
+            .iter()
+            .filter(|(id, stats)| **id != agent && stats.is_ejected_or_suppressed(now))
+            .count();
+        (others_ejected + 1) * 2 <= self.members.len() + joining
     }
 }

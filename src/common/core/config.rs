@@ -6,12 +6,11 @@ use serde::{Deserialize, Serialize, Serializer};
 use serde_json::Value;
 
 use crate::{
-    destination::{Rules, Target},
-    fields::{ConfigError, Fields, Problems, parse_yaml},
+    config_reader::{ConfigError, ProblemCollector, SectionReader, parse_yaml},
+    destination::{EgressRules, Target},
     id::Name,
 };
 
-mod admits;
 mod document;
 mod flags;
 mod http;
@@ -21,25 +20,26 @@ mod login;
 mod oauth;
 mod options;
 mod protocol;
+mod source_acl;
 pub mod spec;
 
-pub use admits::{Admits, AdmitsError};
-pub use document::{Document, Listen, ListenError};
+pub use document::{GroupDocument, ListenAddress, ListenError};
 pub use flags::SettingsError;
-pub(crate) use http::header_name;
-pub use http::{Credentials, Host, Http, HttpTls};
+pub(crate) use http::parse_header_name;
+pub use http::{HostHeader, HttpConfig, HttpCredentials, HttpTls};
 pub use keyword::KeywordError;
 use keyword::keywords;
-pub use kind::{Database, Offer, ResourceKind, ResourceType};
-pub(crate) use login::read_digest;
-pub use login::{Login, SecretRef, TargetTls};
-pub use oauth::{OAuth, TokenUrl, TokenUrlError};
-pub use options::{Probe, ProbeError, WhenDown};
-pub use protocol::{DatabaseUse, Engine, ProtocolInfo, Speaks};
+pub use kind::{LocalService, LoginTarget, ResourceKind, ResourceType};
+pub(crate) use login::parse_sha256_hex;
+pub use login::{LoginConfig, SecretRef, TargetTls};
+pub use oauth::{OAuthConfig, TokenUrl, TokenUrlError};
+pub use options::{HealthCheckMode, HealthCheckModeError, WhenDown};
+pub use protocol::{DatabaseUse, LoginProtocol, Protocol, ProtocolInfo};
+pub use source_acl::{SourceAcl, SourceAclError};
 use spec::{ResourceSpec, SpecError};
 
 /// Maximum number of resources in a group. The whole state must fit in one snapshot.
-pub const RESOURCES_MAX: usize = 1_000;
+pub const MAX_RESOURCES: usize = 1_000;
 
 /// The replicated configuration of a group.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,8 +48,8 @@ pub struct GroupConfig {
     #[serde(default)]
     pub resources: BTreeMap<Name, Resource>,
     /// Applies to each connection to a target, in addition to the site's own rules.
-    #[serde(default, skip_serializing_if = "Rules::is_empty")]
-    pub destinations: Rules,
+    #[serde(default, skip_serializing_if = "EgressRules::is_empty")]
+    pub destinations: EgressRules,
 }
 
 /// A named service behind the firewall. [`ResourceSpec`] is its serialized form.
@@ -59,12 +59,12 @@ pub struct Resource {
     pub kind: ResourceKind,
     pub policy: Policy,
     pub description: String,
-    pub probe: Probe,
+    pub probe: HealthCheckMode,
     pub when_down: WhenDown,
     /// Whether agents send the caller's address in a PROXY protocol v2 header, which the target must expect.
     pub proxy_protocol: bool,
     /// Who may connect to the resource's port.
-    pub callers: Admits,
+    pub callers: SourceAcl,
 }
 
 keywords! {
@@ -88,7 +88,7 @@ impl GroupConfig {
     ///
     /// Returns all syntax and validation errors at once.
     pub fn parse(origin: &str, text: &str) -> Result<Self, ConfigError> {
-        read(origin, text, &mut NoPorts)
+        read(origin, text, &mut RejectListen)
     }
 
     /// Serializes the config in the form that [`Self::parse`] reads.
@@ -113,7 +113,7 @@ impl GroupConfig {
         for (name, new) in newer.resources.iter().filter(|(name, _)| !self.resources.contains_key(name)) {
             lines.push(format!("+ resource {name} {new}"));
         }
-        let rules = |rules: &Rules| {
+        let rules = |rules: &EgressRules| {
             let allow = rules.allow.iter().map(|pattern| format!("allow {pattern}"));
             allow.chain(rules.deny.iter().map(|pattern| format!("deny {pattern}"))).collect::<Vec<_>>()
         };
@@ -131,10 +131,10 @@ impl Resource {
             kind: ResourceKind::Tcp(target),
             policy: Policy::default(),
             description: String::new(),
-            probe: Probe::default(),
+            probe: HealthCheckMode::default(),
             when_down: WhenDown::default(),
             proxy_protocol: false,
-            callers: Admits::default(),
+            callers: SourceAcl::default(),
         }
     }
 
@@ -148,9 +148,9 @@ impl Resource {
     }
 
     /// The target and the site's account, if the resource uses a login protocol.
-    pub fn database(&self) -> Option<&Database> {
+    pub fn login_target(&self) -> Option<&LoginTarget> {
         match &self.kind {
-            ResourceKind::Database(database) => Some(database),
+            ResourceKind::Login(database) => Some(database),
             ResourceKind::Tcp(_)
             | ResourceKind::Http(..)
             | ResourceKind::Folder(_)
@@ -159,14 +159,14 @@ impl Resource {
     }
 
     /// The protocol between callers and the gateway, or `None` if bytes are forwarded without inspection.
-    pub fn speaks(&self) -> Option<Speaks> {
+    pub fn protocol(&self) -> Option<Protocol> {
         self.resource_type().protocol()
     }
 
     /// Whether every caller needs a token. This is always true if the resource uses the site's credentials,
     /// files or commands.
-    pub fn wants_token(&self) -> bool {
-        self.is_privileged() || self.callers == Admits::Token
+    pub fn requires_token(&self) -> bool {
+        self.is_privileged() || self.callers == SourceAcl::Token
     }
 
     /// Returns whether the resource uses the site's credentials, files or commands.
@@ -174,30 +174,30 @@ impl Resource {
         match &self.kind {
             ResourceKind::Tcp(_) => false,
             ResourceKind::Http(_, http) => http.secrets().next().is_some(),
-            ResourceKind::Database(_) | ResourceKind::Folder(_) | ResourceKind::Commands(_) => true,
+            ResourceKind::Login(_) | ResourceKind::Folder(_) | ResourceKind::Commands(_) => true,
         }
     }
 
     /// Whether `from` may connect to the resource's port. With `callers: token`, the port stays open if its
     /// protocol can carry a token.
-    pub fn port_lets_in(&self, from: IpAddr) -> bool {
-        (self.callers == Admits::Token && self.speaks().is_some()) || self.callers.lets_in(from)
+    pub fn port_allows(&self, from: IpAddr) -> bool {
+        (self.callers == SourceAcl::Token && self.protocol().is_some()) || self.callers.allows(from)
     }
 
     /// Whether `from` may reach the resource by host name without a token. The gateway's main port is public,
     /// so this requires an explicit list of networks.
-    pub fn name_lets_in(&self, from: IpAddr) -> bool {
-        matches!(self.callers, Admits::Networks(_)) && self.callers.lets_in(from) && !self.wants_token()
+    pub fn host_name_allows_without_token(&self, from: IpAddr) -> bool {
+        matches!(self.callers, SourceAcl::Networks(_)) && self.callers.allows(from) && !self.requires_token()
     }
 
     /// Whether the resource's port refuses all connections.
-    pub fn has_no_port(&self) -> bool {
-        self.callers == Admits::Token && self.speaks().is_none()
+    pub fn is_port_closed(&self) -> bool {
+        self.callers == SourceAcl::Token && self.protocol().is_none()
     }
 
     /// Whether the resource uses settings of feature level 3.
-    pub fn has_options(&self) -> bool {
-        !self.probe.is_usual() || !self.when_down.is_refuse() || self.proxy_protocol
+    pub fn uses_level_3_options(&self) -> bool {
+        !self.probe.is_default() || !self.when_down.is_refuse() || self.proxy_protocol
     }
 }
 
@@ -227,40 +227,40 @@ impl fmt::Display for Resource {
 }
 
 /// Handles the `listen` key of each resource in a document.
-trait Ports {
-    fn read(&mut self, name: &Name, fields: &mut Fields<'_>);
+trait ListenReader {
+    fn read(&mut self, name: &Name, fields: &mut SectionReader<'_>);
 }
 
 /// Leaves `listen` unread, so it is reported as an unknown key. A group's own config has no listen addresses.
-struct NoPorts;
+struct RejectListen;
 
-impl Ports for NoPorts {
-    fn read(&mut self, _: &Name, _: &mut Fields<'_>) {}
+impl ListenReader for RejectListen {
+    fn read(&mut self, _: &Name, _: &mut SectionReader<'_>) {}
 }
 
-impl Ports for BTreeMap<Name, Listen> {
-    fn read(&mut self, name: &Name, fields: &mut Fields<'_>) {
+impl ListenReader for BTreeMap<Name, ListenAddress> {
+    fn read(&mut self, name: &Name, fields: &mut SectionReader<'_>) {
         if let Some(listen) = fields.parse("listen") {
             self.insert(name.clone(), listen);
         }
     }
 }
 
-fn read(origin: &str, text: &str, ports: &mut impl Ports) -> Result<GroupConfig, ConfigError> {
-    let problems = Problems::default();
-    let mut root = Fields::root(parse_yaml(origin, text)?, &problems);
+fn read(origin: &str, text: &str, listen: &mut impl ListenReader) -> Result<GroupConfig, ConfigError> {
+    let problems = ProblemCollector::default();
+    let mut root = SectionReader::root(parse_yaml(origin, text)?, &problems);
     let resources = root.section("resources").entries();
-    if resources.len() > RESOURCES_MAX {
-        problems.note(
+    if resources.len() > MAX_RESOURCES {
+        problems.report(
             "resources",
-            format!("too many resources: {} (the limit is {RESOURCES_MAX})", resources.len()),
+            format!("too many resources: {} (the limit is {MAX_RESOURCES})", resources.len()),
         );
     }
     let resources =
-        resources.into_iter().filter_map(|(name, value)| read_resource(&name, value, ports, &problems));
+        resources.into_iter().filter_map(|(name, value)| read_resource(&name, value, listen, &problems));
     let resources = resources.collect();
     let mut destinations = root.section("destinations");
-    let rules = Rules {
+    let rules = EgressRules {
         allow: destinations.list("allow").unwrap_or_default(),
         deny: destinations.list("deny").unwrap_or_default(),
     };
@@ -274,17 +274,17 @@ fn read(origin: &str, text: &str, ports: &mut impl Ports) -> Result<GroupConfig,
 fn read_resource(
     name: &str,
     value: Value,
-    ports: &mut impl Ports,
-    problems: &Problems,
+    listen: &mut impl ListenReader,
+    problems: &ProblemCollector,
 ) -> Option<(Name, Resource)> {
     let path = format!("resources.{name}");
-    let mut fields = Fields::at(path.clone(), value, problems);
-    let name = name.parse::<Name>().map_err(|error| problems.note(path, error)).ok();
+    let mut fields = SectionReader::at_path(path.clone(), value, problems);
+    let name = name.parse::<Name>().map_err(|error| problems.report(path, error)).ok();
     let resource = Resource::try_from(spec::read_spec(&mut fields)).map_err(|SpecError(errors)| {
-        errors.iter().for_each(|error| fields.note(&error.field, &error.message));
+        errors.iter().for_each(|error| fields.report(&error.field, &error.message));
     });
     if let Some(name) = &name {
-        ports.read(name, &mut fields);
+        listen.read(name, &mut fields);
     }
     fields.finish();
     Some((name?, resource.ok()?))
@@ -300,7 +300,7 @@ mod tests {
                             health_check: {disabled: true}\n    when_down: accept\n    proxy_protocol: true\ndestinations:\n  deny: [10.9.0.0/16]\n";
 
     #[test]
-    fn a_document_reads_back_what_it_shows() {
+    fn config_round_trips_through_yaml_and_json() {
         let config = GroupConfig::parse("t", DOCUMENT).unwrap();
         assert_eq!(config.resources.len(), 2);
         assert_eq!(GroupConfig::parse("t", &config.to_yaml()).unwrap(), config);
@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn every_mistake_is_named() {
+    fn all_errors_are_reported_with_their_paths() {
         let text = "resources:\n  DB: {target: 'x:1'}\n  web: {policy: best}\n  ok: {target: 'a:1', tarket: 2}\nextra: 1\n";
         let error = GroupConfig::parse("site.yaml", text).unwrap_err().to_string();
         for part in [
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn a_diff_names_what_changed() {
+    fn diff_lists_changed_resources_and_rules() {
         let old = GroupConfig::parse("t", DOCUMENT).unwrap();
         let mut new = old.clone();
         new.resources.remove("db".parse::<Name>().as_ref().unwrap());

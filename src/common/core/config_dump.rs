@@ -8,7 +8,7 @@ use std::{fmt::Display, time::Duration};
 use serde::{Serialize, Serializer};
 use serde_json::{Map, Value};
 
-use crate::fields::format_duration;
+use crate::config_reader::format_duration;
 
 /// Returns `config` as YAML with sorted keys, or a YAML comment that says why it cannot be serialized.
 ///
@@ -65,8 +65,8 @@ macro_rules! serialize_as {
 
 serialize_as!(crate::domain::Domain, |domain| domain.as_str());
 serialize_as!(crate::log_format::LogFormat, |format| format.as_str());
-serialize_as!(crate::threads::Threads, |threads| threads.count());
-serialize_as!(crate::trace::Otlp, |otlp| otlp.dump());
+serialize_as!(crate::threads::ThreadCount, |threads| threads.count());
+serialize_as!(crate::trace::OtlpConfig, |otlp| otlp.dump());
 
 #[cfg(test)]
 mod tests {

@@ -10,12 +10,12 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use thiserror::Error;
 
 mod address;
-mod clouds;
+mod denied_names;
 mod listeners;
-mod names;
+mod metadata_endpoints;
 
+pub use denied_names::{DeniedNameCache, MAX_DENIED_NAMES, ResolvedNames};
 pub use listeners::reaches_listener;
-pub use names::{NAMES_MAX, NameBook, Names};
 
 /// The address of a resource: a host name or IP address, and a port.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -28,12 +28,12 @@ pub struct Target {
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum DestinationError {
     #[error("invalid target `{0}`: expected HOST:PORT, such as db.corp:5432 or [fd00::1]:443")]
-    Target(String),
+    InvalidTarget(String),
     #[error(
         "invalid pattern `{0}`: expected a CIDR, IP address, hostname or *.suffix, optionally followed by \
          :PORT or :LOW-HIGH"
     )]
-    Pattern(String),
+    InvalidPattern(String),
 }
 
 impl Target {
@@ -45,7 +45,7 @@ impl Target {
     pub fn new(host: &str, port: u16) -> Result<Self, DestinationError> {
         let host = host.trim_end_matches('.').to_ascii_lowercase();
         if port == 0 || !(is_host_name(&host) || host.parse::<IpAddr>().is_ok()) {
-            return Err(DestinationError::Target(format!("{host}:{port}")));
+            return Err(DestinationError::InvalidTarget(format!("{host}:{port}")));
         }
         Ok(Self { host, port })
     }
@@ -60,7 +60,7 @@ impl Target {
 
     /// Whether the host is an IPv6 address that patterns match as the IPv4 address inside it.
     pub(crate) fn embeds_ipv4(&self) -> bool {
-        self.host.parse::<IpAddr>().is_ok_and(|ip| address::plain(ip) != ip)
+        self.host.parse::<IpAddr>().is_ok_and(|ip| address::unwrap_ipv4(ip) != ip)
     }
 }
 
@@ -68,14 +68,14 @@ impl FromStr for Target {
     type Err = DestinationError;
 
     fn from_str(text: &str) -> Result<Self, DestinationError> {
-        let refused = || DestinationError::Target(crate::text::redact(text));
-        let (host, port) = text.rsplit_once(':').ok_or_else(refused)?;
+        let invalid = || DestinationError::InvalidTarget(crate::text::redact_address(text));
+        let (host, port) = text.rsplit_once(':').ok_or_else(invalid)?;
         let bare = match host.strip_prefix('[') {
-            Some(rest) => rest.strip_suffix(']').ok_or_else(refused)?,
-            None if host.contains(':') => return Err(refused()),
+            Some(rest) => rest.strip_suffix(']').ok_or_else(invalid)?,
+            None if host.contains(':') => return Err(invalid()),
             None => host,
         };
-        Self::new(bare, port.parse().map_err(|_| refused())?).map_err(|_| refused())
+        Self::new(bare, port.parse().map_err(|_| invalid())?).map_err(|_| invalid())
     }
 }
 
@@ -97,7 +97,7 @@ impl fmt::Debug for Target {
 
 /// One entry of an allow or deny list: a host pattern and a port range.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Pattern {
+pub struct DestinationPattern {
     host: HostPattern,
     /// Lowest and highest port, both included.
     ports: (u16, u16),
@@ -109,10 +109,10 @@ enum HostPattern {
     Net(IpNet),
     Name(String),
     /// `*.corp`: every subdomain of `corp`, but not `corp` itself.
-    Below(String),
+    Subdomains(String),
 }
 
-impl Pattern {
+impl DestinationPattern {
     /// Whether the pattern matches a connection. `address` is what the host resolved to, once known. An IPv4
     /// address written as an IPv6 one is matched as IPv4.
     pub fn matches(&self, host: &str, address: Option<IpAddr>, port: u16) -> bool {
@@ -122,9 +122,11 @@ impl Pattern {
         let literal = host.parse::<IpAddr>().ok();
         match &self.host {
             HostPattern::Any => true,
-            HostPattern::Net(net) => address.or(literal).is_some_and(|ip| net.contains(&address::plain(ip))),
+            HostPattern::Net(net) => {
+                address.or(literal).is_some_and(|ip| net.contains(&address::unwrap_ipv4(ip)))
+            }
             HostPattern::Name(name) => host.eq_ignore_ascii_case(name),
-            HostPattern::Below(suffix) => literal.is_none() && is_below(host, suffix),
+            HostPattern::Subdomains(suffix) => literal.is_none() && is_subdomain(host, suffix),
         }
     }
 
@@ -138,13 +140,13 @@ impl Pattern {
     }
 
     /// Like `matches`, for a deny list: also matches a host by its address, and all forms of an address.
-    fn denies(&self, target: &Target, ip: IpAddr, names: &Names) -> bool {
-        let another_way = || match &self.host {
-            HostPattern::Net(net) => address::forms(ip).any(|form| net.contains(&form)),
-            HostPattern::Name(name) => names.stands_for(name, ip),
-            HostPattern::Any | HostPattern::Below(_) => false,
+    fn denies(&self, target: &Target, ip: IpAddr, names: &ResolvedNames) -> bool {
+        let matches_indirectly = || match &self.host {
+            HostPattern::Net(net) => address::equivalent_addresses(ip).any(|form| net.contains(&form)),
+            HostPattern::Name(name) => names.resolves_to(name, ip),
+            HostPattern::Any | HostPattern::Subdomains(_) => false,
         };
-        self.allows(target, ip) || (self.has_port(target.port) && another_way())
+        self.allows(target, ip) || (self.has_port(target.port) && matches_indirectly())
     }
 
     /// Whether the pattern covers only addresses within `net`.
@@ -157,37 +159,37 @@ impl Pattern {
     }
 }
 
-impl FromStr for Pattern {
+impl FromStr for DestinationPattern {
     type Err = DestinationError;
 
     fn from_str(text: &str) -> Result<Self, DestinationError> {
-        let refused = || DestinationError::Pattern(text.to_owned());
-        let (host, ports) = split_ports(text).ok_or_else(refused)?;
+        let invalid = || DestinationError::InvalidPattern(text.to_owned());
+        let (host, ports) = split_ports(text).ok_or_else(invalid)?;
         let host = host.to_ascii_lowercase();
         let host = if host == "*" {
             HostPattern::Any
         } else if let Ok(net) = host.parse::<IpNet>() {
             HostPattern::Net(net.trunc())
         } else if let Ok(ip) = host.parse::<IpAddr>() {
-            HostPattern::Net(IpNet::from(address::plain(ip)))
+            HostPattern::Net(IpNet::from(address::unwrap_ipv4(ip)))
         } else if let Some(suffix) = host.strip_prefix("*.").filter(|suffix| is_host_name(suffix)) {
-            HostPattern::Below(suffix.to_owned())
+            HostPattern::Subdomains(suffix.to_owned())
         } else if is_host_name(&host) {
             HostPattern::Name(host)
         } else {
-            return Err(refused());
+            return Err(invalid());
         };
         Ok(Self { host, ports })
     }
 }
 
-impl fmt::Display for Pattern {
+impl fmt::Display for DestinationPattern {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let host = match &self.host {
             HostPattern::Any => "*".to_owned(),
             HostPattern::Net(net) => net.to_string(),
             HostPattern::Name(name) => name.clone(),
-            HostPattern::Below(suffix) => format!("*.{suffix}"),
+            HostPattern::Subdomains(suffix) => format!("*.{suffix}"),
         };
         let host = if host.contains(':') && self.ports != ALL_PORTS { format!("[{host}]") } else { host };
         match self.ports {
@@ -198,7 +200,7 @@ impl fmt::Display for Pattern {
     }
 }
 
-impl fmt::Debug for Pattern {
+impl fmt::Debug for DestinationPattern {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)
     }
@@ -207,34 +209,34 @@ impl fmt::Debug for Pattern {
 /// Allow and deny lists. Deny takes precedence. An empty allow list allows everything that is not denied.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Rules {
+pub struct EgressRules {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub allow: Vec<Pattern>,
+    pub allow: Vec<DestinationPattern>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub deny: Vec<Pattern>,
+    pub deny: Vec<DestinationPattern>,
 }
 
 /// Why a set of rules refuses a connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Denial {
+pub enum EgressDenial {
     /// A deny pattern matched.
-    Denied(Pattern),
+    Denied(DestinationPattern),
     /// The address is a cloud metadata endpoint, and the allow list does not name it explicitly.
-    Credentials(Pattern),
+    MetadataEndpoint(DestinationPattern),
     /// No entry of the allow list matched.
     NotListed,
 }
 
-impl Rules {
+impl EgressRules {
     /// Checks a connection against the group's rules. Call this for every resolved address, because an
     /// allowed name may resolve to a denied address.
     ///
     /// # Errors
     ///
     /// Returns the reason if the connection is denied.
-    pub fn judge(&self, target: &Target, address: IpAddr) -> Result<(), Denial> {
-        self.denial(target, address, &Names::default())?;
-        self.listing(target, address)
+    pub fn check_group_policy(&self, target: &Target, address: IpAddr) -> Result<(), EgressDenial> {
+        self.check_deny_list(target, address, &ResolvedNames::default())?;
+        self.check_allow_list(target, address)
     }
 
     /// Checks a connection against the site's egress policy. `names` holds the addresses of the denied host
@@ -245,14 +247,22 @@ impl Rules {
     /// # Errors
     ///
     /// Returns the reason if the connection is denied.
-    pub fn veto(&self, target: &Target, address: IpAddr, names: &Names) -> Result<(), Denial> {
-        self.denial(target, address, names)?;
-        if let Some(net) = clouds::entry(address)
+    pub fn check_site_policy(
+        &self,
+        target: &Target,
+        address: IpAddr,
+        names: &ResolvedNames,
+    ) -> Result<(), EgressDenial> {
+        self.check_deny_list(target, address, names)?;
+        if let Some(net) = metadata_endpoints::find_network(address)
             && !self.allow.iter().any(|pattern| pattern.is_within(&net) && pattern.allows(target, address))
         {
-            return Err(Denial::Credentials(Pattern { host: HostPattern::Net(net), ports: ALL_PORTS }));
+            return Err(EgressDenial::MetadataEndpoint(DestinationPattern {
+                host: HostPattern::Net(net),
+                ports: ALL_PORTS,
+            }));
         }
-        self.listing(target, address)
+        self.check_allow_list(target, address)
     }
 
     /// Returns the site's rules for connections to peer agents, whose addresses are also untrusted input.
@@ -260,13 +270,13 @@ impl Rules {
     /// If `peers` is not empty, it is the only list that applies. Otherwise the target rules apply, except
     /// that `port`, this agent's own peer port, is always on the allow list.
     #[must_use]
-    pub fn for_members(&self, peers: &[Pattern], port: u16) -> Self {
+    pub fn for_peers(&self, peers: &[DestinationPattern], port: u16) -> Self {
         if !peers.is_empty() {
             return Self { allow: peers.to_vec(), deny: Vec::new() };
         }
         let mut rules = self.clone();
         if !rules.allow.is_empty() {
-            rules.allow.push(Pattern { host: HostPattern::Any, ports: (port, port) });
+            rules.allow.push(DestinationPattern { host: HostPattern::Any, ports: (port, port) });
         }
         rules
     }
@@ -275,7 +285,7 @@ impl Rules {
     pub fn denied_names(&self) -> impl Iterator<Item = &str> {
         self.deny.iter().filter_map(|pattern| match &pattern.host {
             HostPattern::Name(name) => Some(name.as_str()),
-            HostPattern::Any | HostPattern::Net(_) | HostPattern::Below(_) => None,
+            HostPattern::Any | HostPattern::Net(_) | HostPattern::Subdomains(_) => None,
         })
     }
 
@@ -283,27 +293,32 @@ impl Rules {
         self.allow.is_empty() && self.deny.is_empty()
     }
 
-    fn denial(&self, target: &Target, address: IpAddr, names: &Names) -> Result<(), Denial> {
+    fn check_deny_list(
+        &self,
+        target: &Target,
+        address: IpAddr,
+        names: &ResolvedNames,
+    ) -> Result<(), EgressDenial> {
         let hit = self.deny.iter().find(|pattern| pattern.denies(target, address, names));
-        hit.map_or(Ok(()), |pattern| Err(Denial::Denied(pattern.clone())))
+        hit.map_or(Ok(()), |pattern| Err(EgressDenial::Denied(pattern.clone())))
     }
 
-    fn listing(&self, target: &Target, address: IpAddr) -> Result<(), Denial> {
+    fn check_allow_list(&self, target: &Target, address: IpAddr) -> Result<(), EgressDenial> {
         let is_listed =
             self.allow.is_empty() || self.allow.iter().any(|pattern| pattern.allows(target, address));
-        if is_listed { Ok(()) } else { Err(Denial::NotListed) }
+        if is_listed { Ok(()) } else { Err(EgressDenial::NotListed) }
     }
 }
 
 const ALL_PORTS: (u16, u16) = (1, u16::MAX);
 
-fn is_below(host: &str, suffix: &str) -> bool {
+fn is_subdomain(host: &str, suffix: &str) -> bool {
     let host = host.to_ascii_lowercase();
     host.strip_suffix(suffix).is_some_and(|front| front.len() > 1 && front.ends_with('.'))
 }
 
 fn is_host_name(text: &str) -> bool {
-    let label_fits = |label: &str| {
+    let is_valid_label = |label: &str| {
         !label.is_empty()
             && label.len() <= 63
             && !label.starts_with('-')
@@ -311,7 +326,7 @@ fn is_host_name(text: &str) -> bool {
             && label.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_'))
     };
     text.len() <= 253
-        && text.split('.').all(label_fits)
+        && text.split('.').all(is_valid_label)
         && !text.bytes().all(|b| b.is_ascii_digit() || b == b'.')
 }
 
@@ -353,27 +368,29 @@ macro_rules! serde_as_text {
     )*};
 }
 pub(crate) use serde_as_text;
-serde_as_text!(Target, Pattern);
+serde_as_text!(Target, DestinationPattern);
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn rules(allow: &[&str], deny: &[&str]) -> Rules {
+    fn rules(allow: &[&str], deny: &[&str]) -> EgressRules {
         let parse = |list: &[&str]| list.iter().map(|text| text.parse().unwrap()).collect();
-        Rules { allow: parse(allow), deny: parse(deny) }
+        EgressRules { allow: parse(allow), deny: parse(deny) }
     }
 
-    fn allowed(rules: &Rules, target: &str, address: &str) -> bool {
-        rules.judge(&target.parse().unwrap(), address.parse().unwrap()).is_ok()
+    fn group_allows(rules: &EgressRules, target: &str, address: &str) -> bool {
+        rules.check_group_policy(&target.parse().unwrap(), address.parse().unwrap()).is_ok()
     }
 
-    fn passes(rules: &Rules, target: &str, address: &str) -> bool {
-        rules.veto(&target.parse().unwrap(), address.parse().unwrap(), &Names::default()).is_ok()
+    fn site_allows(rules: &EgressRules, target: &str, address: &str) -> bool {
+        rules
+            .check_site_policy(&target.parse().unwrap(), address.parse().unwrap(), &ResolvedNames::default())
+            .is_ok()
     }
 
     #[test]
-    fn targets_read_back_what_they_show() {
+    fn target_round_trips() {
         for text in ["db.corp:5432", "10.0.0.7:80", "[fd00::1]:443", "localhost:1"] {
             assert_eq!(text.parse::<Target>().unwrap().to_string(), text);
         }
@@ -383,84 +400,83 @@ mod tests {
     }
 
     #[test]
-    fn patterns_read_back_what_they_show() {
+    fn pattern_round_trips() {
         for text in
             ["*", "10.0.0.0/8", "10.0.0.0/8:5432", "*.corp:80-90", "db.corp", "fd00::/8", "[fd00::/8]:443"]
         {
-            assert_eq!(text.parse::<Pattern>().unwrap().to_string(), text);
+            assert_eq!(text.parse::<DestinationPattern>().unwrap().to_string(), text);
         }
         for text in ["", "a*b", "*.", "10.0.0.0/33", "db:0", "db:9-3", "[::1"] {
-            assert!(text.parse::<Pattern>().is_err(), "{text}");
+            assert!(text.parse::<DestinationPattern>().is_err(), "{text}");
         }
     }
 
     #[test]
     fn deny_wins_over_allow() {
         let rules = rules(&["10.0.0.0/8"], &["10.1.0.0/16"]);
-        assert!(allowed(&rules, "10.2.0.1:80", "10.2.0.1"));
-        assert!(!allowed(&rules, "10.1.0.1:80", "10.1.0.1"));
-        assert!(!allowed(&rules, "11.0.0.1:80", "11.0.0.1"));
+        assert!(group_allows(&rules, "10.2.0.1:80", "10.2.0.1"));
+        assert!(!group_allows(&rules, "10.1.0.1:80", "10.1.0.1"));
+        assert!(!group_allows(&rules, "11.0.0.1:80", "11.0.0.1"));
     }
 
     #[test]
-    fn a_name_that_points_into_a_denied_net_is_denied() {
+    fn name_resolving_into_a_denied_network_is_denied() {
         let rules = rules(&[], &["169.254.0.0/16"]);
-        assert!(allowed(&rules, "db.corp:80", "10.0.0.1"));
-        assert!(!allowed(&rules, "db.corp:80", "169.254.169.254"));
-        assert!(!allowed(&rules, "db.corp:80", "::ffff:169.254.169.254"));
+        assert!(group_allows(&rules, "db.corp:80", "10.0.0.1"));
+        assert!(!group_allows(&rules, "db.corp:80", "169.254.169.254"));
+        assert!(!group_allows(&rules, "db.corp:80", "::ffff:169.254.169.254"));
     }
 
     #[test]
-    fn a_suffix_matches_names_below_it_only() {
+    fn wildcard_matches_only_subdomains() {
         let rules = rules(&["*.corp:5432"], &[]);
-        assert!(allowed(&rules, "db.corp:5432", "10.0.0.1"));
-        assert!(!allowed(&rules, "db.corp:22", "10.0.0.1"));
-        assert!(!allowed(&rules, "corp:5432", "10.0.0.1"));
-        assert!(!allowed(&rules, "evilcorp:5432", "10.0.0.1"));
+        assert!(group_allows(&rules, "db.corp:5432", "10.0.0.1"));
+        assert!(!group_allows(&rules, "db.corp:22", "10.0.0.1"));
+        assert!(!group_allows(&rules, "corp:5432", "10.0.0.1"));
+        assert!(!group_allows(&rules, "evilcorp:5432", "10.0.0.1"));
     }
 
     #[test]
-    fn an_ipv4_address_is_judged_as_one_however_it_is_written() {
+    fn ipv4_rules_match_addresses_embedded_in_ipv6() {
         let deny = rules(&[], &["10.1.0.0/16", "::ffff:10.2.0.1"]);
         let allow = rules(&["10.1.0.0/16"], &[]);
         for address in ["10.1.0.1", "::ffff:10.1.0.1", "::10.1.0.1", "64:ff9b::10.1.0.1"] {
-            assert!(!allowed(&deny, "db.corp:80", address), "{address}");
-            assert!(allowed(&allow, "db.corp:80", address), "{address}");
+            assert!(!group_allows(&deny, "db.corp:80", address), "{address}");
+            assert!(group_allows(&allow, "db.corp:80", address), "{address}");
         }
-        assert!(!allowed(&deny, "10.2.0.1:80", "10.2.0.1"));
+        assert!(!group_allows(&deny, "10.2.0.1:80", "10.2.0.1"));
         // A rule for an address also denies the IPv6 addresses that lead to it, but does not allow them.
-        assert!(!allowed(&deny, "db.corp:80", "2002:a01:1::1"));
-        assert!(!allowed(&allow, "db.corp:80", "2002:a01:1::1"));
-        let way = rules(&[], &["64:ff9b::/96"]);
-        assert!(!allowed(&way, "db.corp:80", "64:ff9b::10.9.0.1") && allowed(&way, "db.corp:80", "10.9.0.1"));
-    }
-
-    #[test]
-    fn a_denied_name_is_denied_by_its_address_and_by_other_names() {
-        let rules = rules(&[], &["db.corp:5432"]);
-        let (mut book, now) = (NameBook::default(), std::time::Instant::now());
-        book.follow(&rules, now);
-        book.found("db.corp", ["10.0.0.5".parse().unwrap()], now);
-        let names = book.names();
-        let judged = |target: &str, address: &str| {
-            rules.veto(&target.parse().unwrap(), address.parse().unwrap(), &names)
-        };
-        let denied = Err(Denial::Denied("db.corp:5432".parse().unwrap()));
-        assert_eq!(judged("10.0.0.5:5432", "10.0.0.5"), denied);
-        assert_eq!(judged("alias.corp:5432", "10.0.0.5"), denied);
-        assert_eq!(
-            judged("db.corp:5432", "10.0.0.9"),
-            denied,
-            "by its name, whatever that stands for by now"
+        assert!(!group_allows(&deny, "db.corp:80", "2002:a01:1::1"));
+        assert!(!group_allows(&allow, "db.corp:80", "2002:a01:1::1"));
+        let nat64 = rules(&[], &["64:ff9b::/96"]);
+        assert!(
+            !group_allows(&nat64, "db.corp:80", "64:ff9b::10.9.0.1")
+                && group_allows(&nat64, "db.corp:80", "10.9.0.1")
         );
-        assert_eq!(judged("10.0.0.5:80", "10.0.0.5"), Ok(()));
-        assert_eq!(judged("10.0.0.6:5432", "10.0.0.6"), Ok(()));
     }
 
     #[test]
-    fn where_clouds_hand_out_credentials_only_the_address_itself_lifts_the_veto() {
-        const PLACE: &str = "169.254.169.254";
-        let target = format!("{PLACE}:80");
+    fn denied_name_is_also_denied_by_address_and_alias() {
+        let rules = rules(&[], &["db.corp:5432"]);
+        let (mut cache, now) = (DeniedNameCache::default(), std::time::Instant::now());
+        cache.sync_with_rules(&rules, now);
+        cache.record_addresses("db.corp", ["10.0.0.5".parse().unwrap()], now);
+        let names = cache.snapshot();
+        let check = |target: &str, address: &str| {
+            rules.check_site_policy(&target.parse().unwrap(), address.parse().unwrap(), &names)
+        };
+        let denied = Err(EgressDenial::Denied("db.corp:5432".parse().unwrap()));
+        assert_eq!(check("10.0.0.5:5432", "10.0.0.5"), denied);
+        assert_eq!(check("alias.corp:5432", "10.0.0.5"), denied);
+        assert_eq!(check("db.corp:5432", "10.0.0.9"), denied, "by its name, whatever that stands for by now");
+        assert_eq!(check("10.0.0.5:80", "10.0.0.5"), Ok(()));
+        assert_eq!(check("10.0.0.6:5432", "10.0.0.6"), Ok(()));
+    }
+
+    #[test]
+    fn metadata_endpoint_is_denied_unless_explicitly_allowed() {
+        const METADATA_ADDRESS: &str = "169.254.169.254";
+        let target = format!("{METADATA_ADDRESS}:80");
         for site in [
             rules(&[], &[]),
             rules(&[], &["10.0.0.0/8"]),
@@ -470,24 +486,32 @@ mod tests {
             rules(&["169.254.169.254:443"], &[]),
             rules(&["169.254.1.0/24"], &[]),
         ] {
-            assert!(!passes(&site, &target, PLACE), "{site:?}");
-            assert!(!passes(&site, "metadata.corp:80", PLACE), "{site:?}");
+            assert!(!site_allows(&site, &target, METADATA_ADDRESS), "{site:?}");
+            assert!(!site_allows(&site, "metadata.corp:80", METADATA_ADDRESS), "{site:?}");
         }
-        for site in [rules(&[PLACE], &[]), rules(&["169.254.0.0/16:80"], &[])] {
-            assert!(passes(&site, &target, PLACE), "{site:?}");
+        for site in [rules(&[METADATA_ADDRESS], &[]), rules(&["169.254.0.0/16:80"], &[])] {
+            assert!(site_allows(&site, &target, METADATA_ADDRESS), "{site:?}");
         }
-        assert!(!passes(&rules(&[PLACE], &["169.254.0.0/16"]), &target, PLACE), "a deny still wins");
-        assert!(allowed(&rules(&[], &[]), &target, PLACE), "the group's own rules have no such list");
+        assert!(
+            !site_allows(&rules(&[METADATA_ADDRESS], &["169.254.0.0/16"]), &target, METADATA_ADDRESS),
+            "a deny still wins"
+        );
+        assert!(
+            group_allows(&rules(&[], &[]), &target, METADATA_ADDRESS),
+            "the group's own rules have no such list"
+        );
     }
 
     #[test]
-    fn members_are_judged_by_their_own_list_or_by_the_veto() {
+    fn peers_use_their_own_list_or_the_egress_policy() {
         const PORT: u16 = 7400;
-        let check = |site: &Rules, peers: &[&str], member: &str| {
+        let check = |site: &EgressRules, peers: &[&str], member: &str| {
             let peers = peers.iter().map(|text| text.parse().unwrap()).collect::<Vec<_>>();
             let target: Target = member.parse().unwrap();
             let address = target.host().parse().unwrap();
-            site.for_members(&peers, PORT).veto(&target, address, &Names::default()).is_ok()
+            site.for_peers(&peers, PORT)
+                .check_site_policy(&target, address, &ResolvedNames::default())
+                .is_ok()
         };
         let (none, closed) = (rules(&[], &[]), rules(&[], &["*"]));
         assert!(check(&none, &[], "10.0.0.1:9000"));

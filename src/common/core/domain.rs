@@ -17,14 +17,14 @@ use thiserror::Error;
 use crate::id::{GroupId, Name};
 
 /// Separates the resource, group and customer names in a readable label.
-const JOINT: &str = "--";
+const NAME_SEPARATOR: &str = "--";
 /// Precedes the group's ID in a generated label.
 const ID_SEPARATOR: &str = "---";
 /// The longest part of a resource name that a generated label repeats, in bytes.
-const SLUG_MAX: usize = 40;
+const MAX_SLUG_LEN: usize = 40;
 /// The longest label of a host name, in bytes.
-const LABEL_MAX: usize = 63;
-const DOMAIN_MAX: usize = 180;
+const MAX_LABEL_LEN: usize = 63;
+const MAX_DOMAIN_LEN: usize = 180;
 
 /// A domain in lower case, such as `apps.example.com`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -34,7 +34,7 @@ pub struct Domain(String);
 #[error("invalid domain `{0}`: expected a name such as apps.example.com, without a leading `*.`")]
 pub struct DomainError(String);
 
-/// What a host name says about its resource. Confirm a candidate by comparing the result of [`Domain::host`] with the host name.
+/// What a host name says about its resource. Confirm a candidate by comparing the result of [`Domain::resource_host`] with the host name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HostLabel {
     /// `group` is `GROUP` or `CUSTOMER/GROUP`.
@@ -49,50 +49,51 @@ impl Domain {
     }
 
     /// Returns the host name of a resource, in lowercase. `group` is `GROUP` or `CUSTOMER/GROUP`, and `id` is that group's ID.
-    pub fn host(&self, id: GroupId, group: &str, resource: &Name) -> String {
+    pub fn resource_host(&self, id: GroupId, group: &str, resource: &Name) -> String {
         let label = readable_label(group, resource).unwrap_or_else(|| generated_label(id, resource));
         format!("{label}.{}", self.0)
     }
 
     /// Parses a lowercase host name. Returns `None` if no resource can have it.
     pub fn parse_host(&self, host: &str) -> Option<HostLabel> {
-        let label = self.before(host)?;
+        let label = self.strip_domain(host)?;
         if let Some((_, id)) = label.rsplit_once(ID_SEPARATOR) {
             return format!("{}-{id}", GroupId::PREFIX).parse().ok().map(HostLabel::Generated);
         }
-        let (resource, owners) = label.split_once(JOINT)?;
-        let group = owners.rsplit(JOINT).collect::<Vec<_>>().join("/");
+        let (resource, owners) = label.split_once(NAME_SEPARATOR)?;
+        let group = owners.rsplit(NAME_SEPARATOR).collect::<Vec<_>>().join("/");
         Some(HostLabel::Readable { group, resource: resource.parse().ok()? })
     }
 
     /// Returns whether `host` is reserved for resources, whether or not one has it. The gateway's own name may be under the domain
     /// too, but is never reserved.
     pub fn is_reserved(&self, host: &str) -> bool {
-        self.before(host.trim_end_matches('.'))
-            .is_some_and(|label| label.contains('.') || label.contains(JOINT))
+        self.strip_domain(host.trim_end_matches('.'))
+            .is_some_and(|label| label.contains('.') || label.contains(NAME_SEPARATOR))
     }
 
     /// Returns the part of `host` before the domain, or `None` if `host` is not a subdomain of it.
-    pub fn before<'a>(&self, host: &'a str) -> Option<&'a str> {
+    pub fn strip_domain<'a>(&self, host: &'a str) -> Option<&'a str> {
         let at = host.len().checked_sub(self.0.len() + 1)?;
-        let (before, domain) = host.split_at_checked(at)?;
+        let (prefix, domain) = host.split_at_checked(at)?;
         let is_below = domain.strip_prefix('.').is_some_and(|domain| domain.eq_ignore_ascii_case(&self.0));
-        (is_below && !before.is_empty()).then_some(before)
+        (is_below && !prefix.is_empty()).then_some(prefix)
     }
 }
 
 fn readable_label(group: &str, resource: &Name) -> Option<String> {
     let names: Vec<_> = std::iter::once(resource.as_str()).chain(group.rsplit('/')).collect();
     let is_plain = |name: &&str| !name.contains(['.', '_']) && !name.split('-').any(str::is_empty);
-    let label = names.join(JOINT);
+    let label = names.join(NAME_SEPARATOR);
     // Browsers decode a label that starts with `xn--` as Punycode (RFC 5890, section 2.3.2.1).
-    (names.iter().all(is_plain) && label.len() <= LABEL_MAX && !label.starts_with("xn--")).then_some(label)
+    (names.iter().all(is_plain) && label.len() <= MAX_LABEL_LEN && !label.starts_with("xn--"))
+        .then_some(label)
 }
 
 fn generated_label(group: GroupId, resource: &Name) -> String {
     let words: Vec<_> = resource.as_str().split(['.', '_', '-']).filter(|word| !word.is_empty()).collect();
     let mut slug = words.join("-");
-    slug.truncate(SLUG_MAX);
+    slug.truncate(MAX_SLUG_LEN);
     // FNV-1a. It need not resist attacks, because a collision affects only the group whose operator chose both names.
     let checksum = resource
         .as_str()
@@ -108,14 +109,14 @@ impl FromStr for Domain {
     fn from_str(text: &str) -> Result<Self, DomainError> {
         let is_label = |label: &str| {
             let inner = label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
-            (1..=LABEL_MAX).contains(&label.len())
+            (1..=MAX_LABEL_LEN).contains(&label.len())
                 && inner
                 && !label.starts_with('-')
                 && !label.ends_with('-')
         };
         let is_address =
             text.split('.').next_back().is_some_and(|last| last.bytes().all(|byte| byte.is_ascii_digit()));
-        if text.len() <= DOMAIN_MAX && text.split('.').all(is_label) && !is_address {
+        if text.len() <= MAX_DOMAIN_LEN && text.split('.').all(is_label) && !is_address {
             Ok(Self(text.to_ascii_lowercase()))
         } else {
             Err(DomainError(text.to_owned()))
@@ -140,7 +141,7 @@ mod tests {
     }
 
     fn host(id: u64, group: &str, resource: &str) -> String {
-        domain().host(GroupId::from_random(id), group, &resource.parse().unwrap())
+        domain().resource_host(GroupId::from_random(id), group, &resource.parse().unwrap())
     }
 
     #[test]
@@ -181,15 +182,15 @@ mod tests {
     }
 
     #[test]
-    fn only_hosts_below_the_domain_count() {
-        assert_eq!(domain().before("Shop--site-1.APPS.example.com"), Some("Shop--site-1"));
+    fn only_subdomains_match_the_domain() {
+        assert_eq!(domain().strip_domain("Shop--site-1.APPS.example.com"), Some("Shop--site-1"));
         for host in
             ["apps.example.com", ".apps.example.com", "evilapps.example.com", "example.com", "", "ä.de"]
         {
-            assert_eq!(domain().before(host), None, "{host}");
+            assert_eq!(domain().strip_domain(host), None, "{host}");
         }
-        for wrong in ["", "*.example.com", "10.0.0.1", "a..b", "-a.b", "https://a.b", "a.b."] {
-            assert!(wrong.parse::<Domain>().is_err(), "{wrong}");
+        for invalid in ["", "*.example.com", "10.0.0.1", "a..b", "-a.b", "https://a.b", "a.b."] {
+            assert!(invalid.parse::<Domain>().is_err(), "{invalid}");
         }
     }
 

@@ -151,7 +151,7 @@ pub struct NameError(String);
 
 impl Name {
     /// The longest name, in bytes.
-    pub const LENGTH_MAX: usize = 63;
+    pub const MAX_LEN: usize = 63;
 
     pub fn as_str(&self) -> &str {
         &self.0
@@ -162,7 +162,7 @@ impl Name {
     /// # Errors
     ///
     /// Fails if the text has no ASCII letter or digit.
-    pub fn slug(text: &str) -> Result<Self, NameError> {
+    pub fn slugify(text: &str) -> Result<Self, NameError> {
         let dashed: String = text
             .trim()
             .to_lowercase()
@@ -172,7 +172,7 @@ impl Name {
         let trimmed = dashed.trim_matches(['-', '_', '.']);
         trimmed
             .chars()
-            .take(Self::LENGTH_MAX)
+            .take(Self::MAX_LEN)
             .collect::<String>()
             .parse()
             .map_err(|_| NameError(text.to_owned()))
@@ -187,7 +187,7 @@ impl FromStr for Name {
         let first_fits = bytes.next().is_some_and(|b| b.is_ascii_lowercase() || b.is_ascii_digit());
         let rest_fits =
             bytes.all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || matches!(b, b'-' | b'_' | b'.'));
-        if first_fits && rest_fits && text.len() <= Self::LENGTH_MAX {
+        if first_fits && rest_fits && text.len() <= Self::MAX_LEN {
             Ok(Self(text.into()))
         } else {
             Err(NameError(text.to_owned()))
@@ -221,7 +221,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn an_id_reads_back_what_it_shows(random: u64) {
+        fn id_round_trips(random: u64) {
             let id = AgentId::from_random(random);
             prop_assert_eq!(id.to_string().parse::<AgentId>().unwrap(), id);
             prop_assert_eq!(AgentId::from_number(id.number()), Some(id));
@@ -231,23 +231,23 @@ mod tests {
         fn random_text_never_panics(text in ".{0,80}") {
             let _ = text.parse::<GroupId>();
             let _ = text.parse::<Name>();
-            if let Ok(name) = Name::slug(&text) {
+            if let Ok(name) = Name::slugify(&text) {
                 prop_assert_eq!(name.as_str().parse::<Name>().unwrap(), name);
             }
         }
     }
 
     #[test]
-    fn an_id_of_another_kind_is_refused() {
+    fn id_with_another_prefix_is_rejected() {
         let agent = AgentId::from_random(7).to_string();
         let error = agent.parse::<GroupId>().unwrap_err().to_string();
         assert_eq!(error, "`agt-0000000007` is not a group ID: expected `grp-` followed by 10 characters");
     }
 
     #[test]
-    fn what_people_type_becomes_a_name() {
-        assert_eq!(Name::slug("Acme MS SQL").unwrap().as_str(), "acme-ms-sql");
-        assert!(Name::slug("--").is_err());
+    fn slugify_produces_a_valid_name() {
+        assert_eq!(Name::slugify("Acme MS SQL").unwrap().as_str(), "acme-ms-sql");
+        assert!(Name::slugify("--").is_err());
         assert!("Upper".parse::<Name>().is_err());
     }
 }

@@ -6,7 +6,7 @@ use std::{
 };
 
 /// The maximum number of keys that are tracked.
-const KEYS_MAX: usize = 16_384;
+const MAX_KEYS: usize = 16_384;
 
 /// Allows each key a burst of events, and then one event per interval.
 ///
@@ -44,10 +44,10 @@ impl<K: Ord> RateLimit<K> {
 
     /// Counts an event. If it is within the limit, returns how many events of this key were suppressed before it.
     pub fn sample(&mut self, key: K, now: Instant) -> Option<u64> {
-        if self.buckets.len() >= KEYS_MAX && !self.buckets.contains_key(&key) {
+        if self.buckets.len() >= MAX_KEYS && !self.buckets.contains_key(&key) {
             self.buckets.retain(|_, bucket| bucket.full_at > now);
             // Otherwise each new key would cost another scan.
-            if self.buckets.len() > KEYS_MAX / 2 {
+            if self.buckets.len() > MAX_KEYS / 2 {
                 self.buckets.clear();
             }
         }
@@ -85,7 +85,7 @@ mod tests {
     #[test]
     fn a_flood_of_keys_is_bounded_and_refuses_no_new_key() {
         let (mut limit, now) = (RateLimit::per_second(1), Instant::now());
-        assert!((0..3 * KEYS_MAX).all(|key| limit.admit(key, now)));
-        assert!(limit.buckets.len() <= KEYS_MAX);
+        assert!((0..3 * MAX_KEYS).all(|key| limit.admit(key, now)));
+        assert!(limit.buckets.len() <= MAX_KEYS);
     }
 }

@@ -7,12 +7,12 @@
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use thiserror::Error;
 
-use crate::secret_policy::{POLICY_JSON_MAX, PolicyError, SecretPolicy};
+use crate::secret_policy::{MAX_POLICY_JSON_LEN, PolicyError, SecretPolicy};
 
 /// Maximum size of a secret's value, in bytes.
-pub const SEALED_VALUE_MAX: usize = 16 * 1024;
+pub const MAX_SEALED_VALUE_LEN: usize = 16 * 1024;
 /// Maximum length of a sealed secret, in bytes. The largest value fits together with the largest policy.
-pub const SEALED_TEXT_MAX: usize = 44 * 1024;
+pub const MAX_SEALED_TEXT_LEN: usize = 44 * 1024;
 /// Size of the encapsulated key at the start of the body, in bytes (`Nenc` in RFC 9180, section 7.1).
 pub const ENCAPSULATED_KEY_BYTES: usize = 32;
 
@@ -21,7 +21,7 @@ const FORMAT: &str = "warren-secret-1";
 const TAG_BYTES: usize = 16;
 
 // 256 bytes cover the format name, the fingerprint, the encapsulated key and the tag.
-const _: () = assert!((SEALED_VALUE_MAX + POLICY_JSON_MAX) * 4 / 3 + 256 <= SEALED_TEXT_MAX);
+const _: () = assert!((MAX_SEALED_VALUE_LEN + MAX_POLICY_JSON_LEN) * 4 / 3 + 256 <= MAX_SEALED_TEXT_LEN);
 
 /// A structurally valid sealed secret. Nothing in it has been authenticated.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -41,7 +41,7 @@ pub struct SealedSecret<'a> {
 pub enum SealedFormatError {
     #[error("expected {FORMAT}.KEY.POLICY.BODY")]
     Layout,
-    #[error("it exceeds {SEALED_TEXT_MAX} bytes")]
+    #[error("it exceeds {MAX_SEALED_TEXT_LEN} bytes")]
     TooLong,
     #[error("KEY is not a site key fingerprint")]
     Fingerprint,
@@ -49,7 +49,7 @@ pub enum SealedFormatError {
     Encoding,
     #[error(transparent)]
     Policy(#[from] PolicyError),
-    #[error("BODY must hold an encapsulated key and an encrypted value of 1 to {SEALED_VALUE_MAX} bytes")]
+    #[error("BODY must hold an encapsulated key and an encrypted value of 1 to {MAX_SEALED_VALUE_LEN} bytes")]
     BodyLength,
 }
 
@@ -60,7 +60,7 @@ impl<'a> SealedSecret<'a> {
     ///
     /// Returns the first part of `text` that does not follow the specification.
     pub fn parse(text: &'a str) -> Result<Self, SealedFormatError> {
-        if text.len() > SEALED_TEXT_MAX {
+        if text.len() > MAX_SEALED_TEXT_LEN {
             return Err(SealedFormatError::TooLong);
         }
         let (header, body) = text.rsplit_once('.').ok_or(SealedFormatError::Layout)?;
@@ -72,7 +72,7 @@ impl<'a> SealedSecret<'a> {
         let decode = |field: &str| URL_SAFE_NO_PAD.decode(field).map_err(|_| SealedFormatError::Encoding);
         let (policy, body) = (SecretPolicy::from_json(&decode(policy)?)?, decode(body)?);
         let value_bytes = body.len().saturating_sub(ENCAPSULATED_KEY_BYTES + TAG_BYTES);
-        if !(1..=SEALED_VALUE_MAX).contains(&value_bytes) {
+        if !(1..=MAX_SEALED_VALUE_LEN).contains(&value_bytes) {
             return Err(SealedFormatError::BodyLength);
         }
         Ok(Self { fingerprint, policy, header, body })
@@ -102,14 +102,14 @@ mod tests {
     const KEY: &str = "0123-4567-89ab-cdef-0123-4567-89ab-cdef";
     const POLICY: &str = r#"{"for":["db.corp:5432"],"use":["database"]}"#;
 
-    fn text(key: &str, policy: &str, body_bytes: usize) -> String {
+    fn sealed_text(key: &str, policy: &str, body_bytes: usize) -> String {
         let (policy, body) = (URL_SAFE_NO_PAD.encode(policy), URL_SAFE_NO_PAD.encode(vec![0_u8; body_bytes]));
         format!("{FORMAT}.{key}.{policy}.{body}")
     }
 
     #[test]
     fn valid_text_is_split_into_its_fields() {
-        let text = text(KEY, POLICY, 49);
+        let text = sealed_text(KEY, POLICY, 49);
         let sealed = SealedSecret::parse(&text).unwrap();
         assert_eq!((sealed.fingerprint, sealed.body.len()), (KEY, 49));
         assert_eq!(sealed.header, format_header(KEY, &sealed.policy).unwrap());
@@ -118,23 +118,23 @@ mod tests {
     #[test]
     fn every_field_is_checked() {
         use SealedFormatError::{BodyLength, Encoding, Fingerprint, Layout, Policy, TooLong};
-        let valid = text(KEY, POLICY, 49);
+        let valid = sealed_text(KEY, POLICY, 49);
         for (text, error) in [
             ("hunter2".to_owned(), Layout),
             (format!("{FORMAT}.{KEY}.hunter2"), Layout),
             (format!("{valid}.hunter2"), Layout),
             (format!(" {valid}"), Layout),
             (valid.replace(FORMAT, "warren-secret-2"), Layout),
-            (text("hunter2", POLICY, 49), Fingerprint),
-            (text(&KEY[..19], POLICY, 49), Fingerprint),
-            (text(&KEY.to_uppercase(), POLICY, 49), Fingerprint),
+            (sealed_text("hunter2", POLICY, 49), Fingerprint),
+            (sealed_text(&KEY[..19], POLICY, 49), Fingerprint),
+            (sealed_text(&KEY.to_uppercase(), POLICY, 49), Fingerprint),
             (format!("{valid}\n"), Encoding),
             (format!("{valid}=="), Encoding),
-            (text(KEY, "", 49), Policy(PolicyError::Malformed)),
-            (text(KEY, r#"{"for":[],"use":["database"]}"#, 49), Policy(PolicyError::NoServers)),
-            (text(KEY, POLICY, 48), BodyLength),
-            (text(KEY, POLICY, 49 + SEALED_VALUE_MAX), BodyLength),
-            (text(KEY, POLICY, SEALED_TEXT_MAX), TooLong),
+            (sealed_text(KEY, "", 49), Policy(PolicyError::Malformed)),
+            (sealed_text(KEY, r#"{"for":[],"use":["database"]}"#, 49), Policy(PolicyError::NoServers)),
+            (sealed_text(KEY, POLICY, 48), BodyLength),
+            (sealed_text(KEY, POLICY, 49 + MAX_SEALED_VALUE_LEN), BodyLength),
+            (sealed_text(KEY, POLICY, MAX_SEALED_TEXT_LEN), TooLong),
         ] {
             assert_eq!(SealedSecret::parse(&text), Err(error), "{text}");
         }

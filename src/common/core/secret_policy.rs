@@ -11,21 +11,21 @@ use thiserror::Error;
 
 use crate::{
     config::TokenUrl,
-    destination::{Pattern, Target},
+    destination::{DestinationPattern, Target},
 };
 
 mod decision;
-mod terms;
+mod values;
 
 pub use decision::{AuthMethod, IntendedUse, PolicyRefusal, Recipient, Transport};
-pub use terms::{MinTls, SecretUse, ServerPin, ValueKind, VirtualHost};
+pub use values::{MinTls, SecretUse, ServerPin, ValueKind, VirtualHost};
 
 /// Maximum number of entries in each list of a policy.
-pub const POLICY_LIST_MAX: usize = 32;
+pub const MAX_POLICY_LIST_LEN: usize = 32;
 /// Maximum size of a policy's JSON form, in bytes.
-pub const POLICY_JSON_MAX: usize = 16 * 1024;
-/// Maximum size of `server_ca`, in bytes. A sealed policy is further limited by [`POLICY_JSON_MAX`].
-pub const SERVER_CA_MAX: usize = 512 * 1024;
+pub const MAX_POLICY_JSON_LEN: usize = 16 * 1024;
+/// Maximum size of `server_ca`, in bytes. A sealed policy is further limited by [`MAX_POLICY_JSON_LEN`].
+pub const MAX_SERVER_CA_LEN: usize = 512 * 1024;
 
 /// Where and how a secret may be used. The default value allows nothing and is not valid.
 ///
@@ -35,7 +35,7 @@ pub const SERVER_CA_MAX: usize = 512 * 1024;
 pub struct SecretPolicy {
     /// Servers that may receive the secret or anything derived from it. Each pattern has a port.
     #[serde(rename = "for")]
-    pub servers: Vec<Pattern>,
+    pub servers: Vec<DestinationPattern>,
     /// Allowed uses. [`ValueKind::default_uses`] supplies them if the site names none.
     #[serde(rename = "use")]
     pub uses: Vec<SecretUse>,
@@ -64,7 +64,7 @@ pub struct SecretPolicy {
 pub enum PolicyError {
     #[error("the policy is not a JSON object of the expected form")]
     Malformed,
-    #[error("the policy exceeds {POLICY_JSON_MAX} bytes; use fewer CA certificates")]
+    #[error("the policy exceeds {MAX_POLICY_JSON_LEN} bytes; use fewer CA certificates")]
     TooLarge,
     #[error("the policy must name at least one server that may receive the secret")]
     NoServers,
@@ -72,14 +72,14 @@ pub enum PolicyError {
     ServerWithoutPort,
     #[error("the policy must name at least one use")]
     NoUses,
-    #[error("a list in the policy has more than {POLICY_LIST_MAX} entries")]
+    #[error("a list in the policy has more than {MAX_POLICY_LIST_LEN} entries")]
     TooManyEntries,
     #[error("the use `oauth-client` requires a token URL")]
     MissingTokenUrl,
     #[error("a token URL requires the use `oauth-client`")]
     UnusedTokenUrl,
     #[error(
-        "the server CA must consist of PEM certificates, without a private key, in at most {SERVER_CA_MAX} bytes"
+        "the server CA must consist of PEM certificates, without a private key, in at most {MAX_SERVER_CA_LEN} bytes"
     )]
     ServerCa,
     #[error(
@@ -104,7 +104,7 @@ impl SecretPolicy {
     ///
     /// Fails if `json` is too large, has an unknown, repeated or invalid field, or fails [`Self::validate`].
     pub fn from_json(json: &[u8]) -> Result<Self, PolicyError> {
-        if json.len() > POLICY_JSON_MAX {
+        if json.len() > MAX_POLICY_JSON_LEN {
             return Err(PolicyError::TooLarge);
         }
         // Serde would also read a struct from an array.
@@ -120,11 +120,11 @@ impl SecretPolicy {
     ///
     /// # Errors
     ///
-    /// Fails if the policy is invalid or its JSON form exceeds [`POLICY_JSON_MAX`].
+    /// Fails if the policy is invalid or its JSON form exceeds [`MAX_POLICY_JSON_LEN`].
     pub fn to_json(&self) -> Result<String, PolicyError> {
         self.validate()?;
         let json = serde_json::to_string(self).map_err(|_| PolicyError::Malformed)?;
-        if json.len() > POLICY_JSON_MAX { Err(PolicyError::TooLarge) } else { Ok(json) }
+        if json.len() > MAX_POLICY_JSON_LEN { Err(PolicyError::TooLarge) } else { Ok(json) }
     }
 
     /// Checks that the policy is complete, consistent and within its bounds.
@@ -136,13 +136,14 @@ impl SecretPolicy {
         let lengths = [self.servers.len(), self.uses.len(), self.virtual_hosts.len(), self.server_pins.len()];
         let is_oauth = self.uses.contains(&SecretUse::OAuthClient);
         // A sealed policy is readable by the gateway, so a key in the CA file must never get into one.
-        let is_bad_ca =
-            |pem: &str| pem.len() > SERVER_CA_MAX || ValueKind::of(pem.as_bytes()) != ValueKind::Certificates;
+        let is_bad_ca = |pem: &str| {
+            pem.len() > MAX_SERVER_CA_LEN || ValueKind::classify(pem.as_bytes()) != ValueKind::Certificates
+        };
         let rules = [
             (self.servers.is_empty(), PolicyError::NoServers),
-            (!self.servers.iter().all(Pattern::restricts_port), PolicyError::ServerWithoutPort),
+            (!self.servers.iter().all(DestinationPattern::restricts_port), PolicyError::ServerWithoutPort),
             (self.uses.is_empty(), PolicyError::NoUses),
-            (lengths.iter().any(|length| *length > POLICY_LIST_MAX), PolicyError::TooManyEntries),
+            (lengths.iter().any(|length| *length > MAX_POLICY_LIST_LEN), PolicyError::TooManyEntries),
             (is_oauth && self.token_url.is_none(), PolicyError::MissingTokenUrl),
             (!is_oauth && self.token_url.is_some(), PolicyError::UnusedTokenUrl),
             (self.server_ca.as_deref().is_some_and(is_bad_ca), PolicyError::ServerCa),
@@ -214,7 +215,7 @@ mod tests {
     #[test]
     fn invalid_policies_are_rejected() {
         let base = r#""for":["db:1"],"use":["database"]"#;
-        let many = vec![r#""db:1""#; POLICY_LIST_MAX + 1].join(",");
+        let many = vec![r#""db:1""#; MAX_POLICY_LIST_LEN + 1].join(",");
         for (fields, error) in [
             (String::new(), PolicyError::Malformed),
             (format!(r#"{base},"other":1"#), PolicyError::Malformed),
@@ -227,7 +228,7 @@ mod tests {
             (r#""for":["db:1"],"use":["oauth-client"]"#.to_owned(), PolicyError::MissingTokenUrl),
             (format!(r#"{base},"token_url":"https://a/b""#), PolicyError::UnusedTokenUrl),
             (format!(r#"{base},"server_ca":"-----BEGIN PRIVATE KEY-----""#), PolicyError::ServerCa),
-            (format!("{base}{}", " ".repeat(POLICY_JSON_MAX)), PolicyError::TooLarge),
+            (format!("{base}{}", " ".repeat(MAX_POLICY_JSON_LEN)), PolicyError::TooLarge),
         ] {
             assert_eq!(parse(&fields), Err(error), "{fields}");
         }

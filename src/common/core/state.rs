@@ -16,80 +16,81 @@ use crate::{
 };
 
 mod apply;
-mod level;
+mod feature_level;
 mod proposal;
 mod secret;
 
-pub use level::{Level, LevelError};
+pub use feature_level::{FeatureLevel, FeatureLevelError};
 pub use proposal::{
-    Accepted, Answer, Change, Command, Proposal, Refusal, RequestId, RequestIdError, VerdictChange,
+    AppliedProposal, ConfigEdit, GroupCommand, HealthChange, Proposal, ProposalRejection, ProposalResult,
+    RequestId, RequestIdError,
 };
-pub use secret::{SECRETS_MAX, Sealed};
+pub use secret::{MAX_SECRETS, StoredSecret};
 
 /// Number of the last committed config change; 0 before the first.
 pub type Revision = u64;
 
 /// How many config revisions are kept for history and rollback.
-pub const HISTORY_MAX: usize = 100;
+pub const MAX_HISTORY_ENTRIES: usize = 100;
 /// How many proposal results are cached, so that a repeated request is applied only once.
-pub const REQUESTS_MAX: usize = 1_024;
+pub const MAX_CACHED_RESULTS: usize = 1_024;
 /// Maximum number of members in a group. It limits what a leaked registration token can enroll.
-pub const MEMBERS_MAX: usize = 500;
+pub const MAX_GROUP_MEMBERS: usize = 500;
 /// How many departed agents are remembered. The certificates of any older ones have long expired.
-pub const DEPARTED_MAX: usize = 4_096;
+pub const MAX_DEPARTED_AGENTS: usize = 4_096;
 /// The weight of a new member.
-pub const WEIGHT_DEFAULT: u16 = 100;
+pub const DEFAULT_WEIGHT: u16 = 100;
 /// The highest weight.
-pub const WEIGHT_MAX: u16 = 1_000;
+pub const MAX_WEIGHT: u16 = 1_000;
 /// The tier with the lowest priority.
-pub const TIER_MAX: u8 = 9;
+pub const MAX_TIER: u8 = 9;
 
 /// The state that the members of a group replicate with Raft.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct GroupState {
     /// The feature level that every member supports.
-    #[serde(default, skip_serializing_if = "Level::is_oldest")]
-    pub level: Level,
+    #[serde(default, skip_serializing_if = "FeatureLevel::is_oldest")]
+    pub level: FeatureLevel,
     pub revision: Revision,
     pub config: GroupConfig,
     /// The revision at which each resource last changed. A member that has applied it serves the resource.
     pub resource_revisions: BTreeMap<Name, Revision>,
-    pub members: BTreeMap<AgentId, Member>,
+    pub members: BTreeMap<AgentId, MemberRecord>,
     /// Permanently removed agents, oldest first, at most [`MAX_DEPARTED_AGENTS`]. This keeps a revoked agent
     /// from joining through a member that has not received the revocation yet.
     #[serde(default, skip_serializing_if = "VecDeque::is_empty")]
     pub departed: VecDeque<AgentId>,
     /// The health of each resource as seen from each member. A missing entry means up.
     #[serde(rename = "resource_verdicts")]
-    pub resource_verdicts: BTreeMap<AgentId, BTreeMap<Name, Judged>>,
+    pub resource_health: BTreeMap<AgentId, BTreeMap<Name, HealthRecord>>,
     /// The latest [`MAX_HISTORY_ENTRIES`] revisions, oldest first. Entries are shared, to make cloning the
     /// state cheap.
     pub history: VecDeque<Arc<HistoryEntry>>,
     /// Sealed secrets. Only their metadata is sent to gateways.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub secrets: BTreeMap<Name, Arc<Sealed>>,
+    pub secrets: BTreeMap<Name, Arc<StoredSecret>>,
     /// The results of the latest [`MAX_CACHED_RESULTS`] requests, oldest first.
-    requests: VecDeque<(RequestId, Answer)>,
+    requests: VecDeque<(RequestId, ProposalResult)>,
 }
 
 /// An agent's entry in the group's state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Member {
+pub struct MemberRecord {
     pub name: String,
     /// Where the other members reach it, `host:port`.
     pub peer_address: String,
     #[serde(default, rename = "intent")]
-    pub intent: Intent,
-    /// Share of new sessions, 1 ..= [`WEIGHT_MAX`].
+    pub admin_state: MemberAdminState,
+    /// Share of new sessions, 1 ..= [`MAX_WEIGHT`].
     pub weight: u16,
-    /// Sessions go to the first tier that has a usable member. 0 is the first tier, [`TIER_MAX`] the last.
+    /// Sessions go to the first tier that has a usable member. 0 is the first tier, [`MAX_TIER`] the last.
     #[serde(default, skip_serializing_if = "is_first")]
     pub tier: u8,
     /// The member's health as observed by its peers.
     #[serde(rename = "verdict")]
-    pub verdict: Judged,
+    pub health: HealthRecord,
     /// The Warren version that the agent runs.
     #[serde(default)]
     pub version: String,
@@ -98,7 +99,7 @@ pub struct Member {
 /// The administrative state of a member, which operators set.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Intent {
+pub enum MemberAdminState {
     #[default]
     Enabled,
     /// Finishes its sessions and gets no new ones.
@@ -107,7 +108,7 @@ pub enum Intent {
     Disabled,
 }
 
-impl Intent {
+impl MemberAdminState {
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Enabled => "enabled",
@@ -120,14 +121,14 @@ impl Intent {
 /// The health of a member, or of a resource as one member sees it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Verdict {
+pub enum HealthState {
     #[default]
     Up,
     Suspect,
     Down,
 }
 
-impl Verdict {
+impl HealthState {
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Up => "up",
@@ -140,9 +141,9 @@ impl Verdict {
 /// A health status, with the time of its last change and the reason.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Judged {
+pub struct HealthRecord {
     #[serde(rename = "verdict")]
-    pub verdict: Verdict,
+    pub status: HealthState,
     /// Milliseconds since the Unix epoch, by the leader's clock.
     pub since_ms: u64,
     /// A short human-readable explanation.
@@ -159,7 +160,7 @@ pub struct HistoryEntry {
     /// The member that forwarded the change from a gateway. `None` if a member made the change itself, or
     /// below [`FeatureLevel::VIA_AGENT`].
     #[serde(default, skip_serializing_if = "Option::is_none", rename = "through")]
-    pub through: Option<AgentId>,
+    pub via_agent: Option<AgentId>,
     /// Milliseconds since the Unix epoch, by the leader's clock.
     pub at_ms: u64,
     /// The differences from the previous revision, one line each.
@@ -187,8 +188,8 @@ impl GroupState {
     }
 
     /// The health of `resource` as seen from `member`.
-    pub fn resource_verdict(&self, member: AgentId, resource: &Name) -> Verdict {
-        let judged = self.resource_verdicts.get(&member).and_then(|resources| resources.get(resource));
-        judged.map_or(Verdict::Up, |judged| judged.verdict)
+    pub fn resource_status(&self, member: AgentId, resource: &Name) -> HealthState {
+        let health = self.resource_health.get(&member).and_then(|resources| resources.get(resource));
+        health.map_or(HealthState::Up, |health| health.status)
     }
 }

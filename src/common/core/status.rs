@@ -4,24 +4,24 @@
 //! view takes precedence: a member without a tunnel is shown as not responding, and its peers' reports
 //! explain why.
 
+mod change_time;
 mod group;
 mod member;
-mod since;
 #[cfg(test)]
 mod testing;
 
-pub use group::{GroupFacts, GroupHealth, GroupHealthReason, GroupJudged, judge_group};
-pub use member::{MemberFacts, MemberStatus, Witness, judge_member};
-pub use since::Since;
+pub use change_time::ChangeTracker;
+pub use group::{GroupAssessment, GroupHealth, GroupHealthReason, GroupObservations, assess_group};
+pub use member::{MemberObservations, MemberStatus, PeerReachability, assess_member};
 
 /// A status and its reason.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Judged<T> {
+pub struct ExplainedStatus<T> {
     pub status: T,
     /// A human-readable explanation. May be empty.
     pub reason: String,
 }
 
-fn counted(count: u32, one: &str, many: &str) -> String {
+fn pluralize(count: u32, one: &str, many: &str) -> String {
     format!("{count} {}", if count == 1 { one } else { many })
 }

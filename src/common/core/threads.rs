@@ -5,24 +5,24 @@ use std::{fmt, num::ParseIntError, str::FromStr};
 use thiserror::Error;
 
 /// Maximum number of worker threads.
-pub const THREADS_MAX: usize = 1_024;
+pub const MAX_THREADS: usize = 1_024;
 
-/// Worker threads of one server, 1 to [`THREADS_MAX`].
+/// Worker threads of one server, 1 to [`MAX_THREADS`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Threads(usize);
+pub struct ThreadCount(usize);
 
 /// Why a string is not a valid thread count.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("invalid thread count `{0}`: expected an integer from 1 to {THREADS_MAX}")]
-pub struct ThreadsError(String);
+#[error("invalid thread count `{0}`: expected an integer from 1 to {MAX_THREADS}")]
+pub struct ThreadCountError(String);
 
-impl Threads {
+impl ThreadCount {
     /// Returns the default: half of the CPUs, and at least one.
     ///
     /// The kernel accounts for more than half of a tunnel's CPU time. On two CPUs, a second thread costs 20%
     /// more CPU per byte and improves neither throughput nor latency.
     pub fn for_cpus(cpus: usize) -> Self {
-        Self((cpus / 2).clamp(1, THREADS_MAX))
+        Self((cpus / 2).clamp(1, MAX_THREADS))
     }
 
     pub fn count(self) -> usize {
@@ -30,16 +30,20 @@ impl Threads {
     }
 }
 
-impl FromStr for Threads {
-    type Err = ThreadsError;
+impl FromStr for ThreadCount {
+    type Err = ThreadCountError;
 
-    fn from_str(text: &str) -> Result<Self, ThreadsError> {
-        let count = text.trim().parse().map_err(|_: ParseIntError| ThreadsError(text.to_owned()))?;
-        if (1..=THREADS_MAX).contains(&count) { Ok(Self(count)) } else { Err(ThreadsError(text.to_owned())) }
+    fn from_str(text: &str) -> Result<Self, ThreadCountError> {
+        let count = text.trim().parse().map_err(|_: ParseIntError| ThreadCountError(text.to_owned()))?;
+        if (1..=MAX_THREADS).contains(&count) {
+            Ok(Self(count))
+        } else {
+            Err(ThreadCountError(text.to_owned()))
+        }
     }
 }
 
-impl fmt::Display for Threads {
+impl fmt::Display for ThreadCount {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
     }
@@ -50,16 +54,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn half_of_the_cpus_and_never_none() {
-        let counts = [0, 1, 2, 3, 4, 64].map(|cpus| Threads::for_cpus(cpus).count());
+    fn default_is_half_the_cpus_and_at_least_one() {
+        let counts = [0, 1, 2, 3, 4, 64].map(|cpus| ThreadCount::for_cpus(cpus).count());
         assert_eq!(counts, [1, 1, 1, 1, 2, 32]);
     }
 
     #[test]
-    fn only_counts_are_read() {
-        assert_eq!("4".parse(), Ok(Threads(4)));
+    fn invalid_thread_counts_are_rejected() {
+        assert_eq!("4".parse(), Ok(ThreadCount(4)));
         for text in ["0", "1025", "-1", "two", "", "1.5"] {
-            assert!(text.parse::<Threads>().is_err(), "{text}");
+            assert!(text.parse::<ThreadCount>().is_err(), "{text}");
         }
     }
 }

@@ -18,9 +18,9 @@ mod otlp;
 mod sample;
 mod span;
 
-pub use collector::{Collector, CollectorError};
-pub use header::{Header, HeaderError};
+pub use collector::{CollectorUrl, CollectorUrlError};
+pub use header::{OtlpHeader, OtlpHeaderError};
 pub use id::{SpanId, TraceId, TraceIdError};
-pub use otlp::{Otlp, OtlpOverrides};
-pub use sample::{Sample, SampleError};
-pub use span::{Kind, Sink, Span, Tracer, Value};
+pub use otlp::{OtlpConfig, OtlpOverrides};
+pub use sample::{SampleRatio, SampleRatioError};
+pub use span::{AttributeValue, Span, SpanSide, SpanSink, Tracer};

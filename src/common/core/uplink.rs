@@ -17,28 +17,28 @@ use std::{
 
 use crate::backoff::Backoff;
 
+mod rebalance;
 mod slot;
-mod spread;
 
-use slot::{Phase, Slot};
-use spread::seeking;
+use rebalance::rebalance_backoff;
+use slot::{SlotPhase, TunnelSlot};
 
 /// A connected tunnel that the gateway has not used within this time is replaced.
-pub const VERIFY_WITHIN: Duration = Duration::from_secs(20);
+pub const VERIFY_TIMEOUT: Duration = Duration::from_secs(20);
 /// A draining gateway is avoided for this long if there is another.
-pub const AVOID_DRAINING: Duration = Duration::from_secs(30);
+pub const DRAINING_AVOID_PERIOD: Duration = Duration::from_secs(30);
 /// Minimum delay after a failure that an operator must fix.
-pub const PATIENT_MIN: Duration = Duration::from_secs(5);
+pub const MIN_PERMANENT_FAILURE_DELAY: Duration = Duration::from_secs(5);
 /// Minimum delay before dialing an unused gateway to rebalance the tunnels.
-pub const SEEK_MIN: Duration = Duration::from_secs(2);
+pub const MIN_REBALANCE_DELAY: Duration = Duration::from_secs(2);
 /// Maximum number of draining connections that are tracked.
-const LEAVING_MAX: usize = 32;
+const MAX_DRAINING_CONNECTIONS: usize = 32;
 /// The delay between the first dials of consecutive slots.
-pub const STAGGER: Duration = Duration::from_millis(250);
+pub const DIAL_STAGGER: Duration = Duration::from_millis(250);
 
 /// An action for the owner of an [`Uplink`] to perform.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Command {
+pub enum UplinkCommand {
     /// Dial gateway number `gateway` for `slot`. Send `epoch` in the hello, and pass it with every event.
     Dial { slot: usize, gateway: usize, epoch: u64 },
     /// Close this connection: the gateway accepted it and never used it.
@@ -50,7 +50,7 @@ pub enum Command {
 
 /// Why a connection closed or could not be established.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ending {
+pub enum DisconnectReason {
     /// No connection was made: no route, no answer, or failed TLS.
     Unreachable,
     /// An established tunnel broke or fell silent.
@@ -73,7 +73,7 @@ pub enum Ending {
     ProxyRefused,
 }
 
-impl Ending {
+impl DisconnectReason {
     /// Label for metrics and logs.
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -91,7 +91,7 @@ impl Ending {
     }
 
     /// Whether an operator must fix something first, which makes fast retries pointless.
-    pub const fn needs_people(self) -> bool {
+    pub const fn needs_operator(self) -> bool {
         matches!(
             self,
             Self::Unauthorized
@@ -107,15 +107,15 @@ impl Ending {
 /// Decides when and where each of an agent's tunnels connects.
 #[derive(Debug)]
 pub struct Uplink {
-    slots: Vec<Slot>,
-    gateways: Vec<Gateway>,
+    slots: Vec<TunnelSlot>,
+    gateways: Vec<GatewayHistory>,
     epoch: u64,
-    commands: VecDeque<Command>,
-    /// Draining connections with their gateways, by epoch, at most [`LEAVING_MAX`].
-    leaving: VecDeque<(u64, usize)>,
+    commands: VecDeque<UplinkCommand>,
+    /// Draining connections with their gateways, by epoch, at most [`MAX_DRAINING_CONNECTIONS`].
+    draining_connections: VecDeque<(u64, usize)>,
     /// When a slot next dials a gateway that has no tunnel.
-    seek: Option<Instant>,
-    seek_backoff: Backoff,
+    rebalance_at: Option<Instant>,
+    rebalance_backoff: Backoff,
     /// The latest random number from the caller, used to jitter the next rebalance.
     random: u64,
     revoked: bool,
@@ -124,7 +124,7 @@ pub struct Uplink {
 }
 
 #[derive(Debug, Default)]
-struct Gateway {
+struct GatewayHistory {
     failures: u32,
     avoid_until: Option<Instant>,
 }
@@ -133,15 +133,15 @@ impl Uplink {
     /// Creates the state for `slots` tunnels to `gateways` gateways, at least one of each. The first dial is
     /// due now.
     pub fn new(slots: usize, gateways: usize, now: Instant) -> Self {
-        let start = |slot: usize| now + STAGGER * u32::try_from(slot).unwrap_or(u32::MAX);
+        let start = |slot: usize| now + DIAL_STAGGER * u32::try_from(slot).unwrap_or(u32::MAX);
         Self {
-            slots: (0..slots.max(1)).map(|slot| Slot::waiting_until(start(slot))).collect(),
-            gateways: (0..gateways.max(1)).map(|_| Gateway::default()).collect(),
+            slots: (0..slots.max(1)).map(|slot| TunnelSlot::waiting_until(start(slot))).collect(),
+            gateways: (0..gateways.max(1)).map(|_| GatewayHistory::default()).collect(),
             epoch: 0,
             commands: VecDeque::new(),
-            leaving: VecDeque::new(),
-            seek: None,
-            seek_backoff: seeking(),
+            draining_connections: VecDeque::new(),
+            rebalance_at: None,
+            rebalance_backoff: rebalance_backoff(),
             random: 0,
             revoked: false,
             stopped: false,
@@ -149,110 +149,117 @@ impl Uplink {
     }
 
     /// The connection is up: TLS, upgrade and hello are done.
-    pub fn connected(&mut self, slot: usize, epoch: u64, now: Instant) {
-        if let Some(slot) = self.current(slot, epoch) {
-            slot.connected(now);
+    pub fn on_connected(&mut self, slot: usize, epoch: u64, now: Instant) {
+        if let Some(slot) = self.current_slot(slot, epoch) {
+            slot.on_connected(now);
         }
     }
 
     /// The gateway has used the connection: it carries data.
-    pub fn verified(&mut self, slot: usize, epoch: u64, now: Instant) {
+    pub fn on_verified(&mut self, slot: usize, epoch: u64, now: Instant) {
         self.revoked = false;
-        let Some(known) = self.current(slot, epoch) else { return };
-        let released = known.verified(now);
-        let gateway = known.gateway();
-        self.gateways[gateway] = Gateway::default();
-        self.commands.extend(released.map(|epoch| Command::Release { slot, epoch }));
-        self.plan_seek(now);
+        let Some(state) = self.current_slot(slot, epoch) else { return };
+        let released = state.on_verified(now);
+        let gateway = state.gateway();
+        self.gateways[gateway] = GatewayHistory::default();
+        self.commands.extend(released.map(|epoch| UplinkCommand::Release { slot, epoch }));
+        self.schedule_rebalance(now);
     }
 
     /// The gateway is draining. The connection stays open for its sessions, and the slot dials a new one.
-    pub fn draining(&mut self, slot: usize, epoch: u64, now: Instant, random: u64) {
+    pub fn on_gateway_draining(&mut self, slot: usize, epoch: u64, now: Instant, random: u64) {
         self.random = random;
-        let Some(gateway) = self.spare_ended(slot, epoch).or_else(|| {
-            let slot = self.current(slot, epoch)?;
+        let Some(gateway) = self.remove_spare(slot, epoch).or_else(|| {
+            let slot = self.current_slot(slot, epoch)?;
             let gateway = slot.gateway();
-            slot.ended(Ending::Closed, now, random);
+            slot.on_disconnected(DisconnectReason::Closed, now, random);
             Some(gateway)
         }) else {
             return;
         };
-        self.gateways[gateway].avoid_until = Some(now + AVOID_DRAINING);
-        if self.leaving.len() == LEAVING_MAX {
-            self.leaving.pop_front();
+        self.gateways[gateway].avoid_until = Some(now + DRAINING_AVOID_PERIOD);
+        if self.draining_connections.len() == MAX_DRAINING_CONNECTIONS {
+            self.draining_connections.pop_front();
         }
-        self.leaving.push_back((epoch, gateway));
-        self.plan_seek(now);
+        self.draining_connections.push_back((epoch, gateway));
+        self.schedule_rebalance(now);
     }
 
     /// The connection closed or the dial failed. `random` must be uniformly distributed.
-    pub fn ended(&mut self, slot: usize, epoch: u64, ending: Ending, now: Instant, random: u64) {
+    pub fn on_disconnected(
+        &mut self,
+        slot: usize,
+        epoch: u64,
+        reason: DisconnectReason,
+        now: Instant,
+        random: u64,
+    ) {
         self.random = random;
-        if let Some(left) = self.leaving.iter().position(|(left, _)| *left == epoch) {
+        if let Some(left) = self.draining_connections.iter().position(|(left, _)| *left == epoch) {
             // The draining process has ended, and a new one may start soon.
-            let gateway = self.leaving.remove(left).map_or(0, |(_, gateway)| gateway);
+            let gateway = self.draining_connections.remove(left).map_or(0, |(_, gateway)| gateway);
             self.gateways[gateway].avoid_until = None;
-            (self.seek, self.seek_backoff) = (None, seeking());
-            return self.plan_seek(now);
+            (self.rebalance_at, self.rebalance_backoff) = (None, rebalance_backoff());
+            return self.schedule_rebalance(now);
         }
-        let Some(gateway) = self.spare_ended(slot, epoch).or_else(|| {
-            let slot = self.current(slot, epoch)?;
+        let Some(gateway) = self.remove_spare(slot, epoch).or_else(|| {
+            let slot = self.current_slot(slot, epoch)?;
             let gateway = slot.gateway();
-            slot.ended(ending, now, random);
+            slot.on_disconnected(reason, now, random);
             Some(gateway)
         }) else {
             return;
         };
-        self.revoked |= ending == Ending::Revoked;
+        self.revoked |= reason == DisconnectReason::Revoked;
         self.gateways[gateway].failures = self.gateways[gateway].failures.saturating_add(1);
-        self.plan_seek(now);
+        self.schedule_rebalance(now);
     }
 
     /// The agent has a new certificate, so slots that were refused retry immediately.
-    pub fn credential_changed(&mut self, now: Instant) {
-        self.slots.iter_mut().for_each(|slot| slot.retry_refused(now));
+    pub fn on_credential_changed(&mut self, now: Instant) {
+        self.slots.iter_mut().for_each(|slot| slot.retry_if_refused(now));
     }
 
     /// Stops dialing. Existing connections are not affected.
     pub fn stop(&mut self) {
         self.stopped = true;
-        self.commands.retain(|command| !matches!(command, Command::Dial { .. }));
+        self.commands.retain(|command| !matches!(command, UplinkCommand::Dial { .. }));
     }
 
     /// When [`Self::handle_timeout`] is due; `None` if no timer is set.
     pub fn poll_timeout(&self) -> Option<Instant> {
         let waits = self.slots.iter().filter(|slot| !(self.stopped && slot.is_waiting()));
-        let seek = self.seek.filter(|_| !self.stopped);
-        waits.filter_map(Slot::deadline).chain(seek).min()
+        let rebalance_at = self.rebalance_at.filter(|_| !self.stopped);
+        waits.filter_map(TunnelSlot::deadline).chain(rebalance_at).min()
     }
 
     /// Processes the timers that have expired by `now`.
     pub fn handle_timeout(&mut self, now: Instant) {
-        for number in 0..self.slots.len() {
-            if self.slots[number].deadline().is_none_or(|deadline| deadline > now) {
+        for index in 0..self.slots.len() {
+            if self.slots[index].deadline().is_none_or(|deadline| deadline > now) {
                 continue;
             }
-            match self.slots[number].phase() {
-                Phase::Waiting { .. } if !self.stopped => self.dial(number, now),
-                Phase::Unproven { .. } => {
-                    let epoch = self.slots[number].epoch();
-                    self.slots[number].recycling();
-                    self.commands.push_back(Command::Recycle { slot: number, epoch });
+            match self.slots[index].phase() {
+                SlotPhase::Waiting { .. } if !self.stopped => self.dial(index, now),
+                SlotPhase::Unverified { .. } => {
+                    let epoch = self.slots[index].epoch();
+                    self.slots[index].start_recycling();
+                    self.commands.push_back(UplinkCommand::Recycle { slot: index, epoch });
                 }
-                Phase::Waiting { .. } | Phase::Dialling | Phase::Verified { .. } => {}
+                SlotPhase::Waiting { .. } | SlotPhase::Dialing | SlotPhase::Verified { .. } => {}
             }
         }
-        if !self.stopped && self.seek.is_some_and(|due| due <= now) {
-            self.seek = None;
-            match self.doubled() {
-                Some(number) if !self.is_held(self.choose(number, now)) => self.dial(number, now),
-                _ => self.plan_seek(now),
+        if !self.stopped && self.rebalance_at.is_some_and(|due| due <= now) {
+            self.rebalance_at = None;
+            match self.redundant_slot() {
+                Some(index) if !self.has_tunnel_to(self.choose_gateway(index, now)) => self.dial(index, now),
+                _ => self.schedule_rebalance(now),
             }
         }
     }
 
     /// The next command. After every other call, call this until it returns `None`.
-    pub fn poll_command(&mut self) -> Option<Command> {
+    pub fn poll_command(&mut self) -> Option<UplinkCommand> {
         self.commands.pop_front()
     }
 
@@ -268,33 +275,33 @@ impl Uplink {
 
     /// When `slot` dials next, if it waits.
     pub fn next_dial(&self, slot: usize) -> Option<Instant> {
-        self.slots.get(slot).filter(|slot| slot.is_waiting()).and_then(Slot::deadline)
+        self.slots.get(slot).filter(|slot| slot.is_waiting()).and_then(TunnelSlot::deadline)
     }
 
-    fn dial(&mut self, number: usize, now: Instant) {
-        let gateway = self.choose(number, now);
+    fn dial(&mut self, index: usize, now: Instant) {
+        let gateway = self.choose_gateway(index, now);
         self.epoch += 1;
-        self.slots[number].dial(gateway, self.epoch);
-        self.commands.push_back(Command::Dial { slot: number, gateway, epoch: self.epoch });
+        self.slots[index].dial(gateway, self.epoch);
+        self.commands.push_back(UplinkCommand::Dial { slot: index, gateway, epoch: self.epoch });
     }
 
     /// Handles the end of the old connection that a slot kept while dialling a new one. Returns its gateway.
-    fn spare_ended(&mut self, slot: usize, epoch: u64) -> Option<usize> {
-        self.slots.get_mut(slot)?.spare_ended(epoch)
+    fn remove_spare(&mut self, slot: usize, epoch: u64) -> Option<usize> {
+        self.slots.get_mut(slot)?.remove_spare(epoch)
     }
 
-    fn current(&mut self, slot: usize, epoch: u64) -> Option<&mut Slot> {
+    fn current_slot(&mut self, slot: usize, epoch: u64) -> Option<&mut TunnelSlot> {
         self.slots.get_mut(slot).filter(|slot| slot.epoch() == epoch && !slot.is_waiting())
     }
 }
 
 /// The backoff for transient failures.
-const fn quick() -> Backoff {
+const fn transient_backoff() -> Backoff {
     Backoff::new(Duration::from_millis(500), Duration::from_secs(30), Duration::from_secs(15))
 }
 
 /// The backoff for failures that an operator must fix.
-const fn patient() -> Backoff {
+const fn permanent_backoff() -> Backoff {
     Backoff::new(Duration::from_secs(10), Duration::from_secs(300), Duration::from_secs(15))
 }
 

@@ -9,13 +9,13 @@ use crate::{id::AgentId, state::GroupState};
 
 /// A member's role in the Raft membership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Role {
+pub enum MembershipRole {
     Voter,
     /// Follows the log without a vote: still catching up, or beyond the fifth voter.
     Learner,
 }
 
-impl Role {
+impl MembershipRole {
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Voter => "voter",
@@ -38,11 +38,11 @@ pub struct GroupView {
     /// Whether this member believes that the group has quorum. A leader infers this from acknowledgments, and
     /// a follower from the leader's messages.
     pub quorum: bool,
-    pub roles: BTreeMap<AgentId, Role>,
+    pub roles: BTreeMap<AgentId, MembershipRole>,
     /// The peers that this member can currently reach.
-    pub hears: BTreeSet<AgentId>,
+    pub reachable_peers: BTreeSet<AgentId>,
     /// The peers whose processes this member has detected as exited.
-    pub ended: BTreeSet<AgentId>,
+    pub exited_peers: BTreeSet<AgentId>,
     /// Index of the last entry in this member's log.
     pub last_log: u64,
     /// Index of the last entry that this member knows to be committed.
@@ -50,7 +50,7 @@ pub struct GroupView {
     /// Index of the last entry that this member has applied.
     pub applied: u64,
     /// Why this member cannot participate in its group. Empty if it can.
-    pub trouble: Arc<str>,
+    pub error: Arc<str>,
 }
 
 impl GroupView {
@@ -64,16 +64,16 @@ impl GroupView {
             term: 0,
             quorum: false,
             roles: BTreeMap::new(),
-            hears: BTreeSet::new(),
-            ended: BTreeSet::new(),
+            reachable_peers: BTreeSet::new(),
+            exited_peers: BTreeSet::new(),
             last_log: 0,
             committed: 0,
             applied: 0,
-            trouble: "".into(),
+            error: "".into(),
         }
     }
 
-    pub fn leads(&self) -> bool {
+    pub fn is_leader(&self) -> bool {
         self.leader == Some(self.me)
     }
 }

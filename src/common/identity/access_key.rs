@@ -15,23 +15,23 @@ pub struct AccessKeys(Key);
 
 impl AccessKeys {
     pub(crate) fn new(secret: &[u8]) -> Self {
-        let own: Tag = sign(&Key::new(HMAC_SHA256, secret), b"warren access keys 1");
-        Self(Key::new(HMAC_SHA256, own.as_ref()))
+        let derived: Tag = sign(&Key::new(HMAC_SHA256, secret), b"warren access keys 1");
+        Self(Key::new(HMAC_SHA256, derived.as_ref()))
     }
 
     /// Returns the secret access key for the token with this hash.
-    pub fn secret_of(&self, token_hash: &[u8; 32]) -> String {
+    pub fn secret_key_for(&self, token_hash: &[u8; 32]) -> String {
         URL_SAFE_NO_PAD.encode(sign(&self.0, token_hash))
     }
 }
 
 /// Returns the access key ID for the token with this hash: 64 hex digits, which need no URL escaping.
-pub fn access_key_of(token_hash: &[u8; 32]) -> String {
+pub fn encode_access_key(token_hash: &[u8; 32]) -> String {
     hex::encode(token_hash)
 }
 
 /// Returns the token hash in an access key ID, or `None` unless the ID is exactly 64 hex digits.
-pub fn token_hash_of(access_key: &str) -> Option<[u8; 32]> {
+pub fn decode_access_key(access_key: &str) -> Option<[u8; 32]> {
     hex::FromHex::from_hex(access_key).ok()
 }
 
@@ -41,22 +41,22 @@ mod tests {
     use crate::{OperatorKey, TokenKey};
 
     #[test]
-    fn gateways_with_the_same_token_key_agree_and_others_do_not() {
+    fn secret_key_depends_on_token_key_and_token_hash() {
         let operator = OperatorKey::from_text(&"k".repeat(32)).unwrap();
         let first = TokenKey::generate().unwrap();
         let second = TokenKey::import(&first.export(&operator).unwrap(), &operator).unwrap();
-        let secret = |key: &TokenKey| key.access_keys().secret_of(&[7; 32]);
+        let secret = |key: &TokenKey| key.access_keys().secret_key_for(&[7; 32]);
         assert_eq!(secret(&first), secret(&second));
         assert_ne!(secret(&first), secret(&TokenKey::generate().unwrap()));
-        assert_ne!(secret(&first), first.access_keys().secret_of(&[8; 32]));
+        assert_ne!(secret(&first), first.access_keys().secret_key_for(&[8; 32]));
     }
 
     #[test]
-    fn an_access_key_reads_back() {
-        let hash = std::array::from_fn(|place| place as u8 * 8);
-        assert_eq!(token_hash_of(&access_key_of(&hash)), Some(hash));
-        for wrong in ["", "ab", &"g".repeat(64), &"ü".repeat(32), &"a".repeat(65), &"a".repeat(66)] {
-            assert_eq!(token_hash_of(wrong), None, "{wrong}");
+    fn access_key_round_trips() {
+        let hash = std::array::from_fn(|index| index as u8 * 8);
+        assert_eq!(decode_access_key(&encode_access_key(&hash)), Some(hash));
+        for invalid in ["", "ab", &"g".repeat(64), &"ü".repeat(32), &"a".repeat(65), &"a".repeat(66)] {
+            assert_eq!(decode_access_key(invalid), None, "{invalid}");
         }
     }
 }

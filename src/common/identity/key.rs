@@ -15,11 +15,11 @@ pub enum KeyError {
     #[error("failed to generate a private key")]
     Generate { source: rcgen::Error },
     #[error("invalid private key: expected a P-256 key in PKCS#8 format")]
-    Unreadable { source: rcgen::Error },
+    Invalid { source: rcgen::Error },
     #[error("the private key is not in PEM format")]
-    NotText,
+    NotPem,
     #[error("failed to create a certificate signing request")]
-    Request { source: rcgen::Error },
+    Csr { source: rcgen::Error },
     #[error(transparent)]
     File(#[from] KeyFileError),
 }
@@ -51,7 +51,7 @@ impl PrivateKey {
     /// Fails if the file is unreadable, is accessible to other users, or is not a P-256 key in PEM format.
     pub fn load(path: &Path) -> Result<Option<Self>, KeyError> {
         let Some(bytes) = keyfile::read_private(path)? else { return Ok(None) };
-        Self::from_pem(str::from_utf8(&bytes).map_err(|_| KeyError::NotText)?).map(Some)
+        Self::from_pem(str::from_utf8(&bytes).map_err(|_| KeyError::NotPem)?).map(Some)
     }
 
     /// Atomically writes the key to `path` with mode 0600.
@@ -71,7 +71,7 @@ impl PrivateKey {
     ///
     /// Fails if signing fails.
     pub fn csr_pem(&self) -> Result<String, KeyError> {
-        self.request()?.pem().map_err(|source| KeyError::Request { source })
+        self.build_csr()?.pem().map_err(|source| KeyError::Csr { source })
     }
 
     /// Like [`Self::csr_pem`], but in DER.
@@ -80,7 +80,7 @@ impl PrivateKey {
     ///
     /// Fails if signing fails.
     pub fn csr_der(&self) -> Result<Vec<u8>, KeyError> {
-        Ok(self.request()?.der().to_vec())
+        Ok(self.build_csr()?.der().to_vec())
     }
 
     /// Converts the key for use with [`crate::SwappableKey`].
@@ -90,7 +90,7 @@ impl PrivateKey {
 
     pub(crate) fn from_pkcs8(der: &[u8]) -> Result<Self, KeyError> {
         let pair = KeyPair::from_pkcs8_der_and_sign_algo(&der.into(), &PKCS_ECDSA_P256_SHA256)
-            .map_err(|source| KeyError::Unreadable { source })?;
+            .map_err(|source| KeyError::Invalid { source })?;
         Ok(Self { pair: Zeroizing::new(pair) })
     }
 
@@ -100,14 +100,14 @@ impl PrivateKey {
 
     fn from_pem(pem: &str) -> Result<Self, KeyError> {
         let pair = KeyPair::from_pkcs8_pem_and_sign_algo(pem, &PKCS_ECDSA_P256_SHA256)
-            .map_err(|source| KeyError::Unreadable { source })?;
+            .map_err(|source| KeyError::Invalid { source })?;
         Ok(Self { pair: Zeroizing::new(pair) })
     }
 
-    fn request(&self) -> Result<rcgen::CertificateSigningRequest, KeyError> {
+    fn build_csr(&self) -> Result<rcgen::CertificateSigningRequest, KeyError> {
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
-        params.serialize_request(&*self.pair).map_err(|source| KeyError::Request { source })
+        params.serialize_request(&*self.pair).map_err(|source| KeyError::Csr { source })
     }
 }
 
@@ -124,29 +124,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_comes_back_from_its_private_file() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("agent.key");
+    fn key_round_trips_through_private_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("agent.key");
         assert!(PrivateKey::load(&path).unwrap().is_none());
         let key = PrivateKey::generate().unwrap();
         key.save(&path).unwrap();
-        let read = PrivateKey::load(&path).unwrap().unwrap();
-        assert_eq!(read.pair.public_key_raw(), key.pair.public_key_raw());
+        let loaded = PrivateKey::load(&path).unwrap().unwrap();
+        assert_eq!(loaded.pair.public_key_raw(), key.pair.public_key_raw());
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         fs::set_permissions(&path, fs::Permissions::from_mode(0o640)).unwrap();
-        assert!(matches!(PrivateKey::load(&path), Err(KeyError::File(KeyFileError::Loose { .. }))));
+        assert!(matches!(
+            PrivateKey::load(&path),
+            Err(KeyError::File(KeyFileError::InsecurePermissions { .. }))
+        ));
     }
 
     #[test]
-    fn a_file_that_is_no_key_is_refused() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("agent.key");
+    fn invalid_key_file_is_rejected() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("agent.key");
         keyfile::write_private(&path, b"hello").unwrap();
-        assert!(matches!(PrivateKey::load(&path), Err(KeyError::Unreadable { .. })));
+        assert!(matches!(PrivateKey::load(&path), Err(KeyError::Invalid { .. })));
     }
 
     #[test]
-    fn debug_shows_nothing_of_the_key() {
+    fn debug_output_hides_key() {
         assert_eq!(format!("{:?}", PrivateKey::generate().unwrap()), "PrivateKey(P-256)");
     }
 }

@@ -22,28 +22,28 @@
 //! key. Revocation, use counts and token generations are checked by the gateway's store.
 
 pub mod access_key;
-pub mod ask;
-pub mod authority;
+pub mod bearer_secret;
+pub mod ca;
 pub mod cookie;
-pub mod envelope;
 pub mod id_token;
 pub mod key;
 pub mod keyfile;
-pub mod leaf;
-pub mod owner;
+pub mod operator_key;
+pub mod peer_identity;
+pub mod permissions;
 mod random;
-pub mod seal;
-pub mod secret;
+pub mod registration_token;
+pub mod request_signing;
+pub mod site_key;
 pub mod tls;
-pub mod token;
 
 pub use access_key::AccessKeys;
-pub use authority::{AgentRequest, Authority, AuthorityError, IssuedCertificate, SealedAuthority};
+pub use ca::{AgentCsr, CaError, CertificateAuthority, IssuedCertificate, SealedCa};
 pub use cookie::{BrowserSession, CookieKey};
-pub use envelope::{EnvelopeError, OpenedSecret, SiteKey, SitePublicKey};
-pub use id_token::{IdTokenError, LoginKeys};
+pub use id_token::{IdTokenError, Jwks};
 pub use key::{KeyError, PrivateKey};
-pub use leaf::{GatewayIdentity, IdentityError, PeerIdentity, Validity};
-pub use seal::{OperatorKey, SealError};
-pub use tls::{SwappableKey, TlsError, Trust};
-pub use token::{TokenClaims, TokenError, TokenKey, TokenVerifier};
+pub use operator_key::{OperatorKey, SealError};
+pub use peer_identity::{GatewayIdentity, IdentityError, PeerIdentity, Validity};
+pub use registration_token::{TokenClaims, TokenError, TokenKey, TokenVerifier};
+pub use site_key::{OpenedSecret, SiteKey, SiteKeyError, SitePublicKey};
+pub use tls::{SwappableKey, TlsError, TrustStore};

@@ -26,24 +26,24 @@ use rustls_pki_types::{CertificateDer, pem::PemObject};
 use thiserror::Error;
 use warren_core::id::GroupId;
 
-use crate::leaf::IdentityError;
+use crate::peer_identity::IdentityError;
 
 /// Session tickets sent per handshake. Each connection uses one ticket, so more would rarely be used.
-const TICKETS: usize = 1;
+const TICKETS_PER_HANDSHAKE: usize = 1;
 
-mod faces;
-mod swap;
+mod cert_resolver;
+mod swappable_key;
 mod trust;
 
-pub use faces::Faces;
-pub use swap::SwappableKey;
-pub use trust::Trust;
+pub use cert_resolver::GatewayCertResolver;
+pub use swappable_key::SwappableKey;
+pub use trust::TrustStore;
 
 /// An error in building a TLS configuration.
 #[derive(Debug, Error)]
 pub enum TlsError {
     #[error("failed to parse CA certificates as PEM")]
-    RootsUnreadable { source: rustls_pki_types::pem::Error },
+    InvalidRootsPem { source: rustls_pki_types::pem::Error },
     #[error("the CA certificate is malformed")]
     RootMalformed { source: rustls::Error },
     #[error("no CA certificates found; expected at least one in PEM format")]
@@ -51,11 +51,11 @@ pub enum TlsError {
     #[error("no system CA certificates found ({problems}); install them or specify a CA certificate file")]
     NoNativeRoots { problems: String },
     #[error("failed to parse the certificate as PEM")]
-    CertificateUnreadable { source: rustls_pki_types::pem::Error },
+    InvalidCertificatePem { source: rustls_pki_types::pem::Error },
     #[error("no certificate found in the certificate file")]
     NoCertificate,
     #[error("failed to parse the private key as PEM")]
-    KeyUnreadable { source: rustls_pki_types::pem::Error },
+    InvalidKeyPem { source: rustls_pki_types::pem::Error },
     #[error("the private key does not match the certificate, or the key type is not supported by TLS 1.3")]
     KeyMismatch { source: rustls::Error },
     #[error("failed to build the certificate verifier")]
@@ -72,12 +72,12 @@ pub enum TlsError {
 /// # Errors
 ///
 /// Fails if the crypto provider does not support TLS 1.3.
-pub fn gateway_server(
-    faces: impl Into<Faces>,
-    agents: Arc<Trust>,
+pub fn gateway_server_config(
+    certificates: impl Into<GatewayCertResolver>,
+    agents: Arc<TrustStore>,
     alpn: &[&str],
 ) -> Result<Arc<ServerConfig>, TlsError> {
-    server(Arc::new(faces.into()), trust::ClientVerifier::optional(agents), alpn)
+    server(Arc::new(certificates.into()), trust::ClientVerifier::optional(agents), alpn)
 }
 
 /// Builds the configuration for callers' connections, such as database logins. It requests no client
@@ -86,35 +86,41 @@ pub fn gateway_server(
 /// # Errors
 ///
 /// Fails if the crypto provider does not support TLS 1.2 or 1.3.
-pub fn caller_server(faces: impl Into<Faces>, alpn: &[&str]) -> Result<Arc<ServerConfig>, TlsError> {
-    let config = ServerConfig::builder_with_provider(provider())
+pub fn caller_server_config(
+    certificates: impl Into<GatewayCertResolver>,
+    alpn: &[&str],
+) -> Result<Arc<ServerConfig>, TlsError> {
+    let config = ServerConfig::builder_with_provider(crypto_provider())
         .with_protocol_versions(&[&TLS13, &TLS12])
         .map_err(|source| TlsError::Version { source })?
         .with_no_client_auth()
-        .with_cert_resolver(Arc::new(faces.into()));
-    Ok(Arc::new(unresumed(config, alpn)))
+        .with_cert_resolver(Arc::new(certificates.into()));
+    Ok(Arc::new(without_resumption(config, alpn)))
 }
 
 /// Returns a copy of `server` that is limited to TLS 1.2 and has no ALPN.
-pub fn older(server: &ServerConfig) -> Arc<ServerConfig> {
+pub fn tls12_only_config(server: &ServerConfig) -> Arc<ServerConfig> {
     let builder = ServerConfig::builder_with_provider(server.crypto_provider().clone());
     let Ok(builder) = builder.with_protocol_versions(&[&TLS12]) else {
         // The provider has no TLS 1.2 cipher suite, so a TLS 1.2 client cannot connect anyway.
-        return Arc::new(unresumed(server.clone(), &[]));
+        return Arc::new(without_resumption(server.clone(), &[]));
     };
-    Arc::new(unresumed(builder.with_no_client_auth().with_cert_resolver(server.cert_resolver.clone()), &[]))
+    Arc::new(without_resumption(
+        builder.with_no_client_auth().with_cert_resolver(server.cert_resolver.clone()),
+        &[],
+    ))
 }
 
 /// Returns a copy of `server` with session resumption enabled, for clients that reconnect often, such as
 /// browsers. `server` must not request client certificates.
-pub fn resumable(server: &ServerConfig, alpn: &[&str]) -> Arc<ServerConfig> {
-    let mut config = unresumed(server.clone(), alpn);
+pub fn resumable_config(server: &ServerConfig, alpn: &[&str]) -> Arc<ServerConfig> {
+    let mut config = without_resumption(server.clone(), alpn);
     // OpenSSL prefers AES-256 with SHA-384, but most CPUs accelerate only SHA-256.
     config.ignore_client_order = true;
     // This fails only without a random source. Every handshake is then a full one.
     if let Ok(ticketer) = aws_lc_rs::Ticketer::new() {
         config.ticketer = ticketer;
-        config.send_tls13_tickets = TICKETS;
+        config.send_tls13_tickets = TICKETS_PER_HANDSHAKE;
     }
     Arc::new(config)
 }
@@ -124,13 +130,13 @@ pub fn resumable(server: &ServerConfig, alpn: &[&str]) -> Arc<ServerConfig> {
 /// # Errors
 ///
 /// Fails if the crypto provider does not support TLS 1.3.
-pub fn peer_server(
+pub fn peer_server_config(
     key: Arc<SwappableKey>,
-    roots: Arc<Trust>,
+    roots: Arc<TrustStore>,
     group: GroupId,
     alpn: &[&str],
 ) -> Result<Arc<ServerConfig>, TlsError> {
-    server(key, trust::ClientVerifier::members(roots, group), alpn)
+    server(key, trust::ClientVerifier::group_members(roots, group), alpn)
 }
 
 /// Builds the configuration for connecting to a gateway. `key` is `None` for enrollment and the CLI.
@@ -138,12 +144,12 @@ pub fn peer_server(
 /// # Errors
 ///
 /// Fails if the crypto provider does not support TLS 1.3.
-pub fn agent_client(
-    roots: Arc<Trust>,
+pub fn agent_client_config(
+    roots: Arc<TrustStore>,
     key: Option<Arc<SwappableKey>>,
     alpn: &[&str],
 ) -> Result<Arc<ClientConfig>, TlsError> {
-    client(trust::ServerVerifier::anybody(roots), key, alpn)
+    client(trust::ServerVerifier::any_identity(roots), key, alpn)
 }
 
 /// Builds the configuration for connecting to another agent of `group`. Use [`crate::ca::agent_server_name`]
@@ -152,13 +158,13 @@ pub fn agent_client(
 /// # Errors
 ///
 /// Fails if the crypto provider does not support TLS 1.3.
-pub fn peer_client(
+pub fn peer_client_config(
     key: Arc<SwappableKey>,
-    roots: Arc<Trust>,
+    roots: Arc<TrustStore>,
     group: GroupId,
     alpn: &[&str],
 ) -> Result<Arc<ClientConfig>, TlsError> {
-    client(trust::ServerVerifier::members(roots, group), Some(key), alpn)
+    client(trust::ServerVerifier::group_members(roots, group), Some(key), alpn)
 }
 
 /// Builds the configuration for connecting to a peer gateway. Use [`crate::ca::gateway_server_name`] as the
@@ -167,12 +173,12 @@ pub fn peer_client(
 /// # Errors
 ///
 /// Fails if the crypto provider does not support TLS 1.3.
-pub fn neighbour_client(
+pub fn peer_gateway_client_config(
     key: Arc<SwappableKey>,
-    roots: Arc<Trust>,
+    roots: Arc<TrustStore>,
     alpn: &[&str],
 ) -> Result<Arc<ClientConfig>, TlsError> {
-    client(trust::ServerVerifier::anybody(roots), Some(key), alpn)
+    client(trust::ServerVerifier::any_identity(roots), Some(key), alpn)
 }
 
 /// Returns the roots that may sign a gateway's certificate.
@@ -184,15 +190,18 @@ pub fn neighbour_client(
 /// # Errors
 ///
 /// Fails if either PEM text is invalid, or if there are no roots.
-pub fn gateway_roots(given: Option<&str>, learned: Option<&str>) -> Result<RootCertStore, TlsError> {
-    let mut roots = match given {
+pub fn gateway_roots(
+    configured: Option<&str>,
+    from_enrollment: Option<&str>,
+) -> Result<RootCertStore, TlsError> {
+    let mut roots = match configured {
         Some(pem) => roots_from_pem(pem)?,
-        None => match (native_roots(), learned) {
+        None => match (native_roots(), from_enrollment) {
             (Err(_), Some(_)) => RootCertStore::empty(),
             (native, _) => native?,
         },
     };
-    if let Some(pem) = learned {
+    if let Some(pem) = from_enrollment {
         roots.extend(roots_from_pem(pem)?.roots);
     }
     Ok(roots)
@@ -206,7 +215,7 @@ pub fn gateway_roots(given: Option<&str>, learned: Option<&str>) -> Result<RootC
 pub fn roots_from_pem(pem: &str) -> Result<RootCertStore, TlsError> {
     let mut roots = RootCertStore::empty();
     for root in CertificateDer::pem_slice_iter(pem.as_bytes()) {
-        let root = root.map_err(|source| TlsError::RootsUnreadable { source })?;
+        let root = root.map_err(|source| TlsError::InvalidRootsPem { source })?;
         roots.add(root).map_err(|source| TlsError::RootMalformed { source })?;
     }
     if roots.is_empty() { Err(TlsError::NoRoots) } else { Ok(roots) }
@@ -218,12 +227,12 @@ pub fn roots_from_pem(pem: &str) -> Result<RootCertStore, TlsError> {
 ///
 /// Fails if the system has no usable root.
 pub fn native_roots() -> Result<RootCertStore, TlsError> {
-    let found = rustls_native_certs::load_native_certs();
+    let loaded = rustls_native_certs::load_native_certs();
     let mut roots = RootCertStore::empty();
     // Skip the roots that webpki cannot parse.
-    roots.add_parsable_certificates(found.certs);
+    roots.add_parsable_certificates(loaded.certs);
     if roots.is_empty() {
-        let problems = found.errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ");
+        let problems = loaded.errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ");
         return Err(TlsError::NoNativeRoots { problems });
     }
     Ok(roots)
@@ -236,7 +245,7 @@ pub fn native_roots() -> Result<RootCertStore, TlsError> {
 pub fn failure_reason(error: &io::Error) -> &'static str {
     let tls = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
     match tls {
-        Some(rustls::Error::InvalidCertificate(verdict)) => verdict_reason(verdict),
+        Some(rustls::Error::InvalidCertificate(verdict)) => certificate_error_reason(verdict),
         Some(rustls::Error::AlertReceived(alert)) => alert_reason(*alert),
         Some(rustls::Error::NoCertificatesPresented) => "no_certificate",
         Some(rustls::Error::NoApplicationProtocol) => "alpn_mismatch",
@@ -246,8 +255,8 @@ pub fn failure_reason(error: &io::Error) -> &'static str {
     }
 }
 
-fn verdict_reason(verdict: &CertificateError) -> &'static str {
-    match verdict {
+fn certificate_error_reason(error: &CertificateError) -> &'static str {
+    match error {
         CertificateError::Expired | CertificateError::ExpiredContext { .. } => "cert_expired",
         CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => "cert_not_yet_valid",
         CertificateError::UnknownIssuer | CertificateError::BadSignature => "unknown_issuer",
@@ -280,16 +289,16 @@ fn server(
     verifier: Arc<trust::ClientVerifier>,
     alpn: &[&str],
 ) -> Result<Arc<ServerConfig>, TlsError> {
-    let config = ServerConfig::builder_with_provider(provider())
+    let config = ServerConfig::builder_with_provider(crypto_provider())
         .with_protocol_versions(&[&TLS13])
         .map_err(|source| TlsError::Version { source })?
         .with_client_cert_verifier(verifier)
         .with_cert_resolver(key);
-    Ok(Arc::new(unresumed(config, alpn)))
+    Ok(Arc::new(without_resumption(config, alpn)))
 }
 
-fn unresumed(mut config: ServerConfig, alpn: &[&str]) -> ServerConfig {
-    config.alpn_protocols = protocols(alpn);
+fn without_resumption(mut config: ServerConfig, alpn: &[&str]) -> ServerConfig {
+    config.alpn_protocols = alpn_protocols(alpn);
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
     // For the tunnel's record layer, which is used only if the client presents a certificate.
@@ -302,7 +311,7 @@ fn client(
     key: Option<Arc<SwappableKey>>,
     alpn: &[&str],
 ) -> Result<Arc<ClientConfig>, TlsError> {
-    let builder = ClientConfig::builder_with_provider(provider())
+    let builder = ClientConfig::builder_with_provider(crypto_provider())
         .with_protocol_versions(&[&TLS13])
         .map_err(|source| TlsError::Version { source })?
         .dangerous()
@@ -312,7 +321,7 @@ fn client(
         Some(key) => builder.with_client_cert_resolver(key),
         None => builder.with_no_client_auth(),
     };
-    config.alpn_protocols = protocols(alpn);
+    config.alpn_protocols = alpn_protocols(alpn);
     config.resumption = Resumption::disabled();
     config.enable_secret_extraction = is_mutual;
     Ok(Arc::new(config))
@@ -320,13 +329,13 @@ fn client(
 
 /// Returns aws-lc with AES-128 preferred, as in browsers. It is as strong as the key exchange and faster than
 /// AES-256.
-fn provider() -> Arc<CryptoProvider> {
-    let mut provider = aws_lc_rs::default_provider();
-    provider.cipher_suites.sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
-    Arc::new(provider)
+fn crypto_provider() -> Arc<CryptoProvider> {
+    let mut crypto_provider = aws_lc_rs::default_provider();
+    crypto_provider.cipher_suites.sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
+    Arc::new(crypto_provider)
 }
 
-fn protocols(alpn: &[&str]) -> Vec<Vec<u8>> {
+fn alpn_protocols(alpn: &[&str]) -> Vec<Vec<u8>> {
     alpn.iter().map(|protocol| protocol.as_bytes().to_vec()).collect()
 }
 

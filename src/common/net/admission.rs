@@ -9,14 +9,14 @@ use tokio::sync::{oneshot, watch};
 use warren_core::admission::{Admission, EntryId};
 
 /// [`Pool::ready`] waits while this many evicted tickets have not been dropped.
-const CLOSING_MAX: isize = 64;
+const MAX_CLOSING: isize = 64;
 
 /// A bounded pool that always admits a new client, by evicting another if necessary. Cheap to clone.
 #[derive(Debug, Clone)]
-pub struct Pool(Arc<Shared>);
+pub struct Pool(Arc<PoolInner>);
 
 #[derive(Debug)]
-struct Shared {
+struct PoolInner {
     admission: Mutex<Admission<oneshot::Sender<Infallible>>>,
     /// Tickets that were evicted and not dropped yet. Briefly negative if a drop is counted before its
     /// eviction.
@@ -34,7 +34,7 @@ pub struct Ticket {
 impl Pool {
     /// Creates a pool with `capacity` slots.
     pub fn new(capacity: usize) -> Self {
-        Self(Arc::new(Shared {
+        Self(Arc::new(PoolInner {
             admission: Mutex::new(Admission::new(capacity)),
             closing: watch::Sender::new(0),
         }))
@@ -54,9 +54,9 @@ impl Pool {
     /// Waits while many evicted holders have yet to close their connections. An accept loop calls this before
     /// [`Self::admit`], because it could otherwise open sockets faster than their tasks get to close them.
     pub async fn ready(&self) {
-        if *self.0.closing.borrow() >= CLOSING_MAX {
+        if *self.0.closing.borrow() >= MAX_CLOSING {
             // Cannot fail, since `self` owns the sender.
-            drop(self.0.closing.subscribe().wait_for(|closing| *closing < CLOSING_MAX).await);
+            drop(self.0.closing.subscribe().wait_for(|closing| *closing < MAX_CLOSING).await);
         }
     }
 
@@ -138,7 +138,7 @@ mod tests {
     #[test]
     fn accepting_waits_until_evicted_connections_are_closed() {
         let pool = Pool::new(1);
-        let mut tickets: Vec<_> = (0..=CLOSING_MAX).map(|_| pool.admit([192, 0, 2, 1].into())).collect();
+        let mut tickets: Vec<_> = (0..=MAX_CLOSING).map(|_| pool.admit([192, 0, 2, 1].into())).collect();
         let mut ready = Box::pin(pool.ready());
         assert!(ready.as_mut().now_or_never().is_none());
         tickets.remove(0);

@@ -19,27 +19,27 @@ mod resolver;
 mod tests;
 
 pub use error::DialError;
-pub use happy_eyeballs::{connect_first, connect_first_by};
+pub use happy_eyeballs::{connect_first, connect_first_with};
 pub use proxy::{Proxy, ProxyError, ProxyFailure, ProxyUrlError, ViaProxy};
 pub use resolver::Resolver;
 
 /// Timeout for a DNS lookup. The system resolver waits 5 s for each unresponsive name server.
-const LOOK_UP_WITHIN: Duration = Duration::from_secs(15);
+const DNS_TIMEOUT: Duration = Duration::from_secs(15);
 /// Timeout for connecting to a host, across all of its addresses.
-const CONNECT_WITHIN: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of addresses tried for one name.
-const ADDRESSES_MAX: usize = 16;
+const MAX_ADDRESSES: usize = 16;
 
 /// Resolves gateways and proxies. It is shared, so a slow lookup that one attempt gave up on serves the next.
-static NAMES: LazyLock<Resolver> = LazyLock::new(|| Resolver::new(16));
+static RESOLVER: LazyLock<Resolver> = LazyLock::new(|| Resolver::new(16));
 
 /// A connection attempt.
-pub type Connecting<'a> = Pin<Box<dyn Future<Output = Result<TcpStream, DialError>> + Send + 'a>>;
+pub type ConnectFuture<'a> = Pin<Box<dyn Future<Output = Result<TcpStream, DialError>> + Send + 'a>>;
 
 /// Opens TCP connections, directly ([`Direct`]) or through a proxy ([`ViaProxy`]).
 pub trait Connector: std::fmt::Debug + Send + Sync {
     /// Connects to a host name or IP address. Implementations must enforce their own timeout.
-    fn connect<'a>(&'a self, host: &'a str, port: u16) -> Connecting<'a>;
+    fn connect<'a>(&'a self, host: &'a str, port: u16) -> ConnectFuture<'a>;
 }
 
 /// Connects without a proxy, racing the host's addresses. The timeouts are 15 s for DNS and 5 s to connect.
@@ -47,11 +47,11 @@ pub trait Connector: std::fmt::Debug + Send + Sync {
 pub struct Direct;
 
 impl Connector for Direct {
-    fn connect<'a>(&'a self, host: &'a str, port: u16) -> Connecting<'a> {
+    fn connect<'a>(&'a self, host: &'a str, port: u16) -> ConnectFuture<'a> {
         Box::pin(async move {
-            let places = look_up(host, port).await?;
-            let connected = timeout(CONNECT_WITHIN, connect_any(host, port, places)).await;
-            connected.map_err(|_| DialError::Timeout { step: "connecting", after: CONNECT_WITHIN })?
+            let addresses = resolve_with_timeout(host, port).await?;
+            let connected = timeout(CONNECT_TIMEOUT, connect_any(host, port, addresses)).await;
+            connected.map_err(|_| DialError::Timeout { step: "connecting", after: CONNECT_TIMEOUT })?
         })
     }
 }
@@ -61,21 +61,21 @@ impl Connector for Direct {
 /// # Errors
 ///
 /// Fails if the lookup fails or returns no address.
-pub async fn addresses(host: &str) -> io::Result<Vec<IpAddr>> {
-    NAMES.addresses(host).await
+pub async fn resolve_host(host: &str) -> io::Result<Vec<IpAddr>> {
+    RESOLVER.resolve(host).await
 }
 
-async fn look_up(host: &str, port: u16) -> Result<Vec<SocketAddr>, DialError> {
-    let late = |_| DialError::Timeout { step: "DNS lookup", after: LOOK_UP_WITHIN };
-    let found = timeout(LOOK_UP_WITHIN, addresses(host)).await.map_err(late)?;
-    let found = found.map_err(|source| DialError::Dns { host: host.to_owned(), source })?;
-    Ok(found.into_iter().take(ADDRESSES_MAX).map(|ip| SocketAddr::new(ip, port)).collect())
+async fn resolve_with_timeout(host: &str, port: u16) -> Result<Vec<SocketAddr>, DialError> {
+    let timed_out = |_| DialError::Timeout { step: "DNS lookup", after: DNS_TIMEOUT };
+    let resolved = timeout(DNS_TIMEOUT, resolve_host(host)).await.map_err(timed_out)?;
+    let resolved = resolved.map_err(|source| DialError::Dns { host: host.to_owned(), source })?;
+    Ok(resolved.into_iter().take(MAX_ADDRESSES).map(|ip| SocketAddr::new(ip, port)).collect())
 }
 
-async fn connect_any(host: &str, port: u16, places: Vec<SocketAddr>) -> Result<TcpStream, DialError> {
+async fn connect_any(host: &str, port: u16, addresses: Vec<SocketAddr>) -> Result<TcpStream, DialError> {
     // Errors name the IP address if there is only one, and the host otherwise.
-    let address = if let [only] = *places { only.to_string() } else { format!("{host}:{port}") };
-    connect_first(happy_eyeballs::by_turns(places))
+    let address = if let [only] = *addresses { only.to_string() } else { format!("{host}:{port}") };
+    connect_first(happy_eyeballs::interleave_families(addresses))
         .await
-        .map_err(|source| DialError::of_connect(address, source))
+        .map_err(|source| DialError::from_connect_error(address, source))
 }

@@ -14,11 +14,11 @@ use std::{
 use hyper::{HeaderMap, Request, StatusCode, http::request};
 use reqwest::{Client, Url, redirect};
 use rustls::ClientConfig;
-use warren_core::text::causes;
+use warren_core::text::error_chain;
 
 use crate::{
     dial::{Proxy, ProxyError, ProxyFailure, ProxyUrlError, ViaProxy, proxy_env},
-    tls::{self, Judgement, TlsFailure},
+    tls::{self, CertVerification, TlsFailure},
 };
 
 #[cfg(test)]
@@ -158,11 +158,11 @@ impl ServerTrust<'_> {
             match self {
                 Self::Custom(config) => return Ok(Arc::unwrap_or_clone(config)),
                 // reqwest needs a configuration even for plain HTTP. No certificate matches this pin.
-                Self::CaFile(_) if url.scheme() != "https" => Judgement::Pin([0; 32]),
-                Self::CaFile(None) => Judgement::Public,
+                Self::CaFile(_) if url.scheme() != "https" => CertVerification::Pin([0; 32]),
+                Self::CaFile(None) => CertVerification::SystemRoots,
                 Self::CaFile(Some(path)) => {
                     let pem = tokio::fs::read_to_string(path).await;
-                    Judgement::Roots(pem.map_err(|error| HttpError::CaFile {
+                    CertVerification::Roots(pem.map_err(|error| HttpError::CaFile {
                         path: path.to_owned(),
                         cause: error.to_string(),
                     })?)
@@ -200,7 +200,7 @@ impl HttpError {
         let error = error.without_url();
         // The first two messages in the chain only say that a request failed.
         let generic: &(dyn Error + 'static) = error.source().unwrap_or(&error);
-        let cause = causes(generic.source().unwrap_or(generic));
+        let cause = error_chain(generic.source().unwrap_or(generic));
         match (error.is_connect(), TlsFailure::find(&error), proxy) {
             (false, ..) => Self::Request { server, cause },
             (true, Some(failure), _) => Self::Tls { server, failure },

@@ -9,21 +9,21 @@ use std::{ops::RangeInclusive, time::Duration};
 use socket2::TcpKeepalive;
 
 /// The default time after which an unresponsive peer is considered dead.
-pub const GONE_AFTER: Duration = Duration::from_secs(15 * 60);
+pub const DEFAULT_DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 /// The allowed range of `dead_peer_timeout`.
-pub const GONE_AFTER_BOUNDS: RangeInclusive<Duration> =
+pub const DEAD_PEER_TIMEOUT_RANGE: RangeInclusive<Duration> =
     Duration::from_secs(30)..=Duration::from_secs(2 * 3_600);
 
 /// Returns keepalive options that drop a connection whose peer has not responded for `dead_peer_timeout`.
 pub fn keepalive(dead_peer_timeout: Duration) -> TcpKeepalive {
     // Firewalls drop connections that are idle for a few minutes.
-    let every = (dead_peer_timeout / 15).clamp(Duration::from_secs(5), Duration::from_secs(60));
-    let keepalive = TcpKeepalive::new().with_time(every).with_interval(every);
+    let interval = (dead_peer_timeout / 15).clamp(Duration::from_secs(5), Duration::from_secs(60));
+    let keepalive = TcpKeepalive::new().with_time(interval).with_interval(interval);
     // Windows sends ten probes, and older versions do not allow changing that.
     #[cfg(not(windows))]
     let keepalive = {
-        let asked = dead_peer_timeout.as_secs() / every.as_secs();
-        keepalive.with_retries(u32::try_from(asked).unwrap_or(u32::MAX).saturating_sub(1).max(1))
+        let probes = dead_peer_timeout.as_secs() / interval.as_secs();
+        keepalive.with_retries(u32::try_from(probes).unwrap_or(u32::MAX).saturating_sub(1).max(1))
     };
     keepalive
 }
@@ -36,12 +36,14 @@ mod tests {
 
     #[test]
     #[cfg(target_os = "linux")]
-    fn a_silent_end_is_given_up_when_it_should_be_and_not_before() {
+    fn keepalive_probes_add_up_to_dead_peer_timeout() {
         let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
-        for dead_peer_timeout in [*GONE_AFTER_BOUNDS.start(), GONE_AFTER, *GONE_AFTER_BOUNDS.end()] {
+        for dead_peer_timeout in
+            [*DEAD_PEER_TIMEOUT_RANGE.start(), DEFAULT_DEAD_PEER_TIMEOUT, *DEAD_PEER_TIMEOUT_RANGE.end()]
+        {
             socket.set_tcp_keepalive(&keepalive(dead_peer_timeout)).unwrap();
-            let asked = socket.tcp_keepalive_interval().unwrap() * socket.tcp_keepalive_retries().unwrap();
-            assert_eq!(socket.tcp_keepalive_time().unwrap() + asked, dead_peer_timeout);
+            let probing = socket.tcp_keepalive_interval().unwrap() * socket.tcp_keepalive_retries().unwrap();
+            assert_eq!(socket.tcp_keepalive_time().unwrap() + probing, dead_peer_timeout);
         }
     }
 }

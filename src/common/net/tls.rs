@@ -9,9 +9,9 @@ mod stream;
 mod verify;
 
 pub(crate) use client::client_config;
-pub use client::{connect, connect_as, end_point, older};
-pub use client_cert::{OwnCertificate, OwnCertificateError};
+pub use client::{channel_binding, connect, connect_with_client_cert, tls12_client_config};
+pub use client_cert::{ClientCertificate, ClientCertificateError};
 pub use error::{TargetTlsError, TlsFailure, describe_tls_error};
 pub use peer::TlsPeer;
-pub use stream::{Handshake, OverSocket, TlsStream, has_ended};
-pub use verify::Judgement;
+pub use stream::{EmbeddedHandshake, SocketStream, TlsStream, is_peer_closed};
+pub use verify::CertVerification;

@@ -11,10 +11,10 @@ use std::sync::{
 /// sent them within its window, but an exhausted budget admits no new session. *Grown* bytes are the total
 /// growth of windows beyond their initial size, which is capped at half of the limit.
 #[derive(Debug, Clone)]
-pub struct Budget(Arc<Inner>);
+pub struct Budget(Arc<BudgetInner>);
 
 #[derive(Debug)]
-struct Inner {
+struct BudgetInner {
     limit: usize,
     held: AtomicUsize,
     grown: AtomicUsize,
@@ -43,32 +43,32 @@ impl Budget {
     }
 
     /// Whether this budget or its parent is used up, so that no new session may start.
-    pub fn is_spent(&self) -> bool {
-        self.held() >= self.0.limit || self.0.parent.as_ref().is_some_and(Self::is_spent)
+    pub fn is_exhausted(&self) -> bool {
+        self.held() >= self.0.limit || self.0.parent.as_ref().is_some_and(Self::is_exhausted)
     }
 
-    pub(crate) fn take(&self, bytes: usize) {
+    pub(crate) fn charge(&self, bytes: usize) {
         self.0.held.fetch_add(bytes, Relaxed);
         if let Some(parent) = &self.0.parent {
-            parent.take(bytes);
+            parent.charge(bytes);
         }
     }
 
-    pub(crate) fn give(&self, bytes: usize) {
+    pub(crate) fn release(&self, bytes: usize) {
         self.0.held.fetch_sub(bytes, Relaxed);
         if let Some(parent) = &self.0.parent {
-            parent.give(bytes);
+            parent.release(bytes);
         }
     }
 
     /// Reserves `bytes` of window growth. Returns `false` and reserves nothing if that exceeds a limit.
-    pub(crate) fn grow(&self, bytes: usize) -> bool {
+    pub(crate) fn try_reserve_growth(&self, bytes: usize) -> bool {
         let half = self.0.limit / 2;
-        let room = |grown: usize| grown.checked_add(bytes).filter(|sum| *sum <= half);
-        if self.held() >= half || self.0.grown.fetch_update(Relaxed, Relaxed, room).is_err() {
+        let add_within_limit = |grown: usize| grown.checked_add(bytes).filter(|sum| *sum <= half);
+        if self.held() >= half || self.0.grown.fetch_update(Relaxed, Relaxed, add_within_limit).is_err() {
             return false;
         }
-        if self.0.parent.as_ref().is_none_or(|parent| parent.grow(bytes)) {
+        if self.0.parent.as_ref().is_none_or(|parent| parent.try_reserve_growth(bytes)) {
             return true;
         }
         self.0.grown.fetch_sub(bytes, Relaxed);
@@ -76,22 +76,22 @@ impl Budget {
     }
 
     /// Takes over `bytes` of growth that another tunnel's budget granted, without checking the limit.
-    pub(crate) fn move_grown(&self, bytes: usize) {
+    pub(crate) fn transfer_growth(&self, bytes: usize) {
         self.0.grown.fetch_add(bytes, Relaxed);
         if let Some(parent) = &self.0.parent {
-            parent.move_grown(bytes);
+            parent.transfer_growth(bytes);
         }
     }
 
-    pub(crate) fn shrink(&self, bytes: usize) {
+    pub(crate) fn release_growth(&self, bytes: usize) {
         self.0.grown.fetch_sub(bytes, Relaxed);
         if let Some(parent) = &self.0.parent {
-            parent.shrink(bytes);
+            parent.release_growth(bytes);
         }
     }
 
     fn build(limit: usize, parent: Option<Self>) -> Self {
-        Self(Arc::new(Inner { limit, held: AtomicUsize::new(0), grown: AtomicUsize::new(0), parent }))
+        Self(Arc::new(BudgetInner { limit, held: AtomicUsize::new(0), grown: AtomicUsize::new(0), parent }))
     }
 }
 
@@ -110,24 +110,24 @@ mod tests {
     fn children_count_against_the_parent() {
         let process = Budget::new(100);
         let (a, b) = (process.child(80), process.child(80));
-        a.take(60);
-        assert!(!a.is_spent() && !b.is_spent());
-        b.take(40);
-        assert!(a.is_spent(), "the process is full");
-        b.give(40);
-        assert!(!a.is_spent());
+        a.charge(60);
+        assert!(!a.is_exhausted() && !b.is_exhausted());
+        b.charge(40);
+        assert!(a.is_exhausted(), "the process is full");
+        b.release(40);
+        assert!(!a.is_exhausted());
         assert_eq!(process.held(), 60);
     }
 
     #[test]
-    fn growth_stops_at_half_and_is_given_back_whole() {
+    fn window_growth_is_capped_at_half_the_limit() {
         let process = Budget::new(100);
         let (a, b) = (process.child(80), process.child(80));
-        assert!(a.grow(40));
-        assert!(!a.grow(1), "half of the tunnel's limit");
-        assert!(!b.grow(20), "half of the process's limit");
+        assert!(a.try_reserve_growth(40));
+        assert!(!a.try_reserve_growth(1), "half of the tunnel's limit");
+        assert!(!b.try_reserve_growth(20), "half of the process's limit");
         assert_eq!(b.grown(), 0, "refused growth reserves nothing");
-        a.shrink(40);
-        assert!(b.grow(20));
+        a.release_growth(40);
+        assert!(b.try_reserve_growth(20));
     }
 }

@@ -17,31 +17,31 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use crate::{
     budget::Budget,
     frame::Hello,
-    machine::{Bundle, Config, Role, Tunnel},
+    machine::{Bundle, Config, Tunnel, TunnelRole},
 };
 
 mod bundles;
 mod driver;
-mod greet;
 mod handle;
-mod keeper;
+mod handshake;
 mod open;
+mod resume_timeout;
+mod session_slot;
 mod shared;
-mod slot;
 mod stream;
 #[cfg(test)]
 mod tests;
-mod wire;
+mod transport;
 
 pub use bundles::Bundles;
 pub use driver::Driver;
-pub use greet::Greeted;
-pub use handle::{Closed, Handle, PeerDrain, Stats, Status};
-pub use open::{Incoming, OpenAnswer, OpenError};
-use shared::{Port, Shared};
-pub use slot::Meter;
+pub use handle::{PeerDrain, TunnelClosed, TunnelHandle, TunnelStats, TunnelStatus};
+pub use handshake::NegotiatedTunnel;
+pub use open::{IncomingSession, OpenError, PendingOpen};
+pub use session_slot::SessionMeter;
+use shared::{SharedBundle, TunnelSignals};
 pub use stream::{SessionError, SessionInfo, SessionStream};
-use wire::Wire;
+use transport::Transport;
 
 /// Runs a standalone tunnel on `stream`, whose first bytes may already be in `read_buf`. Its sessions are not
 /// resumable. `process_budget` is shared by all tunnels of the process.
@@ -50,31 +50,31 @@ use wire::Wire;
 pub fn run<S>(
     stream: S,
     read_buf: Bytes,
-    role: Role,
+    role: TunnelRole,
     config: Config,
     hello: Hello,
-    process: &Budget,
-) -> (Handle, Driver<S>)
+    process_budget: &Budget,
+) -> (TunnelHandle, Driver<S>)
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
     let config = Config { resume_timeout: Duration::ZERO, ..config };
-    let wire = Wire::new(stream, read_buf, role.into());
-    let tunnel = Tunnel::new(config.clone(), role, hello, process.child(config.budget), shared::now());
-    let shared = Shared::new(Bundle::new(config, role));
-    join(&shared, tunnel, wire, Vec::new())
+    let wire = Transport::new(stream, read_buf, role.into());
+    let tunnel = Tunnel::new(config.clone(), role, hello, process_budget.child(config.budget), shared::now());
+    let shared = SharedBundle::new(Bundle::new(config, role));
+    attach_tunnel(&shared, tunnel, wire, Vec::new())
 }
 
 /// Adds a tunnel to a bundle. `frames` arrived after the hello and have not been handled yet.
-fn join<S: AsyncRead + AsyncWrite + Unpin>(
-    shared: &Arc<Shared>,
+fn attach_tunnel<S: AsyncRead + AsyncWrite + Unpin>(
+    shared: &Arc<SharedBundle>,
     tunnel: Tunnel,
-    wire: Wire<S>,
+    wire: Transport<S>,
     frames: Vec<crate::frame::Frame>,
-) -> (Handle, Driver<S>) {
+) -> (TunnelHandle, Driver<S>) {
     let role = tunnel.role();
     let key = shared.join(tunnel);
-    let port = Arc::new(Port::new(key));
-    let driver = Driver::new(wire, frames, role, shared.clone(), port.clone());
-    (Handle::new(shared.clone(), port), driver)
+    let signals = Arc::new(TunnelSignals::new(key));
+    let driver = Driver::new(wire, frames, role, shared.clone(), signals.clone());
+    (TunnelHandle::new(shared.clone(), signals), driver)
 }

@@ -23,27 +23,27 @@ use warren_net::{
 
 use crate::{upgrade, websocket::accept_key};
 
-mod hops;
+mod diagnose;
 #[cfg(test)]
 mod tests;
 
-pub use hops::{Greeting, greet, secure};
+pub use diagnose::{GatewayResponse, probe_authorization, probe_tls};
 
 /// Timeout for the TLS handshake, and separately for the upgrade.
-const STEP_WITHIN: Duration = Duration::from_secs(5);
+const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum size of a rejection's response body, in bytes.
-const REFUSAL_MAX: usize = 4 * 1024;
+const MAX_REJECTION_BODY_SIZE: usize = 4 * 1024;
 #[cfg(target_os = "linux")]
 const USER_TIMEOUT: Duration = Duration::from_secs(10);
 const KEEPALIVE: TcpKeepalive =
     TcpKeepalive::new().with_time(Duration::from_secs(10)).with_interval(Duration::from_secs(5));
 /// Limits the unsent bytes in the kernel's buffer, which a ping or keystroke would have to wait behind.
 #[cfg(target_os = "linux")]
-const NOT_SENT_MAX: u32 = 128 * 1024;
+const NOTSENT_LOWAT: u32 = 128 * 1024;
 
 /// An upgraded stream that is ready for a tunnel, with any bytes that were already read from it.
 #[derive(Debug)]
-pub struct Dialed {
+pub struct DialedStream {
     pub stream: TlsStream,
     pub read_buf: Bytes,
 }
@@ -54,10 +54,14 @@ pub struct Dialed {
 /// # Errors
 ///
 /// Fails if the URL is invalid, if any step fails or times out, or if the gateway rejects the request.
-pub async fn dial(url: &str, tls: Arc<ClientConfig>, connector: &dyn Connector) -> Result<Dialed, DialError> {
-    let gateway = Gateway::parse(url)?;
+pub async fn dial(
+    url: &str,
+    tls: Arc<ClientConfig>,
+    connector: &dyn Connector,
+) -> Result<DialedStream, DialError> {
+    let gateway = TunnelUrl::parse(url)?;
     let name = gateway.server_name()?;
-    reach(&gateway, name, tls, connector).await
+    connect_and_upgrade(&gateway, name, tls, connector).await
 }
 
 /// Like [`dial`], for a caller that authenticates with an `Authorization` header instead of a certificate.
@@ -70,10 +74,10 @@ pub async fn dial_with_token(
     tls: Arc<ClientConfig>,
     connector: &dyn Connector,
     authorization: HeaderValue,
-) -> Result<Dialed, DialError> {
-    let gateway = Gateway { authorization: Some(authorization), ..Gateway::parse(url)? };
+) -> Result<DialedStream, DialError> {
+    let gateway = TunnelUrl { authorization: Some(authorization), ..TunnelUrl::parse(url)? };
     let name = gateway.server_name()?;
-    reach(&gateway, name, tls, connector).await
+    connect_and_upgrade(&gateway, name, tls, connector).await
 }
 
 /// Like [`dial`], but verifies the certificate against `name` instead of the URL's host.
@@ -81,27 +85,28 @@ pub async fn dial_with_token(
 /// # Errors
 ///
 /// Fails like [`dial`].
-pub async fn dial_by_name(
+pub async fn dial_with_server_name(
     url: &str,
     name: ServerName<'static>,
     tls: Arc<ClientConfig>,
     connector: &dyn Connector,
-) -> Result<Dialed, DialError> {
-    reach(&Gateway::parse(url)?, name, tls, connector).await
+) -> Result<DialedStream, DialError> {
+    connect_and_upgrade(&TunnelUrl::parse(url)?, name, tls, connector).await
 }
 
-async fn reach(
-    gateway: &Gateway,
+async fn connect_and_upgrade(
+    gateway: &TunnelUrl,
     name: ServerName<'static>,
     tls: Arc<ClientConfig>,
     connector: &dyn Connector,
-) -> Result<Dialed, DialError> {
+) -> Result<DialedStream, DialError> {
     let socket = connector.connect(&gateway.host, gateway.port).await?;
-    tune(&socket).map_err(|source| DialError::Connect { address: gateway.authority.clone(), source })?;
-    let stream = handshake(gateway, name, tls, socket).await?;
-    timeout(STEP_WITHIN, ask(gateway, stream))
+    configure_socket(&socket)
+        .map_err(|source| DialError::Connect { address: gateway.authority.clone(), source })?;
+    let stream = tls_handshake(gateway, name, tls, socket).await?;
+    timeout(STEP_TIMEOUT, request_upgrade(gateway, stream))
         .await
-        .map_err(|_| DialError::Timeout { step: "WebSocket upgrade", after: STEP_WITHIN })?
+        .map_err(|_| DialError::Timeout { step: "WebSocket upgrade", after: STEP_TIMEOUT })?
 }
 
 /// Sets a tunnel's socket options: `TCP_NODELAY` and keepalive, and on Linux `TCP_NOTSENT_LOWAT` and a 10 s
@@ -110,19 +115,19 @@ async fn reach(
 /// # Errors
 ///
 /// Fails if an option cannot be set.
-pub fn tune(socket: &TcpStream) -> io::Result<()> {
+pub fn configure_socket(socket: &TcpStream) -> io::Result<()> {
     let socket = SockRef::from(socket);
     socket.set_tcp_nodelay(true)?;
     socket.set_tcp_keepalive(&KEEPALIVE)?;
     #[cfg(target_os = "linux")]
     {
         socket.set_tcp_user_timeout(Some(USER_TIMEOUT))?;
-        socket.set_tcp_notsent_lowat(NOT_SENT_MAX)?;
+        socket.set_tcp_notsent_lowat(NOTSENT_LOWAT)?;
     }
     Ok(())
 }
 
-struct Gateway {
+struct TunnelUrl {
     host: String,
     port: u16,
     /// As written in the URL. Used for the `Host` header and in errors.
@@ -132,19 +137,20 @@ struct Gateway {
     authorization: Option<HeaderValue>,
 }
 
-impl Gateway {
+impl TunnelUrl {
     fn server_name(&self) -> Result<ServerName<'static>, DialError> {
         ServerName::try_from(self.host.clone())
             .map_err(|_| DialError::Url { url: format!("https://{}", self.authority) })
     }
 
     fn parse(url: &str) -> Result<Self, DialError> {
-        let bad = || DialError::Url { url: url.to_owned() };
-        let uri: Uri = url.parse().map_err(|_| bad())?;
-        let authority = uri.authority().filter(|_| uri.scheme_str() == Some("https")).ok_or_else(bad)?;
+        let invalid_url = || DialError::Url { url: url.to_owned() };
+        let uri: Uri = url.parse().map_err(|_| invalid_url())?;
+        let authority =
+            uri.authority().filter(|_| uri.scheme_str() == Some("https")).ok_or_else(invalid_url)?;
         let host = authority.host().trim_start_matches('[').trim_end_matches(']').to_owned();
         if host.is_empty() || authority.as_str().contains('@') {
-            return Err(bad());
+            return Err(invalid_url());
         }
         let path = format!("{}{}", uri.path().trim_end_matches('/'), upgrade::PATH);
         Ok(Self {
@@ -157,8 +163,8 @@ impl Gateway {
     }
 }
 
-async fn handshake(
-    gateway: &Gateway,
+async fn tls_handshake(
+    gateway: &TunnelUrl,
     name: ServerName<'static>,
     tls: Arc<ClientConfig>,
     socket: TcpStream,
@@ -166,18 +172,18 @@ async fn handshake(
     let mut tls = Arc::unwrap_or_clone(tls);
     // The upgrade requires HTTP/1.1, and the gateway's port would otherwise negotiate HTTP/2.
     tls.alpn_protocols = vec![b"http/1.1".to_vec()];
-    let handshake = TlsStream::connect(Arc::new(tls), name, socket);
-    match timeout(STEP_WITHIN, handshake).await {
+    let tls_handshake = TlsStream::connect(Arc::new(tls), name, socket);
+    match timeout(STEP_TIMEOUT, tls_handshake).await {
         Ok(Ok(stream)) => Ok(stream),
-        Ok(Err(source)) => Err(DialError::of_tls(&gateway.host, source)),
-        Err(_) => Err(DialError::Timeout { step: "TLS handshake", after: STEP_WITHIN }),
+        Ok(Err(source)) => Err(DialError::from_tls_error(&gateway.host, source)),
+        Err(_) => Err(DialError::Timeout { step: "TLS handshake", after: STEP_TIMEOUT }),
     }
 }
 
 /// Sends the upgrade request and takes the stream back from hyper.
-async fn ask(gateway: &Gateway, stream: TlsStream) -> Result<Dialed, DialError> {
-    let broken = |source: hyper::Error| DialError::of_upgrade(&gateway.host, source);
-    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(broken)?;
+async fn request_upgrade(gateway: &TunnelUrl, stream: TlsStream) -> Result<DialedStream, DialError> {
+    let upgrade_failed = |source: hyper::Error| DialError::from_upgrade_error(&gateway.host, source);
+    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(upgrade_failed)?;
     let key = BASE64_STANDARD.encode(rand::random::<[u8; 16]>());
     let mut request = Request::get(&gateway.path)
         .header(header::HOST, &gateway.authority)
@@ -191,14 +197,14 @@ async fn ask(gateway: &Gateway, stream: TlsStream) -> Result<Dialed, DialError> 
         request.headers_mut().insert(header::AUTHORIZATION, authorization.clone());
     }
     let exchange = async {
-        let response = sender.send_request(request).await.map_err(broken)?;
+        let response = sender.send_request(request).await.map_err(upgrade_failed)?;
         if response.status() != StatusCode::SWITCHING_PROTOCOLS {
-            return Err(refusal(response).await);
+            return Err(read_rejection(response).await);
         }
         if response.headers().get(header::SEC_WEBSOCKET_ACCEPT) != Some(&accept_key(key.as_bytes())) {
             return Err(DialError::NotAGateway { host: gateway.host.clone() });
         }
-        hyper::upgrade::on(response).await.map_err(broken)
+        hyper::upgrade::on(response).await.map_err(upgrade_failed)
     };
     let mut exchange = std::pin::pin!(exchange);
     let upgraded = tokio::select! {
@@ -209,12 +215,12 @@ async fn ask(gateway: &Gateway, stream: TlsStream) -> Result<Dialed, DialError> 
     let parts = upgraded
         .downcast::<TokioIo<TlsStream>>()
         .expect("the upgraded stream has the type passed to the handshake");
-    Ok(Dialed { stream: parts.io.into_inner(), read_buf: parts.read_buf })
+    Ok(DialedStream { stream: parts.io.into_inner(), read_buf: parts.read_buf })
 }
 
-async fn refusal(response: Response<Incoming>) -> DialError {
+async fn read_rejection(response: Response<Incoming>) -> DialError {
     let status = response.status().as_u16();
-    let body = Limited::new(response.into_body(), REFUSAL_MAX).collect().await;
+    let body = Limited::new(response.into_body(), MAX_REJECTION_BODY_SIZE).collect().await;
     let body = body.map(|body| String::from_utf8_lossy(&body.to_bytes()).trim().to_owned());
     DialError::Rejected { status, body: body.unwrap_or_default() }
 }

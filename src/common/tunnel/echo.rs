@@ -10,33 +10,33 @@ use tokio::{
 };
 
 use crate::{
-    connection::{Handle, OpenError, SessionStream},
+    connection::{OpenError, SessionStream, TunnelHandle},
     frame::{OpenRequest, ResetReason},
 };
 
 /// Payload size of one check, in bytes.
 const CHECK_LEN: usize = 64;
 /// An echo session that sends more than this many bytes is reset.
-const ECHO_MAX: u64 = 64 * 1024;
+const MAX_ECHO_SIZE: u64 = 64 * 1024;
 
 /// Why an echo check failed.
 #[derive(Debug, thiserror::Error)]
 pub enum EchoError {
     #[error("failed to open a session for the tunnel's echo check")]
     Open(#[from] OpenError),
-    #[error("echo check timed out after {}", warren_core::text::duration(*.0))]
+    #[error("echo check timed out after {}", warren_core::text::display_duration(*.0))]
     Timeout(Duration),
     #[error("the echo test on the tunnel was interrupted")]
-    Cut(#[from] std::io::Error),
+    Interrupted(#[from] std::io::Error),
     #[error("echo response did not match the request")]
-    Changed,
+    Mismatch,
 }
 
 /// Agent: echoes up to 64 KiB until the session ends.
 pub async fn serve_echo(stream: SessionStream) {
     let meter = stream.meter();
     while let Ok(Some(bytes)) = stream.recv_bytes().await {
-        if meter.received() > ECHO_MAX {
+        if meter.received() > MAX_ECHO_SIZE {
             stream.reset(ResetReason::Overflow, "echo payload exceeds 64 KiB");
             return;
         }
@@ -52,24 +52,24 @@ pub async fn serve_echo(stream: SessionStream) {
 /// # Errors
 ///
 /// Fails if the session cannot be opened or is reset, if the reply differs, or after `time_limit`.
-pub async fn check_echo(handle: &Handle, within: Duration) -> Result<Duration, EchoError> {
+pub async fn check_echo(handle: &TunnelHandle, time_limit: Duration) -> Result<Duration, EchoError> {
     let start = Instant::now();
-    match timeout(within, exchange(handle, within)).await {
+    match timeout(time_limit, send_and_compare(handle, time_limit)).await {
         Ok(result) => result.map(|()| start.elapsed()),
-        Err(_) => Err(EchoError::Timeout(within)),
+        Err(_) => Err(EchoError::Timeout(time_limit)),
     }
 }
 
-async fn exchange(handle: &Handle, within: Duration) -> Result<(), EchoError> {
+async fn send_and_compare(handle: &TunnelHandle, time_limit: Duration) -> Result<(), EchoError> {
     let mut sent = [0; CHECK_LEN];
     rand::rng().fill(&mut sent);
-    let (mut stream, answer) =
-        handle.open_early(OpenRequest { deadline: within, ..OpenRequest::echo() }).await?;
+    let (mut stream, response) =
+        handle.open_early(OpenRequest { deadline: time_limit, ..OpenRequest::echo() }).await?;
     stream.send_bytes(Bytes::copy_from_slice(&sent)).await?;
     stream.shutdown().await?;
-    answer.await?;
-    let mut back = Vec::with_capacity(CHECK_LEN);
+    response.await?;
+    let mut received = Vec::with_capacity(CHECK_LEN);
     // Read one extra byte, to detect a reply that is too long.
-    (&mut stream).take(CHECK_LEN as u64 + 1).read_to_end(&mut back).await?;
-    if back == sent { Ok(()) } else { Err(EchoError::Changed) }
+    (&mut stream).take(CHECK_LEN as u64 + 1).read_to_end(&mut received).await?;
+    if received == sent { Ok(()) } else { Err(EchoError::Mismatch) }
 }

@@ -14,7 +14,7 @@ use bytes::Bytes;
 mod codes;
 mod decode;
 mod encode;
-mod extra;
+mod extension;
 mod fields;
 mod hello;
 mod open;
@@ -22,7 +22,7 @@ mod open;
 mod tests;
 
 pub use codes::{CloseReason, FrameType, OpenResult, ResetReason, ResumeResult, SessionKind};
-pub use decode::{DecodeError, Decoder};
+pub use decode::{DecodeError, FrameDecoder};
 pub use encode::{encode, encode_data_header};
 pub use hello::{Hello, VERSION};
 pub use open::OpenRequest;
@@ -30,17 +30,17 @@ pub use open::OpenRequest;
 /// Length of the frame header, in bytes.
 pub const HEADER_LEN: usize = 16;
 /// Maximum session data in one [`Frame::Data`], in bytes.
-pub const DATA_MAX: usize = 64 * 1024;
+pub const MAX_DATA_LEN: usize = 64 * 1024;
 /// Maximum length of a resource name, in bytes.
-pub const NAME_MAX: usize = 255;
+pub const MAX_NAME_LEN: usize = 255;
 /// Maximum length of a caller's address, in bytes.
-pub const CALLER_MAX: usize = 64;
+pub const MAX_CALLER_ADDRESS_LEN: usize = 64;
 /// Maximum length of the message in an open ack, reset, drain or close, in bytes. Longer text is truncated.
-pub const DETAIL_MAX: usize = 256;
+pub const MAX_DETAIL_LEN: usize = 256;
 /// Maximum length of a caller's name, in bytes.
-pub const CALLER_NAME_MAX: usize = 128;
+pub const MAX_CALLER_NAME_LEN: usize = 128;
 /// Maximum length of a preface in either direction, in bytes. The receiver buffers all of it.
-pub const PREFACE_MAX: u16 = 16 * 1024;
+pub const MAX_PREFACE_LEN: u16 = 16 * 1024;
 
 /// One side's receive state for a session, from which the other side resumes sending.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -125,11 +125,11 @@ pub enum Frame {
     /// The sender has abandoned the tunnel with this `connection_seq`, and ignores frames still in flight on
     /// it. From an agent, it also asks the gateway to resume that tunnel's sessions on this one.
     Abandon {
-        epoch: u64,
+        connection_seq: u64,
     },
     /// Sent by the gateway after its last resume for that tunnel. Sessions that were not resumed have ended.
     ResumeDone {
-        epoch: u64,
+        connection_seq: u64,
     },
 }
 

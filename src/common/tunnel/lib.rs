@@ -28,8 +28,8 @@ pub mod websocket;
 
 pub use budget::Budget;
 pub use connection::{
-    Bundles, Closed, Driver, Greeted, Handle, Incoming, Meter, OpenAnswer, OpenError, PeerDrain,
-    SessionError, SessionInfo, SessionStream, Stats, Status, run,
+    Bundles, Driver, IncomingSession, NegotiatedTunnel, OpenError, PeerDrain, PendingOpen, SessionError,
+    SessionInfo, SessionMeter, SessionStream, TunnelClosed, TunnelHandle, TunnelStats, TunnelStatus, run,
 };
 pub use frame::{CloseReason, Hello, OpenRequest, OpenResult, ResetReason, SessionKind};
-pub use machine::{Config, Liveness, Role};
+pub use machine::{Config, Liveness, TunnelRole};

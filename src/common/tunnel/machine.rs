@@ -28,74 +28,74 @@ use std::{
 use crate::{
     budget::Budget,
     frame::{CloseReason, Frame, Hello, OpenResult, ResetReason, SessionKind},
-    session::{CreditDue, Session},
+    session::{CreditDue, SessionBuffers},
 };
 
 mod bundle;
 mod config;
-mod entry;
 mod event;
 mod liveness;
-mod moving;
+mod migration;
 mod operations;
 mod receive;
+mod session_entry;
 #[cfg(test)]
 mod tests;
 mod timeouts;
 mod transmit;
 
 pub use bundle::{Bundle, TunnelKey};
-pub(crate) use config::PACKET;
-pub use config::{Config, Liveness, Role};
-use entry::{Entry, Lane, SessionPhase};
-pub use event::{Event, NotSent, ProtocolError, Received, Refusal};
-use liveness::Pulse;
-use moving::Upcall;
-pub(crate) use timeouts::STILL_OPEN;
-use transmit::Lanes;
+pub(crate) use config::PACKET_PAYLOAD_SIZE;
+pub use config::{Config, Liveness, TunnelRole};
+pub use event::{OpenRejection, ProtocolError, RecvOutcome, SessionSendError, TunnelEvent};
+use liveness::Keepalive;
+use migration::BundleEvent;
+use session_entry::{Lane, SessionEntry, SessionPhase};
+pub(crate) use timeouts::DRAIN_TIMEOUT_DETAIL;
+use transmit::SendQueues;
 
 /// Maximum number of queued resets and rejections that are sent before a close frame. The close ends all
 /// other sessions anyway.
-const FAREWELLS_MAX: usize = 1024;
+const MAX_FRAMES_BEFORE_CLOSE: usize = 1024;
 
 /// One side of a tunnel. The [module documentation](self) explains how to drive it.
 #[derive(Debug)]
 pub struct Tunnel {
     config: Config,
-    role: Role,
+    role: TunnelRole,
     hello: Hello,
     peer: Option<Hello>,
-    phase: Phase,
+    phase: TunnelPhase,
     budget: Budget,
-    sessions: HashMap<u64, Entry, BuildHasherDefault<IdHasher>>,
+    sessions: HashMap<u64, SessionEntry, BuildHasherDefault<SessionIdHasher>>,
     /// The highest session ID opened on this tunnel. An unknown ID up to this one is a session that has
     /// ended. A higher one is a protocol error.
     last_opened: u64,
     /// The number of sessions whose open is not acknowledged yet.
-    unanswered: usize,
+    pending_opens: usize,
     /// The number of resource sessions. A drain waits only for these.
     resource_sessions: usize,
     open_deadlines: BTreeSet<(Instant, u64)>,
-    pulse: Pulse,
-    hello_by: Instant,
+    keepalive: Keepalive,
+    hello_deadline: Instant,
     /// Sessions with a delayed credit. All of them are sent together at `credit_deadline`.
-    credit_later: Vec<u64>,
-    credit_at: Option<Instant>,
-    drain: Option<Drain>,
+    delayed_credits: Vec<u64>,
+    credit_deadline: Option<Instant>,
+    drain: Option<DrainState>,
     peer_draining: bool,
     premature_resets: (Instant, u32),
-    lanes: Lanes,
+    lanes: SendQueues,
     frames_in: u64,
-    events: VecDeque<Event>,
+    events: VecDeque<TunnelEvent>,
     /// Whether sessions move to another tunnel when this one fails.
-    keeps: bool,
+    is_resumable: bool,
     /// Events for the bundle to handle.
-    upcalls: Vec<Upcall>,
+    bundle_events: Vec<BundleEvent>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Phase {
-    Greeting,
+enum TunnelPhase {
+    Handshaking,
     Ready,
     /// The close frame has not been sent yet.
     Closing,
@@ -103,45 +103,45 @@ enum Phase {
 }
 
 #[derive(Debug)]
-struct Drain {
-    at: Instant,
+struct DrainState {
+    deadline: Instant,
     done: bool,
 }
 
 impl Tunnel {
     /// Creates a tunnel with its hello queued for sending. `budget` must be exclusive to this tunnel.
-    pub fn new(config: Config, role: Role, mut hello: Hello, budget: Budget, now: Instant) -> Self {
-        hello.window = config.window_initial;
+    pub fn new(config: Config, role: TunnelRole, mut hello: Hello, budget: Budget, now: Instant) -> Self {
+        hello.window = config.initial_window;
         hello.max_frame = config.max_frame;
         Self {
             role,
             hello,
             peer: None,
-            phase: Phase::Greeting,
+            phase: TunnelPhase::Handshaking,
             budget,
             sessions: HashMap::default(),
             last_opened: 0,
-            unanswered: 0,
+            pending_opens: 0,
             resource_sessions: 0,
             open_deadlines: BTreeSet::new(),
-            pulse: Pulse::new(&config, now),
-            hello_by: now + config.hello_within,
-            credit_later: Vec::new(),
-            credit_at: None,
+            keepalive: Keepalive::new(&config, now),
+            hello_deadline: now + config.hello_timeout,
+            delayed_credits: Vec::new(),
+            credit_deadline: None,
             drain: None,
             peer_draining: false,
             premature_resets: (now, 0),
-            lanes: Lanes::new(Frame::Hello(hello)),
+            lanes: SendQueues::new(Frame::Hello(hello)),
             frames_in: 0,
             events: VecDeque::new(),
-            keeps: false,
-            upcalls: Vec::new(),
+            is_resumable: false,
+            bundle_events: Vec::new(),
             config,
         }
     }
 
     /// Returns the oldest pending event.
-    pub fn poll_event(&mut self) -> Option<Event> {
+    pub fn poll_event(&mut self) -> Option<TunnelEvent> {
         self.events.pop_front()
     }
 
@@ -151,8 +151,8 @@ impl Tunnel {
     }
 
     /// The numbers of frames received and sent.
-    pub fn frames(&self) -> (u64, u64) {
-        (self.frames_in, self.lanes.frames())
+    pub fn frame_counts(&self) -> (u64, u64) {
+        (self.frames_in, self.lanes.frame_count())
     }
 
     /// The peer's hello, once received.
@@ -161,7 +161,7 @@ impl Tunnel {
     }
 
     /// Which side of the tunnel this is.
-    pub fn role(&self) -> Role {
+    pub fn role(&self) -> TunnelRole {
         self.role
     }
 
@@ -172,22 +172,22 @@ impl Tunnel {
 
     /// The peer's health. An ended tunnel is always `Dead`.
     pub fn liveness(&self) -> Liveness {
-        if self.is_ended() { Liveness::Dead } else { self.pulse.liveness() }
+        if self.is_ended() { Liveness::Dead } else { self.keepalive.liveness() }
     }
 
     /// The smoothed round-trip time, or `None` before the first pong.
     pub fn rtt(&self) -> Option<Duration> {
-        self.pulse.rtt()
+        self.keepalive.rtt()
     }
 
     /// The number of sessions, including pending opens.
-    pub fn sessions(&self) -> usize {
+    pub fn session_count(&self) -> usize {
         self.sessions.len()
     }
 
     /// The number of opens that are not acknowledged yet.
-    pub fn unanswered(&self) -> usize {
-        self.unanswered
+    pub fn pending_opens(&self) -> usize {
+        self.pending_opens
     }
 
     /// Whether this side has started a drain.
@@ -202,43 +202,43 @@ impl Tunnel {
 
     /// Whether the handshake is complete and the tunnel has not ended.
     pub fn is_ready(&self) -> bool {
-        self.phase == Phase::Ready
+        self.phase == TunnelPhase::Ready
     }
 
     /// Whether the tunnel has stopped carrying sessions. A close frame may still need to be sent.
     pub fn is_ended(&self) -> bool {
-        matches!(self.phase, Phase::Closing | Phase::Closed)
+        matches!(self.phase, TunnelPhase::Closing | TunnelPhase::Closed)
     }
 
     /// Whether the tunnel has ended, but this session's data all arrived and can still be read.
-    pub fn outlives(&self, id: u64) -> bool {
-        self.sessions.get(&id).is_some_and(|entry| entry.phase == SessionPhase::Lost)
+    pub fn is_readable_after_close(&self, id: u64) -> bool {
+        self.sessions.get(&id).is_some_and(|entry| entry.phase == SessionPhase::TunnelEnded)
     }
 
     /// Whether the tunnel has nothing left to send, so that the connection can be closed.
     pub fn is_closed(&self) -> bool {
-        self.phase == Phase::Closed
+        self.phase == TunnelPhase::Closed
     }
 
-    fn insert(&mut self, id: u64, kind: SessionKind, phase: SessionPhase) {
+    fn create_session(&mut self, id: u64, kind: SessionKind, phase: SessionPhase) {
         let send_window = self.peer.map_or(0, |peer| peer.window);
-        let session = Session::new(send_window, self.config.window_initial, self.budget.clone());
-        self.put(id, Entry::new(session, kind, phase));
+        let session = SessionBuffers::new(send_window, self.config.initial_window, self.budget.clone());
+        self.insert_session(id, SessionEntry::new(session, kind, phase));
     }
 
     /// Adds a new or migrated session.
-    fn put(&mut self, id: u64, entry: Entry) {
+    fn insert_session(&mut self, id: u64, entry: SessionEntry) {
         if let Some(deadline) = entry.phase.open_deadline() {
             self.open_deadlines.insert((deadline, id));
         }
-        self.unanswered += usize::from(entry.phase.is_unanswered());
+        self.pending_opens += usize::from(entry.phase.is_pending_open());
         self.resource_sessions += usize::from(entry.kind == SessionKind::Resource);
         self.last_opened = self.last_opened.max(id);
         self.sessions.insert(id, entry);
     }
 
     /// Changes a session's phase, and updates the counters and deadlines that depend on it.
-    fn change(&mut self, id: u64, phase: SessionPhase) {
+    fn set_phase(&mut self, id: u64, phase: SessionPhase) {
         let Some(entry) = self.sessions.get_mut(&id) else { return };
         let before = std::mem::replace(&mut entry.phase, phase);
         if let Some(deadline) = before.open_deadline() {
@@ -247,16 +247,16 @@ impl Tunnel {
         if let Some(deadline) = phase.open_deadline() {
             self.open_deadlines.insert((deadline, id));
         }
-        self.unanswered -= usize::from(before.is_unanswered());
-        self.unanswered += usize::from(phase.is_unanswered());
+        self.pending_opens -= usize::from(before.is_pending_open());
+        self.pending_opens += usize::from(phase.is_pending_open());
     }
 
     /// Removes and returns a session.
-    fn take(&mut self, id: u64) -> Option<Entry> {
+    fn take_session(&mut self, id: u64) -> Option<SessionEntry> {
         self.sessions.get(&id)?;
         // `set_phase` updates the counters.
         let phase = self.sessions[&id].phase;
-        self.change(id, SessionPhase::Open);
+        self.set_phase(id, SessionPhase::Open);
         let mut entry = self.sessions.remove(&id)?;
         entry.phase = phase;
         self.resource_sessions -= usize::from(entry.kind == SessionKind::Resource);
@@ -266,26 +266,26 @@ impl Tunnel {
         Some(entry)
     }
 
-    fn remove(&mut self, id: u64) {
-        self.take(id);
+    fn remove_session(&mut self, id: u64) {
+        self.take_session(id);
         self.check_drained();
     }
 
     /// Removes a session once both directions have completed and the application has released it.
-    fn remove_if_over(&mut self, id: u64) {
-        if self.sessions.get(&id).is_some_and(|entry| entry.released && entry.session.is_over()) {
-            if self.keeps && self.role == Role::Agent {
-                self.upcalls.push(Upcall::Over { session: id });
+    fn remove_if_complete(&mut self, id: u64) {
+        if self.sessions.get(&id).is_some_and(|entry| entry.released && entry.session.is_complete()) {
+            if self.is_resumable && self.role == TunnelRole::Agent {
+                self.bundle_events.push(BundleEvent::Completed { session: id });
             }
-            self.remove(id);
+            self.remove_session(id);
         }
     }
 
     /// Resets a session, and notifies both the peer and the application.
-    fn cut(&mut self, id: u64, reason: ResetReason, detail: &str) {
+    fn reset_session(&mut self, id: u64, reason: ResetReason, detail: &str) {
         self.lanes.push_control(Frame::Reset { session: id, reason, detail: detail.to_owned() });
-        self.remove(id);
-        self.events.push_back(Event::Reset {
+        self.remove_session(id);
+        self.events.push_back(TunnelEvent::Reset {
             session: id,
             reason,
             detail: detail.to_owned(),
@@ -298,88 +298,95 @@ impl Tunnel {
             && self.resource_sessions == 0
         {
             drain.done = true;
-            self.events.push_back(Event::Drained { cut: 0 });
+            self.events.push_back(TunnelEvent::Drained { reset_count: 0 });
         }
     }
 
     /// Ends the tunnel, with a close frame if `send_close` is set. Sessions and their queued data are
     /// dropped, unless they are left for the bundle to resume. Resets that are already queued go out before
     /// the close frame.
-    fn end(&mut self, reason: CloseReason, detail: &str, by_peer: bool, say_so: bool) {
+    fn terminate(&mut self, reason: CloseReason, detail: &str, by_peer: bool, send_close: bool) {
         if self.is_ended() {
-            if !say_so {
-                self.phase = Phase::Closed;
+            if !send_close {
+                self.phase = TunnelPhase::Closed;
             }
             return;
         }
-        self.phase = if say_so { Phase::Closing } else { Phase::Closed };
-        let faulty = reason == CloseReason::ProtocolError;
-        for id in self.lanes.opens() {
+        self.phase = if send_close { TunnelPhase::Closing } else { TunnelPhase::Closed };
+        let is_protocol_error = reason == CloseReason::ProtocolError;
+        for id in self.lanes.unsent_opens() {
             if let Some(entry) = self.sessions.get_mut(&id) {
-                entry.unasked = true;
+                entry.open_unsent = true;
             }
         }
-        self.lanes.clear(if say_so && !faulty { FAREWELLS_MAX } else { 0 });
+        self.lanes.clear_for_close(if send_close && !is_protocol_error {
+            MAX_FRAMES_BEFORE_CLOSE
+        } else {
+            0
+        });
         let mut ids: Vec<u64> = self.sessions.keys().copied().collect();
         ids.sort_unstable();
-        if self.keeps {
-            if reason.keeps_sessions() {
+        if self.is_resumable {
+            if reason.allows_resume() {
                 ids.retain(|id| self.sessions[id].kind != SessionKind::Resource);
             }
-            self.upcalls.push(Upcall::Ended { reason });
+            self.bundle_events.push(BundleEvent::Ended { reason });
         }
         if let Some(drain) = self.drain.as_mut().filter(|drain| !drain.done) {
             drain.done = true;
-            let moved = self.keeps && reason.keeps_sessions();
-            let cut = if moved { 0 } else { self.resource_sessions };
-            self.events.push_back(Event::Drained { cut });
+            let moved = self.is_resumable && reason.allows_resume();
+            let reset_count = if moved { 0 } else { self.resource_sessions };
+            self.events.push_back(TunnelEvent::Drained { reset_count });
         }
-        if say_so {
+        if send_close {
             self.lanes.push_control(Frame::Close { reason, detail: detail.to_owned() });
         }
-        let cause = reason.of_sessions();
-        ids.retain(|id| self.sessions[id].phase != SessionPhase::Lost);
+        let cause = reason.reset_reason();
+        ids.retain(|id| self.sessions[id].phase != SessionPhase::TunnelEnded);
         for session in ids {
-            let keep = self.sessions.get(&session).is_some_and(|entry| !entry.released && entry.is_whole());
+            let keep = self
+                .sessions
+                .get(&session)
+                .is_some_and(|entry| !entry.released && entry.is_fully_delivered());
             if keep {
-                self.change(session, SessionPhase::Lost);
+                self.set_phase(session, SessionPhase::TunnelEnded);
             } else {
-                self.remove(session);
+                self.remove_session(session);
             }
-            self.events.push_back(Event::Reset {
+            self.events.push_back(TunnelEvent::Reset {
                 session,
                 reason: cause,
                 detail: detail.to_owned(),
                 by_peer: false,
             });
         }
-        self.events.push_back(Event::Closed { reason, detail: detail.to_owned(), by_peer });
+        self.events.push_back(TunnelEvent::Closed { reason, detail: detail.to_owned(), by_peer });
     }
 
     /// Schedules a credit for the session, if one is due and not scheduled yet.
-    fn list_credit(&mut self, id: u64, now: Instant) {
+    fn schedule_credit(&mut self, id: u64, now: Instant) {
         let Some(entry) = self.sessions.get_mut(&id).filter(|entry| entry.phase == SessionPhase::Open) else {
             return;
         };
         let due = entry.session.credit_due();
-        if due == entry.credit_listed {
+        if due == entry.credit_scheduled {
             return;
         }
-        match (entry.credit_listed, due) {
+        match (entry.credit_scheduled, due) {
             (_, CreditDue::Now) => {
-                entry.credit_listed = due;
+                entry.credit_scheduled = due;
                 self.lanes.push_credit(id);
             }
             (CreditDue::No, CreditDue::Later) => {
-                entry.credit_listed = due;
-                self.credit_later.push(id);
-                self.credit_at.get_or_insert(now + self.config.credit_delay);
+                entry.credit_scheduled = due;
+                self.delayed_credits.push(id);
+                self.credit_deadline.get_or_insert(now + self.config.credit_delay);
             }
             _ => {}
         }
     }
 
-    fn refuse_frame(&mut self, session: u64, result: OpenResult, detail: &str) {
+    fn queue_open_rejection(&mut self, session: u64, result: OpenResult, detail: &str) {
         let detail = detail.to_owned();
         self.lanes.push_control(Frame::OpenAck { session, result, window: 0, detail, preface: 0 });
     }
@@ -388,9 +395,9 @@ impl Tunnel {
 /// A fast hasher for sequential session IDs. An authenticated gateway chooses the IDs, so no secret key is
 /// needed. It also makes iteration order deterministic.
 #[derive(Debug, Default)]
-pub(crate) struct IdHasher(u64);
+pub(crate) struct SessionIdHasher(u64);
 
-impl Hasher for IdHasher {
+impl Hasher for SessionIdHasher {
     fn finish(&self) -> u64 {
         self.0
     }

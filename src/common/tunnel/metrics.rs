@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use metrics::{Counter, counter, histogram};
-use warren_core::catalogue::{Kind, Metric};
+use warren_core::metric_catalog::{MetricInfo, MetricKind};
 
 use crate::frame::{CloseReason, OpenResult, ResetReason};
 
@@ -25,52 +25,52 @@ pub const RTT_SECONDS: &str = "warren_tunnel_rtt_seconds";
 pub const PROTOCOL_ERRORS_TOTAL: &str = "warren_tunnel_protocol_errors_total";
 
 /// All metrics of this crate.
-pub const CATALOGUE: &[Metric] = &[
-    Metric {
+pub const CATALOG: &[MetricInfo] = &[
+    MetricInfo {
         name: BYTES_TOTAL,
-        kind: Kind::Counter,
+        kind: MetricKind::Counter,
         labels: &["direction"],
         help: "Number of bytes received (in) and sent (out) over tunnels. Includes frame headers but excludes TLS overhead.",
     },
-    Metric {
+    MetricInfo {
         name: FRAMES_TOTAL,
-        kind: Kind::Counter,
+        kind: MetricKind::Counter,
         labels: &["direction"],
         help: "Number of frames received (in) and sent (out) over tunnels.",
     },
-    Metric {
+    MetricInfo {
         name: OPENS_TOTAL,
-        kind: Kind::Counter,
+        kind: MetricKind::Counter,
         labels: &["result"],
         help: "Number of requests to open a session over a tunnel, by result.",
     },
-    Metric {
+    MetricInfo {
         name: RESETS_TOTAL,
-        kind: Kind::Counter,
+        kind: MetricKind::Counter,
         labels: &["reason"],
         help: "Number of sessions reset, by reason. Includes resets caused by a lost tunnel.",
     },
-    Metric {
+    MetricInfo {
         name: RESUMED_TOTAL,
-        kind: Kind::Counter,
+        kind: MetricKind::Counter,
         labels: &[],
         help: "Number of sessions that moved to another tunnel after their own tunnel failed. Reported by gateways only.",
     },
-    Metric {
+    MetricInfo {
         name: CLOSED_TOTAL,
-        kind: Kind::Counter,
+        kind: MetricKind::Counter,
         labels: &["reason"],
         help: "Number of tunnels that have closed, by reason.",
     },
-    Metric {
+    MetricInfo {
         name: RTT_SECONDS,
-        kind: Kind::Histogram,
+        kind: MetricKind::Histogram,
         labels: &[],
         help: "Round-trip time of tunnel pings in seconds.",
     },
-    Metric {
+    MetricInfo {
         name: PROTOCOL_ERRORS_TOTAL,
-        kind: Kind::Counter,
+        kind: MetricKind::Counter,
         labels: &[],
         help: "Number of tunnels that were closed because the peer violated the protocol.",
     },
@@ -78,14 +78,14 @@ pub const CATALOGUE: &[Metric] = &[
 
 /// Cached handles to the counters of one direction.
 #[derive(Debug, Clone)]
-pub(crate) struct Traffic {
+pub(crate) struct TrafficCounters {
     pub(crate) bytes: Counter,
     pub(crate) frames: Counter,
 }
 
-impl Traffic {
+impl TrafficCounters {
     /// `direction` is `in` or `out`.
-    pub(crate) fn of(direction: &'static str) -> Self {
+    pub(crate) fn for_direction(direction: &'static str) -> Self {
         Self {
             bytes: counter!(BYTES_TOTAL, "direction" => direction),
             frames: counter!(FRAMES_TOTAL, "direction" => direction),
@@ -93,26 +93,26 @@ impl Traffic {
     }
 }
 
-pub(crate) fn opened(result: OpenResult) {
+pub(crate) fn record_open(result: OpenResult) {
     counter!(OPENS_TOTAL, "result" => result.as_str()).increment(1);
 }
 
-pub(crate) fn reset(reason: ResetReason) {
+pub(crate) fn record_reset(reason: ResetReason) {
     counter!(RESETS_TOTAL, "reason" => reason.as_str()).increment(1);
 }
 
-pub(crate) fn resumed() {
+pub(crate) fn record_resume() {
     counter!(RESUMED_TOTAL).increment(1);
 }
 
-pub(crate) fn closed(reason: CloseReason) {
+pub(crate) fn record_close(reason: CloseReason) {
     counter!(CLOSED_TOTAL, "reason" => reason.as_str()).increment(1);
 }
 
-pub(crate) fn protocol_error() {
+pub(crate) fn record_protocol_error() {
     counter!(PROTOCOL_ERRORS_TOTAL).increment(1);
 }
 
-pub(crate) fn round_trip(rtt: Duration) {
+pub(crate) fn record_rtt(rtt: Duration) {
     histogram!(RTT_SECONDS).record(rtt.as_secs_f64());
 }

@@ -5,42 +5,42 @@ use std::io;
 use crate::{
     connection::{SessionError, SessionStream},
     frame::ResetReason,
-    splice::settle,
+    splice::wait_until_delivered,
 };
 
 /// Bytes copied before yielding to other tasks.
-const TURN_MAX: usize = 64 * 1024;
+const YIELD_AFTER_BYTES: usize = 64 * 1024;
 
 /// How a relay ended.
 #[derive(Debug)]
-pub enum RelayEnd {
+pub enum RelayOutcome {
     /// Both directions closed normally.
     Finished,
     /// The first session was reset, and the second was then reset with the same reason.
-    First(SessionError),
+    FirstReset(SessionError),
     /// The second session was reset, and the first was then reset with the same reason.
-    Second(SessionError),
+    SecondReset(SessionError),
 }
 
 /// Forwards chunks in both directions, without copying them, until both directions close or a session is
 /// reset. Backpressure propagates, so nothing is buffered beyond the sessions' own queues.
-pub async fn relay(first: SessionStream, second: SessionStream) -> RelayEnd {
+pub async fn relay(first: SessionStream, second: SessionStream) -> RelayOutcome {
     let both = async {
         tokio::try_join!(
-            copy(&first, &second, RelayEnd::First, RelayEnd::Second),
-            copy(&second, &first, RelayEnd::Second, RelayEnd::First)
+            copy(&first, &second, RelayOutcome::FirstReset, RelayOutcome::SecondReset),
+            copy(&second, &first, RelayOutcome::SecondReset, RelayOutcome::FirstReset)
         )
-        .map_or_else(|end| end, |_| RelayEnd::Finished)
+        .map_or_else(|end| end, |_| RelayOutcome::Finished)
     };
     let end = tokio::select! {
         end = both => end,
-        error = first.cut() => RelayEnd::First(error),
-        error = second.cut() => RelayEnd::Second(error),
+        error = first.wait_for_reset() => RelayOutcome::FirstReset(error),
+        error = second.wait_for_reset() => RelayOutcome::SecondReset(error),
     };
     match &end {
-        RelayEnd::Finished => {}
-        RelayEnd::First(error) => pass_on(error, &second).await,
-        RelayEnd::Second(error) => pass_on(error, &first).await,
+        RelayOutcome::Finished => {}
+        RelayOutcome::FirstReset(error) => propagate_reset(error, &second).await,
+        RelayOutcome::SecondReset(error) => propagate_reset(error, &first).await,
     }
     end
 }
@@ -48,15 +48,15 @@ pub async fn relay(first: SessionStream, second: SessionStream) -> RelayEnd {
 async fn copy(
     from: &SessionStream,
     to: &SessionStream,
-    of_from: fn(SessionError) -> RelayEnd,
-    of_to: fn(SessionError) -> RelayEnd,
-) -> Result<(), RelayEnd> {
-    let mut turn = 0;
-    while let Some(bytes) = from.recv_bytes().await.map_err(of_from)? {
-        turn += bytes.len();
-        to.send_bytes(bytes).await.map_err(|error| of_to(cause(&error)))?;
-        if turn >= TURN_MAX {
-            turn = 0;
+    on_source_error: fn(SessionError) -> RelayOutcome,
+    on_sink_error: fn(SessionError) -> RelayOutcome,
+) -> Result<(), RelayOutcome> {
+    let mut since_yield = 0;
+    while let Some(bytes) = from.recv_bytes().await.map_err(on_source_error)? {
+        since_yield += bytes.len();
+        to.send_bytes(bytes).await.map_err(|error| on_sink_error(to_session_error(&error)))?;
+        if since_yield >= YIELD_AFTER_BYTES {
+            since_yield = 0;
             tokio::task::yield_now().await;
         }
     }
@@ -65,15 +65,15 @@ async fn copy(
 }
 
 /// Resets `other` once the data that preceded the reset has been delivered.
-async fn pass_on(cut: &SessionError, other: &SessionStream) {
-    settle(other).await;
-    other.reset(cut.reason, &cut.detail);
+async fn propagate_reset(reset: &SessionError, other: &SessionStream) {
+    wait_until_delivered(other).await;
+    other.reset(reset.reason, &reset.detail);
 }
 
-fn cause(error: &io::Error) -> SessionError {
+fn to_session_error(error: &io::Error) -> SessionError {
     let internal =
         || SessionError { reason: ResetReason::Internal, detail: error.to_string(), by_peer: false };
-    SessionError::of(error).cloned().unwrap_or_else(internal)
+    SessionError::from_io_error(error).cloned().unwrap_or_else(internal)
 }
 
 #[cfg(test)]

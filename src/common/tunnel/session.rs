@@ -15,14 +15,14 @@ mod send;
 #[cfg(test)]
 mod tests;
 
-use chunks::Chunks;
+use chunks::ChunkQueue;
 pub(crate) use recv::CreditDue;
 use recv::RecvSide;
 use send::SendSide;
 
 /// A flow control or sequencing violation by the peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Violation {
+pub enum SessionViolation {
     #[error("received data at offset {offset}, expected {expected}")]
     Offset { offset: u64, expected: u64 },
     #[error("flow control violation: data ends at offset {end}, but the limit is {limit}")]
@@ -37,13 +37,13 @@ pub enum Violation {
 
 /// Both directions of one session. Dropping it releases its memory from the budget.
 #[derive(Debug)]
-pub struct Session {
+pub struct SessionBuffers {
     send: SendSide,
     recv: RecvSide,
     budget: Budget,
 }
 
-impl Session {
+impl SessionBuffers {
     /// Creates a session that may send `send_window` bytes and receive `recv_window` bytes before any credit.
     pub fn new(send_window: u32, recv_window: u32, budget: Budget) -> Self {
         Self { send: SendSide::new(send_window), recv: RecvSide::new(recv_window), budget }
@@ -54,31 +54,31 @@ impl Session {
     }
 
     /// Transfers the session's memory accounting to the budget of its new tunnel.
-    pub(crate) fn rebind(&mut self, budget: Budget) {
+    pub(crate) fn move_to_budget(&mut self, budget: Budget) {
         let (held, grown) = (self.send.held() + self.recv.held(), self.recv.grown());
-        budget.take(held);
-        budget.move_grown(grown);
+        budget.charge(held);
+        budget.transfer_growth(grown);
         let old = std::mem::replace(&mut self.budget, budget);
-        old.give(held);
-        old.shrink(grown);
+        old.release(held);
+        old.release_growth(grown);
     }
 
     /// This side's receive state, from which the peer retransmits.
     pub(crate) fn resume_point(&mut self) -> ResumePoint {
-        self.recv.point()
+        self.recv.resume_point()
     }
 
     /// Rewinds the sending direction to the peer's resume point.
-    pub(crate) fn resume(&mut self, point: &ResumePoint) -> Result<(), Violation> {
+    pub(crate) fn resume(&mut self, point: &ResumePoint) -> Result<(), SessionViolation> {
         let freed = self.send.rewind(point)?;
-        self.budget.give(freed);
+        self.budget.release(freed);
         Ok(())
     }
 
     /// Queues bytes from the front of `bytes` until `queue_limit` bytes are unsent. Returns the number taken.
-    pub(crate) fn push(&mut self, bytes: &mut Bytes, queue_max: usize) -> usize {
-        let count = self.send.push(bytes, queue_max);
-        self.budget.take(count);
+    pub(crate) fn push(&mut self, bytes: &mut Bytes, queue_limit: usize) -> usize {
+        let count = self.send.push(bytes, queue_limit);
+        self.budget.charge(count);
         count
     }
 
@@ -98,16 +98,16 @@ impl Session {
 
     /// Appends chunks totaling at most `max` bytes to `out`. Returns their offset and length.
     pub(crate) fn next_data(&mut self, max: usize, out: &mut Vec<Bytes>) -> (u64, usize) {
-        self.send.next(max, out)
+        self.send.next_data(max, out)
     }
 
     pub(crate) fn next_fin(&mut self) -> u64 {
         self.send.next_fin()
     }
 
-    pub(crate) fn handle_credit(&mut self, consumed: u64, window: u32) -> Result<(), Violation> {
-        let freed = self.send.credit(consumed, window)?;
-        self.budget.give(freed);
+    pub(crate) fn handle_credit(&mut self, consumed: u64, window: u32) -> Result<(), SessionViolation> {
+        let freed = self.send.handle_credit(consumed, window)?;
+        self.budget.release(freed);
         Ok(())
     }
 
@@ -116,28 +116,28 @@ impl Session {
         self.send.open_window(0, window);
     }
 
-    pub(crate) fn handle_data(&mut self, offset: u64, bytes: Bytes) -> Result<(), Violation> {
+    pub(crate) fn handle_data(&mut self, offset: u64, bytes: Bytes) -> Result<(), SessionViolation> {
         let count = bytes.len();
-        self.recv.data(offset, bytes)?;
-        self.budget.take(count);
+        self.recv.handle_data(offset, bytes)?;
+        self.budget.charge(count);
         Ok(())
     }
 
-    pub(crate) fn handle_fin(&mut self, offset: u64) -> Result<(), Violation> {
-        self.recv.fin(offset)
+    pub(crate) fn handle_fin(&mut self, offset: u64) -> Result<(), SessionViolation> {
+        self.recv.handle_fin(offset)
     }
 
     /// Returns up to `max` received bytes.
-    pub(crate) fn take(&mut self, max: usize, now: Instant) -> Option<Bytes> {
-        let bytes = self.recv.take(max, now)?;
-        self.budget.give(bytes.len());
+    pub(crate) fn read(&mut self, max: usize, now: Instant) -> Option<Bytes> {
+        let bytes = self.recv.read(max, now)?;
+        self.budget.release(bytes.len());
         Some(bytes)
     }
 
     /// Discards the unread bytes and counts them as consumed, because the reader is gone.
     pub(crate) fn discard_received(&mut self) {
         let count = self.recv.discard();
-        self.budget.give(count);
+        self.budget.release(count);
     }
 
     pub(crate) fn credit_due(&self) -> CreditDue {
@@ -145,8 +145,8 @@ impl Session {
     }
 
     /// Returns the `consumed` and `window` fields of the next credit frame.
-    pub(crate) fn credit(&mut self, now: Instant, rtt: Option<Duration>, window_max: u32) -> (u64, u32) {
-        self.recv.credit(now, rtt, window_max, &self.budget)
+    pub(crate) fn next_credit(&mut self, now: Instant, rtt: Option<Duration>, max_window: u32) -> (u64, u32) {
+        self.recv.next_credit(now, rtt, max_window, &self.budget)
     }
 
     /// The number of unsent bytes.
@@ -174,8 +174,8 @@ impl Session {
     }
 
     /// Whether both directions are closed and fully acknowledged.
-    pub(crate) fn is_over(&self) -> bool {
-        self.send.is_settled() && self.recv.is_finished() && self.recv.credit_due() == CreditDue::No
+    pub(crate) fn is_complete(&self) -> bool {
+        self.send.is_fin_acknowledged() && self.recv.is_finished() && self.recv.credit_due() == CreditDue::No
     }
 
     /// The number of bytes sent.
@@ -194,9 +194,9 @@ impl Session {
     }
 }
 
-impl Drop for Session {
+impl Drop for SessionBuffers {
     fn drop(&mut self) {
-        self.budget.give(self.send.held() + self.recv.held());
-        self.budget.shrink(self.recv.grown());
+        self.budget.release(self.send.held() + self.recv.held());
+        self.budget.release_growth(self.recv.grown());
     }
 }

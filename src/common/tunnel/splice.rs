@@ -25,27 +25,27 @@ use tokio::{
 use crate::{
     connection::{SessionError, SessionStream},
     frame::ResetReason,
-    machine::PACKET,
+    machine::PACKET_PAYLOAD_SIZE,
 };
 
-mod doubt;
+mod short_read;
 mod stream;
 
-use doubt::{Doubt, Woken};
+use short_read::{ReadWakeup, ShortReadGuard};
 pub use stream::splice_stream;
 
 /// Bounds of the read size, in bytes. It starts small and adapts to the traffic.
-const READ_MIN: usize = 8 * 1024;
-const READ_MAX: usize = 2 * PACKET;
+const MIN_READ_SIZE: usize = 8 * 1024;
+const MAX_READ_SIZE: usize = 2 * PACKET_PAYLOAD_SIZE;
 /// Maximum size of one write, in bytes.
-const WRITE_MAX: usize = 4 * PACKET;
-const PIECES_MAX: usize = 32;
+const MAX_WRITE_SIZE: usize = 4 * PACKET_PAYLOAD_SIZE;
+const MAX_WRITE_SLICES: usize = 32;
 /// Bytes copied before yielding to other tasks.
-const TURN_MAX: usize = 64 * 1024;
+const YIELD_AFTER_BYTES: usize = 64 * 1024;
 /// Timeout for each step of delivering a failed socket's last bytes: reading them, sending them to the peer,
 /// and writing them to the peer's socket.
-const SETTLE_WITHIN: Duration = Duration::from_secs(5);
-const SETTLE_POLL: Duration = Duration::from_millis(20);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
+const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Whether a spliced socket is reset on any abnormal close, even if this process is killed. That does not
 /// work on macOS, which cannot change the options of a socket after both directions are shut down. There, a
@@ -59,12 +59,12 @@ pub struct SpliceReport {
     pub to_socket: u64,
     /// Bytes from the socket to the session.
     pub from_socket: u64,
-    pub end: SpliceEnd,
+    pub end: SpliceOutcome,
 }
 
 /// How a splice ended.
 #[derive(Debug)]
-pub enum SpliceEnd {
+pub enum SpliceOutcome {
     /// Both directions closed normally.
     Finished,
     /// The session was reset by either side or by a tunnel failure, and the socket was reset in turn.
@@ -84,26 +84,30 @@ pub fn splice(
     socket: TcpStream,
     on_socket_loss: ResetReason,
 ) -> BoxFuture<'static, SpliceReport> {
-    Box::pin(run(session, socket, on_socket_loss))
+    Box::pin(run_splice(session, socket, on_socket_loss))
 }
 
-async fn run(session: SessionStream, mut socket: TcpStream, on_socket_loss: ResetReason) -> SpliceReport {
+async fn run_splice(
+    session: SessionStream,
+    mut socket: TcpStream,
+    on_socket_loss: ResetReason,
+) -> SpliceReport {
     let meter = session.meter();
     if RESETS_WHEN_KILLED {
         reset_on_close(&socket, session.id());
     }
-    let end = carry(&session, &mut socket).await;
+    let end = copy_bidirectional(&session, &mut socket).await;
     match &end {
-        SpliceEnd::Finished if RESETS_WHEN_KILLED => {
+        SpliceOutcome::Finished if RESETS_WHEN_KILLED => {
             // Restore a normal close, so that buffered bytes are still delivered. This fails only if the
             // socket is already closed.
             let _ = SockRef::from(&socket).set_linger(None);
         }
-        SpliceEnd::Finished => {}
-        SpliceEnd::Session(_) => reset_on_close(&socket, session.id()),
-        SpliceEnd::Socket(error) => {
+        SpliceOutcome::Finished => {}
+        SpliceOutcome::Session(_) => reset_on_close(&socket, session.id()),
+        SpliceOutcome::Socket(error) => {
             let detail = error.to_string();
-            settle(&session).await;
+            wait_until_delivered(&session).await;
             session.reset(on_socket_loss, &detail);
         }
     }
@@ -118,31 +122,31 @@ fn reset_on_close(socket: &TcpStream, session: u64) {
 }
 
 /// Whether a reset was caused by the remote socket failing. That socket may have sent an error message first.
-const fn is_of_a_socket(reason: ResetReason) -> bool {
-    matches!(reason, ResetReason::TargetReset | ResetReason::CallerGone)
+const fn is_socket_failure(reason: ResetReason) -> bool {
+    matches!(reason, ResetReason::TargetReset | ResetReason::CallerDisconnected)
 }
 
 /// Futures that are needed only at the end of a session are boxed, to keep idle sessions small.
-async fn carry(session: &SessionStream, socket: &mut TcpStream) -> SpliceEnd {
-    let (ended, broke) = (Notify::new(), AtomicBool::new(false));
+async fn copy_bidirectional(session: &SessionStream, socket: &mut TcpStream) -> SpliceOutcome {
+    let (eof, write_failed) = (Notify::new(), AtomicBool::new(false));
     let (read, write) = socket.split();
-    let mut from = pin!(from_socket(session, read, &ended, &broke));
+    let mut from = pin!(from_socket(session, read, &eof, &write_failed));
     let mut to = pin!(to_socket(session, write.as_ref()));
     // Until EOF, a read reports the socket's reset after its last bytes. After EOF, only this future does.
-    let mut silent = pin!(async {
-        ended.notified().await;
-        Box::pin(broken(write.as_ref())).await
+    let mut error_after_eof = pin!(async {
+        eof.notified().await;
+        Box::pin(wait_for_socket_error(write.as_ref())).await
     });
-    let mut cut = pin!(session.cut());
+    let mut reset = pin!(session.wait_for_reset());
     let (mut read_all, mut written_all) = (false, false);
     while !(read_all && written_all) {
-        let cut = tokio::select! {
+        let reset = tokio::select! {
             read = &mut from, if !read_all => match read {
                 Ok(()) => {
                     read_all = true;
                     continue;
                 }
-                Err(SpliceEnd::Session(cut)) => cut,
+                Err(SpliceOutcome::Session(reset)) => reset,
                 Err(end) => return end,
             },
             written = &mut to, if !written_all => match written {
@@ -150,28 +154,28 @@ async fn carry(session: &SessionStream, socket: &mut TcpStream) -> SpliceEnd {
                     written_all = true;
                     continue;
                 }
-                Err(SpliceEnd::Socket(error)) => {
-                    broke.store(true, Relaxed);
+                Err(SpliceOutcome::Socket(error)) => {
+                    write_failed.store(true, Relaxed);
                     if !read_all {
                         // The socket accepts no more data, but what it already sent, such as an error
                         // message, can still be read.
-                        let _ = Box::pin(timeout(SETTLE_WITHIN, from)).await;
+                        let _ = Box::pin(timeout(FLUSH_TIMEOUT, from)).await;
                     }
-                    return SpliceEnd::Socket(error);
+                    return SpliceOutcome::Socket(error);
                 }
                 Err(end) => return end,
             },
-            error = &mut silent => return SpliceEnd::Socket(error),
-            cut = &mut cut => cut,
+            error = &mut error_after_eof => return SpliceOutcome::Socket(error),
+            reset = &mut reset => reset,
         };
-        if !written_all && cut.by_peer && is_of_a_socket(cut.reason) {
+        if !written_all && reset.by_peer && is_socket_failure(reset.reason) {
             // All data that preceded the reset has arrived, but some may not have been written to the socket
             // yet.
-            let _ = Box::pin(timeout(SETTLE_WITHIN, to)).await;
+            let _ = Box::pin(timeout(FLUSH_TIMEOUT, to)).await;
         }
-        return SpliceEnd::Session(cut);
+        return SpliceOutcome::Session(reset);
     }
-    SpliceEnd::Finished
+    SpliceOutcome::Finished
 }
 
 /// Copies from the socket until EOF, then notifies `eof`. Once `write_failed` is set, an EOF is really a
@@ -179,89 +183,89 @@ async fn carry(session: &SessionStream, socket: &mut TcpStream) -> SpliceEnd {
 async fn from_socket(
     session: &SessionStream,
     mut socket: ReadHalf<'_>,
-    ended: &Notify,
-    broke: &AtomicBool,
-) -> Result<(), SpliceEnd> {
+    eof: &Notify,
+    write_failed: &AtomicBool,
+) -> Result<(), SpliceOutcome> {
     let finish = || {
-        if broke.load(Relaxed) {
-            return Err(SpliceEnd::Socket(io::ErrorKind::ConnectionReset.into()));
+        if write_failed.load(Relaxed) {
+            return Err(SpliceOutcome::Socket(io::ErrorKind::ConnectionReset.into()));
         }
         session.finish();
-        ended.notify_one();
+        eof.notify_one();
         Ok(())
     };
-    let (mut room, mut doubt) = (READ_MIN, Doubt::new());
+    let (mut read_size, mut short_read) = (MIN_READ_SIZE, ShortReadGuard::new());
     loop {
-        match doubt.readable(socket.as_ref()).await.map_err(SpliceEnd::Socket)? {
-            Woken::Told => {}
-            Woken::Found(bytes) if bytes.is_empty() => return finish(),
-            Woken::Found(bytes) => {
-                session.send_bytes(bytes).await.map_err(of_session)?;
+        match short_read.readable(socket.as_ref()).await.map_err(SpliceOutcome::Socket)? {
+            ReadWakeup::Readable => {}
+            ReadWakeup::Data(bytes) if bytes.is_empty() => return finish(),
+            ReadWakeup::Data(bytes) => {
+                session.send_bytes(bytes).await.map_err(outcome_from_send_error)?;
                 continue;
             }
         }
-        if room > READ_MIN {
-            wait_for_turn(session, socket.as_ref()).await;
+        if read_size > MIN_READ_SIZE {
+            wait_for_backlog(session, socket.as_ref()).await;
         }
         // Allocated only when the socket is readable, so that an idle session holds no buffer.
-        let mut buffer = BytesMut::with_capacity(room);
-        let Poll::Ready(read) = read_now(&mut socket, &mut buffer).await else {
+        let mut buffer = BytesMut::with_capacity(read_size);
+        let Poll::Ready(read) = try_read(&mut socket, &mut buffer).await else {
             // The socket was empty or the task's coop budget is exhausted. Waiting for readability alone
             // would never yield.
             consume_budget().await;
             continue;
         };
-        let count = read.map_err(SpliceEnd::Socket)?;
+        let count = read.map_err(SpliceOutcome::Socket)?;
         if count == 0 {
             return finish();
         }
-        if count == room {
-            room = (room * 2).min(READ_MAX);
+        if count == read_size {
+            read_size = (read_size * 2).min(MAX_READ_SIZE);
         } else {
             // The socket is most likely empty.
-            doubt.raise();
-            if count < room / 4 {
-                room = (room / 2).max(READ_MIN);
+            short_read.record_short_read();
+            if count < read_size / 4 {
+                read_size = (read_size / 2).max(MIN_READ_SIZE);
             }
         }
-        session.send_bytes(buffer.freeze()).await.map_err(of_session)?;
+        session.send_bytes(buffer.freeze()).await.map_err(outcome_from_send_error)?;
     }
 }
 
 /// Waits until the previous read has been sent, so that the next one is encrypted while it is still in the
 /// CPU cache, and unsent data stays in the kernel. Returns early if the socket has failed, since it reports
 /// the reset only after its last bytes are read.
-async fn wait_for_turn(session: &SessionStream, socket: &TcpStream) {
+async fn wait_for_backlog(session: &SessionStream, socket: &TcpStream) {
     tokio::select! {
         biased;
-        () = session.backlog_sent() => {}
+        () = session.wait_for_backlog() => {}
         _ = socket.ready(Interest::ERROR) => {}
     }
 }
 
 /// Reads what is available without waiting. After a short `read_buf`, tokio knows that the socket is empty,
 /// which saves a system call.
-async fn read_now(socket: &mut ReadHalf<'_>, buffer: &mut BytesMut) -> Poll<io::Result<usize>> {
+async fn try_read(socket: &mut ReadHalf<'_>, buffer: &mut BytesMut) -> Poll<io::Result<usize>> {
     poll_fn(|cx| Poll::Ready(pin!(socket.read_buf(buffer)).poll(cx))).await
 }
 
-async fn to_socket(session: &SessionStream, socket: &TcpStream) -> Result<(), SpliceEnd> {
-    let mut turn = 0;
-    let mut pieces = VecDeque::new();
-    while session.recv_many(WRITE_MAX, &mut pieces).await.map_err(SpliceEnd::Session)? {
-        turn += write_all(&mut pieces, |cx, slices| poll_write(socket, cx, slices))
+async fn to_socket(session: &SessionStream, socket: &TcpStream) -> Result<(), SpliceOutcome> {
+    let mut since_yield = 0;
+    let mut chunks = VecDeque::new();
+    while session.recv_many(MAX_WRITE_SIZE, &mut chunks).await.map_err(SpliceOutcome::Session)? {
+        since_yield += write_all(&mut chunks, |cx, slices| poll_write(socket, cx, slices))
             .await
-            .map_err(SpliceEnd::Socket)?;
+            .map_err(SpliceOutcome::Socket)?;
         // An idle session holds no allocation.
-        pieces.shrink_to(0);
-        if turn >= TURN_MAX {
-            turn = 0;
+        chunks.shrink_to(0);
+        if since_yield >= YIELD_AFTER_BYTES {
+            since_yield = 0;
             tokio::task::yield_now().await;
         }
     }
     // An already closed socket is not an error, because all of its data was written.
     match SockRef::from(socket).shutdown(Shutdown::Write) {
-        Err(error) if error.kind() != io::ErrorKind::NotConnected => Err(SpliceEnd::Socket(error)),
+        Err(error) if error.kind() != io::ErrorKind::NotConnected => Err(SpliceOutcome::Socket(error)),
         _ => Ok(()),
     }
 }
@@ -278,39 +282,39 @@ fn poll_write(socket: &TcpStream, cx: &mut Context<'_>, slices: &[IoSlice<'_>]) 
 
 /// Writes all chunks with vectored writes, and returns the number of bytes.
 async fn write_all(
-    pieces: &mut VecDeque<Bytes>,
+    chunks: &mut VecDeque<Bytes>,
     mut write: impl FnMut(&mut Context<'_>, &[IoSlice<'_>]) -> Poll<io::Result<usize>>,
 ) -> io::Result<usize> {
     let mut total = 0;
-    while !pieces.is_empty() {
+    while !chunks.is_empty() {
         // The slices are rebuilt on each poll, so that they do not enlarge an idle session's future.
-        let some = poll_fn(|cx| {
-            let mut slices = [IoSlice::new(&[]); PIECES_MAX];
-            for (slice, piece) in slices.iter_mut().zip(pieces.iter()) {
-                *slice = IoSlice::new(piece);
+        let write_once = poll_fn(|cx| {
+            let mut slices = [IoSlice::new(&[]); MAX_WRITE_SLICES];
+            for (slice, chunk) in slices.iter_mut().zip(chunks.iter()) {
+                *slice = IoSlice::new(chunk);
             }
-            write(cx, &slices[..pieces.len().min(PIECES_MAX)])
+            write(cx, &slices[..chunks.len().min(MAX_WRITE_SLICES)])
         });
-        let count = some.await?;
+        let count = write_once.await?;
         if count == 0 {
             return Err(io::ErrorKind::WriteZero.into());
         }
         total += count;
         let mut left = count;
-        while let Some(piece) = pieces.front_mut().filter(|_| left > 0) {
-            if piece.len() > left {
-                piece.advance(left);
+        while let Some(chunk) = chunks.front_mut().filter(|_| left > 0) {
+            if chunk.len() > left {
+                chunk.advance(left);
                 break;
             }
-            left -= piece.len();
-            pieces.pop_front();
+            left -= chunk.len();
+            chunks.pop_front();
         }
     }
     Ok(total)
 }
 
 /// Resolves when the socket is reset.
-async fn broken(socket: &TcpStream) -> io::Error {
+async fn wait_for_socket_error(socket: &TcpStream) -> io::Error {
     loop {
         if let Err(error) = socket.ready(Interest::ERROR).await {
             return error;
@@ -326,26 +330,26 @@ async fn broken(socket: &TcpStream) -> io::Error {
 }
 
 /// Waits up to 5 s for the peer to read all sent data. Discards incoming data meanwhile.
-pub async fn settle(session: &SessionStream) {
+pub async fn wait_until_delivered(session: &SessionStream) {
     let discard = async { while let Ok(Some(_)) = session.recv_bytes().await {} };
-    let arrive = async {
+    let delivered = async {
         while session.unacknowledged() > 0 {
-            sleep(SETTLE_POLL).await;
+            sleep(FLUSH_POLL_INTERVAL).await;
         }
     };
     let both = async {
         tokio::select! {
-            () = arrive => {}
+            () = delivered => {}
             () = async { discard.await; std::future::pending().await } => {}
         }
     };
-    let _ = timeout(SETTLE_WITHIN, both).await;
+    let _ = timeout(FLUSH_TIMEOUT, both).await;
 }
 
-fn of_session(error: io::Error) -> SpliceEnd {
-    match SessionError::of(&error) {
-        Some(cut) => SpliceEnd::Session(cut.clone()),
-        None => SpliceEnd::Socket(error),
+fn outcome_from_send_error(error: io::Error) -> SpliceOutcome {
+    match SessionError::from_io_error(&error) {
+        Some(reset) => SpliceOutcome::Session(reset.clone()),
+        None => SpliceOutcome::Socket(error),
     }
 }
 

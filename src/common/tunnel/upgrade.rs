@@ -19,7 +19,7 @@ use crate::websocket::accept_key;
 /// The URL path of the tunnel endpoint.
 pub const PATH: &str = "/tunnel";
 /// Timeout for sending the 101 response.
-const UPGRADE_WITHIN: Duration = Duration::from_secs(5);
+const UPGRADE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Why a request could not be upgraded.
 #[derive(Debug, thiserror::Error)]
@@ -27,11 +27,11 @@ pub enum UpgradeError {
     #[error("invalid WebSocket upgrade request: {0}")]
     NotWebSocket(&'static str),
     #[error("connection lost during the WebSocket upgrade")]
-    Broken(#[source] hyper::Error),
-    #[error("WebSocket upgrade timed out after {}s", UPGRADE_WITHIN.as_secs())]
+    ConnectionLost(#[source] hyper::Error),
+    #[error("WebSocket upgrade timed out after {}s", UPGRADE_TIMEOUT.as_secs())]
     Timeout,
     #[error("the upgraded connection has an unexpected stream type")]
-    OtherStream,
+    UnexpectedStreamType,
 }
 
 /// The raw stream of an upgraded request, with the bytes already read from it.
@@ -43,11 +43,11 @@ pub struct Upgraded<S> {
 
 /// A connection that becomes available once the response has been sent.
 #[derive(Debug)]
-pub struct Upgrading(OnUpgrade);
+pub struct PendingUpgrade(OnUpgrade);
 
-impl Upgrading {
+impl PendingUpgrade {
     /// Prepares to take over the connection of a request that is about to be accepted.
-    pub fn of<T>(request: &mut Request<T>) -> Self {
+    pub fn from_request<T>(request: &mut Request<T>) -> Self {
         Self(hyper::upgrade::on(request))
     }
 
@@ -57,17 +57,18 @@ impl Upgrading {
     /// # Errors
     ///
     /// Fails if the connection is lost or is not an `S`, or after 5 s.
-    pub async fn stream<S>(self) -> Result<Upgraded<S>, UpgradeError>
+    pub async fn into_stream<S>(self) -> Result<Upgraded<S>, UpgradeError>
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        let upgraded = timeout(UPGRADE_WITHIN, self.0).await.map_err(|_| UpgradeError::Timeout)?;
-        let upgraded = upgraded.map_err(UpgradeError::Broken)?;
+        let upgraded = timeout(UPGRADE_TIMEOUT, self.0).await.map_err(|_| UpgradeError::Timeout)?;
+        let upgraded = upgraded.map_err(UpgradeError::ConnectionLost)?;
         // hyper-util's auto server adds a wrapper around the stream, and a plain HTTP/1 server does not.
         let (io, read_buf) = match auto::upgrade::downcast::<TokioIo<S>>(upgraded) {
             Ok(parts) => (parts.io, parts.read_buf),
             Err(upgraded) => {
-                let parts = upgraded.downcast::<TokioIo<S>>().map_err(|_| UpgradeError::OtherStream)?;
+                let parts =
+                    upgraded.downcast::<TokioIo<S>>().map_err(|_| UpgradeError::UnexpectedStreamType)?;
                 (parts.io, parts.read_buf)
             }
         };
@@ -83,20 +84,22 @@ impl Upgrading {
 /// Fails if the request is not a valid HTTP/1.1 WebSocket handshake.
 pub fn upgrade<In, Out: Default>(
     request: &mut Request<In>,
-) -> Result<(Response<Out>, Upgrading), UpgradeError> {
-    let no = |why| Err(UpgradeError::NotWebSocket(why));
+) -> Result<(Response<Out>, PendingUpgrade), UpgradeError> {
+    let reject = |reason| Err(UpgradeError::NotWebSocket(reason));
     let headers = request.headers();
     if request.method() != Method::GET || request.version() != Version::HTTP_11 {
-        return no("expected an HTTP/1.1 GET");
+        return reject("expected an HTTP/1.1 GET");
     }
-    if !lists(headers, header::CONNECTION, "upgrade") || !lists(headers, header::UPGRADE, "websocket") {
-        return no("missing `Connection: upgrade` or `Upgrade: websocket` header");
+    if !header_contains_token(headers, header::CONNECTION, "upgrade")
+        || !header_contains_token(headers, header::UPGRADE, "websocket")
+    {
+        return reject("missing `Connection: upgrade` or `Upgrade: websocket` header");
     }
-    if !lists(headers, header::SEC_WEBSOCKET_VERSION, "13") {
-        return no("Sec-WebSocket-Version must be 13");
+    if !header_contains_token(headers, header::SEC_WEBSOCKET_VERSION, "13") {
+        return reject("Sec-WebSocket-Version must be 13");
     }
     let Some(key) = headers.get(header::SEC_WEBSOCKET_KEY) else {
-        return no("missing Sec-WebSocket-Key header");
+        return reject("missing Sec-WebSocket-Key header");
     };
     let accept = accept_key(key.as_bytes());
     let mut response = Response::new(Out::default());
@@ -105,12 +108,12 @@ pub fn upgrade<In, Out: Default>(
     headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
     headers.insert(header::UPGRADE, HeaderValue::from_static("websocket"));
     headers.insert(header::SEC_WEBSOCKET_ACCEPT, accept);
-    Ok((response, Upgrading(hyper::upgrade::on(request))))
+    Ok((response, PendingUpgrade(hyper::upgrade::on(request))))
 }
 
-fn lists(headers: &HeaderMap, name: HeaderName, word: &str) -> bool {
+fn header_contains_token(headers: &HeaderMap, name: HeaderName, token: &str) -> bool {
     let values = headers.get_all(name).into_iter().filter_map(|value| value.to_str().ok());
-    values.flat_map(|value| value.split(',')).any(|item| item.trim().eq_ignore_ascii_case(word))
+    values.flat_map(|value| value.split(',')).any(|item| item.trim().eq_ignore_ascii_case(token))
 }
 
 #[cfg(test)]
@@ -128,14 +131,14 @@ mod tests {
     }
 
     #[test]
-    fn answers_with_101_and_the_proof() {
+    fn valid_request_gets_101_with_accept_key() {
         let (response, _) = upgrade::<_, String>(&mut request()).unwrap();
         assert_eq!(response.status(), 101);
         assert_eq!(response.headers()["sec-websocket-accept"], "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=");
     }
 
     #[test]
-    fn refuses_anything_else() {
+    fn invalid_upgrade_requests_are_rejected() {
         let cases: [fn(&mut Request<()>); 5] = [
             |request| *request.method_mut() = Method::POST,
             |request| *request.version_mut() = Version::HTTP_2,

@@ -14,18 +14,18 @@ mod decode;
 #[cfg(test)]
 mod tests;
 
-pub use decode::{Decoder, Item};
+pub use decode::{WebSocketDecoder, WebSocketItem};
 
 /// Maximum length of a message, in bytes.
-pub const MESSAGE_MAX: u64 = 1 << 20;
+pub const MAX_MESSAGE_LEN: u64 = 1 << 20;
 /// Maximum payload of a ping, pong or close, in bytes (RFC 6455, section 5.5).
-pub const CONTROL_MAX: usize = 125;
+pub const MAX_CONTROL_LEN: usize = 125;
 /// Maximum length of a frame header, in bytes.
-pub const HEADER_MAX: usize = 14;
+pub const MAX_HEADER_LEN: usize = 14;
 
 /// The WebSocket role. A client masks its frames, and a server does not.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Side {
+pub enum WebSocketSide {
     Client,
     Server,
 }
@@ -52,23 +52,23 @@ pub enum WebSocketError {
     NotMasked,
     #[error("server frame is masked")]
     Masked,
-    #[error("message exceeds the limit of {MESSAGE_MAX} bytes")]
+    #[error("message exceeds the limit of {MAX_MESSAGE_LEN} bytes")]
     TooLong,
     #[error("payload length {0} is not minimally encoded")]
-    LengthForm(u64),
-    #[error("control frame of {0} bytes exceeds the limit of {CONTROL_MAX}")]
+    NonMinimalLength(u64),
+    #[error("control frame of {0} bytes exceeds the limit of {MAX_CONTROL_LEN}")]
     ControlTooLong(u64),
     #[error("fragmented control frame")]
     ControlFragmented,
     #[error("unexpected continuation frame")]
-    NothingToContinue,
+    UnexpectedContinuation,
     #[error("new message started before the previous one was complete")]
-    MessageInside,
+    InterleavedMessage,
 }
 
 /// Appends the header of an unfragmented frame with `len` bytes of payload.
-pub fn encode_header(side: Side, opcode: Opcode, len: usize, out: &mut BytesMut) {
-    let mask_bit = if side == Side::Client { 0x80 } else { 0 };
+pub fn encode_header(side: WebSocketSide, opcode: Opcode, len: usize, out: &mut BytesMut) {
+    let mask_bit = if side == WebSocketSide::Client { 0x80 } else { 0 };
     out.put_u8(0x80 | opcode as u8);
     match len {
         0..=125 => out.put_u8(mask_bit | len as u8),
@@ -81,7 +81,7 @@ pub fn encode_header(side: Side, opcode: Opcode, len: usize, out: &mut BytesMut)
             out.put_u64(len as u64);
         }
     }
-    if side == Side::Client {
+    if side == WebSocketSide::Client {
         out.put_u32(0);
     }
 }

@@ -6,9 +6,9 @@ use warren_alerting::Receivers;
 use warren_core::id::GatewayId;
 use warren_gateway_config::config::GatewayConfig;
 use warren_identity::TokenKey;
-use warren_proxy::{ingress::Ingress, neighbours::Neighbours, registry::Registry};
+use warren_proxy::{ingress::Ingress, peering::PeerGateways, registry::Registry};
 
-use crate::{audit::Notes, auth::Actor, context::Context};
+use crate::{audit::AuditRecorder, auth::Actor, context::AdminContext};
 
 pub(crate) mod issued_credentials;
 mod lookup;
@@ -18,38 +18,38 @@ pub(crate) mod propose;
 mod scoped_store;
 pub(crate) mod status;
 
-use scoped_store::Records;
+use scoped_store::ScopedStore;
 
 /// The admin API as seen by one user, for one request.
 #[derive(Debug, Clone)]
-pub(crate) struct Api {
-    pub(crate) context: Live,
-    pub(crate) records: Records,
+pub(crate) struct ScopedApi {
+    pub(crate) context: GatewayHandles,
+    pub(crate) store: ScopedStore,
     /// Collects details for the request's audit entry.
-    pub(crate) notes: Notes,
+    pub(crate) audit: AuditRecorder,
 }
 
 /// The gateway components that handlers may use directly. The store and the session log are missing on
 /// purpose: they are reachable only through [`ScopedStore`].
 #[derive(Debug, Clone)]
-pub(crate) struct Live {
+pub(crate) struct GatewayHandles {
     pub(crate) registry: Registry,
     pub(crate) ingress: Ingress,
-    pub(crate) neighbours: Neighbours,
+    pub(crate) peers: PeerGateways,
     pub(crate) gateway: GatewayId,
-    pub(crate) tokens: Arc<TokenKey>,
+    pub(crate) token_key: Arc<TokenKey>,
     pub(crate) config: Arc<GatewayConfig>,
     pub(crate) receivers: Receivers,
 }
 
-impl Api {
-    pub(crate) fn new(context: &Context, Actor(user): &Actor) -> Self {
-        let Context { registry, ingress, neighbours, gateway, tokens, config, receivers, .. } =
+impl ScopedApi {
+    pub(crate) fn new(context: &AdminContext, Actor(user): &Actor) -> Self {
+        let AdminContext { registry, ingress, peers, gateway, token_key, config, receivers, .. } =
             context.clone();
         Self {
-            context: Live { registry, ingress, neighbours, gateway, tokens, config, receivers },
-            records: Records::new(context, user.scope.clone()),
-            notes: Notes::default(),
+            context: GatewayHandles { registry, ingress, peers, gateway, token_key, config, receivers },
+            store: ScopedStore::new(context, user.scope.clone()),
+            audit: AuditRecorder::default(),
         }
     }
 }

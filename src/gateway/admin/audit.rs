@@ -2,50 +2,52 @@
 
 use warren_store::{
     AuditRecord, UserRecord,
-    audit::{self, AuditLost, audit_lost},
+    audit::{self, AuditDropReason, count_dropped_entries},
 };
 
-use crate::state::Door;
+use crate::state::ApiState;
 
 mod details;
 
-pub(super) use details::{Noted, Notes};
+pub(super) use details::{AuditDetails, AuditRecorder};
 
 /// The actor of a failed sign-in. No user can have this name.
-const ANONYMOUS: &str = "(anonymous)";
+const ANONYMOUS_ACTOR: &str = "(anonymous)";
 
-impl Door {
+impl ApiState {
     /// Records an action that `user` performed or attempted. Entries for failures are rate-limited, so that
     /// they cannot flood the audit log.
-    pub(super) async fn write_down(
+    pub(super) async fn record_action(
         &self,
         user: &UserRecord,
-        noted: Noted,
+        details: AuditDetails,
         action: &str,
         subject: &str,
         outcome: Result<(), &str>,
     ) {
-        let from = audit::caller().map(|caller| caller.ip());
-        if outcome.is_err() && from.is_some_and(|from| !self.writes_failure(user.id, from)) {
-            audit_lost(AuditLost::Limited, 1);
+        let from = audit::client_address().map(|caller| caller.ip());
+        if outcome.is_err() && from.is_some_and(|from| !self.should_audit_failure(user.id, from)) {
+            count_dropped_entries(AuditDropReason::RateLimited, 1);
             return;
         }
-        let (customer, group) = audit::ids(Some(noted.scope.as_ref().unwrap_or(&user.scope)));
+        let (customer, group) = audit::scope_ids(Some(details.scope.as_ref().unwrap_or(&user.scope)));
         let entry = AuditRecord {
-            who_id: user.id.to_string(),
-            changes: audit::cut(&noted.changes),
+            actor_id: user.id.to_string(),
+            changes: audit::truncate_changes(&details.changes),
             customer,
             group,
             source: user.id.to_string(),
-            ..audit::entry(&user.label(), action, subject, outcome.err().unwrap_or("ok"))
+            ..audit::new_entry(&user.label(), action, subject, outcome.err().unwrap_or("ok"))
         };
-        audit::add(&self.context.store, entry).await;
+        audit::append(&self.context.store, entry).await;
     }
 
     /// Records a sign-in that identified no user, subject to a rate limit. Only users with global scope can
     /// see the entry.
     pub(super) async fn record_failed_sign_in(&self, method: &str, reason: &str) {
-        let Some(suppressed) = audit::caller().and_then(|from| self.sample_sign_in_failure(from.ip())) else {
+        let Some(suppressed) =
+            audit::client_address().and_then(|from| self.sample_sign_in_failure(from.ip()))
+        else {
             return;
         };
         let outcome = match suppressed {
@@ -54,9 +56,9 @@ impl Door {
         };
         // One source for all of them, so that a full audit log evicts these entries first.
         let entry = AuditRecord {
-            source: ANONYMOUS.to_owned(),
-            ..audit::entry(ANONYMOUS, "users.sign-in", method, &outcome)
+            source: ANONYMOUS_ACTOR.to_owned(),
+            ..audit::new_entry(ANONYMOUS_ACTOR, "users.sign-in", method, &outcome)
         };
-        audit::add(&self.context.store, entry).await;
+        audit::append(&self.context.store, entry).await;
     }
 }

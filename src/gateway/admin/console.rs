@@ -15,7 +15,7 @@ use axum::{
 };
 
 /// Allows no third-party content and no framing.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; \
+const CONTENT_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; \
                       form-action 'none'; frame-ancestors 'none'";
 
 macro_rules! files {
@@ -52,42 +52,43 @@ const FILES: [(&str, &str); 21] = files![
 ];
 
 pub(super) fn router(sign_in_url: Option<&str>) -> Router {
-    let index: Arc<str> = index(sign_in_url.map(|url| ("login", url)).as_slice()).into();
+    let index: Arc<str> = render_index(sign_in_url.map(|url| ("login", url)).as_slice()).into();
     let mut router = Router::new()
         .route("/", get(async || Redirect::temporary("/console/")))
-        .route("/console/", get(async move || file("index.html", index.to_string(), "no-cache")))
+        .route("/console/", get(async move || static_response("index.html", index.to_string(), "no-cache")))
         .route("/console/{*path}", any(async || (StatusCode::NOT_FOUND, "not found\n")));
     for (name, content) in FILES.into_iter().filter(|(name, _)| *name != INDEX) {
         // Browsers must revalidate, because the files change when the gateway is upgraded.
-        let answer = get(async move || file(name, content, "no-cache"));
-        router = router.route(&format!("/console/{name}"), answer);
+        let handler = get(async move || static_response(name, content, "no-cache"));
+        router = router.route(&format!("/console/{name}"), handler);
     }
     router
 }
 
 /// Renders the index page with a `<meta name="warren-NAME">` element for each name and value in `meta`.
-pub(super) fn page(told: &[(&str, &str)], cache: &'static str) -> impl IntoResponse {
-    file(INDEX, index(told), cache)
+pub(super) fn render_page(meta: &[(&str, &str)], cache_control: &'static str) -> impl IntoResponse {
+    static_response(INDEX, render_index(meta), cache_control)
 }
 
-fn index(told: &[(&str, &str)]) -> String {
-    let plain = |text: &str| text.replace('&', "&amp;").replace('"', "&quot;").replace('<', "&lt;");
-    let told = told.iter().map(|(name, content)| {
-        format!("  <meta name=\"warren-{name}\" content=\"{}\">\n</head>", plain(content))
+fn render_index(meta: &[(&str, &str)]) -> String {
+    let escape = |text: &str| text.replace('&', "&amp;").replace('"', "&quot;").replace('<', "&lt;");
+    let meta = meta.iter().map(|(name, content)| {
+        format!("  <meta name=\"warren-{name}\" content=\"{}\">\n</head>", escape(content))
     });
     let (_, index) = FILES[0];
-    told.fold(index.to_owned(), |page, told| page.replacen("</head>", &told, 1))
+    meta.fold(index.to_owned(), |page, meta| page.replacen("</head>", &meta, 1))
 }
 
 /// Serves one of the console's files by name, for other pages that reuse it. An unknown name has no content.
-pub fn part(name: &str) -> Response {
-    let content = FILES.into_iter().find(|(known, _)| *known == name).map_or("", |(_, content)| content);
-    file(name, content, "no-cache")
+pub fn serve_asset(name: &str) -> Response {
+    let content =
+        FILES.into_iter().find(|(file_name, _)| *file_name == name).map_or("", |(_, content)| content);
+    static_response(name, content, "no-cache")
 }
 
 /// Builds the response for a static file, with its content type and security headers.
-pub fn file(name: &str, content: impl IntoResponse, cache: &'static str) -> Response {
-    let kind = match name.rsplit_once('.') {
+pub fn static_response(name: &str, content: impl IntoResponse, cache_control: &'static str) -> Response {
+    let content_type = match name.rsplit_once('.') {
         Some((_, "html")) => "text/html; charset=utf-8",
         Some((_, "css")) => "text/css; charset=utf-8",
         Some((_, "svg")) => "image/svg+xml",
@@ -95,11 +96,11 @@ pub fn file(name: &str, content: impl IntoResponse, cache: &'static str) -> Resp
     };
     let header = |name: HeaderName, value| (name, HeaderValue::from_static(value));
     let headers = [
-        header(CONTENT_TYPE, kind),
-        header(CONTENT_SECURITY_POLICY, POLICY),
+        header(CONTENT_TYPE, content_type),
+        header(CONTENT_SECURITY_POLICY, CONTENT_POLICY),
         header(X_CONTENT_TYPE_OPTIONS, "nosniff"),
         header(REFERRER_POLICY, "no-referrer"),
-        header(CACHE_CONTROL, cache),
+        header(CACHE_CONTROL, cache_control),
     ];
     (headers, content).into_response()
 }
@@ -112,20 +113,18 @@ mod tests {
 
     #[test]
     fn every_file_is_served() {
-        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("console");
-        let mut there: Vec<_> = fs::read_dir(folder)
-            .unwrap()
-            .map(|file| file.unwrap().file_name().into_string().unwrap())
-            .collect();
+        let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("console");
+        let mut on_disk: Vec<_> =
+            fs::read_dir(dir).unwrap().map(|file| file.unwrap().file_name().into_string().unwrap()).collect();
         let mut served: Vec<_> = FILES.iter().map(|(name, _)| (*name).to_owned()).collect();
-        there.sort();
+        on_disk.sort();
         served.sort();
-        assert_eq!(served, there);
+        assert_eq!(served, on_disk);
     }
 
     #[test]
-    fn what_the_page_is_told_stays_a_text() {
-        let page = index(&[("problem", "\"><script>&"), ("login", "https://a/b")]);
+    fn meta_values_are_html_escaped() {
+        let page = render_index(&[("problem", "\"><script>&"), ("login", "https://a/b")]);
         assert!(page.contains(r#"<meta name="warren-problem" content="&quot;>&lt;script>&amp;">"#), "{page}");
         assert!(page.contains(r#"<meta name="warren-login" content="https://a/b">"#), "{page}");
         assert_eq!(FILES[0].0, INDEX);

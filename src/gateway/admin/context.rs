@@ -7,22 +7,22 @@ use warren_alerting::Receivers;
 use warren_core::id::GatewayId;
 use warren_gateway_config::{config::GatewayConfig, setup::Ca};
 use warren_identity::TokenKey;
-use warren_proxy::{ingress::Ingress, neighbours::Neighbours, registry::Registry, sessions::SessionLog};
+use warren_proxy::{ingress::Ingress, peering::PeerGateways, registry::Registry, sessions::SessionLog};
 use warren_store::Store;
 
 /// The gateway components that the admin API, the console and enrollment use.
 #[derive(Debug, Clone)]
-pub struct Context {
+pub struct AdminContext {
     pub store: Store,
     pub registry: Registry,
     pub ingress: Ingress,
     pub sessions: SessionLog,
     /// Peer gateways, which serve requests for groups that have no tunnel here.
-    pub neighbours: Neighbours,
+    pub peers: PeerGateways,
     /// This gateway's ID.
     pub gateway: GatewayId,
-    pub authority: Ca,
-    pub tokens: Arc<TokenKey>,
+    pub ca: Ca,
+    pub token_key: Arc<TokenKey>,
     pub config: Arc<GatewayConfig>,
     /// The receivers of alert notifications.
     pub receivers: Receivers,

@@ -22,120 +22,120 @@ use warren_api::v1::{
     enrollment_server::{Enrollment, EnrollmentServer},
 };
 use warren_core::{
-    admission::source_of,
+    admission::client_source_address,
     id::{AgentId, Name},
     rate_limit::RateLimit,
-    text::causes,
+    text::error_chain,
 };
 use warren_gateway_config::setup::Ca;
 use warren_identity::{
-    AgentRequest, AuthorityError, IdentityError, IssuedCertificate, PeerIdentity, TokenClaims, TokenError,
-    TokenKey,
+    AgentCsr, CaError, IdentityError, IssuedCertificate, PeerIdentity, TokenClaims, TokenError, TokenKey,
 };
 use warren_proxy::{
-    holders,
-    metrics::{self, refused_call},
+    client_info::ClientInfo,
+    clone_detection,
+    metrics::{self, count_rejected_request},
     registry::Registry,
-    requester::Requester,
-    views,
+    view_store,
 };
-use warren_store::{AgentRecord, EnrolRefusal, GroupRecord, NewAgent, Store, audit, clock::now_s};
+use warren_store::{AgentRecord, EnrollRejection, GroupRecord, NewAgent, Store, audit, clock::now_s};
 use warren_tunnel::CloseReason;
 
-use crate::{auth::Received, context::Context, error::Problem, tasks::rebootstrap};
+use crate::{auth::BodyReceived, context::AdminContext, error::Problem, tasks::rebootstrap};
 
 mod audit_dedup;
 
-use audit_dedup::Repeats;
+use audit_dedup::AuditDeduplicator;
 
 /// Maximum request size in bytes, which is ample for a token and a CSR.
-pub(crate) const REQUEST_BYTES_MAX: usize = 32 * 1024;
+pub(crate) const MAX_REQUEST_BYTES: usize = 32 * 1024;
 
 /// The reason code while an agent awaits an admin's approval.
-const AWAITING: &str = "awaiting_approval";
-const NAME_BYTES_MAX: usize = 253;
-const VERSION_BYTES_MAX: usize = 64;
-const ADDRESS_BYTES_MAX: usize = 270;
+const AWAITING_APPROVAL: &str = "awaiting_approval";
+const MAX_NAME_BYTES: usize = 253;
+const MAX_VERSION_BYTES: usize = 64;
+const MAX_ADDRESS_BYTES: usize = 270;
 
 /// Implements the `Enrollment` gRPC service.
 #[derive(Debug)]
 pub(crate) struct EnrollmentService {
     store: Store,
     registry: Registry,
-    authority: Ca,
-    tokens: Arc<TokenKey>,
+    ca: Ca,
+    token_key: Arc<TokenKey>,
     certificate_lifetime: Duration,
-    repeats: Mutex<Repeats>,
+    audit_dedup: Mutex<AuditDeduplicator>,
     /// Keyed by the ID of the token or agent, and by source address.
-    calls: Mutex<RateLimit<(String, IpAddr)>>,
+    rate_limit: Mutex<RateLimit<(String, IpAddr)>>,
 }
 
 impl EnrollmentService {
-    pub(crate) fn new(context: &Context) -> Self {
+    pub(crate) fn new(context: &AdminContext) -> Self {
         Self {
             store: context.store.clone(),
             registry: context.registry.clone(),
-            authority: context.authority.clone(),
-            tokens: context.tokens.clone(),
+            ca: context.ca.clone(),
+            token_key: context.token_key.clone(),
             certificate_lifetime: context.config.certificate_lifetime,
-            repeats: Mutex::default(),
-            calls: Mutex::new(RateLimit::per_second(context.config.limits.enrollments_per_second)),
+            audit_dedup: Mutex::default(),
+            rate_limit: Mutex::new(RateLimit::per_second(context.config.limits.enrollments_per_second)),
         }
     }
 
     pub(crate) fn into_server(self) -> EnrollmentServer<Self> {
-        EnrollmentServer::new(self).max_decoding_message_size(REQUEST_BYTES_MAX)
+        EnrollmentServer::new(self).max_decoding_message_size(MAX_REQUEST_BYTES)
     }
 
-    async fn enrol(&self, asked: EnrollRequest, from: SocketAddr) -> Result<EnrollResponse, Problem> {
+    async fn enroll_agent(&self, params: EnrollRequest, from: SocketAddr) -> Result<EnrollResponse, Problem> {
         let now = SystemTime::now();
-        let (claims, expired) = self.read_token(&asked.token, now)?;
-        self.count_call(claims.id.to_string(), from)?;
-        let request = AgentRequest::parse(&asked.csr).map_err(request_problem)?;
-        let newcomer = NewAgent {
+        let (claims, expired) = self.verify_token(&params.token, now)?;
+        self.check_rate_limit(claims.id.to_string(), from)?;
+        let request = AgentCsr::parse(&params.csr).map_err(certificate_error)?;
+        let new_agent = NewAgent {
             id: AgentId::from_random(rand::rng().random()),
             group: claims.group,
-            name: agent_name(&asked.name)?,
-            version: short(asked.version, VERSION_BYTES_MAX),
+            name: parse_agent_name(&params.name)?,
+            version: truncate_utf8(params.version, MAX_VERSION_BYTES),
             key_hash: request.key_hash(),
         };
         // Only holders of a correctly signed token get audit entries. Anyone else could flood the log.
-        let who = format!("token {}", claims.id);
-        let enrolled = match (self.store.agents().enroll(&newcomer, claims.id, now_s()).await?, expired) {
+        let actor = format!("token {}", claims.id);
+        let enrolled = match (self.store.agents().enroll(&new_agent, claims.id, now_s()).await?, expired) {
             (Ok(enrolled), _) => enrolled,
             (Err(_), Some(expired)) => return Err(expired),
-            (Err(refusal), None) => {
-                let problem = refusal_problem(refusal);
-                self.write_refusal(&who, "enroll", newcomer.name.as_str(), &problem).await;
+            (Err(rejection), None) => {
+                let problem = rejection_error(rejection);
+                self.audit_rejection(&actor, "enroll", new_agent.name.as_str(), &problem).await;
                 return Err(problem);
             }
         };
         if enrolled.awaits_approval {
-            let subject = format!("{} {} from {}", enrolled.agent, newcomer.name, from.ip());
-            if !enrolled.again {
-                info!(agent = %enrolled.agent, group = enrolled.group.label(), name = %newcomer.name, remote_addr = %from, "agent is awaiting approval");
-                audit::write(&self.store, &who, "agents.enroll", &subject, "awaiting approval").await;
+            let subject = format!("{} {} from {}", enrolled.agent, new_agent.name, from.ip());
+            if !enrolled.already_enrolled {
+                info!(agent = %enrolled.agent, group = enrolled.group.label(), name = %new_agent.name, remote_addr = %from, "agent is awaiting approval");
+                audit::write(&self.store, &actor, "agents.enroll", &subject, "awaiting approval").await;
             }
-            return Err(awaiting(enrolled.agent, &enrolled.group));
+            return Err(awaiting_approval_error(enrolled.agent, &enrolled.group));
         }
-        let request = request.after(&claims.id.to_string());
-        let (issued, bundle) = self.issue(&request, enrolled.group.id, enrolled.agent).await?;
+        let request = request.with_predecessor(&claims.id.to_string());
+        let (issued, bundle) = self.issue_certificate(&request, enrolled.group.id, enrolled.agent).await?;
         let (agent, group) = (enrolled.agent, enrolled.group);
-        info!(%agent, group = group.label(), name = %newcomer.name, remote_addr = %from, repeated = enrolled.again, "agent enrolled");
-        audit::write(&self.store, &who, "agents.enroll", &format!("{agent} {}", newcomer.name), "ok").await;
+        info!(%agent, group = group.label(), name = %new_agent.name, remote_addr = %from, repeated = enrolled.already_enrolled, "agent enrolled");
+        audit::write(&self.store, &actor, "agents.enroll", &format!("{agent} {}", new_agent.name), "ok")
+            .await;
         Ok(EnrollResponse {
             agent_id: agent.to_string(),
             group_id: group.id.to_string(),
             group_name: group.label(),
-            not_after_s: seconds(issued.validity.not_after),
+            not_after_s: unix_seconds(issued.validity.not_after),
             certificate: issued.pem,
             bundle,
         })
     }
 
     /// Counts a request against the limit of its verified credential, which no other client can use up.
-    fn count_call(&self, credential: String, from: SocketAddr) -> Result<(), Problem> {
-        if self.calls.lock().admit((credential, source_of(from.ip())), Instant::now()) {
+    fn check_rate_limit(&self, credential: String, from: SocketAddr) -> Result<(), Problem> {
+        if self.rate_limit.lock().admit((credential, client_source_address(from.ip())), Instant::now()) {
             return Ok(());
         }
         let message = "too many enrollment requests with this token or certificate; retry in a few seconds";
@@ -146,74 +146,85 @@ impl EnrollmentService {
     ///
     /// Expiry alone is not fatal: an agent that enrolled in time may be approved later, and only the store
     /// knows that.
-    fn read_token(&self, text: &str, now: SystemTime) -> Result<(TokenClaims, Option<Problem>), Problem> {
-        match self.tokens.verify(text, now) {
+    fn verify_token(&self, text: &str, now: SystemTime) -> Result<(TokenClaims, Option<Problem>), Problem> {
+        match self.token_key.verify(text, now) {
             Ok(claims) => Ok((claims, None)),
             Err(TokenError::Expired { at }) => {
-                let claims = self.tokens.verify(text, at - Duration::from_secs(1)).map_err(token_problem)?;
-                Ok((claims, Some(token_problem(TokenError::Expired { at }))))
+                let claims = self.token_key.verify(text, at - Duration::from_secs(1)).map_err(token_error)?;
+                Ok((claims, Some(token_error(TokenError::Expired { at }))))
             }
-            Err(error) => Err(token_problem(error)),
+            Err(error) => Err(token_error(error)),
         }
     }
 
-    async fn renew(&self, asked: RenewRequest, caller: &Requester) -> Result<RenewResponse, Problem> {
-        let (agent, identity) = self.known(caller).await?;
-        let request = AgentRequest::parse(&asked.csr).map_err(request_problem)?;
-        if agent.copied_s.is_some() {
-            return Err(Problem::new(Code::PermissionDenied, "identity_cloned", holders::advice(agent.id)));
+    async fn renew(&self, params: RenewRequest, requester: &ClientInfo) -> Result<RenewResponse, Problem> {
+        let (agent, identity) = self.authenticate_agent(requester).await?;
+        let request = AgentCsr::parse(&params.csr).map_err(certificate_error)?;
+        if agent.cloned_s.is_some() {
+            return Err(Problem::new(
+                Code::PermissionDenied,
+                "identity_cloned",
+                clone_detection::clone_advice(agent.id),
+            ));
         }
-        let (issued, bundle) = self.issue(&request.after(&identity.serial), agent.group, agent.id).await?;
+        let (issued, bundle) = self
+            .issue_certificate(&request.with_predecessor(&identity.serial), agent.group, agent.id)
+            .await?;
         debug!(agent = %agent.id, serial = issued.serial, "certificate renewed");
-        Ok(RenewResponse { not_after_s: seconds(issued.validity.not_after), certificate: issued.pem, bundle })
+        Ok(RenewResponse {
+            not_after_s: unix_seconds(issued.validity.not_after),
+            certificate: issued.pem,
+            bundle,
+        })
     }
 
-    async fn introduce(
+    async fn discover_peers(
         &self,
-        asked: DiscoverRequest,
-        caller: &Requester,
+        request: DiscoverRequest,
+        requester: &ClientInfo,
     ) -> Result<DiscoverResponse, Problem> {
-        check_address(&asked.peer_address)?;
-        let (agent, _) = self.known(caller).await?;
-        self.store.agents().set_peer_address(agent.id, &asked.peer_address).await?;
-        if !asked.name.is_empty() {
-            let name = agent_name(&asked.name)?;
+        check_peer_address(&request.peer_address)?;
+        let (agent, _) = self.authenticate_agent(requester).await?;
+        self.store.agents().set_peer_address(agent.id, &request.peer_address).await?;
+        if !request.name.is_empty() {
+            let name = parse_agent_name(&request.name)?;
             if name != agent.name {
                 info!(agent = %agent.id, old_name = %agent.name, %name, "agent renamed");
                 self.store.agents().rename(agent.id, &name).await?;
             }
         }
-        let found = if asked.has_log {
+        let bootstrap = if request.has_log {
             // This also covers a group that was bootstrapped on site without a gateway. No other agent may
             // bootstrap it again.
             self.store.bootstrap().mark_bootstrapped(agent.group, agent.id).await?;
             false
         } else {
             self.store.bootstrap().claim(agent.group, agent.id).await?
-                || rebootstrap::succeed(&self.store, &agent).await?
+                || rebootstrap::try_rebootstrap(&self.store, &agent).await?
         };
         if self.registry.electorate(agent.group).voters.is_empty() {
             // Refresh now, so that the first agent's reports are accepted before the next poll of the store.
-            views::read(&self.registry, &self.store).await?;
+            view_store::load_into_registry(&self.registry, &self.store).await?;
         }
-        if found {
+        if bootstrap {
             info!(agent = %agent.id, group = %agent.group, "selected this agent as the first member of its group");
             let subject = format!("{} {}", agent.group, agent.id);
             audit::write(&self.store, &format!("agent {}", agent.id), "groups.bootstrap", &subject, "ok")
                 .await;
         }
-        let others = self.store.agents().list_in_group(agent.group).await?.into_iter().filter(|other| {
-            other.id != agent.id && other.revoked_s.is_none() && !other.peer_address.is_empty()
-        });
-        let peers = others.map(|other| Peer { id: other.id.to_string(), address: other.peer_address });
-        Ok(DiscoverResponse { bootstrap: found, peers: peers.collect() })
+        let other_agents =
+            self.store.agents().list_in_group(agent.group).await?.into_iter().filter(|other| {
+                other.id != agent.id && other.revoked_s.is_none() && !other.peer_address.is_empty()
+            });
+        let peers = other_agents.map(|other| Peer { id: other.id.to_string(), address: other.peer_address });
+        Ok(DiscoverResponse { bootstrap, peers: peers.collect() })
     }
 
     /// Revokes the calling agent at its own request. A background task then removes it from its group.
-    async fn leave(&self, caller: &Requester) -> Result<LeaveResponse, Problem> {
-        let (agent, _) = self.known(caller).await?;
+    async fn leave(&self, requester: &ClientInfo) -> Result<LeaveResponse, Problem> {
+        let (agent, _) = self.authenticate_agent(requester).await?;
         self.store.agents().revoke(agent.id, now_s()).await?;
-        self.registry.cut_agent(agent.group, agent.id, CloseReason::Revoked);
+        self.registry.disconnect_agent(agent.group, agent.id, CloseReason::Revoked);
         info!(agent = %agent.id, group = %agent.group, name = %agent.name, "agent left its group and was revoked");
         let subject = format!("{} {}", agent.id, agent.name);
         audit::write(&self.store, &format!("agent {}", agent.id), "agents.leave", &subject, "ok").await;
@@ -222,10 +233,13 @@ impl EnrollmentService {
 
     /// Authenticates an agent by its client certificate, checks in the store that it is not revoked, and
     /// records which certificate it presented.
-    async fn known<'c>(&self, caller: &'c Requester) -> Result<(AgentRecord, &'c PeerIdentity), Problem> {
-        let identity = caller.identity.as_ref().map_err(|error| unidentified(error.clone()))?;
-        identity.check(SystemTime::now()).map_err(unidentified)?;
-        self.count_call(identity.agent.to_string(), caller.address)?;
+    async fn authenticate_agent<'c>(
+        &self,
+        requester: &'c ClientInfo,
+    ) -> Result<(AgentRecord, &'c PeerIdentity), Problem> {
+        let identity = requester.identity.as_ref().map_err(|error| identity_error(error.clone()))?;
+        identity.check_validity(SystemTime::now()).map_err(identity_error)?;
+        self.check_rate_limit(identity.agent.to_string(), requester.address)?;
         let agent =
             self.store.agents().get(identity.agent).await?.filter(|agent| agent.group == identity.group);
         let Some(agent) = agent else {
@@ -236,129 +250,142 @@ impl EnrollmentService {
             return Err(Problem::new(Code::PermissionDenied, "unknown_agent", message));
         };
         if agent.revoked_s.is_some() {
-            return Err(revoked(agent.id));
+            return Err(revoked_error(agent.id));
         }
-        Ok((holders::note(&self.store, agent, &identity.serial, now_s()).await?, identity))
+        Ok((
+            clone_detection::record_certificate(&self.store, agent, &identity.serial, now_s()).await?,
+            identity,
+        ))
     }
 
     /// Records a request's result in the metrics and converts it to a response. Denying an agent that has a
     /// certificate also writes an audit entry.
-    async fn told<T>(
+    async fn finish_request<T>(
         &self,
-        call: &'static str,
-        caller: &Requester,
-        done: Result<T, Problem>,
+        method: &'static str,
+        requester: &ClientInfo,
+        result: Result<T, Problem>,
     ) -> Result<Response<T>, Status> {
-        metrics::enrolment_call(call, done.as_ref().err().map_or("ok", |problem| &*problem.reason));
-        if let Err(problem) = &done {
-            if problem.reason != AWAITING {
-                refused_call(&problem.reason);
+        metrics::count_enrollment_request(
+            method,
+            result.as_ref().err().map_or("ok", |problem| &*problem.reason),
+        );
+        if let Err(problem) = &result {
+            if problem.reason != AWAITING_APPROVAL {
+                count_rejected_request(&problem.reason);
             }
-            let agent = caller.identity.as_ref().ok().map(|identity| identity.agent);
-            debug!(remote_addr = %caller.address, agent = agent.map(tracing::field::display), method = call, reason = &*problem.reason, error = problem.message, "agent request rejected");
+            let agent = requester.identity.as_ref().ok().map(|identity| identity.agent);
+            debug!(remote_addr = %requester.address, agent = agent.map(tracing::field::display), method = method, reason = &*problem.reason, error = problem.message, "agent request rejected");
             if let Some(agent) = agent.filter(|_| problem.code == Code::PermissionDenied) {
-                self.write_refusal(&format!("agent {agent}"), call, &agent.to_string(), problem).await;
+                self.audit_rejection(&format!("agent {agent}"), method, &agent.to_string(), problem).await;
             }
         }
-        Ok(Response::new(done?))
+        Ok(Response::new(result?))
     }
 
-    async fn write_refusal(&self, who: &str, call: &'static str, subject: &str, problem: &Problem) {
-        if self.repeats.lock().is_news(&format!("{who} {subject}"), call, &problem.reason, Instant::now()) {
-            let action = format!("agents.{call}");
-            audit::write(&self.store, who, &action, subject, &problem.message).await;
+    async fn audit_rejection(&self, actor: &str, method: &'static str, subject: &str, problem: &Problem) {
+        if self.audit_dedup.lock().should_audit(
+            &format!("{actor} {subject}"),
+            method,
+            &problem.reason,
+            Instant::now(),
+        ) {
+            let action = format!("agents.{method}");
+            audit::write(&self.store, actor, &action, subject, &problem.message).await;
         }
     }
 
     /// Issues a certificate and returns it with the PEM bundle of CA certificates.
-    async fn issue(
+    async fn issue_certificate(
         &self,
-        request: &AgentRequest,
+        request: &AgentCsr,
         group: warren_core::id::GroupId,
         agent: AgentId,
     ) -> Result<(IssuedCertificate, String), Problem> {
-        let authority = self.authority.current();
+        let authority = self.ca.current();
         let issued = authority
             .issue_agent(request, group, agent, SystemTime::now(), self.certificate_lifetime)
-            .map_err(request_problem)?;
-        let (ends, generation) = (seconds(issued.validity.not_after), authority.generation());
+            .map_err(certificate_error)?;
+        let (expires_s, generation) = (unix_seconds(issued.validity.not_after), authority.generation());
         let recorded =
-            self.store.agents().record_certificate(agent, &issued.serial, ends, generation).await?;
+            self.store.agents().record_certificate(agent, &issued.serial, expires_s, generation).await?;
         // Withhold the certificate if the agent was revoked meanwhile.
-        if recorded { Ok((issued, authority.bundle_pem())) } else { Err(revoked(agent)) }
+        if recorded { Ok((issued, authority.bundle_pem())) } else { Err(revoked_error(agent)) }
     }
 }
 
 #[tonic::async_trait]
 impl Enrollment for EnrollmentService {
     async fn enroll(&self, request: Request<EnrollRequest>) -> Result<Response<EnrollResponse>, Status> {
-        let caller = caller(&request)?;
-        let done = Self::enrol(self, request.into_inner(), caller.address).await;
-        self.told("enroll", &caller, done).await
+        let requester = accept_requester(&request)?;
+        let result = Self::enroll_agent(self, request.into_inner(), requester.address).await;
+        self.finish_request("enroll", &requester, result).await
     }
 
     async fn renew(&self, request: Request<RenewRequest>) -> Result<Response<RenewResponse>, Status> {
-        let caller = caller(&request)?;
-        let done = Self::renew(self, request.into_inner(), &caller).await;
-        self.told("renew", &caller, done).await
+        let requester = accept_requester(&request)?;
+        let result = Self::renew(self, request.into_inner(), &requester).await;
+        self.finish_request("renew", &requester, result).await
     }
 
     async fn confirm(&self, request: Request<ConfirmRequest>) -> Result<Response<ConfirmResponse>, Status> {
-        let caller = caller(&request)?;
+        let requester = accept_requester(&request)?;
         // Authenticating the agent also records which certificate it presented.
-        let done = self.known(&caller).await.map(|_| ConfirmResponse {});
-        self.told("confirm", &caller, done).await
+        let result = self.authenticate_agent(&requester).await.map(|_| ConfirmResponse {});
+        self.finish_request("confirm", &requester, result).await
     }
 
     async fn discover(
         &self,
         request: Request<DiscoverRequest>,
     ) -> Result<Response<DiscoverResponse>, Status> {
-        let caller = caller(&request)?;
-        let done = Self::introduce(self, request.into_inner(), &caller).await;
-        self.told("discover", &caller, done).await
+        let requester = accept_requester(&request)?;
+        let result = Self::discover_peers(self, request.into_inner(), &requester).await;
+        self.finish_request("discover", &requester, result).await
     }
 
     async fn leave(&self, request: Request<LeaveRequest>) -> Result<Response<LeaveResponse>, Status> {
-        let caller = caller(&request)?;
-        let done = Self::leave(self, &caller).await;
-        self.told("leave", &caller, done).await
+        let requester = accept_requester(&request)?;
+        let result = Self::leave(self, &requester).await;
+        self.finish_request("leave", &requester, result).await
     }
 }
 
-fn caller<T>(request: &Request<T>) -> Result<Requester, Problem> {
-    if let Some(Received(received)) = request.extensions().get::<Received>() {
+fn accept_requester<T>(request: &Request<T>) -> Result<ClientInfo, Problem> {
+    if let Some(BodyReceived(received)) = request.extensions().get::<BodyReceived>() {
         received.cancel();
     }
-    let missing = || {
+    let no_address = || {
         Problem::new(
             Code::Internal,
             "missing_remote_address",
             "internal error: the request has no remote address",
         )
     };
-    request.extensions().get().cloned().ok_or_else(missing)
+    request.extensions().get().cloned().ok_or_else(no_address)
 }
 
-fn unidentified(error: IdentityError) -> Problem {
+fn identity_error(error: IdentityError) -> Problem {
     Problem::new(Code::Unauthenticated, error.reason(), error.to_string())
 }
 
-fn token_problem(error: TokenError) -> Problem {
+fn token_error(error: TokenError) -> Problem {
     let code = match error {
-        TokenError::Malformed | TokenError::TwoOwners | TokenError::WrongAudience => Code::InvalidArgument,
+        TokenError::Malformed | TokenError::ConflictingScope | TokenError::WrongAudience => {
+            Code::InvalidArgument
+        }
         _ => Code::PermissionDenied,
     };
     Problem::new(code, error.reason(), error.to_string())
 }
 
-fn request_problem(error: AuthorityError) -> Problem {
+fn certificate_error(error: CaError) -> Problem {
     match error {
-        AuthorityError::RequestTooLarge | AuthorityError::Request { .. } | AuthorityError::RequestKey => {
+        CaError::RequestTooLarge | CaError::InvalidRequest { .. } | CaError::UnsupportedKeyType => {
             Problem::new(Code::InvalidArgument, "csr_invalid", error.to_string())
         }
         other => {
-            tracing::error!(error = causes(&other), "failed to issue agent certificate");
+            tracing::error!(error = error_chain(&other), "failed to issue agent certificate");
             Problem::new(
                 Code::Unavailable,
                 "signing_failed",
@@ -368,60 +395,60 @@ fn request_problem(error: AuthorityError) -> Problem {
     }
 }
 
-fn refusal_problem(refusal: EnrolRefusal) -> Problem {
-    let reason = match refusal {
-        EnrolRefusal::UnknownToken => "token_unknown",
-        EnrolRefusal::GroupGone => "group_deleted",
-        EnrolRefusal::Revoked => "token_revoked",
-        EnrolRefusal::Rotated => "token_rotated",
-        EnrolRefusal::Expired => "token_expired",
-        EnrolRefusal::UsedUp => "token_exhausted",
-        EnrolRefusal::AgentRevoked => "revoked",
-        EnrolRefusal::AgentCopied(_) => "identity_cloned",
-        EnrolRefusal::TooManyWait(_) => "too_many_pending",
+fn rejection_error(rejection: EnrollRejection) -> Problem {
+    let reason = match rejection {
+        EnrollRejection::UnknownToken => "token_unknown",
+        EnrollRejection::GroupDeleted => "group_deleted",
+        EnrollRejection::Revoked => "token_revoked",
+        EnrollRejection::Rotated => "token_rotated",
+        EnrollRejection::Expired => "token_expired",
+        EnrollRejection::Exhausted => "token_exhausted",
+        EnrollRejection::AgentRevoked => "revoked",
+        EnrollRejection::AgentCloned(_) => "identity_cloned",
+        EnrollRejection::TooManyPending(_) => "too_many_pending",
     };
-    Problem::new(Code::PermissionDenied, reason, refusal.to_string())
+    Problem::new(Code::PermissionDenied, reason, rejection.to_string())
 }
 
 /// The code is `Unavailable`, which makes agents retry.
-fn awaiting(agent: AgentId, group: &GroupRecord) -> Problem {
+fn awaiting_approval_error(agent: AgentId, group: &GroupRecord) -> Problem {
     let message = format!("an admin must approve agent {agent} before it can join group `{}`", group.label());
-    Problem::new(Code::Unavailable, AWAITING, message)
+    Problem::new(Code::Unavailable, AWAITING_APPROVAL, message)
 }
 
-fn revoked(agent: AgentId) -> Problem {
+fn revoked_error(agent: AgentId) -> Problem {
     Problem::new(Code::PermissionDenied, "revoked", format!("agent {agent} has been revoked"))
 }
 
-fn agent_name(asked: &str) -> Result<Name, Problem> {
-    if asked.len() > NAME_BYTES_MAX {
+fn parse_agent_name(name: &str) -> Result<Name, Problem> {
+    if name.len() > MAX_NAME_BYTES {
         return Err(Problem::invalid("the agent name is too long"));
     }
-    Ok(Name::slug(asked)?)
+    Ok(Name::slugify(name)?)
 }
 
 /// Checks that a peer address has the form `HOST:PORT`, since other agents will dial it.
-fn check_address(address: &str) -> Result<(), Problem> {
-    let wrong = || {
+fn check_peer_address(address: &str) -> Result<(), Problem> {
+    let invalid = || {
         Problem::invalid(format!(
             "invalid peer address `{}`: expected HOST:PORT",
-            short(address.to_owned(), 80)
+            truncate_utf8(address.to_owned(), 80)
         ))
     };
-    if address.len() > ADDRESS_BYTES_MAX {
-        return Err(wrong());
+    if address.len() > MAX_ADDRESS_BYTES {
+        return Err(invalid());
     }
-    address.parse::<warren_core::destination::Target>().map(|_| ()).map_err(|_| wrong())
+    address.parse::<warren_core::destination::Target>().map(|_| ()).map_err(|_| invalid())
 }
 
-fn short(mut text: String, bytes_max: usize) -> String {
+fn truncate_utf8(mut text: String, max_bytes: usize) -> String {
     let end =
-        (0..=bytes_max.min(text.len())).rev().find(|&end| text.is_char_boundary(end)).unwrap_or_default();
+        (0..=max_bytes.min(text.len())).rev().find(|&end| text.is_char_boundary(end)).unwrap_or_default();
     text.truncate(end);
     text
 }
 
-fn seconds(time: SystemTime) -> u64 {
+fn unix_seconds(time: SystemTime) -> u64 {
     time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
 }
 

@@ -9,24 +9,24 @@ use warren_api::{convert::ConvertError, v1};
 use warren_core::{
     destination::DestinationError,
     id::NameError,
-    text::{causes, cut_short},
+    text::{error_chain, truncate},
 };
 use warren_net::sampled;
-use warren_proxy::{ingress::IngressError, requester::REASON};
+use warren_proxy::{client_info::REASON_HEADER, ingress::IngressError};
 use warren_store::StoreError;
 
 /// The message is sent in a header. Percent-encoding can triple its size, and clients accept 16 KiB of
 /// headers.
-const MESSAGE_BYTES_MAX: usize = 4_096;
+const MAX_MESSAGE_BYTES: usize = 4_096;
 
 /// Reason code for a group that has no agent connected to this gateway.
-pub(crate) const NO_MEMBER: &str = "no_agent_available";
+pub(crate) const NO_AGENT_AVAILABLE: &str = "no_agent_available";
 /// Metadata key that marks an error after which the change may still be applied.
-pub(crate) const UNSURE: &str = "warren-maybe-applied";
+pub(crate) const MAYBE_APPLIED_KEY: &str = "warren-maybe-applied";
 /// Metadata key for the path of an invalid request field.
-pub(crate) const FIELD: &str = "warren-field";
+pub(crate) const FIELD_KEY: &str = "warren-field";
 /// Limits the path of an unknown field, which comes from the request and can have any length.
-const FIELD_BYTES_MAX: usize = 200;
+const MAX_FIELD_PATH_BYTES: usize = 200;
 
 /// An API error. gRPC sends it as a status with metadata, and REST as problem details (RFC 9457).
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -36,14 +36,14 @@ pub(crate) struct Problem {
     pub(crate) reason: Cow<'static, str>,
     pub(crate) message: String,
     /// Whether the change may have been applied despite the error.
-    pub(crate) unsure: bool,
+    pub(crate) maybe_applied: bool,
     /// Path of the invalid request field, if the error is about one.
     pub(crate) field: Option<Box<str>>,
 }
 
 impl Problem {
     pub(crate) fn new(code: Code, reason: impl Into<Cow<'static, str>>, message: impl Into<String>) -> Self {
-        Self { code, reason: reason.into(), message: message.into(), unsure: false, field: None }
+        Self { code, reason: reason.into(), message: message.into(), maybe_applied: false, field: None }
     }
 
     /// The error for a malformed request.
@@ -52,8 +52,8 @@ impl Problem {
     }
 
     /// The error for an invalid request field at `path`.
-    pub(crate) fn field(path: &str, message: impl std::fmt::Display) -> Self {
-        let path = cut_short(path, FIELD_BYTES_MAX);
+    pub(crate) fn invalid_field(path: &str, message: impl std::fmt::Display) -> Self {
+        let path = truncate(path, MAX_FIELD_PATH_BYTES);
         Self { field: Some(path.as_ref().into()), ..Self::invalid(format!("{path}: {message}")) }
     }
 
@@ -62,22 +62,22 @@ impl Problem {
         Self { reason: reason.into(), ..self }
     }
 
-    pub(crate) fn unknown(what: &'static str, name: &str) -> Self {
-        let reason = format!("unknown_{}", what.replace(' ', "_"));
-        Self::new(Code::NotFound, reason, format!("{what} `{name}` not found"))
+    pub(crate) fn not_found(kind: &'static str, name: &str) -> Self {
+        let reason = format!("unknown_{}", kind.replace(' ', "_"));
+        Self::new(Code::NotFound, reason, format!("{kind} `{name}` not found"))
     }
 
     /// The error for a name that matches several records.
-    pub(crate) fn ambiguous(what: &'static str, name: &str, candidates: &[String]) -> Self {
+    pub(crate) fn ambiguous(kind: &'static str, name: &str, candidates: &[String]) -> Self {
         let message = format!(
-            "{what} name `{name}` is ambiguous; specify one of these by ID: {}",
+            "{kind} name `{name}` is ambiguous; specify one of these by ID: {}",
             candidates.join(", ")
         );
-        Self::new(Code::InvalidArgument, format!("ambiguous_{}", what.replace(' ', "_")), message)
+        Self::new(Code::InvalidArgument, format!("ambiguous_{}", kind.replace(' ', "_")), message)
     }
 
     /// Converts a group's rejection of a proposal.
-    pub(crate) fn refused(refused: v1::Refused) -> Self {
+    pub(crate) fn from_rejected_proposal(refused: v1::Refused) -> Self {
         let code = match refused.reason.as_str() {
             "revision_conflict" => Code::Aborted,
             "resource_exists" => Code::AlreadyExists,
@@ -89,30 +89,30 @@ impl Problem {
     }
 
     /// Converts a group's failure to commit a proposal.
-    pub(crate) fn failed(failed: v1::Failed) -> Self {
+    pub(crate) fn from_failed_proposal(failed: v1::Failed) -> Self {
         let code = match failed.reason.as_str() {
             "no_quorum" | "would_lose_quorum" => Code::FailedPrecondition,
             "timeout" => Code::DeadlineExceeded,
             _ => Code::Unavailable,
         };
         // The outcome of a timeout is unknown, whatever the agent claims.
-        let unsure = failed.maybe_applied || failed.reason == "timeout";
-        Self { unsure, ..Self::new(code, failed.reason, failed.message) }
+        let maybe_applied = failed.maybe_applied || failed.reason == "timeout";
+        Self { maybe_applied, ..Self::new(code, failed.reason, failed.message) }
     }
 }
 
 impl From<Problem> for Status {
     fn from(problem: Problem) -> Self {
-        let mut status = Self::new(problem.code, cut_short(&problem.message, MESSAGE_BYTES_MAX));
+        let mut status = Self::new(problem.code, truncate(&problem.message, MAX_MESSAGE_BYTES));
         // A reason code from an agent may not be a valid header value. The message still explains the error.
         if let Ok(reason) = MetadataValue::try_from(problem.reason.as_ref()) {
-            status.metadata_mut().insert(REASON, reason);
+            status.metadata_mut().insert(REASON_HEADER, reason);
         }
         if let Some(field) = problem.field.and_then(|field| MetadataValue::try_from(&*field).ok()) {
-            status.metadata_mut().insert(FIELD, field);
+            status.metadata_mut().insert(FIELD_KEY, field);
         }
-        if problem.unsure {
-            status.metadata_mut().insert(UNSURE, MetadataValue::from_static("1"));
+        if problem.maybe_applied {
+            status.metadata_mut().insert(MAYBE_APPLIED_KEY, MetadataValue::from_static("1"));
         }
         status
     }
@@ -121,18 +121,18 @@ impl From<Problem> for Status {
 impl From<StoreError> for Problem {
     fn from(error: StoreError) -> Self {
         let message = error.to_string();
-        let what_reason = |what: &str, suffix: &str| format!("{}_{suffix}", what.replace(' ', "_"));
+        let reason_for = |kind: &str, suffix: &str| format!("{}_{suffix}", kind.replace(' ', "_"));
         match error {
-            StoreError::Taken { what, .. } => {
-                Self::new(Code::AlreadyExists, what_reason(what, "exists"), message)
+            StoreError::AlreadyExists { what: kind, .. } => {
+                Self::new(Code::AlreadyExists, reason_for(kind, "exists"), message)
             }
-            StoreError::Unknown { what, name } => Self::unknown(what, &name),
+            StoreError::NotFound { what: kind, name } => Self::not_found(kind, &name),
             StoreError::CustomerInUse { .. } => {
                 Self::new(Code::FailedPrecondition, "customer_in_use", message)
             }
             StoreError::LastAdmin { .. } => Self::new(Code::FailedPrecondition, "last_admin", message),
-            failed @ StoreError::Away { .. } => {
-                sampled!(error, error = causes(&failed), "store unavailable");
+            failed @ StoreError::Unavailable { .. } => {
+                sampled!(error, error = error_chain(&failed), "store unavailable");
                 Self::new(
                     Code::Unavailable,
                     "store_unavailable",
@@ -142,11 +142,11 @@ impl From<StoreError> for Problem {
             failed @ (StoreError::Database { .. }
             | StoreError::Corrupt { .. }
             | StoreError::NotEmpty { .. }
-            | StoreError::NoTables { .. }
-            | StoreError::OtherTables { .. }
-            | StoreError::OpenAway { .. }
+            | StoreError::NotInitialized { .. }
+            | StoreError::SchemaMismatch { .. }
+            | StoreError::OpenUnavailable { .. }
             | StoreError::Open { .. }) => {
-                sampled!(error, error = causes(&failed), "database operation failed");
+                sampled!(error, error = error_chain(&failed), "database operation failed");
                 Self::new(
                     Code::Unavailable,
                     "store_failed",
@@ -160,24 +160,24 @@ impl From<StoreError> for Problem {
 impl From<IngressError> for Problem {
     fn from(error: IngressError) -> Self {
         let code = match &error {
-            IngressError::Address { .. } => Code::InvalidArgument,
-            IngressError::InUse { .. } | IngressError::Ours { .. } | IngressError::Listening { .. } => {
-                Code::AlreadyExists
-            }
-            IngressError::NoPort { .. } | IngressError::NoShare { .. } => Code::ResourceExhausted,
-            IngressError::Bind { .. } | IngressError::NotHere { .. } | IngressError::Resting { .. } => {
+            IngressError::InvalidAddress { .. } => Code::InvalidArgument,
+            IngressError::InUse { .. }
+            | IngressError::UsedByResource { .. }
+            | IngressError::AlreadyListening { .. } => Code::AlreadyExists,
+            IngressError::NoFreePort { .. } | IngressError::QuotaExceeded { .. } => Code::ResourceExhausted,
+            IngressError::Bind { .. } | IngressError::NotLocal { .. } | IngressError::Quarantined { .. } => {
                 Code::FailedPrecondition
             }
             IngressError::Stopping => Code::Unavailable,
             IngressError::Store(_) => {
-                error!(error = causes(&error), "failed to save the address of a resource's listener");
+                error!(error = error_chain(&error), "failed to save the address of a resource's listener");
                 Code::Unavailable
             }
         };
-        if matches!(error, IngressError::Address { .. }) {
-            return Self::field("listen", &error).with_reason(error.reason());
+        if matches!(error, IngressError::InvalidAddress { .. }) {
+            return Self::invalid_field("listen", &error).with_reason(error.reason());
         }
-        Self::new(code, error.reason(), causes(&error))
+        Self::new(code, error.reason(), error_chain(&error))
     }
 }
 
@@ -196,8 +196,8 @@ invalid!(NameError, DestinationError);
 impl From<ConvertError> for Problem {
     fn from(error: ConvertError) -> Self {
         match error {
-            ConvertError::Unknown { field, value } => {
-                Self::field(field, format!("unknown enum value {value}"))
+            ConvertError::UnknownEnumValue { field, value } => {
+                Self::invalid_field(field, format!("unknown enum value {value}"))
             }
             other => Self::invalid(other),
         }
@@ -209,56 +209,56 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_status_carries_its_reason() {
-        let refused =
+    fn status_carries_reason_code() {
+        let rejected =
             v1::Refused { reason: "revision_conflict".into(), message: "revision is 2, not 1".into() };
-        let status = Status::from(Problem::refused(refused));
+        let status = Status::from(Problem::from_rejected_proposal(rejected));
         assert_eq!(status.code(), Code::Aborted);
-        assert_eq!(status.metadata().get(REASON).unwrap(), "revision_conflict");
+        assert_eq!(status.metadata().get(REASON_HEADER).unwrap(), "revision_conflict");
         assert_eq!(status.message(), "revision is 2, not 1");
     }
 
     #[test]
-    fn an_unknown_enum_value_names_its_field() {
-        let problem = Problem::from(ConvertError::Unknown { field: "policy", value: 99 });
+    fn unknown_enum_value_names_its_field() {
+        let problem = Problem::from(ConvertError::UnknownEnumValue { field: "policy", value: 99 });
         assert_eq!(problem.field.as_deref(), Some("policy"));
         assert_eq!(problem.message, "policy: unknown enum value 99");
     }
 
     #[test]
-    fn a_long_message_fits_a_header() {
+    fn long_message_is_truncated_to_fit_header() {
         let status = Status::from(Problem::invalid("é".repeat(9_000)));
-        assert!(status.message().len() <= MESSAGE_BYTES_MAX && status.message().ends_with("é …"));
-        assert_eq!(cut_short("short", 5), "short");
-        assert_eq!(cut_short("shorter", 6), "sh …");
+        assert!(status.message().len() <= MAX_MESSAGE_BYTES && status.message().ends_with("é …"));
+        assert_eq!(truncate("short", 5), "short");
+        assert_eq!(truncate("shorter", 6), "sh …");
     }
 
     #[test]
-    fn the_loss_of_quorum_is_told_apart_from_trouble() {
+    fn proposal_failures_map_to_distinct_codes() {
         let failed = |reason: &str| {
-            Problem::failed(v1::Failed { reason: reason.into(), ..v1::Failed::default() }).code
+            Problem::from_failed_proposal(v1::Failed { reason: reason.into(), ..v1::Failed::default() }).code
         };
         assert_eq!(failed("no_quorum"), Code::FailedPrecondition);
-        let is_unsure = |reason: &str, unsure| {
-            Problem::failed(v1::Failed {
+        let is_maybe_applied = |reason: &str, maybe_applied| {
+            Problem::from_failed_proposal(v1::Failed {
                 reason: reason.into(),
                 message: String::new(),
-                maybe_applied: unsure,
+                maybe_applied,
             })
-            .unsure
+            .maybe_applied
         };
-        assert!(is_unsure("no_quorum", true) && !is_unsure("no_quorum", false));
-        assert!(is_unsure("timeout", false), "a timeout always has an unknown outcome");
+        assert!(is_maybe_applied("no_quorum", true) && !is_maybe_applied("no_quorum", false));
+        assert!(is_maybe_applied("timeout", false), "a timeout always has an unknown outcome");
         assert_eq!(failed("no_leader"), Code::Unavailable);
         assert_eq!(failed("timeout"), Code::DeadlineExceeded);
     }
 
     #[test]
-    fn a_store_that_fails_tells_callers_nothing_of_itself() {
-        let act = "list groups";
-        let failed = StoreError::Database { act, source: sqlx::Error::PoolTimedOut };
-        let away = StoreError::Away { act, source: "pool of 10.0.0.1".into() };
-        for (error, reason) in [(failed, "store_failed"), (away, "store_unavailable")] {
+    fn store_errors_do_not_leak_details() {
+        let operation = "list groups";
+        let failed = StoreError::Database { operation, source: sqlx::Error::PoolTimedOut };
+        let unavailable = StoreError::Unavailable { operation, source: "pool of 10.0.0.1".into() };
+        for (error, reason) in [(failed, "store_failed"), (unavailable, "store_unavailable")] {
             let problem = Problem::from(error);
             assert_eq!((problem.code, problem.reason.as_ref()), (Code::Unavailable, reason));
             assert!(!problem.message.contains("pool"));

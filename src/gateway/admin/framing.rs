@@ -5,11 +5,11 @@ use prost::{Message, bytes::Bytes};
 use crate::error::Problem;
 
 /// Maximum request size in bytes. A config with a thousand resources fits.
-pub(crate) const REQUEST_BYTES_MAX: usize = 4 << 20;
+pub(crate) const MAX_REQUEST_BYTES: usize = 4 << 20;
 /// Maximum size in bytes of a response that is buffered for forwarding or transcoding.
-pub(crate) const ANSWER_BYTES_MAX: usize = 16 << 20;
+pub(crate) const MAX_RESPONSE_BYTES: usize = 16 << 20;
 /// Size in bytes of the compression flag and the length that precede a message.
-pub(crate) const FRAME_HEAD: usize = 5;
+pub(crate) const FRAME_HEADER_BYTES: usize = 5;
 
 /// Encodes `message` as one uncompressed gRPC frame.
 pub(crate) fn encode_frame(message: &impl Message) -> Bytes {
@@ -19,6 +19,6 @@ pub(crate) fn encode_frame(message: &impl Message) -> Bytes {
 }
 
 /// The error for a request body that is truncated or too large.
-pub(crate) fn unreadable_body() -> Problem {
-    Problem::invalid(format!("request body is incomplete or larger than {} MiB", REQUEST_BYTES_MAX >> 20))
+pub(crate) fn unreadable_body_error() -> Problem {
+    Problem::invalid(format!("request body is incomplete or larger than {} MiB", MAX_REQUEST_BYTES >> 20))
 }

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use tonic::{Request, Response, Status, service::Routes};
 use tracing::error;
 use warren_api::v1;
-use warren_store::audit::{UNSURE, called_from, caller};
+use warren_store::audit::{MAYBE_APPLIED_LINE, client_address, with_client_address};
 
-use crate::{api::Api, auth::Actor, error::Problem, framing::REQUEST_BYTES_MAX, state::Door};
+use crate::{api::ScopedApi, auth::Actor, error::Problem, framing::MAX_REQUEST_BYTES, state::ApiState};
 
 mod agents;
 mod audit;
@@ -24,12 +24,12 @@ mod tokens;
 mod users;
 
 /// Adds every admin service to `routes`.
-pub(crate) fn mount(routes: Routes, door: &Door) -> Routes {
-    let services = Arc::new(Services { door: door.clone() });
+pub(crate) fn mount(routes: Routes, state: &ApiState) -> Routes {
+    let services = Arc::new(AdminServices { state: state.clone() });
     macro_rules! mount {
         ($routes:ident, $($module:ident::$server:ident),+ $(,)?) => {
             $routes$(.add_service(
-                v1::$module::$server::from_arc(services.clone()).max_decoding_message_size(REQUEST_BYTES_MAX),
+                v1::$module::$server::from_arc(services.clone()).max_decoding_message_size(MAX_REQUEST_BYTES),
             ))+
         };
     }
@@ -50,50 +50,50 @@ pub(crate) fn mount(routes: Routes, door: &Door) -> Routes {
     )
 }
 
-/// Implements every admin service. Handlers reach data only through the calling user's [`Api`].
+/// Implements every admin service. Handlers reach data only through the calling user's [`ScopedApi`].
 #[derive(Debug)]
-struct Services {
-    door: Door,
+struct AdminServices {
+    state: ApiState,
 }
 
-impl Services {
+impl AdminServices {
     /// Returns the API as seen by the user that the auth middleware identified.
-    fn api<T>(&self, request: &Request<T>) -> Result<Api, Status> {
-        Ok(Api::new(&self.door.context, &Actor::of(request)?))
+    fn scoped_api<T>(&self, request: &Request<T>) -> Result<ScopedApi, Status> {
+        Ok(ScopedApi::new(&self.state.context, &Actor::from_request(request)?))
     }
 
     /// Runs a mutating request and writes its audit entry. The change runs in its own task, so a client that
     /// disconnects cannot leave it half done.
-    async fn change<T, M, F>(
+    async fn audited_change<T, M, F>(
         &self,
         request: Request<M>,
         action: &'static str,
-        work: impl FnOnce(Api, Actor, M) -> F,
+        apply: impl FnOnce(ScopedApi, Actor, M) -> F,
         subject: impl FnOnce(&M) -> String,
     ) -> Result<Response<T>, Status>
     where
         T: Send + 'static,
         F: Future<Output = Result<T, Problem>> + Send + 'static,
     {
-        let (api, actor) = (self.api(&request)?, Actor::of(&request)?);
-        let asked = request.into_inner();
-        let (door, notes, subject) = (self.door.clone(), api.notes.clone(), subject(&asked));
-        let work = work(api, actor.clone(), asked);
+        let (api, actor) = (self.scoped_api(&request)?, Actor::from_request(&request)?);
+        let params = request.into_inner();
+        let (state, recorder, subject) = (self.state.clone(), api.audit.clone(), subject(&params));
+        let apply = apply(api, actor.clone(), params);
         let task = async move {
-            let done = work.await;
-            if done.as_ref().is_err_and(|problem| problem.unsure) {
-                notes.change(UNSURE.to_owned());
+            let result = apply.await;
+            if result.as_ref().is_err_and(|problem| problem.maybe_applied) {
+                recorder.record_line(MAYBE_APPLIED_LINE.to_owned());
             }
-            let outcome = done.as_ref().map(drop).map_err(|problem| problem.message.as_str());
-            door.write_down(&actor.0, notes.take(), action, &subject, outcome).await;
-            done
+            let outcome = result.as_ref().map(drop).map_err(|problem| problem.message.as_str());
+            state.record_action(&actor.0, recorder.take(), action, &subject, outcome).await;
+            result
         };
-        let task = match caller() {
-            Some(from) => tokio::spawn(called_from(from, task)),
+        let task = match client_address() {
+            Some(from) => tokio::spawn(with_client_address(from, task)),
             None => tokio::spawn(task),
         };
         match task.await {
-            Ok(done) => Ok(Response::new(done?)),
+            Ok(result) => Ok(Response::new(result?)),
             Err(error) => {
                 error!(%error, action, "request handler panicked");
                 Err(Status::internal("internal error; see the gateway log for details"))

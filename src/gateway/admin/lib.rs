@@ -31,22 +31,22 @@ mod state;
 pub mod tasks;
 mod validate;
 
-pub use context::Context;
+pub use context::AdminContext;
 
 /// Builds the routes for enrollment, the admin API and the console. Every request must carry a
-/// [`Requester`](warren_proxy::requester::Requester) extension.
-pub fn routes(context: Context) -> Routes {
-    let door = state::Door::new(context.clone());
+/// [`ClientInfo`](warren_proxy::client_info::ClientInfo) extension.
+pub fn routes(context: AdminContext) -> Routes {
+    let state = state::ApiState::new(context.clone());
     let routes = Routes::new(enroll::EnrollmentService::new(&context).into_server());
-    let routes = grpc::mount(routes, &door);
+    let routes = grpc::mount(routes, &state);
     let routes = grpc::health_reflection::mount(routes, rest::DESCRIPTORS, context.drain);
     let grpc = routes
         .into_axum_router()
-        .layer(from_fn_with_state(door.clone(), peers::forward::pass_on))
-        .layer(from_fn_with_state(door.clone(), auth::guard));
-    let rest = rest::router(&grpc, &door);
-    let sign_in_url = oidc::address(context.config.oidc.as_ref(), context.config.public_url.as_ref());
-    let pages = console::router(sign_in_url.as_deref()).merge(oidc::router(&door));
+        .layer(from_fn_with_state(state.clone(), peers::forward::forward_middleware))
+        .layer(from_fn_with_state(state.clone(), auth::auth_middleware));
+    let rest = rest::router(&grpc, &state);
+    let sign_in_url = oidc::sign_in_url(context.config.oidc.as_ref(), context.config.public_url.as_ref());
+    let pages = console::router(sign_in_url.as_deref()).merge(oidc::router(&state));
     Routes::from(grpc.merge(rest).merge(pages))
 }
 

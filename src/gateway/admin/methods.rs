@@ -3,145 +3,145 @@
 //! A method that is missing from this table is always rejected. Which records a user may refer to is checked
 //! separately, by the scoped store in [`crate::api`].
 
-use warren_store::{Extent, UserRecord, UserRole};
+use warren_store::{ScopeLevel, UserRecord, UserRole};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Verb {
+pub(super) struct MethodSpec {
     /// `Service/Method`, as in `proto/admin.proto`.
     pub(super) method: &'static str,
     /// The lowest role that may call the method.
-    pub(super) role: UserRole,
+    pub(super) min_role: UserRole,
     /// The narrowest scope that may call the method.
-    extent: Extent,
+    min_scope: ScopeLevel,
     /// What the request refers to, if it must be handled by a gateway with a tunnel to that group.
-    pub(super) subject: Option<Subject>,
+    pub(super) target: Option<RoutingTarget>,
     /// Whether the request is sent to all gateways, each of which has part of the result.
-    pub(super) is_wide: bool,
+    pub(super) fans_out: bool,
     /// Whether the method can change state.
-    pub(super) is_change: bool,
+    pub(super) is_mutating: bool,
 }
 
 /// What a request refers to. Its name is always the first field of the message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Subject {
+pub(super) enum RoutingTarget {
     Group,
     Agent,
     /// An agent that must be connected itself. Another agent of its group is not enough.
-    AgentItself,
+    ConnectedAgent,
 }
 
-pub(super) static VERBS: [Verb; 54] = [
-    admin("Customers/Create").not_below(Extent::All),
-    viewer("Customers/List"),
-    viewer("Customers/Get"),
-    admin("Customers/Delete").not_below(Extent::All),
-    admin("Groups/Create").not_below(Extent::Customer),
-    viewer("Groups/List").wide(),
-    viewer("Groups/Get").about(Subject::Group),
-    admin("Groups/Delete").not_below(Extent::Customer),
-    viewer("Groups/GetStatus").about(Subject::Group),
-    viewer("Agents/List").about(Subject::Group).wide(),
-    viewer("Agents/Get").about(Subject::AgentItself),
-    operator("Agents/SetAdminState").about(Subject::Agent),
-    operator("Agents/SetWeight").about(Subject::Agent),
-    operator("Agents/SetTier").about(Subject::Agent),
-    operator("Agents/GetLog").about(Subject::AgentItself).reading(),
-    operator("Agents/Drill").wide(),
-    admin("Agents/Approve"),
-    admin("Agents/Revoke").about(Subject::Agent),
-    operator("Resources/Create").about(Subject::Group),
-    viewer("Resources/List").about(Subject::Group),
-    viewer("Resources/Get").about(Subject::Group),
-    operator("Resources/Update").about(Subject::Group),
-    operator("Resources/Delete").about(Subject::Group),
-    operator("Resources/Test").about(Subject::Group).reading(),
-    admin("Tokens/Create"),
-    viewer("Tokens/List"),
-    admin("Tokens/Rotate"),
-    admin("Tokens/Revoke"),
-    viewer("Config/Get").about(Subject::Group),
-    operator("Config/Set").about(Subject::Group),
-    viewer("Config/GetHistory").about(Subject::Group),
-    operator("Config/Rollback").about(Subject::Group),
-    viewer("Sessions/List").wide(),
-    viewer("Sessions/Get").wide(),
-    operator("Sessions/Terminate").wide(),
-    admin("Users/Create"),
-    viewer("Users/List"),
-    viewer("Users/Get"),
-    admin("Users/Renew"),
-    admin("Users/Delete"),
-    viewer("Users/Whoami"),
-    viewer("Users/SignOut"),
-    operator("Callers/Create"),
-    operator("Callers/Update"),
-    operator("Callers/Rotate"),
-    viewer("Callers/List"),
-    viewer("Callers/Get"),
-    operator("Callers/Delete"),
-    operator("Secrets/Set").about(Subject::Group),
-    viewer("Secrets/List").about(Subject::Group),
-    operator("Secrets/Delete").about(Subject::Group),
-    viewer("Notifications/List").not_below(Extent::All),
-    admin("Notifications/Test").not_below(Extent::All),
-    viewer("Audit/List"),
+pub(super) static METHODS: [MethodSpec; 54] = [
+    admin_method("Customers/Create").with_min_scope(ScopeLevel::All),
+    viewer_method("Customers/List"),
+    viewer_method("Customers/Get"),
+    admin_method("Customers/Delete").with_min_scope(ScopeLevel::All),
+    admin_method("Groups/Create").with_min_scope(ScopeLevel::Customer),
+    viewer_method("Groups/List").with_fanout(),
+    viewer_method("Groups/Get").routed_by(RoutingTarget::Group),
+    admin_method("Groups/Delete").with_min_scope(ScopeLevel::Customer),
+    viewer_method("Groups/GetStatus").routed_by(RoutingTarget::Group),
+    viewer_method("Agents/List").routed_by(RoutingTarget::Group).with_fanout(),
+    viewer_method("Agents/Get").routed_by(RoutingTarget::ConnectedAgent),
+    operator_method("Agents/SetAdminState").routed_by(RoutingTarget::Agent),
+    operator_method("Agents/SetWeight").routed_by(RoutingTarget::Agent),
+    operator_method("Agents/SetTier").routed_by(RoutingTarget::Agent),
+    operator_method("Agents/GetLog").routed_by(RoutingTarget::ConnectedAgent).read_only(),
+    operator_method("Agents/Drill").with_fanout(),
+    admin_method("Agents/Approve"),
+    admin_method("Agents/Revoke").routed_by(RoutingTarget::Agent),
+    operator_method("Resources/Create").routed_by(RoutingTarget::Group),
+    viewer_method("Resources/List").routed_by(RoutingTarget::Group),
+    viewer_method("Resources/Get").routed_by(RoutingTarget::Group),
+    operator_method("Resources/Update").routed_by(RoutingTarget::Group),
+    operator_method("Resources/Delete").routed_by(RoutingTarget::Group),
+    operator_method("Resources/Test").routed_by(RoutingTarget::Group).read_only(),
+    admin_method("Tokens/Create"),
+    viewer_method("Tokens/List"),
+    admin_method("Tokens/Rotate"),
+    admin_method("Tokens/Revoke"),
+    viewer_method("Config/Get").routed_by(RoutingTarget::Group),
+    operator_method("Config/Set").routed_by(RoutingTarget::Group),
+    viewer_method("Config/GetHistory").routed_by(RoutingTarget::Group),
+    operator_method("Config/Rollback").routed_by(RoutingTarget::Group),
+    viewer_method("Sessions/List").with_fanout(),
+    viewer_method("Sessions/Get").with_fanout(),
+    operator_method("Sessions/Terminate").with_fanout(),
+    admin_method("Users/Create"),
+    viewer_method("Users/List"),
+    viewer_method("Users/Get"),
+    admin_method("Users/Renew"),
+    admin_method("Users/Delete"),
+    viewer_method("Users/Whoami"),
+    viewer_method("Users/SignOut"),
+    operator_method("Callers/Create"),
+    operator_method("Callers/Update"),
+    operator_method("Callers/Rotate"),
+    viewer_method("Callers/List"),
+    viewer_method("Callers/Get"),
+    operator_method("Callers/Delete"),
+    operator_method("Secrets/Set").routed_by(RoutingTarget::Group),
+    viewer_method("Secrets/List").routed_by(RoutingTarget::Group),
+    operator_method("Secrets/Delete").routed_by(RoutingTarget::Group),
+    viewer_method("Notifications/List").with_min_scope(ScopeLevel::All),
+    admin_method("Notifications/Test").with_min_scope(ScopeLevel::All),
+    viewer_method("Audit/List"),
 ];
 
-pub(super) fn find(method: &str) -> Option<&'static Verb> {
-    VERBS.iter().find(|verb| verb.method == method)
+pub(super) fn find_spec(method: &str) -> Option<&'static MethodSpec> {
+    METHODS.iter().find(|spec| spec.method == method)
 }
 
-const fn viewer(method: &'static str) -> Verb {
-    Verb {
+const fn viewer_method(method: &'static str) -> MethodSpec {
+    MethodSpec {
         method,
-        role: UserRole::Viewer,
-        extent: Extent::Group,
-        subject: None,
-        is_wide: false,
-        is_change: false,
+        min_role: UserRole::Viewer,
+        min_scope: ScopeLevel::Group,
+        target: None,
+        fans_out: false,
+        is_mutating: false,
     }
 }
 
-const fn operator(method: &'static str) -> Verb {
-    Verb { role: UserRole::Operator, is_change: true, ..viewer(method) }
+const fn operator_method(method: &'static str) -> MethodSpec {
+    MethodSpec { min_role: UserRole::Operator, is_mutating: true, ..viewer_method(method) }
 }
 
-const fn admin(method: &'static str) -> Verb {
-    Verb { role: UserRole::Admin, is_change: true, ..viewer(method) }
+const fn admin_method(method: &'static str) -> MethodSpec {
+    MethodSpec { min_role: UserRole::Admin, is_mutating: true, ..viewer_method(method) }
 }
 
-impl Verb {
-    const fn not_below(self, extent: Extent) -> Self {
-        Self { extent, ..self }
+impl MethodSpec {
+    const fn with_min_scope(self, min_scope: ScopeLevel) -> Self {
+        Self { min_scope, ..self }
     }
 
     /// Marks a method as read-only even though it needs more than the viewer role.
-    const fn reading(self) -> Self {
-        Self { is_change: false, ..self }
+    const fn read_only(self) -> Self {
+        Self { is_mutating: false, ..self }
     }
 
-    const fn about(self, subject: Subject) -> Self {
-        Self { subject: Some(subject), ..self }
+    const fn routed_by(self, subject: RoutingTarget) -> Self {
+        Self { target: Some(subject), ..self }
     }
 
-    const fn wide(self) -> Self {
-        Self { is_wide: true, ..self }
+    const fn with_fanout(self) -> Self {
+        Self { fans_out: true, ..self }
     }
 
     /// Returns the reason why `user` may not call this method, or `None` if the user may.
-    pub(super) fn refusal(&self, user: &UserRecord) -> Option<String> {
-        let Self { role, extent, .. } = self;
-        let (action, name) = (self.action(), user.label());
-        if user.role < *role {
+    pub(super) fn denial_reason(&self, user: &UserRecord) -> Option<String> {
+        let Self { min_role, min_scope, .. } = self;
+        let (action, name) = (self.audit_action(), user.label());
+        if user.role < *min_role {
             return Some(format!(
-                "permission denied: `{action}` requires the {role} role, but user `{name}` has the {} role",
+                "permission denied: `{action}` requires the {min_role} role, but user `{name}` has the {} role",
                 user.role
             ));
         }
-        let required = match extent {
-            _ if user.scope.extent() >= *extent => return None,
-            Extent::All => "global scope",
-            Extent::Customer | Extent::Group => "customer or global scope",
+        let required = match min_scope {
+            _ if user.scope.level() >= *min_scope => return None,
+            ScopeLevel::All => "global scope",
+            ScopeLevel::Customer | ScopeLevel::Group => "customer or global scope",
         };
         let scope = user.scope.label().unwrap_or_default();
         Some(format!(
@@ -150,13 +150,13 @@ impl Verb {
     }
 
     /// Returns the method's name in the audit log, such as `agents.set-weight`.
-    pub(super) fn action(&self) -> String {
+    pub(super) fn audit_action(&self) -> String {
         let mut action = String::new();
-        for letter in self.method.replace('/', ".").chars() {
-            if letter.is_ascii_uppercase() && action.ends_with(|last: char| last.is_ascii_lowercase()) {
+        for c in self.method.replace('/', ".").chars() {
+            if c.is_ascii_uppercase() && action.ends_with(|last: char| last.is_ascii_lowercase()) {
                 action.push('-');
             }
-            action.push(letter.to_ascii_lowercase());
+            action.push(c.to_ascii_lowercase());
         }
         action
     }
@@ -170,40 +170,40 @@ mod tests {
 
     /// A method that is missing from the table would always be rejected.
     #[test]
-    fn every_call_of_the_protocol_is_listed() {
+    fn table_lists_every_proto_method() {
         let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../proto/admin.proto");
-        let (mut service, mut calls) = (String::new(), BTreeSet::new());
+        let (mut service, mut declared) = (String::new(), BTreeSet::new());
         for line in fs::read_to_string(file).unwrap().lines().map(str::trim) {
             if let Some(rest) = line.strip_prefix("service ") {
                 service = rest.trim_end_matches([' ', '{']).to_owned();
             } else if let Some((name, _)) = line.strip_prefix("rpc ").and_then(|rest| rest.split_once('(')) {
-                calls.insert(format!("{service}/{name}"));
+                declared.insert(format!("{service}/{name}"));
             }
         }
-        let listed: BTreeSet<_> = VERBS.iter().map(|verb| verb.method.to_owned()).collect();
-        assert_eq!((&listed, listed.len()), (&calls, VERBS.len()));
+        let listed: BTreeSet<_> = METHODS.iter().map(|spec| spec.method.to_owned()).collect();
+        assert_eq!((&listed, listed.len()), (&declared, METHODS.len()));
     }
 
     #[test]
-    fn each_call_has_the_role_and_the_subject_that_it_should() {
-        for (method, role, subject, is_wide) in [
+    fn methods_have_expected_role_and_routing() {
+        for (method, role, subject, fans_out) in [
             ("Groups/List", UserRole::Viewer, None, true),
-            ("Groups/GetStatus", UserRole::Viewer, Some(Subject::Group), false),
+            ("Groups/GetStatus", UserRole::Viewer, Some(RoutingTarget::Group), false),
             ("Groups/Delete", UserRole::Admin, None, false),
-            ("Config/Get", UserRole::Viewer, Some(Subject::Group), false),
-            ("Config/Rollback", UserRole::Operator, Some(Subject::Group), false),
-            ("Agents/List", UserRole::Viewer, Some(Subject::Group), true),
-            ("Agents/SetTier", UserRole::Operator, Some(Subject::Agent), false),
-            ("Agents/Revoke", UserRole::Admin, Some(Subject::Agent), false),
+            ("Config/Get", UserRole::Viewer, Some(RoutingTarget::Group), false),
+            ("Config/Rollback", UserRole::Operator, Some(RoutingTarget::Group), false),
+            ("Agents/List", UserRole::Viewer, Some(RoutingTarget::Group), true),
+            ("Agents/SetTier", UserRole::Operator, Some(RoutingTarget::Agent), false),
+            ("Agents/Revoke", UserRole::Admin, Some(RoutingTarget::Agent), false),
             ("Tokens/Create", UserRole::Admin, None, false),
             ("Users/Renew", UserRole::Admin, None, false),
         ] {
-            let verb = find(method).unwrap();
-            assert_eq!((verb.role, verb.subject, verb.is_wide), (role, subject, is_wide), "{method}");
+            let spec = find_spec(method).unwrap();
+            assert_eq!((spec.min_role, spec.target, spec.fans_out), (role, subject, fans_out), "{method}");
         }
-        assert_eq!(find("Agents/SetAdminState").unwrap().action(), "agents.set-admin-state");
+        assert_eq!(find_spec("Agents/SetAdminState").unwrap().audit_action(), "agents.set-admin-state");
         for method in ["", "Brand/New", "Groups/", "Groups/list"] {
-            assert_eq!(find(method), None, "{method}");
+            assert_eq!(find_spec(method), None, "{method}");
         }
     }
 }

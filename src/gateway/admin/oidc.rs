@@ -24,12 +24,12 @@ use axum::{
 use serde::Deserialize;
 use tracing::{debug, info, warn};
 use warren_gateway_config::config::{OidcConfig, PublicUrl, RoleRule};
-use warren_identity::secret;
+use warren_identity::bearer_secret;
 use warren_net::sampled;
-use warren_proxy::requester::Requester;
-use warren_store::{CustomerRef, Scope, UserRecord, UserToken, audit::called_from, clock::now_s};
+use warren_proxy::client_info::ClientInfo;
+use warren_store::{CustomerRef, Scope, UserRecord, UserToken, audit::with_client_address, clock::now_s};
 
-use crate::{audit::Noted, console, state::Door};
+use crate::{audit::AuditDetails, console, state::ApiState};
 
 mod attempt;
 mod claims;
@@ -38,30 +38,30 @@ mod exchange_queue;
 mod http;
 mod provider;
 
-use attempt::Attempt;
-use claims::Person;
-use error::LoginError;
+use attempt::SignInAttempt;
+use claims::SsoIdentity;
+use error::SignInError;
 use exchange_queue::ExchangeQueue;
-use provider::Provider;
+use provider::OidcClient;
 
 /// The path that starts a sign-in.
-const BEGIN: &str = "/console/login";
+const SIGN_IN_PATH: &str = "/console/login";
 /// The path to which the identity provider redirects the browser.
-const END: &str = "/console/signed-in";
+const CALLBACK_PATH: &str = "/console/signed-in";
 
 #[derive(Debug, Clone)]
-struct Login {
-    door: Door,
-    provider: Arc<Provider>,
+struct SsoService {
+    api_state: ApiState,
+    provider: Arc<OidcClient>,
     exchanges: Arc<ExchangeQueue>,
     /// The redirect URI, as registered with the identity provider.
-    return_to: String,
+    redirect_uri: String,
 }
 
 /// The query of an authorization response (RFC 6749, section 4.1.2).
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Said {
+struct CallbackQuery {
     state: String,
     code: String,
     error: String,
@@ -69,137 +69,162 @@ struct Said {
 }
 
 /// Returns the URL that starts a sign-in, if SSO is configured.
-pub(super) fn address(config: Option<&OidcConfig>, url: Option<&PublicUrl>) -> Option<String> {
-    config.and(url).map(|url| format!("{url}{BEGIN}"))
+pub(super) fn sign_in_url(config: Option<&OidcConfig>, url: Option<&PublicUrl>) -> Option<String> {
+    config.and(url).map(|url| format!("{url}{SIGN_IN_PATH}"))
 }
 
-pub(super) fn router(door: &Door) -> Router {
-    let config = &door.context.config;
+pub(super) fn router(api_state: &ApiState) -> Router {
+    let config = &api_state.context.config;
     let (Some(oidc), Some(url)) = (&config.oidc, &config.public_url) else { return Router::new() };
-    let provider = Arc::new(Provider::new(oidc.clone()));
+    let provider = Arc::new(OidcClient::new(oidc.clone()));
     let exchanges = Arc::new(ExchangeQueue::new());
-    let login = Login { door: door.clone(), provider, exchanges, return_to: format!("{url}{END}") };
-    tokio::spawn(try_out(login.clone()));
-    Router::new().route(BEGIN, get(begin)).route(END, get(end)).with_state(login)
+    let sso = SsoService {
+        api_state: api_state.clone(),
+        provider,
+        exchanges,
+        redirect_uri: format!("{url}{CALLBACK_PATH}"),
+    };
+    tokio::spawn(check_at_startup(sso.clone()));
+    Router::new()
+        .route(SIGN_IN_PATH, get(start_sign_in))
+        .route(CALLBACK_PATH, get(handle_callback))
+        .with_state(sso)
 }
 
 /// Checks the SSO configuration at startup and logs the result.
-async fn try_out(login: Login) {
-    let issuer = &login.provider.config.issuer;
-    match login.provider.try_out().await {
-        Ok(()) => info!(issuer, redirect_uri = login.return_to, "SSO enabled"),
+async fn check_at_startup(sso: SsoService) {
+    let issuer = &sso.provider.config.issuer;
+    match sso.provider.check_config().await {
+        Ok(()) => info!(issuer, redirect_uri = sso.redirect_uri, "SSO enabled"),
         Err(error) => warn!(issuer, %error, "SSO is unavailable"),
     }
 }
 
-async fn begin(State(login): State<Login>, Extension(caller): Extension<Requester>) -> Response {
-    let attempt = Attempt::new();
-    match login.provider.address(&attempt, &login.return_to).await {
-        Ok(address) => {
+async fn start_sign_in(
+    State(sso): State<SsoService>,
+    Extension(requester): Extension<ClientInfo>,
+) -> Response {
+    let attempt = SignInAttempt::new();
+    match sso.provider.authorization_url(&attempt, &sso.redirect_uri).await {
+        Ok(url) => {
             let headers = [
-                (LOCATION, address),
-                (SET_COOKIE, attempt.cookie()),
+                (LOCATION, url),
+                (SET_COOKIE, attempt.set_cookie_value()),
                 (CACHE_CONTROL, "no-store".to_owned()),
                 (REFERRER_POLICY, "no-referrer".to_owned()),
             ];
             (StatusCode::SEE_OTHER, headers).into_response()
         }
-        Err(error) => refuse(&caller, &error),
+        Err(error) => reject(&requester, &error),
     }
 }
 
-async fn end(
-    State(login): State<Login>,
-    Extension(caller): Extension<Requester>,
+async fn handle_callback(
+    State(sso): State<SsoService>,
+    Extension(requester): Extension<ClientInfo>,
     headers: HeaderMap,
-    Query(said): Query<Said>,
+    Query(query): Query<CallbackQuery>,
 ) -> Response {
-    let work = Box::pin(login.sign_in(&caller, &headers, said));
-    let signed_in = called_from(caller.address, work).await;
+    let sign_in = Box::pin(sso.sign_in(&requester, &headers, query));
+    let signed_in = with_client_address(requester.address, sign_in).await;
     match signed_in {
         Ok(token) => {
-            caller.standing.prove();
-            finished(StatusCode::OK, "session", &token)
+            requester.auth_state.mark_authenticated();
+            render_result(StatusCode::OK, "session", &token)
         }
         // Already audited under the user's name.
-        Err(error @ LoginError::NoRole(_)) => refuse(&caller, &error),
+        Err(error @ SignInError::NoRole(_)) => reject(&requester, &error),
         Err(error) => {
-            called_from(caller.address, login.door.record_failed_sign_in("sso", &error.to_string())).await;
-            refuse(&caller, &error)
+            with_client_address(
+                requester.address,
+                sso.api_state.record_failed_sign_in("sso", &error.to_string()),
+            )
+            .await;
+            reject(&requester, &error)
         }
     }
 }
 
-fn refuse(caller: &Requester, error: &LoginError) -> Response {
-    let (from, status) = (caller.address, error.status());
+fn reject(requester: &ClientInfo, error: &SignInError) -> Response {
+    let (from, status) = (requester.address, error.http_status());
     // Unauthenticated clients must not be able to flood the log.
     match status.is_server_error() {
         true => sampled!(warn, remote_addr = %from, %error, "SSO sign-in failed"),
         false => debug!(remote_addr = %from, %error, "SSO sign-in rejected"),
     }
-    finished(status, "problem", &error.to_string())
+    render_result(status, "problem", &error.to_string())
 }
 
 /// Renders the console with the sign-in's result in a `meta` element, and clears the cookie.
-fn finished(status: StatusCode, name: &str, content: &str) -> Response {
-    let cookie = (SET_COOKIE, Attempt::no_cookie());
-    (status, [cookie], console::page(&[(name, content)], "no-store")).into_response()
+fn render_result(status: StatusCode, name: &str, content: &str) -> Response {
+    let cookie = (SET_COOKIE, SignInAttempt::clear_cookie_value());
+    (status, [cookie], console::render_page(&[(name, content)], "no-store")).into_response()
 }
 
-impl Login {
+impl SsoService {
     /// Completes a sign-in and returns the token of the new session.
     async fn sign_in(
         &self,
-        caller: &Requester,
+        requester: &ClientInfo,
         headers: &HeaderMap,
-        said: Said,
-    ) -> Result<String, LoginError> {
+        query: CallbackQuery,
+    ) -> Result<String, SignInError> {
         // Check `state` before trusting or displaying anything else in the query.
-        let attempt = Attempt::of(headers).filter(|attempt| attempt.has_state(&said.state));
-        let attempt = attempt.ok_or(LoginError::NotBegun)?;
-        if !said.error.is_empty() {
-            return Err(LoginError::refused(&said.error, &said.error_description));
+        let attempt =
+            SignInAttempt::from_cookie(headers).filter(|attempt| attempt.matches_state(&query.state));
+        let attempt = attempt.ok_or(SignInError::InvalidState)?;
+        if !query.error.is_empty() {
+            return Err(SignInError::from_oauth_error(&query.error, &query.error_description));
         }
-        let permit = self.exchanges.acquire(&attempt, caller.address).await?;
-        let claims = self.provider.claims(&said.code, &attempt, &self.return_to).await?;
+        let permit = self.exchanges.acquire(&attempt, requester.address).await?;
+        let claims = self.provider.fetch_claims(&query.code, &attempt, &self.redirect_uri).await?;
         drop(permit);
         let config = &self.provider.config;
-        let person = Person::of(&claims, config).ok_or(LoginError::Nameless)?;
-        let Some(rule) = claims::rule(&claims, &config.roles) else {
-            let error = LoginError::NoRole(person.name.clone());
-            let stranger = person.user(warren_store::UserRole::Viewer, Scope::All, no_token());
-            self.write_down(&stranger, Err(&error.to_string())).await;
+        let identity = SsoIdentity::from_claims(&claims, config).ok_or(SignInError::MissingSubject)?;
+        let Some(rule) = claims::find_role_rule(&claims, &config.roles) else {
+            let error = SignInError::NoRole(identity.name.clone());
+            let denied_user =
+                identity.to_user_record(warren_store::UserRole::Viewer, Scope::All, placeholder_token());
+            self.audit_sign_in(&denied_user, Err(&error.to_string())).await;
             return Err(error);
         };
-        let (token, created_s) = (secret::new_secret(), now_s());
+        let (token, created_s) = (bearer_secret::generate_secret(), now_s());
         let expires_s = Some(created_s + config.session_ttl.as_secs());
-        let hash = secret::hash_secret(&token);
-        let user = person.user(rule.role, self.scope(rule).await?, UserToken { hash, created_s, expires_s });
-        self.door.context.store.users().sign_in(&user, created_s).await?;
-        self.write_down(&user, Ok(())).await;
+        let hash = bearer_secret::hash_secret(&token);
+        let user = identity.to_user_record(
+            rule.role,
+            self.resolve_scope(rule).await?,
+            UserToken { hash, created_s, expires_s },
+        );
+        self.api_state.context.store.users().sign_in(&user, created_s).await?;
+        self.audit_sign_in(&user, Ok(())).await;
         Ok(token)
     }
 
-    async fn write_down(&self, user: &UserRecord, outcome: Result<(), &str>) {
-        self.door.write_down(user, Noted::default(), "users.sign-in", user.role.as_str(), outcome).await;
+    async fn audit_sign_in(&self, user: &UserRecord, outcome: Result<(), &str>) {
+        self.api_state
+            .record_action(user, AuditDetails::default(), "users.sign-in", user.role.as_str(), outcome)
+            .await;
     }
 
-    async fn scope(&self, rule: &RoleRule) -> Result<Scope, LoginError> {
-        let store = &self.door.context.store;
+    async fn resolve_scope(&self, rule: &RoleRule) -> Result<Scope, SignInError> {
+        let store = &self.api_state.context.store;
         if let Some(label) = &rule.group {
             let groups = store.groups().list().await?;
             let group = groups.iter().find(|group| group.label() == *label);
-            return group.map(Scope::from).ok_or_else(|| LoginError::Nowhere(format!("group `{label}`")));
+            return group
+                .map(Scope::from)
+                .ok_or_else(|| SignInError::UnknownScope(format!("group `{label}`")));
         }
         let Some(name) = &rule.customer else { return Ok(Scope::All) };
         let customers = store.customers().list().await?;
         let customer = customers.into_iter().find(|customer| customer.name.as_str() == name);
-        let customer = customer.ok_or_else(|| LoginError::Nowhere(format!("customer `{name}`")))?;
+        let customer = customer.ok_or_else(|| SignInError::UnknownScope(format!("customer `{name}`")))?;
         Ok(Scope::Customer(CustomerRef { id: customer.id, name: customer.name }))
     }
 }
 
-const fn no_token() -> UserToken {
+const fn placeholder_token() -> UserToken {
     UserToken { hash: [0; 32], created_s: 0, expires_s: Some(0) }
 }
 

@@ -10,58 +10,58 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use warren_core::{admission::source_of, id::UserId, rate_limit::RateLimit};
+use warren_core::{admission::client_source_address, id::UserId, rate_limit::RateLimit};
 use warren_net::admission::Pool;
 use warren_proxy::tokens::TokenLookup;
 
-use crate::context::Context;
+use crate::context::AdminContext;
 
 /// Audit entries per second for the failed requests of one user at one address. Bursts may be twice that.
-const FAILURES_PER_SECOND: u32 = 5;
+const AUDITED_FAILURES_PER_SECOND: u32 = 5;
 /// Maximum number of requests without an API token whose bodies are still being read.
-const ANONYMOUS_CALLS_MAX: usize = 4_096;
+const MAX_ANONYMOUS_REQUESTS: usize = 4_096;
 
 /// State that the middleware and the services share. Cheap to clone.
 #[derive(Debug, Clone)]
-pub(super) struct Door {
-    pub(super) context: Context,
+pub(super) struct ApiState {
+    pub(super) context: AdminContext,
     pub(super) tokens: TokenLookup,
-    pub(super) anonymous_calls: Pool,
-    limits: Arc<Mutex<Limits>>,
+    pub(super) anonymous_requests: Pool,
+    audit_limits: Arc<Mutex<AuditRateLimits>>,
 }
 
 #[derive(Debug)]
-struct Limits {
+struct AuditRateLimits {
     user_failures: RateLimit<(UserId, IpAddr)>,
     /// Audit entries for failed sign-ins, per source and in total.
     sign_in_failures: RateLimit<IpAddr>,
     all_sign_in_failures: RateLimit<()>,
 }
 
-impl Door {
-    pub(super) fn new(context: Context) -> Self {
-        let limits = Limits {
-            user_failures: RateLimit::per_second(FAILURES_PER_SECOND),
+impl ApiState {
+    pub(super) fn new(context: AdminContext) -> Self {
+        let limits = AuditRateLimits {
+            user_failures: RateLimit::per_second(AUDITED_FAILURES_PER_SECOND),
             sign_in_failures: RateLimit::new(Duration::from_secs(60), 5),
             all_sign_in_failures: RateLimit::new(Duration::from_secs(10), 50),
         };
         Self {
             tokens: TokenLookup::new(context.store.clone()),
-            anonymous_calls: Pool::new(ANONYMOUS_CALLS_MAX),
-            limits: Arc::new(Mutex::new(limits)),
+            anonymous_requests: Pool::new(MAX_ANONYMOUS_REQUESTS),
+            audit_limits: Arc::new(Mutex::new(limits)),
             context,
         }
     }
 
     /// Counts a failed request, and returns whether it is within the limit for audit entries.
-    pub(super) fn writes_failure(&self, user: UserId, from: IpAddr) -> bool {
-        self.limits.lock().user_failures.admit((user, source_of(from)), Instant::now())
+    pub(super) fn should_audit_failure(&self, user: UserId, from: IpAddr) -> bool {
+        self.audit_limits.lock().user_failures.admit((user, client_source_address(from)), Instant::now())
     }
 
     /// Counts a failed sign-in. If it is to be audited, returns how many earlier ones were not.
     pub(super) fn sample_sign_in_failure(&self, from: IpAddr) -> Option<u64> {
-        let (mut limits, now) = (self.limits.lock(), Instant::now());
-        let similar = limits.sign_in_failures.sample(source_of(from), now)?;
-        Some(similar + limits.all_sign_in_failures.sample((), now)?)
+        let (mut limits, now) = (self.audit_limits.lock(), Instant::now());
+        let suppressed = limits.sign_in_failures.sample(client_source_address(from), now)?;
+        Some(suppressed + limits.all_sign_in_failures.sample((), now)?)
     }
 }

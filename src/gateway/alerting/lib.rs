@@ -9,22 +9,22 @@
 //! holder of the notifier lease sends. A notification is repeated, with the same ID, only if a delivery fails
 //! or the gateway crashes during it.
 
-mod desk;
-mod event;
-mod mail;
+mod alert;
+mod email;
+mod evaluate;
 pub mod metrics;
+mod notifier;
 mod outbox;
+mod payload;
 mod receivers;
-mod sight;
-mod sign;
-mod text;
-mod trouble;
-mod watch;
+mod render;
+mod signature;
+mod state;
 mod webhook;
 
-pub use desk::Desk;
-pub use receivers::{Receivers, State, TestError};
-pub use trouble::{Trouble, What};
+pub use alert::{Alert, AlertKind};
+pub use notifier::Notifier;
+pub use receivers::{ReceiverStatus, Receivers, TestNotificationError};
 
 /// The group label used for alerts about the gateways themselves.
-const GATEWAYS: &str = "gateways";
+const GATEWAYS_LABEL: &str = "gateways";

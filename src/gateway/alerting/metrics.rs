@@ -1,9 +1,9 @@
 //! Prometheus metrics for notification delivery.
 
 use metrics::{counter, gauge};
-use warren_core::catalogue::{Kind, Metric};
+use warren_core::metric_catalog::{MetricInfo, MetricKind};
 
-use crate::outbox::Then;
+use crate::outbox::DeliveryStatus;
 
 /// Counter of delivery attempts, by receiver and result.
 pub const NOTIFICATIONS_TOTAL: &str = "warren_gateway_notifications_total";
@@ -11,30 +11,30 @@ pub const NOTIFICATIONS_TOTAL: &str = "warren_gateway_notifications_total";
 pub const NOTIFICATIONS_PENDING: &str = "warren_gateway_notifications_pending";
 
 /// All metrics of this crate.
-pub const CATALOGUE: &[Metric] = &[
-    Metric {
+pub const CATALOG: &[MetricInfo] = &[
+    MetricInfo {
         name: NOTIFICATIONS_TOTAL,
-        kind: Kind::Counter,
+        kind: MetricKind::Counter,
         labels: &["receiver", "result"],
         help: "Number of attempts to deliver a notification, by result: sent, failed (will be retried) or dropped.",
     },
-    Metric {
+    MetricInfo {
         name: NOTIFICATIONS_PENDING,
-        kind: Kind::Gauge,
+        kind: MetricKind::Gauge,
         labels: &["receiver"],
         help: "Number of groups that have undelivered alerts for this receiver. Only the gateway that sends notifications reports this metric.",
     },
 ];
 
-pub(crate) fn tried(receiver: &str, then: Then) {
-    let result = match then {
-        Then::Done => "sent",
-        Then::Again => "failed",
-        Then::GivenUp => "dropped",
+pub(crate) fn record_attempt(receiver: &str, status: DeliveryStatus) {
+    let result = match status {
+        DeliveryStatus::Sent => "sent",
+        DeliveryStatus::Retrying => "failed",
+        DeliveryStatus::Dropped => "dropped",
     };
     counter!(NOTIFICATIONS_TOTAL, "receiver" => receiver.to_owned(), "result" => result).increment(1);
 }
 
-pub(crate) fn waiting(receiver: &str, groups: usize) {
+pub(crate) fn set_pending_groups(receiver: &str, groups: usize) {
     gauge!(NOTIFICATIONS_PENDING, "receiver" => receiver.to_owned()).set(groups as f64);
 }

@@ -11,41 +11,41 @@ use std::{collections::BTreeMap, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-use crate::watch::{News, Told};
+use crate::state::{AlertChanges, FiredAlert};
 
 /// How long to wait for more changes before a batch is sent, like Alertmanager's `group_wait`.
-const GATHER_MS: u64 = 4_000;
+const BATCH_DELAY_MS: u64 = 4_000;
 /// Maximum number of notifications per [`RATE_WINDOW_MS`]. Further changes are batched until one is allowed.
-const BURST: usize = 6;
-const SPAN_MS: u64 = 300_000;
+const MAX_NOTIFICATIONS_PER_WINDOW: usize = 6;
+const RATE_WINDOW_MS: u64 = 300_000;
 /// A notification that cannot be delivered is dropped after this long.
-const GIVE_UP_MS: u64 = 6 * 3_600_000;
-const RETRY_MS: u64 = 2_000;
-const RETRY_MS_MAX: u64 = 900_000;
+const RETRY_TIMEOUT_MS: u64 = 6 * 3_600_000;
+const INITIAL_BACKOFF_MS: u64 = 2_000;
+const MAX_BACKOFF_MS: u64 = 900_000;
 /// Maximum number of groups listed in one notification. Further groups are only counted.
-pub(crate) const GROUPS_MAX: usize = 200;
+pub(crate) const MAX_GROUPS: usize = 200;
 
 /// The alert changes of one group.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct GroupNews {
+pub(crate) struct GroupChanges {
     /// The group's ID. Empty for alerts about the gateways themselves.
     pub id: String,
     /// `GROUP` or `CUSTOMER/GROUP`.
     pub label: String,
     #[serde(flatten)]
-    pub news: News,
+    pub changes: AlertChanges,
 }
 
 /// A batch of alert changes that is delivered as one webhook request or email.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Message {
+pub(crate) struct Notification {
     /// Stays the same across retries, so that receivers can drop duplicates.
     pub id: String,
-    pub made_ms: u64,
-    pub groups: Vec<GroupNews>,
+    pub created_ms: u64,
+    pub groups: Vec<GroupChanges>,
     /// Number of changed groups that did not fit into `groups`.
     #[serde(default)]
-    pub left_out: usize,
+    pub omitted_groups: usize,
     /// Whether this is a test notification that an operator requested.
     #[serde(default)]
     pub is_test: bool,
@@ -54,147 +54,167 @@ pub(crate) struct Message {
 /// The queued changes and the in-flight notification of one receiver. Saved in the store as JSON.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Outbox {
-    waiting: BTreeMap<String, GroupNews>,
+    queued: BTreeMap<String, GroupChanges>,
     #[serde(default)]
-    left_out: usize,
+    omitted_groups: usize,
     /// When the oldest queued change arrived, in Unix milliseconds.
-    waiting_ms: u64,
-    under_way: Option<UnderWay>,
+    queued_since_ms: u64,
+    in_flight: Option<InFlightNotification>,
     /// Creation times of recent notifications, for rate limiting.
     sent_ms: Vec<u64>,
-    pub last_ok_ms: Option<u64>,
+    pub last_success_ms: Option<u64>,
     /// The error of the last delivery attempt. Empty if it succeeded.
     pub last_error: String,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct UnderWay {
-    message: Message,
-    tries: u32,
-    next_ms: u64,
+struct InFlightNotification {
+    notification: Notification,
+    attempts: u32,
+    next_attempt_ms: u64,
     /// Email recipients that still need the notification. Empty means all of them.
-    left: Vec<String>,
+    remaining: Vec<String>,
 }
 
 /// The result of one delivery attempt.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Outcome {
+pub(crate) enum DeliveryOutcome {
     /// The receiver accepted the notification. `rejected` describes any permanently rejected recipients.
-    Taken { refused: Option<String> },
+    Delivered { rejected: Option<String> },
     /// A permanent failure, which is not retried.
-    Refused { why: String },
+    Rejected { reason: String },
     /// A temporary failure. The retry goes to `remaining`, or to all recipients if that is empty.
-    Failed { why: String, left: Vec<String>, wait: Option<Duration> },
+    Failed { reason: String, remaining: Vec<String>, retry_after: Option<Duration> },
 }
 
 /// What happened to a notification after a delivery attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Then {
-    Done,
-    Again,
-    GivenUp,
+pub(crate) enum DeliveryStatus {
+    Sent,
+    Retrying,
+    Dropped,
 }
 
 impl Outbox {
-    pub(crate) fn add(&mut self, group: GroupNews, now_ms: u64) {
-        if self.waiting.is_empty() && self.left_out == 0 {
-            self.waiting_ms = now_ms;
+    pub(crate) fn enqueue(&mut self, group: GroupChanges, now_ms: u64) {
+        if self.queued.is_empty() && self.omitted_groups == 0 {
+            self.queued_since_ms = now_ms;
         }
-        match self.waiting.remove(&group.id) {
+        match self.queued.remove(&group.id) {
             Some(before) => {
-                let news = before.news.followed_by(group.news);
-                if !(news.new.is_empty() && news.over.is_empty()) {
-                    self.waiting.insert(group.id.clone(), GroupNews { news, ..group });
+                let changes = before.changes.merge(group.changes);
+                if !(changes.firing.is_empty() && changes.resolved.is_empty()) {
+                    self.queued.insert(group.id.clone(), GroupChanges { changes, ..group });
                 }
             }
-            None if self.waiting.len() >= GROUPS_MAX => self.left_out += 1,
-            None => drop(self.waiting.insert(group.id.clone(), group)),
+            None if self.queued.len() >= MAX_GROUPS => self.omitted_groups += 1,
+            None => drop(self.queued.insert(group.id.clone(), group)),
         }
     }
 
     /// Turns the queued changes into the in-flight notification if it is time to. Returns whether it did.
-    pub(crate) fn advance(&mut self, now_ms: u64, id: impl FnOnce() -> String) -> bool {
+    pub(crate) fn flush(&mut self, now_ms: u64, id: impl FnOnce() -> String) -> bool {
         // `abs_diff`, because the clock may move backward.
-        self.sent_ms.retain(|sent| now_ms.abs_diff(*sent) < SPAN_MS);
-        let is_empty = self.waiting.is_empty() && self.left_out == 0;
-        let is_gathered = now_ms.abs_diff(self.waiting_ms) >= GATHER_MS;
-        if is_empty || !is_gathered || self.under_way.is_some() || self.sent_ms.len() >= BURST {
+        self.sent_ms.retain(|sent| now_ms.abs_diff(*sent) < RATE_WINDOW_MS);
+        let is_empty = self.queued.is_empty() && self.omitted_groups == 0;
+        let is_batch_due = now_ms.abs_diff(self.queued_since_ms) >= BATCH_DELAY_MS;
+        if is_empty
+            || !is_batch_due
+            || self.in_flight.is_some()
+            || self.sent_ms.len() >= MAX_NOTIFICATIONS_PER_WINDOW
+        {
             return false;
         }
-        let groups = std::mem::take(&mut self.waiting).into_values().collect();
-        let left_out = std::mem::take(&mut self.left_out);
-        let message = Message { id: id(), made_ms: now_ms, groups, left_out, is_test: false };
-        self.under_way = Some(UnderWay { message, tries: 0, next_ms: now_ms, left: Vec::new() });
+        let groups = std::mem::take(&mut self.queued).into_values().collect();
+        let omitted_groups = std::mem::take(&mut self.omitted_groups);
+        let notification =
+            Notification { id: id(), created_ms: now_ms, groups, omitted_groups, is_test: false };
+        self.in_flight = Some(InFlightNotification {
+            notification,
+            attempts: 0,
+            next_attempt_ms: now_ms,
+            remaining: Vec::new(),
+        });
         self.sent_ms.push(now_ms);
         true
     }
 
     /// Returns the notification that is due for an attempt, and its remaining recipients (empty means all).
-    pub(crate) fn due(&self, now_ms: u64) -> Option<(&Message, &[String])> {
-        let under_way = self.under_way.as_ref()?;
+    pub(crate) fn due_notification(&self, now_ms: u64) -> Option<(&Notification, &[String])> {
+        let in_flight = self.in_flight.as_ref()?;
         // No backoff is this long, so a longer wait means that the clock moved backward.
-        let is_due = now_ms >= under_way.next_ms || under_way.next_ms - now_ms > 4 * RETRY_MS_MAX;
-        is_due.then_some((&under_way.message, &under_way.left))
+        let is_due =
+            now_ms >= in_flight.next_attempt_ms || in_flight.next_attempt_ms - now_ms > 4 * MAX_BACKOFF_MS;
+        is_due.then_some((&in_flight.notification, &in_flight.remaining))
     }
 
     /// Returns the number of groups with undelivered changes.
-    pub(crate) fn waits(&self) -> usize {
-        let under_way =
-            self.under_way.as_ref().map_or(0, |way| way.message.groups.len() + way.message.left_out);
-        self.waiting.len() + self.left_out + under_way
+    pub(crate) fn pending_groups(&self) -> usize {
+        let in_flight = self
+            .in_flight
+            .as_ref()
+            .map_or(0, |way| way.notification.groups.len() + way.notification.omitted_groups);
+        self.queued.len() + self.omitted_groups + in_flight
     }
 
     /// Records the result of a delivery attempt and schedules any retry. `random` provides the backoff
     /// jitter.
-    pub(crate) fn tried(&mut self, outcome: Outcome, now_ms: u64, random: u64) -> Then {
-        let Some(under_way) = &mut self.under_way else { return Then::Done };
+    pub(crate) fn record_attempt(
+        &mut self,
+        outcome: DeliveryOutcome,
+        now_ms: u64,
+        random: u64,
+    ) -> DeliveryStatus {
+        let Some(in_flight) = &mut self.in_flight else { return DeliveryStatus::Sent };
         match outcome {
-            Outcome::Taken { refused } => {
-                self.last_ok_ms = Some(now_ms);
-                self.last_error = refused.unwrap_or_default();
-                self.under_way = None;
-                Then::Done
+            DeliveryOutcome::Delivered { rejected } => {
+                self.last_success_ms = Some(now_ms);
+                self.last_error = rejected.unwrap_or_default();
+                self.in_flight = None;
+                DeliveryStatus::Sent
             }
-            Outcome::Refused { why } => {
-                self.last_error = why;
-                self.under_way = None;
-                Then::GivenUp
+            DeliveryOutcome::Rejected { reason } => {
+                self.last_error = reason;
+                self.in_flight = None;
+                DeliveryStatus::Dropped
             }
-            Outcome::Failed { why, left, wait } => {
-                self.last_error = why;
-                if now_ms.saturating_sub(under_way.message.made_ms) >= GIVE_UP_MS {
-                    self.under_way = None;
-                    return Then::GivenUp;
+            DeliveryOutcome::Failed { reason, remaining, retry_after } => {
+                self.last_error = reason;
+                if now_ms.saturating_sub(in_flight.notification.created_ms) >= RETRY_TIMEOUT_MS {
+                    self.in_flight = None;
+                    return DeliveryStatus::Dropped;
                 }
-                under_way.left = left;
+                in_flight.remaining = remaining;
                 // Equal jitter: wait at least half of the backoff, so that retries are never immediate.
-                let ceiling = (RETRY_MS << under_way.tries.min(12)).min(RETRY_MS_MAX);
+                let ceiling = (INITIAL_BACKOFF_MS << in_flight.attempts.min(12)).min(MAX_BACKOFF_MS);
                 let wait_ms = ceiling / 2 + random % (ceiling / 2 + 1);
-                let asked = wait.map_or(0, |wait| u64::try_from(wait.as_millis()).unwrap_or(u64::MAX));
-                under_way.tries += 1;
-                under_way.next_ms = now_ms + wait_ms.max(asked.min(RETRY_MS_MAX));
-                Then::Again
+                let retry_after_ms = retry_after
+                    .map_or(0, |retry_after| u64::try_from(retry_after.as_millis()).unwrap_or(u64::MAX));
+                in_flight.attempts += 1;
+                in_flight.next_attempt_ms = now_ms + wait_ms.max(retry_after_ms.min(MAX_BACKOFF_MS));
+                DeliveryStatus::Retrying
             }
         }
     }
 }
 
-impl News {
+impl AlertChanges {
     /// Merges `later` into these undelivered changes. An alert that fired and then resolved is reported only
     /// as resolved. One that resolved and then fired again is reported as still firing.
-    fn followed_by(mut self, later: Self) -> Self {
-        let has = |list: &[Told], told: &Told| {
-            let key = told.trouble.key();
-            list.iter().any(|other| other.trouble.key() == key)
+    fn merge(mut self, later: Self) -> Self {
+        let has = |list: &[FiredAlert], fired: &FiredAlert| {
+            let key = fired.alert.key();
+            list.iter().any(|other| other.alert.key() == key)
         };
-        self.new.retain(|told| !has(&later.over, told));
-        let (again, new): (Vec<_>, Vec<_>) = later.new.into_iter().partition(|told| has(&self.over, told));
-        self.over.retain(|told| !has(&again, told));
-        self.new.extend(new);
-        self.over.extend(later.over);
-        let mut still: Vec<_> = later.still.into_iter().chain(again).collect();
-        still.retain(|told| !has(&self.new, told));
-        Self { new: self.new, over: self.over, still }
+        self.firing.retain(|fired| !has(&later.resolved, fired));
+        let (refired, new): (Vec<_>, Vec<_>) =
+            later.firing.into_iter().partition(|fired| has(&self.resolved, fired));
+        self.resolved.retain(|fired| !has(&refired, fired));
+        self.firing.extend(new);
+        self.resolved.extend(later.resolved);
+        let mut still_firing: Vec<_> = later.still_firing.into_iter().chain(refired).collect();
+        still_firing.retain(|fired| !has(&self.firing, fired));
+        Self { firing: self.firing, resolved: self.resolved, still_firing }
     }
 }
 

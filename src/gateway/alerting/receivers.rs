@@ -6,56 +6,56 @@ use rand::Rng;
 use thiserror::Error;
 use tokio::time::timeout;
 use warren_core::id::Name;
-use warren_gateway_config::config::notify::{Receiver, Way};
+use warren_gateway_config::config::notify::{ReceiverConfig, ReceiverTransport};
 use warren_store::{Result, Store, clock::now_ms};
 
 use crate::{
-    mail,
-    outbox::{GroupNews, Message, Outbox, Outcome},
+    email,
+    outbox::{DeliveryOutcome, GroupChanges, Notification, Outbox},
     webhook,
 };
 
 /// Timeout for one delivery attempt, from DNS resolution to the response.
-const SEND_WITHIN: Duration = Duration::from_secs(20);
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for a test notification. Shorter, because an operator is waiting for the result.
-const TEST_WITHIN: Duration = Duration::from_secs(8);
-const PREFIX: &str = "receiver/";
+const TEST_TIMEOUT: Duration = Duration::from_secs(8);
+const OUTBOX_KEY_PREFIX: &str = "receiver/";
 
 /// The receivers of one gateway. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Receivers {
-    all: Arc<[Receiver]>,
+    all: Arc<[ReceiverConfig]>,
     /// The gateway's public URL, used for console links and as the CloudEvents `source`.
     url: Arc<str>,
 }
 
 /// The delivery status of one receiver.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct State {
+pub struct ReceiverStatus {
     pub name: Name,
     /// `webhook` or `email`.
-    pub way: &'static str,
+    pub transport: &'static str,
     /// The webhook's origin, or the email recipients.
-    pub place: String,
+    pub destination: String,
     /// Time of the last successful delivery, in Unix milliseconds.
-    pub last_ok_ms: Option<u64>,
+    pub last_success_ms: Option<u64>,
     /// The error of the last delivery attempt. Empty if it succeeded.
     pub last_error: String,
     /// Number of groups with undelivered changes.
-    pub waiting: usize,
+    pub pending_groups: usize,
 }
 
 /// Why a test notification was not delivered.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-pub enum TestError {
+pub enum TestNotificationError {
     #[error("receiver `{name}` not found (configured receivers: {known})")]
-    Unknown { name: String, known: String },
-    #[error("failed to send test notification to `{name}`: {why}")]
-    NotTaken { name: Name, why: String },
+    UnknownReceiver { name: String, known: String },
+    #[error("failed to send test notification to `{name}`: {reason}")]
+    DeliveryFailed { name: Name, reason: String },
 }
 
 impl Receivers {
-    pub fn new(all: Vec<Receiver>, url: &str) -> Self {
+    pub fn new(all: Vec<ReceiverConfig>, url: &str) -> Self {
         Self { all: all.into(), url: url.into() }
     }
 
@@ -67,8 +67,8 @@ impl Receivers {
         self.all.iter().map(|receiver| &receiver.name)
     }
 
-    pub(crate) fn of(&self, group: &GroupNews) -> impl Iterator<Item = &Name> {
-        self.all.iter().filter(|receiver| hears_of(receiver, group)).map(|receiver| &receiver.name)
+    pub(crate) fn matching(&self, group: &GroupChanges) -> impl Iterator<Item = &Name> {
+        self.all.iter().filter(|receiver| matches_group(receiver, group)).map(|receiver| &receiver.name)
     }
 
     /// Returns the status of every receiver. It is read from the store, so all gateways report the same.
@@ -76,27 +76,27 @@ impl Receivers {
     /// # Errors
     ///
     /// Fails if the store cannot be read.
-    pub async fn list(&self, store: &Store) -> Result<Vec<State>> {
-        let kept = outboxes(&store.notifier().load_state().await?);
-        let state = |receiver: &Receiver| {
-            let outbox = kept.get(receiver.name.as_str());
-            let (way, place) = match &receiver.way {
-                Way::Webhook(hook) => ("webhook", webhook::place(hook)),
-                Way::Mail(mail) => {
+    pub async fn list_status(&self, store: &Store) -> Result<Vec<ReceiverStatus>> {
+        let saved = parse_outboxes(&store.notifier().load_state().await?);
+        let status = |receiver: &ReceiverConfig| {
+            let outbox = saved.get(receiver.name.as_str());
+            let (transport, destination) = match &receiver.transport {
+                ReceiverTransport::Webhook(config) => ("webhook", webhook::display_origin(config)),
+                ReceiverTransport::Email(mail) => {
                     let to: Vec<_> = mail.to.iter().map(|to| to.as_str()).collect();
                     ("email", to.join(", "))
                 }
             };
-            State {
+            ReceiverStatus {
                 name: receiver.name.clone(),
-                way,
-                place,
-                last_ok_ms: outbox.and_then(|outbox| outbox.last_ok_ms),
+                transport,
+                destination,
+                last_success_ms: outbox.and_then(|outbox| outbox.last_success_ms),
                 last_error: outbox.map_or_else(String::new, |outbox| outbox.last_error.clone()),
-                waiting: outbox.map_or(0, Outbox::waits),
+                pending_groups: outbox.map_or(0, Outbox::pending_groups),
             }
         };
-        Ok(self.all.iter().map(state).collect())
+        Ok(self.all.iter().map(status).collect())
     }
 
     /// Sends a test notification without retries. Returns a warning if only some recipients accepted it.
@@ -104,67 +104,87 @@ impl Receivers {
     /// # Errors
     ///
     /// Fails if no receiver is called `name`, or if the delivery fails or times out.
-    pub async fn test(&self, name: &str) -> Result<Option<String>, TestError> {
+    pub async fn send_test(&self, name: &str) -> Result<Option<String>, TestNotificationError> {
         let receiver = self.all.iter().find(|receiver| receiver.name.as_str() == name);
-        let receiver = receiver.ok_or_else(|| TestError::Unknown {
+        let receiver = receiver.ok_or_else(|| TestNotificationError::UnknownReceiver {
             name: name.to_owned(),
             known: match self.names().map(Name::as_str).collect::<Vec<_>>().join(", ") {
                 none if none.is_empty() => "none".to_owned(),
                 some => some,
             },
         })?;
-        let message =
-            Message { id: message_id(), made_ms: now_ms(), groups: Vec::new(), left_out: 0, is_test: true };
-        match self.send(&receiver.name, &message, &[], TEST_WITHIN).await {
-            Outcome::Taken { refused } => Ok(refused),
-            Outcome::Refused { why } | Outcome::Failed { why, .. } => {
-                Err(TestError::NotTaken { name: receiver.name.clone(), why })
+        let notification = Notification {
+            id: new_notification_id(),
+            created_ms: now_ms(),
+            groups: Vec::new(),
+            omitted_groups: 0,
+            is_test: true,
+        };
+        match self.deliver_with_timeout(&receiver.name, &notification, &[], TEST_TIMEOUT).await {
+            DeliveryOutcome::Delivered { rejected } => Ok(rejected),
+            DeliveryOutcome::Rejected { reason } | DeliveryOutcome::Failed { reason, .. } => {
+                Err(TestNotificationError::DeliveryFailed { name: receiver.name.clone(), reason })
             }
         }
     }
 
-    pub(crate) async fn deliver(&self, name: &Name, message: &Message, left: &[String]) -> Outcome {
-        self.send(name, message, left, SEND_WITHIN).await
+    pub(crate) async fn deliver(
+        &self,
+        name: &Name,
+        notification: &Notification,
+        remaining: &[String],
+    ) -> DeliveryOutcome {
+        self.deliver_with_timeout(name, notification, remaining, DELIVERY_TIMEOUT).await
     }
 
-    async fn send(&self, name: &Name, message: &Message, left: &[String], within: Duration) -> Outcome {
+    async fn deliver_with_timeout(
+        &self,
+        name: &Name,
+        notification: &Notification,
+        remaining: &[String],
+        time_limit: Duration,
+    ) -> DeliveryOutcome {
         let Some(receiver) = self.all.iter().find(|receiver| receiver.name == *name) else {
-            return Outcome::Refused { why: "receiver is no longer configured".to_owned() };
+            return DeliveryOutcome::Rejected { reason: "receiver is no longer configured".to_owned() };
         };
         let ca = receiver.ca.as_deref();
         let sent = async {
-            match &receiver.way {
-                Way::Webhook(hook) => webhook::send(hook, ca, message, &self.url, now_ms() / 1_000).await,
-                Way::Mail(mail) => mail::send(mail, ca, message, &self.url, left).await,
+            match &receiver.transport {
+                ReceiverTransport::Webhook(config) => {
+                    webhook::send(config, ca, notification, &self.url, now_ms() / 1_000).await
+                }
+                ReceiverTransport::Email(mail) => {
+                    email::send(mail, ca, notification, &self.url, remaining).await
+                }
             }
         };
-        timeout(within, sent).await.unwrap_or_else(|_| Outcome::Failed {
-            why: format!("timed out after {}s", within.as_secs()),
-            left: left.to_vec(),
-            wait: None,
+        timeout(time_limit, sent).await.unwrap_or_else(|_| DeliveryOutcome::Failed {
+            reason: format!("timed out after {}s", time_limit.as_secs()),
+            remaining: remaining.to_vec(),
+            retry_after: None,
         })
     }
 }
 
 /// Returns a new notification ID: `msg_` followed by 128 random bits in hex.
-pub(crate) fn message_id() -> String {
+pub(crate) fn new_notification_id() -> String {
     format!("msg_{:032x}", rand::rng().random::<u128>())
 }
 
-pub(crate) fn key(receiver: &str) -> String {
-    format!("{PREFIX}{receiver}")
+pub(crate) fn outbox_key(receiver: &str) -> String {
+    format!("{OUTBOX_KEY_PREFIX}{receiver}")
 }
 
 /// Parses the outboxes in the saved notifier state, by receiver name. Skips unreadable entries.
-pub(crate) fn outboxes(kept: &BTreeMap<String, String>) -> BTreeMap<String, Outbox> {
-    let outboxes = kept.iter().filter_map(|(key, value)| {
-        let name = key.strip_prefix(PREFIX)?;
+pub(crate) fn parse_outboxes(saved: &BTreeMap<String, String>) -> BTreeMap<String, Outbox> {
+    let outboxes = saved.iter().filter_map(|(key, value)| {
+        let name = key.strip_prefix(OUTBOX_KEY_PREFIX)?;
         Some((name.to_owned(), serde_json::from_str(value).ok()?))
     });
     outboxes.collect()
 }
 
-fn hears_of(receiver: &Receiver, group: &GroupNews) -> bool {
+fn matches_group(receiver: &ReceiverConfig, group: &GroupChanges) -> bool {
     if receiver.groups.is_empty() && receiver.customers.is_empty() {
         return true;
     }

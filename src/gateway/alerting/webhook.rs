@@ -7,13 +7,13 @@ use hyper::{
     header::{CONTENT_TYPE, RETRY_AFTER},
 };
 use thiserror::Error;
-use warren_gateway_config::config::notify::{HookUrl, UrlSource, Webhook, WebhookFormat};
+use warren_gateway_config::config::notify::{WebhookConfig, WebhookFormat, WebhookUrl, WebhookUrlSource};
 use warren_net::http_client::{self, HttpError, ProxySelection, ServerTrust};
 
 use crate::{
-    event,
-    outbox::{Message, Outcome},
-    sign::{SecretError, Signer},
+    outbox::{DeliveryOutcome, Notification},
+    payload,
+    signature::{InvalidWebhookSecret, WebhookSigner},
 };
 
 /// Why a webhook delivery failed. Messages never include the URL's path, which may be a secret.
@@ -22,83 +22,90 @@ pub(crate) enum WebhookError {
     #[error("failed to read {path}: {source}")]
     Read { path: String, source: io::Error },
     #[error("invalid webhook secret in {path}: {source}")]
-    Secret { path: String, source: SecretError },
+    Secret { path: String, source: InvalidWebhookSecret },
     #[error("{path} does not contain a valid webhook URL")]
     Url { path: String },
     #[error(transparent)]
     Http(#[from] HttpError),
-    #[error("{place} returned HTTP {status}{}", if *.is_redirect { " (redirects are not followed)" } else { "" })]
-    Status { place: String, status: u16, is_redirect: bool, wait: Option<Duration> },
+    #[error("{origin} returned HTTP {status}{}", if *.is_redirect { " (redirects are not followed)" } else { "" })]
+    Status { origin: String, status: u16, is_redirect: bool, retry_after: Option<Duration> },
 }
 
 pub(crate) async fn send(
-    hook: &Webhook,
+    webhook: &WebhookConfig,
     ca: Option<&Path>,
-    message: &Message,
+    notification: &Notification,
     source: &str,
     now_s: u64,
-) -> Outcome {
-    match post(hook, ca, message, source, now_s).await {
-        Ok(()) => Outcome::Taken { refused: None },
+) -> DeliveryOutcome {
+    match post(webhook, ca, notification, source, now_s).await {
+        Ok(()) => DeliveryOutcome::Delivered { rejected: None },
         Err(error) => {
-            let wait = match error {
-                WebhookError::Status { wait, .. } => wait,
+            let retry_after = match error {
+                WebhookError::Status { retry_after, .. } => retry_after,
                 _ => None,
             };
-            Outcome::Failed { why: error.to_string(), left: Vec::new(), wait }
+            DeliveryOutcome::Failed { reason: error.to_string(), remaining: Vec::new(), retry_after }
         }
     }
 }
 
 async fn post(
-    hook: &Webhook,
+    webhook: &WebhookConfig,
     ca: Option<&Path>,
-    message: &Message,
+    notification: &Notification,
     source: &str,
     now_s: u64,
 ) -> Result<(), WebhookError> {
-    let url = url(&hook.url)?;
-    let (kind, body) = match hook.format {
-        WebhookFormat::CloudEvents => (event::CLOUD_EVENT, event::cloud_event(message, source)),
-        WebhookFormat::Slack => ("application/json", event::slack(message, source)),
+    let url = load_url(&webhook.url)?;
+    let (content_type, body) = match webhook.format {
+        WebhookFormat::CloudEvents => {
+            (payload::CLOUD_EVENT_CONTENT_TYPE, payload::build_cloud_event(notification, source))
+        }
+        WebhookFormat::Slack => ("application/json", payload::build_slack_message(notification, source)),
     };
     let body = body.to_string();
     let mut request = Request::post(url.uri())
-        .header(CONTENT_TYPE, kind)
-        .header("webhook-id", &message.id)
+        .header(CONTENT_TYPE, content_type)
+        .header("webhook-id", &notification.id)
         .header("webhook-timestamp", now_s);
-    if let Some(file) = &hook.secret_file {
+    if let Some(file) = &webhook.secret_file {
         // Read for every notification, so that a rotated secret takes effect without a restart.
-        let signer = Signer::new(&read(file)?)
+        let signer = WebhookSigner::new(&read_file(file)?)
             .map_err(|source| WebhookError::Secret { path: file.display().to_string(), source })?;
-        request = request.header("webhook-signature", signer.sign(&message.id, now_s, body.as_bytes()));
+        request = request.header("webhook-signature", signer.sign(&notification.id, now_s, body.as_bytes()));
     }
-    let answer =
+    let response =
         http_client::send(request, body.into_bytes(), ServerTrust::CaFile(ca), ProxySelection::Environment)
             .await?;
-    let status = answer.status();
+    let status = response.status();
     if status.is_success() {
         return Ok(());
     }
-    let wait = answer.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok());
+    let retry_after = response.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok());
     let (status, is_redirect) = (status.as_u16(), status.is_redirection());
-    Err(WebhookError::Status { place: url.place(), status, is_redirect, wait: wait.map(Duration::from_secs) })
+    Err(WebhookError::Status {
+        origin: url.origin(),
+        status,
+        is_redirect,
+        retry_after: retry_after.map(Duration::from_secs),
+    })
 }
 
 /// Returns the webhook's origin for display, or the error if its URL cannot be loaded.
-pub(crate) fn place(hook: &Webhook) -> String {
-    url(&hook.url).map_or_else(|error| error.to_string(), |url| url.place())
+pub(crate) fn display_origin(webhook: &WebhookConfig) -> String {
+    load_url(&webhook.url).map_or_else(|error| error.to_string(), |url| url.origin())
 }
 
-fn url(source: &UrlSource) -> Result<HookUrl, WebhookError> {
+fn load_url(source: &WebhookUrlSource) -> Result<WebhookUrl, WebhookError> {
     match source {
-        UrlSource::Text(url) => Ok(url.clone()),
-        UrlSource::File(file) => {
-            read(file)?.parse().map_err(|_| WebhookError::Url { path: file.display().to_string() })
+        WebhookUrlSource::Inline(url) => Ok(url.clone()),
+        WebhookUrlSource::File(file) => {
+            read_file(file)?.parse().map_err(|_| WebhookError::Url { path: file.display().to_string() })
         }
     }
 }
 
-fn read(file: &Path) -> Result<String, WebhookError> {
+fn read_file(file: &Path) -> Result<String, WebhookError> {
     fs::read_to_string(file).map_err(|source| WebhookError::Read { path: file.display().to_string(), source })
 }

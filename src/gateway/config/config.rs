@@ -15,22 +15,22 @@ use serde_json::json;
 use thiserror::Error;
 use warren_core::{
     config_dump,
+    config_reader::{ConfigError, ProblemCollector, format_duration},
     domain::Domain,
-    fields::{ConfigError, Problems, format_duration},
     log_format::LogFormat,
     serialize_as,
-    threads::Threads,
-    trace::{Otlp, OtlpOverrides},
+    threads::ThreadCount,
+    trace::{OtlpConfig, OtlpOverrides},
 };
 pub use warren_store::StoreLocation;
 
 pub mod notify;
 mod oidc;
-mod read;
+mod parse;
 mod values;
 
 pub use oidc::{OidcConfig, RoleRule};
-pub use values::{Alias, PortRange, PublicUrl, SessionLines};
+pub use values::{AccessLogTarget, Alias, PortRange, PublicUrl};
 
 /// The validated gateway configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -66,18 +66,18 @@ pub struct GatewayConfig {
     #[serde(serialize_with = "config_dump::duration")]
     pub drain_timeout: Duration,
     /// Number of worker threads. Defaults to half of the CPUs.
-    pub threads: Option<Threads>,
+    pub threads: Option<ThreadCount>,
     #[serde(serialize_with = "config_dump::duration")]
     pub agent_wait_timeout: Duration,
-    pub tunnel: TunnelTimes,
+    pub tunnel: TunnelTimeouts,
     /// Leaves all TLS records to rustls, instead of using Warren's record layer on tunnels.
     pub rustls_only: bool,
-    pub limits: Limits,
-    pub notify: Vec<notify::Receiver>,
+    pub limits: GatewayLimits,
+    pub notify: Vec<notify::ReceiverConfig>,
     #[serde(serialize_with = "config_dump::display")]
-    pub access_log: SessionLines,
+    pub access_log: AccessLogTarget,
     pub log: LogConfig,
-    pub otlp: Otlp,
+    pub otlp: OtlpConfig,
     pub oidc: Option<OidcConfig>,
 }
 
@@ -95,12 +95,12 @@ pub struct IngressConfig {
 
 impl IngressConfig {
     /// Returns whether users other than global admins may have a resource listen on `address`.
-    pub fn permits(&self, address: IpAddr) -> bool {
-        let (address, mut named) =
+    pub fn permits_address(&self, address: IpAddr) -> bool {
+        let (address, mut allowed) =
             (address.to_canonical(), self.allowed_addresses.iter().chain([&self.host]));
         // The unspecified address covers every address.
-        named.any(|named| {
-            *named == address || named.is_unspecified() && (named.is_ipv6() || address.is_ipv4())
+        allowed.any(|allowed| {
+            *allowed == address || allowed.is_unspecified() && (allowed.is_ipv6() || address.is_ipv4())
         })
     }
 
@@ -125,7 +125,7 @@ pub struct CertificateFiles {
 
 /// Keepalive intervals and timeouts of tunnels.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct TunnelTimes {
+pub struct TunnelTimeouts {
     #[serde(serialize_with = "config_dump::duration")]
     pub ping_interval: Duration,
     #[serde(serialize_with = "config_dump::duration")]
@@ -140,7 +140,7 @@ pub struct TunnelTimes {
 
 /// Concurrency and rate limits of one gateway.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Limits {
+pub struct GatewayLimits {
     /// Maximum number of connections that have not authenticated yet, across all ports.
     pub unauthenticated_connections: usize,
     pub connections: usize,
@@ -162,19 +162,19 @@ pub struct LogConfig {
 #[derive(Clone, PartialEq, Eq)]
 pub enum OperatorKeySource {
     /// The key itself, from the environment.
-    Text(String),
+    Inline(String),
     File(PathBuf),
 }
 
 serialize_as!(OperatorKeySource, |source| match source {
     OperatorKeySource::File(path) => Some(path),
-    OperatorKeySource::Text(_) => None,
+    OperatorKeySource::Inline(_) => None,
 });
 
 impl fmt::Debug for OperatorKeySource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Text(_) => f.write_str("Text(…)"),
+            Self::Inline(_) => f.write_str("Text(…)"),
             Self::File(path) => f.debug_tuple("File").field(path).finish(),
         }
     }
@@ -182,7 +182,7 @@ impl fmt::Debug for OperatorKeySource {
 
 /// Settings from flags and environment variables. They are validated together with the config file.
 #[derive(Clone, Default)]
-pub struct Overrides {
+pub struct GatewayOverrides {
     pub data_dir: Option<PathBuf>,
     pub listen: Option<String>,
     pub public_url: Option<String>,
@@ -209,7 +209,7 @@ pub struct Overrides {
     pub otlp: OtlpOverrides,
 }
 
-impl fmt::Debug for Overrides {
+impl fmt::Debug for GatewayOverrides {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Overrides").field("listen", &self.listen).finish_non_exhaustive()
     }
@@ -217,7 +217,7 @@ impl fmt::Debug for Overrides {
 
 /// Why the configuration could not be loaded.
 #[derive(Debug, Error)]
-pub enum LoadError {
+pub enum ConfigLoadError {
     #[error("failed to read config file `{}`", path.display())]
     Read {
         path: PathBuf,
@@ -225,7 +225,7 @@ pub enum LoadError {
         source: std::io::Error,
     },
     #[error(transparent)]
-    Wrong(#[from] ConfigError),
+    Invalid(#[from] ConfigError),
 }
 
 impl GatewayConfig {
@@ -235,10 +235,10 @@ impl GatewayConfig {
     ///
     /// Fails if the file cannot be read or any setting is invalid. All invalid settings are reported
     /// together.
-    pub fn load(file: Option<&Path>, overrides: &Overrides) -> Result<Self, LoadError> {
+    pub fn load(file: Option<&Path>, overrides: &GatewayOverrides) -> Result<Self, ConfigLoadError> {
         let text = match file {
             Some(path) => fs::read_to_string(path)
-                .map_err(|source| LoadError::Read { path: path.to_owned(), source })?,
+                .map_err(|source| ConfigLoadError::Read { path: path.to_owned(), source })?,
             None => String::new(),
         };
         let origin =
@@ -251,9 +251,9 @@ impl GatewayConfig {
     /// # Errors
     ///
     /// Returns every invalid setting in `text` and `overrides`.
-    pub fn parse(origin: &str, text: &str, overrides: &Overrides) -> Result<Self, ConfigError> {
-        let problems = Problems::default();
-        let config = read::read(origin, text, overrides, &problems)?;
+    pub fn parse(origin: &str, text: &str, overrides: &GatewayOverrides) -> Result<Self, ConfigError> {
+        let problems = ProblemCollector::default();
+        let config = parse::parse_config(origin, text, overrides, &problems)?;
         problems.into_result(origin, config).map_err(|error| error.locate(text))
     }
 
@@ -285,7 +285,7 @@ impl Default for GatewayConfig {
                 ports: PortRange { low: 20_000, high: 29_999 },
                 allowed_addresses: Vec::new(),
                 allowed_ports: Vec::new(),
-                dead_peer_timeout: warren_net::keepalive::GONE_AFTER,
+                dead_peer_timeout: warren_net::keepalive::DEFAULT_DEAD_PEER_TIMEOUT,
             },
             certificate_lifetime: Duration::from_secs(7 * 86_400),
             token_lifetime: Duration::from_secs(3_600),
@@ -295,14 +295,14 @@ impl Default for GatewayConfig {
             threads: None,
             agent_wait_timeout: Duration::from_secs(5),
             rustls_only: false,
-            tunnel: TunnelTimes {
+            tunnel: TunnelTimeouts {
                 ping_interval: Duration::from_secs(2),
                 suspect_timeout: Duration::from_secs(4),
                 dead_timeout: Duration::from_secs(8),
                 echo_interval: Duration::from_secs(10),
                 resume_timeout: Duration::from_secs(30),
             },
-            limits: Limits {
+            limits: GatewayLimits {
                 unauthenticated_connections: 8_192,
                 connections: 20_000,
                 tunnels: 10_000,
@@ -311,9 +311,9 @@ impl Default for GatewayConfig {
                 enrollments_per_second: 20,
             },
             notify: Vec::new(),
-            access_log: SessionLines::Off,
+            access_log: AccessLogTarget::Off,
             log: LogConfig { filter: "info".to_owned(), format: LogFormat::Text },
-            otlp: Otlp::default(),
+            otlp: OtlpConfig::default(),
             oidc: None,
         }
     }

@@ -10,7 +10,7 @@ use thiserror::Error;
 
 /// An exclusive lock on a data directory. The operating system releases it even if the process crashes.
 #[derive(Debug)]
-pub struct DataLock {
+pub struct DataDirLock {
     _file: File,
 }
 
@@ -23,13 +23,13 @@ pub enum LockError {
     Io { path: PathBuf, source: io::Error },
 }
 
-impl DataLock {
+impl DataDirLock {
     /// Locks `data_dir`, which must exist, without blocking.
     ///
     /// # Errors
     ///
     /// Returns [`LockError::InUse`] if another gateway holds the lock, or [`LockError::Io`] on an I/O error.
-    pub fn take(data_dir: &Path) -> Result<Self, LockError> {
+    pub fn acquire(data_dir: &Path) -> Result<Self, LockError> {
         let path = data_dir.join("lock");
         let failed = |source| LockError::Io { path: path.clone(), source };
         let file = File::options().create(true).append(true).open(&path).map_err(failed)?;
@@ -46,12 +46,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_second_gateway_is_refused_until_the_first_is_gone() {
-        let folder = tempfile::tempdir().unwrap();
-        let first = DataLock::take(folder.path()).unwrap();
-        let refused = DataLock::take(folder.path()).unwrap_err().to_string();
-        assert!(refused.starts_with("another gateway is using data directory"), "{refused}");
+    fn second_lock_fails_until_first_is_dropped() {
+        let dir = tempfile::tempdir().unwrap();
+        let first = DataDirLock::acquire(dir.path()).unwrap();
+        let error = DataDirLock::acquire(dir.path()).unwrap_err().to_string();
+        assert!(error.starts_with("another gateway is using data directory"), "{error}");
         drop(first);
-        DataLock::take(folder.path()).unwrap();
+        DataDirLock::acquire(dir.path()).unwrap();
     }
 }

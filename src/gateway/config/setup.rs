@@ -16,62 +16,62 @@ use thiserror::Error;
 use tracing::warn;
 use warren_core::id::GatewayId;
 use warren_identity::{
-    AuthorityError, OperatorKey, SealError, SwappableKey, TlsError, TokenError, TokenKey, Trust, authority,
-    keyfile, leaf::issuer_of, owner,
+    CaError, OperatorKey, SealError, SwappableKey, TlsError, TokenError, TokenKey, TrustStore,
+    ca::GATEWAY_LIFETIME, keyfile, peer_identity::issuer_name, permissions,
 };
 use warren_store::{Store, StoreError};
 
 use crate::config::{Alias, GatewayConfig, OperatorKeySource, PublicUrl};
 
-mod admins;
+mod admin_user;
 mod ca;
+mod ca_rotation;
 mod caller_certificate;
-mod operator;
-mod rotation;
+mod key_rotation;
 
-pub use admins::new_admin_token;
-use admins::{TOKEN_FILE, first_admin};
-use ca::AUTHORITY;
-pub use ca::{Ca, Current};
+pub use admin_user::reset_admin_token;
+use admin_user::{TOKEN_FILE, create_initial_admin};
+use ca::CA_SETTING;
+pub use ca::{Ca, CaSnapshot};
+pub use ca_rotation::advance_rotation;
+pub use ca_rotation::{PendingRotationAgent, RotationCommand, RotationStage, RotationStatus, rotate_ca};
 pub use caller_certificate::{CallerCertificate, CallerCertificateError};
-pub use operator::{add_operator_key, drop_other_operator_keys};
-pub use rotation::advance;
-pub use rotation::{Behind, Rotation, Stage, Step, rotate_ca};
+pub use key_rotation::{add_operator_key, drop_other_operator_keys};
 
-const GATEWAY_ID: &str = "gateway_id";
-const TOKEN_KEY: &str = "token_key";
+const GATEWAY_ID_KEY: &str = "gateway_id";
+const TOKEN_KEY_SETTING: &str = "token_key";
 
 /// Why a gateway's persistent state could not be opened or changed.
 #[derive(Debug, Error)]
 pub enum SetupError {
-    #[error("failed to {act} `{}`", path.display())]
-    Folder { act: &'static str, path: PathBuf, source: io::Error },
+    #[error("failed to {action} `{}`", path.display())]
+    Io { action: &'static str, path: PathBuf, source: io::Error },
     #[error("operator key file `{}` not found; restore the file, because the secrets in the store are encrypted with that key", path.display())]
     OperatorKeyMissing { path: PathBuf },
     #[error("failed to load the operator key")]
     OperatorKey(#[source] SealError),
     #[error("failed to load the CA from the store")]
-    Authority(#[from] AuthorityError),
+    Authority(#[from] CaError),
     #[error("failed to load the token signing key from the store")]
     TokenKey(#[from] TokenError),
     #[error("stored setting `{key}` is missing or corrupt")]
-    Setting { key: &'static str },
+    CorruptSetting { key: &'static str },
     #[error("no gateway data found at `{}`; start the gateway once to initialize it", path.display())]
-    NoGateway { path: PathBuf },
+    NotInitialized { path: PathBuf },
     #[error("an operator key rotation is in progress; finish it first with --drop-other-operator-keys")]
-    TwoOperatorKeys,
+    OperatorKeyRotationInProgress,
     #[error("a CA rotation is already in progress; check it with `--rotate-ca status`")]
-    RotationBegun,
+    RotationInProgress,
     #[error("no CA rotation is in progress; start one with `--rotate-ca begin`")]
     NoRotation,
     #[error("{}", incomplete_rotation_message(*stage, *behind))]
-    RotationEarly { stage: Stage, behind: usize },
+    RotationIncomplete { stage: RotationStage, behind: usize },
     #[error("another process changed the keys at the same time; check the current state and try again")]
-    Overtaken,
+    ConcurrentUpdate,
     #[error("failed to write the admin token")]
     AdminToken(#[source] keyfile::KeyFileError),
     #[error("failed to save the gateway ID")]
-    OwnId(#[source] keyfile::KeyFileError),
+    SaveGatewayId(#[source] keyfile::KeyFileError),
     #[error("failed to load the caller-facing TLS certificate")]
     CallerCertificate(#[from] CallerCertificateError),
     #[error("failed to load the gateway's TLS certificate")]
@@ -80,14 +80,16 @@ pub enum SetupError {
     Store(#[from] StoreError),
 }
 
-fn incomplete_rotation_message(stage: Stage, behind: usize) -> String {
-    let lost = match stage {
-        Stage::Spreading => "all agents, because the new CA has not issued any certificates yet".to_owned(),
-        Stage::Signing | Stage::Settled if behind == 1 => "1 agent".to_owned(),
-        Stage::Signing | Stage::Settled => format!("{behind} agents"),
+fn incomplete_rotation_message(stage: RotationStage, behind: usize) -> String {
+    let locked_out = match stage {
+        RotationStage::Distributing => {
+            "all agents, because the new CA has not issued any certificates yet".to_owned()
+        }
+        RotationStage::Signing | RotationStage::Idle if behind == 1 => "1 agent".to_owned(),
+        RotationStage::Signing | RotationStage::Idle => format!("{behind} agents"),
     };
     format!(
-        "finishing the CA rotation now would lock out {lost}; run `--rotate-ca status` to list the \
+        "finishing the CA rotation now would lock out {locked_out}; run `--rotate-ca status` to list the \
          pending agents, then either wait for them to switch to the new CA or revoke them; to finish \
          anyway, use `--rotate-ca force-finish`"
     )
@@ -95,40 +97,41 @@ fn incomplete_rotation_message(stage: Stage, behind: usize) -> String {
 
 /// A gateway's ID, open store and decrypted keys.
 #[derive(Debug, Clone)]
-pub struct Foundation {
-    pub gateway: GatewayId,
+pub struct GatewayState {
+    pub gateway_id: GatewayId,
     pub store: Store,
     pub authority: Ca,
-    pub tokens: Arc<TokenKey>,
+    pub token_key: Arc<TokenKey>,
     /// The CA certificates that verify agents.
-    pub trust: Arc<Trust>,
+    pub trust: Arc<TrustStore>,
     /// Path of the PEM file with the CA certificates that clients should trust.
     pub ca_path: PathBuf,
     /// Path to which the initial admin token was written. An operator may have removed the file.
     pub token_path: PathBuf,
 }
 
-impl Foundation {
+impl GatewayState {
     /// Opens the data directory, store and keys, and creates any that do not exist yet.
     ///
     /// # Errors
     ///
     /// Fails if the data directory or store is unusable, or if the operator key is missing or wrong.
     pub async fn open(config: &GatewayConfig, now: SystemTime) -> Result<Self, SetupError> {
-        make_folder(&config.data_dir)?;
+        create_data_dir(&config.data_dir)?;
         let store = Store::open(&config.store).await?;
-        let operator = operator_key(&config.operator_key, store.settings().get(AUTHORITY).await?.is_some())?;
+        let operator_key =
+            load_operator_key(&config.operator_key, store.settings().get(CA_SETTING).await?.is_some())?;
         let (ca_path, token_path) = (config.data_dir.join("ca.pem"), config.data_dir.join(TOKEN_FILE));
-        let tokens = open_token_key(&store, &operator).await?;
-        let authority = Ca::open(&store, operator, &ca_path, now).await?;
-        let gateway = own_id(&store, &config.data_dir.join(GATEWAY_ID)).await?;
-        first_admin(&store, &token_path).await?;
+        let tokens = load_or_create_token_key(&store, &operator_key).await?;
+        let authority = Ca::open(&store, operator_key, &ca_path, now).await?;
+        let gateway_id = load_or_create_gateway_id(&store, &config.data_dir.join(GATEWAY_ID_KEY)).await?;
+        create_initial_admin(&store, &token_path).await?;
         Ok(Self {
-            gateway,
+            gateway_id,
             store,
             trust: authority.trust(),
             authority,
-            tokens: Arc::new(tokens),
+            token_key: Arc::new(tokens),
             ca_path,
             token_path,
         })
@@ -139,7 +142,7 @@ impl Foundation {
     /// # Errors
     ///
     /// Fails if the certificate cannot be issued or loaded.
-    pub fn server_certificate(
+    pub fn issue_server_certificate(
         &self,
         public_url: &PublicUrl,
         aliases: &[Alias],
@@ -148,12 +151,11 @@ impl Foundation {
     ) -> Result<ServerCertificate, SetupError> {
         let names = server_names(public_url, aliases, listen);
         let authority = self.authority.current();
-        let (issued, key) =
-            authority.issue_gateway(self.gateway, &names, now, authority::GATEWAY_LIFETIME)?;
+        let (issued, key) = authority.issue_gateway(self.gateway_id, &names, now, GATEWAY_LIFETIME)?;
         Ok(ServerCertificate {
             key: SwappableKey::new(&issued.pem, key.to_rustls())?,
             authority: self.authority.clone(),
-            gateway: self.gateway,
+            gateway: self.gateway_id,
             names,
         })
     }
@@ -176,34 +178,38 @@ impl ServerCertificate {
     ///
     /// Fails if a new certificate cannot be issued. The current one then stays in use.
     pub fn renew_if_due(&self, now: SystemTime) -> Result<bool, SetupError> {
-        let validity = self.key.validity().map_err(AuthorityError::from)?;
+        let validity = self.key.validity().map_err(CaError::from)?;
         let authority = self.authority.current();
-        let issuer = issuer_of(&self.key.leaf()).map_err(AuthorityError::from)?;
-        if now < validity.renew_at() && issuer == authority.root().name()? {
+        let issuer = issuer_name(&self.key.leaf()).map_err(CaError::from)?;
+        if now < validity.renew_at() && issuer == authority.gateway_root().subject_name()? {
             return Ok(false);
         }
-        let (issued, key) =
-            authority.issue_gateway(self.gateway, &self.names, now, authority::GATEWAY_LIFETIME)?;
+        let (issued, key) = authority.issue_gateway(self.gateway, &self.names, now, GATEWAY_LIFETIME)?;
         self.key.swap(&issued.pem, key.to_rustls())?;
         Ok(true)
     }
 }
 
-async fn open_token_key(store: &Store, operator: &OperatorKey) -> Result<TokenKey, SetupError> {
-    let kept = match store.settings().get(TOKEN_KEY).await? {
-        Some(kept) => kept,
-        None => store.settings().get_or_insert(TOKEN_KEY, &TokenKey::generate()?.export(operator)?).await?,
+async fn load_or_create_token_key(store: &Store, operator_key: &OperatorKey) -> Result<TokenKey, SetupError> {
+    let stored = match store.settings().get(TOKEN_KEY_SETTING).await? {
+        Some(stored) => stored,
+        None => {
+            store
+                .settings()
+                .get_or_insert(TOKEN_KEY_SETTING, &TokenKey::generate()?.export(operator_key)?)
+                .await?
+        }
     };
-    Ok(TokenKey::import(&kept, operator)?)
+    Ok(TokenKey::import(&stored, operator_key)?)
 }
 
 /// Loads the gateway ID from `path`, or creates it. A store that is not shared also holds the ID, so the
 /// gateway keeps it if the file is lost.
-async fn own_id(store: &Store, path: &Path) -> Result<GatewayId, SetupError> {
-    let unreadable = |_| SetupError::Setting { key: GATEWAY_ID };
-    let failed = |act| move |source| SetupError::Folder { act, path: path.to_owned(), source };
+async fn load_or_create_gateway_id(store: &Store, path: &Path) -> Result<GatewayId, SetupError> {
+    let corrupt = |_| SetupError::CorruptSetting { key: GATEWAY_ID_KEY };
+    let failed = |action| move |source| SetupError::Io { action, path: path.to_owned(), source };
     match fs::read_to_string(path) {
-        Ok(kept) => return kept.trim().parse().map_err(unreadable),
+        Ok(stored) => return stored.trim().parse().map_err(corrupt),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => return Err(failed("read")(error)),
     }
@@ -212,20 +218,20 @@ async fn own_id(store: &Store, path: &Path) -> Result<GatewayId, SetupError> {
         true => fresh,
         false => store
             .settings()
-            .get_or_insert(GATEWAY_ID, &fresh.to_string())
+            .get_or_insert(GATEWAY_ID_KEY, &fresh.to_string())
             .await?
             .parse()
-            .map_err(unreadable)?,
+            .map_err(corrupt)?,
     };
     // If two processes start at once, the first one's ID wins.
-    keyfile::create_private(path, format!("{id}\n").as_bytes()).map_err(SetupError::OwnId)?;
-    fs::read_to_string(path).map_err(failed("read"))?.trim().parse().map_err(unreadable)
+    keyfile::create_private(path, format!("{id}\n").as_bytes()).map_err(SetupError::SaveGatewayId)?;
+    fs::read_to_string(path).map_err(failed("read"))?.trim().parse().map_err(corrupt)
 }
 
-fn operator_key(source: &OperatorKeySource, needed: bool) -> Result<OperatorKey, SetupError> {
+fn load_operator_key(source: &OperatorKeySource, must_exist: bool) -> Result<OperatorKey, SetupError> {
     match source {
-        OperatorKeySource::Text(text) => OperatorKey::from_text(text),
-        OperatorKeySource::File(path) if needed && !path.exists() => {
+        OperatorKeySource::Inline(text) => OperatorKey::from_text(text),
+        OperatorKeySource::File(path) if must_exist && !path.exists() => {
             return Err(SetupError::OperatorKeyMissing { path: path.clone() });
         }
         OperatorKeySource::File(path) => OperatorKey::load_or_create(path),
@@ -233,10 +239,12 @@ fn operator_key(source: &OperatorKeySource, needed: bool) -> Result<OperatorKey,
     .map_err(SetupError::OperatorKey)
 }
 
-fn make_folder(path: &Path) -> Result<(), SetupError> {
-    let failed = |act| move |source| SetupError::Folder { act, path: path.to_owned(), source };
-    owner::make_folder(path).map_err(failed("create directory"))?;
-    if let Some(mode) = owner::loose(&fs::metadata(path).map_err(failed("read the permissions of"))?) {
+fn create_data_dir(path: &Path) -> Result<(), SetupError> {
+    let failed = |action| move |source| SetupError::Io { action, path: path.to_owned(), source };
+    permissions::create_private_dir(path).map_err(failed("create directory"))?;
+    if let Some(mode) =
+        permissions::insecure_mode(&fs::metadata(path).map_err(failed("read the permissions of"))?)
+    {
         // Only warn, because some volumes do not allow a stricter mode. Secret files have mode 0600 anyway.
         warn!(path = %path.display(), mode = format!("{mode:o}"), "data directory is accessible to other users");
     }
@@ -244,15 +252,15 @@ fn make_folder(path: &Path) -> Result<(), SetupError> {
 }
 
 /// Atomically writes a world-readable file, unless it already contains `text`.
-fn write_public(path: &Path, text: &str) -> Result<(), SetupError> {
-    let failed = |act| move |source| SetupError::Folder { act, path: path.to_owned(), source };
+fn write_public_file(path: &Path, text: &str) -> Result<(), SetupError> {
+    let failed = |action| move |source| SetupError::Io { action, path: path.to_owned(), source };
     if fs::read_to_string(path).is_ok_and(|found| found == text) {
         return Ok(());
     }
-    let beside = path.with_extension("pem.new");
-    fs::write(&beside, text).map_err(failed("write"))?;
-    owner::open_to_readers(&beside).map_err(failed("set the permissions of"))?;
-    fs::rename(&beside, path).map_err(failed("replace"))
+    let temp_path = path.with_extension("pem.new");
+    fs::write(&temp_path, text).map_err(failed("write"))?;
+    permissions::make_world_readable(&temp_path).map_err(failed("set the permissions of"))?;
+    fs::rename(&temp_path, path).map_err(failed("replace"))
 }
 
 fn server_names(public_url: &PublicUrl, aliases: &[Alias], listen: SocketAddr) -> Vec<String> {

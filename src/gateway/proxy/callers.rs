@@ -21,7 +21,7 @@ use rustls::ServerConfig;
 use tokio::{net::TcpStream, time::timeout};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use warren_core::{
-    config::{Engine, Speaks},
+    config::{LoginProtocol, Protocol},
     domain::Domain,
 };
 use warren_identity::{AccessKeys, CookieKey};
@@ -30,31 +30,34 @@ use warren_protocols::frontend::ClientConnection;
 use warren_store::Store;
 use warren_tunnel::{Budget, Config};
 
-use crate::{dispatch::Dispatcher, ends, registry::Registry, requester::Requester, sessions::Wanted};
+use crate::{
+    client_info::ClientInfo, dispatch::Dispatcher, registry::Registry, sessions::ResourceKey,
+    tunnel_lifecycle,
+};
 
 mod authn;
 mod connect;
+mod error;
+mod http;
 mod logins;
-mod names;
-mod passes;
-mod places;
-mod refused;
+mod principal;
 mod rejections;
+mod resolve;
+mod revocation;
+mod sni;
 #[cfg(test)]
 mod tests;
 mod tunnel;
-mod web;
-mod who;
 
 use authn::Authenticator;
+use error::CallerError;
+use http::HttpFrontend;
 use logins::LoginServer;
-pub(crate) use names::Named;
-use places::ResourceResolver;
-use refused::Refused;
+use principal::Principal;
 use rejections::RejectionReporter;
+use resolve::ResourceResolver;
+pub(crate) use sni::SniRoute;
 use tunnel::CallerTunnels;
-use web::HttpFrontend;
-use who::Who;
 
 /// The path at which callers list the resources that they may use.
 pub(crate) const ENDPOINTS_PATH: &str = "/endpoints";
@@ -64,7 +67,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Routes each caller's connection to the component that serves it. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Callers {
-    services: Services,
+    services: CallerServices,
     logins: Arc<LoginServer>,
     http: Arc<HttpFrontend>,
     tunnels: Arc<CallerTunnels>,
@@ -101,7 +104,7 @@ pub struct CallersConfig {
 
 /// What the login server, the HTTP frontend and caller tunnels all depend on. Cheap to clone.
 #[derive(Debug, Clone)]
-struct Services {
+struct CallerServices {
     authenticator: Arc<Authenticator>,
     resolver: Arc<ResourceResolver>,
     rejections: Arc<RejectionReporter>,
@@ -123,13 +126,19 @@ impl Callers {
         let resolver = Arc::new(ResourceResolver {
             registry: registry.clone(),
             dispatcher: dispatcher.clone(),
-            passes: authenticator.passes.clone(),
+            revocations: authenticator.revocations.clone(),
             domain: config.domain,
             trust_source_networks: config.trust_source_networks,
         });
         let rejections = Arc::new(RejectionReporter { registry, sessions: dispatcher.sessions().clone() });
-        let services =
-            Services { authenticator, resolver, rejections, dispatcher, tasks: TaskTracker::new(), draining };
+        let services = CallerServices {
+            authenticator,
+            resolver,
+            rejections,
+            dispatcher,
+            tasks: TaskTracker::new(),
+            draining,
+        };
         let logins = Arc::new(LoginServer::new(services.clone(), &config.tls, config.max_preconnected));
         let http = Arc::new(HttpFrontend::new(
             services.clone(),
@@ -149,17 +158,17 @@ impl Callers {
     }
 
     /// The pool of connections that have not authenticated yet.
-    pub(crate) fn unauthenticated(&self) -> &Pool {
+    pub(crate) fn unauthenticated_pool(&self) -> &Pool {
         &self.unauthenticated
     }
 
     /// Admits a connection that was just accepted. It holds the ticket until it authenticates or closes.
-    pub(crate) fn admit(&self, from: SocketAddr) -> Ticket {
-        self.unauthenticated.admit(from.ip())
+    pub(crate) fn admit(&self, remote_addr: SocketAddr) -> Ticket {
+        self.unauthenticated.admit(remote_addr.ip())
     }
 
     /// Returns the login protocol of a connection to the main port that starts with `first_byte`.
-    pub(crate) fn detect(&self, first_byte: u8) -> Option<Engine> {
+    pub(crate) fn detect(&self, first_byte: u8) -> Option<LoginProtocol> {
         self.logins.detect(first_byte)
     }
 
@@ -167,24 +176,36 @@ impl Callers {
     pub(crate) fn serve_detected(
         &self,
         socket: TcpStream,
-        from: SocketAddr,
-        protocol: Engine,
+        remote_addr: SocketAddr,
+        protocol: LoginProtocol,
         ticket: Ticket,
     ) {
         let client = ClientConnection::Tcp(socket);
-        self.services.tasks.spawn(self.logins.clone().serve(protocol, client, from, None, ticket));
+        self.services.tasks.spawn(self.logins.clone().serve(protocol, client, remote_addr, None, ticket));
     }
 
     /// Spawns a task to serve a connection to the port of a login or HTTP resource.
-    pub(crate) fn log_in(&self, socket: TcpStream, from: SocketAddr, wanted: Wanted, ticket: Ticket) {
+    pub(crate) fn serve_resource_port(
+        &self,
+        socket: TcpStream,
+        remote_addr: SocketAddr,
+        resource_key: ResourceKey,
+        ticket: Ticket,
+    ) {
         let tasks = &self.services.tasks;
-        match self.services.dispatcher.speaks(&wanted) {
-            Some(Speaks::Login(protocol)) => {
+        match self.services.dispatcher.protocol(&resource_key) {
+            Some(Protocol::Login(protocol)) => {
                 let client = ClientConnection::Tcp(socket);
-                tasks.spawn(self.logins.clone().serve(protocol, client, from, Some(wanted), ticket));
+                tasks.spawn(self.logins.clone().serve(
+                    protocol,
+                    client,
+                    remote_addr,
+                    Some(resource_key),
+                    ticket,
+                ));
             }
-            Some(Speaks::Http) => {
-                tasks.spawn(self.http.clone().serve_port(socket, from, wanted, ticket));
+            Some(Protocol::Http) => {
+                tasks.spawn(self.http.clone().serve_port(socket, remote_addr, resource_key, ticket));
             }
             // The resource has just been changed or deleted.
             None => {}
@@ -192,7 +213,7 @@ impl Callers {
     }
 
     /// Closes the sessions of callers whose tokens become invalid. Never returns.
-    pub async fn watch(&self) {
+    pub async fn run_revocation(&self) {
         self.services.authenticator.run_revocation().await;
     }
 
@@ -211,50 +232,60 @@ impl Callers {
 
     /// Returns whether a request has an authorization header. Agents and peer gateways use client
     /// certificates instead.
-    pub(crate) fn brings_token(headers: &HeaderMap) -> bool {
+    pub(crate) fn has_authorization(headers: &HeaderMap) -> bool {
         headers.contains_key(header::AUTHORIZATION) || headers.contains_key(header::PROXY_AUTHORIZATION)
     }
 
     /// Answers a request for a session, for a tunnel, or for the list of usable resources.
-    pub(crate) async fn answer(
+    pub(crate) async fn handle_request(
         &self,
         request: &mut Request<Incoming>,
-        from: &Requester,
-        asks: Asks,
+        requester: &ClientInfo,
+        kind: CallerRequestKind,
     ) -> Response<Body> {
         // Any page can open a WebSocket to this port, and the browser would attach cached Basic credentials.
         if request.headers().contains_key(header::ORIGIN) {
             let refusal = warren_protocols::http::BrowserRefusal::CrossOrigin;
-            crate::metrics::refused_call(refusal.reason());
-            return ends::refused(refusal.status(), refusal.reason(), "web pages cannot use this endpoint");
+            crate::metrics::count_rejected_request(refusal.reason());
+            return tunnel_lifecycle::rejection_response(
+                refusal.status(),
+                refusal.reason(),
+                "web pages cannot use this endpoint",
+            );
         }
-        let answered = match self.let_in(request.headers(), from).await {
-            Ok(who) => match asks {
-                Asks::Session => self.connect(request, who, from.address).await,
-                Asks::Tunnel => self.tunnels.accept(request, who, from.address),
-                Asks::Ways => Ok(self.endpoints_response(&who)),
+        let result = match self.authenticate(request.headers(), requester).await {
+            Ok(principal) => match kind {
+                CallerRequestKind::Connect => {
+                    self.handle_connect(request, principal, requester.address).await
+                }
+                CallerRequestKind::Tunnel => self.tunnels.accept(request, principal, requester.address),
+                CallerRequestKind::Endpoints => Ok(self.endpoints_response(&principal)),
             },
-            Err(refused) => Err(refused),
+            Err(error) => Err(error),
         };
-        answered.unwrap_or_else(|refused| {
-            let host = request.uri().host().filter(|_| asks == Asks::Session);
-            let wanted = host.and_then(|host| self.services.resolver.resource_named(host));
-            self.services.rejections.report_http(&refused, from.address, wanted.as_ref());
-            refused.into_response(matches!(asks, Asks::Session))
+        result.unwrap_or_else(|error| {
+            let host = request.uri().host().filter(|_| kind == CallerRequestKind::Connect);
+            let resource_key = host.and_then(|host| self.services.resolver.resolve_unauthenticated(host));
+            self.services.rejections.report_http(&error, requester.address, resource_key.as_ref());
+            error.into_response(matches!(kind, CallerRequestKind::Connect))
         })
     }
 
-    async fn let_in(&self, headers: &HeaderMap, from: &Requester) -> Result<Who, Refused> {
+    async fn authenticate(
+        &self,
+        headers: &HeaderMap,
+        requester: &ClientInfo,
+    ) -> Result<Principal, CallerError> {
         if self.services.draining.is_cancelled() {
-            return Err(Refused::Stopping);
+            return Err(CallerError::Stopping);
         }
-        let who = self.services.authenticator.identify(headers).await?;
-        from.standing.prove();
-        Ok(who)
+        let principal = self.services.authenticator.authenticate_headers(headers).await?;
+        requester.auth_state.mark_authenticated();
+        Ok(principal)
     }
 
-    fn endpoints_response(&self, who: &Who) -> Response<Body> {
-        let mut response = Response::new(Body::from(self.services.resolver.endpoints_json(who) + "\n"));
+    fn endpoints_response(&self, principal: &Principal) -> Response<Body> {
+        let mut response = Response::new(Body::from(self.services.resolver.endpoints_json(principal) + "\n"));
         response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
         response
     }
@@ -262,8 +293,8 @@ impl Callers {
 
 /// The type of a caller's request to the main port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Asks {
-    Session,
+pub(crate) enum CallerRequestKind {
+    Connect,
     Tunnel,
-    Ways,
+    Endpoints,
 }

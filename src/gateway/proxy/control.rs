@@ -23,22 +23,22 @@ use warren_core::id::AgentId;
 use warren_store::{Store, clock::now_s};
 use warren_tunnel::{OpenError, OpenRequest};
 
-use crate::registry::{Registry, Tunnel};
+use crate::registry::{AgentTunnel, Registry};
 
-mod listen;
-mod notice;
+mod snapshot_stream;
+mod trust_update;
 
-use listen::{Facts, Words};
+use snapshot_stream::{AgentFacts, SnapshotReader};
 
 /// Timeout for starting the watch and receiving the first snapshot.
-const FIRST_WORD_WITHIN: Duration = Duration::from_secs(10);
+const FIRST_SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay before a failed control session or request is retried.
-const RETRY_AFTER: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for a trust update, which the agent writes to disk.
-const INFORM_WITHIN: Duration = Duration::from_secs(10);
+const TRUST_UPDATE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of a snapshot message, in bytes. Enough for a thousand resources and their health on many
 /// members.
-const SNAPSHOT_BYTES_MAX: usize = 16 << 20;
+const MAX_SNAPSHOT_BYTES: usize = 16 << 20;
 
 #[derive(Debug, Error)]
 enum ControlError {
@@ -48,12 +48,12 @@ enum ControlError {
     Connect(#[from] tonic::transport::Error),
     #[error("control request to the agent failed")]
     Call(#[source] Box<tonic::Status>),
-    #[error("no response from the agent within {}s", FIRST_WORD_WITHIN.as_secs())]
-    Silent,
+    #[error("no response from the agent within {}s", FIRST_SNAPSHOT_TIMEOUT.as_secs())]
+    Timeout,
     #[error("invalid group snapshot")]
     Snapshot(#[from] ConvertError),
     #[error("the agent sent a snapshot that belongs to another agent ({0})")]
-    Impostor(AgentId),
+    WrongAgent(AgentId),
 }
 
 impl From<tonic::Status> for ControlError {
@@ -64,15 +64,15 @@ impl From<tonic::Status> for ControlError {
 
 /// Runs the agent's control session on `tunnel` whenever no other tunnel of the agent does. The caller drops
 /// this future when the tunnel closes.
-pub(crate) async fn keep(registry: Registry, store: Store, tunnel: Arc<Tunnel>) {
-    let group = registry.entry(tunnel.group);
+pub(crate) async fn run_control_sessions(registry: Registry, store: Store, tunnel: Arc<AgentTunnel>) {
+    let group = registry.get_or_create_group(tunnel.group);
     loop {
-        let Some(turn) = group.control_turn(tunnel.agent) else { return };
+        let Some(control_lock) = group.control_lock(tunnel.agent) else { return };
         // The semaphore is never closed.
-        let Ok(_turn) = turn.acquire().await else { return };
-        let ended = watch(&registry, &store, &tunnel).await;
-        group.clear_control(&tunnel);
-        match ended {
+        let Ok(_permit) = control_lock.acquire().await else { return };
+        let result = watch_group(&registry, &store, &tunnel).await;
+        group.clear_control_client(&tunnel);
+        match result {
             Ok(()) => debug!(agent = %tunnel.agent, "control session closed"),
             Err(ControlError::Snapshot(error)) => {
                 warn!(agent = %tunnel.agent, error = %error, "agent sent an invalid snapshot of the group's state");
@@ -81,56 +81,67 @@ pub(crate) async fn keep(registry: Registry, store: Store, tunnel: Arc<Tunnel>) 
                 debug!(agent = %tunnel.agent, error = &error as &dyn Error, "control session failed")
             }
         }
-        sleep(RETRY_AFTER).await;
+        sleep(RETRY_INTERVAL).await;
     }
 }
 
-async fn watch(registry: &Registry, store: &Store, tunnel: &Tunnel) -> Result<(), ControlError> {
-    let mut client = connect(tunnel).await?;
+async fn watch_group(registry: &Registry, store: &Store, tunnel: &AgentTunnel) -> Result<(), ControlError> {
+    let mut client = connect_control_client(tunnel).await?;
     let first = async {
-        Words::begin(client.watch(v1::WatchRequest { accept_deltas: true }).await?.into_inner()).await
+        SnapshotReader::start(client.watch(v1::WatchRequest { accept_deltas: true }).await?.into_inner())
+            .await
     };
-    let words = timeout(FIRST_WORD_WITHIN, first).await.map_err(|_| ControlError::Silent)??;
-    let group = registry.entry(tunnel.group);
-    group.set_control(tunnel, client.clone());
-    let (tell, told) = watch::channel(Facts::default());
+    let reader = timeout(FIRST_SNAPSHOT_TIMEOUT, first).await.map_err(|_| ControlError::Timeout)??;
+    let group = registry.get_or_create_group(tunnel.group);
+    group.set_control_client(tunnel, client.clone());
+    let (version_tx, version_rx) = watch::channel(AgentFacts::default());
     tokio::select! {
-        ended = listen::listen(registry, tunnel, words, tell) => ended,
+        result = snapshot_stream::apply_snapshots(registry, tunnel, reader, version_tx) => result,
         // Ends after `listen`.
-        () = listen::keep_facts(store, &group, tunnel, told) => Ok(()),
-        () = inform(registry, store, tunnel, client) => Ok(()),
+        () = snapshot_stream::persist_agent_version(store, &group, tunnel, version_rx) => Ok(()),
+        () = send_trust_updates(registry, store, tunnel, client) => Ok(()),
     }
 }
 
 /// Sends a trust update to the agent, and another after each change. Never returns.
-async fn inform(registry: &Registry, store: &Store, tunnel: &Tunnel, mut client: ControlClient<Channel>) {
-    let group = registry.entry(tunnel.group);
-    let mut changes = group.changes();
-    let (mut read, mut agents, mut told) = (None, Vec::new(), None);
+async fn send_trust_updates(
+    registry: &Registry,
+    store: &Store,
+    tunnel: &AgentTunnel,
+    mut client: ControlClient<Channel>,
+) {
+    let group = registry.get_or_create_group(tunnel.group);
+    let mut changes = group.watch();
+    let (mut revocations_read, mut agents, mut last_sent) = (None, Vec::new(), None);
     loop {
         changes.mark_unchanged();
-        let revocations = group.revocations();
-        if read != Some(revocations) {
+        let revocations = group.revocation_count();
+        if revocations_read != Some(revocations) {
             match store.agents().list_in_group(tunnel.group).await {
                 Ok(found) => {
-                    (read, agents) = (Some(revocations), found);
+                    (revocations_read, agents) = (Some(revocations), found);
                     agents.retain(|agent| agent.revoked_s.is_some());
                 }
-                Err(error) => not_informed(tunnel, &error).await,
+                Err(error) => log_update_failure_and_wait(tunnel, &error).await,
             }
         }
-        let (notice, again) =
-            notice::notice(&agents, group.view().as_deref(), &group.electorate(), registry.signer(), now_s());
-        if told.as_ref() != Some(&notice) {
-            match timeout(INFORM_WITHIN, client.update_trust(notice.clone())).await {
-                Ok(Ok(_)) => told = Some(notice),
-                Ok(Err(status)) => not_informed(tunnel, &status).await,
-                Err(late) => not_informed(tunnel, &late).await,
+        let (update, recheck_after) = trust_update::build_trust_update(
+            &agents,
+            group.view().as_deref(),
+            &group.electorate(),
+            registry.signer_public_key(),
+            now_s(),
+        );
+        if last_sent.as_ref() != Some(&update) {
+            match timeout(TRUST_UPDATE_TIMEOUT, client.update_trust(update.clone())).await {
+                Ok(Ok(_)) => last_sent = Some(update),
+                Ok(Err(status)) => log_update_failure_and_wait(tunnel, &status).await,
+                Err(elapsed) => log_update_failure_and_wait(tunnel, &elapsed).await,
             }
         }
         let due = async {
-            match again {
-                Some(again) => sleep(again).await,
+            match recheck_after {
+                Some(recheck_after) => sleep(recheck_after).await,
                 None => std::future::pending().await,
             }
         };
@@ -142,24 +153,24 @@ async fn inform(registry: &Registry, store: &Store, tunnel: &Tunnel, mut client:
     }
 }
 
-async fn not_informed(tunnel: &Tunnel, error: &(dyn Error + Send + Sync + 'static)) {
+async fn log_update_failure_and_wait(tunnel: &AgentTunnel, error: &(dyn Error + Send + Sync + 'static)) {
     warn!(agent = %tunnel.agent, error = error as &dyn Error, "failed to send revocation list to agent, retrying");
-    sleep(RETRY_AFTER).await;
+    sleep(RETRY_INTERVAL).await;
 }
 
-async fn connect(tunnel: &Tunnel) -> Result<ControlClient<Channel>, ControlError> {
+async fn connect_control_client(tunnel: &AgentTunnel) -> Result<ControlClient<Channel>, ControlError> {
     let session = tunnel.handle.open(OpenRequest::control()).await?;
     // The channel uses only this session, and cannot reconnect.
     let session = Mutex::new(Some(session));
     let connector = tower::service_fn(move |_| {
         let session = session.lock().take();
-        std::future::ready(session.map(TokioIo::new).ok_or_else(gone))
+        std::future::ready(session.map(TokioIo::new).ok_or_else(session_closed_error))
     });
     let endpoint = Endpoint::from_static("http://control.warren.internal");
     let channel = endpoint.connect_with_connector(connector).await?;
-    Ok(ControlClient::new(channel).max_decoding_message_size(SNAPSHOT_BYTES_MAX))
+    Ok(ControlClient::new(channel).max_decoding_message_size(MAX_SNAPSHOT_BYTES))
 }
 
-fn gone() -> io::Error {
+fn session_closed_error() -> io::Error {
     io::Error::new(io::ErrorKind::NotConnected, "the control session is closed")
 }

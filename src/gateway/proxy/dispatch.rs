@@ -31,8 +31,8 @@ use tokio_util::{
 };
 use tracing::debug;
 use warren_core::{
-    balance::{Opened, caller_key},
-    config::{Resource, Speaks},
+    balance::{OpenOutcome, caller_key},
+    config::{Protocol, Resource},
     id::{AgentId, GroupId},
     state::Revision,
     trace::TraceId,
@@ -40,69 +40,74 @@ use warren_core::{
 use warren_net::{limiter::Permit, sampled};
 use warren_tunnel::{
     OpenRequest, OpenResult, ResetReason, SessionStream,
-    splice::{SpliceEnd, splice},
+    splice::{SpliceOutcome, splice},
 };
 
 use crate::{
     metrics,
-    neighbours::Neighbours,
-    registry::{Asked, Chosen, Lease, Registry},
-    sessions::{Attempt, Entry, Failure, Outcome, SessionLog, SessionMeters, Wanted},
+    peering::PeerGateways,
+    registry::{AgentLease, ChosenAgent, Registry, RouteRequest},
+    sessions::{
+        ResourceKey, SessionAttempt, SessionFailure, SessionLog, SessionMeters, SessionOutcome,
+        SessionRecorder,
+    },
 };
 
 mod attempt;
-mod call;
+mod caller_session;
 mod cancel_keys;
-mod carriage;
-mod choose;
-mod early;
-mod guest;
-mod leg;
-mod pass_on;
-mod room;
+mod early_data;
+mod forward;
+mod forwarded;
+mod limits;
+mod pending_stream;
+mod reuse;
+mod select;
 #[cfg(test)]
 mod tests;
 
-use attempt::{Failed, attempt};
-pub(crate) use call::{Call, Calling, GONE, Kind, Lent, NotOpened};
+use attempt::{AttemptError, try_open};
+pub(crate) use caller_session::{
+    CallerInfo, CallerSession, OpenFailure, RequestSession, SessionPurpose, TOKEN_INVALID_DETAIL,
+};
 use cancel_keys::CancelKeys;
 pub(crate) use cancel_keys::{CANCEL_LOOKUP, CancelTarget};
-pub(crate) use carriage::Carriage;
-use choose::Choice;
-use early::{Caller, Early};
-pub(crate) use leg::Leg;
-use pass_on::{ForwardOutcome, Taken};
-use room::Room;
+use early_data::{EarlyData, EarlyDataSource};
+use forward::{ForwardOutcome, ForwardedSession};
+use limits::SessionLimiter;
+pub(crate) use pending_stream::PendingStream;
+pub(crate) use reuse::ReusableSession;
+use select::SelectedRoute;
 
-pub(crate) const DENIED: &str = "the source address is not in this resource's allowed networks";
+pub(crate) const SOURCE_DENIED_DETAIL: &str = "the source address is not in this resource's allowed networks";
 static NO_PREFACE: Bytes = Bytes::new();
 /// Maximum number of retries after the first attempt.
-const RETRIES_MAX: usize = 2;
+const MAX_RETRIES: usize = 2;
 /// No retry starts later than this after the caller connected.
-const RETRY_WITHIN: Duration = Duration::from_secs(8);
+const RETRY_WINDOW: Duration = Duration::from_secs(8);
 
 /// Timeouts and limits for opening sessions.
 #[derive(Debug, Clone)]
 pub struct DispatchLimits {
     /// How long a caller waits when no agent is available. Default 5 s.
-    pub wait_for_member: Duration,
+    pub agent_wait_timeout: Duration,
     /// How long an agent may take to connect to the target. Default 5 s.
-    pub open_within: Duration,
+    pub open_timeout: Duration,
     /// Extra time for the open request and its response to travel. Default 1.5 s, which is less than the
     /// tunnel allows. If it expires, the outcome of the attempt is unknown.
-    pub answer_grace: Duration,
+    pub response_grace: Duration,
     /// Maximum number of concurrent sessions. Further callers are reset. One group or source address may use
     /// at most four fifths of them.
-    pub sessions_max: usize,
+    pub max_sessions: usize,
 }
 
 impl Default for DispatchLimits {
     fn default() -> Self {
         Self {
-            wait_for_member: Duration::from_secs(5),
-            open_within: Duration::from_secs(5),
-            answer_grace: Duration::from_millis(1_500),
-            sessions_max: 100_000,
+            agent_wait_timeout: Duration::from_secs(5),
+            open_timeout: Duration::from_secs(5),
+            response_grace: Duration::from_millis(1_500),
+            max_sessions: 100_000,
         }
     }
 }
@@ -110,28 +115,28 @@ impl Default for DispatchLimits {
 /// Connects callers to their targets. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Dispatcher {
-    shared: Arc<Shared>,
+    inner: Arc<DispatcherInner>,
 }
 
 #[derive(Debug)]
-struct Shared {
+struct DispatcherInner {
     registry: Registry,
-    neighbours: Neighbours,
+    peers: PeerGateways,
     sessions: SessionLog,
     limits: DispatchLimits,
-    room: Room,
+    limiter: SessionLimiter,
     cancel_keys: Arc<CancelKeys>,
     tasks: TaskTracker,
     /// Tracks sessions that are still being opened.
     opening: TaskTracker,
-    stages: Stages,
+    shutdown: ShutdownPhases,
     /// Cached metric handles. Looking them up would cost more than the rest of a short request.
     meters: Mutex<BTreeMap<GroupId, Arc<SessionMeters>>>,
 }
 
 /// The two phases of gateway shutdown, as they affect callers.
 #[derive(Debug, Clone, Default)]
-pub struct Stages {
+pub struct ShutdownPhases {
     /// Callers stop waiting for an agent, because agents are moving to other gateways.
     pub drain: CancellationToken,
     /// Callers that have not reached their target are reset.
@@ -140,166 +145,183 @@ pub struct Stages {
 
 /// Why a session could not be opened.
 #[derive(Debug)]
-struct Lost {
-    failure: Failure,
+struct DispatchError {
+    failure: SessionFailure,
     detail: String,
 }
 
 /// A session that has reached its target.
-struct Carried {
+struct OpenedSession {
     session: SessionStream,
-    held: Held,
+    slot: SessionSlot,
 }
 
 /// The capacity that a session occupies until it ends.
-enum Held {
+enum SessionSlot {
     /// A slot on a local agent.
-    Lease { lease: Lease },
+    Lease { lease: AgentLease },
     /// A slot on the tunnel to a peer gateway.
-    Share { _share: Permit<GroupId> },
+    Forwarded { _permit: Permit<GroupId> },
 }
 
 /// Options for opening one session.
 #[derive(Clone, Copy)]
-struct OpenOptions<'a> {
+struct SessionOpenOptions<'a> {
     /// How long to wait for an agent if none is available.
-    patience: Duration,
+    agent_wait_timeout: Duration,
     /// Whether the session may be forwarded to a peer gateway.
-    may_pass_on: bool,
+    may_forward: bool,
     /// How long an agent may take to connect to the target.
-    open_within: Duration,
+    open_timeout: Duration,
     /// No retry starts later than this after the caller connected.
-    retry_within: Duration,
+    retry_window: Duration,
     /// No authenticated caller is waiting for this session: do not retry, and do not count a failure toward
     /// ejecting the agent.
-    is_strangers: bool,
+    is_best_effort: bool,
     /// The early data may safely reach a target twice.
-    may_repeat: bool,
+    is_idempotent: bool,
     /// Data for the agent that precedes the caller's bytes, such as login parameters. May be empty. It never
     /// reaches a target, so it can always be replayed.
     preface: &'a Bytes,
 }
 
-impl Lost {
+impl DispatchError {
     fn stopping() -> Self {
-        Self { failure: Failure::Stopping, detail: "gateway is shutting down".to_owned() }
+        Self { failure: SessionFailure::Stopping, detail: "gateway is shutting down".to_owned() }
     }
 }
 
 impl Dispatcher {
     pub fn new(
         registry: Registry,
-        neighbours: Neighbours,
+        peers: PeerGateways,
         sessions: SessionLog,
         limits: DispatchLimits,
-        stages: Stages,
+        shutdown: ShutdownPhases,
     ) -> Self {
-        let room = Room::new(limits.sessions_max);
+        let limiter = SessionLimiter::new(limits.max_sessions);
         let (tasks, opening) = (TaskTracker::new(), TaskTracker::new());
         let (meters, cancel_keys) = (Mutex::default(), CancelKeys::new());
-        let shared = Shared {
+        let inner = DispatcherInner {
             registry,
-            neighbours,
+            peers,
             sessions,
             limits,
-            room,
+            limiter,
             cancel_keys,
             tasks,
             opening,
-            stages,
+            shutdown,
             meters,
         };
-        Self { shared: Arc::new(shared) }
+        Self { inner: Arc::new(inner) }
     }
 
     /// Spawns a task that opens a session for a raw TCP caller and proxies it.
-    pub(crate) fn take(
+    pub(crate) fn spawn_tcp_session(
         &self,
         caller: TcpStream,
         from: SocketAddr,
-        wanted: Wanted,
+        resource_key: ResourceKey,
         meters: Arc<SessionMeters>,
     ) {
-        let shared = self.shared.clone();
-        let opening = shared.opening.token();
-        let entry = shared.sessions.begin(&wanted, &meters, from, rand::random());
-        if !shared.lets_in(&wanted, from.ip()) {
-            let lost = Lost { failure: Failure::CallerDenied, detail: DENIED.to_owned() };
-            return Shared::lose(caller, entry, &wanted, &meters, lost);
+        let inner = self.inner.clone();
+        let opening = inner.opening.token();
+        let recorder = inner.sessions.begin(&resource_key, &meters, from, rand::random());
+        if !inner.allows_source(&resource_key, from.ip()) {
+            let dispatch_error = DispatchError {
+                failure: SessionFailure::CallerDenied,
+                detail: SOURCE_DENIED_DETAIL.to_owned(),
+            };
+            return DispatcherInner::reset_caller(caller, recorder, &resource_key, &meters, dispatch_error);
         }
-        let place = match shared.room.take(wanted.group, from.ip()) {
-            Ok(place) => place,
+        let permit = match inner.limiter.try_acquire(resource_key.group, from.ip()) {
+            Ok(permit) => permit,
             Err(error) => {
-                let lost = Lost { failure: Failure::GatewayFull, detail: error.to_string() };
-                return Shared::lose(caller, entry, &wanted, &meters, lost);
+                let dispatch_error =
+                    DispatchError { failure: SessionFailure::SessionLimit, detail: error.to_string() };
+                return DispatcherInner::reset_caller(
+                    caller,
+                    recorder,
+                    &resource_key,
+                    &meters,
+                    dispatch_error,
+                );
             }
         };
-        self.shared.tasks.spawn(async move {
-            shared.carry(caller, from, entry, wanted, meters, opening).await;
-            drop(place);
+        self.inner.tasks.spawn(async move {
+            inner.serve_tcp_caller(caller, from, recorder, resource_key, meters, opening).await;
+            drop(permit);
         });
     }
 
     /// Returns the log of open and past sessions.
     pub(crate) fn sessions(&self) -> &SessionLog {
-        &self.shared.sessions
+        &self.inner.sessions
     }
 
     /// Returns whether this gateway runs without peers.
-    pub(crate) fn is_alone(&self) -> bool {
-        self.shared.neighbours.is_alone()
+    pub(crate) fn is_standalone(&self) -> bool {
+        self.inner.peers.is_standalone()
     }
 
     /// Returns the protocol that the gateway terminates for the resource, or `None` for plain TCP or an
     /// unknown resource.
-    pub(crate) fn speaks(&self, wanted: &Wanted) -> Option<Speaks> {
-        self.with_resource(wanted, Resource::speaks).flatten()
+    pub(crate) fn protocol(&self, resource_key: &ResourceKey) -> Option<Protocol> {
+        self.with_resource(resource_key, Resource::protocol).flatten()
     }
 
     /// Calls `read` with the resource's current config. Returns `None` if the resource does not exist.
-    pub(crate) fn with_resource<T>(&self, wanted: &Wanted, read: impl FnOnce(&Resource) -> T) -> Option<T> {
-        let view = self.shared.registry.entry(wanted.group).view();
-        let known = view.as_ref().and_then(|view| view.resources.get(&wanted.resource));
+    pub(crate) fn with_resource<T>(
+        &self,
+        resource_key: &ResourceKey,
+        read: impl FnOnce(&Resource) -> T,
+    ) -> Option<T> {
+        let view = self.inner.registry.get_or_create_group(resource_key.group).view();
+        let known = view.as_ref().and_then(|view| view.resources.get(&resource_key.resource));
         known.map(|known| read(&known.resource))
     }
 
     /// Returns the resource's current revision, and a receiver that is notified of every change in its group.
-    pub(crate) fn follow(&self, wanted: &Wanted) -> Option<(Revision, watch::Receiver<u64>)> {
-        let group = self.shared.registry.entry(wanted.group);
-        let changes = group.changes();
-        Some((group.view()?.resources.get(&wanted.resource)?.revision, changes))
+    pub(crate) fn watch_resource(
+        &self,
+        resource_key: &ResourceKey,
+    ) -> Option<(Revision, watch::Receiver<u64>)> {
+        let group = self.inner.registry.get_or_create_group(resource_key.group);
+        let changes = group.watch();
+        Some((group.view()?.resources.get(&resource_key.resource)?.revision, changes))
     }
 
     /// Returns whether the resource's allowed networks include this source address.
-    pub(crate) fn lets_in(&self, wanted: &Wanted, from: IpAddr) -> bool {
-        self.shared.lets_in(wanted, from)
+    pub(crate) fn allows_source(&self, resource_key: &ResourceKey, from: IpAddr) -> bool {
+        self.inner.allows_source(resource_key, from)
     }
 
     /// Returns how long callers wait for an agent.
-    pub(crate) fn patience(&self) -> Duration {
-        self.shared.limits.wait_for_member
+    pub(crate) fn agent_wait_timeout(&self) -> Duration {
+        self.inner.limits.agent_wait_timeout
     }
 
     /// Waits until no session is still being opened. Call this after the listeners have stopped.
-    pub async fn opened(&self) {
-        self.shared.opening.close();
-        self.shared.opening.wait().await;
+    pub async fn wait_for_pending_opens(&self) {
+        self.inner.opening.close();
+        self.inner.opening.wait().await;
     }
 
     /// Waits until all sessions have ended.
-    pub async fn finished(&self) {
-        self.shared.tasks.close();
-        self.shared.tasks.wait().await;
+    pub async fn wait_for_sessions(&self) {
+        self.inner.tasks.close();
+        self.inner.tasks.wait().await;
     }
 }
 
-impl Shared {
-    fn meters_of(&self, group: GroupId) -> Arc<SessionMeters> {
-        let label = self.registry.label(group);
+impl DispatcherInner {
+    fn group_meters(&self, group: GroupId) -> Arc<SessionMeters> {
+        let label = self.registry.group_label(group);
         let mut all = self.meters.lock();
         let known = all.get(&group).filter(|meters| meters.label == label).cloned();
         known.unwrap_or_else(|| {
-            let meters = SessionMeters::of(label);
+            let meters = SessionMeters::for_group(label);
             all.insert(group, meters.clone());
             meters
         })
@@ -307,211 +329,233 @@ impl Shared {
 
     /// Returns whether the resource's allowed networks include this source address. An unknown resource fails
     /// later.
-    fn lets_in(&self, wanted: &Wanted, from: IpAddr) -> bool {
-        let view = self.registry.entry(wanted.group).view();
-        let known = view.as_ref().and_then(|view| view.resources.get(&wanted.resource));
-        known.is_none_or(|known| known.resource.port_lets_in(from))
+    fn allows_source(&self, resource_key: &ResourceKey, from: IpAddr) -> bool {
+        let view = self.registry.get_or_create_group(resource_key.group).view();
+        let known = view.as_ref().and_then(|view| view.resources.get(&resource_key.resource));
+        known.is_none_or(|known| known.resource.port_allows(from))
     }
 
-    fn options<'a>(&self, preface: &'a Bytes) -> OpenOptions<'a> {
-        OpenOptions {
-            patience: self.limits.wait_for_member,
-            may_pass_on: true,
-            open_within: self.limits.open_within,
-            retry_within: RETRY_WITHIN,
-            is_strangers: false,
-            may_repeat: false,
+    fn default_options<'a>(&self, preface: &'a Bytes) -> SessionOpenOptions<'a> {
+        SessionOpenOptions {
+            agent_wait_timeout: self.limits.agent_wait_timeout,
+            may_forward: true,
+            open_timeout: self.limits.open_timeout,
+            retry_window: RETRY_WINDOW,
+            is_best_effort: false,
+            is_idempotent: false,
             preface,
         }
     }
 
-    async fn carry(
+    async fn serve_tcp_caller(
         self: Arc<Self>,
         caller: TcpStream,
         from: SocketAddr,
-        entry: Entry,
-        wanted: Wanted,
+        recorder: SessionRecorder,
+        resource_key: ResourceKey,
         meters: Arc<SessionMeters>,
         opening: TaskTrackerToken,
     ) {
-        let begun = Instant::now();
-        let options = self.options(&NO_PREFACE);
+        let started = Instant::now();
+        let options = self.default_options(&NO_PREFACE);
         // Box the large open future, so that an established session does not hold on to its memory.
         let opened = tokio::select! {
-            opened = Box::pin(self.open(Caller::Socket(&caller), &entry, &wanted, from, options)) => opened,
-            () = self.stages.stop.cancelled() => Err(Lost::stopping()),
+            opened = Box::pin(self.open_with_retries(EarlyDataSource::Socket(&caller), &recorder, &resource_key, from, options)) => opened,
+            () = self.shutdown.stop.cancelled() => Err(DispatchError::stopping()),
         };
         drop(opening);
         match opened {
-            Ok(carried) => {
-                meters.opened(begun.elapsed());
-                Self::splice(caller, carried, entry, &wanted, &meters).await;
+            Ok(established) => {
+                meters.record_open_duration(started.elapsed());
+                Self::splice_tcp_caller(caller, established, recorder, &resource_key, &meters).await;
             }
-            Err(lost) => Self::lose(caller, entry, &wanted, &meters, lost),
+            Err(dispatch_error) => {
+                Self::reset_caller(caller, recorder, &resource_key, &meters, dispatch_error)
+            }
         }
     }
 
-    async fn splice(
+    async fn splice_tcp_caller(
         caller: TcpStream,
-        carried: Carried,
-        entry: Entry,
-        wanted: &Wanted,
+        established: OpenedSession,
+        recorder: SessionRecorder,
+        resource_key: &ResourceKey,
         meters: &SessionMeters,
     ) {
-        let report = splice(carried.session, caller, ResetReason::CallerGone).await;
+        let report = splice(established.session, caller, ResetReason::CallerDisconnected).await;
         let (outcome, detail) = match report.end {
-            SpliceEnd::Finished => (Outcome::Closed, String::new()),
-            SpliceEnd::Session(cut) => (Outcome::Cut(cut.reason), cut.detail),
-            SpliceEnd::Socket(error) => (Outcome::Cut(ResetReason::CallerGone), error.to_string()),
+            SpliceOutcome::Finished => (SessionOutcome::Closed, String::new()),
+            SpliceOutcome::Session(cut) => (SessionOutcome::Reset(cut.reason), cut.detail),
+            SpliceOutcome::Socket(error) => {
+                (SessionOutcome::Reset(ResetReason::CallerDisconnected), error.to_string())
+            }
         };
         let (up, down) = (report.from_socket, report.to_socket);
         debug!(
-            session = entry.id(),
+            session = recorder.id(),
             group = &*meters.label,
-            resource = %wanted.resource,
-            trace_id = %TraceId(entry.trace()),
+            resource = %resource_key.resource,
+            trace_id = %TraceId(recorder.trace()),
             outcome = outcome.as_str(),
             detail,
             bytes_to_target = up,
             bytes_to_caller = down,
             "session closed"
         );
-        entry.end(outcome, detail);
-        drop(carried.held);
+        recorder.end(outcome, detail);
+        drop(established.slot);
     }
 
     /// Opens the session on the best available agent, with retries. Falls back to peer gateways.
-    async fn open(
+    async fn open_with_retries(
         &self,
-        caller: Caller<'_>,
-        entry: &Entry,
-        wanted: &Wanted,
+        caller: EarlyDataSource<'_>,
+        recorder: &SessionRecorder,
+        resource_key: &ResourceKey,
         from: SocketAddr,
-        options: OpenOptions<'_>,
-    ) -> Result<Carried, Lost> {
+        options: SessionOpenOptions<'_>,
+    ) -> Result<OpenedSession, DispatchError> {
         // Tokio may run the most recently woken task first. Yielding lets a tunnel notice a close that has
         // already arrived, which saves a failed attempt. A tunnel that still has not noticed checks its
         // socket on open.
         tokio::task::yield_now().await;
-        let came = Instant::now();
-        let until = came + options.retry_within;
-        let group = self.registry.entry(wanted.group);
-        group.first_try();
-        let key = caller_key_of(from);
-        let mut early = Early::default();
+        let arrived = Instant::now();
+        let until = arrived + options.retry_window;
+        let group = self.registry.get_or_create_group(resource_key.group);
+        group.record_first_attempt();
+        let key = sticky_key(from);
+        let mut early = EarlyData::default();
         let mut tried: Vec<AgentId> = Vec::new();
         let mut target_failed: Vec<AgentId> = Vec::new();
-        let mut last: Option<Lost> = None;
+        let mut last: Option<DispatchError> = None;
         loop {
-            let asked = Asked { resource: &wanted.resource, tried: &tried, caller: key };
-            let pass_on = self.pass_on(entry, wanted, from, until, options.preface);
-            let choice = match tried.is_empty() {
-                true => self.choose(&group, asked, options, &pass_on).await?,
-                false => match Self::choose_next(&group, asked) {
-                    Ok(chosen) => Choice::Member(chosen),
-                    Err(nobody) => {
+            let route_request = RouteRequest { resource: &resource_key.resource, tried: &tried, caller: key };
+            let forwarder = self.forwarder(recorder, resource_key, from, until, options.preface);
+            let route = match tried.is_empty() {
+                true => self.select_route(&group, route_request, options, &forwarder).await?,
+                false => match Self::select_agent(&group, route_request) {
+                    Ok(chosen) => SelectedRoute::Agent(chosen),
+                    Err(no_agent) => {
                         // If the target failed through the local agents, it would fail through the same
                         // agents at a peer.
-                        let may_pass_on = options.may_pass_on && target_failed.is_empty();
+                        let may_forward = options.may_forward && target_failed.is_empty();
                         // The last failure is more useful than "no agent is available".
-                        let lost = last.take().unwrap_or(nobody);
-                        match if may_pass_on {
-                            pass_on.ask(&early).await?
+                        let dispatch_error = last.take().unwrap_or(no_agent);
+                        match if may_forward {
+                            forwarder.try_peers(&early).await?
                         } else {
-                            ForwardOutcome::Nobody(None)
+                            ForwardOutcome::Declined(None)
                         } {
-                            ForwardOutcome::Taken(taken) => Choice::Elsewhere(taken),
-                            ForwardOutcome::Nobody(declined) => return Err(lost.and_elsewhere(declined)),
+                            ForwardOutcome::Accepted(forwarded) => SelectedRoute::Forwarded(forwarded),
+                            ForwardOutcome::Declined(declined) => {
+                                return Err(dispatch_error.with_peer_rejection(declined));
+                            }
                         }
                     }
                 },
             };
-            let Chosen { plan, lease, name, revision } = match choice {
-                Choice::Member(chosen) => chosen,
-                Choice::Elsewhere(Taken { session, gateway, share }) => {
-                    entry.passed_on(gateway, session.meter());
-                    return Ok(Carried { session, held: Held::Share { _share: share } });
+            let ChosenAgent { plan, lease, name, revision } = match route {
+                SelectedRoute::Agent(chosen) => chosen,
+                SelectedRoute::Forwarded(ForwardedSession { session, gateway, permit }) => {
+                    recorder.record_forwarded(gateway, session.meter());
+                    return Ok(OpenedSession { session, slot: SessionSlot::Forwarded { _permit: permit } });
                 }
             };
             let member = lease.tunnel.agent;
             // Agent names go to authenticated callers only. A raw TCP caller is never sent the detail.
-            let may_name = matches!(caller, Caller::Socket(_)) || !entry.caller_name().is_empty();
-            let shown = if may_name && !name.is_empty() { name.clone() } else { "the agent".to_owned() };
-            entry.tries(member, name);
+            let may_name = matches!(caller, EarlyDataSource::Socket(_)) || !recorder.caller_name().is_empty();
+            let agent_label =
+                if may_name && !name.is_empty() { name.clone() } else { "the agent".to_owned() };
+            recorder.record_attempt_started(member, name);
             let request = OpenRequest {
-                deadline: options.open_within,
+                deadline: options.open_timeout,
                 min_revision: revision,
-                trace: entry.trace(),
+                trace: recorder.trace(),
                 caller: from.to_string(),
-                caller_name: entry.caller_name(),
-                preface: length_of(options.preface),
-                ..OpenRequest::resource(wanted.resource.as_str())
+                caller_name: recorder.caller_name(),
+                preface: preface_len(options.preface),
+                ..OpenRequest::resource(resource_key.resource.as_str())
             };
-            let within = options.open_within + self.limits.answer_grace;
-            let begun = Instant::now();
+            let attempt_timeout = options.open_timeout + self.limits.response_grace;
+            let started = Instant::now();
             let mut number = None;
-            let outcome = attempt(
+            let outcome = try_open(
                 &lease.tunnel.handle,
                 request,
                 options.preface,
                 &mut early,
                 caller,
-                within,
+                attempt_timeout,
                 &mut number,
             )
             .await;
-            let (now, after, took) = (Instant::now(), begun - came, begun.elapsed());
-            let result = outcome.as_ref().map_or_else(Failed::as_str, |_| OpenResult::Ok.as_str());
+            let (now, after, took) = (Instant::now(), started - arrived, started.elapsed());
+            let result = outcome.as_ref().map_or_else(AttemptError::as_str, |_| OpenResult::Ok.as_str());
             let (candidates, rule) = (plan.records, plan.rule);
-            let tried_so = Attempt { candidates, chosen: member, rule, result, after, took, number };
+            let attempt_record =
+                SessionAttempt { candidates, chosen: member, rule, result, after, took, number };
             let failed = match outcome {
                 Ok(session) => {
                     // The target is reachable, so the agents that failed have a bad path to it.
-                    group.reached(member, &target_failed, &wanted.resource, revision, took, now);
-                    entry.carried(tried_so, session.meter());
-                    return Ok(Carried { session, held: Held::Lease { lease } });
+                    group.record_target_reached(
+                        member,
+                        &target_failed,
+                        &resource_key.resource,
+                        revision,
+                        took,
+                        now,
+                    );
+                    recorder.record_opened(attempt_record, session.meter());
+                    return Ok(OpenedSession { session, slot: SessionSlot::Lease { lease } });
                 }
                 Err(failed) => failed,
             };
             drop(lease);
-            entry.attempted(tried_so);
-            let trace = TraceId(entry.trace());
-            let detail = failed.describe(&shown);
-            debug!(session = entry.id(), trace_id = %trace, agent = %member, result, detail, "session attempt failed");
-            if options.is_strangers {
-                return Err(Lost { failure: failed.failure(), detail });
+            recorder.record_failed_attempt(attempt_record);
+            let trace = TraceId(recorder.trace());
+            let detail = failed.describe(&agent_label);
+            debug!(session = recorder.id(), trace_id = %trace, agent = %member, result, detail, "session attempt failed");
+            if options.is_best_effort {
+                return Err(DispatchError { failure: failed.failure(), detail });
             }
-            if failed.is_members_fault() {
-                group.opened(member, Opened::Failed, now);
-            } else if failed.is_targets_fault() {
+            if failed.is_agent_fault() {
+                group.record_attempt(member, OpenOutcome::Failed, now);
+            } else if failed.is_target_fault() {
                 target_failed.push(member);
             }
             tried.push(member);
-            let may_retry = failed.may_retry(options.may_repeat) && tried.len() <= RETRIES_MAX && now < until;
-            let lost = Lost { failure: failed.failure(), detail };
-            if !(may_retry && group.may_retry(now)) {
-                return Err(lost);
+            let may_retry =
+                failed.may_retry(options.is_idempotent) && tried.len() <= MAX_RETRIES && now < until;
+            let dispatch_error = DispatchError { failure: failed.failure(), detail };
+            if !(may_retry && group.try_take_retry(now)) {
+                return Err(dispatch_error);
             }
-            last = Some(lost);
-            metrics::retried(result);
+            last = Some(dispatch_error);
+            metrics::count_retry(result);
         }
     }
 
     /// Records the failure and resets the caller's connection, so that the caller does not mistake it for an
     /// empty response.
-    fn lose(caller: TcpStream, entry: Entry, wanted: &Wanted, meters: &SessionMeters, lost: Lost) {
-        let Lost { failure, detail } = lost;
+    fn reset_caller(
+        caller: TcpStream,
+        recorder: SessionRecorder,
+        resource_key: &ResourceKey,
+        meters: &SessionMeters,
+        dispatch_error: DispatchError,
+    ) {
+        let DispatchError { failure, detail } = dispatch_error;
         sampled!(
             info,
-            session = entry.id(),
+            session = recorder.id(),
             group = &*meters.label,
-            resource = %wanted.resource,
-            trace_id = %TraceId(entry.trace()),
+            resource = %resource_key.resource,
+            trace_id = %TraceId(recorder.trace()),
             reason = failure.as_str(),
             detail,
             "failed to open a session; resetting the caller's connection"
         );
-        entry.end(Outcome::NotOpened(failure), detail);
+        recorder.end(SessionOutcome::NotOpened(failure), detail);
         // This fails only if the caller has already disconnected.
         let _ = caller.set_zero_linger();
         drop(caller);
@@ -519,12 +563,12 @@ impl Shared {
 }
 
 /// Returns the preface's length. A preface is at most one startup packet, so it fits in a `u16`.
-fn length_of(preface: &Bytes) -> u16 {
+fn preface_len(preface: &Bytes) -> u16 {
     u16::try_from(preface.len()).unwrap_or(u16::MAX)
 }
 
 /// Returns the hash key for sticky balancing. It ignores the port, which changes with every connection.
-fn caller_key_of(from: SocketAddr) -> u64 {
+fn sticky_key(from: SocketAddr) -> u64 {
     match from.ip().to_canonical() {
         IpAddr::V4(ip) => caller_key(&ip.octets()),
         IpAddr::V6(ip) => caller_key(&ip.octets()),

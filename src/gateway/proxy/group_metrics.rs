@@ -14,18 +14,18 @@ use crate::{
         AGENT_SERVING, AGENTS, CLONED_AGENTS, CONFIG_REVISION, GROUP_REASON, GROUP_STATE, GROUP_STATE_CHANGE,
         PEER_SESSIONS, SESSIONS, TUNNELS,
     },
-    registry::{GroupObserved, Standing},
+    registry::{GroupHealthReport, GroupObservation},
     sessions::OpenSessions,
 };
 
 /// Maximum number of agents per group that get their own time series.
-const MEMBERS_SHOWN_MAX: usize = 256;
+const MAX_AGENT_SERIES: usize = 256;
 
 /// Sets the gauges of one group. `names` are the agents' names in the store. Returns the agents that got an
 /// [`AGENT_SERVING`] series.
-pub fn show_group(
-    observed: &GroupObserved,
-    standing: &Standing,
+pub fn set_group_gauges(
+    observed: &GroupObservation,
+    report: &GroupHealthReport,
     names: &BTreeMap<AgentId, Name>,
     open: OpenSessions,
 ) -> BTreeSet<String> {
@@ -33,45 +33,47 @@ pub fn show_group(
     let tunnels = observed.members.values().flat_map(|member| &member.tunnels);
     let alive = tunnels.filter(|tunnel| tunnel.liveness == Liveness::Alive).count();
     gauge!(TUNNELS, "group" => label()).set(alive as f64);
-    gauge!(SESSIONS, "group" => label()).set(open.own as f64);
-    gauge!(PEER_SESSIONS, "group" => label()).set(open.guests as f64);
+    gauge!(SESSIONS, "group" => label()).set(open.local as f64);
+    gauge!(PEER_SESSIONS, "group" => label()).set(open.forwarded as f64);
     if let Some(view) = &observed.view {
         gauge!(CONFIG_REVISION, "group" => label()).set(view.revision as f64);
     }
     let mut members: BTreeMap<MemberStatus, u32> = MemberStatus::ALL.map(|status| (status, 0)).into();
-    for judged in standing.judgement.members.values() {
-        *members.entry(judged.status).or_default() += 1;
+    for health in report.evaluation.members.values() {
+        *members.entry(health.status).or_default() += 1;
     }
     for (status, count) in members {
         gauge!(AGENTS, "group" => label(), "status" => status.label()).set(f64::from(count));
     }
-    let is = |is: bool| if is { 1.0 } else { 0.0 };
-    let judged = standing.judgement.group;
+    let as_gauge = |as_gauge: bool| if as_gauge { 1.0 } else { 0.0 };
+    let health = report.evaluation.group;
     for state in GroupHealth::ALL {
-        gauge!(GROUP_STATE, "group" => label(), "state" => state.label()).set(is(state == judged.status));
+        gauge!(GROUP_STATE, "group" => label(), "state" => state.label())
+            .set(as_gauge(state == health.status));
     }
     for reason in GroupHealthReason::CODES {
-        gauge!(GROUP_REASON, "group" => label(), "reason" => reason).set(is(reason == judged.why.as_str()));
+        gauge!(GROUP_REASON, "group" => label(), "reason" => reason)
+            .set(as_gauge(reason == health.reason.as_str()));
     }
-    gauge!(GROUP_STATE_CHANGE, "group" => label()).set(standing.since_ms as f64 / 1e3);
-    let serving = serving(observed, standing, names);
+    gauge!(GROUP_STATE_CHANGE, "group" => label()).set(report.since_ms as f64 / 1e3);
+    let serving = serving_by_agent_name(observed, report, names);
     for (member, serves) in &serving {
-        gauge!(AGENT_SERVING, "group" => label(), "agent" => member.clone()).set(is(*serves));
+        gauge!(AGENT_SERVING, "group" => label(), "agent" => member.clone()).set(as_gauge(*serves));
     }
     serving.into_keys().collect()
 }
 
 /// Returns the agents that should be serving, by name, and whether they are. Only enrolled agents are
 /// included, because a group could report any number of arbitrary names.
-fn serving(
-    observed: &GroupObserved,
-    standing: &Standing,
+fn serving_by_agent_name(
+    observed: &GroupObservation,
+    report: &GroupHealthReport,
     names: &BTreeMap<AgentId, Name>,
 ) -> BTreeMap<String, bool> {
     let Some(view) = &observed.view else { return BTreeMap::new() };
     let enrolled = names.iter().filter(|(id, _)| view.members.contains_key(id));
-    let members = enrolled.take(MEMBERS_SHOWN_MAX).filter_map(|(id, name)| {
-        let serves = match standing.judgement.members.get(id)?.status {
+    let members = enrolled.take(MAX_AGENT_SERIES).filter_map(|(id, name)| {
+        let serves = match report.evaluation.members.get(id)?.status {
             MemberStatus::Active | MemberStatus::Degraded => true,
             MemberStatus::NoResponse => false,
             MemberStatus::AwaitingSetup | MemberStatus::Draining | MemberStatus::Disabled => return None,
@@ -82,14 +84,14 @@ fn serving(
 }
 
 /// Removes the [`AGENT_SERVING`] series of these agents.
-pub fn clear_members<'a>(label: &str, members: impl Iterator<Item = &'a String>) {
+pub fn clear_agent_gauges<'a>(label: &str, members: impl Iterator<Item = &'a String>) {
     for member in members {
         gauge!(AGENT_SERVING, "group" => label.to_owned(), "agent" => member.clone()).set(f64::NAN);
     }
 }
 
 /// Removes the gauges of a deleted group. A gauge cannot be unregistered, but the exporter omits NaN values.
-pub fn clear_group(label: &str) {
+pub fn clear_group_gauges(label: &str) {
     for name in [TUNNELS, SESSIONS, PEER_SESSIONS, CONFIG_REVISION, GROUP_STATE_CHANGE, CLONED_AGENTS] {
         gauge!(name, "group" => label.to_owned()).set(f64::NAN);
     }
@@ -108,44 +110,45 @@ pub fn clear_group(label: &str) {
 mod tests {
     use std::time::Instant;
 
-    use warren_core::state::Intent;
-    use warren_store::testing::{agent, group, name};
+    use warren_core::state::MemberAdminState;
+    use warren_store::testing::{name, test_agent_id, test_group_id};
 
     use super::*;
     use crate::{
-        registry::{MemberObserved, TunnelObserved, judge},
+        registry::{AgentObservation, TunnelObservation, evaluate_group},
         testing::snapshot,
     };
 
     #[test]
-    fn whoever_should_serve_is_shown_and_whoever_was_taken_out_is_not() {
+    fn serving_gauge_covers_only_enrolled_enabled_agents() {
         let mut view = snapshot(1, &[1, 2, 3, 4], &[]);
-        if let Some(member) = view.members.get_mut(&agent(3)) {
-            member.intent = Intent::Disabled;
+        if let Some(member) = view.members.get_mut(&test_agent_id(3)) {
+            member.admin_state = MemberAdminState::Disabled;
         }
         let (liveness, draining) = (Liveness::Alive, false);
-        let tunnel = TunnelObserved { slot: 0, since: Instant::now(), liveness, rtt: None, draining };
-        let members = [(1, vec![tunnel]), (2, Vec::new())]
-            .map(|(number, tunnels)| (agent(number), MemberObserved { tunnels, ..Default::default() }));
-        let observed = GroupObserved {
-            group: group(),
+        let tunnel = TunnelObservation { slot: 0, since: Instant::now(), liveness, rtt: None, draining };
+        let members = [(1, vec![tunnel]), (2, Vec::new())].map(|(number, tunnels)| {
+            (test_agent_id(number), AgentObservation { tunnels, ..Default::default() })
+        });
+        let observed = GroupObservation {
+            group: test_group_id(),
             label: "site".into(),
             view: Some(view.into()),
             members: members.into(),
         };
-        let judgement = judge(Some(&observed), &[]);
-        let standing = Standing { judgement, since_ms: 0, members_since_ms: BTreeMap::new() };
+        let evaluation = evaluate_group(Some(&observed), &[]);
+        let report = GroupHealthReport { evaluation, since_ms: 0, members_since_ms: BTreeMap::new() };
         // The group knows the fourth member, the store does not.
-        let names = [1, 2, 3, 5].map(|number| (agent(number), name(&format!("site-{number}"))));
+        let names = [1, 2, 3, 5].map(|number| (test_agent_id(number), name(&format!("site-{number}"))));
         assert_eq!(
-            serving(&observed, &standing, &names.into()),
+            serving_by_agent_name(&observed, &report, &names.into()),
             BTreeMap::from([("site-1".into(), true), ("site-2".into(), false)])
         );
         let many: BTreeMap<_, _> =
-            (10..).map(|number| (agent(number), name(&format!("a{number}")))).take(1_000).collect();
+            (10..).map(|number| (test_agent_id(number), name(&format!("a{number}")))).take(1_000).collect();
         let mut observed = observed;
         observed.view = Some(snapshot(10, &(10..1_010).collect::<Vec<_>>(), &[]).into());
-        let standing = Standing { judgement: judge(Some(&observed), &[]), ..standing };
-        assert_eq!(serving(&observed, &standing, &many).len(), MEMBERS_SHOWN_MAX);
+        let report = GroupHealthReport { evaluation: evaluate_group(Some(&observed), &[]), ..report };
+        assert_eq!(serving_by_agent_name(&observed, &report, &many).len(), MAX_AGENT_SERIES);
     }
 }

@@ -35,52 +35,52 @@ use crate::{
     callers::Callers,
     dispatch::Dispatcher,
     registry::Registry,
-    sessions::{SessionMeters, Wanted},
+    sessions::{ResourceKey, SessionMeters},
 };
 
 pub(crate) mod accept;
+mod availability;
 pub mod bind;
-mod follow;
-mod keep;
-mod moves;
-mod outlook;
-mod ports;
+mod port_allocator;
+mod reconcile;
+mod relocate;
 mod reservation;
+mod store_sync;
 #[cfg(test)]
 mod tests;
 
-pub use moves::Move;
-use ports::{Claim, Ports};
+use port_allocator::{PortAllocator, PortQuota};
+pub use relocate::ListenerMove;
 pub use reservation::Reservation;
 
 /// Why a resource could not get a listen address.
 #[derive(Debug, Error)]
 pub enum IngressError {
     #[error("invalid listen address `{text}`: expected IP:PORT, such as 127.0.0.1:5432")]
-    Address { text: String },
+    InvalidAddress { text: String },
     #[error("{address} is already in use; choose another address, or use port 0 to pick a free port")]
     InUse { address: SocketAddr },
     #[error(
         "{address} is already used by resource `{resource}` in this group; choose another address, or use \
          port 0 to pick a free port"
     )]
-    Ours { address: SocketAddr, resource: Name },
+    UsedByResource { address: SocketAddr, resource: Name },
     #[error("{ip} is not a local address on the gateway host")]
-    NotHere { ip: IpAddr },
+    NotLocal { ip: IpAddr },
     #[error("resource `{resource}` is already listening on {address}")]
-    Listening { resource: Name, address: SocketAddr },
+    AlreadyListening { resource: Name, address: SocketAddr },
     #[error(
         "{address} was recently used by another resource and is quarantined until {until}; choose another \
          address, or ask a global admin to assign this one"
     )]
-    Resting { address: SocketAddr, until: String },
+    Quarantined { address: SocketAddr, until: String },
     #[error("no free port in the range {low}-{high}; expand `ingress.ports` in the gateway's config file")]
-    NoPort { low: u16, high: u16 },
+    NoFreePort { low: u16, high: u16 },
     #[error(
         "port quota reached: this group or its customer already holds {held} ports, including quarantined \
          ports; either expand `ingress.ports` or ask a global admin to create the resource"
     )]
-    NoShare { held: usize },
+    QuotaExceeded { held: usize },
     #[error("failed to listen on {address}")]
     Bind {
         address: SocketAddr,
@@ -97,12 +97,12 @@ impl IngressError {
     /// Returns a stable code for API clients.
     pub const fn reason(&self) -> &'static str {
         match self {
-            Self::Address { .. } => "bad_address",
-            Self::InUse { .. } | Self::Ours { .. } => "address_in_use",
-            Self::Listening { .. } => "listening",
-            Self::Resting { .. } => "address_quarantined",
-            Self::NoPort { .. } | Self::NoShare { .. } => "no_port_available",
-            Self::Bind { .. } | Self::NotHere { .. } => "listen_failed",
+            Self::InvalidAddress { .. } => "bad_address",
+            Self::InUse { .. } | Self::UsedByResource { .. } => "address_in_use",
+            Self::AlreadyListening { .. } => "listening",
+            Self::Quarantined { .. } => "address_quarantined",
+            Self::NoFreePort { .. } | Self::QuotaExceeded { .. } => "no_port_available",
+            Self::Bind { .. } | Self::NotLocal { .. } => "listen_failed",
             Self::Store(_) => "store_unavailable",
             Self::Stopping => "stopping",
         }
@@ -112,19 +112,19 @@ impl IngressError {
 /// Manages the resource listeners of one gateway. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Ingress {
-    shared: Arc<Shared>,
+    inner: Arc<IngressInner>,
 }
 
 #[derive(Debug)]
-struct Shared {
-    entries: Mutex<BTreeMap<Wanted, Entry>>,
+struct IngressInner {
+    listeners: Mutex<BTreeMap<ResourceKey, ResourceListener>>,
     /// Listeners that a peer gateway removed, and when. Local agents may still report the resource for a
     /// while.
-    let_go: Mutex<BTreeMap<Wanted, Instant>>,
+    removed_by_peer: Mutex<BTreeMap<ResourceKey, Instant>>,
     host: IpAddr,
     range: PortRange,
     dead_peer_timeout: Duration,
-    ports: Mutex<Ports>,
+    ports: Mutex<PortAllocator>,
     store: Store,
     registry: Registry,
     dispatcher: Dispatcher,
@@ -136,19 +136,19 @@ struct Shared {
 }
 
 #[derive(Debug)]
-struct Entry {
+struct ResourceListener {
     /// `None` while the port is being chosen.
     address: Option<SocketAddr>,
     /// Stops the accept loop, or the attempts to bind.
     stop: CancellationToken,
     /// Stops the attempts to bind an address that is in use. `None` once it is bound.
-    waits: Option<CancellationToken>,
+    bind_retry: Option<CancellationToken>,
     /// A [`Reservation`] holds this listener.
     reserved: bool,
     /// The store had this listener when it was last read.
     seen_in_store: bool,
     /// False while the port refuses connections.
-    open: watch::Sender<bool>,
+    accepting: watch::Sender<bool>,
 }
 
 impl Ingress {
@@ -160,15 +160,15 @@ impl Ingress {
         dispatcher: Dispatcher,
         stop: CancellationToken,
     ) -> Self {
-        let (entries, let_go, tasks) = (Mutex::default(), Mutex::default(), TaskTracker::new());
+        let (listeners, removed_by_peer, tasks) = (Mutex::default(), Mutex::default(), TaskTracker::new());
         let IngressConfig { host, ports: range, dead_peer_timeout, .. } = *config;
-        let shared = Shared {
-            entries,
-            let_go,
+        let inner = IngressInner {
+            listeners,
+            removed_by_peer,
             host,
             range,
             dead_peer_timeout,
-            ports: Mutex::new(Ports::new(range)),
+            ports: Mutex::new(PortAllocator::new(range)),
             store,
             registry,
             dispatcher,
@@ -176,12 +176,12 @@ impl Ingress {
             tasks,
             stop,
         };
-        Self { shared: Arc::new(shared) }
+        Self { inner: Arc::new(inner) }
     }
 
     /// Sets the handler for callers that log in at the gateway. Only the first call has an effect.
-    pub fn with_logins(self, callers: Callers) -> Self {
-        let _ = self.shared.logins.set(callers);
+    pub fn with_login_handler(self, callers: Callers) -> Self {
+        let _ = self.inner.logins.set(callers);
         self
     }
 
@@ -200,7 +200,7 @@ impl Ingress {
         resource: &Name,
         listen: Option<&str>,
     ) -> Result<Reservation, IngressError> {
-        self.reserve_for(&Claim::Any, group, resource, listen)
+        self.reserve_address(&PortQuota::Unlimited, group, resource, listen)
     }
 
     /// Like [`Ingress::reserve`], for an admin whose scope is one customer or group.
@@ -208,52 +208,52 @@ impl Ingress {
     /// # Errors
     ///
     /// Also fails if the customer's port quota is used up, or if the port is quarantined for another group.
-    pub fn reserve_share(
+    pub fn reserve_with_quota(
         &self,
         group: GroupId,
         resource: &Name,
         listen: Option<&str>,
     ) -> Result<Reservation, IngressError> {
-        self.reserve_for(&self.shared.share_of(group), group, resource, listen)
+        self.reserve_address(&self.inner.quota_for(group), group, resource, listen)
     }
 
-    fn reserve_for(
+    fn reserve_address(
         &self,
-        claim: &Claim,
+        quota: &PortQuota,
         group: GroupId,
         resource: &Name,
         listen: Option<&str>,
     ) -> Result<Reservation, IngressError> {
-        let wish = listen.filter(|text| !text.is_empty()).map(bind::parse).transpose()?;
-        let key = Wanted { group, resource: resource.clone() };
-        if let Some(reservation) = self.shared.clone().take_up(&key, wish)? {
+        let requested = listen.filter(|text| !text.is_empty()).map(bind::parse_listen_address).transpose()?;
+        let key = ResourceKey { group, resource: resource.clone() };
+        if let Some(reservation) = self.inner.clone().reuse_existing(&key, requested)? {
             return Ok(reservation);
         }
-        let mut reservation = self.shared.clone().claim(key)?;
-        reservation.bind(wish, claim)?;
+        let mut reservation = self.inner.clone().reserve_new(key)?;
+        reservation.bind(requested, quota)?;
         Ok(reservation)
     }
 
     /// Returns the resource's listen address, if it has one.
     pub fn address(&self, group: GroupId, resource: &Name) -> Option<SocketAddr> {
-        self.shared
-            .entries
+        self.inner
+            .listeners
             .lock()
-            .get(&Wanted { group, resource: resource.clone() })
+            .get(&ResourceKey { group, resource: resource.clone() })
             .and_then(|entry| entry.address)
     }
 
     /// Closes a deleted resource's listener and removes it from the store. Open sessions continue.
     pub async fn close(&self, group: GroupId, resource: &Name) {
-        self.shared.close(&Wanted { group, resource: resource.clone() }).await;
+        self.inner.close(&ResourceKey { group, resource: resource.clone() }).await;
     }
 
     /// Like [`Ingress::close`], for every resource of a group.
     pub async fn close_group(&self, group: GroupId) {
         let keys: Vec<_> =
-            self.shared.entries.lock().keys().filter(|key| key.group == group).cloned().collect();
+            self.inner.listeners.lock().keys().filter(|key| key.group == group).cloned().collect();
         for key in keys {
-            self.shared.close(&key).await;
+            self.inner.close(&key).await;
         }
     }
 
@@ -266,90 +266,90 @@ impl Ingress {
     /// # Errors
     ///
     /// Fails if the store cannot be read.
-    pub async fn follow(&self) -> Result<bool, StoreError> {
-        let kept = self.shared.store.listeners().list().await?;
-        Ok(self.shared.follow(kept))
+    pub async fn sync_from_store(&self) -> Result<bool, StoreError> {
+        let stored = self.inner.store.listeners().list().await?;
+        Ok(self.inner.apply_stored_listeners(stored))
     }
 
     /// Assigns ports to new resources, closes those of deleted ones, and pauses listeners whose target is
     /// unavailable. Runs until `stop` is canceled.
     pub async fn run(&self) {
-        tokio::join!(keep::run(&self.shared), outlook::run(&self.shared));
+        tokio::join!(reconcile::run(&self.inner), availability::run(&self.inner));
     }
 
     /// Waits for all accept loops to exit. Call this after canceling `stop`.
-    pub async fn finished(&self) {
-        self.shared.tasks.close();
-        self.shared.tasks.wait().await;
+    pub async fn wait_for_accept_loops(&self) {
+        self.inner.tasks.close();
+        self.inner.tasks.wait().await;
     }
 }
 
-impl Shared {
+impl IngressInner {
     /// Returns the quota that applies to the group. All groups of one customer share a quota.
-    fn share_of(&self, group: GroupId) -> Claim {
-        Claim::Share(self.registry.siblings(group))
+    fn quota_for(&self, group: GroupId) -> PortQuota {
+        PortQuota::Shared(self.registry.customer_groups(group))
     }
 
-    fn accept(self: Arc<Self>, key: Wanted, listener: TcpListener, stop: CancellationToken) {
-        let open = self.entries.lock().get(&key).map(|entry| entry.open.subscribe());
+    fn spawn_accept_loop(self: Arc<Self>, key: ResourceKey, listener: TcpListener, stop: CancellationToken) {
+        let open = self.listeners.lock().get(&key).map(|entry| entry.accepting.subscribe());
         // The listener may have been closed meanwhile.
         let Some(open) = open else { return };
-        let Wanted { group, resource } = key;
+        let ResourceKey { group, resource } = key;
         let address = listener.local_addr().ok().map(tracing::field::display);
         info!(%group, %resource, address, "resource listener started");
-        let shared = self.clone();
+        let inner = self.clone();
         self.tasks.spawn(async move {
-            let mut meters = SessionMeters::of(shared.registry.label(group));
-            let take = |socket, from: SocketAddr| {
-                let label = shared.registry.label(group);
+            let mut meters = SessionMeters::for_group(inner.registry.group_label(group));
+            let on_accept = |socket, from: SocketAddr| {
+                let label = inner.registry.group_label(group);
                 if label != meters.label {
-                    meters = SessionMeters::of(label);
+                    meters = SessionMeters::for_group(label);
                 }
-                let wanted = Wanted { group, resource: resource.clone() };
-                if let Some(callers) = shared.logins.get()
-                    && shared.dispatcher.speaks(&wanted).is_some()
-                    && shared.dispatcher.lets_in(&wanted, from.ip())
+                let resource_key = ResourceKey { group, resource: resource.clone() };
+                if let Some(callers) = inner.logins.get()
+                    && inner.dispatcher.protocol(&resource_key).is_some()
+                    && inner.dispatcher.allows_source(&resource_key, from.ip())
                 {
-                    return callers.log_in(socket, from, wanted, callers.admit(from));
+                    return callers.serve_resource_port(socket, from, resource_key, callers.admit(from));
                 }
-                shared.dispatcher.take(socket, from, wanted, meters.clone());
+                inner.dispatcher.spawn_tcp_session(socket, from, resource_key, meters.clone());
             };
-            let pool = shared.logins.get().map(Callers::unauthenticated);
-            accept::run_while(listener, take, pool, &stop, open).await;
+            let pool = inner.logins.get().map(Callers::unauthenticated_pool);
+            accept::pausable_accept_loop(listener, on_accept, pool, &stop, open).await;
         });
     }
 
-    async fn close(&self, key: &Wanted) {
-        let entry = self.entries.lock().remove(key);
-        self.closed(key, entry).await;
+    async fn close(&self, key: &ResourceKey) {
+        let entry = self.listeners.lock().remove(key);
+        self.finish_close(key, entry).await;
     }
 
     /// Like [`Self::close`], but does nothing while the listener is reserved.
-    async fn close_unless_reserved(&self, key: &Wanted) {
-        let entry = match self.entries.lock().entry(key.clone()) {
+    async fn close_unless_reserved(&self, key: &ResourceKey) {
+        let entry = match self.listeners.lock().entry(key.clone()) {
             btree_map::Entry::Occupied(entry) if !entry.get().reserved => Some(entry.remove()),
             _ => None,
         };
-        self.closed(key, entry).await;
+        self.finish_close(key, entry).await;
     }
 
-    async fn closed(&self, key: &Wanted, entry: Option<Entry>) {
+    async fn finish_close(&self, key: &ResourceKey, entry: Option<ResourceListener>) {
         let Some(entry) = entry else { return };
         entry.stop.cancel();
-        self.rest(key, &entry);
-        let Wanted { group, resource } = key;
+        self.quarantine_port(key, &entry);
+        let ResourceKey { group, resource } = key;
         info!(%group, %resource, "resource listener stopped");
-        self.forget(key).await;
+        self.delete_from_store(key).await;
     }
 
-    fn rest(&self, key: &Wanted, entry: &Entry) {
+    fn quarantine_port(&self, key: &ResourceKey, entry: &ResourceListener) {
         if let Some(address) = entry.address {
-            self.ports.lock().freed(key.clone(), address, Instant::now());
+            self.ports.lock().quarantine(key.clone(), address, Instant::now());
         }
     }
 
-    async fn forget(&self, key: &Wanted) {
-        let Wanted { group, resource } = key;
+    async fn delete_from_store(&self, key: &ResourceKey) {
+        let ResourceKey { group, resource } = key;
         if let Err(error) = self.store.listeners().delete(*group, resource).await {
             warn!(%group, %resource, error = &error as &dyn Error, "failed to delete listener from the store");
         }

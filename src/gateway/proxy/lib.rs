@@ -12,22 +12,22 @@
 //! `warren_core::balance` decides which agent gets a session.
 
 pub mod callers;
+pub mod client_info;
+pub mod clone_detection;
 pub mod control;
 pub mod dispatch;
-mod ends;
-pub mod follow;
 pub mod group_metrics;
-pub mod holders;
 pub mod ingress;
 pub mod listener;
 pub mod metrics;
-pub mod neighbours;
 pub mod peer_listener;
+pub mod peering;
 pub mod registry;
-pub mod requester;
 pub mod sessions;
+pub mod store_sync;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 pub mod tokens;
+mod tunnel_lifecycle;
 pub mod tunnels;
-pub mod views;
+pub mod view_store;

@@ -40,183 +40,196 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tonic::Code;
 use tower::ServiceExt;
 use tracing::{debug, trace};
-use warren_core::config::Engine;
+use warren_core::config::LoginProtocol;
 use warren_identity::{GatewayIdentity, IdentityError, PeerIdentity, tls::failure_reason};
 use warren_net::{admission::Ticket, tls::TlsStream};
 use warren_tunnel::upgrade;
 
 use crate::{
-    callers::{Asks, Callers, ENDPOINTS_PATH, Named},
+    callers::{CallerRequestKind, Callers, ENDPOINTS_PATH, SniRoute},
+    client_info::{ClientInfo, REASON_HEADER},
     ingress::accept,
-    metrics::{Rejected, rejected},
-    peer_listener::Guests,
-    requester::{REASON, Requester},
-    tunnels::Tunnels,
+    metrics::{RejectionReason, count_rejection},
+    peer_listener::PeerListener,
+    tunnels::AgentTunnels,
 };
 
 /// The ALPN protocols of the main port.
 pub const ALPN: &[&str] = &["h2", "http/1.1"];
 
 /// Timeout for a connection's first request, and for the headers of each request.
-const ASK_WITHIN: Duration = Duration::from_secs(5);
+const REQUEST_HEADER_TIMEOUT: Duration = Duration::from_secs(5);
 /// A connection that has not authenticated by then is closed after its pending requests. Long enough for an
 /// enrollment.
-const STRANGER_WITHIN: Duration = Duration::from_secs(15);
+const AUTHENTICATION_TIMEOUT: Duration = Duration::from_secs(15);
 /// Timeout for the response to an API request.
-const ANSWER_WITHIN: Duration = Duration::from_secs(60);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval of HTTP/2 keepalive pings.
-const PING_EVERY: Duration = Duration::from_secs(20);
-const CALLS_PER_CONNECTION_MAX: u32 = 128;
-const REQUEST_BYTES_MAX: usize = 8 << 20;
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
+const MAX_CONCURRENT_STREAMS: u32 = 128;
+const MAX_REQUEST_BYTES: usize = 8 << 20;
 /// Maximum size of a request's headers, in bytes. Nothing else is buffered before authentication.
-const HEAD_BYTES_MAX: usize = 16 << 10;
+const MAX_HEADER_BYTES: usize = 16 << 10;
 /// Path prefixes of the gRPC services: Warren's APIs, health checking and reflection.
-const GRPC: [&str; 3] = ["/warren.v1.", "/grpc.health.v1.", "/grpc.reflection."];
+const GRPC_PATH_PREFIXES: [&str; 3] = ["/warren.v1.", "/grpc.health.v1.", "/grpc.reflection."];
 /// Path prefixes of the REST API and the console.
-const OURS: [&str; 2] = ["/v1/", "/console/"];
+const WEB_PATH_PREFIXES: [&str; 2] = ["/v1/", "/console/"];
 
 /// Limits for the main port.
 #[derive(Debug, Clone)]
 pub struct ListenerLimits {
     /// Maximum number of authenticated connections, not counting tunnels. Further ones are closed after their
     /// first request.
-    pub connections_max: usize,
+    pub max_connections: usize,
     /// Timeout for the TLS handshake.
-    pub handshake_within: Duration,
+    pub handshake_timeout: Duration,
 }
 
 /// The server for the gateway's main port.
-pub struct Front {
+pub struct MainListener {
     tls: Arc<ServerConfig>,
     router: Router,
-    tunnels: Tunnels,
-    guests: Guests,
+    tunnels: AgentTunnels,
+    peer_listener: PeerListener,
     callers: Callers,
     limits: ListenerLimits,
-    room: Semaphore,
+    connection_permits: Semaphore,
     stop: CancellationToken,
 }
 
-impl fmt::Debug for Front {
+impl fmt::Debug for MainListener {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Front").field("limits", &self.limits).finish_non_exhaustive()
     }
 }
 
 /// The client of a connection.
-struct Peer {
-    caller: Requester,
+struct MainPortClient {
+    info: ClientInfo,
     /// Set if the client presented a peer gateway's certificate.
     gateway: Option<GatewayIdentity>,
     /// The client has sent a request.
-    asked: AtomicBool,
+    has_sent_request: AtomicBool,
 }
 
-impl Front {
+impl MainListener {
     pub fn new(
         tls: Arc<ServerConfig>,
         router: Router,
-        tunnels: Tunnels,
-        guests: Guests,
+        tunnels: AgentTunnels,
+        peer_listener: PeerListener,
         callers: Callers,
         limits: ListenerLimits,
         stop: CancellationToken,
     ) -> Arc<Self> {
-        let room = Semaphore::new(limits.connections_max);
-        Arc::new(Self { tls, router, tunnels, guests, callers, limits, room, stop })
+        let connection_permits = Semaphore::new(limits.max_connections);
+        Arc::new(Self { tls, router, tunnels, peer_listener, callers, limits, connection_permits, stop })
     }
 
     /// Accepts connections until `stop` is canceled, then waits for pending requests.
     pub async fn run(self: Arc<Self>, listener: TcpListener) {
         let tasks = TaskTracker::new();
         let stop = self.stop.clone();
-        let take = |socket: TcpStream, from| {
-            tasks.spawn(self.clone().serve(socket, from, self.callers.admit(from)));
+        let on_accept = |socket: TcpStream, from| {
+            tasks.spawn(self.clone().serve_connection(socket, from, self.callers.admit(from)));
         };
-        accept::run(&listener, take, Some(self.callers.unauthenticated()), &stop).await;
+        accept::accept_loop(&listener, on_accept, Some(self.callers.unauthenticated_pool()), &stop).await;
         drop(listener);
         tasks.close();
         tasks.wait().await;
     }
 
-    async fn serve(self: Arc<Self>, socket: TcpStream, from: SocketAddr, mut ticket: Ticket) {
+    async fn serve_connection(self: Arc<Self>, socket: TcpStream, from: SocketAddr, mut ticket: Ticket) {
         let handshake = tokio::select! {
-            done = timeout(self.limits.handshake_within, self.greet(socket, from)) => done,
-            () = ticket.evicted() => return rejected(Rejected::HandshakeEvicted),
+            done = timeout(self.limits.handshake_timeout, self.detect_and_handshake(socket, from)) => done,
+            () = ticket.evicted() => return count_rejection(RejectionReason::HandshakeEvicted),
             () = self.stop.cancelled() => return,
         };
         let stream = match handshake {
-            Ok(Ok(Greeted::Tls(stream))) => *stream,
-            Ok(Ok(Greeted::Login(socket, protocol))) => {
+            Ok(Ok(AcceptedConnection::Tls(stream))) => *stream,
+            Ok(Ok(AcceptedConnection::Login(socket, protocol))) => {
                 return self.callers.serve_detected(socket, from, protocol, ticket);
             }
-            Ok(Ok(Greeted::Named(stream, named))) => {
-                return self.callers.take_named(*stream, from, named, ticket);
+            Ok(Ok(AcceptedConnection::Sni(stream, named))) => {
+                return self.callers.serve_sni(*stream, from, named, ticket);
             }
             Ok(Err(error)) => {
-                rejected(Rejected::HandshakeFailed(failure_reason(&error)));
+                count_rejection(RejectionReason::HandshakeFailed(failure_reason(&error)));
                 return debug!(remote_addr = %from, error = &error as &dyn Error, "TLS handshake failed");
             }
-            Err(_) => return rejected(Rejected::HandshakeTimeout),
+            Err(_) => return count_rejection(RejectionReason::HandshakeTimeout),
         };
         let certificates = stream.peer_certificates();
         let identity = PeerIdentity::from_chain(certificates, SystemTime::now());
-        let caller = Requester { address: from, standing: Default::default(), identity };
+        let info = ClientInfo { address: from, auth_state: Default::default(), identity };
         let gateway = GatewayIdentity::from_chain(certificates);
-        self.speak(stream, Peer { caller, gateway, asked: AtomicBool::new(false) }, ticket).await;
+        self.serve_http(
+            stream,
+            MainPortClient { info, gateway, has_sent_request: AtomicBool::new(false) },
+            ticket,
+        )
+        .await;
     }
 
-    async fn greet(&self, socket: TcpStream, from: SocketAddr) -> io::Result<Greeted> {
+    async fn detect_and_handshake(
+        &self,
+        socket: TcpStream,
+        from: SocketAddr,
+    ) -> io::Result<AcceptedConnection> {
         let mut first = [u8::MAX];
         if socket.peek(&mut first).await? == 1
             && let Some(protocol) = self.callers.detect(first[0])
         {
-            return Ok(Greeted::Login(socket, protocol));
+            return Ok(AcceptedConnection::Login(socket, protocol));
         }
-        if !self.callers.has_names() {
-            return Ok(Greeted::Tls(Box::new(TlsStream::accept(self.tls.clone(), socket).await?)));
+        if !self.callers.has_sni_routing() {
+            return Ok(AcceptedConnection::Tls(Box::new(TlsStream::accept(self.tls.clone(), socket).await?)));
         }
         let mut named = None;
-        let choose = |hello: &ClientHello<'_>| match self.callers.named(hello, from.ip()) {
+        let choose = |hello: &ClientHello<'_>| match self.callers.route_by_sni(hello, from.ip()) {
             Some((resource, tls)) => {
                 named = Some(resource);
                 tls
             }
             None => self.tls.clone(),
         };
-        let stream = Box::new(TlsStream::accept_by(choose, socket).await?);
+        let stream = Box::new(TlsStream::accept_with_selector(choose, socket).await?);
         Ok(match named {
-            Some(named) => Greeted::Named(stream, named),
-            None => Greeted::Tls(stream),
+            Some(named) => AcceptedConnection::Sni(stream, named),
+            None => AcceptedConnection::Tls(stream),
         })
     }
 
-    async fn speak(self: Arc<Self>, stream: TlsStream, peer: Peer, ticket: Ticket) {
+    async fn serve_http(self: Arc<Self>, stream: TlsStream, client: MainPortClient, ticket: Ticket) {
         let is_h2 = stream.alpn_protocol() == Some(b"h2");
         let mut builder = auto::Builder::new(TokioExecutor::new());
-        builder.http1().timer(TokioTimer::new()).header_read_timeout(ASK_WITHIN).max_buf_size(HEAD_BYTES_MAX);
+        builder
+            .http1()
+            .timer(TokioTimer::new())
+            .header_read_timeout(REQUEST_HEADER_TIMEOUT)
+            .max_buf_size(MAX_HEADER_BYTES);
         builder
             .http2()
             .timer(TokioTimer::new())
-            .keep_alive_interval(PING_EVERY)
-            .keep_alive_timeout(ASK_WITHIN)
-            .max_header_list_size(HEAD_BYTES_MAX as u32)
-            .max_concurrent_streams(CALLS_PER_CONNECTION_MAX);
+            .keep_alive_interval(KEEPALIVE_INTERVAL)
+            .keep_alive_timeout(REQUEST_HEADER_TIMEOUT)
+            .max_header_list_size(MAX_HEADER_BYTES as u32)
+            .max_concurrent_streams(MAX_CONCURRENT_STREAMS);
         let builder = if is_h2 { builder.http2_only() } else { builder.http1_only() };
-        let peer = Arc::new(peer);
-        let (front, asking) = (self.clone(), peer.clone());
+        let client = Arc::new(client);
+        let (server, service_client) = (self.clone(), client.clone());
         let service = service_fn(move |request| {
-            asking.asked.store(true, Relaxed);
-            let (front, peer) = (front.clone(), asking.clone());
-            async move { Ok::<_, Infallible>(front.answer(request, &peer).await) }
+            service_client.has_sent_request.store(true, Relaxed);
+            let (server, client) = (server.clone(), service_client.clone());
+            async move { Ok::<_, Infallible>(server.route_request(request, &client).await) }
         });
         let mut connection = pin!(builder.serve_connection_with_upgrades(TokioIo::new(stream), service));
         let mut ticket = Some(ticket);
         let ended = tokio::select! {
             ended = connection.as_mut() => Some(ended),
-            expulsion = supervise(&mut ticket, &self.room, &peer) => {
-                rejected(expulsion.rejected());
-                if matches!(expulsion, Expulsion::Silent | Expulsion::Evicted) {
+            reason = enforce_connection_limits(&mut ticket, &self.connection_permits, &client) => {
+                count_rejection(reason.metric_reason());
+                if matches!(reason, DisconnectReason::NoRequest | DisconnectReason::Evicted) {
                     return;
                 }
                 None
@@ -229,32 +242,32 @@ impl Front {
                 connection.as_mut().graceful_shutdown();
                 tokio::select! {
                     ended = connection => ended,
-                    () = sleep(ASK_WITHIN) => return,
-                    () = evicted(&mut ticket) => return,
+                    () = sleep(REQUEST_HEADER_TIMEOUT) => return,
+                    () = wait_for_eviction(&mut ticket) => return,
                 }
             }
         };
         if let Err(error) = ended {
             if error.downcast_ref().is_some_and(hyper::Error::is_parse_too_large) {
-                refuse(Rejected::HeadTooLarge, &peer);
+                record_rejection(RejectionReason::HeadersTooLarge, &client);
             }
-            trace!(remote_addr = %peer.caller.address, error = &*error, "connection closed with an error");
+            trace!(remote_addr = %client.info.address, error = &*error, "connection closed with an error");
         }
     }
 
     /// Returns an error response if the request is not meant for one of the gateway's own endpoints.
-    fn elsewhere(&self, request: &Request<Incoming>) -> Option<Response<Body>> {
-        let (uri, is_ours) = (request.uri(), is_ours(request.uri().path()));
-        if is_grpc(uri.path()) {
+    fn reject_misdirected(&self, request: &Request<Incoming>) -> Option<Response<Body>> {
+        let (uri, is_gateway_path) = (request.uri(), is_gateway_path(request.uri().path()));
+        if is_grpc_path(uri.path()) {
             return None;
         }
         // A request meant for an HTTP resource may use the same paths as the gateway.
-        if let Some(response) = self.callers.misdirected(request) {
+        if let Some(response) = self.callers.reject_misdirected(request) {
             return Some(response);
         }
         // A client that treats this port as a plain HTTP proxy sends an absolute URL.
         if request.version() == Version::HTTP_11 && uri.scheme().is_some() {
-            return Some(plain(
+            return Some(text_response(
                 StatusCode::METHOD_NOT_ALLOWED,
                 "this proxy only supports CONNECT (with curl, use --proxytunnel)\n",
             ));
@@ -262,106 +275,112 @@ impl Front {
         // A client whose SNI named a resource that it may not use must not get the gateway's own pages
         // instead.
         let names_host = uri.host().is_some() || request.headers().contains_key(HOST);
-        (!is_ours || !names_host).then(|| plain(StatusCode::NOT_FOUND, "not found\n"))
+        (!is_gateway_path || !names_host).then(|| text_response(StatusCode::NOT_FOUND, "not found\n"))
     }
 
-    async fn answer(&self, mut request: Request<Incoming>, peer: &Peer) -> Response<Body> {
+    async fn route_request(&self, mut request: Request<Incoming>, client: &MainPortClient) -> Response<Body> {
         let path = request.uri().path();
         let asks = match request.method() {
-            &Method::CONNECT => Some(Asks::Session),
-            _ if path == upgrade::PATH && Callers::brings_token(request.headers()) => Some(Asks::Tunnel),
-            _ if path == ENDPOINTS_PATH => Some(Asks::Ways),
+            &Method::CONNECT => Some(CallerRequestKind::Connect),
+            _ if path == upgrade::PATH && Callers::has_authorization(request.headers()) => {
+                Some(CallerRequestKind::Tunnel)
+            }
+            _ if path == ENDPOINTS_PATH => Some(CallerRequestKind::Endpoints),
             _ => None,
         };
         if let Some(asks) = asks {
-            return self.callers.answer(&mut request, &peer.caller, asks).await;
+            return self.callers.handle_request(&mut request, &client.info, asks).await;
         }
         if request.uri().path() == upgrade::PATH {
-            if let Some(gateway) = &peer.gateway {
-                return self.guests.answer(&mut request, gateway, self.router.clone()).await;
+            if let Some(gateway) = &client.gateway {
+                return self.peer_listener.handle_upgrade(&mut request, gateway, self.router.clone()).await;
             }
-            let identity = peer.caller.identity.as_ref().map_err(IdentityError::clone);
-            return self.tunnels.answer(&mut request, identity).await;
+            let identity = client.info.identity.as_ref().map_err(IdentityError::clone);
+            return self.tunnels.handle_upgrade(&mut request, identity).await;
         }
-        if let Some(response) = self.elsewhere(&request) {
-            refuse(Rejected::UnknownPath, peer);
+        if let Some(response) = self.reject_misdirected(&request) {
+            record_rejection(RejectionReason::UnknownPath, client);
             return response;
         }
-        request.extensions_mut().insert(peer.caller.clone());
-        let request = request.map(|body| Body::new(Limited::new(body, REQUEST_BYTES_MAX)));
-        match timeout(ANSWER_WITHIN, self.router.clone().oneshot(request)).await {
+        request.extensions_mut().insert(client.info.clone());
+        let request = request.map(|body| Body::new(Limited::new(body, MAX_REQUEST_BYTES)));
+        match timeout(RESPONSE_TIMEOUT, self.router.clone().oneshot(request)).await {
             Ok(Ok(response)) => {
-                if is_too_large(&response) {
-                    refuse(Rejected::RequestTooLarge, peer);
+                if is_size_rejection(&response) {
+                    record_rejection(RejectionReason::RequestTooLarge, client);
                 }
                 response
             }
             Ok(Err(never)) => match never {},
-            Err(_) => plain(StatusCode::GATEWAY_TIMEOUT, "request timed out\n"),
+            Err(_) => text_response(StatusCode::GATEWAY_TIMEOUT, "request timed out\n"),
         }
     }
 }
 
 /// Returns whether the path belongs to enrollment, the admin API or the console.
-fn is_ours(path: &str) -> bool {
-    path == "/" || is_grpc(path) || OURS.iter().any(|prefix| path.starts_with(prefix))
+fn is_gateway_path(path: &str) -> bool {
+    path == "/" || is_grpc_path(path) || WEB_PATH_PREFIXES.iter().any(|prefix| path.starts_with(prefix))
 }
 
-fn is_grpc(path: &str) -> bool {
-    GRPC.iter().any(|prefix| path.starts_with(prefix))
+fn is_grpc_path(path: &str) -> bool {
+    GRPC_PATH_PREFIXES.iter().any(|prefix| path.starts_with(prefix))
 }
 
 /// The kind of connection, as determined by its first bytes.
-enum Greeted {
+enum AcceptedConnection {
     Tls(Box<TlsStream>),
     /// A TLS connection whose SNI names a resource.
-    Named(Box<TlsStream>, Named),
+    Sni(Box<TlsStream>, SniRoute),
     /// A client of a login protocol that was detected by its first byte.
-    Login(TcpStream, Engine),
+    Login(TcpStream, LoginProtocol),
 }
 
-fn refuse(reason: Rejected, peer: &Peer) {
-    rejected(reason);
-    debug!(remote_addr = %peer.caller.address, reason = reason.as_str(), "request rejected");
+fn record_rejection(reason: RejectionReason, client: &MainPortClient) {
+    count_rejection(reason);
+    debug!(remote_addr = %client.info.address, reason = reason.as_str(), "request rejected");
 }
 
-fn plain(status: StatusCode, text: &'static str) -> Response<Body> {
+fn text_response(status: StatusCode, text: &'static str) -> Response<Body> {
     let mut response = Response::new(Body::from(text));
     *response.status_mut() = status;
     response
 }
 
 /// Returns whether tonic rejected the request for its size. Warren's own rejections carry a reason header.
-fn is_too_large(response: &Response<Body>) -> bool {
+fn is_size_rejection(response: &Response<Body>) -> bool {
     let status = response.headers().get("grpc-status").map(|code| Code::from_bytes(code.as_bytes()));
-    status == Some(Code::OutOfRange) && !response.headers().contains_key(REASON)
+    status == Some(Code::OutOfRange) && !response.headers().contains_key(REASON_HEADER)
 }
 
 /// Enforces the deadlines and limits of one connection.
 ///
 /// Resolves when the gateway must close the connection. Once the client authenticates, exchanges its ticket
 /// for a permit of `room`.
-async fn supervise(ticket: &mut Option<Ticket>, room: &Semaphore, peer: &Peer) -> Expulsion {
+async fn enforce_connection_limits(
+    ticket: &mut Option<Ticket>,
+    connection_permits: &Semaphore,
+    client: &MainPortClient,
+) -> DisconnectReason {
     let too_long = async {
-        sleep(ASK_WITHIN).await;
-        if !peer.asked.load(Relaxed) {
-            return Expulsion::Silent;
+        sleep(REQUEST_HEADER_TIMEOUT).await;
+        if !client.has_sent_request.load(Relaxed) {
+            return DisconnectReason::NoRequest;
         }
-        sleep(STRANGER_WITHIN - ASK_WITHIN).await;
-        Expulsion::Late
+        sleep(AUTHENTICATION_TIMEOUT - REQUEST_HEADER_TIMEOUT).await;
+        DisconnectReason::AuthenticationTimeout
     };
     tokio::select! {
         biased;
-        () = peer.caller.standing.known() => {}
-        () = evicted(ticket) => return Expulsion::Evicted,
-        expulsion = too_long => return expulsion,
+        () = client.info.auth_state.wait_until_authenticated() => {}
+        () = wait_for_eviction(ticket) => return DisconnectReason::Evicted,
+        reason = too_long => return reason,
     }
-    let Ok(_permit) = room.try_acquire() else { return Expulsion::Full };
+    let Ok(_permit) = connection_permits.try_acquire() else { return DisconnectReason::ConnectionLimit };
     *ticket = None;
     std::future::pending().await
 }
 
-async fn evicted(ticket: &mut Option<Ticket>) {
+async fn wait_for_eviction(ticket: &mut Option<Ticket>) {
     match ticket {
         Some(ticket) => ticket.evicted().await,
         None => std::future::pending().await,
@@ -370,22 +389,22 @@ async fn evicted(ticket: &mut Option<Ticket>) {
 
 /// Why the gateway closes a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Expulsion {
+enum DisconnectReason {
     /// The client sent no request in time.
-    Silent,
+    NoRequest,
     Evicted,
     /// The client did not authenticate in time.
-    Late,
+    AuthenticationTimeout,
     /// There are too many authenticated connections.
-    Full,
+    ConnectionLimit,
 }
 
-impl Expulsion {
-    fn rejected(self) -> Rejected {
+impl DisconnectReason {
+    fn metric_reason(self) -> RejectionReason {
         match self {
-            Self::Silent => Rejected::Silent,
-            Self::Evicted | Self::Late => Rejected::Stranger,
-            Self::Full => Rejected::ConnectionsFull,
+            Self::NoRequest => RejectionReason::RequestTimeout,
+            Self::Evicted | Self::AuthenticationTimeout => RejectionReason::Unauthenticated,
+            Self::ConnectionLimit => RejectionReason::ConnectionLimit,
         }
     }
 }
@@ -396,47 +415,67 @@ mod tests {
 
     use super::*;
 
-    fn peer(asked: bool) -> Peer {
-        let caller = Requester {
+    fn client(has_sent_request: bool) -> MainPortClient {
+        let info = ClientInfo {
             address: ([192, 0, 2, 1], 1).into(),
-            standing: Default::default(),
+            auth_state: Default::default(),
             identity: Err(IdentityError::NoCertificate),
         };
-        Peer { caller, gateway: None, asked: asked.into() }
+        MainPortClient { info, gateway: None, has_sent_request: has_sent_request.into() }
     }
 
-    fn authenticated() -> Peer {
-        let peer = peer(true);
-        peer.caller.standing.prove();
-        peer
+    fn authenticated_client() -> MainPortClient {
+        let client = client(true);
+        client.info.auth_state.mark_authenticated();
+        client
     }
 
     /// `None` if the connection is still open after ten minutes.
-    async fn expulsion(pool: &Pool, room: &Semaphore, peer: Peer) -> Option<Expulsion> {
-        let mut ticket = Some(pool.admit(peer.caller.address.ip()));
-        timeout(Duration::from_secs(600), supervise(&mut ticket, room, &peer)).await.ok()
+    async fn disconnect_reason(
+        pool: &Pool,
+        connection_permits: &Semaphore,
+        client: MainPortClient,
+    ) -> Option<DisconnectReason> {
+        let mut ticket = Some(pool.admit(client.info.address.ip()));
+        timeout(Duration::from_secs(600), enforce_connection_limits(&mut ticket, connection_permits, &client))
+            .await
+            .ok()
     }
 
     #[tokio::test(start_paused = true)]
     async fn only_unauthenticated_connections_time_out() {
-        let (pool, room) = (Pool::new(9), Semaphore::new(9));
-        let begun = tokio::time::Instant::now();
-        assert_eq!(expulsion(&pool, &room, peer(false)).await, Some(Expulsion::Silent));
-        assert_eq!(begun.elapsed().as_secs(), 5);
-        assert_eq!(expulsion(&pool, &room, peer(true)).await, Some(Expulsion::Late));
-        assert_eq!(begun.elapsed().as_secs(), 20);
-        assert_eq!(expulsion(&pool, &room, authenticated()).await, None);
+        let (pool, connection_permits) = (Pool::new(9), Semaphore::new(9));
+        let started = tokio::time::Instant::now();
+        assert_eq!(
+            disconnect_reason(&pool, &connection_permits, client(false)).await,
+            Some(DisconnectReason::NoRequest)
+        );
+        assert_eq!(started.elapsed().as_secs(), 5);
+        assert_eq!(
+            disconnect_reason(&pool, &connection_permits, client(true)).await,
+            Some(DisconnectReason::AuthenticationTimeout)
+        );
+        assert_eq!(started.elapsed().as_secs(), 20);
+        assert_eq!(disconnect_reason(&pool, &connection_permits, authenticated_client()).await, None);
     }
 
     #[tokio::test(start_paused = true)]
     async fn authenticated_and_unauthenticated_connections_have_separate_limits() {
-        let (pool, room) = (Pool::new(1), Semaphore::new(1));
+        let (pool, connection_permits) = (Pool::new(1), Semaphore::new(1));
         let outcomes = tokio::join!(
-            expulsion(&pool, &room, peer(true)),
-            expulsion(&pool, &room, authenticated()),
-            expulsion(&pool, &room, authenticated()),
-            expulsion(&pool, &room, peer(true)),
+            disconnect_reason(&pool, &connection_permits, client(true)),
+            disconnect_reason(&pool, &connection_permits, authenticated_client()),
+            disconnect_reason(&pool, &connection_permits, authenticated_client()),
+            disconnect_reason(&pool, &connection_permits, client(true)),
         );
-        assert_eq!(outcomes, (Some(Expulsion::Evicted), None, Some(Expulsion::Full), Some(Expulsion::Late)));
+        assert_eq!(
+            outcomes,
+            (
+                Some(DisconnectReason::Evicted),
+                None,
+                Some(DisconnectReason::ConnectionLimit),
+                Some(DisconnectReason::AuthenticationTimeout)
+            )
+        );
     }
 }

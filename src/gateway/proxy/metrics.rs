@@ -3,7 +3,7 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use metrics::{counter, gauge};
-use warren_core::catalogue::{Kind, Metric};
+use warren_core::metric_catalog::{MetricInfo, MetricKind};
 
 /// Verified tunnels.
 pub const TUNNELS: &str = "warren_gateway_tunnels";
@@ -49,126 +49,131 @@ pub const CONFIG_REVISION: &str = "warren_gateway_config_revision";
 pub const CERTIFICATE_EXPIRY: &str = "warren_gateway_certificate_expiry_timestamp_seconds";
 
 /// All metrics of this crate.
-pub const CATALOGUE: &[Metric] = &[
+pub const CATALOG: &[MetricInfo] = &[
     metric(
         UNAVAILABLE_LISTENERS,
-        Kind::Gauge,
+        MetricKind::Gauge,
         &[],
         "Number of resource listeners that are refusing connections because no agent can reach the target.",
     ),
     metric(
         TUNNELS,
-        Kind::Gauge,
+        MetricKind::Gauge,
         &["group"],
         "Number of tunnels to this gateway that are connected and verified.",
     ),
-    metric(AGENTS, Kind::Gauge, &["group", "status"], "Number of agents known to this gateway, by status."),
+    metric(
+        AGENTS,
+        MetricKind::Gauge,
+        &["group", "status"],
+        "Number of agents known to this gateway, by status.",
+    ),
     metric(
         AGENT_SERVING,
-        Kind::Gauge,
+        MetricKind::Gauge,
         &["group", "agent"],
         "Whether the agent accepts sessions from this gateway (1) or is not responding (0). Not reported while the agent is draining, disabled or stopping. If you run multiple gateways, use the maximum value.",
     ),
     metric(
         GROUP_STATE,
-        Kind::Gauge,
+        MetricKind::Gauge,
         &["group", "state"],
         "Group state: 1 for the current state (awaiting_setup, healthy, at_risk, degraded or down) and 0 for the others.",
     ),
     metric(
         GROUP_REASON,
-        Kind::Gauge,
+        MetricKind::Gauge,
         &["group", "reason"],
         "Reason for the group state, such as quorum_at_risk: 1 for the current reason and 0 for the others.",
     ),
     metric(
         GROUP_STATE_CHANGE,
-        Kind::Gauge,
+        MetricKind::Gauge,
         &["group"],
         "Unix timestamp, in seconds, of the group's last state change as seen by this gateway.",
     ),
     metric(
         SESSIONS,
-        Kind::Gauge,
+        MetricKind::Gauge,
         &["group"],
         "Number of caller sessions on this gateway, including sessions that are still being opened.",
     ),
     metric(
         PEER_SESSIONS,
-        Kind::Gauge,
+        MetricKind::Gauge,
         &["group"],
         "Number of active sessions that peer gateways have forwarded to this gateway.",
     ),
     metric(
         SESSIONS_TOTAL,
-        Kind::Counter,
+        MetricKind::Counter,
         &["group", "result"],
         "Number of sessions that completed or failed, by result.",
     ),
     metric(
         SESSION_OPEN_DURATION,
-        Kind::Histogram,
+        MetricKind::Histogram,
         &["group"],
         "Time taken to open a session, in seconds. Measured from when the caller connects until the agent reaches the target, including retries.",
     ),
     metric(
         SESSION_BYTES_TOTAL,
-        Kind::Counter,
+        MetricKind::Counter,
         &["group", "direction"],
         "Number of bytes transferred in sessions, by direction: to_target or to_caller.",
     ),
     metric(
         RETRIES_TOTAL,
-        Kind::Counter,
+        MetricKind::Counter,
         &["reason"],
         "Number of connection attempts that failed and were retried on another agent, by failure reason.",
     ),
     metric(
         FORWARDED_TOTAL,
-        Kind::Counter,
+        MetricKind::Counter,
         &["result"],
         "Number of sessions forwarded to peer gateways, by result. A gateway forwards a session when none of its own agents is available.",
     ),
-    metric(PEERS, Kind::Gauge, &[], "Number of peer gateways available for session forwarding."),
+    metric(PEERS, MetricKind::Gauge, &[], "Number of peer gateways available for session forwarding."),
     metric(
         REJECTED_TOTAL,
-        Kind::Counter,
+        MetricKind::Counter,
         &["reason"],
         "Number of connections, tunnels and requests that were rejected, by reason.",
     ),
     metric(
         warren_store::audit::AUDIT_ENTRIES_DROPPED_TOTAL,
-        Kind::Counter,
+        MetricKind::Counter,
         &["reason"],
         "Number of audit log entries dropped, by reason. The reason is rate_limited (one user sent more than 5 failed requests per second), store_unavailable (the write failed) or evicted (the audit log was full).",
     ),
     metric(
         ACCESS_LOG_ENTRIES_TOTAL,
-        Kind::Counter,
+        MetricKind::Counter,
         &["result"],
         "Number of session records sent to the access log or the failed-session log, by result: written, dropped (queue full) or failed (write error).",
     ),
     metric(
         ENROLLMENT_REQUESTS_TOTAL,
-        Kind::Counter,
+        MetricKind::Counter,
         &["method", "result"],
         "Number of requests that agents made to the enrollment API, by method (enroll, renew, confirm, discover or leave) and result.",
     ),
     metric(
         CLONED_AGENTS,
-        Kind::Gauge,
+        MetricKind::Gauge,
         &["group"],
         "Number of agents whose identity is in use on more than one host. Revoked agents are not counted.",
     ),
     metric(
         CONFIG_REVISION,
-        Kind::Gauge,
+        MetricKind::Gauge,
         &["group"],
         "Current config revision of the group, as reported by most of its Raft voters.",
     ),
     metric(
         CERTIFICATE_EXPIRY,
-        Kind::Gauge,
+        MetricKind::Gauge,
         &["certificate"],
         "Expiration time of the CA certificate (ca) and the gateway certificate (gateway), in seconds since the Unix epoch.",
     ),
@@ -176,19 +181,19 @@ pub const CATALOGUE: &[Metric] = &[
 
 /// Why a connection, request or tunnel was rejected.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Rejected {
+pub(crate) enum RejectionReason {
     /// Evicted from the pool of unauthenticated connections before the handshake completed.
     HandshakeEvicted,
     HandshakeTimeout,
     HandshakeFailed(&'static str),
     /// No request arrived within the deadline.
-    Silent,
+    RequestTimeout,
     /// The client did not authenticate in time, or was evicted by newer unauthenticated clients.
-    Stranger,
-    ConnectionsFull,
+    Unauthenticated,
+    ConnectionLimit,
     /// The request's headers are too large. Over HTTP/2, hyper rejects such requests and they are not
     /// counted.
-    HeadTooLarge,
+    HeadersTooLarge,
     RequestTooLarge,
     /// The path is neither a tunnel endpoint nor part of an API.
     UnknownPath,
@@ -197,10 +202,10 @@ pub(crate) enum Rejected {
     UnknownAgent,
     /// The peer gateway is not registered in the store.
     UnknownGateway,
-    TunnelsFull,
+    TunnelLimit,
     Stopping,
-    Store,
-    Upgrade,
+    StoreUnavailable,
+    InvalidUpgrade,
     Unverified,
     /// The agent and the gateway have no tunnel protocol version in common.
     VersionMismatch,
@@ -208,98 +213,98 @@ pub(crate) enum Rejected {
     NotAdmitted(&'static str),
 }
 
-impl Rejected {
+impl RejectionReason {
     pub(crate) const fn as_str(self) -> &'static str {
         match self {
             Self::HandshakeEvicted => "handshake_evicted",
             Self::HandshakeTimeout => "handshake_timeout",
             Self::HandshakeFailed(reason) | Self::Identity(reason) | Self::NotAdmitted(reason) => reason,
-            Self::Silent => "request_timeout",
-            Self::Stranger => "unauthenticated",
-            Self::ConnectionsFull => "connection_limit",
-            Self::HeadTooLarge => "headers_too_large",
+            Self::RequestTimeout => "request_timeout",
+            Self::Unauthenticated => "unauthenticated",
+            Self::ConnectionLimit => "connection_limit",
+            Self::HeadersTooLarge => "headers_too_large",
             Self::RequestTooLarge => "request_too_large",
             Self::UnknownPath => "unknown_path",
             Self::Revoked => "revoked",
             Self::UnknownAgent => "unknown_agent",
             Self::UnknownGateway => "unknown_gateway",
-            Self::TunnelsFull => "tunnel_limit",
+            Self::TunnelLimit => "tunnel_limit",
             Self::Stopping => "stopping",
-            Self::Store => "store_unavailable",
-            Self::Upgrade => "invalid_upgrade",
+            Self::StoreUnavailable => "store_unavailable",
+            Self::InvalidUpgrade => "invalid_upgrade",
             Self::Unverified => "tunnel_unverified",
             Self::VersionMismatch => "version_mismatch",
         }
     }
 }
 
-pub(crate) fn rejected(reason: Rejected) {
+pub(crate) fn count_rejection(reason: RejectionReason) {
     counter!(REJECTED_TOTAL, "reason" => reason.as_str()).increment(1);
 }
 
 /// Counts a rejected API or enrollment request.
-pub fn refused_call(reason: &str) {
+pub fn count_rejected_request(reason: &str) {
     counter!(REJECTED_TOTAL, "reason" => reason.to_owned()).increment(1);
 }
 
 /// What happened to an access log entry.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum LineResult {
+pub(crate) enum LogWriteResult {
     Written,
     Dropped,
     Failed,
 }
 
-impl LineResult {
+impl LogWriteResult {
     pub(crate) const ALL: [Self; 3] = [Self::Written, Self::Dropped, Self::Failed];
 }
 
-pub(crate) fn session_lines(result: LineResult, lines: u64) {
+pub(crate) fn count_access_log_entries(result: LogWriteResult, lines: u64) {
     let result = match result {
-        LineResult::Written => "written",
-        LineResult::Dropped => "dropped",
-        LineResult::Failed => "failed",
+        LogWriteResult::Written => "written",
+        LogWriteResult::Dropped => "dropped",
+        LogWriteResult::Failed => "failed",
     };
     counter!(ACCESS_LOG_ENTRIES_TOTAL, "result" => result).increment(lines);
 }
 
 /// Counts a request to the enrollment API. `result` is `ok` or the rejection reason.
-pub fn enrolment_call(call: &'static str, result: &str) {
-    counter!(ENROLLMENT_REQUESTS_TOTAL, "method" => call, "result" => result.to_owned()).increment(1);
+pub fn count_enrollment_request(method: &'static str, result: &str) {
+    counter!(ENROLLMENT_REQUESTS_TOTAL, "method" => method, "result" => result.to_owned()).increment(1);
 }
 
 /// Sets the number of cloned agents in a group.
-pub fn copied_agents(group: &str, count: usize) {
+pub fn set_cloned_agents(group: &str, count: usize) {
     gauge!(CLONED_AGENTS, "group" => group.to_owned()).set(count as f64);
 }
 
-pub(crate) fn retried(reason: &'static str) {
+pub(crate) fn count_retry(reason: &'static str) {
     counter!(RETRIES_TOTAL, "reason" => reason).increment(1);
 }
 
-pub(crate) fn passed_on(result: &'static str) {
+pub(crate) fn count_forwarded_session(result: &'static str) {
     counter!(FORWARDED_TOTAL, "result" => result).increment(1);
 }
 
-pub(crate) fn refusing(count: u32) {
+pub(crate) fn set_unavailable_listeners(count: u32) {
     gauge!(UNAVAILABLE_LISTENERS).set(f64::from(count));
 }
 
-pub(crate) fn neighbours(count: usize) {
+pub(crate) fn set_connected_peers(count: usize) {
     gauge!(PEERS).set(count as f64);
 }
 
 /// Sets the expiration time of the certificate with this label.
-pub fn certificate(name: &'static str, not_after: SystemTime) {
+pub fn set_certificate_expiry(name: &'static str, not_after: SystemTime) {
     let expires = not_after.duration_since(UNIX_EPOCH).unwrap_or_default();
     gauge!(CERTIFICATE_EXPIRY, "certificate" => name).set(expires.as_secs_f64());
 }
 
 const fn metric(
     name: &'static str,
-    kind: Kind,
+    kind: MetricKind,
     labels: &'static [&'static str],
     help: &'static str,
-) -> Metric {
-    Metric { name, kind, labels, help }
+) -> MetricInfo {
+    MetricInfo { name, kind, labels, help }
 }

@@ -24,28 +24,29 @@ use warren_core::id::GatewayId;
 use warren_identity::GatewayIdentity;
 use warren_store::{Store, StoreError, clock::now_ms};
 use warren_tunnel::{
-    Budget, Bundles, CloseReason, Config, Handle, Hello, Incoming, OpenResult, Role, SessionKind,
+    Budget, Bundles, CloseReason, Config, Hello, IncomingSession, OpenResult, SessionKind, TunnelHandle,
+    TunnelRole,
     echo::serve_echo,
-    upgrade::{self, UpgradeError, Upgrading},
-    websocket::Side,
+    upgrade::{self, PendingUpgrade, UpgradeError},
+    websocket::WebSocketSide,
 };
 
 use crate::{
     dispatch::{CANCEL_LOOKUP, Dispatcher},
-    ends,
-    metrics::{Rejected, rejected},
-    neighbours::{calls, of_place},
+    metrics::{RejectionReason, count_rejection},
+    peering::{forwarded_api, parse_resource_path},
     registry::Registry,
-    sessions::Wanted,
+    sessions::ResourceKey,
+    tunnel_lifecycle,
 };
 
 /// Maximum number of concurrent tunnels from peer gateways.
-const TUNNELS_MAX: usize = 64;
-const CLOSE_WITHIN: Duration = Duration::from_secs(2);
+const MAX_TUNNELS: usize = 64;
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Why a peer gateway's tunnel request was rejected.
 #[derive(Debug, Error)]
-enum Refused {
+enum PeerTunnelRejection {
     #[error("gateway is shutting down")]
     Stopping,
     #[error("another process is using this gateway's ID; give each gateway its own data directory")]
@@ -59,57 +60,57 @@ enum Refused {
     #[error("the gateway's store is unavailable")]
     Store(#[source] StoreError),
     #[error("the gateway has reached its limit of tunnels from peer gateways")]
-    Full,
+    TunnelLimit,
     #[error(transparent)]
     Upgrade(#[from] UpgradeError),
 }
 
 /// Serves the inbound tunnels of peer gateways. Cheap to clone.
 #[derive(Debug, Clone)]
-pub struct Guests {
-    shared: Arc<Shared>,
+pub struct PeerListener {
+    inner: Arc<PeerListenerInner>,
 }
 
 #[derive(Debug)]
-struct Shared {
+struct PeerListenerInner {
     own: GatewayId,
     store: Store,
     /// The peers that the store has confirmed.
-    known: Mutex<BTreeSet<GatewayId>>,
+    confirmed_peers: Mutex<BTreeSet<GatewayId>>,
     registry: Registry,
     dispatcher: Dispatcher,
     bundles: Bundles,
     /// The boot ID. It increases with each start of the gateway, like an agent's.
     boot: u64,
     connections: AtomicU64,
-    tunnels: Mutex<BTreeMap<u64, Handle>>,
-    room: Arc<Semaphore>,
+    tunnels: Mutex<BTreeMap<u64, TunnelHandle>>,
+    tunnel_permits: Arc<Semaphore>,
     tasks: TaskTracker,
     draining: CancellationToken,
 }
 
-impl Guests {
+impl PeerListener {
     pub fn new(
         store: Store,
         registry: Registry,
         dispatcher: Dispatcher,
         own: GatewayId,
-        machine: Config,
+        tunnel_config: Config,
         budget: Budget,
         draining: CancellationToken,
     ) -> Self {
         Self {
-            shared: Arc::new(Shared {
+            inner: Arc::new(PeerListenerInner {
                 own,
                 store,
-                known: Mutex::default(),
+                confirmed_peers: Mutex::default(),
                 registry,
                 dispatcher,
-                bundles: Bundles::on(Side::Server, Role::Agent, machine, budget),
+                bundles: Bundles::with_side(WebSocketSide::Server, TunnelRole::Agent, tunnel_config, budget),
                 boot: now_ms(),
                 connections: AtomicU64::new(0),
                 tunnels: Mutex::default(),
-                room: Arc::new(Semaphore::new(TUNNELS_MAX)),
+                tunnel_permits: Arc::new(Semaphore::new(MAX_TUNNELS)),
                 tasks: TaskTracker::new(),
                 draining,
             }),
@@ -118,84 +119,93 @@ impl Guests {
 
     /// Handles a tunnel request from a peer whose certificate TLS has verified. On success, responds with 101
     /// and spawns a task for the tunnel. `api` serves forwarded API requests.
-    pub(crate) async fn answer<B>(
+    pub(crate) async fn handle_upgrade<B>(
         &self,
         request: &mut Request<B>,
         identity: &GatewayIdentity,
         api: Router,
     ) -> Response<Body> {
-        match self.begin(request, identity, api).await {
+        match self.accept_tunnel(request, identity, api).await {
             Ok(response) => response,
-            Err(refused) => {
-                rejected(refused.metric());
-                debug!(gateway = %identity.gateway, error = &refused as &dyn Error, "rejected a tunnel from a peer gateway");
-                ends::refused(refused.status(), refused.metric().as_str(), &refused.to_string())
+            Err(rejection) => {
+                count_rejection(rejection.metric_reason());
+                debug!(gateway = %identity.gateway, error = &rejection as &dyn Error, "rejected a tunnel from a peer gateway");
+                tunnel_lifecycle::rejection_response(
+                    rejection.status(),
+                    rejection.metric_reason().as_str(),
+                    &rejection.to_string(),
+                )
             }
         }
     }
 
-    async fn begin<B>(
+    async fn accept_tunnel<B>(
         &self,
         request: &mut Request<B>,
         identity: &GatewayIdentity,
         api: Router,
-    ) -> Result<Response<Body>, Refused> {
-        if self.shared.draining.is_cancelled() {
-            return Err(Refused::Stopping);
+    ) -> Result<Response<Body>, PeerTunnelRejection> {
+        if self.inner.draining.is_cancelled() {
+            return Err(PeerTunnelRejection::Stopping);
         }
-        self.shared.check(identity).await?;
-        let room = self.shared.room.clone().try_acquire_owned().map_err(|_| Refused::Full)?;
+        self.inner.authorize_peer(identity).await?;
+        let permit = self
+            .inner
+            .tunnel_permits
+            .clone()
+            .try_acquire_owned()
+            .map_err(|_| PeerTunnelRejection::TunnelLimit)?;
         let (response, upgrading) = upgrade::upgrade(request)?;
-        let (shared, gateway) = (self.shared.clone(), identity.gateway);
-        self.shared.tasks.spawn(async move {
-            shared.serve(upgrading, gateway, &api).await;
-            drop(room);
+        let (inner, gateway) = (self.inner.clone(), identity.gateway);
+        self.inner.tasks.spawn(async move {
+            inner.serve_tunnel(upgrading, gateway, &api).await;
+            drop(permit);
         });
         Ok(response)
     }
 
     /// Runs the admission check, and returns the rejection's metric label.
     #[cfg(test)]
-    async fn lets_in(&self, identity: &GatewayIdentity) -> Result<(), &'static str> {
-        self.shared.check(identity).await.map_err(|refused| refused.metric().as_str())
+    async fn check_peer(&self, identity: &GatewayIdentity) -> Result<(), &'static str> {
+        self.inner.authorize_peer(identity).await.map_err(|rejection| rejection.metric_reason().as_str())
     }
 
     /// Serves a tunnel that the test drives.
     #[cfg(test)]
-    async fn attend(&self, tunnel: &Handle, api: &Router) {
-        self.shared.attend(tunnel, api).await;
+    async fn accept_sessions(&self, tunnel: &TunnelHandle, api: &Router) {
+        self.inner.accept_sessions(tunnel, api).await;
     }
 
     /// Stops accepting sessions, and gives open ones `deadline` to finish. Returns how many had to be reset.
     pub async fn drain(&self, deadline: Duration) -> usize {
-        ends::drain(&self.shared.bundles, &self.tunnels(), deadline).await
+        tunnel_lifecycle::drain_tunnels(&self.inner.bundles, &self.tunnels(), deadline).await
     }
 
     /// Closes every tunnel, and waits briefly for the peers to be notified.
     pub async fn close(&self) {
-        ends::close(&self.tunnels());
-        self.shared.tasks.close();
-        drop(timeout(CLOSE_WITHIN, self.shared.tasks.wait()).await);
+        tunnel_lifecycle::close_tunnels(&self.tunnels());
+        self.inner.tasks.close();
+        drop(timeout(CLOSE_TIMEOUT, self.inner.tasks.wait()).await);
     }
 
-    fn tunnels(&self) -> Vec<Handle> {
-        self.shared.tunnels.lock().values().cloned().collect()
+    fn tunnels(&self) -> Vec<TunnelHandle> {
+        self.inner.tunnels.lock().values().cloned().collect()
     }
 }
 
-impl Shared {
+impl PeerListenerInner {
     /// Checks that the peer is registered in the store, since a certificate can outlive its gateway. While
     /// the store is unavailable, previously admitted peers are accepted, so that forwarding survives a
     /// reconnect.
-    async fn check(&self, identity: &GatewayIdentity) -> Result<(), Refused> {
+    async fn authorize_peer(&self, identity: &GatewayIdentity) -> Result<(), PeerTunnelRejection> {
         let GatewayIdentity { gateway, validity } = *identity;
         if gateway == self.own {
-            return Err(Refused::OwnId);
+            return Err(PeerTunnelRejection::OwnId);
         }
-        if !validity.holds(SystemTime::now()) {
-            return Err(Refused::Expired(gateway));
+        if !validity.contains(SystemTime::now()) {
+            return Err(PeerTunnelRejection::Expired(gateway));
         }
-        let known = || self.known.lock();
+        let known = || self.confirmed_peers.lock();
         match self.store.gateways().list().await {
             Ok(all) if all.iter().any(|record| record.id == gateway) => {
                 let mut known = known();
@@ -205,19 +215,21 @@ impl Shared {
             }
             Ok(_) => {
                 known().remove(&gateway);
-                Err(Refused::Unknown(gateway))
+                Err(PeerTunnelRejection::Unknown(gateway))
             }
-            Err(StoreError::Away { .. } | StoreError::Database { .. }) if known().contains(&gateway) => {
+            Err(StoreError::Unavailable { .. } | StoreError::Database { .. })
+                if known().contains(&gateway) =>
+            {
                 Ok(())
             }
-            Err(error) => Err(Refused::Store(error)),
+            Err(error) => Err(PeerTunnelRejection::Store(error)),
         }
     }
 
-    async fn serve(&self, upgrading: Upgrading, gateway: GatewayId, api: &Router) {
-        let epoch = self.connections.fetch_add(1, Relaxed) + 1;
-        let hello = Hello { place: self.own.number(), ..Hello::new(self.boot, epoch, 0) };
-        let greeted = match ends::greet(&self.bundles, upgrading, hello).await {
+    async fn serve_tunnel(&self, upgrading: PendingUpgrade, gateway: GatewayId, api: &Router) {
+        let connection_seq = self.connections.fetch_add(1, Relaxed) + 1;
+        let hello = Hello { gateway_id: self.own.number(), ..Hello::new(self.boot, connection_seq, 0) };
+        let greeted = match tunnel_lifecycle::upgrade_and_handshake(&self.bundles, upgrading, hello).await {
             Ok(greeted) => greeted,
             Err(error) => {
                 return debug!(%gateway, error = &error as &dyn Error, "tunnel handshake with peer gateway failed");
@@ -225,65 +237,67 @@ impl Shared {
         };
         let (handle, driver) = self.bundles.join(gateway.number(), greeted);
         let driving = self.tasks.spawn(driver.into_task());
-        self.tunnels.lock().insert(epoch, handle.clone());
+        self.tunnels.lock().insert(connection_seq, handle.clone());
         if self.draining.is_cancelled() {
             // The drain may have missed this tunnel.
             handle.close(CloseReason::Shutdown, "gateway is shutting down");
         }
         info!(%gateway, "tunnel from peer gateway established");
-        self.attend(&handle, api).await;
-        self.tunnels.lock().remove(&epoch);
+        self.accept_sessions(&handle, api).await;
+        self.tunnels.lock().remove(&connection_seq);
         let closed = handle.closed().await;
         info!(%gateway, reason = %closed.reason, detail = closed.detail, "tunnel from peer gateway closed");
         drop(driving.await);
     }
 
     /// Accepts sessions until the tunnel closes.
-    async fn attend(&self, tunnel: &Handle, api: &Router) {
+    async fn accept_sessions(&self, tunnel: &TunnelHandle, api: &Router) {
         // If the handshake failed, no session arrives and the ID is unused.
-        let from = tunnel.ready().await.map_or(0, |hello| hello.place);
+        let from = tunnel.ready().await.map_or(0, |hello| hello.gateway_id);
         while let Some(incoming) = tunnel.accept().await {
-            self.take(incoming, from, api);
+            self.dispatch_session(incoming, from, api);
         }
     }
 
-    fn take(&self, incoming: Incoming, from: u64, api: &Router) {
+    fn dispatch_session(&self, incoming: IncomingSession, from: u64, api: &Router) {
         match incoming.request().kind {
             SessionKind::Echo => drop(self.tasks.spawn(async move { serve_echo(incoming.accept()).await })),
             SessionKind::Control if incoming.request().name == CANCEL_LOOKUP => {
-                self.tasks.spawn(self.dispatcher.clone().answer_cancel_lookup(incoming));
+                self.tasks.spawn(self.dispatcher.clone().serve_cancel_lookup(incoming));
             }
-            SessionKind::Control => drop(self.tasks.spawn(calls::serve(incoming, api.clone()))),
+            SessionKind::Control => {
+                drop(self.tasks.spawn(forwarded_api::serve_request(incoming, api.clone())))
+            }
             SessionKind::Resource => {
-                let Some((group, resource)) = of_place(&incoming.request().name) else {
-                    return incoming.refuse(OpenResult::Unknown, "invalid group or resource name");
+                let Some((group, resource)) = parse_resource_path(&incoming.request().name) else {
+                    return incoming.reject(OpenResult::Unknown, "invalid group or resource name");
                 };
                 if !self.registry.has_tunnels(group) {
                     return incoming
-                        .refuse(OpenResult::Busy, "no agents in the group are connected to that gateway");
+                        .reject(OpenResult::Busy, "no agents in the group are connected to that gateway");
                 }
-                self.dispatcher.take_guest(incoming, Wanted { group, resource }, from);
+                self.dispatcher.spawn_forwarded_session(incoming, ResourceKey { group, resource }, from);
             }
         }
     }
 }
 
-impl Refused {
-    const fn metric(&self) -> Rejected {
+impl PeerTunnelRejection {
+    const fn metric_reason(&self) -> RejectionReason {
         match self {
-            Self::Stopping => Rejected::Stopping,
-            Self::OwnId | Self::Unknown(_) => Rejected::UnknownGateway,
-            Self::Expired(_) => Rejected::Identity("cert_expired"),
-            Self::Store(_) => Rejected::Store,
-            Self::Full => Rejected::TunnelsFull,
-            Self::Upgrade(_) => Rejected::Upgrade,
+            Self::Stopping => RejectionReason::Stopping,
+            Self::OwnId | Self::Unknown(_) => RejectionReason::UnknownGateway,
+            Self::Expired(_) => RejectionReason::Identity("cert_expired"),
+            Self::Store(_) => RejectionReason::StoreUnavailable,
+            Self::TunnelLimit => RejectionReason::TunnelLimit,
+            Self::Upgrade(_) => RejectionReason::InvalidUpgrade,
         }
     }
 
     const fn status(&self) -> StatusCode {
         match self {
             Self::OwnId | Self::Expired(_) | Self::Unknown(_) => StatusCode::FORBIDDEN,
-            Self::Stopping | Self::Full | Self::Store(_) => StatusCode::SERVICE_UNAVAILABLE,
+            Self::Stopping | Self::TunnelLimit | Self::Store(_) => StatusCode::SERVICE_UNAVAILABLE,
             Self::Upgrade(_) => StatusCode::BAD_REQUEST,
         }
     }

@@ -22,110 +22,110 @@ use warren_core::{
     trace::SpanId,
 };
 
+mod access_log;
+mod active;
 mod appender;
-mod ended;
-mod entry;
+mod failed_log;
 mod filter;
-mod kept;
-mod lines;
-mod live;
+mod history;
 mod meters;
 mod outcome;
 mod record;
+mod recorder;
 mod rejected;
 mod search;
 mod spans;
 
-use appender::Appender;
-use ended::Ended;
-pub use entry::Entry;
-pub use filter::{CalledBy, Mark, SessionFilter};
-pub use lines::Lines;
-use live::Live;
+pub use access_log::AccessLog;
+use active::ActiveSession;
+use appender::LineAppender;
+pub use filter::{CallerFilter, SessionFilter, SessionListPosition};
+use history::SessionHistory;
 pub use meters::SessionMeters;
-pub use outcome::{Failure, Outcome, UnknownOutcome};
-pub use record::{Attempt, SessionRecord};
+pub use outcome::{SessionFailure, SessionOutcome, UnknownOutcome};
+pub use record::{SessionAttempt, SessionRecord};
+pub use recorder::SessionRecorder;
 pub use rejected::NO_GROUP;
 use rejected::RejectionLimits;
-pub use search::Search;
-pub(crate) use spans::PassedOn;
-pub use spans::Spans;
+pub use search::SessionSearch;
+pub(crate) use spans::ForwardAttempt;
+pub use spans::SessionTracer;
 
 /// Number of normally closed sessions that are retained.
-pub const CLOSED_MAX: usize = 10_000;
+pub const MAX_CLOSED: usize = 10_000;
 /// Number of failed sessions that are retained.
-pub const FAILED_MAX: usize = 10_000;
+pub const MAX_FAILED: usize = 10_000;
 /// Number of rejected connections that are retained.
-const REJECTED_MAX: usize = 10_000;
+const MAX_REJECTED: usize = 10_000;
 
 /// The open and recently ended sessions of this gateway. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub struct SessionLog {
-    state: Arc<Mutex<Log>>,
-    spans: Spans,
-    lines: Lines,
+    state: Arc<Mutex<SessionLogState>>,
+    spans: SessionTracer,
+    access_log: AccessLog,
     /// Persists failed sessions across restarts.
-    kept: Option<Appender<SessionRecord>>,
+    failed_log: Option<LineAppender<SessionRecord>>,
     /// The gateway is shutting down, and ends the remaining sessions itself.
-    stops: Arc<AtomicBool>,
+    shutting_down: Arc<AtomicBool>,
 }
 
 #[derive(Debug, Default)]
-struct Log {
-    last: u64,
-    open: BTreeMap<u64, Live>,
+struct SessionLogState {
+    last_id: u64,
+    open: BTreeMap<u64, ActiveSession>,
     /// Number of open sessions per group. Groups without any are omitted.
     counts: BTreeMap<GroupId, OpenSessions>,
-    ended: Ended,
+    history: SessionHistory,
     rejections: RejectionLimits,
 }
 
-impl Log {
-    fn enter(&mut self, live: Live) {
-        *self.counts.entry(live.group).or_default().like(&live) += 1;
-        self.open.insert(live.record.id, live);
+impl SessionLogState {
+    fn insert_open(&mut self, active: ActiveSession) {
+        *self.counts.entry(active.group).or_default().counter_for(&active) += 1;
+        self.open.insert(active.record.id, active);
     }
 
-    fn leave(&mut self, id: u64) -> Option<Live> {
-        let live = self.open.remove(&id)?;
-        let left = self.counts.entry(live.group).or_default();
-        *left.like(&live) -= 1;
+    fn remove_open(&mut self, id: u64) -> Option<ActiveSession> {
+        let active = self.open.remove(&id)?;
+        let left = self.counts.entry(active.group).or_default();
+        *left.counter_for(&active) -= 1;
         if *left == OpenSessions::default() {
-            self.counts.remove(&live.group);
+            self.counts.remove(&active.group);
         }
-        Some(live)
+        Some(active)
     }
 }
 
 impl SessionLog {
-    pub fn new(spans: Spans) -> Self {
+    pub fn new(spans: SessionTracer) -> Self {
         Self { spans, ..Self::default() }
     }
 
-    pub fn with_lines(self, lines: Lines) -> Self {
-        Self { lines, ..self }
+    pub fn with_access_log(self, access_log: AccessLog) -> Self {
+        Self { access_log, ..self }
     }
 
     /// Loads the failed sessions of earlier runs from the file at `path`, and appends new ones to it.
-    pub fn keeping(self, path: &Path) -> Self {
-        let (records, kept) = kept::open(path, SystemTime::now());
+    pub fn with_failed_log(self, path: &Path) -> Self {
+        let (records, failed_log) = failed_log::load_and_open(path, SystemTime::now());
         let mut log = self.state.lock();
-        log.last = records.iter().map(|record| record.id).max().unwrap_or_default();
-        records.into_iter().for_each(|record| drop(log.ended.add(Box::new(record))));
+        log.last_id = records.iter().map(|record| record.id).max().unwrap_or_default();
+        records.into_iter().for_each(|record| drop(log.history.add(Box::new(record))));
         drop(log);
-        Self { kept, ..self }
+        Self { failed_log, ..self }
     }
 
     /// Stops persisting failed sessions. Call this before shutdown resets the remaining ones.
-    pub fn stop(&self) {
-        self.stops.store(true, Relaxed);
+    pub fn stop_persisting(&self) {
+        self.shutting_down.store(true, Relaxed);
     }
 
     /// Waits until the queued access log entries and failed sessions are written.
     pub async fn flush(&self) {
-        self.lines.flush().await;
-        if let Some(kept) = &self.kept {
-            kept.flush().await;
+        self.access_log.flush().await;
+        if let Some(failed_log) = &self.failed_log {
+            failed_log.flush().await;
         }
     }
 
@@ -136,16 +136,16 @@ impl SessionLog {
     }
 
     /// Like [`Self::list`], but incremental, so that the caller can yield between steps.
-    pub fn search<'a>(&'a self, filter: &'a SessionFilter) -> Search<'a> {
-        Search::new(self, filter)
+    pub fn search<'a>(&'a self, filter: &'a SessionFilter) -> SessionSearch<'a> {
+        SessionSearch::new(self, filter)
     }
 
     pub fn get(&self, id: u64) -> Option<SessionRecord> {
-        let open = self.state.lock().open.get(&id).map(Live::now);
-        open.or_else(|| self.newest(&SessionFilter { id: Some(id), ..SessionFilter::default() }))
+        let open = self.state.lock().open.get(&id).map(ActiveSession::current_record);
+        open.or_else(|| self.newest_match(&SessionFilter { id: Some(id), ..SessionFilter::default() }))
     }
 
-    fn newest(&self, filter: &SessionFilter) -> Option<SessionRecord> {
+    fn newest_match(&self, filter: &SessionFilter) -> Option<SessionRecord> {
         self.list(&SessionFilter { ended: true, limit: 1, ..filter.clone() }).0.pop()
     }
 
@@ -156,12 +156,12 @@ impl SessionLog {
 
     /// Adds the bytes that open sessions have transferred since the last call to the metrics. Returns the
     /// number of open sessions per group.
-    pub fn count(&self) -> BTreeMap<GroupId, OpenSessions> {
+    pub fn update_byte_metrics(&self) -> BTreeMap<GroupId, OpenSessions> {
         let mut from = Some(0);
         // Work in batches, so that the lock is not held for long.
         while let Some(first) = from.take() {
-            for (id, live) in self.state.lock().open.range_mut(first..).take(search::PIECE) {
-                live.count();
+            for (id, active) in self.state.lock().open.range_mut(first..).take(search::BATCH_SIZE) {
+                active.update_byte_metrics();
                 from = Some(id + 1);
             }
         }
@@ -169,33 +169,34 @@ impl SessionLog {
     }
 
     /// Returns whether sessions are being traced.
-    pub(crate) fn has_spans(&self) -> bool {
-        self.spans.are_wanted()
+    pub(crate) fn is_tracing(&self) -> bool {
+        self.spans.is_enabled()
     }
 
     /// Starts and lists the record of a caller that has just connected.
     pub fn begin(
         &self,
-        wanted: &Wanted,
+        resource_key: &ResourceKey,
         meters: &Arc<SessionMeters>,
         caller: SocketAddr,
         trace: [u8; 16],
-    ) -> Entry {
-        let entry = self.draft(wanted, Of::own(meters), caller, trace);
-        entry.show();
-        entry
+    ) -> SessionRecorder {
+        let recorder = self.new_recorder(resource_key, SessionOrigin::local(meters), caller, trace);
+        recorder.list();
+        recorder
     }
 
     /// Starts the record of a pre-opened session. It is not listed until [`SessionRecorder::assign_caller`].
-    pub(crate) fn begin_ahead(
+    pub(crate) fn begin_preconnected(
         &self,
-        wanted: &Wanted,
+        resource_key: &ResourceKey,
         meters: &Arc<SessionMeters>,
         caller: SocketAddr,
-    ) -> Entry {
-        let mut entry = self.draft(wanted, Of::own(meters), caller, rand::random());
-        entry.is_ahead = true;
-        entry
+    ) -> SessionRecorder {
+        let mut recorder =
+            self.new_recorder(resource_key, SessionOrigin::local(meters), caller, rand::random());
+        recorder.is_preconnected = true;
+        recorder
     }
 
     /// Like [`Self::begin`], for a session that a peer gateway forwarded. The peer already lists and counts
@@ -203,33 +204,38 @@ impl SessionLog {
     /// tried.
     ///
     /// `parent_span` is the peer's span for the forwarding attempt.
-    pub(crate) fn begin_guest(
+    pub(crate) fn begin_forwarded(
         &self,
-        wanted: &Wanted,
+        resource_key: &ResourceKey,
         label: Arc<str>,
         caller: SocketAddr,
         trace: [u8; 16],
-        asked: SpanId,
-    ) -> Entry {
-        self.draft(wanted, Of { label, meters: None, asked: Some(asked) }, caller, trace)
+        parent_span: SpanId,
+    ) -> SessionRecorder {
+        self.new_recorder(
+            resource_key,
+            SessionOrigin { label, meters: None, parent_span: Some(parent_span) },
+            caller,
+            trace,
+        )
     }
 
-    fn draft(
+    fn new_recorder(
         &self,
-        wanted: &Wanted,
-        Of { label, meters, asked }: Of,
+        resource_key: &ResourceKey,
+        SessionOrigin { label, meters, parent_span }: SessionOrigin,
         caller: SocketAddr,
         trace: [u8; 16],
-    ) -> Entry {
+    ) -> SessionRecorder {
         let id = {
             let mut log = self.state.lock();
-            log.last += 1;
-            log.last
+            log.last_id += 1;
+            log.last_id
         };
         let record = Box::new(SessionRecord {
             id,
-            group: wanted.group,
-            resource: wanted.resource.clone(),
+            group: resource_key.group,
+            resource: resource_key.resource.clone(),
             caller,
             caller_name: None,
             member: None,
@@ -238,46 +244,53 @@ impl SessionLog {
             closed: None,
             bytes_up: 0,
             bytes_down: 0,
-            outcome: Outcome::Open,
+            outcome: SessionOutcome::Open,
             detail: String::new(),
             attempts: Vec::new(),
             trace,
         });
-        let live = Live {
+        let active = ActiveSession {
             record,
-            group: wanted.group,
+            group: resource_key.group,
             meters,
             meter: None,
             label,
-            asked,
-            before: (0, 0),
-            counted: (0, 0),
+            parent_span,
+            bytes_before_reuse: (0, 0),
+            bytes_in_metrics: (0, 0),
         };
-        let draft = Mutex::new(Some(live));
-        Entry { log: self.clone(), id, trace, draft, is_ahead: false, by_caller: false.into() }
+        let unlisted = Mutex::new(Some(active));
+        SessionRecorder {
+            log: self.clone(),
+            id,
+            trace,
+            unlisted,
+            is_preconnected: false,
+            drop_is_disconnect: false.into(),
+        }
     }
 }
 
 /// Identifies a resource by its group and name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Wanted {
+pub struct ResourceKey {
     pub group: GroupId,
     pub resource: Name,
 }
 
 /// Whether a session is local or forwarded, and what its metrics and spans need.
-struct Of {
+struct SessionOrigin {
     /// The group's name.
     label: Arc<str>,
     /// `None` for a forwarded session.
     meters: Option<Arc<SessionMeters>>,
     /// The peer gateway's span, for a forwarded session.
-    asked: Option<SpanId>,
+    parent_span: Option<SpanId>,
 }
 
-impl Of {
-    fn own(meters: &Arc<SessionMeters>) -> Self {
-        Self { label: meters.label.clone(), meters: Some(meters.clone()), asked: None }
+impl SessionOrigin {
+    fn local(meters: &Arc<SessionMeters>) -> Self {
+        Self { label: meters.label.clone(), meters: Some(meters.clone()), parent_span: None }
     }
 }
 
@@ -285,15 +298,15 @@ impl Of {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct OpenSessions {
     /// Sessions of callers that connected to this gateway.
-    pub(crate) own: usize,
+    pub(crate) local: usize,
     /// Sessions that peer gateways forwarded.
-    pub(crate) guests: usize,
+    pub(crate) forwarded: usize,
 }
 
 impl OpenSessions {
     /// Returns the counter that this session belongs to.
-    fn like(&mut self, live: &Live) -> &mut usize {
-        if live.is_own() { &mut self.own } else { &mut self.guests }
+    fn counter_for(&mut self, active: &ActiveSession) -> &mut usize {
+        if active.is_local() { &mut self.local } else { &mut self.forwarded }
     }
 }
 

@@ -13,27 +13,29 @@ use tokio::{
 };
 use warren_api::convert::{Snapshot, SnapshotMember, SnapshotResource};
 use warren_core::{
-    belief::Electorate,
     config::Resource,
     id::AgentId,
-    state::{Intent, Judged, WEIGHT_DEFAULT},
-    view::Role as RaftRole,
+    quorum_view::VoterSet,
+    state::{DEFAULT_WEIGHT, HealthRecord, MemberAdminState},
+    view::MembershipRole as RaftRole,
 };
 use warren_identity::{PeerIdentity, Validity};
-pub use warren_store::testing::{agent, enrol, group, name, store};
-use warren_tunnel::{Budget, Config, Handle, Hello, Incoming, Role, SessionKind, echo::serve_echo};
+pub use warren_store::testing::{enroll_agents, name, open_test_store, test_agent_id, test_group_id};
+use warren_tunnel::{
+    Budget, Config, Hello, IncomingSession, SessionKind, TunnelHandle, TunnelRole, echo::serve_echo,
+};
 
-use crate::registry::{NotAdmitted, Registry, Tunnel};
+use crate::registry::{AgentTunnel, Registry, TunnelAdmissionError};
 
 pub fn identity(agent: AgentId) -> PeerIdentity {
     let now = SystemTime::now();
     let validity =
         Validity { not_before: now - Duration::from_secs(60), not_after: now + Duration::from_secs(600) };
-    PeerIdentity { group: group(), agent, serial: "1".into(), validity }
+    PeerIdentity { group: test_group_id(), agent, serial: "1".into(), validity }
 }
 
 /// Returns the gateway's and the agent's end of a new tunnel.
-pub fn tunnel(hello: Hello) -> (Handle, Handle) {
+pub fn tunnel_pair(hello: Hello) -> (TunnelHandle, TunnelHandle) {
     let (near, far) = duplex(1 << 20);
     let budget = Budget::new(1 << 30);
     let end = |stream, role, hello| {
@@ -42,39 +44,39 @@ pub fn tunnel(hello: Hello) -> (Handle, Handle) {
         tokio::spawn(driver);
         handle
     };
-    (end(near, Role::Gateway, Hello::new(9, 0, 0)), end(far, Role::Agent, hello))
+    (end(near, TunnelRole::Gateway, Hello::new(9, 0, 0)), end(far, TunnelRole::Agent, hello))
 }
 
 /// A connected test agent: its end of the tunnel, and the registry's record of the gateway's end.
-pub struct Connected {
-    pub far: Handle,
-    pub tunnel: Arc<Tunnel>,
+pub struct ConnectedAgent {
+    pub agent_end: TunnelHandle,
+    pub tunnel: Arc<AgentTunnel>,
 }
 
 /// Connects an agent that handles resource sessions with `serve`.
-pub async fn connect(registry: &Registry, number: u64, serve: fn(Incoming)) -> Connected {
-    connect_as(registry, number, Hello::new(number, 1, 0), serve).await.unwrap()
+pub async fn connect_agent(registry: &Registry, number: u64, serve: fn(IncomingSession)) -> ConnectedAgent {
+    connect_agent_with_hello(registry, number, Hello::new(number, 1, 0), serve).await.unwrap()
 }
 
-/// Like [`connect`], with a custom hello.
+/// Like [`connect_agent`], with a custom hello.
 ///
 /// # Errors
 ///
 /// Fails if the registry rejects the tunnel.
-pub async fn connect_as(
+pub async fn connect_agent_with_hello(
     registry: &Registry,
     number: u64,
     hello: Hello,
-    serve: fn(Incoming),
-) -> Result<Connected, NotAdmitted> {
-    let (near, far) = tunnel(hello);
+    serve: fn(IncomingSession),
+) -> Result<ConnectedAgent, TunnelAdmissionError> {
+    let (near, agent_end) = tunnel_pair(hello);
     let hello = near.ready().await.unwrap();
-    let tunnel = registry.admit(&identity(agent(number)), hello, near)?;
-    if registry.electorate(group()).voters.is_empty() {
-        let founder = Electorate { voters: [agent(number)].into(), ..Default::default() };
-        registry.remember(group(), founder, None);
+    let tunnel = registry.admit(&identity(test_agent_id(number)), hello, near)?;
+    if registry.electorate(test_group_id()).voters.is_empty() {
+        let bootstrap = VoterSet { voters: [test_agent_id(number)].into(), ..Default::default() };
+        registry.restore_view(test_group_id(), bootstrap, None);
     }
-    let handle = far.clone();
+    let handle = agent_end.clone();
     tokio::spawn(async move {
         while let Some(incoming) = handle.accept().await {
             match incoming.request().kind {
@@ -83,25 +85,25 @@ pub async fn connect_as(
             }
         }
     });
-    Ok(Connected { far, tunnel })
+    Ok(ConnectedAgent { agent_end, tunnel })
 }
 
 /// A session handler that echoes all data.
-pub fn echoing(incoming: Incoming) {
+pub fn echo_handler(incoming: IncomingSession) {
     tokio::spawn(serve_echo(incoming.accept()));
 }
 
 /// Returns the snapshot that agent `member` would report for a healthy group with these members and
 /// resources.
 pub fn snapshot(member: u64, members: &[u64], resources: &[&str]) -> Snapshot {
-    let judged = Judged::default;
+    let judged = HealthRecord::default;
     let fact = |id: &u64| SnapshotMember {
         name: format!("a{id}"),
         peer_address: String::new(),
-        intent: Intent::Enabled,
-        weight: WEIGHT_DEFAULT,
+        admin_state: MemberAdminState::Enabled,
+        weight: DEFAULT_WEIGHT,
         tier: 0,
-        verdict: judged(),
+        health: judged(),
         role: Some(RaftRole::Voter),
         version: String::new(),
     };
@@ -112,27 +114,27 @@ pub fn snapshot(member: u64, members: &[u64], resources: &[&str]) -> Snapshot {
     };
     Snapshot {
         secrets: Vec::new(),
-        member: agent(member),
+        member: test_agent_id(member),
         revision: 1,
-        leader: Some(agent(members[0])),
+        leader: Some(test_agent_id(members[0])),
         term: 1,
         quorum: true,
         applied: 1,
-        trouble: String::new(),
+        error: String::new(),
         epoch: 1,
         resources: Arc::new(resources.iter().map(resource).collect()),
-        members: members.iter().map(|id| (agent(*id), fact(id))).collect(),
-        verdicts: BTreeMap::new(),
+        members: members.iter().map(|id| (test_agent_id(*id), fact(id))).collect(),
+        resource_health: BTreeMap::new(),
         document: Arc::default(),
-        own: Default::default(),
-        vitals: Default::default(),
-        hears: None,
-        ended: Default::default(),
+        self_report: Default::default(),
+        usage: Default::default(),
+        reachable_peers: None,
+        exited_peers: Default::default(),
     }
 }
 
 /// Returns both ends of a TCP connection: the caller's, and the one that the gateway accepted.
-pub async fn caller() -> (TcpStream, TcpStream) {
+pub async fn tcp_pair() -> (TcpStream, TcpStream) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (near, accepted) =
         tokio::join!(TcpStream::connect(listener.local_addr().unwrap()), listener.accept());
@@ -140,9 +142,9 @@ pub async fn caller() -> (TcpStream, TcpStream) {
 }
 
 /// Waits until `condition` holds, and panics after five seconds.
-pub async fn until(what: &str, mut is: impl FnMut() -> bool) {
+pub async fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     let waited = async {
-        while !is() {
+        while !condition() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };

@@ -27,8 +27,8 @@ use warren_store::{CallerRecord, Store, StoreError, UserRecord, clock::now_s};
 const DIRECT_LOOKUPS_PER_SECOND: u32 = 20;
 /// The pause between two snapshots is this many times as long as the last read took, within the bounds below.
 const PAUSE_FACTOR: u32 = 4;
-const PAUSE_MIN: Duration = Duration::from_millis(200);
-const PAUSE_MAX: Duration = Duration::from_secs(2);
+const MIN_PAUSE: Duration = Duration::from_millis(200);
+const MAX_PAUSE: Duration = Duration::from_secs(2);
 
 type TokenHash = [u8; 32];
 /// Empty until the snapshot has been read.
@@ -43,26 +43,26 @@ pub enum TokenOwner {
 
 /// Finds the owners of tokens. Cheap to clone.
 #[derive(Debug, Clone)]
-pub struct TokenLookup(Arc<Shared>);
+pub struct TokenLookup(Arc<TokenLookupInner>);
 
 #[derive(Debug)]
-struct Shared {
+struct TokenLookupInner {
     store: Store,
-    state: Mutex<State>,
+    state: Mutex<TokenLookupState>,
     /// The earliest time for the next snapshot. Locked while one is read.
     not_before: tokio::sync::Mutex<Instant>,
 }
 
 #[derive(Debug)]
-struct State {
-    snapshot: Snapshot,
+struct TokenLookupState {
+    snapshot: TokenSnapshot,
     budget: RateLimit<()>,
     /// A reload that has been requested and has not started reading.
     next_reload: Option<Reload>,
 }
 
 #[derive(Debug, Default)]
-struct Snapshot {
+struct TokenSnapshot {
     by_hash: BTreeMap<TokenHash, TokenOwner>,
     by_caller_name: BTreeMap<Name, Vec<TokenHash>>,
 }
@@ -71,8 +71,9 @@ impl TokenLookup {
     /// Starts with an empty snapshot, and reads nothing until a lookup needs it.
     pub fn new(store: Store) -> Self {
         let budget = RateLimit::per_second(DIRECT_LOOKUPS_PER_SECOND);
-        let state = Mutex::new(State { snapshot: Snapshot::default(), budget, next_reload: None });
-        Self(Arc::new(Shared { store, state, not_before: tokio::sync::Mutex::new(Instant::now()) }))
+        let state =
+            Mutex::new(TokenLookupState { snapshot: TokenSnapshot::default(), budget, next_reload: None });
+        Self(Arc::new(TokenLookupInner { store, state, not_before: tokio::sync::Mutex::new(Instant::now()) }))
     }
 
     /// Finds the owner of the token with this SHA-256 hash.
@@ -102,7 +103,7 @@ impl TokenLookup {
         name: &Name,
         is_proven: impl Fn(&CallerRecord) -> bool,
     ) -> Result<Option<CallerRecord>, StoreError> {
-        let in_snapshot = |snapshot: &Snapshot| {
+        let in_snapshot = |snapshot: &TokenSnapshot| {
             snapshot.by_caller_name.get(name)?.iter().copied().find(|hash| {
                 matches!(snapshot.by_hash.get(hash), Some(TokenOwner::Caller(caller)) if is_proven(caller))
             })
@@ -121,7 +122,7 @@ impl TokenLookup {
     /// directly.
     async fn look_up(
         &self,
-        in_snapshot: impl Fn(&Snapshot) -> Option<TokenHash>,
+        in_snapshot: impl Fn(&TokenSnapshot) -> Option<TokenHash>,
         in_store: impl Future<Output = Result<Option<TokenOwner>, StoreError>>,
     ) -> Result<Option<TokenOwner>, StoreError> {
         let (known_valid, is_direct) = {
@@ -157,23 +158,23 @@ impl TokenLookup {
             },
             Err(closed) => Box::new(closed),
         };
-        Err(StoreError::Away { act: "look up a token", source })
+        Err(StoreError::Unavailable { operation: "look up a token", source })
     }
 
     /// The read has its own task, because the client that requested it could otherwise cancel it by
     /// disconnecting.
     fn spawn_reload(&self) -> Reload {
-        let (shared, (done, reload)) = (self.0.clone(), watch::channel(None));
+        let (inner, (done, reload)) = (self.0.clone(), watch::channel(None));
         tokio::spawn(async move {
-            let mut not_before = shared.not_before.lock().await;
+            let mut not_before = inner.not_before.lock().await;
             sleep_until(*not_before).await;
-            shared.state.lock().next_reload = None;
+            inner.state.lock().next_reload = None;
             let started = Instant::now();
-            let result = Snapshot::read(&shared.store).await.map(|snapshot| {
-                let previous = std::mem::replace(&mut shared.state.lock().snapshot, snapshot);
+            let result = TokenSnapshot::read(&inner.store).await.map(|snapshot| {
+                let previous = std::mem::replace(&mut inner.state.lock().snapshot, snapshot);
                 drop(previous);
             });
-            *not_before = Instant::now() + (started.elapsed() * PAUSE_FACTOR).clamp(PAUSE_MIN, PAUSE_MAX);
+            *not_before = Instant::now() + (started.elapsed() * PAUSE_FACTOR).clamp(MIN_PAUSE, MAX_PAUSE);
             done.send_replace(Some(result.map_err(Arc::new)));
         });
         reload
@@ -184,17 +185,19 @@ impl TokenOwner {
     /// Whether the token with this hash is the owner's and has not expired.
     fn accepts(&self, hash: &TokenHash) -> bool {
         match self {
-            Self::Caller(caller) => caller.token_hash == *hash && !caller.has_ended(now_s()),
-            Self::User(user) => user.end_of(|own| own == hash).is_some_and(|expires_s| now_s() < expires_s),
+            Self::Caller(caller) => caller.token_hash == *hash && !caller.is_expired(now_s()),
+            Self::User(user) => {
+                user.token_expiry(|own| own == hash).is_some_and(|expires_s| now_s() < expires_s)
+            }
         }
     }
 }
 
-impl Snapshot {
+impl TokenSnapshot {
     async fn read(store: &Store) -> Result<Self, StoreError> {
         let mut snapshot = Self::default();
         for user in store.users().list().await? {
-            if let Some(former) = user.former {
+            if let Some(former) = user.previous_token {
                 snapshot.by_hash.insert(former.hash, TokenOwner::User(user.clone()));
             }
             snapshot.by_hash.insert(user.token.hash, TokenOwner::User(user));
@@ -213,13 +216,13 @@ mod tests {
 
     use futures_util::FutureExt;
     use warren_core::id::CallerId;
-    use warren_store::{Right, Scope};
+    use warren_store::{ResourceGrant, Scope};
 
     use super::*;
-    use crate::testing::{group, name, store};
+    use crate::testing::{name, open_test_store, test_group_id};
 
-    async fn without_budget(folder: &tempfile::TempDir) -> TokenLookup {
-        let lookup = TokenLookup::new(store(folder).await);
+    async fn without_budget(dir: &tempfile::TempDir) -> TokenLookup {
+        let lookup = TokenLookup::new(open_test_store(dir).await);
         lookup.0.state.lock().budget = RateLimit::new(Duration::from_secs(1), 0);
         lookup
     }
@@ -229,10 +232,10 @@ mod tests {
             id: CallerId::from_random(number.into()),
             name: name(&format!("c{number}")),
             scope: Scope::All,
-            allow: vec![Right { group: group(), resource: None }],
+            allow: vec![ResourceGrant { group: test_group_id(), resource: None }],
             created_s: 1,
             token_hash: [number; 32],
-            verifier: None,
+            scram_verifier: None,
             creator: None,
             expires_s,
         };
@@ -253,8 +256,8 @@ mod tests {
 
     #[tokio::test]
     async fn new_tokens_are_found_after_the_budget_is_spent() {
-        let folder = tempfile::tempdir().unwrap();
-        let lookup = without_budget(&folder).await;
+        let dir = tempfile::tempdir().unwrap();
+        let lookup = without_budget(&dir).await;
         assert!(lookup.find(&[1; 32]).await.unwrap().is_none());
         create_caller(&lookup, 1, None).await;
         assert!(lookup.find(&[1; 32]).await.unwrap().is_some());
@@ -265,8 +268,8 @@ mod tests {
 
     #[tokio::test]
     async fn only_valid_tokens_bypass_the_budget() {
-        let folder = tempfile::tempdir().unwrap();
-        let lookup = without_budget(&folder).await;
+        let dir = tempfile::tempdir().unwrap();
+        let lookup = without_budget(&dir).await;
         let revoked = create_caller(&lookup, 1, None).await;
         create_caller(&lookup, 2, None).await;
         create_caller(&lookup, 3, Some(2)).await;
@@ -278,8 +281,8 @@ mod tests {
 
     #[tokio::test]
     async fn waiting_lookups_share_one_reload_that_survives_their_cancellation() {
-        let folder = tempfile::tempdir().unwrap();
-        let lookup = without_budget(&folder).await;
+        let dir = tempfile::tempdir().unwrap();
+        let lookup = without_budget(&dir).await;
         assert!(lookup.find(&[0; 32]).now_or_never().is_none());
         let mut first = lookup.0.state.lock().next_reload.clone().unwrap();
         assert!((1..100).all(|number| lookup.find(&[number; 32]).now_or_never().is_none()));

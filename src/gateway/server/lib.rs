@@ -19,4 +19,4 @@ pub use warren_gateway_config::{
 pub use warren_proxy::metrics;
 pub use warren_store as store;
 
-pub use server::{Gateway, Ready, StartError};
+pub use server::{Gateway, GatewayInfo, GatewayStartError};

@@ -26,56 +26,56 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use warren_admin::{
-    Context,
-    tasks::{rebootstrap, remove_revoked::Leavers, unaudited_changes},
+    AdminContext,
+    tasks::{rebootstrap, remove_revoked::RevokedMemberRemover, unaudited_changes},
 };
 use warren_alerting::Receivers;
 use warren_core::{id::GatewayId, trace::Tracer};
 use warren_gateway_config::{
     config::{Alias, GatewayConfig, PublicUrl},
-    lock::{DataLock, LockError},
-    setup::{CallerCertificate, Foundation, ServerCertificate, SetupError},
+    lock::{DataDirLock, LockError},
+    setup::{CallerCertificate, GatewayState, ServerCertificate, SetupError},
 };
 use warren_identity::{
     TlsError,
-    tls::{self, Faces},
+    tls::{self, GatewayCertResolver},
 };
 use warren_net::admission::Pool;
 use warren_proxy::{
     callers::{Callers, CallersConfig},
-    dispatch::{DispatchLimits, Dispatcher, Stages},
-    follow::Follower,
+    dispatch::{DispatchLimits, Dispatcher, ShutdownPhases},
     ingress::{Ingress, IngressError, bind},
-    listener::{ALPN, Front, ListenerLimits},
-    neighbours::{Links, Neighbours},
-    peer_listener::Guests,
+    listener::{ALPN, ListenerLimits, MainListener},
+    peer_listener::PeerListener,
+    peering::{PeerConnector, PeerGateways},
     registry::Registry,
-    sessions::{Lines, SessionLog, Spans},
-    tunnels::{TunnelLimits, Tunnels},
-    views,
+    sessions::{AccessLog, SessionLog, SessionTracer},
+    store_sync::StoreSync,
+    tunnels::{AgentTunnels, TunnelLimits},
+    view_store,
 };
 use warren_store::{GatewayRecord, StoreError};
 use warren_tunnel::Budget;
 
+mod alerts;
+mod background;
 #[cfg(test)]
 mod tests;
-mod trouble;
-mod upkeep;
 
 /// Buffer budget, in bytes, for sessions on agent and peer gateway tunnels.
-const BUDGET: usize = 1 << 30;
+const TUNNEL_BUDGET_BYTES: usize = 1 << 30;
 /// Buffer budget, in bytes, for caller tunnels. Separate, because anyone with a token can open one.
-const CALLERS_BUDGET: usize = BUDGET / 4;
+const CALLER_BUDGET_BYTES: usize = TUNNEL_BUDGET_BYTES / 4;
 /// How long a drain waits for already accepted callers to reach their targets before it drains the tunnels.
-const OPENS_WITHIN: Duration = Duration::from_secs(1);
+const PENDING_OPENS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for each shutdown step, such as resetting the remaining sessions or closing the store.
-const CUT_WITHIN: Duration = Duration::from_secs(2);
+const SHUTDOWN_STEP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Name of the log of failed sessions in the data directory.
-const FAILED_SESSIONS: &str = "failed-sessions.jsonl";
+const FAILED_SESSIONS_FILE: &str = "failed-sessions.jsonl";
 
 /// Why a gateway failed to start.
 #[derive(Debug, Error)]
-pub enum StartError {
+pub enum GatewayStartError {
     #[error("failed to initialize the gateway")]
     Setup(#[from] SetupError),
     #[error(transparent)]
@@ -91,7 +91,7 @@ pub enum StartError {
          can write to)",
         path.display()
     )]
-    SessionLog {
+    AccessLog {
         path: PathBuf,
         #[source]
         source: io::Error,
@@ -104,59 +104,59 @@ pub enum StartError {
 
 /// Connection details of a started gateway, as written to the ready file.
 #[derive(Debug, Clone)]
-pub struct Ready {
+pub struct GatewayInfo {
     pub id: GatewayId,
     pub listen: SocketAddr,
     pub url: PublicUrl,
     /// Path of the CA certificate in PEM format.
-    pub ca: PathBuf,
+    pub ca_path: PathBuf,
     /// Path of the initial admin token.
-    pub token: PathBuf,
+    pub token_path: PathBuf,
 }
 
 /// A gateway that has opened its store and bound its ports, and is ready to [`run`](Self::run).
 #[derive(Debug)]
 pub struct Gateway {
     config: Arc<GatewayConfig>,
-    ready: Ready,
+    info: GatewayInfo,
     listener: TcpListener,
-    front: Arc<Front>,
-    parts: Parts,
-    follower: Follower,
-    links: Links,
-    lock: DataLock,
+    server: Arc<MainListener>,
+    components: GatewayComponents,
+    store_watcher: StoreSync,
+    peer_links: PeerConnector,
+    lock: DataDirLock,
     readiness: watch::Sender<bool>,
 }
 
 /// Handles to the gateway's long-lived components, shared with its background tasks.
 #[derive(Debug, Clone)]
-struct Parts {
+struct GatewayComponents {
     /// This gateway's entry in the store, which peer gateways use to discover it.
     record: GatewayRecord,
-    foundation: Foundation,
+    state: GatewayState,
     certificate: ServerCertificate,
     caller_certificate: Option<CallerCertificate>,
     registry: Registry,
     sessions: SessionLog,
     dispatcher: Dispatcher,
     ingress: Ingress,
-    tunnels: Tunnels,
-    neighbours: Neighbours,
-    guests: Guests,
+    tunnels: AgentTunnels,
+    peers: PeerGateways,
+    inbound_peers: PeerListener,
     callers: Callers,
     /// Buffer budget for sessions on agent and peer gateway tunnels.
     budget: Budget,
     receivers: Receivers,
-    tokens: Tokens,
+    shutdown: ShutdownTokens,
 }
 
 /// One cancellation token for each stage of a shutdown.
 #[derive(Debug, Clone, Default)]
-struct Tokens {
+struct ShutdownTokens {
     /// Stops accepting callers and tunnels.
     drain: CancellationToken,
     /// Resets callers that are still waiting for a session.
-    cut: CancellationToken,
+    terminate: CancellationToken,
     /// Closes the main listener.
     stop: CancellationToken,
 }
@@ -169,48 +169,51 @@ impl Gateway {
     ///
     /// The future fails if the store, keys or certificates cannot be loaded, the main port cannot be bound,
     /// or another gateway is using the same data directory or ID.
-    pub fn build(config: GatewayConfig, tracer: Tracer) -> BoxFuture<'static, Result<Self, StartError>> {
+    pub fn build(
+        config: GatewayConfig,
+        tracer: Tracer,
+    ) -> BoxFuture<'static, Result<Self, GatewayStartError>> {
         Box::pin(Self::open(config, tracer))
     }
 
-    async fn open(config: GatewayConfig, tracer: Tracer) -> Result<Self, StartError> {
+    async fn open(config: GatewayConfig, tracer: Tracer) -> Result<Self, GatewayStartError> {
         let now = SystemTime::now();
-        let foundation = Foundation::open(&config, now).await?;
-        let lock = DataLock::take(&config.data_dir)?;
-        let listener = bind::bind(config.listen).map_err(StartError::Listen)?;
-        let listen = listener.local_addr().map_err(StartError::Address)?;
-        let url = config.public_url.clone().unwrap_or_else(|| PublicUrl::of(listen));
-        let certificate = foundation.server_certificate(&url, &names(&config), listen, now)?;
-        let certificates = Certificates::new(&config, certificate)?;
-        let ready = Ready {
-            id: foundation.gateway,
+        let state = GatewayState::open(&config, now).await?;
+        let lock = DataDirLock::acquire(&config.data_dir)?;
+        let listener = bind::bind(config.listen).map_err(GatewayStartError::Listen)?;
+        let listen = listener.local_addr().map_err(GatewayStartError::Address)?;
+        let url = config.public_url.clone().unwrap_or_else(|| PublicUrl::from_listen_address(listen));
+        let certificate = state.issue_server_certificate(&url, &certificate_aliases(&config), listen, now)?;
+        let certificates = GatewayCertificates::new(&config, certificate)?;
+        let info = GatewayInfo {
+            id: state.gateway_id,
             listen,
             url,
-            ca: foundation.ca_path.clone(),
-            token: foundation.token_path.clone(),
+            ca_path: state.ca_path.clone(),
+            token_path: state.token_path.clone(),
         };
         // Set the public URL, which may depend on the port that was just bound.
-        let config = Arc::new(GatewayConfig { public_url: Some(ready.url.clone()), ..config });
-        let lines = Lines::open(&config.access_log, ready.id)
-            .map_err(|(path, source)| StartError::SessionLog { path, source })?;
-        let sessions = SessionLog::new(Spans::new(tracer, ready.id)).with_lines(lines);
-        let sessions = sessions.keeping(&config.data_dir.join(FAILED_SESSIONS));
-        let parts = Parts::new(&config, foundation, certificates, &ready, sessions);
-        parts.check_id().await?;
+        let config = Arc::new(GatewayConfig { public_url: Some(info.url.clone()), ..config });
+        let access_log = AccessLog::open(&config.access_log, info.id)
+            .map_err(|(path, source)| GatewayStartError::AccessLog { path, source })?;
+        let sessions = SessionLog::new(SessionTracer::new(tracer, info.id)).with_access_log(access_log);
+        let sessions = sessions.with_failed_log(&config.data_dir.join(FAILED_SESSIONS_FILE));
+        let components = GatewayComponents::new(&config, state, certificates, &info, sessions);
+        components.check_id_is_unique().await?;
         // Load the current state from the store before accepting any connection.
-        let mut follower = parts.follower();
-        follower.look().await?;
-        if parts.foundation.store.is_shared() {
-            parts.foundation.store.gateways().heartbeat(&parts.record).await?;
+        let mut store_watcher = components.build_store_watcher();
+        store_watcher.sync_once().await?;
+        if components.state.store.is_shared() {
+            components.state.store.gateways().heartbeat(&components.record).await?;
         }
-        let front = parts.front(&config)?;
-        let links = parts.links(&config)?;
+        let server = components.build_server(&config)?;
+        let peer_links = components.build_peer_links(&config)?;
         let readiness = watch::Sender::new(false);
-        Ok(Self { config, ready, listener, front, parts, follower, links, lock, readiness })
+        Ok(Self { config, info, listener, server, components, store_watcher, peer_links, lock, readiness })
     }
 
-    pub fn ready(&self) -> &Ready {
-        &self.ready
+    pub fn info(&self) -> &GatewayInfo {
+        &self.info
     }
 
     /// Returns a channel that is `true` while the gateway accepts agents and callers. Backs `/readyz`.
@@ -225,147 +228,158 @@ impl Gateway {
     }
 
     async fn serve(self, drain: CancellationToken, stop: CancellationToken) -> usize {
-        let Self { config, ready, listener, front, parts, follower, links, lock, readiness } = self;
-        let tokens = parts.tokens.clone();
-        let port = tokio::spawn(front.run(listener));
-        let (ingress, callers) = (parts.ingress.clone(), parts.callers.clone());
-        let keeper = tokio::spawn(async move { ingress.run().await });
+        let Self { config, info, listener, server, components, store_watcher, peer_links, lock, readiness } =
+            self;
+        let shutdown = components.shutdown.clone();
+        let listener_task = tokio::spawn(server.run(listener));
+        let (ingress, callers) = (components.ingress.clone(), components.callers.clone());
+        let ingress_task = tokio::spawn(async move { ingress.run().await });
         // These are separate tasks so that one waiting for the store does not block the others.
-        let beating = tokio::spawn(upkeep::beat(parts.clone()));
-        let telling = tokio::spawn(trouble::tell(parts.clone(), config.certificate_lifetime));
-        let lasting = [
-            tokio::spawn(upkeep::run(parts.clone())),
-            tokio::spawn(upkeep::follow_enrolled(parts.clone())),
-            tokio::spawn(upkeep::follow_authority(parts.clone())),
-            tokio::spawn(upkeep::follow_caller_certificate(parts.caller_certificate.clone())),
-            tokio::spawn(follower.run()),
-            tokio::spawn(async move { callers.watch().await }),
-            tokio::spawn(views::keep(parts.registry.clone(), parts.foundation.store.clone())),
-            tokio::spawn(unaudited_changes::run(parts.registry.clone(), parts.foundation.store.clone())),
-            tokio::spawn(Leavers::new(parts.registry.clone(), parts.foundation.store.clone()).run()),
-            tokio::spawn(rebootstrap::run(parts.registry.clone(), parts.foundation.store.clone())),
-            tokio::spawn(warren_store::audit::keep(parts.foundation.store.clone(), config.audit_retention)),
+        let heartbeat_task = tokio::spawn(background::send_heartbeats(components.clone()));
+        let notifier_task =
+            tokio::spawn(alerts::run_notifier(components.clone(), config.certificate_lifetime));
+        let background_tasks = [
+            tokio::spawn(background::run_maintenance(components.clone())),
+            tokio::spawn(background::poll_enrolled_agents(components.clone())),
+            tokio::spawn(background::watch_ca(components.clone())),
+            tokio::spawn(background::watch_caller_certificate(components.caller_certificate.clone())),
+            tokio::spawn(store_watcher.run()),
+            tokio::spawn(async move { callers.run_revocation().await }),
+            tokio::spawn(view_store::save_on_change(
+                components.registry.clone(),
+                components.state.store.clone(),
+            )),
+            tokio::spawn(unaudited_changes::run(components.registry.clone(), components.state.store.clone())),
+            tokio::spawn(
+                RevokedMemberRemover::new(components.registry.clone(), components.state.store.clone()).run(),
+            ),
+            tokio::spawn(rebootstrap::run(components.registry.clone(), components.state.store.clone())),
+            tokio::spawn(warren_store::audit::enforce_retention(
+                components.state.store.clone(),
+                config.audit_retention,
+            )),
         ];
         // Only a shared store has other gateways.
-        let linking =
-            parts.foundation.store.is_shared().then(|| tokio::spawn(links.run(tokens.drain.clone())));
-        info!(id = %ready.id, listen = %ready.listen, url = %ready.url, "gateway started");
+        let peering_task =
+            components.state.store.is_shared().then(|| tokio::spawn(peer_links.run(shutdown.drain.clone())));
+        info!(id = %info.id, listen = %info.listen, url = %info.url, "gateway started");
         readiness.send_replace(true);
         tokio::select! {
             () = drain.cancelled() => {}
             () = stop.cancelled() => {}
         }
         readiness.send_replace(false);
-        tokens.drain.cancel();
-        parts.sessions.stop();
-        parts.ingress.finished().await;
-        let cut = parts.drain(config.drain_timeout, &stop).await;
+        shutdown.drain.cancel();
+        components.sessions.stop_persisting();
+        components.ingress.wait_for_accept_loops().await;
+        let terminated = components.drain(config.drain_timeout, &stop).await;
         // Both tasks began to stop when the drain started, but may be blocked on an unavailable store.
-        drop(timeout(CUT_WITHIN, beating).await);
-        drop(timeout(CUT_WITHIN, telling).await);
-        tokens.stop.cancel();
-        for task in [port, keeper].into_iter().chain(linking) {
+        drop(timeout(SHUTDOWN_STEP_TIMEOUT, heartbeat_task).await);
+        drop(timeout(SHUTDOWN_STEP_TIMEOUT, notifier_task).await);
+        shutdown.stop.cancel();
+        for task in [listener_task, ingress_task].into_iter().chain(peering_task) {
             // Ignore a panic: it was already logged, and there is nothing to clean up.
-            drop(timeout(CUT_WITHIN, task).await);
+            drop(timeout(SHUTDOWN_STEP_TIMEOUT, task).await);
         }
-        lasting.iter().for_each(JoinHandle::abort);
-        drop(timeout(CUT_WITHIN, parts.sessions.flush()).await);
-        drop(timeout(CUT_WITHIN, parts.foundation.store.close()).await);
+        background_tasks.iter().for_each(JoinHandle::abort);
+        drop(timeout(SHUTDOWN_STEP_TIMEOUT, components.sessions.flush()).await);
+        drop(timeout(SHUTDOWN_STEP_TIMEOUT, components.state.store.close()).await);
         drop(lock);
-        info!(terminated_sessions = cut, "gateway stopped");
-        cut
+        info!(terminated_sessions = terminated, "gateway stopped");
+        terminated
     }
 }
 
 /// Returns the additional names for the gateway's certificate. Ingress addresses and resource hostnames are
 /// included because database clients verify the certificate against them.
-fn names(config: &GatewayConfig) -> Vec<Alias> {
+fn certificate_aliases(config: &GatewayConfig) -> Vec<Alias> {
     let addresses = config.ingress.allowed_addresses.iter().chain([&config.ingress.host]);
     let addresses = addresses.filter_map(|address| address.to_string().parse().ok());
-    let below_domain = config.domain.iter().filter_map(|domain| format!("*.{domain}").parse().ok());
-    config.aliases.iter().cloned().chain(addresses).chain(below_domain).collect()
+    let wildcard = config.domain.iter().filter_map(|domain| format!("*.{domain}").parse().ok());
+    config.aliases.iter().cloned().chain(addresses).chain(wildcard).collect()
 }
 
 /// The certificates that the gateway presents.
-struct Certificates {
+struct GatewayCertificates {
     certificate: ServerCertificate,
     caller_certificate: Option<CallerCertificate>,
     /// TLS configuration for callers that use a login protocol, such as PostgreSQL.
     login_tls: Arc<ServerConfig>,
 }
 
-impl Certificates {
-    fn new(config: &GatewayConfig, certificate: ServerCertificate) -> Result<Self, StartError> {
+impl GatewayCertificates {
+    fn new(config: &GatewayConfig, certificate: ServerCertificate) -> Result<Self, GatewayStartError> {
         let caller_certificate = config.caller_certificate.clone().map(CallerCertificate::open).transpose();
         let caller_certificate = caller_certificate.map_err(SetupError::from)?;
-        let login_tls = tls::caller_server(faces(&certificate, caller_certificate.as_ref()), &[])?;
+        let login_tls =
+            tls::caller_server_config(server_keys(&certificate, caller_certificate.as_ref()), &[])?;
         Ok(Self { certificate, caller_certificate, login_tls })
     }
 }
 
-fn faces(own: &ServerCertificate, callers: Option<&CallerCertificate>) -> Faces {
-    Faces { own: own.key.clone(), callers: callers.map(|callers| callers.key.clone()) }
+fn server_keys(own: &ServerCertificate, callers: Option<&CallerCertificate>) -> GatewayCertResolver {
+    GatewayCertResolver { internal: own.key.clone(), public: callers.map(|callers| callers.key.clone()) }
 }
 
-impl Parts {
+impl GatewayComponents {
     fn new(
         config: &GatewayConfig,
-        foundation: Foundation,
-        certificates: Certificates,
-        ready: &Ready,
+        state: GatewayState,
+        certificates: GatewayCertificates,
+        info: &GatewayInfo,
         sessions: SessionLog,
     ) -> Self {
-        let Certificates { certificate, caller_certificate, login_tls } = certificates;
-        let tokens = Tokens::default();
+        let GatewayCertificates { certificate, caller_certificate, login_tls } = certificates;
+        let shutdown = ShutdownTokens::default();
         let record = GatewayRecord {
-            id: ready.id,
-            url: ready.url.to_string(),
-            address: config.internal_url.as_ref().unwrap_or(&ready.url).to_string(),
+            id: info.id,
+            url: info.url.to_string(),
+            address: config.internal_url.as_ref().unwrap_or(&info.url).to_string(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            silent_s: 0,
+            heartbeat_age_s: 0,
         };
         let registry = Registry::default();
-        registry.sign_with(foundation.tokens.clone());
+        registry.set_signing_key(state.token_key.clone());
         let limits = DispatchLimits {
-            wait_for_member: config.agent_wait_timeout,
-            sessions_max: config.limits.sessions,
+            agent_wait_timeout: config.agent_wait_timeout,
+            max_sessions: config.limits.sessions,
             ..Default::default()
         };
-        let neighbours = Neighbours::default();
-        if foundation.store.is_shared() {
+        let peers = PeerGateways::default();
+        if state.store.is_shared() {
             // Start discovery before the first caller connects, because no agent may be connected here yet.
-            neighbours.seek();
+            peers.enable_peering();
         }
         let dispatcher = Dispatcher::new(
             registry.clone(),
-            neighbours.clone(),
+            peers.clone(),
             sessions.clone(),
             limits,
-            Stages { drain: tokens.drain.clone(), stop: tokens.cut.clone() },
+            ShutdownPhases { drain: shutdown.drain.clone(), stop: shutdown.terminate.clone() },
         );
         let ingress = Ingress::new(
             &config.ingress,
-            foundation.store.clone(),
+            state.store.clone(),
             registry.clone(),
             dispatcher.clone(),
-            tokens.drain.clone(),
+            shutdown.drain.clone(),
         );
-        let (machine, budget) = (machine(config), Budget::new(BUDGET));
-        let guests = Guests::new(
-            foundation.store.clone(),
+        let (tunnel, budget) = (tunnel_config(config), Budget::new(TUNNEL_BUDGET_BYTES));
+        let inbound_peers = PeerListener::new(
+            state.store.clone(),
             registry.clone(),
             dispatcher.clone(),
-            ready.id,
-            machine.clone(),
+            info.id,
+            tunnel.clone(),
             budget.clone(),
-            tokens.drain.clone(),
+            shutdown.drain.clone(),
         );
         let callers_config = CallersConfig {
-            access_keys: foundation.tokens.access_keys(),
-            cookie_key: foundation.tokens.cookie_key(),
+            access_keys: state.token_key.access_keys(),
+            cookie_key: state.token_key.cookie_key(),
             tls: login_tls,
-            tunnel: machine.clone(),
-            tunnel_budget: Budget::new(CALLERS_BUDGET),
+            tunnel: tunnel.clone(),
+            tunnel_budget: Budget::new(CALLER_BUDGET_BYTES),
             domain: config.domain.clone(),
             trust_source_networks: config.trust_source_networks,
             public_port: config.public_url.as_ref().map(|url| url.port()),
@@ -374,23 +388,24 @@ impl Parts {
         };
         let callers = Callers::new(
             callers_config,
-            foundation.store.clone(),
+            state.store.clone(),
             registry.clone(),
             dispatcher.clone(),
-            tokens.drain.clone(),
+            shutdown.drain.clone(),
         );
-        let ingress = ingress.with_logins(callers.clone());
+        let ingress = ingress.with_login_handler(callers.clone());
         let limits = TunnelLimits {
-            gateway: foundation.gateway,
-            machine,
-            echo_every: config.tunnel.echo_interval,
-            tunnels_max: config.limits.tunnels,
+            gateway: state.gateway_id,
+            tunnel_config: tunnel,
+            echo_interval: config.tunnel.echo_interval,
+            max_tunnels: config.limits.tunnels,
             budget: budget.clone(),
         };
-        let tunnels = Tunnels::new(registry.clone(), foundation.store.clone(), limits, tokens.drain.clone());
+        let tunnels =
+            AgentTunnels::new(registry.clone(), state.store.clone(), limits, shutdown.drain.clone());
         Self {
             record,
-            foundation,
+            state,
             certificate,
             caller_certificate,
             registry,
@@ -398,82 +413,83 @@ impl Parts {
             dispatcher,
             ingress,
             tunnels,
-            neighbours,
-            guests,
+            peers,
+            inbound_peers,
             callers,
             budget,
-            receivers: Receivers::new(config.notify.clone(), &ready.url.to_string()),
-            tokens,
+            receivers: Receivers::new(config.notify.clone(), &info.url.to_string()),
+            shutdown,
         }
     }
 
-    fn links(&self, config: &GatewayConfig) -> Result<Links, TlsError> {
-        let (key, trust) = (self.certificate.key.clone(), self.foundation.trust.clone());
-        let tls = tls::neighbour_client(key, trust, &["http/1.1"])?;
-        Ok(Links::new(
-            self.neighbours.clone(),
-            self.foundation.store.clone(),
+    fn build_peer_links(&self, config: &GatewayConfig) -> Result<PeerConnector, TlsError> {
+        let (key, trust) = (self.certificate.key.clone(), self.state.trust.clone());
+        let tls = tls::peer_gateway_client_config(key, trust, &["http/1.1"])?;
+        Ok(PeerConnector::new(
+            self.peers.clone(),
+            self.state.store.clone(),
             tls,
             self.record.id,
-            machine(config),
+            tunnel_config(config),
             self.budget.clone(),
         ))
     }
 
-    fn follower(&self) -> Follower {
-        let known = self.tunnels.known();
-        Follower::new(self.foundation.store.clone(), self.registry.clone(), self.ingress.clone(), known)
+    fn build_store_watcher(&self) -> StoreSync {
+        let known = self.tunnels.auth_cache();
+        StoreSync::new(self.state.store.clone(), self.registry.clone(), self.ingress.clone(), known)
     }
 
     /// Fails if another live gateway has the same ID. Agents would treat the two as one gateway and lose
     /// sessions.
-    async fn check_id(&self) -> Result<(), StartError> {
-        let gateways = self.foundation.store.gateways().list().await?;
+    async fn check_id_is_unique(&self) -> Result<(), GatewayStartError> {
+        let gateways = self.state.store.gateways().list().await?;
         let other = gateways
             .into_iter()
             .find(|other| other.id == self.record.id && other.is_alive() && other.url != self.record.url);
-        other.map_or(Ok(()), |other| Err(StartError::IdInUse { id: other.id, url: other.url }))
+        other.map_or(Ok(()), |other| Err(GatewayStartError::IdInUse { id: other.id, url: other.url }))
     }
 
     /// Removes this gateway from the store, so that peers need not wait for its heartbeat to expire.
-    async fn leave(&self) {
-        let store = &self.foundation.store;
+    async fn deregister(&self) {
+        let store = &self.state.store;
         if store.is_shared()
-            && let Ok(Err(error)) = timeout(CUT_WITHIN, store.gateways().deregister(self.record.id)).await
+            && let Ok(Err(error)) =
+                timeout(SHUTDOWN_STEP_TIMEOUT, store.gateways().deregister(self.record.id)).await
         {
             warn!(error = &error as &dyn Error, "failed to deregister gateway from the store");
         }
     }
 
-    fn front(&self, config: &Arc<GatewayConfig>) -> Result<Arc<Front>, TlsError> {
-        let context = Context {
-            store: self.foundation.store.clone(),
+    fn build_server(&self, config: &Arc<GatewayConfig>) -> Result<Arc<MainListener>, TlsError> {
+        let context = AdminContext {
+            store: self.state.store.clone(),
             registry: self.registry.clone(),
             ingress: self.ingress.clone(),
             sessions: self.sessions.clone(),
-            neighbours: self.neighbours.clone(),
+            peers: self.peers.clone(),
             gateway: self.record.id,
-            authority: self.foundation.authority.clone(),
-            tokens: self.foundation.tokens.clone(),
+            ca: self.state.authority.clone(),
+            token_key: self.state.token_key.clone(),
             config: config.clone(),
             receivers: self.receivers.clone(),
-            drain: self.tokens.drain.clone(),
+            drain: self.shutdown.drain.clone(),
         };
-        let faces = faces(&self.certificate, self.caller_certificate.as_ref());
-        let tls = tls::gateway_server(faces, self.foundation.trust.clone(), ALPN)?;
+        let keys = server_keys(&self.certificate, self.caller_certificate.as_ref());
+        let tls = tls::gateway_server_config(keys, self.state.trust.clone(), ALPN)?;
         let limits = ListenerLimits {
-            connections_max: config.limits.connections,
-            handshake_within: Duration::from_secs(5),
+            max_connections: config.limits.connections,
+            handshake_timeout: Duration::from_secs(5),
         };
         let router = warren_admin::routes(context).into_axum_router();
-        Ok(Front::new(
+        Ok(MainListener::new(
             tls,
             router,
             self.tunnels.clone(),
-            self.guests.clone(),
+            self.inbound_peers.clone(),
             self.callers.clone(),
             limits,
-            self.tokens.stop.clone(),
+            self.shutdown.stop.clone(),
         ))
     }
 
@@ -482,39 +498,45 @@ impl Parts {
     async fn drain(&self, deadline: Duration, stop: &CancellationToken) -> usize {
         let open = self.sessions.open_total();
         if open > 0 && !stop.is_cancelled() {
-            info!(sessions = open, timeout = %warren_core::text::duration(deadline), "draining");
+            info!(sessions = open, timeout = %warren_core::text::display_duration(deadline), "draining");
         }
-        let mut cut = 0;
+        let mut terminated = 0;
         // At the deadline, the tunnels reset their sessions and send the reason to both ends.
         let finish = async {
             let until = Instant::now() + deadline;
-            let ours = async {
+            let drain_outbound = async {
                 // Callers accepted before the drain can still be routed to an agent or a peer gateway.
-                drop(timeout(OPENS_WITHIN.min(deadline), self.dispatcher.opened()).await);
-                let left = until.saturating_duration_since(Instant::now());
-                tokio::join!(self.tunnels.drain(left), self.neighbours.drain(left))
+                drop(
+                    timeout(PENDING_OPENS_TIMEOUT.min(deadline), self.dispatcher.wait_for_pending_opens())
+                        .await,
+                );
+                let remaining = until.saturating_duration_since(Instant::now());
+                tokio::join!(self.tunnels.drain(remaining), self.peers.drain(remaining))
             };
             // Peer gateways are notified immediately. Sessions that they forwarded here run over agent
             // tunnels and are counted there.
-            let ((own, passed_on), _, _) =
-                tokio::join!(ours, self.guests.drain(deadline), self.callers.drain(deadline));
-            cut = own + passed_on;
-            self.dispatcher.finished().await;
+            let ((own, forwarded), _, _) = tokio::join!(
+                drain_outbound,
+                self.inbound_peers.drain(deadline),
+                self.callers.drain(deadline)
+            );
+            terminated = own + forwarded;
+            self.dispatcher.wait_for_sessions().await;
         };
         tokio::select! {
             () = finish => {}
-            () = sleep(deadline + CUT_WITHIN) => {}
+            () = sleep(deadline + SHUTDOWN_STEP_TIMEOUT) => {}
             () = stop.cancelled() => {}
         }
-        let cut = cut.max(self.sessions.open_total());
-        if cut > 0 {
-            warn!(sessions = cut, "drain timed out, terminating remaining sessions");
+        let terminated = terminated.max(self.sessions.open_total());
+        if terminated > 0 {
+            warn!(sessions = terminated, "drain timed out, terminating remaining sessions");
         }
-        self.tokens.cut.cancel();
-        self.neighbours.close();
-        tokio::join!(self.tunnels.close(), self.guests.close(), self.callers.close());
-        drop(timeout(CUT_WITHIN, self.dispatcher.finished()).await);
-        cut
+        self.shutdown.terminate.cancel();
+        self.peers.close();
+        tokio::join!(self.tunnels.close(), self.inbound_peers.close(), self.callers.close());
+        drop(timeout(SHUTDOWN_STEP_TIMEOUT, self.dispatcher.wait_for_sessions()).await);
+        terminated
     }
 }
 
@@ -530,11 +552,11 @@ fn unauthenticated_pool(configured: usize) -> Pool {
     pool
 }
 
-fn machine(config: &GatewayConfig) -> warren_tunnel::Config {
+fn tunnel_config(config: &GatewayConfig) -> warren_tunnel::Config {
     warren_tunnel::Config {
-        ping_every: config.tunnel.ping_interval,
-        suspect_after: config.tunnel.suspect_timeout,
-        dead_after: config.tunnel.dead_timeout,
+        ping_interval: config.tunnel.ping_interval,
+        suspect_timeout: config.tunnel.suspect_timeout,
+        dead_timeout: config.tunnel.dead_timeout,
         resume_timeout: config.tunnel.resume_timeout,
         rustls_only: config.rustls_only,
         ..Default::default()

@@ -6,48 +6,48 @@ use metrics::counter;
 use tracing::error;
 use warren_core::{
     id::{AgentId, CustomerId, GroupId, TokenId},
-    text::{causes, cut_short},
+    text::{error_chain, truncate},
 };
 
 use crate::{AuditRecord, Scope, Store, clock::now_ms};
 
 mod retention;
 
-pub use retention::keep;
+pub use retention::enforce_retention;
 
 /// Name of the metric that counts dropped audit entries.
 pub const AUDIT_ENTRIES_DROPPED_TOTAL: &str = "warren_gateway_audit_entries_dropped_total";
 /// Longer fields are truncated, because subjects and outcomes contain user input.
-const FIELD_BYTES_MAX: usize = 1_024;
-const CHANGES_BYTES_MAX: usize = 4_096;
-const MADE: &str = "+ revision ";
+const MAX_FIELD_BYTES: usize = 1_024;
+const MAX_CHANGES_BYTES: usize = 4_096;
+const REVISION_PREFIX: &str = "+ revision ";
 
 /// The change line that marks a request whose outcome is unknown.
-pub const UNSURE: &str = "? may have been applied";
+pub const MAYBE_APPLIED_LINE: &str = "? may have been applied";
 
 /// Formats the change line that records a new config revision.
-pub fn made(revision: u64) -> String {
-    format!("{MADE}{revision}")
+pub fn revision_line(revision: u64) -> String {
+    format!("{REVISION_PREFIX}{revision}")
 }
 
 /// Parses a line produced by [`revision_line`].
-pub fn revision_in(line: &str) -> Option<u64> {
-    line.strip_prefix(MADE)?.parse().ok()
+pub fn parse_revision_line(line: &str) -> Option<u64> {
+    line.strip_prefix(REVISION_PREFIX)?.parse().ok()
 }
 
 tokio::task_local! {
     /// The client address of the request that this task is handling.
-    static FROM: SocketAddr;
+    static CLIENT_ADDRESS: SocketAddr;
 }
 
 /// Returns the client address of the current request, if there is one.
-pub fn caller() -> Option<SocketAddr> {
-    FROM.try_with(|from| *from).ok()
+pub fn client_address() -> Option<SocketAddr> {
+    CLIENT_ADDRESS.try_with(|address| *address).ok()
 }
 
 /// Runs `future` with `address` as the client address in its audit entries.
-pub async fn called_from<T>(address: SocketAddr, work: impl Future<Output = T>) -> T {
-    FROM.scope(address, work).await
+pub async fn with_client_address<T>(address: SocketAddr, future: impl Future<Output = T>) -> T {
+    CLIENT_ADDRESS.scope(address, future).await
 }
 
 /// Writes an entry for an action that no user performed. `actor` is `token tok-…`, `agent agt-…` or the
@@ -55,43 +55,46 @@ pub async fn called_from<T>(address: SocketAddr, work: impl Future<Output = T>) 
 ///
 /// The entry belongs to the group of the first ID in `actor` or `subject`. Errors are handled as in
 /// [`append`].
-pub async fn write(store: &Store, who: &str, action: &str, subject: &str, outcome: &str) {
-    write_changes(store, who, action, subject, outcome, Vec::new()).await;
+pub async fn write(store: &Store, actor: &str, action: &str, subject: &str, outcome: &str) {
+    write_with_changes(store, actor, action, subject, outcome, Vec::new()).await;
 }
 
 /// Like [`write()`], with one line for each old and new value.
-pub async fn write_changes(
+pub async fn write_with_changes(
     store: &Store,
-    who: &str,
+    actor: &str,
     action: &str,
     subject: &str,
     outcome: &str,
     changes: Vec<String>,
 ) {
-    let group = group_of(store, who.split(' ').chain(subject.split(' '))).await;
+    let group = find_affected_group(store, actor.split(' ').chain(subject.split(' '))).await;
     let scope = match group {
         // The customer of a deleted group is unknown.
         Some(id) => store.groups().get(id).await.ok().flatten().map(|group| Scope::from(&group)),
         None => None,
     };
-    let (customer, _) = ids(scope.as_ref());
+    let (customer, _) = scope_ids(scope.as_ref());
     let entry = AuditRecord {
-        who_id: who
+        actor_id: actor
             .split_once(' ')
             .map(|(_, id)| id)
             .filter(|_| group.is_some())
             .unwrap_or_default()
             .to_owned(),
-        changes: cut(&changes),
+        changes: truncate_changes(&changes),
         customer,
         group,
-        source: group.map_or_else(|| who.to_owned(), |group| group.to_string()),
-        ..entry(who, action, subject, outcome)
+        source: group.map_or_else(|| actor.to_owned(), |group| group.to_string()),
+        ..new_entry(actor, action, subject, outcome)
     };
-    add(store, entry).await;
+    append(store, entry).await;
 }
 
-async fn group_of<'a>(store: &Store, words: impl Iterator<Item = &'a str> + Send) -> Option<GroupId> {
+async fn find_affected_group<'a>(
+    store: &Store,
+    words: impl Iterator<Item = &'a str> + Send,
+) -> Option<GroupId> {
     for word in words {
         let group = if let Ok(agent) = word.parse::<AgentId>() {
             store.agents().get(agent).await.ok().flatten().map(|agent| agent.group)
@@ -108,27 +111,27 @@ async fn group_of<'a>(store: &Store, words: impl Iterator<Item = &'a str> + Send
 }
 
 /// Creates an entry with the current time and client address. Each field is truncated to 1 KiB.
-pub fn entry(who: &str, action: &str, subject: &str, outcome: &str) -> AuditRecord {
-    let [who, action, subject, outcome] =
-        [who, action, subject, outcome].map(|text| cut_short(text, FIELD_BYTES_MAX).into_owned());
-    let address = FROM.try_with(ToString::to_string).unwrap_or_default();
-    AuditRecord { at_ms: now_ms(), who, address, action, subject, outcome, ..AuditRecord::default() }
+pub fn new_entry(actor: &str, action: &str, subject: &str, outcome: &str) -> AuditRecord {
+    let [actor, action, subject, outcome] =
+        [actor, action, subject, outcome].map(|text| truncate(text, MAX_FIELD_BYTES).into_owned());
+    let address = CLIENT_ADDRESS.try_with(ToString::to_string).unwrap_or_default();
+    AuditRecord { at_ms: now_ms(), actor, address, action, subject, outcome, ..AuditRecord::default() }
 }
 
 /// Truncates change lines to 4 KiB in total.
-pub fn cut(changes: &[String]) -> Vec<String> {
-    cut_short(&changes.join("\n"), CHANGES_BYTES_MAX).lines().map(str::to_owned).collect()
+pub fn truncate_changes(changes: &[String]) -> Vec<String> {
+    truncate(&changes.join("\n"), MAX_CHANGES_BYTES).lines().map(str::to_owned).collect()
 }
 
 /// Stores an entry. If that fails, logs the entry and counts it as dropped, since the action has already
 /// happened.
-pub async fn add(store: &Store, entry: AuditRecord) {
+pub async fn append(store: &Store, entry: AuditRecord) {
     if let Err(error) = store.audit_log().append(&entry).await {
-        audit_lost(AuditLost::Store, 1);
+        count_dropped_entries(AuditDropReason::StoreUnavailable, 1);
         error!(
-            error = causes(&error),
-            actor = entry.who,
-            actor_id = entry.who_id,
+            error = error_chain(&error),
+            actor = entry.actor,
+            actor_id = entry.actor_id,
             remote_addr = entry.address,
             action = entry.action,
             subject = entry.subject,
@@ -140,7 +143,7 @@ pub async fn add(store: &Store, entry: AuditRecord) {
 }
 
 /// Returns the customer and group IDs of a scope.
-pub fn ids(scope: Option<&Scope>) -> (Option<CustomerId>, Option<GroupId>) {
+pub fn scope_ids(scope: Option<&Scope>) -> (Option<CustomerId>, Option<GroupId>) {
     match scope {
         None | Some(Scope::All) => (None, None),
         Some(Scope::Customer(customer)) => (Some(customer.id), None),
@@ -150,22 +153,22 @@ pub fn ids(scope: Option<&Scope>) -> (Option<CustomerId>, Option<GroupId>) {
 
 /// Why an audit entry was dropped.
 #[derive(Debug, Clone, Copy)]
-pub enum AuditLost {
-    Limited,
-    Store,
-    Crowded,
+pub enum AuditDropReason {
+    RateLimited,
+    StoreUnavailable,
+    Evicted,
 }
 
-impl AuditLost {
-    pub const ALL: [Self; 3] = [Self::Limited, Self::Store, Self::Crowded];
+impl AuditDropReason {
+    pub const ALL: [Self; 3] = [Self::RateLimited, Self::StoreUnavailable, Self::Evicted];
 }
 
 /// Adds `entries` to the metric of dropped audit entries.
-pub fn audit_lost(reason: AuditLost, entries: u64) {
+pub fn count_dropped_entries(reason: AuditDropReason, entries: u64) {
     let reason = match reason {
-        AuditLost::Limited => "rate_limited",
-        AuditLost::Store => "store_unavailable",
-        AuditLost::Crowded => "evicted",
+        AuditDropReason::RateLimited => "rate_limited",
+        AuditDropReason::StoreUnavailable => "store_unavailable",
+        AuditDropReason::Evicted => "evicted",
     };
     counter!(AUDIT_ENTRIES_DROPPED_TOTAL, "reason" => reason).increment(entries);
 }

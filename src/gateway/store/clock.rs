@@ -13,7 +13,7 @@ pub fn now_ms() -> u64 {
 }
 
 /// Formats a Unix time in seconds as an RFC 3339 timestamp.
-pub fn moment(seconds: u64) -> String {
+pub fn format_timestamp(seconds: u64) -> String {
     let time = i64::try_from(seconds).ok().and_then(|seconds| jiff::Timestamp::from_second(seconds).ok());
     time.map_or_else(|| seconds.to_string(), |time| time.to_string())
 }

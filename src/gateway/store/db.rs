@@ -20,29 +20,30 @@ mod sqlite;
 mod statement;
 mod wal;
 
-pub(crate) use list_cache::{Kept, Lists};
-pub(crate) use listen_notify::{Bell, Patience};
-pub(crate) use row::{Row, taken, unknown};
-pub(crate) use statement::{On, Statement, Value, sql};
+pub(crate) use list_cache::{ListCache, ListCaches};
+pub(crate) use listen_notify::{ChangeListener, ListenerTimeouts};
+pub(crate) use row::{DbRow, map_unique_violation, not_found};
+pub(crate) use statement::{SqlExecutor, SqlValue, Statement, sql};
 use wal::Wal;
 
 /// Timeout for getting a connection from the pool.
-pub(crate) const LEND_WITHIN: Duration = Duration::from_secs(4);
+pub(crate) const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Server-side timeout for a statement on PostgreSQL.
-pub(crate) const STATEMENT_MAX: Duration = Duration::from_secs(5);
+pub(crate) const STATEMENT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Client-side timeout for a statement, in case the server does not respond at all.
-const ANSWER_WITHIN: Duration = Duration::from_secs(7);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(7);
 /// Timeout for the statements of an export or import.
-const WHOLE_WITHIN: Duration = Duration::from_secs(600);
+const BULK_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Serializes write transactions, as SQLite does. What a transaction has read is then still valid when it
 /// commits, and sequence numbers increase in commit order. The lock ID is arbitrary.
-const WRITE: &str = "BEGIN ISOLATION LEVEL READ COMMITTED; SELECT pg_advisory_xact_lock(7022364301)";
-const WHOLE_READ: &str = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY";
+const BEGIN_WRITE: &str = "BEGIN ISOLATION LEVEL READ COMMITTED; SELECT pg_advisory_xact_lock(7022364301)";
+const BEGIN_SNAPSHOT_READ: &str = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY";
 
 /// The SQLSTATE codes besides class 08 that mean "unavailable": too many connections; a server that is
 /// starting, stopping or a standby; and a statement, lock or transaction timeout.
-const AWAY: [&str; 8] = ["53300", "57P01", "57P02", "57P03", "25006", "57014", "55P03", "25P03"];
+const UNAVAILABLE_SQLSTATES: [&str; 8] =
+    ["53300", "57P01", "57P02", "57P03", "25006", "57014", "55P03", "25P03"];
 
 #[derive(Debug, Clone)]
 pub(crate) enum Database {
@@ -51,89 +52,94 @@ pub(crate) enum Database {
 }
 
 /// A connection from either pool.
-type Connection = Either<PoolConnection<Sqlite>, PoolConnection<Postgres>>;
+type AnyPoolConnection = Either<PoolConnection<Sqlite>, PoolConnection<Postgres>>;
 
 /// A connection that returns to its pool only if it is idle.
 ///
 /// If it is dropped during a statement or transaction, it is closed instead, which makes the server abort
 /// that work.
 #[derive(Debug)]
-pub(crate) struct Lent {
-    connection: Option<Connection>,
-    under_way: bool,
+pub(crate) struct ConnectionGuard {
+    connection: Option<AnyPoolConnection>,
+    in_flight: bool,
     in_transaction: bool,
-    patience: Duration,
+    time_limit: Duration,
 }
 
 /// A transaction, which is rolled back unless [`Transaction::commit`] succeeds.
 #[derive(Debug)]
-pub(crate) struct Work {
-    lent: Lent,
+pub(crate) struct Transaction {
+    connection_guard: ConnectionGuard,
     database: Database,
-    act: &'static str,
+    operation: &'static str,
 }
 
 impl Database {
     pub(crate) async fn connect(location: &StoreLocation) -> Result<Self> {
         let connected = match location {
             StoreLocation::Sqlite(path) => {
-                sqlite::open(path).await.map(|pool| Self::Sqlite(pool, Wal::of(path)))
+                sqlite::open(path).await.map(|pool| Self::Sqlite(pool, Wal::for_database(path)))
             }
             StoreLocation::Postgres(url) => postgres::open(url).await.map(Self::Postgres),
         };
         let path = location.to_string();
-        connected.map_err(|error| match is_away(&error) {
-            true => StoreError::OpenAway { path, source: error },
+        connected.map_err(|error| match is_unavailable(&error) {
+            true => StoreError::OpenUnavailable { path, source: error },
             false => StoreError::Open { path, source: error.into() },
         })
     }
 
-    pub(crate) fn lend(&self, act: &'static str) -> BoxFuture<'_, Result<Lent>> {
+    pub(crate) fn acquire(&self, operation: &'static str) -> BoxFuture<'_, Result<ConnectionGuard>> {
         Box::pin(async move {
-            let lent = match self {
+            let connection_guard = match self {
                 Self::Sqlite(pool, _) => pool.acquire().await.map(Either::Left),
                 Self::Postgres(pool) => pool.acquire().await.map(Either::Right),
             };
-            let connection = Some(lent.map_err(|error| failed(act, error))?);
-            Ok(Lent { connection, under_way: false, in_transaction: false, patience: ANSWER_WITHIN })
+            let connection = Some(connection_guard.map_err(|error| classify_error(operation, error))?);
+            Ok(ConnectionGuard {
+                connection,
+                in_flight: false,
+                in_transaction: false,
+                time_limit: RESPONSE_TIMEOUT,
+            })
         })
     }
 
     /// Begins a write transaction. It takes the write lock up front, so it never has to be retried after a
     /// conflict.
-    pub(crate) async fn begin(&self, act: &'static str) -> Result<Work> {
+    pub(crate) async fn begin(&self, operation: &'static str) -> Result<Transaction> {
         let begin = match self {
             Self::Sqlite(..) => "BEGIN IMMEDIATE",
-            Self::Postgres(_) => WRITE,
+            Self::Postgres(_) => BEGIN_WRITE,
         };
-        Work::begin(self.clone(), act, begin).await
+        Transaction::begin(self.clone(), operation, begin).await
     }
 
     /// Begins a transaction that reads a consistent snapshot, with a timeout long enough for an export.
-    pub(crate) async fn begin_whole_read(&self, act: &'static str) -> Result<Work> {
+    pub(crate) async fn begin_export(&self, operation: &'static str) -> Result<Transaction> {
         let begin = match self {
             Self::Sqlite(..) => "BEGIN",
-            Self::Postgres(_) => WHOLE_READ,
+            Self::Postgres(_) => BEGIN_SNAPSHOT_READ,
         };
-        let mut work = Work::begin(self.clone(), act, begin).await?;
-        work.be_patient().await?;
-        Ok(work)
+        let mut tx = Transaction::begin(self.clone(), operation, begin).await?;
+        tx.use_bulk_timeout().await?;
+        Ok(tx)
     }
 
     /// Begins a write transaction for an import, with a long timeout and deferred foreign key checks.
-    pub(crate) async fn begin_whole_write(&self, act: &'static str) -> Result<Work> {
-        let mut work = self.begin(act).await?;
-        work.be_patient().await?;
+    pub(crate) async fn begin_import(&self, operation: &'static str) -> Result<Transaction> {
+        let mut tx = self.begin(operation).await?;
+        tx.use_bulk_timeout().await?;
         let defer = match self {
             Self::Sqlite(..) => "PRAGMA defer_foreign_keys = ON",
             Self::Postgres(_) => "SET CONSTRAINTS ALL DEFERRED",
         };
-        work.lent.command(act, defer).await?;
-        Ok(work)
+        tx.connection_guard.execute_raw(operation, defer).await?;
+        Ok(tx)
     }
 
     /// Returns an SQL expression for the Unix time by the database's clock. Gateways' clocks may disagree.
-    pub(crate) const fn clock(&self) -> &'static str {
+    pub(crate) const fn now_expression(&self) -> &'static str {
         match self {
             Self::Sqlite(..) => "unixepoch()",
             Self::Postgres(_) => "CAST(extract(epoch FROM now()) AS BIGINT)",
@@ -145,9 +151,9 @@ impl Database {
     }
 
     /// Waits until all committed changes are on disk. PostgreSQL already guarantees that on commit.
-    pub(crate) async fn settle(&self, act: &'static str) -> Result<()> {
+    pub(crate) async fn sync_to_disk(&self, operation: &'static str) -> Result<()> {
         match self {
-            Self::Sqlite(_, wal) => wal.sync().await.map_err(|error| failed(act, error.into())),
+            Self::Sqlite(_, wal) => wal.sync().await.map_err(|error| classify_error(operation, error.into())),
             Self::Postgres(_) => Ok(()),
         }
     }
@@ -160,118 +166,133 @@ impl Database {
     }
 }
 
-impl Work {
-    async fn begin(database: Database, act: &'static str, begin: &'static str) -> Result<Self> {
-        let mut lent = database.lend(act).await?;
-        lent.in_transaction = true;
-        lent.command(act, begin).await?;
-        Ok(Self { lent, database, act })
+impl Transaction {
+    async fn begin(database: Database, operation: &'static str, begin: &'static str) -> Result<Self> {
+        let mut connection_guard = database.acquire(operation).await?;
+        connection_guard.in_transaction = true;
+        connection_guard.execute_raw(operation, begin).await?;
+        Ok(Self { connection_guard, database, operation })
     }
 
     pub(crate) async fn commit(self) -> Result<()> {
-        let (database, act) = (self.database.clone(), self.act);
+        let (database, operation) = (self.database.clone(), self.operation);
         // Release the connection first, so that others can write while this change waits for the disk.
-        self.end("COMMIT").await?;
-        database.settle(act).await
+        self.finish("COMMIT").await?;
+        database.sync_to_disk(operation).await
     }
 
     /// Commits a change to data that gateways cache, and notifies them.
     pub(crate) async fn commit_and_notify(mut self) -> Result<()> {
-        let act = self.act;
-        sql(act, "UPDATE change_counter SET number = number + 1").execute(&mut self).await?;
+        let operation = self.operation;
+        sql(operation, "UPDATE change_counter SET number = number + 1").execute(&mut self).await?;
         if !self.database.is_sqlite() {
             // PostgreSQL delivers the notification only if the transaction commits.
-            sql(act, "SELECT pg_notify($1, '') IS NULL AS sent")
+            sql(operation, "SELECT pg_notify($1, '') IS NULL AS sent")
                 .bind(listen_notify::CHANNEL)
-                .rows(&mut self)
+                .fetch_rows(&mut self)
                 .await?;
         }
         self.commit().await
     }
 
-    pub(crate) async fn undo(self) -> Result<()> {
-        self.end("ROLLBACK").await
+    pub(crate) async fn rollback(self) -> Result<()> {
+        self.finish("ROLLBACK").await
     }
 
-    pub(crate) const fn lent(&mut self) -> &mut Lent {
-        &mut self.lent
+    pub(crate) const fn connection_guard(&mut self) -> &mut ConnectionGuard {
+        &mut self.connection_guard
     }
 
-    async fn end(mut self, end: &'static str) -> Result<()> {
-        self.lent.command(self.act, end).await?;
-        self.lent.in_transaction = false;
+    async fn finish(mut self, command: &'static str) -> Result<()> {
+        self.connection_guard.execute_raw(self.operation, command).await?;
+        self.connection_guard.in_transaction = false;
         Ok(())
     }
 
-    async fn be_patient(&mut self) -> Result<()> {
-        self.lent.patience = WHOLE_WITHIN;
-        if matches!(self.lent.connection, Some(Either::Right(_))) {
-            let patience = format!("SET LOCAL statement_timeout = {}", WHOLE_WITHIN.as_millis());
-            self.lent.command(self.act, &patience).await?;
+    async fn use_bulk_timeout(&mut self) -> Result<()> {
+        self.connection_guard.time_limit = BULK_TIMEOUT;
+        if matches!(self.connection_guard.connection, Some(Either::Right(_))) {
+            let command = format!("SET LOCAL statement_timeout = {}", BULK_TIMEOUT.as_millis());
+            self.connection_guard.execute_raw(self.operation, &command).await?;
         }
         Ok(())
     }
 }
 
-impl Lent {
+impl ConnectionGuard {
     /// Returns the number of affected rows.
     pub(crate) fn execute<'a>(&'a mut self, statement: &'a Statement) -> BoxFuture<'a, Result<u64>> {
         Box::pin(async move {
-            let (act, patience) = (statement.act(), self.patience);
-            let done = match self.begin_one(act)? {
-                Either::Left(on) => within(patience, statement.query().execute(&mut **on))
-                    .await
-                    .map(|done| done.rows_affected()),
-                Either::Right(on) => within(patience, statement.query().execute(&mut **on))
-                    .await
-                    .map(|done| done.rows_affected()),
+            let (operation, time_limit) = (statement.operation(), self.time_limit);
+            let result = match self.start_statement(operation)? {
+                Either::Left(connection) => {
+                    with_timeout(time_limit, statement.to_sqlx_query().execute(&mut **connection))
+                        .await
+                        .map(|result| result.rows_affected())
+                }
+                Either::Right(connection) => {
+                    with_timeout(time_limit, statement.to_sqlx_query().execute(&mut **connection))
+                        .await
+                        .map(|result| result.rows_affected())
+                }
             };
-            self.end_one(act, done)
+            self.finish_statement(operation, result)
         })
     }
 
-    pub(crate) fn rows<'a>(&'a mut self, statement: &'a Statement) -> BoxFuture<'a, Result<Vec<Row>>> {
+    pub(crate) fn fetch_rows<'a>(
+        &'a mut self,
+        statement: &'a Statement,
+    ) -> BoxFuture<'a, Result<Vec<DbRow>>> {
         Box::pin(async move {
-            let (act, patience) = (statement.act(), self.patience);
-            let done = match self.begin_one(act)? {
-                Either::Left(on) => within(patience, statement.query().fetch_all(&mut **on))
-                    .await
-                    .map(|rows| rows.into_iter().map(Row::from).collect()),
-                Either::Right(on) => within(patience, statement.query().fetch_all(&mut **on))
-                    .await
-                    .map(|rows| rows.into_iter().map(Row::from).collect()),
+            let (operation, time_limit) = (statement.operation(), self.time_limit);
+            let result = match self.start_statement(operation)? {
+                Either::Left(connection) => {
+                    with_timeout(time_limit, statement.to_sqlx_query().fetch_all(&mut **connection))
+                        .await
+                        .map(|rows| rows.into_iter().map(DbRow::from).collect())
+                }
+                Either::Right(connection) => {
+                    with_timeout(time_limit, statement.to_sqlx_query().fetch_all(&mut **connection))
+                        .await
+                        .map(|rows| rows.into_iter().map(DbRow::from).collect())
+                }
             };
-            self.end_one(act, done)
+            self.finish_statement(operation, result)
         })
     }
 
     /// Runs SQL without parameters and without preparing it.
-    fn command<'a>(&'a mut self, act: &'static str, text: &'a str) -> BoxFuture<'a, Result<()>> {
+    fn execute_raw<'a>(&'a mut self, operation: &'static str, text: &'a str) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            let (patience, command) = (self.patience, sqlx::raw_sql(AssertSqlSafe(text)));
-            let done = match self.begin_one(act)? {
-                Either::Left(on) => within(patience, command.execute(&mut **on)).await.map(drop),
-                Either::Right(on) => within(patience, command.execute(&mut **on)).await.map(drop),
+            let (time_limit, command) = (self.time_limit, sqlx::raw_sql(AssertSqlSafe(text)));
+            let result = match self.start_statement(operation)? {
+                Either::Left(connection) => {
+                    with_timeout(time_limit, command.execute(&mut **connection)).await.map(drop)
+                }
+                Either::Right(connection) => {
+                    with_timeout(time_limit, command.execute(&mut **connection)).await.map(drop)
+                }
             };
-            self.end_one(act, done)
+            self.finish_statement(operation, result)
         })
     }
 
-    fn begin_one(&mut self, act: &'static str) -> Result<&mut Connection> {
-        self.under_way = true;
-        self.connection.as_mut().ok_or_else(|| failed(act, sqlx::Error::PoolClosed))
+    fn start_statement(&mut self, operation: &'static str) -> Result<&mut AnyPoolConnection> {
+        self.in_flight = true;
+        self.connection.as_mut().ok_or_else(|| classify_error(operation, sqlx::Error::PoolClosed))
     }
 
-    fn end_one<T>(&mut self, act: &'static str, done: sqlx::Result<T>) -> Result<T> {
+    fn finish_statement<T>(&mut self, operation: &'static str, result: sqlx::Result<T>) -> Result<T> {
         // The connection is reusable after any response from the database, even an error.
-        self.under_way = !matches!(done, Ok(_) | Err(sqlx::Error::Database(_)));
-        done.map_err(|error| failed(act, error))
+        self.in_flight = !matches!(result, Ok(_) | Err(sqlx::Error::Database(_)));
+        result.map_err(|error| classify_error(operation, error))
     }
 }
 
-impl Drop for Lent {
+impl Drop for ConnectionGuard {
     fn drop(&mut self) {
-        if self.under_way || self.in_transaction {
+        if self.in_flight || self.in_transaction {
             match self.connection.take() {
                 Some(Either::Left(connection)) => drop(connection.detach()),
                 Some(Either::Right(connection)) => drop(connection.detach()),
@@ -281,31 +302,37 @@ impl Drop for Lent {
     }
 }
 
-async fn within<T>(patience: Duration, answer: impl Future<Output = sqlx::Result<T>>) -> sqlx::Result<T> {
-    let silent = |_| {
-        let told = format!("query timed out after {}s", patience.as_secs());
-        sqlx::Error::Io(io::Error::new(io::ErrorKind::TimedOut, told))
+async fn with_timeout<T>(
+    time_limit: Duration,
+    future: impl Future<Output = sqlx::Result<T>>,
+) -> sqlx::Result<T> {
+    let timed_out = |_| {
+        let message = format!("query timed out after {}s", time_limit.as_secs());
+        sqlx::Error::Io(io::Error::new(io::ErrorKind::TimedOut, message))
     };
-    timeout(patience, answer).await.map_err(silent)?
+    timeout(time_limit, future).await.map_err(timed_out)?
 }
 
 /// Converts the error of a failed `operation`, distinguishing an unavailable database from a rejection.
-pub(crate) fn failed(act: &'static str, source: sqlx::Error) -> StoreError {
+pub(crate) fn classify_error(operation: &'static str, source: sqlx::Error) -> StoreError {
     match source {
         sqlx::Error::PoolTimedOut => {
-            let told = format!("connection timed out after {}s", LEND_WITHIN.as_secs());
-            StoreError::Away { act, source: io::Error::new(io::ErrorKind::TimedOut, told).into() }
+            let message = format!("connection timed out after {}s", ACQUIRE_TIMEOUT.as_secs());
+            StoreError::Unavailable {
+                operation,
+                source: io::Error::new(io::ErrorKind::TimedOut, message).into(),
+            }
         }
-        source if is_away(&source) => StoreError::Away { act, source: source.into() },
-        source => StoreError::Database { act, source },
+        source if is_unavailable(&source) => StoreError::Unavailable { operation, source: source.into() },
+        source => StoreError::Database { operation, source },
     }
 }
 
-pub(crate) fn is_away(error: &sqlx::Error) -> bool {
+pub(crate) fn is_unavailable(error: &sqlx::Error) -> bool {
     match error {
         sqlx::Error::Io(_) | sqlx::Error::Tls(_) | sqlx::Error::PoolClosed => true,
         sqlx::Error::Database(error) => {
-            error.code().is_some_and(|code| code.starts_with("08") || AWAY.contains(&&*code))
+            error.code().is_some_and(|code| code.starts_with("08") || UNAVAILABLE_SQLSTATES.contains(&&*code))
         }
         _ => false,
     }
@@ -316,10 +343,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_database_that_is_not_there_is_told_from_one_that_says_no() {
-        let of = |error| failed("list groups", error);
-        assert!(matches!(of(sqlx::Error::PoolTimedOut), StoreError::Away { .. }));
-        assert!(matches!(of(sqlx::Error::Io(io::ErrorKind::BrokenPipe.into())), StoreError::Away { .. }));
-        assert!(matches!(of(sqlx::Error::RowNotFound), StoreError::Database { .. }));
+    fn unavailable_database_is_distinguished_from_rejection() {
+        let classify = |error| classify_error("list groups", error);
+        assert!(matches!(classify(sqlx::Error::PoolTimedOut), StoreError::Unavailable { .. }));
+        assert!(matches!(
+            classify(sqlx::Error::Io(io::ErrorKind::BrokenPipe.into())),
+            StoreError::Unavailable { .. }
+        ));
+        assert!(matches!(classify(sqlx::Error::RowNotFound), StoreError::Database { .. }));
     }
 }

@@ -6,23 +6,23 @@ use thiserror::Error;
 #[derive(Debug, Error)]
 pub enum StoreError {
     #[error("{what} `{name}` already exists")]
-    Taken { what: &'static str, name: String },
+    AlreadyExists { what: &'static str, name: String },
     #[error("{what} `{name}` not found")]
-    Unknown { what: &'static str, name: String },
+    NotFound { what: &'static str, name: String },
     #[error("customer `{name}` still has groups; delete them first")]
     CustomerInUse { name: String },
     #[error("`{name}` is the last admin; create another admin first")]
     LastAdmin { name: String },
     /// The database was unreachable or timed out. The statement may still have been executed.
-    #[error("failed to {act}: the store's database is unavailable")]
-    Away {
-        act: &'static str,
+    #[error("failed to {operation}: the store's database is unavailable")]
+    Unavailable {
+        operation: &'static str,
         #[source]
         source: Box<dyn std::error::Error + Send + Sync>,
     },
-    #[error("failed to {act}: database error")]
+    #[error("failed to {operation}: database error")]
     Database {
-        act: &'static str,
+        operation: &'static str,
         #[source]
         source: sqlx::Error,
     },
@@ -34,13 +34,13 @@ pub enum StoreError {
     )]
     NotEmpty { what: &'static str },
     #[error("store `{path}` has not been initialized by a gateway")]
-    NoTables { path: String },
+    NotInitialized { path: String },
     #[error(
         "store `{path}` has a different schema version; run this version of the gateway against the store first, then try again"
     )]
-    OtherTables { path: String },
+    SchemaMismatch { path: String },
     #[error("store `{path}` is unavailable")]
-    OpenAway {
+    OpenUnavailable {
         path: String,
         #[source]
         source: sqlx::Error,

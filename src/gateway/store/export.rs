@@ -17,63 +17,70 @@ use thiserror::Error;
 
 use crate::{
     Result, Store, StoreError,
-    db::{Row, Statement, Value, Work, sql},
+    db::{DbRow, SqlValue, Statement, Transaction, sql},
 };
 
 const FORMAT: &str = "warren-store";
 const VERSION: u32 = 1;
 
 /// The number of rows in each table.
-pub type Counts = BTreeMap<&'static str, usize>;
+pub type RowCounts = BTreeMap<&'static str, usize>;
 
 /// Why a file is not a valid export.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-pub enum WholeError {
+pub enum ExportFormatError {
     #[error("is not a store export: the header line is missing or invalid")]
-    NotOne,
+    MissingHeader,
     #[error("has export format version {found}, but only version {VERSION} is supported")]
     Version { found: u32 },
     #[error("is truncated: the end marker is missing")]
-    CutShort,
-    #[error("has {found} rows, but its end marker says it should have {told}")]
-    Count { told: usize, found: usize },
-    #[error("is invalid at line {line}: {why}")]
-    Line { line: usize, why: String },
+    Truncated,
+    #[error("has {found} rows, but its end marker says it should have {expected}")]
+    Count { expected: usize, found: usize },
+    #[error("is invalid at line {line}: {reason}")]
+    InvalidLine { line: usize, reason: String },
 }
 
 /// The content of a store at one point in time.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Whole {
-    rows: Vec<(&'static Table, Vec<Value>)>,
+pub struct StoreExport {
+    rows: Vec<(&'static TableSchema, Vec<SqlValue>)>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-struct Table {
+struct TableSchema {
     name: &'static str,
     order: &'static str,
-    columns: &'static [(&'static str, Kind)],
+    columns: &'static [(&'static str, ColumnType)],
     /// Whether the table has an auto-incremented `number` column.
-    numbered: bool,
+    has_sequence: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Kind {
+enum ColumnType {
     Text,
     Number,
     Bytes,
 }
 
-use Kind::{Bytes, Number, Text};
+use ColumnType::{Bytes, Number, Text};
 
-const fn table(name: &'static str, order: &'static str, columns: &'static [(&'static str, Kind)]) -> Table {
-    Table { name, order, columns, numbered: false }
+const fn table(
+    name: &'static str,
+    order: &'static str,
+    columns: &'static [(&'static str, ColumnType)],
+) -> TableSchema {
+    TableSchema { name, order, columns, has_sequence: false }
 }
 
-const fn numbered(name: &'static str, columns: &'static [(&'static str, Kind)]) -> Table {
-    Table { name, order: "number", columns, numbered: true }
+const fn auto_increment_table(
+    name: &'static str,
+    columns: &'static [(&'static str, ColumnType)],
+) -> TableSchema {
+    TableSchema { name, order: "number", columns, has_sequence: true }
 }
 
-static TABLES: [Table; 12] = [
+static TABLES: [TableSchema; 12] = [
     table("settings", "key", &[("key", Text), ("value", Text)]),
     table("customers", "id", &[("id", Text), ("name", Text), ("created_s", Number), ("deleted_s", Number)]),
     table(
@@ -131,7 +138,7 @@ static TABLES: [Table; 12] = [
             ("confirmed_generation", Number),
         ],
     ),
-    numbered("revocations", &[("number", Number), ("agent", Text), ("at_s", Number)]),
+    auto_increment_table("revocations", &[("number", Number), ("agent", Text), ("at_s", Number)]),
     table(
         "group_snapshots",
         "group_id",
@@ -182,7 +189,7 @@ static TABLES: [Table; 12] = [
         ],
     ),
     table("notifier_state", "key", &[("key", Text), ("value", Text)]),
-    numbered(
+    auto_increment_table(
         "audit",
         &[
             ("number", Number),
@@ -203,7 +210,7 @@ static TABLES: [Table; 12] = [
 
 /// The ephemeral tables, which are not exported.
 #[cfg(test)]
-const LEFT_OUT: [&str; 6] = [
+const EPHEMERAL_TABLES: [&str; 6] = [
     "list_version",
     "idempotency_keys",
     "change_counter",
@@ -214,14 +221,14 @@ const LEFT_OUT: [&str; 6] = [
 
 #[derive(Serialize, Deserialize)]
 #[serde(untagged)]
-enum Line {
+enum ExportLine {
     Head { format: String, version: u32, warren_version: String, created_s: u64 },
     Row { table: String, row: Map<String, Json> },
-    End { end: End },
+    End { end: EndMarker },
 }
 
 #[derive(Serialize, Deserialize)]
-struct End {
+struct EndMarker {
     rows: usize,
 }
 
@@ -231,16 +238,17 @@ impl Store {
     /// # Errors
     ///
     /// Fails if the database operation fails.
-    pub async fn export(&self) -> Result<Whole> {
-        let act = "export the store";
-        let mut work = self.database.begin_whole_read(act).await?;
+    pub async fn export(&self) -> Result<StoreExport> {
+        let operation = "export the store";
+        let mut tx = self.database.begin_export(operation).await?;
         let mut rows = Vec::new();
         for table in &TABLES {
-            let found = table.select(act).all(&mut work, |row| table.read(row)).await?;
+            let found =
+                table.select_statement(operation).fetch_all(&mut tx, |row| table.read_row(row)).await?;
             rows.extend(found.into_iter().map(|row| (table, row)));
         }
-        work.undo().await?;
-        Ok(Whole { rows })
+        tx.rollback().await?;
+        Ok(StoreExport { rows })
     }
 
     /// Imports `export` in one transaction.
@@ -248,100 +256,106 @@ impl Store {
     /// # Errors
     ///
     /// Returns [`StoreError::NotEmpty`] if the store already has data, or a database error.
-    pub async fn import(&self, whole: &Whole) -> Result<()> {
-        let act = "import into the store";
-        let mut work = self.database.begin_whole_write(act).await?;
+    pub async fn import(&self, export: &StoreExport) -> Result<()> {
+        let operation = "import into the store";
+        let mut tx = self.database.begin_import(operation).await?;
         for table in &TABLES {
-            let first = sql(act, format!("SELECT 1 AS one FROM {} LIMIT 1", table.name));
-            if first.row(&mut work).await?.is_some() {
-                work.undo().await?;
+            let first = sql(operation, format!("SELECT 1 AS one FROM {} LIMIT 1", table.name));
+            if first.fetch_row(&mut tx).await?.is_some() {
+                tx.rollback().await?;
                 return Err(StoreError::NotEmpty { what: table.name });
             }
         }
-        for (table, row) in &whole.rows {
-            let insert = row.iter().fold(table.insert(act), |insert, value| insert.bind(value.clone()));
-            insert.execute(&mut work).await?;
+        for (table, row) in &export.rows {
+            let insert = row
+                .iter()
+                .fold(table.insert_statement(operation), |insert, value| insert.bind(value.clone()));
+            insert.execute(&mut tx).await?;
         }
-        sql(act, "UPDATE change_counter SET number = number + 1").execute(&mut work).await?;
-        for table in TABLES.iter().filter(|table| table.numbered && !self.database.is_sqlite()) {
-            count_on(&mut work, act, table.name).await?;
+        sql(operation, "UPDATE change_counter SET number = number + 1").execute(&mut tx).await?;
+        for table in TABLES.iter().filter(|table| table.has_sequence && !self.database.is_sqlite()) {
+            advance_sequence(&mut tx, operation, table.name).await?;
         }
-        work.commit().await
+        tx.commit().await
     }
 }
 
 /// Advances a PostgreSQL sequence past the imported rows. SQLite does that by itself.
-async fn count_on(work: &mut Work, act: &'static str, table: &str) -> Result<()> {
+async fn advance_sequence(tx: &mut Transaction, operation: &'static str, table: &str) -> Result<()> {
     let text = format!(
         "SELECT setval(pg_get_serial_sequence('{table}', 'number'), \
          (SELECT coalesce(max(number), 0) + 1 FROM {table}), false)"
     );
-    sql(act, text).row(work).await.map(drop)
+    sql(operation, text).fetch_row(tx).await.map(drop)
 }
 
-impl Table {
-    fn select(&self, act: &'static str) -> Statement {
-        sql(act, format!("SELECT {} FROM {} ORDER BY {}", self.names(), self.name, self.order))
+impl TableSchema {
+    fn select_statement(&self, act: &'static str) -> Statement {
+        sql(act, format!("SELECT {} FROM {} ORDER BY {}", self.column_list(), self.name, self.order))
     }
 
-    fn insert(&self, act: &'static str) -> Statement {
+    fn insert_statement(&self, act: &'static str) -> Statement {
         let places: Vec<String> = (1..=self.columns.len()).map(|place| format!("${place}")).collect();
-        sql(act, format!("INSERT INTO {} ({}) VALUES ({})", self.name, self.names(), places.join(", ")))
+        sql(act, format!("INSERT INTO {} ({}) VALUES ({})", self.name, self.column_list(), places.join(", ")))
     }
 
-    fn names(&self) -> String {
+    fn column_list(&self) -> String {
         let names: Vec<&str> = self.columns.iter().map(|(name, _)| *name).collect();
         names.join(", ")
     }
 
-    fn read(&self, row: &Row) -> Result<Vec<Value>> {
-        let value = |&(name, kind): &(&'static str, Kind)| {
+    fn read_row(&self, row: &DbRow) -> Result<Vec<SqlValue>> {
+        let value = |&(name, kind): &(&'static str, ColumnType)| {
             Ok(match kind {
-                Text => Value::Text(row.get(name)?),
-                Number => Value::Number(row.get(name)?),
-                Bytes => Value::Bytes(row.get(name)?),
+                Text => SqlValue::Text(row.get(name)?),
+                Number => SqlValue::Number(row.get(name)?),
+                Bytes => SqlValue::Bytes(row.get(name)?),
             })
         };
         self.columns.iter().map(value).collect()
     }
 
-    fn write(&self, row: &[Value]) -> Map<String, Json> {
-        let cell = |value: &Value| match value {
-            Value::Text(text) => Json::from(text.clone()),
-            Value::Number(number) => Json::from(*number),
-            Value::Bytes(bytes) => Json::from(STANDARD.encode(bytes)),
+    fn row_to_json(&self, row: &[SqlValue]) -> Map<String, Json> {
+        let cell = |value: &SqlValue| match value {
+            SqlValue::Text(text) => Json::from(text.clone()),
+            SqlValue::Number(number) => Json::from(*number),
+            SqlValue::Bytes(bytes) => Json::from(STANDARD.encode(bytes)),
         };
         self.columns.iter().zip(row).map(|((name, _), value)| ((*name).to_owned(), cell(value))).collect()
     }
 
-    fn parse(&self, mut row: Map<String, Json>, line: usize) -> Result<Vec<Value>, WholeError> {
-        let invalid = |what: &str, column: &str| WholeError::Line {
+    fn row_from_json(
+        &self,
+        mut row: Map<String, Json>,
+        line: usize,
+    ) -> Result<Vec<SqlValue>, ExportFormatError> {
+        let invalid = |what: &str, column: &str| ExportFormatError::InvalidLine {
             line,
-            why: format!("{what} column `{column}` in table {}", self.name),
+            reason: format!("{what} column `{column}` in table {}", self.name),
         };
-        let value = |(name, kind): &(&'static str, Kind)| {
+        let value = |(name, kind): &(&'static str, ColumnType)| {
             let wrong = || invalid("invalid value for", name);
             let cell = row.remove(*name).ok_or_else(|| invalid("missing", name))?;
             Ok(match (kind, cell) {
-                (Text, Json::Null) => Value::Text(None),
-                (Text, Json::String(text)) => Value::Text(Some(text)),
-                (Number, Json::Null) => Value::Number(None),
-                (Number, Json::Number(number)) => Value::Number(Some(number.as_i64().ok_or_else(wrong)?)),
-                (Bytes, Json::String(text)) => Value::Bytes(STANDARD.decode(text).map_err(|_| wrong())?),
+                (Text, Json::Null) => SqlValue::Text(None),
+                (Text, Json::String(text)) => SqlValue::Text(Some(text)),
+                (Number, Json::Null) => SqlValue::Number(None),
+                (Number, Json::Number(number)) => SqlValue::Number(Some(number.as_i64().ok_or_else(wrong)?)),
+                (Bytes, Json::String(text)) => SqlValue::Bytes(STANDARD.decode(text).map_err(|_| wrong())?),
                 _ => return Err(wrong()),
             })
         };
-        let values = self.columns.iter().map(value).collect::<Result<_, WholeError>>()?;
+        let values = self.columns.iter().map(value).collect::<Result<_, ExportFormatError>>()?;
         match row.keys().next() {
-            Some(more) => Err(invalid("unknown", more)),
+            Some(extra) => Err(invalid("unknown", extra)),
             None => Ok(values),
         }
     }
 }
 
-impl Whole {
-    pub fn counts(&self) -> Counts {
-        let mut counts: Counts = TABLES.iter().map(|table| (table.name, 0)).collect();
+impl StoreExport {
+    pub fn row_counts(&self) -> RowCounts {
+        let mut counts: RowCounts = TABLES.iter().map(|table| (table.name, 0)).collect();
         for (table, _) in &self.rows {
             *counts.entry(table.name).or_default() += 1;
         }
@@ -350,17 +364,17 @@ impl Whole {
 
     /// Serializes the export, with `now_s` as its creation time.
     pub fn to_text(&self, now_s: u64) -> String {
-        let head = Line::Head {
+        let head = ExportLine::Head {
             format: FORMAT.to_owned(),
             version: VERSION,
             warren_version: env!("CARGO_PKG_VERSION").to_owned(),
             created_s: now_s,
         };
-        let rows = self
-            .rows
-            .iter()
-            .map(|(table, row)| Line::Row { table: table.name.to_owned(), row: table.write(row) });
-        let end = Line::End { end: End { rows: self.rows.len() } };
+        let rows = self.rows.iter().map(|(table, row)| ExportLine::Row {
+            table: table.name.to_owned(),
+            row: table.row_to_json(row),
+        });
+        let end = ExportLine::End { end: EndMarker { rows: self.rows.len() } };
         let lines = std::iter::once(head).chain(rows).chain([end]);
         lines.map(|line| serde_json::to_string(&line).unwrap_or_default() + "\n").collect()
     }
@@ -370,33 +384,33 @@ impl Whole {
     /// # Errors
     ///
     /// Fails if the text is truncated or malformed, or has another format version.
-    pub fn from_text(text: &str) -> Result<Self, WholeError> {
+    pub fn from_text(text: &str) -> Result<Self, ExportFormatError> {
         let mut lines = text.lines().enumerate().map(|(number, line)| (number + 1, line));
         let head = lines.next().and_then(|(_, line)| serde_json::from_str(line).ok());
         match head {
-            Some(Line::Head { format, version: VERSION, .. }) if format == FORMAT => {}
-            Some(Line::Head { format, version, .. }) if format == FORMAT => {
-                return Err(WholeError::Version { found: version });
+            Some(ExportLine::Head { format, version: VERSION, .. }) if format == FORMAT => {}
+            Some(ExportLine::Head { format, version, .. }) if format == FORMAT => {
+                return Err(ExportFormatError::Version { found: version });
             }
-            _ => return Err(WholeError::NotOne),
+            _ => return Err(ExportFormatError::MissingHeader),
         }
         let mut rows = Vec::new();
         for (line, text) in lines {
-            let wrong = |why: String| WholeError::Line { line, why };
+            let wrong = |reason: String| ExportFormatError::InvalidLine { line, reason };
             match serde_json::from_str(text).map_err(|error| wrong(error.to_string()))? {
-                Line::Row { table, row } => {
+                ExportLine::Row { table, row } => {
                     let known = TABLES.iter().find(|known| known.name == table);
                     let table = known.ok_or_else(|| wrong(format!("unknown table `{table}`")))?;
-                    rows.push((table, table.parse(row, line)?));
+                    rows.push((table, table.row_from_json(row, line)?));
                 }
-                Line::End { end } if end.rows == rows.len() => return Ok(Self { rows }),
-                Line::End { end } => {
-                    return Err(WholeError::Count { told: end.rows, found: rows.len() });
+                ExportLine::End { end } if end.rows == rows.len() => return Ok(Self { rows }),
+                ExportLine::End { end } => {
+                    return Err(ExportFormatError::Count { expected: end.rows, found: rows.len() });
                 }
-                Line::Head { .. } => return Err(wrong("duplicate header line".to_owned())),
+                ExportLine::Head { .. } => return Err(wrong("duplicate header line".to_owned())),
             }
         }
-        Err(WholeError::CutShort)
+        Err(ExportFormatError::Truncated)
     }
 }
 
@@ -404,54 +418,54 @@ impl Whole {
 mod tests {
     use super::*;
 
-    fn of(rows: &[(&str, &str)]) -> Whole {
-        let text = |text: &&str| Value::Text(Some((*text).to_owned()));
+    fn settings_export(rows: &[(&str, &str)]) -> StoreExport {
+        let text = |text: &&str| SqlValue::Text(Some((*text).to_owned()));
         let rows = rows.iter().map(|(key, value)| (&TABLES[0], vec![text(key), text(value)]));
-        Whole { rows: rows.collect() }
+        StoreExport { rows: rows.collect() }
     }
 
     #[test]
-    fn a_text_reads_back() {
-        let whole = of(&[("a", "1"), ("b", "two\nlines")]);
-        assert_eq!(Whole::from_text(&whole.to_text(7)).unwrap(), whole);
-        assert_eq!(whole.counts()["settings"], 2);
-        assert_eq!(whole.counts()["agents"], 0);
+    fn export_round_trips_through_text() {
+        let export = settings_export(&[("a", "1"), ("b", "two\nlines")]);
+        assert_eq!(StoreExport::from_text(&export.to_text(7)).unwrap(), export);
+        assert_eq!(export.row_counts()["settings"], 2);
+        assert_eq!(export.row_counts()["agents"], 0);
     }
 
     #[test]
-    fn what_is_not_whole_is_refused() {
-        let text = of(&[("a", "1"), ("b", "2")]).to_text(7);
+    fn truncated_or_malformed_export_is_rejected() {
+        let text = settings_export(&[("a", "1"), ("b", "2")]).to_text(7);
         let lines: Vec<&str> = text.lines().collect();
-        let read = |lines: &[&str]| Whole::from_text(&lines.join("\n")).unwrap_err();
-        assert_eq!(read(&lines[..3]), WholeError::CutShort);
-        assert_eq!(read(&[lines[0], lines[1], lines[3]]), WholeError::Count { told: 2, found: 1 });
-        assert_eq!(read(&lines[1..]), WholeError::NotOne);
-        assert_eq!(Whole::from_text("").unwrap_err(), WholeError::NotOne);
+        let read = |lines: &[&str]| StoreExport::from_text(&lines.join("\n")).unwrap_err();
+        assert_eq!(read(&lines[..3]), ExportFormatError::Truncated);
+        assert_eq!(read(&[lines[0], lines[1], lines[3]]), ExportFormatError::Count { expected: 2, found: 1 });
+        assert_eq!(read(&lines[1..]), ExportFormatError::MissingHeader);
+        assert_eq!(StoreExport::from_text("").unwrap_err(), ExportFormatError::MissingHeader);
         let newer = text.replacen("\"version\":1", "\"version\":2", 1);
-        assert_eq!(Whole::from_text(&newer).unwrap_err(), WholeError::Version { found: 2 });
+        assert_eq!(StoreExport::from_text(&newer).unwrap_err(), ExportFormatError::Version { found: 2 });
         for (from, to) in
             [("\"value\":\"1\"", "\"value\":1"), ("\"key\"", "\"kez\""), ("settings", "setting")]
         {
-            let error = Whole::from_text(&text.replacen(from, to, 1)).unwrap_err();
-            assert!(matches!(error, WholeError::Line { line: 2, .. }), "{error}");
+            let error = StoreExport::from_text(&text.replacen(from, to, 1)).unwrap_err();
+            assert!(matches!(error, ExportFormatError::InvalidLine { line: 2, .. }), "{error}");
         }
     }
 
     /// A column that is added to the schema but not to `TABLES` would be missing from exports.
     #[tokio::test]
-    async fn every_column_of_every_table_is_there() {
-        let folder = tempfile::tempdir().unwrap();
-        let location = crate::StoreLocation::Sqlite(folder.path().join("t.db"));
+    async fn export_covers_every_column() {
+        let dir = tempfile::tempdir().unwrap();
+        let location = crate::StoreLocation::Sqlite(dir.path().join("t.db"));
         let store = Store::open(&location).await.unwrap();
         let listed = sql(
             "list columns",
             "SELECT m.name || '.' || c.name AS column_name FROM sqlite_master m, pragma_table_info(m.name) c \
              WHERE m.type = 'table' AND m.name NOT LIKE 'sqlite_%' AND m.name NOT LIKE '_sqlx_%'",
         );
-        let mut found = listed.all(&store.database, |row| row.text("column_name")).await.unwrap();
-        found.retain(|column| !LEFT_OUT.iter().any(|table| column.starts_with(&format!("{table}."))));
+        let mut found = listed.fetch_all(&store.database, |row| row.text("column_name")).await.unwrap();
+        found.retain(|column| !EPHEMERAL_TABLES.iter().any(|table| column.starts_with(&format!("{table}."))));
         found.sort();
-        let known = |table: &Table| {
+        let known = |table: &TableSchema| {
             let name = table.name;
             table.columns.iter().map(move |(column, _)| format!("{name}.{column}")).collect::<Vec<_>>()
         };

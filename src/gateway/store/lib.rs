@@ -22,18 +22,18 @@ pub mod repository;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 
-use db::{Bell, Database, Lists, Patience};
+use db::{ChangeListener, Database, ListCaches, ListenerTimeouts};
 pub use error::{Result, StoreError};
-pub use export::{Counts, Whole, WholeError};
-pub use location::{LocationError, PostgresUrl, StoreLocation};
+pub use export::{ExportFormatError, RowCounts, StoreExport};
+pub use location::{PostgresUrl, StoreLocation, StoreUrlError};
 pub use model::*;
 
 /// A handle to the store. Clones share one connection pool.
 #[derive(Debug, Clone)]
 pub struct Store {
     database: Database,
-    bell: Bell,
-    lists: Arc<Lists>,
+    change_listener: ChangeListener,
+    list_caches: Arc<ListCaches>,
 }
 
 impl Store {
@@ -42,7 +42,7 @@ impl Store {
     ///
     /// # Errors
     ///
-    /// Returns [`StoreError::OpenAway`] if the database is unavailable, and [`StoreError::Open`] if the
+    /// Returns [`StoreError::OpenUnavailable`] if the database is unavailable, and [`StoreError::Open`] if the
     /// connection is rejected or a migration fails.
     pub fn open(location: &StoreLocation) -> BoxFuture<'_, Result<Self>> {
         Box::pin(async move {
@@ -51,7 +51,7 @@ impl Store {
             migrated
                 .map_err(|error| StoreError::Open { path: location.to_string(), source: error.into() })?;
             if let StoreLocation::Postgres(url) = location {
-                store.bell.hang(url.clone(), Patience::default());
+                store.change_listener.start(url.clone(), ListenerTimeouts::default());
             }
             Ok(store)
         })
@@ -67,25 +67,25 @@ impl Store {
         if let StoreLocation::Sqlite(file) = location
             && !file.exists()
         {
-            return Err(StoreError::NoTables { path });
+            return Err(StoreError::NotInitialized { path });
         }
         let store = Self::connect(location).await?;
         match store.database.has_current_schema().await {
             Ok(true) => Ok(store),
-            Ok(false) => Err(StoreError::OtherTables { path }),
-            Err(StoreError::Database { .. }) => Err(StoreError::NoTables { path }),
+            Ok(false) => Err(StoreError::SchemaMismatch { path }),
+            Err(StoreError::Database { .. }) => Err(StoreError::NotInitialized { path }),
             Err(error) => Err(error),
         }
     }
 
     async fn connect(location: &StoreLocation) -> Result<Self> {
         let database = Database::connect(location).await?;
-        Ok(Self { database, bell: Bell::default(), lists: Arc::default() })
+        Ok(Self { database, change_listener: ChangeListener::default(), list_caches: Arc::default() })
     }
 
     /// Waits for running statements and closes the store, for all clones.
     pub async fn close(&self) {
-        self.bell.silence();
+        self.change_listener.stop();
         self.database.close().await;
     }
 

@@ -7,11 +7,11 @@ use thiserror::Error;
 mod postgres_url;
 
 pub use postgres_url::PostgresUrl;
-pub(crate) use postgres_url::Secret;
+pub(crate) use postgres_url::ResolvedPassword;
 
 /// An invalid store URL. No variant contains a password.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-pub enum LocationError {
+pub enum StoreUrlError {
     #[error("invalid store URL `{0}`: expected sqlite:PATH or postgres://USER@HOST:PORT/DATABASE")]
     Store(String),
     #[error("invalid PostgreSQL URL: {0} (expected postgres://USER@HOST:PORT/DATABASE)")]
@@ -26,9 +26,9 @@ pub enum StoreLocation {
 }
 
 impl FromStr for StoreLocation {
-    type Err = LocationError;
+    type Err = StoreUrlError;
 
-    fn from_str(text: &str) -> Result<Self, LocationError> {
+    fn from_str(text: &str) -> Result<Self, StoreUrlError> {
         if text.starts_with("postgres:") || text.starts_with("postgresql:") {
             return text.parse().map(Self::Postgres);
         }
@@ -37,7 +37,7 @@ impl FromStr for StoreLocation {
                 Ok(Self::Sqlite(PathBuf::from(path.strip_prefix("//").unwrap_or(path))))
             }
             // A mistyped database URL may contain a password.
-            _ => Err(LocationError::Store(match text.split_once("://") {
+            _ => Err(StoreUrlError::Store(match text.split_once("://") {
                 Some((scheme, _)) => format!("{scheme}://…"),
                 None => text.to_owned(),
             })),

@@ -16,10 +16,10 @@ mod scope;
 mod user;
 
 pub use audit_entry::{AuditFilter, AuditRecord};
-pub use caller::{CallerRecord, Right};
-pub use idempotency::{Repeat, Repeatable};
-pub use scope::{Extent, GroupRef, Scope};
-pub use user::{Creator, FormerToken, UserRecord, UserRole, UserRoleError, UserToken};
+pub use caller::{CallerRecord, ResourceGrant};
+pub use idempotency::{IdempotencyState, IdempotentRequest};
+pub use scope::{GroupRef, Scope, ScopeLevel};
+pub use user::{Creator, PreviousToken, UserRecord, UserRole, UserRoleError, UserToken};
 
 /// A tenant, which owns groups.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -58,19 +58,19 @@ impl GroupRecord {
         }
     }
 
-    pub fn is_of(&self, customer: CustomerId) -> bool {
+    pub fn belongs_to(&self, customer: CustomerId) -> bool {
         self.customer.as_ref().is_some_and(|owner| owner.id == customer)
     }
 }
 
 /// A group's bootstrap state and the version of its stored snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct VoterRecord {
+pub struct SnapshotSummary {
     pub group: GroupId,
     /// The agent that was chosen to create the Raft log, if any.
-    pub founder: Option<AgentId>,
+    pub bootstrap_agent: Option<AgentId>,
     /// Whether the group's Raft log exists.
-    pub founded: bool,
+    pub bootstrapped: bool,
     /// The epoch of the stored snapshot, or 0 if there is none.
     pub epoch: u64,
     pub applied: u64,
@@ -78,7 +78,7 @@ pub struct VoterRecord {
 
 /// A group's state as reported by a majority of its voters.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ViewRecord {
+pub struct SnapshotRecord {
     pub group: GroupId,
     pub epoch: u64,
     /// Index of the last Raft log entry that the snapshot includes.
@@ -104,14 +104,14 @@ pub struct AgentRecord {
     pub revoked_s: Option<u64>,
     /// Serial of the certificate that the agent last presented, or the ID of its registration token until it
     /// has presented one.
-    pub held: String,
-    pub held_s: u64,
+    pub last_credential: String,
+    pub last_credential_s: u64,
     /// When its identity was detected as cloned.
-    pub copied_s: Option<u64>,
+    pub cloned_s: Option<u64>,
     /// When it was approved. 0 while it awaits approval, and `None` if it needs none.
     pub approved_s: Option<u64>,
     /// The CA generation that the agent is known to trust, judging by the certificate it presented.
-    pub generation: u64,
+    pub ca_generation: u64,
 }
 
 impl AgentRecord {
@@ -121,7 +121,7 @@ impl AgentRecord {
     }
 
     /// Whether the agent is neither revoked nor awaiting approval.
-    pub fn is_in(&self) -> bool {
+    pub fn is_admitted(&self) -> bool {
         self.revoked_s.is_none() && self.approved_s != Some(0)
     }
 }
@@ -140,22 +140,22 @@ pub struct NewAgent {
 
 /// The result of an enrollment. The agent's certificate is issued and recorded afterward.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Enrolled {
+pub struct EnrollmentResult {
     pub agent: AgentId,
     pub group: GroupRecord,
     /// Whether the key was already enrolled.
-    pub again: bool,
+    pub already_enrolled: bool,
     /// Whether the agent must be approved before it gets a certificate.
     pub awaits_approval: bool,
 }
 
 /// Why an enrollment with a correctly signed token was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
-pub enum EnrolRefusal {
+pub enum EnrollRejection {
     #[error("the registration token is unknown to this gateway; create a new one")]
     UnknownToken,
     #[error("the registration token belongs to a group that has been deleted")]
-    GroupGone,
+    GroupDeleted,
     #[error("the registration token was revoked; create a new one")]
     Revoked,
     #[error(
@@ -165,7 +165,7 @@ pub enum EnrolRefusal {
     #[error("the registration token has expired; create a new one")]
     Expired,
     #[error("the registration token has reached its maximum number of uses; create a new one")]
-    UsedUp,
+    Exhausted,
     #[error(
         "this private key belongs to a revoked agent; clear the agent's data directory and enroll it again"
     )]
@@ -173,9 +173,9 @@ pub enum EnrolRefusal {
     #[error(
         "the identity of agent {0} was cloned; revoke the agent, clear its data directory and enroll it again"
     )]
-    AgentCopied(AgentId),
+    AgentCloned(AgentId),
     #[error("too many agents in this group are pending approval ({0}); approve or revoke some of them first")]
-    TooManyWait(u32),
+    TooManyPending(u32),
 }
 
 /// An entry in the list of revoked agents.
@@ -202,7 +202,7 @@ pub struct TokenRecord {
     pub generation: u32,
     pub revoked_s: Option<u64>,
     /// Whether an admin must approve each agent that enrolls with this token.
-    pub approve: bool,
+    pub require_approval: bool,
     pub creator: Option<Creator>,
 }
 
@@ -211,7 +211,7 @@ pub struct TokenRecord {
 pub enum TokenState {
     Active,
     Expired,
-    UsedUp,
+    Exhausted,
     Rotated,
     Revoked,
 }
@@ -226,7 +226,7 @@ impl TokenRecord {
         } else if now_s >= self.expires_s {
             TokenState::Expired
         } else if self.max_uses.is_some_and(|max| self.uses >= max) {
-            TokenState::UsedUp
+            TokenState::Exhausted
         } else {
             TokenState::Active
         }
@@ -238,7 +238,7 @@ impl TokenState {
         match self {
             Self::Active => "active",
             Self::Expired => "expired",
-            Self::UsedUp => "used up",
+            Self::Exhausted => "used up",
             Self::Rotated => "rotated",
             Self::Revoked => "revoked",
         }
@@ -250,30 +250,30 @@ impl TokenState {
 pub struct ListenerRecord {
     pub group: GroupId,
     pub resource: Name,
-    pub at: ListenAt,
+    pub at: ListenerAddress,
 }
 
 /// A listen address that all gateways share: `IP:PORT`, or `:PORT` for each gateway's default listen host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ListenAt {
+pub struct ListenerAddress {
     pub host: Option<IpAddr>,
     pub port: u16,
 }
 
-impl ListenAt {
+impl ListenerAddress {
     /// Converts a local socket address. If its IP is the default `host`, the result refers to each gateway's
     /// own default.
-    pub fn of(address: SocketAddr, host: IpAddr) -> Self {
+    pub fn from_local(address: SocketAddr, host: IpAddr) -> Self {
         Self { host: Some(address.ip()).filter(|ip| *ip != host), port: address.port() }
     }
 
     /// Returns the socket address on a gateway whose default listen host is `host`.
-    pub fn on(self, host: IpAddr) -> SocketAddr {
+    pub fn to_local(self, host: IpAddr) -> SocketAddr {
         SocketAddr::new(self.host.unwrap_or(host), self.port)
     }
 }
 
-impl FromStr for ListenAt {
+impl FromStr for ListenerAddress {
     type Err = AddrParseError;
 
     fn from_str(text: &str) -> Result<Self, AddrParseError> {
@@ -284,7 +284,7 @@ impl FromStr for ListenAt {
     }
 }
 
-impl fmt::Display for ListenAt {
+impl fmt::Display for ListenerAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.host {
             Some(host) => SocketAddr::new(host, self.port).fmt(f),
@@ -303,23 +303,23 @@ pub struct GatewayRecord {
     pub address: String,
     pub version: String,
     /// Seconds since its last heartbeat, by the database's clock.
-    pub silent_s: u64,
+    pub heartbeat_age_s: u64,
 }
 
 impl GatewayRecord {
     /// A gateway counts as dead after this many seconds without a heartbeat.
-    pub const SILENT_S_MAX: u64 = 10;
+    pub const MAX_HEARTBEAT_AGE_S: u64 = 10;
 
     pub fn is_alive(&self) -> bool {
-        self.silent_s <= Self::SILENT_S_MAX
+        self.heartbeat_age_s <= Self::MAX_HEARTBEAT_AGE_S
     }
 }
 
 /// When a live gateway last saved its observations. The time is `None` if it never has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct SightRecord {
+pub struct ObservationSummary {
     pub gateway: GatewayId,
-    pub made_ms: Option<u64>,
+    pub created_ms: Option<u64>,
 }
 
 #[cfg(test)]
@@ -327,7 +327,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_is_worth_what_its_worst_property_allows() {
+    fn token_state_reports_most_severe_condition() {
         let token = TokenRecord {
             id: TokenId::from_random(1),
             group: GroupId::from_random(1),
@@ -338,7 +338,7 @@ mod tests {
             uses: 1,
             generation: 3,
             revoked_s: None,
-            approve: false,
+            require_approval: false,
             creator: None,
         };
         assert_eq!(token.state(3, 99), TokenState::Active);
@@ -346,26 +346,29 @@ mod tests {
         assert_eq!(token.state(4, 100), TokenState::Rotated);
         let revoked = TokenRecord { revoked_s: Some(1), ..token.clone() };
         assert_eq!(revoked.state(4, 100), TokenState::Revoked);
-        assert_eq!(TokenRecord { uses: 2, ..token }.state(3, 99), TokenState::UsedUp);
+        assert_eq!(TokenRecord { uses: 2, ..token }.state(3, 99), TokenState::Exhausted);
     }
 
     #[test]
-    fn a_gateways_own_host_stands_for_that_of_each() {
-        let (here, there) = (IpAddr::from([127, 0, 0, 1]), IpAddr::from([127, 0, 0, 2]));
-        let own = ListenAt::of(SocketAddr::new(here, 5000), here);
-        assert_eq!((own.to_string().as_str(), own.on(there)), (":5000", SocketAddr::new(there, 5000)));
-        let one = ListenAt::of(SocketAddr::new(there, 5000), here);
+    fn default_host_maps_to_each_gateways_own_host() {
+        let (local, remote) = (IpAddr::from([127, 0, 0, 1]), IpAddr::from([127, 0, 0, 2]));
+        let own = ListenerAddress::from_local(SocketAddr::new(local, 5000), local);
         assert_eq!(
-            (one.to_string().as_str(), one.on(here)),
-            ("127.0.0.2:5000", SocketAddr::new(there, 5000))
+            (own.to_string().as_str(), own.to_local(remote)),
+            (":5000", SocketAddr::new(remote, 5000))
+        );
+        let one = ListenerAddress::from_local(SocketAddr::new(remote, 5000), local);
+        assert_eq!(
+            (one.to_string().as_str(), one.to_local(local)),
+            ("127.0.0.2:5000", SocketAddr::new(remote, 5000))
         );
         for at in [own, one] {
             assert_eq!(at.to_string().parse(), Ok(at));
         }
         assert_eq!(
             "[::1]:9".parse(),
-            Ok(ListenAt { host: Some(IpAddr::from([0, 0, 0, 0, 0, 0, 0, 1])), port: 9 })
+            Ok(ListenerAddress { host: Some(IpAddr::from([0, 0, 0, 0, 0, 0, 0, 1])), port: 9 })
         );
-        assert!(":".parse::<ListenAt>().is_err() && ":70000".parse::<ListenAt>().is_err());
+        assert!(":".parse::<ListenerAddress>().is_err() && ":70000".parse::<ListenerAddress>().is_err());
     }
 }

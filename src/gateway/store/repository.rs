@@ -25,83 +25,83 @@ pub mod users;
 
 impl Store {
     /// Key-value settings that all gateways share, such as the sealed CA and signing keys.
-    pub fn settings(&self) -> settings::Settings<'_> {
-        settings::Settings { db: &self.database }
+    pub fn settings(&self) -> settings::SettingRepository<'_> {
+        settings::SettingRepository { db: &self.database }
     }
 
     /// Customers, which own groups.
-    pub fn customers(&self) -> customers::Customers<'_> {
-        customers::Customers { db: &self.database }
+    pub fn customers(&self) -> customers::CustomerRepository<'_> {
+        customers::CustomerRepository { db: &self.database }
     }
 
     /// Agent groups.
-    pub fn groups(&self) -> groups::Groups<'_> {
-        groups::Groups { db: &self.database, cache: &self.lists.groups }
+    pub fn groups(&self) -> groups::GroupRepository<'_> {
+        groups::GroupRepository { db: &self.database, cache: &self.list_caches.groups }
     }
 
     /// Records which agent may create a group's Raft log, and the config to restore after the log was lost.
-    pub fn bootstrap(&self) -> bootstrap::Bootstrap<'_> {
-        bootstrap::Bootstrap { db: &self.database }
+    pub fn bootstrap(&self) -> bootstrap::BootstrapRepository<'_> {
+        bootstrap::BootstrapRepository { db: &self.database }
     }
 
     /// The last state that a majority of each group's voters reported.
-    pub fn snapshots(&self) -> snapshots::Snapshots<'_> {
-        snapshots::Snapshots { db: &self.database }
+    pub fn snapshots(&self) -> snapshots::SnapshotRepository<'_> {
+        snapshots::SnapshotRepository { db: &self.database }
     }
 
     /// Enrolled agents and their revocations.
-    pub fn agents(&self) -> agents::Agents<'_> {
-        agents::Agents { db: &self.database, cache: &self.lists.agents }
+    pub fn agents(&self) -> agents::AgentRepository<'_> {
+        agents::AgentRepository { db: &self.database, cache: &self.list_caches.agents }
     }
 
     /// Registration tokens.
-    pub fn tokens(&self) -> tokens::Tokens<'_> {
-        tokens::Tokens { db: &self.database }
+    pub fn tokens(&self) -> tokens::TokenRepository<'_> {
+        tokens::TokenRepository { db: &self.database }
     }
 
     /// The listen address of each resource, so that all gateways bind the same port, also after a restart.
-    pub fn listeners(&self) -> listeners::Listeners<'_> {
-        listeners::Listeners { db: &self.database }
+    pub fn listeners(&self) -> listeners::ListenerRepository<'_> {
+        listeners::ListenerRepository { db: &self.database }
     }
 
     /// Users of the admin API.
-    pub fn users(&self) -> users::Users<'_> {
-        users::Users { db: &self.database }
+    pub fn users(&self) -> users::UserRepository<'_> {
+        users::UserRepository { db: &self.database }
     }
 
     /// Callers and their access grants.
-    pub fn callers(&self) -> callers::Callers<'_> {
-        callers::Callers { db: &self.database }
+    pub fn callers(&self) -> callers::CallerRepository<'_> {
+        callers::CallerRepository { db: &self.database }
     }
 
     /// Detects changes to the data that gateways cache: revocations, groups, snapshots, listeners, settings
     /// and the list of gateways.
-    pub fn changes(&self) -> changes::Changes<'_> {
-        changes::Changes { db: &self.database, listener: &self.bell }
+    pub fn changes(&self) -> changes::ChangeFeed<'_> {
+        changes::ChangeFeed { db: &self.database, listener: &self.change_listener }
     }
 
     /// The gateways that share this store.
-    pub fn gateways(&self) -> gateways::Gateways<'_> {
-        gateways::Gateways { db: &self.database }
+    pub fn gateways(&self) -> gateways::GatewayRepository<'_> {
+        gateways::GatewayRepository { db: &self.database }
     }
 
     /// State of the alert notifier, and the lease that lets one gateway at a time send notifications.
-    pub fn notifier(&self) -> notifier::Notifier<'_> {
-        notifier::Notifier { db: &self.database }
+    pub fn notifier(&self) -> notifier::NotifierRepository<'_> {
+        notifier::NotifierRepository { db: &self.database }
     }
 
     /// What each gateway observes about its groups, published for the gateway that sends notifications.
-    pub fn observations(&self) -> observations::Observations<'_> {
-        observations::Observations { db: &self.database }
+    pub fn observations(&self) -> observations::ObservationRepository<'_> {
+        observations::ObservationRepository { db: &self.database }
     }
 
     /// Idempotency keys and the responses that were saved for them.
-    pub fn idempotency_keys(&self) -> idempotency_keys::IdempotencyKeys<'_> {
-        idempotency_keys::IdempotencyKeys { db: &self.database }
+    pub fn idempotency_keys(&self) -> idempotency_keys::IdempotencyKeyRepository<'_> {
+        idempotency_keys::IdempotencyKeyRepository { db: &self.database }
     }
 
     /// The audit log.
-    pub fn audit_log(&self) -> audit_log::AuditLog<'_> {
-        audit_log::AuditLog { db: &self.database }
+    pub fn audit_log(&self) -> audit_log::AuditLogRepository<'_> {
+        audit_log::AuditLogRepository { db: &self.database }
     }
 }

@@ -5,11 +5,11 @@ use warren_core::id::{AgentId, GroupId, Name, TokenId};
 
 use crate::{GroupRecord, NewAgent, Store, StoreLocation, TokenRecord};
 
-pub fn group() -> GroupId {
+pub fn test_group_id() -> GroupId {
     GroupId::from_random(1)
 }
 
-pub fn agent(number: u64) -> AgentId {
+pub fn test_agent_id(number: u64) -> AgentId {
     AgentId::from_random(number)
 }
 
@@ -18,11 +18,12 @@ pub fn name(text: &str) -> Name {
 }
 
 /// Opens a SQLite store in `dir` that contains the test group.
-pub async fn store(folder: &tempfile::TempDir) -> Store {
-    let place = StoreLocation::Sqlite(folder.path().join("gateway.db"));
-    let store = Store::open(&place).await.unwrap();
-    let record = GroupRecord { id: group(), name: name("site"), customer: None, created_s: 1, generation: 1 };
-    if store.groups().get(group()).await.unwrap().is_none() {
+pub async fn open_test_store(dir: &tempfile::TempDir) -> Store {
+    let location = StoreLocation::Sqlite(dir.path().join("gateway.db"));
+    let store = Store::open(&location).await.unwrap();
+    let record =
+        GroupRecord { id: test_group_id(), name: name("site"), customer: None, created_s: 1, generation: 1 };
+    if store.groups().get(test_group_id()).await.unwrap().is_none() {
         store.groups().create(&record).await.unwrap();
     }
     store
@@ -30,14 +31,15 @@ pub async fn store(folder: &tempfile::TempDir) -> Store {
 
 /// Enrolls agents in the test group, without certificates, and creates the group if needed. Returns their
 /// token's ID.
-pub async fn enrol(store: &Store, agents: &[AgentId]) -> TokenId {
-    let record = GroupRecord { id: group(), name: name("site"), customer: None, created_s: 1, generation: 1 };
-    if store.groups().get(group()).await.unwrap().is_none() {
+pub async fn enroll_agents(store: &Store, agents: &[AgentId]) -> TokenId {
+    let record =
+        GroupRecord { id: test_group_id(), name: name("site"), customer: None, created_s: 1, generation: 1 };
+    if store.groups().get(test_group_id()).await.unwrap().is_none() {
         store.groups().create(&record).await.unwrap();
     }
     let token = TokenRecord {
         id: TokenId::from_random(1),
-        group: group(),
+        group: test_group_id(),
         customer: None,
         created_s: 1,
         expires_s: u64::from(u32::MAX),
@@ -45,19 +47,19 @@ pub async fn enrol(store: &Store, agents: &[AgentId]) -> TokenId {
         uses: 0,
         generation: 1,
         revoked_s: None,
-        approve: false,
+        require_approval: false,
         creator: None,
     };
     store.tokens().create(&token).await.unwrap();
     for (number, id) in (1..).zip(agents) {
-        let newcomer = NewAgent {
+        let new_agent = NewAgent {
             id: *id,
-            group: group(),
+            group: test_group_id(),
             name: name("a"),
             version: String::new(),
             key_hash: [number; 32],
         };
-        store.agents().enroll(&newcomer, token.id, 1).await.unwrap().unwrap();
+        store.agents().enroll(&new_agent, token.id, 1).await.unwrap().unwrap();
     }
     token.id
 }

@@ -15,40 +15,40 @@ use warren_core::id::{AgentId, CallerId, CustomerId, GatewayId, GroupId, Name, T
 
 use super::*;
 
-mod away;
+mod export_import;
+mod outage;
 mod tls;
-mod whole;
 
 const NOW: u64 = 1_800_000_000;
 
 /// An empty store, with the directory or server that holds it.
-struct Opened {
+struct TestStore {
     store: Store,
     location: StoreLocation,
-    _ground: Ground,
+    _backend: StoreBackend,
 }
 
-enum Ground {
-    Folder { _kept: tempfile::TempDir },
-    Server { _kept: Arc<Postgres> },
+enum StoreBackend {
+    Directory { _guard: tempfile::TempDir },
+    Server { _guard: Arc<Postgres> },
 }
 
-impl Opened {
+impl TestStore {
     async fn sqlite() -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let location = StoreLocation::Sqlite(folder.path().join("t.db"));
-        Self::at(location, Ground::Folder { _kept: folder }).await
+        let dir = tempfile::tempdir().unwrap();
+        let location = StoreLocation::Sqlite(dir.path().join("t.db"));
+        Self::open(location, StoreBackend::Directory { _guard: dir }).await
     }
 
     async fn postgres() -> Self {
         let server = shared_server();
-        let location = database(&server);
-        Self::at(location, Ground::Server { _kept: server }).await
+        let location = create_database(&server);
+        Self::open(location, StoreBackend::Server { _guard: server }).await
     }
 
-    async fn at(location: StoreLocation, ground: Ground) -> Self {
+    async fn open(location: StoreLocation, backend: StoreBackend) -> Self {
         let store = Store::open(&location).await.unwrap();
-        Self { store, location, _ground: ground }
+        Self { store, location, _backend: backend }
     }
 }
 
@@ -65,9 +65,9 @@ fn shared_server() -> Arc<Postgres> {
 }
 
 /// Creates a new database for one test.
-fn database(server: &Postgres) -> StoreLocation {
-    static MADE: AtomicU32 = AtomicU32::new(0);
-    server.database(&format!("t{}", MADE.fetch_add(1, Relaxed))).parse().unwrap()
+fn create_database(server: &Postgres) -> StoreLocation {
+    static NEXT_ID: AtomicU32 = AtomicU32::new(0);
+    server.create_database(&format!("t{}", NEXT_ID.fetch_add(1, Relaxed))).parse().unwrap()
 }
 
 /// Runs each test on both databases. A test that is missing from the list causes a dead code warning.
@@ -76,14 +76,14 @@ macro_rules! on_each_store {
         mod sqlite {
             $(#[tokio::test]
             async fn $test() {
-                super::$test(super::Opened::sqlite().await).await;
+                super::$test(super::TestStore::sqlite().await).await;
             })+
         }
         mod postgres {
             $(#[tokio::test]
             #[ignore = "needs PostgreSQL"]
             async fn $test() {
-                super::$test(super::Opened::postgres().await).await;
+                super::$test(super::TestStore::postgres().await).await;
             })+
         }
     };
@@ -118,13 +118,13 @@ fn name(text: &str) -> Name {
     text.parse().unwrap()
 }
 
-async fn customer(store: &Store, number: u64, text: &str) -> CustomerRecord {
+async fn create_customer(store: &Store, number: u64, text: &str) -> CustomerRecord {
     let customer = CustomerRecord { id: CustomerId::from_random(number), name: name(text), created_s: NOW };
     store.customers().create(&customer).await.unwrap();
     customer
 }
 
-fn a_group(number: u64, text: &str, customer: Option<&CustomerRecord>) -> GroupRecord {
+fn group_record(number: u64, text: &str, customer: Option<&CustomerRecord>) -> GroupRecord {
     let customer = customer.map(|customer| CustomerRef { id: customer.id, name: customer.name.clone() });
     GroupRecord {
         id: GroupId::from_random(number),
@@ -135,13 +135,13 @@ fn a_group(number: u64, text: &str, customer: Option<&CustomerRecord>) -> GroupR
     }
 }
 
-async fn group(store: &Store, number: u64) -> GroupRecord {
-    let group = a_group(number, &format!("site{number}"), None);
+async fn create_group(store: &Store, number: u64) -> GroupRecord {
+    let group = group_record(number, &format!("site{number}"), None);
     store.groups().create(&group).await.unwrap();
     group
 }
 
-async fn token(store: &Store, number: u64, group: &GroupRecord, max_uses: Option<u32>) -> TokenId {
+async fn create_token(store: &Store, number: u64, group: &GroupRecord, max_uses: Option<u32>) -> TokenId {
     let token = TokenRecord {
         id: TokenId::from_random(number),
         group: group.id,
@@ -152,14 +152,14 @@ async fn token(store: &Store, number: u64, group: &GroupRecord, max_uses: Option
         uses: 0,
         generation: group.generation,
         revoked_s: None,
-        approve: false,
+        require_approval: false,
         creator: None,
     };
     store.tokens().create(&token).await.unwrap();
     token.id
 }
 
-fn newcomer(number: u8, group: &GroupRecord) -> NewAgent {
+fn new_agent(number: u8, group: &GroupRecord) -> NewAgent {
     NewAgent {
         id: AgentId::from_random(number.into()),
         group: group.id,
@@ -169,32 +169,32 @@ fn newcomer(number: u8, group: &GroupRecord) -> NewAgent {
     }
 }
 
-fn user(number: u8, role: UserRole) -> UserRecord {
+fn user_record(number: u8, role: UserRole) -> UserRecord {
     UserRecord {
         id: UserId::from_random(number.into()),
         name: name(&format!("u{number}")),
-        person: None,
+        sso_name: None,
         role,
         scope: Scope::All,
         created_s: NOW,
         token: UserToken { hash: [number; 32], created_s: NOW, expires_s: None },
-        former: None,
+        previous_token: None,
         creator: None,
     }
 }
 
-fn entry(at_ms: u64) -> AuditRecord {
+fn audit_entry(at_ms: u64) -> AuditRecord {
     let text = |text: &str| text.to_owned();
-    let (who, action) = (text("ann"), text("groups.create"));
-    AuditRecord { at_ms, who, action, subject: text("site"), outcome: text("ok"), ..Default::default() }
+    let (actor, action) = (text("ann"), text("groups.create"));
+    AuditRecord { at_ms, actor, action, subject: text("site"), outcome: text("ok"), ..Default::default() }
 }
 
-async fn enrolled(store: &Store, number: u8, group: &GroupRecord, by: TokenId) -> AgentId {
-    store.agents().enroll(&newcomer(number, group), by, NOW).await.unwrap().unwrap().agent
+async fn enroll_agent(store: &Store, number: u8, group: &GroupRecord, token_id: TokenId) -> AgentId {
+    store.agents().enroll(&new_agent(number, group), token_id, NOW).await.unwrap().unwrap().agent
 }
 
-async fn setting_keeps_first_value_until_swapped(opened: Opened) {
-    let store = &opened.store;
+async fn setting_keeps_first_value_until_swapped(fixture: TestStore) {
+    let store = &fixture.store;
     assert_eq!(store.settings().get("k").await.unwrap(), None);
     assert_eq!(store.settings().get_or_insert("k", "one").await.unwrap(), "one");
     assert_eq!(store.settings().get_or_insert("k", "two").await.unwrap(), "one");
@@ -210,70 +210,73 @@ async fn setting_keeps_first_value_until_swapped(opened: Opened) {
     assert_ne!(store.changes().counter().await.unwrap(), before);
 }
 
-async fn names_are_unique_per_owner_and_reusable_after_deletion(opened: Opened) {
-    let store = &opened.store;
-    let (acme, other) = (customer(store, 1, "acme").await, customer(store, 2, "other").await);
-    store.groups().create(&a_group(1, "prod", Some(&acme))).await.unwrap();
-    store.groups().create(&a_group(2, "prod", Some(&other))).await.unwrap();
-    store.groups().create(&a_group(3, "prod", None)).await.unwrap();
-    for taken in [a_group(4, "prod", Some(&acme)), a_group(5, "prod", None)] {
-        assert!(matches!(store.groups().create(&taken).await, Err(StoreError::Taken { .. })));
+async fn names_are_unique_per_owner_and_reusable_after_deletion(fixture: TestStore) {
+    let store = &fixture.store;
+    let (acme, other) = (create_customer(store, 1, "acme").await, create_customer(store, 2, "other").await);
+    store.groups().create(&group_record(1, "prod", Some(&acme))).await.unwrap();
+    store.groups().create(&group_record(2, "prod", Some(&other))).await.unwrap();
+    store.groups().create(&group_record(3, "prod", None)).await.unwrap();
+    for taken in [group_record(4, "prod", Some(&acme)), group_record(5, "prod", None)] {
+        assert!(matches!(store.groups().create(&taken).await, Err(StoreError::AlreadyExists { .. })));
     }
     let labels: Vec<_> = store.groups().list().await.unwrap().iter().map(GroupRecord::label).collect();
     assert_eq!(labels, ["prod", "acme/prod", "other/prod"]);
     assert!(matches!(store.customers().delete(acme.id, NOW).await, Err(StoreError::CustomerInUse { .. })));
     store.groups().delete(GroupId::from_random(1), NOW).await.unwrap();
     store.customers().delete(acme.id, NOW).await.unwrap();
-    assert!(matches!(store.customers().delete(acme.id, NOW).await, Err(StoreError::Unknown { .. })));
-    let orphan = a_group(6, "prod", Some(&acme));
-    assert!(matches!(store.groups().create(&orphan).await, Err(StoreError::Unknown { .. })));
-    customer(store, 3, "acme").await;
+    assert!(matches!(store.customers().delete(acme.id, NOW).await, Err(StoreError::NotFound { .. })));
+    let orphan = group_record(6, "prod", Some(&acme));
+    assert!(matches!(store.groups().create(&orphan).await, Err(StoreError::NotFound { .. })));
+    create_customer(store, 3, "acme").await;
     let names: Vec<_> =
         store.customers().list().await.unwrap().into_iter().map(|customer| customer.name).collect();
     assert_eq!(names, [name("acme"), name("other")]);
     assert_eq!(store.customers().get(acme.id).await.unwrap(), None);
 }
 
-async fn concurrent_enrollments_respect_max_uses(opened: Opened) {
-    let store = &opened.store;
-    let site = group(store, 1).await;
-    let by = token(store, 1, &site, Some(3)).await;
-    let tries = (1..=12_u8).map(|number| {
-        let (store, agent) = (store.clone(), newcomer(number, &site));
-        tokio::spawn(async move { store.agents().enroll(&agent, by, NOW).await.unwrap() })
+async fn concurrent_enrollments_respect_max_uses(fixture: TestStore) {
+    let store = &fixture.store;
+    let site = create_group(store, 1).await;
+    let token_id = create_token(store, 1, &site, Some(3)).await;
+    let attempts = (1..=12_u8).map(|number| {
+        let (store, agent) = (store.clone(), new_agent(number, &site));
+        tokio::spawn(async move { store.agents().enroll(&agent, token_id, NOW).await.unwrap() })
     });
-    let mut let_in = 0;
-    for attempt in tries.collect::<Vec<_>>() {
+    let mut admitted = 0;
+    for attempt in attempts.collect::<Vec<_>>() {
         match attempt.await.unwrap() {
-            Ok(_) => let_in += 1,
-            Err(refusal) => assert_eq!(refusal, EnrolRefusal::UsedUp),
+            Ok(_) => admitted += 1,
+            Err(rejection) => assert_eq!(rejection, EnrollRejection::Exhausted),
         }
     }
-    assert_eq!(let_in, 3);
+    assert_eq!(admitted, 3);
     assert_eq!(store.agents().list_in_group(site.id).await.unwrap().len(), 3);
-    assert_eq!(store.tokens().get(by).await.unwrap().unwrap().uses, 3);
+    assert_eq!(store.tokens().get(token_id).await.unwrap().unwrap().uses, 3);
 }
 
-async fn same_key_gets_same_agent_with_any_token(opened: Opened) {
-    let store = &opened.store;
-    let site = group(store, 1).await;
-    let by = token(store, 1, &site, Some(1)).await;
-    let first = enrolled(store, 1, &site, by).await;
-    let again = NewAgent { id: AgentId::from_random(99), ..newcomer(1, &site) };
-    let repeated = store.agents().enroll(&again, by, NOW).await.unwrap().unwrap();
-    assert_eq!((repeated.agent, repeated.again), (first, true));
-    assert_eq!(store.tokens().get(by).await.unwrap().unwrap().uses, 1);
-    let fresh = token(store, 2, &site, Some(1)).await;
+async fn same_key_gets_same_agent_with_any_token(fixture: TestStore) {
+    let store = &fixture.store;
+    let site = create_group(store, 1).await;
+    let token_id = create_token(store, 1, &site, Some(1)).await;
+    let first = enroll_agent(store, 1, &site, token_id).await;
+    let again = NewAgent { id: AgentId::from_random(99), ..new_agent(1, &site) };
+    let repeated = store.agents().enroll(&again, token_id, NOW).await.unwrap().unwrap();
+    assert_eq!((repeated.agent, repeated.already_enrolled), (first, true));
+    assert_eq!(store.tokens().get(token_id).await.unwrap().unwrap().uses, 1);
+    let fresh = create_token(store, 2, &site, Some(1)).await;
     let returned = store.agents().enroll(&again, fresh, NOW).await.unwrap().unwrap();
-    assert_eq!((returned.agent, returned.again), (first, true));
+    assert_eq!((returned.agent, returned.already_enrolled), (first, true));
     assert_eq!(store.tokens().get(fresh).await.unwrap().unwrap().uses, 0);
     store.agents().revoke(first, NOW).await.unwrap();
-    assert_eq!(store.agents().enroll(&again, by, NOW).await.unwrap(), Err(EnrolRefusal::AgentRevoked));
+    assert_eq!(
+        store.agents().enroll(&again, token_id, NOW).await.unwrap(),
+        Err(EnrollRejection::AgentRevoked)
+    );
 }
 
-async fn agent_needs_approval_if_token_requires_it(opened: Opened) {
-    let store = &opened.store;
-    let site = group(store, 1).await;
+async fn agent_needs_approval_if_token_requires_it(fixture: TestStore) {
+    let store = &fixture.store;
+    let site = create_group(store, 1).await;
     let approving = async |number, expires_s| {
         let id = TokenId::from_random(number);
         let record = TokenRecord {
@@ -286,24 +289,28 @@ async fn agent_needs_approval_if_token_requires_it(opened: Opened) {
             uses: 0,
             generation: 1,
             revoked_s: None,
-            approve: true,
+            require_approval: true,
             creator: None,
         };
         store.tokens().create(&record).await.unwrap();
         assert_eq!(store.tokens().get(id).await.unwrap(), Some(record));
         id
     };
-    let by = approving(1, NOW + 60).await;
-    let enrol =
-        async |number, by, now_s| store.agents().enroll(&newcomer(number, &site), by, now_s).await.unwrap();
-    let first = enrol(1, by, NOW).await.unwrap();
-    assert!(first.awaits_approval && !first.again);
+    let token_id = approving(1, NOW + 60).await;
+    let enroll = async |number, token_id, now_s| {
+        store.agents().enroll(&new_agent(number, &site), token_id, now_s).await.unwrap()
+    };
+    let first = enroll(1, token_id, NOW).await.unwrap();
+    assert!(first.awaits_approval && !first.already_enrolled);
     let (one, late) = (first.agent, NOW + 3_600);
-    let asked = enrol(1, by, late).await.unwrap();
-    assert!(asked.awaits_approval && asked.again, "its token was valid when it first enrolled");
+    let request = enroll(1, token_id, late).await.unwrap();
+    assert!(
+        request.awaits_approval && request.already_enrolled,
+        "its token was valid when it first enrolled"
+    );
     assert_eq!(
-        enrol(2, by, late).await,
-        Err(EnrolRefusal::Expired),
+        enroll(2, token_id, late).await,
+        Err(EnrollRejection::Expired),
         "a new agent cannot use the expired token"
     );
     assert!(
@@ -311,27 +318,31 @@ async fn agent_needs_approval_if_token_requires_it(opened: Opened) {
         "no certificate before approval"
     );
     // A token that needs no approval does not replace the approval.
-    let other = token(store, 2, &site, None).await;
-    assert!(enrol(1, other, NOW).await.unwrap().awaits_approval);
+    let other = create_token(store, 2, &site, None).await;
+    assert!(enroll(1, other, NOW).await.unwrap().awaits_approval);
     assert!(store.agents().approve(one, late).await.unwrap());
     assert!(!store.agents().approve(one, late + 1).await.unwrap());
     assert_eq!(store.agents().get(one).await.unwrap().unwrap().approved_s, Some(late));
     // This key was approved: until it has its certificate, the state of the token does not matter.
-    store.tokens().revoke(by, late).await.unwrap();
-    assert!(!enrol(1, by, late).await.unwrap().awaits_approval);
+    store.tokens().revoke(token_id, late).await.unwrap();
+    assert!(!enroll(1, token_id, late).await.unwrap().awaits_approval);
     assert!(store.agents().record_certificate(one, "ab", late + 60, 1).await.unwrap());
-    assert!(!enrol(1, by, late).await.unwrap().awaits_approval, "a retry after a lost response succeeds");
-    assert!(store.agents().swap_last_credential(one, &by.to_string(), "ab", late).await.unwrap());
+    assert!(
+        !enroll(1, token_id, late).await.unwrap().awaits_approval,
+        "a retry after a lost response succeeds"
+    );
+    assert!(store.agents().swap_last_credential(one, &token_id.to_string(), "ab", late).await.unwrap());
     assert_eq!(
-        store.agents().get(one).await.unwrap().unwrap().generation,
+        store.agents().get(one).await.unwrap().unwrap().ca_generation,
         1,
         "it has presented its newest certificate"
     );
-    assert_eq!(enrol(1, by, late).await, Err(EnrolRefusal::Revoked));
+    assert_eq!(enroll(1, token_id, late).await, Err(EnrollRejection::Revoked));
 
-    let [by, rotated] = [approving(3, NOW + 60).await, approving(4, NOW + 60).await];
-    let (two, three) = (enrol(2, by, NOW).await.unwrap().agent, enrol(3, rotated, NOW).await.unwrap().agent);
-    store.tokens().revoke(by, NOW).await.unwrap();
+    let [token_id, rotated] = [approving(3, NOW + 60).await, approving(4, NOW + 60).await];
+    let (two, three) =
+        (enroll(2, token_id, NOW).await.unwrap().agent, enroll(3, rotated, NOW).await.unwrap().agent);
+    store.tokens().revoke(token_id, NOW).await.unwrap();
     let waits = async |id| store.agents().get(id).await.unwrap().unwrap().awaits_approval();
     assert!(!waits(two).await && waits(three).await, "a pending agent is revoked with its token");
     store.tokens().rotate(site.id).await.unwrap();
@@ -339,33 +350,36 @@ async fn agent_needs_approval_if_token_requires_it(opened: Opened) {
     assert!(!store.agents().approve(three, NOW).await.unwrap());
 }
 
-async fn each_invalid_token_has_distinct_rejection(opened: Opened) {
-    let store = &opened.store;
-    let (site, other) = (group(store, 1).await, group(store, 2).await);
-    let by = token(store, 1, &site, None).await;
-    let refusal = async |agent: NewAgent, token, now_s| {
+async fn each_invalid_token_has_distinct_rejection(fixture: TestStore) {
+    let store = &fixture.store;
+    let (site, other) = (create_group(store, 1).await, create_group(store, 2).await);
+    let token_id = create_token(store, 1, &site, None).await;
+    let rejection = async |agent: NewAgent, token, now_s| {
         store.agents().enroll(&agent, token, now_s).await.unwrap().unwrap_err()
     };
-    assert_eq!(refusal(newcomer(1, &site), TokenId::from_random(9), NOW).await, EnrolRefusal::UnknownToken);
-    assert_eq!(refusal(newcomer(1, &other), by, NOW).await, EnrolRefusal::UnknownToken);
-    assert_eq!(refusal(newcomer(1, &site), by, NOW + 60).await, EnrolRefusal::Expired);
+    assert_eq!(
+        rejection(new_agent(1, &site), TokenId::from_random(9), NOW).await,
+        EnrollRejection::UnknownToken
+    );
+    assert_eq!(rejection(new_agent(1, &other), token_id, NOW).await, EnrollRejection::UnknownToken);
+    assert_eq!(rejection(new_agent(1, &site), token_id, NOW + 60).await, EnrollRejection::Expired);
     assert_eq!(store.tokens().rotate(site.id).await.unwrap(), 2);
-    assert_eq!(refusal(newcomer(1, &site), by, NOW).await, EnrolRefusal::Rotated);
-    let revoked = token(store, 2, &other, None).await;
+    assert_eq!(rejection(new_agent(1, &site), token_id, NOW).await, EnrollRejection::Rotated);
+    let revoked = create_token(store, 2, &other, None).await;
     assert!(store.tokens().revoke(revoked, NOW).await.unwrap());
     assert!(!store.tokens().revoke(revoked, NOW).await.unwrap());
-    assert_eq!(refusal(newcomer(1, &other), revoked, NOW).await, EnrolRefusal::Revoked);
+    assert_eq!(rejection(new_agent(1, &other), revoked, NOW).await, EnrollRejection::Revoked);
     store.groups().delete(site.id, NOW).await.unwrap();
-    assert_eq!(refusal(newcomer(1, &site), by, NOW).await, EnrolRefusal::GroupGone);
+    assert_eq!(rejection(new_agent(1, &site), token_id, NOW).await, EnrollRejection::GroupDeleted);
 }
 
-async fn exactly_one_agent_bootstraps_group(opened: Opened) {
-    let store = &opened.store;
-    let site = group(store, 1).await;
-    let by = token(store, 1, &site, None).await;
+async fn exactly_one_agent_bootstraps_group(fixture: TestStore) {
+    let store = &fixture.store;
+    let site = create_group(store, 1).await;
+    let token_id = create_token(store, 1, &site, None).await;
     let mut agents = Vec::new();
     for number in 1..=8 {
-        agents.push(enrolled(store, number, &site, by).await);
+        agents.push(enroll_agent(store, number, &site, token_id).await);
     }
     let claims = agents.iter().map(|&agent| {
         let (store, group) = (store.clone(), site.id);
@@ -380,22 +394,32 @@ async fn exactly_one_agent_bootstraps_group(opened: Opened) {
     assert!(store.bootstrap().claim(site.id, founder).await.unwrap(), "the claim is idempotent");
     store.agents().revoke(founder, NOW).await.unwrap();
     assert!(!store.bootstrap().claim(site.id, founder).await.unwrap(), "a revoked agent loses its claim");
-    let heir = *agents.iter().find(|&&agent| agent != founder).unwrap();
-    assert!(store.bootstrap().claim(site.id, heir).await.unwrap(), "another agent can claim the bootstrap");
-    let view = |applied, text: &str| ViewRecord { group: site.id, epoch: 1, applied, snapshot: text.into() };
-    let news = async || {
+    let successor = *agents.iter().find(|&&agent| agent != founder).unwrap();
+    assert!(
+        store.bootstrap().claim(site.id, successor).await.unwrap(),
+        "another agent can claim the bootstrap"
+    );
+    let view =
+        |applied, text: &str| SnapshotRecord { group: site.id, epoch: 1, applied, snapshot: text.into() };
+    let changes = async || {
         (store.changes().counter().await.unwrap(), store.changes().counter_without_snapshots().await.unwrap())
     };
-    let (all, others) = news().await;
+    let (all, fanout) = changes().await;
     assert!(store.snapshots().save(&view(5, "five")).await.unwrap());
-    assert_eq!(news().await, (all + 1, others), "snapshots are counted separately");
+    assert_eq!(changes().await, (all + 1, fanout), "snapshots are counted separately");
     assert_eq!(store.snapshots().version(view(5, "five").group).await.unwrap().1, 5);
     assert!(!store.snapshots().save(&view(5, "other")).await.unwrap(), "the same version is not overwritten");
     assert!(!store.snapshots().save(&view(4, "four")).await.unwrap(), "an older version is ignored");
     assert_eq!(store.snapshots().get(site.id).await.unwrap(), Some(view(5, "five")));
-    let known = VoterRecord { group: site.id, founder: Some(heir), founded: true, epoch: 1, applied: 5 };
+    let known = SnapshotSummary {
+        group: site.id,
+        bootstrap_agent: Some(successor),
+        bootstrapped: true,
+        epoch: 1,
+        applied: 5,
+    };
     assert_eq!(store.snapshots().list_summaries().await.unwrap(), [known]);
-    store.agents().revoke(heir, NOW).await.unwrap();
+    store.agents().revoke(successor, NOW).await.unwrap();
     for agent in agents {
         assert!(
             !store.bootstrap().claim(site.id, agent).await.unwrap(),
@@ -404,68 +428,75 @@ async fn exactly_one_agent_bootstraps_group(opened: Opened) {
     }
 }
 
-async fn revocations_are_permanent_and_ordered(opened: Opened) {
-    let store = &opened.store;
-    let site = group(store, 1).await;
-    let by = token(store, 1, &site, None).await;
-    let (one, two) = (enrolled(store, 1, &site, by).await, enrolled(store, 2, &site, by).await);
+async fn revocations_are_permanent_and_ordered(fixture: TestStore) {
+    let store = &fixture.store;
+    let site = create_group(store, 1).await;
+    let token_id = create_token(store, 1, &site, None).await;
+    let (one, two) =
+        (enroll_agent(store, 1, &site, token_id).await, enroll_agent(store, 2, &site, token_id).await);
     assert!(store.agents().record_certificate(one, "ab", NOW + 9, 1).await.unwrap());
     assert!(store.agents().revoke(one, NOW).await.unwrap());
     assert!(!store.agents().revoke(one, NOW + 1).await.unwrap());
     assert!(!store.agents().record_certificate(one, "cd", NOW + 99, 1).await.unwrap());
-    let kept = store.agents().get(one).await.unwrap().unwrap();
-    assert_eq!((kept.serial.as_str(), kept.not_after_s, kept.revoked_s), ("ab", NOW + 9, Some(NOW)));
+    let stored = store.agents().get(one).await.unwrap().unwrap();
+    assert_eq!((stored.serial.as_str(), stored.not_after_s, stored.revoked_s), ("ab", NOW + 9, Some(NOW)));
     let first = store.agents().revocations_after(0).await.unwrap();
-    assert_eq!(first.iter().map(|told| (told.group, told.agent)).collect::<Vec<_>>(), [(site.id, one)]);
+    assert_eq!(
+        first.iter().map(|reported| (reported.group, reported.agent)).collect::<Vec<_>>(),
+        [(site.id, one)]
+    );
     assert_eq!(store.groups().delete(site.id, NOW).await.unwrap(), [two]);
-    let news = store.agents().revocations_after(first[0].number).await.unwrap();
-    assert_eq!(news.iter().map(|revocation| revocation.agent).collect::<Vec<_>>(), [two]);
-    let stranger = AgentId::from_random(77);
-    assert!(matches!(store.agents().revoke(stranger, NOW).await, Err(StoreError::Unknown { .. })));
+    let changes = store.agents().revocations_after(first[0].number).await.unwrap();
+    assert_eq!(changes.iter().map(|revocation| revocation.agent).collect::<Vec<_>>(), [two]);
+    let unknown = AgentId::from_random(77);
+    assert!(matches!(store.agents().revoke(unknown, NOW).await, Err(StoreError::NotFound { .. })));
 }
 
-async fn listeners_keep_address_across_restart(opened: Opened) {
-    let store = &opened.store;
-    let site = group(store, 1).await;
+async fn listeners_keep_address_across_restart(fixture: TestStore) {
+    let store = &fixture.store;
+    let site = create_group(store, 1).await;
     let listener = |resource: &str, port| ListenerRecord {
         group: site.id,
         resource: name(resource),
-        at: ListenAt { host: None, port },
+        at: ListenerAddress { host: None, port },
     };
     assert_eq!(store.listeners().get_or_insert(&listener("db", 5002)).await.unwrap(), listener("db", 5002));
     store.listeners().get_or_insert(&listener("web", 5001)).await.unwrap();
     assert!(matches!(
         store.listeners().get_or_insert(&listener("ssh", 5002)).await,
-        Err(StoreError::Taken { .. })
+        Err(StoreError::AlreadyExists { .. })
     ));
-    let kept = store.listeners().get_or_insert(&listener("db", 5000)).await.unwrap();
-    assert_eq!(kept, listener("db", 5002), "the first stored address wins");
+    let stored = store.listeners().get_or_insert(&listener("db", 5000)).await.unwrap();
+    assert_eq!(stored, listener("db", 5002), "the first stored address wins");
     store.close().await;
-    let again = Store::open(&opened.location).await.unwrap();
+    let again = Store::open(&fixture.location).await.unwrap();
     assert_eq!(again.listeners().list().await.unwrap(), [listener("db", 5002), listener("web", 5001)]);
     assert_eq!(again.listeners().delete(site.id, &name("db")).await.unwrap().map(|at| at.port), Some(5002));
     assert_eq!(again.listeners().delete(site.id, &name("db")).await.unwrap(), None);
 }
 
-async fn last_admin_cannot_be_deleted(opened: Opened) {
-    let store = &opened.store;
-    let (admin, viewer) = (user(1, UserRole::Admin), user(2, UserRole::Viewer));
+async fn last_admin_cannot_be_deleted(fixture: TestStore) {
+    let store = &fixture.store;
+    let (admin, viewer) = (user_record(1, UserRole::Admin), user_record(2, UserRole::Viewer));
     store.users().create(&admin).await.unwrap();
     store.users().create(&viewer).await.unwrap();
-    assert!(matches!(store.users().create(&user(2, UserRole::Viewer)).await, Err(StoreError::Taken { .. })));
+    assert!(matches!(
+        store.users().create(&user_record(2, UserRole::Viewer)).await,
+        Err(StoreError::AlreadyExists { .. })
+    ));
     assert_eq!(store.users().get_by_token(&[2; 32]).await.unwrap(), Some(viewer.clone()));
     assert_eq!(store.users().get_by_token(&[3; 32]).await.unwrap(), None);
     assert!(matches!(store.users().delete(admin.id, NOW).await, Err(StoreError::LastAdmin { .. })));
     store.users().delete(viewer.id, NOW).await.unwrap();
-    store.users().create(&user(3, UserRole::Admin)).await.unwrap();
+    store.users().create(&user_record(3, UserRole::Admin)).await.unwrap();
     store.users().delete(admin.id, NOW).await.unwrap();
-    assert!(matches!(store.users().delete(admin.id, NOW).await, Err(StoreError::Unknown { .. })));
+    assert!(matches!(store.users().delete(admin.id, NOW).await, Err(StoreError::NotFound { .. })));
 }
 
-async fn user_names_are_per_scope_and_deleted_with_scope(opened: Opened) {
-    let store = &opened.store;
-    let acme = customer(store, 1, "acme").await;
-    let (site, own) = (a_group(1, "site", Some(&acme)), a_group(2, "site", None));
+async fn user_names_are_per_scope_and_deleted_with_scope(fixture: TestStore) {
+    let store = &fixture.store;
+    let acme = create_customer(store, 1, "acme").await;
+    let (site, own) = (group_record(1, "site", Some(&acme)), group_record(2, "site", None));
     store.groups().create(&site).await.unwrap();
     store.groups().create(&own).await.unwrap();
     let of = CustomerRef { id: acme.id, name: acme.name.clone() };
@@ -473,12 +504,12 @@ async fn user_names_are_per_scope_and_deleted_with_scope(opened: Opened) {
     let user = |number: u8, scope: &Scope| UserRecord {
         name: name("ann"),
         scope: scope.clone(),
-        ..user(number, UserRole::Admin)
+        ..user_record(number, UserRole::Admin)
     };
     for (number, scope) in (1..).zip(&scopes) {
         store.users().create(&user(number, scope)).await.unwrap();
         let taken = store.users().create(&user(number + 10, scope)).await;
-        assert!(matches!(taken, Err(StoreError::Taken { .. })), "{scope:?}");
+        assert!(matches!(taken, Err(StoreError::AlreadyExists { .. })), "{scope:?}");
         assert_eq!(store.users().get_by_token(&[number; 32]).await.unwrap(), Some(user(number, scope)));
     }
     let labels =
@@ -494,14 +525,14 @@ async fn user_names_are_per_scope_and_deleted_with_scope(opened: Opened) {
     assert_eq!(labels().await, ["ann", "site/ann"]);
     for gone in [&scopes[2], &scopes[3]] {
         let late = store.users().create(&user(20, gone)).await;
-        assert!(matches!(late, Err(StoreError::Unknown { .. })), "{gone:?}");
+        assert!(matches!(late, Err(StoreError::NotFound { .. })), "{gone:?}");
     }
 }
 
-async fn caller_token_is_valid_until_expired_or_rotated(opened: Opened) {
-    let store = &opened.store;
-    let acme = customer(store, 1, "acme").await;
-    let site = a_group(1, "site", Some(&acme));
+async fn caller_token_is_valid_until_expired_or_rotated(fixture: TestStore) {
+    let store = &fixture.store;
+    let acme = create_customer(store, 1, "acme").await;
+    let site = group_record(1, "site", Some(&acme));
     store.groups().create(&site).await.unwrap();
     let scope = Scope::from(&site);
     let caller = |number: u8, text: &str, expires_s| CallerRecord {
@@ -509,12 +540,12 @@ async fn caller_token_is_valid_until_expired_or_rotated(opened: Opened) {
         name: name(text),
         scope: scope.clone(),
         allow: vec![
-            Right { group: site.id, resource: Some(name("db")) },
-            Right { group: GroupId::from_random(2), resource: None },
+            ResourceGrant { group: site.id, resource: Some(name("db")) },
+            ResourceGrant { group: GroupId::from_random(2), resource: None },
         ],
         created_s: NOW,
         token_hash: [number; 32],
-        verifier: Some(format!("of {number}")),
+        scram_verifier: Some(format!("of {number}")),
         expires_s,
         creator: Some(Creator { id: UserId::from_random(7), name: "ann".to_owned() }),
     };
@@ -523,8 +554,11 @@ async fn caller_token_is_valid_until_expired_or_rotated(opened: Opened) {
         store.callers().create(caller).await.unwrap();
         assert_eq!(store.callers().get_by_token(&caller.token_hash).await.unwrap().as_ref(), Some(caller));
     }
-    assert!(matches!(store.callers().create(&caller(3, "run", None)).await, Err(StoreError::Taken { .. })));
-    store.users().create(&user(9, UserRole::Admin)).await.unwrap();
+    assert!(matches!(
+        store.callers().create(&caller(3, "run", None)).await,
+        Err(StoreError::AlreadyExists { .. })
+    ));
+    store.users().create(&user_record(9, UserRole::Admin)).await.unwrap();
     let hashes: Vec<_> = (0..200_u8).map(|byte| [byte; 32]).cycle().take(1_100).collect();
     let good = async |now_s| {
         store
@@ -553,31 +587,34 @@ async fn caller_token_is_valid_until_expired_or_rotated(opened: Opened) {
         .callers()
         .rotate_token(&CallerRecord {
             token_hash: [4; 32],
-            verifier: Some("of 4".to_owned()),
+            scram_verifier: Some("of 4".to_owned()),
             expires_s: Some(NOW + 99),
             ..lasting.clone()
         })
         .await
         .unwrap();
     let named = store.callers().list_by_name(&name("etl")).await.unwrap();
-    assert_eq!(named.iter().map(|caller| caller.verifier.as_deref()).collect::<Vec<_>>(), [Some("of 4")]);
+    assert_eq!(
+        named.iter().map(|caller| caller.scram_verifier.as_deref()).collect::<Vec<_>>(),
+        [Some("of 4")]
+    );
     assert_eq!(good(NOW + 61).await, [3, 4, 9]);
     assert_eq!(store.callers().delete_expired(NOW + 100).await.unwrap(), 1);
     let names =
         async || store.callers().list().await.unwrap().iter().map(CallerRecord::label).collect::<Vec<_>>();
     assert_eq!(names().await, ["acme/site/run"]);
-    assert!(matches!(store.callers().delete(lasting.id).await, Err(StoreError::Unknown { .. })));
+    assert!(matches!(store.callers().delete(lasting.id).await, Err(StoreError::NotFound { .. })));
     store.groups().delete(site.id, NOW).await.unwrap();
     assert!(names().await.is_empty());
     assert!(matches!(
         store.callers().create(&caller(5, "late", None)).await,
-        Err(StoreError::Unknown { .. })
+        Err(StoreError::NotFound { .. })
     ));
 }
 
-async fn previous_token_is_found_after_renewal(opened: Opened) {
-    let store = &opened.store;
-    let mut admin = user(1, UserRole::Admin);
+async fn previous_token_is_found_after_renewal(fixture: TestStore) {
+    let store = &fixture.store;
+    let mut admin = user_record(1, UserRole::Admin);
     store.users().create(&admin).await.unwrap();
     let token = |byte| UserToken { hash: [byte; 32], created_s: NOW, expires_s: Some(NOW + 60) };
     for byte in [2, 3] {
@@ -588,85 +625,89 @@ async fn previous_token_is_found_after_renewal(opened: Opened) {
         assert_eq!(store.users().get_by_token(&[byte; 32]).await.unwrap().as_ref(), Some(&admin));
     }
     assert_eq!(store.users().get_by_token(&[1; 32]).await.unwrap(), None);
-    let stranger = store.users().update_token(&user(7, UserRole::Admin)).await;
-    assert!(matches!(stranger, Err(StoreError::Unknown { .. })));
+    let unknown = store.users().update_token(&user_record(7, UserRole::Admin)).await;
+    assert!(matches!(unknown, Err(StoreError::NotFound { .. })));
     // An admin with an expired token could not create users.
-    store.users().create(&UserRecord { token: token(4), ..user(4, UserRole::Admin) }).await.unwrap();
+    store.users().create(&UserRecord { token: token(4), ..user_record(4, UserRole::Admin) }).await.unwrap();
     assert!(matches!(store.users().delete(admin.id, NOW + 60).await, Ok(())));
 }
 
-async fn sso_user_has_at_most_two_sessions_and_expires_with_them(opened: Opened) {
-    let store = &opened.store;
-    let admin = user(1, UserRole::Admin);
+async fn sso_user_has_at_most_two_sessions_and_expires_with_them(fixture: TestStore) {
+    let store = &fixture.store;
+    let admin = user_record(1, UserRole::Admin);
     store.users().create(&admin).await.unwrap();
     let ann = |byte: u8, created_s: u64| UserRecord {
-        person: Some("login.example:ann@example".into()),
+        sso_name: Some("login.example:ann@example".into()),
         token: UserToken { hash: [byte; 32], created_s, expires_s: Some(created_s + 60) },
-        ..user(2, UserRole::Admin)
+        ..user_record(2, UserRole::Admin)
     };
-    let is_in = async |byte: u8| store.users().get_by_token(&[byte; 32]).await.unwrap().is_some();
+    let has_session = async |byte: u8| store.users().get_by_token(&[byte; 32]).await.unwrap().is_some();
     for (byte, now_s) in [(2, NOW), (3, NOW + 10), (4, NOW + 20)] {
         store.users().sign_in(&ann(byte, now_s), now_s).await.unwrap();
     }
-    assert_eq!([is_in(2).await, is_in(3).await, is_in(4).await], [false, true, true]);
+    assert_eq!([has_session(2).await, has_session(3).await, has_session(4).await], [false, true, true]);
     let last = store.users().delete(admin.id, NOW).await;
     assert!(matches!(last, Err(StoreError::LastAdmin { .. })), "SSO admins do not count");
     // Signing out ends only that SSO session, and never an API token.
     for (byte, left) in [(4, [true, false]), (1, [true, false]), (3, [false, false])] {
         store.users().sign_out(&[byte; 32], NOW + 20).await.unwrap();
-        assert_eq!([is_in(3).await, is_in(4).await], left);
+        assert_eq!([has_session(3).await, has_session(4).await], left);
     }
-    assert!(is_in(1).await);
+    assert!(has_session(1).await);
     let (bob, later) =
         (UserRecord { id: UserId::from_random(3), name: name("u3"), ..ann(5, NOW + 80) }, NOW + 80);
     store.users().sign_in(&bob, later).await.unwrap();
     assert_eq!(store.users().list().await.unwrap(), [admin, bob]);
 }
 
-async fn audit_log_is_paginated_and_filtered(opened: Opened) {
-    let store = &opened.store;
+async fn audit_log_is_paginated_and_filtered(fixture: TestStore) {
+    let store = &fixture.store;
     let acme = CustomerRef { id: CustomerId::from_random(1), name: name("acme") };
     let site = GroupRef { id: GroupId::from_random(1), name: name("site"), customer: Some(acme.clone()) };
     let (customer, group) = (Some(acme.id), Some(site.id));
     let text = |text: &str| text.to_owned();
     let changes = vec![text("- weight 1"), text("+ weight 2")];
     let all = [
-        AuditRecord { outcome: text("no"), ..entry(1) },
-        AuditRecord { customer, action: text("customers.delete"), ..entry(2) },
-        AuditRecord { customer, group, changes: changes.clone(), ..entry(3) },
-        AuditRecord { who: text("bob"), who_id: text("usr-1"), ..entry(4) },
+        AuditRecord { outcome: text("no"), ..audit_entry(1) },
+        AuditRecord { customer, action: text("customers.delete"), ..audit_entry(2) },
+        AuditRecord { customer, group, changes: changes.clone(), ..audit_entry(3) },
+        AuditRecord { actor: text("bob"), actor_id: text("usr-1"), ..audit_entry(4) },
     ];
     for entry in &all {
         store.audit_log().append(entry).await.unwrap();
     }
-    let told = async |filter: AuditFilter| {
+    let reported = async |filter: AuditFilter| {
         store.audit_log().query(&filter).await.unwrap().iter().map(|entry| entry.at_ms).collect::<Vec<_>>()
     };
     let newest = || AuditFilter::newest(9);
     let page = store.audit_log().query(&AuditFilter::newest(2)).await.unwrap();
     assert_eq!((page[1].changes.clone(), page[1].customer, page[1].group), (changes, customer, group));
-    assert_eq!(told(AuditFilter { before: Some(page[1].number), ..newest() }).await, [2, 1]);
+    assert_eq!(reported(AuditFilter { before: Some(page[1].number), ..newest() }).await, [2, 1]);
     for (filter, expected) in [
         (newest(), &[4, 3, 2, 1][..]),
         (AuditFilter { since_ms: 3, ..newest() }, &[4, 3]),
-        (AuditFilter { who: Some(text("bob")), ..newest() }, &[4]),
-        (AuditFilter { who: Some(text("usr-1")), ..newest() }, &[4]),
+        (AuditFilter { actor: Some(text("bob")), ..newest() }, &[4]),
+        (AuditFilter { actor: Some(text("usr-1")), ..newest() }, &[4]),
         (AuditFilter { action: Some(text("groups")), ..newest() }, &[4, 3, 1]),
         (AuditFilter { action: Some(text("groups.create")), before: Some(3), ..newest() }, &[1]),
         (AuditFilter { action: Some(text("group")), ..newest() }, &[]),
         (AuditFilter { group, ..newest() }, &[3]),
         (AuditFilter { failed: true, ..newest() }, &[1]),
-        (AuditFilter { within: Scope::Customer(acme), ..newest() }, &[3, 2]),
-        (AuditFilter { within: Scope::Group(site), ..newest() }, &[3]),
+        (AuditFilter { scope: Scope::Customer(acme), ..newest() }, &[3, 2]),
+        (AuditFilter { scope: Scope::Group(site), ..newest() }, &[3]),
     ] {
-        assert_eq!(told(filter.clone()).await, expected, "{filter:?}");
+        assert_eq!(reported(filter.clone()).await, expected, "{filter:?}");
     }
 }
 
-async fn audit_log_expires_by_age_then_evicts_largest_source(opened: Opened) {
-    let store = &opened.store;
+async fn audit_log_expires_by_age_then_evicts_largest_source(fixture: TestStore) {
+    let store = &fixture.store;
     for (at_ms, source) in (1..).zip(["bob", "ann", "bob", "ann", "ann", "ann"]) {
-        store.audit_log().append(&AuditRecord { source: source.to_owned(), ..entry(at_ms) }).await.unwrap();
+        store
+            .audit_log()
+            .append(&AuditRecord { source: source.to_owned(), ..audit_entry(at_ms) })
+            .await
+            .unwrap();
     }
     let left = async || {
         let left = store.audit_log().query(&AuditFilter::newest(9)).await.unwrap();
@@ -684,52 +725,52 @@ async fn audit_log_expires_by_age_then_evicts_largest_source(opened: Opened) {
     assert_eq!((deleted, left().await), ((2, 0), vec![6, 5, 3]));
 }
 
-async fn change_counter_tracks_only_cached_data(opened: Opened) {
-    let store = &opened.store;
+async fn change_counter_tracks_only_cached_data(fixture: TestStore) {
+    let store = &fixture.store;
     let mut last = store.changes().counter().await.unwrap();
-    let mut news = async || {
+    let mut changes = async || {
         let now = store.changes().counter().await.unwrap();
         std::mem::replace(&mut last, now) != now
     };
-    let site = group(store, 1).await;
-    assert!(news().await, "a group");
-    let by = token(store, 1, &site, None).await;
-    let agent = enrolled(store, 1, &site, by).await;
-    store.audit_log().append(&entry(1)).await.unwrap();
-    assert!(!news().await, "gateways do not cache these");
+    let site = create_group(store, 1).await;
+    assert!(changes().await, "a group");
+    let token_id = create_token(store, 1, &site, None).await;
+    let agent = enroll_agent(store, 1, &site, token_id).await;
+    store.audit_log().append(&audit_entry(1)).await.unwrap();
+    assert!(!changes().await, "gateways do not cache these");
     store.agents().revoke(agent, NOW).await.unwrap();
-    assert!(news().await, "a revocation");
+    assert!(changes().await, "a revocation");
     store.agents().revoke(agent, NOW).await.unwrap();
-    assert!(!news().await, "it was already revoked");
-    let at = ListenAt { host: None, port: 5000 };
+    assert!(!changes().await, "it was already revoked");
+    let at = ListenerAddress { host: None, port: 5000 };
     let listener = ListenerRecord { group: site.id, resource: name("db"), at };
     store.listeners().get_or_insert(&listener).await.unwrap();
-    assert!(news().await, "a listener");
+    assert!(changes().await, "a listener");
     store.listeners().get_or_insert(&listener).await.unwrap();
-    assert!(!news().await, "it was already stored");
+    assert!(!changes().await, "it was already stored");
     store.listeners().delete(site.id, &name("db")).await.unwrap();
-    assert!(news().await, "a deleted listener");
+    assert!(changes().await, "a deleted listener");
     store.groups().delete(site.id, NOW).await.unwrap();
-    assert!(news().await, "a deleted group");
+    assert!(changes().await, "a deleted group");
 }
 
-async fn gateways_are_listed_until_deregistered(opened: Opened) {
-    let store = &opened.store;
+async fn gateways_are_listed_until_deregistered(fixture: TestStore) {
+    let store = &fixture.store;
     let gateway = |number: u64, url: &str| GatewayRecord {
         id: GatewayId::from_random(number),
         url: url.to_owned(),
         address: "10.0.0.1:443".to_owned(),
         version: "1".to_owned(),
-        silent_s: 0,
+        heartbeat_age_s: 0,
     };
     let first = store.changes().counter().await.unwrap();
     store.gateways().heartbeat(&gateway(1, "https://a")).await.unwrap();
     store.gateways().heartbeat(&gateway(2, "https://b")).await.unwrap();
     store.gateways().heartbeat(&gateway(1, "https://c")).await.unwrap();
-    let told = store.changes().counter().await.unwrap();
-    assert_eq!(told, first + 3);
+    let reported = store.changes().counter().await.unwrap();
+    assert_eq!(reported, first + 3);
     store.gateways().heartbeat(&gateway(1, "https://c")).await.unwrap();
-    assert_eq!(store.changes().counter().await.unwrap(), told, "an unchanged heartbeat notifies no one");
+    assert_eq!(store.changes().counter().await.unwrap(), reported, "an unchanged heartbeat notifies no one");
     let listed = store.gateways().list().await.unwrap();
     assert!(listed.iter().all(GatewayRecord::is_alive));
     let mut urls: Vec<_> = listed.into_iter().map(|gateway| gateway.url).collect();
@@ -737,18 +778,18 @@ async fn gateways_are_listed_until_deregistered(opened: Opened) {
     assert_eq!(urls, ["https://b", "https://c"]);
     store.gateways().deregister(GatewayId::from_random(1)).await.unwrap();
     assert_eq!(store.gateways().list().await.unwrap().len(), 1);
-    assert_eq!(store.changes().counter().await.unwrap(), told + 1);
-    assert!(!GatewayRecord { silent_s: 11, ..gateway(3, "") }.is_alive());
+    assert_eq!(store.changes().counter().await.unwrap(), reported + 1);
+    assert!(!GatewayRecord { heartbeat_age_s: 11, ..gateway(3, "") }.is_alive());
 }
 
-async fn notifier_lease_is_exclusive(opened: Opened) {
-    let store = &opened.store;
+async fn notifier_lease_is_exclusive(fixture: TestStore) {
+    let store = &fixture.store;
     let [one, two] = [1, 2].map(GatewayId::from_random);
-    let put = |key: &str, value: &str| (key.to_owned(), Some(value.to_owned()));
+    let statement = |key: &str, value: &str| (key.to_owned(), Some(value.to_owned()));
     assert!(store.notifier().acquire_lease(one, 60).await.unwrap());
     assert!(store.notifier().acquire_lease(one, 60).await.unwrap(), "the holder can renew the lease");
-    assert!(store.notifier().save_state(one, &[put("a", "1"), put("b", "1")]).await.unwrap());
-    assert!(store.notifier().save_state(one, &[put("a", "2"), ("b".to_owned(), None)]).await.unwrap());
+    assert!(store.notifier().save_state(one, &[statement("a", "1"), statement("b", "1")]).await.unwrap());
+    assert!(store.notifier().save_state(one, &[statement("a", "2"), ("b".to_owned(), None)]).await.unwrap());
     assert_eq!(
         store.notifier().load_state().await.unwrap(),
         BTreeMap::from([("a".to_owned(), "2".to_owned())])
@@ -757,7 +798,7 @@ async fn notifier_lease_is_exclusive(opened: Opened) {
         return;
     }
     assert!(!store.notifier().acquire_lease(two, 60).await.unwrap());
-    assert!(!store.notifier().save_state(two, &[put("a", "3")]).await.unwrap());
+    assert!(!store.notifier().save_state(two, &[statement("a", "3")]).await.unwrap());
     // The first gateway releases its lease.
     store.notifier().release_lease(two).await.unwrap();
     assert!(!store.notifier().acquire_lease(two, 60).await.unwrap(), "only the holder can release the lease");
@@ -768,21 +809,21 @@ async fn notifier_lease_is_exclusive(opened: Opened) {
     assert!(taken.0 != taken.1, "{taken:?}");
     let (holder, other) = if taken.0 { (one, two) } else { (two, one) };
     assert!(
-        !store.notifier().save_state(other, &[put("a", "3")]).await.unwrap(),
+        !store.notifier().save_state(other, &[statement("a", "3")]).await.unwrap(),
         "it does not hold the lease"
     );
-    assert!(store.notifier().save_state(holder, &[put("a", "4")]).await.unwrap());
+    assert!(store.notifier().save_state(holder, &[statement("a", "4")]).await.unwrap());
     assert_eq!(store.notifier().load_state().await.unwrap()["a"], "4");
 }
 
-async fn observations_are_deleted_with_their_gateway(opened: Opened) {
-    let store = &opened.store;
+async fn observations_are_deleted_with_their_gateway(fixture: TestStore) {
+    let store = &fixture.store;
     let gateway = |number| GatewayRecord {
         id: GatewayId::from_random(number),
         url: String::new(),
         address: String::new(),
         version: String::new(),
-        silent_s: 0,
+        heartbeat_age_s: 0,
     };
     let (one, two) = (gateway(1), gateway(2));
     store.gateways().heartbeat(&one).await.unwrap();
@@ -790,8 +831,8 @@ async fn observations_are_deleted_with_their_gateway(opened: Opened) {
     store.observations().save(one.id, 1, "old").await.unwrap();
     store.observations().save(one.id, 2, "new").await.unwrap();
     let mut expected = vec![
-        SightRecord { gateway: one.id, made_ms: Some(2) },
-        SightRecord { gateway: two.id, made_ms: None },
+        ObservationSummary { gateway: one.id, created_ms: Some(2) },
+        ObservationSummary { gateway: two.id, created_ms: None },
     ];
     expected.sort_by_key(|sight| sight.gateway.to_string());
     assert_eq!(store.observations().list().await.unwrap(), expected);
@@ -803,21 +844,21 @@ async fn observations_are_deleted_with_their_gateway(opened: Opened) {
 
 #[tokio::test]
 #[ignore = "needs PostgreSQL"]
-async fn another_gateways_news_are_heard_at_once() {
-    let opened = Opened::postgres().await;
-    let other = Store::open(&opened.location).await.unwrap();
-    let mut bell = other.changes().subscribe();
+async fn change_by_other_gateway_triggers_notification() {
+    let fixture = TestStore::postgres().await;
+    let other = Store::open(&fixture.location).await.unwrap();
+    let mut notifications = other.changes().subscribe();
     // A notification is always sent once the listener has connected.
-    bell.changed().await.unwrap();
-    bell.mark_unchanged();
+    notifications.changed().await.unwrap();
+    notifications.mark_unchanged();
     let before = std::time::Instant::now();
-    group(&opened.store, 1).await;
-    tokio::time::timeout(std::time::Duration::from_secs(5), bell.changed()).await.unwrap().unwrap();
+    create_group(&fixture.store, 1).await;
+    tokio::time::timeout(std::time::Duration::from_secs(5), notifications.changed()).await.unwrap().unwrap();
     assert!(before.elapsed() < std::time::Duration::from_secs(1), "{:?}", before.elapsed());
 }
 
-async fn cached_lists_reflect_changes_by_other_process(opened: Opened) {
-    let (store, other) = (&opened.store, Store::open(&opened.location).await.unwrap());
+async fn cached_lists_reflect_changes_by_other_process(fixture: TestStore) {
+    let (store, other) = (&fixture.store, Store::open(&fixture.location).await.unwrap());
     let id = GroupId::from_random(1);
     let group =
         GroupRecord { id, name: "site".parse().unwrap(), customer: None, created_s: NOW, generation: 1 };
@@ -830,19 +871,25 @@ async fn cached_lists_reflect_changes_by_other_process(opened: Opened) {
     assert!(store.groups().list().await.unwrap().is_empty());
 }
 
-async fn idempotency_key_is_claimed_once_per_day(opened: Opened) {
-    let store = &opened.store;
-    let change = Repeatable { user: UserId::from_random(1), key: [1; 32], request: [2; 32] };
+async fn idempotency_key_is_claimed_once_per_day(fixture: TestStore) {
+    let store = &fixture.store;
+    let change = IdempotentRequest { user: UserId::from_random(1), key: [1; 32], request: [2; 32] };
     let begin = async |change, hours: u64| {
         store.idempotency_keys().claim(&change, (NOW + hours * 3_600) * 1_000).await.unwrap()
     };
     let both = <[_; 2]>::from(tokio::join!(begin(change, 0), begin(change, 0)));
-    assert!(both.contains(&Repeat::First) && both.contains(&Repeat::Begun), "{both:?}");
-    assert_eq!(begin(Repeatable { request: [3; 32], ..change }, 0).await, Repeat::Other);
-    assert_eq!(begin(Repeatable { user: UserId::from_random(2), ..change }, 0).await, Repeat::First);
+    assert!(
+        both.contains(&IdempotencyState::New) && both.contains(&IdempotencyState::InProgress),
+        "{both:?}"
+    );
+    assert_eq!(begin(IdempotentRequest { request: [3; 32], ..change }, 0).await, IdempotencyState::Conflict);
+    assert_eq!(
+        begin(IdempotentRequest { user: UserId::from_random(2), ..change }, 0).await,
+        IdempotencyState::New
+    );
     store.idempotency_keys().finish(&change, None).await.unwrap();
-    assert_eq!(begin(change, 0).await, Repeat::First);
+    assert_eq!(begin(change, 0).await, IdempotencyState::New);
     store.idempotency_keys().finish(&change, Some("done")).await.unwrap();
-    assert_eq!(begin(change, 23).await, Repeat::Answered("done".into()));
-    assert_eq!(begin(change, 25).await, Repeat::First);
+    assert_eq!(begin(change, 23).await, IdempotencyState::Completed("done".into()));
+    assert_eq!(begin(change, 25).await, IdempotencyState::New);
 }

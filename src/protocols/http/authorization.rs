@@ -24,7 +24,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_is_found_wherever_programs_put_it() {
+    fn token_is_parsed_from_bearer_and_basic_credentials() {
         let read = |text: &str| parse_token(&HeaderValue::from_str(text).unwrap());
         let basic = |login: &str| format!("Basic {}", BASE64_STANDARD.encode(login));
         for text in ["Bearer wrn_a".to_owned(), basic("x:wrn_a"), basic("wrn_a:"), basic("wrn_a")] {

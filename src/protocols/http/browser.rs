@@ -11,14 +11,14 @@ use hyper::{
 };
 use thiserror::Error;
 
-use super::Faces;
+use super::OriginRewriter;
 
 const FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 const FETCH_DEST: HeaderName = HeaderName::from_static("sec-fetch-dest");
 
 /// How a request authenticates its caller.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Credential {
+pub enum CredentialKind {
     /// The request has no credential.
     Missing,
     /// A cookie or Basic authentication, which browsers attach automatically.
@@ -73,7 +73,7 @@ impl BrowserRefusal {
     }
 }
 
-impl Faces {
+impl OriginRewriter {
     /// Checks a request before its caller is authenticated, so that a refused request never prompts for a token.
     ///
     /// # Errors
@@ -83,10 +83,10 @@ impl Faces {
         &self,
         method: &Method,
         headers: &HeaderMap,
-        credential: Credential,
+        credential: CredentialKind,
         policy: BrowserPolicy<'_>,
     ) -> Result<(), BrowserRefusal> {
-        if credential == Credential::Explicit {
+        if credential == CredentialKind::Explicit {
             return Ok(());
         }
         // Browsers omit Fetch Metadata over plain HTTP, but mark navigations with `Upgrade-Insecure-Requests`.
@@ -96,9 +96,9 @@ impl Faces {
             return Err(BrowserRefusal::HostNameRequired);
         }
         // Whoever controls another port can serve a page there and then forward the port here. The page would be same-origin.
-        let is_ambient = credential == Credential::Ambient;
+        let is_ambient = credential == CredentialKind::Ambient;
         let is_own_port =
-            policy.ports.is_empty() || policy.ports.iter().any(|port| self.outside.has_port(*port));
+            policy.ports.is_empty() || policy.ports.iter().any(|port| self.public.has_port(*port));
         if !is_own_port && (is_ambient || is_browser && policy.is_protected) {
             return Err(BrowserRefusal::PortMismatch);
         }
@@ -106,15 +106,15 @@ impl Faces {
         // Other pages may link to a private response, but not embed it or read it through the application's CORS headers.
         let is_link = headers.get(FETCH_DEST).is_some_and(|destination| destination == "document");
         let is_private_read = (is_ambient || policy.is_protected) && !is_link;
-        if (changes_state || is_private_read) && self.is_foreign(headers) {
+        if (changes_state || is_private_read) && self.is_cross_origin(headers) {
             return Err(BrowserRefusal::CrossOrigin);
         }
         Ok(())
     }
 
     /// Returns whether a page of another origin triggered the request.
-    pub fn is_foreign(&self, headers: &HeaderMap) -> bool {
-        let own = self.outside.url();
+    pub fn is_cross_origin(&self, headers: &HeaderMap) -> bool {
+        let own = self.public.url();
         let is_same_origin = headers.get(FETCH_SITE).is_some_and(|site| site == "same-origin");
         // `Referrer-Policy: no-referrer` makes a page's own forms send `Origin: null`.
         let is_own = |origin: &HeaderValue| {
@@ -135,7 +135,7 @@ pub fn sandbox_response(headers: &mut HeaderMap, allows_downloads: bool) {
 
 #[cfg(test)]
 mod tests {
-    use super::{BrowserRefusal::*, Credential::*, *};
+    use super::{BrowserRefusal::*, CredentialKind::*, *};
     use crate::http::Origin;
 
     const PROTECTED: BrowserPolicy<'static> =
@@ -144,7 +144,7 @@ mod tests {
 
     /// `request` is a method, followed by `name=value` for each header. The result must be the same in every host mode.
     #[allow(clippy::unwrap_in_result, reason = "malformed input is a bug in the test")]
-    fn check(request: &str, credential: Credential, policy: BrowserPolicy<'_>) -> Option<BrowserRefusal> {
+    fn check(request: &str, credential: CredentialKind, policy: BrowserPolicy<'_>) -> Option<BrowserRefusal> {
         let mut words = request.split(' ');
         let method: Method = words.next().unwrap_or_default().parse().unwrap();
         let headers: HeaderMap = words
@@ -153,7 +153,7 @@ mod tests {
             .collect();
         let [rewritten, preserved] = ["on", "preserve_host=on"].map(|http| {
             let outside = Origin::new(true, "erp.example");
-            let faces = Faces::new(&"erp.corp:80".parse().unwrap(), &http.parse().unwrap(), outside);
+            let faces = OriginRewriter::new(&"erp.corp:80".parse().unwrap(), &http.parse().unwrap(), outside);
             faces.check_browser(&method, &headers, credential, policy).err()
         });
         assert_eq!(rewritten, preserved, "{request}");

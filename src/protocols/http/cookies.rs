@@ -31,7 +31,7 @@ impl CookieScope {
         let prefix = self.prefix(is_tls);
         let lines = headers.get_all(COOKIE).into_iter();
         let all: Vec<&[u8]> =
-            lines.flat_map(|line| split(line.as_bytes())).filter(|pair| !pair.is_empty()).collect();
+            lines.flat_map(|line| split_fields(line.as_bytes())).filter(|pair| !pair.is_empty()).collect();
         let renamed: Vec<&[u8]> =
             all.iter().filter_map(|pair| pair.strip_prefix(prefix.as_ref()?.as_bytes())).collect();
         // A page on another port can set a cookie under the original name.
@@ -58,7 +58,7 @@ impl CookieScope {
 
     /// Returns the `Set-Cookie` values that replace `line`.
     fn rewrite_cookie(&self, line: &[u8], is_tls: bool) -> Vec<Vec<u8>> {
-        let mut parts = split(line);
+        let mut parts = split_fields(line);
         let pair = parts.next().unwrap_or_default();
         // Browsers send a nameless cookie as its bare value, which can imitate any other cookie.
         if !pair.contains(&b'=') || name_of(pair).is_empty() || is_reserved(pair) {
@@ -98,7 +98,7 @@ impl CookieScope {
     }
 }
 
-fn split(line: &[u8]) -> impl Iterator<Item = &[u8]> {
+fn split_fields(line: &[u8]) -> impl Iterator<Item = &[u8]> {
     line.split(|byte| *byte == b';').map(<[u8]>::trim_ascii)
 }
 
@@ -124,12 +124,12 @@ fn is_reserved(pair: &[u8]) -> bool {
 mod tests {
     use super::*;
 
-    fn set(scope: &CookieScope, line: &[u8]) -> Vec<String> {
+    fn rewritten_set_cookies(scope: &CookieScope, line: &[u8]) -> Vec<String> {
         let cookies = scope.rewrite_cookie(line, true);
         cookies.iter().map(|cookie| String::from_utf8_lossy(cookie).into_owned()).collect()
     }
 
-    fn forward(scope: &CookieScope, line: &'static str) -> Option<String> {
+    fn forwarded_cookies(scope: &CookieScope, line: &'static str) -> Option<String> {
         let mut headers = HeaderMap::from_iter([(COOKIE, HeaderValue::from_static(line))]);
         scope.rewrite_request(&mut headers, true);
         headers.get(COOKIE).map(|line| line.to_str().unwrap().to_owned())
@@ -137,7 +137,8 @@ mod tests {
 
     #[test]
     fn domain_attribute_is_removed_even_if_the_cookie_is_not_text() {
-        let cookies = set(&CookieScope::OwnHost, b"a=\xff;\tDOMAIN = apps.example.com; Path=/");
+        let cookies =
+            rewritten_set_cookies(&CookieScope::OwnHost, b"a=\xff;\tDOMAIN = apps.example.com; Path=/");
         assert_eq!(cookies, ["a=\u{fffd}; Path=/; Secure"]);
     }
 
@@ -152,27 +153,30 @@ mod tests {
             "nameless",
             "",
         ] {
-            assert!(set(&CookieScope::OwnHost, line.as_bytes()).is_empty(), "{line}");
+            assert!(rewritten_set_cookies(&CookieScope::OwnHost, line.as_bytes()).is_empty(), "{line}");
         }
     }
 
     #[test]
     fn renamed_cookie_returns_only_to_its_resource() {
         let (erp, wiki) = (CookieScope::HttpOnly("erp".into()), CookieScope::All("wiki".into()));
-        assert_eq!(set(&erp, b"sid=1; HttpOnly"), ["__Secure-warren-erp~sid=1; HttpOnly; Secure"]);
-        assert_eq!(set(&erp, b"theme=dark"), ["theme=dark; Secure"]);
-        assert_eq!(set(&wiki, b"theme=dark"), ["__Secure-warren-wiki~theme=dark; Secure"]);
+        assert_eq!(
+            rewritten_set_cookies(&erp, b"sid=1; HttpOnly"),
+            ["__Secure-warren-erp~sid=1; HttpOnly; Secure"]
+        );
+        assert_eq!(rewritten_set_cookies(&erp, b"theme=dark"), ["theme=dark; Secure"]);
+        assert_eq!(rewritten_set_cookies(&wiki, b"theme=dark"), ["__Secure-warren-wiki~theme=dark; Secure"]);
         let sent = "sid=planted; __Secure-warren-erp~sid=1; __Host-warren-session=x; a=2";
-        assert_eq!(forward(&erp, sent).as_deref(), Some("sid=1; a=2"));
+        assert_eq!(forwarded_cookies(&erp, sent).as_deref(), Some("sid=1; a=2"));
         for scope in [wiki, CookieScope::OwnHost] {
-            assert_eq!(forward(&scope, "__Secure-warren-erp~sid=1; __Host-warren-login=x"), None);
+            assert_eq!(forwarded_cookies(&scope, "__Secure-warren-erp~sid=1; __Host-warren-login=x"), None);
         }
     }
 
     #[test]
     fn deletion_without_http_only_also_deletes_the_renamed_cookie() {
         assert_eq!(
-            set(&CookieScope::HttpOnly("erp".into()), b"sid=; Path=/a"),
+            rewritten_set_cookies(&CookieScope::HttpOnly("erp".into()), b"sid=; Path=/a"),
             ["sid=; Path=/a; Secure", "__Secure-warren-erp~sid=; Path=/a; Secure; Max-Age=0"]
         );
     }

@@ -11,11 +11,11 @@ use hyper::{
 };
 use thiserror::Error;
 
-use super::{CALLER, is_refused_method, remove_untrusted_headers, wants_upgrade, words};
+use super::{CALLER_HEADER, header_tokens, is_refused_method, is_upgrade_request, remove_untrusted_headers};
 
 /// Headers that frame a request, or that override its host, path or method at some servers. Names are compared
 /// without punctuation, because many servers treat `_`, `.` and `-` alike.
-const RESERVED: [&str; 31] = [
+const RESERVED_HEADERS: [&str; 31] = [
     "connection",
     "contentlength",
     "expect",
@@ -56,7 +56,7 @@ const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto")
 
 /// Where and how the agent sends a request.
 #[derive(Debug, Clone, Copy)]
-pub struct Route<'a> {
+pub struct UpstreamRoute<'a> {
     /// The host and optional port that the resource configures.
     pub authority: &'a str,
     /// Use the request's own host instead of `authority`.
@@ -67,11 +67,11 @@ pub struct Route<'a> {
 
 /// What [`prepare_credentialed`] decided.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Prepared {
+pub struct PreparedRequest {
     /// The only host that the request names. The secret's policy must allow it.
     pub authority: String,
     /// The connection must not carry another request.
-    pub is_last: bool,
+    pub closes_connection: bool,
 }
 
 /// Why a request is not sent with the site's credentials.
@@ -95,8 +95,8 @@ pub enum UnsafeRequest {
 pub fn prepare_credentialed(
     head: &mut request::Parts,
     body_length: Option<u64>,
-    route: Route<'_>,
-) -> Result<Prepared, UnsafeRequest> {
+    route: UpstreamRoute<'_>,
+) -> Result<PreparedRequest, UnsafeRequest> {
     if is_refused_method(&head.method) {
         return Err(UnsafeRequest::Method);
     }
@@ -120,10 +120,11 @@ pub fn prepare_credentialed(
     let upgrade = safe_upgrade(headers);
     let proto = headers.get(FORWARDED_PROTO).filter(|proto| *proto == "http" || *proto == "https").cloned();
     // Only the gateway knows who the caller is.
-    let caller = [FORWARDED_FOR, CALLER].map(|name| headers.get(&name).cloned().map(|value| (name, value)));
+    let caller =
+        [FORWARDED_FOR, CALLER_HEADER].map(|name| headers.get(&name).cloned().map(|value| (name, value)));
     remove_untrusted_headers(headers);
     headers.extend(caller.into_iter().flatten());
-    let reserved: Vec<HeaderName> = headers.keys().filter(|name| is_reserved(name)).cloned().collect();
+    let reserved: Vec<HeaderName> = headers.keys().filter(|name| is_reserved_header(name)).cloned().collect();
     for name in reserved {
         headers.remove(name);
     }
@@ -138,7 +139,7 @@ pub fn prepare_credentialed(
     }
     if route.is_http2 {
         headers.insert(header::TE, HeaderValue::from_static("trailers"));
-        return Ok(Prepared { authority, is_last: false });
+        return Ok(PreparedRequest { authority, closes_connection: false });
     }
     headers.insert(header::HOST, host);
     if body_length.is_none() {
@@ -150,13 +151,13 @@ pub fn prepare_credentialed(
         headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
         headers.insert(header::UPGRADE, upgrade);
     }
-    Ok(Prepared { authority, is_last: has_body })
+    Ok(PreparedRequest { authority, closes_connection: has_body })
 }
 
 /// Returns whether only [`prepare_credentialed`] may set this header, so that it cannot carry a credential.
-pub fn is_reserved(name: &HeaderName) -> bool {
+pub fn is_reserved_header(name: &HeaderName) -> bool {
     let letters = || name.as_str().bytes().filter(u8::is_ascii_alphanumeric);
-    RESERVED.iter().any(|reserved| letters().eq(reserved.bytes()))
+    RESERVED_HEADERS.iter().any(|reserved| letters().eq(reserved.bytes()))
 }
 
 /// The request target's authority takes precedence over `Host` (RFC 9112, section 3.2.2).
@@ -173,7 +174,7 @@ fn safe_upgrade(headers: &HeaderMap) -> Option<HeaderValue> {
         let name = protocol.split(['/', '-', ' ', '\t', ';']).next().unwrap_or_default();
         REFUSED_UPGRADES.iter().any(|refused| name.eq_ignore_ascii_case(refused))
     };
-    let is_safe = wants_upgrade(headers) && !words(headers, &header::UPGRADE).any(is_refused);
+    let is_safe = is_upgrade_request(headers) && !header_tokens(headers, &header::UPGRADE).any(is_refused);
     headers.get(header::UPGRADE).filter(|value| is_safe && value.to_str().is_ok()).cloned()
 }
 
@@ -183,8 +184,8 @@ mod tests {
 
     use super::*;
 
-    const ROUTE: Route<'static> =
-        Route { authority: "erp.corp:8080", preserve_host: false, is_tls: true, is_http2: false };
+    const ROUTE: UpstreamRoute<'static> =
+        UpstreamRoute { authority: "erp.corp:8080", preserve_host: false, is_tls: true, is_http2: false };
 
     fn request(method: &str, target: &str, headers: &[(&str, &str)]) -> request::Parts {
         let mut request = Request::builder().method(method).uri(target);
@@ -211,26 +212,26 @@ mod tests {
     }
 
     #[test]
-    fn the_agent_sets_the_host_and_removes_overrides() {
+    fn host_is_set_and_override_headers_are_removed() {
         let overrides =
             ["host", "Host", "X-Forwarded-Host", "x_forwarded.host", "Forwarded", "X-HTTP-Method-Override"];
         let mut headers = overrides.map(|name| (name, "other.corp")).to_vec();
         headers.push(("accept", "*/*"));
         let mut head = request("GET", "http://other.corp/a?b", &headers);
         let prepared = prepare_credentialed(&mut head, Some(0), ROUTE).unwrap();
-        assert_eq!(prepared, Prepared { authority: "erp.corp:8080".into(), is_last: false });
+        assert_eq!(prepared, PreparedRequest { authority: "erp.corp:8080".into(), closes_connection: false });
         assert_eq!(head.uri, "/a?b");
         assert_eq!(lines(&head), ["accept: */*", "host: erp.corp:8080"]);
 
         let mut head = request("GET", "http://other.corp/a", &[("host", "other.corp")]);
-        prepare_credentialed(&mut head, Some(0), Route { is_http2: true, ..ROUTE }).unwrap();
+        prepare_credentialed(&mut head, Some(0), UpstreamRoute { is_http2: true, ..ROUTE }).unwrap();
         assert_eq!(head.uri, "https://erp.corp:8080/a");
         assert_eq!(lines(&head), ["te: trailers"]);
     }
 
     #[test]
-    fn a_preserved_host_is_the_only_host() {
-        let route = Route { preserve_host: true, ..ROUTE };
+    fn preserved_host_must_be_unique() {
+        let route = UpstreamRoute { preserve_host: true, ..ROUTE };
         let mut head = request("GET", "/", &[("host", "a.example"), ("x-forwarded-host", "b.example")]);
         assert_eq!(prepare_credentialed(&mut head, Some(0), route).unwrap().authority, "a.example");
         assert_eq!(lines(&head), ["host: a.example", "x-forwarded-host: a.example"]);
@@ -241,11 +242,11 @@ mod tests {
     }
 
     #[test]
-    fn the_agent_frames_the_body_and_closes_the_connection_after_it() {
+    fn body_is_reframed_and_closes_the_connection() {
         let framing = [("content-length", "9"), ("transfer-encoding", "x, chunked"), ("content_length", "7")];
         for (length, expected) in [(Some(3), "content-length: 3"), (None, "transfer-encoding: chunked")] {
             let mut head = request("POST", "/", &framing);
-            assert!(prepare_credentialed(&mut head, length, ROUTE).unwrap().is_last);
+            assert!(prepare_credentialed(&mut head, length, ROUTE).unwrap().closes_connection);
             let mut lines = lines(&head);
             lines.retain(|line| !line.starts_with("host"));
             assert_eq!(lines, ["connection: close", expected]);

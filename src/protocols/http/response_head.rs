@@ -6,10 +6,10 @@ use hyper::{
     http::{HeaderValue, response},
 };
 
-use super::{CookieScope, Faces, remove_connections_own};
+use super::{CookieScope, OriginRewriter, remove_hop_by_hop};
 
 /// Headers that browsers apply to other ports of the host, or to other hosts of the domain.
-const OF_THE_HOST: [HeaderName; 7] = [
+const HOST_WIDE_HEADERS: [HeaderName; 7] = [
     header::STRICT_TRANSPORT_SECURITY,
     header::ALT_SVC,
     header::PUBLIC_KEY_PINS,
@@ -19,65 +19,69 @@ const OF_THE_HOST: [HeaderName; 7] = [
     HeaderName::from_static("set-cookie2"),
 ];
 
-impl Faces {
+impl OriginRewriter {
     /// Removes hop-by-hop and host-wide headers, makes redirects relative, and scopes cookies to the
     /// resource.
-    pub fn outward(&self, head: &mut response::Parts) {
+    pub fn rewrite_response(&self, head: &mut response::Parts) {
         let upgrade = head.headers.remove(header::UPGRADE);
-        remove_connections_own(&mut head.headers);
+        remove_hop_by_hop(&mut head.headers);
         if let (StatusCode::SWITCHING_PROTOCOLS, Some(upgrade)) = (head.status, upgrade) {
             head.headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
             head.headers.insert(header::UPGRADE, upgrade);
         }
-        for name in &OF_THE_HOST {
+        for name in &HOST_WIDE_HEADERS {
             head.headers.remove(name);
         }
         for name in [header::LOCATION, header::CONTENT_LOCATION] {
             let url = head.headers.get(&name).and_then(|value| value.to_str().ok());
-            if let Some(Ok(path)) = url.and_then(|url| self.without_place(url)).map(|path| path.parse()) {
+            if let Some(Ok(path)) = url.and_then(|url| self.to_relative_url(url)).map(|path| path.parse()) {
                 head.headers.insert(name, path);
             }
         }
         if self.cookies != CookieScope::OwnHost {
             head.headers.remove("service-worker-allowed");
         }
-        self.cookies.rewrite_response(&mut head.headers, self.outside.is_tls());
+        self.cookies.rewrite_response(&mut head.headers, self.public.is_tls());
     }
 }
 
 #[cfg(test)]
 mod tests {
     use hyper::{HeaderMap, Response};
-    use warren_core::config::Http;
+    use warren_core::config::HttpConfig;
 
     use super::*;
     use crate::http::Origin;
 
-    fn outward(is_tls: bool, status: u16, headers: &[(&str, &str)]) -> HeaderMap {
-        let outside = Origin::new(is_tls, "gw.example.com:18080");
-        let faces = Faces::new(&"erp.corp:80".parse().unwrap(), &Http::default(), outside);
+    fn rewrite_response(is_tls: bool, status: u16, headers: &[(&str, &str)]) -> HeaderMap {
+        let public = Origin::new(is_tls, "gw.example.com:18080");
+        let rewriter = OriginRewriter::new(&"erp.corp:80".parse().unwrap(), &HttpConfig::default(), public);
         let mut response = Response::builder().status(status);
         for (name, value) in headers {
             response = response.header(*name, *value);
         }
         let (mut head, ()) = response.body(()).unwrap().into_parts();
-        faces.outward(&mut head);
+        rewriter.rewrite_response(&mut head);
         head.headers
     }
 
     #[test]
-    fn redirects_stay_at_the_gateway() {
-        let headers = outward(true, 302, &[("location", "http://erp.corp/login?a"), ("connection", "close")]);
+    fn redirects_to_the_application_become_relative() {
+        let headers =
+            rewrite_response(true, 302, &[("location", "http://erp.corp/login?a"), ("connection", "close")]);
         assert_eq!(headers["location"], "/login?a");
         assert!(!headers.contains_key("connection"));
-        let elsewhere = outward(true, 302, &[("location", "https://sso.example.com/")]);
-        assert_eq!(elsewhere["location"], "https://sso.example.com/");
+        let external = rewrite_response(true, 302, &[("location", "https://sso.example.com/")]);
+        assert_eq!(external["location"], "https://sso.example.com/");
     }
 
     #[test]
-    fn cookies_are_for_the_gateways_host() {
+    fn cookie_attributes_match_the_public_origin() {
         let set = |is_tls: bool, cookie: &str| {
-            outward(is_tls, 200, &[("set-cookie", cookie)])["set-cookie"].to_str().unwrap().to_owned()
+            rewrite_response(is_tls, 200, &[("set-cookie", cookie)])["set-cookie"]
+                .to_str()
+                .unwrap()
+                .to_owned()
         };
         assert_eq!(
             set(true, "domain=1; Domain=erp.corp; Path=/; HttpOnly"),
@@ -85,16 +89,16 @@ mod tests {
         );
         assert_eq!(set(true, "a=1; secure"), "a=1; secure");
         assert_eq!(set(false, "a=1; Secure; SameSite=None; Path=/"), "a=1; Path=/");
-        let two = outward(true, 200, &[("set-cookie", "a=1"), ("set-cookie", "b=2")]);
+        let two = rewrite_response(true, 200, &[("set-cookie", "a=1"), ("set-cookie", "b=2")]);
         assert_eq!(two.get_all("set-cookie").iter().count(), 2);
     }
 
     #[test]
-    fn nothing_is_said_of_the_whole_host() {
-        let said =
+    fn host_wide_headers_are_removed() {
+        let sent =
             [("strict-transport-security", "max-age=1"), ("alt-svc", "h3=\":443\""), ("upgrade", "h2c")];
-        assert!(outward(true, 200, &said).is_empty());
-        let headers = outward(true, 101, &[("upgrade", "websocket"), ("connection", "Upgrade")]);
+        assert!(rewrite_response(true, 200, &sent).is_empty());
+        let headers = rewrite_response(true, 101, &[("upgrade", "websocket"), ("connection", "Upgrade")]);
         assert_eq!(
             (headers["upgrade"].as_bytes(), headers["connection"].as_bytes()),
             (&b"websocket"[..], &b"upgrade"[..])

@@ -63,20 +63,20 @@ const INTERPRETED_HEADERS: [&str; 12] = [
 /// Returns whether a method opens a tunnel, or echoes the request together with the site's credentials (RFC 9110, sections 9.3.6
 /// and 9.3.8). `TRACK` is the IIS equivalent of `TRACE`.
 pub fn is_refused_method(method: &Method) -> bool {
-    ["connect", "trace", "track"].into_iter().any(|refused| is_alike(method.as_str(), refused))
+    ["connect", "trace", "track"].into_iter().any(|refused| eq_normalized(method.as_str(), refused))
 }
 
 /// Removes a header under every spelling.
-pub fn remove_alike(headers: &mut HeaderMap, name: &HeaderName) {
-    remove_where(headers, |found| is_alike(found, name.as_str()));
+pub fn remove_all_spellings(headers: &mut HeaderMap, name: &HeaderName) {
+    remove_where(headers, |found| eq_normalized(found, name.as_str()));
 }
 
 /// Removes the headers with which a caller could impersonate a proxy, or override the request's method, URL or framing.
 pub fn remove_untrusted_headers(headers: &mut HeaderMap) {
     remove_where(headers, |name| {
-        PROXY_HEADERS.iter().any(|known| is_alike(name, known))
-            || PROXY_HEADER_PREFIXES.iter().any(|prefix| starts_alike(name, prefix))
-            || INTERPRETED_HEADERS.iter().any(|known| name != *known && is_alike(name, known))
+        PROXY_HEADERS.iter().any(|known| eq_normalized(name, known))
+            || PROXY_HEADER_PREFIXES.iter().any(|prefix| starts_with_normalized(name, prefix))
+            || INTERPRETED_HEADERS.iter().any(|known| name != *known && eq_normalized(name, known))
     });
 }
 
@@ -87,11 +87,11 @@ fn remove_where(headers: &mut HeaderMap, is_removed: impl Fn(&str) -> bool) {
     }
 }
 
-fn is_alike(one: &str, other: &str) -> bool {
-    normalize(one).eq(normalize(other))
+fn eq_normalized(left: &str, right: &str) -> bool {
+    normalize(left).eq(normalize(right))
 }
 
-fn starts_alike(name: &str, prefix: &str) -> bool {
+fn starts_with_normalized(name: &str, prefix: &str) -> bool {
     let mut name = normalize(name);
     normalize(prefix).all(|byte| name.next() == Some(byte))
 }

@@ -14,7 +14,7 @@ use super::{
     filter::DirectoryFilter,
 };
 use crate::{
-    account::{Account, Fault, LoginError, ServerError},
+    account::{Account, ErrorCause, LoginError, ServerError},
     backend::{Backend, BackendContext, LoginOutcome},
     stream::{ProxyStream, TargetStream},
 };
@@ -26,18 +26,18 @@ const UNBIND_ID: u32 = 3;
 
 /// The reasons that Active Directory gives for `invalidCredentials`, as `data CODE` in the diagnostic message.
 /// Only wrong passwords count toward a lockout, so the other failures can be retried.
-const ACTIVE_DIRECTORY_REASONS: [(&str, &str, Fault); 11] = [
-    ("data 525", "user not found", Fault::Password),
-    ("data 52e", "wrong user name or password", Fault::Password),
-    ("data 52f", "account restricted", Fault::Account),
-    ("data 530", "login not permitted at this time", Fault::Account),
-    ("data 531", "login not permitted from this host", Fault::Account),
-    ("data 532", "password expired", Fault::Account),
-    ("data 533", "account disabled", Fault::Account),
-    ("data 701", "account expired", Fault::Account),
-    ("data 773", "password must be changed", Fault::Account),
-    ("data 775", "account locked", Fault::Account),
-    ("data 35b", "channel binding failed", Fault::Account),
+const ACTIVE_DIRECTORY_REASONS: [(&str, &str, ErrorCause); 11] = [
+    ("data 525", "user not found", ErrorCause::Password),
+    ("data 52e", "wrong user name or password", ErrorCause::Password),
+    ("data 52f", "account restricted", ErrorCause::Account),
+    ("data 530", "login not permitted at this time", ErrorCause::Account),
+    ("data 531", "login not permitted from this host", ErrorCause::Account),
+    ("data 532", "password expired", ErrorCause::Account),
+    ("data 533", "account disabled", ErrorCause::Account),
+    ("data 701", "account expired", ErrorCause::Account),
+    ("data 773", "password must be changed", ErrorCause::Account),
+    ("data 775", "account locked", ErrorCause::Account),
+    ("data 35b", "channel binding failed", ErrorCause::Account),
 ];
 
 #[derive(Debug)]
@@ -94,7 +94,7 @@ async fn connect_and_bind(
 ) -> Result<TargetStream, LoginError> {
     let account = agent.account().await?;
     let mut stream = negotiate_tls(socket, agent).await?;
-    let peer = stream.peer();
+    let peer = stream.tls_peer();
     simple_bind(&mut stream, account.as_account(), peer.as_ref(), client_id).await?;
     Ok(stream)
 }
@@ -111,7 +111,11 @@ async fn negotiate_tls(
         let response = exchange(&mut socket, &codec::encode_start_tls(START_TLS_ID)).await?;
         let result = codec::decode_result(&response, START_TLS_ID, operation::EXTENDED_RESPONSE)?;
         if result.code != result_code::SUCCESS {
-            return if settings.required { Err(LoginError::NoTls) } else { Ok(TargetStream::Plain(socket)) };
+            return if settings.required {
+                Err(LoginError::TlsUnsupported)
+            } else {
+                Ok(TargetStream::Plain(socket))
+            };
         }
     }
     Ok(TargetStream::Tls(Box::new(tls::connect(socket, resource.target.host(), verification, None).await?)))
@@ -132,7 +136,7 @@ pub async fn simple_bind(
     let password = account.password.release(AuthMethod::Cleartext, peer)?;
     if password.is_empty() {
         // Many directories would report success and treat the session as anonymous (RFC 4513, section 5.1.2).
-        return Err(LoginError::Refused("the password is empty".to_owned()));
+        return Err(LoginError::Other("the password is empty".to_owned()));
     }
     let response = exchange(stream, &codec::encode_bind(BIND_ID, account.user.as_bytes(), password)).await?;
     let result = codec::decode_result(&response, BIND_ID, operation::BIND_RESPONSE)?;
@@ -159,22 +163,22 @@ fn bind_error(result: &LdapResult<'_>, client_id: u32) -> ServerError {
     let reason =
         ACTIVE_DIRECTORY_REASONS.iter().find(|(data, ..)| diagnostic.contains(&format!(", {data},")));
     let mut code = format!("LDAP result {}", result.code);
-    let (message, fault) = match (result.code, reason) {
+    let (message, cause) = match (result.code, reason) {
         (result_code::INVALID_CREDENTIALS, Some((data, message, fault))) => {
             code = format!("{code}, {data}");
             (*message, *fault)
         }
-        (result_code::INVALID_CREDENTIALS, None) => ("invalid credentials", Fault::Password),
+        (result_code::INVALID_CREDENTIALS, None) => ("invalid credentials", ErrorCause::Password),
         (result_code::STRONGER_AUTH_REQUIRED | result_code::CONFIDENTIALITY_REQUIRED, _) => {
-            ("the directory requires TLS", Fault::Account)
+            ("the directory requires TLS", ErrorCause::Account)
         }
-        (result_code::INVALID_DN_SYNTAX, _) => ("the user name is not a valid DN", Fault::Account),
-        (result_code::BUSY, _) => ("the directory is busy", Fault::Other),
-        _ => ("bind failed; see the directory's log", Fault::Account),
+        (result_code::INVALID_DN_SYNTAX, _) => ("the user name is not a valid DN", ErrorCause::Account),
+        (result_code::BUSY, _) => ("the directory is busy", ErrorCause::Other),
+        _ => ("bind failed; see the directory's log", ErrorCause::Account),
     };
     let diagnostic = format!("the directory rejected the site's account: {message} ({code})");
-    let raw = codec::encode_bind_result(client_id, result.code, &diagnostic).into();
-    ServerError { fault, code, message: message.to_owned(), raw }
+    let encoded = codec::encode_bind_result(client_id, result.code, &diagnostic).into();
+    ServerError { cause, code, message: message.to_owned(), encoded }
 }
 
 impl From<CodecError> for LoginError {

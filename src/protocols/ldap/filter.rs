@@ -20,7 +20,7 @@ use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     net::TcpStream,
 };
-use warren_net::tls::OverSocket;
+use warren_net::tls::SocketStream;
 
 use super::codec::{self, CodecError, LdapRequest, MAX_MESSAGE_LEN, MessagePrefix, operation, result_code};
 
@@ -158,7 +158,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for RebindFilter<S> {
     }
 }
 
-impl<S: OverSocket> OverSocket for RebindFilter<S> {
+impl<S: SocketStream> SocketStream for RebindFilter<S> {
     fn socket(&self) -> &TcpStream {
         self.stream.socket()
     }
@@ -289,7 +289,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for DirectoryFilter<S> {
     }
 }
 
-impl<S: OverSocket> OverSocket for DirectoryFilter<S> {
+impl<S: SocketStream> SocketStream for DirectoryFilter<S> {
     fn socket(&self) -> &TcpStream {
         self.stream.socket()
     }

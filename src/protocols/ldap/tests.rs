@@ -1,13 +1,13 @@
 //! Tests of the codec, the unbound phase, the agent's bind and the filters, on in-memory streams.
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex, join};
-use warren_core::config::{Database, Engine, Login};
+use warren_core::config::{LoginConfig, LoginProtocol, LoginTarget};
 
 use super::{
     codec::{self, MessagePrefix, operation},
     *,
 };
-use crate::account::{Account, Fault, LoginError, Password, ServerError, testing::StrongOnly};
+use crate::account::{Account, ErrorCause, LoginError, Password, ServerError, testing::StrongOnly};
 
 const TOKEN: &str = "wrn_token";
 
@@ -171,19 +171,25 @@ async fn agent_sends_the_password_only_if_its_policy_allows_cleartext() {
 #[tokio::test]
 async fn bind_errors_keep_the_directorys_codes_but_not_its_text() {
     for (code, diagnostic, expected_fault, expected) in [
-        (49, "hunter2", Fault::Password, "invalid credentials (LDAP result 49)"),
-        (49, "hunter2 error, data 52e, v4563", Fault::Password, "(LDAP result 49, data 52e)"),
-        (49, "hunter2 error, data 775, v4563", Fault::Account, "account locked (LDAP result 49, data 775)"),
-        (8, "hunter2", Fault::Account, "requires TLS (LDAP result 8)"),
-        (51, "hunter2", Fault::Other, "busy (LDAP result 51)"),
+        (49, "hunter2", ErrorCause::Password, "invalid credentials (LDAP result 49)"),
+        (49, "hunter2 error, data 52e, v4563", ErrorCause::Password, "(LDAP result 49, data 52e)"),
+        (
+            49,
+            "hunter2 error, data 775, v4563",
+            ErrorCause::Account,
+            "account locked (LDAP result 49, data 775)",
+        ),
+        (8, "hunter2", ErrorCause::Account, "requires TLS (LDAP result 8)"),
+        (51, "hunter2", ErrorCause::Other, "busy (LDAP result 51)"),
     ] {
         let (result, _) = bind_as_site(b"hunter2", &codec::encode_bind_result(2, code, diagnostic)).await;
         let Err(LoginError::Server(error)) = result else { panic!("{result:?}") };
         assert!(error.to_string().ends_with(expected) && !error.to_string().contains("hunter2"), "{error}");
-        let ServerError { fault, raw, .. } = error;
-        assert_eq!(fault, expected_fault);
+        let ServerError { cause, encoded, .. } = error;
+        assert_eq!(cause, expected_fault);
         assert!(
-            expect_result(&raw, 9, operation::BIND_RESPONSE, code).is_empty() && !contains(&raw, "hunter2")
+            expect_result(&encoded, 9, operation::BIND_RESPONSE, code).is_empty()
+                && !contains(&encoded, "hunter2")
         );
     }
 }
@@ -265,7 +271,9 @@ async fn agents_response_wakes_the_reader_and_never_splits_a_message() {
 
 #[test]
 fn flag_accepts_a_dn_and_the_port_selects_ldaps() {
-    let parse = |settings: &str| Login::parse_flag(Engine::Ldap, &format!("password=secret:dir,{settings}"));
+    let parse = |settings: &str| {
+        LoginConfig::parse_flag(LoginProtocol::Ldap, &format!("password=secret:dir,{settings}"))
+    };
     let dn = r"CN=Smith\, Ann, OU=Service,dc=corp";
     assert_eq!(parse(&format!("user={dn},tls=require")).unwrap().user.as_str(), dn);
     for invalid in ["user=cn=a,tsl=require", "user=a,database=b", "user=a,tls=off,implicit_tls=on"] {
@@ -276,6 +284,10 @@ fn flag_accepts_a_dn_and_the_port_selects_ldaps() {
     {
         let (target, login) =
             (format!("dc:{port}").parse().unwrap(), parse(&format!("user=a{settings}")).unwrap());
-        assert_eq!(Database { engine: Engine::Ldap, target, login }.uses_implicit_tls(), is_ldaps, "{port}");
+        assert_eq!(
+            LoginTarget { protocol: LoginProtocol::Ldap, target, login }.uses_implicit_tls(),
+            is_ldaps,
+            "{port}"
+        );
     }
 }

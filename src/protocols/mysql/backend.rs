@@ -14,12 +14,13 @@ use warren_net::tls;
 use warren_tunnel::SessionStream;
 
 use super::{
-    CLEAR, ED25519, GREET, Greeting, NATIVE, PACKET_MAX, Response, SHA2, error, flag, packet, proof,
+    CACHING_SHA2_PLUGIN, CLEAR_PASSWORD_PLUGIN, CONNECT_PREFACE, ED25519_PLUGIN, Greeting, HandshakeResponse,
+    MAX_PAYLOAD_LEN, NATIVE_PASSWORD_PLUGIN, auth, capability, error, packet,
 };
 use crate::{
-    account::{Account, Fault, LoginError, ServerError},
+    account::{Account, ErrorCause, LoginError, ServerError},
     backend::{Backend, BackendContext, LoginOutcome, PendingLogin, TlsSettings},
-    parts::Parts,
+    reader::ByteReader,
     rejection::Rejection,
     stream::TargetStream,
 };
@@ -48,7 +49,7 @@ impl Backend for MysqlBackend {
     }
 
     fn accepts(&self, preface: &[u8]) -> bool {
-        preface == GREET
+        preface == CONNECT_PREFACE
     }
 
     async fn log_in(
@@ -67,7 +68,7 @@ impl Backend for MysqlBackend {
     }
 
     fn encode_rejection(&self, rejection: &Rejection) -> Bytes {
-        packet::write(0, &error::encode_rejection(rejection))
+        packet::encode(0, &error::encode_rejection(rejection))
     }
 }
 
@@ -81,24 +82,24 @@ impl PendingLogin for GreetedConnection {
         agent: &mut dyn BackendContext,
     ) -> Result<LoginOutcome, LoginError> {
         let connection = *self;
-        let greeting = packet::write(0, &connection.greeting.to_payload());
+        let greeting = packet::encode(0, &connection.greeting.to_payload());
         let request = async {
             session.write_all(&greeting).await.ok()?;
-            let (_, caller) = packet::read(session, PACKET_MAX).await.ok()?;
-            let (_, response) = packet::read(session, PACKET_MAX).await.ok()?;
-            Some((String::from_utf8_lossy(&caller).into_owned(), Response::parse(&response)?))
+            let (_, caller) = packet::read(session, MAX_PAYLOAD_LEN).await.ok()?;
+            let (_, response) = packet::read(session, MAX_PAYLOAD_LEN).await.ok()?;
+            Some((String::from_utf8_lossy(&caller).into_owned(), HandshakeResponse::parse(&response)?))
         };
         let Ok(Some((caller, response))) = timeout(RESPONSE_TIMEOUT, request).await else {
             // Servers block a host after too many aborted handshakes (`max_connect_errors`).
             return match connection.log_in_and_quit(agent).await {
-                Err(LoginError::Server(error)) if error.fault == Fault::Password => {
+                Err(LoginError::Server(error)) if error.cause == ErrorCause::Password => {
                     Err(LoginError::Server(error))
                 }
                 _ => Ok(LoginOutcome::Done),
             };
         };
         let (stream, ok_packet) = connection.authenticate(response, &caller, agent).await?;
-        Ok(LoginOutcome::LoggedIn { stream: stream.into(), response: packet::write(0, &ok_packet) })
+        Ok(LoginOutcome::LoggedIn { stream: stream.into(), response: packet::encode(0, &ok_packet) })
     }
 }
 
@@ -106,20 +107,20 @@ impl GreetedConnection {
     async fn new(mut socket: TcpStream, agent: &mut dyn BackendContext) -> Result<Self, LoginError> {
         // An unusable password must fail now, while the gateway can still try another agent.
         agent.account().await?;
-        let greeting = greeted(&mut socket).await.map_err(|error| match error {
+        let greeting = read_greeting(&mut socket).await.map_err(|error| match error {
             // The same applies if the server blocks this agent's host.
-            LoginError::Server(error) if error.fault != Fault::Other => {
-                LoginError::Refused(error.to_string())
+            LoginError::Server(error) if error.cause != ErrorCause::Other => {
+                LoginError::Other(error.to_string())
             }
             error => error,
         })?;
-        agent.record_greeting(packet::write(0, &greeting.to_payload()));
+        agent.record_greeting(packet::encode(0, &greeting.to_payload()));
         Ok(Self { socket, greeting })
     }
 
     async fn authenticate(
         self,
-        response: Response,
+        response: HandshakeResponse,
         caller: &str,
         agent: &mut dyn BackendContext,
     ) -> Result<(TargetStream, Bytes), LoginError> {
@@ -136,8 +137,8 @@ impl GreetedConnection {
 
     async fn log_in_and_quit(self, agent: &mut dyn BackendContext) -> Result<(), LoginError> {
         const COM_QUIT: u8 = 1;
-        let (mut stream, _) = self.authenticate(Response::of_probe(), "", agent).await?;
-        let _ = say(&mut stream, 0, &[COM_QUIT]).await;
+        let (mut stream, _) = self.authenticate(HandshakeResponse::for_probe(), "", agent).await?;
+        let _ = send_packet(&mut stream, 0, &[COM_QUIT]).await;
         let _ = stream.shutdown().await;
         // The server's connection slot is free only after it has closed the connection.
         let _ = timeout(CLOSE_TIMEOUT, stream.read(&mut [0])).await;
@@ -150,10 +151,10 @@ impl GreetedConnection {
 /// # Errors
 ///
 /// Fails if the server sends an error or an unsupported greeting, or on an I/O error.
-pub async fn greeted(socket: &mut TcpStream) -> Result<Greeting, LoginError> {
-    let (_, payload) = packet::read(socket, PACKET_MAX).await?;
+pub async fn read_greeting(socket: &mut TcpStream) -> Result<Greeting, LoginError> {
+    let (_, payload) = packet::read(socket, MAX_PAYLOAD_LEN).await?;
     if payload.first() == Some(&0xff) {
-        return Err(LoginError::Server(read_error(&payload)));
+        return Err(LoginError::Server(parse_error(&payload)));
     }
     Greeting::parse(&payload).ok_or(LoginError::Protocol)
 }
@@ -168,97 +169,106 @@ pub async fn greeted(socket: &mut TcpStream) -> Result<Greeting, LoginError> {
 pub async fn log_in(
     mut socket: TcpStream,
     greeting: &Greeting,
-    mut response: Response,
+    mut response: HandshakeResponse,
     account: Account<'_>,
     host: &str,
     settings: &TlsSettings,
 ) -> Result<(TargetStream, Bytes), LoginError> {
-    response.adopt(account.user, account.database, account.caller);
-    response.flags &= !flag::TLS;
-    let mut number = 1;
+    response.apply_account(account.user, account.database, account.caller);
+    response.flags &= !capability::SSL;
+    let mut sequence_id = 1;
     let mut stream = match &settings.verification {
-        Some(judgement) if greeting.flags & flag::TLS != 0 => {
-            response.flags |= flag::TLS;
-            socket.write_all(&packet::write(number, &response.to_tls_request())).await?;
-            number += 1;
-            TargetStream::Tls(Box::new(tls::connect(socket, host, judgement, None).await?))
+        Some(verification) if greeting.flags & capability::SSL != 0 => {
+            response.flags |= capability::SSL;
+            socket.write_all(&packet::encode(sequence_id, &response.to_ssl_request())).await?;
+            sequence_id += 1;
+            TargetStream::Tls(Box::new(tls::connect(socket, host, verification, None).await?))
         }
-        _ if settings.required => return Err(LoginError::NoTls),
+        _ if settings.required => return Err(LoginError::TlsUnsupported),
         _ => TargetStream::Plain(socket),
     };
     // A server that needs another plugin sends an `AuthSwitchRequest`.
-    let plugin = if greeting.plugin == SHA2 { SHA2 } else { NATIVE };
+    let plugin =
+        if greeting.plugin == CACHING_SHA2_PLUGIN { CACHING_SHA2_PLUGIN } else { NATIVE_PASSWORD_PLUGIN };
     response.plugin = plugin.to_owned();
-    let peer = stream.peer();
+    let peer = stream.tls_peer();
     let password = account.password.release(AuthMethod::ChallengeResponse, peer.as_ref())?;
-    let in_clear = || -> Result<Vec<u8>, LoginError> {
+    let cleartext_password = || -> Result<Vec<u8>, LoginError> {
         Ok([account.password.release(AuthMethod::Cleartext, peer.as_ref())?, &[0]].concat())
     };
     let mut sent_cleartext = false;
-    response.proof = prove(plugin, password, &greeting.nonce)?;
-    say(&mut stream, number, &response.to_payload()).await?;
+    response.auth_response = compute_auth_response(plugin, password, &greeting.nonce)?;
+    send_packet(&mut stream, sequence_id, &response.to_payload()).await?;
     loop {
-        let (last, payload) = packet::read(&mut stream, PACKET_MAX).await?;
-        number = last.wrapping_add(1);
+        let (received_id, payload) = packet::read(&mut stream, MAX_PAYLOAD_LEN).await?;
+        sequence_id = received_id.wrapping_add(1);
         match payload.split_first() {
             Some((0, _)) => return Ok((stream, payload)),
             Some((0xff, _)) => {
-                let error = read_error(&payload);
-                let may_quote = sent_cleartext && error.fault == Fault::Password;
-                return Err(LoginError::Server(if may_quote { error.without_message() } else { error }));
+                let error = parse_error(&payload);
+                let may_quote = sent_cleartext && error.cause == ErrorCause::Password;
+                return Err(LoginError::Server(if may_quote { error.redact_message() } else { error }));
             }
             _ if sent_cleartext => return Err(LoginError::Protocol),
             // `AuthSwitchRequest`, with a new nonce.
-            Some((0xfe, asked)) => {
-                let mut parts = Parts(asked);
-                let plugin = String::from_utf8_lossy(parts.text()).into_owned();
-                sent_cleartext = plugin == CLEAR;
-                let answer = if sent_cleartext { in_clear()? } else { prove(&plugin, password, parts.0)? };
-                say(&mut stream, number, &answer).await?;
+            Some((0xfe, switch_request)) => {
+                let mut reader = ByteReader(switch_request);
+                let plugin = String::from_utf8_lossy(reader.read_cstr()).into_owned();
+                sent_cleartext = plugin == CLEAR_PASSWORD_PLUGIN;
+                let auth_response = if sent_cleartext {
+                    cleartext_password()?
+                } else {
+                    compute_auth_response(&plugin, password, reader.0)?
+                };
+                send_packet(&mut stream, sequence_id, &auth_response).await?;
             }
             // `caching_sha2_password`: fast authentication succeeded.
             Some((1, [3])) => {}
             // `caching_sha2_password`: the server requires full authentication, with the password itself.
             Some((1, [4])) => {
-                let answer = in_clear()?;
+                let auth_response = cleartext_password()?;
                 sent_cleartext = true;
-                say(&mut stream, number, &answer).await?;
+                send_packet(&mut stream, sequence_id, &auth_response).await?;
             }
             _ => return Err(LoginError::Protocol),
         }
     }
 }
 
-async fn say(stream: &mut TargetStream, number: u8, payload: &[u8]) -> std::io::Result<()> {
-    stream.write_all(&packet::write(number, payload)).await?;
+async fn send_packet(stream: &mut TargetStream, sequence_id: u8, payload: &[u8]) -> std::io::Result<()> {
+    stream.write_all(&packet::encode(sequence_id, payload)).await?;
     stream.flush().await
 }
 
-pub(super) fn prove(plugin: &str, password: &[u8], nonce: &[u8]) -> Result<Vec<u8>, LoginError> {
+pub(super) fn compute_auth_response(
+    plugin: &str,
+    password: &[u8],
+    nonce: &[u8],
+) -> Result<Vec<u8>, LoginError> {
     // Servers append a NUL byte to the nonce. A short nonce is refused, because the response would be easier
     // to replay or to crack.
-    let first = |length: usize| nonce.get(..length).ok_or(LoginError::Protocol);
+    let nonce_prefix = |length: usize| nonce.get(..length).ok_or(LoginError::Protocol);
     match plugin {
-        NATIVE => Ok(proof::native(password, first(20)?)),
-        SHA2 => Ok(proof::sha2(password, first(20)?)),
-        ED25519 => Ok(proof::ed25519(password, first(32)?)),
-        other => Err(LoginError::Unknown(other.to_owned())),
+        NATIVE_PASSWORD_PLUGIN => Ok(auth::scramble_native(password, nonce_prefix(20)?)),
+        CACHING_SHA2_PLUGIN => Ok(auth::scramble_sha2(password, nonce_prefix(20)?)),
+        ED25519_PLUGIN => Ok(auth::sign_ed25519(password, nonce_prefix(32)?)),
+        other => Err(LoginError::UnsupportedMethod(other.to_owned())),
     }
 }
 
-fn read_error(payload: &Bytes) -> ServerError {
-    let mut parts = Parts(payload.get(1..).unwrap_or_default());
-    let number = parts.array().map(u16::from_le_bytes).unwrap_or_default();
-    if parts.0.first() == Some(&b'#') {
-        parts.take(6);
+fn parse_error(payload: &Bytes) -> ServerError {
+    let mut reader = ByteReader(payload.get(1..).unwrap_or_default());
+    let code = reader.read_array().map(u16::from_le_bytes).unwrap_or_default();
+    if reader.0.first() == Some(&b'#') {
+        reader.read_bytes(6);
     }
-    let fault = match number {
+    let cause = match code {
         // Access denied.
-        1045 | 1698 => Fault::Password,
+        1045 | 1698 => ErrorCause::Password,
         // The host is blocked or not allowed; the password has expired; the account is locked.
-        1129 | 1130 | 1820 | 1862 | 3118 | 4151 => Fault::Account,
-        _ => Fault::Other,
+        1129 | 1130 | 1820 | 1862 | 3118 | 4151 => ErrorCause::Account,
+        _ => ErrorCause::Other,
     };
-    let message = String::from_utf8_lossy(parts.0).into_owned();
-    ServerError { fault, code: number.to_string(), message, raw: packet::write(0, payload) }
+    let message = String::from_utf8_lossy(reader.0).into_owned();
+    ServerError { cause, code: code.to_string(), message, encoded: packet::encode(0, payload) }
 }

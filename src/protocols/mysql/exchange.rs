@@ -5,31 +5,34 @@ use std::io;
 use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
-use super::{CLEAR, Greeting, NATIVE, PACKET_MAX, Response, SHA2, flag, packet};
+use super::{
+    CACHING_SHA2_PLUGIN, CLEAR_PASSWORD_PLUGIN, Greeting, HandshakeResponse, MAX_PAYLOAD_LEN,
+    NATIVE_PASSWORD_PLUGIN, capability, packet,
+};
 
 /// Tracks the nonce and the sequence ID during one client's login.
 #[derive(Debug)]
-pub struct Front {
+pub struct ClientExchange {
     nonce: [u8; 20],
     /// The sequence ID of the next packet to the client.
-    number: u8,
+    sequence_id: u8,
 }
 
-impl Front {
+impl ClientExchange {
     /// Sends `greeting` with a new nonce. If `has_tls` is set, the greeting offers TLS.
     ///
     /// # Errors
     ///
     /// Fails on an I/O error.
-    pub async fn greet(
+    pub async fn send_greeting(
         stream: &mut (impl AsyncWrite + Unpin),
         greeting: &Greeting,
         has_tls: bool,
     ) -> io::Result<Self> {
         let nonce = super::nonce();
-        let mut front = Self { nonce, number: 0 };
-        front.say(stream, &greeting.with(nonce, has_tls).to_payload()).await?;
-        Ok(front)
+        let mut exchange = Self { nonce, sequence_id: 0 };
+        exchange.send_packet(stream, &greeting.for_client(nonce, has_tls).to_payload()).await?;
+        Ok(exchange)
     }
 
     /// Reads the handshake response. Returns `None` for an `SSLRequest`, after which the TLS handshake
@@ -38,13 +41,16 @@ impl Front {
     /// # Errors
     ///
     /// Fails on an I/O error, or if the response is malformed or too large.
-    pub async fn response(&mut self, stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<Response>> {
-        let payload = self.hear(stream).await?;
+    pub async fn read_response(
+        &mut self,
+        stream: &mut (impl AsyncRead + Unpin),
+    ) -> io::Result<Option<HandshakeResponse>> {
+        let payload = self.read_packet(stream).await?;
         let flags = payload.first_chunk().map(|flags| u32::from_le_bytes(*flags));
-        if payload.len() == 32 && flags.is_some_and(|flags| flags & flag::TLS != 0) {
+        if payload.len() == 32 && flags.is_some_and(|flags| flags & capability::SSL != 0) {
             return Ok(None);
         }
-        Response::parse(&payload).map(Some).ok_or_else(malformed_response)
+        HandshakeResponse::parse(&payload).map(Some).ok_or_else(malformed_response)
     }
 
     /// Requests the password in cleartext, so the stream must use TLS. The result is empty if the client has
@@ -56,22 +62,22 @@ impl Front {
     /// # Errors
     ///
     /// Fails on an I/O error or an oversized packet.
-    pub async fn ask_token(
+    pub async fn request_password(
         &mut self,
         stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
-        response: &Response,
+        response: &HandshakeResponse,
     ) -> io::Result<String> {
-        let said = if is_connector_j(response) {
-            self.switch(stream, CLEAR).await?
+        let password = if is_connector_j(response) {
+            self.switch_plugin(stream, CLEAR_PASSWORD_PLUGIN).await?
         } else {
-            let proof = self.sha2_proof(stream, response).await?;
-            if matches!(*proof, [] | [0]) {
+            let scramble = self.read_sha2_scramble(stream, response).await?;
+            if matches!(*scramble, [] | [0]) {
                 return Ok(String::new());
             }
-            self.say(stream, &[1, 4]).await?;
-            self.hear(stream).await?
+            self.send_packet(stream, &[1, 4]).await?;
+            self.read_packet(stream).await?
         };
-        Ok(String::from_utf8_lossy(said.strip_suffix(&[0]).unwrap_or(&said)).into_owned())
+        Ok(String::from_utf8_lossy(password.strip_suffix(&[0]).unwrap_or(&password)).into_owned())
     }
 
     /// Completes the client's authentication exchange without checking the password.
@@ -79,44 +85,44 @@ impl Front {
     /// # Errors
     ///
     /// Fails on an I/O error or an oversized packet.
-    pub async fn take_any(
+    pub async fn accept_any_password(
         &mut self,
         stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
-        response: &Response,
+        response: &HandshakeResponse,
     ) -> io::Result<()> {
-        if response.plugin == NATIVE {
+        if response.plugin == NATIVE_PASSWORD_PLUGIN {
             return Ok(());
         }
         if is_connector_j(response) {
-            self.switch(stream, NATIVE).await?;
+            self.switch_plugin(stream, NATIVE_PASSWORD_PLUGIN).await?;
             return Ok(());
         }
-        if !matches!(*self.sha2_proof(stream, response).await?, [] | [0]) {
-            self.say(stream, &[1, 3]).await?;
+        if !matches!(*self.read_sha2_scramble(stream, response).await?, [] | [0]) {
+            self.send_packet(stream, &[1, 3]).await?;
         }
         Ok(())
     }
 
-    async fn sha2_proof(
+    async fn read_sha2_scramble(
         &mut self,
         stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
-        response: &Response,
+        response: &HandshakeResponse,
     ) -> io::Result<Bytes> {
-        if response.plugin == SHA2 {
-            Ok(response.proof.clone().into())
+        if response.plugin == CACHING_SHA2_PLUGIN {
+            Ok(response.auth_response.clone().into())
         } else {
-            self.switch(stream, SHA2).await
+            self.switch_plugin(stream, CACHING_SHA2_PLUGIN).await
         }
     }
 
     /// Sends an `AuthSwitchRequest` and returns the client's response.
-    async fn switch(
+    async fn switch_plugin(
         &mut self,
         stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
         plugin: &str,
     ) -> io::Result<Bytes> {
-        self.say(stream, &[&[0xfe][..], plugin.as_bytes(), &[0], &self.nonce, &[0]].concat()).await?;
-        self.hear(stream).await
+        self.send_packet(stream, &[&[0xfe][..], plugin.as_bytes(), &[0], &self.nonce, &[0]].concat()).await?;
+        self.read_packet(stream).await
     }
 
     /// Sends one packet with the next sequence ID.
@@ -124,15 +130,19 @@ impl Front {
     /// # Errors
     ///
     /// Fails on an I/O error.
-    pub async fn say(&mut self, stream: &mut (impl AsyncWrite + Unpin), payload: &[u8]) -> io::Result<()> {
-        stream.write_all(&packet::write(self.number, payload)).await?;
-        self.number = self.number.wrapping_add(1);
+    pub async fn send_packet(
+        &mut self,
+        stream: &mut (impl AsyncWrite + Unpin),
+        payload: &[u8],
+    ) -> io::Result<()> {
+        stream.write_all(&packet::encode(self.sequence_id, payload)).await?;
+        self.sequence_id = self.sequence_id.wrapping_add(1);
         stream.flush().await
     }
 
-    async fn hear(&mut self, stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Bytes> {
-        let (number, payload) = packet::read(stream, PACKET_MAX).await?;
-        self.number = number.wrapping_add(1);
+    async fn read_packet(&mut self, stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Bytes> {
+        let (sequence_id, payload) = packet::read(stream, MAX_PAYLOAD_LEN).await?;
+        self.sequence_id = sequence_id.wrapping_add(1);
         Ok(payload)
     }
 }
@@ -141,6 +151,6 @@ pub(super) fn malformed_response() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, "expected a handshake response from the client")
 }
 
-fn is_connector_j(response: &Response) -> bool {
+fn is_connector_j(response: &HandshakeResponse) -> bool {
     response.attribute("_client_name") == Some(b"MySQL Connector/J")
 }

@@ -17,9 +17,9 @@ use tracing::debug;
 use warren_tunnel::SessionStream;
 
 use super::{
-    GREET, Greeting, KillScanner, PACKET_MAX, Response,
+    CONNECT_PREFACE, Greeting, HandshakeResponse, KillScanner, MAX_PAYLOAD_LEN,
     error::{encode_greeting_error, encode_rejection, parse_greeting_error},
-    exchange::{Front, malformed_response},
+    exchange::{ClientExchange, malformed_response},
     kill_rewriter::KillRewriter,
     ok_cache::{OkPacketCache, OkPacketKey},
     packet,
@@ -65,8 +65,8 @@ impl Frontend for MysqlFrontend {
         };
         let cached = gateway.cached_greeting().await.and_then(|cached| parse_greeting_packet(&cached));
         let offered = cached.unwrap_or_else(Greeting::fallback).with_alias(rand::random());
-        let mut exchange = Front::greet(&mut socket, &offered, true).await?;
-        let rejection = match timeout(AUTHENTICATION_TIMEOUT, exchange.response(&mut socket)).await {
+        let mut exchange = ClientExchange::send_greeting(&mut socket, &offered, true).await?;
+        let rejection = match timeout(AUTHENTICATION_TIMEOUT, exchange.read_response(&mut socket)).await {
             Ok(response) => response?.map(|_| Rejection::tls_required()),
             Err(_) => Some(timeout_rejection(gateway)),
         };
@@ -76,8 +76,8 @@ impl Frontend for MysqlFrontend {
         }
 
         let mut stream = Box::new(gateway.accept_tls(socket).await?);
-        let response = exchange.response(&mut stream).await?.ok_or_else(malformed_response)?;
-        let token = exchange.ask_token(&mut stream, &response).await?;
+        let response = exchange.read_response(&mut stream).await?.ok_or_else(malformed_response)?;
+        let token = exchange.request_password(&mut stream, &response).await?;
         let credential =
             if token.is_empty() { ClientCredential::Missing } else { ClientCredential::Token(&token) };
         let opened = async {
@@ -93,7 +93,7 @@ impl Frontend for MysqlFrontend {
             }
         };
 
-        caller.update_greeting(packet::write(0, &greeting.to_payload()));
+        caller.update_greeting(packet::encode(0, &greeting.to_payload()));
         let Some(response) = response.adapt(&offered, &greeting) else {
             session.finish();
             gateway.count_failure(HandshakeFailure::OutdatedGreeting);
@@ -122,14 +122,14 @@ impl Frontend for MysqlFrontend {
         let GreetedSession { mut session, greeting, was_preconnected } = match acquire_session(caller).await {
             Ok(greeted) => greeted,
             Err(rejection) => {
-                send_rejection(&mut client, &packet::write(0, &encode_greeting_error(&rejection))).await;
+                send_rejection(&mut client, &packet::encode(0, &encode_greeting_error(&rejection))).await;
                 return Ok(None);
             }
         };
         let login = async {
-            let mut exchange = Front::greet(&mut client, &greeting, false).await?;
-            let response = exchange.response(&mut client).await?.ok_or_else(malformed_response)?;
-            exchange.take_any(&mut client, &response).await?;
+            let mut exchange = ClientExchange::send_greeting(&mut client, &greeting, false).await?;
+            let response = exchange.read_response(&mut client).await?.ok_or_else(malformed_response)?;
+            exchange.accept_any_password(&mut client, &response).await?;
             self.forward_login(&mut client, &mut exchange, &mut *session, caller.name(), response).await
         };
         if complete_login(login, gateway).await {
@@ -147,30 +147,32 @@ impl MysqlFrontend {
     async fn forward_login(
         &self,
         client: &mut (impl AsyncRead + AsyncWrite + Unpin),
-        exchange: &mut Front,
+        exchange: &mut ClientExchange,
         session: &mut dyn AgentSession,
         caller: &str,
-        response: Response,
+        response: HandshakeResponse,
     ) -> io::Result<bool> {
         let key = session.route().and_then(|route| OkPacketKey::new(route, &response));
         let cached = key.as_ref().and_then(|key| self.ok_packets.get(key, Instant::now()));
         let backend = session.stream();
-        let request =
-            [packet::write(0, caller.as_bytes()), packet::write(0, &response.without_proof().to_payload())];
+        let request = [
+            packet::encode(0, caller.as_bytes()),
+            packet::encode(0, &response.without_credentials().to_payload()),
+        ];
         let sent = backend.send_bytes(request.concat().into()).await;
         let (result, trailing) = if let Some(cached) = &cached {
-            exchange.say(client, cached).await?;
+            exchange.send_packet(client, cached).await?;
             read_result_while_forwarding(client, backend).await?
         } else {
             let received = match sent {
-                Ok(()) => packet::read(backend, PACKET_MAX).await,
+                Ok(()) => packet::read(backend, MAX_PAYLOAD_LEN).await,
                 Err(error) => Err(error),
             };
             let Ok((_, result)) = received else {
-                exchange.say(client, &encode_rejection(&Rejection::session_lost())).await?;
+                exchange.send_packet(client, &encode_rejection(&Rejection::session_lost())).await?;
                 return Ok(false);
             };
-            exchange.say(client, &result).await?;
+            exchange.send_packet(client, &result).await?;
             (result, Bytes::new())
         };
         let is_logged_in = result.first() == Some(&0);
@@ -180,7 +182,7 @@ impl MysqlFrontend {
         if cached.is_some_and(|cached| cached != result) {
             let error = if is_logged_in { encode_rejection(&settings_changed()).into() } else { result };
             // The client reads this as the result of its first statement.
-            client.write_all(&packet::write(1, &error)).await?;
+            client.write_all(&packet::encode(1, &error)).await?;
             client.flush().await?;
             return Ok(false);
         }
@@ -224,8 +226,8 @@ async fn acquire_session(caller: &dyn AuthorizedCaller) -> Result<GreetedSession
 }
 
 async fn open_session(caller: &dyn AuthorizedCaller) -> Result<GreetedSession, Rejection> {
-    let mut session = caller.open_session(Bytes::from_static(GREET)).await?;
-    let received = timeout(GREETING_TIMEOUT, packet::read(session.stream(), PACKET_MAX)).await;
+    let mut session = caller.open_session(Bytes::from_static(CONNECT_PREFACE)).await?;
+    let received = timeout(GREETING_TIMEOUT, packet::read(session.stream(), MAX_PAYLOAD_LEN)).await;
     let payload = received.ok().and_then(Result::ok).map(|(_, payload)| payload).unwrap_or_default();
     let Some(greeting) = Greeting::parse(&payload) else {
         session.finish();
@@ -243,7 +245,7 @@ async fn read_result_while_forwarding(
     let (mut from_backend, mut from_client) = (BytesMut::new(), BytesMut::new());
     let mut is_client_open = true;
     loop {
-        if let Some(result) = packet::split(&mut from_backend) {
+        if let Some(result) = packet::split_first(&mut from_backend) {
             return Ok((result, from_backend.freeze()));
         }
         from_client.reserve(EARLY_READ_LEN);
@@ -263,7 +265,7 @@ async fn read_result_while_forwarding(
 
 fn preconnect_options() -> PreconnectOptions {
     PreconnectOptions {
-        preface: Bytes::from_static(GREET),
+        preface: Bytes::from_static(CONNECT_PREFACE),
         readiness,
         idle_timeout: PRECONNECT_IDLE_TIMEOUT,
         renew_when_idle: true,
@@ -273,11 +275,11 @@ fn preconnect_options() -> PreconnectOptions {
 
 /// A preconnected session is ready when the server's first packet is complete.
 fn readiness(received: &[u8]) -> Readiness {
-    packet::split(&mut received.into()).map_or(Readiness::Pending, |_| Readiness::Ready)
+    packet::split_first(&mut received.into()).map_or(Readiness::Pending, |_| Readiness::Ready)
 }
 
 fn parse_greeting_packet(bytes: &[u8]) -> Option<Greeting> {
-    Greeting::parse(&packet::split(&mut bytes.into())?)
+    Greeting::parse(&packet::split_first(&mut bytes.into())?)
 }
 
 fn settings_changed() -> Rejection {
@@ -288,11 +290,11 @@ fn settings_changed() -> Rejection {
 }
 
 async fn reject(
-    exchange: &mut Front,
+    exchange: &mut ClientExchange,
     client: &mut (impl AsyncRead + AsyncWrite + Unpin),
     rejection: &Rejection,
 ) {
-    if exchange.say(client, &encode_rejection(rejection)).await.is_ok() {
+    if exchange.send_packet(client, &encode_rejection(rejection)).await.is_ok() {
         close_gracefully(client).await;
     }
 }

@@ -2,13 +2,13 @@
 
 use aws_lc_rs::rand::fill;
 
-use super::{SHA2, flag};
-use crate::parts::Parts;
+use super::{CACHING_SHA2_PLUGIN, capability};
+use crate::reader::ByteReader;
 
 /// The smallest alias of a connection ID. Every alias has ten digits.
-pub(super) const ALIAS_MIN: u32 = 1_000_000_000;
+pub(super) const MIN_ALIAS: u32 = 1_000_000_000;
 /// Size of a range of aliases.
-const ALIASES: u32 = 1_000_000_000;
+const ALIAS_RANGE_LEN: u32 = 1_000_000_000;
 
 /// A `HandshakeV10` packet.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -16,10 +16,10 @@ pub struct Greeting {
     /// The server's version string.
     pub(super) version: Vec<u8>,
     /// The connection ID, little-endian.
-    pub(super) connection: [u8; 4],
+    pub(super) connection_id: [u8; 4],
     pub(super) flags: u32,
     /// The character set and the status flags.
-    pub(super) settings: [u8; 3],
+    pub(super) charset_and_status: [u8; 3],
     /// MariaDB puts its extended capabilities here.
     pub(super) reserved: [u8; 10],
     pub(super) nonce: [u8; 20],
@@ -30,30 +30,30 @@ pub struct Greeting {
 impl Greeting {
     /// Returns `None` if the payload is malformed or the server lacks a required capability.
     pub fn parse(payload: &[u8]) -> Option<Self> {
-        let mut parts = Parts(payload);
-        if parts.array() != Some([10]) {
+        let mut reader = ByteReader(payload);
+        if reader.read_array() != Some([10]) {
             return None;
         }
-        let version = parts.text().to_vec();
-        let connection = parts.array()?;
-        let first: [u8; 8] = parts.array()?;
-        parts.take(1)?;
-        let [a, b] = parts.array()?;
-        let settings = parts.array()?;
-        let [c, d] = parts.array()?;
+        let version = reader.read_cstr().to_vec();
+        let connection_id = reader.read_array()?;
+        let nonce_head: [u8; 8] = reader.read_array()?;
+        reader.read_bytes(1)?;
+        let [a, b] = reader.read_array()?;
+        let charset_and_status = reader.read_array()?;
+        let [c, d] = reader.read_array()?;
         let flags = u32::from_le_bytes([a, b, c, d]);
-        let needed = flag::PROTOCOL_41 | flag::SECURE | flag::PLUGINS;
-        if flags & needed != needed {
+        let required = capability::PROTOCOL_41 | capability::SECURE_CONNECTION | capability::PLUGIN_AUTH;
+        if flags & required != required {
             return None;
         }
-        let [length] = parts.array()?;
-        let reserved = parts.array()?;
-        let second = parts.take(usize::from(length).saturating_sub(8).max(13))?;
+        let [length] = reader.read_array()?;
+        let reserved = reader.read_array()?;
+        let nonce_tail = reader.read_bytes(usize::from(length).saturating_sub(8).max(13))?;
         let mut nonce = [0; 20];
-        nonce[..8].copy_from_slice(&first);
-        nonce[8..].copy_from_slice(second.get(..12)?);
-        let plugin = String::from_utf8_lossy(parts.text()).into_owned();
-        Some(Self { version, connection, flags, settings, reserved, nonce, plugin })
+        nonce[..8].copy_from_slice(&nonce_head);
+        nonce[8..].copy_from_slice(nonce_tail.get(..12)?);
+        let plugin = String::from_utf8_lossy(reader.read_cstr()).into_owned();
+        Some(Self { version, connection_id, flags, charset_and_status, reserved, nonce, plugin })
     }
 
     /// Returns the greeting to send while the server's own is unknown. It offers only capabilities that every
@@ -61,19 +61,19 @@ impl Greeting {
     pub fn fallback() -> Self {
         Self {
             version: b"8.0.11-Warren".to_vec(),
-            connection: [0; 4],
+            connection_id: [0; 4],
             flags: 0x003f_a78f,
             // utf8mb4, and autocommit.
-            settings: [45, 2, 0],
+            charset_and_status: [45, 2, 0],
             reserved: [0; 10],
             nonce: [1; 20],
-            plugin: SHA2.to_owned(),
+            plugin: CACHING_SHA2_PLUGIN.to_owned(),
         }
     }
 
     /// Returns the ID by which `KILL` identifies this connection.
     pub const fn connection_id(&self) -> u32 {
-        u32::from_le_bytes(self.connection)
+        u32::from_le_bytes(self.connection_id)
     }
 
     /// Returns a copy with an alias, chosen by `random`, in place of the connection ID.
@@ -83,22 +83,22 @@ impl Greeting {
     #[must_use]
     pub fn with_alias(&self, random: u32) -> Self {
         let is_near_low_range = (900_000_000..2_900_000_000).contains(&self.connection_id());
-        let first = if is_near_low_range { 3 * ALIAS_MIN } else { ALIAS_MIN };
-        Self { connection: (first + random % ALIASES).to_le_bytes(), ..self.clone() }
+        let range_start = if is_near_low_range { 3 * MIN_ALIAS } else { MIN_ALIAS };
+        Self { connection_id: (range_start + random % ALIAS_RANGE_LEN).to_le_bytes(), ..self.clone() }
     }
 
     /// MariaDB's extended capabilities. MariaDB identifies itself by clearing the lowest flag.
     pub(super) const fn mariadb_flags(&self) -> u32 {
         let [.., a, b, c, d] = self.reserved;
-        if self.flags & flag::LONG_PASSWORD == 0 { u32::from_le_bytes([a, b, c, d]) } else { 0 }
+        if self.flags & capability::LONG_PASSWORD == 0 { u32::from_le_bytes([a, b, c, d]) } else { 0 }
     }
 
     /// Returns a copy for a client, with this nonce, the `caching_sha2_password` plugin, and TLS offered or
     /// not.
     #[must_use]
-    pub fn with(&self, nonce: [u8; 20], has_tls: bool) -> Self {
-        let flags = if has_tls { self.flags | flag::TLS } else { self.flags & !flag::TLS };
-        Self { flags, nonce, plugin: SHA2.to_owned(), ..self.clone() }
+    pub fn for_client(&self, nonce: [u8; 20], has_tls: bool) -> Self {
+        let flags = if has_tls { self.flags | capability::SSL } else { self.flags & !capability::SSL };
+        Self { flags, nonce, plugin: CACHING_SHA2_PLUGIN.to_owned(), ..self.clone() }
     }
 
     pub fn to_payload(&self) -> Vec<u8> {
@@ -107,10 +107,10 @@ impl Greeting {
             &[10][..],
             &self.version,
             &[0],
-            &self.connection,
+            &self.connection_id,
             &self.nonce[..8],
             &[0, a, b],
-            &self.settings,
+            &self.charset_and_status,
             &[c, d, 21],
             &self.reserved,
             &self.nonce[8..],

@@ -6,7 +6,7 @@
 
 use std::ops::Range;
 
-use super::{Greeting, Response, flag, greeting::ALIAS_MIN};
+use super::{Greeting, HandshakeResponse, capability, greeting::MIN_ALIAS};
 
 const COM_QUERY: u8 = 0x03;
 const COM_PROCESS_KILL: u8 = 0x0c;
@@ -14,7 +14,7 @@ const HEADER_LEN: usize = 4;
 /// The header of the compressed protocol ends with the uncompressed length, which is 0 for a packet that is sent as is.
 const COMPRESSED_HEADER_LEN: usize = 7;
 /// Longest payload that is inspected, in bytes. Longer packets pass through without being buffered.
-const PAYLOAD_MAX: usize = 64;
+const MAX_INSPECTED_LEN: usize = 64;
 const ALIAS_DIGITS: usize = 10;
 
 /// Tracks packet boundaries in the stream from a client to a server. Holds no data.
@@ -29,7 +29,7 @@ pub struct KillScanner {
 
 /// A `KILL` command whose connection ID might be an alias.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Kill {
+pub struct KillCommand {
     /// The connection ID that the client sent.
     pub alias: u32,
     /// Position of the ID, counted from the start of the packet.
@@ -38,17 +38,19 @@ pub struct Kill {
 
 impl KillScanner {
     /// Returns a scanner for a client that received `greeting` and answered with `response`.
-    pub const fn new(greeting: &Greeting, response: &Response) -> Self {
-        let is_compressed = greeting.flags & response.flags & (flag::COMPRESS | flag::ZSTD) != 0;
+    pub const fn new(greeting: &Greeting, response: &HandshakeResponse) -> Self {
+        let is_compressed =
+            greeting.flags & response.flags & (capability::COMPRESS | capability::ZSTD_COMPRESSION_ALGORITHM)
+                != 0;
         let header_len = if is_compressed { COMPRESSED_HEADER_LEN } else { HEADER_LEN };
         Self { header_len, remaining: 0, wraps: false }
     }
 
     /// Returns how many leading bytes of `input` can be forwarded unchanged. The next call must start with the rest.
     ///
-    /// If a [`Kill`] is returned, the rest starts with its complete packet, which the next call lets through. Otherwise
+    /// If a [`KillCommand`] is returned, the rest starts with its complete packet, which the next call lets through. Otherwise
     /// the rest is an incomplete packet of at most 70 bytes.
-    pub fn scan(&mut self, input: &[u8]) -> (usize, Option<Kill>) {
+    pub fn scan(&mut self, input: &[u8]) -> (usize, Option<KillCommand>) {
         let mut scanned = 0;
         loop {
             let skipped = self.remaining.min(input.len() - scanned);
@@ -61,13 +63,13 @@ impl KillScanner {
             let length = usize::from(a) | (usize::from(b) << 8) | (usize::from(c) << 16);
             let is_short_command = sequence == 0
                 && !self.wraps
-                && length <= PAYLOAD_MAX
+                && length <= MAX_INSPECTED_LEN
                 && uncompressed_len.iter().all(|byte| *byte == 0);
             let mut kill = None;
             if is_short_command {
                 let Some(packet) = rest.get(..self.header_len + length) else { return (scanned, None) };
                 let outer_len = if uncompressed_len.is_empty() { 0 } else { COMPRESSED_HEADER_LEN };
-                kill = Kill::parse(packet, outer_len + HEADER_LEN);
+                kill = KillCommand::parse(packet, outer_len + HEADER_LEN);
             }
             self.remaining = self.header_len + length;
             // An empty packet ends an upload.
@@ -79,7 +81,7 @@ impl KillScanner {
     }
 }
 
-impl Kill {
+impl KillCommand {
     /// Replaces the alias with `connection_id`. `packet` must start with the packet that this command was found in.
     pub fn rewrite(&self, packet: &mut [u8], connection_id: u32) {
         let Some(id) = packet.get_mut(self.position.clone()) else { return };
@@ -109,14 +111,14 @@ impl Kill {
             }
             _ => return None,
         };
-        (alias >= ALIAS_MIN).then_some(Self { alias, position })
+        (alias >= MIN_ALIAS).then_some(Self { alias, position })
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mysql::write;
+    use crate::mysql::encode;
 
     const KILL: &[u8] = b"\x03KILL QUERY 1234567890";
     const REWRITTEN: &[u8] = b"\x03KILL QUERY         42";
@@ -124,19 +126,19 @@ mod tests {
     /// Feeds `input` to a scanner in chunks, and replaces every alias with 42.
     fn rewrite(header_len: usize, input: &[u8], chunk_len: usize) -> Vec<u8> {
         let mut scanner = KillScanner { header_len, remaining: 0, wraps: false };
-        let (mut held, mut output) = (Vec::new(), Vec::new());
+        let (mut buffer, mut output) = (Vec::new(), Vec::new());
         for chunk in input.chunks(chunk_len) {
-            held.extend_from_slice(chunk);
+            buffer.extend_from_slice(chunk);
             loop {
-                let (length, kill) = scanner.scan(&held);
-                output.extend(held.drain(..length));
+                let (length, kill) = scanner.scan(&buffer);
+                output.extend(buffer.drain(..length));
                 let Some(kill) = kill else { break };
                 assert_eq!(kill.alias, 1_234_567_890);
-                kill.rewrite(&mut held, 42);
+                kill.rewrite(&mut buffer, 42);
             }
-            assert!(held.len() <= 70);
+            assert!(buffer.len() <= 70);
         }
-        assert!(held.is_empty());
+        assert!(buffer.is_empty());
         output
     }
 
@@ -149,7 +151,7 @@ mod tests {
             (b"\x03KILL /*!50000 QUERY */ 1234567890", b"\x03KILL /*!50000 QUERY */         42"),
             (b"\x0c\xd2\x02\x96\x49", b"\x0c\x2a\0\0\0"),
         ];
-        let stream = |payload| [write(0, &[3; 300]), write(0, payload), write(0, b"\x01")].concat();
+        let stream = |payload| [encode(0, &[3; 300]), encode(0, payload), encode(0, b"\x01")].concat();
         for (sent, expected) in cases {
             for chunk_len in [1, 2, 7, 1_000] {
                 assert_eq!(rewrite(HEADER_LEN, &stream(sent), chunk_len), stream(expected));
@@ -159,17 +161,17 @@ mod tests {
 
     #[test]
     fn other_statements_and_uploaded_data_are_unchanged() {
-        let nested = [&b"\x03SELECT '"[..], &write(0, KILL), b"'"].concat();
+        let nested = [&b"\x03SELECT '"[..], &encode(0, KILL), b"'"].concat();
         let input = [
-            write(0, b"\x03SELECT 1234567890"),
-            write(0, b"\x03KILL QUERY 17"),
-            write(0, b"\x03KILL 0000000017"),
-            write(0, b"\x03KILL 1; SELECT 1234567890"),
-            write(0, b""),
-            write(0, &nested),
-            write(2, KILL),
-            write(255, b"data"),
-            write(0, KILL),
+            encode(0, b"\x03SELECT 1234567890"),
+            encode(0, b"\x03KILL QUERY 17"),
+            encode(0, b"\x03KILL 0000000017"),
+            encode(0, b"\x03KILL 1; SELECT 1234567890"),
+            encode(0, b""),
+            encode(0, &nested),
+            encode(2, KILL),
+            encode(255, b"data"),
+            encode(0, KILL),
         ]
         .concat();
         assert_eq!(rewrite(HEADER_LEN, &input, 5), input);
@@ -178,7 +180,7 @@ mod tests {
     #[test]
     fn alias_is_replaced_in_an_uncompressed_packet_of_the_compressed_protocol() {
         let frame = |payload: &[u8], uncompressed_len: u8| {
-            let packet = write(0, payload);
+            let packet = encode(0, payload);
             [&[u8::try_from(packet.len()).unwrap(), 0, 0, 0, uncompressed_len, 0, 0][..], &packet].concat()
         };
         let input = [frame(KILL, 99), frame(KILL, 0)].concat();

@@ -12,9 +12,9 @@ use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     net::TcpStream,
 };
-use warren_net::tls::{OverSocket, TlsStream};
+use warren_net::tls::{SocketStream, TlsStream};
 
-use super::{Kill, KillScanner};
+use super::{KillCommand, KillScanner};
 use crate::frontend::AliasResolver;
 
 /// Rewrites what is read from the stream. Writes pass through, and so do unknown aliases.
@@ -23,17 +23,17 @@ pub(super) struct KillRewriter<S> {
     scanner: KillScanner,
     resolve: AliasResolver,
     /// Bytes that were read but not returned yet. At most one read and one short packet.
-    held: BytesMut,
+    buffer: BytesMut,
     /// How many leading bytes of `buffer` have been scanned.
     scanned: usize,
     /// The command that follows the scanned bytes, while its alias is being resolved.
-    pending: Option<(Kill, BoxFuture<'static, Option<u32>>)>,
+    pending: Option<(KillCommand, BoxFuture<'static, Option<u32>>)>,
 }
 
 impl<S> KillRewriter<S> {
     /// The next byte of `stream` must be the start of a command.
     pub(super) fn new(stream: S, scanner: KillScanner, resolve: AliasResolver) -> Self {
-        Self { stream, scanner, resolve, held: BytesMut::new(), scanned: 0, pending: None }
+        Self { stream, scanner, resolve, buffer: BytesMut::new(), scanned: 0, pending: None }
     }
 }
 
@@ -44,37 +44,37 @@ impl<S: AsyncRead + Unpin> AsyncRead for KillRewriter<S> {
         while out.remaining() > 0 && out.filled().len() == start {
             if this.scanned > 0 {
                 let length = this.scanned.min(out.remaining());
-                out.put_slice(&this.held[..length]);
-                this.held.advance(length);
+                out.put_slice(&this.buffer[..length]);
+                this.buffer.advance(length);
                 this.scanned -= length;
-                if this.held.is_empty() {
+                if this.buffer.is_empty() {
                     // An idle session keeps no buffer.
-                    this.held = BytesMut::new();
+                    this.buffer = BytesMut::new();
                 }
                 break;
             }
             if let Some((kill, lookup)) = &mut this.pending {
                 if let Some(connection_id) = ready!(lookup.as_mut().poll(cx)) {
-                    kill.rewrite(&mut this.held, connection_id);
+                    kill.rewrite(&mut this.buffer, connection_id);
                 }
                 this.pending = None;
             }
-            let (mut scanned, mut kill) = this.scanner.scan(&this.held);
+            let (mut scanned, mut kill) = this.scanner.scan(&this.buffer);
             if scanned == 0 && kill.is_none() {
                 ready!(Pin::new(&mut this.stream).poll_read(cx, out))?;
                 let read = &out.filled()[start..];
-                if read.is_empty() && this.held.is_empty() {
+                if read.is_empty() && this.buffer.is_empty() {
                     break;
                 }
                 let mut forwarded = 0;
                 if read.is_empty() {
                     // The stream ended inside a packet.
-                    scanned = this.held.len();
-                } else if this.held.is_empty() {
+                    scanned = this.buffer.len();
+                } else if this.buffer.is_empty() {
                     // The usual case, which copies nothing.
                     (forwarded, kill) = this.scanner.scan(read);
                 }
-                this.held.extend_from_slice(&read[forwarded..]);
+                this.buffer.extend_from_slice(&read[forwarded..]);
                 out.set_filled(start + forwarded);
             }
             this.scanned = scanned;
@@ -113,7 +113,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for KillRewriter<S> {
     }
 }
 
-impl OverSocket for KillRewriter<Box<TlsStream>> {
+impl SocketStream for KillRewriter<Box<TlsStream>> {
     fn socket(&self) -> &TcpStream {
         self.stream.socket()
     }
@@ -125,13 +125,14 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
 
     use super::*;
-    use crate::mysql::{Greeting, Response, write};
+    use crate::mysql::{Greeting, HandshakeResponse, encode};
 
     #[tokio::test]
     async fn only_known_aliases_change_and_no_byte_is_lost() {
         let stream = |first: &[u8]| {
-            let (unknown, truncated) = (write(0, b"\x03KILL 1999999999"), write(0, b"\x03SELECT").slice(..6));
-            [write(0, first), write(0, &[3; 500]), unknown, write(0, first), truncated].concat()
+            let (unknown, truncated) =
+                (encode(0, b"\x03KILL 1999999999"), encode(0, b"\x03SELECT").slice(..6));
+            [encode(0, first), encode(0, &[3; 500]), unknown, encode(0, first), truncated].concat()
         };
         for (write_len, read_len) in [(1, 1), (3, 4_096), (4_096, 5), (4_096, 4_096)] {
             let (mut client, gateway) = duplex(write_len);
@@ -142,7 +143,7 @@ mod tests {
                 }
                 .boxed()
             });
-            let scanner = KillScanner::new(&Greeting::fallback(), &Response::of_probe());
+            let scanner = KillScanner::new(&Greeting::fallback(), &HandshakeResponse::for_probe());
             let mut rewriter = KillRewriter::new(gateway, scanner, resolve);
             let send = async move { client.write_all(&stream(b"\x03KILL QUERY 1234567890")).await.unwrap() };
             let receive = async {

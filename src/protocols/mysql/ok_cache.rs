@@ -12,7 +12,7 @@ use std::{
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::Response;
+use super::HandshakeResponse;
 use crate::frontend::SessionRoute;
 
 /// How long an entry is valid after the server last confirmed it.
@@ -41,8 +41,8 @@ struct CachedPacket {
 
 impl OkPacketKey {
     /// Returns `None` if the login is too large to be cached.
-    pub(super) fn new(route: SessionRoute, response: &Response) -> Option<Self> {
-        let parameters = response.wish();
+    pub(super) fn new(route: SessionRoute, response: &HandshakeResponse) -> Option<Self> {
+        let parameters = response.cache_key();
         (parameters.len() <= MAX_ENTRY_LEN).then_some(Self { route, parameters })
     }
 }
@@ -84,7 +84,7 @@ mod tests {
         let (cache, now) = (OkPacketCache::default(), Instant::now());
         let (group, agent) = (GroupId::from_random(1), AgentId::from_random(2));
         let route = SessionRoute { group, resource: "shop".parse().unwrap(), agent };
-        let key = OkPacketKey::new(route, &Response::of_probe()).unwrap();
+        let key = OkPacketKey::new(route, &HandshakeResponse::for_probe()).unwrap();
         let (ok, other) = (Bytes::from_static(&[0, 0, 0, 2, 0]), Bytes::from_static(&[0, 0, 0, 0, 0]));
         let record = |payload: &Bytes| cache.record(key.clone(), payload, now);
         record(&ok);

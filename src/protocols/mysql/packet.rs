@@ -6,57 +6,57 @@ use std::io;
 use bytes::{BufMut, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt};
 
-use crate::parts::Parts;
+use crate::reader::ByteReader;
 
 /// Reads exactly one packet and returns its sequence ID and payload.
 ///
 /// # Errors
 ///
 /// Fails on an I/O error, or if the payload exceeds `max_len` bytes.
-pub async fn read(stream: &mut (impl AsyncRead + Unpin), max: usize) -> io::Result<(u8, Bytes)> {
-    let mut head = [0; 4];
-    stream.read_exact(&mut head).await?;
-    let [a, b, c, number] = head;
+pub async fn read(stream: &mut (impl AsyncRead + Unpin), max_len: usize) -> io::Result<(u8, Bytes)> {
+    let mut header = [0; 4];
+    stream.read_exact(&mut header).await?;
+    let [a, b, c, sequence_id] = header;
     let length = usize::try_from(u32::from_le_bytes([a, b, c, 0])).unwrap_or(usize::MAX);
-    if length > max {
+    if length > max_len {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "login packet is too large"));
     }
     let mut payload = vec![0; length];
     stream.read_exact(&mut payload).await?;
-    Ok((number, payload.into()))
+    Ok((sequence_id, payload.into()))
 }
 
 /// Removes the first packet from `buffer` and returns its payload, or `None` if the packet is incomplete.
-pub fn split(heard: &mut BytesMut) -> Option<Bytes> {
-    let [a, b, c, _] = *heard.first_chunk()?;
+pub fn split_first(buffer: &mut BytesMut) -> Option<Bytes> {
+    let [a, b, c, _] = *buffer.first_chunk()?;
     let length = usize::try_from(u32::from_le_bytes([a, b, c, 0])).ok()?;
-    (heard.len() >= length + 4).then(|| heard.split_to(length + 4).freeze().slice(4..))
+    (buffer.len() >= length + 4).then(|| buffer.split_to(length + 4).freeze().slice(4..))
 }
 
 /// Encodes a packet. The payload must be shorter than 16 MiB.
-pub fn write(number: u8, payload: &[u8]) -> Bytes {
+pub fn encode(sequence_id: u8, payload: &[u8]) -> Bytes {
     let mut packet = BytesMut::with_capacity(payload.len() + 4);
     packet.put_uint_le(u64::try_from(payload.len()).unwrap_or_default(), 3);
-    packet.put_u8(number);
+    packet.put_u8(sequence_id);
     packet.extend_from_slice(payload);
     packet.freeze()
 }
 
-impl<'a> Parts<'a> {
+impl<'a> ByteReader<'a> {
     /// Reads a length-encoded string.
-    pub(super) fn counted(&mut self) -> Option<&'a [u8]> {
-        let length = match self.byte()? {
+    pub(super) fn read_lenenc_string(&mut self) -> Option<&'a [u8]> {
+        let length = match self.read_u8()? {
             short @ 0..=250 => usize::from(short),
-            252 => self.short()?,
+            252 => self.read_u16_le()?,
             // Longer strings do not fit into a login packet.
             _ => return None,
         };
-        self.take(length)
+        self.read_bytes(length)
     }
 }
 
 /// Encodes up to 65,535 bytes as a length-encoded string.
-pub(super) fn count(bytes: &[u8]) -> Vec<u8> {
+pub(super) fn encode_lenenc_string(bytes: &[u8]) -> Vec<u8> {
     let length = match u8::try_from(bytes.len()) {
         Ok(short @ 0..=250) => vec![short],
         _ => [&[252][..], &u16::try_from(bytes.len()).unwrap_or(u16::MAX).to_le_bytes()].concat(),

@@ -7,7 +7,7 @@ use tokio::{
 
 use super::*;
 use crate::{
-    account::{Account, Fault, LoginError, testing::StrongOnly},
+    account::{Account, ErrorCause, LoginError, testing::StrongOnly},
     backend::TlsSettings,
     rejection::{Rejection, RejectionKind},
 };
@@ -32,11 +32,12 @@ fn greeting() -> Greeting {
 }
 
 #[test]
-fn a_greeting_keeps_all_but_nonce_and_way() {
-    let shown = greeting().with([9; 20], false);
-    assert_eq!(shown.flags, greeting().flags & !flag::TLS);
-    let expected = Greeting { nonce: [9; 20], plugin: SHA2.into(), flags: shown.flags, ..greeting() };
-    assert_eq!(Greeting::parse(&shown.to_payload()).unwrap(), expected);
+fn client_greeting_changes_only_nonce_plugin_and_tls() {
+    let offered = greeting().for_client([9; 20], false);
+    assert_eq!(offered.flags, greeting().flags & !capability::SSL);
+    let expected =
+        Greeting { nonce: [9; 20], plugin: CACHING_SHA2_PLUGIN.into(), flags: offered.flags, ..greeting() };
+    assert_eq!(Greeting::parse(&offered.to_payload()).unwrap(), expected);
     for length in 0..60 {
         assert_eq!(Greeting::parse(&greeting().to_payload()[..length]), None);
     }
@@ -48,28 +49,32 @@ fn alias_has_ten_digits_and_is_far_from_the_servers_connection_ids() {
     for id in [0, 7, 899_999_999, 900_000_000, 1 << 31, 2_899_999_999, 2_900_000_000, u32::MAX] {
         for random in [0, 999_999_999, u32::MAX] {
             let alias =
-                Greeting { connection: id.to_le_bytes(), ..greeting() }.with_alias(random).connection_id();
+                Greeting { connection_id: id.to_le_bytes(), ..greeting() }.with_alias(random).connection_id();
             assert!(alias >= 1_000_000_000 && alias.abs_diff(id) >= 100_000_000, "{alias} for {id}");
         }
     }
 }
 
 #[test]
-fn response_is_limited_to_the_capabilities_that_the_client_was_shown() {
+fn response_is_limited_to_offered_capabilities() {
     const DEPRECATE_EOF: u32 = 1 << 24;
-    let (fallback, mut response) = (Greeting::fallback(), Response::of_probe());
+    let (fallback, mut response) = (Greeting::fallback(), HandshakeResponse::for_probe());
     assert_eq!(Greeting::parse(&fallback.to_payload()).as_ref(), Some(&fallback));
-    response.flags |= DEPRECATE_EOF | flag::TLS;
-    response.settings[24] = 0x1d;
+    response.flags |= DEPRECATE_EOF | capability::SSL;
+    response.fixed_fields[24] = 0x1d;
     assert_eq!(response.clone().adapt(&greeting(), &greeting()).as_ref(), Some(&response));
     let adapted = response.clone().adapt(&fallback, &greeting()).unwrap();
-    assert_eq!((adapted.flags & DEPRECATE_EOF, adapted.settings[24]), (0, 0));
+    assert_eq!((adapted.flags & DEPRECATE_EOF, adapted.fixed_fields[24]), (0, 0));
     assert_eq!(response.adapt(&greeting(), &fallback), None, "the server was replaced by an older one");
 }
 
 #[test]
-fn a_response_reads_back_what_it_shows() {
-    let flags = flag::PROTOCOL_41 | flag::SECURE | flag::PLUGINS | flag::ATTRIBUTES | flag::WITH_DATABASE;
+fn handshake_response_round_trips() {
+    let flags = capability::PROTOCOL_41
+        | capability::SECURE_CONNECTION
+        | capability::PLUGIN_AUTH
+        | capability::CONNECT_ATTRS
+        | capability::CONNECT_WITH_DB;
     let long = [b'x'; 300];
     let mut attributes = [&b"\x0c_client_name\x08libmysql\x04long"[..], &[252, 44, 1]].concat();
     attributes.extend(long);
@@ -83,118 +88,141 @@ fn a_response_reads_back_what_it_shows() {
         &[3],
     ]
     .concat();
-    let mut response = Response::parse(&payload).unwrap();
+    let mut response = HandshakeResponse::parse(&payload).unwrap();
     assert_eq!(response.to_payload(), payload);
     assert_eq!(response.attribute("_client_name"), Some(&b"libmysql"[..]));
-    response.adopt("app", Some("other"), "site/etl");
-    let seen = Response::parse(&response.clone().without_proof().to_payload()).unwrap();
-    assert!(seen.proof.is_empty() && seen.to_payload().windows(5).any(|part| part == b"shop\0"));
-    assert_eq!(seen.attribute("warren_caller"), Some(&b"site/etl"[..]));
+    response.apply_account("app", Some("other"), "site/etl");
+    let forwarded = HandshakeResponse::parse(&response.clone().without_credentials().to_payload()).unwrap();
+    assert!(
+        forwarded.auth_response.is_empty() && forwarded.to_payload().windows(5).any(|part| part == b"shop\0")
+    );
+    assert_eq!(forwarded.attribute("warren_caller"), Some(&b"site/etl"[..]));
     for length in 0..40 {
-        assert_eq!(Response::parse(&payload[..length]), None);
+        assert_eq!(HandshakeResponse::parse(&payload[..length]), None);
     }
 }
 
 /// The first two vectors were computed with Python's hashlib, from the plugins' documentation.
 #[test]
-fn proofs_are_those_of_the_descriptions() {
+fn auth_responses_match_test_vectors() {
     assert_eq!(
-        hex::encode(proof::native(b"secret", b"12345678abcdefghijkl")),
+        hex::encode(auth::scramble_native(b"secret", b"12345678abcdefghijkl")),
         "4f1522d6eb54737eda413b3e219ca6caebe3df2c"
     );
     assert_eq!(
-        hex::encode(proof::sha2(b"secret", b"12345678abcdefghijkl")),
+        hex::encode(auth::scramble_sha2(b"secret", b"12345678abcdefghijkl")),
         "7f7e3878fe488ed45081455d0d6e89e26d4ef86ef6c6aeed02397b6fe8ad5422"
     );
     // The response of MariaDB 10.11.19's command-line client to this nonce.
     let nonce: Vec<u8> = (1..=32).collect();
     assert_eq!(
-        hex::encode(proof::ed25519(b"only-the-site-knows-this", &nonce)),
+        hex::encode(auth::sign_ed25519(b"only-the-site-knows-this", &nonce)),
         "518a6f0bc62075f36b8719ebdab78563dce01d6c64606ae7b33b2a6f7e1f5175\
          4a95157bf634acc397be0faf3398122656ecb0a45aa263339b3a9839ad7b1809"
     );
 }
 
 #[test]
-fn errors_have_a_state_only_after_the_greeting() {
-    let refusal = Rejection {
+fn errors_have_sqlstate_only_after_the_greeting() {
+    let rejection = Rejection {
         detail: "session 7".into(),
         ..Rejection::new(RejectionKind::InvalidToken, "token is not known")
     };
-    assert_eq!(error::encode_rejection(&refusal), b"\xff\x15\x04#28000token is not known (session 7)");
-    assert_eq!(error::encode_greeting_error(&refusal), b"\xff\x15\x04token is not known (session 7)");
+    assert_eq!(error::encode_rejection(&rejection), b"\xff\x15\x04#28000token is not known (session 7)");
+    assert_eq!(error::encode_greeting_error(&rejection), b"\xff\x15\x04token is not known (session 7)");
 }
 
 #[tokio::test]
-async fn a_caller_without_tls_shows_any_password_when_it_is_known() {
-    let (mut near, mut far) = duplex(4_096);
+async fn tunneled_client_may_send_any_password() {
+    let (mut client_io, mut server_io) = duplex(4_096);
     let client = async {
-        let (_, payload) = read(&mut near, 1_000).await.unwrap();
-        let shown = Greeting::parse(&payload).unwrap();
-        assert_eq!(shown.flags & flag::TLS, 0);
-        let response = Response { proof: vec![1; 32], plugin: SHA2.into(), ..Response::of_probe() };
-        near.write_all(&write(1, &response.to_payload())).await.unwrap();
-        assert_eq!(read(&mut near, 9).await.unwrap(), (2, [1, 3][..].into()));
-        assert_eq!(read(&mut near, 9).await.unwrap(), (3, [0][..].into()));
+        let (_, payload) = read(&mut client_io, 1_000).await.unwrap();
+        let offered = Greeting::parse(&payload).unwrap();
+        assert_eq!(offered.flags & capability::SSL, 0);
+        let response = HandshakeResponse {
+            auth_response: vec![1; 32],
+            plugin: CACHING_SHA2_PLUGIN.into(),
+            ..HandshakeResponse::for_probe()
+        };
+        client_io.write_all(&encode(1, &response.to_payload())).await.unwrap();
+        assert_eq!(read(&mut client_io, 9).await.unwrap(), (2, [1, 3][..].into()));
+        assert_eq!(read(&mut client_io, 9).await.unwrap(), (3, [0][..].into()));
     };
     let gateway = async {
-        let mut front = Front::greet(&mut far, &greeting(), false).await.unwrap();
-        let response = front.response(&mut far).await.unwrap().unwrap();
-        front.take_any(&mut far, &response).await.unwrap();
-        front.say(&mut far, &[0]).await.unwrap();
+        let mut exchange = ClientExchange::send_greeting(&mut server_io, &greeting(), false).await.unwrap();
+        let response = exchange.read_response(&mut server_io).await.unwrap().unwrap();
+        exchange.accept_any_password(&mut server_io, &response).await.unwrap();
+        exchange.send_packet(&mut server_io, &[0]).await.unwrap();
     };
     tokio::join!(client, gateway);
 }
 
 /// Logs in to a server that requests `plugin` and answers the handshake response with `reply`.
-async fn log_in_at(plugin: &'static str, then: &'static [u8]) -> Result<Vec<u8>, LoginError> {
+async fn log_in_to_fake_server(plugin: &'static str, reply: &'static [u8]) -> Result<Vec<u8>, LoginError> {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let at = listener.local_addr().unwrap();
+    let address = listener.local_addr().unwrap();
     let server = tokio::spawn(async move {
         let (mut socket, _) = listener.accept().await.unwrap();
-        let flags = greeting().flags & !flag::TLS;
+        let flags = greeting().flags & !capability::SSL;
         let greeting = Greeting { plugin: plugin.into(), flags, ..greeting() };
-        socket.write_all(&write(0, &greeting.to_payload())).await.unwrap();
+        socket.write_all(&encode(0, &greeting.to_payload())).await.unwrap();
         let (_, payload) = read(&mut socket, 1_000).await.unwrap();
-        let response = Response::parse(&payload).unwrap();
+        let response = HandshakeResponse::parse(&payload).unwrap();
         assert_eq!(response.plugin, plugin);
-        assert_eq!(response.proof, backend::prove(plugin, b"secret", &greeting.nonce).unwrap());
-        socket.write_all(&write(2, then)).await.unwrap();
+        assert_eq!(
+            response.auth_response,
+            backend::compute_auth_response(plugin, b"secret", &greeting.nonce).unwrap()
+        );
+        socket.write_all(&encode(2, reply)).await.unwrap();
         let mut rest = Vec::new();
         let _ = socket.read_to_end(&mut rest).await;
         rest
     });
-    let mut socket = TcpStream::connect(at).await.unwrap();
-    let greeting = greeted(&mut socket).await?;
+    let mut socket = TcpStream::connect(address).await.unwrap();
+    let greeting = read_greeting(&mut socket).await?;
     let account = Account { user: "app", password: &StrongOnly, database: None, caller: "" };
-    let done = log_in(socket, &greeting, Response::of_probe(), account, "db", &TlsSettings::default()).await;
-    let told = done.map(|(_, told)| told.to_vec());
+    let login =
+        log_in(socket, &greeting, HandshakeResponse::for_probe(), account, "db", &TlsSettings::default())
+            .await;
+    let result = login.map(|(_, result)| result.to_vec());
     assert!(server.await.unwrap().is_empty(), "no cleartext password is sent without TLS");
-    told
+    result
 }
 
 #[tokio::test]
-async fn the_site_logs_in_either_way_and_says_no_password_without_tls() {
-    for plugin in [NATIVE, SHA2] {
-        assert_eq!(log_in_at(plugin, b"\0ok").await.unwrap(), b"\0ok");
+async fn backend_supports_both_plugins_and_withholds_cleartext_password() {
+    for plugin in [NATIVE_PASSWORD_PLUGIN, CACHING_SHA2_PLUGIN] {
+        assert_eq!(log_in_to_fake_server(plugin, b"\0ok").await.unwrap(), b"\0ok");
     }
-    assert!(matches!(log_in_at(SHA2, &[1, 4]).await, Err(LoginError::NotAllowed(_))));
-    assert!(matches!(log_in_at(NATIVE, b"\xfemysql_clear_password\0").await, Err(LoginError::NotAllowed(_))));
-    let short_nonce = log_in_at(NATIVE, b"\xfemysql_native_password\0").await;
+    assert!(matches!(
+        log_in_to_fake_server(CACHING_SHA2_PLUGIN, &[1, 4]).await,
+        Err(LoginError::NotAllowed(_))
+    ));
+    assert!(matches!(
+        log_in_to_fake_server(NATIVE_PASSWORD_PLUGIN, b"\xfemysql_clear_password\0").await,
+        Err(LoginError::NotAllowed(_))
+    ));
+    let short_nonce = log_in_to_fake_server(NATIVE_PASSWORD_PLUGIN, b"\xfemysql_native_password\0").await;
     assert!(matches!(short_nonce, Err(LoginError::Protocol)));
-    let told = log_in_at(NATIVE, b"\xfeparsec\0nonce").await.unwrap_err().to_string();
-    assert!(told.contains("unsupported authentication method (parsec)"), "{told}");
-    let Err(LoginError::Server(error)) = log_in_at(NATIVE, b"\xff\x15\x04#28000Access denied").await else {
+    let result =
+        log_in_to_fake_server(NATIVE_PASSWORD_PLUGIN, b"\xfeparsec\0nonce").await.unwrap_err().to_string();
+    assert!(result.contains("unsupported authentication method (parsec)"), "{result}");
+    let Err(LoginError::Server(error)) =
+        log_in_to_fake_server(NATIVE_PASSWORD_PLUGIN, b"\xff\x15\x04#28000Access denied").await
+    else {
         panic!("expected a server error")
     };
-    assert_eq!((error.fault, &*error.code, &*error.message), (Fault::Password, "1045", "Access denied"));
+    assert_eq!((error.cause, &*error.code, &*error.message), (ErrorCause::Password, "1045", "Access denied"));
 }
 
 #[test]
 fn connection_attributes_are_limited_in_number() {
-    let flags = flag::PROTOCOL_41 | flag::SECURE | flag::ATTRIBUTES;
+    let flags = capability::PROTOCOL_41 | capability::SECURE_CONNECTION | capability::CONNECT_ATTRS;
     let parse = |count: usize| {
-        Response::parse(&[&flags.to_le_bytes()[..], &[0; 30], &packet::count(&vec![0; 2 * count])].concat())
+        HandshakeResponse::parse(
+            &[&flags.to_le_bytes()[..], &[0; 30], &packet::encode_lenenc_string(&vec![0; 2 * count])]
+                .concat(),
+        )
     };
     assert!(parse(256).is_some());
     assert!(parse(257).is_none());

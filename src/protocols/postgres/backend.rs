@@ -15,18 +15,18 @@ use tokio::{
 use warren_core::{config::TargetTls, secret_policy::AuthMethod};
 use warren_net::tls;
 
-use super::{ALPN, First, Startup, StartupError, TERMINATE, message};
+use super::{ALPN, FirstPacket, Startup, StartupError, TERMINATE, message};
 use crate::{
-    account::{Account, Fault, LoginError, Password, Rules, ServerError},
+    account::{Account, ErrorCause, LoginError, Password, ServerError, ServerRequirements},
     backend::{Backend, BackendContext, LoginOutcome},
     stream::TargetStream,
 };
 
 /// Maximum size of a server message during a login, in bytes. Fits an error with all of its fields.
-const MESSAGE_MAX: usize = 30_000;
+const MAX_MESSAGE_LEN: usize = 30_000;
 /// The minimum that RFC 7677, section 4, recommends, and PostgreSQL's default.
-const SCRAM_ITERATIONS_MIN: u32 = 4_096;
-const TLS_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
+const MIN_SCRAM_ITERATIONS: u32 = 4_096;
+const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
 
 #[derive(Debug)]
 pub(crate) struct PostgresBackend;
@@ -47,18 +47,21 @@ impl Backend for PostgresBackend {
         preface: &[u8],
         agent: &mut dyn BackendContext,
     ) -> Result<LoginOutcome, LoginError> {
-        let packet = First::parse(preface).map_err(|error| LoginError::InvalidPreface(error.to_string()))?;
+        let packet =
+            FirstPacket::parse(preface).map_err(|error| LoginError::InvalidPreface(error.to_string()))?;
         match packet {
-            First::Startup(startup) => {
+            FirstPacket::Startup(startup) => {
                 let (stream, response) = start_session(socket, startup, agent).await?;
                 Ok(LoginOutcome::LoggedIn { stream: stream.into(), response })
             }
-            First::Cancel(packet) => {
+            FirstPacket::CancelRequest(packet) => {
                 let mut stream = negotiate_tls(socket, agent).await?;
-                cancel(&mut stream, &packet).await?;
+                send_cancel_request(&mut stream, &packet).await?;
                 Ok(LoginOutcome::Done)
             }
-            First::Tls | First::Gss => Err(LoginError::InvalidPreface(StartupError::Malformed.to_string())),
+            FirstPacket::SslRequest | FirstPacket::GssEncRequest => {
+                Err(LoginError::InvalidPreface(StartupError::Malformed.to_string()))
+            }
         }
     }
 
@@ -83,8 +86,8 @@ async fn start_session(
     let settings = &agent.resource().login;
     // The default database is named after the configured user, not after a dynamic user from Vault.
     account.database.get_or_insert_with(|| settings.user.as_str().to_owned());
-    let rules = Rules { needs_proof: settings.tls == TargetTls::Require };
-    let response = log_in(&mut stream, startup, account.as_account(), rules).await?;
+    let requirements = ServerRequirements { requires_channel_binding: settings.tls == TargetTls::Require };
+    let response = log_in(&mut stream, startup, account.as_account(), requirements).await?;
     Ok((stream, response))
 }
 
@@ -94,13 +97,13 @@ async fn negotiate_tls(
     agent: &dyn BackendContext,
 ) -> Result<TargetStream, LoginError> {
     let settings = agent.tls().await?;
-    let Some(judgement) = &settings.verification else { return Ok(TargetStream::Plain(socket)) };
+    let Some(verification) = &settings.verification else { return Ok(TargetStream::Plain(socket)) };
     let host = agent.resource().target.host();
-    socket.write_all(&TLS_REQUEST).await?;
+    socket.write_all(&SSL_REQUEST).await?;
     match socket.read_u8().await? {
-        b'S' => Ok(TargetStream::Tls(Box::new(tls::connect(socket, host, judgement, Some(ALPN)).await?))),
+        b'S' => Ok(TargetStream::Tls(Box::new(tls::connect(socket, host, verification, Some(ALPN)).await?))),
         b'N' if !settings.required => Ok(TargetStream::Plain(socket)),
-        b'N' => Err(LoginError::NoTls),
+        b'N' => Err(LoginError::TlsUnsupported),
         _ => Err(LoginError::Protocol),
     }
 }
@@ -119,47 +122,56 @@ pub async fn log_in(
     stream: &mut TargetStream,
     startup: Startup,
     account: Account<'_>,
-    rules: Rules,
+    requirements: ServerRequirements,
 ) -> Result<Bytes, LoginError> {
-    let peer = stream.peer();
-    stream.write_all(&adopt(startup, account).to_packet()).await?;
+    let peer = stream.tls_peer();
+    stream.write_all(&apply_account(startup, account).to_packet()).await?;
     stream.flush().await?;
-    let (mut told, mut is_proven, mut sent_cleartext) = (BytesMut::new(), false, false);
+    let (mut forwarded, mut is_channel_bound, mut sent_cleartext) = (BytesMut::new(), false, false);
     loop {
-        if told.len() > MESSAGE_MAX {
+        if forwarded.len() > MAX_MESSAGE_LEN {
             return Err(LoginError::Protocol);
         }
-        let (letter, body) = message::read(stream, MESSAGE_MAX).await?;
-        match letter {
-            b'E' if sent_cleartext => return Err(LoginError::Server(without_message(read_error(&body)))),
-            b'E' => return Err(LoginError::Server(read_error(&body))),
+        let (message_type, body) = message::read(stream, MAX_MESSAGE_LEN).await?;
+        match message_type {
+            b'E' if sent_cleartext => return Err(LoginError::Server(redact_error(parse_error(&body)))),
+            b'E' => return Err(LoginError::Server(parse_error(&body))),
             // It may quote the password.
             b'N' if sent_cleartext => {}
             // Notices and `NegotiateProtocolVersion` are forwarded to the client.
-            b'N' | b'v' => told.extend_from_slice(&message::write(letter, &[&body])),
+            b'N' | b'v' => forwarded.extend_from_slice(&message::encode(message_type, &[&body])),
             b'R' => {
-                let Some((kind, data)) = body.split_first_chunk() else { return Err(LoginError::Protocol) };
-                match u32::from_be_bytes(*kind) {
-                    0 if rules.needs_proof && !is_proven => return Err(LoginError::Unbound),
+                let Some((auth_code, data)) = body.split_first_chunk() else {
+                    return Err(LoginError::Protocol);
+                };
+                match u32::from_be_bytes(*auth_code) {
+                    0 if requirements.requires_channel_binding && !is_channel_bound => {
+                        return Err(LoginError::ChannelBindingRequired);
+                    }
                     0 => {
-                        told.extend_from_slice(&message::write(letter, &[&body]));
-                        return Ok(told.freeze());
+                        forwarded.extend_from_slice(&message::encode(message_type, &[&body]));
+                        return Ok(forwarded.freeze());
                     }
                     _ if sent_cleartext => return Err(LoginError::Protocol),
-                    3 | 5 if rules.needs_proof => return Err(LoginError::Unbound),
+                    3 | 5 if requirements.requires_channel_binding => {
+                        return Err(LoginError::ChannelBindingRequired);
+                    }
                     3 => {
                         let password = account.password.release(AuthMethod::Cleartext, peer.as_ref())?;
-                        say_password(stream, password).await?;
+                        send_password(stream, password).await?;
                         sent_cleartext = true;
                     }
                     5 => {
                         let salt = data.try_into().map_err(|_| LoginError::Protocol)?;
                         let password = account.password.release(AuthMethod::Weak, peer.as_ref())?;
                         let hash = md5_hash(account.user.as_bytes(), password, salt);
-                        say_password(stream, hash.as_bytes()).await?;
+                        send_password(stream, hash.as_bytes()).await?;
                     }
-                    10 => is_proven = scram(stream, data, account.password, rules).await?,
-                    kind => return Err(LoginError::Unknown(name_of(kind))),
+                    10 => {
+                        is_channel_bound =
+                            authenticate_scram(stream, data, account.password, requirements).await?
+                    }
+                    auth_code => return Err(LoginError::UnsupportedMethod(auth_method_name(auth_code))),
                 }
             }
             _ => return Err(LoginError::Protocol),
@@ -168,7 +180,7 @@ pub async fn log_in(
 }
 
 /// Sends a `CancelRequest` and waits until the server has processed it.
-async fn cancel(stream: &mut TargetStream, packet: &[u8]) -> io::Result<()> {
+async fn send_cancel_request(stream: &mut TargetStream, packet: &[u8]) -> io::Result<()> {
     stream.write_all(packet).await?;
     stream.flush().await?;
     // The server responds by closing the connection.
@@ -178,66 +190,67 @@ async fn cancel(stream: &mut TargetStream, packet: &[u8]) -> io::Result<()> {
 }
 
 /// Replaces the user in the client's startup message, and sets the default database and the application name.
-fn adopt(mut startup: Startup, account: Account<'_>) -> Startup {
+fn apply_account(mut startup: Startup, account: Account<'_>) -> Startup {
     // Clients that are given no database send their user name, or nothing.
-    let named = startup.get("database").filter(|name| Some(*name) != startup.get("user") && !name.is_empty());
-    let database = named.map(str::to_owned);
+    let requested =
+        startup.get("database").filter(|name| Some(*name) != startup.get("user") && !name.is_empty());
+    let database = requested.map(str::to_owned);
     let database = database.as_deref().or(account.database).unwrap_or(account.user);
     startup.set("database", database);
     startup.set("user", account.user);
     // A primary identifies its replicas by application name, so that name must not change.
-    if !account.caller.is_empty() && !startup.is_for_replication() {
-        let program = startup.get("application_name").unwrap_or_default().to_owned();
-        let shown = if program.is_empty() {
+    if !account.caller.is_empty() && !startup.is_replication() {
+        let application = startup.get("application_name").unwrap_or_default().to_owned();
+        let application_name = if application.is_empty() {
             account.caller.to_owned()
         } else {
-            format!("{program} ({})", account.caller)
+            format!("{application} ({})", account.caller)
         };
-        startup.set("application_name", &shown);
+        startup.set("application_name", &application_name);
     }
     startup
 }
 
-async fn say_password(stream: &mut TargetStream, password: &[u8]) -> io::Result<()> {
-    stream.write_all(&message::write(b'p', &[password, &[0]])).await?;
+async fn send_password(stream: &mut TargetStream, password: &[u8]) -> io::Result<()> {
+    stream.write_all(&message::encode(b'p', &[password, &[0]])).await?;
     stream.flush().await
 }
 
 /// Authenticates with SCRAM-SHA-256 (RFC 7677). Returns whether the exchange used channel binding.
-async fn scram(
+async fn authenticate_scram(
     stream: &mut TargetStream,
     offered: &[u8],
     password: &dyn Password,
-    rules: Rules,
+    requirements: ServerRequirements,
 ) -> Result<bool, LoginError> {
     let offers = |name: &str| offered.split(|byte| *byte == 0).any(|offer| offer == name.as_bytes());
-    let (mechanism, binding) = match stream.end_point() {
-        Some(end_point) if offers(SCRAM_SHA_256_PLUS) => {
-            (SCRAM_SHA_256_PLUS, ChannelBinding::tls_server_end_point(end_point))
+    let (mechanism, binding) = match stream.channel_binding() {
+        Some(certificate_hash) if offers(SCRAM_SHA_256_PLUS) => {
+            (SCRAM_SHA_256_PLUS, ChannelBinding::tls_server_end_point(certificate_hash))
         }
         // The `y` flag lets a server that supports channel binding detect a downgrade (RFC 5802, section 6).
         Some(_) if offers(SCRAM_SHA_256) => (SCRAM_SHA_256, ChannelBinding::unrequested()),
         None if offers(SCRAM_SHA_256) => (SCRAM_SHA_256, ChannelBinding::unsupported()),
-        _ => return Err(LoginError::Unknown(String::from_utf8_lossy(offered).replace('\0', " "))),
+        _ => return Err(LoginError::UnsupportedMethod(String::from_utf8_lossy(offered).replace('\0', " "))),
     };
-    if rules.needs_proof && mechanism != SCRAM_SHA_256_PLUS {
-        return Err(LoginError::Unbound);
+    if requirements.requires_channel_binding && mechanism != SCRAM_SHA_256_PLUS {
+        return Err(LoginError::ChannelBindingRequired);
     }
-    let peer = stream.peer();
-    let mut proof =
+    let peer = stream.tls_peer();
+    let mut client =
         ScramSha256::new(password.release(AuthMethod::ChallengeResponse, peer.as_ref())?, binding);
-    let first = proof.message();
+    let first = client.message();
     let length = u32::try_from(first.len()).unwrap_or(u32::MAX).to_be_bytes();
-    stream.write_all(&message::write(b'p', &[mechanism.as_bytes(), &[0], &length, first])).await?;
+    stream.write_all(&message::encode(b'p', &[mechanism.as_bytes(), &[0], &length, first])).await?;
     stream.flush().await?;
-    let challenge = sasl(stream, 11).await?;
-    if iteration_count(&challenge).ok_or(LoginError::Protocol)? < SCRAM_ITERATIONS_MIN {
+    let challenge = read_sasl_message(stream, 11).await?;
+    if iteration_count(&challenge).ok_or(LoginError::Protocol)? < MIN_SCRAM_ITERATIONS {
         password.release(AuthMethod::Weak, peer.as_ref())?;
     }
-    proof.update(&challenge).map_err(|_| LoginError::Protocol)?;
-    stream.write_all(&message::write(b'p', &[proof.message()])).await?;
+    client.update(&challenge).map_err(|_| LoginError::Protocol)?;
+    stream.write_all(&message::encode(b'p', &[client.message()])).await?;
     stream.flush().await?;
-    proof.finish(&sasl(stream, 12).await?).map_err(LoginError::Unproven)?;
+    client.finish(&read_sasl_message(stream, 12).await?).map_err(LoginError::InvalidServerSignature)?;
     Ok(mechanism == SCRAM_SHA_256_PLUS)
 }
 
@@ -247,36 +260,41 @@ fn iteration_count(challenge: &[u8]) -> Option<u32> {
 }
 
 /// Keeps only a well-formed SQLSTATE of an error that may quote the password.
-fn without_message(error: ServerError) -> ServerError {
-    let ServerError { fault, code, message: text, .. } = error.without_message();
+fn redact_error(error: ServerError) -> ServerError {
+    let ServerError { cause, code, message: text, .. } = error.redact_message();
     let code = if code.len() == 5 { code } else { "28000".to_owned() };
-    let raw =
-        message::write(b'E', &[b"SFATAL\0VFATAL\0C", code.as_bytes(), b"\0M", text.as_bytes(), b"\0\0"]);
-    ServerError { fault, code, message: text, raw }
+    let encoded =
+        message::encode(b'E', &[b"SFATAL\0VFATAL\0C", code.as_bytes(), b"\0M", text.as_bytes(), b"\0\0"]);
+    ServerError { cause, code, message: text, encoded }
 }
 
 /// Reads an authentication message with the `expected` code, and returns its SASL data.
-async fn sasl(stream: &mut TargetStream, expected: u32) -> Result<Bytes, LoginError> {
-    let (letter, body) = message::read(stream, MESSAGE_MAX).await?;
-    match (letter, body.split_first_chunk()) {
-        (b'E', _) => Err(LoginError::Server(read_error(&body))),
-        (b'R', Some((kind, _))) if u32::from_be_bytes(*kind) == expected => Ok(body.slice(4..)),
+async fn read_sasl_message(stream: &mut TargetStream, expected: u32) -> Result<Bytes, LoginError> {
+    let (message_type, body) = message::read(stream, MAX_MESSAGE_LEN).await?;
+    match (message_type, body.split_first_chunk()) {
+        (b'E', _) => Err(LoginError::Server(parse_error(&body))),
+        (b'R', Some((auth_code, _))) if u32::from_be_bytes(*auth_code) == expected => Ok(body.slice(4..)),
         _ => Err(LoginError::Protocol),
     }
 }
 
-fn read_error(body: &Bytes) -> ServerError {
-    let code = message::field(body, b'C');
-    let fault = match code.as_str() {
-        "28P01" => Fault::Password,
-        code if code.starts_with("28") => Fault::Account,
-        _ => Fault::Other,
+fn parse_error(body: &Bytes) -> ServerError {
+    let code = message::error_field(body, b'C');
+    let cause = match code.as_str() {
+        "28P01" => ErrorCause::Password,
+        code if code.starts_with("28") => ErrorCause::Account,
+        _ => ErrorCause::Other,
     };
-    ServerError { fault, code, message: message::field(body, b'M'), raw: message::write(b'E', &[body]) }
+    ServerError {
+        cause,
+        code,
+        message: message::error_field(body, b'M'),
+        encoded: message::encode(b'E', &[body]),
+    }
 }
 
-fn name_of(kind: u32) -> String {
-    match kind {
+fn auth_method_name(auth_code: u32) -> String {
+    match auth_code {
         2 => "Kerberos 5".to_owned(),
         7 | 8 => "GSSAPI".to_owned(),
         9 => "SSPI".to_owned(),
@@ -293,11 +311,11 @@ mod tests {
 
     /// Logs in to a server that sends `request`, and answers a SCRAM opening with this iteration count. Returns the
     /// error, and the number of password messages that the server received.
-    async fn log_in_to(
+    async fn log_in_to_fake_server(
         request: &[u8],
         iterations: u32,
         password: &dyn Password,
-        rules: Rules,
+        requirements: ServerRequirements,
     ) -> (LoginError, usize) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let socket = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
@@ -305,16 +323,16 @@ mod tests {
             let (mut socket, _) = listener.accept().await.unwrap();
             let length = usize::try_from(socket.read_u32().await.unwrap()).unwrap();
             socket.read_exact(&mut vec![0; length - 4]).await.unwrap();
-            socket.write_all(&message::write(b'R', &[request])).await.unwrap();
+            socket.write_all(&message::encode(b'R', &[request])).await.unwrap();
             let mut received = 0;
             while let Ok((_, body)) = message::read(&mut socket, 1_000).await {
                 received += 1;
                 let reply = match String::from_utf8_lossy(&body).split_once("n=,r=") {
                     Some((_, nonce)) => {
                         let challenge = format!("r={nonce}x,s=AAAA,i={iterations}");
-                        message::write(b'R', &[&[0, 0, 0, 11], challenge.as_bytes()])
+                        message::encode(b'R', &[&[0, 0, 0, 11], challenge.as_bytes()])
                     }
-                    None => message::write(b'E', &[b"C28P01\0Mwrong: ", &body, b"\0\0"]),
+                    None => message::encode(b'E', &[b"C28P01\0Mwrong: ", &body, b"\0\0"]),
                 };
                 socket.write_all(&reply).await.unwrap();
             }
@@ -323,7 +341,7 @@ mod tests {
         let client = async {
             let account = Account { user: "app", password, database: None, caller: "" };
             let mut stream = TargetStream::Plain(socket);
-            log_in(&mut stream, Startup::new("app"), account, rules).await.unwrap_err()
+            log_in(&mut stream, Startup::new("app"), account, requirements).await.unwrap_err()
         };
         tokio::join!(client, server)
     }
@@ -331,33 +349,41 @@ mod tests {
     const CLEARTEXT: &[u8] = b"\0\0\0\x03";
     const MD5: &[u8] = b"\0\0\0\x05salt";
     const SCRAM: &[u8] = b"\0\0\0\x0aSCRAM-SHA-256\0\0";
-    const ANY_SERVER: Rules = Rules { needs_proof: false };
+    const ANY_SERVER: ServerRequirements = ServerRequirements { requires_channel_binding: false };
 
     #[tokio::test]
-    async fn a_refused_method_sends_nothing_derived_from_the_password() {
+    async fn refused_method_sends_nothing_derived_from_the_password() {
         // SCRAM's first message holds only a nonce.
         for (request, iterations, messages) in [(CLEARTEXT, 0, 0), (MD5, 0, 0), (SCRAM, 4_095, 1)] {
-            let (error, received) = log_in_to(request, iterations, &StrongOnly, ANY_SERVER).await;
+            let (error, received) = log_in_to_fake_server(request, iterations, &StrongOnly, ANY_SERVER).await;
             assert!(matches!(error, LoginError::NotAllowed(_)), "{error}");
             assert_eq!(received, messages);
         }
-        assert_eq!(log_in_to(SCRAM, 4_096, &StrongOnly, ANY_SERVER).await.1, 2);
+        assert_eq!(log_in_to_fake_server(SCRAM, 4_096, &StrongOnly, ANY_SERVER).await.1, 2);
     }
 
     #[tokio::test]
     async fn missing_channel_binding_is_detected_before_anything_is_sent() {
         for request in [CLEARTEXT, MD5, SCRAM] {
-            let (error, received) = log_in_to(request, 4_096, b"hunter2", Rules { needs_proof: true }).await;
-            assert!(matches!(error, LoginError::Unbound) && received == 0, "{error}");
+            let (error, received) = log_in_to_fake_server(
+                request,
+                4_096,
+                b"hunter2",
+                ServerRequirements { requires_channel_binding: true },
+            )
+            .await;
+            assert!(matches!(error, LoginError::ChannelBindingRequired) && received == 0, "{error}");
         }
     }
 
     #[tokio::test]
-    async fn an_error_that_quotes_the_password_is_not_passed_on() {
-        let (LoginError::Server(error), 1) = log_in_to(CLEARTEXT, 0, b"hunter2", ANY_SERVER).await else {
+    async fn error_that_quotes_the_password_is_redacted() {
+        let (LoginError::Server(error), 1) =
+            log_in_to_fake_server(CLEARTEXT, 0, b"hunter2", ANY_SERVER).await
+        else {
             panic!("the server receives the password and rejects it")
         };
-        assert_eq!(error.fault, Fault::Password);
+        assert_eq!(error.cause, ErrorCause::Password);
         assert!(!format!("{error:?}").contains("hunter2"), "{error:?}");
     }
 }

@@ -28,5 +28,5 @@ pub(super) fn encode_rejection(rejection: &Rejection) -> Bytes {
         body.push(0);
     }
     body.push(0);
-    message::write(b'E', &[&body])
+    message::encode(b'E', &[&body])
 }

@@ -9,15 +9,15 @@ use tokio::{
     net::TcpStream,
     time::timeout,
 };
-use warren_net::tls::{TlsStream, end_point};
+use warren_net::tls::{TlsStream, channel_binding};
 
 use super::{
     ALPN, TERMINATE,
-    answer::{Answer, cancel_key},
-    auth::{FrontError, ask_token, read_first},
+    auth::{ClientLoginError, read_first_packet, request_password},
     error::{TOO_MANY_CONNECTIONS, encode_rejection},
-    scram::{Proof, SCRAM_USER, Verifier, ask_proof},
-    startup::{First, Startup},
+    scram::{SCRAM_USER_PREFIX, ScramProof, ScramVerifier, request_scram_proof},
+    startup::{FirstPacket, Startup},
+    startup_response::{StartupStatus, find_cancel_key},
 };
 use crate::{
     frontend::{
@@ -52,7 +52,7 @@ enum ClientRequest {
 
 /// A SCRAM proof, which keeps the `server-final-message` for the verifier that it matches.
 struct ScramExchange {
-    proof: Proof,
+    proof: ScramProof,
     server_final: OnceLock<Bytes>,
 }
 
@@ -101,9 +101,11 @@ impl Frontend for PostgresFrontend {
     ) -> Result<Option<Box<dyn AgentSession>>, HandshakeError> {
         let request = timeout(LOGIN_TIMEOUT, read_startup(&mut client)).await;
         match request {
-            Ok(Ok(First::Startup(startup))) => return Ok(start_session(&mut client, caller, &startup).await),
-            Ok(Ok(First::Cancel(packet))) => forward_cancel(packet, gateway).await,
-            Ok(Ok(First::Tls | First::Gss)) => {}
+            Ok(Ok(FirstPacket::Startup(startup))) => {
+                return Ok(start_session(&mut client, caller, &startup).await);
+            }
+            Ok(Ok(FirstPacket::CancelRequest(packet))) => forward_cancel(packet, gateway).await,
+            Ok(Ok(FirstPacket::SslRequest | FirstPacket::GssEncRequest)) => {}
             Ok(Err(error)) => {
                 let rejection = protocol_rejection(&error, gateway);
                 send_rejection(&mut client, &encode_rejection(&rejection)).await;
@@ -116,8 +118,8 @@ impl Frontend for PostgresFrontend {
 
 impl TokenProof for ScramExchange {
     fn verify(&self, token_hash: &[u8; 32], verifier: &str) -> bool {
-        let verifier = Verifier::parse(verifier).filter(|verifier| verifier.is_of(token_hash));
-        let Some(message) = verifier.and_then(|verifier| self.proof.answer(&verifier)) else { return false };
+        let verifier = ScramVerifier::parse(verifier).filter(|verifier| verifier.matches_token(token_hash));
+        let Some(message) = verifier.and_then(|verifier| self.proof.verify(&verifier)) else { return false };
         self.server_final.get_or_init(|| message);
         true
     }
@@ -135,19 +137,19 @@ async fn negotiate_tls(
         if first_byte == [TLS_HANDSHAKE] {
             return Ok(Some(gateway.accept_tls(socket).await?));
         }
-        let packet = read_first(&mut socket).await?;
+        let packet = read_first_packet(&mut socket).await?;
         match packet {
-            First::Tls => {
+            FirstPacket::SslRequest => {
                 socket.write_all(b"S").await?;
                 return Ok(Some(gateway.accept_tls(socket).await?));
             }
-            First::Gss => socket.write_all(b"N").await?,
-            First::Cancel(packet) => {
+            FirstPacket::GssEncRequest => socket.write_all(b"N").await?,
+            FirstPacket::CancelRequest(packet) => {
                 forward_cancel(packet, gateway).await;
                 close_gracefully(&mut socket).await;
                 return Ok(None);
             }
-            First::Startup(_) => {
+            FirstPacket::Startup(_) => {
                 let message = "this gateway requires TLS; connect with sslmode=require or stricter";
                 let rejection = Rejection::new(RejectionKind::Forbidden, message);
                 send_rejection(&mut socket, &encode_rejection(&rejection)).await;
@@ -155,21 +157,23 @@ async fn negotiate_tls(
             }
         }
     }
-    Err(FrontError::NoPassword.into())
+    Err(ClientLoginError::ExpectedPassword.into())
 }
 
 /// Reads a startup message or a `CancelRequest`, and declines encryption because the stream already has it.
-async fn read_startup(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> Result<First, FrontError> {
+async fn read_startup(
+    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+) -> Result<FirstPacket, ClientLoginError> {
     for _ in 0..MAX_STARTUP_PACKETS {
-        match read_first(stream).await? {
-            First::Tls | First::Gss => {
+        match read_first_packet(stream).await? {
+            FirstPacket::SslRequest | FirstPacket::GssEncRequest => {
                 stream.write_all(b"N").await?;
                 stream.flush().await?;
             }
             packet => return Ok(packet),
         }
     }
-    Err(FrontError::NoPassword)
+    Err(ClientLoginError::ExpectedPassword)
 }
 
 /// Returns `None` if the client disconnects instead of authenticating, as `psql` does to prompt for a password.
@@ -177,27 +181,27 @@ async fn authenticate(
     stream: &mut TlsStream,
     gateway: &dyn FrontendContext,
 ) -> Result<Option<ClientRequest>, Rejection> {
-    let reject = |error: FrontError| protocol_rejection(&error, gateway);
+    let reject = |error: ClientLoginError| protocol_rejection(&error, gateway);
     let mut startup = match read_startup(stream).await.map_err(reject)? {
-        First::Startup(startup) => startup,
-        First::Cancel(packet) => return Ok(Some(ClientRequest::Cancel(packet))),
-        First::Tls | First::Gss => return Ok(None),
+        FirstPacket::Startup(startup) => startup,
+        FirstPacket::CancelRequest(packet) => return Ok(Some(ClientRequest::Cancel(packet))),
+        FirstPacket::SslRequest | FirstPacket::GssEncRequest => return Ok(None),
     };
     let hint = ResourceHint { host: "", database: startup.get("database").unwrap_or_default() };
-    let scram_user = startup.get("user").unwrap_or_default().strip_prefix(SCRAM_USER);
+    let scram_user = startup.get("user").unwrap_or_default().strip_prefix(SCRAM_USER_PREFIX);
     let caller = if let Some(name) = scram_user {
-        let binding = stream.shown().and_then(|certificate| end_point(certificate));
-        let Some(proof) = ask_proof(stream, binding.as_deref()).await.map_err(reject)? else {
+        let binding = stream.local_certificate().and_then(|certificate| channel_binding(certificate));
+        let Some(proof) = request_scram_proof(stream, binding.as_deref()).await.map_err(reject)? else {
             return Ok(None);
         };
         let exchange = ScramExchange { proof, server_final: OnceLock::new() };
         let caller =
             gateway.authenticate(ClientCredential::Proof { caller: name, proof: &exchange }, hint).await?;
         let server_final = exchange.server_final.into_inner().unwrap_or_default();
-        stream.write_all(&server_final).await.map_err(FrontError::from).map_err(reject)?;
+        stream.write_all(&server_final).await.map_err(ClientLoginError::from).map_err(reject)?;
         caller
     } else {
-        let Some(token) = ask_token(stream).await.map_err(reject)? else { return Ok(None) };
+        let Some(token) = request_password(stream).await.map_err(reject)? else { return Ok(None) };
         gateway.authenticate(ClientCredential::Token(&token), hint).await?
     };
     if caller.is_routed_by_database() {
@@ -214,7 +218,7 @@ async fn start_session(
 ) -> Option<Box<dyn AgentSession>> {
     match acquire_session(caller, startup).await {
         Ok((mut session, response)) => {
-            if let Some(key) = cancel_key(&response) {
+            if let Some(key) = find_cancel_key(&response) {
                 session.register_cancel_key(key);
             }
             // If this fails, so does the copy that follows.
@@ -243,7 +247,7 @@ async fn acquire_session(
     // Preconnected sessions that fill the server now may be gone when its error arrives.
     let had_preconnected = caller.has_preconnected();
     let (session, response) = open_session(caller, startup).await?;
-    if let Answer::Refused(sqlstate) = Answer::read(&response) {
+    if let StartupStatus::Rejected(sqlstate) = StartupStatus::parse(&response) {
         if sqlstate == TOO_MANY_CONNECTIONS && (caller.release_preconnected().await || had_preconnected) {
             session.finish();
             return open_session(caller, startup).await;
@@ -274,7 +278,7 @@ async fn open_session(
 /// Returns `None` for logins that must not be preconnected.
 fn preconnect_options(startup: &Startup) -> Option<PreconnectOptions> {
     let preface = startup.to_packet();
-    if startup.is_for_replication() || preface.len() > MAX_PRECONNECT_STARTUP_LEN {
+    if startup.is_replication() || preface.len() > MAX_PRECONNECT_STARTUP_LEN {
         return None;
     }
     Some(PreconnectOptions {
@@ -288,10 +292,10 @@ fn preconnect_options(startup: &Startup) -> Option<PreconnectOptions> {
 }
 
 fn readiness(response: &[u8]) -> Readiness {
-    match Answer::read(response) {
-        Answer::Unfinished => Readiness::Pending,
-        Answer::Ready => Readiness::Ready,
-        Answer::Refused(_) => Readiness::Failed,
+    match StartupStatus::parse(response) {
+        StartupStatus::Incomplete => Readiness::Pending,
+        StartupStatus::Ready => Readiness::Ready,
+        StartupStatus::Rejected(_) => Readiness::Failed,
     }
 }
 
@@ -301,7 +305,7 @@ async fn forward_cancel(packet: Bytes, gateway: &dyn FrontendContext) {
 }
 
 /// Counts a protocol violation and returns its rejection.
-fn protocol_rejection(error: &FrontError, gateway: &dyn FrontendContext) -> Rejection {
+fn protocol_rejection(error: &ClientLoginError, gateway: &dyn FrontendContext) -> Rejection {
     gateway.count_failure(HandshakeFailure::Protocol);
     Rejection::new(RejectionKind::Protocol, error.to_string())
 }

@@ -4,22 +4,22 @@ use bytes::{BufMut, Bytes, BytesMut};
 use thiserror::Error;
 
 /// Maximum packet size, in bytes. PostgreSQL has the same limit.
-pub(super) const PACKET_MAX: usize = 10_000;
+pub(super) const MAX_PACKET_LEN: usize = 10_000;
 /// Maximum number of parameters in a startup message. Drivers send about ten.
-const PARAMETERS_MAX: usize = 128;
-const CANCEL: u32 = 80_877_102;
-const TLS: u32 = 80_877_103;
-const GSS: u32 = 80_877_104;
+const MAX_PARAMETERS: usize = 128;
+const CANCEL_REQUEST_CODE: u32 = 80_877_102;
+const SSL_REQUEST_CODE: u32 = 80_877_103;
+const GSSENC_REQUEST_CODE: u32 = 80_877_104;
 
 /// The first packet that a client sends.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum First {
+pub enum FirstPacket {
     /// `SSLRequest`. The client waits for a one-byte response.
-    Tls,
+    SslRequest,
     /// `GSSENCRequest`. The client waits for a one-byte response.
-    Gss,
+    GssEncRequest,
     /// A complete `CancelRequest` for a query on another connection.
-    Cancel(Bytes),
+    CancelRequest(Bytes),
     Startup(Startup),
 }
 
@@ -34,14 +34,14 @@ pub struct Startup {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum StartupError {
     #[error("the client is not using the PostgreSQL protocol")]
-    Foreign,
+    NotPostgres,
     #[error("unsupported protocol version {}.{}, expected version 3", .0 >> 16, .0 & 0xffff)]
     Version(u32),
     #[error("malformed startup packet")]
     Malformed,
 }
 
-impl First {
+impl FirstPacket {
     /// Parses a complete packet, including its length field.
     ///
     /// # Errors
@@ -49,21 +49,23 @@ impl First {
     /// Fails if the packet is malformed, too large, or for another protocol version.
     pub fn parse(packet: &[u8]) -> Result<Self, StartupError> {
         let Some(([a, b, c, d, e, f, g, h], rest)) = packet.split_first_chunk() else {
-            return Err(StartupError::Foreign);
+            return Err(StartupError::NotPostgres);
         };
         let (length, code) = (u32::from_be_bytes([*a, *b, *c, *d]), u32::from_be_bytes([*e, *f, *g, *h]));
-        if usize::try_from(length) != Ok(packet.len()) || packet.len() > PACKET_MAX {
-            return Err(StartupError::Foreign);
+        if usize::try_from(length) != Ok(packet.len()) || packet.len() > MAX_PACKET_LEN {
+            return Err(StartupError::NotPostgres);
         }
         match code {
-            TLS if rest.is_empty() => Ok(Self::Tls),
-            GSS if rest.is_empty() => Ok(Self::Gss),
+            SSL_REQUEST_CODE if rest.is_empty() => Ok(Self::SslRequest),
+            GSSENC_REQUEST_CODE if rest.is_empty() => Ok(Self::GssEncRequest),
             // A process ID and a secret key, which has 4 bytes in protocol 3.0 and up to 256 since 3.2.
-            CANCEL if (8..=260).contains(&rest.len()) => Ok(Self::Cancel(Bytes::copy_from_slice(packet))),
-            TLS | GSS | CANCEL => Err(StartupError::Malformed),
+            CANCEL_REQUEST_CODE if (8..=260).contains(&rest.len()) => {
+                Ok(Self::CancelRequest(Bytes::copy_from_slice(packet)))
+            }
+            SSL_REQUEST_CODE | GSSENC_REQUEST_CODE | CANCEL_REQUEST_CODE => Err(StartupError::Malformed),
             version if version >> 16 == 3 => Startup::parse(version, rest).map(Self::Startup),
             version if version >> 16 < 100 => Err(StartupError::Version(version)),
-            _ => Err(StartupError::Foreign),
+            _ => Err(StartupError::NotPostgres),
         }
     }
 }
@@ -73,19 +75,19 @@ impl Startup {
         let rest = rest.strip_suffix(&[0, 0]).or_else(|| (rest == [0]).then_some(&[][..]));
         let rest = rest.ok_or(StartupError::Malformed)?;
         let mut parameters = Vec::new();
-        let mut words = rest.split(|byte| *byte == 0);
-        while let Some(name) = words.next().filter(|name| !name.is_empty()) {
-            let value = words.next().ok_or(StartupError::Malformed)?;
-            if parameters.len() == PARAMETERS_MAX {
+        let mut fields = rest.split(|byte| *byte == 0);
+        while let Some(name) = fields.next().filter(|name| !name.is_empty()) {
+            let value = fields.next().ok_or(StartupError::Malformed)?;
+            if parameters.len() == MAX_PARAMETERS {
                 return Err(StartupError::Malformed);
             }
             // The server would use the last duplicate, which would override a value that the agent sets.
-            if parameters.iter().any(|(known, _): &(Bytes, Bytes)| known == name) {
+            if parameters.iter().any(|(existing, _): &(Bytes, Bytes)| existing == name) {
                 return Err(StartupError::Malformed);
             }
             parameters.push((Bytes::copy_from_slice(name), Bytes::copy_from_slice(value)));
         }
-        if words.next().is_some() {
+        if fields.next().is_some() {
             return Err(StartupError::Malformed);
         }
         Ok(Self { version, parameters })
@@ -100,7 +102,7 @@ impl Startup {
 
     /// Returns a parameter's value, or `None` if it is absent or not UTF-8.
     pub fn get(&self, name: &str) -> Option<&str> {
-        let (_, value) = self.parameters.iter().find(|(known, _)| known == name.as_bytes())?;
+        let (_, value) = self.parameters.iter().find(|(existing, _)| existing == name.as_bytes())?;
         std::str::from_utf8(value).ok()
     }
 
@@ -108,14 +110,14 @@ impl Startup {
     pub fn set(&mut self, name: &str, value: &str) {
         let value = value.split('\0').next().unwrap_or_default();
         let value = Bytes::copy_from_slice(value.as_bytes());
-        match self.parameters.iter_mut().find(|(known, _)| known == name.as_bytes()) {
-            Some((_, known)) => *known = value,
+        match self.parameters.iter_mut().find(|(existing, _)| existing == name.as_bytes()) {
+            Some((_, existing)) => *existing = value,
             None => self.parameters.push((Bytes::copy_from_slice(name.as_bytes()), value)),
         }
     }
 
     /// Returns whether the client requests a replication connection.
-    pub fn is_for_replication(&self) -> bool {
+    pub fn is_replication(&self) -> bool {
         self.get("replication").is_some_and(|value| !matches!(value, "" | "false" | "off" | "no" | "0"))
     }
 

@@ -17,19 +17,19 @@ use jiff::{Timestamp, civil::DateTime, tz::TimeZone};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 use thiserror::Error;
 
-use super::parameters;
+use super::query_parameters;
 
 const ALGORITHM: &str = "AWS4-HMAC-SHA256";
 /// Maximum difference between a request's time and the gateway's clock.
-const SKEW_MAX: Duration = Duration::from_secs(15 * 60);
+const MAX_CLOCK_SKEW: Duration = Duration::from_secs(15 * 60);
 /// Maximum lifetime of a presigned URL, in seconds.
-const EXPIRES_MAX_S: u64 = 7 * 86_400;
+const MAX_EXPIRES_S: u64 = 7 * 86_400;
 /// Date, region, service and `aws4_request`.
 const SCOPE_PARTS: usize = 4;
 /// Maximum number of signed headers, and of query parameters, in a request.
-const FIELDS_MAX: usize = 256;
-const UNSIGNED: &str = "UNSIGNED-PAYLOAD";
-const CONTENT: HeaderName = HeaderName::from_static("x-amz-content-sha256");
+const MAX_FIELDS: usize = 256;
+const UNSIGNED_PAYLOAD: &str = "UNSIGNED-PAYLOAD";
+const CONTENT_SHA256: HeaderName = HeaderName::from_static("x-amz-content-sha256");
 
 /// The bytes that are percent-encoded: all except the unreserved characters (RFC 3986, section 2.3).
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
@@ -43,7 +43,7 @@ pub struct Signature {
     scope: String,
     /// The lowercase names of the signed headers.
     headers: Vec<String>,
-    digits: String,
+    signature_hex: String,
     time: String,
     /// The lifetime of a presigned URL, in seconds.
     expires_s: Option<u64>,
@@ -57,27 +57,27 @@ pub enum SignatureError {
     )]
     Version2,
     #[error("malformed request signature: {0}")]
-    Unreadable(&'static str),
+    Malformed(&'static str),
     #[error("header `{0}` is present but not signed")]
     NotSigned(HeaderName),
     #[error("the request time ({0}) differs from the gateway's clock by more than 15 minutes")]
-    Skewed(String),
+    ClockSkew(String),
     #[error("the presigned URL has expired (signed at {0})")]
     Expired(String),
     #[error(
         "the request signature does not match; check the secret key, and make sure that no proxy modifies \
          the host, path or headers"
     )]
-    Wrong,
+    Mismatch,
 }
 
 impl SignatureError {
     /// Returns a stable identifier for metrics and clients.
     pub const fn reason(&self) -> &'static str {
         match self {
-            Self::Skewed(_) => "clock_skew",
+            Self::ClockSkew(_) => "clock_skew",
             Self::Expired(_) => "url_expired",
-            Self::Version2 | Self::Unreadable(_) | Self::NotSigned(_) | Self::Wrong => "bad_signature",
+            Self::Version2 | Self::Malformed(_) | Self::NotSigned(_) | Self::Mismatch => "bad_signature",
         }
     }
 }
@@ -88,12 +88,14 @@ impl Signature {
     /// # Errors
     ///
     /// Fails if the signature is malformed or not SigV4.
-    pub fn read(uri: &Uri, headers: &HeaderMap) -> Result<Self, SignatureError> {
-        let unreadable = SignatureError::Unreadable;
+    pub fn parse(uri: &Uri, headers: &HeaderMap) -> Result<Self, SignatureError> {
+        let malformed = SignatureError::Malformed;
         let authorization = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
         let found = match authorization.filter(|value| value.starts_with("AWS")) {
             Some(value) => {
-                let Some(fields) = value.strip_prefix(ALGORITHM) else { return Err(other(value)) };
+                let Some(fields) = value.strip_prefix(ALGORITHM) else {
+                    return Err(unsupported_algorithm(value));
+                };
                 let field = |name: &str| {
                     let all = fields.split(',').filter_map(|field| field.trim().split_once('='));
                     all.into_iter().find(|(found, _)| *found == name).map(|(_, value)| value.to_owned())
@@ -109,47 +111,47 @@ impl Signature {
             }
             None => {
                 let field = |name: &str| {
-                    let (_, value) = parameters(uri).find(|(found, _)| *found == name)?;
+                    let (_, value) = query_parameters(uri).find(|(found, _)| *found == name)?;
                     Some(percent_decode_str(value).decode_utf8().ok()?.into_owned())
                 };
                 match field("X-Amz-Algorithm").as_deref() {
                     Some(ALGORITHM) => {}
-                    named => return Err(other(named.unwrap_or("AWS "))),
+                    algorithm => return Err(unsupported_algorithm(algorithm.unwrap_or("AWS "))),
                 }
                 let expires = field("X-Amz-Expires").and_then(|expires| expires.parse().ok());
-                let expires = expires.filter(|expires| *expires <= EXPIRES_MAX_S);
+                let expires = expires.filter(|expires| *expires <= MAX_EXPIRES_S);
                 let expires =
-                    expires.ok_or(unreadable("X-Amz-Expires must be at most 604800 seconds (7 days)"))?;
-                let [credential, headers, digits, time] =
+                    expires.ok_or(malformed("X-Amz-Expires must be at most 604800 seconds (7 days)"))?;
+                let [credential, headers, signature_hex, time] =
                     ["X-Amz-Credential", "X-Amz-SignedHeaders", "X-Amz-Signature", "X-Amz-Date"].map(field);
-                (credential, headers, digits, time, Some(expires))
+                (credential, headers, signature_hex, time, Some(expires))
             }
         };
-        let (credential, headers, digits, time, expires_s) = found;
-        let credential = credential.ok_or(unreadable("missing Credential"))?;
+        let (credential, headers, signature_hex, time, expires_s) = found;
+        let credential = credential.ok_or(malformed("missing Credential"))?;
         let (access_key, scope) =
-            credential.split_once('/').ok_or(unreadable("missing scope in Credential"))?;
-        let headers = headers.ok_or(unreadable("missing SignedHeaders"))?;
-        if headers.split(';').count() > FIELDS_MAX || parameters(uri).count() > FIELDS_MAX {
-            return Err(unreadable("too many signed headers or query parameters"));
+            credential.split_once('/').ok_or(malformed("missing scope in Credential"))?;
+        let headers = headers.ok_or(malformed("missing SignedHeaders"))?;
+        if headers.split(';').count() > MAX_FIELDS || query_parameters(uri).count() > MAX_FIELDS {
+            return Err(malformed("too many signed headers or query parameters"));
         }
         let headers: Vec<String> = headers.split(';').map(str::to_owned).collect();
         if !headers.iter().any(|name| name == "host") {
-            return Err(unreadable("SignedHeaders must include host"));
+            return Err(malformed("SignedHeaders must include host"));
         }
         // The client is unauthenticated, and each header and scope part costs work, so repetition is refused.
         if headers.iter().collect::<BTreeSet<_>>().len() != headers.len() {
-            return Err(unreadable("duplicate header in SignedHeaders"));
+            return Err(malformed("duplicate header in SignedHeaders"));
         }
         if scope.split('/').count() != SCOPE_PARTS {
-            return Err(unreadable("Credential must end with DATE/REGION/SERVICE/aws4_request"));
+            return Err(malformed("Credential must end with DATE/REGION/SERVICE/aws4_request"));
         }
         Ok(Self {
             access_key: access_key.to_owned(),
             scope: scope.to_owned(),
             headers,
-            digits: digits.ok_or(unreadable("missing Signature"))?,
-            time: time.ok_or(unreadable("missing X-Amz-Date"))?,
+            signature_hex: signature_hex.ok_or(malformed("missing Signature"))?,
+            time: time.ok_or(malformed("missing X-Amz-Date"))?,
             expires_s,
         })
     }
@@ -159,7 +161,7 @@ impl Signature {
     /// # Errors
     ///
     /// Fails if the signature does not match, has expired, or omits an `x-amz-` header.
-    pub fn check(
+    pub fn verify(
         &self,
         secret_key: &str,
         method: &Method,
@@ -168,77 +170,83 @@ impl Signature {
         host: &str,
         now: SystemTime,
     ) -> Result<(), SignatureError> {
-        let request = self.request(method, uri, headers, host);
+        let request = self.canonical_request(method, uri, headers, host);
         let digest = hex::encode(digest::digest(&digest::SHA256, request.as_bytes()));
         let text = format!("{ALGORITHM}\n{}\n{}\n{digest}", self.time, self.scope);
         let first = format!("AWS4{secret_key}").into_bytes();
-        let key = self.scope.split('/').fold(first, |key, part| signed(&key, part));
+        let key = self.scope.split('/').fold(first, |key, part| hmac_sha256(&key, part));
         constant_time::verify_slices_are_equal(
-            hex::encode(signed(&key, &text)).as_bytes(),
-            self.digits.as_bytes(),
+            hex::encode(hmac_sha256(&key, &text)).as_bytes(),
+            self.signature_hex.as_bytes(),
         )
-        .map_err(|_| SignatureError::Wrong)?;
+        .map_err(|_| SignatureError::Mismatch)?;
         // These headers can change what the request does, for example by making it copy another file.
-        let is_left_out = |name: &&HeaderName| {
+        let is_unsigned = |name: &&HeaderName| {
             name.as_str().starts_with("x-amz-") && !self.headers.iter().any(|signed| signed == name.as_str())
         };
-        if let Some(name) = headers.keys().find(|name| **name != CONTENT && is_left_out(name)) {
+        if let Some(name) = headers.keys().find(|name| **name != CONTENT_SHA256 && is_unsigned(name)) {
             return Err(SignatureError::NotSigned(name.clone()));
         }
-        self.check_time(now)
+        self.verify_time(now)
     }
 
-    fn check_time(&self, now: SystemTime) -> Result<(), SignatureError> {
+    fn verify_time(&self, now: SystemTime) -> Result<(), SignatureError> {
         let time = DateTime::strptime("%Y%m%dT%H%M%SZ", &self.time);
         let time = time.ok().and_then(|time| time.to_zoned(TimeZone::UTC).ok()).map(|time| time.timestamp());
         let time = time.filter(|_| self.scope.get(..8) == self.time.get(..8));
-        let time = time.ok_or(SignatureError::Unreadable(
+        let time = time.ok_or(SignatureError::Malformed(
             "X-Amz-Date is invalid or does not match the date in Credential",
         ))?;
         let now = Timestamp::try_from(now).unwrap_or(Timestamp::MAX);
         let age_s = now.as_second().saturating_sub(time.as_second());
-        let skew_s = SKEW_MAX.as_secs() as i64;
+        let skew_s = MAX_CLOCK_SKEW.as_secs() as i64;
         match self.expires_s {
             Some(expires_s) if age_s >= expires_s as i64 => Err(SignatureError::Expired(self.time.clone())),
-            None if age_s > skew_s => Err(SignatureError::Skewed(self.time.clone())),
-            _ if age_s < -skew_s => Err(SignatureError::Skewed(self.time.clone())),
+            None if age_s > skew_s => Err(SignatureError::ClockSkew(self.time.clone())),
+            _ if age_s < -skew_s => Err(SignatureError::ClockSkew(self.time.clone())),
             _ => Ok(()),
         }
     }
 
     /// Returns the canonical request.
-    fn request(&self, method: &Method, uri: &Uri, headers: &HeaderMap, host: &str) -> String {
-        let path = again(uri.path(), ESCAPED_IN_PATH);
-        let query = parameters(uri).filter(|(name, _)| *name != "X-Amz-Signature");
-        let mut query: Vec<_> = query.map(|pair| (again(pair.0, ESCAPED), again(pair.1, ESCAPED))).collect();
+    fn canonical_request(&self, method: &Method, uri: &Uri, headers: &HeaderMap, host: &str) -> String {
+        let path = canonical_encode(uri.path(), ESCAPED_IN_PATH);
+        let query = query_parameters(uri).filter(|(name, _)| *name != "X-Amz-Signature");
+        let mut query: Vec<_> = query
+            .map(|pair| (canonical_encode(pair.0, ESCAPED), canonical_encode(pair.1, ESCAPED)))
+            .collect();
         query.sort();
         let query: Vec<_> = query.into_iter().map(|(name, value)| format!("{name}={value}")).collect();
-        let lines: String =
-            self.headers.iter().map(|name| format!("{name}:{}\n", value_of(headers, name, host))).collect();
-        let content = headers.get(CONTENT).and_then(|content| content.to_str().ok()).unwrap_or(UNSIGNED);
+        let lines: String = self
+            .headers
+            .iter()
+            .map(|name| format!("{name}:{}\n", canonical_header_value(headers, name, host)))
+            .collect();
+        let content =
+            headers.get(CONTENT_SHA256).and_then(|content| content.to_str().ok()).unwrap_or(UNSIGNED_PAYLOAD);
         format!("{method}\n{path}\n{}\n{lines}\n{}\n{content}", query.join("&"), self.headers.join(";"))
     }
 }
 
-fn other(named: &str) -> SignatureError {
-    match named.starts_with("AWS ") {
+fn unsupported_algorithm(algorithm: &str) -> SignatureError {
+    match algorithm.starts_with("AWS ") {
         true => SignatureError::Version2,
-        false => SignatureError::Unreadable("the algorithm must be AWS4-HMAC-SHA256"),
+        false => SignatureError::Malformed("the algorithm must be AWS4-HMAC-SHA256"),
     }
 }
 
 /// Percent-encodes an object key for a URL path.
-pub fn encoded(key: &str) -> String {
+pub fn encode_key(key: &str) -> String {
     percent_encode(key.as_bytes(), ESCAPED_IN_PATH).to_string()
 }
 
 /// Decodes and re-encodes `text`, because clients encode in several ways but sign the canonical form.
-fn again(text: &str, escaped: &'static AsciiSet) -> String {
+fn canonical_encode(text: &str, escaped: &'static AsciiSet) -> String {
     let bytes: Vec<u8> = percent_decode_str(text).collect();
     percent_encode(&bytes, escaped).to_string()
 }
 
-fn value_of(headers: &HeaderMap, name: &str, host: &str) -> String {
+fn canonical_header_value(headers: &HeaderMap, name: &str, host: &str) -> String {
     if name == "host" {
         return host.to_owned();
     }
@@ -248,7 +256,7 @@ fn value_of(headers: &HeaderMap, name: &str, host: &str) -> String {
     values.collect::<Vec<_>>().join(",")
 }
 
-fn signed(key: &[u8], text: &str) -> Vec<u8> {
+fn hmac_sha256(key: &[u8], text: &str) -> Vec<u8> {
     hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), text.as_bytes()).as_ref().to_vec()
 }
 
@@ -260,7 +268,7 @@ mod tests {
 
     const SECRET: &str = "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY";
 
-    fn at(text: &str) -> SystemTime {
+    fn parse_time(text: &str) -> SystemTime {
         text.parse::<Timestamp>().unwrap().into()
     }
 
@@ -271,21 +279,21 @@ mod tests {
     ) -> Result<String, SignatureError> {
         let Ok((head, ())) = request.body(()).map(Request::into_parts) else { panic!("invalid request") };
         assert!(super::super::is_signed(&head.uri, &head.headers));
-        let signature = Signature::read(&head.uri, &head.headers)?;
-        signature.check(
+        let signature = Signature::parse(&head.uri, &head.headers)?;
+        signature.verify(
             secret,
             &head.method,
             &head.uri,
             &head.headers,
             "examplebucket.s3.amazonaws.com",
-            at(now),
+            parse_time(now),
         )?;
         Ok(signature.access_key)
     }
 
     /// The vectors are from the Amazon S3 API Reference.
     #[test]
-    fn what_aws_signs_is_good_and_nothing_else() {
+    fn aws_example_verifies_and_altered_requests_do_not() {
         let signed = "AWS4-HMAC-SHA256 Credential=AKIAIOSFODNN7EXAMPLE/20130524/us-east-1/s3/aws4_request,SignedHeaders=host;range;x-amz-content-sha256;x-amz-date,Signature=f0e8bdb87c964420e857bd35b5d6ed310bd44f0170aba48dd91039c6036bdb41";
         let get = |range: &str| {
             Request::get("/test.txt")
@@ -297,30 +305,30 @@ mod tests {
                 )
                 .header("x-amz-date", "20130524T000000Z")
         };
-        let (near, far) = ("2013-05-24T00:14:00Z", "2013-05-24T00:16:00Z");
-        assert_eq!(check(get("bytes=0-9"), SECRET, near).as_deref(), Ok("AKIAIOSFODNN7EXAMPLE"));
-        assert_eq!(check(get("bytes=0-99"), SECRET, near), Err(SignatureError::Wrong));
-        assert_eq!(check(get("bytes=0-9"), "other", near), Err(SignatureError::Wrong));
+        let (within_skew, beyond_skew) = ("2013-05-24T00:14:00Z", "2013-05-24T00:16:00Z");
+        assert_eq!(check(get("bytes=0-9"), SECRET, within_skew).as_deref(), Ok("AKIAIOSFODNN7EXAMPLE"));
+        assert_eq!(check(get("bytes=0-99"), SECRET, within_skew), Err(SignatureError::Mismatch));
+        assert_eq!(check(get("bytes=0-9"), "other", within_skew), Err(SignatureError::Mismatch));
         assert_eq!(
-            check(get("bytes=0-9"), SECRET, far),
-            Err(SignatureError::Skewed("20130524T000000Z".into()))
+            check(get("bytes=0-9"), SECRET, beyond_skew),
+            Err(SignatureError::ClockSkew("20130524T000000Z".into()))
         );
         let copying = get("bytes=0-9").header("x-amz-copy-source", "/examplebucket/secret");
-        assert!(matches!(check(copying, SECRET, near), Err(SignatureError::NotSigned(_))));
+        assert!(matches!(check(copying, SECRET, within_skew), Err(SignatureError::NotSigned(_))));
     }
 
     #[test]
-    fn a_stranger_cannot_make_a_signature_dear() {
+    fn duplicate_headers_and_long_scopes_are_rejected() {
         let read = |scope: &str, headers: &str| {
             let text = format!("{ALGORITHM} Credential=key/{scope},SignedHeaders={headers},Signature=a");
             let request = Request::get("/").header("authorization", text).header("x-amz-date", "a");
-            Signature::read(&"/".parse().unwrap(), request.body(()).unwrap().headers())
+            Signature::parse(&"/".parse().unwrap(), request.body(()).unwrap().headers())
         };
         assert!(read("20130524/us-east-1/s3/aws4_request", "host;range").is_ok());
         for (scope, headers) in
             [("20130524/us-east-1/s3/aws4_request", "host;range;range"), ("20130524////////////", "host")]
         {
-            assert!(matches!(read(scope, headers), Err(SignatureError::Unreadable(_))), "{scope} {headers}");
+            assert!(matches!(read(scope, headers), Err(SignatureError::Malformed(_))), "{scope} {headers}");
         }
     }
 
@@ -332,30 +340,33 @@ mod tests {
             let text = format!("{ALGORITHM} Credential=key/a/b/c/d,SignedHeaders=host{names},Signature=a");
             let request = Request::get(format!("/?{}", "a&".repeat(parameters)));
             let request = request.header("authorization", text).header("x-amz-date", "a").body(()).unwrap();
-            Signature::read(request.uri(), request.headers())
+            Signature::parse(request.uri(), request.headers())
         };
-        assert!(read(FIELDS_MAX, FIELDS_MAX).is_ok());
-        assert!(read(FIELDS_MAX + 1, 0).is_err() && read(1, FIELDS_MAX + 1).is_err());
+        assert!(read(MAX_FIELDS, MAX_FIELDS).is_ok());
+        assert!(read(MAX_FIELDS + 1, 0).is_err() && read(1, MAX_FIELDS + 1).is_err());
     }
 
     #[test]
-    fn a_signed_url_is_good_until_it_expires() {
+    fn presigned_url_is_valid_until_it_expires() {
         let url = "/test.txt?X-Amz-Algorithm=AWS4-HMAC-SHA256&X-Amz-Credential=AKIAIOSFODNN7EXAMPLE%2F20130524%2Fus-east-1%2Fs3%2Faws4_request&X-Amz-Date=20130524T000000Z&X-Amz-Expires=86400&X-Amz-SignedHeaders=host&X-Amz-Signature=aeeed9bbccd4d02ee5c0109b86d86835f995330da4c265957d157751f604d404";
         assert!(check(Request::get(url), SECRET, "2013-05-24T23:59:00Z").is_ok());
         let expired = check(Request::get(url), SECRET, "2013-05-25T00:00:00Z");
         assert_eq!(expired, Err(SignatureError::Expired("20130524T000000Z".into())));
         let longer = url.replace("86400", "604800");
-        assert_eq!(check(Request::get(longer), SECRET, "2013-05-24T00:00:00Z"), Err(SignatureError::Wrong));
-        assert_eq!(check(Request::put(url), SECRET, "2013-05-24T00:00:00Z"), Err(SignatureError::Wrong));
+        assert_eq!(
+            check(Request::get(longer), SECRET, "2013-05-24T00:00:00Z"),
+            Err(SignatureError::Mismatch)
+        );
+        assert_eq!(check(Request::put(url), SECRET, "2013-05-24T00:00:00Z"), Err(SignatureError::Mismatch));
         let second = Request::get("/test.txt?AWSAccessKeyId=a&Signature=b&Expires=1");
         assert_eq!(check(second, SECRET, "2013-05-24T00:00:00Z"), Err(SignatureError::Version2));
     }
 
     #[test]
-    fn agents_see_nothing_of_a_signature() {
+    fn agent_uri_omits_signature_parameters() {
         let uri = "/b/k%20k?X-Amz-Signature=a&partNumber=1&x-amz-date=b&uploads".parse().unwrap();
-        let inward = |uri: &Uri| super::super::inward(uri).unwrap().to_string();
-        assert_eq!(inward(&uri), "/.warren-part-s3/b/k%20k?partNumber=1&uploads=");
-        assert_eq!(inward(&"/b?X-Amz-Date=a".parse().unwrap()), "/.warren-part-s3/b");
+        let agent_uri = |uri: &Uri| super::super::to_agent_uri(uri).unwrap().to_string();
+        assert_eq!(agent_uri(&uri), "/.warren-part-s3/b/k%20k?partNumber=1&uploads=");
+        assert_eq!(agent_uri(&"/b?X-Amz-Date=a".parse().unwrap()), "/.warren-part-s3/b");
     }
 }

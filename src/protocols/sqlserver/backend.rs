@@ -10,26 +10,26 @@ use tokio::{
 };
 use tokio_util::either::Either;
 use warren_core::{destination::Target, secret_policy::AuthMethod};
-use warren_net::tls::{self, Handshake, Judgement, TlsStream, describe_tls_error};
+use warren_net::tls::{self, CertVerification, EmbeddedHandshake, TlsStream, describe_tls_error};
 
 use super::{
-    ALPN, InRecords, Login, Prelogin,
-    answer::{Answer, Elsewhere, server_error},
+    ALPN, Login7, Prelogin, RecordPerPacket,
     login::{VERSION_74, VERSION_80},
-    packet::{self, Message},
+    login_response::{LoginResponse, Redirect, to_server_error},
+    packet::{self, TdsMessage},
     prelogin::Encryption,
 };
 use crate::{
-    account::{Account, Fault, LoginError},
+    account::{Account, ErrorCause, LoginError},
     backend::{Backend, BackendContext, LoginOutcome},
     stream::{ProxyStream, TargetStream},
 };
 
 /// Maximum size of a server message during a login, in bytes.
-const ANSWER_MAX: usize = 256 * 1024;
+const MAX_RESPONSE_LEN: usize = 256 * 1024;
 
 /// A connection to a server, without or with TLS.
-pub(super) type ServerStream = Either<TcpStream, Box<InRecords>>;
+pub(super) type ServerStream = Either<TcpStream, Box<RecordPerPacket>>;
 
 #[derive(Debug)]
 pub(crate) struct SqlServerBackend;
@@ -50,7 +50,7 @@ impl Backend for SqlServerBackend {
         preface: &[u8],
         agent: &mut dyn BackendContext,
     ) -> Result<LoginOutcome, LoginError> {
-        let Some(request) = Wish::from_preface(preface).await else {
+        let Some(request) = LoginRequest::from_preface(preface).await else {
             return Err(LoginError::InvalidPreface("malformed startup packet".to_owned()));
         };
         let (stream, response) = start_session(socket, request, agent).await?;
@@ -62,7 +62,8 @@ impl Backend for SqlServerBackend {
     }
 
     async fn probe(&self, socket: TcpStream, agent: &mut dyn BackendContext) -> Result<(), LoginError> {
-        let (mut stream, _) = start_session(socket, Wish::of_program("warren-probe"), agent).await?;
+        let (mut stream, _) =
+            start_session(socket, LoginRequest::for_application("warren-probe"), agent).await?;
         let _ = stream.shutdown().await;
         Ok(())
     }
@@ -71,34 +72,34 @@ impl Backend for SqlServerBackend {
 /// Logs in, reconnecting if a server requires TDS 8.0, and follows at most one redirect.
 async fn start_session(
     mut socket: TcpStream,
-    mut request: Wish,
+    mut request: LoginRequest,
     agent: &mut dyn BackendContext,
 ) -> Result<(ServerStream, Bytes), LoginError> {
     let mut server = agent.resource().target.host().to_owned();
-    let (mut tls_mode, mut is_redirected) = (Way::Packets, false);
+    let (mut tls_mode, mut is_redirected) = (TlsMode::AfterPrelogin, false);
     loop {
         let account = agent.account().await?;
         let verification = agent.tls().await?.verification;
         let login = log_in(socket, &request, account.as_account(), &server, verification.as_ref(), tls_mode);
         let outcome = login.await?;
         let target = match outcome {
-            Reached::LoggedIn { stream, told } => return Ok((stream, told)),
-            Reached::WantsTlsFirst => {
-                tls_mode = Way::First;
+            AttemptOutcome::LoggedIn { stream, response } => return Ok((stream, response)),
+            AttemptOutcome::StrictTlsRequired => {
+                tls_mode = TlsMode::Strict;
                 agent.resource().target.clone()
             }
-            Reached::Elsewhere(_) if is_redirected => {
-                return Err(LoginError::Refused("too many redirects (only one is allowed)".to_owned()));
+            AttemptOutcome::Redirected(_) if is_redirected => {
+                return Err(LoginError::Other("too many redirects (only one is allowed)".to_owned()));
             }
-            Reached::Elsewhere(redirect) => {
+            AttemptOutcome::Redirected(redirect) => {
                 let host = redirect.server.split('\\').next().unwrap_or_default();
                 let Ok(target) = format!("{host}:{}", redirect.port).parse::<Target>() else {
-                    return Err(LoginError::Refused("the server redirected to an invalid host".to_owned()));
+                    return Err(LoginError::Other("the server redirected to an invalid host".to_owned()));
                 };
                 let origin = &agent.resource().target;
                 tracing::debug!(target = %origin, redirect = %target, "following a redirect from SQL Server");
-                request = request.at(&redirect);
-                (server, tls_mode, is_redirected) = (redirect.server, Way::Packets, true);
+                request = request.with_redirect(&redirect);
+                (server, tls_mode, is_redirected) = (redirect.server, TlsMode::AfterPrelogin, true);
                 target
             }
         };
@@ -108,40 +109,40 @@ async fn start_session(
 
 /// A client's `PRELOGIN` and `LOGIN7` messages, without the password.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Wish {
+pub struct LoginRequest {
     prelogin: Prelogin,
-    login: Login,
+    login: Login7,
 }
 
 /// When the TLS handshake with a server takes place.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Way {
+pub enum TlsMode {
     /// TDS 7: after `PRELOGIN`, wrapped in TDS packets.
-    Packets,
+    AfterPrelogin,
     /// TDS 8.0 (strict encryption): before anything else.
-    First,
+    Strict,
 }
 
 /// The result of one login attempt.
 #[derive(Debug)]
-pub enum Reached {
+pub enum AttemptOutcome {
     /// The client receives `response`, and then whatever the server sends on `stream`.
-    LoggedIn { stream: ServerStream, told: Bytes },
+    LoggedIn { stream: ServerStream, response: Bytes },
     /// The server closed the connection, probably because it requires TDS 8.0.
-    WantsTlsFirst,
+    StrictTlsRequired,
     /// The server redirects the client.
-    Elsewhere(Elsewhere),
+    Redirected(Redirect),
 }
 
-impl Wish {
-    pub fn new(prelogin: Prelogin, mut login: Login) -> Self {
+impl LoginRequest {
+    pub fn new(prelogin: Prelogin, mut login: Login7) -> Self {
         login.take_password();
         Self { prelogin, login }
     }
 
     /// Creates a request with default settings and this application name, for a health check.
-    pub fn of_program(name: &str) -> Self {
-        Self { prelogin: Prelogin::new(), login: Login::new(name) }
+    pub fn for_application(name: &str) -> Self {
+        Self { prelogin: Prelogin::new(), login: Login7::new(name) }
     }
 
     /// Encodes the request as a session preface.
@@ -152,17 +153,18 @@ impl Wish {
     /// Parses a session preface. Returns `None` if it is malformed or the site's password cannot safely be
     /// added.
     pub async fn from_preface(mut preface: &[u8]) -> Option<Self> {
-        let max = preface.len();
-        let prelogin = Message::read(&mut preface, max).await.ok()?;
-        let login = Message::read(&mut preface, max).await.ok()?;
-        let is_whole = (prelogin.kind, login.kind, preface) == (packet::PRELOGIN, packet::LOGIN, &[]);
-        let (prelogin, login) = (Prelogin::parse(&prelogin.body())?, Login::parse(&login.body())?);
-        (is_whole && login.is_safe_to_adopt()).then_some(Self { prelogin, login })
+        let max_len = preface.len();
+        let prelogin = TdsMessage::read(&mut preface, max_len).await.ok()?;
+        let login = TdsMessage::read(&mut preface, max_len).await.ok()?;
+        let is_well_formed =
+            (prelogin.packet_type, login.packet_type, preface) == (packet::PRELOGIN, packet::LOGIN7, &[]);
+        let (prelogin, login) = (Prelogin::parse(&prelogin.body())?, Login7::parse(&login.body())?);
+        (is_well_formed && login.is_safe_for_site_password()).then_some(Self { prelogin, login })
     }
 
     /// Applies the database that a redirect specifies, if any.
-    pub fn at(mut self, elsewhere: &Elsewhere) -> Self {
-        if let Some(database) = &elsewhere.database {
+    pub fn with_redirect(mut self, redirect: &Redirect) -> Self {
+        if let Some(database) = &redirect.database {
             self.login.set_database(database);
         }
         self
@@ -178,74 +180,78 @@ impl Wish {
 /// rejects the login or violates the protocol.
 pub async fn log_in(
     socket: TcpStream,
-    wish: &Wish,
+    request: &LoginRequest,
     account: Account<'_>,
     server: &str,
-    judgement: Option<&Judgement>,
-    way: Way,
-) -> Result<Reached, LoginError> {
+    verification: Option<&CertVerification>,
+    tls_mode: TlsMode,
+) -> Result<AttemptOutcome, LoginError> {
     let host = server.split('\\').next().unwrap_or_default();
-    let mut stream = match (way, judgement) {
-        (Way::First, Some(judgement)) => {
-            let mut stream = tls::connect(socket, host, judgement, Some(ALPN)).await?;
-            hear_prelogin(&mut stream, &wish.prelogin, Encryption::On).await?;
-            Either::Right(Box::new(InRecords::new(stream)))
+    let mut stream = match (tls_mode, verification) {
+        (TlsMode::Strict, Some(verification)) => {
+            let mut stream = tls::connect(socket, host, verification, Some(ALPN)).await?;
+            send_prelogin(&mut stream, &request.prelogin, Encryption::On).await?;
+            Either::Right(Box::new(RecordPerPacket::new(stream)))
         }
-        (Way::First, None) => return Err(LoginError::Refused(ONLY_TLS.to_owned())),
-        (Way::Packets, judgement) => {
+        (TlsMode::Strict, None) => return Err(LoginError::Other(TLS_REQUIRED_MESSAGE.to_owned())),
+        (TlsMode::AfterPrelogin, verification) => {
             let mut socket = socket;
-            let wanted = if judgement.is_some() { Encryption::On } else { Encryption::Never };
-            let told = match hear_prelogin(&mut socket, &wish.prelogin, wanted).await {
-                Err(LoginError::Io(error)) if is_end(&error) => return Ok(Reached::WantsTlsFirst),
-                told => told?,
-            };
-            match (judgement, told) {
-                (Some(judgement), Encryption::On | Encryption::Required) => {
-                    let stream = secure(socket, host, judgement).await?;
-                    Either::Right(Box::new(InRecords::new(stream)))
+            let encryption = if verification.is_some() { Encryption::On } else { Encryption::NotSupported };
+            let server_encryption = match send_prelogin(&mut socket, &request.prelogin, encryption).await {
+                Err(LoginError::Io(error)) if is_closed_or_not_tds(&error) => {
+                    return Ok(AttemptOutcome::StrictTlsRequired);
                 }
-                (Some(_), _) => return Err(LoginError::NoTls),
-                (None, Encryption::Never) => Either::Left(socket),
-                (None, _) => return Err(LoginError::Refused(ONLY_TLS.to_owned())),
+                server_encryption => server_encryption?,
+            };
+            match (verification, server_encryption) {
+                (Some(verification), Encryption::On | Encryption::Required) => {
+                    let stream = connect_wrapped_tls(socket, host, verification).await?;
+                    Either::Right(Box::new(RecordPerPacket::new(stream)))
+                }
+                (Some(_), _) => return Err(LoginError::TlsUnsupported),
+                (None, Encryption::NotSupported) => Either::Left(socket),
+                (None, _) => return Err(LoginError::Other(TLS_REQUIRED_MESSAGE.to_owned())),
             }
         }
     };
-    let mut login = wish.login.clone();
+    let mut login = request.login.clone();
     let peer = match &stream {
         Either::Left(_) => None,
-        Either::Right(stream) => Some(stream.peer()),
+        Either::Right(stream) => Some(stream.tls_peer()),
     };
     // LOGIN7 only obfuscates the password (MS-TDS, section 2.2.6.4).
     let password = account.password.release(AuthMethod::Cleartext, peer.as_ref())?;
-    login.adopt(account, password, server);
-    let asked = login.version();
-    match way {
-        Way::Packets if asked == VERSION_80 => login.set_version(VERSION_74),
-        Way::First if asked == VERSION_74 => login.set_version(VERSION_80),
+    login.apply_account(account, password, server);
+    let client_version = login.version();
+    match tls_mode {
+        TlsMode::AfterPrelogin if client_version == VERSION_80 => login.set_version(VERSION_74),
+        TlsMode::Strict if client_version == VERSION_74 => login.set_version(VERSION_80),
         _ => {}
     }
     stream.write_all(&login.to_packet()).await?;
     stream.flush().await?;
-    let mut message = Message::read(&mut stream, ANSWER_MAX).await?;
-    if message.kind != packet::ANSWER {
+    let mut message = TdsMessage::read(&mut stream, MAX_RESPONSE_LEN).await?;
+    if message.packet_type != packet::TABULAR_RESULT {
         return Err(LoginError::Protocol);
     }
     let body = message.body();
-    let answer = Answer::parse(&body, login.is_long()).ok_or(LoginError::Protocol)?;
-    match (answer.version_at, answer.elsewhere, answer.error) {
-        (Some(_), Some(elsewhere), _) => Ok(Reached::Elsewhere(elsewhere)),
-        (Some(at), None, _) => {
+    let login_response = LoginResponse::parse(&body, login.is_tds72()).ok_or(LoginError::Protocol)?;
+    match (login_response.version_offset, login_response.redirect, login_response.error) {
+        (Some(_), Some(redirect), _) => Ok(AttemptOutcome::Redirected(redirect)),
+        (Some(offset), None, _) => {
             // The client used another TDS version with the gateway, and its driver checks the acknowledged
             // version.
-            if asked != login.version() && body.get(at..at + 4) == Some(&login.version().to_be_bytes()) {
-                message.patch(at, &asked.to_be_bytes());
+            if client_version != login.version()
+                && body.get(offset..offset + 4) == Some(&login.version().to_be_bytes())
+            {
+                message.patch(offset, &client_version.to_be_bytes());
             }
-            Ok(Reached::LoggedIn { stream, told: message.into_packets() })
+            Ok(AttemptOutcome::LoggedIn { stream, response: message.into_packets() })
         }
         (None, _, Some(error)) => {
-            let error = server_error(error, message);
-            Err(LoginError::Server(if error.fault == Fault::Password {
-                error.without_message()
+            let error = to_server_error(error, message);
+            Err(LoginError::Server(if error.cause == ErrorCause::Password {
+                error.redact_message()
             } else {
                 error
             }))
@@ -254,50 +260,54 @@ pub async fn log_in(
     }
 }
 
-const ONLY_TLS: &str = "the server requires TLS, but TLS is disabled for this resource";
+const TLS_REQUIRED_MESSAGE: &str = "the server requires TLS, but TLS is disabled for this resource";
 
 /// Forwards the client's `PRELOGIN` options and returns the server's encryption setting.
-async fn hear_prelogin(
+async fn send_prelogin(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
-    caller: &Prelogin,
+    client: &Prelogin,
     encryption: Encryption,
 ) -> Result<Encryption, LoginError> {
-    stream.write_all(&caller.passed_on(encryption).to_packet()).await?;
+    stream.write_all(&client.to_forwarded(encryption).to_packet()).await?;
     stream.flush().await?;
-    let message = Message::read(stream, ANSWER_MAX).await?;
-    let server = Some(message).filter(|message| message.kind == packet::ANSWER);
+    let message = TdsMessage::read(stream, MAX_RESPONSE_LEN).await?;
+    let server = Some(message).filter(|message| message.packet_type == packet::TABULAR_RESULT);
     let server = server.and_then(|message| Prelogin::parse(&message.body())).ok_or(LoginError::Protocol)?;
-    if caller.has_several_results() && !server.has_several_results() {
-        let told =
+    if client.is_mars_enabled() && !server.is_mars_enabled() {
+        let reason =
             "the client requested Multiple Active Result Sets (MARS), which the server does not support";
-        return Err(LoginError::Refused(told.to_owned()));
+        return Err(LoginError::Other(reason.to_owned()));
     }
     Ok(server.encryption())
 }
 
 /// Performs a TLS 1.2 handshake wrapped in `PRELOGIN` packets.
-async fn secure(mut socket: TcpStream, host: &str, judgement: &Judgement) -> Result<TlsStream, LoginError> {
-    let (config, name) = tls::older(host, judgement)?;
-    let failed = |error| LoginError::Tls(tls::TargetTlsError::Handshake(describe_tls_error(error)));
-    let mut handshake = Handshake::client(config, name).map_err(failed)?;
-    let mut heard = Vec::new();
+async fn connect_wrapped_tls(
+    mut socket: TcpStream,
+    host: &str,
+    verification: &CertVerification,
+) -> Result<TlsStream, LoginError> {
+    let (config, name) = tls::tls12_client_config(host, verification)?;
+    let tls_error = |error| LoginError::Tls(tls::TargetTlsError::Handshake(describe_tls_error(error)));
+    let mut handshake = EmbeddedHandshake::client(config, name).map_err(tls_error)?;
+    let mut incoming = Vec::new();
     loop {
-        let done = handshake.hear(&heard);
-        let told = handshake.told();
-        if !told.is_empty() {
-            socket.write_all(&packet::write(packet::PRELOGIN, &told)).await?;
+        let done = handshake.process_input(&incoming);
+        let outgoing = handshake.take_output();
+        if !outgoing.is_empty() {
+            socket.write_all(&packet::encode(packet::PRELOGIN, &outgoing)).await?;
         }
-        if done.map_err(failed)? {
-            return Ok(handshake.over(socket));
+        if done.map_err(tls_error)? {
+            return Ok(handshake.into_stream(socket));
         }
         // The packet type is not checked, because some servers use `TABULAR_RESULT` here.
-        heard = Message::read(&mut socket, ANSWER_MAX).await?.body();
+        incoming = TdsMessage::read(&mut socket, MAX_RESPONSE_LEN).await?.body();
     }
 }
 
 /// Returns whether the server closed the connection or responded with something other than TDS, such as a TLS
 /// alert.
-fn is_end(error: &io::Error) -> bool {
+fn is_closed_or_not_tds(error: &io::Error) -> bool {
     use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, InvalidData, UnexpectedEof};
     matches!(error.kind(), BrokenPipe | ConnectionAborted | ConnectionReset | InvalidData | UnexpectedEof)
 }

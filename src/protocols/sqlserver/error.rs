@@ -2,14 +2,14 @@
 
 use bytes::Bytes;
 
-use super::packet::{self, wide};
+use super::packet::{self, encode_utf16};
 use crate::rejection::{Rejection, RejectionKind};
 
 /// Maximum length of an error message, in UTF-16 code units.
-const TEXT_MAX: usize = 1_000;
+const MAX_MESSAGE_LEN: usize = 1_000;
 
 /// Encodes a complete response message. `is_tds72` is whether the client uses TDS 7.2 or later.
-pub(super) fn encode_rejection(rejection: &Rejection, is_long: bool) -> Bytes {
+pub(super) fn encode_rejection(rejection: &Rejection, is_tds72: bool) -> Bytes {
     // Drivers decide whether to retry by the error number.
     let (number, class) = match rejection.kind {
         RejectionKind::InvalidToken | RejectionKind::Forbidden => (18_456_u32, 14),
@@ -20,9 +20,9 @@ pub(super) fn encode_rejection(rejection: &Rejection, is_long: bool) -> Bytes {
         // The database is not currently available.
         RejectionKind::Unavailable => (40_613, 17),
     };
-    let text: String = rejection.full_message().chars().take(TEXT_MAX / 2).collect();
-    let counted = |text: &str| (text.encode_utf16().count(), wide(text));
-    let ((length, text), (name_length, name)) = (counted(&text), counted("warren"));
+    let text: String = rejection.full_message().chars().take(MAX_MESSAGE_LEN / 2).collect();
+    let encode_with_length = |text: &str| (text.encode_utf16().count(), encode_utf16(text));
+    let ((length, text), (name_length, name)) = (encode_with_length(&text), encode_with_length("warren"));
     let mut error = Vec::from(number.to_le_bytes());
     // The state is arbitrary.
     error.extend([1, class]);
@@ -31,10 +31,13 @@ pub(super) fn encode_rejection(rejection: &Rejection, is_long: bool) -> Bytes {
     error.push(u8::try_from(name_length).unwrap_or(u8::MAX));
     error.extend(name);
     // An empty procedure name and line 0, then a `DONE` token with the error flag and no rows.
-    let (rest, done) = if is_long { (5, 12) } else { (3, 8) };
-    error.extend(&[0; 5][..rest]);
-    let mut end = [0; 12];
-    end[0] = 2;
+    let (trailer_len, done_len) = if is_tds72 { (5, 12) } else { (3, 8) };
+    error.extend(&[0; 5][..trailer_len]);
+    let mut done_token = [0; 12];
+    done_token[0] = 2;
     let length = u16::try_from(error.len()).unwrap_or(u16::MAX).to_le_bytes();
-    packet::write(packet::ANSWER, &[&[0xaa][..], &length, &error, &[0xfd], &end[..done]].concat())
+    packet::encode(
+        packet::TABULAR_RESULT,
+        &[&[0xaa][..], &length, &error, &[0xfd], &done_token[..done_len]].concat(),
+    )
 }

@@ -11,9 +11,9 @@ use tokio::{
 use warren_net::tls::TlsStream;
 
 use super::{
-    ALPN, InRecords, Login, Prelogin, Wish,
+    ALPN, Login7, LoginRequest, Prelogin, RecordPerPacket,
     error::encode_rejection,
-    handshake::{FrontError, Stand, greet, read_login, secure},
+    handshake::{ClientLoginError, ClientTransport, accept_prelogin, accept_wrapped_tls, read_login},
     packet,
 };
 use crate::{
@@ -52,11 +52,12 @@ impl Frontend for SqlServerFrontend {
         let session = match authenticate(&mut login, gateway).await {
             Ok(caller) => start_session(&mut stream, &*caller, prelogin, login).await,
             Err(rejection) => {
-                send_rejection(&mut stream, &encode_rejection(&rejection, login.is_long())).await;
+                send_rejection(&mut stream, &encode_rejection(&rejection, login.is_tds72())).await;
                 None
             }
         };
-        Ok(session.map(|session| Established { session, client: ProxyStream::new(InRecords::new(stream)) }))
+        Ok(session
+            .map(|session| Established { session, client: ProxyStream::new(RecordPerPacket::new(stream)) }))
     }
 
     async fn handshake_tunneled(
@@ -66,8 +67,8 @@ impl Frontend for SqlServerFrontend {
         gateway: &dyn FrontendContext,
     ) -> Result<Option<Box<dyn AgentSession>>, HandshakeError> {
         let request = async {
-            let prelogin = greet(&mut client, Stand::Known).await?;
-            Ok::<_, FrontError>((prelogin, read_password_login(&mut client, gateway).await?))
+            let prelogin = accept_prelogin(&mut client, ClientTransport::Tunneled).await?;
+            Ok::<_, ClientLoginError>((prelogin, read_password_login(&mut client, gateway).await?))
         };
         let Ok(request) = timeout(LOGIN_TIMEOUT, request).await else {
             gateway.count_failure(HandshakeFailure::Timeout);
@@ -82,26 +83,26 @@ impl Frontend for SqlServerFrontend {
 async fn negotiate_tls(
     client: ClientConnection,
     gateway: &dyn FrontendContext,
-) -> Result<(TlsStream, Prelogin), FrontError> {
+) -> Result<(TlsStream, Prelogin), ClientLoginError> {
     let mut stream = match client {
         ClientConnection::Tls(stream) => *stream,
         ClientConnection::Tcp(mut socket) => {
             if peek_first_byte(&socket).await? != TLS_HANDSHAKE {
-                let prelogin = greet(&mut socket, Stand::Clear).await?;
-                return Ok((secure(socket, gateway.tls12_config()).await?, prelogin));
+                let prelogin = accept_prelogin(&mut socket, ClientTransport::Cleartext).await?;
+                return Ok((accept_wrapped_tls(socket, gateway.tls12_config()).await?, prelogin));
             }
             gateway.accept_tls(socket).await?
         }
     };
-    let prelogin = greet(&mut stream, Stand::Inside).await?;
+    let prelogin = accept_prelogin(&mut stream, ClientTransport::Tls).await?;
     Ok((stream, prelogin))
 }
 
-async fn peek_first_byte(socket: &TcpStream) -> Result<u8, FrontError> {
+async fn peek_first_byte(socket: &TcpStream) -> Result<u8, ClientLoginError> {
     let mut first_byte = [0];
     let peeked = timeout(FIRST_BYTE_TIMEOUT, socket.peek(&mut first_byte)).await;
-    match peeked.map_err(|_| FrontError::Foreign)?? {
-        0 => Err(FrontError::Foreign),
+    match peeked.map_err(|_| ClientLoginError::NotTds)?? {
+        0 => Err(ClientLoginError::NotTds),
         _ => Ok(first_byte[0]),
     }
 }
@@ -110,10 +111,10 @@ async fn peek_first_byte(socket: &TcpStream) -> Result<u8, FrontError> {
 async fn read_password_login(
     client: &mut (impl AsyncRead + AsyncWrite + Unpin),
     gateway: &dyn FrontendContext,
-) -> Result<Option<Login>, FrontError> {
+) -> Result<Option<Login7>, ClientLoginError> {
     match read_login(client).await {
         Ok(login) => Ok(Some(login)),
-        Err(error @ (FrontError::Io(_) | FrontError::Foreign)) => Err(error),
+        Err(error @ (ClientLoginError::Io(_) | ClientLoginError::NotTds)) => Err(error),
         Err(error) => {
             gateway.count_failure(HandshakeFailure::Protocol);
             let rejection = Rejection::new(RejectionKind::Forbidden, error.to_string());
@@ -125,7 +126,7 @@ async fn read_password_login(
 
 /// Takes the token out of `login` and verifies it.
 async fn authenticate(
-    login: &mut Login,
+    login: &mut Login7,
     gateway: &dyn FrontendContext,
 ) -> Result<Box<dyn AuthorizedCaller>, Rejection> {
     let (token, host, database) = (login.take_password(), parse_host(&login.server()), login.database());
@@ -138,7 +139,7 @@ async fn authenticate(
     }
     let caller = gateway.authenticate(ClientCredential::Token(&token), hint).await?;
     if caller.is_routed_by_database() {
-        login.forget_database();
+        login.clear_database();
     }
     Ok(caller)
 }
@@ -148,10 +149,10 @@ async fn start_session(
     client: &mut (impl AsyncRead + AsyncWrite + Unpin),
     caller: &dyn AuthorizedCaller,
     prelogin: Prelogin,
-    login: Login,
+    login: Login7,
 ) -> Option<Box<dyn AgentSession>> {
-    let is_tds72 = login.is_long();
-    match caller.open_session(Wish::new(prelogin, login).to_preface()).await {
+    let is_tds72 = login.is_tds72();
+    match caller.open_session(LoginRequest::new(prelogin, login).to_preface()).await {
         Ok(session) => Some(session),
         Err(rejection) => {
             send_rejection(client, &encode_rejection(&rejection, is_tds72)).await;

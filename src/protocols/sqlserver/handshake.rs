@@ -8,56 +8,56 @@ use tokio::{
     io::{AsyncRead, AsyncWrite, AsyncWriteExt},
     net::TcpStream,
 };
-use warren_net::tls::{Handshake, TlsStream};
+use warren_net::tls::{EmbeddedHandshake, TlsStream};
 
 use super::{
-    Login, Prelogin,
+    Login7, Prelogin,
     error::encode_rejection,
-    login::Proof,
-    packet::{self, Message},
+    login::ClientAuthMethod,
+    packet::{self, TdsMessage},
     prelogin::Encryption,
 };
 use crate::rejection::Rejection;
 
 /// Maximum size of a `PRELOGIN` message, in bytes.
-const PRELOGIN_MAX: usize = 4_096;
+const MAX_PRELOGIN_LEN: usize = 4_096;
 /// Maximum size of one TLS handshake flight, in bytes. Clients send no certificates.
-const HANDSHAKE_MAX: usize = 16_384;
+const MAX_HANDSHAKE_LEN: usize = 16_384;
 /// Maximum size of a `LOGIN7` message, in bytes. Large enough to read and reject a Kerberos login.
-const LOGIN_MAX: usize = 64_000;
+const MAX_LOGIN_LEN: usize = 64_000;
 /// Maximum size of a `LOGIN7` message that is forwarded, in bytes. It must fit into a session preface.
-const KEPT_MAX: usize = 12_000;
+const MAX_FORWARDED_LOGIN_LEN: usize = 12_000;
 
 /// How a client's stream is secured when its `PRELOGIN` message arrives.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Stand {
+pub enum ClientTransport {
     /// It is not encrypted yet.
-    Clear,
+    Cleartext,
     /// It already uses TLS (TDS 8.0).
-    Inside,
+    Tls,
     /// It arrives through an authenticated tunnel and needs no TLS.
-    Known,
+    Tunneled,
 }
 
 /// Why a client's login failed before authentication.
 #[derive(Debug, Error)]
-pub enum FrontError {
+pub enum ClientLoginError {
     #[error("the client is not using the SQL Server protocol (TDS)")]
-    Foreign,
+    NotTds,
     #[error("malformed login request")]
     Malformed,
     #[error("the client attempted to log in without TLS")]
-    Clear,
+    TlsRequired,
     #[error(
         "Windows authentication is not supported; use SQL Server authentication with a caller token as the password"
     )]
-    Ticket,
+    IntegratedAuth,
     #[error(
         "Microsoft Entra authentication is not supported; use SQL Server authentication with a caller token as the password"
     )]
-    Federated,
+    FederatedAuth,
     #[error("changing the password at login is not supported")]
-    NewPassword,
+    PasswordChange,
     #[error("connection lost during login")]
     Io(#[from] io::Error),
 }
@@ -68,50 +68,55 @@ pub enum FrontError {
 /// # Errors
 ///
 /// Fails on an I/O error, or if the message is not a valid `PRELOGIN`.
-pub async fn greet(
+pub async fn accept_prelogin(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
-    stand: Stand,
-) -> Result<Prelogin, FrontError> {
-    let message = Message::read(stream, PRELOGIN_MAX).await?;
-    if message.kind != packet::PRELOGIN {
-        return Err(FrontError::Foreign);
+    transport: ClientTransport,
+) -> Result<Prelogin, ClientLoginError> {
+    let message = TdsMessage::read(stream, MAX_PRELOGIN_LEN).await?;
+    if message.packet_type != packet::PRELOGIN {
+        return Err(ClientLoginError::NotTds);
     }
-    let caller = Prelogin::parse(&message.body()).ok_or(FrontError::Malformed)?;
-    let wanted = caller.encryption();
-    let answer = match (stand, wanted) {
-        (Stand::Known, _) => Encryption::Never,
+    let client = Prelogin::parse(&message.body()).ok_or(ClientLoginError::Malformed)?;
+    let requested = client.encryption();
+    let encryption = match (transport, requested) {
+        (ClientTransport::Tunneled, _) => Encryption::NotSupported,
         (_, Encryption::On | Encryption::Required) => Encryption::On,
-        (Stand::Clear, Encryption::Login | Encryption::Never) => Encryption::Required,
+        (ClientTransport::Cleartext, Encryption::Off | Encryption::NotSupported) => Encryption::Required,
         // The option has no effect in TDS 8.0, but drivers compare it with their own.
-        (Stand::Inside, wanted) => wanted,
+        (ClientTransport::Tls, requested) => requested,
     };
-    stream.write_all(&packet::write(packet::ANSWER, &caller.answer(answer).to_body())).await?;
+    stream
+        .write_all(&packet::encode(packet::TABULAR_RESULT, &client.to_response(encryption).to_body()))
+        .await?;
     stream.flush().await?;
-    Ok(caller)
+    Ok(client)
 }
 
 /// Accepts a TLS handshake wrapped in `PRELOGIN` packets. Later TLS records are not wrapped.
 ///
 /// A client that sends `LOGIN7` instead is rejected. It has then exposed its token on the network.
-pub(super) async fn secure(mut socket: TcpStream, tls: Arc<ServerConfig>) -> Result<TlsStream, FrontError> {
-    let mut handshake = Handshake::server(tls)?;
+pub(super) async fn accept_wrapped_tls(
+    mut socket: TcpStream,
+    tls: Arc<ServerConfig>,
+) -> Result<TlsStream, ClientLoginError> {
+    let mut handshake = EmbeddedHandshake::server(tls)?;
     loop {
-        let message = Message::read(&mut socket, HANDSHAKE_MAX).await?;
-        match message.kind {
+        let message = TdsMessage::read(&mut socket, MAX_HANDSHAKE_LEN).await?;
+        match message.packet_type {
             packet::PRELOGIN => {}
-            packet::LOGIN => {
+            packet::LOGIN7 => {
                 socket.write_all(&encode_rejection(&Rejection::tls_required(), true)).await?;
-                return Err(FrontError::Clear);
+                return Err(ClientLoginError::TlsRequired);
             }
-            _ => return Err(FrontError::Foreign),
+            _ => return Err(ClientLoginError::NotTds),
         }
-        let done = handshake.hear(&message.body());
-        let told = handshake.told();
-        if !told.is_empty() {
-            socket.write_all(&packet::write(packet::PRELOGIN, &told)).await?;
+        let done = handshake.process_input(&message.body());
+        let outgoing = handshake.take_output();
+        if !outgoing.is_empty() {
+            socket.write_all(&packet::encode(packet::PRELOGIN, &outgoing)).await?;
         }
         if done? {
-            return Ok(handshake.over(socket));
+            return Ok(handshake.into_stream(socket));
         }
     }
 }
@@ -121,17 +126,19 @@ pub(super) async fn secure(mut socket: TcpStream, tls: Arc<ServerConfig>) -> Res
 /// # Errors
 ///
 /// Fails on an I/O error, or if the message is malformed or uses another authentication method.
-pub async fn read_login(stream: &mut (impl AsyncRead + Unpin)) -> Result<Login, FrontError> {
-    let message = Message::read(stream, LOGIN_MAX).await?;
-    if message.kind != packet::LOGIN {
-        return Err(FrontError::Foreign);
+pub async fn read_login(stream: &mut (impl AsyncRead + Unpin)) -> Result<Login7, ClientLoginError> {
+    let message = TdsMessage::read(stream, MAX_LOGIN_LEN).await?;
+    if message.packet_type != packet::LOGIN7 {
+        return Err(ClientLoginError::NotTds);
     }
-    let login = Login::parse(&message.body()).ok_or(FrontError::Malformed)?;
-    match login.proof() {
-        Proof::Password if login.to_body().len() > KEPT_MAX => Err(FrontError::Malformed),
-        Proof::Password => Ok(login),
-        Proof::Ticket => Err(FrontError::Ticket),
-        Proof::Federated => Err(FrontError::Federated),
-        Proof::OldPassword => Err(FrontError::NewPassword),
+    let login = Login7::parse(&message.body()).ok_or(ClientLoginError::Malformed)?;
+    match login.auth_method() {
+        ClientAuthMethod::Password if login.to_body().len() > MAX_FORWARDED_LOGIN_LEN => {
+            Err(ClientLoginError::Malformed)
+        }
+        ClientAuthMethod::Password => Ok(login),
+        ClientAuthMethod::Integrated => Err(ClientLoginError::IntegratedAuth),
+        ClientAuthMethod::Federated => Err(ClientLoginError::FederatedAuth),
+        ClientAuthMethod::PasswordChange => Err(ClientLoginError::PasswordChange),
     }
 }

@@ -4,41 +4,41 @@ use std::fmt;
 
 use bytes::Bytes;
 
-use super::packet::{self, narrow, wide};
-use crate::{account::Account, parts::Parts};
+use super::packet::{self, decode_utf16, encode_utf16};
+use crate::{account::Account, reader::ByteReader};
 
 /// Size of the fixed header that precedes the offset table, in bytes.
-const FIXED: usize = 36;
+const HEADER_LEN: usize = 36;
 /// Offset of the variable-length data in TDS 7.1, and in 7.2 or later.
-const TEXTS_AT: [usize; 2] = [86, 94];
+const DATA_OFFSETS: [usize; 2] = [86, 94];
 /// Maximum length of a string that servers accept, in UTF-16 code units.
-const TEXT_MAX: usize = 128;
+const MAX_STRING_LEN: usize = 128;
 
 /// Maximum size of any field, in bytes: a file name of 260 UTF-16 code units.
-const FIELD_BYTES_MAX: usize = 520;
+const MAX_FIELD_LEN: usize = 520;
 
 /// Indexes into the offset table. The six-byte `ClientID` precedes the `SSPI` entry.
 const HOST: usize = 0;
 const USER: usize = 1;
 const PASSWORD: usize = 2;
-const PROGRAM: usize = 3;
+const APP_NAME: usize = 3;
 const SERVER: usize = 4;
 const EXTENSION: usize = 5;
 const DATABASE: usize = 8;
-const TICKET: usize = 9;
+const SSPI: usize = 9;
 const NEW_PASSWORD: usize = 11;
-const TEXTS: usize = 12;
-const HARDWARE_BEFORE: usize = TICKET;
+const FIELD_COUNT: usize = 12;
+const CLIENT_ID_INDEX: usize = SSPI;
 
 /// Bits of `OptionFlags2` and `OptionFlags3`, and the offsets of those bytes.
-const BY_TICKET: u8 = 0x80;
+const INTEGRATED_SECURITY: u8 = 0x80;
 const CHANGES_PASSWORD: u8 = 0x01;
 const HAS_EXTENSION: u8 = 0x10;
-const FLAGS_2: usize = 25;
-const FLAGS_3: usize = 27;
+const OPTION_FLAGS_2: usize = 25;
+const OPTION_FLAGS_3: usize = 27;
 
-const BY_TOKEN_OF_OTHERS: u8 = 2;
-const END: u8 = 0xff;
+const FEATURE_FEDAUTH: u8 = 2;
+const FEATURE_TERMINATOR: u8 = 0xff;
 
 /// Values of the `TDSVersion` field.
 pub(super) const VERSION_74: u32 = 0x7400_0004;
@@ -46,141 +46,142 @@ pub(super) const VERSION_80: u32 = 0x0800_0000;
 
 /// A `LOGIN7` message.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Login {
-    fixed: [u8; FIXED],
+pub struct Login7 {
+    header: [u8; HEADER_LEN],
     /// In UTF-16LE. The password is not obfuscated here.
-    texts: [Bytes; TEXTS],
-    hardware: [u8; 6],
+    fields: [Bytes; FIELD_COUNT],
+    client_id: [u8; 6],
     /// Whether the message has the layout of TDS 7.2 or later.
-    is_long: bool,
+    is_tds72: bool,
     features: Bytes,
 }
 
 /// The authentication method that a client requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Proof {
+pub(super) enum ClientAuthMethod {
     Password,
     /// Kerberos or NTLM.
-    Ticket,
+    Integrated,
     /// Microsoft Entra ID.
     Federated,
     /// A password, together with a new one.
-    OldPassword,
+    PasswordChange,
 }
 
-impl Login {
+impl Login7 {
     pub(super) fn parse(body: &[u8]) -> Option<Self> {
-        let mut parts = Parts(body);
-        let mut fixed: [u8; FIXED] = parts.array()?;
-        let body = body.get(..Parts(&fixed).long()?)?;
+        let mut reader = ByteReader(body);
+        let mut header: [u8; HEADER_LEN] = reader.read_array()?;
+        let body = body.get(..ByteReader(&header).read_u32_le()?)?;
         // The length is recomputed when the message is encoded.
-        fixed[..4].fill(0);
+        header[..4].fill(0);
         // The first field's offset reveals the size of the offset table.
-        let is_long = match Parts(parts.0).short()? {
-            from if from >= TEXTS_AT[1] => true,
-            from if from >= TEXTS_AT[0] => false,
+        let is_tds72 = match ByteReader(reader.0).read_u16_le()? {
+            offset if offset >= DATA_OFFSETS[1] => true,
+            offset if offset >= DATA_OFFSETS[0] => false,
             _ => return None,
         };
-        let (mut texts, mut hardware, mut sum) = ([const { Bytes::new() }; TEXTS], [0; 6], 0);
-        let last = if is_long { TEXTS } else { NEW_PASSWORD };
-        let has_extension = is_long && fixed[FLAGS_3] & HAS_EXTENSION != 0;
-        for (number, text) in texts.iter_mut().enumerate().take(last) {
-            if number == HARDWARE_BEFORE {
-                hardware = parts.array()?;
+        let (mut fields, mut client_id, mut total_len) = ([const { Bytes::new() }; FIELD_COUNT], [0; 6], 0);
+        let field_count = if is_tds72 { FIELD_COUNT } else { NEW_PASSWORD };
+        let has_extension = is_tds72 && header[OPTION_FLAGS_3] & HAS_EXTENSION != 0;
+        for (index, field) in fields.iter_mut().enumerate().take(field_count) {
+            if index == CLIENT_ID_INDEX {
+                client_id = reader.read_array()?;
             }
-            let (from, length) = (parts.short()?, parts.short()?);
-            let length = if number == EXTENSION { length } else { length * 2 };
+            let (offset, length) = (reader.read_u16_le()?, reader.read_u16_le()?);
+            let length = if index == EXTENSION { length } else { length * 2 };
             // SSPI data is not forwarded, and can be longer than its length field allows.
-            if length > 0 && number != TICKET && (number != EXTENSION || has_extension) {
-                *text = Bytes::copy_from_slice(body.get(from..from + length)?);
-                sum += length;
+            if length > 0 && index != SSPI && (index != EXTENSION || has_extension) {
+                *field = Bytes::copy_from_slice(body.get(offset..offset + length)?);
+                total_len += length;
             }
         }
-        if sum > body.len() {
+        if total_len > body.len() {
             return None;
         }
-        texts[PASSWORD] = texts[PASSWORD].iter().map(|byte| (byte ^ 0xa5).rotate_left(4)).collect();
+        fields[PASSWORD] = fields[PASSWORD].iter().map(|byte| (byte ^ 0xa5).rotate_left(4)).collect();
         let mut features = Bytes::new();
         if has_extension {
-            let from = Parts(&texts[EXTENSION]).long()?;
-            features = Bytes::copy_from_slice(features_in(body.get(from..)?)?);
+            let offset = ByteReader(&fields[EXTENSION]).read_u32_le()?;
+            features = Bytes::copy_from_slice(take_feature_extensions(body.get(offset..)?)?);
         }
-        texts[EXTENSION] = Bytes::new();
-        Some(Self { fixed, texts, hardware, is_long, features })
+        fields[EXTENSION] = Bytes::new();
+        Some(Self { header, fields, client_id, is_tds72, features })
     }
 
     /// Creates a TDS 7.4 login with this application name and no credentials.
-    pub(super) fn new(program: &str) -> Self {
-        let mut fixed = [0; FIXED];
-        fixed[4..8].copy_from_slice(&VERSION_74.to_le_bytes());
-        fixed[8..12].copy_from_slice(&4_096_u32.to_le_bytes());
-        let mut texts = [const { Bytes::new() }; TEXTS];
-        texts[PROGRAM] = wide(program).into();
-        Self { fixed, texts, hardware: [0; 6], is_long: true, features: Bytes::new() }
+    pub(super) fn new(application: &str) -> Self {
+        let mut header = [0; HEADER_LEN];
+        header[4..8].copy_from_slice(&VERSION_74.to_le_bytes());
+        header[8..12].copy_from_slice(&4_096_u32.to_le_bytes());
+        let mut fields = [const { Bytes::new() }; FIELD_COUNT];
+        fields[APP_NAME] = encode_utf16(application).into();
+        Self { header, fields, client_id: [0; 6], is_tds72: true, features: Bytes::new() }
     }
 
     pub(super) fn to_body(&self) -> Vec<u8> {
-        let mut at = TEXTS_AT[usize::from(self.is_long)];
-        let (mut head, mut data) = (self.fixed.to_vec(), Vec::new());
-        let short = |number: usize| u16::try_from(number).unwrap_or(u16::MAX).to_le_bytes();
+        let mut offset = DATA_OFFSETS[usize::from(self.is_tds72)];
+        let (mut encoded, mut data) = (self.header.to_vec(), Vec::new());
+        let encode_u16 = |number: usize| u16::try_from(number).unwrap_or(u16::MAX).to_le_bytes();
         let mut extension = None;
-        for (number, text) in self.texts.iter().enumerate() {
-            if number == HARDWARE_BEFORE {
-                head.extend(self.hardware);
+        for (number, field) in self.fields.iter().enumerate() {
+            if number == CLIENT_ID_INDEX {
+                encoded.extend(self.client_id);
             }
-            if number == NEW_PASSWORD && !self.is_long {
+            if number == NEW_PASSWORD && !self.is_tds72 {
                 break;
             }
-            head.extend(short(at));
+            encoded.extend(encode_u16(offset));
             if number == EXTENSION && !self.features.is_empty() {
-                head.extend(short(4));
+                encoded.extend(encode_u16(4));
                 // The offset of the feature extensions, which is filled in below.
                 extension = Some(data.len());
                 data.extend([0; 4]);
-                at += 4;
+                offset += 4;
                 continue;
             }
-            head.extend(short(text.len() / 2));
+            encoded.extend(encode_u16(field.len() / 2));
             if number == PASSWORD {
-                data.extend(text.iter().map(|byte| byte.rotate_left(4) ^ 0xa5));
+                data.extend(field.iter().map(|byte| byte.rotate_left(4) ^ 0xa5));
             } else {
-                data.extend_from_slice(text);
+                data.extend_from_slice(field);
             }
-            at += text.len();
+            offset += field.len();
         }
-        if self.is_long {
-            head.extend([0; 4]);
+        if self.is_tds72 {
+            encoded.extend([0; 4]);
         }
-        let long = |number: usize| u32::try_from(number).unwrap_or(u32::MAX).to_le_bytes();
-        if let Some(place) = extension {
-            data[place..place + 4].copy_from_slice(&long(at));
+        let encode_u32 = |number: usize| u32::try_from(number).unwrap_or(u32::MAX).to_le_bytes();
+        if let Some(position) = extension {
+            data[position..position + 4].copy_from_slice(&encode_u32(offset));
         }
         data.extend_from_slice(&self.features);
-        let length = long(head.len() + data.len());
-        head[..4].copy_from_slice(&length);
-        [head, data].concat()
+        let length = encode_u32(encoded.len() + data.len());
+        encoded[..4].copy_from_slice(&length);
+        [encoded, data].concat()
     }
 
     pub(super) fn to_packet(&self) -> Bytes {
-        packet::write(packet::LOGIN, &self.to_body())
+        packet::encode(packet::LOGIN7, &self.to_body())
     }
 
-    pub(super) fn proof(&self) -> Proof {
-        let mut features = Parts(&self.features);
+    pub(super) fn auth_method(&self) -> ClientAuthMethod {
+        let mut features = ByteReader(&self.features);
         let mut is_federated = false;
-        while let Some(number) = features.byte().filter(|number| *number != END) {
-            is_federated |= number == BY_TOKEN_OF_OTHERS;
-            let length = features.long().unwrap_or_default();
-            features.take(length);
+        while let Some(feature_id) = features.read_u8().filter(|feature_id| *feature_id != FEATURE_TERMINATOR)
+        {
+            is_federated |= feature_id == FEATURE_FEDAUTH;
+            let length = features.read_u32_le().unwrap_or_default();
+            features.read_bytes(length);
         }
         if is_federated {
-            Proof::Federated
-        } else if self.fixed[FLAGS_2] & BY_TICKET != 0 {
-            Proof::Ticket
-        } else if self.is_long && self.fixed[FLAGS_3] & CHANGES_PASSWORD != 0 {
-            Proof::OldPassword
+            ClientAuthMethod::Federated
+        } else if self.header[OPTION_FLAGS_2] & INTEGRATED_SECURITY != 0 {
+            ClientAuthMethod::Integrated
+        } else if self.is_tds72 && self.header[OPTION_FLAGS_3] & CHANGES_PASSWORD != 0 {
+            ClientAuthMethod::PasswordChange
         } else {
-            Proof::Password
+            ClientAuthMethod::Password
         }
     }
 
@@ -189,94 +190,95 @@ impl Login {
     /// The login must not change the password, and the server must read it with the layout in which it is written.
     /// Otherwise, or if a long field overflowed the 16-bit offsets, a field that the server quotes in an error could
     /// overlap the password.
-    pub(super) fn is_safe_to_adopt(&self) -> bool {
+    pub(super) fn is_safe_for_site_password(&self) -> bool {
         let is_old_version = matches!(self.version() >> 24, 0x07 | 0x70 | 0x71);
-        let has_newer_flags = self.fixed[FLAGS_3] & (CHANGES_PASSWORD | HAS_EXTENSION) != 0;
-        self.proof() == Proof::Password
-            && (self.is_long || (is_old_version && !has_newer_flags))
-            && self.texts.iter().all(|text| text.len() <= FIELD_BYTES_MAX)
+        let has_newer_flags = self.header[OPTION_FLAGS_3] & (CHANGES_PASSWORD | HAS_EXTENSION) != 0;
+        self.auth_method() == ClientAuthMethod::Password
+            && (self.is_tds72 || (is_old_version && !has_newer_flags))
+            && self.fields.iter().all(|field| field.len() <= MAX_FIELD_LEN)
     }
 
     /// Returns whether the message has the layout of TDS 7.2 (SQL Server 2005) or later.
-    pub fn is_long(&self) -> bool {
-        self.is_long
+    pub fn is_tds72(&self) -> bool {
+        self.is_tds72
     }
 
     /// Removes the password and returns it.
     pub fn take_password(&mut self) -> String {
-        narrow(&std::mem::take(&mut self.texts[PASSWORD]))
+        decode_utf16(&std::mem::take(&mut self.fields[PASSWORD]))
     }
 
     /// Returns the requested database, or an empty string.
     pub fn database(&self) -> String {
-        narrow(&self.texts[DATABASE])
+        decode_utf16(&self.fields[DATABASE])
     }
 
-    pub fn forget_database(&mut self) {
-        self.texts[DATABASE] = Bytes::new();
+    pub fn clear_database(&mut self) {
+        self.fields[DATABASE] = Bytes::new();
     }
 
     /// Returns the server name that the client was configured with.
     pub fn server(&self) -> String {
-        narrow(&self.texts[SERVER])
+        decode_utf16(&self.fields[SERVER])
     }
 
     pub(super) fn version(&self) -> u32 {
-        u32::from_le_bytes([self.fixed[4], self.fixed[5], self.fixed[6], self.fixed[7]])
+        u32::from_le_bytes([self.header[4], self.header[5], self.header[6], self.header[7]])
     }
 
     pub(super) fn set_version(&mut self, version: u32) {
-        self.fixed[4..8].copy_from_slice(&version.to_le_bytes());
+        self.header[4..8].copy_from_slice(&version.to_le_bytes());
     }
 
     /// Sets the site's credentials, the server name and the default database, and appends the caller to the
     /// application name.
-    pub(super) fn adopt(&mut self, account: Account<'_>, password: &[u8], server: &str) {
-        self.texts[USER] = wide(account.user).into();
-        self.texts[PASSWORD] = wide(&String::from_utf8_lossy(password)).into();
-        self.texts[SERVER] = wide(server).into();
-        if let (true, Some(database)) = (self.texts[DATABASE].is_empty(), account.database) {
-            self.texts[DATABASE] = wide(database).into();
+    pub(super) fn apply_account(&mut self, account: Account<'_>, password: &[u8], server: &str) {
+        self.fields[USER] = encode_utf16(account.user).into();
+        self.fields[PASSWORD] = encode_utf16(&String::from_utf8_lossy(password)).into();
+        self.fields[SERVER] = encode_utf16(server).into();
+        if let (true, Some(database)) = (self.fields[DATABASE].is_empty(), account.database) {
+            self.fields[DATABASE] = encode_utf16(database).into();
         }
         if !account.caller.is_empty() {
-            let program = narrow(&self.texts[PROGRAM]);
-            self.texts[PROGRAM] = wide(&shown(&program, account.caller)).into();
+            let application = decode_utf16(&self.fields[APP_NAME]);
+            self.fields[APP_NAME] =
+                encode_utf16(&format_application_name(&application, account.caller)).into();
         }
     }
 
     pub(super) fn set_database(&mut self, database: &str) {
-        self.texts[DATABASE] = wide(database).into();
+        self.fields[DATABASE] = encode_utf16(database).into();
     }
 }
 
 /// Returns `APPLICATION (CALLER)`, with the application name truncated to fit the server's limit.
-fn shown(program: &str, caller: &str) -> String {
-    if program.is_empty() {
+fn format_application_name(application: &str, caller: &str) -> String {
+    if application.is_empty() {
         return caller.to_owned();
     }
     let caller = format!(" ({caller})");
-    let mut room = TEXT_MAX.saturating_sub(caller.encode_utf16().count());
-    let fits = |letter: &char| {
-        let left = room.checked_sub(letter.len_utf16());
-        room = left.unwrap_or_default();
+    let mut remaining = MAX_STRING_LEN.saturating_sub(caller.encode_utf16().count());
+    let fits = |character: &char| {
+        let left = remaining.checked_sub(character.len_utf16());
+        remaining = left.unwrap_or_default();
         left.is_some()
     };
-    program.chars().take_while(fits).collect::<String>() + &caller
+    application.chars().take_while(fits).collect::<String>() + &caller
 }
 
 /// Returns the feature extensions at the start of the input, including their terminator.
-fn features_in(from: &[u8]) -> Option<&[u8]> {
-    let mut parts = Parts(from);
-    while parts.byte()? != END {
-        let length = parts.long()?;
-        parts.take(length)?;
+fn take_feature_extensions(input: &[u8]) -> Option<&[u8]> {
+    let mut reader = ByteReader(input);
+    while reader.read_u8()? != FEATURE_TERMINATOR {
+        let length = reader.read_u32_le()?;
+        reader.read_bytes(length)?;
     }
-    from.get(..from.len() - parts.0.len())
+    input.get(..input.len() - reader.0.len())
 }
 
-impl fmt::Debug for Login {
+impl fmt::Debug for Login7 {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let host = narrow(&self.texts[HOST]);
+        let host = decode_utf16(&self.fields[HOST]);
         f.debug_struct("Login").field("host", &host).field("server", &self.server()).finish_non_exhaustive()
     }
 }

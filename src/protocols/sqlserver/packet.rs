@@ -6,45 +6,45 @@ use std::io;
 use bytes::{BufMut, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt};
 
-pub(super) const ANSWER: u8 = 0x04;
-pub(super) const LOGIN: u8 = 0x10;
+pub(super) const TABULAR_RESULT: u8 = 0x04;
+pub(super) const LOGIN7: u8 = 0x10;
 pub(super) const PRELOGIN: u8 = 0x12;
 
 /// Size of a packet header, in bytes: type, status, length (2), SPID (2), packet ID and window.
-pub(super) const HEADER: usize = 8;
+pub(super) const HEADER_LEN: usize = 8;
 /// Maximum packet size, in bytes, until the login has negotiated another.
-const PACKET_MAX: usize = 4_096;
-const LAST: u8 = 1;
+const MAX_PACKET_LEN: usize = 4_096;
+const END_OF_MESSAGE: u8 = 1;
 
 /// A received message, with its packet headers.
 #[derive(Debug, Clone)]
-pub(super) struct Message {
-    pub(super) kind: u8,
+pub(super) struct TdsMessage {
+    pub(super) packet_type: u8,
     packets: BytesMut,
 }
 
-impl Message {
+impl TdsMessage {
     /// Reads exactly one message. Fails if it exceeds `max_len` bytes, including headers.
-    pub(super) async fn read(stream: &mut (impl AsyncRead + Unpin), max: usize) -> io::Result<Self> {
-        let odd = |what| io::Error::new(io::ErrorKind::InvalidData, what);
+    pub(super) async fn read(stream: &mut (impl AsyncRead + Unpin), max_len: usize) -> io::Result<Self> {
+        let invalid_data = |what| io::Error::new(io::ErrorKind::InvalidData, what);
         let mut packets = BytesMut::new();
         loop {
-            let mut header = [0; HEADER];
+            let mut header = [0; HEADER_LEN];
             stream.read_exact(&mut header).await?;
-            let [kind, status, high, low, ..] = header;
+            let [packet_type, status, high, low, ..] = header;
             let length = usize::from(u16::from_be_bytes([high, low]));
-            let begun = packets.len();
-            if length < HEADER || packets.first().is_some_and(|first| *first != kind) {
-                return Err(odd("malformed login packet"));
+            let start = packets.len();
+            if length < HEADER_LEN || packets.first().is_some_and(|first| *first != packet_type) {
+                return Err(invalid_data("malformed login packet"));
             }
-            if begun + length > max {
-                return Err(odd("login message is too large"));
+            if start + length > max_len {
+                return Err(invalid_data("login message is too large"));
             }
             packets.extend_from_slice(&header);
-            packets.resize(begun + length, 0);
-            stream.read_exact(&mut packets[begun + HEADER..]).await?;
-            if status & LAST != 0 {
-                return Ok(Self { kind, packets });
+            packets.resize(start + length, 0);
+            stream.read_exact(&mut packets[start + HEADER_LEN..]).await?;
+            if status & END_OF_MESSAGE != 0 {
+                return Ok(Self { packet_type, packets });
             }
         }
     }
@@ -55,11 +55,11 @@ impl Message {
     }
 
     /// Overwrites bytes at an offset in the [body](Self::body), across packet boundaries.
-    pub(super) fn patch(&mut self, at: usize, bytes: &[u8]) {
-        let places = self.payloads().flat_map(|(from, payload)| from..from + payload.len());
-        let places: Vec<_> = places.skip(at).take(bytes.len()).collect();
-        for (place, byte) in places.into_iter().zip(bytes) {
-            self.packets[place] = *byte;
+    pub(super) fn patch(&mut self, offset: usize, bytes: &[u8]) {
+        let positions = self.payloads().flat_map(|(start, payload)| start..start + payload.len());
+        let positions: Vec<_> = positions.skip(offset).take(bytes.len()).collect();
+        for (position, byte) in positions.into_iter().zip(bytes) {
+            self.packets[position] = *byte;
         }
     }
 
@@ -69,28 +69,28 @@ impl Message {
 
     /// Returns each packet's payload and its offset.
     fn payloads(&self) -> impl Iterator<Item = (usize, &[u8])> {
-        let mut at = 0;
+        let mut offset = 0;
         std::iter::from_fn(move || {
-            let header = self.packets.get(at..at + HEADER)?;
+            let header = self.packets.get(offset..offset + HEADER_LEN)?;
             let length = usize::from(u16::from_be_bytes([header[2], header[3]]));
-            let from = at + HEADER;
-            at += length;
-            Some((from, self.packets.get(from..at)?))
+            let start = offset + HEADER_LEN;
+            offset += length;
+            Some((start, self.packets.get(start..offset)?))
         })
     }
 }
 
 /// Encodes a message, split into packets as needed.
-pub(super) fn write(kind: u8, body: &[u8]) -> Bytes {
-    let mut message = BytesMut::with_capacity(body.len() + HEADER);
-    let mut parts = body.chunks(PACKET_MAX - HEADER).peekable();
-    for number in 1.. {
+pub(super) fn encode(packet_type: u8, body: &[u8]) -> Bytes {
+    let mut message = BytesMut::with_capacity(body.len() + HEADER_LEN);
+    let mut parts = body.chunks(MAX_PACKET_LEN - HEADER_LEN).peekable();
+    for packet_id in 1.. {
         let part = parts.next().unwrap_or_default();
-        message.put_u8(kind);
-        message.put_u8(if parts.peek().is_none() { LAST } else { 0 });
-        message.put_u16(u16::try_from(part.len() + HEADER).unwrap_or(u16::MAX));
+        message.put_u8(packet_type);
+        message.put_u8(if parts.peek().is_none() { END_OF_MESSAGE } else { 0 });
+        message.put_u16(u16::try_from(part.len() + HEADER_LEN).unwrap_or(u16::MAX));
         message.put_u16(0);
-        message.put_u8(number);
+        message.put_u8(packet_id);
         message.put_u8(0);
         message.extend_from_slice(part);
         if parts.peek().is_none() {
@@ -101,11 +101,11 @@ pub(super) fn write(kind: u8, body: &[u8]) -> Bytes {
 }
 
 /// Encodes a string as UTF-16LE.
-pub(super) fn wide(text: &str) -> Vec<u8> {
+pub(super) fn encode_utf16(text: &str) -> Vec<u8> {
     text.encode_utf16().flat_map(u16::to_le_bytes).collect()
 }
 
-pub(super) fn narrow(wide: &[u8]) -> String {
-    let units = wide.chunks_exact(2).map(|pair| u16::from_le_bytes([pair[0], pair[1]]));
-    char::decode_utf16(units).map(|read| read.unwrap_or(char::REPLACEMENT_CHARACTER)).collect()
+pub(super) fn decode_utf16(bytes: &[u8]) -> String {
+    let units = bytes.chunks_exact(2).map(|pair| u16::from_le_bytes([pair[0], pair[1]]));
+    char::decode_utf16(units).map(|decoded| decoded.unwrap_or(char::REPLACEMENT_CHARACTER)).collect()
 }

@@ -4,7 +4,7 @@ use clap::CommandFactory;
 
 #[cfg(windows)]
 use super::windows_service::run_agent;
-use super::{Cli, Command};
+use super::{Cli, CliCommand};
 #[cfg(not(windows))]
 use crate::serve::agent as run_agent;
 use crate::{
@@ -14,7 +14,7 @@ use crate::{
         top, users, version, whoami,
     },
     demo, install,
-    output::{Format, talk},
+    output::{OutputFormat, print_stderr},
     runtime, serve,
 };
 
@@ -26,36 +26,36 @@ use crate::{
 pub(crate) fn run(cli: Cli) -> anyhow::Result<()> {
     match cli.command {
         // Servers set up their own runtime.
-        Command::Gateway(gateway) => {
+        CliCommand::Gateway(gateway) => {
             #[cfg(unix)]
-            if let Some(verb) = gateway.service {
-                return runtime::wait(install::run_gateway(verb, cli.output));
+            if let Some(subcommand) = gateway.service {
+                return runtime::run_command(install::run_gateway(subcommand, cli.output));
             }
             serve::gateway(&gateway.run, cli.output)
         }
-        Command::Agent(agent) => match agent.service {
-            Some(verb) => {
+        CliCommand::Agent(agent) => match agent.service {
+            Some(subcommand) => {
                 install::hide_secrets()?;
-                runtime::wait(install::run(verb, cli.output))
+                runtime::run_command(install::run(subcommand, cli.output))
             }
             None => {
                 hide_secrets_if_possible();
                 run_agent(&agent.run)
             }
         },
-        Command::Connect(args) => {
+        CliCommand::Connect(args) => {
             hide_secrets_if_possible();
             // Do not wait for a thread that is still blocked on stdin.
-            runtime::wait_and_leave(connect::run(args, cli.output))
+            runtime::run_command_without_joining(connect::run(args, cli.output))
         }
-        Command::Doctor(args) => {
+        CliCommand::Doctor(args) => {
             hide_secrets_if_possible();
             // Do not wait for a thread that is still blocked on a DNS lookup.
-            runtime::wait_and_leave(doctor::run(*args, cli.output))
+            runtime::run_command_without_joining(doctor::run(*args, cli.output))
         }
         // Likewise, a DNS lookup may outlast the timeout.
-        Command::Version(args) => runtime::wait_and_leave(version::run(args, cli.output)),
-        command => runtime::wait(run_once(command, cli.output)),
+        CliCommand::Version(args) => runtime::run_command_without_joining(version::run(args, cli.output)),
+        command => runtime::run_command(run_client_command(command, cli.output)),
     }
 }
 
@@ -63,47 +63,47 @@ pub(crate) fn run(cli: Cli) -> anyhow::Result<()> {
 /// /proc).
 fn hide_secrets_if_possible() {
     if let Err(error) = install::hide_secrets() {
-        talk(format_args!(
+        print_stderr(format_args!(
             "warning: other users on this machine can read a secret because it could not be hidden from the process list: {error:#}"
         ));
     }
 }
 
-async fn run_once(command: Command, format: Format) -> anyhow::Result<()> {
+async fn run_client_command(command: CliCommand, format: OutputFormat) -> anyhow::Result<()> {
     match command {
-        Command::Gateway(_)
-        | Command::Agent(_)
-        | Command::Doctor(_)
-        | Command::Connect(_)
-        | Command::Version(_) => {
+        CliCommand::Gateway(_)
+        | CliCommand::Agent(_)
+        | CliCommand::Doctor(_)
+        | CliCommand::Connect(_)
+        | CliCommand::Version(_) => {
             unreachable!("these commands start their own runtime")
         }
-        Command::Demo(args) => Box::pin(demo::run(args)).await,
-        Command::Login(args) => login::login(args, format).await,
-        Command::Logout(args) => login::logout(&args, format),
-        Command::Whoami(args) => whoami::run(args, format).await,
-        Command::Status(args) => status::run(args, format).await,
-        Command::Customers(noun) => customers::run(noun, format).await,
-        Command::Groups(noun) => groups::run(noun, format).await,
-        Command::Agents(noun) => agents::run(noun, format).await,
-        Command::Resources(noun) => resources::run(noun, format).await,
-        Command::Tokens(noun) => tokens::run(noun, format).await,
-        Command::Config(noun) => config::run(noun, format).await,
-        Command::Sessions(noun) => sessions::run(noun, format).await,
-        Command::Users(noun) => users::run(noun, format).await,
-        Command::Callers(noun) => callers::run(noun, format).await,
-        Command::S3Keys(args) => connect::s3_keys(args, format).await,
-        Command::Secrets(noun) => secrets::run(noun, format).await,
-        Command::SiteKey(args) => site_key::run(&args, format),
-        Command::Notifications(noun) => notifications::run(noun, format).await,
-        Command::Audit(noun) => audit::run(noun, format).await,
-        Command::Drill(args) => Box::pin(drill::run(args, format)).await,
-        Command::Top(args) => top::run(args, format).await,
-        Command::Context(noun) => contexts::run(&noun, format),
-        Command::Recover(args) => recover::run(args, format).await,
-        Command::Ca(args) => ca::run(&args),
-        Command::Probe(args) => probe::run(args).await,
-        Command::Completion(args) => completion::run(&args),
-        Command::Man(args) => man::run(&args, Cli::command()),
+        CliCommand::Demo(args) => Box::pin(demo::run(args)).await,
+        CliCommand::Login(args) => login::login(args, format).await,
+        CliCommand::Logout(args) => login::logout(&args, format),
+        CliCommand::Whoami(args) => whoami::run(args, format).await,
+        CliCommand::Status(args) => status::run(args, format).await,
+        CliCommand::Customers(args) => customers::run(args, format).await,
+        CliCommand::Groups(args) => groups::run(args, format).await,
+        CliCommand::Agents(args) => agents::run(args, format).await,
+        CliCommand::Resources(args) => resources::run(args, format).await,
+        CliCommand::Tokens(args) => tokens::run(args, format).await,
+        CliCommand::Config(args) => config::run(args, format).await,
+        CliCommand::Sessions(args) => sessions::run(args, format).await,
+        CliCommand::Users(args) => users::run(args, format).await,
+        CliCommand::Callers(args) => callers::run(args, format).await,
+        CliCommand::S3Keys(args) => connect::s3_keys(args, format).await,
+        CliCommand::Secrets(args) => secrets::run(args, format).await,
+        CliCommand::SiteKey(args) => site_key::run(&args, format),
+        CliCommand::Notifications(args) => notifications::run(args, format).await,
+        CliCommand::Audit(args) => audit::run(args, format).await,
+        CliCommand::Drill(args) => Box::pin(drill::run(args, format)).await,
+        CliCommand::Top(args) => top::run(args, format).await,
+        CliCommand::Context(args) => contexts::run(&args, format),
+        CliCommand::Recover(args) => recover::run(args, format).await,
+        CliCommand::Ca(args) => ca::run(&args),
+        CliCommand::Probe(args) => probe::run(args).await,
+        CliCommand::Completion(args) => completion::run(&args),
+        CliCommand::Man(args) => man::run(&args, Cli::command()),
     }
 }

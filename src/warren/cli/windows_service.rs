@@ -14,7 +14,7 @@ use windows_service::{
     service_dispatcher,
 };
 
-use super::{Cli, Command};
+use super::{Cli, CliCommand};
 use crate::{
     exit::Exit,
     exit_mapping::exit_code_of,
@@ -44,7 +44,9 @@ pub(super) fn run_agent(args: &AgentArgs) -> anyhow::Result<()> {
 
 /// The service entry point, called on a thread of the SCM. Parses the process's arguments, not the service's.
 fn service_main(_arguments: Vec<OsString>) {
-    let Ok(Cli { command: Command::Agent(agent), .. }) = Cli::try_parse_from(env::args_os()) else { return };
+    let Ok(Cli { command: CliCommand::Agent(agent), .. }) = Cli::try_parse_from(env::args_os()) else {
+        return;
+    };
     let name = agent.run.service.clone().unwrap_or_default();
     if let Err(error) =
         service_control_handler::register(&name, handle_control).map(|handle| STATUS_HANDLE.set(handle))
@@ -54,12 +56,12 @@ fn service_main(_arguments: Vec<OsString>) {
     }
     report_status(ServiceState::Running, ServiceExitCode::NO_ERROR);
     let result = serve::agent(&agent.run);
-    let exit = result.as_ref().err().map_or(Exit::Done, exit_code_of);
+    let exit = result.as_ref().err().map_or(Exit::Success, exit_code_of);
     if let Err(error) = result {
         log_file::write_fatal_error(&format!("error: {error:#}"));
     }
     match exit {
-        Exit::Done => report_status(ServiceState::Stopped, ServiceExitCode::NO_ERROR),
+        Exit::Success => report_status(ServiceState::Stopped, ServiceExitCode::NO_ERROR),
         // A restart would fail the same way, so stay stopped until an administrator intervenes.
         Exit::Usage | Exit::Refused => {
             report_status(ServiceState::Stopped, ServiceExitCode::ServiceSpecific(exit as u32));

@@ -9,24 +9,24 @@ use tokio::{net::TcpStream, time::timeout};
 use tokio_rustls::{TlsConnector, client::TlsStream};
 use tonic::transport::Uri;
 use tower::util::BoxCloneSyncService;
-use warren_identity::tls::{self, Trust};
+use warren_identity::tls::{self, TrustStore};
 use warren_net::{
     dial::{Connector as _, DialError, Direct},
     tls::describe_tls_error,
 };
 
-use super::Access;
-use crate::exit::Failure;
+use super::ConnectionConfig;
+use crate::exit::CliError;
 
-const SECURE: Duration = Duration::from_secs(5);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-type Stream = TokioIo<TlsStream<TcpStream>>;
+type GatewayStream = TokioIo<TlsStream<TcpStream>>;
 
 /// The connector in the form that tonic accepts.
-pub(super) type Connector = BoxCloneSyncService<Uri, Stream, Failure>;
+pub(super) type TonicConnector = BoxCloneSyncService<Uri, GatewayStream, CliError>;
 
 #[derive(Clone)]
-pub(super) struct Dialer {
+pub(super) struct ApiDialer {
     api: String,
     host: String,
     port: u16,
@@ -36,27 +36,29 @@ pub(super) struct Dialer {
 }
 
 /// Builds a client TLS configuration that trusts the configured CA certificate, or else the system's roots.
-pub(crate) fn tls_of(access: &Access) -> Result<Arc<ClientConfig>, Failure> {
+pub(crate) fn client_tls_config(access: &ConnectionConfig) -> Result<Arc<ClientConfig>, CliError> {
     let roots = match &access.ca {
         Some(path) => {
-            let unreadable = || Failure::usage(format!("failed to load CA certificate `{}`", path.display()));
-            let pem = fs::read_to_string(path).map_err(|error| unreadable().because(error))?;
-            tls::roots_from_pem(&pem).map_err(|error| unreadable().because(error))?
+            let unreadable =
+                || CliError::usage(format!("failed to load CA certificate `{}`", path.display()));
+            let pem = fs::read_to_string(path).map_err(|error| unreadable().with_source(error))?;
+            tls::roots_from_pem(&pem).map_err(|error| unreadable().with_source(error))?
         }
         None => tls::native_roots().map_err(|error| {
-            Failure::usage("failed to load the system trust store (pass --ca FILE or set WARREN_CA)")
-                .because(error)
+            CliError::usage("failed to load the system trust store (pass --ca FILE or set WARREN_CA)")
+                .with_source(error)
         })?,
     };
-    let unusable = |error| Failure::usage("failed to configure TLS").because(error);
-    tls::agent_client(Trust::new(roots).map_err(unusable)?, None, &["h2"]).map_err(unusable)
+    let unusable = |error| CliError::usage("failed to configure TLS").with_source(error);
+    tls::agent_client_config(TrustStore::new(roots).map_err(unusable)?, None, &["h2"]).map_err(unusable)
 }
 
-impl Dialer {
-    pub(super) fn new(access: &Access) -> Result<Self, Failure> {
-        let name = ServerName::try_from(access.host.clone())
-            .map_err(|error| Failure::usage(format!("invalid host name `{}`", access.host)).because(error))?;
-        let tls = TlsConnector::from(tls_of(access)?);
+impl ApiDialer {
+    pub(super) fn new(access: &ConnectionConfig) -> Result<Self, CliError> {
+        let name = ServerName::try_from(access.host.clone()).map_err(|error| {
+            CliError::usage(format!("invalid host name `{}`", access.host)).with_source(error)
+        })?;
+        let tls = TlsConnector::from(client_tls_config(access)?);
         Ok(Self {
             api: access.api.clone(),
             host: access.host.clone(),
@@ -68,13 +70,13 @@ impl Dialer {
     }
 
     /// Dials once and returns a connector that yields this connection first and dials new ones afterward.
-    pub(super) async fn connector(self) -> Result<Connector, Failure> {
+    pub(super) async fn into_connector(self) -> Result<TonicConnector, CliError> {
         let first = Arc::new(Mutex::new(Some(self.dial().await?)));
         let service = tower::service_fn(move |_: Uri| {
-            let dialled = first.lock().take();
+            let initial = first.lock().take();
             let dialer = self.clone();
             async move {
-                match dialled {
+                match initial {
                     Some(stream) => Ok(stream),
                     None => dialer.dial().await,
                 }
@@ -83,46 +85,49 @@ impl Dialer {
         Ok(BoxCloneSyncService::new(service))
     }
 
-    async fn dial(&self) -> Result<Stream, Failure> {
+    async fn dial(&self) -> Result<GatewayStream, CliError> {
         let tcp = Direct.connect(&self.host, self.port).await.map_err(|error| match error {
-            DialError::Timeout { .. } => self.silent().because(error),
+            DialError::Timeout { .. } => self.timeout_error().with_source(error),
             // Drop the source error, which only repeats the message.
-            DialError::Refused { .. } => {
-                self.failed("check the URL and that the gateway is running").because(error.to_string())
-            }
-            _ => self.failed("check the URL and that the gateway is running").because(error),
+            DialError::Refused { .. } => self
+                .connect_error("check the URL and that the gateway is running")
+                .with_source(error.to_string()),
+            _ => self.connect_error("check the URL and that the gateway is running").with_source(error),
         })?;
         // Best effort: without TCP_NODELAY, RPCs are only slower.
         let _ = tcp.set_nodelay(true);
-        let secured = timeout(SECURE, self.tls.connect(self.name.clone(), tcp)).await;
-        let stream = secured.map_err(|_| self.silent())?;
-        Ok(TokioIo::new(stream.map_err(|error| self.handshake_failed(error))?))
+        let handshake = timeout(HANDSHAKE_TIMEOUT, self.tls.connect(self.name.clone(), tcp)).await;
+        let stream = handshake.map_err(|_| self.timeout_error())?;
+        Ok(TokioIo::new(stream.map_err(|error| self.handshake_error(error))?))
     }
 
-    fn handshake_failed(&self, error: io::Error) -> Failure {
+    fn handshake_error(&self, error: io::Error) -> CliError {
         match tls::failure_reason(&error) {
-            "unknown_issuer" => self.failed(untrusted_advice(self.has_ca)),
-            "hostname_mismatch" => self.failed("its certificate does not match the host name; check the URL"),
-            "cert_expired" | "cert_not_yet_valid" => self
-                .failed("its certificate has expired or is not yet valid; check the clocks on both machines"),
+            "unknown_issuer" => self.connect_error(untrusted_ca_hint(self.has_ca)),
+            "hostname_mismatch" => {
+                self.connect_error("its certificate does not match the host name; check the URL")
+            }
+            "cert_expired" | "cert_not_yet_valid" => self.connect_error(
+                "its certificate has expired or is not yet valid; check the clocks on both machines",
+            ),
             _ => self
-                .failed("TLS 1.3 handshake failed; check that the URL points to a Warren gateway")
-                .because(describe_tls_error(error)),
+                .connect_error("TLS 1.3 handshake failed; check that the URL points to a Warren gateway")
+                .with_source(describe_tls_error(error)),
         }
     }
 
-    fn silent(&self) -> Failure {
-        self.failed("timed out; check the URL and your firewall rules")
+    fn timeout_error(&self) -> CliError {
+        self.connect_error("timed out; check the URL and your firewall rules")
     }
 
-    fn failed(&self, check: &str) -> Failure {
-        Failure::unreachable(format!("failed to connect to the gateway at {} ({check})", self.api))
+    fn connect_error(&self, hint: &str) -> CliError {
+        CliError::unreachable(format!("failed to connect to the gateway at {} ({hint})", self.api))
     }
 }
 
 /// Returns the hint for an untrusted gateway certificate. `has_ca` is whether the user specified a CA
 /// certificate.
-pub(crate) const fn untrusted_advice(has_ca: bool) -> &'static str {
+pub(crate) const fn untrusted_ca_hint(has_ca: bool) -> &'static str {
     if has_ca {
         "its certificate is not signed by a trusted CA; check that the CA certificate you specified belongs to this gateway"
     } else {
@@ -137,40 +142,41 @@ mod tests {
     use super::*;
     use crate::exit::Exit;
 
-    async fn told(port: u16, folder: &std::path::Path) -> (Exit, String) {
-        let ca = folder.join("ca.pem");
-        let authority = warren_identity::Authority::generate(std::time::SystemTime::now()).unwrap();
+    async fn connect_failure(port: u16, dir: &std::path::Path) -> (Exit, String) {
+        let ca = dir.join("ca.pem");
+        let authority =
+            warren_identity::CertificateAuthority::generate(std::time::SystemTime::now()).unwrap();
         fs::write(&ca, authority.bundle_pem()).unwrap();
-        let access = Access::new(&format!("https://127.0.0.1:{port}"), "t", Some(ca)).unwrap();
-        let error = super::super::Api::connect(&access).await.unwrap_err();
-        (error.exit(), format!("{:#}", anyhow::Error::new(error)))
+        let access = ConnectionConfig::new(&format!("https://127.0.0.1:{port}"), "t", Some(ca)).unwrap();
+        let error = super::super::AdminClient::connect(&access).await.unwrap_err();
+        (error.exit_code(), format!("{:#}", anyhow::Error::new(error)))
     }
 
     #[tokio::test]
-    async fn nobody_there_is_told_with_what_to_check() {
-        let folder = tempfile::tempdir().unwrap();
+    async fn refused_connection_error_has_hint() {
+        let dir = tempfile::tempdir().unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
         drop(listener);
-        let (exit, told) = told(port, folder.path()).await;
+        let (exit, message) = connect_failure(port, dir.path()).await;
         assert_eq!(exit, Exit::Unreachable);
         assert!(
-            told.contains(&format!(
+            message.contains(&format!(
                 "failed to connect to the gateway at https://127.0.0.1:{port} (check the URL and that the gateway is running"
             )),
-            "{told}"
+            "{message}"
         );
-        assert!(told.ends_with("refused the connection"), "{told}");
+        assert!(message.ends_with("refused the connection"), "{message}");
     }
 
     #[tokio::test]
-    async fn something_else_there_is_told_apart() {
-        let folder = tempfile::tempdir().unwrap();
+    async fn non_tls_server_fails_handshake() {
+        let dir = tempfile::tempdir().unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
         tokio::spawn(async move { while listener.accept().await.is_ok() {} });
-        let (exit, told) = told(port, folder.path()).await;
+        let (exit, message) = connect_failure(port, dir.path()).await;
         assert_eq!(exit, Exit::Unreachable);
-        assert!(told.contains("TLS 1.3 handshake failed"), "{told}");
+        assert!(message.contains("TLS 1.3 handshake failed"), "{message}");
     }
 }

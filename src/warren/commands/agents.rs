@@ -8,24 +8,24 @@ use tokio::time::sleep;
 use tracing::Level;
 use warren_api::v1;
 
-use super::Noun;
+use super::ApiCommand;
 use crate::{
-    client::{Api, answer},
-    exit::Failure,
-    output::{Format, List, Part, confirmed, print, talk},
+    client::{AdminClient, with_deadline},
+    exit::CliError,
+    output::{OutputFormat, PaginationArgs, RowList, confirm, print, print_stderr},
     value_parsers::parse_lifetime,
-    views::{Agent, Changed},
+    views::{AgentView, ChangeOutput},
 };
 
 mod wait;
 
 /// How often `logs --follow` requests new lines.
-const FOLLOW_EVERY: Duration = Duration::from_secs(1);
+const LOG_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of log lines in one response.
-const LINES_MAX: u32 = 1_000;
+const MAX_LOG_LINES: u32 = 1_000;
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Verb {
+pub(crate) enum AgentsCommand {
     /// List agents
     List {
         /// Show only agents in this group (name or ID)
@@ -38,10 +38,10 @@ pub(crate) enum Verb {
         #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
         search: String,
         #[command(flatten)]
-        part: Part,
+        pagination: PaginationArgs,
     },
     /// Show an agent's details
-    Show(Which),
+    Show(AgentSelector),
     /// Print an agent's recent logs
     ///
     /// A site can disable remote log access with `remote_logs: false` in the agent's config file.
@@ -50,7 +50,7 @@ pub(crate) enum Verb {
     )]
     Logs {
         #[command(flatten)]
-        which: Which,
+        selector: AgentSelector,
         /// Number of lines to show, up to 1000
         #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=1_000))]
         lines: u32,
@@ -65,13 +65,13 @@ pub(crate) enum Verb {
         level: Option<Level>,
     },
     /// Approve an agent that is waiting to enroll
-    Approve(Which),
+    Approve(AgentSelector),
     /// Resume routing new sessions to a drained or disabled agent
-    Enable(Which),
+    Enable(AgentSelector),
     /// Stop routing new sessions to an agent until it is enabled again
     Disable {
         #[command(flatten)]
-        which: Which,
+        selector: AgentSelector,
         /// Proceed even if this is the last healthy agent in its group
         #[arg(long)]
         force: bool,
@@ -79,7 +79,7 @@ pub(crate) enum Verb {
     /// Stop routing new sessions to an agent and let its open sessions finish
     Drain {
         #[command(flatten)]
-        which: Which,
+        selector: AgentSelector,
         /// Proceed even if this is the last healthy agent in its group
         #[arg(long)]
         force: bool,
@@ -93,7 +93,7 @@ pub(crate) enum Verb {
     /// Set an agent's share of new sessions
     Weight {
         #[command(flatten)]
-        which: Which,
+        selector: AgentSelector,
         /// Relative weight, from 1 to 1000; new agents have a weight of 100
         #[arg(value_parser = clap::value_parser!(u32).range(1..=1_000))]
         weight: u32,
@@ -101,7 +101,7 @@ pub(crate) enum Verb {
     /// Set an agent's priority tier; sessions go to the available agents in the lowest-numbered tier
     Tier {
         #[command(flatten)]
-        which: Which,
+        selector: AgentSelector,
         /// Priority tier, from 0 (highest) to 9 (lowest); new agents are in tier 0
         #[arg(value_parser = clap::value_parser!(u32).range(0..=9))]
         tier: u32,
@@ -109,7 +109,7 @@ pub(crate) enum Verb {
     /// Permanently revoke an agent, close its tunnels and remove it from its group
     Revoke {
         #[command(flatten)]
-        which: Which,
+        selector: AgentSelector,
         /// Skip the confirmation prompt, and proceed even if this is the last agent serving sessions
         #[arg(long)]
         force: bool,
@@ -118,7 +118,7 @@ pub(crate) enum Verb {
 
 /// Selects one agent.
 #[derive(Debug, Args)]
-pub(crate) struct Which {
+pub(crate) struct AgentSelector {
     /// Agent name or ID
     agent: String,
     /// The agent's group (name or ID), if the agent name is not unique
@@ -127,13 +127,13 @@ pub(crate) struct Which {
 }
 
 #[derive(Debug, Serialize)]
-struct Approved<'a> {
+struct ApprovedAgent<'a> {
     id: &'a str,
     approved: bool,
 }
 
 #[derive(Debug, Serialize)]
-struct Drained<'a> {
+struct DrainedAgent<'a> {
     id: &'a str,
     revision: u64,
     drained: bool,
@@ -141,7 +141,7 @@ struct Drained<'a> {
 
 /// The result of a revocation.
 #[derive(Debug, Serialize)]
-struct Revoked<'a> {
+struct RevokedAgent<'a> {
     id: &'a str,
     revoked: bool,
     /// Why the group's membership could not be changed yet.
@@ -149,38 +149,40 @@ struct Revoked<'a> {
 }
 
 #[derive(Debug, Serialize)]
-struct Log<'a> {
+struct AgentLogPage<'a> {
     lines: &'a [String],
     last_line: u64,
 }
 
-pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> {
-    let api = noun.api.connect().await?;
-    match noun.verb {
-        Verb::List { group, all, search, part: Part { limit, after } } => {
+pub(crate) async fn run(command: ApiCommand<AgentsCommand>, format: OutputFormat) -> anyhow::Result<()> {
+    let api = command.api.connect().await?;
+    match command.subcommand {
+        AgentsCommand::List { group, all, search, pagination: PaginationArgs { limit, page_token } } => {
             let group = group.unwrap_or_default();
-            let not_revoked = format.is_for_people() && !all;
+            let not_revoked = format.is_table() && !all;
             let request = v1::ListAgentsRequest {
                 group,
                 search,
                 page_size: limit,
-                page_token: after,
+                page_token,
                 exclude_revoked: not_revoked,
             };
-            let found = answer(api.agents().list(request)).await?;
-            Part::tell_next(&found.next_page_token);
+            let response = with_deadline(api.agents().list(request)).await?;
+            PaginationArgs::print_next_page_hint(&response.next_page_token);
 
-            format.show(&found.agents.into_iter().map(Agent::from).collect::<List<_>>())
+            format.show(&response.agents.into_iter().map(AgentView::from).collect::<RowList<_>>())
         }
-        Verb::Show(which) => {
-            let agent = which.find(&api).await?;
-            format.show(&Agent::from(answer(api.agents().get(v1::GetAgentRequest { agent })).await?))
+        AgentsCommand::Show(selector) => {
+            let agent = selector.resolve_id(&api).await?;
+            format
+                .show(&AgentView::from(with_deadline(api.agents().get(v1::GetAgentRequest { agent })).await?))
         }
-        Verb::Logs { which, lines, follow, debug, level } => {
-            let detail = debug || level >= Some(Level::DEBUG);
-            let agent = which.find(&api).await?;
-            let mut request = v1::GetAgentLogRequest { agent, after_line: 0, limit: lines, debug: detail };
-            let mut log = answer(api.agents().get_log(request.clone())).await?;
+        AgentsCommand::Logs { selector, lines, follow, debug, level } => {
+            let want_debug = debug || level >= Some(Level::DEBUG);
+            let agent = selector.resolve_id(&api).await?;
+            let mut request =
+                v1::GetAgentLogRequest { agent, after_line: 0, limit: lines, debug: want_debug };
+            let mut log = with_deadline(api.agents().get_log(request.clone())).await?;
             loop {
                 if level.is_some() {
                     // The level is the second field, after the timestamp. Lines without a level are shown.
@@ -188,129 +190,143 @@ pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> 
                         line.split_whitespace().nth(1).and_then(|word| word.parse().ok()) <= level
                     });
                 }
-                if !format.is_for_people() {
-                    format.done(&Log { lines: &log.lines, last_line: log.last_line }, "")?;
+                if !format.is_table() {
+                    format.show_result(&AgentLogPage { lines: &log.lines, last_line: log.last_line }, "")?;
                 } else if !log.lines.is_empty() {
                     print(&log.lines.join("\n"))?;
                 }
                 if !follow {
                     return Ok(());
                 }
-                (request.after_line, request.limit) = (log.last_line, LINES_MAX);
+                (request.after_line, request.limit) = (log.last_line, MAX_LOG_LINES);
                 log = loop {
-                    sleep(FOLLOW_EVERY).await;
-                    match answer(api.agents().get_log(request.clone())).await {
+                    sleep(LOG_POLL_INTERVAL).await;
+                    match with_deadline(api.agents().get_log(request.clone())).await {
                         Ok(log) if log.lines.is_empty() => {}
                         Ok(log) => break log,
                         // The agent or the gateway may be restarting.
-                        Err(error) => talk(format_args!("{error:#}; retrying")),
+                        Err(error) => print_stderr(format_args!("{error:#}; retrying")),
                     }
                 };
             }
         }
-        Verb::Approve(which) => {
-            let agent = which.find(&api).await?;
-            answer(api.agents().approve(v1::ApproveAgentRequest { agent: agent.clone() })).await?;
-            let told = format_args!("Approved agent {}. It will enroll within 15 seconds.", which.agent);
-            format.done(&Approved { id: &agent, approved: true }, told)
+        AgentsCommand::Approve(selector) => {
+            let agent = selector.resolve_id(&api).await?;
+            with_deadline(api.agents().approve(v1::ApproveAgentRequest { agent: agent.clone() })).await?;
+            let message =
+                format_args!("Approved agent {}. It will enroll within 15 seconds.", selector.agent);
+            format.show_result(&ApprovedAgent { id: &agent, approved: true }, message)
         }
-        Verb::Enable(which) => intend(&api, which, v1::AdminState::Enabled, false, format).await,
-        Verb::Disable { which, force } => intend(&api, which, v1::AdminState::Disabled, force, format).await,
-        Verb::Drain { which, force, wait: true, timeout } => {
-            drain_and_wait(&api, &which, force, timeout, format).await
+        AgentsCommand::Enable(selector) => {
+            set_admin_state(&api, selector, v1::AdminState::Enabled, false, format).await
         }
-        Verb::Drain { which, force, .. } => {
-            intend(&api, which, v1::AdminState::Draining, force, format).await
+        AgentsCommand::Disable { selector, force } => {
+            set_admin_state(&api, selector, v1::AdminState::Disabled, force, format).await
         }
-        Verb::Weight { which, weight } => {
-            let agent = which.find(&api).await?;
+        AgentsCommand::Drain { selector, force, wait: true, timeout } => {
+            drain_and_wait(&api, &selector, force, timeout, format).await
+        }
+        AgentsCommand::Drain { selector, force, .. } => {
+            set_admin_state(&api, selector, v1::AdminState::Draining, force, format).await
+        }
+        AgentsCommand::Weight { selector, weight } => {
+            let agent = selector.resolve_id(&api).await?;
             let request = v1::SetAgentWeightRequest { agent: agent.clone(), weight };
-            let changed = answer(api.agents().set_weight(request)).await?;
-            let changed = Changed { id: &agent, revision: changed.revision };
-            format.done(&changed, format_args!("Set the weight of agent {} to {weight}.", which.agent))
+            let changed = with_deadline(api.agents().set_weight(request)).await?;
+            let changed = ChangeOutput { id: &agent, revision: changed.revision };
+            format.show_result(
+                &changed,
+                format_args!("Set the weight of agent {} to {weight}.", selector.agent),
+            )
         }
-        Verb::Tier { which, tier } => {
-            let agent = which.find(&api).await?;
+        AgentsCommand::Tier { selector, tier } => {
+            let agent = selector.resolve_id(&api).await?;
             let request = v1::SetAgentTierRequest { agent: agent.clone(), tier };
-            let changed = answer(api.agents().set_tier(request)).await?;
-            let changed = Changed { id: &agent, revision: changed.revision };
-            format.done(&changed, format_args!("Moved agent {} to tier {tier}.", which.agent))
+            let changed = with_deadline(api.agents().set_tier(request)).await?;
+            let changed = ChangeOutput { id: &agent, revision: changed.revision };
+            format.show_result(&changed, format_args!("Moved agent {} to tier {tier}.", selector.agent))
         }
-        Verb::Revoke { which, force } => revoke(&api, &which, force, format).await,
+        AgentsCommand::Revoke { selector, force } => revoke(&api, &selector, force, format).await,
     }
 }
 
-async fn intend(
-    api: &Api,
-    which: Which,
-    intent: v1::AdminState,
+async fn set_admin_state(
+    api: &AdminClient,
+    selector: AgentSelector,
+    state: v1::AdminState,
     force: bool,
-    format: Format,
+    format: OutputFormat,
 ) -> anyhow::Result<()> {
-    let agent = which.find(api).await?;
-    let request = v1::SetAgentAdminStateRequest { agent: agent.clone(), admin_state: intent.into(), force };
-    let changed = answer(api.agents().set_admin_state(request)).await?;
-    let told = match intent {
+    let agent = selector.resolve_id(api).await?;
+    let request = v1::SetAgentAdminStateRequest { agent: agent.clone(), admin_state: state.into(), force };
+    let changed = with_deadline(api.agents().set_admin_state(request)).await?;
+    let message = match state {
         v1::AdminState::Draining => {
             "is draining. Open sessions continue, and no new sessions are routed to it."
         }
         v1::AdminState::Disabled => "is disabled. No new sessions are routed to it.",
         v1::AdminState::Enabled | v1::AdminState::Unspecified => "is enabled.",
     };
-    format.done(
-        &Changed { id: &agent, revision: changed.revision },
-        format_args!("Agent {} {told}", which.agent),
+    format.show_result(
+        &ChangeOutput { id: &agent, revision: changed.revision },
+        format_args!("Agent {} {message}", selector.agent),
     )
 }
 
 async fn drain_and_wait(
-    api: &Api,
-    which: &Which,
+    api: &AdminClient,
+    selector: &AgentSelector,
     force: bool,
     timeout: Option<Duration>,
-    format: Format,
+    format: OutputFormat,
 ) -> anyhow::Result<()> {
-    let agent = which.find(api).await?;
+    let agent = selector.resolve_id(api).await?;
     let admin_state = v1::AdminState::Draining.into();
     let request = v1::SetAgentAdminStateRequest { agent: agent.clone(), admin_state, force };
-    let revision = answer(api.agents().set_admin_state(request)).await?.revision;
-    wait::until_drained(api, &agent, &which.agent, timeout).await?;
-    let message = format_args!("Agent {} is drained and has no open sessions.", which.agent);
-    format.done(&Drained { id: &agent, revision, drained: true }, message)
+    let revision = with_deadline(api.agents().set_admin_state(request)).await?.revision;
+    wait::until_drained(api, &agent, &selector.agent, timeout).await?;
+    let message = format_args!("Agent {} is drained and has no open sessions.", selector.agent);
+    format.show_result(&DrainedAgent { id: &agent, revision, drained: true }, message)
 }
 
-async fn revoke(api: &Api, which: &Which, force: bool, format: Format) -> anyhow::Result<()> {
-    let agent = which.find(api).await?;
-    if !force && !confirmed(format_args!("Permanently revoke agent {}? [y/N]", which.agent), true)? {
-        return Err(Failure::usage("canceled; use --force to revoke without confirmation").into());
+async fn revoke(
+    api: &AdminClient,
+    selector: &AgentSelector,
+    force: bool,
+    format: OutputFormat,
+) -> anyhow::Result<()> {
+    let agent = selector.resolve_id(api).await?;
+    if !force && !confirm(format_args!("Permanently revoke agent {}? [y/N]", selector.agent), true)? {
+        return Err(CliError::usage("canceled; use --force to revoke without confirmation").into());
     }
-    let answered =
-        answer(api.agents().revoke(v1::RevokeAgentRequest { agent: agent.clone(), force })).await?;
-    let pending = Some(answered.removal_error.as_str()).filter(|why| !why.is_empty());
-    if let (true, Some(why)) = (format.is_for_people(), pending) {
-        talk(format_args!("warning: the agent has not been removed from its group yet: {why}"));
-        talk(format_args!("The gateway will keep trying to remove the agent."));
+    let response =
+        with_deadline(api.agents().revoke(v1::RevokeAgentRequest { agent: agent.clone(), force })).await?;
+    let pending = Some(response.removal_error.as_str()).filter(|reason| !reason.is_empty());
+    if let (true, Some(reason)) = (format.is_table(), pending) {
+        print_stderr(format_args!("warning: the agent has not been removed from its group yet: {reason}"));
+        print_stderr(format_args!("The gateway will keep trying to remove the agent."));
     }
-    let revoked = Revoked { id: &agent, revoked: true, removal_error: pending };
-    format.done(&revoked, format_args!("Revoked agent {}.", which.agent))
+    let revoked = RevokedAgent { id: &agent, revoked: true, removal_error: pending };
+    format.show_result(&revoked, format_args!("Revoked agent {}.", selector.agent))
 }
 
-impl Which {
+impl AgentSelector {
     /// Returns the agent's ID. Without `--group`, the gateway resolves the name and reports ambiguity.
-    async fn find(&self, api: &Api) -> anyhow::Result<String> {
+    async fn resolve_id(&self, api: &AdminClient) -> anyhow::Result<String> {
         let Some(group) = &self.group else {
             let agent = self.agent.clone();
-            return Ok(answer(api.agents().get(v1::GetAgentRequest { agent })).await?.id);
+            return Ok(with_deadline(api.agents().get(v1::GetAgentRequest { agent })).await?.id);
         };
-        let found =
-            answer(api.agents().list(v1::ListAgentsRequest { group: group.clone(), ..Default::default() }))
-                .await?;
-        let ids = matching(&found.agents, &self.agent);
+        let response = with_deadline(
+            api.agents().list(v1::ListAgentsRequest { group: group.clone(), ..Default::default() }),
+        )
+        .await?;
+        let ids = matching_agent_ids(&response.agents, &self.agent);
         let describe = |agent: &v1::Agent| {
             format!("{} ({})", agent.id, if agent.tunnels > 0 { "online" } else { "offline" })
         };
         let candidates: Vec<_> =
-            found.agents.iter().filter(|agent| ids.contains(&agent.id)).map(describe).collect();
+            response.agents.iter().filter(|agent| ids.contains(&agent.id)).map(describe).collect();
         match ids.as_slice() {
             [id] => Ok(id.clone()),
             [] => anyhow::bail!("agent `{}` not found in group {group}", self.agent),
@@ -320,21 +336,21 @@ impl Which {
                     self.agent,
                     candidates.join(", ")
                 );
-                Err(Failure::usage(message).into())
+                Err(CliError::usage(message).into())
             }
         }
     }
 }
 
 /// Returns the IDs of the agents whose name or ID is `text`. Revoked agents match only if no others do.
-fn matching(agents: &[v1::Agent], text: &str) -> Vec<String> {
+fn matching_agent_ids(agents: &[v1::Agent], text: &str) -> Vec<String> {
     let mut ids = Vec::new();
     for revoked in [false, true] {
-        let fits = |agent: &&v1::Agent| {
+        let is_match = |agent: &&v1::Agent| {
             (agent.id == text || agent.name == text)
                 && (agent.status() == v1::AgentStatus::Revoked) == revoked
         };
-        ids.extend(agents.iter().filter(fits).map(|agent| agent.id.clone()));
+        ids.extend(agents.iter().filter(is_match).map(|agent| agent.id.clone()));
         if !ids.is_empty() {
             break;
         }
@@ -351,15 +367,15 @@ mod tests {
     }
 
     #[test]
-    fn a_revoked_agent_does_not_make_its_successor_ambiguous() {
+    fn revoked_agent_does_not_make_name_ambiguous() {
         let agents = [
             agent("agt-1", "a", v1::AgentStatus::Revoked),
             agent("agt-2", "a", v1::AgentStatus::Active),
             agent("agt-3", "b", v1::AgentStatus::Revoked),
         ];
-        assert_eq!(matching(&agents, "a"), ["agt-2"]);
-        assert_eq!(matching(&agents, "agt-1"), ["agt-1"]);
-        assert_eq!(matching(&agents, "b"), ["agt-3"]);
-        assert!(matching(&agents, "c").is_empty());
+        assert_eq!(matching_agent_ids(&agents, "a"), ["agt-2"]);
+        assert_eq!(matching_agent_ids(&agents, "agt-1"), ["agt-1"]);
+        assert_eq!(matching_agent_ids(&agents, "b"), ["agt-3"]);
+        assert!(matching_agent_ids(&agents, "c").is_empty());
     }
 }

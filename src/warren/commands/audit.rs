@@ -5,25 +5,25 @@ use jiff::Timestamp;
 use warren_api::time;
 use warren_api::v1;
 
-use super::Noun;
+use super::ApiCommand;
 use crate::{
-    client::answer,
-    output::{Format, List, talk},
+    client::with_deadline,
+    output::{OutputFormat, RowList, print_stderr},
     value_parsers::parse_since,
-    views::AuditEntry,
+    views::AuditEntryView,
 };
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Verb {
+pub(crate) enum AuditCommand {
     /// List changes and denied requests, newest first
     #[command(
         after_help = "Examples:\n  warren audit list --since 7d --failed\n  warren audit list --group site-1 --action resources --output json"
     )]
-    List(ListArgs),
+    List(AuditListArgs),
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct ListArgs {
+pub(crate) struct AuditListArgs {
     /// Maximum number of entries to show
     #[arg(long, value_name = "N", default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     limit: u32,
@@ -35,7 +35,7 @@ pub(crate) struct ListArgs {
     since: Option<Timestamp>,
     /// Show only actions by this actor: a username, or the ID of a user, agent or token
     #[arg(long = "actor", value_name = "ACTOR")]
-    who: Option<String>,
+    actor: Option<String>,
     /// Filter by action (such as resources.create) or by action category (such as resources)
     #[arg(long, value_name = "ACTION")]
     action: Option<String>,
@@ -47,26 +47,26 @@ pub(crate) struct ListArgs {
     failed: bool,
 }
 
-pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> {
-    let Verb::List(args) = noun.verb;
+pub(crate) async fn run(command: ApiCommand<AuditCommand>, format: OutputFormat) -> anyhow::Result<()> {
+    let AuditCommand::List(args) = command.subcommand;
     let request = v1::ListAuditRequest {
         page_size: args.limit,
         page_token: args.before.map(|id| id.to_string()).unwrap_or_default(),
-        since_time: args.since.and_then(timestamp),
-        actor: args.who.unwrap_or_default(),
+        since_time: args.since.and_then(to_api_timestamp),
+        actor: args.actor.unwrap_or_default(),
         action: args.action.unwrap_or_default(),
         group: args.group.unwrap_or_default(),
         failed: args.failed,
     };
-    let found = answer(noun.api.connect().await?.audit().list(request)).await?;
-    let is_full = u32::try_from(found.entries.len()).is_ok_and(|count| count >= args.limit);
-    if let Some(last) = found.entries.last().filter(|_| is_full && format.is_for_people()) {
-        talk(format_args!("To see older entries, add --before {}", last.id));
+    let response = with_deadline(command.api.connect().await?.audit().list(request)).await?;
+    let is_full = u32::try_from(response.entries.len()).is_ok_and(|count| count >= args.limit);
+    if let Some(last) = response.entries.last().filter(|_| is_full && format.is_table()) {
+        print_stderr(format_args!("To see older entries, add --before {}", last.id));
     }
-    format.show(&found.entries.into_iter().map(AuditEntry::from).collect::<List<_>>())
+    format.show(&response.entries.into_iter().map(AuditEntryView::from).collect::<RowList<_>>())
 }
 
 /// Converts a time for the API. A time before 1970 becomes `None`, which filters out nothing.
-pub(super) fn timestamp(at: Timestamp) -> Option<time::Timestamp> {
+pub(super) fn to_api_timestamp(at: Timestamp) -> Option<time::Timestamp> {
     time::from_millis(at.as_millisecond().try_into().ok()?)
 }

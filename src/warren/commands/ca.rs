@@ -5,7 +5,7 @@ use std::{fs, path::PathBuf};
 use clap::Args;
 
 use crate::{
-    exit::{Exit, Failure},
+    exit::{CliError, Exit},
     output,
 };
 
@@ -22,7 +22,7 @@ pub(crate) fn run(args: &CaArgs) -> anyhow::Result<()> {
     let path = args.data_dir.join("ca.pem");
     let missing =
         || format!("failed to read CA certificate `{}` (the gateway writes it at startup)", path.display());
-    let pem =
-        fs::read_to_string(&path).map_err(|error| Failure::new(Exit::Failed, missing()).because(error))?;
+    let pem = fs::read_to_string(&path)
+        .map_err(|error| CliError::new(Exit::Failed, missing()).with_source(error))?;
     output::print(&pem)
 }

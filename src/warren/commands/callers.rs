@@ -5,21 +5,21 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use warren_api::v1;
 
-use super::{Noun, tokens::whole_seconds};
+use super::{ApiCommand, tokens::to_api_seconds};
 use crate::{
-    client::answer,
-    output::{Format, List, print, talk},
+    client::with_deadline,
+    output::{OutputFormat, RowList, print, print_stderr},
     value_parsers::parse_lifetime,
-    views::{Caller, Gone, NewCaller},
+    views::{CallerView, DeleteOutput, NewCallerView},
 };
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Verb {
+pub(crate) enum CallersCommand {
     /// Create a caller and print its token (shown only once)
     #[command(
         after_help = "Example:\n  warren callers create etl --allow site-1/orders --expires 15m > etl.token\n  warren connect site-1/orders --token @etl.token"
     )]
-    Create(CreateArgs),
+    Create(CreateCallerArgs),
     /// List callers
     List,
     /// Show a caller's details
@@ -54,7 +54,7 @@ pub(crate) enum Verb {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct CreateArgs {
+pub(crate) struct CreateCallerArgs {
     /// Caller name, shown in session records and the audit log
     name: String,
     /// Resource to allow (repeatable); GROUP/* allows all current and future resources in a group
@@ -68,62 +68,68 @@ pub(crate) struct CreateArgs {
     customer: Option<String>,
 }
 
-pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> {
-    let mut callers = noun.api.connect().await?.callers();
-    match noun.verb {
-        Verb::Create(args) => {
+pub(crate) async fn run(command: ApiCommand<CallersCommand>, format: OutputFormat) -> anyhow::Result<()> {
+    let mut callers = command.api.connect().await?.callers();
+    match command.subcommand {
+        CallersCommand::Create(args) => {
             let request = v1::CreateCallerRequest {
                 name: args.name,
                 allow: args.allow,
-                ttl: args.expires.map(whole_seconds),
+                ttl: args.expires.map(to_api_seconds),
                 customer: args.customer.unwrap_or_default(),
             };
-            told(answer(callers.create(request)).await?, format)
+            print_new_token(with_deadline(callers.create(request)).await?, format)
         }
-        Verb::Update { caller, allow } => {
-            let updated = answer(callers.update(v1::UpdateCallerRequest { caller, allow })).await?;
-            format.show(&Caller::from(updated))
+        CallersCommand::Update { caller, allow } => {
+            let updated = with_deadline(callers.update(v1::UpdateCallerRequest { caller, allow })).await?;
+            format.show(&CallerView::from(updated))
         }
-        Verb::Rotate { caller, expires } => {
-            let ttl = expires.map(whole_seconds);
-            told(answer(callers.rotate(v1::RotateCallerRequest { caller, ttl })).await?, format)
+        CallersCommand::Rotate { caller, expires } => {
+            let ttl = expires.map(to_api_seconds);
+            print_new_token(
+                with_deadline(callers.rotate(v1::RotateCallerRequest { caller, ttl })).await?,
+                format,
+            )
         }
-        Verb::List => {
-            let found = answer(callers.list(v1::ListCallersRequest::default())).await?;
-            format.show(&found.callers.into_iter().map(Caller::from).collect::<List<_>>())
+        CallersCommand::List => {
+            let response = with_deadline(callers.list(v1::ListCallersRequest::default())).await?;
+            format.show(&response.callers.into_iter().map(CallerView::from).collect::<RowList<_>>())
         }
-        Verb::Show { caller } => {
-            format.show(&Caller::from(answer(callers.get(v1::GetCallerRequest { caller })).await?))
+        CallersCommand::Show { caller } => {
+            format.show(&CallerView::from(with_deadline(callers.get(v1::GetCallerRequest { caller })).await?))
         }
-        Verb::Delete { caller } => {
-            answer(callers.delete(v1::DeleteCallerRequest { caller: caller.clone() })).await?;
-            let told = format!("Deleted caller {caller}. Its sessions will close within a second.");
-            format.done(&Gone { deleted: &caller }, told)
+        CallersCommand::Delete { caller } => {
+            with_deadline(callers.delete(v1::DeleteCallerRequest { caller: caller.clone() })).await?;
+            let message = format!("Deleted caller {caller}. Its sessions will close within a second.");
+            format.show_result(&DeleteOutput { deleted: &caller }, message)
         }
     }
 }
 
 /// Prints a new token. In table format only the token goes to stdout, so that it can be redirected to a file.
-fn told(new: v1::CallerToken, format: Format) -> anyhow::Result<()> {
-    let new = NewCaller::from(new);
-    if !format.is_for_people() {
-        return format.done(&new, "");
+fn print_new_token(new: v1::CallerToken, format: OutputFormat) -> anyhow::Result<()> {
+    let new = NewCallerView::from(new);
+    if !format.is_table() {
+        return format.show_result(&new, "");
     }
-    let ends = if new.caller.expires.is_known() {
-        format!("expires {}", new.caller.expires.full())
+    let expiry = if new.caller.expires.is_known() {
+        format!("expires {}", new.caller.expires.absolute_and_relative())
     } else {
         "does not expire".to_owned()
     };
-    talk(format_args!(
-        "Created a token for caller {}. The token {ends}. It will not be shown again.",
+    print_stderr(format_args!(
+        "Created a token for caller {}. The token {expiry}. It will not be shown again.",
         new.caller.name
     ));
-    for way in &new.endpoints {
-        match way.place_by_name() {
-            Some(place) => {
-                talk(format_args!("Connect to {place}, or run: warren connect {}", way.resource));
+    for endpoint in &new.endpoints {
+        match endpoint.hostname_url() {
+            Some(address) => {
+                print_stderr(format_args!(
+                    "Connect to {address}, or run: warren connect {}",
+                    endpoint.resource
+                ));
             }
-            None => talk(format_args!("To connect, run: warren connect {}", way.resource)),
+            None => print_stderr(format_args!("To connect, run: warren connect {}", endpoint.resource)),
         }
     }
     print(&new.token)

@@ -4,7 +4,7 @@ use anyhow::Context;
 use clap::Args;
 use clap_complete::{Shell, env::Shells};
 
-use crate::{names, output};
+use crate::{output, shell_completion};
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -18,11 +18,11 @@ pub(crate) struct CompletionArgs {
 
 /// Prints a script that calls back into this binary, so that it can complete group and agent names.
 pub(crate) fn run(args: &CompletionArgs) -> anyhow::Result<()> {
-    let (mut script, shell, known) = (Vec::new(), args.shell.to_string(), Shells::builtins());
-    known
+    let (mut script, shell, shells) = (Vec::new(), args.shell.to_string(), Shells::builtins());
+    shells
         .completer(&shell)
         .with_context(|| format!("completion is not supported for {shell}"))?
-        .write_registration(names::VARIABLE, "warren", "warren", "warren", &mut script)
+        .write_registration(shell_completion::COMPLETE_ENV_VAR, "warren", "warren", "warren", &mut script)
         .context("failed to write the completion script")?;
     output::print(&String::from_utf8(script).context("the completion script is not valid UTF-8")?)
 }

@@ -5,11 +5,11 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use warren_api::v1;
 
-use super::Noun;
+use super::ApiCommand;
 use crate::{
-    client::{Api, answer},
-    output::{Format, List, talk},
-    views::{Changed, ConfigDocument, HistoryEntry},
+    client::{AdminClient, with_deadline},
+    output::{OutputFormat, RowList, print_stderr},
+    views::{ChangeOutput, ConfigDocumentView, HistoryEntryView},
 };
 
 mod diff;
@@ -17,14 +17,14 @@ mod document;
 mod edit;
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Verb {
+pub(crate) enum ConfigCommand {
     /// Print a group's configuration as YAML
     ///
     /// The output is valid input for `warren config set -f`. With --output json or --output yaml, the configuration is
     /// nested under `config`, next to `group` and `revision`.
     Get {
         #[command(flatten)]
-        of: Of,
+        target: GroupSelector,
         /// Revision to print [default: the current revision]
         #[arg(long, value_name = "N")]
         revision: Option<u64>,
@@ -34,12 +34,12 @@ pub(crate) enum Verb {
     /// The edit is rejected if someone else changes the configuration in the meantime.
     Edit {
         #[command(flatten)]
-        of: Of,
+        target: GroupSelector,
     },
     /// Replace a group's entire configuration with the contents of a YAML or JSON file
     Set {
         #[command(flatten)]
-        of: Of,
+        target: GroupSelector,
         /// Configuration file, or - for stdin
         #[arg(long, short, value_name = "FILE")]
         file: PathBuf,
@@ -55,7 +55,7 @@ pub(crate) enum Verb {
     /// List stored revisions, newest first
     History {
         #[command(flatten)]
-        of: Of,
+        target: GroupSelector,
         /// Maximum number of revisions to show
         #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..))]
         limit: u32,
@@ -65,7 +65,7 @@ pub(crate) enum Verb {
         /// Revision to restore
         revision: u64,
         #[command(flatten)]
-        of: Of,
+        target: GroupSelector,
         /// Fail unless the group's config is at this revision
         #[arg(long, value_name = "N")]
         expect_revision: Option<u64>,
@@ -74,7 +74,7 @@ pub(crate) enum Verb {
 
 /// Selects the group whose configuration to use.
 #[derive(Debug, Args)]
-pub(crate) struct Of {
+pub(crate) struct GroupSelector {
     /// Group name or ID
     #[arg(long, value_name = "GROUP")]
     group: String,
@@ -84,76 +84,83 @@ pub(crate) struct Of {
 pub(crate) struct DiffArgs {
     /// Revisions to compare. TO defaults to the current revision. FROM defaults to the revision before TO
     #[arg(value_name = "FROM..TO", required_unless_present = "file", conflicts_with = "file")]
-    range: Option<diff::Range>,
+    range: Option<diff::RevisionRange>,
     #[command(flatten)]
-    of: Of,
+    target: GroupSelector,
     /// File to compare with the current configuration, or - for stdin
     #[arg(long, short, value_name = "FILE")]
     file: Option<PathBuf>,
 }
 
-pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> {
-    match noun.verb {
-        Verb::Get { of, revision } => {
-            let found = get(&noun.api.connect().await?, &of.group, revision).await?;
-            if format.is_for_people() {
-                talk(format_args!("# group {}, revision {}", of.group, found.revision));
+pub(crate) async fn run(command: ApiCommand<ConfigCommand>, format: OutputFormat) -> anyhow::Result<()> {
+    match command.subcommand {
+        ConfigCommand::Get { target, revision } => {
+            let response = get_config(&command.api.connect().await?, &target.group, revision).await?;
+            if format.is_table() {
+                print_stderr(format_args!("# group {}, revision {}", target.group, response.revision));
             }
-            format.show(&ConfigDocument {
-                config: document::tree(&found.document)?,
-                group: of.group,
-                revision: found.revision,
-                document: found.document,
+            format.show(&ConfigDocumentView {
+                config: document::to_json(&response.document)?,
+                group: target.group,
+                revision: response.revision,
+                document: response.document,
             })
         }
-        Verb::Edit { of } => edit::run(&noun.api.connect().await?, of.group, format).await,
-        Verb::Set { of, file, expect_revision } => {
+        ConfigCommand::Edit { target } => {
+            edit::run(&command.api.connect().await?, target.group, format).await
+        }
+        ConfigCommand::Set { target, file, expect_revision } => {
             // Validate the document before connecting to the gateway.
             let text = document::read(&file)?;
-            document::check(&document::name_of(&file), &text)?;
-            set(&noun.api.connect().await?, of.group, text, expect_revision, format).await
+            document::validate(&document::display_name(&file), &text)?;
+            set_config(&command.api.connect().await?, target.group, text, expect_revision, format).await
         }
-        Verb::Diff(args) => diff::run(&noun.api, args, format).await,
-        Verb::History { of, limit } => {
-            let mut config = noun.api.connect().await?.config();
-            let found =
-                answer(config.get_history(v1::GetConfigHistoryRequest { group: of.group, limit })).await?;
-            format.show(&found.entries.into_iter().map(HistoryEntry::from).collect::<List<_>>())
+        ConfigCommand::Diff(args) => diff::run(&command.api, args, format).await,
+        ConfigCommand::History { target, limit } => {
+            let mut config = command.api.connect().await?.config();
+            let response =
+                with_deadline(config.get_history(v1::GetConfigHistoryRequest { group: target.group, limit }))
+                    .await?;
+            format.show(&response.entries.into_iter().map(HistoryEntryView::from).collect::<RowList<_>>())
         }
-        Verb::Rollback { revision, of, expect_revision } => {
-            let api = noun.api.connect().await?;
+        ConfigCommand::Rollback { revision, target, expect_revision } => {
+            let api = command.api.connect().await?;
             // Used only to choose the message, so errors are ignored.
-            let before = get(&api, &of.group, None).await.ok().map(|current| current.revision);
+            let before = get_config(&api, &target.group, None).await.ok().map(|current| current.revision);
             let mut config = api.config();
-            let group = of.group.clone();
+            let group = target.group.clone();
             let request = v1::RollbackConfigRequest { group, revision, expected_revision: expect_revision };
-            let changed = answer(config.rollback(request)).await?;
-            let told = if changed.revision == revision || before == Some(changed.revision) {
-                format!("No changes made: group {} already matches revision {revision}.", of.group)
+            let changed = with_deadline(config.rollback(request)).await?;
+            let message = if changed.revision == revision || before == Some(changed.revision) {
+                format!("No changes made: group {} already matches revision {revision}.", target.group)
             } else {
                 format!(
                     "Rolled group {} back to revision {revision} (new revision: {}).",
-                    of.group, changed.revision
+                    target.group, changed.revision
                 )
             };
-            format.done(&Changed { id: &of.group, revision: changed.revision }, told)
+            format.show_result(&ChangeOutput { id: &target.group, revision: changed.revision }, message)
         }
     }
 }
 
-async fn get(api: &Api, group: &str, revision: Option<u64>) -> anyhow::Result<v1::ConfigDocument> {
-    Ok(answer(api.config().get(v1::GetConfigRequest { group: group.to_owned(), revision })).await?)
+async fn get_config(
+    api: &AdminClient,
+    group: &str,
+    revision: Option<u64>,
+) -> anyhow::Result<v1::ConfigDocument> {
+    Ok(with_deadline(api.config().get(v1::GetConfigRequest { group: group.to_owned(), revision })).await?)
 }
 
-async fn set(
-    api: &Api,
+async fn set_config(
+    api: &AdminClient,
     group: String,
     document: String,
     expected_revision: Option<u64>,
-    format: Format,
+    format: OutputFormat,
 ) -> anyhow::Result<()> {
     let request = v1::SetConfigRequest { group: group.clone(), document, expected_revision };
-    let changed = answer(api.config().set(request)).await?;
-    let told = format!("Applied the configuration to group {group} (revision {}).", changed.revision);
-    format.done(&Changed { id: &group, revision: changed.revision }, told)
+    let changed = with_deadline(api.config().set(request)).await?;
+    let message = format!("Applied the configuration to group {group} (revision {}).", changed.revision);
+    format.show_result(&ChangeOutput { id: &group, revision: changed.revision }, message)
 }

@@ -17,26 +17,26 @@ use serde::Serialize;
 use tokio::time::timeout;
 
 use crate::{
-    client::ApiArgs,
-    exit::Failure,
-    output::{Format, talk},
-    ready,
-    signals::Signals,
+    client::ConnectionArgs,
+    exit::CliError,
+    output::{OutputFormat, print_stderr},
+    ready_file,
+    signals::ShutdownSignals,
     value_parsers::{InvalidValue, parse_timeout},
 };
 
-pub(super) mod link;
-mod local;
-mod program;
+mod exec;
+mod forward;
 mod proxy;
 mod s3_keys;
+pub(super) mod tunnel;
 
-use link::{Link, Offer, Offered};
 pub(crate) use s3_keys::{S3KeysArgs, run as s3_keys};
+use tunnel::{AllowedResource, AllowedResources, ClientTunnel};
 
 /// How long to wait for sessions to deliver their remaining data before exiting.
-const SETTLE_WITHIN: Duration = Duration::from_secs(10);
-const STOP_WITHIN: Duration = Duration::from_millis(200);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
+const STOP_TIMEOUT: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Args)]
 #[command(
@@ -44,15 +44,15 @@ const STOP_WITHIN: Duration = Duration::from_millis(200);
 )]
 pub(crate) struct ConnectArgs {
     #[command(flatten)]
-    api: ApiArgs,
+    api: ConnectionArgs,
     /// Resources to forward [default: all resources that the token allows]
     #[arg(value_name = "GROUP/RESOURCE")]
     resources: Vec<String>,
     /// Local address or port to listen on; repeat for each resource, in order [default: a stable port on 127.0.0.1]
-    #[arg(long, value_name = "ADDR", value_parser = address)]
+    #[arg(long, value_name = "ADDR", value_parser = parse_listen_address)]
     listen: Vec<SocketAddr>,
     /// Run a SOCKS5 and HTTP proxy on this address, so that clients can use the targets' private host names
-    #[arg(long, value_name = "ADDR", value_parser = address)]
+    #[arg(long, value_name = "ADDR", value_parser = parse_listen_address)]
     proxy: Option<SocketAddr>,
     /// Forward a single session over stdin and stdout, for use as an SSH ProxyCommand
     #[arg(long, conflicts_with_all = ["listen", "proxy", "exec", "ready_file"])]
@@ -69,72 +69,89 @@ pub(crate) struct ConnectArgs {
 }
 
 #[derive(Debug, Serialize)]
-struct Ready<'a> {
-    endpoints: &'a [Way],
+struct ConnectReadyFile<'a> {
+    endpoints: &'a [LocalEndpoint],
     proxy: Option<SocketAddr>,
 }
 
 /// A resource and the local address that forwards to it.
 #[derive(Debug, Serialize)]
-struct Way {
+struct LocalEndpoint {
     resource: String,
     listen: SocketAddr,
     #[serde(skip)]
-    port: u16,
+    target_port: u16,
 }
 
-pub(crate) async fn run(args: ConnectArgs, format: Format) -> anyhow::Result<()> {
+pub(crate) async fn run(args: ConnectArgs, format: OutputFormat) -> anyhow::Result<()> {
     if let Some(file) = &args.ready_file {
-        ready::clear(file)?;
+        ready_file::remove(file)?;
     }
-    let mut link = Link::begin(&args.api.access()?).await?;
-    let done = serve(&args, format, &mut link).await;
+    let mut tunnel = ClientTunnel::connect(&args.api.connection_config()?).await?;
+    let result = serve(&args, format, &mut tunnel).await;
     // After `--exec` or `--stdio`, data may still be in flight. After a signal, exit without waiting for it.
-    let within = if args.exec.is_empty() && !args.stdio { STOP_WITHIN } else { SETTLE_WITHIN };
-    link.finish(within).await;
-    done
+    let close_timeout = if args.exec.is_empty() && !args.stdio { STOP_TIMEOUT } else { FLUSH_TIMEOUT };
+    tunnel.close(close_timeout).await;
+    result
 }
 
-async fn serve(args: &ConnectArgs, format: Format, link: &mut Link) -> anyhow::Result<()> {
+async fn serve(args: &ConnectArgs, format: OutputFormat, tunnel: &mut ClientTunnel) -> anyhow::Result<()> {
     if args.stdio {
         let [resource] = &*args.resources else {
-            return Err(Failure::usage("--stdio requires exactly one resource").into());
+            return Err(CliError::usage("--stdio requires exactly one resource").into());
         };
-        return local::stdio(link, resource).await;
+        return forward::forward_stdio(tunnel, resource).await;
     }
-    let signals = if args.exec.is_empty() { Some(Signals::listen()?) } else { None };
-    let offer = link.offer().await?;
-    let wanted = wanted(args, &offer)?;
-    if args.listen.len() > wanted.len() {
-        return Err(Failure::usage("too many --listen addresses; specify at most one per resource").into());
+    let signals = if args.exec.is_empty() { Some(ShutdownSignals::listen()?) } else { None };
+    let allowed = tunnel.allowed_resources().await?;
+    let selected = select_resources(args, &allowed)?;
+    if args.listen.len() > selected.len() {
+        return Err(CliError::usage("too many --listen addresses; specify at most one per resource").into());
     }
-    let mut ways = Vec::new();
-    for (number, way) in wanted.into_iter().enumerate() {
+    let mut endpoints = Vec::new();
+    for (index, endpoint) in selected.into_iter().enumerate() {
         // Do not reuse the port of a loopback target: if the agent runs on this machine, the target needs it.
-        let usual = Some(way.port).filter(|_| !way.target_is_loopback);
-        let listen = local::serve(link, &way.resource, usual, args.listen.get(number).copied()).await?;
-        ways.push(Way { resource: way.resource.clone(), listen, port: way.port });
+        let preferred_port = Some(endpoint.port).filter(|_| !endpoint.target_is_loopback);
+        let listen = forward::listen_and_forward(
+            tunnel,
+            &endpoint.resource,
+            preferred_port,
+            args.listen.get(index).copied(),
+        )
+        .await?;
+        endpoints.push(LocalEndpoint {
+            resource: endpoint.resource.clone(),
+            listen,
+            target_port: endpoint.port,
+        });
     }
     let proxy = match args.proxy {
-        Some(address) => Some(proxy::serve(link, address).await?),
+        Some(address) => Some(proxy::serve(tunnel, address).await?),
         None => None,
     };
-    ways.iter().map(|way| way.listen).chain(proxy).filter_map(exposure_warning).for_each(talk);
-    let ready = Ready { endpoints: &ways, proxy };
+    endpoints
+        .iter()
+        .map(|endpoint| endpoint.listen)
+        .chain(proxy)
+        .filter_map(exposure_warning)
+        .for_each(print_stderr);
+    let ready = ConnectReadyFile { endpoints: &endpoints, proxy };
     if let Some(file) = &args.ready_file {
-        ready::write(file, &ready)?;
+        ready_file::write(file, &ready)?;
     }
-    if format.is_for_people() {
-        ways.iter().for_each(|way| talk(format_args!("Forwarding {} -> {}", way.listen, way.resource)));
+    if format.is_table() {
+        endpoints.iter().for_each(|endpoint| {
+            print_stderr(format_args!("Forwarding {} -> {}", endpoint.listen, endpoint.resource))
+        });
         if let Some(proxy) = proxy {
-            talk(format_args!("Proxy listening on socks5h://{proxy} and http://{proxy}"));
+            print_stderr(format_args!("Proxy listening on socks5h://{proxy} and http://{proxy}"));
         }
     } else {
-        format.done(&ready, "")?;
+        format.show_result(&ready, "")?;
     }
-    let Some(signals) = signals else { return program::run(&args.exec, &ways, proxy).await };
+    let Some(signals) = signals else { return exec::run(&args.exec, &endpoints, proxy).await };
     tokio::select! {
-        failure = link.failed() => Err(failure.into()),
+        failure = tunnel.wait_for_failure() => Err(failure.into()),
         () = signals.drain.cancelled() => {
             let linger = args.linger.unwrap_or_default();
             // A second signal cuts the linger period short.
@@ -144,38 +161,44 @@ async fn serve(args: &ConnectArgs, format: Format, link: &mut Link) -> anyhow::R
     }
 }
 
-fn wanted<'a>(args: &ConnectArgs, offer: &'a Offer) -> Result<Vec<&'a Offered>, Failure> {
+fn select_resources<'a>(
+    args: &ConnectArgs,
+    allowed: &'a AllowedResources,
+) -> Result<Vec<&'a AllowedResource>, CliError> {
     if args.resources.is_empty() {
-        if offer.endpoints.is_empty() && args.proxy.is_none() {
-            let message = format!("no resources are currently available to `{}`", offer.caller);
-            return Err(Failure::usage(message));
+        if allowed.endpoints.is_empty() && args.proxy.is_none() {
+            let message = format!("no resources are currently available to `{}`", allowed.caller);
+            return Err(CliError::usage(message));
         }
         // With `--proxy` and no named resources, open no local ports.
-        return Ok(offer.endpoints.iter().filter(|_| args.proxy.is_none()).collect());
+        return Ok(allowed.endpoints.iter().filter(|_| args.proxy.is_none()).collect());
     }
-    args.resources.iter().map(|name| of(name, offer)).collect()
+    args.resources.iter().map(|name| find_resource(name, allowed)).collect()
 }
 
 /// Finds a resource by name. The customer prefix may be omitted if the rest is unambiguous.
-fn of<'a>(name: &str, offer: &'a Offer) -> Result<&'a Offered, Failure> {
-    if let Some(exact) = offer.endpoints.iter().find(|way| way.resource == name) {
+fn find_resource<'a>(name: &str, allowed: &'a AllowedResources) -> Result<&'a AllowedResource, CliError> {
+    if let Some(exact) = allowed.endpoints.iter().find(|endpoint| endpoint.resource == name) {
         return Ok(exact);
     }
-    let ending = format!("/{name}");
-    let found: Vec<_> = offer.endpoints.iter().filter(|way| way.resource.ends_with(&ending)).collect();
-    let names = |ways: &[&Offered]| ways.iter().map(|way| &*way.resource).collect::<Vec<_>>().join(", ");
+    let suffix = format!("/{name}");
+    let found: Vec<_> =
+        allowed.endpoints.iter().filter(|endpoint| endpoint.resource.ends_with(&suffix)).collect();
+    let names = |endpoints: &[&AllowedResource]| {
+        endpoints.iter().map(|endpoint| &*endpoint.resource).collect::<Vec<_>>().join(", ")
+    };
     match *found {
         [only] => Ok(only),
         [] => {
-            let all: Vec<_> = offer.endpoints.iter().collect();
+            let all: Vec<_> = allowed.endpoints.iter().collect();
             let all = if all.is_empty() { "none".to_owned() } else { names(&all) };
             let message = format!(
                 "resource `{name}` does not exist or `{}` is not allowed to use it; available resources: {all}",
-                offer.caller
+                allowed.caller
             );
-            Err(Failure::not_found(message))
+            Err(CliError::not_found(message))
         }
-        _ => Err(Failure::usage(format!(
+        _ => Err(CliError::usage(format!(
             "resource name `{name}` is ambiguous; specify one of: {}",
             names(&found)
         ))),
@@ -193,7 +216,7 @@ fn exposure_warning(address: SocketAddr) -> Option<String> {
 }
 
 /// Parses `IP:PORT`, or a bare port on 127.0.0.1.
-fn address(text: &str) -> Result<SocketAddr, InvalidValue> {
+fn parse_listen_address(text: &str) -> Result<SocketAddr, InvalidValue> {
     let port = text.parse().map(|port: u16| (Ipv4Addr::LOCALHOST, port).into());
     port.or_else(|_| text.parse()).map_err(|_| InvalidValue("IP:PORT or PORT, such as 127.0.0.1:5432"))
 }
@@ -204,18 +227,26 @@ mod tests {
 
     #[test]
     fn only_addresses_beyond_loopback_get_a_warning() {
-        let warns = |text: &str| exposure_warning(address(text).unwrap()).is_some();
+        let warns = |text: &str| exposure_warning(parse_listen_address(text).unwrap()).is_some();
         assert_eq!(["1080", "[::1]:1080", "[::ffff:127.0.0.1]:1080"].map(warns), [false; 3]);
         assert_eq!(["0.0.0.0:1080", "[::]:1080", "192.0.2.1:1080"].map(warns), [true; 3]);
     }
 
     #[test]
-    fn a_whole_name_goes_before_one_that_ends_like_it() {
-        let way = |resource: &str| Offered { resource: resource.into(), port: 1, target_is_loopback: false };
-        let ways = ["acme/site/db", "site/db", "acme/site/web", "acme/lab/x", "zulu/lab/x"].map(way).into();
-        let offer = Offer { caller: "etl".into(), endpoints: ways };
-        let found =
-            |name: &str| of(name, &offer).map(|way| way.resource.as_str()).map_err(|error| error.to_string());
+    fn exact_resource_name_wins_over_suffix_match() {
+        let endpoint = |resource: &str| AllowedResource {
+            resource: resource.into(),
+            port: 1,
+            target_is_loopback: false,
+        };
+        let endpoints =
+            ["acme/site/db", "site/db", "acme/site/web", "acme/lab/x", "zulu/lab/x"].map(endpoint).into();
+        let allowed = AllowedResources { caller: "etl".into(), endpoints };
+        let found = |name: &str| {
+            find_resource(name, &allowed)
+                .map(|endpoint| endpoint.resource.as_str())
+                .map_err(|error| error.to_string())
+        };
         assert_eq!((found("site/db"), found("site/web")), (Ok("site/db"), Ok("acme/site/web")));
         assert!(found("lab/x").unwrap_err().contains("acme/lab/x, zulu/lab/x"));
         assert!(
@@ -223,6 +254,6 @@ mod tests {
                 .unwrap_err()
                 .starts_with("resource `site/wbe` does not exist or `etl` is not allowed to use it")
         );
-        assert_eq!(address("15432").unwrap(), "127.0.0.1:15432".parse().unwrap());
+        assert_eq!(parse_listen_address("15432").unwrap(), "127.0.0.1:15432".parse().unwrap());
     }
 }

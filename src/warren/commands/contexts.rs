@@ -5,16 +5,16 @@ use std::path::{self, Path};
 use clap::Subcommand;
 use serde::Serialize;
 
-use super::Noun;
+use super::ApiCommand;
 use crate::{
-    client::ApiArgs,
-    context::{self, Context, Contexts},
-    exit::Failure,
-    output::{Format, List, Row, talk},
+    client::ConnectionArgs,
+    context_file::{self, ContextFile, SavedContext},
+    exit::CliError,
+    output::{OutputFormat, RowList, TableRow, print_stderr},
 };
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Verb {
+pub(crate) enum ContextCommand {
     /// List saved contexts
     List,
     /// Set the context that commands use by default
@@ -35,34 +35,37 @@ pub(crate) enum Verb {
 }
 
 #[derive(Debug, Serialize)]
-struct Named {
+struct ContextRow {
     name: String,
     current: bool,
     api: String,
     ca: Option<String>,
 }
 
-pub(crate) fn run(noun: &Noun<Verb>, format: Format) -> anyhow::Result<()> {
-    let file = context::path()?;
-    let mut contexts = Contexts::load(&file)?;
-    match &noun.verb {
-        Verb::List => format.show(&listed(&contexts)),
-        Verb::Use { name } => {
-            contexts.pick(Some(name))?;
+pub(crate) fn run(command: &ApiCommand<ContextCommand>, format: OutputFormat) -> anyhow::Result<()> {
+    let file = context_file::path()?;
+    let mut contexts = ContextFile::load(&file)?;
+    match &command.subcommand {
+        ContextCommand::List => format.show(&context_rows(&contexts)),
+        ContextCommand::Use { name } => {
+            contexts.select(Some(name))?;
             contexts.current = Some(name.clone());
             contexts.save(&file)?;
-            format.done(&listed(&contexts), format_args!("Switched to context {name}."))?;
+            format.show_result(&context_rows(&contexts), format_args!("Switched to context {name}."))?;
             if let Some(variable) = ["WARREN_API", "WARREN_TOKEN"].into_iter().find(|name| is_set(name)) {
-                talk(format_args!(
+                print_stderr(format_args!(
                     "warning: {variable} is set and overrides the current context; unset it or pass --context {name}"
                 ));
             }
             Ok(())
         }
-        Verb::Set { name } => {
-            keep(&mut contexts, name, &noun.api)?;
+        ContextCommand::Set { name } => {
+            upsert_context(&mut contexts, name, &command.api)?;
             contexts.save(&file)?;
-            format.done(&listed(&contexts), format_args!("Saved context {name} to {}", file.display()))
+            format.show_result(
+                &context_rows(&contexts),
+                format_args!("Saved context {name} to {}", file.display()),
+            )
         }
     }
 }
@@ -73,36 +76,36 @@ fn is_set(variable: &str) -> bool {
 
 /// Creates or updates a context, keeping the values that `flags` omits. The first context becomes the current
 /// one.
-fn keep(contexts: &mut Contexts, name: &str, given: &ApiArgs) -> Result<(), Failure> {
+fn upsert_context(contexts: &mut ContextFile, name: &str, flags: &ConnectionArgs) -> Result<(), CliError> {
     let old = contexts.contexts.get(name).cloned().unwrap_or_default();
-    let api = given.api.clone().unwrap_or(old.api);
+    let api = flags.api.clone().unwrap_or(old.api);
     if api.is_empty() {
-        return Err(Failure::usage(format!("context {name} needs a gateway URL; pass --api URL")));
+        return Err(CliError::usage(format!("context {name} needs a gateway URL; pass --api URL")));
     }
     // Later commands may run in another directory.
-    let whole = |path: &Path| path::absolute(path).unwrap_or_else(|_| path.to_owned());
-    let token = given.token.as_ref().map(|token| match token.strip_prefix('@') {
-        Some(file) => format!("@{}", whole(Path::new(file)).display()),
+    let absolute = |path: &Path| path::absolute(path).unwrap_or_else(|_| path.to_owned());
+    let token = flags.token.as_ref().map(|token| match token.strip_prefix('@') {
+        Some(file) => format!("@{}", absolute(Path::new(file)).display()),
         None => token.clone(),
     });
     let token = token.or(old.token);
-    let ca = given.ca.as_deref().map(whole).or(old.ca);
-    contexts.contexts.insert(name.to_owned(), Context { api, token, ca });
+    let ca = flags.ca.as_deref().map(absolute).or(old.ca);
+    contexts.contexts.insert(name.to_owned(), SavedContext { api, token, ca });
     contexts.current.get_or_insert_with(|| name.to_owned());
     Ok(())
 }
 
-fn listed(contexts: &Contexts) -> List<Named> {
-    let named = |(name, context): (&String, &Context)| Named {
+fn context_rows(contexts: &ContextFile) -> RowList<ContextRow> {
+    let to_row = |(name, context): (&String, &SavedContext)| ContextRow {
         name: name.clone(),
         current: contexts.current.as_ref() == Some(name),
         api: context.api.clone(),
         ca: context.ca.as_ref().map(|path| path.display().to_string()),
     };
-    contexts.contexts.iter().map(named).collect()
+    contexts.contexts.iter().map(to_row).collect()
 }
 
-impl Row for Named {
+impl TableRow for ContextRow {
     const COLUMNS: &'static [&'static str] = &["CURRENT", "NAME", "API", "CA"];
 
     fn cells(&self) -> Vec<String> {
@@ -116,31 +119,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_not_given_stays() {
-        let mut contexts = Contexts::default();
-        let given = ApiArgs { api: Some("https://a".into()), token: Some("t".into()), ..ApiArgs::default() };
-        keep(&mut contexts, "prod", &given).unwrap();
-        let later = ApiArgs { ca: Some("/ca.pem".into()), ..ApiArgs::default() };
-        keep(&mut contexts, "prod", &later).unwrap();
-        let kept = &contexts.contexts["prod"];
-        assert_eq!((kept.api.as_str(), kept.token.as_deref()), ("https://a", Some("t")));
+    fn omitted_settings_are_preserved() {
+        let mut contexts = ContextFile::default();
+        let flags = ConnectionArgs {
+            api: Some("https://a".into()),
+            token: Some("t".into()),
+            ..ConnectionArgs::default()
+        };
+        upsert_context(&mut contexts, "prod", &flags).unwrap();
+        let later = ConnectionArgs { ca: Some("/ca.pem".into()), ..ConnectionArgs::default() };
+        upsert_context(&mut contexts, "prod", &later).unwrap();
+        let saved = &contexts.contexts["prod"];
+        assert_eq!((saved.api.as_str(), saved.token.as_deref()), ("https://a", Some("t")));
         assert_eq!(contexts.current.as_deref(), Some("prod"));
-        assert!(keep(&mut contexts, "new", &ApiArgs::default()).is_err());
+        assert!(upsert_context(&mut contexts, "new", &ConnectionArgs::default()).is_err());
     }
 
     #[test]
-    fn files_are_kept_so_that_they_are_found_from_every_folder() {
-        let mut contexts = Contexts::default();
-        let given = ApiArgs {
+    fn file_paths_are_saved_as_absolute() {
+        let mut contexts = ContextFile::default();
+        let flags = ConnectionArgs {
             api: Some("https://a".into()),
             token: Some("@admin.token".into()),
             ca: Some("ca.pem".into()),
-            ..ApiArgs::default()
+            ..ConnectionArgs::default()
         };
-        keep(&mut contexts, "prod", &given).unwrap();
-        let here = std::env::current_dir().unwrap();
-        let kept = &contexts.contexts["prod"];
-        assert_eq!(kept.ca.as_deref(), Some(here.join("ca.pem").as_path()));
-        assert_eq!(kept.token, Some(format!("@{}", here.join("admin.token").display())));
+        upsert_context(&mut contexts, "prod", &flags).unwrap();
+        let cwd = std::env::current_dir().unwrap();
+        let saved = &contexts.contexts["prod"];
+        assert_eq!(saved.ca.as_deref(), Some(cwd.join("ca.pem").as_path()));
+        assert_eq!(saved.token, Some(format!("@{}", cwd.join("admin.token").display())));
     }
 }

@@ -3,15 +3,15 @@
 use clap::Subcommand;
 use warren_api::v1;
 
-use super::Noun;
+use super::ApiCommand;
 use crate::{
-    client::answer,
-    output::{Format, List},
-    views::{Customer, Gone},
+    client::with_deadline,
+    output::{OutputFormat, RowList},
+    views::{CustomerView, DeleteOutput},
 };
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Verb {
+pub(crate) enum CustomersCommand {
     /// Create a customer
     Create {
         /// Customer name: up to 63 lowercase letters, digits, hyphens, underscores and periods, starting with a letter or digit
@@ -31,24 +31,27 @@ pub(crate) enum Verb {
     },
 }
 
-pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> {
-    let mut customers = noun.api.connect().await?.customers();
-    match noun.verb {
-        Verb::Create { name } => {
-            let made = answer(customers.create(v1::CreateCustomerRequest { name })).await?;
-            format.show(&Customer::from(made))
+pub(crate) async fn run(command: ApiCommand<CustomersCommand>, format: OutputFormat) -> anyhow::Result<()> {
+    let mut customers = command.api.connect().await?.customers();
+    match command.subcommand {
+        CustomersCommand::Create { name } => {
+            let created = with_deadline(customers.create(v1::CreateCustomerRequest { name })).await?;
+            format.show(&CustomerView::from(created))
         }
-        Verb::List => {
-            let found = answer(customers.list(v1::ListCustomersRequest::default())).await?;
-            format.show(&found.customers.into_iter().map(Customer::from).collect::<List<_>>())
+        CustomersCommand::List => {
+            let response = with_deadline(customers.list(v1::ListCustomersRequest::default())).await?;
+            format.show(&response.customers.into_iter().map(CustomerView::from).collect::<RowList<_>>())
         }
-        Verb::Show { customer } => {
-            let found = answer(customers.get(v1::GetCustomerRequest { customer })).await?;
-            format.show(&Customer::from(found))
+        CustomersCommand::Show { customer } => {
+            let response = with_deadline(customers.get(v1::GetCustomerRequest { customer })).await?;
+            format.show(&CustomerView::from(response))
         }
-        Verb::Delete { customer } => {
-            answer(customers.delete(v1::DeleteCustomerRequest { customer: customer.clone() })).await?;
-            format.done(&Gone { deleted: &customer }, format_args!("Deleted customer {customer}."))
+        CustomersCommand::Delete { customer } => {
+            with_deadline(customers.delete(v1::DeleteCustomerRequest { customer: customer.clone() })).await?;
+            format.show_result(
+                &DeleteOutput { deleted: &customer },
+                format_args!("Deleted customer {customer}."),
+            )
         }
     }
 }

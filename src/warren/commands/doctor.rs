@@ -9,23 +9,25 @@ use clap::Args;
 use tokio::{process::Command, time::timeout};
 use warren_agent::{
     AgentConfig,
-    examine::{Check, Hop, Outcome, Report, Status, examine, wrong_settings},
+    doctor::{
+        CheckKind, CheckResult, CheckStatus, DoctorOutcome, DoctorReport, invalid_config_report, run_doctor,
+    },
 };
 
 use crate::{
-    exit::{Exit, Failure},
-    output::{self, Format, Page, View, talk},
-    serve::{SiteArgs, overrides_beside},
+    exit::{CliError, Exit},
+    output::{self, OutputFormat, TextPage, View, print_stderr},
+    serve::{SiteArgs, overrides_from_site_and_env},
     value_parsers::parse_nonzero_timeout,
 };
 
 /// The config file that `warren agent install` writes.
-const INSTALLED: &str = "/etc/warren/agent.yaml";
+const INSTALLED_CONFIG: &str = "/etc/warren/agent.yaml";
 
 /// Timeout for `systemctl`, which can hang on an unhealthy machine.
-const SYSTEMD_WITHIN: Duration = Duration::from_secs(3);
+const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(3);
 /// The systemd unit that uses [`INSTALLED_CONFIG`].
-const UNIT: &str = "warren-agent.service";
+const AGENT_UNIT: &str = "warren-agent.service";
 
 /// Diagnoses an agent's host and its connection to the gateway. Changes nothing.
 #[derive(Debug, Args)]
@@ -46,89 +48,89 @@ pub(crate) struct DoctorArgs {
     timeout: Duration,
 }
 
-pub(crate) async fn run(args: DoctorArgs, format: Format) -> anyhow::Result<()> {
-    let (mut unread, mut layout) = (None, Layout::default());
+pub(crate) async fn run(args: DoctorArgs, format: OutputFormat) -> anyhow::Result<()> {
+    let (mut print_error, mut layout) = (None, CheckLayout::default());
     // Keep checking if stdout is closed, because the exit code still reports the result.
-    let mut tell = |check: &Check| {
-        if format.is_for_people() && unread.is_none() {
-            let mut page = Page::new(false);
+    let mut print_check = |check: &CheckResult| {
+        if format.is_table() && print_error.is_none() {
+            let mut page = TextPage::new(false);
             page.lines(layout.lines(check));
-            unread = output::print(&page.finish()).err();
+            print_error = output::print(&page.finish()).err();
         }
     };
-    let config = args.config.as_deref().or_else(|| installed(&args.site));
-    let is_installed = config == Some(Path::new(INSTALLED));
-    let mut report = match AgentConfig::load(config, overrides_beside(&args.site)) {
-        Ok(config) => examine(&config, args.timeout, &mut tell).await,
+    let config = args.config.as_deref().or_else(|| default_config_path(&args.site));
+    let is_installed = config == Some(Path::new(INSTALLED_CONFIG));
+    let mut report = match AgentConfig::load(config, overrides_from_site_and_env(&args.site)) {
+        Ok(config) => run_doctor(&config, args.timeout, &mut print_check).await,
         Err(error) => {
-            let report = wrong_settings(&error);
-            report.checks.iter().for_each(&mut tell);
+            let report = invalid_config_report(&error);
+            report.checks.iter().for_each(&mut print_check);
             report
         }
     };
-    if is_installed && let Some(state) = stopped().await {
-        let check = report.add_stopped(UNIT, &state).clone();
-        tell(&check);
+    if is_installed && let Some(state) = stopped_unit_state().await {
+        let check = report.add_stopped_service(AGENT_UNIT, &state).clone();
+        print_check(&check);
     }
-    if !format.is_for_people() {
-        unread = format.show(&report).err();
-    } else if report.ok && unread.is_none() {
-        unread = output::print(&format!("\n{}\n", summary(&report))).err();
+    if !format.is_table() {
+        print_error = format.show(&report).err();
+    } else if report.ok && print_error.is_none() {
+        print_error = output::print(&format!("\n{}\n", summary(&report))).err();
     }
-    verdict(&report)?;
-    unread.map_or(Ok(()), Err)
+    exit_result(&report)?;
+    print_error.map_or(Ok(()), Err)
 }
 
 /// Returns systemd's state for the installed agent if it is `inactive` or `failed`.
-async fn stopped() -> Option<String> {
-    let asked = Command::new("systemctl").args(["is-active", UNIT]).kill_on_drop(true).output();
-    let said = timeout(SYSTEMD_WITHIN, asked).await.ok()?.ok()?;
-    let state = String::from_utf8_lossy(&said.stdout).trim().to_owned();
+async fn stopped_unit_state() -> Option<String> {
+    let command = Command::new("systemctl").args(["is-active", AGENT_UNIT]).kill_on_drop(true).output();
+    let output = timeout(SYSTEMCTL_TIMEOUT, command).await.ok()?.ok()?;
+    let state = String::from_utf8_lossy(&output.stdout).trim().to_owned();
     matches!(&*state, "inactive" | "failed").then_some(state)
 }
 
 /// Returns the installed agent's config file, unless the flags describe a different agent.
-fn installed(site: &SiteArgs) -> Option<&'static Path> {
-    let file = Path::new(INSTALLED);
-    let is_meant = site.gateways.is_empty() && site.data_dir.is_none() && file.exists();
-    is_meant.then(|| {
-        talk(format_args!("Using config file {INSTALLED}"));
+fn default_config_path(site: &SiteArgs) -> Option<&'static Path> {
+    let file = Path::new(INSTALLED_CONFIG);
+    let use_default = site.gateways.is_empty() && site.data_dir.is_none() && file.exists();
+    use_default.then(|| {
+        print_stderr(format_args!("Using config file {INSTALLED_CONFIG}"));
         file
     })
 }
 
 /// Converts a failed report into an error with the matching exit code.
-fn verdict(report: &Report) -> anyhow::Result<()> {
+fn exit_result(report: &DoctorReport) -> anyhow::Result<()> {
     let exit = match report.outcome() {
-        Outcome::Fine => return Ok(()),
-        Outcome::Failed => Exit::Failed,
-        Outcome::WrongSettings => Exit::Usage,
-        Outcome::GatewayAway => Exit::Unreachable,
+        DoctorOutcome::Passed => return Ok(()),
+        DoctorOutcome::Failed => Exit::Failed,
+        DoctorOutcome::InvalidConfig => Exit::Usage,
+        DoctorOutcome::GatewayUnreachable => Exit::Unreachable,
     };
-    let named: Vec<_> = report.failed().map(title).collect();
-    let checks = if named.len() == 1 { "check" } else { "checks" };
-    Err(Failure::new(exit, format!("{} {checks} failed: {}", named.len(), named.join(", "))).into())
+    let failed: Vec<_> = report.failures().map(check_title).collect();
+    let checks = if failed.len() == 1 { "check" } else { "checks" };
+    Err(CliError::new(exit, format!("{} {checks} failed: {}", failed.len(), failed.join(", "))).into())
 }
 
-impl View for Report {
-    fn page(&self, page: &mut Page) {
-        let mut layout = Layout::default();
+impl View for DoctorReport {
+    fn render(&self, page: &mut TextPage) {
+        let mut layout = CheckLayout::default();
         page.lines(self.checks.iter().flat_map(|check| layout.lines(check)));
     }
 }
 
 /// Lays checks out in columns, under a heading for each section.
 #[derive(Default)]
-struct Layout {
+struct CheckLayout {
     section: Option<String>,
 }
 
-impl Layout {
+impl CheckLayout {
     const STATUS_WIDTH: usize = "skipped".len();
     const NAME_WIDTH: usize = "proxy-connect".len();
 
     /// Returns the lines for one check: a heading if it starts a section, its result, and its hint.
-    fn lines(&mut self, check: &Check) -> Vec<String> {
+    fn lines(&mut self, check: &CheckResult) -> Vec<String> {
         let mut lines = Vec::new();
         let section = section(check);
         if self.section.as_ref() != Some(&section) {
@@ -137,16 +139,16 @@ impl Layout {
             self.section = Some(section);
         }
         let mut text = match &check.subject {
-            Some(subject) if !is_gateway_check(check.name) && !names_address(&check.message, subject) => {
+            Some(subject) if !is_gateway_check(check.name) && !mentions_address(&check.message, subject) => {
                 format!("{subject}: {}", check.message)
             }
             _ => check.message.clone(),
         };
         // The message of the disk latency check already contains its duration.
-        if let Some(duration) = check.duration.filter(|_| check.name != Hop::DiskLatency) {
+        if let Some(duration) = check.duration.filter(|_| check.name != CheckKind::DiskLatency) {
             text.push_str(&format!(" ({:.1} ms)", duration.as_secs_f64() * 1_000.0));
         }
-        if let Some(hint) = check.hint.as_ref().filter(|_| check.status != Status::Ok) {
+        if let Some(hint) = check.hint.as_ref().filter(|_| check.status != CheckStatus::Ok) {
             text.push_str(&format!("\nhint: {hint}"));
         }
         let mut labels = (check.status.as_str(), check.name.as_str());
@@ -159,33 +161,46 @@ impl Layout {
 }
 
 /// Whether `subject` is a `host:port` that the message already contains.
-fn names_address(message: &str, subject: &str) -> bool {
+fn mentions_address(message: &str, subject: &str) -> bool {
     subject.contains(':') && message.contains(subject)
 }
 
-fn section(check: &Check) -> String {
+fn section(check: &CheckResult) -> String {
     match (check.name, &check.subject) {
         (name, Some(gateway)) if is_gateway_check(name) => format!("Gateway {gateway}"),
-        (Hop::Secret | Hop::Folder | Hop::Commands, _) => "Secrets, folders and commands".to_owned(),
-        (Hop::Egress | Hop::Agent | Hop::Peers | Hop::Target, _) => "Agent and targets".to_owned(),
+        (CheckKind::Secret | CheckKind::Folder | CheckKind::Commands, _) => {
+            "Secrets, folders and commands".to_owned()
+        }
+        (CheckKind::Egress | CheckKind::Agent | CheckKind::Peers | CheckKind::Target, _) => {
+            "Agent and targets".to_owned()
+        }
         _ => "Host".to_owned(),
     }
 }
 
-const fn is_gateway_check(name: Hop) -> bool {
-    matches!(name, Hop::Proxy | Hop::Dns | Hop::Tcp | Hop::ProxyConnect | Hop::Tls | Hop::Auth | Hop::Clock)
+const fn is_gateway_check(name: CheckKind) -> bool {
+    matches!(
+        name,
+        CheckKind::Proxy
+            | CheckKind::Dns
+            | CheckKind::Tcp
+            | CheckKind::ProxyConnect
+            | CheckKind::Tls
+            | CheckKind::Auth
+            | CheckKind::Clock
+    )
 }
 
 /// Returns the last line of a report in which no check failed.
-fn summary(report: &Report) -> String {
-    match report.checks.iter().filter(|check| check.status == Status::Warn).count() {
+fn summary(report: &DoctorReport) -> String {
+    match report.checks.iter().filter(|check| check.status == CheckStatus::Warn).count() {
         0 => "No problems found.".to_owned(),
         1 => "No checks failed, but there is 1 warning.".to_owned(),
         warnings => format!("No checks failed, but there are {warnings} warnings."),
     }
 }
 
-fn title(check: &Check) -> String {
+fn check_title(check: &CheckResult) -> String {
     match &check.subject {
         Some(subject) => format!("{} ({subject})", check.name),
         None => check.name.to_string(),
@@ -194,17 +209,18 @@ fn title(check: &Check) -> String {
 
 #[cfg(test)]
 mod tests {
-    use warren_agent::Overrides;
+    use warren_agent::ConfigOverrides;
 
     use super::*;
 
     /// A failed report, since only the agent crate can create checks.
-    fn report() -> Report {
-        let overrides = Overrides { gateways: vec!["http://x".to_owned()], ..Overrides::default() };
-        wrong_settings(&AgentConfig::load(None, overrides).unwrap_err())
+    fn report() -> DoctorReport {
+        let overrides =
+            ConfigOverrides { gateways: vec!["http://x".to_owned()], ..ConfigOverrides::default() };
+        invalid_config_report(&AgentConfig::load(None, overrides).unwrap_err())
     }
 
-    fn check(name: Hop, subject: Option<&str>, status: Status, message: &str) -> Check {
+    fn check(name: CheckKind, subject: Option<&str>, status: CheckStatus, message: &str) -> CheckResult {
         let mut check = report().checks.remove(0);
         (check.name, check.subject, check.status) = (name, subject.map(str::to_owned), status);
         (check.message, check.hint) = (message.to_owned(), Some("fix it".to_owned()));
@@ -214,12 +230,12 @@ mod tests {
     #[test]
     fn checks_are_aligned_under_section_headings() {
         let checks = [
-            check(Hop::Config, None, Status::Ok, "first\nsecond"),
-            check(Hop::Proxy, Some("https://gw:443"), Status::Ok, "none configured"),
-            check(Hop::Dns, Some("https://gw:443"), Status::Failed, "gw has no addresses"),
-            check(Hop::Target, Some("db"), Status::Ok, "health checks are passing"),
+            check(CheckKind::Config, None, CheckStatus::Ok, "first\nsecond"),
+            check(CheckKind::Proxy, Some("https://gw:443"), CheckStatus::Ok, "none configured"),
+            check(CheckKind::Dns, Some("https://gw:443"), CheckStatus::Failed, "gw has no addresses"),
+            check(CheckKind::Target, Some("db"), CheckStatus::Ok, "health checks are passing"),
         ];
-        let mut layout = Layout::default();
+        let mut layout = CheckLayout::default();
         let lines: Vec<_> = checks.iter().flat_map(|check| layout.lines(check)).collect();
         let expected = [
             "Host",
@@ -240,7 +256,10 @@ mod tests {
     #[test]
     fn summary_counts_warnings() {
         let with_warnings = |count| {
-            summary(&Report { checks: vec![check(Hop::Clock, None, Status::Warn, ""); count], ok: true })
+            summary(&DoctorReport {
+                checks: vec![check(CheckKind::Clock, None, CheckStatus::Warn, ""); count],
+                ok: true,
+            })
         };
         assert_eq!(with_warnings(0), "No problems found.");
         assert_eq!(with_warnings(2), "No checks failed, but there are 2 warnings.");

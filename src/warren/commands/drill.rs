@@ -11,35 +11,35 @@ use clap::Args;
 use tokio::time::{sleep, timeout};
 use warren_api::time;
 use warren_api::v1::{self, AgentStatus};
-use warren_core::fields::parse_duration;
+use warren_core::config_reader::parse_duration;
 
-use super::connect::link::Link;
+use super::connect::tunnel::ClientTunnel;
 use crate::{
-    client::{Api, ApiArgs, answer},
-    exit::{Exit, Failure},
+    client::{AdminClient, ConnectionArgs, with_deadline},
+    exit::{CliError, Exit},
     exit_mapping::exit_code_of,
-    output::{Format, talk},
-    signals::Signals,
+    output::{OutputFormat, print_stderr},
+    signals::ShutdownSignals,
     value_parsers::InvalidValue,
 };
 
-mod felt;
+mod impact;
 mod load;
 mod report;
-mod ways;
+mod targets;
 
-use load::Load;
-use report::{MemberReport, Report};
-use ways::Ways;
+use load::DrillLoad;
+use report::{AgentDrillReport, DrillReport};
+use targets::DrillTargets;
 
 /// Test sessions must succeed for this long before an agent is taken out of service.
-const BEFORE: Duration = Duration::from_secs(1);
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const WARM_UP: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long an agent may take to serve again. A disconnected agent normally needs up to 10 seconds.
-const BACK_WITHIN: Duration = Duration::from_secs(60);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to keep measuring after the agent returns. Sessions that cannot resume fail within this time.
-const SETTLE: Duration = Duration::from_secs(1);
-const CLOSE_WITHIN: Duration = Duration::from_secs(2);
+const SETTLE_TIME: Duration = Duration::from_secs(1);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Args)]
 #[command(
@@ -47,7 +47,7 @@ const CLOSE_WITHIN: Duration = Duration::from_secs(2);
 )]
 pub(crate) struct DrillArgs {
     #[command(flatten)]
-    api: ApiArgs,
+    api: ConnectionArgs,
     /// Group name or ID
     group: String,
     /// Agent to test, by name or ID (repeatable) [default: every agent that is serving sessions]
@@ -57,7 +57,7 @@ pub(crate) struct DrillArgs {
     #[arg(long)]
     disconnect: bool,
     /// How long each agent stays out of service, up to 5m. With --disconnect, the gateway allows at most 20s by default
-    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = time)]
+    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse_outage_seconds)]
     duration: u32,
     /// Number of test sessions to open per second
     #[arg(long, value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=200))]
@@ -69,47 +69,48 @@ pub(crate) struct DrillArgs {
 
 struct Drill<'a> {
     args: &'a DrillArgs,
-    api: Api,
-    link: Link,
-    ways: Ways,
-    signals: Signals,
+    api: AdminClient,
+    tunnel: ClientTunnel,
+    targets: DrillTargets,
+    signals: ShutdownSignals,
 }
 
-pub(crate) async fn run(args: DrillArgs, format: Format) -> anyhow::Result<()> {
-    let access = args.api.access()?;
-    let api = Api::connect(&access).await?;
+pub(crate) async fn run(args: DrillArgs, format: OutputFormat) -> anyhow::Result<()> {
+    let access = args.api.connection_config()?;
+    let api = AdminClient::connect(&access).await?;
     let mut status =
-        answer(api.groups().get_status(v1::GetGroupStatusRequest { group: args.group.clone() })).await?;
-    for member in status.members.iter_mut().filter(|member| !serves(member.status())) {
+        with_deadline(api.groups().get_status(v1::GetGroupStatusRequest { group: args.group.clone() }))
+            .await?;
+    for member in status.members.iter_mut().filter(|member| !is_serving(member.status())) {
         // The agent may be connected to another gateway.
-        member.status = status_of(&api, &member.id).await.unwrap_or_default().into();
+        member.status = agent_status(&api, &member.id).await.unwrap_or_default().into();
     }
-    let members = members(&status, &args.agent)?;
-    let ways = Ways::of(&status, &args.resource)?;
-    let signals = Signals::listen()?;
-    let drill = Drill { args: &args, api, link: Link::begin(&access).await?, ways, signals };
-    let mut report = Report::new(&status.group, &args, &drill.ways);
-    let mut done = Ok(());
+    let members = select_agents(&status, &args.agent)?;
+    let targets = DrillTargets::select(&status, &args.resource)?;
+    let signals = ShutdownSignals::listen()?;
+    let drill = Drill { args: &args, api, tunnel: ClientTunnel::connect(&access).await?, targets, signals };
+    let mut report = DrillReport::new(&status.group, &args, &drill.targets);
+    let mut result = Ok(());
     for member in members {
-        match drill.take_out(member).await {
-            Ok(felt) => report.agents.push(felt),
-            Err(error) => done = Err(error),
+        match drill.test_agent(member).await {
+            Ok(agent_report) => report.agents.push(agent_report),
+            Err(error) => result = Err(error),
         }
-        if done.is_err() || drill.signals.drain.is_cancelled() {
+        if result.is_err() || drill.signals.drain.is_cancelled() {
             break;
         }
     }
     let was_stopped = drill.signals.drain.is_cancelled();
-    drill.link.finish(CLOSE_WITHIN).await;
+    drill.tunnel.close(CLOSE_TIMEOUT).await;
     if !report.agents.is_empty() {
         format.show(&report)?;
     }
-    done?;
+    result?;
     if was_stopped {
-        return Err(stopped().into());
+        return Err(interrupted().into());
     }
-    if !report.is_kept() {
-        return Err(Failure::new(
+    if !report.passed() {
+        return Err(CliError::new(
             Exit::Failed,
             "drill failed: clients were affected, or an agent did not return to service",
         )
@@ -119,9 +120,12 @@ pub(crate) async fn run(args: DrillArgs, format: Format) -> anyhow::Result<()> {
 }
 
 /// Returns the agents to test, in order: those in `requested`, or else all that are serving.
-fn members<'a>(status: &'a v1::GroupStatus, named: &[String]) -> Result<Vec<&'a v1::GroupMember>, Failure> {
-    if named.is_empty() {
-        let members: Vec<_> = status.members.iter().filter(|member| serves(member.status())).collect();
+fn select_agents<'a>(
+    status: &'a v1::GroupStatus,
+    requested: &[String],
+) -> Result<Vec<&'a v1::GroupMember>, CliError> {
+    if requested.is_empty() {
+        let members: Vec<_> = status.members.iter().filter(|member| is_serving(member.status())).collect();
         if members.len() < 2 {
             let message = format!(
                 "a drill needs at least two available agents, but only {} of {} in group {} can serve traffic",
@@ -129,114 +133,117 @@ fn members<'a>(status: &'a v1::GroupStatus, named: &[String]) -> Result<Vec<&'a 
                 status.members.len(),
                 status.group
             );
-            return Err(Failure::new(Exit::Refused, message));
+            return Err(CliError::new(Exit::Refused, message));
         }
         return Ok(members);
     }
     let find = |name: &String| {
         let found = status.members.iter().find(|member| member.id == *name || member.name == *name);
-        found.ok_or_else(|| Failure::not_found(format!("agent `{name}` not found in group {}", status.group)))
+        found
+            .ok_or_else(|| CliError::not_found(format!("agent `{name}` not found in group {}", status.group)))
     };
-    named.iter().map(find).collect()
+    requested.iter().map(find).collect()
 }
 
-fn serves(status: AgentStatus) -> bool {
+fn is_serving(status: AgentStatus) -> bool {
     matches!(status, AgentStatus::Active | AgentStatus::Degraded)
 }
 
 /// Fetches an agent's status from a gateway that it is connected to.
-async fn status_of(api: &Api, agent: &str) -> anyhow::Result<AgentStatus> {
-    Ok(answer(api.agents().get(v1::GetAgentRequest { agent: agent.to_owned() })).await?.status())
+async fn agent_status(api: &AdminClient, agent: &str) -> anyhow::Result<AgentStatus> {
+    Ok(with_deadline(api.agents().get(v1::GetAgentRequest { agent: agent.to_owned() })).await?.status())
 }
 
-fn stopped() -> Failure {
-    Failure::new(Exit::Failed, "drill interrupted")
+fn interrupted() -> CliError {
+    CliError::new(Exit::Failed, "drill interrupted")
 }
 
 impl Drill<'_> {
-    async fn take_out(&self, member: &v1::GroupMember) -> anyhow::Result<MemberReport> {
-        let load = Load::start(&self.link, &self.ways, self.args.rate);
-        load.hold().await;
-        sleep(BEFORE).await;
-        let before = load.begin();
-        if let Some(why) = before.trouble() {
-            load.end().await;
-            let message = format!("test sessions failed before any agent was taken out of service: {why}");
-            return Err(Failure::new(Exit::Refused, message).into());
+    async fn test_agent(&self, member: &v1::GroupMember) -> anyhow::Result<AgentDrillReport> {
+        let load = DrillLoad::start(&self.tunnel, &self.targets, self.args.rate);
+        load.open_long_lived_sessions().await;
+        sleep(WARM_UP).await;
+        let warm_up = load.reset_impact();
+        if let Some(reason) = warm_up.first_problem() {
+            load.finish().await;
+            let message = format!("test sessions failed before any agent was taken out of service: {reason}");
+            return Err(CliError::new(Exit::Refused, message).into());
         }
         if self.signals.drain.is_cancelled() {
-            load.end().await;
-            return Err(stopped().into());
+            load.finish().await;
+            return Err(interrupted().into());
         }
-        let told = if self.args.disconnect { "Disconnecting" } else { "Draining" };
-        let time = Duration::from_secs(self.args.duration.into());
-        talk(format_args!("{told} {} for {}s...", member.name, time.as_secs()));
-        let out = Instant::now();
-        if let Err(error) = self.ask(member, self.args.duration).await {
+        let action = if self.args.disconnect { "Disconnecting" } else { "Draining" };
+        let duration = Duration::from_secs(self.args.duration.into());
+        print_stderr(format_args!("{action} {} for {}s...", member.name, duration.as_secs()));
+        let started = Instant::now();
+        if let Err(error) = self.request_outage(member, self.args.duration).await {
             // Without a response, the outage may have started, so cancel it. After a refusal, do not: the
             // outage in progress may belong to another drill.
             if exit_code_of(&error) != Exit::Refused
-                && let Err(error) = self.ask(member, 0).await
+                && let Err(error) = self.request_outage(member, 0).await
             {
-                talk(format_args!(
+                print_stderr(format_args!(
                     "warning: {error:#}; if {} is out of service, the gateway will restore it automatically",
                     member.name
                 ));
             }
-            load.end().await;
+            load.finish().await;
             return Err(error);
         }
         tokio::select! {
-            () = sleep(time) => {}
+            () = sleep(duration) => {}
             () = self.signals.drain.cancelled() => {
-                if let Err(error) = self.ask(member, 0).await {
-                    let left = time.saturating_sub(out.elapsed()).as_secs();
-                    talk(format_args!("warning: {error:#}; the gateway will restore {} automatically in {left}s", member.name));
+                if let Err(error) = self.request_outage(member, 0).await {
+                    let remaining = duration.saturating_sub(started.elapsed()).as_secs();
+                    print_stderr(format_args!("warning: {error:#}; the gateway will restore {} automatically in {remaining}s", member.name));
                 }
             }
         }
-        let back = self.back(member).await;
-        sleep(SETTLE).await;
-        Ok(MemberReport::new(member, load.end().await, back))
+        let recovery_time = self.wait_for_recovery(member).await;
+        sleep(SETTLE_TIME).await;
+        Ok(AgentDrillReport::new(member, load.finish().await, recovery_time))
     }
 
     /// Takes the agent out of service for `seconds`. Zero restores it.
-    async fn ask(&self, member: &v1::GroupMember, seconds: u32) -> anyhow::Result<()> {
+    async fn request_outage(&self, member: &v1::GroupMember, seconds: u32) -> anyhow::Result<()> {
         let request = v1::DrillAgentRequest {
             agent: member.id.clone(),
             duration: Some(time::seconds(seconds.into())),
             disconnect: self.args.disconnect,
         };
-        let done = answer(self.api.agents().drill(request)).await?;
-        for v1::UnreachableGateway { gateway, message: why } in done.unreachable {
-            talk(format_args!("warning: gateway {gateway} is not taking part in the drill: {why}"));
+        let result = with_deadline(self.api.agents().drill(request)).await?;
+        for v1::UnreachableGateway { gateway, message: reason } in result.unreachable {
+            print_stderr(format_args!(
+                "warning: gateway {gateway} is not taking part in the drill: {reason}"
+            ));
         }
         Ok(())
     }
 
     /// Waits until the agent serves again and returns how long that took, or `None` after a timeout or a
     /// second signal.
-    async fn back(&self, member: &v1::GroupMember) -> Option<Duration> {
+    async fn wait_for_recovery(&self, member: &v1::GroupMember) -> Option<Duration> {
         let since = Instant::now();
-        let seen = async {
+        let poll = async {
             loop {
                 // Ignore errors, because the gateway may be briefly unavailable.
-                if status_of(&self.api, &member.id).await.is_ok_and(serves) {
+                if agent_status(&self.api, &member.id).await.is_ok_and(is_serving) {
                     return since.elapsed();
                 }
-                sleep(LOOK_EVERY).await;
+                sleep(POLL_INTERVAL).await;
             }
         };
         tokio::select! {
-            back = timeout(BACK_WITHIN, seen) => back.ok(),
+            recovery_time = timeout(RECOVERY_TIMEOUT, poll) => recovery_time.ok(),
             () = self.signals.stop.cancelled() => None,
         }
     }
 }
 
-fn time(text: &str) -> Result<u32, InvalidValue> {
+fn parse_outage_seconds(text: &str) -> Result<u32, InvalidValue> {
     let seconds =
-        parse_duration(text).map(|time| time.as_secs()).filter(|seconds| (1..=300).contains(seconds));
+        parse_duration(text).map(|duration| duration.as_secs()).filter(|seconds| (1..=300).contains(seconds));
     seconds.and_then(|seconds| seconds.try_into().ok()).ok_or(InvalidValue("a duration between 1s and 5m"))
 }
 
@@ -254,10 +261,10 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_taken_out_whom_no_other_can_stand_in_for() {
-        let names = |status: &v1::GroupStatus, named: &[&str]| {
-            let named: Vec<_> = named.iter().map(ToString::to_string).collect();
-            let found = members(status, &named).map_err(|failure| failure.exit());
+    fn drill_requires_two_serving_agents() {
+        let names = |status: &v1::GroupStatus, requested: &[&str]| {
+            let requested: Vec<_> = requested.iter().map(ToString::to_string).collect();
+            let found = select_agents(status, &requested).map_err(|failure| failure.exit_code());
             found.map(|members| members.iter().map(|member| member.name.clone()).collect::<Vec<_>>())
         };
         let two = status([

@@ -3,16 +3,16 @@
 use clap::Subcommand;
 use warren_api::v1;
 
-use super::Noun;
+use super::ApiCommand;
 use crate::{
-    client::{ApiArgs, answer},
-    exit::Failure,
-    output::{Format, List, Part},
-    views::{Gone, Group, GroupStatus},
+    client::{ConnectionArgs, with_deadline},
+    exit::CliError,
+    output::{OutputFormat, PaginationArgs, RowList},
+    views::{DeleteOutput, GroupStatusView, GroupView},
 };
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Verb {
+pub(crate) enum GroupsCommand {
     /// Create a group
     Create {
         /// Group name: up to 63 lowercase letters, digits, hyphens, underscores and periods, starting with a letter or digit
@@ -31,9 +31,9 @@ pub(crate) enum Verb {
         search: String,
         /// Show only groups that are not healthy
         #[arg(long = "unhealthy")]
-        troubled: bool,
+        unhealthy: bool,
         #[command(flatten)]
-        part: Part,
+        pagination: PaginationArgs,
     },
     /// Show a group's details
     Show {
@@ -60,49 +60,48 @@ pub(crate) enum Verb {
     },
 }
 
-pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> {
-    if let Verb::Status { group, watch: true } = &noun.verb {
-        return format.watch(async || status(&noun.api, group).await).await;
+pub(crate) async fn run(command: ApiCommand<GroupsCommand>, format: OutputFormat) -> anyhow::Result<()> {
+    if let GroupsCommand::Status { group, watch: true } = &command.subcommand {
+        return format.watch(async || fetch_status(&command.api, group).await).await;
     }
-    let mut groups = noun.api.connect().await?.groups();
-    match noun.verb {
-        Verb::Create { name, customer } => {
+    let mut groups = command.api.connect().await?.groups();
+    match command.subcommand {
+        GroupsCommand::Create { name, customer } => {
             if let Some((owner, group)) = name.split_once('/') {
                 let message = format!(
                     "invalid name `{name}`: a group name cannot contain a slash; to create a group for a customer, \
                      run `warren groups create {group} --customer {owner}`"
                 );
-                return Err(Failure::usage(message).into());
+                return Err(CliError::usage(message).into());
             }
             let request = v1::CreateGroupRequest { name, customer: customer.unwrap_or_default() };
-            format.show(&Group::from(answer(groups.create(request)).await?))
+            format.show(&GroupView::from(with_deadline(groups.create(request)).await?))
         }
-        Verb::List { customer, search, troubled, part: Part { limit, after } } => {
+        GroupsCommand::List {
+            customer,
+            search,
+            unhealthy,
+            pagination: PaginationArgs { limit, page_token },
+        } => {
             let customer = customer.unwrap_or_default();
-            let request = v1::ListGroupsRequest {
-                customer,
-                search,
-                unhealthy: troubled,
-                page_size: limit,
-                page_token: after,
-            };
-            let found = answer(groups.list(request)).await?;
+            let request = v1::ListGroupsRequest { customer, search, unhealthy, page_size: limit, page_token };
+            let response = with_deadline(groups.list(request)).await?;
 
-            Part::tell_next(&found.next_page_token);
-            format.show(&found.groups.into_iter().map(Group::from).collect::<List<_>>())
+            PaginationArgs::print_next_page_hint(&response.next_page_token);
+            format.show(&response.groups.into_iter().map(GroupView::from).collect::<RowList<_>>())
         }
-        Verb::Show { group } => {
-            format.show(&Group::from(answer(groups.get(v1::GetGroupRequest { group })).await?))
+        GroupsCommand::Show { group } => {
+            format.show(&GroupView::from(with_deadline(groups.get(v1::GetGroupRequest { group })).await?))
         }
-        Verb::Delete { group, force } => {
-            answer(groups.delete(v1::DeleteGroupRequest { group: group.clone(), force })).await?;
-            format.done(&Gone { deleted: &group }, format_args!("Deleted group {group}."))
+        GroupsCommand::Delete { group, force } => {
+            with_deadline(groups.delete(v1::DeleteGroupRequest { group: group.clone(), force })).await?;
+            format.show_result(&DeleteOutput { deleted: &group }, format_args!("Deleted group {group}."))
         }
-        Verb::Status { group, .. } => format.show(&status(&noun.api, &group).await?),
+        GroupsCommand::Status { group, .. } => format.show(&fetch_status(&command.api, &group).await?),
     }
 }
 
-async fn status(api: &ApiArgs, group: &str) -> anyhow::Result<GroupStatus> {
+async fn fetch_status(api: &ConnectionArgs, group: &str) -> anyhow::Result<GroupStatusView> {
     let request = v1::GetGroupStatusRequest { group: group.to_owned() };
-    Ok(answer(api.connect().await?.groups().get_status(request)).await?.into())
+    Ok(with_deadline(api.connect().await?.groups().get_status(request)).await?.into())
 }

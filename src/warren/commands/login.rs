@@ -10,16 +10,16 @@ use anyhow::Context as _;
 use clap::Args;
 use serde::Serialize;
 
-use super::whoami::Identity;
+use super::whoami::CurrentUser;
 use crate::{
-    client::{Access, Api, Refusal, secret},
-    context::{self, Context, Contexts},
-    exit::Failure,
-    output::{Format, talk},
+    client::{AdminClient, ConnectionConfig, RpcError, resolve_token},
+    context_file::{self, ContextFile, SavedContext},
+    exit::CliError,
+    output::{OutputFormat, print_stderr},
 };
 
 /// Maximum size of a token read from stdin.
-const TOKEN_BYTES_MAX: u64 = 4096;
+const MAX_TOKEN_BYTES: u64 = 4096;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -53,7 +53,7 @@ pub(crate) struct LogoutArgs {
 struct LoggedIn<'a> {
     context: &'a str,
     #[serde(flatten)]
-    identity: &'a Identity,
+    identity: &'a CurrentUser,
 }
 
 #[derive(Debug, Serialize)]
@@ -62,42 +62,44 @@ struct LoggedOut<'a> {
     token_removed: bool,
 }
 
-pub(crate) async fn login(args: LoginArgs, format: Format) -> anyhow::Result<()> {
-    let file = context::path()?;
-    let (name, mut context) = select_context(&args, &Contexts::load(&file)?)?;
+pub(crate) async fn login(args: LoginArgs, format: OutputFormat) -> anyhow::Result<()> {
+    let file = context_file::path()?;
+    let (name, mut context) = select_context(&args, &ContextFile::load(&file)?)?;
     // Detect a wrong URL or CA certificate before prompting for a token.
-    let mut access = Access::new(&context.api, "", context.ca.clone())?;
-    Api::connect(&access).await?;
-    access.token = read_token(args.token.as_deref(), &access.api)?;
-    let identity = Identity::fetch(&Api::connect(&access).await?, &access).await.map_err(|error| {
-        // Drop the usual hint for an invalid token, which is to log in.
-        match error.downcast::<Refusal>() {
-            Ok(refusal) => Failure::new(
-                refusal.exit(),
-                format!("failed to log in to {}: {}", access.api, refusal.message()),
-            )
-            .into(),
-            Err(error) => error,
-        }
-    })?;
-    context.token = Some(access.token);
+    let mut connection = ConnectionConfig::new(&context.api, "", context.ca.clone())?;
+    AdminClient::connect(&connection).await?;
+    connection.token = read_token(args.token.as_deref(), &connection.api)?;
+    let identity = CurrentUser::fetch(&AdminClient::connect(&connection).await?, &connection).await.map_err(
+        |error| {
+            // Drop the usual hint for an invalid token, which is to log in.
+            match error.downcast::<RpcError>() {
+                Ok(rpc_error) => CliError::new(
+                    rpc_error.exit_code(),
+                    format!("failed to log in to {}: {}", connection.api, rpc_error.message()),
+                )
+                .into(),
+                Err(error) => error,
+            }
+        },
+    )?;
+    context.token = Some(connection.token);
     // The file may have changed while the prompt was open.
-    let mut contexts = Contexts::load(&file)?;
+    let mut contexts = ContextFile::load(&file)?;
     contexts.contexts.insert(name.clone(), context);
     contexts.current = Some(name.clone());
     contexts.save(&file)?;
     let message = format!(
         "Logged in to {} as {} (role: {}, scope: {}).\nSaved as the current context, {name}, in {}",
-        access.api,
+        connection.api,
         identity.user,
         identity.role,
         identity.scope(),
         file.display()
     );
-    format.done(&LoggedIn { context: &name, identity: &identity }, message)?;
-    for (variable, saved) in [("WARREN_API", Some(&access.api)), ("WARREN_TOKEN", None)] {
-        if variable_value(variable).is_some_and(|value| Some(&value) != saved) {
-            talk(format_args!(
+    format.show_result(&LoggedIn { context: &name, identity: &identity }, message)?;
+    for (variable, saved) in [("WARREN_API", Some(&connection.api)), ("WARREN_TOKEN", None)] {
+        if nonempty_env_var(variable).is_some_and(|value| Some(&value) != saved) {
+            print_stderr(format_args!(
                 "warning: {variable} is set and overrides the current context; unset it or pass --context {name}"
             ));
         }
@@ -105,10 +107,10 @@ pub(crate) async fn login(args: LoginArgs, format: Format) -> anyhow::Result<()>
     Ok(())
 }
 
-pub(crate) fn logout(args: &LogoutArgs, format: Format) -> anyhow::Result<()> {
-    let file = context::path()?;
-    let mut contexts = Contexts::load(&file)?;
-    contexts.pick(args.context.as_deref())?;
+pub(crate) fn logout(args: &LogoutArgs, format: OutputFormat) -> anyhow::Result<()> {
+    let file = context_file::path()?;
+    let mut contexts = ContextFile::load(&file)?;
+    contexts.select(args.context.as_deref())?;
     let name = args.context.clone().or_else(|| contexts.current.clone());
     let context = name.as_ref().and_then(|name| contexts.contexts.get_mut(name));
     let url = context.and_then(|context| context.token.take().map(|_| context.api.clone()));
@@ -119,20 +121,22 @@ pub(crate) fn logout(args: &LogoutArgs, format: Format) -> anyhow::Result<()> {
         }
         None => "Not logged in.".to_owned(),
     };
-    format.done(&LoggedOut { context: name.as_deref(), token_removed: url.is_some() }, message)?;
-    if variable_value("WARREN_TOKEN").is_some() {
-        talk("warning: WARREN_TOKEN is set, so commands in this shell will continue to use that token");
+    format.show_result(&LoggedOut { context: name.as_deref(), token_removed: url.is_some() }, message)?;
+    if nonempty_env_var("WARREN_TOKEN").is_some() {
+        print_stderr(
+            "warning: WARREN_TOKEN is set, so commands in this shell will continue to use that token",
+        );
     }
     Ok(())
 }
 
 /// Returns the name of the context to save, and its URL and CA certificate.
-fn select_context(args: &LoginArgs, contexts: &Contexts) -> Result<(String, Context), Failure> {
+fn select_context(args: &LoginArgs, contexts: &ContextFile) -> Result<(String, SavedContext), CliError> {
     let url = args.url.as_deref().map(|url| {
         let url = url.trim_end_matches('/');
         if url.contains("://") { url.to_owned() } else { format!("https://{url}") }
     });
-    let has_url = |context: &Context, url: &str| context.api.trim_end_matches('/') == url;
+    let has_url = |context: &SavedContext, url: &str| context.api.trim_end_matches('/') == url;
     let name = match (&args.context, &url) {
         (Some(name), _) => Some(name.clone()),
         (None, None) => contexts.current.clone(),
@@ -147,18 +151,18 @@ fn select_context(args: &LoginArgs, contexts: &Contexts) -> Result<(String, Cont
     // A CA certificate is trusted only for the gateway that it was saved for.
     let saved = saved.filter(|saved| url.as_deref().is_none_or(|url| has_url(saved, url)));
     let (Some(name), Some(api)) = (name, url.or_else(|| saved.map(|saved| saved.api.clone()))) else {
-        return Err(Failure::usage(
+        return Err(CliError::usage(
             "missing gateway URL; for example, run `warren login https://gateway.example.com`",
         ));
     };
     // Later commands may run in another directory.
     let ca = args.ca.as_ref().map(|ca| path::absolute(ca).unwrap_or_else(|_| ca.clone()));
-    Ok((name, Context { api, token: None, ca: ca.or_else(|| saved?.ca.clone()) }))
+    Ok((name, SavedContext { api, token: None, ca: ca.or_else(|| saved?.ca.clone()) }))
 }
 
 fn read_token(flag: Option<&str>, url: &str) -> anyhow::Result<String> {
     let token = match flag {
-        Some(flag) => secret(flag)?,
+        Some(flag) => resolve_token(flag)?,
         None if stdin().is_terminal() => {
             rpassword::prompt_password(format!("API token for {url} (input is hidden): "))
                 .context("failed to read the token from the terminal")?
@@ -166,14 +170,14 @@ fn read_token(flag: Option<&str>, url: &str) -> anyhow::Result<String> {
         None => {
             let mut token = String::new();
             stdin()
-                .take(TOKEN_BYTES_MAX)
+                .take(MAX_TOKEN_BYTES)
                 .read_to_string(&mut token)
                 .context("failed to read the token from stdin")?;
             token
         }
     };
     match token.trim() {
-        "" => Err(Failure::usage(
+        "" => Err(CliError::usage(
             "no token provided; enter it at the prompt, pipe it to stdin, or pass --token @FILE",
         )
         .into()),
@@ -181,7 +185,7 @@ fn read_token(flag: Option<&str>, url: &str) -> anyhow::Result<String> {
     }
 }
 
-fn variable_value(name: &str) -> Option<String> {
+fn nonempty_env_var(name: &str) -> Option<String> {
     env::var(name).ok().filter(|value| !value.trim().is_empty())
 }
 
@@ -191,9 +195,10 @@ mod tests {
 
     /// The name, URL and CA certificate that a login would save, given one existing context.
     fn selected(url: Option<&str>, name: Option<&str>) -> Option<(String, String, bool)> {
-        let prod = Context { api: "https://a".into(), token: Some("old".into()), ca: Some("/ca.pem".into()) };
+        let prod =
+            SavedContext { api: "https://a".into(), token: Some("old".into()), ca: Some("/ca.pem".into()) };
         let contexts =
-            Contexts { current: Some("prod".into()), contexts: [("prod".to_owned(), prod)].into() };
+            ContextFile { current: Some("prod".into()), contexts: [("prod".to_owned(), prod)].into() };
         let args =
             LoginArgs { url: url.map(Into::into), token: None, ca: None, context: name.map(Into::into) };
         let (name, context) = select_context(&args, &contexts).ok()?;

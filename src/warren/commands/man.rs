@@ -10,13 +10,13 @@ use clap::{Args, Command};
 pub(crate) struct ManArgs {
     /// Output directory; created if it does not exist
     #[arg(value_name = "DIR")]
-    folder: PathBuf,
+    dir: PathBuf,
 }
 
 /// Writes a man page for `root` and for each of its subcommands.
 pub(crate) fn run(args: &ManArgs, root: Command) -> anyhow::Result<()> {
-    let folder = &args.folder;
-    fs::create_dir_all(folder)
-        .and_then(|()| clap_mangen::generate_to(root, folder))
-        .with_context(|| format!("failed to write man pages to `{}`", folder.display()))
+    let dir = &args.dir;
+    fs::create_dir_all(dir)
+        .and_then(|()| clap_mangen::generate_to(root, dir))
+        .with_context(|| format!("failed to write man pages to `{}`", dir.display()))
 }

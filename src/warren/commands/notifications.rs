@@ -3,15 +3,15 @@
 use clap::Subcommand;
 use warren_api::v1;
 
-use super::Noun;
+use super::ApiCommand;
 use crate::{
-    client::answer,
-    output::{Format, List},
-    views::{Receiver, Tested},
+    client::with_deadline,
+    output::{OutputFormat, RowList},
+    views::{AlertReceiverView, TestNotificationOutput},
 };
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Verb {
+pub(crate) enum NotificationsCommand {
     /// List alert receivers and their delivery status
     List,
     /// Send a test notification to a receiver
@@ -21,21 +21,27 @@ pub(crate) enum Verb {
     },
 }
 
-pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> {
-    let mut notifications = noun.api.connect().await?.notifications();
-    match noun.verb {
-        Verb::List => {
-            let found = answer(notifications.list(v1::ListReceiversRequest {})).await?;
-            format.show(&found.receivers.into_iter().map(Receiver::from).collect::<List<_>>())
+pub(crate) async fn run(
+    command: ApiCommand<NotificationsCommand>,
+    format: OutputFormat,
+) -> anyhow::Result<()> {
+    let mut notifications = command.api.connect().await?.notifications();
+    match command.subcommand {
+        NotificationsCommand::List => {
+            let response = with_deadline(notifications.list(v1::ListReceiversRequest {})).await?;
+            format.show(&response.receivers.into_iter().map(AlertReceiverView::from).collect::<RowList<_>>())
         }
-        Verb::Test { receiver } => {
-            let asked = v1::TestReceiverRequest { receiver: receiver.clone() };
-            let refused = answer(notifications.test(asked)).await?.warning;
-            let told = match refused.as_str() {
+        NotificationsCommand::Test { receiver } => {
+            let request = v1::TestReceiverRequest { receiver: receiver.clone() };
+            let warning = with_deadline(notifications.test(request)).await?.warning;
+            let message = match warning.as_str() {
                 "" => format!("Test notification delivered to {receiver}."),
-                _ => format!("Test notification to {receiver} was only partly delivered: {refused}"),
+                _ => format!("Test notification to {receiver} was only partly delivered: {warning}"),
             };
-            format.done(&Tested { tested: &receiver, warning: &refused }, format_args!("{told}"))
+            format.show_result(
+                &TestNotificationOutput { tested: &receiver, warning: &warning },
+                format_args!("{message}"),
+            )
         }
     }
 }

@@ -11,13 +11,13 @@ use tokio::{
 };
 
 use crate::{
-    exit::{Exit, Failure},
+    exit::{CliError, Exit},
     output,
 };
 
 /// Shorter than the default health check timeout of container runtimes.
-const ANSWER: Duration = Duration::from_secs(3);
-const ANSWER_MAX: u64 = 16 * 1024;
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+const MAX_RESPONSE_BYTES: u64 = 16 * 1024;
 
 /// Checks whether a gateway or agent is ready. Intended for container health checks.
 #[derive(Debug, Args)]
@@ -36,43 +36,43 @@ pub(crate) struct ProbeArgs {
 }
 
 pub(crate) async fn run(args: ProbeArgs) -> anyhow::Result<()> {
-    let (place, path) = (&args.metrics, if args.live { "/livez" } else { "/readyz" });
-    let silent = || {
-        Failure::unreachable(format!(
-            "no response from {place} (check that the process is running with --metrics)"
+    let (address, path) = (&args.metrics, if args.live { "/livez" } else { "/readyz" });
+    let no_response = || {
+        CliError::unreachable(format!(
+            "no response from {address} (check that the process is running with --metrics)"
         ))
     };
-    let answer = match timeout(ANSWER, ask(place, path)).await {
-        Ok(Ok(answer)) => answer,
-        Ok(Err(error)) => return Err(silent().because(error).into()),
-        Err(_) => return Err(silent().into()),
+    let response = match timeout(PROBE_TIMEOUT, http_get(address, path)).await {
+        Ok(Ok(response)) => response,
+        Ok(Err(error)) => return Err(no_response().with_source(error).into()),
+        Err(_) => return Err(no_response().into()),
     };
-    let (status, said) = read(&answer).with_context(|| {
-        format!("invalid HTTP response from {place}; check that this is a Warren metrics address")
+    let (status, body) = parse_response(&response).with_context(|| {
+        format!("invalid HTTP response from {address}; check that this is a Warren metrics address")
     })?;
     match status {
-        200 => output::print(said),
-        503 => Err(Failure::new(Exit::Failed, said.trim_end()).into()),
+        200 => output::print(body),
+        503 => Err(CliError::new(Exit::Failed, body.trim_end()).into()),
         other => {
-            Err(Failure::new(Exit::Failed, format!("http://{place}{path} returned status {other}")).into())
+            Err(CliError::new(Exit::Failed, format!("http://{address}{path} returned status {other}")).into())
         }
     }
 }
 
 /// Sends a GET request and returns the raw response. An unspecified address, such as 0.0.0.0, reaches this
 /// machine.
-async fn ask(place: &str, path: &str) -> std::io::Result<String> {
-    let mut stream = TcpStream::connect(place).await?;
-    let request = format!("GET {path} HTTP/1.1\r\nhost: {place}\r\nconnection: close\r\n\r\n");
+async fn http_get(address: &str, path: &str) -> std::io::Result<String> {
+    let mut stream = TcpStream::connect(address).await?;
+    let request = format!("GET {path} HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await?;
-    let mut answer = Vec::new();
-    stream.take(ANSWER_MAX).read_to_end(&mut answer).await?;
-    Ok(String::from_utf8_lossy(&answer).into_owned())
+    let mut response = Vec::new();
+    stream.take(MAX_RESPONSE_BYTES).read_to_end(&mut response).await?;
+    Ok(String::from_utf8_lossy(&response).into_owned())
 }
 
 /// Returns the status code and body of a raw HTTP response.
-fn read(answer: &str) -> Option<(u16, &str)> {
-    let (head, body) = answer.split_once("\r\n\r\n")?;
+fn parse_response(response: &str) -> Option<(u16, &str)> {
+    let (head, body) = response.split_once("\r\n\r\n")?;
     let status = head.strip_prefix("HTTP/1.1 ")?.split(' ').next()?.parse().ok()?;
     Some((status, body))
 }
@@ -84,7 +84,7 @@ mod tests {
     use super::*;
     use crate::{
         exit_mapping::exit_code_of,
-        observe::{Observer, Readiness},
+        metrics_server::{MetricsServer, ReadinessReport},
         telemetry::Telemetry,
     };
 
@@ -94,33 +94,34 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_stands_against_it_is_told() {
-        let observer = Observer::bind("0.0.0.0:0".parse().unwrap()).await.unwrap();
-        let place = observer.address.to_string();
-        let (sender, readiness) = watch::channel(Readiness { against: vec!["draining".into()] });
+    async fn not_ready_reason_is_printed() {
+        let observer = MetricsServer::bind("0.0.0.0:0".parse().unwrap()).await.unwrap();
+        let address = observer.address.to_string();
+        let (sender, readiness) =
+            watch::channel(ReadinessReport { not_ready_reasons: vec!["draining".into()] });
         let _serving = observer.serve(Telemetry::detached(), readiness, None);
-        let refused = probe(place.clone(), false).await.unwrap_err();
-        assert_eq!(refused, (Exit::Failed, "not ready: draining".to_owned()));
-        probe(place.clone(), true).await.unwrap();
-        sender.send_replace(Readiness::default());
-        probe(place, false).await.unwrap();
+        let not_ready = probe(address.clone(), false).await.unwrap_err();
+        assert_eq!(not_ready, (Exit::Failed, "not ready: draining".to_owned()));
+        probe(address.clone(), true).await.unwrap();
+        sender.send_replace(ReadinessReport::default());
+        probe(address, false).await.unwrap();
     }
 
     #[tokio::test]
-    async fn nobody_and_somebody_else_are_told_apart() {
+    async fn wrong_server_and_closed_port_have_distinct_errors() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let place = listener.local_addr().unwrap().to_string();
-        let stranger = async {
+        let address = listener.local_addr().unwrap().to_string();
+        let ssh_server = async {
             let (mut stream, _) = listener.accept().await.unwrap();
             // Closing a socket with unread data would reset the connection.
             assert!(stream.read(&mut [0; 1024]).await.unwrap() > 0);
             stream.write_all(b"SSH-2.0-x\r\n").await.unwrap();
         };
-        let (told, ()) = tokio::join!(probe(place.clone(), false), stranger);
-        let (exit, told) = told.unwrap_err();
-        assert!(exit == Exit::Failed && told.contains("invalid HTTP response"), "{told}");
+        let (message, ()) = tokio::join!(probe(address.clone(), false), ssh_server);
+        let (exit, message) = message.unwrap_err();
+        assert!(exit == Exit::Failed && message.contains("invalid HTTP response"), "{message}");
         drop(listener);
-        let (exit, told) = probe(place, false).await.unwrap_err();
-        assert!(exit == Exit::Unreachable && told.contains("no response from 127.0.0.1"), "{told}");
+        let (exit, message) = probe(address, false).await.unwrap_err();
+        assert!(exit == Exit::Unreachable && message.contains("no response from 127.0.0.1"), "{message}");
     }
 }

@@ -3,19 +3,19 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use warren_agent::{Remains, config::DATA_DIR_DEFAULT};
+use warren_agent::{StoppedAgent, config::DEFAULT_DATA_DIR};
 
 use crate::{
-    exit::{Exit, Failure},
-    output::{Format, confirmed, talk},
-    views::Recovered,
+    exit::{CliError, Exit},
+    output::{OutputFormat, confirm, print_stderr},
+    views::RecoveryView,
 };
 
 /// Operates on the data directory of a stopped agent, without a gateway.
 #[derive(Debug, Args)]
 pub(crate) struct RecoverArgs {
     /// The agent's data directory
-    #[arg(long, value_name = "DIR", env = "WARREN_DATA_DIR", default_value = DATA_DIR_DEFAULT)]
+    #[arg(long, value_name = "DIR", env = "WARREN_DATA_DIR", default_value = DEFAULT_DATA_DIR)]
     data_dir: PathBuf,
     /// Skip the confirmation prompt
     #[arg(long)]
@@ -28,34 +28,34 @@ pub(crate) struct RecoverArgs {
     force: bool,
 }
 
-pub(crate) async fn run(args: RecoverArgs, format: Format) -> anyhow::Result<()> {
+pub(crate) async fn run(args: RecoverArgs, format: OutputFormat) -> anyhow::Result<()> {
     let data_dir = args.data_dir.clone();
-    let remains = tokio::task::spawn_blocking(move || Remains::open(&data_dir)).await??;
-    let answering = remains.answering().await?;
-    let mut view = Recovered::new(&remains, &answering);
-    let recovery = remains.recovery();
+    let stopped_agent = tokio::task::spawn_blocking(move || StoppedAgent::open(&data_dir)).await??;
+    let reachable = stopped_agent.reachable_voters().await?;
+    let mut view = RecoveryView::new(&stopped_agent, &reachable);
+    let recovery = stopped_agent.recovery();
     if recovery.alone {
-        let told = format_args!(
+        let message = format_args!(
             "Nothing to recover: this agent is already the only voter in its group (epoch {}).",
             recovery.epoch
         );
-        return format.done(&view, told);
+        return format.show_result(&view, message);
     }
     if args.dry_run {
         return format.show(&view);
     }
-    if let Some(reason) = against(&remains, answering.len()).filter(|_| !args.force) {
-        return Err(Failure::new(Exit::Refused, reason).into());
+    if let Some(reason) = refusal_reason(&stopped_agent, reachable.len()).filter(|_| !args.force) {
+        return Err(CliError::new(Exit::Refused, reason).into());
     }
     for line in view.warning() {
-        talk(line);
+        print_stderr(line);
     }
-    if !args.yes && !confirmed("Make this agent the only member of the group? [y/N]", false)? {
-        return Err(Failure::usage("canceled; use --yes to recover without confirmation").into());
+    if !args.yes && !confirm("Make this agent the only member of the group? [y/N]", false)? {
+        return Err(CliError::usage("canceled; use --yes to recover without confirmation").into());
     }
-    tokio::task::spawn_blocking(move || remains.recover()).await??;
+    tokio::task::spawn_blocking(move || stopped_agent.recover()).await??;
     view.recovered = true;
-    format.done(
+    format.show_result(
         &view,
         format_args!(
             "Recovery complete. This agent is now the only member of the group (epoch {}). Start it, then revoke each lost \
@@ -66,9 +66,9 @@ pub(crate) async fn run(args: RecoverArgs, format: Format) -> anyhow::Result<()>
 }
 
 /// Returns why recovery should be refused without `--force`, if there is a reason.
-fn against(remains: &Remains, answering: usize) -> Option<String> {
-    let recovery = remains.recovery();
-    if let Some(epoch) = recovery.superseded {
+fn refusal_reason(stopped_agent: &StoppedAgent, reachable: usize) -> Option<String> {
+    let recovery = stopped_agent.recovery();
+    if let Some(epoch) = recovery.superseded_by {
         return Some(format!(
             "the group was already recovered without this agent (epoch {epoch}); move its data directory aside and enroll it again"
         ));
@@ -79,10 +79,10 @@ fn against(remains: &Remains, answering: usize) -> Option<String> {
                 .to_owned(),
         );
     }
-    (answering + 1 >= recovery.majority()).then(|| {
+    (reachable + 1 >= recovery.majority()).then(|| {
         format!(
             "recovery is not needed: {} voters (including this agent) are reachable, which meets the quorum of {}; start this agent again",
-            answering + 1,
+            reachable + 1,
             recovery.majority()
         )
     })

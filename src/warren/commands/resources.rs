@@ -3,29 +3,29 @@
 use clap::{ArgGroup, Args, Subcommand};
 use warren_api::{convert::ResourceMessage, v1};
 use warren_core::{
-    config::{Admits, Http, Policy, Probe, ResourceType, WhenDown, spec::ResourceSpec},
+    config::{HealthCheckMode, HttpConfig, Policy, ResourceType, SourceAcl, WhenDown, spec::ResourceSpec},
     destination::Target,
     id::Name,
 };
 
-mod announces;
-mod hosts;
+mod hosts_file;
 mod login_flags;
-mod named;
+mod lookup;
+mod redirect_hint;
 
 use login_flags::LoginFlags;
-use named::{group_of, is_given_up};
+use lookup::{confirm_delete, resolve_group};
 
-use super::Noun;
+use super::ApiCommand;
 use crate::{
-    client::answer,
-    exit::{Exit, Failure},
-    output::{Format, List, Part, print, talk},
-    views::{Changed, ProbeResult, Resource},
+    client::with_deadline,
+    exit::{CliError, Exit},
+    output::{OutputFormat, PaginationArgs, RowList, print, print_stderr},
+    views::{ChangeOutput, ProbeResultView, ResourceDetails},
 };
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Verb {
+pub(crate) enum ResourcesCommand {
     /// Create a resource
     ///
     /// Exposes a service on the site's network through the gateway and prints the address that clients connect to.
@@ -35,7 +35,7 @@ pub(crate) enum Verb {
                       warren resources create erp --group site-1 --target erp.internal:443 --http bearer=secret:erp\n  \
                       warren resources create invoices --group site-1 --folder invoices"
     )]
-    Create(Box<CreateArgs>),
+    Create(Box<CreateResourceArgs>),
     /// List resources
     List {
         /// Only include resources in this group (name or ID)
@@ -45,7 +45,7 @@ pub(crate) enum Verb {
         #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
         search: String,
         #[command(flatten)]
-        part: Part,
+        pagination: PaginationArgs,
     },
     /// Show a resource's settings and health
     Show {
@@ -78,7 +78,7 @@ pub(crate) enum Verb {
     /// Update a resource
     ///
     /// Settings that you omit stay unchanged. If you pass a type option (such as --postgres, --http or --folder), it sets the resource type and replaces all previous settings for that type. Use --type tcp to change a resource back to plain TCP.
-    Update(Box<UpdateArgs>),
+    Update(Box<UpdateResourceArgs>),
     /// Delete a resource and close its port
     Delete {
         /// Resource name
@@ -97,14 +97,14 @@ pub(crate) enum Verb {
 
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("destination").required(true).args(["target", "folder", "commands"]))]
-pub(crate) struct CreateArgs {
+pub(crate) struct CreateResourceArgs {
     /// Resource name: up to 63 lowercase letters, digits, hyphens, underscores or periods
     name: String,
     /// Group name or ID
     #[arg(long, value_name = "GROUP")]
     group: String,
     #[command(flatten)]
-    options: Options,
+    options: ResourceFlags,
     #[command(flatten)]
     logins: LoginFlags,
     /// Fail unless the group's config is at this revision
@@ -113,14 +113,14 @@ pub(crate) struct CreateArgs {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct UpdateArgs {
+pub(crate) struct UpdateResourceArgs {
     /// Resource name
     name: String,
     /// Group name or ID; required if several groups have a resource with this name
     #[arg(long, value_name = "GROUP")]
     group: Option<String>,
     #[command(flatten)]
-    options: Options,
+    options: ResourceFlags,
     #[command(flatten)]
     logins: LoginFlags,
     /// Fail unless the group's config is at this revision
@@ -132,7 +132,7 @@ pub(crate) struct UpdateArgs {
 #[derive(Debug, Args)]
 #[group(id = "changes", required = true, multiple = true)]
 #[command(group = ArgGroup::new("settings").args(["http", "folder", "commands"]))]
-struct Options {
+struct ResourceFlags {
     /// Address that agents connect to
     #[arg(long, value_name = "HOST:PORT", conflicts_with_all = ["folder", "commands"])]
     target: Option<Target>,
@@ -144,7 +144,7 @@ struct Options {
     ///
     /// To authenticate to the application, choose one method. For a password, set user and password=secret:NAME (add ntlm=on for NTLM). For a bearer token, set bearer=secret:NAME. For a custom header, set header and value=secret:NAME. For OAuth, set token_url, client_id, client_secret=secret:NAME and optionally scope.
     #[arg(long, value_name = "SETTINGS")]
-    http: Option<Http>,
+    http: Option<HttpConfig>,
     /// Serve a folder that is defined in the agents' config files
     #[arg(long, value_name = "NAME")]
     folder: Option<Name>,
@@ -155,7 +155,7 @@ struct Options {
     ///
     /// A token is always required for databases, folders and commands. HTTP applications also require one if they use stored credentials. For a TCP resource, choosing `token` closes the port, so callers must use `warren connect` instead.
     #[arg(long, value_name = "ACCESS")]
-    callers: Option<Admits>,
+    callers: Option<SourceAcl>,
     /// Listen address on the gateway; if you omit this option or specify port 0, a new resource is assigned an unused port
     #[arg(long, value_name = "[IP:]PORT")]
     listen: Option<String>,
@@ -164,7 +164,7 @@ struct Options {
     policy: Option<Policy>,
     /// Health check interval, such as 30s; `off` disables health checks, and `default` uses each agent's own setting
     #[arg(long, value_name = "INTERVAL")]
-    health_check: Option<Probe>,
+    health_check: Option<HealthCheckMode>,
     /// What to do with new TCP connections while no agent can reach the target: refuse (the default) or accept
     #[arg(long, value_name = "ACTION")]
     when_down: Option<WhenDown>,
@@ -181,7 +181,7 @@ fn type_help() -> String {
     format!("Resource type: {}; usually implied by the options below", types.join(", "))
 }
 
-impl Options {
+impl ResourceFlags {
     fn to_spec(&self, logins: LoginFlags) -> ResourceSpec {
         let spec = ResourceSpec {
             r#type: self.resource_type,
@@ -205,18 +205,18 @@ impl Options {
 }
 
 /// Prints a resource, and warns on standard error if its port has no authentication.
-fn show(view: v1::ResourceView, format: Format) -> anyhow::Result<()> {
-    let resource = Resource::from(view);
+fn show(view: v1::ResourceView, format: OutputFormat) -> anyhow::Result<()> {
+    let resource = ResourceDetails::from(view);
     format.show(&resource)?;
-    resource.warning().iter().flat_map(|warning| warning.lines()).for_each(talk);
+    resource.warning().iter().flat_map(|warning| warning.lines()).for_each(print_stderr);
     Ok(())
 }
 
-pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> {
-    let api = noun.api.connect().await?;
+pub(crate) async fn run(command: ApiCommand<ResourcesCommand>, format: OutputFormat) -> anyhow::Result<()> {
+    let api = command.api.connect().await?;
     let mut resources = api.resources();
-    match noun.verb {
-        Verb::Create(args) => {
+    match command.subcommand {
+        ResourcesCommand::Create(args) => {
             let spec = args.options.to_spec(args.logins);
             let request = v1::CreateResourceRequest {
                 group: args.group,
@@ -226,65 +226,71 @@ pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> 
                 ..Default::default()
             };
             let request = request.with_spec(spec);
-            let announced = announces::advice(request.target.as_str());
-            show(answer(resources.create(request)).await?, format)?;
-            announced.into_iter().for_each(talk);
+            let note = redirect_hint::hint_for_target(request.target.as_str());
+            show(with_deadline(resources.create(request)).await?, format)?;
+            note.into_iter().for_each(print_stderr);
             Ok(())
         }
-        Verb::List { group, search, part: Part { limit, after } } => {
+        ResourcesCommand::List { group, search, pagination: PaginationArgs { limit, page_token } } => {
             let group = group.unwrap_or_default();
-            let request = v1::ListResourcesRequest { group, search, page_size: limit, page_token: after };
-            let found = answer(resources.list(request)).await?;
-            Part::tell_next(&found.next_page_token);
-            format.show(&found.resources.into_iter().map(Resource::from).collect::<List<_>>())
+            let request = v1::ListResourcesRequest { group, search, page_size: limit, page_token };
+            let response = with_deadline(resources.list(request)).await?;
+            PaginationArgs::print_next_page_hint(&response.next_page_token);
+            format.show(&response.resources.into_iter().map(ResourceDetails::from).collect::<RowList<_>>())
         }
-        Verb::Hosts { group } => {
+        ResourcesCommand::Hosts { group } => {
             let request = v1::ListResourcesRequest { group: group.unwrap_or_default(), ..Default::default() };
-            let found = answer(resources.list(request)).await?;
-            print(&hosts::lines(&found.resources))
+            let response = with_deadline(resources.list(request)).await?;
+            print(&hosts_file::render(&response.resources))
         }
-        Verb::Show { name, group } => {
-            let group = group_of(&api, group, &name).await?;
-            let found = answer(resources.get(v1::GetResourceRequest { group, name })).await?;
-            show(found, format)
+        ResourcesCommand::Show { name, group } => {
+            let group = resolve_group(&api, group, &name).await?;
+            let response = with_deadline(resources.get(v1::GetResourceRequest { group, name })).await?;
+            show(response, format)
         }
-        Verb::Test { name, group } => {
-            let group = group_of(&api, group, &name).await?;
+        ResourcesCommand::Test { name, group } => {
+            let group = resolve_group(&api, group, &name).await?;
             let request = v1::TestResourceRequest { group, name: name.clone() };
-            let trials: List<_> =
-                answer(resources.test(request)).await?.results.into_iter().map(ProbeResult::from).collect();
-            format.show(&trials)?;
-            if !trials.0.iter().any(ProbeResult::is_ok) {
-                let told = match trials.0.iter().any(ProbeResult::is_unasked) {
-                    _ if trials.0.iter().any(ProbeResult::is_login_failure) => "failed to log in to resource",
+            let results: RowList<_> = with_deadline(resources.test(request))
+                .await?
+                .results
+                .into_iter()
+                .map(ProbeResultView::from)
+                .collect();
+            format.show(&results)?;
+            if !results.0.iter().any(ProbeResultView::is_ok) {
+                let message = match results.0.iter().any(ProbeResultView::has_no_tunnel) {
+                    _ if results.0.iter().any(ProbeResultView::is_login_failure) => {
+                        "failed to log in to resource"
+                    }
                     true => "no agent connected to this gateway can reach resource",
                     false => "no agent can reach resource",
                 };
-                return Err(Failure::new(Exit::Failed, format!("{told} `{name}`")).into());
+                return Err(CliError::new(Exit::Failed, format!("{message} `{name}`")).into());
             }
             Ok(())
         }
-        Verb::Update(args) => {
+        ResourcesCommand::Update(args) => {
             let spec = args.options.to_spec(args.logins);
             let request = v1::UpdateResourceRequest {
-                group: group_of(&api, args.group, &args.name).await?,
+                group: resolve_group(&api, args.group, &args.name).await?,
                 name: args.name,
                 listen: args.options.listen,
                 expected_revision: args.expect_revision,
                 ..Default::default()
             };
-            show(answer(resources.update(request.with_spec(spec))).await?, format)
+            show(with_deadline(resources.update(request.with_spec(spec))).await?, format)
         }
-        Verb::Delete { name, group, expect_revision, force } => {
-            let group = group_of(&api, group, &name).await?;
-            if !force && !is_given_up(&api, &group, &name).await? {
-                return Err(Failure::usage("deletion canceled; use --force to skip the confirmation").into());
+        ResourcesCommand::Delete { name, group, expect_revision, force } => {
+            let group = resolve_group(&api, group, &name).await?;
+            if !force && !confirm_delete(&api, &group, &name).await? {
+                return Err(CliError::usage("deletion canceled; use --force to skip the confirmation").into());
             }
             let request =
                 v1::DeleteResourceRequest { group, name: name.clone(), expected_revision: expect_revision };
-            let changed = answer(resources.delete(request)).await?;
-            let told = format!("Deleted resource {name} (revision {})", changed.revision);
-            format.done(&Changed { id: &name, revision: changed.revision }, told)
+            let changed = with_deadline(resources.delete(request)).await?;
+            let message = format!("Deleted resource {name} (revision {})", changed.revision);
+            format.show_result(&ChangeOutput { id: &name, revision: changed.revision }, message)
         }
     }
 }

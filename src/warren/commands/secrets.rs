@@ -8,26 +8,26 @@ use std::{
 
 use clap::{Args, Subcommand};
 use warren_api::{convert, v1};
-use warren_core::{id::Name, sealed_secret::SEALED_VALUE_MAX, secret_policy::ValueKind};
+use warren_core::{id::Name, sealed_secret::MAX_SEALED_VALUE_LEN, secret_policy::ValueKind};
 use zeroize::Zeroizing;
 
 use self::policy_flags::PolicyFlags;
-use super::Noun;
+use super::ApiCommand;
 use crate::{
-    client::{Api, answer},
-    exit::Failure,
-    output::{Format, List},
-    views::{Gone, Secret},
+    client::{AdminClient, with_deadline},
+    exit::CliError,
+    output::{OutputFormat, RowList},
+    views::{DeleteOutput, SecretView},
 };
 
 mod policy_flags;
 mod sealing_key;
 
 /// Maximum size of a value, in bytes.
-const SECRET_MAX: u64 = SEALED_VALUE_MAX as u64;
+const MAX_SECRET_BYTES: u64 = MAX_SEALED_VALUE_LEN as u64;
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Verb {
+pub(crate) enum SecretsCommand {
     /// Create or replace a secret
     ///
     /// The value is encrypted with the site's public key before it is sent, together with a policy that says where and how
@@ -35,7 +35,7 @@ pub(crate) enum Verb {
     #[command(
         after_help = "Examples:\n  warren secrets set orders-db --group site-1 --for db.corp:5432\n  warren secrets set erp --group site-1 --for erp.corp:443 --from-file erp.token --site-key site.key"
     )]
-    Set(Box<SetArgs>),
+    Set(Box<SetSecretArgs>),
     /// List a group's secrets and their policies, without their values
     List {
         /// Group name or ID
@@ -53,7 +53,7 @@ pub(crate) enum Verb {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct SetArgs {
+pub(crate) struct SetSecretArgs {
     /// Secret name: up to 63 lowercase letters, digits, hyphens, underscores and periods, starting with a letter or digit
     name: Name,
     /// Group name or ID
@@ -69,65 +69,66 @@ pub(crate) struct SetArgs {
     policy: PolicyFlags,
 }
 
-pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> {
-    let api = noun.api.connect().await?;
-    match noun.verb {
-        Verb::Set(args) => set(&api, *args, format).await,
-        Verb::List { group } => {
-            let found = answer(api.secrets().list(v1::ListSecretsRequest { group })).await?;
-            format.show(&found.secrets.into_iter().map(Secret::from).collect::<List<_>>())
+pub(crate) async fn run(command: ApiCommand<SecretsCommand>, format: OutputFormat) -> anyhow::Result<()> {
+    let api = command.api.connect().await?;
+    match command.subcommand {
+        SecretsCommand::Set(args) => set(&api, *args, format).await,
+        SecretsCommand::List { group } => {
+            let response = with_deadline(api.secrets().list(v1::ListSecretsRequest { group })).await?;
+            format.show(&response.secrets.into_iter().map(SecretView::from).collect::<RowList<_>>())
         }
-        Verb::Delete { name, group } => {
-            answer(api.secrets().delete(v1::DeleteSecretRequest { group, name: name.clone() })).await?;
-            format.done(&Gone { deleted: &name }, format!("Deleted secret {name}."))
+        SecretsCommand::Delete { name, group } => {
+            with_deadline(api.secrets().delete(v1::DeleteSecretRequest { group, name: name.clone() }))
+                .await?;
+            format.show_result(&DeleteOutput { deleted: &name }, format!("Deleted secret {name}."))
         }
     }
 }
 
-async fn set(api: &Api, args: SetArgs, format: Format) -> anyhow::Result<()> {
-    let SetArgs { name, group, from_file, site_key, policy: flags } = args;
-    let given_key = sealing_key::from_flag(site_key.as_deref())?;
+async fn set(api: &AdminClient, args: SetSecretArgs, format: OutputFormat) -> anyhow::Result<()> {
+    let SetSecretArgs { name, group, from_file, site_key, policy: flags } = args;
+    let explicit_key = sealing_key::from_flag(site_key.as_deref())?;
     // Validate the flags before prompting for anything.
     let policy = flags.policy()?;
-    let listed = answer(api.secrets().list(v1::ListSecretsRequest { group: group.clone() })).await?;
-    let group_id = sealing_key::group_id(&group, &listed.group_id)?;
-    let key = match given_key {
+    let listed = with_deadline(api.secrets().list(v1::ListSecretsRequest { group: group.clone() })).await?;
+    let group_id = sealing_key::verify_group_id(&group, &listed.group_id)?;
+    let key = match explicit_key {
         Some(key) => key,
         None => sealing_key::confirm_reported(&group, group_id, &listed.site_keys)?,
     };
-    let value = read(from_file.as_deref())?;
-    let policy = flags.fit(policy, ValueKind::of(&value))?;
+    let value = read_secret_value(from_file.as_deref())?;
+    let policy = flags.adapt_to_value(policy, ValueKind::classify(&value))?;
     let sealed_value = key.seal(&format!("{group_id}/{name}"), &value, &policy)?;
     let request = v1::SetSecretRequest { group: group.clone(), name: name.to_string(), sealed_value };
-    let stored = answer(api.secrets().set(request)).await?;
+    let stored = with_deadline(api.secrets().set(request)).await?;
     sealing_key::update_pin(&group, group_id, &key)?;
     // Show what was sealed here, not what the gateway says about it.
-    let secret = Secret::from(v1::Secret {
+    let secret = SecretView::from(v1::Secret {
         name: name.to_string(),
         site_key_fingerprint: key.fingerprint(),
-        policy: Some(convert::secret_policy(&policy)),
+        policy: Some(convert::secret_policy_to_proto(&policy)),
         ..stored
     });
     format.show(&secret)
 }
 
 /// Reads the secret from a file, a prompt or stdin, and strips trailing newlines.
-fn read(from: Option<&Path>) -> anyhow::Result<Zeroizing<Vec<u8>>> {
+fn read_secret_value(from: Option<&Path>) -> anyhow::Result<Zeroizing<Vec<u8>>> {
     let mut secret = Zeroizing::new(Vec::new());
     match from.filter(|path| *path != Path::new("-")) {
         Some(path) => {
-            let unreadable = || Failure::usage(format!("failed to read `{}`", path.display()));
-            let file = fs::File::open(path).map_err(|error| unreadable().because(error))?;
-            file.take(SECRET_MAX + 1)
+            let unreadable = || CliError::usage(format!("failed to read `{}`", path.display()));
+            let file = fs::File::open(path).map_err(|error| unreadable().with_source(error))?;
+            file.take(MAX_SECRET_BYTES + 1)
                 .read_to_end(&mut secret)
-                .map_err(|error| unreadable().because(error))?;
+                .map_err(|error| unreadable().with_source(error))?;
         }
         None => {
             if from.is_none() && stdin().is_terminal() {
                 let typed = rpassword::prompt_password("Secret (input is hidden): ").map(Zeroizing::new)?;
                 secret.extend_from_slice(typed.as_bytes());
             } else {
-                stdin().lock().take(SECRET_MAX + 1).read_to_end(&mut secret)?;
+                stdin().lock().take(MAX_SECRET_BYTES + 1).read_to_end(&mut secret)?;
             }
         }
     }
@@ -135,10 +136,13 @@ fn read(from: Option<&Path>) -> anyhow::Result<Zeroizing<Vec<u8>>> {
         secret.pop();
     }
     if secret.is_empty() {
-        return Err(Failure::usage("the secret must not be empty").into());
+        return Err(CliError::usage("the secret must not be empty").into());
     }
-    if secret.len() as u64 > SECRET_MAX {
-        return Err(Failure::usage(format!("the secret exceeds the size limit of {SECRET_MAX} bytes")).into());
+    if secret.len() as u64 > MAX_SECRET_BYTES {
+        return Err(CliError::usage(format!(
+            "the secret exceeds the size limit of {MAX_SECRET_BYTES} bytes"
+        ))
+        .into());
     }
     Ok(secret)
 }

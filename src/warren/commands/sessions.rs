@@ -5,19 +5,19 @@ use jiff::Timestamp;
 use serde::Serialize;
 use warren_api::v1;
 
-use super::{Noun, audit::timestamp};
+use super::{ApiCommand, audit::to_api_timestamp};
 use crate::{
-    client::answer,
-    output::{Format, List, talk},
+    client::with_deadline,
+    output::{OutputFormat, RowList, print_stderr},
     value_parsers::parse_since,
-    views::Session,
+    views::SessionView,
 };
 
 mod follow;
-pub(crate) mod pages;
+pub(crate) mod paginate;
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Verb {
+pub(crate) enum SessionsCommand {
     /// List sessions across all gateways, newest first
     ///
     /// The routing decisions for each session are included in JSON and YAML output.
@@ -30,7 +30,7 @@ pub(crate) enum Verb {
         resource: Option<String>,
         /// Show only sessions on this agent (name or ID)
         #[arg(long = "agent", value_name = "AGENT")]
-        member: Option<String>,
+        agent: Option<String>,
         /// Show only sessions from this caller (name or address)
         #[arg(long, value_name = "CALLER")]
         caller: Option<String>,
@@ -63,21 +63,21 @@ pub(crate) enum Verb {
 }
 
 #[derive(Debug, Serialize)]
-struct Terminated<'a> {
+struct TerminatedSession<'a> {
     terminated: &'a str,
 }
 
-pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> {
-    let mut sessions = noun.api.connect().await?.sessions();
-    match noun.verb {
-        Verb::List { group, resource, member, caller, failed, since, all, limit, follow } => {
+pub(crate) async fn run(command: ApiCommand<SessionsCommand>, format: OutputFormat) -> anyhow::Result<()> {
+    let mut sessions = command.api.connect().await?.sessions();
+    match command.subcommand {
+        SessionsCommand::List { group, resource, agent, caller, failed, since, all, limit, follow } => {
             let request = v1::ListSessionsRequest {
                 group: group.unwrap_or_default(),
                 resource: resource.unwrap_or_default(),
-                agent: member.unwrap_or_default(),
+                agent: agent.unwrap_or_default(),
                 caller: caller.unwrap_or_default(),
                 failed,
-                since_time: since.and_then(timestamp),
+                since_time: since.and_then(to_api_timestamp),
                 include_closed: all,
                 page_size: limit,
                 // The table shows the number of attempts.
@@ -87,21 +87,24 @@ pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> 
             if follow {
                 return follow::run(sessions, request, format).await;
             }
-            let found = pages::list(&mut sessions, request).await?;
-            if format.is_for_people() {
-                talk(format_args!("{} open, {} shown", found.total_open, found.sessions.len()));
+            let response = paginate::list_all(&mut sessions, request).await?;
+            if format.is_table() {
+                print_stderr(format_args!("{} open, {} shown", response.total_open, response.sessions.len()));
             }
-            for v1::UnreachableGateway { gateway, message: why } in &found.unreachable {
-                talk(format_args!("warning: sessions on gateway {gateway} are not included: {why}"));
+            for v1::UnreachableGateway { gateway, message: reason } in &response.unreachable {
+                print_stderr(format_args!(
+                    "warning: sessions on gateway {gateway} are not included: {reason}"
+                ));
             }
-            format.show(&found.sessions.into_iter().map(Session::from).collect::<List<_>>())
+            format.show(&response.sessions.into_iter().map(SessionView::from).collect::<RowList<_>>())
         }
-        Verb::Terminate { id } => {
-            answer(sessions.terminate(v1::TerminateSessionRequest { id: id.clone() })).await?;
-            format.done(&Terminated { terminated: &id }, format_args!("Terminated session {id}."))
+        SessionsCommand::Terminate { id } => {
+            with_deadline(sessions.terminate(v1::TerminateSessionRequest { id: id.clone() })).await?;
+            format
+                .show_result(&TerminatedSession { terminated: &id }, format_args!("Terminated session {id}."))
         }
-        Verb::Show { id } => {
-            format.show(&Session::from(answer(sessions.get(v1::GetSessionRequest { id })).await?))
+        SessionsCommand::Show { id } => {
+            format.show(&SessionView::from(with_deadline(sessions.get(v1::GetSessionRequest { id })).await?))
         }
     }
 }

@@ -11,18 +11,18 @@ use warren_identity::SiteKey;
 use zeroize::Zeroizing;
 
 use crate::{
-    exit::Failure,
-    output::{Format, print, talk},
+    exit::CliError,
+    output::{OutputFormat, print, print_stderr},
 };
 
 #[derive(Debug, Args)]
 pub(crate) struct SiteKeyArgs {
     #[command(subcommand)]
-    verb: Verb,
+    subcommand: SiteKeyCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum Verb {
+enum SiteKeyCommand {
     /// Generate and print a site key, which you then copy to every agent at the site
     #[command(after_help = "Example:\n  umask 077; warren site-key new > site.key")]
     New,
@@ -34,44 +34,44 @@ enum Verb {
 }
 
 #[derive(Debug, Serialize)]
-struct Shown<'a> {
+struct SiteKeyOutput<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     key: Option<&'a str>,
     public_key: String,
     fingerprint: String,
 }
 
-pub(crate) fn run(args: &SiteKeyArgs, format: Format) -> anyhow::Result<()> {
+pub(crate) fn run(args: &SiteKeyArgs, format: OutputFormat) -> anyhow::Result<()> {
     let text;
-    let (key, text) = match &args.verb {
-        Verb::New => {
+    let (key, text) = match &args.subcommand {
+        SiteKeyCommand::New => {
             text = SiteKey::generate();
             (SiteKey::from_text(&text)?, Some(text.as_str()))
         }
-        Verb::Show { file } => (parse_site_key(file, &read_key_file(file)?)?, None),
+        SiteKeyCommand::Show { file } => (parse_site_key(file, &read_key_file(file)?)?, None),
     };
     let (public, fingerprint) = (key.public().to_string(), key.public().fingerprint());
-    if !format.is_for_people() {
-        return format.done(&Shown { key: text, public_key: public, fingerprint }, "");
+    if !format.is_table() {
+        return format.show_result(&SiteKeyOutput { key: text, public_key: public, fingerprint }, "");
     }
-    talk(format_args!("Fingerprint: {fingerprint}"));
+    print_stderr(format_args!("Fingerprint: {fingerprint}"));
     // Print only the key on stdout, for use in a redirection or another command.
     print(&format!("{}\n", text.unwrap_or(&public)))
 }
 
-pub(super) fn read_key_file(path: &Path) -> Result<Zeroizing<String>, Failure> {
+pub(super) fn read_key_file(path: &Path) -> Result<Zeroizing<String>, CliError> {
     // Errors quote the path, so catch a key that was pasted instead of a path.
     if path.to_str().is_some_and(|text| text.starts_with(SiteKey::PREFIX)) && !path.exists() {
-        return Err(Failure::usage("expected the path of a site key file, but got the private key itself"));
+        return Err(CliError::usage("expected the path of a site key file, but got the private key itself"));
     }
-    fs::read_to_string(path).map(Zeroizing::new).map_err(|error| unreadable(path).because(error))
+    fs::read_to_string(path).map(Zeroizing::new).map_err(|error| read_error(path).with_source(error))
 }
 
 /// Parses the `text` of the key file at `path`.
-pub(super) fn parse_site_key(path: &Path, text: &str) -> Result<SiteKey, Failure> {
-    SiteKey::from_text(text).map_err(|error| unreadable(path).because(error))
+pub(super) fn parse_site_key(path: &Path, text: &str) -> Result<SiteKey, CliError> {
+    SiteKey::from_text(text).map_err(|error| read_error(path).with_source(error))
 }
 
-fn unreadable(path: &Path) -> Failure {
-    Failure::usage(format!("failed to read site key file `{}`", path.display()))
+fn read_error(path: &Path) -> CliError {
+    CliError::usage(format!("failed to read site key file `{}`", path.display()))
 }

@@ -8,29 +8,29 @@ use warren_api::{
     v1,
 };
 
-use super::whoami::{Gateway, Identity};
+use super::whoami::{CurrentUser, GatewayInfo};
 use crate::{
-    client::{Api, ApiArgs, answer},
-    names::label as full_name,
-    output::{Format, Page, View},
-    views::Moment,
+    client::{AdminClient, ConnectionArgs, with_deadline},
+    output::{OutputFormat, TextPage, View},
+    shell_completion::qualified_group_name as full_name,
+    views::DisplayTime,
 };
 
 /// Each listed group costs a request, and the overview should fit on one screen.
-const GROUPS_MAX: u32 = 15;
-const PROBLEM_ROWS_MAX: usize = 15;
+const MAX_GROUPS: u32 = 15;
+const MAX_PROBLEM_ROWS: usize = 15;
 
 #[derive(Debug, Args)]
 pub(crate) struct StatusArgs {
     /// Show only this group (name or ID)
     group: Option<String>,
     #[command(flatten)]
-    api: ApiArgs,
+    api: ConnectionArgs,
 }
 
 #[derive(Debug, Serialize)]
-struct Overview {
-    gateway: Gateway,
+struct StatusOverview {
+    gateway: GatewayInfo,
     total_groups: u32,
     unhealthy_groups: u32,
     /// Unhealthy groups first, at most [`MAX_GROUPS`].
@@ -42,7 +42,7 @@ struct GroupSummary {
     /// `GROUP` or `CUSTOMER/GROUP`.
     group: String,
     state: String,
-    since: Moment,
+    since: DisplayTime,
     /// Agents with a tunnel to any gateway.
     agents_online: usize,
     agents: usize,
@@ -50,13 +50,13 @@ struct GroupSummary {
     problems: Vec<String>,
 }
 
-pub(crate) async fn run(args: StatusArgs, format: Format) -> anyhow::Result<()> {
-    let access = args.api.access()?;
-    let api = Api::connect(&access).await?;
-    let gateway = Identity::fetch(&api, &access).await?.gateway;
+pub(crate) async fn run(args: StatusArgs, format: OutputFormat) -> anyhow::Result<()> {
+    let connection = args.api.connection_config()?;
+    let api = AdminClient::connect(&connection).await?;
+    let gateway = CurrentUser::fetch(&api, &connection).await?.gateway;
     let list = match args.group {
         Some(group) => {
-            let group = answer(api.groups().get(v1::GetGroupRequest { group })).await?;
+            let group = with_deadline(api.groups().get(v1::GetGroupRequest { group })).await?;
             let unhealthy_size = (group.state() != v1::GroupState::Healthy).into();
             v1::ListGroupsResponse {
                 groups: vec![group],
@@ -65,10 +65,10 @@ pub(crate) async fn run(args: StatusArgs, format: Format) -> anyhow::Result<()> 
                 ..Default::default()
             }
         }
-        None => unhealthy_first(&api, GROUPS_MAX).await?,
+        None => list_groups_unhealthy_first(&api, MAX_GROUPS).await?,
     };
-    let groups = try_join_all(list.groups.iter().map(|group| summarize(&api, group))).await?;
-    format.show(&Overview {
+    let groups = try_join_all(list.groups.iter().map(|group| summarize_group(&api, group))).await?;
+    format.show(&StatusOverview {
         gateway,
         total_groups: list.total_size,
         unhealthy_groups: list.unhealthy_size,
@@ -77,11 +77,14 @@ pub(crate) async fn run(args: StatusArgs, format: Format) -> anyhow::Result<()> 
 }
 
 /// Lists up to `limit` groups, starting with those that are not healthy.
-pub(super) async fn unhealthy_first(api: &Api, limit: u32) -> anyhow::Result<v1::ListGroupsResponse> {
+pub(super) async fn list_groups_unhealthy_first(
+    api: &AdminClient,
+    limit: u32,
+) -> anyhow::Result<v1::ListGroupsResponse> {
     let request = |unhealthy| v1::ListGroupsRequest { unhealthy, page_size: limit, ..Default::default() };
-    let mut list = answer(api.groups().list(request(false))).await?;
+    let mut list = with_deadline(api.groups().list(request(false))).await?;
     if list.total_size > limit && list.unhealthy_size > 0 {
-        let unhealthy = answer(api.groups().list(request(true))).await?.groups;
+        let unhealthy = with_deadline(api.groups().list(request(true))).await?.groups;
         list.groups.retain(|group| unhealthy.iter().all(|other| other.id != group.id));
         list.groups.extend(unhealthy);
     }
@@ -90,9 +93,9 @@ pub(super) async fn unhealthy_first(api: &Api, limit: u32) -> anyhow::Result<v1:
     Ok(list)
 }
 
-async fn summarize(api: &Api, group: &v1::Group) -> anyhow::Result<GroupSummary> {
+async fn summarize_group(api: &AdminClient, group: &v1::Group) -> anyhow::Result<GroupSummary> {
     let request = v1::GetGroupStatusRequest { group: group.id.clone() };
-    let mut status = answer(api.groups().get_status(request)).await?;
+    let mut status = with_deadline(api.groups().get_status(request)).await?;
     let disconnected = status.members.iter_mut().filter(|member| member.tunnels == 0);
     try_join_all(disconnected.map(|member| check_other_gateways(api, member))).await?;
     Ok(GroupSummary::new(full_name(group), &status))
@@ -100,8 +103,8 @@ async fn summarize(api: &Api, group: &v1::Group) -> anyhow::Result<GroupSummary>
 
 /// Updates `member` if it is connected to another gateway. A group's status is one gateway's view, whereas a
 /// request for a single agent is forwarded to a gateway that has a tunnel to it.
-async fn check_other_gateways(api: &Api, member: &mut v1::GroupMember) -> anyhow::Result<()> {
-    let agent = answer(api.agents().get(v1::GetAgentRequest { agent: member.id.clone() })).await?;
+async fn check_other_gateways(api: &AdminClient, member: &mut v1::GroupMember) -> anyhow::Result<()> {
+    let agent = with_deadline(api.agents().get(v1::GetAgentRequest { agent: member.id.clone() })).await?;
     if agent.tunnels > 0 {
         (member.tunnels, member.status) = (agent.tunnels, agent.status);
         member.message.clear();
@@ -150,7 +153,7 @@ impl GroupSummary {
         Self {
             group,
             state: status.state().json_name(),
-            since: Moment::from(status.since_time),
+            since: DisplayTime::from(status.since_time),
             agents_online: status.members.iter().filter(|member| member.tunnels > 0).count(),
             agents: status.members.len(),
             resources: status.resources.len(),
@@ -164,20 +167,20 @@ impl GroupSummary {
             label(&self.state),
             format!("{}/{}", self.agents_online, self.agents),
             self.resources.to_string(),
-            self.since.ago(),
+            self.since.relative(),
         ]
     }
 }
 
 /// Formats a count such as `3 (2 healthy)`.
-pub(super) fn group_count(total: u32, unhealthy: u32) -> String {
+pub(super) fn format_group_count(total: u32, unhealthy: u32) -> String {
     if total == 0 { "0".to_owned() } else { format!("{total} ({} healthy)", total.saturating_sub(unhealthy)) }
 }
 
-impl View for Overview {
-    fn page(&self, page: &mut Page) {
+impl View for StatusOverview {
+    fn render(&self, page: &mut TextPage) {
         page.field("gateway", self.gateway.summary());
-        page.field("groups", group_count(self.total_groups, self.unhealthy_groups));
+        page.field("groups", format_group_count(self.total_groups, self.unhealthy_groups));
         if self.groups.is_empty() {
             return page.lines(["", "To create a group, run `warren groups create NAME`."]);
         }
@@ -191,13 +194,13 @@ impl View for Overview {
             summary.problems.iter().map(|problem| vec![summary.group.clone(), problem.clone()])
         });
         let problems: Vec<_> = problems.collect();
-        let hidden = problems.len().saturating_sub(PROBLEM_ROWS_MAX);
+        let hidden = problems.len().saturating_sub(MAX_PROBLEM_ROWS);
         if problems.is_empty() {
             let message =
                 if unlisted > 0 { "No problems found in these groups." } else { "No problems found." };
             return page.lines(["", message]);
         }
-        page.table(&["GROUP", "PROBLEM"], problems.into_iter().take(PROBLEM_ROWS_MAX));
+        page.table(&["GROUP", "PROBLEM"], problems.into_iter().take(MAX_PROBLEM_ROWS));
         if hidden > 0 {
             page.lines([format!("... and {hidden} more")]);
         }

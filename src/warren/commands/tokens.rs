@@ -7,21 +7,21 @@ use serde::Serialize;
 use warren_api::time;
 use warren_api::v1;
 
-use super::Noun;
+use super::ApiCommand;
 use crate::{
-    client::{Api, answer},
-    output::{Format, List, print, talk},
+    client::{AdminClient, with_deadline},
+    output::{OutputFormat, RowList, print, print_stderr},
     value_parsers::parse_lifetime,
-    views::{NewToken, Token},
+    views::{NewTokenView, RegistrationTokenView},
 };
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Verb {
+pub(crate) enum TokensCommand {
     /// Create a registration token for a group; the token is shown only once
     #[command(
         after_help = "Example:\n  warren tokens create --group site-1 --expires 1h --max-uses 3 > site-1.jwt"
     )]
-    Create(CreateArgs),
+    Create(CreateTokenArgs),
     /// List registration tokens, without their values
     List {
         /// Show only tokens for this group (name or ID)
@@ -42,7 +42,7 @@ pub(crate) enum Verb {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct CreateArgs {
+pub(crate) struct CreateTokenArgs {
     /// Group name or ID
     #[arg(long, value_name = "GROUP")]
     group: String,
@@ -64,67 +64,70 @@ pub(crate) struct CreateArgs {
 }
 
 #[derive(Debug, Serialize)]
-struct Revoked<'a> {
+struct RevokedToken<'a> {
     id: &'a str,
     revoked: bool,
 }
 
 #[derive(Debug, Serialize)]
-struct Rotated<'a> {
+struct RotatedTokens<'a> {
     group: &'a str,
     generation: u32,
 }
 
-pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> {
-    let api = noun.api.connect().await?;
-    match noun.verb {
-        Verb::Create(args) => create(&api, args, format).await,
-        Verb::List { group } => {
+pub(crate) async fn run(command: ApiCommand<TokensCommand>, format: OutputFormat) -> anyhow::Result<()> {
+    let api = command.api.connect().await?;
+    match command.subcommand {
+        TokensCommand::Create(args) => create(&api, args, format).await,
+        TokensCommand::List { group } => {
             let request = v1::ListTokensRequest { group: group.unwrap_or_default(), ..Default::default() };
-            let found = answer(api.tokens().list(request)).await?;
-            format.show(&found.tokens.into_iter().map(Token::from).collect::<List<_>>())
+            let response = with_deadline(api.tokens().list(request)).await?;
+            format.show(&response.tokens.into_iter().map(RegistrationTokenView::from).collect::<RowList<_>>())
         }
-        Verb::Rotate { group } => {
+        TokensCommand::Rotate { group } => {
             let rotated =
-                answer(api.tokens().rotate(v1::RotateTokensRequest { group: group.clone() })).await?;
-            let told = format!(
+                with_deadline(api.tokens().rotate(v1::RotateTokensRequest { group: group.clone() })).await?;
+            let message = format!(
                 "Invalidated all registration tokens for group {group}. Enrolled agents are not affected."
             );
-            format.done(&Rotated { group: &group, generation: rotated.generation }, told)
+            format.show_result(&RotatedTokens { group: &group, generation: rotated.generation }, message)
         }
-        Verb::Revoke { id } => {
-            answer(api.tokens().revoke(v1::RevokeTokenRequest { id: id.clone() })).await?;
-            let told = format_args!("Revoked token {id}. Enrolled agents are not affected.");
-            format.done(&Revoked { id: &id, revoked: true }, told)
+        TokensCommand::Revoke { id } => {
+            with_deadline(api.tokens().revoke(v1::RevokeTokenRequest { id: id.clone() })).await?;
+            let message = format_args!("Revoked token {id}. Enrolled agents are not affected.");
+            format.show_result(&RevokedToken { id: &id, revoked: true }, message)
         }
     }
 }
 
 /// Creates and prints a token. In table format only the token goes to stdout, so that it can be redirected to
 /// a file.
-async fn create(api: &Api, args: CreateArgs, format: Format) -> anyhow::Result<()> {
+async fn create(api: &AdminClient, args: CreateTokenArgs, format: OutputFormat) -> anyhow::Result<()> {
     let request = v1::CreateTokenRequest {
         group: args.group.clone(),
         customer: args.customer.unwrap_or_default(),
         org_only: args.org_only,
-        ttl: args.expires.map(whole_seconds),
+        ttl: args.expires.map(to_api_seconds),
         max_uses: args.max_uses.unwrap_or_default(),
         require_approval: args.require_approval,
     };
-    let created = answer(api.tokens().create(request)).await?;
-    let new = NewToken { token: created.token, info: Token::from(created.info.unwrap_or_default()) };
-    if !format.is_for_people() {
-        return format.done(&new, "");
+    let created = with_deadline(api.tokens().create(request)).await?;
+    let new = NewTokenView {
+        token: created.token,
+        info: RegistrationTokenView::from(created.info.unwrap_or_default()),
+    };
+    if !format.is_table() {
+        return format.show_result(&new, "");
     }
-    talk(format_args!(
+    print_stderr(format_args!(
         "Created token {} for group {}. It can enroll {} and expires {}. The token will not be shown again.",
         new.info.id(),
         args.group,
-        new.info.limit(),
-        new.info.expires.full(),
+        new.info.describe_max_uses(),
+        new.info.expires.absolute_and_relative(),
     ));
     if args.require_approval {
-        talk(
+        print_stderr(
             "Agents that use this token need approval. Find them with `warren agents list`, then run `warren agents approve`.",
         );
     }
@@ -132,6 +135,6 @@ async fn create(api: &Api, args: CreateArgs, format: Format) -> anyhow::Result<(
 }
 
 /// Converts a lifetime for the API, which accepts only whole seconds.
-pub(super) fn whole_seconds(lifetime: Duration) -> time::Duration {
+pub(super) fn to_api_seconds(lifetime: Duration) -> time::Duration {
     time::seconds(lifetime.as_secs())
 }

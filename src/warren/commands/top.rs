@@ -11,23 +11,23 @@ use warren_api::{
     time, v1,
 };
 
-use super::status::{group_count, unhealthy_first};
+use super::status::{format_group_count, list_groups_unhealthy_first};
 use crate::{
-    client::{Api, ApiArgs, answer},
-    names::label as full_name,
-    output::{Format, Page, Row, View},
-    views::Session,
+    client::{AdminClient, ConnectionArgs, with_deadline},
+    output::{OutputFormat, TableRow, TextPage, View},
+    shell_completion::qualified_group_name as full_name,
+    views::SessionView,
 };
 
 mod activity;
 
-use activity::{Activity, Meter, Sample};
+use activity::{Activity, ActivityMeter, SessionSample};
 
 /// Maximum number of rows in each table.
-const ROWS_MAX: u32 = 10;
+const MAX_ROWS: u32 = 10;
 /// Maximum number of groups whose state is fetched. Unhealthy groups are fetched first.
-const GROUPS_MAX: u32 = 100;
-const FAILED_MAX: u32 = 10;
+const MAX_GROUPS: u32 = 100;
+const MAX_FAILED_SESSIONS: u32 = 10;
 const FAILED_WINDOW: Duration = Duration::from_secs(3_600);
 /// Throughput needs two samples, so the first screen takes this long.
 const FIRST_INTERVAL: Duration = Duration::from_secs(1);
@@ -42,14 +42,14 @@ Columns:
   THROUGHPUT  Data transferred in both directions since the last refresh")]
 pub(crate) struct TopArgs {
     #[command(flatten)]
-    api: ApiArgs,
+    api: ConnectionArgs,
     /// Print one snapshot and exit
     #[arg(long)]
     once: bool,
 }
 
 #[derive(Debug, Serialize)]
-struct Top {
+struct TopSnapshot {
     total_groups: u32,
     unhealthy_groups: u32,
     open_sessions: u64,
@@ -58,18 +58,18 @@ struct Top {
     /// Gateways whose sessions are not included.
     unreachable_gateways: Vec<String>,
     /// The busiest groups, after those that are not healthy.
-    groups: Vec<Entry>,
+    groups: Vec<TopRow>,
     /// The busiest agents.
-    agents: Vec<Entry>,
+    agents: Vec<TopRow>,
     /// The busiest resources.
-    resources: Vec<Entry>,
+    resources: Vec<TopRow>,
     /// The most recent failed sessions of the last hour.
-    failed: Vec<Session>,
+    failed: Vec<SessionView>,
 }
 
 /// A group, agent or resource.
 #[derive(Debug, Serialize)]
-struct Entry {
+struct TopRow {
     /// Includes the customer and the group, such as `acme/site-1/orders`.
     name: String,
     /// Only groups have a state.
@@ -79,46 +79,50 @@ struct Entry {
     activity: Activity,
 }
 
-pub(crate) async fn run(args: TopArgs, format: Format) -> anyhow::Result<()> {
+pub(crate) async fn run(args: TopArgs, format: OutputFormat) -> anyhow::Result<()> {
     let api = args.api.connect().await?;
-    let mut sample = Sample::take(&api).await?;
+    let mut sample = SessionSample::fetch(&api).await?;
     sleep(FIRST_INTERVAL).await;
     if args.once {
-        return format.show(&load(&api, &mut sample).await?);
+        return format.show(&load_snapshot(&api, &mut sample).await?);
     }
     // Reconnect for each refresh, so that a rotated token file is read again.
-    format.watch(async || load(&args.api.connect().await?, &mut sample).await).await
+    format.watch(async || load_snapshot(&args.api.connect().await?, &mut sample).await).await
 }
 
 /// Computes a snapshot from `previous` and a new sample, which then replaces `previous`.
-async fn load(api: &Api, previous: &mut Sample) -> anyhow::Result<Top> {
-    let sample = Sample::take(api).await?;
-    let groups = unhealthy_first(api, GROUPS_MAX).await?;
+async fn load_snapshot(api: &AdminClient, previous: &mut SessionSample) -> anyhow::Result<TopSnapshot> {
+    let sample = SessionSample::fetch(api).await?;
+    let groups = list_groups_unhealthy_first(api, MAX_GROUPS).await?;
     // Idle agents and resources fill any remaining rows.
-    let request = v1::ListAgentsRequest { exclude_revoked: true, page_size: ROWS_MAX, ..Default::default() };
-    let agents = answer(api.agents().list(request)).await?.agents;
-    let request = v1::ListResourcesRequest { page_size: ROWS_MAX, ..Default::default() };
-    let resources = answer(api.resources().list(request)).await?.resources;
+    let request = v1::ListAgentsRequest { exclude_revoked: true, page_size: MAX_ROWS, ..Default::default() };
+    let agents = with_deadline(api.agents().list(request)).await?.agents;
+    let request = v1::ListResourcesRequest { page_size: MAX_ROWS, ..Default::default() };
+    let resources = with_deadline(api.resources().list(request)).await?.resources;
     let since_s = u64::try_from(Timestamp::now().as_second()).unwrap_or_default();
     let since_time = time::from_seconds(since_s.saturating_sub(FAILED_WINDOW.as_secs()));
-    let request =
-        v1::ListSessionsRequest { failed: true, page_size: FAILED_MAX, since_time, ..Default::default() };
-    let failed = answer(api.sessions().list(request)).await?.sessions;
+    let request = v1::ListSessionsRequest {
+        failed: true,
+        page_size: MAX_FAILED_SESSIONS,
+        since_time,
+        ..Default::default()
+    };
+    let failed = with_deadline(api.sessions().list(request)).await?.sessions;
 
-    let meter = Meter::new(previous, &sample);
-    let top = Top {
+    let meter = ActivityMeter::new(previous, &sample);
+    let top = TopSnapshot {
         total_groups: groups.total_size,
         unhealthy_groups: groups.unhealthy_size,
         open_sessions: sample.total_open,
         window_ms: sample.window_ms,
         unreachable_gateways: sample.unreachable.iter().cloned().collect(),
-        groups: entries(
+        groups: build_rows(
             &meter,
             &sample,
             groups.groups.iter().map(|group| (full_name(group), Some(group.state().json_name()))).collect(),
             |session| Some(session.group.clone()),
         ),
-        agents: entries(
+        agents: build_rows(
             &meter,
             &sample,
             agents.iter().map(|agent| (format!("{}/{}", agent.group, agent.name), None)).collect(),
@@ -126,7 +130,7 @@ async fn load(api: &Api, previous: &mut Sample) -> anyhow::Result<Top> {
                 (!session.agent_id.is_empty()).then(|| format!("{}/{}", session.group, session.agent_name))
             },
         ),
-        resources: entries(
+        resources: build_rows(
             &meter,
             &sample,
             resources
@@ -135,7 +139,7 @@ async fn load(api: &Api, previous: &mut Sample) -> anyhow::Result<Top> {
                 .collect(),
             |session| Some(format!("{}/{}", session.group, session.resource)),
         ),
-        failed: failed.into_iter().map(Session::from).collect(),
+        failed: failed.into_iter().map(SessionView::from).collect(),
     };
     drop(meter);
     *previous = sample;
@@ -144,42 +148,42 @@ async fn load(api: &Api, previous: &mut Sample) -> anyhow::Result<Top> {
 
 /// Groups the sessions in `sample` by `name_of` and measures each group. `always_listed` has the names and
 /// states of rows to include even if idle.
-fn entries(
-    meter: &Meter<'_>,
-    sample: &Sample,
-    known: Vec<(String, Option<String>)>,
+fn build_rows(
+    meter: &ActivityMeter<'_>,
+    sample: &SessionSample,
+    always_listed: Vec<(String, Option<String>)>,
     name_of: impl Fn(&v1::Session) -> Option<String>,
-) -> Vec<Entry> {
+) -> Vec<TopRow> {
     let mut all: BTreeMap<String, (Option<String>, Vec<&v1::Session>)> =
-        known.into_iter().map(|(name, state)| (name, (state, Vec::new()))).collect();
+        always_listed.into_iter().map(|(name, state)| (name, (state, Vec::new()))).collect();
     for session in &sample.sessions {
         if let Some(name) = name_of(session) {
             all.entry(name).or_default().1.push(session);
         }
     }
-    let measured = all.into_iter().map(|(name, (state, sessions))| Entry {
+    let measured = all.into_iter().map(|(name, (state, sessions))| TopRow {
         name,
         state,
         activity: meter.measure(&sessions),
     });
-    busiest(measured.collect())
+    keep_busiest(measured.collect())
 }
 
 /// Keeps the unhealthy entries, then those with the most open sessions, then those with the most new ones.
-fn busiest(mut entries: Vec<Entry>) -> Vec<Entry> {
+fn keep_busiest(mut entries: Vec<TopRow>) -> Vec<TopRow> {
     let healthy = v1::GroupState::Healthy.json_name();
-    let rank = |entry: &Entry| {
+    let rank = |entry: &TopRow| {
         (entry.state.as_ref().is_some_and(|state| *state != healthy), entry.activity.open_sessions)
     };
-    let rate = |entry: &Entry| entry.activity.new_sessions_per_second.unwrap_or_default();
+    let rate = |entry: &TopRow| entry.activity.new_sessions_per_second.unwrap_or_default();
     entries.sort_by(|a, b| rank(b).cmp(&rank(a)).then(rate(b).total_cmp(&rate(a))));
-    entries.truncate(ROWS_MAX as usize);
+    entries.truncate(MAX_ROWS as usize);
     entries
 }
 
-impl View for Top {
-    fn page(&self, page: &mut Page) {
-        page.field("groups", group_count(self.total_groups, self.unhealthy_groups));
+impl View for TopSnapshot {
+    fn render(&self, page: &mut TextPage) {
+        page.field("groups", format_group_count(self.total_groups, self.unhealthy_groups));
         page.field("open sessions", self.open_sessions);
         match self.window_ms {
             0 => page
@@ -195,7 +199,7 @@ impl View for Top {
             (&["RESOURCE"], &self.resources),
         ];
         for (headings, entries) in tables.into_iter().filter(|(_, entries)| !entries.is_empty()) {
-            let cells = |entry: &Entry| {
+            let cells = |entry: &TopRow| {
                 let identity = [entry.name.clone(), label(entry.state.as_deref().unwrap_or_default())];
                 identity.into_iter().take(headings.len()).chain(entry.activity.cells()).collect::<Vec<_>>()
             };
@@ -205,7 +209,7 @@ impl View for Top {
             page.lines(["", "No failed sessions in the last hour."]);
         } else {
             page.lines(["", "Most recent failed sessions in the last hour:"]);
-            page.table(Session::COLUMNS, self.failed.iter().map(Row::cells));
+            page.table(SessionView::COLUMNS, self.failed.iter().map(TableRow::cells));
         }
     }
 }

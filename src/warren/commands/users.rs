@@ -6,23 +6,23 @@ use clap::{Subcommand, ValueEnum};
 use serde::Serialize;
 use warren_api::v1;
 
-use super::{Noun, tokens::whole_seconds};
+use super::{ApiCommand, tokens::to_api_seconds};
 use crate::{
-    client::answer,
-    output::{Format, List, print, talk},
+    client::with_deadline,
+    output::{OutputFormat, RowList, print, print_stderr},
     value_parsers::parse_lifetime,
-    views::{NewUser, User},
+    views::{NewUserView, UserView},
 };
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Verb {
+pub(crate) enum UsersCommand {
     /// Create a user and print their API token (shown only once)
     Create {
         /// User name: up to 63 lowercase letters, digits, hyphens, underscores and periods, starting with a letter or digit
         name: String,
         /// The user's role
-        #[arg(long, value_enum, default_value_t = Role::Viewer)]
-        role: Role,
+        #[arg(long, value_enum, default_value_t = RoleArg::Viewer)]
+        role: RoleArg,
         /// Restrict the user to this customer (name or ID) [default: the same restriction as your account]
         #[arg(long, value_name = "CUSTOMER", conflicts_with = "group")]
         customer: Option<String>,
@@ -57,7 +57,7 @@ pub(crate) enum Verb {
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
-pub(crate) enum Role {
+pub(crate) enum RoleArg {
     /// Full access, including permission to revoke agents and to manage customers, groups, tokens and users
     Admin,
     /// Read access, plus permission to change resources, configuration and session routing
@@ -66,47 +66,47 @@ pub(crate) enum Role {
     Viewer,
 }
 
-impl From<Role> for v1::UserRole {
-    fn from(role: Role) -> Self {
+impl From<RoleArg> for v1::UserRole {
+    fn from(role: RoleArg) -> Self {
         match role {
-            Role::Admin => Self::Admin,
-            Role::Operator => Self::Operator,
-            Role::Viewer => Self::Viewer,
+            RoleArg::Admin => Self::Admin,
+            RoleArg::Operator => Self::Operator,
+            RoleArg::Viewer => Self::Viewer,
         }
     }
 }
 
-pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> {
-    let mut users = noun.api.connect().await?.users();
-    match noun.verb {
-        Verb::Create { name, role, customer, group, expires } => {
+pub(crate) async fn run(command: ApiCommand<UsersCommand>, format: OutputFormat) -> anyhow::Result<()> {
+    let mut users = command.api.connect().await?.users();
+    match command.subcommand {
+        UsersCommand::Create { name, role, customer, group, expires } => {
             let request = v1::CreateUserRequest {
                 name,
                 role: v1::UserRole::from(role).into(),
                 customer: customer.unwrap_or_default(),
                 group: group.unwrap_or_default(),
-                ttl: expires.map(whole_seconds),
+                ttl: expires.map(to_api_seconds),
             };
-            let created = answer(users.create(request)).await?;
-            hand_over(created.user, created.token, format)
+            let created = with_deadline(users.create(request)).await?;
+            print_new_token(created.user, created.token, format)
         }
-        Verb::List => {
-            let found = answer(users.list(v1::ListUsersRequest::default())).await?;
-            format.show(&found.users.into_iter().map(User::from).collect::<List<_>>())
+        UsersCommand::List => {
+            let response = with_deadline(users.list(v1::ListUsersRequest::default())).await?;
+            format.show(&response.users.into_iter().map(UserView::from).collect::<RowList<_>>())
         }
-        Verb::Renew { user, expires, overlap } => {
+        UsersCommand::Renew { user, expires, overlap } => {
             let request = v1::RenewUserRequest {
                 user,
-                ttl: expires.map(whole_seconds),
-                overlap: overlap.map(whole_seconds),
+                ttl: expires.map(to_api_seconds),
+                overlap: overlap.map(to_api_seconds),
             };
-            let renewed = answer(users.renew(request)).await?;
-            hand_over(renewed.user, renewed.token, format)
+            let renewed = with_deadline(users.renew(request)).await?;
+            print_new_token(renewed.user, renewed.token, format)
         }
-        Verb::Delete { user, revoke_tokens } => {
+        UsersCommand::Delete { user, revoke_tokens } => {
             let request = v1::DeleteUserRequest { user: user.clone(), revoke_tokens };
             let v1::DeleteUserResponse { id, callers, registration_tokens, users } =
-                answer(users.delete(request)).await?;
+                with_deadline(users.delete(request)).await?;
             let deleted = DeletedUser {
                 deleted: user,
                 id,
@@ -115,7 +115,7 @@ pub(crate) async fn run(noun: Noun<Verb>, format: Format) -> anyhow::Result<()> 
                 users,
                 revoked: revoke_tokens,
             };
-            format.done(&deleted, deleted.summary())
+            format.show_result(&deleted, deleted.summary())
         }
     }
 }
@@ -156,11 +156,11 @@ impl DeletedUser {
 }
 
 /// Prints a new token. In table format only the token goes to stdout, so that it can be redirected to a file.
-fn hand_over(user: Option<v1::User>, token: String, format: Format) -> anyhow::Result<()> {
-    let new = NewUser { token, user: User::from(user.unwrap_or_default()) };
-    if !format.is_for_people() {
-        return format.done(&new, "");
+fn print_new_token(user: Option<v1::User>, token: String, format: OutputFormat) -> anyhow::Result<()> {
+    let new = NewUserView { token, user: UserView::from(user.unwrap_or_default()) };
+    if !format.is_table() {
+        return format.show_result(&new, "");
     }
-    talk(format_args!("Created a token for {}. It will not be shown again.", new.user.told()));
+    print_stderr(format_args!("Created a token for {}. It will not be shown again.", new.user.summary()));
     print(&new.token)
 }

@@ -7,10 +7,10 @@ use clap::Args;
 use serde::Serialize;
 use tokio::time::timeout;
 
-use super::whoami::Identity;
+use super::whoami::CurrentUser;
 use crate::{
-    client::{Api, ApiArgs},
-    output::{Format, Page, View, talk},
+    client::{AdminClient, ConnectionArgs},
+    output::{OutputFormat, TextPage, View, print_stderr},
 };
 
 /// Short, so that the command stays usable offline.
@@ -22,11 +22,11 @@ pub(crate) struct VersionArgs {
     #[arg(long)]
     client: bool,
     #[command(flatten)]
-    api: ApiArgs,
+    api: ConnectionArgs,
 }
 
 #[derive(Debug, Serialize)]
-struct Versions {
+struct VersionReport {
     client: ClientVersion,
     /// `None` if no gateway is configured.
     gateway: Option<GatewayVersion>,
@@ -45,7 +45,7 @@ struct GatewayVersion {
     error: Option<String>,
 }
 
-pub(crate) async fn run(args: VersionArgs, format: Format) -> anyhow::Result<()> {
+pub(crate) async fn run(args: VersionArgs, format: OutputFormat) -> anyhow::Result<()> {
     let mut gateway = None;
     if !args.client {
         match args.api.url() {
@@ -55,27 +55,26 @@ pub(crate) async fn run(args: VersionArgs, format: Format) -> anyhow::Result<()>
                 let error = result.as_ref().err().map(|error| format!("{error:#}"));
                 gateway = Some(GatewayVersion { url, version: result.ok(), error });
             }
-            Err(error) => talk(format_args!("warning: {error:#}")),
+            Err(error) => print_stderr(format_args!("warning: {error:#}")),
         }
     }
-    let versions = Versions { client: ClientVersion { version: env!("CARGO_PKG_VERSION") }, gateway };
+    let versions = VersionReport { client: ClientVersion { version: env!("CARGO_PKG_VERSION") }, gateway };
     format.show(&versions)?;
-    if let Some(error) = versions.gateway.and_then(|gateway| gateway.error).filter(|_| format.is_for_people())
-    {
-        talk(format_args!("warning: {error}"));
+    if let Some(error) = versions.gateway.and_then(|gateway| gateway.error).filter(|_| format.is_table()) {
+        print_stderr(format_args!("warning: {error}"));
     }
     Ok(())
 }
 
-async fn gateway_version(args: &ApiArgs) -> anyhow::Result<String> {
-    let access = args.access()?;
-    let fetch = async { Identity::fetch(&Api::connect(&access).await?, &access).await };
+async fn gateway_version(args: &ConnectionArgs) -> anyhow::Result<String> {
+    let connection = args.connection_config()?;
+    let fetch = async { CurrentUser::fetch(&AdminClient::connect(&connection).await?, &connection).await };
     let timed_out = |_| anyhow!("the gateway did not respond within {}s", GATEWAY_TIMEOUT.as_secs());
     Ok(timeout(GATEWAY_TIMEOUT, fetch).await.map_err(timed_out)??.gateway.version)
 }
 
-impl View for Versions {
-    fn page(&self, page: &mut Page) {
+impl View for VersionReport {
+    fn render(&self, page: &mut TextPage) {
         page.field("client", self.client.version);
         if let Some(GatewayVersion { url, version, .. }) = &self.gateway {
             page.field("gateway", format_args!("{} ({url})", version.as_deref().unwrap_or("unknown")));

@@ -5,20 +5,20 @@ use serde::Serialize;
 use warren_api::{enums::ApiEnum, v1};
 
 use crate::{
-    client::{Access, Api, ApiArgs, answer},
-    output::{Format, Page, View},
-    views::Moment,
+    client::{AdminClient, ConnectionArgs, ConnectionConfig, with_deadline},
+    output::{OutputFormat, TextPage, View},
+    views::DisplayTime,
 };
 
 #[derive(Debug, Args)]
 pub(crate) struct WhoamiArgs {
     #[command(flatten)]
-    api: ApiArgs,
+    api: ConnectionArgs,
 }
 
 /// The user that a token authenticates, and the gateway that accepted it.
 #[derive(Debug, Serialize)]
-pub(super) struct Identity {
+pub(super) struct CurrentUser {
     pub(super) user: String,
     user_id: String,
     pub(super) role: String,
@@ -26,25 +26,25 @@ pub(super) struct Identity {
     customer: Option<String>,
     group: Option<String>,
     sso: bool,
-    token_expires: Moment,
-    pub(super) gateway: Gateway,
+    token_expires: DisplayTime,
+    pub(super) gateway: GatewayInfo,
 }
 
 #[derive(Debug, Serialize)]
-pub(super) struct Gateway {
+pub(super) struct GatewayInfo {
     pub(super) url: String,
     id: String,
     pub(super) version: String,
 }
 
-pub(crate) async fn run(args: WhoamiArgs, format: Format) -> anyhow::Result<()> {
-    let access = args.api.access()?;
-    format.show(&Identity::fetch(&Api::connect(&access).await?, &access).await?)
+pub(crate) async fn run(args: WhoamiArgs, format: OutputFormat) -> anyhow::Result<()> {
+    let connection = args.api.connection_config()?;
+    format.show(&CurrentUser::fetch(&AdminClient::connect(&connection).await?, &connection).await?)
 }
 
-impl Identity {
-    pub(super) async fn fetch(api: &Api, access: &Access) -> anyhow::Result<Self> {
-        let response = answer(api.users().whoami(v1::WhoamiRequest {})).await?;
+impl CurrentUser {
+    pub(super) async fn fetch(api: &AdminClient, connection: &ConnectionConfig) -> anyhow::Result<Self> {
+        let response = with_deadline(api.users().whoami(v1::WhoamiRequest {})).await?;
         let user = response.user.unwrap_or_default();
         let non_empty = |text: String| Some(text).filter(|text| !text.is_empty());
         Ok(Self {
@@ -54,9 +54,9 @@ impl Identity {
             customer: non_empty(user.customer),
             group: non_empty(user.group),
             sso: response.sso,
-            token_expires: Moment::from(response.token_expire_time),
-            gateway: Gateway {
-                url: access.api.clone(),
+            token_expires: DisplayTime::from(response.token_expire_time),
+            gateway: GatewayInfo {
+                url: connection.api.clone(),
                 id: response.gateway_id,
                 version: response.gateway_version,
             },
@@ -72,19 +72,22 @@ impl Identity {
     }
 }
 
-impl Gateway {
+impl GatewayInfo {
     pub(super) fn summary(&self) -> String {
         format!("{} (version {})", self.url, self.version)
     }
 }
 
-impl View for Identity {
-    fn page(&self, page: &mut Page) {
+impl View for CurrentUser {
+    fn render(&self, page: &mut TextPage) {
         page.field("user", format_args!("{}{}", self.user, if self.sso { " (SSO)" } else { "" }));
         page.field("role", &self.role);
         page.field("scope", self.scope());
         let expires = self.token_expires;
-        page.field("token expires", if expires.is_known() { expires.full() } else { "never".to_owned() });
+        page.field(
+            "token expires",
+            if expires.is_known() { expires.absolute_and_relative() } else { "never".to_owned() },
+        );
         page.field("gateway", self.gateway.summary());
     }
 }

@@ -8,41 +8,41 @@ use warren_core::destination::Target;
 
 use super::{
     RESTART_DELAY,
+    cluster::{AGENTS, DemoCluster, DemoEndpoint, DemoGateway, GROUP},
     process::kill_command,
-    site::{AGENTS, Endpoint, GROUP, Gateway, Site},
 };
-use crate::client::secret;
+use crate::client::resolve_token;
 
 const PROXY_VARIABLES: [&str; 5] = ["http_proxy", "https_proxy", "HTTPS_PROXY", "all_proxy", "ALL_PROXY"];
 
 /// How to use the running demo. Part of the `--json` output.
 #[derive(Debug, Serialize)]
-pub(super) struct Guide {
-    gateway: Gateway,
+pub(super) struct DemoGuide {
+    gateway: DemoGateway,
     /// Signs in as the admin. The token is in the fragment, which browsers do not send to the server.
     console_url: String,
-    endpoints: Vec<Endpoint>,
-    agents: Vec<Agent>,
+    endpoints: Vec<DemoEndpoint>,
+    agents: Vec<DemoAgent>,
     #[serde(skip)]
     env_file: PathBuf,
 }
 
 #[derive(Debug, Serialize)]
-struct Agent {
+struct DemoAgent {
     name: &'static str,
     pid: u32,
 }
 
-impl Guide {
+impl DemoGuide {
     /// Also writes the shell script that points the CLI at the gateway. The first endpoint gets a usage example.
-    pub(super) fn create(site: &Site<'_>, endpoints: Vec<Endpoint>) -> anyhow::Result<Self> {
+    pub(super) fn create(site: &DemoCluster<'_>, endpoints: Vec<DemoEndpoint>) -> anyhow::Result<Self> {
         let gateway = site.gateway.clone();
         let env_file = site.processes.directory().join("env");
         fs::write(&env_file, env_script(&gateway))
             .with_context(|| format!("failed to write {}", env_file.display()))?;
-        let token = secret(&format!("@{}", gateway.token.display()))?;
+        let token = resolve_token(&format!("@{}", gateway.token.display()))?;
         let console_url = format!("{}/console/#token={token}", gateway.url.trim_end_matches('/'));
-        let agent = |name| Ok(Agent { name, pid: site.processes.id(name)? });
+        let agent = |name| Ok(DemoAgent { name, pid: site.processes.pid(name)? });
         let agents = AGENTS.into_iter().map(agent).collect::<anyhow::Result<_>>()?;
         Ok(Self { gateway, console_url, endpoints, agents, env_file })
     }
@@ -80,7 +80,7 @@ impl Guide {
 }
 
 /// Also adds this binary's directory to `PATH`, since `cargo run` does not install it.
-fn env_script(gateway: &Gateway) -> String {
+fn env_script(gateway: &DemoGateway) -> String {
     let mut script = format!(
         "unset WARREN_CONTEXT\nexport WARREN_API={}\nexport WARREN_TOKEN={}\nexport WARREN_CA={}\n",
         shell_quote(&gateway.url),

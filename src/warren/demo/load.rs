@@ -12,100 +12,100 @@ use tokio::{task::JoinSet, time::sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    caller::{self, EchoSession},
-    ledger::Ledger,
+    client::{self, EchoSession},
+    session_stats::SessionStats,
 };
 
 /// Number of concurrent clients, which bounds the load on the machine.
-const CALLERS: u32 = 24;
+const CONCURRENT_CLIENTS: u32 = 24;
 /// Number of background clients that each keep one session open.
-const STAYERS: u32 = 24;
+const LONG_LIVED_CLIENTS: u32 = 24;
 /// One in this many short sessions fetches the web page instead of using the echo service.
-const WEB_SHARE: u32 = 4;
+const HTTP_ONE_IN: u32 = 4;
 const ROUND_TRIPS: u32 = 3;
 /// Delay between messages within a session.
-const THINK: Duration = Duration::from_millis(15);
+const MESSAGE_INTERVAL: Duration = Duration::from_millis(15);
 /// Delay between a background client's sessions.
-const REST: Duration = Duration::from_millis(150);
+const SESSION_INTERVAL: Duration = Duration::from_millis(150);
 /// Delay after a failure, so that clients do not overload a failing system.
-const SULK: Duration = Duration::from_millis(50);
+const FAILURE_BACKOFF: Duration = Duration::from_millis(50);
 
 /// Opens sessions to the sample services and records the results.
 #[derive(Debug, Clone)]
-pub(super) struct Places {
+pub(super) struct LoadClient {
     pub(super) echo: String,
     pub(super) web: String,
-    pub(super) ledger: Arc<Ledger>,
+    pub(super) stats: Arc<SessionStats>,
 }
 
 /// Client tasks that run until they are stopped.
 #[derive(Debug)]
-pub(super) struct Crowd {
-    dismissed: CancellationToken,
-    callers: JoinSet<()>,
+pub(super) struct BackgroundLoad {
+    cancel: CancellationToken,
+    tasks: JoinSet<()>,
 }
 
 /// Runs `count` short sessions, [`CONCURRENT_CLIENTS`] at a time.
-pub(super) async fn drive(places: &Places, count: u32) {
+pub(super) async fn run_sessions(client: &LoadClient, count: u32) {
     let next = Arc::new(AtomicU32::new(0));
-    let mut callers = JoinSet::new();
-    for _ in 0..CALLERS {
-        let (places, next) = (places.clone(), next.clone());
-        callers.spawn(async move {
+    let mut tasks = JoinSet::new();
+    for _ in 0..CONCURRENT_CLIENTS {
+        let (client, next) = (client.clone(), next.clone());
+        tasks.spawn(async move {
             loop {
                 let number = next.fetch_add(1, Ordering::Relaxed);
                 if number >= count {
                     break;
                 }
-                places.short_session(number).await;
+                client.run_short_session(number).await;
             }
         });
     }
-    while callers.join_next().await.is_some() {}
+    while tasks.join_next().await.is_some() {}
 }
 
-impl Crowd {
+impl BackgroundLoad {
     /// Starts a mix of clients with long-lived sessions and clients with repeated short ones.
-    pub(super) fn gather(places: &Places) -> Self {
-        let dismissed = CancellationToken::new();
-        let mut callers = JoinSet::new();
-        for _ in 0..STAYERS {
-            callers.spawn(places.clone().stay(dismissed.clone()));
+    pub(super) fn start(client: &LoadClient) -> Self {
+        let cancel = CancellationToken::new();
+        let mut tasks = JoinSet::new();
+        for _ in 0..LONG_LIVED_CLIENTS {
+            tasks.spawn(client.clone().hold_sessions(cancel.clone()));
         }
-        for number in 0..CALLERS / 2 {
-            callers.spawn(places.clone().come_and_go(number, dismissed.clone()));
+        for number in 0..CONCURRENT_CLIENTS / 2 {
+            tasks.spawn(client.clone().repeat_short_sessions(number, cancel.clone()));
         }
-        Self { dismissed, callers }
+        Self { cancel, tasks }
     }
 
     /// Stops the clients and waits for their current sessions to finish.
-    pub(super) async fn dismiss(mut self) {
-        self.dismissed.cancel();
-        while self.callers.join_next().await.is_some() {}
+    pub(super) async fn stop(mut self) {
+        self.cancel.cancel();
+        while self.tasks.join_next().await.is_some() {}
     }
 }
 
-impl Places {
+impl LoadClient {
     /// Opens a session and uses it briefly. Returns whether it succeeded.
-    async fn short_session(&self, number: u32) -> bool {
-        let began = Instant::now();
-        if number.is_multiple_of(WEB_SHARE) {
-            return match caller::fetch(&self.web).await {
+    async fn run_short_session(&self, number: u32) -> bool {
+        let started = Instant::now();
+        if number.is_multiple_of(HTTP_ONE_IN) {
+            return match client::fetch_page(&self.web).await {
                 Ok(()) => {
-                    self.ledger.opened();
+                    self.stats.record_open();
                     true
                 }
-                Err(failed) => {
-                    self.ledger.failed(began, failed, false);
+                Err(failure) => {
+                    self.stats.record_failure(started, failure, false);
                     false
                 }
             };
         }
-        let Some(mut session) = self.open(began).await else { return false };
+        let Some(mut session) = self.open_echo_session(started).await else { return false };
         for _ in 1..ROUND_TRIPS {
-            sleep(THINK).await;
-            if let Err(failed) = session.say().await {
-                self.ledger.failed(began, failed, true);
+            sleep(MESSAGE_INTERVAL).await;
+            if let Err(failure) = session.echo_once().await {
+                self.stats.record_failure(started, failure, true);
                 return false;
             }
         }
@@ -113,46 +113,46 @@ impl Places {
     }
 
     /// Opens an echo session and records the result.
-    pub(super) async fn open(&self, began: Instant) -> Option<EchoSession> {
+    pub(super) async fn open_echo_session(&self, started: Instant) -> Option<EchoSession> {
         match EchoSession::open(&self.echo).await {
             Ok(session) => {
-                self.ledger.opened();
+                self.stats.record_open();
                 Some(session)
             }
-            Err(failed) => {
-                self.ledger.failed(began, failed, false);
+            Err(failure) => {
+                self.stats.record_failure(started, failure, false);
                 None
             }
         }
     }
 
-    async fn stay(self, dismissed: CancellationToken) {
-        while !dismissed.is_cancelled() {
-            let began = Instant::now();
-            if let Some(mut session) = self.open(began).await {
-                let lost = loop {
-                    sleep(THINK * 2).await;
-                    if dismissed.is_cancelled() {
+    async fn hold_sessions(self, cancel: CancellationToken) {
+        while !cancel.is_cancelled() {
+            let started = Instant::now();
+            if let Some(mut session) = self.open_echo_session(started).await {
+                let last_failure = loop {
+                    sleep(MESSAGE_INTERVAL * 2).await;
+                    if cancel.is_cancelled() {
                         return;
                     }
-                    if let Err(failed) = session.say().await {
-                        break failed;
+                    if let Err(failure) = session.echo_once().await {
+                        break failure;
                     }
                 };
-                self.ledger.failed(began, lost, true);
+                self.stats.record_failure(started, last_failure, true);
             }
-            sleep(SULK).await;
+            sleep(FAILURE_BACKOFF).await;
         }
     }
 
-    async fn come_and_go(self, first: u32, dismissed: CancellationToken) {
+    async fn repeat_short_sessions(self, first: u32, cancel: CancellationToken) {
         let mut number = first;
-        while !dismissed.is_cancelled() {
-            if !self.short_session(number).await {
-                sleep(SULK).await;
+        while !cancel.is_cancelled() {
+            if !self.run_short_session(number).await {
+                sleep(FAILURE_BACKOFF).await;
             }
             number += 1;
-            sleep(REST).await;
+            sleep(SESSION_INTERVAL).await;
         }
     }
 }
@@ -160,19 +160,22 @@ impl Places {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::demo::{ledger::Totals, targets::Targets};
+    use crate::demo::{sample_services::SampleServices, session_stats::SessionTotals};
 
     #[tokio::test]
-    async fn exactly_as_many_sessions_as_asked_are_driven() {
-        let targets = Targets::start().await.unwrap();
-        let ledger = Arc::new(Ledger::default());
-        let places =
-            Places { echo: targets.echo.to_string(), web: targets.web.to_string(), ledger: ledger.clone() };
-        drive(&places, 50).await;
-        assert_eq!(ledger.totals(None, str::to_owned), Totals { opened: 50, ..Totals::default() });
-        assert_eq!(ledger.attempts(), 50);
-        let crowd = Crowd::gather(&places);
-        crowd.dismiss().await;
-        assert_eq!(ledger.totals(None, str::to_owned).failed_open, 0);
+    async fn run_sessions_opens_requested_count() {
+        let targets = SampleServices::start().await.unwrap();
+        let stats = Arc::new(SessionStats::default());
+        let client =
+            LoadClient { echo: targets.echo.to_string(), web: targets.web.to_string(), stats: stats.clone() };
+        run_sessions(&client, 50).await;
+        assert_eq!(
+            stats.totals(None, str::to_owned),
+            SessionTotals { opened: 50, ..SessionTotals::default() }
+        );
+        assert_eq!(stats.attempts(), 50);
+        let background = BackgroundLoad::start(&client);
+        background.stop().await;
+        assert_eq!(stats.totals(None, str::to_owned).failed_open, 0);
     }
 }

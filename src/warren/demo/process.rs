@@ -18,7 +18,7 @@ use tokio::{
     time::sleep,
 };
 
-use crate::ready;
+use crate::ready_file;
 
 #[cfg_attr(unix, path = "process/unix.rs")]
 #[cfg_attr(windows, path = "process/windows.rs")]
@@ -33,20 +33,20 @@ const LOG_LINES: usize = 15;
 /// The running `warren gateway` and `warren agent` processes, by name. They also exit if the demo itself is
 /// killed, because their stdin closes.
 #[derive(Debug)]
-pub(super) struct Processes {
+pub(super) struct ChildProcesses {
     directory: PathBuf,
     children: RefCell<BTreeMap<String, Child>>,
 }
 
 /// A process that exited without the demo killing it. Displays as an error message with the end of its log.
 #[derive(Debug)]
-pub(super) struct Exited {
+pub(super) struct ExitedProcess {
     pub(super) name: String,
     status: ExitStatus,
     log: String,
 }
 
-impl Processes {
+impl ChildProcesses {
     pub(super) fn new(directory: &Path) -> Self {
         Self { directory: directory.to_owned(), children: RefCell::default() }
     }
@@ -57,8 +57,8 @@ impl Processes {
 
     /// Starts `warren ROLE ARGUMENTS` and returns its process ID.
     pub(super) fn spawn(&self, name: &str, role: &str, arguments: &[String]) -> anyhow::Result<u32> {
-        let (log, ready_file) = (self.file(name, "log"), self.file(name, "ready"));
-        ready::clear(&ready_file)?;
+        let (log, ready_file) = (self.file_path(name, "log"), self.file_path(name, "ready"));
+        ready_file::remove(&ready_file)?;
         let log = (OpenOptions::new().create(true).append(true).open(&log))
             .with_context(|| format!("failed to open log file {}", log.display()))?;
         let mut command = Command::new(system::current_binary()?);
@@ -84,18 +84,18 @@ impl Processes {
         system::use_new_process_group(&mut command);
         let child = command.spawn().with_context(|| format!("failed to start {name}"))?;
         self.children.borrow_mut().insert(name.to_owned(), child);
-        self.id(name)
+        self.pid(name)
     }
 
-    pub(super) fn id(&self, name: &str) -> anyhow::Result<u32> {
+    pub(super) fn pid(&self, name: &str) -> anyhow::Result<u32> {
         self.children.borrow().get(name).and_then(Child::id).with_context(|| format!("{name} is not running"))
     }
 
     /// Waits for the process's ready file. Run this alongside [`Self::next_exit`], since it has no timeout.
-    pub(super) async fn ready<T: DeserializeOwned>(&self, name: &str) -> anyhow::Result<T> {
+    pub(super) async fn wait_ready<T: DeserializeOwned>(&self, name: &str) -> anyhow::Result<T> {
         let context = || format!("failed to read the ready file for {name}");
         loop {
-            match fs::read(self.file(name, "ready")) {
+            match fs::read(self.file_path(name, "ready")) {
                 Ok(text) => return serde_json::from_slice(&text).with_context(context),
                 Err(error) if error.kind() == io::ErrorKind::NotFound => sleep(POLL_INTERVAL).await,
                 Err(error) => return Err(error).with_context(context),
@@ -104,13 +104,13 @@ impl Processes {
     }
 
     /// Waits until a process exits that was not killed with [`Self::kill`]. Cancel safe.
-    pub(super) async fn next_exit(&self) -> anyhow::Result<Exited> {
+    pub(super) async fn next_exit(&self) -> anyhow::Result<ExitedProcess> {
         loop {
             if let Some((name, status)) =
                 self.reap().context("failed to get the status of a child process")?
             {
-                let log = fs::read_to_string(self.file(&name, "log")).unwrap_or_default();
-                return Ok(Exited { name, status, log });
+                let log = fs::read_to_string(self.file_path(&name, "log")).unwrap_or_default();
+                return Ok(ExitedProcess { name, status, log });
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -142,19 +142,19 @@ impl Processes {
         Ok(None)
     }
 
-    fn file(&self, name: &str, extension: &str) -> PathBuf {
+    fn file_path(&self, name: &str, extension: &str) -> PathBuf {
         self.directory.join(format!("{name}.{extension}"))
     }
 }
 
-impl Exited {
+impl ExitedProcess {
     /// Whether the process was killed or shut down on request, as opposed to failing.
     pub(super) fn was_stopped(&self) -> bool {
         self.status.success() || system::was_killed(self.status)
     }
 }
 
-impl fmt::Display for Exited {
+impl fmt::Display for ExitedProcess {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} exited unexpectedly ({})", self.name, self.status)?;
         let lines: Vec<_> = self.log.lines().rev().take(LOG_LINES).collect();

@@ -8,16 +8,16 @@ use std::{
 use serde::Serialize;
 
 /// Maximum number of unexpected failures to print.
-const TOLD_MAX: usize = 5;
+const MAX_FAILURES_SHOWN: usize = 5;
 
 /// The `--json` output. Scripts depend on these field names.
 #[derive(Debug, Serialize)]
-pub(super) struct Report {
+pub(super) struct FailoverReport {
     pub(super) members: usize,
     /// The leader's agent name. `spread` is also keyed by agent name.
     pub(super) leader: String,
     pub(super) revision: u64,
-    pub(super) sessions: Sessions,
+    pub(super) sessions: SessionCounts,
     pub(super) spread: BTreeMap<String, u64>,
     pub(super) first_session_after_kill_ms: u64,
     pub(super) config_after_kill_ms: u64,
@@ -25,36 +25,37 @@ pub(super) struct Report {
     #[serde(skip)]
     pub(super) killed: String,
     #[serde(skip)]
-    pub(super) unexcused: Vec<String>,
+    pub(super) unexpected_failures: Vec<String>,
 }
 
 #[derive(Debug, Serialize)]
-pub(super) struct Sessions {
+pub(super) struct SessionCounts {
     pub(super) opened: u64,
     pub(super) failed_open: u64,
     pub(super) cut_by_kill: u64,
 }
 
-impl Report {
+impl FailoverReport {
     /// Returns one line with the totals, followed by the first few unexpected failures.
     pub(super) fn summary(&self) -> Vec<String> {
-        let Sessions { opened, failed_open, cut_by_kill } = &self.sessions;
+        let SessionCounts { opened, failed_open, cut_by_kill } = &self.sessions;
         let totals = format!(
             "Result: {opened} connections opened, {failed_open} failed, {cut_by_kill} reset when {} was killed.",
             self.killed
         );
-        let failures = self.unexcused.iter().take(TOLD_MAX).map(|failure| format!("  {failure}"));
+        let failures =
+            self.unexpected_failures.iter().take(MAX_FAILURES_SHOWN).map(|failure| format!("  {failure}"));
         std::iter::once(totals).chain(failures).collect()
     }
 }
 
 /// Converts to milliseconds, rounding up so that a nonzero duration is never reported as 0.
-pub(super) fn millis(time: Duration) -> u64 {
+pub(super) fn ceil_millis(time: Duration) -> u64 {
     u64::try_from(time.as_micros().div_ceil(1_000)).unwrap_or(u64::MAX)
 }
 
 /// Returns the current Unix time in milliseconds.
-pub(super) fn unix_ms() -> u64 {
+pub(super) fn unix_now_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
@@ -64,18 +65,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_object_has_the_shape_of_the_contract() {
-        let report = Report {
+    fn json_and_summary_formats_are_stable() {
+        let report = FailoverReport {
             members: 3,
             leader: "agent-1".into(),
             revision: 4,
-            sessions: Sessions { opened: 9, failed_open: 0, cut_by_kill: 2 },
+            sessions: SessionCounts { opened: 9, failed_open: 0, cut_by_kill: 2 },
             spread: BTreeMap::from([("agent-1".into(), 5), ("agent-2".into(), 4)]),
             first_session_after_kill_ms: 3,
             config_after_kill_ms: 40,
             returned_ms: 900,
             killed: "agent-1".into(),
-            unexcused: Vec::new(),
+            unexpected_failures: Vec::new(),
         };
         assert_eq!(
             serde_json::to_string(&report).unwrap(),
@@ -88,9 +89,9 @@ mod tests {
     }
 
     #[test]
-    fn a_little_time_is_not_no_time() {
-        assert_eq!(millis(Duration::from_micros(1)), 1);
-        assert_eq!(millis(Duration::from_micros(2_001)), 3);
-        assert_eq!(millis(Duration::ZERO), 0);
+    fn ceil_millis_rounds_up() {
+        assert_eq!(ceil_millis(Duration::from_micros(1)), 1);
+        assert_eq!(ceil_millis(Duration::from_micros(2_001)), 3);
+        assert_eq!(ceil_millis(Duration::ZERO), 0);
     }
 }

@@ -4,23 +4,23 @@
 use std::{path::PathBuf, time::Duration};
 
 use clap::{Args, Subcommand, ValueEnum};
-use warren_core::{destination::Pattern, id::Name};
+use warren_core::{destination::DestinationPattern, id::Name};
 
 use crate::{serve::SiteArgs, value_parsers::parse_timeout};
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum ServiceVerb {
+pub(crate) enum AgentServiceCommand {
     /// Install the agent as a system service, start it and wait until it is ready
     ///
     /// Creates the `warren` user and installs the binary, the config file, the CA certificate and a hardened systemd
     /// unit. The registration token is deleted once the agent has enrolled.
     ///
     /// To upgrade or repair the installation, run the command again. To roll back, run the command using an older binary. The agent's identity and existing settings are preserved. Changing an existing setting requires --force.
-    Install(Box<InstallArgs>),
+    Install(Box<AgentInstallArgs>),
     /// Stop and remove the agent service, keeping its identity and config file
     ///
     /// Drains the agent, stops it and removes its systemd unit. The agent's data and config file are kept so that you can reinstall later. The agent remains in its group and is shown as offline. Use --leave to remove the agent from the group, and --purge to delete its files.
-    Uninstall(UninstallArgs),
+    Uninstall(AgentUninstallArgs),
 }
 
 /// Flags of `warren agent install`.
@@ -38,7 +38,7 @@ Exit codes:
   2  Invalid configuration
   3  Refused (not run as root, conflicting installation, or invalid token)
   4  The service is running but not ready, or systemd is not available")]
-pub(crate) struct InstallArgs {
+pub(crate) struct AgentInstallArgs {
     #[command(flatten)]
     pub(super) site: SiteArgs,
     /// YAML file with additional settings, such as an egress policy; flags take precedence
@@ -46,7 +46,7 @@ pub(crate) struct InstallArgs {
     pub(super) config: Option<PathBuf>,
     /// Allow the agent to connect only to this destination, such as db.corp:5432 or 10.20.0.0/16 (repeatable) [default: prompt on a terminal, otherwise allow all]
     #[arg(long, value_name = "PATTERN", value_delimiter = ',')]
-    pub(super) egress_allow: Vec<Pattern>,
+    pub(super) egress_allow: Vec<DestinationPattern>,
     /// Install the service without starting it
     #[arg(long)]
     pub(super) no_start: bool,
@@ -60,10 +60,10 @@ pub(crate) struct InstallArgs {
     #[arg(long)]
     pub(super) re_enroll: bool,
     #[command(flatten)]
-    pub(super) which: WhichService,
+    pub(super) selector: ServiceSelector,
     /// Service manager to use for --dry-run output [default: systemd]; launchd services must be installed manually
     #[arg(long = "service-manager", value_name = "MANAGER", value_enum, requires = "dry_run")]
-    pub(super) manager: Option<Manager>,
+    pub(super) manager: Option<ServiceManagerKind>,
 }
 
 /// Flags of `warren agent uninstall`.
@@ -77,7 +77,7 @@ Exit codes:
   0  Success
   1  An uninstallation step failed
   3  Refused (not run as root, or the agent could not leave its group)")]
-pub(crate) struct UninstallArgs {
+pub(crate) struct AgentUninstallArgs {
     /// Permanently remove the agent from its group; if removal fails, the agent keeps running
     #[arg(long)]
     pub(super) leave: bool,
@@ -85,14 +85,14 @@ pub(crate) struct UninstallArgs {
     #[arg(long)]
     pub(super) purge: bool,
     #[command(flatten)]
-    pub(super) which: WhichService,
+    pub(super) selector: ServiceSelector,
 }
 
 /// Selects one of the agents on this machine.
 #[derive(Debug, Args)]
-pub(crate) struct WhichService {
+pub(crate) struct ServiceSelector {
     /// Instance name, for running several agents on one machine; each agent needs its own --peer-listen port
-    #[arg(long, value_name = "NAME", value_parser = instance)]
+    #[arg(long, value_name = "NAME", value_parser = parse_instance_name)]
     pub(super) instance: Option<Name>,
     /// Print the planned changes without applying them. Root privileges are required only if an agent is already installed
     #[arg(long)]
@@ -103,7 +103,7 @@ pub(crate) struct WhichService {
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Manager {
+pub(crate) enum ServiceManagerKind {
     #[default]
     Systemd,
     Launchd,
@@ -111,11 +111,11 @@ pub(crate) enum Manager {
 
 /// Parses an instance name. It becomes part of a user name and of a unit name, where a period would start the
 /// unit type.
-fn instance(text: &str) -> anyhow::Result<Name> {
+fn parse_instance_name(text: &str) -> anyhow::Result<Name> {
     // With its prefix, this is the longest valid user name.
-    const LENGTH_MAX: usize = 24;
-    if text.contains('.') || text.len() > LENGTH_MAX {
-        anyhow::bail!("must be at most {LENGTH_MAX} characters and must not contain a period");
+    const MAX_LENGTH: usize = 24;
+    if text.contains('.') || text.len() > MAX_LENGTH {
+        anyhow::bail!("must be at most {MAX_LENGTH} characters and must not contain a period");
     }
     Ok(text.parse()?)
 }

@@ -12,28 +12,31 @@ use serde::Serialize;
 use serde_json::{Map, Value};
 use warren_gateway::{
     GatewayConfig,
-    config::{Overrides, StoreLocation},
+    config::{GatewayOverrides, StoreLocation},
 };
 
 use super::{
-    act::{Acting, Serving},
-    found::Found,
-    is_agents, leave,
+    apply::{PlanExecutor, ServiceReadyFile},
+    describe,
+    detect::HostState,
+    is_agent_data_dir,
     machine::Machine,
     paths::InstallPaths,
-    plan,
-    settings::{self, Settings, absolute, changes, header, object, whole_header},
-    show, text_of,
+    plan, read_text,
+    settings::{
+        self, MergedSettings, absolute, absolute_header_path, diff_settings, file_header, parse_mapping,
+    },
+    uninstall::{UninstallOptions, plan_uninstall},
 };
 use crate::{
-    exit::Failure,
-    output::{self, Format, talk},
+    exit::CliError,
+    output::{self, OutputFormat, print_stderr},
     serve::{GatewaySettings, gateway_overrides},
     value_parsers::parse_timeout,
 };
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum GatewayVerb {
+pub(crate) enum GatewayServiceCommand {
     /// Install the gateway as a systemd service, start it and wait until it is ready
     ///
     /// Creates the `warren` user, writes your settings to /etc/warren/gateway.yaml, and installs the binary and a
@@ -41,9 +44,9 @@ pub(crate) enum GatewayVerb {
     ///
     /// Run the command again to upgrade or repair the installation. The gateway's keys, database and existing settings
     /// are preserved. Changing an existing setting requires --force.
-    Install(Box<InstallArgs>),
+    Install(Box<GatewayInstallArgs>),
     /// Stop and remove the gateway service, keeping its config file, keys and database
-    Uninstall(UninstallArgs),
+    Uninstall(GatewayUninstallArgs),
 }
 
 /// Flags of `warren gateway install`.
@@ -59,7 +62,7 @@ Exit codes:
   2  Invalid configuration
   3  Refused (not run as root, or conflicting installation)
   4  The service is running but not ready, or systemd is not available")]
-pub(crate) struct InstallArgs {
+pub(crate) struct GatewayInstallArgs {
     #[command(flatten)]
     settings: GatewaySettings,
     /// YAML file with additional settings; flags take precedence
@@ -75,18 +78,18 @@ pub(crate) struct InstallArgs {
     #[arg(long)]
     force: bool,
     #[command(flatten)]
-    how: How,
+    mode: InstallMode,
 }
 
 /// Flags of `warren gateway uninstall`.
 #[derive(Debug, Args)]
-pub(crate) struct UninstallArgs {
+pub(crate) struct GatewayUninstallArgs {
     #[command(flatten)]
-    how: How,
+    mode: InstallMode,
 }
 
 #[derive(Debug, Args)]
-struct How {
+struct InstallMode {
     /// Print the planned changes without making them
     #[arg(long)]
     dry_run: bool,
@@ -97,7 +100,7 @@ struct How {
 
 /// The JSON output of both commands.
 #[derive(Debug, Serialize)]
-struct Done<'a> {
+struct GatewayInstallOutput<'a> {
     unit: &'a str,
     changes: &'a [String],
     ready: bool,
@@ -106,47 +109,54 @@ struct Done<'a> {
     token: Option<&'a str>,
 }
 
-pub(crate) async fn run(verb: GatewayVerb, format: Format) -> anyhow::Result<()> {
-    match verb {
-        GatewayVerb::Install(args) => install(*args, format).await,
-        GatewayVerb::Uninstall(args) => uninstall(args, format).await,
+pub(crate) async fn run(command: GatewayServiceCommand, format: OutputFormat) -> anyhow::Result<()> {
+    match command {
+        GatewayServiceCommand::Install(args) => install(*args, format).await,
+        GatewayServiceCommand::Uninstall(args) => uninstall(args, format).await,
     }
 }
 
-async fn install(args: InstallArgs, format: Format) -> anyhow::Result<()> {
-    let (machine, paths) = where_it_is(&args.how)?;
-    let there = text_of(&machine, &paths.config())?;
+async fn install(args: GatewayInstallArgs, format: OutputFormat) -> anyhow::Result<()> {
+    let (machine, paths) = resolve_target(&args.mode)?;
+    let existing = read_text(&machine, &paths.config())?;
     let given = args.config.as_deref().map(settings::read_config).transpose()?;
-    let settings = settle(&paths, &gateway_overrides(&args.settings)?, given.as_ref(), there.as_deref())?;
+    let settings =
+        merge_settings(&paths, &gateway_overrides(&args.settings)?, given.as_ref(), existing.as_deref())?;
     let data_dir = settings.data_dir.clone();
-    let found = Found::gather(&machine, &paths, &data_dir).await?;
-    let wish = plan::Wish { settings, token: None, start: !args.no_start, force: args.force, anew: false };
-    let plan = plan::install(&paths, &wish, &found)?;
-    if args.how.dry_run {
-        return output::print(&show::whole(&plan));
+    let host = HostState::detect(&machine, &paths, &data_dir).await?;
+    let options = plan::InstallOptions {
+        settings,
+        token: None,
+        start: !args.no_start,
+        force: args.force,
+        re_enroll: false,
+    };
+    let plan = plan::plan_install(&paths, &options, &host)?;
+    if args.mode.dry_run {
+        return output::print(&describe::describe_plan(&plan));
     }
-    let acting =
-        Acting { machine: &machine, paths: &paths, wait: args.wait, data_dir: &data_dir, agent: None };
-    let serving = acting.carry_out(&plan).await?;
-    told(&paths, &plan.changes, serving.as_ref(), format)
+    let executor =
+        PlanExecutor { machine: &machine, paths: &paths, wait: args.wait, data_dir: &data_dir, agent: None };
+    let ready = executor.apply(&plan).await?;
+    print_install_result(&paths, &plan.changes, ready.as_ref(), format)
 }
 
-fn told(
+fn print_install_result(
     paths: &InstallPaths,
     changes: &[String],
-    serving: Option<&Serving>,
-    format: Format,
+    ready: Option<&ServiceReadyFile>,
+    format: OutputFormat,
 ) -> anyhow::Result<()> {
     let unit = paths.unit();
     for change in changes {
-        talk(format_args!("  changed: {change}"));
+        print_stderr(format_args!("  changed: {change}"));
     }
     if changes.is_empty() {
-        talk("  no changes");
+        print_stderr("  no changes");
     }
-    let fact = |read: fn(&Serving) -> &str| serving.map(read);
+    let ready_field = |read: fn(&ServiceReadyFile) -> &str| ready.map(read);
     let (url, ca, token) =
-        (fact(|serving| &serving.url), fact(|serving| &serving.ca), fact(|serving| &serving.token));
+        (ready_field(|ready| &ready.url), ready_field(|ready| &ready.ca), ready_field(|ready| &ready.token));
     let text = match (url, ca, token) {
         (Some(url), Some(ca), Some(token)) => format!(
             "The gateway is running at {url}\n  Config file: {}\n  Logs: journalctl -u {unit}\nTo administer it, run as root:\n  export WARREN_API={url} WARREN_CA={ca} WARREN_TOKEN=@{token}",
@@ -154,28 +164,36 @@ fn told(
         ),
         _ => format!("Installed but not started. To start it, run: systemctl start {unit}"),
     };
-    format.done(&Done { unit: &unit, changes, ready: serving.is_some(), url, ca, token }, text)
+    format.show_result(
+        &GatewayInstallOutput { unit: &unit, changes, ready: ready.is_some(), url, ca, token },
+        text,
+    )
 }
 
-async fn uninstall(args: UninstallArgs, format: Format) -> anyhow::Result<()> {
-    let (machine, paths) = where_it_is(&args.how)?;
-    let data_dir = settings::data_dir(&paths, &text_of(&machine, &paths.config())?.unwrap_or_default())?;
-    let found = Found::gather(&machine, &paths, &data_dir).await?;
-    let wish = leave::Wish {
+async fn uninstall(args: GatewayUninstallArgs, format: OutputFormat) -> anyhow::Result<()> {
+    let (machine, paths) = resolve_target(&args.mode)?;
+    let data_dir = settings::data_dir(&paths, &read_text(&machine, &paths.config())?.unwrap_or_default())?;
+    let host = HostState::detect(&machine, &paths, &data_dir).await?;
+    let options = UninstallOptions {
         leave: false,
         purge: false,
-        data_is_agents: is_agents(&machine.real(&data_dir))?,
+        is_agent_data_dir: is_agent_data_dir(&machine.resolve_path(&data_dir))?,
         data_dir: data_dir.clone(),
     };
-    let plan = leave::uninstall(&paths, &wish, &found)?;
-    if args.how.dry_run {
-        return output::print(&show::whole(&plan));
+    let plan = plan_uninstall(&paths, &options, &host)?;
+    if args.mode.dry_run {
+        return output::print(&describe::describe_plan(&plan));
     }
-    let acting =
-        Acting { machine: &machine, paths: &paths, wait: Duration::ZERO, data_dir: &data_dir, agent: None };
-    acting.carry_out(&plan).await?;
+    let executor = PlanExecutor {
+        machine: &machine,
+        paths: &paths,
+        wait: Duration::ZERO,
+        data_dir: &data_dir,
+        agent: None,
+    };
+    executor.apply(&plan).await?;
     for change in &plan.changes {
-        talk(format_args!("  changed: {change}"));
+        print_stderr(format_args!("  changed: {change}"));
     }
     let unit = paths.unit();
     let text = match plan.changes.is_empty() {
@@ -186,69 +204,77 @@ async fn uninstall(args: UninstallArgs, format: Format) -> anyhow::Result<()> {
             paths.config().display()
         ),
     };
-    format.done(
-        &Done { unit: &unit, changes: &plan.changes, ready: false, url: None, ca: None, token: None },
+    format.show_result(
+        &GatewayInstallOutput {
+            unit: &unit,
+            changes: &plan.changes,
+            ready: false,
+            url: None,
+            ca: None,
+            token: None,
+        },
         text,
     )
 }
 
-fn where_it_is(how: &How) -> anyhow::Result<(Machine, InstallPaths)> {
+fn resolve_target(mode: &InstallMode) -> anyhow::Result<(Machine, InstallPaths)> {
     let paths = InstallPaths::gateway();
-    let machine = Machine::new(how.root.clone(), paths.user());
-    if !how.dry_run {
-        machine.check()?;
+    let machine = Machine::new(mode.root.clone(), paths.user());
+    if !mode.dry_run {
+        machine.check_prerequisites()?;
     }
     Ok((machine, paths))
 }
 
 /// Merges the flags and the `--config` file into the existing settings, and validates the result.
-pub(super) fn settle(
+pub(super) fn merge_settings(
     paths: &InstallPaths,
-    overrides: &Overrides,
+    overrides: &GatewayOverrides,
     file: Option<&(String, String)>,
-    there: Option<&str>,
-) -> anyhow::Result<Settings> {
+    existing: Option<&str>,
+) -> anyhow::Result<MergedSettings> {
     let secret = [
         (overrides.store_password.is_some(), "--store-password-file"),
         (overrides.operator_key.is_some(), "--operator-key-file"),
     ];
     if let Some((_, flag)) = secret.into_iter().find(|(is_given, _)| *is_given) {
-        let told = format!("the service does not inherit secrets from your environment; use {flag} FILE");
-        return Err(Failure::usage(told).into());
+        let message = format!("the service does not inherit secrets from your environment; use {flag} FILE");
+        return Err(CliError::usage(message).into());
     }
     let origin = paths.config().display().to_string();
-    let old = object(&origin, there.unwrap_or_default())?;
-    let mut given = flat(&file.map(|(name, text)| object(name, text)).transpose()?.unwrap_or_default());
-    given.extend(flags(overrides));
-    whole_paths(&mut given);
+    let old = parse_mapping(&origin, existing.unwrap_or_default())?;
+    let mut given =
+        flatten(&file.map(|(name, text)| parse_mapping(name, text)).transpose()?.unwrap_or_default());
+    given.extend(settings_from_flags(overrides));
+    make_paths_absolute(&mut given);
     let has_password =
         |url: &str| matches!(url.parse(), Ok(StoreLocation::Postgres(url)) if url.has_password());
     if given.get("/store").and_then(Value::as_str).is_some_and(has_password) {
-        let told = "the store URL must not contain a password; use --store-password-file FILE";
-        return Err(Failure::usage(told).into());
+        let message = "the store URL must not contain a password; use --store-password-file FILE";
+        return Err(CliError::usage(message).into());
     }
-    let mut merged = flat(&old);
+    let mut merged = flatten(&old);
     merged.extend(given);
-    let merged = nested(merged);
+    let merged = unflatten(merged);
     let yaml = serde_saphyr::to_string(&Value::Object(merged.clone()))
         .context("failed to serialize the configuration")?;
-    let checked =
-        GatewayConfig::parse("gateway configuration", &yaml, &Overrides::default()).map_err(|error| {
+    let checked = GatewayConfig::parse("gateway configuration", &yaml, &GatewayOverrides::default())
+        .map_err(|error| {
             let flag_paths: Vec<_> =
-                flags(overrides).keys().map(|path| path[1..].replace('/', ".")).collect();
-            settings::locate(error, file, &origin, there, &flag_paths)
+                settings_from_flags(overrides).keys().map(|path| path[1..].replace('/', ".")).collect();
+            settings::locate_errors(error, file, &origin, existing, &flag_paths)
         })?;
-    let (changes, conflicts) = if old.is_empty() { Default::default() } else { changes(&old, &merged) };
-    let text = match there {
+    let (changes, conflicts) = if old.is_empty() { Default::default() } else { diff_settings(&old, &merged) };
+    let text = match existing {
         // Nothing changed, so keep the user's comments and formatting.
-        Some(there) if old == merged => there.to_owned(),
-        _ => format!("{}{yaml}", header("gateway", "Restart the service to apply changes")),
+        Some(existing) if old == merged => existing.to_owned(),
+        _ => format!("{}{yaml}", file_header("gateway", "Restart the service to apply changes")),
     };
-    Ok(Settings { text, changes, conflicts, data_dir: checked.data_dir, ca: None, site_key: None })
+    Ok(MergedSettings { text, changes, conflicts, data_dir: checked.data_dir, ca: None, site_key: None })
 }
 
 /// Returns the settings from flags and environment variables.
-fn flags(given: &Overrides) -> Flat {
+fn settings_from_flags(given: &GatewayOverrides) -> FlatSettings {
     let path = |path: &Option<PathBuf>| path.as_deref().map(|path| path.display().to_string());
     let texts = [
         ("/data_dir", path(&given.data_dir)),
@@ -273,7 +299,7 @@ fn flags(given: &Overrides) -> Flat {
         ("/otlp/ca", path(&given.otlp.ca)),
     ];
     let number = |text: String| text.parse::<u64>().map_or_else(|_| Value::from(text), Value::from);
-    let mut flat: Flat =
+    let mut flat: FlatSettings =
         texts.into_iter().filter_map(|(key, text)| Some((key.to_owned(), number(text?)))).collect();
     for (key, list) in [("/aliases", &given.aliases), ("/otlp/headers", &given.otlp.headers)] {
         if !list.is_empty() {
@@ -284,7 +310,7 @@ fn flags(given: &Overrides) -> Flat {
 }
 
 /// Makes paths absolute, because the service has a different working directory.
-fn whole_paths(flat: &mut Flat) {
+fn make_paths_absolute(flat: &mut FlatSettings) {
     let paths = [
         "/data_dir",
         "/caller_cert",
@@ -305,16 +331,16 @@ fn whole_paths(flat: &mut Flat) {
     }
     if let Some(Value::Array(headers)) = flat.get_mut("/otlp/headers") {
         for header in headers {
-            *header = header.as_str().map(whole_header).into();
+            *header = header.as_str().map(absolute_header_path).into();
         }
     }
 }
 
 /// Settings keyed by path, such as `/ingress/host`.
-type Flat = BTreeMap<String, Value>;
+type FlatSettings = BTreeMap<String, Value>;
 
-fn flat(settings: &Map<String, Value>) -> Flat {
-    let mut flat = Flat::new();
+fn flatten(settings: &Map<String, Value>) -> FlatSettings {
+    let mut flat = FlatSettings::new();
     for (key, value) in settings {
         match value {
             Value::Object(inner) => {
@@ -326,7 +352,7 @@ fn flat(settings: &Map<String, Value>) -> Flat {
     flat
 }
 
-fn nested(flat: Flat) -> Map<String, Value> {
+fn unflatten(flat: FlatSettings) -> Map<String, Value> {
     let mut settings = Map::new();
     for (path, value) in flat {
         match path.trim_start_matches('/').split_once('/') {
@@ -346,21 +372,21 @@ fn nested(flat: Flat) -> Map<String, Value> {
 mod tests {
     use super::*;
 
-    fn settled(overrides: Overrides, there: Option<&str>) -> Settings {
-        settle(&InstallPaths::gateway(), &overrides, None, there).unwrap()
+    fn merged_settings(overrides: GatewayOverrides, existing: Option<&str>) -> MergedSettings {
+        merge_settings(&InstallPaths::gateway(), &overrides, None, existing).unwrap()
     }
 
     #[test]
-    fn only_what_was_given_stands_in_the_file() {
-        let given = Overrides {
+    fn config_file_contains_only_explicit_settings() {
+        let given = GatewayOverrides {
             public_url: Some("https://gateway.example.com".into()),
             ingress_host: Some("10.0.0.7".into()),
             ready_file: Some("/run/x".into()),
             // An explicit value is written even if it equals the default.
             drain_timeout: Some("30s".into()),
-            ..Overrides::default()
+            ..GatewayOverrides::default()
         };
-        let first = settled(given, None);
+        let first = merged_settings(given, None);
         assert!(
             first.text.ends_with(
                 "drain_timeout: 30s\ningress:\n  host: \"10.0.0.7\"\npublic_url: https://gateway.example.com\n"
@@ -368,51 +394,53 @@ mod tests {
             "{}",
             first.text
         );
-        let same = settled(Overrides::default(), Some(&first.text));
+        let same = merged_settings(GatewayOverrides::default(), Some(&first.text));
         assert_eq!((same.text, same.changes.len()), (first.text.clone(), 0));
-        let other = Overrides {
+        let other = GatewayOverrides {
             public_url: Some("https://other.example.com".into()),
             domain: Some("apps.example.com".into()),
-            ..Overrides::default()
+            ..GatewayOverrides::default()
         };
-        let other = settled(other, Some(&first.text));
+        let other = merged_settings(other, Some(&first.text));
         assert_eq!(other.conflicts.len(), 1, "{:?}", other.conflicts);
         assert_eq!(other.changes.len(), 2, "{:?}", other.changes);
         assert!(other.text.contains("10.0.0.7"), "{}", other.text);
     }
 
     #[test]
-    fn the_service_finds_files_that_were_named_from_here() {
-        let given = Overrides {
+    fn relative_paths_are_made_absolute() {
+        let given = GatewayOverrides {
             store: Some("sqlite:own.db".into()),
             operator_key_file: Some("key".into()),
-            ..Overrides::default()
+            ..GatewayOverrides::default()
         };
-        let text = settled(given, None).text;
-        let here = std::env::current_dir().unwrap();
-        for part in [format!("sqlite:{}/own.db", here.display()), format!("{}/key", here.display())] {
+        let text = merged_settings(given, None).text;
+        let cwd = std::env::current_dir().unwrap();
+        for part in [format!("sqlite:{}/own.db", cwd.display()), format!("{}/key", cwd.display())] {
             assert!(text.contains(&part), "{part} in {text}");
         }
     }
 
     #[test]
     fn errors_name_the_file_and_line_or_the_flag() {
-        let flags = Overrides { listen: Some("x".into()), ..Overrides::default() };
+        let flags = GatewayOverrides { listen: Some("x".into()), ..GatewayOverrides::default() };
         let file = ("new.yaml".to_owned(), "listen: 0.0.0.0:1\ndrain: 1s\n".to_owned());
-        let error =
-            settle(&InstallPaths::gateway(), &flags, Some(&file), Some("\n\nmetricz: x\n")).unwrap_err();
+        let error = merge_settings(&InstallPaths::gateway(), &flags, Some(&file), Some("\n\nmetricz: x\n"))
+            .unwrap_err();
         for part in ["new.yaml, line 2: drain:", "gateway.yaml, line 3: metricz:", "variable: listen:"] {
             assert!(error.to_string().contains(part), "{error}");
         }
     }
 
     #[test]
-    fn secrets_of_the_shell_are_no_settings() {
-        let given = Overrides { store_password: Some("hush".into()), ..Overrides::default() };
-        let with_url = Overrides { store: Some("postgres://w:hush@db/w".into()), ..Overrides::default() };
+    fn inline_secrets_are_rejected() {
+        let given = GatewayOverrides { store_password: Some("hush".into()), ..GatewayOverrides::default() };
+        let with_url =
+            GatewayOverrides { store: Some("postgres://w:hush@db/w".into()), ..GatewayOverrides::default() };
         for given in [given, with_url] {
-            let told = settle(&InstallPaths::gateway(), &given, None, None).unwrap_err().to_string();
-            assert!(told.contains("--store-password-file") && !told.contains("hush"), "{told}");
+            let message =
+                merge_settings(&InstallPaths::gateway(), &given, None, None).unwrap_err().to_string();
+            assert!(message.contains("--store-password-file") && !message.contains("hush"), "{message}");
         }
     }
 }

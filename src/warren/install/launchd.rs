@@ -3,27 +3,27 @@
 use std::fmt::Write;
 
 use super::{
+    describe,
     paths::{BINARY_PATH, InstallPaths},
-    show,
 };
 
 /// Returns the commands to run and the files to write, in order.
-pub(super) fn sheet(paths: &InstallPaths, settings: &str) -> String {
-    let (label, config) = (label(paths), paths.config());
+pub(super) fn instructions(paths: &InstallPaths, settings: &str) -> String {
+    let (label, config) = (job_label(paths), paths.config());
     let (config, plist) = (config.display(), format!("/Library/LaunchDaemons/{label}.plist"));
-    let (data, log) = (paths.data_dir(), log(paths));
-    let (data, user) = (data.display(), user(paths));
+    let (data, log) = (paths.data_dir(), log_path(paths));
+    let (data, user) = (data.display(), service_user(paths));
     // macOS reserves UIDs 200 to 400 for role accounts.
-    let number = if paths.instance.is_none() { "350" } else { "<unused UID from 200 to 400>" };
+    let uid = if paths.instance.is_none() { "350" } else { "<unused UID from 200 to 400>" };
     let mut text = format!(
         "# Manual installation steps for macOS. Warren is not tested on macOS.\n\
-         # run sysadminctl -addUser {user} -UID {number} -roleAccount\n\
+         # run sysadminctl -addUser {user} -UID {uid} -roleAccount\n\
          # copy the binary to {BINARY_PATH} (mode 0755)\n\
          # run install -d -m 700 -o {user} {data}\n\
          # run install -m 600 -o {user} /dev/null {log}\n\
          # write {config} (mode 0600, owner {user}) and any files that it refers to\n"
     );
-    for line in show::without_secrets(settings) {
+    for line in describe::redact_secrets(settings) {
         let _ = writeln!(text, "    {line}");
     }
     let _ = writeln!(
@@ -34,31 +34,31 @@ pub(super) fn sheet(paths: &InstallPaths, settings: &str) -> String {
     text
 }
 
-fn label(paths: &InstallPaths) -> String {
+fn job_label(paths: &InstallPaths) -> String {
     paths.unit().trim_end_matches(".service").replacen('-', ".", 1)
 }
 
 /// Each instance has its own user, as on Linux.
-fn user(paths: &InstallPaths) -> String {
+fn service_user(paths: &InstallPaths) -> String {
     format!("_{}", paths.user())
 }
 
-fn log(paths: &InstallPaths) -> String {
-    format!("/var/log/{}.log", label(paths))
+fn log_path(paths: &InstallPaths) -> String {
+    format!("/var/log/{}.log", job_label(paths))
 }
 
 /// Renders the launchd job. Unlike the systemd unit, it restarts the agent regardless of the exit code.
 fn plist(paths: &InstallPaths) -> String {
-    let text = |value: &str| format!("<string>{}</string>", escaped(value));
+    let text = |value: &str| format!("<string>{}</string>", escape_xml(value));
     let config = paths.config().display().to_string();
-    let words: String = [BINARY_PATH, "agent", "--config", &config]
+    let argv: String = [BINARY_PATH, "agent", "--config", &config]
         .iter()
         .map(|word| format!("\n        {}", text(word)))
         .collect();
     let keys = [
-        ("Label", text(&label(paths))),
-        ("ProgramArguments", format!("<array>{words}\n    </array>")),
-        ("UserName", text(&user(paths))),
+        ("Label", text(&job_label(paths))),
+        ("ProgramArguments", format!("<array>{argv}\n    </array>")),
+        ("UserName", text(&service_user(paths))),
         ("RunAtLoad", "<true/>".to_owned()),
         ("KeepAlive", "<true/>".to_owned()),
         ("ThrottleInterval", "<integer>10</integer>".to_owned()),
@@ -67,7 +67,7 @@ fn plist(paths: &InstallPaths) -> String {
         // Octal 0077.
         ("Umask", "<integer>63</integer>".to_owned()),
         ("ProcessType", text("Interactive")),
-        ("StandardErrorPath", text(&log(paths))),
+        ("StandardErrorPath", text(&log_path(paths))),
         // Each session needs a file descriptor.
         (
             "SoftResourceLimits",
@@ -84,7 +84,7 @@ fn plist(paths: &InstallPaths) -> String {
     )
 }
 
-fn escaped(text: &str) -> String {
+fn escape_xml(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
 }
 
@@ -93,19 +93,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn secrets_do_not_stand_on_the_sheet() {
+    fn instructions_omit_secrets() {
         let paths = InstallPaths::agent(Some("acme".parse().unwrap()));
-        let sheet = sheet(&paths, "gateways: [https://g]\nproxy: http://u:hush@p\n");
-        assert!(sheet.contains("https://g") && !sheet.contains("hush"), "{sheet}");
-        assert!(sheet.contains("<string>/etc/warren/agent-acme.yaml</string>"), "{sheet}");
+        let instructions = instructions(&paths, "gateways: [https://g]\nproxy: http://u:hush@p\n");
+        assert!(instructions.contains("https://g") && !instructions.contains("hush"), "{instructions}");
+        assert!(instructions.contains("<string>/etc/warren/agent-acme.yaml</string>"), "{instructions}");
         assert!(
-            sheet.contains("launchctl bootstrap system /Library/LaunchDaemons/warren.agent-acme.plist"),
-            "{sheet}"
+            instructions
+                .contains("launchctl bootstrap system /Library/LaunchDaemons/warren.agent-acme.plist"),
+            "{instructions}"
         );
     }
 
     #[test]
-    fn what_xml_would_read_otherwise_is_escaped() {
-        assert_eq!(escaped("a<b>&"), "a&lt;b&gt;&amp;");
+    fn xml_special_characters_are_escaped() {
+        assert_eq!(escape_xml("a<b>&"), "a&lt;b&gt;&amp;");
     }
 }

@@ -7,19 +7,19 @@ use std::{
 
 use anyhow::Context;
 use serde_json::{Map, Value};
-use warren_agent::{AgentConfig, Overrides};
-use warren_core::fields::{ConfigError, parse_yaml};
+use warren_agent::{AgentConfig, ConfigOverrides};
+use warren_core::config_reader::{ConfigError, parse_yaml};
 use zeroize::Zeroizing;
 
 use super::{
-    flags::InstallArgs,
+    flags::AgentInstallArgs,
     paths::{InstallPaths, RELOAD_NOTE},
 };
-use crate::exit::Failure;
+use crate::exit::CliError;
 
 /// The settings that the service will run with.
 #[derive(Debug)]
-pub(super) struct Settings {
+pub(super) struct MergedSettings {
     pub(super) text: String,
     /// A description of each changed key, with its old and new value. Empty on a first installation.
     #[cfg_attr(all(windows, not(test)), expect(dead_code, reason = "only the plan for systemd shows them"))]
@@ -34,49 +34,50 @@ pub(super) struct Settings {
 }
 
 /// Merges the flags and the `--config` file into the existing settings, and validates the result.
-pub(super) fn settle(
+pub(super) fn merge_settings(
     paths: &InstallPaths,
-    args: &InstallArgs,
-    there: Option<&str>,
-) -> anyhow::Result<Settings> {
+    args: &AgentInstallArgs,
+    existing: Option<&str>,
+) -> anyhow::Result<MergedSettings> {
     let origin = paths.config().display().to_string();
-    let old = object(&origin, there.unwrap_or_default())?;
+    let old = parse_mapping(&origin, existing.unwrap_or_default())?;
     let file = args.config.as_deref().map(read_config).transpose()?;
-    let mut given = file.as_ref().map(|(name, text)| object(name, text)).transpose()?.unwrap_or_default();
-    whole_paths(&mut given);
-    overlay(&mut given, args, &old);
-    let ca = ca(paths, args, &old, &mut given)?;
-    let site_key = site_key(paths, args, &mut given)?;
+    let mut incoming =
+        file.as_ref().map(|(name, text)| parse_mapping(name, text)).transpose()?.unwrap_or_default();
+    make_paths_absolute(&mut incoming);
+    apply_flags(&mut incoming, args, &old);
+    let ca = load_ca(paths, args, &old, &mut incoming)?;
+    let site_key = load_site_key(paths, args, &mut incoming)?;
     let mut merged = old.clone();
-    merged.extend(given);
+    merged.extend(incoming);
     if paths.instance.is_some() {
         merged.entry("data_dir").or_insert_with(|| paths.data_dir().display().to_string().into());
         if !merged.contains_key("peer_listen") {
-            let told =
+            let message =
                 "--instance requires --peer-listen, because each agent on a machine needs its own peer port";
-            return Err(Failure::usage(told).into());
+            return Err(CliError::usage(message).into());
         }
     }
     let originals = [
         ("ca", args.site.ca.as_deref().filter(|_| ca.is_some())),
         ("site_key", args.site.site_key.as_deref()),
     ];
-    let checked = check(&merged, originals)?
-        .map_err(|error| locate(error, file.as_ref(), &origin, there, &flag_paths(args)))?;
+    let checked = validate(&merged, originals)?
+        .map_err(|error| locate_errors(error, file.as_ref(), &origin, existing, &flag_paths(args)))?;
     if args.site.token.as_ref().is_some_and(|token| !token.is_empty()) {
         merged.insert("token".to_owned(), format!("@{}", paths.token().display()).into());
     }
-    let (changes, conflicts) = if old.is_empty() { Default::default() } else { changes(&old, &merged) };
-    let text = match there {
+    let (changes, conflicts) = if old.is_empty() { Default::default() } else { diff_settings(&old, &merged) };
+    let text = match existing {
         // Nothing changed, so keep the user's comments and formatting.
-        Some(there) if old == merged => there.to_owned(),
+        Some(existing) if old == merged => existing.to_owned(),
         _ => {
             let yaml = serde_saphyr::to_string(&Value::Object(merged))
                 .context("failed to serialize the configuration")?;
-            format!("{}{yaml}", header("agent", RELOAD_NOTE))
+            format!("{}{yaml}", file_header("agent", RELOAD_NOTE))
         }
     };
-    Ok(Settings { text, changes, conflicts, data_dir: checked.data_dir, ca, site_key })
+    Ok(MergedSettings { text, changes, conflicts, data_dir: checked.data_dir, ca, site_key })
 }
 
 /// Returns the name and the text of the `--config` file.
@@ -87,22 +88,23 @@ pub(super) fn read_config(path: &Path) -> anyhow::Result<(String, String)> {
 }
 
 /// Traces errors in the merged configuration back to a flag, the `--config` file or the installed file.
-pub(super) fn locate(
+pub(super) fn locate_errors(
     error: ConfigError,
-    given: Option<&(String, String)>,
+    incoming: Option<&(String, String)>,
     installed_name: &str,
     installed_text: Option<&str>,
     flag_paths: &[String],
 ) -> ConfigError {
-    let given = given.map(|(name, text)| (name.as_str(), text.as_str()));
-    let files: Vec<_> = given.into_iter().chain(installed_text.map(|text| (installed_name, text))).collect();
+    let incoming = incoming.map(|(name, text)| (name.as_str(), text.as_str()));
+    let files: Vec<_> =
+        incoming.into_iter().chain(installed_text.map(|text| (installed_name, text))).collect();
     error.locate_in(&files, flag_paths)
 }
 
 /// Returns the config keys that are set by flags.
-fn flag_paths(args: &InstallArgs) -> Vec<String> {
+fn flag_paths(args: &AgentInstallArgs) -> Vec<String> {
     let mut set = Map::new();
-    overlay(&mut set, args, &Map::new());
+    apply_flags(&mut set, args, &Map::new());
     let site = &args.site;
     let others = [
         ("ca", site.ca.is_some()),
@@ -115,24 +117,24 @@ fn flag_paths(args: &InstallArgs) -> Vec<String> {
 }
 
 /// Returns the comment at the top of a generated config file. `role` is `agent` or `gateway`.
-pub(super) fn header(what: &str, counts: &str) -> String {
+pub(super) fn file_header(role: &str, reload_note: &str) -> String {
     format!(
         "\
-# Warren {what} configuration. See docs/reference/configuration.md for all settings.
-# You can edit this file: `warren {what} install` changes only the settings that you pass to it.
-# {counts}.
+# Warren {role} configuration. See docs/reference/configuration.md for all settings.
+# You can edit this file: `warren {role} install` changes only the settings that you pass to it.
+# {reload_note}.
 "
     )
 }
 
 /// Returns the data directory configured in `text`, or the default.
 pub(super) fn data_dir(paths: &InstallPaths, text: &str) -> anyhow::Result<PathBuf> {
-    let settings = object(&paths.config().display().to_string(), text)?;
-    let named = settings.get("data_dir").and_then(Value::as_str).map(PathBuf::from);
-    Ok(named.unwrap_or_else(|| paths.data_dir()))
+    let settings = parse_mapping(&paths.config().display().to_string(), text)?;
+    let configured = settings.get("data_dir").and_then(Value::as_str).map(PathBuf::from);
+    Ok(configured.unwrap_or_else(|| paths.data_dir()))
 }
 
-fn overlay(given: &mut Map<String, Value>, args: &InstallArgs, old: &Map<String, Value>) {
+fn apply_flags(incoming: &mut Map<String, Value>, args: &AgentInstallArgs, old: &Map<String, Value>) {
     let texts = [
         ("name", args.site.name.clone()),
         ("proxy", args.site.proxy.clone().filter(|url| !url.is_empty())),
@@ -141,52 +143,52 @@ fn overlay(given: &mut Map<String, Value>, args: &InstallArgs, old: &Map<String,
         ("peer_advertise", args.site.peer_advertise.clone()),
         ("metrics", args.site.metrics.clone()),
     ];
-    given.extend(texts.into_iter().filter_map(|(key, text)| Some((key.to_owned(), text?.into()))));
+    incoming.extend(texts.into_iter().filter_map(|(key, text)| Some((key.to_owned(), text?.into()))));
     if !args.site.gateways.is_empty() {
-        given.insert("gateways".to_owned(), args.site.gateways.clone().into());
+        incoming.insert("gateways".to_owned(), args.site.gateways.clone().into());
     }
     if !args.egress_allow.is_empty() {
-        let known = given.get("egress").or_else(|| old.get("egress"));
-        let mut egress = known.and_then(Value::as_object).cloned().unwrap_or_default();
+        let current = incoming.get("egress").or_else(|| old.get("egress"));
+        let mut egress = current.and_then(Value::as_object).cloned().unwrap_or_default();
         egress.insert("allow".to_owned(), args.egress_allow.iter().map(ToString::to_string).collect());
-        given.insert("egress".to_owned(), egress.into());
+        incoming.insert("egress".to_owned(), egress.into());
     }
     let port = args.site.app_port.as_ref();
     let port = port.map(|port| port.parse::<u64>().map_or_else(|_| port.clone().into(), Value::from));
     let app = [("host", args.site.app_host.clone().map(Value::from)), ("port", port)];
     let app: Map<_, _> = app.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))).collect();
     if !app.is_empty() {
-        let known = given.get("app").or_else(|| old.get("app"));
-        let mut whole = known.and_then(Value::as_object).cloned().unwrap_or_default();
+        let current = incoming.get("app").or_else(|| old.get("app"));
+        let mut whole = current.and_then(Value::as_object).cloned().unwrap_or_default();
         whole.extend(app);
-        given.insert("app".to_owned(), whole.into());
+        incoming.insert("app".to_owned(), whole.into());
     }
 }
 
 /// Makes the path in a `NAME=@FILE` header absolute. Other headers are returned unchanged.
-pub(super) fn whole_header(text: &str) -> String {
+pub(super) fn absolute_header_path(text: &str) -> String {
     let file = text.split_once('=').and_then(|(name, value)| Some((name, value.trim().strip_prefix('@')?)));
     let whole = |(name, path)| format!("{name}=@{}", absolute(Path::new(path)).display());
     file.map_or_else(|| text.to_owned(), whole)
 }
 
 /// Makes paths absolute, because the service has a different working directory.
-fn whole_paths(given: &mut Map<String, Value>) {
+fn make_paths_absolute(incoming: &mut Map<String, Value>) {
     let whole = |path: &str| absolute(Path::new(path)).display().to_string();
     let change = |value: &mut Value, is_header: bool| {
         if let Value::String(text) = value {
-            *text = if is_header { whole_header(text) } else { whole(text) };
+            *text = if is_header { absolute_header_path(text) } else { whole(text) };
         }
     };
-    let places = [
+    let path_keys = [
         ("extra_ca", "", false),
         ("site_key", "", false),
         ("proxy", "/password_file", false),
         ("otlp", "/ca", false),
         ("otlp", "/headers", true),
     ];
-    for (key, inner, is_header) in places {
-        match given.get_mut(key).and_then(|value| value.pointer_mut(inner)) {
+    for (key, inner, is_header) in path_keys {
+        match incoming.get_mut(key).and_then(|value| value.pointer_mut(inner)) {
             Some(Value::Array(items)) => items.iter_mut().for_each(|item| change(item, is_header)),
             Some(single) => change(single, is_header),
             None => {}
@@ -196,37 +198,37 @@ fn whole_paths(given: &mut Map<String, Value>) {
 
 /// Reads the `--ca` file and points the settings at its future copy. Returns `None` if the flag is absent or
 /// names the file that is already configured.
-fn ca(
+fn load_ca(
     paths: &InstallPaths,
-    args: &InstallArgs,
+    args: &AgentInstallArgs,
     old: &Map<String, Value>,
-    given: &mut Map<String, Value>,
+    incoming: &mut Map<String, Value>,
 ) -> anyhow::Result<Option<Vec<u8>>> {
     let Some(path) = args.site.ca.as_deref() else { return Ok(None) };
-    let named = old.get("ca").and_then(Value::as_str).map(Path::new);
-    if named == Some(&absolute(path)) {
+    let configured = old.get("ca").and_then(Value::as_str).map(Path::new);
+    if configured == Some(&absolute(path)) {
         return Ok(None);
     }
     let text = fs::read(path).with_context(|| format!("failed to read `{}`", path.display()))?;
-    given.insert("ca".to_owned(), paths.ca().display().to_string().into());
+    incoming.insert("ca".to_owned(), paths.ca().display().to_string().into());
     Ok(Some(text))
 }
 
 /// Reads the `--site-key` file and points the settings at its future copy, which only the service can read.
-fn site_key(
+fn load_site_key(
     paths: &InstallPaths,
-    args: &InstallArgs,
-    given: &mut Map<String, Value>,
+    args: &AgentInstallArgs,
+    incoming: &mut Map<String, Value>,
 ) -> anyhow::Result<Option<Zeroizing<String>>> {
     let Some(path) = args.site.site_key.as_deref() else { return Ok(None) };
     let text = fs::read_to_string(path).with_context(|| format!("failed to read `{}`", path.display()))?;
-    given.insert("site_key".to_owned(), paths.site_key().display().to_string().into());
+    incoming.insert("site_key".to_owned(), paths.site_key().display().to_string().into());
     Ok(Some(Zeroizing::new(text)))
 }
 
 /// Validates the settings with the agent's config loader. `originals` replace the paths of copies that do not
 /// exist yet.
-fn check(
+fn validate(
     settings: &Map<String, Value>,
     originals: [(&str, Option<&Path>); 2],
 ) -> anyhow::Result<Result<AgentConfig, ConfigError>> {
@@ -236,16 +238,19 @@ fn check(
     }
     let yaml =
         serde_saphyr::to_string(&Value::Object(settings)).context("failed to serialize the configuration")?;
-    let draft = tempfile::NamedTempFile::new().context("failed to create a temporary file")?;
-    fs::write(draft.path(), yaml).context("failed to write a temporary file")?;
-    let read = AgentConfig::load(Some(draft.path()), Overrides::default());
+    let temp_file = tempfile::NamedTempFile::new().context("failed to create a temporary file")?;
+    fs::write(temp_file.path(), yaml).context("failed to write a temporary file")?;
+    let read = AgentConfig::load(Some(temp_file.path()), ConfigOverrides::default());
     // Do not show the temporary file's name in errors.
     Ok(read.map_err(|error| ConfigError { origin: "agent configuration".to_owned(), ..error }))
 }
 
 /// Returns descriptions of all changed keys, and of the subset that overwrites an existing value.
-pub(super) fn changes(old: &Map<String, Value>, new: &Map<String, Value>) -> (Vec<String>, Vec<String>) {
-    let shown = |key: &str, value: Option<&Value>| match value {
+pub(super) fn diff_settings(
+    old: &Map<String, Value>,
+    new: &Map<String, Value>,
+) -> (Vec<String>, Vec<String>) {
+    let display_value = |key: &str, value: Option<&Value>| match value {
         None => "(unset)".to_owned(),
         // The value may contain a password.
         Some(_) if matches!(key, "proxy" | "token" | "store") => "(redacted)".to_owned(),
@@ -255,7 +260,8 @@ pub(super) fn changes(old: &Map<String, Value>, new: &Map<String, Value>) -> (Ve
     let differing = new.iter().filter(|(key, value)| *key != "token" && old.get(*key) != Some(*value));
     let (mut changes, mut conflicts) = (Vec::new(), Vec::new());
     for (key, value) in differing {
-        let change = format!("{key}: {} -> {}", shown(key, old.get(key)), shown(key, Some(value)));
+        let change =
+            format!("{key}: {} -> {}", display_value(key, old.get(key)), display_value(key, Some(value)));
         // Setting `data_dir` always conflicts, because the default directory may hold the agent's identity.
         if old.contains_key(key) || key == "data_dir" {
             conflicts.push(change.clone());
@@ -265,10 +271,10 @@ pub(super) fn changes(old: &Map<String, Value>, new: &Map<String, Value>) -> (Ve
     (changes, conflicts)
 }
 
-pub(super) fn object(origin: &str, text: &str) -> anyhow::Result<Map<String, Value>> {
+pub(super) fn parse_mapping(origin: &str, text: &str) -> anyhow::Result<Map<String, Value>> {
     match parse_yaml(origin, text)? {
         Value::Object(map) => Ok(map),
-        _ => Err(Failure::usage(format!("{origin}: invalid config file; expected a YAML mapping")).into()),
+        _ => Err(CliError::usage(format!("{origin}: invalid config file; expected a YAML mapping")).into()),
     }
 }
 

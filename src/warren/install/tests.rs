@@ -8,98 +8,106 @@ use std::{
 use clap::Parser;
 
 use super::{
-    found::{File, Found},
-    is_agents, leave,
-    machine::{Content, Ids, Owner},
+    describe,
+    detect::{ExistingFile, HostState},
+    is_agent_data_dir,
+    machine::{FileContent, FileOwner, ServiceIds},
     paths::{BINARY_PATH, InstallPaths, PACKAGED_BINARY_PATH, PACKAGED_SYSUSERS},
-    plan::{self, Plan, Step},
-    settings, show, unit,
+    plan::{self, InstallPlan, InstallStep},
+    settings, systemd_unit, uninstall,
 };
 use crate::{
-    cli::{Cli, Command},
-    exit::{Exit, Failure},
+    cli::{Cli, CliCommand},
+    exit::{CliError, Exit},
     exit_mapping::exit_code_of,
-    install::flags::{InstallArgs, ServiceVerb},
+    install::flags::{AgentInstallArgs, AgentServiceCommand},
 };
 
-const SERVICE: Ids = Ids { uid: 990, gid: 991 };
+const SERVICE: ServiceIds = ServiceIds { uid: 990, gid: 991 };
 const FLAGS: &str = "--gateway https://gateway --name a";
 
 fn paths() -> InstallPaths {
     InstallPaths::agent(None)
 }
 
-fn args(line: &str) -> InstallArgs {
+fn args(line: &str) -> AgentInstallArgs {
     let words = ["warren", "agent", "install"].into_iter().chain(line.split_whitespace());
-    let Command::Agent(agent) = Cli::try_parse_from(words).unwrap().command else { panic!("an agent") };
-    let Some(ServiceVerb::Install(args)) = agent.service else { panic!("an installation") };
+    let CliCommand::Agent(agent) = Cli::try_parse_from(words).unwrap().command else { panic!("an agent") };
+    let Some(AgentServiceCommand::Install(args)) = agent.service else { panic!("an installation") };
     *args
 }
 
-fn bare() -> Found {
-    Found { program: "/media/usb/warren".into(), ..Found::default() }
+fn fresh_host() -> HostState {
+    HostState { current_exe: "/media/usb/warren".into(), ..HostState::default() }
 }
 
-fn plan(line: &str, found: &Found) -> Result<Plan, (Exit, String)> {
+fn plan(line: &str, host: &HostState) -> Result<InstallPlan, (Exit, String)> {
     let args = args(line);
-    let paths = InstallPaths::agent(args.which.instance.clone());
-    let told = |error: anyhow::Error| (exit_code_of(&error), format!("{error:#}"));
-    let settings = settings::settle(&paths, &args, found.text(&paths.config())).map_err(told)?;
+    let paths = InstallPaths::agent(args.selector.instance.clone());
+    let message = |error: anyhow::Error| (exit_code_of(&error), format!("{error:#}"));
+    let settings =
+        settings::merge_settings(&paths, &args, host.file_text(&paths.config())).map_err(message)?;
     let token = args.site.token.clone();
-    let wish = plan::Wish { settings, token, start: !args.no_start, force: args.force, anew: args.re_enroll };
-    plan::install(&paths, &wish, found).map_err(|failure: Failure| told(failure.into()))
+    let options = plan::InstallOptions {
+        settings,
+        token,
+        start: !args.no_start,
+        force: args.force,
+        re_enroll: args.re_enroll,
+    };
+    plan::plan_install(&paths, &options, host).map_err(|failure: CliError| message(failure.into()))
 }
 
 /// Returns the host's state after the plan has been applied and the agent has enrolled.
-fn after(plan: &Plan, mut found: Found) -> Found {
-    found.service = Some(SERVICE);
+fn simulate(plan: &InstallPlan, mut host: HostState) -> HostState {
+    host.service_ids = Some(SERVICE);
     for step in &plan.steps {
         match step {
-            Step::Write { path, mode, owner, content } => {
+            InstallStep::Write { path, mode, owner, content } => {
                 let (uid, gid) = match owner {
-                    Owner::Root => (0, 0),
-                    Owner::RootForService => (0, SERVICE.gid),
-                    Owner::Service => (SERVICE.uid, SERVICE.gid),
+                    FileOwner::Root => (0, 0),
+                    FileOwner::RootForService => (0, SERVICE.gid),
+                    FileOwner::Service => (SERVICE.uid, SERVICE.gid),
                 };
                 let content = match content {
-                    Content::Text(text) | Content::Secret(text) => text.clone().into_bytes(),
-                    Content::Copy(_) => {
-                        found.program_is_there = true;
+                    FileContent::Text(text) | FileContent::Secret(text) => text.clone().into_bytes(),
+                    FileContent::Copy(_) => {
+                        host.binary_is_current = true;
                         Vec::new()
                     }
                 };
-                found.files.insert(path.clone(), File { content, mode: *mode, uid, gid });
+                host.files.insert(path.clone(), ExistingFile { content, mode: *mode, uid, gid });
             }
-            Step::Folder { path, .. } => {
-                found.folders.insert(path.clone());
+            InstallStep::CreateDir { path, .. } => {
+                host.dirs.insert(path.clone());
             }
-            Step::Remove(path) => {
-                found.files.remove(path);
+            InstallStep::Remove(path) => {
+                host.files.remove(path);
             }
-            Step::Note(_)
-            | Step::RemoveFolder(_)
-            | Step::RemoveIfEmpty(_)
-            | Step::Run(_)
-            | Step::CheckLeft => {}
-            Step::AwaitReady => (found.active, found.ready, found.enrolled) = (true, true, true),
+            InstallStep::Touch(_)
+            | InstallStep::RemoveDirAll(_)
+            | InstallStep::RemoveIfEmpty(_)
+            | InstallStep::Run(_)
+            | InstallStep::VerifyLeftGroup => {}
+            InstallStep::AwaitReady => (host.active, host.ready, host.enrolled) = (true, true, true),
         }
     }
-    (found.enabled, found.unread, found.stale, found.has_left) = (true, false, false, false);
-    found.agent = found.enrolled.then(|| "agt-1".to_owned());
-    found
+    (host.enabled, host.needs_daemon_reload, host.stale, host.has_left) = (true, false, false, false);
+    host.agent = host.enrolled.then(|| "agt-1".to_owned());
+    host
 }
 
-fn lines(plan: &Plan) -> Vec<String> {
-    plan.steps.iter().map(show::line).collect()
+fn lines(plan: &InstallPlan) -> Vec<String> {
+    plan.steps.iter().map(describe::describe_step).collect()
 }
 
-fn installed() -> Found {
-    after(&plan(&format!("{FLAGS} --token eyJ"), &bare()).unwrap(), bare())
+fn installed() -> HostState {
+    simulate(&plan(&format!("{FLAGS} --token eyJ"), &fresh_host()).unwrap(), fresh_host())
 }
 
 #[test]
-fn a_bare_machine_gets_everything_in_order() {
-    let plan = plan(&format!("{FLAGS} --token eyJhush"), &bare()).unwrap();
+fn fresh_install_plans_all_steps_in_order() {
+    let plan = plan(&format!("{FLAGS} --token eyJhush"), &fresh_host()).unwrap();
     assert_eq!(
         lines(&plan),
         [
@@ -117,23 +125,23 @@ fn a_bare_machine_gets_everything_in_order() {
             "remove /etc/warren/agent.token",
         ]
     );
-    let shown = show::whole(&plan);
-    assert!(shown.contains("    token: \"@/etc/warren/agent.token\"\n"), "{shown}");
+    let output = describe::describe_plan(&plan);
+    assert!(output.contains("    token: \"@/etc/warren/agent.token\"\n"), "{output}");
     assert!(
-        shown.contains("    ExecStart=/usr/local/bin/warren agent --config /etc/warren/agent.yaml\n"),
-        "{shown}"
+        output.contains("    ExecStart=/usr/local/bin/warren agent --config /etc/warren/agent.yaml\n"),
+        "{output}"
     );
-    assert!(!shown.contains("hush") && !format!("{plan:?}").contains("hush"), "{shown}");
+    assert!(!output.contains("hush") && !format!("{plan:?}").contains("hush"), "{output}");
 }
 
 #[test]
-fn a_sites_key_is_written_once_and_never_shown() {
-    let folder = tempfile::tempdir().unwrap();
-    let key = folder.path().join("site.key");
+fn site_key_is_written_once_and_redacted() {
+    let dir = tempfile::tempdir().unwrap();
+    let key = dir.path().join("site.key");
     std::fs::write(&key, format!("{}\n", *warren_identity::SiteKey::generate())).unwrap();
     std::fs::set_permissions(&key, std::fs::Permissions::from_mode(0o600)).unwrap();
     let line = format!("{FLAGS} --site-key {}", key.display());
-    let first = plan(&format!("{line} --token eyJ"), &bare()).unwrap();
+    let first = plan(&format!("{line} --token eyJ"), &fresh_host()).unwrap();
     assert!(
         lines(&first).contains(
             &"write /etc/warren/agent.site-key (contents redacted; mode 0600, owned by the service user)"
@@ -141,82 +149,85 @@ fn a_sites_key_is_written_once_and_never_shown() {
         )
     );
     let secret = std::fs::read_to_string(&key).unwrap();
-    assert!(!show::whole(&first).contains(secret.trim()) && !format!("{first:?}").contains(secret.trim()));
-    assert_eq!(plan(&line, &after(&first, bare())).unwrap().changes, Vec::<String>::new());
+    assert!(
+        !describe::describe_plan(&first).contains(secret.trim())
+            && !format!("{first:?}").contains(secret.trim())
+    );
+    assert_eq!(plan(&line, &simulate(&first, fresh_host())).unwrap().changes, Vec::<String>::new());
 }
 
 #[test]
-fn what_is_as_it_should_be_is_left_alone() {
-    let found = installed();
+fn reinstall_is_idempotent() {
+    let host = installed();
     for line in ["", FLAGS, &format!("{FLAGS} --token eyJother")] {
-        let again = plan(line, &found).unwrap();
+        let again = plan(line, &host).unwrap();
         assert_eq!(lines(&again), ["wait for the service to become ready"], "{line}");
         assert!(again.changes.is_empty(), "{again:?}");
     }
-    let stopped = Found { active: false, ready: false, ..installed() };
+    let stopped = HostState { active: false, ready: false, ..installed() };
     assert_eq!(
         lines(&plan("", &stopped).unwrap()),
         ["run systemctl restart warren-agent.service", "wait for the service to become ready"]
     );
-    let mut opened = installed();
-    opened.files.get_mut(&paths().config()).unwrap().mode = 0o644;
-    assert!(lines(&plan("", &opened).unwrap())[0].starts_with("write /etc/warren/agent.yaml"));
+    let mut world_readable = installed();
+    world_readable.files.get_mut(&paths().config()).unwrap().mode = 0o644;
+    assert!(lines(&plan("", &world_readable).unwrap())[0].starts_with("write /etc/warren/agent.yaml"));
 }
 
 #[test]
-fn an_installation_that_did_not_come_to_its_end_is_gone_on_with() {
-    let unread = Found { unread: true, ..installed() };
+fn interrupted_install_is_resumed() {
+    let not_reloaded = HostState { needs_daemon_reload: true, ..installed() };
     assert_eq!(
-        lines(&plan("", &unread).unwrap()),
+        lines(&plan("", &not_reloaded).unwrap()),
         [
             "run systemctl daemon-reload",
             "run systemctl restart warren-agent.service",
             "wait for the service to become ready"
         ]
     );
-    let stale = Found { stale: true, ..installed() };
+    let stale = HostState { stale: true, ..installed() };
     let again = plan("", &stale).unwrap();
     assert_eq!(
         lines(&again),
         ["run systemctl restart warren-agent.service", "wait for the service to become ready"]
     );
-    assert_eq!(lines(&plan("", &after(&again, stale)).unwrap()), ["wait for the service to become ready"]);
+    assert_eq!(lines(&plan("", &simulate(&again, stale)).unwrap()), ["wait for the service to become ready"]);
 }
 
 #[test]
-fn who_is_nobody_needs_a_token() {
-    for found in [
+fn unenrolled_agent_requires_token() {
+    for host in [
         // The config file still names the token file, which was deleted after enrollment.
-        Found { enrolled: false, ready: false, active: false, ..installed() },
-        Found { has_left: true, enrolled: false, ready: false, active: false, ..installed() },
+        HostState { enrolled: false, ready: false, active: false, ..installed() },
+        HostState { has_left: true, enrolled: false, ready: false, active: false, ..installed() },
     ] {
-        let (exit, told) = plan("", &found).unwrap_err();
-        assert!(exit == Exit::Usage && told.contains("not enrolled yet"), "{told}");
-        assert!(plan("--token eyJ", &found).is_ok());
+        let (exit, message) = plan("", &host).unwrap_err();
+        assert!(exit == Exit::Usage && message.contains("not enrolled yet"), "{message}");
+        assert!(plan("--token eyJ", &host).is_ok());
     }
-    let file = File {
+    let file = ExistingFile {
         content: b"gateways: [https://g]\ntoken: \"@/srv/site.jwt\"\n".to_vec(),
         mode: 0o640,
         uid: 0,
         gid: SERVICE.gid,
     };
-    let mut elsewhere = bare();
+    let mut elsewhere = fresh_host();
     elsewhere.files.insert(paths().config(), file);
     assert!(plan("", &elsewhere).is_ok());
 }
 
 #[test]
-fn an_empty_token_is_none() {
+fn empty_token_is_ignored() {
     let mut args = args(FLAGS);
     args.site.token = Some(String::new());
-    let settings = settings::settle(&paths(), &args, None).unwrap();
+    let settings = settings::merge_settings(&paths(), &args, None).unwrap();
     assert!(!settings.text.contains("token"), "{}", settings.text);
 }
 
 #[test]
-fn another_program_is_an_upgrade_and_restarts() {
-    let found = Found { program_is_there: false, ..installed() };
-    let upgrade = plan("", &found).unwrap();
+fn different_binary_upgrades_and_restarts() {
+    let host = HostState { binary_is_current: false, ..installed() };
+    let upgrade = plan("", &host).unwrap();
     assert_eq!(
         lines(&upgrade),
         [
@@ -229,43 +240,56 @@ fn another_program_is_an_upgrade_and_restarts() {
 }
 
 #[test]
-fn other_settings_need_force_and_keep_the_rest() {
-    let mut found = installed();
-    let file = found.files.get_mut(&paths().config()).unwrap();
+fn changed_setting_requires_force_and_keeps_others() {
+    let mut host = installed();
+    let file = host.files.get_mut(&paths().config()).unwrap();
     file.content = b"# ours\ngateways: [https://gateway]\nname: a\negress: {deny: [10.0.0.0/8]}\n".to_vec();
     let before = file.content.clone();
-    assert!(plan("--name a", &found).unwrap().changes.is_empty(), "the user's file is unchanged");
+    assert!(plan("--name a", &host).unwrap().changes.is_empty(), "the user's file is unchanged");
 
-    let (exit, told) = plan("--name b --proxy http://u:hush@p:1", &found).unwrap_err();
+    let (exit, message) = plan("--name b --proxy http://u:hush@p:1", &host).unwrap_err();
     assert_eq!(exit, Exit::Refused);
-    assert!(told.contains("(name: a -> b)") && told.contains("--force") && !told.contains("hush"), "{told}");
+    assert!(
+        message.contains("(name: a -> b)") && message.contains("--force") && !message.contains("hush"),
+        "{message}"
+    );
 
     // Adding a setting is not a conflict.
-    let added = plan("--proxy http://u:hush@p:1 --metrics 127.0.0.1:9101", &found).unwrap();
+    let added = plan("--proxy http://u:hush@p:1 --metrics 127.0.0.1:9101", &host).unwrap();
     assert!(added.changes[0].contains("proxy: (unset) -> (redacted)"), "{added:?}");
 
-    let forced = plan("--name b --force", &found).unwrap();
-    let after = after(&forced, found);
-    let text = after.text(&paths().config()).unwrap();
+    let forced = plan("--name b --force", &host).unwrap();
+    let updated = simulate(&forced, host);
+    let text = updated.file_text(&paths().config()).unwrap();
     assert!(
         text.contains("name: b\n") && text.contains("10.0.0.0/8") && text.contains("https://gateway"),
         "{text}"
     );
-    assert_eq!(after.files[&paths().config_backup()].content, before);
+    assert_eq!(updated.files[&paths().config_backup()].content, before);
     assert!(forced.changes[0].contains("name: a -> b"), "{forced:?}");
     assert!(lines(&forced).contains(&"run systemctl restart warren-agent.service".to_owned()));
 }
 
 #[test]
-fn a_packages_files_are_its_own() {
-    let mut found =
-        Found { packaged: true, program: PACKAGED_BINARY_PATH.into(), service: Some(SERVICE), ..bare() };
-    let file = File { content: unit::sysusers(&paths()).into_bytes(), mode: 0o644, uid: 0, gid: 0 };
-    found.files.insert(PACKAGED_SYSUSERS.into(), file);
-    let comments = File { content: b"# nothing yet\n".to_vec(), mode: 0o640, uid: 0, gid: SERVICE.gid };
-    found.files.insert(paths().config(), comments);
-    found.folders.insert("/etc/warren".into());
-    let plan = plan(&format!("{FLAGS} --token eyJ"), &found).unwrap();
+fn packaged_files_are_not_overwritten() {
+    let mut host = HostState {
+        packaged: true,
+        current_exe: PACKAGED_BINARY_PATH.into(),
+        service_ids: Some(SERVICE),
+        ..fresh_host()
+    };
+    let file = ExistingFile {
+        content: systemd_unit::render_sysusers(&paths()).into_bytes(),
+        mode: 0o644,
+        uid: 0,
+        gid: 0,
+    };
+    host.files.insert(PACKAGED_SYSUSERS.into(), file);
+    let comments =
+        ExistingFile { content: b"# nothing yet\n".to_vec(), mode: 0o640, uid: 0, gid: SERVICE.gid };
+    host.files.insert(paths().config(), comments);
+    host.dirs.insert("/etc/warren".into());
+    let plan = plan(&format!("{FLAGS} --token eyJ"), &host).unwrap();
     assert_eq!(
         lines(&plan)[..2],
         [
@@ -279,73 +303,74 @@ fn a_packages_files_are_its_own() {
     );
 
     // This unit predates the package. If it stayed, it would keep running the old binary.
-    let former = unit::text(&paths(), Path::new(BINARY_PATH));
-    let file = File { content: former.into_bytes(), mode: 0o644, uid: 0, gid: 0 };
-    found.files.insert(paths().unit_file(), file);
-    found.enabled = true;
-    let plan = self::plan(&format!("{FLAGS} --token eyJ"), &found).unwrap();
+    let old_unit = systemd_unit::render_unit(&paths(), Path::new(BINARY_PATH));
+    let file = ExistingFile { content: old_unit.into_bytes(), mode: 0o644, uid: 0, gid: 0 };
+    host.files.insert(paths().unit_file(), file);
+    host.enabled = true;
+    let plan = self::plan(&format!("{FLAGS} --token eyJ"), &host).unwrap();
     let steps = [
         "remove /etc/systemd/system/warren-agent.service",
         "run systemctl daemon-reload",
         "run systemctl reenable warren-agent.service",
     ];
     assert!(lines(&plan).windows(3).any(|lines| lines == steps), "{plan:?}");
-    found.files.get_mut(&paths().unit_file()).unwrap().content = b"[Service]\n# people's own\n".to_vec();
-    let plan = self::plan(&format!("{FLAGS} --token eyJ"), &found).unwrap();
+    host.files.get_mut(&paths().unit_file()).unwrap().content = b"[Service]\n# people's own\n".to_vec();
+    let plan = self::plan(&format!("{FLAGS} --token eyJ"), &host).unwrap();
     assert!(!lines(&plan).contains(&steps[0].to_owned()), "{plan:?}");
 
-    found.program = "/media/usb/warren".into();
-    let (exit, told) = self::plan(&format!("{FLAGS} --token eyJ"), &found).unwrap_err();
-    assert!(exit == Exit::Refused && told.contains("/usr/bin/warren"), "{told}");
+    host.current_exe = "/media/usb/warren".into();
+    let (exit, message) = self::plan(&format!("{FLAGS} --token eyJ"), &host).unwrap_err();
+    assert!(exit == Exit::Refused && message.contains("/usr/bin/warren"), "{message}");
 }
 
 #[test]
-fn a_unit_of_somebody_else_needs_force() {
-    let mut found = installed();
-    found.files.get_mut(&paths().unit_file()).unwrap().content =
+fn foreign_unit_requires_force() {
+    let mut host = installed();
+    host.files.get_mut(&paths().unit_file()).unwrap().content =
         b"[Service]\nExecStart=/opt/warren\n".to_vec();
-    let (exit, told) = plan("", &found).unwrap_err();
+    let (exit, message) = plan("", &host).unwrap_err();
     assert!(
-        exit == Exit::Refused && told.contains("warren-agent.service` exists and was not created by Warren"),
-        "{told}"
+        exit == Exit::Refused
+            && message.contains("warren-agent.service` exists and was not created by Warren"),
+        "{message}"
     );
-    let forced = plan("--force", &found).unwrap();
+    let forced = plan("--force", &host).unwrap();
     assert!(lines(&forced).contains(&"run systemctl daemon-reload".to_owned()), "{forced:?}");
 }
 
 #[test]
-fn a_data_folder_elsewhere_is_opened_to_the_service() {
-    let plan = plan(&format!("{FLAGS} --token eyJ --data-dir /data/warren"), &bare()).unwrap();
+fn custom_data_dir_gets_drop_in() {
+    let plan = plan(&format!("{FLAGS} --token eyJ --data-dir /data/warren"), &fresh_host()).unwrap();
     let lines = lines(&plan);
     for line in [
         "create /data/warren (mode 0700, owned by the service user)",
         "write /etc/systemd/system/warren-agent.service.d/data-dir.conf (mode 0644, owner root)",
     ] {
-        assert!(lines.iter().any(|found| found == line), "{line} in {lines:?}");
+        assert!(lines.iter().any(|host| host == line), "{line} in {lines:?}");
     }
-    let (exit, told) =
-        self::plan(&format!("{FLAGS} --token eyJ --data-dir /home/ann/warren"), &bare()).unwrap_err();
-    assert!(exit == Exit::Usage && told.contains("cannot access `/home/ann/warren`"), "{told}");
+    let (exit, message) =
+        self::plan(&format!("{FLAGS} --token eyJ --data-dir /home/ann/warren"), &fresh_host()).unwrap_err();
+    assert!(exit == Exit::Usage && message.contains("cannot access `/home/ann/warren`"), "{message}");
 }
 
 #[test]
-fn what_cannot_work_is_said_before_anything_is_done() {
+fn invalid_flags_fail_during_planning() {
     for (line, word) in [
         (FLAGS, "not enrolled yet"),
         ("--token eyJ", "gateways: required"),
         ("--gateway http://plain --token eyJ --metrics nowhere", "metrics"),
         ("--gateway https://g --token eyJ --instance acme", "--peer-listen"),
     ] {
-        let (exit, told) = plan(line, &bare()).unwrap_err();
-        assert!(exit == Exit::Usage && told.contains(word), "{line}: {told}");
+        let (exit, message) = plan(line, &fresh_host()).unwrap_err();
+        assert!(exit == Exit::Usage && message.contains(word), "{line}: {message}");
     }
 }
 
 #[test]
-fn an_instance_has_files_of_its_own() {
+fn instance_has_separate_files_and_user() {
     let line = format!("{FLAGS} --token eyJ --instance acme --peer-listen 0.0.0.0:7401 --no-start");
-    let plan = plan(&line, &bare()).unwrap();
-    let shown = show::whole(&plan);
+    let plan = plan(&line, &fresh_host()).unwrap();
+    let output = describe::describe_plan(&plan);
     for text in [
         "write /etc/warren/agent-acme.yaml (",
         "    data_dir: /var/lib/warren-agent-acme\n",
@@ -356,45 +381,50 @@ fn an_instance_has_files_of_its_own() {
         "write /etc/systemd/system/warren-agent-acme.service (",
         "run systemctl enable warren-agent-acme.service\n",
     ] {
-        assert!(shown.contains(text), "{text} in {shown}");
+        assert!(output.contains(text), "{text} in {output}");
     }
-    assert!(lines(&plan).iter().all(|line| !line.contains("restart") && !line.contains("wait")), "{shown}");
+    assert!(lines(&plan).iter().all(|line| !line.contains("restart") && !line.contains("wait")), "{output}");
 
     // The default agent's directory is not accessible to other users.
-    let (exit, told) =
-        self::plan(&format!("{line} --data-dir /var/lib/warren/agent-acme"), &bare()).unwrap_err();
+    let (exit, message) =
+        self::plan(&format!("{line} --data-dir /var/lib/warren/agent-acme"), &fresh_host()).unwrap_err();
     assert!(
-        exit == Exit::Usage && told.contains("move the directory to `/var/lib/warren-agent-acme`"),
-        "{told}"
+        exit == Exit::Usage && message.contains("move the directory to `/var/lib/warren-agent-acme`"),
+        "{message}"
     );
 
     // An instance's user is removed even if other agents remain.
     let acme = InstallPaths::agent(Some("acme".parse().unwrap()));
-    let found = Found { neighbours: true, ..after(&plan, bare()) };
-    let wish = leave::Wish { data_dir: acme.data_dir(), ..wish(false, true) };
-    let gone = lines(&leave::uninstall(&acme, &wish, &found).unwrap());
+    let host = HostState { has_other_units: true, ..simulate(&plan, fresh_host()) };
+    let options = uninstall::UninstallOptions { data_dir: acme.data_dir(), ..uninstall_options(false, true) };
+    let removal = lines(&uninstall::plan_uninstall(&acme, &options, &host).unwrap());
     let last = ["run userdel warren-acme", "remove /etc/sysusers.d/warren-agent-acme.conf"];
-    assert!(gone.ends_with(&last.map(str::to_owned)), "{gone:?}");
+    assert!(removal.ends_with(&last.map(str::to_owned)), "{removal:?}");
 }
 
 #[test]
-fn the_account_of_a_person_is_neither_used_nor_removed() {
-    let found = Found { person: true, service: Some(SERVICE), ..bare() };
-    let (exit, told) = plan(&format!("{FLAGS} --token eyJ"), &found).unwrap_err();
-    assert!(exit == Exit::Refused && told.contains("is a login account"), "{told}");
-    assert!(plan(&format!("{FLAGS} --token eyJ --force"), &found).is_ok());
-    let installed = Found { person: true, ..installed() };
-    let plan = leave::uninstall(&paths(), &wish(false, true), &installed).unwrap();
+fn login_account_is_neither_used_nor_removed() {
+    let host = HostState { is_login_account: true, service_ids: Some(SERVICE), ..fresh_host() };
+    let (exit, message) = plan(&format!("{FLAGS} --token eyJ"), &host).unwrap_err();
+    assert!(exit == Exit::Refused && message.contains("is a login account"), "{message}");
+    assert!(plan(&format!("{FLAGS} --token eyJ --force"), &host).is_ok());
+    let installed = HostState { is_login_account: true, ..installed() };
+    let plan = uninstall::plan_uninstall(&paths(), &uninstall_options(false, true), &installed).unwrap();
     assert!(!lines(&plan).iter().any(|line| line.contains("userdel")), "{plan:?}");
 }
 
-fn wish(leave: bool, purge: bool) -> leave::Wish {
-    leave::Wish { leave, purge, data_dir: PathBuf::from("/var/lib/warren/agent"), data_is_agents: true }
+fn uninstall_options(leave: bool, purge: bool) -> uninstall::UninstallOptions {
+    uninstall::UninstallOptions {
+        leave,
+        purge,
+        data_dir: PathBuf::from("/var/lib/warren/agent"),
+        is_agent_data_dir: true,
+    }
 }
 
 #[test]
-fn uninstalling_keeps_identity_and_settings() {
-    let plan = leave::uninstall(&paths(), &wish(false, false), &installed()).unwrap();
+fn uninstall_keeps_identity_and_config() {
+    let plan = uninstall::plan_uninstall(&paths(), &uninstall_options(false, false), &installed()).unwrap();
     assert_eq!(
         lines(&plan),
         [
@@ -403,15 +433,16 @@ fn uninstalling_keeps_identity_and_settings() {
             "run systemctl daemon-reload",
         ]
     );
-    let nothing = leave::uninstall(&paths(), &wish(false, false), &bare()).unwrap();
-    assert_eq!(nothing, Plan::default());
+    let nothing =
+        uninstall::plan_uninstall(&paths(), &uninstall_options(false, false), &fresh_host()).unwrap();
+    assert_eq!(nothing, InstallPlan::default());
 }
 
 #[test]
-fn leaving_comes_before_everything_is_removed() {
-    let mut found = installed();
-    found.folders.insert("/var/lib/warren/agent".into());
-    let plan = leave::uninstall(&paths(), &wish(true, true), &found).unwrap();
+fn agent_leaves_group_before_purge() {
+    let mut host = installed();
+    host.dirs.insert("/var/lib/warren/agent".into());
+    let plan = uninstall::plan_uninstall(&paths(), &uninstall_options(true, true), &host).unwrap();
     assert_eq!(
         lines(&plan),
         [
@@ -430,22 +461,24 @@ fn leaving_comes_before_everything_is_removed() {
             "remove /usr/local/bin/warren",
         ]
     );
-    let stopped = Found { active: false, ..installed() };
-    let refused = leave::uninstall(&paths(), &wish(true, false), &stopped).unwrap_err();
-    assert!(refused.to_string().contains("is not running"), "{refused}");
+    let stopped = HostState { active: false, ..installed() };
+    let error = uninstall::plan_uninstall(&paths(), &uninstall_options(true, false), &stopped).unwrap_err();
+    assert!(error.to_string().contains("is not running"), "{error}");
     // A rerun after a failed step, when the agent has already left its group.
-    let halfway = Found { has_left: true, enrolled: false, agent: None, active: false, ..installed() };
-    let resumed = leave::uninstall(&paths(), &wish(true, true), &halfway).unwrap();
+    let halfway = HostState { has_left: true, enrolled: false, agent: None, active: false, ..installed() };
+    let resumed = uninstall::plan_uninstall(&paths(), &uninstall_options(true, true), &halfway).unwrap();
     assert_eq!(lines(&resumed)[0], "run systemctl disable --now warren-agent.service");
 }
 
 #[test]
-fn a_drop_in_goes_with_its_folder_and_systemd_is_told() {
-    let found =
-        after(&plan(&format!("{FLAGS} --token eyJ --data-dir /data/warren"), &bare()).unwrap(), bare());
-    let mut of_package = Found { packaged: true, ..found };
+fn uninstall_removes_drop_in_and_reloads_systemd() {
+    let host = simulate(
+        &plan(&format!("{FLAGS} --token eyJ --data-dir /data/warren"), &fresh_host()).unwrap(),
+        fresh_host(),
+    );
+    let mut of_package = HostState { packaged: true, ..host };
     of_package.files.remove(&paths().unit_file());
-    let plan = leave::uninstall(&paths(), &wish(false, false), &of_package).unwrap();
+    let plan = uninstall::plan_uninstall(&paths(), &uninstall_options(false, false), &of_package).unwrap();
     assert_eq!(
         lines(&plan)[1..],
         [
@@ -457,41 +490,42 @@ fn a_drop_in_goes_with_its_folder_and_systemd_is_told() {
 }
 
 #[test]
-fn only_an_agents_folder_may_be_purged() {
-    let folder = tempfile::tempdir().unwrap();
-    assert!(is_agents(&folder.path().join("absent")).unwrap());
+fn dir_with_foreign_files_is_not_agent_data_dir() {
+    let dir = tempfile::tempdir().unwrap();
+    assert!(is_agent_data_dir(&dir.path().join("absent")).unwrap());
     // The files of an agent that is awaiting approval.
     for name in ["agent.key", "boot-id", "pending-approval", "group.lock", "boot-id.7sFq-x_A.new"] {
-        std::fs::write(folder.path().join(name), "").unwrap();
+        std::fs::write(dir.path().join(name), "").unwrap();
     }
-    assert!(is_agents(folder.path()).unwrap());
-    std::fs::create_dir(folder.path().join("photos")).unwrap();
-    assert!(!is_agents(folder.path()).unwrap());
+    assert!(is_agent_data_dir(dir.path()).unwrap());
+    std::fs::create_dir(dir.path().join("photos")).unwrap();
+    assert!(!is_agent_data_dir(dir.path()).unwrap());
 }
 
 #[test]
-fn what_others_need_is_not_purged() {
-    let mut found = Found { neighbours: true, ..installed() };
-    let plan = leave::uninstall(&paths(), &wish(false, true), &found).unwrap();
+fn purge_keeps_shared_and_foreign_files() {
+    let mut host = HostState { has_other_units: true, ..installed() };
+    let plan = uninstall::plan_uninstall(&paths(), &uninstall_options(false, true), &host).unwrap();
     let shared = ["userdel", "sysusers", BINARY_PATH, "/etc/warren if"];
     assert!(lines(&plan).iter().all(|line| shared.iter().all(|word| !line.contains(word))), "{plan:?}");
 
-    found.folders.insert(Path::new("/var/lib/warren/agent").to_owned());
-    let strangers = leave::Wish { data_is_agents: false, ..wish(false, true) };
-    let refused = leave::uninstall(&paths(), &strangers, &found).unwrap_err();
-    assert!(refused.to_string().contains("contains files that do not belong to an agent"), "{refused}");
+    host.dirs.insert(Path::new("/var/lib/warren/agent").to_owned());
+    let foreign_dir =
+        uninstall::UninstallOptions { is_agent_data_dir: false, ..uninstall_options(false, true) };
+    let error = uninstall::plan_uninstall(&paths(), &foreign_dir, &host).unwrap_err();
+    assert!(error.to_string().contains("contains files that do not belong to an agent"), "{error}");
 }
 
 #[test]
-fn what_the_settings_name_is_found_from_the_services_folder_and_headers_are_not_shown() {
-    let folder = tempfile::tempdir().unwrap();
-    let here = std::env::current_dir().unwrap();
-    let up = "../".repeat(here.components().count() - 1);
-    let name = format!("{up}{}", folder.path().strip_prefix("/").unwrap().display());
-    let authority = warren_identity::Authority::generate(std::time::SystemTime::now()).unwrap();
-    std::fs::write(folder.path().join("ca.pem"), authority.bundle_pem()).unwrap();
-    std::fs::write(folder.path().join("token"), "hush").unwrap();
-    let config = folder.path().join("more.yaml");
+fn config_paths_become_absolute_and_headers_are_redacted() {
+    let dir = tempfile::tempdir().unwrap();
+    let cwd = std::env::current_dir().unwrap();
+    let up = "../".repeat(cwd.components().count() - 1);
+    let name = format!("{up}{}", dir.path().strip_prefix("/").unwrap().display());
+    let authority = warren_identity::CertificateAuthority::generate(std::time::SystemTime::now()).unwrap();
+    std::fs::write(dir.path().join("ca.pem"), authority.bundle_pem()).unwrap();
+    std::fs::write(dir.path().join("token"), "hush").unwrap();
+    let config = dir.path().join("more.yaml");
     let otlp = |key: &str| {
         format!(
             "otlp:\n  endpoint: https://otel\n  ca: {name}/ca.pem\n  headers: [authorization=@{name}/token, x-key={key}]\n"
@@ -499,29 +533,29 @@ fn what_the_settings_name_is_found_from_the_services_folder_and_headers_are_not_
     };
     std::fs::write(&config, otlp("hush")).unwrap();
     let line = format!("{FLAGS} --config {}", config.display());
-    let found = after(&plan(&format!("{line} --token eyJ"), &bare()).unwrap(), bare());
-    let text = found.text(&paths().config()).unwrap();
-    let whole = here.join(&name);
-    assert!(text.contains(&format!("ca: {}/ca.pem", whole.display())), "{text}");
-    assert!(text.contains(&format!("authorization=@{}/token", whole.display())), "{text}");
+    let host = simulate(&plan(&format!("{line} --token eyJ"), &fresh_host()).unwrap(), fresh_host());
+    let text = host.file_text(&paths().config()).unwrap();
+    let absolute = cwd.join(&name);
+    assert!(text.contains(&format!("ca: {}/ca.pem", absolute.display())), "{text}");
+    assert!(text.contains(&format!("authorization=@{}/token", absolute.display())), "{text}");
     assert!(text.contains("x-key=hush"), "{text}");
 
     std::fs::write(&config, otlp("quiet")).unwrap();
-    let (exit, told) = plan(&line, &found).unwrap_err();
-    assert!(exit == Exit::Refused && told.contains("otlp: (redacted) -> (redacted)"), "{told}");
-    let shown = show::whole(&plan(&format!("{line} --force"), &found).unwrap());
-    assert!(!shown.contains("quiet") && !shown.contains("hush"), "{shown}");
+    let (exit, message) = plan(&line, &host).unwrap_err();
+    assert!(exit == Exit::Refused && message.contains("otlp: (redacted) -> (redacted)"), "{message}");
+    let output = describe::describe_plan(&plan(&format!("{line} --force"), &host).unwrap());
+    assert!(!output.contains("quiet") && !output.contains("hush"), "{output}");
 }
 
 #[test]
-fn a_revoked_agent_comes_back_as_a_new_one() {
-    let mut found = installed();
-    found.folders.insert(paths().data_dir());
-    let (exit, told) = plan("--re-enroll", &found).unwrap_err();
-    assert!(exit == Exit::Usage && told.contains("--token"), "{told}");
-    let anew = plan("--re-enroll --token eyJ", &found).unwrap();
+fn re_enroll_discards_previous_identity() {
+    let mut host = installed();
+    host.dirs.insert(paths().data_dir());
+    let (exit, message) = plan("--re-enroll", &host).unwrap_err();
+    assert!(exit == Exit::Usage && message.contains("--token"), "{message}");
+    let re_enroll = plan("--re-enroll --token eyJ", &host).unwrap();
     assert_eq!(
-        lines(&anew),
+        lines(&re_enroll),
         [
             "run systemctl stop warren-agent.service",
             "remove /var/lib/warren/agent and its contents",
@@ -531,19 +565,19 @@ fn a_revoked_agent_comes_back_as_a_new_one() {
             "remove /etc/warren/agent.token",
         ]
     );
-    assert!(anew.changes[0].starts_with("discarded the identity of agt-1"), "{anew:?}");
+    assert!(re_enroll.changes[0].starts_with("discarded the identity of agt-1"), "{re_enroll:?}");
 }
 
 #[test]
-fn a_gateway_is_installed_without_a_token() {
+fn gateway_install_needs_no_token() {
     let paths = InstallPaths::gateway();
-    let given = warren_gateway::config::Overrides {
+    let given = warren_gateway::config::GatewayOverrides {
         public_url: Some("https://gateway.example.com".into()),
         ..Default::default()
     };
-    let settings = super::gateway::settle(&paths, &given, Default::default(), None).unwrap();
-    let wish = plan::Wish { settings, token: None, start: true, force: false, anew: false };
-    let plan = plan::install(&paths, &wish, &bare()).unwrap();
+    let settings = super::gateway::merge_settings(&paths, &given, Default::default(), None).unwrap();
+    let options = plan::InstallOptions { settings, token: None, start: true, force: false, re_enroll: false };
+    let plan = plan::plan_install(&paths, &options, &fresh_host()).unwrap();
     assert_eq!(
         lines(&plan)[3..],
         [
@@ -556,16 +590,16 @@ fn a_gateway_is_installed_without_a_token() {
             "wait for the service to become ready",
         ]
     );
-    let shown = show::whole(&plan);
-    assert!(shown.contains("ExecStart=/usr/local/bin/warren gateway --config"), "{shown}");
+    let output = describe::describe_plan(&plan);
+    assert!(output.contains("ExecStart=/usr/local/bin/warren gateway --config"), "{output}");
 }
 
 #[test]
 fn egress_allow_flag_replaces_the_allow_list_and_keeps_other_rules() {
     let args = args(&format!("{FLAGS} --egress-allow db.corp:5432,10.0.0.0/8 --egress-allow *.corp"));
     let installed = "egress: {allow: [old.corp], deny: [10.9.0.0/16]}";
-    let text = settings::settle(&paths(), &args, Some(installed)).unwrap().text;
+    let text = settings::merge_settings(&paths(), &args, Some(installed)).unwrap().text;
     let expected =
         serde_json::json!({ "allow": ["db.corp:5432", "10.0.0.0/8", "*.corp"], "deny": ["10.9.0.0/16"] });
-    assert_eq!(settings::object("test", &text).unwrap()["egress"], expected);
+    assert_eq!(settings::parse_mapping("test", &text).unwrap()["egress"], expected);
 }

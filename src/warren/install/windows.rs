@@ -11,11 +11,11 @@ use std::{fs, io, path::Path};
 
 use anyhow::Context;
 use serde::{Deserialize, Serialize};
-use warren_agent::{LEAVE_NOTE, Token};
+use warren_agent::{LEAVE_REQUEST_FILE, RegistrationToken};
 
 use crate::{
-    exit::Failure,
-    output::{self, Format, talk},
+    exit::CliError,
+    output::{self, OutputFormat, print_stderr},
 };
 
 mod egress;
@@ -28,11 +28,11 @@ mod settings;
 #[path = "windows/step.rs"]
 mod step;
 
-use flags::{InstallArgs, UninstallArgs, WhichService};
+use flags::{AgentInstallArgs, AgentUninstallArgs, ServiceSelector};
 use paths::{BINARY_PATH, InstallPaths, STATE_DIR};
 use step::{WindowsStep, WindowsStepExecutor};
 
-pub(crate) use flags::ServiceVerb;
+pub(crate) use flags::AgentServiceCommand;
 
 /// The JSON output of both commands.
 #[derive(Debug, Serialize)]
@@ -54,31 +54,31 @@ pub(crate) fn hide_secrets() -> anyhow::Result<()> {
     Ok(())
 }
 
-pub(crate) async fn run(command: ServiceVerb, format: Format) -> anyhow::Result<()> {
+pub(crate) async fn run(command: AgentServiceCommand, format: OutputFormat) -> anyhow::Result<()> {
     match command {
-        ServiceVerb::Install(args) => install(*args, format).await,
-        ServiceVerb::Uninstall(args) => uninstall(args, format).await,
+        AgentServiceCommand::Install(args) => install(*args, format).await,
+        AgentServiceCommand::Uninstall(args) => uninstall(args, format).await,
     }
 }
 
-async fn install(mut args: InstallArgs, format: Format) -> anyhow::Result<()> {
-    let paths = resolve_paths(&args.which)?;
+async fn install(mut args: AgentInstallArgs, format: OutputFormat) -> anyhow::Result<()> {
+    let paths = resolve_paths(&args.selector)?;
     if args.manager.is_some() {
-        return Err(Failure::usage("--service-manager is not supported on Windows").into());
+        return Err(CliError::usage("--service-manager is not supported on Windows").into());
     }
     let existing = read_text(&paths.config())?;
     egress::prompt(&mut args, existing.is_some())?;
-    let settings = settings::settle(&paths, &args, existing.as_deref())?;
+    let settings = settings::merge_settings(&paths, &args, existing.as_deref())?;
     if args.re_enroll {
         let message = "--re-enroll is not supported on Windows; run `warren agent uninstall --purge`, then install again";
-        return Err(Failure::usage(message).into());
+        return Err(CliError::usage(message).into());
     }
     if !settings.conflicts.is_empty() && !args.force {
         let message = format!(
             "an agent is already installed with different settings ({}); use --force to install anyway",
             settings.conflicts.join("; ")
         );
-        return Err(Failure::new(crate::exit::Exit::Refused, message).into());
+        return Err(CliError::new(crate::exit::Exit::Refused, message).into());
     }
     let mut steps = vec![
         WindowsStep::Stop,
@@ -95,14 +95,14 @@ async fn install(mut args: InstallArgs, format: Format) -> anyhow::Result<()> {
     steps.extend(settings.ca.map(|ca| WindowsStep::Write(paths.ca(), ca)));
     steps.extend(settings.site_key.map(|key| WindowsStep::Write(paths.site_key(), key.as_bytes().to_vec())));
     if let Some(token) = args.site.token.filter(|token| !token.is_empty()) {
-        let text = Token::from(token).read().context("failed to read the token")?;
+        let text = RegistrationToken::from(token).read().context("failed to read the token")?;
         steps.push(WindowsStep::Write(paths.token(), text.into_bytes()));
     }
     steps.push(WindowsStep::Write(paths.config(), settings.text.into_bytes()));
     if !args.no_start {
         steps.extend([WindowsStep::Start, WindowsStep::AwaitReady, WindowsStep::Remove(paths.token())]);
     }
-    if args.which.dry_run {
+    if args.selector.dry_run {
         return print_dry_run(&steps, &paths);
     }
     let ready = WindowsStepExecutor { paths: &paths, wait: args.wait }.apply(&steps).await?;
@@ -111,11 +111,11 @@ async fn install(mut args: InstallArgs, format: Format) -> anyhow::Result<()> {
         None => format!("Installed but not started. To start it, run: net start {}", paths.service()),
     };
     let (agent, group) = ready.map(|ready| (ready.id, ready.group)).unzip();
-    format.done(&WindowsInstallOutput { service: paths.service(), agent, group }, message)
+    format.show_result(&WindowsInstallOutput { service: paths.service(), agent, group }, message)
 }
 
-async fn uninstall(args: UninstallArgs, format: Format) -> anyhow::Result<()> {
-    let paths = resolve_paths(&args.which)?;
+async fn uninstall(args: AgentUninstallArgs, format: OutputFormat) -> anyhow::Result<()> {
+    let paths = resolve_paths(&args.selector)?;
     let settings = read_text(&paths.config())?.unwrap_or_default();
     let data_dir = settings::data_dir(&paths, &settings)?;
     let id_file = read_text(&data_dir.join("agent.json"))?;
@@ -124,7 +124,7 @@ async fn uninstall(args: UninstallArgs, format: Format) -> anyhow::Result<()> {
         .map(|id_file: WindowsAgentIdFile| id_file.agent);
     let mut steps = Vec::new();
     if let Some(id) = agent.clone().filter(|_| args.leave) {
-        steps.push(WindowsStep::Write(data_dir.join(LEAVE_NOTE), Vec::new()));
+        steps.push(WindowsStep::Write(data_dir.join(LEAVE_REQUEST_FILE), Vec::new()));
         steps.push(WindowsStep::Stop);
         steps.push(WindowsStep::VerifyLeftGroup { marker: data_dir.join("left-group"), id });
     }
@@ -133,7 +133,7 @@ async fn uninstall(args: UninstallArgs, format: Format) -> anyhow::Result<()> {
         steps.extend(paths.files().map(WindowsStep::Remove));
         steps.push(WindowsStep::RemoveDataDir(data_dir));
     }
-    if args.which.dry_run {
+    if args.selector.dry_run {
         return print_dry_run(&steps, &paths);
     }
     WindowsStepExecutor { paths: &paths, wait: std::time::Duration::ZERO }.apply(&steps).await?;
@@ -143,21 +143,21 @@ async fn uninstall(args: UninstallArgs, format: Format) -> anyhow::Result<()> {
         ),
         None => "Uninstalled.".to_owned(),
     };
-    format.done(&WindowsInstallOutput { service: paths.service(), agent, group: None }, message)
+    format.show_result(&WindowsInstallOutput { service: paths.service(), agent, group: None }, message)
 }
 
-fn resolve_paths(which: &WhichService) -> anyhow::Result<InstallPaths> {
-    if which.root.is_some() {
-        return Err(Failure::usage("--root is not supported on Windows").into());
+fn resolve_paths(selector: &ServiceSelector) -> anyhow::Result<InstallPaths> {
+    if selector.root.is_some() {
+        return Err(CliError::usage("--root is not supported on Windows").into());
     }
-    Ok(InstallPaths { instance: which.instance.clone() })
+    Ok(InstallPaths { instance: selector.instance.clone() })
 }
 
 fn print_dry_run(steps: &[WindowsStep], paths: &InstallPaths) -> anyhow::Result<()> {
     for step in steps {
         output::print(&step.describe(paths))?;
     }
-    talk(format_args!("Dry run: no changes made."));
+    print_stderr(format_args!("Dry run: no changes made."));
     Ok(())
 }
 

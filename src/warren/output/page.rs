@@ -2,16 +2,16 @@
 
 use comfy_table::{ColumnConstraint, Table, Width, presets};
 
-use super::visible;
+use super::escape_control_chars;
 
 mod columns;
 
 /// Field names are aligned up to this width.
-const NAME_WIDTH_MAX: usize = 24;
+const MAX_NAME_WIDTH: usize = 24;
 
 /// Builds the text output of one result.
 #[derive(Debug)]
-pub(crate) struct Page {
+pub(crate) struct TextPage {
     text: String,
     /// Fields that are buffered until the width of their names is known.
     fields: Vec<(String, String)>,
@@ -23,18 +23,18 @@ pub(crate) struct Page {
     width: Option<usize>,
 }
 
-impl Page {
+impl TextPage {
     pub(crate) fn new(terminal: bool) -> Self {
         Self { text: String::new(), fields: Vec::new(), terminal, bold: terminal, width: None }
     }
 
     /// Disables bold headers if `plain` is true.
-    pub(crate) fn plain(self, plain: bool) -> Self {
+    pub(crate) fn without_bold(self, plain: bool) -> Self {
         Self { bold: self.bold && !plain, ..self }
     }
 
     /// Sets the maximum width. Tables drop columns to fit it.
-    pub(crate) fn within(self, width: Option<usize>) -> Self {
+    pub(crate) fn with_width(self, width: Option<usize>) -> Self {
         Self { width, ..self }
     }
 
@@ -42,7 +42,7 @@ impl Page {
     pub(crate) fn field(&mut self, name: &str, value: impl ToString) {
         let value = value.to_string();
         if !value.is_empty() {
-            self.fields.push((name.to_owned(), visible(&value).into_owned()));
+            self.fields.push((name.to_owned(), escape_control_chars(&value).into_owned()));
         }
     }
 
@@ -50,11 +50,13 @@ impl Page {
     /// header.
     pub(crate) fn table(&mut self, columns: &[&str], rows: impl IntoIterator<Item = Vec<String>>) {
         self.flush_fields();
-        self.gap();
-        let shown = |cell: String| if cell.is_empty() { "-".into() } else { visible(&cell).into_owned() };
+        self.blank_line();
+        let display_cell = |cell: String| {
+            if cell.is_empty() { "-".into() } else { escape_control_chars(&cell).into_owned() }
+        };
         let rows: Vec<Vec<String>> =
-            rows.into_iter().map(|row| row.into_iter().map(shown).collect()).collect();
-        let fitted = columns::fit(columns, &rows, self.width);
+            rows.into_iter().map(|row| row.into_iter().map(display_cell).collect()).collect();
+        let fitted = columns::fit_to_width(columns, &rows, self.width);
         let kept: Vec<_> = fitted.iter().map(|column| column.index).collect();
         let mut table = Table::new();
         table.load_style(presets::NOTHING);
@@ -76,9 +78,9 @@ impl Page {
                 self.text.push_str(&format!("{line}\n"));
             }
         }
-        let left_out: Vec<_> = (0..columns.len()).filter(|column| !kept.contains(column)).collect();
-        if !left_out.is_empty() {
-            let names: Vec<_> = left_out.iter().map(|column| columns[*column].to_lowercase()).collect();
+        let hidden: Vec<_> = (0..columns.len()).filter(|column| !kept.contains(column)).collect();
+        if !hidden.is_empty() {
+            let names: Vec<_> = hidden.iter().map(|column| columns[*column].to_lowercase()).collect();
             self.text.push_str(&format!("(use -o wide to also show: {})\n", names.join(", ")));
         }
     }
@@ -87,7 +89,7 @@ impl Page {
     pub(crate) fn lines<S: AsRef<str>>(&mut self, lines: impl IntoIterator<Item = S>) {
         self.flush_fields();
         for line in lines {
-            self.text.push_str(&visible(line.as_ref()));
+            self.text.push_str(&escape_control_chars(line.as_ref()));
             self.text.push('\n');
         }
     }
@@ -95,7 +97,7 @@ impl Page {
     /// Adds a document that may be redirected to a file. Control characters are escaped only on a terminal.
     pub(crate) fn document(&mut self, text: &str) {
         self.flush_fields();
-        self.text.push_str(&if self.terminal { visible(text) } else { text.into() });
+        self.text.push_str(&if self.terminal { escape_control_chars(text) } else { text.into() });
         if !text.ends_with('\n') {
             self.text.push('\n');
         }
@@ -111,8 +113,8 @@ impl Page {
         if fields.is_empty() {
             return;
         }
-        self.gap();
-        let width = fields.iter().map(|(name, _)| name.len()).max().unwrap_or_default().min(NAME_WIDTH_MAX);
+        self.blank_line();
+        let width = fields.iter().map(|(name, _)| name.len()).max().unwrap_or_default().min(MAX_NAME_WIDTH);
         for (name, value) in fields {
             let mut lines = value.lines();
             self.text.push_str(&format!("{name:width$}  {}\n", lines.next().unwrap_or_default()));
@@ -122,7 +124,7 @@ impl Page {
         }
     }
 
-    fn gap(&mut self) {
+    fn blank_line(&mut self) {
         if !self.text.is_empty() {
             self.text.push('\n');
         }
@@ -134,8 +136,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fields_align_and_empty_ones_are_left_out() {
-        let mut page = Page::new(false);
+    fn fields_are_aligned_and_empty_ones_omitted() {
+        let mut page = TextPage::new(false);
         page.field("group", "demo");
         page.field("customer", "");
         page.field("leader", "agt-1\nagt-2");
@@ -147,23 +149,23 @@ mod tests {
     }
 
     #[test]
-    fn text_of_others_does_nothing_to_a_terminal() {
+    fn untrusted_text_is_escaped_on_terminal() {
         const NAME: &str = "a\u{1b}[2J";
-        let mut page = Page::new(true);
+        let mut page = TextPage::new(true);
         page.field("name", NAME);
         page.table(&["NAME"], [vec![NAME.into()]]);
         page.lines([NAME]);
         page.document(NAME);
         let text = page.finish().replace("\u{1b}[1mNAME\u{1b}[0m", "");
         assert!(!text.contains('\u{1b}') && text.matches("a\\u001b[2J").count() == 4, "{text:?}");
-        let mut file = Page::new(false);
+        let mut file = TextPage::new(false);
         file.document(NAME);
         assert_eq!(file.finish(), format!("{NAME}\n"));
     }
 
     #[test]
     fn long_detail_is_wrapped_to_the_terminal_width() {
-        let mut page = Page::new(false).within(Some(40));
+        let mut page = TextPage::new(false).with_width(Some(40));
         page.table(&["AGENT", "CHECK", "DETAIL"], [vec!["a".into(), "db".into(), "word ".repeat(30)]]);
         let text = page.finish();
         assert!(text.lines().all(|line| line.len() <= 40) && text.matches("word").count() == 30, "{text}");
@@ -171,7 +173,7 @@ mod tests {
 
     #[test]
     fn long_ids_are_never_cut() {
-        let mut page = Page::new(true);
+        let mut page = TextPage::new(true);
         let id = "agt-".repeat(60);
         page.table(&["ID"], [vec![id.clone()]]);
         assert!(page.finish().contains(&id));

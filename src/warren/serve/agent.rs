@@ -11,29 +11,32 @@ use serde::Serialize;
 use tokio::{sync::watch, time::timeout};
 use tokio_util::task::AbortOnDropHandle;
 use warren_agent::{
-    Agent, AgentConfig, Journal, Live, Overrides, ProxyUrl, Readiness as AgentReadiness, Ready, Token,
+    Agent, AgentConfig, AgentInfo, ConfigOverrides, LogBuffer, ProxyUrl, Readiness as AgentReadiness,
+    RegistrationToken, ReloadableConfig,
 };
 use warren_core::trace::OtlpOverrides;
 use warren_net::dial::proxy_env;
 
-use super::{AgentArgs, SiteArgs, clear_ready, follow, not_ready_yet, observer, variable};
+use super::{
+    AgentArgs, SiteArgs, forward_readiness, nonempty_env_var, not_ready, remove_ready_file,
+    start_metrics_server,
+};
 use crate::{
-    limits,
-    observe::Readiness,
-    otlp::{self, Resource},
-    output, ready, runtime,
-    signals::Signals,
-    status_page::Site,
-    telemetry::{Gauges, Telemetry},
+    metrics_server::ReadinessReport,
+    otlp::{self, OtlpResource},
+    output, process_limits, ready_file, runtime,
+    signals::ShutdownSignals,
+    status_page::StatusSource,
+    telemetry::{GaugeRetention, Telemetry},
 };
 
 /// How long an agent may have no tunnel before its ready file is removed.
-const GONE_AFTER: Duration = Duration::from_secs(5);
-const FILTER_DEFAULT: &str = "info";
+const NOT_READY_DELAY: Duration = Duration::from_secs(5);
+const DEFAULT_LOG_FILTER: &str = "info";
 
 /// The contents of the ready file. Scripts depend on these field names.
 #[derive(Debug, Serialize)]
-struct Facts {
+struct AgentReadyFile {
     id: String,
     /// The group's name.
     group: String,
@@ -49,119 +52,130 @@ pub(crate) fn run(args: &AgentArgs) -> anyhow::Result<()> {
     if args.dump_config {
         return output::print(&config.dump());
     }
-    runtime::serve(config.threads, serve(args, config))
+    runtime::run_server(config.threads, serve(args, config))
 }
 
 async fn serve(args: &AgentArgs, mut config: AgentConfig) -> anyhow::Result<()> {
-    let filter = config.live.log.as_deref().unwrap_or(FILTER_DEFAULT);
-    let gauges = config.metrics.map(|_| Gauges::Lasting);
-    let journal = Journal::default();
+    let filter = config.reloadable.log_filter.as_deref().unwrap_or(DEFAULT_LOG_FILTER);
+    let gauges = config.metrics.map(|_| GaugeRetention::Forever);
+    let journal = LogBuffer::default();
     let telemetry =
         Telemetry::start(filter, config.log_format, gauges, &config.data_dir, Some(journal.clone()))?;
-    let signals = Signals::listen()?;
-    limits::raise_open_files();
-    limits::keep_memory_private();
+    let signals = ShutdownSignals::listen()?;
+    process_limits::raise_open_files();
+    process_limits::keep_memory_private();
     if args.stop_with_stdin {
         signals.stop_with_stdin();
     }
-    clear_ready(args.ready_file.as_deref())?;
-    let (readiness, watched) = watch::channel(not_ready_yet("the agent is starting"));
-    let site = Site::default();
-    let (metrics, _serving) = observer(config.metrics, &telemetry, watched, Some(site.clone())).await?;
+    remove_ready_file(args.ready_file.as_deref())?;
+    let (readiness, readiness_rx) = watch::channel(not_ready("the agent is starting"));
+    let site = StatusSource::default();
+    let (metrics, _metrics_guard) =
+        start_metrics_server(config.metrics, &telemetry, readiness_rx, Some(site.clone())).await?;
     config.metrics_bound = metrics;
 
-    let (tracer, exporter) = otlp::set_up(&config.otlp)?;
-    let (member, stop) = (config.name.clone(), signals.stop.clone());
-    let (awaited, awaits) = watch::channel(None);
-    let telling = follow(awaits, readiness.clone(), |awaited: &Option<String>| {
-        not_ready_yet(awaited.as_deref().unwrap_or("the agent is starting"))
-    });
+    let (tracer, exporter) = otlp::init(&config.otlp)?;
+    let (agent_name, stop) = (config.name.clone(), signals.stop.clone());
+    let (waiting_for, waiting_for_rx) = watch::channel(None);
+    let startup_readiness =
+        forward_readiness(waiting_for_rx, readiness.clone(), |waiting_for: &Option<String>| {
+            not_ready(waiting_for.as_deref().unwrap_or("the agent is starting"))
+        });
     let agent = tokio::select! {
-        built = Agent::build_telling(config, tracer, journal, awaited) => built?,
+        built = Agent::build_with_hooks(config, tracer, journal, waiting_for) => built?,
         // The agent is still waiting for a gateway or for approval, so there is nothing to drain.
         () = signals.drain.cancelled() => return Ok(()),
     };
-    drop(telling);
+    drop(startup_readiness);
     // This cannot fail, because nothing else sets the cell.
-    let _ = site.set(agent.sight());
-    let exporting = exporter.map(|exporter| exporter.start(resource(agent.facts(), &member)));
-    let _following = follow(agent.readiness(), readiness, |state| Readiness {
-        against: state.reasons().into_iter().map(String::from).collect(),
+    let _ = site.set(agent.status_reader());
+    let exporter_handle = exporter.map(|exporter| exporter.start(otlp_resource(agent.info(), &agent_name)));
+    let _readiness_task = forward_readiness(agent.readiness(), readiness, |state| ReadinessReport {
+        not_ready_reasons: state.reasons().into_iter().map(String::from).collect(),
     });
-    let _filtering = follow_filter(agent.live(), telemetry);
+    let _filter_task = reload_log_filter_on_change(agent.reloadable_config(), telemetry);
     let (ready, state) = (agent.ready(), agent.readiness());
     let running = agent.run(signals.drain, signals.stop, signals.reload);
     tokio::pin!(running);
-    let facts = tokio::select! {
+    let info = tokio::select! {
         () = &mut running => None,
-        facts = ready => Some(Facts::of(facts, metrics)),
+        info = ready => Some(AgentReadyFile::new(info, metrics)),
     };
-    if let Some(facts) = facts {
-        tracing::info!(agent = %facts.id, group = %facts.group, peer_addr = %facts.peer, "agent ready");
+    if let Some(info) = info {
+        tracing::info!(agent = %info.id, group = %info.group, peer_addr = %info.peer, "agent ready");
         if let Some(path) = &args.ready_file {
-            ready::write(path, &facts)?;
+            ready_file::write(path, &info)?;
             tokio::select! {
                 () = &mut running => {}
-                () = keep(path, &facts, state) => running.await,
+                () = maintain_ready_file(path, &info, state) => running.await,
             }
         } else {
             running.await;
         }
     }
-    if let Some(exporting) = exporting {
-        exporting.finish(&stop).await;
+    if let Some(exporter_handle) = exporter_handle {
+        exporter_handle.shutdown(&stop).await;
     }
     Ok(())
 }
 
 /// Removes the ready file while the agent cannot serve sessions, and restores it afterward. Returns when the
 /// agent stops.
-async fn keep(path: &Path, facts: &Facts, mut state: watch::Receiver<AgentReadiness>) {
-    let serves = |state: &AgentReadiness| state.tunnels > 0 && !state.revoked;
+async fn maintain_ready_file(path: &Path, info: &AgentReadyFile, mut state: watch::Receiver<AgentReadiness>) {
+    let is_serving = |state: &AgentReadiness| state.tunnels > 0 && !state.revoked;
     // A ready file error must not stop the agent.
-    let told = |done: anyhow::Result<()>| {
-        if let Err(error) = done {
+    let log_error = |result: anyhow::Result<()>| {
+        if let Err(error) = result {
             tracing::warn!(error = format!("{error:#}"), "failed to update the ready file");
         }
     };
     loop {
-        if state.wait_for(|state| !serves(state)).await.is_err() {
+        if state.wait_for(|state| !is_serving(state)).await.is_err() {
             return;
         }
-        match timeout(GONE_AFTER, state.wait_for(serves)).await {
+        match timeout(NOT_READY_DELAY, state.wait_for(is_serving)).await {
             // The tunnel came back in time.
             Ok(Ok(_)) => continue,
             Ok(Err(_)) => return,
-            Err(_) => told(ready::clear(path)),
+            Err(_) => log_error(ready_file::remove(path)),
         }
-        if state.wait_for(serves).await.is_err() {
+        if state.wait_for(is_serving).await.is_err() {
             return;
         }
-        told(ready::write(path, facts));
+        log_error(ready_file::write(path, info));
     }
 }
 
 /// Returns the OpenTelemetry resource that describes this agent.
-fn resource(facts: &Ready, member: &str) -> Resource {
-    Resource::new("warren-agent", &facts.id.to_string())
-        .with("warren.group.name", &facts.group_name)
-        .with("warren.group.id", &facts.group.to_string())
-        .with("warren.agent.name", member)
+fn otlp_resource(info: &AgentInfo, agent_name: &str) -> OtlpResource {
+    OtlpResource::new("warren-agent", &info.id.to_string())
+        .with_attribute("warren.group.name", &info.group_name)
+        .with_attribute("warren.group.id", &info.group.to_string())
+        .with_attribute("warren.agent.name", agent_name)
 }
 
-impl Facts {
-    fn of(ready: Ready, metrics: Option<SocketAddr>) -> Self {
-        let Ready { id, group, group_name, peer } = ready;
-        Self { id: id.to_string(), group: group_name, group_id: group.to_string(), peer, metrics }
+impl AgentReadyFile {
+    fn new(ready: AgentInfo, metrics: Option<SocketAddr>) -> Self {
+        let AgentInfo { id, group, group_name, peer_address } = ready;
+        Self {
+            id: id.to_string(),
+            group: group_name,
+            group_id: group.to_string(),
+            peer: peer_address,
+            metrics,
+        }
     }
 }
 
 /// Spawns a task that applies the log filter after each config reload.
-fn follow_filter(mut live: watch::Receiver<Arc<Live>>, telemetry: Telemetry) -> AbortOnDropHandle<()> {
+fn reload_log_filter_on_change(
+    mut live: watch::Receiver<Arc<ReloadableConfig>>,
+    telemetry: Telemetry,
+) -> AbortOnDropHandle<()> {
     AbortOnDropHandle::new(tokio::spawn(async move {
         while live.changed().await.is_ok() {
-            let filter = live.borrow_and_update().log.clone();
-            let filter = filter.as_deref().unwrap_or(FILTER_DEFAULT);
+            let filter = live.borrow_and_update().log_filter.clone();
+            let filter = filter.as_deref().unwrap_or(DEFAULT_LOG_FILTER);
             match telemetry.set_filter(filter) {
                 Ok(()) => tracing::info!(filter, "log filter applied"),
                 Err(error) => tracing::error!(%error, "invalid log filter; keeping the previous one"),
@@ -170,8 +184,8 @@ fn follow_filter(mut live: watch::Receiver<Arc<Live>>, telemetry: Telemetry) -> 
     }))
 }
 
-fn overrides(args: &AgentArgs) -> Overrides {
-    Overrides {
+fn overrides(args: &AgentArgs) -> ConfigOverrides {
+    ConfigOverrides {
         tunnels: args.tunnels.clone(),
         raft_profile: args.raft_profile.clone(),
         drain_timeout: args.drain_timeout.clone(),
@@ -185,48 +199,48 @@ fn overrides(args: &AgentArgs) -> Overrides {
 }
 
 /// Returns the agent's overrides for commands such as `doctor`, which have only the site flags.
-pub(crate) fn overrides_beside(site: &SiteArgs) -> Overrides {
-    Overrides {
-        tunnels: variable("WARREN_TUNNELS"),
-        raft_profile: variable("WARREN_RAFT_PROFILE"),
-        drain_timeout: variable("WARREN_DRAIN_TIMEOUT"),
-        threads: variable("WARREN_THREADS"),
-        log: variable("WARREN_LOG"),
-        log_format: variable("WARREN_LOG_FORMAT"),
+pub(crate) fn overrides_from_site_and_env(site: &SiteArgs) -> ConfigOverrides {
+    ConfigOverrides {
+        tunnels: nonempty_env_var("WARREN_TUNNELS"),
+        raft_profile: nonempty_env_var("WARREN_RAFT_PROFILE"),
+        drain_timeout: nonempty_env_var("WARREN_DRAIN_TIMEOUT"),
+        threads: nonempty_env_var("WARREN_THREADS"),
+        log: nonempty_env_var("WARREN_LOG"),
+        log_format: nonempty_env_var("WARREN_LOG_FORMAT"),
         otlp: OtlpOverrides {
-            endpoint: variable("WARREN_OTLP_ENDPOINT"),
-            sample_ratio: variable("WARREN_OTLP_SAMPLE_RATIO"),
-            ca: variable("WARREN_OTLP_CA").map(PathBuf::from),
+            endpoint: nonempty_env_var("WARREN_OTLP_ENDPOINT"),
+            sample_ratio: nonempty_env_var("WARREN_OTLP_SAMPLE_RATIO"),
+            ca: nonempty_env_var("WARREN_OTLP_CA").map(PathBuf::from),
             headers: Vec::new(),
-            environment_headers: variable("WARREN_OTLP_HEADERS"),
+            environment_headers: nonempty_env_var("WARREN_OTLP_HEADERS"),
         },
-        pod: variable("WARREN_POD"),
+        pod: nonempty_env_var("WARREN_POD"),
         ..site_overrides(site)
     }
 }
 
-fn site_overrides(site: &SiteArgs) -> Overrides {
-    Overrides {
+fn site_overrides(site: &SiteArgs) -> ConfigOverrides {
+    ConfigOverrides {
         data_dir: site.data_dir.clone(),
         gateways: site.gateways.iter().filter(|url| !url.trim().is_empty()).cloned().collect(),
         ca: site.ca.clone(),
         site_key: site.site_key.clone(),
-        token: site.token.clone().map(Token::from),
+        token: site.token.clone().map(RegistrationToken::from),
         name: site.name.clone(),
         peer_listen: site.peer_listen.clone(),
         peer_advertise: site.peer_advertise.clone(),
         metrics: site.metrics.clone(),
         proxy: site.proxy.clone().filter(|url| !url.is_empty()).map(|url| ProxyUrl {
             // clap does not say which was used, and `hide_secrets` turns the flag into the variable.
-            from: "--proxy or WARREN_PROXY",
+            source: "--proxy or WARREN_PROXY",
             url,
         }),
-        environment_proxy: proxy_env::proxy_url().map(|(from, url)| ProxyUrl { from, url }),
+        environment_proxy: proxy_env::proxy_url().map(|(source, url)| ProxyUrl { source, url }),
         environment_no_proxy: proxy_env::no_proxy(),
         app_host: site.app_host.clone(),
         app_port: site.app_port.clone(),
-        kubernetes_host: variable("KUBERNETES_SERVICE_HOST"),
-        kubernetes_port: variable("KUBERNETES_SERVICE_PORT"),
-        ..Overrides::default()
+        kubernetes_host: nonempty_env_var("KUBERNETES_SERVICE_HOST"),
+        kubernetes_port: nonempty_env_var("KUBERNETES_SERVICE_PORT"),
+        ..ConfigOverrides::default()
     }
 }

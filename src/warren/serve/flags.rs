@@ -6,12 +6,12 @@ use std::path::PathBuf;
 use clap::Args;
 use warren_core::trace::OtlpOverrides;
 
-use super::variable;
+use super::nonempty_env_var;
 
 mod keys;
 mod site;
 
-pub(super) use keys::{CaStep, KeyArgs};
+pub(super) use keys::{CaRotationStep, KeyRotationArgs};
 pub(crate) use site::SiteArgs;
 
 /// Run the gateway.
@@ -47,7 +47,7 @@ pub(crate) struct GatewayArgs {
     #[command(flatten)]
     pub(super) settings: GatewaySettings,
     #[command(flatten)]
-    pub(super) keys: KeyArgs,
+    pub(super) keys: KeyRotationArgs,
     /// JSON file to write when the gateway is ready: {"id","listen","metrics","url","ca","token"}
     #[arg(long, env = "WARREN_READY_FILE", value_name = "FILE", help_heading = "Runtime")]
     pub(super) ready_file: Option<PathBuf>,
@@ -208,7 +208,7 @@ impl OtlpArgs {
             ca: self.otlp_ca.clone(),
             headers: self.otlp_header.clone(),
             // Inline header values have no flag, because other users can read command lines.
-            environment_headers: variable("WARREN_OTLP_HEADERS"),
+            environment_headers: nonempty_env_var("WARREN_OTLP_HEADERS"),
         }
     }
 }

@@ -5,28 +5,30 @@ use std::{net::SocketAddr, path::PathBuf};
 use serde::Serialize;
 use tokio::sync::watch;
 use warren_gateway::{
-    Gateway, GatewayConfig, Ready,
-    config::{Overrides, StoreLocation},
+    Gateway, GatewayConfig, GatewayInfo,
+    config::{GatewayOverrides, StoreLocation},
 };
 
-use super::{GatewayArgs, GatewaySettings, absolute, clear_ready, follow, not_ready_yet, observer};
+use super::{
+    GatewayArgs, GatewaySettings, absolute, forward_readiness, not_ready, remove_ready_file,
+    start_metrics_server,
+};
 use crate::{
-    exit::Failure,
-    limits,
-    observe::Readiness,
-    otlp::{self, Resource},
-    output::{self, Format},
-    ready, runtime,
-    signals::Signals,
-    telemetry::{Gauges, Telemetry},
+    exit::CliError,
+    metrics_server::ReadinessReport,
+    otlp::{self, OtlpResource},
+    output::{self, OutputFormat},
+    process_limits, ready_file, runtime,
+    signals::ShutdownSignals,
+    telemetry::{GaugeRetention, Telemetry},
 };
 
-mod carry;
-mod keys;
+mod export;
+mod key_rotation;
 
 /// The contents of the ready file. Scripts depend on these field names.
 #[derive(Debug, Serialize)]
-struct Facts {
+struct GatewayReadyFile {
     id: String,
     listen: SocketAddr,
     metrics: Option<SocketAddr>,
@@ -36,95 +38,98 @@ struct Facts {
 }
 
 /// Runs a gateway until it has drained or is stopped.
-pub(crate) fn run(args: &GatewayArgs, format: Format) -> anyhow::Result<()> {
-    let overrides = Overrides { ready_file: args.ready_file.clone(), ..overrides(&args.settings)? };
+pub(crate) fn run(args: &GatewayArgs, format: OutputFormat) -> anyhow::Result<()> {
+    let overrides = GatewayOverrides { ready_file: args.ready_file.clone(), ..overrides(&args.settings)? };
     let config = GatewayConfig::load(args.config.as_deref(), &overrides)?;
     if args.dump_config {
         return output::print(&config.dump());
     }
-    runtime::serve(config.threads, serve(args, config, format))
+    runtime::run_server(config.threads, serve(args, config, format))
 }
 
-async fn serve(args: &GatewayArgs, config: GatewayConfig, format: Format) -> anyhow::Result<()> {
+async fn serve(args: &GatewayArgs, config: GatewayConfig, format: OutputFormat) -> anyhow::Result<()> {
     if args.new_admin_token {
-        let path = warren_gateway::setup::new_admin_token(&config).await?;
-        output::talk("Created a new token for user `admin`. The previous token is no longer valid.");
+        let path = warren_gateway::setup::reset_admin_token(&config).await?;
+        output::print_stderr("Created a new token for user `admin`. The previous token is no longer valid.");
         return output::print(&format!("{}\n", absolute(path).display()));
     }
     if let Some(file) = &args.export {
-        return carry::export(&config.store, file, format).await;
+        return export::export(&config.store, file, format).await;
     }
     if let Some(file) = &args.import {
-        return carry::import(&config.store, file, format).await;
+        return export::import(&config.store, file, format).await;
     }
-    if keys::change(&args.keys, &config, format).await? {
+    if key_rotation::run_if_requested(&args.keys, &config, format).await? {
         return Ok(());
     }
-    let gauges = config.metrics.map(|_| Gauges::Renewed);
+    let gauges = config.metrics.map(|_| GaugeRetention::ExpireWhenIdle);
     let telemetry = Telemetry::start(&config.log.filter, config.log.format, gauges, &config.data_dir, None)?;
-    let signals = Signals::listen()?;
-    limits::raise_open_files();
-    limits::keep_memory_private();
+    let signals = ShutdownSignals::listen()?;
+    process_limits::raise_open_files();
+    process_limits::keep_memory_private();
     if args.stop_with_stdin {
         signals.stop_with_stdin();
     }
     let ready_file = config.ready_file.clone();
-    clear_ready(ready_file.as_deref())?;
-    let (readiness, watched) = watch::channel(not_ready_yet("the gateway is starting"));
-    let (metrics, _serving) = observer(config.metrics, &telemetry, watched, None).await?;
+    remove_ready_file(ready_file.as_deref())?;
+    let (readiness, readiness_rx) = watch::channel(not_ready("the gateway is starting"));
+    let (metrics, _metrics_guard) =
+        start_metrics_server(config.metrics, &telemetry, readiness_rx, None).await?;
 
-    let (tracer, exporter) = otlp::set_up(&config.otlp)?;
+    let (tracer, exporter) = otlp::init(&config.otlp)?;
     let stop = signals.stop.clone();
     let gateway = tokio::select! {
         built = Gateway::build(config, tracer) => built?,
         () = signals.drain.cancelled() => return Ok(()),
     };
-    let facts = Facts::of(&gateway, metrics);
-    let exporting = exporter.map(|exporter| exporter.start(Resource::new("warren-gateway", &facts.id)));
-    let (mut serves, state) = (gateway.readiness(), gateway.readiness());
-    let _following = follow(state, readiness, |serves| match serves {
-        true => Readiness::default(),
-        false => not_ready_yet("the gateway is not accepting connections"),
+    let info = GatewayReadyFile::new(&gateway, metrics);
+    let exporter_handle =
+        exporter.map(|exporter| exporter.start(OtlpResource::new("warren-gateway", &info.id)));
+    let (mut is_serving, state) = (gateway.readiness(), gateway.readiness());
+    let _readiness_task = forward_readiness(state, readiness, |is_serving| match is_serving {
+        true => ReadinessReport::default(),
+        false => not_ready("the gateway is not accepting connections"),
     });
     let running = gateway.run(signals.drain, signals.stop);
     tokio::pin!(running);
-    let serves = tokio::select! {
+    let is_serving = tokio::select! {
         _ = &mut running => false,
-        _ = serves.wait_for(|serves| *serves) => true,
+        _ = is_serving.wait_for(|is_serving| *is_serving) => true,
     };
-    if serves {
+    if is_serving {
         if let Some(path) = &ready_file {
-            ready::write(path, &facts)?;
+            ready_file::write(path, &info)?;
         }
         running.await;
     }
-    if let Some(exporting) = exporting {
-        exporting.finish(&stop).await;
+    if let Some(exporter_handle) = exporter_handle {
+        exporter_handle.shutdown(&stop).await;
     }
     Ok(())
 }
 
-impl Facts {
-    fn of(gateway: &Gateway, metrics: Option<SocketAddr>) -> Self {
-        let Ready { id, listen, url, ca, token } = gateway.ready().clone();
+impl GatewayReadyFile {
+    fn new(gateway: &Gateway, metrics: Option<SocketAddr>) -> Self {
+        let GatewayInfo { id, listen, url, ca_path, token_path } = gateway.info().clone();
         let (id, url) = (id.to_string(), url.to_string());
-        Self { id, listen, metrics, url, ca: absolute(ca), token: absolute(token) }
+        Self { id, listen, metrics, url, ca: absolute(ca_path), token: absolute(token_path) }
     }
 }
 
 /// Reads a secret from an environment variable, treating an empty value as unset.
-fn secret(variable: &str) -> Option<String> {
+fn secret_from_env(variable: &str) -> Option<String> {
     std::env::var(variable).ok().filter(|text| !text.is_empty())
 }
 
 /// Fails if `--store` has a password. `WARREN_STORE` may have one, but clap does not distinguish the two.
-fn no_password_in_flags(args: &GatewaySettings) -> Result<(), Failure> {
-    let Some(text) = args.store.as_deref().filter(|text| secret("WARREN_STORE").as_deref() != Some(text))
+fn reject_password_in_store_flag(args: &GatewaySettings) -> Result<(), CliError> {
+    let Some(text) =
+        args.store.as_deref().filter(|text| secret_from_env("WARREN_STORE").as_deref() != Some(text))
     else {
         return Ok(());
     };
     match text.parse() {
-        Ok(StoreLocation::Postgres(url)) if url.has_password() => Err(Failure::usage(
+        Ok(StoreLocation::Postgres(url)) if url.has_password() => Err(CliError::usage(
             "--store must not contain a password, because other users can see command lines; use \
              --store-password-file, WARREN_STORE_PASSWORD or WARREN_STORE instead",
         )),
@@ -133,9 +138,9 @@ fn no_password_in_flags(args: &GatewaySettings) -> Result<(), Failure> {
 }
 
 /// Returns the settings from flags and environment variables.
-pub(crate) fn overrides(args: &GatewaySettings) -> Result<Overrides, Failure> {
-    no_password_in_flags(args)?;
-    Ok(Overrides {
+pub(crate) fn overrides(args: &GatewaySettings) -> Result<GatewayOverrides, CliError> {
+    reject_password_in_store_flag(args)?;
+    Ok(GatewayOverrides {
         data_dir: args.data_dir.clone(),
         listen: args.listen.clone(),
         public_url: args.public_url.clone(),
@@ -148,12 +153,12 @@ pub(crate) fn overrides(args: &GatewaySettings) -> Result<Overrides, Failure> {
         ready_file: None,
         store: args.store.clone(),
         store_password_file: args.store_password_file.clone(),
-        store_password: secret("WARREN_STORE_PASSWORD"),
+        store_password: secret_from_env("WARREN_STORE_PASSWORD"),
         ingress_host: args.ingress_host.clone(),
         ingress_ports: args.ingress_ports.clone(),
         operator_key_file: args.operator_key_file.clone(),
         // The key has no flag, because other users can read command lines.
-        operator_key: secret("WARREN_OPERATOR_KEY"),
+        operator_key: secret_from_env("WARREN_OPERATOR_KEY"),
         drain_timeout: args.drain_timeout.clone(),
         threads: args.threads.clone(),
         log_filter: args.log.filter.clone(),

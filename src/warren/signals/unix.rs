@@ -12,7 +12,10 @@ pub(super) struct ShutdownListener {
 
 impl ShutdownListener {
     pub(super) fn listen() -> anyhow::Result<Self> {
-        Ok(Self { terminate: take(SignalKind::terminate())?, interrupt: take(SignalKind::interrupt())? })
+        Ok(Self {
+            terminate: register(SignalKind::terminate())?,
+            interrupt: register(SignalKind::interrupt())?,
+        })
     }
 
     pub(super) async fn next(&mut self) -> ShutdownMode {
@@ -28,7 +31,7 @@ pub(super) struct ReloadListener(Signal);
 
 impl ReloadListener {
     pub(super) fn listen() -> anyhow::Result<Self> {
-        take(SignalKind::hangup()).map(Self)
+        register(SignalKind::hangup()).map(Self)
     }
 
     pub(super) async fn next(&mut self) -> Option<()> {
@@ -36,6 +39,6 @@ impl ReloadListener {
     }
 }
 
-fn take(kind: SignalKind) -> anyhow::Result<Signal> {
+fn register(kind: SignalKind) -> anyhow::Result<Signal> {
     signal(kind).context("failed to install signal handler")
 }

@@ -6,8 +6,8 @@
 use std::process::Command;
 
 #[test]
-fn the_program_tells_the_version_of_its_package() {
-    let told = Command::new(env!("CARGO_BIN_EXE_warren")).arg("--version").output().unwrap();
-    assert!(told.status.success(), "{told:?}");
-    assert_eq!(String::from_utf8_lossy(&told.stdout), concat!("warren ", env!("CARGO_PKG_VERSION"), "\n"));
+fn version_flag_prints_package_version() {
+    let output = Command::new(env!("CARGO_BIN_EXE_warren")).arg("--version").output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    assert_eq!(String::from_utf8_lossy(&output.stdout), concat!("warren ", env!("CARGO_PKG_VERSION"), "\n"));
 }

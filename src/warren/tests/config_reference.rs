@@ -8,34 +8,38 @@ use std::{collections::BTreeMap, fs, path::Path};
 use serde_json::Value;
 use warren_agent::AgentConfig;
 use warren_core::{
-    config::Document,
-    fields::{ConfigError, Location, parse_yaml},
+    config::GroupDocument,
+    config_reader::{ConfigError, ProblemLocation, parse_yaml},
 };
 use warren_gateway::GatewayConfig;
 
-use super::{reference_tables::between, repo_root};
+use super::{reference_tables::section_text, repo_root};
 
 /// Keys that are required, or whose default depends on the machine.
 const NO_COMMON_DEFAULT: [&str; 2] = ["gateways", "name"];
 
 #[test]
-fn the_page_has_the_gateways_keys() {
-    let folder = tempfile::tempdir().unwrap();
+fn reference_lists_every_gateway_key() {
+    let dir = tempfile::tempdir().unwrap();
     let read = |text: &str| GatewayConfig::parse("docs", text, &Default::default()).unwrap().dump();
-    check("gateway", &read(&with_files(example("gateway"), folder.path())), &read(""));
+    assert_table_matches(
+        "gateway",
+        &read(&with_real_files(example_config("gateway"), dir.path())),
+        &read(""),
+    );
 }
 
 #[test]
-fn the_page_has_the_agents_keys() {
-    let folder = tempfile::tempdir().unwrap();
+fn reference_lists_every_agent_key() {
+    let dir = tempfile::tempdir().unwrap();
     let read = |text: &str| {
-        let file = folder.path().join("agent.yaml");
+        let file = dir.path().join("agent.yaml");
         fs::write(&file, text).unwrap();
         AgentConfig::load(Some(&file), Default::default()).unwrap().dump()
     };
-    check(
+    assert_table_matches(
         "agent",
-        &read(&with_files(example("agent"), folder.path())),
+        &read(&with_real_files(example_config("agent"), dir.path())),
         &read("gateways: [https://gateway]\n"),
     );
 }
@@ -44,23 +48,30 @@ fn the_page_has_the_agents_keys() {
 fn every_misspelled_key_is_reported_with_its_line_and_the_right_key() {
     let dir = tempfile::tempdir().unwrap();
     let group = "resources:\n  db:\n    target: db:5432\n    policy: p2c\n    listen: 5432\ndestinations: {allow: [db], deny: [x]}";
-    let examples =
-        [("gateway", example("gateway")), ("agent", example("agent")), ("group", group.to_owned())];
+    let examples = [
+        ("gateway", example_config("gateway")),
+        ("agent", example_config("agent")),
+        ("group", group.to_owned()),
+    ];
     // Users choose these names, so they cannot be misspelled.
     let names = ["erp", "tools", "reindex", "table", "invoices", "db"];
     let mut checked = 0;
     for (kind, text) in examples {
-        let text = with_files(text, dir.path());
+        let text = with_real_files(text, dir.path());
         for (end, _) in text.match_indices(':').filter(|(end, _)| text[end + 1..].starts_with([' ', '\n'])) {
             let key = text[..end].rsplit([' ', '\n', '{']).next().unwrap();
             if names.contains(&key) {
                 continue;
             }
-            let error = error_in(kind, &format!("{}q{}", &text[..end], &text[end..]), dir.path());
+            let error = load_error(kind, &format!("{}q{}", &text[..end], &text[end..]), dir.path());
             let problem = error.problems.iter().find(|problem| problem.path.ends_with(&format!("{key}q")));
             let problem = problem.unwrap_or_else(|| panic!("{key}: {error}"));
             let line = text[..end].matches('\n').count() + 1;
-            assert_eq!(problem.location, Location::Line { file: error.origin.clone(), line }, "{error}");
+            assert_eq!(
+                problem.location,
+                ProblemLocation::Line { file: error.origin.clone(), line },
+                "{error}"
+            );
             assert_eq!(problem.message, format!("unknown key, did you mean `{key}`?"), "{error}");
             checked += 1;
         }
@@ -82,14 +93,18 @@ fn plausible_wrong_keys_lead_to_the_right_key() {
         output_max=max_output write=writable file_max=max_file_size keep_free=min_free_space api=api_server \
         account=service_account_dir show_log=remote_logs";
     for (kind, pairs) in [("gateway", gateway), ("agent", agent)] {
-        let text = with_files(example(kind), dir.path());
+        let text = with_real_files(example_config(kind), dir.path());
         for (wrong, right) in pairs.split_whitespace().map(|pair| pair.split_once('=').unwrap()) {
             let line = text.lines().position(|line| line.contains(&format!("{right}:"))).unwrap() + 1;
             let error =
-                error_in(kind, &text.replacen(&format!("{right}:"), &format!("{wrong}:"), 1), dir.path());
+                load_error(kind, &text.replacen(&format!("{right}:"), &format!("{wrong}:"), 1), dir.path());
             let problem = error.problems.iter().find(|problem| problem.message.starts_with("unknown key"));
             let problem = problem.unwrap_or_else(|| panic!("{wrong}: {error}"));
-            assert_eq!(problem.location, Location::Line { file: error.origin.clone(), line }, "{error}");
+            assert_eq!(
+                problem.location,
+                ProblemLocation::Line { file: error.origin.clone(), line },
+                "{error}"
+            );
             assert!(problem.path.ends_with(wrong) && problem.message.contains(right), "{error}");
             assert!(problem.message.contains('`'), "no key is suggested: {error}");
         }
@@ -97,23 +112,23 @@ fn plausible_wrong_keys_lead_to_the_right_key() {
 }
 
 /// Loads `text` from a file as a gateway, agent or group config, and returns the error.
-fn error_in(kind: &str, text: &str, dir: &Path) -> ConfigError {
+fn load_error(kind: &str, text: &str, dir: &Path) -> ConfigError {
     let file = dir.join("config.yaml");
     let name = file.display().to_string();
     fs::write(&file, text).unwrap();
     let error = match kind {
         "gateway" => GatewayConfig::parse(&name, text, &Default::default()).unwrap_err(),
         "agent" => AgentConfig::load(Some(&file), Default::default()).unwrap_err(),
-        _ => Document::parse(&name, text).unwrap_err(),
+        _ => GroupDocument::parse(&name, text).unwrap_err(),
     };
     assert!(error.to_string().starts_with(&name), "{error}");
     error
 }
 
 /// Replaces the example's paths with real files, for those that the loader reads.
-fn with_files(example: String, folder: &Path) -> String {
-    let (ca, secret) = (folder.join("ca.pem"), folder.join("secret"));
-    let authority = warren_identity::Authority::generate(std::time::SystemTime::now()).unwrap();
+fn with_real_files(example: String, dir: &Path) -> String {
+    let (ca, secret) = (dir.join("ca.pem"), dir.join("secret"));
+    let authority = warren_identity::CertificateAuthority::generate(std::time::SystemTime::now()).unwrap();
     fs::write(&ca, authority.bundle_pem()).unwrap();
     fs::write(&secret, "secret").unwrap();
     let files = [
@@ -123,7 +138,7 @@ fn with_files(example: String, folder: &Path) -> String {
         ("vault-ca.pem", &ca),
         ("company-ca.pem", &ca),
     ];
-    let key = folder.join("site.key");
+    let key = dir.join("site.key");
     fs::write(&key, &*warren_identity::SiteKey::generate()).unwrap();
     fs::set_permissions(&key, std::os::unix::fs::PermissionsExt::from_mode(0o600)).unwrap();
     let secrets = [("proxy.password", &secret), ("collector.token", &secret), ("site.key", &key)];
@@ -133,41 +148,41 @@ fn with_files(example: String, folder: &Path) -> String {
     })
 }
 
-fn check(server: &str, whole: &str, defaults: &str) {
-    let rows = rows(&between(&page(), &format!("keys of warren {server}")));
-    let keys = leaves(whole).into_keys().collect::<Vec<_>>();
+fn assert_table_matches(server: &str, full_dump: &str, defaults: &str) {
+    let rows = table_rows(&section_text(&reference_page(), &format!("keys of warren {server}")));
+    let keys = flatten_yaml(full_dump).into_keys().collect::<Vec<_>>();
     let mut listed = rows.iter().map(|(key, _)| key.clone()).collect::<Vec<_>>();
     listed.sort();
     assert_eq!(
         listed, keys,
         "the table of docs/reference/configuration.md, and the keys that its example has"
     );
-    let defaults = leaves(defaults);
+    let defaults = flatten_yaml(defaults);
     for key in defaults.keys() {
         assert!(listed.contains(key), "`{key}` has a default and is not in docs/reference/configuration.md");
     }
-    for (key, told) in rows {
+    for (key, documented) in rows {
         let default = defaults.get(&key).filter(|value| !value.is_empty());
         match default {
             Some(_) if NO_COMMON_DEFAULT.contains(&key.as_str()) => {}
-            Some(value) => assert_eq!(told, format!("`{value}`"), "default of `{key}`"),
+            Some(value) => assert_eq!(documented, format!("`{value}`"), "default of `{key}`"),
             // A default that the table describes in words, such as "none".
-            None => assert!(!told.is_empty(), "default of `{key}`"),
+            None => assert!(!documented.is_empty(), "default of `{key}`"),
         }
     }
 }
 
-fn page() -> String {
+fn reference_page() -> String {
     fs::read_to_string(repo_root().join("docs/reference/configuration.md")).unwrap()
 }
 
-fn example(server: &str) -> String {
-    let block = between(&page(), &format!("file of warren {server}"));
+fn example_config(server: &str) -> String {
+    let block = section_text(&reference_page(), &format!("file of warren {server}"));
     block.trim().strip_prefix("```yaml").unwrap().strip_suffix("```").unwrap().to_owned()
 }
 
 /// Returns the key and the default in each row of a Markdown table.
-fn rows(table: &str) -> Vec<(String, String)> {
+fn table_rows(table: &str) -> Vec<(String, String)> {
     let cells = |line: &str| {
         let mut cells = line.split('|').map(str::trim).skip(1);
         Some((cells.next()?.trim_matches('`').to_owned(), cells.next()?.to_owned()))
@@ -176,13 +191,13 @@ fn rows(table: &str) -> Vec<(String, String)> {
 }
 
 /// Returns every value in `yaml` by its dotted key.
-fn leaves(yaml: &str) -> BTreeMap<String, String> {
-    fn gather(path: &str, value: &Value, found: &mut BTreeMap<String, String>) {
+fn flatten_yaml(yaml: &str) -> BTreeMap<String, String> {
+    fn collect_leaves(path: &str, value: &Value, found: &mut BTreeMap<String, String>) {
         let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
         match value {
             Value::Object(map) => {
                 for (key, value) in map {
-                    gather(
+                    collect_leaves(
                         &if path.is_empty() { key.clone() } else { format!("{path}.{key}") },
                         value,
                         found,
@@ -199,6 +214,6 @@ fn leaves(yaml: &str) -> BTreeMap<String, String> {
         }
     }
     let mut found = BTreeMap::new();
-    gather("", &parse_yaml("dump", yaml).unwrap(), &mut found);
+    collect_leaves("", &parse_yaml("dump", yaml).unwrap(), &mut found);
     found
 }

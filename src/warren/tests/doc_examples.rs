@@ -11,13 +11,13 @@ use super::repo_root;
 use crate::cli::Cli;
 
 #[test]
-fn every_command_on_the_pages_parses() {
+fn documented_commands_parse() {
     let mut checked = 0;
-    for (page, text) in pages() {
-        for line in commands(&text) {
-            let words = words(&line);
-            if let Err(told) = Cli::try_parse_from(&words) {
-                panic!("{}: `{line}`\n{told}", page.display());
+    for (page, text) in doc_pages() {
+        for line in extract_commands(&text) {
+            let words = split_words(&line);
+            if let Err(error) = Cli::try_parse_from(&words) {
+                panic!("{}: `{line}`\n{error}", page.display());
             }
             checked += 1;
         }
@@ -26,8 +26,8 @@ fn every_command_on_the_pages_parses() {
 }
 
 #[test]
-fn every_link_on_the_pages_leads_somewhere() {
-    for (page, text) in pages() {
+fn relative_links_resolve() {
+    for (page, text) in doc_pages() {
         for link in text.split("](").skip(1).filter_map(|rest| rest.split_once(')')).map(|(link, _)| link) {
             if link.starts_with("https://") {
                 continue;
@@ -36,14 +36,15 @@ fn every_link_on_the_pages_leads_somewhere() {
             let target = if file.is_empty() { page.clone() } else { page.with_file_name("").join(file) };
             assert!(target.exists(), "{}: no `{link}`", page.display());
             if !section.is_empty() {
-                let found = fs::read_to_string(&target).unwrap().lines().any(|line| anchor(line) == section);
+                let found =
+                    fs::read_to_string(&target).unwrap().lines().any(|line| heading_anchor(line) == section);
                 assert!(found, "{}: no section `{link}`", page.display());
             }
         }
     }
 }
 
-fn pages() -> Vec<(PathBuf, String)> {
+fn doc_pages() -> Vec<(PathBuf, String)> {
     let root = repo_root();
     let named = [
         "README.md",
@@ -68,7 +69,7 @@ fn markdown_files(dir: &Path) -> Vec<PathBuf> {
 }
 
 /// Returns the `warren` commands in a page's code blocks, without leading variable assignments.
-fn commands(text: &str) -> Vec<String> {
+fn extract_commands(text: &str) -> Vec<String> {
     let text = text.replace("\\\n", " ");
     let blocks = text.split("```").skip(1).step_by(2);
     let lines = blocks.flat_map(str::lines).map(str::trim);
@@ -92,12 +93,12 @@ fn commands(text: &str) -> Vec<String> {
 }
 
 /// Splits a command line into words. This only approximates shell quoting.
-fn words(line: &str) -> Vec<String> {
+fn split_words(line: &str) -> Vec<String> {
     line.split_whitespace().map(|word| word.trim_matches(['\'', '"']).to_owned()).collect()
 }
 
 /// Returns the link anchor of a Markdown heading, or an empty string for other lines.
-fn anchor(line: &str) -> String {
+fn heading_anchor(line: &str) -> String {
     let Some(title) = line.strip_prefix('#').map(|rest| rest.trim_start_matches('#').trim()) else {
         return String::new();
     };

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, fs, path::PathBuf};
 
 use serde_json::Value;
-use warren_core::catalogue::Kind;
+use warren_core::metric_catalog::MetricKind;
 
 use super::repo_root;
 use crate::metrics;
@@ -12,16 +12,17 @@ use crate::metrics;
 const TARGET_LABELS: [&str; 2] = ["job", "instance"];
 
 #[test]
-fn every_metric_on_a_dashboard_or_in_a_rule_is_of_the_catalogue() {
+fn dashboards_and_rules_match_metric_catalog() {
     let mut seen = BTreeSet::new();
-    for (place, expr) in expressions() {
-        for (name, labels) in series(&expr) {
-            let metric = known(&name).unwrap_or_else(|| panic!("{place}: no metric `{name}` in {expr}"));
+    for (location, expr) in expressions() {
+        for (name, labels) in extract_series(&expr) {
+            let metric =
+                find_metric(&name).unwrap_or_else(|| panic!("{location}: no metric `{name}` in {expr}"));
             for label in labels {
                 let bucket = label == "le" && name.ends_with("_bucket");
                 assert!(
                     bucket || TARGET_LABELS.contains(&&*label) || metric.1.contains(&&*label),
-                    "{place}: `{name}` has no label `{label}`"
+                    "{location}: `{name}` has no label `{label}`"
                 );
             }
             seen.insert(metric.0);
@@ -34,7 +35,7 @@ fn every_metric_on_a_dashboard_or_in_a_rule_is_of_the_catalogue() {
 }
 
 #[test]
-fn every_panel_says_what_it_shows_in_a_unit_that_fits() {
+fn panels_have_description_and_matching_unit() {
     let mut panels = 0;
     for (path, board) in dashboards() {
         for panel in board["panels"].as_array().unwrap() {
@@ -42,15 +43,15 @@ fn every_panel_says_what_it_shows_in_a_unit_that_fits() {
                 continue;
             }
             panels += 1;
-            let place = format!("{}: {}", path.display(), panel["title"]);
-            assert!(panel["description"].as_str().is_some_and(|text| text.ends_with('.')), "{place}");
+            let location = format!("{}: {}", path.display(), panel["title"]);
+            assert!(panel["description"].as_str().is_some_and(|text| text.ends_with('.')), "{location}");
             let unit = panel["fieldConfig"]["defaults"]["unit"].as_str().unwrap();
             // Grafana's `clocks` also takes seconds, and shows them as 01m:10s.
             let unit = if unit == "clocks" { "s" } else { unit };
             for target in panel["targets"].as_array().unwrap() {
                 let expr = target["expr"].as_str().unwrap();
-                if let Some(wanted) = unit_of(expr).filter(|_| panel["type"] != "table") {
-                    assert_eq!(unit, wanted, "{place}: {expr}");
+                if let Some(expected) = expected_unit(expr).filter(|_| panel["type"] != "table") {
+                    assert_eq!(unit, expected, "{location}: {expr}");
                 }
             }
         }
@@ -59,10 +60,10 @@ fn every_panel_says_what_it_shows_in_a_unit_that_fits() {
 }
 
 #[test]
-fn every_alert_has_a_page_and_a_test() {
+fn alerts_have_runbook_and_test() {
     let page = fs::read_to_string(repo_root().join("docs/reference/alerts.md")).unwrap();
     let mut tested = String::new();
-    for test in files("grafana/alerts/tests", "yml") {
+    for test in files_with_extension("grafana/alerts/tests", "yml") {
         tested.push_str(&fs::read_to_string(test).unwrap());
     }
     let mut alerts = BTreeSet::new();
@@ -90,29 +91,29 @@ fn every_alert_has_a_page_and_a_test() {
 }
 
 #[test]
-fn series_are_found_in_an_expression() {
+fn series_are_extracted_from_promql() {
     let expr =
         "sum by (group, le) (rate(warren_x_seconds_bucket{group=~\"$g\", result!=\"a,b\"}[5m])) / warren_y";
-    let found = series(expr);
+    let found = extract_series(expr);
     assert_eq!(found[0], ("warren_x_seconds_bucket".to_owned(), vec!["group".into(), "result".into()]));
     assert_eq!(found[1], ("warren_y".to_owned(), vec![]));
     assert_eq!(found.len(), 2);
 }
 
 /// Returns the name and labels of the metric that a series belongs to.
-fn known(series: &str) -> Option<(&'static str, &'static [&'static str])> {
+fn find_metric(series: &str) -> Option<(&'static str, &'static [&'static str])> {
     metrics::all()
         .find(|metric| match metric.kind {
-            Kind::Histogram => ["_bucket", "_sum", "_count"]
+            MetricKind::Histogram => ["_bucket", "_sum", "_count"]
                 .iter()
                 .any(|part| series.strip_suffix(part) == Some(metric.name)),
-            Kind::Counter | Kind::Gauge => series == metric.name,
+            MetricKind::Counter | MetricKind::Gauge => series == metric.name,
         })
         .map(|metric| (metric.name, metric.labels))
 }
 
 /// Returns Warren's series in a PromQL expression, each with the labels in its selector.
-fn series(expr: &str) -> Vec<(String, Vec<String>)> {
+fn extract_series(expr: &str) -> Vec<(String, Vec<String>)> {
     // Skip quoted strings.
     let bare: String = expr.split('"').step_by(2).collect();
     let is_word = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == ':';
@@ -134,7 +135,7 @@ fn series(expr: &str) -> Vec<(String, Vec<String>)> {
 }
 
 /// Infers the Grafana unit of an expression from its metric names, if possible.
-fn unit_of(expr: &str) -> Option<&'static str> {
+fn expected_unit(expr: &str) -> Option<&'static str> {
     let has = |part: &str| expr.contains(part);
     if has("histogram_quantile") || has("_timestamp_seconds") && has("time()") {
         Some("s")
@@ -152,8 +153,8 @@ fn expressions() -> Vec<(String, String)> {
     let mut all = Vec::new();
     for (path, board) in dashboards() {
         let mut take = |what: &Value, expr: &Value| {
-            let place = format!("{}: {what}", path.display());
-            all.push((place, expr.as_str().unwrap_or_default().to_owned()));
+            let location = format!("{}: {what}", path.display());
+            all.push((location, expr.as_str().unwrap_or_default().to_owned()));
         };
         for panel in board["panels"].as_array().unwrap() {
             for target in panel["targets"].as_array().into_iter().flatten() {
@@ -177,12 +178,15 @@ fn expressions() -> Vec<(String, String)> {
 
 fn dashboards() -> Vec<(PathBuf, Value)> {
     let read = |path: &PathBuf| serde_json::from_str(&fs::read_to_string(path).unwrap()).unwrap();
-    files("grafana/dashboards", "json").into_iter().map(|path| (path.clone(), read(&path))).collect()
+    files_with_extension("grafana/dashboards", "json")
+        .into_iter()
+        .map(|path| (path.clone(), read(&path)))
+        .collect()
 }
 
 fn rules() -> Vec<Value> {
     let mut rules = Vec::new();
-    for path in files("grafana/alerts", "yml") {
+    for path in files_with_extension("grafana/alerts", "yml") {
         let file: Value = serde_saphyr::from_str(&fs::read_to_string(path).unwrap()).unwrap();
         for group in file["groups"].as_array().unwrap() {
             rules.extend(group["rules"].as_array().unwrap().iter().cloned());
@@ -191,11 +195,11 @@ fn rules() -> Vec<Value> {
     rules
 }
 
-fn files(folder: &str, ending: &str) -> Vec<PathBuf> {
-    let entries = fs::read_dir(repo_root().join(folder)).unwrap().map(|entry| entry.unwrap().path());
+fn files_with_extension(dir: &str, extension: &str) -> Vec<PathBuf> {
+    let entries = fs::read_dir(repo_root().join(dir)).unwrap().map(|entry| entry.unwrap().path());
     let mut files: Vec<_> =
-        entries.filter(|path| path.extension().is_some_and(|found| found == ending)).collect();
+        entries.filter(|path| path.extension().is_some_and(|found| found == extension)).collect();
     files.sort();
-    assert!(!files.is_empty(), "no {ending} in {folder}");
+    assert!(!files.is_empty(), "no {extension} in {dir}");
     files
 }

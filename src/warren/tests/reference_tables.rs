@@ -4,7 +4,7 @@
 use std::{env, fs};
 
 use clap::{Command, CommandFactory};
-use warren_core::catalogue::Kind;
+use warren_core::metric_catalog::MetricKind;
 
 use super::repo_root;
 use crate::{cli::Cli, metrics};
@@ -20,16 +20,16 @@ fn cli_reference_matches_the_code() {
         "docs/reference/cli.md",
         &[
             ("commands", commands),
-            ("flags of warren gateway", flags(gateway, None)),
-            ("flags of warren agent", flags(agent, None)),
-            ("flags of warren agent install", flags(install, Some(agent))),
+            ("flags of warren gateway", flag_table(gateway, None)),
+            ("flags of warren agent", flag_table(agent, None)),
+            ("flags of warren agent install", flag_table(install, Some(agent))),
         ],
     );
 }
 
 #[test]
 fn metrics_reference_matches_the_code() {
-    check_tables("docs/reference/metrics.md", &[("metrics", catalogue())]);
+    check_tables("docs/reference/metrics.md", &[("metrics", metric_table())]);
 }
 
 /// Asserts that `page` contains each named table, or rewrites the page if `UPDATE` is set.
@@ -38,7 +38,7 @@ fn check_tables(page: &str, tables: &[(&str, String)]) {
     let actual = fs::read_to_string(&path).unwrap();
     let mut expected = actual.clone();
     for (name, table) in tables {
-        expected = replace(&expected, name, table);
+        expected = replace_section(&expected, name, table);
     }
     if env::var_os("UPDATE").is_some() {
         fs::write(&path, expected).unwrap();
@@ -64,56 +64,56 @@ fn command_rows(parent: &Command, prefix: &str) -> String {
 }
 
 /// Replaces the text between the `begin` and `end` markers called `name`.
-fn replace(text: &str, name: &str, table: &str) -> String {
-    let (before, _, after) = split(text, name);
+fn replace_section(text: &str, name: &str, table: &str) -> String {
+    let (before, _, after) = split_at_markers(text, name);
     format!("{before}{table}{after}")
 }
 
 /// Returns the text between the `begin` and `end` markers called `name`.
-pub(super) fn between(text: &str, name: &str) -> String {
-    split(text, name).1.to_owned()
+pub(super) fn section_text(text: &str, name: &str) -> String {
+    split_at_markers(text, name).1.to_owned()
 }
 
 /// Returns the text before, between and after the markers. The markers belong to the outer parts.
-fn split<'a>(text: &'a str, name: &str) -> (&'a str, &'a str, &'a str) {
-    let place = |comment: &str| text.find(comment).unwrap_or_else(|| panic!("the page has no `{comment}`"));
+fn split_at_markers<'a>(text: &'a str, name: &str) -> (&'a str, &'a str, &'a str) {
+    let offset = |comment: &str| text.find(comment).unwrap_or_else(|| panic!("the page has no `{comment}`"));
     let begin = format!("<!-- begin: {name} -->\n");
-    let (begin, end) = (place(&begin) + begin.len(), place(&format!("<!-- end: {name} -->")));
+    let (begin, end) = (offset(&begin) + begin.len(), offset(&format!("<!-- end: {name} -->")));
     (&text[..begin], &text[begin..end], &text[end..])
 }
 
 /// Returns a table of the command's flags, omitting those that `parent` also has.
-fn flags(command: &Command, above: Option<&Command>) -> String {
+fn flag_table(command: &Command, parent: Option<&Command>) -> String {
     let mut table = String::from("| Flag | Environment variable | Description |\n|---|---|---|\n");
-    let told = |long: &str| {
-        above.is_some_and(|above| above.get_arguments().any(|argument| argument.get_long() == Some(long)))
+    let is_inherited = |long: &str| {
+        parent.is_some_and(|parent| parent.get_arguments().any(|argument| argument.get_long() == Some(long)))
     };
     for argument in
         command.get_arguments().filter(|argument| !argument.is_hide_set() && !argument.is_global_set())
     {
-        let Some(long) = argument.get_long().filter(|long| !told(long)) else { continue };
+        let Some(long) = argument.get_long().filter(|long| !is_inherited(long)) else { continue };
         let value = argument.get_value_names().filter(|_| argument.get_action().takes_values());
         let value = value.map(|names| format!(" {}", names[0])).unwrap_or_default();
         let environment = argument.get_env().map(|name| format!("`{}`", name.display())).unwrap_or_default();
         let help = argument.get_help().map(ToString::to_string).unwrap_or_default();
         let row = format!("| `--{long}{value}` | {environment} | {help} |\n");
-        table.push_str(&escape_bars(&row));
+        table.push_str(&escape_pipes(&row));
     }
     table
 }
 
 /// A pipe ends a table cell even inside a code span.
-fn escape_bars(row: &str) -> String {
+fn escape_pipes(row: &str) -> String {
     row.replace("TOKEN|@FILE", "TOKEN\\|@FILE")
 }
 
-fn catalogue() -> String {
+fn metric_table() -> String {
     let mut table = String::from("| Metric | Type | Labels | Description |\n|---|---|---|---|\n");
     for metric in metrics::all() {
         let kind = match metric.kind {
-            Kind::Counter => "counter",
-            Kind::Gauge => "gauge",
-            Kind::Histogram => "histogram",
+            MetricKind::Counter => "counter",
+            MetricKind::Gauge => "gauge",
+            MetricKind::Histogram => "histogram",
         };
         table.push_str(&format!(
             "| `{}` | {kind} | {} | {} |\n",

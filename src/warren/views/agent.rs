@@ -4,11 +4,11 @@ use serde::Serialize;
 use warren_api::enums::{ApiEnum, label};
 use warren_api::v1;
 
-use super::Moment;
-use crate::output::{Page, Row, View};
+use super::DisplayTime;
+use crate::output::{TableRow, TextPage, View};
 
 #[derive(Debug, Serialize)]
-pub(crate) struct Agent {
+pub(crate) struct AgentView {
     pub(crate) id: String,
     pub(crate) name: String,
     group: String,
@@ -17,13 +17,13 @@ pub(crate) struct Agent {
     sessions: u32,
     version: String,
     peer_address: String,
-    enrolled: Moment,
-    certificate_expires: Moment,
+    enrolled: DisplayTime,
+    certificate_expires: DisplayTime,
     /// When the gateway first detected another process using this agent's identity.
-    clone_detected: Moment,
+    clone_detected: DisplayTime,
 }
 
-impl From<v1::Agent> for Agent {
+impl From<v1::Agent> for AgentView {
     fn from(agent: v1::Agent) -> Self {
         Self {
             status: agent.status().json_name(),
@@ -35,14 +35,14 @@ impl From<v1::Agent> for Agent {
             sessions: agent.sessions,
             version: agent.version,
             peer_address: agent.peer_address,
-            enrolled: Moment::from(agent.enroll_time),
-            certificate_expires: Moment::from(agent.certificate_expire_time),
-            clone_detected: Moment::from(agent.clone_detect_time),
+            enrolled: DisplayTime::from(agent.enroll_time),
+            certificate_expires: DisplayTime::from(agent.certificate_expire_time),
+            clone_detected: DisplayTime::from(agent.clone_detect_time),
         }
     }
 }
 
-impl Row for Agent {
+impl TableRow for AgentView {
     const COLUMNS: &'static [&'static str] =
         &["ID", "NAME", "GROUP", "STATUS", "VERSION", "TUNNELS", "SESSIONS", "ENROLLED", "CERT EXPIRES"];
 
@@ -58,14 +58,14 @@ impl Row for Agent {
             self.version.clone(),
             self.tunnels.to_string(),
             self.sessions.to_string(),
-            self.enrolled.ago(),
-            self.certificate_expires.ago(),
+            self.enrolled.relative(),
+            self.certificate_expires.relative(),
         ]
     }
 }
 
-impl View for Agent {
-    fn page(&self, page: &mut Page) {
+impl View for AgentView {
+    fn render(&self, page: &mut TextPage) {
         page.field("id", &self.id);
         page.field("name", &self.name);
         page.field("group", &self.group);
@@ -74,11 +74,14 @@ impl View for Agent {
         page.field("sessions", self.sessions);
         page.field("version", &self.version);
         page.field("peer address", &self.peer_address);
-        page.field("enrolled", self.enrolled.full());
-        page.field("certificate expires", self.certificate_expires.full());
+        page.field("enrolled", self.enrolled.absolute_and_relative());
+        page.field("certificate expires", self.certificate_expires.absolute_and_relative());
         if self.clone_detected.is_known() {
-            let advice = "revoke this agent, clear its data directory and enroll it again";
-            page.field("identity", format_args!("clone detected {}; {advice}", self.clone_detected.full()));
+            let hint = "revoke this agent, clear its data directory and enroll it again";
+            page.field(
+                "identity",
+                format_args!("clone detected {}; {hint}", self.clone_detected.absolute_and_relative()),
+            );
         }
     }
 }

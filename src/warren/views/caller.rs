@@ -6,30 +6,30 @@ use serde::Serialize;
 use warren_api::enums::ApiEnum;
 use warren_api::v1;
 
-use super::{Moment, some};
-use crate::output::{Page, Row, View};
+use super::{DisplayTime, non_empty};
+use crate::output::{TableRow, TextPage, View};
 
 #[derive(Debug, Serialize)]
-pub(crate) struct Caller {
+pub(crate) struct CallerView {
     id: String,
     pub(crate) name: String,
     allow: Vec<String>,
-    created: Moment,
+    created: DisplayTime,
     created_by: String,
-    pub(crate) expires: Moment,
+    pub(crate) expires: DisplayTime,
 }
 
 #[derive(Debug, Serialize)]
-pub(crate) struct NewCaller {
+pub(crate) struct NewCallerView {
     #[serde(flatten)]
-    pub(crate) caller: Caller,
+    pub(crate) caller: CallerView,
     pub(crate) token: String,
-    pub(crate) endpoints: Vec<Endpoint>,
+    pub(crate) endpoints: Vec<EndpointView>,
 }
 
 /// A resource that the caller may use, and how to connect to it.
 #[derive(Debug, Serialize)]
-pub(crate) struct Endpoint {
+pub(crate) struct EndpointView {
     pub(crate) resource: String,
     host: Option<String>,
     port: Option<u32>,
@@ -43,48 +43,48 @@ pub(crate) struct Endpoint {
     auth: String,
 }
 
-impl From<v1::Caller> for Caller {
+impl From<v1::Caller> for CallerView {
     fn from(caller: v1::Caller) -> Self {
         Self {
             id: caller.id,
             name: caller.name,
             allow: caller.allow,
-            created: Moment::from(caller.create_time),
+            created: DisplayTime::from(caller.create_time),
             created_by: caller.created_by,
-            expires: Moment::from(caller.expire_time),
+            expires: DisplayTime::from(caller.expire_time),
         }
     }
 }
 
-impl From<v1::CallerToken> for NewCaller {
+impl From<v1::CallerToken> for NewCallerView {
     fn from(new: v1::CallerToken) -> Self {
-        let caller = Caller::from(new.caller.unwrap_or_default());
+        let caller = CallerView::from(new.caller.unwrap_or_default());
         let endpoints =
-            new.endpoints.into_iter().map(|endpoint| Endpoint::new(endpoint, &new.token)).collect();
+            new.endpoints.into_iter().map(|endpoint| EndpointView::new(endpoint, &new.token)).collect();
         Self { endpoints, caller, token: new.token }
     }
 }
 
-impl Endpoint {
+impl EndpointView {
     fn new(endpoint: v1::Endpoint, token: &str) -> Self {
         let auth = endpoint.auth().json_name();
         let v1::Endpoint { resource, host, port, user, database, url, .. } = endpoint;
         Self {
             resource,
             port: (!host.is_empty()).then_some(port),
-            host: some(host),
-            database: some(database),
+            host: non_empty(host),
+            database: non_empty(database),
             password: (!user.is_empty()).then(|| token.to_owned()),
-            user: some(user),
-            url: some(url),
+            user: non_empty(user),
+            url: non_empty(url),
             auth,
         }
     }
 }
 
-impl Endpoint {
+impl EndpointView {
     /// Returns the URL without credentials, if the resource has its own host name under the gateway's domain.
-    pub(crate) fn place_by_name(&self) -> Option<String> {
+    pub(crate) fn hostname_url(&self) -> Option<String> {
         let host =
             self.host.as_deref().filter(|host| host.parse::<IpAddr>().is_err() && host.contains("--"))?;
         let port = self.port?;
@@ -94,7 +94,7 @@ impl Endpoint {
     }
 }
 
-impl Row for Caller {
+impl TableRow for CallerView {
     const COLUMNS: &'static [&'static str] = &["ID", "NAME", "ALLOWED RESOURCES", "CREATED BY", "EXPIRES"];
 
     fn cells(&self) -> Vec<String> {
@@ -103,17 +103,17 @@ impl Row for Caller {
             self.name.clone(),
             self.allow.join(", "),
             self.created_by.clone(),
-            self.expires.ago(),
+            self.expires.relative(),
         ]
     }
 }
 
-impl View for Caller {
-    fn page(&self, page: &mut Page) {
+impl View for CallerView {
+    fn render(&self, page: &mut TextPage) {
         page.field("caller", format!("{} ({})", self.name, self.id));
         page.field("allowed resources", self.allow.join(", "));
-        page.field("created", self.created.full());
+        page.field("created", self.created.absolute_and_relative());
         page.field("created by", &self.created_by);
-        page.field("expires", self.expires.full());
+        page.field("expires", self.expires.absolute_and_relative());
     }
 }

@@ -4,11 +4,11 @@ use serde::Serialize;
 use warren_api::enums::{ApiEnum, label};
 use warren_api::v1;
 
-use super::{Moment, Resource, member::Member, some};
-use crate::output::{Page, Row, View};
+use super::{DisplayTime, ResourceDetails, member::MemberView, non_empty};
+use crate::output::{TableRow, TextPage, View};
 
 #[derive(Debug, Serialize)]
-pub(crate) struct Group {
+pub(crate) struct GroupView {
     id: String,
     name: String,
     customer: Option<String>,
@@ -16,37 +16,37 @@ pub(crate) struct Group {
     reason: String,
     message: String,
     agents: u32,
-    created: Moment,
+    created: DisplayTime,
 }
 
 /// The output of `groups status`. Scripts depend on these field names.
 #[derive(Debug, Serialize)]
-pub(crate) struct GroupStatus {
+pub(crate) struct GroupStatusView {
     group: String,
     group_id: String,
     state: String,
     /// A machine-readable reason code.
     reason: String,
     message: String,
-    since: Moment,
+    since: DisplayTime,
     leader: Option<String>,
     revision: u64,
     quorum: bool,
     term: u64,
-    members: Vec<Member>,
-    resources: Vec<Resource>,
+    members: Vec<MemberView>,
+    resources: Vec<ResourceDetails>,
 }
 
-impl From<v1::Group> for Group {
+impl From<v1::Group> for GroupView {
     fn from(group: v1::Group) -> Self {
         let state = group.state().json_name();
         let v1::Group { id, name, customer, create_time, agents, reason, message, .. } = group;
-        let created = Moment::from(create_time);
-        Self { id, name, customer: some(customer), state, reason, message, agents, created }
+        let created = DisplayTime::from(create_time);
+        Self { id, name, customer: non_empty(customer), state, reason, message, agents, created }
     }
 }
 
-impl From<v1::GroupStatus> for GroupStatus {
+impl From<v1::GroupStatus> for GroupStatusView {
     fn from(status: v1::GroupStatus) -> Self {
         Self {
             state: status.state().json_name(),
@@ -54,18 +54,18 @@ impl From<v1::GroupStatus> for GroupStatus {
             group_id: status.group_id,
             reason: status.reason,
             message: status.message,
-            since: Moment::from(status.since_time),
-            leader: some(status.leader),
+            since: DisplayTime::from(status.since_time),
+            leader: non_empty(status.leader),
             revision: status.revision,
             quorum: status.quorum,
             term: status.term,
-            members: status.members.into_iter().map(Member::from).collect(),
-            resources: status.resources.into_iter().map(Resource::from).collect(),
+            members: status.members.into_iter().map(MemberView::from).collect(),
+            resources: status.resources.into_iter().map(ResourceDetails::from).collect(),
         }
     }
 }
 
-impl Row for Group {
+impl TableRow for GroupView {
     const COLUMNS: &'static [&'static str] = &["ID", "NAME", "CUSTOMER", "STATE", "AGENTS", "CREATED"];
 
     fn cells(&self) -> Vec<String> {
@@ -75,27 +75,27 @@ impl Row for Group {
             self.customer.clone().unwrap_or_default(),
             label(&self.state),
             self.agents.to_string(),
-            self.created.ago(),
+            self.created.relative(),
         ]
     }
 }
 
-impl View for Group {
-    fn page(&self, page: &mut Page) {
+impl View for GroupView {
+    fn render(&self, page: &mut TextPage) {
         page.field("id", &self.id);
         page.field("name", &self.name);
         page.field("customer", self.customer.as_deref().unwrap_or("none"));
-        page.field("state", told(&label(&self.state), &self.message));
+        page.field("state", state_with_reason(&label(&self.state), &self.message));
         page.field("agents", self.agents);
-        page.field("created", self.created.full());
+        page.field("created", self.created.absolute_and_relative());
     }
 }
 
-impl View for GroupStatus {
-    fn page(&self, page: &mut Page) {
+impl View for GroupStatusView {
+    fn render(&self, page: &mut TextPage) {
         page.field("group", format!("{} ({})", self.group, self.group_id));
-        page.field("state", told(&label(&self.state), &self.message));
-        page.field("since", self.since.full());
+        page.field("state", state_with_reason(&label(&self.state), &self.message));
+        page.field("since", self.since.absolute_and_relative());
         page.field("leader", self.leader_name());
         page.field("revision", self.revision);
         let quorum = match self.quorum {
@@ -104,22 +104,22 @@ impl View for GroupStatus {
             false => "no (sessions continue, but the configuration cannot be changed)",
         };
         page.field("quorum", quorum);
-        page.table(Member::COLUMNS, self.members.iter().map(Member::cells));
+        page.table(MemberView::COLUMNS, self.members.iter().map(MemberView::cells));
         if !self.resources.is_empty() {
-            page.table(Resource::COLUMNS, self.resources.iter().map(Row::cells));
+            page.table(ResourceDetails::COLUMNS, self.resources.iter().map(TableRow::cells));
         }
-        let troubles: Vec<_> = self.members.iter().flat_map(Member::told_troubles).collect();
-        if !troubles.is_empty() {
-            page.table(&["AGENT", "CHECK", "STATUS", "SINCE", "DETAIL"], troubles);
+        let problems: Vec<_> = self.members.iter().flat_map(MemberView::problem_rows).collect();
+        if !problems.is_empty() {
+            page.table(&["AGENT", "CHECK", "STATUS", "SINCE", "DETAIL"], problems);
         }
     }
 }
 
-fn told(state: &str, reason: &str) -> String {
+fn state_with_reason(state: &str, reason: &str) -> String {
     if reason.is_empty() { state.to_owned() } else { format!("{state}: {reason}") }
 }
 
-impl GroupStatus {
+impl GroupStatusView {
     fn leader_name(&self) -> String {
         let Some(id) = &self.leader else { return "none".into() };
         let name = self.members.iter().find(|member| member.id == *id).map(|member| member.name.as_str());
@@ -133,14 +133,14 @@ mod tests {
 
     use super::*;
 
-    fn status() -> GroupStatus {
-        let judged = v1::Health {
+    fn status() -> GroupStatusView {
+        let health = v1::Health {
             status: v1::HealthStatus::Down.into(),
             since_time: warren_api::time::from_millis(5),
             message: "refused".into(),
         };
-        let trouble =
-            v1::ResourceHealth { agent_id: "agt-1".into(), resource: "db".into(), health: Some(judged) };
+        let problem =
+            v1::ResourceHealth { agent_id: "agt-1".into(), resource: "db".into(), health: Some(health) };
         let member = v1::GroupMember {
             id: "agt-1".into(),
             name: "site-a".into(),
@@ -150,7 +150,7 @@ mod tests {
             tunnels: 2,
             weight: 100,
             certificate_expire_time: warren_api::time::from_seconds(60),
-            problems: vec![trouble],
+            problems: vec![problem],
             ..Default::default()
         };
         let resource =
@@ -165,11 +165,11 @@ mod tests {
             resources: vec![resource],
             ..Default::default()
         };
-        GroupStatus::from(status)
+        GroupStatusView::from(status)
     }
 
     #[test]
-    fn status_has_the_shape_of_the_contract() {
+    fn status_json_has_stable_fields() {
         let value = serde_json::to_value(status()).unwrap();
         for key in ["group", "state", "leader", "revision", "quorum", "members", "resources"] {
             assert!(!value[key].is_null(), "{key}");
@@ -184,31 +184,31 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_leader_is_null_for_programs_and_none_for_people() {
-        let status = GroupStatus { leader: None, ..status() };
+    fn missing_leader_is_null_in_json_and_none_in_table() {
+        let status = GroupStatusView { leader: None, ..status() };
         assert_eq!(serde_json::to_value(&status).unwrap()["leader"], Value::Null);
-        let mut page = Page::new(false);
-        status.page(&mut page);
+        let mut page = TextPage::new(false);
+        status.render(&mut page);
         assert!(page.finish().contains("leader    none\n"));
     }
 
     #[test]
-    fn people_are_told_what_a_lost_quorum_means() {
-        let told = |status: &GroupStatus| {
-            let mut page = Page::new(false);
-            status.page(&mut page);
+    fn lost_quorum_is_explained() {
+        let render = |status: &GroupStatusView| {
+            let mut page = TextPage::new(false);
+            status.render(&mut page);
             page.finish()
         };
-        let lost = GroupStatus { quorum: false, ..status() };
-        assert!(told(&lost).contains("quorum    no (sessions continue"));
-        let empty = GroupStatus { members: Vec::new(), ..lost };
-        assert!(told(&empty).contains("until an agent enrolls"));
+        let lost = GroupStatusView { quorum: false, ..status() };
+        assert!(render(&lost).contains("quorum    no (sessions continue"));
+        let empty = GroupStatusView { members: Vec::new(), ..lost };
+        assert!(render(&empty).contains("until an agent enrolls"));
     }
 
     #[test]
-    fn people_see_names_and_troubles() {
-        let mut page = Page::new(false);
-        status().page(&mut page);
+    fn table_shows_leader_name_and_problems() {
+        let mut page = TextPage::new(false);
+        status().render(&mut page);
         let text = page.finish();
         assert!(text.contains("leader    site-a (agt-1)"), "{text}");
         assert!(text.contains("refused"), "{text}");

@@ -5,62 +5,62 @@ use warren_api::enums::{ApiEnum, label};
 use warren_api::time;
 use warren_api::v1;
 
-use super::Moment;
+use super::DisplayTime;
 
 #[derive(Debug, Serialize)]
-pub(crate) struct Member {
+pub(crate) struct MemberView {
     pub(super) id: String,
     pub(super) name: String,
     status: String,
     message: String,
-    since: Moment,
+    since: DisplayTime,
     role: String,
     revision: u64,
     tunnels: u32,
     sessions: u32,
     weight: u32,
     tier: u32,
-    certificate_expires: Moment,
+    certificate_expires: DisplayTime,
     version: String,
     rtt_us: Option<u64>,
-    health: Health,
+    health: HealthView,
     /// How many of the `peers_reporting` other agents can reach this one.
     reachable_from: u32,
     peers_reporting: u32,
-    usage: Vec<Usage>,
-    problems: Vec<Problem>,
+    usage: Vec<UsageView>,
+    problems: Vec<ResourceProblemView>,
 }
 
 /// An agent's usage of a limited system resource, such as memory.
 #[derive(Debug, Serialize)]
-struct Usage {
+struct UsageView {
     kind: String,
     used: u64,
     limit: u64,
     status: &'static str,
-    since: Moment,
+    since: DisplayTime,
 }
 
 #[derive(Debug, Serialize)]
-struct Health {
+struct HealthView {
     status: &'static str,
-    since: Moment,
+    since: DisplayTime,
     message: String,
 }
 
 /// A resource that is failing health checks on this agent.
 #[derive(Debug, Serialize)]
-struct Problem {
+struct ResourceProblemView {
     resource: String,
     #[serde(flatten)]
-    health: Health,
+    health: HealthView,
 }
 
-impl From<v1::GroupMember> for Member {
+impl From<v1::GroupMember> for MemberView {
     fn from(member: v1::GroupMember) -> Self {
-        let trouble = |trouble: v1::ResourceHealth| Problem {
-            resource: trouble.resource,
-            health: Health::from(trouble.health.unwrap_or_default()),
+        let problem = |problem: v1::ResourceHealth| ResourceProblemView {
+            resource: problem.resource,
+            health: HealthView::from(problem.health.unwrap_or_default()),
         };
         Self {
             status: member.status().json_name(),
@@ -68,55 +68,55 @@ impl From<v1::GroupMember> for Member {
             id: member.id,
             name: member.name,
             message: member.message,
-            since: Moment::from(member.since_time),
+            since: DisplayTime::from(member.since_time),
 
             revision: member.revision,
             tunnels: member.tunnels,
             sessions: member.sessions,
             weight: member.weight,
             tier: member.tier,
-            certificate_expires: Moment::from(member.certificate_expire_time),
+            certificate_expires: DisplayTime::from(member.certificate_expire_time),
             version: member.version,
             rtt_us: member.rtt.map(|rtt| time::to_micros(Some(rtt))),
-            health: Health::from(member.health.unwrap_or_default()),
+            health: HealthView::from(member.health.unwrap_or_default()),
             reachable_from: member.reachable_from,
             peers_reporting: member.peers_reporting,
-            usage: member.usage.into_iter().map(Usage::from).collect(),
-            problems: member.problems.into_iter().map(trouble).collect(),
+            usage: member.usage.into_iter().map(UsageView::from).collect(),
+            problems: member.problems.into_iter().map(problem).collect(),
         }
     }
 }
 
-impl From<v1::Health> for Health {
-    fn from(judged: v1::Health) -> Self {
+impl From<v1::Health> for HealthView {
+    fn from(health: v1::Health) -> Self {
         Self {
-            status: word(judged.status()),
-            since: Moment::from(judged.since_time),
-            message: judged.message,
+            status: health_label(health.status()),
+            since: DisplayTime::from(health.since_time),
+            message: health.message,
         }
     }
 }
 
-impl From<v1::SystemUsage> for Usage {
-    fn from(vital: v1::SystemUsage) -> Self {
+impl From<v1::SystemUsage> for UsageView {
+    fn from(usage: v1::SystemUsage) -> Self {
         Self {
-            kind: vital.kind().json_name(),
-            used: vital.used,
-            limit: vital.limit,
-            status: word(vital.status()),
-            since: Moment::from(vital.since_time),
+            kind: usage.kind().json_name(),
+            used: usage.used,
+            limit: usage.limit,
+            status: health_label(usage.status()),
+            since: DisplayTime::from(usage.since_time),
         }
     }
 }
 
-impl Usage {
-    fn told(&self) -> String {
+impl UsageView {
+    fn percent_used(&self) -> String {
         format!("{}% used", u128::from(self.used) * 100 / u128::from(self.limit.max(1)))
     }
 }
 
-const fn word(verdict: v1::HealthStatus) -> &'static str {
-    match verdict {
+const fn health_label(health_status: v1::HealthStatus) -> &'static str {
+    match health_status {
         v1::HealthStatus::Unspecified => "unknown",
         v1::HealthStatus::Up => "up",
         v1::HealthStatus::Suspect => "suspect",
@@ -124,11 +124,11 @@ const fn word(verdict: v1::HealthStatus) -> &'static str {
     }
 }
 
-fn is_trouble(verdict: &str) -> bool {
-    matches!(verdict, "suspect" | "down")
+fn is_unhealthy(health_status: &str) -> bool {
+    matches!(health_status, "suspect" | "down")
 }
 
-impl Member {
+impl MemberView {
     pub(super) const COLUMNS: &'static [&'static str] = &[
         "ID",
         "NAME",
@@ -159,27 +159,35 @@ impl Member {
             self.rtt_us.map(|rtt| format!("{:.1} ms", rtt as f64 / 1e3)).unwrap_or_default(),
             match self.peers_reporting {
                 0 => String::new(),
-                asked => format!("{} of {asked}", self.reachable_from),
+                reporting => format!("{} of {reporting}", self.reachable_from),
             },
-            self.certificate_expires.ago(),
+            self.certificate_expires.relative(),
         ]
     }
 
     /// Returns a table row for each problem with the agent's status, its health as seen by peers, its system
     /// usage and its resources.
-    pub(super) fn told_troubles(&self) -> Vec<Vec<String>> {
-        let line = |of: &str, verdict: &str, since: Moment, why: &str| {
-            vec![self.name.clone(), of.to_owned(), verdict.to_owned(), since.ago(), why.to_owned()]
+    pub(super) fn problem_rows(&self) -> Vec<Vec<String>> {
+        let line = |check: &str, health_status: &str, since: DisplayTime, detail: &str| {
+            vec![
+                self.name.clone(),
+                check.to_owned(),
+                health_status.to_owned(),
+                since.relative(),
+                detail.to_owned(),
+            ]
         };
-        let judged =
-            |of: &str, judged: &Health| line(of, judged.status, judged.since, judged.message.as_str());
+        let health = |check: &str, health: &HealthView| {
+            line(check, health.status, health.since, health.message.as_str())
+        };
         let status = (!self.message.is_empty())
             .then(|| line("agent", &label(&self.status), self.since, &self.message));
-        let peers = is_trouble(self.health.status).then(|| judged("peers", &self.health));
+        let peers = is_unhealthy(self.health.status).then(|| health("peers", &self.health));
         // Usage reports are stale while the agent has no tunnel.
-        let vitals = self.usage.iter().filter(|vital| self.tunnels > 0 && is_trouble(vital.status));
-        let vitals = vitals.map(|vital| line(&vital.kind, vital.status, vital.since, &vital.told()));
-        let resources = self.problems.iter().map(|trouble| judged(&trouble.resource, &trouble.health));
-        status.into_iter().chain(peers).chain(vitals).chain(resources).collect()
+        let usage_rows = self.usage.iter().filter(|usage| self.tunnels > 0 && is_unhealthy(usage.status));
+        let usage_rows =
+            usage_rows.map(|usage| line(&usage.kind, usage.status, usage.since, &usage.percent_used()));
+        let resources = self.problems.iter().map(|problem| health(&problem.resource, &problem.health));
+        status.into_iter().chain(peers).chain(usage_rows).chain(resources).collect()
     }
 }

@@ -1,14 +1,14 @@
 //! Output of `warren recover`.
 
 use serde::Serialize;
-use warren_agent::Remains;
+use warren_agent::StoppedAgent;
 use warren_core::id::AgentId;
 
-use crate::output::{Page, View};
+use crate::output::{TextPage, View};
 
 /// The plan or result of a quorum recovery. Scripts depend on these field names.
 #[derive(Debug, Serialize)]
-pub(crate) struct Recovered {
+pub(crate) struct RecoveryView {
     pub(crate) recovered: bool,
     group: String,
     group_id: String,
@@ -20,11 +20,11 @@ pub(crate) struct Recovered {
     term: u64,
     last_log: u64,
     committed: u64,
-    members: Vec<Member>,
+    members: Vec<RecoveryMemberView>,
 }
 
 #[derive(Debug, Serialize)]
-struct Member {
+struct RecoveryMemberView {
     id: String,
     name: String,
     address: String,
@@ -33,20 +33,20 @@ struct Member {
     retained: bool,
 }
 
-impl Recovered {
-    pub(crate) fn new(remains: &Remains, answering: &[AgentId]) -> Self {
-        let recovery = remains.recovery();
-        let members = recovery.members.iter().map(|member| Member {
+impl RecoveryView {
+    pub(crate) fn new(stopped_agent: &StoppedAgent, reachable: &[AgentId]) -> Self {
+        let recovery = stopped_agent.recovery();
+        let members = recovery.members.iter().map(|member| RecoveryMemberView {
             id: member.agent.to_string(),
             name: member.name.clone(),
             address: member.address.clone(),
             voter: member.voter,
-            reachable: answering.contains(&member.agent),
+            reachable: reachable.contains(&member.agent),
             retained: member.agent == recovery.me,
         });
         Self {
             recovered: false,
-            group: remains.group_name().to_owned(),
+            group: stopped_agent.group_name().to_owned(),
             group_id: recovery.group.to_string(),
             survivor: recovery.me.to_string(),
             epoch: recovery.epoch,
@@ -61,7 +61,7 @@ impl Recovered {
 
     /// Returns the warning that is printed before the confirmation prompt.
     pub(crate) fn warning(&self) -> Vec<String> {
-        let unsure = self.last_log.saturating_sub(self.committed);
+        let uncommitted = self.last_log.saturating_sub(self.committed);
         let mut lines = vec![
             format!(
                 "Agent {} will become the only member of group {} (epoch {}):",
@@ -73,22 +73,22 @@ impl Recovered {
             ),
             "  Any changes that were not replicated to this agent will be lost.".to_owned(),
         ];
-        if unsure > 0 {
-            lines.push(format!("  Pending log entries that recovery will commit: {unsure}"));
+        if uncommitted > 0 {
+            lines.push(format!("  Pending log entries that recovery will commit: {uncommitted}"));
         }
         for member in self.members.iter().filter(|member| !member.retained) {
             let (id, name, address) = (&member.id, &member.name, &member.address);
-            let answers = if member.reachable { " is STILL REACHABLE and" } else { "" };
+            let reachable_note = if member.reachable { " is STILL REACHABLE and" } else { "" };
             lines.push(format!(
-                "  Agent {name} ({id}) at {address}{answers} will be removed permanently. It can only rejoin as a new agent."
+                "  Agent {name} ({id}) at {address}{reachable_note} will be removed permanently. It can only rejoin as a new agent."
             ));
         }
         lines
     }
 }
 
-impl View for Recovered {
-    fn page(&self, page: &mut Page) {
+impl View for RecoveryView {
+    fn render(&self, page: &mut TextPage) {
         page.field("group", format_args!("{} ({})", self.group, self.group_id));
         page.field("surviving agent", &self.survivor);
         page.field("epoch", format_args!("{} ({} after recovery)", self.epoch, self.next_epoch));
@@ -97,18 +97,18 @@ impl View for Recovered {
             "Raft log",
             format_args!("last index {}, term {}, commit index {}", self.last_log, self.term, self.committed),
         );
-        let word = |holds: bool| if holds { "yes" } else { "no" }.to_owned();
+        let yes_no = |value: bool| if value { "yes" } else { "no" }.to_owned();
         page.table(
             &["ID", "NAME", "ADDRESS", "VOTER", "REACHABLE", "RETAINED"],
             self.members.iter().map(|member| {
-                let Member { id, name, address, voter, reachable, retained } = member;
+                let RecoveryMemberView { id, name, address, voter, reachable, retained } = member;
                 vec![
                     id.clone(),
                     name.clone(),
                     address.clone(),
-                    word(*voter),
-                    word(*reachable),
-                    word(*retained),
+                    yes_no(*voter),
+                    yes_no(*reachable),
+                    yes_no(*retained),
                 ]
             }),
         );

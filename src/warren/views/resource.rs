@@ -7,11 +7,11 @@ use warren_core::config::{
     spec::{AuthSpec, HealthCheckSpec, ResourceSpec, SecretSpec, TlsSpec},
 };
 
-use crate::output::{Page, Row, View};
+use crate::output::{TableRow, TextPage, View};
 
 /// A resource with its settings and health. Scripts depend on the first four fields.
 #[derive(Debug, Serialize)]
-pub(crate) struct Resource {
+pub(crate) struct ResourceDetails {
     pub(crate) name: String,
     pub(crate) group: String,
     pub(crate) listen: String,
@@ -19,7 +19,7 @@ pub(crate) struct Resource {
     /// The same keys as in the group's config.
     #[serde(flatten)]
     spec: Box<ResourceSpec>,
-    auth: Auth,
+    auth: GatewayAuth,
     #[serde(skip_serializing_if = "String::is_empty")]
     host: String,
     healthy_agents: u32,
@@ -30,21 +30,21 @@ pub(crate) struct Resource {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-enum Auth {
+enum GatewayAuth {
     None,
     Token,
     Unknown,
 }
 
-impl From<v1::ResourceView> for Resource {
+impl From<v1::ResourceView> for ResourceDetails {
     fn from(view: v1::ResourceView) -> Self {
         Self {
             // A newer gateway may send a type that this client does not know. The rest is still worth showing.
             spec: Box::new(view.to_spec().unwrap_or_default()),
             auth: match view.auth() {
-                v1::Auth::None => Auth::None,
-                v1::Auth::Token => Auth::Token,
-                v1::Auth::Unspecified => Auth::Unknown,
+                v1::Auth::None => GatewayAuth::None,
+                v1::Auth::Token => GatewayAuth::Token,
+                v1::Auth::Unspecified => GatewayAuth::Unknown,
             },
             name: view.name,
             group: view.group,
@@ -59,11 +59,11 @@ impl From<v1::ResourceView> for Resource {
     }
 }
 
-impl Resource {
+impl ResourceDetails {
     /// Returns a warning if any client that can reach the resource's port can use it.
     pub(crate) fn warning(&self) -> Option<String> {
         let Self { name, listen, .. } = self;
-        (self.auth == Auth::None && self.spec.allowed_networks.is_empty() && !listen.is_empty()).then(|| {
+        (self.auth == GatewayAuth::None && self.spec.allowed_networks.is_empty() && !listen.is_empty()).then(|| {
             format!(
                 "warning: resource `{name}` has no authentication at the gateway: anyone who can reach {listen} can connect to it\n\
                  hint: restrict it with `warren resources update {name} --callers token` or `--callers CIDR`"
@@ -71,11 +71,11 @@ impl Resource {
         })
     }
 
-    fn auth(&self) -> String {
+    fn describe_auth(&self) -> String {
         let auth = match self.auth {
-            Auth::None => "none",
-            Auth::Token => "token required",
-            Auth::Unknown => "unknown",
+            GatewayAuth::None => "none",
+            GatewayAuth::Token => "token required",
+            GatewayAuth::Unknown => "unknown",
         };
         match &self.spec.allowed_networks[..] {
             [] => auth.to_owned(),
@@ -84,66 +84,73 @@ impl Resource {
     }
 
     /// Returns the name of the folder or command set that the resource serves.
-    fn served(&self) -> Option<String> {
+    fn served_name(&self) -> Option<String> {
         self.spec.folder.as_ref().or(self.spec.commands.as_ref())?.name.clone()
     }
 
-    fn settings(&self, page: &mut Page) {
+    fn render_settings(&self, page: &mut TextPage) {
         let spec = &*self.spec;
-        page.field("target", text(&spec.target));
-        page.field(if spec.folder.is_some() { "folder" } else { "command set" }, text(&self.served()));
+        page.field("target", or_empty(&spec.target));
+        page.field(
+            if spec.folder.is_some() { "folder" } else { "command set" },
+            or_empty(&self.served_name()),
+        );
         for login in spec.logins.values() {
-            page.field("user", text(&login.user));
-            page.field("password", secret(&login.password));
-            page.field("database", text(&login.database));
-            page.field("target TLS", login.tls.as_ref().map_or_else(|| "prefer".to_owned(), tls));
-            page.field("implicit TLS", text(&login.implicit_tls));
+            page.field("user", or_empty(&login.user));
+            page.field("password", describe_secret(&login.password));
+            page.field("database", or_empty(&login.database));
+            page.field("target TLS", login.tls.as_ref().map_or_else(|| "prefer".to_owned(), describe_tls));
+            page.field("implicit TLS", or_empty(&login.implicit_tls));
         }
         if let Some(http) = &spec.http {
-            page.field("target TLS", text(&http.tls.as_ref().map(tls)));
+            page.field("target TLS", or_empty(&http.tls.as_ref().map(describe_tls)));
             page.field(
                 "host header",
-                if http.preserve_host { "preserved".to_owned() } else { text(&http.host) },
+                if http.preserve_host { "preserved".to_owned() } else { or_empty(&http.host) },
             );
-            page.field("client certificate", secret(&http.client_certificate));
-            page.field("target auth", text(&http.auth.as_ref().and_then(target_auth)));
+            page.field("client certificate", describe_secret(&http.client_certificate));
+            page.field("target auth", or_empty(&http.auth.as_ref().and_then(describe_target_auth)));
         }
     }
 }
 
-fn text(value: &Option<impl ToString>) -> String {
+fn or_empty(value: &Option<impl ToString>) -> String {
     value.as_ref().map(ToString::to_string).unwrap_or_default()
 }
 
-fn secret(spec: &Option<SecretSpec>) -> String {
-    text(&spec.as_ref().map(|spec| format!("from secret {}", spec.secret)))
+fn describe_secret(spec: &Option<SecretSpec>) -> String {
+    or_empty(&spec.as_ref().map(|spec| format!("from secret {}", spec.secret)))
 }
 
-fn tls(spec: &TlsSpec) -> String {
+fn describe_tls(spec: &TlsSpec) -> String {
     match (&spec.ca, &spec.pin) {
-        (Some(_), _) => format!("verify (CA {})", secret(&spec.ca)),
+        (Some(_), _) => format!("verify (CA {})", describe_secret(&spec.ca)),
         (None, Some(pin)) => format!("verify (pinned to {pin})"),
-        (None, None) => text(&spec.mode),
+        (None, None) => or_empty(&spec.mode),
     }
 }
 
-fn target_auth(auth: &AuthSpec) -> Option<String> {
+fn describe_target_auth(auth: &AuthSpec) -> Option<String> {
     let AuthSpec { basic, ntlm, bearer, header, oauth } = auth;
     if let Some(account) = basic.as_ref().or(ntlm.as_ref()) {
         let scheme = if basic.is_some() { "Basic" } else { "NTLM" };
-        Some(format!("{scheme}, user {}, password {}", text(&account.user), secret(&account.password)))
+        Some(format!(
+            "{scheme}, user {}, password {}",
+            or_empty(&account.user),
+            describe_secret(&account.password)
+        ))
     } else if let Some(bearer) = bearer {
-        Some(format!("bearer token {}", secret(&bearer.token)))
+        Some(format!("bearer token {}", describe_secret(&bearer.token)))
     } else if let Some(header) = header {
-        Some(format!("header {} {}", text(&header.name), secret(&header.value)))
+        Some(format!("header {} {}", or_empty(&header.name), describe_secret(&header.value)))
     } else {
         let oauth = oauth.as_ref()?;
-        let (client, url) = (text(&oauth.client_id), text(&oauth.token_url));
-        Some(format!("OAuth client {client} at {url}, credentials {}", secret(&oauth.client_secret)))
+        let (client, url) = (or_empty(&oauth.client_id), or_empty(&oauth.token_url));
+        Some(format!("OAuth client {client} at {url}, credentials {}", describe_secret(&oauth.client_secret)))
     }
 }
 
-impl Row for Resource {
+impl TableRow for ResourceDetails {
     const COLUMNS: &'static [&'static str] = &[
         "RESOURCE",
         "GROUP",
@@ -161,35 +168,35 @@ impl Row for Resource {
         vec![
             self.name.clone(),
             self.group.clone(),
-            text(&self.spec.r#type),
+            or_empty(&self.spec.r#type),
             self.listen.clone(),
-            self.auth(),
+            self.describe_auth(),
             format!("{}/{}", self.healthy_agents, self.total_agents),
-            text(&self.spec.target.clone().or_else(|| self.served())),
-            text(&self.spec.policy),
+            or_empty(&self.spec.target.clone().or_else(|| self.served_name())),
+            or_empty(&self.spec.policy),
             self.revision.to_string(),
-            text(&self.spec.description),
+            or_empty(&self.spec.description),
         ]
     }
 }
 
-impl View for Resource {
-    fn page(&self, page: &mut Page) {
+impl View for ResourceDetails {
+    fn render(&self, page: &mut TextPage) {
         let spec = &*self.spec;
         let is_tcp = spec.r#type == Some(ResourceType::Tcp);
         page.field("resource", &self.name);
         page.field("group", &self.group);
-        page.field("type", text(&spec.r#type));
-        page.field("description", text(&spec.description));
-        if is_tcp && self.auth == Auth::Token {
+        page.field("type", or_empty(&spec.r#type));
+        page.field("description", or_empty(&spec.description));
+        if is_tcp && self.auth == GatewayAuth::Token {
             page.field("listen", format!("{} (closed; use `warren connect` with a token)", self.listen));
         } else {
             page.field("listen", &self.listen);
         }
         page.field("public address", &self.host);
-        page.field("auth", self.auth());
-        self.settings(page);
-        page.field("policy", text(&spec.policy));
+        page.field("auth", self.describe_auth());
+        self.render_settings(page);
+        page.field("policy", or_empty(&spec.policy));
         let healthy = format!("{} of {}", self.healthy_agents, self.total_agents);
         page.field(
             "healthy agents",
@@ -226,7 +233,7 @@ mod tests {
 
     use super::*;
 
-    fn view(auth: v1::Auth, spec: serde_json::Value) -> Resource {
+    fn view(auth: v1::Auth, spec: serde_json::Value) -> ResourceDetails {
         let view = v1::ResourceView {
             name: "db".into(),
             group: "demo".into(),
@@ -239,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn a_created_resource_has_what_scripts_read() {
+    fn resource_json_has_stable_fields() {
         let resource = view(v1::Auth::Token, json!({ "type": "folder", "folder": { "name": "invoices" } }));
         let value = serde_json::to_value(resource).unwrap();
         assert_eq!(value["name"], "db");
@@ -254,10 +261,13 @@ mod tests {
     fn only_an_unrestricted_port_without_authentication_gets_a_warning() {
         let open = view(v1::Auth::None, json!({ "type": "tcp" }));
         assert!(open.warning().unwrap().contains("anyone who can reach 127.0.0.1:5432"));
-        assert_eq!(open.auth(), "none");
+        assert_eq!(open.describe_auth(), "none");
         let restricted = view(v1::Auth::None, json!({ "allowed_networks": ["10.0.0.0/8"] }));
-        assert_eq!((restricted.warning(), restricted.auth()), (None, "none (from 10.0.0.0/8)".to_owned()));
+        assert_eq!(
+            (restricted.warning(), restricted.describe_auth()),
+            (None, "none (from 10.0.0.0/8)".to_owned())
+        );
         let guarded = view(v1::Auth::Token, json!({ "type": "postgres" }));
-        assert_eq!((guarded.warning(), guarded.auth()), (None, "token required".to_owned()));
+        assert_eq!((guarded.warning(), guarded.describe_auth()), (None, "token required".to_owned()));
     }
 }

@@ -3,22 +3,22 @@
 use serde::Serialize;
 use warren_api::v1;
 
-use super::Moment;
-use crate::output::{Page, Row, View};
+use super::DisplayTime;
+use crate::output::{TableRow, TextPage, View};
 
 #[derive(Debug, Serialize)]
-pub(crate) struct Secret {
+pub(crate) struct SecretView {
     name: String,
     group: String,
     author: String,
-    updated: Moment,
+    updated: DisplayTime,
     /// Fingerprint of the site key that decrypts the secret.
     site_key_fingerprint: String,
-    policy: Policy,
+    policy: SecretPolicyView,
 }
 
 #[derive(Debug, Serialize)]
-struct Policy {
+struct SecretPolicyView {
     servers: Vec<String>,
     uses: Vec<String>,
     virtual_hosts: Vec<String>,
@@ -29,15 +29,15 @@ struct Policy {
     allow_weak_auth: bool,
 }
 
-impl From<v1::Secret> for Secret {
+impl From<v1::Secret> for SecretView {
     fn from(secret: v1::Secret) -> Self {
         let v1::Secret { name, group, author, update_time, site_key_fingerprint, policy } = secret;
-        let policy = Policy::from(policy.unwrap_or_default());
-        Self { name, group, author, updated: Moment::from(update_time), site_key_fingerprint, policy }
+        let policy = SecretPolicyView::from(policy.unwrap_or_default());
+        Self { name, group, author, updated: DisplayTime::from(update_time), site_key_fingerprint, policy }
     }
 }
 
-impl From<v1::SecretPolicy> for Policy {
+impl From<v1::SecretPolicy> for SecretPolicyView {
     fn from(policy: v1::SecretPolicy) -> Self {
         Self {
             servers: policy.servers,
@@ -52,7 +52,7 @@ impl From<v1::SecretPolicy> for Policy {
     }
 }
 
-impl Policy {
+impl SecretPolicyView {
     fn trust_anchors(&self) -> String {
         let mut anchors = self.server_pins.clone();
         match self.server_ca_count {
@@ -83,7 +83,7 @@ fn list_or(items: &[String], default: &str) -> String {
     if items.is_empty() { default.to_owned() } else { items.join(", ") }
 }
 
-impl Row for Secret {
+impl TableRow for SecretView {
     const COLUMNS: &'static [&'static str] =
         &["SECRET", "FOR", "USE", "OPTIONS", "UPDATED", "AUTHOR", "SITE KEY"];
 
@@ -93,15 +93,15 @@ impl Row for Secret {
             self.policy.servers.join(", "),
             self.policy.uses.join(", "),
             self.policy.options(),
-            self.updated.ago(),
+            self.updated.relative(),
             self.author.clone(),
             self.site_key_fingerprint.clone(),
         ]
     }
 }
 
-impl View for Secret {
-    fn page(&self, page: &mut Page) {
+impl View for SecretView {
+    fn render(&self, page: &mut TextPage) {
         const DEFAULT_TLS: &str = "verify for methods that send the value, none for challenge-response";
         let policy = &self.policy;
         page.field("secret", &self.name);

@@ -4,11 +4,11 @@ use serde::Serialize;
 use warren_api::time;
 use warren_api::v1;
 
-use super::{Moment, some};
-use crate::output::{Page, Row, View};
+use super::{DisplayTime, non_empty};
+use crate::output::{TableRow, TextPage, View};
 
 #[derive(Debug, Serialize)]
-pub(crate) struct Session {
+pub(crate) struct SessionView {
     id: String,
     group: String,
     resource: String,
@@ -17,20 +17,20 @@ pub(crate) struct Session {
     caller_name: Option<String>,
     agent_id: Option<String>,
     agent_name: Option<String>,
-    opened: Moment,
-    closed: Moment,
+    opened: DisplayTime,
+    closed: DisplayTime,
     bytes_to_target: u64,
     bytes_to_caller: u64,
     outcome: String,
     message: String,
     trace_id: String,
     gateway: Option<String>,
-    attempts: Vec<Attempt>,
+    attempts: Vec<AttemptView>,
 }
 
 /// One attempt to open the session through an agent.
 #[derive(Debug, Serialize)]
-struct Attempt {
+struct AttemptView {
     agent_id: Option<String>,
     agent_name: Option<String>,
     rule: String,
@@ -38,11 +38,11 @@ struct Attempt {
     /// Time from accepting the caller's connection to the start of this attempt.
     start_offset_us: u64,
     duration_us: u64,
-    candidates: Vec<Candidate>,
+    candidates: Vec<CandidateView>,
 }
 
 #[derive(Debug, Serialize)]
-struct Candidate {
+struct CandidateView {
     agent_id: String,
     agent_name: Option<String>,
     score: f64,
@@ -50,42 +50,42 @@ struct Candidate {
     exclusion_reason: Option<String>,
 }
 
-impl From<v1::Session> for Session {
+impl From<v1::Session> for SessionView {
     fn from(session: v1::Session) -> Self {
         Self {
             id: session.id,
             group: session.group,
             resource: session.resource,
             caller_address: session.caller_address,
-            caller_name: some(session.caller_name),
-            agent_id: some(session.agent_id),
-            agent_name: some(session.agent_name),
-            opened: Moment::from(session.start_time),
-            closed: Moment::from(session.end_time),
+            caller_name: non_empty(session.caller_name),
+            agent_id: non_empty(session.agent_id),
+            agent_name: non_empty(session.agent_name),
+            opened: DisplayTime::from(session.start_time),
+            closed: DisplayTime::from(session.end_time),
             bytes_to_target: session.bytes_to_target,
             bytes_to_caller: session.bytes_to_caller,
             outcome: session.outcome,
             message: session.message,
             trace_id: session.trace_id,
-            gateway: some(session.gateway),
-            attempts: session.attempts.into_iter().map(Attempt::from).collect(),
+            gateway: non_empty(session.gateway),
+            attempts: session.attempts.into_iter().map(AttemptView::from).collect(),
         }
     }
 }
 
-impl From<v1::Attempt> for Attempt {
+impl From<v1::Attempt> for AttemptView {
     fn from(attempt: v1::Attempt) -> Self {
         let candidate =
-            |v1::Candidate { agent_id, agent_name, score, sessions, exclusion_reason }| Candidate {
+            |v1::Candidate { agent_id, agent_name, score, sessions, exclusion_reason }| CandidateView {
                 agent_id,
-                agent_name: some(agent_name),
+                agent_name: non_empty(agent_name),
                 score,
                 sessions,
-                exclusion_reason: some(exclusion_reason),
+                exclusion_reason: non_empty(exclusion_reason),
             };
         Self {
-            agent_id: some(attempt.agent_id),
-            agent_name: some(attempt.agent_name),
+            agent_id: non_empty(attempt.agent_id),
+            agent_name: non_empty(attempt.agent_name),
             rule: attempt.rule,
             result: attempt.result,
             start_offset_us: time::to_micros(attempt.start_offset),
@@ -95,7 +95,7 @@ impl From<v1::Attempt> for Attempt {
     }
 }
 
-impl Session {
+impl SessionView {
     /// `GROUP/RESOURCE`, or `unknown` for a rejected connection that named no resource.
     fn resource_label(&self) -> String {
         if self.resource.is_empty() {
@@ -106,7 +106,7 @@ impl Session {
     }
 }
 
-impl Row for Session {
+impl TableRow for SessionView {
     const COLUMNS: &'static [&'static str] =
         &["ID", "RESOURCE", "CALLER", "AGENT", "OPENED", "SENT", "RECEIVED", "OUTCOME", "ATTEMPTS"];
 
@@ -116,17 +116,17 @@ impl Row for Session {
             self.resource_label(),
             self.caller_name.clone().unwrap_or_else(|| self.caller_address.clone()),
             self.agent_name.clone().or_else(|| self.agent_id.clone()).unwrap_or_default(),
-            self.opened.ago(),
-            bytes(self.bytes_to_target),
-            bytes(self.bytes_to_caller),
+            self.opened.relative(),
+            format_bytes(self.bytes_to_target),
+            format_bytes(self.bytes_to_caller),
             self.outcome.clone(),
             self.attempts.len().to_string(),
         ]
     }
 }
 
-impl View for Session {
-    fn page(&self, page: &mut Page) {
+impl View for SessionView {
+    fn render(&self, page: &mut TextPage) {
         page.field("session", &self.id);
         page.field("resource", self.resource_label());
         let caller = match &self.caller_name {
@@ -139,10 +139,10 @@ impl View for Session {
             (_, id) => id.clone().unwrap_or_else(|| "none".into()),
         };
         page.field("agent", member);
-        page.field("opened", self.opened.full());
-        page.field("closed", self.closed.full());
-        page.field("caller to target", bytes(self.bytes_to_target));
-        page.field("target to caller", bytes(self.bytes_to_caller));
+        page.field("opened", self.opened.absolute_and_relative());
+        page.field("closed", self.closed.absolute_and_relative());
+        page.field("caller to target", format_bytes(self.bytes_to_target));
+        page.field("target to caller", format_bytes(self.bytes_to_caller));
         page.field("outcome", &self.outcome);
         page.field("detail", &self.message);
         page.field("trace ID", &self.trace_id);
@@ -152,14 +152,14 @@ impl View for Session {
     }
 }
 
-impl Attempt {
+impl AttemptView {
     /// Returns one row per candidate agent. The selected agent's row shows the rule and the result.
     fn rows(&self, number: usize) -> Vec<Vec<String>> {
-        let took = format!("{:.1} ms", self.duration_us as f64 / 1e3);
+        let duration = format!("{:.1} ms", self.duration_us as f64 / 1e3);
         let chosen_row = |score: String, sessions: String| {
             let decision = format!("selected ({}): {}", self.rule, self.result);
             let member = self.agent_name.clone().or_else(|| self.agent_id.clone()).unwrap_or_default();
-            vec![number.to_string(), member, score, sessions, decision, took.clone()]
+            vec![number.to_string(), member, score, sessions, decision, duration.clone()]
         };
         let mut rows = Vec::new();
         for candidate in &self.candidates {
@@ -168,8 +168,11 @@ impl Attempt {
                 rows.push(chosen_row(score, sessions));
                 continue;
             }
-            let decision =
-                candidate.exclusion_reason.as_ref().map(|why| format!("excluded: {why}")).unwrap_or_default();
+            let decision = candidate
+                .exclusion_reason
+                .as_ref()
+                .map(|reason| format!("excluded: {reason}"))
+                .unwrap_or_default();
             let member = candidate.agent_name.clone().unwrap_or_else(|| candidate.agent_id.clone());
             rows.push(vec![number.to_string(), member, score, sessions, decision, String::new()]);
         }
@@ -181,7 +184,7 @@ impl Attempt {
 }
 
 /// Formats a byte count in binary units, such as `1.5 KiB`.
-pub(crate) fn bytes(count: u64) -> String {
+pub(crate) fn format_bytes(count: u64) -> String {
     const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
     let mut value = count as f64;
     let mut unit = 0;
@@ -196,7 +199,7 @@ pub(crate) fn bytes(count: u64) -> String {
 mod tests {
     use super::*;
 
-    fn session() -> Session {
+    fn session() -> SessionView {
         let candidate = |member: &str, excluded: &str| v1::Candidate {
             agent_id: member.into(),
             agent_name: member.replace("agt", "agent"),
@@ -219,11 +222,11 @@ mod tests {
             attempts: vec![attempt],
             ..Default::default()
         };
-        Session::from(session)
+        SessionView::from(session)
     }
 
     #[test]
-    fn the_decision_record_is_there_for_programs() {
+    fn json_includes_routing_decisions() {
         let value = serde_json::to_value(session()).unwrap();
         assert_eq!(value["attempts"][0]["rule"], "p2c");
         assert_eq!(value["attempts"][0]["start_offset_us"], 6_000_000);
@@ -232,18 +235,18 @@ mod tests {
     }
 
     #[test]
-    fn people_read_who_was_chosen_and_who_was_left_out() {
-        let mut page = Page::new(false);
-        session().page(&mut page);
+    fn table_shows_selected_and_excluded_agents() {
+        let mut page = TextPage::new(false);
+        session().render(&mut page);
         let text = page.finish();
         assert!(text.contains("agent-1") && text.contains("agent-2") && !text.contains("agt-"), "{text}");
         assert!(text.contains("selected (p2c): ok") && text.contains("excluded: draining"), "{text}");
     }
 
     #[test]
-    fn sizes_are_short() {
-        assert_eq!(bytes(1_023), "1023 B");
-        assert_eq!(bytes(1_536), "1.5 KiB");
-        assert_eq!(bytes(1 << 40), "1.0 TiB");
+    fn sizes_use_binary_units() {
+        assert_eq!(format_bytes(1_023), "1023 B");
+        assert_eq!(format_bytes(1_536), "1.5 KiB");
+        assert_eq!(format_bytes(1 << 40), "1.0 TiB");
     }
 }

@@ -4,11 +4,11 @@ use serde::Serialize;
 use warren_api::enums::ApiEnum;
 use warren_api::v1;
 
-use super::{Moment, some};
-use crate::output::Row;
+use super::{DisplayTime, non_empty};
+use crate::output::TableRow;
 
 #[derive(Debug, Serialize)]
-pub(crate) struct Token {
+pub(crate) struct RegistrationTokenView {
     id: String,
     group: String,
     customer: Option<String>,
@@ -18,21 +18,21 @@ pub(crate) struct Token {
     generation: u32,
     /// Whether agents that enroll with this token need an operator's approval.
     require_approval: bool,
-    created: Moment,
+    created: DisplayTime,
     created_by: String,
-    pub(crate) expires: Moment,
+    pub(crate) expires: DisplayTime,
 }
 
 #[derive(Debug, Serialize)]
-pub(crate) struct NewToken {
+pub(crate) struct NewTokenView {
     pub(crate) token: String,
     #[serde(flatten)]
-    pub(crate) info: Token,
+    pub(crate) info: RegistrationTokenView,
 }
 
-impl Token {
+impl RegistrationTokenView {
     /// Describes how many agents can enroll with the token.
-    pub(crate) fn limit(&self) -> String {
+    pub(crate) fn describe_max_uses(&self) -> String {
         match self.max_uses {
             None => "any number of agents".into(),
             Some(1) => "one agent".into(),
@@ -45,26 +45,26 @@ impl Token {
     }
 }
 
-impl From<v1::Token> for Token {
+impl From<v1::Token> for RegistrationTokenView {
     fn from(token: v1::Token) -> Self {
         Self {
             state: token.state().json_name(),
             id: token.id,
             group: token.group,
-            customer: some(token.customer),
+            customer: non_empty(token.customer),
 
             uses: token.uses,
             max_uses: Some(token.max_uses).filter(|max| *max != 0),
             generation: token.generation,
             require_approval: token.require_approval,
-            created: Moment::from(token.create_time),
+            created: DisplayTime::from(token.create_time),
             created_by: token.created_by,
-            expires: Moment::from(token.expire_time),
+            expires: DisplayTime::from(token.expire_time),
         }
     }
 }
 
-impl Row for Token {
+impl TableRow for RegistrationTokenView {
     const COLUMNS: &'static [&'static str] =
         &["ID", "GROUP", "CUSTOMER", "STATE", "USES", "APPROVAL", "GENERATION", "CREATED", "EXPIRES"];
 
@@ -81,8 +81,8 @@ impl Row for Token {
             uses,
             if self.require_approval { "required" } else { "" }.to_owned(),
             self.generation.to_string(),
-            self.created.ago(),
-            self.expires.ago(),
+            self.created.relative(),
+            self.expires.relative(),
         ]
     }
 }

@@ -9,14 +9,14 @@ pub(super) const HANDSHAKE: u8 = 22;
 pub(super) const APPLICATION_DATA: u8 = 23;
 
 /// Follows every script.
-pub(super) const ENDING: [Step<'static>; 2] = [
+pub(super) const FINAL_STEPS: [Step<'static>; 2] = [
     Step::Record { content_type: APPLICATION_DATA, content: b"end", padding: 0 },
     Step::Record { content_type: ALERT, content: &[1, 0], padding: 0 },
 ];
 
 /// The most bytes that the large steps of one script may generate.
-const GENERATED_BYTES_MAX: usize = 80_000;
-const STEPS_MAX: usize = 200;
+const MAX_GENERATED_BYTES: usize = 80_000;
+const MAX_STEPS: usize = 200;
 
 pub(super) enum Step<'a> {
     /// The peer sends a correctly encrypted record.
@@ -39,13 +39,13 @@ pub(super) enum Step<'a> {
 const LENGTH_OFFSET: usize = 3;
 
 pub(super) fn parse(mut input: Input<'_>) -> Vec<Step<'_>> {
-    let (mut steps, mut budget) = (Vec::new(), GENERATED_BYTES_MAX);
+    let (mut steps, mut budget) = (Vec::new(), MAX_GENERATED_BYTES);
     let mut spend = |wanted: usize| {
         let granted = wanted.min(budget);
         budget -= granted;
         granted
     };
-    while !input.0.is_empty() && steps.len() < STEPS_MAX {
+    while !input.0.is_empty() && steps.len() < MAX_STEPS {
         match input.byte() % 9 {
             0 => {
                 let (content_type, padding, length) = (input.byte(), input.byte().into(), input.byte());
@@ -58,7 +58,7 @@ pub(super) fn parse(mut input: Input<'_>) -> Vec<Step<'_>> {
             }
             1 => {
                 // Slightly more than the largest valid record.
-                let (length, padding) = (spend(input.short() % 17_000), spend(input.short() % 17_000));
+                let (length, padding) = (spend(input.u16_be() % 17_000), spend(input.u16_be() % 17_000));
                 steps.push(Step::Record {
                     content_type: APPLICATION_DATA,
                     content: pattern(length),
@@ -82,7 +82,7 @@ pub(super) fn parse(mut input: Input<'_>) -> Vec<Step<'_>> {
                 let length = input.byte();
                 steps.push(Step::Inject(input.take(length.into())));
             }
-            _ => steps.push(Step::Write(spend(input.short()))),
+            _ => steps.push(Step::Write(spend(input.u16_be()))),
         }
     }
     steps

@@ -1,30 +1,30 @@
 //! The `tunnel_frames` target: feeds arbitrary bytes to the frame decoder.
 
 use bytes::{Bytes, BytesMut};
-use warren_tunnel::frame::{DecodeError, Decoder, Frame, encode};
+use warren_tunnel::frame::{DecodeError, Frame, FrameDecoder, encode};
 
-use super::pieces::cut;
+use super::chunks::split_into_chunks;
 
 /// Checks that decoding does not depend on how the stream is split, that errors are permanent, and that
 /// decoded frames survive a round trip. The bytes may differ, because unknown extensions are dropped.
 pub(crate) fn check(input: &[u8]) {
-    let (stream, pieces) = cut(input);
-    let (whole, fault) = decode([stream]);
-    let (parts, fault_in_parts) = decode(pieces);
-    assert_eq!(fault, fault_in_parts);
-    assert_eq!(joined(whole.clone()), joined(parts.clone()));
+    let (stream, chunks) = split_into_chunks(input);
+    let (whole, error) = decode([stream]);
+    let (parts, chunked_error) = decode(chunks);
+    assert_eq!(error, chunked_error);
+    assert_eq!(merge_data_frames(whole.clone()), merge_data_frames(parts.clone()));
 
     for frames in [whole, parts] {
-        let (again, fault) = decode([&encoded(&frames)[..]]);
-        assert_eq!((again, fault), (frames, None));
+        let (decoded, error) = decode([&encode_all(&frames)[..]]);
+        assert_eq!((decoded, error), (frames, None));
     }
 }
 
-fn decode<'a>(pieces: impl IntoIterator<Item = &'a [u8]>) -> (Vec<Frame>, Option<DecodeError>) {
-    let mut decoder = Decoder::new();
+fn decode<'a>(chunks: impl IntoIterator<Item = &'a [u8]>) -> (Vec<Frame>, Option<DecodeError>) {
+    let mut decoder = FrameDecoder::new();
     let mut frames = Vec::new();
-    for piece in pieces {
-        decoder.push(Bytes::copy_from_slice(piece));
+    for chunk in chunks {
+        decoder.push(Bytes::copy_from_slice(chunk));
         loop {
             match decoder.next_frame() {
                 Ok(Some(frame)) => frames.push(frame),
@@ -39,7 +39,7 @@ fn decode<'a>(pieces: impl IntoIterator<Item = &'a [u8]>) -> (Vec<Frame>, Option
     (frames, None)
 }
 
-fn encoded(frames: &[Frame]) -> BytesMut {
+fn encode_all(frames: &[Frame]) -> BytesMut {
     let mut out = BytesMut::new();
     for frame in frames {
         encode(frame, &mut out);
@@ -48,7 +48,7 @@ fn encoded(frames: &[Frame]) -> BytesMut {
 }
 
 /// Merges consecutive data frames, because the decoder yields a payload in the chunks in which it arrived.
-fn joined(frames: Vec<Frame>) -> Vec<Frame> {
+fn merge_data_frames(frames: Vec<Frame>) -> Vec<Frame> {
     let mut out: Vec<Frame> = Vec::new();
     for frame in frames {
         if let (

@@ -10,38 +10,38 @@ use std::{
 
 use warren_tunnel::{
     frame::{CloseReason, OpenRequest, OpenResult, ResetReason},
-    machine::{Config, Event, Liveness, NotSent, Received, Role, Tunnel, TunnelKey},
+    machine::{Config, Liveness, RecvOutcome, SessionSendError, Tunnel, TunnelEvent, TunnelKey, TunnelRole},
 };
 
 use super::{
-    ends::End,
-    lines::{Inlet, Line},
-    script::{Script, pattern},
+    endpoint::Endpoint,
+    link::{Link, Pipe},
+    script::{Script, payload_pattern},
 };
 
-const LINES: usize = 3;
-const SESSIONS_MAX: u64 = 24;
-const STEPS_MAX: usize = 400;
+const LINKS: usize = 3;
+const MAX_SESSIONS: u64 = 24;
+const MAX_STEPS: usize = 400;
 const LENGTHS: [usize; 8] = [1, 16, 17, 100, 1000, 2049, 5000, 40_000];
 const TIMES_MS: [u64; 8] = [1, 20, 100, 500, 2_000, 4_000, 8_000, 40_000];
 /// The longest outage that sessions must survive. It is well below the resume timeout, because one side may
 /// start its timer before the other.
-const DARK_MAX: Duration = Duration::from_secs(20);
+const MAX_OUTAGE: Duration = Duration::from_secs(20);
 const SIDES: [Side; 2] = [Side::Gateway, Side::Agent];
 
 /// Checks that bytes arrive exactly once and in order, that sessions survive the loss of their tunnels, and
 /// that nothing leaks.
 pub(crate) fn check(input: &[u8]) {
     let mut script = Script(input);
-    let mut world = World::new(&mut script);
-    for _ in 0..STEPS_MAX {
-        if script.is_over() {
+    let mut simulation = Simulation::new(&mut script);
+    for _ in 0..MAX_STEPS {
+        if script.is_empty() {
             break;
         }
-        world.step(&mut script);
+        simulation.step(&mut script);
     }
-    world.heal();
-    world.end();
+    simulation.heal_and_finish_sessions();
+    simulation.assert_no_leaks();
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,18 +50,18 @@ enum Side {
     Agent,
 }
 
-struct World {
+struct Simulation {
     now: Instant,
-    gateway: End,
-    agent: End,
-    lines: [Option<Line>; LINES],
+    gateway: Endpoint,
+    agent: Endpoint,
+    links: [Option<Link>; LINKS],
     epoch: u64,
     next_id: u64,
     sessions: BTreeMap<u64, Session>,
     /// When all pending bytes were last delivered over a healthy link.
-    lit: Instant,
+    last_delivery: Instant,
     /// Whether a long outage or a shutdown allows any session to fail.
-    all_excused: bool,
+    all_may_fail: bool,
 }
 
 #[derive(Debug, Default)]
@@ -69,7 +69,7 @@ struct Session {
     /// The gateway knows that the session is open.
     opened: bool,
     /// Whether this session is allowed to fail, because it was refused, reset or released early.
-    excused: bool,
+    may_fail: bool,
     from_gateway: Direction,
     from_agent: Direction,
 }
@@ -79,231 +79,233 @@ struct Direction {
     written: u64,
     read: u64,
     finished: bool,
-    end_seen: bool,
+    eof_seen: bool,
 }
 
-impl World {
+impl Simulation {
     fn new(script: &mut Script<'_>) -> Self {
         let config = Config {
-            window_initial: script.pick(&[4096, 10_000, 40_000]),
-            window_max: 100_000,
+            initial_window: script.pick(&[4096, 10_000, 40_000]),
+            max_window: 100_000,
             max_frame: script.pick(&[1024, 5000, 65_536]),
-            send_queue_max: script.pick(&[2000, 20_000, 131_072]),
+            max_send_queue: script.pick(&[2000, 20_000, 131_072]),
             budget: script.pick(&[4 << 20, 100_000, 20_000]),
-            sessions_max: 12,
-            pending_opens_max: 8,
+            max_sessions: 12,
+            max_pending_opens: 8,
             ..Config::default()
         };
         let now = Instant::now();
-        let mut world = Self {
+        let mut simulation = Self {
             now,
-            gateway: End::new(config.clone(), Role::Gateway),
-            agent: End::new(config, Role::Agent),
-            lines: [None, None, None],
+            gateway: Endpoint::new(config.clone(), TunnelRole::Gateway),
+            agent: Endpoint::new(config, TunnelRole::Agent),
+            links: [None, None, None],
             epoch: 0,
             next_id: 1,
             sessions: BTreeMap::new(),
-            lit: now,
-            all_excused: false,
+            last_delivery: now,
+            all_may_fail: false,
         };
-        world.connect(0, false);
-        world
+        simulation.connect(0, false);
+        simulation
     }
 
     fn step(&mut self, script: &mut Script<'_>) {
         match script.byte() % 32 {
             0..3 => self.open(script),
-            3..6 => self.answer(script),
+            3..6 => self.accept_or_refuse(script),
             6..11 => self.write(script),
             11..15 => {
                 let max = script.pick(&LENGTHS);
-                if let Some((side, id)) = self.held(script) {
+                if let Some((side, id)) = self.pick_open_session(script) {
                     self.read(side, id, max);
                 }
             }
             15..17 => {
-                if let Some((side, id)) = self.held(script) {
+                if let Some((side, id)) = self.pick_open_session(script) {
                     self.finish(side, id);
                 }
             }
             17..20 => {
-                let (line, side, max) = (script.pick(&[0, 1, 2]), script.pick(&SIDES), script.pick(&LENGTHS));
-                self.carry(line, side, max);
+                let (link, side, max) = (script.pick(&[0, 1, 2]), script.pick(&SIDES), script.pick(&LENGTHS));
+                self.deliver(link, side, max);
             }
-            20..22 => self.carry_all(),
-            22..25 => self.pass(Duration::from_millis(script.pick(&TIMES_MS))),
+            20..22 => self.deliver_all(),
+            22..25 => self.advance_time(Duration::from_millis(script.pick(&TIMES_MS))),
             25 => {
-                let line = script.pick(&[0, 1, 2]);
+                let link = script.pick(&[0, 1, 2]);
                 let sides = script.pick(&[&SIDES[..], &SIDES[..1], &SIDES[1..]]);
                 for side in sides {
-                    self.inlet(line, *side).into_iter().for_each(Inlet::break_off);
+                    self.pipe_to(link, *side).into_iter().for_each(Pipe::sever);
                 }
             }
             26 => {
-                let (line, side) = (script.pick(&[0, 1, 2]), script.pick(&SIDES));
-                self.lose(line, side);
+                let (link, side) = (script.pick(&[0, 1, 2]), script.pick(&SIDES));
+                self.lose_connection(link, side);
             }
             27 | 28 => {
-                let (line, agent_first) = (script.pick(&[1, 2, 0]), script.flag());
-                self.connect(line, agent_first);
+                let (link, agent_first) = (script.pick(&[1, 2, 0]), script.flag());
+                self.connect(link, agent_first);
             }
             29 => self.close(script),
             30 => {
-                if let Some((side, id)) = self.held(script) {
-                    self.session(id).excused = true;
-                    self.end_at(side).bundle.reset(id, ResetReason::Internal, "as the script says");
+                if let Some((side, id)) = self.pick_open_session(script) {
+                    self.session(id).may_fail = true;
+                    self.endpoint(side).bundle.reset(id, ResetReason::Internal, "as the script says");
                 }
             }
             _ => {
-                if let Some((side, id)) = self.held(script) {
-                    self.session(id).excused |= !self.is_over(side, id);
+                if let Some((side, id)) = self.pick_open_session(script) {
+                    self.session(id).may_fail |= !self.is_complete(side, id);
                     self.release(side, id);
                 }
             }
         }
-        self.watch();
+        self.process_events();
     }
 
     /// Creates a tunnel on the given link, and breaks the link's previous tunnel.
-    fn connect(&mut self, line: usize, agent_first: bool) {
-        self.lose(line, Side::Gateway);
-        self.lose(line, Side::Agent);
+    fn connect(&mut self, link: usize, agent_first: bool) {
+        self.lose_connection(link, Side::Gateway);
+        self.lose_connection(link, Side::Agent);
         self.epoch += 1;
         let now = self.now;
-        let (mut gateway, from_gateway) = self.gateway.tunnel(self.epoch, now);
-        let (mut agent, from_agent) = self.agent.tunnel(self.epoch, now);
+        let (mut gateway, from_gateway) = self.gateway.new_tunnel(self.epoch, now);
+        let (mut agent, from_agent) = self.agent.new_tunnel(self.epoch, now);
         gateway.handle_frame(from_agent, now).expect("a valid hello");
         agent.handle_frame(from_gateway, now).expect("a valid hello");
         let (gateway, agent) = if agent_first {
-            let agent = self.agent.join(agent, now);
-            (self.gateway.join(gateway, now), agent)
+            let agent = self.agent.add_tunnel(agent, now);
+            (self.gateway.add_tunnel(gateway, now), agent)
         } else {
-            (self.gateway.join(gateway, now), self.agent.join(agent, now))
+            (self.gateway.add_tunnel(gateway, now), self.agent.add_tunnel(agent, now))
         };
-        self.lines[line] = Some(Line { gateway: Inlet::new(gateway), agent: Inlet::new(agent) });
+        self.links[link] = Some(Link { gateway: Pipe::new(gateway), agent: Pipe::new(agent) });
     }
 
     fn open(&mut self, script: &mut Script<'_>) {
-        let (line, step) = (script.pick(&[0, 1, 2]), script.pick(&[1, 2, 3]));
-        let Some(key) = self.inlet(line, Side::Gateway).map(|inlet| inlet.key) else { return };
+        let (link, step) = (script.pick(&[0, 1, 2]), script.pick(&[1, 2, 3]));
+        let Some(key) = self.pipe_to(link, Side::Gateway).map(|pipe| pipe.key) else { return };
         let id = self.next_id;
-        if id > SESSIONS_MAX {
+        if id > MAX_SESSIONS {
             return;
         }
         self.next_id += step;
         if self.gateway.bundle.open(key, id, OpenRequest::resource("r"), self.now).is_ok() {
             self.sessions.insert(id, Session::default());
-            self.gateway.held.insert(id);
+            self.gateway.open_sessions.insert(id);
         }
     }
 
-    fn answer(&mut self, script: &mut Script<'_>) {
+    fn accept_or_refuse(&mut self, script: &mut Script<'_>) {
         let refuse = script.byte() % 8 == 7;
-        let Some(id) = nth(&self.agent.offered, script.byte()) else { return };
-        self.agent.offered.remove(&id);
+        let Some(id) = pick_id(&self.agent.incoming_sessions, script.byte()) else { return };
+        self.agent.incoming_sessions.remove(&id);
         if refuse {
-            self.session(id).excused = true;
-            self.agent.bundle.refuse(id, OpenResult::Refused, "as the script says");
+            self.session(id).may_fail = true;
+            self.agent.bundle.reject(id, OpenResult::Refused, "as the script says");
         } else {
             self.agent.bundle.accept(id);
-            self.agent.held.insert(id);
+            self.agent.open_sessions.insert(id);
         }
     }
 
     fn write(&mut self, script: &mut Script<'_>) {
         let len = script.pick(&LENGTHS);
-        let Some((side, id)) = self.held(script) else { return };
-        let written = self.from(side, id).written;
-        let sent = self.end_at(side).bundle.send(id, &mut pattern(name(id, side), written, len));
+        let Some((side, id)) = self.pick_open_session(script) else { return };
+        let written = self.direction_from(side, id).written;
+        let sent =
+            self.endpoint(side).bundle.send(id, &mut payload_pattern(stream_id(id, side), written, len));
         match sent {
-            Ok(count) => self.from(side, id).written += count as u64,
+            Ok(count) => self.direction_from(side, id).written += count as u64,
             // A session that only waits for its reader accepts no bytes either.
-            Err(_) if self.from(side, id).finished => {}
-            Err(NotSent::Finished) => panic!("session {id} at {side:?} was not finished"),
-            Err(NotSent::Gone) => self.check_gone(side, id),
+            Err(_) if self.direction_from(side, id).finished => {}
+            Err(SessionSendError::Finished) => panic!("session {id} at {side:?} was not finished"),
+            Err(SessionSendError::Gone) => self.assert_may_fail(side, id),
         }
     }
 
     /// Reads once, and returns whether any bytes were received.
     fn read(&mut self, side: Side, id: u64, max: usize) -> bool {
         let now = self.now;
-        let received = self.end_at(side).bundle.recv(id, max, now);
+        let received = self.endpoint(side).bundle.recv(id, max, now);
         let writer = side.other();
-        let direction = self.from(writer, id);
+        let direction = self.direction_from(writer, id);
         match received {
-            Received::Bytes(bytes) => {
+            RecvOutcome::Bytes(bytes) => {
                 assert!((1..=max).contains(&bytes.len()));
-                let expected = pattern(name(id, writer), direction.read, bytes.len());
+                let expected = payload_pattern(stream_id(id, writer), direction.read, bytes.len());
                 assert!(bytes == expected, "session {id} from {writer:?}, offset {}", direction.read);
                 direction.read += bytes.len() as u64;
                 assert!(direction.read <= direction.written, "session {id} from {writer:?}");
                 return true;
             }
-            Received::Finished => {
-                let whole = direction.finished && direction.read == direction.written;
-                assert!(whole, "session {id} from {writer:?} ends at {}", direction.read);
-                direction.end_seen = true;
+            RecvOutcome::Finished => {
+                let is_complete = direction.finished && direction.read == direction.written;
+                assert!(is_complete, "session {id} from {writer:?} ends at {}", direction.read);
+                direction.eof_seen = true;
             }
-            Received::Nothing => {}
-            Received::Gone => self.check_gone(side, id),
+            RecvOutcome::WouldBlock => {}
+            RecvOutcome::Gone => self.assert_may_fail(side, id),
         }
         false
     }
 
     fn finish(&mut self, side: Side, id: u64) {
-        self.end_at(side).bundle.finish(id);
-        self.from(side, id).finished = true;
+        self.endpoint(side).bundle.finish(id);
+        self.direction_from(side, id).finished = true;
     }
 
     fn release(&mut self, side: Side, id: u64) {
         let now = self.now;
-        let end = self.end_at(side);
-        end.bundle.release(id, now);
-        end.held.remove(&id);
+        let endpoint = self.endpoint(side);
+        endpoint.bundle.release(id, now);
+        endpoint.open_sessions.remove(&id);
     }
 
     /// Makes one side close a tunnel.
     fn close(&mut self, script: &mut Script<'_>) {
-        let (line, side, now) = (script.pick(&[0, 1, 2]), script.pick(&SIDES), self.now);
+        let (link, side, now) = (script.pick(&[0, 1, 2]), script.pick(&SIDES), self.now);
         let reason = script.pick(&[CloseReason::Recycled, CloseReason::Fenced, CloseReason::Shutdown]);
-        let Some(key) = self.inlet(line, side).map(|inlet| inlet.key) else { return };
-        self.all_excused |= !reason.keeps_sessions();
-        self.end_at(side).act(key, now, |tunnel| tunnel.close(reason, "as the script says"));
+        let Some(key) = self.pipe_to(link, side).map(|pipe| pipe.key) else { return };
+        self.all_may_fail |= !reason.allows_resume();
+        self.endpoint(side).with_tunnel(key, now, |tunnel| tunnel.close(reason, "as the script says"));
     }
 
     /// Makes one side detect a broken connection. Bytes that it has already sent may still arrive.
-    fn lose(&mut self, line: usize, side: Side) {
+    fn lose_connection(&mut self, link: usize, side: Side) {
         let now = self.now;
-        let Some(inlet) = self.inlet(line, side) else { return };
-        inlet.break_off();
-        let key = inlet.key;
-        self.end_at(side).act(key, now, |tunnel| tunnel.lost("the connection broke"));
-        if let Some(inlet) = self.inlet(line, side.other()) {
-            inlet.broken = true;
+        let Some(pipe) = self.pipe_to(link, side) else { return };
+        pipe.sever();
+        let key = pipe.key;
+        self.endpoint(side)
+            .with_tunnel(key, now, |tunnel| tunnel.handle_connection_lost("the connection broke"));
+        if let Some(pipe) = self.pipe_to(link, side.other()) {
+            pipe.broken = true;
         }
     }
 
     /// Delivers up to `max` bytes to `side`. Returns whether anything was sent or delivered.
-    fn carry(&mut self, line: usize, side: Side, max: usize) -> bool {
-        let Some(Line { gateway, agent }) = &mut self.lines[line] else { return false };
+    fn deliver(&mut self, link: usize, side: Side, max: usize) -> bool {
+        let Some(Link { gateway, agent }) = &mut self.links[link] else { return false };
         match side {
-            Side::Gateway => gateway.carry(&mut self.agent, agent.key, &mut self.gateway, max, self.now),
-            Side::Agent => agent.carry(&mut self.gateway, gateway.key, &mut self.agent, max, self.now),
+            Side::Gateway => gateway.deliver(&mut self.agent, agent.key, &mut self.gateway, max, self.now),
+            Side::Agent => agent.deliver(&mut self.gateway, gateway.key, &mut self.agent, max, self.now),
         }
     }
 
     /// Delivers bytes until neither side has anything left to send.
-    fn carry_all(&mut self) {
+    fn deliver_all(&mut self) {
         for _ in 0..10_000 {
             let mut moved = false;
-            for line in 0..LINES {
+            for link in 0..LINKS {
                 for side in SIDES {
-                    moved |= self.carry(line, side, usize::MAX);
+                    moved |= self.deliver(link, side, usize::MAX);
                 }
             }
             if !moved {
-                if (0..LINES).any(|line| self.is_whole(line)) {
-                    self.lit = self.now;
+                if (0..LINKS).any(|link| self.is_link_healthy(link)) {
+                    self.last_delivery = self.now;
                 }
                 return;
             }
@@ -311,48 +313,53 @@ impl World {
         panic!("the endpoints never stop sending");
     }
 
-    fn pass(&mut self, time: Duration) {
+    fn advance_time(&mut self, time: Duration) {
         self.now += time;
-        self.all_excused |= self.now.duration_since(self.lit) > DARK_MAX;
+        self.all_may_fail |= self.now.duration_since(self.last_delivery) > MAX_OUTAGE;
         self.gateway.handle_timeouts(self.now);
         self.agent.handle_timeouts(self.now);
     }
 
-    fn watch(&mut self) {
+    fn process_events(&mut self) {
         for side in SIDES {
-            for event in self.end_at(side).events() {
-                self.note(side, event);
+            for event in self.endpoint(side).drain_events() {
+                self.handle_event(side, event);
             }
         }
     }
 
-    fn note(&mut self, side: Side, event: Event) {
+    fn handle_event(&mut self, side: Side, event: TunnelEvent) {
         match event {
-            Event::Incoming { session, .. } => {
-                let new = self.agent.offered.insert(session);
-                assert!(new && !self.agent.held.contains(&session), "session {session} was offered twice");
+            TunnelEvent::Incoming { session, .. } => {
+                let new = self.agent.incoming_sessions.insert(session);
+                assert!(
+                    new && !self.agent.open_sessions.contains(&session),
+                    "session {session} was offered twice"
+                );
             }
-            Event::Opened { session, result: OpenResult::Ok, .. } => {
+            TunnelEvent::Opened { session, result: OpenResult::Ok, .. } => {
                 let before = std::mem::replace(&mut self.session(session).opened, true);
                 assert!(!before, "session {session} was opened twice");
             }
-            Event::Opened { session, .. } => {
+            TunnelEvent::Opened { session, .. } => {
                 assert!(!self.session(session).opened, "session {session} was opened before");
-                self.session(session).excused = true;
-                self.gateway.held.remove(&session);
+                self.session(session).may_fail = true;
+                self.gateway.open_sessions.remove(&session);
             }
-            Event::Reset { session, reason, detail, .. } => {
-                let (over, all_excused) = (self.is_over(side, session), self.all_excused);
-                let known = self.session(session);
-                let excused = all_excused || known.excused || !known.opened || over;
-                assert!(excused, "session {session} at {side:?}: {reason}: {detail}");
-                known.excused |= !over;
-                let end = self.end_at(side);
-                if end.offered.remove(&session) || !end.bundle.outlives(session) {
+            TunnelEvent::Reset { session, reason, detail, .. } => {
+                let (is_complete, all_may_fail) = (self.is_complete(side, session), self.all_may_fail);
+                let state = self.session(session);
+                let may_fail = all_may_fail || state.may_fail || !state.opened || is_complete;
+                assert!(may_fail, "session {session} at {side:?}: {reason}: {detail}");
+                state.may_fail |= !is_complete;
+                let endpoint = self.endpoint(side);
+                if endpoint.incoming_sessions.remove(&session)
+                    || !endpoint.bundle.is_readable_after_close(session)
+                {
                     self.release(side, session);
                 }
             }
-            Event::Closed { reason, detail, .. } => {
+            TunnelEvent::Closed { reason, detail, .. } => {
                 assert_ne!(reason, CloseReason::ProtocolError, "{detail}");
             }
             _ => {}
@@ -360,95 +367,97 @@ impl World {
     }
 
     /// Asserts that the session was allowed to disappear.
-    fn check_gone(&mut self, side: Side, id: u64) {
-        let all_excused = self.all_excused;
+    fn assert_may_fail(&mut self, side: Side, id: u64) {
+        let all_may_fail = self.all_may_fail;
         let session = self.session(id);
-        let excused = all_excused || session.excused || !session.opened;
-        assert!(excused, "session {id} is gone at {side:?}");
+        let may_fail = all_may_fail || session.may_fail || !session.opened;
+        assert!(may_fail, "session {id} is gone at {side:?}");
     }
 
     /// Repairs the network, finishes every session, and checks that all data arrived.
-    fn heal(&mut self) {
-        for line in (0..LINES).filter(|line| !self.is_whole(*line)).collect::<Vec<_>>() {
-            self.lose(line, Side::Gateway);
-            self.lose(line, Side::Agent);
+    fn heal_and_finish_sessions(&mut self) {
+        for link in (0..LINKS).filter(|link| !self.is_link_healthy(*link)).collect::<Vec<_>>() {
+            self.lose_connection(link, Side::Gateway);
+            self.lose_connection(link, Side::Agent);
         }
         self.connect(0, false);
         // The last rounds take longer than an agent waits for a gateway that has forgotten a session.
         for round in 0..120 {
-            self.carry_all();
-            self.watch();
-            for id in std::mem::take(&mut self.agent.offered) {
+            self.deliver_all();
+            self.process_events();
+            for id in std::mem::take(&mut self.agent.incoming_sessions) {
                 self.agent.bundle.accept(id);
-                self.agent.held.insert(id);
+                self.agent.open_sessions.insert(id);
             }
             for side in SIDES {
-                for id in self.end_at(side).held.clone() {
+                for id in self.endpoint(side).open_sessions.clone() {
                     self.finish(side, id);
                     while self.read(side, id, usize::MAX) {}
                     let now = self.now;
-                    let gone = self.end_at(side).bundle.recv(id, 0, now) == Received::Gone;
-                    if gone || self.is_over(side, id) {
+                    let gone = self.endpoint(side).bundle.recv(id, 0, now) == RecvOutcome::Gone;
+                    if gone || self.is_complete(side, id) {
                         self.release(side, id);
                     }
                 }
             }
-            let quiet = |end: &End| end.held.is_empty() && end.left()[..4] == [0; 4];
-            if quiet(&self.gateway) && quiet(&self.agent) {
+            let is_idle = |endpoint: &Endpoint| {
+                endpoint.open_sessions.is_empty() && endpoint.leak_counters()[..4] == [0; 4]
+            };
+            if is_idle(&self.gateway) && is_idle(&self.agent) {
                 break;
             }
-            self.pass(Duration::from_millis(if round < 60 { 20 } else { 1000 }));
+            self.advance_time(Duration::from_millis(if round < 60 { 20 } else { 1000 }));
         }
         for (id, session) in &self.sessions {
             for direction in [&session.from_gateway, &session.from_agent] {
-                let whole = direction.end_seen && direction.read == direction.written;
-                let excused = self.all_excused || session.excused || !session.opened;
-                assert!(whole || excused, "session {id}: {session:?}");
+                let is_complete = direction.eof_seen && direction.read == direction.written;
+                let may_fail = self.all_may_fail || session.may_fail || !session.opened;
+                assert!(is_complete || may_fail, "session {id}: {session:?}");
             }
         }
-        assert_eq!((self.gateway.left(), self.agent.left()), ([0; 5], [0; 5]));
+        assert_eq!((self.gateway.leak_counters(), self.agent.leak_counters()), ([0; 5], [0; 5]));
     }
 
     /// Breaks all tunnels, and checks that no state remains.
-    fn end(&mut self) {
+    fn assert_no_leaks(&mut self) {
         for side in SIDES {
             let now = self.now;
-            let end = self.end_at(side);
-            for key in end.keys.clone() {
-                end.act(key, now, |tunnel| tunnel.lost("the end"));
+            let endpoint = self.endpoint(side);
+            for key in endpoint.tunnel_keys.clone() {
+                endpoint.with_tunnel(key, now, |tunnel| tunnel.handle_connection_lost("the end"));
             }
-            end.events();
-            assert!(end.bundle.is_empty(), "{side:?} {:?}", end.bundle);
+            endpoint.drain_events();
+            assert!(endpoint.bundle.is_empty(), "{side:?} {:?}", endpoint.bundle);
         }
     }
 
-    fn is_whole(&self, line: usize) -> bool {
-        self.lines[line].as_ref().is_some_and(|Line { gateway, agent }| {
+    fn is_link_healthy(&self, link: usize) -> bool {
+        self.links[link].as_ref().is_some_and(|Link { gateway, agent }| {
             let unbroken = !gateway.broken && !agent.broken;
             unbroken && is_alive(&self.gateway, gateway.key) && is_alive(&self.agent, agent.key)
         })
     }
 
     /// Whether this side has sent and received everything.
-    fn is_over(&mut self, side: Side, id: u64) -> bool {
-        self.from(side, id).finished && self.from(side.other(), id).end_seen
+    fn is_complete(&mut self, side: Side, id: u64) -> bool {
+        self.direction_from(side, id).finished && self.direction_from(side.other(), id).eof_seen
     }
 
     /// Picks a side, and one of the sessions that its application holds.
-    fn held(&mut self, script: &mut Script<'_>) -> Option<(Side, u64)> {
+    fn pick_open_session(&mut self, script: &mut Script<'_>) -> Option<(Side, u64)> {
         let side = script.pick(&SIDES);
-        Some((side, nth(&self.end_at(side).held, script.byte())?))
+        Some((side, pick_id(&self.endpoint(side).open_sessions, script.byte())?))
     }
 
-    fn end_at(&mut self, side: Side) -> &mut End {
+    fn endpoint(&mut self, side: Side) -> &mut Endpoint {
         match side {
             Side::Gateway => &mut self.gateway,
             Side::Agent => &mut self.agent,
         }
     }
 
-    fn inlet(&mut self, line: usize, side: Side) -> Option<&mut Inlet> {
-        let Line { gateway, agent } = self.lines[line].as_mut()?;
+    fn pipe_to(&mut self, link: usize, side: Side) -> Option<&mut Pipe> {
+        let Link { gateway, agent } = self.links[link].as_mut()?;
         Some(match side {
             Side::Gateway => gateway,
             Side::Agent => agent,
@@ -460,7 +469,7 @@ impl World {
     }
 
     /// Returns the direction of the session in which `side` writes.
-    fn from(&mut self, side: Side, id: u64) -> &mut Direction {
+    fn direction_from(&mut self, side: Side, id: u64) -> &mut Direction {
         let session = self.session(id);
         match side {
             Side::Gateway => &mut session.from_gateway,
@@ -478,16 +487,16 @@ impl Side {
     }
 }
 
-fn is_alive(end: &End, key: TunnelKey) -> bool {
+fn is_alive(endpoint: &Endpoint, key: TunnelKey) -> bool {
     let alive = |tunnel: &Tunnel| tunnel.is_ready() && tunnel.liveness() == Liveness::Alive;
-    end.bundle.tunnel(key).is_some_and(alive)
+    endpoint.bundle.tunnel(key).is_some_and(alive)
 }
 
-fn name(id: u64, writer: Side) -> u64 {
+fn stream_id(id: u64, writer: Side) -> u64 {
     id * 2 + u64::from(writer == Side::Agent)
 }
 
-fn nth(ids: &BTreeSet<u64>, choice: u8) -> Option<u64> {
+fn pick_id(ids: &BTreeSet<u64>, choice: u8) -> Option<u64> {
     let count = ids.len().max(1);
     ids.iter().nth(usize::from(choice) % count).copied()
 }

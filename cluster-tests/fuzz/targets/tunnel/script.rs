@@ -9,7 +9,7 @@ use bytes::Bytes;
 pub(crate) struct Script<'a>(pub(crate) &'a [u8]);
 
 impl Script<'_> {
-    pub(crate) fn is_over(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
@@ -31,12 +31,12 @@ impl Script<'_> {
 
 /// Returns `len` bytes of a deterministic payload, starting at `offset`. The bytes differ between streams and
 /// between offsets, so misdelivered data is detected.
-pub(crate) fn pattern(name: u64, from: u64, len: usize) -> Bytes {
+pub(crate) fn payload_pattern(stream_id: u64, offset: u64, len: usize) -> Bytes {
     const PERIOD: usize = 65_521;
     static STREAM: LazyLock<Bytes> = LazyLock::new(|| {
         let bytes: Bytes = (0..PERIOD).map(|at| (at ^ (at >> 8).wrapping_mul(31)) as u8).collect();
         bytes.repeat(3).into()
     });
-    let start = (from as usize).wrapping_add(name as usize * 7919) % PERIOD;
+    let start = (offset as usize).wrapping_add(stream_id as usize * 7919) % PERIOD;
     STREAM.slice(start..start + len)
 }

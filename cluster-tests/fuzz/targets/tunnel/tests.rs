@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, env, fs};
 use base64::{Engine, prelude::BASE64_STANDARD};
 use proptest::{collection::vec, prelude::*};
 
-use super::{machine, peer, seeds};
+use super::{decoder_seeds, hostile_peer, machine};
 
 /// One line per seed: its name, then its bytes in base64.
 const BASELINE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../upgrade/baseline/tunnel.txt");
@@ -15,7 +15,7 @@ const BASELINE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../upgrade/baseline
 #[test]
 fn frame_encodings_match_upgrade_baseline() {
     let mut current = BTreeMap::new();
-    for (target, seeds) in [("frames", seeds::frames()), ("websocket", seeds::websocket())] {
+    for (target, seeds) in [("frames", decoder_seeds::frames()), ("websocket", decoder_seeds::websocket())] {
         for (name, bytes) in seeds {
             let duplicate = current.insert(format!("{target}/{name}"), BASE64_STANDARD.encode(bytes));
             assert!(duplicate.is_none(), "two {target} seeds are named {name}");
@@ -47,6 +47,6 @@ proptest! {
 
     #[test]
     fn random_hostile_peer_causes_no_panic_or_leak(script in vec(any::<u8>(), 0..700)) {
-        peer::check(&script);
+        hostile_peer::check(&script);
     }
 }

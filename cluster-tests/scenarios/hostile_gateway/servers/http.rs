@@ -54,7 +54,8 @@ async fn respond(
     let credential = BASE64_STANDARD.decode(encoded).unwrap_or_default();
     let is_token_request = body.starts_with(b"grant_type=");
     let uri = head.uri.to_string();
-    let method = connection.identify(if is_token_request { &credential[..] } else { uri.as_bytes() }).ok();
+    let method =
+        connection.identify_case(if is_token_request { &credential[..] } else { uri.as_bytes() }).ok();
     record_request(&mut connection, &head, &body, follows_body);
 
     let response = Response::builder();
@@ -108,9 +109,9 @@ fn record_request(connection: &mut Connection, head: &Parts, body: &[u8], follow
     });
     connection.record_client_certificate();
     for (name, value) in &head.headers {
-        connection.scan(value.as_bytes(), &Carrier::Header(name.as_str().to_owned()));
+        connection.record_canaries(value.as_bytes(), &Carrier::Header(name.as_str().to_owned()));
     }
-    connection.scan(&[head.uri.to_string().as_bytes(), body].concat(), &Carrier::Other);
+    connection.record_canaries(&[head.uri.to_string().as_bytes(), body].concat(), &Carrier::Other);
     let case = connection.case.and_then(|case| connection.servers.plan.cases.get(case));
     if connection.is_encrypted && case.is_some_and(|case| case.tls == ResourceTls::Canary) {
         connection.record_derived(Form::Proof, Carrier::TrustDecision);

@@ -33,7 +33,7 @@ pub(super) async fn serve(connection: Connection, socket: TcpStream) -> io::Resu
         response = client.read().await?;
     }
     let rest = response.get(FIXED_PART..).unwrap_or_default();
-    let method = client.connection.identify(rest)?;
+    let method = client.connection.identify_case(rest)?;
     let proof_length = rest.iter().skip_while(|&&byte| byte != 0).nth(1);
     if proof_length != Some(&0) {
         client.connection.record_derived(Form::Proof, Carrier::MysqlHandshake);
@@ -82,7 +82,7 @@ impl Client {
         self.sequence = sequence.wrapping_add(1);
         let mut payload = vec![0; u32::from_le_bytes([a, b, c, 0]) as usize];
         self.stream.read_exact(&mut payload).await?;
-        self.connection.scan(&payload, &Carrier::DatabaseLogin);
+        self.connection.record_canaries(&payload, &Carrier::DatabaseLogin);
         Ok(payload)
     }
 }

@@ -23,7 +23,7 @@ pub(super) async fn serve(mut connection: Connection, socket: TcpStream) -> io::
         }
         startup = read_body(&connection, &mut stream).await?;
     }
-    let method = connection.identify(&startup)?;
+    let method = connection.identify_case(&startup)?;
     let is_scram = matches!(method, Method::PostgresScram | Method::PostgresWeakScram);
     if is_scram {
         let first = challenge(&connection, &mut stream, 10, b"SCRAM-SHA-256\0\0").await?;
@@ -66,7 +66,7 @@ async fn read_body(connection: &Connection, stream: &mut Box<dyn Stream>) -> io:
     let length = stream.read_u32().await?.saturating_sub(4);
     let mut body = Vec::new();
     stream.take(length.into()).read_to_end(&mut body).await?;
-    connection.scan(&body, &Carrier::DatabaseLogin);
+    connection.record_canaries(&body, &Carrier::DatabaseLogin);
     Ok(body)
 }
 

@@ -9,60 +9,65 @@ use dav_server::{
 use xmltree::Element;
 
 use super::{
-    Change, LockError, Locks, OWNER_MAX, place,
-    storage::{self, now_s},
-    table::{LIFE_MAX_S, Lock, Table},
+    LockError, MAX_OWNER_SIZE, RequestLocks, WriteKind, lock_path,
+    storage::{self, unix_seconds},
+    table::{LockTable, MAX_LOCK_TIMEOUT_S, WriteLock},
 };
 
-impl DavLockSystem for Locks {
+impl DavLockSystem for RequestLocks {
     fn lock(
         &self,
         path: &DavPath,
         _: Option<&str>,
         owner: Option<&Element>,
-        life: Option<Duration>,
+        lifetime: Option<Duration>,
         is_shared: bool,
         is_deep: bool,
     ) -> LsFuture<'_, Result<DavLock, DavLock>> {
-        let lock = Lock {
-            token: token(rand::random()),
-            place: place(path.as_rel_ospath()),
+        let lock = WriteLock {
+            token: format_token(rand::random()),
+            components: lock_path(path.as_rel_ospath()),
             url: path.as_url_string(),
             caller: self.request.caller.clone(),
-            owner: owner.and_then(written),
+            owner: owner.and_then(serialize_owner),
             is_shared,
             is_deep,
-            until_s: end_of(life),
+            expires_s: expiry_for(lifetime),
         };
-        let told = told(&lock, path);
+        let dav_lock = to_dav_lock(&lock, path);
         let (dir, name) = (self.dir.clone(), path.as_rel_ospath().to_owned());
-        let grant = move |table: &mut Table| match &lock.owner {
-            Some(owner) if owner.len() > OWNER_MAX => Err(LockError::Owner),
+        let grant = move |table: &mut LockTable| match &lock.owner {
+            Some(owner) if owner.len() > MAX_OWNER_SIZE => Err(LockError::OwnerTooLarge),
             // Locking an unmapped URL creates a file, which a lock on the parent directory forbids.
-            _ if table.is_in_foreign_folder(&lock) && !dir.exists(name) => Err(LockError::Locked),
+            _ if table.is_parent_locked_by_others(&lock) && !dir.exists(name) => Err(LockError::Locked),
             _ => table.grant(lock),
         };
-        Box::pin(async move { if self.change(grant).await.is_ok() { Ok(told) } else { Err(told) } })
+        Box::pin(
+            async move { if self.update_table(grant).await.is_ok() { Ok(dav_lock) } else { Err(dav_lock) } },
+        )
     }
 
     fn unlock(&self, path: &DavPath, token: &str) -> LsFuture<'_, Result<(), ()>> {
-        let (place, request, token) = (place(path.as_rel_ospath()), self.request.clone(), token.to_owned());
-        Box::pin(self.change(move |table| table.take(&place, &request.caller, &token).map(drop)))
+        let (components, request, token) =
+            (lock_path(path.as_rel_ospath()), self.request.clone(), token.to_owned());
+        Box::pin(
+            self.update_table(move |table| table.remove_lock(&components, &request.caller, &token).map(drop)),
+        )
     }
 
     fn refresh(
         &self,
         path: &DavPath,
         token: &str,
-        life: Option<Duration>,
+        lifetime: Option<Duration>,
     ) -> LsFuture<'_, Result<DavLock, ()>> {
         let (path, request, token) = (path.clone(), self.request.clone(), token.to_owned());
-        Box::pin(self.change(move |table| {
-            let mut lock = table.take(&place(path.as_rel_ospath()), &request.caller, &token)?;
-            lock.until_s = end_of(life);
-            let told = told(&lock, &path);
+        Box::pin(self.update_table(move |table| {
+            let mut lock = table.remove_lock(&lock_path(path.as_rel_ospath()), &request.caller, &token)?;
+            lock.expires_s = expiry_for(lifetime);
+            let dav_lock = to_dav_lock(&lock, &path);
             table.locks.push(lock);
-            Ok(told)
+            Ok(dav_lock)
         }))
     }
 
@@ -78,64 +83,71 @@ impl DavLockSystem for Locks {
     ) -> LsFuture<'_, Result<(), DavLock>> {
         let (path, tokens) = (path.clone(), tokens.to_vec());
         Box::pin(async move {
-            let is_good = if is_condition {
-                let has_it = |table: &Table| table.locks.iter().any(|lock| tokens.contains(&lock.token));
-                self.table().await.is_some_and(has_it)
+            let is_ok = if is_condition {
+                let has_token =
+                    |table: &LockTable| table.locks.iter().any(|lock| tokens.contains(&lock.token));
+                self.table().await.is_some_and(has_token)
             } else {
                 self.request.tokens.get_or_init(|| tokens);
-                let change = if is_deep { Change::Name } else { Change::Content };
-                self.allow(path.as_rel_ospath().to_owned(), change).await
+                let change = if is_deep { WriteKind::Entry } else { WriteKind::Content };
+                self.is_write_allowed(path.as_rel_ospath().to_owned(), change).await
             };
             // dav-server does not use the conflicting lock, so a placeholder is enough.
-            if is_good { Ok(()) } else { Err(told(&Lock::default(), &path)) }
+            if is_ok { Ok(()) } else { Err(to_dav_lock(&WriteLock::default(), &path)) }
         })
     }
 
     fn discover(&self, path: &DavPath) -> LsFuture<'_, Vec<DavLock>> {
-        let (place, path) = (place(path.as_rel_ospath()), path.clone());
+        let (components, path) = (lock_path(path.as_rel_ospath()), path.clone());
         Box::pin(async move {
             let Some(table) = self.table().await else { return Vec::new() };
-            table.locks.iter().filter(|lock| lock.covers(&place)).map(|lock| told(lock, &path)).collect()
+            table
+                .locks
+                .iter()
+                .filter(|lock| lock.covers(&components))
+                .map(|lock| to_dav_lock(lock, &path))
+                .collect()
         })
     }
 
     fn delete(&self, path: &DavPath) -> LsFuture<'_, Result<(), ()>> {
-        let place = place(path.as_rel_ospath());
-        let is_gone = move |lock: &Lock| lock.place.starts_with(&place);
+        let components = lock_path(path.as_rel_ospath());
+        let is_deleted = move |lock: &WriteLock| lock.components.starts_with(&components);
         Box::pin(async move {
             // Do not create a lock table in a folder that has no locks.
-            if !self.table().await.ok_or(())?.locks.iter().any(&is_gone) {
+            if !self.table().await.ok_or(())?.locks.iter().any(&is_deleted) {
                 return Ok(());
             }
-            let forget = move |table: &mut Table| {
-                table.locks.retain(|lock| !is_gone(lock));
+            let remove_locks = move |table: &mut LockTable| {
+                table.locks.retain(|lock| !is_deleted(lock));
                 Ok(())
             };
-            self.change(forget).await
+            self.update_table(remove_locks).await
         })
     }
 }
 
-impl Locks {
-    async fn change<T: Send + 'static>(
+impl RequestLocks {
+    async fn update_table<T: Send + 'static>(
         &self,
-        change: impl FnOnce(&mut Table) -> Result<T, LockError> + Send + 'static,
+        change: impl FnOnce(&mut LockTable) -> Result<T, LockError> + Send + 'static,
     ) -> Result<T, ()> {
-        self.note(storage::change(&self.dir, &self.common, change).await).ok_or(())
+        self.record_error(storage::update_table(&self.dir, &self.shared, change).await).ok_or(())
     }
 }
 
-fn end_of(life: Option<Duration>) -> u64 {
-    now_s() + life.map_or(LIFE_MAX_S, |life| life.as_secs().clamp(1, LIFE_MAX_S))
+fn expiry_for(lifetime: Option<Duration>) -> u64 {
+    unix_seconds()
+        + lifetime.map_or(MAX_LOCK_TIMEOUT_S, |lifetime| lifetime.as_secs().clamp(1, MAX_LOCK_TIMEOUT_S))
 }
 
 /// Formats a lock token as an `opaquelocktoken` URI (RFC 4918, appendix C).
-fn token(random: u128) -> String {
+fn format_token(random: u128) -> String {
     let digits = format!("{random:032x}");
     format!("opaquelocktoken:{}", [0..8, 8..12, 12..16, 16..20, 20..32].map(|part| &digits[part]).join("-"))
 }
 
-fn written(owner: &Element) -> Option<String> {
+fn serialize_owner(owner: &Element) -> Option<String> {
     // dav-server gives the element the `D` prefix, but declares it only on the response's root.
     let mut owner = owner.clone();
     owner.namespaces.get_or_insert_with(xmltree::Namespace::empty).force_put("D", "DAV:");
@@ -144,15 +156,15 @@ fn written(owner: &Element) -> Option<String> {
     String::from_utf8(text).ok()
 }
 
-fn told(lock: &Lock, asked: &DavPath) -> DavLock {
-    let left = Duration::from_secs(lock.until_s.saturating_sub(now_s()));
+fn to_dav_lock(lock: &WriteLock, request_path: &DavPath) -> DavLock {
+    let remaining = Duration::from_secs(lock.expires_s.saturating_sub(unix_seconds()));
     DavLock {
         token: lock.token.clone(),
-        path: Box::new(DavPath::new(&lock.url).unwrap_or_else(|_| asked.clone())),
+        path: Box::new(DavPath::new(&lock.url).unwrap_or_else(|_| request_path.clone())),
         principal: None,
         owner: lock.owner.as_ref().and_then(|owner| Element::parse(owner.as_bytes()).ok()).map(Box::new),
-        timeout_at: Some(SystemTime::now() + left),
-        timeout: Some(left),
+        timeout_at: Some(SystemTime::now() + remaining),
+        timeout: Some(remaining),
         shared: lock.is_shared,
         deep: lock.is_deep,
     }

@@ -23,100 +23,101 @@ use tokio::{
 };
 
 use super::{
-    super::{Common, Part},
-    LOCKS, LockError,
-    table::Table,
+    super::{FolderShared, TempFile},
+    LOCK_DIR, LockError,
+    table::LockTable,
 };
 
-const TABLE: &str = "table";
-const TURN: &str = "turn";
-const TABLE_BYTES_MAX: usize = 1 << 20;
-const TELL_EVERY_S: u64 = 60;
-const WITHIN: Duration = Duration::from_secs(8);
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+const TABLE_FILE: &str = "table";
+const UPDATE_LOCK_FILE: &str = "turn";
+const MAX_TABLE_SIZE: usize = 1 << 20;
+const WARN_INTERVAL_S: u64 = 60;
+const IO_TIMEOUT: Duration = Duration::from_secs(8);
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-pub(super) fn now_s() -> u64 {
+pub(super) fn unix_seconds() -> u64 {
     SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
 }
 
 /// Reads the table and drops expired locks. Blocks on disk I/O.
-pub(super) fn read(dir: &Dir) -> Result<Table, LockError> {
-    let read = || {
+pub(super) fn read_table(dir: &Dir) -> Result<LockTable, LockError> {
+    let read_file = || {
         let mut text = Vec::new();
-        dir.open(Path::new(LOCKS).join(TABLE))?.take(TABLE_BYTES_MAX as u64).read_to_end(&mut text)?;
+        dir.open(Path::new(LOCK_DIR).join(TABLE_FILE))?.take(MAX_TABLE_SIZE as u64).read_to_end(&mut text)?;
         io::Result::Ok(text)
     };
     // Retry once: on a network share, a read fails if another host replaces the file meanwhile.
-    let text = match read() {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Table::default()),
-        text => text.or_else(|_| read())?,
+    let text = match read_file() {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(LockTable::default()),
+        text => text.or_else(|_| read_file())?,
     };
     // Treat a corrupt table as empty, or it would block all writers forever.
-    let mut table: Table = serde_json::from_slice(&text).unwrap_or_else(|error| {
+    let mut table: LockTable = serde_json::from_slice(&text).unwrap_or_else(|error| {
         // Rate-limit the warning, because every request reads the table.
-        static TOLD_S: AtomicU64 = AtomicU64::new(0);
-        if now_s().abs_diff(TOLD_S.load(Relaxed)) >= TELL_EVERY_S {
-            TOLD_S.store(now_s(), Relaxed);
+        static LAST_WARNED_S: AtomicU64 = AtomicU64::new(0);
+        if unix_seconds().abs_diff(LAST_WARNED_S.load(Relaxed)) >= WARN_INTERVAL_S {
+            LAST_WARNED_S.store(unix_seconds(), Relaxed);
             tracing::warn!(%error, "WebDAV lock table is corrupt, discarding its locks");
         }
-        Table::default()
+        LockTable::default()
     });
-    table.expire(now_s());
+    table.remove_expired(unix_seconds());
     Ok(table)
 }
 
 /// Updates the table while holding the file lock that excludes other agents.
-pub(super) async fn change<T: Send + 'static>(
+pub(super) async fn update_table<T: Send + 'static>(
     dir: &Arc<Dir>,
-    common: &Common,
-    change: impl FnOnce(&mut Table) -> Result<T, LockError> + Send + 'static,
+    shared: &FolderShared,
+    update: impl FnOnce(&mut LockTable) -> Result<T, LockError> + Send + 'static,
 ) -> Result<T, LockError> {
-    let waiting = async {
-        let first = common.locking.lock().await;
+    let acquire = async {
+        let guard = shared.lock_table_guard.lock().await;
         loop {
-            match run(dir, |dir| take_turn(dir)).await? {
-                Some(turn) => return Ok::<_, LockError>((first, turn)),
-                None => sleep(LOOK_EVERY).await,
+            match run_blocking(dir, |dir| try_lock_table(dir)).await? {
+                Some(file_lock) => return Ok::<_, LockError>((guard, file_lock)),
+                None => sleep(LOCK_POLL_INTERVAL).await,
             }
         }
     };
-    let (_first, turn) = timeout(WITHIN, waiting).await.map_err(|_| LockError::Late)??;
-    run(dir, move |dir| {
-        let mut table = read(dir)?;
-        let done = change(&mut table)?;
-        write(dir, &table)?;
-        drop(turn);
-        Ok(done)
+    let (_guard, file_lock) = timeout(IO_TIMEOUT, acquire).await.map_err(|_| LockError::Timeout)??;
+    run_blocking(dir, move |dir| {
+        let mut table = read_table(dir)?;
+        let result = update(&mut table)?;
+        write_table(dir, &table)?;
+        drop(file_lock);
+        Ok(result)
     })
     .await
 }
 
 /// Runs disk I/O on the blocking thread pool, with a timeout.
-pub(super) async fn run<T: Send + 'static>(
+pub(super) async fn run_blocking<T: Send + 'static>(
     dir: &Arc<Dir>,
-    work: impl FnOnce(&Arc<Dir>) -> Result<T, LockError> + Send + 'static,
+    operation: impl FnOnce(&Arc<Dir>) -> Result<T, LockError> + Send + 'static,
 ) -> Result<T, LockError> {
     let dir = dir.clone();
-    let done = timeout(WITHIN, spawn_blocking(move || work(&dir))).await;
-    done.map_err(|_| LockError::Late)?.map_err(io::Error::from)?
+    let result = timeout(IO_TIMEOUT, spawn_blocking(move || operation(&dir))).await;
+    result.map_err(|_| LockError::Timeout)?.map_err(io::Error::from)?
 }
 
 /// Takes the file lock for updates, or returns `None` if another agent holds it.
-fn take_turn(dir: &Dir) -> Result<Option<std::fs::File>, LockError> {
-    dir.create_dir_all(LOCKS)?;
-    let turn = dir.open_with(Path::new(LOCKS).join(TURN), OpenOptions::new().write(true).create(true))?;
-    let turn = turn.into_std();
+fn try_lock_table(dir: &Dir) -> Result<Option<std::fs::File>, LockError> {
+    dir.create_dir_all(LOCK_DIR)?;
+    let file_lock = dir
+        .open_with(Path::new(LOCK_DIR).join(UPDATE_LOCK_FILE), OpenOptions::new().write(true).create(true))?;
+    let file_lock = file_lock.into_std();
     // Proceed without the lock on file systems that do not support locking.
-    Ok((!matches!(turn.try_lock(), Err(TryLockError::WouldBlock))).then_some(turn))
+    Ok((!matches!(file_lock.try_lock(), Err(TryLockError::WouldBlock))).then_some(file_lock))
 }
 
-fn write(dir: &Arc<Dir>, table: &Table) -> Result<(), LockError> {
+fn write_table(dir: &Arc<Dir>, table: &LockTable) -> Result<(), LockError> {
     let text = serde_json::to_vec(table).map_err(io::Error::from)?;
-    if text.len() > TABLE_BYTES_MAX {
-        return Err(LockError::Full);
+    if text.len() > MAX_TABLE_SIZE {
+        return Err(LockError::TableFull);
     }
-    let (mut file, part) = Part::begin(dir.clone(), &Path::new(LOCKS).join(TABLE))?;
+    let (mut file, temp_file) = TempFile::create(dir.clone(), &Path::new(LOCK_DIR).join(TABLE_FILE))?;
     file.write_all(&text)?;
     file.sync_all()?;
-    Ok(part.finish()?)
+    Ok(temp_file.persist()?)
 }

@@ -5,19 +5,19 @@ use serde::{Deserialize, Serialize};
 use super::LockError;
 
 /// Maximum time for which a lock lasts without a refresh, in seconds.
-pub(super) const LIFE_MAX_S: u64 = 600;
-pub(super) const LOCKS_MAX: usize = 1_000;
+pub(super) const MAX_LOCK_TIMEOUT_S: u64 = 600;
+pub(super) const MAX_LOCKS: usize = 1_000;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Table {
-    pub(super) locks: Vec<Lock>,
+pub(super) struct LockTable {
+    pub(super) locks: Vec<WriteLock>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Lock {
+pub(super) struct WriteLock {
     pub(super) token: String,
     /// The components of the locked path, relative to the folder.
-    pub(super) place: Vec<String>,
+    pub(super) components: Vec<String>,
     /// The locked path as the client sent it.
     pub(super) url: String,
     pub(super) caller: String,
@@ -27,73 +27,86 @@ pub(super) struct Lock {
     /// Whether the lock has `Depth: infinity`, and so covers all descendants.
     pub(super) is_deep: bool,
     /// The expiry, in seconds since the Unix epoch.
-    pub(super) until_s: u64,
+    pub(super) expires_s: u64,
 }
 
 /// The kind of write that a request makes to a path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Change {
+pub(crate) enum WriteKind {
     /// Modifies the content or the properties.
     Content,
     /// Creates or removes the entry, which also affects its parent and all its descendants.
-    Name,
+    Entry,
 }
 
-impl Lock {
-    pub(super) fn covers(&self, place: &[String]) -> bool {
-        self.place == place || self.is_deep && place.starts_with(&self.place)
+impl WriteLock {
+    pub(super) fn covers(&self, components: &[String]) -> bool {
+        self.components == components || self.is_deep && components.starts_with(&self.components)
     }
 }
 
-impl Table {
+impl LockTable {
     /// Removes expired locks, and those written by an agent whose clock is far ahead.
-    pub(super) fn expire(&mut self, now_s: u64) {
-        self.locks.retain(|lock| (now_s + 1..=now_s + 2 * LIFE_MAX_S).contains(&lock.until_s));
+    pub(super) fn remove_expired(&mut self, now_s: u64) {
+        self.locks.retain(|lock| (now_s + 1..=now_s + 2 * MAX_LOCK_TIMEOUT_S).contains(&lock.expires_s));
     }
 
-    pub(super) fn grant(&mut self, new: Lock) -> Result<(), LockError> {
-        let meets = |lock: &&Lock| lock.covers(&new.place) || new.covers(&lock.place);
-        if self.locks.iter().filter(meets).any(|lock| !(lock.is_shared && new.is_shared)) {
+    pub(super) fn grant(&mut self, new: WriteLock) -> Result<(), LockError> {
+        let overlaps = |lock: &&WriteLock| lock.covers(&new.components) || new.covers(&lock.components);
+        if self.locks.iter().filter(overlaps).any(|lock| !(lock.is_shared && new.is_shared)) {
             return Err(LockError::Locked);
         }
-        if self.locks.len() >= LOCKS_MAX {
-            return Err(LockError::Full);
+        if self.locks.len() >= MAX_LOCKS {
+            return Err(LockError::TableFull);
         }
         self.locks.push(new);
         Ok(())
     }
 
     /// Returns whether the parent of `new` is locked, and only by other callers.
-    pub(super) fn is_in_foreign_folder(&self, new: &Lock) -> bool {
-        let Some((_, above)) = new.place.split_last() else { return false };
-        let mut locks = self.locks.iter().filter(|lock| lock.covers(above)).peekable();
+    pub(super) fn is_parent_locked_by_others(&self, new: &WriteLock) -> bool {
+        let Some((_, parent)) = new.components.split_last() else { return false };
+        let mut locks = self.locks.iter().filter(|lock| lock.covers(parent)).peekable();
         locks.peek().is_some() && locks.all(|lock| lock.caller != new.caller)
     }
 
     /// Removes and returns a lock. Tokens are visible to everyone, so only the caller that created the lock
     /// may use one.
-    pub(super) fn take(&mut self, place: &[String], caller: &str, token: &str) -> Result<Lock, LockError> {
-        let found = self.locks.iter().position(|lock| lock.token == token && lock.covers(place));
-        match found.ok_or(LockError::Unknown)? {
+    pub(super) fn remove_lock(
+        &mut self,
+        components: &[String],
+        caller: &str,
+        token: &str,
+    ) -> Result<WriteLock, LockError> {
+        let matched = self.locks.iter().position(|lock| lock.token == token && lock.covers(components));
+        match matched.ok_or(LockError::TokenNotFound)? {
             index if self.locks[index].caller == caller => Ok(self.locks.remove(index)),
-            _ => Err(LockError::Foreign),
+            _ => Err(LockError::HeldByOtherCaller),
         }
     }
 
     /// Returns whether the caller has submitted one of its own lock tokens for every locked path that the
     /// change affects.
-    pub(super) fn allows(&self, place: &[String], change: Change, caller: &str, tokens: &[String]) -> bool {
-        let is_held = |lock: &&Lock| lock.caller == caller && tokens.contains(&lock.token);
+    pub(super) fn allows_write(
+        &self,
+        components: &[String],
+        change: WriteKind,
+        caller: &str,
+        tokens: &[String],
+    ) -> bool {
+        let is_held = |lock: &&WriteLock| lock.caller == caller && tokens.contains(&lock.token);
         let held: Vec<_> = self.locks.iter().filter(is_held).collect();
-        let holds = |place: &[String]| held.iter().any(|lock| lock.covers(place));
-        let is_open = |place: &[String]| holds(place) || !self.locks.iter().any(|lock| lock.covers(place));
-        if change == Change::Content {
-            return is_open(place);
+        let holds = |components: &[String]| held.iter().any(|lock| lock.covers(components));
+        let is_writable = |components: &[String]| {
+            holds(components) || !self.locks.iter().any(|lock| lock.covers(components))
+        };
+        if change == WriteKind::Content {
+            return is_writable(components);
         }
-        let mut below = self.locks.iter().filter(|lock| lock.place.starts_with(place));
-        is_open(place)
-            && place.split_last().is_none_or(|(_, above)| is_open(above))
-            && below.all(|lock| holds(&lock.place))
+        let mut descendants = self.locks.iter().filter(|lock| lock.components.starts_with(components));
+        is_writable(components)
+            && components.split_last().is_none_or(|(_, parent)| is_writable(parent))
+            && descendants.all(|lock| holds(&lock.components))
     }
 }
 
@@ -101,50 +114,58 @@ impl Table {
 mod tests {
     use super::*;
 
-    fn lock(path: &str) -> Lock {
-        let place = path.split('/').map(str::to_owned).collect();
-        Lock { token: path.into(), place, caller: "ann".into(), until_s: 5_000, ..Lock::default() }
-    }
-
-    #[test]
-    fn a_locked_folder_is_foreign_to_other_callers() {
-        let mut table = Table::default();
-        table.grant(lock("a")).unwrap();
-        let bobs = |path| Lock { caller: "bob".into(), ..lock(path) };
-        let found = [lock("a/x"), bobs("a/x"), bobs("a/b/x")].map(|new| table.is_in_foreign_folder(&new));
-        assert_eq!(found, [false, true, false]);
-    }
-
-    #[test]
-    fn a_lock_holds_off_what_would_change_its_place() {
-        for (is_deep, path, change, is_open) in [
-            (false, "a/b", Change::Content, false),
-            (false, "a/bc", Change::Name, true),
-            (false, "a", Change::Content, true),
-            (false, "a", Change::Name, false),
-            (false, "a/b/c", Change::Content, true),
-            (false, "a/b/c", Change::Name, false),
-            (false, "a/b/c/d", Change::Name, true),
-            (true, "a/b/c/d", Change::Content, false),
-        ] {
-            let table = Table { locks: vec![Lock { is_deep, ..lock("a/b") }] };
-            let allows =
-                |caller, token: &str| table.allows(&lock(path).place, change, caller, &[token.into()]);
-            let got = [allows("ann", "a/b"), allows("ann", "other"), allows("bob", "a/b")];
-            assert_eq!(got, [true, is_open, is_open], "{path} {change:?}");
+    fn lock(path: &str) -> WriteLock {
+        let components = path.split('/').map(str::to_owned).collect();
+        WriteLock {
+            token: path.into(),
+            components,
+            caller: "ann".into(),
+            expires_s: 5_000,
+            ..WriteLock::default()
         }
     }
 
     #[test]
-    fn locks_have_a_bound_and_an_end() {
-        let mut table = Table::default();
-        (0..LOCKS_MAX).for_each(|number| table.grant(lock(&number.to_string())).unwrap());
+    fn parent_lock_blocks_only_other_callers() {
+        let mut table = LockTable::default();
+        table.grant(lock("a")).unwrap();
+        let bobs = |path| WriteLock { caller: "bob".into(), ..lock(path) };
+        let matched =
+            [lock("a/x"), bobs("a/x"), bobs("a/b/x")].map(|new| table.is_parent_locked_by_others(&new));
+        assert_eq!(matched, [false, true, false]);
+    }
+
+    #[test]
+    fn lock_blocks_writes_that_affect_its_path() {
+        for (is_deep, path, change, is_writable) in [
+            (false, "a/b", WriteKind::Content, false),
+            (false, "a/bc", WriteKind::Entry, true),
+            (false, "a", WriteKind::Content, true),
+            (false, "a", WriteKind::Entry, false),
+            (false, "a/b/c", WriteKind::Content, true),
+            (false, "a/b/c", WriteKind::Entry, false),
+            (false, "a/b/c/d", WriteKind::Entry, true),
+            (true, "a/b/c/d", WriteKind::Content, false),
+        ] {
+            let table = LockTable { locks: vec![WriteLock { is_deep, ..lock("a/b") }] };
+            let allows = |caller, token: &str| {
+                table.allows_write(&lock(path).components, change, caller, &[token.into()])
+            };
+            let got = [allows("ann", "a/b"), allows("ann", "other"), allows("bob", "a/b")];
+            assert_eq!(got, [true, is_writable, is_writable], "{path} {change:?}");
+        }
+    }
+
+    #[test]
+    fn locks_are_limited_and_expire() {
+        let mut table = LockTable::default();
+        (0..MAX_LOCKS).for_each(|number| table.grant(lock(&number.to_string())).unwrap());
         assert_eq!(table.grant(lock("7")), Err(LockError::Locked));
-        assert_eq!(table.grant(lock("more")), Err(LockError::Full));
-        for (now_s, left) in [(4_999, LOCKS_MAX), (5_000, 0), (0, 0)] {
+        assert_eq!(table.grant(lock("more")), Err(LockError::TableFull));
+        for (now_s, remaining) in [(4_999, MAX_LOCKS), (5_000, 0), (0, 0)] {
             let mut table = table.clone();
-            table.expire(now_s);
-            assert_eq!(table.locks.len(), left, "at {now_s}");
+            table.remove_expired(now_s);
+            assert_eq!(table.locks.len(), remaining, "at {now_s}");
         }
     }
 }

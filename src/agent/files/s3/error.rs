@@ -9,26 +9,26 @@ use super::super::locks::LockError;
 /// An S3 error. `code` is a standard S3 error code, such as `NoSuchKey`.
 #[derive(Debug, Clone, Error)]
 #[error("{code}: {message}")]
-pub(super) struct Refused {
+pub(super) struct S3Error {
     pub(super) status: StatusCode,
     pub(super) code: &'static str,
     pub(super) message: String,
 }
 
-impl Refused {
+impl S3Error {
     pub(super) fn new(status: StatusCode, code: &'static str, message: impl Into<String>) -> Self {
         Self { status, code, message: message.into() }
     }
 
-    pub(super) fn argument(message: impl Into<String>) -> Self {
+    pub(super) fn invalid_argument(message: impl Into<String>) -> Self {
         Self::new(StatusCode::BAD_REQUEST, "InvalidArgument", message)
     }
 
-    pub(super) fn not_here(message: impl Into<String>) -> Self {
+    pub(super) fn not_implemented(message: impl Into<String>) -> Self {
         Self::new(StatusCode::NOT_IMPLEMENTED, "NotImplemented", message)
     }
 
-    pub(super) fn no_key() -> Self {
+    pub(super) fn no_such_key() -> Self {
         Self::new(StatusCode::NOT_FOUND, "NoSuchKey", "the specified key does not exist")
     }
 
@@ -37,27 +37,27 @@ impl Refused {
         Self::new(StatusCode::FORBIDDEN, "AccessDenied", message)
     }
 
-    pub(super) fn condition() -> Self {
+    pub(super) fn precondition_failed() -> Self {
         let message = "at least one of the specified preconditions failed";
         Self::new(StatusCode::PRECONDITION_FAILED, "PreconditionFailed", message)
     }
 
-    pub(super) fn busy() -> Self {
+    pub(super) fn slow_down() -> Self {
         let message = "too many concurrent copy operations; reduce your request rate";
         Self::new(StatusCode::SERVICE_UNAVAILABLE, "SlowDown", message)
     }
 
-    pub(super) fn no_upload() -> Self {
+    pub(super) fn no_such_upload() -> Self {
         let message = "multipart upload not found; it may have been completed or aborted, or it may have expired after 24 hours of inactivity";
         Self::new(StatusCode::NOT_FOUND, "NoSuchUpload", message)
     }
 }
 
-impl From<FsError> for Refused {
+impl From<FsError> for S3Error {
     fn from(error: FsError) -> Self {
         let (status, code, message) = match error {
-            FsError::NotFound => return Self::no_key(),
-            FsError::Exists => return Self::condition(),
+            FsError::NotFound => return Self::no_such_key(),
+            FsError::Exists => return Self::precondition_failed(),
             FsError::Forbidden => {
                 (StatusCode::FORBIDDEN, "AccessDenied", "permission denied by the agent's file system")
             }
@@ -86,7 +86,7 @@ impl From<FsError> for Refused {
     }
 }
 
-impl From<LockError> for Refused {
+impl From<LockError> for S3Error {
     fn from(error: LockError) -> Self {
         match error {
             LockError::Locked => Self::new(StatusCode::CONFLICT, "OperationAborted", error.to_string()),
@@ -95,8 +95,8 @@ impl From<LockError> for Refused {
     }
 }
 
-impl From<std::io::Error> for Refused {
+impl From<std::io::Error> for S3Error {
     fn from(error: std::io::Error) -> Self {
-        super::super::told(error).into()
+        super::super::to_fs_error(error).into()
     }
 }

@@ -9,62 +9,62 @@ use cap_std::fs::Dir;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    super::{Found, PART, is_hidden, look, normalize, sweep},
-    error::Refused,
-    key::KEY_BYTES_MAX,
+    super::{FileInfo, TEMP_PREFIX, is_hidden, normalize, remove_if_abandoned, visible_metadata},
+    error::S3Error,
+    key::MAX_KEY_LEN,
 };
 
 /// Maximum number of names from one directory that are held in memory at a time, which is about one page.
-const NAMES_AT_ONCE: usize = 1_000;
+const NAME_BATCH_SIZE: usize = 1_000;
 
 /// The parameters of a listing.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Asked {
+pub(super) struct ListQuery {
     pub(super) prefix: String,
     /// Only keys greater than this are listed.
     pub(super) after: String,
     /// Whether subdirectories are listed as common prefixes instead of being traversed (`delimiter=/`).
-    pub(super) by_folder: bool,
+    pub(super) use_delimiter: bool,
     pub(super) max: usize,
     /// Whether to remove abandoned temporary files along the way.
-    pub(super) may_clean: bool,
+    pub(super) remove_abandoned: bool,
     /// Canceled when the caller disconnects.
-    pub(super) left: CancellationToken,
+    pub(super) canceled: CancellationToken,
 }
 
 /// One page of a listing.
 #[derive(Debug, Default)]
-pub(super) struct Page {
+pub(super) struct ListPage {
     /// The keys in order. Common prefixes end with a slash and have no metadata.
-    pub(super) found: Vec<(String, Option<Found>)>,
+    pub(super) entries: Vec<(String, Option<FileInfo>)>,
     /// Whether more keys follow.
-    pub(super) is_cut: bool,
+    pub(super) is_truncated: bool,
 }
 
 /// Lists one page. Fails if any entry is unreadable, because sync clients delete their copy of whatever a
 /// listing omits.
-pub(super) fn list(dir: &Dir, asked: &Asked) -> Result<Page, Refused> {
-    let mut walk = Walk { asked, page: Page::default() };
+pub(super) fn list_page(dir: &Dir, query: &ListQuery) -> Result<ListPage, S3Error> {
+    let mut walker = DirWalker { query, page: ListPage::default() };
     // Start at the deepest directory that the prefix names.
-    let base = asked.prefix.rfind('/').map_or("", |end| &asked.prefix[..=end]);
+    let base = query.prefix.rfind('/').map_or("", |end| &query.prefix[..=end]);
     let is_path = |name: &str| !matches!(name, "" | "." | "..") && !is_hidden(name.as_bytes());
     let opened = match base {
         "" => dir.try_clone(),
         base if base[..base.len() - 1].split('/').all(is_path) => {
-            dir.open_dir(normalize::on_disk(dir, Path::new(base)))
+            dir.open_dir(normalize::match_on_disk(dir, Path::new(base)))
         }
-        _ => return Ok(walk.page),
+        _ => return Ok(walker.page),
     };
-    if let Some(opened) = unless_gone(opened, base)?
-        && asked.max > 0
+    if let Some(opened) = ignore_not_found(opened, base)?
+        && query.max > 0
     {
-        walk.visit(&opened, base)?;
+        walker.visit_dir(&opened, base)?;
     }
-    Ok(walk.page)
+    Ok(walker.page)
 }
 
 /// Converts the error for an entry that was removed or replaced during the listing into `None`.
-fn unless_gone<T>(found: io::Result<T>, key: &str) -> Result<Option<T>, Refused> {
+fn ignore_not_found<T>(found: io::Result<T>, key: &str) -> Result<Option<T>, S3Error> {
     match found {
         Ok(found) => Ok(Some(found)),
         Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
@@ -72,43 +72,42 @@ fn unless_gone<T>(found: io::Result<T>, key: &str) -> Result<Option<T>, Refused>
         }
         Err(error) => {
             let message = format!("failed to list objects: cannot read `{key}`: {error}");
-            Err(Refused { message, ..error.into() })
+            Err(S3Error { message, ..error.into() })
         }
     }
 }
 
-struct Walk<'a> {
-    asked: &'a Asked,
-    page: Page,
+struct DirWalker<'a> {
+    query: &'a ListQuery,
+    page: ListPage,
 }
 
-impl Walk<'_> {
+impl DirWalker<'_> {
     /// Adds a directory's keys to the page. Returns whether the page is full.
-    fn visit(&mut self, dir: &Dir, base: &str) -> Result<bool, Refused> {
+    fn visit_dir(&mut self, dir: &Dir, base: &str) -> Result<bool, S3Error> {
         let mut last = String::new();
         loop {
-            let names = self.names(dir, base, &last)?;
-            let is_all = names.len() < NAMES_AT_ONCE;
+            let names = self.next_names(dir, base, &last)?;
+            let is_last_batch = names.len() < NAME_BATCH_SIZE;
             for name in names {
                 let key = format!("{base}{name}");
                 let found = match name.strip_suffix('/') {
-                    Some(_) if self.asked.by_folder => Some(None),
-                    Some(folder) => match unless_gone(dir.open_dir(folder), &key)? {
-                        Some(inner) if self.visit(&inner, &key)? => return Ok(true),
+                    Some(_) if self.query.use_delimiter => Some(None),
+                    Some(folder) => match ignore_not_found(dir.open_dir(folder), &key)? {
+                        Some(inner) if self.visit_dir(&inner, &key)? => return Ok(true),
                         _ => None,
                     },
-                    None => {
-                        unless_gone(look(dir, Path::new(&name)), &key)?.map(|found| Some(Found::of(&found)))
-                    }
+                    None => ignore_not_found(visible_metadata(dir, Path::new(&name)), &key)?
+                        .map(|found| Some(FileInfo::from_metadata(&found))),
                 };
-                if found.is_some() && self.page.found.len() == self.asked.max {
-                    self.page.is_cut = true;
+                if found.is_some() && self.page.entries.len() == self.query.max {
+                    self.page.is_truncated = true;
                     return Ok(true);
                 }
-                self.page.found.extend(found.map(|found| (key, found)));
+                self.page.entries.extend(found.map(|found| (key, found)));
                 last = name;
             }
-            if is_all {
+            if is_last_batch {
                 return Ok(false);
             }
         }
@@ -116,43 +115,44 @@ impl Walk<'_> {
 
     /// Returns the next sorted batch of names after `last` that can lead to a matching key. Directory names
     /// end with a slash. Each call scans the whole directory.
-    fn names(&self, dir: &Dir, base: &str, last: &str) -> Result<Vec<String>, Refused> {
-        let mut first = BinaryHeap::new();
-        for entry in unless_gone(dir.entries(), base)?.into_iter().flatten() {
-            if self.asked.left.is_cancelled() {
+    fn next_names(&self, dir: &Dir, base: &str, last: &str) -> Result<Vec<String>, S3Error> {
+        let mut batch = BinaryHeap::new();
+        for entry in ignore_not_found(dir.entries(), base)?.into_iter().flatten() {
+            if self.query.canceled.is_cancelled() {
                 return Err(io::Error::from(io::ErrorKind::Interrupted).into());
             }
-            let Some(entry) = unless_gone(entry, base)? else { continue };
+            let Some(entry) = ignore_not_found(entry, base)? else { continue };
             // S3 keys must be valid UTF-8.
             let Ok(mut name) = entry.file_name().into_string() else { continue };
-            if name.starts_with(PART) {
-                if self.asked.may_clean {
-                    sweep(dir, &entry);
+            if name.starts_with(TEMP_PREFIX) {
+                if self.query.remove_abandoned {
+                    remove_if_abandoned(dir, &entry);
                 }
                 continue;
             }
             // Symbolic links are omitted, as in WebDAV listings.
-            match unless_gone(entry.file_type(), &format!("{base}{name}"))? {
+            match ignore_not_found(entry.file_type(), &format!("{base}{name}"))? {
                 Some(kind) if kind.is_dir() => name.push('/'),
                 Some(kind) if kind.is_file() => {}
                 _ => continue,
             }
-            if *name > *last && self.is_wanted(&format!("{base}{name}")) {
-                first.push(name);
-                if first.len() > NAMES_AT_ONCE {
-                    first.pop();
+            if *name > *last && self.can_match(&format!("{base}{name}")) {
+                batch.push(name);
+                if batch.len() > NAME_BATCH_SIZE {
+                    batch.pop();
                 }
             }
         }
-        Ok(first.into_sorted_vec())
+        Ok(batch.into_sorted_vec())
     }
 
-    fn is_wanted(&self, key: &str) -> bool {
-        let Asked { prefix, after, by_folder, .. } = self.asked;
-        let holds_after = key.ends_with('/') && after.starts_with(key) && !(*by_folder && after == key);
+    fn can_match(&self, key: &str) -> bool {
+        let ListQuery { prefix, after, use_delimiter, .. } = self.query;
+        let contains_marker =
+            key.ends_with('/') && after.starts_with(key) && !(*use_delimiter && after == key);
         key.starts_with(prefix.as_str())
-            && (key > after.as_str() || holds_after)
-            && key.len() <= KEY_BYTES_MAX
+            && (key > after.as_str() || contains_marker)
+            && key.len() <= MAX_KEY_LEN
     }
 }
 
@@ -164,7 +164,7 @@ mod tests {
 
     use super::*;
 
-    fn folder(files: &[&str]) -> (tempfile::TempDir, Dir) {
+    fn create_tree(files: &[&str]) -> (tempfile::TempDir, Dir) {
         let folder = tempfile::tempdir().unwrap();
         for file in files {
             let path = folder.path().join(file);
@@ -178,21 +178,21 @@ mod tests {
     }
 
     /// Collects all keys, using pages of `max` entries.
-    fn keys(dir: &Dir, asked: &Asked, max: usize) -> Vec<String> {
-        let (mut keys, mut asked) = (Vec::new(), Asked { max, ..asked.clone() });
+    fn collect_keys(dir: &Dir, query: &ListQuery, max: usize) -> Vec<String> {
+        let (mut keys, mut query) = (Vec::new(), ListQuery { max, ..query.clone() });
         loop {
-            let page = list(dir, &asked).unwrap();
-            assert!(page.found.len() <= max);
-            keys.extend(page.found.into_iter().map(|(key, _)| key));
-            if !page.is_cut {
+            let page = list_page(dir, &query).unwrap();
+            assert!(page.entries.len() <= max);
+            keys.extend(page.entries.into_iter().map(|(key, _)| key));
+            if !page.is_truncated {
                 return keys;
             }
-            asked.after = keys.last().unwrap().clone();
+            query.after = keys.last().unwrap().clone();
         }
     }
 
     #[test]
-    fn each_key_comes_once_and_in_order_whatever_the_page() {
+    fn listing_is_sorted_and_complete_for_any_page_size() {
         let files = [
             "dir/x",
             "dir/y/z",
@@ -207,74 +207,79 @@ mod tests {
             "dir/y.z",
             "e/e/e",
         ];
-        let (_folder, dir) = folder(&files);
+        let (_folder, dir) = create_tree(&files);
         let order = ["a", "dir-2/x", "dir.txt", "dir/x", "dir/y.z", "dir/y/z", "dir0", "e/e/e", "Ü"];
         for max in [1, 2, 3, 5, 100] {
-            assert_eq!(keys(&dir, &Asked::default(), max), order, "{max}");
+            assert_eq!(collect_keys(&dir, &ListQuery::default(), max), order, "{max}");
         }
-        let some = |prefix: &str, by_folder, after: &str| {
-            let asked = Asked { prefix: prefix.into(), by_folder, after: after.into(), ..Asked::default() };
-            let pages = [1, 2, 100].map(|max| keys(&dir, &asked, max));
+        let list_joined = |prefix: &str, use_delimiter, after: &str| {
+            let query = ListQuery {
+                prefix: prefix.into(),
+                use_delimiter,
+                after: after.into(),
+                ..ListQuery::default()
+            };
+            let pages = [1, 2, 100].map(|max| collect_keys(&dir, &query, max));
             assert!(pages.iter().all(|page| *page == pages[2]), "{pages:?}");
             pages[2].join(" ")
         };
-        assert_eq!(some("", true, ""), "a dir-2/ dir.txt dir/ dir0 e/ empty/ Ü");
-        assert_eq!(some("dir", true, ""), "dir-2/ dir.txt dir/ dir0");
-        assert_eq!(some("dir/", true, ""), "dir/x dir/y.z dir/y/");
-        assert_eq!(some("dir/y", false, ""), "dir/y.z dir/y/z");
-        assert_eq!(some("", false, "dir/x"), "dir/y.z dir/y/z dir0 e/e/e Ü");
-        assert_eq!(some("", false, "dir/"), "dir/x dir/y.z dir/y/z dir0 e/e/e Ü");
-        assert_eq!(some("", true, "dir/"), "dir0 e/ empty/ Ü");
-        for nowhere in ["../", "dir//", "/", "a/", "x/y", "./", "dir/../"] {
-            assert_eq!(some(nowhere, false, ""), "", "{nowhere}");
+        assert_eq!(list_joined("", true, ""), "a dir-2/ dir.txt dir/ dir0 e/ empty/ Ü");
+        assert_eq!(list_joined("dir", true, ""), "dir-2/ dir.txt dir/ dir0");
+        assert_eq!(list_joined("dir/", true, ""), "dir/x dir/y.z dir/y/");
+        assert_eq!(list_joined("dir/y", false, ""), "dir/y.z dir/y/z");
+        assert_eq!(list_joined("", false, "dir/x"), "dir/y.z dir/y/z dir0 e/e/e Ü");
+        assert_eq!(list_joined("", false, "dir/"), "dir/x dir/y.z dir/y/z dir0 e/e/e Ü");
+        assert_eq!(list_joined("", true, "dir/"), "dir0 e/ empty/ Ü");
+        for invalid_prefix in ["../", "dir//", "/", "a/", "x/y", "./", "dir/../"] {
+            assert_eq!(list_joined(invalid_prefix, false, ""), "", "{invalid_prefix}");
         }
     }
 
     #[test]
-    fn a_folder_is_read_once_for_many_names_and_not_at_all_for_nobody() {
-        let (_folder, dir) = folder(&["a/x/", "b/x/", "c/x/", "d/e"]);
-        let asked = Asked { max: 1, ..Asked::default() };
-        let walk = Walk { asked: &asked, page: Page::default() };
-        assert_eq!(walk.names(&dir, "", "").unwrap(), ["a/", "b/", "c/", "d/"]);
-        asked.left.cancel();
-        assert!(list(&dir, &asked).is_err());
+    fn listing_batches_names_and_stops_when_canceled() {
+        let (_folder, dir) = create_tree(&["a/x/", "b/x/", "c/x/", "d/e"]);
+        let query = ListQuery { max: 1, ..ListQuery::default() };
+        let walker = DirWalker { query: &query, page: ListPage::default() };
+        assert_eq!(walker.next_names(&dir, "", "").unwrap(), ["a/", "b/", "c/", "d/"]);
+        query.canceled.cancel();
+        assert!(list_page(&dir, &query).is_err());
     }
 
     #[test]
-    fn a_folder_is_found_by_either_spelling_and_told_in_the_one_that_was_asked_for() {
-        let (_folder, dir) = folder(&["U\u{308}/a", "U\u{308}/b"]);
-        let asked = Asked { prefix: "\u{dc}/".into(), ..Asked::default() };
-        assert_eq!(keys(&dir, &asked, 1), ["\u{dc}/a", "\u{dc}/b"]);
+    fn listing_uses_unicode_form_of_prefix() {
+        let (_folder, dir) = create_tree(&["U\u{308}/a", "U\u{308}/b"]);
+        let query = ListQuery { prefix: "\u{dc}/".into(), ..ListQuery::default() };
+        assert_eq!(collect_keys(&dir, &query, 1), ["\u{dc}/a", "\u{dc}/b"]);
     }
 
     #[test]
-    fn a_list_that_would_not_be_whole_fails() {
+    fn listing_ignores_only_not_found_errors() {
         for (kind, code) in [
             (io::ErrorKind::NotFound, None),
             (io::ErrorKind::NotADirectory, None),
             (io::ErrorKind::PermissionDenied, Some("AccessDenied")),
             (io::ErrorKind::Other, Some("InternalError")),
         ] {
-            let found = unless_gone(Err::<(), _>(kind.into()), "may/");
+            let found = ignore_not_found(Err::<(), _>(kind.into()), "may/");
             assert!(
-                found.as_ref().is_err_and(|refused| refused.message.contains("`may/`")) == code.is_some()
+                found.as_ref().is_err_and(|s3_error| s3_error.message.contains("`may/`")) == code.is_some()
             );
-            assert_eq!(found.err().map(|refused| refused.code), code);
+            assert_eq!(found.err().map(|s3_error| s3_error.code), code);
         }
     }
 
     #[cfg(unix)]
     #[test]
-    fn a_folder_that_cannot_be_opened_is_not_left_out() {
+    fn unreadable_directory_fails_listing() {
         use std::os::unix::fs::PermissionsExt;
 
-        let (folder, dir) = folder(&["a", "closed/b"]);
+        let (folder, dir) = create_tree(&["a", "closed/b"]);
         let closed = folder.path().join("closed");
         fs::set_permissions(&closed, fs::Permissions::from_mode(0o0)).unwrap();
-        let listed = list(&dir, &Asked { max: 9, ..Asked::default() });
+        let listed = list_page(&dir, &ListQuery { max: 9, ..ListQuery::default() });
         // Root can read the directory regardless of its mode.
         let is_closed = fs::read_dir(&closed).is_err();
         fs::set_permissions(&closed, fs::Permissions::from_mode(0o700)).unwrap();
-        assert_eq!(listed.err().map(|refused| refused.code), is_closed.then_some("AccessDenied"));
+        assert_eq!(listed.err().map(|s3_error| s3_error.code), is_closed.then_some("AccessDenied"));
     }
 }

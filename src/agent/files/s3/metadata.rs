@@ -13,11 +13,11 @@ use hyper::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::super::{Found, look, properties::attribute};
+use super::super::{FileInfo, properties::attribute, visible_metadata};
 
-const NAME: &str = "user.warren.s3";
-const META: &str = "x-amz-meta-";
-const KEPT: [HeaderName; 6] = [
+const ATTRIBUTE_NAME: &str = "user.warren.s3";
+const USER_METADATA_PREFIX: &str = "x-amz-meta-";
+const STORED_HEADERS: [HeaderName; 6] = [
     header::CONTENT_TYPE,
     header::CACHE_CONTROL,
     header::CONTENT_DISPOSITION,
@@ -27,7 +27,7 @@ const KEPT: [HeaderName; 6] = [
 ];
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct About {
+pub(super) struct ObjectMetadata {
     /// The ETag of the content that this metadata describes.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     etag: String,
@@ -39,10 +39,12 @@ pub(super) struct About {
     headers: BTreeMap<String, String>,
 }
 
-impl About {
-    pub(super) fn of(headers: &HeaderMap) -> Self {
-        let is_kept = |name: &HeaderName| KEPT.contains(name) || name.as_str().starts_with(META);
-        let kept = headers.iter().filter(|(name, _)| is_kept(name)).filter_map(|(name, value)| {
+impl ObjectMetadata {
+    pub(super) fn from_headers(headers: &HeaderMap) -> Self {
+        let is_stored = |name: &HeaderName| {
+            STORED_HEADERS.contains(name) || name.as_str().starts_with(USER_METADATA_PREFIX)
+        };
+        let stored = headers.iter().filter(|(name, _)| is_stored(name)).filter_map(|(name, value)| {
             let value = String::from_utf8_lossy(value.as_bytes());
             // `aws-chunked` describes the request's framing, not the object.
             let parts = value.split(',').map(str::trim).filter(|part| *part != "aws-chunked");
@@ -53,29 +55,29 @@ impl About {
             };
             (!value.is_empty()).then(|| (name.as_str().to_owned(), value))
         });
-        Self { headers: kept.collect(), ..Self::default() }
+        Self { headers: stored.collect(), ..Self::default() }
     }
 
     /// Reads a file's metadata. Returns the default if there is none or it is stale.
     pub(super) fn read(dir: &Dir, path: &Path) -> Self {
-        let text = attribute::get(dir, path, NAME).unwrap_or_default();
-        let about: Self = serde_json::from_slice(&text).unwrap_or_default();
-        let is_current = look(dir, path).is_ok_and(|found| etag_of(&found) == about.etag);
-        if is_current { about } else { Self::default() }
+        let text = attribute::get(dir, path, ATTRIBUTE_NAME).unwrap_or_default();
+        let metadata: Self = serde_json::from_slice(&text).unwrap_or_default();
+        let is_current = visible_metadata(dir, path).is_ok_and(|file| etag_of(&file) == metadata.etag);
+        if is_current { metadata } else { Self::default() }
     }
 
     /// Stores the metadata. It is silently dropped on file systems without extended attributes.
     pub(super) fn write(mut self, dir: &Dir, path: &Path) -> io::Result<()> {
         if self != Self::default() {
-            self.etag = etag_of(&look(dir, path)?);
-            if let Err(error) = attribute::set(dir, path, NAME, &serde_json::to_vec(&self)?) {
+            self.etag = etag_of(&visible_metadata(dir, path)?);
+            if let Err(error) = attribute::set(dir, path, ATTRIBUTE_NAME, &serde_json::to_vec(&self)?) {
                 tracing::debug!(%error, "failed to store S3 object metadata");
             }
         }
         Ok(())
     }
 
-    pub(super) fn tell(&self, headers: &mut HeaderMap) {
+    pub(super) fn add_to_headers(&self, headers: &mut HeaderMap) {
         for (name, value) in &self.headers {
             if let (Ok(name), Ok(value)) = (name.parse::<HeaderName>(), HeaderValue::from_str(value)) {
                 headers.insert(name, value);
@@ -85,10 +87,10 @@ impl About {
 }
 
 /// Returns a file's quoted ETag, which is the same as in WebDAV.
-pub(super) fn etag_of(found: &Metadata) -> String {
-    quoted(&Found::of(found))
+pub(super) fn etag_of(file: &Metadata) -> String {
+    quoted_etag(&FileInfo::from_metadata(file))
 }
 
-pub(super) fn quoted(found: &Found) -> String {
-    format!("\"{}\"", found.etag().unwrap_or_default())
+pub(super) fn quoted_etag(file: &FileInfo) -> String {
+    format!("\"{}\"", file.etag().unwrap_or_default())
 }

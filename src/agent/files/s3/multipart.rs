@@ -25,214 +25,230 @@ use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use super::{
-    super::{Below, Found, PART, Part, look, normalize},
-    Answered, Asked, document, empty,
-    error::Refused,
-    key::place,
-    metadata::{About, quoted},
-    objects::{self, Conditions, fill},
-    patiently,
-    request_body::Content,
-    run,
-    xml::{self, Document},
+    super::{FileInfo, FolderFs, TEMP_PREFIX, TempFile, normalize, visible_metadata},
+    S3Request, S3Result, empty_response,
+    error::S3Error,
+    key::key_to_path,
+    metadata::{ObjectMetadata, quoted_etag},
+    objects::{self, Preconditions, write_body},
+    request_body::S3Body,
+    respond_with_keepalive, run_blocking,
+    xml::{self, XmlWriter},
+    xml_response,
 };
 
-const UPLOAD: &str = "s3-";
-const ABOUT: &str = "about";
-const LOCK: &str = "lock";
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const UPLOAD_DIR_PREFIX: &str = "s3-";
+const MANIFEST_FILE: &str = "about";
+const LOCK_FILE: &str = "lock";
+const LOCK_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of parts, as in S3.
-const PARTS_MAX: u32 = 10_000;
+const MAX_PARTS: u32 = 10_000;
 
 /// The object that an upload will create.
 #[derive(Debug, Serialize, Deserialize)]
-struct Upload {
+struct UploadManifest {
     key: String,
-    about: About,
+    metadata: ObjectMetadata,
 }
 
 /// Returns the directory of the upload with this ID.
-fn folder_of(id: &str) -> Result<PathBuf, Refused> {
+fn upload_dir(id: &str) -> Result<PathBuf, S3Error> {
     let is_id = id.len() == 32 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
-    if is_id { Ok(format!("{PART}{UPLOAD}{id}").into()) } else { Err(Refused::no_upload()) }
+    if is_id {
+        Ok(format!("{TEMP_PREFIX}{UPLOAD_DIR_PREFIX}{id}").into())
+    } else {
+        Err(S3Error::no_such_upload())
+    }
 }
 
-impl Upload {
-    fn read(dir: &Dir, id: &str, key: &str) -> Result<Self, Refused> {
-        let text = dir.read(folder_of(id)?.join(ABOUT));
+impl UploadManifest {
+    fn read(dir: &Dir, id: &str, key: &str) -> Result<Self, S3Error> {
+        let text = dir.read(upload_dir(id)?.join(MANIFEST_FILE));
         let text = text.map_err(|error| match error.kind() {
-            io::ErrorKind::NotFound => Refused::no_upload(),
+            io::ErrorKind::NotFound => S3Error::no_such_upload(),
             _ => error.into(),
         })?;
-        let upload: Self = serde_json::from_slice(&text).map_err(|_| Refused::no_upload())?;
-        if upload.key == key { Ok(upload) } else { Err(Refused::no_upload()) }
+        let upload: Self = serde_json::from_slice(&text).map_err(|_| S3Error::no_such_upload())?;
+        if upload.key == key { Ok(upload) } else { Err(S3Error::no_such_upload()) }
     }
 }
 
-pub(super) async fn begin(below: &Below, asked: &Asked) -> Answered {
-    asked.knows(&["uploads"])?;
-    if !below.write {
-        return Err(Refused::read_only());
+pub(super) async fn create_upload(fs: &FolderFs, request: &S3Request) -> S3Result {
+    request.allow_only_parameters(&["uploads"])?;
+    if !fs.writable {
+        return Err(S3Error::read_only());
     }
-    if place(&asked.key)?.is_folder {
-        return Err(Refused::argument(
+    if key_to_path(&request.key)?.is_dir {
+        return Err(S3Error::invalid_argument(
             "a key that ends with a slash represents a directory and cannot have content",
         ));
     }
     let id = format!("{:032x}", rand::random::<u128>());
-    let upload = Upload { key: asked.key.clone(), about: About::of(&asked.headers) };
-    let (dir, bounds, folder) = (below.dir.clone(), below.bounds, folder_of(&id)?);
-    run(move || {
-        bounds.admit(&dir, 0)?;
-        dir.create_dir(&folder)?;
-        Ok(dir.write(folder.join(ABOUT), serde_json::to_vec(&upload).map_err(io::Error::from)?)?)
+    let upload =
+        UploadManifest { key: request.key.clone(), metadata: ObjectMetadata::from_headers(&request.headers) };
+    let (dir, limits, upload_path) = (fs.dir.clone(), fs.limits, upload_dir(&id)?);
+    run_blocking(move || {
+        limits.check_write(&dir, 0)?;
+        dir.create_dir(&upload_path)?;
+        Ok(dir
+            .write(upload_path.join(MANIFEST_FILE), serde_json::to_vec(&upload).map_err(io::Error::from)?)?)
     })
     .await?;
-    let told = Document::new("InitiateMultipartUploadResult").field("Bucket", &asked.bucket);
-    Ok(document(told.field("Key", &asked.key).field("UploadId", id).end()))
+    let result = XmlWriter::new("InitiateMultipartUploadResult").with_element("Bucket", &request.bucket);
+    Ok(xml_response(result.with_element("Key", &request.key).with_element("UploadId", id).finish()))
 }
 
 /// Creates the temporary file for a part. The part's ETag is included in its file name, so an upload cannot
 /// be completed with a different version of the part.
-async fn begin_part(
-    below: &Below,
-    asked: &Asked,
+async fn create_part_file(
+    fs: &FolderFs,
+    request: &S3Request,
     id: &str,
-) -> Result<(std::fs::File, Part, HeaderValue), Refused> {
-    asked.knows(&["uploadId", "partNumber"])?;
-    if !below.write {
-        return Err(Refused::read_only());
+) -> Result<(std::fs::File, TempFile, HeaderValue), S3Error> {
+    request.allow_only_parameters(&["uploadId", "partNumber"])?;
+    if !fs.writable {
+        return Err(S3Error::read_only());
     }
-    let number = asked.parameter("partNumber").parse().ok().filter(|number| (1..=PARTS_MAX).contains(number));
-    let number: u32 =
-        number.ok_or_else(|| Refused::argument(format!("part number must be between 1 and {PARTS_MAX}")))?;
-    let tag = format!("{:016x}-{number}", rand::random::<u64>());
-    let path = folder_of(id)?.join(format!("{number:05}-{tag}"));
-    let (dir, id, key) = (below.dir.clone(), id.to_owned(), asked.key.clone());
-    let begun = run(move || {
-        Upload::read(&dir, &id, &key)?;
-        Ok(Part::begin(dir, &path)?)
+    let number =
+        request.parameter("partNumber").parse().ok().filter(|number| (1..=MAX_PARTS).contains(number));
+    let number: u32 = number
+        .ok_or_else(|| S3Error::invalid_argument(format!("part number must be between 1 and {MAX_PARTS}")))?;
+    let etag = format!("{:016x}-{number}", rand::random::<u64>());
+    let path = upload_dir(id)?.join(format!("{number:05}-{etag}"));
+    let (dir, id, key) = (fs.dir.clone(), id.to_owned(), request.key.clone());
+    let created = run_blocking(move || {
+        UploadManifest::read(&dir, &id, &key)?;
+        Ok(TempFile::create(dir, &path)?)
     });
-    let (file, part) = begun.await?;
-    let tag = format!("\"{tag}\"").parse().map_err(|_| Refused::no_upload())?;
-    Ok((file, part, tag))
+    let (file, part) = created.await?;
+    let etag = format!("\"{etag}\"").parse().map_err(|_| S3Error::no_such_upload())?;
+    Ok((file, part, etag))
 }
 
-pub(super) async fn put_part(below: &Below, asked: &Asked, id: &str, content: Content) -> Answered {
-    let (file, part, tag) = begin_part(below, asked, id).await?;
-    let mut answer = empty(StatusCode::OK);
-    *answer.headers_mut() = fill(below, file, content).await?;
-    run(move || Ok(part.finish()?)).await?;
-    answer.headers_mut().insert(header::ETAG, tag);
-    Ok(answer)
+pub(super) async fn upload_part(fs: &FolderFs, request: &S3Request, id: &str, body: S3Body) -> S3Result {
+    let (file, part, etag) = create_part_file(fs, request, id).await?;
+    let mut response = empty_response(StatusCode::OK);
+    *response.headers_mut() = write_body(fs, file, body).await?;
+    run_blocking(move || Ok(part.persist()?)).await?;
+    response.headers_mut().insert(header::ETAG, etag);
+    Ok(response)
 }
 
-pub(super) async fn copy_part(below: &Below, asked: &Asked, id: &str) -> Answered {
-    let source = objects::source(asked)?;
-    let range = asked.header("x-amz-copy-source-range").map(|range| {
-        let (begin, end) = range.strip_prefix("bytes=")?.split_once('-')?;
-        Some((begin.parse::<u64>().ok()?, end.parse::<u64>().ok()?)).filter(|(begin, end)| begin <= end)
+pub(super) async fn upload_part_copy(fs: &FolderFs, request: &S3Request, id: &str) -> S3Result {
+    let source = objects::parse_copy_source(request)?;
+    let range = request.header("x-amz-copy-source-range").map(|range| {
+        let (first, end) = range.strip_prefix("bytes=")?.split_once('-')?;
+        Some((first.parse::<u64>().ok()?, end.parse::<u64>().ok()?)).filter(|(first, end)| first <= end)
     });
     let Some(range) = range.unwrap_or(Some((0, u64::MAX - 1))) else {
-        return Err(Refused::argument("x-amz-copy-source-range must have the form `bytes=FIRST-LAST`"));
+        return Err(S3Error::invalid_argument(
+            "x-amz-copy-source-range must have the form `bytes=FIRST-LAST`",
+        ));
     };
-    let (mut file, part, tag) = begin_part(below, asked, id).await?;
-    let (dir, bounds, headers) = (below.dir.clone(), below.bounds, asked.headers.clone());
-    let copied = run(move || {
-        let mut from = objects::open(&dir, &normalize::on_disk(&dir, &source.path), &headers)?;
+    let (mut file, part, etag) = create_part_file(fs, request, id).await?;
+    let (dir, limits, headers) = (fs.dir.clone(), fs.limits, request.headers.clone());
+    let copied = run_blocking(move || {
+        let mut from =
+            objects::open_copy_source(&dir, &normalize::match_on_disk(&dir, &source.path), &headers)?;
         from.seek(SeekFrom::Start(range.0))?;
         let length = from.metadata()?.len().min(range.1.saturating_add(1)).saturating_sub(range.0);
-        bounds.admit(&dir, length)?;
+        limits.check_write(&dir, length)?;
         io::copy(&mut from.take(length), &mut file)?;
         file.sync_all()?;
-        part.finish()?;
-        let told = Document::new("CopyPartResult").field("ETag", tag.to_str().unwrap_or_default());
-        Ok(told.field("LastModified", xml::time(Some(std::time::SystemTime::now()))).end())
+        part.persist()?;
+        let result = XmlWriter::new("CopyPartResult").with_element("ETag", etag.to_str().unwrap_or_default());
+        Ok(result
+            .with_element("LastModified", xml::format_timestamp(Some(std::time::SystemTime::now())))
+            .finish())
     });
-    patiently(below, copied).await
+    respond_with_keepalive(fs, copied).await
 }
 
 /// Serves `CompleteMultipartUpload`: concatenates the parts and renames the result into place.
-pub(super) async fn finish(below: &Below, asked: Asked, id: String, content: Content) -> Answered {
-    asked.knows(&["uploadId"])?;
-    if !below.write {
-        return Err(Refused::read_only());
+pub(super) async fn complete_upload(fs: &FolderFs, request: S3Request, id: String, body: S3Body) -> S3Result {
+    request.allow_only_parameters(&["uploadId"])?;
+    if !fs.writable {
+        return Err(S3Error::read_only());
     }
-    let conditions = Conditions::of(&asked.headers)?;
-    let (parts, _) = xml::read(content, "Part").await?;
-    let named = parts.iter().map(|part| {
+    let conditions = Preconditions::from_headers(&request.headers)?;
+    let (parts, _) = xml::read_records(body, "Part").await?;
+    let parsed = parts.iter().map(|part| {
         let number: u32 = part.get("PartNumber")?.trim().parse().ok()?;
-        let tag = part.get("ETag")?.trim().trim_matches('"');
-        let is_tag = tag.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'-');
-        is_tag.then(|| (number, format!("{number:05}-{tag}")))
+        let etag = part.get("ETag")?.trim().trim_matches('"');
+        let is_etag = etag.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'-');
+        is_etag.then(|| (number, format!("{number:05}-{etag}")))
     });
-    let parts: Option<Vec<(u32, String)>> = named.collect();
+    let parts: Option<Vec<(u32, String)>> = parsed.collect();
     let parts = parts.filter(|parts| !parts.is_empty()).ok_or_else(|| {
         let message = "each part must have a valid PartNumber and ETag";
-        Refused::new(StatusCode::BAD_REQUEST, "InvalidPart", message)
+        S3Error::new(StatusCode::BAD_REQUEST, "InvalidPart", message)
     })?;
     if !parts.is_sorted_by(|one, next| one.0 < next.0) {
         let message = "parts must be listed in ascending order of part number";
-        return Err(Refused::new(StatusCode::BAD_REQUEST, "InvalidPartOrder", message));
+        return Err(S3Error::new(StatusCode::BAD_REQUEST, "InvalidPartOrder", message));
     }
-    let folder = below.clone();
-    let joined = async move {
-        let below = folder;
-        let tag = match join(&below, &asked.key, &id, parts, conditions).await {
+    let owned_fs = fs.clone();
+    let assembled = async move {
+        let fs = owned_fs;
+        let etag = match assemble_parts(&fs, &request.key, &id, parts, conditions).await {
             // A client that lost the response retries, by which time the parts are gone.
-            Err(refused) if matches!(refused.code, "NoSuchUpload" | "InvalidPart" | "NoSuchKey") => {
-                finished(&below, &asked.key, &id).await?.ok_or(refused)?
+            Err(s3_error) if matches!(s3_error.code, "NoSuchUpload" | "InvalidPart" | "NoSuchKey") => {
+                completed_etag(&fs, &request.key, &id).await?.ok_or(s3_error)?
             }
-            joined => joined?,
+            assembled => assembled?,
         };
-        let told = Document::new("CompleteMultipartUploadResult").field("Bucket", &asked.bucket);
-        let place = format!("/{}/{}", asked.bucket, asked.key);
-        Ok(told.field("Key", &asked.key).field("Location", place).field("ETag", tag).end())
+        let result = XmlWriter::new("CompleteMultipartUploadResult").with_element("Bucket", &request.bucket);
+        let location = format!("/{}/{}", request.bucket, request.key);
+        Ok(result
+            .with_element("Key", &request.key)
+            .with_element("Location", location)
+            .with_element("ETag", etag)
+            .finish())
     };
-    patiently(below, joined).await
+    respond_with_keepalive(fs, assembled).await
 }
 
 /// Waits until no agent is assembling this upload, and locks it. A client that times out may retry
 /// concurrently.
-async fn alone(dir: &Arc<Dir>, folder: &Path) -> Result<std::fs::File, Refused> {
-    let (dir, path) = (dir.clone(), folder.join(LOCK));
+async fn lock_upload(dir: &Arc<Dir>, upload_path: &Path) -> Result<std::fs::File, S3Error> {
+    let (dir, path) = (dir.clone(), upload_path.join(LOCK_FILE));
     let open = move || match dir.open_with(path, OpenOptions::new().write(true).create(true)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Err(Refused::no_upload()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Err(S3Error::no_such_upload()),
         opened => Ok(opened?.into_std()),
     };
-    let lock = run(open).await?;
+    let lock = run_blocking(open).await?;
     // Proceed without the lock on file systems that do not support locking.
     while matches!(lock.try_lock(), Err(TryLockError::WouldBlock)) {
-        sleep(LOOK_EVERY).await;
+        sleep(LOCK_POLL_INTERVAL).await;
     }
     Ok(lock)
 }
 
-async fn join(
-    below: &Below,
+async fn assemble_parts(
+    fs: &FolderFs,
     key: &str,
     id: &str,
     parts: Vec<(u32, String)>,
-    conditions: Conditions,
-) -> Result<String, Refused> {
-    let (dir, folder) = (below.dir.clone(), folder_of(id)?);
-    let alone = alone(&dir, &folder).await?;
+    conditions: Preconditions,
+) -> Result<String, S3Error> {
+    let (dir, upload_path) = (fs.dir.clone(), upload_dir(id)?);
+    let upload_lock = lock_upload(&dir, &upload_path).await?;
     let upload = {
         let (dir, id, key) = (dir.clone(), id.to_owned(), key.to_owned());
-        run(move || Upload::read(&dir, &id, &key)).await?
+        run_blocking(move || UploadManifest::read(&dir, &id, &key)).await?
     };
-    let (mut file, part) = objects::begin(below, key, &conditions).await?;
-    let mut about = upload.about;
-    id.clone_into(&mut about.upload);
-    let below = below.clone();
-    run(move || {
-        let found = parts.iter().filter_map(|(_, name)| dir.metadata(folder.join(name)).ok());
-        below.bounds.admit(&dir, found.map(|part| part.len()).sum())?;
+    let (mut file, part) = objects::begin_upload(fs, key, &conditions).await?;
+    let mut metadata = upload.metadata;
+    id.clone_into(&mut metadata.upload);
+    let fs = fs.clone();
+    run_blocking(move || {
+        let info = parts.iter().filter_map(|(_, name)| dir.metadata(upload_path.join(name)).ok());
+        fs.limits.check_write(&dir, info.map(|part| part.len()).sum())?;
         for (number, name) in &parts {
-            let from = dir.open(folder.join(name)).map_err(|error| match error.kind() {
+            let from = dir.open(upload_path.join(name)).map_err(|error| match error.kind() {
                 io::ErrorKind::NotFound => {
                     let message = format!("part {number} was not found or its ETag does not match");
-                    Refused::new(StatusCode::BAD_REQUEST, "InvalidPart", message)
+                    S3Error::new(StatusCode::BAD_REQUEST, "InvalidPart", message)
                 }
                 _ => error.into(),
             })?;
@@ -240,94 +256,99 @@ async fn join(
             io::copy(&mut from.into_std(), &mut file)?;
         }
         file.sync_all()?;
-        let found = objects::name(&below, part, about, &conditions)?;
+        let info = objects::commit_upload(&fs, part, metadata, &conditions)?;
         // Windows cannot remove an open file.
-        drop(alone);
-        remove(&dir, &folder);
-        Ok(quoted(&found))
+        drop(upload_lock);
+        remove_upload_dir(&dir, &upload_path);
+        Ok(quoted_etag(&info))
     })
     .await
 }
 
 /// Returns the object's ETag if upload `id` has already been completed.
-async fn finished(below: &Below, key: &str, id: &str) -> Result<Option<String>, Refused> {
+async fn completed_etag(fs: &FolderFs, key: &str, id: &str) -> Result<Option<String>, S3Error> {
     let id = id.to_owned();
     let read = move |dir: &Dir, path: &Path| {
-        let is_ours = About::read(dir, path).upload == id;
-        Ok(look(dir, path).ok().filter(|_| is_ours).map(|found| quoted(&Found::of(&found))))
+        let is_same_upload = ObjectMetadata::read(dir, path).upload == id;
+        Ok(visible_metadata(dir, path)
+            .ok()
+            .filter(|_| is_same_upload)
+            .map(|info| quoted_etag(&FileInfo::from_metadata(&info))))
     };
-    Ok(below.work_at(place(key)?.path, read).await?)
+    Ok(fs.run_blocking_at(key_to_path(key)?.path, read).await?)
 }
 
-pub(super) async fn give_up(below: &Below, asked: &Asked, id: &str) -> Answered {
-    asked.knows(&["uploadId"])?;
-    if !below.write {
-        return Err(Refused::read_only());
+pub(super) async fn abort_upload(fs: &FolderFs, request: &S3Request, id: &str) -> S3Result {
+    request.allow_only_parameters(&["uploadId"])?;
+    if !fs.writable {
+        return Err(S3Error::read_only());
     }
-    let (dir, id, key) = (below.dir.clone(), id.to_owned(), asked.key.clone());
-    run(move || {
-        Upload::read(&dir, &id, &key)?;
-        remove(&dir, &folder_of(&id)?);
-        Ok(empty(StatusCode::NO_CONTENT))
+    let (dir, id, key) = (fs.dir.clone(), id.to_owned(), request.key.clone());
+    run_blocking(move || {
+        UploadManifest::read(&dir, &id, &key)?;
+        remove_upload_dir(&dir, &upload_dir(&id)?);
+        Ok(empty_response(StatusCode::NO_CONTENT))
     })
     .await
 }
 
 /// Removes an upload's directory. This can fail if a part is still arriving, in which case the rest expires
 /// after a day.
-fn remove(dir: &Arc<Dir>, folder: &Path) {
-    if let Err(error) = dir.remove_dir_all(folder) {
+fn remove_upload_dir(dir: &Arc<Dir>, upload_path: &Path) {
+    if let Err(error) = dir.remove_dir_all(upload_path) {
         tracing::debug!(%error, "failed to remove the parts of a multipart upload; they will be left to expire");
     }
 }
 
-pub(super) async fn parts(below: &Below, asked: &Asked, id: &str) -> Answered {
-    asked.knows(&["uploadId", "max-parts", "part-number-marker"])?;
-    let (dir, id_told, key) = (below.dir.clone(), id.to_owned(), asked.key.clone());
-    let found = run(move || {
-        Upload::read(&dir, &id_told, &key)?;
+pub(super) async fn list_parts(fs: &FolderFs, request: &S3Request, id: &str) -> S3Result {
+    request.allow_only_parameters(&["uploadId", "max-parts", "part-number-marker"])?;
+    let (dir, upload_id, key) = (fs.dir.clone(), id.to_owned(), request.key.clone());
+    let info = run_blocking(move || {
+        UploadManifest::read(&dir, &upload_id, &key)?;
         let mut parts = std::collections::BTreeMap::<u32, (String, Metadata)>::new();
-        for entry in dir.read_dir(folder_of(&id_told)?)? {
+        for entry in dir.read_dir(upload_dir(&upload_id)?)? {
             let entry = entry?;
             let name = entry.file_name().to_string_lossy().into_owned();
-            let Some((Ok(number), tag)) = name.split_once('-').map(|(number, tag)| (number.parse(), tag))
+            let Some((Ok(number), etag)) = name.split_once('-').map(|(number, etag)| (number.parse(), etag))
             else {
                 continue;
             };
-            let Ok(found) = entry.metadata() else { continue };
+            let Ok(info) = entry.metadata() else { continue };
             // If a part was uploaded twice, list the newer one.
-            let is_older = |(_, other): &(String, Metadata)| other.modified().ok() > found.modified().ok();
+            let is_older = |(_, other): &(String, Metadata)| other.modified().ok() > info.modified().ok();
             if !parts.get(&number).is_some_and(is_older) {
-                parts.insert(number, (tag.to_owned(), found));
+                parts.insert(number, (etag.to_owned(), info));
             }
         }
         Ok(parts)
     })
     .await?;
-    let after: u32 = asked.parameter("part-number-marker").parse().unwrap_or_default();
-    let max = asked.count("max-parts")?;
-    let mut told = Document::new("ListPartsResult").field("Bucket", &asked.bucket).field("Key", &asked.key);
-    told.add("UploadId", id);
-    told.add("MaxParts", max);
-    let rest = found.range(after.saturating_add(1)..);
-    told.add("IsTruncated", rest.clone().nth(max).is_some());
+    let after: u32 = request.parameter("part-number-marker").parse().unwrap_or_default();
+    let max = request.page_size("max-parts")?;
+    let mut result = XmlWriter::new("ListPartsResult")
+        .with_element("Bucket", &request.bucket)
+        .with_element("Key", &request.key);
+    result.add_element("UploadId", id);
+    result.add_element("MaxParts", max);
+    let rest = info.range(after.saturating_add(1)..);
+    result.add_element("IsTruncated", rest.clone().nth(max).is_some());
     if let Some((last, _)) = rest.clone().take(max).last() {
-        told.add("NextPartNumberMarker", last);
+        result.add_element("NextPartNumberMarker", last);
     }
-    for (number, (tag, found)) in rest.take(max) {
-        told.group("Part", |part| {
-            part.add("PartNumber", number);
-            part.add("ETag", format!("\"{tag}\""));
-            part.add("Size", found.len());
-            part.add("LastModified", xml::time(Found::of(found).modified));
+    for (number, (etag, info)) in rest.take(max) {
+        result.add_nested("Part", |part| {
+            part.add_element("PartNumber", number);
+            part.add_element("ETag", format!("\"{etag}\""));
+            part.add_element("Size", info.len());
+            part.add_element("LastModified", xml::format_timestamp(FileInfo::from_metadata(info).modified));
         });
     }
-    Ok(document(told.end()))
+    Ok(xml_response(result.finish()))
 }
 
 /// Serves `ListMultipartUploads`.
-pub(super) async fn list(below: &Below, asked: &Asked) -> Answered {
-    asked.knows(&[
+pub(super) async fn list_uploads(fs: &FolderFs, request: &S3Request) -> S3Result {
+    request.allow_only_parameters(&[
         "uploads",
         "prefix",
         "delimiter",
@@ -336,53 +357,55 @@ pub(super) async fn list(below: &Below, asked: &Asked) -> Answered {
         "key-marker",
         "upload-id-marker",
     ])?;
-    let prefix = asked.parameter("prefix").to_owned();
+    let prefix = request.parameter("prefix").to_owned();
     let read = move |dir: &Dir, _: &Path| {
         let mut uploads = Vec::new();
         for entry in dir.entries()? {
             let entry = entry?;
             let name = entry.file_name().to_string_lossy().into_owned();
-            let Some(id) = name.strip_prefix(PART).and_then(|name| name.strip_prefix(UPLOAD)) else {
+            let Some(id) =
+                name.strip_prefix(TEMP_PREFIX).and_then(|name| name.strip_prefix(UPLOAD_DIR_PREFIX))
+            else {
                 continue;
             };
-            let Ok(text) = dir.read(Path::new(&name).join(ABOUT)) else { continue };
-            let Ok(upload) = serde_json::from_slice::<Upload>(&text) else { continue };
+            let Ok(text) = dir.read(Path::new(&name).join(MANIFEST_FILE)) else { continue };
+            let Ok(upload) = serde_json::from_slice::<UploadManifest>(&text) else { continue };
             // The upload may have just been completed or aborted.
-            let Ok(begun) = look(dir, &Path::new(&name).join(ABOUT)) else { continue };
+            let Ok(created) = visible_metadata(dir, &Path::new(&name).join(MANIFEST_FILE)) else { continue };
             if upload.key.starts_with(&prefix) {
-                uploads.push((upload.key, id.to_owned(), Found::of(&begun).modified));
+                uploads.push((upload.key, id.to_owned(), FileInfo::from_metadata(&created).modified));
             }
         }
         uploads.sort();
         Ok(uploads)
     };
-    let mut uploads = below.work_at(".".into(), read).await?;
-    let (last_key, last_id) = (asked.parameter("key-marker"), asked.parameter("upload-id-marker"));
+    let mut uploads = fs.run_blocking_at(".".into(), read).await?;
+    let (last_key, last_id) = (request.parameter("key-marker"), request.parameter("upload-id-marker"));
     uploads.retain(|(key, id, _)| {
         key.as_str() > last_key || key == last_key && !last_id.is_empty() && id.as_str() > last_id
     });
-    let max = asked.count("max-uploads")?.max(1);
-    let is_cut = uploads.len() > max;
+    let max = request.page_size("max-uploads")?.max(1);
+    let is_truncated = uploads.len() > max;
     uploads.truncate(max);
-    let is_encoded = asked.parameter("encoding-type") == "url";
-    let mut told = Document::new("ListMultipartUploadsResult").field("Bucket", &asked.bucket);
+    let is_encoded = request.parameter("encoding-type") == "url";
+    let mut result = XmlWriter::new("ListMultipartUploadsResult").with_element("Bucket", &request.bucket);
     if is_encoded {
-        told.add("EncodingType", "url");
+        result.add_element("EncodingType", "url");
     }
-    let name = |key: &str| if is_encoded { warren_protocols::s3::encoded(key) } else { key.to_owned() };
-    told.add("MaxUploads", max);
-    told.add("IsTruncated", is_cut);
-    if let Some((key, id, _)) = uploads.last().filter(|_| is_cut) {
-        told.add("NextKeyMarker", name(key));
-        told.add("NextUploadIdMarker", id);
+    let name = |key: &str| if is_encoded { warren_protocols::s3::encode_key(key) } else { key.to_owned() };
+    result.add_element("MaxUploads", max);
+    result.add_element("IsTruncated", is_truncated);
+    if let Some((key, id, _)) = uploads.last().filter(|_| is_truncated) {
+        result.add_element("NextKeyMarker", name(key));
+        result.add_element("NextUploadIdMarker", id);
     }
-    for (key, id, begun) in uploads {
-        told.group("Upload", |upload| {
-            upload.add("Key", name(&key));
-            upload.add("UploadId", id);
-            upload.add("StorageClass", "STANDARD");
-            upload.add("Initiated", xml::time(begun));
+    for (key, id, created) in uploads {
+        result.add_nested("Upload", |upload| {
+            upload.add_element("Key", name(&key));
+            upload.add_element("UploadId", id);
+            upload.add_element("StorageClass", "STANDARD");
+            upload.add_element("Initiated", xml::format_timestamp(created));
         });
     }
-    Ok(document(told.end()))
+    Ok(xml_response(result.finish()))
 }

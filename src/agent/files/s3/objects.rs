@@ -12,22 +12,22 @@ use hyper::{
 };
 use percent_encoding::percent_decode_str;
 use tokio::{fs::File, io::AsyncWriteExt};
-use warren_protocols::s3::encoded;
+use warren_protocols::s3::encode_key;
 
 use super::{
-    super::{Below, Change, Found, Handler, Part, look, settle},
-    Answered, Asked, document, empty,
-    error::Refused,
-    key::{Place, place},
-    metadata::{About, etag_of, quoted},
-    patiently,
-    request_body::Content,
-    run, set,
-    xml::{self, Document},
+    super::{FileInfo, FolderFs, FolderHandler, TempFile, WriteKind, sync_parent_dir, visible_metadata},
+    S3Request, S3Result, empty_response,
+    error::S3Error,
+    key::{KeyPath, key_to_path},
+    metadata::{ObjectMetadata, etag_of, quoted_etag},
+    request_body::S3Body,
+    respond_with_keepalive, run_blocking, set_header,
+    xml::{self, XmlWriter},
+    xml_response,
 };
 
 /// Range and conditional headers, which are passed to the WebDAV handler because their meaning is the same.
-const ASKS: [HeaderName; 6] = [
+const FORWARDED_HEADERS: [HeaderName; 6] = [
     header::RANGE,
     header::IF_RANGE,
     header::IF_MATCH,
@@ -36,7 +36,7 @@ const ASKS: [HeaderName; 6] = [
     header::IF_UNMODIFIED_SINCE,
 ];
 /// Query parameters that override response headers.
-const OVERRIDES: [(&str, HeaderName); 6] = [
+const RESPONSE_OVERRIDES: [(&str, HeaderName); 6] = [
     ("response-content-type", header::CONTENT_TYPE),
     ("response-content-disposition", header::CONTENT_DISPOSITION),
     ("response-content-encoding", header::CONTENT_ENCODING),
@@ -45,85 +45,92 @@ const OVERRIDES: [(&str, HeaderName); 6] = [
     ("response-expires", header::EXPIRES),
 ];
 /// Maximum number of keys in one `DeleteObjects` request.
-const DELETED_MAX: usize = 1_000;
+const MAX_DELETE_KEYS: usize = 1_000;
 
-pub(super) async fn get(folder: &Handler, asked: &Asked) -> Answered {
-    asked.knows(&OVERRIDES.map(|(name, _)| name))?;
-    let Place { path, is_folder } = place(&asked.key)?;
-    let read = |dir: &Dir, path: &Path| Ok((Found::of(&look(dir, path)?), About::read(dir, path)));
-    let (found, about) = folder.below.work_at(path, read).await?;
-    if found.is_dir != is_folder {
-        return Err(Refused::no_key());
+pub(super) async fn get_object(handler: &FolderHandler, s3_request: &S3Request) -> S3Result {
+    s3_request.allow_only_parameters(&RESPONSE_OVERRIDES.map(|(name, _)| name))?;
+    let KeyPath { path, is_dir } = key_to_path(&s3_request.key)?;
+    let read = |dir: &Dir, path: &Path| {
+        Ok((FileInfo::from_metadata(&visible_metadata(dir, path)?), ObjectMetadata::read(dir, path)))
+    };
+    let (info, metadata) = handler.fs.run_blocking_at(path, read).await?;
+    if info.is_dir != is_dir {
+        return Err(S3Error::no_such_key());
     }
-    if is_folder {
-        let mut answer = empty(StatusCode::OK);
-        answer
+    if is_dir {
+        let mut response = empty_response(StatusCode::OK);
+        response
             .headers_mut()
             .insert(header::CONTENT_TYPE, HeaderValue::from_static("application/x-directory"));
-        return Ok(answer);
+        return Ok(response);
     }
     // The WebDAV handler would answer an unsatisfiable range with the whole file.
-    let range = asked.header("range").and_then(|range| range.strip_prefix("bytes=")).unwrap_or_default();
-    let begin = range.split_once('-').and_then(|(begin, _)| begin.parse::<u64>().ok());
-    if begin.is_some_and(|begin| begin >= found.length) || range == "-0" {
-        let message = format!("range {range} is not satisfiable (object size is {} bytes)", found.length);
-        return Err(Refused::new(StatusCode::RANGE_NOT_SATISFIABLE, "InvalidRange", message));
+    let range = s3_request.header("range").and_then(|range| range.strip_prefix("bytes=")).unwrap_or_default();
+    let range_start = range.split_once('-').and_then(|(range_start, _)| range_start.parse::<u64>().ok());
+    if range_start.is_some_and(|range_start| range_start >= info.length) || range == "-0" {
+        let message = format!("range {range} is not satisfiable (object size is {} bytes)", info.length);
+        return Err(S3Error::new(StatusCode::RANGE_NOT_SATISFIABLE, "InvalidRange", message));
     }
-    let mut request = Request::builder().method(&asked.method).uri(format!("/{}", encoded(&asked.key)));
-    let asks = ASKS.iter().filter_map(|name| Some((name, asked.headers.get(name)?)));
-    for (name, value) in asks.filter(|(name, _)| **name != header::RANGE || !range.contains(',')) {
+    let mut request =
+        Request::builder().method(&s3_request.method).uri(format!("/{}", encode_key(&s3_request.key)));
+    let forwarded = FORWARDED_HEADERS.iter().filter_map(|name| Some((name, s3_request.headers.get(name)?)));
+    for (name, value) in forwarded.filter(|(name, _)| **name != header::RANGE || !range.contains(',')) {
         request = request.header(name, value);
     }
     let request =
-        request.body(Empty::<Bytes>::new()).map_err(|error| Refused::argument(error.to_string()))?;
-    let mut answer = folder.dav.handle(request).await;
-    match answer.status() {
-        StatusCode::PRECONDITION_FAILED => return Err(Refused::condition()),
-        StatusCode::NOT_FOUND => return Err(Refused::no_key()),
-        StatusCode::NOT_MODIFIED => *answer.body_mut() = DavBody::empty(),
+        request.body(Empty::<Bytes>::new()).map_err(|error| S3Error::invalid_argument(error.to_string()))?;
+    let mut response = handler.dav.handle(request).await;
+    match response.status() {
+        StatusCode::PRECONDITION_FAILED => return Err(S3Error::precondition_failed()),
+        StatusCode::NOT_FOUND => return Err(S3Error::no_such_key()),
+        StatusCode::NOT_MODIFIED => *response.body_mut() = DavBody::empty(),
         _ => {}
     }
-    about.tell(answer.headers_mut());
-    set(&mut answer, header::LAST_MODIFIED, &httpdate::fmt_http_date(xml::seconds(found.modified)));
-    for (parameter, name) in OVERRIDES {
-        match asked.parameter(parameter) {
+    metadata.add_to_headers(response.headers_mut());
+    set_header(
+        &mut response,
+        header::LAST_MODIFIED,
+        &httpdate::fmt_http_date(xml::round_up_to_seconds(info.modified)),
+    );
+    for (parameter, name) in RESPONSE_OVERRIDES {
+        match s3_request.parameter(parameter) {
             "" => {}
-            value => set(&mut answer, name, value),
+            value => set_header(&mut response, name, value),
         }
     }
-    Ok(answer.map(BodyExt::boxed_unsync))
+    Ok(response.map(BodyExt::boxed_unsync))
 }
 
 /// The preconditions of a conditional write.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Conditions {
-    is_new: bool,
-    replaces: Option<String>,
+pub(super) struct Preconditions {
+    must_not_exist: bool,
+    if_match: Option<String>,
 }
 
-impl Conditions {
-    pub(super) fn of(headers: &HeaderMap) -> Result<Self, Refused> {
+impl Preconditions {
+    pub(super) fn from_headers(headers: &HeaderMap) -> Result<Self, S3Error> {
         let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
-        let is_new = match text(header::IF_NONE_MATCH) {
+        let must_not_exist = match text(header::IF_NONE_MATCH) {
             None => false,
             Some("*") => true,
-            Some(_) => return Err(Refused::not_here("If-None-Match supports only `*` on uploads")),
+            Some(_) => return Err(S3Error::not_implemented("If-None-Match supports only `*` on uploads")),
         };
-        Ok(Self { is_new, replaces: text(header::IF_MATCH).map(str::to_owned) })
+        Ok(Self { must_not_exist, if_match: text(header::IF_MATCH).map(str::to_owned) })
     }
 
     /// Evaluates `If-Match` and `If-None-Match` (RFC 9110, section 13.1). Fails with `NoSuchKey` or
     /// `PreconditionFailed`.
-    pub(super) fn hold(&self, dir: &Dir, path: &Path) -> Result<(), Refused> {
-        let found = look(dir, path).ok();
-        let is_right = |tag: &str| {
-            let found = found.as_ref().map(etag_of);
-            found.is_some_and(|found| tag == "*" || found.trim_matches('"') == tag.trim_matches('"'))
+    pub(super) fn check(&self, dir: &Dir, path: &Path) -> Result<(), S3Error> {
+        let info = visible_metadata(dir, path).ok();
+        let etag_matches = |etag: &str| {
+            let info = info.as_ref().map(etag_of);
+            info.is_some_and(|info| etag == "*" || info.trim_matches('"') == etag.trim_matches('"'))
         };
-        match &self.replaces {
-            Some(_) if found.is_none() => Err(Refused::no_key()),
-            Some(tag) if !is_right(tag) => Err(Refused::condition()),
-            _ if self.is_new && found.is_some() => Err(Refused::condition()),
+        match &self.if_match {
+            Some(_) if info.is_none() => Err(S3Error::no_such_key()),
+            Some(etag) if !etag_matches(etag) => Err(S3Error::precondition_failed()),
+            _ if self.must_not_exist && info.is_some() => Err(S3Error::precondition_failed()),
             _ => Ok(()),
         }
     }
@@ -131,180 +138,192 @@ impl Conditions {
 
 /// Renames a fully written file into place, if its preconditions and locks still allow it. Returns its new
 /// metadata.
-pub(super) fn name(
-    below: &Below,
-    part: Part,
-    about: About,
-    conditions: &Conditions,
-) -> Result<Found, Refused> {
-    about.write(&part.dir, &part.name)?;
-    let (dir, whole) = (part.dir.clone(), part.whole.clone());
-    let found = {
-        let _alone = below.common.naming.lock();
-        conditions.hold(&dir, &whole)?;
-        below.locks.admit(&whole, Change::Content)?;
-        if conditions.is_new { part.rename_new() } else { part.rename() }?;
-        Found::of(&look(&dir, &whole)?)
+pub(super) fn commit_upload(
+    fs: &FolderFs,
+    temp_file: TempFile,
+    metadata: ObjectMetadata,
+    conditions: &Preconditions,
+) -> Result<FileInfo, S3Error> {
+    metadata.write(&temp_file.dir, &temp_file.temp_path)?;
+    let (dir, destination) = (temp_file.dir.clone(), temp_file.destination.clone());
+    let info = {
+        let _guard = fs.shared.rename_lock.lock();
+        conditions.check(&dir, &destination)?;
+        fs.locks.check_write(&destination, WriteKind::Content)?;
+        if conditions.must_not_exist { temp_file.rename_if_absent() } else { temp_file.rename() }?;
+        FileInfo::from_metadata(&visible_metadata(&dir, &destination)?)
     };
-    settle(&dir, &whole)?;
-    Ok(found)
+    sync_parent_dir(&dir, &destination)?;
+    Ok(info)
 }
 
 /// Creates the temporary file for an upload, and any missing parent directories.
-pub(super) async fn begin(
-    below: &Below,
+pub(super) async fn begin_upload(
+    fs: &FolderFs,
     key: &str,
-    conditions: &Conditions,
-) -> Result<(std::fs::File, Part), Refused> {
-    if !below.write {
-        return Err(Refused::read_only());
+    conditions: &Preconditions,
+) -> Result<(std::fs::File, TempFile), S3Error> {
+    if !fs.writable {
+        return Err(S3Error::read_only());
     }
-    let (dir, conditions, key_told) = (below.dir.clone(), conditions.clone(), key.to_owned());
-    let (locks, bounds) = (below.locks.clone(), below.bounds);
-    let begun = below.work_at(place(key)?.path, move |_, path| {
-        if let Err(locked) = locks.admit(path, Change::Content) {
+    let (dir, conditions, owned_key) = (fs.dir.clone(), conditions.clone(), key.to_owned());
+    let (locks, limits) = (fs.locks.clone(), fs.limits);
+    let created = fs.run_blocking_at(key_to_path(key)?.path, move |_, path| {
+        if let Err(locked) = locks.check_write(path, WriteKind::Content) {
             return Ok(Err(locked.into()));
         }
-        if let Err(refused) = conditions.hold(&dir, path) {
-            return Ok(Err(refused));
+        if let Err(s3_error) = conditions.check(&dir, path) {
+            return Ok(Err(s3_error));
         }
-        if let Err(full) = bounds.admit(&dir, 0) {
+        if let Err(full) = limits.check_write(&dir, 0) {
             return Ok(Err(full.into()));
         }
-        let in_the_way = |error: io::Error| match error.kind() {
+        let map_conflict = |error: io::Error| match error.kind() {
             io::ErrorKind::NotADirectory | io::ErrorKind::AlreadyExists | io::ErrorKind::IsADirectory => {
                 let message = format!(
-                    "cannot create `{key_told}`: a directory with that name exists, or a parent path is a file"
+                    "cannot create `{owned_key}`: a directory with that name exists, or a parent path is a file"
                 );
-                Ok(Err(Refused::new(StatusCode::CONFLICT, "OperationAborted", message)))
+                Ok(Err(S3Error::new(StatusCode::CONFLICT, "OperationAborted", message)))
             }
             _ => Err(error),
         };
         let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
-        match parent.map_or(Ok(()), |parent| dir.create_dir_all(parent)).and_then(|()| Part::begin(dir, path))
+        match parent.map_or(Ok(()), |parent| dir.create_dir_all(parent)).and_then(|()| TempFile::create(dir, path))
         {
-            Ok(begun) => Ok(Ok(begun)),
-            Err(error) => in_the_way(error),
+            Ok(created) => Ok(Ok(created)),
+            Err(error) => map_conflict(error),
         }
     });
-    begun.await?
+    created.await?
 }
 
 /// Writes the request body to `file` and syncs it. Returns the checksum headers for the response.
-pub(super) async fn fill(
-    below: &Below,
+pub(super) async fn write_body(
+    fs: &FolderFs,
     file: std::fs::File,
-    mut content: Content,
-) -> Result<HeaderMap, Refused> {
-    let (mut file, mut meter) = (File::from_std(file), below.meter());
-    while let Some(bytes) = content.next().await? {
-        meter.take(bytes.len()).await?;
+    mut body: S3Body,
+) -> Result<HeaderMap, S3Error> {
+    let (mut file, mut meter) = (File::from_std(file), fs.upload_meter());
+    while let Some(bytes) = body.next_chunk().await? {
+        meter.add_bytes(bytes.len()).await?;
         file.write_all(&bytes).await?;
     }
-    let sums = content.finish()?;
+    let checksums = body.verify()?;
     // Tokio reports an error from the last write only on flush.
     file.flush().await?;
     file.sync_all().await?;
-    Ok(sums)
+    Ok(checksums)
 }
 
-pub(super) async fn put(below: &Below, asked: &Asked, content: Content) -> Answered {
-    asked.knows(&[])?;
-    let (conditions, Place { path, is_folder }) = (Conditions::of(&asked.headers)?, place(&asked.key)?);
-    if is_folder {
-        if !below.write {
-            return Err(Refused::read_only());
+pub(super) async fn put_object(fs: &FolderFs, s3_request: &S3Request, body: S3Body) -> S3Result {
+    s3_request.allow_only_parameters(&[])?;
+    let (conditions, KeyPath { path, is_dir }) =
+        (Preconditions::from_headers(&s3_request.headers)?, key_to_path(&s3_request.key)?);
+    if is_dir {
+        if !fs.writable {
+            return Err(S3Error::read_only());
         }
-        if !content.whole(0).await?.is_empty() {
-            return Err(Refused::argument(
+        if !body.read_to_end(0).await?.is_empty() {
+            return Err(S3Error::invalid_argument(
                 "a key that ends with a slash represents a directory and cannot have content",
             ));
         }
-        admit(below, &path, Change::Content).await?;
-        let bounds = below.bounds;
-        below
-            .work_at(path, move |dir, path| bounds.admit(dir, 0).and_then(|()| dir.create_dir_all(path)))
-            .await?;
-        return Ok(empty(StatusCode::OK));
+        check_locks(fs, &path, WriteKind::Content).await?;
+        let limits = fs.limits;
+        fs.run_blocking_at(path, move |dir, path| {
+            limits.check_write(dir, 0).and_then(|()| dir.create_dir_all(path))
+        })
+        .await?;
+        return Ok(empty_response(StatusCode::OK));
     }
-    let (file, part) = begin(below, &asked.key, &conditions).await?;
-    let mut answer = empty(StatusCode::OK);
-    *answer.headers_mut() = fill(below, file, content).await?;
-    let about = About::of(&asked.headers);
-    let below = below.clone();
-    let found = run(move || name(&below, part, about, &conditions)).await?;
-    set(&mut answer, header::ETAG, &quoted(&found));
-    Ok(answer)
+    let (file, temp_file) = begin_upload(fs, &s3_request.key, &conditions).await?;
+    let mut response = empty_response(StatusCode::OK);
+    *response.headers_mut() = write_body(fs, file, body).await?;
+    let metadata = ObjectMetadata::from_headers(&s3_request.headers);
+    let fs = fs.clone();
+    let info = run_blocking(move || commit_upload(&fs, temp_file, metadata, &conditions)).await?;
+    set_header(&mut response, header::ETAG, &quoted_etag(&info));
+    Ok(response)
 }
 
 /// Fails if a WebDAV lock prevents the change.
-async fn admit(below: &Below, path: &Path, change: Change) -> Result<(), Refused> {
-    let (locks, path) = (below.locks.clone(), path.to_owned());
-    run(move || Ok(locks.admit(&path, change)?)).await
+async fn check_locks(fs: &FolderFs, path: &Path, change: WriteKind) -> Result<(), S3Error> {
+    let (locks, path) = (fs.locks.clone(), path.to_owned());
+    run_blocking(move || Ok(locks.check_write(&path, change)?)).await
 }
 
 /// Parses the `x-amz-copy-source` header.
-pub(super) fn source(asked: &Asked) -> Result<Place, Refused> {
-    let named = asked.header("x-amz-copy-source").unwrap_or_default();
-    let (named, version) = named.split_once("?versionId=").unwrap_or((named, "null"));
-    let named = percent_decode_str(named.trim_start_matches('/')).decode_utf8();
-    let named = named.map_err(|_| Refused::argument("x-amz-copy-source must be valid UTF-8"))?;
-    match named.split_once('/') {
-        Some((bucket, key)) if bucket == asked.bucket && version == "null" => place(key),
-        _ => Err(Refused::not_here(format!(
-            "cannot copy `{named}`: the source must be an unversioned object in bucket `{}`",
-            asked.bucket
+pub(super) fn parse_copy_source(s3_request: &S3Request) -> Result<KeyPath, S3Error> {
+    let header_value = s3_request.header("x-amz-copy-source").unwrap_or_default();
+    let (header_value, version) = header_value.split_once("?versionId=").unwrap_or((header_value, "null"));
+    let header_value = percent_decode_str(header_value.trim_start_matches('/')).decode_utf8();
+    let header_value =
+        header_value.map_err(|_| S3Error::invalid_argument("x-amz-copy-source must be valid UTF-8"))?;
+    match header_value.split_once('/') {
+        Some((bucket, key)) if bucket == s3_request.bucket && version == "null" => key_to_path(key),
+        _ => Err(S3Error::not_implemented(format!(
+            "cannot copy `{header_value}`: the source must be an unversioned object in bucket `{}`",
+            s3_request.bucket
         ))),
     }
 }
 
 /// Opens the source of a copy, after checking its preconditions.
-pub(super) fn open(dir: &Dir, path: &Path, headers: &HeaderMap) -> Result<std::fs::File, Refused> {
-    const CONDITIONS: &str = "x-amz-copy-source-if-";
-    for (name, value) in headers.iter().filter(|(name, _)| name.as_str().starts_with(CONDITIONS)) {
+pub(super) fn open_copy_source(
+    dir: &Dir,
+    path: &Path,
+    headers: &HeaderMap,
+) -> Result<std::fs::File, S3Error> {
+    const CONDITION_PREFIX: &str = "x-amz-copy-source-if-";
+    for (name, value) in headers.iter().filter(|(name, _)| name.as_str().starts_with(CONDITION_PREFIX)) {
         if name != "x-amz-copy-source-if-match" {
-            return Err(Refused::not_here(format!("`{name}` is not supported")));
+            return Err(S3Error::not_implemented(format!("`{name}` is not supported")));
         }
-        let replaces = value.to_str().ok().map(str::to_owned);
-        Conditions { is_new: false, replaces }.hold(dir, path)?;
+        let if_match = value.to_str().ok().map(str::to_owned);
+        Preconditions { must_not_exist: false, if_match }.check(dir, path)?;
     }
     // Check the file type first: opening a pipe would block forever.
-    if look(dir, path)?.is_dir() {
-        return Err(Refused::no_key());
+    if visible_metadata(dir, path)?.is_dir() {
+        return Err(S3Error::no_such_key());
     }
     Ok(dir.open(path)?.into_std())
 }
 
-pub(super) async fn copy(below: &Below, asked: &Asked) -> Answered {
-    asked.knows(&[])?;
-    let (source, conditions) = (source(asked)?, Conditions::of(&asked.headers)?);
-    let (mut file, part) = begin(below, &asked.key, &conditions).await?;
-    let headers = asked.headers.clone();
-    let is_told_anew = asked.header("x-amz-metadata-directive") == Some("REPLACE");
-    let (dir, folder) = (below.dir.clone(), below.clone());
-    let copied = run(move || {
-        let path = super::super::normalize::on_disk(&dir, &source.path);
-        let mut from = open(&dir, &path, &headers)?;
-        folder.bounds.admit(&dir, from.metadata()?.len())?;
+pub(super) async fn copy_object(fs: &FolderFs, s3_request: &S3Request) -> S3Result {
+    s3_request.allow_only_parameters(&[])?;
+    let (source, conditions) =
+        (parse_copy_source(s3_request)?, Preconditions::from_headers(&s3_request.headers)?);
+    let (mut file, temp_file) = begin_upload(fs, &s3_request.key, &conditions).await?;
+    let headers = s3_request.headers.clone();
+    let replaces_metadata = s3_request.header("x-amz-metadata-directive") == Some("REPLACE");
+    let (dir, owned_fs) = (fs.dir.clone(), fs.clone());
+    let copied = run_blocking(move || {
+        let path = super::super::normalize::match_on_disk(&dir, &source.path);
+        let mut from = open_copy_source(&dir, &path, &headers)?;
+        owned_fs.limits.check_write(&dir, from.metadata()?.len())?;
         io::copy(&mut from, &mut file)?;
         file.sync_all()?;
-        let about = if is_told_anew { About::of(&headers) } else { About::read(&dir, &path) };
-        let found = name(&folder, part, about, &conditions)?;
-        let told = Document::new("CopyObjectResult").field("ETag", quoted(&found));
-        Ok(told.field("LastModified", xml::time(found.modified)).end())
+        let metadata = if replaces_metadata {
+            ObjectMetadata::from_headers(&headers)
+        } else {
+            ObjectMetadata::read(&dir, &path)
+        };
+        let info = commit_upload(&owned_fs, temp_file, metadata, &conditions)?;
+        let result = XmlWriter::new("CopyObjectResult").with_element("ETag", quoted_etag(&info));
+        Ok(result.with_element("LastModified", xml::format_timestamp(info.modified)).finish())
     });
-    patiently(below, copied).await
+    respond_with_keepalive(fs, copied).await
 }
 
 /// Deletes an object. As in S3, deleting a missing key succeeds. A non-empty directory is left in place.
-pub(super) async fn delete(below: &Below, key: &str) -> Result<(), Refused> {
-    if !below.write {
-        return Err(Refused::read_only());
+pub(super) async fn delete_object(fs: &FolderFs, key: &str) -> Result<(), S3Error> {
+    if !fs.writable {
+        return Err(S3Error::read_only());
     }
-    let Place { path, is_folder } = place(key)?;
-    admit(below, &path, Change::Name).await?;
+    let KeyPath { path, is_dir } = key_to_path(key)?;
+    check_locks(fs, &path, WriteKind::Entry).await?;
     let remove = move |dir: &Dir, path: &Path| {
-        let removed = if is_folder { dir.remove_dir(path) } else { dir.remove_file(path) };
+        let removed = if is_dir { dir.remove_dir(path) } else { dir.remove_file(path) };
         match removed {
             Err(error)
                 if matches!(
@@ -320,33 +339,33 @@ pub(super) async fn delete(below: &Below, key: &str) -> Result<(), Refused> {
             removed => removed,
         }
     };
-    Ok(below.work_at(path, remove).await?)
+    Ok(fs.run_blocking_at(path, remove).await?)
 }
 
-pub(super) async fn delete_several(below: &Below, content: Content) -> Answered {
-    if !below.write {
-        return Err(Refused::read_only());
+pub(super) async fn delete_objects(fs: &FolderFs, body: S3Body) -> S3Result {
+    if !fs.writable {
+        return Err(S3Error::read_only());
     }
-    let (files, beside) = xml::read(content, "Object").await?;
-    if files.len() > DELETED_MAX {
-        return Err(Refused::argument(format!(
-            "too many objects in the delete request ({}, maximum {DELETED_MAX})",
+    let (files, options) = xml::read_records(body, "Object").await?;
+    if files.len() > MAX_DELETE_KEYS {
+        return Err(S3Error::invalid_argument(format!(
+            "too many objects in the delete request ({}, maximum {MAX_DELETE_KEYS})",
             files.len()
         )));
     }
-    let is_quiet = beside.get("Quiet").is_some_and(|quiet| quiet == "true");
-    let mut told = Document::new("DeleteResult");
+    let is_quiet = options.get("Quiet").is_some_and(|quiet| quiet == "true");
+    let mut result = XmlWriter::new("DeleteResult");
     for file in files {
         let key = file.get("Key").map(String::as_str).unwrap_or_default();
-        match delete(below, key).await {
+        match delete_object(fs, key).await {
             Ok(()) if is_quiet => {}
-            Ok(()) => told.group("Deleted", |deleted| deleted.add("Key", key)),
-            Err(refused) => told.group("Error", |error| {
-                error.add("Key", key);
-                error.add("Code", refused.code);
-                error.add("Message", refused.message);
+            Ok(()) => result.add_nested("Deleted", |deleted| deleted.add_element("Key", key)),
+            Err(s3_error) => result.add_nested("Error", |error| {
+                error.add_element("Key", key);
+                error.add_element("Code", s3_error.code);
+                error.add_element("Message", s3_error.message);
             }),
         }
     }
-    Ok(document(told.end()))
+    Ok(xml_response(result.finish()))
 }

@@ -3,69 +3,80 @@
 use std::{fs, sync::Arc};
 
 use hyper::StatusCode;
-use warren_protocols::s3::PLACE;
+use warren_protocols::s3::PATH_PREFIX;
 
 use super::super::{
-    COPYING_MAX, Common,
-    tests::{ask, ask_with, offered},
+    FolderShared, MAX_CONCURRENT_COPIES,
+    tests::{folder_config, send_request, send_request_to},
 };
 
 #[tokio::test]
-async fn who_may_only_read_has_no_document_read() {
+async fn read_only_folder_rejects_writes_before_parsing_xml() {
     let folder = tempfile::tempdir().unwrap();
     let id = "0".repeat(32);
     for path in ["/drop?delete".to_owned(), format!("/drop/a?uploadId={id}")] {
         for (write, code) in [(false, "AccessDenied"), (true, "MalformedXML")] {
-            let offered = offered(folder.path(), write);
-            let (_, text) = ask(&offered, "POST", &format!("{PLACE}{path}"), "<!DOCTYPE a><a/>").await;
+            let config = folder_config(folder.path(), write);
+            let (_, text) =
+                send_request(&config, "POST", &format!("{PATH_PREFIX}{path}"), "<!DOCTYPE a><a/>").await;
             assert!(text.contains(&format!("<Code>{code}</Code>")), "{path}: {text}");
         }
     }
 }
 
 #[tokio::test]
-async fn webdav_reads_no_document_with_definitions() {
+async fn webdav_rejects_doctype_and_oversized_xml() {
     let folder = tempfile::tempdir().unwrap();
-    let offered = offered(folder.path(), false);
-    let wanted = "<propfind xmlns=\"DAV:\"><allprop/></propfind>";
-    assert_eq!(ask(&offered, "PROPFIND", "/", wanted).await.0, StatusCode::MULTI_STATUS);
-    let named = format!("<!DOCTYPE propfind>{wanted}");
-    assert_eq!(ask(&offered, "PROPFIND", "/", &named).await.0, StatusCode::BAD_REQUEST);
+    let config = folder_config(folder.path(), false);
+    let propfind = "<propfind xmlns=\"DAV:\"><allprop/></propfind>";
+    assert_eq!(send_request(&config, "PROPFIND", "/", propfind).await.0, StatusCode::MULTI_STATUS);
+    let with_doctype = format!("<!DOCTYPE propfind>{propfind}");
+    assert_eq!(send_request(&config, "PROPFIND", "/", &with_doctype).await.0, StatusCode::BAD_REQUEST);
     let deep =
-        wanted.replace("<allprop/>", &format!("<prop>{}{}</prop>", "<a>".repeat(31), "</a>".repeat(31)));
-    assert_eq!(ask(&offered, "PROPFIND", "/", &deep).await.0, StatusCode::BAD_REQUEST);
+        propfind.replace("<allprop/>", &format!("<prop>{}{}</prop>", "<a>".repeat(31), "</a>".repeat(31)));
+    assert_eq!(send_request(&config, "PROPFIND", "/", &deep).await.0, StatusCode::BAD_REQUEST);
     let long = " ".repeat(70_000);
-    assert_eq!(ask(&offered, "PROPFIND", "/", &long).await.0, StatusCode::PAYLOAD_TOO_LARGE);
+    assert_eq!(send_request(&config, "PROPFIND", "/", &long).await.0, StatusCode::PAYLOAD_TOO_LARGE);
 }
 
 #[tokio::test]
-async fn copies_have_a_bound() {
+async fn concurrent_copies_are_limited() {
     let folder = tempfile::tempdir().unwrap();
     fs::write(folder.path().join("a"), "x").unwrap();
-    let (offered, common) = (offered(folder.path(), true), Arc::<Common>::default());
+    let (config, shared) = (folder_config(folder.path(), true), Arc::<FolderShared>::default());
     let copy = async || {
-        let handler = offered.handler(common.clone()).unwrap();
-        ask_with(handler, "PUT", &format!("{PLACE}/drop/b"), &[("x-amz-copy-source", "/drop/a")], "").await
+        let handler = config.create_handler(shared.clone()).unwrap();
+        send_request_to(
+            handler,
+            "PUT",
+            &format!("{PATH_PREFIX}/drop/b"),
+            &[("x-amz-copy-source", "/drop/a")],
+            "",
+        )
+        .await
     };
-    let others = common.copying.try_acquire_many(COPYING_MAX as u32).unwrap();
+    let others = shared.copy_permits.try_acquire_many(MAX_CONCURRENT_COPIES as u32).unwrap();
     let (status, text) = copy().await;
     assert!(status == StatusCode::SERVICE_UNAVAILABLE && text.contains("<Code>SlowDown<"), "{text}");
     drop(others);
     assert_eq!(copy().await.0, StatusCode::OK);
-    assert_eq!(common.copying.available_permits(), COPYING_MAX);
+    assert_eq!(shared.copy_permits.available_permits(), MAX_CONCURRENT_COPIES);
 }
 
 #[tokio::test]
-async fn all_open_uploads_are_listed_in_pages() {
+async fn multipart_uploads_are_listed_in_pages() {
     let folder = tempfile::tempdir().unwrap();
-    let offered = offered(folder.path(), true);
+    let config = folder_config(folder.path(), true);
     for key in ["c", "a", "b", "a"] {
-        assert_eq!(ask(&offered, "POST", &format!("{PLACE}/drop/{key}?uploads"), "").await.0, StatusCode::OK);
+        assert_eq!(
+            send_request(&config, "POST", &format!("{PATH_PREFIX}/drop/{key}?uploads"), "").await.0,
+            StatusCode::OK
+        );
     }
     let (mut keys, mut markers) = (Vec::new(), String::new());
     loop {
-        let path = format!("{PLACE}/drop?uploads&max-uploads=1{markers}");
-        let (_, text) = ask(&offered, "GET", &path, "").await;
+        let path = format!("{PATH_PREFIX}/drop?uploads&max-uploads=1{markers}");
+        let (_, text) = send_request(&config, "GET", &path, "").await;
         let field = |name: &str| {
             let (_, rest) = text.split_once(&format!("<{name}>"))?;
             rest.split_once('<').map(|(value, _)| value.to_owned())
@@ -81,25 +92,26 @@ async fn all_open_uploads_are_listed_in_pages() {
 }
 
 #[tokio::test]
-async fn an_empty_file_has_a_tag_that_is_no_md5() {
+async fn empty_file_etag_does_not_look_like_md5() {
     let folder = tempfile::tempdir().unwrap();
     fs::write(folder.path().join("empty"), "").unwrap();
-    let (_, text) = ask(&offered(folder.path(), false), "GET", &format!("{PLACE}/drop"), "").await;
+    let (_, text) =
+        send_request(&folder_config(folder.path(), false), "GET", &format!("{PATH_PREFIX}/drop"), "").await;
     assert!(text.contains("<ETag>&quot;0-"), "{text}");
 }
 
 #[tokio::test]
-async fn of_two_that_replace_the_same_file_one_fails() {
+async fn concurrent_if_match_puts_have_one_winner() {
     let folder = tempfile::tempdir().unwrap();
-    let (offered, common) = (offered(folder.path(), true), Arc::<Common>::default());
-    let path = format!("{PLACE}/drop/a");
+    let (config, shared) = (folder_config(folder.path(), true), Arc::<FolderShared>::default());
+    let path = format!("{PATH_PREFIX}/drop/a");
     for round in 0..20 {
         fs::write(folder.path().join("a"), "x".repeat(round + 10)).unwrap();
-        let (_, listed) = ask(&offered, "GET", &format!("{PLACE}/drop"), "").await;
-        let tag = listed.split("&quot;").nth(1).unwrap().to_owned();
+        let (_, listed) = send_request(&config, "GET", &format!("{PATH_PREFIX}/drop"), "").await;
+        let etag = listed.split("&quot;").nth(1).unwrap().to_owned();
         let put = async |body: &str| {
-            let handler = offered.handler(common.clone()).unwrap();
-            ask_with(handler, "PUT", &path, &[("if-match", &tag)], body).await.0
+            let handler = config.create_handler(shared.clone()).unwrap();
+            send_request_to(handler, "PUT", &path, &[("if-match", &etag)], body).await.0
         };
         let (one, other) = tokio::join!(put("1"), put("22"));
         assert_eq!(

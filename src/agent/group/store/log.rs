@@ -8,175 +8,178 @@ use openraft::{
 };
 use parking_lot::Mutex;
 
-use warren_core::{id::AgentId, state::Level};
+use warren_core::{id::AgentId, state::FeatureLevel};
 
 use super::{
-    disk::{DiskError, Loaded, Owner, Step, json},
-    failed,
-    writer::Writer,
+    database::{DatabaseContents, DiskError, LogHeader, WriteOp, to_json},
+    to_storage_error,
+    writer::LogWriter,
 };
 use crate::{
-    fence::Mark,
-    raft::{Entry, LogId, StorageError, Types, Vote, agent},
-    said::Said,
-    terms::term,
+    fence::LogIdentity,
+    persisted_trust::PersistedTrust,
+    raft_types::{LogEntry, LogId, StorageError, Types, Vote, agent_id},
+    term_check::vote_term,
 };
 
 /// Maximum total size of the entries in one `AppendEntries` RPC, in bytes. A larger entry is sent alone.
-const MESSAGE_BYTES: usize = 4 << 20;
+const MAX_APPEND_BYTES: usize = 4 << 20;
 
 /// A handle to the Raft log. Clones share one log.
 #[derive(Debug, Clone)]
 pub(crate) struct LogStore {
-    memory: Arc<Mutex<Memory>>,
+    cache: Arc<Mutex<LogCache>>,
     /// Serializes writes of the header and the trust data.
-    owning: Arc<tokio::sync::Mutex<()>>,
-    writer: Writer,
+    metadata_lock: Arc<tokio::sync::Mutex<()>>,
+    writer: LogWriter,
 }
 
 /// The in-memory copy of the log. An entry is added here before its append returns.
 #[derive(Debug)]
-struct Memory {
-    entries: BTreeMap<u64, (Entry, usize)>,
+struct LogCache {
+    entries: BTreeMap<u64, (LogEntry, usize)>,
     purged: Option<LogId>,
     vote: Option<Vote>,
     committed: Option<LogId>,
-    owner: Owner,
-    said: Said,
+    header: LogHeader,
+    trust: PersistedTrust,
     /// The group's later epoch, once this member is fenced.
-    superseded: Option<u64>,
+    superseded_by: Option<u64>,
 }
 
-impl Memory {
-    fn is_used(&self) -> bool {
+impl LogCache {
+    fn has_entries(&self) -> bool {
         self.purged.is_some() || !self.entries.is_empty()
     }
 }
 
 impl LogStore {
-    pub(super) fn new(loaded: Loaded, owner: Owner, writer: Writer) -> Self {
-        let Loaded { vote, purged, committed, log: entries, said, .. } = loaded;
-        let memory = Memory { entries, purged, vote, committed, owner, said, superseded: None };
-        Self { memory: Arc::new(Mutex::new(memory)), owning: Arc::default(), writer }
+    pub(super) fn new(loaded: DatabaseContents, header: LogHeader, writer: LogWriter) -> Self {
+        let DatabaseContents { vote, purged, committed, log: entries, trust, .. } = loaded;
+        let cache = LogCache { entries, purged, vote, committed, header, trust, superseded_by: None };
+        Self { cache: Arc::new(Mutex::new(cache)), metadata_lock: Arc::default(), writer }
     }
 
     /// Returns whether this member has ever stored a log entry.
-    pub(crate) fn is_used(&self) -> bool {
-        self.memory.lock().is_used()
+    pub(crate) fn has_entries(&self) -> bool {
+        self.cache.lock().has_entries()
     }
 
     /// Returns the log's ID and epoch. The epoch is 0 while the log is empty.
-    pub(crate) fn mark(&self) -> Mark {
-        let memory = self.memory.lock();
-        let epoch = match memory.owner.epoch {
-            0 => u64::from(memory.is_used()),
+    pub(crate) fn identity(&self) -> LogIdentity {
+        let cache = self.cache.lock();
+        let epoch = match cache.header.epoch {
+            0 => u64::from(cache.has_entries()),
             recovered => recovered,
         };
-        Mark { epoch, log: memory.owner.log }
+        LogIdentity { epoch, log_id: cache.header.log_id }
     }
 
     /// Durably adopts the epoch of the leader that sends the first entries. Does nothing if the log has an
     /// epoch.
-    pub(crate) async fn adopt(&self, epoch: u64) -> Result<(), Arc<DiskError>> {
-        if epoch <= 1 || self.mark().epoch > 0 {
+    pub(crate) async fn adopt_epoch(&self, epoch: u64) -> Result<(), Arc<DiskError>> {
+        if epoch <= 1 || self.identity().epoch > 0 {
             return Ok(());
         }
-        self.own(|owner| Owner { epoch, ..owner }).await?;
+        self.update_header(|header| LogHeader { epoch, ..header }).await?;
         tracing::info!(epoch, "switching to a new epoch because the group was recovered");
         Ok(())
     }
 
     /// Persists the group's feature level, so that versions that do not support it refuse to open the log.
-    pub(crate) async fn keep_level(&self, level: Level) -> Result<(), Arc<DiskError>> {
-        if self.memory.lock().owner.level >= level {
+    pub(crate) async fn save_feature_level(&self, level: FeatureLevel) -> Result<(), Arc<DiskError>> {
+        if self.cache.lock().header.level >= level {
             return Ok(());
         }
-        self.own(|owner| Owner { level, ..owner }).await
+        self.update_header(|header| LogHeader { level, ..header }).await
     }
 
-    async fn own(&self, change: impl FnOnce(Owner) -> Owner) -> Result<(), Arc<DiskError>> {
-        let _owning = self.owning.lock().await;
-        let owner = change(self.memory.lock().owner.clone());
-        self.writer.durable(Step::Owner(owner.bytes().map_err(Arc::new)?)).await?;
-        self.memory.lock().owner = owner;
+    async fn update_header(&self, change: impl FnOnce(LogHeader) -> LogHeader) -> Result<(), Arc<DiskError>> {
+        let _guard = self.metadata_lock.lock().await;
+        let header = change(self.cache.lock().header.clone());
+        self.writer.write_and_sync(WriteOp::Header(header.to_json().map_err(Arc::new)?)).await?;
+        self.cache.lock().header = header;
         Ok(())
     }
 
     /// Stops all writes, because `what` comes from a newer version and cannot be decoded.
-    pub(crate) async fn give_up(&self, what: &str, source: serde_json::Error) {
-        let error = DiskError::Newer { what: what.to_owned(), source };
+    pub(crate) async fn stop_on_newer_data(&self, what: &str, source: serde_json::Error) {
+        let error = DiskError::NewerVersion { what: what.to_owned(), source };
         // An error means that the writer has already stopped.
-        let _ = self.writer.give_up(Arc::new(error)).await;
+        let _ = self.writer.fail(Arc::new(error)).await;
     }
 
     /// Returns the persisted trust data.
-    pub(crate) fn said(&self) -> Said {
-        self.memory.lock().said.clone()
+    pub(crate) fn persisted_trust(&self) -> PersistedTrust {
+        self.cache.lock().trust.clone()
     }
 
     /// Durably stores the trust data if it has changed. `read` runs under the write lock, so a concurrent
     /// call cannot store older data.
-    pub(crate) async fn keep_said(&self, read: impl FnOnce() -> Said) -> Result<(), Arc<DiskError>> {
-        let _owning = self.owning.lock().await;
-        let said = read();
-        if self.memory.lock().said == said {
+    pub(crate) async fn save_trust(
+        &self,
+        read: impl FnOnce() -> PersistedTrust,
+    ) -> Result<(), Arc<DiskError>> {
+        let _guard = self.metadata_lock.lock().await;
+        let trust = read();
+        if self.cache.lock().trust == trust {
             return Ok(());
         }
-        let bytes = json("trust", &said).map_err(Arc::new)?;
-        self.writer.durable(Step::Said(bytes)).await?;
-        self.memory.lock().said = said;
+        let bytes = to_json("trust", &trust).map_err(Arc::new)?;
+        self.writer.write_and_sync(WriteOp::Trust(bytes)).await?;
+        self.cache.lock().trust = trust;
         Ok(())
     }
 
     /// Returns the term of the last persisted vote.
     pub(crate) fn term(&self) -> u64 {
-        self.memory.lock().vote.as_ref().map_or(0, term)
+        self.cache.lock().vote.as_ref().map_or(0, vote_term)
     }
 
     /// Returns the agent that this member last voted for or followed.
-    pub(crate) fn chosen(&self) -> Option<AgentId> {
-        self.memory.lock().vote.and_then(|vote| vote.leader_id().voted_for()).and_then(agent)
+    pub(crate) fn voted_for(&self) -> Option<AgentId> {
+        self.cache.lock().vote.and_then(|vote| vote.leader_id().voted_for()).and_then(agent_id)
     }
 
     /// Marks this member as fenced by the group's `later` epoch, in memory only.
-    pub(crate) fn supersede(&self, later: u64) {
-        self.memory.lock().superseded = Some(later);
+    pub(crate) fn mark_superseded(&self, later: u64) {
+        self.cache.lock().superseded_by = Some(later);
     }
 
-    pub(crate) fn superseded(&self) -> Option<u64> {
-        self.memory.lock().superseded
+    pub(crate) fn superseded_by(&self) -> Option<u64> {
+        self.cache.lock().superseded_by
     }
 
     /// Persists that this member is fenced, so that it stays fenced after a restart.
-    pub(crate) async fn keep_superseded(&self) -> Result<(), Arc<DiskError>> {
-        let superseded = self.superseded();
-        self.own(|owner| Owner { superseded, ..owner }).await
+    pub(crate) async fn save_superseded(&self) -> Result<(), Arc<DiskError>> {
+        let superseded_by = self.superseded_by();
+        self.update_header(|header| LogHeader { superseded: superseded_by, ..header }).await
     }
 
     /// Returns the ID of the last entry, even if that entry has been compacted.
-    pub(crate) fn last(&self) -> Option<LogId> {
-        let memory = self.memory.lock();
-        memory.entries.last_key_value().map(|(_, (entry, _))| entry.log_id).or(memory.purged)
+    pub(crate) fn last_log_id(&self) -> Option<LogId> {
+        let cache = self.cache.lock();
+        cache.entries.last_key_value().map(|(_, (entry, _))| entry.log_id).or(cache.purged)
     }
 
     /// Returns the index of the last entry that is known to be committed.
-    pub(crate) fn committed(&self) -> u64 {
-        self.memory.lock().committed.map_or(0, |id| id.index)
+    pub(crate) fn commit_index(&self) -> u64 {
+        self.cache.lock().committed.map_or(0, |id| id.index)
     }
 
     /// Returns how long the current write has been running, or zero if there is none.
-    pub(crate) fn busy_for(&self) -> Duration {
-        self.writer.busy_for()
+    pub(crate) fn current_write_duration(&self) -> Duration {
+        self.writer.current_write_duration()
     }
 
     /// Returns the disk's recent write latency.
-    pub(crate) fn pace(&self) -> Duration {
-        self.writer.pace()
+    pub(crate) fn write_latency(&self) -> Duration {
+        self.writer.write_latency()
     }
 
     /// Returns why writes are paused or have stopped, if they are.
-    pub(crate) fn trouble(&self) -> Option<Arc<str>> {
-        self.writer.trouble()
+    pub(crate) fn write_failure(&self) -> Option<Arc<str>> {
+        self.writer.write_failure()
     }
 }
 
@@ -184,15 +187,15 @@ impl RaftLogReader<Types> for LogStore {
     async fn try_get_log_entries<R: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: R,
-    ) -> Result<Vec<Entry>, StorageError> {
-        Ok(self.memory.lock().entries.range(range).map(|(_, (entry, _))| entry.clone()).collect())
+    ) -> Result<Vec<LogEntry>, StorageError> {
+        Ok(self.cache.lock().entries.range(range).map(|(_, (entry, _))| entry.clone()).collect())
     }
 
-    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, StorageError> {
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<LogEntry>, StorageError> {
         let (mut bytes, mut entries) = (0, Vec::new());
-        for (_, (entry, length)) in self.memory.lock().entries.range(start..end) {
+        for (_, (entry, length)) in self.cache.lock().entries.range(start..end) {
             bytes += length;
-            if bytes > MESSAGE_BYTES && !entries.is_empty() {
+            if bytes > MAX_APPEND_BYTES && !entries.is_empty() {
                 break;
             }
             entries.push(entry.clone());
@@ -205,8 +208,8 @@ impl RaftLogStorage<Types> for LogStore {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> Result<LogState<Types>, StorageError> {
-        let last_log_id = self.last();
-        Ok(LogState { last_purged_log_id: self.memory.lock().purged, last_log_id })
+        let last_log_id = self.last_log_id();
+        Ok(LogState { last_purged_log_id: self.cache.lock().purged, last_log_id })
     }
 
     async fn get_log_reader(&mut self) -> Self {
@@ -214,64 +217,68 @@ impl RaftLogStorage<Types> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
-        let told = |error| failed(ErrorSubject::Vote, ErrorVerb::Write, &error);
-        let bytes = json("vote", vote).map_err(|e| told(Arc::new(e)))?;
-        self.writer.durable(Step::Vote(bytes)).await.map_err(told)?;
-        self.memory.lock().vote = Some(*vote);
+        let storage_error = |error| to_storage_error(ErrorSubject::Vote, ErrorVerb::Write, &error);
+        let bytes = to_json("vote", vote).map_err(|e| storage_error(Arc::new(e)))?;
+        self.writer.write_and_sync(WriteOp::Vote(bytes)).await.map_err(storage_error)?;
+        self.cache.lock().vote = Some(*vote);
         Ok(())
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
-        Ok(self.memory.lock().vote)
+        Ok(self.cache.lock().vote)
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
-        self.memory.lock().committed = committed;
+        self.cache.lock().committed = committed;
         let Some(log_id) = committed else { return Ok(()) };
-        let told = |error| failed(ErrorSubject::Store, ErrorVerb::Write, &error);
-        let bytes = json("committed", &log_id).map_err(|e| told(Arc::new(e)))?;
-        self.writer.eventually(Step::Committed(bytes)).await.map_err(told)
+        let storage_error = |error| to_storage_error(ErrorSubject::Store, ErrorVerb::Write, &error);
+        let bytes = to_json("committed", &log_id).map_err(|e| storage_error(Arc::new(e)))?;
+        self.writer.write_in_background(WriteOp::Committed(bytes)).await.map_err(storage_error)
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, StorageError> {
-        Ok(self.memory.lock().committed)
+        Ok(self.cache.lock().committed)
     }
 
     async fn append<I>(&mut self, entries: I, callback: LogFlushed<Types>) -> Result<(), StorageError>
     where
-        I: IntoIterator<Item = Entry> + OptionalSend,
+        I: IntoIterator<Item = LogEntry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let told = |error| failed(ErrorSubject::Logs, ErrorVerb::Write, &error);
+        let storage_error = |error| to_storage_error(ErrorSubject::Logs, ErrorVerb::Write, &error);
         let mut bytes = Vec::new();
         let mut read = Vec::new();
         for entry in entries {
-            let encoded = json("entry", &entry).map_err(|e| told(Arc::new(e)))?;
+            let encoded = to_json("entry", &entry).map_err(|e| storage_error(Arc::new(e)))?;
             read.push((entry.log_id.index, (entry, encoded.len())));
             bytes.push(encoded);
         }
         let written = read.iter().map(|(index, _)| *index).zip(bytes).collect();
-        self.memory.lock().entries.extend(read);
-        self.writer.append(Step::Append(written), callback).await.map_err(told)
+        self.cache.lock().entries.extend(read);
+        self.writer.append(WriteOp::Append(written), callback).await.map_err(storage_error)
     }
 
     async fn truncate(&mut self, log_id: LogId) -> Result<(), StorageError> {
-        self.memory.lock().entries.split_off(&log_id.index);
-        let told = |error: Arc<DiskError>| failed(ErrorSubject::Log(log_id), ErrorVerb::Delete, &error);
-        self.writer.durable(Step::Truncate(log_id.index)).await.map_err(told)
+        self.cache.lock().entries.split_off(&log_id.index);
+        let storage_error =
+            |error: Arc<DiskError>| to_storage_error(ErrorSubject::Log(log_id), ErrorVerb::Delete, &error);
+        self.writer.write_and_sync(WriteOp::Truncate(log_id.index)).await.map_err(storage_error)
     }
 
     /// Waits for the snapshot that replaces the entries, because openraft may call this before that snapshot
     /// is on disk.
     async fn purge(&mut self, log_id: LogId) -> Result<(), StorageError> {
-        let told = |error| failed(ErrorSubject::Log(log_id), ErrorVerb::Delete, &error);
-        self.writer.covered(log_id.index).await.map_err(told)?;
+        let storage_error = |error| to_storage_error(ErrorSubject::Log(log_id), ErrorVerb::Delete, &error);
+        self.writer.wait_for_snapshot(log_id.index).await.map_err(storage_error)?;
         {
-            let mut memory = self.memory.lock();
-            memory.purged = Some(log_id);
-            memory.entries = memory.entries.split_off(&(log_id.index + 1));
+            let mut cache = self.cache.lock();
+            cache.purged = Some(log_id);
+            cache.entries = cache.entries.split_off(&(log_id.index + 1));
         }
-        let bytes = json("purged", &log_id).map_err(|e| told(Arc::new(e)))?;
-        self.writer.durable(Step::Purge { index: log_id.index, log_id: bytes }).await.map_err(told)
+        let bytes = to_json("purged", &log_id).map_err(|e| storage_error(Arc::new(e)))?;
+        self.writer
+            .write_and_sync(WriteOp::Purge { index: log_id.index, log_id: bytes })
+            .await
+            .map_err(storage_error)
     }
 }

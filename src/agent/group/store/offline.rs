@@ -12,69 +12,69 @@ use warren_core::{
 };
 
 use super::{
-    FILE,
-    disk::{self, Disk, DiskError, Owner, Step, json},
+    DATABASE_FILE,
+    database::{self, DiskError, LogHeader, RaftDatabase, WriteOp, to_json},
 };
 use crate::{
-    error::OpenError,
-    fence::Mark,
-    raft::{Entry, LogId, StoredMembership, Vote},
-    said::Said,
+    error::OpenLogError,
+    fence::LogIdentity,
+    persisted_trust::PersistedTrust,
+    raft_types::{LogEntry, LogId, StoredMembership, Vote},
 };
 
 /// Holds the database open, so that no agent can start on it.
 #[derive(Debug)]
-pub(crate) struct Offline {
-    disk: Disk,
-    owner: Owner,
+pub(crate) struct OfflineLog {
+    disk: RaftDatabase,
+    header: LogHeader,
     /// The snapshot's last entry, if the snapshot extends beyond the log.
-    ahead: Option<LogId>,
+    snapshot_end: Option<LogId>,
 }
 
 /// The Raft state that a stopped agent's database contains.
 #[derive(Debug)]
-pub(crate) struct Remains {
-    pub(crate) mark: Mark,
-    pub(crate) superseded: Option<u64>,
-    pub(crate) said: Said,
+pub(crate) struct StoredRaftState {
+    pub(crate) identity: LogIdentity,
+    pub(crate) superseded_by: Option<u64>,
+    pub(crate) trust: PersistedTrust,
     /// The state as of the last snapshot.
     pub(crate) state: Arc<GroupState>,
     pub(crate) membership: StoredMembership,
     /// Entries after the snapshot.
-    pub(crate) log: BTreeMap<u64, Entry>,
+    pub(crate) log: BTreeMap<u64, LogEntry>,
     pub(crate) last: LogId,
     pub(crate) vote: Option<Vote>,
     pub(crate) committed: u64,
 }
 
-impl Offline {
+impl OfflineLog {
     pub(crate) fn open(
         dir: &Path,
         group: GroupId,
         me: AgentId,
-    ) -> Result<(PathBuf, Self, Remains), OpenError> {
-        let path = dir.join(FILE);
-        let unreadable = |error| disk::unreadable(&path, error);
+    ) -> Result<(PathBuf, Self, StoredRaftState), OpenLogError> {
+        let path = dir.join(DATABASE_FILE);
+        let open_error = |error| database::to_open_error(&path, error);
         if !path.exists() {
-            return Err(OpenError::NoLog { path });
+            return Err(OpenLogError::NoLog { path });
         }
-        let mut disk = Disk::open(dir, &path)?;
-        let owner = disk.claim(&path, group, me)?;
-        let mut loaded = disk.load().map_err(unreadable)?;
+        let mut disk = RaftDatabase::open(dir, &path)?;
+        let header = disk.init_or_check_header(&path, group, me)?;
+        let mut loaded = disk.load().map_err(open_error)?;
         let snapshot = loaded.snapshot;
         let snapshot_at = snapshot.as_ref().and_then(|snapshot| snapshot.meta.last_log_id);
         let last = loaded.log.last_key_value().map(|(_, (entry, _))| entry.log_id).max(loaded.purged);
-        let ahead = snapshot_at.filter(|_| snapshot_at > last);
+        let snapshot_end = snapshot_at.filter(|_| snapshot_at > last);
         let Some(last) = last.max(snapshot_at) else {
-            return Err(OpenError::NoLog { path });
+            return Err(OpenLogError::NoLog { path });
         };
         let log = loaded.log.split_off(&snapshot_at.map_or(0, |id| id.index + 1));
         let (state, membership) =
             snapshot.map(|snapshot| (snapshot.state, snapshot.meta.last_membership)).unwrap_or_default();
-        let remains = Remains {
-            mark: Mark { epoch: owner.epoch.max(1), log: owner.log },
-            superseded: owner.superseded,
-            said: loaded.said,
+        let stored = StoredRaftState {
+            identity: LogIdentity { epoch: header.epoch.max(1), log_id: header.log_id },
+            superseded_by: header.superseded,
+            trust: loaded.trust,
             state,
             membership,
             log: log.into_iter().map(|(index, (entry, _))| (index, entry)).collect(),
@@ -82,37 +82,37 @@ impl Offline {
             vote: loaded.vote,
             committed: loaded.committed.max(snapshot_at).map_or(0, |id| id.index),
         };
-        Ok((path, Self { disk, owner, ahead }, remains))
+        Ok((path, Self { disk, header, snapshot_end }, stored))
     }
 
     /// Appends `entries` as committed, and stores the new vote and epoch, in one transaction.
-    pub(crate) fn succeed(
+    pub(crate) fn write_recovery(
         &mut self,
         path: &Path,
         epoch: u64,
         vote: Vote,
-        entries: &[Entry],
-    ) -> Result<(), OpenError> {
-        let owner = Owner { epoch, superseded: None, ..self.owner.clone() };
-        let steps = || {
-            let written = entries.iter().map(|entry| Ok((entry.log_id.index, json("entry", entry)?)));
-            let mut steps = vec![
-                Step::Vote(json("vote", &vote)?),
-                Step::Append(written.collect::<Result<_, DiskError>>()?),
-                Step::Owner(owner.bytes()?),
+        entries: &[LogEntry],
+    ) -> Result<(), OpenLogError> {
+        let header = LogHeader { epoch, superseded: None, ..self.header.clone() };
+        let ops = || {
+            let written = entries.iter().map(|entry| Ok((entry.log_id.index, to_json("entry", entry)?)));
+            let mut ops = vec![
+                WriteOp::Vote(to_json("vote", &vote)?),
+                WriteOp::Append(written.collect::<Result<_, DiskError>>()?),
+                WriteOp::Header(header.to_json()?),
             ];
-            if let Some(end) = self.ahead {
+            if let Some(end) = self.snapshot_end {
                 // Otherwise there would be a gap between the log's last entry and the first new one.
-                steps.insert(0, Step::Purge { index: end.index, log_id: json("purged", &end)? });
+                ops.insert(0, WriteOp::Purge { index: end.index, log_id: to_json("purged", &end)? });
             }
             if let Some(last) = entries.last() {
-                steps.push(Step::Committed(json("committed", &last.log_id)?));
+                ops.push(WriteOp::Committed(to_json("committed", &last.log_id)?));
             }
-            Ok(steps)
+            Ok(ops)
         };
-        let written = steps().and_then(|steps| self.disk.write(steps.iter()));
-        written.map_err(|error| disk::unreadable(path, error))?;
-        self.owner = owner;
+        let written = ops().and_then(|ops| self.disk.write(ops.iter()));
+        written.map_err(|error| database::to_open_error(path, error))?;
+        self.header = header;
         Ok(())
     }
 }

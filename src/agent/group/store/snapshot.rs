@@ -7,49 +7,53 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use warren_core::state::GroupState;
 
-use super::disk::{DiskError, from_json, json};
-use crate::raft::{LogId, Snapshot, SnapshotMeta, StoredMembership};
+use super::database::{DiskError, from_json, to_json};
+use crate::raft_types::{LogId, RaftSnapshot, SnapshotMeta, StoredMembership};
 
 /// A snapshot as stored on disk.
 #[derive(Debug, Clone)]
-pub(super) struct Saved {
+pub(super) struct EncodedSnapshot {
     /// A [`SnapshotHeader`] as JSON.
-    pub(super) head: Vec<u8>,
+    pub(super) header: Vec<u8>,
     pub(super) data: Bytes,
 }
 
 /// A decoded snapshot with a valid checksum.
 #[derive(Debug, Clone)]
-pub(super) struct Checked {
+pub(super) struct VerifiedSnapshot {
     pub(super) meta: SnapshotMeta,
     pub(super) state: Arc<GroupState>,
     pub(super) data: Bytes,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-struct Head {
+struct SnapshotHeader {
     meta: SnapshotMeta,
     sha256: Vec<u8>,
 }
 
-impl Saved {
+impl EncodedSnapshot {
     pub(super) fn new(meta: &SnapshotMeta, data: Bytes) -> Result<Self, DiskError> {
-        let head = Head { meta: meta.clone(), sha256: sha256(&data) };
-        Ok(Self { head: json("snapshot", &head)?, data })
+        let header = SnapshotHeader { meta: meta.clone(), sha256: sha256(&data) };
+        Ok(Self { header: to_json("snapshot", &header)?, data })
     }
 
-    pub(super) fn check(self) -> Result<Checked, DiskError> {
-        let head: Head = from_json("snapshot", &self.head)?;
-        if head.sha256 != sha256(&self.data) {
-            return Err(DiskError::Digest);
+    pub(super) fn verify(self) -> Result<VerifiedSnapshot, DiskError> {
+        let header: SnapshotHeader = from_json("snapshot", &self.header)?;
+        if header.sha256 != sha256(&self.data) {
+            return Err(DiskError::ChecksumMismatch);
         }
-        Ok(Checked { meta: head.meta, state: Arc::new(read_state(&self.data)?), data: self.data })
+        Ok(VerifiedSnapshot {
+            meta: header.meta,
+            state: Arc::new(decode_state(&self.data)?),
+            data: self.data,
+        })
     }
 }
 
-impl Checked {
+impl VerifiedSnapshot {
     /// Takes a snapshot of `state` as of `applied`.
-    pub(super) fn take(
+    pub(super) fn from_state(
         state: &Arc<GroupState>,
         applied: Option<LogId>,
         membership: &StoredMembership,
@@ -57,24 +61,24 @@ impl Checked {
         let snapshot_id =
             applied.map_or_else(|| "empty".to_owned(), |id| format!("{}-{}", id.leader_id, id.index));
         let meta = SnapshotMeta { last_log_id: applied, last_membership: membership.clone(), snapshot_id };
-        Ok(Self { meta, state: state.clone(), data: json("state", state.as_ref())?.into() })
+        Ok(Self { meta, state: state.clone(), data: to_json("state", state.as_ref())?.into() })
     }
 
     /// Returns the index of the last entry that the snapshot covers.
-    pub(super) fn index(&self) -> Option<u64> {
+    pub(super) fn last_index(&self) -> Option<u64> {
         self.meta.last_log_id.map(|id| id.index)
     }
 
-    pub(super) fn saved(&self) -> Result<Saved, DiskError> {
-        Saved::new(&self.meta, self.data.clone())
+    pub(super) fn encode(&self) -> Result<EncodedSnapshot, DiskError> {
+        EncodedSnapshot::new(&self.meta, self.data.clone())
     }
 
-    pub(super) fn offer(&self) -> Snapshot {
-        Snapshot { meta: self.meta.clone(), snapshot: Box::new(self.data.clone()) }
+    pub(super) fn to_raft_snapshot(&self) -> RaftSnapshot {
+        RaftSnapshot { meta: self.meta.clone(), snapshot: Box::new(self.data.clone()) }
     }
 }
 
-pub(super) fn read_state(data: &[u8]) -> Result<GroupState, DiskError> {
+pub(super) fn decode_state(data: &[u8]) -> Result<GroupState, DiskError> {
     from_json("state", data)
 }
 

@@ -20,69 +20,71 @@ use tonic::{
 use warren_core::{
     config::Resource,
     id::{AgentId, GroupId, Name},
-    state::{Answer, Change, Command, RequestId},
-    view::{GroupView, Role},
+    state::{ConfigEdit, GroupCommand, ProposalResult, RequestId},
+    view::{GroupView, MembershipRole},
 };
 
-use crate::{Caller, Group, Options, PeerDialer, Profile, ProposeError, options::Tuning};
+use crate::{Group, Options, PeerCaller, PeerDialer, ProposeError, RaftProfile, options::Tuning};
 
 /// Timeout for anything that must eventually happen. Generous, because other tests share the machine.
-pub(super) const SOON: Duration = Duration::from_secs(30);
+pub(super) const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) fn agent(number: u64) -> AgentId {
     AgentId::from_random(number)
 }
 
 /// Numbered members on a network that can be partitioned.
-pub(super) struct Site {
+pub(super) struct TestCluster {
     /// Unique per cluster, so that members of two tests reject each other if a port is reused.
     pub(super) id: GroupId,
-    pub(super) running: BTreeMap<u64, Running>,
+    pub(super) running: BTreeMap<u64, RunningMember>,
     pub(super) tuning: Tuning,
     /// Members that are isolated in both directions.
-    cut: Arc<Mutex<BTreeSet<AgentId>>>,
+    isolated: Arc<Mutex<BTreeSet<AgentId>>>,
     /// One-way partitions, as (from, to).
-    cut_ways: Arc<Mutex<BTreeSet<(AgentId, AgentId)>>>,
+    blocked_links: Arc<Mutex<BTreeSet<(AgentId, AgentId)>>>,
     dirs: TempDir,
 }
 
-pub(super) struct Running {
+pub(super) struct RunningMember {
     pub(super) group: Group,
     pub(super) address: SocketAddr,
     server: JoinHandle<()>,
 }
 
 #[derive(Debug)]
-pub(super) struct Plain(pub(super) String);
+pub(super) struct PlaintextDialer(pub(super) String);
 
-impl PeerDialer for Plain {
+impl PeerDialer for PlaintextDialer {
     fn channel(&self, _: AgentId, address: &str) -> Channel {
         let endpoint = Endpoint::from_shared(format!("http://{address}")).unwrap();
         endpoint.user_agent(self.0.clone()).unwrap().connect_timeout(Duration::from_secs(1)).connect_lazy()
     }
 }
 
-impl Site {
+impl TestCluster {
     pub(super) fn new() -> Self {
         Self {
             id: GroupId::from_random(rand::random()),
             running: BTreeMap::new(),
             tuning: Tuning::default(),
-            cut: Arc::default(),
-            cut_ways: Arc::default(),
+            isolated: Arc::default(),
+            blocked_links: Arc::default(),
             dirs: tempfile::tempdir().unwrap(),
         }
     }
 
     /// Starts a bootstrapped group of `size` voters.
-    pub(super) async fn of(size: u64) -> Self {
-        let mut site = Self::new();
-        site.start(1).await.found().await.unwrap();
+    pub(super) async fn with_voters(size: u64) -> Self {
+        let mut cluster = Self::new();
+        cluster.start(1).await.bootstrap().await.unwrap();
         for number in 2..=size {
-            site.join(number).await;
+            cluster.join(number).await;
         }
-        site.until(1, "all vote", |view| voters(view) == usize::try_from(size).unwrap()).await;
-        site
+        cluster
+            .wait_for_view(1, "all vote", |view| voter_count(view) == usize::try_from(size).unwrap())
+            .await;
+        cluster
     }
 
     pub(super) fn dir(&self, number: u64) -> PathBuf {
@@ -98,14 +100,15 @@ impl Site {
         let listener = TcpListener::bind(address).await.unwrap();
         let address = listener.local_addr().unwrap();
         let options = self.options(number, address);
-        let dialer = Arc::new(Plain(agent(number).to_string()));
-        let group = Group::open_with(options, dialer, self.tuning).await.unwrap();
-        let (cut, cut_ways, id) = (self.cut.clone(), self.cut_ways.clone(), self.id);
+        let dialer = Arc::new(PlaintextDialer(agent(number).to_string()));
+        let group = Group::open_with_tuning(options, dialer, self.tuning).await.unwrap();
+        let (cut, cut_ways, id) = (self.isolated.clone(), self.blocked_links.clone(), self.id);
         let admit = move |mut request: Request<()>| {
-            let caller = caller_of(&request, id).ok_or_else(|| Status::unauthenticated("nobody"))?;
+            let caller =
+                caller_from_user_agent(&request, id).ok_or_else(|| Status::unauthenticated("nobody"))?;
             let cut = cut.lock();
-            let way = cut_ways.lock().contains(&(caller.agent, agent(number)));
-            if way || cut.contains(&caller.agent) || cut.contains(&agent(number)) {
+            let is_blocked = cut_ways.lock().contains(&(caller.agent, agent(number)));
+            if is_blocked || cut.contains(&caller.agent) || cut.contains(&agent(number)) {
                 return Err(Status::unavailable("cut off"));
             }
             request.extensions_mut().insert(caller);
@@ -116,8 +119,8 @@ impl Site {
         let server = tokio::spawn(async move {
             Server::builder().add_service(service).serve_with_incoming(incoming).await.unwrap();
         });
-        self.cut.lock().remove(&agent(number));
-        self.running.insert(number, Running { group: group.clone(), address, server });
+        self.isolated.lock().remove(&agent(number));
+        self.running.insert(number, RunningMember { group: group.clone(), address, server });
         group
     }
 
@@ -129,13 +132,13 @@ impl Site {
             peer_address: address.to_string(),
             version: "1.0".into(),
             data_dir: self.dir(number),
-            profile: Profile::Lan,
+            profile: RaftProfile::Lan,
         }
     }
 
     pub(super) async fn join(&mut self, number: u64) -> Group {
         let group = self.start(number).await;
-        group.join(&self.peers(), SOON).await.unwrap();
+        group.join(&self.peers(), TEST_TIMEOUT).await.unwrap();
         group
     }
 
@@ -147,47 +150,48 @@ impl Site {
         &self.running[&number].group
     }
 
-    pub(super) fn cut(&self, number: u64) {
-        self.cut.lock().insert(agent(number));
+    pub(super) fn isolate(&self, number: u64) {
+        self.isolated.lock().insert(agent(number));
     }
 
-    pub(super) fn mend(&self, number: u64) {
-        self.cut.lock().remove(&agent(number));
+    pub(super) fn reconnect(&self, number: u64) {
+        self.isolated.lock().remove(&agent(number));
     }
 
     /// Blocks RPCs from `from` to `to`, but not in the other direction.
-    pub(super) fn cut_way(&self, from: u64, to: u64) {
-        self.cut_ways.lock().insert((agent(from), agent(to)));
+    pub(super) fn block_link(&self, from: u64, to: u64) {
+        self.blocked_links.lock().insert((agent(from), agent(to)));
     }
 
     /// Stops a member and closes all its connections. Returns the address where it listened.
     pub(super) async fn stop(&mut self, number: u64) -> SocketAddr {
-        self.cut(number);
+        self.isolate(number);
         let running = self.running.remove(&number).unwrap();
         running.server.abort();
         running.group.shutdown().await;
         running.address
     }
 
-    pub(super) async fn until(
+    pub(super) async fn wait_for_view(
         &self,
         number: u64,
         what: &str,
-        wanted: impl Fn(&GroupView) -> bool,
+        condition: impl Fn(&GroupView) -> bool,
     ) -> Arc<GroupView> {
         let mut view = self.group(number).watch();
-        let found =
-            time::timeout(SOON, view.wait_for(|view| wanted(view))).await.map(|found| found.unwrap().clone());
+        let found = time::timeout(TEST_TIMEOUT, view.wait_for(|view| condition(view)))
+            .await
+            .map(|found| found.unwrap().clone());
         found.unwrap_or_else(|_| panic!("member {number}: not {what}: {:#?}", view.borrow()))
     }
 
     /// Waits for a leader with quorum, and returns its number.
     pub(super) async fn leader(&self) -> u64 {
-        let deadline = time::Instant::now() + SOON;
+        let deadline = time::Instant::now() + TEST_TIMEOUT;
         while time::Instant::now() < deadline {
             for (number, running) in &self.running {
                 let view = running.group.watch().borrow().clone();
-                if view.leads() && view.quorum {
+                if view.is_leader() && view.quorum {
                     return *number;
                 }
             }
@@ -201,37 +205,47 @@ impl Site {
         *self.running.keys().find(|number| **number != leader).unwrap()
     }
 
-    pub(super) async fn put(&self, number: u64, request: u128, name: &str) -> Result<Answer, ProposeError> {
-        self.group(number).propose(RequestId(request), "ann", put(name, "db:5432"), SOON).await
+    pub(super) async fn put_resource(
+        &self,
+        number: u64,
+        request: u128,
+        name: &str,
+    ) -> Result<ProposalResult, ProposeError> {
+        self.group(number)
+            .propose(RequestId(request), "ann", put_resource_command(name, "db:5432"), TEST_TIMEOUT)
+            .await
     }
 
     /// Asks member `number` to remove `leaver` permanently.
-    pub(super) async fn remove(&self, number: u64, leaver: AgentId) -> Result<Answer, ProposeError> {
-        self.group(number).remove_member(RequestId(rand::random()), "ann", leaver, SOON).await
+    pub(super) async fn remove(&self, number: u64, leaver: AgentId) -> Result<ProposalResult, ProposeError> {
+        self.group(number).remove_member(RequestId(rand::random()), "ann", leaver, TEST_TIMEOUT).await
     }
 
-    pub(super) async fn end(mut self) {
+    pub(super) async fn shutdown(mut self) {
         for number in self.running.keys().copied().collect::<Vec<_>>() {
             self.stop(number).await;
         }
     }
 }
 
-pub(super) fn caller_of(request: &Request<()>, group: GroupId) -> Option<Caller> {
+pub(super) fn caller_from_user_agent(request: &Request<()>, group: GroupId) -> Option<PeerCaller> {
     let name = request.metadata().get("user-agent")?.to_str().ok()?;
     let agent = name.split(' ').next()?.parse().ok()?;
-    Some(Caller { group, agent })
+    Some(PeerCaller { group, agent })
 }
 
-pub(super) fn put(name: &str, target: &str) -> Command {
+pub(super) fn put_resource_command(name: &str, target: &str) -> GroupCommand {
     let resource: Resource = serde_json::from_value(serde_json::json!({ "target": target })).unwrap();
-    Command::Config { expected: None, change: Change::PutResource { name: name.parse().unwrap(), resource } }
+    GroupCommand::Config {
+        expected: None,
+        change: ConfigEdit::PutResource { name: name.parse().unwrap(), resource },
+    }
 }
 
-pub(super) fn has(view: &GroupView, name: &str) -> bool {
+pub(super) fn has_resource(view: &GroupView, name: &str) -> bool {
     view.state.config.resources.contains_key(&name.parse::<Name>().unwrap())
 }
 
-pub(super) fn voters(view: &GroupView) -> usize {
-    view.roles.values().filter(|role| **role == Role::Voter).count()
+pub(super) fn voter_count(view: &GroupView) -> usize {
+    view.roles.values().filter(|role| **role == MembershipRole::Voter).count()
 }

@@ -21,93 +21,100 @@ use std::{sync::Arc, time::Duration};
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use turmoil::Sim;
 
-use self::{faults::Faults, host::Host, oracle::Oracle};
+use self::{faults::FaultInjector, host::SimHost, oracle::Oracle};
 
 /// Default number of seeds.
 const SEEDS: u64 = 4;
 /// How long faults are injected, in simulated time.
-const STORM: Duration = Duration::from_secs(10);
+const FAULT_DURATION: Duration = Duration::from_secs(10);
 /// How long the group may take to form, and to converge after the faults.
-const CALM: Duration = Duration::from_secs(60);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
 const TICK: Duration = Duration::from_millis(4);
 
-fn number(variable: &str, default: u64) -> u64 {
+fn env_number(variable: &str, default: u64) -> u64 {
     std::env::var(variable).map_or(default, |text| text.parse().expect("a number"))
 }
 
 /// Runs the simulation for one seed. Returns a summary, or a description of the violation.
-fn storm(seed: u64) -> Result<String, String> {
+fn simulate(seed: u64) -> Result<String, String> {
     let mut rng = StdRng::seed_from_u64(seed);
     let mut sim = turmoil::Builder::new()
         .rng_seed(seed)
         .tick_duration(TICK)
-        .simulation_duration(STORM + CALM * 2)
+        .simulation_duration(FAULT_DURATION + CONVERGENCE_TIMEOUT * 2)
         .min_message_latency(Duration::from_millis(1))
         .max_message_latency(Duration::from_millis(10))
         .tcp_capacity(4_096)
         .build();
     let oracle = Arc::new(Oracle::default());
     let size = if seed.is_multiple_of(5) { 5 } else { 3 };
-    let hosts: Vec<Arc<Host>> =
-        (1..=size).map(|number| Arc::new(Host::new(number, size, rng.random(), oracle.clone()))).collect();
+    let hosts: Vec<Arc<SimHost>> =
+        (1..=size).map(|number| Arc::new(SimHost::new(number, size, rng.random(), oracle.clone()))).collect();
     for host in &hosts {
         let running = host.clone();
         sim.host(host.name(), move || running.clone().run());
     }
-    until(&mut sim, &hosts, &oracle, CALM, || hosts.iter().all(|host| host.votes_of() == size))
-        .map_err(|error| format!("the group did not form: {error}"))?;
+    step_until(&mut sim, &hosts, &oracle, CONVERGENCE_TIMEOUT, || {
+        hosts.iter().all(|host| host.voter_count() == size)
+    })
+    .map_err(|error| format!("the group did not form: {error}"))?;
 
-    let mut faults = Faults::new(rng, &hosts);
-    let end = sim.elapsed() + STORM;
+    let mut faults = FaultInjector::new(rng, &hosts);
+    let end = sim.elapsed() + FAULT_DURATION;
     while sim.elapsed() < end {
-        faults.act(&mut sim, &hosts);
-        step(&mut sim, &hosts, &oracle).map_err(|error| format!("{error}\nfaults: {}", faults.told()))?;
+        faults.inject_if_due(&mut sim, &hosts);
+        step(&mut sim, &hosts, &oracle)
+            .map_err(|error| format!("{error}\nfaults: {}", faults.describe_history()))?;
     }
-    faults.end(&mut sim, &hosts);
-    oracle.end_of_storm();
+    faults.heal_all(&mut sim, &hosts);
+    oracle.record_faults_ended();
     // A change appears in the view shortly after it is acknowledged.
-    let shown = || hosts[0].state().revision >= oracle.floor();
-    until(&mut sim, &hosts, &oracle, CALM, || oracle.settled() && shown() && host::agree(&hosts))
-        .map_err(|error| format!("{error}\nfaults: {}", faults.told()))?;
-    oracle.judge(&hosts[0].state()).map_err(|error| format!("{error}\nfaults: {}", faults.told()))
+    let shown = || hosts[0].state().revision >= oracle.min_readable_revision();
+    step_until(&mut sim, &hosts, &oracle, CONVERGENCE_TIMEOUT, || {
+        oracle.has_recovered() && shown() && host::have_converged(&hosts)
+    })
+    .map_err(|error| format!("{error}\nfaults: {}", faults.describe_history()))?;
+    oracle
+        .check_final_state(&hosts[0].state())
+        .map_err(|error| format!("{error}\nfaults: {}", faults.describe_history()))
 }
 
-fn step(sim: &mut Sim<'_>, hosts: &[Arc<Host>], oracle: &Oracle) -> Result<(), String> {
+fn step(sim: &mut Sim<'_>, hosts: &[Arc<SimHost>], oracle: &Oracle) -> Result<(), String> {
     sim.step().map_err(|error| error.to_string())?;
-    hosts.iter().for_each(|host| host.observe());
+    hosts.iter().for_each(|host| host.report_to_oracle());
     oracle.violation().map_or(Ok(()), Err)
 }
 
-fn until(
+fn step_until(
     sim: &mut Sim<'_>,
-    hosts: &[Arc<Host>],
+    hosts: &[Arc<SimHost>],
     oracle: &Oracle,
-    within: Duration,
+    limit: Duration,
     holds: impl Fn() -> bool,
 ) -> Result<(), String> {
-    let end = sim.elapsed() + within;
+    let end = sim.elapsed() + limit;
     while !holds() {
         if sim.elapsed() >= end {
-            let shown: Vec<_> = hosts.iter().map(|host| host.shown()).collect();
-            return Err(format!("not settled within {within:?}: {shown:#?} {}", oracle.shown()));
+            let shown: Vec<_> = hosts.iter().map(|host| host.describe()).collect();
+            return Err(format!("not settled within {limit:?}: {shown:#?} {}", oracle.describe()));
         }
         step(sim, hosts, oracle)?;
     }
     Ok(())
 }
 
-fn live(seed: u64) {
-    match storm(seed) {
-        Ok(told) => println!("seed {seed}: {told}"),
+fn run_seed(seed: u64) {
+    match simulate(seed) {
+        Ok(summary) => println!("seed {seed}: {summary}"),
         Err(report) => panic!("seed {seed}: {report}\nagain: WARREN_SIM_FROM={seed} WARREN_SIM_SEEDS=1"),
     }
 }
 
 #[test]
-fn storms() {
-    let (from, seeds) = (number("WARREN_SIM_FROM", 1), number("WARREN_SIM_SEEDS", SEEDS));
+fn random_faults_preserve_safety_and_liveness() {
+    let (from, seeds) = (env_number("WARREN_SIM_FROM", 1), env_number("WARREN_SIM_SEEDS", SEEDS));
     let halves = [0, 1].map(|half| {
-        std::thread::spawn(move || (from..from + seeds).filter(|seed| seed % 2 == half).for_each(live))
+        std::thread::spawn(move || (from..from + seeds).filter(|seed| seed % 2 == half).for_each(run_seed))
     });
     for half in halves {
         if let Err(panic) = half.join() {

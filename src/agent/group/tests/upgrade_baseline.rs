@@ -16,13 +16,16 @@ use serde::{Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 use warren_core::{
     id::AgentId,
-    state::{Change, Command, GroupState, Intent, Level, Proposal, RequestId, Verdict, VerdictChange},
+    state::{
+        ConfigEdit, FeatureLevel, GroupCommand, GroupState, HealthChange, HealthState, MemberAdminState,
+        Proposal, RequestId,
+    },
 };
 
 use crate::{
-    network::SnapshotHead,
-    raft::{Entry, LogId, Seat, SnapshotMeta, StoredMembership, Types, Vote},
-    request::{Ask, Told},
+    network::InstallSnapshotHeader,
+    raft_types::{LogEntry, LogId, RaftNode, SnapshotMeta, StoredMembership, Types, Vote},
+    request::{LeaderRequest, LeaderResponse},
 };
 
 const BASELINE: &str =
@@ -55,13 +58,13 @@ fn samples() -> Vec<Sample> {
     let (id, proposals) = (MEMBER.number(), proposals());
     let log_id = |index| LogId::new(CommittedLeaderId::new(1, id), index);
     let (vote, last_log_id) = (Vote::new_committed(1, id), Some(log_id(1)));
-    let node = Seat { address: "10.0.0.1:7000".into(), name: "agent-1".into(), log: 3 };
+    let node = RaftNode { address: "10.0.0.1:7000".into(), name: "agent-1".into(), log_id: 3 };
     let membership = Membership::new(vec![BTreeSet::from([id])], BTreeMap::from([(id, node)]));
 
     let payloads = [EntryPayload::Blank, EntryPayload::Membership(membership.clone())]
         .into_iter()
         .chain(proposals.iter().cloned().map(EntryPayload::Normal));
-    let entries = payloads.zip(2..).map(|(payload, index)| Entry { log_id: log_id(index), payload });
+    let entries = payloads.zip(2..).map(|(payload, index)| LogEntry { log_id: log_id(index), payload });
     let append = AppendEntriesRequest::<Types> {
         vote,
         prev_log_id: last_log_id,
@@ -77,10 +80,10 @@ fn samples() -> Vec<Sample> {
 
     let mut state = GroupState::default();
     let mut leader_responses: Vec<_> =
-        proposals.iter().map(|proposal| Told::Answer(state.apply(proposal))).collect();
-    leader_responses.push(Told::ReadIndex { index: 4 });
-    let remove = Ask::Remove { request: RequestId(5), author: "ann".into(), member: MEMBER };
-    let leader_requests = [Ask::Propose(proposals[0].clone()), remove, Ask::ReadIndex];
+        proposals.iter().map(|proposal| LeaderResponse::Answer(state.apply(proposal))).collect();
+    leader_responses.push(LeaderResponse::ReadIndex { index: 4 });
+    let remove = LeaderRequest::Remove { request: RequestId(5), author: "ann".into(), member: MEMBER };
+    let leader_requests = [LeaderRequest::Propose(proposals[0].clone()), remove, LeaderRequest::ReadIndex];
 
     let last_membership = StoredMembership::new(last_log_id, membership);
     let meta = SnapshotMeta { last_log_id, last_membership, snapshot_id: "1".into() };
@@ -89,7 +92,7 @@ fn samples() -> Vec<Sample> {
         sample("append_responses", &append_responses),
         sample("vote_request", &VoteRequest { vote, last_log_id }),
         sample("vote_response", &VoteResponse { vote, vote_granted: true, last_log_id }),
-        sample("snapshot_header", &SnapshotHead { vote, meta }),
+        sample("snapshot_header", &InstallSnapshotHeader { vote, meta }),
         sample("snapshot_state", &state),
         sample("snapshot_response", &SnapshotResponse { vote }),
         sample("leader_requests", &leader_requests),
@@ -100,39 +103,39 @@ fn samples() -> Vec<Sample> {
 /// One proposal for each kind of command.
 fn proposals() -> Vec<Proposal> {
     let (member, departed) = (MEMBER, AgentId::from_random(3));
-    let join = |member| Command::Join {
+    let join = |member| GroupCommand::Join {
         member,
         name: format!("host-{member}"),
         peer_address: "10.0.0.1:7000".into(),
         version: "0.1.0".into(),
     };
-    let config = |change| Command::Config { expected: None, change };
+    let config = |change| GroupCommand::Config { expected: None, change };
     let name = || "db".parse().unwrap();
     let resource = |target| serde_json::from_value(json!({ "target": target })).unwrap();
     let document = json!({ "resources": { "wiki": { "target": "wiki.corp:80" } } });
     let health =
-        VerdictChange { member, resource: Some(name()), verdict: Verdict::Down, detail: "refused".into() };
+        HealthChange { member, resource: Some(name()), status: HealthState::Down, detail: "refused".into() };
     let commands = [
         join(member),
         join(departed),
-        config(Change::CreateResource { name: name(), resource: resource("db.corp:5432") }),
-        config(Change::PutResource { name: name(), resource: resource("db.corp:5433") }),
-        config(Change::DeleteResource { name: name() }),
-        config(Change::Replace { config: serde_json::from_value(document).unwrap() }),
-        config(Change::Rollback { to: 2 }),
-        Command::Config { expected: Some(1), change: Change::Rollback { to: 1 } },
-        Command::Intent { member, intent: Intent::Draining, force: true },
-        Command::Weight { member, weight: 50 },
-        Command::Tier { member, tier: 1 },
-        Command::Verdicts { changes: vec![health] },
-        Command::Level { level: Level::OLDEST },
-        Command::Secret { name: name(), sealed: Some("ciphertext".into()) },
-        Command::Leave { member: departed },
+        config(ConfigEdit::CreateResource { name: name(), resource: resource("db.corp:5432") }),
+        config(ConfigEdit::PutResource { name: name(), resource: resource("db.corp:5433") }),
+        config(ConfigEdit::DeleteResource { name: name() }),
+        config(ConfigEdit::Replace { config: serde_json::from_value(document).unwrap() }),
+        config(ConfigEdit::Rollback { to: 2 }),
+        GroupCommand::Config { expected: Some(1), change: ConfigEdit::Rollback { to: 1 } },
+        GroupCommand::AdminState { member, admin_state: MemberAdminState::Draining, force: true },
+        GroupCommand::Weight { member, weight: 50 },
+        GroupCommand::Tier { member, tier: 1 },
+        GroupCommand::Health { changes: vec![health] },
+        GroupCommand::Level { level: FeatureLevel::OLDEST },
+        GroupCommand::Secret { name: name(), sealed: Some("ciphertext".into()) },
+        GroupCommand::Leave { member: departed },
     ];
-    let proposal = |(command, number): (Command, u64)| Proposal {
+    let proposal = |(command, number): (GroupCommand, u64)| Proposal {
         request: RequestId(number.into()),
         author: "ann".into(),
-        through: Some(member),
+        via_agent: Some(member),
         at_ms: number,
         command,
     };

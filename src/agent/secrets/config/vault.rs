@@ -6,29 +6,29 @@ use thiserror::Error;
 use warren_core::{config::TokenUrl, destination::Target};
 use warren_net::dial::ViaProxy;
 
-use super::Place;
+use super::SecretSource;
 
 /// The `vault` section of the agent's config file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct VaultAccess {
+pub struct VaultConfig {
     pub address: VaultUrl,
     /// PEM file with the CA certificates that verify Vault. Default: the system's CA store.
     pub ca: Option<PathBuf>,
     pub namespace: Option<String>,
-    pub method: Method,
+    pub auth_method: VaultAuthMethod,
     /// The auth method's mount path. Default: the method's name.
-    pub mount: Option<String>,
+    pub auth_mount: Option<String>,
     /// The role ID (AppRole) or role name (Kubernetes).
     pub role: Option<String>,
     /// The source of the login credential: a Vault token, an AppRole secret ID or a service account token.
-    pub credential: Option<Place>,
+    pub credential: Option<SecretSource>,
     /// The agent's outbound proxy, from the `proxy` section or the environment.
     pub proxy: Option<ViaProxy>,
 }
 
 /// The method with which the agent authenticates to Vault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Method {
+pub enum VaultAuthMethod {
     /// A token that something else provides, such as Vault Agent.
     Token,
     AppRole,
@@ -38,7 +38,7 @@ pub enum Method {
 
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("expected token, approle or kubernetes")]
-pub struct MethodError;
+pub struct VaultAuthMethodError;
 
 /// A Vault address: `https://HOST[:PORT][/PATH]`. `http://` is allowed only for loopback.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -46,7 +46,7 @@ pub struct VaultUrl {
     pub(crate) target: Target,
     pub(crate) is_tls: bool,
     /// The path prefix, without a trailing slash.
-    pub(crate) base: String,
+    pub(crate) base_path: String,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -54,12 +54,12 @@ pub enum VaultUrlError {
     #[error("invalid Vault address `{0}`: expected a URL such as https://vault.corp.internal:8200")]
     Malformed(String),
     #[error("insecure Vault address `{0}`: http:// is only allowed for localhost, use https://")]
-    Open(String),
+    Insecure(String),
 }
 
 /// A reference to a Vault secret: an API path such as `kv/data/orders`, and optionally one of its fields.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct VaultPlace {
+pub struct VaultSecretRef {
     pub(crate) path: String,
     /// `None` selects an account, which consists of the `username` and `password` fields.
     pub(crate) field: Option<String>,
@@ -69,9 +69,9 @@ pub struct VaultPlace {
 #[error(
     "invalid reference to a Vault secret: expected vault:PATH#FIELD, such as vault:kv/data/orders#password"
 )]
-pub struct VaultPlaceError;
+pub struct VaultSecretRefError;
 
-impl Method {
+impl VaultAuthMethod {
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Token => "token",
@@ -81,12 +81,12 @@ impl Method {
     }
 }
 
-impl FromStr for Method {
-    type Err = MethodError;
+impl FromStr for VaultAuthMethod {
+    type Err = VaultAuthMethodError;
 
-    fn from_str(text: &str) -> Result<Self, MethodError> {
+    fn from_str(text: &str) -> Result<Self, VaultAuthMethodError> {
         let all = [Self::Token, Self::AppRole, Self::Kubernetes];
-        all.into_iter().find(|method| method.as_str() == text).ok_or(MethodError)
+        all.into_iter().find(|method| method.as_str() == text).ok_or(VaultAuthMethodError)
     }
 }
 
@@ -100,37 +100,38 @@ impl FromStr for VaultUrl {
             return Err(malformed());
         }
         let host = target.host();
-        let is_here =
+        let is_loopback =
             host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback());
-        if !is_tls && !is_here {
-            return Err(VaultUrlError::Open(text.to_owned()));
+        if !is_tls && !is_loopback {
+            return Err(VaultUrlError::Insecure(text.to_owned()));
         }
-        Ok(Self { target, is_tls, base: path.trim_end_matches('/').to_owned() })
+        Ok(Self { target, is_tls, base_path: path.trim_end_matches('/').to_owned() })
     }
 }
 
 impl fmt::Display for VaultUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}://{}{}", if self.is_tls { "https" } else { "http" }, self.target, self.base)
+        write!(f, "{}://{}{}", if self.is_tls { "https" } else { "http" }, self.target, self.base_path)
     }
 }
 
-impl FromStr for VaultPlace {
-    type Err = VaultPlaceError;
+impl FromStr for VaultSecretRef {
+    type Err = VaultSecretRefError;
 
-    fn from_str(text: &str) -> Result<Self, VaultPlaceError> {
+    fn from_str(text: &str) -> Result<Self, VaultSecretRefError> {
         let (path, field) =
             text.split_once('#').map_or((text, None), |(path, field)| (path, Some(field.to_owned())));
-        let plain = |byte: u8| byte.is_ascii_graphic() && !b"?%\"<>\\^`{|}".contains(&byte);
-        let is_part = |part: &str| !["", ".", ".."].contains(&part) && part.bytes().all(plain);
-        if !path.contains('/') || !path.split('/').all(is_part) || field.as_deref() == Some("") {
-            return Err(VaultPlaceError);
+        let is_allowed_byte = |byte: u8| byte.is_ascii_graphic() && !b"?%\"<>\\^`{|}".contains(&byte);
+        let is_valid_segment =
+            |part: &str| !["", ".", ".."].contains(&part) && part.bytes().all(is_allowed_byte);
+        if !path.contains('/') || !path.split('/').all(is_valid_segment) || field.as_deref() == Some("") {
+            return Err(VaultSecretRefError);
         }
         Ok(Self { path: path.to_owned(), field })
     }
 }
 
-impl fmt::Display for VaultPlace {
+impl fmt::Display for VaultSecretRef {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.path)?;
         self.field.iter().try_for_each(|field| write!(f, "#{field}"))
@@ -142,27 +143,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_without_tls_is_on_this_machine() {
-        for (text, shown) in [
+    fn plain_http_is_allowed_only_for_loopback() {
+        for (text, expected) in [
             ("https://vault.corp.internal:8200/", "https://vault.corp.internal:8200"),
             ("https://corp.internal/vault", "https://corp.internal:443/vault"),
             ("http://127.0.0.1:8200", "http://127.0.0.1:8200"),
             ("http://[::1]:8200", "http://[::1]:8200"),
         ] {
-            assert_eq!(text.parse::<VaultUrl>().unwrap().to_string(), shown);
+            assert_eq!(text.parse::<VaultUrl>().unwrap().to_string(), expected);
         }
-        let told = |text: &str| text.parse::<VaultUrl>().unwrap_err().to_string();
-        assert!(told("http://10.0.0.7:8200").contains("only allowed for localhost"));
-        assert!(told("vault.corp.internal:8200").contains("expected a URL such as https://"));
+        let error_for = |text: &str| text.parse::<VaultUrl>().unwrap_err().to_string();
+        assert!(error_for("http://10.0.0.7:8200").contains("only allowed for localhost"));
+        assert!(error_for("vault.corp.internal:8200").contains("expected a URL such as https://"));
     }
 
     #[test]
-    fn a_place_has_a_path_and_maybe_a_field() {
+    fn secret_reference_has_path_and_optional_field() {
         for text in ["kv/data/orders#password", "database/creds/app", "kv/a#two words"] {
-            assert_eq!(text.parse::<VaultPlace>().unwrap().to_string(), text);
+            assert_eq!(text.parse::<VaultSecretRef>().unwrap().to_string(), text);
         }
         for text in ["", "kv", "/kv/data/a", "kv//a", "kv/../sys/seal", "kv/a?b=c", "kv/a#", "kv/a b#c"] {
-            assert_eq!(text.parse::<VaultPlace>(), Err(VaultPlaceError), "{text}");
+            assert_eq!(text.parse::<VaultSecretRef>(), Err(VaultSecretRefError), "{text}");
         }
     }
 }

@@ -10,147 +10,163 @@ use serde_json::Value;
 use zeroize::Zeroizing;
 
 use super::{
-    client::Answer,
-    lease::{Due, Life},
+    client::VaultResponse,
+    lease::{DueAction, LeaseTtl},
 };
 use crate::{
-    config::VaultPlace,
+    config::VaultSecretRef,
     release::SecretValue,
-    source::{SourceError, clean},
+    source::{SourceError, trim_and_validate},
 };
 
 /// Interval at which a static secret is read again.
-const AGAIN: Duration = Duration::from_secs(60);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 /// Minimum interval between reads of a static secret after a rejected login, which callers can cause at any
 /// time.
-const REFUSED_RESTS: Duration = Duration::from_secs(5);
+const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 /// Minimum interval between replacements of dynamic credentials after a rejected login. It doubles each time,
 /// up to about an hour.
-const USER_RESTS: Duration = Duration::from_secs(60);
+const MIN_DYNAMIC_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 /// Delay before retrying a failed request.
-const FAILED_RESTS: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
-pub(super) struct Known {
-    found: Option<Found>,
+pub(super) struct PathCache {
+    cached: Option<CachedSecret>,
     /// The error of the last request, if it failed.
-    trouble: Option<String>,
-    read: Option<Instant>,
-    failed: Option<Instant>,
+    last_error: Option<String>,
+    read_at: Option<Instant>,
+    failed_at: Option<Instant>,
     /// Number of consecutive reads caused by rejected logins.
-    doubts: u32,
+    forced_refreshes: u32,
 }
 
-struct Found {
+struct CachedSecret {
     fields: BTreeMap<String, Zeroizing<String>>,
-    lease: Option<Lease>,
+    lease: Option<VaultLease>,
 }
 
 #[derive(Clone)]
-pub(super) struct Lease {
+pub(super) struct VaultLease {
     pub(super) id: Arc<str>,
     /// The generation of the token that owns the lease. The lease ends with that token.
-    token: u64,
-    pub(super) life: Life,
+    token_generation: u64,
+    pub(super) ttl: LeaseTtl,
 }
 
 /// What prompted a check for due work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Who {
+pub(super) enum RefreshTrigger {
     /// A login needs the secret. `refresh` is set if the target rejected the cached value.
-    Login { again: bool },
+    Login { refresh: bool },
     /// The periodic maintenance task, with the generation of the current token.
-    Upkeep { token: Option<u64> },
+    Maintenance { token: Option<u64> },
 }
 
-impl Known {
+impl PathCache {
     /// Returns the action that is due now. Callers cannot make actions due more often than the rate limits
     /// allow.
-    pub(super) fn due(&self, who: Who, now: Instant) -> Due {
+    pub(super) fn due_action(&self, trigger: RefreshTrigger, now: Instant) -> DueAction {
         let since = |then: Option<Instant>| then.map_or(Duration::MAX, |then| now.duration_since(then));
-        if since(self.failed) < FAILED_RESTS {
-            return Due::Nothing;
+        if since(self.failed_at) < RETRY_DELAY {
+            return DueAction::Wait;
         }
-        let after = |rest: Duration| if since(self.read) < rest { Due::Nothing } else { Due::Another };
-        match (&self.found, who) {
-            (None, Who::Login { .. }) => Due::Another,
-            (None, Who::Upkeep { .. }) | (Some(_), Who::Login { again: false }) => Due::Nothing,
-            (Some(Found { lease: None, .. }), Who::Login { again: true }) => after(REFUSED_RESTS),
-            (Some(Found { lease: None, .. }), Who::Upkeep { .. }) => after(AGAIN),
-            (Some(_), Who::Login { again: true }) => after(USER_RESTS * 2_u32.pow(self.doubts.min(6))),
-            (Some(Found { lease: Some(lease), .. }), Who::Upkeep { token }) => {
-                if token == Some(lease.token) {
-                    lease.life.due(now)
+        let after = |interval: Duration| {
+            if since(self.read_at) < interval { DueAction::Wait } else { DueAction::Replace }
+        };
+        match (&self.cached, trigger) {
+            (None, RefreshTrigger::Login { .. }) => DueAction::Replace,
+            (None, RefreshTrigger::Maintenance { .. })
+            | (Some(_), RefreshTrigger::Login { refresh: false }) => DueAction::Wait,
+            (Some(CachedSecret { lease: None, .. }), RefreshTrigger::Login { refresh: true }) => {
+                after(MIN_REFRESH_INTERVAL)
+            }
+            (Some(CachedSecret { lease: None, .. }), RefreshTrigger::Maintenance { .. }) => {
+                after(REFRESH_INTERVAL)
+            }
+            (Some(_), RefreshTrigger::Login { refresh: true }) => {
+                after(MIN_DYNAMIC_REFRESH_INTERVAL * 2_u32.pow(self.forced_refreshes.min(6)))
+            }
+            (Some(CachedSecret { lease: Some(lease), .. }), RefreshTrigger::Maintenance { token }) => {
+                if token == Some(lease.token_generation) {
+                    lease.ttl.due_action(now)
                 } else {
-                    Due::Another
+                    DueAction::Replace
                 }
             }
         }
     }
 
     /// Stores a successful response. Returns whether the previous request had failed.
-    pub(super) fn learn(&mut self, answer: Answer, token: u64, who: Who, now: Instant) -> bool {
-        let Answer { lease_id, lease_duration, renewable, data, .. } = answer;
-        let life = Life::new(lease_duration, renewable, now);
-        let lease = (!lease_id.is_empty()).then(|| Lease { id: lease_id.into(), token, life });
-        self.doubts = if who == (Who::Login { again: true }) { self.doubts + 1 } else { 0 };
-        self.found = Some(Found { fields: fields(data.unwrap_or_default()), lease });
-        (self.failed, self.read) = (None, Some(now));
-        self.trouble.take().is_some()
+    pub(super) fn record_response(
+        &mut self,
+        response: VaultResponse,
+        token_generation: u64,
+        trigger: RefreshTrigger,
+        now: Instant,
+    ) -> bool {
+        let VaultResponse { lease_id, lease_duration, renewable, data, .. } = response;
+        let ttl = LeaseTtl::new(lease_duration, renewable, now);
+        let lease = (!lease_id.is_empty()).then(|| VaultLease { id: lease_id.into(), token_generation, ttl });
+        self.forced_refreshes =
+            if trigger == (RefreshTrigger::Login { refresh: true }) { self.forced_refreshes + 1 } else { 0 };
+        self.cached = Some(CachedSecret { fields: extract_fields(data.unwrap_or_default()), lease });
+        (self.failed_at, self.read_at) = (None, Some(now));
+        self.last_error.take().is_some()
     }
 
     /// Records a failed request. Returns whether the error differs from the previous one, and so should be
     /// logged.
-    pub(super) fn fail(&mut self, why: String, now: Instant) -> bool {
-        self.failed = Some(now);
-        self.trouble.replace(why.clone()) != Some(why)
+    pub(super) fn record_failure(&mut self, message: String, now: Instant) -> bool {
+        self.failed_at = Some(now);
+        self.last_error.replace(message.clone()) != Some(message)
     }
 
-    pub(super) fn renewed(&mut self, seconds: u64, now: Instant) {
-        if let Some(lease) = self.found.as_mut().and_then(|found| found.lease.as_mut()) {
-            lease.life.renewed(seconds, now);
-            (self.trouble, self.failed, self.doubts) = (None, None, 0);
+    pub(super) fn record_renewal(&mut self, seconds: u64, now: Instant) {
+        if let Some(lease) = self.cached.as_mut().and_then(|cached| cached.lease.as_mut()) {
+            lease.ttl.record_renewal(seconds, now);
+            (self.last_error, self.failed_at, self.forced_refreshes) = (None, None, 0);
         }
     }
 
-    pub(super) fn lease(&self) -> Option<Lease> {
-        self.found.as_ref()?.lease.clone()
+    pub(super) fn lease(&self) -> Option<VaultLease> {
+        self.cached.as_ref()?.lease.clone()
     }
 
     /// Returns the referenced field of the cached secret.
-    pub(super) fn secret(&self, place: &VaultPlace) -> Result<SecretValue, SourceError> {
-        let unknown = || self.trouble.clone().map_or(SourceError::Timeout, SourceError::VaultRequest);
-        let Found { fields, lease } = self.found.as_ref().ok_or_else(unknown)?;
-        let field = field_name(place);
+    pub(super) fn secret_value(&self, reference: &VaultSecretRef) -> Result<SecretValue, SourceError> {
+        let not_cached = || self.last_error.clone().map_or(SourceError::Timeout, SourceError::VaultRequest);
+        let CachedSecret { fields, lease } = self.cached.as_ref().ok_or_else(not_cached)?;
+        let field = field_name(reference);
         let value = fields.get(field).ok_or_else(|| SourceError::FieldNotFound(field.to_owned()))?;
-        let secret = SecretValue::from(clean(value.as_bytes().to_vec())?);
+        let secret = SecretValue::from(trim_and_validate(value.as_bytes().to_vec())?);
         // A dynamic credential always includes its username, which no resource can know in advance.
-        let is_account = place.field.is_none() || lease.is_some();
+        let is_account = reference.field.is_none() || lease.is_some();
         Ok(match fields.get("username").filter(|_| is_account) {
-            Some(user) => secret.of_user(user),
+            Some(user) => secret.with_user(user),
             None => secret,
         })
     }
 
     /// Checks that the secret is readable. The error may list the secret's field names, which are part of its
     /// content, so it must not be logged or sent to the gateway.
-    pub(super) fn diagnose(&self, place: &VaultPlace) -> Result<(), SourceError> {
-        self.secret(place).map(drop).map_err(|error| match &self.found {
-            Some(Found { fields, .. }) if !fields.contains_key(field_name(place)) => {
+    pub(super) fn diagnose(&self, reference: &VaultSecretRef) -> Result<(), SourceError> {
+        self.secret_value(reference).map(drop).map_err(|error| match &self.cached {
+            Some(CachedSecret { fields, .. }) if !fields.contains_key(field_name(reference)) => {
                 let available = fields.keys().map(String::as_str).collect::<Vec<_>>().join(", ");
-                SourceError::FieldNotFoundAmong { field: field_name(place).to_owned(), available }
+                SourceError::FieldNotFoundAmong { field: field_name(reference).to_owned(), available }
             }
             _ => error,
         })
     }
 }
 
-fn field_name(place: &VaultPlace) -> &str {
-    place.field.as_deref().unwrap_or("password")
+fn field_name(reference: &VaultSecretRef) -> &str {
+    reference.field.as_deref().unwrap_or("password")
 }
 
 /// Extracts a secret's fields. Version 2 of the KV engine nests them under `data`, next to `metadata`.
-fn fields(mut data: BTreeMap<String, Value>) -> BTreeMap<String, Zeroizing<String>> {
+fn extract_fields(mut data: BTreeMap<String, Value>) -> BTreeMap<String, Zeroizing<String>> {
     let is_versioned = data.len() == 2 && data.get("metadata").is_some_and(Value::is_object);
     let inner = if is_versioned { data.remove("data") } else { None };
     let entries: Vec<_> = match inner {
@@ -170,78 +186,88 @@ mod tests {
 
     use super::*;
 
-    const LOGIN: Who = Who::Login { again: false };
-    const AGAIN_LOGIN: Who = Who::Login { again: true };
+    const LOGIN: RefreshTrigger = RefreshTrigger::Login { refresh: false };
+    const REFRESH_LOGIN: RefreshTrigger = RefreshTrigger::Login { refresh: true };
 
-    fn known(answer: Value, now: Instant) -> Known {
-        let mut known = Known::default();
-        known.learn(serde_json::from_value(answer).unwrap(), 1, LOGIN, now);
-        known
+    fn cache_with(response: Value, now: Instant) -> PathCache {
+        let mut cache = PathCache::default();
+        cache.record_response(serde_json::from_value(response).unwrap(), 1, LOGIN, now);
+        cache
     }
 
-    fn read(known: &Known, place: &str) -> Result<(String, Option<String>), String> {
-        let place = place.parse::<VaultPlace>().map_err(|error| error.to_string())?;
-        let secret = known.secret(&place).map_err(|error| error.to_string())?;
+    fn read_secret(cache: &PathCache, reference: &str) -> Result<(String, Option<String>), String> {
+        let reference = reference.parse::<VaultSecretRef>().map_err(|error| error.to_string())?;
+        let secret = cache.secret_value(&reference).map_err(|error| error.to_string())?;
         Ok((String::from_utf8_lossy(&secret).into_owned(), secret.user().map(str::to_owned)))
     }
 
     #[test]
-    fn both_versions_are_read_and_a_field_alone_has_no_user() {
+    fn kv_v1_and_v2_fields_are_read() {
         let now = Instant::now();
         let data = json!({ "username": "app", "password": "hunter2\n", "port": 5432 });
-        let old = known(json!({ "lease_id": "", "lease_duration": 2764800, "data": data }), now);
-        let new = known(json!({ "data": { "data": data, "metadata": { "version": 3 } } }), now);
-        for known in [old, new] {
-            assert_eq!(read(&known, "kv/a#password").unwrap(), ("hunter2".into(), None));
-            assert_eq!(read(&known, "kv/a").unwrap(), ("hunter2".into(), Some("app".into())));
-            assert_eq!(read(&known, "kv/a#port").unwrap().0, "5432");
-            assert_eq!(read(&known, "kv/a#pass").unwrap_err(), "field `pass` not found");
-            let told = known.diagnose(&"kv/a#pass".parse().unwrap()).unwrap_err().to_string();
-            assert_eq!(told, "field `pass` not found (available fields: password, port, username)");
+        let old = cache_with(json!({ "lease_id": "", "lease_duration": 2764800, "data": data }), now);
+        let new = cache_with(json!({ "data": { "data": data, "metadata": { "version": 3 } } }), now);
+        for cache in [old, new] {
+            assert_eq!(read_secret(&cache, "kv/a#password").unwrap(), ("hunter2".into(), None));
+            assert_eq!(read_secret(&cache, "kv/a").unwrap(), ("hunter2".into(), Some("app".into())));
+            assert_eq!(read_secret(&cache, "kv/a#port").unwrap().0, "5432");
+            assert_eq!(read_secret(&cache, "kv/a#pass").unwrap_err(), "field `pass` not found");
+            let message = cache.diagnose(&"kv/a#pass".parse().unwrap()).unwrap_err().to_string();
+            assert_eq!(message, "field `pass` not found (available fields: password, port, username)");
         }
     }
 
     #[test]
-    fn refused_logins_read_a_secret_again_but_make_few_users() {
+    fn refresh_after_rejected_login_is_rate_limited() {
         let begin = Instant::now();
         let at = |seconds: u64| begin + Duration::from_secs(seconds);
-        let stored = known(json!({ "data": { "password": "a" } }), begin);
+        let stored = cache_with(json!({ "data": { "password": "a" } }), begin);
         assert_eq!(
-            [stored.due(AGAIN_LOGIN, at(4)), stored.due(AGAIN_LOGIN, at(5))],
-            [Due::Nothing, Due::Another]
+            [stored.due_action(REFRESH_LOGIN, at(4)), stored.due_action(REFRESH_LOGIN, at(5))],
+            [DueAction::Wait, DueAction::Replace]
         );
-        let upkeep = Who::Upkeep { token: Some(1) };
-        assert_eq!([stored.due(upkeep, at(59)), stored.due(upkeep, at(60))], [Due::Nothing, Due::Another]);
+        let maintenance = RefreshTrigger::Maintenance { token: Some(1) };
+        assert_eq!(
+            [stored.due_action(maintenance, at(59)), stored.due_action(maintenance, at(60))],
+            [DueAction::Wait, DueAction::Replace]
+        );
 
-        let lent = json!({ "lease_id": "x", "lease_duration": 86_400, "renewable": true, "data": { "username": "v" } });
-        let mut lent_now = known(lent.clone(), begin);
+        let dynamic = json!({ "lease_id": "x", "lease_duration": 86_400, "renewable": true, "data": { "username": "v" } });
+        let mut dynamic_cache = cache_with(dynamic.clone(), begin);
         let users = (0..3_600).filter(|second| {
-            let is_due = lent_now.due(AGAIN_LOGIN, at(*second)) == Due::Another;
+            let is_due = dynamic_cache.due_action(REFRESH_LOGIN, at(*second)) == DueAction::Replace;
             if is_due {
-                lent_now.learn(serde_json::from_value(lent.clone()).unwrap(), 1, AGAIN_LOGIN, at(*second));
+                dynamic_cache.record_response(
+                    serde_json::from_value(dynamic.clone()).unwrap(),
+                    1,
+                    REFRESH_LOGIN,
+                    at(*second),
+                );
             }
             is_due
         });
         assert_eq!(users.count(), 5, "users created in one hour");
-        assert_eq!(lent_now.due(LOGIN, at(9_999)), Due::Nothing);
+        assert_eq!(dynamic_cache.due_action(LOGIN, at(9_999)), DueAction::Wait);
         assert_eq!(
-            lent_now.due(Who::Upkeep { token: Some(2) }, at(3_600)),
-            Due::Another,
+            dynamic_cache.due_action(RefreshTrigger::Maintenance { token: Some(2) }, at(3_600)),
+            DueAction::Replace,
             "a new token needs a new lease"
         );
     }
 
     #[test]
-    fn a_failure_rests_and_leaves_the_last_value() {
+    fn failure_backs_off_and_keeps_cached_value() {
         let begin = Instant::now();
-        let mut known = known(json!({ "data": { "password": "a" } }), begin);
-        let later = begin + AGAIN;
-        assert!(known.fail("sealed".into(), later) && !known.fail("sealed".into(), later));
-        assert_eq!(known.due(AGAIN_LOGIN, later), Due::Nothing);
-        assert_eq!(known.due(AGAIN_LOGIN, later + FAILED_RESTS), Due::Another);
-        assert_eq!(read(&known, "kv/a#password").unwrap().0, "a");
-        let mut never = Known::default();
-        never.fail("sealed".into(), begin);
-        assert_eq!(read(&never, "kv/a#password").unwrap_err(), "sealed");
+        let mut cache = cache_with(json!({ "data": { "password": "a" } }), begin);
+        let later = begin + REFRESH_INTERVAL;
+        assert!(
+            cache.record_failure("sealed".into(), later) && !cache.record_failure("sealed".into(), later)
+        );
+        assert_eq!(cache.due_action(REFRESH_LOGIN, later), DueAction::Wait);
+        assert_eq!(cache.due_action(REFRESH_LOGIN, later + RETRY_DELAY), DueAction::Replace);
+        assert_eq!(read_secret(&cache, "kv/a#password").unwrap().0, "a");
+        let mut never = PathCache::default();
+        never.record_failure("sealed".into(), begin);
+        assert_eq!(read_secret(&never, "kv/a#password").unwrap_err(), "sealed");
     }
 }

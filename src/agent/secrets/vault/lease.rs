@@ -4,53 +4,53 @@ use std::time::{Duration, Instant};
 
 /// The time to live of a token or a lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Life {
-    since: Instant,
+pub(super) struct LeaseTtl {
+    granted_at: Instant,
     /// The current TTL, or `None` if it never expires.
-    length: Option<Duration>,
+    current: Option<Duration>,
     /// The initial TTL, which each renewal requests again.
-    first: Duration,
+    initial: Duration,
     is_renewable: bool,
 }
 
 /// The action that a token, lease or cached secret needs now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Due {
-    Nothing,
-    Renewal,
-    Another,
+pub(super) enum DueAction {
+    Wait,
+    Renew,
+    Replace,
 }
 
-impl Life {
+impl LeaseTtl {
     /// Starts a TTL of `seconds`. Zero means that it never expires.
     pub(super) fn new(seconds: u64, is_renewable: bool, now: Instant) -> Self {
-        let first = Duration::from_secs(seconds);
-        Self { since: now, length: (seconds > 0).then_some(first), first, is_renewable }
+        let initial = Duration::from_secs(seconds);
+        Self { granted_at: now, current: (seconds > 0).then_some(initial), initial, is_renewable }
     }
 
-    pub(super) fn renewed(&mut self, seconds: u64, now: Instant) {
-        self.since = now;
+    pub(super) fn record_renewal(&mut self, seconds: u64, now: Instant) {
+        self.granted_at = now;
         // Here, zero means that Vault refused to extend the TTL.
-        self.length = self.length.map(|_| Duration::from_secs(seconds));
+        self.current = self.current.map(|_| Duration::from_secs(seconds));
     }
 
     /// Returns the increment to request in a renewal, in seconds.
-    pub(super) const fn seconds(&self) -> u64 {
-        self.first.as_secs()
+    pub(super) const fn renewal_increment(&self) -> u64 {
+        self.initial.as_secs()
     }
 
-    pub(super) fn due(&self, now: Instant) -> Due {
-        let Some(length) = self.length else { return Due::Nothing };
+    pub(super) fn due_action(&self, now: Instant) -> DueAction {
+        let Some(current) = self.current else { return DueAction::Wait };
         // A shortened TTL means that the maximum TTL is near, and another renewal would fail. Replace the
         // lease now, which leaves time for sessions on the old one to finish.
-        if length < self.first * 9 / 10 {
-            return Due::Another;
+        if current < self.initial * 9 / 10 {
+            return DueAction::Replace;
         }
-        match now.duration_since(self.since) {
-            age if age < length * 2 / 3 => Due::Nothing,
+        match now.duration_since(self.granted_at) {
+            age if age < current * 2 / 3 => DueAction::Wait,
             // If renewals keep failing, obtain a replacement before expiry.
-            age if self.is_renewable && age < length * 5 / 6 => Due::Renewal,
-            _ => Due::Another,
+            age if self.is_renewable && age < current * 5 / 6 => DueAction::Renew,
+            _ => DueAction::Replace,
         }
     }
 }
@@ -60,28 +60,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lease_is_renewed_until_its_greatest_life_comes_near() {
-        let begin = Instant::now();
-        let at = |seconds: u64| begin + Duration::from_secs(seconds);
-        let mut life = Life::new(60, true, begin);
+    fn lease_is_renewed_until_max_ttl_is_near() {
+        let start = Instant::now();
+        let at = |seconds: u64| start + Duration::from_secs(seconds);
+        let mut ttl = LeaseTtl::new(60, true, start);
         assert_eq!(
-            [life.due(at(39)), life.due(at(40)), life.due(at(50))],
-            [Due::Nothing, Due::Renewal, Due::Another]
+            [ttl.due_action(at(39)), ttl.due_action(at(40)), ttl.due_action(at(50))],
+            [DueAction::Wait, DueAction::Renew, DueAction::Replace]
         );
-        life.renewed(60, at(40));
-        assert_eq!([life.due(at(79)), life.due(at(80))], [Due::Nothing, Due::Renewal]);
-        for left in [53, 0] {
-            life.renewed(left, at(80));
-            assert_eq!(life.due(at(80)), Due::Another);
+        ttl.record_renewal(60, at(40));
+        assert_eq!([ttl.due_action(at(79)), ttl.due_action(at(80))], [DueAction::Wait, DueAction::Renew]);
+        for remaining in [53, 0] {
+            ttl.record_renewal(remaining, at(80));
+            assert_eq!(ttl.due_action(at(80)), DueAction::Replace);
         }
     }
 
     #[test]
-    fn what_cannot_be_renewed_is_replaced_and_what_has_no_end_stays() {
-        let begin = Instant::now();
-        let at = |seconds: u64| begin + Duration::from_secs(seconds);
-        let life = Life::new(60, false, begin);
-        assert_eq!([life.due(at(39)), life.due(at(40))], [Due::Nothing, Due::Another]);
-        assert_eq!(Life::new(0, true, begin).due(at(1 << 30)), Due::Nothing);
+    fn non_renewable_lease_is_replaced_and_unlimited_one_is_kept() {
+        let start = Instant::now();
+        let at = |seconds: u64| start + Duration::from_secs(seconds);
+        let ttl = LeaseTtl::new(60, false, start);
+        assert_eq!([ttl.due_action(at(39)), ttl.due_action(at(40))], [DueAction::Wait, DueAction::Replace]);
+        assert_eq!(LeaseTtl::new(0, true, start).due_action(at(1 << 30)), DueAction::Wait);
     }
 }

@@ -11,15 +11,15 @@ use axum::{
 use tokio::{net::TcpListener, sync::Semaphore};
 
 use super::*;
-use crate::config::{LocalSecret, Method};
+use crate::config::{LocalSecret, VaultAuthMethod};
 
 /// Counts the credentials that it issues, and delays each response until it gets a permit.
-struct Stand {
-    made: AtomicUsize,
-    may: Semaphore,
+struct FakeVault {
+    issued: AtomicUsize,
+    permits: Semaphore,
 }
 
-async fn serve(routes: Router) -> String {
+async fn start_server(routes: Router) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let at = listener.local_addr().unwrap();
     tokio::spawn(async move { axum::serve(listener, routes).await });
@@ -27,48 +27,56 @@ async fn serve(routes: Router) -> String {
 }
 
 /// Creates a client with token auth and one secret at `reference`.
-fn agent(address: &str, folder: &tempfile::TempDir, place: &str) -> (VaultServer, VaultPlace) {
+fn client_with_secret(
+    address: &str,
+    folder: &tempfile::TempDir,
+    reference: &str,
+) -> (VaultClient, VaultSecretRef) {
     let token = folder.path().join("token");
     std::fs::write(&token, "the-token\n").unwrap();
-    let access = VaultAccess {
+    let vault_config = VaultConfig {
         address: address.parse().unwrap(),
         ca: None,
         namespace: Some("team-a".to_owned()),
-        method: Method::Token,
-        mount: None,
+        auth_method: VaultAuthMethod::Token,
+        auth_mount: None,
         role: None,
-        credential: Some(Place::File(token)),
+        credential: Some(SecretSource::File(token)),
         proxy: None,
     };
-    let place: VaultPlace = place.parse().unwrap();
-    let local = BTreeMap::from([("db".parse().unwrap(), LocalSecret::for_test(Place::Vault(place.clone())))]);
-    let config = Arc::new(SecretsConfig { local, site_key: None, vault: Some(Arc::new(access)) });
-    (VaultServer::new(move || config.clone()), place)
+    let reference: VaultSecretRef = reference.parse().unwrap();
+    let local = BTreeMap::from([(
+        "db".parse().unwrap(),
+        LocalSecret::for_test(SecretSource::Vault(reference.clone())),
+    )]);
+    let config = Arc::new(SecretsConfig { local, site_key: None, vault: Some(Arc::new(vault_config)) });
+    (VaultClient::new(move || config.clone()), reference)
 }
 
-async fn make(State(stand): State<Arc<Stand>>) -> Json<Value> {
-    let number = stand.made.fetch_add(1, SeqCst);
-    stand.may.acquire().await.unwrap().forget();
+async fn issue_credentials(State(vault): State<Arc<FakeVault>>) -> Json<Value> {
+    let number = vault.issued.fetch_add(1, SeqCst);
+    vault.permits.acquire().await.unwrap().forget();
     let data = json!({ "username": format!("v-{number}"), "password": "made" });
     Json(json!({ "lease_id": "database/creds/app/x", "lease_duration": 60, "renewable": true, "data": data }))
 }
 
 #[tokio::test]
-async fn one_user_is_made_though_many_ask_and_nobody_waits_for_it() {
-    let stand = Arc::new(Stand { made: AtomicUsize::new(0), may: Semaphore::new(0) });
-    let life = || async { Json(json!({ "data": { "ttl": 0 } })) };
-    let routes = Router::new().route("/v1/database/creds/app", get(make)).with_state(stand.clone());
-    let routes = routes.route("/v1/auth/token/lookup-self", get(life));
+async fn concurrent_lookups_share_one_dynamic_credential() {
+    let vault = Arc::new(FakeVault { issued: AtomicUsize::new(0), permits: Semaphore::new(0) });
+    let lookup_self = || async { Json(json!({ "data": { "ttl": 0 } })) };
+    let routes =
+        Router::new().route("/v1/database/creds/app", get(issue_credentials)).with_state(vault.clone());
+    let routes = routes.route("/v1/auth/token/lookup-self", get(lookup_self));
     let folder = tempfile::tempdir().unwrap();
-    let (server, place) = agent(&serve(routes).await, &folder, "database/creds/app");
-    let all = (0..50).map(|_| server.get(&place, false));
+    let (client, reference) = client_with_secret(&start_server(routes).await, &folder, "database/creds/app");
+    let all = (0..50).map(|_| client.get(&reference, false));
     for secret in futures_util::future::join_all(all).await {
         assert_eq!(secret.unwrap_err().to_string(), "timed out");
     }
-    stand.may.add_permits(9);
+    vault.permits.add_permits(9);
     let secret = timeout(Duration::from_secs(10), async {
         loop {
-            if let Ok(secret) = server.get(&place, false).await {
+            if let Ok(secret) = client.get(&reference, false).await {
                 break secret;
             }
         }
@@ -76,31 +84,32 @@ async fn one_user_is_made_though_many_ask_and_nobody_waits_for_it() {
     let secret = secret.await.unwrap();
     assert_eq!((secret.user(), secret.as_slice()), (Some("v-0"), &b"made"[..]));
     // A rejected login does not immediately create another user.
-    assert_eq!(server.get(&place, true).await.unwrap().user(), Some("v-0"));
-    assert_eq!(stand.made.load(SeqCst), 1);
+    assert_eq!(client.get(&reference, true).await.unwrap().user(), Some("v-0"));
+    assert_eq!(vault.issued.load(SeqCst), 1);
 }
 
 #[tokio::test]
-async fn a_standby_leads_to_the_active_server_with_the_same_question() {
-    let answer = |headers: HeaderMap| async move {
-        let told = |name: &str| headers.get(name).unwrap().to_str().unwrap().to_owned();
-        let seen = format!("{} {}", told("x-vault-token"), told("x-vault-namespace"));
+async fn standby_redirect_repeats_original_request() {
+    let echo_headers = |headers: HeaderMap| async move {
+        let message = |name: &str| headers.get(name).unwrap().to_str().unwrap().to_owned();
+        let seen = format!("{} {}", message("x-vault-token"), message("x-vault-namespace"));
         Json(json!({ "data": { "password": seen } }))
     };
-    let routes =
-        Router::new().route("/v1/kv/orders", get(answer)).route("/v1/auth/token/lookup-self", get(answer));
-    let active = serve(routes).await;
+    let routes = Router::new()
+        .route("/v1/kv/orders", get(echo_headers))
+        .route("/v1/auth/token/lookup-self", get(echo_headers));
+    let active = start_server(routes).await;
     let folder = tempfile::tempdir().unwrap();
     let standby = |to: String| {
-        let moved = move || async move { (StatusCode::TEMPORARY_REDIRECT, [(LOCATION, to)]) };
-        serve(Router::new().fallback(moved))
+        let redirect = move || async move { (StatusCode::TEMPORARY_REDIRECT, [(LOCATION, to)]) };
+        start_server(Router::new().fallback(redirect))
     };
     let address = standby(format!("{active}/v1/sys/seal")).await;
-    let (server, place) = agent(&address, &folder, "kv/orders#password");
-    assert_eq!(server.get(&place, false).await.unwrap().as_slice(), b"the-token team-a");
+    let (client, reference) = client_with_secret(&address, &folder, "kv/orders#password");
+    assert_eq!(client.get(&reference, false).await.unwrap().as_slice(), b"the-token team-a");
 
     let elsewhere = standby("https://127.0.0.1:1/v1/kv/orders".to_owned()).await;
-    let (server, place) = agent(&elsewhere, &folder, "kv/orders#password");
-    let told = server.get(&place, false).await.unwrap_err().to_string();
-    assert!(told.contains("redirected to"), "{told}");
+    let (client, reference) = client_with_secret(&elsewhere, &folder, "kv/orders#password");
+    let message = client.get(&reference, false).await.unwrap_err().to_string();
+    assert!(message.contains("redirected to"), "{message}");
 }

@@ -10,18 +10,18 @@ use thiserror::Error;
 use zeroize::Zeroizing;
 
 use super::{
-    client::{Answer, AskError, Question, ask},
-    lease::{Due, Life},
+    client::{VaultError, VaultRequest, VaultResponse, send_request},
+    lease::{DueAction, LeaseTtl},
 };
 use crate::{
-    config::{Method, VaultAccess},
+    config::{VaultAuthMethod, VaultConfig},
     source::SourceError,
 };
 
 /// Delay before logging in again after a failed login, or after a new token was rejected.
-const LOGIN_RESTS: Duration = Duration::from_secs(10);
+const LOGIN_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// Delay before retrying a failed renewal.
-const RENEWAL_RESTS: Duration = Duration::from_secs(10);
+const RENEWAL_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// The agent could not obtain a token.
 #[derive(Debug, Clone, Error)]
@@ -39,12 +39,12 @@ pub(super) enum VaultLoginError {
     #[error("Vault rejected a newly issued token")]
     NewTokenRejected,
     #[error(transparent)]
-    Request(#[from] AskError),
+    Request(#[from] VaultError),
     #[error("Vault {} login failed: {}", .0.as_str(), .1)]
-    Failed(Method, Box<Self>),
+    Failed(VaultAuthMethod, Box<Self>),
 }
 
-impl From<VaultLoginError> for AskError {
+impl From<VaultLoginError> for VaultError {
     fn from(error: VaultLoginError) -> Self {
         Self::Login(error.to_string())
     }
@@ -52,81 +52,87 @@ impl From<VaultLoginError> for AskError {
 
 /// A Vault token.
 #[derive(Clone)]
-pub(super) struct Token {
-    text: Arc<Zeroizing<String>>,
+pub(super) struct VaultToken {
+    value: Arc<Zeroizing<String>>,
     /// Increases with each new token. Leases end with the token that created them, so a new generation
     /// requires new leases.
-    pub(super) number: u64,
-    pub(super) is_own: bool,
+    pub(super) generation: u64,
+    pub(super) is_from_login: bool,
     /// Whether Vault has confirmed that the token is valid. False if it denied the lookup.
-    is_known: bool,
-    life: Life,
+    is_confirmed: bool,
+    ttl: LeaseTtl,
 }
 
 /// Holds the current token. It is used behind a mutex, so concurrent requests share one login.
 #[derive(Default)]
-pub(super) struct Desk {
-    token: Option<(Arc<VaultAccess>, Token)>,
-    tried: Option<Instant>,
-    trouble: Option<VaultLoginError>,
-    count: u64,
+pub(super) struct TokenManager {
+    token: Option<(Arc<VaultConfig>, VaultToken)>,
+    last_login_at: Option<Instant>,
+    last_error: Option<VaultLoginError>,
+    last_generation: u64,
     /// When the last renewal failed.
-    failed: Option<Instant>,
+    renewal_failed_at: Option<Instant>,
     /// Set at shutdown to prevent new logins.
     is_closed: bool,
 }
 
-impl Desk {
+impl TokenManager {
     /// Returns the current token, logging in if there is none.
-    pub(super) async fn token(&mut self, access: &Arc<VaultAccess>) -> Result<Token, VaultLoginError> {
+    pub(super) async fn get_or_log_in(
+        &mut self,
+        config: &Arc<VaultConfig>,
+    ) -> Result<VaultToken, VaultLoginError> {
         if self.is_closed {
             return Err(VaultLoginError::ShuttingDown);
         }
-        let given = match access.method {
+        let provided = match config.auth_method {
             // Read the token every time, because its provider may have replaced it.
-            Method::Token => Some(credential(access).await?.ok_or(VaultLoginError::NoCredential)?),
+            VaultAuthMethod::Token => {
+                Some(read_credential(config).await?.ok_or(VaultLoginError::NoCredential)?)
+            }
             _ => None,
         };
-        if let Some((of, token)) = &self.token
-            && of == access
-            && given.as_ref().is_none_or(|given| *given == *token.text)
+        if let Some((token_config, token)) = &self.token
+            && token_config == config
+            && provided.as_ref().is_none_or(|provided| *provided == *token.value)
         {
             return Ok(token.clone());
         }
-        let rests = self.tried.is_some_and(|tried| tried.elapsed() < LOGIN_RESTS);
-        if let (true, None, Some(trouble)) = (rests, &given, &self.trouble) {
-            return Err(trouble.clone());
+        let is_backing_off = self.last_login_at.is_some_and(|tried| tried.elapsed() < LOGIN_RETRY_DELAY);
+        if let (true, None, Some(last_error)) = (is_backing_off, &provided, &self.last_error) {
+            return Err(last_error.clone());
         }
-        self.tried = Some(Instant::now());
-        self.count += 1;
-        let made = match given {
-            Some(text) => look_up(access, text, self.count).await,
-            None => log_in(access, self.count).await,
+        self.last_login_at = Some(Instant::now());
+        self.last_generation += 1;
+        let result = match provided {
+            Some(text) => look_up_token(config, text, self.last_generation).await,
+            None => log_in(config, self.last_generation).await,
         };
-        match made {
+        match result {
             Ok(token) => {
                 // Returned during the retry delay if this token is rejected immediately.
-                self.trouble = Some(VaultLoginError::NewTokenRejected);
-                self.token = Some((access.clone(), token.clone()));
+                self.last_error = Some(VaultLoginError::NewTokenRejected);
+                self.token = Some((config.clone(), token.clone()));
                 Ok(token)
             }
             Err(error) => {
-                let told = VaultLoginError::Failed(access.method, Box::new(error));
-                self.trouble = Some(told.clone());
-                Err(told)
+                let login_error = VaultLoginError::Failed(config.auth_method, Box::new(error));
+                self.last_error = Some(login_error.clone());
+                Err(login_error)
             }
         }
     }
 
     /// Discards `rejected` if Vault no longer accepts it at all. A 403 for a single path does not invalidate
     /// a token.
-    pub(super) async fn check(&mut self, access: &VaultAccess, refused: &Token) {
-        let is_refused = || {
-            let asking = Question::read("auth/token/lookup-self");
-            async move { refused.ask(access, &asking).await.err() == Some(AskError::Forbidden) }
+    pub(super) async fn discard_if_invalid(&mut self, config: &VaultConfig, rejected: &VaultToken) {
+        let is_rejected = || {
+            let lookup = VaultRequest::get("auth/token/lookup-self");
+            async move { rejected.send(config, &lookup).await.err() == Some(VaultError::Forbidden) }
         };
-        let is_current = self.token.as_ref().is_some_and(|(_, token)| token.number == refused.number);
-        if is_current && is_refused().await {
+        let is_current =
+            self.token.as_ref().is_some_and(|(_, token)| token.generation == rejected.generation);
+        if is_current && is_rejected().await {
             tracing::info!("logging in to Vault again because the agent's token was rejected");
             self.token = None;
         }
@@ -134,111 +140,115 @@ impl Desk {
 
     /// Renews the token when that is due. A token that cannot be renewed is discarded, so that the next
     /// request logs in.
-    pub(super) async fn keep_up(&mut self) {
-        let Some((access, token)) = &mut self.token else { return };
-        if self.failed.is_some_and(|failed| failed.elapsed() < RENEWAL_RESTS) {
+    pub(super) async fn renew_if_due(&mut self) {
+        let Some((config, token)) = &mut self.token else { return };
+        if self.renewal_failed_at.is_some_and(|failed| failed.elapsed() < RENEWAL_RETRY_DELAY) {
             return;
         }
-        match token.life.due(Instant::now()) {
-            Due::Nothing => {}
-            Due::Renewal => {
-                let body = json!({ "increment": format!("{}s", token.life.seconds()) });
-                match token.ask(access, &Question::write("auth/token/renew-self", body)).await {
-                    Ok(Answer { auth: Some(auth), .. }) => {
-                        token.life.renewed(auth.lease_duration, Instant::now());
+        match token.ttl.due_action(Instant::now()) {
+            DueAction::Wait => {}
+            DueAction::Renew => {
+                let body = json!({ "increment": format!("{}s", token.ttl.renewal_increment()) });
+                match token.send(config, &VaultRequest::post("auth/token/renew-self", body)).await {
+                    Ok(VaultResponse { auth: Some(auth), .. }) => {
+                        token.ttl.record_renewal(auth.lease_duration, Instant::now());
                     }
                     // Some Vault versions report reaching the maximum TTL as a server error.
-                    Ok(_) | Err(AskError::Forbidden | AskError::Invalid(_) | AskError::Refused(_)) => {
-                        (self.token, self.trouble) = (None, None);
+                    Ok(_)
+                    | Err(VaultError::Forbidden | VaultError::BadRequest(_) | VaultError::Failed(_)) => {
+                        (self.token, self.last_error) = (None, None);
                     }
                     // Retry until the token expires.
                     Err(error) => {
                         tracing::warn!(%error, "failed to renew Vault token, retrying");
-                        self.failed = Some(Instant::now());
+                        self.renewal_failed_at = Some(Instant::now());
                     }
                 }
             }
             // An externally provided token can be replaced only by its provider.
-            Due::Another if !token.is_own => {}
-            Due::Another => (self.token, self.trouble) = (None, None),
+            DueAction::Replace if !token.is_from_login => {}
+            DueAction::Replace => (self.token, self.last_error) = (None, None),
         }
     }
 
-    pub(super) fn number(&self) -> Option<u64> {
-        self.token.as_ref().map(|(_, token)| token.number)
+    pub(super) fn generation(&self) -> Option<u64> {
+        self.token.as_ref().map(|(_, token)| token.generation)
     }
 
     /// Prevents further logins, and returns the current token for revocation.
-    pub(super) fn close(&mut self) -> Option<(Arc<VaultAccess>, Token)> {
+    pub(super) fn close(&mut self) -> Option<(Arc<VaultConfig>, VaultToken)> {
         self.is_closed = true;
         self.token.take()
     }
 }
 
-impl Token {
-    pub(super) async fn ask(
+impl VaultToken {
+    pub(super) async fn send(
         &self,
-        access: &VaultAccess,
-        question: &Question<'_>,
-    ) -> Result<Answer, AskError> {
-        match ask(access, Some(&self.text), question).await {
-            Err(AskError::Forbidden) if !self.is_known => Err(AskError::Unknown),
-            asked => asked,
+        config: &VaultConfig,
+        request: &VaultRequest<'_>,
+    ) -> Result<VaultResponse, VaultError> {
+        match send_request(config, Some(&self.value), request).await {
+            Err(VaultError::Forbidden) if !self.is_confirmed => Err(VaultError::ForbiddenOrExpired),
+            result => result,
         }
     }
 }
 
-impl std::fmt::Debug for Desk {
+impl std::fmt::Debug for TokenManager {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Desk").finish_non_exhaustive()
     }
 }
 
-async fn log_in(access: &VaultAccess, number: u64) -> Result<Token, VaultLoginError> {
-    let credential = credential(access).await?;
+async fn log_in(config: &VaultConfig, generation: u64) -> Result<VaultToken, VaultLoginError> {
+    let credential = read_credential(config).await?;
     let credential = credential.as_ref().map(|text| text.as_str());
-    let body = match access.method {
-        Method::AppRole => json!({ "role_id": access.role, "secret_id": credential }),
-        Method::Kubernetes | Method::Token => json!({ "role": access.role, "jwt": credential }),
+    let body = match config.auth_method {
+        VaultAuthMethod::AppRole => json!({ "role_id": config.role, "secret_id": credential }),
+        VaultAuthMethod::Kubernetes | VaultAuthMethod::Token => {
+            json!({ "role": config.role, "jwt": credential })
+        }
     };
-    let mount = access.mount.as_deref().unwrap_or(access.method.as_str());
+    let mount = config.auth_mount.as_deref().unwrap_or(config.auth_method.as_str());
     let path = format!("auth/{mount}/login");
-    let answer = ask(access, None, &Question::write(&path, body)).await?;
-    let auth = answer.auth.ok_or(VaultLoginError::NoTokenInResponse)?;
-    let life = Life::new(auth.lease_duration, auth.renewable, Instant::now());
-    Ok(Token {
-        text: Arc::new(Zeroizing::new(auth.client_token)),
-        number,
-        is_own: true,
-        is_known: true,
-        life,
+    let response = send_request(config, None, &VaultRequest::post(&path, body)).await?;
+    let auth = response.auth.ok_or(VaultLoginError::NoTokenInResponse)?;
+    let ttl = LeaseTtl::new(auth.lease_duration, auth.renewable, Instant::now());
+    Ok(VaultToken {
+        value: Arc::new(Zeroizing::new(auth.client_token)),
+        generation,
+        is_from_login: true,
+        is_confirmed: true,
+        ttl,
     })
 }
 
 /// Looks up the TTL of an externally provided token. Its policy may forbid the lookup.
-async fn look_up(
-    access: &VaultAccess,
+async fn look_up_token(
+    config: &VaultConfig,
     text: Zeroizing<String>,
-    number: u64,
-) -> Result<Token, VaultLoginError> {
-    let life = Life::new(0, false, Instant::now());
-    let mut token = Token { text: Arc::new(text), number, is_own: false, is_known: true, life };
-    match token.ask(access, &Question::read("auth/token/lookup-self")).await {
-        Ok(answer) => {
-            let data = answer.data.unwrap_or_default();
+    generation: u64,
+) -> Result<VaultToken, VaultLoginError> {
+    let ttl = LeaseTtl::new(0, false, Instant::now());
+    let mut token =
+        VaultToken { value: Arc::new(text), generation, is_from_login: false, is_confirmed: true, ttl };
+    match token.send(config, &VaultRequest::get("auth/token/lookup-self")).await {
+        Ok(response) => {
+            let data = response.data.unwrap_or_default();
             let seconds = data.get("ttl").and_then(Value::as_u64).unwrap_or_default();
             let is_renewable = data.get("renewable").and_then(Value::as_bool).unwrap_or_default();
-            token.life = Life::new(seconds, is_renewable, Instant::now());
+            token.ttl = LeaseTtl::new(seconds, is_renewable, Instant::now());
         }
-        Err(AskError::Forbidden) => token.is_known = false,
+        Err(VaultError::Forbidden) => token.is_confirmed = false,
         Err(error) => return Err(error.into()),
     }
     Ok(token)
 }
 
-async fn credential(access: &VaultAccess) -> Result<Option<Zeroizing<String>>, VaultLoginError> {
-    let Some(place) = &access.credential else { return Ok(None) };
-    let read = place.read().await.map_err(VaultLoginError::UnreadableCredential)?;
-    let text = std::str::from_utf8(&read).map_err(|_| VaultLoginError::CredentialNotUtf8)?;
+async fn read_credential(config: &VaultConfig) -> Result<Option<Zeroizing<String>>, VaultLoginError> {
+    let Some(source) = &config.credential else { return Ok(None) };
+    let bytes = source.read().await.map_err(VaultLoginError::UnreadableCredential)?;
+    let text = std::str::from_utf8(&bytes).map_err(|_| VaultLoginError::CredentialNotUtf8)?;
     Ok(Some(Zeroizing::new(text.to_owned())))
 }

@@ -14,36 +14,36 @@ use tokio::{
     sync::{mpsc, watch},
 };
 use warren_core::trace::Tracer;
-use warren_group::{Group, OpenError, Options};
-use warren_identity::{TlsError, Trust, tls};
+use warren_group::{Group, OpenLogError, Options};
+use warren_identity::{TlsError, TrustStore, tls};
 use warren_net::dial::Connector;
-use warren_secrets::{Secrets, Vault};
-use warren_tunnel::{Budget, Bundles, Config as TunnelConfig, Role};
+use warren_secrets::{SealedSecrets, SecretStore};
+use warren_tunnel::{Budget, Bundles, Config as TunnelConfig, TunnelRole};
 
-use super::{Agent, Parts, readiness};
+use super::{Agent, BackgroundTasks, readiness};
 use crate::{
-    applications::Applications,
-    cloud::{self, Cloud},
-    config::{AgentConfig, Live, Token},
-    control::Desk,
-    departure::Departure,
-    enrol::{self, EnrolError},
-    identity::{Folder, Identity, StoredIdentityError},
-    inspection::GatewayTls,
-    journal::Journal,
-    logins::Logins,
-    membership::Membership,
+    applications::ApplicationClient,
+    config::{AgentConfig, RegistrationToken, ReloadableConfig},
+    control::ControlContext,
+    decommission::Decommission,
+    enroll::{self, EnrollError},
+    enrollment_client::{self, FailoverClient},
+    gateway_tls::GatewayTls,
+    identity::{AgentIdentity, DataDir, StoredIdentityError},
+    local_services::LocalServices,
+    log_buffer::LogBuffer,
+    logins::LoginClient,
+    membership::MembershipTask,
     metrics,
-    offers::Offers,
-    peer_address::advertised,
-    peers::{Dialer, Listener},
-    probes::Probes,
-    renewal::{Again, Renewal},
-    sessions::{Limits, Sessions},
-    sight::{Ready, Sight},
-    targets::{Targets, Veto},
-    uplink::{self, Uplink, Wiring},
-    vitals::Vitals,
+    peer_address::initial_peer_address,
+    peers::{PeerListener, TlsPeerDialer},
+    probes::HealthChecker,
+    renewal::{Reenrollment, RenewalTask},
+    sessions::{SessionHandler, SessionLimits},
+    status::{AgentInfo, StatusReader},
+    targets::{EgressPolicy, TargetDialer},
+    uplink::{self, TunnelContext, Uplink},
+    usage::UsageMonitor,
 };
 
 /// The agent failed to start.
@@ -59,9 +59,9 @@ pub enum StartError {
     #[error("failed to listen for peer connections on {address}")]
     Listen { address: SocketAddr, source: io::Error },
     #[error("enrollment failed")]
-    Enrol(#[from] EnrolError),
+    Enroll(#[from] EnrollError),
     #[error("failed to open the Raft log")]
-    Group(#[from] OpenError),
+    Group(#[from] OpenLogError),
 }
 
 impl StartError {
@@ -69,10 +69,10 @@ impl StartError {
     /// was recovered without this agent, and 1 otherwise.
     pub const fn exit_code(&self) -> u8 {
         match self {
-            Self::Ca { .. } | Self::Enrol(EnrolError::NoToken | EnrolError::TokenFile { .. }) => 2,
-            Self::Enrol(EnrolError::Refused(_) | EnrolError::WrongTokenType)
-            | Self::Group(OpenError::Superseded { .. }) => 3,
-            Self::Identity(_) | Self::Tls(_) | Self::Listen { .. } | Self::Enrol(_) | Self::Group(_) => 1,
+            Self::Ca { .. } | Self::Enroll(EnrollError::NoToken | EnrollError::TokenFile { .. }) => 2,
+            Self::Enroll(EnrollError::Rejected(_) | EnrollError::WrongTokenType)
+            | Self::Group(OpenLogError::Superseded { .. }) => 3,
+            Self::Identity(_) | Self::Tls(_) | Self::Listen { .. } | Self::Enroll(_) | Self::Group(_) => 1,
         }
     }
 }
@@ -80,201 +80,232 @@ impl StartError {
 pub(super) async fn build(
     config: AgentConfig,
     tracer: Tracer,
-    journal: Journal,
-    awaited: watch::Sender<Option<String>>,
+    log_buffer: LogBuffer,
+    pending_approval: watch::Sender<Option<String>>,
 ) -> Result<Agent, StartError> {
-    let folder = Folder::open(&config.data_dir)?;
-    if let Some(left) = folder.forget_left()? {
+    let data_dir = DataDir::open(&config.data_dir)?;
+    if let Some(previous_id) = data_dir.clear_if_left_group()? {
         tracing::info!(
-            previous_agent = left,
+            previous_agent = previous_id,
             "enrolling with a new ID because this agent has left its group"
         );
     }
     // Discard a stale leave request, which was meant for an earlier shutdown.
-    folder.take_leave_note(SystemTime::now())?;
-    config.way.tell(&config.gateways);
-    let (connector, extra) = (config.way.connector(), extra_roots(&config)?);
+    data_dir.take_leave_request(SystemTime::now())?;
+    config.proxy.log_routes(&config.gateways);
+    let (connector, extra_ca) = (config.proxy.connector(), load_extra_ca(&config)?);
     // Bind before enrolling, so that a port conflict does not use up the token.
-    let socket = bind(&config, &folder).await?;
-    let identity = Arc::new(identify(&config, &folder, &connector, extra.clone(), &awaited).await?);
+    let socket = bind_peer_listener(&config, &data_dir).await?;
+    let identity =
+        Arc::new(load_or_enroll(&config, &data_dir, &connector, extra_ca.clone(), &pending_approval).await?);
     let peer_bound =
         socket.local_addr().map_err(|source| StartError::Listen { address: config.peer_listen, source })?;
-    let (peer, whereabouts) = advertised(&config, &folder, peer_bound).await?;
-    let facts = Ready {
-        id: identity.facts.agent,
-        group: identity.facts.group,
-        group_name: identity.facts.group_name.clone(),
-        peer,
+    let (peer_address, address_detector) = initial_peer_address(&config, &data_dir, peer_bound).await?;
+    let info = AgentInfo {
+        id: identity.ids.agent,
+        group: identity.ids.group,
+        group_name: identity.ids.group_name.clone(),
+        peer_address,
     };
-    tell_metrics(&facts, &config.name);
+    record_info_metrics(&info, &config.name);
 
-    let (live, _) = watch::channel(Arc::new(config.live.clone()));
-    let veto = Veto::new(live.subscribe());
-    let group = open_group(&config, &facts, &identity, veto.clone()).await?;
+    let (live_config, _) = watch::channel(Arc::new(config.reloadable.clone()));
+    let egress = EgressPolicy::new(live_config.subscribe());
+    let group = open_group(&config, &info, &identity, egress.clone()).await?;
     let listeners = config.metrics_bound.into_iter().chain([peer_bound]);
-    let targets = Targets::new(group.watch(), veto).with_listeners(listeners);
-    let limits = Limits { sessions: config.sessions_max, pending_dials: config.pending_dials_max };
-    let vault = Vault { group: facts.group, view: group.watch() };
-    let secrets = Secrets::new(Live::secrets_reader(live.subscribe()), vault);
-    let vault_server = secrets.vault_server.clone();
-    let logins = Logins::new(targets.clone(), secrets.clone());
-    let applications = Applications::new(targets.clone(), secrets, Offers::new(live.subscribe()));
-    let (probes, ears) =
-        Probes::new(group.clone(), targets.clone(), logins.clone(), applications.clone(), live.subscribe());
-    let targets = targets.heard_by(ears.heard);
-    let sessions =
-        Sessions::new(targets, logins, applications, group.watch(), live.subscribe(), limits, tracer);
-    let tls = |shown, alpn| GatewayTls::new(identity.gateways.clone(), extra.clone(), shown, alpn);
-    let shown = || Some(identity.shown.clone());
-    let cloud = Cloud::new(config.gateways.clone(), connector.clone(), tls(shown(), cloud::ALPN)?);
+    let targets = TargetDialer::new(group.watch(), egress).with_listeners(listeners);
+    let limits = SessionLimits { sessions: config.max_sessions, pending_dials: config.max_pending_dials };
+    let sealed_secrets = SealedSecrets { group: info.group, view: group.watch() };
+    let secrets = SecretStore::new(ReloadableConfig::secrets_reader(live_config.subscribe()), sealed_secrets);
+    let vault_client = secrets.vault_client.clone();
+    let logins = LoginClient::new(targets.clone(), secrets.clone());
+    let applications =
+        ApplicationClient::new(targets.clone(), secrets, LocalServices::new(live_config.subscribe()));
+    let (health_checker, probe_channels) = HealthChecker::new(
+        group.clone(),
+        targets.clone(),
+        logins.clone(),
+        applications.clone(),
+        live_config.subscribe(),
+    );
+    let targets = targets.with_outcome_sender(probe_channels.dial_outcomes);
+    let sessions = SessionHandler::new(
+        targets,
+        logins,
+        applications,
+        group.watch(),
+        live_config.subscribe(),
+        limits,
+        tracer,
+    );
+    let tls = |client_cert, alpn| {
+        GatewayTls::new(identity.gateway_cas.clone(), extra_ca.clone(), client_cert, alpn)
+    };
+    let client_cert = || Some(identity.certificate.clone());
+    let client = FailoverClient::new(
+        config.gateways.clone(),
+        connector.clone(),
+        tls(client_cert(), enrollment_client::ALPN)?,
+    );
     let (renewed_tx, renewed) = mpsc::channel(1);
-    let again = match config.token.clone() {
+    let reenrollment = match config.token.clone() {
         Some(token) => {
             // Re-enrollment presents no certificate, because an expired one would fail the handshake.
-            let cloud = Cloud::new(config.gateways.clone(), connector.clone(), tls(None, cloud::ALPN)?);
-            Some(Again { cloud, token, name: config.name.clone() })
+            let client = FailoverClient::new(
+                config.gateways.clone(),
+                connector.clone(),
+                tls(None, enrollment_client::ALPN)?,
+            );
+            Some(Reenrollment { client, token, name: config.name.clone() })
         }
         None => None,
     };
-    let (vitals, vitals_seen) = Vitals::new(config.data_dir.clone());
-    let machine = TunnelConfig {
+    let (usage_monitor, usage) = UsageMonitor::new(config.data_dir.clone());
+    let tunnel_config = TunnelConfig {
         resume_timeout: config.resume_timeout,
         rustls_only: config.rustls_only,
         ..TunnelConfig::default()
     };
-    let wiring = Wiring {
+    let tunnel_context = TunnelContext {
         gateways: config.gateways.clone(),
         connector,
-        tls: tls(shown(), uplink::ALPN)?,
+        tls: tls(client_cert(), uplink::ALPN)?,
         sessions: sessions.clone(),
-        desk: Desk::new(group.clone(), identity.clone(), sessions.carried(), vitals_seen, ears.looked)
-            .with_site_key(live.subscribe())
-            .with_looker(probes.looker())
-            .with_journal(journal, live.subscribe()),
-        bundles: Bundles::new(Role::Agent, machine, Budget::default()),
-        boot: folder.next_boot(SystemTime::now(), rand::random())?,
+        control: ControlContext::new(
+            group.clone(),
+            identity.clone(),
+            sessions.open_count(),
+            usage,
+            probe_channels.progress,
+        )
+        .with_site_key(live_config.subscribe())
+        .with_prober(health_checker.prober())
+        .with_log_buffer(log_buffer, live_config.subscribe()),
+        bundles: Bundles::new(TunnelRole::Agent, tunnel_config, Budget::default()),
+        boot_id: data_dir.next_boot_id(SystemTime::now(), rand::random())?,
     };
-    let (uplink, tunnels, uplink_status) = Uplink::new(wiring, config.tunnels);
-    let membership = Membership {
+    let (uplink, tunnels, uplink_status) = Uplink::new(tunnel_context, config.tunnels);
+    let membership = MembershipTask {
         group: group.clone(),
-        cloud: cloud.clone(),
-        me: facts.id,
+        enrollment_client: client.clone(),
+        me: info.id,
         name: config.name.clone(),
-        address: facts.peer.clone(),
-        whereabouts,
+        address: info.peer_address.clone(),
+        address_detector,
         app: config.app.clone(),
     };
-    let departure = Departure { group: group.clone(), cloud: cloud.clone(), folder, me: facts.id };
-    let sight = Sight {
-        facts: facts.clone(),
+    let decommission =
+        Decommission { group: group.clone(), enrollment_client: client.clone(), data_dir, agent_id: info.id };
+    let status_reader = StatusReader {
+        info: info.clone(),
         gateways: config.gateways.clone(),
         view: group.watch(),
-        live: live.subscribe(),
-        away: uplink.away(),
-        findings: probes.findings(),
+        config: live_config.subscribe(),
+        outage: uplink.outage(),
+        health_results: health_checker.results(),
         sessions: sessions.clone(),
     };
-    let parts = Parts {
-        listener: Listener::new(socket, &identity)?,
+    let background = BackgroundTasks {
+        listener: PeerListener::new(socket, &identity)?,
         uplink,
         renewed,
-        probes,
-        vitals,
+        health_checker,
+        usage_monitor,
         membership,
-        renewal: Renewal::new(identity, cloud, renewed_tx).with_token(again),
-        vault_server,
+        renewal: RenewalTask::new(identity, client, renewed_tx).with_reenrollment(reenrollment),
+        vault_client,
     };
-    let readiness = readiness::Board::new();
+    let readiness = readiness::ReadinessTracker::new();
     Ok(Agent {
         config,
-        facts,
+        info,
         group,
-        live,
+        reloadable_config: live_config,
         sessions,
         tunnels,
-        departure,
+        decommission,
         uplink_status,
         readiness,
-        sight,
-        parts,
+        status_reader,
+        background,
     })
 }
 
 /// Publishes the metrics that identify this agent, so that monitoring sees it before it has a tunnel.
-fn tell_metrics(facts: &Ready, name: &str) {
+fn record_info_metrics(info: &AgentInfo, name: &str) {
     let labels =
-        [("group", facts.group_name.clone()), ("agent", name.to_owned()), ("id", facts.id.to_string())];
+        [("group", info.group_name.clone()), ("agent", name.to_owned()), ("id", info.id.to_string())];
     ::metrics::gauge!(metrics::INFO, &labels).set(1.0);
     ::metrics::gauge!(metrics::TUNNELS).set(0.0);
 }
 
-async fn bind(config: &AgentConfig, folder: &Folder) -> Result<TcpListener, StartError> {
+async fn bind_peer_listener(config: &AgentConfig, data_dir: &DataDir) -> Result<TcpListener, StartError> {
     let address = config.peer_listen;
     let failed = |source| StartError::Listen { address, source };
-    let socket = Listener::bind(address, folder.remembered_port()).await.map_err(failed)?;
+    let socket = PeerListener::bind(address, data_dir.last_peer_port()).await.map_err(failed)?;
     if address.port() == 0 {
-        folder.remember_port(socket.local_addr().map_err(failed)?.port())?;
+        data_dir.store_peer_port(socket.local_addr().map_err(failed)?.port())?;
     }
     Ok(socket)
 }
 
 /// Loads the identity from disk, or enrolls with the registration token to obtain one.
-async fn identify(
+async fn load_or_enroll(
     config: &AgentConfig,
-    folder: &Folder,
+    data_dir: &DataDir,
     connector: &Arc<dyn Connector>,
-    extra: Option<Arc<Trust>>,
-    awaited: &watch::Sender<Option<String>>,
-) -> Result<Identity, StartError> {
-    let ca = config.ca.as_deref().map(read_roots).transpose()?;
-    if let Some(identity) = folder.identity(ca.as_deref())? {
-        warn_of_other_group(&identity, config.token.as_ref());
+    extra_ca: Option<Arc<TrustStore>>,
+    pending_approval: &watch::Sender<Option<String>>,
+) -> Result<AgentIdentity, StartError> {
+    let ca = config.ca.as_deref().map(read_ca_file).transpose()?;
+    if let Some(identity) = data_dir.load_identity(ca.as_deref())? {
+        warn_if_token_is_for_other_group(&identity, config.token.as_ref());
         return Ok(identity);
     }
-    let roots = Trust::new(tls::gateway_roots(ca.as_deref(), None)?)?;
-    let tls = GatewayTls::new(roots, extra, None, cloud::ALPN)?;
-    let cloud = Cloud::new(config.gateways.clone(), connector.clone(), tls);
-    enrol::enrol(&cloud, folder, config.token.as_ref(), &config.name, awaited).await?;
+    let roots = TrustStore::new(tls::gateway_roots(ca.as_deref(), None)?)?;
+    let tls = GatewayTls::new(roots, extra_ca, None, enrollment_client::ALPN)?;
+    let client = FailoverClient::new(config.gateways.clone(), connector.clone(), tls);
+    enroll::enroll(&client, data_dir, config.token.as_ref(), &config.name, pending_approval).await?;
     let path = config.data_dir.join("agent.json");
-    Ok(folder.identity(ca.as_deref())?.ok_or(StoredIdentityError::Missing { path })?)
+    Ok(data_dir.load_identity(ca.as_deref())?.ok_or(StoredIdentityError::Missing { path })?)
 }
 
 /// Warns if the token is for another group. The stored identity takes precedence, so moving an agent to
 /// another group requires an empty data directory.
-fn warn_of_other_group(identity: &Identity, token: Option<&Token>) {
-    let claimed = token.and_then(|token| token.read().ok()).and_then(|text| enrol::claimed_group(&text));
-    let own = identity.facts.group;
+fn warn_if_token_is_for_other_group(identity: &AgentIdentity, token: Option<&RegistrationToken>) {
+    let claimed = token.and_then(|token| token.read().ok()).and_then(|text| enroll::claimed_group(&text));
+    let own = identity.ids.group;
     if let Some(other) = claimed.filter(|group| *group != own) {
         tracing::warn!(group = %own, token_group = %other, "ignoring the registration token because this agent is already enrolled in a different group");
     }
 }
 
 /// Loads the `extra_ca` certificates, which belong to TLS inspection proxies, into one trust store.
-pub(crate) fn extra_roots(config: &AgentConfig) -> Result<Option<Arc<Trust>>, StartError> {
-    let files = config.extra_ca.iter().map(|path| read_roots(path));
+pub(crate) fn load_extra_ca(config: &AgentConfig) -> Result<Option<Arc<TrustStore>>, StartError> {
+    let files = config.extra_ca.iter().map(|path| read_ca_file(path));
     let pem = files.collect::<Result<Vec<_>, _>>()?;
-    Ok(if pem.is_empty() { None } else { Some(Trust::from_pem(&pem.join("\n"))?) })
+    Ok(if pem.is_empty() { None } else { Some(TrustStore::from_pem(&pem.join("\n"))?) })
 }
 
-pub(crate) fn read_roots(path: &Path) -> Result<String, StartError> {
+pub(crate) fn read_ca_file(path: &Path) -> Result<String, StartError> {
     fs::read_to_string(path).map_err(|source| StartError::Ca { path: path.to_owned(), source })
 }
 
 async fn open_group(
     config: &AgentConfig,
-    facts: &Ready,
-    identity: &Identity,
-    veto: Veto,
+    info: &AgentInfo,
+    identity: &AgentIdentity,
+    egress: EgressPolicy,
 ) -> Result<Group, StartError> {
     let options = Options {
-        group: facts.group,
-        me: facts.id,
+        group: info.group,
+        me: info.id,
         name: config.name.clone(),
-        peer_address: facts.peer.clone(),
+        peer_address: info.peer_address.clone(),
         version: crate::VERSION.to_owned(),
         data_dir: config.data_dir.clone(),
         profile: config.raft_profile,
     };
-    let dialer = Dialer::new(identity, veto, &facts.peer)?;
+    let dialer = TlsPeerDialer::new(identity, egress, &info.peer_address)?;
     Ok(Group::open(options, Arc::new(dialer)).await?)
 }

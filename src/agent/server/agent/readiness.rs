@@ -14,12 +14,12 @@ pub struct Readiness {
     /// Number of verified tunnels.
     pub tunnels: usize,
     /// The agent is a member of its group and has applied its config.
-    pub member: bool,
+    pub is_member: bool,
     pub draining: bool,
     /// A gateway reported that this agent has been revoked.
     pub revoked: bool,
     /// There is no tunnel, and the outbound proxy rejects connections to the gateway.
-    pub barred: bool,
+    pub proxy_rejected: bool,
 }
 
 impl Readiness {
@@ -29,7 +29,7 @@ impl Readiness {
     /// gateway, and traffic must not wait for quorum. A proxy rejection is a local problem, so it does stop a
     /// rollout.
     pub const fn is_ready(&self) -> bool {
-        !self.draining && !self.revoked && !self.barred && (self.tunnels > 0 || self.member)
+        !self.draining && !self.revoked && !self.proxy_rejected && (self.tunnels > 0 || self.is_member)
     }
 
     /// Returns the reasons why the agent is not ready, or nothing if it is ready.
@@ -37,30 +37,30 @@ impl Readiness {
         let reasons = [
             (self.draining, "draining"),
             (self.revoked, "the agent has been revoked"),
-            (self.barred, "the proxy rejected the connection to the gateway"),
+            (self.proxy_rejected, "the proxy rejected the connection to the gateway"),
             (
-                self.tunnels == 0 && !self.member,
+                self.tunnels == 0 && !self.is_member,
                 "no tunnel is established and the agent has not joined its group",
             ),
         ];
-        reasons.into_iter().filter(|(holds, _)| *holds).map(|(_, reason)| reason).collect()
+        reasons.into_iter().filter(|(applies, _)| *applies).map(|(_, reason)| reason).collect()
     }
 }
 
 /// Maintains the current [`Readiness`]. Cheap to clone.
 #[derive(Debug, Clone)]
-pub(super) struct Board(Arc<watch::Sender<Readiness>>);
+pub(super) struct ReadinessTracker(Arc<watch::Sender<Readiness>>);
 
-impl Board {
+impl ReadinessTracker {
     pub(super) fn new() -> Self {
         Self(Arc::new(watch::Sender::new(Readiness::default())))
     }
 
-    pub(super) fn watch(&self) -> watch::Receiver<Readiness> {
+    pub(super) fn subscribe(&self) -> watch::Receiver<Readiness> {
         self.0.subscribe()
     }
 
-    pub(super) fn drain(&self) {
+    pub(super) fn set_draining(&self) {
         self.0.send_modify(|readiness| readiness.draining = true);
     }
 
@@ -72,15 +72,16 @@ impl Board {
         stop: CancellationToken,
     ) {
         loop {
-            let UplinkStatus { verified, revoked, barred } = *uplink.borrow_and_update();
-            let member = {
+            let UplinkStatus { verified, revoked, proxy_rejected } = *uplink.borrow_and_update();
+            let is_member = {
                 let view = views.borrow_and_update();
                 is_member(&view, view.me)
             };
             self.0.send_if_modified(|readiness| {
-                let barred = barred && verified == 0;
-                let fresh = Readiness { tunnels: verified, member, revoked, barred, ..*readiness };
-                std::mem::replace(readiness, fresh) != fresh
+                let proxy_rejected = proxy_rejected && verified == 0;
+                let updated =
+                    Readiness { tunnels: verified, is_member, revoked, proxy_rejected, ..*readiness };
+                std::mem::replace(readiness, updated) != updated
             });
             tokio::select! {
                 () = stop.cancelled() => return,
@@ -98,15 +99,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn either_a_tunnel_or_a_config_will_do() {
+    fn tunnel_or_membership_makes_agent_ready() {
         let nothing = Readiness::default();
         assert!(!nothing.is_ready());
         assert_eq!(nothing.reasons(), ["no tunnel is established and the agent has not joined its group"]);
         let tunnel = Readiness { tunnels: 1, ..nothing };
-        let member = Readiness { member: true, ..nothing };
+        let member = Readiness { is_member: true, ..nothing };
         assert!(tunnel.is_ready() && member.is_ready() && member.reasons().is_empty());
         assert!(!Readiness { draining: true, ..tunnel }.is_ready());
-        assert!(!Readiness { barred: true, ..member }.is_ready());
+        assert!(!Readiness { proxy_rejected: true, ..member }.is_ready());
         assert_eq!(Readiness { revoked: true, ..member }.reasons().len(), 1);
     }
 }

@@ -21,41 +21,42 @@ use tokio::{
     io::{AsyncWriteExt, copy_bidirectional},
     time::timeout,
 };
-use warren_core::config::{Credentials, Host, HttpTls};
+use warren_core::config::{HostHeader, HttpCredentials, HttpTls};
 use warren_protocols::http::{
-    HEADERS_MAX, Route, UnsafeRequest, binds_connection, may_repeat, prepare_credentialed, remove_alike,
+    MAX_HEADERS, UnsafeRequest, UpstreamRoute, has_connection_auth, is_retryable, prepare_credentialed,
+    remove_all_spellings,
 };
 use warren_tunnel::{
     OpenResult, ResetReason, SessionError, SessionStream,
-    splice::{SpliceEnd, SpliceReport},
+    splice::{SpliceOutcome, SpliceReport},
 };
 
 use super::{
-    Application, Applications, Line, ResourceSecrets, Upstream, answers::Answers, credentials::Addition,
-    line::Body, ntlm,
+    Application, ApplicationClient, ResourceSecrets, Upstream, UpstreamConnection, connection::Body,
+    credentials::RequestCredential, ntlm, response_counters::ResponseCounters,
 };
 use crate::logins::LoginFailure;
 
 /// How long a connection has to become idle after its session ends, to return to the pool.
-const FREE_WITHIN: Duration = Duration::from_secs(1);
-const WINDOW: u32 = 4 << 20;
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
+const HTTP2_WINDOW: u32 = 4 << 20;
 /// Maximum number of response bytes that are buffered while the gateway is not reading.
-const BUFFER_MAX: usize = 64 << 10;
+const MAX_BUFFER_LEN: usize = 64 << 10;
 
 /// A connection to an application, for the requests of one session.
-pub(crate) struct Exchange {
-    pub(super) applications: Applications,
+pub(crate) struct HttpSessionProxy {
+    pub(super) applications: ApplicationClient,
     pub(super) upstream: Upstream,
     pub(super) is_http2: bool,
     /// Whether the first request is retried if its pooled connection turns out to be closed.
-    pub(super) may_repeat: bool,
+    pub(super) may_retry: bool,
     /// The secrets for the first request. Later requests reload them.
     pub(super) secrets: ResourceSecrets,
-    pub(super) within: Duration,
+    pub(super) time_limit: Duration,
     /// Returns whether the resource is unchanged since the session began.
     pub(super) is_current: IsCurrent,
-    pub(super) answers: Answers,
-    pub(super) state: Mutex<State>,
+    pub(super) counters: ResponseCounters,
+    pub(super) state: Mutex<ProxyState>,
 }
 
 pub(crate) type IsCurrent = Box<dyn Fn() -> bool + Send + Sync>;
@@ -64,7 +65,7 @@ pub(crate) type IsCurrent = Box<dyn Fn() -> bool + Send + Sync>;
 /// new one.
 #[derive(Debug, Error)]
 #[error("the resource's config has changed")]
-struct Stale;
+struct StaleSession;
 
 /// Why the application did not respond to a request.
 #[derive(Debug, Error)]
@@ -78,104 +79,109 @@ enum RequestError {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct State {
-    line: Option<Line>,
+pub(super) struct ProxyState {
+    connection: Option<UpstreamConnection>,
     /// Set if the application has switched protocols.
     upgrade: Option<OnUpgrade>,
     /// The connection must not carry another request, for example because NTLM has authenticated it.
-    is_bound: bool,
+    must_close: bool,
     /// Whether the session has had a request.
-    has_begun: bool,
+    has_served_request: bool,
 }
 
-impl State {
-    pub(super) fn new(line: Line) -> Self {
-        Self { line: Some(line), ..Self::default() }
+impl ProxyState {
+    pub(super) fn new(connection: UpstreamConnection) -> Self {
+        Self { connection: Some(connection), ..Self::default() }
     }
 }
 
-impl fmt::Debug for Exchange {
+impl fmt::Debug for HttpSessionProxy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Exchange").field("upstream", &self.upstream).finish_non_exhaustive()
     }
 }
 
-impl Exchange {
+impl HttpSessionProxy {
     /// Serves the session's requests until it ends.
     pub(crate) async fn serve(self, session: SessionStream) -> SpliceReport {
-        let (exchange, meter) = (Arc::new(self), session.meter());
-        let passing = exchange.clone();
+        let (proxy, meter) = (Arc::new(self), session.meter());
+        let service_proxy = proxy.clone();
         let service = service_fn(move |request| {
-            let exchange = passing.clone();
-            Box::pin(async move { exchange.pass(request).await })
+            let proxy = service_proxy.clone();
+            Box::pin(async move { proxy.handle_request(request).await })
         });
-        let end = if exchange.is_http2 {
+        let end = if proxy.is_http2 {
             let mut builder = http2::Builder::new(TokioExecutor::new());
             builder
                 .timer(TokioTimer::new())
-                .initial_stream_window_size(WINDOW)
-                .initial_connection_window_size(WINDOW);
+                .initial_stream_window_size(HTTP2_WINDOW)
+                .initial_connection_window_size(HTTP2_WINDOW);
             // The gateway closes the connection.
             drop(builder.serve_connection(TokioIo::new(session), service).await);
-            SpliceEnd::Finished
+            SpliceOutcome::Finished
         } else {
             let mut builder = http1::Builder::new();
             // The agent's config file may define the folder or commands differently by the next request.
-            builder.keep_alive(exchange.upstream.application().is_some());
+            builder.keep_alive(proxy.upstream.application().is_some());
             builder.preserve_header_case(true).auto_date_header(false);
-            builder.max_headers(HEADERS_MAX).max_buf_size(BUFFER_MAX);
+            builder.max_headers(MAX_HEADERS).max_buf_size(MAX_BUFFER_LEN);
             let mut connection = builder.serve_connection(TokioIo::new(session), service);
             let served = poll_fn(|cx| connection.poll_without_shutdown(cx)).await;
             let parts = connection.into_parts();
-            exchange.finish(parts.io.into_inner(), parts.read_buf, served).await
+            proxy.finish(parts.io.into_inner(), parts.read_buf, served).await
         };
-        exchange.free();
+        proxy.release_connection();
         SpliceReport { to_socket: meter.received(), from_socket: meter.sent(), end }
     }
 
-    async fn finish(&self, mut session: SessionStream, read: Bytes, served: hyper::Result<()>) -> SpliceEnd {
+    async fn finish(
+        &self,
+        mut session: SessionStream,
+        buffered: Bytes,
+        served: hyper::Result<()>,
+    ) -> SpliceOutcome {
         if let Err(error) = served {
             // A session that the caller has reset is not the target's failure.
-            if let Some(cut) = session.cut().now_or_never() {
-                return SpliceEnd::Session(cut);
+            if let Some(reset) = session.wait_for_reset().now_or_never() {
+                return SpliceOutcome::Session(reset);
             }
             let (reason, detail) = (ResetReason::TargetReset, error.to_string());
             session.reset(reason, &detail);
-            return SpliceEnd::Session(SessionError { reason, detail, by_peer: false });
+            return SpliceOutcome::Session(SessionError { reason, detail, by_peer: false });
         }
         let upgrade = self.state.lock().upgrade.take();
         let Some(upgrade) = upgrade else {
-            session.part().await;
-            return SpliceEnd::Finished;
+            session.close_gracefully().await;
+            return SpliceOutcome::Finished;
         };
-        let carried = async {
+        let copy = async {
             let mut application = TokioIo::new(upgrade.await.map_err(std::io::Error::other)?);
-            application.write_all(&read).await?;
+            application.write_all(&buffered).await?;
             copy_bidirectional(&mut session, &mut application).await
         };
-        carried.await.map_or_else(SpliceEnd::Socket, |_| SpliceEnd::Finished)
+        copy.await.map_or_else(SpliceOutcome::Socket, |_| SpliceOutcome::Finished)
     }
 
-    async fn pass(&self, request: Request<Incoming>) -> Result<Response<Body>, Stale> {
+    async fn handle_request(&self, request: Request<Incoming>) -> Result<Response<Body>, StaleSession> {
         let (head, body) = request.into_parts();
-        let is_first = !std::mem::replace(&mut self.state.lock().has_begun, true);
-        let (secrets, repeats) = match is_first {
-            true => (self.secrets.clone(), self.may_repeat),
-            false => (self.renew().await?, may_repeat(&head)),
+        let is_first = !std::mem::replace(&mut self.state.lock().has_served_request, true);
+        let (secrets, retryable) = match is_first {
+            true => (self.secrets.clone(), self.may_retry),
+            false => (self.reload_secrets().await?, is_retryable(&head)),
         };
-        let has_ntlm = self.upstream.application().is_some_and(|known| known.http.has_ntlm());
-        let mut is_bound = has_ntlm || binds_connection(&head.headers);
-        let repeats = repeats && body.is_end_stream();
-        let answered = self.send(head, body, &secrets, repeats).await;
-        is_bound |= self.state.lock().is_bound;
-        let mut response = match answered {
+        let has_ntlm = self.upstream.application().is_some_and(|application| application.http.has_ntlm());
+        let mut must_close = has_ntlm || has_connection_auth(&head.headers);
+        let retryable = retryable && body.is_end_stream();
+        let result = self.send_with_retry(head, body, &secrets, retryable).await;
+        must_close |= self.state.lock().must_close;
+        let mut response = match result {
             Ok(mut response) => {
-                is_bound |= binds_connection(response.headers());
-                if let (StatusCode::UNAUTHORIZED, Some(Credentials::OAuth(account))) = (
+                must_close |= has_connection_auth(response.headers());
+                if let (StatusCode::UNAUTHORIZED, Some(HttpCredentials::OAuth(account))) = (
                     response.status(),
-                    self.upstream.application().and_then(|known| known.http.credentials.as_ref()),
+                    self.upstream.application().and_then(|application| application.http.credentials.as_ref()),
                 ) {
-                    self.applications.tokens.forget(account);
+                    self.applications.tokens.invalidate(account);
                 }
                 if response.headers().contains_key(header::TRANSFER_ENCODING) {
                     // `Transfer-Encoding` takes precedence (RFC 9112, section 6.3), and the gateway would
@@ -192,40 +198,47 @@ impl Exchange {
                 error.to_response(&self.upstream)
             }
         };
-        self.answers.count(response.status());
-        let is_last = is_bound || self.state.lock().line.as_ref().is_some_and(Line::is_old);
+        self.counters.record(response.status());
+        let is_last =
+            must_close || self.state.lock().connection.as_ref().is_some_and(UpstreamConnection::is_expired);
         if is_last && response.status() != StatusCode::SWITCHING_PROTOCOLS {
             response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
         }
-        self.state.lock().is_bound = is_bound;
+        self.state.lock().must_close = must_close;
         Ok(response)
     }
 
     /// Reloads the secrets for a later request. Fails if the resource, the egress policy or the TLS secrets
     /// have changed.
-    async fn renew(&self) -> Result<ResourceSecrets, Stale> {
-        let Application { http, key } = self.upstream.application().ok_or(Stale)?;
-        let now = self.applications.application(&key.resource, &key.target, http, self.is_http2);
-        let handshake = self.state.lock().line.as_ref().map(|line| line.handshake().clone()).ok_or(Stale)?;
-        if !(self.is_current)() || now.key != *key {
-            return Err(Stale);
+    async fn reload_secrets(&self) -> Result<ResourceSecrets, StaleSession> {
+        let Application { http, key } = self.upstream.application().ok_or(StaleSession)?;
+        let current = self.applications.describe_application(&key.resource, &key.target, http, self.is_http2);
+        let handshake = self
+            .state
+            .lock()
+            .connection
+            .as_ref()
+            .map(|connection| connection.tls_info().clone())
+            .ok_or(StaleSession)?;
+        if !(self.is_current)() || current.key != *key {
+            return Err(StaleSession);
         }
-        let secrets = self.applications.read_secrets(&now).await.map_err(|_| Stale)?;
+        let secrets = self.applications.read_secrets(&current).await.map_err(|_| StaleSession)?;
         let authorizing =
-            self.applications.authorize(&now, &secrets, handshake.peer.as_ref(), None, self.within);
+            self.applications.authorize(&current, &secrets, handshake.peer.as_ref(), None, self.time_limit);
         if handshake.secrets != secrets.tls || authorizing.await.is_err() {
-            return Err(Stale);
+            return Err(StaleSession);
         }
         Ok(secrets)
     }
 
     /// Sends the request. If `may_retry` is set and the connection fails, retries once on a new connection.
-    async fn send(
+    async fn send_with_retry(
         &self,
         mut head: request::Parts,
         body: Incoming,
         secrets: &ResourceSecrets,
-        may_repeat: bool,
+        may_retry: bool,
     ) -> Result<Response<Incoming>, RequestError> {
         let prepared = match self.credentialed_route() {
             Some(route) => {
@@ -235,57 +248,58 @@ impl Exchange {
             None => None,
         };
         let authority = prepared.as_ref().map(|prepared| prepared.authority.as_str());
-        let again = may_repeat.then(|| head.clone());
-        let line = self.state.lock().line.take();
-        let mut line =
-            line.ok_or_else(|| RequestError::Upstream("the upstream connection is closed".to_owned()))?;
-        self.state.lock().is_bound |= prepared.as_ref().is_some_and(|prepared| prepared.is_last);
-        let answered = self.ask(&mut line, head, body.boxed_unsync(), secrets, authority).await;
-        let (response, line) = match (answered, again) {
-            (Ok(response), _) => (response, line),
+        let retry_head = may_retry.then(|| head.clone());
+        let connection = self.state.lock().connection.take();
+        let mut connection = connection
+            .ok_or_else(|| RequestError::Upstream("the upstream connection is closed".to_owned()))?;
+        self.state.lock().must_close |= prepared.as_ref().is_some_and(|prepared| prepared.closes_connection);
+        let result =
+            self.send_authorized(&mut connection, head, body.boxed_unsync(), secrets, authority).await;
+        let (response, connection) = match (result, retry_head) {
+            (Ok(response), _) => (response, connection),
             (Err(RequestError::Upstream(_)), Some(head)) => {
-                let mut line = self.applications.dial(&self.upstream, secrets, self.within).await?;
+                let mut connection = self.applications.dial(&self.upstream, secrets, self.time_limit).await?;
                 let empty = Empty::new().map_err(|never: Infallible| match never {}).boxed_unsync();
-                (self.ask(&mut line, head, empty, secrets, authority).await?, line)
+                (self.send_authorized(&mut connection, head, empty, secrets, authority).await?, connection)
             }
             (Err(error), _) => return Err(error),
         };
-        self.state.lock().line = Some(line);
+        self.state.lock().connection = Some(connection);
         Ok(response)
     }
 
     /// Returns `None` unless requests use the site's credentials or client certificate.
-    fn credentialed_route(&self) -> Option<Route<'_>> {
+    fn credentialed_route(&self) -> Option<UpstreamRoute<'_>> {
         let Application { http, key } = self.upstream.application()?;
-        http.secrets().next().map(|_| Route {
+        http.secrets().next().map(|_| UpstreamRoute {
             authority: &key.authority,
-            preserve_host: http.host == Host::Keep,
+            preserve_host: http.host == HostHeader::Preserve,
             is_tls: key.tls != HttpTls::Off,
             is_http2: self.is_http2,
         })
     }
 
     /// Adds the site's credentials, if their policies allow this request on this connection, and sends it.
-    async fn ask(
+    async fn send_authorized(
         &self,
-        line: &mut Line,
+        connection: &mut UpstreamConnection,
         mut head: request::Parts,
         body: Body,
         secrets: &ResourceSecrets,
         authority: Option<&str>,
     ) -> Result<Response<Incoming>, RequestError> {
-        let addition = match self.upstream.application() {
+        let site_credential = match self.upstream.application() {
             Some(application) => {
-                let handshake = line.handshake().clone();
+                let handshake = connection.tls_info().clone();
                 let peer = handshake.peer.as_ref();
-                self.applications.authorize(application, secrets, peer, authority, self.within).await?
+                self.applications.authorize(application, secrets, peer, authority, self.time_limit).await?
             }
             None => None,
         };
-        let credential = match addition {
-            Some(Addition::Header(name, value)) => Some((name, Some(value))),
-            Some(Addition::Ntlm(account)) => {
-                let login = timeout(self.within, ntlm::log_in(line, &head, &account)).await;
+        let credential = match site_credential {
+            Some(RequestCredential::Header(name, value)) => Some((name, Some(value))),
+            Some(RequestCredential::Ntlm(account)) => {
+                let login = timeout(self.time_limit, ntlm::log_in(connection, &head, &account)).await;
                 let login = login.unwrap_or(Err(ntlm::NtlmLoginError::Timeout));
                 Some((
                     header::AUTHORIZATION,
@@ -295,45 +309,46 @@ impl Exchange {
             None => None,
         };
         if let Some((name, value)) = &credential {
-            remove_alike(&mut head.headers, name);
+            remove_all_spellings(&mut head.headers, name);
             if let Some(value) = value {
                 head.headers.insert(name, value.clone());
             }
         }
-        let sent = line.send(Request::from_parts(head, body)).await;
-        let mut response = sent.map_err(|error| RequestError::Upstream(told(&error)))?;
+        let sent = connection.send(Request::from_parts(head, body)).await;
+        let mut response = sent.map_err(|error| RequestError::Upstream(describe_error(&error)))?;
         if let Some((name, _)) = &credential {
             // Some servers copy request headers into the response. This goes by name, because matching the value
             // would let the gateway confirm a guess that it had the server reflect.
-            remove_alike(response.headers_mut(), name);
+            remove_all_spellings(response.headers_mut(), name);
         }
         Ok(response)
     }
 
     /// Returns the connection to the pool if it can be reused.
-    fn free(&self) {
-        let State { line, upgrade: None, is_bound: false, .. } = std::mem::take(&mut *self.state.lock())
+    fn release_connection(&self) {
+        let ProxyState { connection, upgrade: None, must_close: false, .. } =
+            std::mem::take(&mut *self.state.lock())
         else {
             return;
         };
         // Only connections to applications are pooled.
-        let Some((mut line, application)) = line.zip(self.upstream.application()) else {
+        let Some((mut connection, application)) = connection.zip(self.upstream.application()) else {
             return;
         };
         let key = application.key.clone();
         let pool = self.applications.pool.clone();
-        if line.is_ready() {
-            return pool.put(key, line);
+        if connection.is_ready() {
+            return pool.put(key, connection);
         }
         tokio::spawn(async move {
-            if let Ok(Ok(())) = timeout(FREE_WITHIN, line.ready()).await {
-                pool.put(key, line);
+            if let Ok(Ok(())) = timeout(RELEASE_TIMEOUT, connection.ready()).await {
+                pool.put(key, connection);
             }
         });
     }
 }
 
-fn told(error: &hyper::Error) -> String {
+fn describe_error(error: &hyper::Error) -> String {
     let source = std::error::Error::source(error).map(|source| format!(": {source}"));
     format!("{error}{}", source.unwrap_or_default())
 }

@@ -13,18 +13,18 @@ use hyper::{
     http::request,
 };
 use thiserror::Error;
-use warren_protocols::ntlm::{self, Login, NtlmError};
+use warren_protocols::ntlm::{self, NtlmError, NtlmLogin};
 use zeroize::Zeroizing;
 
-use super::Line;
+use super::UpstreamConnection;
 
 /// IIS may offer only `Negotiate`, under which it accepts the same messages.
 const SCHEMES: [&str; 2] = ["NTLM", "Negotiate"];
 /// Seconds from 1601 to 1970.
-const EPOCH: u64 = 11_644_473_600;
+const FILETIME_EPOCH_OFFSET_S: u64 = 11_644_473_600;
 
 #[derive(Clone)]
-pub(super) struct Account {
+pub(super) struct NtlmAccount {
     pub(super) user: String,
     pub(super) password: Arc<Zeroizing<Vec<u8>>>,
     pub(super) host: String,
@@ -34,7 +34,7 @@ pub(super) struct Account {
 #[derive(Debug, Error)]
 pub(super) enum NtlmLoginError {
     #[error("the server does not offer NTLM authentication")]
-    NotOffered,
+    NotAvailable,
     #[error("NTLM authentication timed out")]
     Timeout,
     #[error(transparent)]
@@ -47,7 +47,7 @@ pub(super) enum NtlmLoginError {
     Header(#[from] header::InvalidHeaderValue),
 }
 
-impl fmt::Debug for Account {
+impl fmt::Debug for NtlmAccount {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Account").field("user", &self.user).finish_non_exhaustive()
     }
@@ -56,44 +56,44 @@ impl fmt::Debug for Account {
 /// Returns the `Authorization` value for the request `head` on this connection, or `None` if the application
 /// needs no authentication.
 pub(super) async fn log_in(
-    line: &mut Line,
+    connection: &mut UpstreamConnection,
     head: &request::Parts,
-    account: &Account,
+    account: &NtlmAccount,
 ) -> Result<Option<HeaderValue>, NtlmLoginError> {
     for scheme in SCHEMES {
-        let asks = format!("{scheme} {}", BASE64_STANDARD.encode(ntlm::negotiate()));
-        let mut request = Request::head(head.uri.clone()).header(header::AUTHORIZATION, asks);
+        let negotiate = format!("{scheme} {}", BASE64_STANDARD.encode(ntlm::negotiate_message()));
+        let mut request = Request::head(head.uri.clone()).header(header::AUTHORIZATION, negotiate);
         if let Some(host) = head.headers.get(header::HOST) {
             request = request.header(header::HOST, host);
         }
         let empty = Empty::<Bytes>::new().map_err(|never| match never {}).boxed_unsync();
         let request = request.body(empty)?;
-        let response = line.send(request).await?;
+        let response = connection.send(request).await?;
         if response.status() != StatusCode::UNAUTHORIZED {
             return Ok(None);
         }
-        let Some(challenge) = challenge(response.headers(), scheme) else { continue };
-        let login = Login {
+        let Some(challenge) = find_challenge(response.headers(), scheme) else { continue };
+        let login = NtlmLogin {
             user: &account.user,
             password: &account.password,
             host: &account.host,
-            end_point: line.handshake().end_point.as_deref(),
+            channel_binding: connection.tls_info().channel_binding.as_deref(),
         };
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        let time = (now.as_secs() + EPOCH) * 10_000_000;
-        let proof = ntlm::prove(login, &challenge, rand::random(), time)?;
+        let time = (now.as_secs() + FILETIME_EPOCH_OFFSET_S) * 10_000_000;
+        let proof = ntlm::authenticate_message(login, &challenge, rand::random(), time)?;
         let mut value = HeaderValue::from_str(&format!("{scheme} {}", BASE64_STANDARD.encode(proof)))?;
         value.set_sensitive(true);
         return Ok(Some(value));
     }
-    Err(NtlmLoginError::NotOffered)
+    Err(NtlmLoginError::NotAvailable)
 }
 
-fn challenge(headers: &HeaderMap, scheme: &str) -> Option<Vec<u8>> {
+fn find_challenge(headers: &HeaderMap, scheme: &str) -> Option<Vec<u8>> {
     headers.get_all(header::WWW_AUTHENTICATE).iter().find_map(|value| {
         let (offered, challenge) = value.to_str().ok()?.split_once(' ')?;
-        let is_meant = offered.eq_ignore_ascii_case(scheme);
-        is_meant.then(|| BASE64_STANDARD.decode(challenge.trim()).ok())?
+        let is_match = offered.eq_ignore_ascii_case(scheme);
+        is_match.then(|| BASE64_STANDARD.decode(challenge.trim()).ok())?
     })
 }
 
@@ -107,42 +107,45 @@ mod tests {
     use super::*;
 
     /// Starts a server that sends `responses` in order. Its task returns the request heads that it received.
-    async fn server(answers: Vec<String>) -> (Line, tokio::task::JoinHandle<Vec<String>>) {
+    async fn start_server(
+        responses: Vec<String>,
+    ) -> (UpstreamConnection, tokio::task::JoinHandle<Vec<String>>) {
         let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
         let socket = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let served = tokio::spawn(async move {
             let (mut socket, _) = listener.accept().await.unwrap();
             let mut heads = Vec::new();
-            for answer in answers {
+            for reply in responses {
                 let mut head = Vec::new();
                 while !head.ends_with(b"\r\n\r\n") {
                     head.push(socket.read_u8().await.unwrap());
                 }
                 heads.push(String::from_utf8(head).unwrap());
-                socket.write_all(answer.as_bytes()).await.unwrap();
+                socket.write_all(reply.as_bytes()).await.unwrap();
             }
             heads
         });
-        (Line::begin(socket, false).await.unwrap(), served)
+        (UpstreamConnection::start(socket, false).await.unwrap(), served)
     }
 
-    fn refusal(offer: &str) -> String {
+    fn unauthorized_response(offer: &str) -> String {
         format!("HTTP/1.1 401 Unauthorized\r\nWWW-Authenticate: {offer}\r\nContent-Length: 2\r\n\r\n")
     }
 
-    async fn login(line: &mut Line) -> Result<Option<HeaderValue>, NtlmLoginError> {
+    async fn login(connection: &mut UpstreamConnection) -> Result<Option<HeaderValue>, NtlmLoginError> {
         let password = Arc::new(Zeroizing::new(b"hunter2".to_vec()));
-        let account = Account { user: "CORP\\etl".to_owned(), password, host: "erp.corp".to_owned() };
+        let account = NtlmAccount { user: "CORP\\etl".to_owned(), password, host: "erp.corp".to_owned() };
         let (head, ()) = Request::post("/orders").header("host", "erp.corp").body(()).unwrap().into_parts();
-        log_in(line, &head, &account).await
+        log_in(connection, &head, &account).await
     }
 
     #[tokio::test]
-    async fn the_login_goes_ahead_of_the_request_and_by_the_scheme_that_is_offered() {
+    async fn negotiation_uses_head_requests_and_the_offered_scheme() {
         let challenge = [&b"NTLMSSP\0\x02\0\0\0"[..], &[0; 44]].concat();
         let challenge = format!("Negotiate {}", BASE64_STANDARD.encode(challenge));
-        let (mut line, served) = server(vec![refusal("Negotiate"), refusal(&challenge)]).await;
-        let value = login(&mut line).await.unwrap().unwrap();
+        let (mut connection, served) =
+            start_server(vec![unauthorized_response("Negotiate"), unauthorized_response(&challenge)]).await;
+        let value = login(&mut connection).await.unwrap().unwrap();
         assert!(value.to_str().unwrap().starts_with("Negotiate TlRMTVNTUAAD"), "{value:?}");
         assert!(value.is_sensitive());
         let heads = served.await.unwrap();
@@ -151,12 +154,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_needs_no_login_gets_none_and_who_offers_another_is_named() {
+    async fn open_server_needs_no_header_and_basic_only_server_fails() {
         let open = "HTTP/1.1 204 No Content\r\n\r\n".to_owned();
-        assert_eq!(login(&mut server(vec![open]).await.0).await.unwrap(), None);
-        let basic = vec![refusal("Basic realm=\"erp\""); 2];
+        assert_eq!(login(&mut start_server(vec![open]).await.0).await.unwrap(), None);
+        let basic = vec![unauthorized_response("Basic realm=\"erp\""); 2];
         assert_eq!(
-            login(&mut server(basic).await.0).await.unwrap_err().to_string(),
+            login(&mut start_server(basic).await.0).await.unwrap_err().to_string(),
             "the server does not offer NTLM authentication"
         );
     }

@@ -9,31 +9,31 @@ use std::{
 use parking_lot::Mutex;
 use tokio::time::sleep;
 use warren_core::{
-    config::{Credentials, HttpTls},
+    config::{HttpCredentials, HttpTls},
     destination::Target,
 };
 
-use super::Line;
+use super::UpstreamConnection;
 
 /// Many servers close an idle connection after 5 s.
-const IDLE: Duration = Duration::from_secs(4);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Maximum number of idle connections per key.
-const KEPT_MAX: usize = 64;
+const MAX_IDLE_PER_KEY: usize = 64;
 
 /// Cheap to clone.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Pool(Arc<Mutex<Kept>>);
+pub(super) struct ConnectionPool(Arc<Mutex<IdleConnections>>);
 
 /// What two requests must have in common to share a connection.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(super) struct Key {
+pub(super) struct ConnectionKey {
     /// A request without credentials must not leave bytes on a connection that will carry another resource's.
     pub(super) resource: String,
     /// The same applies to a later version of the same resource. `egress_generation` does not separate the
     /// versions, because the gateway can delay a session until after the config has changed.
-    pub(super) credentials: Option<Credentials>,
+    pub(super) credentials: Option<HttpCredentials>,
     /// Identifies the egress policy under which the connection was opened.
-    pub(super) rules: u64,
+    pub(super) egress_generation: u64,
     pub(super) target: Target,
     pub(super) tls: HttpTls,
     /// The `Host` value that the application expects.
@@ -42,35 +42,35 @@ pub(super) struct Key {
 }
 
 #[derive(Debug, Default)]
-struct Kept {
+struct IdleConnections {
     /// Each connection with the time of its last use, oldest first.
-    lines: HashMap<Key, Vec<(Instant, Line)>>,
+    connections: HashMap<ConnectionKey, Vec<(Instant, UpstreamConnection)>>,
     /// Whether a task is running that closes expired connections.
     has_sweeper: bool,
 }
 
-impl Pool {
-    pub(super) fn take(&self, key: &Key) -> Option<Line> {
-        let mut kept = self.0.lock();
-        let lines = kept.lines.get_mut(key)?;
-        while let Some((used, line)) = lines.pop() {
-            if used.elapsed() < IDLE && line.is_ready() {
-                return Some(line);
+impl ConnectionPool {
+    pub(super) fn take(&self, key: &ConnectionKey) -> Option<UpstreamConnection> {
+        let mut idle = self.0.lock();
+        let connections = idle.connections.get_mut(key)?;
+        while let Some((last_used, connection)) = connections.pop() {
+            if last_used.elapsed() < IDLE_TIMEOUT && connection.is_ready() {
+                return Some(connection);
             }
         }
         None
     }
 
-    pub(super) fn put(&self, key: Key, line: Line) {
-        if line.is_old() || !line.is_ready() {
+    pub(super) fn put(&self, key: ConnectionKey, connection: UpstreamConnection) {
+        if connection.is_expired() || !connection.is_ready() {
             return;
         }
-        let mut kept = self.0.lock();
-        let lines = kept.lines.entry(key).or_default();
-        if lines.len() < KEPT_MAX {
-            lines.push((Instant::now(), line));
+        let mut idle = self.0.lock();
+        let connections = idle.connections.entry(key).or_default();
+        if connections.len() < MAX_IDLE_PER_KEY {
+            connections.push((Instant::now(), connection));
         }
-        if !std::mem::replace(&mut kept.has_sweeper, true) {
+        if !std::mem::replace(&mut idle.has_sweeper, true) {
             tokio::spawn(self.clone().sweep());
         }
     }
@@ -78,21 +78,23 @@ impl Pool {
     /// Closes expired connections until the pool is empty.
     async fn sweep(self) {
         loop {
-            sleep(IDLE).await;
-            let mut kept = self.0.lock();
-            for lines in kept.lines.values_mut() {
-                lines.retain(|(used, line)| used.elapsed() < IDLE && line.is_ready());
+            sleep(IDLE_TIMEOUT).await;
+            let mut idle = self.0.lock();
+            for connections in idle.connections.values_mut() {
+                connections.retain(|(last_used, connection)| {
+                    last_used.elapsed() < IDLE_TIMEOUT && connection.is_ready()
+                });
             }
-            kept.lines.retain(|_, lines| !lines.is_empty());
-            if kept.lines.is_empty() {
-                kept.has_sweeper = false;
+            idle.connections.retain(|_, connections| !connections.is_empty());
+            if idle.connections.is_empty() {
+                idle.has_sweeper = false;
                 return;
             }
         }
     }
 }
 
-impl Key {
+impl ConnectionKey {
     /// Returns the TLS server name: the authority's host.
     pub(super) fn host(&self) -> &str {
         let host = match self.authority.rsplit_once(':') {

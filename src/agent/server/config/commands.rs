@@ -5,21 +5,21 @@ use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 use serde::Serializer;
 use serde_json::{Value, json};
 use warren_core::{
-    fields::{Fields, Problems, format_duration, write_size},
+    config_reader::{ProblemCollector, SectionReader, format_duration, format_size},
     id::Name,
 };
-use warren_exec::{Command, CommandSet, Limits, MCP, find_user};
+use warren_exec::{CommandLimits, CommandSet, CommandSpec, MCP_PATH, find_user};
 
-const WITHIN_MAX: Duration = Duration::from_secs(3_600);
-const AT_ONCE_MAX: u64 = 1_000;
+const MAX_TIMEOUT: Duration = Duration::from_secs(3_600);
+const MAX_CONCURRENCY: u64 = 1_000;
 
 /// Parses all command sets.
-pub(super) fn read(section: Fields<'_>) -> BTreeMap<Name, CommandSet> {
+pub(super) fn read_command_sets(section: SectionReader<'_>) -> BTreeMap<Name, CommandSet> {
     let problems = section.problems();
     let mut sets = BTreeMap::new();
     for (name, value) in section.entries() {
         let path = format!("commands.{name}");
-        let commands = Fields::at(path.clone(), value, problems).entries();
+        let commands = SectionReader::at_path(path.clone(), value, problems).entries();
         let commands =
             commands.into_iter().filter_map(|(name, value)| read_command(&path, &name, value, problems));
         let commands = commands.collect();
@@ -30,45 +30,57 @@ pub(super) fn read(section: Fields<'_>) -> BTreeMap<Name, CommandSet> {
     sets
 }
 
-fn read_name(path: &str, name: &str, problems: &Problems) -> Option<Name> {
-    name.parse().map_err(|error| problems.note(path.to_owned(), error)).ok()
+fn read_name(path: &str, name: &str, problems: &ProblemCollector) -> Option<Name> {
+    name.parse().map_err(|error| problems.report(path.to_owned(), error)).ok()
 }
 
-fn read_command(path: &str, name: &str, value: Value, problems: &Problems) -> Option<(Name, Command)> {
+fn read_command(
+    path: &str,
+    name: &str,
+    value: Value,
+    problems: &ProblemCollector,
+) -> Option<(Name, CommandSpec)> {
     let path = format!("{path}.{name}");
-    if name == MCP {
-        problems.note(path, "this name is reserved for the MCP endpoint");
+    if name == MCP_PATH {
+        problems.report(path, "this name is reserved for the MCP endpoint");
         return None;
     }
-    let mut fields = Fields::at(path.clone(), value, problems);
-    let usual = Limits::default();
-    let within = fields.duration("timeout").unwrap_or(usual.within);
-    if within.is_zero() || within > WITHIN_MAX {
-        fields.note("timeout", "must be between 1ms and 1h");
+    let mut fields = SectionReader::at_path(path.clone(), value, problems);
+    let defaults = CommandLimits::default();
+    let time_limit = fields.duration("timeout").unwrap_or(defaults.timeout);
+    if time_limit.is_zero() || time_limit > MAX_TIMEOUT {
+        fields.report("timeout", "must be between 1ms and 1h");
     }
-    let at_once =
-        fields.number("max_concurrency", 1..=AT_ONCE_MAX).and_then(|number| usize::try_from(number).ok());
-    let folder = fields.text("working_dir").map_or(usual.folder, PathBuf::from);
-    let max_output = fields.size("max_output");
-    let user = fields.text("user").map(|name| find_user(&name));
-    let user = user.and_then(|found| found.map_err(|error| fields.note("user", error)).ok());
-    let limits = Limits { within, at_once: at_once.unwrap_or(usual.at_once), folder, max_output, user };
+    let at_once = fields
+        .integer("max_concurrency", 1..=MAX_CONCURRENCY)
+        .and_then(|number| usize::try_from(number).ok());
+    let working_dir = fields.string("working_dir").map_or(defaults.working_dir, PathBuf::from);
+    let max_output = fields.byte_size("max_output");
+    let user = fields.string("user").map(|name| find_user(&name));
+    let user = user.and_then(|found| found.map_err(|error| fields.report("user", error)).ok());
+    let limits = CommandLimits {
+        timeout: time_limit,
+        max_concurrency: at_once.unwrap_or(defaults.max_concurrency),
+        working_dir,
+        max_output,
+        user,
+    };
     let run = fields.list("run").unwrap_or_default();
-    let about = fields.text("description").unwrap_or_default();
+    let description = fields.string("description").unwrap_or_default();
     let parameters = fields.section("parameters").entries().into_iter();
     let parameters = parameters.map(|(name, pattern)| match pattern {
         Value::String(pattern) => (name, pattern),
         other => (name, other.to_string()),
     });
-    let stays = fields.flag("persistent").unwrap_or_default();
-    if stays && max_output.is_some() {
-        fields.note(
+    let persistent = fields.boolean("persistent").unwrap_or_default();
+    if persistent && max_output.is_some() {
+        fields.report(
             "max_output",
             "not supported for persistent commands, which have a fixed limit of 4MiB per response",
         );
     }
-    let command = Command::new(run, about, parameters.collect(), stays);
-    let command = command.map_err(|error| fields.note("run", error)).ok();
+    let command = CommandSpec::new(run, description, parameters.collect(), persistent);
+    let command = command.map_err(|error| fields.report("run", error)).ok();
     fields.finish();
     let mut command = command?;
     command.limits = limits;
@@ -80,20 +92,21 @@ pub(super) fn serialize<S: Serializer>(
     sets: &BTreeMap<Name, CommandSet>,
     serializer: S,
 ) -> Result<S::Ok, S::Error> {
-    let command = |(name, command): (&Name, &Command)| {
-        let Limits { within, at_once, folder, max_output, user } = &command.limits;
-        let told = json!({
-            "run": command.run(),
-            "description": command.about,
+    let command = |(name, command): (&Name, &CommandSpec)| {
+        let CommandLimits { timeout: time_limit, max_concurrency, working_dir, max_output, user } =
+            &command.limits;
+        let fields = json!({
+            "run": command.argv(),
+            "description": command.description,
             "parameters": command.parameters(),
-            "persistent": command.stays(),
-            "timeout": format_duration(*within),
-            "max_concurrency": at_once,
-            "working_dir": folder,
-            "max_output": max_output.map(write_size),
+            "persistent": command.is_persistent(),
+            "timeout": format_duration(*time_limit),
+            "max_concurrency": max_concurrency,
+            "working_dir": working_dir,
+            "max_output": max_output.map(format_size),
             "user": user.as_ref().map(|user| &user.name),
         });
-        (name.to_string(), told)
+        (name.to_string(), fields)
     };
     serializer.collect_map(
         sets.iter().map(|(name, set)| (name.to_string(), set.iter().map(command).collect::<Value>())),

@@ -2,11 +2,11 @@
 
 use std::{env, path::Path, sync::mpsc, thread, time::Duration};
 
-use warren_core::fields::Problems;
+use warren_core::config_reader::ProblemCollector;
 use warren_files::ProtectedPath;
-use warren_secrets::Place;
+use warren_secrets::SecretSource;
 
-use super::{AgentConfig, Token};
+use super::{AgentConfig, RegistrationToken};
 
 /// How long the check may take. A network file system can hang.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
@@ -14,20 +14,24 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Sets the protected paths of each folder in `config`, and reports the folders that overlap one.
 ///
 /// On a reload, the paths of the `running` config stay protected, because some changes need a restart.
-pub(super) fn protect(config: &mut AgentConfig, running: Option<&AgentConfig>, problems: &Problems) {
-    if config.live.folders.is_empty() {
+pub(super) fn protect_agent_files(
+    config: &mut AgentConfig,
+    running: Option<&AgentConfig>,
+    problems: &ProblemCollector,
+) {
+    if config.reloadable.folders.is_empty() {
         return;
     }
-    let mut protected = paths(config);
-    for path in running.map(paths).unwrap_or_default() {
+    let mut protected = protected_paths(config);
+    for path in running.map(protected_paths).unwrap_or_default() {
         if !protected.contains(&path) {
             protected.push(path);
         }
     }
-    for folder in config.live.folders.values_mut() {
+    for folder in config.reloadable.folders.values_mut() {
         folder.protected.clone_from(&protected);
     }
-    let (folders, (sender, overlaps)) = (config.live.folders.clone(), mpsc::channel());
+    let (folders, (sender, overlaps)) = (config.reloadable.folders.clone(), mpsc::channel());
     // A folder that is not checked in time is still checked whenever it is opened.
     let _ = thread::Builder::new().spawn(move || {
         // A relative path has been reported already.
@@ -38,24 +42,28 @@ pub(super) fn protect(config: &mut AgentConfig, running: Option<&AgentConfig>, p
         }
     });
     while let Ok((name, error)) = overlaps.recv_timeout(CHECK_TIMEOUT) {
-        problems.note(format!("folders.{name}.path"), error);
+        problems.report(format!("folders.{name}.path"), error);
     }
 }
 
 /// Lists the files that hold credentials, and those whose replacement would give a caller control of the
 /// agent.
-fn paths(config: &AgentConfig) -> Vec<ProtectedPath> {
-    let (live, mut paths) = (&config.live, Vec::new());
+fn protected_paths(config: &AgentConfig) -> Vec<ProtectedPath> {
+    let (live, mut protected_paths) = (&config.reloadable, Vec::new());
     let mut add = |description: &str, path: Option<&Path>, is_public| {
         let description = description.to_owned();
-        paths.extend(path.map(|path| ProtectedPath { description, path: path.to_owned(), is_public }));
+        protected_paths.extend(path.map(|path| ProtectedPath {
+            description,
+            path: path.to_owned(),
+            is_public,
+        }));
     };
     add("the site key", config.site_key.as_deref(), false);
     add("the data directory", Some(config.data_dir.as_path()), false);
     add("the config file", config.source.file.as_deref(), false);
-    add("the registration token", config.token.as_ref().and_then(Token::file), false);
+    add("the registration token", config.token.as_ref().and_then(RegistrationToken::file), false);
     add("the agent's environment", cfg!(target_os = "linux").then(|| Path::new("/proc")), false);
-    let proxy_password = config.way.proxy.as_ref().and_then(|proxy| proxy.password_file());
+    let proxy_password = config.proxy.proxy.as_ref().and_then(|proxy| proxy.password_file());
     add("the proxy password", proxy_password.map(|path| path.as_path()), false);
     let account = config.kubernetes.as_ref().map(|kubernetes| kubernetes.service_account_dir.as_path());
     add("the Kubernetes service account", account, false);
@@ -66,14 +74,15 @@ fn paths(config: &AgentConfig) -> Vec<ProtectedPath> {
     let secrets =
         live.secrets.local.iter().map(|(name, secret)| (format!("secret `{name}`"), &secret.source));
     let credential = vault.and_then(|vault| vault.credential.as_ref());
-    for (name, place) in secrets.chain(credential.map(|place| ("the Vault credential".to_owned(), place))) {
-        match place {
-            Place::File(path) => add(&name, Some(path.as_path()), false),
-            Place::Exec(words) => {
-                let program = words.first().map(Path::new).filter(|program| program.is_absolute());
+    for (name, source) in secrets.chain(credential.map(|source| ("the Vault credential".to_owned(), source)))
+    {
+        match source {
+            SecretSource::File(path) => add(&name, Some(path.as_path()), false),
+            SecretSource::Exec(argv) => {
+                let program = argv.first().map(Path::new).filter(|program| program.is_absolute());
                 add(&format!("the executable for {name}"), program, true);
             }
-            Place::Env(_) | Place::Vault(_) => {}
+            SecretSource::Env(_) | SecretSource::Vault(_) => {}
         }
     }
     let vault_ca = vault.and_then(|vault| vault.ca.as_ref());
@@ -84,30 +93,30 @@ fn paths(config: &AgentConfig) -> Vec<ProtectedPath> {
         add("a CA certificate", Some(path.as_path()), true);
     }
     for (name, command) in live.commands.values().flatten() {
-        add(&format!("the executable of command `{name}`"), Some(Path::new(command.program())), true);
+        add(&format!("the executable of command `{name}`"), Some(Path::new(command.executable())), true);
     }
     add("the agent's binary", env::current_exe().ok().as_deref(), true);
-    paths
+    protected_paths
 }
 
 #[cfg(all(test, unix))]
 mod tests {
     use std::fs;
 
-    use super::{super::Overrides, *};
+    use super::{super::ConfigOverrides, *};
 
     #[test]
     fn folders_that_expose_the_agents_files_are_rejected() {
         let root = tempfile::tempdir().unwrap();
         let (file, share) = (root.path().join("agent.yaml"), root.path().join("share"));
         fs::create_dir(&share).unwrap();
-        let write = |folder: &Path, more: &str| {
+        let write = |folder: &Path, extra_yaml: &str| {
             let folders = format!("folders: {{f: {{path: '{}', writable: true}}}}", folder.display());
-            let more = more.replace("SHARE", share.to_str().unwrap());
-            fs::write(&file, format!("gateways: [https://gateway]\n{folders}\n{more}")).unwrap();
+            let extra_yaml = extra_yaml.replace("SHARE", share.to_str().unwrap());
+            fs::write(&file, format!("gateways: [https://gateway]\n{folders}\n{extra_yaml}")).unwrap();
         };
-        let load = || AgentConfig::load(Some(&file), Overrides::default());
-        for (folder, more, expected) in [
+        let load = || AgentConfig::load(Some(&file), ConfigOverrides::default());
+        for (folder, extra_yaml, expected) in [
             (root.path(), "", "the config file"),
             (share.as_path(), "data_dir: SHARE/data", "the data directory"),
             (share.join("raft").as_path(), "data_dir: SHARE", "the data directory"),
@@ -116,7 +125,7 @@ mod tests {
             (share.as_path(), "secrets: {db: {source: 'file:SHARE/db', for: 'db:1'}}", "secret `db`"),
             (share.as_path(), "commands: {tools: {a: {run: [SHARE/a]}}}", "the executable of command `a`"),
         ] {
-            write(folder, more);
+            write(folder, extra_yaml);
             let error = load().unwrap_err().to_string();
             assert!(error.contains(&format!("folders.f.path: the folder overlaps {expected}")), "{error}");
         }
@@ -128,7 +137,7 @@ mod tests {
         assert!(load().is_ok() && running.reload().is_err());
 
         // A link that appears later is found when the folder is opened.
-        let folder = running.live.folders.values().next().unwrap();
+        let folder = running.reloadable.folders.values().next().unwrap();
         assert!(folder.check_overlap().is_ok());
         std::os::unix::fs::symlink(&share, root.path().join("other")).unwrap();
         assert!(folder.check_overlap().is_err());

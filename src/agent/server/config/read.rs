@@ -10,280 +10,290 @@ use std::{
 
 use serde_json::{Map, Value};
 use warren_core::{
-    destination::{NAMES_MAX, Rules, Target},
-    fields::{ConfigError, Fields, Problems, parse_yaml},
+    config_reader::{ConfigError, ProblemCollector, SectionReader, parse_yaml},
+    destination::{EgressRules, MAX_DENIED_NAMES, Target},
     id::Name,
-    trace::Otlp,
+    trace::OtlpConfig,
 };
-use warren_group::Profile;
+use warren_group::RaftProfile;
 use warren_identity::{SiteKey, tls::roots_from_pem};
-use warren_net::{dial::ViaProxy, keepalive::GONE_AFTER_BOUNDS};
-use warren_secrets::{Place, SecretsConfig, load_site_key};
+use warren_net::{dial::ViaProxy, keepalive::DEAD_PEER_TIMEOUT_RANGE};
+use warren_secrets::{SecretSource, SecretsConfig, load_site_key};
 
 use super::{
-    AgentConfig, App, DATA_DIR_DEFAULT, GatewayUrl, Live, Overrides, PEER_LISTEN_DEFAULT, Source,
-    TUNNELS_MAX, Token, ca_file, commands, folders, kubernetes, protected, proxy, vault,
+    AgentConfig, ConfigOverrides, ConfigSource, DEFAULT_DATA_DIR, DEFAULT_PEER_LISTEN, GatewayUrl,
+    MAX_TUNNELS, QuickStartResource, RegistrationToken, ReloadableConfig, ca_file, commands, folders,
+    kubernetes, protected, proxy, vault,
 };
 
 /// `running` is the config that the agent started with, if this is a reload.
-pub(super) fn load(source: Source, running: Option<&AgentConfig>) -> Result<AgentConfig, ConfigError> {
+pub(super) fn load(source: ConfigSource, running: Option<&AgentConfig>) -> Result<AgentConfig, ConfigError> {
     let origin = source
         .file
         .as_ref()
         .map_or_else(|| "agent configuration".to_owned(), |path| path.display().to_string());
     let text = match &source.file {
         Some(path) => fs::read_to_string(path).map_err(|error| {
-            ConfigError::whole(&origin, format_args!("failed to read the config file: {error}"))
+            ConfigError::for_document(&origin, format_args!("failed to read the config file: {error}"))
         })?,
         None => String::new(),
     };
     let mut root = parse_yaml(&origin, &text)?;
-    let problems = Problems::default();
+    let problems = ProblemCollector::default();
     if let Value::Object(map) = &mut root {
-        overlay(map, &source.overrides, &problems);
+        apply_overrides(map, &source.overrides, &problems);
     }
-    let mut config = read(Fields::root(root, &problems), source);
-    protected::protect(&mut config, running, &problems);
+    let mut config = read_config(SectionReader::root(root, &problems), source);
+    protected::protect_agent_files(&mut config, running, &problems);
     problems.into_result(&origin, config).map_err(|error| error.locate(&text))
 }
 
-fn read(mut root: Fields<'_>, source: Source) -> AgentConfig {
+fn read_config(mut root: SectionReader<'_>, source: ConfigSource) -> AgentConfig {
     let gateways = read_gateways(&mut root);
     let name = read_name(&mut root);
     let mut log = root.section("log");
-    let log_filter = log.pick("filter", source.overrides.log.as_deref());
-    let log_format = log.pick("format", source.overrides.log_format.as_deref()).unwrap_or_default();
+    let log_filter = log.parse_with_override("filter", source.overrides.log.as_deref());
+    let log_format =
+        log.parse_with_override("format", source.overrides.log_format.as_deref()).unwrap_or_default();
     log.finish();
-    let site_key_file = root.text("site_key").map(PathBuf::from);
+    let site_key_file = root.string("site_key").map(PathBuf::from);
     let site_key = site_key_file.as_deref().and_then(|path| read_site_key(&mut root, path));
-    let way = proxy::read(&mut root, &source.overrides);
-    let vault_proxy = way.via_proxy();
+    let proxy = proxy::read(&mut root, &source.overrides);
+    let vault_proxy = proxy.via_proxy();
     let config = AgentConfig {
-        data_dir: root.text("data_dir").map_or_else(|| PathBuf::from(DATA_DIR_DEFAULT), PathBuf::from),
+        data_dir: root.string("data_dir").map_or_else(|| PathBuf::from(DEFAULT_DATA_DIR), PathBuf::from),
         gateways,
         ca: read_ca(&mut root),
         extra_ca: read_extra_ca(&mut root),
         site_key: site_key_file,
-        way,
-        token: root.text("token").map(Token::from),
-        peer_listen: root.parse("peer_listen").unwrap_or_else(peer_listen_default),
+        proxy,
+        token: root.string("token").map(RegistrationToken::from),
+        peer_listen: root.parse("peer_listen").unwrap_or_else(default_peer_listen),
         peer_advertise: root.parse::<Target>("peer_advertise"),
         metrics: root.parse("metrics"),
         metrics_bound: None,
-        tunnels: number(&mut root, "tunnels", 1..=TUNNELS_MAX, 2),
+        tunnels: read_bounded_usize(&mut root, "tunnels", 1..=MAX_TUNNELS, 2),
         threads: root.parse("threads"),
         resume_timeout: root.duration("resume_timeout").unwrap_or(Duration::from_secs(30)),
-        rustls_only: root.flag("rustls_only").unwrap_or(false),
-        raft_profile: root.parse("raft_profile").unwrap_or(Profile::Lan),
-        app: root.optional("app", |section| read_app(section, &name)),
+        rustls_only: root.boolean("rustls_only").unwrap_or(false),
+        raft_profile: root.parse("raft_profile").unwrap_or(RaftProfile::Lan),
+        app: root.optional_section("app", |section| read_app(section, &name)),
         otlp: read_otlp(&mut root, &source.overrides),
-        kubernetes: root.optional("kubernetes", |section| kubernetes::read(section, &source.overrides)),
+        kubernetes: root
+            .optional_section("kubernetes", |section| kubernetes::read(section, &source.overrides)),
         name,
         log_format,
-        live: read_live(&mut root, log_filter, site_key, vault_proxy),
-        sessions_max: 0,
-        pending_dials_max: 0,
+        reloadable: read_reloadable(&mut root, log_filter, site_key, vault_proxy),
+        max_sessions: 0,
+        max_pending_dials: 0,
         source,
     };
     let mut limits = root.section("limits");
-    let sessions_max = number(&mut limits, "sessions", 1..=1_000_000, 16_384);
-    let pending_dials_max = number(&mut limits, "pending_dials", 1..=65_536, 1_024);
+    let max_sessions = read_bounded_usize(&mut limits, "sessions", 1..=1_000_000, 16_384);
+    let max_pending_dials = read_bounded_usize(&mut limits, "pending_dials", 1..=65_536, 1_024);
     limits.finish();
     root.finish();
-    AgentConfig { sessions_max, pending_dials_max, ..config }
+    AgentConfig { max_sessions, max_pending_dials, ..config }
 }
 
-fn read_live(
-    root: &mut Fields<'_>,
-    log: Option<String>,
+fn read_reloadable(
+    root: &mut SectionReader<'_>,
+    log_filter: Option<String>,
     site_key: Option<Arc<SiteKey>>,
     vault_proxy: Option<ViaProxy>,
-) -> Live {
-    let default = Live::default();
+) -> ReloadableConfig {
+    let default = ReloadableConfig::default();
     let mut section = root.section("egress");
-    let egress = Rules {
+    let egress = EgressRules {
         allow: section.list("allow").unwrap_or_default(),
         deny: section.list("deny").unwrap_or_default(),
     };
     let names = egress.denied_names().count();
-    if names > NAMES_MAX {
-        section.note(
+    if names > MAX_DENIED_NAMES {
+        section.report(
             "deny",
-            format!("too many hostnames ({names}); the limit is {NAMES_MAX}, so use CIDR ranges instead"),
+            format!(
+                "too many hostnames ({names}); the limit is {MAX_DENIED_NAMES}, so use CIDR ranges instead"
+            ),
         );
     }
-    let peers = section.list("peers").unwrap_or_default();
+    let allowed_peers = section.list("peers").unwrap_or_default();
     section.finish();
     let mut probe = root.section("health_check");
-    let probe_interval = time(&mut probe, "interval", default.probe_interval);
-    let probe_timeout = time(&mut probe, "timeout", default.probe_timeout);
+    let probe_interval = read_nonzero_duration(&mut probe, "interval", default.probe_interval);
+    let probe_timeout = read_nonzero_duration(&mut probe, "timeout", default.probe_timeout);
     if probe_timeout > probe_interval {
-        probe.note("timeout", "must not exceed health_check.interval");
+        probe.report("timeout", "must not exceed health_check.interval");
     }
     probe.finish();
     let dead_peer_timeout = root.duration("dead_peer_timeout").unwrap_or(default.dead_peer_timeout);
-    if !GONE_AFTER_BOUNDS.contains(&dead_peer_timeout) {
-        root.note("dead_peer_timeout", "must be between 30s and 2h");
+    if !DEAD_PEER_TIMEOUT_RANGE.contains(&dead_peer_timeout) {
+        root.report("dead_peer_timeout", "must be between 30s and 2h");
     }
-    let (has_vault, vault) =
-        (root.has("vault"), root.optional("vault", |section| vault::read(section, vault_proxy)));
-    let secrets = super::secrets::read(root.section("secrets"));
-    if !has_vault && secrets.values().any(|secret| matches!(secret.source, Place::Vault(_))) {
-        root.note("vault", "required because `secrets` refers to Vault; set at least vault.address");
+    let (has_vault, vault) = (
+        root.has("vault"),
+        root.optional_section("vault", |section| vault::read_vault(section, vault_proxy)),
+    );
+    let secrets = super::secrets::read_secrets(root.section("secrets"));
+    if !has_vault && secrets.values().any(|secret| matches!(secret.source, SecretSource::Vault(_))) {
+        root.report("vault", "required because `secrets` refers to Vault; set at least vault.address");
     }
-    Live {
+    ReloadableConfig {
         egress,
-        peers,
+        allowed_peers,
         drain_timeout: root.duration("drain_timeout").unwrap_or(default.drain_timeout),
-        dial_timeout: time(root, "dial_timeout", default.dial_timeout),
+        dial_timeout: read_nonzero_duration(root, "dial_timeout", default.dial_timeout),
         probe_interval,
         probe_timeout,
         dead_peer_timeout,
         secrets: Arc::new(SecretsConfig { local: secrets, site_key, vault }),
-        commands: commands::read(root.section("commands")),
-        folders: folders::read(root.section("folders")),
-        log,
-        remote_logs: root.flag("remote_logs").unwrap_or(default.remote_logs),
+        commands: commands::read_command_sets(root.section("commands")),
+        folders: folders::read_folders(root.section("folders")),
+        log_filter,
+        remote_logs: root.boolean("remote_logs").unwrap_or(default.remote_logs),
         status_page: root.parse("status_page").unwrap_or_default(),
     }
 }
 
-fn read_otlp(root: &mut Fields<'_>, overrides: &Overrides) -> Otlp {
+fn read_otlp(root: &mut SectionReader<'_>, overrides: &ConfigOverrides) -> OtlpConfig {
     let check_roots = |pem: &str| roots_from_pem(pem).map(drop);
-    Otlp::read(root.section("otlp"), &overrides.otlp, |path| fs::read_to_string(path), check_roots)
+    OtlpConfig::read(root.section("otlp"), &overrides.otlp, |path| fs::read_to_string(path), check_roots)
 }
 
-fn read_gateways(root: &mut Fields<'_>) -> Vec<GatewayUrl> {
+fn read_gateways(root: &mut SectionReader<'_>) -> Vec<GatewayUrl> {
     let problems = root.problems();
     let mut gateways = Vec::new();
     let given = root.has("gateways");
     let texts = root.list::<String>("gateways");
     // A value that is not a list has already been reported.
     if !given || texts.as_ref().is_some_and(Vec::is_empty) {
-        root.note("gateways", "required: at least one gateway URL, such as https://gateway.example.com");
+        root.report("gateways", "required: at least one gateway URL, such as https://gateway.example.com");
     }
     let texts = texts.unwrap_or_default();
     for (index, text) in texts.iter().enumerate() {
         match text.parse() {
             Ok(gateway) => gateways.push(gateway),
-            Err(error) => problems.note(format!("gateways[{index}]"), error),
+            Err(error) => problems.report(format!("gateways[{index}]"), error),
         }
     }
     gateways
 }
 
-fn read_name(root: &mut Fields<'_>) -> String {
-    const LENGTH_MAX: usize = 253;
-    match root.text("name") {
-        Some(name) if name.trim().is_empty() || name.len() > LENGTH_MAX => {
-            root.note("name", format!("must be 1 to {LENGTH_MAX} bytes long"));
+fn read_name(root: &mut SectionReader<'_>) -> String {
+    const MAX_NAME_LEN: usize = 253;
+    match root.string("name") {
+        Some(name) if name.trim().is_empty() || name.len() > MAX_NAME_LEN => {
+            root.report("name", format!("must be 1 to {MAX_NAME_LEN} bytes long"));
             name
         }
-        Some(name) => called(root, &name),
-        None => called(root, &host_name()),
+        Some(name) => normalize_name(root, &name),
+        None => normalize_name(root, &default_agent_name()),
     }
 }
 
 /// Normalizes an agent name to the slug form that the CLI and the API use.
-fn called(root: &Fields<'_>, text: &str) -> String {
-    match Name::slug(text) {
+fn normalize_name(root: &SectionReader<'_>, text: &str) -> String {
+    match Name::slugify(text) {
         Ok(name) => name.to_string(),
         Err(error) => {
-            root.note("name", error);
+            root.report("name", error);
             text.to_owned()
         }
     }
 }
 
-fn read_ca(root: &mut Fields<'_>) -> Option<PathBuf> {
-    let path = PathBuf::from(root.text("ca")?);
+fn read_ca(root: &mut SectionReader<'_>) -> Option<PathBuf> {
+    let path = PathBuf::from(root.string("ca")?);
     if let Err(problem) = ca_file::validate(&path) {
-        root.note("ca", problem);
+        root.report("ca", problem);
     }
     Some(path)
 }
 
-fn read_extra_ca(root: &mut Fields<'_>) -> Vec<PathBuf> {
+fn read_extra_ca(root: &mut SectionReader<'_>) -> Vec<PathBuf> {
     let files = root.list::<PathBuf>("extra_ca").unwrap_or_default();
     for (index, path) in files.iter().enumerate() {
         if let Err(problem) = ca_file::validate(path) {
-            root.note(&format!("extra_ca[{index}]"), problem);
+            root.report(&format!("extra_ca[{index}]"), problem);
         }
     }
     files
 }
 
-fn read_site_key(root: &mut Fields<'_>, path: &Path) -> Option<Arc<SiteKey>> {
+fn read_site_key(root: &mut SectionReader<'_>, path: &Path) -> Option<Arc<SiteKey>> {
     match load_site_key(path) {
         Ok(key) => Some(Arc::new(key)),
         Err(problem) => {
-            root.note("site_key", problem);
+            root.report("site_key", problem);
             None
         }
     }
 }
 
-fn read_app(mut app: Fields<'_>, name: &str) -> Option<App> {
-    let host = app.text("host");
+fn read_app(mut app: SectionReader<'_>, name: &str) -> Option<QuickStartResource> {
+    let host = app.string("host");
     let has_port = app.has("port");
-    let port = app.number("port", 1..=u64::from(u16::MAX)).and_then(|port| u16::try_from(port).ok());
+    let port = app.integer("port", 1..=u64::from(u16::MAX)).and_then(|port| u16::try_from(port).ok());
     if host.is_none() {
-        app.note("host", "required; specify the application's hostname here or set APP_HOST");
+        app.report("host", "required; specify the application's hostname here or set APP_HOST");
     }
     if !has_port {
-        app.note("port", "required: the port of the application (or set APP_PORT)");
+        app.report("port", "required: the port of the application (or set APP_PORT)");
     }
-    let slug = Name::slug(name).map_err(|error| app.note("host", error)).ok();
+    let slug = Name::slugify(name).map_err(|error| app.report("host", error)).ok();
     let target = match (host, port) {
-        (Some(host), Some(port)) => Target::new(&host, port).map_err(|error| app.note("host", error)).ok(),
+        (Some(host), Some(port)) => Target::new(&host, port).map_err(|error| app.report("host", error)).ok(),
         _ => None,
     };
     app.finish();
-    Some(App { name: slug?, target: target? })
+    Some(QuickStartResource { name: slug?, target: target? })
 }
 
 /// Reads a duration that must be greater than zero.
-fn time(fields: &mut Fields<'_>, key: &'static str, default: Duration) -> Duration {
+fn read_nonzero_duration(fields: &mut SectionReader<'_>, key: &'static str, default: Duration) -> Duration {
     match fields.duration(key) {
         Some(Duration::ZERO) => {
-            fields.note(key, "must be greater than zero");
+            fields.report(key, "must be greater than zero");
             default
         }
         given => given.unwrap_or(default),
     }
 }
 
-fn number(
-    fields: &mut Fields<'_>,
+fn read_bounded_usize(
+    fields: &mut SectionReader<'_>,
     key: &'static str,
     bounds: std::ops::RangeInclusive<u64>,
     default: usize,
 ) -> usize {
-    fields.number(key, bounds).and_then(|number| usize::try_from(number).ok()).unwrap_or(default)
+    fields
+        .integer(key, bounds)
+        .and_then(|read_bounded_usize| usize::try_from(read_bounded_usize).ok())
+        .unwrap_or(default)
 }
 
-fn peer_listen_default() -> SocketAddr {
-    PEER_LISTEN_DEFAULT.parse().expect("the default peer address is valid")
+fn default_peer_listen() -> SocketAddr {
+    DEFAULT_PEER_LISTEN.parse().expect("the default peer address is valid")
 }
 
-fn host_name() -> String {
-    let known = told_host_name().map(|name| name.trim().to_owned()).unwrap_or_default();
-    if known.is_empty() { "agent".to_owned() } else { known }
+fn default_agent_name() -> String {
+    let hostname = system_hostname().map(|name| name.trim().to_owned()).unwrap_or_default();
+    if hostname.is_empty() { "agent".to_owned() } else { hostname }
 }
 
 #[cfg(unix)]
-fn told_host_name() -> Option<String> {
+fn system_hostname() -> Option<String> {
     let files = ["/proc/sys/kernel/hostname", "/etc/hostname"];
     files.iter().find_map(|file| fs::read_to_string(file).ok())
 }
 
 #[cfg(windows)]
-fn told_host_name() -> Option<String> {
+fn system_hostname() -> Option<String> {
     std::env::var("COMPUTERNAME").ok()
 }
 
 /// Replaces the file's values with the overrides, which are then read and checked in the same way.
-fn overlay(root: &mut Map<String, Value>, overrides: &Overrides, problems: &Problems) {
+fn apply_overrides(root: &mut Map<String, Value>, overrides: &ConfigOverrides, problems: &ProblemCollector) {
     let path = |path: &Option<PathBuf>| path.as_ref().map(|path| path.display().to_string());
     let texts = [
         ("data_dir", path(&overrides.data_dir)),

@@ -5,29 +5,29 @@ use std::{collections::BTreeMap, path::PathBuf};
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 use warren_core::{
-    fields::Fields,
+    config_reader::SectionReader,
     id::Name,
     secret_policy::{PolicyError, SecretPolicy, ValueKind},
 };
-use warren_secrets::{LocalSecret, Place, SecretsConfig};
+use warren_secrets::{LocalSecret, SecretSource, SecretsConfig};
 
-const NEEDS_POLICY: &str = "a secret needs a source and the servers that may receive it, such as \
+const MISSING_POLICY_MESSAGE: &str = "a secret needs a source and the servers that may receive it, such as \
     {source: \"file:/etc/warren/orders.password\", for: [\"db.corp:5432\"]}";
 
-pub(super) fn read(section: Fields<'_>) -> BTreeMap<Name, LocalSecret> {
+pub(super) fn read_secrets(section: SectionReader<'_>) -> BTreeMap<Name, LocalSecret> {
     let problems = section.problems();
     let mut secrets = BTreeMap::new();
     for (key, value) in section.entries() {
         let path = format!("secrets.{key}");
-        let name = key.parse::<Name>().map_err(|error| problems.note(path.clone(), error)).ok();
+        let name = key.parse::<Name>().map_err(|error| problems.report(path.clone(), error)).ok();
         if !value.is_object() {
             // The value may be the secret itself, so the error does not quote it.
-            problems.note(path, NEEDS_POLICY);
+            problems.report(path, MISSING_POLICY_MESSAGE);
             continue;
         }
-        match read_secret(Fields::at(path.clone(), value, problems)) {
+        match read_secret(SectionReader::at_path(path.clone(), value, problems)) {
             Ok(secret) => secrets.extend(name.zip(secret)),
-            Err(error) => problems.note(path, error),
+            Err(error) => problems.report(path, error),
         }
     }
     secrets
@@ -50,13 +50,13 @@ pub(super) fn serialize<S: Serializer>(config: &SecretsConfig, serializer: S) ->
 }
 
 /// Returns `None`, after reporting the problem, if a key is missing or the source is invalid.
-fn read_secret(mut fields: Fields<'_>) -> Result<Option<LocalSecret>, PolicyError> {
+fn read_secret(mut fields: SectionReader<'_>) -> Result<Option<LocalSecret>, PolicyError> {
     let is_complete = fields.has("source") && fields.has("for");
     if !is_complete {
-        fields.note(if fields.has("source") { "for" } else { "source" }, NEEDS_POLICY);
+        fields.report(if fields.has("source") { "for" } else { "source" }, MISSING_POLICY_MESSAGE);
     }
-    let source = fields.parse::<Place>("source");
-    let server_ca_path = fields.text("server_ca").map(PathBuf::from);
+    let source = fields.parse::<SecretSource>("source");
+    let server_ca_path = fields.string("server_ca").map(PathBuf::from);
     let server_ca = server_ca_path.as_deref().map(super::ca_file::read_pem).transpose();
     let policy = SecretPolicy {
         servers: fields.list("for").unwrap_or_default(),
@@ -64,9 +64,9 @@ fn read_secret(mut fields: Fields<'_>) -> Result<Option<LocalSecret>, PolicyErro
         virtual_hosts: fields.list("virtual_hosts").unwrap_or_default(),
         token_url: fields.parse("token_url"),
         min_tls: fields.parse("min_tls"),
-        server_ca: server_ca.map_err(|problem| fields.note("server_ca", problem)).ok().flatten(),
+        server_ca: server_ca.map_err(|problem| fields.report("server_ca", problem)).ok().flatten(),
         server_pins: fields.list("server_pin").unwrap_or_default(),
-        allow_weak_auth: fields.flag("allow_weak_auth").unwrap_or_default(),
+        allow_weak_auth: fields.boolean("allow_weak_auth").unwrap_or_default(),
     };
     fields.finish();
     if !is_complete {
@@ -83,18 +83,18 @@ fn read_secret(mut fields: Fields<'_>) -> Result<Option<LocalSecret>, PolicyErro
 
 #[cfg(test)]
 mod tests {
-    use warren_core::fields::{Problems, parse_yaml};
+    use warren_core::config_reader::{ProblemCollector, parse_yaml};
 
     use super::*;
 
     fn parse(value: Value) -> Result<BTreeMap<Name, LocalSecret>, String> {
-        let problems = Problems::default();
-        let secrets = read(Fields::root(value, &problems));
+        let problems = ProblemCollector::default();
+        let secrets = read_secrets(SectionReader::root(value, &problems));
         problems.into_result("test", secrets).map_err(|error| error.to_string())
     }
 
     #[test]
-    fn a_policy_is_read_back_from_its_dump() {
+    fn secret_policy_round_trips_through_dump() {
         let yaml = "a: {source: 'env:A', for: ['db:1']}\n\
             b: {source: 'env:B', for: 'erp:443', use: ['header:X-Key'], min_tls: none, virtual_hosts: [x.corp]}";
         let secrets = parse(parse_yaml("test", yaml).unwrap()).unwrap();
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_without_a_valid_policy_is_an_error() {
+    fn secret_without_valid_policy_is_rejected() {
         for (secret, expected) in [
             (json!("hunter2"), "needs a source and the servers"),
             (json!({"source": "env:A"}), "needs a source and the servers"),

@@ -7,7 +7,7 @@ use warren_core::serialize_as;
 
 /// Who may view the agent's status page.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum StatusPage {
+pub enum StatusPageAccess {
     /// Nobody. This is the default because callers of a resource that targets the page's address would count
     /// as local clients: the agent itself dials it.
     #[default]
@@ -20,9 +20,9 @@ pub enum StatusPage {
 
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("invalid value `{0}`: expected off, local or public")]
-pub struct StatusPageError(String);
+pub struct StatusPageAccessError(String);
 
-impl StatusPage {
+impl StatusPageAccess {
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Local => "local",
@@ -32,13 +32,13 @@ impl StatusPage {
     }
 }
 
-serialize_as!(StatusPage, |page| page.as_str());
+serialize_as!(StatusPageAccess, |page| page.as_str());
 
-impl FromStr for StatusPage {
-    type Err = StatusPageError;
+impl FromStr for StatusPageAccess {
+    type Err = StatusPageAccessError;
 
-    fn from_str(text: &str) -> Result<Self, StatusPageError> {
-        let known = [Self::Local, Self::Public, Self::Off].into_iter().find(|page| page.as_str() == text);
-        known.ok_or_else(|| StatusPageError(text.to_owned()))
+    fn from_str(text: &str) -> Result<Self, StatusPageAccessError> {
+        let matched = [Self::Local, Self::Public, Self::Off].into_iter().find(|page| page.as_str() == text);
+        matched.ok_or_else(|| StatusPageAccessError(text.to_owned()))
     }
 }

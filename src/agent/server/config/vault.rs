@@ -3,64 +3,76 @@
 use std::{path::PathBuf, sync::Arc};
 
 use serde_json::{Value, json};
-use warren_core::fields::Fields;
+use warren_core::config_reader::SectionReader;
 use warren_net::dial::ViaProxy;
-use warren_secrets::{Method, Place, VaultAccess};
+use warren_secrets::{SecretSource, VaultAuthMethod, VaultConfig};
 
 /// Where Kubernetes mounts a pod's service account token.
-const ACCOUNT_TOKEN: &str = "/var/run/secrets/kubernetes.io/serviceaccount/token";
+const SERVICE_ACCOUNT_TOKEN_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount/token";
 
-pub(super) fn read(mut section: Fields<'_>, proxy: Option<ViaProxy>) -> Option<Arc<VaultAccess>> {
+pub(super) fn read_vault(
+    mut section: SectionReader<'_>,
+    proxy: Option<ViaProxy>,
+) -> Option<Arc<VaultConfig>> {
     let has_address = section.has("address");
     let address = section.parse("address");
     if !has_address {
-        section.note("address", "required: the Vault server URL, such as https://vault.corp.internal:8200");
+        section.report("address", "required: the Vault server URL, such as https://vault.corp.internal:8200");
     }
-    let ca = section.text("ca").map(PathBuf::from);
+    let ca = section.string("ca").map(PathBuf::from);
     if let Some(Err(problem)) = ca.as_deref().map(super::ca_file::validate) {
-        section.note("ca", problem);
+        section.report("ca", problem);
     }
-    let method = section.parse("auth_method").unwrap_or(Method::Token);
-    let mut credential = section.parse::<Place>("credential");
-    if matches!(credential, Some(Place::Vault(_))) {
-        section.note("credential", "must not be a `vault:` reference; use file:, env: or exec:");
+    let auth_method = section.parse("auth_method").unwrap_or(VaultAuthMethod::Token);
+    let mut credential = section.parse::<SecretSource>("credential");
+    if matches!(credential, Some(SecretSource::Vault(_))) {
+        section.report("credential", "must not be a `vault:` reference; use file:, env: or exec:");
     }
-    if method == Method::Kubernetes && credential.is_none() {
-        credential = Some(Place::File(ACCOUNT_TOKEN.into()));
+    if auth_method == VaultAuthMethod::Kubernetes && credential.is_none() {
+        credential = Some(SecretSource::File(SERVICE_ACCOUNT_TOKEN_PATH.into()));
     }
-    let role = section.text("role");
-    match method {
-        Method::Token if credential.is_none() => {
-            section.note(
+    let role = section.string("role");
+    match auth_method {
+        VaultAuthMethod::Token if credential.is_none() => {
+            section.report(
                 "credential",
                 "required; specify where to read the Vault token from, such as file:/run/vault/token",
             );
         }
-        Method::AppRole | Method::Kubernetes if role.is_none() => {
-            section.note("role", "required: the role ID (approle) or role name (kubernetes)");
+        VaultAuthMethod::AppRole | VaultAuthMethod::Kubernetes if role.is_none() => {
+            section.report("role", "required: the role ID (approle) or role name (kubernetes)");
         }
         _ => {}
     }
-    let (namespace, mount) = (section.text("namespace"), section.text("auth_mount"));
+    let (namespace, auth_mount) = (section.string("namespace"), section.string("auth_mount"));
     section.finish();
-    Some(Arc::new(VaultAccess { address: address?, ca, namespace, method, mount, role, credential, proxy }))
+    Some(Arc::new(VaultConfig {
+        address: address?,
+        ca,
+        namespace,
+        auth_method,
+        auth_mount,
+        role,
+        credential,
+        proxy,
+    }))
 }
 
-/// What [`read`] can read.
-pub(super) fn dump(access: &VaultAccess) -> Value {
-    let VaultAccess { address, ca, namespace, method, mount, role, credential, proxy: _ } = access;
-    let mut told = json!({ "address": address.to_string(), "auth_method": method.as_str() });
+/// What [`read_vault`] can read.
+pub(super) fn dump(config: &VaultConfig) -> Value {
+    let VaultConfig { address, ca, namespace, auth_method, auth_mount, role, credential, proxy: _ } = config;
+    let mut fields = json!({ "address": address.to_string(), "auth_method": auth_method.as_str() });
     let optional = [
         ("ca", ca.as_ref().map(|path| json!(path))),
         ("namespace", namespace.as_ref().map(|name| json!(name))),
-        ("auth_mount", mount.as_ref().map(|name| json!(name))),
+        ("auth_mount", auth_mount.as_ref().map(|name| json!(name))),
         ("role", role.as_ref().map(|name| json!(name))),
-        ("credential", credential.as_ref().map(|place| json!(place.to_string()))),
+        ("credential", credential.as_ref().map(|source| json!(source.to_string()))),
     ];
     for (key, value) in optional {
         if let Some(value) = value {
-            told[key] = value;
+            fields[key] = value;
         }
     }
-    told
+    fields
 }

@@ -14,7 +14,7 @@ use std::{
 
 use tokio::{io::AsyncReadExt, sync::mpsc, task::JoinSet, time};
 use tokio_util::sync::CancellationToken;
-use warren_agent::{Agent, AgentConfig, Overrides, Token};
+use warren_agent::{Agent, AgentConfig, ConfigOverrides, RegistrationToken};
 
 const USAGE: &str = "usage: herd GATEWAY CA TOKENS DATA_DIR FIRST COUNT
   GATEWAY   https://HOST:PORT
@@ -23,15 +23,15 @@ const USAGE: &str = "usage: herd GATEWAY CA TOKENS DATA_DIR FIRST COUNT
   DATA_DIR  parent directory for the agents' data directories
   FIRST     index of the first agent
   COUNT     number of agents to start";
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const REPORT_INTERVAL: Duration = Duration::from_millis(20);
 /// Up to this many agents share one worker thread. A second thread would cost more in wakeups than it gains.
-const FEW: usize = 10;
+const MAX_AGENTS_ON_ONE_THREAD: usize = 10;
 
 /// The same allocator as the `warren` binary.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-struct Args {
+struct HerdArgs {
     gateway: String,
     ca: PathBuf,
     tokens: Vec<String>,
@@ -41,35 +41,35 @@ struct Args {
 }
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let args = Args::read()?;
-    let threads = if args.count <= FEW { 1 } else { 2 };
+    let args = HerdArgs::parse()?;
+    let threads = if args.count <= MAX_AGENTS_ON_ONE_THREAD { 1 } else { 2 };
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build()?;
     runtime.block_on(run(args))
 }
 
-async fn run(args: Args) -> Result<(), Box<dyn std::error::Error>> {
+async fn run(args: HerdArgs) -> Result<(), Box<dyn std::error::Error>> {
     let stop = CancellationToken::new();
-    let (came, mut arrivals) = mpsc::channel(args.count);
+    let (started_tx, mut started_rx) = mpsc::channel(args.count);
     let mut agents = JoinSet::new();
     for number in args.first..args.first + args.count {
-        let (config, came, stop) = (args.config(number)?, came.clone(), stop.clone());
+        let (config, started_tx, stop) = (args.agent_config(number)?, started_tx.clone(), stop.clone());
         agents.spawn(async move {
             let built = Box::pin(stop.run_until_cancelled(Agent::build(config, Default::default()))).await;
             let Some(agent) = built.transpose().map_err(|error| format!("agent {number}: {error}"))? else {
                 return Ok(());
             };
-            let _ = came.send(agent.readiness()).await;
+            let _ = started_tx.send(agent.readiness()).await;
             let (_reload, reloads) = mpsc::channel(1);
             Box::pin(agent.run(stop.clone(), stop, reloads)).await;
             Ok::<(), String>(())
         });
     }
     let (mut stdin, mut byte) = (tokio::io::stdin(), [0]);
-    let (mut look, mut watched, mut last) = (time::interval(LOOK_EVERY), Vec::new(), (0, 0, 0));
+    let (mut ticker, mut watched, mut last) = (time::interval(REPORT_INTERVAL), Vec::new(), (0, 0, 0));
     loop {
         tokio::select! {
-            _ = look.tick() => {}
-            Some(agent) = arrivals.recv() => {
+            _ = ticker.tick() => {}
+            Some(agent) = started_rx.recv() => {
                 watched.push(agent);
                 continue;
             }
@@ -88,34 +88,34 @@ async fn run(args: Args) -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-impl Args {
-    fn read() -> io::Result<Self> {
-        let wrong = || io::Error::other(USAGE);
+impl HerdArgs {
+    fn parse() -> io::Result<Self> {
+        let usage_error = || io::Error::other(USAGE);
         let args: Vec<String> = std::env::args().skip(1).collect();
         let Ok([gateway, ca, tokens, data_dir, first, count]) = <[String; 6]>::try_from(args) else {
-            return Err(wrong());
+            return Err(usage_error());
         };
         let tokens: Vec<String> = fs::read_to_string(tokens)?.lines().map(String::from).collect();
-        let number = |text: String| text.parse().map_err(|_| wrong());
+        let number = |text: String| text.parse().map_err(|_| usage_error());
         let (first, count) = (number(first)?, number(count)?);
         if tokens.is_empty() {
-            return Err(wrong());
+            return Err(usage_error());
         }
         Ok(Self { gateway, ca: ca.into(), tokens, data_dir: data_dir.into(), first, count })
     }
 
-    fn config(&self, number: usize) -> Result<AgentConfig, Box<dyn std::error::Error>> {
+    fn agent_config(&self, number: usize) -> Result<AgentConfig, Box<dyn std::error::Error>> {
         let name = format!("agent-{number}");
-        let overrides = Overrides {
+        let overrides = ConfigOverrides {
             data_dir: Some(Path::new(&self.data_dir).join(&name)),
             gateways: vec![self.gateway.clone()],
             ca: Some(self.ca.clone()),
-            token: Some(Token::from(self.tokens[number % self.tokens.len()].clone())),
+            token: Some(RegistrationToken::from(self.tokens[number % self.tokens.len()].clone())),
             peer_listen: Some("127.0.0.1:0".into()),
             name: Some(name),
             // Use slow heartbeats, or hundreds of groups would saturate the machine.
             raft_profile: Some("slow-disk".to_owned()),
-            ..Overrides::default()
+            ..ConfigOverrides::default()
         };
         Ok(AgentConfig::load(None, overrides)?)
     }

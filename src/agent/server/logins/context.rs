@@ -6,30 +6,30 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use tokio::{net::TcpStream, sync::OwnedMutexGuard};
 use warren_core::{
-    config::{Database, TargetTls},
+    config::{LoginTarget, TargetTls},
     destination::Target,
     secret_policy::{AuthMethod, Recipient, SecretUse},
 };
-use warren_net::tls::{Judgement, TlsPeer};
+use warren_net::tls::{CertVerification, TlsPeer};
 use warren_protocols::{
-    account::{Fault, LoginError, Password, SecretNotAllowed, ServerError, SiteAccount},
+    account::{ErrorCause, LoginError, Password, SecretNotAllowed, ServerError, SiteAccount},
     backend::{BackendContext, LoginOutcome, TlsSettings},
     backend_for,
 };
-use warren_secrets::{Channel, Purpose, Secret};
+use warren_secrets::{Secret, SecretChannel, SecretPurpose};
 
 use super::{
-    LoginFailure, Logins,
-    refusals::{AccountKey, RETRY_DELAY},
+    LoginClient, LoginFailure,
+    rejected_passwords::{AccountKey, RETRY_DELAY},
 };
 
 /// The state of one login.
 #[derive(Debug)]
 pub(super) struct LoginContext {
-    logins: Logins,
-    configured: Database,
+    logins: LoginClient,
+    configured: LoginTarget,
     /// The same as `configured`, except that a redirect changes its target.
-    current: Database,
+    current: LoginTarget,
     caller: String,
     dial_timeout: Duration,
     /// The password that the backend was given last.
@@ -44,7 +44,12 @@ struct TargetPassword {
 }
 
 impl LoginContext {
-    pub(super) fn new(logins: &Logins, resource: &Database, caller: &str, dial_timeout: Duration) -> Self {
+    pub(super) fn new(
+        logins: &LoginClient,
+        resource: &LoginTarget,
+        caller: &str,
+        dial_timeout: Duration,
+    ) -> Self {
         Self {
             logins: logins.clone(),
             configured: resource.clone(),
@@ -55,7 +60,7 @@ impl LoginContext {
         }
     }
 
-    pub(super) const fn configured(&self) -> &Database {
+    pub(super) const fn configured(&self) -> &LoginTarget {
         &self.configured
     }
 
@@ -73,11 +78,11 @@ impl LoginContext {
             return Ok(None);
         }
         let password = self.load_password(false).await?;
-        Ok(self.logins.refusals.acquire_attempt_permit(&self.account_key(), &password).await)
+        Ok(self.logins.rejected_passwords.acquire_attempt_permit(&self.account_key(), &password).await)
     }
 
     fn locks_accounts(&self) -> bool {
-        backend_for(self.configured.engine).locks_accounts()
+        backend_for(self.configured.protocol).locks_accounts()
     }
 
     /// Separates server errors that the client should receive (the inner error) from the site's own failures.
@@ -89,7 +94,11 @@ impl LoginContext {
         let error = match result {
             Ok(outcome) => {
                 if let Some(password) = self.password.clone().filter(|_| self.locks_accounts()) {
-                    self.logins.refusals.record_accepted(self.account_key(), password, Instant::now());
+                    self.logins.rejected_passwords.record_accepted(
+                        self.account_key(),
+                        password,
+                        Instant::now(),
+                    );
                 }
                 return Ok(Ok(outcome));
             }
@@ -97,10 +106,10 @@ impl LoginContext {
         };
         let target = self.current.target.to_string();
         Err(match error {
-            LoginError::Server(error) if error.fault == Fault::Password => {
+            LoginError::Server(error) if error.cause == ErrorCause::Password => {
                 if let Some(password) = self.password.clone() {
                     let retry_at = (!self.locks_accounts()).then(|| Instant::now() + RETRY_DELAY);
-                    self.logins.refusals.record_rejected(
+                    self.logins.rejected_passwords.record_rejected(
                         self.account_key(),
                         password,
                         error.clone(),
@@ -111,7 +120,7 @@ impl LoginContext {
             }
             LoginError::Server(error) => return Ok(Err(error)),
             LoginError::NotAllowed(refusal) => refusal.into(),
-            LoginError::InvalidPreface(reason) => LoginFailure::Preface(reason),
+            LoginError::InvalidPreface(reason) => LoginFailure::InvalidPreface(reason),
             LoginError::Timeout(after) => LoginFailure::Timeout { target, after },
             LoginError::Context(error) => match error.downcast::<LoginFailure>() {
                 Ok(failure) => *failure,
@@ -124,7 +133,7 @@ impl LoginContext {
     /// Returns the failure for a server that has rejected the site's account.
     pub(super) fn rejected(&self, error: ServerError) -> LoginFailure {
         let target = self.configured.target.to_string();
-        LoginFailure::Refused { target, user: self.user(), error: Box::new(error) }
+        LoginFailure::Rejected { target, user: self.user(), error: Box::new(error) }
     }
 
     /// Reloads the password, and returns whether it differs from the one that the backend was given.
@@ -160,7 +169,7 @@ impl LoginContext {
 
 #[async_trait]
 impl BackendContext for LoginContext {
-    fn resource(&self) -> &Database {
+    fn resource(&self) -> &LoginTarget {
         &self.current
     }
 
@@ -174,9 +183,9 @@ impl BackendContext for LoginContext {
     async fn tls(&self) -> Result<TlsSettings, LoginError> {
         let (verification, required) = match &self.current.login.tls {
             TargetTls::Off => return Ok(TlsSettings::default()),
-            TargetTls::Prefer => (Judgement::Unjudged, false),
-            TargetTls::Require => (Judgement::Unjudged, true),
-            TargetTls::Pin(digest) => (Judgement::Pin(*digest), true),
+            TargetTls::Prefer => (CertVerification::None, false),
+            TargetTls::Require => (CertVerification::None, true),
+            TargetTls::Pin(digest) => (CertVerification::Pin(*digest), true),
             TargetTls::Ca(secret) => {
                 let roots = self.logins.secrets.get(secret, false).await.map_err(LoginFailure::from)?;
                 (roots.ca_bundle(&self.current.target)?, true)
@@ -189,7 +198,8 @@ impl BackendContext for LoginContext {
         let mut secret = self.load_password(false).await?;
         let is_first_use = self.password.replace(secret.clone()).is_none();
         if is_first_use
-            && let Some(error) = self.logins.refusals.get(&self.account_key(), &secret, Instant::now())
+            && let Some(error) =
+                self.logins.rejected_passwords.get(&self.account_key(), &secret, Instant::now())
         {
             // The password may have been changed a moment ago.
             let reloaded = self.load_password(true).await?;
@@ -221,16 +231,16 @@ impl From<LoginFailure> for LoginError {
 
 impl TargetPassword {
     /// Fails if the policy refuses every method that the resource's server could choose.
-    fn new(secret: Secret, resource: &Database) -> Result<Self, SecretNotAllowed> {
+    fn new(secret: Secret, resource: &LoginTarget) -> Result<Self, SecretNotAllowed> {
         let password = Self { secret, target: resource.target.clone() };
-        let method = backend_for(resource.engine).safest_method();
+        let method = backend_for(resource.protocol).safest_method();
         password.secret.precheck(&password.purpose(method), resource.login.tls != TargetTls::Off)?;
         Ok(password)
     }
 
     /// The TLS server name is always the target's host, so there is no virtual host to check.
-    const fn purpose(&self, method: AuthMethod) -> Purpose<'_> {
-        Purpose {
+    const fn purpose(&self, method: AuthMethod) -> SecretPurpose<'_> {
+        SecretPurpose {
             recipient: Recipient::Server(&self.target),
             usage: SecretUse::Database,
             virtual_hosts: &[],
@@ -241,6 +251,6 @@ impl TargetPassword {
 
 impl Password for TargetPassword {
     fn release(&self, method: AuthMethod, peer: Option<&TlsPeer>) -> Result<&[u8], SecretNotAllowed> {
-        self.secret.release(&self.purpose(method), Channel::to(peer, self.target.host()))
+        self.secret.release(&self.purpose(method), SecretChannel::for_connection(peer, self.target.host()))
     }
 }

@@ -8,7 +8,7 @@ use warren_core::destination::Target;
 
 /// How long a request waits for the first health check of a new resource.
 const FIRST_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
-const SERVERS_MAX: usize = 4_096;
+const MAX_SERVERS: usize = 4_096;
 
 /// Filled by health checks and logins. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -24,7 +24,7 @@ impl GreetingCache {
     pub(super) fn insert(&self, target: &Target, greeting: Bytes) {
         self.0.send_modify(|greetings| {
             // Drops the entries of deleted resources. Health checks restore the others.
-            if greetings.len() >= SERVERS_MAX {
+            if greetings.len() >= MAX_SERVERS {
                 greetings.clear();
             }
             greetings.insert(target.to_string(), greeting);

@@ -18,88 +18,92 @@ use tokio_rustls::{TlsConnector, client::TlsStream};
 use tonic::transport::{Channel, Endpoint};
 use tower::service_fn;
 use warren_core::{
-    destination::{Denial, Target},
+    destination::{EgressDenial, Target},
     id::AgentId,
 };
 use warren_group::PeerDialer;
-use warren_identity::{TlsError, authority::agent_server_name, tls};
+use warren_identity::{TlsError, ca::agent_server_name, tls};
 use warren_net::dial::connect_first;
 
-use super::{ALPN, attempts::Attempts};
+use super::{ALPN, dial_backoff::PeerBackoffs};
 use crate::{
-    identity::Identity,
+    identity::AgentIdentity,
     metrics,
-    targets::{List, Resolver, Veto},
+    targets::{CanonicalResolver, EgressPolicy, RuleSet},
 };
 
 /// Timeout for DNS, TCP and TLS together. Peers are normally on the same network.
-const CONNECT_WITHIN: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The HTTP/2 keepalive interval and timeout.
-const KEEPALIVE: Duration = Duration::from_secs(2);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum number of concurrent DNS lookups for peers.
-const RESOLVING_MAX: usize = 16;
+const MAX_CONCURRENT_LOOKUPS: usize = 16;
 /// Maximum number of addresses tried for one hostname.
-const ADDRESSES_MAX: usize = 8;
+const MAX_ADDRESSES: usize = 8;
 
 /// Dials peers with mTLS. The certificate must name the expected agent, so any other host at that address is
 /// rejected.
 #[derive(Debug)]
-pub(crate) struct Dialer(Arc<Way>);
+pub(crate) struct TlsPeerDialer(Arc<TlsPeerDialerInner>);
 
 #[derive(Debug)]
-struct Way {
+struct TlsPeerDialerInner {
     tls: Arc<ClientConfig>,
-    veto: Veto,
+    egress: EgressPolicy,
     /// This agent's advertised peer port, which the other members most likely use too.
     port: u16,
-    resolver: Resolver,
-    attempts: Mutex<Attempts>,
+    resolver: CanonicalResolver,
+    backoffs: Mutex<PeerBackoffs>,
 }
 
-impl Dialer {
+impl TlsPeerDialer {
     /// `own_address` is the `host:port` that this agent advertises.
-    pub(crate) fn new(identity: &Identity, veto: Veto, own_address: &str) -> Result<Self, TlsError> {
-        let (key, roots) = (identity.shown.clone(), identity.peers.clone());
-        Ok(Self(Arc::new(Way {
-            tls: tls::peer_client(key, roots, identity.facts.group, ALPN)?,
-            veto,
+    pub(crate) fn new(
+        identity: &AgentIdentity,
+        egress: EgressPolicy,
+        own_address: &str,
+    ) -> Result<Self, TlsError> {
+        let (key, roots) = (identity.certificate.clone(), identity.peer_cas.clone());
+        Ok(Self(Arc::new(TlsPeerDialerInner {
+            tls: tls::peer_client_config(key, roots, identity.ids.group, ALPN)?,
+            egress,
             port: own_address.parse::<Target>().map_or(0, |own| own.port()),
-            resolver: Resolver::new(RESOLVING_MAX),
-            attempts: Mutex::default(),
+            resolver: CanonicalResolver::new(MAX_CONCURRENT_LOOKUPS),
+            backoffs: Mutex::default(),
         })))
     }
 }
 
-impl PeerDialer for Dialer {
+impl PeerDialer for TlsPeerDialer {
     fn channel(&self, peer: AgentId, address: &str) -> Channel {
-        let (way, address) = (self.0.clone(), address.to_owned());
+        let (inner, address) = (self.0.clone(), address.to_owned());
         // The URL only sets `:authority`. The connector supplies the real address.
         Endpoint::from_static("http://peer.warren.internal")
-            .connect_timeout(CONNECT_WITHIN)
-            .http2_keep_alive_interval(KEEPALIVE)
-            .keep_alive_timeout(KEEPALIVE)
+            .connect_timeout(CONNECT_TIMEOUT)
+            .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
+            .keep_alive_timeout(KEEPALIVE_INTERVAL)
             .keep_alive_while_idle(true)
             .connect_with_connector_lazy(service_fn(move |_| {
-                let (way, address) = (way.clone(), address.clone());
-                async move { way.connect(peer, &address).await.map(TokioIo::new) }
+                let (inner, address) = (inner.clone(), address.clone());
+                async move { inner.connect_with_backoff(peer, &address).await.map(TokioIo::new) }
             }))
     }
 }
 
-impl Way {
-    async fn connect(&self, peer: AgentId, address: &str) -> io::Result<TlsStream<TcpStream>> {
-        if !self.attempts.lock().may_dial(peer, address, Instant::now()) {
+impl TlsPeerDialerInner {
+    async fn connect_with_backoff(&self, peer: AgentId, address: &str) -> io::Result<TlsStream<TcpStream>> {
+        if !self.backoffs.lock().may_dial(peer, address, Instant::now()) {
             return Err(io::Error::other(format!(
                 "backing off after a failed connection to {peer} at {address}"
             )));
         }
-        let late = |_| {
+        let timed_out = |_| {
             io::Error::new(io::ErrorKind::TimedOut, format!("connection to {peer} at {address} timed out"))
         };
-        let connected = timeout(CONNECT_WITHIN, self.dial(peer, address)).await.map_err(late).flatten();
+        let connected = timeout(CONNECT_TIMEOUT, self.dial(peer, address)).await.map_err(timed_out).flatten();
         match &connected {
-            Ok(_) => self.attempts.lock().connected(peer, address),
-            Err(_) => self.attempts.lock().failed(peer, Instant::now()),
+            Ok(_) => self.backoffs.lock().record_success(peer, address),
+            Err(_) => self.backoffs.lock().record_failure(peer, Instant::now()),
         }
         connected
     }
@@ -107,40 +111,40 @@ impl Way {
     async fn dial(&self, peer: AgentId, address: &str) -> io::Result<TlsStream<TcpStream>> {
         let target = address.parse::<Target>().map_err(io::Error::other)?;
         // Resolve on every dial, because peer addresses change.
-        let places = self.permitted(&target).await?;
-        let places = places.map_err(|denial| self.denied(peer, address, &denial))?;
-        let socket = connect_first(places).await?;
+        let allowed = self.allowed_addresses(&target).await?;
+        let allowed = allowed.map_err(|denial| self.report_denial(peer, address, &denial))?;
+        let socket = connect_first(allowed).await?;
         socket.set_nodelay(true)?;
         TlsConnector::from(self.tls.clone()).connect(agent_server_name(peer), socket).await
     }
 
     /// Resolves `target` to the addresses that the egress policy allows for peers. If it allows none, the
     /// inner error is the first denial.
-    async fn permitted(&self, target: &Target) -> io::Result<Result<Vec<SocketAddr>, Denial>> {
-        let mut addresses = self.resolver.addresses(target.host()).await?;
-        addresses.truncate(ADDRESSES_MAX);
-        let (live, names) = self.veto.now().await;
-        let rules = live.egress.for_members(&live.peers, self.port);
-        let (mut places, mut denied) = (Vec::with_capacity(addresses.len()), None);
+    async fn allowed_addresses(&self, target: &Target) -> io::Result<Result<Vec<SocketAddr>, EgressDenial>> {
+        let mut addresses = self.resolver.resolve(target.host()).await?;
+        addresses.truncate(MAX_ADDRESSES);
+        let (config, names) = self.egress.snapshot().await;
+        let rules = config.egress.for_peers(&config.allowed_peers, self.port);
+        let (mut allowed, mut first_denial) = (Vec::with_capacity(addresses.len()), None);
         for address in addresses {
-            match rules.veto(target, address, &names) {
-                Ok(()) => places.push(SocketAddr::new(address, target.port())),
-                Err(denial) => denied = denied.or(Some(denial)),
+            match rules.check_site_policy(target, address, &names) {
+                Ok(()) => allowed.push(SocketAddr::new(address, target.port())),
+                Err(denial) => first_denial = first_denial.or(Some(denial)),
             }
         }
-        Ok(match denied {
-            Some(denial) if places.is_empty() => Err(denial),
-            _ => Ok(places),
+        Ok(match first_denial {
+            Some(denial) if allowed.is_empty() => Err(denial),
+            _ => Ok(allowed),
         })
     }
 
-    fn denied(&self, peer: AgentId, address: &str, denial: &Denial) -> io::Error {
-        ::metrics::counter!(metrics::EGRESS_DENIED_TOTAL, "policy" => List::Site.as_str()).increment(1);
+    fn report_denial(&self, peer: AgentId, address: &str, denial: &EgressDenial) -> io::Error {
+        ::metrics::counter!(metrics::EGRESS_DENIED_TOTAL, "policy" => RuleSet::Site.as_str()).increment(1);
         let rule = match denial {
-            Denial::Denied(pattern) | Denial::Credentials(pattern) => pattern.to_string(),
-            Denial::NotListed => "no matching allow rule".to_owned(),
+            EgressDenial::Denied(pattern) | EgressDenial::MetadataEndpoint(pattern) => pattern.to_string(),
+            EgressDenial::NotListed => "no matching allow rule".to_owned(),
         };
-        if self.attempts.lock().denied(peer, address) {
+        if self.backoffs.lock().record_denial(peer, address) {
             tracing::warn!(
                 %peer,
                 address,

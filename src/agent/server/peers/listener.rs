@@ -21,7 +21,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::{Server, server::Connected};
 use warren_core::id::{AgentId, GroupId};
-use warren_group::{Caller, Group};
+use warren_group::{Group, PeerCaller};
 use warren_identity::{PeerIdentity, TlsError, tls};
 use warren_net::{
     admission::Pool,
@@ -30,40 +30,40 @@ use warren_net::{
 };
 
 use super::ALPN;
-use crate::{cloud::causes, identity::Identity, metrics};
+use crate::{enrollment_client::error_chain, identity::AgentIdentity, metrics};
 
 /// Timeout for the TLS handshake.
-const HANDSHAKE_WITHIN: Duration = Duration::from_secs(5);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of concurrent handshakes. At the limit, the oldest handshake of the heaviest source is
 /// evicted.
-const HANDSHAKES_MAX: usize = 256;
+const MAX_HANDSHAKES: usize = 256;
 /// The HTTP/2 keepalive interval and timeout.
-const KEEPALIVE: Duration = Duration::from_secs(10);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// A peer keeps one connection, and opens another while an old one is closing.
 const MAX_CONNECTIONS_PER_AGENT: usize = 8;
 /// Maximum lifetime of a connection, so that certificates are verified again periodically.
-const CONNECTION_AGE_MAX: Duration = Duration::from_secs(3_600);
+const MAX_CONNECTION_AGE: Duration = Duration::from_secs(3_600);
 /// Maximum number of concurrent RPCs on one connection, enough for everything that a peer can have in flight.
-const CALLS_MAX: u32 = 300;
+const MAX_CONCURRENT_RPCS: u32 = 300;
 /// Timeout for one RPC, long enough to transfer a snapshot or for a proposal to reach quorum.
-const CALL_WITHIN: Duration = Duration::from_secs(90);
+const RPC_TIMEOUT: Duration = Duration::from_secs(90);
 /// Capacity of the queue of authenticated connections that are waiting to be served.
-const READY_MAX: usize = 16;
+const ACCEPT_QUEUE_LEN: usize = 16;
 
 /// Authenticates peers and serves the group's Peer service to them.
 #[derive(Debug)]
-pub(crate) struct Listener {
+pub(crate) struct PeerListener {
     socket: TcpListener,
     tls: Arc<ServerConfig>,
     group_id: GroupId,
-    places: KeyedLimiter<AgentId>,
+    connection_limiter: KeyedLimiter<AgentId>,
 }
 
-impl Listener {
+impl PeerListener {
     /// Binds `address`. If its port is 0, tries `previous_port` first, so that a restarted agent keeps its
     /// address.
-    pub(crate) async fn bind(address: SocketAddr, remembered: Option<u16>) -> io::Result<TcpListener> {
-        if let Some(port) = remembered.filter(|_| address.port() == 0) {
+    pub(crate) async fn bind(address: SocketAddr, previous_port: Option<u16>) -> io::Result<TcpListener> {
+        if let Some(port) = previous_port.filter(|_| address.port() == 0) {
             match TcpListener::bind(SocketAddr::new(address.ip(), port)).await {
                 Ok(socket) => return Ok(socket),
                 Err(error) => {
@@ -74,36 +74,37 @@ impl Listener {
         TcpListener::bind(address).await
     }
 
-    pub(crate) fn new(socket: TcpListener, identity: &Identity) -> Result<Self, TlsError> {
-        let group_id = identity.facts.group;
-        let tls = tls::peer_server(identity.shown.clone(), identity.peers.clone(), group_id, ALPN)?;
-        Ok(Self { socket, tls, group_id, places: KeyedLimiter::default() })
+    pub(crate) fn new(socket: TcpListener, identity: &AgentIdentity) -> Result<Self, TlsError> {
+        let group_id = identity.ids.group;
+        let tls =
+            tls::peer_server_config(identity.certificate.clone(), identity.peer_cas.clone(), group_id, ALPN)?;
+        Ok(Self { socket, tls, group_id, connection_limiter: KeyedLimiter::default() })
     }
 
     /// Serves until `stop` is canceled, then aborts all connections.
     pub(crate) async fn run(self, group: Group, stop: CancellationToken) {
-        let (ready, connections) = mpsc::channel(READY_MAX);
+        let (ready, connections) = mpsc::channel(ACCEPT_QUEUE_LEN);
         let serving = Server::builder()
-            .max_connection_age(CONNECTION_AGE_MAX)
-            .max_concurrent_streams(CALLS_MAX)
-            .timeout(CALL_WITHIN)
-            .http2_keepalive_interval(Some(KEEPALIVE))
-            .http2_keepalive_timeout(Some(KEEPALIVE))
+            .max_connection_age(MAX_CONNECTION_AGE)
+            .max_concurrent_streams(MAX_CONCURRENT_RPCS)
+            .timeout(RPC_TIMEOUT)
+            .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
+            .http2_keepalive_timeout(Some(KEEPALIVE_INTERVAL))
             .add_service(group.service())
             .serve_with_incoming(ReceiverStream::new(connections));
         tokio::select! {
             () = stop.cancelled() => {}
-            () = self.accept(ready, stop.clone()) => {}
+            () = self.accept_loop(ready, stop.clone()) => {}
             served = serving => {
                 if let Err(error) = served {
-                    tracing::error!(error = causes(&error), "failed to serve peer connections");
+                    tracing::error!(error = error_chain(&error), "failed to serve peer connections");
                 }
             }
         }
     }
 
-    async fn accept(&self, ready: mpsc::Sender<io::Result<PeerStream>>, stop: CancellationToken) {
-        let handshakes = Pool::for_sockets(HANDSHAKES_MAX);
+    async fn accept_loop(&self, ready: mpsc::Sender<io::Result<PeerStream>>, stop: CancellationToken) {
+        let handshakes = Pool::for_sockets(MAX_HANDSHAKES);
         loop {
             let (socket, from) = match self.socket.accept().await {
                 Ok(accepted) => accepted,
@@ -117,29 +118,32 @@ impl Listener {
             handshakes.ready().await;
             let mut ticket = handshakes.admit(from.ip());
             let (acceptor, ready) = (TlsAcceptor::from(self.tls.clone()), ready.clone());
-            let (group, places, stop) = (self.group_id, self.places.clone(), stop.clone());
+            let (group, connection_limiter, stop) =
+                (self.group_id, self.connection_limiter.clone(), stop.clone());
             tokio::spawn(async move {
                 let handshake = tokio::select! {
-                    done = timeout(HANDSHAKE_WITHIN, shake(acceptor, socket, group, places, stop)) => done,
-                    () = ticket.evicted() => return refused("handshake_evicted", from, "too many concurrent handshakes"),
+                    result = timeout(HANDSHAKE_TIMEOUT, authenticate_peer(acceptor, socket, group, connection_limiter, stop)) => result,
+                    () = ticket.evicted() => return record_rejection("handshake_evicted", from, "too many concurrent handshakes"),
                 };
                 drop(ticket);
                 match handshake {
                     // If the server has stopped, the stream is not needed.
                     Ok(Ok(stream)) => _ = ready.send(Ok(stream)).await,
-                    Ok(Err(error)) => refused(tls::failure_reason(&error), from, &causes(&error)),
-                    Err(_) => refused("timeout", from, "TLS handshake timed out"),
+                    Ok(Err(error)) => {
+                        record_rejection(tls::failure_reason(&error), from, &error_chain(&error))
+                    }
+                    Err(_) => record_rejection("timeout", from, "TLS handshake timed out"),
                 }
             });
         }
     }
 }
 
-async fn shake(
+async fn authenticate_peer(
     acceptor: TlsAcceptor,
     socket: TcpStream,
     group: GroupId,
-    places: KeyedLimiter<AgentId>,
+    connection_limiter: KeyedLimiter<AgentId>,
     stop: CancellationToken,
 ) -> io::Result<PeerStream> {
     socket.set_nodelay(true)?;
@@ -147,13 +151,14 @@ async fn shake(
     let chain = stream.get_ref().1.peer_certificates();
     let peer = PeerIdentity::from_chain(chain, SystemTime::now()).map_err(io::Error::other)?;
     peer.expect_group(group).map_err(io::Error::other)?;
-    let caller = Caller { group: peer.group, agent: peer.agent };
-    let place = places.try_acquire_up_to(peer.agent, MAX_CONNECTIONS_PER_AGENT);
-    let _place = place.map_err(|_| io::Error::other(format!("too many connections from {}", peer.agent)))?;
-    Ok(PeerStream { stream, caller, _place, stopped: Box::pin(stop.cancelled_owned()) })
+    let caller = PeerCaller { group: peer.group, agent: peer.agent };
+    let permit = connection_limiter.try_acquire_up_to(peer.agent, MAX_CONNECTIONS_PER_AGENT);
+    let _permit =
+        permit.map_err(|_| io::Error::other(format!("too many connections from {}", peer.agent)))?;
+    Ok(PeerStream { stream, caller, _permit, stopped: Box::pin(stop.cancelled_owned()) })
 }
 
-fn refused(reason: &'static str, from: SocketAddr, detail: &str) {
+fn record_rejection(reason: &'static str, from: SocketAddr, detail: &str) {
     ::metrics::counter!(metrics::PEER_CONNECTIONS_REJECTED_TOTAL, "reason" => reason).increment(1);
     tracing::debug!(remote_addr = %from, reason, error = detail, "peer connection rejected");
 }
@@ -161,16 +166,16 @@ fn refused(reason: &'static str, from: SocketAddr, detail: &str) {
 /// A connection from an authenticated peer. Reads fail once the listener has stopped.
 struct PeerStream {
     stream: TlsStream<TcpStream>,
-    caller: Caller,
-    _place: Permit<AgentId>,
+    caller: PeerCaller,
+    _permit: Permit<AgentId>,
     stopped: Pin<Box<tokio_util::sync::WaitForCancellationFutureOwned>>,
 }
 
 /// tonic puts the caller into the extensions of each request, where the group's service reads it.
 impl Connected for PeerStream {
-    type ConnectInfo = Caller;
+    type ConnectInfo = PeerCaller;
 
-    fn connect_info(&self) -> Caller {
+    fn connect_info(&self) -> PeerCaller {
         self.caller
     }
 }

@@ -2,57 +2,66 @@
 
 use tokio::{net::TcpListener, time::timeout};
 use warren_core::id::AgentId;
-use warren_secrets::Secrets;
+use warren_secrets::SecretStore;
 
 use super::*;
 use crate::{
-    config::Live,
-    offers::Offers,
-    targets::Veto,
-    testing::{PATIENCE, Site, gateway::closed_port, live},
+    config::ReloadableConfig,
+    local_services::LocalServices,
+    targets::EgressPolicy,
+    testing::{TEST_TIMEOUT, TestSite, gateway::closed_port, permissive_config},
 };
 
-async fn said(views: &mut watch::Receiver<Arc<GroupView>>, me: AgentId, verdict: Verdict) -> String {
+async fn wait_for_health(
+    views: &mut watch::Receiver<Arc<GroupView>>,
+    me: AgentId,
+    health: HealthState,
+) -> String {
     let db: Name = "db".parse().unwrap();
-    let view = views.wait_for(|view| view.state.resource_verdict(me, &db) == verdict);
-    let view = timeout(PATIENCE, view).await.unwrap().unwrap();
-    view.state.resource_verdicts[&me][&db].detail.clone()
+    let view = views.wait_for(|view| view.state.resource_status(me, &db) == health);
+    let view = timeout(TEST_TIMEOUT, view).await.unwrap().unwrap();
+    view.state.resource_health[&me][&db].detail.clone()
 }
 
 #[tokio::test]
-async fn the_group_learns_that_a_resource_went_and_came_back() {
-    let site = Site::new();
-    let member = site.member(1, 1).await;
-    member.group.found().await.unwrap();
-    crate::membership::joined(member.group.watch(), member.id).await;
-    let often = Live { probe_interval: Duration::from_millis(100), ..live() };
-    let (live_tx, live) = watch::channel(Arc::new(often.clone()));
-    let targets = Targets::new(member.group.watch(), Veto::new(live.clone()));
+async fn health_changes_are_replicated_to_group() {
+    let site = TestSite::new();
+    let member = site.start_member(1, 1).await;
+    member.group.bootstrap().await.unwrap();
+    crate::membership::wait_until_member(member.group.watch(), member.id).await;
+    let fast_probes = ReloadableConfig { probe_interval: Duration::from_millis(100), ..permissive_config() };
+    let (live_tx, live) = watch::channel(Arc::new(fast_probes.clone()));
+    let targets = TargetDialer::new(member.group.watch(), EgressPolicy::new(live.clone()));
     let stop = CancellationToken::new();
-    let secrets = Secrets::new(Live::secrets_reader(live.clone()), member.vault());
-    let logins = Logins::new(targets.clone(), secrets.clone());
-    let applications = Applications::new(targets.clone(), secrets, Offers::new(live.clone()));
-    let (probes, mut ears) = Probes::new(member.group.clone(), targets, logins, applications, live);
-    let running = tokio::spawn(probes.run(stop.clone()));
+    let secrets = SecretStore::new(ReloadableConfig::secrets_reader(live.clone()), member.sealed_secrets());
+    let logins = LoginClient::new(targets.clone(), secrets.clone());
+    let applications = ApplicationClient::new(targets.clone(), secrets, LocalServices::new(live.clone()));
+    let (checker, mut channels) =
+        HealthChecker::new(member.group.clone(), targets, logins, applications, live);
+    let running = tokio::spawn(checker.run(stop.clone()));
 
     let address = closed_port().await;
-    member.put("db", &address.to_string()).await;
+    member.put_tcp_resource("db", &address.to_string()).await;
     let mut views = member.group.watch();
     let revision = views.borrow().state.revision;
-    timeout(PATIENCE, ears.looked.wait_for(|looked| looked.revision >= revision)).await.unwrap().unwrap();
-    let verdict = views.borrow().state.resource_verdict(member.id, &"db".parse().unwrap());
-    assert_ne!(verdict, Verdict::Up, "results must be replicated before the revision counts as probed");
-    let detail = said(&mut views, member.id, Verdict::Down).await;
+    timeout(TEST_TIMEOUT, channels.progress.wait_for(|looked| looked.revision >= revision))
+        .await
+        .unwrap()
+        .unwrap();
+    let health = views.borrow().state.resource_status(member.id, &"db".parse().unwrap());
+    assert_ne!(health, HealthState::Up, "results must be replicated before the revision counts as probed");
+    let detail = wait_for_health(&mut views, member.id, HealthState::Down).await;
     assert_eq!(detail, format!("{address} refused the connection"));
 
     let _listener = TcpListener::bind(address).await.unwrap();
-    said(&mut views, member.id, Verdict::Up).await;
+    wait_for_health(&mut views, member.id, HealthState::Up).await;
 
-    let veto = warren_core::destination::Rules { allow: vec![], deny: vec!["127.0.0.0/8".parse().unwrap()] };
-    live_tx.send_replace(Arc::new(Live { egress: veto, ..often }));
-    let detail = said(&mut views, member.id, Verdict::Down).await;
+    let deny_loopback =
+        warren_core::destination::EgressRules { allow: vec![], deny: vec!["127.0.0.0/8".parse().unwrap()] };
+    live_tx.send_replace(Arc::new(ReloadableConfig { egress: deny_loopback, ..fast_probes }));
+    let detail = wait_for_health(&mut views, member.id, HealthState::Down).await;
     assert!(detail.contains("denied by the agent's egress policy"), "{detail}");
     stop.cancel();
-    timeout(PATIENCE, running).await.unwrap().unwrap();
+    timeout(TEST_TIMEOUT, running).await.unwrap().unwrap();
     member.shutdown().await;
 }

@@ -1,130 +1,137 @@
 //! Tests of session handling over an in-memory tunnel.
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use warren_core::trace::{Sample, Sink, Span, SpanId};
-use warren_secrets::Secrets;
-use warren_tunnel::{Budget, Config, Handle, Hello, OpenError, OpenRequest, Role, echo::check_echo, run};
+use warren_core::trace::{SampleRatio, Span, SpanId, SpanSink};
+use warren_secrets::SecretStore;
+use warren_tunnel::{
+    Budget, Config, Hello, OpenError, OpenRequest, TunnelHandle, TunnelRole, echo::check_echo, run,
+};
 
 use super::*;
 use crate::{
-    offers::Offers,
-    targets::Veto,
-    testing::{Member, PATIENCE, Site, echo_target, live},
+    local_services::LocalServices,
+    targets::EgressPolicy,
+    testing::{TEST_TIMEOUT, TestMember, TestSite, permissive_config, start_echo_server},
 };
 
 #[cfg(unix)]
-mod rogue;
+mod hostile_gateway;
 
 /// Both ends of a tunnel, with the agent's session handler behind it.
-struct Agent {
-    gateway: Handle,
-    sessions: Sessions,
-    proof: Proof,
-    member: Member,
+struct TestAgent {
+    gateway: TunnelHandle,
+    sessions: SessionHandler,
+    verification: TunnelVerification,
+    member: TestMember,
     #[cfg_attr(not(unix), expect(dead_code, reason = "only the Unix-only tests change it"))]
-    live: watch::Sender<Arc<Live>>,
+    live: watch::Sender<Arc<ReloadableConfig>>,
 }
 
 /// The numeric ID of the test's gateway.
 const GATEWAY: u64 = 7;
 
-async fn agent(site: &Site, limits: Limits) -> Agent {
-    traced_agent(site, limits, Tracer::default()).await
+async fn start_agent(site: &TestSite, limits: SessionLimits) -> TestAgent {
+    start_traced_agent(site, limits, Tracer::default()).await
 }
 
-async fn traced_agent(site: &Site, limits: Limits, tracer: Tracer) -> Agent {
-    let member = site.member(1, 1).await;
-    member.group.found().await.unwrap();
-    crate::membership::joined(member.group.watch(), member.id).await;
-    let (live_tx, live) = watch::channel(Arc::new(live()));
-    let targets = Targets::new(member.group.watch(), Veto::new(live.clone()));
-    let secrets = Secrets::new(Live::secrets_reader(live.clone()), member.vault());
-    let logins = Logins::new(targets.clone(), secrets.clone());
-    let applications = Applications::new(targets.clone(), secrets, Offers::new(live.clone()));
-    let sessions = Sessions::new(targets, logins, applications, member.group.watch(), live, limits, tracer);
-    let desk = Desk::new(
+async fn start_traced_agent(site: &TestSite, limits: SessionLimits, tracer: Tracer) -> TestAgent {
+    let member = site.start_member(1, 1).await;
+    member.group.bootstrap().await.unwrap();
+    crate::membership::wait_until_member(member.group.watch(), member.id).await;
+    let (live_tx, live) = watch::channel(Arc::new(permissive_config()));
+    let targets = TargetDialer::new(member.group.watch(), EgressPolicy::new(live.clone()));
+    let secrets = SecretStore::new(ReloadableConfig::secrets_reader(live.clone()), member.sealed_secrets());
+    let logins = LoginClient::new(targets.clone(), secrets.clone());
+    let applications = ApplicationClient::new(targets.clone(), secrets, LocalServices::new(live.clone()));
+    let sessions =
+        SessionHandler::new(targets, logins, applications, member.group.watch(), live, limits, tracer);
+    let control = ControlContext::new(
         member.group.clone(),
         member.identity.clone(),
-        sessions.carried(),
+        sessions.open_count(),
         watch::channel(Default::default()).1,
         watch::channel(Default::default()).1,
     );
-    let (near, far) = tokio::io::duplex(256 * 1024);
+    let (gateway_io, agent_io) = tokio::io::duplex(256 * 1024);
     let budget = Budget::default();
     let (config, hello) = (Config::default(), Hello::new(1, 1, 0));
-    let (gateway, driver) = run(near, Default::default(), Role::Gateway, config.clone(), hello, &budget);
+    let (gateway, driver) =
+        run(gateway_io, Default::default(), TunnelRole::Gateway, config.clone(), hello, &budget);
     tokio::spawn(driver);
-    let (handle, driver) = run(far, Default::default(), Role::Agent, config, hello, &budget);
+    let (handle, driver) = run(agent_io, Default::default(), TunnelRole::Agent, config, hello, &budget);
     tokio::spawn(driver);
-    let proof = Proof::absent();
-    let (serving, given) = (sessions.clone(), proof.clone());
+    let verification = TunnelVerification::unverified();
+    let (serving, agent_verification) = (sessions.clone(), verification.clone());
     tokio::spawn(async move {
         while let Some(incoming) = handle.accept().await {
-            serving.serve(incoming, GATEWAY, &desk, &given);
+            serving.serve(incoming, GATEWAY, &control, &agent_verification);
         }
     });
-    Agent { gateway, sessions, proof, member, live: live_tx }
+    TestAgent { gateway, sessions, verification, member, live: live_tx }
 }
 
-const MANY: Limits = Limits { sessions: 100, pending_dials: 100 };
+const HIGH_LIMITS: SessionLimits = SessionLimits { sessions: 100, pending_dials: 100 };
 
-async fn refused(agent: &Agent, request: OpenRequest) -> (OpenResult, String) {
+async fn expect_rejection(agent: &TestAgent, request: OpenRequest) -> (OpenResult, String) {
     match agent.gateway.open(request).await {
-        Err(OpenError::Answered { result, detail }) => (result, detail),
+        Err(OpenError::Rejected { result, detail }) => (result, detail),
         other => panic!("{other:?}"),
     }
 }
 
 #[tokio::test]
-async fn bytes_reach_the_target_and_come_back() {
-    let site = Site::new();
-    let agent = agent(&site, MANY).await;
-    agent.member.put("echo", &echo_target().await.to_string()).await;
+async fn session_relays_bytes_in_both_directions() {
+    let site = TestSite::new();
+    let agent = start_agent(&site, HIGH_LIMITS).await;
+    agent.member.put_tcp_resource("echo", &start_echo_server().await.to_string()).await;
     let mut session = agent.gateway.open(OpenRequest::resource("echo")).await.unwrap();
     session.write_all(b"hello").await.unwrap();
     session.shutdown().await.unwrap();
-    let mut back = Vec::new();
-    session.read_to_end(&mut back).await.unwrap();
-    assert_eq!(back, b"hello");
-    timeout(PATIENCE, agent.sessions.idle()).await.unwrap();
+    let mut echoed = Vec::new();
+    session.read_to_end(&mut echoed).await.unwrap();
+    assert_eq!(echoed, b"hello");
+    timeout(TEST_TIMEOUT, agent.sessions.wait_until_idle()).await.unwrap();
     agent.member.shutdown().await;
 }
 
 #[tokio::test]
 async fn database_is_not_contacted_without_an_authenticated_caller() {
     use warren_core::{
-        config::{Engine, Login, SecretRef, TargetTls},
-        state::Level,
+        config::{LoginConfig, LoginProtocol, SecretRef, TargetTls},
+        state::FeatureLevel,
     };
 
-    let site = Site::new();
-    let agent = agent(&site, MANY).await;
+    let site = TestSite::new();
+    let agent = start_agent(&site, HIGH_LIMITS).await;
     let mut view = agent.member.group.watch();
-    timeout(PATIENCE, view.wait_for(|view| view.state.level == Level::NEWEST)).await.unwrap().unwrap();
+    timeout(TEST_TIMEOUT, view.wait_for(|view| view.state.level == FeatureLevel::NEWEST))
+        .await
+        .unwrap()
+        .unwrap();
     let server = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = server.local_addr().unwrap().to_string();
     let password = SecretRef { secret: "shop".parse().unwrap() };
-    let login = Login {
+    let login = LoginConfig {
         user: "app".parse().unwrap(),
         password,
         database: None,
         tls: TargetTls::Off,
         implicit_tls: None,
     };
-    let database = Database { engine: Engine::Mysql, target: address.parse().unwrap(), login };
-    let kind = ResourceKind::Database(Box::new(database));
+    let database = LoginTarget { protocol: LoginProtocol::Mysql, target: address.parse().unwrap(), login };
+    let kind = ResourceKind::Login(Box::new(database));
     agent.member.put_resource("shop", Resource { kind, ..Resource::new(address.parse().unwrap()) }).await;
     let open = async |preface: &'static [u8]| {
         let request =
             OpenRequest { preface: preface.len().try_into().unwrap(), ..OpenRequest::resource("shop") };
-        let (session, answer) = agent.gateway.open_early(request).await.unwrap();
+        let (session, opened) = agent.gateway.open_early(request).await.unwrap();
         session.send_bytes(Bytes::from_static(preface)).await.unwrap();
-        answer.await.map(|()| session)
+        opened.await.map(|()| session)
     };
-    assert_eq!(refused(&agent, OpenRequest::resource("shop")).await.0, OpenResult::Unknown);
+    assert_eq!(expect_rejection(&agent, OpenRequest::resource("shop")).await.0, OpenResult::Unknown);
     assert!(matches!(
-        open(warren_protocols::mysql::GREET).await,
-        Err(OpenError::Answered { result: OpenResult::Denied, .. })
+        open(warren_protocols::mysql::CONNECT_PREFACE).await,
+        Err(OpenError::Rejected { result: OpenResult::Denied, .. })
     ));
     let session = open(CACHED_GREETING).await.unwrap();
     assert!(session.recv_bytes().await.unwrap().is_none(), "no health check has run");
@@ -133,90 +140,94 @@ async fn database_is_not_contacted_without_an_authenticated_caller() {
 }
 
 #[tokio::test]
-async fn an_echo_proves_the_tunnel() {
-    let site = Site::new();
-    let agent = agent(&site, MANY).await;
-    check_echo(&agent.gateway, PATIENCE).await.unwrap();
-    timeout(PATIENCE, agent.proof.given()).await.unwrap();
-    assert_eq!(*agent.sessions.carried().borrow(), 0, "an echo does not count as a session");
+async fn echo_verifies_tunnel() {
+    let site = TestSite::new();
+    let agent = start_agent(&site, HIGH_LIMITS).await;
+    check_echo(&agent.gateway, TEST_TIMEOUT).await.unwrap();
+    timeout(TEST_TIMEOUT, agent.verification.wait_until_verified()).await.unwrap();
+    assert_eq!(*agent.sessions.open_count().borrow(), 0, "an echo does not count as a session");
     agent.member.shutdown().await;
 }
 
 #[tokio::test]
-async fn refusals_are_typed() {
-    let site = Site::new();
-    let agent = agent(&site, Limits { sessions: 1, pending_dials: 1 }).await;
-    let (result, _) = refused(&agent, OpenRequest::resource("nothing")).await;
+async fn rejections_have_specific_result_codes() {
+    let site = TestSite::new();
+    let agent = start_agent(&site, SessionLimits { sessions: 1, pending_dials: 1 }).await;
+    let (result, _) = expect_rejection(&agent, OpenRequest::resource("nothing")).await;
     assert_eq!(result, OpenResult::Unknown);
-    let (result, _) = refused(&agent, OpenRequest::resource("No Name")).await;
+    let (result, _) = expect_rejection(&agent, OpenRequest::resource("No Name")).await;
     assert_eq!(result, OpenResult::Unknown);
-    let revision = agent.member.put("echo", &echo_target().await.to_string()).await;
+    let revision = agent.member.put_tcp_resource("echo", &start_echo_server().await.to_string()).await;
     let ahead = OpenRequest { min_revision: revision + 1, ..OpenRequest::resource("echo") };
     assert_eq!(
-        refused(&agent, ahead).await,
+        expect_rejection(&agent, ahead).await,
         (OpenResult::Busy, "the agent has not applied the latest config revision yet".into())
     );
 
     let reached = OpenRequest { min_revision: revision, ..OpenRequest::resource("echo") };
     let first = agent.gateway.open(reached).await.unwrap();
-    let (result, _) = refused(&agent, OpenRequest::resource("echo")).await;
+    let (result, _) = expect_rejection(&agent, OpenRequest::resource("echo")).await;
     assert_eq!(result, OpenResult::Busy);
     drop(first);
-    timeout(PATIENCE, agent.sessions.idle()).await.unwrap();
+    timeout(TEST_TIMEOUT, agent.sessions.wait_until_idle()).await.unwrap();
 
-    agent.sessions.drain();
-    let (result, _) = refused(&agent, OpenRequest::resource("echo")).await;
+    agent.sessions.start_draining();
+    let (result, _) = expect_rejection(&agent, OpenRequest::resource("echo")).await;
     assert_eq!(result, OpenResult::Draining);
     agent.member.shutdown().await;
 }
 
 #[tokio::test]
-async fn a_session_waits_a_moment_for_a_config_that_is_on_its_way() {
-    let site = Site::new();
-    let agent = agent(&site, MANY).await;
-    let target = echo_target().await.to_string();
+async fn session_waits_for_pending_config_revision() {
+    let site = TestSite::new();
+    let agent = start_agent(&site, HIGH_LIMITS).await;
+    let target = start_echo_server().await.to_string();
     let request = OpenRequest { min_revision: 1, ..OpenRequest::resource("echo") };
-    let (opened, _) = tokio::join!(agent.gateway.open(request), agent.member.put("echo", &target));
+    let (opened, _) =
+        tokio::join!(agent.gateway.open(request), agent.member.put_tcp_resource("echo", &target));
     opened.unwrap();
     agent.member.shutdown().await;
 }
 
 /// A span sink that records every span.
 #[derive(Debug, Clone, Default)]
-struct Kept(Arc<parking_lot::Mutex<Vec<Span>>>);
+struct RecordingSink(Arc<parking_lot::Mutex<Vec<Span>>>);
 
-impl Sink for Kept {
-    fn take(&self, span: Span) {
+impl SpanSink for RecordingSink {
+    fn export(&self, span: Span) {
         self.0.lock().push(span);
     }
 }
 
 #[tokio::test]
-async fn spans_hang_on_the_gateways_question_and_the_dial_is_told_while_the_session_is_open() {
-    let (site, kept) = (Site::new(), Kept::default());
-    let agent = traced_agent(&site, MANY, Tracer::new(Sample::ALL, kept.clone())).await;
-    let target = echo_target().await;
-    agent.member.put("echo", &target.to_string()).await;
+async fn dial_span_is_exported_before_session_span() {
+    let (site, sink) = (TestSite::new(), RecordingSink::default());
+    let agent = start_traced_agent(&site, HIGH_LIMITS, Tracer::new(SampleRatio::ALL, sink.clone())).await;
+    let target = start_echo_server().await;
+    agent.member.put_tcp_resource("echo", &target.to_string()).await;
     let trace = TraceId([7; 16]);
     let request = OpenRequest { trace: trace.0, ..OpenRequest::resource("echo") };
     let mut session = agent.gateway.open(request).await.unwrap();
-    let asked = SpanId::asked(trace, GATEWAY, session.id());
+    let gateway_span = SpanId::for_attempt(trace, GATEWAY, session.id());
     {
-        let told = kept.0.lock();
-        assert_eq!(told.iter().map(|span| span.name).collect::<Vec<_>>(), ["dial"]);
-        assert_eq!(told[0].parent, Some(asked.answered(trace)));
+        let exported = sink.0.lock();
+        assert_eq!(exported.iter().map(|span| span.name).collect::<Vec<_>>(), ["dial"]);
+        assert_eq!(exported[0].parent, Some(gateway_span.server_span(trace)));
     }
     session.shutdown().await.unwrap();
     session.read_to_end(&mut Vec::new()).await.unwrap();
     drop(session);
-    timeout(PATIENCE, agent.sessions.idle()).await.unwrap();
+    timeout(TEST_TIMEOUT, agent.sessions.wait_until_idle()).await.unwrap();
     let ended = async {
-        while kept.0.lock().len() < 2 {
+        while sink.0.lock().len() < 2 {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    timeout(PATIENCE, ended).await.unwrap();
-    let told = kept.0.lock()[1].clone();
-    assert_eq!((told.name, told.id, told.parent), ("session", asked.answered(trace), Some(asked)));
+    timeout(TEST_TIMEOUT, ended).await.unwrap();
+    let exported = sink.0.lock()[1].clone();
+    assert_eq!(
+        (exported.name, exported.id, exported.parent),
+        ("session", gateway_span.server_span(trace), Some(gateway_span))
+    );
     agent.member.shutdown().await;
 }

@@ -4,22 +4,22 @@ use std::{io, net::IpAddr, time::Duration};
 
 use thiserror::Error;
 use warren_core::{
-    destination::{Denial, Target},
-    judge::Evidence,
+    destination::{EgressDenial, Target},
+    health::CheckResult,
     text,
 };
 use warren_tunnel::OpenResult;
 
 /// The rule set that denied a destination.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum List {
+pub(crate) enum RuleSet {
     /// The group's replicated config.
     Group,
     /// The egress policy in the agent's config file.
     Site,
 }
 
-impl List {
+impl RuleSet {
     /// Returns the value of the `policy` metric label.
     pub(crate) const fn as_str(self) -> &'static str {
         match self {
@@ -28,7 +28,7 @@ impl List {
         }
     }
 
-    const fn told(self) -> &'static str {
+    const fn description(self) -> &'static str {
         match self {
             Self::Group => "the group's config",
             Self::Site => "the agent's egress policy",
@@ -40,21 +40,21 @@ impl List {
 #[derive(Debug, Error)]
 pub(crate) enum DialFailure {
     #[error("resource `{0}` not found in this agent's config")]
-    Unknown(String),
+    UnknownResource(String),
     #[error("failed to resolve `{host}`: {source}")]
     Dns { host: String, source: io::Error },
-    #[error("{target} ({address}) is {}", denied(*list, denial))]
-    Denied { target: Target, address: IpAddr, list: List, denial: Denial },
+    #[error("{target} ({address}) is {}", describe_denial(*rule_set, denial))]
+    Denied { target: Target, address: IpAddr, rule_set: RuleSet, denial: EgressDenial },
     #[error(
         "{target} ({address}) is denied because it is an agent's own peer or metrics port; use a different target"
     )]
     AgentListener { target: Target, address: IpAddr },
     #[error("{target} refused the connection")]
     Refused { target: Target, source: io::Error },
-    #[error("connection to {target} timed out after {}", text::duration(*after))]
+    #[error("connection to {target} timed out after {}", text::display_duration(*after))]
     Timeout { target: Target, after: Duration },
     #[error("connection to {target} timed out")]
-    Silent { target: Target, source: io::Error },
+    KernelTimeout { target: Target, source: io::Error },
     #[error("{target} is unreachable: {source}")]
     Unreachable { target: Target, source: io::Error },
     #[error("failed to connect to {target}: {source}")]
@@ -63,13 +63,13 @@ pub(crate) enum DialFailure {
 
 impl DialFailure {
     /// Returns the result code to send to the gateway.
-    pub(crate) const fn result(&self) -> OpenResult {
+    pub(crate) const fn open_result(&self) -> OpenResult {
         match self {
-            Self::Unknown(_) => OpenResult::Unknown,
-            Self::Dns { .. } => OpenResult::Dns,
+            Self::UnknownResource(_) => OpenResult::Unknown,
+            Self::Dns { .. } => OpenResult::DnsFailed,
             Self::Denied { .. } | Self::AgentListener { .. } => OpenResult::Denied,
             Self::Refused { .. } => OpenResult::Refused,
-            Self::Timeout { .. } | Self::Silent { .. } => OpenResult::Timeout,
+            Self::Timeout { .. } | Self::KernelTimeout { .. } => OpenResult::Timeout,
             Self::Unreachable { .. } => OpenResult::Unreachable,
             Self::Internal { .. } => OpenResult::Internal,
         }
@@ -77,20 +77,20 @@ impl DialFailure {
 
     /// Returns how a health check counts this failure. A policy denial is conclusive, while other errors may
     /// be transient.
-    pub(crate) const fn evidence(&self) -> Evidence {
+    pub(crate) const fn evidence(&self) -> CheckResult {
         match self {
-            Self::Denied { .. } | Self::AgentListener { .. } => Evidence::Certain,
-            _ => Evidence::Bad,
+            Self::Denied { .. } | Self::AgentListener { .. } => CheckResult::PermanentFail,
+            _ => CheckResult::Fail,
         }
     }
 
-    pub(super) fn of_connect(target: &Target, source: io::Error) -> Self {
+    pub(super) fn from_connect_error(target: &Target, source: io::Error) -> Self {
         use io::ErrorKind as Kind;
         let target = target.clone();
         match source.kind() {
             Kind::ConnectionRefused | Kind::ConnectionReset => Self::Refused { target, source },
             // The kernel's connect timeout expired. By default it is longer than the agent's.
-            Kind::TimedOut => Self::Silent { target, source },
+            Kind::TimedOut => Self::KernelTimeout { target, source },
             Kind::NetworkUnreachable
             | Kind::HostUnreachable
             | Kind::AddrNotAvailable
@@ -101,15 +101,15 @@ impl DialFailure {
     }
 }
 
-fn denied(list: List, denial: &Denial) -> String {
-    let told = list.told();
+fn describe_denial(rule_set: RuleSet, denial: &EgressDenial) -> String {
+    let description = rule_set.description();
     match denial {
-        Denial::Denied(pattern) => format!("denied by {told} ({pattern})"),
-        Denial::Credentials(pattern) => {
+        EgressDenial::Denied(pattern) => format!("denied by {description} ({pattern})"),
+        EgressDenial::MetadataEndpoint(pattern) => {
             format!(
-                "denied by {told} ({pattern} is a cloud metadata address, which is blocked unless listed in `egress.allow`)"
+                "denied by {description} ({pattern} is a cloud metadata address, which is blocked unless listed in `egress.allow`)"
             )
         }
-        Denial::NotListed => format!("denied by {told} (no matching allow rule)"),
+        EgressDenial::NotListed => format!("denied by {description} (no matching allow rule)"),
     }
 }

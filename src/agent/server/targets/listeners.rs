@@ -10,14 +10,14 @@ use std::{
 
 use warren_core::destination::{Target, reaches_listener};
 
-use super::{DialFailure, Targets};
+use super::{DialFailure, TargetDialer};
 
-impl Targets {
+impl TargetDialer {
     /// Checks the resolved `addresses` of `target` against this agent's listeners and its peers' addresses.
     ///
     /// # Errors
     /// Fails if any of the addresses leads to one of them.
-    pub(super) async fn check_listeners(
+    pub(super) async fn reject_agent_listeners(
         &self,
         target: &Target,
         addresses: &[IpAddr],
@@ -33,7 +33,7 @@ impl Targets {
         let mut peer_listeners = Vec::new();
         for peer in peers {
             // If the name does not resolve, the peer is unreachable for this agent's Raft traffic as well.
-            let resolved = self.resolver.addresses(peer.host()).await.unwrap_or_default();
+            let resolved = self.resolver.resolve(peer.host()).await.unwrap_or_default();
             peer_listeners.extend(resolved.into_iter().map(|ip| SocketAddr::new(ip, port)));
         }
         for &address in addresses {

@@ -29,107 +29,110 @@ use tonic::{Status, service::Routes};
 use tower::ServiceExt;
 use warren_api::v1::{self, enrollment_server::EnrollmentServer};
 use warren_core::id::{AgentId, GatewayId, GroupId};
-use warren_identity::{PeerIdentity, SwappableKey, Trust, tls};
-use warren_tunnel::{Budget, Config, Handle, Hello, Role, echo::check_echo, upgrade};
+use warren_identity::{PeerIdentity, SwappableKey, TrustStore, tls};
+use warren_tunnel::{Budget, Config, Hello, TunnelHandle, TunnelRole, echo::check_echo, upgrade};
 
-use super::{PATIENCE, Site};
+use super::{TEST_TIMEOUT, TestSite};
 
 /// The only registration token that the gateway accepts.
-pub(crate) const TOKEN: &str = "good";
+pub(crate) const VALID_TOKEN: &str = "good";
 
 #[derive(Debug)]
-pub(crate) struct Gateway {
+pub(crate) struct FakeGateway {
     pub(crate) url: String,
     pub(crate) ca: PathBuf,
-    pub(crate) tunnels: mpsc::Receiver<Handle>,
-    facts: Arc<Facts>,
+    pub(crate) tunnels: mpsc::Receiver<TunnelHandle>,
+    inner: Arc<FakeGatewayInner>,
 }
 
 #[derive(Debug)]
-struct Facts {
-    site: Arc<Site>,
+struct FakeGatewayInner {
+    site: Arc<TestSite>,
     group: GroupId,
-    seen: Mutex<Seen>,
-    tunnels: mpsc::Sender<Handle>,
+    state: Mutex<FakeGatewayState>,
+    tunnels: mpsc::Sender<TunnelHandle>,
 }
 
 #[derive(Debug, Default)]
-struct Seen {
+struct FakeGatewayState {
     enrolled: u64,
     renewed: u64,
     confirmed: u64,
-    copied: bool,
+    is_cloned: bool,
     /// Number of enrollment requests that will still get an "awaiting approval" response.
-    unapproved: u32,
+    pending_approvals: u32,
     revoked: bool,
-    refuses_tokens: bool,
-    founded: bool,
+    rejects_tokens: bool,
+    is_bootstrapped: bool,
     peers: Vec<(AgentId, String)>,
 }
 
-impl Gateway {
-    pub(crate) async fn start(site: Arc<Site>, group: u64) -> Self {
+impl FakeGateway {
+    pub(crate) async fn start(site: Arc<TestSite>, group: u64) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("https://{}", listener.local_addr().unwrap());
-        let ca = site.folder("ca.pem");
+        let ca = site.path("ca.pem");
         std::fs::write(&ca, site.authority.bundle_pem()).unwrap();
         let names = ["127.0.0.1".to_owned()];
         let (now, day) = (SystemTime::now(), Duration::from_secs(86_400));
         let (issued, key) =
             site.authority.issue_gateway(GatewayId::from_random(1), &names, now, day).unwrap();
-        let shown = SwappableKey::new(&issued.pem, key.to_rustls()).unwrap();
-        let trust = Trust::from_pem(&site.authority.bundle_pem()).unwrap();
-        let tls = tls::gateway_server(shown, trust, &["h2", "http/1.1"]).unwrap();
+        let certificate = SwappableKey::new(&issued.pem, key.to_rustls()).unwrap();
+        let trust = TrustStore::from_pem(&site.authority.bundle_pem()).unwrap();
+        let tls = tls::gateway_server_config(certificate, trust, &["h2", "http/1.1"]).unwrap();
         let (tunnels_tx, tunnels) = mpsc::channel(16);
         let group = GroupId::from_random(group);
-        let facts = Arc::new(Facts { site, group, seen: Mutex::default(), tunnels: tunnels_tx });
-        let routes = Routes::new(EnrollmentServer::new(Enrollment(facts.clone()))).into_axum_router();
-        let app = Router::new().route(upgrade::PATH, get(tunnel)).with_state(facts.clone()).merge(routes);
-        tokio::spawn(accept(listener, TlsAcceptor::from(tls), app));
-        Self { url, ca, tunnels, facts }
+        let inner = Arc::new(FakeGatewayInner { site, group, state: Mutex::default(), tunnels: tunnels_tx });
+        let routes = Routes::new(EnrollmentServer::new(Enrollment(inner.clone()))).into_axum_router();
+        let app = Router::new()
+            .route(upgrade::PATH, get(handle_tunnel_upgrade))
+            .with_state(inner.clone())
+            .merge(routes);
+        tokio::spawn(accept_loop(listener, TlsAcceptor::from(tls), app));
+        Self { url, ca, tunnels, inner }
     }
 
     /// Waits for the next tunnel and verifies it with an echo.
-    pub(crate) async fn tunnel(&mut self) -> Handle {
-        let handle = tokio::time::timeout(PATIENCE, self.tunnels.recv()).await.unwrap().unwrap();
-        check_echo(&handle, PATIENCE).await.unwrap();
+    pub(crate) async fn next_tunnel(&mut self) -> TunnelHandle {
+        let handle = tokio::time::timeout(TEST_TIMEOUT, self.tunnels.recv()).await.unwrap().unwrap();
+        check_echo(&handle, TEST_TIMEOUT).await.unwrap();
         handle
     }
 
-    pub(crate) fn enrolled(&self) -> u64 {
-        self.facts.seen.lock().enrolled
+    pub(crate) fn enrollment_count(&self) -> u64 {
+        self.inner.state.lock().enrolled
     }
 
-    pub(crate) fn renewed(&self) -> u64 {
-        self.facts.seen.lock().renewed
+    pub(crate) fn renewal_count(&self) -> u64 {
+        self.inner.state.lock().renewed
     }
 
     /// Returns the number of renewal confirmations received.
-    pub(crate) fn confirmed(&self) -> u64 {
-        self.facts.seen.lock().confirmed
+    pub(crate) fn confirmation_count(&self) -> u64 {
+        self.inner.state.lock().confirmed
     }
 
     /// Makes the next `calls` enrollment requests wait for approval.
-    pub(crate) fn await_approval(&self, calls: u32) {
-        self.facts.seen.lock().unapproved = calls;
+    pub(crate) fn require_approval(&self, calls: u32) {
+        self.inner.state.lock().pending_approvals = calls;
     }
 
     /// Rejects all further renewals, as if the agent had been cloned.
-    pub(crate) fn mark_copied(&self) {
-        self.facts.seen.lock().copied = true;
+    pub(crate) fn mark_cloned(&self) {
+        self.inner.state.lock().is_cloned = true;
     }
 
     /// Rejects all further enrollment requests.
-    pub(crate) fn refuse_tokens(&self) {
-        self.facts.seen.lock().refuses_tokens = true;
+    pub(crate) fn reject_tokens(&self) {
+        self.inner.state.lock().rejects_tokens = true;
     }
 
     pub(crate) fn revoke_all(&self) {
-        self.facts.seen.lock().revoked = true;
+        self.inner.state.lock().revoked = true;
     }
 }
 
-async fn accept(listener: TcpListener, acceptor: TlsAcceptor, app: Router) {
+async fn accept_loop(listener: TcpListener, acceptor: TlsAcceptor, app: Router) {
     while let Ok((socket, _)) = listener.accept().await {
         let (acceptor, app) = (acceptor.clone(), app.clone());
         tokio::spawn(async move {
@@ -148,50 +151,50 @@ async fn accept(listener: TcpListener, acceptor: TlsAcceptor, app: Router) {
     }
 }
 
-async fn tunnel(State(facts): State<Arc<Facts>>, mut request: Request) -> Response {
-    let refused = |status: u16, reason: &str, text: &str| {
+async fn handle_tunnel_upgrade(State(inner): State<Arc<FakeGatewayInner>>, mut request: Request) -> Response {
+    let rejection = |status: u16, reason: &str, text: &str| {
         let body = Body::from(text.to_owned());
         Response::builder().status(status).header("warren-reason", reason).body(body).unwrap()
     };
     if request.extensions().get::<PeerIdentity>().is_none() {
-        return refused(401, "no_certificate", "peer showed no certificate");
+        return rejection(401, "no_certificate", "peer showed no certificate");
     }
-    if facts.seen.lock().revoked {
-        return refused(403, "revoked", "agent was revoked");
+    if inner.state.lock().revoked {
+        return rejection(403, "revoked", "agent was revoked");
     }
     let (response, upgrading) = match upgrade::upgrade(&mut request) {
-        Ok(begun) => begun,
-        Err(error) => return refused(400, "invalid_upgrade", &error.to_string()),
+        Ok(upgrade_parts) => upgrade_parts,
+        Err(error) => return rejection(400, "invalid_upgrade", &error.to_string()),
     };
     tokio::spawn(async move {
-        let upgraded = upgrading.stream::<tokio_rustls::server::TlsStream<TcpStream>>().await.unwrap();
+        let upgraded = upgrading.into_stream::<tokio_rustls::server::TlsStream<TcpStream>>().await.unwrap();
         let (hello, budget) = (Hello::new(1, 0, 0), Budget::default());
         let (handle, driver) = warren_tunnel::run(
             upgraded.stream,
             upgraded.read_buf,
-            Role::Gateway,
+            TunnelRole::Gateway,
             Config::default(),
             hello,
             &budget,
         );
         tokio::spawn(driver);
         if handle.ready().await.is_ok() {
-            let _ = facts.tunnels.send(handle).await;
+            let _ = inner.tunnels.send(handle).await;
         }
     });
     response
 }
 
-struct Enrollment(Arc<Facts>);
+struct Enrollment(Arc<FakeGatewayInner>);
 
 impl Enrollment {
     fn issue(&self, csr: &[u8], agent: AgentId) -> (String, String) {
-        let issued = self.0.site.issue(csr, self.0.group, agent);
+        let issued = self.0.site.issue_certificate(csr, self.0.group, agent);
         (issued.certificate, issued.bundle)
     }
 }
 
-fn known<T>(request: &tonic::Request<T>) -> Result<AgentId, Status> {
+fn authenticated_agent<T>(request: &tonic::Request<T>) -> Result<AgentId, Status> {
     let peer = request.extensions().get::<PeerIdentity>();
     peer.map(|peer| peer.agent).ok_or_else(|| Status::unauthenticated("no certificate"))
 }
@@ -203,21 +206,21 @@ impl v1::enrollment_server::Enrollment for Enrollment {
         request: tonic::Request<v1::EnrollRequest>,
     ) -> Result<tonic::Response<v1::EnrollResponse>, Status> {
         let request = request.into_inner();
-        if request.token != TOKEN || self.0.seen.lock().refuses_tokens {
+        if request.token != VALID_TOKEN || self.0.state.lock().rejects_tokens {
             let mut status = Status::permission_denied("token was rotated away");
             status.metadata_mut().insert("warren-reason", "token_rotated".parse().unwrap());
             return Err(status);
         }
         let number = {
-            let mut seen = self.0.seen.lock();
-            if seen.unapproved > 0 {
-                seen.unapproved -= 1;
+            let mut state = self.0.state.lock();
+            if state.pending_approvals > 0 {
+                state.pending_approvals -= 1;
                 let mut status = Status::unavailable("agt-1 needs approval");
                 status.metadata_mut().insert("warren-reason", "awaiting_approval".parse().unwrap());
                 return Err(status);
             }
-            seen.enrolled += 1;
-            seen.enrolled
+            state.enrolled += 1;
+            state.enrolled
         };
         let agent = AgentId::from_random(number);
         let (certificate, bundle) = self.issue(&request.csr, agent);
@@ -235,13 +238,13 @@ impl v1::enrollment_server::Enrollment for Enrollment {
         &self,
         request: tonic::Request<v1::RenewRequest>,
     ) -> Result<tonic::Response<v1::RenewResponse>, Status> {
-        let agent = known(&request)?;
-        if self.0.seen.lock().copied {
+        let agent = authenticated_agent(&request)?;
+        if self.0.state.lock().is_cloned {
             let mut status = Status::permission_denied("identity was copied");
             status.metadata_mut().insert("warren-reason", "identity_cloned".parse().unwrap());
             return Err(status);
         }
-        self.0.seen.lock().renewed += 1;
+        self.0.state.lock().renewed += 1;
         let (certificate, bundle) = self.issue(&request.get_ref().csr, agent);
         Ok(tonic::Response::new(v1::RenewResponse { certificate, bundle, not_after_s: 0 }))
     }
@@ -250,8 +253,8 @@ impl v1::enrollment_server::Enrollment for Enrollment {
         &self,
         request: tonic::Request<v1::ConfirmRequest>,
     ) -> Result<tonic::Response<v1::ConfirmResponse>, Status> {
-        known(&request)?;
-        self.0.seen.lock().confirmed += 1;
+        authenticated_agent(&request)?;
+        self.0.state.lock().confirmed += 1;
         Ok(tonic::Response::new(v1::ConfirmResponse {}))
     }
 
@@ -259,26 +262,26 @@ impl v1::enrollment_server::Enrollment for Enrollment {
         &self,
         request: tonic::Request<v1::DiscoverRequest>,
     ) -> Result<tonic::Response<v1::DiscoverResponse>, Status> {
-        let agent = known(&request)?;
-        let asked = request.into_inner();
-        let mut seen = self.0.seen.lock();
-        let found = !asked.has_log && !std::mem::replace(&mut seen.founded, true);
-        let others = seen.peers.iter().filter(|(id, _)| *id != agent);
+        let agent = authenticated_agent(&request)?;
+        let message = request.into_inner();
+        let mut state = self.0.state.lock();
+        let bootstrap = !message.has_log && !std::mem::replace(&mut state.is_bootstrapped, true);
+        let others = state.peers.iter().filter(|(id, _)| *id != agent);
         let peers = others.map(|(id, address)| v1::discover_response::Peer {
             id: id.to_string(),
             address: address.clone(),
         });
-        let answer = v1::DiscoverResponse { bootstrap: found, peers: peers.collect() };
-        seen.peers.retain(|(id, _)| *id != agent);
-        seen.peers.push((agent, asked.peer_address));
-        Ok(tonic::Response::new(answer))
+        let response = v1::DiscoverResponse { bootstrap, peers: peers.collect() };
+        state.peers.retain(|(id, _)| *id != agent);
+        state.peers.push((agent, message.peer_address));
+        Ok(tonic::Response::new(response))
     }
 
     async fn leave(
         &self,
         request: tonic::Request<v1::LeaveRequest>,
     ) -> Result<tonic::Response<v1::LeaveResponse>, Status> {
-        known(&request)?;
+        authenticated_agent(&request)?;
         Ok(tonic::Response::new(v1::LeaveResponse {}))
     }
 }

@@ -1,16 +1,16 @@
 //! The lifecycle of one tunnel, from dial to close.
 
 use tokio::sync::mpsc;
-use warren_core::uplink::Ending;
+use warren_core::uplink::DisconnectReason;
 use warren_net::{dial::DialError, tls::TlsFailure};
-use warren_tunnel::{CloseReason, Closed, Handle, Hello, dial::dial};
+use warren_tunnel::{CloseReason, Hello, TunnelClosed, TunnelHandle, dial::dial};
 
-use super::{Tunnels, Wiring};
+use super::{ConnectedTunnels, TunnelContext};
 use crate::{
-    cloud::{causes, needs_people},
     config::GatewayUrl,
-    inspection,
-    proof::Proof,
+    enrollment_client::{error_chain, is_proxy_rejection},
+    gateway_tls,
+    tunnel_verification::TunnelVerification,
 };
 
 /// The HTTP status with which a gateway reports a missing client certificate.
@@ -19,131 +19,138 @@ const FORBIDDEN: u16 = 403;
 
 /// A tunnel's event, with the slot and connection that it belongs to.
 #[derive(Debug)]
-pub(super) struct News {
+pub(super) struct TunnelUpdate {
     pub(super) slot: usize,
-    pub(super) epoch: u64,
-    pub(super) event: Event,
+    pub(super) connection_seq: u64,
+    pub(super) event: TunnelEvent,
 }
 
 #[derive(Debug)]
-pub(super) enum Event {
+pub(super) enum TunnelEvent {
     Connected,
     Verified,
     /// The gateway wants no new sessions on this tunnel.
     Draining,
     Ended {
-        ending: Ending,
+        ending: DisconnectReason,
         detail: String,
     },
 }
 
 #[derive(Debug)]
-pub(super) struct Tunnel {
+pub(super) struct TunnelTask {
     pub(super) slot: usize,
-    pub(super) epoch: u64,
+    pub(super) connection_seq: u64,
     pub(super) gateway: GatewayUrl,
-    pub(super) wiring: Wiring,
-    pub(super) tunnels: Tunnels,
-    pub(super) news: mpsc::Sender<News>,
+    pub(super) context: TunnelContext,
+    pub(super) tunnels: ConnectedTunnels,
+    pub(super) events: mpsc::Sender<TunnelUpdate>,
 }
 
-impl Tunnel {
+impl TunnelTask {
     /// Dials, serves until the tunnel ends, and reports how it ended.
     pub(super) async fn run(self) {
         let (ending, detail) = match self.dial_and_serve().await {
-            Ok(closed) => (of_close(closed.reason), closed.to_string()),
-            Err(error) => (of_dial(&error), self.explain(&error)),
+            Ok(closed) => (ending_for_close(closed.reason), closed.to_string()),
+            Err(error) => (ending_for_dial_error(&error), self.describe_dial_error(&error)),
         };
-        self.say(Event::Ended { ending, detail }).await;
+        self.send_event(TunnelEvent::Ended { ending, detail }).await;
     }
 
-    async fn dial_and_serve(&self) -> Result<Closed, DialError> {
-        let Wiring { connector, tls, bundles, boot, .. } = &self.wiring;
-        let (tls, opened) = tls.begin();
+    async fn dial_and_serve(&self) -> Result<TunnelClosed, DialError> {
+        let TunnelContext { connector, tls, bundles, boot_id, .. } = &self.context;
+        let (tls, inspection) = tls.client_config();
         let dialed = dial(&self.gateway.to_string(), tls, connector.as_ref()).await;
-        opened.warn(&self.gateway);
+        inspection.warn_if_inspected(&self.gateway);
         let dialed = dialed?;
-        let hello = Hello::new(*boot, self.epoch, u16::try_from(self.slot).unwrap_or(u16::MAX));
-        let greeted = match bundles.greet(dialed.stream, dialed.read_buf, hello).await {
-            Ok(greeted) => greeted,
+        let hello = Hello::new(*boot_id, self.connection_seq, u16::try_from(self.slot).unwrap_or(u16::MAX));
+        let handshaken = match bundles.handshake(dialed.stream, dialed.read_buf, hello).await {
+            Ok(handshaken) => handshaken,
             Err(closed) => return Ok(closed),
         };
-        let gateway = greeted.peer.place;
-        let (handle, driver) = bundles.join(gateway, greeted.over_tls());
-        let driving = tokio::spawn(driver.into_task());
+        let gateway = handshaken.peer.gateway_id;
+        let (handle, driver) = bundles.join(gateway, handshaken.with_tls_optimizations());
+        let driver_task = tokio::spawn(driver.into_task());
         if handle.ready().await.is_ok() {
-            self.tunnels.connected.lock().insert(self.epoch, handle.clone());
-            self.say(Event::Connected).await;
+            self.tunnels.connected.lock().insert(self.connection_seq, handle.clone());
+            self.send_event(TunnelEvent::Connected).await;
             self.serve(&handle, gateway).await;
-            self.tunnels.connected.lock().remove(&self.epoch);
+            self.tunnels.connected.lock().remove(&self.connection_seq);
         }
         let closed = handle.closed().await;
         // The driver may still have to send its last frame.
-        let _ = driving.await;
+        let _ = driver_task.await;
         Ok(closed)
     }
 
-    fn explain(&self, error: &DialError) -> String {
-        let told = format!("{}: {}", self.gateway, causes(error));
+    fn describe_dial_error(&self, error: &DialError) -> String {
+        let message = format!("{}: {}", self.gateway, error_chain(error));
         match error {
             DialError::Rejected { status: UNAUTHORIZED, .. } => {
-                format!("{told}; {}", inspection::advice(&self.gateway))
+                format!("{message}; {}", gateway_tls::missing_client_cert_hint(&self.gateway))
             }
-            _ => told,
+            _ => message,
         }
     }
 
     /// Accepts sessions until the tunnel closes. `gateway` is the gateway's numeric ID.
-    async fn serve(&self, handle: &Handle, gateway: u64) {
-        let (proof, mut status) = (Proof::absent(), handle.status());
+    async fn serve(&self, handle: &TunnelHandle, gateway: u64) {
+        let (verification, mut status) = (TunnelVerification::unverified(), handle.status());
         let (mut verified, mut draining) = (false, false);
         loop {
             tokio::select! {
                 incoming = handle.accept() => match incoming {
-                    Some(incoming) => self.wiring.sessions.serve(incoming, gateway, &self.wiring.desk, &proof),
+                    Some(incoming) => self.context.sessions.serve(incoming, gateway, &self.context.control, &verification),
                     None => return,
                 },
-                () = proof.given(), if !verified => {
+                () = verification.wait_until_verified(), if !verified => {
                     verified = true;
-                    tracing::info!(slot = self.slot, gateway = %self.gateway, connection_seq = self.epoch, "tunnel established");
-                    self.say(Event::Verified).await;
+                    tracing::info!(slot = self.slot, gateway = %self.gateway, connection_seq = self.connection_seq, "tunnel established");
+                    self.send_event(TunnelEvent::Verified).await;
                 }
                 drains = async { status.wait_for(|status| status.peer_drain.is_some()).await.is_ok() }, if !draining => {
                     draining = true;
                     if drains {
                         tracing::info!(slot = self.slot, gateway = %self.gateway, "gateway is draining, opening a replacement tunnel");
-                        self.say(Event::Draining).await;
+                        self.send_event(TunnelEvent::Draining).await;
                     }
                 }
             }
         }
     }
 
-    async fn say(&self, event: Event) {
+    async fn send_event(&self, event: TunnelEvent) {
         // An error means that the uplink has stopped and needs no events.
-        let _ = self.news.send(News { slot: self.slot, epoch: self.epoch, event }).await;
+        let _ = self
+            .events
+            .send(TunnelUpdate { slot: self.slot, connection_seq: self.connection_seq, event })
+            .await;
     }
 }
 
-fn of_close(reason: CloseReason) -> Ending {
+fn ending_for_close(reason: CloseReason) -> DisconnectReason {
     match reason {
-        CloseReason::Shutdown | CloseReason::Recycled => Ending::Closed,
-        CloseReason::ProtocolError => Ending::Protocol,
-        CloseReason::VersionMismatch => Ending::VersionMismatch,
-        CloseReason::Fenced => Ending::Fenced,
-        CloseReason::Revoked => Ending::Revoked,
-        CloseReason::NotAlive | CloseReason::Other(_) => Ending::Lost,
-        CloseReason::Duplicate => Ending::Duplicate,
+        CloseReason::Shutdown | CloseReason::Recycled => DisconnectReason::Closed,
+        CloseReason::ProtocolError => DisconnectReason::Protocol,
+        CloseReason::VersionMismatch => DisconnectReason::VersionMismatch,
+        CloseReason::Fenced => DisconnectReason::Fenced,
+        CloseReason::Revoked => DisconnectReason::Revoked,
+        CloseReason::ConnectionLost | CloseReason::Other(_) => DisconnectReason::Lost,
+        CloseReason::Duplicate => DisconnectReason::Duplicate,
     }
 }
 
-fn of_dial(error: &DialError) -> Ending {
+fn ending_for_dial_error(error: &DialError) -> DisconnectReason {
     match error {
-        error if needs_people(error) => Ending::ProxyRefused,
-        DialError::Rejected { status: FORBIDDEN, body } if body.contains("revoked") => Ending::Revoked,
-        DialError::Rejected { status: UNAUTHORIZED | FORBIDDEN, .. } => Ending::Unauthorized,
-        DialError::Tls { failure: TlsFailure::OurCertificate(_), .. } => Ending::Unauthorized,
-        _ => Ending::Unreachable,
+        error if is_proxy_rejection(error) => DisconnectReason::ProxyRefused,
+        DialError::Rejected { status: FORBIDDEN, body } if body.contains("revoked") => {
+            DisconnectReason::Revoked
+        }
+        DialError::Rejected { status: UNAUTHORIZED | FORBIDDEN, .. } => DisconnectReason::Unauthorized,
+        DialError::Tls { failure: TlsFailure::ClientCertificateRejected(_), .. } => {
+            DisconnectReason::Unauthorized
+        }
+        _ => DisconnectReason::Unreachable,
     }
 }
 
@@ -152,17 +159,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_gateways_no_is_told_from_no_gateway() {
-        let rejected = |status, body: &str| of_dial(&DialError::Rejected { status, body: body.into() });
-        assert_eq!(rejected(403, "agent agt-1 is revoked"), Ending::Revoked);
-        assert_eq!(rejected(403, "no"), Ending::Unauthorized);
-        assert_eq!(rejected(503, "draining"), Ending::Unreachable);
-        assert_eq!(of_close(CloseReason::Revoked), Ending::Revoked);
-        assert!(of_close(CloseReason::Fenced).needs_people());
+    fn gateway_rejection_is_distinguished_from_outage() {
+        let rejected =
+            |status, body: &str| ending_for_dial_error(&DialError::Rejected { status, body: body.into() });
+        assert_eq!(rejected(403, "agent agt-1 is revoked"), DisconnectReason::Revoked);
+        assert_eq!(rejected(403, "no"), DisconnectReason::Unauthorized);
+        assert_eq!(rejected(503, "draining"), DisconnectReason::Unreachable);
+        assert_eq!(ending_for_close(CloseReason::Revoked), DisconnectReason::Revoked);
+        assert!(ending_for_close(CloseReason::Fenced).needs_operator());
         assert!(
-            of_close(CloseReason::VersionMismatch).needs_people(),
+            ending_for_close(CloseReason::VersionMismatch).needs_operator(),
             "reconnecting cannot fix a version mismatch"
         );
-        assert!(Ending::ProxyRefused.needs_people());
+        assert!(DisconnectReason::ProxyRefused.needs_operator());
     }
 }

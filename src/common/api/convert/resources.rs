@@ -2,7 +2,7 @@
 
 use warren_core::{
     config::{
-        Engine, Policy, Resource, ResourceType, WhenDown,
+        LoginProtocol, Policy, Resource, ResourceType, WhenDown,
         spec::{
             AuthSpec, BearerSpec, CallerAccess, HeaderSpec, HealthCheckSpec, HttpSpec, Interval, LoginSpec,
             NameSpec, OAuthSpec, PasswordSpec, ResourceSpec, SecretSpec, TlsMode, TlsSpec,
@@ -44,7 +44,7 @@ pub fn resource(name: &Name, resource: &Resource, revision: u64) -> v1::Resource
 
 /// The authentication that the gateway requires for a resource.
 pub fn auth(resource: &Resource) -> v1::Auth {
-    if resource.wants_token() { v1::Auth::Token } else { v1::Auth::None }
+    if resource.requires_token() { v1::Auth::Token } else { v1::Auth::None }
 }
 
 /// Defines the conversions of an enum. The unspecified value reads as `None`.
@@ -60,7 +60,7 @@ macro_rules! enumeration {
             match v1::$wire::try_from(value) {
                 Ok(v1::$wire::Unspecified) => Ok(None),
                 $(Ok(v1::$wire::$variant) => Ok(Some($core::$variant)),)+
-                Err(_) => Err(ConvertError::Unknown { field: $field, value }),
+                Err(_) => Err(ConvertError::UnknownEnumValue { field: $field, value }),
             }
         }
     };
@@ -81,7 +81,7 @@ macro_rules! type_conversions {
     };
 }
 
-with_login_protocols!(type_conversions! { Engine });
+with_login_protocols!(type_conversions! { LoginProtocol });
 
 /// Reads a resource type. The unspecified value reads as `None`.
 ///
@@ -91,7 +91,7 @@ with_login_protocols!(type_conversions! { Engine });
 pub fn read_type(value: i32) -> Result<Option<ResourceType>, ConvertError> {
     let found = ResourceType::all().find(|kind| i32::from(resource_type(*kind)) == value);
     if found.is_none() && value != i32::from(v1::ResourceType::Unspecified) {
-        return Err(ConvertError::Unknown { field: "type", value });
+        return Err(ConvertError::UnknownEnumValue { field: "type", value });
     }
     Ok(found)
 }
@@ -190,10 +190,10 @@ macro_rules! resource_message {
     };
 }
 
-with_login_protocols!(resource_message! { Resource, resource, Engine });
-with_login_protocols!(resource_message! { ResourceView, resource_view, Engine });
-with_login_protocols!(resource_message! { CreateResourceRequest, create_resource_request, Engine });
-with_login_protocols!(resource_message! { UpdateResourceRequest, update_resource_request, Engine });
+with_login_protocols!(resource_message! { Resource, resource, LoginProtocol });
+with_login_protocols!(resource_message! { ResourceView, resource_view, LoginProtocol });
+with_login_protocols!(resource_message! { CreateResourceRequest, create_resource_request, LoginProtocol });
+with_login_protocols!(resource_message! { UpdateResourceRequest, update_resource_request, LoginProtocol });
 
 /// A required string is missing when it is empty.
 fn text(text: String) -> Option<String> {

@@ -6,31 +6,32 @@ use std::{
 };
 
 use warren_core::{
-    config::{RESOURCES_MAX, Resource},
+    config::{MAX_RESOURCES, Resource},
     id::{AgentId, Name},
-    state::{Intent, Judged, Revision, SECRETS_MAX, Verdict},
-    view::{GroupView, Role},
-    vitals::Vitals,
+    state::{HealthRecord, HealthState, MAX_SECRETS, MemberAdminState, Revision},
+    usage::HostUsage,
+    view::{GroupView, MembershipRole},
 };
 
 use super::{
-    self as convert, ConvertError, ReportedConfig, intent, judged, read_agent, read_intent, read_judged,
-    read_role, read_vitals, role,
-    secret::{is_bounded, secret_info},
+    self as convert, ConfigDeltaDecoder, ConvertError, admin_state_from_proto, admin_state_to_proto,
+    health_from_proto, health_to_proto, parse_optional_agent_id, role_from_proto, role_to_proto,
+    secret::{is_policy_within_limits, secret_info_to_proto},
+    usage_from_proto,
 };
 use crate::v1;
 
 /// Maximum number of members in a snapshot. It bounds the memory that a malicious agent can make a gateway
 /// use.
-pub const MEMBERS_MAX: usize = 1_000;
+pub const MAX_MEMBERS: usize = 1_000;
 /// Maximum number of resource health entries read from one snapshot. The sender's own are read first.
-const VERDICTS_MAX: usize = 32_768;
+const MAX_HEALTH_ENTRIES: usize = 32_768;
 /// Maximum length in bytes of a member's name, address or version.
-const TEXT_MAX: usize = 300;
+const MAX_FIELD_LEN: usize = 300;
 /// Maximum length in bytes of a description, health detail or error message. Longer ones are truncated.
-const SENTENCE_MAX: usize = 1_000;
+const MAX_MESSAGE_LEN: usize = 1_000;
 /// Maximum size of the config in bytes: twice what the admin API accepts.
-pub(super) const DOCUMENT_MAX: usize = 8 << 20;
+pub(super) const MAX_DOCUMENT_LEN: usize = 8 << 20;
 
 /// One agent's view of its group, decoded and checked against the limits.
 #[derive(Debug, Clone, PartialEq)]
@@ -45,21 +46,21 @@ pub struct Snapshot {
     /// The group's epoch. Reports from an earlier epoch are ignored.
     pub epoch: u64,
     /// Why the agent cannot participate in its group. Empty if it can.
-    pub trouble: String,
+    pub error: String,
     /// Unchanged resources are shared with the same agent's earlier snapshots.
     pub resources: Arc<BTreeMap<Name, Arc<SnapshotResource>>>,
     pub members: BTreeMap<AgentId, SnapshotMember>,
     /// The health of each resource as seen from each member. A missing entry means up.
-    pub verdicts: BTreeMap<(AgentId, Name), Judged>,
+    pub resource_health: BTreeMap<(AgentId, Name), HealthRecord>,
     /// The full config, as YAML.
     pub document: Arc<String>,
-    pub own: v1::SelfReport,
+    pub self_report: v1::SelfReport,
     /// The agent's own measurements of CPU, memory, file descriptors and disk.
-    pub vitals: Vitals,
+    pub usage: HostUsage,
     /// The peers that the agent can reach, or `None` if it does not report them.
-    pub hears: Option<BTreeSet<AgentId>>,
+    pub reachable_peers: Option<BTreeSet<AgentId>>,
     /// The peers whose processes have exited, according to the agent.
-    pub ended: BTreeSet<AgentId>,
+    pub exited_peers: BTreeSet<AgentId>,
     pub secrets: Vec<v1::SecretInfo>,
 }
 
@@ -73,33 +74,33 @@ pub struct SnapshotResource {
 pub struct SnapshotMember {
     pub name: String,
     pub peer_address: String,
-    pub intent: Intent,
+    pub admin_state: MemberAdminState,
     pub weight: u16,
     pub tier: u8,
-    pub verdict: Judged,
+    pub health: HealthRecord,
     /// `None` until the agent is in the Raft membership.
-    pub role: Option<Role>,
+    pub role: Option<MembershipRole>,
     pub version: String,
 }
 
 impl Snapshot {
     pub fn voters(&self) -> BTreeSet<AgentId> {
-        let voters = self.members.iter().filter(|(_, member)| member.role == Some(Role::Voter));
+        let voters = self.members.iter().filter(|(_, member)| member.role == Some(MembershipRole::Voter));
         voters.map(|(id, _)| *id).collect()
     }
 
-    pub fn resource_verdict(&self, member: AgentId, resource: &Name) -> Verdict {
+    pub fn resource_status(&self, member: AgentId, resource: &Name) -> HealthState {
         // This runs for every member on every session open, and the map is usually empty. Avoid cloning the
         // name.
-        if self.verdicts.is_empty() {
-            return Verdict::Up;
+        if self.resource_health.is_empty() {
+            return HealthState::Up;
         }
-        self.verdicts.get(&(member, resource.clone())).map_or(Verdict::Up, |judged| judged.verdict)
+        self.resource_health.get(&(member, resource.clone())).map_or(HealthState::Up, |health| health.status)
     }
 }
 
 /// Encodes `view` as a message.
-pub fn snapshot(view: &GroupView, own: v1::SelfReport) -> v1::GroupSnapshot {
+pub fn snapshot_to_proto(view: &GroupView, own: v1::SelfReport) -> v1::GroupSnapshot {
     let state = &view.state;
     let resources = state.config.resources.iter().map(|(name, resource)| {
         let revision = state.resource_revisions.get(name).copied().unwrap_or(state.revision);
@@ -109,18 +110,18 @@ pub fn snapshot(view: &GroupView, own: v1::SelfReport) -> v1::GroupSnapshot {
         id: id.to_string(),
         name: member.name.clone(),
         peer_address: member.peer_address.clone(),
-        admin_state: intent(member.intent).into(),
+        admin_state: admin_state_to_proto(member.admin_state).into(),
         weight: member.weight.into(),
         tier: member.tier.into(),
-        health: Some(judged(&member.verdict)),
-        role: role(view.roles.get(id).copied()).into(),
+        health: Some(health_to_proto(&member.health)),
+        role: role_to_proto(view.roles.get(id).copied()).into(),
         version: member.version.clone(),
     });
-    let health = state.resource_verdicts.iter().flat_map(|(member, resources)| {
-        resources.iter().map(|(resource, verdict)| v1::ResourceHealth {
+    let health = state.resource_health.iter().flat_map(|(member, resources)| {
+        resources.iter().map(|(resource, entry)| v1::ResourceHealth {
             agent_id: member.to_string(),
             resource: resource.to_string(),
-            health: Some(judged(verdict)),
+            health: Some(health_to_proto(entry)),
         })
     });
     v1::GroupSnapshot {
@@ -130,7 +131,7 @@ pub fn snapshot(view: &GroupView, own: v1::SelfReport) -> v1::GroupSnapshot {
         term: view.term,
         quorum: view.quorum,
         applied: view.applied,
-        error: view.trouble.to_string(),
+        error: view.error.to_string(),
         epoch: view.epoch,
         resources: resources.collect(),
         members: members.collect(),
@@ -138,28 +139,28 @@ pub fn snapshot(view: &GroupView, own: v1::SelfReport) -> v1::GroupSnapshot {
         document: state.config.to_yaml(),
         self_: Some(own),
         reachability: Some(v1::Reachability {
-            reachable_peers: view.hears.iter().map(ToString::to_string).collect(),
-            exited_peers: view.ended.iter().map(ToString::to_string).collect(),
+            reachable_peers: view.reachable_peers.iter().map(ToString::to_string).collect(),
+            exited_peers: view.exited_peers.iter().map(ToString::to_string).collect(),
         }),
-        secrets: state.secrets.iter().map(|(name, sealed)| secret_info(name, sealed)).collect(),
+        secrets: state.secrets.iter().map(|(name, sealed)| secret_info_to_proto(name, sealed)).collect(),
         delta: None,
     }
 }
 
 /// Returns the config and member settings of a snapshot, which a gateway stores for when no agent is
 /// connected.
-pub fn lasting(view: &Snapshot) -> v1::GroupSnapshot {
+pub fn persistent_snapshot(view: &Snapshot) -> v1::GroupSnapshot {
     let resources =
-        view.resources.iter().map(|(name, known)| convert::resource(name, &known.resource, known.revision));
+        view.resources.iter().map(|(name, entry)| convert::resource(name, &entry.resource, entry.revision));
     let members = view.members.iter().map(|(id, member)| v1::Member {
         id: id.to_string(),
         name: member.name.clone(),
         peer_address: member.peer_address.clone(),
-        admin_state: intent(member.intent).into(),
+        admin_state: admin_state_to_proto(member.admin_state).into(),
         weight: member.weight.into(),
         tier: member.tier.into(),
-        health: Some(judged(&Judged::default())),
-        role: role(member.role).into(),
+        health: Some(health_to_proto(&HealthRecord::default())),
+        role: role_to_proto(member.role).into(),
         version: member.version.clone(),
     });
     v1::GroupSnapshot {
@@ -180,28 +181,33 @@ pub fn lasting(view: &Snapshot) -> v1::GroupSnapshot {
 /// # Errors
 ///
 /// Fails if a field is invalid or the snapshot exceeds a limit.
-pub fn read_snapshot(snapshot: &v1::GroupSnapshot) -> Result<Snapshot, ConvertError> {
-    ReportedConfig::default().read(snapshot)
+pub fn snapshot_from_proto(snapshot: &v1::GroupSnapshot) -> Result<Snapshot, ConvertError> {
+    ConfigDeltaDecoder::default().decode(snapshot)
 }
 
 /// Decodes a snapshot whose config has already been applied to `config`.
-pub(super) fn read_rest(
+pub(super) fn decode_with_config(
     snapshot: &v1::GroupSnapshot,
-    config: &ReportedConfig,
+    config: &ConfigDeltaDecoder,
 ) -> Result<Snapshot, ConvertError> {
     let (resources, document) = (config.resources.clone(), config.document.clone());
-    if snapshot.members.len() > MEMBERS_MAX {
+    if snapshot.members.len() > MAX_MEMBERS {
         return Err(ConvertError::TooMany {
             what: "agents",
             found: snapshot.members.len(),
-            max: MEMBERS_MAX,
+            max: MAX_MEMBERS,
         });
     }
-    let long = |member: &v1::Member| {
-        [&member.name, &member.peer_address, &member.version].into_iter().any(|text| text.len() > TEXT_MAX)
+    let is_too_long = |member: &v1::Member| {
+        [&member.name, &member.peer_address, &member.version]
+            .into_iter()
+            .any(|text| text.len() > MAX_FIELD_LEN)
     };
-    if snapshot.members.iter().any(long) {
-        return Err(ConvertError::TooLong { what: "an agent's name, address or version", max: TEXT_MAX });
+    if snapshot.members.iter().any(is_too_long) {
+        return Err(ConvertError::TooLong {
+            what: "an agent's name, address or version",
+            max: MAX_FIELD_LEN,
+        });
     }
     let mut members = BTreeMap::new();
     for member in &snapshot.members {
@@ -209,173 +215,179 @@ pub(super) fn read_rest(
         let read = SnapshotMember {
             name: member.name.clone(),
             peer_address: member.peer_address.clone(),
-            intent: read_intent(member.admin_state)?,
+            admin_state: admin_state_from_proto(member.admin_state)?,
             weight,
             tier: u8::try_from(member.tier).map_err(|_| ConvertError::Tier(member.tier))?,
-            verdict: read_short(member.health.as_ref())?,
-            role: read_role(member.role)?,
+            health: truncated_health_from_proto(member.health.as_ref())?,
+            role: role_from_proto(member.role)?,
             version: member.version.clone(),
         };
         members.insert(member.id.parse()?, read);
     }
     let (own, others): (Vec<_>, Vec<_>) =
-        snapshot.health.iter().partition(|verdict| verdict.agent_id == snapshot.member);
-    let mut verdicts = BTreeMap::new();
-    for verdict in own.into_iter().chain(others).take(VERDICTS_MAX) {
-        let (member, resource) = (verdict.agent_id.parse()?, verdict.resource.parse()?);
+        snapshot.health.iter().partition(|entry| entry.agent_id == snapshot.member);
+    let mut resource_health = BTreeMap::new();
+    for entry in own.into_iter().chain(others).take(MAX_HEALTH_ENTRIES) {
+        let (member, resource) = (entry.agent_id.parse()?, entry.resource.parse()?);
         if members.contains_key(&member) && resources.contains_key(&resource) {
-            verdicts.insert((member, resource), read_short(verdict.health.as_ref())?);
+            resource_health.insert((member, resource), truncated_health_from_proto(entry.health.as_ref())?);
         }
     }
-    let mut own = snapshot.self_.clone().unwrap_or_default();
-    own.recovering_resources.truncate(RESOURCES_MAX);
-    own.recovering_resources.sort_unstable();
-    own.recovering_resources.dedup();
-    own.recovering_resources
+    let mut self_report = snapshot.self_.clone().unwrap_or_default();
+    self_report.recovering_resources.truncate(MAX_RESOURCES);
+    self_report.recovering_resources.sort_unstable();
+    self_report.recovering_resources.dedup();
+    self_report
+        .recovering_resources
         .retain(|name| name.parse::<Name>().is_ok_and(|name| resources.contains_key(&name)));
-    let ids = |ids: &[String]| ids.iter().take(MEMBERS_MAX).map(|id| id.parse()).collect::<Result<_, _>>();
-    let hears = snapshot.reachability.as_ref().map(|witness| ids(&witness.reachable_peers));
-    let ended = snapshot.reachability.as_ref().map(|witness| ids(&witness.exited_peers));
-    let mut trouble = snapshot.error.clone();
-    cut(&mut trouble);
+    let ids = |ids: &[String]| ids.iter().take(MAX_MEMBERS).map(|id| id.parse()).collect::<Result<_, _>>();
+    let hears = snapshot.reachability.as_ref().map(|reachability| ids(&reachability.reachable_peers));
+    let ended = snapshot.reachability.as_ref().map(|reachability| ids(&reachability.exited_peers));
+    let mut error = snapshot.error.clone();
+    truncate_message(&mut error);
     Ok(Snapshot {
-        member: read_agent(&snapshot.member)?.ok_or(ConvertError::Missing("member"))?,
+        member: parse_optional_agent_id(&snapshot.member)?.ok_or(ConvertError::MissingField("member"))?,
         revision: snapshot.revision,
-        leader: read_agent(&snapshot.leader)?,
+        leader: parse_optional_agent_id(&snapshot.leader)?,
         term: snapshot.term,
         quorum: snapshot.quorum,
         applied: snapshot.applied,
-        trouble,
+        error,
         epoch: snapshot.epoch,
         resources,
         members,
-        verdicts,
+        resource_health,
         document,
-        vitals: read_vitals(&own)?,
-        own,
-        hears: hears.transpose()?,
-        ended: ended.transpose()?.unwrap_or_default(),
+        usage: usage_from_proto(&self_report)?,
+        self_report,
+        reachable_peers: hears.transpose()?,
+        exited_peers: ended.transpose()?.unwrap_or_default(),
         secrets: snapshot
             .secrets
             .iter()
-            .filter(|secret| is_short(secret))
-            .take(SECRETS_MAX)
+            .filter(|secret| is_secret_info_within_limits(secret))
+            .take(MAX_SECRETS)
             .cloned()
             .collect(),
     })
 }
 
-fn is_short(secret: &v1::SecretInfo) -> bool {
-    [&secret.name, &secret.author, &secret.sealed_for].into_iter().all(|text| text.len() <= TEXT_MAX)
-        && secret.policy.as_ref().is_none_or(is_bounded)
+fn is_secret_info_within_limits(secret: &v1::SecretInfo) -> bool {
+    [&secret.name, &secret.author, &secret.sealed_for].into_iter().all(|text| text.len() <= MAX_FIELD_LEN)
+        && secret.policy.as_ref().is_none_or(is_policy_within_limits)
 }
 
-fn read_short(judged: Option<&v1::Health>) -> Result<Judged, ConvertError> {
-    let mut judged = read_judged(judged)?;
-    cut(&mut judged.detail);
-    Ok(judged)
+fn truncated_health_from_proto(health: Option<&v1::Health>) -> Result<HealthRecord, ConvertError> {
+    let mut health = health_from_proto(health)?;
+    truncate_message(&mut health.detail);
+    Ok(health)
 }
 
 /// Truncates `text` to [`MAX_MESSAGE_LEN`] and releases the excess capacity.
-pub(super) fn cut(text: &mut String) {
-    if text.len() > SENTENCE_MAX {
-        text.truncate(text.floor_char_boundary(SENTENCE_MAX));
+pub(super) fn truncate_message(text: &mut String) {
+    if text.len() > MAX_MESSAGE_LEN {
+        text.truncate(text.floor_char_boundary(MAX_MESSAGE_LEN));
         text.shrink_to_fit();
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use warren_core::state::{Change, Command, GroupState, Proposal, RequestId, VerdictChange};
+    use warren_core::state::{ConfigEdit, GroupCommand, GroupState, HealthChange, Proposal, RequestId};
 
     use super::*;
 
-    fn state() -> GroupState {
+    fn sample_state() -> GroupState {
         let mut state = GroupState::default();
         let member = AgentId::from_random(7);
         let (name, resource) = ("db".parse::<Name>().unwrap(), "db.corp:5432".parse().unwrap());
         let resource = Resource { description: "main".into(), ..Resource::new(resource) };
         let commands = [
-            Command::Join {
+            GroupCommand::Join {
                 member,
                 name: "a".into(),
                 peer_address: "10.0.0.1:7400".into(),
                 version: "0.1".into(),
             },
-            Command::Config {
+            GroupCommand::Config {
                 expected: None,
-                change: Change::CreateResource { name: name.clone(), resource },
+                change: ConfigEdit::CreateResource { name: name.clone(), resource },
             },
-            Command::Verdicts {
-                changes: vec![VerdictChange {
+            GroupCommand::Health {
+                changes: vec![HealthChange {
                     member,
                     resource: Some(name),
-                    verdict: Verdict::Down,
+                    status: HealthState::Down,
                     detail: "refused".into(),
                 }],
             },
         ];
         for (number, command) in commands.into_iter().enumerate() {
             let request = RequestId(number as u128);
-            state.apply(&Proposal { request, author: "t".into(), through: None, at_ms: 9, command }).unwrap();
+            state
+                .apply(&Proposal { request, author: "t".into(), via_agent: None, at_ms: 9, command })
+                .unwrap();
         }
         state
     }
 
     #[test]
-    fn a_view_reads_back_what_was_written() {
+    fn snapshot_round_trips() {
         let me = AgentId::from_random(7);
         let view = GroupView {
             me,
-            state: Arc::new(state()),
+            state: Arc::new(sample_state()),
             leader: Some(me),
             term: 3,
             quorum: true,
-            roles: BTreeMap::from([(me, Role::Voter)]),
-            hears: BTreeSet::from([AgentId::from_random(8)]),
-            ended: BTreeSet::from([AgentId::from_random(9)]),
+            roles: BTreeMap::from([(me, MembershipRole::Voter)]),
+            reachable_peers: BTreeSet::from([AgentId::from_random(8)]),
+            exited_peers: BTreeSet::from([AgentId::from_random(9)]),
             last_log: 9,
             committed: 9,
             applied: 8,
-            trouble: "".into(),
+            error: "".into(),
             epoch: 1,
         };
         let mut own = v1::SelfReport { sessions: 4, ..Default::default() };
-        let mut vitals = Vitals::default();
-        vitals.read(warren_core::vitals::Vital::Files, 99, 100, 7);
-        convert::tell_vitals(&mut own, &vitals);
-        let read = read_snapshot(&snapshot(&view, own.clone())).unwrap();
+        let mut vitals = HostUsage::default();
+        vitals.record(warren_core::usage::UsageMetric::FileDescriptors, 99, 100, 7);
+        convert::set_usage(&mut own, &vitals);
+        let read = snapshot_from_proto(&snapshot_to_proto(&view, own.clone())).unwrap();
         assert_eq!(
             (read.member, read.leader, read.term, read.quorum, read.applied),
             (me, Some(me), 3, true, 8)
         );
         let db: Name = "db".parse().unwrap();
         assert_eq!(read.resources[&db].resource, view.state.config.resources[&db]);
-        assert_eq!(read.resource_verdict(me, &db), Verdict::Down);
-        assert_eq!(read.members[&me].role, Some(Role::Voter));
-        assert_eq!((read.revision, read.own, read.vitals), (1, own, vitals));
-        assert_eq!((read.hears, read.ended), (Some(view.hears), view.ended));
+        assert_eq!(read.resource_status(me, &db), HealthState::Down);
+        assert_eq!(read.members[&me].role, Some(MembershipRole::Voter));
+        assert_eq!((read.revision, read.self_report, read.usage), (1, own, vitals));
+        assert_eq!(
+            (read.reachable_peers, read.exited_peers),
+            (Some(view.reachable_peers), view.exited_peers)
+        );
         assert_eq!(warren_core::config::GroupConfig::parse("t", &read.document).unwrap(), view.state.config);
     }
 
     #[test]
-    fn what_lasts_of_a_view_reads_back() {
+    fn persistent_snapshot_round_trips() {
         let me = AgentId::from_random(7);
-        let roles = BTreeMap::from([(me, Role::Voter)]);
-        let view = GroupView { roles, applied: 8, epoch: 1, ..GroupView::new(me, Arc::new(state())) };
-        let mut told = read_snapshot(&snapshot(&view, Default::default())).unwrap();
-        told.members.get_mut(&me).unwrap().verdict = Judged::default();
-        let kept = read_snapshot(&lasting(&told)).unwrap();
-        assert_eq!((&kept.resources, &kept.document), (&told.resources, &told.document));
-        assert_eq!((&kept.members, kept.voters()), (&told.members, BTreeSet::from([me])));
-        assert_eq!((kept.epoch, kept.applied, kept.revision), (1, 8, 1));
+        let roles = BTreeMap::from([(me, MembershipRole::Voter)]);
+        let view = GroupView { roles, applied: 8, epoch: 1, ..GroupView::new(me, Arc::new(sample_state())) };
+        let mut reported = snapshot_from_proto(&snapshot_to_proto(&view, Default::default())).unwrap();
+        reported.members.get_mut(&me).unwrap().health = HealthRecord::default();
+        let stored = snapshot_from_proto(&persistent_snapshot(&reported)).unwrap();
+        assert_eq!((&stored.resources, &stored.document), (&reported.resources, &reported.document));
+        assert_eq!((&stored.members, stored.voters()), (&reported.members, BTreeSet::from([me])));
+        assert_eq!((stored.epoch, stored.applied, stored.revision), (1, 8, 1));
     }
 
     #[test]
-    fn a_snapshot_beyond_a_groups_bounds_is_refused() {
-        let resources = vec![v1::Resource::default(); RESOURCES_MAX + 1];
-        let members = vec![v1::Member::default(); MEMBERS_MAX + 1];
-        let long = vec![v1::Member { name: "a".repeat(TEXT_MAX + 1), ..Default::default() }];
+    fn oversized_snapshot_is_rejected() {
+        let resources = vec![v1::Resource::default(); MAX_RESOURCES + 1];
+        let members = vec![v1::Member::default(); MAX_MEMBERS + 1];
+        let long = vec![v1::Member { name: "a".repeat(MAX_FIELD_LEN + 1), ..Default::default() }];
         let table = [
             (
                 v1::GroupSnapshot { resources, ..Default::default() },
@@ -387,22 +399,22 @@ mod tests {
             ),
             (v1::GroupSnapshot { members: long, ..Default::default() }, "exceeds the limit of 300 bytes"),
             (
-                v1::GroupSnapshot { document: "a".repeat(DOCUMENT_MAX + 1), ..Default::default() },
+                v1::GroupSnapshot { document: "a".repeat(MAX_DOCUMENT_LEN + 1), ..Default::default() },
                 "the config exceeds the limit of 8388608 bytes",
             ),
         ];
         for (wire, expected) in table {
-            let refused = read_snapshot(&wire).unwrap_err().to_string();
-            assert!(refused.contains(expected), "{refused}");
+            let error = snapshot_from_proto(&wire).unwrap_err().to_string();
+            assert!(error.contains(expected), "{error}");
         }
     }
 
     /// A malicious agent can invent health entries for other members, but they must not displace its own.
     #[test]
-    fn of_verdicts_the_speakers_own_are_taken_first_and_the_rest_up_to_a_bound() {
+    fn health_entries_are_capped_and_the_senders_own_come_first() {
         let (me, other) = (AgentId::from_random(7), AgentId::from_random(8));
-        let view = GroupView::new(me, Arc::new(state()));
-        let mut wire = snapshot(&view, Default::default());
+        let view = GroupView::new(me, Arc::new(sample_state()));
+        let mut wire = snapshot_to_proto(&view, Default::default());
         let mut peer = wire.members[0].clone();
         peer.id = other.to_string();
         wire.members.push(peer);
@@ -415,33 +427,33 @@ mod tests {
         let unnamed = [of(other, "made-up"), of(AgentId::from_random(9), "db")];
         wire.health = vec![of(other, "db"), unnamed[0].clone(), unnamed[1].clone(), own.clone()];
         let keys = |wire: &v1::GroupSnapshot| -> Vec<_> {
-            read_snapshot(wire).unwrap().verdicts.into_keys().map(|(member, _)| member).collect()
+            snapshot_from_proto(wire).unwrap().resource_health.into_keys().map(|(member, _)| member).collect()
         };
         assert_eq!(keys(&wire), BTreeSet::from([me, other]).into_iter().collect::<Vec<_>>());
-        wire.health = vec![unnamed[0].clone(); VERDICTS_MAX];
+        wire.health = vec![unnamed[0].clone(); MAX_HEALTH_ENTRIES];
         wire.health.extend([of(other, "db"), own.clone()]);
         assert_eq!(keys(&wire), [me], "the other one's comes too late");
     }
 
     #[test]
-    fn long_texts_of_a_snapshot_are_cut() {
-        let view = GroupView::new(AgentId::from_random(7), Arc::new(state()));
-        let (mut wire, long) = (snapshot(&view, Default::default()), "é".repeat(SENTENCE_MAX));
+    fn long_messages_are_truncated() {
+        let view = GroupView::new(AgentId::from_random(7), Arc::new(sample_state()));
+        let (mut wire, long) = (snapshot_to_proto(&view, Default::default()), "é".repeat(MAX_MESSAGE_LEN));
         wire.error.clone_from(&long);
         wire.resources[0].description.clone_from(&long);
         wire.health[0].health.as_mut().unwrap().message.clone_from(&long);
         wire.members[0].health.as_mut().unwrap().message = long;
-        let read = read_snapshot(&wire).unwrap();
+        let read = snapshot_from_proto(&wire).unwrap();
         let resource = read.resources.values().next().unwrap();
         let member = read.members.values().next().unwrap();
-        let verdict = read.verdicts.values().next().unwrap();
-        let texts = [&read.trouble, &resource.resource.description, &member.verdict.detail, &verdict.detail];
-        assert_eq!(texts.map(String::len), [SENTENCE_MAX; 4]);
+        let entry = read.resource_health.values().next().unwrap();
+        let texts = [&read.error, &resource.resource.description, &member.health.detail, &entry.detail];
+        assert_eq!(texts.map(String::len), [MAX_MESSAGE_LEN; 4]);
     }
 
     #[test]
-    fn an_unknown_member_id_is_refused() {
+    fn invalid_member_id_is_rejected() {
         let wire = v1::GroupSnapshot { member: "bob".into(), ..Default::default() };
-        assert!(read_snapshot(&wire).unwrap_err().to_string().contains("`bob` is not an agent ID"));
+        assert!(snapshot_from_proto(&wire).unwrap_err().to_string().contains("`bob` is not an agent ID"));
     }
 }

@@ -4,19 +4,19 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     id::AgentId,
-    state::{Intent, Revision, Verdict},
+    state::{HealthState, MemberAdminState, Revision},
 };
 
 /// The state of one member at the time a session is routed.
 #[derive(Debug, Clone)]
 pub struct Candidate {
     pub agent: AgentId,
-    pub tunnels: Tunnels,
-    pub intent: Intent,
+    pub tunnels: TunnelAvailability,
+    pub admin_state: MemberAdminState,
     /// The last config revision that the member has applied.
     pub revision: Revision,
     /// The health of the resource as seen from this member.
-    pub verdict: Verdict,
+    pub health: HealthState,
     pub weight: u16,
     /// Failover priority. 0 is the highest.
     pub tier: u8,
@@ -25,12 +25,12 @@ pub struct Candidate {
     /// This gateway's sessions on the member, including those that are being opened.
     pub in_flight: u32,
     /// Whether the group lists the agent as a member.
-    pub member: bool,
+    pub is_member: bool,
 }
 
 /// Whether a member's tunnels, taken together, can carry new sessions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Tunnels {
+pub enum TunnelAvailability {
     /// At least one is verified, alive and takes sessions.
     Serving,
     /// The usable tunnels have all been silent for a while.
@@ -90,7 +90,7 @@ impl Exclusion {
 
     /// Whether panic mode ignores this exclusion. Health checks can be wrong, whereas an operator's decision
     /// or a missing tunnel cannot.
-    pub(super) const fn yields(self) -> bool {
+    pub(super) const fn is_ignored_in_panic_mode(self) -> bool {
         match self {
             Self::Suspect
             | Self::StaleConfig

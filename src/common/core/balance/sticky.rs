@@ -7,9 +7,9 @@
 use crate::id::AgentId;
 
 /// A member is overloaded once it has this multiple of its fair share of the sessions.
-pub const OVERLOAD: f64 = 1.25;
+pub const MAX_LOAD_FACTOR: f64 = 1.25;
 /// A member with at most this many sessions is never overloaded, because small counts are noisy.
-pub const FREE_SESSIONS: f64 = 16.0;
+pub const MIN_SESSION_ALLOWANCE: f64 = 16.0;
 
 /// Identifies a caller. Every gateway computes the same key from the same bytes (FNV-1a).
 pub fn caller_key(bytes: &[u8]) -> u64 {
@@ -19,8 +19,8 @@ pub fn caller_key(bytes: &[u8]) -> u64 {
 }
 
 /// Higher is better.
-pub(super) fn rank(caller: u64, agent: AgentId, share: f64) -> f64 {
-    let drawn = super::random::mix(caller ^ super::random::mix(agent.number()));
+pub(super) fn rendezvous_score(caller: u64, agent: AgentId, share: f64) -> f64 {
+    let drawn = super::random::splitmix64(caller ^ super::random::splitmix64(agent.number()));
     // Above 0 and below 1, so that the logarithm is finite and not 0.
     let drawn = ((drawn >> 11) as f64 + 0.5) / (1_u64 << 53) as f64;
     -share / drawn.ln()
@@ -30,5 +30,5 @@ pub(super) fn rank(caller: u64, agent: AgentId, share: f64) -> f64 {
 /// out of `total` sessions.
 pub(super) fn is_overloaded(in_flight: u32, total: u32, share: f64, shares: f64) -> bool {
     let fair = f64::from(total.saturating_add(1)) * share / shares;
-    f64::from(in_flight) + 1.0 > (OVERLOAD * fair).ceil().max(FREE_SESSIONS)
+    f64::from(in_flight) + 1.0 > (MAX_LOAD_FACTOR * fair).ceil().max(MIN_SESSION_ALLOWANCE)
 }

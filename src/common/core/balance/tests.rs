@@ -1,7 +1,7 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::state::{Intent, Verdict};
+use crate::state::{HealthState, MemberAdminState};
 
 fn agent(number: u64) -> AgentId {
     AgentId::from_random(number)
@@ -10,20 +10,20 @@ fn agent(number: u64) -> AgentId {
 fn candidate(number: u64) -> Candidate {
     Candidate {
         agent: agent(number),
-        tunnels: Tunnels::Serving,
-        intent: Intent::Enabled,
+        tunnels: TunnelAvailability::Serving,
+        admin_state: MemberAdminState::Enabled,
         revision: 1,
-        verdict: Verdict::Up,
+        health: HealthState::Up,
         weight: 100,
         tier: 0,
         exhausted: false,
         in_flight: 0,
-        member: true,
+        is_member: true,
     }
 }
 
 /// A balancer for a group whose members all connected at the same time.
-struct Bench {
+struct Fixture {
     balancer: Balancer,
     now: Instant,
     db: Name,
@@ -31,45 +31,45 @@ struct Bench {
     caller: u64,
 }
 
-impl Bench {
-    fn of(members: u64) -> Self {
+impl Fixture {
+    fn with_members(members: u64) -> Self {
         let (mut balancer, now) = (Balancer::default(), Instant::now());
-        (1..=members).for_each(|number| balancer.arrived(agent(number), now));
+        (1..=members).for_each(|number| balancer.on_connect(agent(number), now));
         Self { balancer, now, db: "db".parse().unwrap(), random: 0, caller: 0 }
     }
 
-    fn order(&mut self, policy: Policy, candidates: &[Candidate], tried: &[AgentId]) -> Plan {
+    fn rank(&mut self, policy: Policy, candidates: &[Candidate], tried: &[AgentId]) -> RoutingPlan {
         self.random += 1;
-        let wanted = Wanted { resource: &self.db, policy, revision: 1, tried, caller: self.caller };
-        self.balancer.order(wanted, candidates, self.random, self.now)
+        let request = RoutingRequest { resource: &self.db, policy, revision: 1, tried, caller: self.caller };
+        self.balancer.rank_candidates(request, candidates, self.random, self.now)
     }
 
-    fn fail(&mut self, number: u64, times: u32) {
+    fn record_failures(&mut self, number: u64, times: u32) {
         for _ in 0..times {
-            self.balancer.observe(agent(number), Opened::Failed, self.now);
+            self.balancer.record_open(agent(number), OpenOutcome::Failed, self.now);
         }
     }
 
-    fn miss(&mut self, number: u64, times: u32) {
+    fn record_misses(&mut self, number: u64, times: u32) {
         for _ in 0..times {
-            self.balancer.observe_path(agent(number), &self.db, 1, Reach::Missed, self.now);
+            self.balancer.record_path(agent(number), &self.db, 1, PathOutcome::Missed, self.now);
         }
     }
 
     /// Disconnects a member and reconnects it immediately.
-    fn flap(&mut self, number: u64) {
-        self.balancer.left(agent(number), self.now);
-        self.balancer.arrived(agent(number), self.now);
+    fn reconnect(&mut self, number: u64) {
+        self.balancer.on_disconnect(agent(number), self.now);
+        self.balancer.on_connect(agent(number), self.now);
     }
 
     /// How often each candidate came first in `rounds` opens. Each open takes a millisecond, and its session
     /// ends at once.
-    fn spread(&mut self, policy: Policy, candidates: &[Candidate], rounds: u32) -> Vec<u32> {
+    fn count_first_choices(&mut self, policy: Policy, candidates: &[Candidate], rounds: u32) -> Vec<u32> {
         let mut counts = vec![0; candidates.len()];
         for _ in 0..rounds {
             self.caller += 1;
-            let first = self.order(policy, candidates, &[]).choices[0];
-            self.balancer.observe(first, Opened::Ok(Duration::from_millis(1)), self.now);
+            let first = self.rank(policy, candidates, &[]).choices[0];
+            self.balancer.record_open(first, OpenOutcome::Ok(Duration::from_millis(1)), self.now);
             self.now += Duration::from_millis(1);
             counts[candidates.iter().position(|candidate| candidate.agent == first).unwrap()] += 1;
         }
@@ -77,93 +77,93 @@ impl Bench {
     }
 }
 
-fn excluded(plan: &Plan, number: u64) -> Option<Exclusion> {
+fn exclusion_of(plan: &RoutingPlan, number: u64) -> Option<Exclusion> {
     plan.records.iter().find(|record| record.member == agent(number))?.excluded
 }
 
 #[test]
-fn each_rule_excludes_and_says_why() {
+fn each_exclusion_reports_its_reason() {
     let all = [
-        (Candidate { tunnels: Tunnels::None, ..candidate(2) }, Exclusion::NoTunnel),
-        (Candidate { tunnels: Tunnels::Suspect, ..candidate(2) }, Exclusion::Suspect),
-        (Candidate { tunnels: Tunnels::Draining, ..candidate(2) }, Exclusion::Draining),
-        (Candidate { intent: Intent::Draining, ..candidate(2) }, Exclusion::Draining),
-        (Candidate { intent: Intent::Disabled, ..candidate(2) }, Exclusion::Disabled),
+        (Candidate { tunnels: TunnelAvailability::None, ..candidate(2) }, Exclusion::NoTunnel),
+        (Candidate { tunnels: TunnelAvailability::Suspect, ..candidate(2) }, Exclusion::Suspect),
+        (Candidate { tunnels: TunnelAvailability::Draining, ..candidate(2) }, Exclusion::Draining),
+        (Candidate { admin_state: MemberAdminState::Draining, ..candidate(2) }, Exclusion::Draining),
+        (Candidate { admin_state: MemberAdminState::Disabled, ..candidate(2) }, Exclusion::Disabled),
         (Candidate { revision: 0, ..candidate(2) }, Exclusion::StaleConfig),
-        (Candidate { verdict: Verdict::Down, ..candidate(2) }, Exclusion::Down),
-        (Candidate { member: false, ..candidate(2) }, Exclusion::NotJoined),
+        (Candidate { health: HealthState::Down, ..candidate(2) }, Exclusion::Down),
+        (Candidate { is_member: false, ..candidate(2) }, Exclusion::NotJoined),
         (Candidate { exhausted: true, ..candidate(2) }, Exclusion::Overloaded),
         (Candidate { tier: 1, ..candidate(2) }, Exclusion::Standby),
     ];
     for (other, reason) in all {
-        let plan = Bench::of(2).order(Policy::P2c, &[candidate(1), other], &[]);
+        let plan = Fixture::with_members(2).rank(Policy::P2c, &[candidate(1), other], &[]);
         assert_eq!(
             (plan.choices.as_slice(), plan.rule),
-            (&[agent(1)][..], Rule::OnlyCandidate),
+            (&[agent(1)][..], SelectionRule::OnlyCandidate),
             "{reason:?}"
         );
-        assert_eq!(excluded(&plan, 2), Some(reason));
+        assert_eq!(exclusion_of(&plan, 2), Some(reason));
     }
 }
 
 #[test]
-fn panic_mode_tries_all_that_people_did_not_take_out() {
-    let mut bench = Bench::of(5);
+fn panic_mode_skips_only_drained_or_disconnected_members() {
+    let mut fixture = Fixture::with_members(5);
     let candidates = [
-        Candidate { verdict: Verdict::Down, ..candidate(1) },
+        Candidate { health: HealthState::Down, ..candidate(1) },
         Candidate { revision: 0, ..candidate(2) },
-        Candidate { intent: Intent::Draining, ..candidate(3) },
-        Candidate { tunnels: Tunnels::None, ..candidate(4) },
-        Candidate { member: false, ..candidate(5) },
+        Candidate { admin_state: MemberAdminState::Draining, ..candidate(3) },
+        Candidate { tunnels: TunnelAvailability::None, ..candidate(4) },
+        Candidate { is_member: false, ..candidate(5) },
     ];
-    let plan = bench.order(Policy::P2c, &candidates, &[]);
+    let plan = fixture.rank(Policy::P2c, &candidates, &[]);
     let mut choices = plan.choices.clone();
     choices.sort();
-    assert_eq!((choices, plan.rule), (vec![agent(1), agent(2)], Rule::Panic));
-    let plan = bench.order(Policy::P2c, &candidates[2..], &[]);
-    assert_eq!((plan.choices, plan.rule), (vec![], Rule::NoCandidate));
+    assert_eq!((choices, plan.rule), (vec![agent(1), agent(2)], SelectionRule::Panic));
+    let plan = fixture.rank(Policy::P2c, &candidates[2..], &[]);
+    assert_eq!((plan.choices, plan.rule), (vec![], SelectionRule::NoCandidate));
 }
 
 #[test]
-fn idle_members_share_alike_and_by_weight() {
+fn idle_members_get_sessions_by_weight() {
     for policy in Policy::ALL {
         let equal: Vec<_> = (1..=3).map(candidate).collect();
-        let counts = Bench::of(3).spread(policy, &equal, 3_000);
+        let counts = Fixture::with_members(3).count_first_choices(policy, &equal, 3_000);
         assert!(counts.iter().all(|count| (800..1_200).contains(count)), "{policy} {counts:?}");
     }
     for policy in [Policy::P2c, Policy::RoundRobin] {
         let weighted = [Candidate { weight: 300, ..candidate(1) }, candidate(2)];
-        let counts = Bench::of(2).spread(policy, &weighted, 4_000);
+        let counts = Fixture::with_members(2).count_first_choices(policy, &weighted, 4_000);
         assert!((2_700..3_300).contains(&counts[0]), "{policy} {counts:?}");
     }
 }
 
 #[test]
-fn the_busier_and_the_slower_are_avoided() {
+fn busy_and_slow_members_are_avoided() {
     let busy = [Candidate { in_flight: 20, ..candidate(1) }, Candidate { in_flight: 5, ..candidate(2) }];
-    assert_eq!(Bench::of(2).spread(Policy::P2c, &busy, 100), [0, 100]);
-    assert_eq!(Bench::of(2).spread(Policy::LeastSessions, &busy, 100), [0, 100]);
-    let mut bench = Bench::of(2);
-    bench.balancer.observe(agent(1), Opened::Ok(Duration::from_millis(900)), bench.now);
-    assert_eq!(bench.spread(Policy::P2c, &[candidate(1), candidate(2)], 100), [0, 100]);
-    bench.now += DECAY * 8;
-    let counts = bench.spread(Policy::P2c, &[candidate(1), candidate(2)], 100);
+    assert_eq!(Fixture::with_members(2).count_first_choices(Policy::P2c, &busy, 100), [0, 100]);
+    assert_eq!(Fixture::with_members(2).count_first_choices(Policy::LeastSessions, &busy, 100), [0, 100]);
+    let mut fixture = Fixture::with_members(2);
+    fixture.balancer.record_open(agent(1), OpenOutcome::Ok(Duration::from_millis(900)), fixture.now);
+    assert_eq!(fixture.count_first_choices(Policy::P2c, &[candidate(1), candidate(2)], 100), [0, 100]);
+    fixture.now += LATENCY_DECAY * 8;
+    let counts = fixture.count_first_choices(Policy::P2c, &[candidate(1), candidate(2)], 100);
     assert!(counts[0] > 20, "it is tried again: {counts:?}");
 }
 
 #[test]
-fn one_slow_open_sends_no_crowd_elsewhere_and_two_do() {
+fn traffic_shifts_after_two_slow_opens_but_not_one() {
     // Of 100 new sessions, both members get a fair share after one slow open. After two, one gets nearly all.
     for (slow, uneven) in [(1, 0..45), (2, 80..101)] {
-        let mut bench = Bench::of(2);
-        bench.spread(Policy::P2c, &[candidate(1), candidate(2)], 100);
+        let mut fixture = Fixture::with_members(2);
+        fixture.count_first_choices(Policy::P2c, &[candidate(1), candidate(2)], 100);
         for _ in 0..slow {
-            bench.balancer.observe(agent(1), Opened::Ok(Duration::from_millis(40)), bench.now);
+            fixture.balancer.record_open(agent(1), OpenOutcome::Ok(Duration::from_millis(40)), fixture.now);
         }
         // These sessions stay open.
         let mut candidates = [1, 2].map(|number| Candidate { in_flight: 100, ..candidate(number) });
         for _ in 0..100 {
-            let counts = bench.spread(Policy::P2c, &candidates, 1);
+            let counts = fixture.count_first_choices(Policy::P2c, &candidates, 1);
             (0..2).for_each(|index| candidates[index].in_flight += counts[index]);
         }
         let off = candidates[1].in_flight.abs_diff(candidates[0].in_flight);
@@ -172,215 +172,224 @@ fn one_slow_open_sends_no_crowd_elsewhere_and_two_do() {
 }
 
 #[test]
-fn failing_fast_attracts_nothing() {
-    let mut bench = Bench::of(2);
-    bench.fail(1, 1);
-    assert_eq!(bench.spread(Policy::P2c, &[candidate(1), candidate(2)], 200), [0, 200]);
+fn fast_failures_do_not_attract_sessions() {
+    let mut fixture = Fixture::with_members(2);
+    fixture.record_failures(1, 1);
+    assert_eq!(fixture.count_first_choices(Policy::P2c, &[candidate(1), candidate(2)], 200), [0, 200]);
 }
 
 #[test]
-fn ejection_lasts_longer_each_time_and_spares_half_of_the_group() {
-    let mut bench = Bench::of(3);
-    bench.fail(1, FAILURES_MAX - 1);
-    assert_eq!(bench.balancer.ejected_until(agent(1), bench.now), None);
-    bench.fail(1, 1);
-    assert_eq!(bench.balancer.ejected_until(agent(1), bench.now), Some(bench.now + EJECTION));
-    bench.fail(2, 20);
-    assert_eq!(bench.balancer.ejected_until(agent(2), bench.now), None, "one of three is out already");
-    let plan = bench.order(Policy::RoundRobin, &[candidate(1), candidate(2), candidate(3)], &[]);
-    assert_eq!(excluded(&plan, 1), Some(Exclusion::Ejected));
+fn ejection_time_grows_and_at_most_half_are_ejected() {
+    let mut fixture = Fixture::with_members(3);
+    fixture.record_failures(1, MAX_CONSECUTIVE_FAILURES - 1);
+    assert_eq!(fixture.balancer.ejected_until(agent(1), fixture.now), None);
+    fixture.record_failures(1, 1);
+    assert_eq!(fixture.balancer.ejected_until(agent(1), fixture.now), Some(fixture.now + BASE_EJECTION_TIME));
+    fixture.record_failures(2, 20);
+    assert_eq!(fixture.balancer.ejected_until(agent(2), fixture.now), None, "one of three is out already");
+    let plan = fixture.rank(Policy::RoundRobin, &[candidate(1), candidate(2), candidate(3)], &[]);
+    assert_eq!(exclusion_of(&plan, 1), Some(Exclusion::Ejected));
     for round in 2..100 {
-        bench.now = bench.balancer.ejected_until(agent(1), bench.now).unwrap();
-        assert_eq!(bench.balancer.ejected_until(agent(1), bench.now), None);
-        bench.fail(1, 1);
-        let longer = (EJECTION * round).min(EJECTION_MAX);
-        assert_eq!(bench.balancer.ejected_until(agent(1), bench.now), Some(bench.now + longer));
+        fixture.now = fixture.balancer.ejected_until(agent(1), fixture.now).unwrap();
+        assert_eq!(fixture.balancer.ejected_until(agent(1), fixture.now), None);
+        fixture.record_failures(1, 1);
+        let longer = (BASE_EJECTION_TIME * round).min(MAX_EJECTION_TIME);
+        assert_eq!(fixture.balancer.ejected_until(agent(1), fixture.now), Some(fixture.now + longer));
     }
-    let mut alone = Bench::of(1);
-    alone.fail(1, 50);
+    let mut alone = Fixture::with_members(1);
+    alone.record_failures(1, 50);
     assert_eq!(alone.balancer.ejected_until(agent(1), alone.now), None);
 }
 
 #[test]
-fn after_an_ejection_one_session_tries_the_member_out() {
+fn ejected_member_gets_one_trial_session() {
     let members = [candidate(1), candidate(2), candidate(3)];
-    let mut bench = Bench::of(3);
-    bench.fail(1, FAILURES_MAX);
-    bench.now += EJECTION;
-    let on_trial = |bench: &mut Bench| {
-        let plans = (0..500).map(|_| bench.order(Policy::P2c, &members, &[])).collect::<Vec<_>>();
+    let mut fixture = Fixture::with_members(3);
+    fixture.record_failures(1, MAX_CONSECUTIVE_FAILURES);
+    fixture.now += BASE_EJECTION_TIME;
+    let on_trial = |fixture: &mut Fixture| {
+        let plans = (0..500).map(|_| fixture.rank(Policy::P2c, &members, &[])).collect::<Vec<_>>();
         plans.iter().filter(|plan| plan.choices[0] == agent(1)).count()
     };
-    assert_eq!(on_trial(&mut bench), 1, "while it is tried out, it gets no other");
-    bench.fail(1, 1);
-    assert_eq!(bench.balancer.ejected_until(agent(1), bench.now), Some(bench.now + EJECTION * 2));
-    bench.now += EJECTION * 2;
-    assert_eq!(on_trial(&mut bench), 1);
-    bench.now += Duration::from_secs(15);
-    assert_eq!(on_trial(&mut bench), 1, "a trial of which nothing was heard does not keep it out for ever");
-    bench.balancer.observe(agent(1), Opened::Ok(Duration::from_millis(1)), bench.now);
-    let counts = bench.spread(Policy::RoundRobin, &members, 210);
+    assert_eq!(on_trial(&mut fixture), 1, "while it is tried out, it gets no other");
+    fixture.record_failures(1, 1);
+    assert_eq!(
+        fixture.balancer.ejected_until(agent(1), fixture.now),
+        Some(fixture.now + BASE_EJECTION_TIME * 2)
+    );
+    fixture.now += BASE_EJECTION_TIME * 2;
+    assert_eq!(on_trial(&mut fixture), 1);
+    fixture.now += Duration::from_secs(15);
+    assert_eq!(on_trial(&mut fixture), 1, "a trial of which nothing was heard does not keep it out for ever");
+    fixture.balancer.record_open(agent(1), OpenOutcome::Ok(Duration::from_millis(1)), fixture.now);
+    let counts = fixture.count_first_choices(Policy::RoundRobin, &members, 210);
     assert!((5..20).contains(&counts[0]), "it starts slowly: {counts:?}");
-    bench.fail(1, 1);
-    assert_eq!(bench.balancer.ejected_until(agent(1), bench.now), None, "trusted as any other");
+    fixture.record_failures(1, 1);
+    assert_eq!(fixture.balancer.ejected_until(agent(1), fixture.now), None, "trusted as any other");
 }
 
 #[test]
-fn a_caller_that_sticks_tries_its_own_member_out() {
+fn sticky_caller_runs_the_trial_of_its_ejected_member() {
     let members = [candidate(1), candidate(2), candidate(3)];
-    let mut bench = Bench::of(3);
-    bench.caller = 7;
-    let own = bench.order(Policy::Sticky, &members, &[]).choices[0];
+    let mut fixture = Fixture::with_members(3);
+    fixture.caller = 7;
+    let own = fixture.rank(Policy::Sticky, &members, &[]).choices[0];
     let own = (1..=3).find(|number| agent(*number) == own).unwrap();
-    bench.fail(own, FAILURES_MAX);
-    assert_ne!(bench.order(Policy::Sticky, &members, &[]).choices[0], agent(own));
-    bench.now += EJECTION;
-    let first = |bench: &mut Bench| bench.order(Policy::Sticky, &members, &[]).choices[0];
-    assert_eq!(first(&mut bench), agent(own), "nobody else would ever do it");
-    assert_ne!(first(&mut bench), agent(own), "once");
-    bench.balancer.observe(agent(own), Opened::Ok(Duration::from_millis(1)), bench.now);
-    bench.now += SLOW_START;
-    assert_eq!(first(&mut bench), agent(own));
+    fixture.record_failures(own, MAX_CONSECUTIVE_FAILURES);
+    assert_ne!(fixture.rank(Policy::Sticky, &members, &[]).choices[0], agent(own));
+    fixture.now += BASE_EJECTION_TIME;
+    let first = |fixture: &mut Fixture| fixture.rank(Policy::Sticky, &members, &[]).choices[0];
+    assert_eq!(first(&mut fixture), agent(own), "nobody else would ever do it");
+    assert_ne!(first(&mut fixture), agent(own), "once");
+    fixture.balancer.record_open(agent(own), OpenOutcome::Ok(Duration::from_millis(1)), fixture.now);
+    fixture.now += SLOW_START_WINDOW;
+    assert_eq!(first(&mut fixture), agent(own));
 }
 
 #[test]
-fn a_way_on_which_only_this_member_fails_is_closed_for_that_resource() {
+fn failing_path_excludes_member_for_that_resource_only() {
     let members = [candidate(1), candidate(2)];
-    let mut bench = Bench::of(2);
-    bench.miss(1, MISSES_MAX - 1);
-    bench.balancer.observe_path(agent(1), &bench.db.clone(), 1, Reach::Reached, bench.now);
-    bench.miss(1, MISSES_MAX - 1);
-    assert_eq!(excluded(&bench.order(Policy::P2c, &members, &[]), 1), None, "not in a row");
-    bench.miss(1, 1);
-    assert_eq!(excluded(&bench.order(Policy::P2c, &members, &[]), 1), Some(Exclusion::Unreachable));
-    assert_eq!(bench.balancer.ejected_until(agent(1), bench.now), None, "other resources keep it");
+    let mut fixture = Fixture::with_members(2);
+    fixture.record_misses(1, MAX_CONSECUTIVE_MISSES - 1);
+    fixture.balancer.record_path(agent(1), &fixture.db.clone(), 1, PathOutcome::Reached, fixture.now);
+    fixture.record_misses(1, MAX_CONSECUTIVE_MISSES - 1);
+    assert_eq!(exclusion_of(&fixture.rank(Policy::P2c, &members, &[]), 1), None, "not in a row");
+    fixture.record_misses(1, 1);
+    assert_eq!(exclusion_of(&fixture.rank(Policy::P2c, &members, &[]), 1), Some(Exclusion::Unreachable));
+    assert_eq!(fixture.balancer.ejected_until(agent(1), fixture.now), None, "other resources keep it");
     let other: Name = "web".parse().unwrap();
-    let wanted = Wanted { resource: &other, policy: Policy::P2c, revision: 1, tried: &[], caller: 0 };
-    assert_eq!(bench.balancer.order(wanted, &members, 1, bench.now).choices.len(), 2);
-    let newer = Wanted { resource: &bench.db, revision: 2, ..wanted };
+    let request =
+        RoutingRequest { resource: &other, policy: Policy::P2c, revision: 1, tried: &[], caller: 0 };
+    assert_eq!(fixture.balancer.rank_candidates(request, &members, 1, fixture.now).choices.len(), 2);
+    let newer = RoutingRequest { resource: &fixture.db, revision: 2, ..request };
     let newer_members = members.clone().map(|member| Candidate { revision: 2, ..member });
-    let plan = bench.balancer.order(newer, &newer_members, 1, bench.now);
+    let plan = fixture.balancer.rank_candidates(newer, &newer_members, 1, fixture.now);
     assert_eq!(plan.choices.len(), 2, "what was seen of the old target does not hold for the new one");
-    let plan = bench.order(Policy::P2c, &members, &[agent(2)]);
-    assert_eq!((plan.choices.as_slice(), plan.rule), (&[agent(1)][..], Rule::Panic), "better than nobody");
-    bench.now += EJECTION;
-    let tried = (0..200).filter(|_| bench.order(Policy::RoundRobin, &members, &[]).choices[0] == agent(1));
+    let plan = fixture.rank(Policy::P2c, &members, &[agent(2)]);
+    assert_eq!(
+        (plan.choices.as_slice(), plan.rule),
+        (&[agent(1)][..], SelectionRule::Panic),
+        "better than nobody"
+    );
+    fixture.now += BASE_EJECTION_TIME;
+    let tried = (0..200).filter(|_| fixture.rank(Policy::RoundRobin, &members, &[]).choices[0] == agent(1));
     assert_eq!(tried.count(), 1, "one session tries it out");
-    bench.balancer.observe_path(agent(1), &bench.db.clone(), 1, Reach::Reached, bench.now);
-    assert_eq!(excluded(&bench.order(Policy::P2c, &members, &[]), 1), None);
+    fixture.balancer.record_path(agent(1), &fixture.db.clone(), 1, PathOutcome::Reached, fixture.now);
+    assert_eq!(exclusion_of(&fixture.rank(Policy::P2c, &members, &[]), 1), None);
 }
 
 #[test]
-fn a_later_tier_is_for_when_nobody_of_the_first_is_left() {
+fn standby_tier_is_used_only_when_primary_tier_is_unavailable() {
     let standby = Candidate { tier: 1, ..candidate(3) };
-    let mut bench = Bench::of(3);
+    let mut fixture = Fixture::with_members(3);
     let all = [candidate(1), candidate(2), standby.clone()];
-    assert_eq!(bench.spread(Policy::P2c, &all, 100)[2], 0);
-    let plan = bench.order(Policy::P2c, &all, &[agent(1), agent(2)]);
+    assert_eq!(fixture.count_first_choices(Policy::P2c, &all, 100)[2], 0);
+    let plan = fixture.rank(Policy::P2c, &all, &[agent(1), agent(2)]);
     assert_eq!(plan.choices, [agent(3)], "a retry may go there");
-    let down = |number| Candidate { verdict: Verdict::Down, ..candidate(number) };
-    let plan = bench.order(Policy::P2c, &[down(1), down(2), standby], &[]);
-    assert_eq!((plan.choices.as_slice(), plan.rule), (&[agent(3)][..], Rule::OnlyCandidate));
+    let down = |number| Candidate { health: HealthState::Down, ..candidate(number) };
+    let plan = fixture.rank(Policy::P2c, &[down(1), down(2), standby], &[]);
+    assert_eq!((plan.choices.as_slice(), plan.rule), (&[agent(3)][..], SelectionRule::OnlyCandidate));
 }
 
 #[test]
-fn a_member_that_comes_and_goes_is_held_back() {
+fn flapping_member_is_suppressed() {
     let members = [candidate(1), candidate(2)];
-    let mut bench = Bench::of(2);
+    let mut fixture = Fixture::with_members(2);
     for _ in 0..2 {
-        bench.flap(1);
-        bench.now += Duration::from_secs(2);
-        assert_eq!(excluded(&bench.order(Policy::P2c, &members, &[]), 1), None);
+        fixture.reconnect(1);
+        fixture.now += Duration::from_secs(2);
+        assert_eq!(exclusion_of(&fixture.rank(Policy::P2c, &members, &[]), 1), None);
     }
-    bench.flap(1);
-    assert_eq!(excluded(&bench.order(Policy::P2c, &members, &[]), 1), Some(Exclusion::Flapping));
-    (0..5).for_each(|_| bench.flap(2));
-    assert_eq!(excluded(&bench.order(Policy::P2c, &members, &[]), 2), None, "half of the group stays");
-    bench.now += Duration::from_secs(61);
-    assert_eq!(excluded(&bench.order(Policy::P2c, &members, &[]), 1), None);
-    bench.now += SLOW_START;
-    bench.flap(1);
-    assert_eq!(excluded(&bench.order(Policy::P2c, &members, &[]), 1), None, "and is forgiven");
+    fixture.reconnect(1);
+    assert_eq!(exclusion_of(&fixture.rank(Policy::P2c, &members, &[]), 1), Some(Exclusion::Flapping));
+    (0..5).for_each(|_| fixture.reconnect(2));
+    assert_eq!(exclusion_of(&fixture.rank(Policy::P2c, &members, &[]), 2), None, "half of the group stays");
+    fixture.now += Duration::from_secs(61);
+    assert_eq!(exclusion_of(&fixture.rank(Policy::P2c, &members, &[]), 1), None);
+    fixture.now += SLOW_START_WINDOW;
+    fixture.reconnect(1);
+    assert_eq!(exclusion_of(&fixture.rank(Policy::P2c, &members, &[]), 1), None, "and is forgiven");
 }
 
 #[test]
-fn callers_stay_where_they_are() {
+fn sticky_policy_keeps_callers_on_their_member() {
     let members: Vec<_> = (1..=4).map(candidate).collect();
-    let mut bench = Bench::of(4);
-    let mut homes = |members: &[Candidate]| {
-        let home = |caller: u32| {
-            bench.caller = caller_key(&caller.to_be_bytes());
-            bench.order(Policy::Sticky, members, &[]).choices[0]
+    let mut fixture = Fixture::with_members(4);
+    let mut assignments = |members: &[Candidate]| {
+        let assign = |caller: u32| {
+            fixture.caller = caller_key(&caller.to_be_bytes());
+            fixture.rank(Policy::Sticky, members, &[]).choices[0]
         };
-        (0..1_000).map(home).collect::<Vec<_>>()
+        (0..1_000).map(assign).collect::<Vec<_>>()
     };
-    let before = homes(&members);
-    assert_eq!(before, homes(&members));
-    let without = homes(&members[..3]);
+    let before = assignments(&members);
+    assert_eq!(before, assignments(&members));
+    let without = assignments(&members[..3]);
     let moved = before.iter().zip(&without).filter(|(before, after)| before != after);
     assert!(moved.clone().all(|(before, _)| *before == agent(4)), "only the callers of the one that went");
     assert!((200..300).contains(&moved.count()));
     let heavy: Vec<_> = members.iter().map(|m| Candidate { in_flight: 40, ..m.clone() }).collect();
-    assert_eq!(before, homes(&heavy), "an even load moves nobody");
+    assert_eq!(before, assignments(&heavy), "an even load moves nobody");
     let mut busy = heavy;
     busy[0].in_flight = 60;
-    let spread = homes(&busy);
+    let spread = assignments(&busy);
     assert!(!spread.contains(&agent(1)), "a quarter more than its share is enough");
     assert!(spread.iter().zip(&before).all(|(after, before)| after == before || *before == agent(1)));
     let few = [Candidate { in_flight: 15, ..candidate(1) }, candidate(2), candidate(3), candidate(4)];
-    assert_eq!(before, homes(&few), "a few sessions burden nobody");
+    assert_eq!(before, assignments(&few), "a few sessions burden nobody");
 }
 
 #[test]
-fn whoever_returns_to_a_warm_group_starts_slowly() {
+fn reconnecting_member_gets_slow_start() {
     let members = [candidate(1), candidate(2)];
-    let mut cold = Bench::of(2);
-    let counts = cold.spread(Policy::RoundRobin, &members, 100);
+    let mut cold = Fixture::with_members(2);
+    let counts = cold.count_first_choices(Policy::RoundRobin, &members, 100);
     assert_eq!(counts, [50, 50], "a group that comes together starts together");
-    let mut bench = Bench::of(2);
-    bench.now += SLOW_START;
-    bench.balancer.left(agent(2), bench.now);
-    bench.balancer.arrived(agent(2), bench.now);
-    let counts = bench.spread(Policy::RoundRobin, &members, 220);
+    let mut fixture = Fixture::with_members(2);
+    fixture.now += SLOW_START_WINDOW;
+    fixture.balancer.on_disconnect(agent(2), fixture.now);
+    fixture.balancer.on_connect(agent(2), fixture.now);
+    let counts = fixture.count_first_choices(Policy::RoundRobin, &members, 220);
     assert!((15..30).contains(&counts[1]), "about a tenth: {counts:?}");
-    bench.now += SLOW_START;
-    let counts = bench.spread(Policy::RoundRobin, &members, 100);
+    fixture.now += SLOW_START_WINDOW;
+    let counts = fixture.count_first_choices(Policy::RoundRobin, &members, 100);
     assert!((45..55).contains(&counts[1]), "{counts:?}");
 }
 
 #[test]
-fn retries_are_a_fifth_and_at_least_ten_a_second() {
+fn retry_budget_allows_20_percent_plus_ten_per_second() {
     let start = Instant::now();
     let mut budget = RetryBudget::new(start);
-    assert_eq!((0..500).filter(|_| budget.take(start)).count(), 100);
-    assert_eq!((0..500).filter(|_| budget.take(start + Duration::from_secs(2))).count(), 20);
-    (0..1_000).for_each(|_| budget.first_try());
-    assert_eq!((0..500).filter(|_| budget.take(start + Duration::from_secs(2))).count(), 200);
+    assert_eq!((0..500).filter(|_| budget.try_withdraw(start)).count(), 100);
+    assert_eq!((0..500).filter(|_| budget.try_withdraw(start + Duration::from_secs(2))).count(), 20);
+    (0..1_000).for_each(|_| budget.deposit());
+    assert_eq!((0..500).filter(|_| budget.try_withdraw(start + Duration::from_secs(2))).count(), 200);
 }
 
 fn any_candidate(number: u64) -> impl Strategy<Value = Candidate> {
     let tunnels = prop_oneof![
-        4 => Just(Tunnels::Serving),
-        1 => Just(Tunnels::Suspect),
-        1 => Just(Tunnels::Draining),
-        1 => Just(Tunnels::None),
+        4 => Just(TunnelAvailability::Serving),
+        1 => Just(TunnelAvailability::Suspect),
+        1 => Just(TunnelAvailability::Draining),
+        1 => Just(TunnelAvailability::None),
     ];
-    let intent =
-        prop_oneof![3 => Just(Intent::Enabled), 1 => Just(Intent::Draining), 1 => Just(Intent::Disabled)];
-    let verdict = prop_oneof![3 => Just(Verdict::Up), 1 => Just(Verdict::Suspect), 1 => Just(Verdict::Down)];
+    let intent = prop_oneof![3 => Just(MemberAdminState::Enabled), 1 => Just(MemberAdminState::Draining), 1 => Just(MemberAdminState::Disabled)];
+    let verdict = prop_oneof![3 => Just(HealthState::Up), 1 => Just(HealthState::Suspect), 1 => Just(HealthState::Down)];
     let rest = (0..3_u64, 1..=1_000_u16, 0..50_u32, any::<bool>(), 0..3_u8, any::<bool>());
     (tunnels, intent, verdict, rest).prop_map(
-        move |(tunnels, intent, verdict, (revision, weight, in_flight, member, tier, exhausted))| Candidate {
-            tunnels,
-            intent,
-            verdict,
-            revision,
-            weight,
-            in_flight,
-            member,
-            tier,
-            exhausted,
-            ..candidate(number)
+        move |(tunnels, admin_state, health, (revision, weight, in_flight, is_member, tier, exhausted))| {
+            Candidate {
+                tunnels,
+                admin_state,
+                health,
+                revision,
+                weight,
+                in_flight,
+                is_member,
+                tier,
+                exhausted,
+                ..candidate(number)
+            }
         },
     )
 }
@@ -391,16 +400,16 @@ fn any_group() -> impl Strategy<Value = Vec<Candidate>> {
 
 proptest! {
     #[test]
-    fn an_excluded_member_is_never_chosen_while_another_exists(
+    fn excluded_member_is_chosen_only_in_panic_mode(
         candidates in any_group(),
         failures in proptest::collection::vec(1..7_u64, 0..40),
         policy in proptest::sample::select(Policy::ALL.to_vec()),
         random: u64,
     ) {
-        let mut bench = Bench::of(candidates.len() as u64);
-        bench.random = random >> 1;
-        failures.into_iter().for_each(|number| bench.fail(number, 1));
-        let plan = bench.order(policy, &candidates, &[]);
+        let mut fixture = Fixture::with_members(candidates.len() as u64);
+        fixture.random = random >> 1;
+        failures.into_iter().for_each(|number| fixture.record_failures(number, 1));
+        let plan = fixture.rank(policy, &candidates, &[]);
         let mut chosen = plan.choices.clone();
         chosen.sort();
         chosen.dedup();
@@ -411,11 +420,11 @@ proptest! {
             if fit > 0 {
                 prop_assert_eq!(is_chosen, record.excluded.is_none());
             } else if let Some(exclusion) = record.excluded {
-                prop_assert_eq!(is_chosen, exclusion.yields());
+                prop_assert_eq!(is_chosen, exclusion.is_ignored_in_panic_mode());
             }
         }
         for candidate in &candidates {
-            let out = candidate.intent != Intent::Enabled || candidate.tunnels == Tunnels::None || !candidate.member;
+            let out = candidate.admin_state != MemberAdminState::Enabled || candidate.tunnels == TunnelAvailability::None || !candidate.is_member;
             prop_assert!(!(out && plan.choices.contains(&candidate.agent)), "people's word holds in panic too");
         }
     }

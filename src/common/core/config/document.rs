@@ -13,14 +13,14 @@ use serde::Serialize;
 
 use super::{GroupConfig, Resource};
 use crate::{
-    destination::Rules,
-    fields::{ConfigError, Problems, parse_yaml},
+    config_reader::{ConfigError, ProblemCollector, parse_yaml},
+    destination::EgressRules,
     id::Name,
 };
 
 /// The address on which the gateway accepts a resource's callers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Listen {
+pub struct ListenAddress {
     /// `None` for the gateway's default address for callers.
     pub host: Option<IpAddr>,
     /// 0 for any free port.
@@ -29,28 +29,28 @@ pub struct Listen {
 
 /// A group's config together with the gateway's listen addresses.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Document {
+pub struct GroupDocument {
     pub config: GroupConfig,
     /// The resources for which the document names an address.
-    pub listen: BTreeMap<Name, Listen>,
+    pub listen: BTreeMap<Name, ListenAddress>,
 }
 
 #[derive(Serialize)]
-struct Shown<'a> {
-    resources: BTreeMap<&'a Name, ShownResource<'a>>,
-    #[serde(skip_serializing_if = "Rules::is_empty")]
-    destinations: &'a Rules,
+struct SerializedDocument<'a> {
+    resources: BTreeMap<&'a Name, SerializedResource<'a>>,
+    #[serde(skip_serializing_if = "EgressRules::is_empty")]
+    destinations: &'a EgressRules,
 }
 
 #[derive(Serialize)]
-struct ShownResource<'a> {
+struct SerializedResource<'a> {
     #[serde(flatten)]
     resource: &'a Resource,
     #[serde(skip_serializing_if = "Option::is_none")]
     listen: Option<String>,
 }
 
-impl Document {
+impl GroupDocument {
     /// Parses a document that replaces the whole config. `{}` deletes every resource.
     ///
     /// # Errors
@@ -60,8 +60,8 @@ impl Document {
     pub fn parse(origin: &str, text: &str) -> Result<Self, ConfigError> {
         // Serializers write `null` for an empty value.
         if is_blank(text) || parse_yaml(origin, text)?.is_null() {
-            let problems = Problems::default();
-            problems.note(
+            let problems = ProblemCollector::default();
+            problems.report(
                 "",
                 "the document is empty; to delete all resources, submit a document containing only {}",
             );
@@ -75,10 +75,11 @@ impl Document {
     /// Serializes the document in the form that [`Self::parse`] reads.
     pub fn to_yaml(&self) -> String {
         let resources = self.config.resources.iter().map(|(name, resource)| {
-            (name, ShownResource { resource, listen: self.listen.get(name).map(ToString::to_string) })
+            (name, SerializedResource { resource, listen: self.listen.get(name).map(ToString::to_string) })
         });
-        let shown = Shown { resources: resources.collect(), destinations: &self.config.destinations };
-        serde_saphyr::to_string(&shown)
+        let rendered =
+            SerializedDocument { resources: resources.collect(), destinations: &self.config.destinations };
+        serde_saphyr::to_string(&rendered)
             .unwrap_or_else(|error| format!("# failed to serialize the config: {error}\n"))
     }
 }
@@ -87,13 +88,13 @@ fn is_blank(text: &str) -> bool {
     text.lines().all(|line| line.trim().is_empty() || line.trim_start().starts_with('#'))
 }
 
-impl Listen {
-    pub fn on(self, host: IpAddr) -> SocketAddr {
+impl ListenAddress {
+    pub fn with_default_host(self, host: IpAddr) -> SocketAddr {
         SocketAddr::new(self.host.unwrap_or(host), self.port)
     }
 }
 
-impl FromStr for Listen {
+impl FromStr for ListenAddress {
     type Err = ListenError;
 
     fn from_str(text: &str) -> Result<Self, ListenError> {
@@ -101,13 +102,13 @@ impl FromStr for Listen {
             return Ok(Self { host: None, port });
         }
         let named = text.strip_prefix("localhost:").map(|port| format!("127.0.0.1:{port}"));
-        let read: Result<SocketAddr, AddrParseError> = named.as_deref().unwrap_or(text).parse();
-        let address = read.map_err(|_| ListenError(text.to_owned()))?;
+        let parsed: Result<SocketAddr, AddrParseError> = named.as_deref().unwrap_or(text).parse();
+        let address = parsed.map_err(|_| ListenError(text.to_owned()))?;
         Ok(Self { host: Some(address.ip()), port: address.port() })
     }
 }
 
-impl fmt::Display for Listen {
+impl fmt::Display for ListenAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.host {
             Some(host) => SocketAddr::new(host, self.port).fmt(f),
@@ -125,27 +126,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ports_stand_beside_their_resources() {
+    fn listen_addresses_are_parsed_apart_from_the_group_config() {
         let text = "resources:\n  db: {target: 'db:5432', listen: 5432}\n  web: {target: 'web:80', listen: '10.0.0.7:8080'}\n  \
                     bare: {target: 'a:1'}\n";
-        let document = Document::parse("t", text).unwrap();
-        let shown: Vec<_> = document.listen.iter().map(|(name, at)| format!("{name} {at}")).collect();
-        assert_eq!(shown, ["db 5432", "web 10.0.0.7:8080"]);
-        assert_eq!(Document::parse("t", &document.to_yaml()).unwrap(), document);
+        let document = GroupDocument::parse("t", text).unwrap();
+        let rendered: Vec<_> = document.listen.iter().map(|(name, at)| format!("{name} {at}")).collect();
+        assert_eq!(rendered, ["db 5432", "web 10.0.0.7:8080"]);
+        assert_eq!(GroupDocument::parse("t", &document.to_yaml()).unwrap(), document);
         assert_eq!(GroupConfig::parse("t", &document.config.to_yaml()).unwrap(), document.config);
-        let told = GroupConfig::parse("t", text).unwrap_err().to_string();
-        assert!(told.contains("resources.db.listen: unknown key"), "{told}");
-        let wrong =
-            Document::parse("t", "resources: {db: {target: 'db:1', listen: here}}").unwrap_err().to_string();
-        assert!(wrong.contains("resources.db.listen: invalid listen address `here`"), "{wrong}");
+        let error = GroupConfig::parse("t", text).unwrap_err().to_string();
+        assert!(error.contains("resources.db.listen: unknown key"), "{error}");
+        let error = GroupDocument::parse("t", "resources: {db: {target: 'db:1', listen: here}}")
+            .unwrap_err()
+            .to_string();
+        assert!(error.contains("resources.db.listen: invalid listen address `here`"), "{error}");
     }
 
     #[test]
-    fn an_empty_document_replaces_nothing() {
+    fn empty_document_is_rejected() {
         for text in ["", "\n  \n", "# resources\n", "null", "---\n", "~"] {
-            let told = Document::parse("site.yaml", text).unwrap_err().to_string();
-            assert!(told.contains("document is empty"), "{told}");
+            let error = GroupDocument::parse("site.yaml", text).unwrap_err().to_string();
+            assert!(error.contains("document is empty"), "{error}");
         }
-        assert_eq!(Document::parse("site.yaml", "{}"), Ok(Document::default()));
+        assert_eq!(GroupDocument::parse("site.yaml", "{}"), Ok(GroupDocument::default()));
     }
 }

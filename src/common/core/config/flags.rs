@@ -7,7 +7,7 @@ use std::str::FromStr;
 use thiserror::Error;
 
 use super::{
-    DatabaseUse, Engine, Http, Login,
+    DatabaseUse, HttpConfig, LoginConfig, LoginProtocol,
     spec::{AuthSpec, HttpSpec, LoginSpec, OAuthSpec, SecretSpec, SpecError, TlsMode, TlsSpec},
 };
 
@@ -29,9 +29,9 @@ pub enum SettingsError {
     Spec(#[from] SpecError),
 }
 
-impl Login {
+impl LoginConfig {
     /// The keys that the flag of `protocol` accepts, separated by commas.
-    pub fn flag_keys(protocol: Engine) -> String {
+    pub fn flag_keys(protocol: LoginProtocol) -> String {
         let info = protocol.info();
         let database = if info.database == DatabaseUse::Unsupported { "" } else { ", database" };
         let implicit_tls = if info.implicit_tls_ports.is_empty() { "" } else { ", implicit_tls" };
@@ -43,11 +43,11 @@ impl Login {
     /// # Errors
     ///
     /// Fails if the syntax is wrong, or a setting is missing, unknown or invalid for `protocol`.
-    pub fn parse_flag(protocol: Engine, text: &str) -> Result<Self, SettingsError> {
+    pub fn parse_flag(protocol: LoginProtocol, text: &str) -> Result<Self, SettingsError> {
         let mut spec = LoginSpec::default();
         let mut segments = text.split(',').peekable();
         while let Some(pair) = segments.next() {
-            let pair = Pair::parse(pair)?;
+            let pair = KeyValue::parse(pair)?;
             match pair.key {
                 "user" => {
                     let mut user = pair.value.to_owned();
@@ -56,18 +56,18 @@ impl Login {
                     }
                     spec.user = Some(user);
                 }
-                "password" => spec.password = Some(pair.secret()?),
-                "database" => spec.database = pair.text(),
+                "password" => spec.password = Some(pair.parse_secret()?),
+                "database" => spec.database = pair.to_text(),
                 "tls" => {
                     let modes = [
                         ("off", TlsMode::Disable),
                         ("prefer", TlsMode::Prefer),
                         ("require", TlsMode::Require),
                     ];
-                    spec.tls = Some(pair.tls(&modes, "prefer, require, off, ca:SECRET or pin:SHA256")?);
+                    spec.tls = Some(pair.parse_tls(&modes, "prefer, require, off, ca:SECRET or pin:SHA256")?);
                 }
-                "implicit_tls" => spec.implicit_tls = Some(pair.switch()?),
-                _ => return Err(pair.unknown(&Self::flag_keys(protocol))),
+                "implicit_tls" => spec.implicit_tls = Some(pair.parse_bool()?),
+                _ => return Err(pair.unknown_key_error(&Self::flag_keys(protocol))),
             }
         }
         Ok(spec.validate(protocol)?)
@@ -75,39 +75,39 @@ impl Login {
 }
 
 /// Whether the comma between `user` and `next` is part of the user name: it is escaped, or an attribute follows.
-fn continues_user(protocol: Engine, user: &str, next: &str) -> bool {
+fn continues_user(protocol: LoginProtocol, user: &str, next: &str) -> bool {
     let attributes = protocol.info().user_attributes;
-    let is_attribute = |pair: Pair<'_>| attributes.iter().any(|name| pair.key.eq_ignore_ascii_case(name));
-    !attributes.is_empty() && (user.ends_with('\\') || Pair::parse(next).is_ok_and(is_attribute))
+    let is_attribute = |pair: KeyValue<'_>| attributes.iter().any(|name| pair.key.eq_ignore_ascii_case(name));
+    !attributes.is_empty() && (user.ends_with('\\') || KeyValue::parse(next).is_ok_and(is_attribute))
 }
 
-impl FromStr for Http {
+impl FromStr for HttpConfig {
     type Err = SettingsError;
 
     /// Parses `on`, or settings such as `tls=ca:corp-ca,bearer=secret:erp`.
     fn from_str(text: &str) -> Result<Self, SettingsError> {
         let (mut spec, mut auth, mut is_ntlm) = (HttpSpec::default(), AuthSpec::default(), false);
         for pair in text.split(',').filter(|_| text != "on") {
-            let pair = Pair::parse(pair)?;
+            let pair = KeyValue::parse(pair)?;
             match pair.key {
                 "tls" => {
                     let modes = [("off", TlsMode::Disable), ("on", TlsMode::Verify)];
-                    spec.tls = Some(pair.tls(&modes, "on, off, ca:SECRET or pin:SHA256")?);
+                    spec.tls = Some(pair.parse_tls(&modes, "on, off, ca:SECRET or pin:SHA256")?);
                 }
-                "host" => spec.host = pair.text(),
-                "preserve_host" => spec.preserve_host = pair.switch()?,
-                "client_certificate" => spec.client_certificate = Some(pair.secret()?),
-                "user" => auth.basic.get_or_insert_default().user = pair.text(),
-                "password" => auth.basic.get_or_insert_default().password = Some(pair.secret()?),
-                "ntlm" => is_ntlm = pair.switch()?,
-                "bearer" => auth.bearer.get_or_insert_default().token = Some(pair.secret()?),
-                "header" => auth.header.get_or_insert_default().name = pair.text(),
-                "value" => auth.header.get_or_insert_default().value = Some(pair.secret()?),
-                "token_url" => oauth(&mut auth).token_url = pair.text(),
-                "client_id" => oauth(&mut auth).client_id = pair.text(),
-                "client_secret" => oauth(&mut auth).client_secret = Some(pair.secret()?),
-                "scope" => oauth(&mut auth).scopes.extend(pair.text()),
-                _ => return Err(pair.unknown(HTTP_KEYS)),
+                "host" => spec.host = pair.to_text(),
+                "preserve_host" => spec.preserve_host = pair.parse_bool()?,
+                "client_certificate" => spec.client_certificate = Some(pair.parse_secret()?),
+                "user" => auth.basic.get_or_insert_default().user = pair.to_text(),
+                "password" => auth.basic.get_or_insert_default().password = Some(pair.parse_secret()?),
+                "ntlm" => is_ntlm = pair.parse_bool()?,
+                "bearer" => auth.bearer.get_or_insert_default().token = Some(pair.parse_secret()?),
+                "header" => auth.header.get_or_insert_default().name = pair.to_text(),
+                "value" => auth.header.get_or_insert_default().value = Some(pair.parse_secret()?),
+                "token_url" => oauth_spec_mut(&mut auth).token_url = pair.to_text(),
+                "client_id" => oauth_spec_mut(&mut auth).client_id = pair.to_text(),
+                "client_secret" => oauth_spec_mut(&mut auth).client_secret = Some(pair.parse_secret()?),
+                "scope" => oauth_spec_mut(&mut auth).scopes.extend(pair.to_text()),
+                _ => return Err(pair.unknown_key_error(HTTP_KEYS)),
             }
         }
         if is_ntlm {
@@ -118,41 +118,41 @@ impl FromStr for Http {
     }
 }
 
-fn oauth(auth: &mut AuthSpec) -> &mut OAuthSpec {
+fn oauth_spec_mut(auth: &mut AuthSpec) -> &mut OAuthSpec {
     auth.oauth.get_or_insert_default()
 }
 
-struct Pair<'a> {
+struct KeyValue<'a> {
     key: &'a str,
     value: &'a str,
 }
 
-impl<'a> Pair<'a> {
+impl<'a> KeyValue<'a> {
     fn parse(text: &'a str) -> Result<Self, SettingsError> {
         let (key, value) = text.split_once('=').ok_or(SettingsError::Syntax)?;
         Ok(Self { key: key.trim(), value })
     }
 
-    fn text(&self) -> Option<String> {
+    fn to_text(&self) -> Option<String> {
         Some(self.value.to_owned())
     }
 
-    fn secret(&self) -> Result<SecretSpec, SettingsError> {
+    fn parse_secret(&self) -> Result<SecretSpec, SettingsError> {
         let name =
             self.value.strip_prefix("secret:").ok_or_else(|| SettingsError::Secret(self.key.to_owned()))?;
         Ok(SecretSpec { secret: name.to_owned() })
     }
 
-    fn switch(&self) -> Result<bool, SettingsError> {
+    fn parse_bool(&self) -> Result<bool, SettingsError> {
         match self.value {
             "on" | "true" => Ok(true),
             "off" | "false" => Ok(false),
-            _ => Err(self.invalid("on or off")),
+            _ => Err(self.invalid_value_error("on or off")),
         }
     }
 
     /// Accepts the words in `modes`, and also the names that those modes have in YAML.
-    fn tls(&self, modes: &[(&str, TlsMode)], expected: &'static str) -> Result<TlsSpec, SettingsError> {
+    fn parse_tls(&self, modes: &[(&str, TlsMode)], expected: &'static str) -> Result<TlsSpec, SettingsError> {
         let spec = match self.value.split_once(':') {
             Some(("ca", name)) => {
                 Some(TlsSpec { ca: Some(SecretSpec { secret: name.to_owned() }), ..TlsSpec::default() })
@@ -163,14 +163,14 @@ impl<'a> Pair<'a> {
                 .find(|(word, mode)| [*word, mode.as_str()].contains(&self.value))
                 .map(|(_, mode)| (*mode).into()),
         };
-        spec.ok_or_else(|| self.invalid(expected))
+        spec.ok_or_else(|| self.invalid_value_error(expected))
     }
 
-    fn invalid(&self, expected: &'static str) -> SettingsError {
+    fn invalid_value_error(&self, expected: &'static str) -> SettingsError {
         SettingsError::Value { key: self.key.to_owned(), value: self.value.to_owned(), expected }
     }
 
-    fn unknown(&self, expected: &str) -> SettingsError {
+    fn unknown_key_error(&self, expected: &str) -> SettingsError {
         SettingsError::Key { key: self.key.to_owned(), expected: expected.to_owned() }
     }
 }
@@ -196,12 +196,12 @@ mod tests {
             (&colons, json!({ "mode": "verify", "pin": pin })),
         ] {
             let flag = format!("user=app,password=secret:orders-db,database=shop{flag}");
-            let login = Login::parse_flag(Engine::Postgres, &flag).unwrap();
+            let login = LoginConfig::parse_flag(LoginProtocol::Postgres, &flag).unwrap();
             let spec = LoginSpec::from(&login);
             let json = serde_json::to_value(&spec).unwrap();
             assert_eq!((&json["user"], &json["database"]), (&json!("app"), &json!("shop")));
             assert_eq!((&json["password"], &json["tls"]), (&json!({ "secret": "orders-db" }), &tls));
-            assert_eq!(spec.validate(Engine::Postgres), Ok(login));
+            assert_eq!(spec.validate(LoginProtocol::Postgres), Ok(login));
         }
     }
 
@@ -228,10 +228,10 @@ mod tests {
                 json!({ "auth": { "oauth": oauth } }),
             ),
         ] {
-            let http: Http = flag.parse().unwrap();
+            let http: HttpConfig = flag.parse().unwrap();
             let spec = HttpSpec::from(&http);
             assert_eq!(serde_json::to_value(&spec).unwrap(), expected, "{flag}");
-            assert_eq!(Http::try_from(spec), Ok(http));
+            assert_eq!(HttpConfig::try_from(spec), Ok(http));
         }
     }
 
@@ -250,7 +250,7 @@ mod tests {
             ("user=a,password=secret:a,implicit_tls=on", "implicit_tls: not supported for type postgres"),
             ("user=a,password=secret:a,tls=yes", "expected prefer"),
         ] {
-            check(Login::parse_flag(Engine::Postgres, flag).unwrap_err(), part);
+            check(LoginConfig::parse_flag(LoginProtocol::Postgres, flag).unwrap_err(), part);
         }
         for (flag, part) in [
             ("bearer=hunter2", "never stored in the config"),
@@ -270,7 +270,7 @@ mod tests {
             ("color=red", "unknown key `color`"),
             ("yes", "KEY=VALUE"),
         ] {
-            check(flag.parse::<Http>().unwrap_err(), part);
+            check(flag.parse::<HttpConfig>().unwrap_err(), part);
         }
     }
 }

@@ -3,27 +3,27 @@
 use thiserror::Error;
 
 use super::{
-    login::{SecretRef, Text},
-    oauth::OAuth,
+    login::{AccountName, SecretRef},
+    oauth::OAuthConfig,
 };
 use crate::{destination::Target, id::Name};
 
 /// Target ports on which TLS is enabled by default.
 const TLS_PORTS: [u16; 2] = [443, 8443];
 /// Headers that control routing, framing or the connection, and so cannot carry credentials.
-const HEADERS_TAKEN: [&str; 8] =
+const RESERVED_HEADERS: [&str; 8] =
     ["connection", "content-length", "cookie", "host", "te", "trailer", "transfer-encoding", "upgrade"];
 
 /// How agents connect and authenticate to an HTTP application.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
-pub struct Http {
+pub struct HttpConfig {
     /// `None` enables TLS only on ports 443 and 8443.
     pub tls: Option<HttpTls>,
-    pub host: Host,
+    pub host: HostHeader,
     /// The secret that holds the client certificate and private key for mTLS.
-    pub certificate: Option<SecretRef>,
+    pub client_certificate: Option<SecretRef>,
     /// The credentials that agents add to each request.
-    pub credentials: Option<Credentials>,
+    pub credentials: Option<HttpCredentials>,
 }
 
 /// Whether agents use TLS to an application, and how they verify its certificate.
@@ -38,29 +38,29 @@ pub enum HttpTls {
     Pin([u8; 32]),
 }
 
-/// The `Host` header that agents send to the application.
+/// The `HostHeader` header that agents send to the application.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
-pub enum Host {
+pub enum HostHeader {
     /// The target's host.
     #[default]
-    Own,
+    Target,
     /// The host that the caller sent.
-    Keep,
+    Preserve,
     /// A fixed name, for a server with several virtual hosts.
     Named(String),
 }
 
 /// How agents authenticate to an HTTP application.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub enum Credentials {
+pub enum HttpCredentials {
     Basic {
-        user: Text,
+        user: AccountName,
         password: SecretRef,
     },
     Bearer(SecretRef),
     /// NTLMv2 challenge-response authentication.
     Ntlm {
-        user: Text,
+        user: AccountName,
         password: SecretRef,
     },
     /// A custom header, such as an API key. The name is lowercase.
@@ -69,56 +69,56 @@ pub enum Credentials {
         value: SecretRef,
     },
     /// An access token from the site's OAuth 2.0 token endpoint.
-    OAuth(Box<OAuth>),
+    OAuth(Box<OAuthConfig>),
 }
 
-impl Http {
+impl HttpConfig {
     /// Returns the TLS mode for `target`, applying the default for its port.
-    pub fn tls_at(&self, target: &Target) -> HttpTls {
-        let usual = if TLS_PORTS.contains(&target.port()) { HttpTls::On } else { HttpTls::Off };
-        self.tls.clone().unwrap_or(usual)
+    pub fn tls_for(&self, target: &Target) -> HttpTls {
+        let default = if TLS_PORTS.contains(&target.port()) { HttpTls::On } else { HttpTls::Off };
+        self.tls.clone().unwrap_or(default)
     }
 
     /// Returns the secrets with which agents authenticate.
     pub fn secrets(&self) -> impl Iterator<Item = &Name> {
-        let certificate = self.certificate.iter().map(|certificate| &certificate.secret);
-        certificate.chain(self.credentials.iter().map(Credentials::secret))
+        let certificate = self.client_certificate.iter().map(|certificate| &certificate.secret);
+        certificate.chain(self.credentials.iter().map(HttpCredentials::secret))
     }
 
     pub fn has_oauth(&self) -> bool {
-        matches!(self.credentials, Some(Credentials::OAuth(_)))
+        matches!(self.credentials, Some(HttpCredentials::OAuth(_)))
     }
 
     pub fn has_ntlm(&self) -> bool {
-        matches!(self.credentials, Some(Credentials::Ntlm { .. }))
+        matches!(self.credentials, Some(HttpCredentials::Ntlm { .. }))
     }
 
     /// Returns the authority (`HOST[:PORT]`) to send. With `preserve_host`, this is the target's.
-    pub fn authority_at(&self, target: &Target) -> String {
-        let is_usual = match self.tls_at(target) {
+    pub fn authority_for(&self, target: &Target) -> String {
+        let is_default_port = match self.tls_for(target) {
             HttpTls::Off => target.port() == 80,
             _ => target.port() == 443,
         };
         match &self.host {
-            Host::Named(name) => name.clone(),
+            HostHeader::Named(name) => name.clone(),
             // Clients omit the default port, and some servers do not match their virtual host if it is
             // present.
-            Host::Own | Host::Keep if is_usual => {
+            HostHeader::Target | HostHeader::Preserve if is_default_port => {
                 target.to_string().rsplit_once(':').map_or_else(String::new, |(host, _)| host.to_owned())
             }
-            Host::Own | Host::Keep => target.to_string(),
+            HostHeader::Target | HostHeader::Preserve => target.to_string(),
         }
     }
 }
 
-impl Credentials {
+impl HttpCredentials {
     pub fn secret(&self) -> &Name {
         match self {
             Self::Basic { password: secret, .. }
             | Self::Ntlm { password: secret, .. }
             | Self::Bearer(secret)
             | Self::Header { value: secret, .. } => &secret.secret,
-            Self::OAuth(account) => &account.secret.secret,
+            Self::OAuth(account) => &account.client_secret.secret,
         }
     }
 }
@@ -127,27 +127,27 @@ impl Credentials {
 #[derive(Debug, Error)]
 pub(crate) enum HttpNameError {
     #[error("invalid host `{0}`, expected a name such as shop.corp.internal")]
-    Host(String),
+    HostHeader(String),
     #[error("header name `{0}` is invalid or reserved")]
     Header(String),
 }
 
 /// Validates and lowercases a host name with an optional port.
-pub(super) fn host_name(text: &str) -> Result<String, HttpNameError> {
+pub(super) fn parse_host_name(text: &str) -> Result<String, HttpNameError> {
     let as_target = if text.contains(':') { text.to_owned() } else { format!("{text}:80") };
     match as_target.parse::<Target>() {
         Ok(_) => Ok(text.to_ascii_lowercase()),
-        Err(_) => Err(HttpNameError::Host(text.to_owned())),
+        Err(_) => Err(HttpNameError::HostHeader(text.to_owned())),
     }
 }
 
 /// Validates and lowercases the name of a custom authentication header.
-pub(crate) fn header_name(name: &str) -> Result<String, HttpNameError> {
+pub(crate) fn parse_header_name(name: &str) -> Result<String, HttpNameError> {
     let lower = name.to_ascii_lowercase();
-    let is_good = (1..=64).contains(&name.len())
+    let is_valid = (1..=64).contains(&name.len())
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
-        && !HEADERS_TAKEN.contains(&lower.as_str());
-    if is_good { Ok(lower) } else { Err(HttpNameError::Header(name.to_owned())) }
+        && !RESERVED_HEADERS.contains(&lower.as_str());
+    if is_valid { Ok(lower) } else { Err(HttpNameError::Header(name.to_owned())) }
 }
 
 #[cfg(test)]
@@ -155,10 +155,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_application_goes_by_its_own_name() {
+    fn tls_and_authority_default_from_the_target() {
         let of = |text: &str, target: &str| {
-            let (http, target): (Http, Target) = (text.parse().unwrap(), target.parse().unwrap());
-            (http.tls_at(&target), http.authority_at(&target))
+            let (http, target): (HttpConfig, Target) = (text.parse().unwrap(), target.parse().unwrap());
+            (http.tls_for(&target), http.authority_for(&target))
         };
         assert_eq!(of("on", "erp.corp:443"), (HttpTls::On, "erp.corp".to_owned()));
         assert_eq!(of("on", "erp.corp:8443"), (HttpTls::On, "erp.corp:8443".to_owned()));

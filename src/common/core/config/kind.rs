@@ -4,14 +4,14 @@ use std::{fmt, str::FromStr};
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::{DatabaseUse, Engine, Http, KeywordError, Login, Speaks};
+use super::{DatabaseUse, HttpConfig, KeywordError, LoginConfig, LoginProtocol, Protocol};
 use crate::{destination::Target, id::Name};
 
 /// The type of a resource, without its settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ResourceType {
     Tcp,
-    Login(Engine),
+    Login(LoginProtocol),
     Http,
     Folder,
     Commands,
@@ -23,9 +23,9 @@ pub enum ResourceKind {
     /// Bytes are forwarded without inspection.
     Tcp(Target),
     /// Callers log in with their tokens, and agents with the site's account.
-    Database(Box<Database>),
+    Login(Box<LoginTarget>),
     /// An HTTP application. Each request is a session.
-    Http(Target, Box<Http>),
+    Http(Target, Box<HttpConfig>),
     /// A directory that the agents' config files define under this name.
     Folder(Name),
     /// A set of commands that the agents' config files define under this name.
@@ -34,29 +34,29 @@ pub enum ResourceKind {
 
 /// The target of a login protocol, and the site's account on it.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct Database {
-    pub engine: Engine,
+pub struct LoginTarget {
+    pub protocol: LoginProtocol,
     pub target: Target,
-    pub login: Login,
+    pub login: LoginConfig,
 }
 
-impl Database {
+impl LoginTarget {
     /// The database to use if the caller names none.
     pub fn default_database(&self) -> Option<&str> {
-        let user = (self.engine.info().database == DatabaseUse::DefaultsToUser).then_some(&self.login.user);
+        let user = (self.protocol.info().database == DatabaseUse::DefaultsToUser).then_some(&self.login.user);
         self.login.database.as_ref().or(user).map(|name| name.as_str())
     }
 
     /// Whether agents start with a TLS handshake, instead of negotiating TLS within the protocol.
     pub fn uses_implicit_tls(&self) -> bool {
-        let is_implicit_tls_port = self.engine.info().implicit_tls_ports.contains(&self.target.port());
+        let is_implicit_tls_port = self.protocol.info().implicit_tls_ports.contains(&self.target.port());
         self.login.implicit_tls.unwrap_or(is_implicit_tls_port)
     }
 }
 
 /// A folder or command set that agents serve themselves, by its name in their config files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Offer<'a> {
+pub enum LocalService<'a> {
     Commands(&'a str),
     Folder(&'a str),
 }
@@ -65,7 +65,7 @@ impl ResourceKind {
     pub fn resource_type(&self) -> ResourceType {
         match self {
             Self::Tcp(_) => ResourceType::Tcp,
-            Self::Database(database) => ResourceType::Login(database.engine),
+            Self::Login(target_login) => ResourceType::Login(target_login.protocol),
             Self::Http(..) => ResourceType::Http,
             Self::Folder(_) => ResourceType::Folder,
             Self::Commands(_) => ResourceType::Commands,
@@ -76,7 +76,7 @@ impl ResourceKind {
     pub fn target(&self) -> Option<&Target> {
         match self {
             Self::Tcp(target) | Self::Http(target, _) => Some(target),
-            Self::Database(database) => Some(&database.target),
+            Self::Login(target_login) => Some(&target_login.target),
             Self::Folder(_) | Self::Commands(_) => None,
         }
     }
@@ -85,8 +85,8 @@ impl ResourceKind {
     pub fn with_target(&self, target: Target) -> Option<Self> {
         match self {
             Self::Tcp(_) => Some(Self::Tcp(target)),
-            Self::Database(database) => {
-                Some(Self::Database(Box::new(Database { target, ..(**database).clone() })))
+            Self::Login(target_login) => {
+                Some(Self::Login(Box::new(LoginTarget { target, ..(**target_login).clone() })))
             }
             Self::Http(_, http) => Some(Self::Http(target, http.clone())),
             Self::Folder(_) | Self::Commands(_) => None,
@@ -94,9 +94,9 @@ impl ResourceKind {
     }
 
     /// The secrets with which agents authenticate to the target.
-    pub fn credentials(&self) -> Vec<&Name> {
+    pub fn credential_secrets(&self) -> Vec<&Name> {
         match self {
-            Self::Database(database) => vec![&database.login.password.secret],
+            Self::Login(target_login) => vec![&target_login.login.password.secret],
             Self::Http(_, http) => http.secrets().collect(),
             Self::Tcp(_) | Self::Folder(_) | Self::Commands(_) => Vec::new(),
         }
@@ -108,7 +108,7 @@ impl fmt::Display for ResourceKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Tcp(target) | Self::Http(target, _) => target.fmt(f),
-            Self::Database(database) => database.target.fmt(f),
+            Self::Login(target_login) => target_login.target.fmt(f),
             Self::Folder(name) => write!(f, "folder {name}"),
             Self::Commands(name) => write!(f, "command set {name}"),
         }
@@ -118,7 +118,7 @@ impl fmt::Display for ResourceKind {
 impl ResourceType {
     /// Every type, in the order used in help and error messages.
     pub fn all() -> impl Iterator<Item = Self> {
-        let logins = Engine::ALL.map(Self::Login);
+        let logins = LoginProtocol::ALL.map(Self::Login);
         [Self::Tcp].into_iter().chain(logins).chain([Self::Http, Self::Folder, Self::Commands])
     }
 
@@ -133,11 +133,11 @@ impl ResourceType {
     }
 
     /// The protocol between callers and the gateway. `None` if bytes are forwarded without inspection.
-    pub const fn protocol(self) -> Option<Speaks> {
+    pub const fn protocol(self) -> Option<Protocol> {
         match self {
             Self::Tcp => None,
-            Self::Login(protocol) => Some(Speaks::Login(protocol)),
-            Self::Http | Self::Folder | Self::Commands => Some(Speaks::Http),
+            Self::Login(protocol) => Some(Protocol::Login(protocol)),
+            Self::Http | Self::Folder | Self::Commands => Some(Protocol::Http),
         }
     }
 

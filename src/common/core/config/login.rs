@@ -7,21 +7,21 @@ use std::str::FromStr;
 
 use thiserror::Error;
 
-use super::Engine;
+use super::LoginProtocol;
 use crate::id::Name;
 
 /// Maximum length in bytes of a user or database name. PostgreSQL and MySQL have lower limits.
-const TEXT_MAX: usize = 128;
+const MAX_NAME_LEN: usize = 128;
 /// Maximum length in bytes of a user name that is a list of attributes.
 const MAX_ATTRIBUTE_LIST_LEN: usize = 512;
 
 /// The account with which agents log in to a target, and how they connect.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct Login {
-    pub user: Text,
+pub struct LoginConfig {
+    pub user: AccountName,
     pub password: SecretRef,
     /// The database to use if the caller names none.
-    pub database: Option<Text>,
+    pub database: Option<AccountName>,
     pub tls: TargetTls,
     /// Whether connections start with a TLS handshake. `None` decides by the target's port.
     pub implicit_tls: Option<bool>,
@@ -29,7 +29,7 @@ pub struct Login {
 
 /// A user or database name. It is not empty and has no control characters.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct Text(String);
+pub struct AccountName(String);
 
 /// A reference to one of the site's secrets, by name.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -54,21 +54,21 @@ pub enum TargetTls {
 
 /// Why a user or database name is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-pub enum TextError {
-    #[error("must be 1 to {TEXT_MAX} bytes long, with no commas or control characters")]
+pub enum AccountNameError {
+    #[error("must be 1 to {MAX_NAME_LEN} bytes long, with no commas or control characters")]
     Name,
     #[error("must be 1 to {MAX_ATTRIBUTE_LIST_LEN} bytes long, with no control characters")]
     AttributeList,
 }
 
-impl Text {
+impl AccountName {
     /// Parses a user name by the rules of `protocol`.
-    pub(super) fn parse_user(protocol: Engine, text: &str) -> Result<Self, TextError> {
+    pub(super) fn parse_user(protocol: LoginProtocol, text: &str) -> Result<Self, AccountNameError> {
         if protocol.info().user_attributes.is_empty() {
             return text.parse();
         }
         let is_valid = (1..=MAX_ATTRIBUTE_LIST_LEN).contains(&text.len()) && !text.contains(char::is_control);
-        if is_valid { Ok(Self(text.to_owned())) } else { Err(TextError::AttributeList) }
+        if is_valid { Ok(Self(text.to_owned())) } else { Err(AccountNameError::AttributeList) }
     }
 
     pub fn as_str(&self) -> &str {
@@ -76,23 +76,23 @@ impl Text {
     }
 }
 
-impl FromStr for Text {
-    type Err = TextError;
+impl FromStr for AccountName {
+    type Err = AccountNameError;
 
-    fn from_str(text: &str) -> Result<Self, TextError> {
-        let is_good =
-            (1..=TEXT_MAX).contains(&text.len()) && !text.contains(|c: char| c == ',' || c.is_control());
-        if is_good { Ok(Self(text.to_owned())) } else { Err(TextError::Name) }
+    fn from_str(text: &str) -> Result<Self, AccountNameError> {
+        let is_valid =
+            (1..=MAX_NAME_LEN).contains(&text.len()) && !text.contains(|c: char| c == ',' || c.is_control());
+        if is_valid { Ok(Self(text.to_owned())) } else { Err(AccountNameError::Name) }
     }
 }
 
-impl From<Text> for String {
-    fn from(text: Text) -> Self {
+impl From<AccountName> for String {
+    fn from(text: AccountName) -> Self {
         text.0
     }
 }
 
 /// Parses a SHA-256 fingerprint: 64 hexadecimal digits, with or without colons.
-pub(crate) fn read_digest(text: &str) -> Option<[u8; 32]> {
+pub(crate) fn parse_sha256_hex(text: &str) -> Option<[u8; 32]> {
     hex::decode(text.replace(':', "")).ok()?.try_into().ok()
 }

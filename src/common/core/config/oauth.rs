@@ -4,17 +4,17 @@ use std::{fmt, str::FromStr};
 
 use thiserror::Error;
 
-use super::login::{SecretRef, Text};
+use super::login::{AccountName, SecretRef};
 use crate::destination::Target;
 
 /// The OAuth client with which agents obtain access tokens for an application.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct OAuth {
-    pub url: TokenUrl,
-    pub client: Text,
-    pub secret: SecretRef,
+pub struct OAuthConfig {
+    pub token_url: TokenUrl,
+    pub client_id: AccountName,
+    pub client_secret: SecretRef,
     /// The space-separated scopes to request, such as `orders.read orders.write`.
-    pub scope: Option<Text>,
+    pub scope: Option<AccountName>,
 }
 
 /// The URL of a token endpoint, such as `https://login.corp.internal/oauth2/token`.
@@ -34,29 +34,29 @@ impl FromStr for TokenUrl {
     type Err = TokenUrlError;
 
     fn from_str(text: &str) -> Result<Self, TokenUrlError> {
-        let refused = || TokenUrlError(crate::text::redact(text));
-        let (scheme, rest) = text.split_once("://").ok_or_else(refused)?;
+        let invalid = || TokenUrlError(crate::text::redact_address(text));
+        let (scheme, rest) = text.split_once("://").ok_or_else(invalid)?;
         let (is_tls, port) = match scheme {
             "https" => (true, 443),
             "http" => (false, 80),
-            _ => return Err(refused()),
+            _ => return Err(invalid()),
         };
-        let (place, path) = rest.find('/').map_or((rest, "/"), |at| rest.split_at(at));
-        let has_port = place.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
-        let place = if has_port { place.to_owned() } else { format!("{place}:{port}") };
+        let (authority, path) = rest.find('/').map_or((rest, "/"), |at| rest.split_at(at));
+        let has_port = authority.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
+        let authority = if has_port { authority.to_owned() } else { format!("{authority}:{port}") };
         let is_path = |byte: u8| byte.is_ascii_graphic() && !b",#\"<>\\^`{|}".contains(&byte);
         if path.len() > 512 || !path.bytes().all(is_path) {
-            return Err(refused());
+            return Err(invalid());
         }
-        Ok(Self { target: place.parse().map_err(|_| refused())?, is_tls, path: path.to_owned() })
+        Ok(Self { target: authority.parse().map_err(|_| invalid())?, is_tls, path: path.to_owned() })
     }
 }
 
 impl fmt::Display for TokenUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (scheme, usual) = if self.is_tls { ("https", ":443") } else { ("http", ":80") };
-        let place = self.target.to_string();
-        write!(f, "{scheme}://{}{}", place.strip_suffix(usual).unwrap_or(&place), self.path)
+        let (scheme, default_port) = if self.is_tls { ("https", ":443") } else { ("http", ":80") };
+        let authority = self.target.to_string();
+        write!(f, "{scheme}://{}{}", authority.strip_suffix(default_port).unwrap_or(&authority), self.path)
     }
 }
 
@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_url_reads_back_what_it_shows() {
+    fn token_url_round_trips() {
         for text in [
             "https://login.corp/oauth2/token",
             "https://login.corp:8443/realms/a/token?x=1",
@@ -75,7 +75,7 @@ mod tests {
             assert_eq!(text.parse::<TokenUrl>().unwrap().to_string(), text);
         }
         assert_eq!("https://login.corp".parse::<TokenUrl>().unwrap().to_string(), "https://login.corp/");
-        for wrong in [
+        for invalid in [
             "login.corp/token",
             "ftp://a/b",
             "https:///token",
@@ -83,7 +83,7 @@ mod tests {
             "https://u:p@h/t",
             "https://h/a b",
         ] {
-            assert!(wrong.parse::<TokenUrl>().is_err(), "{wrong}");
+            assert!(invalid.parse::<TokenUrl>().is_err(), "{invalid}");
         }
     }
 }

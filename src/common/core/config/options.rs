@@ -5,21 +5,22 @@ use std::{str::FromStr, time::Duration};
 use thiserror::Error;
 
 use super::keyword::keywords;
-use crate::fields::parse_duration;
+use crate::config_reader::parse_duration;
 
 /// The allowed range of health check intervals.
-const EVERY: std::ops::RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(86_400);
+const HEALTH_CHECK_INTERVALS: std::ops::RangeInclusive<Duration> =
+    Duration::from_secs(1)..=Duration::from_secs(86_400);
 
 /// How often members check that a target accepts connections.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
-pub enum Probe {
+pub enum HealthCheckMode {
     /// Uses the interval in each agent's config file.
     #[default]
-    Usual,
+    AgentDefault,
     /// Disables health checks. Only the outcomes of sessions show whether the target works.
     Off,
     /// 1 s to 1 day, in whole seconds.
-    Every(Duration),
+    Interval(Duration),
 }
 
 keywords! {
@@ -36,28 +37,29 @@ keywords! {
 
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("expected `default`, `off`, or an interval in whole seconds from 1s to 1d, such as 30s or 5m")]
-pub struct ProbeError;
+pub struct HealthCheckModeError;
 
-impl Probe {
+impl HealthCheckMode {
     /// `None` if the interval is out of range or not a whole number of seconds.
-    pub(super) fn every(interval: Duration) -> Option<Self> {
-        (EVERY.contains(&interval) && interval.subsec_nanos() == 0).then_some(Self::Every(interval))
+    pub(super) fn with_interval(interval: Duration) -> Option<Self> {
+        (HEALTH_CHECK_INTERVALS.contains(&interval) && interval.subsec_nanos() == 0)
+            .then_some(Self::Interval(interval))
     }
 
-    pub fn is_usual(&self) -> bool {
-        *self == Self::Usual
+    pub fn is_default(&self) -> bool {
+        *self == Self::AgentDefault
     }
 }
 
-impl FromStr for Probe {
-    type Err = ProbeError;
+impl FromStr for HealthCheckMode {
+    type Err = HealthCheckModeError;
 
     /// Parses the value of `--health-check`.
-    fn from_str(text: &str) -> Result<Self, ProbeError> {
+    fn from_str(text: &str) -> Result<Self, HealthCheckModeError> {
         match text {
-            "default" => Ok(Self::Usual),
+            "default" => Ok(Self::AgentDefault),
             "off" => Ok(Self::Off),
-            _ => parse_duration(text).and_then(Self::every).ok_or(ProbeError),
+            _ => parse_duration(text).and_then(Self::with_interval).ok_or(HealthCheckModeError),
         }
     }
 }
@@ -74,14 +76,17 @@ mod tests {
 
     #[test]
     fn health_check_flag_is_parsed() {
-        let every = |seconds| Probe::Every(Duration::from_secs(seconds));
-        for (text, expected) in
-            [("off", Probe::Off), ("default", Probe::Usual), ("5m", every(300)), ("1d", every(86_400))]
-        {
+        let every = |seconds| HealthCheckMode::Interval(Duration::from_secs(seconds));
+        for (text, expected) in [
+            ("off", HealthCheckMode::Off),
+            ("default", HealthCheckMode::AgentDefault),
+            ("5m", every(300)),
+            ("1d", every(86_400)),
+        ] {
             assert_eq!(text.parse(), Ok(expected));
         }
-        for wrong in ["never", "0s", "500ms", "1500ms", "2d"] {
-            assert!(wrong.parse::<Probe>().is_err(), "{wrong}");
+        for invalid in ["never", "0s", "500ms", "1500ms", "2d"] {
+            assert!(invalid.parse::<HealthCheckMode>().is_err(), "{invalid}");
         }
     }
 }

@@ -24,10 +24,10 @@ macro_rules! with_login_protocols {
 
 with_login_protocols!(keywords! {
     /// A protocol in which the gateway authenticates the caller, and the agent logs in to the target.
-    Engine
+    LoginProtocol
 });
 
-impl Engine {
+impl LoginProtocol {
     /// Returns the properties of the protocol.
     pub const fn info(self) -> ProtocolInfo {
         match self {
@@ -111,12 +111,12 @@ pub enum DatabaseUse {
 
 /// The protocol between callers and the gateway, for resources whose traffic the gateway parses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Speaks {
-    Login(Engine),
+pub enum Protocol {
+    Login(LoginProtocol),
     Http,
 }
 
-impl Speaks {
+impl Protocol {
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Login(protocol) => protocol.as_str(),

@@ -7,8 +7,8 @@ use std::{collections::BTreeMap, time::Duration};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Admits, Credentials, Engine, Host, Http, HttpTls, Login, Policy, Probe, Resource, ResourceKind,
-    ResourceType, SecretRef, TargetTls, WhenDown, keyword::keywords,
+    HealthCheckMode, HostHeader, HttpConfig, HttpCredentials, HttpTls, LoginConfig, LoginProtocol, Policy,
+    Resource, ResourceKind, ResourceType, SecretRef, SourceAcl, TargetTls, WhenDown, keyword::keywords,
 };
 use crate::id::Name;
 
@@ -60,7 +60,7 @@ pub struct ResourceSpec {
     pub target: Option<String>,
     /// The settings block of each login protocol. Unknown keys end up here, and fail to deserialize.
     #[serde(flatten)]
-    pub logins: BTreeMap<Engine, LoginSpec>,
+    pub logins: BTreeMap<LoginProtocol, LoginSpec>,
     #[serde(skip_serializing_if = "is_default")]
     pub http: Option<HttpSpec>,
     #[serde(skip_serializing_if = "is_default")]
@@ -169,13 +169,13 @@ impl TryFrom<String> for Interval {
     type Error = &'static str;
 
     fn try_from(text: String) -> Result<Self, Self::Error> {
-        crate::fields::parse_duration(&text).map(Self).ok_or("invalid duration")
+        crate::config_reader::parse_duration(&text).map(Self).ok_or("invalid duration")
     }
 }
 
 impl ResourceSpec {
     /// The types whose settings blocks are set.
-    fn blocks(&self) -> impl Iterator<Item = ResourceType> {
+    fn present_settings_blocks(&self) -> impl Iterator<Item = ResourceType> {
         ResourceType::all().filter(|kind| match kind {
             ResourceType::Tcp => false,
             ResourceType::Login(protocol) => self.logins.contains_key(protocol),
@@ -190,9 +190,9 @@ impl ResourceSpec {
     /// A settings block replaces the current one as a whole. A new type drops the settings of the old type, and
     /// the target too if the new type has none. `callers` and `allowed_networks` are replaced together.
     #[must_use]
-    pub fn or_current(self, current: &Resource) -> Self {
+    pub fn merged_with(self, current: &Resource) -> Self {
         let old_type = current.resource_type();
-        let block = self.blocks().next();
+        let block = self.present_settings_blocks().next();
         let new_type = self.r#type.or(block).unwrap_or(old_type);
         let old = Self::from(current);
         let access = if self.callers.is_some() || !self.allowed_networks.is_empty() { &self } else { &old };
@@ -213,11 +213,13 @@ impl ResourceSpec {
 
     /// Sets `callers` and `allowed_networks`.
     #[must_use]
-    pub fn with_callers(self, callers: &Admits) -> Self {
+    pub fn with_callers(self, callers: &SourceAcl) -> Self {
         let (callers, allowed_networks) = match callers {
-            Admits::Open => (CallerAccess::Open, Vec::new()),
-            Admits::Token => (CallerAccess::Token, Vec::new()),
-            Admits::Networks(all) => (CallerAccess::Networks, all.iter().map(ToString::to_string).collect()),
+            SourceAcl::Open => (CallerAccess::Open, Vec::new()),
+            SourceAcl::Token => (CallerAccess::Token, Vec::new()),
+            SourceAcl::Networks(all) => {
+                (CallerAccess::Networks, all.iter().map(ToString::to_string).collect())
+            }
         };
         Self { callers: Some(callers), allowed_networks, ..self }
     }
@@ -230,7 +232,7 @@ impl From<&Resource> for ResourceSpec {
             r#type: Some(resource.resource_type()),
             target: resource.target().map(ToString::to_string),
             policy: Some(resource.policy),
-            health_check: (!resource.probe.is_usual()).then(|| resource.probe.into()),
+            health_check: (!resource.probe.is_default()).then(|| resource.probe.into()),
             when_down: (!resource.when_down.is_refuse()).then_some(resource.when_down),
             proxy_protocol: resource.proxy_protocol.then_some(true),
             description: Some(resource.description.clone()).filter(|text| !text.is_empty()),
@@ -238,8 +240,8 @@ impl From<&Resource> for ResourceSpec {
         };
         match &resource.kind {
             ResourceKind::Tcp(_) => {}
-            ResourceKind::Database(database) => {
-                spec.logins.insert(database.engine, (&database.login).into());
+            ResourceKind::Login(database) => {
+                spec.logins.insert(database.protocol, (&database.login).into());
             }
             ResourceKind::Http(_, http) => {
                 spec.http = Some(HttpSpec::from(&**http)).filter(|http| !is_default(http));
@@ -251,12 +253,14 @@ impl From<&Resource> for ResourceSpec {
     }
 }
 
-impl From<Probe> for HealthCheckSpec {
-    fn from(probe: Probe) -> Self {
+impl From<HealthCheckMode> for HealthCheckSpec {
+    fn from(probe: HealthCheckMode) -> Self {
         match probe {
-            Probe::Usual => Self::default(),
-            Probe::Off => Self { disabled: true, interval: None },
-            Probe::Every(interval) => Self { disabled: false, interval: Some(Interval(interval)) },
+            HealthCheckMode::AgentDefault => Self::default(),
+            HealthCheckMode::Off => Self { disabled: true, interval: None },
+            HealthCheckMode::Interval(interval) => {
+                Self { disabled: false, interval: Some(Interval(interval)) }
+            }
         }
     }
 }
@@ -273,8 +277,8 @@ impl From<&SecretRef> for SecretSpec {
     }
 }
 
-impl From<&Login> for LoginSpec {
-    fn from(login: &Login) -> Self {
+impl From<&LoginConfig> for LoginSpec {
+    fn from(login: &LoginConfig) -> Self {
         Self {
             user: Some(login.user.as_str().to_owned()),
             password: Some((&login.password).into()),
@@ -291,8 +295,8 @@ impl From<&Login> for LoginSpec {
     }
 }
 
-impl From<&Http> for HttpSpec {
-    fn from(http: &Http) -> Self {
+impl From<&HttpConfig> for HttpSpec {
+    fn from(http: &HttpConfig) -> Self {
         Self {
             tls: http.tls.as_ref().map(|tls| match tls {
                 HttpTls::Off => TlsMode::Disable.into(),
@@ -301,36 +305,36 @@ impl From<&Http> for HttpSpec {
                 HttpTls::Pin(digest) => TlsSpec::with_pin(digest),
             }),
             host: match &http.host {
-                Host::Named(name) => Some(name.clone()),
-                Host::Own | Host::Keep => None,
+                HostHeader::Named(name) => Some(name.clone()),
+                HostHeader::Target | HostHeader::Preserve => None,
             },
-            preserve_host: http.host == Host::Keep,
-            client_certificate: http.certificate.as_ref().map(Into::into),
+            preserve_host: http.host == HostHeader::Preserve,
+            client_certificate: http.client_certificate.as_ref().map(Into::into),
             auth: http.credentials.as_ref().map(Into::into),
         }
     }
 }
 
-impl From<&Credentials> for AuthSpec {
-    fn from(credentials: &Credentials) -> Self {
+impl From<&HttpCredentials> for AuthSpec {
+    fn from(credentials: &HttpCredentials) -> Self {
         let secret = Some(SecretSpec { secret: credentials.secret().to_string() });
         let mut spec = Self::default();
         match credentials {
-            Credentials::Basic { user, .. } => {
+            HttpCredentials::Basic { user, .. } => {
                 spec.basic = Some(PasswordSpec { user: Some(user.as_str().to_owned()), password: secret });
             }
-            Credentials::Ntlm { user, .. } => {
+            HttpCredentials::Ntlm { user, .. } => {
                 spec.ntlm = Some(PasswordSpec { user: Some(user.as_str().to_owned()), password: secret });
             }
-            Credentials::Bearer(_) => spec.bearer = Some(BearerSpec { token: secret }),
-            Credentials::Header { name, .. } => {
+            HttpCredentials::Bearer(_) => spec.bearer = Some(BearerSpec { token: secret }),
+            HttpCredentials::Header { name, .. } => {
                 spec.header = Some(HeaderSpec { name: Some(name.clone()), value: secret });
             }
-            Credentials::OAuth(oauth) => {
+            HttpCredentials::OAuth(oauth) => {
                 let scopes = oauth.scope.iter().flat_map(|scope| scope.as_str().split(' '));
                 spec.oauth = Some(OAuthSpec {
-                    token_url: Some(oauth.url.to_string()),
-                    client_id: Some(oauth.client.as_str().to_owned()),
+                    token_url: Some(oauth.token_url.to_string()),
+                    client_id: Some(oauth.client_id.as_str().to_owned()),
                     client_secret: secret,
                     scopes: scopes.map(str::to_owned).collect(),
                 });

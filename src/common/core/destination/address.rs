@@ -4,34 +4,34 @@ use std::net::{IpAddr, Ipv4Addr};
 
 /// Returns the IPv4 address in a mapped (`::ffff:0:0/96`), compatible (`::/96`), translated
 /// (`::ffff:0:0:0/96`) or NAT64 (`64:ff9b::/96`) address. Other addresses are returned unchanged.
-pub(super) fn plain(ip: IpAddr) -> IpAddr {
+pub(super) fn unwrap_ipv4(ip: IpAddr) -> IpAddr {
     const MAPPED: u128 = 0xffff;
     const TRANSLATED: u128 = 0xffff_0000;
     const NAT64: u128 = 0x0064_ff9b_0000_0000_0000_0000;
     let IpAddr::V6(v6) = ip else { return ip };
     let bits = v6.to_bits();
     match bits >> 32 {
-        MAPPED | TRANSLATED | NAT64 => last_bits(bits),
+        MAPPED | TRANSLATED | NAT64 => low_bits_as_ipv4(bits),
         // `::` and `::1` belong to IPv6 itself.
-        0 if bits > 1 => last_bits(bits),
+        0 if bits > 1 => low_bits_as_ipv4(bits),
         _ => ip,
     }
 }
 
 /// Returns every address by which a deny rule matches `ip`: itself, its embedded IPv4 address, and the IPv4
 /// address behind 6to4 (`2002::/16`) or local NAT64 (`64:ff9b:1::/48`).
-pub(super) fn forms(ip: IpAddr) -> impl Iterator<Item = IpAddr> + Clone {
+pub(super) fn equivalent_addresses(ip: IpAddr) -> impl Iterator<Item = IpAddr> + Clone {
     const SIX_TO_FOUR: u128 = 0x2002;
-    const OWN_NAT64: u128 = 0x0064_ff9b_0001;
+    const LOCAL_NAT64: u128 = 0x0064_ff9b_0001;
     let behind = match ip {
-        IpAddr::V6(v6) if v6.to_bits() >> 112 == SIX_TO_FOUR => Some(last_bits(v6.to_bits() >> 80)),
-        IpAddr::V6(v6) if v6.to_bits() >> 80 == OWN_NAT64 => Some(last_bits(v6.to_bits())),
+        IpAddr::V6(v6) if v6.to_bits() >> 112 == SIX_TO_FOUR => Some(low_bits_as_ipv4(v6.to_bits() >> 80)),
+        IpAddr::V6(v6) if v6.to_bits() >> 80 == LOCAL_NAT64 => Some(low_bits_as_ipv4(v6.to_bits())),
         _ => None,
     };
-    [ip, plain(ip)].into_iter().chain(behind)
+    [ip, unwrap_ipv4(ip)].into_iter().chain(behind)
 }
 
-fn last_bits(bits: u128) -> IpAddr {
+fn low_bits_as_ipv4(bits: u128) -> IpAddr {
     Ipv4Addr::from_bits(bits as u32).into()
 }
 
@@ -44,20 +44,20 @@ mod tests {
     }
 
     #[test]
-    fn another_way_to_write_an_ipv4_address_is_that_address() {
+    fn embedded_ipv4_addresses_are_unwrapped() {
         for text in ["::ffff:10.1.2.3", "::10.1.2.3", "::ffff:0:10.1.2.3", "64:ff9b::10.1.2.3", "10.1.2.3"] {
-            assert_eq!(plain(ip(text)), ip("10.1.2.3"), "{text}");
+            assert_eq!(unwrap_ipv4(ip(text)), ip("10.1.2.3"), "{text}");
         }
         for text in ["::", "::1", "fd00::a01:203", "2002:a01:203::1", "64:ff9b:1::a01:203"] {
-            assert_eq!(plain(ip(text)), ip(text), "{text}");
+            assert_eq!(unwrap_ipv4(ip(text)), ip(text), "{text}");
         }
     }
 
     #[test]
-    fn a_denial_also_meets_what_an_address_leads_to() {
+    fn equivalents_include_6to4_and_nat64_destinations() {
         for text in ["2002:a01:203::1", "64:ff9b:1::10.1.2.3", "64:ff9b::10.1.2.3"] {
-            assert!(forms(ip(text)).any(|form| form == ip("10.1.2.3")), "{text}");
-            assert!(forms(ip(text)).any(|form| form == ip(text)), "{text}");
+            assert!(equivalent_addresses(ip(text)).any(|form| form == ip("10.1.2.3")), "{text}");
+            assert!(equivalent_addresses(ip(text)).any(|form| form == ip(text)), "{text}");
         }
     }
 }

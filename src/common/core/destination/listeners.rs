@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use super::address::plain;
+use super::address::unwrap_ipv4;
 
 /// Whether a connection to `destination` can arrive at a socket that is bound to `listener`.
 ///
@@ -16,7 +16,7 @@ pub fn reaches_listener(
     if destination.port() != listener.port() {
         return false;
     }
-    let (ip, bound) = (plain(destination.ip()), plain(listener.ip()));
+    let (ip, bound) = (unwrap_ipv4(destination.ip()), unwrap_ipv4(listener.ip()));
     // A connection to the unspecified address goes to this host.
     ip == bound || ip.is_unspecified() || bound.is_unspecified() && (ip.is_loopback() || is_local(ip))
 }

@@ -108,7 +108,7 @@ impl SecretPolicy {
         let is_allowed = |name: &&str| match VirtualHost::split_authority(name) {
             // Some proxies route by the port in `Host`.
             Some((host, port)) if listed_hosts.is_empty() => {
-                host == VirtualHost::of_target(target) && port.is_none_or(|port| port == target.port())
+                host == VirtualHost::from_target(target) && port.is_none_or(|port| port == target.port())
             }
             Some((host, _)) => listed_hosts.contains(&host),
             None => false,
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn transport_and_value_rules() {
+    fn tls_requirement_depends_on_method_and_private_keys_are_refused() {
         use AuthMethod::{ChallengeResponse, Cleartext, Weak};
         use PolicyRefusal::{PrivateKey, TlsRequired, TlsUnverified, WeakAuth};
         let target: Target = "app.corp:443".parse().unwrap();

@@ -5,7 +5,7 @@ use std::{fmt, str::FromStr};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use thiserror::Error;
 
-use super::{Intent, Level, Member, Revision, Verdict};
+use super::{FeatureLevel, HealthState, MemberAdminState, MemberRecord, Revision};
 use crate::{
     config::{GroupConfig, Resource},
     id::{AgentId, Name},
@@ -25,25 +25,25 @@ pub struct Proposal {
     /// The member that forwarded the request from a gateway, or `None` if a member made it itself. The leader
     /// sets this from [`FeatureLevel::VIA_AGENT`] on.
     #[serde(default, skip_serializing_if = "Option::is_none", rename = "through")]
-    pub through: Option<AgentId>,
+    pub via_agent: Option<AgentId>,
     /// The leader's time, milliseconds since the Unix epoch.
     pub at_ms: u64,
-    pub command: Command,
+    pub command: GroupCommand,
 }
 
 /// An operation on a group's state. Every addition here or in [`ConfigEdit`] needs a new [`FeatureLevel`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
-pub enum Command {
+pub enum GroupCommand {
     /// Changes the config. It is rejected if `expected` is set and is not the current revision.
-    Config { expected: Option<Revision>, change: Change },
+    Config { expected: Option<Revision>, change: ConfigEdit },
     /// Sets a member's admin state. Draining or disabling the last member that serves a resource requires
     /// `force`.
     #[serde(rename = "intent")]
-    Intent {
+    AdminState {
         member: AgentId,
         #[serde(rename = "intent")]
-        intent: Intent,
+        admin_state: MemberAdminState,
         force: bool,
     },
     /// The member's share of new sessions.
@@ -56,9 +56,9 @@ pub enum Command {
     Leave { member: AgentId },
     /// A batch of health changes.
     #[serde(rename = "verdicts")]
-    Verdicts { changes: Vec<VerdictChange> },
+    Health { changes: Vec<HealthChange> },
     /// Raises the group's feature level.
-    Level { level: Level },
+    Level { level: FeatureLevel },
     /// Stores a sealed secret, or deletes it if `sealed` is `None`.
     Secret { name: Name, sealed: Option<String> },
 }
@@ -66,7 +66,7 @@ pub enum Command {
 /// An edit of a group's config.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
-pub enum Change {
+pub enum ConfigEdit {
     /// Fails when the name is taken.
     CreateResource {
         name: Name,
@@ -92,20 +92,20 @@ pub enum Change {
 /// A new health status of a member, or, if `resource` is set, of a resource as seen from that member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct VerdictChange {
+pub struct HealthChange {
     pub member: AgentId,
     pub resource: Option<Name>,
     #[serde(rename = "verdict")]
-    pub verdict: Verdict,
+    pub status: HealthState,
     pub detail: String,
 }
 
 /// The result of a proposal.
-pub type Answer = Result<Accepted, Refusal>;
+pub type ProposalResult = Result<AppliedProposal, ProposalRejection>;
 
 /// A proposal that was applied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Accepted {
+pub struct AppliedProposal {
     /// The config's revision afterwards.
     pub revision: Revision,
 }
@@ -113,7 +113,7 @@ pub struct Accepted {
 /// Why a group rejected a proposal. The state is unchanged.
 #[derive(Debug, Clone, PartialEq, Eq, Error, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Refusal {
+pub enum ProposalRejection {
     #[error(
         "revision conflict: expected revision {expected}, but the current revision is {actual}; reload the \
          config and try again"
@@ -160,25 +160,25 @@ pub enum Refusal {
     /// Never enters the log.
     #[error("the request does not have a valid gateway signature")]
     #[serde(rename = "not_asked")]
-    NotAsked,
+    BadGatewaySignature,
     /// Never enters the log.
     #[error("the request has expired; try again")]
     #[serde(rename = "late")]
-    Late,
+    RequestExpired,
     /// Never enters the log.
     #[error(
         "this change requires feature level {needs}, but the group is at level {level}; upgrade all of its \
          agents and revoke any that are no longer in use"
     )]
-    Level { needs: Level, level: Level },
+    Level { needs: FeatureLevel, level: FeatureLevel },
     /// Never enters the log.
     #[error(
         "the group is at feature level {level}, but this agent only supports up to level {known}; upgrade the agent"
     )]
-    Outdated { known: Level, level: Level },
+    Outdated { known: FeatureLevel, level: FeatureLevel },
 }
 
-impl Refusal {
+impl ProposalRejection {
     /// A stable reason code for API clients and metrics.
     pub const fn reason(&self) -> &'static str {
         match self {
@@ -198,24 +198,24 @@ impl Refusal {
             Self::SecretNotSealed => "secret_not_sealed",
             Self::NotPermitted(_) => "not_permitted",
             Self::TooManyMembers(_) => "too_many_agents",
-            Self::NotAsked => "bad_gateway_signature",
-            Self::Late => "request_expired",
+            Self::BadGatewaySignature => "bad_gateway_signature",
+            Self::RequestExpired => "request_expired",
             Self::Level { .. } => "feature_level_too_low",
             Self::Outdated { .. } => "agent_too_old",
         }
     }
 }
 
-impl Command {
+impl GroupCommand {
     /// Creates the entry of a member that has just joined.
-    pub(super) fn fresh_member(name: &str, peer_address: &str, version: &str, at_ms: u64) -> Member {
-        Member {
+    pub(super) fn new_member(name: &str, peer_address: &str, version: &str, at_ms: u64) -> MemberRecord {
+        MemberRecord {
             name: name.to_owned(),
             peer_address: peer_address.to_owned(),
-            intent: Intent::Enabled,
-            weight: super::WEIGHT_DEFAULT,
+            admin_state: MemberAdminState::Enabled,
+            weight: super::DEFAULT_WEIGHT,
             tier: 0,
-            verdict: super::Judged { verdict: Verdict::Up, since_ms: at_ms, detail: String::new() },
+            health: super::HealthRecord { status: HealthState::Up, since_ms: at_ms, detail: String::new() },
             version: version.to_owned(),
         }
     }
@@ -241,11 +241,11 @@ impl FromStr for RequestId {
     type Err = RequestIdError;
 
     fn from_str(text: &str) -> Result<Self, RequestIdError> {
-        let refused = || RequestIdError(text.to_owned());
+        let invalid = || RequestIdError(text.to_owned());
         if text.len() != 32 {
-            return Err(refused());
+            return Err(invalid());
         }
-        u128::from_str_radix(text, 16).map(Self).map_err(|_| refused())
+        u128::from_str_radix(text, 16).map(Self).map_err(|_| invalid())
     }
 }
 

@@ -4,16 +4,16 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{GroupState, Proposal, Refusal};
+use super::{GroupState, Proposal, ProposalRejection};
 use crate::id::Name;
 
 /// Maximum number of secrets in a group.
-pub const SECRETS_MAX: usize = 200;
+pub const MAX_SECRETS: usize = 200;
 
 /// A sealed secret and its author. The sealed text never appears in gateway snapshots, history or diffs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Sealed {
+pub struct StoredSecret {
     pub text: String,
     pub author: String,
     /// Milliseconds since the Unix epoch, by the leader's clock.
@@ -26,16 +26,17 @@ impl GroupState {
         &mut self,
         name: &Name,
         text: Option<&String>,
-        by: &Proposal,
-    ) -> Result<(), Refusal> {
+        proposal: &Proposal,
+    ) -> Result<(), ProposalRejection> {
         let Some(text) = text else {
-            self.secrets.remove(name).ok_or_else(|| Refusal::UnknownSecret(name.clone()))?;
+            self.secrets.remove(name).ok_or_else(|| ProposalRejection::UnknownSecret(name.clone()))?;
             return Ok(());
         };
-        if self.secrets.len() >= SECRETS_MAX && !self.secrets.contains_key(name) {
-            return Err(Refusal::TooManySecrets(SECRETS_MAX));
+        if self.secrets.len() >= MAX_SECRETS && !self.secrets.contains_key(name) {
+            return Err(ProposalRejection::TooManySecrets(MAX_SECRETS));
         }
-        let sealed = Sealed { text: text.clone(), author: by.author.clone(), at_ms: by.at_ms };
+        let sealed =
+            StoredSecret { text: text.clone(), author: proposal.author.clone(), at_ms: proposal.at_ms };
         self.secrets.insert(name.clone(), Arc::new(sealed));
         Ok(())
     }

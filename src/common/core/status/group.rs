@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use super::{MemberFacts, MemberStatus, counted};
+use super::{MemberObservations, MemberStatus, pluralize};
 
 /// The health of a group, from good to bad.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -94,13 +94,13 @@ health_reasons! {
 /// A human-readable explanation, which is empty if all members are serving.
 impl fmt::Display for GroupHealthReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let are = |count| counted(count, "resource is", "resources are");
+        let are = |count| pluralize(count, "resource is", "resources are");
         match self {
             Self::NoAgentsJoined => write!(f, "no agents have joined yet"),
             Self::NoTunnel => write!(f, "no agents are connected to this gateway"),
             Self::NoMembers => write!(f, "the group has no agents"),
             Self::NoAgentsServing { members } => {
-                write!(f, "0 of {} available", counted(*members, "agent", "agents"))
+                write!(f, "0 of {} available", pluralize(*members, "agent", "agents"))
             }
             Self::NoQuorum => write!(f, "no quorum: sessions continue, but config changes are rejected"),
             Self::ResourcesUnreachable { resources } => {
@@ -127,146 +127,177 @@ impl fmt::Display for GroupHealthReason {
 
 /// The health of a group, and the reason.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct GroupJudged {
+pub struct GroupAssessment {
     pub status: GroupHealth,
-    pub why: GroupHealthReason,
+    pub reason: GroupHealthReason,
 }
 
 /// The inputs from which a group's health is computed.
 #[derive(Debug, Clone, Default)]
-pub struct GroupFacts {
+pub struct GroupObservations {
     /// Every member and every agent that has enrolled.
-    pub members: Vec<(MemberFacts, MemberStatus)>,
+    pub members: Vec<(MemberObservations, MemberStatus)>,
     /// Whether this gateway has received any report from the group.
-    pub known: bool,
+    pub has_reported: bool,
     /// Whether the group reports that it has quorum.
     pub quorum: bool,
     /// Resources that no serving member reaches.
-    pub resources_lost: u32,
+    pub unreachable_resources: u32,
     /// Resources that only one serving member reaches.
-    pub resources_thin: u32,
+    pub single_agent_resources: u32,
 }
 
 /// Computes the health of a group and the reason for it.
-pub fn judge_group(facts: &GroupFacts) -> GroupJudged {
-    let why = why(facts);
-    GroupJudged { status: why.health(), why }
+pub fn assess_group(observed: &GroupObservations) -> GroupAssessment {
+    let reason = worst_reason(observed);
+    GroupAssessment { status: reason.health(), reason }
 }
 
-fn why(facts: &GroupFacts) -> GroupHealthReason {
-    let joined = || facts.members.iter().filter(|(member, _)| member.intent.is_some());
+fn worst_reason(observed: &GroupObservations) -> GroupHealthReason {
+    let joined = || observed.members.iter().filter(|(member, _)| member.admin_state.is_some());
     let members = count(joined());
     if members == 0 {
-        let may_come = facts.members.is_empty() || facts.members.iter().any(|(member, _)| member.tunnels > 0);
-        return match (facts.known, may_come) {
+        let may_join =
+            observed.members.is_empty() || observed.members.iter().any(|(member, _)| member.tunnels > 0);
+        return match (observed.has_reported, may_join) {
             (true, _) => GroupHealthReason::NoMembers,
             (false, true) => GroupHealthReason::NoAgentsJoined,
             (false, false) => GroupHealthReason::NoTunnel,
         };
     }
-    let serving = count(joined().filter(|(_, status)| status.serves()));
+    let serving = count(joined().filter(|(_, status)| status.is_serving()));
     let voters = count(joined().filter(|(member, _)| member.voter));
-    let reachable = count(joined().filter(|(member, _)| member.voter && member.is_in_touch()));
+    let reachable = count(joined().filter(|(member, _)| member.voter && member.counts_toward_quorum()));
     match serving {
         0 => GroupHealthReason::NoAgentsServing { members },
-        _ if !facts.quorum => GroupHealthReason::NoQuorum,
-        _ if facts.resources_lost > 0 => {
-            GroupHealthReason::ResourcesUnreachable { resources: facts.resources_lost }
+        _ if !observed.quorum => GroupHealthReason::NoQuorum,
+        _ if observed.unreachable_resources > 0 => {
+            GroupHealthReason::ResourcesUnreachable { resources: observed.unreachable_resources }
         }
         1 if members == 1 => GroupHealthReason::SingleAgent,
         1 => GroupHealthReason::OneAgentServing { members },
         _ if voters > 0 && reachable <= voters / 2 + 1 => {
             GroupHealthReason::QuorumAtRisk { reachable, voters }
         }
-        _ if facts.resources_thin > 0 => {
-            GroupHealthReason::ResourcesAtRisk { resources: facts.resources_thin }
+        _ if observed.single_agent_resources > 0 => {
+            GroupHealthReason::ResourcesAtRisk { resources: observed.single_agent_resources }
         }
         _ if serving == members => GroupHealthReason::AllAgentsServing,
         _ => GroupHealthReason::SomeAgentsServing { serving, members },
     }
 }
 
-fn count<T>(things: impl Iterator<Item = T>) -> u32 {
-    u32::try_from(things.count()).unwrap_or(u32::MAX)
+fn count<T>(items: impl Iterator<Item = T>) -> u32 {
+    u32::try_from(items.count()).unwrap_or(u32::MAX)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::status::{
-        judge_member,
-        testing::{dead, heard, serving},
+        assess_member,
+        testing::{disconnected_member, reachability, serving_member},
     };
 
-    fn enrolled() -> MemberFacts {
-        MemberFacts::default()
+    fn enrolled() -> MemberObservations {
+        MemberObservations::default()
     }
 
-    fn group(members: &[MemberFacts]) -> GroupFacts {
-        let judged = members.iter().map(|facts| (facts.clone(), judge_member(facts).status));
-        GroupFacts { members: judged.collect(), known: true, quorum: true, ..Default::default() }
+    fn group(members: &[MemberObservations]) -> GroupObservations {
+        let assessed = members.iter().map(|observed| (observed.clone(), assess_member(observed).status));
+        GroupObservations {
+            members: assessed.collect(),
+            has_reported: true,
+            quorum: true,
+            ..Default::default()
+        }
     }
 
-    fn unknown(members: &[MemberFacts]) -> GroupFacts {
-        GroupFacts { known: false, quorum: false, ..group(members) }
+    fn unreported_group(members: &[MemberObservations]) -> GroupObservations {
+        GroupObservations { has_reported: false, quorum: false, ..group(members) }
     }
 
     #[test]
-    fn each_situation_has_its_state_and_its_reason() {
+    fn group_health_and_reason_match_each_situation() {
         use GroupHealth::{AtRisk, AwaitingSetup, Degraded, Down, Healthy};
-        let three = || group(&[serving(), serving(), serving()]);
-        let lost = |resources_lost, resources_thin| GroupFacts { resources_lost, resources_thin, ..three() };
+        let three = || group(&[serving_member(), serving_member(), serving_member()]);
+        let lost = |unreachable_resources, single_agent_resources| GroupObservations {
+            unreachable_resources,
+            single_agent_resources,
+            ..three()
+        };
         let table = [
-            (GroupFacts::default(), AwaitingSetup, "no agents have joined yet"),
+            (GroupObservations::default(), AwaitingSetup, "no agents have joined yet"),
             (
-                unknown(&[MemberFacts { tunnels: 1, ..enrolled() }]),
+                unreported_group(&[MemberObservations { tunnels: 1, ..enrolled() }]),
                 AwaitingSetup,
                 "no agents have joined yet",
             ),
-            (unknown(&[enrolled()]), Down, "no agents are connected to this gateway"),
+            (unreported_group(&[enrolled()]), Down, "no agents are connected to this gateway"),
             (group(&[enrolled()]), Down, "the group has no agents"),
-            (group(&[dead(), dead(), dead()]), Down, "0 of 3 agents available"),
             (
-                GroupFacts { quorum: false, ..group(&[serving(), dead(), dead()]) },
+                group(&[disconnected_member(), disconnected_member(), disconnected_member()]),
+                Down,
+                "0 of 3 agents available",
+            ),
+            (
+                GroupObservations {
+                    quorum: false,
+                    ..group(&[serving_member(), disconnected_member(), disconnected_member()])
+                },
                 Degraded,
                 "no quorum: sessions continue, but config changes are rejected",
             ),
             (lost(1, 1), Degraded, "1 resource is unreachable from all agents"),
-            (group(&[serving()]), AtRisk, "only one agent, so there is no failover"),
-            (group(&[serving(), dead()]), AtRisk, "only 1 of 2 agents available"),
+            (group(&[serving_member()]), AtRisk, "only one agent, so there is no failover"),
+            (group(&[serving_member(), disconnected_member()]), AtRisk, "only 1 of 2 agents available"),
             (
-                group(&[serving(), serving()]),
+                group(&[serving_member(), serving_member()]),
                 AtRisk,
                 "quorum will be lost if one more agent fails (2 of 2 voters reachable)",
             ),
             (
-                group(&[serving(), serving(), dead()]),
+                group(&[serving_member(), serving_member(), disconnected_member()]),
                 AtRisk,
                 "quorum will be lost if one more agent fails (2 of 3 voters reachable)",
             ),
             (lost(0, 2), AtRisk, "2 resources are reachable from only one agent"),
             (
-                group(&[serving(), serving(), serving(), serving(), dead()]),
+                group(&[
+                    serving_member(),
+                    serving_member(),
+                    serving_member(),
+                    serving_member(),
+                    disconnected_member(),
+                ]),
                 Healthy,
                 "4 of 5 agents available",
             ),
             (three(), Healthy, ""),
             // Connected to another gateway: its peers still reach it.
             (
-                group(&[serving(), serving(), MemberFacts { witness: heard(2, 2), ..dead() }]),
+                group(&[
+                    serving_member(),
+                    serving_member(),
+                    MemberObservations { reachability: reachability(2, 2), ..disconnected_member() },
+                ]),
                 Healthy,
                 "2 of 3 agents available",
             ),
             (
-                group(&[serving(), serving(), MemberFacts { witness: heard(0, 2), ..serving() }]),
+                group(&[
+                    serving_member(),
+                    serving_member(),
+                    MemberObservations { reachability: reachability(0, 2), ..serving_member() },
+                ]),
                 AtRisk,
                 "quorum will be lost if one more agent fails (2 of 3 voters reachable)",
             ),
         ];
-        for (facts, status, reason) in table {
-            let judged = judge_group(&facts);
-            assert_eq!((judged.status, judged.why.to_string().as_str()), (status, reason));
-            assert!(GroupHealthReason::CODES.contains(&judged.why.as_str()));
+        for (observed, status, reason) in table {
+            let assessed = assess_group(&observed);
+            assert_eq!((assessed.status, assessed.reason.to_string().as_str()), (status, reason));
+            assert!(GroupHealthReason::CODES.contains(&assessed.reason.as_str()));
         }
     }
 }

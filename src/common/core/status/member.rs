@@ -1,9 +1,9 @@
 //! The status of one member.
 
-use super::{Judged, counted};
+use super::{ExplainedStatus, pluralize};
 use crate::{
-    state::{Intent, Verdict},
-    vitals::Vitals,
+    state::{HealthState, MemberAdminState},
+    usage::HostUsage,
 };
 
 /// The status of one member.
@@ -51,16 +51,16 @@ impl MemberStatus {
     }
 
     /// Whether new sessions may go to it.
-    pub const fn serves(self) -> bool {
+    pub const fn is_serving(self) -> bool {
         matches!(self, Self::Active | Self::Degraded)
     }
 }
 
 /// The inputs from which a member's status is computed.
 #[derive(Debug, Clone, Default)]
-pub struct MemberFacts {
+pub struct MemberObservations {
     /// `None` until the group lists the agent as a member.
-    pub intent: Option<Intent>,
+    pub admin_state: Option<MemberAdminState>,
     /// Verified tunnels that take new sessions.
     pub tunnels_serving: u32,
     /// All verified tunnels, including silent and draining ones.
@@ -68,189 +68,228 @@ pub struct MemberFacts {
     /// The agent is shutting down and accepts no new sessions.
     pub draining: bool,
     /// A drill has taken the member out of service.
-    pub drilled: bool,
+    pub in_drill: bool,
     /// The member's health according to the group's state.
-    pub verdict: Verdict,
+    pub health: HealthState,
     /// Whether its peers can currently reach it.
-    pub witness: Witness,
+    pub reachability: PeerReachability,
     /// The member's own measurements of CPU, memory, file descriptors and disk.
-    pub vitals: Vitals,
+    pub usage: HostUsage,
     /// The number of resources that are down from this member but reachable from another.
     pub resources_down: u32,
     /// How many config revisions it is behind the group.
-    pub behind: u64,
+    pub revisions_behind: u64,
     /// Whether it is a Raft voter.
     pub voter: bool,
     /// Why the member cannot participate in its group, such as a full disk. Empty if it can.
-    pub trouble: String,
+    pub error: String,
 }
 
 /// A tally of what the peers' recent reports say about one member.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Witness {
+pub struct PeerReachability {
     /// The number of peers that can reach it.
-    pub heard_by: u32,
+    pub reachable_from: u32,
     /// The number of peers with a recent report.
-    pub asked: u32,
+    pub peers_reporting: u32,
     /// The number of peers that report that its process has exited.
-    pub ended: u32,
+    pub exit_reports: u32,
 }
 
-impl Witness {
+impl PeerReachability {
     /// Whether there are reports, and none of them can reach the member.
-    const fn is_unheard(self) -> bool {
-        self.asked > 0 && self.heard_by == 0
+    const fn is_unreachable(self) -> bool {
+        self.peers_reporting > 0 && self.reachable_from == 0
     }
 
     /// Explains why a member has no tunnel: it has exited, is isolated, or has lost only its connection to
     /// the gateway.
-    fn explain(self) -> String {
-        let Self { heard_by, asked, ended } = self;
-        let peers = counted(asked, "peer", "peers");
-        if ended * 2 > asked {
-            return format!("process exited (confirmed by {ended} of {peers})");
+    fn explain_disconnect(self) -> String {
+        let Self { reachable_from, peers_reporting, exit_reports } = self;
+        let peers = pluralize(peers_reporting, "peer", "peers");
+        if exit_reports * 2 > peers_reporting {
+            return format!("process exited (confirmed by {exit_reports} of {peers})");
         }
-        match (heard_by, asked) {
+        match (reachable_from, peers_reporting) {
             (_, 0) => {
                 "not connected to this gateway, and no peers are available to report its status".to_owned()
             }
             (0, _) => format!("down or isolated: not connected to this gateway and unreachable from {peers}"),
             _ => {
-                format!("running but not connected to this gateway (reachable from {heard_by} of {peers})")
+                format!(
+                    "running but not connected to this gateway (reachable from {reachable_from} of {peers})"
+                )
             }
         }
     }
 }
 
-impl MemberFacts {
+impl MemberObservations {
     /// Whether the member counts toward quorum. Peers' reports decide if there are any, because the member
     /// may be connected to another gateway.
-    pub(super) const fn is_in_touch(&self) -> bool {
-        if self.witness.asked > 0 { self.witness.heard_by > 0 } else { self.tunnels > 0 }
+    pub(super) const fn counts_toward_quorum(&self) -> bool {
+        if self.reachability.peers_reporting > 0 {
+            self.reachability.reachable_from > 0
+        } else {
+            self.tunnels > 0
+        }
     }
 }
 
 /// Computes the status of a member and the reason for it.
-pub fn judge_member(facts: &MemberFacts) -> Judged<MemberStatus> {
-    let told = |status, reason: &str| Judged { status, reason: reason.to_owned() };
-    let Some(intent) = facts.intent else {
-        let reason = if !facts.trouble.is_empty() {
-            &facts.trouble
-        } else if facts.tunnels > 0 {
+pub fn assess_member(observed: &MemberObservations) -> ExplainedStatus<MemberStatus> {
+    let explained = |status, reason: &str| ExplainedStatus { status, reason: reason.to_owned() };
+    let Some(admin_state) = observed.admin_state else {
+        let reason = if !observed.error.is_empty() {
+            &observed.error
+        } else if observed.tunnels > 0 {
             "connected, but has not joined its group yet"
         } else {
             "has not joined its group yet"
         };
-        return told(MemberStatus::AwaitingSetup, reason);
+        return explained(MemberStatus::AwaitingSetup, reason);
     };
-    match intent {
-        Intent::Disabled => return told(MemberStatus::Disabled, "disabled by an operator"),
-        Intent::Draining => return told(MemberStatus::Draining, "drained by an operator"),
-        Intent::Enabled if facts.drilled => {
-            let status = if facts.tunnels == 0 { MemberStatus::NoResponse } else { MemberStatus::Draining };
-            return told(status, "out of service for a drill");
+    match admin_state {
+        MemberAdminState::Disabled => return explained(MemberStatus::Disabled, "disabled by an operator"),
+        MemberAdminState::Draining => return explained(MemberStatus::Draining, "drained by an operator"),
+        MemberAdminState::Enabled if observed.in_drill => {
+            let status =
+                if observed.tunnels == 0 { MemberStatus::NoResponse } else { MemberStatus::Draining };
+            return explained(status, "out of service for a drill");
         }
-        Intent::Enabled if facts.tunnels == 0 => {
-            return told(MemberStatus::NoResponse, &facts.witness.explain());
+        MemberAdminState::Enabled if observed.tunnels == 0 => {
+            return explained(MemberStatus::NoResponse, &observed.reachability.explain_disconnect());
         }
-        Intent::Enabled if facts.draining => {
-            return told(MemberStatus::Draining, "shutting down");
+        MemberAdminState::Enabled if observed.draining => {
+            return explained(MemberStatus::Draining, "shutting down");
         }
-        Intent::Enabled if facts.tunnels_serving == 0 => {
-            return told(MemberStatus::NoResponse, "tunnels are not responding");
+        MemberAdminState::Enabled if observed.tunnels_serving == 0 => {
+            return explained(MemberStatus::NoResponse, "tunnels are not responding");
         }
-        Intent::Enabled => {}
+        MemberAdminState::Enabled => {}
     }
     let mut reasons = Vec::new();
-    if !facts.trouble.is_empty() {
-        reasons.push(facts.trouble.clone());
+    if !observed.error.is_empty() {
+        reasons.push(observed.error.clone());
     }
-    if facts.witness.is_unheard() {
+    if observed.reachability.is_unreachable() {
         reasons.push("unreachable from all of its peers".to_owned());
-    } else if facts.verdict != Verdict::Up {
-        reasons.push(format!("reported as {} by its peers", facts.verdict.as_str()));
+    } else if observed.health != HealthState::Up {
+        reasons.push(format!("reported as {} by its peers", observed.health.as_str()));
     }
-    if facts.resources_down > 0 {
+    if observed.resources_down > 0 {
         reasons.push(format!(
             "{} unreachable from this agent",
-            counted(facts.resources_down, "resource is", "resources are")
+            pluralize(observed.resources_down, "resource is", "resources are")
         ));
     }
     // High CPU or disk usage is shown separately, because the member still serves sessions.
-    let out_of_it = facts.vitals.troubles().filter(|(_, reading, _)| reading.verdict == Verdict::Down);
-    reasons.extend(out_of_it.map(|(_, _, told)| told));
-    if facts.behind > 0 {
-        let revisions = u32::try_from(facts.behind).unwrap_or(u32::MAX);
-        reasons.push(format!("config is {} behind", counted(revisions, "revision", "revisions")));
+    let exhausted = observed.usage.problems().filter(|(_, reading, _)| reading.status == HealthState::Down);
+    reasons.extend(exhausted.map(|(_, _, explained)| explained));
+    if observed.revisions_behind > 0 {
+        let revisions = u32::try_from(observed.revisions_behind).unwrap_or(u32::MAX);
+        reasons.push(format!("config is {} behind", pluralize(revisions, "revision", "revisions")));
     }
     let status = if reasons.is_empty() { MemberStatus::Active } else { MemberStatus::Degraded };
-    Judged { status, reason: reasons.join(", ") }
+    ExplainedStatus { status, reason: reasons.join(", ") }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::{
-        status::testing::{dead, heard, serving},
-        vitals::Vital,
+        status::testing::{disconnected_member, reachability, serving_member},
+        usage::UsageMetric,
     };
 
     #[test]
-    fn a_member_has_one_status_for_each_situation() {
+    fn member_status_matches_each_situation() {
         let table = [
-            (serving(), MemberStatus::Active),
-            (dead(), MemberStatus::NoResponse),
-            (MemberFacts { tunnels_serving: 0, ..serving() }, MemberStatus::NoResponse),
-            (MemberFacts { tunnels_serving: 0, draining: true, ..serving() }, MemberStatus::Draining),
-            (MemberFacts { intent: Some(Intent::Draining), ..dead() }, MemberStatus::Draining),
-            (MemberFacts { drilled: true, ..serving() }, MemberStatus::Draining),
-            (MemberFacts { drilled: true, ..dead() }, MemberStatus::NoResponse),
-            (MemberFacts { intent: Some(Intent::Disabled), ..serving() }, MemberStatus::Disabled),
-            (MemberFacts { intent: None, ..serving() }, MemberStatus::AwaitingSetup),
-            (MemberFacts { verdict: Verdict::Suspect, ..serving() }, MemberStatus::Degraded),
-            (MemberFacts { behind: 1, ..serving() }, MemberStatus::Degraded),
-            (MemberFacts { trouble: "its disk is full".into(), ..serving() }, MemberStatus::Degraded),
-            (MemberFacts { witness: heard(0, 2), ..serving() }, MemberStatus::Degraded),
-            (MemberFacts { witness: heard(1, 2), ..serving() }, MemberStatus::Active),
+            (serving_member(), MemberStatus::Active),
+            (disconnected_member(), MemberStatus::NoResponse),
+            (MemberObservations { tunnels_serving: 0, ..serving_member() }, MemberStatus::NoResponse),
+            (
+                MemberObservations { tunnels_serving: 0, draining: true, ..serving_member() },
+                MemberStatus::Draining,
+            ),
+            (
+                MemberObservations { admin_state: Some(MemberAdminState::Draining), ..disconnected_member() },
+                MemberStatus::Draining,
+            ),
+            (MemberObservations { in_drill: true, ..serving_member() }, MemberStatus::Draining),
+            (MemberObservations { in_drill: true, ..disconnected_member() }, MemberStatus::NoResponse),
+            (
+                MemberObservations { admin_state: Some(MemberAdminState::Disabled), ..serving_member() },
+                MemberStatus::Disabled,
+            ),
+            (MemberObservations { admin_state: None, ..serving_member() }, MemberStatus::AwaitingSetup),
+            (MemberObservations { health: HealthState::Suspect, ..serving_member() }, MemberStatus::Degraded),
+            (MemberObservations { revisions_behind: 1, ..serving_member() }, MemberStatus::Degraded),
+            (
+                MemberObservations { error: "its disk is full".into(), ..serving_member() },
+                MemberStatus::Degraded,
+            ),
+            (
+                MemberObservations { reachability: reachability(0, 2), ..serving_member() },
+                MemberStatus::Degraded,
+            ),
+            (
+                MemberObservations { reachability: reachability(1, 2), ..serving_member() },
+                MemberStatus::Active,
+            ),
         ];
-        for (facts, expected) in table {
-            assert_eq!(judge_member(&facts).status, expected, "{facts:?}");
+        for (observed, expected) in table {
+            assert_eq!(assess_member(&observed).status, expected, "{observed:?}");
         }
-        let judged = judge_member(&MemberFacts { resources_down: 2, behind: 1, ..serving() });
-        assert_eq!(judged.reason, "2 resources are unreachable from this agent, config is 1 revision behind");
+        let assessed =
+            assess_member(&MemberObservations { resources_down: 2, revisions_behind: 1, ..serving_member() });
+        assert_eq!(
+            assessed.reason,
+            "2 resources are unreachable from this agent, config is 1 revision behind"
+        );
     }
 
     #[test]
-    fn its_internet_is_down_is_told_from_it_is_down() {
+    fn disconnected_member_is_distinguished_from_dead_member() {
         let table = [
-            (heard(0, 0), "no peers are available to report its status"),
-            (heard(0, 2), "down or isolated: not connected to this gateway and unreachable from 2 peers"),
-            (Witness { ended: 2, ..heard(2, 2) }, "process exited (confirmed by 2 of 2 peers)"),
-            (Witness { ended: 1, ..heard(1, 2) }, "running but not connected"),
-            (heard(1, 2), "running but not connected to this gateway (reachable from 1 of 2 peers)"),
+            (reachability(0, 0), "no peers are available to report its status"),
+            (
+                reachability(0, 2),
+                "down or isolated: not connected to this gateway and unreachable from 2 peers",
+            ),
+            (
+                PeerReachability { exit_reports: 2, ..reachability(2, 2) },
+                "process exited (confirmed by 2 of 2 peers)",
+            ),
+            (PeerReachability { exit_reports: 1, ..reachability(1, 2) }, "running but not connected"),
+            (reachability(1, 2), "running but not connected to this gateway (reachable from 1 of 2 peers)"),
         ];
         for (witness, expected) in table {
-            let judged = judge_member(&MemberFacts { witness, ..dead() });
-            assert_eq!(judged.status, MemberStatus::NoResponse);
-            assert!(judged.reason.contains(expected), "{}", judged.reason);
+            let assessed =
+                assess_member(&MemberObservations { reachability: witness, ..disconnected_member() });
+            assert_eq!(assessed.status, MemberStatus::NoResponse);
+            assert!(assessed.reason.contains(expected), "{}", assessed.reason);
         }
-        let cut_off =
-            judge_member(&MemberFacts { witness: heard(0, 2), verdict: Verdict::Down, ..serving() });
+        let cut_off = assess_member(&MemberObservations {
+            reachability: reachability(0, 2),
+            health: HealthState::Down,
+            ..serving_member()
+        });
         assert_eq!(cut_off.reason, "unreachable from all of its peers");
     }
 
     #[test]
-    fn what_it_says_of_itself_is_a_reason() {
-        let mut facts = serving();
-        facts.vitals.read(Vital::Files, 97, 100, 1);
-        let judged = judge_member(&facts);
+    fn exhausted_file_descriptors_degrade_the_member() {
+        let mut observed = serving_member();
+        observed.usage.record(UsageMetric::FileDescriptors, 97, 100, 1);
+        let assessed = assess_member(&observed);
         assert_eq!(
-            (judged.status, judged.reason.as_str()),
+            (assessed.status, assessed.reason.as_str()),
             (MemberStatus::Degraded, "file descriptor usage at 97%")
         );
-        let mut busy = serving();
-        busy.vitals.read(Vital::Cpu, 100, 100, 1);
-        busy.vitals.read(Vital::Disk, 95, 100, 1);
-        assert_eq!(judge_member(&busy).status, MemberStatus::Active, "it does its work");
+        let mut busy = serving_member();
+        busy.usage.record(UsageMetric::Cpu, 100, 100, 1);
+        busy.usage.record(UsageMetric::Disk, 95, 100, 1);
+        assert_eq!(assess_member(&busy).status, MemberStatus::Active, "it does its work");
     }
 }

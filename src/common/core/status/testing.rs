@@ -1,11 +1,11 @@
 //! Test fixtures for members in common situations.
 
-use super::{MemberFacts, Witness};
-use crate::state::Intent;
+use super::{MemberObservations, PeerReachability};
+use crate::state::MemberAdminState;
 
-pub(super) fn serving() -> MemberFacts {
-    MemberFacts {
-        intent: Some(Intent::Enabled),
+pub(super) fn serving_member() -> MemberObservations {
+    MemberObservations {
+        admin_state: Some(MemberAdminState::Enabled),
         tunnels_serving: 2,
         tunnels: 2,
         voter: true,
@@ -13,10 +13,10 @@ pub(super) fn serving() -> MemberFacts {
     }
 }
 
-pub(super) fn dead() -> MemberFacts {
-    MemberFacts { tunnels_serving: 0, tunnels: 0, ..serving() }
+pub(super) fn disconnected_member() -> MemberObservations {
+    MemberObservations { tunnels_serving: 0, tunnels: 0, ..serving_member() }
 }
 
-pub(super) fn heard(heard_by: u32, asked: u32) -> Witness {
-    Witness { heard_by, asked, ended: 0 }
+pub(super) fn reachability(reachable_from: u32, peers_reporting: u32) -> PeerReachability {
+    PeerReachability { reachable_from, peers_reporting, exit_reports: 0 }
 }

@@ -7,11 +7,11 @@ use thiserror::Error;
 use crate::destination::Target;
 
 /// The standard port of OTLP over gRPC.
-const PORT_DEFAULT: u16 = 4_317;
+const DEFAULT_PORT: u16 = 4_317;
 
 /// A collector that takes OTLP over gRPC: `http://HOST[:PORT]`, or `https://` for TLS.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Collector {
+pub struct CollectorUrl {
     target: Target,
     is_tls: bool,
 }
@@ -22,9 +22,9 @@ pub struct Collector {
     "invalid collector URL: expected an OTLP/gRPC endpoint as http://HOST[:PORT] or https://HOST[:PORT], \
          without a path"
 )]
-pub struct CollectorError;
+pub struct CollectorUrlError;
 
-impl Collector {
+impl CollectorUrl {
     pub fn target(&self) -> &Target {
         &self.target
     }
@@ -34,30 +34,33 @@ impl Collector {
     }
 
     /// Whether the host is `localhost` or a loopback address.
-    pub fn is_on_this_machine(&self) -> bool {
+    pub fn is_loopback(&self) -> bool {
         let host = self.target.host();
         host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
     }
 }
 
-impl FromStr for Collector {
-    type Err = CollectorError;
+impl FromStr for CollectorUrl {
+    type Err = CollectorUrlError;
 
-    fn from_str(text: &str) -> Result<Self, CollectorError> {
-        let (is_tls, place) = match (text.strip_prefix("https://"), text.strip_prefix("http://")) {
-            (Some(place), _) => (true, place),
-            (None, Some(place)) => (false, place),
-            (None, None) => return Err(CollectorError),
+    fn from_str(text: &str) -> Result<Self, CollectorUrlError> {
+        let (is_tls, authority) = match (text.strip_prefix("https://"), text.strip_prefix("http://")) {
+            (Some(authority), _) => (true, authority),
+            (None, Some(authority)) => (false, authority),
+            (None, None) => return Err(CollectorUrlError),
         };
-        let place = place.strip_suffix('/').unwrap_or(place);
-        let bare = place.strip_prefix('[').and_then(|place| place.strip_suffix(']')).unwrap_or(place);
+        let authority = authority.strip_suffix('/').unwrap_or(authority);
+        let bare = authority
+            .strip_prefix('[')
+            .and_then(|authority| authority.strip_suffix(']'))
+            .unwrap_or(authority);
         let target =
-            place.parse().or_else(|_| Target::new(bare, PORT_DEFAULT)).map_err(|_| CollectorError)?;
+            authority.parse().or_else(|_| Target::new(bare, DEFAULT_PORT)).map_err(|_| CollectorUrlError)?;
         Ok(Self { target, is_tls })
     }
 }
 
-impl fmt::Display for Collector {
+impl fmt::Display for CollectorUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}://{}", if self.is_tls { "https" } else { "http" }, self.target)
     }
@@ -68,19 +71,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn collectors_are_read_with_their_port_or_the_usual_one() {
-        for (text, shown) in [
+    fn url_is_parsed_with_default_port() {
+        for (text, expected) in [
             ("http://otel:4317", "http://otel:4317"),
             ("https://otel.example.com/", "https://otel.example.com:4317"),
             ("http://[::1]", "http://[::1]:4317"),
             ("http://[::1]:5", "http://[::1]:5"),
         ] {
-            assert_eq!(text.parse::<Collector>().unwrap().to_string(), shown);
+            assert_eq!(text.parse::<CollectorUrl>().unwrap().to_string(), expected);
         }
     }
 
     #[test]
-    fn what_is_none_is_refused_and_not_shown() {
+    fn invalid_url_is_rejected_without_being_echoed() {
         for text in [
             "",
             "otel:4317",
@@ -90,7 +93,7 @@ mod tests {
             "http://u:secret@otel",
             "http://otel:0",
         ] {
-            let error = text.parse::<Collector>().unwrap_err();
+            let error = text.parse::<CollectorUrl>().unwrap_err();
             assert!(!error.to_string().contains("secret"), "{text}");
         }
     }

@@ -9,9 +9,9 @@ use std::{
 use thiserror::Error;
 
 /// Maximum length of a value in bytes. Servers accept about 16 KiB for all headers together.
-const VALUE_MAX: usize = 8 * 1024;
+const MAX_VALUE_LEN: usize = 8 * 1024;
 /// Names that HTTP/2 and gRPC set themselves or do not allow.
-const RESERVED: [&str; 10] = [
+const RESERVED_NAMES: [&str; 10] = [
     "connection",
     "content-length",
     "content-type",
@@ -26,13 +26,13 @@ const RESERVED: [&str; 10] = [
 
 /// A header name and its value, or the file that contains the value. Values are secret and never printed.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Header {
+pub struct OtlpHeader {
     name: String,
-    value: Value,
+    value: HeaderSource,
 }
 
 #[derive(Clone, PartialEq, Eq)]
-enum Value {
+enum HeaderSource {
     Text(String),
     File(PathBuf),
 }
@@ -40,9 +40,9 @@ enum Value {
 /// Why a header is invalid. Messages never include a value or an invalid name, either of which may be a
 /// secret.
 #[derive(Debug, Error)]
-pub enum HeaderError {
+pub enum OtlpHeaderError {
     #[error("invalid header: expected NAME=@FILE, where FILE contains the value")]
-    Form,
+    Syntax,
     #[error(
         "invalid header name: use lowercase letters, digits, hyphens and underscores, as in authorization=@FILE"
     )]
@@ -52,12 +52,12 @@ pub enum HeaderError {
     #[error("header `{0}` is reserved by HTTP/2 or gRPC")]
     Reserved(String),
     #[error("header `{0}` is not supported: gRPC reserves the -bin suffix for binary values")]
-    Bytes(String),
+    Binary(String),
     #[error(
         "the value of header `{0}` would be visible to other users in the process list; use {0}=@FILE or set \
          WARREN_OTLP_HEADERS"
     )]
-    Visible(String),
+    ValueOnCommandLine(String),
     #[error(
         "the value of header `{0}` must be percent-encoded when set in the environment (%25 for a percent \
          sign, %2C for a comma)"
@@ -65,8 +65,10 @@ pub enum HeaderError {
     Encoding(String),
     #[error("header `{0}` has no value")]
     Empty(String),
-    #[error("the value of header `{0}` must be a single line of ASCII text, at most {VALUE_MAX} bytes long")]
-    Text(String),
+    #[error(
+        "the value of header `{0}` must be a single line of ASCII text, at most {MAX_VALUE_LEN} bytes long"
+    )]
+    InvalidValue(String),
     #[error("failed to read the value of header `{name}` from `{}`", path.display())]
     Unreadable {
         name: String,
@@ -76,29 +78,29 @@ pub enum HeaderError {
     },
 }
 
-impl Header {
+impl OtlpHeader {
     /// Parses `NAME=@FILE`.
     ///
     /// # Errors
     ///
     /// Fails on an invalid name or a literal value, which other users could read in the process list.
-    pub fn from_command_line(text: &str) -> Result<Self, HeaderError> {
-        let (name, value) = split(text)?;
+    pub fn from_command_line(text: &str) -> Result<Self, OtlpHeaderError> {
+        let (name, value) = split_name_and_value(text)?;
         match value.strip_prefix('@') {
-            Some(path) => Self::of_file(name, path),
-            None => Err(HeaderError::Visible(name)),
+            Some(path) => Self::from_file(name, path),
+            None => Err(OtlpHeaderError::ValueOnCommandLine(name)),
         }
     }
 
     /// Reads headers separated by commas, with percent-encoded values, as in OpenTelemetry's own variables.
-    pub fn from_environment(text: &str) -> impl Iterator<Item = Result<Self, HeaderError>> {
+    pub fn from_environment(text: &str) -> impl Iterator<Item = Result<Self, OtlpHeaderError>> {
         text.split(',').filter(|one| !one.trim().is_empty()).map(|one| {
-            let (name, value) = split(one)?;
+            let (name, value) = split_name_and_value(one)?;
             match value.strip_prefix('@') {
-                Some(path) => Self::of_file(name, path),
-                None => match percent_decoded(value) {
-                    Some(value) => Self::of_text(name, &value),
-                    None => Err(HeaderError::Encoding(name)),
+                Some(path) => Self::from_file(name, path),
+                None => match percent_decode(value) {
+                    Some(value) => Self::from_literal(name, &value),
+                    None => Err(OtlpHeaderError::Encoding(name)),
                 },
             }
         })
@@ -112,8 +114,8 @@ impl Header {
     /// The file that holds the value, if it was given as one.
     pub fn file(&self) -> Option<&Path> {
         match &self.value {
-            Value::File(path) => Some(path),
-            Value::Text(_) => None,
+            HeaderSource::File(path) => Some(path),
+            HeaderSource::Text(_) => None,
         }
     }
 
@@ -122,87 +124,87 @@ impl Header {
     /// # Errors
     ///
     /// Fails if the file is unreadable, or its content is not one line of visible ASCII of at most 8 KiB.
-    pub fn value(&self, read: impl FnOnce(&Path) -> io::Result<String>) -> Result<String, HeaderError> {
+    pub fn value(&self, read: impl FnOnce(&Path) -> io::Result<String>) -> Result<String, OtlpHeaderError> {
         match &self.value {
-            Value::Text(text) => Ok(text.clone()),
-            Value::File(path) => {
+            HeaderSource::Text(text) => Ok(text.clone()),
+            HeaderSource::File(path) => {
                 let (name, path) = (self.name.clone(), path.clone());
                 match read(&path) {
-                    Ok(text) => checked(&self.name, &text),
-                    Err(source) => Err(HeaderError::Unreadable { name, path, source }),
+                    Ok(text) => validate_value(&self.name, &text),
+                    Err(source) => Err(OtlpHeaderError::Unreadable { name, path, source }),
                 }
             }
         }
     }
 
-    fn of_file(name: String, path: &str) -> Result<Self, HeaderError> {
+    fn from_file(name: String, path: &str) -> Result<Self, OtlpHeaderError> {
         if path.is_empty() {
-            return Err(HeaderError::Empty(name));
+            return Err(OtlpHeaderError::Empty(name));
         }
-        Ok(Self { name, value: Value::File(PathBuf::from(path)) })
+        Ok(Self { name, value: HeaderSource::File(PathBuf::from(path)) })
     }
 
-    fn of_text(name: String, text: &str) -> Result<Self, HeaderError> {
-        let value = Value::Text(checked(&name, text)?);
+    fn from_literal(name: String, text: &str) -> Result<Self, OtlpHeaderError> {
+        let value = HeaderSource::Text(validate_value(&name, text)?);
         Ok(Self { name, value })
     }
 }
 
 /// `NAME=VALUE` or `NAME=@FILE`, as in a configuration file.
-impl FromStr for Header {
-    type Err = HeaderError;
+impl FromStr for OtlpHeader {
+    type Err = OtlpHeaderError;
 
-    fn from_str(text: &str) -> Result<Self, HeaderError> {
-        let (name, value) = split(text)?;
+    fn from_str(text: &str) -> Result<Self, OtlpHeaderError> {
+        let (name, value) = split_name_and_value(text)?;
         match value.strip_prefix('@') {
-            Some(path) => Self::of_file(name, path),
-            None => Self::of_text(name, value),
+            Some(path) => Self::from_file(name, path),
+            None => Self::from_literal(name, value),
         }
     }
 }
 
-impl fmt::Debug for Header {
+impl fmt::Debug for OtlpHeader {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.value {
-            Value::File(path) => write!(f, "Header({}=@{})", self.name, path.display()),
-            Value::Text(_) => write!(f, "Header({}=…)", self.name),
+            HeaderSource::File(path) => write!(f, "Header({}=@{})", self.name, path.display()),
+            HeaderSource::Text(_) => write!(f, "Header({}=…)", self.name),
         }
     }
 }
 
-fn split(text: &str) -> Result<(String, &str), HeaderError> {
-    let (name, value) = text.split_once('=').ok_or(HeaderError::Form)?;
+fn split_name_and_value(text: &str) -> Result<(String, &str), OtlpHeaderError> {
+    let (name, value) = text.split_once('=').ok_or(OtlpHeaderError::Syntax)?;
     let name = name.trim();
     if name.starts_with(':') {
-        return Err(HeaderError::Pseudo);
+        return Err(OtlpHeaderError::Pseudo);
     }
     // Stricter than HTTP/2, so that a base64 secret given without a name is not mistaken for one.
-    let fits = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"-_.".contains(&byte);
-    if name.is_empty() || !name.bytes().all(fits) {
-        return Err(HeaderError::Name);
+    let is_valid = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"-_.".contains(&byte);
+    if name.is_empty() || !name.bytes().all(is_valid) {
+        return Err(OtlpHeaderError::Name);
     }
-    if RESERVED.contains(&name) || name.starts_with("grpc-") {
-        return Err(HeaderError::Reserved(name.to_owned()));
+    if RESERVED_NAMES.contains(&name) || name.starts_with("grpc-") {
+        return Err(OtlpHeaderError::Reserved(name.to_owned()));
     }
     if name.ends_with("-bin") {
-        return Err(HeaderError::Bytes(name.to_owned()));
+        return Err(OtlpHeaderError::Binary(name.to_owned()));
     }
     Ok((name.to_owned(), value.trim()))
 }
 
-fn checked(name: &str, text: &str) -> Result<String, HeaderError> {
+fn validate_value(name: &str, text: &str) -> Result<String, OtlpHeaderError> {
     let text = text.trim();
     if text.is_empty() {
-        return Err(HeaderError::Empty(name.to_owned()));
+        return Err(OtlpHeaderError::Empty(name.to_owned()));
     }
-    if text.len() > VALUE_MAX || !text.bytes().all(|byte| (b' '..=b'~').contains(&byte)) {
-        return Err(HeaderError::Text(name.to_owned()));
+    if text.len() > MAX_VALUE_LEN || !text.bytes().all(|byte| (b' '..=b'~').contains(&byte)) {
+        return Err(OtlpHeaderError::InvalidValue(name.to_owned()));
     }
     Ok(text.to_owned())
 }
 
 /// `None` if a percent sign lacks its two hexadecimal digits, or if the result is not UTF-8.
-fn percent_decoded(text: &str) -> Option<String> {
+fn percent_decode(text: &str) -> Option<String> {
     let mut parts = text.split('%');
     let mut bytes = parts.next()?.as_bytes().to_vec();
     for part in parts {
@@ -217,43 +219,50 @@ fn percent_decoded(text: &str) -> Option<String> {
 mod tests {
     use super::*;
 
-    fn value(header: &Header) -> String {
+    fn value(header: &OtlpHeader) -> String {
         header.value(|path| panic!("`{}` is not to be read", path.display())).unwrap()
     }
 
     #[test]
-    fn a_file_may_have_the_value_itself_or_the_file_that_has_it() {
-        let given: Header = "authorization = Bearer hush ".parse().unwrap();
+    fn config_accepts_a_literal_value_or_a_file() {
+        let given: OtlpHeader = "authorization = Bearer hush ".parse().unwrap();
         assert_eq!((given.name(), &*value(&given), given.file()), ("authorization", "Bearer hush", None));
-        let held: Header = "x-api-key=@/run/key".parse().unwrap();
-        assert_eq!(held.file(), Some(Path::new("/run/key")));
-        assert_eq!(held.value(|_| Ok("\n a=b \r\n".to_owned())).unwrap(), "a=b", "without what is around it");
-        assert_eq!(format!("{given:?} {held:?}"), "Header(authorization=…) Header(x-api-key=@/run/key)");
+        let from_file: OtlpHeader = "x-api-key=@/run/key".parse().unwrap();
+        assert_eq!(from_file.file(), Some(Path::new("/run/key")));
+        assert_eq!(
+            from_file.value(|_| Ok("\n a=b \r\n".to_owned())).unwrap(),
+            "a=b",
+            "without what is around it"
+        );
+        assert_eq!(format!("{given:?} {from_file:?}"), "Header(authorization=…) Header(x-api-key=@/run/key)");
     }
 
     #[test]
-    fn the_command_line_has_files_only() {
-        let held = Header::from_command_line("authorization=@token").unwrap();
-        assert_eq!(held.file(), Some(Path::new("token")));
-        let told = Header::from_command_line("authorization=Bearer hush").unwrap_err().to_string();
-        assert!(told.contains("authorization=@FILE") && !told.contains("hush"), "{told}");
+    fn command_line_accepts_only_files() {
+        let from_file = OtlpHeader::from_command_line("authorization=@token").unwrap();
+        assert_eq!(from_file.file(), Some(Path::new("token")));
+        let error = OtlpHeader::from_command_line("authorization=Bearer hush").unwrap_err().to_string();
+        assert!(error.contains("authorization=@FILE") && !error.contains("hush"), "{error}");
     }
 
     #[test]
-    fn the_environment_has_several_percent_encoded() {
-        let read = |text| Header::from_environment(text).collect::<Result<Vec<_>, _>>();
+    fn environment_accepts_a_percent_encoded_list() {
+        let read = |text| OtlpHeader::from_environment(text).collect::<Result<Vec<_>, _>>();
         let headers = read("authorization=Basic%20aHVzaA==, x-scope=a%2Cb%25,x-key=@/run/k%20y,,").unwrap();
-        let shown = headers.iter().take(2).map(value).collect::<Vec<_>>();
-        assert_eq!(shown, ["Basic aHVzaA==", "a,b%"]);
+        let values = headers.iter().take(2).map(value).collect::<Vec<_>>();
+        assert_eq!(values, ["Basic aHVzaA==", "a,b%"]);
         assert_eq!(headers[2].file(), Some(Path::new("/run/k%20y")));
         for text in ["a=100%", "a=%2", "a=%+1", "a=%zz", "a=%ff", "a=%é"] {
-            assert!(matches!(read(text), Err(HeaderError::Encoding(name)) if name == "a"), "{text}");
+            assert!(matches!(read(text), Err(OtlpHeaderError::Encoding(name)) if name == "a"), "{text}");
         }
-        assert!(matches!(read("a=x%0d%0ab: y"), Err(HeaderError::Text(_))), "a second header by a line end");
+        assert!(
+            matches!(read("a=x%0d%0ab: y"), Err(OtlpHeaderError::InvalidValue(_))),
+            "a second header by a line end"
+        );
     }
 
     #[test]
-    fn what_is_none_is_refused_by_its_reason_and_not_shown() {
+    fn invalid_header_is_rejected_without_echoing_its_value() {
         for (text, reason) in [
             ("hush", "invalid header: expected"),
             ("authorization: Bearer hush==", "invalid header name"),
@@ -270,19 +279,19 @@ mod tests {
             ("authorization=hush\nx: y", "`authorization` must be a single line"),
             ("authorization=hüsh", "`authorization` must be a single line"),
         ] {
-            let told = text.parse::<Header>().unwrap_err().to_string();
-            assert!(told.contains(reason) && !told.contains("hush"), "{text:?}: {told}");
+            let error = text.parse::<OtlpHeader>().unwrap_err().to_string();
+            assert!(error.contains(reason) && !error.contains("hush"), "{text:?}: {error}");
         }
-        let long = format!("authorization={}", "h".repeat(VALUE_MAX + 1));
-        assert!(matches!(long.parse::<Header>(), Err(HeaderError::Text(_))));
+        let long = format!("authorization={}", "h".repeat(MAX_VALUE_LEN + 1));
+        assert!(matches!(long.parse::<OtlpHeader>(), Err(OtlpHeaderError::InvalidValue(_))));
     }
 
     #[test]
-    fn a_file_that_has_no_value_is_named() {
-        let held: Header = "authorization=@/run/token".parse().unwrap();
-        let told = held.value(|_| Err(io::ErrorKind::NotFound.into())).unwrap_err().to_string();
-        assert_eq!(told, "failed to read the value of header `authorization` from `/run/token`");
-        assert!(matches!(held.value(|_| Ok(" \n".to_owned())), Err(HeaderError::Empty(_))));
-        assert!(matches!(held.value(|_| Ok("a\nb".to_owned())), Err(HeaderError::Text(_))));
+    fn unreadable_or_empty_file_is_an_error() {
+        let from_file: OtlpHeader = "authorization=@/run/token".parse().unwrap();
+        let error = from_file.value(|_| Err(io::ErrorKind::NotFound.into())).unwrap_err().to_string();
+        assert_eq!(error, "failed to read the value of header `authorization` from `/run/token`");
+        assert!(matches!(from_file.value(|_| Ok(" \n".to_owned())), Err(OtlpHeaderError::Empty(_))));
+        assert!(matches!(from_file.value(|_| Ok("a\nb".to_owned())), Err(OtlpHeaderError::InvalidValue(_))));
     }
 }

@@ -4,7 +4,7 @@ use std::{fmt, num::NonZeroU64, str::FromStr};
 
 use thiserror::Error;
 
-use crate::balance::random::mix;
+use crate::balance::random::splitmix64;
 
 /// Identifies one session across processes: 16 random bytes. All zeros means no trace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -30,7 +30,7 @@ impl TraceId {
     }
 
     /// The low 64 bits, which decide sampling.
-    pub(super) fn low(self) -> u64 {
+    pub(super) fn low_half(self) -> u64 {
         self.halves().1
     }
 }
@@ -45,64 +45,64 @@ impl FromStr for TraceId {
     type Err = TraceIdError;
 
     fn from_str(text: &str) -> Result<Self, TraceIdError> {
-        let refused = || TraceIdError(text.to_owned());
+        let invalid = || TraceIdError(text.to_owned());
         if text.len() != 32 || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-            return Err(refused());
+            return Err(invalid());
         }
-        u128::from_str_radix(text, 16).map(|number| Self(number.to_be_bytes())).map_err(|_| refused())
+        u128::from_str_radix(text, 16).map(|number| Self(number.to_be_bytes())).map_err(|_| invalid())
     }
 }
 
 /// Domain separation for derived span IDs.
 #[derive(Clone, Copy)]
-enum Made {
-    Asked = 1,
-    NotAsked = 2,
-    Answered = 3,
-    Dialled = 4,
+enum SpanIdDomain {
+    Attempt = 1,
+    UnsentAttempt = 2,
+    Server = 3,
+    Dial = 4,
 }
 
 impl SpanId {
     /// The ID of the root span, at the gateway that accepted the caller.
     pub fn root(trace: TraceId) -> Self {
-        Self::of(trace.low())
+        Self::from_u64(trace.low_half())
     }
 
     /// The ID of `gateway`'s attempt to open session `number` on an agent or peer gateway. A gateway never
     /// reuses a session number, so every attempt has its own ID.
-    pub fn asked(trace: TraceId, gateway: u64, number: u64) -> Self {
-        Self::mixed(Made::Asked, trace, [gateway, number])
+    pub fn for_attempt(trace: TraceId, gateway: u64, number: u64) -> Self {
+        Self::derive(SpanIdDomain::Attempt, trace, [gateway, number])
     }
 
     /// The ID of an attempt that was not sent because its tunnel had closed. It is entry `position` of the
     /// routing record `record`.
-    pub fn not_asked(trace: TraceId, gateway: u64, record: u64, place: u64) -> Self {
-        Self::mixed(Made::NotAsked, trace, [gateway, record ^ place.rotate_left(56)])
+    pub fn for_unsent_attempt(trace: TraceId, gateway: u64, record: u64, position: u64) -> Self {
+        Self::derive(SpanIdDomain::UnsentAttempt, trace, [gateway, record ^ position.rotate_left(56)])
     }
 
     /// The ID of the receiver's span for this attempt.
-    pub fn answered(self, trace: TraceId) -> Self {
-        Self::mixed(Made::Answered, trace, [self.0.get(), 0])
+    pub fn server_span(self, trace: TraceId) -> Self {
+        Self::derive(SpanIdDomain::Server, trace, [self.0.get(), 0])
     }
 
     /// The ID of this span's child for connecting to the target.
-    pub fn dialled(self, trace: TraceId) -> Self {
-        Self::mixed(Made::Dialled, trace, [self.0.get(), 0])
+    pub fn dial_span(self, trace: TraceId) -> Self {
+        Self::derive(SpanIdDomain::Dial, trace, [self.0.get(), 0])
     }
 
-    pub fn bytes(self) -> [u8; 8] {
+    pub fn to_bytes(self) -> [u8; 8] {
         self.0.get().to_be_bytes()
     }
 
     /// Must be the same in every process and every release, so that their spans match.
-    fn mixed(made: Made, trace: TraceId, words: [u64; 2]) -> Self {
-        let (high, low) = trace.halves();
-        let all = [made as u64, high, low].into_iter().chain(words);
-        let mixed = all.fold(0, |sum: u64, word| mix(sum.wrapping_add(0x9e37_79b9_7f4a_7c15) ^ word));
-        Self::of(mixed)
+    fn derive(role: SpanIdDomain, trace: TraceId, words: [u64; 2]) -> Self {
+        let (high, low_half) = trace.halves();
+        let all = [role as u64, high, low_half].into_iter().chain(words);
+        let mixed = all.fold(0, |sum: u64, word| splitmix64(sum.wrapping_add(0x9e37_79b9_7f4a_7c15) ^ word));
+        Self::from_u64(mixed)
     }
 
-    fn of(number: u64) -> Self {
+    fn from_u64(number: u64) -> Self {
         Self(NonZeroU64::new(number).unwrap_or(NonZeroU64::MIN))
     }
 }
@@ -116,44 +116,44 @@ mod tests {
     const TRACE: TraceId = TraceId([1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16]);
 
     #[test]
-    fn a_trace_is_read_as_it_is_shown() {
+    fn trace_id_round_trips() {
         let text = TRACE.to_string();
         assert_eq!(text, "0102030405060708090a0b0c0d0e0f10");
         assert_eq!(text.parse(), Ok(TRACE));
         assert_eq!(text.to_uppercase().parse(), Ok(TRACE));
-        for wrong in
+        for invalid in
             ["", "7", &text[1..], "+102030405060708090a0b0c0d0e0f10", "g102030405060708090a0b0c0d0e0f10"]
         {
-            assert!(wrong.parse::<TraceId>().is_err(), "{wrong}");
+            assert!(invalid.parse::<TraceId>().is_err(), "{invalid}");
         }
     }
 
     #[test]
-    fn spans_are_called_the_same_in_every_release() {
-        let hex = |id: SpanId| hex::encode(id.bytes());
-        let asked = SpanId::asked(TRACE, 7, 42);
+    fn span_ids_are_stable_across_releases() {
+        let hex = |id: SpanId| hex::encode(id.to_bytes());
+        let attempt = SpanId::for_attempt(TRACE, 7, 42);
         assert_eq!(hex(SpanId::root(TRACE)), "090a0b0c0d0e0f10");
         assert_eq!(
-            [asked, asked.answered(TRACE), asked.answered(TRACE).dialled(TRACE)].map(hex),
+            [attempt, attempt.server_span(TRACE), attempt.server_span(TRACE).dial_span(TRACE)].map(hex),
             ["d49ba75367517485", "2e1e92fa5787b0f7", "91ce6acb16729cf5"]
         );
     }
 
     #[test]
-    fn no_two_spans_of_a_trace_share_a_name() {
+    fn span_ids_are_unique_within_a_trace() {
         let mut seen = HashSet::from([SpanId::root(TRACE)]);
         for (gateway, number) in (1..40).flat_map(|gateway| (0..250).map(move |number| (gateway, number))) {
-            let asked = SpanId::asked(TRACE, gateway, number);
-            let answered = asked.answered(TRACE);
-            let others = (0..3).map(|place| SpanId::not_asked(TRACE, gateway, number, place));
-            for id in [asked, answered, answered.dialled(TRACE)].into_iter().chain(others) {
+            let attempt = SpanId::for_attempt(TRACE, gateway, number);
+            let server = attempt.server_span(TRACE);
+            let others = (0..3).map(|position| SpanId::for_unsent_attempt(TRACE, gateway, number, position));
+            for id in [attempt, server, server.dial_span(TRACE)].into_iter().chain(others) {
                 assert!(seen.insert(id), "{gateway} {number}");
             }
         }
     }
 
     #[test]
-    fn no_span_is_called_nothing() {
-        assert_eq!(SpanId::root(TraceId([0; 16])).bytes(), [0, 0, 0, 0, 0, 0, 0, 1]);
+    fn span_id_is_never_zero() {
+        assert_eq!(SpanId::root(TraceId([0; 16])).to_bytes(), [0, 0, 0, 0, 0, 0, 0, 1]);
     }
 }

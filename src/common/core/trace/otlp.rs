@@ -7,19 +7,19 @@ use std::{
 
 use serde_json::{Map, Value, json};
 
-use super::{Collector, Header, HeaderError, Sample};
-use crate::fields::Fields;
+use super::{CollectorUrl, OtlpHeader, OtlpHeaderError, SampleRatio};
+use crate::config_reader::SectionReader;
 
 /// The settings for exporting spans. Export is off unless `endpoint` is set.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Otlp {
-    pub endpoint: Option<Collector>,
+pub struct OtlpConfig {
+    pub endpoint: Option<CollectorUrl>,
     /// Default: all traces.
-    pub sample_ratio: Sample,
+    pub sample_ratio: SampleRatio,
     /// PEM file with the root certificates for a collector on https. Default: the system's.
     pub ca: Option<PathBuf>,
     /// Sent with every message. Default: none.
-    pub headers: Vec<Header>,
+    pub headers: Vec<OtlpHeader>,
 }
 
 /// Unparsed values from flags and environment variables, which are validated together with the file.
@@ -37,9 +37,9 @@ pub struct OtlpOverrides {
     pub environment_headers: Option<String>,
 }
 
-impl Default for Otlp {
+impl Default for OtlpConfig {
     fn default() -> Self {
-        Self { endpoint: None, sample_ratio: Sample::ALL, ca: None, headers: Vec::new() }
+        Self { endpoint: None, sample_ratio: SampleRatio::ALL, ca: None, headers: Vec::new() }
     }
 }
 
@@ -50,29 +50,32 @@ impl fmt::Debug for OtlpOverrides {
     }
 }
 
-impl Otlp {
+impl OtlpConfig {
     /// Reads the section and applies the overrides, recording the errors of both. Overriding headers replace
     /// all headers of the file.
     ///
     /// `read` loads the CA file, and `check_roots` validates its PEM content.
     pub fn read<E: fmt::Display>(
-        mut section: Fields<'_>,
-        given: &OtlpOverrides,
+        mut section: SectionReader<'_>,
+        overrides: &OtlpOverrides,
         read: impl Fn(&Path) -> io::Result<String>,
         check_roots: impl FnOnce(&str) -> Result<(), E>,
     ) -> Self {
-        let is_named = section.has("endpoint") || given.endpoint.is_some();
-        let url: Option<Collector> = section.pick("endpoint", given.endpoint.as_deref());
-        let sample = section.pick("sample_ratio", given.sample_ratio.as_deref()).unwrap_or(Sample::ALL);
-        let of_file = section.text("ca").map(PathBuf::from);
-        if given.ca.is_some() {
+        let has_endpoint = section.has("endpoint") || overrides.endpoint.is_some();
+        let url: Option<CollectorUrl> =
+            section.parse_with_override("endpoint", overrides.endpoint.as_deref());
+        let sample = section
+            .parse_with_override("sample_ratio", overrides.sample_ratio.as_deref())
+            .unwrap_or(SampleRatio::ALL);
+        let from_file = section.string("ca").map(PathBuf::from);
+        if overrides.ca.is_some() {
             section.mark_overridden("ca");
         }
-        let ca = given.ca.clone().or(of_file);
-        let headers = read_headers(&mut section, given);
+        let ca = overrides.ca.clone().or(from_file);
+        let headers = read_headers(&mut section, overrides);
 
-        let wrong = ca.as_deref().and_then(|path| match &url {
-            None if !is_named => Some("requires otlp.endpoint to be set".to_owned()),
+        let problem = ca.as_deref().and_then(|path| match &url {
+            None if !has_endpoint => Some("requires otlp.endpoint to be set".to_owned()),
             Some(url) if !url.is_tls() => {
                 Some(format!("requires an https:// collector URL, but otlp.endpoint is {url}"))
             }
@@ -81,16 +84,16 @@ impl Otlp {
                 Err(error) => Some(format!("failed to read `{}`: {error}", path.display())),
             },
         });
-        if let Some(wrong) = wrong {
-            section.note("ca", wrong);
+        if let Some(problem) = problem {
+            section.report("ca", problem);
         }
-        if !headers.is_empty() && !is_named {
-            section.note("headers", "requires otlp.endpoint to be set");
+        if !headers.is_empty() && !has_endpoint {
+            section.report("headers", "requires otlp.endpoint to be set");
         }
         for (index, header) in headers.iter().enumerate() {
             let name = header.name();
             if headers[..index].iter().any(|other| other.name() == name) {
-                section.note("headers", format!("duplicate header `{name}`"));
+                section.report("headers", format!("duplicate header `{name}`"));
             }
         }
         section.finish();
@@ -99,109 +102,113 @@ impl Otlp {
 
     /// Whether the headers are sent over a network without encryption.
     pub fn exposes_headers(&self) -> bool {
-        let in_the_open = |url: &Collector| !url.is_tls() && !url.is_on_this_machine();
-        !self.headers.is_empty() && self.endpoint.as_ref().is_some_and(in_the_open)
+        let is_cleartext = |url: &CollectorUrl| !url.is_tls() && !url.is_loopback();
+        !self.headers.is_empty() && self.endpoint.as_ref().is_some_and(is_cleartext)
     }
 
     /// Serializes the settings for `--dump-config`, omitting headers with literal values.
     pub fn dump(&self) -> Value {
         // The ratios 0 and 1 are written as integers.
         let sample = serde_json::from_str(&self.sample_ratio.to_string())
-            .unwrap_or_else(|_| json!(self.sample_ratio.share()));
+            .unwrap_or_else(|_| json!(self.sample_ratio.ratio()));
         let mut section = Map::from_iter([("sample_ratio".to_owned(), sample)]);
         section.extend(self.endpoint.as_ref().map(|url| ("endpoint".to_owned(), json!(url.to_string()))));
         section.extend(self.ca.as_ref().map(|path| ("ca".to_owned(), json!(path.display().to_string()))));
-        let held = self.headers.iter().filter_map(|header| Some((header.name(), header.file()?)));
-        let held = held.map(|(name, path)| format!("{name}=@{}", path.display())).collect::<Vec<_>>();
-        section.extend((!held.is_empty()).then(|| ("headers".to_owned(), json!(held))));
+        let file_headers = self.headers.iter().filter_map(|header| Some((header.name(), header.file()?)));
+        let file_headers =
+            file_headers.map(|(name, path)| format!("{name}=@{}", path.display())).collect::<Vec<_>>();
+        section.extend((!file_headers.is_empty()).then(|| ("headers".to_owned(), json!(file_headers))));
         Value::Object(section)
     }
 }
 
-fn read_headers(section: &mut Fields<'_>, given: &OtlpOverrides) -> Vec<Header> {
+fn read_headers(section: &mut SectionReader<'_>, overrides: &OtlpOverrides) -> Vec<OtlpHeader> {
     let problems = section.problems();
-    let of_file = section.list("headers").unwrap_or_default();
-    let kept = |from: &str, headers: &mut dyn Iterator<Item = Result<Header, HeaderError>>| -> Vec<Header> {
-        let note = |index, error| problems.note(format!("{from}[{index}]"), error);
+    let from_file = section.list("headers").unwrap_or_default();
+    let collect_valid = |from: &str,
+                         headers: &mut dyn Iterator<Item = Result<OtlpHeader, OtlpHeaderError>>|
+     -> Vec<OtlpHeader> {
+        let note = |index, error| problems.report(format!("{from}[{index}]"), error);
         headers
             .enumerate()
             .filter_map(|(index, read)| read.map_err(|error| note(index, error)).ok())
             .collect()
     };
-    let flags = &mut given.headers.iter().map(|text| Header::from_command_line(text));
-    let flags = kept("--otlp-header", flags);
-    let environment = given.environment_headers.as_deref().unwrap_or_default();
-    let environment = kept("WARREN_OTLP_HEADERS", &mut Header::from_environment(environment));
-    [flags, environment, of_file].into_iter().find(|headers| !headers.is_empty()).unwrap_or_default()
+    let flags = &mut overrides.headers.iter().map(|text| OtlpHeader::from_command_line(text));
+    let flags = collect_valid("--otlp-header", flags);
+    let environment = overrides.environment_headers.as_deref().unwrap_or_default();
+    let environment = collect_valid("WARREN_OTLP_HEADERS", &mut OtlpHeader::from_environment(environment));
+    [flags, environment, from_file].into_iter().find(|headers| !headers.is_empty()).unwrap_or_default()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fields::{ConfigError, Problems, parse_yaml};
+    use crate::config_reader::{ConfigError, ProblemCollector, parse_yaml};
 
     /// Simulates a machine with two files.
-    fn read(text: &str, given: &OtlpOverrides) -> Result<Otlp, ConfigError> {
-        let problems = Problems::default();
-        let section = Fields::at("otlp".to_owned(), parse_yaml("f", text)?, &problems);
-        let look = |path: &Path| match path.to_str() {
+    fn read(text: &str, overrides: &OtlpOverrides) -> Result<OtlpConfig, ConfigError> {
+        let problems = ProblemCollector::default();
+        let section = SectionReader::at_path("otlp".to_owned(), parse_yaml("f", text)?, &problems);
+        let read_file = |path: &Path| match path.to_str() {
             Some("ca.pem") => Ok("a root".to_owned()),
             Some("token") => Ok("Bearer hush\n".to_owned()),
             _ => Err(io::ErrorKind::NotFound.into()),
         };
         let check = |pem: &str| if pem == "a root" { Ok(()) } else { Err("no certificate in it") };
-        let otlp = Otlp::read(section, given, look, check);
+        let otlp = OtlpConfig::read(section, overrides, read_file, check);
         problems.into_result("f", otlp)
     }
 
-    fn of_file(text: &str) -> Result<Otlp, ConfigError> {
+    fn parse_file(text: &str) -> Result<OtlpConfig, ConfigError> {
         read(text, &OtlpOverrides::default())
     }
 
-    fn mistakes(error: &ConfigError) -> Vec<&str> {
+    fn error_paths(error: &ConfigError) -> Vec<&str> {
         error.problems.iter().map(|problem| problem.path.as_str()).collect()
     }
 
     #[test]
-    fn what_is_dumped_reads_back_without_its_secrets() {
+    fn dump_round_trips_without_secret_values() {
         let text = "{endpoint: 'https://otel', sample_ratio: 0.5, ca: ca.pem, headers: [authorization=@token, x-key=hush]}";
-        let otlp = of_file(text).unwrap();
+        let otlp = parse_file(text).unwrap();
         let dump = otlp.dump();
         assert_eq!(dump["headers"], json!(["authorization=@token"]));
         assert!(!format!("{dump} {otlp:?}").contains("hush"));
-        let again = of_file(&dump.to_string()).unwrap();
+        let again = parse_file(&dump.to_string()).unwrap();
         assert_eq!((again.dump(), again.ca), (dump, otlp.ca));
-        assert_eq!(of_file("").unwrap(), Otlp::default());
+        assert_eq!(parse_file("").unwrap(), OtlpConfig::default());
     }
 
     #[test]
-    fn flags_win_over_the_environment_and_that_over_the_file() {
+    fn flags_override_environment_which_overrides_file() {
         let file = "{endpoint: 'http://file', headers: [of=file]}";
-        let mut given = OtlpOverrides {
+        let mut overrides = OtlpOverrides {
             environment_headers: Some("of=environment,and=another".into()),
             ..OtlpOverrides::default()
         };
-        let names =
-            |otlp: &Otlp| otlp.headers.iter().map(|header| header.name().to_owned()).collect::<Vec<_>>();
-        assert_eq!(names(&read(file, &given).unwrap()), ["of", "and"]);
-        given.headers = vec!["of-flag=@token".into()];
-        given.endpoint = Some("https://flag".into());
-        given.ca = Some("ca.pem".into());
-        let otlp = read(file, &given).unwrap();
+        let names = |otlp: &OtlpConfig| {
+            otlp.headers.iter().map(|header| header.name().to_owned()).collect::<Vec<_>>()
+        };
+        assert_eq!(names(&read(file, &overrides).unwrap()), ["of", "and"]);
+        overrides.headers = vec!["of-flag=@token".into()];
+        overrides.endpoint = Some("https://flag".into());
+        overrides.ca = Some("ca.pem".into());
+        let otlp = read(file, &overrides).unwrap();
         assert_eq!(names(&otlp), ["of-flag"]);
         assert_eq!(otlp.endpoint.unwrap().to_string(), "https://flag:4317");
-        given.headers = vec![String::from("of-flag=hush")];
-        given.environment_headers = Some("Of=hush".into());
-        let error = read("{endpoint: 'http://file', headers: [Of=hush]}", &given).unwrap_err();
-        let places = ["otlp.headers[0]", "--otlp-header[0]", "WARREN_OTLP_HEADERS[0]", "otlp.ca"];
+        overrides.headers = vec![String::from("of-flag=hush")];
+        overrides.environment_headers = Some("Of=hush".into());
+        let error = read("{endpoint: 'http://file', headers: [Of=hush]}", &overrides).unwrap_err();
+        let paths = ["otlp.headers[0]", "--otlp-header[0]", "WARREN_OTLP_HEADERS[0]", "otlp.ca"];
         // `ca` is right: the URL of the flag uses https.
-        assert_eq!(mistakes(&error), places[..3], "{error}");
-        assert!(!format!("{error} {given:?}").contains("hush"), "{error}");
+        assert_eq!(error_paths(&error), paths[..3], "{error}");
+        assert!(!format!("{error} {overrides:?}").contains("hush"), "{error}");
     }
 
     #[test]
-    fn every_mistake_is_told_at_once() {
-        for (text, wanted) in [
+    fn all_errors_are_reported_at_once() {
+        for (text, expected) in [
             ("{endpoint: 'http://otel', ca: ca.pem}", "otlp.ca: requires an https:// collector"),
             ("{endpoint: 'https://otel', ca: none.pem}", "otlp.ca: failed to read `none.pem`"),
             ("{endpoint: 'https://otel', ca: token}", "otlp.ca: `token`: no certificate in it"),
@@ -211,18 +218,18 @@ mod tests {
             ("{endpoint: 'http://otel', headers: {a: hush}}", "otlp.headers: expected a list"),
             ("{endpoint: 'http://otel', cas: ca.pem}", "otlp.cas: unknown key, did you mean `ca`?"),
         ] {
-            let told = of_file(text).unwrap_err().to_string();
-            assert!(told.contains("1 error\n") && told.contains(wanted), "{told}");
-            assert!(!told.contains("hush"), "{told}");
+            let error = parse_file(text).unwrap_err().to_string();
+            assert!(error.contains("1 error\n") && error.contains(expected), "{error}");
+            assert!(!error.contains("hush"), "{error}");
         }
         let error =
-            of_file("{endpoint: ftp, sample_ratio: 2, ca: none, headers: [te=x, a=@none]}").unwrap_err();
+            parse_file("{endpoint: ftp, sample_ratio: 2, ca: none, headers: [te=x, a=@none]}").unwrap_err();
         // A missing header file is not an error here, because it is read only when spans are exported.
-        assert_eq!(mistakes(&error), ["otlp.endpoint", "otlp.sample_ratio", "otlp.headers[0]", "otlp.ca"]);
+        assert_eq!(error_paths(&error), ["otlp.endpoint", "otlp.sample_ratio", "otlp.headers[0]", "otlp.ca"]);
     }
 
     #[test]
-    fn headers_in_the_open_are_known() {
+    fn headers_sent_in_cleartext_are_detected() {
         for (url, exposes) in [
             ("http://otel", true),
             ("http://10.0.0.1:4317", true),
@@ -232,9 +239,12 @@ mod tests {
             ("http://127.0.0.9", false),
             ("http://[::1]", false),
         ] {
-            let otlp = of_file(&format!("{{endpoint: '{url}', headers: [a=b]}}")).unwrap();
+            let otlp = parse_file(&format!("{{endpoint: '{url}', headers: [a=b]}}")).unwrap();
             assert_eq!(otlp.exposes_headers(), exposes, "{url}");
-            assert!(!Otlp { headers: Vec::new(), ..otlp }.exposes_headers(), "there is nothing to expose");
+            assert!(
+                !OtlpConfig { headers: Vec::new(), ..otlp }.exposes_headers(),
+                "there is nothing to expose"
+            );
         }
     }
 }

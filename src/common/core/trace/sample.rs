@@ -11,23 +11,23 @@ use super::TraceId;
 /// The decision depends only on the 56 random bits of the trace ID (W3C Trace Context, level 2). Processes
 /// with the same ratio sample the same traces, and a lower ratio samples a subset.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Sample(f64);
+pub struct SampleRatio(f64);
 
 /// Why a string is not a valid sampling ratio.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("invalid sampling ratio `{0}`: expected a number from 0 to 1, such as 0.05")]
-pub struct SampleError(String);
+pub struct SampleRatioError(String);
 
 /// The ratio is never NaN.
-impl Eq for Sample {}
+impl Eq for SampleRatio {}
 
 const RANDOM_BITS: u32 = 56;
 
-impl Sample {
+impl SampleRatio {
     pub const ALL: Self = Self(1.0);
 
-    pub fn takes(self, trace: TraceId) -> bool {
-        let random = trace.low() & ((1 << RANDOM_BITS) - 1);
+    pub fn is_sampled(self, trace: TraceId) -> bool {
+        let random = trace.low_half() & ((1 << RANDOM_BITS) - 1);
         !trace.is_none() && random >= self.threshold()
     }
 
@@ -37,21 +37,21 @@ impl Sample {
         ((1.0 - self.0) * (1_u64 << RANDOM_BITS) as f64) as u64
     }
 
-    pub fn share(self) -> f64 {
+    pub fn ratio(self) -> f64 {
         self.0
     }
 }
 
-impl FromStr for Sample {
-    type Err = SampleError;
+impl FromStr for SampleRatio {
+    type Err = SampleRatioError;
 
-    fn from_str(text: &str) -> Result<Self, SampleError> {
-        let share = text.trim().parse().ok().filter(|share| (0.0..=1.0).contains(share));
-        share.map(Self).ok_or_else(|| SampleError(text.to_owned()))
+    fn from_str(text: &str) -> Result<Self, SampleRatioError> {
+        let ratio = text.trim().parse().ok().filter(|ratio| (0.0..=1.0).contains(ratio));
+        ratio.map(Self).ok_or_else(|| SampleRatioError(text.to_owned()))
     }
 }
 
-impl fmt::Display for Sample {
+impl fmt::Display for SampleRatio {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
     }
@@ -68,32 +68,32 @@ mod tests {
     }
 
     #[test]
-    fn about_the_share_is_followed() {
+    fn sampled_fraction_matches_the_ratio() {
         for (text, at_least, at_most) in
             [("0", 0, 0), ("0.1", 900, 1_100), ("0.5", 4_800, 5_200), ("1", 10_000, 10_000)]
         {
-            let sample: Sample = text.parse().unwrap();
-            let taken = traces().filter(|trace| sample.takes(*trace)).count();
+            let sample: SampleRatio = text.parse().unwrap();
+            let taken = traces().filter(|trace| sample.is_sampled(*trace)).count();
             assert!((at_least..=at_most).contains(&taken), "{text}: {taken}");
         }
     }
 
     #[test]
-    fn whoever_follows_less_follows_some_of_the_same() {
-        let (few, many): (Sample, Sample) = ("0.1".parse().unwrap(), "0.3".parse().unwrap());
-        assert!(traces().all(|trace| many.takes(trace) || !few.takes(trace)));
+    fn lower_ratio_samples_a_subset() {
+        let (few, many): (SampleRatio, SampleRatio) = ("0.1".parse().unwrap(), "0.3".parse().unwrap());
+        assert!(traces().all(|trace| many.is_sampled(trace) || !few.is_sampled(trace)));
     }
 
     #[test]
-    fn what_is_no_trace_is_not_followed() {
-        assert!(!Sample::ALL.takes(TraceId([0; 16])));
+    fn zero_trace_id_is_not_sampled() {
+        assert!(!SampleRatio::ALL.is_sampled(TraceId([0; 16])));
     }
 
     #[test]
-    fn only_shares_are_read() {
-        assert_eq!("1".parse(), Ok(Sample::ALL));
+    fn invalid_ratios_are_rejected() {
+        assert_eq!("1".parse(), Ok(SampleRatio::ALL));
         for text in ["", "-0.1", "1.01", "NaN", "inf", "10%", "all"] {
-            assert!(text.parse::<Sample>().is_err(), "{text}");
+            assert!(text.parse::<SampleRatio>().is_err(), "{text}");
         }
     }
 }

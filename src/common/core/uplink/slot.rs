@@ -2,24 +2,26 @@
 
 use std::time::{Duration, Instant};
 
-use super::{Ending, PATIENT_MIN, VERIFY_WITHIN, patient, quick};
+use super::{
+    DisconnectReason, MIN_PERMANENT_FAILURE_DELAY, VERIFY_TIMEOUT, permanent_backoff, transient_backoff,
+};
 use crate::backoff::Backoff;
 
 /// By default, the sessions of a broken tunnel wait this long for another tunnel.
-const SESSIONS_WAIT: Duration = Duration::from_secs(30);
+const RESUME_WINDOW: Duration = Duration::from_secs(30);
 /// Maximum dial delay while sessions are waiting to resume.
-const WAIT_MAX_FOR_SESSIONS: Duration = Duration::from_secs(4);
+const MAX_DELAY_WHILE_RESUMING: Duration = Duration::from_secs(4);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Phase {
+pub(super) enum SlotPhase {
     /// Dials at `until`. `refused` means that an operator must fix the last failure.
     Waiting {
         until: Instant,
         refused: bool,
     },
-    Dialling,
+    Dialing,
     /// Connected, but not yet used by the gateway. `until` is `None` once the connection is being recycled.
-    Unproven {
+    Unverified {
         until: Option<Instant>,
     },
     Verified {
@@ -28,108 +30,116 @@ pub(super) enum Phase {
 }
 
 #[derive(Debug)]
-pub(super) struct Slot {
-    phase: Phase,
+pub(super) struct TunnelSlot {
+    phase: SlotPhase,
     gateway: usize,
     epoch: u64,
     /// The verified connection that is kept until its replacement works.
-    spare: Option<Spare>,
+    spare: Option<SpareConnection>,
     /// When its last verified connection ended.
-    lost: Option<Instant>,
-    quick: Backoff,
-    patient: Backoff,
+    lost_at: Option<Instant>,
+    transient_backoff: Backoff,
+    permanent_backoff: Backoff,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Spare {
+struct SpareConnection {
     gateway: usize,
     epoch: u64,
     since: Instant,
 }
 
-impl Slot {
+impl TunnelSlot {
     pub(super) fn waiting_until(until: Instant) -> Self {
-        let phase = Phase::Waiting { until, refused: false };
-        Self { phase, gateway: 0, epoch: 0, spare: None, lost: None, quick: quick(), patient: patient() }
+        let phase = SlotPhase::Waiting { until, refused: false };
+        Self {
+            phase,
+            gateway: 0,
+            epoch: 0,
+            spare: None,
+            lost_at: None,
+            transient_backoff: transient_backoff(),
+            permanent_backoff: permanent_backoff(),
+        }
     }
 
     pub(super) fn dial(&mut self, gateway: usize, epoch: u64) {
-        if let Phase::Verified { since } = self.phase {
-            self.spare = Some(Spare { gateway: self.gateway, epoch: self.epoch, since });
+        if let SlotPhase::Verified { since } = self.phase {
+            self.spare = Some(SpareConnection { gateway: self.gateway, epoch: self.epoch, since });
         }
-        (self.phase, self.gateway, self.epoch) = (Phase::Dialling, gateway, epoch);
+        (self.phase, self.gateway, self.epoch) = (SlotPhase::Dialing, gateway, epoch);
     }
 
-    pub(super) fn connected(&mut self, now: Instant) {
-        if self.phase == Phase::Dialling {
-            self.phase = Phase::Unproven { until: Some(now + VERIFY_WITHIN) };
+    pub(super) fn on_connected(&mut self, now: Instant) {
+        if self.phase == SlotPhase::Dialing {
+            self.phase = SlotPhase::Unverified { until: Some(now + VERIFY_TIMEOUT) };
         }
     }
 
     /// Returns the epoch of the spare connection, which can now be closed.
-    pub(super) fn verified(&mut self, now: Instant) -> Option<u64> {
-        if matches!(self.phase, Phase::Dialling | Phase::Unproven { .. }) {
-            self.phase = Phase::Verified { since: now };
+    pub(super) fn on_verified(&mut self, now: Instant) -> Option<u64> {
+        if matches!(self.phase, SlotPhase::Dialing | SlotPhase::Unverified { .. }) {
+            self.phase = SlotPhase::Verified { since: now };
         }
         self.spare.take().map(|spare| spare.epoch)
     }
 
     /// Drops the spare connection if it has this epoch, and returns its gateway.
-    pub(super) fn spare_ended(&mut self, epoch: u64) -> Option<usize> {
+    pub(super) fn remove_spare(&mut self, epoch: u64) -> Option<usize> {
         self.spare.take_if(|spare| spare.epoch == epoch).map(|spare| spare.gateway)
     }
 
-    pub(super) fn recycling(&mut self) {
-        self.phase = Phase::Unproven { until: None };
+    pub(super) fn start_recycling(&mut self) {
+        self.phase = SlotPhase::Unverified { until: None };
     }
 
-    pub(super) fn ended(&mut self, ending: Ending, now: Instant, random: u64) {
-        if let Phase::Verified { since } = self.phase {
+    pub(super) fn on_disconnected(&mut self, reason: DisconnectReason, now: Instant, random: u64) {
+        if let SlotPhase::Verified { since } = self.phase {
             let uptime = now.saturating_duration_since(since);
-            self.quick.connected_for(uptime);
-            self.patient.connected_for(uptime);
-            self.lost = Some(now);
+            self.transient_backoff.record_uptime(uptime);
+            self.permanent_backoff.record_uptime(uptime);
+            self.lost_at = Some(now);
         }
-        if let Some(Spare { gateway, epoch, since }) = self.spare.take() {
-            (self.phase, self.gateway, self.epoch) = (Phase::Verified { since }, gateway, epoch);
+        if let Some(SpareConnection { gateway, epoch, since }) = self.spare.take() {
+            (self.phase, self.gateway, self.epoch) = (SlotPhase::Verified { since }, gateway, epoch);
             return;
         }
-        let refused = ending.needs_people();
+        let refused = reason.needs_operator();
         let wait = match refused {
-            true => self.patient.next_wait(random).max(PATIENT_MIN),
+            true => self.permanent_backoff.next_delay(random).max(MIN_PERMANENT_FAILURE_DELAY),
             false => {
                 let sessions_wait =
-                    self.lost.is_some_and(|lost| now.saturating_duration_since(lost) < SESSIONS_WAIT);
-                let most = if sessions_wait { WAIT_MAX_FOR_SESSIONS } else { Duration::MAX };
-                self.quick.next_wait_within(most, random)
+                    self.lost_at.is_some_and(|lost| now.saturating_duration_since(lost) < RESUME_WINDOW);
+                let max = if sessions_wait { MAX_DELAY_WHILE_RESUMING } else { Duration::MAX };
+                self.transient_backoff.next_delay_capped(max, random)
             }
         };
-        self.phase = Phase::Waiting { until: now + wait, refused };
+        self.phase = SlotPhase::Waiting { until: now + wait, refused };
     }
 
-    pub(super) fn retry_refused(&mut self, now: Instant) {
-        if matches!(self.phase, Phase::Waiting { refused: true, .. }) {
-            self.phase = Phase::Waiting { until: now, refused: false };
+    pub(super) fn retry_if_refused(&mut self, now: Instant) {
+        if matches!(self.phase, SlotPhase::Waiting { refused: true, .. }) {
+            self.phase = SlotPhase::Waiting { until: now, refused: false };
         }
     }
 
     /// The slot's next timer, if any.
     pub(super) fn deadline(&self) -> Option<Instant> {
         match self.phase {
-            Phase::Waiting { until, .. } => Some(until),
-            Phase::Unproven { until } => until,
-            Phase::Dialling | Phase::Verified { .. } => None,
+            SlotPhase::Waiting { until, .. } => Some(until),
+            SlotPhase::Unverified { until } => until,
+            SlotPhase::Dialing | SlotPhase::Verified { .. } => None,
         }
     }
 
     /// Whether it has, or is about to have, a tunnel to `gateway`.
-    pub(super) fn holds(&self, gateway: usize) -> bool {
+    pub(super) fn uses_gateway(&self, gateway: usize) -> bool {
         !self.is_waiting() && self.gateway == gateway
     }
 
     /// Whether it has a connection that the gateway has used.
     pub(super) fn is_verified(&self) -> bool {
-        matches!(self.phase, Phase::Verified { .. }) || self.spare.is_some()
+        matches!(self.phase, SlotPhase::Verified { .. }) || self.spare.is_some()
     }
 
     pub(super) fn has_spare(&self) -> bool {
@@ -137,10 +147,10 @@ impl Slot {
     }
 
     pub(super) fn is_waiting(&self) -> bool {
-        matches!(self.phase, Phase::Waiting { .. })
+        matches!(self.phase, SlotPhase::Waiting { .. })
     }
 
-    pub(super) fn phase(&self) -> Phase {
+    pub(super) fn phase(&self) -> SlotPhase {
         self.phase
     }
 

@@ -10,8 +10,8 @@ use warren_core::id::{AgentId, GatewayId};
 
 use super::*;
 use crate::{
-    AgentRequest, Authority, PeerIdentity, PrivateKey,
-    authority::{AGENT_LIFETIME, GATEWAY_LIFETIME, agent_server_name, gateway_server_name},
+    AgentCsr, CertificateAuthority, PeerIdentity, PrivateKey,
+    ca::{AGENT_LIFETIME, GATEWAY_LIFETIME, agent_server_name, gateway_server_name},
 };
 
 type ServerSide = server::TlsStream<DuplexStream>;
@@ -24,25 +24,25 @@ fn now() -> SystemTime {
     SystemTime::now()
 }
 
-fn site() -> GroupId {
+fn test_group() -> GroupId {
     GroupId::from_random(1)
 }
 
 /// A CA and a gateway certificate that it issued.
-struct World {
-    authority: Authority,
-    trust: Arc<Trust>,
+struct TestPki {
+    authority: CertificateAuthority,
+    trust: Arc<TrustStore>,
     gateway: Arc<SwappableKey>,
 }
 
-impl World {
+impl TestPki {
     fn new() -> Self {
-        Self::since(now())
+        Self::created_at(now())
     }
 
-    fn since(made: SystemTime) -> Self {
-        let authority = Authority::generate(made).unwrap();
-        let trust = Trust::from_pem(&authority.bundle_pem()).unwrap();
+    fn created_at(issued_at: SystemTime) -> Self {
+        let authority = CertificateAuthority::generate(issued_at).unwrap();
+        let trust = TrustStore::from_pem(&authority.bundle_pem()).unwrap();
         let gateway = gateway_key(&authority);
         Self { authority, trust, gateway }
     }
@@ -52,49 +52,50 @@ impl World {
         SwappableKey::new(&pem, key.to_rustls()).unwrap()
     }
 
-    fn agent_pem(&self, group: GroupId, agent: u64, made: SystemTime) -> (String, PrivateKey) {
+    fn agent_pem(&self, group: GroupId, agent: u64, issued_at: SystemTime) -> (String, PrivateKey) {
         let key = PrivateKey::generate().unwrap();
-        let request = AgentRequest::parse(&key.csr_der().unwrap()).unwrap();
+        let request = AgentCsr::parse(&key.csr_der().unwrap()).unwrap();
         let agent = AgentId::from_random(agent);
-        (self.authority.issue_agent(&request, group, agent, made, AGENT_LIFETIME).unwrap().pem, key)
+        (self.authority.issue_agent(&request, group, agent, issued_at, AGENT_LIFETIME).unwrap().pem, key)
     }
 
     fn gateway_server(&self) -> Arc<ServerConfig> {
-        gateway_server(self.gateway.clone(), self.trust.clone(), ALPN).unwrap()
+        gateway_server_config(self.gateway.clone(), self.trust.clone(), ALPN).unwrap()
     }
 
     fn client(&self, key: Option<Arc<SwappableKey>>) -> Arc<ClientConfig> {
-        agent_client(self.trust.clone(), key, &["http/1.1"]).unwrap()
+        agent_client_config(self.trust.clone(), key, &["http/1.1"]).unwrap()
     }
 
     fn peer_server(&self, agent: u64) -> Arc<ServerConfig> {
-        peer_server(self.agent(site(), agent), self.trust.clone(), site(), &["h2"]).unwrap()
+        peer_server_config(self.agent(test_group(), agent), self.trust.clone(), test_group(), &["h2"])
+            .unwrap()
     }
 
     fn peer_client(&self, group: GroupId, expected: GroupId) -> Arc<ClientConfig> {
-        peer_client(self.agent(group, 7), self.trust.clone(), expected, &["h2"]).unwrap()
+        peer_client_config(self.agent(group, 7), self.trust.clone(), expected, &["h2"]).unwrap()
     }
 }
 
 /// A public CA and a gateway certificate that it issued.
-struct Public {
-    trust: Arc<Trust>,
+struct PublicPki {
+    trust: Arc<TrustStore>,
     gateway: Arc<SwappableKey>,
 }
 
-fn public() -> Public {
+fn public() -> PublicPki {
     let mut root = rcgen::CertificateParams::default();
     root.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
     root.distinguished_name.push(rcgen::DnType::CommonName, "Public authority");
     let (root_key, key) = (rcgen::KeyPair::generate().unwrap(), rcgen::KeyPair::generate().unwrap());
-    let trust = Trust::from_pem(&root.self_signed(&root_key).unwrap().pem()).unwrap();
+    let trust = TrustStore::from_pem(&root.self_signed(&root_key).unwrap().pem()).unwrap();
     let leaf = rcgen::CertificateParams::new(["gw.example".to_owned()]).unwrap();
     let leaf = leaf.signed_by(&key, &rcgen::Issuer::new(root, root_key)).unwrap();
     let key = SwappableKey::key_from_pem(&key.serialize_pem()).unwrap();
-    Public { trust, gateway: SwappableKey::new(&leaf.pem(), key).unwrap() }
+    PublicPki { trust, gateway: SwappableKey::new(&leaf.pem(), key).unwrap() }
 }
 
-fn gateway_key(authority: &Authority) -> Arc<SwappableKey> {
+fn gateway_key(authority: &CertificateAuthority) -> Arc<SwappableKey> {
     let names = ["gw.example".to_owned()];
     let id = GatewayId::from_random(1);
     let (issued, key) = authority.issue_gateway(id, &names, now(), GATEWAY_LIFETIME).unwrap();
@@ -103,7 +104,7 @@ fn gateway_key(authority: &Authority) -> Arc<SwappableKey> {
 
 /// Runs a handshake over an in-memory pipe. The server then sends one byte, because a TLS 1.3 client learns
 /// only on its first read whether its certificate was accepted.
-async fn meet(
+async fn handshake(
     server: &Arc<ServerConfig>,
     client: &Arc<ClientConfig>,
     name: ServerName<'static>,
@@ -123,11 +124,11 @@ async fn meet(
     tokio::time::timeout(Duration::from_secs(10), async { tokio::join!(serve, call) }).await.unwrap()
 }
 
-async fn to_gateway(
+async fn connect_to_gateway(
     server: &Arc<ServerConfig>,
     client: &Arc<ClientConfig>,
 ) -> (io::Result<ServerSide>, io::Result<ClientSide>) {
-    meet(server, client, ServerName::try_from("gw.example").unwrap()).await
+    handshake(server, client, ServerName::try_from("gw.example").unwrap()).await
 }
 
 fn identity(stream: &ServerSide) -> Result<PeerIdentity, IdentityError> {
@@ -138,22 +139,22 @@ fn reason<T>(result: &io::Result<T>) -> &'static str {
     failure_reason(result.as_ref().err().expect("the handshake should fail"))
 }
 
-async fn still_carries(server: &mut ServerSide, client: &mut ClientSide) -> bool {
-    let mut got = [0; 4];
+async fn is_still_open(server: &mut ServerSide, client: &mut ClientSide) -> bool {
+    let mut received = [0; 4];
     server.write_all(b"ping").await.unwrap();
     server.flush().await.unwrap();
-    client.read_exact(&mut got).await.unwrap();
-    &got == b"ping"
+    client.read_exact(&mut received).await.unwrap();
+    &received == b"ping"
 }
 
 #[tokio::test]
-async fn an_agent_is_known_by_its_certificate() {
-    let world = World::new();
-    let client = world.client(Some(world.agent(site(), 7)));
-    let (server, client) = to_gateway(&world.gateway_server(), &client).await;
+async fn client_certificate_identifies_agent() {
+    let pki = TestPki::new();
+    let client = pki.client(Some(pki.agent(test_group(), 7)));
+    let (server, client) = connect_to_gateway(&pki.gateway_server(), &client).await;
     let server = server.unwrap();
     let peer = identity(&server).unwrap();
-    assert_eq!((peer.group, peer.agent), (site(), AgentId::from_random(7)));
+    assert_eq!((peer.group, peer.agent), (test_group(), AgentId::from_random(7)));
     let tls = server.get_ref().1;
     assert_eq!(tls.protocol_version(), Some(rustls::ProtocolVersion::TLSv1_3));
     assert_eq!(tls.alpn_protocol(), Some(&b"http/1.1"[..]));
@@ -161,48 +162,48 @@ async fn an_agent_is_known_by_its_certificate() {
 }
 
 #[tokio::test]
-async fn a_stranger_gets_in_but_has_no_identity() {
-    let world = World::new();
-    let (server, client) = to_gateway(&world.gateway_server(), &world.client(None)).await;
+async fn client_without_certificate_connects_without_identity() {
+    let pki = TestPki::new();
+    let (server, client) = connect_to_gateway(&pki.gateway_server(), &pki.client(None)).await;
     assert_eq!(identity(&server.unwrap()), Err(IdentityError::NoCertificate));
     client.unwrap();
 }
 
 #[tokio::test]
-async fn each_is_shown_the_certificate_that_it_can_check() {
-    let (world, public) = (World::new(), public());
-    let faces = Faces { own: world.gateway.clone(), callers: Some(public.gateway) };
-    let server = gateway_server(faces.clone(), world.trust.clone(), ALPN).unwrap();
-    let agent = world.client(Some(world.agent(site(), 7)));
-    to_gateway(&server, &agent).await.1.expect("it trusts the gateway's own root");
-    let stranger = agent_client(public.trust, None, ALPN).unwrap();
-    to_gateway(&server, &stranger).await.1.expect("it trusts public roots");
-    let drivers = caller_server(faces, ALPN).unwrap();
-    to_gateway(&drivers, &stranger).await.1.unwrap();
+async fn server_certificate_is_selected_by_ca_hint() {
+    let (pki, public) = (TestPki::new(), public());
+    let certificates = GatewayCertResolver { internal: pki.gateway.clone(), public: Some(public.gateway) };
+    let server = gateway_server_config(certificates.clone(), pki.trust.clone(), ALPN).unwrap();
+    let agent = pki.client(Some(pki.agent(test_group(), 7)));
+    connect_to_gateway(&server, &agent).await.1.expect("it trusts the gateway's own root");
+    let outsider = agent_client_config(public.trust, None, ALPN).unwrap();
+    connect_to_gateway(&server, &outsider).await.1.expect("it trusts public roots");
+    let drivers = caller_server_config(certificates, ALPN).unwrap();
+    connect_to_gateway(&drivers, &outsider).await.1.unwrap();
 }
 
 #[tokio::test]
-async fn a_certificate_of_another_authority_is_refused() {
-    let (world, other) = (World::new(), World::new());
-    let foreign = world.client(Some(other.agent(site(), 7)));
-    let (server, client) = to_gateway(&world.gateway_server(), &foreign).await;
+async fn certificate_from_other_ca_is_rejected() {
+    let (pki, other) = (TestPki::new(), TestPki::new());
+    let foreign = pki.client(Some(other.agent(test_group(), 7)));
+    let (server, client) = connect_to_gateway(&pki.gateway_server(), &foreign).await;
     assert_eq!(reason(&server), "unknown_issuer");
     assert_eq!(reason(&client), "unknown_issuer", "the agent receives the alert");
-    let (_, client) = to_gateway(&other.gateway_server(), &world.client(None)).await;
+    let (_, client) = connect_to_gateway(&other.gateway_server(), &pki.client(None)).await;
     assert_eq!(reason(&client), "unknown_issuer", "a gateway of another CA is rejected");
 }
 
 #[tokio::test]
-async fn an_expired_certificate_is_refused_by_tls_and_by_our_own_check() {
-    let world = World::since(now() - 30 * DAY);
-    let (pem, key) = world.agent_pem(site(), 7, now() - 10 * DAY);
+async fn expiry_is_checked_during_and_after_handshake() {
+    let pki = TestPki::created_at(now() - 30 * DAY);
+    let (pem, key) = pki.agent_pem(test_group(), 7, now() - 10 * DAY);
     let expired = SwappableKey::new(&pem, key.to_rustls()).unwrap();
-    let (server, client) = to_gateway(&world.gateway_server(), &world.client(Some(expired))).await;
+    let (server, client) = connect_to_gateway(&pki.gateway_server(), &pki.client(Some(expired))).await;
     assert_eq!(reason(&server), "cert_expired");
     assert_eq!(reason(&client), "cert_expired");
 
-    let good = world.client(Some(world.agent(site(), 7)));
-    let (server, _client) = to_gateway(&world.gateway_server(), &good).await;
+    let good = pki.client(Some(pki.agent(test_group(), 7)));
+    let (server, _client) = connect_to_gateway(&pki.gateway_server(), &good).await;
     let server = server.unwrap();
     let later = PeerIdentity::from_chain(server.get_ref().1.peer_certificates(), now() + 8 * DAY);
     assert!(
@@ -212,134 +213,136 @@ async fn an_expired_certificate_is_refused_by_tls_and_by_our_own_check() {
 }
 
 #[tokio::test]
-async fn filler_in_the_chain_changes_nothing() {
-    let world = World::new();
-    let (own, key) = world.agent_pem(site(), 7, now());
-    let (victim, _) = world.agent_pem(GroupId::from_random(9), 8, now());
-    let stuffed = SwappableKey::new(&(own + &victim), key.to_rustls()).unwrap();
-    let (server, _client) = to_gateway(&world.gateway_server(), &world.client(Some(stuffed))).await;
+async fn extra_chain_certificates_do_not_affect_identity() {
+    let pki = TestPki::new();
+    let (own, key) = pki.agent_pem(test_group(), 7, now());
+    let (victim, _) = pki.agent_pem(GroupId::from_random(9), 8, now());
+    let padded = SwappableKey::new(&(own + &victim), key.to_rustls()).unwrap();
+    let (server, _client) = connect_to_gateway(&pki.gateway_server(), &pki.client(Some(padded))).await;
     let server = server.unwrap();
     assert_eq!(server.get_ref().1.peer_certificates().unwrap().len(), 2);
     assert_eq!(identity(&server).unwrap().agent, AgentId::from_random(7));
 
     // Using the victim's certificate as the leaf would require the victim's key.
-    let (own, key) = world.agent_pem(site(), 7, now());
+    let (own, key) = pki.agent_pem(test_group(), 7, now());
     let swapped = SwappableKey::new(&(victim + &own), key.to_rustls());
     assert!(matches!(swapped, Err(TlsError::KeyMismatch { .. })));
 }
 
 #[tokio::test]
-async fn a_gateways_certificate_does_not_pass_for_an_agents_nor_the_reverse() {
-    let world = World::new();
+async fn gateway_and_agent_cannot_impersonate_each_other() {
+    let pki = TestPki::new();
     let (server, _client) =
-        to_gateway(&world.gateway_server(), &world.client(Some(world.gateway.clone()))).await;
+        connect_to_gateway(&pki.gateway_server(), &pki.client(Some(pki.gateway.clone()))).await;
     assert_eq!(identity(&server.unwrap()), Err(IdentityError::NotAnAgent), "a gateway is not an agent");
-    let posing = peer_client(world.gateway.clone(), world.trust.clone(), site(), &["h2"]).unwrap();
+    let impostor = peer_client_config(pki.gateway.clone(), pki.trust.clone(), test_group(), &["h2"]).unwrap();
     let (server, _client) =
-        meet(&world.peer_server(3), &posing, agent_server_name(AgentId::from_random(3))).await;
+        handshake(&pki.peer_server(3), &impostor, agent_server_name(AgentId::from_random(3))).await;
     assert_eq!(reason(&server), "not_an_agent");
-    let posing = gateway_server(world.agent(site(), 7), world.trust.clone(), ALPN).unwrap();
-    let (_, client) = to_gateway(&posing, &world.client(None)).await;
+    let impostor = gateway_server_config(pki.agent(test_group(), 7), pki.trust.clone(), ALPN).unwrap();
+    let (_, client) = connect_to_gateway(&impostor, &pki.client(None)).await;
     assert_eq!(reason(&client), "hostname_mismatch");
 }
 
 #[tokio::test]
-async fn members_meet_members_of_their_own_group_only() {
-    let world = World::new();
-    let addressee = agent_server_name(AgentId::from_random(3));
-    let server = world.peer_server(3);
-    let (accepted, connected) = meet(&server, &world.peer_client(site(), site()), addressee.clone()).await;
+async fn peer_handshake_requires_same_group() {
+    let pki = TestPki::new();
+    let server_name = agent_server_name(AgentId::from_random(3));
+    let server = pki.peer_server(3);
+    let (accepted, connected) =
+        handshake(&server, &pki.peer_client(test_group(), test_group()), server_name.clone()).await;
     assert_eq!(identity(&accepted.unwrap()).unwrap().agent, AgentId::from_random(7));
     connected.unwrap();
 
     let other = GroupId::from_random(2);
     // `other` expects its own group and refuses the server. With that check turned off, the server refuses
     // the client.
-    let (_, connected) = meet(&server, &world.peer_client(other, other), addressee.clone()).await;
+    let (_, connected) = handshake(&server, &pki.peer_client(other, other), server_name.clone()).await;
     assert_eq!(reason(&connected), "group_mismatch");
-    let (accepted, connected) = meet(&server, &world.peer_client(other, site()), addressee.clone()).await;
+    let (accepted, connected) =
+        handshake(&server, &pki.peer_client(other, test_group()), server_name.clone()).await;
     assert_eq!(reason(&accepted), "group_mismatch");
     assert!(connected.is_err());
-    let (accepted, connected) = meet(&server, &world.client(None), addressee.clone()).await;
+    let (accepted, connected) = handshake(&server, &pki.client(None), server_name.clone()).await;
     assert_eq!((reason(&accepted), reason(&connected)), ("alpn_mismatch", "alpn_mismatch"));
-    let nobody = agent_client(world.trust.clone(), None, &["h2"]).unwrap();
-    let (accepted, connected) = meet(&server, &nobody, addressee).await;
+    let anonymous = agent_client_config(pki.trust.clone(), None, &["h2"]).unwrap();
+    let (accepted, connected) = handshake(&server, &anonymous, server_name).await;
     assert_eq!(reason(&accepted), "no_certificate");
     assert_eq!(reason(&connected), "no_certificate");
 }
 
 #[tokio::test]
-async fn another_member_than_the_one_dialled_is_refused() {
-    let world = World::new();
-    let client = world.peer_client(site(), site());
+async fn unexpected_peer_fails_hostname_check() {
+    let pki = TestPki::new();
+    let client = pki.peer_client(test_group(), test_group());
     let (_, connected) =
-        meet(&world.peer_server(3), &client, agent_server_name(AgentId::from_random(4))).await;
+        handshake(&pki.peer_server(3), &client, agent_server_name(AgentId::from_random(4))).await;
     assert_eq!(reason(&connected), "hostname_mismatch");
 }
 
 #[tokio::test]
-async fn a_renewed_certificate_shows_at_once_and_cuts_nobody_off() {
-    let world = World::new();
-    let (server_config, agent) = (world.gateway_server(), world.agent(site(), 7));
-    let client_config = world.client(Some(agent.clone()));
-    let (server, client) = to_gateway(&server_config, &client_config).await;
+async fn certificate_swap_affects_only_new_connections() {
+    let pki = TestPki::new();
+    let (server_config, agent) = (pki.gateway_server(), pki.agent(test_group(), 7));
+    let client_config = pki.client(Some(agent.clone()));
+    let (server, client) = connect_to_gateway(&server_config, &client_config).await;
     let (mut server, mut client) = (server.unwrap(), client.unwrap());
     let before = identity(&server).unwrap();
-    let gateway_before = world.gateway.leaf();
+    let gateway_before = pki.gateway.leaf();
 
-    let (pem, key) = world.agent_pem(site(), 7, now());
+    let (pem, key) = pki.agent_pem(test_group(), 7, now());
     agent.swap(&pem, key.to_rustls()).unwrap();
     let names = ["gw.example".to_owned()];
     let (issued, key) =
-        world.authority.issue_gateway(GatewayId::from_random(1), &names, now(), GATEWAY_LIFETIME).unwrap();
-    world.gateway.swap(&issued.pem, key.to_rustls()).unwrap();
+        pki.authority.issue_gateway(GatewayId::from_random(1), &names, now(), GATEWAY_LIFETIME).unwrap();
+    pki.gateway.swap(&issued.pem, key.to_rustls()).unwrap();
 
-    assert!(still_carries(&mut server, &mut client).await, "existing connections stay open");
-    let (again, client) = to_gateway(&server_config, &client_config).await;
+    assert!(is_still_open(&mut server, &mut client).await, "existing connections stay open");
+    let (again, client) = connect_to_gateway(&server_config, &client_config).await;
     let (again, client) = (again.unwrap(), client.unwrap());
     assert_ne!(identity(&again).unwrap().serial, before.serial, "the gateway sees the new one");
-    let shown = client.get_ref().1.peer_certificates().unwrap();
-    assert_eq!(shown[0], issued.der);
-    assert_ne!(shown[0], gateway_before);
+    let presented = client.get_ref().1.peer_certificates().unwrap();
+    assert_eq!(presented[0], issued.der);
+    assert_ne!(presented[0], gateway_before);
     assert_eq!(agent.validity().unwrap(), identity(&again).unwrap().validity);
 }
 
 #[tokio::test]
-async fn no_handshake_is_ever_resumed() {
-    let world = World::new();
-    let server = world.gateway_server();
-    let client = world.client(Some(world.agent(site(), 7)));
+async fn mutual_tls_is_never_resumed() {
+    let pki = TestPki::new();
+    let server = pki.gateway_server();
+    let client = pki.client(Some(pki.agent(test_group(), 7)));
     for _ in 0..3 {
-        let (accepted, connected) = to_gateway(&server, &client).await;
+        let (accepted, connected) = connect_to_gateway(&server, &client).await;
         assert_eq!(accepted.unwrap().get_ref().1.handshake_kind(), Some(HandshakeKind::Full));
         assert_eq!(connected.unwrap().get_ref().1.handshake_kind(), Some(HandshakeKind::Full));
     }
     // The server also refuses to resume when the client tries to.
-    let mut eager = ClientConfig::clone(&client);
-    eager.resumption = Resumption::in_memory_sessions(8);
-    let eager = Arc::new(eager);
+    let mut resuming = ClientConfig::clone(&client);
+    resuming.resumption = Resumption::in_memory_sessions(8);
+    let resuming = Arc::new(resuming);
     for _ in 0..3 {
-        let (accepted, _connected) = to_gateway(&server, &eager).await;
+        let (accepted, _connected) = connect_to_gateway(&server, &resuming).await;
         assert_eq!(accepted.unwrap().get_ref().1.handshake_kind(), Some(HandshakeKind::Full));
     }
 }
 
 #[tokio::test]
-async fn only_callers_of_applications_resume_a_session() {
-    let world = World::new();
-    let logins = caller_server(world.gateway.clone(), ALPN).unwrap();
-    let mut client = ClientConfig::clone(&world.client(None));
+async fn only_resumable_config_resumes_sessions() {
+    let pki = TestPki::new();
+    let logins = caller_server_config(pki.gateway.clone(), ALPN).unwrap();
+    let mut client = ClientConfig::clone(&pki.client(None));
     client.resumption = Resumption::in_memory_sessions(8);
     for (server, last) in
-        [(&logins, HandshakeKind::Full), (&resumable(&logins, ALPN), HandshakeKind::Resumed)]
+        [(&logins, HandshakeKind::Full), (&resumable_config(&logins, ALPN), HandshakeKind::Resumed)]
     {
         let client = Arc::new(client.clone());
         let mut kind = None;
         for _ in 0..2 {
-            let (accepted, connected) = to_gateway(server, &client).await;
+            let (accepted, connected) = connect_to_gateway(server, &client).await;
             let (mut accepted, mut connected) = (accepted.unwrap(), connected.unwrap());
             // The client receives its session tickets on the first read.
-            assert!(still_carries(&mut accepted, &mut connected).await);
+            assert!(is_still_open(&mut accepted, &mut connected).await);
             kind = accepted.get_ref().1.handshake_kind();
         }
         assert_eq!(kind, Some(last));
@@ -347,19 +350,19 @@ async fn only_callers_of_applications_resume_a_session() {
 }
 
 #[tokio::test]
-async fn roots_rotate_without_cutting_anybody_off() {
-    let (old, new) = (World::new(), World::new());
+async fn root_rotation_keeps_connections_open() {
+    let (old, new) = (TestPki::new(), TestPki::new());
     let server = old.gateway_server();
-    let (old_agent, new_agent) = (old.agent(site(), 7), new.agent(site(), 8));
+    let (old_agent, new_agent) = (old.agent(test_group(), 7), new.agent(test_group(), 8));
     let both = old.authority.bundle_pem() + &new.authority.bundle_pem();
 
-    let (up, client) = to_gateway(&server, &old.client(Some(old_agent.clone()))).await;
-    let (mut up, mut client) = (up.unwrap(), client.unwrap());
-    assert!(to_gateway(&server, &old.client(Some(new_agent.clone()))).await.0.is_err());
+    let (server_stream, client) = connect_to_gateway(&server, &old.client(Some(old_agent.clone()))).await;
+    let (mut server_stream, mut client) = (server_stream.unwrap(), client.unwrap());
+    assert!(connect_to_gateway(&server, &old.client(Some(new_agent.clone()))).await.0.is_err());
 
     old.trust.swap(roots_from_pem(&both).unwrap()).unwrap();
-    assert!(to_gateway(&server, &old.client(Some(old_agent.clone()))).await.0.is_ok());
-    assert!(to_gateway(&server, &old.client(Some(new_agent.clone()))).await.0.is_ok());
+    assert!(connect_to_gateway(&server, &old.client(Some(old_agent.clone()))).await.0.is_ok());
+    assert!(connect_to_gateway(&server, &old.client(Some(new_agent.clone()))).await.0.is_ok());
 
     // The gateway moves to the new authority, then the old root is removed.
     let (pem, key) = {
@@ -370,30 +373,30 @@ async fn roots_rotate_without_cutting_anybody_off() {
     };
     old.gateway.swap(&pem, key.to_rustls()).unwrap();
     old.trust.swap(roots_from_pem(&new.authority.bundle_pem()).unwrap()).unwrap();
-    assert_eq!(reason(&to_gateway(&server, &new.client(Some(old_agent))).await.0), "unknown_issuer");
-    assert!(to_gateway(&server, &new.client(Some(new_agent))).await.0.is_ok());
-    assert!(still_carries(&mut up, &mut client).await);
+    assert_eq!(reason(&connect_to_gateway(&server, &new.client(Some(old_agent))).await.0), "unknown_issuer");
+    assert!(connect_to_gateway(&server, &new.client(Some(new_agent))).await.0.is_ok());
+    assert!(is_still_open(&mut server_stream, &mut client).await);
 }
 
 #[test]
-fn bad_material_has_its_own_error_and_leaves_the_old_in_place() {
-    let world = World::new();
+fn failed_swap_keeps_previous_certificate() {
+    let pki = TestPki::new();
     let key = || PrivateKey::generate().unwrap().to_rustls();
-    let before = world.gateway.leaf();
-    assert!(matches!(world.gateway.swap("", key()), Err(TlsError::NoCertificate)));
-    let (pem, _) = world.agent_pem(site(), 7, now());
-    assert!(matches!(world.gateway.swap(&pem, key()), Err(TlsError::KeyMismatch { .. })));
-    assert_eq!(world.gateway.leaf(), before);
-    assert!(matches!(Trust::from_pem(""), Err(TlsError::NoRoots)));
-    assert!(matches!(world.trust.swap(RootCertStore::empty()), Err(TlsError::NoRoots)));
-    assert!(matches!(SwappableKey::key_from_pem("hello"), Err(TlsError::KeyUnreadable { .. })));
-    let torn = &world.authority.bundle_pem()[..200];
-    assert!(matches!(roots_from_pem(torn), Err(TlsError::RootsUnreadable { .. })));
+    let before = pki.gateway.leaf();
+    assert!(matches!(pki.gateway.swap("", key()), Err(TlsError::NoCertificate)));
+    let (pem, _) = pki.agent_pem(test_group(), 7, now());
+    assert!(matches!(pki.gateway.swap(&pem, key()), Err(TlsError::KeyMismatch { .. })));
+    assert_eq!(pki.gateway.leaf(), before);
+    assert!(matches!(TrustStore::from_pem(""), Err(TlsError::NoRoots)));
+    assert!(matches!(pki.trust.swap(RootCertStore::empty()), Err(TlsError::NoRoots)));
+    assert!(matches!(SwappableKey::key_from_pem("hello"), Err(TlsError::InvalidKeyPem { .. })));
+    let truncated = &pki.authority.bundle_pem()[..200];
+    assert!(matches!(roots_from_pem(truncated), Err(TlsError::InvalidRootsPem { .. })));
 }
 
 #[test]
-fn a_given_root_replaces_the_systems_and_the_learned_one_joins() {
-    let (one, other) = (World::new().authority.bundle_pem(), World::new().authority.bundle_pem());
+fn gateway_roots_combine_configured_and_enrollment_cas() {
+    let (one, other) = (TestPki::new().authority.bundle_pem(), TestPki::new().authority.bundle_pem());
     assert_eq!(gateway_roots(Some(&one), None).unwrap().len(), 1);
     assert_eq!(gateway_roots(Some(&one), Some(&other)).unwrap().len(), 2);
     assert!(!gateway_roots(None, Some(&other)).unwrap().is_empty());
@@ -401,24 +404,26 @@ fn a_given_root_replaces_the_systems_and_the_learned_one_joins() {
 }
 
 #[tokio::test]
-async fn gateways_know_each_other_by_their_ids() {
-    let world = World::new();
-    let neighbour = neighbour_client(gateway_key(&world.authority), world.trust.clone(), ALPN).unwrap();
+async fn peer_gateways_authenticate_by_id() {
+    let pki = TestPki::new();
+    let peer_gateway =
+        peer_gateway_client_config(gateway_key(&pki.authority), pki.trust.clone(), ALPN).unwrap();
     let name = |id| gateway_server_name(GatewayId::from_random(id));
-    let (server, client) = meet(&world.gateway_server(), &neighbour, name(1)).await;
+    let (server, client) = handshake(&pki.gateway_server(), &peer_gateway, name(1)).await;
     let server = server.unwrap();
     let caller = crate::GatewayIdentity::from_chain(server.get_ref().1.peer_certificates());
     assert_eq!(caller.map(|caller| caller.gateway), Some(GatewayId::from_random(1)));
     assert_eq!(identity(&server), Err(IdentityError::NotAnAgent));
     client.unwrap();
-    let (_, client) = meet(&world.gateway_server(), &neighbour, name(2)).await;
+    let (_, client) = handshake(&pki.gateway_server(), &peer_gateway, name(2)).await;
     assert_eq!(reason(&client), "hostname_mismatch", "wrong gateway ID");
 
     // An agent's peer port rejects gateways, and a gateway rejects gateways of another CA.
     let member = agent_server_name(AgentId::from_random(7));
-    let (server, client) = meet(&world.peer_server(7), &neighbour, member).await;
+    let (server, client) = handshake(&pki.peer_server(7), &peer_gateway, member).await;
     assert!(server.is_err() && client.is_err());
-    let stranger = neighbour_client(gateway_key(&World::new().authority), world.trust.clone(), ALPN).unwrap();
-    let (server, _) = meet(&world.gateway_server(), &stranger, name(1)).await;
+    let outsider =
+        peer_gateway_client_config(gateway_key(&TestPki::new().authority), pki.trust.clone(), ALPN).unwrap();
+    let (server, _) = handshake(&pki.gateway_server(), &outsider, name(1)).await;
     assert_eq!(reason(&server), "unknown_issuer");
 }

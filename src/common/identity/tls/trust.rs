@@ -20,12 +20,12 @@ use rustls::{
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use warren_core::id::GroupId;
 
-use super::{TlsError, provider, roots_from_pem};
-use crate::{authority::ROOT_NAME, leaf::PeerIdentity};
+use super::{TlsError, crypto_provider, roots_from_pem};
+use crate::{ca::ROOT_NAME_PREFIX, peer_identity::PeerIdentity};
 
 /// The roots that may sign a peer's certificate. A [`swap`](Self::swap) takes effect with the next handshake.
 #[derive(Debug)]
-pub struct Trust {
+pub struct TrustStore {
     current: ArcSwap<Verifiers>,
 }
 
@@ -34,10 +34,10 @@ struct Verifiers {
     clients: Arc<dyn ClientCertVerifier>,
     servers: Arc<WebPkiServerVerifier>,
     /// Subject names of the roots that belong to a gateway's internal CA.
-    own: Vec<DistinguishedName>,
+    internal_roots: Vec<DistinguishedName>,
 }
 
-impl Trust {
+impl TrustStore {
     /// Creates a store that trusts `roots`.
     ///
     /// # Errors
@@ -58,7 +58,7 @@ impl Trust {
 
     /// Returns a verifier of the server's chain and name, for a client that adds its own checks.
     pub fn server_verifier(self: &Arc<Self>) -> Arc<dyn ServerCertVerifier> {
-        ServerVerifier::anybody(self.clone())
+        ServerVerifier::any_identity(self.clone())
     }
 
     /// Replaces the roots, starting with the next handshake.
@@ -77,18 +77,18 @@ impl Verifiers {
         if roots.is_empty() {
             return Err(TlsError::NoRoots);
         }
-        let mut own = roots.subjects();
-        own.retain(is_own_root);
+        let mut internal_roots = roots.subjects();
+        internal_roots.retain(is_internal_root);
         let roots = Arc::new(roots);
-        let failed = |source| TlsError::Verifier { source };
+        let verifier_error = |source| TlsError::Verifier { source };
         Ok(Self {
-            clients: WebPkiClientVerifier::builder_with_provider(roots.clone(), provider())
+            clients: WebPkiClientVerifier::builder_with_provider(roots.clone(), crypto_provider())
                 .build()
-                .map_err(failed)?,
-            servers: WebPkiServerVerifier::builder_with_provider(roots, provider())
+                .map_err(verifier_error)?,
+            servers: WebPkiServerVerifier::builder_with_provider(roots, crypto_provider())
                 .build()
-                .map_err(failed)?,
-            own,
+                .map_err(verifier_error)?,
+            internal_roots,
         })
     }
 }
@@ -96,19 +96,19 @@ impl Verifiers {
 /// Verifies client certificates, and optionally the client's group.
 #[derive(Debug)]
 pub(super) struct ClientVerifier {
-    trust: Arc<Trust>,
+    trust: Arc<TrustStore>,
     group: Option<GroupId>,
     required: bool,
 }
 
 impl ClientVerifier {
     /// Also accepts clients without a certificate.
-    pub(super) fn optional(trust: Arc<Trust>) -> Arc<Self> {
+    pub(super) fn optional(trust: Arc<TrustStore>) -> Arc<Self> {
         Arc::new(Self { trust, group: None, required: false })
     }
 
     /// Accepts only agents of one group.
-    pub(super) fn members(trust: Arc<Trust>, group: GroupId) -> Arc<Self> {
+    pub(super) fn group_members(trust: Arc<TrustStore>, group: GroupId) -> Arc<Self> {
         Arc::new(Self { trust, group: Some(group), required: true })
     }
 }
@@ -140,7 +140,7 @@ impl ClientCertVerifier for ClientVerifier {
 /// Verifies server certificates, and optionally the server's group.
 #[derive(Debug)]
 pub(super) struct ServerVerifier {
-    trust: Arc<Trust>,
+    trust: Arc<TrustStore>,
     group: Option<GroupId>,
     /// CA names sent in the `ClientHello`, so that a gateway with two certificates presents the trusted one.
     hints: Option<Vec<DistinguishedName>>,
@@ -148,24 +148,28 @@ pub(super) struct ServerVerifier {
 
 impl ServerVerifier {
     /// Accepts any server whose certificate is valid for the server name.
-    pub(super) fn anybody(trust: Arc<Trust>) -> Arc<Self> {
+    pub(super) fn any_identity(trust: Arc<TrustStore>) -> Arc<Self> {
         Self::new(trust, None)
     }
 
     /// Also requires the server to be an agent of `group`.
-    pub(super) fn members(trust: Arc<Trust>, group: GroupId) -> Arc<Self> {
+    pub(super) fn group_members(trust: Arc<TrustStore>, group: GroupId) -> Arc<Self> {
         Self::new(trust, Some(group))
     }
 
-    fn new(trust: Arc<Trust>, group: Option<GroupId>) -> Arc<Self> {
-        let own = trust.current.load().own.clone();
-        Arc::new(Self { trust, group, hints: Some(own).filter(|own| !own.is_empty()) })
+    fn new(trust: Arc<TrustStore>, group: Option<GroupId>) -> Arc<Self> {
+        let internal_roots = trust.current.load().internal_roots.clone();
+        Arc::new(Self {
+            trust,
+            group,
+            hints: Some(internal_roots).filter(|internal_roots| !internal_roots.is_empty()),
+        })
     }
 }
 
 /// Returns whether `name` is the subject of a gateway's internal CA. All such names share a prefix.
-pub(super) fn is_own_root(name: &DistinguishedName) -> bool {
-    name.as_ref().windows(ROOT_NAME.len()).any(|part| part == ROOT_NAME.as_bytes())
+pub(super) fn is_internal_root(name: &DistinguishedName) -> bool {
+    name.as_ref().windows(ROOT_NAME_PREFIX.len()).any(|part| part == ROOT_NAME_PREFIX.as_bytes())
 }
 
 impl ServerCertVerifier for ServerVerifier {
@@ -195,5 +199,5 @@ fn expect_group(leaf: &[u8], group: Option<GroupId>, now: UnixTime) -> Result<()
     let now = UNIX_EPOCH + Duration::from_secs(now.as_secs());
     PeerIdentity::from_leaf(leaf, now)
         .and_then(|peer| peer.expect_group(group))
-        .map_err(|refused| Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(refused)))))
+        .map_err(|error| Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(error)))))
 }

@@ -31,7 +31,7 @@ pub enum DialError {
     /// The outbound proxy failed or refused to connect.
     #[error(transparent)]
     Proxy(#[from] ProxyError),
-    #[error("{step} timed out after {}", warren_core::text::duration(*after))]
+    #[error("{step} timed out after {}", warren_core::text::display_duration(*after))]
     Timeout { step: &'static str, after: Duration },
     #[error("TLS handshake with {host} failed: {failure}")]
     Tls {
@@ -66,7 +66,7 @@ impl DialError {
         }
     }
 
-    pub(super) fn of_connect(address: String, source: io::Error) -> Self {
+    pub(super) fn from_connect_error(address: String, source: io::Error) -> Self {
         match source.kind() {
             io::ErrorKind::ConnectionRefused => Self::Refused { address, source },
             _ => Self::Connect { address, source },
@@ -74,7 +74,7 @@ impl DialError {
     }
 
     /// Wraps an error from the TLS handshake with `host`.
-    pub fn of_tls(host: &str, source: io::Error) -> Self {
+    pub fn from_tls_error(host: &str, source: io::Error) -> Self {
         let failure =
             TlsFailure::find(&source).unwrap_or_else(|| TlsFailure::Other("connection lost".to_owned()));
         Self::Tls { host: host.to_owned(), failure, source: Box::new(source) }
@@ -82,7 +82,7 @@ impl DialError {
 
     /// Wraps an error from the upgrade request. It may be a TLS error, because a TLS 1.3 client learns only
     /// after the handshake that the server rejected its certificate.
-    pub fn of_upgrade(host: &str, source: hyper::Error) -> Self {
+    pub fn from_upgrade_error(host: &str, source: hyper::Error) -> Self {
         match TlsFailure::find(&source) {
             Some(failure) => Self::Tls { host: host.to_owned(), failure, source: Box::new(source) },
             None => Self::Upgrade(source),

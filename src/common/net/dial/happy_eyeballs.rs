@@ -6,7 +6,7 @@ use futures_util::{StreamExt, stream::FuturesUnordered};
 use tokio::{net::TcpStream, time::sleep};
 
 /// Delay before the next address is tried in parallel (RFC 8305, section 5).
-const HEAD_START: Duration = Duration::from_millis(250);
+const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
 /// Returns the first connection that succeeds. Attempts start in order, 250 ms apart or as soon as an earlier
 /// one fails. There is no overall timeout.
@@ -14,8 +14,8 @@ const HEAD_START: Duration = Duration::from_millis(250);
 /// # Errors
 ///
 /// Returns the most specific error if all attempts fail.
-pub async fn connect_first(places: Vec<SocketAddr>) -> io::Result<TcpStream> {
-    connect_first_by(places, TcpStream::connect).await
+pub async fn connect_first(addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
+    connect_first_with(addresses, TcpStream::connect).await
 }
 
 /// Like [`connect_first`], but makes each attempt with `connect`.
@@ -23,53 +23,53 @@ pub async fn connect_first(places: Vec<SocketAddr>) -> io::Result<TcpStream> {
 /// # Errors
 ///
 /// Returns the most specific error if all attempts fail.
-pub async fn connect_first_by<F: Future<Output = io::Result<TcpStream>>>(
-    places: Vec<SocketAddr>,
+pub async fn connect_first_with<F: Future<Output = io::Result<TcpStream>>>(
+    addresses: Vec<SocketAddr>,
     connect: impl Fn(SocketAddr) -> F,
 ) -> io::Result<TcpStream> {
-    if let [place] = places[..] {
+    if let [address] = addresses[..] {
         // There is nothing to race.
-        return connect(place).await;
+        return connect(address).await;
     }
-    let mut waiting = places.into_iter();
-    let mut running = FuturesUnordered::new();
-    let mut told: Option<io::Error> = None;
+    let mut remaining = addresses.into_iter();
+    let mut attempts = FuturesUnordered::new();
+    let mut best_error: Option<io::Error> = None;
     loop {
-        match waiting.next() {
-            Some(place) => running.push(connect(place)),
-            None if running.is_empty() => break,
+        match remaining.next() {
+            Some(address) => attempts.push(connect(address)),
+            None if attempts.is_empty() => break,
             None => {}
         }
-        let last = waiting.len() == 0;
+        let is_last = remaining.len() == 0;
         tokio::select! {
-            Some(ended) = running.next() => match ended {
+            Some(result) = attempts.next() => match result {
                 Ok(socket) => return Ok(socket),
-                Err(error) => told = Some(more_telling(told, error)),
+                Err(error) => best_error = Some(more_specific_error(best_error, error)),
             },
-            () = sleep(HEAD_START), if !last => {}
+            () = sleep(ATTEMPT_DELAY), if !is_last => {}
         }
     }
-    Err(told.unwrap_or_else(|| io::Error::other("no address to connect to")))
+    Err(best_error.unwrap_or_else(|| io::Error::other("no address to connect to")))
 }
 
 /// Alternates IPv6 and IPv4 addresses, starting with the family of the first (RFC 8305, section 4).
-pub(super) fn by_turns(places: Vec<SocketAddr>) -> Vec<SocketAddr> {
-    let first_is_v6 = places.first().is_some_and(SocketAddr::is_ipv6);
+pub(super) fn interleave_families(addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
+    let first_is_v6 = addresses.first().is_some_and(SocketAddr::is_ipv6);
     let (first, second): (Vec<_>, Vec<_>) =
-        places.into_iter().partition(|place| place.is_ipv6() == first_is_v6);
+        addresses.into_iter().partition(|address| address.is_ipv6() == first_is_v6);
     let (mut first, mut second) = (first.into_iter(), second.into_iter());
-    let mut turns = Vec::new();
+    let mut interleaved = Vec::new();
     loop {
         let (one, other) = (first.next(), second.next());
         if one.is_none() && other.is_none() {
-            return turns;
+            return interleaved;
         }
-        turns.extend(one.into_iter().chain(other));
+        interleaved.extend(one.into_iter().chain(other));
     }
 }
 
 /// Prefers "connection refused", which proves that the host exists, over errors such as "no route to host".
-fn more_telling(earlier: Option<io::Error>, later: io::Error) -> io::Error {
+fn more_specific_error(earlier: Option<io::Error>, later: io::Error) -> io::Error {
     match earlier {
         Some(earlier) if earlier.kind() == io::ErrorKind::ConnectionRefused => earlier,
         _ => later,

@@ -1,6 +1,6 @@
 //! The conventional proxy environment variables, and the syntax of `NO_PROXY`.
 
-use warren_core::destination::{DestinationError, Pattern};
+use warren_core::destination::{DestinationError, DestinationPattern};
 
 /// The name and value of the first variable that names a proxy for HTTPS. The value may contain a password.
 pub fn proxy_url() -> Option<(&'static str, String)> {
@@ -13,7 +13,7 @@ pub fn no_proxy() -> Option<String> {
 }
 
 /// Parses a list separated by commas or spaces. Returns the patterns and the unsupported entries.
-pub fn parse_no_proxy(list: &str) -> (Vec<Pattern>, Vec<String>) {
+pub fn parse_no_proxy(list: &str) -> (Vec<DestinationPattern>, Vec<String>) {
     let (mut patterns, mut ignored) = (Vec::new(), Vec::new());
     for entry in list.split([',', ' ']).filter(|entry| !entry.is_empty()) {
         match parse_no_proxy_entry(entry) {
@@ -28,8 +28,8 @@ pub fn parse_no_proxy(list: &str) -> (Vec<Pattern>, Vec<String>) {
 ///
 /// # Errors
 ///
-/// Fails if `entry` is not a valid [`Pattern`].
-pub fn parse_no_proxy_entry(entry: &str) -> Result<Pattern, DestinationError> {
+/// Fails if `entry` is not a valid [`DestinationPattern`].
+pub fn parse_no_proxy_entry(entry: &str) -> Result<DestinationPattern, DestinationError> {
     if entry.starts_with('.') { format!("*{entry}").parse() } else { entry.parse() }
 }
 

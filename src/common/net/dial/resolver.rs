@@ -16,39 +16,48 @@ use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 
 /// Only lookups slower than this are cached, because they may have outlasted a caller's timeout.
-const SLOW: Duration = Duration::from_millis(800);
+const SLOW_LOOKUP_THRESHOLD: Duration = Duration::from_millis(800);
 /// How long the result of a slow lookup is cached.
-const KEPT_FOR: Duration = Duration::from_secs(60);
+const CACHE_TTL: Duration = Duration::from_secs(60);
 /// A cached result older than this is still returned, but triggers a new lookup in the background.
-const FRESH_FOR: Duration = Duration::from_secs(10);
+const REFRESH_AGE: Duration = Duration::from_secs(10);
 
 /// A cloneable form of `io::Result<Vec<IpAddr>>`.
-type Answer = Result<Vec<IpAddr>, (io::ErrorKind, String)>;
-type Ask = dyn Fn(&str) -> io::Result<Vec<IpAddr>> + Send + Sync;
+type LookupResult = Result<Vec<IpAddr>, (io::ErrorKind, String)>;
+type LookupFn = dyn Fn(&str) -> io::Result<Vec<IpAddr>> + Send + Sync;
 
 /// Resolves host names. Concurrency is limited because each lookup blocks a thread. Cheap to clone.
 #[derive(Clone)]
 pub struct Resolver {
-    ask: Arc<Ask>,
-    known: Arc<Mutex<HashMap<String, Name>>>,
-    free: Arc<Semaphore>,
+    lookup_fn: Arc<LookupFn>,
+    hosts: Arc<Mutex<HashMap<String, HostState>>>,
+    permits: Arc<Semaphore>,
 }
 
 /// Exists only while a host has a lookup in flight or a cached result.
 #[derive(Debug, Default)]
-struct Name {
-    running: Option<watch::Receiver<Option<Answer>>>,
-    kept: Option<(Vec<IpAddr>, Instant)>,
+struct HostState {
+    in_flight: Option<watch::Receiver<Option<LookupResult>>>,
+    cached: Option<(Vec<IpAddr>, Instant)>,
 }
 
 impl Resolver {
     /// Creates a resolver that runs at most `max_concurrency` lookups at once.
-    pub fn new(at_once: usize) -> Self {
-        Self::asking(at_once, |host| Ok((host, 0).to_socket_addrs()?.map(|place| place.ip()).collect()))
+    pub fn new(max_concurrency: usize) -> Self {
+        Self::with_lookup_fn(max_concurrency, |host| {
+            Ok((host, 0).to_socket_addrs()?.map(|address| address.ip()).collect())
+        })
     }
 
-    fn asking(at_once: usize, ask: impl Fn(&str) -> io::Result<Vec<IpAddr>> + Send + Sync + 'static) -> Self {
-        Self { ask: Arc::new(ask), known: Arc::default(), free: Arc::new(Semaphore::new(at_once)) }
+    fn with_lookup_fn(
+        max_concurrency: usize,
+        lookup_fn: impl Fn(&str) -> io::Result<Vec<IpAddr>> + Send + Sync + 'static,
+    ) -> Self {
+        Self {
+            lookup_fn: Arc::new(lookup_fn),
+            hosts: Arc::default(),
+            permits: Arc::new(Semaphore::new(max_concurrency)),
+        }
     }
 
     /// Resolves a host name or IP address to at least one address, in the system's order.
@@ -59,77 +68,80 @@ impl Resolver {
     /// # Errors
     ///
     /// Fails if the lookup fails or returns no address.
-    pub async fn addresses(&self, host: &str) -> io::Result<Vec<IpAddr>> {
+    pub async fn resolve(&self, host: &str) -> io::Result<Vec<IpAddr>> {
         if let Ok(literal) = host.parse() {
             return Ok(vec![literal]);
         }
-        let mut running = {
-            let mut known = self.known.lock();
-            let name = known.entry(host.to_owned()).or_default();
-            let kept = name.kept.as_ref().filter(|(_, at)| at.elapsed() < KEPT_FOR);
-            if let Some((addresses, _)) = kept.filter(|(_, at)| at.elapsed() < FRESH_FOR) {
+        let mut in_flight = {
+            let mut hosts = self.hosts.lock();
+            let name = hosts.entry(host.to_owned()).or_default();
+            let cached = name.cached.as_ref().filter(|(_, at)| at.elapsed() < CACHE_TTL);
+            if let Some((addresses, _)) = cached.filter(|(_, at)| at.elapsed() < REFRESH_AGE) {
                 return Ok(addresses.clone());
             }
             // The lookup task is gone if its runtime has shut down.
-            name.running.take_if(|running| running.has_changed().is_err());
-            let running = name.running.get_or_insert_with(|| self.start(host.to_owned()));
-            if let Some((addresses, _)) = kept {
+            name.in_flight.take_if(|in_flight| in_flight.has_changed().is_err());
+            let in_flight = name.in_flight.get_or_insert_with(|| self.spawn_lookup(host.to_owned()));
+            if let Some((addresses, _)) = cached {
                 return Ok(addresses.clone());
             }
-            running.clone()
+            in_flight.clone()
         };
         let stopped = |_| io::Error::other("the DNS lookup was canceled");
-        let answer = running.wait_for(Option::is_some).await.map_err(stopped)?.clone();
-        answer.unwrap_or_else(nothing).map_err(|(kind, told)| io::Error::new(kind, told))
+        let result = in_flight.wait_for(Option::is_some).await.map_err(stopped)?.clone();
+        result.unwrap_or_else(no_addresses_error).map_err(|(kind, message)| io::Error::new(kind, message))
     }
 
-    fn start(&self, host: String) -> watch::Receiver<Option<Answer>> {
-        let (tell, running) = watch::channel(None);
+    fn spawn_lookup(&self, host: String) -> watch::Receiver<Option<LookupResult>> {
+        let (sender, in_flight) = watch::channel(None);
         let this = self.clone();
         tokio::spawn(async move {
-            let begun = Instant::now();
-            let answer = this.look_up(host.clone()).await;
-            this.note(&host, &answer, begun.elapsed());
-            tell.send_replace(Some(answer));
+            let started = Instant::now();
+            let result = this.run_lookup(host.clone()).await;
+            this.record_result(&host, &result, started.elapsed());
+            sender.send_replace(Some(result));
         });
-        running
+        in_flight
     }
 
-    async fn look_up(&self, host: String) -> Answer {
-        let permit = self.free.clone().acquire_owned().await;
-        let ask = self.ask.clone();
-        let asked = tokio::task::spawn_blocking(move || {
-            let _held = permit;
-            ask(&host)
+    async fn run_lookup(&self, host: String) -> LookupResult {
+        let permit = self.permits.clone().acquire_owned().await;
+        let lookup_fn = self.lookup_fn.clone();
+        let task = tokio::task::spawn_blocking(move || {
+            let _permit = permit;
+            lookup_fn(&host)
         });
-        let answer = asked.await.map_err(io::Error::other).flatten();
-        let addresses = answer.map_err(|error| (error.kind(), error.to_string()))?;
-        if addresses.is_empty() { nothing() } else { Ok(addresses) }
+        let result = task.await.map_err(io::Error::other).flatten();
+        let addresses = result.map_err(|error| (error.kind(), error.to_string()))?;
+        if addresses.is_empty() { no_addresses_error() } else { Ok(addresses) }
     }
 
-    fn note(&self, host: &str, answer: &Answer, took: Duration) {
-        let mut known = self.known.lock();
-        if let Some(name) = known.get_mut(host) {
-            name.running = None;
-            match answer {
-                Ok(addresses) if took > SLOW => name.kept = Some((addresses.clone(), Instant::now())),
-                Ok(_) => name.kept = None,
+    fn record_result(&self, host: &str, result: &LookupResult, elapsed: Duration) {
+        let mut hosts = self.hosts.lock();
+        if let Some(name) = hosts.get_mut(host) {
+            name.in_flight = None;
+            match result {
+                Ok(addresses) if elapsed > SLOW_LOOKUP_THRESHOLD => {
+                    name.cached = Some((addresses.clone(), Instant::now()))
+                }
+                Ok(_) => name.cached = None,
                 // Keep serving the cached result until it expires.
                 Err(_) => {}
             }
         }
-        let is_kept = |name: &Name| name.kept.as_ref().is_some_and(|(_, at)| at.elapsed() < KEPT_FOR);
-        known.retain(|_, name| name.running.is_some() || is_kept(name));
+        let is_cached =
+            |name: &HostState| name.cached.as_ref().is_some_and(|(_, at)| at.elapsed() < CACHE_TTL);
+        hosts.retain(|_, name| name.in_flight.is_some() || is_cached(name));
     }
 }
 
-fn nothing() -> Answer {
+fn no_addresses_error() -> LookupResult {
     Err((io::ErrorKind::NotFound, "no addresses found".to_owned()))
 }
 
 impl fmt::Debug for Resolver {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Resolver").field("known", &self.known).finish_non_exhaustive()
+        f.debug_struct("Resolver").field("known", &self.hosts).finish_non_exhaustive()
     }
 }
 
@@ -145,43 +157,43 @@ mod tests {
     use super::*;
 
     /// A resolver that takes `delay` and returns `10.0.0.N` for its Nth lookup.
-    fn resolver(takes: Duration) -> (Resolver, Arc<AtomicU8>) {
-        let asked = Arc::new(AtomicU8::new(0));
-        let count = asked.clone();
-        let resolver = Resolver::asking(4, move |_| {
+    fn resolver(delay: Duration) -> (Resolver, Arc<AtomicU8>) {
+        let lookups = Arc::new(AtomicU8::new(0));
+        let count = lookups.clone();
+        let resolver = Resolver::with_lookup_fn(4, move |_| {
             let number = count.fetch_add(1, Relaxed);
             // Used as a sleep: nothing is ever sent.
-            let _ = channel::<()>().1.recv_timeout(takes);
+            let _ = channel::<()>().1.recv_timeout(delay);
             Ok(vec![[10, 0, 0, number].into()])
         });
-        (resolver, asked)
+        (resolver, lookups)
     }
 
     #[tokio::test]
-    async fn an_answer_that_came_too_late_serves_the_next_one() {
-        let (resolver, asked) = resolver(SLOW + Duration::from_millis(100));
-        let patience = Duration::from_millis(50);
+    async fn slow_result_is_cached_for_later_callers() {
+        let (resolver, lookups) = resolver(SLOW_LOOKUP_THRESHOLD + Duration::from_millis(100));
+        let short_timeout = Duration::from_millis(50);
         for _ in 0..3 {
-            timeout(patience, resolver.addresses("db")).await.unwrap_err();
+            timeout(short_timeout, resolver.resolve("db")).await.unwrap_err();
         }
-        resolver.addresses("db").await.unwrap();
-        let kept = timeout(patience, resolver.addresses("db")).await.expect("cached").unwrap();
-        assert_eq!((kept, asked.load(Relaxed)), (vec![[10, 0, 0, 0].into()], 1));
+        resolver.resolve("db").await.unwrap();
+        let cached = timeout(short_timeout, resolver.resolve("db")).await.expect("cached").unwrap();
+        assert_eq!((cached, lookups.load(Relaxed)), (vec![[10, 0, 0, 0].into()], 1));
     }
 
     #[tokio::test]
-    async fn a_quick_answer_is_not_kept() {
+    async fn fast_result_is_not_cached() {
         let (resolver, _) = resolver(Duration::ZERO);
         for number in 0..3 {
-            assert_eq!(resolver.addresses("db").await.unwrap(), [IpAddr::from([10, 0, 0, number])]);
+            assert_eq!(resolver.resolve("db").await.unwrap(), [IpAddr::from([10, 0, 0, number])]);
         }
-        assert!(resolver.known.lock().is_empty());
+        assert!(resolver.hosts.lock().is_empty());
     }
 
     #[tokio::test]
-    async fn an_address_is_its_own_and_no_address_is_an_error() {
-        let resolver = Resolver::asking(1, |_| Ok(Vec::new()));
-        assert_eq!(resolver.addresses("::1").await.unwrap(), [IpAddr::from([0, 0, 0, 0, 0, 0, 0, 1])]);
-        assert_eq!(resolver.addresses("db").await.unwrap_err().kind(), io::ErrorKind::NotFound);
+    async fn literal_skips_lookup_and_empty_result_fails() {
+        let resolver = Resolver::with_lookup_fn(1, |_| Ok(Vec::new()));
+        assert_eq!(resolver.resolve("::1").await.unwrap(), [IpAddr::from([0, 0, 0, 0, 0, 0, 0, 1])]);
+        assert_eq!(resolver.resolve("db").await.unwrap_err().kind(), io::ErrorKind::NotFound);
     }
 }

@@ -26,7 +26,7 @@ async fn serve_once(response: &'static str) -> (String, JoinHandle<String>) {
 }
 
 async fn get(url: &str, proxy: ProxySelection<'_>) -> Result<HttpResponse, HttpError> {
-    let config = tls::client_config(&Judgement::Pin([0; 32]), None).unwrap();
+    let config = tls::client_config(&CertVerification::Pin([0; 32]), None).unwrap();
     send(Request::get(url), Vec::new(), ServerTrust::Custom(Arc::new(config)), proxy).await
 }
 

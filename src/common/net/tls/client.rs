@@ -20,11 +20,11 @@ use tokio::net::TcpStream;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::{
-    client_cert::OwnCertificate,
+    client_cert::ClientCertificate,
     error::{TargetTlsError, describe_tls_error},
     peer::PolicyVerifier,
     stream::TlsStream,
-    verify::{Judgement, verifier},
+    verify::{CertVerification, verifier},
 };
 
 /// Performs a TLS 1.2 or 1.3 client handshake with `host`. Has no timeout.
@@ -35,10 +35,10 @@ use super::{
 pub async fn connect(
     socket: TcpStream,
     host: &str,
-    judgement: &Judgement,
+    verification: &CertVerification,
     alpn: Option<&str>,
 ) -> Result<TlsStream, TargetTlsError> {
-    connect_as(None, socket, host, judgement, alpn).await
+    connect_with_client_cert(None, socket, host, verification, alpn).await
 }
 
 /// Like [`connect`], but presents `client_cert` if the server requests a certificate.
@@ -47,27 +47,27 @@ pub async fn connect(
 ///
 /// Fails like [`connect`], and with [`TargetTlsError::Untrusted`] if the client certificate's policy does not
 /// trust the server.
-pub async fn connect_as(
-    own: Option<OwnCertificate>,
+pub async fn connect_with_client_cert(
+    client_cert: Option<ClientCertificate>,
     socket: TcpStream,
     host: &str,
-    judgement: &Judgement,
+    verification: &CertVerification,
     alpn: Option<&str>,
 ) -> Result<TlsStream, TargetTlsError> {
     let name = server_name(host)?;
-    let mut config = client_config(judgement, alpn)?;
+    let mut config = client_config(verification, alpn)?;
     let mut policy_verifier = None;
-    if let Some(OwnCertificate { resolver, anchors }) = own {
+    if let Some(ClientCertificate { resolver, anchors }) = client_cert {
         config.client_auth_cert_resolver = resolver;
         if let Some(policy) = anchors {
-            let inner = verifier(judgement, Arc::new(default_provider()))?;
-            let both = Arc::new(PolicyVerifier { inner, policy, refused: AtomicBool::new(false) });
-            config.dangerous().set_certificate_verifier(both.clone());
-            policy_verifier = Some(both);
+            let inner = verifier(verification, Arc::new(default_provider()))?;
+            let combined = Arc::new(PolicyVerifier { inner, policy, rejected: AtomicBool::new(false) });
+            config.dangerous().set_certificate_verifier(combined.clone());
+            policy_verifier = Some(combined);
         }
     }
     TlsStream::connect(Arc::new(config), name, socket).await.map_err(|error| {
-        if policy_verifier.is_some_and(|verifier| verifier.refused.load(Relaxed)) {
+        if policy_verifier.is_some_and(|verifier| verifier.rejected.load(Relaxed)) {
             TargetTlsError::Untrusted
         } else {
             TargetTlsError::Handshake(describe_tls_error(error))
@@ -81,17 +81,17 @@ pub async fn connect_as(
 /// # Errors
 ///
 /// Fails if `host` is not a valid server name or the CA certificates are invalid.
-pub fn older(
+pub fn tls12_client_config(
     host: &str,
-    judgement: &Judgement,
+    verification: &CertVerification,
 ) -> Result<(Arc<ClientConfig>, ServerName<'static>), TargetTlsError> {
     let name = server_name(host)?;
-    Ok((Arc::new(config(judgement, &[&TLS12])?), name))
+    Ok((Arc::new(config(verification, &[&TLS12])?), name))
 }
 
 /// Builds a configuration for TLS 1.2 and 1.3 without a client certificate.
 pub(crate) fn client_config(
-    verification: &Judgement,
+    verification: &CertVerification,
     alpn: Option<&str>,
 ) -> Result<ClientConfig, TargetTlsError> {
     let mut config = config(verification, &[&TLS13, &TLS12])?;
@@ -104,11 +104,11 @@ fn server_name(host: &str) -> Result<ServerName<'static>, TargetTlsError> {
 }
 
 fn config(
-    judgement: &Judgement,
+    verification: &CertVerification,
     versions: &[&'static SupportedProtocolVersion],
 ) -> Result<ClientConfig, TargetTlsError> {
     let provider = Arc::new(default_provider());
-    let verifier = verifier(judgement, provider.clone())?;
+    let verifier = verifier(verification, provider.clone())?;
     let builder = ClientConfig::builder_with_provider(provider).with_protocol_versions(versions);
     let builder = builder.map_err(|error| TargetTlsError::Handshake(io::Error::other(error)))?;
     let mut config = builder.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth();
@@ -119,7 +119,7 @@ fn config(
 
 /// Returns the `tls-server-end-point` channel binding (RFC 5929, section 4) for a DER server certificate, or
 /// `None` if none is defined for its signature algorithm, as for Ed25519.
-pub fn end_point(leaf: &[u8]) -> Option<Vec<u8>> {
+pub fn channel_binding(leaf: &[u8]) -> Option<Vec<u8>> {
     let (_, certificate) = X509Certificate::from_der(leaf).ok()?;
     let algorithm = match certificate.signature_algorithm.algorithm.to_id_string().as_str() {
         // RSA and ECDSA signature OIDs. The RFC replaces MD5 and SHA-1 with SHA-256.

@@ -13,14 +13,14 @@ use warren_core::secret_policy::SecretPolicy;
 
 /// A client certificate chain with its private key.
 #[derive(Debug)]
-pub struct OwnCertificate {
+pub struct ClientCertificate {
     pub(super) resolver: Arc<SingleCertAndKey>,
     pub(super) anchors: Option<Arc<SecretPolicy>>,
 }
 
 /// A secret is not a valid client certificate and key. Causes are omitted because they may quote the secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
-pub enum OwnCertificateError {
+pub enum ClientCertificateError {
     #[error("no PEM-encoded certificate found")]
     Certificate,
     #[error("no usable private key found; include an unencrypted PEM-encoded key")]
@@ -29,23 +29,24 @@ pub enum OwnCertificateError {
     Mismatch,
 }
 
-impl OwnCertificate {
+impl ClientCertificate {
     /// Parses a PEM certificate chain and its key. With `anchors`, the certificate is presented only to a
     /// server that this policy trusts.
     ///
     /// # Errors
     ///
     /// Fails if the certificate or the key is missing or unusable, or if they do not match.
-    pub fn read(pem: &[u8], anchors: Option<Arc<SecretPolicy>>) -> Result<Self, OwnCertificateError> {
+    pub fn from_pem(pem: &[u8], anchors: Option<Arc<SecretPolicy>>) -> Result<Self, ClientCertificateError> {
         let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
-        let chain = chain.ok().filter(|chain| !chain.is_empty()).ok_or(OwnCertificateError::Certificate)?;
+        let chain =
+            chain.ok().filter(|chain| !chain.is_empty()).ok_or(ClientCertificateError::Certificate)?;
         let key = PrivateKeyDer::from_pem_slice(pem).ok().and_then(|key| any_supported_type(&key).ok());
-        let own = CertifiedKey::new(chain, key.ok_or(OwnCertificateError::Key)?);
+        let certified_key = CertifiedKey::new(chain, key.ok_or(ClientCertificateError::Key)?);
         // Leave all other validation to the server. Many accept X.509 v1 certificates, which rustls cannot
         // parse.
-        if own.keys_match() == Err(InconsistentKeys::KeyMismatch.into()) {
-            return Err(OwnCertificateError::Mismatch);
+        if certified_key.keys_match() == Err(InconsistentKeys::KeyMismatch.into()) {
+            return Err(ClientCertificateError::Mismatch);
         }
-        Ok(Self { resolver: Arc::new(own.into()), anchors })
+        Ok(Self { resolver: Arc::new(certified_key.into()), anchors })
     }
 }

@@ -31,7 +31,7 @@ pub enum TlsFailure {
     WrongName,
     /// The server sent an alert about the client certificate, such as `certificate expired`.
     #[error("the server rejected the client certificate: {0}")]
-    OurCertificate(String),
+    ClientCertificateRejected(String),
     #[error("{0}")]
     Other(String),
 }
@@ -47,10 +47,10 @@ pub fn describe_tls_error(error: io::Error) -> io::Error {
 impl TlsFailure {
     /// Returns the TLS failure in the source chain of `error`, if there is one.
     pub fn find(error: &(dyn Error + 'static)) -> Option<Self> {
-        tls_error(error).map(Self::of)
+        find_rustls_error(error).map(Self::from_rustls)
     }
 
-    fn of(error: &rustls::Error) -> Self {
+    fn from_rustls(error: &rustls::Error) -> Self {
         use CertificateError as E;
         match error {
             rustls::Error::InvalidCertificate(error) => match error {
@@ -65,26 +65,26 @@ impl TlsFailure {
                 }
                 other => Self::Other(format!("invalid server certificate: {other}")),
             },
-            rustls::Error::AlertReceived(alert) => Self::of_alert(*alert),
+            rustls::Error::AlertReceived(alert) => Self::from_alert(*alert),
             other => Self::Other(other.to_string()),
         }
     }
 
     /// Describes an alert by its name in RFC 8446, section 6, or by its number if it is uncommon.
-    fn of_alert(alert: AlertDescription) -> Self {
+    fn from_alert(alert: AlertDescription) -> Self {
         use AlertDescription as A;
-        let ours = |name: &str| Self::OurCertificate(name.to_owned());
+        let cert_rejected = |name: &str| Self::ClientCertificateRejected(name.to_owned());
         let other = |name: &str| Self::Other(format!("the server sent TLS alert {name}"));
         match alert {
-            A::BadCertificate => ours("bad certificate"),
-            A::UnsupportedCertificate => ours("unsupported certificate"),
-            A::CertificateRevoked => ours("certificate revoked"),
-            A::CertificateExpired => ours("certificate expired"),
-            A::CertificateUnknown => ours("certificate unknown"),
-            A::CertificateRequired => ours("certificate required"),
-            A::UnknownCA => ours("unknown CA"),
-            A::AccessDenied => ours("access denied"),
-            A::DecryptError => ours("decrypt error"),
+            A::BadCertificate => cert_rejected("bad certificate"),
+            A::UnsupportedCertificate => cert_rejected("unsupported certificate"),
+            A::CertificateRevoked => cert_rejected("certificate revoked"),
+            A::CertificateExpired => cert_rejected("certificate expired"),
+            A::CertificateUnknown => cert_rejected("certificate unknown"),
+            A::CertificateRequired => cert_rejected("certificate required"),
+            A::UnknownCA => cert_rejected("unknown CA"),
+            A::AccessDenied => cert_rejected("access denied"),
+            A::DecryptError => cert_rejected("decrypt error"),
             A::HandshakeFailure => other("handshake_failure"),
             A::ProtocolVersion => other("protocol_version"),
             A::InternalError => other("internal_error"),
@@ -96,7 +96,7 @@ impl TlsFailure {
 }
 
 /// Finds the rustls error in a source chain, also inside `io::Error` wrappers.
-fn tls_error<'a>(mut error: &'a (dyn Error + 'static)) -> Option<&'a rustls::Error> {
+fn find_rustls_error<'a>(mut error: &'a (dyn Error + 'static)) -> Option<&'a rustls::Error> {
     loop {
         if let Some(found) = error.downcast_ref() {
             return Some(found);

@@ -11,24 +11,24 @@ use rustls::{SignatureScheme, crypto::WebPkiSupportedAlgorithms};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 /// Whether `signature` over `message` is valid for the public key in the DER certificate `leaf`.
-pub(super) fn has_signed(
+pub(super) fn is_signature_valid(
     leaf: &[u8],
     scheme: SignatureScheme,
     signature: &[u8],
     message: &[u8],
-    known: &WebPkiSupportedAlgorithms,
+    algorithms: &WebPkiSupportedAlgorithms,
 ) -> bool {
     let Ok((_, leaf)) = X509Certificate::from_der(leaf) else { return false };
     let key = &*leaf.public_key().subject_public_key.data;
-    let short = match scheme {
+    let legacy_rsa = match scheme {
         SignatureScheme::RSA_PKCS1_SHA256 => Some(&RSA_PKCS1_1024_8192_SHA256_FOR_LEGACY_USE_ONLY),
         SignatureScheme::RSA_PKCS1_SHA512 => Some(&RSA_PKCS1_1024_8192_SHA512_FOR_LEGACY_USE_ONLY),
         _ => None,
     };
-    let by_short =
-        short.is_some_and(|short| UnparsedPublicKey::new(short, key).verify(message, signature).is_ok());
-    let mut fitting = known.mapping.iter().filter(|(of, _)| *of == scheme).flat_map(|(_, all)| *all);
-    by_short || fitting.any(|algorithm| algorithm.verify_signature(key, message, signature).is_ok())
+    let is_valid_legacy = legacy_rsa
+        .is_some_and(|legacy_rsa| UnparsedPublicKey::new(legacy_rsa, key).verify(message, signature).is_ok());
+    let mut candidates = algorithms.mapping.iter().filter(|(of, _)| *of == scheme).flat_map(|(_, all)| *all);
+    is_valid_legacy || candidates.any(|algorithm| algorithm.verify_signature(key, message, signature).is_ok())
 }
 
 #[cfg(test)]
@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     /// An X.509 v1 certificate with a 1024-bit key, like the one that SQL Server generates.
-    const OLD: &[u8] = b"\
+    const LEGACY_CERT: &[u8] = b"\
 -----BEGIN CERTIFICATE-----\n\
 MIIByjCCATMCFF+bWsIJf9qxcasB0P3VSw2xT4bZMA0GCSqGSIb3DQEBCwUAMCMx\n\
 ITAfBgNVBAMMGFNTTF9TZWxmX1NpZ25lZF9GYWxsYmFjazAgFw0yNjEyMjIwMjU4\n\
@@ -54,16 +54,16 @@ wKZ/sRDf6xZMukskDfQLsfSXxuU542wFzghshvFs\n\
 -----END CERTIFICATE-----";
 
     #[test]
-    fn an_old_certificate_is_known_by_its_key() {
-        let leaf = CertificateDer::from_pem_slice(OLD).unwrap();
-        let known = default_provider().signature_verification_algorithms;
+    fn signature_of_v1_rsa_1024_certificate_is_verified() {
+        let leaf = CertificateDer::from_pem_slice(LEGACY_CERT).unwrap();
+        let algorithms = default_provider().signature_verification_algorithms;
         // Use the certificate's self-signature as test data.
-        let (_, read) = X509Certificate::from_der(&leaf).unwrap();
-        let (message, signature) = (read.tbs_certificate.as_ref(), &*read.signature_value.data);
-        let has = |scheme, message| has_signed(&leaf, scheme, signature, message, &known);
-        assert!(has(SignatureScheme::RSA_PKCS1_SHA256, message));
-        assert!(!has(SignatureScheme::RSA_PKCS1_SHA512, message));
-        assert!(!has(SignatureScheme::RSA_PKCS1_SHA256, &message[1..]));
-        assert!(!has(SignatureScheme::ECDSA_NISTP256_SHA256, message));
+        let (_, parsed) = X509Certificate::from_der(&leaf).unwrap();
+        let (message, signature) = (parsed.tbs_certificate.as_ref(), &*parsed.signature_value.data);
+        let is_valid = |scheme, message| is_signature_valid(&leaf, scheme, signature, message, &algorithms);
+        assert!(is_valid(SignatureScheme::RSA_PKCS1_SHA256, message));
+        assert!(!is_valid(SignatureScheme::RSA_PKCS1_SHA512, message));
+        assert!(!is_valid(SignatureScheme::RSA_PKCS1_SHA256, &message[1..]));
+        assert!(!is_valid(SignatureScheme::ECDSA_NISTP256_SHA256, message));
     }
 }

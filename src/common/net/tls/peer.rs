@@ -22,7 +22,7 @@ use warren_core::secret_policy::{SecretPolicy, ServerPin};
 
 use super::{
     stream::TlsStream,
-    verify::{by_roots, public_roots, read_roots},
+    verify::{parse_roots, system_roots, webpki_verifier},
 };
 
 /// The server at the other end of a completed TLS handshake.
@@ -35,11 +35,11 @@ pub struct TlsPeer {
 }
 
 /// A connection carries at most a client certificate and one other credential.
-const TRUSTED_MAX: usize = 2;
+const MAX_CACHED_POLICIES: usize = 2;
 
 impl TlsPeer {
     /// Captures the certificate chain that the server of `stream` presented.
-    pub fn of(stream: &TlsStream) -> Self {
+    pub fn from_stream(stream: &TlsStream) -> Self {
         Self::with_chain(stream.peer_certificates().unwrap_or_default().to_vec())
     }
 
@@ -51,7 +51,7 @@ impl TlsPeer {
     /// policy's CA. The system's roots count only for a policy that has neither pins nor a CA.
     pub fn is_trusted_by(&self, policy: &Arc<SecretPolicy>, server_name: &str) -> bool {
         let mut trusted = self.trusted.lock();
-        if trusted.iter().any(|(known, name)| known == policy && name == server_name) {
+        if trusted.iter().any(|(cached, name)| cached == policy && name == server_name) {
             return true;
         }
         let (Some((leaf, intermediates)), Ok(name)) =
@@ -62,7 +62,7 @@ impl TlsPeer {
         let is_trusted = is_trusted(policy, leaf, intermediates, &name);
         if is_trusted {
             trusted.insert(0, (policy.clone(), server_name.to_owned()));
-            trusted.truncate(TRUSTED_MAX);
+            trusted.truncate(MAX_CACHED_POLICIES);
         }
         is_trusted
     }
@@ -79,10 +79,10 @@ fn is_trusted(
         return true;
     }
     let roots = match &policy.server_ca {
-        Some(pem) => read_roots(pem).ok(),
-        None => policy.server_pins.is_empty().then(public_roots),
+        Some(pem) => parse_roots(pem).ok(),
+        None => policy.server_pins.is_empty().then(system_roots),
     };
-    let verifier = roots.and_then(|roots| by_roots(roots, Arc::new(default_provider())).ok());
+    let verifier = roots.and_then(|roots| webpki_verifier(roots, Arc::new(default_provider())).ok());
     verifier.is_some_and(|verifier| {
         verifier.verify_server_cert(leaf, intermediates, name, &[], UnixTime::now()).is_ok()
     })
@@ -95,7 +95,7 @@ pub(super) struct PolicyVerifier {
     pub(super) inner: Arc<dyn ServerCertVerifier>,
     pub(super) policy: Arc<SecretPolicy>,
     /// Set if the policy, not `inner`, rejected the server.
-    pub(super) refused: AtomicBool,
+    pub(super) rejected: AtomicBool,
 }
 
 impl ServerCertVerifier for PolicyVerifier {
@@ -111,7 +111,7 @@ impl ServerCertVerifier for PolicyVerifier {
         if is_trusted(&self.policy, leaf, intermediates, name) {
             return Ok(verified);
         }
-        self.refused.store(true, Relaxed);
+        self.rejected.store(true, Relaxed);
         Err(Error::InvalidCertificate(CertificateError::ApplicationVerificationFailure))
     }
 
@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_policys_anchors_verify_a_server() {
+    fn server_is_trusted_only_by_policy_anchors() {
         let [own, other] =
             [(); 2].map(|()| generate_simple_self_signed(["db.corp".to_owned()]).unwrap().cert);
         let pin = |leaf: &[u8]| ServerPin(digest::digest(&digest::SHA256, leaf).as_ref().try_into().unwrap());
@@ -152,7 +152,7 @@ mod tests {
             "-----BEGIN CERTIFICATE-----\nnot base64!\n-----END CERTIFICATE-----\n",
             "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n",
         ]
-        .map(|pem| read_roots(pem).unwrap_err().to_string());
+        .map(|pem| parse_roots(pem).unwrap_err().to_string());
         assert!(errors.iter().all(|error| *error == errors[0]), "{errors:?}");
     }
 }

@@ -29,58 +29,58 @@ use tokio::{
     net::TcpStream,
 };
 
-mod direct;
 mod handshake;
-mod lent;
-mod library;
 mod outgoing;
-mod plain;
+mod plaintext;
+mod record_layer;
 mod records;
+mod rustls_records;
+mod shared_buffers;
 #[cfg(test)]
 mod tests;
 
-pub use handshake::Handshake;
-use lent::Lent;
-use outgoing::Outgoing;
-use plain::Plain;
-use records::{Records, Step};
+pub use handshake::EmbeddedHandshake;
+use outgoing::CiphertextBuffer;
+use plaintext::PlaintextQueue;
+use records::{RecordCodec, TlsProgress};
+use shared_buffers::SharedBuffers;
 
 /// Maximum size of one socket read, in bytes.
-const READ_MAX: usize = 256 * 1024;
+const MAX_READ_SIZE: usize = 256 * 1024;
 /// Minimum size of one socket read, in bytes. It fits a whole record.
-const READ_MIN: usize = 17 * 1024;
+const MIN_READ_SIZE: usize = 17 * 1024;
 
 /// A client or server TLS connection.
 #[derive(Debug)]
 pub struct TlsStream {
     socket: TcpStream,
-    records: Records,
-    keys: Keys,
+    records: RecordCodec,
+    key_extraction: KeyExtraction,
     /// Ciphertext that is not decrypted yet. Between reads, this is less than one record.
     incoming: BytesMut,
-    lent: Lent,
+    shared_buffers: SharedBuffers,
     /// Plaintext that did not fit into the reader's buffer.
-    plain: Plain,
-    outgoing: Outgoing,
+    plaintext: PlaintextQueue,
+    outgoing: CiphertextBuffer,
     /// Size of the next socket read, which adapts to the traffic.
-    room: usize,
-    ended: bool,
-    said_close: bool,
-    shown: Option<Arc<CertifiedKey>>,
+    read_size: usize,
+    received_close_notify: bool,
+    sent_close_notify: bool,
+    local_certificate: Option<Arc<CertifiedKey>>,
 }
 
 /// Whether the traffic keys are to be extracted from rustls for Warren's record layer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Keys {
+enum KeyExtraction {
     /// Not allowed, or already done.
-    Fixed,
+    Disabled,
     Allowed,
-    Wanted,
+    Requested,
 }
 
-impl Keys {
+impl KeyExtraction {
     const fn allowed_if(extraction: bool) -> Self {
-        if extraction { Self::Allowed } else { Self::Fixed }
+        if extraction { Self::Allowed } else { Self::Disabled }
     }
 }
 
@@ -95,9 +95,10 @@ impl TlsStream {
         name: ServerName<'static>,
         socket: TcpStream,
     ) -> io::Result<Self> {
-        let keys = Keys::allowed_if(config.enable_secret_extraction);
-        let session = UnbufferedClientConnection::new(config, name).map_err(broken)?;
-        Self::go_on(Records::Client(session.into()), keys, socket, BytesMut::new()).await
+        let key_extraction = KeyExtraction::allowed_if(config.enable_secret_extraction);
+        let session = UnbufferedClientConnection::new(config, name).map_err(to_io_error)?;
+        Self::finish_handshake(RecordCodec::Client(session.into()), key_extraction, socket, BytesMut::new())
+            .await
     }
 
     /// Performs a server handshake. Has no timeout.
@@ -106,7 +107,7 @@ impl TlsStream {
     ///
     /// Fails on an I/O error, or with `InvalidData` wrapping a `rustls::Error`.
     pub async fn accept(config: Arc<ServerConfig>, socket: TcpStream) -> io::Result<Self> {
-        Self::serve(config, socket, BytesMut::new()).await
+        Self::accept_buffered(config, socket, BytesMut::new()).await
     }
 
     /// Like [`Self::accept`], but selects the configuration from the ClientHello.
@@ -114,38 +115,38 @@ impl TlsStream {
     /// # Errors
     ///
     /// Fails like [`Self::accept`], and if the ClientHello is incomplete after 17 KiB.
-    pub async fn accept_by(
-        choose: impl FnOnce(&ClientHello<'_>) -> Arc<ServerConfig>,
+    pub async fn accept_with_selector(
+        select_config: impl FnOnce(&ClientHello<'_>) -> Arc<ServerConfig>,
         mut socket: TcpStream,
     ) -> io::Result<Self> {
-        let (mut acceptor, mut read) = (Acceptor::default(), BytesMut::with_capacity(READ_MIN));
+        let (mut acceptor, mut read) = (Acceptor::default(), BytesMut::with_capacity(MIN_READ_SIZE));
         let (config, shown) = loop {
             let from = read.len();
-            if from >= READ_MIN {
+            if from >= MIN_READ_SIZE {
                 return Err(io::Error::new(io::ErrorKind::InvalidData, "the TLS ClientHello is too large"));
             }
             if socket.read_buf(&mut read).await? == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
-            let mut fresh = &read[from..];
-            while acceptor.read_tls(&mut fresh)? > 0 {}
+            let mut unread = &read[from..];
+            while acceptor.read_tls(&mut unread)? > 0 {}
             match acceptor.accept() {
                 Ok(Some(accepted)) => {
-                    let config = choose(&accepted.client_hello());
+                    let config = select_config(&accepted.client_hello());
                     let shown = config.cert_resolver.resolve(accepted.client_hello());
                     break (config, shown);
                 }
                 Ok(None) => {}
                 Err((error, mut alert)) => {
-                    let mut told = Vec::new();
-                    alert.write_all(&mut told)?;
-                    socket.write_all(&told).await?;
-                    return Err(broken(error));
+                    let mut alert_bytes = Vec::new();
+                    alert.write_all(&mut alert_bytes)?;
+                    socket.write_all(&alert_bytes).await?;
+                    return Err(to_io_error(error));
                 }
             }
         };
-        let mut stream = Self::serve(config, socket, read).await?;
-        stream.shown = shown;
+        let mut stream = Self::accept_buffered(config, socket, read).await?;
+        stream.local_certificate = shown;
         Ok(stream)
     }
 
@@ -166,17 +167,17 @@ impl TlsStream {
     /// certificate, so both ends are authenticated.
     pub fn use_own_record_layer(&mut self) {
         let version = self.records.state().and_then(|state| state.protocol_version());
-        if self.keys == Keys::Allowed
+        if self.key_extraction == KeyExtraction::Allowed
             && version == Some(ProtocolVersion::TLSv1_3)
             && self.peer_certificates().is_some()
         {
-            self.keys = Keys::Wanted;
+            self.key_extraction = KeyExtraction::Requested;
         }
     }
 
     /// Whether Warren's record layer protects this connection, or is about to.
     pub fn has_own_record_layer(&self) -> bool {
-        self.keys == Keys::Wanted || matches!(self.records, Records::Direct(_))
+        self.key_extraction == KeyExtraction::Requested || matches!(self.records, RecordCodec::Own(_))
     }
 
     /// Reads from the socket and appends one plaintext chunk per record to `chunks`. Appends nothing at EOF.
@@ -184,19 +185,23 @@ impl TlsStream {
     /// # Errors
     ///
     /// Fails on an I/O or TLS error, or if the peer closes without `close_notify`.
-    pub fn poll_pieces(&mut self, cx: &mut Context<'_>, pieces: &mut Vec<BytesMut>) -> Poll<io::Result<()>> {
-        while self.plain.is_empty() && !self.ended {
-            ready!(self.poll_more(cx, None))?;
+    pub fn poll_read_chunks(
+        &mut self,
+        cx: &mut Context<'_>,
+        chunks: &mut Vec<BytesMut>,
+    ) -> Poll<io::Result<()>> {
+        while self.plaintext.is_empty() && !self.received_close_notify {
+            ready!(self.poll_read_and_decrypt(cx, None))?;
         }
-        let first = pieces.len();
-        self.plain.move_to(pieces);
-        self.lent.limit(&mut pieces[first..]);
+        let first = chunks.len();
+        self.plaintext.move_to(chunks);
+        self.shared_buffers.copy_if_over_limit(&mut chunks[first..]);
         Poll::Ready(Ok(()))
     }
 
     /// The DER certificate that this server presented. Only available after [`Self::accept_with_selector`].
-    pub fn shown(&self) -> Option<&CertificateDer<'static>> {
-        self.shown.as_ref()?.cert.first()
+    pub fn local_certificate(&self) -> Option<&CertificateDer<'static>> {
+        self.local_certificate.as_ref()?.cert.first()
     }
 
     /// The underlying TCP socket.
@@ -205,48 +210,57 @@ impl TlsStream {
     }
 
     /// Whether the peer has closed its side or the connection has failed. See [`is_peer_closed`].
-    pub fn has_ended(&self) -> bool {
-        has_ended(&self.socket)
+    pub fn is_peer_closed(&self) -> bool {
+        is_peer_closed(&self.socket)
     }
 
-    async fn serve(config: Arc<ServerConfig>, socket: TcpStream, incoming: BytesMut) -> io::Result<Self> {
-        let keys = Keys::allowed_if(config.enable_secret_extraction);
-        let session = UnbufferedServerConnection::new(config).map_err(broken)?;
-        Self::go_on(Records::Server(session.into()), keys, socket, incoming).await
+    async fn accept_buffered(
+        config: Arc<ServerConfig>,
+        socket: TcpStream,
+        incoming: BytesMut,
+    ) -> io::Result<Self> {
+        let key_extraction = KeyExtraction::allowed_if(config.enable_secret_extraction);
+        let session = UnbufferedServerConnection::new(config).map_err(to_io_error)?;
+        Self::finish_handshake(RecordCodec::Server(session.into()), key_extraction, socket, incoming).await
     }
 
     /// `incoming` holds handshake bytes that were already read from the socket.
-    async fn go_on(records: Records, keys: Keys, socket: TcpStream, incoming: BytesMut) -> io::Result<Self> {
+    async fn finish_handshake(
+        records: RecordCodec,
+        key_extraction: KeyExtraction,
+        socket: TcpStream,
+        incoming: BytesMut,
+    ) -> io::Result<Self> {
         let mut stream = Self {
             socket,
             records,
-            keys,
+            key_extraction,
             incoming,
-            lent: Lent::default(),
-            plain: Plain::default(),
-            outgoing: Outgoing::default(),
-            room: READ_MIN,
-            ended: false,
-            said_close: false,
-            shown: None,
+            shared_buffers: SharedBuffers::default(),
+            plaintext: PlaintextQueue::default(),
+            outgoing: CiphertextBuffer::default(),
+            read_size: MIN_READ_SIZE,
+            received_close_notify: false,
+            sent_close_notify: false,
+            local_certificate: None,
         };
         std::future::poll_fn(|cx| stream.poll_handshake(cx)).await?;
         // Release the handshake's buffer, which is much larger than an idle connection needs.
-        stream.outgoing = Outgoing::default();
+        stream.outgoing = CiphertextBuffer::default();
         Ok(stream)
     }
 
     fn poll_handshake(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         loop {
-            let step = self.decipher(None);
+            let step = self.decrypt(None);
             // Send even after an error, so that the peer receives the alert.
             let sent = ready!(self.poll_send(cx));
             match step? {
-                Step::NeedsMore => sent?,
-                Step::Open => return Poll::Ready(sent),
-                Step::Ended => return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into())),
+                TlsProgress::Handshaking => sent?,
+                TlsProgress::Open => return Poll::Ready(sent),
+                TlsProgress::Closed => return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into())),
             }
-            if ready!(self.poll_receive(cx, READ_MIN))? == 0 {
+            if ready!(self.poll_receive(cx, MIN_READ_SIZE))? == 0 {
                 return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into()));
             }
         }
@@ -254,55 +268,59 @@ impl TlsStream {
 
     /// Reads ciphertext from the socket. Returns the number of bytes read, or 0 at EOF.
     fn poll_receive(&mut self, cx: &mut Context<'_>, wanted: usize) -> Poll<io::Result<usize>> {
-        self.lent.collect();
+        self.shared_buffers.release_unreferenced();
         if self.incoming.is_empty() && self.socket.poll_read_ready(cx)?.is_pending() {
             // An idle connection holds no buffer.
-            self.lent.renew(&mut self.incoming, 0);
+            self.shared_buffers.replace_buffer(&mut self.incoming, 0);
             return Poll::Pending;
         }
-        let room = self.room.min(wanted.max(READ_MIN));
+        let read_size = self.read_size.min(wanted.max(MIN_READ_SIZE));
         // Readers may still reference the front of the buffer. Use its tail while that is worth a system
         // call.
-        let left = self.incoming.capacity() - self.incoming.len();
-        if !self.incoming.try_reclaim(room) && left < room / 2 {
-            self.lent.renew(&mut self.incoming, room);
+        let spare = self.incoming.capacity() - self.incoming.len();
+        if !self.incoming.try_reclaim(read_size) && spare < read_size / 2 {
+            self.shared_buffers.replace_buffer(&mut self.incoming, read_size);
         }
-        let room = room.min(self.incoming.capacity() - self.incoming.len());
-        let mut bytes = (&mut self.incoming).limit(room);
+        let read_size = read_size.min(self.incoming.capacity() - self.incoming.len());
+        let mut bytes = (&mut self.incoming).limit(read_size);
         // After a short `read_buf`, tokio knows that the socket is empty, which saves a system call.
         let count = ready!(pin!(self.socket.read_buf(&mut bytes)).poll(cx))?;
-        if count == room {
-            self.room = (self.room * 2).min(READ_MAX);
-        } else if count < self.room / 4 {
-            self.room = (self.room / 2).max(READ_MIN);
+        if count == read_size {
+            self.read_size = (self.read_size * 2).min(MAX_READ_SIZE);
+        } else if count < self.read_size / 4 {
+            self.read_size = (self.read_size / 2).max(MIN_READ_SIZE);
         }
         Poll::Ready(Ok(count))
     }
 
     /// Reads once from the socket, and decrypts into `out` until it is full.
-    fn poll_more(&mut self, cx: &mut Context<'_>, out: Option<&mut ReadBuf<'_>>) -> Poll<io::Result<()>> {
-        if ready!(self.poll_receive(cx, out.as_ref().map_or(READ_MAX, |out| out.remaining())))? == 0 {
+    fn poll_read_and_decrypt(
+        &mut self,
+        cx: &mut Context<'_>,
+        out: Option<&mut ReadBuf<'_>>,
+    ) -> Poll<io::Result<()>> {
+        if ready!(self.poll_receive(cx, out.as_ref().map_or(MAX_READ_SIZE, |out| out.remaining())))? == 0 {
             return Poll::Ready(Err(io::Error::new(
                 io::ErrorKind::UnexpectedEof,
                 "the peer closed the connection without sending TLS close_notify",
             )));
         }
-        let deciphered = self.decipher(out);
+        let decrypted = self.decrypt(out);
         // Try to send alerts and key updates now. Otherwise, the next write sends them.
         if let Poll::Ready(Err(error)) = self.poll_send(cx) {
             return Poll::Ready(Err(error));
         }
-        Poll::Ready(deciphered.map(drop))
+        Poll::Ready(decrypted.map(drop))
     }
 
     /// Decrypts all complete records. Plaintext that does not fit into `out` is queued.
-    fn decipher(&mut self, out: Option<&mut ReadBuf<'_>>) -> io::Result<Step> {
-        let step = self.records.decipher(&mut self.incoming, out, &mut self.plain, &mut self.outgoing)?;
-        if self.incoming.is_empty() && self.incoming.capacity() > 2 * self.room {
+    fn decrypt(&mut self, out: Option<&mut ReadBuf<'_>>) -> io::Result<TlsProgress> {
+        let step = self.records.decrypt(&mut self.incoming, out, &mut self.plaintext, &mut self.outgoing)?;
+        if self.incoming.is_empty() && self.incoming.capacity() > 2 * self.read_size {
             // Release a buffer that grew during a burst.
-            self.lent.renew(&mut self.incoming, 0);
+            self.shared_buffers.replace_buffer(&mut self.incoming, 0);
         }
-        self.ended |= step == Step::Ended;
+        self.received_close_notify |= step == TlsProgress::Closed;
         Ok(step)
     }
 
@@ -310,13 +328,13 @@ impl TlsStream {
     fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while !self.outgoing.is_empty() {
             let Poll::Ready(count) = Pin::new(&mut self.socket).poll_write(cx, self.outgoing.bytes())? else {
-                self.outgoing.wait();
+                self.outgoing.shrink_while_blocked();
                 return Poll::Pending;
             };
             if count == 0 {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }
-            self.outgoing.sent(count);
+            self.outgoing.mark_sent(count);
         }
         Poll::Ready(Ok(()))
     }
@@ -327,34 +345,34 @@ impl TlsStream {
     /// # Errors
     ///
     /// Fails on an I/O or TLS error.
-    pub fn poll_write_apart(
+    pub fn poll_write_separate_records(
         &mut self,
         cx: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.poll_encipher(cx, slices, true)
+        self.poll_encrypt(cx, slices, true)
     }
 
     /// Flushes pending ciphertext, then encrypts `slices`. Returns the number of plaintext bytes accepted.
-    fn poll_encipher(
+    fn poll_encrypt(
         &mut self,
         cx: &mut Context<'_>,
         slices: &[IoSlice<'_>],
         separate_records: bool,
     ) -> Poll<io::Result<usize>> {
         ready!(self.poll_send(cx))?;
-        let taken = self.records.encipher(
+        let taken = self.records.encrypt(
             slices,
             separate_records,
             &mut self.incoming,
-            &mut self.plain,
+            &mut self.plaintext,
             &mut self.outgoing,
         )?;
         // Only now is rustls certain to have nothing buffered: it defers its reply to a KeyUpdate until data
         // is written.
-        if self.keys == Keys::Wanted && taken > 0 && self.incoming.is_empty() {
-            self.keys = Keys::Fixed;
-            self.records.take_keys()?;
+        if self.key_extraction == KeyExtraction::Requested && taken > 0 && self.incoming.is_empty() {
+            self.key_extraction = KeyExtraction::Disabled;
+            self.records.extract_keys()?;
         }
         // The next write or flush sends whatever the socket does not accept now.
         if let Poll::Ready(Err(error)) = self.poll_send(cx) {
@@ -367,8 +385,8 @@ impl TlsStream {
 impl Drop for TlsStream {
     /// Accounts for the last read buffer, which readers may still reference.
     fn drop(&mut self) {
-        self.plain = Plain::default();
-        self.lent.renew(&mut self.incoming, 0);
+        self.plaintext = PlaintextQueue::default();
+        self.shared_buffers.replace_buffer(&mut self.incoming, 0);
     }
 }
 
@@ -379,9 +397,9 @@ impl AsyncRead for TlsStream {
             return Poll::Ready(Ok(()));
         }
         let filled = out.filled().len();
-        this.plain.copy_to(out);
-        while out.filled().len() == filled && !this.ended {
-            ready!(this.poll_more(cx, Some(out)))?;
+        this.plaintext.copy_to(out);
+        while out.filled().len() == filled && !this.received_close_notify {
+            ready!(this.poll_read_and_decrypt(cx, Some(out)))?;
         }
         Poll::Ready(Ok(()))
     }
@@ -389,7 +407,7 @@ impl AsyncRead for TlsStream {
 
 impl AsyncWrite for TlsStream {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        self.get_mut().poll_encipher(cx, &[IoSlice::new(bytes)], false)
+        self.get_mut().poll_encrypt(cx, &[IoSlice::new(bytes)], false)
     }
 
     fn poll_write_vectored(
@@ -397,7 +415,7 @@ impl AsyncWrite for TlsStream {
         cx: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.get_mut().poll_encipher(cx, slices, false)
+        self.get_mut().poll_encrypt(cx, slices, false)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -410,8 +428,8 @@ impl AsyncWrite for TlsStream {
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        if !std::mem::replace(&mut this.said_close, true) {
-            this.records.close(&mut this.incoming, &mut this.plain, &mut this.outgoing)?;
+        if !std::mem::replace(&mut this.sent_close_notify, true) {
+            this.records.close(&mut this.incoming, &mut this.plaintext, &mut this.outgoing)?;
         }
         ready!(this.poll_send(cx))?;
         Pin::new(&mut this.socket).poll_shutdown(cx)
@@ -419,12 +437,12 @@ impl AsyncWrite for TlsStream {
 }
 
 /// A byte stream that is layered on a TCP socket.
-pub trait OverSocket: AsyncRead + AsyncWrite + Unpin {
+pub trait SocketStream: AsyncRead + AsyncWrite + Unpin {
     /// The underlying TCP socket.
     fn socket(&self) -> &TcpStream;
 }
 
-impl OverSocket for TlsStream {
+impl SocketStream for TlsStream {
     fn socket(&self) -> &TcpStream {
         Self::socket(self)
     }
@@ -433,18 +451,19 @@ impl OverSocket for TlsStream {
 /// Whether the peer has closed its side or the connection has failed. Makes one system call and reads
 /// nothing.
 #[cfg(target_os = "linux")]
-pub fn has_ended(socket: &TcpStream) -> bool {
+pub fn is_peer_closed(socket: &TcpStream) -> bool {
     use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-    let ends = PollFlags::RDHUP | PollFlags::HUP | PollFlags::ERR;
-    let mut asked = [PollFd::new(socket, PollFlags::RDHUP)];
-    matches!(poll(&mut asked, Some(&Timespec::default())), Ok(1..)) && asked[0].revents().intersects(ends)
+    let closed_flags = PollFlags::RDHUP | PollFlags::HUP | PollFlags::ERR;
+    let mut poll_fds = [PollFd::new(socket, PollFlags::RDHUP)];
+    matches!(poll(&mut poll_fds, Some(&Timespec::default())), Ok(1..))
+        && poll_fds[0].revents().intersects(closed_flags)
 }
 
 /// Whether the peer has closed its side or the connection has failed. Peeks at the next byte, so unlike on
 /// Linux, a close is not detected while unread data precedes it.
 #[cfg(not(target_os = "linux"))]
-pub fn has_ended(socket: &TcpStream) -> bool {
+pub fn is_peer_closed(socket: &TcpStream) -> bool {
     let mut byte = [std::mem::MaybeUninit::uninit()];
     match socket2::SockRef::from(socket).peek(&mut byte) {
         Ok(count) => count == 0,
@@ -452,6 +471,6 @@ pub fn has_ended(socket: &TcpStream) -> bool {
     }
 }
 
-fn broken(error: rustls::Error) -> io::Error {
+fn to_io_error(error: rustls::Error) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, error)
 }

@@ -17,31 +17,31 @@ use super::{error::TargetTlsError, legacy_cert};
 
 /// How a server's certificate is verified. Every mode verifies the handshake signature.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Judgement {
+pub enum CertVerification {
     /// Accepts any certificate. The login protocol must authenticate the server.
-    Unjudged,
+    None,
     /// Accepts only the certificate with this SHA-256 fingerprint.
     Pin([u8; 32]),
     /// Verifies the chain and host name against these PEM-encoded CA certificates.
     Roots(String),
     /// Verifies the chain and host name against the system trust store.
-    Public,
+    SystemRoots,
 }
 
 pub(super) fn verifier(
-    judgement: &Judgement,
+    verification: &CertVerification,
     provider: Arc<CryptoProvider>,
 ) -> Result<Arc<dyn ServerCertVerifier>, TargetTlsError> {
-    let verifier: Arc<dyn ServerCertVerifier> = match judgement {
-        Judgement::Unjudged => Arc::new(Lenient { pin: None, provider }),
-        Judgement::Pin(pin) => Arc::new(Lenient { pin: Some(*pin), provider }),
-        Judgement::Roots(pem) => by_roots(read_roots(pem)?, provider)?,
-        Judgement::Public => by_roots(public_roots(), provider)?,
+    let verifier: Arc<dyn ServerCertVerifier> = match verification {
+        CertVerification::None => Arc::new(PinVerifier { pin: None, provider }),
+        CertVerification::Pin(pin) => Arc::new(PinVerifier { pin: Some(*pin), provider }),
+        CertVerification::Roots(pem) => webpki_verifier(parse_roots(pem)?, provider)?,
+        CertVerification::SystemRoots => webpki_verifier(system_roots(), provider)?,
     };
     Ok(verifier)
 }
 
-pub(super) fn read_roots(pem: &str) -> Result<Arc<RootCertStore>, TargetTlsError> {
+pub(super) fn parse_roots(pem: &str) -> Result<Arc<RootCertStore>, TargetTlsError> {
     let mut roots = RootCertStore::empty();
     for root in CertificateDer::pem_slice_iter(pem.as_bytes()) {
         roots.add(root.map_err(|_| TargetTlsError::Roots)?).map_err(|_| TargetTlsError::Roots)?;
@@ -50,7 +50,7 @@ pub(super) fn read_roots(pem: &str) -> Result<Arc<RootCertStore>, TargetTlsError
 }
 
 /// Returns the system trust store, which is loaded once per process.
-pub(super) fn public_roots() -> Arc<RootCertStore> {
+pub(super) fn system_roots() -> Arc<RootCertStore> {
     static ROOTS: OnceLock<Arc<RootCertStore>> = OnceLock::new();
     let read = || {
         let mut roots = RootCertStore::empty();
@@ -60,7 +60,7 @@ pub(super) fn public_roots() -> Arc<RootCertStore> {
     ROOTS.get_or_init(read).clone()
 }
 
-pub(super) fn by_roots(
+pub(super) fn webpki_verifier(
     roots: Arc<RootCertStore>,
     provider: Arc<CryptoProvider>,
 ) -> Result<Arc<WebPkiServerVerifier>, TargetTlsError> {
@@ -69,33 +69,39 @@ pub(super) fn by_roots(
 
 /// Accepts only the pinned certificate, or any certificate if there is no pin.
 #[derive(Debug)]
-struct Lenient {
+struct PinVerifier {
     pin: Option<[u8; 32]>,
     provider: Arc<CryptoProvider>,
 }
 
-impl Lenient {
+impl PinVerifier {
     /// Retries the signature check with the bare public key if rustls rejected the certificate.
-    fn or_by_key(
+    fn fall_back_to_legacy(
         &self,
-        judged: Result<HandshakeSignatureValid, Error>,
+        result: Result<HandshakeSignatureValid, Error>,
         message: &[u8],
         leaf: &[u8],
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let known = &self.provider.signature_verification_algorithms;
-        match judged {
+        let algorithms = &self.provider.signature_verification_algorithms;
+        match result {
             Err(Error::InvalidCertificate(_))
-                if legacy_cert::has_signed(leaf, signed.scheme, signed.signature(), message, known) =>
+                if legacy_cert::is_signature_valid(
+                    leaf,
+                    signed.scheme,
+                    signed.signature(),
+                    message,
+                    algorithms,
+                ) =>
             {
                 Ok(HandshakeSignatureValid::assertion())
             }
-            judged => judged,
+            result => result,
         }
     }
 }
 
-impl ServerCertVerifier for Lenient {
+impl ServerCertVerifier for PinVerifier {
     fn verify_server_cert(
         &self,
         leaf: &CertificateDer<'_>,
@@ -118,9 +124,9 @@ impl ServerCertVerifier for Lenient {
         leaf: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let known = &self.provider.signature_verification_algorithms;
-        let judged = verify_tls12_signature(message, leaf, signed, known);
-        self.or_by_key(judged, message, leaf, signed)
+        let algorithms = &self.provider.signature_verification_algorithms;
+        let result = verify_tls12_signature(message, leaf, signed, algorithms);
+        self.fall_back_to_legacy(result, message, leaf, signed)
     }
 
     fn verify_tls13_signature(
@@ -129,9 +135,9 @@ impl ServerCertVerifier for Lenient {
         leaf: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let known = &self.provider.signature_verification_algorithms;
-        let judged = verify_tls13_signature(message, leaf, signed, known);
-        self.or_by_key(judged, message, leaf, signed)
+        let algorithms = &self.provider.signature_verification_algorithms;
+        let result = verify_tls13_signature(message, leaf, signed, algorithms);
+        self.fall_back_to_legacy(result, message, leaf, signed)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

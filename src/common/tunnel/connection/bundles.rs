@@ -13,49 +13,49 @@ use tokio::{
 };
 
 use super::{
-    Closed, Driver, Greeted, Handle, greet, join,
-    shared::{Shared, now},
+    Driver, NegotiatedTunnel, TunnelClosed, TunnelHandle, attach_tunnel, handshake,
+    shared::{SharedBundle, now},
 };
 use crate::{
     budget::Budget,
     frame::{Hello, ResetReason},
-    machine::{Bundle, Config, Role, STILL_OPEN},
-    websocket::Side,
+    machine::{Bundle, Config, DRAIN_TIMEOUT_DETAIL, TunnelRole},
+    websocket::WebSocketSide,
 };
 
 /// All bundles of this process. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Bundles {
-    inner: Arc<Inner>,
+    inner: Arc<BundlesInner>,
 }
 
 #[derive(Debug)]
-struct Inner {
-    role: Role,
-    side: Side,
+struct BundlesInner {
+    role: TunnelRole,
+    side: WebSocketSide,
     config: Config,
-    process: Budget,
+    process_budget: Budget,
     /// For each peer, the bundles of its processes that still exist, newest last.
-    places: Mutex<HashMap<u64, Vec<Known>>>,
+    peers: Mutex<HashMap<u64, Vec<PeerBundle>>>,
 }
 
 /// A peer process and its bundle.
 #[derive(Debug)]
-struct Known {
+struct PeerBundle {
     boot_id: u64,
-    bundle: Weak<Shared>,
+    bundle: Weak<SharedBundle>,
 }
 
 impl Bundles {
     /// Creates an empty set in which the agent is the WebSocket client. All tunnels share `process_budget`.
-    pub fn new(role: Role, config: Config, process: Budget) -> Self {
-        Self::on(role.into(), role, config, process)
+    pub fn new(role: TunnelRole, config: Config, process: Budget) -> Self {
+        Self::with_side(role.into(), role, config, process)
     }
 
     /// Like [`Self::new`], but `side` sets this process's WebSocket role independently of its tunnel role.
-    pub fn on(side: Side, role: Role, config: Config, process: Budget) -> Self {
-        let places = Mutex::new(HashMap::new());
-        Self { inner: Arc::new(Inner { role, side, config, process, places }) }
+    pub fn with_side(side: WebSocketSide, role: TunnelRole, config: Config, process_budget: Budget) -> Self {
+        let peers = Mutex::new(HashMap::new());
+        Self { inner: Arc::new(BundlesInner { role, side, config, process_budget, peers }) }
     }
 
     /// Sends `hello` on `stream` and waits for the peer's. The stream's first bytes may already be in
@@ -64,14 +64,14 @@ impl Bundles {
     /// # Errors
     ///
     /// Fails on an I/O error, a protocol error, a version mismatch or [`Config::hello_timeout`].
-    pub async fn greet<S: AsyncRead + AsyncWrite + Unpin>(
+    pub async fn handshake<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         stream: S,
         read_buf: Bytes,
         hello: Hello,
-    ) -> Result<Greeted<S>, Closed> {
-        let Inner { role, side, config, process, .. } = &*self.inner;
-        greet::greet(stream, read_buf, *role, *side, config.clone(), hello, process).await
+    ) -> Result<NegotiatedTunnel<S>, TunnelClosed> {
+        let BundlesInner { role, side, config, process_budget, .. } = &*self.inner;
+        handshake::handshake(stream, read_buf, *role, *side, config.clone(), hello, process_budget).await
     }
 
     /// Adds a tunnel to the bundle of its peer process, and resumes that bundle's parked sessions on it.
@@ -82,90 +82,90 @@ impl Bundles {
     /// Nothing happens until the driver is polled, and dropping the driver closes the tunnel.
     pub fn join<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
-        place: u64,
-        greeted: Greeted<S>,
-    ) -> (Handle, Driver<S>) {
-        let Greeted { wire, tunnel, frames, peer } = greeted;
-        let (shared, gone) = self.find(place, peer.boot);
-        for former in gone {
-            former.peer_gone();
+        peer_id: u64,
+        negotiated: NegotiatedTunnel<S>,
+    ) -> (TunnelHandle, Driver<S>) {
+        let NegotiatedTunnel { wire, tunnel, frames, peer } = negotiated;
+        let (shared, replaced) = self.find_or_create(peer_id, peer.boot_id);
+        for old in replaced {
+            old.handle_peer_restart();
         }
-        join(&shared, tunnel, wire, frames)
+        attach_tunnel(&shared, tunnel, wire, frames)
     }
 
     /// Waits until `deadline` if any sessions are parked, then resets those that remain and returns their
     /// number. Call this at shutdown, once the tunnels are drained and no new ones can join.
-    pub async fn drain(&self, until: Instant) -> usize {
-        let waiting = |bundle: &Arc<Shared>| bundle.state.lock().bundle.parked() > 0;
-        if self.all().iter().any(waiting) {
-            sleep_until(until).await;
+    pub async fn drain(&self, deadline: Instant) -> usize {
+        let has_parked = |bundle: &Arc<SharedBundle>| bundle.state.lock().bundle.parked_count() > 0;
+        if self.all_bundles().iter().any(has_parked) {
+            sleep_until(deadline).await;
         }
-        self.all().iter().map(|bundle| bundle.give_up_waiting()).sum()
+        self.all_bundles().iter().map(|bundle| bundle.reset_parked()).sum()
     }
 
     /// Resets the parked sessions of a peer whose process is known to have exited, and returns their number.
     /// `detail` becomes the reset message. Sessions that are still on a tunnel are not affected.
-    pub fn ended(&self, place: u64, detail: &str) -> usize {
+    pub fn peer_exited(&self, peer_id: u64, detail: &str) -> usize {
         let bundles: Vec<_> = {
-            let places = self.inner.places.lock();
-            places.get(&place).into_iter().flatten().filter_map(|peer| peer.bundle.upgrade()).collect()
+            let peers = self.inner.peers.lock();
+            peers.get(&peer_id).into_iter().flatten().filter_map(|peer| peer.bundle.upgrade()).collect()
         };
-        let give_up = |bundle: &mut Bundle| bundle.give_up_waiting(ResetReason::TunnelLost, detail, now());
-        bundles.iter().map(|bundle| bundle.tell(give_up)).sum()
+        let reset_parked = |bundle: &mut Bundle| bundle.reset_parked(ResetReason::TunnelLost, detail, now());
+        bundles.iter().map(|bundle| bundle.update_bundle(reset_parked)).sum()
     }
 
-    fn all(&self) -> Vec<Arc<Shared>> {
-        let places = self.inner.places.lock();
-        places.values().flatten().filter_map(|peer| peer.bundle.upgrade()).collect()
+    fn all_bundles(&self) -> Vec<Arc<SharedBundle>> {
+        let peers = self.inner.peers.lock();
+        peers.values().flatten().filter_map(|peer| peer.bundle.upgrade()).collect()
     }
 
     /// Returns the bundle of this peer process, and the bundles of the processes that it replaces.
-    fn find(&self, place: u64, boot: u64) -> (Arc<Shared>, Vec<Arc<Shared>>) {
-        let mut places = self.inner.places.lock();
-        places.retain(|_, bundles| {
+    fn find_or_create(&self, peer_id: u64, boot_id: u64) -> (Arc<SharedBundle>, Vec<Arc<SharedBundle>>) {
+        let mut peers = self.inner.peers.lock();
+        peers.retain(|_, bundles| {
             bundles.retain(|peer| peer.bundle.strong_count() > 0);
             !bundles.is_empty()
         });
-        let bundles = places.entry(place).or_default();
-        let mut gone = Vec::new();
+        let bundles = peers.entry(peer_id).or_default();
+        let mut replaced = Vec::new();
         let mut found = None;
         for peer in bundles.iter() {
             let Some(bundle) = peer.bundle.upgrade() else { continue };
-            if peer.boot_id == boot {
+            if peer.boot_id == boot_id {
                 found = Some(bundle);
-            } else if self.inner.role == Role::Agent || peer.boot_id < boot {
-                gone.push(bundle);
+            } else if self.inner.role == TunnelRole::Agent || peer.boot_id < boot_id {
+                replaced.push(bundle);
             }
         }
         let shared = found.unwrap_or_else(|| {
-            let shared = Shared::new(Bundle::new(self.inner.config.clone(), self.inner.role));
-            bundles.push(Known { boot_id: boot, bundle: Arc::downgrade(&shared) });
+            let shared = SharedBundle::new(Bundle::new(self.inner.config.clone(), self.inner.role));
+            bundles.push(PeerBundle { boot_id, bundle: Arc::downgrade(&shared) });
             shared
         });
-        (shared, gone)
+        (shared, replaced)
     }
 }
 
-impl Shared {
-    fn peer_gone(&self) {
-        self.tell(|bundle| bundle.peer_gone(now()));
+impl SharedBundle {
+    fn handle_peer_restart(&self) {
+        self.update_bundle(|bundle| bundle.handle_peer_restart(now()));
     }
 
-    fn give_up_waiting(&self) -> usize {
-        self.tell(|bundle| bundle.give_up_waiting(ResetReason::Draining, STILL_OPEN, now()))
+    fn reset_parked(&self) -> usize {
+        self.update_bundle(|bundle| bundle.reset_parked(ResetReason::Draining, DRAIN_TIMEOUT_DETAIL, now()))
     }
 
     /// Modifies the bundle and wakes the affected tasks.
-    fn tell<T>(&self, change: impl FnOnce(&mut Bundle) -> T) -> T {
+    fn update_bundle<T>(&self, change: impl FnOnce(&mut Bundle) -> T) -> T {
         let mut wakers = Vec::new();
-        let told = {
+        let result = {
             let mut state = self.state.lock();
-            let told = change(&mut state.bundle);
-            state.dispatch_parked(&mut wakers);
-            state.wake_touched(&mut wakers);
-            told
+            let result = change(&mut state.bundle);
+            state.dispatch_parked_events(&mut wakers);
+            state.collect_modified_drivers(&mut wakers);
+            result
         };
         wakers.into_iter().for_each(std::task::Waker::wake);
-        told
+        result
     }
 }

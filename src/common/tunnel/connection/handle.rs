@@ -11,9 +11,9 @@ use std::{
 use tokio::sync::watch;
 
 use super::{
-    Incoming, OpenAnswer, OpenError, Port, SessionError, SessionStream,
-    shared::{Shared, now},
-    slot::Slot,
+    IncomingSession, OpenError, PendingOpen, SessionError, SessionStream, TunnelSignals,
+    session_slot::SessionSlot,
+    shared::{SharedBundle, now},
 };
 use crate::{
     frame::{CloseReason, Hello, OpenRequest, ResetReason},
@@ -23,12 +23,12 @@ use crate::{
 
 /// Session IDs are unique within a gateway process, so a session keeps its ID when it moves to another
 /// tunnel.
-static NEXT_SESSION: AtomicU64 = AtomicU64::new(1);
+static NEXT_SESSION_ID: AtomicU64 = AtomicU64::new(1);
 
 /// Why a tunnel closed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("tunnel closed{} ({reason}): {detail}", if *by_peer { " by the peer" } else { "" })]
-pub struct Closed {
+pub struct TunnelClosed {
     pub reason: CloseReason,
     pub detail: String,
     pub by_peer: bool,
@@ -44,17 +44,17 @@ pub struct PeerDrain {
 
 /// The observable state of a tunnel. See [`TunnelHandle::status`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Status {
+pub struct TunnelStatus {
     /// The peer's hello, once the tunnel is ready.
     pub peer: Option<Hello>,
     pub liveness: Liveness,
     pub peer_drain: Option<PeerDrain>,
     /// Set when this side's drain has completed, to the number of sessions that it reset.
     pub drained: Option<usize>,
-    pub closed: Option<Closed>,
+    pub closed: Option<TunnelClosed>,
 }
 
-impl Default for Status {
+impl Default for TunnelStatus {
     fn default() -> Self {
         Self { peer: None, liveness: Liveness::Alive, peer_drain: None, drained: None, closed: None }
     }
@@ -62,7 +62,7 @@ impl Default for Status {
 
 /// A snapshot of a tunnel's counters.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Stats {
+pub struct TunnelStats {
     pub liveness: Liveness,
     /// Smoothed round-trip time, or `None` before the first pong.
     pub rtt: Option<Duration>,
@@ -81,14 +81,14 @@ pub struct Stats {
 
 /// Opens and accepts sessions on one tunnel. Cheap to clone. Dropping it does not close the tunnel.
 #[derive(Debug, Clone)]
-pub struct Handle {
-    shared: Arc<Shared>,
-    port: Arc<Port>,
+pub struct TunnelHandle {
+    shared: Arc<SharedBundle>,
+    signals: Arc<TunnelSignals>,
 }
 
-impl Handle {
-    pub(super) fn new(shared: Arc<Shared>, port: Arc<Port>) -> Self {
-        Self { shared, port }
+impl TunnelHandle {
+    pub(super) fn new(shared: Arc<SharedBundle>, signals: Arc<TunnelSignals>) -> Self {
+        Self { shared, signals }
     }
 
     /// Waits for the peer's hello.
@@ -96,14 +96,14 @@ impl Handle {
     /// # Errors
     ///
     /// Fails if the tunnel is closed, for example because the hello timed out.
-    pub async fn ready(&self) -> Result<Hello, Closed> {
+    pub async fn ready(&self) -> Result<Hello, TunnelClosed> {
         let mut status = self.status();
         let change = status.wait_for(|status| status.peer.is_some() || status.closed.is_some()).await;
-        let seen = change.map_or_else(|_| self.port.status.borrow().clone(), |status| status.clone());
-        match seen {
-            Status { closed: Some(closed), .. } => Err(closed),
-            Status { peer: Some(peer), .. } => Ok(peer),
-            Status { .. } => {
+        let current = change.map_or_else(|_| self.signals.status.borrow().clone(), |status| status.clone());
+        match current {
+            TunnelStatus { closed: Some(closed), .. } => Err(closed),
+            TunnelStatus { peer: Some(peer), .. } => Ok(peer),
+            TunnelStatus { .. } => {
                 unreachable!("wait_for only returns once the tunnel is ready or closed")
             }
         }
@@ -115,8 +115,8 @@ impl Handle {
     ///
     /// Fails if either side rejects the open, or if the tunnel or session is lost first.
     pub async fn open(&self, request: OpenRequest) -> Result<SessionStream, OpenError> {
-        let (stream, answer) = self.open_early(request).await?;
-        answer.await?;
+        let (stream, response) = self.open_early(request).await?;
+        response.await?;
         Ok(stream)
     }
 
@@ -126,53 +126,53 @@ impl Handle {
     /// # Errors
     ///
     /// Fails if the tunnel is closed, draining or at a limit.
-    pub async fn open_early(&self, request: OpenRequest) -> Result<(SessionStream, OpenAnswer), OpenError> {
+    pub async fn open_early(&self, request: OpenRequest) -> Result<(SessionStream, PendingOpen), OpenError> {
         self.ready().await.map_err(OpenError::TunnelLost)?;
-        let key = self.port.key;
-        self.shared.with(key, |state| {
+        let key = self.signals.key;
+        self.shared.with_tunnel(key, |state| {
             if let Some(closed) = state.closed(key) {
                 return Err(OpenError::TunnelLost(closed.clone()));
             }
             // Allocated under the lock, so that IDs increase on every tunnel.
-            let session = NEXT_SESSION.fetch_add(1, Relaxed);
+            let session = NEXT_SESSION_ID.fetch_add(1, Relaxed);
             match state.bundle.open(key, session, request, now()) {
                 Ok(()) => {
-                    let slot = Slot::default();
+                    let slot = SessionSlot::default();
                     let stream = SessionStream::new(self.shared.clone(), session, slot.meter.clone());
                     state.slots.insert(session, slot);
-                    Ok((stream, OpenAnswer::new(self.shared.clone(), session)))
+                    Ok((stream, PendingOpen::new(self.shared.clone(), session)))
                 }
-                Err(refusal) => {
-                    metrics::opened(refusal.result);
-                    Err(OpenError::Answered { result: refusal.result, detail: refusal.detail.to_owned() })
+                Err(rejection) => {
+                    metrics::record_open(rejection.result);
+                    Err(OpenError::Rejected { result: rejection.result, detail: rejection.detail.to_owned() })
                 }
             }
         })
     }
 
     /// Agent: waits for the gateway to open a session. Returns `None` once the tunnel is closed.
-    pub async fn accept(&self) -> Option<Incoming> {
+    pub async fn accept(&self) -> Option<IncomingSession> {
         loop {
-            let told = self.port.incoming.notified();
+            let notified = self.signals.incoming.notified();
             {
                 let mut state = self.shared.state.lock();
-                let waiting = state.ends.get_mut(&self.port.key).map(|end| &mut end.incoming);
-                if let Some((waiting, (session, request))) =
-                    waiting.and_then(|waiting| waiting.pop_front().map(|first| (waiting, first)))
+                let queue = state.tunnels.get_mut(&self.signals.key).map(|end| &mut end.incoming);
+                if let Some((queue, (session, request))) =
+                    queue.and_then(|queue| queue.pop_front().map(|first| (queue, first)))
                 {
-                    if !waiting.is_empty() {
+                    if !queue.is_empty() {
                         // One notification may cover several sessions, so pass it on to the next acceptor.
-                        self.port.incoming.notify_one();
+                        self.signals.incoming.notify_one();
                     }
-                    return Some(Incoming::new(self.shared.clone(), session, request));
+                    return Some(IncomingSession::new(self.shared.clone(), session, request));
                 }
-                if self.port.status.borrow().closed.is_some() {
-                    state.forget_end(self.port.key);
-                    self.port.incoming.notify_one();
+                if self.signals.status.borrow().closed.is_some() {
+                    state.remove_closed_tunnel(self.signals.key);
+                    self.signals.incoming.notify_one();
                     return None;
                 }
             }
-            told.await;
+            notified.await;
         }
     }
 
@@ -192,9 +192,9 @@ impl Handle {
     /// Asks the peer to open no new sessions, waits up to `deadline` for existing ones, and resets the rest.
     /// Returns the number that were reset. The tunnel stays open until [`Self::close`].
     pub async fn drain(&self, deadline: Duration, detail: &str) -> usize {
-        let key = self.port.key;
-        self.shared.with(key, |state| {
-            state.bundle.act(key, now(), |tunnel| tunnel.drain(deadline, detail, now()));
+        let key = self.signals.key;
+        self.shared.with_tunnel(key, |state| {
+            state.bundle.with_tunnel(key, now(), |tunnel| tunnel.drain(deadline, detail, now()));
         });
         let mut status = self.status();
         let done = status.wait_for(|status| status.drained.is_some() || status.closed.is_some()).await;
@@ -204,14 +204,14 @@ impl Handle {
     /// Starts closing the tunnel and sends the reason to the peer. Use [`closed`](Self::closed) to wait for
     /// completion.
     pub fn close(&self, reason: CloseReason, detail: &str) {
-        let key = self.port.key;
-        self.shared.with(key, |state| {
-            state.bundle.act(key, now(), |tunnel| tunnel.close(reason, detail));
+        let key = self.signals.key;
+        self.shared.with_tunnel(key, |state| {
+            state.bundle.with_tunnel(key, now(), |tunnel| tunnel.close(reason, detail));
         });
     }
 
     /// Waits until the tunnel is closed.
-    pub async fn closed(&self) -> Closed {
+    pub async fn closed(&self) -> TunnelClosed {
         let mut status = self.status();
         let closed = status
             .wait_for(|status| status.closed.is_some())
@@ -222,21 +222,22 @@ impl Handle {
     }
 
     /// Subscribes to changes in readiness, liveness, draining and closure.
-    pub fn status(&self) -> watch::Receiver<Status> {
-        self.port.status.subscribe()
+    pub fn status(&self) -> watch::Receiver<TunnelStatus> {
+        self.signals.status.subscribe()
     }
 
     /// Returns the tunnel's current counters.
-    pub fn stats(&self) -> Stats {
+    pub fn stats(&self) -> TunnelStats {
         let state = self.shared.state.lock();
-        let (key, parked) = (self.port.key, state.bundle.parked());
-        let (bytes_in, bytes_out) = state.ends.get(&key).map_or((0, 0), |end| (end.bytes_in, end.bytes_out));
+        let (key, parked) = (self.signals.key, state.bundle.parked_count());
+        let (bytes_in, bytes_out) =
+            state.tunnels.get(&key).map_or((0, 0), |end| (end.bytes_in, end.bytes_out));
         let tunnel = state.bundle.tunnel(key);
-        Stats {
+        TunnelStats {
             liveness: tunnel.map_or(Liveness::Dead, Tunnel::liveness),
             rtt: tunnel.and_then(Tunnel::rtt),
-            sessions: tunnel.map_or(0, Tunnel::sessions),
-            pending_opens: tunnel.map_or(0, Tunnel::unanswered),
+            sessions: tunnel.map_or(0, Tunnel::session_count),
+            pending_opens: tunnel.map_or(0, Tunnel::pending_opens),
             parked,
             bytes_in,
             bytes_out,

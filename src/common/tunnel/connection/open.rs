@@ -10,13 +10,13 @@ use std::{
 use bytes::{Bytes, BytesMut};
 
 use super::{
-    Closed, SessionError, SessionStream,
-    shared::{Shared, now},
-    slot::Answer,
+    SessionError, SessionStream, TunnelClosed,
+    session_slot::OpenState,
+    shared::{SharedBundle, now},
 };
 use crate::{
     frame::{OpenRequest, OpenResult, ResetReason},
-    machine::Received,
+    machine::RecvOutcome,
     metrics,
 };
 
@@ -25,57 +25,57 @@ use crate::{
 pub enum OpenError {
     /// The agent or a local limit rejected the open. `result` is never [`OpenResult::Ok`].
     #[error("{result}: {detail}")]
-    Answered { result: OpenResult, detail: String },
+    Rejected { result: OpenResult, detail: String },
     #[error("the tunnel closed before the session request was sent")]
-    TunnelLost(#[source] Closed),
+    TunnelLost(#[source] TunnelClosed),
     #[error("the session was interrupted while it was being opened")]
-    Cut(#[source] SessionError),
+    Reset(#[source] SessionError),
 }
 
 impl OpenError {
     /// The result code, if the open was rejected.
     pub fn result(&self) -> Option<OpenResult> {
         match self {
-            Self::Answered { result, .. } => Some(*result),
-            Self::TunnelLost(_) | Self::Cut(_) => None,
+            Self::Rejected { result, .. } => Some(*result),
+            Self::TunnelLost(_) | Self::Reset(_) => None,
         }
     }
 }
 
 /// A future for the agent's response to an open. Dropping it does not affect the session.
 #[derive(Debug)]
-pub struct OpenAnswer {
-    shared: Arc<Shared>,
+pub struct PendingOpen {
+    shared: Arc<SharedBundle>,
     session: u64,
 }
 
-impl OpenAnswer {
-    pub(super) fn new(shared: Arc<Shared>, session: u64) -> Self {
+impl PendingOpen {
+    pub(super) fn new(shared: Arc<SharedBundle>, session: u64) -> Self {
         Self { shared, session }
     }
 }
 
-impl Future for OpenAnswer {
+impl Future for PendingOpen {
     type Output = Result<(), OpenError>;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let mut state = self.shared.state.lock();
         let internal =
-            |detail: &str| OpenError::Answered { result: OpenResult::Internal, detail: detail.to_owned() };
+            |detail: &str| OpenError::Rejected { result: OpenResult::Internal, detail: detail.to_owned() };
         let Some(slot) = state.slots.get_mut(&self.session) else {
             return Poll::Ready(Err(internal("the stream was dropped")));
         };
-        match &slot.answer {
-            Answer::Pending | Answer::Waited(_) => {
-                slot.answer = Answer::Waited(cx.waker().clone());
+        match &slot.open_state {
+            OpenState::Pending | OpenState::Awaited(_) => {
+                slot.open_state = OpenState::Awaited(cx.waker().clone());
                 Poll::Pending
             }
-            Answer::Given(OpenResult::Ok, _) => Poll::Ready(Ok(())),
-            Answer::Given(result, detail) => {
-                Poll::Ready(Err(OpenError::Answered { result: *result, detail: detail.clone() }))
+            OpenState::Completed(OpenResult::Ok, _) => Poll::Ready(Ok(())),
+            OpenState::Completed(result, detail) => {
+                Poll::Ready(Err(OpenError::Rejected { result: *result, detail: detail.clone() }))
             }
-            Answer::Lost => Poll::Ready(Err(match &slot.error {
-                Some(error) => OpenError::Cut(error.clone()),
+            OpenState::Reset => Poll::Ready(Err(match &slot.error {
+                Some(error) => OpenError::Reset(error.clone()),
                 None => internal("session lost for an unknown reason"),
             })),
         }
@@ -84,15 +84,15 @@ impl Future for OpenAnswer {
 
 /// A session that the gateway has asked to open. Dropping it rejects the session.
 #[derive(Debug)]
-pub struct Incoming {
-    shared: Arc<Shared>,
+pub struct IncomingSession {
+    shared: Arc<SharedBundle>,
     session: u64,
     request: OpenRequest,
     answered: bool,
 }
 
-impl Incoming {
-    pub(super) fn new(shared: Arc<Shared>, session: u64, request: OpenRequest) -> Self {
+impl IncomingSession {
+    pub(super) fn new(shared: Arc<SharedBundle>, session: u64, request: OpenRequest) -> Self {
         Self { shared, session, request, answered: false }
     }
 
@@ -113,13 +113,13 @@ impl Incoming {
     /// # Errors
     ///
     /// Fails if the session is reset or closed before the preface is complete.
-    pub async fn preface(&self) -> Result<Bytes, SessionError> {
-        let mut left = usize::from(self.request.preface);
-        let mut preface = BytesMut::with_capacity(left);
-        while left > 0 {
-            let piece = poll_fn(|cx| self.poll_recv(cx, left)).await?;
-            left -= piece.len();
-            preface.extend_from_slice(&piece);
+    pub async fn read_preface(&self) -> Result<Bytes, SessionError> {
+        let mut remaining = usize::from(self.request.preface);
+        let mut preface = BytesMut::with_capacity(remaining);
+        while remaining > 0 {
+            let chunk = poll_fn(|cx| self.poll_preface(cx, remaining)).await?;
+            remaining -= chunk.len();
+            preface.extend_from_slice(&chunk);
         }
         Ok(preface.freeze())
     }
@@ -129,14 +129,14 @@ impl Incoming {
     /// # Errors
     ///
     /// Fails if the session is reset.
-    pub async fn early(&self, max: usize) -> Result<Bytes, SessionError> {
-        poll_fn(|cx| self.poll_early(cx, max)).await
+    pub async fn read_early_data(&self, max: usize) -> Result<Bytes, SessionError> {
+        poll_fn(|cx| self.poll_early_data(cx, max)).await
     }
 
-    fn poll_recv(&self, cx: &Context<'_>, max: usize) -> Poll<Result<Bytes, SessionError>> {
-        self.poll_early(cx, max).map(|received| match received {
+    fn poll_preface(&self, cx: &Context<'_>, max: usize) -> Poll<Result<Bytes, SessionError>> {
+        self.poll_early_data(cx, max).map(|received| match received {
             Ok(bytes) if bytes.is_empty() => Err(SessionError {
-                reason: ResetReason::CallerGone,
+                reason: ResetReason::CallerDisconnected,
                 detail: "session closed before its preface was complete".to_owned(),
                 by_peer: true,
             }),
@@ -144,19 +144,19 @@ impl Incoming {
         })
     }
 
-    fn poll_early(&self, cx: &Context<'_>, max: usize) -> Poll<Result<Bytes, SessionError>> {
+    fn poll_early_data(&self, cx: &Context<'_>, max: usize) -> Poll<Result<Bytes, SessionError>> {
         self.shared.with_session(self.session, |state| match state.bundle.recv(self.session, max, now()) {
-            Received::Bytes(bytes) => Poll::Ready(Ok(bytes)),
-            Received::Finished => Poll::Ready(Ok(Bytes::new())),
-            Received::Gone => Poll::Ready(Err(state.why_gone(self.session))),
-            Received::Nothing => state.wait_to_read(self.session, cx),
+            RecvOutcome::Bytes(bytes) => Poll::Ready(Ok(bytes)),
+            RecvOutcome::Finished => Poll::Ready(Ok(Bytes::new())),
+            RecvOutcome::Gone => Poll::Ready(Err(state.session_error(self.session))),
+            RecvOutcome::WouldBlock => state.register_reader(self.session, cx),
         })
     }
 
     /// Accepts the session. Data that arrived with the open is readable immediately.
     pub fn accept(mut self) -> SessionStream {
         self.answered = true;
-        metrics::opened(OpenResult::Ok);
+        metrics::record_open(OpenResult::Ok);
         let (shared, session) = (self.shared.clone(), self.session);
         let meter = shared.with_session(session, |state| {
             state.bundle.accept(session);
@@ -166,22 +166,22 @@ impl Incoming {
     }
 
     /// Rejects the session with a reason. `result` must not be [`OpenResult::Ok`].
-    pub fn refuse(mut self, result: OpenResult, detail: &str) {
+    pub fn reject(mut self, result: OpenResult, detail: &str) {
         self.answered = true;
-        metrics::opened(result);
+        metrics::record_open(result);
         self.shared.with_session(self.session, |state| {
-            state.bundle.refuse(self.session, result, detail);
-            state.forget(self.session);
+            state.bundle.reject(self.session, result, detail);
+            state.remove_session(self.session);
         });
     }
 
     /// Resolves when the session is reset, so that a connection attempt to the target can be canceled.
-    pub async fn cancelled(&self) {
+    pub async fn canceled(&self) {
         poll_fn(|cx| {
             let mut state = self.shared.state.lock();
             match state.slots.get_mut(&self.session) {
                 Some(slot) if slot.error.is_none() => {
-                    slot.watcher = Some(cx.waker().clone());
+                    slot.reset_watcher = Some(cx.waker().clone());
                     Poll::Pending
                 }
                 _ => Poll::Ready(()),
@@ -191,13 +191,13 @@ impl Incoming {
     }
 }
 
-impl Drop for Incoming {
+impl Drop for IncomingSession {
     fn drop(&mut self) {
         if !self.answered {
-            metrics::opened(OpenResult::Internal);
+            metrics::record_open(OpenResult::Internal);
             self.shared.with_session(self.session, |state| {
                 state.bundle.release(self.session, now());
-                state.forget(self.session);
+                state.remove_session(self.session);
             });
         }
     }

@@ -17,18 +17,18 @@ use tokio::{
 };
 
 use super::{
-    Meter,
-    shared::{Shared, State, now, register},
+    SessionMeter,
+    shared::{BundleState, SharedBundle, now, register_waker},
 };
 use crate::{
     frame::ResetReason,
-    machine::{NotSent, Received},
+    machine::{RecvOutcome, SessionSendError},
 };
 
 /// Maximum bytes returned by one read, so that a session cannot starve other tasks.
-const RECV_MAX: usize = 64 * 1024;
+const MAX_RECV_SIZE: usize = 64 * 1024;
 /// A graceful close gives up if the peer reads nothing for this long.
-const READS_WITHIN: Duration = Duration::from_secs(20);
+const CLOSE_PROGRESS_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Why a session was reset. [`SessionStream`] wraps it in `io::Error`.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -41,7 +41,7 @@ pub struct SessionError {
 
 impl SessionError {
     /// Returns the session error that `error` wraps, if any.
-    pub fn of(error: &io::Error) -> Option<&Self> {
+    pub fn from_io_error(error: &io::Error) -> Option<&Self> {
         error.get_ref().and_then(|inner| inner.downcast_ref())
     }
 }
@@ -64,13 +64,13 @@ pub struct SessionInfo {
 /// One reader and one writer may use it concurrently, including through shared references.
 #[derive(Debug)]
 pub struct SessionStream {
-    shared: Arc<Shared>,
+    shared: Arc<SharedBundle>,
     session: u64,
-    meter: Arc<Meter>,
+    meter: Arc<SessionMeter>,
 }
 
 impl SessionStream {
-    pub(super) fn new(shared: Arc<Shared>, session: u64, meter: Arc<Meter>) -> Self {
+    pub(super) fn new(shared: Arc<SharedBundle>, session: u64, meter: Arc<SessionMeter>) -> Self {
         Self { shared, session, meter }
     }
 
@@ -81,12 +81,12 @@ impl SessionStream {
 
     /// Gateway: the number of leading received bytes that come from the agent rather than the target. Valid
     /// once the open has succeeded, and 0 unless the open had a preface.
-    pub fn preface(&self) -> usize {
-        self.shared.state.lock().bundle.preface(self.session).into()
+    pub fn preface_len(&self) -> usize {
+        self.shared.state.lock().bundle.preface_len(self.session).into()
     }
 
     /// The session's byte counters, which outlive the stream.
-    pub fn meter(&self) -> Arc<Meter> {
+    pub fn meter(&self) -> Arc<SessionMeter> {
         self.meter.clone()
     }
 
@@ -96,7 +96,7 @@ impl SessionStream {
     ///
     /// Fails if the session is reset.
     pub async fn recv_bytes(&self) -> Result<Option<Bytes>, SessionError> {
-        poll_fn(|cx| self.poll_recv_bytes(cx, RECV_MAX)).await
+        poll_fn(|cx| self.poll_recv_bytes(cx, MAX_RECV_SIZE)).await
     }
 
     /// Waits for data, then appends all available chunks, up to `max` bytes, without copying. Returns `false`
@@ -119,7 +119,7 @@ impl SessionStream {
             let (mut count, now) = (0, now());
             let last = loop {
                 match state.bundle.recv(self.session, max - count, now) {
-                    Received::Bytes(bytes) => {
+                    RecvOutcome::Bytes(bytes) => {
                         count += bytes.len();
                         out.push_back(bytes);
                         if count == max {
@@ -134,9 +134,11 @@ impl SessionStream {
                 return Poll::Ready(Ok(true));
             }
             match last {
-                Some(Received::Finished) => Poll::Ready(Ok(false)),
-                Some(Received::Gone) => Poll::Ready(Err(state.why_gone(self.session))),
-                Some(Received::Nothing | Received::Bytes(_)) | None => state.wait_to_read(self.session, cx),
+                Some(RecvOutcome::Finished) => Poll::Ready(Ok(false)),
+                Some(RecvOutcome::Gone) => Poll::Ready(Err(state.session_error(self.session))),
+                Some(RecvOutcome::WouldBlock | RecvOutcome::Bytes(_)) | None => {
+                    state.register_reader(self.session, cx)
+                }
             }
         })
     }
@@ -167,13 +169,13 @@ impl SessionStream {
         max: usize,
     ) -> Poll<Result<Option<Bytes>, SessionError>> {
         self.shared.with_session(self.session, |state| match state.bundle.recv(self.session, max, now()) {
-            Received::Bytes(bytes) => {
+            RecvOutcome::Bytes(bytes) => {
                 self.meter.received.fetch_add(bytes.len() as u64, Relaxed);
                 Poll::Ready(Ok(Some(bytes)))
             }
-            Received::Finished => Poll::Ready(Ok(None)),
-            Received::Gone => Poll::Ready(Err(state.why_gone(self.session))),
-            Received::Nothing => state.wait_to_read(self.session, cx),
+            RecvOutcome::Finished => Poll::Ready(Ok(None)),
+            RecvOutcome::Gone => Poll::Ready(Err(state.session_error(self.session))),
+            RecvOutcome::WouldBlock => state.register_reader(self.session, cx),
         })
     }
 
@@ -189,19 +191,19 @@ impl SessionStream {
         }
         self.shared.with_session(self.session, |state| {
             let sent = state.bundle.send(self.session, bytes);
-            self.sent(state, cx, sent)
+            self.handle_send_result(state, cx, sent)
         })
     }
 
     /// Waits until all queued bytes are sent or the session is reset. Takes the place of the session's one
     /// writer.
-    pub(crate) async fn backlog_sent(&self) {
+    pub(crate) async fn wait_for_backlog(&self) {
         poll_fn(|cx| {
             let mut state = self.shared.state.lock();
             if !state.bundle.has_backlog(self.session) {
                 return Poll::Ready(());
             }
-            register(&mut state.slots.entry(self.session).or_default().writer, cx);
+            register_waker(&mut state.slots.entry(self.session).or_default().writer, cx);
             Poll::Pending
         })
         .await;
@@ -228,34 +230,34 @@ impl SessionStream {
 
     /// Closes the sending direction, then discards input until the peer closes too. Gives up if the peer
     /// reads nothing for 20 s. Simply dropping the stream would reset the session and could lose unread data.
-    pub async fn part(self) {
+    pub async fn close_gracefully(self) {
         self.finish();
-        let mut left = u64::MAX;
+        let mut previous = u64::MAX;
         loop {
-            let rest = async { while let Ok(Some(_)) = self.recv_bytes().await {} };
-            if timeout(READS_WITHIN, rest).await.is_ok() {
+            let discard_all = async { while let Ok(Some(_)) = self.recv_bytes().await {} };
+            if timeout(CLOSE_PROGRESS_TIMEOUT, discard_all).await.is_ok() {
                 return;
             }
             let unread = self.unacknowledged();
-            if unread == 0 || unread >= left {
+            if unread == 0 || unread >= previous {
                 return;
             }
-            left = unread;
+            previous = unread;
         }
     }
 
     /// Resolves when the session is reset, for use while neither reading nor writing. Only one task may wait
     /// at a time. If the tunnel broke after all data had arrived, the session stays readable and this does
     /// not resolve.
-    pub async fn cut(&self) -> SessionError {
+    pub async fn wait_for_reset(&self) -> SessionError {
         poll_fn(|cx| {
             let mut state = self.shared.state.lock();
-            let State { slots, bundle, .. } = &mut *state;
+            let BundleState { slots, bundle, .. } = &mut *state;
             let slot = slots.entry(self.session).or_default();
             match &slot.error {
-                Some(error) if !bundle.outlives(self.session) => Poll::Ready(error.clone()),
+                Some(error) if !bundle.is_readable_after_close(self.session) => Poll::Ready(error.clone()),
                 _ => {
-                    register(&mut slot.watcher, cx);
+                    register_waker(&mut slot.reset_watcher, cx);
                     Poll::Pending
                 }
             }
@@ -265,27 +267,27 @@ impl SessionStream {
 
     /// Converts the result of a send into a byte count or an error, or registers the writer if the queue is
     /// full.
-    fn sent(
+    fn handle_send_result(
         &self,
-        state: &mut State,
+        state: &mut BundleState,
         cx: &Context<'_>,
-        sent: Result<usize, NotSent>,
+        sent: Result<usize, SessionSendError>,
     ) -> Poll<io::Result<usize>> {
         match sent {
             Ok(0) => {
                 let slot = state.slots.entry(self.session).or_default();
-                register(&mut slot.writer, cx);
+                register_waker(&mut slot.writer, cx);
                 Poll::Pending
             }
             Ok(count) => {
                 self.meter.sent.fetch_add(count as u64, Relaxed);
                 Poll::Ready(Ok(count))
             }
-            Err(NotSent::Finished) => Poll::Ready(Err(io::Error::new(
+            Err(SessionSendError::Finished) => Poll::Ready(Err(io::Error::new(
                 io::ErrorKind::BrokenPipe,
                 "the session is already closed for writing",
             ))),
-            Err(NotSent::Gone) => Poll::Ready(Err(state.why_gone(self.session).into())),
+            Err(SessionSendError::Gone) => Poll::Ready(Err(state.session_error(self.session).into())),
         }
     }
 }
@@ -328,17 +330,17 @@ impl AsyncWrite for SessionStream {
         }
         self.shared.with_session(self.session, |state| {
             // Check the capacity first, to avoid copying bytes that cannot be queued.
-            let sent = match state.bundle.send_room(self.session) {
-                Ok(room) if room > 0 => {
-                    let mut bytes = Vec::with_capacity(room.min(length));
+            let sent = match state.bundle.send_capacity(self.session) {
+                Ok(capacity) if capacity > 0 => {
+                    let mut bytes = Vec::with_capacity(capacity.min(length));
                     for slice in slices {
-                        bytes.extend_from_slice(&slice[..slice.len().min(room - bytes.len())]);
+                        bytes.extend_from_slice(&slice[..slice.len().min(capacity - bytes.len())]);
                     }
                     state.bundle.send(self.session, &mut bytes.into())
                 }
                 other => other,
             };
-            self.sent(state, cx, sent)
+            self.handle_send_result(state, cx, sent)
         })
     }
 
@@ -357,7 +359,7 @@ impl Drop for SessionStream {
     fn drop(&mut self) {
         self.shared.with_session(self.session, |state| {
             state.bundle.release(self.session, now());
-            state.forget(self.session);
+            state.remove_session(self.session);
         });
     }
 }

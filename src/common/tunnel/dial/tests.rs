@@ -16,24 +16,24 @@ use warren_net::{
 
 use super::*;
 use crate::{
-    Budget, Config, Hello, Role,
+    Budget, Config, Hello, TunnelRole,
     echo::{check_echo, serve_echo},
     run,
     upgrade::upgrade,
 };
 
 /// A CA that issues test certificates.
-struct Authority {
+struct TestCa {
     issuer: Issuer<'static, KeyPair>,
     root: CertificateDer<'static>,
 }
 
-struct Identity {
+struct CertAndKey {
     cert: CertificateDer<'static>,
     key: PrivatePkcs8KeyDer<'static>,
 }
 
-impl Authority {
+impl TestCa {
     fn new() -> Self {
         let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::new(vec![]).unwrap();
@@ -42,12 +42,12 @@ impl Authority {
         Self { issuer: Issuer::new(params, key), root }
     }
 
-    fn issue(&self, name: &str, change: impl FnOnce(&mut CertificateParams)) -> Identity {
+    fn issue(&self, name: &str, change: impl FnOnce(&mut CertificateParams)) -> CertAndKey {
         let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::new(vec![name.to_owned()]).unwrap();
         change(&mut params);
         let cert = params.signed_by(&key, &self.issuer).unwrap();
-        Identity { cert: cert.der().clone(), key: PrivatePkcs8KeyDer::from(key.serialize_der()) }
+        CertAndKey { cert: cert.der().clone(), key: PrivatePkcs8KeyDer::from(key.serialize_der()) }
     }
 
     fn roots(&self) -> Arc<RootCertStore> {
@@ -56,7 +56,7 @@ impl Authority {
         Arc::new(roots)
     }
 
-    fn client(&self, Identity { cert, key }: Identity) -> Arc<ClientConfig> {
+    fn client(&self, CertAndKey { cert, key }: CertAndKey) -> Arc<ClientConfig> {
         let config = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
             .with_protocol_versions(&[&rustls::version::TLS13])
             .unwrap()
@@ -66,7 +66,7 @@ impl Authority {
         Arc::new(config)
     }
 
-    fn server(&self, Identity { cert, key }: Identity) -> TlsAcceptor {
+    fn server(&self, CertAndKey { cert, key }: CertAndKey) -> TlsAcceptor {
         let provider = Arc::new(aws_lc_rs::default_provider());
         let verifier =
             WebPkiClientVerifier::builder_with_provider(self.roots(), provider.clone()).build().unwrap();
@@ -82,26 +82,27 @@ impl Authority {
 }
 
 /// Starts a gateway on loopback and returns its URL. It responds with 403 unless `accepts_agents` is set.
-async fn gateway(tls: TlsAcceptor, welcome: bool) -> String {
+async fn spawn_gateway(tls: TlsAcceptor, accepts_agents: bool) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
     tokio::spawn(async move {
         while let Ok((socket, _)) = listener.accept().await {
             let Ok(stream) = tls.accept(socket).await else { continue };
             let service = hyper::service::service_fn(move |mut request| async move {
-                if !welcome {
-                    let refusal = Response::builder().status(403).body("agent is revoked".to_owned());
-                    return Ok::<_, hyper::Error>(refusal.unwrap());
+                if !accepts_agents {
+                    let rejection = Response::builder().status(403).body("agent is revoked".to_owned());
+                    return Ok::<_, hyper::Error>(rejection.unwrap());
                 }
                 let (response, upgrading) = upgrade(&mut request).unwrap();
                 tokio::spawn(async move {
-                    let up = upgrading.stream::<tokio_rustls::server::TlsStream<TcpStream>>().await.unwrap();
-                    assert_eq!(up.stream.get_ref().1.peer_certificates().unwrap().len(), 1);
+                    let upgraded =
+                        upgrading.into_stream::<tokio_rustls::server::TlsStream<TcpStream>>().await.unwrap();
+                    assert_eq!(upgraded.stream.get_ref().1.peer_certificates().unwrap().len(), 1);
                     let hello = Hello::new(1, 1, 0);
                     let (handle, driver) = run(
-                        up.stream,
-                        up.read_buf,
-                        Role::Gateway,
+                        upgraded.stream,
+                        upgraded.read_buf,
+                        TunnelRole::Gateway,
                         Config::default(),
                         hello,
                         &Budget::default(),
@@ -124,17 +125,18 @@ async fn gateway(tls: TlsAcceptor, welcome: bool) -> String {
     format!("https://localhost:{port}")
 }
 
-fn as_they_are(_: &mut CertificateParams) {}
+fn default_params(_: &mut CertificateParams) {}
 
 #[tokio::test]
-async fn a_whole_tunnel_over_tls() {
-    let authority = Authority::new();
-    let url = gateway(authority.server(authority.issue("localhost", as_they_are)), true).await;
-    let dialed = dial(&url, authority.client(authority.issue("agent", as_they_are)), &Direct).await.unwrap();
+async fn dialed_tunnel_passes_echo_check() {
+    let authority = TestCa::new();
+    let url = spawn_gateway(authority.server(authority.issue("localhost", default_params)), true).await;
+    let dialed =
+        dial(&url, authority.client(authority.issue("agent", default_params)), &Direct).await.unwrap();
     let (handle, driver) = run(
         dialed.stream,
         dialed.read_buf,
-        Role::Agent,
+        TunnelRole::Agent,
         Config::default(),
         Hello::new(2, 1, 0),
         &Budget::default(),
@@ -150,7 +152,7 @@ async fn a_whole_tunnel_over_tls() {
 }
 
 #[track_caller]
-fn assert_tls(result: Result<Dialed, DialError>, expected: impl Fn(&TlsFailure) -> bool) {
+fn assert_tls_failure(result: Result<DialedStream, DialError>, expected: impl Fn(&TlsFailure) -> bool) {
     match result {
         Err(DialError::Tls { failure, .. }) if expected(&failure) => {}
         other => panic!("{other:?}"),
@@ -158,46 +160,49 @@ fn assert_tls(result: Result<Dialed, DialError>, expected: impl Fn(&TlsFailure) 
 }
 
 #[tokio::test]
-async fn each_tls_failure_has_its_name() {
-    let (authority, other) = (Authority::new(), Authority::new());
-    let good = || authority.issue("agent", as_they_are);
+async fn tls_failures_are_classified() {
+    let (authority, other) = (TestCa::new(), TestCa::new());
+    let good = || authority.issue("agent", default_params);
     let past = |params: &mut CertificateParams| params.not_after = rcgen::date_time_ymd(2020, 1, 1);
     let future = |params: &mut CertificateParams| {
         params.not_before = rcgen::date_time_ymd(2090, 1, 1);
         params.not_after = rcgen::date_time_ymd(2091, 1, 1);
     };
-    let url = gateway(authority.server(authority.issue("localhost", as_they_are)), true).await;
-    let stranger = other.client(other.issue("agent", as_they_are));
-    assert_tls(dial(&url, stranger, &Direct).await, |failure| *failure == TlsFailure::UnknownIssuer);
+    let url = spawn_gateway(authority.server(authority.issue("localhost", default_params)), true).await;
+    let untrusting_client = other.client(other.issue("agent", default_params));
+    assert_tls_failure(dial(&url, untrusting_client, &Direct).await, |failure| {
+        *failure == TlsFailure::UnknownIssuer
+    });
 
-    let url = gateway(authority.server(authority.issue("localhost", past)), true).await;
-    assert_tls(dial(&url, authority.client(good()), &Direct).await, |failure| {
+    let url = spawn_gateway(authority.server(authority.issue("localhost", past)), true).await;
+    assert_tls_failure(dial(&url, authority.client(good()), &Direct).await, |failure| {
         *failure == TlsFailure::Expired
     });
 
-    let url = gateway(authority.server(authority.issue("localhost", future)), true).await;
-    assert_tls(dial(&url, authority.client(good()), &Direct).await, |failure| {
+    let url = spawn_gateway(authority.server(authority.issue("localhost", future)), true).await;
+    assert_tls_failure(dial(&url, authority.client(good()), &Direct).await, |failure| {
         *failure == TlsFailure::NotYetValid
     });
 
-    let url = gateway(authority.server(authority.issue("elsewhere.example", as_they_are)), true).await;
-    assert_tls(dial(&url, authority.client(good()), &Direct).await, |failure| {
+    let url =
+        spawn_gateway(authority.server(authority.issue("elsewhere.example", default_params)), true).await;
+    assert_tls_failure(dial(&url, authority.client(good()), &Direct).await, |failure| {
         *failure == TlsFailure::WrongName
     });
 
-    let url = gateway(authority.server(authority.issue("localhost", as_they_are)), true).await;
-    for identity in [other.issue("agent", as_they_are), authority.issue("agent", past)] {
+    let url = spawn_gateway(authority.server(authority.issue("localhost", default_params)), true).await;
+    for identity in [other.issue("agent", default_params), authority.issue("agent", past)] {
         let result = dial(&url, authority.client(identity), &Direct).await;
-        assert_tls(result, |failure| matches!(failure, TlsFailure::OurCertificate(_)));
+        assert_tls_failure(result, |failure| matches!(failure, TlsFailure::ClientCertificateRejected(_)));
     }
 }
 
 #[tokio::test]
-async fn a_refusal_brings_the_gateways_words() {
-    let authority = Authority::new();
-    let url = gateway(authority.server(authority.issue("localhost", as_they_are)), false).await;
+async fn rejection_includes_status_and_body() {
+    let authority = TestCa::new();
+    let url = spawn_gateway(authority.server(authority.issue("localhost", default_params)), false).await;
     let error =
-        dial(&url, authority.client(authority.issue("agent", as_they_are)), &Direct).await.unwrap_err();
+        dial(&url, authority.client(authority.issue("agent", default_params)), &Direct).await.unwrap_err();
     assert!(
         matches!(&error, DialError::Rejected { status: 403, body } if body == "agent is revoked"),
         "{error:?}"
@@ -205,9 +210,9 @@ async fn a_refusal_brings_the_gateways_words() {
 }
 
 #[tokio::test]
-async fn what_is_not_there_is_said_so() {
-    let authority = Authority::new();
-    let tls = || authority.client(authority.issue("agent", as_they_are));
+async fn refused_unresolvable_and_invalid_urls_are_distinguished() {
+    let authority = TestCa::new();
+    let tls = || authority.client(authority.issue("agent", default_params));
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
     drop(listener);
@@ -222,19 +227,18 @@ async fn what_is_not_there_is_said_so() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_that_never_answers_is_given_up() {
-    let authority = Authority::new();
+async fn unresponsive_gateway_times_out() {
+    let authority = TestCa::new();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("https://{}", listener.local_addr().unwrap());
-    let result = dial(&url, authority.client(authority.issue("agent", as_they_are)), &Direct).await;
+    let result = dial(&url, authority.client(authority.issue("agent", default_params)), &Direct).await;
     assert!(matches!(result, Err(DialError::Timeout { .. })), "{result:?}");
 }
 
 #[test]
-fn urls_say_where_the_tunnel_is() {
-    let parse = |url| {
-        Gateway::parse(url).map(|gateway| (gateway.host, gateway.port, gateway.authority, gateway.path))
-    };
+fn gateway_url_yields_host_port_and_tunnel_path() {
+    let parse =
+        |url| TunnelUrl::parse(url).map(|parsed| (parsed.host, parsed.port, parsed.authority, parsed.path));
     let is = |host: &str, port, authority: &str, path: &str| {
         (host.to_owned(), port, authority.to_owned(), path.to_owned())
     };
@@ -247,24 +251,24 @@ fn urls_say_where_the_tunnel_is() {
 }
 
 #[tokio::test]
-async fn a_tunnel_is_dialled_through_a_proxy() {
-    let authority = Authority::new();
-    let url = gateway(authority.server(authority.issue("localhost", as_they_are)), true).await;
+async fn tunnel_is_dialed_through_a_proxy() {
+    let authority = TestCa::new();
+    let url = spawn_gateway(authority.server(authority.issue("localhost", default_params)), true).await;
     let proxy = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let place = proxy.local_addr().unwrap();
+    let address = proxy.local_addr().unwrap();
     tokio::spawn(async move {
-        let (mut near, _) = proxy.accept().await.unwrap();
-        let mut asked = Vec::new();
-        while !asked.ends_with(b"\r\n\r\n") {
-            asked.push(near.read_u8().await.unwrap());
+        let (mut client, _) = proxy.accept().await.unwrap();
+        let mut request = Vec::new();
+        while !request.ends_with(b"\r\n\r\n") {
+            request.push(client.read_u8().await.unwrap());
         }
-        let asked = String::from_utf8(asked).unwrap();
-        let to = asked.split(' ').nth(1).unwrap();
-        let mut far = TcpStream::connect(to.to_owned()).await.unwrap();
-        near.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await.unwrap();
-        tokio::io::copy_bidirectional(&mut near, &mut far).await
+        let request = String::from_utf8(request).unwrap();
+        let to = request.split(' ').nth(1).unwrap();
+        let mut server = TcpStream::connect(to.to_owned()).await.unwrap();
+        client.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await.unwrap();
+        tokio::io::copy_bidirectional(&mut client, &mut server).await
     });
-    let via = ViaProxy::new(format!("http://{place}").parse().unwrap(), Vec::new());
-    let dialed = dial(&url, authority.client(authority.issue("agent", as_they_are)), &via).await.unwrap();
-    assert_eq!(dialed.stream.socket().peer_addr().unwrap(), place);
+    let via = ViaProxy::new(format!("http://{address}").parse().unwrap(), Vec::new());
+    let dialed = dial(&url, authority.client(authority.issue("agent", default_params)), &via).await.unwrap();
+    assert_eq!(dialed.stream.socket().peer_addr().unwrap(), address);
 }

@@ -108,7 +108,7 @@ codes! {
         /// The target did not respond in time.
         Timeout = 2 "timeout",
         /// The target's name did not resolve.
-        Dns = 3 "dns_failed",
+        DnsFailed = 3 "dns_failed",
         /// The site's config or egress policy forbids the connection.
         Denied = 4 "denied",
         /// The agent has reached a limit. Another agent may have capacity.
@@ -121,7 +121,7 @@ codes! {
         Unreachable = 8 "unreachable",
         Internal = 9 "internal",
         /// The target rejected the site's account, or the agent has no password for it.
-        Login = 10 "login_failed",
+        LoginFailed = 10 "login_failed",
         /// The policy of a secret that the resource names does not allow this use.
         SecretNotAllowed = 11 "secret_not_allowed",
     }
@@ -131,7 +131,7 @@ codes! {
     /// Why a session was reset.
     pub open enum ResetReason {
         /// The caller closed or reset its connection.
-        CallerGone = 0 "caller_disconnected",
+        CallerDisconnected = 0 "caller_disconnected",
         /// The target closed or reset its connection.
         TargetReset = 1 "target_reset",
         /// The session's tunnel broke.
@@ -150,7 +150,7 @@ codes! {
         /// The peer's process has restarted and does not know the session.
         PeerRestarted = 9 "peer_restarted",
         /// An operator terminated the session.
-        Ended = 10 "terminated",
+        Terminated = 10 "terminated",
     }
 }
 
@@ -168,7 +168,7 @@ codes! {
         /// The two sides have no protocol version in common.
         VersionMismatch = 4 "version_mismatch",
         /// The peer was silent for too long, or the connection broke.
-        NotAlive = 5 "connection_lost",
+        ConnectionLost = 5 "connection_lost",
         /// The agent already has the maximum number of tunnels to this gateway.
         Duplicate = 6 "duplicate",
         /// One side is replacing the connection. Its sessions resume on the new one.
@@ -179,12 +179,12 @@ codes! {
 impl CloseReason {
     /// Whether sessions may resume on another tunnel, because the peer process is probably still running. For
     /// an unknown reason, the peer's response to each resume decides.
-    pub const fn keeps_sessions(self) -> bool {
-        matches!(self, Self::NotAlive | Self::Fenced | Self::Recycled | Self::Other(_))
+    pub const fn allows_resume(self) -> bool {
+        matches!(self, Self::ConnectionLost | Self::Fenced | Self::Recycled | Self::Other(_))
     }
 
     /// The reset reason for the sessions of a tunnel that closes for this reason.
-    pub const fn of_sessions(self) -> ResetReason {
+    pub const fn reset_reason(self) -> ResetReason {
         match self {
             Self::Revoked => ResetReason::Revoked,
             _ => ResetReason::TunnelLost,
@@ -199,11 +199,11 @@ codes! {
         /// The agent does not have the session, or no longer has it.
         Unknown = 1 "unknown",
         /// The agent has the session, but has neither accepted nor rejected it yet.
-        Unanswered = 2 "pending",
+        Pending = 2 "pending",
         /// The session completed normally: all data was received and read.
-        Over = 3 "finished",
+        Finished = 3 "finished",
         /// The open was lost with its tunnel, or was rejected before the application saw it. No data can have
         /// reached a target.
-        Unheard = 4 "not_received",
+        NotReceived = 4 "not_received",
     }
 }

@@ -8,17 +8,17 @@ use std::time::Duration;
 use bytes::{Buf, Bytes, BytesMut};
 
 use super::{
-    CALLER_MAX, CloseReason, DATA_MAX, Frame, HEADER_LEN, NAME_MAX, OpenRequest, OpenResult, ResetReason,
-    ResumeResult, SessionKind,
+    CloseReason, Frame, HEADER_LEN, MAX_CALLER_ADDRESS_LEN, MAX_DATA_LEN, MAX_NAME_LEN, OpenRequest,
+    OpenResult, ResetReason, ResumeResult, SessionKind,
     codes::{FrameType, SKIPPABLE},
-    fields::{Extras, Fields},
+    fields::{Extensions, FieldReader},
 };
 
 /// Maximum payload of a non-data frame, in bytes. This release needs about 500, and the rest is for later
 /// versions.
-const SMALL_MAX: usize = 4096;
+const MAX_CONTROL_PAYLOAD_LEN: usize = 4096;
 /// A data frame's header and offset. The decoder needs both before it can return any of the data.
-const DATA_HEAD: usize = HEADER_LEN + 8;
+const DATA_HEADER_LEN: usize = HEADER_LEN + 8;
 
 /// A malformed frame. Every decode error closes the tunnel.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -36,7 +36,7 @@ pub enum DecodeError {
     #[error("{frame} frame: session ID must be 0, got {session}")]
     SessionUnexpected { frame: &'static str, session: u64 },
     #[error("{frame} frame: field {field} is truncated")]
-    Short { frame: &'static str, field: &'static str },
+    Truncated { frame: &'static str, field: &'static str },
     #[error("{frame} frame: field {field} has unknown code {code}")]
     UnknownCode { frame: &'static str, field: &'static str, code: u8 },
     #[error("{frame} frame: field {field} is not valid UTF-8")]
@@ -51,33 +51,33 @@ pub enum DecodeError {
 /// frames are zero-copy slices of the chunk. A partially received data frame is returned immediately as a
 /// shorter frame with its own offset, so the decoder never waits for data or concatenates chunks.
 #[derive(Debug, Default)]
-pub struct Decoder {
-    piece: Bytes,
+pub struct FrameDecoder {
+    chunk: Bytes,
     /// The start of an incomplete frame. Never longer than a control frame.
-    carry: BytesMut,
-    data: Option<DataRest>,
+    partial: BytesMut,
+    data: Option<PartialData>,
     /// Bytes left to discard from a skippable frame.
     skip: usize,
     failed: Option<DecodeError>,
 }
 
 #[derive(Debug)]
-struct DataRest {
+struct PartialData {
     session: u64,
     offset: u64,
     remaining: usize,
 }
 
-impl Decoder {
+impl FrameDecoder {
     /// Creates a decoder at the start of a stream.
     pub fn new() -> Self {
         Self::default()
     }
 
     /// Supplies the next chunk. [`next_frame`](Self::next_frame) must have consumed the previous one.
-    pub fn push(&mut self, piece: Bytes) {
-        debug_assert!(self.piece.is_empty(), "next_frame must return None before the next push");
-        self.piece = piece;
+    pub fn push(&mut self, chunk: Bytes) {
+        debug_assert!(self.chunk.is_empty(), "next_frame must return None before the next push");
+        self.chunk = chunk;
     }
 
     /// Returns the next frame, or `None` if more input is needed.
@@ -89,28 +89,28 @@ impl Decoder {
         if let Some(error) = &self.failed {
             return Err(error.clone());
         }
-        self.advance().inspect_err(|error| self.failed = Some(error.clone()))
+        self.decode_next().inspect_err(|error| self.failed = Some(error.clone()))
     }
 
-    fn advance(&mut self) -> Result<Option<Frame>, DecodeError> {
+    fn decode_next(&mut self) -> Result<Option<Frame>, DecodeError> {
         loop {
             if self.skip > 0 {
-                let len = self.piece.len().min(self.skip);
-                self.piece.advance(len);
+                let len = self.chunk.len().min(self.skip);
+                self.chunk.advance(len);
                 self.skip -= len;
                 if self.skip > 0 {
                     return Ok(None);
                 }
             }
             if let Some(rest) = &mut self.data {
-                let len = self.piece.len().min(rest.remaining);
+                let len = self.chunk.len().min(rest.remaining);
                 if len == 0 && rest.remaining > 0 {
                     return Ok(None);
                 }
                 let frame = Frame::Data {
                     session: rest.session,
                     offset: rest.offset,
-                    bytes: self.piece.split_to(len),
+                    bytes: self.chunk.split_to(len),
                 };
                 rest.offset = rest.offset.wrapping_add(len as u64);
                 rest.remaining -= len;
@@ -119,61 +119,62 @@ impl Decoder {
                 }
                 return Ok(Some(frame));
             }
-            if !self.gather(HEADER_LEN) {
+            if !self.buffer_up_to(HEADER_LEN) {
                 return Ok(None);
             }
-            if let Some(length) = skippable(&self.carry)? {
+            if let Some(length) = skippable_len(&self.partial)? {
                 self.skip = length;
-                self.carry.clear();
+                self.partial.clear();
                 continue;
             }
-            let head = Head::parse(&self.carry)?;
-            let whole = if head.kind == FrameType::Data { DATA_HEAD } else { HEADER_LEN + head.length };
-            if !self.gather(whole) {
+            let head = FrameHeader::parse(&self.partial)?;
+            let needed =
+                if head.kind == FrameType::Data { DATA_HEADER_LEN } else { HEADER_LEN + head.length };
+            if !self.buffer_up_to(needed) {
                 return Ok(None);
             }
-            let mut payload = &self.carry[HEADER_LEN..];
+            let mut payload = &self.partial[HEADER_LEN..];
             if head.kind == FrameType::Data {
                 let offset = payload.get_u64();
-                self.data = Some(DataRest { session: head.session, offset, remaining: head.length - 8 });
-                self.carry.clear();
+                self.data = Some(PartialData { session: head.session, offset, remaining: head.length - 8 });
+                self.partial.clear();
                 continue;
             }
             let frame = parse(&head, payload)?;
-            self.carry.clear();
+            self.partial.clear();
             return Ok(Some(frame));
         }
     }
 
     /// Moves input into `partial` until it holds `len` bytes. Returns `false` if the chunk runs out first.
-    fn gather(&mut self, want: usize) -> bool {
-        let missing = want.saturating_sub(self.carry.len()).min(self.piece.len());
-        self.carry.extend_from_slice(&self.piece.split_to(missing));
-        self.carry.len() >= want
+    fn buffer_up_to(&mut self, len: usize) -> bool {
+        let missing = len.saturating_sub(self.partial.len()).min(self.chunk.len());
+        self.partial.extend_from_slice(&self.chunk.split_to(missing));
+        self.partial.len() >= len
     }
 }
 
 /// Returns the payload length if the frame has an unknown, skippable type. The rest of its header is not
 /// checked.
-fn skippable(head: &[u8]) -> Result<Option<usize>, DecodeError> {
+fn skippable_len(head: &[u8]) -> Result<Option<usize>, DecodeError> {
     let code = head[0];
     if code & SKIPPABLE == 0 || FrameType::from_code(code).is_some() {
         return Ok(None);
     }
-    let (length, max) = ((&head[4..]).get_u32(), DATA_MAX as u32);
+    let (length, max) = ((&head[4..]).get_u32(), MAX_DATA_LEN as u32);
     if length > max {
         return Err(DecodeError::Oversize { frame: "unknown", length, max });
     }
     Ok(Some(length as usize))
 }
 
-struct Head {
+struct FrameHeader {
     kind: FrameType,
     length: usize,
     session: u64,
 }
 
-impl Head {
+impl FrameHeader {
     fn parse(mut bytes: &[u8]) -> Result<Self, DecodeError> {
         let code = bytes.get_u8();
         let kind = FrameType::from_code(code).ok_or(DecodeError::UnknownType(code))?;
@@ -186,42 +187,42 @@ impl Head {
         if reserved != 0 {
             return Err(DecodeError::Reserved { frame, reserved });
         }
-        let max = if kind == FrameType::Data { DATA_MAX + 8 } else { SMALL_MAX } as u32;
+        let max = if kind == FrameType::Data { MAX_DATA_LEN + 8 } else { MAX_CONTROL_PAYLOAD_LEN } as u32;
         if length > max {
             return Err(DecodeError::Oversize { frame, length, max });
         }
-        match (of_tunnel(kind), session) {
+        match (is_tunnel_level(kind), session) {
             (true, 1..) => return Err(DecodeError::SessionUnexpected { frame, session }),
             (false, 0) => return Err(DecodeError::SessionMissing { frame }),
             _ => {}
         }
         if kind == FrameType::Data && length <= 8 {
             // Empty data frames would let a peer cause work without making progress.
-            return Err(DecodeError::Short { frame, field: "bytes" });
+            return Err(DecodeError::Truncated { frame, field: "bytes" });
         }
         Ok(Self { kind, length: length as usize, session })
     }
 }
 
-fn of_tunnel(kind: FrameType) -> bool {
+fn is_tunnel_level(kind: FrameType) -> bool {
     use FrameType as T;
     matches!(kind, T::Hello | T::Ping | T::Pong | T::Drain | T::Close | T::Abandon | T::ResumeDone)
 }
 
-fn parse(head: &Head, payload: &[u8]) -> Result<Frame, DecodeError> {
+fn parse(head: &FrameHeader, payload: &[u8]) -> Result<Frame, DecodeError> {
     let session = head.session;
-    let f = &mut Fields::new(head.kind.as_str(), payload);
+    let f = &mut FieldReader::new(head.kind.as_str(), payload);
     Ok(match head.kind {
-        FrameType::Hello => Frame::Hello(f.hello()?),
+        FrameType::Hello => Frame::Hello(f.read_hello()?),
         FrameType::Open => {
-            let kind = f.code("kind", SessionKind::from_code)?;
+            let kind = f.read_code("kind", SessionKind::from_code)?;
             let deadline = Duration::from_millis(f.u32("deadline")?.into());
             let min_revision = f.u64("min_revision")?;
-            let trace = f.array("trace")?;
-            let span = f.array("span")?;
-            let name = f.short_text("name", NAME_MAX)?;
-            let caller = f.short_text("caller", CALLER_MAX)?;
-            let Extras { caller_name, preface } = f.extras()?;
+            let trace = f.read_array("trace")?;
+            let span = f.read_array("span")?;
+            let name = f.read_short_string("name", MAX_NAME_LEN)?;
+            let caller = f.read_short_string("caller", MAX_CALLER_ADDRESS_LEN)?;
+            let Extensions { caller_name, preface } = f.read_extensions()?;
             Frame::Open {
                 session,
                 request: OpenRequest {
@@ -239,36 +240,40 @@ fn parse(head: &Head, payload: &[u8]) -> Result<Frame, DecodeError> {
         }
         FrameType::OpenAck => Frame::OpenAck {
             session,
-            result: f.code("result", OpenResult::from_code)?,
+            result: f.read_code("result", OpenResult::from_code)?,
             window: f.u32("window")?,
-            detail: f.detail()?,
-            preface: f.extras()?.preface,
+            detail: f.read_detail()?,
+            preface: f.read_extensions()?.preface,
         },
         // The decoder never gets here, because it returns data frames as slices of the input.
-        FrameType::Data => {
-            Frame::Data { session, offset: f.u64("offset")?, bytes: Bytes::copy_from_slice(f.rest()) }
-        }
+        FrameType::Data => Frame::Data {
+            session,
+            offset: f.u64("offset")?,
+            bytes: Bytes::copy_from_slice(f.take_remaining()),
+        },
         FrameType::Credit => {
             Frame::Credit { session, consumed: f.u64("consumed")?, window: f.u32("window")? }
         }
         FrameType::Fin => Frame::Fin { session, offset: f.u64("offset")? },
-        FrameType::Reset => {
-            Frame::Reset { session, reason: f.code("reason", ResetReason::from_code)?, detail: f.detail()? }
-        }
+        FrameType::Reset => Frame::Reset {
+            session,
+            reason: f.read_code("reason", ResetReason::from_code)?,
+            detail: f.read_detail()?,
+        },
         FrameType::Ping => Frame::Ping { nonce: f.u64("nonce")? },
         FrameType::Pong => Frame::Pong { nonce: f.u64("nonce")? },
-        FrameType::Drain => Frame::Drain { deadline_ms: f.u32("deadline")?, detail: f.detail()? },
+        FrameType::Drain => Frame::Drain { deadline_ms: f.u32("deadline")?, detail: f.read_detail()? },
         FrameType::Close => {
-            Frame::Close { reason: f.code("reason", CloseReason::from_code)?, detail: f.detail()? }
+            Frame::Close { reason: f.read_code("reason", CloseReason::from_code)?, detail: f.read_detail()? }
         }
-        FrameType::Resume => Frame::Resume { session, point: f.point()? },
+        FrameType::Resume => Frame::Resume { session, point: f.read_resume_point()? },
         FrameType::ResumeAck => Frame::ResumeAck {
             session,
-            result: f.code("result", ResumeResult::from_code)?,
-            point: f.point()?,
-            preface: f.extras()?.preface,
+            result: f.read_code("result", ResumeResult::from_code)?,
+            point: f.read_resume_point()?,
+            preface: f.read_extensions()?.preface,
         },
-        FrameType::Abandon => Frame::Abandon { epoch: f.u64("connection_seq")? },
-        FrameType::ResumeDone => Frame::ResumeDone { epoch: f.u64("connection_seq")? },
+        FrameType::Abandon => Frame::Abandon { connection_seq: f.u64("connection_seq")? },
+        FrameType::ResumeDone => Frame::ResumeDone { connection_seq: f.u64("connection_seq")? },
     })
 }

@@ -3,22 +3,22 @@
 use bytes::{BufMut, BytesMut};
 
 use super::{
-    CALLER_MAX, CALLER_NAME_MAX, DETAIL_MAX, Frame, HEADER_LEN, NAME_MAX, OpenRequest, ResumePoint,
-    codes::FrameType, extra,
+    Frame, HEADER_LEN, MAX_CALLER_ADDRESS_LEN, MAX_CALLER_NAME_LEN, MAX_DETAIL_LEN, MAX_NAME_LEN,
+    OpenRequest, ResumePoint, codes::FrameType, extension,
 };
 
 /// Appends one frame to `out`. Overlong text is truncated at a character boundary, so encoding cannot fail.
 pub fn encode(frame: &Frame, out: &mut BytesMut) {
     let start = out.len();
-    header(out, frame.frame_type(), frame.session(), 0);
+    put_header(out, frame.frame_type(), frame.session(), 0);
     match frame {
         Frame::Hello(hello) => {
             out.put_u16(hello.version_min);
             out.put_u16(hello.version_max);
-            out.put_u64(hello.place);
+            out.put_u64(hello.gateway_id);
             out.put_u64(hello.features);
-            out.put_u64(hello.boot);
-            out.put_u64(hello.epoch);
+            out.put_u64(hello.boot_id);
+            out.put_u64(hello.connection_seq);
             out.put_u16(hello.slot);
             out.put_u32(hello.window);
             out.put_u32(hello.max_frame);
@@ -52,13 +52,15 @@ pub fn encode(frame: &Frame, out: &mut BytesMut) {
             out.put_u8(reason.code());
             put_detail(out, detail);
         }
-        Frame::Resume { point, .. } => put_point(out, point),
+        Frame::Resume { point, .. } => put_resume_point(out, point),
         Frame::ResumeAck { result, point, preface, .. } => {
             out.put_u8(result.code());
-            put_point(out, point);
+            put_resume_point(out, point);
             put_preface(out, *preface);
         }
-        Frame::Abandon { epoch } | Frame::ResumeDone { epoch } => out.put_u64(*epoch),
+        Frame::Abandon { connection_seq } | Frame::ResumeDone { connection_seq } => {
+            out.put_u64(*connection_seq)
+        }
     }
     let length = (out.len() - start - HEADER_LEN) as u32;
     out[start + 4..start + 8].copy_from_slice(&length.to_be_bytes());
@@ -67,16 +69,16 @@ pub fn encode(frame: &Frame, out: &mut BytesMut) {
 /// Appends the header and offset of a data frame. The caller sends its `len` bytes separately, to avoid a
 /// copy.
 pub fn encode_data_header(session: u64, offset: u64, len: usize, out: &mut BytesMut) {
-    header(out, FrameType::Data, session, len as u32 + 8);
+    put_header(out, FrameType::Data, session, len as u32 + 8);
     out.put_u64(offset);
 }
 
 /// Truncates `text` to at most `max` bytes, at a character boundary.
-pub(crate) fn clip(text: &str, max: usize) -> &str {
+pub(crate) fn truncate_utf8(text: &str, max: usize) -> &str {
     &text[..text.floor_char_boundary(max)]
 }
 
-fn header(out: &mut BytesMut, kind: FrameType, session: u64, length: u32) {
+fn put_header(out: &mut BytesMut, kind: FrameType, session: u64, length: u32) {
     out.put_u8(kind.code());
     out.put_u8(0);
     out.put_u16(0);
@@ -84,7 +86,7 @@ fn header(out: &mut BytesMut, kind: FrameType, session: u64, length: u32) {
     out.put_u64(session);
 }
 
-fn put_point(out: &mut BytesMut, point: &ResumePoint) {
+fn put_resume_point(out: &mut BytesMut, point: &ResumePoint) {
     out.put_u64(point.received);
     out.put_u64(point.consumed);
     out.put_u32(point.window);
@@ -97,31 +99,35 @@ fn put_open(out: &mut BytesMut, request: &OpenRequest) {
     out.put_u64(request.min_revision);
     out.put_slice(&request.trace);
     out.put_slice(&request.span);
-    for (text, max) in [(&request.name, NAME_MAX), (&request.caller, CALLER_MAX)] {
-        let text = clip(text, max);
+    for (text, max) in [(&request.name, MAX_NAME_LEN), (&request.caller, MAX_CALLER_ADDRESS_LEN)] {
+        let text = truncate_utf8(text, max);
         out.put_u8(text.len() as u8);
         out.put_slice(text.as_bytes());
     }
     if !request.caller_name.is_empty() {
-        put_extra(out, extra::CALLER_NAME, clip(&request.caller_name, CALLER_NAME_MAX).as_bytes());
+        put_extension(
+            out,
+            extension::CALLER_NAME,
+            truncate_utf8(&request.caller_name, MAX_CALLER_NAME_LEN).as_bytes(),
+        );
     }
     put_preface(out, request.preface);
 }
 
 fn put_preface(out: &mut BytesMut, preface: u16) {
     if preface > 0 {
-        put_extra(out, extra::PREFACE, &preface.to_be_bytes());
+        put_extension(out, extension::PREFACE, &preface.to_be_bytes());
     }
 }
 
-fn put_extra(out: &mut BytesMut, number: u16, value: &[u8]) {
+fn put_extension(out: &mut BytesMut, number: u16, value: &[u8]) {
     out.put_u16(number);
     out.put_u16(value.len() as u16);
     out.put_slice(value);
 }
 
 fn put_detail(out: &mut BytesMut, detail: &str) {
-    let detail = clip(detail, DETAIL_MAX);
+    let detail = truncate_utf8(detail, MAX_DETAIL_LEN);
     out.put_u16(detail.len() as u16);
     out.put_slice(detail.as_bytes());
 }

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use super::DATA_MAX;
+use super::MAX_DATA_LEN;
 
 /// The protocol version of this release.
 pub const VERSION: u16 = 1;
@@ -19,13 +19,13 @@ pub struct Hello {
     pub version_max: u16,
     /// The sending gateway's ID, which is stable across restarts. Agents send 0, since their certificate
     /// identifies them.
-    pub place: u64,
+    pub gateway_id: u64,
     /// Optional feature bits. A feature is used if both sides set its bit. Unknown bits are ignored.
     pub features: u64,
     /// Identifies this run of the process. An agent's boot ID increases with each start.
-    pub boot: u64,
+    pub boot_id: u64,
     /// Counts this process's connections. A higher number supersedes a lower one.
-    pub epoch: u64,
+    pub connection_seq: u64,
     /// The index of this tunnel among the agent's parallel tunnels.
     pub slot: u16,
     /// The initial window: bytes that a new session may send before it receives credit.
@@ -37,29 +37,29 @@ pub struct Hello {
 impl Hello {
     /// Creates a hello for this release. The state machine overwrites `window` and `max_frame` from its
     /// configuration.
-    pub fn new(boot: u64, epoch: u64, slot: u16) -> Self {
+    pub fn new(boot_id: u64, connection_seq: u64, slot: u16) -> Self {
         Self {
             version_min: VERSION,
             version_max: VERSION,
-            place: 0,
+            gateway_id: 0,
             features: 0,
-            boot,
-            epoch,
+            boot_id,
+            connection_seq,
             slot,
             window: 256 * 1024,
-            max_frame: DATA_MAX as u32,
+            max_frame: MAX_DATA_LEN as u32,
         }
     }
 
     /// Whether the sender's version range includes this release's version.
-    pub fn is_spoken(&self) -> bool {
+    pub fn is_version_supported(&self) -> bool {
         self.version_min <= VERSION && VERSION <= self.version_max
     }
 
     /// Describes both sides' versions and says which one to upgrade. `agent` may be a peer gateway.
-    pub(crate) fn no_common_version(gateway: &Self, agent: &Self) -> String {
-        let (ours, theirs) = (Versions(gateway), Versions(agent));
-        if agent.place != 0 {
+    pub(crate) fn version_mismatch_message(gateway: &Self, agent: &Self) -> String {
+        let (ours, theirs) = (VersionRange(gateway), VersionRange(agent));
+        if agent.gateway_id != 0 {
             return format!(
                 "one gateway supports protocol {ours} and the other supports {theirs}; upgrade the older one"
             );
@@ -69,9 +69,9 @@ impl Hello {
     }
 }
 
-struct Versions<'a>(&'a Hello);
+struct VersionRange<'a>(&'a Hello);
 
-impl fmt::Display for Versions<'_> {
+impl fmt::Display for VersionRange<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (self.0.version_min, self.0.version_max) {
             (min, max) if min == max => write!(f, "version {min}"),

@@ -34,20 +34,20 @@ pub struct OpenRequest {
 impl OpenRequest {
     /// A request for a resource, with the default deadline of 5 s.
     pub fn resource(name: impl Into<String>) -> Self {
-        Self::of(SessionKind::Resource, name.into())
+        Self::with_kind(SessionKind::Resource, name.into())
     }
 
     /// A request for the agent's control service.
     pub fn control() -> Self {
-        Self::of(SessionKind::Control, String::new())
+        Self::with_kind(SessionKind::Control, String::new())
     }
 
     /// A request for the built-in echo.
     pub fn echo() -> Self {
-        Self::of(SessionKind::Echo, String::new())
+        Self::with_kind(SessionKind::Echo, String::new())
     }
 
-    fn of(kind: SessionKind, name: String) -> Self {
+    fn with_kind(kind: SessionKind, name: String) -> Self {
         Self {
             kind,
             name,

@@ -9,10 +9,10 @@ use super::*;
 
 /// Decodes `bytes` in chunks of at most `step` bytes.
 fn decode(bytes: &[u8], step: usize) -> Result<Vec<Frame>, DecodeError> {
-    let mut decoder = Decoder::new();
+    let mut decoder = FrameDecoder::new();
     let mut frames = Vec::new();
-    for piece in bytes.chunks(step.max(1)) {
-        decoder.push(Bytes::copy_from_slice(piece));
+    for chunk in bytes.chunks(step.max(1)) {
+        decoder.push(Bytes::copy_from_slice(chunk));
         while let Some(frame) = decoder.next_frame()? {
             frames.push(frame);
         }
@@ -50,12 +50,12 @@ fn frame() -> impl Strategy<Value = Frame> {
                 version_min: shorts[0] % (VERSION + 1),
                 version_max: shorts[1].max(VERSION),
                 features: longs[0],
-                boot: longs[1],
-                epoch: longs[2],
+                boot_id: longs[1],
+                connection_seq: longs[2],
                 slot: shorts[2],
                 window: ints[0],
                 max_frame: ints[1],
-                place: longs[3],
+                gateway_id: longs[3],
             })
         });
     let open = (
@@ -63,7 +63,7 @@ fn frame() -> impl Strategy<Value = Frame> {
         select(SessionKind::ALL),
         "\\PC{0,60}",
         any::<(u32, u64, [u8; 16], [u8; 8])>(),
-        ("[a-z0-9:.]{0,64}", "\\PC{0,30}", 0..=PREFACE_MAX),
+        ("[a-z0-9:.]{0,64}", "\\PC{0,30}", 0..=MAX_PREFACE_LEN),
     )
         .prop_map(|(session, kind, name, (deadline, min_revision, trace, span), caller)| Frame::Open {
             session,
@@ -86,7 +86,7 @@ fn frame() -> impl Strategy<Value = Frame> {
     prop_oneof![
         hello,
         open,
-        (session(), result, any::<u32>(), detail(), 0..=PREFACE_MAX).prop_map(
+        (session(), result, any::<u32>(), detail(), 0..=MAX_PREFACE_LEN).prop_map(
             |(session, result, window, detail, preface)| Frame::OpenAck {
                 session,
                 result,
@@ -113,16 +113,16 @@ fn frame() -> impl Strategy<Value = Frame> {
         (any::<u32>(), detail()).prop_map(|(deadline_ms, detail)| Frame::Drain { deadline_ms, detail }),
         (close, detail()).prop_map(|(reason, detail)| Frame::Close { reason, detail }),
         (session(), point()).prop_map(|(session, point)| Frame::Resume { session, point }),
-        (session(), select(ResumeResult::ALL), point(), 0..=PREFACE_MAX).prop_map(
+        (session(), select(ResumeResult::ALL), point(), 0..=MAX_PREFACE_LEN).prop_map(
             |(session, result, point, preface)| Frame::ResumeAck { session, result, point, preface }
         ),
-        any::<u64>().prop_map(|epoch| Frame::Abandon { epoch }),
-        any::<u64>().prop_map(|epoch| Frame::ResumeDone { epoch }),
+        any::<u64>().prop_map(|connection_seq| Frame::Abandon { connection_seq }),
+        any::<u64>().prop_map(|connection_seq| Frame::ResumeDone { connection_seq }),
     ]
 }
 
 /// Merges data frames that the decoder returned in several parts.
-fn joined(frames: Vec<Frame>) -> Vec<Frame> {
+fn merge_data_frames(frames: Vec<Frame>) -> Vec<Frame> {
     let mut out: Vec<Frame> = Vec::new();
     for frame in frames {
         if let (
@@ -142,15 +142,15 @@ fn joined(frames: Vec<Frame>) -> Vec<Frame> {
 
 proptest! {
     #[test]
-    fn round_trip_whole(frame in frame()) {
+    fn frame_round_trips(frame in frame()) {
         let bytes = encoded(&frame);
         prop_assert_eq!(decode(&bytes, bytes.len()).unwrap(), vec![frame]);
     }
 
     #[test]
-    fn round_trip_in_pieces(frames in vec(frame(), 1..6), step in 1usize..40) {
+    fn frames_round_trip_across_chunk_boundaries(frames in vec(frame(), 1..6), step in 1usize..40) {
         let bytes: Vec<u8> = frames.iter().flat_map(|frame| encoded(frame).to_vec()).collect();
-        prop_assert_eq!(joined(decode(&bytes, step).unwrap()), joined(frames));
+        prop_assert_eq!(merge_data_frames(decode(&bytes, step).unwrap()), merge_data_frames(frames));
     }
 
     #[test]
@@ -168,18 +168,18 @@ proptest! {
 }
 
 #[test]
-fn a_data_frame_is_a_slice_of_its_piece() {
+fn data_frame_is_decoded_without_copying() {
     let frame = Frame::Data { session: 5, offset: 9, bytes: Bytes::from(vec![1; 1000]) };
-    let piece = encoded(&frame).freeze();
-    let range = piece.as_ptr_range();
-    let mut decoder = Decoder::new();
-    decoder.push(piece);
+    let chunk = encoded(&frame).freeze();
+    let range = chunk.as_ptr_range();
+    let mut decoder = FrameDecoder::new();
+    decoder.push(chunk);
     let Some(Frame::Data { bytes, .. }) = decoder.next_frame().unwrap() else { panic!("no data frame") };
     assert!(range.contains(&bytes.as_ptr()));
 }
 
 #[test]
-fn every_fault_is_named() {
+fn malformed_frames_yield_specific_errors() {
     use DecodeError as E;
     let valid = |frame: Frame| encoded(&frame).to_vec();
     let with = |mut bytes: Vec<u8>, at: usize, value: u8| {
@@ -206,14 +206,14 @@ fn every_fault_is_named() {
         (with(fin.clone(), 1, 1), E::Flags { frame: "fin", flags: 1 }),
         (with(fin.clone(), 3, 1), E::Reserved { frame: "fin", reserved: 1 }),
         (with(fin.clone(), 5, 1), E::Oversize { frame: "fin", length: 0x0001_0008, max: 4096 }),
-        (with(data, 4, 1), E::Oversize { frame: "data", length: 0x0100_0009, max: DATA_MAX as u32 + 8 }),
+        (with(data, 4, 1), E::Oversize { frame: "data", length: 0x0100_0009, max: MAX_DATA_LEN as u32 + 8 }),
         (with(fin, 15, 0), E::SessionMissing { frame: "fin" }),
         (with(ping, 15, 7), E::SessionUnexpected { frame: "ping", session: 7 }),
-        (short(6, &[0; 7]), E::Short { frame: "fin", field: "offset" }),
-        (short(4, &[0; 8]), E::Short { frame: "data", field: "bytes" }),
+        (short(6, &[0; 7]), E::Truncated { frame: "fin", field: "offset" }),
+        (short(4, &[0; 8]), E::Truncated { frame: "data", field: "bytes" }),
         (with(open, 16, 200), E::UnknownCode { frame: "open", field: "kind", code: 200 }),
         (with(reset.clone(), 19, 0xff), E::Utf8 { frame: "reset", field: "detail" }),
-        (with(reset.clone(), 18, 4), E::Short { frame: "reset", field: "detail" }),
+        (with(reset.clone(), 18, 4), E::Truncated { frame: "reset", field: "detail" }),
         (with(reset, 17, 2), E::TooLong { frame: "reset", field: "detail", length: 515, max: 256 }),
         (
             short(2, &long_preface),
@@ -227,15 +227,15 @@ fn every_fault_is_named() {
 }
 
 #[test]
-fn an_error_stays() {
-    let mut decoder = Decoder::new();
+fn decode_error_is_sticky() {
+    let mut decoder = FrameDecoder::new();
     decoder.push(Bytes::from_static(&[99; 20]));
     assert_eq!(decoder.next_frame(), Err(DecodeError::UnknownType(99)));
     assert_eq!(decoder.next_frame(), Err(DecodeError::UnknownType(99)));
 }
 
 #[test]
-fn long_text_is_cut_at_a_character() {
+fn long_detail_is_truncated_at_char_boundary() {
     let detail = "ä".repeat(200);
     let bytes = encoded(&Frame::Close { reason: CloseReason::Shutdown, detail });
     let frames = decode(&bytes, 100).unwrap();
@@ -259,7 +259,7 @@ fn codes_are_stable_and_reversible() {
 }
 
 #[test]
-fn what_a_later_version_adds_is_passed_over() {
+fn unknown_fields_and_skippable_frames_are_ignored() {
     let reset = Frame::Reset { session: 1, reason: ResetReason::Other(200), detail: "why".into() };
     let hello = Frame::Hello(Hello::new(1, 2, 3));
     let mut request = OpenRequest::resource("db");
@@ -295,18 +295,18 @@ fn what_a_later_version_adds_is_passed_over() {
 }
 
 #[test]
-fn of_a_hello_of_another_version_only_the_first_fields_are_read() {
+fn unsupported_hello_decodes_only_stable_fields() {
     let mut bytes = vec![1, 0, 0, 0, 0, 0, 0, 13, 0, 0, 0, 0, 0, 0, 0, 0];
     bytes.extend([0, 2, 0, 3, 0, 0, 0, 0, 0, 0, 0, 7, 0xff]);
     let frames = decode(&bytes, 5).unwrap();
     let [Frame::Hello(hello)] = &frames[..] else { panic!("{frames:?}") };
-    assert_eq!((hello.version_min, hello.version_max, hello.place), (2, 3, 7));
-    assert!(!hello.is_spoken());
+    assert_eq!((hello.version_min, hello.version_max, hello.gateway_id), (2, 3, 7));
+    assert!(!hello.is_version_supported());
 }
 
 /// For each frame, the field sizes in `README.md` add up to its encoded length with empty strings.
 #[test]
-fn every_frame_stands_in_the_readme() {
+fn readme_frame_table_matches_encoder() {
     let text = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/README.md")).unwrap();
     let (session, detail, preface) = (1, String::new(), 0);
     let point = ResumePoint::default();
@@ -324,8 +324,8 @@ fn every_frame_stands_in_the_readme() {
         Frame::Close { reason: CloseReason::Shutdown, detail },
         Frame::Resume { session, point },
         Frame::ResumeAck { session, result: ResumeResult::Ok, point, preface },
-        Frame::Abandon { epoch: 0 },
-        Frame::ResumeDone { epoch: 0 },
+        Frame::Abandon { connection_seq: 0 },
+        Frame::ResumeDone { connection_seq: 0 },
     ];
     assert_eq!(frames.each_ref().map(Frame::frame_type), FrameType::ALL, "one of each kind");
     let table = text.lines().skip_while(|line| *line != "| Frame | Offset | Size | Field |").skip(2);

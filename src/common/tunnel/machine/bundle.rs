@@ -23,62 +23,62 @@ use std::{
 
 use bytes::Bytes;
 
-use super::{Config, Event, IdHasher, Liveness, ProtocolError, Role, Tunnel};
+use super::{Config, Liveness, ProtocolError, SessionIdHasher, Tunnel, TunnelEvent, TunnelRole};
 use crate::frame::{CloseReason, Frame, ResetReason};
 
-mod moves;
-mod news;
+mod abandoned;
+mod migration;
 mod operations;
 mod parked;
-mod remembered;
+mod recent_sessions;
 
-use news::News;
-use parked::Parked;
-use remembered::Remembered;
+use abandoned::AbandonedTunnels;
+use parked::ParkedSessions;
+use recent_sessions::RecentSessions;
 
 /// Identifies a tunnel within its bundle. Keys are never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TunnelKey(u64);
 
-const GIVEN_UP: &str = "the peer abandoned the tunnel";
+const ABANDONED_BY_PEER: &str = "the peer abandoned the tunnel";
 
 /// The sans-I/O state machine of a bundle. Drive each tunnel through its key, as described for [`Tunnel`].
 /// Any call may give other tunnels something to send, and [`Bundle::take_modified`] lists those.
 #[derive(Debug)]
 pub struct Bundle {
     config: Config,
-    role: Role,
+    role: TunnelRole,
     tunnels: BTreeMap<TunnelKey, Tunnel>,
     next_key: u64,
     /// The tunnel that carries each session.
-    homes: HashMap<u64, TunnelKey, BuildHasherDefault<IdHasher>>,
-    parked: Parked,
-    news: News,
+    session_tunnels: HashMap<u64, TunnelKey, BuildHasherDefault<SessionIdHasher>>,
+    parked: ParkedSessions,
+    abandoned: AbandonedTunnels,
     /// Ended tunnels whose driver has stopped.
-    left: BTreeSet<TunnelKey>,
+    stopped: BTreeSet<TunnelKey>,
     /// Agent: recently completed sessions, in case the gateway missed their last frames.
-    over: Remembered,
+    completed: RecentSessions,
     /// Agent: sessions that were recently offered to the application.
-    opened: Remembered,
-    touched: Vec<TunnelKey>,
-    events: VecDeque<Event>,
+    offered: RecentSessions,
+    modified: Vec<TunnelKey>,
+    events: VecDeque<TunnelEvent>,
 }
 
 impl Bundle {
     /// Creates a bundle without tunnels.
-    pub fn new(config: Config, role: Role) -> Self {
+    pub fn new(config: Config, role: TunnelRole) -> Self {
         Self {
             config,
             role,
             tunnels: BTreeMap::new(),
             next_key: 0,
-            homes: HashMap::default(),
-            parked: Parked::default(),
-            news: News::default(),
-            left: BTreeSet::new(),
-            over: Remembered::default(),
-            opened: Remembered::default(),
-            touched: Vec::new(),
+            session_tunnels: HashMap::default(),
+            parked: ParkedSessions::default(),
+            abandoned: AbandonedTunnels::default(),
+            stopped: BTreeSet::new(),
+            completed: RecentSessions::default(),
+            offered: RecentSessions::default(),
+            modified: Vec::new(),
             events: VecDeque::new(),
         }
     }
@@ -86,18 +86,18 @@ impl Bundle {
     /// Adds a tunnel, and resumes parked sessions on it.
     pub fn join(&mut self, mut tunnel: Tunnel, now: Instant) -> TunnelKey {
         if !self.config.resume_timeout.is_zero() {
-            tunnel.keep_sessions();
+            tunnel.enable_resumption();
         }
         self.next_key += 1;
         let key = TunnelKey(self.next_key);
-        let forsaken = self.news.is_forsaken(tunnel.epoch());
+        let is_abandoned = self.abandoned.is_abandoned_by_peer(tunnel.connection_seq());
         self.tunnels.insert(key, tunnel);
-        if forsaken {
-            self.act(key, now, |tunnel| tunnel.close(CloseReason::NotAlive, GIVEN_UP));
-            self.touched.push(key);
+        if is_abandoned {
+            self.with_tunnel(key, now, |tunnel| tunnel.close(CloseReason::ConnectionLost, ABANDONED_BY_PEER));
+            self.modified.push(key);
         } else {
-            self.give_up_suspects(now);
-            self.carry_on(key);
+            self.abandon_suspect_tunnels(now);
+            self.migrate_to(key);
         }
         key
     }
@@ -114,11 +114,16 @@ impl Bundle {
 
     /// Runs `operation` on one tunnel, then handles its effects on the others. Returns `None` for an unknown
     /// key.
-    pub fn act<T>(&mut self, key: TunnelKey, now: Instant, act: impl FnOnce(&mut Tunnel) -> T) -> Option<T> {
+    pub fn with_tunnel<T>(
+        &mut self,
+        key: TunnelKey,
+        now: Instant,
+        operation: impl FnOnce(&mut Tunnel) -> T,
+    ) -> Option<T> {
         let tunnel = self.tunnels.get_mut(&key)?;
-        let result = act(tunnel);
-        if tunnel.has_upcalls() {
-            self.answer_upcalls(key, now);
+        let result = operation(tunnel);
+        if tunnel.has_bundle_events() {
+            self.handle_bundle_events(key, now);
         }
         Some(result)
     }
@@ -130,56 +135,58 @@ impl Bundle {
     /// Fails if the frame violates the protocol. That tunnel has then already ended.
     pub fn handle_frame(&mut self, key: TunnelKey, frame: Frame, now: Instant) -> Result<(), ProtocolError> {
         let opened = if let Frame::Open { session, .. } = frame { Some(session) } else { None };
-        if let Some(session) = opened.filter(|id| self.role == Role::Agent && self.is_held(*id)) {
+        if let Some(session) = opened.filter(|id| self.role == TunnelRole::Agent && self.has_session(*id)) {
             let error = ProtocolError::SessionReused { session };
             if self.tunnels.get(&key).is_none_or(Tunnel::is_ended) {
                 return Ok(());
             }
-            self.act(key, now, |tunnel| tunnel.fail(&error));
+            self.with_tunnel(key, now, |tunnel| tunnel.fail(&error));
             return Err(error);
         }
-        let result = self.act(key, now, |tunnel| tunnel.handle_frame(frame, now)).unwrap_or(Ok(()));
-        if let Some(id) = opened.filter(|id| self.tunnels.get(&key).is_some_and(|tunnel| tunnel.holds(*id))) {
-            self.opened.insert(id);
-            self.homes.insert(id, key);
+        let result = self.with_tunnel(key, now, |tunnel| tunnel.handle_frame(frame, now)).unwrap_or(Ok(()));
+        if let Some(id) =
+            opened.filter(|id| self.tunnels.get(&key).is_some_and(|tunnel| tunnel.has_session(*id)))
+        {
+            self.offered.insert(id);
+            self.session_tunnels.insert(id, key);
         }
         result
     }
 
     /// Whether a session with this ID is on a tunnel or parked.
-    fn is_held(&self, id: u64) -> bool {
-        self.parked.get(id).is_some() || self.tunnels.values().any(|tunnel| tunnel.holds(id))
+    fn has_session(&self, id: u64) -> bool {
+        self.parked.get(id).is_some() || self.tunnels.values().any(|tunnel| tunnel.has_session(id))
     }
 
     /// Handles the timeouts of one tunnel.
     pub fn handle_timeout(&mut self, key: TunnelKey, now: Instant) {
-        self.act(key, now, |tunnel| tunnel.handle_timeout(now));
+        self.with_tunnel(key, now, |tunnel| tunnel.handle_timeout(now));
         if self.tunnels.get(&key).is_some_and(|tunnel| tunnel.liveness() == Liveness::Suspect) {
-            self.give_up_suspects(now);
+            self.abandon_suspect_tunnels(now);
         }
     }
 
     /// Records that an ended tunnel's driver has stopped. The tunnel is removed once none of its sessions is
     /// readable.
-    pub fn leave(&mut self, key: TunnelKey) {
+    pub fn handle_driver_stopped(&mut self, key: TunnelKey) {
         if self.tunnels.get(&key).is_some_and(Tunnel::is_ended) {
-            self.left.insert(key);
-            self.forget_if_empty(key);
+            self.stopped.insert(key);
+            self.remove_tunnel_if_empty(key);
         }
     }
 
     /// Returns the tunnels that were modified as a side effect and may have something to send.
-    pub fn take_touched(&mut self) -> Vec<TunnelKey> {
-        std::mem::take(&mut self.touched)
+    pub fn take_modified(&mut self) -> Vec<TunnelKey> {
+        std::mem::take(&mut self.modified)
     }
 
     /// Whether [`Self::take_modified`] would return a tunnel.
-    pub fn has_touched(&self) -> bool {
-        !self.touched.is_empty()
+    pub fn has_modified(&self) -> bool {
+        !self.modified.is_empty()
     }
 
     /// Returns the next event of one tunnel. See [`Tunnel::poll_event`].
-    pub fn poll_tunnel_event(&mut self, key: TunnelKey) -> Option<Event> {
+    pub fn poll_tunnel_event(&mut self, key: TunnelKey) -> Option<TunnelEvent> {
         self.tunnels.get_mut(&key)?.poll_event()
     }
 
@@ -191,11 +198,11 @@ impl Bundle {
         max_bytes: usize,
         out: &mut Vec<Bytes>,
     ) -> usize {
-        self.act(key, now, |tunnel| tunnel.poll_transmit(now, max_bytes, out)).unwrap_or(0)
+        self.with_tunnel(key, now, |tunnel| tunnel.poll_transmit(now, max_bytes, out)).unwrap_or(0)
     }
 
     /// Returns the oldest pending event of a parked session.
-    pub fn poll_event(&mut self) -> Option<Event> {
+    pub fn poll_event(&mut self) -> Option<TunnelEvent> {
         self.events.pop_front()
     }
 
@@ -206,42 +213,42 @@ impl Bundle {
 
     /// When [`expire_parked`](Self::expire_parked) must be called next.
     pub fn poll_expiry(&self) -> Option<Instant> {
-        self.parked.next()
+        self.parked.next_deadline()
     }
 
     /// Fails the parked sessions whose resume timeout or open deadline has passed.
-    pub fn expire(&mut self, now: Instant) {
-        while let Some((id, waiting)) = self.parked.pop_due(now) {
-            let opening = waiting.entry.phase.open_deadline().is_some_and(|deadline| deadline <= now);
+    pub fn expire_parked(&mut self, now: Instant) {
+        while let Some((id, parked)) = self.parked.pop_expired(now) {
+            let opening = parked.entry.phase.open_deadline().is_some_and(|deadline| deadline <= now);
             let detail = if opening {
                 "timed out opening the session while waiting for the tunnel to reconnect".to_owned()
             } else {
                 format!(
                     "the tunnel did not reconnect within {}",
-                    warren_core::text::duration(self.config.resume_timeout)
+                    warren_core::text::display_duration(self.config.resume_timeout)
                 )
             };
-            self.give_up(id, waiting, ResetReason::TunnelLost, &detail, now);
+            self.drop_parked_session(id, parked, ResetReason::TunnelLost, &detail, now);
         }
     }
 
     /// Closes all tunnels and resets all sessions, because the peer process has been replaced.
-    pub fn peer_gone(&mut self, now: Instant) {
+    pub fn handle_peer_restart(&mut self, now: Instant) {
         let detail = "the peer process restarted";
         let keys: Vec<_> = self.tunnels.keys().copied().collect();
         for key in keys {
-            self.act(key, now, |tunnel| tunnel.close(CloseReason::Fenced, detail));
-            self.touched.push(key);
+            self.with_tunnel(key, now, |tunnel| tunnel.close(CloseReason::Fenced, detail));
+            self.modified.push(key);
         }
-        self.give_up_waiting(ResetReason::PeerRestarted, detail, now);
+        self.reset_parked(ResetReason::PeerRestarted, detail, now);
     }
 
     /// Resets all parked sessions and returns their number. Use this when no new tunnel is expected.
-    pub fn give_up_waiting(&mut self, reason: ResetReason, detail: &str, now: Instant) -> usize {
+    pub fn reset_parked(&mut self, reason: ResetReason, detail: &str, now: Instant) -> usize {
         let ids = self.parked.ids();
         for id in &ids {
-            if let Some(waiting) = self.parked.remove(*id) {
-                self.give_up(*id, waiting, reason, detail, now);
+            if let Some(parked) = self.parked.remove(*id) {
+                self.drop_parked_session(*id, parked, reason, detail, now);
             }
         }
         ids.len()
@@ -253,13 +260,13 @@ impl Bundle {
     }
 
     /// The number of sessions that are waiting for a tunnel.
-    pub fn parked(&self) -> usize {
+    pub fn parked_count(&self) -> usize {
         self.parked.len()
     }
 
     /// The number of sessions that are on a tunnel and not released by the application.
     #[cfg(test)]
-    pub(super) fn homes(&self) -> usize {
-        self.homes.len()
+    pub(super) fn attached_sessions(&self) -> usize {
+        self.session_tunnels.len()
     }
 }

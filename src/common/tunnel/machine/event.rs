@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use crate::{
     frame::{CloseReason, DecodeError, Hello, OpenRequest, OpenResult, ResetReason},
-    session::Violation,
+    session::SessionViolation,
     websocket::WebSocketError,
 };
 
 /// An event for the driver or the application, returned by [`Tunnel::poll_event`](super::Tunnel::poll_event).
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Event {
+pub enum TunnelEvent {
     /// The handshake has succeeded, and sessions may be opened.
     Ready { peer: Hello },
     /// Agent: the gateway has requested a session. Respond with `accept` or `reject`.
@@ -34,7 +34,7 @@ pub enum Event {
     /// The peer accepts no new sessions, and will reset the remaining ones after `deadline`.
     PeerDraining { deadline: Duration, detail: String },
     /// The local drain has completed. `reset_count` sessions were still open at its deadline.
-    Drained { cut: usize },
+    Drained { reset_count: usize },
     /// The tunnel has ended.
     Closed { reason: CloseReason, detail: String, by_peer: bool },
 }
@@ -59,32 +59,32 @@ pub enum ProtocolError {
     #[error("session {session}: {frame} frame received for a session that was never opened")]
     NeverOpened { frame: &'static str, session: u64 },
     #[error("session {session}: {frame} frame received before the session was accepted")]
-    Unanswered { frame: &'static str, session: u64 },
+    NotAccepted { frame: &'static str, session: u64 },
     #[error("session {session}: duplicate response to the open request")]
-    AnsweredTwice { session: u64 },
+    DuplicateAck { session: u64 },
     #[error("session {session}: cannot resume on the tunnel that the session is already using")]
     ResumedInPlace { session: u64 },
     #[error("protocol violation in session {session}")]
-    Session { session: u64, source: Violation },
-    #[error("reset flood: {count} pending sessions were reset within {}", warren_core::text::duration(*within))]
-    ResetFlood { count: u32, within: Duration },
+    Session { session: u64, source: SessionViolation },
+    #[error("reset flood: {count} pending sessions were reset within {}", warren_core::text::display_duration(*window))]
+    ResetFlood { count: u32, window: Duration },
     #[error("the peer is not reading responses ({count} queued)")]
-    AnswersUnread { count: usize },
+    ControlQueueFull { count: usize },
 }
 
 /// Why an open was rejected locally, before it was sent.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Refusal {
+pub struct OpenRejection {
     pub result: OpenResult,
     pub detail: &'static str,
 }
 
 /// The result of [`Tunnel::recv`](super::Tunnel::recv).
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Received {
+pub enum RecvOutcome {
     Bytes(bytes::Bytes),
     /// No data yet. [`TunnelEvent::Readable`] will follow.
-    Nothing,
+    WouldBlock,
     /// The peer has closed its direction, and all data has been read.
     Finished,
     /// The session was reset or never existed.
@@ -93,7 +93,7 @@ pub enum Received {
 
 /// Why [`Tunnel::send`](super::Tunnel::send) failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum NotSent {
+pub enum SessionSendError {
     /// The sending direction is already closed.
     Finished,
     /// The session was reset or never existed.

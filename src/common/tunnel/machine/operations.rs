@@ -4,16 +4,21 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use super::{Drain, Entry, Event, Lane, NotSent, Phase, Received, Refusal, Role, SessionPhase, Tunnel};
+use super::{
+    DrainState, Lane, OpenRejection, RecvOutcome, SessionEntry, SessionPhase, SessionSendError, Tunnel,
+    TunnelEvent, TunnelPhase, TunnelRole,
+};
 use crate::{
-    frame::{CloseReason, Frame, NAME_MAX, OpenRequest, OpenResult, PREFACE_MAX, ResetReason, SessionKind},
+    frame::{
+        CloseReason, Frame, MAX_NAME_LEN, MAX_PREFACE_LEN, OpenRequest, OpenResult, ResetReason, SessionKind,
+    },
     session::CreditDue,
 };
 
 /// A blocked writer is woken when its queue falls to the limit divided by this.
 const WRITABLE_FRACTION: usize = 2;
 /// An idle session that sends at most this many bytes is scheduled ahead of bulk sessions.
-pub(super) const SPARSE_MAX: usize = 2 * 1024;
+pub(super) const MAX_SPARSE_BYTES: usize = 2 * 1024;
 
 impl Tunnel {
     /// Gateway: opens a session. `id` must exceed every ID opened on this tunnel before. Data may be sent
@@ -22,31 +27,31 @@ impl Tunnel {
     /// # Errors
     ///
     /// Fails if the request is invalid, or if the tunnel is not ready, is draining or has reached a limit.
-    pub fn open(&mut self, id: u64, request: OpenRequest, now: Instant) -> Result<(), Refusal> {
-        let refuse = |result, detail| Err(Refusal { result, detail });
-        if self.role != Role::Gateway || id <= self.last_opened || self.phase != Phase::Ready {
-            return refuse(OpenResult::Internal, "the tunnel cannot open this session");
+    pub fn open(&mut self, id: u64, request: OpenRequest, now: Instant) -> Result<(), OpenRejection> {
+        let reject = |result, detail| Err(OpenRejection { result, detail });
+        if self.role != TunnelRole::Gateway || id <= self.last_opened || self.phase != TunnelPhase::Ready {
+            return reject(OpenResult::Internal, "the tunnel cannot open this session");
         }
-        if request.name.len() > NAME_MAX {
-            return refuse(OpenResult::Unknown, "the resource name is too long");
+        if request.name.len() > MAX_NAME_LEN {
+            return reject(OpenResult::Unknown, "the resource name is too long");
         }
         // The preface must fit in the initial window. The agent may read it before accepting, but sends
         // credit only afterward.
-        let preface_max = self.peer.map_or(0, |peer| peer.window).min(PREFACE_MAX.into());
-        if u32::from(request.preface) > preface_max {
-            return refuse(OpenResult::Internal, "the session preface exceeds the agent's limit");
+        let max_preface = self.peer.map_or(0, |peer| peer.window).min(MAX_PREFACE_LEN.into());
+        if u32::from(request.preface) > max_preface {
+            return reject(OpenResult::Internal, "the session preface exceeds the agent's limit");
         }
         if request.kind == SessionKind::Resource && (self.drain.is_some() || self.peer_draining) {
-            return refuse(OpenResult::Draining, "the tunnel is draining");
+            return reject(OpenResult::Draining, "the tunnel is draining");
         }
-        if let Some(detail) = self.full() {
-            return refuse(OpenResult::Busy, detail);
+        if let Some(detail) = self.capacity_error() {
+            return reject(OpenResult::Busy, detail);
         }
-        if self.lanes.control_len() >= self.config.control_queue_max / 2 {
-            return refuse(OpenResult::Busy, "the tunnel's send queue is full");
+        if self.lanes.control_len() >= self.config.max_control_queue / 2 {
+            return reject(OpenResult::Busy, "the tunnel's send queue is full");
         }
         let deadline = now + request.deadline + self.config.open_grace;
-        self.insert(id, request.kind, SessionPhase::Opening { deadline });
+        self.create_session(id, request.kind, SessionPhase::Opening { deadline });
         self.lanes.push_control(Frame::Open { session: id, request });
         Ok(())
     }
@@ -54,8 +59,8 @@ impl Tunnel {
     /// Agent: accepts a session, typically once the target is connected.
     pub fn accept(&mut self, id: u64) {
         if self.sessions.get(&id).is_some_and(|entry| entry.phase == SessionPhase::Offered) {
-            self.change(id, SessionPhase::Open);
-            let window = self.config.window_initial;
+            self.set_phase(id, SessionPhase::Open);
+            let window = self.config.initial_window;
             let result = OpenResult::Ok;
             let detail = String::new();
             self.lanes.push_control(Frame::OpenAck { session: id, result, window, detail, preface: 0 });
@@ -63,23 +68,23 @@ impl Tunnel {
             if let Some(entry) = self.sessions.get_mut(&id)
                 && entry.session.credit_due() != CreditDue::No
             {
-                entry.credit_listed = CreditDue::Now;
+                entry.credit_scheduled = CreditDue::Now;
                 self.lanes.push_credit(id);
             }
         }
     }
 
     /// Agent: rejects a session with a reason.
-    pub fn refuse(&mut self, id: u64, result: OpenResult, detail: &str) {
+    pub fn reject(&mut self, id: u64, result: OpenResult, detail: &str) {
         debug_assert_ne!(result, OpenResult::Ok, "use accept() to accept a session");
         if self.sessions.get(&id).is_some_and(|entry| entry.phase == SessionPhase::Offered) {
-            self.remove(id);
-            self.refuse_frame(id, result, detail);
+            self.remove_session(id);
+            self.queue_open_rejection(id, result, detail);
         }
     }
 
     /// Gateway: the number of leading received bytes that come from the agent rather than the target.
-    pub fn preface(&self, id: u64) -> u16 {
+    pub fn preface_len(&self, id: u64) -> u16 {
         self.sessions.get(&id).map_or(0, |entry| entry.preface)
     }
 
@@ -89,15 +94,15 @@ impl Tunnel {
     /// # Errors
     ///
     /// Fails if the session is gone or closed for writing.
-    pub fn send_room(&mut self, id: u64) -> Result<usize, NotSent> {
-        let entry = self.sessions.get_mut(&id).ok_or(NotSent::Gone)?;
-        entry.send_room(&self.config)
+    pub fn send_capacity(&mut self, id: u64) -> Result<usize, SessionSendError> {
+        let entry = self.sessions.get_mut(&id).ok_or(SessionSendError::Gone)?;
+        entry.send_capacity(&self.config)
     }
 
     /// Whether queued bytes are waiting to be sent. If so, [`TunnelEvent::Writable`] follows, possibly before
     /// the queue is empty. Returns `false` for an unknown session.
     pub fn has_backlog(&mut self, id: u64) -> bool {
-        self.sessions.get_mut(&id).is_some_and(Entry::has_backlog)
+        self.sessions.get_mut(&id).is_some_and(SessionEntry::has_backlog)
     }
 
     /// The number of bytes passed to [`send`](Self::send) that the peer's application has not read, or 0 for
@@ -112,28 +117,30 @@ impl Tunnel {
     /// # Errors
     ///
     /// Fails if the session is gone or closed for writing.
-    pub fn send(&mut self, id: u64, bytes: &mut Bytes) -> Result<usize, NotSent> {
-        let entry = self.sessions.get_mut(&id).ok_or(NotSent::Gone)?;
-        let fresh = entry.session.queued() == 0;
+    pub fn send(&mut self, id: u64, bytes: &mut Bytes) -> Result<usize, SessionSendError> {
+        let entry = self.sessions.get_mut(&id).ok_or(SessionSendError::Gone)?;
+        let was_idle = entry.session.queued() == 0;
         let count = entry.send(bytes, &self.config)?;
-        let lane = if fresh && count <= SPARSE_MAX { Lane::Sparse } else { Lane::Bulk };
+        let lane = if was_idle && count <= MAX_SPARSE_BYTES { Lane::Sparse } else { Lane::Bulk };
         self.schedule(id, lane);
         Ok(count)
     }
 
     /// Returns up to `max` received bytes.
-    pub fn recv(&mut self, id: u64, max: usize, now: Instant) -> Received {
-        let Some(entry) = self.sessions.get_mut(&id) else { return Received::Gone };
+    pub fn recv(&mut self, id: u64, max: usize, now: Instant) -> RecvOutcome {
+        let Some(entry) = self.sessions.get_mut(&id) else { return RecvOutcome::Gone };
         let received = entry.recv(max, now);
-        if matches!(received, Received::Bytes(_)) {
-            self.list_credit(id, now);
+        if matches!(received, RecvOutcome::Bytes(_)) {
+            self.schedule_credit(id, now);
         }
         received
     }
 
     /// Closes the sending direction once the queued bytes are sent. Idempotent.
     pub fn finish(&mut self, id: u64) {
-        if let Some(entry) = self.sessions.get_mut(&id).filter(|entry| entry.phase != SessionPhase::Lost) {
+        if let Some(entry) =
+            self.sessions.get_mut(&id).filter(|entry| entry.phase != SessionPhase::TunnelEnded)
+        {
             entry.session.finish();
             self.schedule(id, Lane::Sparse);
         }
@@ -143,8 +150,8 @@ impl Tunnel {
     pub fn reset(&mut self, id: u64, reason: ResetReason, detail: &str) {
         match self.sessions.get(&id).map(|entry| entry.phase) {
             None => {}
-            Some(SessionPhase::Lost) => self.remove(id),
-            Some(_) => self.cut(id, reason, detail),
+            Some(SessionPhase::TunnelEnded) => self.remove_session(id),
+            Some(_) => self.reset_session(id, reason, detail),
         }
     }
 
@@ -153,24 +160,24 @@ impl Tunnel {
     pub fn release(&mut self, id: u64, now: Instant) {
         let Some(entry) = self.sessions.get_mut(&id) else { return };
         match entry.phase {
-            SessionPhase::Lost => self.remove(id),
+            SessionPhase::TunnelEnded => self.remove_session(id),
             SessionPhase::Offered => {
-                self.refuse(id, OpenResult::Internal, "the agent dropped the session request")
+                self.reject(id, OpenResult::Internal, "the agent dropped the session request")
             }
             SessionPhase::Open | SessionPhase::Resuming { opening: None }
                 if entry.session.is_send_finished() && entry.session.is_recv_complete() =>
             {
                 entry.released = true;
                 entry.session.discard_received();
-                self.list_credit(id, now);
-                self.remove_if_over(id);
+                self.schedule_credit(id, now);
+                self.remove_if_complete(id);
             }
             SessionPhase::Open | SessionPhase::Opening { .. } | SessionPhase::Resuming { .. } => {
                 let reason = match self.role {
-                    Role::Gateway => ResetReason::CallerGone,
-                    Role::Agent => ResetReason::TargetReset,
+                    TunnelRole::Gateway => ResetReason::CallerDisconnected,
+                    TunnelRole::Agent => ResetReason::TargetReset,
                 };
-                self.cut(id, reason, "connection closed unexpectedly");
+                self.reset_session(id, reason, "connection closed unexpectedly");
             }
         }
     }
@@ -183,8 +190,8 @@ impl Tunnel {
         }
         let at = now + deadline;
         match &mut self.drain {
-            Some(drain) => drain.at = drain.at.min(at),
-            None => self.drain = Some(Drain { at, done: false }),
+            Some(drain) => drain.deadline = drain.deadline.min(at),
+            None => self.drain = Some(DrainState { deadline: at, done: false }),
         }
         let deadline_ms = u32::try_from(deadline.as_millis()).unwrap_or(u32::MAX);
         self.lanes.push_control(Frame::Drain { deadline_ms, detail: detail.to_owned() });
@@ -193,21 +200,21 @@ impl Tunnel {
 
     /// Closes the tunnel and sends the reason to the peer.
     pub fn close(&mut self, reason: CloseReason, detail: &str) {
-        self.end(reason, detail, false, true);
+        self.terminate(reason, detail, false, true);
     }
 
     /// Ends the tunnel without a close frame, because its connection has failed.
-    pub fn lost(&mut self, detail: &str) {
-        self.end(CloseReason::NotAlive, detail, false, false);
+    pub fn handle_connection_lost(&mut self, detail: &str) {
+        self.terminate(CloseReason::ConnectionLost, detail, false, false);
     }
 
     /// Returns the reason if a limit prevents another session.
-    pub(super) fn full(&self) -> Option<&'static str> {
-        if self.sessions.len() >= self.config.sessions_max {
+    pub(super) fn capacity_error(&self) -> Option<&'static str> {
+        if self.sessions.len() >= self.config.max_sessions {
             Some("too many sessions on this tunnel")
-        } else if self.unanswered >= self.config.pending_opens_max {
+        } else if self.pending_opens >= self.config.max_pending_opens {
             Some("too many pending session requests")
-        } else if self.budget.is_spent() {
+        } else if self.budget.is_exhausted() {
             Some("session memory limit reached")
         } else {
             None
@@ -217,11 +224,11 @@ impl Tunnel {
     /// Emits `Writable` if a blocked writer has enough queue space again.
     pub(super) fn wake_writer(&mut self, id: u64) {
         if let Some(entry) = self.sessions.get_mut(&id)
-            && entry.writer_waits
-            && entry.taken() <= entry.queue_max(&self.config) / WRITABLE_FRACTION
+            && entry.writer_blocked
+            && entry.send_queue_len() <= entry.send_queue_limit(&self.config) / WRITABLE_FRACTION
         {
-            entry.writer_waits = false;
-            self.events.push_back(Event::Writable { session: id });
+            entry.writer_blocked = false;
+            self.events.push_back(TunnelEvent::Writable { session: id });
         }
     }
 }

@@ -1,10 +1,10 @@
 //! Tests in which two state machines exchange frames over a simulated connection and clock.
 
 mod bundle;
-mod faults;
-mod flow;
-mod later;
+mod flow_control;
+mod forward_compat;
 mod lifecycle;
 mod liveness;
 mod pair;
 mod sim;
+mod violations;

@@ -2,24 +2,24 @@
 
 use std::time::Instant;
 
-use super::{CreditDue, Event, Liveness, Phase, Tunnel};
+use super::{CreditDue, Liveness, Tunnel, TunnelEvent, TunnelPhase};
 use crate::frame::{CloseReason, Frame, OpenResult, ResetReason, SessionKind};
 
 /// The reset message for a session that outlasts a drain.
-pub(crate) const STILL_OPEN: &str = "session was still open when the drain timed out";
+pub(crate) const DRAIN_TIMEOUT_DETAIL: &str = "session was still open when the drain timed out";
 
 impl Tunnel {
     /// When [`handle_timeout`](Self::handle_timeout) must be called next.
     pub fn poll_timeout(&self) -> Option<Instant> {
         let times = match self.phase {
-            Phase::Greeting => [Some(self.hello_by), None, None, None],
-            Phase::Ready => [
-                self.pulse.poll_timeout(),
+            TunnelPhase::Handshaking => [Some(self.hello_deadline), None, None, None],
+            TunnelPhase::Ready => [
+                self.keepalive.poll_timeout(),
                 self.open_deadlines.first().map(|(at, _)| *at),
-                self.credit_at,
-                self.drain.as_ref().filter(|drain| !drain.done).map(|drain| drain.at),
+                self.credit_deadline,
+                self.drain.as_ref().filter(|drain| !drain.done).map(|drain| drain.deadline),
             ],
-            Phase::Closing | Phase::Closed => [None; 4],
+            TunnelPhase::Closing | TunnelPhase::Closed => [None; 4],
         };
         times.into_iter().flatten().min()
     }
@@ -27,30 +27,32 @@ impl Tunnel {
     /// Handles all timers that have expired. Calling it early or late is harmless.
     pub fn handle_timeout(&mut self, now: Instant) {
         match self.phase {
-            Phase::Greeting if now >= self.hello_by => {
+            TunnelPhase::Handshaking if now >= self.hello_deadline => {
                 let detail = format!(
                     "handshake timed out after {}",
-                    warren_core::text::duration(self.config.hello_within)
+                    warren_core::text::display_duration(self.config.hello_timeout)
                 );
-                self.end(CloseReason::NotAlive, &detail, false, true);
+                self.terminate(CloseReason::ConnectionLost, &detail, false, true);
             }
-            Phase::Ready => {
-                self.check_pulse(now);
+            TunnelPhase::Ready => {
+                self.check_liveness(now);
                 self.expire_opens(now);
-                self.release_credits(now);
+                self.flush_delayed_credits(now);
                 self.expire_drain(now);
             }
-            Phase::Greeting | Phase::Closing | Phase::Closed => {}
+            TunnelPhase::Handshaking | TunnelPhase::Closing | TunnelPhase::Closed => {}
         }
     }
 
-    fn check_pulse(&mut self, now: Instant) {
-        match self.pulse.handle_timeout(now) {
-            Some(Liveness::Suspect) => self.events.push_back(Event::Suspect),
+    fn check_liveness(&mut self, now: Instant) {
+        match self.keepalive.handle_timeout(now) {
+            Some(Liveness::Suspect) => self.events.push_back(TunnelEvent::Suspect),
             Some(Liveness::Dead) => {
-                let detail =
-                    format!("no data received for {}", warren_core::text::duration(self.config.dead_after));
-                self.end(CloseReason::NotAlive, &detail, false, true);
+                let detail = format!(
+                    "no data received for {}",
+                    warren_core::text::display_duration(self.config.dead_timeout)
+                );
+                self.terminate(CloseReason::ConnectionLost, &detail, false, true);
             }
             Some(Liveness::Alive) | None => {}
         }
@@ -61,41 +63,43 @@ impl Tunnel {
             let detail = "no response to the session request".to_owned();
             let reset = Frame::Reset {
                 session,
-                reason: ResetReason::CallerGone,
+                reason: ResetReason::CallerDisconnected,
                 detail: "session request timed out".to_owned(),
             };
             self.lanes.push_control(reset);
-            self.remove(session);
-            self.events.push_back(Event::Opened { session, result: OpenResult::Timeout, detail });
+            self.remove_session(session);
+            self.events.push_back(TunnelEvent::Opened { session, result: OpenResult::Timeout, detail });
         }
     }
 
-    fn release_credits(&mut self, now: Instant) {
-        if self.credit_at.is_none_or(|at| now < at) {
+    fn flush_delayed_credits(&mut self, now: Instant) {
+        if self.credit_deadline.is_none_or(|at| now < at) {
             return;
         }
-        self.credit_at = None;
-        for id in std::mem::take(&mut self.credit_later) {
+        self.credit_deadline = None;
+        for id in std::mem::take(&mut self.delayed_credits) {
             if let Some(entry) = self.sessions.get_mut(&id)
-                && entry.credit_listed == CreditDue::Later
+                && entry.credit_scheduled == CreditDue::Later
             {
-                entry.credit_listed = CreditDue::Now;
+                entry.credit_scheduled = CreditDue::Now;
                 self.lanes.push_credit(id);
             }
         }
     }
 
     fn expire_drain(&mut self, now: Instant) {
-        let Some(drain) = self.drain.as_mut().filter(|drain| !drain.done && now >= drain.at) else { return };
+        let Some(drain) = self.drain.as_mut().filter(|drain| !drain.done && now >= drain.deadline) else {
+            return;
+        };
         // Set first, so that the resets below do not also emit `Drained`.
         drain.done = true;
-        let is_resource = |entry: &super::Entry| entry.kind == SessionKind::Resource;
+        let is_resource = |entry: &super::SessionEntry| entry.kind == SessionKind::Resource;
         let mut ids: Vec<u64> =
             self.sessions.iter().filter(|(_, entry)| is_resource(entry)).map(|(id, _)| *id).collect();
         ids.sort_unstable();
         for id in &ids {
-            self.cut(*id, ResetReason::Draining, STILL_OPEN);
+            self.reset_session(*id, ResetReason::Draining, DRAIN_TIMEOUT_DETAIL);
         }
-        self.events.push_back(Event::Drained { cut: ids.len() });
+        self.events.push_back(TunnelEvent::Drained { reset_count: ids.len() });
     }
 }

@@ -13,20 +13,22 @@ use std::{
 
 use bytes::{Bytes, BytesMut};
 
-use super::{CreditDue, Lane, PACKET, Phase, SessionPhase, Tunnel, operations::SPARSE_MAX};
+use super::{
+    CreditDue, Lane, PACKET_PAYLOAD_SIZE, SessionPhase, Tunnel, TunnelPhase, operations::MAX_SPARSE_BYTES,
+};
 use crate::frame::{Frame, OpenResult, encode, encode_data_header};
 
-const BATCH_FRAMES: usize = 64;
+const MAX_BATCH_FRAMES: usize = 64;
 /// Bulk sessions share a batch evenly, but each gets at least this many bytes, since each share costs the
 /// peer a system call.
-const QUANTUM_MIN: usize = PACKET / 4;
+const MIN_QUANTUM: usize = PACKET_PAYLOAD_SIZE / 4;
 const FRAMES_PER_SESSION: u8 = 2;
 /// Further pings go unanswered. Only a peer that does not wait for its pongs reaches this limit.
-const PONGS_MAX: usize = 16;
+const MAX_QUEUED_PONGS: usize = 16;
 
 /// Everything that is waiting to be sent, by priority. Sessions are queued by ID, and ended ones are skipped.
 #[derive(Debug, Default)]
-pub(super) struct Lanes {
+pub(super) struct SendQueues {
     hello: Option<Frame>,
     pongs: VecDeque<u64>,
     control: VecDeque<Frame>,
@@ -38,7 +40,7 @@ pub(super) struct Lanes {
     frames: u64,
 }
 
-impl Lanes {
+impl SendQueues {
     pub(super) fn new(hello: Frame) -> Self {
         Self { hello: Some(hello), ..Self::default() }
     }
@@ -48,7 +50,7 @@ impl Lanes {
     }
 
     pub(super) fn push_pong(&mut self, nonce: u64) {
-        if self.pongs.len() < PONGS_MAX {
+        if self.pongs.len() < MAX_QUEUED_PONGS {
             self.pongs.push_back(nonce);
         }
     }
@@ -58,7 +60,7 @@ impl Lanes {
     }
 
     /// The number of frames encoded so far.
-    pub(super) fn frames(&self) -> u64 {
+    pub(super) fn frame_count(&self) -> u64 {
         self.frames
     }
 
@@ -67,28 +69,28 @@ impl Lanes {
     }
 
     /// The sessions whose open or resume frame is still queued.
-    pub(super) fn asks(&self) -> impl Iterator<Item = u64> {
-        let asks = |frame: &&Frame| matches!(frame, Frame::Open { .. } | Frame::Resume { .. });
-        self.control.iter().filter(asks).map(Frame::session)
+    pub(super) fn unsent_opens_and_resumes(&self) -> impl Iterator<Item = u64> {
+        let is_request = |frame: &&Frame| matches!(frame, Frame::Open { .. } | Frame::Resume { .. });
+        self.control.iter().filter(is_request).map(Frame::session)
     }
 
     /// The sessions whose open frame is still queued.
-    pub(super) fn opens(&self) -> impl Iterator<Item = u64> {
+    pub(super) fn unsent_opens(&self) -> impl Iterator<Item = u64> {
         self.control.iter().filter(|frame| matches!(frame, Frame::Open { .. })).map(Frame::session)
     }
 
     /// Drops everything except the hello, which must be sent first, and up to `max_kept` resets and
     /// rejections of sessions that the peer knows. Those give the peer a more specific reason than the close
     /// does.
-    pub(super) fn clear(&mut self, endings_max: usize) {
-        let unheard: BTreeSet<u64> = self.asks().collect();
+    pub(super) fn clear_for_close(&mut self, max_kept: usize) {
+        let unknown_to_peer: BTreeSet<u64> = self.unsent_opens_and_resumes().collect();
         let queued = std::mem::take(&mut self.control);
-        let ends = |frame: &Frame| match frame {
-            Frame::Reset { session, .. } => !unheard.contains(session),
+        let is_termination = |frame: &Frame| match frame {
+            Frame::Reset { session, .. } => !unknown_to_peer.contains(session),
             Frame::OpenAck { result, .. } => *result != OpenResult::Ok,
             _ => false,
         };
-        let control = queued.into_iter().filter(ends).take(endings_max).collect();
+        let control = queued.into_iter().filter(is_termination).take(max_kept).collect();
         let (batch, frames) = (self.batch, self.frames);
         *self = Self { hello: self.hello.take(), control, batch, frames, ..Self::default() };
     }
@@ -102,7 +104,7 @@ impl Lanes {
             && self.bulk.is_empty()
     }
 
-    fn put(&mut self, frame: &Frame) {
+    fn encode_frame(&mut self, frame: &Frame) {
         self.frames += 1;
         encode(frame, &mut self.scratch);
     }
@@ -118,28 +120,28 @@ impl Lanes {
 impl Tunnel {
     /// Whether [`poll_transmit`](Self::poll_transmit) may have something to send.
     pub fn has_transmit(&self) -> bool {
-        self.phase != Phase::Closed && (!self.lanes.is_empty() || self.pulse.has_ping())
+        self.phase != TunnelPhase::Closed && (!self.lanes.is_empty() || self.keepalive.has_ping())
     }
 
     /// Whether an open or resume frame is waiting to be sent.
-    pub fn is_about_to_ask(&self) -> bool {
-        self.lanes.asks().next().is_some()
+    pub fn has_unsent_open_or_resume(&self) -> bool {
+        self.lanes.unsent_opens_and_resumes().next().is_some()
     }
 
     /// Appends the next batch of whole frames to `out`, as chunks totaling about `max_bytes`. Returns the
     /// batch's length, or 0 if there is nothing to send.
     pub fn poll_transmit(&mut self, now: Instant, max_bytes: usize, out: &mut Vec<Bytes>) -> usize {
-        if self.phase == Phase::Closed {
+        if self.phase == TunnelPhase::Closed {
             return 0;
         }
         let first = out.len();
         self.lanes.batch += 1;
-        self.transmit_control(now);
-        if self.lanes.scratch.len() < max_bytes && self.transmit_queue(max_bytes) {
+        self.transmit_hello_and_pings(now);
+        if self.lanes.scratch.len() < max_bytes && self.transmit_control_queue(max_bytes) {
             self.transmit_credits(now, max_bytes);
             let frames = self.transmit_sparse(max_bytes / 2, out);
             let used: usize = out[first..].iter().map(Bytes::len).sum();
-            self.transmit_bulk(max_bytes.saturating_sub(used), BATCH_FRAMES - frames, out);
+            self.transmit_bulk(max_bytes.saturating_sub(used), MAX_BATCH_FRAMES - frames, out);
         }
         self.lanes.flush(out);
         out[first..].iter().map(Bytes::len).sum()
@@ -148,8 +150,8 @@ impl Tunnel {
     /// Queues a session in `lane` if it has something to send and is not queued already.
     pub(super) fn schedule(&mut self, id: u64, lane: Lane) {
         let Some(entry) = self.sessions.get_mut(&id) else { return };
-        let waits = matches!(entry.phase, SessionPhase::Resuming { .. });
-        if waits
+        let is_resuming = matches!(entry.phase, SessionPhase::Resuming { .. });
+        if is_resuming
             || entry.lane != Lane::None
             || (entry.session.sendable() == 0 && !entry.session.fin_sendable())
         {
@@ -162,48 +164,48 @@ impl Tunnel {
         }
     }
 
-    fn transmit_control(&mut self, now: Instant) {
+    fn transmit_hello_and_pings(&mut self, now: Instant) {
         if let Some(hello) = self.lanes.hello.take() {
-            self.lanes.put(&hello);
+            self.lanes.encode_frame(&hello);
         }
-        if let Some(nonce) = self.pulse.poll_ping(now) {
-            self.lanes.put(&Frame::Ping { nonce });
+        if let Some(nonce) = self.keepalive.poll_ping(now) {
+            self.lanes.encode_frame(&Frame::Ping { nonce });
         }
         while let Some(nonce) = self.lanes.pongs.pop_front() {
-            self.lanes.put(&Frame::Pong { nonce });
+            self.lanes.encode_frame(&Frame::Pong { nonce });
         }
     }
 
     /// Returns whether the queue was emptied. Until it is, no data may be sent, since it could overtake its
     /// open.
-    fn transmit_queue(&mut self, max_bytes: usize) -> bool {
+    fn transmit_control_queue(&mut self, max_bytes: usize) -> bool {
         while self.lanes.scratch.len() < max_bytes {
             let Some(frame) = self.lanes.control.pop_front() else { return true };
-            self.lanes.put(&frame);
+            self.lanes.encode_frame(&frame);
             if matches!(frame, Frame::Close { .. }) {
-                self.phase = Phase::Closed;
+                self.phase = TunnelPhase::Closed;
             }
         }
         self.lanes.control.is_empty()
     }
 
     fn transmit_credits(&mut self, now: Instant, max_bytes: usize) {
-        let (rtt, window_max) = (self.pulse.rtt_min(), self.config.window_max);
+        let (rtt, max_window) = (self.keepalive.min_rtt(), self.config.max_window);
         while self.lanes.scratch.len() < max_bytes {
             let Some(id) = self.lanes.credits.pop_front() else { return };
             let Some(entry) = self.sessions.get_mut(&id) else { continue };
-            entry.credit_listed = CreditDue::No;
-            let (consumed, window) = entry.session.credit(now, rtt, window_max);
-            self.lanes.put(&Frame::Credit { session: id, consumed, window });
-            self.remove_if_over(id);
+            entry.credit_scheduled = CreditDue::No;
+            let (consumed, window) = entry.session.next_credit(now, rtt, max_window);
+            self.lanes.encode_frame(&Frame::Credit { session: id, consumed, window });
+            self.remove_if_complete(id);
         }
     }
 
     fn transmit_sparse(&mut self, max_bytes: usize, out: &mut Vec<Bytes>) -> usize {
         let (mut bytes, mut frames) = (0, 0);
-        while bytes < max_bytes && frames < BATCH_FRAMES / 2 {
+        while bytes < max_bytes && frames < MAX_BATCH_FRAMES / 2 {
             let Some(id) = self.lanes.sparse.pop_front() else { break };
-            bytes += self.transmit_session(id, SPARSE_MAX, out);
+            bytes += self.transmit_session(id, MAX_SPARSE_BYTES, out);
             frames += 1;
             self.schedule(id, Lane::Bulk);
         }
@@ -211,18 +213,18 @@ impl Tunnel {
     }
 
     fn transmit_bulk(&mut self, max_bytes: usize, max_frames: usize, out: &mut Vec<Bytes>) {
-        let (mut bytes, mut frames, mut passed) = (0, 0, 0);
+        let (mut bytes, mut frames, mut skipped) = (0, 0, 0);
         let shares = self.lanes.bulk.len().max(2);
-        let share = max_bytes.div_ceil(shares).max(QUANTUM_MIN).min(max_bytes);
+        let share = max_bytes.div_ceil(shares).max(MIN_QUANTUM).min(max_bytes);
         // Stop early rather than make a session spend its turn on less than half a share.
-        while bytes + share / 2 < max_bytes && frames < max_frames && passed < self.lanes.bulk.len() {
+        while bytes + share / 2 < max_bytes && frames < max_frames && skipped < self.lanes.bulk.len() {
             let Some(id) = self.lanes.bulk.pop_front() else { return };
             let batch = self.lanes.batch;
             let Some(entry) = self.sessions.get_mut(&id) else { continue };
             match entry.batch {
                 (number, count) if number == batch && count >= FRAMES_PER_SESSION => {
                     self.lanes.bulk.push_back(id);
-                    passed += 1;
+                    skipped += 1;
                     continue;
                 }
                 (number, count) => entry.batch = (batch, if number == batch { count + 1 } else { 1 }),
@@ -238,10 +240,10 @@ impl Tunnel {
     /// Sends one data frame of a session, and the fin if it is due. Takes the session out of its lane, and
     /// returns the payload length.
     fn transmit_session(&mut self, id: u64, max: usize, out: &mut Vec<Bytes>) -> usize {
-        let frame_max = self.peer.map_or(0, |peer| peer.max_frame).min(self.config.max_frame) as usize;
+        let max_frame = self.peer.map_or(0, |peer| peer.max_frame).min(self.config.max_frame) as usize;
         let Some(entry) = self.sessions.get_mut(&id) else { return 0 };
         entry.lane = Lane::None;
-        let count = entry.session.sendable().min(max).min(frame_max);
+        let count = entry.session.sendable().min(max).min(max_frame);
         if count > 0 {
             self.lanes.frames += 1;
             encode_data_header(id, entry.session.sent(), count, &mut self.lanes.scratch);
@@ -250,10 +252,10 @@ impl Tunnel {
         }
         if entry.session.fin_sendable() {
             let offset = entry.session.next_fin();
-            self.lanes.put(&Frame::Fin { session: id, offset });
+            self.lanes.encode_frame(&Frame::Fin { session: id, offset });
         }
         self.wake_writer(id);
-        self.remove_if_over(id);
+        self.remove_if_complete(id);
         count
     }
 }

@@ -6,20 +6,20 @@ use bytes::{Buf, Bytes, BytesMut};
 
 /// Chunks below this size are copied. A tiny slice would keep a whole read buffer alive, and a million
 /// one-byte chunks would use far more memory than the budget counts.
-const SMALL: usize = 4 * 1024;
-const GATHER_MAX: usize = 16 * 1024;
+const COALESCE_THRESHOLD: usize = 4 * 1024;
+const MAX_TAIL_LEN: usize = 16 * 1024;
 /// The capacity, in chunks, that an empty queue may retain.
-const LIST_KEPT: usize = 4;
+const MAX_IDLE_CAPACITY: usize = 4;
 
 #[derive(Debug, Default)]
-pub(super) struct Chunks {
-    whole: VecDeque<Bytes>,
+pub(super) struct ChunkQueue {
+    sealed: VecDeque<Bytes>,
     /// Coalesced small chunks, which follow those in `sealed`.
     tail: BytesMut,
     len: usize,
 }
 
-impl Chunks {
+impl ChunkQueue {
     pub(super) fn len(&self) -> usize {
         self.len
     }
@@ -28,45 +28,45 @@ impl Chunks {
         self.len == 0
     }
 
-    pub(super) fn push(&mut self, piece: Bytes) {
-        self.len += piece.len();
-        if piece.len() < SMALL {
-            if self.tail.len() + piece.len() > GATHER_MAX {
+    pub(super) fn push(&mut self, chunk: Bytes) {
+        self.len += chunk.len();
+        if chunk.len() < COALESCE_THRESHOLD {
+            if self.tail.len() + chunk.len() > MAX_TAIL_LEN {
                 self.seal_tail();
             }
-            self.tail.extend_from_slice(&piece);
+            self.tail.extend_from_slice(&chunk);
         } else {
             self.seal_tail();
-            self.whole.push_back(piece);
+            self.sealed.push_back(chunk);
         }
     }
 
     /// Removes and returns up to `max` bytes of the first chunk.
     pub(super) fn pop(&mut self, max: usize) -> Option<Bytes> {
-        if self.whole.is_empty() {
+        if self.sealed.is_empty() {
             self.seal_tail();
         }
-        let front = self.whole.front_mut().filter(|_| max > 0)?;
-        let piece = if front.len() <= max { self.whole.pop_front()? } else { front.split_to(max) };
-        self.len -= piece.len();
-        self.let_go();
-        Some(piece)
+        let front = self.sealed.front_mut().filter(|_| max > 0)?;
+        let chunk = if front.len() <= max { self.sealed.pop_front()? } else { front.split_to(max) };
+        self.len -= chunk.len();
+        self.release_if_empty();
+        Some(chunk)
     }
 
     /// Discards the first `count` bytes.
     pub(super) fn drop_front(&mut self, mut count: usize) {
         debug_assert!(count <= self.len);
         self.len -= count;
-        while let Some(front) = self.whole.front_mut().filter(|_| count > 0) {
+        while let Some(front) = self.sealed.front_mut().filter(|_| count > 0) {
             if front.len() > count {
                 front.advance(count);
                 return;
             }
             count -= front.len();
-            self.whole.pop_front();
+            self.sealed.pop_front();
         }
         self.tail.advance(count);
-        self.let_go();
+        self.release_if_empty();
     }
 
     /// Removes and returns all but the first `count` bytes.
@@ -75,9 +75,9 @@ impl Chunks {
         self.seal_tail();
         let mut kept = Self::default();
         while kept.len < count {
-            let Some(piece) = self.pop(count - kept.len) else { break };
-            kept.len += piece.len();
-            kept.whole.push_back(piece);
+            let Some(chunk) = self.pop(count - kept.len) else { break };
+            kept.len += chunk.len();
+            kept.sealed.push_back(chunk);
         }
         std::mem::replace(self, kept)
     }
@@ -86,23 +86,23 @@ impl Chunks {
     pub(super) fn append(&mut self, mut more: Self) {
         self.seal_tail();
         self.len += more.len;
-        self.whole.append(&mut more.whole);
+        self.sealed.append(&mut more.sealed);
         self.tail = more.tail;
     }
 
     /// Frees the allocations of an empty queue, so that an idle session holds none.
-    fn let_go(&mut self) {
+    fn release_if_empty(&mut self) {
         if self.len == 0 {
             self.tail = BytesMut::new();
-            if self.whole.capacity() > LIST_KEPT {
-                self.whole = VecDeque::new();
+            if self.sealed.capacity() > MAX_IDLE_CAPACITY {
+                self.sealed = VecDeque::new();
             }
         }
     }
 
     fn seal_tail(&mut self) {
         if !self.tail.is_empty() {
-            self.whole.push_back(std::mem::take(&mut self.tail).freeze());
+            self.sealed.push_back(std::mem::take(&mut self.tail).freeze());
         }
     }
 }
@@ -112,8 +112,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn gives_back_what_was_put_in() {
-        let mut chunks = Chunks::default();
+    fn pop_returns_pushed_bytes_in_order() {
+        let mut chunks = ChunkQueue::default();
         let bytes: Vec<u8> = (0..60_000u32).map(|i| (i * 7 % 251) as u8).collect();
         let mut rest = Bytes::from(bytes.clone());
         for len in [1, 2, 5000, 3, 4, 20_000, 10, 4095, 4096, 4095, 4095, 4095, 4095] {
@@ -122,16 +122,16 @@ mod tests {
         let total = chunks.len();
         assert_eq!(total, 60_000 - rest.len());
         let mut out = Vec::new();
-        while let Some(piece) = chunks.pop(999) {
-            out.extend_from_slice(&piece);
+        while let Some(chunk) = chunks.pop(999) {
+            out.extend_from_slice(&chunk);
         }
         assert_eq!(out, bytes[..total]);
         assert!(chunks.is_empty());
     }
 
     #[test]
-    fn forgets_in_any_steps() {
-        let mut chunks = Chunks::default();
+    fn drop_front_crosses_chunk_boundaries() {
+        let mut chunks = ChunkQueue::default();
         chunks.push(Bytes::from(vec![1; 5000]));
         chunks.push(Bytes::from(vec![2; 100]));
         chunks.drop_front(4999);
@@ -143,10 +143,10 @@ mod tests {
     }
 
     #[test]
-    fn splits_and_joins_at_any_byte() {
+    fn split_and_append_preserve_bytes() {
         let bytes: Vec<u8> = (0..12_000u32).map(|i| (i % 251) as u8).collect();
         for at in [0, 1, 3, 5003, 5004, 9000, 11_999, 12_000] {
-            let mut chunks = Chunks::default();
+            let mut chunks = ChunkQueue::default();
             let mut rest = Bytes::from(bytes.clone());
             for len in [3, 5000, 1, 4996, 2000] {
                 chunks.push(rest.split_to(len));
@@ -155,17 +155,17 @@ mod tests {
             assert_eq!((chunks.len(), back.len()), (at, 12_000 - at));
             chunks.append(back);
             let mut out = Vec::new();
-            while let Some(piece) = chunks.pop(usize::MAX) {
-                out.extend_from_slice(&piece);
+            while let Some(chunk) = chunks.pop(usize::MAX) {
+                out.extend_from_slice(&chunk);
             }
             assert_eq!(out, bytes);
         }
     }
 
     #[test]
-    fn small_pieces_let_go_of_their_buffer() {
+    fn small_chunk_does_not_pin_its_buffer() {
         let big = Bytes::from(vec![0; 64 * 1024]);
-        let mut chunks = Chunks::default();
+        let mut chunks = ChunkQueue::default();
         chunks.push(big.slice(0..10));
         assert!(big.is_unique());
     }

@@ -4,19 +4,19 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use super::{Chunks, Violation};
+use super::{ChunkQueue, SessionViolation};
 use crate::{budget::Budget, frame::ResumePoint};
 
 /// At or above this RTT, windows grow in larger steps.
-const FAR: Duration = Duration::from_millis(5);
+const HIGH_RTT: Duration = Duration::from_millis(5);
 
 /// The window does not shrink below this many bytes while the budget is exhausted.
-const WINDOW_FLOOR: u32 = 64 * 1024;
+const LOW_MEMORY_WINDOW: u32 = 64 * 1024;
 
 /// A credit is sent after a quarter of the window or this many bytes are consumed, whichever is less. The
 /// peer cannot reuse uncredited space, and a quarter of a large window would waste too much on a high-latency
 /// path.
-const CREDIT_STEP_MAX: u32 = 1 << 20;
+const MAX_CREDIT_STEP: u32 = 1 << 20;
 
 /// Received bytes that have not been read yet.
 ///
@@ -27,7 +27,7 @@ const CREDIT_STEP_MAX: u32 = 1 << 20;
 /// ```
 #[derive(Debug)]
 pub(super) struct RecvSide {
-    queue: Chunks,
+    queue: ChunkQueue,
     received: u64,
     consumed: u64,
     /// The `consumed` field of the last credit, which counts the fin as one byte.
@@ -35,10 +35,10 @@ pub(super) struct RecvSide {
     /// The offset up to which the peer may send. It never decreases.
     limit: u64,
     window: u32,
-    window_initial: u32,
+    initial_window: u32,
     /// The time and `consumed` offset at which the current throughput measurement began. If `None`, the next
     /// read starts one.
-    epoch: Option<(Instant, u64)>,
+    measurement_start: Option<(Instant, u64)>,
     fin: Option<u64>,
 }
 
@@ -54,48 +54,48 @@ pub(crate) enum CreditDue {
 impl RecvSide {
     pub(super) fn new(window: u32) -> Self {
         Self {
-            queue: Chunks::default(),
+            queue: ChunkQueue::default(),
             received: 0,
             consumed: 0,
             credited: 0,
             limit: window.into(),
             window,
-            window_initial: window,
-            epoch: None,
+            initial_window: window,
+            measurement_start: None,
             fin: None,
         }
     }
 
-    pub(super) fn data(&mut self, offset: u64, bytes: Bytes) -> Result<(), Violation> {
+    pub(super) fn handle_data(&mut self, offset: u64, bytes: Bytes) -> Result<(), SessionViolation> {
         if let Some(fin) = self.fin {
-            return Err(Violation::AfterFin { fin });
+            return Err(SessionViolation::AfterFin { fin });
         }
         if offset != self.received {
-            return Err(Violation::Offset { offset, expected: self.received });
+            return Err(SessionViolation::Offset { offset, expected: self.received });
         }
         let end = offset.saturating_add(bytes.len() as u64);
         if end > self.limit {
-            return Err(Violation::OverWindow { end, limit: self.limit });
+            return Err(SessionViolation::OverWindow { end, limit: self.limit });
         }
         self.received = end;
         self.queue.push(bytes);
         Ok(())
     }
 
-    pub(super) fn fin(&mut self, offset: u64) -> Result<(), Violation> {
+    pub(super) fn handle_fin(&mut self, offset: u64) -> Result<(), SessionViolation> {
         if let Some(fin) = self.fin {
-            return Err(Violation::AfterFin { fin });
+            return Err(SessionViolation::AfterFin { fin });
         }
         if offset != self.received {
-            return Err(Violation::Offset { offset, expected: self.received });
+            return Err(SessionViolation::Offset { offset, expected: self.received });
         }
         self.fin = Some(offset);
         Ok(())
     }
 
-    pub(super) fn take(&mut self, max: usize, now: Instant) -> Option<Bytes> {
+    pub(super) fn read(&mut self, max: usize, now: Instant) -> Option<Bytes> {
         let bytes = self.queue.pop(max)?;
-        self.epoch.get_or_insert((now, self.consumed));
+        self.measurement_start.get_or_insert((now, self.consumed));
         self.consumed += bytes.len() as u64;
         Some(bytes)
     }
@@ -103,16 +103,16 @@ impl RecvSide {
     /// Discards the unread bytes and counts them as consumed. Returns their number.
     pub(super) fn discard(&mut self) -> usize {
         let count = self.queue.len();
-        self.queue = Chunks::default();
+        self.queue = ChunkQueue::default();
         self.consumed += count as u64;
         count
     }
 
     pub(super) fn credit_due(&self) -> CreditDue {
-        let untold = self.position() - self.credited;
-        if untold == 0 {
+        let uncredited = self.credit_offset() - self.credited;
+        if uncredited == 0 {
             CreditDue::No
-        } else if untold >= u64::from((self.window / 4).min(CREDIT_STEP_MAX)) || self.is_finished() {
+        } else if uncredited >= u64::from((self.window / 4).min(MAX_CREDIT_STEP)) || self.is_finished() {
             CreditDue::Now
         } else {
             CreditDue::Later
@@ -120,28 +120,28 @@ impl RecvSide {
     }
 
     /// The bytes consumed, plus one once the reader has reached the fin. That acknowledges the fin.
-    fn position(&self) -> u64 {
+    fn credit_offset(&self) -> u64 {
         self.consumed + u64::from(self.is_finished())
     }
 
     /// Tunes the window, and returns the `consumed` and `window` fields of the next credit frame.
-    pub(super) fn credit(
+    pub(super) fn next_credit(
         &mut self,
         now: Instant,
         rtt: Option<Duration>,
-        window_max: u32,
+        max_window: u32,
         budget: &Budget,
     ) -> (u64, u32) {
-        self.tune(now, rtt, window_max, budget);
+        self.tune_window(now, rtt, max_window, budget);
         self.limit = self.limit.max(self.consumed + u64::from(self.window));
-        self.credited = self.position();
+        self.credited = self.credit_offset();
         (self.credited, (self.limit - self.consumed) as u32)
     }
 
     /// Returns the point from which the peer resumes. It also acts as a credit, except for the fin. Discards
     /// the old tunnel's throughput measurement.
-    pub(super) fn point(&mut self) -> ResumePoint {
-        self.epoch = None;
+    pub(super) fn resume_point(&mut self) -> ResumePoint {
+        self.measurement_start = None;
         self.limit = self.limit.max(self.consumed + u64::from(self.window));
         self.credited = self.consumed;
         ResumePoint {
@@ -175,32 +175,33 @@ impl RecvSide {
     }
 
     pub(super) fn grown(&self) -> usize {
-        self.window.saturating_sub(self.window_initial) as usize
+        self.window.saturating_sub(self.initial_window) as usize
     }
 
     /// Grows a window that was consumed in under two round trips, since it is then limiting throughput, if
     /// the budget allows. Halves the window instead while the budget is exhausted.
-    fn tune(&mut self, now: Instant, rtt: Option<Duration>, window_max: u32, budget: &Budget) {
-        if budget.is_spent() {
+    fn tune_window(&mut self, now: Instant, rtt: Option<Duration>, max_window: u32, budget: &Budget) {
+        if budget.is_exhausted() {
             let before = self.grown();
-            self.window = (self.window / 2).max(WINDOW_FLOOR.min(self.window_initial));
-            budget.shrink(before - self.grown());
-            self.epoch = None;
+            self.window = (self.window / 2).max(LOW_MEMORY_WINDOW.min(self.initial_window));
+            budget.release_growth(before - self.grown());
+            self.measurement_start = None;
             return;
         }
-        let Some((since, from)) = self.epoch else { return };
+        let Some((since, from)) = self.measurement_start else { return };
         if self.consumed - from < u64::from(self.window) {
             return;
         }
         // Start the next measurement with the next read, to exclude the wait for this credit.
-        self.epoch = None;
+        self.measurement_start = None;
         let elapsed = now.saturating_duration_since(since);
         let Some(rtt) = rtt.filter(|rtt| elapsed < *rtt * 2) else { return };
-        for factor in [16, 8, 4, 2].into_iter().skip_while(|factor| *factor > growth_max(elapsed, rtt)) {
-            let next = self.window.saturating_mul(factor).min(window_max);
+        for factor in [16, 8, 4, 2].into_iter().skip_while(|factor| *factor > max_growth_factor(elapsed, rtt))
+        {
+            let next = self.window.saturating_mul(factor).min(max_window);
             // Growth back to the initial window needs no reservation.
-            let extra = next.saturating_sub(self.window_initial) as usize;
-            if next > self.window && budget.grow(extra.saturating_sub(self.grown())) {
+            let extra = next.saturating_sub(self.initial_window) as usize;
+            if next > self.window && budget.try_reserve_growth(extra.saturating_sub(self.grown())) {
                 self.window = next;
                 return;
             }
@@ -214,10 +215,10 @@ impl RecvSide {
 /// window arrives within a small fraction of the RTT, the path can carry several. This is packet train
 /// dispersion: see Dovrolis, Ramanathan and Moore, "What do packet dispersion techniques measure?" (INFOCOM
 /// 2001).
-fn growth_max(elapsed: Duration, rtt: Duration) -> u32 {
-    if rtt < FAR {
+fn max_growth_factor(elapsed: Duration, rtt: Duration) -> u32 {
+    if rtt < HIGH_RTT {
         return 2;
     }
-    let trains = rtt.as_secs_f64() / elapsed.as_secs_f64().max(1e-6);
-    if trains >= 4.0 { 16 } else { 4 }
+    let windows_per_rtt = rtt.as_secs_f64() / elapsed.as_secs_f64().max(1e-6);
+    if windows_per_rtt >= 4.0 { 16 } else { 4 }
 }

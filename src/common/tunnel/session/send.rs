@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::{Chunks, Violation};
+use super::{ChunkQueue, SessionViolation};
 use crate::frame::ResumePoint;
 
 /// Outgoing bytes. `queued` holds unsent bytes, and `retained` holds sent but unacknowledged ones.
@@ -14,18 +14,18 @@ use crate::frame::ResumePoint;
 /// ```
 #[derive(Debug)]
 pub(super) struct SendSide {
-    queued: Chunks,
+    queued: ChunkQueue,
     /// Kept for retransmission if the session resumes on another tunnel.
-    retained: Chunks,
+    retained: ChunkQueue,
     sent: u64,
     acked: u64,
     /// The offset up to which the peer allows sending. It never decreases.
     limit: u64,
-    fin: Fin,
+    fin: FinState,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Fin {
+enum FinState {
     Open,
     Queued,
     Sent,
@@ -35,24 +35,24 @@ enum Fin {
 
 /// Caps the window that a peer offers, in bytes. Sent data stays in memory until the peer acknowledges it,
 /// which it may never do. This release never offers more.
-const WINDOW_MAX: u32 = 32 << 20;
+const MAX_SEND_WINDOW: u32 = 32 << 20;
 
 impl SendSide {
     pub(super) fn new(window: u32) -> Self {
         Self {
-            queued: Chunks::default(),
-            retained: Chunks::default(),
+            queued: ChunkQueue::default(),
+            retained: ChunkQueue::default(),
             sent: 0,
             acked: 0,
-            limit: window.min(WINDOW_MAX).into(),
-            fin: Fin::Open,
+            limit: window.min(MAX_SEND_WINDOW).into(),
+            fin: FinState::Open,
         }
     }
 
     /// Queues bytes from the front of `bytes` until `queue_limit` bytes are unsent. Returns the number taken.
-    pub(super) fn push(&mut self, bytes: &mut Bytes, queue_max: usize) -> usize {
-        debug_assert_eq!(self.fin, Fin::Open);
-        let count = bytes.len().min(queue_max.saturating_sub(self.queued.len()));
+    pub(super) fn push(&mut self, bytes: &mut Bytes, queue_limit: usize) -> usize {
+        debug_assert_eq!(self.fin, FinState::Open);
+        let count = bytes.len().min(queue_limit.saturating_sub(self.queued.len()));
         if count > 0 {
             self.queued.push(bytes.split_to(count));
         }
@@ -60,8 +60,8 @@ impl SendSide {
     }
 
     pub(super) fn finish(&mut self) {
-        if self.fin == Fin::Open {
-            self.fin = Fin::Queued;
+        if self.fin == FinState::Open {
+            self.fin = FinState::Queued;
         }
     }
 
@@ -71,17 +71,17 @@ impl SendSide {
     }
 
     pub(super) fn fin_sendable(&self) -> bool {
-        self.fin == Fin::Queued && self.queued.is_empty()
+        self.fin == FinState::Queued && self.queued.is_empty()
     }
 
     /// Appends chunks totaling at most `max` bytes to `out`. Returns their offset and length.
-    pub(super) fn next(&mut self, max: usize, out: &mut Vec<Bytes>) -> (u64, usize) {
+    pub(super) fn next_data(&mut self, max: usize, out: &mut Vec<Bytes>) -> (u64, usize) {
         let (offset, count) = (self.sent, max.min(self.sendable()));
         let mut left = count;
-        while let Some(piece) = self.queued.pop(left) {
-            left -= piece.len();
-            self.retained.push(piece.clone());
-            out.push(piece);
+        while let Some(chunk) = self.queued.pop(left) {
+            left -= chunk.len();
+            self.retained.push(chunk.clone());
+            out.push(chunk);
         }
         self.sent += count as u64;
         (offset, count)
@@ -89,20 +89,20 @@ impl SendSide {
 
     /// Marks the fin as sent. Returns the length of this direction.
     pub(super) fn next_fin(&mut self) -> u64 {
-        self.fin = Fin::Sent;
+        self.fin = FinState::Sent;
         self.sent
     }
 
     /// Applies a cumulative credit, in which the fin counts as one more byte. Returns the number of bytes
     /// freed.
-    pub(super) fn credit(&mut self, consumed: u64, window: u32) -> Result<usize, Violation> {
+    pub(super) fn handle_credit(&mut self, consumed: u64, window: u32) -> Result<usize, SessionViolation> {
         let ended = self.is_fin_sent() && consumed == self.sent + 1;
         let bytes = consumed - u64::from(ended);
         if bytes < self.acked || bytes > self.sent {
-            return Err(Violation::Credit { consumed, acked: self.acked, sent: self.sent });
+            return Err(SessionViolation::Credit { consumed, acked: self.acked, sent: self.sent });
         }
         if ended {
-            self.fin = Fin::Acknowledged;
+            self.fin = FinState::Acknowledged;
         }
         Ok(self.acknowledge(bytes, window))
     }
@@ -117,40 +117,40 @@ impl SendSide {
 
     /// Requeues the bytes that the peer has not received, for retransmission. Returns the number of bytes
     /// freed.
-    pub(super) fn rewind(&mut self, point: &ResumePoint) -> Result<usize, Violation> {
+    pub(super) fn rewind(&mut self, point: &ResumePoint) -> Result<usize, SessionViolation> {
         let ResumePoint { received, consumed, window, finished } = *point;
         let ended = received == self.sent && self.is_fin_sent();
         let possible = self.acked <= consumed && consumed <= received && received <= self.sent;
-        if !possible || (finished && !ended) || (!finished && self.fin == Fin::Acknowledged) {
-            return Err(Violation::Resume { received, acked: self.acked, sent: self.sent });
+        if !possible || (finished && !ended) || (!finished && self.fin == FinState::Acknowledged) {
+            return Err(SessionViolation::Resume { received, acked: self.acked, sent: self.sent });
         }
         let freed = self.acknowledge(consumed, window);
-        let mut again = self.retained.split_off((received - consumed) as usize);
-        again.append(std::mem::take(&mut self.queued));
-        self.queued = again;
+        let mut retransmit = self.retained.split_off((received - consumed) as usize);
+        retransmit.append(std::mem::take(&mut self.queued));
+        self.queued = retransmit;
         self.sent = received;
-        if self.fin == Fin::Sent && !finished {
-            self.fin = Fin::Queued;
+        if self.fin == FinState::Sent && !finished {
+            self.fin = FinState::Queued;
         }
         Ok(freed)
     }
 
     /// Raises the limit. Never lowers it.
     pub(super) fn open_window(&mut self, consumed: u64, window: u32) {
-        self.limit = self.limit.max(consumed.saturating_add(window.min(WINDOW_MAX).into()));
+        self.limit = self.limit.max(consumed.saturating_add(window.min(MAX_SEND_WINDOW).into()));
     }
 
     pub(super) fn is_finished(&self) -> bool {
-        self.fin != Fin::Open
+        self.fin != FinState::Open
     }
 
     fn is_fin_sent(&self) -> bool {
-        matches!(self.fin, Fin::Sent | Fin::Acknowledged)
+        matches!(self.fin, FinState::Sent | FinState::Acknowledged)
     }
 
     /// Whether the peer has consumed all bytes and the fin.
-    pub(super) fn is_settled(&self) -> bool {
-        self.fin == Fin::Acknowledged
+    pub(super) fn is_fin_acknowledged(&self) -> bool {
+        self.fin == FinState::Acknowledged
     }
 
     pub(super) fn queued(&self) -> usize {

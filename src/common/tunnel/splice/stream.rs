@@ -13,11 +13,12 @@ use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf, split},
     time::timeout,
 };
-use warren_net::tls::OverSocket;
+use warren_net::tls::SocketStream;
 
 use super::{
-    READ_MAX, READ_MIN, RESETS_WHEN_KILLED, SETTLE_WITHIN, SpliceEnd, SpliceReport, TURN_MAX, WRITE_MAX,
-    is_of_a_socket, of_session, reset_on_close, settle, write_all,
+    FLUSH_TIMEOUT, MAX_READ_SIZE, MAX_WRITE_SIZE, MIN_READ_SIZE, RESETS_WHEN_KILLED, SpliceOutcome,
+    SpliceReport, YIELD_AFTER_BYTES, is_socket_failure, outcome_from_send_error, reset_on_close,
+    wait_until_delivered, write_all,
 };
 use crate::{connection::SessionStream, frame::ResetReason};
 
@@ -25,7 +26,7 @@ use crate::{connection::SessionStream, frame::ResetReason};
 /// the socket.
 pub async fn splice_stream(
     session: SessionStream,
-    stream: impl OverSocket,
+    stream: impl SocketStream,
     on_socket_loss: ResetReason,
 ) -> SpliceReport {
     let (meter, id) = (session.meter(), session.id());
@@ -33,34 +34,34 @@ pub async fn splice_stream(
         reset_on_close(stream.socket(), id);
     }
     let (mut read, mut write) = split(stream);
-    let end = carry(&session, &mut read, &mut write).await;
+    let end = copy_bidirectional(&session, &mut read, &mut write).await;
     let stream = read.unsplit(write);
     match &end {
-        SpliceEnd::Finished => {
+        SpliceOutcome::Finished => {
             if RESETS_WHEN_KILLED {
                 // Restore a normal close, so that buffered bytes are still delivered. This fails only if the
                 // socket is already closed.
                 let _ = SockRef::from(stream.socket()).set_linger(None);
             }
         }
-        SpliceEnd::Session(_) => reset_on_close(stream.socket(), id),
-        SpliceEnd::Socket(error) => {
+        SpliceOutcome::Session(_) => reset_on_close(stream.socket(), id),
+        SpliceOutcome::Socket(error) => {
             let detail = error.to_string();
-            settle(&session).await;
+            wait_until_delivered(&session).await;
             session.reset(on_socket_loss, &detail);
         }
     }
     SpliceReport { to_socket: meter.received(), from_socket: meter.sent(), end }
 }
 
-async fn carry<S: OverSocket>(
+async fn copy_bidirectional<S: SocketStream>(
     session: &SessionStream,
     read: &mut ReadHalf<S>,
     write: &mut WriteHalf<S>,
-) -> SpliceEnd {
+) -> SpliceOutcome {
     let mut from = pin!(from_stream(session, read));
     let mut to = pin!(to_stream(session, write));
-    let mut cut = pin!(session.cut());
+    let mut reset = pin!(session.wait_for_reset());
     let (mut read_all, mut written_all) = (false, false);
     while !(read_all && written_all) {
         tokio::select! {
@@ -72,48 +73,55 @@ async fn carry<S: OverSocket>(
                 Ok(()) => written_all = true,
                 Err(end) => return end,
             },
-            cut = &mut cut => {
-                if !written_all && cut.by_peer && is_of_a_socket(cut.reason) {
+            reset = &mut reset => {
+                if !written_all && reset.by_peer && is_socket_failure(reset.reason) {
                     // All data that preceded the reset has arrived, but some may not have been written to the
                     // stream yet.
-                    let _ = timeout(SETTLE_WITHIN, to).await;
+                    let _ = timeout(FLUSH_TIMEOUT, to).await;
                 }
-                return SpliceEnd::Session(cut);
+                return SpliceOutcome::Session(reset);
             }
         }
     }
-    SpliceEnd::Finished
+    SpliceOutcome::Finished
 }
 
-async fn from_stream(session: &SessionStream, read: &mut (impl AsyncRead + Unpin)) -> Result<(), SpliceEnd> {
-    let (mut room, mut is_busy) = (READ_MIN, false);
+async fn from_stream(
+    session: &SessionStream,
+    read: &mut (impl AsyncRead + Unpin),
+) -> Result<(), SpliceOutcome> {
+    let (mut read_size, mut is_busy) = (MIN_READ_SIZE, false);
     loop {
-        let buffer = read_some(read, room, is_busy).await.map_err(SpliceEnd::Socket)?;
+        let buffer = read_chunk(read, read_size, is_busy).await.map_err(SpliceOutcome::Socket)?;
         let count = buffer.len();
         if count == 0 {
             session.finish();
             return Ok(());
         }
         // A large read suggests that more is coming.
-        is_busy = count >= READ_MIN;
-        if count == room {
-            room = (room * 2).min(READ_MAX);
-        } else if count < room / 4 {
-            room = (room / 2).max(READ_MIN);
+        is_busy = count >= MIN_READ_SIZE;
+        if count == read_size {
+            read_size = (read_size * 2).min(MAX_READ_SIZE);
+        } else if count < read_size / 4 {
+            read_size = (read_size / 2).max(MIN_READ_SIZE);
         }
-        session.send_bytes(buffer.freeze()).await.map_err(of_session)?;
+        session.send_bytes(buffer.freeze()).await.map_err(outcome_from_send_error)?;
     }
 }
 
 /// Reads up to `read_size` bytes, and returns an empty buffer at EOF. Holds no buffer while waiting, unless
 /// `is_busy`.
-async fn read_some(read: &mut (impl AsyncRead + Unpin), room: usize, is_busy: bool) -> io::Result<BytesMut> {
-    let mut kept = None;
+async fn read_chunk(
+    read: &mut (impl AsyncRead + Unpin),
+    read_size: usize,
+    is_busy: bool,
+) -> io::Result<BytesMut> {
+    let mut retained = None;
     poll_fn(|cx| {
-        let mut buffer = kept.take().unwrap_or_else(|| BytesMut::with_capacity(room));
+        let mut buffer = retained.take().unwrap_or_else(|| BytesMut::with_capacity(read_size));
         let read = pin!(read.read_buf(&mut buffer)).poll(cx);
         if read.is_pending() && is_busy {
-            kept = Some(buffer);
+            retained = Some(buffer);
             return Poll::Pending;
         }
         read.map_ok(|_| buffer)
@@ -121,23 +129,26 @@ async fn read_some(read: &mut (impl AsyncRead + Unpin), room: usize, is_busy: bo
     .await
 }
 
-async fn to_stream(session: &SessionStream, write: &mut (impl AsyncWrite + Unpin)) -> Result<(), SpliceEnd> {
-    let (mut turn, mut pieces) = (0, std::collections::VecDeque::new());
-    while session.recv_many(WRITE_MAX, &mut pieces).await.map_err(SpliceEnd::Session)? {
-        let some = |cx: &mut Context<'_>, slices: &[IoSlice<'_>]| {
+async fn to_stream(
+    session: &SessionStream,
+    write: &mut (impl AsyncWrite + Unpin),
+) -> Result<(), SpliceOutcome> {
+    let (mut since_yield, mut chunks) = (0, std::collections::VecDeque::new());
+    while session.recv_many(MAX_WRITE_SIZE, &mut chunks).await.map_err(SpliceOutcome::Session)? {
+        let write_once = |cx: &mut Context<'_>, slices: &[IoSlice<'_>]| {
             Pin::new(&mut *write).poll_write_vectored(cx, slices)
         };
-        turn += write_all(&mut pieces, some).await.map_err(SpliceEnd::Socket)?;
-        write.flush().await.map_err(SpliceEnd::Socket)?;
-        pieces.shrink_to(0);
-        if turn >= TURN_MAX {
-            turn = 0;
+        since_yield += write_all(&mut chunks, write_once).await.map_err(SpliceOutcome::Socket)?;
+        write.flush().await.map_err(SpliceOutcome::Socket)?;
+        chunks.shrink_to(0);
+        if since_yield >= YIELD_AFTER_BYTES {
+            since_yield = 0;
             tokio::task::yield_now().await;
         }
     }
     match write.shutdown().await {
         // An already closed socket is not an error, because all of its data was written.
-        Err(error) if error.kind() != io::ErrorKind::NotConnected => Err(SpliceEnd::Socket(error)),
+        Err(error) if error.kind() != io::ErrorKind::NotConnected => Err(SpliceOutcome::Socket(error)),
         _ => Ok(()),
     }
 }

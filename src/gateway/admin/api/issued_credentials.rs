@@ -6,7 +6,7 @@ use warren_api::v1::DeleteUserResponse;
 use warren_core::id::UserId;
 use warren_store::{Creator, Scope, TokenState, clock::now_s};
 
-use super::Api;
+use super::ScopedApi;
 use crate::error::Problem;
 
 /// Returns the value of a `created_by` field.
@@ -14,16 +14,16 @@ pub(crate) fn creator_name(creator: Option<&Creator>) -> String {
     creator.map(|creator| creator.name.clone()).unwrap_or_default()
 }
 
-impl Api {
+impl ScopedApi {
     /// Looks up a former user in the requester's scope, by ID or name, among the creators of callers and
     /// registration tokens.
     ///
     /// # Errors
     /// Fails if several former users had that name, or if the store fails.
-    pub(crate) async fn find_creator(&self, text: &str) -> Result<Option<UserId>, Problem> {
-        let callers = self.records.callers().await?.into_iter().filter_map(|caller| caller.creator);
-        let tokens = self.records.tokens().await?.into_iter().filter_map(|token| token.creator);
-        let prefix = self.records.scope().label().map(|scope| format!("{scope}/")).unwrap_or_default();
+    pub(crate) async fn find_deleted_creator(&self, text: &str) -> Result<Option<UserId>, Problem> {
+        let callers = self.store.callers().await?.into_iter().filter_map(|caller| caller.creator);
+        let tokens = self.store.tokens().await?.into_iter().filter_map(|token| token.creator);
+        let prefix = self.store.scope().label().map(|scope| format!("{scope}/")).unwrap_or_default();
         let is_match = |creator: &Creator| {
             let name = creator.name.strip_prefix(&prefix);
             name.is_some_and(|name| name == text || creator.name == text || creator.id.to_string() == text)
@@ -45,7 +45,7 @@ impl Api {
     ///
     /// # Errors
     /// Fails if the store fails. Repeating the request revokes the remainder.
-    pub(crate) async fn review_issued(
+    pub(crate) async fn list_or_revoke_issued_credentials(
         &self,
         user: UserId,
         revoke: bool,
@@ -53,29 +53,29 @@ impl Api {
         let is_issued = |creator: Option<&Creator>| creator.is_some_and(|creator| creator.id == user);
         let now_s = now_s();
         let mut response = DeleteUserResponse { id: user.to_string(), ..DeleteUserResponse::default() };
-        for caller in self.records.callers().await? {
-            if is_issued(caller.creator.as_ref()) && !caller.has_ended(now_s) {
+        for caller in self.store.callers().await? {
+            if is_issued(caller.creator.as_ref()) && !caller.is_expired(now_s) {
                 if revoke {
-                    self.records.within(&caller.scope)?.callers().delete(caller.id).await?;
-                    self.notes.was(format_args!("caller {}", caller.id));
+                    self.store.for_scope(&caller.scope)?.callers().delete(caller.id).await?;
+                    self.audit.record_old(format_args!("caller {}", caller.id));
                 }
                 response.callers.push(caller.label());
             }
         }
-        let groups = self.records.groups().await?;
-        for token in self.records.tokens().await? {
+        let groups = self.store.groups().await?;
+        for token in self.store.tokens().await? {
             if is_issued(token.creator.as_ref())
                 && let Some(group) = groups.iter().find(|group| group.id == token.group)
                 && token.state(group.generation, now_s) == TokenState::Active
             {
                 if revoke {
-                    self.records.within(&Scope::from(group))?.tokens().revoke(token.id, now_s).await?;
-                    self.notes.was(format_args!("token {}", token.id));
+                    self.store.for_scope(&Scope::from(group))?.tokens().revoke(token.id, now_s).await?;
+                    self.audit.record_old(format_args!("token {}", token.id));
                 }
                 response.registration_tokens.push(token.id.to_string());
             }
         }
-        for other in self.records.users().await? {
+        for other in self.store.users().await? {
             if is_issued(other.creator.as_ref()) && other.token.expires_s.is_none_or(|at_s| at_s > now_s) {
                 response.users.push(other.label());
             }

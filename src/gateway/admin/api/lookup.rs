@@ -5,56 +5,56 @@ use warren_store::{
     AgentRecord, CallerRecord, CustomerRecord, CustomerRef, GroupRecord, Scope, TokenRecord, UserRecord,
 };
 
-use warren_proxy::views;
+use warren_proxy::view_store;
 
-use super::Api;
+use super::ScopedApi;
 use crate::error::Problem;
 
 mod scoped_name;
 
-impl Api {
+impl ScopedApi {
     pub(crate) async fn find_customer(&self, text: &str) -> Result<CustomerRecord, Problem> {
-        let customers = self.records.customers().await?;
+        let customers = self.store.customers().await?;
         let by_id = customers.iter().find(|customer| customer.id.to_string() == text);
         let found = by_id.or_else(|| customers.iter().find(|customer| customer.name.as_str() == text));
-        let found = found.cloned().ok_or_else(|| Problem::unknown("customer", text))?;
-        self.notes.about(Scope::Customer(CustomerRef { id: found.id, name: found.name.clone() }));
+        let found = found.cloned().ok_or_else(|| Problem::not_found("customer", text))?;
+        self.audit.set_scope(Scope::Customer(CustomerRef { id: found.id, name: found.name.clone() }));
         Ok(found)
     }
 
     /// Finds a group by ID, by `CUSTOMER/NAME`, or by a name that only one group has.
     pub(crate) async fn find_group(&self, text: &str) -> Result<GroupRecord, Problem> {
-        let group = self.search_group(text).await?;
-        self.notes.about(Scope::from(&group));
+        let group = self.resolve_group(text).await?;
+        self.audit.set_scope(Scope::from(&group));
         let registry = &self.context.registry;
-        if !self.context.neighbours.is_alone() && registry.has_tunnels(group.id) {
+        if !self.context.peers.is_standalone() && registry.has_tunnels(group.id) {
             // A change may just have been acknowledged by a peer gateway.
-            views::catch_up(registry, self.records.within(&Scope::from(&group))?, group.id).await?;
+            view_store::catch_up(registry, self.store.for_scope(&Scope::from(&group))?, group.id).await?;
         }
         Ok(group)
     }
 
     /// Like [`Self::find_group`], but a bare name never matches a group of a narrower scope. Used for
     /// deletion.
-    pub(crate) async fn find_group_strictly(&self, text: &str) -> Result<GroupRecord, Problem> {
-        let group = scoped_name::pick(self.records.groups().await?, text, self.records.scope())?;
+    pub(crate) async fn find_group_by_scoped_name(&self, text: &str) -> Result<GroupRecord, Problem> {
+        let group = scoped_name::resolve(self.store.groups().await?, text, self.store.scope())?;
         self.find_group(&group.id.to_string()).await
     }
 
-    async fn search_group(&self, text: &str) -> Result<GroupRecord, Problem> {
+    async fn resolve_group(&self, text: &str) -> Result<GroupRecord, Problem> {
         if text.is_empty() {
-            return Err(Problem::field("group", "required"));
+            return Err(Problem::invalid_field("group", "required"));
         }
         if let Ok(id) = text.parse::<GroupId>()
-            && let Some(group) = self.records.group(id).await?
+            && let Some(group) = self.store.group(id).await?
         {
             return Ok(group);
         }
-        let mut groups = self.records.groups().await?;
+        let mut groups = self.store.groups().await?;
         groups.retain(|group| group.label() == text || group.name.as_str() == text);
         let labels: Vec<String> = groups.iter().map(GroupRecord::label).collect();
         match groups.len() {
-            0 => Err(Problem::unknown("group", text)),
+            0 => Err(Problem::not_found("group", text)),
             1 => Ok(groups.remove(0)),
             // A group without a customer has no qualified name, so list the IDs too.
             _ => {
@@ -67,23 +67,23 @@ impl Api {
     /// Finds an agent by ID, even a revoked one, or by a name that only one unrevoked agent has.
     pub(crate) async fn find_agent(&self, text: &str) -> Result<AgentRecord, Problem> {
         if let Ok(id) = text.parse::<AgentId>() {
-            let agent = self.records.agent(id).await?;
-            return agent.ok_or_else(|| Problem::unknown("agent", text));
+            let agent = self.store.agent(id).await?;
+            return agent.ok_or_else(|| Problem::not_found("agent", text));
         }
-        let agents = self.records.agents().await?;
+        let agents = self.store.agents().await?;
         // Normalize the name as enrollment does, so that a host name in upper case matches.
-        let name = Name::slug(text).ok();
+        let name = Name::slugify(text).ok();
         let is_named = |agent: &&AgentRecord| Some(&agent.name) == name.as_ref() && agent.revoked_s.is_none();
         let mut agents: Vec<_> = agents.iter().filter(is_named).cloned().collect();
         match agents.len() {
-            0 => Err(Problem::unknown("agent", text)),
+            0 => Err(Problem::not_found("agent", text)),
             1 => Ok(agents.remove(0)),
             _ => {
                 let describe = |agent: &AgentRecord| {
-                    let is_online = self.context.registry.has_tunnel_of(agent.group, agent.id);
+                    let is_online = self.context.registry.is_agent_connected(agent.group, agent.id);
                     let state = match is_online {
                         true => "online",
-                        false if self.context.neighbours.is_alone() => "offline",
+                        false if self.context.peers.is_standalone() => "offline",
                         false => "offline or connected to another gateway",
                     };
                     format!("{} ({state})", agent.id)
@@ -96,25 +96,25 @@ impl Api {
 
     /// Finds a registration token by ID, and its group.
     pub(crate) async fn find_token(&self, text: &str) -> Result<(TokenRecord, GroupRecord), Problem> {
-        let unknown = || Problem::unknown("token", text);
+        let unknown = || Problem::not_found("token", text);
         let id: TokenId = text.parse().map_err(|_| unknown())?;
-        let token = self.records.token(id).await?.ok_or_else(unknown)?;
-        let group = self.records.group(token.group).await?.ok_or_else(unknown)?;
-        self.notes.about(Scope::from(&group));
+        let token = self.store.token(id).await?.ok_or_else(unknown)?;
+        let group = self.store.group(token.group).await?.ok_or_else(unknown)?;
+        self.audit.set_scope(Scope::from(&group));
         Ok((token, group))
     }
 
-    /// Finds a caller by ID or scoped name. See [`scoped_name::pick`].
+    /// Finds a caller by ID or scoped name. See [`scoped_name::resolve`].
     pub(crate) async fn find_caller(&self, text: &str) -> Result<CallerRecord, Problem> {
-        let caller = scoped_name::pick(self.records.callers().await?, text, self.records.scope())?;
-        self.notes.about(caller.scope.clone());
+        let caller = scoped_name::resolve(self.store.callers().await?, text, self.store.scope())?;
+        self.audit.set_scope(caller.scope.clone());
         Ok(caller)
     }
 
-    /// Finds a user by ID or scoped name. See [`scoped_name::pick`].
+    /// Finds a user by ID or scoped name. See [`scoped_name::resolve`].
     pub(crate) async fn find_user(&self, text: &str) -> Result<UserRecord, Problem> {
-        let user = scoped_name::pick(self.records.users().await?, text, self.records.scope())?;
-        self.notes.about(user.scope.clone());
+        let user = scoped_name::resolve(self.store.users().await?, text, self.store.scope())?;
+        self.audit.set_scope(user.scope.clone());
         Ok(user)
     }
 }

@@ -17,7 +17,7 @@ const TOKEN_PREFIX: &str = "after:";
 ///
 /// # Errors
 /// Fails if `token` is neither empty nor a token that this function returned.
-pub(crate) fn cut<T>(
+pub(crate) fn paginate<T>(
     all: &mut Vec<T>,
     limit: u32,
     token: &str,
@@ -49,22 +49,22 @@ pub(crate) fn decode_token(token: &str) -> Result<String, Problem> {
         .ok_or_else(validate::invalid_page_token)
 }
 
-pub(crate) fn count(all: impl IntoIterator) -> u32 {
+pub(crate) fn count_u32(all: impl IntoIterator) -> u32 {
     u32::try_from(all.into_iter().count()).unwrap_or(u32::MAX)
 }
 
 /// Returns the sort key for a group label. Groups without a customer sort first.
-pub(crate) fn group_key(label: &str) -> String {
+pub(crate) fn group_label_key(label: &str) -> String {
     if label.contains('/') { label.to_owned() } else { format!("/{label}") }
 }
 
 /// Returns the same key as [`group_label_key`], from a record.
-pub(crate) fn key_of(group: &GroupRecord) -> String {
+pub(crate) fn group_record_key(group: &GroupRecord) -> String {
     [group.customer.as_ref().map_or("", |customer| customer.name.as_str()), "/", group.name.as_str()].concat()
 }
 
 /// Returns a key that sorts by customer, group and name. A comma sorts before every character of a name.
-pub(crate) fn key_in(scope: &Scope, name: &Name) -> String {
+pub(crate) fn scoped_name_key(scope: &Scope, name: &Name) -> String {
     let (customer, group) = match scope {
         Scope::All => (None, ""),
         Scope::Customer(customer) => (Some(customer), ""),
@@ -78,17 +78,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pages_make_up_the_whole_while_entries_come_and_go() {
-        let there = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>();
-        let mut first = there(&["b", "acme/a", "c", "a"]);
-        let next = cut(&mut first, 2, "", |name| group_key(name)).unwrap();
-        assert_eq!((first, decode_token(&next).unwrap().as_str()), (there(&["a", "b"]), "/b"));
+    fn pagination_is_stable_under_inserts_and_deletes() {
+        let list = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>();
+        let mut first = list(&["b", "acme/a", "c", "a"]);
+        let next = paginate(&mut first, 2, "", |name| group_label_key(name)).unwrap();
+        assert_eq!((first, decode_token(&next).unwrap().as_str()), (list(&["a", "b"]), "/b"));
         // `b` was deleted, and `aa` was inserted before it.
-        let mut second = there(&["acme/a", "c", "aa", "a"]);
-        let next = cut(&mut second, 2, &next, |name| group_key(name)).unwrap();
-        assert_eq!((second, next.as_str()), (there(&["c", "acme/a"]), ""));
-        let mut all = there(&["b", "a"]);
-        assert_eq!(cut(&mut all, 0, "", |name| group_key(name)).unwrap(), "");
-        assert_eq!(all, there(&["a", "b"]));
+        let mut second = list(&["acme/a", "c", "aa", "a"]);
+        let next = paginate(&mut second, 2, &next, |name| group_label_key(name)).unwrap();
+        assert_eq!((second, next.as_str()), (list(&["c", "acme/a"]), ""));
+        let mut all = list(&["b", "a"]);
+        assert_eq!(paginate(&mut all, 0, "", |name| group_label_key(name)).unwrap(), "");
+        assert_eq!(all, list(&["a", "b"]));
     }
 }

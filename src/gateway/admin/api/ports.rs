@@ -8,32 +8,34 @@ use std::net::SocketAddr;
 use tonic::Code;
 use warren_api::convert::Snapshot;
 use warren_core::{
-    config::{Document, Listen},
+    config::{GroupDocument, ListenAddress},
     id::Name,
 };
-use warren_proxy::ingress::{Move, Reservation, bind};
+use warren_proxy::ingress::{ListenerMove, Reservation, bind};
 use warren_store::{GroupRecord, Scope, UserRole};
 
-use super::Api;
+use super::ScopedApi;
 use crate::{auth::Actor, error::Problem};
 
 /// A port that is prepared but does not accept callers yet.
-pub(crate) enum Port {
+pub(crate) enum PreparedPort {
     /// The resource had no port before.
     New(Reservation),
-    Moved(Name, Move),
+    Moved(Name, ListenerMove),
     /// The port belongs to another resource of the group, which the same change removes.
     Inherited {
-        by: Name,
-        from: Name,
+        new_owner: Name,
+        old_owner: Name,
         address: SocketAddr,
     },
 }
 
-impl Api {
+impl ScopedApi {
     /// Expands a bare port to an address on the gateway's default listen host.
-    pub(crate) fn whole_address(&self, listen: &str) -> String {
-        let address = listen.parse::<Listen>().map(|listen| listen.on(self.context.config.ingress.host));
+    pub(crate) fn expand_listen_address(&self, listen: &str) -> String {
+        let address = listen
+            .parse::<ListenAddress>()
+            .map(|listen| listen.with_default_host(self.context.config.ingress.host));
         // An invalid address is reported when it is bound.
         address.map_or_else(|_| listen.to_owned(), |address| address.to_string())
     }
@@ -43,17 +45,18 @@ impl Api {
         &self,
         group: &GroupRecord,
         actor: &Actor,
-        document: &Document,
-    ) -> Result<Vec<Port>, Problem> {
+        document: &GroupDocument,
+    ) -> Result<Vec<PreparedPort>, Problem> {
         let mut ports = Vec::new();
         for (name, listen) in &document.listen {
-            let address = listen.on(self.context.config.ingress.host);
-            let from = self.context.ingress.holder(address).filter(|(of, _)| *of == group.id);
-            let from = from.filter(|(_, holder)| !document.config.resources.contains_key(holder));
-            ports.extend(match from {
-                Some((_, from)) => {
-                    self.check_listen(actor, &address.to_string())?;
-                    Some(Port::Inherited { by: name.clone(), from, address })
+            let address = listen.with_default_host(self.context.config.ingress.host);
+            let old_owner =
+                self.context.ingress.resource_at(address).filter(|(group_id, _)| *group_id == group.id);
+            let old_owner = old_owner.filter(|(_, holder)| !document.config.resources.contains_key(holder));
+            ports.extend(match old_owner {
+                Some((_, old_owner)) => {
+                    self.check_listen_allowed(actor, &address.to_string())?;
+                    Some(PreparedPort::Inherited { new_owner: name.clone(), old_owner, address })
                 }
                 None => self.prepare_port(group, actor, name, &address.to_string())?,
             });
@@ -68,21 +71,23 @@ impl Api {
         actor: &Actor,
         name: &Name,
         listen: &str,
-    ) -> Result<Option<Port>, Problem> {
+    ) -> Result<Option<PreparedPort>, Problem> {
         let ingress = &self.context.ingress;
-        let known = ingress.address(group.id, name);
-        if let (Some(known), Ok(wish)) = (known, bind::parse(listen))
-            && known.ip() == wish.ip()
-            && [0, known.port()].contains(&wish.port())
+        let current = ingress.address(group.id, name);
+        if let (Some(current), Ok(requested)) = (current, bind::parse_listen_address(listen))
+            && current.ip() == requested.ip()
+            && [0, current.port()].contains(&requested.port())
         {
             return Ok(None);
         }
-        self.check_listen(actor, listen)?;
-        Ok(Some(match (known, &actor.0.scope) {
-            (None, _) => Port::New(self.reserve(group, actor, name, Some(listen))?),
-            (Some(_), Scope::All) => Port::Moved(name.clone(), ingress.prepare_move(group.id, name, listen)?),
+        self.check_listen_allowed(actor, listen)?;
+        Ok(Some(match (current, &actor.0.scope) {
+            (None, _) => PreparedPort::New(self.reserve_port(group, actor, name, Some(listen))?),
+            (Some(_), Scope::All) => {
+                PreparedPort::Moved(name.clone(), ingress.prepare_move(group.id, name, listen)?)
+            }
             (Some(_), Scope::Customer(_) | Scope::Group(_)) => {
-                Port::Moved(name.clone(), ingress.prepare_move_share(group.id, name, listen)?)
+                PreparedPort::Moved(name.clone(), ingress.prepare_move_with_quota(group.id, name, listen)?)
             }
         }))
     }
@@ -92,19 +97,19 @@ impl Api {
         &self,
         group: &GroupRecord,
         actor: &Actor,
-        port: Port,
+        port: PreparedPort,
     ) -> Result<(), Problem> {
         match port {
-            Port::New(reservation) => drop(reservation.commit().await?),
-            Port::Moved(name, moved) => {
-                self.notes.was(format_args!("{name} listen {}", moved.former));
-                self.notes.is(format_args!("{name} listen {}", moved.address));
+            PreparedPort::New(reservation) => drop(reservation.commit().await?),
+            PreparedPort::Moved(name, moved) => {
+                self.audit.record_old(format_args!("{name} listen {}", moved.former));
+                self.audit.record_new(format_args!("{name} listen {}", moved.address));
                 moved.commit().await?;
             }
-            Port::Inherited { by, from, address } => {
-                self.context.ingress.close(group.id, &from).await;
+            PreparedPort::Inherited { new_owner, old_owner, address } => {
+                self.context.ingress.close(group.id, &old_owner).await;
                 // The resource may have been assigned another port automatically when it appeared.
-                if let Some(port) = self.prepare_port(group, actor, &by, &address.to_string())? {
+                if let Some(port) = self.prepare_port(group, actor, &new_owner, &address.to_string())? {
                     Box::pin(self.open_port(group, actor, port)).await?;
                 }
             }
@@ -113,30 +118,30 @@ impl Api {
     }
 
     /// Reserves a port for a resource that is about to be created.
-    pub(crate) fn reserve(
+    pub(crate) fn reserve_port(
         &self,
         group: &GroupRecord,
         actor: &Actor,
         name: &Name,
         listen: Option<&str>,
     ) -> Result<Reservation, Problem> {
-        self.check_listen(actor, listen.unwrap_or_default())?;
+        self.check_listen_allowed(actor, listen.unwrap_or_default())?;
         let ingress = &self.context.ingress;
         Ok(match actor.0.scope {
             Scope::All => ingress.reserve(group.id, name, listen),
-            Scope::Customer(_) | Scope::Group(_) => ingress.reserve_share(group.id, name, listen),
+            Scope::Customer(_) | Scope::Group(_) => ingress.reserve_with_quota(group.id, name, listen),
         }?)
     }
 
     /// Limits everyone except global admins to the addresses and ports that the gateway's config allows.
-    fn check_listen(&self, Actor(user): &Actor, listen: &str) -> Result<(), Problem> {
+    fn check_listen_allowed(&self, Actor(user): &Actor, listen: &str) -> Result<(), Problem> {
         let config = &self.context.config.ingress;
         // An invalid address is reported when it is bound.
-        let Ok(address) = bind::parse(listen) else { return Ok(()) };
+        let Ok(address) = bind::parse_listen_address(listen) else { return Ok(()) };
         if user.role == UserRole::Admin && user.scope == Scope::All {
             return Ok(());
         }
-        let (refused, kind, allowed): (_, _, Vec<_>) = if !config.permits(address.ip()) {
+        let (denied, kind, allowed): (_, _, Vec<_>) = if !config.permits_address(address.ip()) {
             let allowed = config.allowed_addresses.iter().chain([&config.host]);
             (format!("address {}", address.ip()), "addresses", allowed.map(ToString::to_string).collect())
         } else if !config.permits_port(address.port()) {
@@ -146,27 +151,27 @@ impl Api {
             return Ok(());
         };
         let message = format!(
-            "listen: {refused} is not allowed on this gateway (allowed: {}); only an admin with access to all groups can use other {kind}",
+            "listen: {denied} is not allowed on this gateway (allowed: {}); only an admin with access to all groups can use other {kind}",
             allowed.join(", ")
         );
         Err(Problem::new(Code::PermissionDenied, "listen_denied", message))
     }
 
     /// Renders the group's config as YAML, with each resource's listen address on this gateway.
-    pub(crate) fn document(&self, group: &GroupRecord, view: &Snapshot) -> String {
+    pub(crate) fn render_config(&self, group: &GroupRecord, view: &Snapshot) -> String {
         // Listen addresses that the agents report are discarded. See `strip_listen_addresses`.
-        let Ok(Document { config, .. }) = Document::parse("config", &view.document) else {
+        let Ok(GroupDocument { config, .. }) = GroupDocument::parse("config", &view.document) else {
             // A document from a newer release is returned unchanged.
             return view.document.to_string();
         };
-        let own = self.context.config.ingress.host;
+        let default_host = self.context.config.ingress.host;
         let listen = config.resources.keys().filter_map(|name| {
             let address = self.context.ingress.address(group.id, name)?;
-            let host = Some(address.ip()).filter(|ip| *ip != own);
-            Some((name.clone(), Listen { host, port: address.port() }))
+            let host = Some(address.ip()).filter(|ip| *ip != default_host);
+            Some((name.clone(), ListenAddress { host, port: address.port() }))
         });
         let listen = listen.collect();
-        Document { config, listen }.to_yaml()
+        GroupDocument { config, listen }.to_yaml()
     }
 }
 
@@ -174,8 +179,8 @@ impl Api {
 ///
 /// Agents do not store listen addresses, so only a malicious agent reports one. An admin who applied the
 /// document would otherwise bind that address with the admin's own permissions.
-pub(crate) fn without_listen(document: String) -> String {
-    match Document::parse("config", &document) {
+pub(crate) fn strip_listen_addresses(document: String) -> String {
+    match GroupDocument::parse("config", &document) {
         Ok(parsed) if !parsed.listen.is_empty() => parsed.config.to_yaml(),
         _ => document,
     }
@@ -188,11 +193,11 @@ mod tests {
     #[test]
     fn listen_addresses_reported_by_agents_are_removed() {
         let honest = "resources: {db: {target: 'db:1', description: listens}}";
-        assert_eq!(without_listen(honest.to_owned()), honest);
+        assert_eq!(strip_listen_addresses(honest.to_owned()), honest);
         for key in ["listen", r#""\x6cisten""#] {
             let forged = format!("resources: {{db: {{target: 'db:1', {key}: '0.0.0.0:80'}}}}");
-            assert!(!Document::parse("config", &forged).unwrap().listen.is_empty());
-            let cleaned = Document::parse("config", &without_listen(forged)).unwrap();
+            assert!(!GroupDocument::parse("config", &forged).unwrap().listen.is_empty());
+            let cleaned = GroupDocument::parse("config", &strip_listen_addresses(forged)).unwrap();
             assert!(cleaned.listen.is_empty() && cleaned.config.resources.len() == 1);
         }
     }

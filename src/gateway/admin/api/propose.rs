@@ -14,21 +14,21 @@ use warren_api::{
 };
 use warren_core::{config::GroupConfig, id::GroupId, state::RequestId};
 use warren_proxy::{
-    registry::{ProposeError, Registry},
-    views,
+    registry::{GroupRequestError, Registry},
+    view_store,
 };
 use warren_store::{GroupRecord, Scope};
 
-use super::Api;
+use super::ScopedApi;
 use crate::{auth::Actor, error::Problem};
 
 /// Timeout for a proposal. It leaves ample time for a leader election.
-pub(crate) const PROPOSE_MAX: Duration = Duration::from_secs(8);
+pub(crate) const PROPOSE_TIMEOUT: Duration = Duration::from_secs(8);
 /// How long a group may take to activate a feature level that all its members support.
-const RAISED_WITHIN: Duration = Duration::from_secs(3);
-const RAISED_POLL: Duration = Duration::from_millis(300);
+const FEATURE_LEVEL_TIMEOUT: Duration = Duration::from_secs(3);
+const FEATURE_LEVEL_RETRY_INTERVAL: Duration = Duration::from_millis(300);
 /// How long to wait for a committed change to be reported to this gateway.
-const SEEN_MAX: Duration = Duration::from_secs(1);
+const SNAPSHOT_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Proposes `command` in the name of `author`. Returns the config revision after the change.
 pub(crate) async fn propose(
@@ -39,13 +39,13 @@ pub(crate) async fn propose(
     timeout: Duration,
 ) -> Result<u64, Problem> {
     let request_id = RequestId(rand::rng().random()).to_string();
-    let ask =
+    let request =
         ChangeRequest { request_id, author: author.to_owned(), command: Some(command), ..Default::default() };
-    let response = registry.propose(group, ask, timeout).await?;
+    let response = registry.propose(group, request, timeout).await?;
     match response.outcome {
         Some(Outcome::Revision(revision)) => Ok(revision),
-        Some(Outcome::Refused(refused)) => Err(Problem::refused(refused)),
-        Some(Outcome::Failed(failed)) => Err(Problem::failed(failed)),
+        Some(Outcome::Refused(refused)) => Err(Problem::from_rejected_proposal(refused)),
+        Some(Outcome::Failed(failed)) => Err(Problem::from_failed_proposal(failed)),
         None => Err(Problem::new(
             Code::Internal,
             "invalid_agent_response",
@@ -54,7 +54,7 @@ pub(crate) async fn propose(
     }
 }
 
-impl Api {
+impl ScopedApi {
     /// Proposes `command` on behalf of `actor`. Returns the config revision after the change.
     pub(crate) async fn propose(
         &self,
@@ -62,15 +62,15 @@ impl Api {
         actor: &Actor,
         command: Command,
     ) -> Result<u64, Problem> {
-        let (until, author) = (Instant::now() + RAISED_WITHIN, actor.0.label());
+        let (deadline, author) = (Instant::now() + FEATURE_LEVEL_TIMEOUT, actor.0.label());
         loop {
-            match propose(&self.context.registry, group.id, &author, command.clone(), PROPOSE_MAX).await {
+            match propose(&self.context.registry, group.id, &author, command.clone(), PROPOSE_TIMEOUT).await {
                 // A new group needs a moment to learn which feature level all its members support.
-                Err(problem) if problem.reason == "feature_level_too_low" && Instant::now() < until => {
-                    sleep(RAISED_POLL).await
+                Err(problem) if problem.reason == "feature_level_too_low" && Instant::now() < deadline => {
+                    sleep(FEATURE_LEVEL_RETRY_INTERVAL).await
                 }
-                Err(problem) => return Err(self.explained(group, problem).await),
-                done => return done,
+                Err(problem) => return Err(self.refine_no_agent_error(group, problem).await),
+                result => return result,
             }
         }
     }
@@ -87,29 +87,29 @@ impl Api {
         let view = || self.context.registry.group(group.id).and_then(|observed| observed.view.clone());
         let before = view();
         let revision = self.propose(group, actor, command).await?;
-        self.until_seen(group.id, |view| view.revision >= revision).await;
-        if !self.context.neighbours.is_alone() {
-            let store = self.records.within(&Scope::from(group))?;
-            if let Err(error) = views::keep_now(&self.context.registry, store, group.id).await {
+        self.wait_for_snapshot(group.id, |view| view.revision >= revision).await;
+        if !self.context.peers.is_standalone() {
+            let store = self.store.for_scope(&Scope::from(group))?;
+            if let Err(error) = view_store::save_now(&self.context.registry, store, group.id).await {
                 let error = &error as &dyn std::error::Error;
                 tracing::warn!(group = %group.id, error, "failed to save group state, so peer gateways may briefly be out of date");
             }
         }
-        self.notes.change(warren_store::audit::made(revision));
+        self.audit.record_line(warren_store::audit::revision_line(revision));
         if let (Some(before), Some(after)) = (before, view()) {
-            differences(&before, &after, revision).into_iter().for_each(|line| self.notes.change(line));
+            config_diff(&before, &after, revision).into_iter().for_each(|line| self.audit.record_line(line));
         }
         Ok(revision)
     }
 
     /// Waits until the group's snapshot on this gateway satisfies `predicate`. A timeout is not an error,
     /// because the change is already committed.
-    pub(crate) async fn until_seen(&self, group: GroupId, fits: impl Fn(&Snapshot) -> bool) {
-        let mut changes = self.context.registry.changes_of(group);
-        let seen = async {
+    pub(crate) async fn wait_for_snapshot(&self, group: GroupId, predicate: impl Fn(&Snapshot) -> bool) {
+        let mut changes = self.context.registry.watch_group(group);
+        let wait = async {
             loop {
                 let observed = self.context.registry.group(group);
-                if observed.is_some_and(|observed| observed.view.as_deref().is_some_and(&fits)) {
+                if observed.is_some_and(|observed| observed.view.as_deref().is_some_and(&predicate)) {
                     return;
                 }
                 if changes.changed().await.is_err() {
@@ -117,13 +117,13 @@ impl Api {
                 }
             }
         };
-        let _ = timeout(SEEN_MAX, seen).await;
+        let _ = timeout(SNAPSHOT_WAIT_TIMEOUT, wait).await;
     }
 }
 
 /// Describes what `revision` changed, for the audit log. Returns nothing if other changes were made at the
 /// same time, since the diff would include them.
-fn differences(before: &Snapshot, after: &Snapshot, revision: u64) -> Vec<String> {
+fn config_diff(before: &Snapshot, after: &Snapshot, revision: u64) -> Vec<String> {
     if (before.revision + 1, after.revision) != (revision, revision) {
         return Vec::new();
     }
@@ -131,27 +131,27 @@ fn differences(before: &Snapshot, after: &Snapshot, revision: u64) -> Vec<String
     let rules =
         |view: &Snapshot| view.document.split_once("\ndestinations:").map(|(_, rules)| rules.to_owned());
     if rules(before) == rules(after) {
-        return resources(before, after).diff(&resources(after, before));
+        return changed_resources(before, after).diff(&changed_resources(after, before));
     }
-    let read = |view: &Snapshot| GroupConfig::parse("config", &view.document).ok();
-    read(before).zip(read(after)).map(|(before, after)| before.diff(&after)).unwrap_or_default()
+    let parse = |view: &Snapshot| GroupConfig::parse("config", &view.document).ok();
+    parse(before).zip(parse(after)).map(|(before, after)| before.diff(&after)).unwrap_or_default()
 }
 
 /// Returns the resources in `view` that are absent or different in `other`.
-fn resources(view: &Snapshot, other: &Snapshot) -> GroupConfig {
-    let same = |name| other.resources.get(name).map(|known| &known.resource);
-    let differ = view.resources.iter().filter(|(name, known)| same(*name) != Some(&known.resource));
-    let resources = differ.map(|(name, known)| (name.clone(), known.resource.clone())).collect();
+fn changed_resources(view: &Snapshot, other: &Snapshot) -> GroupConfig {
+    let in_other = |name| other.resources.get(name).map(|entry| &entry.resource);
+    let changed = view.resources.iter().filter(|(name, entry)| in_other(*name) != Some(&entry.resource));
+    let resources = changed.map(|(name, entry)| (name.clone(), entry.resource.clone())).collect();
     GroupConfig { resources, ..GroupConfig::default() }
 }
 
-impl From<ProposeError> for Problem {
-    fn from(error: ProposeError) -> Self {
-        let (code, unsure) = match error {
-            ProposeError::TimedOut { .. } => (Code::DeadlineExceeded, true),
-            ProposeError::Unreachable { .. } => (Code::Unavailable, true),
-            ProposeError::NoMember => (Code::Unavailable, false),
+impl From<GroupRequestError> for Problem {
+    fn from(error: GroupRequestError) -> Self {
+        let (code, maybe_applied) = match error {
+            GroupRequestError::TimedOut { .. } => (Code::DeadlineExceeded, true),
+            GroupRequestError::Unreachable { .. } => (Code::Unavailable, true),
+            GroupRequestError::NoAgent => (Code::Unavailable, false),
         };
-        Self { unsure, ..Self::new(code, error.reason(), error.to_string()) }
+        Self { maybe_applied, ..Self::new(code, error.reason(), error.to_string()) }
     }
 }

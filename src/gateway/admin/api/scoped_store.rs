@@ -16,17 +16,17 @@ use warren_store::{
     Scope, Store, TokenRecord, UserRecord,
 };
 
-use crate::{context::Context, error::Problem};
+use crate::{context::AdminContext, error::Problem};
 
 #[derive(Debug, Clone)]
-pub(crate) struct Records {
+pub(crate) struct ScopedStore {
     store: Store,
     sessions: SessionLog,
     scope: Scope,
 }
 
-impl Records {
-    pub(crate) fn new(context: &Context, scope: Scope) -> Self {
+impl ScopedStore {
+    pub(crate) fn new(context: &AdminContext, scope: Scope) -> Self {
         Self { store: context.store.clone(), sessions: context.sessions.clone(), scope }
     }
 
@@ -37,46 +37,46 @@ impl Records {
 
     /// Returns the unfiltered store, for reading or changing records that belong to `owner`. Fails if `owner`
     /// is outside the user's scope.
-    pub(crate) fn within(&self, whose: &Scope) -> Result<&Store, Problem> {
-        if self.scope.has(whose) {
+    pub(crate) fn for_scope(&self, owner: &Scope) -> Result<&Store, Problem> {
+        if self.scope.contains(owner) {
             return Ok(&self.store);
         }
         // Unreachable for handlers that got their records from this type.
-        Err(Problem::unknown("scope", &whose.label().unwrap_or_default()))
+        Err(Problem::not_found("scope", &owner.label().unwrap_or_default()))
     }
 
     pub(crate) async fn customers(&self) -> Result<Vec<CustomerRecord>> {
         let mut customers = self.store.customers().list().await?;
-        customers.retain(|customer| self.scope.has_customer(customer.id));
+        customers.retain(|customer| self.scope.contains_customer(customer.id));
         Ok(customers)
     }
 
     pub(crate) async fn groups(&self) -> Result<Vec<GroupRecord>> {
         let mut groups = self.store.groups().list().await?;
-        groups.retain(|group| self.scope.has_group(group));
+        groups.retain(|group| self.scope.contains_group(group));
         Ok(groups)
     }
 
     pub(crate) async fn group(&self, id: GroupId) -> Result<Option<GroupRecord>> {
-        Ok(self.store.groups().get(id).await?.filter(|group| self.scope.has_group(group)))
+        Ok(self.store.groups().get(id).await?.filter(|group| self.scope.contains_group(group)))
     }
 
     /// Lists the agents of all groups in the scope.
     pub(crate) async fn agents(&self) -> Result<Arc<[AgentRecord]>> {
         let agents = self.store.agents().list().await?;
-        let Some(groups) = self.bounds().await? else { return Ok(agents) };
+        let Some(groups) = self.visible_group_ids().await? else { return Ok(agents) };
         Ok(agents.iter().filter(|agent| groups.contains(&agent.group)).cloned().collect())
     }
 
     pub(crate) async fn agent(&self, id: AgentId) -> Result<Option<AgentRecord>> {
         let Some(agent) = self.store.agents().get(id).await? else { return Ok(None) };
-        Ok(self.has(agent.group).await?.then_some(agent))
+        Ok(self.contains_group(agent.group).await?.then_some(agent))
     }
 
     /// Lists the registration tokens of all groups in the scope.
     pub(crate) async fn tokens(&self) -> Result<Vec<TokenRecord>> {
         let mut tokens = self.store.tokens().list().await?;
-        if let Some(groups) = self.bounds().await? {
+        if let Some(groups) = self.visible_group_ids().await? {
             tokens.retain(|token| groups.contains(&token.group));
         }
         Ok(tokens)
@@ -84,33 +84,33 @@ impl Records {
 
     pub(crate) async fn token(&self, id: TokenId) -> Result<Option<TokenRecord>> {
         let Some(token) = self.store.tokens().get(id).await? else { return Ok(None) };
-        Ok(self.has(token.group).await?.then_some(token))
+        Ok(self.contains_group(token.group).await?.then_some(token))
     }
 
     pub(crate) async fn users(&self) -> Result<Vec<UserRecord>> {
         let mut users = self.store.users().list().await?;
-        users.retain(|user| self.scope.has(&user.scope));
+        users.retain(|user| self.scope.contains(&user.scope));
         Ok(users)
     }
 
     pub(crate) async fn callers(&self) -> Result<Vec<CallerRecord>> {
         let mut callers = self.store.callers().list().await?;
-        callers.retain(|caller| self.scope.has(&caller.scope));
+        callers.retain(|caller| self.scope.contains(&caller.scope));
         Ok(callers)
     }
 
     /// Queries the audit log within the scope. Actions by users outside the scope are included, but without
     /// their IDs and addresses.
-    pub(crate) async fn audit(&self, filter: AuditFilter) -> Result<Vec<AuditRecord>> {
+    pub(crate) async fn query_audit_log(&self, filter: AuditFilter) -> Result<Vec<AuditRecord>> {
         let mut entries =
-            self.store.audit_log().query(&AuditFilter { within: self.scope.clone(), ..filter }).await?;
-        if let Some(own) = self.scope.label() {
-            let is_own = |who: &str| {
-                who.starts_with(&format!("{own}/"))
-                    || ["agent ", "token "].iter().any(|kind| who.starts_with(kind))
+            self.store.audit_log().query(&AuditFilter { scope: self.scope.clone(), ..filter }).await?;
+        if let Some(scope_label) = self.scope.label() {
+            let is_in_scope = |actor: &str| {
+                actor.starts_with(&format!("{scope_label}/"))
+                    || ["agent ", "token "].iter().any(|kind| actor.starts_with(kind))
             };
-            for entry in entries.iter_mut().filter(|entry| !is_own(&entry.who)) {
-                entry.who_id.clear();
+            for entry in entries.iter_mut().filter(|entry| !is_in_scope(&entry.actor)) {
+                entry.actor_id.clear();
                 entry.address.clear();
             }
         }
@@ -124,12 +124,12 @@ impl Records {
 
     /// Returns this gateway's sessions that match `filter`, and the total number of open ones.
     pub(crate) async fn sessions(&self, filter: SessionFilter) -> Result<(Vec<SessionRecord>, usize)> {
-        let filter = SessionFilter { within: self.bounds().await?, ..filter };
-        Ok(self.search(&filter).await)
+        let filter = SessionFilter { within: self.visible_group_ids().await?, ..filter };
+        Ok(self.search_sessions(&filter).await)
     }
 
     /// Searches the session log, yielding regularly so that sessions on this thread make progress.
-    async fn search(&self, filter: &SessionFilter) -> (Vec<SessionRecord>, usize) {
+    async fn search_sessions(&self, filter: &SessionFilter) -> (Vec<SessionRecord>, usize) {
         let mut search = self.sessions.search(filter);
         while search.step() {
             yield_now().await;
@@ -138,27 +138,27 @@ impl Records {
     }
 
     pub(crate) async fn session(&self, number: u64) -> Result<Option<SessionRecord>> {
-        self.seen(self.sessions.get(number)).await
+        self.filter_session(self.sessions.get(number)).await
     }
 
-    pub(crate) async fn session_of_trace(&self, trace: TraceId) -> Result<Option<SessionRecord>> {
+    pub(crate) async fn session_by_trace(&self, trace: TraceId) -> Result<Option<SessionRecord>> {
         // Take the newest. A trace has several records if a peer gateway retried the session.
         let filter = SessionFilter { trace: Some(trace), ended: true, limit: 1, ..Default::default() };
-        self.seen(self.search(&filter).await.0.pop()).await
+        self.filter_session(self.search_sessions(&filter).await.0.pop()).await
     }
 
-    async fn seen(&self, session: Option<SessionRecord>) -> Result<Option<SessionRecord>> {
+    async fn filter_session(&self, session: Option<SessionRecord>) -> Result<Option<SessionRecord>> {
         let Some(session) = session else { return Ok(None) };
-        Ok(self.has(session.group).await?.then_some(session))
+        Ok(self.contains_group(session.group).await?.then_some(session))
     }
 
     /// Whether a group is in the scope. A deleted group is visible only with global scope.
-    async fn has(&self, group: GroupId) -> Result<bool> {
+    async fn contains_group(&self, group: GroupId) -> Result<bool> {
         Ok(self.scope == Scope::All || self.group(group).await?.is_some())
     }
 
     /// Returns the IDs of the groups in the scope, or `None` for global scope.
-    async fn bounds(&self) -> Result<Option<BTreeSet<GroupId>>> {
+    async fn visible_group_ids(&self) -> Result<Option<BTreeSet<GroupId>>> {
         match self.scope {
             Scope::All => Ok(None),
             Scope::Customer(_) | Scope::Group(_) => {

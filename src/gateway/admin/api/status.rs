@@ -14,97 +14,100 @@ use warren_api::{
 };
 use warren_core::{
     id::{AgentId, Name},
-    state::{Revision, Verdict, WEIGHT_DEFAULT},
-    status::{GroupHealth, Judged, MemberStatus as Status},
-    view::Role,
-    vitals::{Vital, Vitals},
+    state::{DEFAULT_WEIGHT, HealthState, Revision},
+    status::{ExplainedStatus, GroupHealth, MemberStatus as Status},
+    usage::{HostUsage, UsageMetric},
+    view::MembershipRole,
 };
-use warren_proxy::registry::{GroupObserved, Standing};
+use warren_proxy::registry::{GroupHealthReport, GroupObservation};
 use warren_store::{AgentRecord, GroupRecord, Scope, clock::now_ms};
 
-use super::Api;
-use crate::error::{NO_MEMBER, Problem};
+use super::ScopedApi;
+use crate::error::{NO_AGENT_AVAILABLE, Problem};
 
 /// Everything that this gateway knows about a group at one point in time.
-pub(crate) struct Gathered {
+pub(crate) struct GroupOverview {
     pub(crate) group: GroupRecord,
     /// Includes revoked agents.
     pub(crate) agents: Vec<AgentRecord>,
-    pub(crate) observed: Option<Arc<GroupObserved>>,
-    pub(crate) standing: Standing,
-    troubles: OnceLock<BTreeMap<Name, Vec<String>>>,
+    pub(crate) observed: Option<Arc<GroupObservation>>,
+    pub(crate) standing: GroupHealthReport,
+    resource_errors: OnceLock<BTreeMap<Name, Vec<String>>>,
 }
 
 /// The reason code for a group that has no enrolled agents.
 pub(crate) const NO_AGENTS: &str = "no_agents";
 /// How many groups are evaluated before yielding, so that a long list does not stall sessions.
-const AT_ONCE: usize = 64;
+const GROUPS_PER_YIELD: usize = 64;
 
-impl Api {
+impl ScopedApi {
     /// Like [`Self::load_overview`] for several groups, with a single store query.
-    pub(crate) async fn gather_all(&self, groups: Vec<GroupRecord>) -> Result<Vec<Gathered>, Problem> {
+    pub(crate) async fn load_overviews(
+        &self,
+        groups: Vec<GroupRecord>,
+    ) -> Result<Vec<GroupOverview>, Problem> {
         if let [group] = groups.as_slice() {
-            return Ok(vec![self.gather(group.clone()).await?]);
+            return Ok(vec![self.load_overview(group.clone()).await?]);
         }
-        Ok(self.gather_among(groups, &self.records.agents().await?).await)
+        Ok(self.build_overviews(groups, &self.store.agents().await?).await)
     }
 
     /// Like [`Self::load_overviews`], with agents that are already loaded.
-    pub(crate) async fn gather_among(
+    pub(crate) async fn build_overviews(
         &self,
         groups: Vec<GroupRecord>,
-        known: &[AgentRecord],
-    ) -> Vec<Gathered> {
+        all_agents: &[AgentRecord],
+    ) -> Vec<GroupOverview> {
         let mut agents: BTreeMap<_, _> = groups.iter().map(|group| (group.id, Vec::new())).collect();
-        for agent in known {
-            if let Some(own) = agents.get_mut(&agent.group) {
-                own.push(agent.clone());
+        for agent in all_agents {
+            if let Some(group_agents) = agents.get_mut(&agent.group) {
+                group_agents.push(agent.clone());
             }
         }
         let mut all = Vec::with_capacity(groups.len());
         for group in groups {
-            if all.len() % AT_ONCE == 0 {
+            if all.len() % GROUPS_PER_YIELD == 0 {
                 yield_now().await;
             }
-            let own = agents.remove(&group.id).unwrap_or_default();
-            all.push(self.gather_with(group, own));
+            let group_agents = agents.remove(&group.id).unwrap_or_default();
+            all.push(self.build_overview(group, group_agents));
         }
         all
     }
 
-    pub(crate) async fn gather(&self, group: GroupRecord) -> Result<Gathered, Problem> {
-        let agents = self.records.within(&Scope::from(&group))?.agents().list_in_group(group.id).await?;
-        Ok(self.gather_with(group, agents))
+    pub(crate) async fn load_overview(&self, group: GroupRecord) -> Result<GroupOverview, Problem> {
+        let agents = self.store.for_scope(&Scope::from(&group))?.agents().list_in_group(group.id).await?;
+        Ok(self.build_overview(group, agents))
     }
 
     /// Like [`Self::load_overview`], with agents that are already loaded.
-    pub(crate) fn gather_with(&self, group: GroupRecord, agents: Vec<AgentRecord>) -> Gathered {
+    pub(crate) fn build_overview(&self, group: GroupRecord, agents: Vec<AgentRecord>) -> GroupOverview {
         let observed = self.context.registry.group(group.id);
-        let enrolled = agents.iter().filter(|agent| agent.is_in());
+        let enrolled = agents.iter().filter(|agent| agent.is_admitted());
         let enrolled = enrolled.map(|agent| (agent.id, agent.name.clone())).collect();
-        self.context.registry.enrolled(group.id, enrolled);
-        let standing = self.context.registry.standing(group.id, now_ms());
-        Gathered { group, agents, observed, standing, troubles: OnceLock::new() }
+        self.context.registry.set_enrolled_agents(group.id, enrolled);
+        let standing = self.context.registry.evaluate_health(group.id, now_ms());
+        GroupOverview { group, agents, observed, standing, resource_errors: OnceLock::new() }
     }
 
     /// Like [`Self::cached_snapshot`], with a more specific error for a group that has no agents.
-    pub(crate) async fn seen(&self, group: &GroupRecord) -> Result<Arc<Snapshot>, Problem> {
-        match self.view(group) {
-            Err(problem) => Err(self.explained(group, problem).await),
-            seen => seen,
+    pub(crate) async fn require_snapshot(&self, group: &GroupRecord) -> Result<Arc<Snapshot>, Problem> {
+        match self.cached_snapshot(group) {
+            Err(problem) => Err(self.refine_no_agent_error(group, problem).await),
+            result => result,
         }
     }
 
     /// Replaces a "no agent available" error with "no agents" if the group has none enrolled.
-    pub(crate) async fn explained(&self, group: &GroupRecord, problem: Problem) -> Problem {
-        if problem.reason != NO_MEMBER {
+    pub(crate) async fn refine_no_agent_error(&self, group: &GroupRecord, problem: Problem) -> Problem {
+        if problem.reason != NO_AGENT_AVAILABLE {
             return problem;
         }
-        let agents = match self.records.within(&Scope::from(group)) {
+        let agents = match self.store.for_scope(&Scope::from(group)) {
             Ok(store) => store.agents().list_in_group(group.id).await,
             Err(_) => return problem,
         };
-        if !agents.is_ok_and(|agents| !agents.iter().any(AgentRecord::is_in)) {
+        if !agents.is_ok_and(|agents| !agents.iter().any(AgentRecord::is_admitted)) {
             return problem;
         }
         let label = group.label();
@@ -113,65 +116,65 @@ impl Api {
     }
 
     /// Returns the group's latest snapshot on this gateway. Fails if there is none.
-    pub(crate) fn view(&self, group: &GroupRecord) -> Result<Arc<Snapshot>, Problem> {
+    pub(crate) fn cached_snapshot(&self, group: &GroupRecord) -> Result<Arc<Snapshot>, Problem> {
         let observed = self.context.registry.group(group.id);
         observed.and_then(|observed| observed.view.clone()).ok_or_else(|| {
             let message = format!(
                 "group `{}` is unavailable: none of its agents are connected to this gateway or to a reachable peer gateway",
                 group.name
             );
-            Problem::new(Code::Unavailable, NO_MEMBER, message)
+            Problem::new(Code::Unavailable, NO_AGENT_AVAILABLE, message)
         })
     }
 }
 
-impl Gathered {
-    pub(crate) fn view(&self) -> Option<&Snapshot> {
+impl GroupOverview {
+    pub(crate) fn snapshot(&self) -> Option<&Snapshot> {
         self.observed.as_ref()?.view.as_deref()
     }
 
     /// Returns an agent's status. Revocation and pending approval take precedence over its health.
-    pub(crate) fn status_of(&self, agent: &AgentRecord) -> AgentStatus {
+    pub(crate) fn agent_status(&self, agent: &AgentRecord) -> AgentStatus {
         if agent.revoked_s.is_some() {
             return AgentStatus::Revoked;
         }
         if agent.awaits_approval() {
             return AgentStatus::AwaitingApproval;
         }
-        agent_status(self.judged(agent.id))
+        agent_health_to_proto(self.agent_health(agent.id))
     }
 
-    pub(crate) fn tunnels_of(&self, agent: AgentId) -> u32 {
+    pub(crate) fn tunnel_count(&self, agent: AgentId) -> u32 {
         let member = self.observed.as_ref().and_then(|observed| observed.members.get(&agent));
         member.map_or(0, |member| u32::try_from(member.tunnels.len()).unwrap_or(u32::MAX))
     }
 
-    pub(crate) fn sessions_of(&self, agent: AgentId) -> u32 {
+    pub(crate) fn session_count(&self, agent: AgentId) -> u32 {
         let member = self.observed.as_ref().and_then(|observed| observed.members.get(&agent));
         member.map_or(0, |member| member.sessions)
     }
 
-    pub(crate) fn serves(&self, agent: AgentId) -> bool {
-        self.judged(agent).is_some_and(|judged| judged.status.serves())
+    pub(crate) fn accepts_sessions(&self, agent: AgentId) -> bool {
+        self.agent_health(agent).is_some_and(|health| health.status.is_serving())
     }
 
     /// Whether an agent has probed every resource as of `revision`. An agent that does not report its
     /// progress counts as done.
-    pub(crate) fn has_looked(&self, agent: AgentId, revision: Revision) -> bool {
+    pub(crate) fn has_probed(&self, agent: AgentId, revision: Revision) -> bool {
         let member = self.observed.as_ref().and_then(|observed| observed.members.get(&agent));
-        let own = member.and_then(|member| member.snapshot.as_deref());
-        own.and_then(|own| own.own.probed_revision).is_none_or(|looked| looked >= revision)
+        let report = member.and_then(|member| member.snapshot.as_deref());
+        report.and_then(|report| report.self_report.probed_revision).is_none_or(|probed| probed >= revision)
     }
 
     /// Returns the site keys that the connected agents report, sorted by agent name.
     pub(crate) fn site_keys(&self) -> Vec<v1::AgentSiteKey> {
         let members = self.observed.iter().flat_map(|observed| &observed.members);
         let reported = members.filter_map(|(id, member)| {
-            let own = member.snapshot.as_deref()?;
+            let report = member.snapshot.as_deref()?;
             let record = self.agents.iter().find(|agent| agent.id == *id)?;
             Some(v1::AgentSiteKey {
                 agent_name: record.name.to_string(),
-                public_key: own.own.site_key.clone(),
+                public_key: report.self_report.site_key.clone(),
             })
         });
         let mut keys: Vec<_> = reported.collect();
@@ -180,28 +183,31 @@ impl Gathered {
     }
 
     /// Returns one message for each agent that cannot reach `resource`.
-    pub(crate) fn troubles_of(&self, resource: &Name) -> Vec<String> {
+    pub(crate) fn errors_for_resource(&self, resource: &Name) -> Vec<String> {
         // A group may have a thousand resources, so scan its health reports only once.
-        let told = self.troubles.get_or_init(|| self.view().map(unreached).unwrap_or_default());
-        told.get(resource).cloned().unwrap_or_default()
+        let errors = self
+            .resource_errors
+            .get_or_init(|| self.snapshot().map(collect_resource_errors).unwrap_or_default());
+        errors.get(resource).cloned().unwrap_or_default()
     }
 
-    fn judged(&self, agent: AgentId) -> Option<&Judged<Status>> {
-        self.standing.judgement.members.get(&agent)
+    fn agent_health(&self, agent: AgentId) -> Option<&ExplainedStatus<Status>> {
+        self.standing.evaluation.members.get(&agent)
     }
 
-    pub(crate) fn status(&self, resources: Vec<v1::ResourceView>) -> GroupStatus {
-        let view = self.view();
-        let judged = self.standing.judgement.group;
+    pub(crate) fn to_group_status(&self, resources: Vec<v1::ResourceView>) -> GroupStatus {
+        let view = self.snapshot();
+        let health = self.standing.evaluation.group;
 
-        let mut members: Vec<_> = self.shown_members().into_iter().map(|id| self.member(id)).collect();
+        let mut members: Vec<_> =
+            self.listed_agent_ids().into_iter().map(|id| self.member_to_proto(id)).collect();
         members.sort_by(|one, other| one.name.cmp(&other.name));
         GroupStatus {
             group: self.group.name.to_string(),
             group_id: self.group.id.to_string(),
-            state: group_state(judged.status).into(),
-            reason: judged.why.as_str().to_owned(),
-            message: judged.why.to_string(),
+            state: group_health_to_proto(health.status).into(),
+            reason: health.reason.as_str().to_owned(),
+            message: health.reason.to_string(),
             since_time: time::from_millis(self.standing.since_ms),
             leader: view.and_then(|view| view.leader).map(|leader| leader.to_string()).unwrap_or_default(),
             revision: view.map_or(0, |view| view.revision),
@@ -214,61 +220,63 @@ impl Gathered {
 
     /// Returns the group's members and the agents that may still join. A revoked agent is included until the
     /// group has removed it.
-    fn shown_members(&self) -> BTreeSet<AgentId> {
+    fn listed_agent_ids(&self) -> BTreeSet<AgentId> {
         let enrolled = self.agents.iter().filter(|agent| agent.revoked_s.is_none()).map(|agent| agent.id);
-        let members = self.view().into_iter().flat_map(|view| view.members.keys().copied());
+        let members = self.snapshot().into_iter().flat_map(|view| view.members.keys().copied());
         enrolled.chain(members).collect()
     }
 
-    fn member(&self, id: AgentId) -> GroupMember {
+    fn member_to_proto(&self, id: AgentId) -> GroupMember {
         let record = self.agents.iter().find(|agent| agent.id == id);
-        let view = self.view();
-        let known = view.and_then(|view| view.members.get(&id));
-        let seen = self.observed.as_ref().and_then(|observed| observed.members.get(&id));
-        let own = seen.and_then(|seen| seen.snapshot.as_deref());
+        let view = self.snapshot();
+        let replicated = view.and_then(|view| view.members.get(&id));
+        let connection = self.observed.as_ref().and_then(|observed| observed.members.get(&id));
+        let report = connection.and_then(|connection| connection.snapshot.as_deref());
         // Prefer the enrolled name, which lists and commands also use.
         let name = record.map(|record| record.name.to_string());
-        let version = known.map(|known| known.version.clone()).filter(|version| !version.is_empty());
-        let expires = own.map(|own| own.own.certificate_expires_s).filter(|&expires| expires > 0);
-        let role = match known {
+        let version =
+            replicated.map(|replicated| replicated.version.clone()).filter(|version| !version.is_empty());
+        let expires =
+            report.map(|report| report.self_report.certificate_expires_s).filter(|&expires| expires > 0);
+        let role = match replicated {
             Some(_) if view.and_then(|view| view.leader) == Some(id) => MemberRole::Leader,
-            Some(known) if known.role == Some(Role::Voter) => MemberRole::Voter,
-            Some(known) if known.role == Some(Role::Learner) => MemberRole::Learner,
+            Some(replicated) if replicated.role == Some(MembershipRole::Voter) => MemberRole::Voter,
+            Some(replicated) if replicated.role == Some(MembershipRole::Learner) => MemberRole::Learner,
             _ => MemberRole::None,
         };
-        let judged = self.judged(id);
-        let witness = self.standing.judgement.witness.get(&id).copied().unwrap_or_default();
+        let health = self.agent_health(id);
+        let reachability = self.standing.evaluation.reachability.get(&id).copied().unwrap_or_default();
         let status = match record {
-            Some(record) => self.status_of(record),
-            None => agent_status(judged),
+            Some(record) => self.agent_status(record),
+            None => agent_health_to_proto(health),
         };
         GroupMember {
             id: id.to_string(),
-            name: name.or_else(|| known.map(|known| known.name.clone())).unwrap_or_default(),
+            name: name.or_else(|| replicated.map(|replicated| replicated.name.clone())).unwrap_or_default(),
             status: status.into(),
             role: role.into(),
-            revision: own.map_or(0, |own| own.revision),
-            tunnels: self.tunnels_of(id),
-            sessions: self.sessions_of(id),
-            weight: known.map_or(WEIGHT_DEFAULT, |known| known.weight).into(),
+            revision: report.map_or(0, |report| report.revision),
+            tunnels: self.tunnel_count(id),
+            sessions: self.session_count(id),
+            weight: replicated.map_or(DEFAULT_WEIGHT, |replicated| replicated.weight).into(),
             certificate_expire_time: expires
                 .or(record.map(|record| record.not_after_s))
                 .and_then(time::from_seconds),
             version: version.or_else(|| record.map(|record| record.version.clone())).unwrap_or_default(),
-            health: known.map(|known| convert::judged(&known.verdict)),
-            rtt: seen.and_then(|seen| seen.rtt()).map(time::duration),
-            problems: view.map(|view| troubles(view, id)).unwrap_or_default(),
-            tier: known.map_or(0, |known| known.tier.into()),
-            message: judged.map(|judged| judged.reason.clone()).unwrap_or_default(),
+            health: replicated.map(|replicated| convert::health_to_proto(&replicated.health)),
+            rtt: connection.and_then(|connection| connection.rtt()).map(time::duration),
+            problems: view.map(|view| unhealthy_resources(view, id)).unwrap_or_default(),
+            tier: replicated.map_or(0, |replicated| replicated.tier.into()),
+            message: health.map(|health| health.reason.clone()).unwrap_or_default(),
             since_time: self.standing.members_since_ms.get(&id).copied().and_then(time::from_millis),
-            reachable_from: witness.heard_by,
-            peers_reporting: witness.asked,
-            usage: own.map(|own| vitals(&own.vitals)).unwrap_or_default(),
+            reachable_from: reachability.reachable_from,
+            peers_reporting: reachability.peers_reporting,
+            usage: report.map(|report| usage_to_proto(&report.usage)).unwrap_or_default(),
         }
     }
 }
 
-pub(crate) const fn group_state(health: GroupHealth) -> GroupState {
+pub(crate) const fn group_health_to_proto(health: GroupHealth) -> GroupState {
     match health {
         GroupHealth::AwaitingSetup => GroupState::AwaitingSetup,
         GroupHealth::Healthy => GroupState::Healthy,
@@ -278,8 +286,8 @@ pub(crate) const fn group_state(health: GroupHealth) -> GroupState {
     }
 }
 
-fn agent_status(judged: Option<&Judged<Status>>) -> AgentStatus {
-    match judged.map_or(Status::AwaitingSetup, |judged| judged.status) {
+fn agent_health_to_proto(health: Option<&ExplainedStatus<Status>>) -> AgentStatus {
+    match health.map_or(Status::AwaitingSetup, |health| health.status) {
         Status::AwaitingSetup => AgentStatus::AwaitingSetup,
         Status::Active => AgentStatus::Active,
         Status::Degraded => AgentStatus::Degraded,
@@ -289,41 +297,44 @@ fn agent_status(judged: Option<&Judged<Status>>) -> AgentStatus {
     }
 }
 
-fn vitals(vitals: &Vitals) -> Vec<v1::SystemUsage> {
-    let known = Vital::ALL.into_iter().filter(|vital| vitals.of(*vital).limit > 0);
-    let shown = |vital: Vital| {
-        let v1::Usage { used, limit, status, since_time } = convert::reading(vitals.of(vital));
-        let kind = match vital {
-            Vital::Cpu => UsageKind::Cpu,
-            Vital::Memory => UsageKind::Memory,
-            Vital::Files => UsageKind::Files,
-            Vital::Disk => UsageKind::Disk,
+fn usage_to_proto(usage: &HostUsage) -> Vec<v1::SystemUsage> {
+    let measured = UsageMetric::ALL.into_iter().filter(|metric| usage.get(*metric).limit > 0);
+    let convert = |metric: UsageMetric| {
+        let v1::Usage { used, limit, status, since_time } = convert::usage_to_proto(usage.get(metric));
+        let kind = match metric {
+            UsageMetric::Cpu => UsageKind::Cpu,
+            UsageMetric::Memory => UsageKind::Memory,
+            UsageMetric::FileDescriptors => UsageKind::Files,
+            UsageMetric::Disk => UsageKind::Disk,
         };
         v1::SystemUsage { kind: kind.into(), used, limit, status, since_time }
     };
-    known.map(shown).collect()
+    measured.map(convert).collect()
 }
 
-fn troubles(view: &Snapshot, id: AgentId) -> Vec<ResourceHealth> {
-    let own =
-        view.verdicts.iter().filter(|((member, _), judged)| *member == id && judged.verdict != Verdict::Up);
-    own.map(|((member, resource), judged)| ResourceHealth {
-        agent_id: member.to_string(),
-        resource: resource.to_string(),
-        health: Some(convert::judged(judged)),
-    })
-    .collect()
+fn unhealthy_resources(view: &Snapshot, id: AgentId) -> Vec<ResourceHealth> {
+    let unhealthy = view
+        .resource_health
+        .iter()
+        .filter(|((member, _), health)| *member == id && health.status != HealthState::Up);
+    unhealthy
+        .map(|((member, resource), health)| ResourceHealth {
+            agent_id: member.to_string(),
+            resource: resource.to_string(),
+            health: Some(convert::health_to_proto(health)),
+        })
+        .collect()
 }
 
 /// Collects, per resource, the errors of the agents that cannot reach it.
-fn unreached(view: &Snapshot) -> BTreeMap<Name, Vec<String>> {
-    let mut told = BTreeMap::<_, Vec<_>>::new();
-    for ((member, resource), judged) in &view.verdicts {
-        let Some(known) = view.members.get(member).filter(|_| judged.verdict != Verdict::Up) else {
+fn collect_resource_errors(view: &Snapshot) -> BTreeMap<Name, Vec<String>> {
+    let mut errors = BTreeMap::<_, Vec<_>>::new();
+    for ((member, resource), health) in &view.resource_health {
+        let Some(agent) = view.members.get(member).filter(|_| health.status != HealthState::Up) else {
             continue;
         };
-        let why = if judged.detail.is_empty() { judged.verdict.as_str() } else { &judged.detail };
-        told.entry(resource.clone()).or_default().push(format!("{}: {why}", known.name));
+        let reason = if health.detail.is_empty() { health.status.as_str() } else { &health.detail };
+        errors.entry(resource.clone()).or_default().push(format!("{}: {reason}", agent.name));
     }
-    told
+    errors
 }

@@ -7,36 +7,36 @@ use warren_store::Scope;
 
 /// A shared handle to the [`AuditDetails`] of one request.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Notes(Arc<Mutex<Noted>>);
+pub(crate) struct AuditRecorder(Arc<Mutex<AuditDetails>>);
 
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Noted {
+pub(crate) struct AuditDetails {
     /// The customer or group that the change affects.
     pub(super) scope: Option<Scope>,
     pub(super) changes: Vec<String>,
 }
 
-impl Notes {
-    pub(crate) fn about(&self, scope: Scope) {
+impl AuditRecorder {
+    pub(crate) fn set_scope(&self, scope: Scope) {
         self.0.lock().scope = Some(scope);
     }
 
     /// Records a value that was replaced or removed.
-    pub(crate) fn was(&self, what: impl fmt::Display) {
-        self.change(format!("- {what}"));
+    pub(crate) fn record_old(&self, value: impl fmt::Display) {
+        self.record_line(format!("- {value}"));
     }
 
     /// Records a value that was added.
-    pub(crate) fn is(&self, what: impl fmt::Display) {
-        self.change(format!("+ {what}"));
+    pub(crate) fn record_new(&self, value: impl fmt::Display) {
+        self.record_line(format!("+ {value}"));
     }
 
     /// Records a line as it is, including its `+`, `-` or `?` prefix.
-    pub(crate) fn change(&self, line: String) {
+    pub(crate) fn record_line(&self, line: String) {
         self.0.lock().changes.push(line);
     }
 
-    pub(crate) fn take(&self) -> Noted {
+    pub(crate) fn take(&self) -> AuditDetails {
         std::mem::take(&mut self.0.lock())
     }
 }

@@ -6,30 +6,36 @@ use std::{
 };
 
 /// How long an identical rejection gets no further entry.
-const AGAIN_AFTER: Duration = Duration::from_secs(3_600);
+const DEDUP_INTERVAL: Duration = Duration::from_secs(3_600);
 /// Maximum number of tracked rejections. Beyond it, new ones get no entry until old ones expire.
-const REMEMBERED_MAX: usize = 4_096;
+const MAX_TRACKED: usize = 4_096;
 
 #[derive(Debug, Default)]
-pub(super) struct Repeats {
-    written: BTreeMap<(String, &'static str, String), Instant>,
+pub(super) struct AuditDeduplicator {
+    last_audited: BTreeMap<(String, &'static str, String), Instant>,
 }
 
-impl Repeats {
+impl AuditDeduplicator {
     /// Returns whether this rejection needs an audit entry, and if so, remembers it.
-    pub(super) fn is_news(&mut self, who: &str, call: &'static str, reason: &str, now: Instant) -> bool {
-        let refusal = (who.to_owned(), call, reason.to_owned());
-        let is_old = |at: &Instant| now.duration_since(*at) >= AGAIN_AFTER;
-        if self.written.get(&refusal).is_some_and(|at| !is_old(at)) {
+    pub(super) fn should_audit(
+        &mut self,
+        actor: &str,
+        method: &'static str,
+        reason: &str,
+        now: Instant,
+    ) -> bool {
+        let key = (actor.to_owned(), method, reason.to_owned());
+        let is_expired = |at: &Instant| now.duration_since(*at) >= DEDUP_INTERVAL;
+        if self.last_audited.get(&key).is_some_and(|at| !is_expired(at)) {
             return false;
         }
-        if self.written.len() >= REMEMBERED_MAX {
-            self.written.retain(|_, at| !is_old(at));
+        if self.last_audited.len() >= MAX_TRACKED {
+            self.last_audited.retain(|_, at| !is_expired(at));
         }
-        if self.written.len() >= REMEMBERED_MAX {
+        if self.last_audited.len() >= MAX_TRACKED {
             return false;
         }
-        self.written.insert(refusal, now);
+        self.last_audited.insert(key, now);
         true
     }
 }
@@ -39,17 +45,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_entry_an_hour_for_each_refusal_and_a_bound_on_all() {
-        let (mut repeats, start) = (Repeats::default(), Instant::now());
-        assert!(repeats.is_news("a", "renew", "revoked", start));
-        assert!(!repeats.is_news("a", "renew", "revoked", start + AGAIN_AFTER / 2));
-        assert!(repeats.is_news("a", "discover", "revoked", start));
-        assert!(repeats.is_news("a", "renew", "revoked", start + AGAIN_AFTER));
+    fn rejection_is_audited_hourly_with_bounded_memory() {
+        let (mut dedup, start) = (AuditDeduplicator::default(), Instant::now());
+        assert!(dedup.should_audit("a", "renew", "revoked", start));
+        assert!(!dedup.should_audit("a", "renew", "revoked", start + DEDUP_INTERVAL / 2));
+        assert!(dedup.should_audit("a", "discover", "revoked", start));
+        assert!(dedup.should_audit("a", "renew", "revoked", start + DEDUP_INTERVAL));
         let flood =
-            (0..2 * REMEMBERED_MAX as u64).filter(|n| repeats.is_news(&n.to_string(), "leave", "x", start));
-        assert!(flood.count() < REMEMBERED_MAX);
+            (0..2 * MAX_TRACKED as u64).filter(|n| dedup.should_audit(&n.to_string(), "leave", "x", start));
+        assert!(flood.count() < MAX_TRACKED);
         assert!(
-            repeats.is_news("a", "renew", "identity_cloned", start + 3 * AGAIN_AFTER),
+            dedup.should_audit("a", "renew", "identity_cloned", start + 3 * DEDUP_INTERVAL),
             "old entries expire"
         );
     }

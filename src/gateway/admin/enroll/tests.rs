@@ -5,73 +5,76 @@ use warren_api::v1::{
     RevokeAgentRequest, RotateTokensRequest,
 };
 use warren_core::id::{AgentId, GroupId, TokenId};
-use warren_identity::{PrivateKey, TokenClaims, TokenKey, leaf::Validity};
-use warren_proxy::requester::REASON;
+use warren_identity::{PrivateKey, TokenClaims, TokenKey, peer_identity::Validity};
+use warren_proxy::client_info::REASON_HEADER;
 use warren_store::AuditFilter;
 
 use super::*;
-use crate::tests::world::World;
+use crate::tests::gateway::TestGateway;
 
-fn reason(status: &Status) -> (Code, &str) {
-    (status.code(), status.metadata().get(REASON).map_or("", |reason| reason.to_str().unwrap()))
+fn code_and_reason(status: &Status) -> (Code, &str) {
+    (status.code(), status.metadata().get(REASON_HEADER).map_or("", |reason| reason.to_str().unwrap()))
 }
 
-async fn world() -> World {
-    let world = World::new().await;
-    let asked = CreateGroupRequest { name: "site".into(), ..Default::default() };
-    world.admin().groups().create(asked).await.unwrap();
-    world
+async fn gateway_with_group() -> TestGateway {
+    let gateway = TestGateway::new().await;
+    let request = CreateGroupRequest { name: "site".into(), ..Default::default() };
+    gateway.admin().groups().create(request).await.unwrap();
+    gateway
 }
 
-fn key() -> PrivateKey {
+fn generate_key() -> PrivateKey {
     PrivateKey::generate().unwrap()
 }
 
-fn identity(answer: &EnrollResponse) -> PeerIdentity {
-    read(&answer.certificate)
+fn enrolled_identity(response: &EnrollResponse) -> PeerIdentity {
+    parse_identity(&response.certificate)
 }
 
-fn read(certificate: &str) -> PeerIdentity {
+fn parse_identity(certificate: &str) -> PeerIdentity {
     use rustls_pki_types::{CertificateDer, pem::PemObject};
     let leaf = CertificateDer::from_pem_slice(certificate.as_bytes()).unwrap();
     PeerIdentity::from_leaf(&leaf, SystemTime::now()).unwrap()
 }
 
 #[tokio::test]
-async fn a_token_becomes_an_identity_of_its_group_for_a_week() {
-    let world = world().await;
-    let token = world.token("site", 1).await;
-    let answer = world.enrol_with(&token, "Host A.corp", &key()).await.unwrap();
-    let identity = identity(&answer);
-    assert_eq!((identity.agent.to_string(), identity.group.to_string()), (answer.agent_id, answer.group_id));
-    assert_eq!(answer.group_name, "site");
-    assert_eq!(answer.bundle, world.context.authority.current().bundle_pem());
-    let left = Duration::from_secs(answer.not_after_s - now_s());
+async fn enrollment_issues_week_long_certificate_for_group() {
+    let gateway = gateway_with_group().await;
+    let token = gateway.create_registration_token("site", 1).await;
+    let response = gateway.enroll_with_token(&token, "Host A.corp", &generate_key()).await.unwrap();
+    let identity = enrolled_identity(&response);
+    assert_eq!(
+        (identity.agent.to_string(), identity.group.to_string()),
+        (response.agent_id, response.group_id)
+    );
+    assert_eq!(response.group_name, "site");
+    assert_eq!(response.bundle, gateway.context.ca.current().bundle_pem());
+    let left = Duration::from_secs(response.not_after_s - now_s());
     assert!(left > Duration::from_secs(6 * 86_400) && left <= Duration::from_secs(7 * 86_400), "{left:?}");
-    let record = world.context.store.agents().get(identity.agent).await.unwrap().unwrap();
+    let record = gateway.context.store.agents().get(identity.agent).await.unwrap().unwrap();
     assert_eq!((record.name.as_str(), record.serial), ("host-a.corp", identity.serial));
 }
 
 #[tokio::test]
-async fn a_lost_answer_can_be_asked_for_again() {
-    let world = world().await;
-    let (token, key) = (world.token("site", 1).await, key());
-    let first = world.enrol_with(&token, "a", &key).await.unwrap();
-    let again = world.enrol_with(&token, "a", &key).await.unwrap();
+async fn enrollment_with_same_key_is_idempotent() {
+    let gateway = gateway_with_group().await;
+    let (token, key) = (gateway.create_registration_token("site", 1).await, generate_key());
+    let first = gateway.enroll_with_token(&token, "a", &key).await.unwrap();
+    let again = gateway.enroll_with_token(&token, "a", &key).await.unwrap();
     assert_eq!(first.agent_id, again.agent_id);
-    let used_up = world.enrol_with(&token, "a", &self::key()).await.unwrap_err();
-    assert_eq!(reason(&used_up), (Code::PermissionDenied, "token_exhausted"));
+    let used_up = gateway.enroll_with_token(&token, "a", &generate_key()).await.unwrap_err();
+    assert_eq!(code_and_reason(&used_up), (Code::PermissionDenied, "token_exhausted"));
 }
 
 #[tokio::test]
-async fn each_bad_token_has_its_word() {
-    let world = world().await;
-    let refused = async |token: &str| {
-        let status = world.enrol_with(token, "a", &key()).await.unwrap_err();
-        let (code, why) = reason(&status);
-        (code, why.to_owned())
+async fn each_invalid_token_has_distinct_reason() {
+    let gateway = gateway_with_group().await;
+    let rejected = async |token: &str| {
+        let status = gateway.enroll_with_token(token, "a", &generate_key()).await.unwrap_err();
+        let (code, cause) = code_and_reason(&status);
+        (code, cause.to_owned())
     };
-    assert_eq!(refused("rubbish").await, (Code::InvalidArgument, "token_malformed".into()));
+    assert_eq!(rejected("rubbish").await, (Code::InvalidArgument, "token_malformed".into()));
     let claims = |id, group, expires_at| TokenClaims {
         id,
         group,
@@ -85,113 +88,117 @@ async fn each_bad_token_has_its_word() {
     };
     let (id, group) = (TokenId::from_random(5), GroupId::from_random(5));
     let forged = TokenKey::generate().unwrap().issue(&claims(id, group, now_s() + 60)).unwrap();
-    assert_eq!(refused(&forged).await, (Code::PermissionDenied, "token_bad_signature".into()));
-    let expired = world.context.tokens.issue(&claims(id, group, now_s())).unwrap();
-    assert_eq!(refused(&expired).await, (Code::PermissionDenied, "token_expired".into()));
-    let foreign = world.context.tokens.issue(&claims(id, group, now_s() + 60)).unwrap();
-    assert_eq!(refused(&foreign).await, (Code::PermissionDenied, "token_unknown".into()));
-    let token = world.token("site", 0).await;
-    world.admin().tokens().rotate(RotateTokensRequest { group: "site".into() }).await.unwrap();
-    assert_eq!(refused(&token).await, (Code::PermissionDenied, "token_rotated".into()));
-    let asked = CreateTokenRequest { group: "site".into(), ..Default::default() };
-    let made = world.admin().tokens().create(asked).await.unwrap().into_inner();
-    let revoke = warren_api::v1::RevokeTokenRequest { id: made.info.unwrap().id };
-    world.admin().tokens().revoke(revoke).await.unwrap();
-    assert_eq!(refused(&made.token).await, (Code::PermissionDenied, "token_revoked".into()));
-    let good = world.token("site", 0).await;
-    let mut client = world.agent(PeerIdentity {
+    assert_eq!(rejected(&forged).await, (Code::PermissionDenied, "token_bad_signature".into()));
+    let expired = gateway.context.token_key.issue(&claims(id, group, now_s())).unwrap();
+    assert_eq!(rejected(&expired).await, (Code::PermissionDenied, "token_expired".into()));
+    let foreign = gateway.context.token_key.issue(&claims(id, group, now_s() + 60)).unwrap();
+    assert_eq!(rejected(&foreign).await, (Code::PermissionDenied, "token_unknown".into()));
+    let token = gateway.create_registration_token("site", 0).await;
+    gateway.admin().tokens().rotate(RotateTokensRequest { group: "site".into() }).await.unwrap();
+    assert_eq!(rejected(&token).await, (Code::PermissionDenied, "token_rotated".into()));
+    let request = CreateTokenRequest { group: "site".into(), ..Default::default() };
+    let created = gateway.admin().tokens().create(request).await.unwrap().into_inner();
+    let revoke = warren_api::v1::RevokeTokenRequest { id: created.info.unwrap().id };
+    gateway.admin().tokens().revoke(revoke).await.unwrap();
+    assert_eq!(rejected(&created.token).await, (Code::PermissionDenied, "token_revoked".into()));
+    let good = gateway.create_registration_token("site", 0).await;
+    let mut client = gateway.agent(PeerIdentity {
         group,
         agent: AgentId::from_random(1),
         serial: String::new(),
         validity: Validity { not_before: UNIX_EPOCH, not_after: UNIX_EPOCH },
     });
-    let asked = EnrollRequest {
+    let request = EnrollRequest {
         token: good,
         csr: b"rubbish".to_vec().into(),
         name: "a".into(),
         version: String::new(),
     };
-    let status = client.enroll(asked).await.unwrap_err();
-    assert_eq!(reason(&status), (Code::InvalidArgument, "csr_invalid"));
+    let status = client.enroll(request).await.unwrap_err();
+    assert_eq!(code_and_reason(&status), (Code::InvalidArgument, "csr_invalid"));
 }
 
 #[tokio::test]
-async fn renewal_needs_a_certificate_that_still_counts() {
-    let world = world().await;
-    let token = world.token("site", 0).await;
-    let known = identity(&world.enrol_with(&token, "a", &key()).await.unwrap());
-    let csr = || RenewRequest { csr: key().csr_der().unwrap().into() };
-    let renewed = world.agent(known.clone()).renew(csr()).await.unwrap().into_inner();
-    let record = world.context.store.agents().get(known.agent).await.unwrap().unwrap();
-    assert_ne!(record.serial, known.serial);
+async fn renewal_requires_valid_unrevoked_certificate() {
+    let gateway = gateway_with_group().await;
+    let token = gateway.create_registration_token("site", 0).await;
+    let enrolled = enrolled_identity(&gateway.enroll_with_token(&token, "a", &generate_key()).await.unwrap());
+    let csr = || RenewRequest { csr: generate_key().csr_der().unwrap().into() };
+    let renewed = gateway.agent(enrolled.clone()).renew(csr()).await.unwrap().into_inner();
+    let record = gateway.context.store.agents().get(enrolled.agent).await.unwrap().unwrap();
+    assert_ne!(record.serial, enrolled.serial);
     assert_eq!(record.not_after_s, renewed.not_after_s);
-    let stranger = PeerIdentity { agent: AgentId::from_random(3), ..known.clone() };
-    let status = world.agent(stranger).renew(csr()).await.unwrap_err();
-    assert_eq!(reason(&status), (Code::PermissionDenied, "unknown_agent"));
-    let mut late = known.clone();
+    let unknown = PeerIdentity { agent: AgentId::from_random(3), ..enrolled.clone() };
+    let status = gateway.agent(unknown).renew(csr()).await.unwrap_err();
+    assert_eq!(code_and_reason(&status), (Code::PermissionDenied, "unknown_agent"));
+    let mut late = enrolled.clone();
     late.validity.not_after = SystemTime::now() - Duration::from_secs(5);
-    let status = world.agent(late).renew(csr()).await.unwrap_err();
-    assert_eq!(reason(&status), (Code::Unauthenticated, "cert_expired"));
-    world.context.store.agents().revoke(known.agent, now_s()).await.unwrap();
+    let status = gateway.agent(late).renew(csr()).await.unwrap_err();
+    assert_eq!(code_and_reason(&status), (Code::Unauthenticated, "cert_expired"));
+    gateway.context.store.agents().revoke(enrolled.agent, now_s()).await.unwrap();
     for status in [
-        world.agent(known.clone()).renew(csr()).await.unwrap_err(),
-        world
-            .agent(known)
+        gateway.agent(enrolled.clone()).renew(csr()).await.unwrap_err(),
+        gateway
+            .agent(enrolled)
             .discover(DiscoverRequest { peer_address: "h:1".into(), ..Default::default() })
             .await
             .unwrap_err(),
     ] {
-        assert_eq!(reason(&status), (Code::PermissionDenied, "revoked"));
+        assert_eq!(code_and_reason(&status), (Code::PermissionDenied, "revoked"));
     }
 }
 
 #[tokio::test]
-async fn a_copied_identity_gets_no_other_certificate_and_people_see_it() {
-    let world = world().await;
-    let (token, own) = (world.token("site", 0).await, key());
-    let first = identity(&world.enrol_with(&token, "a", &own).await.unwrap());
+async fn cloned_identity_cannot_renew_and_is_reported() {
+    let gateway = gateway_with_group().await;
+    let (token, own) = (gateway.create_registration_token("site", 0).await, generate_key());
+    let first = enrolled_identity(&gateway.enroll_with_token(&token, "a", &own).await.unwrap());
     let renew = async |with: &PeerIdentity| {
-        let asked = RenewRequest { csr: own.csr_der().unwrap().into() };
-        let renewed = world.agent(with.clone()).renew(asked).await?;
-        Ok::<_, Status>(read(&renewed.into_inner().certificate))
+        let request = RenewRequest { csr: own.csr_der().unwrap().into() };
+        let renewed = gateway.agent(with.clone()).renew(request).await?;
+        Ok::<_, Status>(parse_identity(&renewed.into_inner().certificate))
     };
     // Two renewals with one certificate are allowed, because the first response may have been lost.
     let (owner, thief) = (renew(&first).await.unwrap(), renew(&first).await.unwrap());
-    world.agent(owner.clone()).confirm(ConfirmRequest {}).await.unwrap();
+    gateway.agent(owner.clone()).confirm(ConfirmRequest {}).await.unwrap();
     renew(&thief).await.unwrap();
-    let (store, agent) = (&world.context.store, owner.agent);
+    let (store, agent) = (&gateway.context.store, owner.agent);
     let long_ago = now_s() - 600;
     assert!(
         store.agents().swap_last_credential(agent, &owner.serial, &owner.serial, long_ago).await.unwrap()
     );
     for holder in [&thief, &owner, &thief] {
-        let refused = renew(holder).await.unwrap_err();
-        assert_eq!(reason(&refused), (Code::PermissionDenied, "identity_cloned"));
-        assert!(refused.message().contains(&format!("two agents are using the identity {agent}")));
+        let rejected = renew(holder).await.unwrap_err();
+        assert_eq!(code_and_reason(&rejected), (Code::PermissionDenied, "identity_cloned"));
+        assert!(rejected.message().contains(&format!("two agents are using the identity {agent}")));
     }
-    let again = world.enrol_with(&token, "a", &own).await.unwrap_err();
-    assert_eq!(reason(&again), (Code::PermissionDenied, "identity_cloned"), "the key is compromised");
-    let asked = GetAgentRequest { agent: agent.to_string() };
-    assert!(world.admin().agents().get(asked).await.unwrap().into_inner().clone_detect_time.is_some());
+    let again = gateway.enroll_with_token(&token, "a", &own).await.unwrap_err();
+    assert_eq!(
+        code_and_reason(&again),
+        (Code::PermissionDenied, "identity_cloned"),
+        "the key is compromised"
+    );
+    let request = GetAgentRequest { agent: agent.to_string() };
+    assert!(gateway.admin().agents().get(request).await.unwrap().into_inner().clone_detect_time.is_some());
     let audit = store.audit_log().query(&AuditFilter::newest(100)).await.unwrap();
     let count = |action: &str| audit.iter().filter(|entry| entry.action == action).count();
     assert_eq!((count("agents.clone-detected"), count("agents.renew")), (1, 1), "{audit:?}");
 }
 
 #[tokio::test]
-async fn an_agent_gets_nothing_before_people_have_approved_it() {
-    let world = world().await;
-    let asked = CreateTokenRequest { group: "site".into(), require_approval: true, ..Default::default() };
-    let made = world.admin().tokens().create(asked).await.unwrap().into_inner();
-    assert!(made.info.unwrap().require_approval);
-    let (one, two) = (key(), key());
+async fn agent_gets_no_certificate_until_approved() {
+    let gateway = gateway_with_group().await;
+    let request = CreateTokenRequest { group: "site".into(), require_approval: true, ..Default::default() };
+    let created = gateway.admin().tokens().create(request).await.unwrap().into_inner();
+    assert!(created.info.unwrap().require_approval);
+    let (one, two) = (generate_key(), generate_key());
     for key in [&one, &one, &two] {
-        let waits = world.enrol_with(&made.token, "a", key).await.unwrap_err();
-        assert_eq!(reason(&waits), (Code::Unavailable, "awaiting_approval"));
+        let waits = gateway.enroll_with_token(&created.token, "a", key).await.unwrap_err();
+        assert_eq!(code_and_reason(&waits), (Code::Unavailable, "awaiting_approval"));
     }
     let list = async || {
-        let asked = ListAgentsRequest { group: "site".into(), ..Default::default() };
-        world.admin().agents().list(asked).await.unwrap().into_inner().agents
+        let request = ListAgentsRequest { group: "site".into(), ..Default::default() };
+        gateway.admin().agents().list(request).await.unwrap().into_inner().agents
     };
     let waiting = list().await;
     assert!(
@@ -199,8 +206,9 @@ async fn an_agent_gets_nothing_before_people_have_approved_it() {
         "{waiting:?}"
     );
     let [first, second] = &waiting[..] else { panic!("{waiting:?}") };
-    let approve =
-        async |agent: &str| world.admin().agents().approve(ApproveAgentRequest { agent: agent.into() }).await;
+    let approve = async |agent: &str| {
+        gateway.admin().agents().approve(ApproveAgentRequest { agent: agent.into() }).await
+    };
     let ambiguous = approve("a").await.unwrap_err();
     assert!(ambiguous.message().contains("ambiguous"), "two agents have that name");
     for agent in [first, second] {
@@ -208,87 +216,94 @@ async fn an_agent_gets_nothing_before_people_have_approved_it() {
     }
     approve(&first.id).await.unwrap();
     approve(&first.id).await.unwrap();
-    let answers = [&one, &two].map(|key| world.enrol_with(&made.token, "a", key));
+    let answers = [&one, &two].map(|key| gateway.enroll_with_token(&created.token, "a", key));
     let answers = futures_util::future::join_all(answers).await;
-    let let_in: Vec<_> = answers.into_iter().flatten().map(|answer| answer.agent_id).collect();
-    assert_eq!(let_in, *std::slice::from_ref(&first.id));
+    let admitted: Vec<_> = answers.into_iter().flatten().map(|response| response.agent_id).collect();
+    assert_eq!(admitted, *std::slice::from_ref(&first.id));
     let revoke = RevokeAgentRequest { agent: second.id.clone(), force: true };
-    world.admin().agents().revoke(revoke).await.unwrap();
-    assert_eq!(reason(&approve(&second.id).await.unwrap_err()), (Code::FailedPrecondition, "revoked"));
-    let never_waited = world.enrol_with(&world.token("site", 0).await, "b", &key()).await.unwrap().agent_id;
-    let refused = approve(&never_waited).await.unwrap_err();
-    assert_eq!(reason(&refused), (Code::FailedPrecondition, "not_pending_approval"));
+    gateway.admin().agents().revoke(revoke).await.unwrap();
+    assert_eq!(
+        code_and_reason(&approve(&second.id).await.unwrap_err()),
+        (Code::FailedPrecondition, "revoked")
+    );
+    let never_waited = gateway
+        .enroll_with_token(&gateway.create_registration_token("site", 0).await, "b", &generate_key())
+        .await
+        .unwrap()
+        .agent_id;
+    let rejected = approve(&never_waited).await.unwrap_err();
+    assert_eq!(code_and_reason(&rejected), (Code::FailedPrecondition, "not_pending_approval"));
     let mut states: Vec<_> =
         list().await.into_iter().map(|agent| warren_api::enums::ApiEnum::label(agent.status())).collect();
     states.sort();
     assert_eq!(states, ["Awaiting setup", "Awaiting setup", "Revoked"]);
-    let audit = world.context.store.audit_log().query(&AuditFilter::newest(100)).await.unwrap();
+    let audit = gateway.context.store.audit_log().query(&AuditFilter::newest(100)).await.unwrap();
     let waits = audit.iter().filter(|entry| entry.outcome == "awaiting approval");
     assert_eq!(waits.count(), 2, "retries are not audited again");
 }
 
 #[tokio::test]
-async fn one_that_leaves_is_revoked_by_its_own_word_and_comes_back_as_another() {
-    let world = world().await;
-    let (token, own) = (world.token("site", 0).await, key());
-    let gone = identity(&world.enrol_with(&token, "a", &own).await.unwrap());
-    world.agent(gone.clone()).leave(LeaveRequest {}).await.unwrap();
-    let record = world.context.store.agents().get(gone.agent).await.unwrap().unwrap();
+async fn leaving_revokes_agent_and_reenrollment_needs_new_key() {
+    let gateway = gateway_with_group().await;
+    let (token, own) = (gateway.create_registration_token("site", 0).await, generate_key());
+    let gone = enrolled_identity(&gateway.enroll_with_token(&token, "a", &own).await.unwrap());
+    gateway.agent(gone.clone()).leave(LeaveRequest {}).await.unwrap();
+    let record = gateway.context.store.agents().get(gone.agent).await.unwrap().unwrap();
     assert!(record.revoked_s.is_some());
-    assert!(world.context.registry.is_revoked(gone.agent), "its tunnels are rejected immediately");
-    let again = world.agent(gone.clone()).leave(LeaveRequest {}).await.unwrap_err();
-    assert_eq!(reason(&again), (Code::PermissionDenied, "revoked"));
-    let same_key = world.enrol_with(&token, "a", &own).await.unwrap_err();
-    assert_eq!(reason(&same_key), (Code::PermissionDenied, "revoked"));
-    let other = identity(&world.enrol_with(&token, "a", &key()).await.unwrap());
+    assert!(gateway.context.registry.is_revoked(gone.agent), "its tunnels are rejected immediately");
+    let again = gateway.agent(gone.clone()).leave(LeaveRequest {}).await.unwrap_err();
+    assert_eq!(code_and_reason(&again), (Code::PermissionDenied, "revoked"));
+    let same_key = gateway.enroll_with_token(&token, "a", &own).await.unwrap_err();
+    assert_eq!(code_and_reason(&same_key), (Code::PermissionDenied, "revoked"));
+    let other = enrolled_identity(&gateway.enroll_with_token(&token, "a", &generate_key()).await.unwrap());
     assert_ne!(other.agent, gone.agent);
 }
 
 #[tokio::test]
-async fn one_agent_founds_and_the_others_learn_whom_to_join() {
-    let world = world().await;
-    let token = world.token("site", 0).await;
-    let one = identity(&world.enrol_with(&token, "one", &key()).await.unwrap());
-    let two = identity(&world.enrol_with(&token, "two", &key()).await.unwrap());
-    let introduce = async |who: &PeerIdentity, address: &str, has_log| {
-        let asked = DiscoverRequest { peer_address: address.into(), has_log, ..Default::default() };
-        world.agent(who.clone()).discover(asked).await.map(Response::into_inner)
+async fn first_agent_bootstraps_and_others_discover_it() {
+    let gateway = gateway_with_group().await;
+    let token = gateway.create_registration_token("site", 0).await;
+    let one = enrolled_identity(&gateway.enroll_with_token(&token, "one", &generate_key()).await.unwrap());
+    let two = enrolled_identity(&gateway.enroll_with_token(&token, "two", &generate_key()).await.unwrap());
+    let discover = async |who: &PeerIdentity, address: &str, has_log| {
+        let request = DiscoverRequest { peer_address: address.into(), has_log, ..Default::default() };
+        gateway.agent(who.clone()).discover(request).await.map(Response::into_inner)
     };
-    let bad = introduce(&one, "nowhere", false).await.unwrap_err();
+    let bad = discover(&one, "nowhere", false).await.unwrap_err();
     assert_eq!(bad.code(), Code::InvalidArgument);
-    let first = introduce(&one, "10.0.0.1:7400", false).await.unwrap();
+    let first = discover(&one, "10.0.0.1:7400", false).await.unwrap();
     assert_eq!((first.bootstrap, first.peers.len()), (true, 0));
-    let second = introduce(&two, "10.0.0.2:7400", false).await.unwrap();
+    let second = discover(&two, "10.0.0.2:7400", false).await.unwrap();
     assert!(!second.bootstrap);
     let expected = Peer { id: one.agent.to_string(), address: "10.0.0.1:7400".into() };
     assert_eq!(second.peers, [expected]);
     assert!(
-        introduce(&one, "10.0.0.1:7400", false).await.unwrap().bootstrap,
+        discover(&one, "10.0.0.1:7400", false).await.unwrap().bootstrap,
         "a retry after a lost response gets the same result"
     );
-    assert!(!introduce(&one, "10.0.0.1:7400", true).await.unwrap().bootstrap);
+    assert!(!discover(&one, "10.0.0.1:7400", true).await.unwrap().bootstrap);
     assert!(
-        !introduce(&one, "10.0.0.1:7400", false).await.unwrap().bootstrap,
+        !discover(&one, "10.0.0.1:7400", false).await.unwrap().bootstrap,
         "an agent that lost its log must not bootstrap again"
     );
 }
 
 #[tokio::test]
 async fn invalid_tokens_do_not_block_enrollment_from_the_same_address() {
-    let world = world().await;
-    let (token, key) = (world.token("site", 1).await, key());
+    let gateway = gateway_with_group().await;
+    let (token, key) = (gateway.create_registration_token("site", 1).await, generate_key());
     for _ in 0..200 {
-        let status = world.enrol_with("rubbish", "a", &key).await.unwrap_err();
-        assert_eq!(reason(&status).1, "token_malformed");
+        let status = gateway.enroll_with_token("rubbish", "a", &key).await.unwrap_err();
+        assert_eq!(code_and_reason(&status).1, "token_malformed");
     }
-    world.enrol_with(&token, "a", &key).await.unwrap();
+    gateway.enroll_with_token(&token, "a", &key).await.unwrap();
 }
 
 #[tokio::test]
 async fn each_credential_has_its_own_rate_limit() {
-    let service = EnrollmentService::new(&world().await.context);
-    let call = |credential: &str| service.count_call(credential.to_owned(), ([192, 0, 2, 1], 9).into());
-    let refused = (0..10_000).find_map(|_| call("first").err()).unwrap();
-    assert_eq!(refused.reason, "rate_limited");
+    let service = EnrollmentService::new(&gateway_with_group().await.context);
+    let call = |credential: &str| service.check_rate_limit(credential.to_owned(), ([192, 0, 2, 1], 9).into());
+    let rejected = (0..10_000).find_map(|_| call("first").err()).unwrap();
+    assert_eq!(rejected.reason, "rate_limited");
     assert!(call("second").is_ok());
 }

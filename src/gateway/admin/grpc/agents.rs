@@ -13,16 +13,16 @@ use warren_api::{
         change_request::Command,
     },
 };
-use warren_core::state::{Intent, TIER_MAX, WEIGHT_MAX};
+use warren_core::state::{MAX_TIER, MAX_WEIGHT, MemberAdminState};
 use warren_store::{AgentRecord, GroupRecord, Scope, clock::now_s};
 use warren_tunnel::CloseReason;
 
-use super::Services;
+use super::AdminServices;
 use crate::{
-    api::{Api, status::Gathered},
+    api::{ScopedApi, status::GroupOverview},
     auth::Actor,
     error::Problem,
-    peers::forward::{self, Asked},
+    peers::forward::{self, FanoutContext},
 };
 
 mod drill;
@@ -30,134 +30,152 @@ mod list;
 mod log;
 
 #[tonic::async_trait]
-impl Agents for Services {
+impl Agents for AdminServices {
     async fn list(
         &self,
         request: Request<ListAgentsRequest>,
     ) -> Result<Response<ListAgentsResponse>, Status> {
-        let api = self.api(&request)?;
+        let api = self.scoped_api(&request)?;
         // For a single group, the forwarding middleware has already tried the peer gateways.
-        let asked = Asked::of(&request).filter(|_| request.get_ref().group.is_empty());
-        Ok(Response::new(api.list_agents(asked, request.into_inner()).await?))
+        let fanout = FanoutContext::from_request(&request).filter(|_| request.get_ref().group.is_empty());
+        Ok(Response::new(api.list_agents(fanout, request.into_inner()).await?))
     }
 
     async fn get(&self, request: Request<GetAgentRequest>) -> Result<Response<Agent>, Status> {
-        let api = self.api(&request)?;
+        let api = self.scoped_api(&request)?;
         let agent = api.find_agent(&request.into_inner().agent).await?;
-        let gathered = api.gather(api.group_of(&agent).await?).await?;
-        Ok(Response::new(shown(&gathered, &agent)))
+        let overview = api.load_overview(api.load_agent_group(&agent).await?).await?;
+        Ok(Response::new(agent_to_proto(&overview, &agent)))
     }
 
     async fn set_admin_state(
         &self,
         request: Request<SetAgentAdminStateRequest>,
     ) -> Result<Response<ChangeResponse>, Status> {
-        let work = |api: Api, actor: Actor, asked: SetAgentAdminStateRequest| async move {
-            let intent = convert::read_intent(asked.admin_state)
-                .map_err(|_| Problem::field("admin_state", "expected one of: enabled, draining, disabled"))?;
-            let (agent, group) = api.find_member(&asked.agent).await?;
-            if intent != Intent::Enabled && !asked.force {
-                api.guard_last(&group, &agent).await?;
+        let apply = |api: ScopedApi, actor: Actor, params: SetAgentAdminStateRequest| async move {
+            let admin_state = convert::admin_state_from_proto(params.admin_state).map_err(|_| {
+                Problem::invalid_field("admin_state", "expected one of: enabled, draining, disabled")
+            })?;
+            let (agent, group) = api.find_unrevoked_agent(&params.agent).await?;
+            if admin_state != MemberAdminState::Enabled && !params.force {
+                api.ensure_not_last_available(&group, &agent).await?;
             }
-            api.note_member(
+            api.audit_setting_change(
                 &agent,
                 "admin_state",
-                |member| member.intent.as_str().to_owned(),
-                intent.as_str(),
+                |member| member.admin_state.as_str().to_owned(),
+                admin_state.as_str(),
             );
             let command =
-                SetIntent { member: agent.id.to_string(), intent: asked.admin_state, force: asked.force };
+                SetIntent { member: agent.id.to_string(), intent: params.admin_state, force: params.force };
             let revision = api.propose(&group, &actor, Command::Intent(command)).await?;
             // Wait until this gateway routes new sessions according to the new admin state.
-            let fits = |view: &convert::Snapshot| {
-                view.members.get(&agent.id).is_some_and(|member| member.intent == intent)
+            let is_applied = |view: &convert::Snapshot| {
+                view.members.get(&agent.id).is_some_and(|member| member.admin_state == admin_state)
             };
-            api.until_seen(group.id, fits).await;
+            api.wait_for_snapshot(group.id, is_applied).await;
             Ok(ChangeResponse { revision })
         };
-        let subject = |asked: &SetAgentAdminStateRequest| {
-            let intent = convert::read_intent(asked.admin_state).map_or("?", |intent| intent.as_str());
-            format!("{} {intent}{}", asked.agent, if asked.force { " (forced)" } else { "" })
+        let subject = |params: &SetAgentAdminStateRequest| {
+            let admin_state = convert::admin_state_from_proto(params.admin_state)
+                .map_or("?", |admin_state| admin_state.as_str());
+            format!("{} {admin_state}{}", params.agent, if params.force { " (forced)" } else { "" })
         };
-        self.change(request, "agents.set-admin-state", work, subject).await
+        self.audited_change(request, "agents.set-admin-state", apply, subject).await
     }
 
     async fn get_log(&self, request: Request<GetAgentLogRequest>) -> Result<Response<AgentLog>, Status> {
-        let api = self.api(&request)?;
-        Ok(Response::new(api.log_of(request.into_inner()).await?))
+        let api = self.scoped_api(&request)?;
+        Ok(Response::new(api.fetch_agent_log(request.into_inner()).await?))
     }
 
     async fn set_weight(
         &self,
         request: Request<SetAgentWeightRequest>,
     ) -> Result<Response<ChangeResponse>, Status> {
-        let work = |api: Api, actor: Actor, asked: SetAgentWeightRequest| async move {
-            if asked.weight == 0 || asked.weight > WEIGHT_MAX.into() {
-                let message = format!("must be between 1 and {WEIGHT_MAX}");
-                return Err(Problem::field("weight", message).with_reason("invalid_weight"));
+        let apply = |api: ScopedApi, actor: Actor, params: SetAgentWeightRequest| async move {
+            if params.weight == 0 || params.weight > MAX_WEIGHT.into() {
+                let message = format!("must be between 1 and {MAX_WEIGHT}");
+                return Err(Problem::invalid_field("weight", message).with_reason("invalid_weight"));
             }
-            let (agent, group) = api.find_member(&asked.agent).await?;
-            api.note_member(&agent, "weight", |member| member.weight.to_string(), &asked.weight.to_string());
-            let command = SetWeight { member: agent.id.to_string(), weight: asked.weight };
+            let (agent, group) = api.find_unrevoked_agent(&params.agent).await?;
+            api.audit_setting_change(
+                &agent,
+                "weight",
+                |member| member.weight.to_string(),
+                &params.weight.to_string(),
+            );
+            let command = SetWeight { member: agent.id.to_string(), weight: params.weight };
             let revision = api.propose(&group, &actor, Command::Weight(command)).await?;
             Ok(ChangeResponse { revision })
         };
-        self.change(request, "agents.set-weight", work, |asked| format!("{} {}", asked.agent, asked.weight))
-            .await
+        self.audited_change(request, "agents.set-weight", apply, |params| {
+            format!("{} {}", params.agent, params.weight)
+        })
+        .await
     }
 
     async fn set_tier(
         &self,
         request: Request<SetAgentTierRequest>,
     ) -> Result<Response<ChangeResponse>, Status> {
-        let work = |api: Api, actor: Actor, asked: SetAgentTierRequest| async move {
-            if asked.tier > TIER_MAX.into() {
-                let message = format!("must be between 0 and {TIER_MAX}");
-                return Err(Problem::field("tier", message).with_reason("invalid_tier"));
+        let apply = |api: ScopedApi, actor: Actor, params: SetAgentTierRequest| async move {
+            if params.tier > MAX_TIER.into() {
+                let message = format!("must be between 0 and {MAX_TIER}");
+                return Err(Problem::invalid_field("tier", message).with_reason("invalid_tier"));
             }
-            let (agent, group) = api.find_member(&asked.agent).await?;
-            api.note_member(&agent, "tier", |member| member.tier.to_string(), &asked.tier.to_string());
-            let command = SetTier { member: agent.id.to_string(), tier: asked.tier };
+            let (agent, group) = api.find_unrevoked_agent(&params.agent).await?;
+            api.audit_setting_change(
+                &agent,
+                "tier",
+                |member| member.tier.to_string(),
+                &params.tier.to_string(),
+            );
+            let command = SetTier { member: agent.id.to_string(), tier: params.tier };
             let revision = api.propose(&group, &actor, Command::Tier(command)).await?;
             Ok(ChangeResponse { revision })
         };
-        self.change(request, "agents.set-tier", work, |asked| format!("{} {}", asked.agent, asked.tier)).await
+        self.audited_change(request, "agents.set-tier", apply, |params| {
+            format!("{} {}", params.agent, params.tier)
+        })
+        .await
     }
 
     async fn drill(
         &self,
         request: Request<DrillAgentRequest>,
     ) -> Result<Response<DrillAgentResponse>, Status> {
-        let (others, is_passed_on) = (Asked::of(&request), forward::is_passed_on(&request));
-        let work = |api: Api, _, asked| async move { api.drill(others, is_passed_on, asked).await };
-        let subject = |asked: &DrillAgentRequest| match asked.duration.map_or(0, |duration| duration.seconds)
-        {
-            0 => format!("{} (stopped)", asked.agent),
-            seconds => {
-                format!(
-                    "{} ({} for {seconds}s)",
-                    asked.agent,
-                    if asked.disconnect { "disconnected" } else { "drained" }
-                )
-            }
-        };
-        self.change(request, "agents.drill", work, subject).await
+        let (fanout, is_forwarded) = (FanoutContext::from_request(&request), forward::is_forwarded(&request));
+        let apply =
+            |api: ScopedApi, _, params| async move { api.run_drill(fanout, is_forwarded, params).await };
+        let subject =
+            |params: &DrillAgentRequest| match params.duration.map_or(0, |duration| duration.seconds) {
+                0 => format!("{} (stopped)", params.agent),
+                seconds => {
+                    format!(
+                        "{} ({} for {seconds}s)",
+                        params.agent,
+                        if params.disconnect { "disconnected" } else { "drained" }
+                    )
+                }
+            };
+        self.audited_change(request, "agents.drill", apply, subject).await
     }
 
     async fn approve(
         &self,
         request: Request<ApproveAgentRequest>,
     ) -> Result<Response<ApproveAgentResponse>, Status> {
-        let work = |api: Api, actor: Actor, asked: ApproveAgentRequest| async move {
-            let agent = api.find_agent(&asked.agent).await?;
-            let group = api.group_of(&agent).await?;
-            if api.records.within(&Scope::from(&group))?.agents().approve(agent.id, now_s()).await? {
+        let apply = |api: ScopedApi, actor: Actor, params: ApproveAgentRequest| async move {
+            let agent = api.find_agent(&params.agent).await?;
+            let group = api.load_agent_group(&agent).await?;
+            if api.store.for_scope(&Scope::from(&group))?.agents().approve(agent.id, now_s()).await? {
                 info!(agent = %agent.id, name = %agent.name, actor = actor.0.label(), "agent approved");
                 return Ok(ApproveAgentResponse {});
             }
             // Reload the record, which another admin may have changed meanwhile.
-            let now = api.records.agent(agent.id).await?.unwrap_or(agent);
-            let (reason, message) = match now {
+            let current = api.store.agent(agent.id).await?.unwrap_or(agent);
+            let (reason, message) = match current {
                 AgentRecord { id, revoked_s: Some(_), .. } => {
                     ("revoked", format!("agent {id} has been revoked"))
                 }
@@ -169,36 +187,36 @@ impl Agents for Services {
             };
             Err(Problem::new(Code::FailedPrecondition, reason, message))
         };
-        self.change(request, "agents.approve", work, |asked| asked.agent.clone()).await
+        self.audited_change(request, "agents.approve", apply, |params| params.agent.clone()).await
     }
 
     async fn revoke(
         &self,
         request: Request<RevokeAgentRequest>,
     ) -> Result<Response<RevokeAgentResponse>, Status> {
-        let work = |api: Api, actor, asked: RevokeAgentRequest| async move {
-            let agent = api.find_agent(&asked.agent).await?;
-            if !asked.force {
-                api.guard_last(&api.group_of(&agent).await?, &agent).await?;
+        let apply = |api: ScopedApi, actor, params: RevokeAgentRequest| async move {
+            let agent = api.find_agent(&params.agent).await?;
+            if !params.force {
+                api.ensure_not_last_available(&api.load_agent_group(&agent).await?, &agent).await?;
             }
             api.revoke_agent(&actor, agent).await
         };
-        let subject = |asked: &RevokeAgentRequest| {
-            format!("{}{}", asked.agent, if asked.force { " (forced)" } else { "" })
+        let subject = |params: &RevokeAgentRequest| {
+            format!("{}{}", params.agent, if params.force { " (forced)" } else { "" })
         };
-        self.change(request, "agents.revoke", work, subject).await
+        self.audited_change(request, "agents.revoke", apply, subject).await
     }
 }
 
-impl Api {
+impl ScopedApi {
     /// Revokes the agent in the store and closes its tunnels, then asks the group to remove it.
     ///
     /// The removal can fail for lack of a quorum. Revoking the agent again retries it.
     async fn revoke_agent(&self, actor: &Actor, agent: AgentRecord) -> Result<RevokeAgentResponse, Problem> {
-        let group = self.group_of(&agent).await?;
-        self.records.within(&Scope::from(&group))?.agents().revoke(agent.id, now_s()).await?;
-        let cut = self.context.registry.cut_agent(group.id, agent.id, CloseReason::Revoked);
-        info!(agent = %agent.id, group = group.label(), actor = actor.0.label(), closed_tunnels = cut, "agent revoked");
+        let group = self.load_agent_group(&agent).await?;
+        self.store.for_scope(&Scope::from(&group))?.agents().revoke(agent.id, now_s()).await?;
+        let closed_tunnels = self.context.registry.disconnect_agent(group.id, agent.id, CloseReason::Revoked);
+        info!(agent = %agent.id, group = group.label(), actor = actor.0.label(), closed_tunnels = closed_tunnels, "agent revoked");
         // Also needed for an agent that has not joined yet. While its certificate is valid, it could still
         // join through a member that has not learned of the revocation.
         let command = Command::Remove(RemoveMember { member: agent.id.to_string() });
@@ -212,11 +230,15 @@ impl Api {
 
     /// Fails if `agent` is the last one in its group that accepts sessions. The group has a similar check,
     /// but cannot see tunnels.
-    async fn guard_last(&self, group: &GroupRecord, agent: &AgentRecord) -> Result<(), Problem> {
-        let gathered = self.gather(group.clone()).await?;
-        let another_serves =
-            gathered.agents.iter().any(|other| other.id != agent.id && gathered.serves(other.id));
-        if !gathered.serves(agent.id) || another_serves {
+    async fn ensure_not_last_available(
+        &self,
+        group: &GroupRecord,
+        agent: &AgentRecord,
+    ) -> Result<(), Problem> {
+        let overview = self.load_overview(group.clone()).await?;
+        let has_other_available =
+            overview.agents.iter().any(|other| other.id != agent.id && overview.accepts_sessions(other.id));
+        if !overview.accepts_sessions(agent.id) || has_other_available {
             return Ok(());
         }
         let message = format!(
@@ -227,7 +249,7 @@ impl Api {
     }
 
     /// Records the old and the new value of an agent's setting in the audit entry.
-    fn note_member(
+    fn audit_setting_change(
         &self,
         agent: &AgentRecord,
         setting: &str,
@@ -237,14 +259,17 @@ impl Api {
         let observed = self.context.registry.group(agent.group);
         let view = observed.and_then(|observed| observed.view.clone());
         if let Some(member) = view.as_ref().and_then(|view| view.members.get(&agent.id)) {
-            self.notes.was(format_args!("{setting} {}", current(member)));
+            self.audit.record_old(format_args!("{setting} {}", current(member)));
         }
-        self.notes.is(format_args!("{setting} {new}"));
+        self.audit.record_new(format_args!("{setting} {new}"));
     }
 
-    pub(crate) async fn find_member(&self, text: &str) -> Result<(AgentRecord, GroupRecord), Problem> {
+    pub(crate) async fn find_unrevoked_agent(
+        &self,
+        text: &str,
+    ) -> Result<(AgentRecord, GroupRecord), Problem> {
         let agent = self.find_agent(text).await?;
-        let group = self.group_of(&agent).await?;
+        let group = self.load_agent_group(&agent).await?;
         if agent.revoked_s.is_some() {
             let message = format!("agent {} has been revoked", agent.id);
             return Err(Problem::new(Code::FailedPrecondition, "revoked", message));
@@ -252,29 +277,29 @@ impl Api {
         Ok((agent, group))
     }
 
-    async fn group_of(&self, agent: &AgentRecord) -> Result<GroupRecord, Problem> {
-        let group = self.records.group(agent.group).await?.ok_or_else(|| {
+    async fn load_agent_group(&self, agent: &AgentRecord) -> Result<GroupRecord, Problem> {
+        let group = self.store.group(agent.group).await?.ok_or_else(|| {
             let message = format!("agent {} was revoked when its group was deleted", agent.id);
             Problem::new(Code::NotFound, "group_deleted", message)
         })?;
-        self.notes.about(Scope::from(&group));
+        self.audit.set_scope(Scope::from(&group));
         Ok(group)
     }
 }
 
-fn shown(gathered: &Gathered, agent: &AgentRecord) -> Agent {
+fn agent_to_proto(overview: &GroupOverview, agent: &AgentRecord) -> Agent {
     Agent {
         id: agent.id.to_string(),
         name: agent.name.to_string(),
         // The label includes the customer, because group names are unique only per customer.
-        group: gathered.group.label(),
-        status: gathered.status_of(agent).into(),
+        group: overview.group.label(),
+        status: overview.agent_status(agent).into(),
         enroll_time: time::from_seconds(agent.enrolled_s),
         certificate_expire_time: time::from_seconds(agent.not_after_s),
         version: agent.version.clone(),
-        tunnels: gathered.tunnels_of(agent.id),
-        sessions: gathered.sessions_of(agent.id),
+        tunnels: overview.tunnel_count(agent.id),
+        sessions: overview.session_count(agent.id),
         peer_address: agent.peer_address.clone(),
-        clone_detect_time: agent.copied_s.and_then(time::from_seconds),
+        clone_detect_time: agent.cloned_s.and_then(time::from_seconds),
     }
 }

@@ -5,50 +5,51 @@ use warren_api::v1::{
     ChangeResponse, ConfigDocument, ConfigHistory, GetConfigHistoryRequest, GetConfigRequest,
     RollbackConfigRequest, SetConfigRequest, config_change::Change, config_server::Config,
 };
-use warren_core::config::Document;
+use warren_core::config::GroupDocument;
 
-use super::Services;
+use super::AdminServices;
 use crate::{
-    api::{Api, ports::without_listen},
+    api::{ScopedApi, ports::strip_listen_addresses},
     error::Problem,
 };
 
-const HISTORY_DEFAULT: u32 = 20;
+const DEFAULT_HISTORY_LIMIT: u32 = 20;
 
 #[tonic::async_trait]
-impl Config for Services {
+impl Config for AdminServices {
     async fn get(&self, request: Request<GetConfigRequest>) -> Result<Response<ConfigDocument>, Status> {
-        let api = self.api(&request)?;
-        let asked = request.into_inner();
-        let group = api.find_group(&asked.group).await?;
-        let view = api.seen(&group).await?;
-        let document = match asked.revision {
-            None => ConfigDocument { revision: view.revision, document: api.document(&group, &view) },
+        let api = self.scoped_api(&request)?;
+        let params = request.into_inner();
+        let group = api.find_group(&params.group).await?;
+        let view = api.require_snapshot(&group).await?;
+        let document = match params.revision {
+            None => ConfigDocument { revision: view.revision, document: api.render_config(&group, &view) },
             Some(revision) if revision == view.revision => {
-                ConfigDocument { revision, document: api.document(&group, &view) }
+                ConfigDocument { revision, document: api.render_config(&group, &view) }
             }
             Some(revision) => {
-                let history = api.context.registry.history(group.id, 0).await.map_err(Problem::from)?;
+                let history =
+                    api.context.registry.config_history(group.id, 0).await.map_err(Problem::from)?;
                 let entry = history.into_iter().find(|entry| entry.revision == revision);
-                let entry = entry.ok_or_else(|| Problem::unknown("revision", &revision.to_string()))?;
-                ConfigDocument { revision, document: without_listen(entry.document) }
+                let entry = entry.ok_or_else(|| Problem::not_found("revision", &revision.to_string()))?;
+                ConfigDocument { revision, document: strip_listen_addresses(entry.document) }
             }
         };
         Ok(Response::new(document))
     }
 
     async fn set(&self, request: Request<SetConfigRequest>) -> Result<Response<ChangeResponse>, Status> {
-        let work = |api: Api, actor, asked: SetConfigRequest| async move {
-            let group = api.find_group(&asked.group).await?;
+        let apply = |api: ScopedApi, actor, params: SetConfigRequest| async move {
+            let group = api.find_group(&params.group).await?;
             // Parse it here too, so that all errors are reported at once, even if the group is unreachable.
-            let document = Document::parse("config", &asked.document)
+            let document = GroupDocument::parse("config", &params.document)
                 .map_err(|error| Problem { field: Some("document".into()), ..Problem::invalid(error) })?;
             let ports = api.prepare_ports(&group, &actor, &document)?;
             let change = Change::Replace(document.config.to_yaml());
-            let revision = match api.change_config(&group, &actor, asked.expected_revision, change).await {
+            let revision = match api.change_config(&group, &actor, params.expected_revision, change).await {
                 Ok(revision) => Ok(revision),
                 // The change may still be applied, in which case its resources need their ports.
-                Err(problem) if problem.unsure => Err(problem),
+                Err(problem) if problem.maybe_applied => Err(problem),
                 Err(problem) => return Err(problem),
             };
             for port in ports {
@@ -56,24 +57,24 @@ impl Config for Services {
             }
             Ok(ChangeResponse { revision: revision? })
         };
-        self.change(request, "config.set", work, |asked| asked.group.clone()).await
+        self.audited_change(request, "config.set", apply, |params| params.group.clone()).await
     }
 
     async fn get_history(
         &self,
         request: Request<GetConfigHistoryRequest>,
     ) -> Result<Response<ConfigHistory>, Status> {
-        let api = self.api(&request)?;
-        let asked = request.into_inner();
-        let group = api.find_group(&asked.group).await?;
-        let limit = if asked.limit == 0 { HISTORY_DEFAULT } else { asked.limit };
-        let entries = api.context.registry.history(group.id, limit).await;
+        let api = self.scoped_api(&request)?;
+        let params = request.into_inner();
+        let group = api.find_group(&params.group).await?;
+        let limit = if params.limit == 0 { DEFAULT_HISTORY_LIMIT } else { params.limit };
+        let entries = api.context.registry.config_history(group.id, limit).await;
         let mut entries = match entries {
             Ok(entries) => entries,
-            Err(error) => return Err(api.explained(&group, error.into()).await.into()),
+            Err(error) => return Err(api.refine_no_agent_error(&group, error.into()).await.into()),
         };
         for entry in &mut entries {
-            entry.document = without_listen(std::mem::take(&mut entry.document));
+            entry.document = strip_listen_addresses(std::mem::take(&mut entry.document));
         }
         Ok(Response::new(ConfigHistory { entries }))
     }
@@ -82,14 +83,14 @@ impl Config for Services {
         &self,
         request: Request<RollbackConfigRequest>,
     ) -> Result<Response<ChangeResponse>, Status> {
-        let work = |api: Api, actor, asked: RollbackConfigRequest| async move {
-            let group = api.find_group(&asked.group).await?;
-            let change = Change::Rollback(asked.revision);
-            let revision = api.change_config(&group, &actor, asked.expected_revision, change).await?;
+        let apply = |api: ScopedApi, actor, params: RollbackConfigRequest| async move {
+            let group = api.find_group(&params.group).await?;
+            let change = Change::Rollback(params.revision);
+            let revision = api.change_config(&group, &actor, params.expected_revision, change).await?;
             Ok(ChangeResponse { revision })
         };
         let subject =
-            |asked: &RollbackConfigRequest| format!("{} to revision {}", asked.group, asked.revision);
-        self.change(request, "config.rollback", work, subject).await
+            |params: &RollbackConfigRequest| format!("{} to revision {}", params.group, params.revision);
+        self.audited_change(request, "config.rollback", apply, subject).await
     }
 }

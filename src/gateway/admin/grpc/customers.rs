@@ -12,69 +12,69 @@ use warren_api::{
 use warren_core::id::CustomerId;
 use warren_store::{CustomerRecord, GroupRecord, Scope, clock::now_s};
 
-use super::Services;
+use super::AdminServices;
 use crate::{
-    api::{Api, pagination},
+    api::{ScopedApi, pagination},
     error::Problem,
     validate,
 };
 
 #[tonic::async_trait]
-impl Customers for Services {
+impl Customers for AdminServices {
     async fn create(&self, request: Request<CreateCustomerRequest>) -> Result<Response<Customer>, Status> {
-        let work = |api: Api, _, asked: CreateCustomerRequest| async move {
+        let apply = |api: ScopedApi, _, params: CreateCustomerRequest| async move {
             let id = CustomerId::from_random(rand::rng().random());
             let customer =
-                CustomerRecord { id, name: validate::parse("name", &asked.name)?, created_s: now_s() };
-            api.records.within(&Scope::All)?.customers().create(&customer).await?;
-            api.notes.is(format_args!("customer {}", customer.id));
-            Ok(shown(customer, &[]))
+                CustomerRecord { id, name: validate::parse_field("name", &params.name)?, created_s: now_s() };
+            api.store.for_scope(&Scope::All)?.customers().create(&customer).await?;
+            api.audit.record_new(format_args!("customer {}", customer.id));
+            Ok(customer_to_proto(customer, &[]))
         };
-        self.change(request, "customers.create", work, |asked| asked.name.clone()).await
+        self.audited_change(request, "customers.create", apply, |params| params.name.clone()).await
     }
 
     async fn list(
         &self,
         request: Request<ListCustomersRequest>,
     ) -> Result<Response<ListCustomersResponse>, Status> {
-        let api = self.api(&request)?;
-        let groups = api.records.groups().await.map_err(Problem::from)?;
-        let mut customers = api.records.customers().await.map_err(Problem::from)?;
-        let (asked, total) = (request.get_ref(), pagination::count(&customers));
-        let next = pagination::cut(&mut customers, asked.page_size, &asked.page_token, |customer| {
+        let api = self.scoped_api(&request)?;
+        let groups = api.store.groups().await.map_err(Problem::from)?;
+        let mut customers = api.store.customers().await.map_err(Problem::from)?;
+        let (params, total) = (request.get_ref(), pagination::count_u32(&customers));
+        let next = pagination::paginate(&mut customers, params.page_size, &params.page_token, |customer| {
             customer.name.to_string()
         })?;
-        let customers = customers.into_iter().map(|customer| shown(customer, &groups)).collect();
+        let customers = customers.into_iter().map(|customer| customer_to_proto(customer, &groups)).collect();
         Ok(Response::new(ListCustomersResponse { customers, next_page_token: next, total_size: total }))
     }
 
     async fn get(&self, request: Request<GetCustomerRequest>) -> Result<Response<Customer>, Status> {
-        let api = self.api(&request)?;
+        let api = self.scoped_api(&request)?;
         let customer = api.find_customer(&request.into_inner().customer).await?;
-        let groups = api.records.groups().await.map_err(Problem::from)?;
-        Ok(Response::new(shown(customer, &groups)))
+        let groups = api.store.groups().await.map_err(Problem::from)?;
+        Ok(Response::new(customer_to_proto(customer, &groups)))
     }
 
     async fn delete(
         &self,
         request: Request<DeleteCustomerRequest>,
     ) -> Result<Response<DeleteCustomerResponse>, Status> {
-        let work = |api: Api, _, asked: DeleteCustomerRequest| async move {
-            let customer = api.find_customer(&asked.customer).await?;
-            api.records.within(&Scope::All)?.customers().delete(customer.id, now_s()).await?;
-            api.notes.was(format_args!("customer {}", customer.id));
+        let apply = |api: ScopedApi, _, params: DeleteCustomerRequest| async move {
+            let customer = api.find_customer(&params.customer).await?;
+            api.store.for_scope(&Scope::All)?.customers().delete(customer.id, now_s()).await?;
+            api.audit.record_old(format_args!("customer {}", customer.id));
             Ok(DeleteCustomerResponse {})
         };
-        self.change(request, "customers.delete", work, |asked| asked.customer.clone()).await
+        self.audited_change(request, "customers.delete", apply, |params| params.customer.clone()).await
     }
 }
 
-fn shown(customer: CustomerRecord, groups: &[GroupRecord]) -> Customer {
-    let own = groups.iter().filter(|group| group.is_of(customer.id));
+fn customer_to_proto(customer: CustomerRecord, groups: &[GroupRecord]) -> Customer {
+    let owned = groups.iter().filter(|group| group.belongs_to(customer.id));
     Customer {
         id: customer.id.to_string(),
         name: customer.name.to_string(),
         create_time: time::from_seconds(customer.created_s),
-        groups: own.map(|group| group.name.to_string()).collect(),
+        groups: owned.map(|group| group.name.to_string()).collect(),
     }
 }

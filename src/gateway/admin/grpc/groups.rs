@@ -10,28 +10,28 @@ use warren_core::id::GroupId;
 use warren_store::{CustomerRef, GroupRecord, Scope, clock::now_s};
 use warren_tunnel::CloseReason;
 
-use super::{Services, resources};
+use super::{AdminServices, resources};
 use crate::{
-    api::{Api, status::Gathered},
+    api::{ScopedApi, status::GroupOverview},
     error::Problem,
-    peers::forward::Asked,
+    peers::forward::FanoutContext,
     validate,
 };
 
 mod list;
 
-use list::Row;
+use list::GroupSummary;
 
 /// The token generation of a new group.
 const FIRST_GENERATION: u32 = 1;
 
 #[tonic::async_trait]
-impl Groups for Services {
+impl Groups for AdminServices {
     async fn create(&self, request: Request<CreateGroupRequest>) -> Result<Response<Group>, Status> {
-        let work = |api: Api, _, asked: CreateGroupRequest| async move {
-            let customer = match (asked.customer.as_str(), api.records.scope()) {
+        let apply = |api: ScopedApi, _, params: CreateGroupRequest| async move {
+            let customer = match (params.customer.as_str(), api.store.scope()) {
                 // A user with customer scope can only create groups for that customer.
-                ("", Scope::Customer(own)) => Some(own.clone()),
+                ("", Scope::Customer(own_customer)) => Some(own_customer.clone()),
                 ("", _) => None,
                 (text, _) => {
                     let customer = api.find_customer(text).await?;
@@ -40,80 +40,81 @@ impl Groups for Services {
             };
             let group = GroupRecord {
                 id: GroupId::from_random(rand::rng().random()),
-                name: validate::parse("name", &asked.name)?,
+                name: validate::parse_field("name", &params.name)?,
                 customer,
                 created_s: now_s(),
                 generation: FIRST_GENERATION,
             };
-            api.records.within(&Scope::from(&group))?.groups().create(&group).await?;
-            api.notes.about(Scope::from(&group));
-            api.notes.is(format_args!("group {}", group.id));
-            api.context.registry.name_group(&group);
-            Ok(shown(&api.gather_with(group, Vec::new())))
+            api.store.for_scope(&Scope::from(&group))?.groups().create(&group).await?;
+            api.audit.set_scope(Scope::from(&group));
+            api.audit.record_new(format_args!("group {}", group.id));
+            api.context.registry.set_group_record(&group);
+            Ok(group_to_proto(&api.build_overview(group, Vec::new())))
         };
-        self.change(request, "groups.create", work, |asked| asked.name.clone()).await
+        self.audited_change(request, "groups.create", apply, |params| params.name.clone()).await
     }
 
     async fn list(
         &self,
         request: Request<ListGroupsRequest>,
     ) -> Result<Response<ListGroupsResponse>, Status> {
-        let (api, asked) = (self.api(&request)?, Asked::of(&request));
-        Ok(Response::new(api.list_groups(asked, request.into_inner()).await?))
+        let (api, fanout) = (self.scoped_api(&request)?, FanoutContext::from_request(&request));
+        Ok(Response::new(api.list_groups(fanout, request.into_inner()).await?))
     }
 
     async fn get(&self, request: Request<GetGroupRequest>) -> Result<Response<Group>, Status> {
-        let api = self.api(&request)?;
+        let api = self.scoped_api(&request)?;
         let group = api.find_group(&request.into_inner().group).await?;
-        Ok(Response::new(shown(&api.gather(group).await?)))
+        Ok(Response::new(group_to_proto(&api.load_overview(group).await?)))
     }
 
     async fn delete(
         &self,
         request: Request<DeleteGroupRequest>,
     ) -> Result<Response<DeleteGroupResponse>, Status> {
-        let work = |api: Api, _, asked| async move { api.delete_group(asked).await };
-        self.change(request, "groups.delete", work, |asked| asked.group.clone()).await
+        let apply = |api: ScopedApi, _, params| async move { api.delete_group(params).await };
+        self.audited_change(request, "groups.delete", apply, |params| params.group.clone()).await
     }
 
     async fn get_status(
         &self,
         request: Request<GetGroupStatusRequest>,
     ) -> Result<Response<GroupStatus>, Status> {
-        let api = self.api(&request)?;
+        let api = self.scoped_api(&request)?;
         let group = api.find_group(&request.into_inner().group).await?;
-        let gathered = api.gather(group).await?;
-        let resources = gathered.view().into_iter().flat_map(|view| view.resources.iter());
-        let resources = resources.map(|(name, resource)| resources::shown(&api, &gathered, name, resource));
-        Ok(Response::new(gathered.status(resources.collect())))
+        let overview = api.load_overview(group).await?;
+        let resources = overview.snapshot().into_iter().flat_map(|view| view.resources.iter());
+        let resources =
+            resources.map(|(name, resource)| resources::resource_to_proto(&api, &overview, name, resource));
+        Ok(Response::new(overview.to_group_status(resources.collect())))
     }
 }
 
-impl Api {
-    async fn delete_group(&self, asked: DeleteGroupRequest) -> Result<DeleteGroupResponse, Problem> {
-        let group = self.find_group_strictly(&asked.group).await?;
-        let store = self.records.within(&Scope::from(&group))?;
+impl ScopedApi {
+    async fn delete_group(&self, request: DeleteGroupRequest) -> Result<DeleteGroupResponse, Problem> {
+        let group = self.find_group_by_scoped_name(&request.group).await?;
+        let store = self.store.for_scope(&Scope::from(&group))?;
         let agents = store.agents().list_in_group(group.id).await?;
-        let live = agents.iter().filter(|agent| agent.revoked_s.is_none()).count();
-        if live > 0 && !asked.force {
+        let active_agents = agents.iter().filter(|agent| agent.revoked_s.is_none()).count();
+        if active_agents > 0 && !request.force {
             let message = format!(
-                "group `{}` still has agents ({live}); deleting the group would permanently revoke its agents",
+                "group `{}` still has agents ({active_agents}); deleting the group would permanently revoke its agents",
                 group.name
             );
             return Err(Problem::new(Code::FailedPrecondition, "group_has_agents", message));
         }
         // Update the store first. From then on the group's agents are rejected, even if this process dies.
         let revoked = store.groups().delete(group.id, now_s()).await?;
-        self.notes.was(format_args!("group {}, agents {live}", group.id));
+        self.audit.record_old(format_args!("group {}, agents {active_agents}", group.id));
         for agent in revoked {
-            self.context.registry.cut_agent(group.id, agent, CloseReason::Revoked);
+            self.context.registry.disconnect_agent(group.id, agent, CloseReason::Revoked);
         }
-        self.context.registry.cut_group(group.id, CloseReason::Revoked);
+        self.context.registry.remove_group(group.id, CloseReason::Revoked);
         self.context.ingress.close_group(group.id).await;
         Ok(DeleteGroupResponse {})
     }
 }
 
-fn shown(gathered: &Gathered) -> Group {
-    Row::from(gathered).shown()
+fn group_to_proto(overview: &GroupOverview) -> Group {
+    GroupSummary::from(overview).to_proto()
 }

@@ -7,7 +7,7 @@ use tonic_health::{ServingStatus, server::health_reporter};
 use tonic_reflection::server::Builder;
 
 /// Maximum request size in bytes. A request holds only the name of a service, method or file.
-const REQUEST_BYTES_MAX: usize = 4 << 10;
+const MAX_REQUEST_BYTES: usize = 4 << 10;
 
 /// Adds both services to `routes`. Health checks report `NOT_SERVING` once `drain` is canceled.
 pub(crate) fn mount(routes: Routes, descriptors: &[u8], drain: CancellationToken) -> Routes {
@@ -17,7 +17,7 @@ pub(crate) fn mount(routes: Routes, descriptors: &[u8], drain: CancellationToken
         // The empty name stands for the whole server.
         reporter.set_service_status("", ServingStatus::NotServing).await;
     });
-    let routes = routes.add_service(health.max_decoding_message_size(REQUEST_BYTES_MAX));
+    let routes = routes.add_service(health.max_decoding_message_size(MAX_REQUEST_BYTES));
     let reflection = || {
         Builder::configure()
             .register_encoded_file_descriptor_set(descriptors)
@@ -25,9 +25,9 @@ pub(crate) fn mount(routes: Routes, descriptors: &[u8], drain: CancellationToken
     };
     // Older tools support only v1alpha. A test checks that the descriptors are valid.
     match (reflection().build_v1alpha(), reflection().build_v1()) {
-        (Ok(first), Ok(second)) => routes
-            .add_service(first.max_decoding_message_size(REQUEST_BYTES_MAX))
-            .add_service(second.max_decoding_message_size(REQUEST_BYTES_MAX)),
+        (Ok(v1alpha), Ok(v1)) => routes
+            .add_service(v1alpha.max_decoding_message_size(MAX_REQUEST_BYTES))
+            .add_service(v1.max_decoding_message_size(MAX_REQUEST_BYTES)),
         _ => routes,
     }
 }

@@ -1,7 +1,7 @@
 //! The `Notifications` service: lists and tests the receivers of alerts.
 
 use tonic::{Code, Request, Response, Status};
-use warren_alerting::{State, TestError};
+use warren_alerting::{ReceiverStatus, TestNotificationError};
 use warren_api::{
     time,
     v1::{
@@ -11,18 +11,18 @@ use warren_api::{
 };
 use warren_store::Scope;
 
-use super::Services;
-use crate::{api::Api, error::Problem};
+use super::AdminServices;
+use crate::{api::ScopedApi, error::Problem};
 
 #[tonic::async_trait]
-impl Notifications for Services {
+impl Notifications for AdminServices {
     async fn list(
         &self,
         request: Request<ListReceiversRequest>,
     ) -> Result<Response<ListReceiversResponse>, Status> {
-        let api = self.api(&request)?;
-        let listed = api.context.receivers.list(api.records.within(&Scope::All)?).await;
-        let receivers = listed.map_err(Problem::from)?.into_iter().map(shown).collect();
+        let api = self.scoped_api(&request)?;
+        let listed = api.context.receivers.list_status(api.store.for_scope(&Scope::All)?).await;
+        let receivers = listed.map_err(Problem::from)?.into_iter().map(receiver_to_proto).collect();
         Ok(Response::new(ListReceiversResponse { receivers }))
     }
 
@@ -30,27 +30,29 @@ impl Notifications for Services {
         &self,
         request: Request<TestReceiverRequest>,
     ) -> Result<Response<TestReceiverResponse>, Status> {
-        let work = |api: Api, _, asked: TestReceiverRequest| async move {
-            let refused = api.context.receivers.test(&asked.receiver).await.map_err(|error| {
+        let apply = |api: ScopedApi, _, params: TestReceiverRequest| async move {
+            let warning = api.context.receivers.send_test(&params.receiver).await.map_err(|error| {
                 let (code, reason) = match error {
-                    TestError::Unknown { .. } => (Code::NotFound, "unknown_receiver"),
-                    TestError::NotTaken { .. } => (Code::FailedPrecondition, "delivery_failed"),
+                    TestNotificationError::UnknownReceiver { .. } => (Code::NotFound, "unknown_receiver"),
+                    TestNotificationError::DeliveryFailed { .. } => {
+                        (Code::FailedPrecondition, "delivery_failed")
+                    }
                 };
                 Problem::new(code, reason, error.to_string())
             })?;
-            Ok(TestReceiverResponse { warning: refused.unwrap_or_default() })
+            Ok(TestReceiverResponse { warning: warning.unwrap_or_default() })
         };
-        self.change(request, "notifications.test", work, |asked| asked.receiver.clone()).await
+        self.audited_change(request, "notifications.test", apply, |params| params.receiver.clone()).await
     }
 }
 
-fn shown(state: State) -> Receiver {
+fn receiver_to_proto(state: ReceiverStatus) -> Receiver {
     Receiver {
         name: state.name.to_string(),
-        r#type: if state.way == "webhook" { ReceiverType::Webhook } else { ReceiverType::Email }.into(),
-        destination: state.place,
-        last_send_time: state.last_ok_ms.and_then(time::from_millis),
+        r#type: if state.transport == "webhook" { ReceiverType::Webhook } else { ReceiverType::Email }.into(),
+        destination: state.destination,
+        last_send_time: state.last_success_ms.and_then(time::from_millis),
         last_error: state.last_error,
-        pending_groups: u32::try_from(state.waiting).unwrap_or(u32::MAX),
+        pending_groups: u32::try_from(state.pending_groups).unwrap_or(u32::MAX),
     }
 }

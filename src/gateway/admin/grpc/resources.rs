@@ -18,17 +18,17 @@ use warren_api::{
 use warren_core::{
     config::{Resource, spec::ResourceSpec},
     id::{AgentId, Name},
-    state::Verdict,
-    text::redact,
+    state::HealthState,
+    text::redact_address,
 };
 use warren_store::GroupRecord;
 
-use super::Services;
+use super::AdminServices;
 use crate::{
     api::{
-        Api,
-        pagination::{self, count, group_key},
-        status::{Gathered, NO_AGENTS},
+        ScopedApi,
+        pagination::{self, count_u32, group_label_key},
+        status::{GroupOverview, NO_AGENTS},
     },
     auth::Actor,
     error::Problem,
@@ -38,38 +38,40 @@ use crate::{
 mod probe;
 
 /// Maximum length of a description, in bytes. Gateways truncate longer ones that agents report.
-pub(crate) const DESCRIPTION_BYTES_MAX: usize = 1_000;
+pub(crate) const MAX_DESCRIPTION_BYTES: usize = 1_000;
 /// How often an update is attempted when it conflicts with concurrent config changes.
-const UPDATES_MAX: u32 = 5;
+const MAX_UPDATE_ATTEMPTS: u32 = 5;
 /// How long the response to a create request waits for the agents' first health check.
-const LOOKED_WITHIN: Duration = Duration::from_secs(3);
-const LOOKED_POLL: Duration = Duration::from_millis(20);
-const UPDATE_PAUSE: Duration = Duration::from_millis(100);
+const FIRST_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+const FIRST_PROBE_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const UPDATE_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 #[tonic::async_trait]
-impl Resources for Services {
+impl Resources for AdminServices {
     async fn create(
         &self,
         request: Request<CreateResourceRequest>,
     ) -> Result<Response<ResourceView>, Status> {
-        let work = |api: Api, actor, asked| async move { api.create_resource(&actor, asked).await };
-        let subject = |asked: &CreateResourceRequest| {
-            format!("{}/{} {}", asked.group, asked.name, redact(&asked.target)).trim_end().to_owned()
+        let apply = |api: ScopedApi, actor, params| async move { api.create_resource(&actor, params).await };
+        let subject = |params: &CreateResourceRequest| {
+            format!("{}/{} {}", params.group, params.name, redact_address(&params.target))
+                .trim_end()
+                .to_owned()
         };
-        self.change(request, "resources.create", work, subject).await
+        self.audited_change(request, "resources.create", apply, subject).await
     }
 
     async fn list(
         &self,
         request: Request<ListResourcesRequest>,
     ) -> Result<Response<ListResourcesResponse>, Status> {
-        let api = self.api(&request)?;
-        let asked = request.into_inner();
-        let groups = match asked.group.as_str() {
-            "" => api.records.groups().await.map_err(Problem::from)?,
+        let api = self.scoped_api(&request)?;
+        let params = request.into_inner();
+        let groups = match params.group.as_str() {
+            "" => api.store.groups().await.map_err(Problem::from)?,
             text => {
                 let group = api.find_group(text).await?;
-                match api.seen(&group).await {
+                match api.require_snapshot(&group).await {
                     Ok(_) => vec![group],
                     // A group without agents has no resources.
                     Err(problem) if problem.reason == NO_AGENTS => Vec::new(),
@@ -78,25 +80,26 @@ impl Resources for Services {
             }
         };
         let views: BTreeMap<_, _> = api.context.registry.views().into_iter().collect();
-        let named = groups.iter().flat_map(|group| {
+        let matching = groups.iter().flat_map(|group| {
             let view = views.get(&group.id).into_iter();
             let names = view.flat_map(|view| view.resources.keys());
             names
-                .filter(|name| name.as_str().contains(&asked.search))
+                .filter(|name| name.as_str().contains(&params.search))
                 .map(move |name| (group.id, group.label(), name))
         });
-        let mut named: Vec<_> = named.collect();
-        let total = count(&named);
-        let next = pagination::cut(&mut named, asked.page_size, &asked.page_token, |(_, label, name)| {
-            format!("{}/{name}", group_key(label))
-        })?;
-        let wanted: BTreeSet<_> = named.iter().map(|(group, ..)| *group).collect();
-        let groups = groups.into_iter().filter(|group| wanted.contains(&group.id)).collect();
-        let gathered = api.gather_all(groups).await?.into_iter();
-        let gathered: BTreeMap<_, _> = gathered.map(|gathered| (gathered.group.id, gathered)).collect();
-        let resources = named.iter().filter_map(|(group, _, name)| {
-            let gathered = gathered.get(group)?;
-            Some(shown(&api, gathered, name, gathered.view()?.resources.get(*name)?))
+        let mut matching: Vec<_> = matching.collect();
+        let total = count_u32(&matching);
+        let next =
+            pagination::paginate(&mut matching, params.page_size, &params.page_token, |(_, label, name)| {
+                format!("{}/{name}", group_label_key(label))
+            })?;
+        let page_groups: BTreeSet<_> = matching.iter().map(|(group, ..)| *group).collect();
+        let groups = groups.into_iter().filter(|group| page_groups.contains(&group.id)).collect();
+        let overview = api.load_overviews(groups).await?.into_iter();
+        let overview: BTreeMap<_, _> = overview.map(|overview| (overview.group.id, overview)).collect();
+        let resources = matching.iter().filter_map(|(group, _, name)| {
+            let overview = overview.get(group)?;
+            Some(resource_to_proto(&api, overview, name, overview.snapshot()?.resources.get(*name)?))
         });
         Ok(Response::new(ListResourcesResponse {
             resources: resources.collect(),
@@ -106,60 +109,60 @@ impl Resources for Services {
     }
 
     async fn get(&self, request: Request<GetResourceRequest>) -> Result<Response<ResourceView>, Status> {
-        let api = self.api(&request)?;
-        let asked = request.into_inner();
-        let group = api.find_group(&asked.group).await?;
-        Ok(Response::new(api.show_resource(group, &asked.name).await?))
+        let api = self.scoped_api(&request)?;
+        let params = request.into_inner();
+        let group = api.find_group(&params.group).await?;
+        Ok(Response::new(api.describe_resource(group, &params.name).await?))
     }
 
     async fn update(
         &self,
         request: Request<UpdateResourceRequest>,
     ) -> Result<Response<ResourceView>, Status> {
-        let work = |api: Api, actor, asked| async move { api.update_resource(&actor, asked).await };
-        let subject = |asked: &UpdateResourceRequest| format!("{}/{}", asked.group, asked.name);
-        self.change(request, "resources.update", work, subject).await
+        let apply = |api: ScopedApi, actor, params| async move { api.update_resource(&actor, params).await };
+        let subject = |params: &UpdateResourceRequest| format!("{}/{}", params.group, params.name);
+        self.audited_change(request, "resources.update", apply, subject).await
     }
 
     async fn delete(
         &self,
         request: Request<DeleteResourceRequest>,
     ) -> Result<Response<ChangeResponse>, Status> {
-        let work = |api: Api, actor: Actor, asked: DeleteResourceRequest| async move {
-            let name: Name = validate::parse("name", &asked.name)?;
-            let group = api.find_group(&asked.group).await?;
+        let apply = |api: ScopedApi, actor: Actor, params: DeleteResourceRequest| async move {
+            let name: Name = validate::parse_field("name", &params.name)?;
+            let group = api.find_group(&params.group).await?;
             let change = Change::Delete(name.to_string());
-            let revision = api.change_config(&group, &actor, asked.expected_revision, change).await?;
+            let revision = api.change_config(&group, &actor, params.expected_revision, change).await?;
             if let Some(address) = api.context.ingress.address(group.id, &name) {
-                api.notes.was(format_args!("listen {address}"));
+                api.audit.record_old(format_args!("listen {address}"));
             }
             api.context.ingress.close(group.id, &name).await;
             Ok(ChangeResponse { revision })
         };
-        let subject = |asked: &DeleteResourceRequest| format!("{}/{}", asked.group, asked.name);
-        self.change(request, "resources.delete", work, subject).await
+        let subject = |params: &DeleteResourceRequest| format!("{}/{}", params.group, params.name);
+        self.audited_change(request, "resources.delete", apply, subject).await
     }
 
     async fn test(
         &self,
         request: Request<TestResourceRequest>,
     ) -> Result<Response<TestResourceResponse>, Status> {
-        let api = self.api(&request)?;
+        let api = self.scoped_api(&request)?;
         Ok(Response::new(api.test_resource(request.into_inner()).await?))
     }
 }
 
-impl Api {
+impl ScopedApi {
     /// Binds and saves the port before proposing the resource, so that a committed resource has its port even
     /// if this process dies in between. Releases the port if the group rejects the change.
     async fn create_resource(
         &self,
         actor: &Actor,
-        asked: CreateResourceRequest,
+        request: CreateResourceRequest,
     ) -> Result<ResourceView, Problem> {
-        let group = self.find_group(&asked.group).await?;
-        let name: Name = validate::parse("name", &asked.name)?;
-        let settings = check(asked.to_spec()?)?;
+        let group = self.find_group(&request.group).await?;
+        let name: Name = validate::parse_field("name", &request.name)?;
+        let settings = validate_spec(request.to_spec()?)?;
         let observed = self.context.registry.group(group.id);
         let view = observed.and_then(|observed| observed.view.clone());
         if view.is_some_and(|view| view.resources.contains_key(&name)) {
@@ -169,15 +172,16 @@ impl Api {
                 format!("resource `{name}` already exists"),
             ));
         }
-        let listen =
-            Some(&*asked.listen).filter(|listen| !listen.is_empty()).map(|listen| self.whole_address(listen));
-        let mut reservation = self.reserve(&group, actor, &name, listen.as_deref())?;
-        reservation.keep().await?;
+        let listen = Some(&*request.listen)
+            .filter(|listen| !listen.is_empty())
+            .map(|listen| self.expand_listen_address(listen));
+        let mut reservation = self.reserve_port(&group, actor, &name, listen.as_deref())?;
+        reservation.persist().await?;
         let change = Change::Create(convert::resource(&name, &settings, 0));
-        let revision = match self.change_config(&group, actor, asked.expected_revision, change).await {
+        let revision = match self.change_config(&group, actor, request.expected_revision, change).await {
             Ok(revision) => revision,
             Err(problem) => {
-                if problem.unsure {
+                if problem.maybe_applied {
                     // If the change is never applied, the port is released like that of a deleted resource.
                     reservation.commit().await?;
                 } else {
@@ -187,28 +191,28 @@ impl Api {
             }
         };
         let address = reservation.commit().await?;
-        self.notes.is(format_args!("listen {address}"));
+        self.audit.record_new(format_args!("listen {address}"));
         let resource = SnapshotResource { resource: settings, revision };
-        let shown = self.show_looked_at(group, &name, &resource).await?;
-        Ok(ResourceView { listen: address.to_string(), ..shown })
+        let described = self.describe_after_first_probe(group, &name, &resource).await?;
+        Ok(ResourceView { listen: address.to_string(), ..described })
     }
 
     /// Describes a resource once all agents have probed it, or after a timeout.
-    async fn show_looked_at(
+    async fn describe_after_first_probe(
         &self,
         group: GroupRecord,
         name: &Name,
         resource: &SnapshotResource,
     ) -> Result<ResourceView, Problem> {
-        let until = Instant::now() + LOOKED_WITHIN;
-        let mut gathered = self.gather(group).await?;
+        let deadline = Instant::now() + FIRST_PROBE_TIMEOUT;
+        let mut overview = self.load_overview(group).await?;
         loop {
-            let shown = shown(self, &gathered, name, resource);
-            if shown.pending_agents == 0 || Instant::now() >= until {
-                return Ok(shown);
+            let described = resource_to_proto(self, &overview, name, resource);
+            if described.pending_agents == 0 || Instant::now() >= deadline {
+                return Ok(described);
             }
-            sleep(LOOKED_POLL).await;
-            gathered = self.gather_with(gathered.group, gathered.agents);
+            sleep(FIRST_PROBE_POLL_INTERVAL).await;
+            overview = self.build_overview(overview.group, overview.agents);
         }
     }
 
@@ -217,40 +221,40 @@ impl Api {
     async fn update_resource(
         &self,
         actor: &Actor,
-        asked: UpdateResourceRequest,
+        request: UpdateResourceRequest,
     ) -> Result<ResourceView, Problem> {
-        let name: Name = validate::parse("name", &asked.name)?;
-        let group = self.find_group(&asked.group).await?;
-        let unknown = || Problem::unknown("resource", name.as_str());
-        let port = match asked.listen.as_deref().filter(|listen| !listen.is_empty()) {
-            Some(listen) if self.seen(&group).await?.resources.contains_key(&name) => {
-                self.prepare_port(&group, actor, &name, &self.whole_address(listen))?
+        let name: Name = validate::parse_field("name", &request.name)?;
+        let group = self.find_group(&request.group).await?;
+        let unknown = || Problem::not_found("resource", name.as_str());
+        let port = match request.listen.as_deref().filter(|listen| !listen.is_empty()) {
+            Some(listen) if self.require_snapshot(&group).await?.resources.contains_key(&name) => {
+                self.prepare_port(&group, actor, &name, &self.expand_listen_address(listen))?
             }
             Some(_) => return Err(unknown()),
             None => None,
         };
-        for left in (0..UPDATES_MAX).rev() {
-            let view = self.seen(&group).await?;
-            let known = view.resources.get(&name).ok_or_else(unknown)?;
-            let was = &known.resource;
-            let update = asked.to_spec()?;
+        for attempts_left in (0..MAX_UPDATE_ATTEMPTS).rev() {
+            let view = self.require_snapshot(&group).await?;
+            let entry = view.resources.get(&name).ok_or_else(unknown)?;
+            let current = &entry.resource;
+            let update = request.to_spec()?;
             let sets_access = update.callers.is_some() || !update.allowed_networks.is_empty();
-            let resource = check(update.or_current(was))?;
-            if asked.target.as_deref() == Some("") && resource.target().is_some() {
-                return Err(Problem::field(
+            let resource = validate_spec(update.merged_with(current))?;
+            if request.target.as_deref() == Some("") && resource.target().is_some() {
+                return Err(Problem::invalid_field(
                     "target",
                     "must not be empty; omit it to keep the current target",
                 ));
             }
-            if was.wants_token() && !resource.wants_token() && !sets_access {
+            if current.requires_token() && !resource.requires_token() && !sets_access {
                 let message = format!(
                     "this update would allow connections to resource `{name}` without a token; \
                      set `callers` to `token` to require a token, or to `open` to confirm the change"
                 );
                 return Err(Problem::new(Code::FailedPrecondition, "would_remove_auth", message));
             }
-            let expected = asked.expected_revision.unwrap_or(view.revision);
-            if resource == *was && expected == view.revision {
+            let expected = request.expected_revision.unwrap_or(view.revision);
+            if resource == *current && expected == view.revision {
                 // Only the port changes.
                 break;
             }
@@ -259,10 +263,10 @@ impl Api {
                 Ok(_) => break,
                 Err(problem)
                     if problem.reason == "revision_conflict"
-                        && asked.expected_revision.is_none()
-                        && left > 0 =>
+                        && request.expected_revision.is_none()
+                        && attempts_left > 0 =>
                 {
-                    sleep(UPDATE_PAUSE).await;
+                    sleep(UPDATE_RETRY_DELAY).await;
                 }
                 Err(problem) => return Err(problem),
             }
@@ -270,25 +274,25 @@ impl Api {
         if let Some(port) = port {
             self.open_port(&group, actor, port).await?;
         }
-        self.show_resource(group, name.as_str()).await
+        self.describe_resource(group, name.as_str()).await
     }
 
-    async fn show_resource(&self, group: GroupRecord, name: &str) -> Result<ResourceView, Problem> {
-        let name: Name = validate::parse("name", name)?;
-        let view = self.seen(&group).await?;
+    async fn describe_resource(&self, group: GroupRecord, name: &str) -> Result<ResourceView, Problem> {
+        let name: Name = validate::parse_field("name", name)?;
+        let view = self.require_snapshot(&group).await?;
         let resource =
-            view.resources.get(&name).ok_or_else(|| Problem::unknown("resource", name.as_str()))?;
-        let gathered = self.gather(group).await?;
-        Ok(shown(self, &gathered, &name, resource))
+            view.resources.get(&name).ok_or_else(|| Problem::not_found("resource", name.as_str()))?;
+        let gathered = self.load_overview(group).await?;
+        Ok(resource_to_proto(self, &gathered, &name, resource))
     }
 }
 
 /// Validates a resource before the group sees it, so that errors name the fields of the request.
-fn check(spec: ResourceSpec) -> Result<Resource, Problem> {
-    if spec.description.as_ref().is_some_and(|text| text.len() > DESCRIPTION_BYTES_MAX) {
-        return Err(Problem::field(
+fn validate_spec(spec: ResourceSpec) -> Result<Resource, Problem> {
+    if spec.description.as_ref().is_some_and(|text| text.len() > MAX_DESCRIPTION_BYTES) {
+        return Err(Problem::invalid_field(
             "description",
-            format!("must be at most {DESCRIPTION_BYTES_MAX} bytes long"),
+            format!("must be at most {MAX_DESCRIPTION_BYTES} bytes long"),
         ));
     }
     Resource::try_from(spec).map_err(|error| Problem {
@@ -297,18 +301,18 @@ fn check(spec: ResourceSpec) -> Result<Resource, Problem> {
     })
 }
 
-pub(crate) fn shown(
-    api: &Api,
-    gathered: &Gathered,
+pub(crate) fn resource_to_proto(
+    api: &ScopedApi,
+    gathered: &GroupOverview,
     name: &Name,
     resource: &SnapshotResource,
 ) -> ResourceView {
-    let members: Vec<_> = gathered.view().into_iter().flat_map(|view| view.members.keys()).collect();
-    let serving = members.iter().map(|id| **id).filter(|id| gathered.serves(*id));
-    let (seen, looking): (Vec<AgentId>, Vec<AgentId>) =
-        serving.partition(|id| gathered.has_looked(*id, resource.revision));
-    let up = seen.iter().filter(|&&id| {
-        gathered.view().map_or(Verdict::Up, |view| view.resource_verdict(id, name)) == Verdict::Up
+    let members: Vec<_> = gathered.snapshot().into_iter().flat_map(|view| view.members.keys()).collect();
+    let serving = members.iter().map(|id| **id).filter(|id| gathered.accepts_sessions(*id));
+    let (probed, pending): (Vec<AgentId>, Vec<AgentId>) =
+        serving.partition(|id| gathered.has_probed(*id, resource.revision));
+    let healthy = probed.iter().filter(|&&id| {
+        gathered.snapshot().map_or(HealthState::Up, |view| view.resource_status(id, name)) == HealthState::Up
     });
     let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
     let listen = api.context.ingress.address(gathered.group.id, name);
@@ -320,16 +324,16 @@ pub(crate) fn shown(
         listen: listen.map(|listen| listen.to_string()).unwrap_or_default(),
         auth: convert::auth(&resource.resource).into(),
         revision: resource.revision,
-        healthy_agents: count(up.count()),
+        healthy_agents: count(healthy.count()),
         total_agents: count(members.len()),
-        pending_agents: count(looking.len()),
+        pending_agents: count(pending.len()),
         host: api
-            .host_name(&gathered.group, name, &resource.resource)
+            .resource_host_name(&gathered.group, name, &resource.resource)
             .map(|(host, port)| format!("{host}:{port}"))
             .unwrap_or_default(),
-        problems: gathered.troubles_of(name),
+        problems: gathered.errors_for_resource(name),
         // The group's snapshot may lag behind the change that was just made.
-        config_revision: gathered.view().map_or(0, |view| view.revision).max(resource.revision),
+        config_revision: gathered.snapshot().map_or(0, |view| view.revision).max(resource.revision),
         ..Default::default()
     };
     view.with_spec(spec.with_callers(&resource.resource.callers))

@@ -12,43 +12,46 @@ use warren_core::{id::Name, sealed_secret::SealedSecret};
 use warren_identity::SitePublicKey;
 use warren_store::GroupRecord;
 
-use super::Services;
-use crate::{api::Api, auth::Actor, error::Problem, validate};
+use super::AdminServices;
+use crate::{api::ScopedApi, auth::Actor, error::Problem, validate};
 
 #[tonic::async_trait]
-impl Secrets for Services {
+impl Secrets for AdminServices {
     async fn set(&self, request: Request<SetSecretRequest>) -> Result<Response<Secret>, Status> {
-        let work = |api: Api, actor: Actor, asked: SetSecretRequest| async move {
-            let group = api.find_group(&asked.group).await?;
-            let name: Name = validate::parse("name", &asked.name)?;
-            if asked.sealed_value.is_empty() {
-                return Err(Problem::field("sealed_value", "required"));
+        let apply = |api: ScopedApi, actor: Actor, params: SetSecretRequest| async move {
+            let group = api.find_group(&params.group).await?;
+            let name: Name = validate::parse_field("name", &params.name)?;
+            if params.sealed_value.is_empty() {
+                return Err(Problem::invalid_field("sealed_value", "required"));
             }
-            let sealed = SealedSecret::parse(&asked.sealed_value).map_err(|error| {
+            let sealed = SealedSecret::parse(&params.sealed_value).map_err(|error| {
                 let message = format!("must be encrypted with the site's public key: {error}");
-                Problem::field("sealed_value", message)
+                Problem::invalid_field("sealed_value", message)
             })?;
-            check_site_key(sealed.fingerprint, &api.gather(group.clone()).await?.site_keys())?;
-            api.set_secret(&group, &actor, &name, asked.sealed_value).await?;
-            let view = api.view(&group)?;
-            let set = view.secrets.iter().find(|secret| secret.name == name.as_str());
-            Ok(set.map(|set| shown(&group, set)).unwrap_or_default())
+            check_site_key(sealed.fingerprint, &api.load_overview(group.clone()).await?.site_keys())?;
+            api.set_secret(&group, &actor, &name, params.sealed_value).await?;
+            let view = api.cached_snapshot(&group)?;
+            let secret_info = view.secrets.iter().find(|secret| secret.name == name.as_str());
+            Ok(secret_info.map(|secret_info| secret_to_proto(&group, secret_info)).unwrap_or_default())
         };
-        self.change(request, "secrets.set", work, |asked| format!("{}/{}", asked.group, asked.name)).await
+        self.audited_change(request, "secrets.set", apply, |params| {
+            format!("{}/{}", params.group, params.name)
+        })
+        .await
     }
 
     async fn list(
         &self,
         request: Request<ListSecretsRequest>,
     ) -> Result<Response<ListSecretsResponse>, Status> {
-        let api = self.api(&request)?;
+        let api = self.scoped_api(&request)?;
         let group = api.find_group(&request.get_ref().group).await?;
-        let view = api.seen(&group).await?;
-        let gathered = api.gather(group.clone()).await?;
+        let view = api.require_snapshot(&group).await?;
+        let overview = api.load_overview(group.clone()).await?;
         Ok(Response::new(ListSecretsResponse {
-            secrets: view.secrets.iter().map(|secret| shown(&group, secret)).collect(),
+            secrets: view.secrets.iter().map(|secret| secret_to_proto(&group, secret)).collect(),
             group_id: group.id.to_string(),
-            site_keys: gathered.site_keys(),
+            site_keys: overview.site_keys(),
         }))
     }
 
@@ -56,17 +59,20 @@ impl Secrets for Services {
         &self,
         request: Request<DeleteSecretRequest>,
     ) -> Result<Response<DeleteSecretResponse>, Status> {
-        let work = |api: Api, actor: Actor, asked: DeleteSecretRequest| async move {
-            let group = api.find_group(&asked.group).await?;
-            let name: Name = validate::parse("name", &asked.name)?;
+        let apply = |api: ScopedApi, actor: Actor, params: DeleteSecretRequest| async move {
+            let group = api.find_group(&params.group).await?;
+            let name: Name = validate::parse_field("name", &params.name)?;
             api.set_secret(&group, &actor, &name, String::new()).await?;
             Ok(DeleteSecretResponse {})
         };
-        self.change(request, "secrets.delete", work, |asked| format!("{}/{}", asked.group, asked.name)).await
+        self.audited_change(request, "secrets.delete", apply, |params| {
+            format!("{}/{}", params.group, params.name)
+        })
+        .await
     }
 }
 
-impl Api {
+impl ScopedApi {
     /// Stores an encrypted secret in the group, or deletes it if `sealed` is empty. Waits until this gateway
     /// has seen the change.
     async fn set_secret(
@@ -76,10 +82,11 @@ impl Api {
         name: &Name,
         sealed: String,
     ) -> Result<(), Problem> {
-        let before = self.view(group).ok().and_then(|view| at(&view.secrets, name));
-        let set = SetSecret { name: name.to_string(), sealed };
-        self.propose(group, actor, Command::Secret(set)).await?;
-        self.until_seen(group.id, |view| at(&view.secrets, name) != before).await;
+        let before =
+            self.cached_snapshot(group).ok().and_then(|view| secret_update_time(&view.secrets, name));
+        let command = SetSecret { name: name.to_string(), sealed };
+        self.propose(group, actor, Command::Secret(command)).await?;
+        self.wait_for_snapshot(group.id, |view| secret_update_time(&view.secrets, name) != before).await;
         Ok(())
     }
 }
@@ -100,14 +107,14 @@ fn check_site_key(fingerprint: &str, reported: &[AgentSiteKey]) -> Result<(), Pr
         "encrypted for a site key that no connected agent has loaded; use the site's current key, or load the new \
          key on an agent first"
     };
-    Err(Problem::field("sealed_value", message).with_reason("unknown_site_key"))
+    Err(Problem::invalid_field("sealed_value", message).with_reason("unknown_site_key"))
 }
 
-fn at(secrets: &[SecretInfo], name: &Name) -> Option<u64> {
+fn secret_update_time(secrets: &[SecretInfo], name: &Name) -> Option<u64> {
     secrets.iter().find(|secret| secret.name == name.as_str()).map(|secret| secret.at_ms)
 }
 
-fn shown(group: &GroupRecord, secret: &SecretInfo) -> Secret {
+fn secret_to_proto(group: &GroupRecord, secret: &SecretInfo) -> Secret {
     Secret {
         name: secret.name.clone(),
         group: group.name.to_string(),
@@ -125,8 +132,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_connected_agent_must_have_the_key() {
-        let [old, new] = ["a", "b"].map(|letter| SiteKey::from_text(&letter.repeat(32)).unwrap());
+    fn secret_requires_key_of_one_connected_agent() {
+        let [old, new] = ["a", "b"].map(|c| SiteKey::from_text(&c.repeat(32)).unwrap());
         let accepts = |keys: &[Option<&SiteKey>]| {
             let report = |key: &Option<&SiteKey>| AgentSiteKey {
                 agent_name: "agent".to_owned(),

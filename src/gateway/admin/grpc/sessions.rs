@@ -15,14 +15,14 @@ use warren_core::{
     id::{AgentId, GroupId},
     trace::TraceId,
 };
-use warren_proxy::sessions::{CalledBy, SessionFilter};
+use warren_proxy::sessions::{CallerFilter, SessionFilter};
 
-use super::Services;
+use super::AdminServices;
 use crate::{
-    api::Api,
+    api::ScopedApi,
     auth::Actor,
     error::Problem,
-    peers::{fanout::Missing, forward::Asked},
+    peers::{fanout::PeerFailures, forward::FanoutContext},
     validate,
 };
 
@@ -31,151 +31,162 @@ mod cursor;
 mod id;
 mod merge;
 
-use cursor::Cursor;
-use id::SessionId;
+use cursor::SessionCursor;
+use id::SessionRef;
 
-const LIMIT_DEFAULT: usize = 100;
-const LIMIT_MAX: usize = 1_000;
+const DEFAULT_PAGE_SIZE: usize = 100;
+const MAX_PAGE_SIZE: usize = 1_000;
 /// How many records are converted before yielding to other tasks.
-const AT_ONCE: usize = 200;
+const RECORDS_PER_YIELD: usize = 200;
 
 #[tonic::async_trait]
-impl Sessions for Services {
+impl Sessions for AdminServices {
     async fn list(
         &self,
         request: Request<ListSessionsRequest>,
     ) -> Result<Response<ListSessionsResponse>, Status> {
-        let (api, others) = (self.api(&request)?, Asked::of(&request));
-        let asked = request.into_inner();
-        let mut cursor: Cursor = asked.page_token.parse()?;
-        let filter =
-            SessionFilter { after: cursor.at(api.context.gateway), ..api.session_filter(&asked).await? };
+        let (api, fanout) = (self.scoped_api(&request)?, FanoutContext::from_request(&request));
+        let params = request.into_inner();
+        let mut cursor: SessionCursor = params.page_token.parse()?;
+        let filter = SessionFilter {
+            after: cursor.position(api.context.gateway),
+            ..api.build_session_filter(&params).await?
+        };
         let limit = filter.limit;
         let names = api.group_names().await?;
-        let (records, open) = api.records.sessions(filter).await.map_err(Problem::from)?;
+        let (records, open) = api.store.sessions(filter).await.map_err(Problem::from)?;
         let mut sessions = Vec::with_capacity(records.len());
         for mut record in records {
-            if asked.omit_attempts {
+            if params.omit_attempts {
                 record.attempts.clear();
             }
-            sessions.push(api.context.shown(record, &names));
-            if sessions.len() % AT_ONCE == 0 {
+            sessions.push(api.context.session_to_proto(record, &names));
+            if sessions.len() % RECORDS_PER_YIELD == 0 {
                 yield_now().await;
             }
         }
         let total_open = u64::try_from(open).unwrap_or(u64::MAX);
         let mut list = ListSessionsResponse { sessions, total_open, ..Default::default() };
-        if let Some(others) = others {
-            let hear = |gateway, theirs| merge::join(&mut list, gateway, theirs, limit);
-            let missing = api.ask_every(&others, &asked, hear).await?;
-            list.unreachable = merge::told(missing);
+        if let Some(fanout) = fanout {
+            let on_response =
+                |gateway, peer_response| merge::merge_peer_sessions(&mut list, gateway, peer_response, limit);
+            let failures = api.query_all_peers(&fanout, &params, on_response).await?;
+            list.unreachable = merge::unreachable_gateways(failures);
         }
         if list.sessions.len() == limit {
-            cursor.pass(&list.sessions);
+            cursor.advance_past(&list.sessions);
             list.next_page_token = cursor.to_string();
         }
         Ok(Response::new(list))
     }
 
     async fn get(&self, request: Request<GetSessionRequest>) -> Result<Response<Session>, Status> {
-        let (api, others) = (self.api(&request)?, Asked::of(&request));
-        let asked = request.into_inner();
-        let here = api.context.gateway;
-        let (own, elsewhere) = match asked.id.parse()? {
-            SessionId::Number { number, at } if at.is_none_or(|at| at == here) => {
-                (api.records.session(number).await, None)
+        let (api, fanout) = (self.scoped_api(&request)?, FanoutContext::from_request(&request));
+        let params = request.into_inner();
+        let local_gateway = api.context.gateway;
+        let (local, remote) = match params.id.parse()? {
+            SessionRef::Number { number, gateway } if gateway.is_none_or(|at| at == local_gateway) => {
+                (api.store.session(number).await, None)
             }
-            SessionId::Number { number, at } => (Ok(None), Some((number.to_string(), at))),
-            SessionId::Trace(trace) => {
-                (api.records.session_of_trace(trace).await, Some((asked.id.clone(), None)))
+            SessionRef::Number { number, gateway } => (Ok(None), Some((number.to_string(), gateway))),
+            SessionRef::Trace(trace) => {
+                (api.store.session_by_trace(trace).await, Some((params.id.clone(), None)))
             }
         };
         let mut found = None;
-        if let Some(own) = own.map_err(Problem::from)? {
-            found = Some(api.context.shown(own, &api.group_names().await?));
+        if let Some(local) = local.map_err(Problem::from)? {
+            found = Some(api.context.session_to_proto(local, &api.group_names().await?));
         }
-        let tells_all = found.as_ref().is_some_and(|session| !session.attempts.is_empty());
-        let mut missing = Missing::new();
-        if let (Some(others), Some((id, at)), false) = (others, elsewhere, tells_all) {
-            let hear =
-                |gateway, theirs| found = Some(merge::better(found.take(), convert::named(theirs, gateway)));
+        let is_complete = found.as_ref().is_some_and(|session| !session.attempts.is_empty());
+        let mut failures = PeerFailures::new();
+        if let (Some(fanout), Some((id, at)), false) = (fanout, remote, is_complete) {
+            let on_response = |gateway, peer_response| {
+                found = Some(merge::more_informative(
+                    found.take(),
+                    convert::qualify_session_id(peer_response, gateway),
+                ))
+            };
             let request = GetSessionRequest { id };
-            missing = match at {
-                Some(gateway) => api.ask_one(&others, &request, gateway, hear).await,
-                None => api.ask_every(&others, &request, hear).await?,
+            failures = match at {
+                Some(gateway) => api.query_peer(&fanout, &request, gateway, on_response).await,
+                None => api.query_all_peers(&fanout, &request, on_response).await?,
             };
         }
-        found.map(Response::new).ok_or_else(|| merge::not_found(&asked.id, &missing).into())
+        found.map(Response::new).ok_or_else(|| merge::session_not_found_error(&params.id, &failures).into())
     }
 
     async fn terminate(
         &self,
         request: Request<TerminateSessionRequest>,
     ) -> Result<Response<TerminateSessionResponse>, Status> {
-        let others = Asked::of(&request);
-        let work = |api: Api, Actor(user): Actor, asked: TerminateSessionRequest| async move {
-            let here = api.context.gateway;
-            let (own, at) = match asked.id.parse()? {
-                SessionId::Number { number, at } if at.is_none_or(|at| at == here) => {
-                    (api.records.session(number).await?, Some(here))
+        let fanout = FanoutContext::from_request(&request);
+        let apply = |api: ScopedApi, Actor(user): Actor, params: TerminateSessionRequest| async move {
+            let local_gateway = api.context.gateway;
+            let (local, at) = match params.id.parse()? {
+                SessionRef::Number { number, gateway } if gateway.is_none_or(|at| at == local_gateway) => {
+                    (api.store.session(number).await?, Some(local_gateway))
                 }
-                SessionId::Number { at, .. } => (None, at),
-                SessionId::Trace(trace) => (api.records.session_of_trace(trace).await?, None),
+                SessionRef::Number { gateway, .. } => (None, gateway),
+                SessionRef::Trace(trace) => (api.store.session_by_trace(trace).await?, None),
             };
-            if let Some(own) = &own {
-                if own.closed.is_some() {
+            if let Some(local) = &local {
+                if local.closed.is_some() {
                     let message = format!(
                         "session `{}` is no longer open (outcome: {})",
-                        asked.id,
-                        own.outcome.as_str()
+                        params.id,
+                        local.outcome.as_str()
                     );
                     return Err(Problem::new(Code::FailedPrecondition, "session_ended", message));
                 }
-                if api.context.registry.end_session(own, &format!("terminated by {}", user.label())) {
+                if api.context.registry.reset_session(local, &format!("terminated by {}", user.label())) {
                     return Ok(TerminateSessionResponse {});
                 }
             }
             // The gateway that has the agent's tunnel knows a forwarded session by its trace ID.
-            let id = own.as_ref().map(|own| TraceId(own.trace).to_string());
-            let (mut ended, mut missing) = (false, Missing::new());
-            if let Some(others) = others {
-                let request = TerminateSessionRequest { id: id.clone().unwrap_or_else(|| asked.id.clone()) };
-                let hear = |_, TerminateSessionResponse {}| ended = true;
-                missing = match at.filter(|_| id.is_none()) {
-                    Some(gateway) => api.ask_one(&others, &request, gateway, hear).await,
-                    None => api.ask_every(&others, &request, hear).await?,
+            let id = local.as_ref().map(|local| TraceId(local.trace).to_string());
+            let (mut terminated, mut failures) = (false, PeerFailures::new());
+            if let Some(fanout) = fanout {
+                let request = TerminateSessionRequest { id: id.clone().unwrap_or_else(|| params.id.clone()) };
+                let on_response = |_, TerminateSessionResponse {}| terminated = true;
+                failures = match at.filter(|_| id.is_none()) {
+                    Some(gateway) => api.query_peer(&fanout, &request, gateway, on_response).await,
+                    None => api.query_all_peers(&fanout, &request, on_response).await?,
                 };
             }
-            if ended { Ok(TerminateSessionResponse {}) } else { Err(merge::not_found(&asked.id, &missing)) }
+            if terminated {
+                Ok(TerminateSessionResponse {})
+            } else {
+                Err(merge::session_not_found_error(&params.id, &failures))
+            }
         };
-        self.change(request, "sessions.terminate", work, |asked| asked.id.clone()).await
+        self.audited_change(request, "sessions.terminate", apply, |params| params.id.clone()).await
     }
 }
 
-impl Api {
+impl ScopedApi {
     async fn group_names(&self) -> Result<BTreeMap<GroupId, String>, Problem> {
-        Ok(self.records.groups().await?.into_iter().map(|group| (group.id, group.label())).collect())
+        Ok(self.store.groups().await?.into_iter().map(|group| (group.id, group.label())).collect())
     }
 
-    async fn session_filter(&self, asked: &ListSessionsRequest) -> Result<SessionFilter, Problem> {
-        let since_ms = validate::millis("since_time", asked.since_time)?;
+    async fn build_session_filter(&self, request: &ListSessionsRequest) -> Result<SessionFilter, Problem> {
+        let since_ms = validate::timestamp_millis("since_time", request.since_time)?;
         Ok(SessionFilter {
-            group: match asked.group.as_str() {
+            group: match request.group.as_str() {
                 "" => None,
                 text => Some(self.find_group(text).await?.id),
             },
-            resource: match asked.resource.as_str() {
+            resource: match request.resource.as_str() {
                 "" => None,
-                text => Some(validate::parse("resource", text)?),
+                text => Some(validate::parse_field("resource", text)?),
             },
-            member: self.member_filter(&asked.agent).await?,
-            caller: (!asked.caller.is_empty()).then(|| CalledBy::new(&asked.caller)),
-            failed: asked.failed,
+            member: self.resolve_agent_filter(&request.agent).await?,
+            caller: (!request.caller.is_empty()).then(|| CallerFilter::new(&request.caller)),
+            failed: request.failed,
             since: (since_ms > 0).then(|| SystemTime::UNIX_EPOCH + Duration::from_millis(since_ms)),
-            ended: asked.include_closed || asked.failed,
-            limit: match usize::try_from(asked.page_size).unwrap_or(usize::MAX) {
-                0 => LIMIT_DEFAULT,
-                limit => limit.min(LIMIT_MAX),
+            ended: request.include_closed || request.failed,
+            limit: match usize::try_from(request.page_size).unwrap_or(usize::MAX) {
+                0 => DEFAULT_PAGE_SIZE,
+                limit => limit.min(MAX_PAGE_SIZE),
             },
             ..Default::default()
         })
@@ -183,7 +194,7 @@ impl Api {
 
     /// Resolves the agent filter. An ID is not looked up, because sessions of a deleted agent stay in the
     /// log.
-    async fn member_filter(&self, text: &str) -> Result<Option<AgentId>, Problem> {
+    async fn resolve_agent_filter(&self, text: &str) -> Result<Option<AgentId>, Problem> {
         match (text, text.parse()) {
             ("", _) => Ok(None),
             (_, Ok(id)) => Ok(Some(id)),

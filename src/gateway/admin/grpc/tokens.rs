@@ -13,54 +13,54 @@ use warren_api::{
         tokens_server::Tokens,
     },
 };
-use warren_core::{id::TokenId, text::causes};
+use warren_core::{id::TokenId, text::error_chain};
 use warren_identity::TokenClaims;
 use warren_store::{
     Creator, GroupRecord, Scope, TokenRecord,
-    clock::{moment, now_s},
+    clock::{format_timestamp, now_s},
 };
 
-use super::Services;
+use super::AdminServices;
 use crate::{
-    api::{Api, issued_credentials::creator_name, pagination},
+    api::{ScopedApi, issued_credentials::creator_name, pagination},
     auth::Actor,
     error::Problem,
     validate,
 };
 
-pub(crate) const LIFETIME_MAX: Duration = Duration::from_secs(365 * 86_400);
+pub(crate) const MAX_TOKEN_LIFETIME: Duration = Duration::from_secs(365 * 86_400);
 
 #[tonic::async_trait]
-impl Tokens for Services {
+impl Tokens for AdminServices {
     async fn create(
         &self,
         request: Request<CreateTokenRequest>,
     ) -> Result<Response<CreateTokenResponse>, Status> {
-        let work = |api: Api, actor, asked| async move { api.create_token(&actor, asked).await };
-        self.change(request, "tokens.create", work, |asked| asked.group.clone()).await
+        let apply = |api: ScopedApi, actor, params| async move { api.create_token(&actor, params).await };
+        self.audited_change(request, "tokens.create", apply, |params| params.group.clone()).await
     }
 
     async fn list(
         &self,
         request: Request<ListTokensRequest>,
     ) -> Result<Response<ListTokensResponse>, Status> {
-        let api = self.api(&request)?;
+        let api = self.scoped_api(&request)?;
         let groups = match request.get_ref().group.as_str() {
-            "" => api.records.groups().await.map_err(Problem::from)?,
+            "" => api.store.groups().await.map_err(Problem::from)?,
             text => vec![api.find_group(text).await?],
         };
-        let tokens = api.records.tokens().await.map_err(Problem::from)?;
+        let tokens = api.store.tokens().await.map_err(Problem::from)?;
         let now_s = now_s();
         let tokens = tokens.iter().filter_map(|token| {
             let group = groups.iter().find(|group| group.id == token.group)?;
-            Some(shown(token, group, now_s))
+            Some(token_to_proto(token, group, now_s))
         });
         let mut tokens: Vec<_> = tokens.collect();
-        let (asked, total) = (request.get_ref(), pagination::count(&tokens));
+        let (params, total) = (request.get_ref(), pagination::count_u32(&tokens));
         // Sort the newest first.
         let key =
             |token: &Token| format!("{:016x},{}", u64::MAX - time::to_millis(token.create_time), token.id);
-        let next = pagination::cut(&mut tokens, asked.page_size, &asked.page_token, key)?;
+        let next = pagination::paginate(&mut tokens, params.page_size, &params.page_token, key)?;
         Ok(Response::new(ListTokensResponse { tokens, next_page_token: next, total_size: total }))
     }
 
@@ -68,38 +68,38 @@ impl Tokens for Services {
         &self,
         request: Request<RotateTokensRequest>,
     ) -> Result<Response<RotateTokensResponse>, Status> {
-        let work = |api: Api, _, asked: RotateTokensRequest| async move {
-            let group = api.find_group(&asked.group).await?;
-            let generation = api.records.within(&Scope::from(&group))?.tokens().rotate(group.id).await?;
-            api.notes.was(format_args!("generation {}", group.generation));
-            api.notes.is(format_args!("generation {generation}"));
+        let apply = |api: ScopedApi, _, params: RotateTokensRequest| async move {
+            let group = api.find_group(&params.group).await?;
+            let generation = api.store.for_scope(&Scope::from(&group))?.tokens().rotate(group.id).await?;
+            api.audit.record_old(format_args!("generation {}", group.generation));
+            api.audit.record_new(format_args!("generation {generation}"));
             Ok(RotateTokensResponse { generation })
         };
-        self.change(request, "tokens.rotate", work, |asked| asked.group.clone()).await
+        self.audited_change(request, "tokens.rotate", apply, |params| params.group.clone()).await
     }
 
     async fn revoke(
         &self,
         request: Request<RevokeTokenRequest>,
     ) -> Result<Response<RevokeTokenResponse>, Status> {
-        let work = |api: Api, _, asked: RevokeTokenRequest| async move {
-            let (token, group) = api.find_token(&asked.id).await?;
-            api.records.within(&Scope::from(&group))?.tokens().revoke(token.id, now_s()).await?;
+        let apply = |api: ScopedApi, _, params: RevokeTokenRequest| async move {
+            let (token, group) = api.find_token(&params.id).await?;
+            api.store.for_scope(&Scope::from(&group))?.tokens().revoke(token.id, now_s()).await?;
             Ok(RevokeTokenResponse {})
         };
-        self.change(request, "tokens.revoke", work, |asked| asked.id.clone()).await
+        self.audited_change(request, "tokens.revoke", apply, |params| params.id.clone()).await
     }
 }
 
-impl Api {
+impl ScopedApi {
     async fn create_token(
         &self,
         actor: &Actor,
-        asked: CreateTokenRequest,
+        request: CreateTokenRequest,
     ) -> Result<CreateTokenResponse, Problem> {
-        let group = self.find_group(&asked.group).await?;
-        check_owner(&asked, &group)?;
-        let lifetime = match validate::seconds("ttl", asked.ttl, LIFETIME_MAX)? {
+        let group = self.find_group(&request.group).await?;
+        check_customer_owns_group(&request, &group)?;
+        let lifetime = match validate::duration_seconds("ttl", request.ttl, MAX_TOKEN_LIFETIME)? {
             None | Some(0) => self.context.config.token_lifetime,
             Some(seconds) => Duration::from_secs(seconds),
         };
@@ -110,11 +110,11 @@ impl Api {
             customer: group.customer.as_ref().map(|customer| customer.id),
             created_s: now_s,
             expires_s: now_s + lifetime.as_secs(),
-            max_uses: (asked.max_uses > 0).then_some(asked.max_uses),
+            max_uses: (request.max_uses > 0).then_some(request.max_uses),
             uses: 0,
             generation: group.generation,
             revoked_s: None,
-            approve: asked.require_approval,
+            require_approval: request.require_approval,
             creator: Some(Creator::from(&actor.0)),
         };
         let claims = TokenClaims {
@@ -128,50 +128,50 @@ impl Api {
             max_uses: record.max_uses,
             generation: record.generation,
         };
-        let token = self.context.tokens.issue(&claims).map_err(|failed| {
-            error!(error = causes(&failed), "failed to sign registration token");
-            Problem::new(Code::Internal, failed.reason(), failed.to_string())
+        let token = self.context.token_key.issue(&claims).map_err(|sign_error| {
+            error!(error = error_chain(&sign_error), "failed to sign registration token");
+            Problem::new(Code::Internal, sign_error.reason(), sign_error.to_string())
         })?;
-        self.records.within(&Scope::from(&group))?.tokens().create(&record).await?;
+        self.store.for_scope(&Scope::from(&group))?.tokens().create(&record).await?;
         let uses = record.max_uses.map_or_else(|| "unlimited".to_owned(), |uses| uses.to_string());
-        self.notes.is(format_args!(
+        self.audit.record_new(format_args!(
             "token {}, max uses {uses}, expires {}",
             record.id,
-            moment(record.expires_s)
+            format_timestamp(record.expires_s)
         ));
-        Ok(CreateTokenResponse { info: Some(shown(&record, &group, now_s)), token })
+        Ok(CreateTokenResponse { info: Some(token_to_proto(&record, &group, now_s)), token })
     }
 }
 
 /// Checks that the customer in the request, if any, owns the group.
-fn check_owner(asked: &CreateTokenRequest, group: &GroupRecord) -> Result<(), Problem> {
-    let field = if asked.org_only { "org_only" } else { "customer" };
-    let wrong = |message: String| Err(Problem::field(field, message).with_reason("wrong_customer"));
-    if asked.org_only && !asked.customer.is_empty() {
-        return wrong("cannot be combined with `customer`".to_owned());
+fn check_customer_owns_group(request: &CreateTokenRequest, group: &GroupRecord) -> Result<(), Problem> {
+    let field = if request.org_only { "org_only" } else { "customer" };
+    let invalid = |message: String| Err(Problem::invalid_field(field, message).with_reason("wrong_customer"));
+    if request.org_only && !request.customer.is_empty() {
+        return invalid("cannot be combined with `customer`".to_owned());
     }
     match &group.customer {
-        Some(owner) if asked.org_only => wrong(format!(
+        Some(owner) if request.org_only => invalid(format!(
             "group `{}` belongs to customer `{}`, but the request requires a group that has no customer",
             group.name, owner.name
         )),
-        Some(owner) if !asked.customer.is_empty() => {
-            if owner.name.as_str() == asked.customer || owner.id.to_string() == asked.customer {
+        Some(owner) if !request.customer.is_empty() => {
+            if owner.name.as_str() == request.customer || owner.id.to_string() == request.customer {
                 return Ok(());
             }
-            wrong(format!(
+            invalid(format!(
                 "group `{}` belongs to customer `{}`, not `{}`",
-                group.name, owner.name, asked.customer
+                group.name, owner.name, request.customer
             ))
         }
-        None if !asked.customer.is_empty() => {
-            wrong(format!("group `{}` does not belong to a customer", group.name))
+        None if !request.customer.is_empty() => {
+            invalid(format!("group `{}` does not belong to a customer", group.name))
         }
         _ => Ok(()),
     }
 }
 
-fn shown(token: &TokenRecord, group: &GroupRecord, now_s: u64) -> Token {
+fn token_to_proto(token: &TokenRecord, group: &GroupRecord, now_s: u64) -> Token {
     Token {
         id: token.id.to_string(),
         group: group.name.to_string(),
@@ -184,12 +184,12 @@ fn shown(token: &TokenRecord, group: &GroupRecord, now_s: u64) -> Token {
         state: match token.state(group.generation, now_s) {
             warren_store::TokenState::Active => TokenState::Active,
             warren_store::TokenState::Expired => TokenState::Expired,
-            warren_store::TokenState::UsedUp => TokenState::Exhausted,
+            warren_store::TokenState::Exhausted => TokenState::Exhausted,
             warren_store::TokenState::Rotated => TokenState::Rotated,
             warren_store::TokenState::Revoked => TokenState::Revoked,
         }
         .into(),
-        require_approval: token.approve,
+        require_approval: token.require_approval,
         created_by: creator_name(token.creator.as_ref()),
     }
 }

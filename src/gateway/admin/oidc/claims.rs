@@ -3,64 +3,64 @@
 use serde_json::Value;
 use warren_core::id::UserId;
 use warren_gateway_config::config::{OidcConfig, RoleRule};
-use warren_identity::{id_token::Claims, secret};
+use warren_identity::{bearer_secret, id_token::Claims};
 use warren_store::{Scope, UserRecord, UserRole, UserToken};
 
 /// Maximum length of a user name, in characters.
-const NAME_MAX: usize = 100;
+const MAX_NAME_CHARS: usize = 100;
 /// The suffix of the claims `email_verified` and `phone_number_verified` (OpenID Connect Core 1.0, section
 /// 5.1).
 const VERIFIED_SUFFIX: &str = "_verified";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Person {
+pub(super) struct SsoIdentity {
     id: UserId,
     /// `HOST:NAME`, which cannot collide with the name of a user who has an API token.
     pub(super) name: String,
 }
 
-impl Person {
+impl SsoIdentity {
     /// Derives the ID from the issuer and `sub`, which are stable even if the user's name changes. Returns
     /// `None` if `sub` is missing.
-    pub(super) fn of(claims: &Claims, config: &OidcConfig) -> Option<Self> {
-        let subject = text(claims, "sub")?;
-        let email = text(claims, "email").filter(|_| !is_unverified(claims, "email"));
-        let name = email.or_else(|| text(claims, "preferred_username")).unwrap_or(subject);
-        let name = name.chars().filter(|letter| !letter.is_control() && !letter.is_whitespace());
-        let name = format!("{}:{}", config.host(), name.take(NAME_MAX).collect::<String>());
-        let hash = secret::hash_secret(&format!("{}\n{subject}", config.issuer));
+    pub(super) fn from_claims(claims: &Claims, config: &OidcConfig) -> Option<Self> {
+        let subject = string_claim(claims, "sub")?;
+        let email = string_claim(claims, "email").filter(|_| !is_unverified(claims, "email"));
+        let name = email.or_else(|| string_claim(claims, "preferred_username")).unwrap_or(subject);
+        let name = name.chars().filter(|c| !c.is_control() && !c.is_whitespace());
+        let name = format!("{}:{}", config.issuer_host(), name.take(MAX_NAME_CHARS).collect::<String>());
+        let hash = bearer_secret::hash_secret(&format!("{}\n{subject}", config.issuer));
         let number = hash.iter().take(8).fold(0, |number, byte| number << 8 | u64::from(*byte));
         Some(Self { id: UserId::from_random(number), name })
     }
 
-    pub(super) fn user(&self, role: UserRole, scope: Scope, token: UserToken) -> UserRecord {
+    pub(super) fn to_user_record(&self, role: UserRole, scope: Scope, token: UserToken) -> UserRecord {
         UserRecord {
             id: self.id,
             name: self.id.to_string().parse().expect("a user ID is always a valid name"),
-            person: Some(self.name.clone()),
+            sso_name: Some(self.name.clone()),
             role,
             scope,
             created_s: token.created_s,
             token,
-            former: None,
+            previous_token: None,
             creator: None,
         }
     }
 }
 
 /// Returns the first role rule that matches the claims.
-pub(super) fn rule<'a>(claims: &Claims, rules: &'a [RoleRule]) -> Option<&'a RoleRule> {
+pub(super) fn find_role_rule<'a>(claims: &Claims, rules: &'a [RoleRule]) -> Option<&'a RoleRule> {
     rules.iter().find(|rule| {
         !is_unverified(claims, &rule.claim)
-            && find(claims, &rule.claim).is_some_and(|found| has(found, &rule.value))
+            && find_claim(claims, &rule.claim).is_some_and(|found| claim_matches(found, &rule.value))
     })
 }
 
 /// Adds the claims of a userinfo response to those of the ID token. A claim that either of them marks as
 /// unverified stays unverified.
-pub(super) fn merge(claims: &mut Claims, userinfo: Claims) {
+pub(super) fn merge_userinfo(claims: &mut Claims, userinfo: Claims) {
     for (name, value) in userinfo {
-        if !claims.contains_key(&name) || name.ends_with(VERIFIED_SUFFIX) && !has(&value, "true") {
+        if !claims.contains_key(&name) || name.ends_with(VERIFIED_SUFFIX) && !claim_matches(&value, "true") {
             claims.insert(name, value);
         }
     }
@@ -69,27 +69,27 @@ pub(super) fn merge(claims: &mut Claims, userinfo: Claims) {
 /// Whether the provider marks a claim as unverified, meaning that the user may have chosen it. Some providers
 /// send the flag as a string.
 fn is_unverified(claims: &Claims, name: &str) -> bool {
-    claims.get(&format!("{name}{VERIFIED_SUFFIX}")).is_some_and(|flag| !has(flag, "true"))
+    claims.get(&format!("{name}{VERIFIED_SUFFIX}")).is_some_and(|flag| !claim_matches(flag, "true"))
 }
 
 /// Finds a claim by name, or by a dotted path such as `realm_access.roles`.
-pub(super) fn find<'a>(claims: &'a Claims, name: &str) -> Option<&'a Value> {
+pub(super) fn find_claim<'a>(claims: &'a Claims, name: &str) -> Option<&'a Value> {
     claims.get(name).or_else(|| {
         let (first, rest) = name.split_once('.')?;
-        find(claims.get(first)?.as_object()?, rest)
+        find_claim(claims.get(first)?.as_object()?, rest)
     })
 }
 
-fn has(found: &Value, wanted: &str) -> bool {
+fn claim_matches(found: &Value, expected: &str) -> bool {
     match found {
-        Value::Array(all) => all.iter().any(|one| one.as_str() == Some(wanted)),
-        Value::String(one) => one == wanted,
-        Value::Bool(one) => one.to_string() == wanted,
+        Value::Array(all) => all.iter().any(|one| one.as_str() == Some(expected)),
+        Value::String(one) => one == expected,
+        Value::Bool(one) => one.to_string() == expected,
         _ => false,
     }
 }
 
-fn text<'a>(claims: &'a Claims, name: &str) -> Option<&'a str> {
+fn string_claim<'a>(claims: &'a Claims, name: &str) -> Option<&'a str> {
     claims.get(name)?.as_str().filter(|text| !text.is_empty())
 }
 
@@ -104,8 +104,8 @@ mod tests {
     }
 
     #[test]
-    fn the_first_rule_that_fits_gives_the_role() {
-        let rule_of = |claim: &str, value: &str, role| RoleRule {
+    fn first_matching_rule_assigns_role() {
+        let make_rule = |claim: &str, value: &str, role| RoleRule {
             claim: claim.into(),
             value: value.into(),
             role,
@@ -113,11 +113,11 @@ mod tests {
             group: None,
         };
         let rules = [
-            rule_of("groups", "admins", UserRole::Admin),
-            rule_of("realm_access.roles", "ops", UserRole::Operator),
-            rule_of("https://a.example/team", "site", UserRole::Viewer),
+            make_rule("groups", "admins", UserRole::Admin),
+            make_rule("realm_access.roles", "ops", UserRole::Operator),
+            make_rule("https://a.example/team", "site", UserRole::Viewer),
         ];
-        for (said, role) in [
+        for (json, role) in [
             (
                 json!({ "groups": ["x", "admins"], "realm_access": { "roles": ["ops"] } }),
                 Some(UserRole::Admin),
@@ -131,7 +131,7 @@ mod tests {
             (json!({ "groups": ["Admins", ["admins"]], "realm_access": "ops" }), None),
             (json!({}), None),
         ] {
-            assert_eq!(rule(&claims(said.clone()), &rules).map(|rule| rule.role), role, "{said}");
+            assert_eq!(find_role_rule(&claims(json.clone()), &rules).map(|rule| rule.role), role, "{json}");
         }
     }
 
@@ -155,26 +155,27 @@ mod tests {
         ] {
             let mut merged = claims(id_token);
             merged.insert("sub".into(), json!("7"));
-            merge(&mut merged, claims(userinfo));
-            assert_eq!(rule(&merged, &rules).is_some(), is_trusted, "{merged:?}");
-            let name = Person::of(&merged, &test_config()).unwrap().name;
+            merge_userinfo(&mut merged, claims(userinfo));
+            assert_eq!(find_role_rule(&merged, &rules).is_some(), is_trusted, "{merged:?}");
+            let name = SsoIdentity::from_claims(&merged, &test_config()).unwrap().name;
             assert_eq!(name.ends_with(email), is_trusted, "{merged:?}");
         }
     }
 
     #[test]
-    fn a_person_keeps_the_id_and_is_told_from_users_with_tokens() {
+    fn sso_user_has_stable_id_and_host_prefixed_name() {
         let config = test_config();
-        let of = |said: Value| Person::of(&claims(said), &config);
-        let ann = of(json!({ "sub": "7", "email": "ann@example.com" })).unwrap();
+        let identity = |json: Value| SsoIdentity::from_claims(&claims(json), &config);
+        let ann = identity(json!({ "sub": "7", "email": "ann@example.com" })).unwrap();
         assert_eq!(ann.name, "login.example:ann@example.com");
-        let renamed =
-            of(json!({ "sub": "7", "email": "x@y", "email_verified": false, "preferred_username": "a\n b" }));
+        let renamed = identity(
+            json!({ "sub": "7", "email": "x@y", "email_verified": false, "preferred_username": "a\n b" }),
+        );
         let renamed = renamed.unwrap();
         assert_eq!((renamed.id, renamed.name.as_str()), (ann.id, "login.example:ab"));
-        assert_ne!(of(json!({ "sub": "8" })).unwrap().id, ann.id);
-        assert_eq!(of(json!({ "email": "ann@example.com" })), None);
+        assert_ne!(identity(json!({ "sub": "8" })).unwrap().id, ann.id);
+        assert_eq!(identity(json!({ "email": "ann@example.com" })), None);
         let token = UserToken { hash: [0; 32], created_s: 0, expires_s: Some(1) };
-        assert_eq!(ann.user(UserRole::Viewer, Scope::All, token).label(), ann.name);
+        assert_eq!(ann.to_user_record(UserRole::Viewer, Scope::All, token).label(), ann.name);
     }
 }

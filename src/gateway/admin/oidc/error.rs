@@ -5,75 +5,75 @@ use thiserror::Error;
 use warren_identity::IdTokenError;
 use warren_store::StoreError;
 
-use super::http::{AskError, plain};
+use super::http::{ProviderRequestError, sanitize};
 use crate::error::Problem;
 
 #[derive(Debug, Error)]
-pub(super) enum LoginError {
+pub(super) enum SignInError {
     #[error("too many sign-ins are in progress; try again in a few seconds")]
-    Crowded,
+    Overloaded,
     #[error("this sign-in attempt has expired or was started in another browser; sign in again")]
-    NotBegun,
+    InvalidState,
     #[error("request to the identity provider failed: {0}")]
-    Ask(#[from] AskError),
+    Request(#[from] ProviderRequestError),
     #[error("request to the identity provider timed out; try again")]
-    Late,
+    Timeout,
     #[error("the identity provider reports its issuer as `{0}`; `oidc.issuer` must match it exactly")]
-    OtherIssuer(String),
+    IssuerMismatch(String),
     #[error("the identity provider's discovery document is invalid; check `oidc.issuer`")]
-    NoLogin,
+    InvalidDiscovery,
     #[error("failed to read the client secret file (`oidc.client_secret_file`)")]
     SecretFile,
     #[error(
         "the identity provider rejected the gateway's client credentials; check `oidc.client_id` and `oidc.client_secret_file`"
     )]
-    Secret,
+    InvalidClient,
     #[error("the authorization code is invalid or has expired; sign in again")]
-    Code,
+    InvalidCode,
     #[error("the identity provider returned an error: {0}")]
-    Refused(String),
+    Provider(String),
     #[error("failed to verify the identity provider's response: {0}")]
     IdToken(#[from] IdTokenError),
     #[error("the ID token has no `sub` claim")]
-    Nameless,
+    MissingSubject,
     #[error("no role is assigned to `{0}`; ask your Warren administrator for access")]
     NoRole(String),
     #[error(
         "your role is restricted to {0}, but that scope does not exist; contact your Warren administrator"
     )]
-    Nowhere(String),
+    UnknownScope(String),
     #[error("{}", .0.message)]
     Store(Problem),
 }
 
-impl LoginError {
+impl SignInError {
     /// Converts the provider's `error` and `error_description` (RFC 6749, sections 4.1.2.1 and 5.2).
-    pub(super) fn refused(error: &str, description: &str) -> Self {
+    pub(super) fn from_oauth_error(error: &str, description: &str) -> Self {
         match error {
-            "invalid_client" | "unauthorized_client" => Self::Secret,
-            "invalid_grant" => Self::Code,
-            _ if description.is_empty() => Self::Refused(plain(error)),
-            _ => Self::Refused(plain(&format!("{error}: {description}"))),
+            "invalid_client" | "unauthorized_client" => Self::InvalidClient,
+            "invalid_grant" => Self::InvalidCode,
+            _ if description.is_empty() => Self::Provider(sanitize(error)),
+            _ => Self::Provider(sanitize(&format!("{error}: {description}"))),
         }
     }
 
-    pub(super) const fn status(&self) -> StatusCode {
+    pub(super) const fn http_status(&self) -> StatusCode {
         match self {
-            Self::NotBegun | Self::Code | Self::Refused(_) => StatusCode::BAD_REQUEST,
-            Self::Nameless | Self::NoRole(_) | Self::Nowhere(_) => StatusCode::FORBIDDEN,
-            Self::Crowded | Self::Store(_) => StatusCode::SERVICE_UNAVAILABLE,
-            Self::Ask(_)
+            Self::InvalidState | Self::InvalidCode | Self::Provider(_) => StatusCode::BAD_REQUEST,
+            Self::MissingSubject | Self::NoRole(_) | Self::UnknownScope(_) => StatusCode::FORBIDDEN,
+            Self::Overloaded | Self::Store(_) => StatusCode::SERVICE_UNAVAILABLE,
+            Self::Request(_)
             | Self::IdToken(_)
-            | Self::Late
-            | Self::OtherIssuer(_)
-            | Self::NoLogin
+            | Self::Timeout
+            | Self::IssuerMismatch(_)
+            | Self::InvalidDiscovery
             | Self::SecretFile
-            | Self::Secret => StatusCode::BAD_GATEWAY,
+            | Self::InvalidClient => StatusCode::BAD_GATEWAY,
         }
     }
 }
 
-impl From<StoreError> for LoginError {
+impl From<StoreError> for SignInError {
     fn from(error: StoreError) -> Self {
         Self::Store(error.into())
     }

@@ -18,12 +18,12 @@ use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
     time::{sleep, timeout},
 };
-use warren_core::{admission::source_of, rate_limit::RateLimit};
+use warren_core::{admission::client_source_address, rate_limit::RateLimit};
 use warren_net::admission::Pool;
 
 use super::{
-    attempt::{ATTEMPT_LIFETIME, Attempt},
-    error::LoginError,
+    attempt::{ATTEMPT_LIFETIME, SignInAttempt},
+    error::SignInError,
 };
 
 const MAX_EXCHANGES: usize = 32;
@@ -64,23 +64,24 @@ impl ExchangeQueue {
     /// Fails if the attempt was already used, or if the wait times out or is evicted.
     pub(super) async fn acquire(
         &self,
-        attempt: &Attempt,
+        attempt: &SignInAttempt,
         remote_addr: SocketAddr,
-    ) -> Result<ExchangePermit, LoginError> {
+    ) -> Result<ExchangePermit, SignInError> {
         if !self.used_attempts.lock().admit(attempt.state(), Instant::now()) {
-            return Err(LoginError::NotBegun);
+            return Err(SignInError::InvalidState);
         }
         let mut ticket = self.waiting.admit(remote_addr.ip());
         let permits = async {
             let connection = self.connections.get(remote_addr).acquire_owned().await.ok()?;
-            let address = self.addresses.get(source_of(remote_addr.ip())).acquire_owned().await.ok()?;
+            let address =
+                self.addresses.get(client_source_address(remote_addr.ip())).acquire_owned().await.ok()?;
             Some(Arc::new([connection, address, self.global.clone().acquire_owned().await.ok()?]))
         };
         let permits = tokio::select! {
             permits = timeout(WAIT_TIMEOUT, permits) => permits.ok().flatten(),
             () = ticket.evicted() => None,
         };
-        let permits = permits.ok_or(LoginError::Crowded)?;
+        let permits = permits.ok_or(SignInError::Overloaded)?;
         let held = permits.clone();
         tokio::spawn(async move {
             sleep(MIN_HOLD_TIME).await;
@@ -135,7 +136,7 @@ mod tests {
         for remote_addr in clients {
             let (queue, exchanges) = (queue.clone(), exchanges.clone());
             tokio::spawn(async move {
-                if queue.acquire(&Attempt::new(), remote_addr).await.is_ok() {
+                if queue.acquire(&SignInAttempt::new(), remote_addr).await.is_ok() {
                     exchanges.fetch_add(1, SeqCst);
                 }
             });
@@ -148,7 +149,7 @@ mod tests {
     async fn flood_delays_other_connection_by_one_turn_per_flooding_connection() {
         let queue = Arc::new(ExchangeQueue::new());
         let exchanges = flood(&queue, (0..5_000).map(|n| client(1, n % 50))).await;
-        queue.acquire(&Attempt::new(), client(1, 50)).await.unwrap();
+        queue.acquire(&SignInAttempt::new(), client(1, 50)).await.unwrap();
         assert!(exchanges.load(SeqCst) <= 50 + MAX_EXCHANGES_PER_ADDRESS);
     }
 
@@ -156,7 +157,7 @@ mod tests {
     async fn flood_does_not_delay_other_address() {
         let queue = Arc::new(ExchangeQueue::new());
         let exchanges = flood(&queue, (0..5_000).map(|port| client(1, port))).await;
-        queue.acquire(&Attempt::new(), client(2, 1)).await.unwrap();
+        queue.acquire(&SignInAttempt::new(), client(2, 1)).await.unwrap();
         assert_eq!(exchanges.load(SeqCst), MAX_EXCHANGES_PER_ADDRESS);
     }
 
@@ -171,8 +172,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn attempt_gets_only_one_exchange() {
-        let (queue, attempt) = (ExchangeQueue::new(), Attempt::new());
+        let (queue, attempt) = (ExchangeQueue::new(), SignInAttempt::new());
         queue.acquire(&attempt, client(1, 1)).await.unwrap();
-        assert!(matches!(queue.acquire(&attempt, client(1, 2)).await, Err(LoginError::NotBegun)));
+        assert!(matches!(queue.acquire(&attempt, client(1, 2)).await, Err(SignInError::InvalidState)));
     }
 }

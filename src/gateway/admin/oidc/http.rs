@@ -10,92 +10,95 @@ use warren_gateway_config::config::OidcConfig;
 use warren_net::http_client::{self, HttpError, ProxySelection, ServerTrust};
 
 /// Maximum response size in bytes.
-const ANSWER_MAX: usize = 1 << 20;
+const MAX_RESPONSE_BYTES: usize = 1 << 20;
 /// Maximum length, in characters, of external text in an error message.
-const TOLD_MAX: usize = 300;
+const MAX_MESSAGE_CHARS: usize = 300;
 
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-pub(super) enum AskError {
+pub(super) enum ProviderRequestError {
     #[error("`{0}` is not a valid HTTPS URL")]
-    Address(String),
+    InvalidUrl(String),
     #[error(transparent)]
     Http(HttpError),
     #[error("{0}; if it uses a private CA, set `oidc.ca`")]
     Tls(HttpError),
     /// Omits the path, because the sign-in page shows this message to unauthenticated clients.
     #[error("failed to read the CA certificate file (`oidc.ca`)")]
-    Roots,
+    CaFile,
     #[error("{at} returned HTTP {status}")]
     Status { at: String, status: StatusCode },
     #[error("{0} returned an invalid response")]
-    Unreadable(String),
+    InvalidResponse(String),
 }
 
-impl From<HttpError> for AskError {
+impl From<HttpError> for ProviderRequestError {
     fn from(error: HttpError) -> Self {
         match error {
             HttpError::Tls { .. } | HttpError::NoRoots => Self::Tls(error),
-            HttpError::CaFile { .. } => Self::Roots,
+            HttpError::CaFile { .. } => Self::CaFile,
             _ => Self::Http(error),
         }
     }
 }
 
-pub(super) struct Question<'a> {
-    pub(super) address: &'a str,
+pub(super) struct ProviderRequest<'a> {
+    pub(super) url: &'a str,
     /// The form body of a POST, or `None` for a GET.
     pub(super) form: Option<String>,
     pub(super) authorization: Option<String>,
 }
 
-impl<'a> Question<'a> {
-    pub(super) const fn get(address: &'a str) -> Self {
-        Self { address, form: None, authorization: None }
+impl<'a> ProviderRequest<'a> {
+    pub(super) const fn get(url: &'a str) -> Self {
+        Self { url, form: None, authorization: None }
     }
 }
 
 /// Sends a request and returns the status and the JSON body. The caller must apply a timeout.
-pub(super) async fn ask(
+pub(super) async fn send(
     config: &OidcConfig,
-    question: Question<'_>,
-) -> Result<(StatusCode, Value), AskError> {
-    let wrong = || AskError::Address(plain(question.address));
-    let uri: Uri = question.address.parse().map_err(|_| wrong())?;
-    let authority = uri.authority().filter(|_| uri.scheme_str() == Some("https")).ok_or_else(wrong)?;
+    provider_request: ProviderRequest<'_>,
+) -> Result<(StatusCode, Value), ProviderRequestError> {
+    let invalid = || ProviderRequestError::InvalidUrl(sanitize(provider_request.url));
+    let uri: Uri = provider_request.url.parse().map_err(|_| invalid())?;
+    let authority = uri.authority().filter(|_| uri.scheme_str() == Some("https")).ok_or_else(invalid)?;
     let at = authority.to_string();
-    let method = if question.form.is_some() { Method::POST } else { Method::GET };
+    let method = if provider_request.form.is_some() { Method::POST } else { Method::GET };
     let mut request = Request::builder().method(method).uri(uri).header(ACCEPT, "application/json");
-    if question.form.is_some() {
+    if provider_request.form.is_some() {
         request = request.header(CONTENT_TYPE, "application/x-www-form-urlencoded");
     }
-    if let Some(authorization) = &question.authorization {
-        let mut value = HeaderValue::from_str(authorization).map_err(|_| wrong())?;
+    if let Some(authorization) = &provider_request.authorization {
+        let mut value = HeaderValue::from_str(authorization).map_err(|_| invalid())?;
         value.set_sensitive(true);
         request = request.header(AUTHORIZATION, value);
     }
-    let body = question.form.unwrap_or_default().into_bytes();
+    let body = provider_request.form.unwrap_or_default().into_bytes();
     let trust = ServerTrust::CaFile(config.ca.as_deref());
     let response = http_client::send(request, body, trust, ProxySelection::Environment).await?;
     let status = response.status();
-    let body = response.read_body(ANSWER_MAX).await?;
+    let body = response.read_body(MAX_RESPONSE_BYTES).await?;
     match serde_json::from_slice(&body) {
-        Ok(said) => Ok((status, said)),
-        Err(_) if status.is_success() => Err(AskError::Unreadable(at)),
-        Err(_) => Err(AskError::Status { at, status }),
+        Ok(json) => Ok((status, json)),
+        Err(_) if status.is_success() => Err(ProviderRequestError::InvalidResponse(at)),
+        Err(_) => Err(ProviderRequestError::Status { at, status }),
     }
 }
 
 /// Like [`send`], but fails unless the status is 200.
-pub(super) async fn fetch(config: &OidcConfig, question: Question<'_>) -> Result<Value, AskError> {
-    let at = plain(question.address);
-    match ask(config, question).await? {
-        (StatusCode::OK, said) => Ok(said),
-        (status, _) => Err(AskError::Status { at, status }),
+pub(super) async fn fetch_json(
+    config: &OidcConfig,
+    provider_request: ProviderRequest<'_>,
+) -> Result<Value, ProviderRequestError> {
+    let at = sanitize(provider_request.url);
+    match send(config, provider_request).await? {
+        (StatusCode::OK, json) => Ok(json),
+        (status, _) => Err(ProviderRequestError::Status { at, status }),
     }
 }
 
 /// Makes untrusted text safe to display: one line of limited length, without control characters.
-pub(super) fn plain(text: &str) -> String {
+pub(super) fn sanitize(text: &str) -> String {
     let words = text.split_whitespace().collect::<Vec<_>>().join(" ");
-    words.chars().filter(|letter| !letter.is_control()).take(TOLD_MAX).collect()
+    words.chars().filter(|c| !c.is_control()).take(MAX_MESSAGE_CHARS).collect()
 }

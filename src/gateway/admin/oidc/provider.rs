@@ -14,40 +14,40 @@ use tokio::{sync::Mutex, time::timeout};
 use tracing::warn;
 use warren_gateway_config::config::OidcConfig;
 use warren_identity::{
-    IdTokenError, LoginKeys,
-    id_token::{Claims, Expected},
+    IdTokenError, Jwks,
+    id_token::{Claims, ExpectedClaims},
 };
 
 use super::{
-    attempt::Attempt,
+    attempt::SignInAttempt,
     claims,
-    error::LoginError,
-    http::{Question, ask, fetch},
+    error::SignInError,
+    http::{ProviderRequest, fetch_json, send},
 };
 
 /// Deadline for all requests to the provider that one browser request causes.
-const ANSWERS_WITHIN: Duration = Duration::from_secs(9);
+const PROVIDER_TIMEOUT: Duration = Duration::from_secs(9);
 /// How long the discovery document and the signing keys are cached.
-const KNOWN_FOR: Duration = Duration::from_secs(3_600);
+const METADATA_TTL: Duration = Duration::from_secs(3_600);
 /// Minimum interval between refreshes that an unknown key ID triggers.
-const KEYS_AFTER: Duration = Duration::from_secs(10);
+const MIN_KEY_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
-pub(super) struct Provider {
+pub(super) struct OidcClient {
     pub(super) config: OidcConfig,
-    known: Mutex<Option<Arc<Known>>>,
+    metadata: Mutex<Option<Arc<ProviderMetadata>>>,
 }
 
 #[derive(Debug)]
-struct Known {
-    at: Instant,
-    endpoints: Endpoints,
-    keys: LoginKeys,
+struct ProviderMetadata {
+    fetched_at: Instant,
+    endpoints: DiscoveryDocument,
+    keys: Jwks,
 }
 
 /// The fields of the discovery document that Warren uses (OpenID Connect Discovery 1.0, section 3).
 #[derive(Debug, Deserialize)]
-struct Endpoints {
+struct DiscoveryDocument {
     issuer: String,
     authorization_endpoint: String,
     token_endpoint: String,
@@ -57,127 +57,138 @@ struct Endpoints {
     token_endpoint_auth_methods_supported: Vec<String>,
 }
 
-impl Provider {
+impl OidcClient {
     pub(super) fn new(config: OidcConfig) -> Self {
-        Self { config, known: Mutex::default() }
+        Self { config, metadata: Mutex::default() }
     }
 
     /// Checks that the client secret is readable and that discovery succeeds.
-    pub(super) async fn try_out(&self) -> Result<(), LoginError> {
-        self.secret().await?;
-        self.within(self.known(KNOWN_FOR)).await.map(drop)
+    pub(super) async fn check_config(&self) -> Result<(), SignInError> {
+        self.read_client_secret().await?;
+        self.with_timeout(self.metadata(METADATA_TTL)).await.map(drop)
     }
 
     /// Builds the URL of the authorization request (OpenID Connect Core 1.0, section 3.1.2.1).
-    pub(super) async fn address(&self, attempt: &Attempt, return_to: &str) -> Result<String, LoginError> {
-        let known = self.within(self.known(KNOWN_FOR)).await?;
-        let at = &known.endpoints.authorization_endpoint;
+    pub(super) async fn authorization_url(
+        &self,
+        attempt: &SignInAttempt,
+        redirect_uri: &str,
+    ) -> Result<String, SignInError> {
+        let metadata = self.with_timeout(self.metadata(METADATA_TTL)).await?;
+        let endpoint = &metadata.endpoints.authorization_endpoint;
         let mut query = Serializer::new(String::new());
         query
             .append_pair("response_type", "code")
             .append_pair("client_id", &self.config.client_id)
-            .append_pair("redirect_uri", return_to)
+            .append_pair("redirect_uri", redirect_uri)
             .append_pair("scope", &format!("openid {}", self.config.scopes.join(" ")))
             .append_pair("state", &attempt.state())
             .append_pair("nonce", &attempt.nonce())
-            .append_pair("code_challenge", &attempt.challenge())
+            .append_pair("code_challenge", &attempt.pkce_challenge())
             .append_pair("code_challenge_method", "S256");
-        Ok(format!("{at}{}{}", if at.contains('?') { '&' } else { '?' }, query.finish()))
+        Ok(format!("{endpoint}{}{}", if endpoint.contains('?') { '&' } else { '?' }, query.finish()))
     }
 
     /// Exchanges `code` for an ID token, verifies it and returns the user's claims.
-    pub(super) async fn claims(
+    pub(super) async fn fetch_claims(
         &self,
         code: &str,
-        attempt: &Attempt,
-        return_to: &str,
-    ) -> Result<Claims, LoginError> {
-        self.within(async {
-            let known = self.known(KNOWN_FOR).await?;
-            let tokens = self.redeem(&known.endpoints, code, attempt, return_to).await?;
+        attempt: &SignInAttempt,
+        redirect_uri: &str,
+    ) -> Result<Claims, SignInError> {
+        self.with_timeout(async {
+            let metadata = self.metadata(METADATA_TTL).await?;
+            let tokens = self.exchange_code(&metadata.endpoints, code, attempt, redirect_uri).await?;
             let id_token = tokens["id_token"].as_str().ok_or(IdTokenError::Malformed)?;
             let nonce = attempt.nonce();
-            let expected =
-                Expected { issuer: &self.config.issuer, client_id: &self.config.client_id, nonce: &nonce };
-            let mut checked = known.keys.check(id_token, expected, SystemTime::now());
+            let expected = ExpectedClaims {
+                issuer: &self.config.issuer,
+                client_id: &self.config.client_id,
+                nonce: &nonce,
+            };
+            let mut checked = metadata.keys.validate(id_token, expected, SystemTime::now());
             if checked == Err(IdTokenError::UnknownKey) {
-                let known = self.known(KEYS_AFTER).await?;
-                checked = known.keys.check(id_token, expected, SystemTime::now());
+                let metadata = self.metadata(MIN_KEY_REFRESH_INTERVAL).await?;
+                checked = metadata.keys.validate(id_token, expected, SystemTime::now());
             }
-            Ok(self.complete(&known.endpoints, checked?, &tokens).await)
+            Ok(self.add_userinfo_claims(&metadata.endpoints, checked?, &tokens).await)
         })
         .await
     }
 
-    async fn within<T>(&self, work: impl Future<Output = Result<T, LoginError>>) -> Result<T, LoginError> {
-        timeout(ANSWERS_WITHIN, work).await.unwrap_or(Err(LoginError::Late))
+    async fn with_timeout<T>(
+        &self,
+        future: impl Future<Output = Result<T, SignInError>>,
+    ) -> Result<T, SignInError> {
+        timeout(PROVIDER_TIMEOUT, future).await.unwrap_or(Err(SignInError::Timeout))
     }
 
     /// Returns the provider's metadata, fetching it if the cached copy is older than `max_age`.
-    async fn known(&self, age: Duration) -> Result<Arc<Known>, LoginError> {
-        let mut known = self.known.lock().await;
-        if let Some(known) = known.as_ref().filter(|known| known.at.elapsed() < age) {
-            return Ok(known.clone());
+    async fn metadata(&self, max_age: Duration) -> Result<Arc<ProviderMetadata>, SignInError> {
+        let mut metadata = self.metadata.lock().await;
+        if let Some(metadata) = metadata.as_ref().filter(|metadata| metadata.fetched_at.elapsed() < max_age) {
+            return Ok(metadata.clone());
         }
         let issuer = &self.config.issuer;
-        let address = format!("{}/.well-known/openid-configuration", issuer.trim_end_matches('/'));
-        let said = fetch(&self.config, Question::get(&address)).await?;
-        let endpoints = Endpoints::deserialize(said).map_err(|_| LoginError::NoLogin)?;
+        let url = format!("{}/.well-known/openid-configuration", issuer.trim_end_matches('/'));
+        let json = fetch_json(&self.config, ProviderRequest::get(&url)).await?;
+        let endpoints = DiscoveryDocument::deserialize(json).map_err(|_| SignInError::InvalidDiscovery)?;
         if endpoints.issuer != *issuer {
-            return Err(LoginError::OtherIssuer(super::http::plain(&endpoints.issuer)));
+            return Err(SignInError::IssuerMismatch(super::http::sanitize(&endpoints.issuer)));
         }
         if !endpoints.authorization_endpoint.starts_with("https://") {
-            return Err(LoginError::NoLogin);
+            return Err(SignInError::InvalidDiscovery);
         }
-        let keys = LoginKeys::read(&fetch(&self.config, Question::get(&endpoints.jwks_uri)).await?);
-        let fresh = Arc::new(Known { at: Instant::now(), endpoints, keys });
-        *known = Some(fresh.clone());
+        let keys =
+            Jwks::from_json(&fetch_json(&self.config, ProviderRequest::get(&endpoints.jwks_uri)).await?);
+        let fresh = Arc::new(ProviderMetadata { fetched_at: Instant::now(), endpoints, keys });
+        *metadata = Some(fresh.clone());
         Ok(fresh)
     }
 
     /// Sends the token request (RFC 6749, section 4.1.3).
-    async fn redeem(
+    async fn exchange_code(
         &self,
-        endpoints: &Endpoints,
+        endpoints: &DiscoveryDocument,
         code: &str,
-        attempt: &Attempt,
-        return_to: &str,
-    ) -> Result<Value, LoginError> {
-        let secret = self.secret().await?;
-        let question = self.question(endpoints, secret.as_deref(), code, attempt, return_to);
-        let (status, said) = ask(&self.config, question).await?;
+        attempt: &SignInAttempt,
+        redirect_uri: &str,
+    ) -> Result<Value, SignInError> {
+        let secret = self.read_client_secret().await?;
+        let request = self.build_token_request(endpoints, secret.as_deref(), code, attempt, redirect_uri);
+        let (status, json) = send(&self.config, request).await?;
         if status == StatusCode::OK {
-            return Ok(said);
+            return Ok(json);
         }
-        let text = |name: &str| said[name].as_str().unwrap_or_default().to_owned();
+        let text = |name: &str| json[name].as_str().unwrap_or_default().to_owned();
         Err(match text("error") {
-            error if error.is_empty() => LoginError::Refused(status.to_string()),
-            error => LoginError::refused(&error, &text("error_description")),
+            error if error.is_empty() => SignInError::Provider(status.to_string()),
+            error => SignInError::from_oauth_error(&error, &text("error_description")),
         })
     }
 
-    fn question<'a>(
+    fn build_token_request<'a>(
         &self,
-        endpoints: &'a Endpoints,
+        endpoints: &'a DiscoveryDocument,
         secret: Option<&str>,
         code: &str,
-        attempt: &Attempt,
-        return_to: &str,
-    ) -> Question<'a> {
+        attempt: &SignInAttempt,
+        redirect_uri: &str,
+    ) -> ProviderRequest<'a> {
         let client_id = &self.config.client_id;
         let mut form = Serializer::new(String::new());
         form.append_pair("grant_type", "authorization_code")
             .append_pair("code", code)
-            .append_pair("redirect_uri", return_to)
-            .append_pair("code_verifier", &attempt.verifier());
+            .append_pair("redirect_uri", redirect_uri)
+            .append_pair("code_verifier", &attempt.pkce_verifier());
         let methods = &endpoints.token_endpoint_auth_methods_supported;
-        let in_head = methods.is_empty() || methods.iter().any(|one| one == "client_secret_basic");
+        let use_basic_auth = methods.is_empty() || methods.iter().any(|one| one == "client_secret_basic");
         let mut authorization = None;
         match secret {
-            Some(secret) if in_head => {
-                let part = |text: &str| byte_serialize(text.as_bytes()).collect::<String>();
-                let both = format!("{}:{}", part(client_id), part(secret));
-                authorization = Some(format!("Basic {}", STANDARD.encode(both)));
+            Some(secret) if use_basic_auth => {
+                let encode = |text: &str| byte_serialize(text.as_bytes()).collect::<String>();
+                let credentials = format!("{}:{}", encode(client_id), encode(secret));
+                authorization = Some(format!("Basic {}", STANDARD.encode(credentials)));
             }
             Some(secret) => {
                 form.append_pair("client_id", client_id).append_pair("client_secret", secret);
@@ -186,23 +197,28 @@ impl Provider {
                 form.append_pair("client_id", client_id);
             }
         }
-        Question { address: &endpoints.token_endpoint, form: Some(form.finish()), authorization }
+        ProviderRequest { url: &endpoints.token_endpoint, form: Some(form.finish()), authorization }
     }
 
     /// Adds claims from the userinfo endpoint, since some providers omit names and groups from the ID token.
-    async fn complete(&self, endpoints: &Endpoints, mut claims: Claims, tokens: &Value) -> Claims {
+    async fn add_userinfo_claims(
+        &self,
+        endpoints: &DiscoveryDocument,
+        mut claims: Claims,
+        tokens: &Value,
+    ) -> Claims {
         let has_names = ["email", "preferred_username"].iter().any(|name| claims.contains_key(*name));
-        let has_all = self.config.roles.iter().all(|rule| claims::find(&claims, &rule.claim).is_some());
-        let (Some(address), Some(token)) = (&endpoints.userinfo_endpoint, tokens["access_token"].as_str())
-        else {
+        let has_all = self.config.roles.iter().all(|rule| claims::find_claim(&claims, &rule.claim).is_some());
+        let (Some(url), Some(token)) = (&endpoints.userinfo_endpoint, tokens["access_token"].as_str()) else {
             return claims;
         };
         if has_names && has_all {
             return claims;
         }
-        let question = Question { authorization: Some(format!("Bearer {token}")), ..Question::get(address) };
-        let more = match fetch(&self.config, question).await {
-            Ok(Value::Object(more)) => more,
+        let request =
+            ProviderRequest { authorization: Some(format!("Bearer {token}")), ..ProviderRequest::get(url) };
+        let userinfo = match fetch_json(&self.config, request).await {
+            Ok(Value::Object(userinfo)) => userinfo,
             Ok(_) => return claims,
             Err(error) => {
                 warn!(%error, "OIDC userinfo request failed, so only the claims in the ID token are used");
@@ -210,16 +226,16 @@ impl Provider {
             }
         };
         // The response must describe the same user (OpenID Connect Core 1.0, section 5.3.2).
-        if more.get("sub") == claims.get("sub") {
-            claims::merge(&mut claims, more);
+        if userinfo.get("sub") == claims.get("sub") {
+            claims::merge_userinfo(&mut claims, userinfo);
         }
         claims
     }
 
-    async fn secret(&self) -> Result<Option<String>, LoginError> {
+    async fn read_client_secret(&self) -> Result<Option<String>, SignInError> {
         let Some(path) = &self.config.client_secret_file else { return Ok(None) };
-        let read = tokio::fs::read_to_string(path).await.map_err(|_| LoginError::SecretFile)?;
-        Ok(Some(read.trim().to_owned()))
+        let content = tokio::fs::read_to_string(path).await.map_err(|_| SignInError::SecretFile)?;
+        Ok(Some(content.trim().to_owned()))
     }
 }
 
@@ -230,24 +246,29 @@ mod tests {
     use super::{super::tests::test_config, *};
 
     #[test]
-    fn the_secret_goes_where_the_login_takes_it() {
-        let asked = |secret, methods: &[&str]| {
+    fn client_secret_uses_supported_auth_method() {
+        let build = |secret, methods: &[&str]| {
             let endpoints = json!({
                 "issuer": "", "authorization_endpoint": "", "token_endpoint": "", "jwks_uri": "",
                 "token_endpoint_auth_methods_supported": methods,
             });
-            let endpoints = Endpoints::deserialize(endpoints).unwrap();
-            let question =
-                Provider::new(test_config()).question(&endpoints, secret, "c", &Attempt::new(), "https://a");
-            (question.form.unwrap(), question.authorization)
+            let endpoints = DiscoveryDocument::deserialize(endpoints).unwrap();
+            let request = OidcClient::new(test_config()).build_token_request(
+                &endpoints,
+                secret,
+                "c",
+                &SignInAttempt::new(),
+                "https://a",
+            );
+            (request.form.unwrap(), request.authorization)
         };
-        let (form, head) = asked(Some("a&b"), &["client_secret_post", "client_secret_basic"]);
-        assert_eq!(head, Some(format!("Basic {}", STANDARD.encode("warren:a%26b"))));
+        let (form, header) = build(Some("a&b"), &["client_secret_post", "client_secret_basic"]);
+        assert_eq!(header, Some(format!("Basic {}", STANDARD.encode("warren:a%26b"))));
         assert!(!form.contains("a%26b") && form.contains("&code_verifier="), "{form}");
-        assert_eq!(asked(Some("a&b"), &[]).1, head);
-        let (form, head) = asked(Some("a&b"), &["client_secret_post"]);
-        assert!(form.ends_with("&client_id=warren&client_secret=a%26b") && head.is_none(), "{form}");
-        let (form, head) = asked(None, &["client_secret_basic", "none"]);
-        assert!(form.ends_with("&client_id=warren") && head.is_none(), "{form}");
+        assert_eq!(build(Some("a&b"), &[]).1, header);
+        let (form, header) = build(Some("a&b"), &["client_secret_post"]);
+        assert!(form.ends_with("&client_id=warren&client_secret=a%26b") && header.is_none(), "{form}");
+        let (form, header) = build(None, &["client_secret_basic", "none"]);
+        assert!(form.ends_with("&client_id=warren") && header.is_none(), "{form}");
     }
 }

@@ -10,7 +10,7 @@ use warren_gateway_config::config::GatewayConfig;
 use warren_identity::IdentityError;
 
 use super::*;
-use crate::{Context, tests::world::World};
+use crate::{AdminContext, tests::gateway::TestGateway};
 
 pub(super) fn test_config() -> OidcConfig {
     OidcConfig {
@@ -26,23 +26,23 @@ pub(super) fn test_config() -> OidcConfig {
 
 #[tokio::test]
 async fn invalid_codes_do_not_stop_exchanges_from_the_same_address() {
-    let world = World::new().await;
+    let gateway = TestGateway::new().await;
     // Nothing listens at the issuer, so every exchange that is attempted ends with status 502.
     let config = GatewayConfig {
         oidc: Some(OidcConfig { issuer: "https://127.0.0.1:1".into(), ..test_config() }),
         public_url: Some("https://gateway.example".parse().unwrap()),
-        ..GatewayConfig::clone(&world.context.config)
+        ..GatewayConfig::clone(&gateway.context.config)
     };
-    let router = router(&Door::new(Context { config: Arc::new(config), ..world.context.clone() }));
+    let router = router(&ApiState::new(AdminContext { config: Arc::new(config), ..gateway.context.clone() }));
     let callbacks = (1..=60).map(|port| {
-        let attempt = Attempt::new();
-        let requester = Requester {
+        let attempt = SignInAttempt::new();
+        let requester = ClientInfo {
             address: ([192, 0, 2, 1], port).into(),
             identity: Err(IdentityError::NoCertificate),
-            standing: Default::default(),
+            auth_state: Default::default(),
         };
         let request = Request::get(format!("{END}?code=guess&state={}", attempt.state()))
-            .header(COOKIE, attempt.cookie())
+            .header(COOKIE, attempt.set_cookie_value())
             .extension(requester);
         router.clone().oneshot(request.body(Body::empty()).unwrap())
     });

@@ -23,37 +23,37 @@ use tokio::time::timeout;
 use tracing::debug;
 use warren_api::v1::{Agent, Group, GroupState, ListAgentsResponse, ListGroupsResponse};
 use warren_core::id::{GatewayId, GroupId};
-use warren_proxy::neighbours::Neighbour;
+use warren_proxy::peering::PeerGateway;
 use warren_store::GatewayRecord;
 
-use super::forward::{self, Asked};
+use super::forward::{self, FanoutContext};
 use crate::{
-    api::Api,
+    api::ScopedApi,
     error::Problem,
-    framing::{ANSWER_BYTES_MAX, FRAME_HEAD, encode_frame},
+    framing::{FRAME_HEADER_BYTES, MAX_RESPONSE_BYTES, encode_frame},
 };
 
 /// How long a request waits for peer gateways.
-const WITHIN: Duration = Duration::from_secs(3);
+const FANOUT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The peer gateways that returned no result, with the cause for each.
-pub(crate) type Missing = BTreeMap<GatewayId, Untold>;
+pub(crate) type PeerFailures = BTreeMap<GatewayId, PeerFailure>;
 
 /// Why a peer gateway returned no result.
 #[derive(Debug)]
-pub(crate) struct Untold {
+pub(crate) struct PeerFailure {
     /// The reason code, if the peer rejected the request.
     pub(crate) reason: Option<String>,
     /// A human-readable description.
-    pub(crate) why: String,
+    pub(crate) message: String,
 }
 
-impl Untold {
-    pub(crate) fn new(why: impl Into<String>) -> Self {
-        Self { reason: None, why: why.into() }
+impl PeerFailure {
+    pub(crate) fn new(message: impl Into<String>) -> Self {
+        Self { reason: None, message: message.into() }
     }
 
-    fn no_tunnel() -> Self {
+    fn not_connected() -> Self {
         Self::new("not connected")
     }
 
@@ -63,17 +63,17 @@ impl Untold {
 }
 
 /// A list response whose entries can be replaced group by group.
-pub(crate) trait List: Message + Default {
-    type Entry;
+pub(crate) trait MergeableList: Message + Default {
+    type Item;
 
-    fn entries(&mut self) -> &mut Vec<Self::Entry>;
-    fn group(entry: &Self::Entry) -> &str;
+    fn entries(&mut self) -> &mut Vec<Self::Item>;
+    fn group(entry: &Self::Item) -> &str;
     /// Whether the entry shows that its gateway has a tunnel to the group.
-    fn is_seen(entry: &Self::Entry) -> bool;
+    fn is_connected(entry: &Self::Item) -> bool;
 }
 
-impl List for ListGroupsResponse {
-    type Entry = Group;
+impl MergeableList for ListGroupsResponse {
+    type Item = Group;
 
     fn entries(&mut self) -> &mut Vec<Group> {
         &mut self.groups
@@ -83,13 +83,13 @@ impl List for ListGroupsResponse {
         &entry.id
     }
 
-    fn is_seen(entry: &Group) -> bool {
+    fn is_connected(entry: &Group) -> bool {
         entry.state() != GroupState::Down
     }
 }
 
-impl List for ListAgentsResponse {
-    type Entry = Agent;
+impl MergeableList for ListAgentsResponse {
+    type Item = Agent;
 
     fn entries(&mut self) -> &mut Vec<Agent> {
         &mut self.agents
@@ -99,133 +99,138 @@ impl List for ListAgentsResponse {
         &entry.group
     }
 
-    fn is_seen(entry: &Agent) -> bool {
+    fn is_connected(entry: &Agent) -> bool {
         entry.tunnels > 0
     }
 }
 
-impl Api {
+impl ScopedApi {
     /// Replaces the entries of the `remote_groups` in `list` with those from peer gateways that have a tunnel
     /// to them.
-    pub(crate) async fn complete<M: Message, L: List>(
+    pub(crate) async fn fill_from_peers<M: Message, L: MergeableList>(
         &self,
-        asked: Option<Asked>,
+        fanout: Option<FanoutContext>,
         request: &M,
-        mut unseen: BTreeSet<String>,
+        mut remote_groups: BTreeSet<String>,
         list: &mut L,
     ) {
-        let Some(asked) = asked.filter(|_| !unseen.is_empty()) else { return };
-        let others = self.context.neighbours.all();
-        self.ask(&asked, request, others, |_, answer| take_over(list, answer, &mut unseen)).await;
+        let Some(fanout) = fanout.filter(|_| !remote_groups.is_empty()) else { return };
+        let peers = self.context.peers.available();
+        self.query_peers(&fanout, request, peers, |_, response| {
+            merge_remote_groups(list, response, &mut remote_groups)
+        })
+        .await;
     }
 
     /// Sends `request` to every peer gateway and passes each response to `on_response`. Returns the peers
     /// that failed.
-    pub(crate) async fn ask_every<M: Message, A: Message + Default>(
+    pub(crate) async fn query_all_peers<M: Message, A: Message + Default>(
         &self,
-        asked: &Asked,
+        fanout: &FanoutContext,
         request: &M,
-        hear: impl FnMut(GatewayId, A),
-    ) -> Result<Missing, Problem> {
-        let records = self.records.gateways().await?.into_iter();
-        let serving = records.filter(GatewayRecord::is_alive).map(|record| record.id);
-        let mut missing: Missing =
-            serving.filter(|id| *id != self.context.gateway).map(|id| (id, Untold::no_tunnel())).collect();
-        let others = self.context.neighbours.hearing();
-        missing.retain(|id, _| others.iter().all(|other| other.gateway != *id));
-        missing.extend(self.ask(asked, request, others, hear).await);
-        Ok(missing)
+        on_response: impl FnMut(GatewayId, A),
+    ) -> Result<PeerFailures, Problem> {
+        let records = self.store.gateways().await?.into_iter();
+        let alive = records.filter(GatewayRecord::is_alive).map(|record| record.id);
+        let mut failures: PeerFailures = alive
+            .filter(|id| *id != self.context.gateway)
+            .map(|id| (id, PeerFailure::not_connected()))
+            .collect();
+        let peers = self.context.peers.reachable();
+        failures.retain(|id, _| peers.iter().all(|other| other.gateway != *id));
+        failures.extend(self.query_peers(fanout, request, peers, on_response).await);
+        Ok(failures)
     }
 
     /// Like [`Self::query_all_peers`], for one gateway.
-    pub(crate) async fn ask_one<M: Message, A: Message + Default>(
+    pub(crate) async fn query_peer<M: Message, A: Message + Default>(
         &self,
-        asked: &Asked,
+        fanout: &FanoutContext,
         request: &M,
         gateway: GatewayId,
-        hear: impl FnMut(GatewayId, A),
-    ) -> Missing {
-        let mut others = self.context.neighbours.hearing();
-        others.retain(|other| other.gateway == gateway);
-        if others.is_empty() {
-            return Missing::from([(gateway, Untold::no_tunnel())]);
+        on_response: impl FnMut(GatewayId, A),
+    ) -> PeerFailures {
+        let mut peers = self.context.peers.reachable();
+        peers.retain(|other| other.gateway == gateway);
+        if peers.is_empty() {
+            return PeerFailures::from([(gateway, PeerFailure::not_connected())]);
         }
-        self.ask(asked, request, others, hear).await
+        self.query_peers(fanout, request, peers, on_response).await
     }
 
-    async fn ask<M: Message, A: Message + Default>(
+    async fn query_peers<M: Message, A: Message + Default>(
         &self,
-        Asked(head): &Asked,
+        FanoutContext(head): &FanoutContext,
         request: &M,
-        others: Vec<Neighbour>,
-        mut hear: impl FnMut(GatewayId, A),
-    ) -> Missing {
-        let Ok(_turn) = timeout(WITHIN, self.context.neighbours.wide()).await else {
-            return others.into_iter().map(|other| (other.gateway, Untold::busy())).collect();
+        peers: Vec<PeerGateway>,
+        mut on_response: impl FnMut(GatewayId, A),
+    ) -> PeerFailures {
+        let Ok(_permit) = timeout(FANOUT_TIMEOUT, self.context.peers.acquire_fanout_permit()).await else {
+            return peers.into_iter().map(|other| (other.gateway, PeerFailure::busy())).collect();
         };
         let body = encode_frame(request);
-        let mut answers: FuturesUnordered<_> =
-            others.into_iter().map(|other| ask(other, head, body.clone())).collect();
-        let mut missing = Missing::new();
-        while let Some((gateway, answer)) = answers.next().await {
-            match answer {
-                Ok(answer) => hear(gateway, answer),
-                Err(untold) => {
-                    debug!(%gateway, error = untold.why, "request to peer gateway failed");
-                    missing.insert(gateway, untold);
+        let mut responses: FuturesUnordered<_> =
+            peers.into_iter().map(|other| fetch_from_peer(other, head, body.clone())).collect();
+        let mut failures = PeerFailures::new();
+        while let Some((gateway, response)) = responses.next().await {
+            match response {
+                Ok(response) => on_response(gateway, response),
+                Err(failure) => {
+                    debug!(%gateway, error = failure.message, "request to peer gateway failed");
+                    failures.insert(gateway, failure);
                 }
             }
         }
-        missing
+        failures
     }
 
     /// Whether none of the group's agents is connected to this gateway.
-    pub(crate) fn is_unseen(&self, group: GroupId) -> bool {
+    pub(crate) fn is_remote_group(&self, group: GroupId) -> bool {
         !self.context.registry.has_tunnels(group)
     }
 }
 
 /// Replaces the entries of each group in `remote_groups` that `other` has a tunnel to, keeping the list's
 /// order. Removes those groups from the set.
-fn take_over<L: List>(list: &mut L, mut other: L, unseen: &mut BTreeSet<String>) {
-    let mut theirs = BTreeMap::<String, Vec<L::Entry>>::new();
+fn merge_remote_groups<L: MergeableList>(list: &mut L, mut other: L, remote_groups: &mut BTreeSet<String>) {
+    let mut remote = BTreeMap::<String, Vec<L::Item>>::new();
     for entry in std::mem::take(other.entries()) {
-        theirs.entry(L::group(&entry).to_owned()).or_default().push(entry);
+        remote.entry(L::group(&entry).to_owned()).or_default().push(entry);
     }
-    theirs.retain(|group, entries| unseen.contains(group) && entries.iter().any(L::is_seen));
-    unseen.retain(|group| !theirs.contains_key(group));
-    let taken: BTreeSet<_> = theirs.keys().cloned().collect();
+    remote.retain(|group, entries| remote_groups.contains(group) && entries.iter().any(L::is_connected));
+    remote_groups.retain(|group| !remote.contains_key(group));
+    let replaced: BTreeSet<_> = remote.keys().cloned().collect();
     for entry in std::mem::take(list.entries()) {
-        match theirs.remove(L::group(&entry)) {
-            Some(better) => list.entries().extend(better),
-            None if taken.contains(L::group(&entry)) => {}
+        match remote.remove(L::group(&entry)) {
+            Some(replacement) => list.entries().extend(replacement),
+            None if replaced.contains(L::group(&entry)) => {}
             None => list.entries().push(entry),
         }
     }
 }
 
-async fn ask<A: Message + Default>(
-    other: Neighbour,
+async fn fetch_from_peer<A: Message + Default>(
+    other: PeerGateway,
     head: &Parts,
     body: Bytes,
-) -> (GatewayId, Result<A, Untold>) {
-    let answer = async {
-        let answer = forward::ask(&other.tunnel, head, body).await;
-        read(answer.map_err(|error| Untold::new(error.to_string()))?).await
+) -> (GatewayId, Result<A, PeerFailure>) {
+    let response = async {
+        let response = forward::send_to_peer(&other.tunnel, head, body).await;
+        decode_response(response.map_err(|error| PeerFailure::new(error.to_string()))?).await
     };
-    let slow = |_| Err(Untold::new(format!("no response within {}s", WITHIN.as_secs())));
-    (other.gateway, timeout(WITHIN, answer).await.unwrap_or_else(slow))
+    let timed_out = |_| Err(PeerFailure::new(format!("no response within {}s", FANOUT_TIMEOUT.as_secs())));
+    (other.gateway, timeout(FANOUT_TIMEOUT, response).await.unwrap_or_else(timed_out))
 }
 
-async fn read<A: Message + Default>(answer: Response) -> Result<A, Untold> {
-    let reason = forward::reason_of(&answer).map(str::to_owned);
-    let unfit = |error: &dyn std::error::Error| Untold::new(error.to_string());
-    let body = to_bytes(answer.into_body(), ANSWER_BYTES_MAX).await.map_err(|error| unfit(&error))?;
-    let Some(message) = body.get(FRAME_HEAD..) else {
-        let why = format!("request rejected ({})", reason.as_deref().unwrap_or("no reason given"));
-        return Err(Untold { reason, why });
+async fn decode_response<A: Message + Default>(response: Response) -> Result<A, PeerFailure> {
+    let reason = forward::reason_code(&response).map(str::to_owned);
+    let invalid = |error: &dyn std::error::Error| PeerFailure::new(error.to_string());
+    let body = to_bytes(response.into_body(), MAX_RESPONSE_BYTES).await.map_err(|error| invalid(&error))?;
+    let Some(message) = body.get(FRAME_HEADER_BYTES..) else {
+        let cause = format!("request rejected ({})", reason.as_deref().unwrap_or("no reason given"));
+        return Err(PeerFailure { reason, message: cause });
     };
-    A::decode(message).map_err(|error| unfit(&error))
+    A::decode(message).map_err(|error| invalid(&error))
 }
 
 #[cfg(test)]
@@ -237,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn only_groups_that_others_see_are_taken_over() {
+    fn merge_replaces_only_groups_connected_to_peer() {
         let mut list = ListAgentsResponse {
             agents: vec![
                 agent("a", "here", 1),
@@ -256,11 +261,11 @@ mod tests {
             ],
             ..Default::default()
         };
-        let mut unseen = BTreeSet::from(["b".to_owned(), "c".to_owned()]);
-        take_over(&mut list, other, &mut unseen);
+        let mut remote_groups = BTreeSet::from(["b".to_owned(), "c".to_owned()]);
+        merge_remote_groups(&mut list, other, &mut remote_groups);
         let expected =
             [agent("a", "here", 1), agent("b", "one", 2), agent("b", "new", 0), agent("c", "no", 0)];
         assert_eq!(list.agents, expected);
-        assert_eq!(unseen, BTreeSet::from(["c".to_owned()]));
+        assert_eq!(remote_groups, BTreeSet::from(["c".to_owned()]));
     }
 }

@@ -32,117 +32,123 @@ use tracing::{debug, info};
 use warren_api::v1::{GetAgentRequest, GetGroupStatusRequest};
 use warren_core::id::{AgentId, GatewayId, GroupId};
 use warren_proxy::{
-    neighbours::Neighbour,
-    requester::{REASON, Requester},
+    client_info::{ClientInfo, REASON_HEADER},
+    peering::PeerGateway,
 };
-use warren_tunnel::{Handle, OpenRequest};
+use warren_tunnel::{OpenRequest, TunnelHandle};
 
 use crate::{
-    api::Api,
+    api::ScopedApi,
     auth::{self, Actor},
-    error::{NO_MEMBER, Problem},
-    framing::{ANSWER_BYTES_MAX, FRAME_HEAD, REQUEST_BYTES_MAX, unreadable_body},
-    methods::{self, Subject},
-    state::Door,
+    error::{NO_AGENT_AVAILABLE, Problem},
+    framing::{FRAME_HEADER_BYTES, MAX_REQUEST_BYTES, MAX_RESPONSE_BYTES, unreadable_body_error},
+    methods::{self, RoutingTarget},
+    state::ApiState,
 };
 
 /// Marks a request that a peer gateway has forwarded.
-const PASSED_ON: HeaderName = HeaderName::from_static("warren-forwarded");
+const FORWARDED_HEADER: HeaderName = HeaderName::from_static("warren-forwarded");
 /// Timeout for opening a connection to a peer gateway.
-const REACH_WITHIN: Duration = Duration::from_secs(3);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for a peer gateway's response. It exceeds the timeout of any proposal.
-const ANSWER_WITHIN: Duration = Duration::from_secs(12);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// A request extension with the headers needed to repeat the request on peer gateways. It is absent if there
 /// are no peers or a peer sent the request.
 #[derive(Clone)]
-pub(crate) struct Asked(pub(crate) Parts);
+pub(crate) struct FanoutContext(pub(crate) Parts);
 
-impl Asked {
+impl FanoutContext {
     /// Returns `None` if the request is not to be sent to peer gateways.
-    pub(crate) fn of<M>(request: &tonic::Request<M>) -> Option<Self> {
+    pub(crate) fn from_request<M>(request: &tonic::Request<M>) -> Option<Self> {
         request.extensions().get().cloned()
     }
 }
 
 /// Why a forwarded request got no response.
-pub(crate) enum Unanswered {
+pub(crate) enum ForwardError {
     /// The request was not sent.
-    Unreached(String),
+    NotSent(String),
     /// The request was sent, and the peer may still carry it out.
-    Lost(String),
+    NoResponse(String),
 }
 
 /// Middleware that passes a request to the local services or forwards it to a peer gateway.
-pub(crate) async fn pass_on(State(door): State<Door>, mut request: Request, next: Next) -> Response {
-    let neighbours = door.context.neighbours.clone();
-    let is_passed_on = request.headers().contains_key(PASSED_ON);
+pub(crate) async fn forward_middleware(
+    State(door): State<ApiState>,
+    mut request: Request,
+    next: Next,
+) -> Response {
+    let peers = door.context.peers.clone();
+    let is_forwarded = request.headers().contains_key(FORWARDED_HEADER);
     // Enrollment methods are not in the table.
-    let Some(verb) = methods::find(auth::method_of(request.uri())) else { return next.run(request).await };
-    if verb.is_wide && !is_passed_on && !neighbours.is_alone() {
+    let Some(spec) = methods::find_spec(auth::method_name(request.uri())) else {
+        return next.run(request).await;
+    };
+    if spec.fans_out && !is_forwarded && !peers.is_standalone() {
         let (mut head, body) = request.into_parts();
-        let asked = Asked(head.clone());
-        head.extensions.insert(asked);
+        let fanout = FanoutContext(head.clone());
+        head.extensions.insert(fanout);
         request = Request::from_parts(head, body);
     }
-    let Some(subject) = verb.subject else { return next.run(request).await };
-    if neighbours.is_alone() && !is_passed_on {
+    let Some(target) = spec.target else { return next.run(request).await };
+    if peers.is_standalone() && !is_forwarded {
         return next.run(request).await;
     }
     let (head, body) = request.into_parts();
-    let Ok(body) = to_bytes(body, REQUEST_BYTES_MAX + FRAME_HEAD).await else {
-        return auth::failed(unreadable_body());
+    let Ok(body) = to_bytes(body, MAX_REQUEST_BYTES + FRAME_HEADER_BYTES).await else {
+        return auth::error_response(unreadable_body_error());
     };
-    let here = |head, body: Bytes| next.run(Request::from_parts(head, Body::from(body)));
+    let serve_locally = |head, body: Bytes| next.run(Request::from_parts(head, Body::from(body)));
     // If the target does not exist, the local service reports that.
     let actor = head.extensions.get::<Actor>().cloned();
-    let Some((group, agent)) = group_of(&door, actor, subject, &body).await else {
-        return here(head, body).await;
+    let Some((group, agent)) = resolve_target(&door, actor, target, &body).await else {
+        return serve_locally(head, body).await;
     };
     let registry = &door.context.registry;
-    let is_here = match agent {
-        Some(agent) if subject == Subject::AgentItself => registry.has_tunnel_of(group, agent),
+    let is_local = match agent {
+        Some(agent) if target == RoutingTarget::ConnectedAgent => registry.is_agent_connected(group, agent),
         _ => registry.has_tunnels(group),
     };
-    if is_here {
-        return here(head, body).await;
+    if is_local {
+        return serve_locally(head, body).await;
     }
-    if is_passed_on {
-        return auth::failed(no_member());
+    if is_forwarded {
+        return auth::error_response(no_agent_error());
     }
-    for Neighbour { gateway, tunnel, .. } in neighbours.choices(group) {
-        match ask(&tunnel, &head, body.clone()).await {
-            Ok(answer) if reason_of(&answer) == Some(NO_MEMBER) => {}
-            Ok(answer) => {
-                neighbours.took(group, gateway);
-                debug!(%group, %gateway, method = verb.method, "request forwarded to peer gateway");
-                return answer;
+    for PeerGateway { gateway, tunnel, .. } in peers.candidates_for(group) {
+        match send_to_peer(&tunnel, &head, body.clone()).await {
+            Ok(response) if reason_code(&response) == Some(NO_AGENT_AVAILABLE) => {}
+            Ok(response) => {
+                peers.set_preferred_peer(group, gateway);
+                debug!(%group, %gateway, method = spec.method, "request forwarded to peer gateway");
+                return response;
             }
-            Err(Unanswered::Unreached(why)) => {
-                debug!(%group, %gateway, error = why, "failed to reach peer gateway")
+            Err(ForwardError::NotSent(cause)) => {
+                debug!(%group, %gateway, error = cause, "failed to reach peer gateway")
             }
-            Err(Unanswered::Lost(why)) => {
-                info!(%group, %gateway, method = verb.method, error = why, "peer gateway did not respond to a forwarded request");
-                if verb.is_change {
-                    return auth::failed(lost(gateway, &why));
+            Err(ForwardError::NoResponse(cause)) => {
+                info!(%group, %gateway, method = spec.method, error = cause, "peer gateway did not respond to a forwarded request");
+                if spec.is_mutating {
+                    return auth::error_response(lost_response_error(gateway, &cause));
                 }
             }
         }
     }
-    here(head, body).await
+    serve_locally(head, body).await
 }
 
 /// Resolves the group that a request names, and its agent if it names one, within the user's scope.
-async fn group_of(
-    door: &Door,
+async fn resolve_target(
+    state: &ApiState,
     actor: Option<Actor>,
-    subject: Subject,
+    target: RoutingTarget,
     body: &[u8],
 ) -> Option<(GroupId, Option<AgentId>)> {
-    let api = Api::new(&door.context, &actor?);
-    let message = body.get(FRAME_HEAD..)?;
-    match subject {
-        Subject::Group => {
+    let api = ScopedApi::new(&state.context, &actor?);
+    let message = body.get(FRAME_HEADER_BYTES..)?;
+    match target {
+        RoutingTarget::Group => {
             let name = GetGroupStatusRequest::decode(message).ok()?.group;
             // A request without a group name covers all groups.
             if name.is_empty() {
@@ -151,7 +157,7 @@ async fn group_of(
                 api.find_group(&name).await.ok().map(|group| (group.id, None))
             }
         }
-        Subject::Agent | Subject::AgentItself => {
+        RoutingTarget::Agent | RoutingTarget::ConnectedAgent => {
             let name = GetAgentRequest::decode(message).ok()?.agent;
             api.find_agent(&name).await.ok().map(|agent| (agent.group, Some(agent.id)))
         }
@@ -159,41 +165,55 @@ async fn group_of(
 }
 
 /// Whether a peer gateway forwarded this request.
-pub(crate) fn is_passed_on<M>(request: &tonic::Request<M>) -> bool {
-    request.metadata().contains_key(PASSED_ON.as_str())
+pub(crate) fn is_forwarded<M>(request: &tonic::Request<M>) -> bool {
+    request.metadata().contains_key(FORWARDED_HEADER.as_str())
 }
 
-pub(crate) async fn ask(tunnel: &Handle, head: &Parts, body: Bytes) -> Result<Response, Unanswered> {
-    let unreached = |error: &dyn std::error::Error| Unanswered::Unreached(error.to_string());
-    let from =
-        head.extensions.get::<Requester>().map(|caller| caller.address.to_string()).unwrap_or_default();
-    let reach = async {
+pub(crate) async fn send_to_peer(
+    tunnel: &TunnelHandle,
+    head: &Parts,
+    body: Bytes,
+) -> Result<Response, ForwardError> {
+    let not_sent = |error: &dyn std::error::Error| ForwardError::NotSent(error.to_string());
+    let from = head
+        .extensions
+        .get::<ClientInfo>()
+        .map(|requester| requester.address.to_string())
+        .unwrap_or_default();
+    let connect = async {
         let request = OpenRequest { caller: from, ..OpenRequest::control() };
-        let session = tunnel.open(request).await.map_err(|error| unreached(&error))?;
-        let spoken = http2::handshake(TokioExecutor::new(), TokioIo::new(session)).await;
-        spoken.map_err(|error| unreached(&error))
+        let session = tunnel.open(request).await.map_err(|error| not_sent(&error))?;
+        let handshake = http2::handshake(TokioExecutor::new(), TokioIo::new(session)).await;
+        handshake.map_err(|error| not_sent(&error))
     };
-    let slow = |_| Unanswered::Unreached(format!("connection timed out after {}s", REACH_WITHIN.as_secs()));
-    let (mut sender, connection) = timeout(REACH_WITHIN, reach).await.map_err(slow)??;
+    let timed_out =
+        |_| ForwardError::NotSent(format!("connection timed out after {}s", CONNECT_TIMEOUT.as_secs()));
+    let (mut sender, connection) = timeout(CONNECT_TIMEOUT, connect).await.map_err(timed_out)??;
     let connection = tokio_util::task::AbortOnDropHandle::new(tokio::spawn(connection));
-    let lost = |error: &dyn std::error::Error| Unanswered::Lost(error.to_string());
-    let answer = async {
-        let answer = sender.send_request(again(head, body)).await.map_err(|error| lost(&error))?;
-        let (head, body) = answer.into_parts();
-        let body = Limited::new(body, ANSWER_BYTES_MAX).collect().await.map_err(|error| lost(&*error))?;
-        Ok::<_, Unanswered>(Response::from_parts(head, Body::new(body)))
+    let no_response = |error: &dyn std::error::Error| ForwardError::NoResponse(error.to_string());
+    let response = async {
+        let response = sender
+            .send_request(build_forwarded_request(head, body))
+            .await
+            .map_err(|error| no_response(&error))?;
+        let (head, body) = response.into_parts();
+        let body =
+            Limited::new(body, MAX_RESPONSE_BYTES).collect().await.map_err(|error| no_response(&*error))?;
+        Ok::<_, ForwardError>(Response::from_parts(head, Body::new(body)))
     };
-    let answer = timeout(ANSWER_WITHIN, answer).await;
+    let response = timeout(RESPONSE_TIMEOUT, response).await;
     drop(connection);
-    answer.map_err(|_| Unanswered::Lost(format!("no response within {}s", ANSWER_WITHIN.as_secs())))?
+    response.map_err(|_| {
+        ForwardError::NoResponse(format!("no response within {}s", RESPONSE_TIMEOUT.as_secs()))
+    })?
 }
 
 /// Copies a request and marks it as forwarded.
-fn again(head: &Parts, body: Bytes) -> hyper::Request<Full<Bytes>> {
+fn build_forwarded_request(head: &Parts, body: Bytes) -> hyper::Request<Full<Bytes>> {
     let mut request = hyper::Request::new(Full::new(body));
     *request.method_mut() = head.method.clone();
     *request.headers_mut() = head.headers.clone();
-    request.headers_mut().insert(PASSED_ON, HeaderValue::from_static("1"));
+    request.headers_mut().insert(FORWARDED_HEADER, HeaderValue::from_static("1"));
     let mut uri = uri::Parts::default();
     (uri.scheme, uri.authority) =
         (Some(Scheme::HTTP), Some(Authority::from_static("gateway.warren.internal")));
@@ -203,27 +223,31 @@ fn again(head: &Parts, body: Bytes) -> hyper::Request<Full<Bytes>> {
     request
 }
 
-pub(crate) fn reason_of(answer: &Response) -> Option<&str> {
-    answer.headers().get(REASON)?.to_str().ok()
+pub(crate) fn reason_code(response: &Response) -> Option<&str> {
+    response.headers().get(REASON_HEADER)?.to_str().ok()
 }
 
-fn no_member() -> Problem {
-    Problem::new(Code::Unavailable, NO_MEMBER, "none of the group's agents are connected to this gateway")
+fn no_agent_error() -> Problem {
+    Problem::new(
+        Code::Unavailable,
+        NO_AGENT_AVAILABLE,
+        "none of the group's agents are connected to this gateway",
+    )
 }
 
-impl fmt::Display for Unanswered {
+impl fmt::Display for ForwardError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Unreached(why) | Self::Lost(why) => f.write_str(why),
+            Self::NotSent(cause) | Self::NoResponse(cause) => f.write_str(cause),
         }
     }
 }
 
-fn lost(gateway: GatewayId, why: &str) -> Problem {
+fn lost_response_error(gateway: GatewayId, cause: &str) -> Problem {
     let message = format!(
-        "the request failed after it was forwarded to gateway {gateway} ({why}); the change may still be applied"
+        "the request failed after it was forwarded to gateway {gateway} ({cause}); the change may still be applied"
     );
-    Problem { unsure: true, ..Problem::new(Code::Unavailable, "unreachable", message) }
+    Problem { maybe_applied: true, ..Problem::new(Code::Unavailable, "unreachable", message) }
 }
 
 #[cfg(test)]
@@ -233,7 +257,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_call_is_about_comes_first_in_its_message() {
+    fn routing_target_is_first_field_of_request() {
         let set =
             SetConfigRequest { group: "site".into(), document: "resources: {}".into(), ..Default::default() };
         assert_eq!(GetGroupStatusRequest::decode(&*set.encode_to_vec()).unwrap().group, "site");

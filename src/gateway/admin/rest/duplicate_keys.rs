@@ -6,15 +6,15 @@ use std::{collections::BTreeSet, fmt};
 use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 
 /// Returns the path of the first key that occurs twice in one object, such as `postgres.user`.
-pub(super) fn find(json: &[u8]) -> Option<String> {
-    let Duplicate(path) = serde_json::from_slice(json).ok()?;
+pub(super) fn find_first(json: &[u8]) -> Option<String> {
+    let DuplicateKeyPath(path) = serde_json::from_slice(json).ok()?;
     path.map(|path| path.trim_start_matches('.').to_owned())
 }
 
 /// The path of a repeated key, relative to the value that was read.
-struct Duplicate(Option<String>);
+struct DuplicateKeyPath(Option<String>);
 
-impl<'de> Deserialize<'de> for Duplicate {
+impl<'de> Deserialize<'de> for DuplicateKeyPath {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         deserializer.deserialize_any(Self(None))
     }
@@ -28,7 +28,7 @@ macro_rules! scalars {
     };
 }
 
-impl<'de> Visitor<'de> for Duplicate {
+impl<'de> Visitor<'de> for DuplicateKeyPath {
     type Value = Self;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -69,7 +69,7 @@ mod tests {
             (r#"{"a": 1, "\u0061": 2}"#, Some("a")),
             (r#"{"a": [{}, {"b": {"c": 1, "c": 2}}], "d": 1}"#, Some("a[1].b.c")),
         ] {
-            assert_eq!(find(json.as_bytes()).as_deref(), path, "{json}");
+            assert_eq!(find_first(json.as_bytes()).as_deref(), path, "{json}");
         }
     }
 }

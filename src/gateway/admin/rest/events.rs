@@ -31,144 +31,153 @@ use serde_json::Value;
 use tokio::{sync::mpsc, time::sleep};
 use tonic::Code;
 use tower::ServiceExt;
-use warren_proxy::requester::Requester;
+use warren_proxy::client_info::ClientInfo;
 
 use super::problem;
-use crate::{auth, error::Problem, state::Door};
+use crate::{auth, error::Problem, state::ApiState};
 
 mod limits;
 
-use limits::{Seat, Seats};
+use limits::{StreamLimiter, StreamPermit};
 
 pub(super) const PATH: &str = "/v1/events";
-pub(super) const WATCH: &str = "watch";
-pub(super) const WATCHES_MAX: usize = 8;
+pub(super) const WATCH_PARAM: &str = "watch";
+pub(super) const MAX_WATCHES: usize = 8;
 /// The method as which opening a stream is authorized. Every role may call it.
-const AS_CALL: &str = "Groups/List";
+const AUTH_METHOD: &str = "Groups/List";
 /// Minimum interval between two polls of one watch.
-const REST: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A stream ends if its client reads nothing for this long.
-const READ_WITHIN: Duration = Duration::from_secs(10);
+const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of an event in bytes. The status of a group with a thousand resources fits.
-const EVENT_BYTES_MAX: usize = 1 << 20;
+const MAX_EVENT_BYTES: usize = 1 << 20;
 
 /// Builds the route. `operations` serves the watched requests.
-pub(super) fn route(door: Door, calls: Router) -> MethodRouter {
-    let seats = Arc::new(Seats::default());
+pub(super) fn route(state: ApiState, operations: Router) -> MethodRouter {
+    let limiter = Arc::new(StreamLimiter::default());
     get(async move |request: Request| {
-        let opened = open(&door, calls.clone(), &seats, request).await;
-        opened.unwrap_or_else(|failure| problem::respond(failure.into(), false))
+        let opened = open_stream(&state, operations.clone(), &limiter, request).await;
+        opened.unwrap_or_else(|failure| problem::from_status(failure.into(), false))
     })
 }
 
-async fn open(door: &Door, calls: Router, seats: &Arc<Seats>, request: Request) -> Result<Response, Problem> {
+async fn open_stream(
+    state: &ApiState,
+    operations: Router,
+    limiter: &Arc<StreamLimiter>,
+    request: Request,
+) -> Result<Response, Problem> {
     let (mut head, _) = request.into_parts();
-    let (user, _) = auth::identify(door, &head, AS_CALL).await?;
-    let watches = watches(head.uri.query().unwrap_or_default())?;
-    let (seat, drain) = (Arc::new(seats.take(user.id, &user.scope)?), door.context.drain.clone());
-    let (events, mut told) = mpsc::channel(1);
-    let (token, from) = (head.headers.remove(AUTHORIZATION), head.extensions.remove());
-    let watcher = Watcher { calls, token, from, seat: seat.clone(), events };
+    let (user, _) = auth::authorize_request(state, &head, AUTH_METHOD).await?;
+    let watches = parse_watches(head.uri.query().unwrap_or_default())?;
+    let (permit, drain) = (Arc::new(limiter.try_acquire(user.id, &user.scope)?), state.context.drain.clone());
+    let (events, mut receiver) = mpsc::channel(1);
+    let (token, requester) = (head.headers.remove(AUTHORIZATION), head.extensions.remove());
+    let poller = StreamPoller { operations, token, requester, permit: permit.clone(), events };
     // Poll in a separate task, so that a stalled client cannot hold up the polls of other streams.
     tokio::spawn(async move {
-        let all: FuturesUnordered<_> = watches.iter().map(|(name, uri)| watcher.follow(name, uri)).collect();
+        let all: FuturesUnordered<_> =
+            watches.iter().map(|(name, uri)| poller.poll_until_end(name, uri)).collect();
         tokio::select! {
-            _ = all.any(|ended| async move { ended == Ended::Stream }) => {}
-            () = watcher.events.closed() => {}
+            _ = all.any(|ended| async move { ended == WatchEnd::Stream }) => {}
+            () = poller.events.closed() => {}
             () = drain.cancelled() => {}
         }
     });
-    let told = stream::poll_fn(move |context| {
+    let receiver = stream::poll_fn(move |context| {
         // Unread events use memory, so the permit is held until the response is dropped.
-        let _seat = &seat;
-        told.poll_recv(context)
+        let _seat = &permit;
+        receiver.poll_recv(context)
     });
-    let events = Sse::new(told.map(Ok::<_, Infallible>)).keep_alive(KeepAlive::new());
+    let events = Sse::new(receiver.map(Ok::<_, Infallible>)).keep_alive(KeepAlive::new());
     // Without this header, nginx would buffer the events.
     Ok(([("x-accel-buffering", "no"), ("cache-control", "no-store")], events).into_response())
 }
 
 /// Parses the `watch` parameters into each one's text and URI.
-fn watches(query: &str) -> Result<Vec<(String, Uri)>, Problem> {
-    if let Some((name, _)) = form_urlencoded::parse(query.as_bytes()).find(|(name, _)| name != WATCH) {
-        return Err(Problem::field(&name, format!("unknown parameter; did you mean `{WATCH}`?")));
+fn parse_watches(query: &str) -> Result<Vec<(String, Uri)>, Problem> {
+    if let Some((name, _)) = form_urlencoded::parse(query.as_bytes()).find(|(name, _)| name != WATCH_PARAM) {
+        return Err(Problem::invalid_field(
+            &name,
+            format!("unknown parameter; did you mean `{WATCH_PARAM}`?"),
+        ));
     }
-    let named = form_urlencoded::parse(query.as_bytes()).map(|(_, call)| {
-        let uri = format!("/v1/{call}").parse().ok()?;
-        Some((call.into_owned(), uri))
+    let parsed = form_urlencoded::parse(query.as_bytes()).map(|(_, path)| {
+        let uri = format!("/v1/{path}").parse().ok()?;
+        Some((path.into_owned(), uri))
     });
-    let all: Option<Vec<_>> = named.collect();
-    all.filter(|all| (1..=WATCHES_MAX).contains(&all.len())).ok_or_else(|| {
-        Problem::field(
-            WATCH,
-            format!("expected 1 to {WATCHES_MAX} API paths, such as `{WATCH}=groups/site-1/status`"),
+    let all: Option<Vec<_>> = parsed.collect();
+    all.filter(|all| (1..=MAX_WATCHES).contains(&all.len())).ok_or_else(|| {
+        Problem::invalid_field(
+            WATCH_PARAM,
+            format!("expected 1 to {MAX_WATCHES} API paths, such as `{WATCH_PARAM}=groups/site-1/status`"),
         )
     })
 }
 
-struct Watcher {
-    calls: Router,
+struct StreamPoller {
+    operations: Router,
     token: Option<HeaderValue>,
-    from: Option<Requester>,
-    seat: Arc<Seat>,
+    requester: Option<ClientInfo>,
+    permit: Arc<StreamPermit>,
     events: mpsc::Sender<Event>,
 }
 
 #[derive(PartialEq, Eq)]
-enum Ended {
+enum WatchEnd {
     Watch,
     Stream,
 }
 
-impl Watcher {
-    async fn follow(&self, name: &str, uri: &Uri) -> Ended {
+impl StreamPoller {
+    async fn poll_until_end(&self, name: &str, uri: &Uri) -> WatchEnd {
         let (name, hasher, mut last) = (Value::from(name), RandomState::new(), None);
         loop {
-            let (status, body) = self.seat.in_turn(self.look(uri)).await;
-            let seen = hasher.hash_one(&body);
-            if last.replace(seen) != Some(seen) {
+            let (status, body) = self.permit.run_throttled(self.poll_once(uri)).await;
+            let hash = hasher.hash_one(&body);
+            if last.replace(hash) != Some(hash) {
                 let text = String::from_utf8_lossy(&body);
                 let event = Event::default()
                     .data(format!(r#"{{"watch":{name},"status":{},"body":{text}}}"#, status.as_u16()));
-                if self.events.send_timeout(event, READ_WITHIN).await.is_err() {
-                    return Ended::Stream;
+                if self.events.send_timeout(event, SEND_TIMEOUT).await.is_err() {
+                    return WatchEnd::Stream;
                 }
             }
             // An unknown path is not authenticated, so its watch would outlive the token.
-            let is_no_call = status == StatusCode::NOT_FOUND
+            let is_unknown_path = status == StatusCode::NOT_FOUND
                 && serde_json::from_slice::<Value>(&body)
-                    .is_ok_and(|said| said["reason"] == super::UNKNOWN_PATH);
+                    .is_ok_and(|json| json["reason"] == super::UNKNOWN_PATH);
             drop(body);
             match status {
-                StatusCode::UNAUTHORIZED | StatusCode::TOO_MANY_REQUESTS => return Ended::Stream,
+                StatusCode::UNAUTHORIZED | StatusCode::TOO_MANY_REQUESTS => return WatchEnd::Stream,
                 // These errors are permanent, and each denied poll would write an audit entry.
                 StatusCode::BAD_REQUEST | StatusCode::FORBIDDEN | StatusCode::METHOD_NOT_ALLOWED => {
-                    return Ended::Watch;
+                    return WatchEnd::Watch;
                 }
-                _ if is_no_call => return Ended::Watch,
-                _ => sleep(REST).await,
+                _ if is_unknown_path => return WatchEnd::Watch,
+                _ => sleep(POLL_INTERVAL).await,
             }
         }
     }
 
-    async fn look(&self, uri: &Uri) -> (StatusCode, Bytes) {
+    async fn poll_once(&self, uri: &Uri) -> (StatusCode, Bytes) {
         let mut request = Request::new(Body::empty());
         *request.uri_mut() = uri.clone();
         request.headers_mut().extend(self.token.clone().map(|token| (AUTHORIZATION, token)));
-        if let Some(from) = &self.from {
+        if let Some(from) = &self.requester {
             request.extensions_mut().insert(from.clone());
         }
-        let Ok(answer) = self.calls.clone().oneshot(request).await;
-        let status = answer.status();
-        if let Ok(body) = to_bytes(answer.into_body(), EVENT_BYTES_MAX).await {
+        let Ok(response) = self.operations.clone().oneshot(request).await;
+        let status = response.status();
+        if let Ok(body) = to_bytes(response.into_body(), MAX_EVENT_BYTES).await {
             return (status, body);
         }
-        let long = Problem::new(
+        let too_large = Problem::new(
             Code::OutOfRange,
             "response_too_large",
             "the response is too large for an event; set `page_size` to request fewer results",
         );
-        let answer = problem::respond(long.into(), false);
-        (answer.status(), to_bytes(answer.into_body(), EVENT_BYTES_MAX).await.unwrap_or_default())
+        let response = problem::from_status(too_large.into(), false);
+        (response.status(), to_bytes(response.into_body(), MAX_EVENT_BYTES).await.unwrap_or_default())
     }
 }

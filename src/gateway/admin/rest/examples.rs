@@ -11,27 +11,27 @@ static EXAMPLES: LazyLock<Value> =
     LazyLock::new(|| serde_json::from_str(include_str!("examples.json")).unwrap_or_default());
 
 /// Returns the example of a message, or `Null` if there is none.
-pub(super) fn of(message: &str) -> Value {
+pub(super) fn for_message(message: &str) -> Value {
     let mut example = EXAMPLES[message].clone();
-    expand(&mut example);
+    expand_references(&mut example);
     example
 }
 
 /// Returns the example of a path parameter, or `Null` if there is none.
-pub(super) fn parameter(service: &str, name: &str) -> Value {
+pub(super) fn for_parameter(service: &str, name: &str) -> Value {
     let all = &EXAMPLES["parameters"];
     all.get(format!("{service}.{name}")).unwrap_or(&all[name]).clone()
 }
 
-fn expand(value: &mut Value) {
+fn expand_references(value: &mut Value) {
     match value {
         Value::String(text) => {
             if let Some(message) = text.strip_prefix('$') {
-                *value = of(message);
+                *value = for_message(message);
             }
         }
-        Value::Array(items) => items.iter_mut().for_each(expand),
-        Value::Object(fields) => fields.values_mut().for_each(expand),
+        Value::Array(items) => items.iter_mut().for_each(expand_references),
+        Value::Object(fields) => fields.values_mut().for_each(expand_references),
         _ => {}
     }
 }

@@ -18,110 +18,116 @@ use serde_json::Value;
 use tokio::time::timeout;
 use tonic::Code;
 use tracing::warn;
-use warren_identity::{OperatorKey, secret::hash_secret};
-use warren_store::{Repeat, Repeatable, clock::now_ms};
+use warren_identity::{OperatorKey, bearer_secret::hash_secret};
+use warren_store::{IdempotencyState, IdempotentRequest, clock::now_ms};
 
-use super::{Call, problem};
+use super::{RestOperation, problem};
 use crate::{
     auth,
-    error::{NO_MEMBER, Problem},
-    framing::{REQUEST_BYTES_MAX, unreadable_body},
-    state::Door,
+    error::{NO_AGENT_AVAILABLE, Problem},
+    framing::{MAX_REQUEST_BYTES, unreadable_body_error},
+    state::ApiState,
 };
 
-pub(super) const KEY: &str = "Idempotency-Key";
-const REPLAYED: &str = "idempotent-replayed";
-const PURPOSE: &str = "answer to a change with an idempotency key";
+pub(super) const KEY_HEADER: &str = "Idempotency-Key";
+const REPLAYED_HEADER: &str = "idempotent-replayed";
+const SEAL_CONTEXT: &str = "answer to a change with an idempotency key";
 /// Larger responses are not saved. Their key still prevents the change from being repeated.
-const KEPT_BYTES_MAX: usize = 64 << 10;
+const MAX_SAVED_BYTES: usize = 64 << 10;
 
-pub(super) async fn guard(
-    State((door, call)): State<(Door, Arc<Call>)>,
+pub(super) async fn idempotency_middleware(
+    State((door, operation)): State<(ApiState, Arc<RestOperation>)>,
     request: Request,
     next: Next,
 ) -> Response {
-    let key = request.headers().get(KEY).filter(|key| !key.is_empty() && !call.verb.is_safe());
+    let key =
+        request.headers().get(KEY_HEADER).filter(|key| !key.is_empty() && !operation.http_method.is_safe());
     let Some(key) = key.map(|key| hash_secret(&STANDARD.encode(key))) else {
         return next.run(request).await;
     };
-    let answer = Box::pin(once(door, &call, key, request, next)).await;
-    answer.unwrap_or_else(|failure| problem::respond(failure.into(), false))
+    let result = Box::pin(run_once(door, &operation, key, request, next)).await;
+    result.unwrap_or_else(|failure| problem::from_status(failure.into(), false))
 }
 
-async fn once(
-    door: Door,
-    call: &Call,
+async fn run_once(
+    state: ApiState,
+    operation: &RestOperation,
     key: [u8; 32],
     request: Request,
     next: Next,
 ) -> Result<Response, Problem> {
     let (head, body) = request.into_parts();
-    let (user, token) = auth::identify(&door, &head, &call.name).await?;
-    let body =
-        timeout(auth::CALL_MAX, to_bytes(body, REQUEST_BYTES_MAX)).await.map_err(|_| auth::too_slow())?;
-    let body = body.map_err(|_| unreadable_body())?;
+    let (user, token) = auth::authorize_request(&state, &head, &operation.name).await?;
+    let body = timeout(auth::REQUEST_TIMEOUT, to_bytes(body, MAX_REQUEST_BYTES))
+        .await
+        .map_err(|_| auth::timeout_error())?;
+    let body = body.map_err(|_| unreadable_body_error())?;
     let revision = head.headers.get(IF_MATCH).map(|tag| STANDARD.encode(tag)).unwrap_or_default();
     let (path, query) = (head.uri.path(), head.uri.query().unwrap_or_default());
-    let asked = [&*token, &call.name, path, query, &revision, &STANDARD.encode(&body)].join("\n");
-    let change = Repeatable { user: user.id, key, request: hash_secret(&asked) };
-    let seal = OperatorKey::from_text(&format!("{PURPOSE} {token}")).map_err(internal)?;
-    let (store, request) = (door.context.store.clone(), Request::from_parts(head, body.into()));
+    let fingerprint = [&*token, &operation.name, path, query, &revision, &STANDARD.encode(&body)].join("\n");
+    let keyed_request = IdempotentRequest { user: user.id, key, request: hash_secret(&fingerprint) };
+    let seal_key = OperatorKey::from_text(&format!("{SEAL_CONTEXT} {token}")).map_err(internal_error)?;
+    let (store, request) = (state.context.store.clone(), Request::from_parts(head, body.into()));
     // Use a separate task, so that the response is saved even if the client disconnects.
-    let work = tokio::spawn(async move {
-        match store.idempotency_keys().claim(&change, now_ms()).await? {
-            Repeat::First => {}
-            Repeat::Answered(sealed) => return replay(&seal, &sealed),
-            Repeat::Other => {
+    let task = tokio::spawn(async move {
+        match store.idempotency_keys().claim(&keyed_request, now_ms()).await? {
+            IdempotencyState::New => {}
+            IdempotencyState::Completed(sealed) => return replay_response(&seal_key, &sealed),
+            IdempotencyState::Conflict => {
                 let message = "this idempotency key was already used for a different request or with a different token; use a new key";
                 return Err(Problem::new(Code::AlreadyExists, "idempotency_key_reused", message));
             }
-            Repeat::Begun => {
+            IdempotencyState::InProgress => {
                 let message = "a request with this idempotency key is still in progress or finished without a saved response; retry later or check whether the change was applied";
                 return Err(Problem {
-                    unsure: true,
+                    maybe_applied: true,
                     ..Problem::new(Code::Aborted, "idempotency_key_in_use", message)
                 });
             }
         }
-        let answer = Answer::of(next.run(request).await).await?;
-        if answer.body.len() <= KEPT_BYTES_MAX || !answer.may_have_changed() {
-            let sealed =
-                seal.seal(PURPOSE, &serde_json::to_vec(&answer).map_err(internal)?).map_err(internal)?;
-            if let Err(error) =
-                store.idempotency_keys().finish(&change, answer.may_have_changed().then_some(&sealed)).await
+        let saved = SavedResponse::capture(next.run(request).await).await?;
+        if saved.body.len() <= MAX_SAVED_BYTES || !saved.may_have_changed() {
+            let sealed = seal_key
+                .seal(SEAL_CONTEXT, &serde_json::to_vec(&saved).map_err(internal_error)?)
+                .map_err(internal_error)?;
+            if let Err(error) = store
+                .idempotency_keys()
+                .finish(&keyed_request, saved.may_have_changed().then_some(&sealed))
+                .await
             {
                 warn!(error = &error as &dyn Error, "failed to save the response for an idempotency key");
             }
         }
-        answer.response()
+        saved.into_response()
     });
-    work.await.map_err(internal)?
+    task.await.map_err(internal_error)?
 }
 
-fn replay(seal: &OperatorKey, sealed: &str) -> Result<Response, Problem> {
-    let answer: Answer =
-        serde_json::from_slice(&seal.open(PURPOSE, sealed).map_err(internal)?).map_err(internal)?;
-    let mut response = answer.response()?;
-    response.headers_mut().insert(REPLAYED, HeaderValue::from_static("true"));
+fn replay_response(seal_key: &OperatorKey, sealed: &str) -> Result<Response, Problem> {
+    let saved: SavedResponse =
+        serde_json::from_slice(&seal_key.open(SEAL_CONTEXT, sealed).map_err(internal_error)?)
+            .map_err(internal_error)?;
+    let mut response = saved.into_response()?;
+    response.headers_mut().insert(REPLAYED_HEADER, HeaderValue::from_static("true"));
     Ok(response)
 }
 
 #[derive(Serialize, Deserialize)]
-struct Answer {
+struct SavedResponse {
     status: u16,
     headers: Vec<(String, String)>,
     body: String,
 }
 
-impl Answer {
-    async fn of(response: Response) -> Result<Self, Problem> {
+impl SavedResponse {
+    async fn capture(response: Response) -> Result<Self, Problem> {
         let (head, body) = response.into_parts();
         let header = |(name, value): (&HeaderName, &HeaderValue)| {
             Some((name.to_string(), value.to_str().ok()?.to_owned()))
         };
         // The body is already in memory.
-        let body = String::from_utf8(to_bytes(body, usize::MAX).await.map_err(internal)?.into())
-            .map_err(internal)?;
+        let body = String::from_utf8(to_bytes(body, usize::MAX).await.map_err(internal_error)?.into())
+            .map_err(internal_error)?;
         Ok(Self {
             status: head.status.as_u16(),
             headers: head.headers.iter().filter_map(header).collect(),
@@ -131,21 +137,21 @@ impl Answer {
 
     /// Whether the request may have changed anything. If it has not, its key is released for a retry.
     fn may_have_changed(&self) -> bool {
-        let said: Value = serde_json::from_str(&self.body).unwrap_or_default();
-        let is_refused = StatusCode::from_u16(self.status).is_ok_and(|status| status.is_client_error())
-            || said["reason"] == "no_quorum"
-            || said["reason"] == NO_MEMBER;
-        !(is_refused && said["maybe_applied"] == false)
+        let json: Value = serde_json::from_str(&self.body).unwrap_or_default();
+        let is_rejected = StatusCode::from_u16(self.status).is_ok_and(|status| status.is_client_error())
+            || json["reason"] == "no_quorum"
+            || json["reason"] == NO_AGENT_AVAILABLE;
+        !(is_rejected && json["maybe_applied"] == false)
     }
 
-    fn response(self) -> Result<Response, Problem> {
+    fn into_response(self) -> Result<Response, Problem> {
         let head = Response::builder().status(self.status);
         let head = self.headers.into_iter().fold(head, |head, (name, value)| head.header(name, value));
-        head.body(Body::from(self.body)).map_err(internal)
+        head.body(Body::from(self.body)).map_err(internal_error)
     }
 }
 
-fn internal(error: impl Error) -> Problem {
+fn internal_error(error: impl Error) -> Problem {
     let message = format!("failed to process a request with an idempotency key: {error}");
-    Problem { unsure: true, ..Problem::new(Code::Internal, "internal", message) }
+    Problem { maybe_applied: true, ..Problem::new(Code::Internal, "internal", message) }
 }

@@ -16,7 +16,7 @@ use warren_api::{enums::json_name, time};
 use crate::{error::Problem, validate};
 
 /// The largest integer in a request. Some languages have no unsigned 64-bit type.
-pub(super) const NUMBER_MAX: u64 = i64::MAX as u64;
+pub(super) const MAX_INTEGER: u64 = i64::MAX as u64;
 pub(crate) const TIMESTAMP: &str = "google.protobuf.Timestamp";
 pub(crate) const DURATION: &str = "google.protobuf.Duration";
 
@@ -24,7 +24,7 @@ pub(crate) const DURATION: &str = "google.protobuf.Duration";
 ///
 /// # Errors
 /// Fails on the first field that is unknown, is null, has the wrong type or is out of range.
-pub(crate) fn read(
+pub(crate) fn decode_request(
     kind: &MessageDescriptor,
     mut fields: Map<String, Value>,
 ) -> Result<DynamicMessage, Problem> {
@@ -41,14 +41,15 @@ fn check_message(
 ) -> Result<(), Problem> {
     for (name, value) in &mut *fields {
         let path = format!("{prefix}{name}");
-        let field = kind.get_field_by_name(name).ok_or_else(|| unknown(kind, name, &path, "field"))?;
+        let field =
+            kind.get_field_by_name(name).ok_or_else(|| unknown_name_error(kind, name, &path, "field"))?;
         check_field(&field, value, &path)?;
     }
     for oneof in kind.oneofs() {
         let mut present = oneof.fields().filter(|field| fields.contains_key(field.name()));
         if let (Some(first), Some(second)) = (present.next(), present.next()) {
             let message = format!("cannot be combined with `{prefix}{}`", first.name());
-            return Err(Problem::field(&format!("{prefix}{}", second.name()), message));
+            return Err(Problem::invalid_field(&format!("{prefix}{}", second.name()), message));
         }
     }
     Ok(())
@@ -57,12 +58,12 @@ fn check_message(
 fn check_field(field: &FieldDescriptor, value: &mut Value, path: &str) -> Result<(), Problem> {
     match value {
         // In a JSON merge patch, null deletes a value. Here it would silently change nothing.
-        Value::Null => Err(Problem::field(path, "must not be null; omit the field instead")),
+        Value::Null => Err(Problem::invalid_field(path, "must not be null; omit the field instead")),
         Value::Array(items) if field.is_list() => {
             let mut items = items.iter_mut().enumerate();
             items.try_for_each(|(index, item)| check_value(&field.kind(), item, &format!("{path}[{index}]")))
         }
-        other if field.is_list() => Err(wrong_type(path, "an array", other)),
+        other if field.is_list() => Err(wrong_type_error(path, "an array", other)),
         value => check_value(&field.kind(), value, path),
     }
 }
@@ -72,33 +73,37 @@ fn check_value(kind: &Kind, value: &mut Value, path: &str) -> Result<(), Problem
         (Kind::String, Value::String(_))
         | (Kind::Bool, Value::Bool(_))
         | (Kind::Double | Kind::Float, Value::Number(_)) => Ok(()),
-        (Kind::String, other) => Err(wrong_type(path, "a string", other)),
-        (Kind::Bool, other) => Err(wrong_type(path, "true or false", other)),
-        (Kind::Double | Kind::Float, other) => Err(wrong_type(path, "a number", other)),
+        (Kind::String, other) => Err(wrong_type_error(path, "a string", other)),
+        (Kind::Bool, other) => Err(wrong_type_error(path, "true or false", other)),
+        (Kind::Double | Kind::Float, other) => Err(wrong_type_error(path, "a number", other)),
         (Kind::Enum(kind), value) => check_enum(kind, value, path),
         (Kind::Message(kind), value) if kind.full_name() == TIMESTAMP => {
             let expected = "expected an RFC 3339 timestamp such as \"2027-01-31T08:00:00Z\"";
-            let at = well_known(kind, value).ok_or_else(|| Problem::field(path, expected))?;
-            validate::millis(path, Some(at)).map(drop)
+            let at =
+                parse_well_known_type(kind, value).ok_or_else(|| Problem::invalid_field(path, expected))?;
+            validate::timestamp_millis(path, Some(at)).map(drop)
         }
-        (Kind::Message(kind), value) if kind.full_name() == DURATION => match well_known(kind, value) {
-            Some(time::Duration { seconds: 0.., nanos: 0.. }) => Ok(()),
-            Some(_) => Err(Problem::field(path, "must not be negative")),
-            None => Err(Problem::field(path, "expected a duration in seconds such as \"900s\"")),
-        },
+        (Kind::Message(kind), value) if kind.full_name() == DURATION => {
+            match parse_well_known_type(kind, value) {
+                Some(time::Duration { seconds: 0.., nanos: 0.. }) => Ok(()),
+                Some(_) => Err(Problem::invalid_field(path, "must not be negative")),
+                None => Err(Problem::invalid_field(path, "expected a duration in seconds such as \"900s\"")),
+            }
+        }
         (Kind::Message(kind), Value::Object(fields)) => check_message(kind, fields, &format!("{path}.")),
-        (Kind::Message(_), other) => Err(wrong_type(path, "an object", other)),
+        (Kind::Message(_), other) => Err(wrong_type_error(path, "an object", other)),
         (Kind::Uint32, value) => check_integer(value, u32::MAX.into(), path),
         // The only other type in the API is uint64, which a test checks.
-        (_, value) => check_integer(value, NUMBER_MAX, path),
+        (_, value) => check_integer(value, MAX_INTEGER, path),
     }
 }
 
 fn check_enum(kind: &EnumDescriptor, value: &mut Value, path: &str) -> Result<(), Problem> {
     // The zero value means "not set", so accepting it would silently apply the default.
-    let mut names = kind.values().skip(1).map(|known| known.name().to_owned());
+    let mut names = kind.values().skip(1).map(|candidate| candidate.name().to_owned());
     let found = names.find(|name| *value == **name || *value == json_name(kind.name(), name));
-    let expected = || Problem::field(path, format!("expected one of: {}", enum_names(kind).join(", ")));
+    let expected =
+        || Problem::invalid_field(path, format!("expected one of: {}", enum_names(kind).join(", ")));
     *value = found.ok_or_else(expected)?.into();
     Ok(())
 }
@@ -110,24 +115,24 @@ fn check_integer(value: &mut Value, max: u64, path: &str) -> Result<(), Problem>
             number.as_f64().filter(|float| *float >= 0.0 && float.fract() == 0.0).map(|float| float as u64)
         }),
         // Protobuf libraries encode 64-bit integers as strings.
-        Value::String(text) if max == NUMBER_MAX => text.parse().ok(),
-        other => return Err(wrong_type(path, "an integer", other)),
+        Value::String(text) if max == MAX_INTEGER => text.parse().ok(),
+        other => return Err(wrong_type_error(path, "an integer", other)),
     };
     *value = match number {
         Some(number) if number <= max => number.into(),
-        Some(_) => return Err(Problem::field(path, format!("must be at most {max}"))),
-        None => return Err(Problem::field(path, "expected a non-negative integer")),
+        Some(_) => return Err(Problem::invalid_field(path, format!("must be at most {max}"))),
+        None => return Err(Problem::invalid_field(path, "expected a non-negative integer")),
     };
     Ok(())
 }
 
 /// Parses a timestamp or a duration.
-fn well_known<T: prost::Message + Default>(kind: &MessageDescriptor, value: &Value) -> Option<T> {
+fn parse_well_known_type<T: prost::Message + Default>(kind: &MessageDescriptor, value: &Value) -> Option<T> {
     DynamicMessage::deserialize(kind.clone(), value).ok()?.transcode_to().ok()
 }
 
-fn wrong_type(path: &str, expected: &str, value: &Value) -> Problem {
-    Problem::field(path, format!("expected {expected}, got {}", type_name(value)))
+fn wrong_type_error(path: &str, expected: &str, value: &Value) -> Problem {
+    Problem::invalid_field(path, format!("expected {expected}, got {}", type_name(value)))
 }
 
 pub(super) const fn type_name(value: &Value) -> &'static str {
@@ -142,19 +147,19 @@ pub(super) const fn type_name(value: &Value) -> &'static str {
 }
 
 /// The error for a name that `kind` does not have. It suggests the nearest valid name, or lists them all.
-fn unknown(kind: &MessageDescriptor, name: &str, path: &str, noun: &str) -> Problem {
+fn unknown_name_error(kind: &MessageDescriptor, name: &str, path: &str, noun: &str) -> Problem {
     /// Only a prefix is compared, which bounds the work for a huge name.
     const COMPARED_CHARS: usize = 64;
-    const SIMILARITY_MIN: f64 = 0.6;
+    const MIN_SIMILARITY: f64 = 0.6;
     let name = name.chars().take(COMPARED_CHARS).collect::<String>().to_lowercase();
     let valid: Vec<_> = kind.fields().map(|field| field.name().to_owned()).collect();
     let scored = valid.iter().map(|valid| (strsim::normalized_damerau_levenshtein(&name, valid), valid));
     let hint = match scored.max_by(|one, other| one.0.total_cmp(&other.0)) {
-        Some((similarity, nearest)) if similarity >= SIMILARITY_MIN => format!("did you mean `{nearest}`?"),
+        Some((similarity, nearest)) if similarity >= MIN_SIMILARITY => format!("did you mean `{nearest}`?"),
         Some(_) => format!("expected one of: {}", valid.join(", ")),
         None => format!("this operation has no {noun}s"),
     };
-    Problem::field(path, format!("unknown {noun}; {hint}"))
+    Problem::invalid_field(path, format!("unknown {noun}; {hint}"))
 }
 
 /// The JSON names of an enum's values, without the zero value, which means "not set".
@@ -162,7 +167,7 @@ pub(crate) fn enum_names(kind: &EnumDescriptor) -> Vec<String> {
     kind.values().skip(1).map(|value| json_name(kind.name(), value.name())).collect()
 }
 
-pub(crate) fn write(message: &DynamicMessage) -> Result<Vec<u8>, serde_json::Error> {
+pub(crate) fn encode_response(message: &DynamicMessage) -> Result<Vec<u8>, serde_json::Error> {
     let options = SerializeOptions::new()
         .use_proto_field_name(true)
         .stringify_64_bit_integers(false)
@@ -203,26 +208,30 @@ fn shorten_enums(value: &mut Value, kind: &Kind) {
     }
 }
 
-/// Converts a query such as `group=site&page_size=5` to the fields for [`read`].
-pub(super) fn query(kind: &MessageDescriptor, query: &str) -> Result<Map<String, Value>, Problem> {
-    let mut named = BTreeMap::<_, Vec<_>>::new();
+/// Converts a query such as `group=site&page_size=5` to the fields for [`decode_request`].
+pub(super) fn parse_query(kind: &MessageDescriptor, query: &str) -> Result<Map<String, Value>, Problem> {
+    let mut by_name = BTreeMap::<_, Vec<_>>::new();
     for (name, text) in form_urlencoded::parse(query.as_bytes()) {
-        named.entry(name.into_owned()).or_default().push(text.into_owned());
+        by_name.entry(name.into_owned()).or_default().push(text.into_owned());
     }
-    named.into_iter().map(|(name, texts)| parameter(kind, &name, &texts).map(|value| (name, value))).collect()
+    by_name
+        .into_iter()
+        .map(|(name, texts)| parse_parameter(kind, &name, &texts).map(|value| (name, value)))
+        .collect()
 }
 
 /// Converts the values of one query parameter to the JSON type of its field.
-fn parameter(kind: &MessageDescriptor, name: &str, texts: &[String]) -> Result<Value, Problem> {
-    let field = kind.get_field_by_name(name).ok_or_else(|| unknown(kind, name, name, "parameter"))?;
+fn parse_parameter(kind: &MessageDescriptor, name: &str, texts: &[String]) -> Result<Value, Problem> {
+    let field =
+        kind.get_field_by_name(name).ok_or_else(|| unknown_name_error(kind, name, name, "parameter"))?;
     let convert = |text: &String| match field.kind() {
         Kind::Bool => {
-            text.parse().map(Value::Bool).map_err(|_| Problem::field(name, "expected true or false"))
+            text.parse().map(Value::Bool).map_err(|_| Problem::invalid_field(name, "expected true or false"))
         }
         Kind::Uint32 | Kind::Uint64 => text
             .parse()
             .map(Value::Number)
-            .map_err(|_| Problem::field(name, "expected a non-negative integer")),
+            .map_err(|_| Problem::invalid_field(name, "expected a non-negative integer")),
         // An unescaped `+` in a UTC offset is decoded as a space.
         Kind::Message(kind) if kind.full_name() == TIMESTAMP => Ok(text.replace(' ', "+").into()),
         _ => Ok(text.as_str().into()),
@@ -230,7 +239,7 @@ fn parameter(kind: &MessageDescriptor, name: &str, texts: &[String]) -> Result<V
     match texts {
         _ if field.is_list() => texts.iter().map(convert).collect(),
         [text] => convert(text),
-        _ => Err(Problem::field(name, "must not be repeated")),
+        _ => Err(Problem::invalid_field(name, "must not be repeated")),
     }
 }
 
@@ -240,12 +249,12 @@ mod tests {
 
     use super::{super::operations, *};
 
-    fn input(name: &str) -> MessageDescriptor {
-        operations::all().into_iter().find(|call| call.name == name).unwrap().input
+    fn input_descriptor(name: &str) -> MessageDescriptor {
+        operations::list_all().into_iter().find(|call| call.name == name).unwrap().input
     }
 
-    fn written(message: &DynamicMessage) -> Value {
-        serde_json::from_slice(&write(message).unwrap()).unwrap()
+    fn to_json(message: &DynamicMessage) -> Value {
+        serde_json::from_slice(&encode_response(message).unwrap()).unwrap()
     }
 
     fn fields(value: Value) -> Map<String, Value> {
@@ -253,30 +262,30 @@ mod tests {
     }
 
     #[test]
-    fn fields_read_back_by_their_own_names() {
-        let kind = input("Agents/SetAdminState");
-        let said = json!({ "agent": "a1", "admin_state": "draining", "force": true });
-        let message = read(&kind, fields(said.clone())).unwrap();
+    fn fields_round_trip_with_proto_names() {
+        let kind = input_descriptor("Agents/SetAdminState");
+        let input_json = json!({ "agent": "a1", "admin_state": "draining", "force": true });
+        let message = decode_request(&kind, fields(input_json.clone())).unwrap();
         assert_eq!(message.get_field_by_name("admin_state").unwrap().as_enum_number(), Some(2));
-        assert_eq!(written(&message), said);
-        let long = read(&kind, fields(json!({ "admin_state": "ADMIN_STATE_DRAINING" }))).unwrap();
-        assert_eq!(written(&long), json!({ "agent": "", "admin_state": "draining", "force": false }));
-        for wrong in [
+        assert_eq!(to_json(&message), input_json);
+        let long = decode_request(&kind, fields(json!({ "admin_state": "ADMIN_STATE_DRAINING" }))).unwrap();
+        assert_eq!(to_json(&long), json!({ "agent": "", "admin_state": "draining", "force": false }));
+        for invalid in [
             json!({ "agnet": "a1" }),
             json!({ "admin_state": "resting" }),
             json!({ "force": 7 }),
             json!({ "force": null }),
             json!({ "admin_state": u64::MAX }),
         ] {
-            let error = read(&kind, fields(wrong)).unwrap_err();
+            let error = decode_request(&kind, fields(invalid)).unwrap_err();
             assert_eq!(error.reason, "invalid", "{error}");
         }
     }
 
     #[test]
-    fn a_query_has_the_types_of_its_fields() {
-        let kind = input("Sessions/List");
-        let read = |text| query(&kind, text).map(Value::Object).map_err(|error| error.message);
+    fn query_parameters_get_their_field_types() {
+        let kind = input_descriptor("Sessions/List");
+        let read = |text| parse_query(&kind, text).map(Value::Object).map_err(|error| error.message);
         let expected = json!({ "group": "a/b c", "page_size": 5, "failed": true });
         assert_eq!(read("group=a%2Fb+c&page_size=5&failed=true"), Ok(expected));
         assert_eq!(read(""), Ok(json!({})));
@@ -284,10 +293,10 @@ mod tests {
             read("since_time=2027-01-31T09:00:00+01:00"),
             Ok(json!({ "since_time": "2027-01-31T09:00:00+01:00" }))
         );
-        for wrong in ["page_size=many", "failed=1", "page_size=1&page_size=2", "colour=red"] {
-            assert!(read(wrong).is_err(), "{wrong}");
+        for invalid in ["page_size=many", "failed=1", "page_size=1&page_size=2", "colour=red"] {
+            assert!(read(invalid).is_err(), "{invalid}");
         }
-        let error = query(&input("Notifications/List"), "a=1").unwrap_err();
+        let error = parse_query(&input_descriptor("Notifications/List"), "a=1").unwrap_err();
         assert_eq!(error.message, "a: unknown parameter; this operation has no parameters");
     }
 }

@@ -6,9 +6,9 @@ use prost_reflect::{EnumDescriptor, FieldDescriptor, Kind, MessageDescriptor};
 use serde_json::{Map, Value, json};
 
 use super::{
-    EXPECTED_REVISION, REVISIONS, constraints, events, examples, idempotency,
-    json::{DURATION, NUMBER_MAX, TIMESTAMP, enum_names},
-    operations::{Call, comment},
+    ETAG_FIELDS, EXPECTED_REVISION, constraints, events, examples, idempotency,
+    json::{DURATION, MAX_INTEGER, TIMESTAMP, enum_names},
+    operations::{RestOperation, leading_comment},
 };
 use crate::methods;
 
@@ -19,25 +19,28 @@ const DESCRIPTION: &str = "The Warren admin API. Authenticate with the header `A
 
 type Schemas = BTreeMap<String, Value>;
 
-pub(crate) fn document(calls: &[Call]) -> Value {
+pub(crate) fn build_document(rest_operations: &[RestOperation]) -> Value {
     let (mut paths, mut schemas) = (BTreeMap::<_, Map<_, _>>::new(), Schemas::new());
     // Requests come first, so a message that is used in both directions gets the schema for requests.
-    for call in calls {
-        call.input.fields().for_each(|field| define(&field.kind(), true, &mut schemas));
+    for rest_operation in rest_operations {
+        rest_operation.input.fields().for_each(|field| define_schemas(&field.kind(), true, &mut schemas));
     }
     let mut tags = Vec::new();
-    for call in calls {
-        let method = call.verb.as_str().to_lowercase();
-        paths.entry(call.path.as_str()).or_default().insert(method, operation(call));
-        if call.output.fields().len() > 0 {
-            define(&Kind::Message(call.output.clone()), false, &mut schemas);
+    for rest_operation in rest_operations {
+        let method = rest_operation.http_method.as_str().to_lowercase();
+        paths
+            .entry(rest_operation.path.as_str())
+            .or_default()
+            .insert(method, operation_object(rest_operation));
+        if rest_operation.output.fields().len() > 0 {
+            define_schemas(&Kind::Message(rest_operation.output.clone()), false, &mut schemas);
         }
-        tags.push(json!({ "name": call.name.split('/').next(), "description": call.service_description }));
+        tags.push(json!({ "name": rest_operation.name.split('/').next(), "description": rest_operation.service_description }));
     }
     tags.dedup();
     tags.push(json!({ "name": "Events", "description": "Live updates, delivered as server-sent events." }));
-    paths.entry(events::PATH).or_default().insert("get".to_owned(), stream());
-    schemas.insert("Problem".to_owned(), problem());
+    paths.entry(events::PATH).or_default().insert("get".to_owned(), events_operation());
+    schemas.insert("Problem".to_owned(), problem_schema());
     json!({
         "openapi": "3.1.0",
         "info": { "title": "Warren", "version": env!("CARGO_PKG_VERSION"), "description": DESCRIPTION },
@@ -51,61 +54,66 @@ pub(crate) fn document(calls: &[Call]) -> Value {
     })
 }
 
-fn operation(call: &Call) -> Value {
-    let (service, method) = call.name.split_once('/').unwrap_or_default();
-    let role = methods::find(&call.name).map(|verb| format!("\n\nMinimum role: `{}`.", verb.role));
+fn operation_object(rest_operation: &RestOperation) -> Value {
+    let (service, method) = rest_operation.name.split_once('/').unwrap_or_default();
+    let role = methods::find_spec(&rest_operation.name)
+        .map(|spec| format!("\n\nMinimum role: `{}`.", spec.min_role));
     let mut operation = json!({
         "operationId": format!("{}{method}", service.to_lowercase()),
         "tags": [service],
-        "summary": call.summary,
-        "description": format!("{}{}", call.description, role.unwrap_or_default()),
-        "parameters": parameters(call, service),
-        "responses": { "default": failure() },
+        "summary": rest_operation.summary,
+        "description": format!("{}{}", rest_operation.description, role.unwrap_or_default()),
+        "parameters": parameter_objects(rest_operation, service),
+        "responses": { "default": error_response_object() },
     });
-    if call.takes_body {
-        operation["requestBody"] = request_body(call);
+    if rest_operation.takes_body {
+        operation["requestBody"] = request_body_object(rest_operation);
     }
-    if call.output.fields().len() == 0 {
+    if rest_operation.output.fields().len() == 0 {
         operation["responses"]["204"] = json!({ "description": "Success. The response has no body." });
         return operation;
     }
-    let content = json!({ "schema": reference(schema_name(&call.output)), "example": examples::of(call.output.name()) });
-    let success = &mut operation["responses"][call.success().as_str()];
+    let content = json!({ "schema": schema_ref(schema_name(&rest_operation.output)), "example": examples::for_message(rest_operation.output.name()) });
+    let success = &mut operation["responses"][rest_operation.success_status().as_str()];
     *success = json!({ "description": "Success.", "content": { "application/json": content } });
-    if REVISIONS.iter().any(|name| call.output.get_field_by_name(name).is_some()) {
+    if ETAG_FIELDS.iter().any(|name| rest_operation.output.get_field_by_name(name).is_some()) {
         let description = "The group's config revision, for use in `If-Match`.";
         success["headers"]["ETag"] = json!({ "description": description, "schema": { "type": "string" } });
     }
     operation
 }
 
-fn parameters(call: &Call, service: &str) -> Vec<Value> {
+fn parameter_objects(rest_operation: &RestOperation, service: &str) -> Vec<Value> {
     let mut parameters = Vec::new();
-    for field in call.input.fields().filter(|field| !call.takes_body || call.is_in_path(field.name())) {
-        let is_in_path = call.is_in_path(field.name());
+    for field in rest_operation
+        .input
+        .fields()
+        .filter(|field| !rest_operation.takes_body || rest_operation.is_path_param(field.name()))
+    {
+        let is_in_path = rest_operation.is_path_param(field.name());
         let mut parameter = json!({
             "name": field.name(),
             "in": if is_in_path { "path" } else { "query" },
             "required": is_in_path,
-            "description": description(&field),
-            "schema": bounded_schema(call, &field),
+            "description": field_description(&field),
+            "schema": constrained_schema(rest_operation, &field),
         });
         if is_in_path {
-            parameter["example"] = examples::parameter(service, field.name());
+            parameter["example"] = examples::for_parameter(service, field.name());
         }
         parameters.push(parameter);
     }
-    if call.input.get_field_by_name(EXPECTED_REVISION).is_some() {
+    if rest_operation.input.get_field_by_name(EXPECTED_REVISION).is_some() {
         parameters.push(json!({
             "name": "If-Match",
             "in": "header",
             "description": "The expected config revision, such as `\"7\"`. If the current revision is different, the request fails with status 412.",
-            "schema": { "type": "string", "pattern": constraints::REVISION },
+            "schema": { "type": "string", "pattern": constraints::REVISION_PATTERN },
         }));
     }
-    if !call.verb.is_safe() {
+    if !rest_operation.http_method.is_safe() {
         parameters.push(json!({
-            "name": idempotency::KEY,
+            "name": idempotency::KEY_HEADER,
             "in": "header",
             "description": "A unique value, such as a UUID, that makes the request safe to retry. A retry with the same key returns the original response and does not repeat the change.",
             "schema": { "type": "string" },
@@ -114,33 +122,34 @@ fn parameters(call: &Call, service: &str) -> Vec<Value> {
     parameters
 }
 
-fn request_body(call: &Call) -> Value {
-    let fields = call.input.fields().filter(|field| !call.is_in_path(field.name()));
-    let properties: Map<_, _> = fields.map(|field| property(&field, bounded_schema(call, &field))).collect();
-    let mut schema = json!({ "type": "object", "properties": properties, "required": call.needed, "additionalProperties": false });
-    for name in call.needed {
+fn request_body_object(rest_operation: &RestOperation) -> Value {
+    let fields = rest_operation.input.fields().filter(|field| !rest_operation.is_path_param(field.name()));
+    let properties: Map<_, _> =
+        fields.map(|field| property_entry(&field, constrained_schema(rest_operation, &field))).collect();
+    let mut schema = json!({ "type": "object", "properties": properties, "required": rest_operation.required_fields, "additionalProperties": false });
+    for name in rest_operation.required_fields {
         let property = &mut schema["properties"][name];
         if property.get("type").is_some_and(|kind| kind == "string") && property.get("pattern").is_none() {
             property["minLength"] = 1.into();
         }
     }
-    let content = json!({ "schema": schema, "example": examples::of(call.input.name()) });
-    json!({ "required": !call.needed.is_empty(), "content": { "application/json": content } })
+    let content = json!({ "schema": schema, "example": examples::for_message(rest_operation.input.name()) });
+    json!({ "required": !rest_operation.required_fields.is_empty(), "content": { "application/json": content } })
 }
 
-fn stream() -> Value {
-    let event = json!({ "watch": "groups/site-1", "status": 200, "body": examples::of("Group") });
+fn events_operation() -> Value {
+    let event = json!({ "watch": "groups/site-1", "status": 200, "body": examples::for_message("Group") });
     json!({
         "operationId": "eventsWatch",
         "tags": ["Events"],
         "summary": "Watch for changes",
         "description": "Streams the responses of one or more GET operations as server-sent events. Each response is sent when the stream opens, and again whenever the response changes.",
         "parameters": [{
-            "name": events::WATCH,
+            "name": events::WATCH_PARAM,
             "in": "query",
             "required": true,
             "description": "The path and query string of a GET operation, such as `groups?unhealthy=true`. Omit the `/v1/` prefix. Repeat this parameter to watch multiple operations.",
-            "schema": { "type": "array", "items": { "type": "string" }, "minItems": 1, "maxItems": events::WATCHES_MAX },
+            "schema": { "type": "array", "items": { "type": "string" }, "minItems": 1, "maxItems": events::MAX_WATCHES },
             "example": ["groups/site-1"],
         }],
         "responses": {
@@ -148,36 +157,36 @@ fn stream() -> Value {
                 "description": "Each event is a JSON object with the watched path (`watch`), the HTTP status (`status`) and the response body (`body`).",
                 "content": { "text/event-stream": { "schema": { "type": "string" }, "example": format!("data: {event}\n\n") } },
             },
-            "default": failure(),
+            "default": error_response_object(),
         },
     })
 }
 
-fn failure() -> Value {
+fn error_response_object() -> Value {
     json!({
         "description": "The request failed.",
-        "content": { "application/problem+json": { "schema": reference("Problem") } },
+        "content": { "application/problem+json": { "schema": schema_ref("Problem") } },
     })
 }
 
 /// The schema of a request field, with the limits that its protobuf type does not express.
-fn bounded_schema(call: &Call, field: &FieldDescriptor) -> Value {
-    let mut schema = schema(field);
-    if let (Value::Object(schema), Value::Object(bounds)) =
-        (&mut schema, constraints::of(&call.name, field.name()))
+fn constrained_schema(rest_operation: &RestOperation, field: &FieldDescriptor) -> Value {
+    let mut schema = field_schema(field);
+    if let (Value::Object(schema), Value::Object(keywords)) =
+        (&mut schema, constraints::for_field(&rest_operation.name, field.name()))
     {
-        schema.extend(bounds);
+        schema.extend(keywords);
     }
     schema
 }
 
 /// Adds the schema of an enum or a message, and those of the types that it contains.
-fn define(kind: &Kind, is_request: bool, schemas: &mut Schemas) {
+fn define_schemas(kind: &Kind, is_request: bool, schemas: &mut Schemas) {
     match kind {
         Kind::Enum(kind) => drop(schemas.insert(kind.name().to_owned(), enum_schema(kind))),
         Kind::Message(kind) if ![TIMESTAMP, DURATION].contains(&kind.full_name()) => {
             schemas.entry(schema_name(kind).to_owned()).or_insert_with(|| message_schema(kind, is_request));
-            kind.fields().for_each(|field| define(&field.kind(), is_request, schemas));
+            kind.fields().for_each(|field| define_schemas(&field.kind(), is_request, schemas));
         }
         _ => {}
     }
@@ -185,17 +194,19 @@ fn define(kind: &Kind, is_request: bool, schemas: &mut Schemas) {
 
 fn enum_schema(kind: &EnumDescriptor) -> Value {
     let (file, names) = (kind.parent_file(), enum_names(kind));
-    let values =
-        names.iter().zip(kind.values().skip(1)).map(|(name, value)| match comment(&file, value.path()) {
+    let values = names.iter().zip(kind.values().skip(1)).map(|(name, value)| {
+        match leading_comment(&file, value.path()) {
             text if text.is_empty() => format!("\n- `{name}`"),
             text => format!("\n- `{name}`: {text}"),
-        });
-    let description = format!("{}\n{}", comment(&file, kind.path()), values.collect::<String>());
+        }
+    });
+    let description = format!("{}\n{}", leading_comment(&file, kind.path()), values.collect::<String>());
     json!({ "type": "string", "enum": names, "description": description })
 }
 
 fn message_schema(kind: &MessageDescriptor, is_request: bool) -> Value {
-    let properties: Map<_, _> = kind.fields().map(|field| property(&field, schema(&field))).collect();
+    let properties: Map<_, _> =
+        kind.fields().map(|field| property_entry(&field, field_schema(&field))).collect();
     let mut schema = json!({ "type": "object", "properties": properties });
     if is_request {
         schema["additionalProperties"] = false.into();
@@ -204,14 +215,14 @@ fn message_schema(kind: &MessageDescriptor, is_request: bool) -> Value {
         let required = kind.fields().filter(|field| !field.supports_presence());
         schema["required"] = required.map(|field| field.name().to_owned()).collect();
     }
-    described(schema, comment(&kind.parent_file(), kind.path()))
+    with_description(schema, leading_comment(&kind.parent_file(), kind.path()))
 }
 
-fn property(field: &FieldDescriptor, schema: Value) -> (String, Value) {
-    (field.name().to_owned(), described(schema, description(field)))
+fn property_entry(field: &FieldDescriptor, schema: Value) -> (String, Value) {
+    (field.name().to_owned(), with_description(schema, field_description(field)))
 }
 
-fn described(mut schema: Value, description: String) -> Value {
+fn with_description(mut schema: Value, description: String) -> Value {
     if !description.is_empty() {
         schema["description"] = description.into();
     }
@@ -219,32 +230,32 @@ fn described(mut schema: Value, description: String) -> Value {
 }
 
 /// A field's comment. Client generators handle `oneOf` poorly, so a oneof is described in prose.
-fn description(field: &FieldDescriptor) -> String {
-    let text = comment(&field.parent_file(), field.path());
-    let others = field
+fn field_description(field: &FieldDescriptor) -> String {
+    let text = leading_comment(&field.parent_file(), field.path());
+    let siblings = field
         .containing_oneof()
         .map(|oneof| oneof.fields().filter(|other| other != field).collect::<Vec<_>>());
-    let others: Vec<_> = others.iter().flatten().map(|other| format!("`{}`", other.name())).collect();
-    if others.is_empty() {
+    let siblings: Vec<_> = siblings.iter().flatten().map(|other| format!("`{}`", other.name())).collect();
+    if siblings.is_empty() {
         return text;
     }
-    format!("{text} Mutually exclusive with {}.", others.join(", ")).trim_start().to_owned()
+    format!("{text} Mutually exclusive with {}.", siblings.join(", ")).trim_start().to_owned()
 }
 
-fn schema(field: &FieldDescriptor) -> Value {
+fn field_schema(field: &FieldDescriptor) -> Value {
     let item = match field.kind() {
         Kind::String => json!({ "type": "string" }),
         Kind::Bool => json!({ "type": "boolean" }),
         Kind::Double | Kind::Float => json!({ "type": "number" }),
         Kind::Uint32 => json!({ "type": "integer", "minimum": 0, "maximum": u32::MAX }),
-        Kind::Enum(kind) => reference(kind.name()),
+        Kind::Enum(kind) => schema_ref(kind.name()),
         Kind::Message(kind) => match kind.full_name() {
             TIMESTAMP => json!({ "type": "string", "format": "date-time" }),
             // The format `duration` would mean ISO 8601.
             DURATION => json!({ "type": "string", "pattern": "^[0-9]+(\\.[0-9]{1,9})?s$" }),
-            _ => reference(schema_name(&kind)),
+            _ => schema_ref(schema_name(&kind)),
         },
-        _ => json!({ "type": "integer", "format": "int64", "minimum": 0, "maximum": NUMBER_MAX }),
+        _ => json!({ "type": "integer", "format": "int64", "minimum": 0, "maximum": MAX_INTEGER }),
     };
     if field.is_list() { json!({ "type": "array", "items": item }) } else { item }
 }
@@ -254,11 +265,11 @@ fn schema_name(kind: &MessageDescriptor) -> &str {
     kind.name().trim_end_matches("Response")
 }
 
-fn reference(name: &str) -> Value {
+fn schema_ref(name: &str) -> Value {
     json!({ "$ref": format!("#/components/schemas/{name}") })
 }
 
-fn problem() -> Value {
+fn problem_schema() -> Value {
     json!({
         "type": "object",
         "description": "An error, in the format of RFC 9457.",
@@ -271,7 +282,7 @@ fn problem() -> Value {
             "maybe_applied": { "type": "boolean", "description": "If true, the change may have been applied despite the error. Check the current state before you retry." },
         },
         "required": ["title", "status", "detail", "reason", "maybe_applied"],
-        "examples": [examples::of("Problem")],
+        "examples": [examples::for_message("Problem")],
     })
 }
 
@@ -283,12 +294,12 @@ mod tests {
     };
 
     #[test]
-    fn the_document_describes_every_call() {
-        let calls = operations::all();
-        let document = document(&calls);
+    fn document_describes_every_operation() {
+        let rest_operations = operations::list_all();
+        let document = build_document(&rest_operations);
         let paths = document["paths"].as_object().unwrap();
         let operations: usize = paths.values().map(|path| path.as_object().unwrap().len()).sum();
-        assert_eq!(operations, calls.len() + 1, "one operation per method, plus the event stream");
+        assert_eq!(operations, rest_operations.len() + 1, "one operation per method, plus the event stream");
         let update = &paths["/v1/groups/{group}/resources/{name}"]["patch"];
         assert_eq!(update["parameters"].as_array().unwrap().len(), 4, "{update}");
         assert!(update["responses"]["200"]["headers"]["ETag"].is_object());
@@ -296,21 +307,30 @@ mod tests {
         assert!(properties["target"].is_object() && properties["name"].is_null());
         // Every schema that is named exists.
         let text = document.to_string();
-        for named in text.split("#/components/schemas/").skip(1) {
-            let name = named.split('"').next().unwrap();
+        for reference in text.split("#/components/schemas/").skip(1) {
+            let name = reference.split('"').next().unwrap();
             assert!(document["components"]["schemas"][name].is_object(), "{name}");
         }
     }
 
     #[test]
     fn every_operation_has_a_summary_a_description_and_valid_examples() {
-        let calls = operations::all();
-        let document = document(&calls);
-        for call in &calls {
-            let (name, operation) =
-                (&call.name, &document["paths"][&call.path][call.verb.as_str().to_lowercase()]);
-            assert!((1..=60).contains(&call.summary.len()) && operation["summary"] == call.summary, "{name}");
-            assert!(call.description.ends_with('.') && !call.service_description.is_empty(), "{name}");
+        let rest_operations = operations::list_all();
+        let document = build_document(&rest_operations);
+        for rest_operation in &rest_operations {
+            let (name, operation) = (
+                &rest_operation.name,
+                &document["paths"][&rest_operation.path][rest_operation.http_method.as_str().to_lowercase()],
+            );
+            assert!(
+                (1..=60).contains(&rest_operation.summary.len())
+                    && operation["summary"] == rest_operation.summary,
+                "{name}"
+            );
+            assert!(
+                rest_operation.description.ends_with('.') && !rest_operation.service_description.is_empty(),
+                "{name}"
+            );
             for parameter in operation["parameters"].as_array().unwrap() {
                 assert_ne!(parameter["description"], "", "{name}: {parameter}");
                 assert!(parameter["in"] != "path" || parameter["example"].is_string(), "{name}: {parameter}");
@@ -319,16 +339,26 @@ mod tests {
                 let example = body["content"]["application/json"]["example"].as_object();
                 let example =
                     example.unwrap_or_else(|| panic!("{name} needs an entry in examples.json")).clone();
-                (json::read(kind, example.clone()).unwrap_or_else(|error| panic!("{name}: {error}")), example)
+                (
+                    json::decode_request(kind, example.clone())
+                        .unwrap_or_else(|error| panic!("{name}: {error}")),
+                    example,
+                )
             };
-            if call.takes_body {
-                let (_, example) = parse(&call.input, &operation["requestBody"]);
-                assert!(call.needed.iter().all(|field| example.contains_key(*field)), "{name}");
+            if rest_operation.takes_body {
+                let (_, example) = parse(&rest_operation.input, &operation["requestBody"]);
+                assert!(
+                    rest_operation.required_fields.iter().all(|field| example.contains_key(*field)),
+                    "{name}"
+                );
             }
-            if call.output.fields().len() > 0 {
-                let (message, example) =
-                    parse(&call.output, &operation["responses"][call.success().as_str()]);
-                let written: Value = serde_json::from_slice(&json::write(&message).unwrap()).unwrap();
+            if rest_operation.output.fields().len() > 0 {
+                let (message, example) = parse(
+                    &rest_operation.output,
+                    &operation["responses"][rest_operation.success_status().as_str()],
+                );
+                let written: Value =
+                    serde_json::from_slice(&json::encode_response(&message).unwrap()).unwrap();
                 assert_eq!(
                     Value::Object(example),
                     written,
@@ -345,7 +375,9 @@ mod tests {
 
     #[test]
     fn every_property_has_a_description() {
-        for (name, schema) in document(&operations::all())["components"]["schemas"].as_object().unwrap() {
+        for (name, schema) in
+            build_document(&operations::list_all())["components"]["schemas"].as_object().unwrap()
+        {
             for (property, schema) in schema["properties"].as_object().into_iter().flatten() {
                 assert!(schema["description"].is_string(), "{name}.{property}");
             }

@@ -10,21 +10,22 @@ use axum::{
 };
 use serde_json::json;
 use tonic::{Code, Status};
-use warren_proxy::requester::REASON;
+use warren_proxy::client_info::REASON_HEADER;
 
-use crate::error::{FIELD, UNSURE};
+use crate::error::{FIELD_KEY, MAYBE_APPLIED_KEY};
 
-const PROBLEM: HeaderValue = HeaderValue::from_static("application/problem+json");
+const PROBLEM_JSON: HeaderValue = HeaderValue::from_static("application/problem+json");
 
 /// The reason code for an unsupported HTTP method.
-pub(super) const METHOD: &str = "method_not_allowed";
+pub(super) const METHOD_NOT_ALLOWED: &str = "method_not_allowed";
 
 /// Builds the error response. `is_conditional` says whether the request had an `If-Match` header.
-pub(super) fn respond(status: Status, is_conditional: bool) -> Response {
-    let reason = status.metadata().get(REASON).and_then(|reason| reason.to_str().ok()).unwrap_or_default();
+pub(super) fn from_status(status: Status, is_conditional: bool) -> Response {
+    let reason =
+        status.metadata().get(REASON_HEADER).and_then(|reason| reason.to_str().ok()).unwrap_or_default();
     let code = match status.code() {
         _ if reason == "revision_conflict" && is_conditional => StatusCode::PRECONDITION_FAILED,
-        _ if reason == METHOD => StatusCode::METHOD_NOT_ALLOWED,
+        _ if reason == METHOD_NOT_ALLOWED => StatusCode::METHOD_NOT_ALLOWED,
         // Unlike other failed preconditions, this one is temporary.
         _ if reason == "no_quorum" => StatusCode::SERVICE_UNAVAILABLE,
         Code::InvalidArgument | Code::OutOfRange => StatusCode::BAD_REQUEST,
@@ -44,13 +45,13 @@ pub(super) fn respond(status: Status, is_conditional: bool) -> Response {
         "status": code.as_u16(),
         "detail": status.message(),
         "reason": reason,
-        "maybe_applied": status.metadata().contains_key(UNSURE),
+        "maybe_applied": status.metadata().contains_key(MAYBE_APPLIED_KEY),
     });
-    if let Some(field) = status.metadata().get(FIELD).and_then(|field| field.to_str().ok()) {
+    if let Some(field) = status.metadata().get(FIELD_KEY).and_then(|field| field.to_str().ok()) {
         body["field"] = field.into();
     }
     let mut response = (code, Json(body)).into_response();
-    response.headers_mut().insert(CONTENT_TYPE, PROBLEM);
+    response.headers_mut().insert(CONTENT_TYPE, PROBLEM_JSON);
     if code == StatusCode::UNAUTHORIZED {
         response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
     }

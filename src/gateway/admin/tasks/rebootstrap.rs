@@ -20,7 +20,7 @@ use warren_api::{
 };
 use warren_core::{
     config::GroupConfig,
-    fields::ConfigError,
+    config_reader::ConfigError,
     id::{AgentId, GroupId},
 };
 use warren_proxy::registry::Registry;
@@ -28,28 +28,29 @@ use warren_store::{AgentRecord, Result, Store, audit};
 
 use crate::api::propose::propose;
 
-const LOOK_EVERY: Duration = Duration::from_secs(1);
-const ASK_WITHIN: Duration = Duration::from_secs(5);
-const WHO: &str = "gateway";
-const RESTORE: &str = "config.restore";
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const RESTORE_TIMEOUT: Duration = Duration::from_secs(5);
+const ACTOR: &str = "gateway";
+const RESTORE_ACTION: &str = "config.restore";
 
 /// Lets `agent`, which has no Raft log, bootstrap its group again if every agent that had the log is revoked.
 /// Returns whether it may.
-pub(crate) async fn succeed(store: &Store, agent: &AgentRecord) -> Result<bool> {
+pub(crate) async fn try_rebootstrap(store: &Store, agent: &AgentRecord) -> Result<bool> {
     let group = agent.group;
     let view = store.snapshots().get(group).await?;
     let view = view.and_then(|view| GroupSnapshot::decode(view.snapshot.as_slice()).ok());
-    let founder = store.snapshots().list_summaries().await?.into_iter().find(|known| known.group == group);
-    let had_it: Vec<AgentId> = match &view {
+    let summary =
+        store.snapshots().list_summaries().await?.into_iter().find(|candidate| candidate.group == group);
+    let log_holders: Vec<AgentId> = match &view {
         Some(view) => view.members.iter().filter_map(|member| member.id.parse().ok()).collect(),
-        None => founder.and_then(|known| known.founder).into_iter().collect(),
+        None => summary.and_then(|candidate| candidate.bootstrap_agent).into_iter().collect(),
     };
     // Without a snapshot, any other agent might have the log.
-    let may_have_it = |other: &AgentRecord| {
-        let named = had_it.contains(&other.id) || view.is_none() && other.id != agent.id;
-        named && other.revoked_s.is_none()
+    let may_hold_log = |other: &AgentRecord| {
+        let is_holder = log_holders.contains(&other.id) || view.is_none() && other.id != agent.id;
+        is_holder && other.revoked_s.is_none()
     };
-    if had_it.is_empty() || store.agents().list_in_group(group).await?.iter().any(may_have_it) {
+    if log_holders.is_empty() || store.agents().list_in_group(group).await?.iter().any(may_hold_log) {
         return Ok(false);
     }
     let document = view.map(|view| view.document).unwrap_or_default();
@@ -60,10 +61,10 @@ pub(crate) async fn succeed(store: &Store, agent: &AgentRecord) -> Result<bool> 
 pub async fn run(registry: Registry, store: Store) {
     loop {
         match store.bootstrap().pending_restores().await {
-            Ok(heirs) => {
-                registry.keep_ports_of(heirs.iter().copied().collect());
-                for group in heirs {
-                    restore(&registry, &store, group).await;
+            Ok(groups) => {
+                registry.set_rebootstrapping(groups.iter().copied().collect());
+                for group in groups {
+                    restore_config(&registry, &store, group).await;
                 }
             }
             Err(error) => {
@@ -73,27 +74,27 @@ pub async fn run(registry: Registry, store: Store) {
                 )
             }
         }
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Restores a group's saved config if the new group is connected and ready.
-async fn restore(registry: &Registry, store: &Store, group: GroupId) {
+async fn restore_config(registry: &Registry, store: &Store, group: GroupId) {
     let view = registry.group(group).and_then(|observed| observed.view.clone());
     // The registry keeps the former members' snapshot until the new agent has reported.
-    let serves = |view: &Arc<Snapshot>| {
-        let lives = view.members.keys().any(|member| !registry.is_revoked(*member));
-        lives && registry.is_settled(group) && registry.has_tunnels(group)
+    let is_ready = |view: &Arc<Snapshot>| {
+        let has_active_member = view.members.keys().any(|member| !registry.is_revoked(*member));
+        has_active_member && registry.is_view_agreed(group) && registry.has_tunnels(group)
     };
-    let Some(view) = view.filter(serves) else { return };
-    let inherited = match store.bootstrap().saved_config(group).await {
-        Ok(Some(inherited)) => inherited,
+    let Some(view) = view.filter(is_ready) else { return };
+    let saved = match store.bootstrap().saved_config(group).await {
+        Ok(Some(saved)) => saved,
         Ok(None) => return,
         Err(error) => {
             return warn!(%group, error = &error as &dyn Error, "failed to restore group config, retrying");
         }
     };
-    let document = match together(&inherited, &view.document) {
+    let document = match merge_configs(&saved, &view.document) {
         Ok(document) => document,
         Err(error) => {
             return warn!(%group, error = &error as &dyn Error, "failed to restore group config, retrying");
@@ -101,11 +102,13 @@ async fn restore(registry: &Registry, store: &Store, group: GroupId) {
     };
     let change =
         ConfigChange { expected_revision: Some(view.revision), change: Some(Change::Replace(document)) };
-    match propose(registry, group, WHO, Command::Config(change), ASK_WITHIN).await {
+    match propose(registry, group, ACTOR, Command::Config(change), RESTORE_TIMEOUT).await {
         Ok(revision) => {
             info!(%group, revision, "restored the group's config after the group was bootstrapped again");
-            let (subject, made) = (format!("{group} revision {revision}"), audit::made(revision));
-            audit::write_changes(store, WHO, RESTORE, &subject, "ok", vec![made]).await;
+            let (subject, revision_line) =
+                (format!("{group} revision {revision}"), audit::revision_line(revision));
+            audit::write_with_changes(store, ACTOR, RESTORE_ACTION, &subject, "ok", vec![revision_line])
+                .await;
             if let Err(error) = store.bootstrap().delete_saved_config(group).await {
                 warn!(%group, error = &error as &dyn Error, "failed to mark group config as restored");
             }
@@ -116,12 +119,12 @@ async fn restore(registry: &Registry, store: &Store, group: GroupId) {
 
 /// Merges the saved config into the current one, which takes precedence. The first agent declares its
 /// quick-start resources immediately, and users may have made changes too.
-fn together(inherited: &str, since: &str) -> Result<String, ConfigError> {
-    let mut config = GroupConfig::parse("saved config", inherited)?;
-    let since = GroupConfig::parse("config", since)?;
-    config.resources.extend(since.resources);
-    if !since.destinations.is_empty() {
-        config.destinations = since.destinations;
+fn merge_configs(saved: &str, current: &str) -> Result<String, ConfigError> {
+    let mut config = GroupConfig::parse("saved config", saved)?;
+    let current = GroupConfig::parse("config", current)?;
+    config.resources.extend(current.resources);
+    if !current.destinations.is_empty() {
+        config.destinations = current.destinations;
     }
     Ok(config.to_yaml())
 }
@@ -131,12 +134,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_came_since_stays_beside_what_was_inherited() {
-        let inherited =
+    fn current_config_overrides_saved_config() {
+        let saved =
             "resources: {db: {target: 'db:1'}, web: {target: 'old:1'}}\ndestinations: {deny: [10.0.0.0/8]}\n";
-        let both = together(inherited, "resources: {web: {target: 'new:1'}}").unwrap();
-        let both = GroupConfig::parse("t", &both).unwrap();
-        let targets: Vec<_> = both.resources.values().map(|resource| resource.kind.to_string()).collect();
-        assert_eq!((targets, both.destinations.deny.len()), (vec!["db:1".to_owned(), "new:1".to_owned()], 1));
+        let merged = merge_configs(saved, "resources: {web: {target: 'new:1'}}").unwrap();
+        let merged = GroupConfig::parse("t", &merged).unwrap();
+        let targets: Vec<_> = merged.resources.values().map(|resource| resource.kind.to_string()).collect();
+        assert_eq!(
+            (targets, merged.destinations.deny.len()),
+            (vec!["db:1".to_owned(), "new:1".to_owned()], 1)
+        );
     }
 }

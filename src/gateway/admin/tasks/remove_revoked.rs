@@ -16,57 +16,58 @@ use warren_core::id::{AgentId, GroupId};
 use warren_proxy::registry::Registry;
 use warren_store::{Store, audit};
 
-use crate::api::propose::{PROPOSE_MAX, propose};
+use crate::api::propose::{PROPOSE_TIMEOUT, propose};
 
-const LOOK_EVERY: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// How long to wait after a removal was rejected or failed.
-const AGAIN_AFTER: Duration = Duration::from_secs(30);
+const RETRY_DELAY: Duration = Duration::from_secs(30);
 /// The author of removals in the config history and the audit log.
 const AUTHOR: &str = "gateway";
 
 /// Periodically removes revoked members from all groups.
 #[derive(Debug)]
-pub struct Leavers {
+pub struct RevokedMemberRemover {
     registry: Registry,
     store: Store,
     /// The members whose removal failed, and when to retry each.
-    later: BTreeMap<AgentId, Instant>,
+    retry_at: BTreeMap<AgentId, Instant>,
 }
 
-impl Leavers {
+impl RevokedMemberRemover {
     pub fn new(registry: Registry, store: Store) -> Self {
-        Self { registry, store, later: BTreeMap::new() }
+        Self { registry, store, retry_at: BTreeMap::new() }
     }
 
     /// Runs until the future is dropped.
     pub async fn run(mut self) {
-        let mut looks = interval(LOOK_EVERY);
-        looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut ticks = interval(POLL_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            looks.tick().await;
-            self.look(Instant::now()).await;
+            ticks.tick().await;
+            self.remove_due_members(Instant::now()).await;
         }
     }
 
     /// Proposes at most one removal per group, for all groups concurrently.
-    pub(crate) async fn look(&mut self, now: Instant) {
-        self.later.retain(|_, again| *again > now);
+    pub(crate) async fn remove_due_members(&mut self, now: Instant) {
+        self.retry_at.retain(|_, at| *at > now);
         let due =
             self.registry.views().into_iter().filter(|(_, view)| view.quorum).filter_map(|(group, view)| {
-                let leaves = |id: &&AgentId| self.registry.is_revoked(**id) && !self.later.contains_key(*id);
-                Some((group, *view.members.keys().find(leaves)?))
+                let is_due =
+                    |id: &&AgentId| self.registry.is_revoked(**id) && !self.retry_at.contains_key(*id);
+                Some((group, *view.members.keys().find(is_due)?))
             });
         let due: Vec<_> = due.collect();
-        let asked = due.iter().map(|(group, member)| self.ask(*group, *member));
-        let kept = futures_util::future::join_all(asked).await;
-        let kept = due.iter().zip(kept).filter(|(_, gone)| !gone);
-        self.later.extend(kept.map(|((_, member), _)| (*member, now + AGAIN_AFTER)));
+        let removals = due.iter().map(|(group, member)| self.propose_removal(*group, *member));
+        let results = futures_util::future::join_all(removals).await;
+        let results = due.iter().zip(results).filter(|(_, removed)| !removed);
+        self.retry_at.extend(results.map(|((_, member), _)| (*member, now + RETRY_DELAY)));
     }
 
     /// Proposes a removal, and returns whether the member is gone.
-    async fn ask(&self, group: GroupId, member: AgentId) -> bool {
+    async fn propose_removal(&self, group: GroupId, member: AgentId) -> bool {
         let command = Command::Remove(RemoveMember { member: member.to_string() });
-        match propose(&self.registry, group, AUTHOR, command, PROPOSE_MAX).await {
+        match propose(&self.registry, group, AUTHOR, command, PROPOSE_TIMEOUT).await {
             Ok(_) => {
                 info!(%group, agent = %member, "removed the revoked agent from its group");
                 audit::write(&self.store, AUTHOR, "agents.remove", &member.to_string(), "ok").await;

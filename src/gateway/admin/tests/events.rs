@@ -7,20 +7,20 @@ use futures_util::StreamExt;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use super::{rest::ask, world::World};
+use super::{gateway::TestGateway, rest::send_rest};
 
-pub(super) struct Events(BodyDataStream);
+pub(super) struct EventStream(BodyDataStream);
 
-impl Events {
-    pub(super) async fn open(world: &World, token: &str, calls: &[&str]) -> Self {
+impl EventStream {
+    pub(super) async fn open(gateway: &TestGateway, token: &str, paths: &[&str]) -> Self {
         let query = form_urlencoded::Serializer::new(String::new())
-            .extend_pairs(calls.iter().map(|call| ("watch", call)))
+            .extend_pairs(paths.iter().map(|path| ("watch", path)))
             .finish();
         let request = hyper::Request::get(format!("/v1/events?{query}"))
             .header("authorization", format!("Bearer {token}"));
-        let answer = world.answer(request.body(Body::empty()).unwrap()).await;
-        assert_eq!(answer.headers()["content-type"], "text/event-stream");
-        Self(answer.into_body().into_data_stream())
+        let response = gateway.handle_http(request.body(Body::empty()).unwrap()).await;
+        assert_eq!(response.headers()["content-type"], "text/event-stream");
+        Self(response.into_body().into_data_stream())
     }
 
     /// Returns the next event, or `Null` once the stream has ended.
@@ -38,11 +38,12 @@ impl Events {
 }
 
 #[tokio::test]
-async fn a_stream_tells_what_changes_until_its_token_ends() {
-    let world = World::new().await;
-    let ask = async |request, body| ask(&world, world.admin_token(), request, body).await.2;
-    let ann = ask("POST /v1/users", json!({ "name": "ann", "role": "viewer" })).await;
-    let mut events = Events::open(&world, ann["token"].as_str().unwrap(), &["callers", "groups/site"]).await;
+async fn stream_reports_changes_until_token_is_revoked() {
+    let gateway = TestGateway::new().await;
+    let send = async |request, body| send_rest(&gateway, gateway.admin_token(), request, body).await.2;
+    let ann = send("POST /v1/users", json!({ "name": "ann", "role": "viewer" })).await;
+    let mut events =
+        EventStream::open(&gateway, ann["token"].as_str().unwrap(), &["callers", "groups/site"]).await;
     let first = [events.next().await, events.next().await];
     assert!(
         first.contains(
@@ -50,39 +51,41 @@ async fn a_stream_tells_what_changes_until_its_token_ends() {
         ),
         "{first:?}"
     );
-    let made = ask("POST /v1/groups", json!({ "name": "site" })).await;
-    assert_eq!(events.next().await, json!({ "watch": "groups/site", "status": 200, "body": made }));
-    ask("DELETE /v1/users/ann", Value::Null).await;
+    let created = send("POST /v1/groups", json!({ "name": "site" })).await;
+    assert_eq!(events.next().await, json!({ "watch": "groups/site", "status": 200, "body": created }));
+    send("DELETE /v1/users/ann", Value::Null).await;
     assert_eq!(events.next().await["status"], 401);
     // The other watch may have reported the same error.
     assert!(events.next().await.is_null() || events.next().await.is_null());
 }
 
 #[tokio::test]
-async fn a_stream_ends_when_the_gateway_drains() {
-    let world = World::new().await;
-    let mut events = Events::open(&world, world.admin_token(), &["groups"]).await;
+async fn stream_ends_when_gateway_drains() {
+    let gateway = TestGateway::new().await;
+    let mut events = EventStream::open(&gateway, gateway.admin_token(), &["groups"]).await;
     assert_eq!(events.next().await["status"], 200);
-    world.context.drain.cancel();
+    gateway.context.drain.cancel();
     assert!(events.next().await.is_null());
 }
 
 #[tokio::test]
-async fn only_users_watch_and_only_calls_that_read() {
-    let world = World::new().await;
-    assert_eq!(ask(&world, "", "GET /v1/events?watch=groups", Value::Null).await.0, 401);
+async fn stream_requires_token_and_watches_only_get_operations() {
+    let gateway = TestGateway::new().await;
+    assert_eq!(send_rest(&gateway, "", "GET /v1/events?watch=groups", Value::Null).await.0, 401);
     for query in ["", "other=groups", "watch=a%0Ab", &"watch=groups&".repeat(9)] {
         assert_eq!(
-            ask(&world, world.admin_token(), &format!("GET /v1/events?{query}"), Value::Null).await.0,
+            send_rest(&gateway, gateway.admin_token(), &format!("GET /v1/events?{query}"), Value::Null)
+                .await
+                .0,
             400,
             "{query}"
         );
     }
-    for (call, status) in
+    for (path, status) in
         [("events?watch=groups", 404), ("../console/", 404), ("auth/session", 405), ("groups?a=1", 400)]
     {
-        let mut events = Events::open(&world, world.admin_token(), &[call]).await;
-        assert_eq!(events.next().await["status"], status, "{call}");
-        assert!(events.next().await.is_null(), "{call}");
+        let mut events = EventStream::open(&gateway, gateway.admin_token(), &[path]).await;
+        assert_eq!(events.next().await["status"], status, "{path}");
+        assert!(events.next().await.is_null(), "{path}");
     }
 }

@@ -6,28 +6,28 @@ use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
 use serde_json::{Value, json};
 
 use super::{
-    rest::{ask, ask_if},
-    world::World,
+    gateway::TestGateway,
+    rest::{send_rest, send_rest_if_match},
 };
 use crate::rest::{
     json::{DURATION, TIMESTAMP, enum_names},
     openapi,
-    operations::{self, Call},
+    operations::{self, RestOperation},
 };
 
 /// An invalid value, the path of the field that the error must name, and text that the error must contain.
-struct Case {
+struct InvalidInput {
     value: Value,
     field: String,
     text: String,
 }
 
-fn case(value: Value, field: &str, text: &str) -> Case {
-    Case { value, field: field.to_owned(), text: text.to_owned() }
+fn case(value: Value, field: &str, text: &str) -> InvalidInput {
+    InvalidInput { value, field: field.to_owned(), text: text.to_owned() }
 }
 
-fn value_cases(kind: &Kind, path: &str) -> Vec<Case> {
-    let each = |values: &[Value], text: &str| -> Vec<Case> {
+fn value_cases(kind: &Kind, path: &str) -> Vec<InvalidInput> {
+    let each = |values: &[Value], text: &str| -> Vec<InvalidInput> {
         values.iter().map(|value| case(value.clone(), path, text)).collect()
     };
     match kind {
@@ -60,23 +60,27 @@ fn value_cases(kind: &Kind, path: &str) -> Vec<Case> {
     }
 }
 
-fn field_cases(field: &FieldDescriptor, path: &str) -> Vec<Case> {
+fn field_cases(field: &FieldDescriptor, path: &str) -> Vec<InvalidInput> {
     assert!(!field.is_map(), "{path}: the request reader does not support maps");
     if !field.is_list() {
         return value_cases(&field.kind(), path);
     }
     let items = value_cases(&field.kind(), &format!("{path}[0]")).into_iter();
-    let items = items.map(|item| Case { value: json!([item.value]), ..item });
+    let items = items.map(|item| InvalidInput { value: json!([item.value]), ..item });
     items.chain([case(json!("a"), path, "expected an array")]).collect()
 }
 
-fn message_cases(kind: &MessageDescriptor, prefix: &str, is_tested: &dyn Fn(&str) -> bool) -> Vec<Case> {
+fn message_cases(
+    kind: &MessageDescriptor,
+    prefix: &str,
+    is_tested: &dyn Fn(&str) -> bool,
+) -> Vec<InvalidInput> {
     let mut cases = vec![case(json!({ "zzzzzz": 1 }), &format!("{prefix}zzzzzz"), "unknown ")];
     for field in kind.fields().filter(|field| is_tested(field.name())) {
         let (name, path) = (field.name(), format!("{prefix}{}", field.name()));
         let values =
             field_cases(&field, &path).into_iter().chain([case(Value::Null, &path, "must not be null")]);
-        cases.extend(values.map(|inner| Case { value: json!({ name: inner.value }), ..inner }));
+        cases.extend(values.map(|inner| InvalidInput { value: json!({ name: inner.value }), ..inner }));
         let misspelled = format!("{name}x");
         cases.push(case(json!({ misspelled: 1 }), &format!("{path}x"), &format!("did you mean `{name}`?")));
     }
@@ -91,74 +95,78 @@ fn message_cases(kind: &MessageDescriptor, prefix: &str, is_tested: &dyn Fn(&str
 }
 
 /// The method and path of an operation. The path parameter `invalid` is not UTF-8.
-fn request_line(call: &Call, invalid: &str) -> String {
-    let segments = call.path.split('/').map(|segment| match segment.strip_prefix('{') {
+fn request_line(rest_operation: &RestOperation, invalid: &str) -> String {
+    let segments = rest_operation.path.split('/').map(|segment| match segment.strip_prefix('{') {
         Some(name) if name.trim_end_matches('}') == invalid => "%FF",
         Some(_) => "a",
         None => segment,
     });
-    format!("{} {}", call.verb, segments.collect::<Vec<_>>().join("/"))
+    format!("{} {}", rest_operation.http_method, segments.collect::<Vec<_>>().join("/"))
 }
 
-async fn assert_rejected(world: &World, request: &str, body: Value, field: &str, text: &str) {
-    let (status, _, problem) = ask(world, world.admin_token(), request, body.clone()).await;
+async fn assert_rejected(gateway: &TestGateway, request: &str, body: Value, field: &str, text: &str) {
+    let (status, _, problem) = send_rest(gateway, gateway.admin_token(), request, body.clone()).await;
     let detail = problem["detail"].as_str().unwrap_or_default();
     assert_eq!((status, problem["field"].as_str()), (400, Some(field)), "{request} {body}: {problem}");
     assert!(detail.starts_with(&format!("{field}: ")) && detail.contains(text), "{request} {body}: {detail}");
 }
 
 #[tokio::test]
-async fn every_invalid_body_field_is_named() {
-    let world = World::new().await;
-    let calls = operations::all();
-    let document = openapi::document(&calls);
-    for call in calls.iter().filter(|call| call.takes_body) {
-        let request = request_line(call, "");
-        for Case { value, field, text } in message_cases(&call.input, "", &|name| !call.is_in_path(name)) {
-            assert_rejected(&world, &request, value, &field, &text).await;
+async fn error_names_each_invalid_body_field() {
+    let gateway = TestGateway::new().await;
+    let all_operations = operations::list_all();
+    let document = openapi::build_document(&all_operations);
+    for rest_operation in all_operations.iter().filter(|rest_operation| rest_operation.takes_body) {
+        let request = request_line(rest_operation, "");
+        for InvalidInput { value, field, text } in
+            message_cases(&rest_operation.input, "", &|name| !rest_operation.is_path_param(name))
+        {
+            assert_rejected(&gateway, &request, value, &field, &text).await;
         }
-        let operation = &document["paths"][&call.path][call.verb.as_str().to_lowercase()];
-        for required in call.needed {
+        let operation =
+            &document["paths"][&rest_operation.path][rest_operation.http_method.as_str().to_lowercase()];
+        for required in rest_operation.required_fields {
             let mut body = operation["requestBody"]["content"]["application/json"]["example"].clone();
             body.as_object_mut().unwrap().remove(*required);
-            assert_rejected(&world, &request, body, required, "required").await;
+            assert_rejected(&gateway, &request, body, required, "required").await;
         }
-        assert_rejected(&world, &format!("{request}?force=true"), json!({}), "force", "JSON body").await;
+        assert_rejected(&gateway, &format!("{request}?force=true"), json!({}), "force", "JSON body").await;
     }
 }
 
 #[tokio::test]
-async fn every_invalid_parameter_is_named() {
-    let world = World::new().await;
-    for call in &operations::all() {
-        let request = request_line(call, "");
-        for field in call.input.fields() {
+async fn error_names_each_invalid_parameter() {
+    let gateway = TestGateway::new().await;
+    for rest_operation in &operations::list_all() {
+        let request = request_line(rest_operation, "");
+        for field in rest_operation.input.fields() {
             let name = field.name();
-            if call.is_in_path(name) {
-                assert_rejected(&world, &request_line(call, name), Value::Null, name, "UTF-8").await;
-            } else if !call.takes_body {
+            if rest_operation.is_path_param(name) {
+                assert_rejected(&gateway, &request_line(rest_operation, name), Value::Null, name, "UTF-8")
+                    .await;
+            } else if !rest_operation.takes_body {
                 let rejects = async |query: String, field: &str, text: &str| {
-                    assert_rejected(&world, &format!("{request}?{query}"), Value::Null, field, text).await;
+                    assert_rejected(&gateway, &format!("{request}?{query}"), Value::Null, field, text).await;
                 };
                 rejects(format!("{name}x=1"), &format!("{name}x"), &format!("did you mean `{name}`?")).await;
                 rejects(format!("{name}=1&{name}=1"), name, "must not be repeated").await;
                 // Every query value is a valid string.
-                for Case { value, text, .. } in
+                for InvalidInput { value, text, .. } in
                     field_cases(&field, name).into_iter().filter(|_| field.kind() != Kind::String)
                 {
                     let value = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
                     rejects(format!("{name}={value}"), name, &text).await;
                 }
-                assert_rejected(&world, &request, json!({ name: 1 }), name, "query parameters").await;
+                assert_rejected(&gateway, &request, json!({ name: 1 }), name, "query parameters").await;
             }
         }
     }
 }
 
 #[tokio::test]
-async fn values_that_the_services_reject_are_named() {
-    let world = World::new().await;
-    ask(&world, world.admin_token(), "POST /v1/groups", json!({ "name": "site" })).await;
+async fn error_names_field_that_service_rejects() {
+    let gateway = TestGateway::new().await;
+    send_rest(&gateway, gateway.admin_token(), "POST /v1/groups", json!({ "name": "site" })).await;
     for (request, body, field, text) in [
         ("POST /v1/customers", json!({ "name": "Acme Inc" }), "name", ""),
         ("POST /v1/groups", json!({ "name": "" }), "name", ""),
@@ -191,26 +199,28 @@ async fn values_that_the_services_reject_are_named() {
         ("GET /v1/sessions?resource=D%20B", Value::Null, "resource", ""),
         ("GET /v1/events?wach=groups", Value::Null, "wach", "did you mean `watch`?"),
     ] {
-        assert_rejected(&world, request, body, field, text).await;
+        assert_rejected(&gateway, request, body, field, text).await;
     }
 }
 
 #[tokio::test]
 async fn every_list_rejects_an_invalid_page_token() {
-    let world = World::new().await;
-    let calls = operations::all();
-    let lists: Vec<_> =
-        calls.iter().filter(|call| call.input.get_field_by_name("page_token").is_some()).collect();
+    let gateway = TestGateway::new().await;
+    let all_operations = operations::list_all();
+    let lists: Vec<_> = all_operations
+        .iter()
+        .filter(|rest_operation| rest_operation.input.get_field_by_name("page_token").is_some())
+        .collect();
     assert!(lists.len() >= 9);
-    for call in lists {
-        let request = format!("{}?page_token=bogus", request_line(call, ""));
-        assert_rejected(&world, &request, Value::Null, "page_token", "next_page_token").await;
+    for rest_operation in lists {
+        let request = format!("{}?page_token=bogus", request_line(rest_operation, ""));
+        assert_rejected(&gateway, &request, Value::Null, "page_token", "next_page_token").await;
     }
 }
 
 #[tokio::test]
 async fn invalid_json_is_reported_with_its_position() {
-    let world = World::new().await;
+    let gateway = TestGateway::new().await;
     for (body, detail) in [
         ("{\n  \"name\": site\n}", "request body is not valid JSON: syntax error at line 2, column 11"),
         ("{\"name\":", "request body is not valid JSON: unexpected end of input at line 1, column 8"),
@@ -218,7 +228,8 @@ async fn invalid_json_is_reported_with_its_position() {
         ("[]", "request body must be a JSON object, got an array"),
     ] {
         let (status, _, problem) =
-            ask_if(&world, world.admin_token(), "POST /v1/groups", Body::from(body), "").await;
+            send_rest_if_match(&gateway, gateway.admin_token(), "POST /v1/groups", Body::from(body), "")
+                .await;
         assert_eq!((status, problem["detail"].as_str()), (400, Some(detail)));
     }
 }

@@ -7,19 +7,19 @@ use warren_core::{
     id::{AgentId, CallerId, CustomerId, GroupId, TokenId, UserId},
     secret_policy::SecretPolicy,
 };
-use warren_proxy::sessions::{Entry, SessionMeters, Wanted};
+use warren_proxy::sessions::{ResourceKey, SessionMeters, SessionRecorder};
 use warren_store::{Store, UserRole};
 
 use super::{
-    doors::By,
-    site::{Site, site_public_key},
-    world::{Answer, World},
+    fake_site::{FakeSite, site_public_key},
+    gateway::{RawResponse, TestGateway},
+    transport::Transport,
 };
-use crate::methods::VERBS;
+use crate::methods::METHODS;
 
 /// The IDs or the names of one tenant's records.
 #[derive(Debug, Clone, Default)]
-struct Names {
+struct TenantNames {
     customer: String,
     group: String,
     agent: String,
@@ -31,69 +31,69 @@ struct Names {
 }
 
 /// A group with one record of each kind.
-struct Estate {
-    site: Site,
-    ids: Names,
-    names: Names,
-    _session: Entry,
+struct Tenant {
+    site: FakeSite,
+    ids: TenantNames,
+    names: TenantNames,
+    _session: SessionRecorder,
 }
 
-impl Estate {
-    async fn new(world: &World, customer: &str, group: &str) -> Self {
-        let admin = world.admin();
+impl Tenant {
+    async fn new(gateway: &TestGateway, customer: &str, group: &str) -> Self {
+        let admin = gateway.admin();
         let (agent, resource, user) =
             (format!("{group}-agent"), format!("{group}-db"), format!("{group}-ann"));
-        let site = world.site_of(customer, group, &agent).await;
+        let site = gateway.start_customer_site(customer, group, &agent).await;
         let id = site.group.to_string();
-        let asked = CreateResourceRequest {
+        let request = CreateResourceRequest {
             group: id.clone(),
             name: resource.clone(),
             target: format!("{group}.corp:5432"),
             ..Default::default()
         };
-        admin.resources().create(asked).await.unwrap();
-        let asked = CreateUserRequest {
+        admin.resources().create(request).await.unwrap();
+        let request = CreateUserRequest {
             name: user.clone(),
             role: v1::UserRole::Admin.into(),
             group: id.clone(),
             ..Default::default()
         };
-        let made = admin.users().create(asked).await.unwrap().into_inner().user.unwrap();
-        let called = format!("{group}-etl");
+        let created = admin.users().create(request).await.unwrap().into_inner().user.unwrap();
+        let caller_name = format!("{group}-etl");
         let allow = vec![format!("{id}/{resource}")];
-        let asked = CreateCallerRequest {
-            name: called.clone(),
+        let request = CreateCallerRequest {
+            name: caller_name.clone(),
             allow,
             customer: customer.into(),
             ..Default::default()
         };
-        let caller = admin.callers().create(asked).await.unwrap().into_inner().caller.unwrap();
-        let asked = CreateTokenRequest { group: id.clone(), ..Default::default() };
-        let token = admin.tokens().create(asked).await.unwrap().into_inner().info.unwrap().id;
-        let asked = GetCustomerRequest { customer: customer.into() };
-        let owner = admin.customers().get(asked).await.unwrap().into_inner();
+        let caller = admin.callers().create(request).await.unwrap().into_inner().caller.unwrap();
+        let request = CreateTokenRequest { group: id.clone(), ..Default::default() };
+        let token = admin.tokens().create(request).await.unwrap().into_inner().info.unwrap().id;
+        let request = GetCustomerRequest { customer: customer.into() };
+        let owner = admin.customers().get(request).await.unwrap().into_inner();
 
-        let wanted = Wanted { group: site.group, resource: resource.parse().unwrap() };
-        let meters = SessionMeters::of(group.into());
+        let key = ResourceKey { group: site.group, resource: resource.parse().unwrap() };
+        let meters = SessionMeters::for_group(group.into());
         let from = "127.0.0.1:9".parse().unwrap();
-        let session = world.context.sessions.begin(&wanted, &meters, from, [7; 16]);
-        let number = format!("{}@{}", session.id(), world.context.gateway);
+        let session = gateway.context.sessions.begin(&key, &meters, from, [7; 16]);
+        let number = format!("{}@{}", session.id(), gateway.context.gateway);
         let label = format!("{customer}/{group}");
         Self {
-            ids: Names {
+            ids: TenantNames {
                 customer: owner.id,
                 group: id,
                 agent: site.agent.to_string(),
                 resource: resource.clone(),
                 token: token.clone(),
-                user: made.id,
+                user: created.id,
                 caller: caller.id,
                 session: number.clone(),
             },
-            names: Names {
+            names: TenantNames {
                 customer: customer.into(),
                 user: format!("{label}/{user}"),
-                caller: format!("{customer}/{called}"),
+                caller: format!("{customer}/{caller_name}"),
                 group: label,
                 agent,
                 resource,
@@ -106,14 +106,14 @@ impl Estate {
     }
 
     /// Returns strings that must never appear in a response to another tenant.
-    fn secrets(&self) -> Vec<&str> {
-        let Names { group, agent, resource, token, user, caller, .. } = &self.ids;
+    fn private_strings(&self) -> Vec<&str> {
+        let TenantNames { group, agent, resource, token, user, caller, .. } = &self.ids;
         let (_, name) = self.names.group.split_once('/').unwrap();
         vec![group, agent, resource, token, user, caller, name]
     }
 
     /// Dumps everything that the store and the group hold about this tenant.
-    async fn kept(&self, store: &Store) -> String {
+    async fn dump_state(&self, store: &Store) -> String {
         let mut tokens = store.tokens().list().await.unwrap();
         tokens.retain(|token| token.group == self.site.group);
         let own = (store.agents().list_in_group(self.site.group).await.unwrap(), tokens);
@@ -128,10 +128,10 @@ impl Estate {
 }
 
 /// Returns names or IDs of the same form as `names` that do not exist.
-fn nothing_like(names: &Names) -> Names {
+fn nonexistent_names(names: &TenantNames) -> TenantNames {
     let is_id = names.group.starts_with(GroupId::PREFIX);
     let pick = |id: String, name: &str| if is_id { id } else { name.to_owned() };
-    Names {
+    TenantNames {
         customer: pick(CustomerId::from_random(99).to_string(), "nowhere"),
         group: pick(GroupId::from_random(99).to_string(), "nowhere/nothing"),
         agent: pick(AgentId::from_random(99).to_string(), "nobody"),
@@ -144,8 +144,8 @@ fn nothing_like(names: &Names) -> Names {
 }
 
 /// Builds a request for `method` that refers to the records in `names`.
-fn request(method: &str, names: &Names) -> Vec<u8> {
-    let Names { customer, group, agent, resource, token, user, caller, session } = names.clone();
+fn build_request(method: &str, names: &TenantNames) -> Vec<u8> {
+    let TenantNames { customer, group, agent, resource, token, user, caller, session } = names.clone();
     match method {
         // A name that is not in use.
         "Customers/Create" => CreateCustomerRequest { name: format!("{customer}-2") }.encode_to_vec(),
@@ -153,7 +153,8 @@ fn request(method: &str, names: &Names) -> Vec<u8> {
         "Customers/Get" => GetCustomerRequest { customer }.encode_to_vec(),
         "Customers/Delete" => DeleteCustomerRequest { customer }.encode_to_vec(),
         "Groups/Create" => {
-            CreateGroupRequest { name: "second".into(), customer: or(customer, "-") }.encode_to_vec()
+            CreateGroupRequest { name: "second".into(), customer: non_empty_or(customer, "-") }
+                .encode_to_vec()
         }
         "Groups/List" => ListGroupsRequest { customer, ..Default::default() }.encode_to_vec(),
         "Groups/Get" => GetGroupRequest { group }.encode_to_vec(),
@@ -205,7 +206,8 @@ fn request(method: &str, names: &Names) -> Vec<u8> {
         "Sessions/Terminate" => TerminateSessionRequest { id: session }.encode_to_vec(),
         "Users/Create" => {
             let (name, role) = ("eve".into(), v1::UserRole::Admin.into());
-            CreateUserRequest { name, role, group: or(group, "-"), ..Default::default() }.encode_to_vec()
+            CreateUserRequest { name, role, group: non_empty_or(group, "-"), ..Default::default() }
+                .encode_to_vec()
         }
         "Users/List" => ListUsersRequest::default().encode_to_vec(),
         "Users/Get" => GetUserRequest { user }.encode_to_vec(),
@@ -240,12 +242,12 @@ fn request(method: &str, names: &Names) -> Vec<u8> {
 }
 
 /// Avoids an empty name in fields where it would mean the user's own customer or group.
-fn or(text: String, other: &str) -> String {
+fn non_empty_or(text: String, other: &str) -> String {
     if text.is_empty() { other.to_owned() } else { text }
 }
 
-async fn user(world: &World, role: UserRole, customer: &str, group: &str) -> String {
-    let asked = CreateUserRequest {
+async fn create_user(gateway: &TestGateway, role: UserRole, customer: &str, group: &str) -> String {
+    let request = CreateUserRequest {
         name: role.to_string(),
         role: v1::UserRole::from_str_name(&format!("USER_ROLE_{}", role.as_str().to_uppercase()))
             .unwrap()
@@ -254,93 +256,106 @@ async fn user(world: &World, role: UserRole, customer: &str, group: &str) -> Str
         group: group.into(),
         ttl: None,
     };
-    world.admin().users().create(asked).await.unwrap().into_inner().token
+    gateway.admin().users().create(request).await.unwrap().into_inner().token
 }
 
 #[tokio::test]
-async fn scopes_hold_by_grpc() {
-    Box::pin(what_is_outside_of_a_scope_does_not_exist_for_its_users(By::Grpc)).await;
+async fn scopes_are_enforced_over_grpc() {
+    Box::pin(assert_other_tenants_are_invisible(Transport::Grpc)).await;
 }
 
 #[tokio::test]
-async fn scopes_hold_by_rest() {
-    Box::pin(what_is_outside_of_a_scope_does_not_exist_for_its_users(By::Rest)).await;
+async fn scopes_are_enforced_over_rest() {
+    Box::pin(assert_other_tenants_are_invisible(Transport::Rest)).await;
 }
 
 #[tokio::test]
-async fn scopes_hold_in_the_console() {
-    Box::pin(what_is_outside_of_a_scope_does_not_exist_for_its_users(By::Console)).await;
+async fn scopes_are_enforced_in_event_streams() {
+    Box::pin(assert_other_tenants_are_invisible(Transport::Console)).await;
 }
 
-async fn what_is_outside_of_a_scope_does_not_exist_for_its_users(by: By) {
-    let there = World::new().await;
+async fn assert_other_tenants_are_invisible(transport: Transport) {
+    let remote = TestGateway::new().await;
     // A second gateway, which has no tunnels and forwards requests.
-    let here = there.beside().await;
+    let local = remote.start_peer().await;
     for customer in ["acme", "zulu"] {
-        there.admin().customers().create(CreateCustomerRequest { name: customer.into() }).await.unwrap();
+        remote.admin().customers().create(CreateCustomerRequest { name: customer.into() }).await.unwrap();
     }
-    let _own = Estate::new(&there, "acme", "site").await;
-    let (sibling, stranger) =
-        (Estate::new(&there, "acme", "annex").await, Estate::new(&there, "zulu", "vault").await);
-    let mut users = vec![(user(&there, UserRole::Admin, "", "acme/site").await, vec![&sibling, &stranger])];
+    let _own = Tenant::new(&remote, "acme", "site").await;
+    let (sibling, other_customer) =
+        (Tenant::new(&remote, "acme", "annex").await, Tenant::new(&remote, "zulu", "vault").await);
+    let mut users =
+        vec![(create_user(&remote, UserRole::Admin, "", "acme/site").await, vec![&sibling, &other_customer])];
     for role in UserRole::ALL {
-        users.push((user(&there, role, "acme", "").await, vec![&stranger]));
+        users.push((create_user(&remote, role, "acme", "").await, vec![&other_customer]));
     }
     // Use each token once before the failing requests begin.
     for (token, _) in &users {
-        for world in [&there, &here] {
-            assert_eq!(by.call(world, token, "Groups/List", Vec::new()).await.reason, "");
+        for gateway in [&remote, &local] {
+            assert_eq!(transport.call(gateway, token, "Groups/List", Vec::new()).await.reason, "");
         }
     }
-    let before = [sibling.kept(&there.context.store).await, stranger.kept(&there.context.store).await];
+    let before = [
+        sibling.dump_state(&remote.context.store).await,
+        other_customer.dump_state(&remote.context.store).await,
+    ];
 
     // Runs before the names were used in calls, since the audit would then contain them.
-    for world in [&there, &here] {
-        for ((token, outside), verb) in
-            users.iter().flat_map(|user| VERBS.iter().map(move |verb| (user, verb)))
+    for gateway in [&remote, &local] {
+        for ((token, outside), spec) in
+            users.iter().flat_map(|user| METHODS.iter().map(move |spec| (user, spec)))
         {
-            let all = by.call(world, token, verb.method, request(verb.method, &Names::default())).await;
-            for secret in outside.iter().flat_map(|estate| estate.secrets()) {
-                assert!(!all.told.contains(secret), "{} leaks `{secret}`: {all:?}", verb.method);
+            let all = transport
+                .call(gateway, token, spec.method, build_request(spec.method, &TenantNames::default()))
+                .await;
+            for secret in outside.iter().flat_map(|tenant| tenant.private_strings()) {
+                assert!(!all.text.contains(secret), "{} leaks `{secret}`: {all:?}", spec.method);
             }
         }
     }
-    for world in [&there, &here] {
+    for gateway in [&remote, &local] {
         for (token, outside) in &users {
-            for (estate, verb) in
-                outside.iter().flat_map(|estate| VERBS.iter().map(move |verb| (estate, verb)))
+            for (tenant, spec) in
+                outside.iter().flat_map(|tenant| METHODS.iter().map(move |spec| (tenant, spec)))
             {
-                let ask = |names: &Names| by.call(world, token, verb.method, request(verb.method, names));
-                for names in [&estate.ids, &estate.names] {
-                    let nothing = nothing_like(names);
-                    let answer = ask(names).await;
-                    let expected = named_as(ask(&nothing).await, &nothing, names);
-                    assert_eq!(answer, expected, "{} reveals whether a record exists", verb.method);
+                let call = |names: &TenantNames| {
+                    transport.call(gateway, token, spec.method, build_request(spec.method, names))
+                };
+                for names in [&tenant.ids, &tenant.names] {
+                    let nothing = nonexistent_names(names);
+                    let response = call(names).await;
+                    let expected = substitute_names(call(&nothing).await, &nothing, names);
+                    assert_eq!(response, expected, "{} reveals whether a record exists", spec.method);
                 }
             }
         }
     }
-    let after = [sibling.kept(&there.context.store).await, stranger.kept(&there.context.store).await];
+    let after = [
+        sibling.dump_state(&remote.context.store).await,
+        other_customer.dump_state(&remote.context.store).await,
+    ];
     assert_eq!(after, before, "nothing was changed");
 
     // With the same requests, a user without a scope can do everything.
-    let ends = |method: &str| method.ends_with("/Delete") || method.ends_with("/Revoke");
+    let is_destructive = |method: &str| method.ends_with("/Delete") || method.ends_with("/Revoke");
     let (last, first): (Vec<&str>, Vec<&str>) =
-        VERBS.iter().map(|verb| verb.method).partition(|method| ends(method));
+        METHODS.iter().map(|spec| spec.method).partition(|method| is_destructive(method));
     for method in first.into_iter().chain(last.into_iter().rev()) {
-        let done = by.call(&there, there.admin_token(), method, request(method, &stranger.names)).await;
+        let result = transport
+            .call(&remote, remote.admin_token(), method, build_request(method, &other_customer.names))
+            .await;
         // Expected errors: the customer still has a group, the agent needs no approval, no agent carries the
         // session, and no receiver is configured.
         assert!(
             ["", "customer_in_use", "not_pending_approval", "unknown_session", "unknown_receiver"]
-                .contains(&&*done.reason),
-            "{method}: {done:?}"
+                .contains(&&*result.reason),
+            "{method}: {result:?}"
         );
     }
 }
 
 /// Rewrites a response as if the request had contained the `other` names.
-fn named_as(answer: Answer, typed: &Names, other: &Names) -> Answer {
+fn substitute_names(response: RawResponse, typed: &TenantNames, other: &TenantNames) -> RawResponse {
     let pairs = [
         (&typed.user, &other.user),
         (&typed.caller, &other.caller),
@@ -350,6 +365,6 @@ fn named_as(answer: Answer, typed: &Names, other: &Names) -> Answer {
         (&typed.token, &other.token),
         (&typed.session, &other.session),
     ];
-    let told = pairs.iter().fold(answer.told, |told, (typed, other)| told.replace(*typed, other));
-    Answer { told, ..answer }
+    let text = pairs.iter().fold(response.text, |text, (typed, other)| text.replace(*typed, other));
+    RawResponse { text, ..response }
 }

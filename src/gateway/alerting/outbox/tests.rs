@@ -1,114 +1,118 @@
 use super::*;
-use crate::{Trouble, What, watch::Watch};
+use crate::{Alert, AlertKind, state::AlertTracker};
 
 /// Returns the changes of a group when an agent stops responding, and when it recovers.
-fn lost_and_back(group: &str) -> [GroupNews; 2] {
-    let trouble = Trouble {
-        what: What::AgentNotResponding,
+fn firing_and_resolved(group: &str) -> [GroupChanges; 2] {
+    let alert = Alert {
+        kind: AlertKind::AgentNotResponding,
         id: "a".into(),
         name: "a".into(),
         reason: String::new(),
         expected: false,
     };
-    let mut watch = Watch::default();
-    let told = |news| GroupNews { id: group.into(), label: group.into(), news };
-    let begun = (0..10).find_map(|second| watch.look(std::slice::from_ref(&trouble), second * 1_000));
-    let ended = (10..30).find_map(|second| watch.look(&[], second * 1_000));
-    [told(begun.unwrap()), told(ended.unwrap())]
+    let mut tracker = AlertTracker::default();
+    let for_group = |changes| GroupChanges { id: group.into(), label: group.into(), changes };
+    let firing = (0..10).find_map(|second| tracker.update(std::slice::from_ref(&alert), second * 1_000));
+    let resolved = (10..30).find_map(|second| tracker.update(&[], second * 1_000));
+    [for_group(firing.unwrap()), for_group(resolved.unwrap())]
 }
 
-fn failed() -> Outcome {
-    Outcome::Failed { why: "status 500".into(), left: Vec::new(), wait: None }
+fn failed_delivery() -> DeliveryOutcome {
+    DeliveryOutcome::Failed { reason: "status 500".into(), remaining: Vec::new(), retry_after: None }
 }
 
-const TAKEN: Outcome = Outcome::Taken { refused: None };
+const DELIVERED: DeliveryOutcome = DeliveryOutcome::Delivered { rejected: None };
 
 #[test]
-fn two_hundred_groups_at_once_are_one_message() {
+fn simultaneous_changes_are_batched_up_to_group_limit() {
     let mut outbox = Outbox::default();
     for number in 0..300 {
-        let [lost, _] = lost_and_back(&format!("site-{number}"));
-        outbox.add(lost, 1_000 + number * 10);
-        assert!(!outbox.advance(1_000 + number * 10, || unreachable!()));
+        let [firing, _] = firing_and_resolved(&format!("site-{number}"));
+        outbox.enqueue(firing, 1_000 + number * 10);
+        assert!(!outbox.flush(1_000 + number * 10, || unreachable!()));
     }
-    assert!(outbox.advance(5_000, || "m1".into()));
-    let (message, to) = outbox.due(5_000).unwrap();
-    assert_eq!((message.groups.len(), message.left_out, to.len()), (200, 100, 0));
-    assert_eq!(outbox.waits(), 300);
-    assert_eq!(outbox.tried(TAKEN, 5_100, 0), Then::Done);
-    assert_eq!((outbox.due(99_000), outbox.waits()), (None, 0));
+    assert!(outbox.flush(5_000, || "m1".into()));
+    let (notification, to) = outbox.due_notification(5_000).unwrap();
+    assert_eq!((notification.groups.len(), notification.omitted_groups, to.len()), (200, 100, 0));
+    assert_eq!(outbox.pending_groups(), 300);
+    assert_eq!(outbox.record_attempt(DELIVERED, 5_100, 0), DeliveryStatus::Sent);
+    assert_eq!((outbox.due_notification(99_000), outbox.pending_groups()), (None, 0));
 }
 
 #[test]
-fn a_message_that_is_not_taken_comes_again_under_its_id_and_is_given_up_after_hours() {
+fn failed_notification_is_retried_with_same_id_then_dropped() {
     let mut outbox = Outbox::default();
-    let [lost, back] = lost_and_back("site");
-    outbox.add(lost, 0);
-    assert!(outbox.advance(4_000, || "m1".into()));
-    let (mut now_ms, mut tries, mut waits) = (4_000, 0, Vec::new());
-    let given_up = loop {
-        let (message, _) = outbox.due(now_ms).unwrap();
-        assert_eq!(message.id, "m1");
-        tries += 1;
-        match outbox.tried(failed(), now_ms, u64::MAX) {
-            Then::Again => {}
-            then => break then,
+    let [firing, resolved] = firing_and_resolved("site");
+    outbox.enqueue(firing, 0);
+    assert!(outbox.flush(4_000, || "m1".into()));
+    let (mut now_ms, mut attempts, mut waits) = (4_000, 0, Vec::new());
+    let final_status = loop {
+        let (notification, _) = outbox.due_notification(now_ms).unwrap();
+        assert_eq!(notification.id, "m1");
+        attempts += 1;
+        match outbox.record_attempt(failed_delivery(), now_ms, u64::MAX) {
+            DeliveryStatus::Retrying => {}
+            status => break status,
         }
-        outbox.add(back.clone(), now_ms);
-        assert!(!outbox.advance(now_ms + 9_000, || unreachable!()), "only one notification is in flight");
-        let next = (now_ms..).step_by(500).find(|at| outbox.due(*at).is_some()).unwrap();
+        outbox.enqueue(resolved.clone(), now_ms);
+        assert!(!outbox.flush(now_ms + 9_000, || unreachable!()), "only one notification is in flight");
+        let next = (now_ms..).step_by(500).find(|at| outbox.due_notification(*at).is_some()).unwrap();
         waits.push(next - now_ms);
         now_ms = next;
     };
-    assert_eq!(given_up, Then::GivenUp);
-    assert!((20..60).contains(&tries), "{tries}");
+    assert_eq!(final_status, DeliveryStatus::Dropped);
+    assert!((20..60).contains(&attempts), "{attempts}");
     assert!(waits.is_sorted() && waits[0] <= 2_000 && *waits.last().unwrap() <= 900_000, "{waits:?}");
     assert_eq!(outbox.last_error, "status 500");
-    assert!(outbox.advance(now_ms, || "m2".into()), "queued changes are sent next");
+    assert!(outbox.flush(now_ms, || "m2".into()), "queued changes are sent next");
 }
 
 #[test]
-fn a_mail_goes_again_only_to_those_who_have_not_got_it() {
+fn email_retry_goes_only_to_remaining_recipients() {
     let mut outbox = Outbox::default();
-    outbox.add(lost_and_back("site")[0].clone(), 0);
-    outbox.advance(4_000, || "m1".into());
+    outbox.enqueue(firing_and_resolved("site")[0].clone(), 0);
+    outbox.flush(4_000, || "m1".into());
     let left = vec!["b@x".to_owned()];
-    outbox.tried(Outcome::Failed { why: "greylisted".into(), left: left.clone(), wait: None }, 4_000, 0);
-    let kept: Outbox = serde_json::from_str(&serde_json::to_string(&outbox).unwrap()).unwrap();
-    assert_eq!(kept, outbox);
-    assert_eq!(kept.due(9_000).unwrap().1, left);
+    outbox.record_attempt(
+        DeliveryOutcome::Failed { reason: "greylisted".into(), remaining: left.clone(), retry_after: None },
+        4_000,
+        0,
+    );
+    let restored: Outbox = serde_json::from_str(&serde_json::to_string(&outbox).unwrap()).unwrap();
+    assert_eq!(restored, outbox);
+    assert_eq!(restored.due_notification(9_000).unwrap().1, left);
 }
 
 #[test]
-fn who_got_many_messages_gets_the_rest_as_one() {
+fn rate_limited_changes_are_merged_into_one_notification() {
     let mut outbox = Outbox::default();
     let mut messages = Vec::new();
     // One more group fails every ten seconds for ten minutes.
     for second in 0..600 {
         let now_ms = 1_000_000 + second * 1_000;
         if second % 10 == 0 {
-            outbox.add(lost_and_back(&format!("site-{second}"))[0].clone(), now_ms);
+            outbox.enqueue(firing_and_resolved(&format!("site-{second}"))[0].clone(), now_ms);
         }
-        if outbox.advance(now_ms, || second.to_string()) {
-            messages.push(outbox.due(now_ms).unwrap().0.groups.len());
-            outbox.tried(TAKEN, now_ms, 0);
+        if outbox.flush(now_ms, || second.to_string()) {
+            messages.push(outbox.due_notification(now_ms).unwrap().0.groups.len());
+            outbox.record_attempt(DELIVERED, now_ms, 0);
         }
     }
     assert_eq!(messages, [1, 1, 1, 1, 1, 1, 25, 1, 1, 1, 1, 1]);
 }
 
 #[test]
-fn what_ends_before_it_was_sent_is_told_as_over() {
-    let [lost, back] = lost_and_back("site");
+fn alert_resolved_before_sending_is_reported_only_as_resolved() {
+    let [firing, resolved] = firing_and_resolved("site");
     let mut outbox = Outbox::default();
-    outbox.add(lost.clone(), 0);
-    outbox.add(back.clone(), 1_000);
-    outbox.advance(4_000, || "m1".into());
-    let news = &outbox.due(4_000).unwrap().0.groups[0].news;
-    assert_eq!((news.new.len(), news.over.len(), news.still.len()), (0, 1, 0));
+    outbox.enqueue(firing.clone(), 0);
+    outbox.enqueue(resolved.clone(), 1_000);
+    outbox.flush(4_000, || "m1".into());
+    let news = &outbox.due_notification(4_000).unwrap().0.groups[0].changes;
+    assert_eq!((news.firing.len(), news.resolved.len(), news.still_firing.len()), (0, 1, 0));
     // The alert fires again before its resolution is sent, so the receiver has nothing to learn.
     let mut outbox = Outbox::default();
-    outbox.add(back, 0);
-    outbox.add(lost, 1_000);
-    assert_eq!(outbox.waits(), 0);
+    outbox.enqueue(resolved, 0);
+    outbox.enqueue(firing, 1_000);
+    assert_eq!(outbox.pending_groups(), 0);
 }

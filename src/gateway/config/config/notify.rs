@@ -16,22 +16,22 @@ use hyper::http::Uri;
 use serde::{Serialize, Serializer, ser::SerializeMap};
 use serde_json::Value;
 use thiserror::Error;
-use warren_core::{fields::Fields, id::Name};
+use warren_core::{config_reader::SectionReader, id::Name};
 use warren_identity::tls::roots_from_pem;
 
-mod server;
+mod smtp_server;
 
-pub use server::{MailServer, MailTls};
+pub use smtp_server::{SmtpServer, SmtpTlsMode};
 
 /// Maximum number of receivers. Each one has its own task and queue.
-const RECEIVERS_MAX: usize = 32;
+const MAX_RECEIVERS: usize = 32;
 
 /// A destination for alert notifications.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Receiver {
+pub struct ReceiverConfig {
     pub name: Name,
     #[serde(flatten)]
-    pub way: Way,
+    pub transport: ReceiverTransport,
     /// Groups to notify about, as `GROUP` or `CUSTOMER/GROUP`. An alert is sent if it matches `groups` or
     /// `customers`, or if both are empty.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -44,41 +44,41 @@ pub struct Receiver {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub enum Way {
+pub enum ReceiverTransport {
     #[serde(rename = "webhook")]
-    Webhook(Webhook),
+    Webhook(WebhookConfig),
     #[serde(rename = "email")]
-    Mail(Mail),
+    Email(EmailConfig),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Webhook {
-    pub url: UrlSource,
+pub struct WebhookConfig {
+    pub url: WebhookUrlSource,
     /// File with the secret that signs requests.
     pub secret_file: Option<PathBuf>,
     pub format: WebhookFormat,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Mail {
+pub struct EmailConfig {
     #[serde(flatten, serialize_with = "serialize_server")]
-    pub server: MailServer,
+    pub server: SmtpServer,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub password_file: Option<PathBuf>,
-    pub from: MailAddress,
-    pub to: Vec<MailAddress>,
+    pub from: EmailAddress,
+    pub to: Vec<EmailAddress>,
 }
 
 /// Where a webhook's URL comes from. It can be kept in a file because the URL is often the only credential.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum UrlSource {
-    Text(HookUrl),
+pub enum WebhookUrlSource {
+    Inline(WebhookUrl),
     File(PathBuf),
 }
 
 /// An `http://` or `https://` URL. Its `Debug` output omits the path and query, which may be secret.
 #[derive(Clone, PartialEq, Eq)]
-pub struct HookUrl(Uri);
+pub struct WebhookUrl(Uri);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WebhookFormat {
@@ -89,11 +89,11 @@ pub enum WebhookFormat {
 
 /// An email address of the form `NAME@HOST`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-pub struct MailAddress(String);
+pub struct EmailAddress(String);
 
 /// An invalid value in the `notify` section. Messages omit values that may contain a secret.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-pub enum NotifyError {
+pub enum ReceiverConfigError {
     #[error("invalid webhook URL: expected https://HOST/PATH or http://HOST/PATH, without credentials")]
     Url,
     #[error("invalid webhook format `{0}`: expected cloudevents or slack")]
@@ -106,129 +106,131 @@ pub enum NotifyError {
     Server,
 }
 
-pub(super) fn read(root: &mut Fields<'_>) -> Vec<Receiver> {
+pub(super) fn parse_receivers(root: &mut SectionReader<'_>) -> Vec<ReceiverConfig> {
     let problems = root.problems();
     let items = match root.take("notify") {
         None => return Vec::new(),
         Some(Value::Array(items)) => items,
         Some(_) => {
-            root.note(
+            root.report(
                 "notify",
                 "expected a list of receivers, each with `name` and either `webhook` or `email`",
             );
             return Vec::new();
         }
     };
-    if items.len() > RECEIVERS_MAX {
-        root.note("notify", format!("too many receivers ({}); the limit is {RECEIVERS_MAX}", items.len()));
+    if items.len() > MAX_RECEIVERS {
+        root.report("notify", format!("too many receivers ({}); the limit is {MAX_RECEIVERS}", items.len()));
     }
     let mut names = BTreeSet::new();
     let mut receivers = Vec::new();
     for (index, item) in items.into_iter().enumerate() {
-        let fields = Fields::at(format!("notify[{index}]"), item, problems);
-        receivers.extend(receiver(fields, &mut names));
+        let fields = SectionReader::at_path(format!("notify[{index}]"), item, problems);
+        receivers.extend(parse_receiver(fields, &mut names));
     }
     receivers
 }
 
-fn receiver(mut fields: Fields<'_>, names: &mut BTreeSet<Name>) -> Option<Receiver> {
+fn parse_receiver(mut fields: SectionReader<'_>, names: &mut BTreeSet<Name>) -> Option<ReceiverConfig> {
     let problems = fields.problems();
     let has_name = fields.has("name");
     let name: Option<Name> = fields.parse("name");
     match &name {
         Some(name) if !names.insert(name.clone()) => {
-            fields.note("name", format!("duplicate receiver name `{name}`"))
+            fields.report("name", format!("duplicate receiver name `{name}`"))
         }
-        None if !has_name => fields.note("name", "is required; give the receiver a name, such as `ops`"),
+        None if !has_name => fields.report("name", "is required; give the receiver a name, such as `ops`"),
         _ => {}
     }
     let groups = fields.list("groups").unwrap_or_default();
     let customers = fields.list("customers").unwrap_or_default();
-    let ca = fields.text("ca").map(PathBuf::from);
+    let ca = fields.string("ca").map(PathBuf::from);
     if let Some(path) = &ca {
-        let read = fs::read_to_string(path).map_err(|error| error.to_string());
-        if let Err(error) = read.and_then(|pem| roots_from_pem(&pem).map_err(|error| error.to_string())) {
-            fields.note("ca", format!("failed to load CA certificate `{}`: {error}", path.display()));
+        let pem_text = fs::read_to_string(path).map_err(|error| error.to_string());
+        if let Err(error) = pem_text.and_then(|pem| roots_from_pem(&pem).map_err(|error| error.to_string())) {
+            fields.report("ca", format!("failed to load CA certificate `{}`: {error}", path.display()));
         }
     }
-    let way = match (fields.has("webhook"), fields.has("email")) {
-        (true, false) => webhook(fields.section("webhook")).map(Way::Webhook),
-        (false, true) => mail(fields.section("email")).map(Way::Mail),
+    let transport = match (fields.has("webhook"), fields.has("email")) {
+        (true, false) => parse_webhook(fields.section("webhook")).map(ReceiverTransport::Webhook),
+        (false, true) => parse_email(fields.section("email")).map(ReceiverTransport::Email),
         _ => {
-            problems.note(fields.path_of("webhook"), "set exactly one of `webhook` and `email`");
+            problems.report(fields.path_of("webhook"), "set exactly one of `webhook` and `email`");
             fields.take("webhook");
             fields.take("email");
             None
         }
     };
     fields.finish();
-    Some(Receiver { name: name?, way: way?, groups, customers, ca })
+    Some(ReceiverConfig { name: name?, transport: transport?, groups, customers, ca })
 }
 
-fn webhook(mut fields: Fields<'_>) -> Option<Webhook> {
-    let (text, file) = (fields.parse("url"), fields.text("url_file").map(PathBuf::from));
+fn parse_webhook(mut fields: SectionReader<'_>) -> Option<WebhookConfig> {
+    let (text, file) = (fields.parse("url"), fields.string("url_file").map(PathBuf::from));
     let url = match (text, file) {
-        (Some(url), None) => Some(UrlSource::Text(url)),
-        (None, Some(file)) => Some(UrlSource::File(file)),
+        (Some(url), None) => Some(WebhookUrlSource::Inline(url)),
+        (None, Some(file)) => Some(WebhookUrlSource::File(file)),
         (Some(_), Some(_)) => {
-            fields.note("url_file", "set either url or url_file, not both");
+            fields.report("url_file", "set either url or url_file, not both");
             None
         }
         (None, None) => {
-            fields.note("url", "required unless url_file is set");
+            fields.report("url", "required unless url_file is set");
             None
         }
     };
-    let secret_file = fields.text("secret_file").map(PathBuf::from);
+    let secret_file = fields.string("secret_file").map(PathBuf::from);
     let format = fields.parse("format").unwrap_or(WebhookFormat::CloudEvents);
     fields.finish();
-    Some(Webhook { url: url?, secret_file, format })
+    Some(WebhookConfig { url: url?, secret_file, format })
 }
 
-fn mail(mut fields: Fields<'_>) -> Option<Mail> {
-    let needed = |fields: &Fields<'_>, key: &str| {
+fn parse_email(mut fields: SectionReader<'_>) -> Option<EmailConfig> {
+    let require = |fields: &SectionReader<'_>, key: &str| {
         if !fields.has(key) {
-            fields.note(key, "required");
+            fields.report(key, "required");
         }
     };
-    ["server", "from", "to"].iter().for_each(|key| needed(&fields, key));
-    let server: Option<MailServer> = fields.parse("server");
+    ["server", "from", "to"].iter().for_each(|key| require(&fields, key));
+    let server: Option<SmtpServer> = fields.parse("server");
     let from = fields.parse("from");
-    let to: Vec<MailAddress> = fields.list("to").unwrap_or_default();
-    let password_file = fields.text("password_file").map(PathBuf::from);
-    let server = match fields.flag("tls") {
-        Some(false) => server.map(MailServer::without_tls),
+    let to: Vec<EmailAddress> = fields.list("to").unwrap_or_default();
+    let password_file = fields.string("password_file").map(PathBuf::from);
+    let server = match fields.boolean("tls") {
+        Some(false) => server.map(SmtpServer::without_tls),
         _ => server,
     };
     if let Some(server) = &server {
         match (&server.user, &password_file) {
             (Some(_), None) => {
-                fields.note("password_file", "required when the server URL includes a username")
+                fields.report("password_file", "required when the server URL includes a username")
             }
-            (None, Some(_)) => fields
-                .note("server", "must include a username when password_file is set, as in smtps://USER@HOST"),
-            (Some(_), Some(_)) if server.tls == MailTls::Off && !server.is_on_this_machine() => {
-                fields.note("tls", "TLS is required to send a password to a remote SMTP server");
+            (None, Some(_)) => fields.report(
+                "server",
+                "must include a username when password_file is set, as in smtps://USER@HOST",
+            ),
+            (Some(_), Some(_)) if server.tls == SmtpTlsMode::Off && !server.is_loopback() => {
+                fields.report("tls", "TLS is required to send a password to a remote SMTP server");
             }
             _ => {}
         }
     }
     fields.finish();
     (!to.is_empty()).then_some(())?;
-    Some(Mail { server: server?, password_file, from: from?, to })
+    Some(EmailConfig { server: server?, password_file, from: from?, to })
 }
 
 /// Omits an inline URL unless the messages are signed, because the URL may be the webhook's only credential.
-impl Serialize for Webhook {
+impl Serialize for WebhookConfig {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut map = serializer.serialize_map(None)?;
         map.serialize_entry("format", self.format.as_str())?;
-        if let UrlSource::File(path) = &self.url {
+        if let WebhookUrlSource::File(path) = &self.url {
             map.serialize_entry("url_file", path)?;
         }
         if let Some(path) = &self.secret_file {
             map.serialize_entry("secret_file", path)?;
-            if let UrlSource::Text(url) = &self.url {
+            if let WebhookUrlSource::Inline(url) = &self.url {
                 map.serialize_entry("url", &url.0.to_string())?;
             }
         }
@@ -236,18 +238,18 @@ impl Serialize for Webhook {
     }
 }
 
-fn serialize_server<S: Serializer>(server: &MailServer, serializer: S) -> Result<S::Ok, S::Error> {
-    let tls = (server.tls == MailTls::Off).then_some(("tls", Value::Bool(false)));
+fn serialize_server<S: Serializer>(server: &SmtpServer, serializer: S) -> Result<S::Ok, S::Error> {
+    let tls = (server.tls == SmtpTlsMode::Off).then_some(("tls", Value::Bool(false)));
     serializer.collect_map(tls.into_iter().chain([("server", Value::String(server.to_string()))]))
 }
 
-impl HookUrl {
+impl WebhookUrl {
     pub fn uri(&self) -> &Uri {
         &self.0
     }
 
     /// Returns the scheme and authority, which are safe to log.
-    pub fn place(&self) -> String {
+    pub fn origin(&self) -> String {
         format!(
             "{}://{}",
             self.0.scheme_str().unwrap_or_default(),
@@ -256,23 +258,23 @@ impl HookUrl {
     }
 }
 
-impl fmt::Debug for HookUrl {
+impl fmt::Debug for WebhookUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/…", self.place())
+        write!(f, "{}/…", self.origin())
     }
 }
 
-impl FromStr for HookUrl {
-    type Err = NotifyError;
+impl FromStr for WebhookUrl {
+    type Err = ReceiverConfigError;
 
-    fn from_str(text: &str) -> Result<Self, NotifyError> {
-        let uri: Uri = text.trim().parse().map_err(|_| NotifyError::Url)?;
+    fn from_str(text: &str) -> Result<Self, ReceiverConfigError> {
+        let uri: Uri = text.trim().parse().map_err(|_| ReceiverConfigError::Url)?;
         let is_http = matches!(uri.scheme_str(), Some("http" | "https"));
         let host = uri.authority().filter(|authority| !authority.as_str().contains('@'));
         if is_http && host.is_some_and(|host| !host.host().is_empty()) {
             Ok(Self(uri))
         } else {
-            Err(NotifyError::Url)
+            Err(ReceiverConfigError::Url)
         }
     }
 }
@@ -287,33 +289,33 @@ impl WebhookFormat {
 }
 
 impl FromStr for WebhookFormat {
-    type Err = NotifyError;
+    type Err = ReceiverConfigError;
 
-    fn from_str(text: &str) -> Result<Self, NotifyError> {
+    fn from_str(text: &str) -> Result<Self, ReceiverConfigError> {
         match text {
             "cloudevents" => Ok(Self::CloudEvents),
             "slack" => Ok(Self::Slack),
-            _ => Err(NotifyError::Format(text.to_owned())),
+            _ => Err(ReceiverConfigError::Format(text.to_owned())),
         }
     }
 }
 
-impl MailAddress {
+impl EmailAddress {
     pub fn as_str(&self) -> &str {
         &self.0
     }
 }
 
-impl FromStr for MailAddress {
-    type Err = NotifyError;
+impl FromStr for EmailAddress {
+    type Err = ReceiverConfigError;
 
-    fn from_str(text: &str) -> Result<Self, NotifyError> {
-        let refused = || NotifyError::Address(text.to_owned());
-        let (name, host) = text.rsplit_once('@').ok_or_else(refused)?;
+    fn from_str(text: &str) -> Result<Self, ReceiverConfigError> {
+        let invalid = || ReceiverConfigError::Address(text.to_owned());
+        let (name, host) = text.rsplit_once('@').ok_or_else(invalid)?;
         let is_plain = |part: &str| {
             !part.is_empty() && part.chars().all(|c| c.is_ascii_graphic() && !"<>()[],;:\\\"@".contains(c))
         };
-        if is_plain(name) && is_plain(host) { Ok(Self(text.to_owned())) } else { Err(refused()) }
+        if is_plain(name) && is_plain(host) { Ok(Self(text.to_owned())) } else { Err(invalid()) }
     }
 }
 

@@ -5,13 +5,13 @@ use std::{fs, path::PathBuf, time::Duration};
 use hyper::Uri;
 use serde::Serialize;
 use serde_json::Value;
-use warren_core::{config_dump, fields::Fields};
+use warren_core::{config_dump, config_reader::SectionReader};
 use warren_identity::tls::roots_from_pem;
 use warren_store::UserRole;
 
 const MINUTE: Duration = Duration::from_secs(60);
-const SESSION: Duration = Duration::from_secs(8 * 3_600);
-const SESSION_MAX: Duration = Duration::from_secs(24 * 3_600);
+const DEFAULT_SESSION_TTL: Duration = Duration::from_secs(8 * 3_600);
+const MAX_SESSION_TTL: Duration = Duration::from_secs(24 * 3_600);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct OidcConfig {
@@ -50,39 +50,39 @@ pub struct RoleRule {
 
 impl OidcConfig {
     /// Returns the identity provider's host and port, for display.
-    pub fn host(&self) -> &str {
+    pub fn issuer_host(&self) -> &str {
         let rest = self.issuer.strip_prefix("https://").unwrap_or(&self.issuer);
         rest.split('/').next().unwrap_or(rest)
     }
 }
 
 /// Parses the `oidc` section.
-pub(super) fn read(mut section: Fields<'_>) -> Option<OidcConfig> {
-    let issuer = section.text("issuer");
-    if !issuer.as_deref().is_some_and(is_issuer) {
-        section.note(
+pub(super) fn parse_section(mut section: SectionReader<'_>) -> Option<OidcConfig> {
+    let issuer = section.string("issuer");
+    if !issuer.as_deref().is_some_and(is_valid_issuer) {
+        section.report(
             "issuer",
             "expected the identity provider's issuer URL, such as https://login.example.com/realms/company",
         );
     }
-    let client_id = section.text("client_id");
+    let client_id = section.string("client_id");
     if client_id.is_none() {
-        section.note("client_id", "required: the client ID registered with the identity provider");
+        section.report("client_id", "required: the client ID registered with the identity provider");
     }
-    let client_secret_file = section.text("client_secret_file").map(PathBuf::from);
-    let ca = section.text("ca").map(PathBuf::from);
+    let client_secret_file = section.string("client_secret_file").map(PathBuf::from);
+    let ca = section.string("ca").map(PathBuf::from);
     if let Some(path) = &ca {
-        let read = fs::read_to_string(path).map_err(|error| error.to_string());
-        if let Err(error) = read.and_then(|pem| roots_from_pem(&pem).map_err(|error| error.to_string())) {
-            section.note("ca", format!("failed to load CA certificate `{}`: {error}", path.display()));
+        let pem_text = fs::read_to_string(path).map_err(|error| error.to_string());
+        if let Err(error) = pem_text.and_then(|pem| roots_from_pem(&pem).map_err(|error| error.to_string())) {
+            section.report("ca", format!("failed to load CA certificate `{}`: {error}", path.display()));
         }
     }
     let scopes = section.list("scopes").unwrap_or_else(|| vec!["profile".to_owned(), "email".to_owned()]);
-    let session_ttl = section.duration("session_ttl").unwrap_or(SESSION);
-    if !(MINUTE..=SESSION_MAX).contains(&session_ttl) {
-        section.note("session_ttl", "must be between 1m and 24h");
+    let session_ttl = section.duration("session_ttl").unwrap_or(DEFAULT_SESSION_TTL);
+    if !(MINUTE..=MAX_SESSION_TTL).contains(&session_ttl) {
+        section.report("session_ttl", "must be between 1m and 24h");
     }
-    let roles = roles(&mut section);
+    let roles = parse_role_rules(&mut section);
     section.finish();
     Some(OidcConfig {
         issuer: issuer?,
@@ -95,30 +95,31 @@ pub(super) fn read(mut section: Fields<'_>) -> Option<OidcConfig> {
     })
 }
 
-fn is_issuer(text: &str) -> bool {
+fn is_valid_issuer(text: &str) -> bool {
     let uri =
         text.parse::<Uri>().ok().filter(|uri| uri.scheme_str() == Some("https") && uri.query().is_none());
     uri.and_then(|uri| uri.authority().map(|at| !at.as_str().contains('@'))).unwrap_or(false)
 }
 
-fn roles(section: &mut Fields<'_>) -> Vec<RoleRule> {
+fn parse_role_rules(section: &mut SectionReader<'_>) -> Vec<RoleRule> {
     let Some(Value::Array(items)) = section.take("roles") else {
-        section.note("roles", "expected a list such as [{claim: groups, value: warren-admins, role: admin}]");
+        section
+            .report("roles", "expected a list such as [{claim: groups, value: warren-admins, role: admin}]");
         return Vec::new();
     };
-    let read = |(index, item)| {
+    let parse_rule = |(index, item)| {
         let path = format!("{}[{index}]", section.path_of("roles"));
-        let mut rule = Fields::at(path, item, section.problems());
-        let (claim, value, role) = (rule.text("claim"), rule.text("value"), rule.parse("role"));
+        let mut rule = SectionReader::at_path(path, item, section.problems());
+        let (claim, value, role) = (rule.string("claim"), rule.string("value"), rule.parse("role"));
         if claim.is_none() || value.is_none() || role.is_none() {
-            rule.note("role", "each rule requires `claim`, `value` and `role` (viewer, operator or admin)");
+            rule.report("role", "each rule requires `claim`, `value` and `role` (viewer, operator or admin)");
         }
-        let (customer, group) = (rule.text("customer"), rule.text("group"));
+        let (customer, group) = (rule.string("customer"), rule.string("group"));
         if customer.is_some() && group.is_some() {
-            rule.note("group", "set either `customer` or `group`, not both");
+            rule.report("group", "set either `customer` or `group`, not both");
         }
         rule.finish();
         Some(RoleRule { claim: claim?, value: value?, role: role?, customer, group })
     };
-    items.into_iter().enumerate().filter_map(read).collect()
+    items.into_iter().enumerate().filter_map(parse_rule).collect()
 }

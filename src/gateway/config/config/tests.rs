@@ -1,16 +1,16 @@
 use super::*;
 
 fn parse(text: &str) -> Result<GatewayConfig, ConfigError> {
-    GatewayConfig::parse("gateway.yaml", text, &Overrides::default())
+    GatewayConfig::parse("gateway.yaml", text, &GatewayOverrides::default())
 }
 
 #[test]
-fn an_empty_file_is_the_default() {
+fn empty_file_yields_defaults() {
     assert_eq!(parse("").unwrap(), GatewayConfig::default());
 }
 
 #[test]
-fn what_is_dumped_reads_back() {
+fn dumped_config_round_trips() {
     let text = "data_dir: /tmp/w\nlisten: 127.0.0.1:0\npublic_url: https://gw.example\nmetrics: 127.0.0.1:0\n\
                 ingress: {host: 0.0.0.0, ports: 20000-20010, allowed_addresses: [10.0.0.1]}\ntunnel: {ping_interval: 500ms, suspect_timeout: 1s}\n\
                 token_lifetime: 2h\nlimits: {sessions: 7}\naccess_log: /tmp/s\nlog: {format: json}\n";
@@ -21,12 +21,15 @@ fn what_is_dumped_reads_back() {
 }
 
 #[test]
-fn people_get_in_by_rules_that_make_sense() {
+fn oidc_section_is_parsed_and_validated() {
     let login = "issuer: https://login.example:8443/realms/a, client_id: warren";
     let rule = "claim: groups, value: ops, role: operator, group: acme/site";
     let config = parse(&format!("oidc: {{{login}, roles: [{{{rule}}}]}}")).unwrap();
     let oidc = config.oidc.as_ref().unwrap();
-    assert_eq!((oidc.host(), oidc.roles[0].group.as_deref()), ("login.example:8443", Some("acme/site")));
+    assert_eq!(
+        (oidc.issuer_host(), oidc.roles[0].group.as_deref()),
+        ("login.example:8443", Some("acme/site"))
+    );
     assert_eq!(parse(&config.dump()).unwrap(), config, "{}", config.dump());
     for (text, path) in [
         ("issuer: http://login.example, client_id: w, roles: []".to_owned(), "oidc.issuer"),
@@ -44,13 +47,13 @@ fn people_get_in_by_rules_that_make_sense() {
 }
 
 #[test]
-fn every_mistake_of_file_and_flags_is_told_at_once() {
+fn file_and_flag_errors_are_reported_together() {
     let text = "listen: 127.0.0.1\nlimits:\n  sessions: many\ntunnel: {suspect_timeout: 1s}\nstore: postgres://u:se/cret@h/db\n\
                 ingres: 1\n";
-    let overrides = Overrides {
+    let overrides = GatewayOverrides {
         ingress_ports: Some("9-1".into()),
         operator_key: Some("short".into()),
-        ..Overrides::default()
+        ..GatewayOverrides::default()
     };
     let error = GatewayConfig::parse("gateway.yaml", text, &overrides).unwrap_err();
     let paths: Vec<_> = error.problems.iter().map(|problem| problem.path.as_str()).collect();
@@ -70,11 +73,11 @@ fn every_mistake_of_file_and_flags_is_told_at_once() {
 }
 
 #[test]
-fn resources_listen_on_the_gateways_host_and_on_what_is_listed() {
+fn permitted_addresses_are_ingress_host_and_allowed_addresses() {
     let permits = |settings: &str, address: &str| {
-        parse(&format!("ingress: {settings}")).unwrap().ingress.permits(address.parse().unwrap())
+        parse(&format!("ingress: {settings}")).unwrap().ingress.permits_address(address.parse().unwrap())
     };
-    for (settings, yes, no) in [
+    for (settings, permitted, denied) in [
         (
             "{}",
             &["127.0.0.1", "::ffff:127.0.0.1"][..],
@@ -88,7 +91,7 @@ fn resources_listen_on_the_gateways_host_and_on_what_is_listed() {
         ("{host: 0.0.0.0}", &["0.0.0.0", "10.0.0.1"], &["::", "::1"]),
         ("{allowed_addresses: '::'}", &["::", "::1", "0.0.0.0", "10.0.0.1"], &[]),
     ] {
-        for (addresses, expected) in [(yes, true), (no, false)] {
+        for (addresses, expected) in [(permitted, true), (denied, false)] {
             for address in addresses {
                 assert_eq!(permits(settings, address), expected, "{settings} {address}");
             }
@@ -109,28 +112,28 @@ fn permitted_ports_are_the_range_and_the_allowed_ports() {
 }
 
 #[test]
-fn sessions_are_written_down_when_somebody_says_where() {
+fn access_log_accepts_off_log_or_path() {
     for (text, expected) in [
-        ("off", SessionLines::Off),
-        ("'off'", SessionLines::Off),
-        ("log", SessionLines::Log),
-        ("/var/log/s", SessionLines::File("/var/log/s".into())),
+        ("off", AccessLogTarget::Off),
+        ("'off'", AccessLogTarget::Off),
+        ("log", AccessLogTarget::Log),
+        ("/var/log/s", AccessLogTarget::File("/var/log/s".into())),
     ] {
         assert_eq!(parse(&format!("access_log: {text}")).unwrap().access_log, expected, "{text}");
     }
-    for wrong in ["on", "7", "''"] {
-        let error = parse(&format!("access_log: {wrong}")).unwrap_err().to_string();
+    for invalid in ["on", "7", "''"] {
+        let error = parse(&format!("access_log: {invalid}")).unwrap_err().to_string();
         assert!(error.contains("access_log: expected `off`, `log` or a file path"), "{error}");
     }
 }
 
 #[test]
-fn flags_win_over_the_file() {
-    let overrides = Overrides {
+fn flags_override_config_file() {
+    let overrides = GatewayOverrides {
         data_dir: Some("/srv/w".into()),
         listen: Some("127.0.0.1:9".into()),
         drain_timeout: Some("5s".into()),
-        ..Overrides::default()
+        ..GatewayOverrides::default()
     };
     let config =
         GatewayConfig::parse("f", "listen: 0.0.0.0:1\ndrain_timeout: 9s\ndata_dir: /tmp\n", &overrides)
@@ -141,24 +144,24 @@ fn flags_win_over_the_file() {
 }
 
 #[test]
-fn a_key_from_the_environment_is_never_shown() {
+fn inline_operator_key_is_redacted() {
     let key = "0123456789abcdef0123456789abcdef".to_owned();
-    let overrides = Overrides { operator_key: Some(key.clone()), ..Overrides::default() };
+    let overrides = GatewayOverrides { operator_key: Some(key.clone()), ..GatewayOverrides::default() };
     let config = GatewayConfig::parse("f", "", &overrides).unwrap();
     assert!(!config.dump().contains(&key));
     assert!(!format!("{config:?} {overrides:?}").contains(&key));
 }
 
 #[test]
-fn public_urls_have_a_host_and_no_path() {
-    for (text, shown) in [
+fn public_url_requires_https_host_without_path() {
+    for (text, expected) in [
         ("https://gw.example", "https://gw.example"),
         ("https://GW.example:8443/", "https://gw.example:8443"),
         ("https://[::1]:8443", "https://[::1]:8443"),
     ] {
-        assert_eq!(text.parse::<PublicUrl>().unwrap().to_string(), shown);
+        assert_eq!(text.parse::<PublicUrl>().unwrap().to_string(), expected);
     }
-    let of = |text: &str| PublicUrl::of(text.parse().unwrap()).to_string();
+    let of = |text: &str| PublicUrl::from_listen_address(text.parse().unwrap()).to_string();
     assert_eq!(of("0.0.0.0:8443"), "https://localhost:8443");
     assert_eq!(of("[::1]:443"), "https://[::1]");
     for text in
@@ -169,14 +172,15 @@ fn public_urls_have_a_host_and_no_path() {
 }
 
 #[test]
-fn a_stores_password_is_never_shown_and_its_file_is() {
+fn dump_omits_store_password_but_keeps_password_file() {
     let text = "store: postgres://ann:in-url@db.example/warren\nstore_password_file: /run/secrets/db\n";
     let config = parse(text).unwrap();
     let dump = config.dump();
     assert!(dump.contains("postgres://ann@db.example/warren") && dump.contains("/run/secrets/db"), "{dump}");
     assert!(!format!("{dump}{config:?}").contains("in-url"));
     assert_eq!(parse(&dump).unwrap(), config);
-    let overrides = Overrides { store_password: Some("from-env".into()), ..Overrides::default() };
+    let overrides =
+        GatewayOverrides { store_password: Some("from-env".into()), ..GatewayOverrides::default() };
     let config = GatewayConfig::parse("f", text, &overrides).unwrap();
     assert!(!format!("{}{config:?}{overrides:?}", config.dump()).contains("from-env"));
     let error = parse("store_password_file: /run/secrets/db\n").unwrap_err();
@@ -184,10 +188,10 @@ fn a_stores_password_is_never_shown_and_its_file_is() {
 }
 
 #[test]
-fn what_the_export_of_spans_needs_is_checked_with_all_else() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = |name: &str| folder.path().join(name).display().to_string();
-    let authority = warren_identity::Authority::generate(std::time::SystemTime::now()).unwrap();
+fn otlp_settings_are_validated_with_the_config() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = |name: &str| dir.path().join(name).display().to_string();
+    let authority = warren_identity::CertificateAuthority::generate(std::time::SystemTime::now()).unwrap();
     fs::write(path("ca.pem"), authority.bundle_pem()).unwrap();
     fs::write(path("token"), "Bearer hush\n").unwrap();
     let otlp = |ca: &str| OtlpOverrides {
@@ -196,32 +200,33 @@ fn what_the_export_of_spans_needs_is_checked_with_all_else() {
         headers: vec![format!("authorization=@{}", path("token"))],
         ..OtlpOverrides::default()
     };
-    let overrides = Overrides { otlp: otlp("ca.pem"), ..Overrides::default() };
+    let overrides = GatewayOverrides { otlp: otlp("ca.pem"), ..GatewayOverrides::default() };
     let config = GatewayConfig::parse("f", "", &overrides).unwrap();
     assert_eq!(parse(&config.dump()).unwrap(), config, "{}", config.dump());
     assert!(!format!("{}{config:?}{overrides:?}", config.dump()).contains("hush"));
 
-    for (ca, wanted) in [("none.pem", "otlp.ca: failed to read"), ("token", "no CA certificates found")] {
-        let overrides = Overrides { otlp: otlp(ca), ..Overrides::default() };
-        let told = GatewayConfig::parse("f", "listen: x\n", &overrides).unwrap_err().to_string();
-        assert!(told.contains("2 errors") && told.contains(wanted), "{told}");
+    for (ca, expected) in [("none.pem", "otlp.ca: failed to read"), ("token", "no CA certificates found")] {
+        let overrides = GatewayOverrides { otlp: otlp(ca), ..GatewayOverrides::default() };
+        let error_text = GatewayConfig::parse("f", "listen: x\n", &overrides).unwrap_err().to_string();
+        assert!(error_text.contains("2 errors") && error_text.contains(expected), "{error_text}");
     }
 }
 
 #[test]
-fn no_resource_can_take_a_name_of_the_gateway() {
-    let told = |text: &str| match GatewayConfig::parse("gateway.yaml", text, &Overrides::default()) {
-        Ok(_) => String::new(),
-        Err(error) => error.to_string(),
-    };
-    for taken in [
+fn domain_that_conflicts_with_gateway_hostname_is_rejected() {
+    let error_text =
+        |text: &str| match GatewayConfig::parse("gateway.yaml", text, &GatewayOverrides::default()) {
+            Ok(_) => String::new(),
+            Err(error) => error.to_string(),
+        };
+    for conflicting in [
         "{public_url: 'https://gw.prod.example.com', domain: example.com}",
         "{public_url: 'https://gw--prod.example.com', domain: example.com}",
         "{public_url: 'https://gw.example.com', aliases: [a.b.apps.example.com], domain: apps.example.com}",
     ] {
-        assert!(told(taken).contains("choose a different domain"), "{taken}");
+        assert!(error_text(conflicting).contains("choose a different domain"), "{conflicting}");
     }
-    let right =
+    let valid =
         "{public_url: 'https://gw.example.com', aliases: ['*.site-1.example.com'], domain: example.com}";
-    assert_eq!(told(right), "");
+    assert_eq!(error_text(valid), "");
 }

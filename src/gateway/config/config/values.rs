@@ -13,7 +13,7 @@ use warren_core::serialize_as;
 
 /// An invalid configuration value.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-pub enum ValueError {
+pub enum ConfigValueError {
     #[error("invalid port range `{0}`: expected LOW-HIGH, such as 20000-20999")]
     Ports(String),
     #[error("invalid URL `{0}`: expected https://HOST or https://HOST:PORT")]
@@ -21,12 +21,12 @@ pub enum ValueError {
     #[error("`{0}` is not a valid hostname or IP address")]
     Alias(String),
     #[error("expected `off`, `log` or a file path")]
-    SessionLines,
+    AccessLog,
 }
 
 /// Where the access log is written. It has one entry per finished session.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum SessionLines {
+pub enum AccessLogTarget {
     Off,
     /// The gateway's own log.
     Log,
@@ -34,12 +34,12 @@ pub enum SessionLines {
     File(PathBuf),
 }
 
-impl FromStr for SessionLines {
-    type Err = ValueError;
+impl FromStr for AccessLogTarget {
+    type Err = ConfigValueError;
 
-    fn from_str(text: &str) -> Result<Self, ValueError> {
+    fn from_str(text: &str) -> Result<Self, ConfigValueError> {
         match text {
-            "" => Err(ValueError::SessionLines),
+            "" => Err(ConfigValueError::AccessLog),
             "off" => Ok(Self::Off),
             "log" => Ok(Self::Log),
             path => Ok(Self::File(path.into())),
@@ -47,7 +47,7 @@ impl FromStr for SessionLines {
     }
 }
 
-impl fmt::Display for SessionLines {
+impl fmt::Display for AccessLogTarget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Off => f.write_str("off"),
@@ -67,13 +67,13 @@ pub struct PortRange {
 serialize_as!(PortRange, |range| range.to_string());
 
 impl FromStr for PortRange {
-    type Err = ValueError;
+    type Err = ConfigValueError;
 
-    fn from_str(text: &str) -> Result<Self, ValueError> {
+    fn from_str(text: &str) -> Result<Self, ConfigValueError> {
         let (low, high) = text.split_once('-').unwrap_or((text, text));
         match (low.trim().parse(), high.trim().parse()) {
             (Ok(low), Ok(high)) if 0 < low && low <= high => Ok(Self { low, high }),
-            _ => Err(ValueError::Ports(text.to_owned())),
+            _ => Err(ConfigValueError::Ports(text.to_owned())),
         }
     }
 }
@@ -94,7 +94,7 @@ pub struct PublicUrl {
 
 impl PublicUrl {
     /// The URL of a listening socket. If it listens on every address, the URL uses `localhost`.
-    pub fn of(address: SocketAddr) -> Self {
+    pub fn from_listen_address(address: SocketAddr) -> Self {
         let ip = address.ip();
         let host = if ip.is_unspecified() { "localhost".to_owned() } else { ip.to_string() };
         Self { host, port: address.port() }
@@ -112,21 +112,21 @@ impl PublicUrl {
 serialize_as!(PublicUrl, |url| url.to_string());
 
 impl FromStr for PublicUrl {
-    type Err = ValueError;
+    type Err = ConfigValueError;
 
-    fn from_str(text: &str) -> Result<Self, ValueError> {
-        let refused = || ValueError::Url(text.to_owned());
-        let authority = text.strip_prefix("https://").ok_or_else(refused)?;
+    fn from_str(text: &str) -> Result<Self, ConfigValueError> {
+        let invalid = || ConfigValueError::Url(text.to_owned());
+        let authority = text.strip_prefix("https://").ok_or_else(invalid)?;
         let authority: hyper::http::uri::Authority =
-            authority.strip_suffix('/').unwrap_or(authority).parse().map_err(|_| refused())?;
+            authority.strip_suffix('/').unwrap_or(authority).parse().map_err(|_| invalid())?;
         let host = authority.host().trim_start_matches('[').trim_end_matches(']').to_ascii_lowercase();
         let port = match authority.port() {
             Some(port) => port.as_u16(),
-            None if authority.as_str().ends_with(':') => return Err(refused()),
+            None if authority.as_str().ends_with(':') => return Err(invalid()),
             None => 443,
         };
         if host.is_empty() || port == 0 || authority.as_str().contains('@') {
-            return Err(refused());
+            return Err(invalid());
         }
         Ok(Self { host, port })
     }
@@ -143,16 +143,16 @@ impl Alias {
 }
 
 impl FromStr for Alias {
-    type Err = ValueError;
+    type Err = ConfigValueError;
 
-    fn from_str(text: &str) -> Result<Self, ValueError> {
-        let refused = || ValueError::Alias(text.to_owned());
+    fn from_str(text: &str) -> Result<Self, ConfigValueError> {
+        let invalid = || ConfigValueError::Alias(text.to_owned());
         if text.parse::<IpAddr>().is_ok() {
             return Ok(Self(text.to_owned()));
         }
         // Accepts the same hosts as a URL does.
-        let url: PublicUrl = format!("https://{text}").parse().map_err(|_| refused())?;
-        if url.host().eq_ignore_ascii_case(text) { Ok(Self(url.host)) } else { Err(refused()) }
+        let url: PublicUrl = format!("https://{text}").parse().map_err(|_| invalid())?;
+        if url.host().eq_ignore_ascii_case(text) { Ok(Self(url.host)) } else { Err(invalid()) }
     }
 }
 

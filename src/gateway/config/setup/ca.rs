@@ -21,39 +21,39 @@ use arc_swap::ArcSwap;
 use serde::{Deserialize, Serialize};
 use warren_core::id::{AgentId, GatewayId, GroupId};
 use warren_identity::{
-    AgentRequest, Authority, AuthorityError, IssuedCertificate, OperatorKey, PrivateKey, SealedAuthority,
-    Trust, tls,
+    AgentCsr, CaError, CertificateAuthority, IssuedCertificate, OperatorKey, PrivateKey, SealedCa,
+    TrustStore, tls,
 };
 use warren_store::Store;
 
-use super::{SetupError, write_public};
+use super::{SetupError, write_public_file};
 
 /// Key of the store setting that holds the CA.
-pub(super) const AUTHORITY: &str = "authority";
+pub(super) const CA_SETTING: &str = "authority";
 
 /// The CA as saved in the store: the active root and, during a rotation, the next one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Kept {
+pub(super) struct StoredCa {
     #[serde(flatten)]
-    pub(super) root: Root,
+    pub(super) root: StoredRoot,
     /// Incremented by each rotation step. An agent trusts the roots of the generation that issued its
     /// certificate.
     #[serde(default = "initial_generation")]
     pub(super) generation: u64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) next: Option<Next>,
+    pub(super) next: Option<NextRoot>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Root {
+pub(super) struct StoredRoot {
     pub(super) sealed_key: String,
     pub(super) certificate_pem: String,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Next {
+pub(super) struct NextRoot {
     #[serde(flatten)]
-    pub(super) root: Root,
+    pub(super) root: StoredRoot,
     /// Whether this root already signs agent certificates.
     pub(super) signs: bool,
 }
@@ -62,94 +62,98 @@ const fn initial_generation() -> u64 {
     1
 }
 
-impl Kept {
-    pub(super) fn new(root: Root) -> Self {
+impl StoredCa {
+    pub(super) fn new(root: StoredRoot) -> Self {
         Self { root, generation: initial_generation(), next: None }
     }
 
-    pub(super) fn read(text: &str) -> Result<Self, SetupError> {
-        serde_json::from_str(text).map_err(|_| SetupError::Setting { key: AUTHORITY })
+    pub(super) fn from_json(text: &str) -> Result<Self, SetupError> {
+        serde_json::from_str(text).map_err(|_| SetupError::CorruptSetting { key: CA_SETTING })
     }
 
-    pub(super) fn to_text(&self) -> Result<String, SetupError> {
-        serde_json::to_string(self).map_err(|_| SetupError::Setting { key: AUTHORITY })
+    pub(super) fn to_json(&self) -> Result<String, SetupError> {
+        serde_json::to_string(self).map_err(|_| SetupError::CorruptSetting { key: CA_SETTING })
     }
 
     /// Starts a rotation by adding the next root. Returns `None` if one is already in progress.
-    pub(super) fn begin(self, fresh: Root) -> Option<Self> {
-        let next = Some(Next { root: fresh, signs: false });
+    pub(super) fn begin_rotation(self, new_root: StoredRoot) -> Option<Self> {
+        let next = Some(NextRoot { root: new_root, signs: false });
         self.next.is_none().then_some(Self { next, generation: self.generation + 1, ..self })
     }
 
     /// Makes the next root sign agent certificates. Returns `None` if it already does or if there is none.
     pub(super) fn sign_with_next(self) -> Option<Self> {
         let next = self.next.filter(|next| !next.signs)?;
-        let next = Some(Next { signs: true, ..next });
+        let next = Some(NextRoot { signs: true, ..next });
         Some(Self { next, generation: self.generation + 1, ..self })
     }
 
     /// Replaces the active root with the next one. Returns `None` if no rotation is in progress.
-    pub(super) fn finish(self) -> Option<Self> {
+    pub(super) fn finish_rotation(self) -> Option<Self> {
         Some(Self { root: self.next?.root, generation: self.generation + 1, next: None })
     }
 }
 
-impl Root {
-    pub(super) fn generate(operator: &OperatorKey, now: SystemTime) -> Result<Self, SetupError> {
-        let SealedAuthority { sealed_key, certificate_pem } = Authority::generate(now)?.export(operator)?;
+impl StoredRoot {
+    pub(super) fn generate(operator_key: &OperatorKey, now: SystemTime) -> Result<Self, SetupError> {
+        let SealedCa { sealed_key, certificate_pem } =
+            CertificateAuthority::generate(now)?.export(operator_key)?;
         Ok(Self { sealed_key, certificate_pem })
     }
 
-    pub(super) fn open(&self, operator: &OperatorKey) -> Result<Authority, SetupError> {
+    pub(super) fn decrypt(&self, operator_key: &OperatorKey) -> Result<CertificateAuthority, SetupError> {
         let Self { sealed_key, certificate_pem } = self.clone();
-        Ok(Authority::import(&SealedAuthority { sealed_key, certificate_pem }, operator)?)
+        Ok(CertificateAuthority::import(&SealedCa { sealed_key, certificate_pem }, operator_key)?)
     }
 }
 
 /// A handle to the gateway's CA. Cheap to clone; a [`reload`](Self::reload) affects all clones.
 #[derive(Debug, Clone)]
-pub struct Ca(Arc<Shared>);
+pub struct Ca(Arc<CaInner>);
 
 #[derive(Debug)]
-struct Shared {
-    operator: OperatorKey,
-    current: ArcSwap<Current>,
-    trust: Arc<Trust>,
+struct CaInner {
+    operator_key: OperatorKey,
+    current: ArcSwap<CaSnapshot>,
+    trust: Arc<TrustStore>,
     /// The file to which the trusted CA certificates are written for users.
-    path: PathBuf,
+    bundle_path: PathBuf,
 }
 
 /// An immutable snapshot of the CA in one generation.
 #[derive(Debug)]
-pub struct Current {
+pub struct CaSnapshot {
     generation: u64,
-    spreading: bool,
-    agents: Authority,
-    gateways: Authority,
+    distributing: bool,
+    agent_issuer: CertificateAuthority,
+    gateway_issuer: CertificateAuthority,
 }
 
 impl Ca {
     /// Loads the CA from the store, or creates it, and writes its certificates to `path`.
     pub(super) async fn open(
         store: &Store,
-        operator: OperatorKey,
+        operator_key: OperatorKey,
         path: &Path,
         now: SystemTime,
     ) -> Result<Self, SetupError> {
-        let text = match store.settings().get(AUTHORITY).await? {
+        let text = match store.settings().get(CA_SETTING).await? {
             Some(text) => text,
             None => {
                 store
                     .settings()
-                    .get_or_insert(AUTHORITY, &Kept::new(Root::generate(&operator, now)?).to_text()?)
+                    .get_or_insert(
+                        CA_SETTING,
+                        &StoredCa::new(StoredRoot::generate(&operator_key, now)?).to_json()?,
+                    )
                     .await?
             }
         };
-        let current = Current::open(Kept::read(&text)?, &operator)?;
-        let trust = Trust::from_pem(&current.bundle_pem())?;
-        write_public(path, &current.bundle_pem())?;
+        let current = CaSnapshot::from_stored(StoredCa::from_json(&text)?, &operator_key)?;
+        let trust = TrustStore::from_pem(&current.bundle_pem())?;
+        write_public_file(path, &current.bundle_pem())?;
         let current = ArcSwap::from_pointee(current);
-        Ok(Self(Arc::new(Shared { operator, current, trust, path: path.to_owned() })))
+        Ok(Self(Arc::new(CaInner { operator_key, current, trust, bundle_path: path.to_owned() })))
     }
 
     /// Reloads the CA from the store. Returns whether its generation has changed.
@@ -157,44 +161,46 @@ impl Ca {
     /// # Errors
     ///
     /// Fails if the stored CA cannot be read or decrypted, or if the CA file cannot be written.
-    pub async fn follow(&self, store: &Store) -> Result<bool, SetupError> {
-        let text = store.settings().get(AUTHORITY).await?.ok_or(SetupError::Setting { key: AUTHORITY })?;
-        let kept = Kept::read(&text)?;
+    pub async fn reload(&self, store: &Store) -> Result<bool, SetupError> {
+        let text =
+            store.settings().get(CA_SETTING).await?.ok_or(SetupError::CorruptSetting { key: CA_SETTING })?;
+        let stored = StoredCa::from_json(&text)?;
         // Re-encrypting with another operator key changes the setting but not the generation.
-        if kept.generation == self.current().generation {
+        if stored.generation == self.current().generation {
             return Ok(false);
         }
-        let current = Current::open(kept, &self.0.operator)?;
+        let current = CaSnapshot::from_stored(stored, &self.0.operator_key)?;
         self.0.trust.swap(tls::roots_from_pem(&current.bundle_pem())?)?;
-        write_public(&self.0.path, &current.bundle_pem())?;
+        write_public_file(&self.0.bundle_path, &current.bundle_pem())?;
         self.0.current.store(Arc::new(current));
         Ok(true)
     }
 
-    pub fn current(&self) -> Arc<Current> {
+    pub fn current(&self) -> Arc<CaSnapshot> {
         self.0.current.load_full()
     }
 
     /// Returns the trust store that verifies agent and gateway certificates.
-    pub fn trust(&self) -> Arc<Trust> {
+    pub fn trust(&self) -> Arc<TrustStore> {
         self.0.trust.clone()
     }
 }
 
-impl Current {
-    fn open(kept: Kept, operator: &OperatorKey) -> Result<Self, SetupError> {
-        let (mut agents, mut gateways) = (kept.root.open(operator)?, kept.root.open(operator)?);
-        if let Some(Next { root, signs }) = &kept.next {
+impl CaSnapshot {
+    fn from_stored(stored: StoredCa, operator_key: &OperatorKey) -> Result<Self, SetupError> {
+        let (mut agent_issuer, mut gateway_issuer) =
+            (stored.root.decrypt(operator_key)?, stored.root.decrypt(operator_key)?);
+        if let Some(NextRoot { root, signs }) = &stored.next {
             if *signs {
-                agents = root.open(operator)?;
-                agents.also_trust(&kept.root.certificate_pem)?;
+                agent_issuer = root.decrypt(operator_key)?;
+                agent_issuer.add_trusted_root(&stored.root.certificate_pem)?;
             } else {
-                agents.also_trust(&root.certificate_pem)?;
+                agent_issuer.add_trusted_root(&root.certificate_pem)?;
             }
-            gateways.also_trust(&root.certificate_pem)?;
+            gateway_issuer.add_trusted_root(&root.certificate_pem)?;
         }
-        let spreading = kept.next.is_some_and(|next| !next.signs);
-        Ok(Self { generation: kept.generation, spreading, agents, gateways })
+        let distributing = stored.next.is_some_and(|next| !next.signs);
+        Ok(Self { generation: stored.generation, distributing, agent_issuer, gateway_issuer })
     }
 
     /// Returns the generation, which each rotation step increments.
@@ -203,48 +209,48 @@ impl Current {
     }
 
     /// Returns whether a new root is still being distributed to agents and does not sign yet.
-    pub(super) fn is_spreading(&self) -> bool {
-        self.spreading
+    pub(super) fn is_distributing(&self) -> bool {
+        self.distributing
     }
 
     /// Issues an agent certificate.
     ///
     /// # Errors
     ///
-    /// See [`Authority::issue_agent`].
+    /// See [`CertificateAuthority::issue_agent`].
     pub fn issue_agent(
         &self,
-        request: &AgentRequest,
+        request: &AgentCsr,
         group: GroupId,
         agent: AgentId,
         now: SystemTime,
         lifetime: Duration,
-    ) -> Result<IssuedCertificate, AuthorityError> {
-        self.agents.issue_agent(request, group, agent, now, lifetime)
+    ) -> Result<IssuedCertificate, CaError> {
+        self.agent_issuer.issue_agent(request, group, agent, now, lifetime)
     }
 
     /// Issues a gateway certificate and generates its private key.
     ///
     /// # Errors
     ///
-    /// See [`Authority::issue_gateway`].
+    /// See [`CertificateAuthority::issue_gateway`].
     pub fn issue_gateway(
         &self,
         gateway: GatewayId,
         names: &[String],
         now: SystemTime,
         lifetime: Duration,
-    ) -> Result<(IssuedCertificate, PrivateKey), AuthorityError> {
-        self.gateways.issue_gateway(gateway, names, now, lifetime)
+    ) -> Result<(IssuedCertificate, PrivateKey), CaError> {
+        self.gateway_issuer.issue_gateway(gateway, names, now, lifetime)
     }
 
     /// Returns the root that signs gateway certificates.
-    pub fn root(&self) -> &Authority {
-        &self.gateways
+    pub fn gateway_root(&self) -> &CertificateAuthority {
+        &self.gateway_issuer
     }
 
     /// Returns all trusted roots in PEM format, starting with the one that signs gateway certificates.
     pub fn bundle_pem(&self) -> String {
-        self.gateways.bundle_pem()
+        self.gateway_issuer.bundle_pem()
     }
 }

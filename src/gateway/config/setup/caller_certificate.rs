@@ -18,7 +18,7 @@ pub enum CallerCertificateError {
     #[error("failed to read `{}`", path.display())]
     Read { path: PathBuf, source: io::Error },
     #[error("certificate `{}` does not match key `{}`, or one of them is not valid PEM", files.certificate.display(), files.key.display())]
-    Unusable { files: CertificateFiles, source: TlsError },
+    Invalid { files: CertificateFiles, source: TlsError },
 }
 
 /// The caller-facing certificate and its key. Cheap to clone.
@@ -27,7 +27,7 @@ pub struct CallerCertificate {
     pub key: Arc<SwappableKey>,
     files: CertificateFiles,
     /// The PEM text of the chain in use, to detect changes.
-    last: Arc<Mutex<String>>,
+    loaded_pem: Arc<Mutex<String>>,
 }
 
 impl CallerCertificate {
@@ -37,11 +37,11 @@ impl CallerCertificate {
     ///
     /// Fails if a file cannot be read or parsed, or if the key does not match the certificate.
     pub fn open(files: CertificateFiles) -> Result<Self, CallerCertificateError> {
-        let certificate = read(&files.certificate)?;
-        let unusable = |source| CallerCertificateError::Unusable { files: files.clone(), source };
-        let key = SwappableKey::key_from_pem(&read(&files.key)?).map_err(unusable)?;
-        let key = SwappableKey::new(&certificate, key).map_err(unusable)?;
-        Ok(Self { key, files, last: Arc::new(Mutex::new(certificate)) })
+        let certificate = read_file(&files.certificate)?;
+        let invalid = |source| CallerCertificateError::Invalid { files: files.clone(), source };
+        let key = SwappableKey::key_from_pem(&read_file(&files.key)?).map_err(invalid)?;
+        let key = SwappableKey::new(&certificate, key).map_err(invalid)?;
+        Ok(Self { key, files, loaded_pem: Arc::new(Mutex::new(certificate)) })
     }
 
     /// Reloads the certificate and key if the certificate file has changed. Returns whether it has.
@@ -50,21 +50,21 @@ impl CallerCertificate {
     ///
     /// Fails like [`Self::open`]. The previous certificate stays in use and the next call retries, because
     /// the two files may not be replaced at the same moment.
-    pub fn follow(&self) -> Result<bool, CallerCertificateError> {
-        let certificate = read(&self.files.certificate)?;
-        let mut last = self.last.lock();
-        if certificate == *last {
+    pub fn reload(&self) -> Result<bool, CallerCertificateError> {
+        let certificate = read_file(&self.files.certificate)?;
+        let mut loaded_pem = self.loaded_pem.lock();
+        if certificate == *loaded_pem {
             return Ok(false);
         }
-        let unusable = |source| CallerCertificateError::Unusable { files: self.files.clone(), source };
-        let key = SwappableKey::key_from_pem(&read(&self.files.key)?).map_err(unusable)?;
-        self.key.swap(&certificate, key).map_err(unusable)?;
-        *last = certificate;
+        let invalid = |source| CallerCertificateError::Invalid { files: self.files.clone(), source };
+        let key = SwappableKey::key_from_pem(&read_file(&self.files.key)?).map_err(invalid)?;
+        self.key.swap(&certificate, key).map_err(invalid)?;
+        *loaded_pem = certificate;
         Ok(true)
     }
 }
 
-fn read(path: &Path) -> Result<String, CallerCertificateError> {
+fn read_file(path: &Path) -> Result<String, CallerCertificateError> {
     fs::read_to_string(path).map_err(|source| CallerCertificateError::Read { path: path.to_owned(), source })
 }
 
@@ -73,40 +73,38 @@ mod tests {
     use std::time::SystemTime;
 
     use warren_core::id::GatewayId;
-    use warren_identity::Authority;
+    use warren_identity::CertificateAuthority;
 
     use super::*;
 
-    fn issue(folder: &Path, with_key: bool) {
+    fn write_certificate(dir: &Path, with_key: bool) {
         let (authority, gateway) =
-            (Authority::generate(SystemTime::now()).unwrap(), GatewayId::from_random(1));
+            (CertificateAuthority::generate(SystemTime::now()).unwrap(), GatewayId::from_random(1));
         let names = ["gateway.example.com".to_owned()];
-        let lifetime = warren_identity::authority::GATEWAY_LIFETIME;
+        let lifetime = warren_identity::ca::GATEWAY_LIFETIME;
         let (issued, key) = authority.issue_gateway(gateway, &names, SystemTime::now(), lifetime).unwrap();
-        fs::write(folder.join("tls.crt"), issued.pem).unwrap();
+        fs::write(dir.join("tls.crt"), issued.pem).unwrap();
         if with_key {
-            let path = folder.join("tls.key");
+            let path = dir.join("tls.key");
             let _ = fs::remove_file(&path);
             key.save(&path).unwrap();
         }
     }
 
     #[test]
-    fn a_renewed_certificate_is_shown_once_its_key_is_there_too() {
-        let folder = tempfile::tempdir().unwrap();
-        issue(folder.path(), true);
-        let files = CertificateFiles {
-            certificate: folder.path().join("tls.crt"),
-            key: folder.path().join("tls.key"),
-        };
+    fn renewed_certificate_is_used_once_its_key_matches() {
+        let dir = tempfile::tempdir().unwrap();
+        write_certificate(dir.path(), true);
+        let files =
+            CertificateFiles { certificate: dir.path().join("tls.crt"), key: dir.path().join("tls.key") };
         let caller = CallerCertificate::open(files).unwrap();
         let first = caller.key.leaf();
-        assert!(!caller.follow().unwrap());
-        issue(folder.path(), false);
-        assert!(matches!(caller.follow(), Err(CallerCertificateError::Unusable { .. })));
+        assert!(!caller.reload().unwrap());
+        write_certificate(dir.path(), false);
+        assert!(matches!(caller.reload(), Err(CallerCertificateError::Invalid { .. })));
         assert_eq!(caller.key.leaf(), first);
-        issue(folder.path(), true);
-        assert!(caller.follow().unwrap());
+        write_certificate(dir.path(), true);
+        assert!(caller.reload().unwrap());
         assert_ne!(caller.key.leaf(), first);
     }
 }

@@ -11,54 +11,60 @@ use axum::{
 };
 use hyper::body::Incoming;
 use tracing::debug;
-use warren_core::config::Speaks;
+use warren_core::config::Protocol;
 use warren_net::tls::TlsStream;
 use warren_protocols::stream::ProxyStream;
-use warren_tunnel::upgrade::Upgrading;
+use warren_tunnel::upgrade::PendingUpgrade;
 
-use super::{Callers, Refused, Who};
-use crate::dispatch::{Kind, NotOpened};
+use super::{CallerError, Callers, Principal};
+use crate::dispatch::{OpenFailure, SessionPurpose};
 
 impl Callers {
-    pub(super) async fn connect(
+    pub(super) async fn handle_connect(
         &self,
         request: &mut Request<Incoming>,
-        who: Who,
-        from: SocketAddr,
-    ) -> Result<Response<Body>, Refused> {
+        principal: Principal,
+        remote_addr: SocketAddr,
+    ) -> Result<Response<Body>, CallerError> {
         if request.version() != Version::HTTP_11 {
-            return Err(Refused::Version);
+            return Err(CallerError::HttpVersion);
         }
         let authority = request.uri().authority();
         let (host, port) = authority.map_or(("", None), |authority| (authority.host(), authority.port_u16()));
         let services = &self.services;
-        let wanted = services.resolver.find(&who, host, port)?;
-        let access = services.authenticator.grant(who, from, wanted);
-        match services.dispatcher.speaks(&access.wanted) {
-            Some(Speaks::Login(protocol)) => {
+        let resource_key = services.resolver.resolve(&principal, host, port)?;
+        let access = services.authenticator.grant(principal, remote_addr, resource_key);
+        match services.dispatcher.protocol(&access.resource_key) {
+            Some(Protocol::Login(protocol)) => {
                 services.tasks.spawn(self.logins.clone().serve_connect(
                     protocol,
-                    Upgrading::of(request),
+                    PendingUpgrade::from_request(request),
                     access,
                 ));
             }
-            Some(Speaks::Http) => {
-                services.tasks.spawn(self.http.clone().serve_connect(Upgrading::of(request), access));
+            Some(Protocol::Http) => {
+                services
+                    .tasks
+                    .spawn(self.http.clone().serve_connect(PendingUpgrade::from_request(request), access));
             }
             None => {
-                let call =
-                    services.dispatcher.call(access.wanted.clone(), access.calling(), Kind::Plain).await;
-                let call =
-                    call.map_err(|NotOpened { failure, detail, .. }| Refused::NotOpened { failure, detail })?;
-                let (upgrading, pass) = (Upgrading::of(request), access.pass);
+                let call = services
+                    .dispatcher
+                    .open_session(access.resource_key.clone(), access.caller_info(), SessionPurpose::Plain)
+                    .await;
+                let call = call.map_err(|OpenFailure { failure, detail, .. }| CallerError::OpenFailed {
+                    failure,
+                    detail,
+                })?;
+                let (upgrading, revocation) = (PendingUpgrade::from_request(request), access.revocation);
                 services.tasks.spawn(async move {
-                    match upgrading.stream::<TlsStream>().await {
+                    match upgrading.into_stream::<TlsStream>().await {
                         Ok(upgraded) => {
                             let client = ProxyStream::new(upgraded.stream);
-                            call.join(client, upgraded.read_buf, pass.ended()).await;
+                            call.splice(client, upgraded.read_buf, revocation.revoked()).await;
                         }
                         Err(error) => debug!(
-                            remote_addr = %from,
+                            remote_addr = %remote_addr,
                             error = &error as &dyn Error,
                             "caller disconnected before the CONNECT response was sent"
                         ),

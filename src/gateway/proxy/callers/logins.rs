@@ -14,26 +14,26 @@ use parking_lot::Mutex;
 use rustls::ServerConfig;
 use tokio::{io::AsyncWriteExt, time::timeout};
 use tracing::debug;
-use warren_core::{config::Engine, rate_limit::RateLimit};
+use warren_core::{config::LoginProtocol, rate_limit::RateLimit};
 use warren_net::{admission::Ticket, tls::TlsStream};
 use warren_protocols::{
     frontend::{AgentSession, ClientConnection, Established, Frontend, HandshakeError, LOGIN_TIMEOUT},
     frontend_for,
     stream::{DynStream, ProxyStream},
 };
-use warren_tunnel::{Incoming, upgrade::Upgrading};
+use warren_tunnel::{IncomingSession, upgrade::PendingUpgrade};
 
-use super::{Services, passes::ResourceAccess};
-use crate::{metrics::refused_call, sessions::Wanted};
+use super::{CallerServices, revocation::ResourceAccess};
+use crate::{metrics::count_rejected_request, sessions::ResourceKey};
 
 mod caller;
 mod context;
-mod greetings;
+mod greeting_cache;
 mod preconnect;
 
 use caller::LoginCaller;
 use context::ConnectionContext;
-use greetings::Greetings;
+use greeting_cache::GreetingCache;
 use preconnect::Preconnector;
 
 /// Cancellation requests with a valid key per second from one address, with bursts of twice that.
@@ -42,11 +42,11 @@ const CANCELS_PER_SECOND: u32 = 5;
 /// Runs the frontends of all login protocols.
 #[derive(Debug)]
 pub(super) struct LoginServer {
-    services: Services,
+    services: CallerServices,
     /// Has an entry for every protocol.
-    protocols: BTreeMap<Engine, ProtocolHandler>,
+    protocols: BTreeMap<LoginProtocol, ProtocolHandler>,
     tls12: Arc<ServerConfig>,
-    greetings: Greetings,
+    greetings: GreetingCache,
     preconnector: Arc<Preconnector>,
     cancel_limiter: Mutex<RateLimit<IpAddr>>,
 }
@@ -59,16 +59,16 @@ struct ProtocolHandler {
 
 impl LoginServer {
     /// `max_preconnected` limits the idle sessions for one caller and set of login parameters.
-    pub(super) fn new(services: Services, tls: &ServerConfig, max_preconnected: usize) -> Self {
-        let protocols = Engine::ALL.map(|protocol| {
+    pub(super) fn new(services: CallerServices, tls: &ServerConfig, max_preconnected: usize) -> Self {
+        let protocols = LoginProtocol::ALL.map(|protocol| {
             let (frontend, mut tls) = (frontend_for(protocol), tls.clone());
             tls.alpn_protocols = frontend.alpn().iter().map(|id| id.as_bytes().to_vec()).collect();
             (protocol, ProtocolHandler { frontend, tls: Arc::new(tls) })
         });
         Self {
             protocols: protocols.into(),
-            tls12: warren_identity::tls::older(tls),
-            greetings: Greetings::new(&services),
+            tls12: warren_identity::tls::tls12_only_config(tls),
+            greetings: GreetingCache::new(&services),
             preconnector: Arc::new(Preconnector::new(&services, max_preconnected)),
             cancel_limiter: Mutex::new(RateLimit::per_second(CANCELS_PER_SECOND)),
             services,
@@ -76,34 +76,34 @@ impl LoginServer {
     }
 
     /// Returns the protocol of a connection to the main port that starts with `first_byte`.
-    pub(super) fn detect(&self, first_byte: u8) -> Option<Engine> {
-        Engine::ALL.into_iter().find(|protocol| self.protocols[protocol].frontend.detect(first_byte))
+    pub(super) fn detect(&self, first_byte: u8) -> Option<LoginProtocol> {
+        LoginProtocol::ALL.into_iter().find(|protocol| self.protocols[protocol].frontend.detect(first_byte))
     }
 
-    pub(super) fn tls_config(&self, protocol: Engine) -> Arc<ServerConfig> {
+    pub(super) fn tls_config(&self, protocol: LoginProtocol) -> Arc<ServerConfig> {
         self.protocols[&protocol].tls.clone()
     }
 
     /// Serves a client that has not authenticated yet. `resource` is set if the port or SNI has selected it.
     pub(super) async fn serve(
         self: Arc<Self>,
-        protocol: Engine,
+        protocol: LoginProtocol,
         client: ClientConnection,
-        from: SocketAddr,
-        resource: Option<Wanted>,
+        remote_addr: SocketAddr,
+        resource: Option<ResourceKey>,
         mut ticket: Ticket,
     ) {
         // The handshake's state is large. This block frees it before the session starts.
         let established = {
-            let context = ConnectionContext::new(self.clone(), protocol, from, resource);
+            let context = ConnectionContext::new(self.clone(), protocol, remote_addr, resource);
             let mut handshake = self.protocols[&protocol].frontend.handshake(client, &context);
             let finished = tokio::select! {
                 biased;
                 () = context.authenticated() => None,
-                () = ticket.evicted() => return refused_call("login_evicted"),
+                () = ticket.evicted() => return count_rejected_request("login_evicted"),
                 result = timeout(LOGIN_TIMEOUT, &mut handshake) => match result {
                     Ok(result) => Some(result),
-                    Err(_) => return refused_call("login_timeout"),
+                    Err(_) => return count_rejected_request("login_timeout"),
                 },
             };
             drop(ticket);
@@ -111,7 +111,7 @@ impl LoginServer {
                 Some(result) => result,
                 None => handshake.await,
             };
-            report_error(result, from)
+            report_error(result, remote_addr)
         };
         if let Some(Established { session, client }) = established {
             session.splice(client).await;
@@ -121,8 +121,8 @@ impl LoginServer {
     /// Serves a session on a caller tunnel.
     pub(super) async fn serve_tunneled(
         self: Arc<Self>,
-        protocol: Engine,
-        incoming: Incoming,
+        protocol: LoginProtocol,
+        incoming: IncomingSession,
         access: ResourceAccess,
     ) {
         let mut client = incoming.accept();
@@ -138,11 +138,11 @@ impl LoginServer {
     /// Serves a connection after an HTTP `CONNECT` request.
     pub(super) async fn serve_connect(
         self: Arc<Self>,
-        protocol: Engine,
-        upgrading: Upgrading,
+        protocol: LoginProtocol,
+        upgrading: PendingUpgrade,
         access: ResourceAccess,
     ) {
-        let Ok(upgraded) = upgrading.stream::<TlsStream>().await else { return };
+        let Ok(upgraded) = upgrading.into_stream::<TlsStream>().await else { return };
         // Clients must wait for the response to `CONNECT`.
         if !upgraded.read_buf.is_empty() {
             return;
@@ -156,28 +156,29 @@ impl LoginServer {
 
     async fn handshake_tunneled(
         self: &Arc<Self>,
-        protocol: Engine,
+        protocol: LoginProtocol,
         client: &mut DynStream,
         access: ResourceAccess,
     ) -> Option<Box<dyn AgentSession>> {
-        let from = access.from;
-        let context = ConnectionContext::new(self.clone(), protocol, from, Some(access.wanted.clone()));
+        let remote_addr = access.remote_addr;
+        let context =
+            ConnectionContext::new(self.clone(), protocol, remote_addr, Some(access.resource_key.clone()));
         let caller = LoginCaller { server: self.clone(), protocol, access, is_routed_by_database: false };
         let result = self.protocols[&protocol].frontend.handshake_tunneled(client, &caller, &context).await;
-        report_error(result, from)
+        report_error(result, remote_addr)
     }
 }
 
 /// Counts and logs a failed handshake.
-fn report_error<T>(result: Result<Option<T>, HandshakeError>, from: SocketAddr) -> Option<T> {
+fn report_error<T>(result: Result<Option<T>, HandshakeError>, remote_addr: SocketAddr) -> Option<T> {
     result.unwrap_or_else(|error| {
-        refused_call("login_protocol_error");
-        debug!(remote_addr = %from, error = &*error as &dyn Error, "database login failed");
+        count_rejected_request("login_protocol_error");
+        debug!(remote_addr = %remote_addr, error = &*error as &dyn Error, "database login failed");
         None
     })
 }
 
 /// Returns the key under which a session's cancel key is registered.
-fn scoped_cancel_key(protocol: Engine, key: &[u8]) -> bytes::Bytes {
+fn scoped_cancel_key(protocol: LoginProtocol, key: &[u8]) -> bytes::Bytes {
     [protocol.as_str().as_bytes(), b"/", key].concat().into()
 }

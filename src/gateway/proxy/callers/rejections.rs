@@ -4,11 +4,11 @@ use std::{error::Error, net::SocketAddr};
 
 use warren_net::sampled;
 
-use super::refused::Refused;
+use super::error::CallerError;
 use crate::{
-    metrics::refused_call,
+    metrics::count_rejected_request,
     registry::Registry,
-    sessions::{SessionLog, Wanted},
+    sessions::{ResourceKey, SessionLog},
 };
 
 #[derive(Debug)]
@@ -19,29 +19,39 @@ pub(super) struct RejectionReporter {
 
 impl RejectionReporter {
     /// Reports a rejected caller in the metrics, the log and the list of failed sessions.
-    pub(super) fn report(&self, refused: &Refused, from: SocketAddr, wanted: Option<&Wanted>) {
-        let reason = refused.reason();
-        refused_call(reason);
+    pub(super) fn report(
+        &self,
+        error: &CallerError,
+        remote_addr: SocketAddr,
+        resource_key: Option<&ResourceKey>,
+    ) {
+        let reason = error.reason();
+        count_rejected_request(reason);
         sampled!(
             info,
-            remote_addr = %from,
-            group = wanted.map(|wanted| self.registry.label(wanted.group)).as_deref(),
-            resource = wanted.map(|wanted| wanted.resource.as_str()),
+            remote_addr = %remote_addr,
+            group = resource_key.map(|resource_key| self.registry.group_label(resource_key.group)).as_deref(),
+            resource = resource_key.map(|resource_key| resource_key.resource.as_str()),
             reason,
-            error = refused as &dyn Error,
+            error = error as &dyn Error,
             "caller rejected"
         );
-        if let Some(detail) = detail_of(refused) {
-            self.sessions.reject(wanted, from, reason, &detail);
+        if let Some(detail) = customer_detail(error) {
+            self.sessions.record_rejection(resource_key, remote_addr, reason, &detail);
         }
     }
 
     /// Like [`Self::report`], for HTTP. A request without a token is the normal first step of Basic authentication
     /// (RFC 9110, section 11.6.1), so it is only counted.
-    pub(super) fn report_http(&self, refused: &Refused, from: SocketAddr, wanted: Option<&Wanted>) {
-        match refused {
-            Refused::NoToken => refused_call(refused.reason()),
-            _ => self.report(refused, from, wanted),
+    pub(super) fn report_http(
+        &self,
+        error: &CallerError,
+        remote_addr: SocketAddr,
+        resource_key: Option<&ResourceKey>,
+    ) {
+        match error {
+            CallerError::MissingToken => count_rejected_request(error.reason()),
+            _ => self.report(error, remote_addr, resource_key),
         }
     }
 }
@@ -49,27 +59,31 @@ impl RejectionReporter {
 /// Returns the text for the resource's customer, or `None` if the session already has a record. The caller
 /// may belong to another customer, so the text omits the caller's name, its resources and anything that it
 /// sent.
-fn detail_of(refused: &Refused) -> Option<String> {
-    let text = match refused {
-        Refused::NotOpened { .. } => return None,
-        Refused::NoToken => "the caller sent no token",
-        Refused::Ended { .. } => "the token has expired",
-        Refused::Viewer { .. } => "the token belongs to a user with the viewer role",
-        Refused::NoRight { .. } | Refused::NoRights { .. } => "the token does not allow this resource",
-        Refused::Ambiguous { .. } | Refused::Database { .. } => "the request matches more than one resource",
-        Refused::NoHost { .. } => "no resource matches the hostname",
-        Refused::NoLogin { .. } => "the resource does not accept this type of database login",
-        Refused::AccessKey => "invalid S3 access key",
-        Refused::Signature(_) => "invalid or expired S3 signature",
-        Refused::Upgrade(_) => "invalid tunnel request",
-        Refused::UnknownToken
-        | Refused::WrongProof
-        | Refused::Registration
-        | Refused::NotAToken
-        | Refused::Version
-        | Refused::Stopping
-        | Refused::Full
-        | Refused::Store(_) => return Some(refused.to_string()),
+fn customer_detail(error: &CallerError) -> Option<String> {
+    let text = match error {
+        CallerError::OpenFailed { .. } => return None,
+        CallerError::MissingToken => "the caller sent no token",
+        CallerError::TokenExpired { .. } => "the token has expired",
+        CallerError::ViewerRole { .. } => "the token belongs to a user with the viewer role",
+        CallerError::NotAllowed { .. } | CallerError::NoResources { .. } => {
+            "the token does not allow this resource"
+        }
+        CallerError::Ambiguous { .. } | CallerError::AmbiguousDatabase { .. } => {
+            "the request matches more than one resource"
+        }
+        CallerError::UnknownHost { .. } => "no resource matches the hostname",
+        CallerError::LoginUnsupported { .. } => "the resource does not accept this type of database login",
+        CallerError::InvalidAccessKey => "invalid S3 access key",
+        CallerError::Signature(_) => "invalid or expired S3 signature",
+        CallerError::Upgrade(_) => "invalid tunnel request",
+        CallerError::UnknownToken
+        | CallerError::InvalidProof
+        | CallerError::RegistrationToken
+        | CallerError::NotAToken
+        | CallerError::HttpVersion
+        | CallerError::Stopping
+        | CallerError::TunnelLimit
+        | CallerError::Store(_) => return Some(error.to_string()),
     };
     Some(text.to_owned())
 }

@@ -5,13 +5,13 @@ use std::collections::BTreeSet;
 use axum::http::{HeaderMap, HeaderValue, header};
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use warren_core::id::{CallerId, GroupId, Name};
-use warren_identity::{TokenKey, secret};
-use warren_store::{CallerRecord, Right, Scope, clock::now_s};
+use warren_identity::{TokenKey, bearer_secret};
+use warren_store::{CallerRecord, ResourceGrant, Scope, clock::now_s};
 
 use super::*;
 use crate::{
     dispatch::DispatchLimits,
-    testing::{connect, echoing, enrol, group, name, snapshot, store},
+    testing::{connect_agent, echo_handler, enroll_agents, name, open_test_store, snapshot, test_group_id},
 };
 
 const RESOURCES: usize = 50;
@@ -23,14 +23,14 @@ struct Fixture {
 }
 
 async fn fixture(folder: &tempfile::TempDir) -> Fixture {
-    let (registry, store) = (Registry::default(), store(folder).await);
-    let record = store.groups().get(group()).await.unwrap().unwrap();
-    registry.name_group(&record);
-    enrol(&store, &[crate::testing::agent(1)]).await;
-    let member = connect(&registry, 1, echoing).await;
+    let (registry, store) = (Registry::default(), open_test_store(folder).await);
+    let record = store.groups().get(test_group_id()).await.unwrap().unwrap();
+    registry.set_group_record(&record);
+    enroll_agents(&store, &[crate::testing::test_agent_id(1)]).await;
+    let member = connect_agent(&registry, 1, echo_handler).await;
     let names: Vec<_> = (0..RESOURCES).map(|number| format!("r{number}")).collect();
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
-    registry.observe(&member.tunnel, snapshot(1, &[1], &names));
+    registry.apply_snapshot(&member.tunnel, snapshot(1, &[1], &names));
     let dispatcher = Dispatcher::new(
         registry.clone(),
         Default::default(),
@@ -39,22 +39,27 @@ async fn fixture(folder: &tempfile::TempDir) -> Fixture {
         Default::default(),
     );
     let authenticator = Authenticator::new(store.clone(), TokenKey::generate().unwrap().access_keys());
-    let passes = authenticator.passes.clone();
+    let revocations = authenticator.revocations.clone();
     let resolver =
-        ResourceResolver { registry, dispatcher, passes, domain: None, trust_source_networks: false };
+        ResourceResolver { registry, dispatcher, revocations, domain: None, trust_source_networks: false };
     Fixture { store, authenticator, resolver }
 }
 
-async fn enter(fixture: &Fixture, number: u64, allow: Vec<Right>, expires_s: Option<u64>) -> HeaderMap {
-    let token = secret::new_secret();
+async fn create_caller(
+    fixture: &Fixture,
+    number: u64,
+    allow: Vec<ResourceGrant>,
+    expires_s: Option<u64>,
+) -> HeaderMap {
+    let token = bearer_secret::generate_secret();
     let caller = CallerRecord {
         id: CallerId::from_random(number),
         name: name(&format!("c{number}")),
         scope: Scope::All,
         allow,
         created_s: 1,
-        token_hash: secret::hash_secret(&token),
-        verifier: None,
+        token_hash: bearer_secret::hash_secret(&token),
+        scram_verifier: None,
         expires_s,
         creator: None,
     };
@@ -68,33 +73,41 @@ fn bearer(token: &str) -> HeaderMap {
 }
 
 #[tokio::test]
-async fn each_caller_finds_what_it_may_use_and_nothing_else() {
+async fn caller_resolves_only_allowed_resources() {
     let folder = tempfile::tempdir().unwrap();
     let fixture = fixture(&folder).await;
     let mut random = StdRng::seed_from_u64(7);
     for number in 1..=20 {
-        let own: BTreeSet<usize> = (0..RESOURCES).filter(|_| random.random_ratio(1, 4)).collect();
-        let mut allow: Vec<_> = own
+        let allowed: BTreeSet<usize> = (0..RESOURCES).filter(|_| random.random_ratio(1, 4)).collect();
+        let mut allow: Vec<_> = allowed
             .iter()
-            .map(|number| Right { group: group(), resource: Some(name(&format!("r{number}"))) })
+            .map(|number| ResourceGrant {
+                group: test_group_id(),
+                resource: Some(name(&format!("r{number}"))),
+            })
             .collect();
         // A permission for another group grants nothing here.
-        allow.push(Right { group: GroupId::from_random(99), resource: None });
-        let headers = enter(&fixture, number, allow, None).await;
-        let who = fixture.authenticator.identify(&headers).await.unwrap();
-        assert_eq!(fixture.resolver.ways_of(&who).len(), own.len());
+        allow.push(ResourceGrant { group: GroupId::from_random(99), resource: None });
+        let headers = create_caller(&fixture, number, allow, None).await;
+        let principal = fixture.authenticator.authenticate_headers(&headers).await.unwrap();
+        assert_eq!(fixture.resolver.list_endpoints(&principal).len(), allowed.len());
         for resource in 0..RESOURCES {
-            for text in
-                [format!("site/r{resource}"), format!("site.r{resource}"), format!("{}/r{resource}", group())]
-            {
-                let found = fixture.resolver.find(&who, &text, Some(443)).map(|wanted| wanted.resource);
-                let right: Option<Name> = own.contains(&resource).then(|| name(&format!("r{resource}")));
+            for text in [
+                format!("site/r{resource}"),
+                format!("site.r{resource}"),
+                format!("{}/r{resource}", test_group_id()),
+            ] {
+                let found = fixture
+                    .resolver
+                    .resolve(&principal, &text, Some(443))
+                    .map(|resource_key| resource_key.resource);
+                let right: Option<Name> = allowed.contains(&resource).then(|| name(&format!("r{resource}")));
                 assert_eq!(found.ok(), right, "{text}");
             }
         }
         // All resources have one target, so its address is ambiguous.
-        let shared = fixture.resolver.find(&who, "db.corp", Some(5432)).unwrap_err();
-        assert!(matches!(shared, Refused::Ambiguous { .. }), "{shared}");
+        let error = fixture.resolver.resolve(&principal, "db.corp", Some(5432)).unwrap_err();
+        assert!(matches!(error, CallerError::Ambiguous { .. }), "{error}");
     }
 }
 
@@ -102,15 +115,24 @@ async fn each_caller_finds_what_it_may_use_and_nothing_else() {
 async fn wrong_and_expired_tokens_never_lock_out_a_valid_one() {
     let folder = tempfile::tempdir().unwrap();
     let fixture = fixture(&folder).await;
-    let all = || vec![Right { group: group(), resource: None }];
-    let expired = enter(&fixture, 1, all(), Some(now_s() - 1)).await;
-    assert!(matches!(fixture.authenticator.identify(&HeaderMap::new()).await, Err(Refused::NoToken)));
+    let all = || vec![ResourceGrant { group: test_group_id(), resource: None }];
+    let expired = create_caller(&fixture, 1, all(), Some(now_s() - 1)).await;
+    assert!(matches!(
+        fixture.authenticator.authenticate_headers(&HeaderMap::new()).await,
+        Err(CallerError::MissingToken)
+    ));
     let attempts = (0..200).map(|_| async {
-        let wrong = bearer(&secret::new_secret());
-        assert!(matches!(fixture.authenticator.identify(&wrong).await, Err(Refused::UnknownToken)));
-        assert!(matches!(fixture.authenticator.identify(&expired).await, Err(Refused::Ended { .. })));
+        let wrong = bearer(&bearer_secret::generate_secret());
+        assert!(matches!(
+            fixture.authenticator.authenticate_headers(&wrong).await,
+            Err(CallerError::UnknownToken)
+        ));
+        assert!(matches!(
+            fixture.authenticator.authenticate_headers(&expired).await,
+            Err(CallerError::TokenExpired { .. })
+        ));
     });
     futures_util::future::join_all(attempts).await;
-    let valid = enter(&fixture, 2, all(), None).await;
-    assert!(fixture.authenticator.identify(&valid).await.is_ok());
+    let valid = create_caller(&fixture, 2, all(), None).await;
+    assert!(fixture.authenticator.authenticate_headers(&valid).await.is_ok());
 }

@@ -24,38 +24,39 @@ use tokio::{
     time::timeout,
 };
 use tracing::{debug, info};
-use warren_core::config::Speaks;
-use warren_identity::access_key::access_key_of;
-use warren_protocols::s3::KEYS;
+use warren_core::config::Protocol;
+use warren_identity::access_key::encode_access_key;
+use warren_protocols::s3::KEYS_SESSION;
 use warren_store::clock::now_ms;
 use warren_tunnel::{
-    Budget, Bundles, CloseReason, Config, Handle, Hello, Incoming, OpenResult, Role, SessionKind,
+    Budget, Bundles, CloseReason, Config, Hello, IncomingSession, OpenResult, SessionKind, TunnelHandle,
+    TunnelRole,
     echo::serve_echo,
-    upgrade::{self, Upgrading},
-    websocket::Side,
+    upgrade::{self, PendingUpgrade},
+    websocket::WebSocketSide,
 };
 
 use super::{
-    Refused, Services, Who,
+    CallerError, CallerServices, Principal,
+    http::HttpFrontend,
     logins::LoginServer,
-    passes::{Pass, ResourceAccess},
-    web::HttpFrontend,
+    revocation::{ResourceAccess, RevocationSignal},
 };
-use crate::{dispatch::GONE, ends};
+use crate::{dispatch::TOKEN_INVALID_DETAIL, tunnel_lifecycle};
 
 /// Maximum number of concurrent caller tunnels.
 const MAX_TUNNELS: usize = 10_000;
 /// Maximum number of concurrent tunnels per token. Each client process opens one.
 const MAX_TUNNELS_PER_TOKEN: usize = 100;
 /// How long a caller has to read the response on a control session.
-const HEARD_WITHIN: Duration = Duration::from_secs(10);
+const CONTROL_READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of concurrent echo and control sessions per tunnel.
-const ASIDES_MAX: usize = 4;
+const MAX_CONTROL_SESSIONS: usize = 4;
 
 /// Accepts and tracks caller tunnels, and serves their sessions.
 #[derive(Debug)]
 pub(super) struct CallerTunnels {
-    services: Services,
+    services: CallerServices,
     logins: Arc<LoginServer>,
     http: Arc<HttpFrontend>,
     bundles: Bundles,
@@ -72,12 +73,12 @@ pub(super) struct CallerTunnels {
 #[derive(Debug)]
 struct OpenTunnel {
     token_hash: [u8; 32],
-    handle: Handle,
+    handle: TunnelHandle,
 }
 
 impl CallerTunnels {
     pub(super) fn new(
-        services: Services,
+        services: CallerServices,
         logins: Arc<LoginServer>,
         http: Arc<HttpFrontend>,
         config: Config,
@@ -87,7 +88,7 @@ impl CallerTunnels {
             services,
             logins,
             http,
-            bundles: Bundles::on(Side::Server, Role::Agent, config, budget),
+            bundles: Bundles::with_side(WebSocketSide::Server, TunnelRole::Agent, config, budget),
             hasher: RandomState::new(),
             boot_id: now_ms(),
             connection_seq: AtomicU64::new(0),
@@ -98,21 +99,21 @@ impl CallerTunnels {
 
     /// Refuses new sessions and waits up to `deadline` for open ones to end. Returns how many were reset.
     pub(super) async fn drain(&self, deadline: Duration) -> usize {
-        ends::drain(&self.bundles, &self.handles(), deadline).await
+        tunnel_lifecycle::drain_tunnels(&self.bundles, &self.handles(), deadline).await
     }
 
     pub(super) fn close(&self) {
-        ends::close(&self.handles());
+        tunnel_lifecycle::close_tunnels(&self.handles());
     }
 
-    fn handles(&self) -> Vec<Handle> {
+    fn handles(&self) -> Vec<TunnelHandle> {
         self.open.lock().values().map(|tunnel| tunnel.handle.clone()).collect()
     }
 
     /// Returns the caller's S3 credentials as JSON.
-    fn s3_keys_json(&self, who: &Who) -> String {
-        let secret_key = self.services.authenticator.access_keys.secret_of(&who.token_hash);
-        serde_json::json!({ "access_key": access_key_of(&who.token_hash), "secret_key": secret_key })
+    fn s3_keys_json(&self, principal: &Principal) -> String {
+        let secret_key = self.services.authenticator.access_keys.secret_key_for(&principal.token_hash);
+        serde_json::json!({ "access_key": encode_access_key(&principal.token_hash), "secret_key": secret_key })
             .to_string()
     }
 
@@ -120,98 +121,119 @@ impl CallerTunnels {
     pub(super) fn accept<B>(
         self: &Arc<Self>,
         request: &mut Request<B>,
-        who: Who,
-        from: SocketAddr,
-    ) -> Result<Response<Body>, Refused> {
-        let held = self.open.lock().values().filter(|tunnel| tunnel.token_hash == who.token_hash).count();
-        if held >= MAX_TUNNELS_PER_TOKEN {
-            return Err(Refused::Full);
+        principal: Principal,
+        remote_addr: SocketAddr,
+    ) -> Result<Response<Body>, CallerError> {
+        let open_count =
+            self.open.lock().values().filter(|tunnel| tunnel.token_hash == principal.token_hash).count();
+        if open_count >= MAX_TUNNELS_PER_TOKEN {
+            return Err(CallerError::TunnelLimit);
         }
-        let room = self.permits.clone().try_acquire_owned().map_err(|_| Refused::Full)?;
+        let permit = self.permits.clone().try_acquire_owned().map_err(|_| CallerError::TunnelLimit)?;
         let (response, upgrading) = upgrade::upgrade(request)?;
         let tunnels = self.clone();
         self.services.tasks.spawn(async move {
-            tunnels.serve(upgrading, who, from).await;
-            drop(room);
+            tunnels.serve(upgrading, principal, remote_addr).await;
+            drop(permit);
         });
         Ok(response)
     }
 
-    async fn serve(&self, upgrading: Upgrading, who: Who, from: SocketAddr) {
-        let number = self.connection_seq.fetch_add(1, Relaxed) + 1;
-        let greeted = match ends::greet(&self.bundles, upgrading, Hello::new(self.boot_id, number, 0)).await {
-            Ok(greeted) => greeted,
+    async fn serve(&self, upgrading: PendingUpgrade, principal: Principal, remote_addr: SocketAddr) {
+        let connection_seq = self.connection_seq.fetch_add(1, Relaxed) + 1;
+        let handshake = match tunnel_lifecycle::upgrade_and_handshake(
+            &self.bundles,
+            upgrading,
+            Hello::new(self.boot_id, connection_seq, 0),
+        )
+        .await
+        {
+            Ok(handshake) => handshake,
             Err(error) => {
                 return debug!(
-                    caller = &*who.name,
+                    caller = &*principal.name,
                     error = &error as &dyn Error,
                     "caller tunnel handshake failed"
                 );
             }
         };
         // Identifies one process of one caller. Including the token prevents impersonation by another caller.
-        let place = self.hasher.hash_one((who.token_hash, greeted.peer.place));
-        let (handle, driver) = self.bundles.join(place, greeted);
-        let driving = self.services.tasks.spawn(driver.into_task());
-        self.open.lock().insert(number, OpenTunnel { token_hash: who.token_hash, handle: handle.clone() });
+        let bundle_id = self.hasher.hash_one((principal.token_hash, handshake.peer.gateway_id));
+        let (handle, driver) = self.bundles.join(bundle_id, handshake);
+        let driver_task = self.services.tasks.spawn(driver.into_task());
+        self.open
+            .lock()
+            .insert(connection_seq, OpenTunnel { token_hash: principal.token_hash, handle: handle.clone() });
         if self.services.draining.is_cancelled() {
             // The drain may have missed this tunnel.
             handle.close(CloseReason::Shutdown, "gateway is shutting down");
         }
-        info!(caller = &*who.name, remote_addr = %from, "caller tunnel established");
-        let pass = self.services.authenticator.passes.enter(&who);
+        info!(caller = &*principal.name, remote_addr = %remote_addr, "caller tunnel established");
+        let revocation = self.services.authenticator.revocations.track(&principal);
         tokio::select! {
-            () = self.attend(&handle, &who, from, &pass) => {}
-            () = pass.ended() => {
-                handle.close(CloseReason::Revoked, GONE);
-                self.bundles.ended(place, GONE);
+            () = self.accept_sessions(&handle, &principal, remote_addr, &revocation) => {}
+            () = revocation.revoked() => {
+                handle.close(CloseReason::Revoked, TOKEN_INVALID_DETAIL);
+                self.bundles.peer_exited(bundle_id, TOKEN_INVALID_DETAIL);
             }
         }
-        self.open.lock().remove(&number);
+        self.open.lock().remove(&connection_seq);
         let closed = handle.closed().await;
-        info!(caller = &*who.name, remote_addr = %from, reason = %closed.reason, detail = closed.detail, "caller tunnel closed");
-        drop(driving.await);
+        info!(caller = &*principal.name, remote_addr = %remote_addr, reason = %closed.reason, detail = closed.detail, "caller tunnel closed");
+        drop(driver_task.await);
     }
 
     /// Accepts sessions until the tunnel closes.
-    async fn attend(&self, tunnel: &Handle, who: &Who, from: SocketAddr, pass: &Arc<Pass>) {
-        let asides = Arc::new(Semaphore::new(ASIDES_MAX));
+    async fn accept_sessions(
+        &self,
+        tunnel: &TunnelHandle,
+        principal: &Principal,
+        remote_addr: SocketAddr,
+        revocation: &Arc<RevocationSignal>,
+    ) {
+        let control_permits = Arc::new(Semaphore::new(MAX_CONTROL_SESSIONS));
         while let Some(incoming) = tunnel.accept().await {
-            let aside = asides.clone().try_acquire_owned();
-            let aside = match (incoming.request().kind, aside) {
+            let permit = control_permits.clone().try_acquire_owned();
+            let permit = match (incoming.request().kind, permit) {
                 (SessionKind::Resource, _) => {
-                    self.take(incoming, who, from, pass);
+                    self.serve_session(incoming, principal, remote_addr, revocation);
                     continue;
                 }
-                (_, Ok(aside)) => aside,
+                (_, Ok(permit)) => permit,
                 (_, Err(_)) => {
-                    incoming.refuse(OpenResult::Busy, "too many concurrent requests");
+                    incoming.reject(OpenResult::Busy, "too many concurrent requests");
                     continue;
                 }
             };
-            let told =
+            let reply =
                 (incoming.request().kind == SessionKind::Control).then(|| match &*incoming.request().name {
-                    KEYS => self.s3_keys_json(who),
-                    _ => self.services.resolver.endpoints_json(who),
+                    KEYS_SESSION => self.s3_keys_json(principal),
+                    _ => self.services.resolver.endpoints_json(principal),
                 });
             self.services.tasks.spawn(async move {
                 let mut session = incoming.accept();
-                match told {
+                match reply {
                     None => serve_echo(session).await,
-                    Some(told) => {
+                    Some(reply) => {
                         // Errors here only mean that the caller has stopped reading.
-                        let _ = session.write_all(told.as_bytes()).await;
+                        let _ = session.write_all(reply.as_bytes()).await;
                         let _ = session.shutdown().await;
                         // Dropping the session before the other side has finished would reset it.
-                        let _ = timeout(HEARD_WITHIN, copy(&mut session, &mut sink())).await;
+                        let _ = timeout(CONTROL_READ_TIMEOUT, copy(&mut session, &mut sink())).await;
                     }
                 }
-                drop(aside);
+                drop(permit);
             });
         }
     }
 
-    fn take(&self, incoming: Incoming, who: &Who, from: SocketAddr, pass: &Arc<Pass>) {
+    fn serve_session(
+        &self,
+        incoming: IncomingSession,
+        principal: &Principal,
+        remote_addr: SocketAddr,
+        revocation: &Arc<RevocationSignal>,
+    ) {
         // A target address has a port, and a resource name does not.
         let name = incoming.request().name.clone();
         let (host, port) = match name.rsplit_once(':').map(|(host, port)| (host, port.parse())) {
@@ -219,29 +241,38 @@ impl CallerTunnels {
             _ => (&*name, None),
         };
         let services = &self.services;
-        let access = match services.resolver.find(who, host, port) {
-            Ok(wanted) => ResourceAccess { who: who.clone(), pass: pass.clone(), from, wanted },
+        let access = match services.resolver.resolve(principal, host, port) {
+            Ok(resource_key) => ResourceAccess {
+                principal: principal.clone(),
+                revocation: revocation.clone(),
+                remote_addr,
+                resource_key,
+            },
             Err(error) => {
-                services.rejections.report(&error, from, services.resolver.resource_named(host).as_ref());
-                incoming.refuse(OpenResult::Denied, &error.to_string());
+                services.rejections.report(
+                    &error,
+                    remote_addr,
+                    services.resolver.resolve_unauthenticated(host).as_ref(),
+                );
+                incoming.reject(OpenResult::Denied, &error.to_string());
                 return;
             }
         };
-        match services.dispatcher.speaks(&access.wanted) {
-            Some(Speaks::Login(protocol)) => {
+        match services.dispatcher.protocol(&access.resource_key) {
+            Some(Protocol::Login(protocol)) => {
                 services.tasks.spawn(self.logins.clone().serve_tunneled(protocol, incoming, access));
             }
-            Some(Speaks::Http) => {
+            Some(Protocol::Http) => {
                 services.tasks.spawn(self.http.clone().serve_tunneled(incoming, access));
             }
             None => {
                 // A session may outlive the tunnel that it began on.
-                let (calling, pass) = (access.calling(), access.pass);
-                services.dispatcher.take_call(
+                let (caller_info, revocation) = (access.caller_info(), access.revocation);
+                services.dispatcher.spawn_tunneled_session(
                     incoming,
-                    access.wanted,
-                    calling,
-                    async move { pass.ended().await },
+                    access.resource_key,
+                    caller_info,
+                    async move { revocation.revoked().await },
                 );
             }
         }

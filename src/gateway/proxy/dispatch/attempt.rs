@@ -4,66 +4,74 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::timeout;
-use warren_tunnel::{Handle, OpenAnswer, OpenError, OpenRequest, OpenResult, ResetReason, SessionStream};
+use warren_tunnel::{
+    OpenError, OpenRequest, OpenResult, PendingOpen, ResetReason, SessionStream, TunnelHandle,
+};
 
-use super::early::{Caller, Early};
-use crate::sessions::Failure;
+use super::early_data::{EarlyData, EarlyDataSource};
+use crate::sessions::SessionFailure;
 
 /// Why an attempt failed.
 #[derive(Debug)]
-pub(super) enum Failed {
+pub(super) enum AttemptError {
     /// The agent rejected the request, and passed none of the caller's bytes to a target.
-    Answered {
+    Rejected {
         result: OpenResult,
         detail: String,
     },
     /// The tunnel broke. If `data_sent` is true, early data was in flight and may have reached the target.
     TunnelLost {
-        said: bool,
+        data_sent: bool,
         detail: String,
     },
-    NoAnswer {
-        said: bool,
+    Timeout {
+        data_sent: bool,
         after: Duration,
     },
-    CallerGone(std::io::Error),
+    CallerDisconnected(std::io::Error),
 }
 
 /// Opens a session on `tunnel`, and sends `preface` and the early data without waiting for the response. On
 /// success, all of `early` has been sent.
 ///
 /// `number` is set to the session's ID in the tunnel once the request is sent.
-pub(super) async fn attempt(
-    tunnel: &Handle,
+pub(super) async fn try_open(
+    tunnel: &TunnelHandle,
     request: OpenRequest,
     preface: &Bytes,
-    early: &mut Early,
-    caller: Caller<'_>,
-    within: Duration,
+    early: &mut EarlyData,
+    caller: EarlyDataSource<'_>,
+    attempt_timeout: Duration,
     number: &mut Option<u64>,
-) -> Result<SessionStream, Failed> {
-    let mut said = false;
-    match timeout(within, open(tunnel, request, preface, early, caller, &mut said, number)).await {
+) -> Result<SessionStream, AttemptError> {
+    let mut data_sent = false;
+    match timeout(
+        attempt_timeout,
+        open_with_early_data(tunnel, request, preface, early, caller, &mut data_sent, number),
+    )
+    .await
+    {
         Ok(outcome) => outcome,
-        Err(_) => Err(Failed::NoAnswer { said, after: within }),
+        Err(_) => Err(AttemptError::Timeout { data_sent, after: attempt_timeout }),
     }
 }
 
-async fn open(
-    tunnel: &Handle,
+async fn open_with_early_data(
+    tunnel: &TunnelHandle,
     request: OpenRequest,
     preface: &Bytes,
-    early: &mut Early,
-    caller: Caller<'_>,
-    said: &mut bool,
+    early: &mut EarlyData,
+    caller: EarlyDataSource<'_>,
+    data_sent: &mut bool,
     number: &mut Option<u64>,
-) -> Result<SessionStream, Failed> {
-    let (session, mut answer) = tunnel.open_early(request).await.map_err(|error| Failed::of(error, false))?;
+) -> Result<SessionStream, AttemptError> {
+    let (session, mut response) =
+        tunnel.open_early(request).await.map_err(|error| AttemptError::from_open_error(error, false))?;
     *number = Some(session.id());
     // If this fails, the agent's response explains why.
-    let _ = send(&session, preface).await;
-    for bytes in early.kept() {
-        *said = true;
+    let _ = send_preface(&session, preface).await;
+    for bytes in early.chunks() {
+        *data_sent = true;
         if session.send_bytes(bytes.clone()).await.is_err() {
             // The agent's response explains why.
             break;
@@ -72,49 +80,52 @@ async fn open(
     loop {
         tokio::select! {
             biased;
-            answered = &mut answer => return finish(session, answered, *said),
-            more = early.more(caller) => match more {
+            response_result = &mut response => return into_attempt_result(session, response_result, *data_sent),
+            more = early.read_more(caller) => match more {
                 Ok(bytes) => {
-                    *said = true;
+                    *data_sent = true;
                     if session.send_bytes(bytes).await.is_err() {
-                        return finish_late(session, answer).await;
+                        return await_response(session, response).await;
                     }
                 }
                 Err(error) => {
-                    session.reset(ResetReason::CallerGone, "caller disconnected while the session was opening");
-                    return Err(Failed::CallerGone(error));
+                    session.reset(ResetReason::CallerDisconnected, "caller disconnected while the session was opening");
+                    return Err(AttemptError::CallerDisconnected(error));
                 }
             },
         }
     }
 }
 
-async fn send(session: &SessionStream, preface: &Bytes) -> std::io::Result<()> {
+async fn send_preface(session: &SessionStream, preface: &Bytes) -> std::io::Result<()> {
     if preface.is_empty() { Ok(()) } else { session.send_bytes(preface.clone()).await }
 }
 
-async fn finish_late(session: SessionStream, answer: OpenAnswer) -> Result<SessionStream, Failed> {
-    let answered = answer.await;
-    finish(session, answered, true)
-}
-
-fn finish(
+async fn await_response(
     session: SessionStream,
-    answered: Result<(), OpenError>,
-    said: bool,
-) -> Result<SessionStream, Failed> {
-    answered.map(|()| session).map_err(|error| Failed::of(error, said))
+    response: PendingOpen,
+) -> Result<SessionStream, AttemptError> {
+    let response_result = response.await;
+    into_attempt_result(session, response_result, true)
 }
 
-impl Failed {
-    pub(super) fn of(error: OpenError, said: bool) -> Self {
+fn into_attempt_result(
+    session: SessionStream,
+    response_result: Result<(), OpenError>,
+    data_sent: bool,
+) -> Result<SessionStream, AttemptError> {
+    response_result.map(|()| session).map_err(|error| AttemptError::from_open_error(error, data_sent))
+}
+
+impl AttemptError {
+    pub(super) fn from_open_error(error: OpenError, data_sent: bool) -> Self {
         match error {
-            OpenError::Answered { result, detail } => Self::Answered { result, detail },
-            OpenError::Cut(cut) => {
-                Self::TunnelLost { said, detail: format!("{} ({})", cut.detail, cut.reason) }
+            OpenError::Rejected { result, detail } => Self::Rejected { result, detail },
+            OpenError::Reset(cut) => {
+                Self::TunnelLost { data_sent, detail: format!("{} ({})", cut.detail, cut.reason) }
             }
             OpenError::TunnelLost(closed) => {
-                Self::TunnelLost { said, detail: format!("{} ({})", closed.detail, closed.reason) }
+                Self::TunnelLost { data_sent, detail: format!("{} ({})", closed.detail, closed.reason) }
             }
         }
     }
@@ -123,70 +134,75 @@ impl Failed {
         self.failure().as_str()
     }
 
-    pub(super) fn failure(&self) -> Failure {
+    pub(super) fn failure(&self) -> SessionFailure {
         match self {
-            Self::Answered { result, .. } => Failure::Answered(*result),
-            Self::TunnelLost { .. } => Failure::TunnelLost,
-            Self::NoAnswer { .. } => Failure::NoAnswer,
-            Self::CallerGone(_) => Failure::CallerGone,
+            Self::Rejected { result, .. } => SessionFailure::AgentRejected(*result),
+            Self::TunnelLost { .. } => SessionFailure::TunnelLost,
+            Self::Timeout { .. } => SessionFailure::AgentTimeout,
+            Self::CallerDisconnected(_) => SessionFailure::CallerDisconnected,
         }
     }
 
     /// Returns whether another agent may be tried. That requires that no early data can have reached a
     /// target, or that it is safe to repeat. A denial by the site's egress policy is final.
-    pub(super) fn may_retry(&self, may_repeat: bool) -> bool {
+    pub(super) fn may_retry(&self, is_idempotent: bool) -> bool {
         match self {
-            Self::Answered { result, .. } => *result != OpenResult::Denied,
-            Self::TunnelLost { said, .. } | Self::NoAnswer { said, .. } => !said || may_repeat,
-            Self::CallerGone(_) => false,
+            Self::Rejected { result, .. } => *result != OpenResult::Denied,
+            Self::TunnelLost { data_sent, .. } | Self::Timeout { data_sent, .. } => {
+                !data_sent || is_idempotent
+            }
+            Self::CallerDisconnected(_) => false,
         }
     }
 
-    pub(super) fn is_members_fault(&self) -> bool {
+    pub(super) fn is_agent_fault(&self) -> bool {
         match self {
-            Self::Answered { result, .. } => matches!(result, OpenResult::Busy | OpenResult::Internal),
-            Self::TunnelLost { .. } | Self::NoAnswer { .. } => true,
-            Self::CallerGone(_) => false,
+            Self::Rejected { result, .. } => matches!(result, OpenResult::Busy | OpenResult::Internal),
+            Self::TunnelLost { .. } | Self::Timeout { .. } => true,
+            Self::CallerDisconnected(_) => false,
         }
     }
 
     /// Returns whether the failure points to the target, unless another agent reaches it.
-    pub(super) fn is_targets_fault(&self) -> bool {
+    pub(super) fn is_target_fault(&self) -> bool {
         use OpenResult as R;
         matches!(
             self,
-            Self::Answered { result: R::Refused | R::Timeout | R::Dns | R::Unreachable | R::Login, .. }
+            Self::Rejected {
+                result: R::Refused | R::Timeout | R::DnsFailed | R::Unreachable | R::LoginFailed,
+                ..
+            }
         )
     }
 }
 
-impl Failed {
+impl AttemptError {
     /// Describes the failure for users. `peer` names the agent or gateway that the session was sent to.
     pub(super) fn describe(&self, peer: &str) -> String {
         match self {
-            Self::Answered { result, detail } if detail.is_empty() => summary(*result, peer),
-            Self::Answered { result, detail } => format!("{}: {detail}", summary(*result, peer)),
-            Self::TunnelLost { said: true, detail } => {
+            Self::Rejected { result, detail } if detail.is_empty() => summarize_result(*result, peer),
+            Self::Rejected { result, detail } => format!("{}: {detail}", summarize_result(*result, peer)),
+            Self::TunnelLost { data_sent: true, detail } => {
                 format!("lost the tunnel to {peer} with caller data in flight: {detail}")
             }
-            Self::TunnelLost { said: false, detail } => format!("lost the tunnel to {peer}: {detail}"),
-            Self::NoAnswer { after, .. } => format!("{peer} did not respond within {}s", after.as_secs()),
-            Self::CallerGone(error) => format!("caller disconnected: {error}"),
+            Self::TunnelLost { data_sent: false, detail } => format!("lost the tunnel to {peer}: {detail}"),
+            Self::Timeout { after, .. } => format!("{peer} did not respond within {}s", after.as_secs()),
+            Self::CallerDisconnected(error) => format!("caller disconnected: {error}"),
         }
     }
 }
 
-fn summary(result: OpenResult, peer: &str) -> String {
+fn summarize_result(result: OpenResult, peer: &str) -> String {
     match result {
         OpenResult::Refused => format!("connection failed on {peer}"),
         OpenResult::Timeout => format!("connection from {peer} to the target timed out"),
-        OpenResult::Dns => format!("DNS lookup failed on {peer}"),
+        OpenResult::DnsFailed => format!("DNS lookup failed on {peer}"),
         OpenResult::Denied => format!("access denied by {peer}"),
         OpenResult::Busy => format!("{peer} is at capacity"),
         OpenResult::Draining => format!("{peer} is not accepting new sessions"),
         OpenResult::Unknown => format!("resource not available on {peer}"),
         OpenResult::Unreachable => format!("target unreachable from {peer}"),
-        OpenResult::Login => format!("login to the target failed on {peer}"),
+        OpenResult::LoginFailed => format!("login to the target failed on {peer}"),
         OpenResult::SecretNotAllowed => format!("a secret's policy refused the login on {peer}"),
         OpenResult::Ok | OpenResult::Internal | OpenResult::Other(_) => format!("session failed on {peer}"),
     }

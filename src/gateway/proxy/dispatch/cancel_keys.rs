@@ -16,12 +16,12 @@ use bytes::Bytes;
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use parking_lot::Mutex;
 use tokio::{io::AsyncReadExt, sync::Semaphore, time::timeout};
-use warren_tunnel::{Handle, Incoming, OpenRequest, SessionStream};
+use warren_tunnel::{IncomingSession, OpenRequest, SessionStream, TunnelHandle};
 
-use super::{Call, Dispatcher};
+use super::{CallerSession, Dispatcher};
 use crate::{
-    neighbours::{of_place, place},
-    sessions::Wanted,
+    peering::{format_resource_path, parse_resource_path},
+    sessions::ResourceKey,
 };
 
 /// Name of the control session in which a peer gateway looks up a key.
@@ -29,14 +29,14 @@ pub(crate) const CANCEL_LOOKUP: &str = "cancel-key";
 /// A late cancellation could hit a later query, so a lookup gives up early.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Concurrent lookups at peer gateways. Further ones wait in order of arrival.
-const LOOKUPS_MAX: usize = 64;
+const MAX_LOOKUPS: usize = 64;
 /// Longest key or answer, in bytes.
-const MESSAGE_MAX: u64 = 1_024;
+const MAX_MESSAGE_BYTES: u64 = 1_024;
 
 /// The session that a key belongs to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct CancelTarget {
-    pub(crate) wanted: Wanted,
+    pub(crate) resource_key: ResourceKey,
     pub(crate) caller: Arc<str>,
     /// The server's connection ID if the key is an alias for it, and otherwise 0.
     pub(crate) connection_id: u32,
@@ -58,44 +58,44 @@ pub(super) struct CancelKeyGuard {
 
 impl Dispatcher {
     /// Makes `key` resolve to `target` until `call` ends.
-    pub(crate) fn register_cancel_key(&self, call: &mut Call, key: Bytes, target: CancelTarget) {
-        call.cancel_key = Some(self.shared.cancel_keys.insert(key, target));
+    pub(crate) fn register_cancel_key(&self, call: &mut CallerSession, key: Bytes, target: CancelTarget) {
+        call.cancel_key = Some(self.inner.cancel_keys.insert(key, target));
     }
 
     /// Finds the open session with this key, at this gateway or at a peer.
     pub(crate) async fn find_cancel_target(&self, key: &Bytes) -> Option<CancelTarget> {
-        let keys = &self.shared.cancel_keys;
+        let keys = &self.inner.cancel_keys;
         if let Some(target) = keys.get(key) {
             return Some(target);
         }
-        let ask_peers = async {
+        let query_peers = async {
             let _permit = keys.lookups.acquire().await.ok()?;
-            let mut answers = FuturesUnordered::new();
-            for peer in self.shared.neighbours.hearing() {
-                answers.push(ask_peer(peer.tunnel, key.clone()));
+            let mut responses = FuturesUnordered::new();
+            for peer in self.inner.peers.reachable() {
+                responses.push(look_up_at_peer(peer.tunnel, key.clone()));
             }
             loop {
-                if let Some(target) = answers.next().await? {
+                if let Some(target) = responses.next().await? {
                     return Some(target);
                 }
             }
         };
-        timeout(LOOKUP_TIMEOUT, ask_peers).await.ok().flatten()
+        timeout(LOOKUP_TIMEOUT, query_peers).await.ok().flatten()
     }
 
     /// Answers a peer gateway's lookup from this gateway's own sessions.
-    pub(crate) async fn answer_cancel_lookup(self, incoming: Incoming) {
+    pub(crate) async fn serve_cancel_lookup(self, incoming: IncomingSession) {
         let mut session = incoming.accept();
         let Ok(Some(key)) = timeout(LOOKUP_TIMEOUT, read_message(&mut session)).await else { return };
-        if let Some(target) = self.shared.cancel_keys.get(&key) {
+        if let Some(target) = self.inner.cancel_keys.get(&key) {
             // If this fails, the peer has stopped waiting.
             let _ = session.send_bytes(target.encode().into()).await;
         }
-        session.part().await;
+        session.close_gracefully().await;
     }
 }
 
-async fn ask_peer(tunnel: Handle, key: Bytes) -> Option<CancelTarget> {
+async fn look_up_at_peer(tunnel: TunnelHandle, key: Bytes) -> Option<CancelTarget> {
     let request = OpenRequest { name: CANCEL_LOOKUP.to_owned(), ..OpenRequest::control() };
     let mut session = tunnel.open(request).await.ok()?;
     session.send_bytes(key).await.ok()?;
@@ -105,26 +105,35 @@ async fn ask_peer(tunnel: Handle, key: Bytes) -> Option<CancelTarget> {
 
 async fn read_message(session: &mut SessionStream) -> Option<Bytes> {
     let mut message = Vec::new();
-    AsyncReadExt::take(session, MESSAGE_MAX).read_to_end(&mut message).await.ok()?;
+    AsyncReadExt::take(session, MAX_MESSAGE_BYTES).read_to_end(&mut message).await.ok()?;
     Some(message.into())
 }
 
 impl CancelTarget {
     fn encode(&self) -> String {
-        format!("{} {} {}", place(self.wanted.group, &self.wanted.resource), self.connection_id, self.caller)
+        format!(
+            "{} {} {}",
+            format_resource_path(self.resource_key.group, &self.resource_key.resource),
+            self.connection_id,
+            self.caller
+        )
     }
 
     fn decode(message: &[u8]) -> Option<Self> {
         let mut fields = str::from_utf8(message).ok()?.splitn(3, ' ');
-        let (group, resource) = of_place(fields.next()?)?;
+        let (group, resource) = parse_resource_path(fields.next()?)?;
         let connection_id = fields.next()?.parse().ok()?;
-        Some(Self { wanted: Wanted { group, resource }, caller: fields.next()?.into(), connection_id })
+        Some(Self {
+            resource_key: ResourceKey { group, resource },
+            caller: fields.next()?.into(),
+            connection_id,
+        })
     }
 }
 
 impl CancelKeys {
     pub(super) fn new() -> Arc<Self> {
-        let lookups = Semaphore::new(LOOKUPS_MAX);
+        let lookups = Semaphore::new(MAX_LOOKUPS);
         Arc::new(Self { targets: Mutex::default(), serial: AtomicU64::new(0), lookups })
     }
 
@@ -163,8 +172,8 @@ mod tests {
     use super::*;
 
     fn target(connection_id: u32) -> CancelTarget {
-        let wanted = Wanted { group: GroupId::from_random(1), resource: "shop".parse().unwrap() };
-        CancelTarget { wanted, caller: "acme/Jane Doe".into(), connection_id }
+        let resource_key = ResourceKey { group: GroupId::from_random(1), resource: "shop".parse().unwrap() };
+        CancelTarget { resource_key, caller: "acme/Jane Doe".into(), connection_id }
     }
 
     #[test]
@@ -182,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn target_survives_encoding_and_an_empty_answer_is_no_target() {
+    fn cancel_target_round_trips_and_empty_response_is_none() {
         assert_eq!(CancelTarget::decode(target(7).encode().as_bytes()), Some(target(7)));
         assert_eq!(CancelTarget::decode(b""), None);
     }

@@ -22,18 +22,18 @@ use warren_net::{admission::Pool, sampled};
 use super::bind::BACKLOG;
 
 /// Delay before retrying after an accept or listen error, such as too many open files.
-const FULL_PAUSE: Duration = Duration::from_millis(100);
+const ERROR_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Connections accepted before other tasks get a turn. Tokio's own budget of 128 lets a flood spawn tasks
 /// faster than they run, which starves established tunnels and sessions.
-const BATCH: usize = 8;
+const ACCEPTS_PER_YIELD: usize = 8;
 
 /// Passes each accepted connection to `on_accept` until `stop` is canceled. Sockets inherit the listener's
 /// options. If `on_accept` admits connections to a `pool`, the loop waits until that pool is ready for
 /// another.
-pub(crate) async fn run(
+pub(crate) async fn accept_loop(
     listener: &TcpListener,
-    mut take: impl FnMut(TcpStream, SocketAddr),
+    mut on_accept: impl FnMut(TcpStream, SocketAddr),
     pool: Option<&Pool>,
     stop: &CancellationToken,
 ) {
@@ -54,49 +54,49 @@ pub(crate) async fn run(
                         () = &mut stopped => return,
                     }
                 }
-                take(socket, from);
-                batch = (batch + 1) % BATCH;
+                on_accept(socket, from);
+                batch = (batch + 1) % ACCEPTS_PER_YIELD;
                 if batch == 0 {
                     yield_now().await;
                 }
             }
             // The client disconnected before it was accepted, which does not affect the next one.
-            Err(error) if is_peers(&error) => {}
+            Err(error) if is_client_error(&error) => {}
             Err(error) => {
                 sampled!(warn, error = &error as &dyn Error, "accept failed, retrying");
                 tokio::select! {
                     () = &mut stopped => return,
-                    () = sleep(FULL_PAUSE) => {}
+                    () = sleep(ERROR_RETRY_INTERVAL) => {}
                 }
             }
         }
     }
 }
 
-/// Like [`run`], but refuses connections while `open` is false, without releasing the address. This works
+/// Like [`accept_loop`], but refuses connections while `open` is false, without releasing the address. This works
 /// only on Linux. Other systems keep accepting.
-pub(super) async fn run_while(
+pub(super) async fn pausable_accept_loop(
     mut listener: TcpListener,
-    mut take: impl FnMut(TcpStream, SocketAddr),
+    mut on_accept: impl FnMut(TcpStream, SocketAddr),
     pool: Option<&Pool>,
     stop: &CancellationToken,
     mut open: watch::Receiver<bool>,
 ) {
     loop {
-        let closes = async {
+        let paused = async {
             let _ = open.wait_for(|open| !open && cfg!(target_os = "linux")).await;
         };
         tokio::select! {
-            () = run(&listener, &mut take, pool, stop) => return,
-            () = closes => {}
+            () = accept_loop(&listener, &mut on_accept, pool, stop) => return,
+            () = paused => {}
         }
         let address = listener.local_addr().ok().map(tracing::field::display);
         info!(address, "listener paused because no agent can reach the target");
-        let opened = tokio::select! {
-            opened = refuse(listener, &mut open) => opened,
+        let resumed = tokio::select! {
+            resumed = pause_listener(listener, &mut open) => resumed,
             () = stop.cancelled() => return,
         };
-        listener = match opened {
+        listener = match resumed {
             Ok(listener) => listener,
             Err(error) => {
                 return warn!(address, error = &error as &dyn Error, "failed to resume listener");
@@ -107,7 +107,7 @@ pub(super) async fn run_while(
 }
 
 /// Stops listening but keeps the port bound, and listens again once `open` is true.
-async fn refuse(listener: TcpListener, open: &mut watch::Receiver<bool>) -> io::Result<TcpListener> {
+async fn pause_listener(listener: TcpListener, open: &mut watch::Receiver<bool>) -> io::Result<TcpListener> {
     // Deregister the socket, or tokio would report the shutdown below as readiness forever.
     let listener = listener.into_std()?;
     let socket = SockRef::from(&listener);
@@ -115,22 +115,22 @@ async fn refuse(listener: TcpListener, open: &mut watch::Receiver<bool>) -> io::
     // Otherwise, another process could bind the port and receive its callers.
     socket.set_reuse_address(false)?;
     open.wait_for(|open| *open).await.map_err(io::Error::other)?;
-    let mut told = false;
+    let mut logged = false;
     loop {
         socket.set_reuse_address(true)?;
         match socket.listen(BACKLOG) {
             Ok(()) => return TcpListener::from_std(listener),
             Err(error) => {
-                if !std::mem::replace(&mut told, true) {
+                if !std::mem::replace(&mut logged, true) {
                     warn!(error = &error as &dyn Error, "failed to resume listening; retrying");
                 }
-                sleep(FULL_PAUSE).await;
+                sleep(ERROR_RETRY_INTERVAL).await;
             }
         }
     }
 }
 
-fn is_peers(error: &io::Error) -> bool {
+fn is_client_error(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset | io::ErrorKind::Interrupted

@@ -16,19 +16,19 @@ use super::IngressError;
 /// Listen backlog. Matches the default of `net.core.somaxconn` on Linux.
 pub(super) const BACKLOG: i32 = 4_096;
 /// TCP keepalive drops a dead client of the gateway's main port after this long.
-const PEER_GONE_AFTER: Duration = Duration::from_secs(120);
-const RETRY_FIRST: Duration = Duration::from_millis(200);
-const RETRY_MAX: Duration = Duration::from_secs(2);
+const DEAD_CLIENT_TIMEOUT: Duration = Duration::from_secs(120);
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(200);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Parses `IP:PORT` or `localhost:PORT`. An IPv4-mapped address becomes the IPv4 address, so that port
 /// quarantine and the store see one spelling of it.
 ///
 /// # Errors
 /// Fails if the text has another form.
-pub fn parse(text: &str) -> Result<SocketAddr, IngressError> {
+pub fn parse_listen_address(text: &str) -> Result<SocketAddr, IngressError> {
     let named = text.strip_prefix("localhost:").map(|port| format!("127.0.0.1:{port}"));
     let parsed = named.as_deref().unwrap_or(text).parse::<SocketAddr>();
-    let mut address = parsed.map_err(|_| IngressError::Address { text: text.to_owned() })?;
+    let mut address = parsed.map_err(|_| IngressError::InvalidAddress { text: text.to_owned() })?;
     address.set_ip(address.ip().to_canonical());
     Ok(address)
 }
@@ -39,14 +39,14 @@ pub fn parse(text: &str) -> Result<SocketAddr, IngressError> {
 ///
 /// Fails if the address is in use, is not local, or cannot be bound for another reason.
 pub fn bind(address: SocketAddr) -> Result<TcpListener, IngressError> {
-    open(address, |socket| socket.set_tcp_keepalive(&keepalive(PEER_GONE_AFTER)))
-        .map_err(|source| failed(address, source))
+    open_listener(address, |socket| socket.set_tcp_keepalive(&keepalive(DEAD_CLIENT_TIMEOUT)))
+        .map_err(|source| bind_error(address, source))
 }
 
 /// Like [`bind`], for a resource's port. Accepted sockets send a reset when they close, even if this process
 /// is killed, so that a caller cannot mistake a truncated response for a complete one. Only a clean close in
 /// both directions disables the reset.
-pub(super) fn bind_for_callers(
+pub(super) fn bind_resource_port(
     address: SocketAddr,
     dead_peer_timeout: Duration,
 ) -> Result<TcpListener, IngressError> {
@@ -54,25 +54,25 @@ pub(super) fn bind_for_callers(
         socket.set_tcp_keepalive(&keepalive(dead_peer_timeout))?;
         if RESETS_WHEN_KILLED { socket.set_linger(Some(Duration::ZERO)) } else { Ok(()) }
     };
-    open(address, options).map_err(|source| failed(address, source))
+    open_listener(address, options).map_err(|source| bind_error(address, source))
 }
 
-fn failed(address: SocketAddr, source: io::Error) -> IngressError {
+fn bind_error(address: SocketAddr, source: io::Error) -> IngressError {
     match source.kind() {
         io::ErrorKind::AddrInUse => IngressError::InUse { address },
-        io::ErrorKind::AddrNotAvailable => IngressError::NotHere { ip: address.ip() },
+        io::ErrorKind::AddrNotAvailable => IngressError::NotLocal { ip: address.ip() },
         _ => IngressError::Bind { address, source },
     }
 }
 
 /// Binds the first free port in `ports`. Returns `None` if all are in use.
-pub(super) fn bind_any(
+pub(super) fn bind_first_free(
     host: IpAddr,
     ports: Vec<u16>,
     dead_peer_timeout: Duration,
 ) -> Result<Option<TcpListener>, IngressError> {
     for port in ports {
-        match bind_for_callers(SocketAddr::new(host, port), dead_peer_timeout) {
+        match bind_resource_port(SocketAddr::new(host, port), dead_peer_timeout) {
             Err(IngressError::InUse { .. }) => {}
             outcome => return outcome.map(Some),
         }
@@ -81,8 +81,8 @@ pub(super) fn bind_any(
 }
 
 /// Returns the exponential backoff delays for an address that is in use.
-pub(super) fn pauses() -> impl Iterator<Item = Duration> {
-    std::iter::successors(Some(RETRY_FIRST), |pause| Some((*pause * 2).min(RETRY_MAX)))
+pub(super) fn retry_delays() -> impl Iterator<Item = Duration> {
+    std::iter::successors(Some(MIN_RETRY_DELAY), |pause| Some((*pause * 2).min(MAX_RETRY_DELAY)))
 }
 
 pub(super) fn local_address(listener: &TcpListener) -> Result<SocketAddr, IngressError> {
@@ -90,13 +90,16 @@ pub(super) fn local_address(listener: &TcpListener) -> Result<SocketAddr, Ingres
     listener.local_addr().map_err(|source| IngressError::Bind { address: unknown, source })
 }
 
-fn open(address: SocketAddr, more: impl Fn(&Socket) -> io::Result<()>) -> io::Result<TcpListener> {
+fn open_listener(
+    address: SocketAddr,
+    configure: impl Fn(&Socket) -> io::Result<()>,
+) -> io::Result<TcpListener> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
     socket.set_reuse_address(true)?;
     socket.set_nonblocking(true)?;
     // Accepted sockets inherit these options from the listener, which saves five system calls per connection.
     socket.set_tcp_nodelay(true)?;
-    more(&socket)?;
+    configure(&socket)?;
     socket.bind(&address.into())?;
     socket.listen(BACKLOG)?;
     TcpListener::from_std(socket.into())
@@ -106,18 +109,21 @@ fn open(address: SocketAddr, more: impl Fn(&Socket) -> io::Result<()>) -> io::Re
 mod tests {
     use socket2::SockRef;
     use tokio::net::TcpStream;
-    use warren_net::keepalive::GONE_AFTER;
+    use warren_net::keepalive::DEFAULT_DEAD_PEER_TIMEOUT;
 
     use super::*;
 
     #[test]
     fn ipv4_mapped_addresses_are_parsed_as_ipv4() {
-        assert_eq!(parse("[::ffff:127.0.0.1]:80").unwrap(), parse("localhost:80").unwrap());
+        assert_eq!(
+            parse_listen_address("[::ffff:127.0.0.1]:80").unwrap(),
+            parse_listen_address("localhost:80").unwrap()
+        );
     }
 
     #[tokio::test]
-    async fn whoever_is_accepted_has_the_options_of_the_listener() {
-        let listener = bind_for_callers("127.0.0.1:0".parse().unwrap(), GONE_AFTER).unwrap();
+    async fn accepted_socket_inherits_listener_options() {
+        let listener = bind_resource_port("127.0.0.1:0".parse().unwrap(), DEFAULT_DEAD_PEER_TIMEOUT).unwrap();
         let address = local_address(&listener).unwrap();
         let (_near, accepted) = tokio::join!(TcpStream::connect(address), listener.accept());
         let (accepted, _) = accepted.unwrap();

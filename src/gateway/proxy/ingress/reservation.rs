@@ -15,26 +15,26 @@ use std::{
 use tokio::{net::TcpListener, sync::watch};
 use warren_gateway_config::config::PortRange;
 use warren_store::{
-    ListenAt, ListenerRecord, StoreError,
-    clock::{moment, now_s},
+    ListenerAddress, ListenerRecord, StoreError,
+    clock::{format_timestamp, now_s},
 };
 
 use super::{
-    Entry, IngressError, Shared, Wanted, bind,
-    ports::{Claim, Denied, Taken},
+    IngressError, IngressInner, ResourceKey, ResourceListener, bind,
+    port_allocator::{PortDenial, PortQuota, UsedAddresses},
 };
 
 /// An address that is bound for a resource but not accepting yet. Dropping this frees the address.
 #[derive(Debug)]
 pub struct Reservation {
-    shared: Arc<Shared>,
-    key: Wanted,
+    ingress: Arc<IngressInner>,
+    key: ResourceKey,
     address: SocketAddr,
     listener: Option<TcpListener>,
     /// The address has been saved in the store.
-    kept: bool,
+    persisted: bool,
     /// The resource already had this listener, which dropping the reservation leaves unchanged.
-    taken_up: bool,
+    preexisting: bool,
 }
 
 impl Reservation {
@@ -49,33 +49,33 @@ impl Reservation {
     ///
     /// Fails if the store cannot be written, or has already assigned this address or this resource
     /// differently.
-    pub async fn keep(&mut self) -> Result<(), IngressError> {
-        if self.kept {
+    pub async fn persist(&mut self) -> Result<(), IngressError> {
+        if self.persisted {
             return Ok(());
         }
-        let Wanted { group, resource } = self.key.clone();
-        let at = ListenAt::of(self.address, self.shared.host);
+        let ResourceKey { group, resource } = self.key.clone();
+        let at = ListenerAddress::from_local(self.address, self.ingress.host);
         let record = ListenerRecord { group, resource, at };
-        let kept =
-            self.shared.store.listeners().get_or_insert(&record).await.map_err(|error| match error {
+        let stored =
+            self.ingress.store.listeners().get_or_insert(&record).await.map_err(|error| match error {
                 // The store has assigned the address to a resource that is waiting to bind it.
-                StoreError::Taken { .. } => IngressError::InUse { address: self.address },
+                StoreError::AlreadyExists { .. } => IngressError::InUse { address: self.address },
                 error => error.into(),
             })?;
-        if kept != record {
+        if stored != record {
             // Another gateway was faster.
-            let address = kept.at.on(self.shared.host);
-            return Err(IngressError::Listening { resource: kept.resource, address });
+            let address = stored.at.to_local(self.ingress.host);
+            return Err(IngressError::AlreadyListening { resource: stored.resource, address });
         }
-        self.kept = true;
+        self.persisted = true;
         Ok(())
     }
 
     /// Releases the address and removes it from the store, unless the resource already had it. A rejected
     /// request does not prove that the resource is missing, so that case is left to reconciliation.
     pub async fn release(self) {
-        if !self.taken_up {
-            self.shared.close(&self.key).await;
+        if !self.preexisting {
+            self.ingress.close(&self.key).await;
         }
     }
 
@@ -85,18 +85,18 @@ impl Reservation {
     ///
     /// Fails like [`Self::persist`], or if the listener was closed in the meantime.
     pub async fn commit(mut self) -> Result<SocketAddr, IngressError> {
-        self.keep().await?;
-        let stop = self.shared.entries.lock().get_mut(&self.key).map(|entry| {
+        self.persist().await?;
+        let stop = self.ingress.listeners.lock().get_mut(&self.key).map(|entry| {
             entry.reserved = false;
             entry.stop.clone()
         });
         let Some(stop) = stop else {
             // The resource was closed meanwhile.
-            self.shared.forget(&self.key).await;
+            self.ingress.delete_from_store(&self.key).await;
             return Err(IngressError::Stopping);
         };
         if let Some(listener) = self.listener.take() {
-            self.shared.clone().accept(self.key.clone(), listener, stop);
+            self.ingress.clone().spawn_accept_loop(self.key.clone(), listener, stop);
         }
         Ok(self.address)
     }
@@ -104,14 +104,22 @@ impl Reservation {
 
 impl Reservation {
     /// Creates the reservation for an existing listener that the caller has marked as reserved.
-    pub(super) const fn of_listening(shared: Arc<Shared>, key: Wanted, address: SocketAddr) -> Self {
-        Self { shared, key, address, listener: None, kept: true, taken_up: true }
+    pub(super) const fn for_existing_listener(
+        ingress: Arc<IngressInner>,
+        key: ResourceKey,
+        address: SocketAddr,
+    ) -> Self {
+        Self { ingress, key, address, listener: None, persisted: true, preexisting: true }
     }
 
-    pub(super) fn bind(&mut self, wish: Option<SocketAddr>, claim: &Claim) -> Result<(), IngressError> {
-        let listener = self.shared.bind_wish(&self.key, wish, claim)?;
+    pub(super) fn bind(
+        &mut self,
+        requested: Option<SocketAddr>,
+        quota: &PortQuota,
+    ) -> Result<(), IngressError> {
+        let listener = self.ingress.bind_requested(&self.key, requested, quota)?;
         let address = bind::local_address(&listener)?;
-        if let Some(entry) = self.shared.entries.lock().get_mut(&self.key) {
+        if let Some(entry) = self.ingress.listeners.lock().get_mut(&self.key) {
             entry.address = Some(address);
         }
         (self.address, self.listener) = (address, Some(listener));
@@ -121,11 +129,11 @@ impl Reservation {
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        let mut entries = self.shared.entries.lock();
+        let mut entries = self.ingress.listeners.lock();
         if let btree_map::Entry::Occupied(mut entry) = entries.entry(self.key.clone())
             && entry.get().reserved
         {
-            if self.taken_up {
+            if self.preexisting {
                 entry.get_mut().reserved = false;
             } else {
                 entry.remove();
@@ -134,137 +142,147 @@ impl Drop for Reservation {
     }
 }
 
-impl Denied {
-    fn of(self, address: SocketAddr) -> IngressError {
+impl PortDenial {
+    fn into_error(self, address: SocketAddr) -> IngressError {
         match self {
-            Self::Rests(left) => IngressError::Resting { address, until: moment(now_s() + left.as_secs()) },
-            Self::Share { held } => IngressError::NoShare { held },
+            Self::Quarantined(left) => {
+                IngressError::Quarantined { address, until: format_timestamp(now_s() + left.as_secs()) }
+            }
+            Self::QuotaExceeded { held } => IngressError::QuotaExceeded { held },
         }
     }
 }
 
-impl Shared {
-    fn taken(&self) -> Taken {
-        let entries = self.entries.lock();
+impl IngressInner {
+    fn used_addresses(&self) -> UsedAddresses {
+        let entries = self.listeners.lock();
         entries.iter().filter_map(|(key, entry)| Some((entry.address?, key.group))).collect()
     }
 
     /// Binds the requested address or, without one, any free port on the ingress host.
-    pub(super) fn bind_wish(
+    pub(super) fn bind_requested(
         &self,
-        key: &Wanted,
-        wish: Option<SocketAddr>,
-        claim: &Claim,
+        key: &ResourceKey,
+        requested: Option<SocketAddr>,
+        quota: &PortQuota,
     ) -> Result<TcpListener, IngressError> {
-        match wish {
-            Some(address) if address.port() == 0 => self.bind_any(key, address.ip(), claim),
-            Some(address) => self.bind_wished(key, address, claim),
-            None => self.bind_any(key, self.host, claim),
+        match requested {
+            Some(address) if address.port() == 0 => self.bind_free_port(key, address.ip(), quota),
+            Some(address) => self.bind_exact(key, address, quota),
+            None => self.bind_free_port(key, self.host, quota),
         }
     }
 
-    fn bind_wished(
+    fn bind_exact(
         &self,
-        key: &Wanted,
+        key: &ResourceKey,
         address: SocketAddr,
-        claim: &Claim,
+        quota: &PortQuota,
     ) -> Result<TcpListener, IngressError> {
-        let taken = self.taken();
-        let permitted = self.ports.lock().permits(key, address, &taken, claim, Instant::now());
-        permitted.map_err(|denied| denied.of(address))?;
-        bind::bind_for_callers(address, self.dead_peer_timeout).map_err(|error| {
-            let entries = self.entries.lock();
+        let used = self.used_addresses();
+        let permitted = self.ports.lock().check_address(key, address, &used, quota, Instant::now());
+        permitted.map_err(|denied| denied.into_error(address))?;
+        bind::bind_resource_port(address, self.dead_peer_timeout).map_err(|error| {
+            let entries = self.listeners.lock();
             let mut ours = entries.iter().filter(|(other, _)| other.group == key.group);
             match (error, ours.find(|(_, entry)| entry.address == Some(address))) {
-                (IngressError::InUse { address }, Some((Wanted { resource, .. }, _))) => {
-                    IngressError::Ours { address, resource: resource.clone() }
+                (IngressError::InUse { address }, Some((ResourceKey { resource, .. }, _))) => {
+                    IngressError::UsedByResource { address, resource: resource.clone() }
                 }
                 (error, _) => error,
             }
         })
     }
 
-    fn bind_any(&self, key: &Wanted, host: IpAddr, claim: &Claim) -> Result<TcpListener, IngressError> {
-        let taken = self.taken();
-        let tries = self.ports.lock().tries(key, host, &taken, claim, rand::random(), Instant::now());
-        let tries = tries.map_err(|denied| denied.of(SocketAddr::new(host, 0)))?;
-        if let Some(listener) = bind::bind_any(host, tries, self.dead_peer_timeout)? {
+    fn bind_free_port(
+        &self,
+        key: &ResourceKey,
+        host: IpAddr,
+        quota: &PortQuota,
+    ) -> Result<TcpListener, IngressError> {
+        let used = self.used_addresses();
+        let candidates =
+            self.ports.lock().candidate_ports(key, host, &used, quota, rand::random(), Instant::now());
+        let candidates = candidates.map_err(|denied| denied.into_error(SocketAddr::new(host, 0)))?;
+        if let Some(listener) = bind::bind_first_free(host, candidates, self.dead_peer_timeout)? {
             return Ok(listener);
         }
-        self.ports.lock().none_free(host, Instant::now());
-        Err(self.no_port())
+        self.ports.lock().mark_exhausted(host, Instant::now());
+        Err(self.no_free_port_error())
     }
 
-    pub(super) const fn no_port(&self) -> IngressError {
+    pub(super) const fn no_free_port_error(&self) -> IngressError {
         let PortRange { low, high } = self.range;
-        IngressError::NoPort { low, high }
+        IngressError::NoFreePort { low, high }
     }
 
     /// Reserves the resource's existing address, if it matches the request and is not already reserved.
-    pub(super) fn take_up(
+    pub(super) fn reuse_existing(
         self: Arc<Self>,
-        key: &Wanted,
-        wish: Option<SocketAddr>,
+        key: &ResourceKey,
+        requested: Option<SocketAddr>,
     ) -> Result<Option<Reservation>, IngressError> {
-        let fits = |address: &SocketAddr| match wish {
-            Some(wish) => wish.ip() == address.ip() && [0, address.port()].contains(&wish.port()),
+        let matches_request = |address: &SocketAddr| match requested {
+            Some(requested) => {
+                requested.ip() == address.ip() && [0, address.port()].contains(&requested.port())
+            }
             None => address.ip() == self.host,
         };
         let held = {
-            let mut entries = self.entries.lock();
+            let mut entries = self.listeners.lock();
             let entry = entries.get_mut(key).filter(|entry| !entry.reserved && !self.stop.is_cancelled());
-            let address = entry.as_ref().and_then(|entry| entry.address).filter(fits);
+            let address = entry.as_ref().and_then(|entry| entry.address).filter(matches_request);
             let Some((entry, address)) = entry.zip(address) else { return Ok(None) };
             entry.reserved = true;
             Reservation {
-                shared: self.clone(),
+                ingress: self.clone(),
                 key: key.clone(),
                 address,
                 listener: None,
                 // A peer gateway may have removed the address from the store.
-                kept: false,
-                taken_up: true,
+                persisted: false,
+                preexisting: true,
             }
         };
         // Never return an address that another process has bound.
-        self.bind_restored(key)?;
+        self.bind_stored_address(key)?;
         Ok(Some(held))
     }
 
     /// Inserts a reserved entry without an address, so that nothing else binds one for the resource
     /// concurrently.
-    pub(super) fn claim(self: Arc<Self>, key: Wanted) -> Result<Reservation, IngressError> {
+    pub(super) fn reserve_new(self: Arc<Self>, key: ResourceKey) -> Result<Reservation, IngressError> {
         if self.stop.is_cancelled() {
             return Err(IngressError::Stopping);
         }
         let unspecified = SocketAddr::new(self.host, 0);
-        let mut entries = self.entries.lock();
+        let mut entries = self.listeners.lock();
         match entries.entry(key.clone()) {
             btree_map::Entry::Occupied(entry) => {
                 let address = entry.get().address.unwrap_or(unspecified);
-                return Err(IngressError::Listening { resource: key.resource, address });
+                return Err(IngressError::AlreadyListening { resource: key.resource, address });
             }
-            btree_map::Entry::Vacant(place) => {
+            btree_map::Entry::Vacant(slot) => {
                 let stop = self.stop.child_token();
-                let entry = Entry {
+                let entry = ResourceListener {
                     address: None,
                     stop,
-                    waits: None,
+                    bind_retry: None,
                     reserved: true,
                     seen_in_store: false,
-                    open: watch::Sender::new(true),
+                    accepting: watch::Sender::new(true),
                 };
-                place.insert(entry);
+                slot.insert(entry);
             }
         }
         drop(entries);
         Ok(Reservation {
-            shared: self,
+            ingress: self,
             key,
             address: unspecified,
             listener: None,
-            kept: false,
-            taken_up: false,
+            persisted: false,
+            preexisting: false,
         })
     }
 }

@@ -15,22 +15,23 @@ use crate::{dispatch::DispatchLimits, sessions::SessionLog, testing::*};
 
 const LOOPBACK: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 
-const WIDE: PortRange = PortRange { low: 20_000, high: 29_999 };
+const WIDE_RANGE: PortRange = PortRange { low: 20_000, high: 29_999 };
 
-struct Bench {
+struct IngressFixture {
     ingress: Ingress,
     registry: Registry,
     store: Store,
     stop: CancellationToken,
 }
 
-impl Bench {
-    async fn on(folder: &tempfile::TempDir, ports: PortRange) -> Self {
-        Self::at(LOOPBACK, folder, ports).await
+impl IngressFixture {
+    async fn on_loopback(dir: &tempfile::TempDir, ports: PortRange) -> Self {
+        Self::on_host(LOOPBACK, dir, ports).await
     }
 
-    async fn at(host: IpAddr, folder: &tempfile::TempDir, ports: PortRange) -> Self {
-        let (registry, store, stop) = (Registry::default(), store(folder).await, CancellationToken::new());
+    async fn on_host(host: IpAddr, dir: &tempfile::TempDir, ports: PortRange) -> Self {
+        let (registry, store, stop) =
+            (Registry::default(), open_test_store(dir).await, CancellationToken::new());
         let limits = DispatchLimits::default();
         let dispatcher = Dispatcher::new(
             registry.clone(),
@@ -44,95 +45,95 @@ impl Bench {
         Self { ingress, registry, store, stop }
     }
 
-    async fn commit(&self, resource: &str, listen: Option<&str>) -> SocketAddr {
-        self.ingress.reserve(group(), &name(resource), listen).unwrap().commit().await.unwrap()
+    async fn add_listener(&self, resource: &str, listen: Option<&str>) -> SocketAddr {
+        self.ingress.reserve(test_group_id(), &name(resource), listen).unwrap().commit().await.unwrap()
     }
 
-    async fn end(self) {
+    async fn shutdown(self) {
         self.stop.cancel();
-        self.ingress.finished().await;
+        self.ingress.wait_for_accept_loops().await;
     }
 }
 
-async fn answers(address: SocketAddr) -> bool {
+async fn echoes_data(address: SocketAddr) -> bool {
     let Ok(mut caller) = TcpStream::connect(address).await else { return false };
     let talk = async {
         caller.write_all(b"x").await?;
         caller.read_u8().await
     };
-    tokio::time::timeout(Duration::from_secs(5), talk).await.is_ok_and(|heard| heard.is_ok())
+    tokio::time::timeout(Duration::from_secs(5), talk).await.is_ok_and(|result| result.is_ok())
 }
 
 #[tokio::test]
-async fn a_restart_keeps_every_address() {
-    let folder = tempfile::tempdir().unwrap();
-    let bench = Bench::on(&folder, WIDE).await;
-    let address = bench.commit("db", Some("127.0.0.1:0")).await;
-    let freed = bench.ingress.reserve(group(), &name("other"), None).unwrap();
-    assert_eq!(bench.ingress.address(group(), &name("other")), Some(freed.address()));
+async fn addresses_survive_restart() {
+    let dir = tempfile::tempdir().unwrap();
+    let fixture = IngressFixture::on_loopback(&dir, WIDE_RANGE).await;
+    let address = fixture.add_listener("db", Some("127.0.0.1:0")).await;
+    let freed = fixture.ingress.reserve(test_group_id(), &name("other"), None).unwrap();
+    assert_eq!(fixture.ingress.address(test_group_id(), &name("other")), Some(freed.address()));
     drop(freed);
-    assert_eq!(bench.ingress.address(group(), &name("other")), None);
-    bench.end().await;
-    let bench = Bench::on(&folder, WIDE).await;
-    bench.ingress.follow().await.unwrap();
-    assert_eq!(bench.ingress.address(group(), &name("db")), Some(address));
+    assert_eq!(fixture.ingress.address(test_group_id(), &name("other")), None);
+    fixture.shutdown().await;
+    let fixture = IngressFixture::on_loopback(&dir, WIDE_RANGE).await;
+    fixture.ingress.sync_from_store().await.unwrap();
+    assert_eq!(fixture.ingress.address(test_group_id(), &name("db")), Some(address));
     assert!(TcpStream::connect(address).await.is_ok(), "open while no agent is there");
 }
 
 #[tokio::test]
-async fn another_try_takes_up_the_address_that_the_first_has_left() {
-    let folder = tempfile::tempdir().unwrap();
-    let bench = Bench::on(&folder, WIDE).await;
-    let address = bench.commit("db", None).await;
-    let reserve = |listen| bench.ingress.reserve(group(), &name("db"), listen);
+async fn repeated_reservation_reuses_address() {
+    let dir = tempfile::tempdir().unwrap();
+    let fixture = IngressFixture::on_loopback(&dir, WIDE_RANGE).await;
+    let address = fixture.add_listener("db", None).await;
+    let reserve = |listen| fixture.ingress.reserve(test_group_id(), &name("db"), listen);
     let mut again = reserve(None).unwrap();
     assert_eq!(again.address(), address);
     assert_eq!(reserve(None).unwrap_err().reason(), "listening", "one at a time");
-    again.keep().await.unwrap();
+    again.persist().await.unwrap();
     again.release().await;
     assert!(TcpStream::connect(address).await.is_ok(), "releasing must not close an existing listener");
     assert_eq!(reserve(Some("127.0.0.1:0")).unwrap().commit().await.unwrap(), address);
     assert!(TcpStream::connect(address).await.is_ok());
     let elsewhere = format!("127.0.0.1:{}", if address.port() == 20_000 { 20_001 } else { 20_000 });
     assert_eq!(reserve(Some(&elsewhere)).unwrap_err().reason(), "listening");
-    assert_eq!(bench.store.listeners().list().await.unwrap().len(), 1);
-    bench.end().await;
+    assert_eq!(fixture.store.listeners().list().await.unwrap().len(), 1);
+    fixture.shutdown().await;
 }
 
 #[tokio::test]
-async fn an_address_is_kept_before_its_resource_is_made_and_forgotten_when_it_is_not() {
-    let folder = tempfile::tempdir().unwrap();
-    let bench = Bench::on(&folder, WIDE).await;
-    let mut died = bench.ingress.reserve(group(), &name("db"), None).unwrap();
-    let mut refused = bench.ingress.reserve(group(), &name("other"), None).unwrap();
-    died.keep().await.unwrap();
-    refused.keep().await.unwrap();
+async fn persisted_reservation_survives_crash_unless_released() {
+    let dir = tempfile::tempdir().unwrap();
+    let fixture = IngressFixture::on_loopback(&dir, WIDE_RANGE).await;
+    let mut died = fixture.ingress.reserve(test_group_id(), &name("db"), None).unwrap();
+    let mut refused = fixture.ingress.reserve(test_group_id(), &name("other"), None).unwrap();
+    died.persist().await.unwrap();
+    refused.persist().await.unwrap();
     let address = died.address();
     refused.release().await;
-    assert_eq!(bench.ingress.address(group(), &name("other")), None);
+    assert_eq!(fixture.ingress.address(test_group_id(), &name("other")), None);
     drop(died);
-    bench.end().await;
-    let bench = Bench::on(&folder, WIDE).await;
-    bench.ingress.follow().await.unwrap();
-    assert_eq!(bench.ingress.address(group(), &name("db")), Some(address));
-    assert_eq!(bench.store.listeners().list().await.unwrap().len(), 1);
+    fixture.shutdown().await;
+    let fixture = IngressFixture::on_loopback(&dir, WIDE_RANGE).await;
+    fixture.ingress.sync_from_store().await.unwrap();
+    assert_eq!(fixture.ingress.address(test_group_id(), &name("db")), Some(address));
+    assert_eq!(fixture.store.listeners().list().await.unwrap().len(), 1);
 }
 
 #[tokio::test]
-async fn an_address_that_is_taken_at_restart_is_bound_once_it_is_free() {
-    let folder = tempfile::tempdir().unwrap();
-    let bench = Bench::on(&folder, WIDE).await;
-    let address = bench.commit("db", None).await;
-    bench.end().await;
+async fn address_in_use_at_restart_is_bound_once_free() {
+    let dir = tempfile::tempdir().unwrap();
+    let fixture = IngressFixture::on_loopback(&dir, WIDE_RANGE).await;
+    let address = fixture.add_listener("db", None).await;
+    fixture.shutdown().await;
     let squatter = bind::bind(address).unwrap();
-    let bench = Bench::on(&folder, WIDE).await;
-    bench.ingress.follow().await.unwrap();
-    let member = connect(&bench.registry, 1, echoing).await;
-    bench.registry.observe(&member.tunnel, snapshot(1, &[1], &["db"]));
+    let fixture = IngressFixture::on_loopback(&dir, WIDE_RANGE).await;
+    fixture.ingress.sync_from_store().await.unwrap();
+    let member = connect_agent(&fixture.registry, 1, echo_handler).await;
+    fixture.registry.apply_snapshot(&member.tunnel, snapshot(1, &[1], &["db"]));
     drop(squatter);
     let mut served = false;
     for _ in 0..100 {
-        if answers(address).await {
+        if echoes_data(address).await {
             served = true;
             break;
         }
@@ -142,47 +143,46 @@ async fn an_address_that_is_taken_at_restart_is_bound_once_it_is_free() {
 }
 
 #[tokio::test]
-async fn an_address_that_somebody_else_has_is_not_told_as_the_resources_own() {
-    let folder = tempfile::tempdir().unwrap();
-    let bench = Bench::on(&folder, WIDE).await;
-    let address = bench.commit("db", None).await;
-    bench.end().await;
+async fn stored_address_held_by_other_process_cannot_be_reserved() {
+    let dir = tempfile::tempdir().unwrap();
+    let fixture = IngressFixture::on_loopback(&dir, WIDE_RANGE).await;
+    let address = fixture.add_listener("db", None).await;
+    fixture.shutdown().await;
     let squatter = bind::bind(address).unwrap();
-    let bench = Bench::on(&folder, WIDE).await;
-    bench.ingress.follow().await.unwrap();
-    let reserve = || bench.ingress.reserve(group(), &name("db"), None);
+    let fixture = IngressFixture::on_loopback(&dir, WIDE_RANGE).await;
+    fixture.ingress.sync_from_store().await.unwrap();
+    let reserve = || fixture.ingress.reserve(test_group_id(), &name("db"), None);
     assert_eq!(reserve().unwrap_err().reason(), "address_in_use");
     drop(squatter);
     let reserved = reserve().unwrap();
     assert_eq!(reserved.commit().await.unwrap(), address);
-    let member = connect(&bench.registry, 1, echoing).await;
-    bench.registry.observe(&member.tunnel, snapshot(1, &[1], &["db"]));
-    assert!(answers(address).await);
+    let member = connect_agent(&fixture.registry, 1, echo_handler).await;
+    fixture.registry.apply_snapshot(&member.tunnel, snapshot(1, &[1], &["db"]));
+    assert!(echoes_data(address).await);
 }
 
 #[tokio::test]
-async fn a_resource_made_elsewhere_gets_an_address_that_stays() {
-    let folder = tempfile::tempdir().unwrap();
-    let bench = Bench::on(&folder, WIDE).await;
-    let ingress = bench.ingress.clone();
+async fn reported_resource_gets_persistent_address() {
+    let dir = tempfile::tempdir().unwrap();
+    let fixture = IngressFixture::on_loopback(&dir, WIDE_RANGE).await;
+    let ingress = fixture.ingress.clone();
     tokio::spawn(async move { ingress.run().await });
-    let member = connect(&bench.registry, 1, echoing).await;
-    bench.registry.observe(&member.tunnel, snapshot(1, &[1], &["db"]));
-    until("a listener", || bench.ingress.address(group(), &name("db")).is_some()).await;
-    let address = bench.ingress.address(group(), &name("db")).unwrap();
-    until("it is kept", || true).await;
-    assert!(answers(address).await);
-    let kept = bench.store.listeners().list().await.unwrap();
-    assert_eq!((kept.len(), kept[0].at.on(LOOPBACK)), (1, address));
+    let member = connect_agent(&fixture.registry, 1, echo_handler).await;
+    fixture.registry.apply_snapshot(&member.tunnel, snapshot(1, &[1], &["db"]));
+    wait_until("a listener", || fixture.ingress.address(test_group_id(), &name("db")).is_some()).await;
+    let address = fixture.ingress.address(test_group_id(), &name("db")).unwrap();
+    assert!(echoes_data(address).await);
+    let kept = fixture.store.listeners().list().await.unwrap();
+    assert_eq!((kept.len(), kept[0].at.to_local(LOOPBACK)), (1, address));
 }
 
 #[tokio::test]
-async fn a_resource_that_is_gone_gives_its_address_back() {
-    let folder = tempfile::tempdir().unwrap();
-    let bench = Bench::on(&folder, WIDE).await;
-    let address = bench.commit("db", None).await;
-    bench.ingress.close(group(), &name("db")).await;
-    assert!(bench.store.listeners().list().await.unwrap().is_empty());
+async fn closed_resource_releases_address() {
+    let dir = tempfile::tempdir().unwrap();
+    let fixture = IngressFixture::on_loopback(&dir, WIDE_RANGE).await;
+    let address = fixture.add_listener("db", None).await;
+    fixture.ingress.close(test_group_id(), &name("db")).await;
+    assert!(fixture.store.listeners().list().await.unwrap().is_empty());
     let mut again = bind::bind(address);
     for _ in 0..100 {
         if again.is_ok() {
@@ -195,172 +195,180 @@ async fn a_resource_that_is_gone_gives_its_address_back() {
 }
 
 #[tokio::test]
-async fn a_resource_that_is_missing_for_a_moment_keeps_its_address() {
-    let folder = tempfile::tempdir().unwrap();
-    let bench = Bench::on(&folder, WIDE).await;
-    let address = bench.commit("db", None).await;
-    let member = connect(&bench.registry, 1, echoing).await;
-    let listens = || bench.ingress.address(group(), &name("db"));
-    let (mut keeper, start) = (keep::Keeper::default(), tokio::time::Instant::now());
+async fn briefly_missing_resource_keeps_address() {
+    let dir = tempfile::tempdir().unwrap();
+    let fixture = IngressFixture::on_loopback(&dir, WIDE_RANGE).await;
+    let address = fixture.add_listener("db", None).await;
+    let member = connect_agent(&fixture.registry, 1, echo_handler).await;
+    let listens = || fixture.ingress.address(test_group_id(), &name("db"));
+    let (mut reconciler, start) = (reconcile::ListenerReconciler::default(), tokio::time::Instant::now());
     let later = |seconds| start + Duration::from_secs(seconds);
-    bench.registry.observe(&member.tunnel, snapshot(1, &[1], &[]));
-    keeper.look(&bench.ingress.shared, true, start).await;
-    keeper.look(&bench.ingress.shared, true, later(9)).await;
+    fixture.registry.apply_snapshot(&member.tunnel, snapshot(1, &[1], &[]));
+    reconciler.reconcile(&fixture.ingress.inner, true, start).await;
+    reconciler.reconcile(&fixture.ingress.inner, true, later(9)).await;
     assert_eq!(listens(), Some(address));
-    bench.registry.observe(&member.tunnel, snapshot(1, &[1], &["db"]));
-    keeper.look(&bench.ingress.shared, false, later(10)).await;
-    bench.registry.observe(&member.tunnel, snapshot(1, &[1], &[]));
-    keeper.look(&bench.ingress.shared, false, later(11)).await;
-    keeper.look(&bench.ingress.shared, true, later(20)).await;
+    fixture.registry.apply_snapshot(&member.tunnel, snapshot(1, &[1], &["db"]));
+    reconciler.reconcile(&fixture.ingress.inner, false, later(10)).await;
+    fixture.registry.apply_snapshot(&member.tunnel, snapshot(1, &[1], &[]));
+    reconciler.reconcile(&fixture.ingress.inner, false, later(11)).await;
+    reconciler.reconcile(&fixture.ingress.inner, true, later(20)).await;
     assert_eq!(listens(), Some(address));
-    keeper.look(&bench.ingress.shared, true, later(21)).await;
+    reconciler.reconcile(&fixture.ingress.inner, true, later(21)).await;
     assert_eq!(listens(), None);
-    assert!(bench.store.listeners().list().await.unwrap().is_empty());
+    assert!(fixture.store.listeners().list().await.unwrap().is_empty());
 }
 
 #[tokio::test]
-async fn mistakes_are_named() {
-    let folder = tempfile::tempdir().unwrap();
+async fn reservation_errors_have_specific_reasons() {
+    let dir = tempfile::tempdir().unwrap();
     let squatter = bind::bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let port = squatter.local_addr().unwrap().port();
-    let bench = Bench::on(&folder, PortRange { low: port, high: port }).await;
+    let fixture = IngressFixture::on_loopback(&dir, PortRange { low: port, high: port }).await;
     let refused = |resource: &str, listen: Option<&str>| {
-        bench.ingress.reserve(group(), &name(resource), listen).unwrap_err().reason()
+        fixture.ingress.reserve(test_group_id(), &name(resource), listen).unwrap_err().reason()
     };
     assert_eq!(refused("db", Some("db.corp:5432")), "bad_address");
     assert_eq!(refused("db", Some(&format!("127.0.0.1:{port}"))), "address_in_use");
     assert_eq!(refused("db", None), "no_port_available");
     assert_eq!(refused("db", Some("127.0.0.1:0")), "no_port_available");
     drop(squatter);
-    assert_eq!(bench.commit("db", Some("127.0.0.1:0")).await.port(), port);
+    assert_eq!(fixture.add_listener("db", Some("127.0.0.1:0")).await.port(), port);
     assert_eq!(refused("db", Some("127.0.0.2:0")), "listening");
 }
 
 #[tokio::test]
-async fn ports_of_a_group_without_agents_are_given_up_after_a_day() {
-    let folder = tempfile::tempdir().unwrap();
-    let bench = Bench::on(&folder, WIDE).await;
-    bench.commit("db", None).await;
-    let (mut keeper, start) = (keep::Keeper::default(), tokio::time::Instant::now());
+async fn group_without_agents_loses_ports_after_a_day() {
+    let dir = tempfile::tempdir().unwrap();
+    let fixture = IngressFixture::on_loopback(&dir, WIDE_RANGE).await;
+    fixture.add_listener("db", None).await;
+    let (mut reconciler, start) = (reconcile::ListenerReconciler::default(), tokio::time::Instant::now());
     let hours = |hours: u64| start + Duration::from_secs(hours * 3_600);
-    let listens = || bench.ingress.address(group(), &name("db")).is_some();
-    keeper.look(&bench.ingress.shared, true, start).await;
-    keeper.look(&bench.ingress.shared, true, hours(23)).await;
+    let listens = || fixture.ingress.address(test_group_id(), &name("db")).is_some();
+    reconciler.reconcile(&fixture.ingress.inner, true, start).await;
+    reconciler.reconcile(&fixture.ingress.inner, true, hours(23)).await;
     assert!(listens());
-    bench.registry.enrolled(group(), [(agent(1), name("a1"))].into());
-    keeper.look(&bench.ingress.shared, true, hours(24)).await;
-    bench.registry.enrolled(group(), Default::default());
-    keeper.look(&bench.ingress.shared, true, hours(25)).await;
+    fixture.registry.set_enrolled_agents(test_group_id(), [(test_agent_id(1), name("a1"))].into());
+    reconciler.reconcile(&fixture.ingress.inner, true, hours(24)).await;
+    fixture.registry.set_enrolled_agents(test_group_id(), Default::default());
+    reconciler.reconcile(&fixture.ingress.inner, true, hours(25)).await;
     assert!(listens(), "an enrolled agent restarted the timer");
-    keeper.look(&bench.ingress.shared, true, hours(49)).await;
+    reconciler.reconcile(&fixture.ingress.inner, true, hours(49)).await;
     assert!(!listens());
 }
 
 #[tokio::test]
-async fn one_group_leaves_ports_to_the_others() {
-    let folder = tempfile::tempdir().unwrap();
-    let bench = Bench::on(&folder, PortRange { low: 21_000, high: 21_029 }).await;
-    let member = connect(&bench.registry, 1, echoing).await;
+async fn automatic_allocation_leaves_ports_for_other_groups() {
+    let dir = tempfile::tempdir().unwrap();
+    let fixture = IngressFixture::on_loopback(&dir, PortRange { low: 21_000, high: 21_029 }).await;
+    let member = connect_agent(&fixture.registry, 1, echo_handler).await;
     let names: Vec<String> = (0..100).map(|number| format!("r{number}")).collect();
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
-    bench.registry.observe(&member.tunnel, snapshot(1, &[1], &names));
-    let mut keeper = keep::Keeper::default();
-    while keeper.look(&bench.ingress.shared, true, tokio::time::Instant::now()).await {}
-    let held = bench.store.listeners().list().await.unwrap().len();
+    fixture.registry.apply_snapshot(&member.tunnel, snapshot(1, &[1], &names));
+    let mut reconciler = reconcile::ListenerReconciler::default();
+    while reconciler.reconcile(&fixture.ingress.inner, true, tokio::time::Instant::now()).await {}
+    let held = fixture.store.listeners().list().await.unwrap().len();
     assert!((20..=24).contains(&held), "{held} of 30");
     // An explicit request gets a port as long as one is free.
-    bench.commit("asked-for", None).await;
+    fixture.add_listener("asked-for", None).await;
 }
 
 #[tokio::test]
-async fn who_has_a_part_of_the_gateway_shares_ports_with_the_customers_other_groups() {
-    let folder = tempfile::tempdir().unwrap();
-    let bench = Bench::on(&folder, PortRange { low: 21_100, high: 21_109 }).await;
+async fn groups_of_one_customer_share_port_quota() {
+    let dir = tempfile::tempdir().unwrap();
+    let fixture = IngressFixture::on_loopback(&dir, PortRange { low: 21_100, high: 21_109 }).await;
     let owner = CustomerRef { id: CustomerId::from_random(1), name: name("acme") };
-    let groups = [group(), GroupId::from_random(2), GroupId::from_random(3)];
+    let groups = [test_group_id(), GroupId::from_random(2), GroupId::from_random(3)];
     for (number, id) in (1..).zip(groups) {
         let customer = Some(owner.clone()).filter(|_| number < 3);
         let record =
             GroupRecord { id, name: name(&format!("g{number}")), customer, created_s: 1, generation: 1 };
-        bench.registry.name_group(&record);
+        fixture.registry.set_group_record(&record);
     }
     let reserve = |group: usize, resource: usize| {
-        bench.ingress.reserve_share(groups[group], &name(&format!("r{resource}")), None)
+        fixture.ingress.reserve_with_quota(groups[group], &name(&format!("r{resource}")), None)
     };
     let held: Vec<_> = (0..10).map_while(|number| reserve(number % 2, number).ok()).collect();
     assert_eq!(held.len(), 8);
     let refused = reserve(0, 10).unwrap_err();
-    assert!(matches!(refused, IngressError::NoShare { held: 8 }), "{refused}");
+    assert!(matches!(refused, IngressError::QuotaExceeded { held: 8 }), "{refused}");
     assert!(reserve(2, 0).is_ok(), "a group without a customer has its own quota");
-    assert!(bench.ingress.reserve(groups[0], &name("asked-for"), None).is_ok());
+    assert!(fixture.ingress.reserve(groups[0], &name("asked-for"), None).is_ok());
 }
 
 #[tokio::test]
-async fn a_port_that_was_another_groups_rests_until_a_time_that_is_told() {
-    let folder = tempfile::tempdir().unwrap();
-    let bench = Bench::on(&folder, WIDE).await;
-    let address = bench.commit("db", None).await.to_string();
-    bench.ingress.close(group(), &name("db")).await;
+async fn quarantine_error_states_end_time() {
+    let dir = tempfile::tempdir().unwrap();
+    let fixture = IngressFixture::on_loopback(&dir, WIDE_RANGE).await;
+    let address = fixture.add_listener("db", None).await.to_string();
+    fixture.ingress.close(test_group_id(), &name("db")).await;
     let other = GroupId::from_random(2);
     let tomorrow = || {
-        let moment = warren_store::clock::moment(warren_store::clock::now_s() + 24 * 3_600);
+        let moment = warren_store::clock::format_timestamp(warren_store::clock::now_s() + 24 * 3_600);
         moment.split_once('T').unwrap().0.to_owned()
     };
     let before = tomorrow();
-    let refused = bench.ingress.reserve_share(other, &name("db"), Some(&address)).unwrap_err();
+    let refused = fixture.ingress.reserve_with_quota(other, &name("db"), Some(&address)).unwrap_err();
     assert_eq!(refused.reason(), "address_quarantined");
-    let told = |day: &str| refused.to_string().contains(&format!("until {day}T"));
-    assert!(told(&before) || told(&tomorrow()), "{refused}");
+    let mentions = |day: &str| refused.to_string().contains(&format!("until {day}T"));
+    assert!(mentions(&before) || mentions(&tomorrow()), "{refused}");
 }
 
 /// Uses two gateways that share a store and listen on different IP addresses.
 #[tokio::test]
-async fn a_resource_listens_on_every_gateway_until_one_closes_it() {
-    let folder = tempfile::tempdir().unwrap();
-    let (one, two) = (Bench::on(&folder, WIDE).await, Bench::at([127, 0, 0, 2].into(), &folder, WIDE).await);
-    two.ingress.follow().await.unwrap();
-    let address = one.commit("db", None).await;
-    two.ingress.follow().await.unwrap();
-    let there = two.ingress.address(group(), &name("db")).unwrap();
+async fn listener_is_synced_across_gateways_until_closed() {
+    let dir = tempfile::tempdir().unwrap();
+    let (one, two) = (
+        IngressFixture::on_loopback(&dir, WIDE_RANGE).await,
+        IngressFixture::on_host([127, 0, 0, 2].into(), &dir, WIDE_RANGE).await,
+    );
+    two.ingress.sync_from_store().await.unwrap();
+    let address = one.add_listener("db", None).await;
+    two.ingress.sync_from_store().await.unwrap();
+    let there = two.ingress.address(test_group_id(), &name("db")).unwrap();
     assert_eq!((there.ip(), there.port()), ([127, 0, 0, 2].into(), address.port()));
-    let another = two.ingress.reserve(group(), &name("db"), None).unwrap();
+    let another = two.ingress.reserve(test_group_id(), &name("db"), None).unwrap();
     assert_eq!(another.address(), there, "the existing address is reused");
     another.release().await;
-    assert_eq!(two.ingress.address(group(), &name("db")), Some(there));
+    assert_eq!(two.ingress.address(test_group_id(), &name("db")), Some(there));
 
     // The second gateway's agents still report the resource for a moment.
-    let member = connect(&two.registry, 1, echoing).await;
-    two.registry.observe(&member.tunnel, snapshot(1, &[1], &["db"]));
-    one.ingress.close(group(), &name("db")).await;
-    two.ingress.follow().await.unwrap();
-    keep::Keeper::default().look(&two.ingress.shared, true, tokio::time::Instant::now()).await;
-    assert_eq!(two.ingress.address(group(), &name("db")), None);
+    let member = connect_agent(&two.registry, 1, echo_handler).await;
+    two.registry.apply_snapshot(&member.tunnel, snapshot(1, &[1], &["db"]));
+    one.ingress.close(test_group_id(), &name("db")).await;
+    two.ingress.sync_from_store().await.unwrap();
+    reconcile::ListenerReconciler::default()
+        .reconcile(&two.ingress.inner, true, tokio::time::Instant::now())
+        .await;
+    assert_eq!(two.ingress.address(test_group_id(), &name("db")), None);
     assert!(one.store.listeners().list().await.unwrap().is_empty(), "the listener is not recreated");
 }
 
 #[tokio::test]
-async fn of_two_gateways_that_choose_a_port_at_once_the_first_has_chosen_for_both() {
-    let folder = tempfile::tempdir().unwrap();
-    let (one, two) = (Bench::on(&folder, WIDE).await, Bench::at([127, 0, 0, 2].into(), &folder, WIDE).await);
-    let first = one.ingress.reserve(group(), &name("db"), None).unwrap();
-    let second = two.ingress.reserve(group(), &name("db"), None).unwrap();
+async fn first_of_two_concurrent_reservations_wins() {
+    let dir = tempfile::tempdir().unwrap();
+    let (one, two) = (
+        IngressFixture::on_loopback(&dir, WIDE_RANGE).await,
+        IngressFixture::on_host([127, 0, 0, 2].into(), &dir, WIDE_RANGE).await,
+    );
+    let first = one.ingress.reserve(test_group_id(), &name("db"), None).unwrap();
+    let second = two.ingress.reserve(test_group_id(), &name("db"), None).unwrap();
     let address = first.commit().await.unwrap();
-    assert!(!two.ingress.follow().await.unwrap(), "a conflicting reservation needs another sync");
+    assert!(!two.ingress.sync_from_store().await.unwrap(), "a conflicting reservation needs another sync");
     assert_eq!(second.commit().await.unwrap_err().reason(), "listening");
-    assert!(two.ingress.follow().await.unwrap());
-    assert_eq!(two.ingress.address(group(), &name("db")).unwrap().port(), address.port());
+    assert!(two.ingress.sync_from_store().await.unwrap());
+    assert_eq!(two.ingress.address(test_group_id(), &name("db")).unwrap().port(), address.port());
 }
 
 #[tokio::test]
-async fn what_a_gateway_remembers_of_a_group_without_tunnels_closes_nothing() {
-    let folder = tempfile::tempdir().unwrap();
-    let bench = Bench::on(&folder, WIDE).await;
-    let address = bench.commit("db", None).await;
-    let member = connect(&bench.registry, 1, echoing).await;
-    bench.registry.observe(&member.tunnel, snapshot(1, &[1], &[]));
-    let (mut keeper, start) = (keep::Keeper::default(), tokio::time::Instant::now());
-    keeper.look(&bench.ingress.shared, true, start).await;
-    bench.registry.remove(&member.tunnel);
-    keeper.look(&bench.ingress.shared, true, start + Duration::from_secs(60)).await;
-    assert_eq!(bench.ingress.address(group(), &name("db")), Some(address));
+async fn stale_view_without_tunnels_closes_no_listener() {
+    let dir = tempfile::tempdir().unwrap();
+    let fixture = IngressFixture::on_loopback(&dir, WIDE_RANGE).await;
+    let address = fixture.add_listener("db", None).await;
+    let member = connect_agent(&fixture.registry, 1, echo_handler).await;
+    fixture.registry.apply_snapshot(&member.tunnel, snapshot(1, &[1], &[]));
+    let (mut reconciler, start) = (reconcile::ListenerReconciler::default(), tokio::time::Instant::now());
+    reconciler.reconcile(&fixture.ingress.inner, true, start).await;
+    fixture.registry.remove_tunnel(&member.tunnel);
+    reconciler.reconcile(&fixture.ingress.inner, true, start + Duration::from_secs(60)).await;
+    assert_eq!(fixture.ingress.address(test_group_id(), &name("db")), Some(address));
 }

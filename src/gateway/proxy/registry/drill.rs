@@ -8,31 +8,31 @@ use std::time::{Duration, Instant};
 use tokio::time::sleep;
 use tracing::info;
 use warren_core::{
-    balance::Tunnels,
+    balance::TunnelAvailability,
     id::{AgentId, GroupId},
-    state::Intent,
+    state::MemberAdminState,
 };
 use warren_tunnel::CloseReason;
 
-use super::{Registry, group::State};
+use super::{Registry, group::GroupEntryState};
 
 /// How a drill takes an agent out of service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Out {
+pub enum DrillMode {
     /// The agent gets no new sessions.
-    Drained,
+    Drain,
     /// The agent's tunnels are closed, and new ones are rejected.
-    Cut,
+    Disconnect,
 }
 
 #[derive(Debug)]
 pub(super) struct Drill {
     agent: AgentId,
-    out: Out,
+    drill_mode: DrillMode,
     until: Instant,
     /// No agent has had a tunnel to this gateway since the drill began, so the remaining agents are at peer
     /// gateways.
-    is_elsewhere: bool,
+    others_at_peers: bool,
 }
 
 impl Registry {
@@ -45,81 +45,89 @@ impl Registry {
         &self,
         group: GroupId,
         agent: AgentId,
-        out: Out,
-        time: Duration,
+        drill_mode: DrillMode,
+        duration: Duration,
     ) -> Result<(), AgentId> {
-        let (known, now) = (self.entry(group), Instant::now());
-        if let Some(other) = known.state.lock().begin_drill(agent, out, now, time) {
+        let (known, now) = (self.get_or_create_group(group), Instant::now());
+        if let Some(other) = known.state.lock().begin_drill(agent, drill_mode, now, duration) {
             return Err(other);
         }
-        let mode = match out {
-            Out::Drained => "drain",
-            Out::Cut => "disconnect",
+        let mode = match drill_mode {
+            DrillMode::Drain => "drain",
+            DrillMode::Disconnect => "disconnect",
         };
-        info!(%group, %agent, mode, duration = %warren_core::text::duration(time), "drill started");
-        if out == Out::Cut {
-            known.cut(Some(agent), CloseReason::NotAlive);
+        info!(%group, %agent, mode, duration = %warren_core::text::display_duration(duration), "drill started");
+        if drill_mode == DrillMode::Disconnect {
+            known.close_tunnels(Some(agent), CloseReason::ConnectionLost);
         }
-        self.touch(group);
+        self.notify_group_changed(group);
         let registry = self.clone();
         tokio::spawn(async move {
-            sleep(time).await;
+            sleep(duration).await;
             // Wake anyone who is waiting for the drill to end.
-            registry.touch(group);
+            registry.notify_group_changed(group);
         });
         Ok(())
     }
 
     /// Ends the agent's drill early.
     pub fn end_drill(&self, group: GroupId, agent: AgentId) {
-        let ended = self.entry(group).state.lock().drill.take_if(|drill| drill.agent == agent);
+        let ended = self.get_or_create_group(group).state.lock().drill.take_if(|drill| drill.agent == agent);
         if ended.is_some() {
             info!(%group, %agent, "drill ended");
-            self.touch(group);
+            self.notify_group_changed(group);
         }
     }
 
     /// Returns how much longer a drill keeps the agent disconnected, if one does.
-    pub(crate) fn cut_for(&self, group: GroupId, agent: AgentId) -> Option<Duration> {
+    pub(crate) fn drill_disconnect_remaining(&self, group: GroupId, agent: AgentId) -> Option<Duration> {
         let now = Instant::now();
-        let group = self.known(group)?;
+        let group = self.get_group(group)?;
         let state = group.state.lock();
-        let drill = state.drill(now).filter(|drill| drill.agent == agent && drill.out == Out::Cut)?;
+        let drill = state
+            .active_drill(now)
+            .filter(|drill| drill.agent == agent && drill.drill_mode == DrillMode::Disconnect)?;
         Some(drill.until.duration_since(now))
     }
 }
 
-impl State {
+impl GroupEntryState {
     /// Returns the agent that is currently in a drill.
-    pub(super) fn drilled(&self, now: Instant) -> Option<AgentId> {
-        self.drill(now).map(|drill| drill.agent)
+    pub(super) fn agent_in_drill(&self, now: Instant) -> Option<AgentId> {
+        self.active_drill(now).map(|drill| drill.agent)
     }
 
-    fn drill(&self, now: Instant) -> Option<&Drill> {
+    fn active_drill(&self, now: Instant) -> Option<&Drill> {
         self.drill.as_ref().filter(|drill| drill.until > now)
     }
 
-    fn begin_drill(&mut self, agent: AgentId, out: Out, now: Instant, time: Duration) -> Option<AgentId> {
-        let other = self.drilled(now).filter(|other| *other != agent);
+    fn begin_drill(
+        &mut self,
+        agent: AgentId,
+        drill_mode: DrillMode,
+        now: Instant,
+        duration: Duration,
+    ) -> Option<AgentId> {
+        let other = self.agent_in_drill(now).filter(|other| *other != agent);
         if other.is_none() {
-            let is_elsewhere = self.members.values().all(|member| member.tunnels.is_empty());
-            self.drill = Some(Drill { agent, out, until: now + time, is_elsewhere });
+            let others_at_peers = self.members.values().all(|member| member.tunnels.is_empty());
+            self.drill = Some(Drill { agent, drill_mode, until: now + duration, others_at_peers });
         }
         other
     }
 
     /// Ends the drill if no other agent can serve. Returns the agent that is back in service.
-    pub(super) fn review_drill(&mut self) -> Option<AgentId> {
-        let agent = self.drilled(Instant::now())?;
-        let stands_in = self.members.iter().any(|(id, member)| {
+    pub(super) fn abort_drill_if_last_agent(&mut self) -> Option<AgentId> {
+        let agent = self.agent_in_drill(Instant::now())?;
+        let other_can_serve = self.members.iter().any(|(id, member)| {
             let known = self.view.as_ref().and_then(|view| view.members.get(id));
             *id != agent
-                && member.tunnels_state() == Tunnels::Serving
-                && known.is_none_or(|known| known.intent == Intent::Enabled)
+                && member.tunnels_state() == TunnelAvailability::Serving
+                && known.is_none_or(|known| known.admin_state == MemberAdminState::Enabled)
         });
         let drill = self.drill.as_mut()?;
-        if stands_in || drill.is_elsewhere {
-            drill.is_elsewhere &= !stands_in;
+        if other_can_serve || drill.others_at_peers {
+            drill.others_at_peers &= !other_can_serve;
             return None;
         }
         self.drill.take().map(|drill| drill.agent)

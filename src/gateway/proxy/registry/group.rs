@@ -15,82 +15,82 @@ use tonic::transport::Channel;
 use tracing::{debug, info};
 use warren_api::{convert::Snapshot, v1::control_client::ControlClient};
 use warren_core::{
-    balance::{Balancer, Opened, Reach, RetryBudget},
-    belief::Belief,
+    balance::{Balancer, OpenOutcome, PathOutcome, RetryBudget},
     id::{AgentId, CustomerId, GroupId, Name},
+    quorum_view::QuorumView,
     state::Revision,
 };
 use warren_tunnel::{CloseReason, Liveness};
 
 use super::{
-    GroupObserved, Hearing, MemberObserved, NotAdmitted, Tunnel, belief::Said, drill::Drill, judge::Stand,
-    tunnel::SLOTS_MAX,
+    AgentObservation, AgentTunnel, GroupObservation, ReportBudget, TunnelAdmissionError, drill::Drill,
+    health::HealthTracker, quorum_view::AgentSnapshot, tunnel::MAX_TUNNELS_PER_AGENT,
 };
 
 #[derive(Debug)]
-pub(crate) struct Group {
+pub(crate) struct GroupEntry {
     pub(super) id: GroupId,
     /// The group's name, once it is known.
     label: RwLock<Option<Arc<str>>>,
     customer: RwLock<Option<CustomerId>>,
-    pub(crate) hearing: Hearing,
+    pub(crate) report_budget: ReportBudget,
     /// Number of revocations that this gateway has seen in the group.
     revocations: AtomicU64,
-    pub(super) state: Mutex<State>,
-    stand: Mutex<Stand>,
+    pub(super) state: Mutex<GroupEntryState>,
+    health: Mutex<HealthTracker>,
     changed: watch::Sender<u64>,
 }
 
 #[derive(Debug)]
-pub(super) struct State {
-    pub(super) members: BTreeMap<AgentId, Member>,
-    pub(super) belief: Belief<Arc<Snapshot>>,
+pub(super) struct GroupEntryState {
+    pub(super) members: BTreeMap<AgentId, AgentEntry>,
+    pub(super) quorum_view: QuorumView<Arc<Snapshot>>,
     /// The gateway's view of the group. It outlives the tunnels, so that listeners stay open during an
     /// outage.
     pub(super) view: Option<Arc<Snapshot>>,
     pub(super) balancer: Balancer,
-    budget: RetryBudget,
+    retry_budget: RetryBudget,
     pub(super) drill: Option<Drill>,
 }
 
 /// An agent that has, or recently had, a tunnel.
 #[derive(Debug)]
-pub(super) struct Member {
-    pub(super) tunnels: Vec<Arc<Tunnel>>,
-    pub(super) said: Option<Said>,
+pub(super) struct AgentEntry {
+    pub(super) tunnels: Vec<Arc<AgentTunnel>>,
+    pub(super) latest: Option<AgentSnapshot>,
     /// Number of sessions on the agent, including those being opened.
     pub(super) sessions: Arc<AtomicU32>,
     /// The ID of the tunnel that carries the control session, and the client for it.
     control: Option<(u64, ControlClient<Channel>)>,
     /// The tunnel that holds this permit runs the control session.
-    turn: Arc<Semaphore>,
+    control_lock: Arc<Semaphore>,
     /// The agent announced a shutdown before its last tunnel closed.
     stopped: bool,
 }
 
-impl Group {
+impl GroupEntry {
     pub(super) fn new(id: GroupId, now: Instant) -> Self {
-        let state = State {
+        let state = GroupEntryState {
             members: BTreeMap::new(),
-            belief: Belief::default(),
+            quorum_view: QuorumView::default(),
             view: None,
             balancer: Balancer::default(),
-            budget: RetryBudget::new(now),
+            retry_budget: RetryBudget::new(now),
             drill: None,
         };
         Self {
             id,
             label: RwLock::default(),
             customer: RwLock::default(),
-            hearing: Hearing::default(),
+            report_budget: ReportBudget::default(),
             revocations: AtomicU64::new(0),
             state: Mutex::new(state),
-            stand: Mutex::default(),
+            health: Mutex::default(),
             changed: watch::Sender::new(0),
         }
     }
 
-    pub(super) fn name(&self, label: &str, customer: Option<CustomerId>) {
+    pub(super) fn set_label_and_customer(&self, label: &str, customer: Option<CustomerId>) {
         *self.label.write() = Some(label.into());
         *self.customer.write() = customer;
     }
@@ -99,7 +99,7 @@ impl Group {
         *self.customer.read()
     }
 
-    pub(super) fn is_named(&self) -> bool {
+    pub(super) fn is_stored(&self) -> bool {
         self.label.read().is_some()
     }
 
@@ -107,52 +107,52 @@ impl Group {
         self.label.read().clone().unwrap_or_else(|| self.id.to_string().into())
     }
 
-    pub(crate) fn changes(&self) -> watch::Receiver<u64> {
+    pub(crate) fn watch(&self) -> watch::Receiver<u64> {
         self.changed.subscribe()
     }
 
-    pub(super) fn touch(&self) {
-        let back = self.state.lock().review_drill();
-        if let Some(member) = back {
+    pub(super) fn notify_changed(&self) {
+        let restored = self.state.lock().abort_drill_if_last_agent();
+        if let Some(member) = restored {
             info!(group = %self.id, agent = %member, "drill aborted because no other agent is available");
         }
         self.changed.send_modify(|changes| *changes += 1);
     }
 
-    pub(super) fn admit(&self, tunnel: &Arc<Tunnel>, now: Instant) -> Result<(), NotAdmitted> {
+    pub(super) fn admit(&self, tunnel: &Arc<AgentTunnel>, now: Instant) -> Result<(), TunnelAdmissionError> {
         let mut state = self.state.lock();
-        let member = state.members.entry(tunnel.agent).or_insert_with(Member::new);
-        let came = member.fence(tunnel)?;
+        let member = state.members.entry(tunnel.agent).or_insert_with(AgentEntry::new);
+        let is_new_arrival = member.replace_old_tunnels(tunnel)?;
         member.tunnels.push(tunnel.clone());
         member.stopped = false;
-        if came {
-            state.balancer.arrived(tunnel.agent, now);
+        if is_new_arrival {
+            state.balancer.on_connect(tunnel.agent, now);
         }
         drop(state);
-        self.touch();
+        self.notify_changed();
         Ok(())
     }
 
-    pub(super) fn remove(&self, tunnel: &Tunnel) {
+    pub(super) fn remove_tunnel(&self, tunnel: &AgentTunnel) {
         let mut state = self.state.lock();
         let Some(member) = state.members.get_mut(&tunnel.agent) else { return };
-        member.tunnels.retain(|kept| kept.number != tunnel.number);
-        member.control.take_if(|(number, _)| *number == tunnel.number);
+        member.tunnels.retain(|kept| kept.id != tunnel.id);
+        member.control.take_if(|(number, _)| *number == tunnel.id);
         if member.tunnels.is_empty() {
-            member.stopped = tunnel.said_goodbye();
-            state.balancer.left(tunnel.agent, Instant::now());
+            member.stopped = tunnel.announced_shutdown();
+            state.balancer.on_disconnect(tunnel.agent, Instant::now());
             let known = state.view.as_ref().is_some_and(|view| view.members.contains_key(&tunnel.agent));
             if !known {
                 state.members.remove(&tunnel.agent);
             }
-            state.believe();
+            state.recompute_view();
         }
         drop(state);
-        self.touch();
+        self.notify_changed();
     }
 
     /// Returns a counter that increases with each revocation, before the group's watchers are notified.
-    pub(crate) fn revocations(&self) -> u64 {
+    pub(crate) fn revocation_count(&self) -> u64 {
         self.revocations.load(Relaxed)
     }
 
@@ -161,13 +161,13 @@ impl Group {
     }
 
     /// Closes the tunnels of one agent, or of all agents for `None`. Returns the number of tunnels.
-    pub(super) fn cut(&self, agent: Option<AgentId>, reason: CloseReason) -> usize {
+    pub(super) fn close_tunnels(&self, agent: Option<AgentId>, reason: CloseReason) -> usize {
         let mut state = self.state.lock();
-        let mut cut = 0;
+        let mut closed = 0;
         for (id, member) in &state.members {
             if agent.is_none_or(|agent| agent == *id) {
                 member.tunnels.iter().for_each(|tunnel| tunnel.handle.close(reason, "closed by the gateway"));
-                cut += member.tunnels.len();
+                closed += member.tunnels.len();
             }
         }
         if reason == CloseReason::Revoked {
@@ -176,35 +176,35 @@ impl Group {
             for id in gone {
                 state.members.remove(&id);
                 // `remove` will not find the agent when its tunnels close.
-                state.balancer.left(id, Instant::now());
+                state.balancer.on_disconnect(id, Instant::now());
             }
             if let Some(agent) = agent {
-                state.belief.revoke(agent);
-                state.believe();
+                state.quorum_view.revoke(agent);
+                state.recompute_view();
             }
         }
         drop(state);
-        self.touch();
-        cut
+        self.notify_changed();
+        closed
     }
 
-    pub(super) fn observe(&self, agent: AgentId, snapshot: Snapshot) {
+    pub(super) fn apply_snapshot(&self, agent: AgentId, snapshot: Snapshot) {
         let mut state = self.state.lock();
         let Some(member) = state.members.get_mut(&agent) else { return };
-        member.said = Some(Said::new(snapshot, member.said.as_ref()));
-        state.believe();
+        member.latest = Some(AgentSnapshot::new(snapshot, member.latest.as_ref()));
+        state.recompute_view();
         if let Some(view) = state.view.clone() {
             state.balancer.retain_resources(|resource| view.resources.contains_key(resource));
             state.members.retain(|id, member| !member.tunnels.is_empty() || view.members.contains_key(id));
         }
         drop(state);
-        self.touch();
+        self.notify_changed();
     }
 
-    pub(crate) fn opened(&self, agent: AgentId, opened: Opened, now: Instant) {
+    pub(crate) fn record_attempt(&self, agent: AgentId, opened: OpenOutcome, now: Instant) {
         let mut state = self.state.lock();
         let before = state.balancer.ejected_until(agent, now);
-        state.balancer.observe(agent, opened, now);
+        state.balancer.record_open(agent, opened, now);
         let after = state.balancer.ejected_until(agent, now);
         if before != after
             && let Some(until) = after
@@ -216,44 +216,44 @@ impl Group {
 
     /// Tells the balancer that `agent` reached the target after `elapsed`, and that the `others` had failed
     /// to.
-    pub(crate) fn reached(
+    pub(crate) fn record_target_reached(
         &self,
         agent: AgentId,
         others: &[AgentId],
         resource: &Name,
         revision: Revision,
-        took: Duration,
+        elapsed: Duration,
         now: Instant,
     ) {
         let mut state = self.state.lock();
-        state.balancer.observe(agent, Opened::Ok(took), now);
-        state.balancer.observe_path(agent, resource, revision, Reach::Reached, now);
+        state.balancer.record_open(agent, OpenOutcome::Ok(elapsed), now);
+        state.balancer.record_path(agent, resource, revision, PathOutcome::Reached, now);
         for other in others {
-            state.balancer.observe_path(*other, resource, revision, Reach::Missed, now);
+            state.balancer.record_path(*other, resource, revision, PathOutcome::Missed, now);
         }
     }
 
     /// Returns the agents that are ejected from load balancing after failed attempts.
     #[cfg(test)]
-    pub(crate) fn ejected(&self, now: Instant) -> Vec<AgentId> {
+    pub(crate) fn ejected_agents(&self, now: Instant) -> Vec<AgentId> {
         let state = self.state.lock();
         let ejected = |id: &&AgentId| state.balancer.ejected_until(**id, now).is_some();
         state.members.keys().filter(ejected).copied().collect()
     }
 
-    pub(super) fn stand<T>(&self, with: impl FnOnce(&mut Stand) -> T) -> T {
-        with(&mut self.stand.lock())
+    pub(super) fn with_health_tracker<T>(&self, with: impl FnOnce(&mut HealthTracker) -> T) -> T {
+        with(&mut self.health.lock())
     }
 
-    pub(crate) fn first_try(&self) {
-        self.state.lock().budget.first_try();
+    pub(crate) fn record_first_attempt(&self) {
+        self.state.lock().retry_budget.deposit();
     }
 
-    pub(crate) fn may_retry(&self, now: Instant) -> bool {
-        self.state.lock().budget.take(now)
+    pub(crate) fn try_take_retry(&self, now: Instant) -> bool {
+        self.state.lock().retry_budget.try_withdraw(now)
     }
 
-    pub(super) fn tunnels(&self) -> Vec<Arc<Tunnel>> {
+    pub(super) fn tunnels(&self) -> Vec<Arc<AgentTunnel>> {
         self.state.lock().members.values().flat_map(|member| member.tunnels.clone()).collect()
     }
 
@@ -262,7 +262,7 @@ impl Group {
         self.state.lock().members.values().any(|member| !member.tunnels.is_empty())
     }
 
-    pub(crate) fn has_tunnel_of(&self, agent: AgentId) -> bool {
+    pub(crate) fn is_agent_connected(&self, agent: AgentId) -> bool {
         self.state.lock().members.get(&agent).is_some_and(|member| !member.tunnels.is_empty())
     }
 
@@ -270,46 +270,46 @@ impl Group {
         self.state.lock().view.clone()
     }
 
-    pub(super) fn observe_all(&self) -> GroupObserved {
+    pub(super) fn observe(&self) -> GroupObservation {
         let label = self.label();
         let state = self.state.lock();
-        let drilled = state.drilled(Instant::now());
+        let drilled = state.agent_in_drill(Instant::now());
         let members = state.members.iter().map(|(id, member)| {
-            let observed = MemberObserved {
+            let observed = AgentObservation {
                 tunnels: member.tunnels.iter().map(|tunnel| tunnel.observe()).collect(),
                 sessions: member.sessions.load(Relaxed),
                 snapshot: member.snapshot().cloned(),
                 stopped: member.stopped,
-                drilled: drilled == Some(*id),
+                in_drill: drilled == Some(*id),
             };
             (*id, observed)
         });
-        GroupObserved { group: self.id, label, view: state.view.clone(), members: members.collect() }
+        GroupObservation { group: self.id, label, view: state.view.clone(), members: members.collect() }
     }
 
     /// Returns the semaphore that decides which of the agent's tunnels runs the control session.
-    pub(crate) fn control_turn(&self, agent: AgentId) -> Option<Arc<Semaphore>> {
-        self.state.lock().members.get(&agent).map(|member| member.turn.clone())
+    pub(crate) fn control_lock(&self, agent: AgentId) -> Option<Arc<Semaphore>> {
+        self.state.lock().members.get(&agent).map(|member| member.control_lock.clone())
     }
 
-    pub(crate) fn set_control(&self, tunnel: &Tunnel, client: ControlClient<Channel>) {
+    pub(crate) fn set_control_client(&self, tunnel: &AgentTunnel, client: ControlClient<Channel>) {
         if let Some(member) = self.state.lock().members.get_mut(&tunnel.agent) {
-            member.control = Some((tunnel.number, client));
+            member.control = Some((tunnel.id, client));
         }
-        self.touch();
+        self.notify_changed();
     }
 
-    pub(crate) fn clear_control(&self, tunnel: &Tunnel) {
+    pub(crate) fn clear_control_client(&self, tunnel: &AgentTunnel) {
         if let Some(member) = self.state.lock().members.get_mut(&tunnel.agent) {
-            member.control.take_if(|(number, _)| *number == tunnel.number);
+            member.control.take_if(|(number, _)| *number == tunnel.id);
         }
     }
 
     /// Returns the members' control clients, the leader's first. Agents that are not members are left out,
     /// because their responses cannot be trusted.
-    pub(super) fn controls(&self) -> Vec<(AgentId, ControlClient<Channel>)> {
+    pub(super) fn control_clients(&self) -> Vec<(AgentId, ControlClient<Channel>)> {
         let state = self.state.lock();
-        let (view, voters) = (state.view.as_ref(), &state.belief.electorate().voters);
+        let (view, voters) = (state.view.as_ref(), &state.quorum_view.voter_set().voters);
         let leader = view.and_then(|view| view.leader);
         let belongs =
             |id: &AgentId| voters.contains(id) || view.is_some_and(|view| view.members.contains_key(id));
@@ -324,56 +324,57 @@ impl Group {
     }
 }
 
-impl Member {
+impl AgentEntry {
     pub(super) fn snapshot(&self) -> Option<&Arc<Snapshot>> {
-        self.said.as_ref().map(|said| &said.snapshot)
+        self.latest.as_ref().map(|latest| &latest.snapshot)
     }
 
     fn new() -> Self {
         Self {
             tunnels: Vec::new(),
-            said: None,
+            latest: None,
             sessions: Arc::default(),
             control: None,
-            turn: Arc::new(Semaphore::new(1)),
+            control_lock: Arc::new(Semaphore::new(1)),
             stopped: false,
         }
     }
 
     /// Closes the tunnels that `new` replaces, or rejects `new` if it is stale or one too many. Returns
     /// whether the agent has just connected or restarted.
-    fn fence(&mut self, new: &Tunnel) -> Result<bool, NotAdmitted> {
-        let same = |old: &Tunnel| old.hello.boot == new.hello.boot;
-        let stale = self
-            .tunnels
-            .iter()
-            .any(|old| same(old) && old.hello.slot == new.hello.slot && old.hello.epoch >= new.hello.epoch);
+    fn replace_old_tunnels(&mut self, new: &AgentTunnel) -> Result<bool, TunnelAdmissionError> {
+        let same = |old: &AgentTunnel| old.hello.boot_id == new.hello.boot_id;
+        let stale = self.tunnels.iter().any(|old| {
+            same(old)
+                && old.hello.slot == new.hello.slot
+                && old.hello.connection_seq >= new.hello.connection_seq
+        });
         // If two processes share an identity, the one that started later wins. Otherwise, they would keep
         // closing each other's tunnels.
-        let alive = |old: &Tunnel| old.state().0 != Liveness::Dead;
-        let overtaken = self.tunnels.iter().any(|old| old.hello.boot > new.hello.boot && alive(old));
-        if stale || overtaken {
-            return Err(NotAdmitted::Stale);
+        let alive = |old: &AgentTunnel| old.liveness_and_draining().0 != Liveness::Dead;
+        let superseded = self.tunnels.iter().any(|old| old.hello.boot_id > new.hello.boot_id && alive(old));
+        if stale || superseded {
+            return Err(TunnelAdmissionError::Stale);
         }
         // An agent is a single process, so tunnels from an earlier boot are dead or soon will be.
-        let fenced = |old: &Arc<Tunnel>| !same(old) || old.hello.slot == new.hello.slot;
+        let fenced = |old: &Arc<AgentTunnel>| !same(old) || old.hello.slot == new.hello.slot;
         let kept = self.tunnels.iter().filter(|old| !fenced(old)).count();
-        if kept >= SLOTS_MAX {
-            return Err(NotAdmitted::TooMany);
+        if kept >= MAX_TUNNELS_PER_AGENT {
+            return Err(TunnelAdmissionError::TooMany);
         }
         let restarted = self.tunnels.iter().any(|old| !same(old));
         if restarted {
             // The new process may know less than the old one reported, and must not wait for the old one's
             // control permit.
-            self.said = None;
+            self.latest = None;
             self.control = None;
-            self.turn = Arc::new(Semaphore::new(1));
+            self.control_lock = Arc::new(Semaphore::new(1));
         }
-        let came = self.tunnels.is_empty() || restarted;
+        let is_new_arrival = self.tunnels.is_empty() || restarted;
         for old in self.tunnels.extract_if(.., |old| fenced(old)) {
-            debug!(agent = %old.agent, tunnel = old.number, slot = old.hello.slot, "tunnel replaced by a newer connection");
+            debug!(agent = %old.agent, tunnel = old.id, slot = old.hello.slot, "tunnel replaced by a newer connection");
             old.handle.close(CloseReason::Fenced, "replaced by a newer connection from the same agent");
         }
-        Ok(came)
+        Ok(is_new_arrival)
     }
 }

@@ -9,48 +9,48 @@ use thiserror::Error;
 use tokio::sync::watch;
 use warren_core::id::{AgentId, GroupId};
 use warren_identity::PeerIdentity;
-use warren_tunnel::{CloseReason, Closed, Handle, Hello, Liveness, Status};
+use warren_tunnel::{CloseReason, Hello, Liveness, TunnelClosed, TunnelHandle, TunnelStatus};
 
-use super::TunnelObserved;
+use super::TunnelObservation;
 
 /// Maximum number of tunnels from one agent to one gateway.
-pub(crate) const SLOTS_MAX: usize = 8;
+pub(crate) const MAX_TUNNELS_PER_AGENT: usize = 8;
 
 /// An agent's tunnel that has passed the echo check.
 #[derive(Debug)]
-pub struct Tunnel {
+pub struct AgentTunnel {
     /// Unique within this process.
-    pub(crate) number: u64,
+    pub(crate) id: u64,
     pub(crate) group: GroupId,
     pub(crate) agent: AgentId,
     pub(crate) hello: Hello,
-    pub(crate) handle: Handle,
+    pub(crate) handle: TunnelHandle,
     since: Instant,
-    status: watch::Receiver<Status>,
+    status: watch::Receiver<TunnelStatus>,
     /// Number of sessions on the tunnel, including those being opened.
     pub(super) sessions: AtomicU32,
 }
 
 /// Why the registry rejected a tunnel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
-pub enum NotAdmitted {
+pub enum TunnelAdmissionError {
     #[error("the agent has been revoked")]
     Revoked,
     #[error("the agent already has a newer connection to this gateway")]
     Stale,
-    #[error("the agent already has the maximum of {SLOTS_MAX} tunnels to this gateway")]
+    #[error("the agent already has the maximum of {MAX_TUNNELS_PER_AGENT} tunnels to this gateway")]
     TooMany,
     #[error("the agent is out of service for a drill")]
     Drill,
 }
 
-impl NotAdmitted {
+impl TunnelAdmissionError {
     pub(crate) const fn close_reason(self) -> CloseReason {
         match self {
             Self::Revoked => CloseReason::Revoked,
             Self::Stale => CloseReason::Fenced,
             Self::TooMany => CloseReason::Duplicate,
-            Self::Drill => CloseReason::NotAlive,
+            Self::Drill => CloseReason::ConnectionLost,
         }
     }
 
@@ -64,11 +64,11 @@ impl NotAdmitted {
     }
 }
 
-impl Tunnel {
-    pub(super) fn new(number: u64, identity: &PeerIdentity, hello: Hello, handle: Handle) -> Self {
+impl AgentTunnel {
+    pub(super) fn new(id: u64, identity: &PeerIdentity, hello: Hello, handle: TunnelHandle) -> Self {
         let status = handle.status();
         Self {
-            number,
+            id,
             group: identity.group,
             agent: identity.agent,
             hello,
@@ -79,27 +79,27 @@ impl Tunnel {
         }
     }
 
-    pub(crate) fn observe(&self) -> TunnelObserved {
-        let (liveness, draining) = self.state();
+    pub(crate) fn observe(&self) -> TunnelObservation {
+        let (liveness, draining) = self.liveness_and_draining();
         let rtt = self.handle.stats().rtt;
-        TunnelObserved { slot: self.hello.slot, since: self.since, liveness, rtt, draining }
+        TunnelObservation { slot: self.hello.slot, since: self.since, liveness, rtt, draining }
     }
 
     /// Returns the tunnel's liveness, and whether the agent is draining it.
-    pub(super) fn state(&self) -> (Liveness, bool) {
+    pub(super) fn liveness_and_draining(&self) -> (Liveness, bool) {
         let status = self.status.borrow();
         let liveness = if status.closed.is_some() { Liveness::Dead } else { status.liveness };
         (liveness, status.peer_drain.is_some())
     }
 
     /// Returns whether the agent announced a drain or a shutdown.
-    pub(super) fn said_goodbye(&self) -> bool {
+    pub(super) fn announced_shutdown(&self) -> bool {
         let status = self.status.borrow();
-        let closed = |closed: &Closed| closed.by_peer && closed.reason == CloseReason::Shutdown;
+        let closed = |closed: &TunnelClosed| closed.by_peer && closed.reason == CloseReason::Shutdown;
         status.peer_drain.is_some() || status.closed.as_ref().is_some_and(closed)
     }
 
-    pub(super) fn sessions(&self) -> u32 {
+    pub(super) fn session_count(&self) -> u32 {
         self.sessions.load(Relaxed)
     }
 }

@@ -19,7 +19,7 @@ pub struct SessionFilter {
     pub group: Option<GroupId>,
     pub resource: Option<Name>,
     pub member: Option<AgentId>,
-    pub caller: Option<CalledBy>,
+    pub caller: Option<CallerFilter>,
     /// Only sessions that failed to open or were reset.
     pub failed: bool,
     /// Only sessions that started at or after this time.
@@ -33,35 +33,35 @@ pub struct SessionFilter {
     /// Include sessions that have ended.
     pub ended: bool,
     /// Only sessions that come after this position in the list.
-    pub after: Option<Mark>,
+    pub after: Option<SessionListPosition>,
     /// Maximum number of sessions to return.
     pub limit: usize,
 }
 
 impl SessionFilter {
-    pub(super) fn takes(&self, record: &SessionRecord) -> bool {
-        self.takes_from(record.group)
+    pub(super) fn matches(&self, record: &SessionRecord) -> bool {
+        self.matches_group(record.group)
             && self.id.is_none_or(|id| id == record.id)
             && self.trace.is_none_or(|trace| trace.0 == record.trace)
             && self.resource.as_ref().is_none_or(|resource| *resource == record.resource)
             && self.member.is_none_or(|member| record.member == Some(member))
-            && self.caller.as_ref().is_none_or(|caller| caller.fits(record))
+            && self.caller.as_ref().is_none_or(|caller| caller.matches(record))
             && self.since.is_none_or(|since| record.opened >= since)
             && (!self.failed || record.outcome.is_failure())
     }
 
-    pub(super) fn takes_from(&self, group: GroupId) -> bool {
-        self.group.is_none_or(|wanted| wanted == group) && self.is_bound_to(group)
+    pub(super) fn matches_group(&self, group: GroupId) -> bool {
+        self.group.is_none_or(|filtered| filtered == group) && self.is_in_scope(group)
     }
 
-    pub(super) fn is_bound_to(&self, group: GroupId) -> bool {
+    pub(super) fn is_in_scope(&self, group: GroupId) -> bool {
         self.within.as_ref().is_none_or(|groups| groups.contains(&group))
     }
 }
 
 /// A position in the session list, for pagination. It stays valid after that session ends or is evicted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Mark {
+pub struct SessionListPosition {
     pub id: u64,
     /// When the session ended, in milliseconds since the Unix epoch; 0 if it was open.
     pub closed_ms: u64,
@@ -69,18 +69,18 @@ pub struct Mark {
 
 /// Matches a caller by name, by IP address, or by IP address and port.
 #[derive(Debug, Clone)]
-pub struct CalledBy {
+pub struct CallerFilter {
     name: String,
     ip: Option<IpAddr>,
     address: Option<SocketAddr>,
 }
 
-impl CalledBy {
+impl CallerFilter {
     pub fn new(text: &str) -> Self {
         Self { name: text.to_owned(), ip: text.parse().ok(), address: text.parse().ok() }
     }
 
-    fn fits(&self, record: &SessionRecord) -> bool {
+    fn matches(&self, record: &SessionRecord) -> bool {
         record.caller_name.as_deref() == Some(&self.name)
             || self.ip == Some(record.caller.ip())
             || self.address == Some(record.caller)

@@ -4,16 +4,16 @@ use std::{fmt, sync::Arc, time::Duration};
 
 use metrics::{Counter, Histogram, counter, histogram};
 
-use super::Outcome;
+use super::SessionOutcome;
 use crate::metrics::{SESSION_BYTES_TOTAL, SESSION_OPEN_DURATION, SESSIONS_TOTAL};
 
-const CLOSED: &str = Outcome::Closed.as_str();
+const CLOSED: &str = SessionOutcome::Closed.as_str();
 
 /// Handles to one group's session metrics, which saves a registry lookup for each session.
 pub struct SessionMeters {
     /// The group's name.
     pub(crate) label: Arc<str>,
-    opened: Histogram,
+    open_duration: Histogram,
     /// The counter for the most common result.
     closed: Counter,
     up: Counter,
@@ -21,15 +21,15 @@ pub struct SessionMeters {
 }
 
 impl SessionMeters {
-    pub fn of(label: Arc<str>) -> Arc<Self> {
+    pub fn for_group(label: Arc<str>) -> Arc<Self> {
         let group = || label.to_string();
         let bytes = |direction| counter!(SESSION_BYTES_TOTAL, "group" => group(), "direction" => direction);
         // Register every result up front. `rate()` misses the first increment of a new series.
-        for result in Outcome::ends() {
+        for result in SessionOutcome::final_codes() {
             counter!(SESSIONS_TOTAL, "group" => group(), "result" => result).increment(0);
         }
         Arc::new(Self {
-            opened: histogram!(SESSION_OPEN_DURATION, "group" => group()),
+            open_duration: histogram!(SESSION_OPEN_DURATION, "group" => group()),
             closed: counter!(SESSIONS_TOTAL, "group" => group(), "result" => CLOSED),
             up: bytes("to_target"),
             down: bytes("to_caller"),
@@ -38,11 +38,11 @@ impl SessionMeters {
     }
 
     /// Records how long a caller waited until its target was reached.
-    pub(crate) fn opened(&self, took: Duration) {
-        self.opened.record(took);
+    pub(crate) fn record_open_duration(&self, elapsed: Duration) {
+        self.open_duration.record(elapsed);
     }
 
-    pub(crate) fn ended(&self, result: &'static str) {
+    pub(crate) fn count_ended(&self, result: &'static str) {
         if result == CLOSED {
             self.closed.increment(1);
         } else {
@@ -51,7 +51,7 @@ impl SessionMeters {
     }
 
     /// Adds the bytes sent to the target (`up`) and to the caller (`down`).
-    pub(crate) fn carried(&self, up: u64, down: u64) {
+    pub(crate) fn add_bytes(&self, up: u64, down: u64) {
         self.up.increment(up);
         self.down.increment(down);
     }

@@ -8,66 +8,66 @@ use warren_tunnel::{OpenResult, ResetReason};
 /// The state of a session, or how it ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "&'static str", try_from = "String")]
-pub enum Outcome {
+pub enum SessionOutcome {
     Open,
     /// Both directions ended normally.
     Closed,
     /// The session was open, and was then reset.
-    Cut(ResetReason),
+    Reset(ResetReason),
     /// The session never reached its target.
-    NotOpened(Failure),
+    NotOpened(SessionFailure),
 }
 
 /// Why a session never reached its target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Failure {
+pub enum SessionFailure {
     /// The last agent that was tried rejected the session with this result.
-    Answered(OpenResult),
+    AgentRejected(OpenResult),
     /// The tunnel broke during the attempt. Early data may have reached the target.
     TunnelLost,
     /// The agent did not respond in time.
-    NoAnswer,
+    AgentTimeout,
     /// No agent is connected and available.
-    NoMember,
+    NoAgent,
     /// The group has no such resource.
     UnknownResource,
     /// The caller disconnected first.
-    CallerGone,
+    CallerDisconnected,
     /// The caller's address is not in the resource's allowed networks.
     CallerDenied,
     /// The gateway rejected the connection for this reason, before it looked for an agent.
     Rejected(&'static str),
     /// The gateway has reached its session limit.
-    GatewayFull,
+    SessionLimit,
     /// The gateway is shutting down.
     Stopping,
 }
 
-impl Failure {
+impl SessionFailure {
     pub const fn as_str(self) -> &'static str {
         match self {
-            Self::Answered(OpenResult::Unknown) => "unknown_resource",
-            Self::Answered(result) => result.as_str(),
+            Self::AgentRejected(OpenResult::Unknown) => "unknown_resource",
+            Self::AgentRejected(result) => result.as_str(),
             Self::TunnelLost => "tunnel_lost",
-            Self::NoAnswer => "agent_timeout",
-            Self::NoMember => "no_agent_available",
+            Self::AgentTimeout => "agent_timeout",
+            Self::NoAgent => "no_agent_available",
             Self::UnknownResource => "unknown_resource",
-            Self::CallerGone => "caller_disconnected",
+            Self::CallerDisconnected => "caller_disconnected",
             Self::CallerDenied => "caller_denied",
             Self::Rejected(reason) => reason,
-            Self::GatewayFull => "session_limit",
+            Self::SessionLimit => "session_limit",
             Self::Stopping => "stopping",
         }
     }
 }
 
-impl Outcome {
+impl SessionOutcome {
     /// Returns the stable code for metrics, the API and the CLI.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Open => "open",
             Self::Closed => "closed",
-            Self::Cut(reason) => reason.as_str(),
+            Self::Reset(reason) => reason.as_str(),
             Self::NotOpened(failure) => failure.as_str(),
         }
     }
@@ -79,34 +79,34 @@ impl Outcome {
 
     /// Returns whether an unauthenticated client can cause this outcome.
     pub(super) const fn is_rejection(self) -> bool {
-        matches!(self, Self::NotOpened(Failure::CallerDenied | Failure::Rejected(_)))
+        matches!(self, Self::NotOpened(SessionFailure::CallerDenied | SessionFailure::Rejected(_)))
     }
 
     /// Returns the codes of all final outcomes, except for rejections with a custom reason.
-    pub(crate) fn ends() -> BTreeSet<&'static str> {
-        Self::all_ends().map(Self::as_str).collect()
+    pub(crate) fn final_codes() -> BTreeSet<&'static str> {
+        Self::final_outcomes().map(Self::as_str).collect()
     }
 
-    fn all_ends() -> impl Iterator<Item = Self> {
+    fn final_outcomes() -> impl Iterator<Item = Self> {
         let refused = OpenResult::ALL.iter().filter(|result| **result != OpenResult::Ok);
-        let failed = refused.map(|result| Failure::Answered(*result)).chain([
-            Failure::Answered(OpenResult::Other(u8::MAX)),
-            Failure::TunnelLost,
-            Failure::NoAnswer,
-            Failure::NoMember,
-            Failure::UnknownResource,
-            Failure::CallerGone,
-            Failure::CallerDenied,
-            Failure::GatewayFull,
-            Failure::Stopping,
+        let failed = refused.map(|result| SessionFailure::AgentRejected(*result)).chain([
+            SessionFailure::AgentRejected(OpenResult::Other(u8::MAX)),
+            SessionFailure::TunnelLost,
+            SessionFailure::AgentTimeout,
+            SessionFailure::NoAgent,
+            SessionFailure::UnknownResource,
+            SessionFailure::CallerDisconnected,
+            SessionFailure::CallerDenied,
+            SessionFailure::SessionLimit,
+            SessionFailure::Stopping,
         ]);
-        let cut = ResetReason::ALL.iter().map(|reason| Self::Cut(*reason));
+        let cut = ResetReason::ALL.iter().map(|reason| Self::Reset(*reason));
         failed.map(Self::NotOpened).chain(cut).chain([Self::Closed])
     }
 }
 
-impl From<Outcome> for &'static str {
-    fn from(outcome: Outcome) -> Self {
+impl From<SessionOutcome> for &'static str {
+    fn from(outcome: SessionOutcome) -> Self {
         outcome.as_str()
     }
 }
@@ -116,12 +116,12 @@ impl From<Outcome> for &'static str {
 #[error("unknown session outcome `{0}`")]
 pub struct UnknownOutcome(String);
 
-impl TryFrom<String> for Outcome {
+impl TryFrom<String> for SessionOutcome {
     type Error = UnknownOutcome;
 
     /// Parses a code. If several outcomes share it, returns the first.
-    fn try_from(word: String) -> Result<Self, UnknownOutcome> {
-        Self::all_ends().find(|end| end.as_str() == word).ok_or(UnknownOutcome(word))
+    fn try_from(code: String) -> Result<Self, UnknownOutcome> {
+        Self::final_outcomes().find(|end| end.as_str() == code).ok_or(UnknownOutcome(code))
     }
 }
 
@@ -130,10 +130,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_end_is_explained() {
+    fn every_outcome_code_is_documented() {
         let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/reference/status-codes.md");
         let page = std::fs::read_to_string(page).unwrap();
-        let ends = Outcome::ends();
+        let ends = SessionOutcome::final_codes();
         assert!(
             ends.contains("closed") && ends.contains("no_agent_available") && !ends.contains("ok"),
             "{ends:?}"

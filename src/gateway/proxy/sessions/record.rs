@@ -8,11 +8,11 @@ use std::{
 
 use serde::{Deserialize, Deserializer, Serialize};
 use warren_core::{
-    balance::{CandidateRecord, Rule},
+    balance::{CandidateRecord, SelectionRule},
     id::{AgentId, GroupId, Name},
 };
 
-use super::Outcome;
+use super::SessionOutcome;
 
 /// The record of one open or ended session.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -36,27 +36,27 @@ pub struct SessionRecord {
     pub bytes_up: u64,
     /// Bytes sent from the target to the caller.
     pub bytes_down: u64,
-    pub outcome: Outcome,
+    pub outcome: SessionOutcome,
     /// A human-readable explanation of the outcome.
     pub detail: String,
     /// The attempts in order. The last one determined the outcome.
-    pub attempts: Vec<Attempt>,
+    pub attempts: Vec<SessionAttempt>,
     /// The trace ID, which the agent also receives.
     pub trace: [u8; 16],
 }
 
 /// One of a fixed set of result codes. The alias keeps serde from borrowing it from the input.
-type Word = &'static str;
+type ResultCode = &'static str;
 
 /// One attempt to open a session on an agent.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Attempt {
+pub struct SessionAttempt {
     pub candidates: Vec<CandidateRecord>,
     pub chosen: AgentId,
-    pub rule: Rule,
+    pub rule: SelectionRule,
     /// `ok`, or the code of the failure.
-    #[serde(deserialize_with = "word")]
-    pub result: Word,
+    #[serde(deserialize_with = "deserialize_result_code")]
+    pub result: ResultCode,
     /// Time from the caller's connection to the start of this attempt.
     pub after: Duration,
     pub took: Duration,
@@ -64,8 +64,8 @@ pub struct Attempt {
     pub number: Option<u64>,
 }
 
-fn word<'de, D: Deserializer<'de>>(from: D) -> Result<Word, D::Error> {
+fn deserialize_result_code<'de, D: Deserializer<'de>>(from: D) -> Result<ResultCode, D::Error> {
     let text = String::deserialize(from)?;
-    let known = Outcome::ends().get(text.as_str()).copied();
+    let known = SessionOutcome::final_codes().get(text.as_str()).copied();
     Ok(known.unwrap_or(if text == "ok" { "ok" } else { "other" }))
 }

@@ -9,12 +9,12 @@ use std::{
 };
 
 use warren_core::{
-    admission::source_of,
+    admission::client_source_address,
     id::{GroupId, Name},
     rate_limit::RateLimit,
 };
 
-use super::{Failure, Outcome, SessionLog, SessionRecord, Wanted};
+use super::{ResourceKey, SessionFailure, SessionLog, SessionOutcome, SessionRecord};
 
 /// The group of a rejected connection that named no known resource. Only users without a scope see such
 /// records.
@@ -40,7 +40,7 @@ impl Default for RejectionLimits {
 impl RejectionLimits {
     /// Returns whether to keep the record. If so, adds the number of suppressed records to its detail.
     pub(super) fn admit(&mut self, record: &mut SessionRecord, now: Instant) -> bool {
-        let (source, reason) = (source_of(record.caller.ip()), record.outcome.as_str());
+        let (source, reason) = (client_source_address(record.caller.ip()), record.outcome.as_str());
         let key = (record.group, record.resource.clone(), source, reason);
         let Some(similar) = self.per_source.sample(key, now) else { return false };
         let Some(others) = self.per_resource.sample((record.group, record.resource.clone()), now) else {
@@ -56,15 +56,15 @@ impl RejectionLimits {
 impl SessionLog {
     /// Records a rejected connection. The resource's customer can read `detail`, so it must not name anything
     /// of another customer.
-    pub(crate) fn reject(
+    pub(crate) fn record_rejection(
         &self,
-        wanted: Option<&Wanted>,
+        resource_key: Option<&ResourceKey>,
         from: SocketAddr,
         reason: &'static str,
         detail: &str,
     ) {
-        let (group, resource) = match (wanted, "unknown".parse::<Name>()) {
-            (Some(wanted), _) => (wanted.group, wanted.resource.clone()),
+        let (group, resource) = match (resource_key, "unknown".parse::<Name>()) {
+            (Some(resource_key), _) => (resource_key.group, resource_key.resource.clone()),
             (None, Ok(placeholder)) => (NO_GROUP, placeholder),
             (None, Err(_)) => return,
         };
@@ -81,16 +81,16 @@ impl SessionLog {
             closed: Some(now),
             bytes_up: 0,
             bytes_down: 0,
-            outcome: Outcome::NotOpened(Failure::Rejected(reason)),
+            outcome: SessionOutcome::NotOpened(SessionFailure::Rejected(reason)),
             detail: detail.to_owned(),
             attempts: Vec::new(),
             trace: rand::random(),
         });
         let mut log = self.state.lock();
         if log.rejections.admit(&mut record, Instant::now()) {
-            log.last += 1;
-            record.id = log.last;
-            log.ended.add(record);
+            log.last_id += 1;
+            record.id = log.last_id;
+            log.history.add(record);
         }
     }
 }
@@ -99,30 +99,31 @@ impl SessionLog {
 mod tests {
     use super::*;
     use crate::{
-        sessions::{FAILED_MAX, SessionFilter, SessionMeters},
-        testing::{group, name},
+        sessions::{MAX_FAILED, SessionFilter, SessionMeters},
+        testing::{name, test_group_id},
     };
 
-    fn failed(log: &SessionLog, filter: SessionFilter) -> Vec<SessionRecord> {
+    fn failed_records(log: &SessionLog, filter: SessionFilter) -> Vec<SessionRecord> {
         log.list(&SessionFilter { failed: true, ended: true, limit: usize::MAX, ..filter }).0
     }
 
-    fn wanted(resource: &str) -> Wanted {
-        Wanted { group: group(), resource: name(resource) }
+    fn resource_key(resource: &str) -> ResourceKey {
+        ResourceKey { group: test_group_id(), resource: name(resource) }
     }
 
-    fn from(host: u8) -> SocketAddr {
+    fn source(host: u8) -> SocketAddr {
         ([192, 0, 2, host], 9).into()
     }
 
     #[test]
     fn one_source_cannot_hide_the_rejections_of_another() {
         let log = SessionLog::default();
-        log.reject(Some(&wanted("db")), from(1), "invalid_token", "invalid token");
-        let record = failed(&log, SessionFilter::default()).remove(0);
+        log.record_rejection(Some(&resource_key("db")), source(1), "invalid_token", "invalid token");
+        let record = failed_records(&log, SessionFilter::default()).remove(0);
         let (mut limits, now) = (RejectionLimits::default(), Instant::now());
         assert_eq!((0..1_000).filter(|_| limits.admit(&mut record.clone(), now)).count(), 5);
-        let mut admit = |host| limits.admit(&mut SessionRecord { caller: from(host), ..record.clone() }, now);
+        let mut admit =
+            |host| limits.admit(&mut SessionRecord { caller: source(host), ..record.clone() }, now);
         assert_eq!((2..200).filter(|host| admit(*host)).count(), 45, "the resource has a limit, too");
         let mut later = record;
         assert!(limits.admit(&mut later, now + Duration::from_secs(10)));
@@ -131,27 +132,32 @@ mod tests {
 
     #[test]
     fn rejections_do_not_displace_failed_sessions() {
-        let (log, meters) = (SessionLog::default(), SessionMeters::of("site".into()));
-        let end = |wanted: &Wanted, failure| {
-            log.begin(wanted, &meters, from(1), [1; 16]).end(Outcome::NotOpened(failure), String::new());
+        let (log, meters) = (SessionLog::default(), SessionMeters::for_group("site".into()));
+        let end = |resource_key: &ResourceKey, failure| {
+            log.begin(resource_key, &meters, source(1), [1; 16])
+                .end(SessionOutcome::NotOpened(failure), String::new());
         };
-        end(&wanted("db"), Failure::NoMember);
-        for number in 0..=FAILED_MAX {
-            let wanted = wanted(&format!("r{number}"));
-            log.reject(Some(&wanted), from(1), "invalid_token", "invalid token");
-            end(&wanted, Failure::CallerDenied);
+        end(&resource_key("db"), SessionFailure::NoAgent);
+        for number in 0..=MAX_FAILED {
+            let resource_key = resource_key(&format!("r{number}"));
+            log.record_rejection(Some(&resource_key), source(1), "invalid_token", "invalid token");
+            end(&resource_key, SessionFailure::CallerDenied);
         }
-        let oldest = failed(&log, SessionFilter::default()).pop().unwrap();
-        assert_eq!(oldest.outcome, Outcome::NotOpened(Failure::NoMember));
+        let oldest = failed_records(&log, SessionFilter::default()).pop().unwrap();
+        assert_eq!(oldest.outcome, SessionOutcome::NotOpened(SessionFailure::NoAgent));
     }
 
     #[test]
     fn rejections_without_a_resource_are_outside_every_scope() {
         let log = SessionLog::default();
-        log.reject(None, from(1), "invalid_token", "invalid token");
-        assert_eq!(failed(&log, SessionFilter::default()).len(), 1);
+        log.record_rejection(None, source(1), "invalid_token", "invalid token");
+        assert_eq!(failed_records(&log, SessionFilter::default()).len(), 1);
         assert!(
-            failed(&log, SessionFilter { within: Some([group()].into()), ..Default::default() }).is_empty()
+            failed_records(
+                &log,
+                SessionFilter { within: Some([test_group_id()].into()), ..Default::default() }
+            )
+            .is_empty()
         );
     }
 }

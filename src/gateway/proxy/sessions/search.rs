@@ -3,134 +3,144 @@
 
 use std::{collections::BTreeSet, time::UNIX_EPOCH};
 
-use super::{Log, Mark, SessionFilter, SessionLog, SessionRecord, ended::Place};
+use super::{
+    SessionFilter, SessionListPosition, SessionLog, SessionLogState, SessionRecord, history::HistoryCursor,
+};
 
 /// Number of records examined each time the lock is taken.
-pub(super) const PIECE: usize = 1_000;
+pub(super) const BATCH_SIZE: usize = 1_000;
 
 /// An incremental search that advances with each [`step`](Self::step). Finds open sessions first, then ended
 /// ones, newest first.
 #[derive(Debug)]
-pub struct Search<'a> {
+pub struct SessionSearch<'a> {
     log: &'a SessionLog,
     filter: &'a SessionFilter,
-    at: At,
+    phase: SearchPhase,
     found: Vec<SessionRecord>,
     /// IDs of the open sessions found so far, so that one that ends during the search is not found twice.
     open: BTreeSet<u64>,
 }
 
 #[derive(Debug, Clone, Copy)]
-enum At {
+enum SearchPhase {
     /// Scanning the open sessions with IDs below this one.
     Open(u64),
     /// Looking for the ended session at which the previous page stopped. `by_time` is the fallback position
     /// if it has been evicted.
     Seeking {
-        mark: Mark,
-        place: Place,
-        by_time: Place,
+        page_end: SessionListPosition,
+        cursor: HistoryCursor,
+        by_time: HistoryCursor,
     },
-    Ended(Place),
+    Ended(HistoryCursor),
     Done,
 }
 
-impl<'a> Search<'a> {
+impl<'a> SessionSearch<'a> {
     pub(super) fn new(log: &'a SessionLog, filter: &'a SessionFilter) -> Self {
-        let is_behind_open = filter.after.is_some_and(|mark| mark.closed_ms > 0);
+        let is_past_open = filter.after.is_some_and(|page_end| page_end.closed_ms > 0);
         let now = log.state.lock();
         // Open sessions never match a filter for failed ones.
-        let at = if !is_behind_open
-            && !filter.failed
-            && now.counts.keys().any(|group| filter.takes_from(*group))
-        {
-            At::Open(filter.after.map_or(u64::MAX, |mark| mark.id))
-        } else {
-            At::after_the_open(&now, filter)
-        };
-        Self { log, filter, at, found: Vec::new(), open: BTreeSet::new() }
+        let phase =
+            if !is_past_open && !filter.failed && now.counts.keys().any(|group| filter.matches_group(*group))
+            {
+                SearchPhase::Open(filter.after.map_or(u64::MAX, |page_end| page_end.id))
+            } else {
+                SearchPhase::after_open_sessions(&now, filter)
+            };
+        Self { log, filter, phase, found: Vec::new(), open: BTreeSet::new() }
     }
 
     /// Examines the next batch of sessions. Returns false once the search is complete.
     pub fn step(&mut self) -> bool {
         let log = self.log;
-        self.at = match self.at {
-            At::Open(before) => self.among_open(&log.state.lock(), before),
-            At::Ended(place) => self.among_ended(&log.state.lock(), place),
-            At::Seeking { mark, place, by_time } => At::seek(&log.state.lock(), mark, place, by_time),
-            At::Done => At::Done,
+        self.phase = match self.phase {
+            SearchPhase::Open(before) => self.scan_open(&log.state.lock(), before),
+            SearchPhase::Ended(cursor) => self.scan_ended(&log.state.lock(), cursor),
+            SearchPhase::Seeking { page_end, cursor, by_time } => {
+                SearchPhase::seek_page_end(&log.state.lock(), page_end, cursor, by_time)
+            }
+            SearchPhase::Done => SearchPhase::Done,
         };
-        !matches!(self.at, At::Done)
+        !matches!(self.phase, SearchPhase::Done)
     }
 
     /// Completes the search. Returns the matching sessions, and the number of open sessions of local callers.
     pub fn finish(mut self) -> (Vec<SessionRecord>, usize) {
         while self.step() {}
         let log = self.log.state.lock();
-        let bound = log.counts.iter().filter(|(group, _)| self.filter.is_bound_to(**group));
-        (self.found, bound.map(|(_, open)| open.own).sum())
+        let bound = log.counts.iter().filter(|(group, _)| self.filter.is_in_scope(**group));
+        (self.found, bound.map(|(_, open)| open.local).sum())
     }
 
-    fn among_open(&mut self, log: &Log, before: u64) -> At {
+    fn scan_open(&mut self, log: &SessionLogState, before: u64) -> SearchPhase {
         let mut next = None;
-        for (id, live) in log.open.range(..before).rev().take(PIECE) {
-            if self.is_full() {
-                return At::Done;
+        for (id, active) in log.open.range(..before).rev().take(BATCH_SIZE) {
+            if self.has_enough() {
+                return SearchPhase::Done;
             }
             next = Some(*id);
-            if self.filter.takes_from(live.group) && self.filter.takes(&live.record) {
-                self.found.push(live.now());
+            if self.filter.matches_group(active.group) && self.filter.matches(&active.record) {
+                self.found.push(active.current_record());
                 self.open.insert(*id);
             }
         }
-        next.map_or_else(|| At::after_the_open(log, self.filter), At::Open)
+        next.map_or_else(|| SearchPhase::after_open_sessions(log, self.filter), SearchPhase::Open)
     }
 
-    fn among_ended(&mut self, log: &Log, mut place: Place) -> At {
+    fn scan_ended(&mut self, log: &SessionLogState, mut cursor: HistoryCursor) -> SearchPhase {
         if self.filter.failed {
-            place = place.among_failed();
+            cursor = cursor.failures_only();
         }
-        for _ in 0..PIECE {
-            let Some(record) = log.ended.older(&mut place).filter(|_| !self.is_full()) else {
-                return At::Done;
+        for _ in 0..BATCH_SIZE {
+            let Some(record) = log.history.next_older(&mut cursor).filter(|_| !self.has_enough()) else {
+                return SearchPhase::Done;
             };
-            if self.filter.takes(record) && !self.open.contains(&record.id) {
+            if self.filter.matches(record) && !self.open.contains(&record.id) {
                 self.found.push(record.clone());
             }
         }
-        At::Ended(place)
+        SearchPhase::Ended(cursor)
     }
 
-    fn is_full(&self) -> bool {
+    fn has_enough(&self) -> bool {
         self.found.len() >= self.filter.limit
     }
 }
 
-impl At {
+impl SearchPhase {
     /// Finds the previous page's last session by ID and time. The time alone is unreliable if the clock was
     /// set back.
-    fn seek(log: &Log, mark: Mark, mut place: Place, mut by_time: Place) -> Self {
-        for _ in 0..PIECE {
-            let Some(record) = log.ended.older(&mut place) else { return Self::Ended(by_time) };
+    fn seek_page_end(
+        log: &SessionLogState,
+        page_end: SessionListPosition,
+        mut cursor: HistoryCursor,
+        mut by_time: HistoryCursor,
+    ) -> Self {
+        for _ in 0..BATCH_SIZE {
+            let Some(record) = log.history.next_older(&mut cursor) else { return Self::Ended(by_time) };
             let closed = record.closed.and_then(|closed| closed.duration_since(UNIX_EPOCH).ok());
-            let order = closed.unwrap_or_default().as_millis().cmp(&mark.closed_ms.into());
-            if order.is_eq() && record.id == mark.id {
-                return Self::Ended(place);
+            let order = closed.unwrap_or_default().as_millis().cmp(&page_end.closed_ms.into());
+            if order.is_eq() && record.id == page_end.id {
+                return Self::Ended(cursor);
             }
             if order.is_gt() {
-                by_time = place;
+                by_time = cursor;
             }
         }
-        Self::Seeking { mark, place, by_time }
+        Self::Seeking { page_end, cursor, by_time }
     }
 
-    fn after_the_open(log: &Log, filter: &SessionFilter) -> Self {
+    fn after_open_sessions(log: &SessionLogState, filter: &SessionFilter) -> Self {
         match filter.after {
             _ if !filter.ended => Self::Done,
-            Some(mark) if mark.closed_ms > 0 => {
-                Self::Seeking { mark, place: log.ended.newest(), by_time: log.ended.newest() }
-            }
-            _ => Self::Ended(log.ended.newest()),
+            Some(page_end) if page_end.closed_ms > 0 => Self::Seeking {
+                page_end,
+                cursor: log.history.end_cursor(),
+                by_time: log.history.end_cursor(),
+            },
+            _ => Self::Ended(log.history.end_cursor()),
         }
     }
 }

@@ -7,75 +7,75 @@ use std::{
 
 use warren_core::{
     id::GatewayId,
-    trace::{Kind, Span, SpanId, TraceId, Tracer, Value},
+    trace::{AttributeValue, Span, SpanId, SpanSide, TraceId, Tracer},
 };
 use warren_tunnel::{OpenResult, ResetReason};
 
-use super::{Attempt, Failure, Outcome, SessionRecord};
+use super::{SessionAttempt, SessionFailure, SessionOutcome, SessionRecord};
 
 /// Emits a gateway's session spans. Cheap to clone, and disabled by default.
 #[derive(Debug, Clone, Default)]
-pub struct Spans {
+pub struct SessionTracer {
     tracer: Tracer,
     gateway: Option<GatewayId>,
 }
 
 /// A session's record, with the other data that its spans need.
 #[derive(Debug)]
-pub(crate) struct Story {
+pub(crate) struct TracedSession {
     pub(crate) record: SessionRecord,
     /// The group's name.
     pub(crate) group: Arc<str>,
     /// The peer gateway's span, for a forwarded session.
-    pub(crate) asked: Option<SpanId>,
+    pub(crate) parent_span: Option<SpanId>,
 }
 
 /// One attempt to forward a session to a peer gateway.
 #[derive(Debug)]
-pub(crate) struct PassedOn {
+pub(crate) struct ForwardAttempt {
     pub(crate) to: GatewayId,
     /// The session's ID in the tunnel to the peer, if the request was sent.
-    pub(crate) number: Option<u64>,
+    pub(crate) session_id: Option<u64>,
     pub(crate) result: &'static str,
     pub(crate) start: SystemTime,
     pub(crate) took: Duration,
 }
 
-impl Spans {
+impl SessionTracer {
     pub fn new(tracer: Tracer, gateway: GatewayId) -> Self {
         Self { tracer, gateway: Some(gateway) }
     }
 
-    pub(crate) fn are_wanted(&self) -> bool {
-        self.tracer.is_on()
+    pub(crate) fn is_enabled(&self) -> bool {
+        self.tracer.is_enabled()
     }
 
-    pub(crate) fn follows(&self, trace: [u8; 16]) -> bool {
-        self.tracer.follows(TraceId(trace))
+    pub(crate) fn is_sampled(&self, trace: [u8; 16]) -> bool {
+        self.tracer.is_sampled(TraceId(trace))
     }
 
     /// Emits the spans of the attempts right away, because the session itself may last for days.
-    pub(crate) fn opened(&self, story: &Story) {
-        let attempts = &story.record.attempts;
-        for (place, attempt) in attempts.iter().enumerate() {
-            self.tracer.tell(story.attempt(attempt, place, self.gateway));
+    pub(crate) fn emit_attempt_spans(&self, traced: &TracedSession) {
+        let attempts = &traced.record.attempts;
+        for (index, attempt) in attempts.iter().enumerate() {
+            self.tracer.emit(traced.attempt_span(attempt, index, self.gateway));
         }
     }
 
-    pub(crate) fn ended(&self, story: &Story) {
-        self.tracer.tell(story.session(self.gateway));
+    pub(crate) fn emit_session_span(&self, traced: &TracedSession) {
+        self.tracer.emit(traced.session_span(self.gateway));
     }
 
-    pub(crate) fn passed_on(&self, trace: TraceId, record: u64, asked: &PassedOn) {
-        self.tracer.tell(asked.span(trace, record, number(self.gateway)));
+    pub(crate) fn emit_forward_span(&self, trace: TraceId, record: u64, attempt: &ForwardAttempt) {
+        self.tracer.emit(attempt.span(trace, record, gateway_number(self.gateway)));
     }
 }
 
-impl Story {
+impl TracedSession {
     /// Builds the span of the whole session.
-    fn session(&self, gateway: Option<GatewayId>) -> Span {
+    fn session_span(&self, gateway: Option<GatewayId>) -> Span {
         let record = &self.record;
-        let mut attributes: Vec<(&'static str, Value)> = vec![
+        let mut attributes: Vec<(&'static str, AttributeValue)> = vec![
             ("warren.group.name", (&*self.group).into()),
             ("warren.group.id", record.group.to_string().into()),
             ("warren.resource.name", record.resource.as_str().into()),
@@ -94,8 +94,8 @@ impl Story {
             ("warren.caller.name", record.caller_name.as_deref().map(str::to_owned)),
             ("warren.message", Some(record.detail.clone())),
         ];
-        let told = optional.into_iter().filter_map(|(key, text)| Some((key, text?)));
-        attributes.extend(told.filter(|(_, text)| !text.is_empty()).map(|(key, text)| (key, text.into())));
+        let present = optional.into_iter().filter_map(|(key, text)| Some((key, text?)));
+        attributes.extend(present.filter(|(_, text)| !text.is_empty()).map(|(key, text)| (key, text.into())));
         let failed = is_error(record.outcome);
         if failed {
             attributes.push(("error.type", record.outcome.as_str().into()));
@@ -105,11 +105,11 @@ impl Story {
             detail => detail.to_owned(),
         });
         Span {
-            trace: self.trace(),
-            id: self.id(),
-            parent: self.asked,
+            trace: self.trace_id(),
+            id: self.span_id(),
+            parent: self.parent_span,
             name: "session",
-            kind: Kind::Server,
+            kind: SpanSide::Server,
             start: record.opened,
             // The clock may have been set back meanwhile.
             end: record.closed.unwrap_or(record.opened).max(record.opened),
@@ -119,26 +119,26 @@ impl Story {
     }
 
     /// Builds the span of the attempt at `index` in the record.
-    fn attempt(&self, attempt: &Attempt, place: usize, gateway: Option<GatewayId>) -> Span {
-        let (trace, gateway) = (self.trace(), number(gateway));
+    fn attempt_span(&self, attempt: &SessionAttempt, index: usize, gateway: Option<GatewayId>) -> Span {
+        let (trace, gateway) = (self.trace_id(), gateway_number(gateway));
         let id = match attempt.number {
-            Some(number) => SpanId::asked(trace, gateway, number),
-            None => SpanId::not_asked(trace, gateway, self.record.id, place as u64),
+            Some(number) => SpanId::for_attempt(trace, gateway, number),
+            None => SpanId::for_unsent_attempt(trace, gateway, self.record.id, index as u64),
         };
         let start = self.record.opened + attempt.after;
-        let mut attributes: Vec<(&'static str, Value)> = vec![
+        let mut attributes: Vec<(&'static str, AttributeValue)> = vec![
             ("warren.agent.id", attempt.chosen.to_string().into()),
             ("warren.routing.rule", attempt.rule.as_str().into()),
             ("warren.routing.candidates", (attempt.candidates.len() as u64).into()),
             ("warren.result", attempt.result.into()),
         ];
-        let failure = failure(attempt.result, &mut attributes);
+        let failure = attempt_failure(attempt.result, &mut attributes);
         Span {
             trace,
             id,
-            parent: Some(self.id()),
+            parent: Some(self.span_id()),
             name: "attempt",
-            kind: Kind::Client,
+            kind: SpanSide::Client,
             start,
             end: start + attempt.took,
             attributes,
@@ -146,35 +146,35 @@ impl Story {
         }
     }
 
-    fn id(&self) -> SpanId {
-        match self.asked {
-            Some(asked) => asked.answered(self.trace()),
-            None => SpanId::root(self.trace()),
+    fn span_id(&self) -> SpanId {
+        match self.parent_span {
+            Some(parent) => parent.server_span(self.trace_id()),
+            None => SpanId::root(self.trace_id()),
         }
     }
 
-    fn trace(&self) -> TraceId {
+    fn trace_id(&self) -> TraceId {
         TraceId(self.record.trace)
     }
 }
 
-impl PassedOn {
+impl ForwardAttempt {
     fn span(&self, trace: TraceId, record: u64, gateway: u64) -> Span {
-        let id = match self.number {
-            Some(number) => SpanId::asked(trace, gateway, number),
+        let id = match self.session_id {
+            Some(number) => SpanId::for_attempt(trace, gateway, number),
             // A session may have several forwarding attempts. The start time makes their IDs unique.
-            None => SpanId::not_asked(trace, gateway, record, nanos(self.start)),
+            None => SpanId::for_unsent_attempt(trace, gateway, record, unix_nanos(self.start)),
         };
-        let mut attributes: Vec<(&'static str, Value)> =
+        let mut attributes: Vec<(&'static str, AttributeValue)> =
             vec![("warren.gateway.id", self.to.to_string().into()), ("warren.result", self.result.into())];
-        let failure = failure(self.result, &mut attributes);
+        let failure = attempt_failure(self.result, &mut attributes);
         Span {
             trace,
             id,
             // Only sessions of local callers are forwarded, so the parent is the root span.
             parent: Some(SpanId::root(trace)),
             name: "forward",
-            kind: Kind::Client,
+            kind: SpanSide::Client,
             start: self.start,
             end: self.start + self.took,
             attributes,
@@ -184,31 +184,34 @@ impl PassedOn {
 }
 
 /// Returns whether the outcome marks the span as failed. A caller that disconnects is not an error.
-const fn is_error(outcome: Outcome) -> bool {
+const fn is_error(outcome: SessionOutcome) -> bool {
     !matches!(
         outcome,
-        Outcome::Open
-            | Outcome::Closed
-            | Outcome::Cut(ResetReason::CallerGone)
-            | Outcome::NotOpened(Failure::CallerGone)
+        SessionOutcome::Open
+            | SessionOutcome::Closed
+            | SessionOutcome::Reset(ResetReason::CallerDisconnected)
+            | SessionOutcome::NotOpened(SessionFailure::CallerDisconnected)
     )
 }
 
 /// If the attempt failed, adds `error.type` to the attributes and returns the error. A caller that
 /// disconnects is not an error.
-fn failure(result: &'static str, attributes: &mut Vec<(&'static str, Value)>) -> Option<String> {
-    let is_well = result == OpenResult::Ok.as_str() || result == Failure::CallerGone.as_str();
-    (!is_well).then(|| {
+fn attempt_failure(
+    result: &'static str,
+    attributes: &mut Vec<(&'static str, AttributeValue)>,
+) -> Option<String> {
+    let is_ok = result == OpenResult::Ok.as_str() || result == SessionFailure::CallerDisconnected.as_str();
+    (!is_ok).then(|| {
         attributes.push(("error.type", result.into()));
         result.to_owned()
     })
 }
 
-fn number(gateway: Option<GatewayId>) -> u64 {
+fn gateway_number(gateway: Option<GatewayId>) -> u64 {
     gateway.map_or(0, GatewayId::number)
 }
 
-fn nanos(time: SystemTime) -> u64 {
+fn unix_nanos(time: SystemTime) -> u64 {
     let since = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_nanos()).unwrap_or(u64::MAX)
 }

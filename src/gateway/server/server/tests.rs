@@ -15,18 +15,20 @@ use tonic::{
 };
 use warren_api::v1::{self, enrollment_client::EnrollmentClient};
 use warren_core::id::{AgentId, GroupId, Name};
-use warren_gateway_config::config::Overrides;
-use warren_identity::{PrivateKey, SwappableKey, Trust};
+use warren_gateway_config::config::GatewayOverrides;
+use warren_identity::{PrivateKey, SwappableKey, TrustStore};
 use warren_net::dial::{DialError, Direct};
-use warren_proxy::testing::{snapshot, until};
-use warren_tunnel::{Budget, CloseReason, Handle, Hello, Role, SessionKind, dial::dial, echo::serve_echo};
+use warren_proxy::testing::{snapshot, wait_until};
+use warren_tunnel::{
+    Budget, CloseReason, Hello, SessionKind, TunnelHandle, TunnelRole, dial::dial, echo::serve_echo,
+};
 
 use super::*;
 
 /// A running gateway.
-struct Running {
-    parts: Parts,
-    ready: Ready,
+struct TestGateway {
+    components: GatewayComponents,
+    ready: GatewayInfo,
     ca: String,
     drain: CancellationToken,
     stop: CancellationToken,
@@ -34,31 +36,31 @@ struct Running {
 }
 
 /// The identity and TLS configuration of an enrolled agent.
-struct Enrolled {
+struct EnrolledAgent {
     group: GroupId,
     agent: AgentId,
     tls: Arc<rustls::ClientConfig>,
 }
 
-impl Running {
-    async fn start(folder: &tempfile::TempDir, extra: &str) -> Self {
+impl TestGateway {
+    async fn start(dir: &tempfile::TempDir, extra: &str) -> Self {
         let text = format!(
             "data_dir: {}\nlisten: 127.0.0.1:0\ndrain_timeout: 2s\nagent_wait_timeout: 1s\n{extra}",
-            folder.path().join("gateway").display()
+            dir.path().join("gateway").display()
         );
-        let config = GatewayConfig::parse("test", &text, &Overrides::default()).unwrap();
+        let config = GatewayConfig::parse("test", &text, &GatewayOverrides::default()).unwrap();
         let gateway = Gateway::build(config, Tracer::default()).await.unwrap();
-        let (parts, ready) = (gateway.parts.clone(), gateway.ready().clone());
+        let (components, ready) = (gateway.components.clone(), gateway.info().clone());
         let mut readiness = gateway.readiness();
         let (drain, stop) = (CancellationToken::new(), CancellationToken::new());
         let task = tokio::spawn(gateway.run(drain.clone(), stop.clone()));
         readiness.wait_for(|ready| *ready).await.unwrap();
-        let ca = std::fs::read_to_string(&ready.ca).unwrap();
-        Self { parts, ready, ca, drain, stop, task }
+        let ca = std::fs::read_to_string(&ready.ca_path).unwrap();
+        Self { components, ready, ca, drain, stop, task }
     }
 
     fn tls(&self, key: Option<Arc<SwappableKey>>, alpn: &str) -> Arc<rustls::ClientConfig> {
-        tls::agent_client(Trust::from_pem(&self.ca).unwrap(), key, &[alpn]).unwrap()
+        tls::agent_client_config(TrustStore::from_pem(&self.ca).unwrap(), key, &[alpn]).unwrap()
     }
 
     async fn channel(&self) -> Channel {
@@ -76,9 +78,9 @@ impl Running {
     }
 
     /// Creates a group and a registration token, and enrolls an agent through the API.
-    async fn enrol(&self, group: &str) -> Enrolled {
+    async fn enroll_agent(&self, group: &str) -> EnrolledAgent {
         let channel = self.channel().await;
-        let token = std::fs::read_to_string(&self.ready.token).unwrap();
+        let token = std::fs::read_to_string(&self.ready.token_path).unwrap();
         let bearer: MetadataValue<_> = format!("Bearer {}", token.trim()).parse().unwrap();
         let admin = move |mut request: tonic::Request<()>| {
             request.metadata_mut().insert("authorization", bearer.clone());
@@ -87,39 +89,39 @@ impl Running {
         let service = InterceptedService::new(channel.clone(), admin);
         let create = v1::CreateGroupRequest { name: group.to_owned(), customer: String::new() };
         v1::groups_client::GroupsClient::new(service.clone()).create(create).await.unwrap();
-        let asked = v1::CreateTokenRequest { group: group.to_owned(), ..Default::default() };
+        let request = v1::CreateTokenRequest { group: group.to_owned(), ..Default::default() };
         let token =
-            v1::tokens_client::TokensClient::new(service).create(asked).await.unwrap().into_inner().token;
+            v1::tokens_client::TokensClient::new(service).create(request).await.unwrap().into_inner().token;
         let key = PrivateKey::generate().unwrap();
-        let asked = v1::EnrollRequest {
+        let request = v1::EnrollRequest {
             token,
             csr: key.csr_der().unwrap().into(),
             name: "a1".to_owned(),
             version: "0.1.0".to_owned(),
         };
-        let enrolled = EnrollmentClient::new(channel).enroll(asked).await.unwrap().into_inner();
+        let enrolled = EnrollmentClient::new(channel).enroll(request).await.unwrap().into_inner();
         let key = SwappableKey::new(&enrolled.certificate, key.to_rustls()).unwrap();
-        Enrolled {
+        EnrolledAgent {
             group: enrolled.group_id.parse().unwrap(),
             agent: enrolled.agent_id.parse().unwrap(),
             tls: self.tls(Some(key), "http/1.1"),
         }
     }
 
-    async fn dial(&self, tls: Arc<rustls::ClientConfig>) -> Result<Handle, DialError> {
+    async fn dial(&self, tls: Arc<rustls::ClientConfig>) -> Result<TunnelHandle, DialError> {
         let url = format!("https://127.0.0.1:{}", self.ready.listen.port());
         let dialed = dial(&url, tls, &Direct).await?;
         let (config, hello) = (warren_tunnel::Config::default(), Hello::new(5, 1, 0));
         let budget = Budget::new(1 << 30);
         let (handle, driver) =
-            warren_tunnel::run(dialed.stream, dialed.read_buf, Role::Agent, config, hello, &budget);
+            warren_tunnel::run(dialed.stream, dialed.read_buf, TunnelRole::Agent, config, hello, &budget);
         tokio::spawn(driver);
         let serving = handle.clone();
         tokio::spawn(async move {
             while let Some(incoming) = serving.accept().await {
                 match incoming.request().kind {
                     SessionKind::Control => {
-                        incoming.refuse(warren_tunnel::OpenResult::Unknown, "no group here")
+                        incoming.reject(warren_tunnel::OpenResult::Unknown, "no group here")
                     }
                     _ => drop(tokio::spawn(serve_echo(incoming.accept()))),
                 }
@@ -128,37 +130,39 @@ impl Running {
         Ok(handle)
     }
 
-    async fn connected(&self, group: GroupId) {
-        until("the tunnel is verified", || !self.parts.registry.tunnels().is_empty()).await;
-        assert!(self.parts.registry.group(group).is_some());
+    async fn wait_for_tunnel(&self, group: GroupId) {
+        wait_until("the tunnel is verified", || !self.components.registry.tunnels().is_empty()).await;
+        assert!(self.components.registry.group(group).is_some());
     }
 
     /// Reports a resource to the gateway and returns the address on which it listens.
-    async fn resource(&self, enrolled: &Enrolled, resource: &str) -> SocketAddr {
-        let registry = &self.parts.registry;
-        self.parts
-            .foundation
+    async fn add_resource(&self, enrolled: &EnrolledAgent, resource: &str) -> SocketAddr {
+        let registry = &self.components.registry;
+        self.components
+            .state
             .store
             .bootstrap()
             .mark_bootstrapped(enrolled.group, enrolled.agent)
             .await
             .unwrap();
-        until("the bootstrap agent is a voter", || !registry.electorate(enrolled.group).voters.is_empty())
-            .await;
+        wait_until("the bootstrap agent is a voter", || {
+            !registry.electorate(enrolled.group).voters.is_empty()
+        })
+        .await;
         let tunnel = registry.tunnels().remove(0);
         let mut view = snapshot(1, &[1], &[resource]);
         let member = view.members.pop_first().unwrap().1;
         view.members.insert(enrolled.agent, member);
         view.member = enrolled.agent;
-        registry.observe(&tunnel, view);
+        registry.apply_snapshot(&tunnel, view);
         let name: Name = resource.parse().unwrap();
-        let address = || self.parts.ingress.address(enrolled.group, &name);
-        until("the resource listens", || address().is_some()).await;
+        let address = || self.components.ingress.address(enrolled.group, &name);
+        wait_until("the resource listens", || address().is_some()).await;
         address().unwrap()
     }
 }
 
-async fn echoes(address: SocketAddr) -> TcpStream {
+async fn open_echo_session(address: SocketAddr) -> TcpStream {
     let mut caller = TcpStream::connect(address).await.unwrap();
     caller.write_all(b"x").await.unwrap();
     assert_eq!(caller.read_u8().await.unwrap(), b'x');
@@ -166,15 +170,15 @@ async fn echoes(address: SocketAddr) -> TcpStream {
 }
 
 #[tokio::test]
-async fn an_agent_enrols_carries_sessions_and_is_revoked() {
-    let folder = tempfile::tempdir().unwrap();
-    let gateway = Running::start(&folder, "").await;
-    let enrolled = gateway.enrol("site").await;
+async fn revocation_closes_tunnel_and_sessions_of_enrolled_agent() {
+    let dir = tempfile::tempdir().unwrap();
+    let gateway = TestGateway::start(&dir, "").await;
+    let enrolled = gateway.enroll_agent("site").await;
     let handle = gateway.dial(enrolled.tls.clone()).await.unwrap();
-    gateway.connected(enrolled.group).await;
-    let address = gateway.resource(&enrolled, "db").await;
-    let mut caller = echoes(address).await;
-    gateway.parts.foundation.store.agents().revoke(enrolled.agent, 1).await.unwrap();
+    gateway.wait_for_tunnel(enrolled.group).await;
+    let address = gateway.add_resource(&enrolled, "db").await;
+    let mut caller = open_echo_session(address).await;
+    gateway.components.state.store.agents().revoke(enrolled.agent, 1).await.unwrap();
     // The gateway is not notified. It must find the revocation in the store.
     let closed = timeout(Duration::from_secs(5), handle.closed()).await.unwrap();
     assert_eq!(closed.reason, CloseReason::Revoked);
@@ -189,60 +193,60 @@ async fn an_agent_enrols_carries_sessions_and_is_revoked() {
 }
 
 #[tokio::test]
-async fn without_a_certificate_of_ours_there_is_no_tunnel() {
-    let folder = tempfile::tempdir().unwrap();
-    let gateway = Running::start(&folder, "").await;
+async fn tunnel_requires_certificate_from_gateway_ca() {
+    let dir = tempfile::tempdir().unwrap();
+    let gateway = TestGateway::start(&dir, "").await;
     let none = gateway.dial(gateway.tls(None, "http/1.1")).await.err();
     assert!(matches!(none, Some(DialError::Rejected { status: 401, .. })), "{none:?}");
     let other = tempfile::tempdir().unwrap();
-    let stranger = Running::start(&other, "").await.enrol("site").await;
+    let foreign_agent = TestGateway::start(&other, "").await.enroll_agent("site").await;
     // This agent's certificate and trusted root both belong to a different CA.
-    let refused = gateway.dial(stranger.tls).await.err();
-    assert!(matches!(refused, Some(DialError::Tls { .. })), "{refused:?}");
+    let error = gateway.dial(foreign_agent.tls).await.err();
+    assert!(matches!(error, Some(DialError::Tls { .. })), "{error:?}");
 }
 
 #[tokio::test]
-async fn what_nobody_here_would_ask_is_refused_and_counted() {
+async fn oversized_and_unknown_requests_are_rejected_and_counted() {
     let recorder = metrics_exporter_prometheus::PrometheusBuilder::new().build_recorder();
     // The gateway's tasks run on this thread.
-    let _counting = metrics::set_default_local_recorder(&recorder);
-    let folder = tempfile::tempdir().unwrap();
-    let gateway = Running::start(&folder, "").await;
+    let _recorder_guard = metrics::set_default_local_recorder(&recorder);
+    let dir = tempfile::tempdir().unwrap();
+    let gateway = TestGateway::start(&dir, "").await;
     let large = v1::EnrollRequest { token: "x".repeat(100_000), ..Default::default() };
-    let refused = EnrollmentClient::new(gateway.channel().await).enroll(large).await.unwrap_err();
-    assert_eq!(refused.code(), tonic::Code::OutOfRange);
-    let ask = async |request: String| {
+    let error = EnrollmentClient::new(gateway.channel().await).enroll(large).await.unwrap_err();
+    assert_eq!(error.code(), tonic::Code::OutOfRange);
+    let send = async |request: String| {
         let socket = TcpStream::connect(gateway.ready.listen).await.unwrap();
         let tls = TlsConnector::from(gateway.tls(None, "http/1.1"));
         let mut stream = tls.connect("localhost".try_into().unwrap(), socket).await.unwrap();
         stream.write_all(request.as_bytes()).await.unwrap();
-        let mut answer = [0; 12];
+        let mut response = [0; 12];
         // The connection may be closed during the write, without a response.
-        let _ = stream.read_exact(&mut answer).await;
-        String::from_utf8_lossy(&answer).into_owned()
+        let _ = stream.read_exact(&mut response).await;
+        String::from_utf8_lossy(&response).into_owned()
     };
-    assert_eq!(ask("GET /nothing HTTP/1.1\r\nhost: localhost\r\n\r\n".to_owned()).await, "HTTP/1.1 404");
-    ask(format!("GET / HTTP/1.1\r\nx: {}\r\n\r\n", "x".repeat(20_000))).await;
+    assert_eq!(send("GET /nothing HTTP/1.1\r\nhost: localhost\r\n\r\n".to_owned()).await, "HTTP/1.1 404");
+    send(format!("GET / HTTP/1.1\r\nx: {}\r\n\r\n", "x".repeat(20_000))).await;
     for reason in ["request_too_large", "unknown_path", "headers_too_large"] {
         let counted = format!("warren_gateway_rejected_total{{reason=\"{reason}\"}} 1");
-        until(reason, || recorder.handle().render().contains(&counted)).await;
+        wait_until(reason, || recorder.handle().render().contains(&counted)).await;
     }
 }
 
 #[tokio::test]
-async fn clients_that_say_nothing_keep_nobody_out() {
-    let folder = tempfile::tempdir().unwrap();
-    let gateway = Running::start(&folder, "limits:\n  unauthenticated_connections: 100\n").await;
-    let enrolled = gateway.enrol("site").await;
+async fn silent_connections_do_not_block_agents() {
+    let dir = tempfile::tempdir().unwrap();
+    let gateway = TestGateway::start(&dir, "limits:\n  unauthenticated_connections: 100\n").await;
+    let enrolled = gateway.enroll_agent("site").await;
     let mut silent = Vec::new();
     // More than the limit, but fewer than the usual limit on open files.
     for _ in 0..300 {
         silent.push(TcpStream::connect(gateway.ready.listen).await.unwrap());
     }
-    let begun = Instant::now();
+    let started = Instant::now();
     gateway.dial(enrolled.tls.clone()).await.unwrap();
-    gateway.connected(enrolled.group).await;
-    assert!(begun.elapsed() < Duration::from_secs(1), "{:?}", begun.elapsed());
+    gateway.wait_for_tunnel(enrolled.group).await;
+    assert!(started.elapsed() < Duration::from_secs(1), "{:?}", started.elapsed());
     // The gateway closes them: the oldest at once, the rest at the deadline.
     let mut byte = [0];
     let oldest = timeout(Duration::from_secs(1), silent[0].read(&mut byte)).await.unwrap();
@@ -252,62 +256,62 @@ async fn clients_that_say_nothing_keep_nobody_out() {
 }
 
 #[tokio::test]
-async fn strangers_who_ask_and_stay_keep_nobody_out() {
-    let folder = tempfile::tempdir().unwrap();
+async fn idle_unauthenticated_api_clients_do_not_block_agents() {
+    let dir = tempfile::tempdir().unwrap();
     let gateway =
-        Running::start(&folder, "limits:\n  connections: 40\n  unauthenticated_connections: 20\n").await;
-    let enrolled = gateway.enrol("site").await;
-    let mut strangers = Vec::new();
+        TestGateway::start(&dir, "limits:\n  connections: 40\n  unauthenticated_connections: 20\n").await;
+    let enrolled = gateway.enroll_agent("site").await;
+    let mut clients = Vec::new();
     for _ in 0..60 {
         let channel = gateway.channel().await;
         let mut groups = v1::groups_client::GroupsClient::new(channel);
-        let refused = groups.list(v1::ListGroupsRequest::default()).await.unwrap_err();
-        assert_eq!(refused.code(), tonic::Code::Unauthenticated);
-        strangers.push(groups);
+        let error = groups.list(v1::ListGroupsRequest::default()).await.unwrap_err();
+        assert_eq!(error.code(), tonic::Code::Unauthenticated);
+        clients.push(groups);
     }
     gateway.dial(enrolled.tls.clone()).await.unwrap();
-    gateway.connected(enrolled.group).await;
+    gateway.wait_for_tunnel(enrolled.group).await;
 }
 
 #[tokio::test]
-async fn a_stop_lets_sessions_end_and_cuts_the_rest() {
-    let folder = tempfile::tempdir().unwrap();
-    let gateway = Running::start(&folder, "").await;
-    let enrolled = gateway.enrol("site").await;
+async fn drain_waits_for_sessions_then_terminates_the_rest() {
+    let dir = tempfile::tempdir().unwrap();
+    let gateway = TestGateway::start(&dir, "").await;
+    let enrolled = gateway.enroll_agent("site").await;
     let handle = gateway.dial(enrolled.tls.clone()).await.unwrap();
-    gateway.connected(enrolled.group).await;
-    let address = gateway.resource(&enrolled, "db").await;
-    let (mut ends, mut stays) = (echoes(address).await, echoes(address).await);
+    gateway.wait_for_tunnel(enrolled.group).await;
+    let address = gateway.add_resource(&enrolled, "db").await;
+    let (mut finishing, mut lingering) = (open_echo_session(address).await, open_echo_session(address).await);
     gateway.drain.cancel();
-    until("the agent is notified of the drain", || handle.status().borrow().peer_drain.is_some()).await;
+    wait_until("the agent is notified of the drain", || handle.status().borrow().peer_drain.is_some()).await;
     assert!(TcpStream::connect(address).await.is_err(), "new callers are refused");
-    ends.write_all(b"y").await.unwrap();
-    assert_eq!(ends.read_u8().await.unwrap(), b'y');
-    ends.shutdown().await.unwrap();
-    assert_eq!(ends.read(&mut [0]).await.unwrap(), 0);
-    let begun = Instant::now();
+    finishing.write_all(b"y").await.unwrap();
+    assert_eq!(finishing.read_u8().await.unwrap(), b'y');
+    finishing.shutdown().await.unwrap();
+    assert_eq!(finishing.read(&mut [0]).await.unwrap(), 0);
+    let started = Instant::now();
     assert_eq!(gateway.task.await.unwrap(), 1, "one session was terminated");
-    assert!(begun.elapsed() < Duration::from_secs(5), "{:?}", begun.elapsed());
-    assert_eq!(stays.read_u8().await.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
+    assert!(started.elapsed() < Duration::from_secs(5), "{:?}", started.elapsed());
+    assert_eq!(lingering.read_u8().await.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
     assert_eq!(timeout(Duration::from_secs(2), handle.closed()).await.unwrap().reason, CloseReason::Shutdown);
 }
 
 #[tokio::test]
-async fn a_restart_keeps_identities_and_addresses() {
-    let folder = tempfile::tempdir().unwrap();
-    let gateway = Running::start(&folder, "").await;
-    let enrolled = gateway.enrol("site").await;
+async fn restart_preserves_identities_and_resource_addresses() {
+    let dir = tempfile::tempdir().unwrap();
+    let gateway = TestGateway::start(&dir, "").await;
+    let enrolled = gateway.enroll_agent("site").await;
     gateway.dial(enrolled.tls.clone()).await.unwrap();
-    gateway.connected(enrolled.group).await;
-    let address = gateway.resource(&enrolled, "db").await;
+    gateway.wait_for_tunnel(enrolled.group).await;
+    let address = gateway.add_resource(&enrolled, "db").await;
     let (id, port) = (gateway.ready.id, gateway.ready.listen.port());
     gateway.stop.cancel();
     gateway.task.await.unwrap();
-    let again = Running::start(&folder, "").await;
-    assert_eq!((again.ready.id, again.ca.as_str()), (id, gateway.ca.as_str()));
+    let restarted = TestGateway::start(&dir, "").await;
+    assert_eq!((restarted.ready.id, restarted.ca.as_str()), (id, gateway.ca.as_str()));
     assert_ne!(port, 0);
-    again.dial(enrolled.tls.clone()).await.unwrap();
-    again.connected(enrolled.group).await;
-    assert_eq!(again.resource(&enrolled, "db").await, address);
-    echoes(address).await;
+    restarted.dial(enrolled.tls.clone()).await.unwrap();
+    restarted.wait_for_tunnel(enrolled.group).await;
+    assert_eq!(restarted.add_resource(&enrolled, "db").await, address);
+    open_echo_session(address).await;
 }

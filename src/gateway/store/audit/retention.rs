@@ -7,30 +7,30 @@ use tracing::warn;
 
 use crate::{
     Result, Store,
-    audit::{AuditLost, audit_lost},
+    audit::{AuditDropReason, count_dropped_entries},
     clock::now_ms,
 };
 
-const LOOK_EVERY: Duration = Duration::from_secs(3_600);
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(3_600);
 /// Pause between two batches, which lets other writers proceed.
-const PAUSE: Duration = Duration::from_millis(50);
+const BATCH_PAUSE: Duration = Duration::from_millis(50);
 /// About half a gigabyte.
-const ENTRIES_MAX: u64 = 2_000_000;
+const MAX_ENTRIES: u64 = 2_000_000;
 
 /// Deletes entries older than `retention` every hour. Runs until it is dropped.
-pub async fn keep(store: Store, lifetime: Duration) {
+pub async fn enforce_retention(store: Store, retention: Duration) {
     // Initialize the counters. Prometheus cannot compute a rate from a counter's first sample.
-    AuditLost::ALL.into_iter().for_each(|reason| audit_lost(reason, 0));
-    let mut looks = interval(LOOK_EVERY);
-    looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    AuditDropReason::ALL.into_iter().for_each(|reason| count_dropped_entries(reason, 0));
+    let mut ticks = interval(CLEANUP_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        looks.tick().await;
-        let lifetime_ms = u64::try_from(lifetime.as_millis()).unwrap_or(u64::MAX);
-        match trim(&store, now_ms().saturating_sub(lifetime_ms), ENTRIES_MAX).await {
+        ticks.tick().await;
+        let retention_ms = u64::try_from(retention.as_millis()).unwrap_or(u64::MAX);
+        match delete_expired_and_evict(&store, now_ms().saturating_sub(retention_ms), MAX_ENTRIES).await {
             Ok(0) => {}
-            Ok(lost) => warn!(
-                entries = lost,
-                limit = ENTRIES_MAX,
+            Ok(evicted) => warn!(
+                entries = evicted,
+                limit = MAX_ENTRIES,
                 "evicted the oldest entries of the most active sources because the audit log is full"
             ),
             Err(error) => warn!(error = &error as &dyn Error, "failed to delete expired audit log entries"),
@@ -39,18 +39,18 @@ pub async fn keep(store: Store, lifetime: Duration) {
 }
 
 /// Deletes expired entries, then evicts any above the limit. Returns the number evicted.
-async fn trim(store: &Store, before_ms: u64, entries_max: u64) -> Result<u64> {
+async fn delete_expired_and_evict(store: &Store, before_ms: u64, max_entries: u64) -> Result<u64> {
     while store.audit_log().delete_expired(before_ms).await? > 0 {
-        sleep(PAUSE).await;
+        sleep(BATCH_PAUSE).await;
     }
-    let mut lost = 0;
+    let mut evicted = 0;
     loop {
-        let deleted = store.audit_log().evict(entries_max).await?;
+        let deleted = store.audit_log().evict(max_entries).await?;
         if deleted == 0 {
-            return Ok(lost);
+            return Ok(evicted);
         }
-        audit_lost(AuditLost::Crowded, deleted);
-        lost += deleted;
-        sleep(PAUSE).await;
+        count_dropped_entries(AuditDropReason::Evicted, deleted);
+        evicted += deleted;
+        sleep(BATCH_PAUSE).await;
     }
 }

@@ -12,40 +12,40 @@ use super::{Database, sql};
 use crate::{AgentRecord, GroupRecord, Result};
 
 #[derive(Debug, Default)]
-pub(crate) struct Lists {
-    pub(crate) groups: Kept<GroupRecord>,
-    pub(crate) agents: Kept<AgentRecord>,
+pub(crate) struct ListCaches {
+    pub(crate) groups: ListCache<GroupRecord>,
+    pub(crate) agents: ListCache<AgentRecord>,
 }
 
 /// A cached list and the version at which it was read.
 #[derive(Debug)]
-pub(crate) struct Kept<T>(Mutex<Option<(u64, Arc<[T]>)>>);
+pub(crate) struct ListCache<T>(Mutex<Option<(u64, Arc<[T]>)>>);
 
-impl<T> Kept<T> {
-    pub(crate) async fn or_read(
+impl<T> ListCache<T> {
+    pub(crate) async fn get_or_load(
         &self,
-        on: &Database,
-        read: impl Future<Output = Result<Vec<T>>>,
+        db: &Database,
+        load: impl Future<Output = Result<Vec<T>>>,
     ) -> Result<Arc<[T]>> {
-        if !on.is_sqlite() {
-            return read.await.map(Arc::from);
+        if !db.is_sqlite() {
+            return load.await.map(Arc::from);
         }
         // Read the version first. A concurrent change then only causes another read next time.
-        let edition = sql("check whether a list has changed", "SELECT number FROM list_version")
-            .one(on, |row| row.number("number"))
+        let version = sql("check whether a list has changed", "SELECT number FROM list_version")
+            .fetch_optional(db, |row| row.number("number"))
             .await?;
-        let kept = self.0.lock().clone();
-        if let Some((_, list)) = kept.filter(|(of, _)| Some(*of) == edition) {
+        let cached = self.0.lock().clone();
+        if let Some((_, list)) = cached.filter(|(cached_version, _)| Some(*cached_version) == version) {
             return Ok(list);
         }
-        let list: Arc<[T]> = read.await?.into();
-        let kept = edition.map(|edition| (edition, list.clone()));
-        *self.0.lock() = kept;
+        let list: Arc<[T]> = load.await?.into();
+        let cached = version.map(|version| (version, list.clone()));
+        *self.0.lock() = cached;
         Ok(list)
     }
 }
 
-impl<T> Default for Kept<T> {
+impl<T> Default for ListCache<T> {
     fn default() -> Self {
         Self(Mutex::new(None))
     }

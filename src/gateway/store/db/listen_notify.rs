@@ -19,97 +19,97 @@ use crate::PostgresUrl;
 
 /// The PostgreSQL notification channel.
 pub(super) const CHANNEL: &str = "warren_news";
-const AGAIN_AFTER: Duration = Duration::from_secs(1);
+const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 
 /// Timeouts for the listening connection.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Patience {
+pub(crate) struct ListenerTimeouts {
     /// Deadline for connecting and executing `LISTEN`.
-    listen_within: Duration,
+    connect_timeout: Duration,
     /// The connection is pinged after this long without a notification.
-    prove_every: Duration,
+    ping_interval: Duration,
     /// Deadline for the reply to a ping.
-    prove_within: Duration,
+    ping_timeout: Duration,
 }
 
-impl Default for Patience {
+impl Default for ListenerTimeouts {
     fn default() -> Self {
         Self {
-            listen_within: Duration::from_secs(10),
-            prove_every: Duration::from_secs(20),
-            prove_within: Duration::from_secs(5),
+            connect_timeout: Duration::from_secs(10),
+            ping_interval: Duration::from_secs(20),
+            ping_timeout: Duration::from_secs(5),
         }
     }
 }
 
 #[derive(Debug, Clone)]
-pub(crate) struct Bell {
-    rings: watch::Sender<u64>,
+pub(crate) struct ChangeListener {
+    notifications: watch::Sender<u64>,
     task: Arc<Mutex<Option<AbortOnDropHandle<()>>>>,
 }
 
-impl Default for Bell {
+impl Default for ChangeListener {
     fn default() -> Self {
-        Self { rings: watch::Sender::new(0), task: Arc::default() }
+        Self { notifications: watch::Sender::new(0), task: Arc::default() }
     }
 }
 
-impl Bell {
+impl ChangeListener {
     /// Starts listening on a dedicated connection, and reconnects whenever it fails.
-    pub(crate) fn hang(&self, url: PostgresUrl, patience: Patience) {
-        let rings = self.rings.clone();
+    pub(crate) fn start(&self, url: PostgresUrl, timeouts: ListenerTimeouts) {
+        let notifications = self.notifications.clone();
         let task = tokio::spawn(async move {
             loop {
-                let Err(error) = listen(&url, patience, &rings).await;
+                let Err(error) = listen(&url, timeouts, &notifications).await;
                 debug!(
                     error = &error as &dyn std::error::Error,
                     "lost the database connection used to watch for changes, reconnecting"
                 );
-                sleep(AGAIN_AFTER).await;
+                sleep(RECONNECT_DELAY).await;
             }
         });
-        self.put(Some(AbortOnDropHandle::new(task)));
+        self.replace_task(Some(AbortOnDropHandle::new(task)));
     }
 
-    pub(crate) fn silence(&self) {
-        self.put(None);
+    pub(crate) fn stop(&self) {
+        self.replace_task(None);
     }
 
-    pub(crate) fn rings(&self) -> watch::Receiver<u64> {
-        self.rings.subscribe()
+    pub(crate) fn subscribe(&self) -> watch::Receiver<u64> {
+        self.notifications.subscribe()
     }
 
-    fn put(&self, task: Option<AbortOnDropHandle<()>>) {
+    fn replace_task(&self, task: Option<AbortOnDropHandle<()>>) {
         *self.task.lock() = task;
     }
 }
 
 async fn listen(
     url: &PostgresUrl,
-    patience: Patience,
-    rings: &watch::Sender<u64>,
+    timeouts: ListenerTimeouts,
+    notifications: &watch::Sender<u64>,
 ) -> sqlx::Result<Infallible> {
-    let silent = |_| sqlx::Error::PoolTimedOut;
+    let timed_out = |_| sqlx::Error::PoolTimedOut;
     // A shared pool would hold on to a dropped listener's connection until the server responds, possibly
     // forever.
-    let pool = postgres::lone_connection(url)?;
-    let begin = async {
+    let pool = postgres::single_connection_pool(url)?;
+    let connect = async {
         let mut listener = PgListener::connect_with(&pool).await?;
         listener.listen(CHANNEL).await?;
         Ok::<_, sqlx::Error>(listener)
     };
-    let mut listener = timeout(patience.listen_within, begin).await.map_err(silent)??;
+    let mut listener = timeout(timeouts.connect_timeout, connect).await.map_err(timed_out)??;
     listener.eager_reconnect(false);
     // Notifications may have been missed while there was no connection.
-    rings.send_modify(|rings| *rings += 1);
+    notifications.send_modify(|notifications| *notifications += 1);
     loop {
-        match timeout(patience.prove_every, listener.try_recv()).await {
-            Ok(Ok(Some(_))) => rings.send_modify(|rings| *rings += 1),
+        match timeout(timeouts.ping_interval, listener.try_recv()).await {
+            Ok(Ok(Some(_))) => notifications.send_modify(|notifications| *notifications += 1),
             Ok(Ok(None)) => return Err(io::Error::from(io::ErrorKind::ConnectionAborted).into()),
             Ok(Err(error)) => return Err(error),
             Err(_) => {
-                let proof = sqlx::query("SELECT 1").execute(&mut listener);
-                timeout(patience.prove_within, proof).await.map_err(silent)??;
+                let ping = sqlx::query("SELECT 1").execute(&mut listener);
+                timeout(timeouts.ping_timeout, ping).await.map_err(timed_out)??;
             }
         }
     }
@@ -126,7 +126,7 @@ mod tests {
     use crate::StoreLocation;
 
     /// Starts a TCP relay. Once `frozen` is set, its first connection stops transferring data.
-    async fn relay(to: u16, frozen: watch::Receiver<bool>) -> (u16, Arc<AtomicUsize>) {
+    async fn start_freezable_relay(to: u16, frozen: watch::Receiver<bool>) -> (u16, Arc<AtomicUsize>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (port, count) = (listener.local_addr().unwrap().port(), Arc::new(AtomicUsize::new(0)));
         let counts = count.clone();
@@ -150,27 +150,28 @@ mod tests {
 
     #[tokio::test]
     #[ignore = "needs PostgreSQL"]
-    async fn a_connection_that_has_fallen_silent_is_given_up_for_a_fresh_one() {
+    async fn unresponsive_connection_is_replaced() {
         let server = Postgres::start(&["listen_addresses=127.0.0.1"]);
-        server.database("bell");
+        server.create_database("bell");
         let (freeze, frozen) = watch::channel(false);
-        let (port, connections) = relay(server.port(), frozen).await;
+        let (port, connections) = start_freezable_relay(server.port(), frozen).await;
         let location = format!("postgres://warren@127.0.0.1:{port}/bell?sslmode=disable");
         let StoreLocation::Postgres(url) = location.parse().unwrap() else { panic!("not PostgreSQL") };
-        let moment = Duration::from_millis(200);
-        let patience = Patience { prove_every: moment, prove_within: moment, ..Patience::default() };
-        let bell = Bell::default();
-        let mut rings = bell.rings();
-        bell.hang(url, patience);
-        let rung = async |rings: &mut watch::Receiver<u64>| {
-            timeout(Duration::from_secs(10), rings.changed())
+        let short = Duration::from_millis(200);
+        let timeouts =
+            ListenerTimeouts { ping_interval: short, ping_timeout: short, ..ListenerTimeouts::default() };
+        let change_listener = ChangeListener::default();
+        let mut notifications = change_listener.subscribe();
+        change_listener.start(url, timeouts);
+        let notified = async |notifications: &mut watch::Receiver<u64>| {
+            timeout(Duration::from_secs(10), notifications.changed())
                 .await
                 .expect("no notification arrived")
                 .unwrap();
         };
-        rung(&mut rings).await;
+        notified(&mut notifications).await;
         freeze.send_replace(true);
-        rung(&mut rings).await;
+        notified(&mut notifications).await;
         assert_eq!(connections.load(Relaxed), 2);
     }
 }

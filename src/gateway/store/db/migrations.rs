@@ -12,7 +12,7 @@ use crate::Result;
 
 /// The name and content of a file in `migrations/DATABASE`. A released migration must never change, because a
 /// database with a different checksum for it is rejected.
-type Step = (&'static str, &'static str);
+type MigrationFile = (&'static str, &'static str);
 
 macro_rules! steps {
     ($database:literal: $($file:literal)+) => {
@@ -20,33 +20,33 @@ macro_rules! steps {
     };
 }
 
-const SQLITE: [Step; 1] = steps!("sqlite": "0001_initial.sql");
-const POSTGRES: [Step; 1] = steps!("postgres": "0001_initial.sql");
+const SQLITE: [MigrationFile; 1] = steps!("sqlite": "0001_initial.sql");
+const POSTGRES: [MigrationFile; 1] = steps!("postgres": "0001_initial.sql");
 
-static OF_SQLITE: LazyLock<Migrator> = LazyLock::new(|| migrator(&SQLITE));
-static OF_POSTGRES: LazyLock<Migrator> = LazyLock::new(|| migrator(&POSTGRES));
+static SQLITE_MIGRATOR: LazyLock<Migrator> = LazyLock::new(|| build_migrator(&SQLITE));
+static POSTGRES_MIGRATOR: LazyLock<Migrator> = LazyLock::new(|| build_migrator(&POSTGRES));
 
 impl Database {
     /// Applies the migrations that the database lacks.
     pub(crate) async fn migrate(&self) -> Result<(), MigrateError> {
         match self {
-            Self::Sqlite(pool, _) => OF_SQLITE.run(pool).await,
-            Self::Postgres(pool) => OF_POSTGRES.run(pool).await,
+            Self::Sqlite(pool, _) => SQLITE_MIGRATOR.run(pool).await,
+            Self::Postgres(pool) => POSTGRES_MIGRATOR.run(pool).await,
         }
     }
 
     /// Whether the last applied migration is the last one in this binary.
     pub(crate) async fn has_current_schema(&self) -> Result<bool> {
         let applied = sql("read the schema version", "SELECT max(version) AS version FROM _sqlx_migrations")
-            .one(self, |row| row.number_optional::<i64>("version"))
+            .fetch_optional(self, |row| row.number_optional::<i64>("version"))
             .await?;
-        let migrator = if self.is_sqlite() { &OF_SQLITE } else { &OF_POSTGRES };
+        let migrator = if self.is_sqlite() { &SQLITE_MIGRATOR } else { &POSTGRES_MIGRATOR };
         Ok(applied.flatten() == migrator.iter().map(|migration| migration.version).max())
     }
 }
 
-fn migrator(steps: &[Step]) -> Migrator {
-    let step = |(file, text): &Step| {
+fn build_migrator(steps: &[MigrationFile]) -> Migrator {
+    let step = |(file, text): &MigrationFile| {
         let (number, description) = file.trim_end_matches(".sql").split_once('_').unwrap_or(("", file));
         let version = number.parse().unwrap_or(i64::MAX);
         Migration::new(version, description.into(), MigrationType::Simple, text.into_sql_str(), false)
@@ -62,15 +62,16 @@ mod tests {
 
     /// The embedded migrations must have the versions and checksums that sqlx computes from the files.
     #[tokio::test]
-    async fn each_file_is_a_step_under_its_own_number() {
-        for (folder, ours) in [("sqlite", &OF_SQLITE), ("postgres", &OF_POSTGRES)] {
-            let files = Path::new(env!("CARGO_MANIFEST_DIR")).join("migrations").join(folder);
-            let read = Migrator::new(files).await.unwrap();
-            let told = |migrator: &Migrator| {
-                let told = |step: &Migration| (step.version, step.description.clone(), step.checksum.clone());
-                migrator.iter().map(told).collect::<Vec<_>>()
+    async fn embedded_migrations_match_files() {
+        for (dir, embedded) in [("sqlite", &SQLITE_MIGRATOR), ("postgres", &POSTGRES_MIGRATOR)] {
+            let files = Path::new(env!("CARGO_MANIFEST_DIR")).join("migrations").join(dir);
+            let from_files = Migrator::new(files).await.unwrap();
+            let describe = |migrator: &Migrator| {
+                let describe =
+                    |step: &Migration| (step.version, step.description.clone(), step.checksum.clone());
+                migrator.iter().map(describe).collect::<Vec<_>>()
             };
-            assert_eq!(told(ours), told(&read), "{folder}");
+            assert_eq!(describe(embedded), describe(&from_files), "{dir}");
         }
     }
 }

@@ -9,37 +9,37 @@ use sqlx::{
 use tokio::time::timeout;
 use tracing::warn;
 
-use super::{LEND_WITHIN, STATEMENT_MAX};
-use crate::location::{PostgresUrl, Secret};
+use super::{ACQUIRE_TIMEOUT, STATEMENT_TIMEOUT};
+use crate::location::{PostgresUrl, ResolvedPassword};
 
 /// Few statements run concurrently, and connections are expensive for the server.
-const CONNECTIONS_MAX: u32 = 8;
+const MAX_CONNECTIONS: u32 = 8;
 /// Timeout for the first connection, including DNS and TLS.
-const CONNECT_WITHIN: Duration = Duration::from_secs(10);
-const IDLE_MAX: Duration = Duration::from_secs(300);
-const LIFE_MAX: Duration = Duration::from_secs(1_800);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
+const MAX_CONNECTION_LIFETIME: Duration = Duration::from_secs(1_800);
 
 pub(crate) async fn open(url: &PostgresUrl) -> sqlx::Result<PgPool> {
-    let options = options(url)?;
+    let options = connect_options(url)?;
     if matches!(options.get_ssl_mode(), PgSslMode::Require | PgSslMode::Prefer) && url.is_remote() {
         warn!(store = %url, "the PostgreSQL server's certificate is not being verified; set sslmode=verify-full");
     }
     // Connect once without the pool, which would report any error as a timeout.
-    let first = timeout(CONNECT_WITHIN, PgConnection::connect_with(&options)).await;
-    let silent = |_| {
-        let told = format!("connection timed out after {}s", CONNECT_WITHIN.as_secs());
-        sqlx::Error::Io(io::Error::new(io::ErrorKind::TimedOut, told))
+    let first = timeout(CONNECT_TIMEOUT, PgConnection::connect_with(&options)).await;
+    let timed_out = |_| {
+        let message = format!("connection timed out after {}s", CONNECT_TIMEOUT.as_secs());
+        sqlx::Error::Io(io::Error::new(io::ErrorKind::TimedOut, message))
     };
-    first.map_err(silent)??.close().await?;
+    first.map_err(timed_out)??.close().await?;
     let pool = PgPoolOptions::new()
-        .max_connections(CONNECTIONS_MAX)
-        .acquire_timeout(LEND_WITHIN)
-        .idle_timeout(IDLE_MAX)
-        .max_lifetime(LIFE_MAX)
+        .max_connections(MAX_CONNECTIONS)
+        .acquire_timeout(ACQUIRE_TIMEOUT)
+        .idle_timeout(IDLE_TIMEOUT)
+        .max_lifetime(MAX_CONNECTION_LIFETIME)
         // A gateway that hangs in a transaction must not hold the write lock forever.
         .after_connect(|connection, _| {
             Box::pin(async move {
-                let limit = STATEMENT_MAX.as_millis();
+                let limit = STATEMENT_TIMEOUT.as_millis();
                 let limits = format!(
                     "SET statement_timeout = {limit}; SET lock_timeout = {limit}; \
                      SET idle_in_transaction_session_timeout = {}",
@@ -52,30 +52,31 @@ pub(crate) async fn open(url: &PostgresUrl) -> sqlx::Result<PgPool> {
 }
 
 /// Creates a pool with one connection that never expires, for `LISTEN`.
-pub(crate) fn lone_connection(url: &PostgresUrl) -> sqlx::Result<PgPool> {
-    let pool = PgPoolOptions::new().max_connections(1).acquire_timeout(LEND_WITHIN);
-    Ok(pool.idle_timeout(None).max_lifetime(None).connect_lazy_with(options(url)?))
+pub(crate) fn single_connection_pool(url: &PostgresUrl) -> sqlx::Result<PgPool> {
+    let pool = PgPoolOptions::new().max_connections(1).acquire_timeout(ACQUIRE_TIMEOUT);
+    Ok(pool.idle_timeout(None).max_lifetime(None).connect_lazy_with(connect_options(url)?))
 }
 
-fn options(url: &PostgresUrl) -> sqlx::Result<PgConnectOptions> {
-    let wrong = |why: String| sqlx::Error::Configuration(why.into());
-    let secret =
-        url.secret().map_err(|error| wrong(format!("failed to read the store password: {error}")))?;
+fn connect_options(url: &PostgresUrl) -> sqlx::Result<PgConnectOptions> {
+    let wrong = |message: String| sqlx::Error::Configuration(message.into());
+    let secret = url
+        .resolve_password()
+        .map_err(|error| wrong(format!("failed to read the store password: {error}")))?;
     let text = match &secret {
-        Secret::Encoded(password) => url.with_login(password),
-        Secret::Text(_) | Secret::None => url.shown().to_owned(),
+        ResolvedPassword::Encoded(password) => url.to_url_with_password(password),
+        ResolvedPassword::Text(_) | ResolvedPassword::None => url.redacted().to_owned(),
     };
     // The parser's error may quote the password.
     let parsed = PgConnectOptions::from_str(&text);
     let parsed = parsed.map_err(|_| wrong("invalid PostgreSQL URL".to_owned()))?;
     let mut options = match secret {
-        Secret::Text(password) => parsed.password(&password),
-        Secret::Encoded(_) | Secret::None => parsed,
+        ResolvedPassword::Text(password) => parsed.password(&password),
+        ResolvedPassword::Encoded(_) | ResolvedPassword::None => parsed,
     };
     if options.get_application_name().is_none() {
         options = options.application_name("warren-gateway");
     }
-    if url.needs_tls() {
+    if url.defaults_to_verified_tls() {
         options = options.ssl_mode(PgSslMode::VerifyFull);
     }
     Ok(options)

@@ -4,15 +4,15 @@ use std::{fmt, str::FromStr};
 
 use sqlx::{Decode, Postgres, Row as _, Sqlite, Type, postgres::PgRow, sqlite::SqliteRow};
 
-use super::failed;
+use super::classify_error;
 use crate::{Result, StoreError};
 
-pub(crate) enum Row {
+pub(crate) enum DbRow {
     Sqlite(SqliteRow),
     Postgres(PgRow),
 }
 
-impl Row {
+impl DbRow {
     pub(crate) fn text(&self, column: &'static str) -> Result<String> {
         self.get(column)
     }
@@ -52,40 +52,44 @@ impl Row {
             Self::Sqlite(row) => row.try_get(column),
             Self::Postgres(row) => row.try_get(column),
         }
-        .map_err(|error| failed("read a row", error))
+        .map_err(|error| classify_error("read a row", error))
     }
 }
 
-impl From<SqliteRow> for Row {
+impl From<SqliteRow> for DbRow {
     fn from(row: SqliteRow) -> Self {
         Self::Sqlite(row)
     }
 }
 
-impl From<PgRow> for Row {
+impl From<PgRow> for DbRow {
     fn from(row: PgRow) -> Self {
         Self::Postgres(row)
     }
 }
 
-impl fmt::Debug for Row {
+impl fmt::Debug for DbRow {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Row(…)")
     }
 }
 
 /// Converts a unique constraint violation to [`StoreError::AlreadyExists`], and passes other errors through.
-pub(crate) fn taken(error: StoreError, what: &'static str, name: impl fmt::Display) -> StoreError {
+pub(crate) fn map_unique_violation(
+    error: StoreError,
+    what: &'static str,
+    name: impl fmt::Display,
+) -> StoreError {
     match &error {
-        StoreError::Database { source: sqlx::Error::Database(refused), .. }
-            if refused.is_unique_violation() =>
+        StoreError::Database { source: sqlx::Error::Database(db_error), .. }
+            if db_error.is_unique_violation() =>
         {
-            StoreError::Taken { what, name: name.to_string() }
+            StoreError::AlreadyExists { what, name: name.to_string() }
         }
         _ => error,
     }
 }
 
-pub(crate) fn unknown(what: &'static str, name: impl fmt::Display) -> StoreError {
-    StoreError::Unknown { what, name: name.to_string() }
+pub(crate) fn not_found(what: &'static str, name: impl fmt::Display) -> StoreError {
+    StoreError::NotFound { what, name: name.to_string() }
 }

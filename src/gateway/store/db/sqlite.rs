@@ -8,11 +8,11 @@ use sqlx::{
 };
 use warren_identity::keyfile;
 
-use super::LEND_WITHIN;
+use super::ACQUIRE_TIMEOUT;
 
 /// SQLite has only one writer at a time. The other connections serve readers meanwhile.
-const CONNECTIONS_MAX: u32 = 4;
-const BUSY_MAX: Duration = Duration::from_secs(5);
+const MAX_CONNECTIONS: u32 = 4;
+const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Opens or creates the file with mode 0600. A commit is durable only after
 /// [`Wal::sync`](super::wal::Wal::sync) returns.
@@ -24,7 +24,7 @@ pub(crate) async fn open(path: &Path) -> sqlx::Result<SqlitePool> {
         .journal_mode(SqliteJournalMode::Wal)
         .synchronous(SqliteSynchronous::Normal)
         .foreign_keys(true)
-        .busy_timeout(BUSY_MAX);
-    let pool = SqlitePoolOptions::new().max_connections(CONNECTIONS_MAX).acquire_timeout(LEND_WITHIN * 2);
+        .busy_timeout(BUSY_TIMEOUT);
+    let pool = SqlitePoolOptions::new().max_connections(MAX_CONNECTIONS).acquire_timeout(ACQUIRE_TIMEOUT * 2);
     pool.connect_with(options).await
 }

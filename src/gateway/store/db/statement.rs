@@ -4,20 +4,20 @@ use std::borrow::Cow;
 
 use sqlx::{AssertSqlSafe, Database as Kind, Encode, Type, query::Query};
 
-use super::{Database, Row, Work};
+use super::{Database, DbRow, Transaction};
 use crate::Result;
 
 /// SQL text with its parameters. The text refers to them as `$1`, `$2` and so on, any number of times.
 #[derive(Debug)]
 pub(crate) struct Statement {
-    act: &'static str,
+    operation: &'static str,
     text: Cow<'static, str>,
-    values: Vec<Value>,
+    values: Vec<SqlValue>,
 }
 
 /// A parameter value. NULL is typed, as PostgreSQL requires.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Value {
+pub(crate) enum SqlValue {
     Text(Option<String>),
     Number(Option<i64>),
     Bytes(Vec<u8>),
@@ -25,75 +25,75 @@ pub(crate) enum Value {
 
 /// Where a statement runs: on its own, or in a transaction.
 #[derive(Debug)]
-pub(crate) enum On<'a> {
+pub(crate) enum SqlExecutor<'a> {
     Database(&'a Database),
-    Work(&'a mut Work),
+    Transaction(&'a mut Transaction),
 }
 
 /// Creates a statement. `operation` describes it in error messages. External input must be bound as
 /// parameters and never be part of `text`.
-pub(crate) fn sql(act: &'static str, text: impl Into<Cow<'static, str>>) -> Statement {
-    Statement { act, text: text.into(), values: Vec::new() }
+pub(crate) fn sql(operation: &'static str, text: impl Into<Cow<'static, str>>) -> Statement {
+    Statement { operation, text: text.into(), values: Vec::new() }
 }
 
 impl Statement {
-    pub(crate) fn bind(mut self, value: impl Into<Value>) -> Self {
+    pub(crate) fn bind(mut self, value: impl Into<SqlValue>) -> Self {
         self.values.push(value.into());
         self
     }
 
     /// Returns the number of affected rows.
-    pub(crate) async fn execute(self, on: impl Into<On<'_>>) -> Result<u64> {
-        match on.into() {
-            On::Database(database) => {
-                let count = database.lend(self.act).await?.execute(&self).await?;
-                database.settle(self.act).await?;
+    pub(crate) async fn execute(self, executor: impl Into<SqlExecutor<'_>>) -> Result<u64> {
+        match executor.into() {
+            SqlExecutor::Database(database) => {
+                let count = database.acquire(self.operation).await?.execute(&self).await?;
+                database.sync_to_disk(self.operation).await?;
                 Ok(count)
             }
-            On::Work(work) => work.lent().execute(&self).await,
+            SqlExecutor::Transaction(tx) => tx.connection_guard().execute(&self).await,
         }
     }
 
-    pub(crate) async fn rows(self, on: impl Into<On<'_>>) -> Result<Vec<Row>> {
-        match on.into() {
-            On::Database(database) => {
-                let rows = database.lend(self.act).await?.rows(&self).await?;
+    pub(crate) async fn fetch_rows(self, executor: impl Into<SqlExecutor<'_>>) -> Result<Vec<DbRow>> {
+        match executor.into() {
+            SqlExecutor::Database(database) => {
+                let rows = database.acquire(self.operation).await?.fetch_rows(&self).await?;
                 // Writes can return rows too, and need a sync.
                 if !self.text.trim_start().starts_with("SELECT") {
-                    database.settle(self.act).await?;
+                    database.sync_to_disk(self.operation).await?;
                 }
                 Ok(rows)
             }
-            On::Work(work) => work.lent().rows(&self).await,
+            SqlExecutor::Transaction(tx) => tx.connection_guard().fetch_rows(&self).await,
         }
     }
 
     /// Runs a statement that returns at most one row.
-    pub(crate) async fn row(self, on: impl Into<On<'_>>) -> Result<Option<Row>> {
-        Ok(self.rows(on).await?.pop())
+    pub(crate) async fn fetch_row(self, executor: impl Into<SqlExecutor<'_>>) -> Result<Option<DbRow>> {
+        Ok(self.fetch_rows(executor).await?.pop())
     }
 
-    pub(crate) async fn all<T>(
+    pub(crate) async fn fetch_all<T>(
         self,
-        on: impl Into<On<'_>>,
-        read: impl Fn(&Row) -> Result<T>,
+        executor: impl Into<SqlExecutor<'_>>,
+        read: impl Fn(&DbRow) -> Result<T>,
     ) -> Result<Vec<T>> {
-        self.rows(on).await?.iter().map(read).collect()
+        self.fetch_rows(executor).await?.iter().map(read).collect()
     }
 
-    pub(crate) async fn one<T>(
+    pub(crate) async fn fetch_optional<T>(
         self,
-        on: impl Into<On<'_>>,
-        read: impl Fn(&Row) -> Result<T>,
+        executor: impl Into<SqlExecutor<'_>>,
+        read: impl Fn(&DbRow) -> Result<T>,
     ) -> Result<Option<T>> {
-        self.row(on).await?.as_ref().map(read).transpose()
+        self.fetch_row(executor).await?.as_ref().map(read).transpose()
     }
 
-    pub(crate) const fn act(&self) -> &'static str {
-        self.act
+    pub(crate) const fn operation(&self) -> &'static str {
+        self.operation
     }
 
-    pub(crate) fn query<K: Kind>(&self) -> Query<'static, K, K::Arguments>
+    pub(crate) fn to_sqlx_query<K: Kind>(&self) -> Query<'static, K, K::Arguments>
     where
         Option<String>: for<'q> Encode<'q, K> + Type<K>,
         Option<i64>: for<'q> Encode<'q, K> + Type<K>,
@@ -101,81 +101,81 @@ impl Statement {
     {
         let query = sqlx::query(AssertSqlSafe(self.text.clone()));
         self.values.iter().cloned().fold(query, |query, value| match value {
-            Value::Text(text) => query.bind(text),
-            Value::Number(number) => query.bind(number),
-            Value::Bytes(bytes) => query.bind(bytes),
+            SqlValue::Text(text) => query.bind(text),
+            SqlValue::Number(number) => query.bind(number),
+            SqlValue::Bytes(bytes) => query.bind(bytes),
         })
     }
 }
 
-impl<'a> From<&'a Database> for On<'a> {
+impl<'a> From<&'a Database> for SqlExecutor<'a> {
     fn from(database: &'a Database) -> Self {
         Self::Database(database)
     }
 }
 
-impl<'a> From<&'a mut Work> for On<'a> {
-    fn from(work: &'a mut Work) -> Self {
-        Self::Work(work)
+impl<'a> From<&'a mut Transaction> for SqlExecutor<'a> {
+    fn from(tx: &'a mut Transaction) -> Self {
+        Self::Transaction(tx)
     }
 }
 
-impl From<String> for Value {
+impl From<String> for SqlValue {
     fn from(text: String) -> Self {
         Self::Text(Some(text))
     }
 }
 
-impl From<&str> for Value {
+impl From<&str> for SqlValue {
     fn from(text: &str) -> Self {
         Self::Text(Some(text.to_owned()))
     }
 }
 
-impl From<Option<String>> for Value {
+impl From<Option<String>> for SqlValue {
     fn from(text: Option<String>) -> Self {
         Self::Text(text)
     }
 }
 
 /// Saturates at `i64::MAX`, which stored numbers never approach.
-impl From<u64> for Value {
+impl From<u64> for SqlValue {
     fn from(number: u64) -> Self {
         Self::Number(Some(i64::try_from(number).unwrap_or(i64::MAX)))
     }
 }
 
-impl From<u32> for Value {
+impl From<u32> for SqlValue {
     fn from(number: u32) -> Self {
         Self::Number(Some(number.into()))
     }
 }
 
-impl From<Option<u32>> for Value {
+impl From<Option<u32>> for SqlValue {
     fn from(number: Option<u32>) -> Self {
         Self::Number(number.map(i64::from))
     }
 }
 
-impl From<Vec<u8>> for Value {
+impl From<Vec<u8>> for SqlValue {
     fn from(bytes: Vec<u8>) -> Self {
         Self::Bytes(bytes)
     }
 }
 
-impl From<Option<u64>> for Value {
+impl From<Option<u64>> for SqlValue {
     fn from(number: Option<u64>) -> Self {
         Self::Number(number.map(|number| i64::try_from(number).unwrap_or(i64::MAX)))
     }
 }
 
-impl From<&[u8]> for Value {
+impl From<&[u8]> for SqlValue {
     fn from(bytes: &[u8]) -> Self {
         Self::Bytes(bytes.to_vec())
     }
 }
 
-impl From<&[u8; 32]> for Value {
+impl From<&[u8; 32]> for SqlValue {
     fn from(hash: &[u8; 32]) -> Self {
         Self::Bytes(hash.to_vec())
     }

@@ -21,51 +21,52 @@ use tokio::{sync::Mutex, task::spawn_blocking};
 
 /// A handle to a database's write-ahead log. Cheap to clone.
 #[derive(Debug, Clone)]
-pub(crate) struct Wal(Arc<Shared>);
+pub(crate) struct Wal(Arc<WalInner>);
 
 #[derive(Debug)]
-struct Shared {
-    log: PathBuf,
+struct WalInner {
+    path: PathBuf,
     /// Number of changes committed so far.
     written: AtomicU64,
     /// Locked during a sync.
-    synced: Mutex<Synced>,
+    synced: Mutex<SyncProgress>,
 }
 
 #[derive(Debug, Default)]
-struct Synced {
+struct SyncProgress {
     /// Number of changes that are on disk.
     changes: u64,
     /// The inode of the log whose directory entry is on disk. SQLite creates a new log after all connections
     /// have closed.
-    log: Option<u64>,
+    log_inode: Option<u64>,
 }
 
 impl Wal {
     /// Returns the log of the database at this path.
-    pub(crate) fn of(database: &Path) -> Self {
+    pub(crate) fn for_database(database: &Path) -> Self {
         let mut log = database.as_os_str().to_owned();
         log.push("-wal");
-        Self(Arc::new(Shared { log: log.into(), written: AtomicU64::new(0), synced: Mutex::default() }))
+        Self(Arc::new(WalInner { path: log.into(), written: AtomicU64::new(0), synced: Mutex::default() }))
     }
 
     /// Waits until everything that was committed before the call is on disk.
     pub(crate) async fn sync(&self) -> io::Result<()> {
-        let mine = self.0.written.fetch_add(1, SeqCst) + 1;
+        let sequence = self.0.written.fetch_add(1, SeqCst) + 1;
         let mut synced = self.0.synced.lock().await;
-        if synced.changes >= mine {
+        if synced.changes >= sequence {
             return Ok(());
         }
-        let all = self.0.written.load(SeqCst);
-        let (log, known) = (self.0.log.clone(), synced.log);
-        let log = spawn_blocking(move || sync(&log, known)).await.map_err(io::Error::other)??;
-        *synced = Synced { changes: all, log };
+        let committed = self.0.written.load(SeqCst);
+        let (log, known_inode) = (self.0.path.clone(), synced.log_inode);
+        let log_inode =
+            spawn_blocking(move || sync_log_file(&log, known_inode)).await.map_err(io::Error::other)??;
+        *synced = SyncProgress { changes: committed, log_inode };
         Ok(())
     }
 }
 
 /// Syncs the log, and its directory if the file is new. Returns the file's inode.
-fn sync(log: &Path, known: Option<u64>) -> io::Result<Option<u64>> {
+fn sync_log_file(log: &Path, known_inode: Option<u64>) -> io::Result<Option<u64>> {
     let file = match File::options().write(true).open(log) {
         Ok(file) => file,
         // SQLite has checkpointed the whole log into the database and synced that.
@@ -73,34 +74,34 @@ fn sync(log: &Path, known: Option<u64>) -> io::Result<Option<u64>> {
         Err(error) => return Err(error),
     };
     file.sync_data()?;
-    let identity = identity(&file)?;
-    if identity != known {
-        sync_name(log)?;
+    let inode = file_inode(&file)?;
+    if inode != known_inode {
+        sync_directory(log)?;
     }
-    Ok(identity)
+    Ok(inode)
 }
 
 #[cfg(unix)]
-fn identity(file: &File) -> io::Result<Option<u64>> {
+fn file_inode(file: &File) -> io::Result<Option<u64>> {
     Ok(Some(std::os::unix::fs::MetadataExt::ino(&file.metadata()?)))
 }
 
 /// Syncs the directory entry, so that the log can be found after a power failure.
 #[cfg(unix)]
-fn sync_name(log: &Path) -> io::Result<()> {
-    log.parent().map_or(Ok(()), |folder| File::open(folder)?.sync_all())
+fn sync_directory(log: &Path) -> io::Result<()> {
+    log.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())
 }
 
 /// Windows cannot sync a directory, so the file's identity is not needed.
 #[cfg(not(unix))]
 #[expect(clippy::unnecessary_wraps, reason = "as on Unix")]
-fn identity(_: &File) -> io::Result<Option<u64>> {
+fn file_inode(_: &File) -> io::Result<Option<u64>> {
     Ok(None)
 }
 
 #[cfg(not(unix))]
 #[expect(clippy::unnecessary_wraps, reason = "as on Unix")]
-fn sync_name(_: &Path) -> io::Result<()> {
+fn sync_directory(_: &Path) -> io::Result<()> {
     Ok(())
 }
 
@@ -109,12 +110,12 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn one_sync_serves_all_that_wait() {
-        let folder = tempfile::tempdir().unwrap();
-        let wal = Wal::of(&folder.path().join("t.db"));
+    async fn one_sync_covers_all_waiting_commits() {
+        let dir = tempfile::tempdir().unwrap();
+        let wal = Wal::for_database(&dir.path().join("t.db"));
         wal.sync().await.unwrap();
-        std::fs::write(folder.path().join("t.db-wal"), "log").unwrap();
-        let turn = wal.0.synced.lock().await;
+        std::fs::write(dir.path().join("t.db-wal"), "log").unwrap();
+        let guard = wal.0.synced.lock().await;
         let waiting: Vec<_> = (0..9)
             .map(|_| {
                 tokio::spawn({
@@ -126,7 +127,7 @@ mod tests {
         while wal.0.written.load(SeqCst) < 10 {
             tokio::task::yield_now().await;
         }
-        drop(turn);
+        drop(guard);
         for one in waiting {
             one.await.unwrap().unwrap();
         }

@@ -2,23 +2,24 @@
 
 use std::{fmt, path::PathBuf, str::FromStr};
 
-use super::LocationError;
+use super::StoreUrlError;
 
 /// The supported query parameters, which mean the same as in libpq.
-const PARAMETERS: [&str; 6] = ["host", "application_name", "sslmode", "sslrootcert", "sslcert", "sslkey"];
+const SUPPORTED_PARAMETERS: [&str; 6] =
+    ["host", "application_name", "sslmode", "sslrootcert", "sslcert", "sslkey"];
 
 /// A URL of the form `postgres://USER:PASSWORD@HOST:PORT/DATABASE?sslmode=…`. `Display` and `Debug` omit the
 /// password.
 #[derive(Clone, PartialEq, Eq)]
 pub struct PostgresUrl {
-    shown: String,
-    password: Option<Password>,
+    redacted: String,
+    password: Option<PasswordSource>,
     remote: bool,
-    says_sslmode: bool,
+    has_sslmode: bool,
 }
 
 #[derive(Clone, PartialEq, Eq)]
-enum Password {
+enum PasswordSource {
     /// From the URL, still percent-encoded.
     Encoded(String),
     Text(String),
@@ -26,7 +27,7 @@ enum Password {
 }
 
 /// The password for a connection, after any password file was read.
-pub(crate) enum Secret {
+pub(crate) enum ResolvedPassword {
     /// No password was given, so `PGPASSWORD` and `~/.pgpass` apply.
     None,
     Encoded(String),
@@ -36,49 +37,51 @@ pub(crate) enum Secret {
 impl PostgresUrl {
     /// Replaces the password.
     pub fn with_password(self, text: String) -> Self {
-        Self { password: Some(Password::Text(text)), ..self }
+        Self { password: Some(PasswordSource::Text(text)), ..self }
     }
 
     /// Replaces the password with the content of `file`, which is read when the store connects.
     pub fn with_password_file(self, file: PathBuf) -> Self {
-        Self { password: Some(Password::File(file)), ..self }
+        Self { password: Some(PasswordSource::File(file)), ..self }
     }
 
     pub fn password_file(&self) -> Option<&PathBuf> {
         match &self.password {
-            Some(Password::File(file)) => Some(file),
+            Some(PasswordSource::File(file)) => Some(file),
             _ => None,
         }
     }
 
     /// Whether the password comes from the URL itself.
     pub fn has_password(&self) -> bool {
-        matches!(self.password, Some(Password::Encoded(_)))
+        matches!(self.password, Some(PasswordSource::Encoded(_)))
     }
 
     /// Returns the password, reading it from its file if necessary.
-    pub(crate) fn secret(&self) -> std::io::Result<Secret> {
+    pub(crate) fn resolve_password(&self) -> std::io::Result<ResolvedPassword> {
         Ok(match &self.password {
-            None => Secret::None,
-            Some(Password::Encoded(text)) => Secret::Encoded(text.clone()),
-            Some(Password::Text(text)) => Secret::Text(text.clone()),
-            Some(Password::File(path)) => {
+            None => ResolvedPassword::None,
+            Some(PasswordSource::Encoded(text)) => ResolvedPassword::Encoded(text.clone()),
+            Some(PasswordSource::Text(text)) => ResolvedPassword::Text(text.clone()),
+            Some(PasswordSource::File(path)) => {
                 let text = std::fs::read_to_string(path)?;
-                Secret::Text(text.strip_suffix('\n').unwrap_or(&text).trim_end_matches('\r').to_owned())
+                ResolvedPassword::Text(
+                    text.strip_suffix('\n').unwrap_or(&text).trim_end_matches('\r').to_owned(),
+                )
             }
         })
     }
 
     /// Returns the URL without the password.
-    pub(crate) fn shown(&self) -> &str {
-        &self.shown
+    pub(crate) fn redacted(&self) -> &str {
+        &self.redacted
     }
 
     /// Returns the URL with `encoded_password` inserted.
-    pub(crate) fn with_login(&self, encoded_password: &str) -> String {
-        match self.shown.split_once('@') {
+    pub(crate) fn to_url_with_password(&self, encoded_password: &str) -> String {
+        match self.redacted.split_once('@') {
             Some((user, rest)) => format!("{user}:{encoded_password}@{rest}"),
-            None => self.shown.clone(),
+            None => self.redacted.clone(),
         }
     }
 
@@ -88,78 +91,80 @@ impl PostgresUrl {
     }
 
     /// Whether TLS must default to `verify-full`, because the host is remote and the URL has no `sslmode`.
-    pub(crate) fn needs_tls(&self) -> bool {
-        self.remote && !self.says_sslmode
+    pub(crate) fn defaults_to_verified_tls(&self) -> bool {
+        self.remote && !self.has_sslmode
     }
 }
 
 impl FromStr for PostgresUrl {
-    type Err = LocationError;
+    type Err = StoreUrlError;
 
     /// Errors never quote the input, which may contain a password.
-    fn from_str(text: &str) -> Result<Self, LocationError> {
-        let wrong = |why: &'static str| LocationError::Postgres(why);
+    fn from_str(text: &str) -> Result<Self, StoreUrlError> {
+        let invalid = |reason: &'static str| StoreUrlError::Postgres(reason);
         let rest = text.strip_prefix("postgres://").or_else(|| text.strip_prefix("postgresql://"));
-        let rest = rest.ok_or_else(|| wrong("the scheme must be postgres://"))?;
-        let (place, query) = rest.split_once('?').unwrap_or((rest, ""));
-        let (authority, database) = place.split_once('/').unwrap_or((place, ""));
-        let (login, host) = authority.rsplit_once('@').unwrap_or(("", authority));
-        let (user, password) = match login.split_once(':') {
+        let rest = rest.ok_or_else(|| invalid("the scheme must be postgres://"))?;
+        let (before_query, query) = rest.split_once('?').unwrap_or((rest, ""));
+        let (authority, database) = before_query.split_once('/').unwrap_or((before_query, ""));
+        let (userinfo, host) = authority.rsplit_once('@').unwrap_or(("", authority));
+        let (user, password) = match userinfo.split_once(':') {
             Some((user, password)) => (user, Some(password)),
-            None => (login, None),
+            None => (userinfo, None),
         };
         // Otherwise, part of a password that contains `/`, `?`, `#` or `@` would be displayed.
-        let odd = |part: &str| part.contains(['@', '/', '#']);
+        let has_reserved_char = |part: &str| part.contains(['@', '/', '#']);
         let parts = [user, password.unwrap_or_default(), host, database];
-        if parts.into_iter().any(odd) || query.contains(['@', '#']) {
-            return Err(wrong(
+        if parts.into_iter().any(has_reserved_char) || query.contains(['@', '#']) {
+            return Err(invalid(
                 "special characters in the user, password and database must be percent-encoded",
             ));
         }
         if database.is_empty() {
-            return Err(wrong("missing database name"));
+            return Err(invalid("missing database name"));
         }
-        let (mut says_sslmode, mut socket) = (false, false);
+        let (mut has_sslmode, mut socket) = (false, false);
         for parameter in query.split('&').filter(|parameter| !parameter.is_empty()) {
             let (key, value) = parameter.split_once('=').unwrap_or((parameter, ""));
-            if !PARAMETERS.contains(&key) {
-                return Err(wrong(
+            if !SUPPORTED_PARAMETERS.contains(&key) {
+                return Err(invalid(
                     "only the parameters host, application_name, sslmode, sslrootcert, sslcert and sslkey are supported",
                 ));
             }
-            says_sslmode |= key == "sslmode";
+            has_sslmode |= key == "sslmode";
             if key == "host" {
                 // A host name here would override the URL's host and evade the check for a remote database.
-                let folder = ["/", "%2F", "%2f"].iter().any(|root| value.starts_with(root));
-                if !folder {
-                    return Err(wrong("the host parameter must be a Unix socket directory, not a hostname"));
+                let is_directory = ["/", "%2F", "%2f"].iter().any(|root| value.starts_with(root));
+                if !is_directory {
+                    return Err(invalid(
+                        "the host parameter must be a Unix socket directory, not a hostname",
+                    ));
                 }
                 socket = true;
             }
         }
         if host.is_empty() && !socket {
-            return Err(wrong("missing host"));
+            return Err(invalid("missing host"));
         }
-        let at = if login.is_empty() { String::new() } else { format!("{user}@") };
-        let question = if query.is_empty() { String::new() } else { format!("?{query}") };
+        let user_prefix = if userinfo.is_empty() { String::new() } else { format!("{user}@") };
+        let query_suffix = if query.is_empty() { String::new() } else { format!("?{query}") };
         Ok(Self {
-            shown: format!("postgres://{at}{host}/{database}{question}"),
-            password: password.map(|password| Password::Encoded(password.to_owned())),
+            redacted: format!("postgres://{user_prefix}{host}/{database}{query_suffix}"),
+            password: password.map(|password| PasswordSource::Encoded(password.to_owned())),
             remote: !socket && !is_loopback(host),
-            says_sslmode,
+            has_sslmode,
         })
     }
 }
 
 impl fmt::Display for PostgresUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.shown)
+        f.write_str(&self.redacted)
     }
 }
 
 impl fmt::Debug for PostgresUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("PostgresUrl").field(&self.shown).finish()
+        f.debug_tuple("PostgresUrl").field(&self.redacted).finish()
     }
 }
 
@@ -175,23 +180,25 @@ fn is_loopback(host: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn parse(text: &str) -> Result<PostgresUrl, LocationError> {
+    fn parse(text: &str) -> Result<PostgresUrl, StoreUrlError> {
         text.parse()
     }
 
     #[test]
-    fn the_password_is_never_shown() {
+    fn password_is_omitted_from_display_and_debug() {
         let url = parse("postgresql://ann:s%40cret@db.example:5433/warren?sslmode=require").unwrap();
         assert_eq!(url.to_string(), "postgres://ann@db.example:5433/warren?sslmode=require");
         assert!(!format!("{url:?}").contains("cret"));
         assert!(url.has_password());
-        assert!(matches!(url.secret().unwrap(), Secret::Encoded(text) if text == "s%40cret"));
+        assert!(
+            matches!(url.resolve_password().unwrap(), ResolvedPassword::Encoded(text) if text == "s%40cret")
+        );
         let given = url.with_password("other".into());
         assert!(!format!("{given:?}").contains("other") && !given.has_password());
     }
 
     #[test]
-    fn a_password_that_is_not_encoded_is_refused_and_not_repeated() {
+    fn invalid_url_is_rejected_without_quoting_password() {
         for text in [
             "postgres://ann:se/cret@db/warren",
             "postgres://ann:se#cret@db/warren",
@@ -208,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn tls_is_asked_for_on_the_way_to_other_machines() {
+    fn remote_host_defaults_to_verified_tls() {
         for (text, needs) in [
             ("postgres://db.example/w", true),
             ("postgres://10.0.0.1:5432/w", true),
@@ -218,18 +225,20 @@ mod tests {
             ("postgres://127.0.0.1/w", false),
             ("postgres:///w?host=/run/postgresql", false),
         ] {
-            assert_eq!(parse(text).unwrap().needs_tls(), needs, "{text}");
+            assert_eq!(parse(text).unwrap().defaults_to_verified_tls(), needs, "{text}");
         }
     }
 
     #[test]
-    fn a_file_gives_the_password_without_its_line_end() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("password");
+    fn password_file_is_read_without_trailing_newline() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("password");
         std::fs::write(&file, "open sesame\n").unwrap();
         let url = parse("postgres://ann@db/w").unwrap().with_password_file(file.clone());
-        assert!(matches!(url.secret().unwrap(), Secret::Text(text) if text == "open sesame"));
+        assert!(
+            matches!(url.resolve_password().unwrap(), ResolvedPassword::Text(text) if text == "open sesame")
+        );
         std::fs::remove_file(file).unwrap();
-        assert!(url.secret().is_err());
+        assert!(url.resolve_password().is_err());
     }
 }

@@ -11,9 +11,9 @@ pub struct AuditRecord {
     pub number: u64,
     pub at_ms: u64,
     /// A user, `token tok-…`, `agent agt-…` or `gateway`.
-    pub who: String,
+    pub actor: String,
     /// The actor's ID. Unlike a name, it is never reused.
-    pub who_id: String,
+    pub actor_id: String,
     /// The client's address, or empty for the gateway's own actions.
     pub address: String,
     /// `noun.verb`.
@@ -35,12 +35,12 @@ pub struct AuditRecord {
 #[derive(Debug, Clone)]
 pub struct AuditFilter {
     /// Only entries that affect this scope.
-    pub within: Scope,
+    pub scope: Scope,
     /// Only entries with a lower sequence number.
     pub before: Option<u64>,
     pub since_ms: u64,
     /// The actor's name or ID.
-    pub who: Option<String>,
+    pub actor: Option<String>,
     /// `noun` or `noun.verb`.
     pub action: Option<String>,
     pub group: Option<GroupId>,
@@ -54,10 +54,10 @@ impl AuditFilter {
     /// Selects the newest `limit` entries.
     pub const fn newest(limit: u32) -> Self {
         Self {
-            within: Scope::All,
+            scope: Scope::All,
             before: None,
             since_ms: 0,
-            who: None,
+            actor: None,
             action: None,
             group: None,
             failed: false,

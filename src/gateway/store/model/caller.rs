@@ -15,13 +15,13 @@ pub struct CallerRecord {
     /// The scope that owns the caller.
     pub scope: Scope,
     /// The caller's grants. Never empty.
-    pub allow: Vec<Right>,
+    pub allow: Vec<ResourceGrant>,
     /// When its current token was issued.
     pub created_s: u64,
     /// SHA-256 of the token, which itself is not stored.
     pub token_hash: [u8; 32],
     /// The token's SCRAM verifier, for logins that do not send the token itself.
-    pub verifier: Option<String>,
+    pub scram_verifier: Option<String>,
     /// `None` if it does not expire.
     pub expires_s: Option<u64>,
     /// Who created the caller or last rotated its token.
@@ -31,7 +31,7 @@ pub struct CallerRecord {
 /// Permission to use one resource, or all present and future resources of a group. Written as
 /// `grp-0123456789/orders` or `grp-0123456789/*`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Right {
+pub struct ResourceGrant {
     pub group: GroupId,
     /// `None` means all resources.
     pub resource: Option<Name>,
@@ -46,24 +46,24 @@ impl CallerRecord {
         }
     }
 
-    pub fn has_ended(&self, now_s: u64) -> bool {
+    pub fn is_expired(&self, now_s: u64) -> bool {
         self.expires_s.is_some_and(|expires_s| expires_s <= now_s)
     }
 }
 
-impl Right {
+impl ResourceGrant {
     pub fn covers(&self, group: GroupId, resource: &Name) -> bool {
-        self.group == group && self.resource.as_ref().is_none_or(|own| own == resource)
+        self.group == group && self.resource.as_ref().is_none_or(|granted| granted == resource)
     }
 }
 
-impl fmt::Display for Right {
+impl fmt::Display for ResourceGrant {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}", self.group, self.resource.as_ref().map_or("*", Name::as_str))
     }
 }
 
-impl FromStr for Right {
+impl FromStr for ResourceGrant {
     type Err = ();
 
     fn from_str(text: &str) -> Result<Self, ()> {

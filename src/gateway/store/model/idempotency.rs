@@ -4,7 +4,7 @@ use warren_core::id::UserId;
 
 /// Identifies a request that has an idempotency key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Repeatable {
+pub struct IdempotentRequest {
     pub user: UserId,
     /// Hash of the key.
     pub key: [u8; 32],
@@ -14,12 +14,12 @@ pub struct Repeatable {
 
 /// The state of an idempotency key.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Repeat {
+pub enum IdempotencyState {
     /// The key is new, so the request is to be handled now.
-    First,
+    New,
     /// The key was used for a different request.
-    Other,
+    Conflict,
     /// The request was started, and no response has been saved.
-    Begun,
-    Answered(String),
+    InProgress,
+    Completed(String),
 }

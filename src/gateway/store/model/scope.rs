@@ -24,14 +24,14 @@ pub struct GroupRef {
 
 /// The kind of a scope, ordered from narrowest to widest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Extent {
+pub enum ScopeLevel {
     Group,
     Customer,
     All,
 }
 
 impl Scope {
-    pub fn has_customer(&self, id: CustomerId) -> bool {
+    pub fn contains_customer(&self, id: CustomerId) -> bool {
         match self {
             Self::All => true,
             Self::Customer(own) => own.id == id,
@@ -39,12 +39,12 @@ impl Scope {
         }
     }
 
-    pub fn has_group(&self, group: &GroupRecord) -> bool {
-        self.has(&Self::from(group))
+    pub fn contains_group(&self, group: &GroupRecord) -> bool {
+        self.contains(&Self::from(group))
     }
 
     /// Whether `other` lies entirely within this scope.
-    pub fn has(&self, other: &Self) -> bool {
+    pub fn contains(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::All, _) => true,
             (Self::Customer(own), Self::Customer(other)) => own.id == other.id,
@@ -56,11 +56,11 @@ impl Scope {
         }
     }
 
-    pub const fn extent(&self) -> Extent {
+    pub const fn level(&self) -> ScopeLevel {
         match self {
-            Self::All => Extent::All,
-            Self::Customer(_) => Extent::Customer,
-            Self::Group(_) => Extent::Group,
+            Self::All => ScopeLevel::All,
+            Self::Customer(_) => ScopeLevel::Customer,
+            Self::Group(_) => ScopeLevel::Group,
         }
     }
 
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn a_scope_has_itself_and_what_belongs_to_it() {
+    fn scope_contains_itself_and_narrower_scopes() {
         let (acme, other) = (customer(1, "acme"), customer(2, "other"));
         let scopes = [
             Scope::All,
@@ -110,11 +110,11 @@ mod tests {
         ];
         let inside = [&[0, 1, 2, 3, 4, 5][..], &[1, 3], &[2, 4], &[3], &[4], &[5]];
         for (own, inside) in scopes.iter().zip(inside) {
-            let found: Vec<_> = (0..scopes.len()).filter(|other| own.has(&scopes[*other])).collect();
+            let found: Vec<_> = (0..scopes.len()).filter(|other| own.contains(&scopes[*other])).collect();
             assert_eq!(found, inside, "{own:?}");
         }
         let labels: Vec<_> = scopes.iter().map(|scope| scope.label().unwrap_or_default()).collect();
         assert_eq!(labels, ["", "acme", "other", "acme/site", "other/site", "site"]);
-        assert!(Extent::Group < Extent::Customer && Extent::Customer < Extent::All);
+        assert!(ScopeLevel::Group < ScopeLevel::Customer && ScopeLevel::Customer < ScopeLevel::All);
     }
 }

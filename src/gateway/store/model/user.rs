@@ -15,13 +15,13 @@ pub struct UserRecord {
     pub name: Name,
     /// `HOST:NAME` for a user who signs in with SSO. Such a user has session tokens instead of an API token,
     /// and is deleted after they expire.
-    pub person: Option<String>,
+    pub sso_name: Option<String>,
     pub role: UserRole,
     pub scope: Scope,
     pub created_s: u64,
     pub token: UserToken,
     /// The previous token, which may still be valid for a while.
-    pub former: Option<FormerToken>,
+    pub previous_token: Option<PreviousToken>,
     /// The other user who created this one or last renewed its token. `None` for SSO users and the first admin.
     pub creator: Option<Creator>,
 }
@@ -52,38 +52,41 @@ pub struct UserToken {
 
 /// A bearer token that has been replaced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct FormerToken {
+pub struct PreviousToken {
     pub hash: [u8; 32],
     pub expires_s: u64,
 }
 
 impl UserRecord {
     /// Returns the SSO name if there is one, and otherwise the user name.
-    pub fn called(&self) -> &str {
-        self.person.as_deref().unwrap_or(self.name.as_str())
+    pub fn display_name(&self) -> &str {
+        self.sso_name.as_deref().unwrap_or(self.name.as_str())
     }
 
     /// Returns `NAME` or `SCOPE/NAME`, as used in messages, the audit log and the config history.
     pub fn label(&self) -> String {
         match self.scope.label() {
-            Some(scope) => format!("{scope}/{}", self.called()),
-            None => self.called().to_owned(),
+            Some(scope) => format!("{scope}/{}", self.display_name()),
+            None => self.display_name().to_owned(),
         }
     }
 
     /// Returns when the token whose hash satisfies `matches` expires, with `u64::MAX` for never. Returns
     /// `None` if neither the current nor the previous token matches.
-    pub fn end_of(&self, is_shown: impl Fn(&[u8; 32]) -> bool) -> Option<u64> {
-        if is_shown(&self.token.hash) {
+    pub fn token_expiry(&self, matches: impl Fn(&[u8; 32]) -> bool) -> Option<u64> {
+        if matches(&self.token.hash) {
             return Some(self.token.expires_s.unwrap_or(u64::MAX));
         }
-        self.former.filter(|former| is_shown(&former.hash)).map(|former| former.expires_s)
+        self.previous_token
+            .filter(|previous_token| matches(&previous_token.hash))
+            .map(|previous_token| previous_token.expires_s)
     }
 
     /// Replaces the current token. The old one stays valid for `overlap_s` seconds, unless it expires sooner.
     pub fn renew(&mut self, token: UserToken, overlap_s: u64) {
-        let ends_s = token.created_s.saturating_add(overlap_s).min(self.token.expires_s.unwrap_or(u64::MAX));
-        self.former = Some(FormerToken { hash: self.token.hash, expires_s: ends_s });
+        let expires_s =
+            token.created_s.saturating_add(overlap_s).min(self.token.expires_s.unwrap_or(u64::MAX));
+        self.previous_token = Some(PreviousToken { hash: self.token.hash, expires_s });
         self.token = token;
     }
 }
@@ -140,24 +143,29 @@ mod tests {
     }
 
     #[test]
-    fn a_renewed_token_ends_after_the_overlap_and_never_later_than_it_did() {
+    fn overlap_never_extends_previous_token() {
         let token = |byte, created_s, expires_s| UserToken { hash: [byte; 32], created_s, expires_s };
         let mut user = UserRecord {
             id: UserId::from_random(1),
             name: "ann".parse().unwrap(),
-            person: None,
+            sso_name: None,
             role: UserRole::Viewer,
             scope: Scope::All,
             created_s: 0,
             token: token(1, 0, None),
-            former: None,
+            previous_token: None,
             creator: None,
         };
-        let ends = |user: &UserRecord| [1, 2, 3].map(|byte| user.end_of(|hash| *hash == [byte; 32]));
-        assert_eq!(ends(&user), [Some(u64::MAX), None, None]);
+        let expiries =
+            |user: &UserRecord| [1, 2, 3].map(|byte| user.token_expiry(|hash| *hash == [byte; 32]));
+        assert_eq!(expiries(&user), [Some(u64::MAX), None, None]);
         user.renew(token(2, 100, Some(200)), 60);
-        assert_eq!(ends(&user), [Some(160), Some(200), None]);
+        assert_eq!(expiries(&user), [Some(160), Some(200), None]);
         user.renew(token(3, 150, Some(900)), 600);
-        assert_eq!(ends(&user), [None, Some(200), Some(900)], "only the most recent previous token is kept");
+        assert_eq!(
+            expiries(&user),
+            [None, Some(200), Some(900)],
+            "only the most recent previous token is kept"
+        );
     }
 }

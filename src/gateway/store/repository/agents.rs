@@ -6,7 +6,7 @@ use warren_core::id::{AgentId, GroupId, Name};
 
 use crate::{
     AgentRecord, Result, Revocation,
-    db::{Database, Kept, Row, Work, sql, unknown},
+    db::{Database, DbRow, ListCache, Transaction, not_found, sql},
 };
 
 /// Selects the agents of groups that have not been deleted.
@@ -15,12 +15,12 @@ const REVOKE: &str = "revoke an agent";
 
 /// Repository returned by [`Store::agents`](crate::Store::agents).
 #[derive(Debug, Clone, Copy)]
-pub struct Agents<'a> {
+pub struct AgentRepository<'a> {
     pub(crate) db: &'a Database,
-    pub(crate) cache: &'a Kept<AgentRecord>,
+    pub(crate) cache: &'a ListCache<AgentRecord>,
 }
 
-impl Agents<'_> {
+impl AgentRepository<'_> {
     /// Returns an agent, even a revoked one.
     ///
     /// # Errors
@@ -29,7 +29,7 @@ impl Agents<'_> {
     pub async fn get(self, id: AgentId) -> Result<Option<AgentRecord>> {
         sql("read an agent record", "SELECT * FROM agents WHERE id = $1")
             .bind(id.to_string())
-            .one(self.db, read)
+            .fetch_optional(self.db, agent_from_row)
             .await
     }
 
@@ -40,7 +40,7 @@ impl Agents<'_> {
     /// Fails if the database operation fails.
     pub async fn list(self) -> Result<Arc<[AgentRecord]>> {
         let query = sql("list agents", format!("{SELECT} ORDER BY a.enrolled_s, a.id"));
-        self.cache.or_read(self.db, query.all(self.db, read)).await
+        self.cache.get_or_load(self.db, query.fetch_all(self.db, agent_from_row)).await
     }
 
     /// Lists one group's agents in order of enrollment, including revoked agents.
@@ -50,7 +50,7 @@ impl Agents<'_> {
     /// Fails if the database operation fails.
     pub async fn list_in_group(self, group: GroupId) -> Result<Vec<AgentRecord>> {
         let text = format!("{SELECT} WHERE a.group_id = $1 ORDER BY a.enrolled_s, a.id");
-        sql("list agents", text).bind(group.to_string()).all(self.db, read).await
+        sql("list agents", text).bind(group.to_string()).fetch_all(self.db, agent_from_row).await
     }
 
     /// Records a certificate issued by the given CA `generation`. Returns `false` if the agent is revoked,
@@ -110,7 +110,7 @@ impl Agents<'_> {
         serial: &str,
         now_s: u64,
     ) -> Result<bool> {
-        let held = sql(
+        let swapped = sql(
             "record an agent's current certificate",
             "UPDATE agents SET last_credential = $1, last_credential_s = $2, \
              confirmed_generation = CASE WHEN serial = $1 THEN issued_generation ELSE confirmed_generation END \
@@ -122,7 +122,7 @@ impl Agents<'_> {
         .bind(before)
         .execute(self.db)
         .await?;
-        Ok(held > 0)
+        Ok(swapped > 0)
     }
 
     /// Records that the agent's identity was cloned. Returns `false` if that was already known.
@@ -192,17 +192,19 @@ impl Agents<'_> {
     ///
     /// # Errors
     ///
-    /// Returns [`Unknown`](crate::StoreError::Unknown) if the agent does not exist, or a database error.
+    /// Returns [`Unknown`](crate::StoreError::NotFound) if the agent does not exist, or a database error.
     pub async fn revoke(self, id: AgentId, now_s: u64) -> Result<bool> {
         let mut work = self.db.begin(REVOKE).await?;
-        let revoked = revoke_on(&mut work, id, now_s).await?;
-        let known =
-            sql(REVOKE, "SELECT id FROM agents WHERE id = $1").bind(id.to_string()).row(&mut work).await?;
+        let revoked = revoke_in_transaction(&mut work, id, now_s).await?;
+        let exists = sql(REVOKE, "SELECT id FROM agents WHERE id = $1")
+            .bind(id.to_string())
+            .fetch_row(&mut work)
+            .await?;
         match revoked {
             true => work.commit_and_notify().await?,
-            false => work.undo().await?,
+            false => work.rollback().await?,
         }
-        known.map(|_| revoked).ok_or_else(|| unknown("agent", id))
+        exists.map(|_| revoked).ok_or_else(|| not_found("agent", id))
     }
 
     /// Lists the revocations whose sequence number is greater than `after` (0 for all), in order.
@@ -211,7 +213,7 @@ impl Agents<'_> {
     ///
     /// Fails if the database operation fails.
     pub async fn revocations_after(self, after: u64) -> Result<Vec<Revocation>> {
-        let read = |row: &Row| {
+        let read = |row: &DbRow| {
             let (number, group, agent) = (row.number("number")?, row.parse("group_id")?, row.parse("agent")?);
             Ok(Revocation { number, group, agent })
         };
@@ -221,13 +223,13 @@ impl Agents<'_> {
              WHERE r.number > $1 ORDER BY r.number",
         )
         .bind(after)
-        .all(self.db, read)
+        .fetch_all(self.db, read)
         .await
     }
 }
 
 /// Revokes an agent within a transaction. Returns `false` if it is unknown or already revoked.
-pub(super) async fn revoke_on(work: &mut Work, id: AgentId, now_s: u64) -> Result<bool> {
+pub(super) async fn revoke_in_transaction(work: &mut Transaction, id: AgentId, now_s: u64) -> Result<bool> {
     let revoked = sql(REVOKE, "UPDATE agents SET revoked_s = $1 WHERE id = $2 AND revoked_s IS NULL")
         .bind(now_s)
         .bind(id.to_string())
@@ -249,7 +251,7 @@ pub(super) async fn revoke_on(work: &mut Work, id: AgentId, now_s: u64) -> Resul
     Ok(true)
 }
 
-fn read(row: &Row) -> Result<AgentRecord> {
+fn agent_from_row(row: &DbRow) -> Result<AgentRecord> {
     Ok(AgentRecord {
         id: row.parse("id")?,
         group: row.parse("group_id")?,
@@ -260,10 +262,10 @@ fn read(row: &Row) -> Result<AgentRecord> {
         version: row.text("version")?,
         enrolled_s: row.number("enrolled_s")?,
         revoked_s: row.number_optional("revoked_s")?,
-        held: row.text("last_credential")?,
-        held_s: row.number("last_credential_s")?,
-        copied_s: row.number_optional("cloned_s")?,
+        last_credential: row.text("last_credential")?,
+        last_credential_s: row.number("last_credential_s")?,
+        cloned_s: row.number_optional("cloned_s")?,
         approved_s: row.number_optional("approved_s")?,
-        generation: row.number("confirmed_generation")?,
+        ca_generation: row.number("confirmed_generation")?,
     })
 }

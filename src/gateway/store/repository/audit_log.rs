@@ -2,19 +2,19 @@
 
 use crate::{
     AuditFilter, AuditRecord, Result, Scope,
-    db::{Database, Row, Value, sql},
+    db::{Database, DbRow, SqlValue, sql},
 };
 
 /// Number of entries deleted per statement, which keeps other writers waiting only for milliseconds.
-const BATCH: u64 = 1_000;
+const DELETE_BATCH_SIZE: u64 = 1_000;
 
 /// Repository returned by [`Store::audit_log`](crate::Store::audit_log).
 #[derive(Debug, Clone, Copy)]
-pub struct AuditLog<'a> {
+pub struct AuditLogRepository<'a> {
     pub(crate) db: &'a Database,
 }
 
-impl AuditLog<'_> {
+impl AuditLogRepository<'_> {
     /// Appends an entry.
     ///
     /// # Errors
@@ -27,8 +27,8 @@ impl AuditLog<'_> {
              VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11)",
         )
         .bind(entry.at_ms)
-        .bind(entry.who.as_str())
-        .bind(entry.who_id.as_str())
+        .bind(entry.actor.as_str())
+        .bind(entry.actor_id.as_str())
         .bind(entry.address.as_str())
         .bind(entry.action.as_str())
         .bind(entry.subject.as_str())
@@ -48,42 +48,44 @@ impl AuditLog<'_> {
     ///
     /// Fails if the database operation fails.
     pub async fn query(self, filter: &AuditFilter) -> Result<Vec<AuditRecord>> {
-        let (mut wanted, mut values) = (vec!["1 = 1".to_owned()], Vec::<Value>::new());
-        let mut only = |condition: &str, value: Value| {
+        let (mut conditions, mut values) = (vec!["1 = 1".to_owned()], Vec::<SqlValue>::new());
+        let mut add_condition = |condition: &str, value: SqlValue| {
             values.push(value);
-            wanted.push(condition.replace('?', &format!("${}", values.len())));
+            conditions.push(condition.replace('?', &format!("${}", values.len())));
         };
-        match &filter.within {
+        match &filter.scope {
             Scope::All => {}
-            Scope::Customer(customer) => only("customer = ?", customer.id.to_string().into()),
-            Scope::Group(group) => only("group_id = ?", group.id.to_string().into()),
+            Scope::Customer(customer) => add_condition("customer = ?", customer.id.to_string().into()),
+            Scope::Group(group) => add_condition("group_id = ?", group.id.to_string().into()),
         }
         if filter.since_ms > 0 {
-            only("at_ms >= ?", filter.since_ms.into());
+            add_condition("at_ms >= ?", filter.since_ms.into());
         }
         if let Some(group) = filter.group {
-            only("group_id = ?", group.to_string().into());
+            add_condition("group_id = ?", group.to_string().into());
         }
         if let Some(before) = filter.before {
-            only("number < ?", before.into());
+            add_condition("number < ?", before.into());
         }
-        if let Some(who) = &filter.who {
-            only("(actor = ? OR actor_id = ?)", who.as_str().into());
+        if let Some(actor) = &filter.actor {
+            add_condition("(actor = ? OR actor_id = ?)", actor.as_str().into());
         }
         if let Some(action) = &filter.action {
-            only("action || '.' LIKE ?", format!("{action}.%").into());
+            add_condition("action || '.' LIKE ?", format!("{action}.%").into());
         }
         if filter.failed {
-            only("outcome <> ?", "ok".into());
+            add_condition("outcome <> ?", "ok".into());
         }
-        only("?", filter.limit.into());
-        let limit = wanted.pop().unwrap_or_default();
-        let text =
-            format!("SELECT * FROM audit WHERE {} ORDER BY number DESC LIMIT {limit}", wanted.join(" AND "));
+        add_condition("?", filter.limit.into());
+        let limit = conditions.pop().unwrap_or_default();
+        let text = format!(
+            "SELECT * FROM audit WHERE {} ORDER BY number DESC LIMIT {limit}",
+            conditions.join(" AND ")
+        );
         let statement = values
             .into_iter()
             .fold(sql("list audit log entries", text), |statement, value| statement.bind(value));
-        statement.all(self.db, read).await
+        statement.fetch_all(self.db, entry_from_row).await
     }
 
     /// Deletes one batch of entries older than `before_ms`, and returns how many. Call it until it returns
@@ -96,7 +98,7 @@ impl AuditLog<'_> {
         let oldest = "SELECT number FROM audit WHERE at_ms < $1 ORDER BY at_ms LIMIT $2";
         sql("delete expired audit log entries", format!("DELETE FROM audit WHERE number IN ({oldest})"))
             .bind(before_ms)
-            .bind(BATCH)
+            .bind(DELETE_BATCH_SIZE)
             .execute(self.db)
             .await
     }
@@ -108,31 +110,34 @@ impl AuditLog<'_> {
     /// # Errors
     ///
     /// Fails if the database operation fails.
-    pub async fn evict(self, entries_max: u64) -> Result<u64> {
+    pub async fn evict(self, max_entries: u64) -> Result<u64> {
         let act = "evict audit log entries";
         let count = sql(act, "SELECT count(*) AS entries FROM audit")
-            .one(self.db, |row| row.number::<u64>("entries"));
-        let excess = count.await?.unwrap_or_default().saturating_sub(entries_max);
+            .fetch_optional(self.db, |row| row.number::<u64>("entries"));
+        let excess = count.await?.unwrap_or_default().saturating_sub(max_entries);
         if excess == 0 {
             return Ok(0);
         }
-        let most = "SELECT source, count(*) AS entries FROM audit GROUP BY source ORDER BY entries DESC, source LIMIT 1";
-        let source = sql(act, most).one(self.db, |row| row.text("source")).await?.unwrap_or_default();
+        let largest_source = "SELECT source, count(*) AS entries FROM audit GROUP BY source ORDER BY entries DESC, source LIMIT 1";
+        let source = sql(act, largest_source)
+            .fetch_optional(self.db, |row| row.text("source"))
+            .await?
+            .unwrap_or_default();
         let oldest = "SELECT number FROM audit WHERE source = $1 ORDER BY number LIMIT $2";
         sql(act, format!("DELETE FROM audit WHERE number IN ({oldest})"))
             .bind(source)
-            .bind(excess.min(BATCH))
+            .bind(excess.min(DELETE_BATCH_SIZE))
             .execute(self.db)
             .await
     }
 }
 
-fn read(row: &Row) -> Result<AuditRecord> {
+fn entry_from_row(row: &DbRow) -> Result<AuditRecord> {
     Ok(AuditRecord {
         number: row.number("number")?,
         at_ms: row.number("at_ms")?,
-        who: row.text("actor")?,
-        who_id: row.text("actor_id")?,
+        actor: row.text("actor")?,
+        actor_id: row.text("actor_id")?,
         address: row.text("address")?,
         action: row.text("action")?,
         subject: row.text("subject")?,

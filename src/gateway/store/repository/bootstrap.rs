@@ -2,7 +2,7 @@
 
 use warren_core::id::{AgentId, GroupId};
 
-use super::settings::Settings;
+use super::settings::SettingRepository;
 use crate::{
     Result,
     db::{Database, sql},
@@ -10,11 +10,11 @@ use crate::{
 
 /// Repository returned by [`Store::bootstrap`](crate::Store::bootstrap).
 #[derive(Debug, Clone, Copy)]
-pub struct Bootstrap<'a> {
+pub struct BootstrapRepository<'a> {
     pub(crate) db: &'a Database,
 }
 
-impl Bootstrap<'_> {
+impl BootstrapRepository<'_> {
     /// Returns whether `agent` may create the group's Raft log. Only one agent per group gets `true`, and
     /// gets it on every call until the log is known to exist.
     ///
@@ -22,22 +22,22 @@ impl Bootstrap<'_> {
     ///
     /// Fails if the database operation fails.
     pub async fn claim(self, group: GroupId, agent: AgentId) -> Result<bool> {
-        let act = "choose an agent to bootstrap the group";
-        let mut work = self.db.begin(act).await?;
+        let operation = "choose an agent to bootstrap the group";
+        let mut tx = self.db.begin(operation).await?;
         let claimed = sql(
-            act,
+            operation,
             "UPDATE groups SET bootstrap_agent = $2 WHERE id = $1 AND deleted_s IS NULL AND bootstrapped = 0 \
              AND (bootstrap_agent IS NULL OR bootstrap_agent = $2) \
              AND EXISTS (SELECT 1 FROM agents WHERE id = $2 AND group_id = $1 AND revoked_s IS NULL)",
         )
         .bind(group.to_string())
         .bind(agent.to_string())
-        .execute(&mut work)
+        .execute(&mut tx)
         .await?;
         match claimed {
-            0 => work.undo().await?,
+            0 => tx.rollback().await?,
             // The other gateways must know which agent to believe.
-            _ => work.commit_and_notify().await?,
+            _ => tx.commit_and_notify().await?,
         }
         Ok(claimed > 0)
     }
@@ -61,7 +61,7 @@ impl Bootstrap<'_> {
         .execute(&mut work)
         .await?;
         match marked {
-            0 => work.undo().await,
+            0 => work.rollback().await,
             _ => work.commit_and_notify().await,
         }
     }
@@ -85,7 +85,7 @@ impl Bootstrap<'_> {
         .execute(&mut work)
         .await?;
         if claimed == 0 {
-            work.undo().await?;
+            work.rollback().await?;
             return Ok(false);
         }
         sql(act, "DELETE FROM group_snapshots WHERE group_id = $1")
@@ -94,7 +94,7 @@ impl Bootstrap<'_> {
             .await?;
         // If this agent is also lost before the config is restored, the next one gets the same config.
         sql(act, "INSERT INTO settings (key, value) VALUES ($1, $2) ON CONFLICT (key) DO NOTHING")
-            .bind(key(group))
+            .bind(saved_config_key(group))
             .bind(document)
             .execute(&mut work)
             .await?;
@@ -112,7 +112,7 @@ impl Bootstrap<'_> {
             "list groups whose config needs to be restored",
             "SELECT key FROM settings WHERE key LIKE 'inheritance %'",
         )
-        .all(self.db, |row| row.text("key"))
+        .fetch_all(self.db, |row| row.text("key"))
         .await?;
         Ok(keys.iter().filter_map(|key| key.split_once(' ')?.1.parse().ok()).collect())
     }
@@ -123,7 +123,7 @@ impl Bootstrap<'_> {
     ///
     /// Fails if the database operation fails.
     pub async fn saved_config(self, group: GroupId) -> Result<Option<String>> {
-        Settings { db: self.db }.get(&key(group)).await
+        SettingRepository { db: self.db }.get(&saved_config_key(group)).await
     }
 
     /// Deletes a group's saved config after it has been restored.
@@ -133,7 +133,7 @@ impl Bootstrap<'_> {
     /// Fails if the database operation fails.
     pub async fn delete_saved_config(self, group: GroupId) -> Result<()> {
         sql("delete a group's saved config", "DELETE FROM settings WHERE key = $1")
-            .bind(key(group))
+            .bind(saved_config_key(group))
             .execute(self.db)
             .await?;
         Ok(())
@@ -141,6 +141,6 @@ impl Bootstrap<'_> {
 }
 
 /// Returns the key of the setting that holds a group's config until it is restored.
-fn key(group: GroupId) -> String {
+fn saved_config_key(group: GroupId) -> String {
     format!("inheritance {group}")
 }

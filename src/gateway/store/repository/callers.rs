@@ -6,8 +6,8 @@ use warren_core::id::{CallerId, Name};
 
 use super::users;
 use crate::{
-    CallerRecord, Result, Right, StoreError,
-    db::{Database, Row, sql, taken, unknown},
+    CallerRecord, ResourceGrant, Result, StoreError,
+    db::{Database, DbRow, map_unique_violation, not_found, sql},
 };
 
 /// Selects callers together with the names of their customer and group.
@@ -15,15 +15,15 @@ const SELECT: &str = "SELECT u.*, c.name AS customer_name, g.name AS group_name,
      FROM callers u LEFT JOIN customers c ON c.id = u.customer LEFT JOIN groups g ON g.id = u.group_id \
      LEFT JOIN customers o ON o.id = g.customer";
 /// Maximum number of hashes per statement.
-const HASHES_MAX: usize = 500;
+const MAX_HASHES_PER_QUERY: usize = 500;
 
 /// Repository returned by [`Store::callers`](crate::Store::callers).
 #[derive(Debug, Clone, Copy)]
-pub struct Callers<'a> {
+pub struct CallerRepository<'a> {
     pub(crate) db: &'a Database,
 }
 
-impl Callers<'_> {
+impl CallerRepository<'_> {
     /// Creates a caller. Names are unique per scope, but an expired caller is replaced.
     ///
     /// # Errors
@@ -32,15 +32,15 @@ impl Callers<'_> {
     pub async fn create(self, caller: &CallerRecord) -> Result<()> {
         let act = "create a caller";
         let mut work = self.db.begin(act).await?;
-        let (customer, group) = users::ids(&caller.scope);
-        let whose = group.clone().or_else(|| customer.clone()).unwrap_or_default();
+        let (customer, group) = users::scope_columns(&caller.scope);
+        let owner_id = group.clone().or_else(|| customer.clone()).unwrap_or_default();
         // An expired caller gives up its name.
         sql(
             act,
             "DELETE FROM callers WHERE name = $1 AND coalesce(group_id, customer, '') = $2 AND expires_s <= $3",
         )
         .bind(caller.name.as_str())
-        .bind(whose)
+        .bind(owner_id)
         .bind(caller.created_s)
         .execute(&mut work)
         .await?;
@@ -53,16 +53,16 @@ impl Callers<'_> {
             .bind(caller.name.as_str())
             .bind(customer)
             .bind(group)
-            .bind(written(&caller.allow))
+            .bind(encode_grants(&caller.allow))
             .bind(caller.created_s)
             .bind(&caller.token_hash)
             .bind(caller.expires_s)
-            .bind(caller.verifier.clone())
+            .bind(caller.scram_verifier.clone())
             .bind_creator(caller.creator.as_ref())
             .execute(&mut work)
             .await;
-        if created.map_err(|error| taken(error, "caller", &caller.name))? == 0 {
-            return Err(unknown("customer or group", caller.scope.label().unwrap_or_default()));
+        if created.map_err(|error| map_unique_violation(error, "caller", &caller.name))? == 0 {
+            return Err(not_found("customer or group", caller.scope.label().unwrap_or_default()));
         }
         work.commit().await
     }
@@ -74,7 +74,7 @@ impl Callers<'_> {
     /// Fails if the database operation fails.
     pub async fn list(self) -> Result<Vec<CallerRecord>> {
         let order = "ORDER BY coalesce(c.name, o.name, ''), coalesce(g.name, ''), u.name";
-        sql("list callers", format!("{SELECT} {order}")).all(self.db, read).await
+        sql("list callers", format!("{SELECT} {order}")).fetch_all(self.db, caller_from_row).await
     }
 
     /// Returns the caller whose token has this hash, even if it has expired.
@@ -83,8 +83,8 @@ impl Callers<'_> {
     ///
     /// Fails if the database operation fails.
     pub async fn get_by_token(self, token_hash: &[u8; 32]) -> Result<Option<CallerRecord>> {
-        let found = format!("{SELECT} WHERE u.token_hash = $1");
-        sql("find a caller", found).bind(token_hash).one(self.db, read).await
+        let query = format!("{SELECT} WHERE u.token_hash = $1");
+        sql("find a caller", query).bind(token_hash).fetch_optional(self.db, caller_from_row).await
     }
 
     /// Lists the callers with this name in all scopes.
@@ -93,34 +93,34 @@ impl Callers<'_> {
     ///
     /// Fails if the database operation fails.
     pub async fn list_by_name(self, name: &Name) -> Result<Vec<CallerRecord>> {
-        let found = format!("{SELECT} WHERE u.name = $1");
-        sql("find callers", found).bind(name.as_str()).all(self.db, read).await
+        let query = format!("{SELECT} WHERE u.name = $1");
+        sql("find callers", query).bind(name.as_str()).fetch_all(self.db, caller_from_row).await
     }
 
     /// Saves a caller's grants and, unless its token was rotated meanwhile, its expiration time.
     ///
     /// # Errors
     ///
-    /// Returns [`StoreError::Unknown`] if the caller does not exist, or a database error.
+    /// Returns [`StoreError::NotFound`] if the caller does not exist, or a database error.
     pub async fn update(self, caller: &CallerRecord) -> Result<()> {
         // If the token was rotated meanwhile, the new token keeps its own expiration time.
         let put = "UPDATE callers SET allowed_resources = $1, \
                    expires_s = CASE WHEN token_hash = $3 THEN $4 ELSE expires_s END WHERE id = $2";
         let updated = sql("update a caller's allowed resources", put)
-            .bind(written(&caller.allow))
+            .bind(encode_grants(&caller.allow))
             .bind(caller.id.to_string())
             .bind(&caller.token_hash)
             .bind(caller.expires_s)
             .execute(self.db)
             .await?;
-        if updated == 0 { Err(unknown("caller", caller.id)) } else { Ok(()) }
+        if updated == 0 { Err(not_found("caller", caller.id)) } else { Ok(()) }
     }
 
     /// Saves a caller's new token and expiration time. The old token becomes invalid at once.
     ///
     /// # Errors
     ///
-    /// Returns [`StoreError::Unknown`] if the caller does not exist, or a database error.
+    /// Returns [`StoreError::NotFound`] if the caller does not exist, or a database error.
     pub async fn rotate_token(self, caller: &CallerRecord) -> Result<()> {
         let put = "UPDATE callers SET token_hash = $1, expires_s = $2, created_s = $3, scram_verifier = $4, \
                    creator_id = $6, creator_name = $7 WHERE id = $5";
@@ -128,25 +128,25 @@ impl Callers<'_> {
             .bind(&caller.token_hash)
             .bind(caller.expires_s)
             .bind(caller.created_s)
-            .bind(caller.verifier.clone())
+            .bind(caller.scram_verifier.clone())
             .bind(caller.id.to_string())
             .bind_creator(caller.creator.as_ref())
             .execute(self.db)
             .await?;
-        if rotated == 0 { Err(unknown("caller", caller.id)) } else { Ok(()) }
+        if rotated == 0 { Err(not_found("caller", caller.id)) } else { Ok(()) }
     }
 
     /// Deletes a caller.
     ///
     /// # Errors
     ///
-    /// Returns [`StoreError::Unknown`] if the caller does not exist, or a database error.
+    /// Returns [`StoreError::NotFound`] if the caller does not exist, or a database error.
     pub async fn delete(self, id: CallerId) -> Result<()> {
         let deleted = sql("delete a caller", "DELETE FROM callers WHERE id = $1")
             .bind(id.to_string())
             .execute(self.db)
             .await?;
-        if deleted == 0 { Err(unknown("caller", id)) } else { Ok(()) }
+        if deleted == 0 { Err(not_found("caller", id)) } else { Ok(()) }
     }
 
     /// Deletes the callers that expired before `before_s`, and returns how many.
@@ -171,45 +171,48 @@ impl Callers<'_> {
         self,
         hashes: &[[u8; 32]],
         now_s: u64,
-    ) -> Result<BTreeMap<[u8; 32], Vec<Right>>> {
-        let mut good = BTreeMap::new();
-        for some in hashes.chunks(HASHES_MAX) {
-            let places: Vec<_> = (2..some.len() + 2).map(|place| format!("${place}")).collect();
+    ) -> Result<BTreeMap<[u8; 32], Vec<ResourceGrant>>> {
+        let mut valid = BTreeMap::new();
+        for chunk in hashes.chunks(MAX_HASHES_PER_QUERY) {
+            let places: Vec<_> = (2..chunk.len() + 2).map(|place| format!("${place}")).collect();
             let places = places.join(", ");
-            let find = format!(
+            let query = format!(
                 "SELECT token_hash, allowed_resources FROM callers WHERE token_hash IN ({places}) AND (expires_s IS NULL OR expires_s > $1) \
                  UNION ALL SELECT token_hash, '' AS allowed_resources FROM users WHERE token_hash IN ({places}) \
                  AND (expires_s IS NULL OR expires_s > $1) \
                  UNION ALL SELECT previous_token_hash AS token_hash, '' AS allowed_resources FROM users WHERE previous_token_hash IN ({places}) \
                  AND previous_expires_s > $1"
             );
-            let find = some.iter().fold(sql("check tokens", find).bind(now_s), |find, hash| find.bind(hash));
-            good.extend(find.all(self.db, |row| Ok((row.hash("token_hash")?, rights(row)?))).await?);
+            let query =
+                chunk.iter().fold(sql("check tokens", query).bind(now_s), |query, hash| query.bind(hash));
+            valid.extend(
+                query.fetch_all(self.db, |row| Ok((row.hash("token_hash")?, grants_from_row(row)?))).await?,
+            );
         }
-        Ok(good)
+        Ok(valid)
     }
 }
 
-fn written(rights: &[Right]) -> String {
-    rights.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n")
+fn encode_grants(grants: &[ResourceGrant]) -> String {
+    grants.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n")
 }
 
-fn rights(row: &Row) -> Result<Vec<Right>> {
-    let rights = row.text("allowed_resources")?;
-    let corrupt = |found: &str| StoreError::Corrupt { what: "allowed_resources", found: found.to_owned() };
-    rights.lines().map(|right| right.parse().map_err(|()| corrupt(right))).collect()
+fn grants_from_row(row: &DbRow) -> Result<Vec<ResourceGrant>> {
+    let grants = row.text("allowed_resources")?;
+    let corrupt = |query: &str| StoreError::Corrupt { what: "allowed_resources", found: query.to_owned() };
+    grants.lines().map(|grant| grant.parse().map_err(|()| corrupt(grant))).collect()
 }
 
-fn read(row: &Row) -> Result<CallerRecord> {
+fn caller_from_row(row: &DbRow) -> Result<CallerRecord> {
     Ok(CallerRecord {
         id: row.parse("id")?,
         name: row.parse("name")?,
-        scope: users::scope(row)?,
-        allow: rights(row)?,
+        scope: users::scope_from_row(row)?,
+        allow: grants_from_row(row)?,
         created_s: row.number("created_s")?,
         token_hash: row.hash("token_hash")?,
-        verifier: row.get("scram_verifier")?,
+        scram_verifier: row.get("scram_verifier")?,
         expires_s: row.number_optional("expires_s")?,
-        creator: users::creator(row)?,
+        creator: users::creator_from_row(row)?,
     })
 }

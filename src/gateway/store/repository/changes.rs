@@ -5,17 +5,17 @@ use tokio::sync::watch;
 
 use crate::{
     Result,
-    db::{Bell, Database, sql},
+    db::{ChangeListener, Database, sql},
 };
 
 /// Repository returned by [`Store::changes`](crate::Store::changes).
 #[derive(Debug, Clone, Copy)]
-pub struct Changes<'a> {
+pub struct ChangeFeed<'a> {
     pub(crate) db: &'a Database,
-    pub(crate) listener: &'a Bell,
+    pub(crate) listener: &'a ChangeListener,
 }
 
-impl Changes<'_> {
+impl ChangeFeed<'_> {
     /// Returns a counter that increases with every change.
     ///
     /// # Errors
@@ -23,7 +23,7 @@ impl Changes<'_> {
     /// Fails if the database operation fails.
     pub async fn counter(self) -> Result<u64> {
         let number = sql("check the store for changes", "SELECT number FROM change_counter")
-            .one(self.db, |row| row.number("number"))
+            .fetch_optional(self.db, |row| row.number("number"))
             .await?;
         Ok(number.unwrap_or_default())
     }
@@ -34,14 +34,14 @@ impl Changes<'_> {
     ///
     /// Fails if the database operation fails.
     pub async fn counter_without_snapshots(self) -> Result<u64> {
-        let asked =
+        let query =
             sql("check the store for changes", "SELECT number - view_changes AS number FROM change_counter");
-        Ok(asked.one(self.db, |row| row.number("number")).await?.unwrap_or_default())
+        Ok(query.fetch_optional(self.db, |row| row.number("number")).await?.unwrap_or_default())
     }
 
     /// Subscribes to change notifications from other gateways. Notifications can be lost, so poll
     /// [`Self::counter`] as well.
     pub fn subscribe(self) -> watch::Receiver<u64> {
-        self.listener.rings()
+        self.listener.subscribe()
     }
 }

@@ -4,21 +4,21 @@ use warren_core::id::CustomerId;
 
 use crate::{
     CustomerRecord, Result, StoreError,
-    db::{Database, On, Row, sql, taken, unknown},
+    db::{Database, DbRow, SqlExecutor, map_unique_violation, not_found, sql},
 };
 
 /// Repository returned by [`Store::customers`](crate::Store::customers).
 #[derive(Debug, Clone, Copy)]
-pub struct Customers<'a> {
+pub struct CustomerRepository<'a> {
     pub(crate) db: &'a Database,
 }
 
-impl Customers<'_> {
+impl CustomerRepository<'_> {
     /// Creates a customer.
     ///
     /// # Errors
     ///
-    /// Returns [`StoreError::Taken`] if the name is in use, or a database error.
+    /// Returns [`StoreError::AlreadyExists`] if the name is in use, or a database error.
     pub async fn create(self, customer: &CustomerRecord) -> Result<()> {
         sql("create a customer", "INSERT INTO customers (id, name, created_s) VALUES ($1, $2, $3)")
             .bind(customer.id.to_string())
@@ -27,7 +27,7 @@ impl Customers<'_> {
             .execute(self.db)
             .await
             .map(drop)
-            .map_err(|error| taken(error, "customer", &customer.name))
+            .map_err(|error| map_unique_violation(error, "customer", &customer.name))
     }
 
     /// Returns a customer, unless it has been deleted.
@@ -49,7 +49,7 @@ impl Customers<'_> {
             "list customers",
             "SELECT id, name, created_s FROM customers WHERE deleted_s IS NULL ORDER BY name",
         )
-        .all(self.db, read)
+        .fetch_all(self.db, customer_from_row)
         .await
     }
 
@@ -57,44 +57,47 @@ impl Customers<'_> {
     ///
     /// # Errors
     ///
-    /// Returns [`StoreError::CustomerInUse`] if it still has groups, [`StoreError::Unknown`] if it does not
+    /// Returns [`StoreError::CustomerInUse`] if it still has groups, [`StoreError::NotFound`] if it does not
     /// exist, or a database error.
     pub async fn delete(self, id: CustomerId, now_s: u64) -> Result<()> {
-        let act = "delete a customer";
-        let mut work = self.db.begin(act).await?;
+        let operation = "delete a customer";
+        let mut tx = self.db.begin(operation).await?;
         let deleted = sql(
-            act,
+            operation,
             "UPDATE customers SET deleted_s = $1 WHERE id = $2 AND deleted_s IS NULL AND NOT EXISTS \
              (SELECT 1 FROM groups WHERE groups.customer = customers.id AND groups.deleted_s IS NULL)",
         )
         .bind(now_s)
         .bind(id.to_string())
-        .execute(&mut work)
+        .execute(&mut tx)
         .await?;
         if deleted > 0 {
-            sql(act, "DELETE FROM users WHERE customer = $1").bind(id.to_string()).execute(&mut work).await?;
-            sql(act, "DELETE FROM callers WHERE customer = $1")
+            sql(operation, "DELETE FROM users WHERE customer = $1")
                 .bind(id.to_string())
-                .execute(&mut work)
+                .execute(&mut tx)
                 .await?;
-            return work.commit().await;
+            sql(operation, "DELETE FROM callers WHERE customer = $1")
+                .bind(id.to_string())
+                .execute(&mut tx)
+                .await?;
+            return tx.commit().await;
         }
-        let kept = fetch(&mut work, id).await?;
-        work.undo().await?;
+        let kept = fetch(&mut tx, id).await?;
+        tx.rollback().await?;
         Err(match kept {
             Some(customer) => StoreError::CustomerInUse { name: customer.name.to_string() },
-            None => unknown("customer", id),
+            None => not_found("customer", id),
         })
     }
 }
 
-async fn fetch(on: impl Into<On<'_>>, id: CustomerId) -> Result<Option<CustomerRecord>> {
+async fn fetch(on: impl Into<SqlExecutor<'_>>, id: CustomerId) -> Result<Option<CustomerRecord>> {
     sql("read a customer", "SELECT id, name, created_s FROM customers WHERE id = $1 AND deleted_s IS NULL")
         .bind(id.to_string())
-        .one(on, read)
+        .fetch_optional(on, customer_from_row)
         .await
 }
 
-fn read(row: &Row) -> Result<CustomerRecord> {
+fn customer_from_row(row: &DbRow) -> Result<CustomerRecord> {
     Ok(CustomerRecord { id: row.parse("id")?, name: row.parse("name")?, created_s: row.number("created_s")? })
 }

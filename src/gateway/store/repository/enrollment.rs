@@ -2,17 +2,17 @@
 
 use warren_core::id::{AgentId, GroupId, TokenId};
 
-use super::{agents::Agents, groups, tokens};
+use super::{agents::AgentRepository, groups, tokens};
 use crate::{
-    EnrolRefusal, Enrolled, GroupRecord, NewAgent, Result, StoreError, TokenState,
-    db::{Row, Work, sql},
+    EnrollRejection, EnrollmentResult, GroupRecord, NewAgent, Result, StoreError, TokenState,
+    db::{DbRow, Transaction, sql},
 };
 
-const ACT: &str = "enroll an agent";
+const OPERATION: &str = "enroll an agent";
 /// Maximum number of agents per group that may await approval. Anyone with the token can add more.
-const WAITING_MAX: u32 = 1_000;
+const MAX_PENDING_APPROVALS: u32 = 1_000;
 
-impl Agents<'_> {
+impl AgentRepository<'_> {
     /// Atomically consumes one use of `token` and records the agent.
     ///
     /// A key that is already enrolled gets the same agent back without consuming a use, so an agent can
@@ -27,61 +27,63 @@ impl Agents<'_> {
         agent: &NewAgent,
         token: TokenId,
         now_s: u64,
-    ) -> Result<Result<Enrolled, EnrolRefusal>> {
-        let mut work = self.db.begin(ACT).await?;
-        let enrolled = enrol_on(&mut work, agent, token, now_s).await?;
+    ) -> Result<Result<EnrollmentResult, EnrollRejection>> {
+        let mut tx = self.db.begin(OPERATION).await?;
+        let enrolled = enroll_in_transaction(&mut tx, agent, token, now_s).await?;
         match enrolled {
-            Ok(_) => work.commit().await?,
-            Err(_) => work.undo().await?,
+            Ok(_) => tx.commit().await?,
+            Err(_) => tx.rollback().await?,
         }
         Ok(enrolled)
     }
 }
 
-async fn enrol_on(
-    work: &mut Work,
+async fn enroll_in_transaction(
+    tx: &mut Transaction,
     agent: &NewAgent,
     token: TokenId,
     now_s: u64,
-) -> Result<Result<Enrolled, EnrolRefusal>> {
-    let Some(known) = tokens::fetch(&mut *work, token).await?.filter(|token| token.group == agent.group)
+) -> Result<Result<EnrollmentResult, EnrollRejection>> {
+    let Some(record) = tokens::fetch(&mut *tx, token).await?.filter(|token| token.group == agent.group)
     else {
-        return Ok(Err(EnrolRefusal::UnknownToken));
+        return Ok(Err(EnrollRejection::UnknownToken));
     };
-    let Some(group) = groups::fetch(&mut *work, agent.group).await? else {
-        return Ok(Err(EnrolRefusal::GroupGone));
+    let Some(group) = groups::fetch(&mut *tx, agent.group).await? else {
+        return Ok(Err(EnrollRejection::GroupDeleted));
     };
-    let state = known.state(group.generation, now_s);
-    let before = same_key(work, agent).await?;
-    let waited = before.as_ref().filter(|before| before.waited_with(token));
-    match (state, waited) {
+    let state = record.state(group.generation, now_s);
+    let existing = find_by_key(tx, agent).await?;
+    let pending = existing.as_ref().filter(|existing| existing.enrolled_for_approval_with(token));
+    match (state, pending) {
         // This key was approved, so the state of the token no longer matters.
-        (_, Some(waited)) if !waited.awaits_approval => {}
-        (TokenState::Revoked, _) => return Ok(Err(EnrolRefusal::Revoked)),
-        (TokenState::Rotated, _) => return Ok(Err(EnrolRefusal::Rotated)),
-        (TokenState::Expired, None) => return Ok(Err(EnrolRefusal::Expired)),
-        (TokenState::Expired | TokenState::UsedUp | TokenState::Active, _) => {}
+        (_, Some(pending)) if !pending.awaits_approval => {}
+        (TokenState::Revoked, _) => return Ok(Err(EnrollRejection::Revoked)),
+        (TokenState::Rotated, _) => return Ok(Err(EnrollRejection::Rotated)),
+        (TokenState::Expired, None) => return Ok(Err(EnrollRejection::Expired)),
+        (TokenState::Expired | TokenState::Exhausted | TokenState::Active, _) => {}
     }
-    if let Some(before) = before {
-        return again(work, before, group, token, now_s).await;
+    if let Some(existing) = existing {
+        return reenroll(tx, existing, group, token, now_s).await;
     }
-    if state == TokenState::UsedUp {
-        return Ok(Err(EnrolRefusal::UsedUp));
+    if state == TokenState::Exhausted {
+        return Ok(Err(EnrollRejection::Exhausted));
     }
-    if known.approve && count_waiting(work, agent.group).await? >= WAITING_MAX {
-        return Ok(Err(EnrolRefusal::TooManyWait(WAITING_MAX)));
+    if record.require_approval && count_pending_approvals(tx, agent.group).await? >= MAX_PENDING_APPROVALS {
+        return Ok(Err(EnrollRejection::TooManyPending(MAX_PENDING_APPROVALS)));
     }
     // The statement checks the limit again, so it holds at any isolation level.
-    let used =
-        sql(ACT, "UPDATE tokens SET uses = uses + 1 WHERE id = $1 AND (max_uses IS NULL OR uses < max_uses)")
-            .bind(token.to_string())
-            .execute(&mut *work)
-            .await?;
+    let used = sql(
+        OPERATION,
+        "UPDATE tokens SET uses = uses + 1 WHERE id = $1 AND (max_uses IS NULL OR uses < max_uses)",
+    )
+    .bind(token.to_string())
+    .execute(&mut *tx)
+    .await?;
     if used == 0 {
-        return Ok(Err(EnrolRefusal::UsedUp));
+        return Ok(Err(EnrollRejection::Exhausted));
     }
     sql(
-        ACT,
+        OPERATION,
         "INSERT INTO agents (id, group_id, name, token, key_hash, version, enrolled_s, last_credential, last_credential_s, approved_s) \
          VALUES ($1, $2, $3, $4, $5, $6, $7, $4, $7, $8)",
     )
@@ -92,86 +94,91 @@ async fn enrol_on(
     .bind(&agent.key_hash)
     .bind(agent.version.as_str())
     .bind(now_s)
-    .bind(known.approve.then_some(0_u32))
-    .execute(&mut *work)
+    .bind(record.require_approval.then_some(0_u32))
+    .execute(&mut *tx)
     .await?;
-    Ok(Ok(Enrolled { agent: agent.id, group, again: false, awaits_approval: known.approve }))
+    Ok(Ok(EnrollmentResult {
+        agent: agent.id,
+        group,
+        already_enrolled: false,
+        awaits_approval: record.require_approval,
+    }))
 }
 
 /// Handles an enrollment with a key that the group already knows.
-async fn again(
-    work: &mut Work,
-    before: Before,
+async fn reenroll(
+    work: &mut Transaction,
+    existing: ExistingAgent,
     group: GroupRecord,
     token: TokenId,
     now_s: u64,
-) -> Result<Result<Enrolled, EnrolRefusal>> {
-    let Before { id, revoked, copied, awaits_approval, .. } = before;
+) -> Result<Result<EnrollmentResult, EnrollRejection>> {
+    let ExistingAgent { id, revoked, cloned, awaits_approval, .. } = existing;
     if revoked {
-        return Ok(Err(EnrolRefusal::AgentRevoked));
+        return Ok(Err(EnrollRejection::AgentRevoked));
     }
-    if copied {
-        return Ok(Err(EnrolRefusal::AgentCopied(id)));
+    if cloned {
+        return Ok(Err(EnrollRejection::AgentCloned(id)));
     }
     if !awaits_approval {
-        sql(ACT, "UPDATE agents SET last_credential = $1, last_credential_s = $2 WHERE id = $3")
+        sql(OPERATION, "UPDATE agents SET last_credential = $1, last_credential_s = $2 WHERE id = $3")
             .bind(token.to_string())
             .bind(now_s)
             .bind(id.to_string())
             .execute(&mut *work)
             .await?;
     }
-    Ok(Ok(Enrolled { agent: id, group, again: true, awaits_approval }))
+    Ok(Ok(EnrollmentResult { agent: id, group, already_enrolled: true, awaits_approval }))
 }
 
-async fn count_waiting(work: &mut Work, group: GroupId) -> Result<u32> {
+async fn count_pending_approvals(work: &mut Transaction, group: GroupId) -> Result<u32> {
     let count = sql(
-        ACT,
+        OPERATION,
         "SELECT count(*) AS count FROM agents WHERE group_id = $1 AND approved_s = 0 AND revoked_s IS NULL",
     );
-    let count = count.bind(group.to_string()).one(work, |row| row.number("count")).await?;
+    let count = count.bind(group.to_string()).fetch_optional(work, |row| row.number("count")).await?;
     Ok(count.unwrap_or_default())
 }
 
 /// The agent that is already enrolled with a given key.
-struct Before {
+struct ExistingAgent {
     id: AgentId,
     token: TokenId,
     revoked: bool,
-    copied: bool,
+    cloned: bool,
     /// The token's ID, until the agent has presented a certificate.
-    held: String,
+    last_credential: String,
     approved_s: Option<u64>,
     awaits_approval: bool,
 }
 
-impl Before {
+impl ExistingAgent {
     /// Whether the agent enrolled with this token, needed approval and has not presented a certificate yet.
-    fn waited_with(&self, token: TokenId) -> bool {
-        let has_come = self.held != token.to_string();
-        self.token == token && self.approved_s.is_some() && !has_come && !self.revoked
+    fn enrolled_for_approval_with(&self, token: TokenId) -> bool {
+        let has_connected = self.last_credential != token.to_string();
+        self.token == token && self.approved_s.is_some() && !has_connected && !self.revoked
     }
 }
 
 /// Finds the group's agent with this key, regardless of its token. An agent whose certificate has expired can
 /// thus enroll with a new token and keep its ID.
-async fn same_key(work: &mut Work, agent: &NewAgent) -> Result<Option<Before>> {
-    let read = |row: &Row| {
-        let is = |column| Ok::<_, StoreError>(row.number_optional::<u64>(column)?.is_some());
+async fn find_by_key(work: &mut Transaction, agent: &NewAgent) -> Result<Option<ExistingAgent>> {
+    let read = |row: &DbRow| {
+        let is_set = |column| Ok::<_, StoreError>(row.number_optional::<u64>(column)?.is_some());
         let approved_s = row.number_optional("approved_s")?;
-        Ok(Before {
+        Ok(ExistingAgent {
             id: row.parse("id")?,
             token: row.parse("token")?,
-            revoked: is("revoked_s")?,
-            copied: is("cloned_s")?,
-            held: row.text("last_credential")?,
+            revoked: is_set("revoked_s")?,
+            cloned: is_set("cloned_s")?,
+            last_credential: row.text("last_credential")?,
             approved_s,
             awaits_approval: approved_s == Some(0),
         })
     };
-    sql(ACT, "SELECT * FROM agents WHERE group_id = $1 AND key_hash = $2")
+    sql(OPERATION, "SELECT * FROM agents WHERE group_id = $1 AND key_hash = $2")
         .bind(agent.group.to_string())
         .bind(&agent.key_hash)
-        .one(work, read)
+        .fetch_optional(work, read)
         .await
 }

@@ -4,20 +4,20 @@ use warren_core::id::GatewayId;
 
 use crate::{
     GatewayRecord, Result,
-    db::{Database, Row, sql},
+    db::{Database, DbRow, sql},
 };
 
-const FORGET_AFTER_S: u64 = 86_400;
-const SIGHTS_WITHOUT_GATEWAY: &str =
+const RETENTION_S: u64 = 86_400;
+const DELETE_ORPHANED_OBSERVATIONS: &str =
     "DELETE FROM gateway_observations WHERE gateway NOT IN (SELECT id FROM gateways)";
 
 /// Repository returned by [`Store::gateways`](crate::Store::gateways).
 #[derive(Debug, Clone, Copy)]
-pub struct Gateways<'a> {
+pub struct GatewayRepository<'a> {
     pub(crate) db: &'a Database,
 }
 
-impl Gateways<'_> {
+impl GatewayRepository<'_> {
     /// Records that a gateway is running. If it is new or has changed, notifies all gateways and deletes
     /// those that have been silent for a day.
     ///
@@ -25,39 +25,39 @@ impl Gateways<'_> {
     ///
     /// Fails if the database operation fails.
     pub async fn heartbeat(self, gateway: &GatewayRecord) -> Result<()> {
-        let act = "record a gateway heartbeat";
-        let now = self.db.clock();
-        let again = format!(
+        let operation = "record a gateway heartbeat";
+        let now = self.db.now_expression();
+        let refresh = format!(
             "UPDATE gateways SET last_seen_s = {now} WHERE id = $1 AND url = $2 AND address = $3 AND version = $4 \
              AND last_seen_s >= {now} - $5"
         );
-        let again = sql(act, again)
+        let refresh = sql(operation, refresh)
             .bind(gateway.id.to_string())
             .bind(gateway.url.as_str())
             .bind(gateway.address.as_str())
             .bind(gateway.version.as_str())
-            .bind(GatewayRecord::SILENT_S_MAX)
+            .bind(GatewayRecord::MAX_HEARTBEAT_AGE_S)
             .execute(self.db)
             .await?;
-        if again > 0 {
+        if refresh > 0 {
             return Ok(());
         }
-        let mut work = self.db.begin(act).await?;
-        let forget = format!("DELETE FROM gateways WHERE last_seen_s < {now} - $1");
-        sql(act, forget).bind(FORGET_AFTER_S).execute(&mut work).await?;
+        let mut work = self.db.begin(operation).await?;
+        let delete_stale = format!("DELETE FROM gateways WHERE last_seen_s < {now} - $1");
+        sql(operation, delete_stale).bind(RETENTION_S).execute(&mut work).await?;
         let put = format!(
             "INSERT INTO gateways (id, url, address, version, last_seen_s) VALUES ($1, $2, $3, $4, {now}) \
              ON CONFLICT (id) DO UPDATE SET url = excluded.url, address = excluded.address, \
              version = excluded.version, last_seen_s = excluded.last_seen_s"
         );
-        sql(act, put)
+        sql(operation, put)
             .bind(gateway.id.to_string())
             .bind(gateway.url.as_str())
             .bind(gateway.address.as_str())
             .bind(gateway.version.as_str())
             .execute(&mut work)
             .await?;
-        sql(act, SIGHTS_WITHOUT_GATEWAY).execute(&mut work).await?;
+        sql(operation, DELETE_ORPHANED_OBSERVATIONS).execute(&mut work).await?;
         work.commit_and_notify().await
     }
 
@@ -69,14 +69,14 @@ impl Gateways<'_> {
     pub async fn deregister(self, gateway: GatewayId) -> Result<()> {
         let act = "deregister a gateway";
         let mut work = self.db.begin(act).await?;
-        let left = sql(act, "DELETE FROM gateways WHERE id = $1")
+        let deleted = sql(act, "DELETE FROM gateways WHERE id = $1")
             .bind(gateway.to_string())
             .execute(&mut work)
             .await?;
-        match left {
-            0 => work.undo().await,
+        match deleted {
+            0 => work.rollback().await,
             _ => {
-                sql(act, SIGHTS_WITHOUT_GATEWAY).execute(&mut work).await?;
+                sql(act, DELETE_ORPHANED_OBSERVATIONS).execute(&mut work).await?;
                 work.commit_and_notify().await
             }
         }
@@ -88,15 +88,15 @@ impl Gateways<'_> {
     ///
     /// Fails if the database operation fails.
     pub async fn list(self) -> Result<Vec<GatewayRecord>> {
-        let now = self.db.clock();
+        let now = self.db.now_expression();
         let text = format!(
             "SELECT id, url, address, version, {now} - last_seen_s AS silent_s FROM gateways ORDER BY id"
         );
-        sql("list gateways", text).all(self.db, read).await
+        sql("list gateways", text).fetch_all(self.db, gateway_from_row).await
     }
 }
 
-fn read(row: &Row) -> Result<GatewayRecord> {
+fn gateway_from_row(row: &DbRow) -> Result<GatewayRecord> {
     // The database's clock may have been set back.
     let silent_s: i64 = row.number("silent_s")?;
     Ok(GatewayRecord {
@@ -104,6 +104,6 @@ fn read(row: &Row) -> Result<GatewayRecord> {
         url: row.text("url")?,
         address: row.text("address")?,
         version: row.text("version")?,
-        silent_s: silent_s.max(0).unsigned_abs(),
+        heartbeat_age_s: silent_s.max(0).unsigned_abs(),
     })
 }

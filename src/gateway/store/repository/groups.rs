@@ -5,28 +5,28 @@ use warren_core::id::{AgentId, GroupId};
 use super::agents;
 use crate::{
     CustomerRef, GroupRecord, Result,
-    db::{Database, Kept, On, Row, sql, taken, unknown},
+    db::{Database, DbRow, ListCache, SqlExecutor, map_unique_violation, not_found, sql},
 };
 
 /// Repository returned by [`Store::groups`](crate::Store::groups).
 #[derive(Debug, Clone, Copy)]
-pub struct Groups<'a> {
+pub struct GroupRepository<'a> {
     pub(crate) db: &'a Database,
-    pub(crate) cache: &'a Kept<GroupRecord>,
+    pub(crate) cache: &'a ListCache<GroupRecord>,
 }
 
-impl Groups<'_> {
+impl GroupRepository<'_> {
     /// Creates a group. Names are unique per customer, and among the groups without a customer.
     ///
     /// # Errors
     ///
     /// Fails if the name is in use, the customer does not exist or the database operation fails.
     pub async fn create(self, group: &GroupRecord) -> Result<()> {
-        let act = "create a group";
-        let mut work = self.db.begin(act).await?;
+        let operation = "create a group";
+        let mut tx = self.db.begin(operation).await?;
         // The customer may just have been soft-deleted, which the foreign key would not catch.
         let created = sql(
-            act,
+            operation,
             "INSERT INTO groups (id, name, customer, created_s, generation) SELECT $1, $2, $3, $4, $5 \
              WHERE $3 IS NULL OR EXISTS (SELECT 1 FROM customers WHERE id = $3 AND deleted_s IS NULL)",
         )
@@ -35,15 +35,15 @@ impl Groups<'_> {
         .bind(group.customer.as_ref().map(|customer| customer.id.to_string()))
         .bind(group.created_s)
         .bind(group.generation)
-        .execute(&mut work)
+        .execute(&mut tx)
         .await
-        .map_err(|error| taken(error, "group", group.label()))?;
+        .map_err(|error| map_unique_violation(error, "group", group.label()))?;
         match (created, &group.customer) {
             (0, Some(customer)) => {
-                work.undo().await?;
-                Err(unknown("customer", &customer.name))
+                tx.rollback().await?;
+                Err(not_found("customer", &customer.name))
             }
-            _ => work.commit_and_notify().await,
+            _ => tx.commit_and_notify().await,
         }
     }
 
@@ -68,7 +68,7 @@ impl Groups<'_> {
              FROM groups g LEFT JOIN customers c ON c.id = g.customer WHERE g.deleted_s IS NULL \
              ORDER BY coalesce(c.name, ''), g.name",
         );
-        Ok(self.cache.or_read(self.db, query.all(self.db, read)).await?.to_vec())
+        Ok(self.cache.get_or_load(self.db, query.fetch_all(self.db, group_from_row)).await?.to_vec())
     }
 
     /// Deletes a group with its users, callers and listeners, and revokes its agents and tokens. Returns
@@ -76,7 +76,7 @@ impl Groups<'_> {
     ///
     /// # Errors
     ///
-    /// Returns [`Unknown`](crate::StoreError::Unknown) if the group does not exist, or a database error.
+    /// Returns [`Unknown`](crate::StoreError::NotFound) if the group does not exist, or a database error.
     pub async fn delete(self, id: GroupId, now_s: u64) -> Result<Vec<AgentId>> {
         let act = "delete a group";
         let mut work = self.db.begin(act).await?;
@@ -86,18 +86,18 @@ impl Groups<'_> {
             .execute(&mut work)
             .await?;
         if deleted == 0 {
-            work.undo().await?;
-            return Err(unknown("group", id));
+            work.rollback().await?;
+            return Err(not_found("group", id));
         }
         let agents: Vec<AgentId> = sql(
             act,
             "SELECT id FROM agents WHERE group_id = $1 AND revoked_s IS NULL ORDER BY enrolled_s, id",
         )
         .bind(id.to_string())
-        .all(&mut work, |row| row.parse("id"))
+        .fetch_all(&mut work, |row| row.parse("id"))
         .await?;
         for &agent in &agents {
-            agents::revoke_on(&mut work, agent, now_s).await?;
+            agents::revoke_in_transaction(&mut work, agent, now_s).await?;
         }
         sql(act, "UPDATE tokens SET revoked_s = $1 WHERE group_id = $2 AND revoked_s IS NULL")
             .bind(now_s)
@@ -116,18 +116,18 @@ impl Groups<'_> {
     }
 }
 
-pub(super) async fn fetch(on: impl Into<On<'_>>, id: GroupId) -> Result<Option<GroupRecord>> {
+pub(super) async fn fetch(on: impl Into<SqlExecutor<'_>>, id: GroupId) -> Result<Option<GroupRecord>> {
     sql(
         "read a group",
         "SELECT g.id, g.name, g.created_s, g.generation, c.id AS customer, c.name AS customer_name \
          FROM groups g LEFT JOIN customers c ON c.id = g.customer WHERE g.id = $1 AND g.deleted_s IS NULL",
     )
     .bind(id.to_string())
-    .one(on, read)
+    .fetch_optional(on, group_from_row)
     .await
 }
 
-fn read(row: &Row) -> Result<GroupRecord> {
+fn group_from_row(row: &DbRow) -> Result<GroupRecord> {
     let customer = match row.parse_optional("customer")? {
         Some(id) => Some(CustomerRef { id, name: row.parse("customer_name")? }),
         None => None,

@@ -3,17 +3,17 @@
 use warren_core::id::{GroupId, Name};
 
 use crate::{
-    ListenAt, ListenerRecord, Result,
-    db::{Database, Row, sql, taken, unknown},
+    ListenerAddress, ListenerRecord, Result,
+    db::{Database, DbRow, map_unique_violation, not_found, sql},
 };
 
 /// Repository returned by [`Store::listeners`](crate::Store::listeners).
 #[derive(Debug, Clone, Copy)]
-pub struct Listeners<'a> {
+pub struct ListenerRepository<'a> {
     pub(crate) db: &'a Database,
 }
 
-impl Listeners<'_> {
+impl ListenerRepository<'_> {
     /// Lists listeners by group and resource.
     ///
     /// # Errors
@@ -21,7 +21,7 @@ impl Listeners<'_> {
     /// Fails if the database operation fails.
     pub async fn list(self) -> Result<Vec<ListenerRecord>> {
         sql("list listeners", "SELECT group_id, resource, address FROM listeners ORDER BY group_id, resource")
-            .all(self.db, read)
+            .fetch_all(self.db, listener_from_row)
             .await
     }
 
@@ -29,40 +29,40 @@ impl Listeners<'_> {
     ///
     /// # Errors
     ///
-    /// Returns [`Taken`](crate::StoreError::Taken) if another resource has the address, or a database
+    /// Returns [`Taken`](crate::StoreError::AlreadyExists) if another resource has the address, or a database
     /// error.
     pub async fn get_or_insert(self, listener: &ListenerRecord) -> Result<ListenerRecord> {
-        let act = "save a listener";
-        let mut work = self.db.begin(act).await?;
-        let kept = sql(
-            act,
+        let operation = "save a listener";
+        let mut tx = self.db.begin(operation).await?;
+        let inserted = sql(
+            operation,
             "INSERT INTO listeners (group_id, resource, address) VALUES ($1, $2, $3) \
              ON CONFLICT (group_id, resource) DO NOTHING",
         )
         .bind(listener.group.to_string())
         .bind(listener.resource.as_str())
         .bind(listener.at.to_string())
-        .execute(&mut work)
+        .execute(&mut tx)
         .await
-        .map_err(|error| taken(error, "listener", listener.at))?;
-        if kept > 0 {
-            work.commit_and_notify().await?;
+        .map_err(|error| map_unique_violation(error, "listener", listener.at))?;
+        if inserted > 0 {
+            tx.commit_and_notify().await?;
             return Ok(listener.clone());
         }
-        let before = sql(act, "SELECT * FROM listeners WHERE group_id = $1 AND resource = $2")
+        let existing = sql(operation, "SELECT * FROM listeners WHERE group_id = $1 AND resource = $2")
             .bind(listener.group.to_string())
             .bind(listener.resource.as_str())
-            .one(&mut work, read)
+            .fetch_optional(&mut tx, listener_from_row)
             .await?;
-        work.undo().await?;
-        before.ok_or_else(|| unknown("listener", listener.at))
+        tx.rollback().await?;
+        existing.ok_or_else(|| not_found("listener", listener.at))
     }
 
     /// Sets or changes a resource's address.
     ///
     /// # Errors
     ///
-    /// Returns [`Taken`](crate::StoreError::Taken) if another resource has the address, or a database
+    /// Returns [`Taken`](crate::StoreError::AlreadyExists) if another resource has the address, or a database
     /// error.
     pub async fn upsert(self, listener: &ListenerRecord) -> Result<()> {
         let act = "move a listener";
@@ -77,7 +77,7 @@ impl Listeners<'_> {
         .bind(listener.at.to_string())
         .execute(&mut work)
         .await
-        .map_err(|error| taken(error, "listener", listener.at))?;
+        .map_err(|error| map_unique_violation(error, "listener", listener.at))?;
         work.commit_and_notify().await
     }
 
@@ -86,23 +86,24 @@ impl Listeners<'_> {
     /// # Errors
     ///
     /// Fails if the database operation fails.
-    pub async fn delete(self, group: GroupId, resource: &Name) -> Result<Option<ListenAt>> {
+    pub async fn delete(self, group: GroupId, resource: &Name) -> Result<Option<ListenerAddress>> {
         let act = "delete a listener";
         let mut work = self.db.begin(act).await?;
-        let had = sql(act, "DELETE FROM listeners WHERE group_id = $1 AND resource = $2 RETURNING address")
-            .bind(group.to_string())
-            .bind(resource.as_str())
-            .one(&mut work, |row| row.parse("address"))
-            .await?;
-        match had {
+        let address =
+            sql(act, "DELETE FROM listeners WHERE group_id = $1 AND resource = $2 RETURNING address")
+                .bind(group.to_string())
+                .bind(resource.as_str())
+                .fetch_optional(&mut work, |row| row.parse("address"))
+                .await?;
+        match address {
             Some(_) => work.commit_and_notify().await?,
-            None => work.undo().await?,
+            None => work.rollback().await?,
         }
-        Ok(had)
+        Ok(address)
     }
 }
 
-fn read(row: &Row) -> Result<ListenerRecord> {
+fn listener_from_row(row: &DbRow) -> Result<ListenerRecord> {
     Ok(ListenerRecord {
         group: row.parse("group_id")?,
         resource: row.parse("resource")?,

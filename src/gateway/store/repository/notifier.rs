@@ -11,11 +11,11 @@ use crate::{
 
 /// Repository returned by [`Store::notifier`](crate::Store::notifier).
 #[derive(Debug, Clone, Copy)]
-pub struct Notifier<'a> {
+pub struct NotifierRepository<'a> {
     pub(crate) db: &'a Database,
 }
 
-impl Notifier<'_> {
+impl NotifierRepository<'_> {
     /// Acquires or renews the lease for `ttl_s` seconds. Returns `false` while another gateway holds it.
     /// Always succeeds on SQLite, which has only one gateway.
     ///
@@ -26,16 +26,16 @@ impl Notifier<'_> {
         if self.db.is_sqlite() {
             return Ok(true);
         }
-        let now = self.db.clock();
+        let now = self.db.now_expression();
         let text = format!(
             "INSERT INTO notifier_lease (singleton, gateway, expires_s) VALUES (1, $1, {now} + $2) \
              ON CONFLICT (singleton) DO UPDATE \
              SET gateway = excluded.gateway, expires_s = excluded.expires_s \
              WHERE notifier_lease.gateway = excluded.gateway OR notifier_lease.expires_s <= {now}"
         );
-        let taken =
+        let acquire =
             sql("acquire the lease for sending notifications", text).bind(gateway.to_string()).bind(ttl_s);
-        Ok(taken.execute(self.db).await? > 0)
+        Ok(acquire.execute(self.db).await? > 0)
     }
 
     /// Releases the lease if `gateway` holds it.
@@ -59,7 +59,7 @@ impl Notifier<'_> {
     /// Fails if the database operation fails.
     pub async fn load_state(self) -> Result<BTreeMap<String, String>> {
         let read = sql("read notification state", "SELECT key, value FROM notifier_state ORDER BY key");
-        let rows = read.all(self.db, |row| Ok((row.text("key")?, row.text("value")?))).await?;
+        let rows = read.fetch_all(self.db, |row| Ok((row.text("key")?, row.text("value")?))).await?;
         Ok(rows.into_iter().collect())
     }
 
@@ -74,12 +74,12 @@ impl Notifier<'_> {
         let mut work = self.db.begin(act).await?;
         if !self.db.is_sqlite() {
             // Lock the row, so that no other gateway can acquire the lease before this commits.
-            let held = format!(
+            let lock_lease = format!(
                 "UPDATE notifier_lease SET gateway = gateway WHERE gateway = $1 AND expires_s > {}",
-                self.db.clock()
+                self.db.now_expression()
             );
-            if sql(act, held).bind(gateway.to_string()).execute(&mut work).await? == 0 {
-                work.undo().await?;
+            if sql(act, lock_lease).bind(gateway.to_string()).execute(&mut work).await? == 0 {
+                work.rollback().await?;
                 return Ok(false);
             }
         }

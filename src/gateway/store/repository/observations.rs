@@ -3,28 +3,30 @@
 use warren_core::id::GatewayId;
 
 use crate::{
-    GatewayRecord, Result, SightRecord,
+    GatewayRecord, ObservationSummary, Result,
     db::{Database, sql},
 };
 
 /// Repository returned by [`Store::observations`](crate::Store::observations).
 #[derive(Debug, Clone, Copy)]
-pub struct Observations<'a> {
+pub struct ObservationRepository<'a> {
     pub(crate) db: &'a Database,
 }
 
-impl Observations<'_> {
+impl ObservationRepository<'_> {
     /// Replaces a gateway's observations.
     ///
     /// # Errors
     ///
     /// Fails if the database operation fails.
-    pub async fn save(self, gateway: GatewayId, made_ms: u64, seen: &str) -> Result<()> {
+    pub async fn save(self, gateway: GatewayId, created_ms: u64, observations: &str) -> Result<()> {
         let text = "INSERT INTO gateway_observations (gateway, created_ms, observations) VALUES ($1, $2, $3) \
                     ON CONFLICT (gateway) DO UPDATE SET created_ms = excluded.created_ms, observations = excluded.observations";
-        let keep =
-            sql("save a gateway's health report", text).bind(gateway.to_string()).bind(made_ms).bind(seen);
-        keep.execute(self.db).await.map(drop)
+        let statement = sql("save a gateway's health report", text)
+            .bind(gateway.to_string())
+            .bind(created_ms)
+            .bind(observations);
+        statement.execute(self.db).await.map(drop)
     }
 
     /// Returns a gateway's observations.
@@ -37,7 +39,7 @@ impl Observations<'_> {
             "read a gateway's health report",
             "SELECT observations FROM gateway_observations WHERE gateway = $1",
         );
-        read.bind(gateway.to_string()).one(self.db, |row| row.text("observations")).await
+        read.bind(gateway.to_string()).fetch_optional(self.db, |row| row.text("observations")).await
     }
 
     /// Lists the live gateways by ID, with the time of their latest observations.
@@ -45,15 +47,19 @@ impl Observations<'_> {
     /// # Errors
     ///
     /// Fails if the database operation fails.
-    pub async fn list(self) -> Result<Vec<SightRecord>> {
+    pub async fn list(self) -> Result<Vec<ObservationSummary>> {
         let text = format!(
             "SELECT g.id, o.created_ms FROM gateways g LEFT JOIN gateway_observations o ON o.gateway = g.id \
              WHERE g.last_seen_s >= {} - $1 ORDER BY g.id",
-            self.db.clock()
+            self.db.now_expression()
         );
-        let list = sql("list the health reports from gateways", text).bind(GatewayRecord::SILENT_S_MAX);
-        list.all(self.db, |row| {
-            Ok(SightRecord { gateway: row.parse("id")?, made_ms: row.number_optional("created_ms")? })
+        let list =
+            sql("list the health reports from gateways", text).bind(GatewayRecord::MAX_HEARTBEAT_AGE_S);
+        list.fetch_all(self.db, |row| {
+            Ok(ObservationSummary {
+                gateway: row.parse("id")?,
+                created_ms: row.number_optional("created_ms")?,
+            })
         })
         .await
     }

@@ -2,16 +2,16 @@
 
 use crate::{
     Result, StoreError,
-    db::{Database, On, sql},
+    db::{Database, SqlExecutor, sql},
 };
 
 /// Repository returned by [`Store::settings`](crate::Store::settings).
 #[derive(Debug, Clone, Copy)]
-pub struct Settings<'a> {
+pub struct SettingRepository<'a> {
     pub(crate) db: &'a Database,
 }
 
-impl Settings<'_> {
+impl SettingRepository<'_> {
     /// Returns the value of `key`.
     ///
     /// # Errors
@@ -28,16 +28,16 @@ impl Settings<'_> {
     ///
     /// Fails if the database operation fails.
     pub async fn get_or_insert(self, key: &str, value: &str) -> Result<String> {
-        let act = "save a setting";
-        let mut work = self.db.begin(act).await?;
-        sql(act, "INSERT INTO settings (key, value) VALUES ($1, $2) ON CONFLICT (key) DO NOTHING")
+        let operation = "save a setting";
+        let mut tx = self.db.begin(operation).await?;
+        sql(operation, "INSERT INTO settings (key, value) VALUES ($1, $2) ON CONFLICT (key) DO NOTHING")
             .bind(key)
             .bind(value)
-            .execute(&mut work)
+            .execute(&mut tx)
             .await?;
-        let kept = fetch(&mut work, key).await?;
-        work.commit().await?;
-        kept.ok_or_else(|| StoreError::Corrupt { what: "settings", found: format!("`{key}` is missing") })
+        let stored = fetch(&mut tx, key).await?;
+        tx.commit().await?;
+        stored.ok_or_else(|| StoreError::Corrupt { what: "settings", found: format!("`{key}` is missing") })
     }
 
     /// Replaces the value `before` with `after` and notifies all gateways. Returns `false` if the current
@@ -47,25 +47,25 @@ impl Settings<'_> {
     ///
     /// Fails if the database operation fails.
     pub async fn compare_and_swap(self, key: &str, before: &str, after: &str) -> Result<bool> {
-        let act = "change a setting";
-        let mut work = self.db.begin(act).await?;
-        let replaced = sql(act, "UPDATE settings SET value = $1 WHERE key = $2 AND value = $3")
+        let operation = "change a setting";
+        let mut tx = self.db.begin(operation).await?;
+        let replaced = sql(operation, "UPDATE settings SET value = $1 WHERE key = $2 AND value = $3")
             .bind(after)
             .bind(key)
             .bind(before)
-            .execute(&mut work)
+            .execute(&mut tx)
             .await?;
         match replaced {
-            0 => work.undo().await?,
-            _ => work.commit_and_notify().await?,
+            0 => tx.rollback().await?,
+            _ => tx.commit_and_notify().await?,
         }
         Ok(replaced > 0)
     }
 }
 
-async fn fetch(on: impl Into<On<'_>>, key: &str) -> Result<Option<String>> {
+async fn fetch(executor: impl Into<SqlExecutor<'_>>, key: &str) -> Result<Option<String>> {
     sql("read a setting", "SELECT value FROM settings WHERE key = $1")
         .bind(key)
-        .one(on, |row| row.text("value"))
+        .fetch_optional(executor, |row| row.text("value"))
         .await
 }

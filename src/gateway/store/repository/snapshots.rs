@@ -3,25 +3,25 @@
 use warren_core::id::GroupId;
 
 use crate::{
-    Result, ViewRecord, VoterRecord,
-    db::{Database, Row, sql},
+    Result, SnapshotRecord, SnapshotSummary,
+    db::{Database, DbRow, sql},
 };
 
 /// Repository returned by [`Store::snapshots`](crate::Store::snapshots).
 #[derive(Debug, Clone, Copy)]
-pub struct Snapshots<'a> {
+pub struct SnapshotRepository<'a> {
     pub(crate) db: &'a Database,
 }
 
-impl Snapshots<'_> {
+impl SnapshotRepository<'_> {
     /// Returns a group's snapshot.
     ///
     /// # Errors
     ///
     /// Fails if the database operation fails.
-    pub async fn get(self, group: GroupId) -> Result<Option<ViewRecord>> {
-        let read = |row: &Row| {
-            Ok(ViewRecord {
+    pub async fn get(self, group: GroupId) -> Result<Option<SnapshotRecord>> {
+        let read = |row: &DbRow| {
+            Ok(SnapshotRecord {
                 group,
                 epoch: row.number("epoch")?,
                 applied: row.number("applied")?,
@@ -33,7 +33,7 @@ impl Snapshots<'_> {
             "SELECT epoch, applied, snapshot FROM group_snapshots WHERE group_id = $1",
         )
         .bind(group.to_string())
-        .one(self.db, read)
+        .fetch_optional(self.db, read)
         .await
     }
 
@@ -42,12 +42,12 @@ impl Snapshots<'_> {
     /// # Errors
     ///
     /// Fails if the database operation fails.
-    pub async fn list_summaries(self) -> Result<Vec<VoterRecord>> {
-        let read = |row: &Row| {
-            Ok(VoterRecord {
+    pub async fn list_summaries(self) -> Result<Vec<SnapshotSummary>> {
+        let read = |row: &DbRow| {
+            Ok(SnapshotSummary {
                 group: row.parse("id")?,
-                founder: row.parse_optional("bootstrap_agent")?,
-                founded: row.number::<u64>("bootstrapped")? > 0,
+                bootstrap_agent: row.parse_optional("bootstrap_agent")?,
+                bootstrapped: row.number::<u64>("bootstrapped")? > 0,
                 epoch: row.number("epoch")?,
                 applied: row.number("applied")?,
             })
@@ -57,7 +57,7 @@ impl Snapshots<'_> {
             "SELECT g.id, g.bootstrap_agent, g.bootstrapped, coalesce(v.epoch, 0) AS epoch, coalesce(v.applied, 0) AS applied \
              FROM groups g LEFT JOIN group_snapshots v ON v.group_id = g.id WHERE g.deleted_s IS NULL",
         )
-        .all(self.db, read)
+        .fetch_all(self.db, read)
         .await
     }
 
@@ -72,7 +72,7 @@ impl Snapshots<'_> {
             "SELECT epoch, applied FROM group_snapshots WHERE group_id = $1",
         )
         .bind(group.to_string())
-        .one(self.db, |row| Ok((row.number("epoch")?, row.number("applied")?)))
+        .fetch_optional(self.db, |row| Ok((row.number("epoch")?, row.number("applied")?)))
         .await?;
         Ok(found.unwrap_or_default())
     }
@@ -83,10 +83,10 @@ impl Snapshots<'_> {
     /// # Errors
     ///
     /// Fails if the database operation fails.
-    pub async fn save(self, view: &ViewRecord) -> Result<bool> {
+    pub async fn save(self, snapshot: &SnapshotRecord) -> Result<bool> {
         let act = "cache a group's state";
         let mut work = self.db.begin(act).await?;
-        let kept = sql(
+        let saved = sql(
             act,
             "INSERT INTO group_snapshots (group_id, epoch, applied, snapshot) \
              SELECT id, $2, $3, $4 FROM groups WHERE id = $1 AND deleted_s IS NULL \
@@ -94,19 +94,19 @@ impl Snapshots<'_> {
              SET epoch = excluded.epoch, applied = excluded.applied, snapshot = excluded.snapshot \
              WHERE (excluded.epoch, excluded.applied) > (group_snapshots.epoch, group_snapshots.applied)",
         )
-        .bind(view.group.to_string())
-        .bind(view.epoch)
-        .bind(view.applied)
-        .bind(view.snapshot.clone())
+        .bind(snapshot.group.to_string())
+        .bind(snapshot.epoch)
+        .bind(snapshot.applied)
+        .bind(snapshot.snapshot.clone())
         .execute(&mut work)
         .await?;
-        if kept == 0 {
-            work.undo().await?;
+        if saved == 0 {
+            work.rollback().await?;
             return Ok(false);
         }
         // A group that reports a snapshot has a Raft log, so no agent may bootstrap it again.
         sql(act, "UPDATE groups SET bootstrapped = 1 WHERE id = $1 AND bootstrapped = 0")
-            .bind(view.group.to_string())
+            .bind(snapshot.group.to_string())
             .execute(&mut work)
             .await?;
         sql(act, "UPDATE change_counter SET view_changes = view_changes + 1").execute(&mut work).await?;
@@ -125,7 +125,7 @@ impl Snapshots<'_> {
             "SELECT audited_revision FROM group_snapshots WHERE group_id = $1",
         )
         .bind(group.to_string())
-        .one(self.db, |row| row.number("audited_revision"))
+        .fetch_optional(self.db, |row| row.number("audited_revision"))
         .await?;
         Ok(found.unwrap_or_default())
     }

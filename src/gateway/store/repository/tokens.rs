@@ -5,28 +5,28 @@ use warren_core::id::{GroupId, TokenId};
 use super::users;
 use crate::{
     Result, TokenRecord,
-    db::{Database, On, Row, sql, unknown},
+    db::{Database, DbRow, SqlExecutor, not_found, sql},
 };
 
 /// Repository returned by [`Store::tokens`](crate::Store::tokens).
 #[derive(Debug, Clone, Copy)]
-pub struct Tokens<'a> {
+pub struct TokenRepository<'a> {
     pub(crate) db: &'a Database,
 }
 
-impl Tokens<'_> {
+impl TokenRepository<'_> {
     /// Records a new token.
     ///
     /// # Errors
     ///
-    /// Returns [`Unknown`](crate::StoreError::Unknown) if the group was deleted or its tokens were rotated
+    /// Returns [`Unknown`](crate::StoreError::NotFound) if the group was deleted or its tokens were rotated
     /// meanwhile, or a database error.
     pub async fn create(self, token: &TokenRecord) -> Result<()> {
-        let act = "create a token";
-        let mut work = self.db.begin(act).await?;
+        let operation = "create a token";
+        let mut tx = self.db.begin(operation).await?;
         // The group may just have been deleted, or its tokens rotated.
         let created = sql(
-            act,
+            operation,
             "INSERT INTO tokens (id, group_id, customer, created_s, expires_s, max_uses, generation, require_approval, \
              creator_id, creator_name) SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9, $10 \
              WHERE EXISTS (SELECT 1 FROM groups WHERE id = $2 AND deleted_s IS NULL AND generation = $7)",
@@ -38,12 +38,12 @@ impl Tokens<'_> {
         .bind(token.expires_s)
         .bind(token.max_uses)
         .bind(token.generation)
-        .bind(u32::from(token.approve))
+        .bind(u32::from(token.require_approval))
         .bind_creator(token.creator.as_ref())
-        .execute(&mut work)
+        .execute(&mut tx)
         .await?;
-        work.commit().await?;
-        if created == 0 { Err(unknown("group", token.group)) } else { Ok(()) }
+        tx.commit().await?;
+        if created == 0 { Err(not_found("group", token.group)) } else { Ok(()) }
     }
 
     /// Returns a token in any state.
@@ -66,7 +66,7 @@ impl Tokens<'_> {
             "SELECT t.* FROM tokens t JOIN groups g ON g.id = t.group_id AND g.deleted_s IS NULL \
              ORDER BY t.created_s DESC, t.id",
         )
-        .all(self.db, read)
+        .fetch_all(self.db, token_from_row)
         .await
     }
 
@@ -75,7 +75,7 @@ impl Tokens<'_> {
     ///
     /// # Errors
     ///
-    /// Returns [`Unknown`](crate::StoreError::Unknown) if the group does not exist, or a database error.
+    /// Returns [`Unknown`](crate::StoreError::NotFound) if the group does not exist, or a database error.
     pub async fn rotate(self, group: GroupId) -> Result<u32> {
         let act = "rotate tokens";
         let mut work = self.db.begin(act).await?;
@@ -84,15 +84,15 @@ impl Tokens<'_> {
             "UPDATE groups SET generation = generation + 1 WHERE id = $1 AND deleted_s IS NULL RETURNING generation",
         )
         .bind(group.to_string())
-        .one(&mut work, |row| row.number("generation"))
+        .fetch_optional(&mut work, |row| row.number("generation"))
         .await?;
-        let waiting = format!(
+        let revoke_pending = format!(
             "UPDATE agents SET revoked_s = {} WHERE group_id = $1 AND approved_s = 0 AND revoked_s IS NULL",
-            self.db.clock()
+            self.db.now_expression()
         );
-        sql(act, waiting).bind(group.to_string()).execute(&mut work).await?;
+        sql(act, revoke_pending).bind(group.to_string()).execute(&mut work).await?;
         work.commit().await?;
-        generation.ok_or_else(|| unknown("group", group))
+        generation.ok_or_else(|| not_found("group", group))
     }
 
     /// Revokes a token, and the agents that enrolled with it and await approval. Returns `false` if it was
@@ -100,7 +100,7 @@ impl Tokens<'_> {
     ///
     /// # Errors
     ///
-    /// Returns [`Unknown`](crate::StoreError::Unknown) if the token does not exist, or a database error.
+    /// Returns [`Unknown`](crate::StoreError::NotFound) if the token does not exist, or a database error.
     pub async fn revoke(self, id: TokenId, now_s: u64) -> Result<bool> {
         let act = "revoke a token";
         let mut work = self.db.begin(act).await?;
@@ -118,17 +118,20 @@ impl Tokens<'_> {
         .bind(id.to_string())
         .execute(&mut work)
         .await?;
-        let known = fetch(&mut work, id).await?;
+        let record = fetch(&mut work, id).await?;
         work.commit().await?;
-        known.map(|_| revoked > 0).ok_or_else(|| unknown("token", id))
+        record.map(|_| revoked > 0).ok_or_else(|| not_found("token", id))
     }
 }
 
-pub(super) async fn fetch(on: impl Into<On<'_>>, id: TokenId) -> Result<Option<TokenRecord>> {
-    sql("read a token", "SELECT * FROM tokens WHERE id = $1").bind(id.to_string()).one(on, read).await
+pub(super) async fn fetch(on: impl Into<SqlExecutor<'_>>, id: TokenId) -> Result<Option<TokenRecord>> {
+    sql("read a token", "SELECT * FROM tokens WHERE id = $1")
+        .bind(id.to_string())
+        .fetch_optional(on, token_from_row)
+        .await
 }
 
-fn read(row: &Row) -> Result<TokenRecord> {
+fn token_from_row(row: &DbRow) -> Result<TokenRecord> {
     Ok(TokenRecord {
         id: row.parse("id")?,
         group: row.parse("group_id")?,
@@ -139,7 +142,7 @@ fn read(row: &Row) -> Result<TokenRecord> {
         uses: row.number("uses")?,
         generation: row.number("generation")?,
         revoked_s: row.number_optional("revoked_s")?,
-        approve: row.number::<u32>("require_approval")? > 0,
-        creator: users::creator(row)?,
+        require_approval: row.number::<u32>("require_approval")? > 0,
+        creator: users::creator_from_row(row)?,
     })
 }

@@ -3,13 +3,13 @@
 use warren_core::id::UserId;
 
 use crate::{
-    Creator, CustomerRef, FormerToken, GroupRef, Result, Scope, StoreError, UserRecord, UserToken,
-    db::{Database, On, Row, Statement, Work, sql, taken, unknown},
+    Creator, CustomerRef, GroupRef, PreviousToken, Result, Scope, StoreError, UserRecord, UserToken,
+    db::{Database, DbRow, SqlExecutor, Statement, Transaction, map_unique_violation, not_found, sql},
 };
 
 /// Matches the users who can create any other user at time `$2`. The last of them cannot be deleted. SSO
 /// users do not count, because the identity provider may be down.
-const CHIEF: &str = "(role = 'admin' AND customer IS NULL AND group_id IS NULL AND sso_subject IS NULL \
+const IS_GLOBAL_ADMIN: &str = "(role = 'admin' AND customer IS NULL AND group_id IS NULL AND sso_subject IS NULL \
      AND (expires_s IS NULL OR expires_s > $2))";
 
 /// Selects users together with the names of their customer and group.
@@ -19,11 +19,11 @@ const SELECT: &str = "SELECT u.*, c.name AS customer_name, g.name AS group_name,
 
 /// Repository returned by [`Store::users`](crate::Store::users).
 #[derive(Debug, Clone, Copy)]
-pub struct Users<'a> {
+pub struct UserRepository<'a> {
     pub(crate) db: &'a Database,
 }
 
-impl Users<'_> {
+impl UserRepository<'_> {
     /// Creates a user. Names are unique per scope.
     ///
     /// # Errors
@@ -47,7 +47,7 @@ impl Users<'_> {
         let mut work = self.db.begin(act).await?;
         let put = "UPDATE users SET role = $1, token_hash = $2, token_created_s = $3, expires_s = $4, previous_token_hash = $5, \
                    previous_expires_s = $6 WHERE name = $7 AND coalesce(group_id, customer, '') = $8";
-        let (customer, group) = ids(&user.scope);
+        let (customer, group) = scope_columns(&user.scope);
         let replaced = bind_token(sql(act, put).bind(user.role.as_str()), user)
             .bind(user.name.as_str())
             .bind(group.or(customer).unwrap_or_default())
@@ -63,13 +63,13 @@ impl Users<'_> {
     ///
     /// # Errors
     ///
-    /// Returns [`StoreError::Unknown`] if the user does not exist, or a database error.
+    /// Returns [`StoreError::NotFound`] if the user does not exist, or a database error.
     pub async fn update_token(self, user: &UserRecord) -> Result<()> {
         let put = "UPDATE users SET token_hash = $1, token_created_s = $2, expires_s = $3, previous_token_hash = $4, \
                    previous_expires_s = $5, creator_id = $7, creator_name = $8 WHERE id = $6";
         let statement = bind_token(sql("renew a user's token", put), user).bind(user.id.to_string());
         let renewed = statement.bind_creator(user.creator.as_ref()).execute(self.db).await?;
-        if renewed == 0 { Err(unknown("user", user.id)) } else { Ok(()) }
+        if renewed == 0 { Err(not_found("user", user.id)) } else { Ok(()) }
     }
 
     /// Starts an SSO session by creating or replacing its user. The user's previous session stays valid
@@ -81,22 +81,22 @@ impl Users<'_> {
     pub async fn sign_in(self, user: &UserRecord, now_s: u64) -> Result<()> {
         let act = "complete a user's sign-in";
         let mut work = self.db.begin(act).await?;
-        let before = sql(act, format!("{SELECT} WHERE u.id = $1"))
+        let existing = sql(act, format!("{SELECT} WHERE u.id = $1"))
             .bind(user.id.to_string())
-            .all(&mut work, read)
+            .fetch_all(&mut work, user_from_row)
             .await?
             .pop()
-            .filter(|before| before.token.expires_s.is_some_and(|ends_s| ends_s > now_s));
-        let former = before.map(|before| FormerToken {
-            hash: before.token.hash,
-            expires_s: before.token.expires_s.unwrap_or_default(),
+            .filter(|existing| existing.token.expires_s.is_some_and(|ends_s| ends_s > now_s));
+        let previous_token = existing.map(|existing| PreviousToken {
+            hash: existing.token.hash,
+            expires_s: existing.token.expires_s.unwrap_or_default(),
         });
         sql(act, "DELETE FROM users WHERE sso_subject IS NOT NULL AND (id = $1 OR expires_s <= $2)")
             .bind(user.id.to_string())
             .bind(now_s)
             .execute(&mut work)
             .await?;
-        insert(&mut work, act, &UserRecord { former, ..user.clone() }).await?;
+        insert(&mut work, act, &UserRecord { previous_token, ..user.clone() }).await?;
         work.commit().await
     }
 
@@ -109,13 +109,13 @@ impl Users<'_> {
         let act = "sign out a user";
         let mut work = self.db.begin(act).await?;
         // If the user has a second session, it becomes the current one.
-        let other = "UPDATE users SET token_hash = previous_token_hash, expires_s = previous_expires_s, previous_token_hash = $3, previous_expires_s = 0 \
+        let promote_previous = "UPDATE users SET token_hash = previous_token_hash, expires_s = previous_expires_s, previous_token_hash = $3, previous_expires_s = 0 \
                      WHERE sso_subject IS NOT NULL AND token_hash = $1 AND previous_expires_s > $2";
-        sql(act, other).bind(token_hash).bind(now_s).bind(&[][..]).execute(&mut work).await?;
-        let former = "UPDATE users SET previous_token_hash = $2, previous_expires_s = 0 WHERE sso_subject IS NOT NULL AND previous_token_hash = $1";
-        sql(act, former).bind(token_hash).bind(&[][..]).execute(&mut work).await?;
-        let last = "DELETE FROM users WHERE sso_subject IS NOT NULL AND token_hash = $1";
-        sql(act, last).bind(token_hash).execute(&mut work).await?;
+        sql(act, promote_previous).bind(token_hash).bind(now_s).bind(&[][..]).execute(&mut work).await?;
+        let clear_previous = "UPDATE users SET previous_token_hash = $2, previous_expires_s = 0 WHERE sso_subject IS NOT NULL AND previous_token_hash = $1";
+        sql(act, clear_previous).bind(token_hash).bind(&[][..]).execute(&mut work).await?;
+        let delete_user = "DELETE FROM users WHERE sso_subject IS NOT NULL AND token_hash = $1";
+        sql(act, delete_user).bind(token_hash).execute(&mut work).await?;
         work.commit().await
     }
 
@@ -134,8 +134,8 @@ impl Users<'_> {
     ///
     /// Fails if the database operation fails.
     pub async fn get_by_token(self, token_hash: &[u8; 32]) -> Result<Option<UserRecord>> {
-        let found = format!("{SELECT} WHERE u.token_hash = $1 OR u.previous_token_hash = $1");
-        sql("find a user", found).bind(token_hash).one(self.db, read).await
+        let query = format!("{SELECT} WHERE u.token_hash = $1 OR u.previous_token_hash = $1");
+        sql("find a user", query).bind(token_hash).fetch_optional(self.db, user_from_row).await
     }
 
     /// Deletes a user.
@@ -143,39 +143,39 @@ impl Users<'_> {
     /// # Errors
     ///
     /// Returns [`StoreError::LastAdmin`] for the last global admin with a valid token,
-    /// [`StoreError::Unknown`] if the user does not exist, or a database error.
+    /// [`StoreError::NotFound`] if the user does not exist, or a database error.
     pub async fn delete(self, id: UserId, now_s: u64) -> Result<()> {
         let act = "delete a user";
         let mut work = self.db.begin(act).await?;
         let delete = format!(
-            "DELETE FROM users WHERE id = $1 AND (NOT {CHIEF} OR (SELECT count(*) FROM users WHERE {CHIEF}) > 1)"
+            "DELETE FROM users WHERE id = $1 AND (NOT {IS_GLOBAL_ADMIN} OR (SELECT count(*) FROM users WHERE {IS_GLOBAL_ADMIN}) > 1)"
         );
         let deleted = sql(act, delete).bind(id.to_string()).bind(now_s).execute(&mut work).await?;
         if deleted > 0 {
             return work.commit().await;
         }
         let kept = fetch_all(&mut work).await?.into_iter().find(|user| user.id == id);
-        work.undo().await?;
+        work.rollback().await?;
         Err(kept.map_or_else(
-            || unknown("user", id),
+            || not_found("user", id),
             |user| StoreError::LastAdmin { name: user.name.to_string() },
         ))
     }
 }
 
-async fn fetch_all(on: impl Into<On<'_>>) -> Result<Vec<UserRecord>> {
+async fn fetch_all(on: impl Into<SqlExecutor<'_>>) -> Result<Vec<UserRecord>> {
     let order = "ORDER BY coalesce(c.name, o.name, ''), coalesce(g.name, ''), u.name";
-    sql("list users", format!("{SELECT} {order}")).all(on, read).await
+    sql("list users", format!("{SELECT} {order}")).fetch_all(on, user_from_row).await
 }
 
 /// Inserts a user, unless its customer or group was just soft-deleted, which the foreign key would not catch.
-async fn insert(work: &mut Work, act: &'static str, user: &UserRecord) -> Result<()> {
+async fn insert(work: &mut Transaction, act: &'static str, user: &UserRecord) -> Result<()> {
     let insert = "INSERT INTO users (id, name, role, customer, group_id, created_s, token_hash, token_created_s, expires_s, \
                   previous_token_hash, previous_expires_s, sso_subject, creator_id, creator_name) \
                   SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14 \
                   WHERE ($4 IS NULL OR EXISTS (SELECT 1 FROM customers WHERE id = $4 AND deleted_s IS NULL)) \
                   AND ($5 IS NULL OR EXISTS (SELECT 1 FROM groups WHERE id = $5 AND deleted_s IS NULL))";
-    let (customer, group) = ids(&user.scope);
+    let (customer, group) = scope_columns(&user.scope);
     let statement = sql(act, insert)
         .bind(user.id.to_string())
         .bind(user.name.as_str())
@@ -184,21 +184,21 @@ async fn insert(work: &mut Work, act: &'static str, user: &UserRecord) -> Result
         .bind(group)
         .bind(user.created_s);
     let created = bind_token(statement, user)
-        .bind(user.person.clone())
+        .bind(user.sso_name.clone())
         .bind_creator(user.creator.as_ref())
         .execute(work)
         .await;
-    match created.map_err(|error| taken(error, "user", &user.name))? {
+    match created.map_err(|error| map_unique_violation(error, "user", &user.name))? {
         0 if matches!(user.scope, Scope::Group(_)) => {
-            Err(unknown("group", user.scope.label().unwrap_or_default()))
+            Err(not_found("group", user.scope.label().unwrap_or_default()))
         }
-        0 => Err(unknown("customer", user.scope.label().unwrap_or_default())),
+        0 => Err(not_found("customer", user.scope.label().unwrap_or_default())),
         _ => Ok(()),
     }
 }
 
 /// Returns the values of the `customer` and `group_id` columns for a scope.
-pub(super) fn ids(scope: &Scope) -> (Option<String>, Option<String>) {
+pub(super) fn scope_columns(scope: &Scope) -> (Option<String>, Option<String>) {
     match scope {
         Scope::All => (None, None),
         Scope::Customer(customer) => (Some(customer.id.to_string()), None),
@@ -209,7 +209,7 @@ pub(super) fn ids(scope: &Scope) -> (Option<String>, Option<String>) {
 /// Binds five values: the current token's hash, creation time and expiry, and the previous token's hash and
 /// expiry.
 fn bind_token(statement: Statement, user: &UserRecord) -> Statement {
-    let former = user.former.as_ref();
+    let former = user.previous_token.as_ref();
     statement
         .bind(&user.token.hash)
         .bind(user.token.created_s)
@@ -227,13 +227,13 @@ impl Statement {
 }
 
 /// Reads the columns `creator_id` and `creator_name`.
-pub(super) fn creator(row: &Row) -> Result<Option<Creator>> {
+pub(super) fn creator_from_row(row: &DbRow) -> Result<Option<Creator>> {
     let Some(id) = row.parse_optional("creator_id")? else { return Ok(None) };
     Ok(Some(Creator { id, name: row.text("creator_name")? }))
 }
 
 /// Reads the scope from a row that is joined with the names of its customer and group.
-pub(super) fn scope(row: &Row) -> Result<Scope> {
+pub(super) fn scope_from_row(row: &DbRow) -> Result<Scope> {
     let customer = |id, name| match row.parse_optional(id)? {
         Some(id) => Ok::<_, StoreError>(Some(CustomerRef { id, name: row.parse(name)? })),
         None => Ok(None),
@@ -248,10 +248,10 @@ pub(super) fn scope(row: &Row) -> Result<Scope> {
     })
 }
 
-fn read(row: &Row) -> Result<UserRecord> {
-    let former = match row.get::<Vec<u8>>("previous_token_hash")?.is_empty() {
+fn user_from_row(row: &DbRow) -> Result<UserRecord> {
+    let previous_token = match row.get::<Vec<u8>>("previous_token_hash")?.is_empty() {
         true => None,
-        false => Some(FormerToken {
+        false => Some(PreviousToken {
             hash: row.hash("previous_token_hash")?,
             expires_s: row.number("previous_expires_s")?,
         }),
@@ -259,16 +259,16 @@ fn read(row: &Row) -> Result<UserRecord> {
     Ok(UserRecord {
         id: row.parse("id")?,
         name: row.parse("name")?,
-        person: row.parse_optional("sso_subject")?,
+        sso_name: row.parse_optional("sso_subject")?,
         role: row.parse("role")?,
-        scope: scope(row)?,
+        scope: scope_from_row(row)?,
         created_s: row.number("created_s")?,
         token: UserToken {
             hash: row.hash("token_hash")?,
             created_s: row.number("token_created_s")?,
             expires_s: row.number_optional("expires_s")?,
         },
-        former,
-        creator: creator(row)?,
+        previous_token,
+        creator: creator_from_row(row)?,
     })
 }

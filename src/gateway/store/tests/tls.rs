@@ -5,31 +5,32 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use warren_identity::Authority;
+use warren_identity::CertificateAuthority;
 
 use super::*;
 
 #[tokio::test]
 #[ignore = "needs PostgreSQL"]
-async fn a_password_travels_over_tls_that_is_checked() {
+async fn connection_verifies_tls_and_hides_password() {
     let server = Postgres::start(&["listen_addresses=127.0.0.1", "password_encryption=scram-sha-256"]);
-    let folder = tempfile::tempdir().unwrap();
-    let (authority, root) = (Authority::generate(SystemTime::now()).unwrap(), folder.path().join("root.pem"));
+    let dir = tempfile::tempdir().unwrap();
+    let (authority, root) =
+        (CertificateAuthority::generate(SystemTime::now()).unwrap(), dir.path().join("root.pem"));
     fs::write(&root, authority.bundle_pem()).unwrap();
     let names = ["localhost".to_owned()];
-    let life = Duration::from_secs(3_600);
+    let lifetime = Duration::from_secs(3_600);
     let (issued, key) =
-        authority.issue_gateway(GatewayId::from_random(1), &names, SystemTime::now(), life).unwrap();
-    let [shown, kept] = ["server.crt", "server.key"].map(|file| server.data().join(file));
-    fs::write(&shown, &issued.pem).unwrap();
-    key.save(&kept).unwrap();
-    [shown, kept].iter().for_each(|path| server.give_away(path));
+        authority.issue_gateway(GatewayId::from_random(1), &names, SystemTime::now(), lifetime).unwrap();
+    let [cert_path, key_path] = ["server.crt", "server.key"].map(|file| server.data_dir().join(file));
+    fs::write(&cert_path, &issued.pem).unwrap();
+    key.save(&key_path).unwrap();
+    [cert_path, key_path].iter().for_each(|path| server.chown_to_server_user(path));
     let hba = "local all all trust\nhostssl all all 127.0.0.1/32 scram-sha-256\n";
-    fs::write(server.data().join("pg_hba.conf"), hba).unwrap();
+    fs::write(server.data_dir().join("pg_hba.conf"), hba).unwrap();
     server.sql("ALTER ROLE warren PASSWORD 'open sesame'");
     server.sql("ALTER SYSTEM SET ssl = on");
     server.sql("SELECT pg_reload_conf()");
-    server.database("t");
+    server.create_database("t");
 
     let port = server.port();
     let url = |host: &str, more: &str| format!("postgres://warren@{host}:{port}/t?{more}");
@@ -54,10 +55,10 @@ async fn a_password_travels_over_tls_that_is_checked() {
     }
     opened.unwrap().settings().get_or_insert("k", "one").await.unwrap();
 
-    let refused = open(url("localhost", &checked), Some("shut sesame")).await.unwrap_err();
-    assert!(matches!(refused, StoreError::Open { .. }), "{refused:?}");
-    let told = format!("{refused:?} {}", server.log());
-    assert!(!told.contains("shut sesame") && !format!("{refused}").contains("sesame"), "{told}");
+    let rejected = open(url("localhost", &checked), Some("shut sesame")).await.unwrap_err();
+    assert!(matches!(rejected, StoreError::Open { .. }), "{rejected:?}");
+    let output = format!("{rejected:?} {}", server.log());
+    assert!(!output.contains("shut sesame") && !format!("{rejected}").contains("sesame"), "{output}");
     let other_name = open(url("127.0.0.1", &checked), good).await;
     assert!(other_name.is_err(), "the certificate does not match the host");
     let unknown_root = open(url("localhost", "sslmode=verify-full"), good).await;

@@ -6,9 +6,9 @@ use tokio::time::{sleep, timeout};
 use warren_api::v1;
 
 use crate::{
-    client::{Api, answer},
-    exit::{Exit, Failure},
-    output::talk,
+    client::{AdminClient, with_deadline},
+    exit::{CliError, Exit},
+    output::print_stderr,
 };
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -20,7 +20,7 @@ const PAGE_SIZE: u32 = 1_000;
 /// # Errors
 /// Fails if `limit` passes first, or if the gateway rejects the request. Connection errors are retried.
 pub(super) async fn until_drained(
-    api: &Api,
+    api: &AdminClient,
     id: &str,
     name: &str,
     limit: Option<Duration>,
@@ -35,9 +35,9 @@ pub(super) async fn until_drained(
     let poll = async {
         let mut was_idle = false;
         loop {
-            let pending = match answer(api.sessions().list(request.clone())).await {
-                Ok(list) => pending(&list),
-                Err(error) if error.exit() == Exit::Unreachable => {
+            let pending = match with_deadline(api.sessions().list(request.clone())).await {
+                Ok(list) => describe_pending(&list),
+                Err(error) if error.exit_code() == Exit::Unreachable => {
                     Some(format!("failed to count open sessions: {}", error.message()))
                 }
                 Err(error) => return Err(error.into()),
@@ -48,7 +48,7 @@ pub(super) async fn until_drained(
             }
             was_idle = pending.is_none();
             if let Some(pending) = pending.as_ref().filter(|_| pending != reported) {
-                talk(format_args!("Waiting for {name} to drain: {pending}"));
+                print_stderr(format_args!("Waiting for {name} to drain: {pending}"));
             }
             reported = pending;
             sleep(POLL_INTERVAL).await;
@@ -59,12 +59,12 @@ pub(super) async fn until_drained(
         let reason = reported.map(|pending| format!(" ({pending})")).unwrap_or_default();
         let message =
             format!("timed out waiting for agent {name} to drain{reason}; the agent will continue draining");
-        Err(Failure::new(Exit::Failed, message).into())
+        Err(CliError::new(Exit::Failed, message).into())
     })
 }
 
 /// Describes why the agent cannot be considered drained yet.
-fn pending(list: &v1::ListSessionsResponse) -> Option<String> {
+fn describe_pending(list: &v1::ListSessionsResponse) -> Option<String> {
     let open = match list.sessions.len() {
         0 => None,
         1 => Some("1 open session".to_owned()),
@@ -86,10 +86,10 @@ mod tests {
     #[test]
     fn agent_is_not_drained_while_a_gateway_is_unreachable() {
         let mut list = v1::ListSessionsResponse::default();
-        assert_eq!(pending(&list), None);
+        assert_eq!(describe_pending(&list), None);
         list.unreachable.push(v1::UnreachableGateway { gateway: "gw-2".into(), ..Default::default() });
-        assert_eq!(pending(&list).unwrap(), "cannot count sessions on unreachable gateway gw-2");
+        assert_eq!(describe_pending(&list).unwrap(), "cannot count sessions on unreachable gateway gw-2");
         list.sessions = vec![v1::Session::default(); 2];
-        assert!(pending(&list).unwrap().starts_with("2 open sessions, cannot count"));
+        assert!(describe_pending(&list).unwrap().starts_with("2 open sessions, cannot count"));
     }
 }

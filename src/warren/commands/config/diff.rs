@@ -6,19 +6,19 @@ use std::{
 };
 
 use warren_api::v1;
-use warren_core::config::Document;
+use warren_core::config::GroupDocument;
 
-use super::{DiffArgs, document, get};
+use super::{DiffArgs, document, get_config};
 use crate::{
-    client::{Api, ApiArgs, answer},
-    exit::Failure,
-    output::{Format, talk},
-    views::ConfigDiff,
+    client::{AdminClient, ConnectionArgs, with_deadline},
+    exit::CliError,
+    output::{OutputFormat, print_stderr},
+    views::ConfigDiffView,
 };
 
 /// The revisions to compare. `to` defaults to the current revision, and `from` to the one before `to`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Range {
+pub(crate) struct RevisionRange {
     from: Option<u64>,
     to: Option<u64>,
 }
@@ -27,65 +27,65 @@ pub(crate) struct Range {
 #[error("invalid revision range `{0}`; expected a range such as 3..7, 3.. or ..7")]
 pub(crate) struct ParseRangeError(String);
 
-impl FromStr for Range {
+impl FromStr for RevisionRange {
     type Err = ParseRangeError;
 
     fn from_str(text: &str) -> Result<Self, ParseRangeError> {
-        let wrong = || ParseRangeError(text.to_owned());
-        let (from, to) = text.split_once("..").ok_or_else(wrong)?;
-        let end = |text: &str| match text {
+        let invalid = || ParseRangeError(text.to_owned());
+        let (from, to) = text.split_once("..").ok_or_else(invalid)?;
+        let parse_bound = |text: &str| match text {
             "" => Ok(None),
-            digits => digits.parse().map(Some).map_err(|_| wrong()),
+            digits => digits.parse().map(Some).map_err(|_| invalid()),
         };
-        Ok(Self { from: end(from)?, to: end(to)? })
+        Ok(Self { from: parse_bound(from)?, to: parse_bound(to)? })
     }
 }
 
-pub(super) async fn run(api: &ApiArgs, args: DiffArgs, format: Format) -> anyhow::Result<()> {
-    let group = &args.of.group;
+pub(super) async fn run(api: &ConnectionArgs, args: DiffArgs, format: OutputFormat) -> anyhow::Result<()> {
+    let group = &args.target.group;
     let (from, to, diff) = if let Some(file) = &args.file {
-        let origin = document::name_of(file);
-        let wanted = Document::parse(&origin, &document::read(file)?)?;
+        let origin = document::display_name(file);
+        let desired = GroupDocument::parse(&origin, &document::read(file)?)?;
         let api = api.connect().await?;
-        let current = get(&api, group, None).await?;
-        let existing = Document::parse("group configuration", &current.document)?;
-        let default_host = default_host(&api, group, &existing, &wanted).await?;
-        let mut diff = existing.config.diff(&wanted.config);
-        diff.extend(listen_diff(&existing, &wanted, default_host));
+        let current = get_config(&api, group, None).await?;
+        let existing = GroupDocument::parse("group configuration", &current.document)?;
+        let default_host = default_host(&api, group, &existing, &desired).await?;
+        let mut diff = existing.config.diff(&desired.config);
+        diff.extend(listen_diff(&existing, &desired, default_host));
         (current.revision.to_string(), origin, diff)
     } else {
-        let range = args.range.unwrap_or(Range { from: None, to: None });
+        let range = args.range.unwrap_or(RevisionRange { from: None, to: None });
         let api = api.connect().await?;
-        let newer = get(&api, group, range.to).await?;
+        let newer = get_config(&api, group, range.to).await?;
         let from = range.from.or(newer.revision.checked_sub(1));
-        let from = from.ok_or_else(|| Failure::usage("there is no revision before revision 0"))?;
+        let from = from.ok_or_else(|| CliError::usage("there is no revision before revision 0"))?;
         // Revision 0 is the empty configuration, which has no history entry.
         let older = match from {
             0 => "{}".to_owned(),
-            from => get(&api, group, Some(from)).await?.document,
+            from => get_config(&api, group, Some(from)).await?.document,
         };
-        let config = |document: &str| document::check("group configuration", document);
+        let config = |document: &str| document::validate("group configuration", document);
         let diff = config(&older)?.diff(&config(&newer.document)?);
         (from.to_string(), newer.revision.to_string(), diff)
     };
-    if diff.is_empty() && format.is_for_people() {
-        talk(format_args!("No differences between {from} and {to}."));
+    if diff.is_empty() && format.is_table() {
+        print_stderr(format_args!("No differences between {from} and {to}."));
     }
-    format.show(&ConfigDiff { from, to, diff })
+    format.show(&ConfigDiffView { from, to, diff })
 }
 
 /// Returns the gateway's default listen host, which its documents omit. Returns `None` without a request if
 /// the comparison does not need it.
 async fn default_host(
-    api: &Api,
+    api: &AdminClient,
     group: &str,
-    current: &Document,
-    wanted: &Document,
+    current: &GroupDocument,
+    desired: &GroupDocument,
 ) -> anyhow::Result<Option<IpAddr>> {
     for (name, listen) in &current.listen {
-        if listen.host.is_none() && wanted.listen.get(name).is_some_and(|new| new.host.is_some()) {
+        if listen.host.is_none() && desired.listen.get(name).is_some_and(|new| new.host.is_some()) {
             let request = v1::GetResourceRequest { group: group.to_owned(), name: name.to_string() };
-            let resource = answer(api.resources().get(request)).await?;
+            let resource = with_deadline(api.resources().get(request)).await?;
             return Ok(resource.listen.parse::<SocketAddr>().ok().map(|address| address.ip()));
         }
     }
@@ -94,9 +94,13 @@ async fn default_host(
 
 /// Returns diff lines for the listen addresses that `config set` would change. A resource keeps its address
 /// if `desired` omits it, or specifies port 0 on the same host.
-fn listen_diff(current: &Document, wanted: &Document, default_host: Option<IpAddr>) -> Vec<String> {
+fn listen_diff(
+    current: &GroupDocument,
+    desired: &GroupDocument,
+    default_host: Option<IpAddr>,
+) -> Vec<String> {
     let mut lines = Vec::new();
-    for (name, new) in &wanted.listen {
+    for (name, new) in &desired.listen {
         if let Some(old) = current.listen.get(name) {
             let same_host = old.host.or(default_host) == new.host.or(default_host);
             if same_host && (new.port == 0 || new.port == old.port) {
@@ -118,7 +122,7 @@ mod tests {
         let diff = |old: &str, new: &str| {
             let parse = |listen: &str| {
                 let text = format!("resources:\n  db:\n    target: 'db:5432'\n    {listen}\n");
-                Document::parse("test", &text).unwrap()
+                GroupDocument::parse("test", &text).unwrap()
             };
             listen_diff(&parse(old), &parse(new), Some(IpAddr::from([127, 0, 0, 1])))
         };
@@ -134,12 +138,12 @@ mod tests {
     }
 
     #[test]
-    fn a_range_may_be_open() {
-        assert_eq!("3..7".parse(), Ok(Range { from: Some(3), to: Some(7) }));
-        assert_eq!("3..".parse(), Ok(Range { from: Some(3), to: None }));
-        assert_eq!("..7".parse(), Ok(Range { from: None, to: Some(7) }));
-        for wrong in ["3", "a..b", "3..7..9", "-1.."] {
-            assert!(wrong.parse::<Range>().is_err(), "{wrong}");
+    fn range_bounds_are_optional() {
+        assert_eq!("3..7".parse(), Ok(RevisionRange { from: Some(3), to: Some(7) }));
+        assert_eq!("3..".parse(), Ok(RevisionRange { from: Some(3), to: None }));
+        assert_eq!("..7".parse(), Ok(RevisionRange { from: None, to: Some(7) }));
+        for invalid in ["3", "a..b", "3..7..9", "-1.."] {
+            assert!(invalid.parse::<RevisionRange>().is_err(), "{invalid}");
         }
     }
 }

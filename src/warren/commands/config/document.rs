@@ -8,14 +8,14 @@ use std::{
 
 use serde_json::Value;
 use warren_core::{
-    config::{Document, GroupConfig},
-    fields::{ConfigError, parse_yaml},
+    config::{GroupConfig, GroupDocument},
+    config_reader::{ConfigError, parse_yaml},
 };
 
-use crate::exit::Failure;
+use crate::exit::CliError;
 
 /// Maximum size of a document, in bytes. The gateway has the same limit.
-const BYTES_MAX: u64 = 4 * 1024 * 1024;
+const MAX_DOCUMENT_BYTES: u64 = 4 * 1024 * 1024;
 
 /// Reads a file, or stdin if `path` is `-`.
 pub(super) fn read(path: &Path) -> anyhow::Result<String> {
@@ -23,16 +23,15 @@ pub(super) fn read(path: &Path) -> anyhow::Result<String> {
     let source: Box<dyn Read> = if path == Path::new("-") {
         Box::new(stdin())
     } else {
-        let unreadable = || Failure::usage(format!("failed to read `{}`", path.display()));
-        Box::new(fs::File::open(path).map_err(|error| unreadable().because(error))?)
+        let unreadable = || CliError::usage(format!("failed to read `{}`", path.display()));
+        Box::new(fs::File::open(path).map_err(|error| unreadable().with_source(error))?)
     };
-    source
-        .take(BYTES_MAX + 1)
-        .read_to_string(&mut text)
-        .map_err(|error| Failure::usage(format!("failed to read {}", name_of(path))).because(error))?;
-    if text.len() as u64 > BYTES_MAX {
-        return Err(Failure::usage(format!(
-            "`{}` exceeds the size limit of {BYTES_MAX} bytes",
+    source.take(MAX_DOCUMENT_BYTES + 1).read_to_string(&mut text).map_err(|error| {
+        CliError::usage(format!("failed to read {}", display_name(path))).with_source(error)
+    })?;
+    if text.len() as u64 > MAX_DOCUMENT_BYTES {
+        return Err(CliError::usage(format!(
+            "`{}` exceeds the size limit of {MAX_DOCUMENT_BYTES} bytes",
             path.display()
         ))
         .into());
@@ -41,16 +40,16 @@ pub(super) fn read(path: &Path) -> anyhow::Result<String> {
 }
 
 /// Returns the file's name for use in messages.
-pub(super) fn name_of(path: &Path) -> String {
+pub(super) fn display_name(path: &Path) -> String {
     if path == Path::new("-") { "stdin".into() } else { path.display().to_string() }
 }
 
 /// Parses a document, reporting all of its errors at once.
-pub(super) fn check(origin: &str, text: &str) -> Result<GroupConfig, ConfigError> {
-    Document::parse(origin, text).map(|document| document.config)
+pub(super) fn validate(origin: &str, text: &str) -> Result<GroupConfig, ConfigError> {
+    GroupDocument::parse(origin, text).map(|document| document.config)
 }
 
 /// Parses a YAML document into a JSON value, for machine-readable output.
-pub(super) fn tree(text: &str) -> Result<Value, ConfigError> {
+pub(super) fn to_json(text: &str) -> Result<Value, ConfigError> {
     parse_yaml("group configuration", text)
 }

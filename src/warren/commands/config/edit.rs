@@ -10,41 +10,41 @@ use std::{
 use anyhow::Context;
 use tokio::process::Command;
 
-use super::{document, get, set};
+use super::{document, get_config, set_config};
 use crate::{
-    client::Api,
-    exit::Failure,
-    output::{Format, confirmed, talk},
+    client::AdminClient,
+    exit::CliError,
+    output::{OutputFormat, confirm, print_stderr},
 };
 
 /// Opens the current configuration in an editor and applies the result. Fails if the configuration changed in
 /// the meantime.
-pub(super) async fn run(api: &Api, group: String, format: Format) -> anyhow::Result<()> {
-    let current = get(api, &group, None).await?;
+pub(super) async fn run(api: &AdminClient, group: String, format: OutputFormat) -> anyhow::Result<()> {
+    let current = get_config(api, &group, None).await?;
     let mut file = tempfile::Builder::new()
         .prefix(&format!("warren-{group}-"))
         .suffix(".yaml")
         .tempfile()
         .context("failed to create a temporary file")?;
     file.write_all(current.document.as_bytes()).context("failed to write the temporary file")?;
-    let mut before = String::new();
+    let mut previous_attempt = String::new();
     let outcome = loop {
         open_editor(file.path()).await?;
         let text = document::read(file.path())?;
         if text == current.document {
-            talk("Edit canceled, no changes made.");
+            print_stderr("Edit canceled, no changes made.");
             return Ok(());
         }
-        match document::check(&group, &text) {
-            Ok(_) => break set(api, group, text, Some(current.revision), format).await,
+        match document::validate(&group, &text) {
+            Ok(_) => break set_config(api, group, text, Some(current.revision), format).await,
             // If the text is unchanged since the last attempt, the user has given up on fixing it.
-            Err(mistakes) if text == before || !stdin().is_terminal() => break Err(mistakes.into()),
-            Err(mistakes) => {
-                talk(format_args!("{mistakes}"));
-                if !confirmed("Edit again? [y/N]", false)? {
-                    break Err(mistakes.into());
+            Err(errors) if text == previous_attempt || !stdin().is_terminal() => break Err(errors.into()),
+            Err(errors) => {
+                print_stderr(format_args!("{errors}"));
+                if !confirm("Edit again? [y/N]", false)? {
+                    break Err(errors.into());
                 }
-                before = text;
+                previous_attempt = text;
             }
         }
     };
@@ -52,7 +52,7 @@ pub(super) async fn run(api: &Api, group: String, format: Format) -> anyhow::Res
     if outcome.is_err()
         && let Ok((_, path)) = file.keep()
     {
-        talk(format_args!("Your changes were saved to {}", path.display()));
+        print_stderr(format_args!("Your changes were saved to {}", path.display()));
     }
     outcome
 }
@@ -72,6 +72,6 @@ async fn open_editor(path: &Path) -> anyhow::Result<()> {
     if status.success() {
         Ok(())
     } else {
-        Err(Failure::usage(format!("editor `{editor}` failed ({status}); no changes were made")).into())
+        Err(CliError::usage(format!("editor `{editor}` failed ({status}); no changes were made")).into())
     }
 }

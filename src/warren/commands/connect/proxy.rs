@@ -8,58 +8,64 @@ use tokio::{
     net::{TcpListener, TcpStream},
     time::{sleep, timeout},
 };
-use warren_protocols::local_proxy::{asked, undotted};
+use warren_protocols::local_proxy::{read_request, strip_trailing_dot};
 use warren_tunnel::{ResetReason, splice::splice};
 
-use super::link::{Link, words};
-use crate::{exit::Failure, output::talk};
+use super::tunnel::{ClientTunnel, describe_open_error};
+use crate::{exit::CliError, output::print_stderr};
 
 /// How long a client may take to send its proxy request.
-const ASK_WITHIN: Duration = Duration::from_secs(10);
-const PAUSE: Duration = Duration::from_millis(100);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-pub(super) async fn serve(link: &Link, address: SocketAddr) -> Result<SocketAddr, Failure> {
-    let taken = |error| {
-        Failure::usage(format!("failed to listen on {address} (choose another address with --proxy)"))
-            .because(error)
+pub(super) async fn serve(tunnel: &ClientTunnel, address: SocketAddr) -> Result<SocketAddr, CliError> {
+    let bind_error = |error| {
+        CliError::usage(format!("failed to listen on {address} (choose another address with --proxy)"))
+            .with_source(error)
     };
-    let listener = TcpListener::bind(address).await.map_err(taken)?;
-    let at = listener.local_addr().map_err(taken)?;
-    let link = link.clone();
+    let listener = TcpListener::bind(address).await.map_err(bind_error)?;
+    let local_addr = listener.local_addr().map_err(bind_error)?;
+    let tunnel = tunnel.clone();
     tokio::spawn(async move {
         loop {
             match listener.accept().await {
-                Ok((socket, _)) => link.carry(carry(link.clone(), socket)),
-                Err(_) => sleep(PAUSE).await,
+                Ok((socket, _)) => tunnel.spawn_session(proxy_connection(tunnel.clone(), socket)),
+                Err(_) => sleep(ACCEPT_RETRY_DELAY).await,
             }
         }
     });
-    Ok(at)
+    Ok(local_addr)
 }
 
-async fn carry(link: Link, mut socket: TcpStream) {
+async fn proxy_connection(tunnel: ClientTunnel, mut socket: TcpStream) {
     let _ = socket.set_nodelay(true);
     // Close the connection after a timeout or an unsupported request.
-    let Ok(Ok(Some((place, speaks, first)))) = timeout(ASK_WITHIN, asked(&mut socket)).await else { return };
-    let place = undotted(&place);
-    let opened = match link.open(&place).await {
-        Ok((session, answer)) => answer.await.map(|()| session).map_err(|error| words(&error)),
+    let Ok(Ok(Some((destination, protocol, early_data)))) =
+        timeout(REQUEST_TIMEOUT, read_request(&mut socket)).await
+    else {
+        return;
+    };
+    let destination = strip_trailing_dot(&destination);
+    let opened = match tunnel.open(&destination).await {
+        Ok((session, response)) => {
+            response.await.map(|()| session).map_err(|error| describe_open_error(&error))
+        }
         Err(failure) => Err(failure.to_string()),
     };
     match opened {
         Ok(session) => {
-            let told = match first.is_empty() {
-                true => socket.write_all(speaks.yes()).await,
-                false => session.send_bytes(first.into()).await,
+            let sent = match early_data.is_empty() {
+                true => socket.write_all(protocol.success_reply()).await,
+                false => session.send_bytes(early_data.into()).await,
             };
-            if told.is_ok() {
-                splice(session, socket, ResetReason::CallerGone).await;
+            if sent.is_ok() {
+                splice(session, socket, ResetReason::CallerDisconnected).await;
             }
         }
-        Err(why) => {
-            talk(format_args!("{place}: {why}"));
+        Err(reason) => {
+            print_stderr(format_args!("{destination}: {reason}"));
             // The client may already have disconnected.
-            let _ = socket.write_all(&speaks.no(&why)).await;
+            let _ = socket.write_all(&protocol.failure_reply(&reason)).await;
         }
     }
 }

@@ -3,12 +3,12 @@
 use anyhow::Context;
 use clap::Args;
 use serde::{Deserialize, Serialize};
-use warren_protocols::s3::KEYS;
+use warren_protocols::s3::KEYS_SESSION;
 
-use super::{Link, STOP_WITHIN};
+use super::{ClientTunnel, STOP_TIMEOUT};
 use crate::{
-    client::ApiArgs,
-    output::{Format, print, talk},
+    client::ConnectionArgs,
+    output::{OutputFormat, print, print_stderr},
 };
 
 #[derive(Debug, Args)]
@@ -17,11 +17,11 @@ use crate::{
 )]
 pub(crate) struct S3KeysArgs {
     #[command(flatten)]
-    api: ApiArgs,
+    api: ConnectionArgs,
 }
 
 #[derive(Debug, Deserialize)]
-struct Keys {
+struct S3KeysResponse {
     access_key: String,
     secret_key: String,
 }
@@ -29,22 +29,26 @@ struct Keys {
 /// The output format that AWS tools expect from a `credential_process`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Credentials {
+struct AwsProcessCredentials {
     version: u8,
     access_key_id: String,
     secret_access_key: String,
 }
 
-pub(crate) async fn run(args: S3KeysArgs, format: Format) -> anyhow::Result<()> {
-    let link = Link::begin(&args.api.access()?).await?;
-    let keys = link.ask::<Keys>(KEYS).await.context("failed to get S3 credentials from the gateway");
-    link.finish(STOP_WITHIN).await;
-    let Keys { access_key, secret_key } = keys?;
-    if !format.is_for_people() {
-        let keys = Credentials { version: 1, access_key_id: access_key, secret_access_key: secret_key };
-        return format.done(&keys, "");
+pub(crate) async fn run(args: S3KeysArgs, format: OutputFormat) -> anyhow::Result<()> {
+    let tunnel = ClientTunnel::connect(&args.api.connection_config()?).await?;
+    let keys = tunnel
+        .control_request::<S3KeysResponse>(KEYS_SESSION)
+        .await
+        .context("failed to get S3 credentials from the gateway");
+    tunnel.close(STOP_TIMEOUT).await;
+    let S3KeysResponse { access_key, secret_key } = keys?;
+    if !format.is_table() {
+        let keys =
+            AwsProcessCredentials { version: 1, access_key_id: access_key, secret_access_key: secret_key };
+        return format.show_result(&keys, "");
     }
-    talk("These S3 credentials are valid until the caller's token expires or is revoked.");
+    print_stderr("These S3 credentials are valid until the caller's token expires or is revoked.");
     print(&format!(
         "export AWS_ACCESS_KEY_ID={access_key}\nexport AWS_SECRET_ACCESS_KEY={secret_key}\nexport AWS_REGION=us-east-1\n"
     ))

@@ -15,128 +15,128 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use warren_tunnel::{ResetReason, SessionStream};
 
 use super::{
-    felt::Felt,
-    ways::{Way, Ways},
+    impact::ClientImpact,
+    targets::{DrillTarget, DrillTargets},
 };
-use crate::commands::connect::link::{Link, words};
+use crate::commands::connect::tunnel::{ClientTunnel, describe_open_error};
 
 /// Number of sessions that stay open throughout the outage.
-const HELD: usize = 10;
+const LONG_LIVED_SESSIONS: usize = 10;
 /// How long to wait for the target to close its side of a session.
-const PART_WITHIN: Duration = Duration::from_secs(1);
-const ANSWER_WITHIN: Duration = Duration::from_secs(20);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 /// A request that has no side effects and that any HTTP server responds to.
-const ASK: &[u8] = b"HEAD / HTTP/1.1\r\nhost: warren.drill\r\nconnection: close\r\n\r\n";
+const HTTP_PROBE: &[u8] = b"HEAD / HTTP/1.1\r\nhost: warren.drill\r\nconnection: close\r\n\r\n";
 /// The statuses that a gateway returns when no agent delivered a response.
-const NO_ANSWER: [&str; 3] = ["502", "503", "504"];
+const GATEWAY_ERROR_STATUSES: [&str; 3] = ["502", "503", "504"];
 
 #[derive(Debug)]
-pub(super) struct Load {
-    crowd: Crowd,
-    over: CancellationToken,
-    callers: TaskTracker,
+pub(super) struct DrillLoad {
+    client: DrillClient,
+    stop: CancellationToken,
+    tasks: TaskTracker,
 }
 
 /// The state that the session tasks share. Cheap to clone.
 #[derive(Debug, Clone)]
-struct Crowd {
-    link: Link,
-    ways: Arc<[Way]>,
-    felt: Arc<Mutex<Felt>>,
+struct DrillClient {
+    tunnel: ClientTunnel,
+    targets: Arc<[DrillTarget]>,
+    impact: Arc<Mutex<ClientImpact>>,
 }
 
-impl Load {
+impl DrillLoad {
     /// Starts opening `rate` sessions per second, cycling through the targets.
-    pub(super) fn start(link: &Link, ways: &Ways, rate: u32) -> Self {
-        let felt = Arc::new(Mutex::new(Felt::new(Instant::now())));
-        let crowd = Crowd { link: link.clone(), ways: ways.used.clone(), felt };
-        let (over, callers) = (CancellationToken::new(), TaskTracker::new());
-        callers.spawn(over.clone().run_until_cancelled_owned(crowd.clone().come(rate, callers.clone())));
-        Self { crowd, over, callers }
+    pub(super) fn start(tunnel: &ClientTunnel, targets: &DrillTargets, rate: u32) -> Self {
+        let impact = Arc::new(Mutex::new(ClientImpact::new(Instant::now())));
+        let client = DrillClient { tunnel: tunnel.clone(), targets: targets.used.clone(), impact };
+        let (stop, tasks) = (CancellationToken::new(), TaskTracker::new());
+        tasks.spawn(stop.clone().run_until_cancelled_owned(client.clone().open_at_rate(rate, tasks.clone())));
+        Self { client, stop, tasks }
     }
 
     /// Opens sessions that stay open until [`Self::finish`], to detect interruptions.
-    pub(super) async fn hold(&self) {
-        let plain: Vec<_> = self.crowd.ways.iter().filter(|way| !way.is_http).collect();
-        for way in plain.iter().cycle().take(HELD) {
-            let Ok(session) = self.crowd.open(way).await else { continue };
-            let (over, felt) = (self.over.clone(), self.crowd.felt.clone());
-            self.callers.spawn(async move {
+    pub(super) async fn open_long_lived_sessions(&self) {
+        let tcp_targets: Vec<_> = self.client.targets.iter().filter(|target| !target.is_http).collect();
+        for target in tcp_targets.iter().cycle().take(LONG_LIVED_SESSIONS) {
+            let Ok(session) = self.client.open(target).await else { continue };
+            let (stop, impact) = (self.stop.clone(), self.client.impact.clone());
+            self.tasks.spawn(async move {
                 tokio::select! {
-                    cut = session.cut() => {
+                    cut = session.wait_for_reset() => {
                         // Some targets close idle connections, which is not caused by the drill.
                         if cut.reason != ResetReason::TargetReset {
-                            felt.lock().cut(cut.to_string());
+                            impact.lock().record_interruption(cut.to_string());
                         }
                     }
-                    () = over.cancelled() => part(session).await,
+                    () = stop.cancelled() => close_gracefully(session).await,
                 }
             });
         }
     }
 
     /// Restarts the measurement and returns the statistics so far.
-    pub(super) fn begin(&self) -> Felt {
-        std::mem::replace(&mut *self.crowd.felt.lock(), Felt::new(Instant::now()))
+    pub(super) fn reset_impact(&self) -> ClientImpact {
+        std::mem::replace(&mut *self.client.impact.lock(), ClientImpact::new(Instant::now()))
     }
 
     /// Stops opening sessions, waits for the pending ones, and returns the statistics.
-    pub(super) async fn end(self) -> Felt {
-        self.over.cancel();
-        self.callers.close();
-        self.crowd.felt.lock().end(Instant::now());
-        self.callers.wait().await;
-        self.crowd.felt.lock().clone()
+    pub(super) async fn finish(self) -> ClientImpact {
+        self.stop.cancel();
+        self.tasks.close();
+        self.client.impact.lock().update_gap(Instant::now());
+        self.tasks.wait().await;
+        self.client.impact.lock().clone()
     }
 }
 
-impl Crowd {
-    async fn come(self, rate: u32, callers: TaskTracker) {
-        let mut turns = interval(Duration::from_secs(1) / rate);
-        turns.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        for number in 0.. {
-            turns.tick().await;
-            let crowd = self.clone();
-            callers.spawn(async move { crowd.call(number % crowd.ways.len()).await });
+impl DrillClient {
+    async fn open_at_rate(self, rate: u32, tasks: TaskTracker) {
+        let mut ticks = interval(Duration::from_secs(1) / rate);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        for index in 0.. {
+            ticks.tick().await;
+            let client = self.clone();
+            tasks.spawn(async move { client.run_session(index % client.targets.len()).await });
         }
     }
 
-    async fn call(&self, way: usize) {
-        let (way, began) = (&self.ways[way], Instant::now());
-        let answered = async {
-            let mut session = self.open(way).await?;
-            if way.is_http {
-                ask(&mut session).await?;
+    async fn run_session(&self, target: usize) {
+        let (target, started) = (&self.targets[target], Instant::now());
+        let attempt = async {
+            let mut session = self.open(target).await?;
+            if target.is_http {
+                probe_http(&mut session).await?;
             }
             anyhow::Ok(session)
         };
-        let late = |_| Err(anyhow!("no response within {}s", ANSWER_WITHIN.as_secs()));
-        match timeout(ANSWER_WITHIN, answered).await.unwrap_or_else(late) {
+        let timed_out = |_| Err(anyhow!("no response within {}s", RESPONSE_TIMEOUT.as_secs()));
+        match timeout(RESPONSE_TIMEOUT, attempt).await.unwrap_or_else(timed_out) {
             Ok(session) => {
-                self.felt.lock().opened(began, Instant::now());
-                part(session).await;
+                self.impact.lock().record_open(started, Instant::now());
+                close_gracefully(session).await;
             }
-            Err(why) => self.felt.lock().failed(format!("{}: {why}", way.name)),
+            Err(error) => self.impact.lock().record_failure(format!("{}: {error}", target.name)),
         }
     }
 
-    async fn open(&self, way: &Way) -> anyhow::Result<SessionStream> {
-        let (session, answer) = self.link.open(&way.path).await?;
-        answer.await.map_err(|error| anyhow!(words(&error)))?;
+    async fn open(&self, target: &DrillTarget) -> anyhow::Result<SessionStream> {
+        let (session, response) = self.tunnel.open(&target.path).await?;
+        response.await.map_err(|error| anyhow!(describe_open_error(&error)))?;
         Ok(session)
     }
 }
 
-async fn ask(session: &mut SessionStream) -> anyhow::Result<()> {
+async fn probe_http(session: &mut SessionStream) -> anyhow::Result<()> {
     let mut head = [0; "HTTP/1.1 200".len()];
-    session.write_all(ASK).await?;
+    session.write_all(HTTP_PROBE).await?;
     session.read_exact(&mut head).await?;
     let status = String::from_utf8_lossy(&head[head.len() - 3..]);
-    if NO_ANSWER.contains(&&*status) { Err(anyhow!("received HTTP {status}")) } else { Ok(()) }
+    if GATEWAY_ERROR_STATUSES.contains(&&*status) { Err(anyhow!("received HTTP {status}")) } else { Ok(()) }
 }
 
 /// Closes the session and waits for the target to close its side.
-async fn part(session: SessionStream) {
+async fn close_gracefully(session: SessionStream) {
     // Dropping the session without closing it would reset it.
-    let _ = timeout(PART_WITHIN, session.part()).await;
+    let _ = timeout(CLOSE_TIMEOUT, session.close_gracefully()).await;
 }

@@ -5,31 +5,31 @@ use std::time::Duration;
 use serde::Serialize;
 use warren_api::v1;
 
-use super::{DrillArgs, felt::Felt, ways::Ways};
-use crate::output::{Page, View};
+use super::{DrillArgs, impact::ClientImpact, targets::DrillTargets};
+use crate::output::{TextPage, View};
 
 /// The longest acceptable time without a successful open, as documented in `docs/guides/groups.md`.
-const GAP_MAX: Duration = Duration::from_secs(5);
+const MAX_GAP: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Serialize)]
-pub(super) struct Report {
+pub(super) struct DrillReport {
     group: String,
     disconnect: bool,
     duration_seconds: u32,
     rate: u32,
     resources: Vec<String>,
-    skipped: Vec<Skipped>,
-    pub(super) agents: Vec<MemberReport>,
+    skipped: Vec<SkippedResource>,
+    pub(super) agents: Vec<AgentDrillReport>,
 }
 
 #[derive(Debug, Serialize)]
-struct Skipped {
+struct SkippedResource {
     resource: String,
     reason: &'static str,
 }
 
 #[derive(Debug, Serialize)]
-pub(super) struct MemberReport {
+pub(super) struct AgentDrillReport {
     id: String,
     name: String,
     /// Whether the impact on clients stayed within the limits and the agent recovered.
@@ -48,43 +48,47 @@ pub(super) struct MemberReport {
     errors: Vec<String>,
 }
 
-impl Report {
-    pub(super) fn new(group: &str, args: &DrillArgs, ways: &Ways) -> Self {
+impl DrillReport {
+    pub(super) fn new(group: &str, args: &DrillArgs, targets: &DrillTargets) -> Self {
         Self {
             group: group.to_owned(),
             disconnect: args.disconnect,
             duration_seconds: args.duration,
             rate: args.rate,
-            resources: ways.used.iter().map(|way| way.name.clone()).collect(),
-            skipped: ways
-                .spared
+            resources: targets.used.iter().map(|target| target.name.clone()).collect(),
+            skipped: targets
+                .skipped
                 .iter()
-                .map(|(name, reason)| Skipped { resource: name.clone(), reason })
+                .map(|(name, reason)| SkippedResource { resource: name.clone(), reason })
                 .collect(),
             agents: Vec::new(),
         }
     }
 
-    pub(super) fn is_kept(&self) -> bool {
+    pub(super) fn passed(&self) -> bool {
         self.agents.iter().all(|member| member.ok)
     }
 }
 
-impl MemberReport {
-    pub(super) fn new(member: &v1::GroupMember, felt: Felt, back: Option<Duration>) -> Self {
-        let is_calm = felt.failed == 0 && felt.cut == 0 && felt.gap <= GAP_MAX;
+impl AgentDrillReport {
+    pub(super) fn new(
+        member: &v1::GroupMember,
+        impact: ClientImpact,
+        recovery_time: Option<Duration>,
+    ) -> Self {
+        let is_unaffected = impact.failed == 0 && impact.interrupted == 0 && impact.max_gap <= MAX_GAP;
         Self {
             id: member.id.clone(),
             name: member.name.clone(),
-            ok: is_calm && felt.opened > 0 && back.is_some(),
-            opened: felt.opened,
-            failed: felt.failed,
-            interrupted: felt.cut,
-            max_latency_ms: millis(felt.slowest),
-            max_gap_ms: millis(felt.gap),
-            failover_ms: felt.next.map(millis),
-            recovery_ms: back.map(millis),
-            errors: felt.reasons,
+            ok: is_unaffected && impact.opened > 0 && recovery_time.is_some(),
+            opened: impact.opened,
+            failed: impact.failed,
+            interrupted: impact.interrupted,
+            max_latency_ms: ceil_millis(impact.max_latency),
+            max_gap_ms: ceil_millis(impact.max_gap),
+            failover_ms: impact.failover_time.map(ceil_millis),
+            recovery_ms: recovery_time.map(ceil_millis),
+            errors: impact.reasons,
         }
     }
 
@@ -103,22 +107,22 @@ impl MemberReport {
     }
 }
 
-impl View for Report {
-    fn page(&self, page: &mut Page) {
-        let how = if self.disconnect { "disconnected" } else { "drained" };
+impl View for DrillReport {
+    fn render(&self, page: &mut TextPage) {
+        let action = if self.disconnect { "disconnected" } else { "drained" };
         page.field("group", &self.group);
-        page.field("each agent", format!("{how} for {}s", self.duration_seconds));
+        page.field("each agent", format!("{action} for {}s", self.duration_seconds));
         page.field("test sessions", format!("{} per second to {}", self.rate, self.resources.join(", ")));
         let skipped: Vec<_> =
             self.skipped.iter().map(|skipped| format!("{}: {}", skipped.resource, skipped.reason)).collect();
         page.field("skipped", skipped.join("\n"));
         let columns =
             ["AGENT", "OPENED", "FAILED", "INTERRUPTED", "MAX LATENCY", "MAX GAP", "FAILOVER", "RECOVERY"];
-        page.table(&columns, self.agents.iter().map(MemberReport::cells));
+        page.table(&columns, self.agents.iter().map(AgentDrillReport::cells));
         let reasons = self
             .agents
             .iter()
-            .flat_map(|member| member.errors.iter().map(move |why| format!("{}: {why}", member.name)));
+            .flat_map(|member| member.errors.iter().map(move |error| format!("{}: {error}", member.name)));
         let reasons: Vec<_> = reasons.collect();
         if !reasons.is_empty() {
             page.lines([""]);
@@ -128,6 +132,6 @@ impl View for Report {
 }
 
 /// Rounds up, so that a nonzero duration is never reported as 0.
-fn millis(time: Duration) -> u64 {
+fn ceil_millis(time: Duration) -> u64 {
     u64::try_from(time.as_micros().div_ceil(1_000)).unwrap_or(u64::MAX)
 }

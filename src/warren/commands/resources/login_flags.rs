@@ -3,24 +3,24 @@
 use std::collections::BTreeMap;
 
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
-use warren_core::config::{Engine, Login, spec::LoginSpec};
+use warren_core::config::{LoginConfig, LoginProtocol, spec::LoginSpec};
 
 /// The login settings on the command line. The `settings` group allows at most one entry.
 ///
 /// This must be flattened after `Options`, whose argument groups it joins.
 #[derive(Debug)]
-pub(super) struct LoginFlags(pub(super) BTreeMap<Engine, LoginSpec>);
+pub(super) struct LoginFlags(pub(super) BTreeMap<LoginProtocol, LoginSpec>);
 
 impl Args for LoginFlags {
     fn augment_args(command: Command) -> Command {
         let http = command.get_arguments().find(|arg| arg.get_id() == "http");
         let position = http.map(Arg::get_display_order).unwrap_or_default();
-        command.args(Engine::ALL.map(|protocol| {
-            let (help, keys) = (protocol.info().flag_help, Login::flag_keys(protocol));
+        command.args(LoginProtocol::ALL.map(|protocol| {
+            let (help, keys) = (protocol.info().flag_help, LoginConfig::flag_keys(protocol));
             Arg::new(protocol.as_str())
                 .long(protocol.as_str())
                 .value_name("SETTINGS")
-                .value_parser(move |text: &str| Login::parse_flag(protocol, text))
+                .value_parser(move |text: &str| LoginConfig::parse_flag(protocol, text))
                 .groups(["changes", "settings"])
                 .display_order(position)
                 .help(help)
@@ -38,8 +38,8 @@ impl Args for LoginFlags {
 
 impl FromArgMatches for LoginFlags {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        let logins = Engine::ALL.into_iter().filter_map(|protocol| {
-            matches.get_one::<Login>(protocol.as_str()).map(|login| (protocol, LoginSpec::from(login)))
+        let logins = LoginProtocol::ALL.into_iter().filter_map(|protocol| {
+            matches.get_one::<LoginConfig>(protocol.as_str()).map(|login| (protocol, LoginSpec::from(login)))
         });
         Ok(Self(logins.collect()))
     }

@@ -8,17 +8,17 @@ use std::{
 use clap::Args;
 use warren_core::{
     config::TokenUrl,
-    destination::Pattern,
+    destination::DestinationPattern,
     secret_policy::{MinTls, PolicyError, SecretPolicy, SecretUse, ServerPin, ValueKind, VirtualHost},
 };
 
-use crate::exit::Failure;
+use crate::exit::CliError;
 
 #[derive(Debug, Args)]
 pub(super) struct PolicyFlags {
     /// Server that may receive the secret or anything derived from it, written as in the resource's target, such as db.corp:5432 or *.corp:443 (repeatable)
     #[arg(long = "for", value_name = "HOST:PORT", required = true)]
-    servers: Vec<Pattern>,
+    servers: Vec<DestinationPattern>,
     /// Allowed use: database, authorization, header:NAME, oauth-client, client-certificate or ca-bundle (repeatable) [default: database and authorization, unless the value is PEM or --token-url is set]
     #[arg(long = "use", value_name = "USE")]
     uses: Vec<SecretUse>,
@@ -44,7 +44,7 @@ pub(super) struct PolicyFlags {
 
 impl PolicyFlags {
     /// Returns the policy for a password or token, with defaults applied.
-    pub(super) fn policy(&self) -> Result<SecretPolicy, Failure> {
+    pub(super) fn policy(&self) -> Result<SecretPolicy, CliError> {
         let policy = SecretPolicy {
             servers: self.servers.clone(),
             uses: self.uses_for(ValueKind::Opaque),
@@ -59,10 +59,14 @@ impl PolicyFlags {
     }
 
     /// Adapts the default uses in `policy` to the value, once it has been read.
-    pub(super) fn fit(&self, policy: SecretPolicy, value: ValueKind) -> Result<SecretPolicy, Failure> {
+    pub(super) fn adapt_to_value(
+        &self,
+        policy: SecretPolicy,
+        value: ValueKind,
+    ) -> Result<SecretPolicy, CliError> {
         let uses = self.uses_for(value);
         if value == ValueKind::PrivateKey && !uses.contains(&SecretUse::ClientCertificate) {
-            return Err(Failure::usage(
+            return Err(CliError::usage(
                 "the value contains a private key, so its use must be client-certificate",
             ));
         }
@@ -74,17 +78,17 @@ impl PolicyFlags {
     }
 }
 
-fn validated(policy: SecretPolicy) -> Result<SecretPolicy, Failure> {
-    policy.to_json().map_err(|error| Failure::usage(format!("invalid secret policy: {error}")))?;
+fn validated(policy: SecretPolicy) -> Result<SecretPolicy, CliError> {
+    policy.to_json().map_err(|error| CliError::usage(format!("invalid secret policy: {error}")))?;
     Ok(policy)
 }
 
-fn read_server_ca(path: &Path) -> Result<String, Failure> {
-    let unusable = || Failure::usage(format!("failed to read CA certificates from `{}`", path.display()));
-    let pem = fs::read_to_string(path).map_err(|error| unusable().because(error))?;
-    if ValueKind::of(pem.as_bytes()) != ValueKind::Certificates {
-        return Err(unusable().because(PolicyError::ServerCa));
+fn read_server_ca(path: &Path) -> Result<String, CliError> {
+    let unusable = || CliError::usage(format!("failed to read CA certificates from `{}`", path.display()));
+    let pem = fs::read_to_string(path).map_err(|error| unusable().with_source(error))?;
+    if ValueKind::classify(pem.as_bytes()) != ValueKind::Certificates {
+        return Err(unusable().with_source(PolicyError::ServerCa));
     }
-    warren_identity::tls::roots_from_pem(&pem).map_err(|error| unusable().because(error))?;
+    warren_identity::tls::roots_from_pem(&pem).map_err(|error| unusable().with_source(error))?;
     Ok(pem)
 }

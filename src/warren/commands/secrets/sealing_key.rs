@@ -12,16 +12,16 @@ use warren_identity::SitePublicKey;
 
 use crate::{
     commands::site_key::{parse_site_key, read_key_file},
-    exit::{Exit, Failure},
-    output::{confirmed, talk},
-    pins::{Pin, PinStatus, Pins},
+    exit::{CliError, Exit},
+    output::{confirm, print_stderr},
+    site_key_pins::{PinStatus, SiteKeyPin, SiteKeyPins},
 };
 
 /// Reads `--site-key`. Returns `None` if it is absent and a user is there to confirm the gateway's key.
 pub(super) fn from_flag(flag: Option<&str>) -> anyhow::Result<Option<SitePublicKey>> {
     match flag {
         Some(text) if text.starts_with(SitePublicKey::PREFIX) => {
-            Ok(Some(text.parse::<SitePublicKey>().map_err(|error| Failure::usage(error.to_string()))?))
+            Ok(Some(text.parse::<SitePublicKey>().map_err(|error| CliError::usage(error.to_string()))?))
         }
         Some(path) => {
             let text = read_key_file(Path::new(path))?;
@@ -32,7 +32,7 @@ pub(super) fn from_flag(flag: Option<&str>) -> anyhow::Result<Option<SitePublicK
             Ok(Some(key))
         }
         None if stdin().is_terminal() => Ok(None),
-        None => Err(Failure::usage(
+        None => Err(CliError::usage(
             "--site-key is required when stdin is not a terminal; run `warren site-key show FILE` at the site and \
              pass the public key that it prints",
         )
@@ -41,11 +41,11 @@ pub(super) fn from_flag(flag: Option<&str>) -> anyhow::Result<Option<SitePublicK
 }
 
 /// Checks the group ID that the gateway returned for `group`. It becomes part of the associated data.
-pub(super) fn group_id(group: &str, returned: &str) -> Result<GroupId, Failure> {
+pub(super) fn verify_group_id(group: &str, returned: &str) -> Result<GroupId, CliError> {
     let requested = group.parse::<GroupId>().ok();
     let id = returned.parse::<GroupId>().ok().filter(|id| requested.is_none_or(|requested| requested == *id));
     id.ok_or_else(|| {
-        Failure::new(Exit::Refused, format!("the gateway returned a wrong ID for group {group}"))
+        CliError::new(Exit::Refused, format!("the gateway returned a wrong ID for group {group}"))
     })
 }
 
@@ -56,7 +56,7 @@ pub(super) fn confirm_reported(
     reported: &[v1::AgentSiteKey],
 ) -> anyhow::Result<SitePublicKey> {
     let key = common_key(reported)?;
-    let (mut pins, pin, fingerprint) = (Pins::load()?, pin(id, &key), key.fingerprint());
+    let (mut pins, pin, fingerprint) = (SiteKeyPins::load()?, pin(id, &key), key.fingerprint());
     match pins.status(group, &pin) {
         PinStatus::Confirmed => {}
         PinStatus::Changed => {
@@ -65,14 +65,16 @@ pub(super) fn confirm_reported(
                  {fingerprint}); if you expect this, run `warren site-key show FILE` at the site and pass the \
                  public key with --site-key"
             );
-            return Err(Failure::new(Exit::Refused, message).into());
+            return Err(CliError::new(Exit::Refused, message).into());
         }
         PinStatus::Unconfirmed => {
-            talk(format_args!("The gateway reports this site key for group {group}:"));
-            talk(format_args!("  {fingerprint}"));
-            talk("Compare it with the fingerprint that `warren site-key show FILE` prints at the site.");
-            if !confirmed("Do the fingerprints match? [y/N]", false)? {
-                return Err(Failure::usage("canceled; the site key was not confirmed").into());
+            print_stderr(format_args!("The gateway reports this site key for group {group}:"));
+            print_stderr(format_args!("  {fingerprint}"));
+            print_stderr(
+                "Compare it with the fingerprint that `warren site-key show FILE` prints at the site.",
+            );
+            if !confirm("Do the fingerprints match? [y/N]", false)? {
+                return Err(CliError::usage("canceled; the site key was not confirmed").into());
             }
             pins.insert(group, pin);
             pins.save()?;
@@ -84,7 +86,7 @@ pub(super) fn confirm_reported(
 /// Replaces a pinned key that `--site-key` has overridden, so that the old key is no longer trusted.
 pub(super) fn update_pin(group: &str, id: GroupId, key: &SitePublicKey) -> anyhow::Result<()> {
     // Scripts may have no home directory. Pins that cannot be read cannot be trusted either.
-    let Ok(mut pins) = Pins::load() else { return Ok(()) };
+    let Ok(mut pins) = SiteKeyPins::load() else { return Ok(()) };
     let pin = pin(id, key);
     if pins.status(group, &pin) == PinStatus::Changed {
         pins.insert(group, pin);
@@ -93,15 +95,15 @@ pub(super) fn update_pin(group: &str, id: GroupId, key: &SitePublicKey) -> anyho
     Ok(())
 }
 
-fn pin(id: GroupId, key: &SitePublicKey) -> Pin {
-    Pin { group_id: id.to_string(), public_key: key.to_string() }
+fn pin(id: GroupId, key: &SitePublicKey) -> SiteKeyPin {
+    SiteKeyPin { group_id: id.to_string(), public_key: key.to_string() }
 }
 
 /// Returns the key that all connected agents report.
 fn common_key(reported: &[v1::AgentSiteKey]) -> anyhow::Result<SitePublicKey> {
     let Some(first) = reported.first() else {
         let message = "failed to get the site key: no agent in the group is connected to this gateway";
-        return Err(Failure::unreachable(message).into());
+        return Err(CliError::unreachable(message).into());
     };
     if reported.iter().any(|agent| agent.public_key != first.public_key) {
         let describe = |agent: &v1::AgentSiteKey| match agent.public_key.parse::<SitePublicKey>() {
@@ -110,12 +112,12 @@ fn common_key(reported: &[v1::AgentSiteKey]) -> anyhow::Result<SitePublicKey> {
         };
         let keys = reported.iter().map(describe).collect::<Vec<_>>().join(", ");
         let message = format!("the agents have different site keys ({keys}); choose one with --site-key");
-        return Err(Failure::new(Exit::Refused, message).into());
+        return Err(CliError::new(Exit::Refused, message).into());
     }
     if first.public_key.is_empty() {
         let message = "no connected agent has loaded a site key; set `site_key` in each agent's config file and \
                        reload the agents; if the site has no key yet, create one with `warren site-key new`";
-        return Err(Failure::usage(message).into());
+        return Err(CliError::usage(message).into());
     }
     Ok(first.public_key.parse()?)
 }
@@ -127,8 +129,8 @@ mod tests {
     #[test]
     fn gateway_cannot_substitute_a_typed_group_id() {
         let [typed, other] = [1, 2].map(|number| GroupId::from_random(number).to_string());
-        assert!(group_id(&typed, &typed).is_ok() && group_id("site-1", &other).is_ok());
-        assert!(group_id(&typed, &other).is_err());
-        assert!(group_id("site-1", &format!("{other}/x")).is_err());
+        assert!(verify_group_id(&typed, &typed).is_ok() && verify_group_id("site-1", &other).is_ok());
+        assert!(verify_group_id(&typed, &other).is_err());
+        assert!(verify_group_id("site-1", &format!("{other}/x")).is_err());
     }
 }

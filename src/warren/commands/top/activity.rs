@@ -8,19 +8,19 @@ use tokio::time::Instant;
 use warren_api::{time, v1};
 
 use crate::{
-    client::{Api, answer},
-    views::bytes,
+    client::{AdminClient, with_deadline},
+    views::format_bytes,
 };
 
 /// The period that rates, failures and latency cover, unless there are too many sessions to fetch.
 const WINDOW_MS: u64 = 60_000;
 const PAGE_SIZE: u32 = 1_000;
 /// Bounds the load that one refresh puts on the gateways.
-const PAGES_MAX: usize = 5;
+const MAX_PAGES: usize = 5;
 
 /// The open and recently closed sessions at one point in time.
 #[derive(Debug)]
-pub(super) struct Sample {
+pub(super) struct SessionSample {
     /// One record per session.
     pub(super) sessions: Vec<v1::Session>,
     pub(super) total_open: u64,
@@ -31,7 +31,7 @@ pub(super) struct Sample {
     pub(super) window_ms: u64,
     /// Unix time of the sample.
     time_ms: u64,
-    taken: Instant,
+    taken_at: Instant,
 }
 
 /// The activity of one group, agent or resource. A value that cannot be measured is `None`.
@@ -46,16 +46,16 @@ pub(super) struct Activity {
     bytes_per_second: Option<u64>,
 }
 
-impl Sample {
-    pub(super) async fn take(api: &Api) -> anyhow::Result<Self> {
+impl SessionSample {
+    pub(super) async fn fetch(api: &AdminClient) -> anyhow::Result<Self> {
         let time_ms = u64::try_from(Timestamp::now().as_millisecond()).unwrap_or_default();
         let mut sample = Self::empty(time_ms);
         let mut request =
             v1::ListSessionsRequest { include_closed: true, page_size: PAGE_SIZE, ..Default::default() };
-        for _ in 0..PAGES_MAX {
-            let page = answer(api.sessions().list(request.clone())).await?;
+        for _ in 0..MAX_PAGES {
+            let page = with_deadline(api.sessions().list(request.clone())).await?;
             request.page_token.clone_from(&page.next_page_token);
-            sample.add(page);
+            sample.add_page(page);
             if sample.window_ms == WINDOW_MS {
                 break;
             }
@@ -68,11 +68,11 @@ impl Sample {
 
     fn empty(time_ms: u64) -> Self {
         let (sessions, unreachable) = Default::default();
-        Self { sessions, total_open: 0, unreachable, window_ms: 0, time_ms, taken: Instant::now() }
+        Self { sessions, total_open: 0, unreachable, window_ms: 0, time_ms, taken_at: Instant::now() }
     }
 
     /// Adds the next page. Pages list open sessions first, then closed ones from the most recently closed.
-    fn add(&mut self, page: v1::ListSessionsResponse) {
+    fn add_page(&mut self, page: v1::ListSessionsResponse) {
         self.window_ms = match page.sessions.last().and_then(|session| session.end_time) {
             _ if page.next_page_token.is_empty() => WINDOW_MS,
             None => 0,
@@ -99,15 +99,15 @@ impl Sample {
 
 /// Measures activity from two consecutive samples.
 #[derive(Debug)]
-pub(super) struct Meter<'a> {
-    previous: &'a Sample,
-    current: &'a Sample,
+pub(super) struct ActivityMeter<'a> {
+    previous: &'a SessionSample,
+    current: &'a SessionSample,
     /// Each session's byte count in the previous sample.
     previous_bytes: HashMap<&'a str, u64>,
 }
 
-impl<'a> Meter<'a> {
-    pub(super) fn new(previous: &'a Sample, current: &'a Sample) -> Self {
+impl<'a> ActivityMeter<'a> {
+    pub(super) fn new(previous: &'a SessionSample, current: &'a SessionSample) -> Self {
         let previous_bytes =
             previous.sessions.iter().map(|session| (&*session.id, total_bytes(session))).collect();
         Self { previous, current, previous_bytes }
@@ -139,7 +139,8 @@ impl<'a> Meter<'a> {
             // An older session that the previous sample missed has no baseline.
             None => 0,
         });
-        let elapsed_ms = u64::try_from((current.taken - previous.taken).as_millis()).unwrap_or(u64::MAX);
+        let elapsed_ms =
+            u64::try_from((current.taken_at - previous.taken_at).as_millis()).unwrap_or(u64::MAX);
         let is_gapless = previous.window_ms > 0 && (1..=current.window_ms).contains(&elapsed_ms);
         Activity {
             open_sessions,
@@ -164,7 +165,7 @@ impl Activity {
             self.new_sessions_per_second.map(|rate| format!("{rate:.2}")),
             self.failed_sessions.map(|count| count.to_string()),
             self.median_connect_us.map(|micros| format!("{:.1} ms", micros as f64 / 1e3)),
-            self.bytes_per_second.map(|rate| format!("{}/s", bytes(rate))),
+            self.bytes_per_second.map(|rate| format!("{}/s", format_bytes(rate))),
         ]
         .map(Option::unwrap_or_default)
     }
@@ -194,19 +195,21 @@ mod tests {
 
     /// Measures `sessions` two seconds after a sample in which session 1 had transferred 1000 bytes.
     fn measure(sessions: Vec<v1::Session>, next_page_token: &str) -> Activity {
-        let mut previous = Sample::empty((NOW_S - 2) * 1_000);
-        previous.add(v1::ListSessionsResponse {
+        let mut previous = SessionSample::empty((NOW_S - 2) * 1_000);
+        previous.add_page(v1::ListSessionsResponse {
             sessions: vec![session("1", 1, None, 1_000)],
             ..Default::default()
         });
-        let mut current =
-            Sample { taken: previous.taken + Duration::from_secs(2), ..Sample::empty(NOW_S * 1_000) };
-        current.add(v1::ListSessionsResponse {
+        let mut current = SessionSample {
+            taken_at: previous.taken_at + Duration::from_secs(2),
+            ..SessionSample::empty(NOW_S * 1_000)
+        };
+        current.add_page(v1::ListSessionsResponse {
             sessions,
             next_page_token: next_page_token.into(),
             ..Default::default()
         });
-        Meter::new(&previous, &current).measure(&current.sessions.iter().collect::<Vec<_>>())
+        ActivityMeter::new(&previous, &current).measure(&current.sessions.iter().collect::<Vec<_>>())
     }
 
     #[test]

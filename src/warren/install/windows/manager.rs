@@ -15,7 +15,7 @@ use windows_service::{
 };
 
 use super::paths::{BINARY_PATH, InstallPaths};
-use crate::exit::{Exit, Failure};
+use crate::exit::{CliError, Exit};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Covers the drain plus a margin.
@@ -136,7 +136,7 @@ fn manager() -> anyhow::Result<ServiceManager> {
 
 fn explain_error(error: Error) -> anyhow::Error {
     if os_error_code(&error) == Some(ERROR_ACCESS_DENIED) {
-        return Failure::new(Exit::Refused, "this command must be run as administrator").into();
+        return CliError::new(Exit::Refused, "this command must be run as administrator").into();
     }
     error.into()
 }

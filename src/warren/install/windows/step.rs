@@ -18,8 +18,8 @@ use super::{
     paths::{BINARY_PATH, InstallPaths},
 };
 use crate::{
-    exit::{Exit, Failure},
-    output::talk,
+    exit::{CliError, Exit},
+    output::print_stderr,
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -96,7 +96,7 @@ impl WindowsStepExecutor<'_> {
         let mut ready = None;
         for (index, step) in steps.iter().enumerate() {
             let line = step.describe(self.paths);
-            talk(format_args!("[{}/{}] {line}", index + 1, steps.len()));
+            print_stderr(format_args!("[{}/{}] {line}", index + 1, steps.len()));
             match step {
                 WindowsStep::AwaitReady => ready = Some(self.await_ready().await?),
                 step => self
@@ -155,14 +155,14 @@ impl WindowsStepExecutor<'_> {
                 Err(error) => return Err(error).context("failed to read the ready file"),
             }
             if let Some(exit) = manager::permanent_exit_code(&manager::status(self.paths)?) {
-                return Err(Failure::new(exit, self.append_log_tail(format!("{service} exited"))).into());
+                return Err(CliError::new(exit, self.append_log_tail(format!("{service} exited"))).into());
             }
             if Instant::now() > deadline {
                 let message = format!(
                     "{service} is not ready after {}s but will keep retrying",
                     self.wait.as_secs_f64()
                 );
-                return Err(Failure::unreachable(self.append_log_tail(message)).into());
+                return Err(CliError::unreachable(self.append_log_tail(message)).into());
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -176,7 +176,7 @@ impl WindowsStepExecutor<'_> {
         let message =
             self.append_log_tail("the agent could not leave its group and is being restarted".to_owned());
         manager::start(self.paths)?;
-        Err(Failure::new(Exit::Refused, message).into())
+        Err(CliError::new(Exit::Refused, message).into())
     }
 
     fn append_log_tail(&self, message: String) -> String {
@@ -192,7 +192,7 @@ impl WindowsStepExecutor<'_> {
 /// data.
 fn remove_data_dir(dir: &Path) -> anyhow::Result<()> {
     anyhow::ensure!(
-        warren_agent::is_agents(dir)?,
+        warren_agent::contains_only_agent_files(dir)?,
         "the directory contains files that do not belong to an agent"
     );
     Ok(ignore_not_found(fs::remove_dir_all(dir))?)

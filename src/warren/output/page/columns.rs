@@ -7,7 +7,7 @@ pub(super) const GAP: usize = 2;
 /// The first columns identify the row, so they are always kept.
 const IDENTIFYING: usize = 2;
 /// Free text is never wrapped to less than this width.
-const WRAP_WIDTH_MIN: usize = 24;
+const MIN_WRAP_WIDTH: usize = 24;
 
 /// The most important columns, which are never dropped.
 const ESSENTIAL: &[&str] = &[
@@ -55,7 +55,7 @@ const FREE_TEXT: &[&str] =
 
 /// A column to print.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Column {
+pub(super) struct FittedColumn {
     pub(super) index: usize,
     /// The width at which its cells wrap, if they do.
     pub(super) wrap: Option<usize>,
@@ -65,10 +65,14 @@ pub(super) struct Column {
 ///
 /// Minor columns are dropped first, then columns with the same value in every row, then the rest, each from
 /// right to left. The result is wider than `width` only if the identifying and essential columns do not fit.
-pub(super) fn fit(headings: &[&str], rows: &[Vec<String>], width: Option<usize>) -> Vec<Column> {
+pub(super) fn fit_to_width(
+    headings: &[&str],
+    rows: &[Vec<String>],
+    width: Option<usize>,
+) -> Vec<FittedColumn> {
     let mut kept: Vec<usize> = (0..headings.len()).collect();
     let Some(width) = width else {
-        return kept.into_iter().map(|index| Column { index, wrap: None }).collect();
+        return kept.into_iter().map(|index| FittedColumn { index, wrap: None }).collect();
     };
     let full_width = |index: usize| {
         let lines = rows.iter().filter_map(|row| row.get(index)).flat_map(|cell| cell.lines());
@@ -77,7 +81,7 @@ pub(super) fn fit(headings: &[&str], rows: &[Vec<String>], width: Option<usize>)
     let full: Vec<_> = kept.iter().map(|index| full_width(*index)).collect();
     let is_in = |list: &[&str], index: usize| list.contains(&headings[index]);
     let narrowest =
-        |index: usize| if is_in(FREE_TEXT, index) { full[index].min(WRAP_WIDTH_MIN) } else { full[index] };
+        |index: usize| if is_in(FREE_TEXT, index) { full[index].min(MIN_WRAP_WIDTH) } else { full[index] };
     let total =
         |kept: &[usize]| kept.iter().map(|index| narrowest(*index) + GAP).sum::<usize>().saturating_sub(GAP);
     let is_uniform =
@@ -95,7 +99,7 @@ pub(super) fn fit(headings: &[&str], rows: &[Vec<String>], width: Option<usize>)
     let column = |index: usize| {
         let extra = spare.min(full[index] - narrowest(index));
         spare -= extra;
-        Column { index, wrap: Some(narrowest(index) + extra).filter(|wrap| *wrap < full[index]) }
+        FittedColumn { index, wrap: Some(narrowest(index) + extra).filter(|wrap| *wrap < full[index]) }
     };
     kept.into_iter().map(column).collect()
 }
@@ -113,7 +117,9 @@ mod tests {
         let headings = ["NAME", "GROUP", "CREATED", "WEIGHT", "RTT", "STATE"];
         let rows =
             rows(&[["db", "site", "1h", "100", "1", "Down"], ["web", "site", "2h", "100", "2", "Down"]]);
-        let kept = |width| fit(&headings, &rows, width).iter().map(|column| column.index).collect::<Vec<_>>();
+        let kept = |width| {
+            fit_to_width(&headings, &rows, width).iter().map(|column| column.index).collect::<Vec<_>>()
+        };
         assert_eq!(kept(None), [0, 1, 2, 3, 4, 5]);
         assert_eq!(kept(Some(40)), [0, 1, 2, 3, 4, 5]);
         assert_eq!(kept(Some(39)), [0, 1, 3, 4, 5]);
@@ -124,13 +130,16 @@ mod tests {
     #[test]
     fn free_text_wraps_instead_of_displacing_columns() {
         let long = "word ".repeat(30);
-        let fitted =
-            fit(&["AGENT", "CHECK", "SINCE", "DETAIL"], &rows(&[["a", "db", "1h", &long]]), Some(80));
+        let fitted = fit_to_width(
+            &["AGENT", "CHECK", "SINCE", "DETAIL"],
+            &rows(&[["a", "db", "1h", &long]]),
+            Some(80),
+        );
         assert_eq!(fitted.iter().map(|column| column.wrap).collect::<Vec<_>>(), [None, None, None, Some(59)]);
     }
 
     #[test]
     fn multiline_cell_is_as_wide_as_its_longest_line() {
-        assert_eq!(fit(&["A", "B", "C"], &rows(&[["1", "2", "one\ntwo"]]), Some(9)).len(), 3);
+        assert_eq!(fit_to_width(&["A", "B", "C"], &rows(&[["1", "2", "one\ntwo"]]), Some(9)).len(), 3);
     }
 }

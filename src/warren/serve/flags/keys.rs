@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use clap::{Args, ValueEnum};
 
 #[derive(Debug, Args)]
-pub(crate) struct KeyArgs {
+pub(crate) struct KeyRotationArgs {
     /// Run one step of a CA rotation and exit
     #[arg(long, value_name = "STEP", value_enum, help_heading = "Maintenance")]
-    pub(in crate::serve) rotate_ca: Option<CaStep>,
+    pub(in crate::serve) rotate_ca: Option<CaRotationStep>,
     /// Add the operator key in FILE to the store and exit. FILE is created if it does not exist. Gateways can then start with either the old key or the new one
     #[arg(long, value_name = "FILE", conflicts_with = "rotate_ca", help_heading = "Maintenance")]
     pub(in crate::serve) add_operator_key: Option<PathBuf>,
@@ -18,7 +18,7 @@ pub(crate) struct KeyArgs {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum CaStep {
+pub(crate) enum CaRotationStep {
     /// Create a new CA alongside the current one
     Begin,
     /// Show the current stage and the agents that have not completed it

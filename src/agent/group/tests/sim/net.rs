@@ -22,27 +22,27 @@ use warren_core::id::AgentId;
 use crate::PeerDialer;
 
 pub(super) const PORT: u16 = 7_000;
-const CONNECT_WITHIN: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) const KEEPALIVE: Duration = Duration::from_secs(2);
 
 /// Names the caller in the user agent, in place of a certificate.
 #[derive(Debug)]
-pub(super) struct Dialer(pub(super) AgentId);
+pub(super) struct SimDialer(pub(super) AgentId);
 
-impl PeerDialer for Dialer {
+impl PeerDialer for SimDialer {
     fn channel(&self, _: AgentId, address: &str) -> Channel {
         let address = address.to_owned();
         let endpoint = Endpoint::from_static("http://peer.warren.internal").user_agent(self.0.to_string());
         endpoint
             .unwrap()
-            .connect_timeout(CONNECT_WITHIN)
+            .connect_timeout(CONNECT_TIMEOUT)
             .http2_keep_alive_interval(KEEPALIVE)
             .keep_alive_timeout(KEEPALIVE)
             .keep_alive_while_idle(true)
             .connect_with_connector_lazy(service_fn(move |_| {
                 let address = address.clone();
                 async move {
-                    let connected = timeout(CONNECT_WITHIN, TcpStream::connect(address)).await;
+                    let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
                     Ok::<_, io::Error>(TokioIo::new(connected.map_err(|_| io::ErrorKind::TimedOut)??))
                 }
             }))
@@ -51,23 +51,23 @@ impl PeerDialer for Dialer {
 
 /// A connection that a member has accepted.
 #[derive(Debug)]
-pub(super) struct Accepted(TcpStream);
+pub(super) struct SimConnection(TcpStream);
 
-pub(super) async fn listen() -> io::Result<impl Stream<Item = io::Result<Accepted>>> {
+pub(super) async fn listen() -> io::Result<impl Stream<Item = io::Result<SimConnection>>> {
     let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT)).await?;
     Ok(stream::unfold(listener, |listener| async {
-        let accepted = listener.accept().await.map(|(stream, _)| Accepted(stream));
+        let accepted = listener.accept().await.map(|(stream, _)| SimConnection(stream));
         Some((accepted, listener))
     }))
 }
 
-impl Connected for Accepted {
+impl Connected for SimConnection {
     type ConnectInfo = ();
 
     fn connect_info(&self) {}
 }
 
-impl AsyncRead for Accepted {
+impl AsyncRead for SimConnection {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -77,7 +77,7 @@ impl AsyncRead for Accepted {
     }
 }
 
-impl AsyncWrite for Accepted {
+impl AsyncWrite for SimConnection {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.0).poll_write(cx, data)
     }

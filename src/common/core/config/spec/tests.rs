@@ -19,11 +19,14 @@ fn every_type_round_trips_through_yaml_and_json() {
             "{target: 'a:1', health_check: {interval: 5m}, description: 'a, \"b\": c'}".to_owned(),
             ResourceType::Tcp,
         ),
-        (format!("{{target: 'a:1', postgres: {ACCOUNT}}}"), ResourceType::Login(Engine::Postgres)),
-        (format!("{{type: mysql, target: 'a:1', mysql: {ACCOUNT}}}"), ResourceType::Login(Engine::Mysql)),
+        (format!("{{target: 'a:1', postgres: {ACCOUNT}}}"), ResourceType::Login(LoginProtocol::Postgres)),
+        (
+            format!("{{type: mysql, target: 'a:1', mysql: {ACCOUNT}}}"),
+            ResourceType::Login(LoginProtocol::Mysql),
+        ),
         (
             format!("{{target: 'a:1', sqlserver: {ACCOUNT}, callers: token}}"),
-            ResourceType::Login(Engine::Sqlserver),
+            ResourceType::Login(LoginProtocol::Sqlserver),
         ),
         ("{type: http, target: 'a:1'}".to_owned(), ResourceType::Http),
         (http("{tls: disable, preserve_host: true}"), ResourceType::Http),
@@ -50,7 +53,7 @@ fn every_type_round_trips_through_yaml_and_json() {
 
 #[test]
 fn every_login_protocol_has_a_settings_block() {
-    for protocol in Engine::ALL {
+    for protocol in LoginProtocol::ALL {
         let resource = parse(&format!("{{target: 'a:1', {protocol}: {ACCOUNT}}}")).unwrap();
         assert_eq!(resource.resource_type(), ResourceType::Login(protocol));
         let json = serde_json::to_value(&resource).unwrap();
@@ -116,10 +119,10 @@ fn errors_name_the_field() {
 }
 
 #[test]
-fn an_update_changes_only_what_it_names() {
+fn update_changes_only_the_given_fields() {
     let update = |current: &str, patch: &str| {
         let patch: ResourceSpec = serde_saphyr::from_str(patch).unwrap();
-        Resource::try_from(patch.or_current(&parse(current).unwrap())).map_err(|error| error.to_string())
+        Resource::try_from(patch.merged_with(&parse(current).unwrap())).map_err(|error| error.to_string())
     };
     let database = format!("{{target: 'a:1', postgres: {ACCOUNT}, policy: sticky}}");
     let restricted = "{target: 'a:1', allowed_networks: ['::1'], health_check: {disabled: true}}";
@@ -168,6 +171,6 @@ fn a_token_is_required_wherever_site_credentials_or_files_are_exposed() {
         ("{folder: f}", true),
         ("{commands: c}", true),
     ] {
-        assert_eq!(parse(text).unwrap().wants_token(), expected, "{text}");
+        assert_eq!(parse(text).unwrap().requires_token(), expected, "{text}");
     }
 }

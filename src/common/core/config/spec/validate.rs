@@ -10,11 +10,12 @@ use super::{
 };
 use crate::{
     config::{
-        Admits, Credentials, Database, DatabaseUse, Engine, Host, Http, HttpTls, Login, OAuth, Probe,
-        Resource, ResourceKind, ResourceType, SecretRef, Speaks, TargetTls,
-        admits::parse_network,
-        http::{header_name, host_name},
-        login::{Text, read_digest},
+        DatabaseUse, HealthCheckMode, HostHeader, HttpConfig, HttpCredentials, HttpTls, LoginConfig,
+        LoginProtocol, LoginTarget, OAuthConfig, Protocol, Resource, ResourceKind, ResourceType, SecretRef,
+        SourceAcl, TargetTls,
+        http::{parse_header_name, parse_host_name},
+        login::{AccountName, parse_sha256_hex},
+        source_acl::parse_network,
     },
     destination::Target,
     id::Name,
@@ -38,39 +39,39 @@ impl TryFrom<ResourceSpec> for Resource {
     type Error = SpecError;
 
     fn try_from(spec: ResourceSpec) -> Result<Self, SpecError> {
-        Validator::run(|validator| validator.resource(spec))
+        SpecValidator::run(|validator| validator.validate_resource(spec))
     }
 }
 
 impl LoginSpec {
-    pub(in crate::config) fn validate(self, protocol: Engine) -> Result<Login, SpecError> {
-        Validator::run(|validator| validator.login(protocol, self))
+    pub(in crate::config) fn validate(self, protocol: LoginProtocol) -> Result<LoginConfig, SpecError> {
+        SpecValidator::run(|validator| validator.validate_login(protocol, self))
     }
 }
 
-impl TryFrom<HttpSpec> for Http {
+impl TryFrom<HttpSpec> for HttpConfig {
     type Error = SpecError;
 
     fn try_from(spec: HttpSpec) -> Result<Self, SpecError> {
-        Validator::run(|validator| Some(validator.http(spec)))
+        SpecValidator::run(|validator| Some(validator.validate_http(spec)))
     }
 }
 
 /// A method returns `None` for a required value only after it has recorded an error.
 #[derive(Default)]
-struct Validator {
+struct SpecValidator {
     path: Vec<&'static str>,
     errors: Vec<FieldError>,
 }
 
 /// TLS settings whose fields are consistent with each other.
-enum Tls {
+enum ValidatedTls {
     Mode(TlsMode),
     Ca(Name),
     Pin([u8; 32]),
 }
 
-impl Validator {
+impl SpecValidator {
     fn run<T>(validate: impl FnOnce(&mut Self) -> Option<T>) -> Result<T, SpecError> {
         let mut validator = Self::default();
         validate(&mut validator).filter(|_| validator.errors.is_empty()).ok_or(SpecError(validator.errors))
@@ -88,7 +89,7 @@ impl Validator {
         }
     }
 
-    fn within<T>(&mut self, key: &'static str, validate: impl FnOnce(&mut Self) -> T) -> T {
+    fn in_field<T>(&mut self, key: &'static str, validate: impl FnOnce(&mut Self) -> T) -> T {
         self.path.push(key);
         let value = validate(self);
         self.path.pop();
@@ -99,37 +100,43 @@ impl Validator {
         result.map_or_else(|error| self.reject(key, error), Some)
     }
 
-    fn present<T>(&mut self, key: &str, value: Option<T>) -> Option<T> {
+    fn require<T>(&mut self, key: &str, value: Option<T>) -> Option<T> {
         self.check(key, value.ok_or("required"))
     }
 
-    fn required<T: FromStr<Err: fmt::Display>>(&mut self, key: &str, text: Option<String>) -> Option<T> {
-        let text = self.present(key, text)?;
+    fn parse_required<T: FromStr<Err: fmt::Display>>(
+        &mut self,
+        key: &str,
+        text: Option<String>,
+    ) -> Option<T> {
+        let text = self.require(key, text)?;
         self.check(key, text.parse())
     }
 
     /// The error never repeats the input, which may be the secret's value.
-    fn secret(&mut self, key: &str, spec: Option<SecretSpec>) -> Option<SecretRef> {
+    fn validate_secret_ref(&mut self, key: &str, spec: Option<SecretSpec>) -> Option<SecretRef> {
         const EXPECTED: &str = "expected the name of a secret, such as {secret: orders-db}; \
                                 secret values are never stored in the config";
-        let name = self.present(key, spec)?.secret.parse().map_err(|_| EXPECTED);
+        let name = self.require(key, spec)?.secret.parse().map_err(|_| EXPECTED);
         self.check(key, name).map(|secret| SecretRef { secret })
     }
 
-    fn resource(&mut self, mut spec: ResourceSpec) -> Option<Resource> {
-        let kind = self.kind(&mut spec);
+    fn validate_resource(&mut self, mut spec: ResourceSpec) -> Option<Resource> {
+        let kind = self.validate_kind(&mut spec);
         let proxy_protocol = spec.proxy_protocol.unwrap_or_default();
         if let Some(kind) = kind.as_ref().map(ResourceKind::resource_type) {
             self.reject_if(
-                proxy_protocol && kind.protocol() == Some(Speaks::Http),
+                proxy_protocol && kind.protocol() == Some(Protocol::Http),
                 "proxy_protocol",
                 format_args!(
                     "not supported for type {kind}, which sends the client address in X-Forwarded-For instead"
                 ),
             );
         }
-        let probe = self.within("health_check", |this| this.probe(spec.health_check.unwrap_or_default()));
-        let callers = self.callers(spec.callers, &spec.allowed_networks);
+        let probe = self.in_field("health_check", |this| {
+            this.validate_health_check(spec.health_check.unwrap_or_default())
+        });
+        let callers = self.validate_callers(spec.callers, &spec.allowed_networks);
         Some(Resource {
             kind: kind?,
             policy: spec.policy.unwrap_or_default(),
@@ -141,9 +148,9 @@ impl Validator {
         })
     }
 
-    fn kind(&mut self, spec: &mut ResourceSpec) -> Option<ResourceKind> {
-        let kind = spec.r#type.or_else(|| spec.blocks().next()).unwrap_or(ResourceType::Tcp);
-        if let Some(other) = spec.blocks().find(|block| *block != kind) {
+    fn validate_kind(&mut self, spec: &mut ResourceSpec) -> Option<ResourceKind> {
+        let kind = spec.r#type.or_else(|| spec.present_settings_blocks().next()).unwrap_or(ResourceType::Tcp);
+        if let Some(other) = spec.present_settings_blocks().find(|block| *block != kind) {
             return self.reject(other.as_str(), format_args!("not allowed for a resource of type {kind}"));
         }
         let target = match (kind.has_target(), spec.target.take()) {
@@ -154,18 +161,21 @@ impl Validator {
             }
             (false, None) => None,
         };
-        let name =
-            |this: &mut Self, spec: Option<NameSpec>| this.required("name", spec.and_then(|spec| spec.name));
-        self.within(kind.as_str(), |this| match kind {
+        let name = |this: &mut Self, spec: Option<NameSpec>| {
+            this.parse_required("name", spec.and_then(|spec| spec.name))
+        };
+        self.in_field(kind.as_str(), |this| match kind {
             ResourceType::Tcp => target.clone().map(ResourceKind::Tcp),
-            ResourceType::Login(engine) => {
-                let login = this.login(engine, spec.logins.remove(&engine).unwrap_or_default())?;
-                Some(ResourceKind::Database(Box::new(Database { engine, target: target.clone()?, login })))
+            ResourceType::Login(protocol) => {
+                let login =
+                    this.validate_login(protocol, spec.logins.remove(&protocol).unwrap_or_default())?;
+                Some(ResourceKind::Login(Box::new(LoginTarget { protocol, target: target.clone()?, login })))
             }
             ResourceType::Http => {
-                let (http, target) = (this.http(spec.http.take().unwrap_or_default()), target.clone()?);
+                let (http, target) =
+                    (this.validate_http(spec.http.take().unwrap_or_default()), target.clone()?);
                 this.reject_if(
-                    http.certificate.is_some() && http.tls_at(&target) == HttpTls::Off,
+                    http.client_certificate.is_some() && http.tls_for(&target) == HttpTls::Off,
                     "client_certificate",
                     "requires TLS, which is disabled for this target",
                 );
@@ -176,23 +186,23 @@ impl Validator {
         })
     }
 
-    fn probe(&mut self, spec: HealthCheckSpec) -> Option<Probe> {
+    fn validate_health_check(&mut self, spec: HealthCheckSpec) -> Option<HealthCheckMode> {
         match (spec.disabled, spec.interval) {
-            (false, None) => Some(Probe::Usual),
-            (true, None) => Some(Probe::Off),
+            (false, None) => Some(HealthCheckMode::AgentDefault),
+            (true, None) => Some(HealthCheckMode::Off),
             (true, Some(_)) => self.reject("interval", "not allowed when health checks are disabled"),
             (false, Some(Interval(interval))) => {
                 let expected = "must be a whole number of seconds between 1 second and 1 day";
-                self.check("interval", Probe::every(interval).ok_or(expected))
+                self.check("interval", HealthCheckMode::with_interval(interval).ok_or(expected))
             }
         }
     }
 
-    fn callers(&mut self, callers: Option<CallerAccess>, networks: &[String]) -> Option<Admits> {
+    fn validate_callers(&mut self, callers: Option<CallerAccess>, networks: &[String]) -> Option<SourceAcl> {
         const KEY: &str = "allowed_networks";
         match (callers, networks.is_empty()) {
-            (None | Some(CallerAccess::Open), true) => Some(Admits::Open),
-            (Some(CallerAccess::Token), true) => Some(Admits::Token),
+            (None | Some(CallerAccess::Open), true) => Some(SourceAcl::Open),
+            (Some(CallerAccess::Token), true) => Some(SourceAcl::Token),
             (Some(CallerAccess::Networks), true) => self.reject(KEY, "required when `callers` is `networks`"),
             (Some(other @ (CallerAccess::Open | CallerAccess::Token)), false) => {
                 self.reject(KEY, format_args!("not allowed when `callers` is `{other}`"))
@@ -203,12 +213,12 @@ impl Validator {
                         || format!("invalid network `{text}`, expected an IP address or a CIDR range");
                     self.check(&format!("{KEY}[{index}]"), parse_network(text).ok_or_else(invalid))
                 });
-                Some(Admits::Networks(parsed.collect()))
+                Some(SourceAcl::Networks(parsed.collect()))
             }
         }
     }
 
-    fn login(&mut self, protocol: Engine, spec: LoginSpec) -> Option<Login> {
+    fn validate_login(&mut self, protocol: LoginProtocol, spec: LoginSpec) -> Option<LoginConfig> {
         let info = protocol.info();
         for (key, is_unsupported) in [
             ("database", spec.database.is_some() && info.database == DatabaseUse::Unsupported),
@@ -216,17 +226,19 @@ impl Validator {
         ] {
             self.reject_if(is_unsupported, key, format_args!("not supported for type {protocol}"));
         }
-        let user = self.present("user", spec.user);
-        let user = user.and_then(|user| self.check("user", Text::parse_user(protocol, &user)));
-        let password = self.secret("password", spec.password);
+        let user = self.require("user", spec.user);
+        let user = user.and_then(|user| self.check("user", AccountName::parse_user(protocol, &user)));
+        let password = self.validate_secret_ref("password", spec.password);
         let database = spec.database.and_then(|name| self.check("database", name.parse()));
-        let tls = match self.within("tls", |this| this.tls(spec.tls?)) {
-            None | Some(Tls::Mode(TlsMode::Prefer)) => TargetTls::Prefer,
-            Some(Tls::Mode(TlsMode::Disable)) => TargetTls::Off,
-            Some(Tls::Mode(TlsMode::Require)) => TargetTls::Require,
-            Some(Tls::Mode(TlsMode::Verify)) => self.reject("tls", "mode `verify` requires `ca` or `pin`")?,
-            Some(Tls::Ca(secret)) => TargetTls::Ca(secret),
-            Some(Tls::Pin(digest)) => TargetTls::Pin(digest),
+        let tls = match self.in_field("tls", |this| this.validate_tls(spec.tls?)) {
+            None | Some(ValidatedTls::Mode(TlsMode::Prefer)) => TargetTls::Prefer,
+            Some(ValidatedTls::Mode(TlsMode::Disable)) => TargetTls::Off,
+            Some(ValidatedTls::Mode(TlsMode::Require)) => TargetTls::Require,
+            Some(ValidatedTls::Mode(TlsMode::Verify)) => {
+                self.reject("tls", "mode `verify` requires `ca` or `pin`")?
+            }
+            Some(ValidatedTls::Ca(secret)) => TargetTls::Ca(secret),
+            Some(ValidatedTls::Pin(digest)) => TargetTls::Pin(digest),
         };
         let implicit_tls = spec.implicit_tls;
         self.reject_if(
@@ -234,80 +246,91 @@ impl Validator {
             "implicit_tls",
             "not allowed when TLS is disabled",
         );
-        Some(Login { user: user?, password: password?, database, tls, implicit_tls })
+        Some(LoginConfig { user: user?, password: password?, database, tls, implicit_tls })
     }
 
     /// `None` if no field is set, or after an error.
-    fn tls(&mut self, spec: TlsSpec) -> Option<Tls> {
+    fn validate_tls(&mut self, spec: TlsSpec) -> Option<ValidatedTls> {
         match (spec.mode, spec.ca, spec.pin) {
-            (mode, None, None) => mode.map(Tls::Mode),
+            (mode, None, None) => mode.map(ValidatedTls::Mode),
             (_, Some(_), Some(_)) => self.reject("pin", "cannot be combined with `ca`"),
             (Some(TlsMode::Disable | TlsMode::Prefer | TlsMode::Require), ..) => {
                 self.reject("mode", "must be `verify` when `ca` or `pin` is set")
             }
-            (_, ca @ Some(_), None) => self.secret("ca", ca).map(|ca| Tls::Ca(ca.secret)),
+            (_, ca @ Some(_), None) => {
+                self.validate_secret_ref("ca", ca).map(|ca| ValidatedTls::Ca(ca.secret))
+            }
             (_, None, Some(pin)) => {
                 let expected = "expected a SHA-256 certificate fingerprint (64 hexadecimal digits)";
-                self.check("pin", read_digest(&pin).ok_or(expected)).map(Tls::Pin)
+                self.check("pin", parse_sha256_hex(&pin).ok_or(expected)).map(ValidatedTls::Pin)
             }
         }
     }
 
-    fn http(&mut self, spec: HttpSpec) -> Http {
-        let tls = self.within("tls", |this| match this.tls(spec.tls?)? {
-            Tls::Mode(TlsMode::Disable) => Some(HttpTls::Off),
-            Tls::Mode(TlsMode::Verify) => Some(HttpTls::On),
-            Tls::Mode(TlsMode::Prefer | TlsMode::Require) => {
+    fn validate_http(&mut self, spec: HttpSpec) -> HttpConfig {
+        let tls = self.in_field("tls", |this| match this.validate_tls(spec.tls?)? {
+            ValidatedTls::Mode(TlsMode::Disable) => Some(HttpTls::Off),
+            ValidatedTls::Mode(TlsMode::Verify) => Some(HttpTls::On),
+            ValidatedTls::Mode(TlsMode::Prefer | TlsMode::Require) => {
                 this.reject("mode", "must be `disable` or `verify` for HTTP")
             }
-            Tls::Ca(secret) => Some(HttpTls::Ca(secret)),
-            Tls::Pin(digest) => Some(HttpTls::Pin(digest)),
+            ValidatedTls::Ca(secret) => Some(HttpTls::Ca(secret)),
+            ValidatedTls::Pin(digest) => Some(HttpTls::Pin(digest)),
         });
         let host = match (spec.host, spec.preserve_host) {
-            (None, false) => Some(Host::Own),
-            (None, true) => Some(Host::Keep),
-            (Some(name), false) => self.check("host", host_name(&name)).map(Host::Named),
+            (None, false) => Some(HostHeader::Target),
+            (None, true) => Some(HostHeader::Preserve),
+            (Some(name), false) => self.check("host", parse_host_name(&name)).map(HostHeader::Named),
             (Some(_), true) => self.reject("host", "cannot be combined with `preserve_host`"),
         };
-        let certificate =
-            spec.client_certificate.and_then(|spec| self.secret("client_certificate", Some(spec)));
-        let credentials = spec.auth.and_then(|auth| self.auth(auth));
-        Http { tls, host: host.unwrap_or_default(), certificate, credentials }
+        let client_certificate = spec
+            .client_certificate
+            .and_then(|spec| self.validate_secret_ref("client_certificate", Some(spec)));
+        let credentials = spec.auth.and_then(|auth| self.validate_auth(auth));
+        HttpConfig { tls, host: host.unwrap_or_default(), client_certificate, credentials }
     }
 
-    fn auth(&mut self, spec: AuthSpec) -> Option<Credentials> {
+    fn validate_auth(&mut self, spec: AuthSpec) -> Option<HttpCredentials> {
         let account = |this: &mut Self, spec: PasswordSpec| {
-            this.required::<Text>("user", spec.user).zip(this.secret("password", spec.password))
+            this.parse_required::<AccountName>("user", spec.user)
+                .zip(this.validate_secret_ref("password", spec.password))
         };
         match (spec.basic, spec.ntlm, spec.bearer, spec.header, spec.oauth) {
             (Some(basic), None, None, None, None) => {
-                let (user, password) = self.within("auth.basic", |this| account(this, basic))?;
-                Some(Credentials::Basic { user, password })
+                let (user, password) = self.in_field("auth.basic", |this| account(this, basic))?;
+                Some(HttpCredentials::Basic { user, password })
             }
             (None, Some(ntlm), None, None, None) => {
-                let (user, password) = self.within("auth.ntlm", |this| account(this, ntlm))?;
-                Some(Credentials::Ntlm { user, password })
+                let (user, password) = self.in_field("auth.ntlm", |this| account(this, ntlm))?;
+                Some(HttpCredentials::Ntlm { user, password })
             }
             (None, None, Some(bearer), None, None) => {
-                self.secret("auth.bearer.token", bearer.token).map(Credentials::Bearer)
+                self.validate_secret_ref("auth.bearer.token", bearer.token).map(HttpCredentials::Bearer)
             }
-            (None, None, None, Some(header), None) => self.within("auth.header", |this| {
-                let name = this.present("name", header.name);
-                let name = name.and_then(|name| this.check("name", header_name(&name)));
-                let value = this.secret("value", header.value);
-                Some(Credentials::Header { name: name?, value: value? })
+            (None, None, None, Some(header), None) => self.in_field("auth.header", |this| {
+                let name = this.require("name", header.name);
+                let name = name.and_then(|name| this.check("name", parse_header_name(&name)));
+                let value = this.validate_secret_ref("value", header.value);
+                Some(HttpCredentials::Header { name: name?, value: value? })
             }),
-            (None, None, None, None, Some(oauth)) => self.within("auth.oauth", |this| this.oauth(oauth)),
+            (None, None, None, None, Some(oauth)) => {
+                self.in_field("auth.oauth", |this| this.validate_oauth(oauth))
+            }
             _ => self.reject("auth", "expected exactly one of: basic, bearer, ntlm, header, oauth"),
         }
     }
 
-    fn oauth(&mut self, spec: OAuthSpec) -> Option<Credentials> {
-        let url = self.required("token_url", spec.token_url);
-        let client = self.required("client_id", spec.client_id);
-        let secret = self.secret("client_secret", spec.client_secret);
+    fn validate_oauth(&mut self, spec: OAuthSpec) -> Option<HttpCredentials> {
+        let url = self.parse_required("token_url", spec.token_url);
+        let client = self.parse_required("client_id", spec.client_id);
+        let secret = self.validate_secret_ref("client_secret", spec.client_secret);
         let scopes: Vec<_> = spec.scopes.iter().flat_map(|scope| scope.split_whitespace()).collect();
         let scope = if scopes.is_empty() { None } else { self.check("scopes", scopes.join(" ").parse()) };
-        Some(Credentials::OAuth(Box::new(OAuth { url: url?, client: client?, secret: secret?, scope })))
+        Some(HttpCredentials::OAuth(Box::new(OAuthConfig {
+            token_url: url?,
+            client_id: client?,
+            client_secret: secret?,
+            scope,
+        })))
     }
 }

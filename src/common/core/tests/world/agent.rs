@@ -8,21 +8,21 @@ use std::{
 
 use warren_core::{
     backoff::Backoff,
+    health::{CheckResult, HealthTracker},
     id::{AgentId, Name},
-    judge::{Evidence, Judge},
-    state::{GroupState, Revision, Verdict, VerdictChange},
+    state::{GroupState, HealthChange, HealthState, Revision},
     uplink::Uplink,
-    vitals::Vitals,
+    usage::HostUsage,
 };
 
 use super::{net::Node, queue::Ms, tunnel::TunnelId};
 
 /// The health check interval. Checks run five times as often while a status is in transition.
-const PROBE_EVERY: Ms = 10_000;
+const PROBE_INTERVAL: Ms = 10_000;
 pub(crate) const SLOTS: usize = 2;
 
 #[derive(Debug)]
-pub(crate) struct Agent {
+pub(crate) struct SimAgent {
     pub(crate) id: AgentId,
     pub(crate) number: usize,
     pub(crate) is_alive: bool,
@@ -33,16 +33,16 @@ pub(crate) struct Agent {
     /// When the uplink's next timeout is scheduled, to avoid scheduling it twice.
     pub(crate) uplink_due: Option<Ms>,
     /// Connections that are being made, by epoch.
-    pub(crate) dialling: BTreeSet<u64>,
+    pub(crate) dialing: BTreeSet<u64>,
     /// Connections, by epoch, with the time of the last message.
     pub(crate) tunnels: BTreeMap<u64, (TunnelId, Ms)>,
     /// Entries of the log that it has applied.
     pub(crate) applied: usize,
     pub(crate) state: Arc<GroupState>,
-    pub(crate) board: BTreeMap<Name, Watched>,
-    pub(crate) telling: Backoff,
-    pub(crate) is_telling: bool,
-    pub(crate) vitals: Vitals,
+    pub(crate) probes: BTreeMap<Name, ProbeState>,
+    pub(crate) report_backoff: Backoff,
+    pub(crate) is_reporting: bool,
+    pub(crate) usage: HostUsage,
     /// The number of active faults of each kind. Faults can overlap.
     pub(crate) drains: u32,
     pub(crate) fails: u32,
@@ -52,13 +52,13 @@ pub(crate) struct Agent {
 }
 
 #[derive(Debug)]
-pub(crate) struct Watched {
+pub(crate) struct ProbeState {
     revision: Revision,
-    pub(crate) judge: Judge,
-    pub(crate) seen: bool,
+    pub(crate) tracker: HealthTracker,
+    pub(crate) has_result: bool,
 }
 
-impl Agent {
+impl SimAgent {
     pub(crate) fn new(number: usize, uplink: Uplink) -> Self {
         Self {
             id: AgentId::from_random(number as u64 + 1),
@@ -68,14 +68,14 @@ impl Agent {
             boot: 1,
             uplink,
             uplink_due: None,
-            dialling: BTreeSet::new(),
+            dialing: BTreeSet::new(),
             tunnels: BTreeMap::new(),
             applied: 0,
             state: Arc::default(),
-            board: BTreeMap::new(),
-            telling: Backoff::new(Duration::from_secs(1), Duration::from_secs(10), Duration::ZERO),
-            is_telling: false,
-            vitals: Vitals::default(),
+            probes: BTreeMap::new(),
+            report_backoff: Backoff::new(Duration::from_secs(1), Duration::from_secs(10), Duration::ZERO),
+            is_reporting: false,
+            usage: HostUsage::default(),
             drains: 0,
             fails: 0,
             slow: 0,
@@ -94,49 +94,49 @@ impl Agent {
     }
 
     /// Installs a new group state. Returns the resources that need a first health check.
-    pub(crate) fn adopt(&mut self, applied: usize, state: Arc<GroupState>) -> Vec<Name> {
+    pub(crate) fn apply_state(&mut self, applied: usize, state: Arc<GroupState>) -> Vec<Name> {
         (self.applied, self.state) = (applied, state);
         let revisions = &self.state.resource_revisions;
-        self.board.retain(|name, watched| revisions.get(name) == Some(&watched.revision));
-        let mut fresh = Vec::new();
+        self.probes.retain(|name, probe| revisions.get(name) == Some(&probe.revision));
+        let mut added = Vec::new();
         for (name, revision) in revisions {
-            if self.board.contains_key(name) {
+            if self.probes.contains_key(name) {
                 continue;
             }
-            let judge = Judge::resume(self.state.resource_verdict(self.id, name));
-            self.board.insert(name.clone(), Watched { revision: *revision, judge, seen: false });
-            fresh.push(name.clone());
+            let tracker = HealthTracker::from_status(self.state.resource_status(self.id, name));
+            self.probes.insert(name.clone(), ProbeState { revision: *revision, tracker, has_result: false });
+            added.push(name.clone());
         }
-        fresh
+        added
     }
 
     /// Records a health check result. Returns the jittered delay until the next check.
-    pub(crate) fn look(&mut self, name: &Name, evidence: Evidence, random: u64) -> Option<Ms> {
-        let watched = self.board.get_mut(name)?;
-        watched.judge.observe(evidence);
-        watched.seen = true;
-        let every = if watched.judge.is_undecided() { PROBE_EVERY / 5 } else { PROBE_EVERY };
-        Some(every * (80 + random % 41) / 100)
+    pub(crate) fn record_probe(&mut self, name: &Name, result: CheckResult, random: u64) -> Option<Ms> {
+        let probe = self.probes.get_mut(name)?;
+        probe.tracker.record_check(result);
+        probe.has_result = true;
+        let interval = if probe.tracker.is_in_transition() { PROBE_INTERVAL / 5 } else { PROBE_INTERVAL };
+        Some(interval * (80 + random % 41) / 100)
     }
 
     /// Returns the health changes that are not yet in this agent's replica of the state.
-    pub(crate) fn untold(&self) -> Vec<VerdictChange> {
+    pub(crate) fn unreported_health_changes(&self) -> Vec<HealthChange> {
         if !self.state.members.contains_key(&self.id) {
             return Vec::new();
         }
-        let differs = |(name, watched): &(&Name, &Watched)| {
-            watched.seen && self.state.resource_verdict(self.id, name) != watched.judge.verdict()
+        let differs = |(name, probe): &(&Name, &ProbeState)| {
+            probe.has_result && self.state.resource_status(self.id, name) != probe.tracker.status()
         };
-        let change = |(name, watched): (&Name, &Watched)| VerdictChange {
+        let change = |(name, probe): (&Name, &ProbeState)| HealthChange {
             member: self.id,
             resource: Some(name.clone()),
-            verdict: watched.judge.verdict(),
+            status: probe.tracker.status(),
             detail: "refused".to_owned(),
         };
-        self.board.iter().filter(differs).map(change).collect()
+        self.probes.iter().filter(differs).map(change).collect()
     }
 
-    pub(crate) fn verdict(&self, name: &Name) -> Verdict {
-        self.board.get(name).map_or(Verdict::Up, |watched| watched.judge.verdict())
+    pub(crate) fn resource_status(&self, name: &Name) -> HealthState {
+        self.probes.get(name).map_or(HealthState::Up, |probe| probe.tracker.status())
     }
 }

@@ -4,18 +4,18 @@ use warren_core::id::Name;
 
 use super::{
     queue::Ms,
-    tunnel::{Message, Side, TunnelId},
-    world::World,
+    simulation::Simulation,
+    tunnel::{Side, TunnelId, TunnelMessage},
 };
 
 #[derive(Debug)]
-pub(crate) enum Event {
-    Arrives {
+pub(crate) enum SimEvent {
+    MessageArrives {
         tunnel: TunnelId,
         side: Side,
-        message: Message,
+        message: TunnelMessage,
     },
-    Dialled {
+    DialAccepted {
         tunnel: TunnelId,
     },
     DialFailed {
@@ -38,97 +38,112 @@ pub(crate) enum Event {
         boot: u32,
         resource: Name,
     },
-    Tell {
+    ReportHealth {
         agent: usize,
         boot: u32,
     },
-    TargetAnswers {
+    TargetResponds {
         tunnel: TunnelId,
         session: u64,
         attempt: usize,
         resource: Name,
     },
-    Group,
-    Call,
-    TryAgain {
+    GroupTick,
+    NewSession,
+    RetryDispatch {
         session: u64,
     },
-    NoAnswer {
+    OpenTimeout {
         session: u64,
         attempt: usize,
     },
-    Over {
+    SessionClosed {
         session: u64,
     },
-    Begins(usize),
-    Ends(usize),
+    FaultStarts(usize),
+    FaultEnds(usize),
     Edit,
     /// Runs an action that a test has planned.
-    Do(usize),
+    RunAction(usize),
 }
 
-impl World {
+impl Simulation {
     /// Until when the process that handles the event is frozen.
-    pub(crate) fn frozen(&self, event: &Event) -> Option<Ms> {
+    pub(crate) fn frozen_until_for(&self, event: &SimEvent) -> Option<Ms> {
         let agent = |number: usize| self.agents[number].frozen_until;
         let gateway = |number: usize| self.gateways[number].frozen_until;
         let until = match event {
-            Event::Arrives { tunnel, side: Side::Agent, .. } | Event::TargetAnswers { tunnel, .. } => {
-                agent(tunnel.agent)
-            }
-            Event::Arrives { tunnel, side: Side::Gateway, .. } | Event::Dialled { tunnel } => {
-                gateway(tunnel.gateway)
-            }
-            Event::DialFailed { tunnel } => agent(tunnel.agent),
-            Event::UplinkDue { agent: number, .. }
-            | Event::AgentPings { agent: number, .. }
-            | Event::Probe { agent: number, .. }
-            | Event::Tell { agent: number, .. } => agent(*number),
-            Event::GatewayPings { gateway: number, .. } => gateway(*number),
-            Event::TryAgain { session } | Event::NoAnswer { session, .. } | Event::Over { session } => {
+            SimEvent::MessageArrives { tunnel, side: Side::Agent, .. }
+            | SimEvent::TargetResponds { tunnel, .. } => agent(tunnel.agent),
+            SimEvent::MessageArrives { tunnel, side: Side::Gateway, .. }
+            | SimEvent::DialAccepted { tunnel } => gateway(tunnel.gateway),
+            SimEvent::DialFailed { tunnel } => agent(tunnel.agent),
+            SimEvent::UplinkDue { agent: number, .. }
+            | SimEvent::AgentPings { agent: number, .. }
+            | SimEvent::Probe { agent: number, .. }
+            | SimEvent::ReportHealth { agent: number, .. } => agent(*number),
+            SimEvent::GatewayPings { gateway: number, .. } => gateway(*number),
+            SimEvent::RetryDispatch { session }
+            | SimEvent::OpenTimeout { session, .. }
+            | SimEvent::SessionClosed { session } => {
                 self.sessions.get(session).map_or(0, |session| gateway(session.gateway))
             }
-            Event::Group | Event::Call | Event::Begins(_) | Event::Ends(_) | Event::Edit | Event::Do(_) => 0,
+            SimEvent::GroupTick
+            | SimEvent::NewSession
+            | SimEvent::FaultStarts(_)
+            | SimEvent::FaultEnds(_)
+            | SimEvent::Edit
+            | SimEvent::RunAction(_) => 0,
         };
         (until > self.now).then_some(until)
     }
 
-    pub(crate) fn step(&mut self, event: Event) {
+    pub(crate) fn handle_event(&mut self, event: SimEvent) {
         match event {
-            Event::Arrives { tunnel, side, message } => self.arrives(tunnel, side, message),
-            Event::Dialled { tunnel } => self.dialled(tunnel),
-            Event::DialFailed { tunnel } => self.dial_failed(tunnel),
-            Event::UplinkDue { agent, boot } if self.runs(agent, boot) => self.uplink_due(agent),
-            Event::AgentPings { agent, boot } if self.runs(agent, boot) => self.agent_pings(agent),
-            Event::GatewayPings { gateway, boot } => {
+            SimEvent::MessageArrives { tunnel, side, message } => self.deliver(tunnel, side, message),
+            SimEvent::DialAccepted { tunnel } => self.on_dial_accepted(tunnel),
+            SimEvent::DialFailed { tunnel } => self.on_dial_failed(tunnel),
+            SimEvent::UplinkDue { agent, boot } if self.is_current_process(agent, boot) => {
+                self.on_uplink_timeout(agent)
+            }
+            SimEvent::AgentPings { agent, boot } if self.is_current_process(agent, boot) => {
+                self.send_agent_pings(agent)
+            }
+            SimEvent::GatewayPings { gateway, boot } => {
                 if self.gateways[gateway].is_alive && self.gateways[gateway].boot == boot {
-                    self.gateway_pings(gateway);
+                    self.send_gateway_pings(gateway);
                 }
             }
-            Event::Probe { agent, boot, resource } if self.runs(agent, boot) => self.probe(agent, &resource),
-            Event::Tell { agent, boot } if self.runs(agent, boot) => self.tell(agent),
-            Event::UplinkDue { .. } | Event::AgentPings { .. } | Event::Probe { .. } | Event::Tell { .. } => {
+            SimEvent::Probe { agent, boot, resource } if self.is_current_process(agent, boot) => {
+                self.run_probe(agent, &resource)
             }
-            Event::TargetAnswers { tunnel, session, attempt, resource } => {
-                self.target_answers(tunnel, session, attempt, &resource);
+            SimEvent::ReportHealth { agent, boot } if self.is_current_process(agent, boot) => {
+                self.report_health(agent)
             }
-            Event::Group => self.group(),
-            Event::Call => self.call(),
-            Event::TryAgain { session } => self.try_again(session),
-            Event::NoAnswer { session, attempt } => self.no_answer(session, attempt),
-            Event::Over { session } => self.over(session),
-            Event::Begins(number) => self.fault(number, true),
-            Event::Ends(number) => self.fault(number, false),
-            Event::Edit => self.edit(),
-            Event::Do(number) => {
-                if let Some(deed) = self.deeds[number].take() {
-                    deed(self);
+            SimEvent::UplinkDue { .. }
+            | SimEvent::AgentPings { .. }
+            | SimEvent::Probe { .. }
+            | SimEvent::ReportHealth { .. } => {}
+            SimEvent::TargetResponds { tunnel, session, attempt, resource } => {
+                self.on_target_response(tunnel, session, attempt, &resource);
+            }
+            SimEvent::GroupTick => self.on_group_tick(),
+            SimEvent::NewSession => self.start_session(),
+            SimEvent::RetryDispatch { session } => self.retry_dispatch(session),
+            SimEvent::OpenTimeout { session, attempt } => self.on_open_timeout(session, attempt),
+            SimEvent::SessionClosed { session } => self.on_session_closed(session),
+            SimEvent::FaultStarts(number) => self.toggle_fault(number, true),
+            SimEvent::FaultEnds(number) => self.toggle_fault(number, false),
+            SimEvent::Edit => self.make_random_edit(),
+            SimEvent::RunAction(number) => {
+                if let Some(action) = self.actions[number].take() {
+                    action(self);
                 }
             }
         }
     }
 
-    fn runs(&self, agent: usize, boot: u32) -> bool {
+    fn is_current_process(&self, agent: usize, boot: u32) -> bool {
         self.agents[agent].is_alive && self.agents[agent].boot == boot
     }
 }

@@ -3,33 +3,33 @@
 use std::{collections::BTreeMap, sync::Arc, time::Instant};
 
 use warren_core::{
-    balance::{Balancer, Candidate, Plan, RetryBudget, Tunnels, Wanted},
-    belief::{Belief, Believed, Electorate},
+    balance::{Balancer, Candidate, RetryBudget, RoutingPlan, RoutingRequest, TunnelAvailability},
     id::{AgentId, Name},
-    state::{GroupState, Intent, Verdict, WEIGHT_DEFAULT},
+    quorum_view::{EffectiveView, QuorumView, VoterSet},
+    state::{DEFAULT_WEIGHT, GroupState, HealthState, MemberAdminState},
 };
 
 use super::{
     net::Node,
     queue::Ms,
-    tunnel::{Said, TunnelId},
+    tunnel::{SimSnapshot, TunnelId},
 };
 
-pub(crate) const SUSPECT: Ms = 4_000;
-pub(crate) const DEAD: Ms = 8_000;
+pub(crate) const SUSPECT_TIMEOUT: Ms = 4_000;
+pub(crate) const DEAD_TIMEOUT: Ms = 8_000;
 
 #[derive(Debug)]
-pub(crate) struct Gateway {
+pub(crate) struct SimGateway {
     pub(crate) number: usize,
     pub(crate) is_alive: bool,
     pub(crate) frozen_until: Ms,
     pub(crate) boot: u32,
     /// Connections that are not verified yet.
-    pub(crate) fresh: BTreeMap<TunnelId, Ms>,
-    pub(crate) tunnels: BTreeMap<TunnelId, Tunnel>,
-    pub(crate) members: BTreeMap<AgentId, Member>,
+    pub(crate) unverified: BTreeMap<TunnelId, Ms>,
+    pub(crate) tunnels: BTreeMap<TunnelId, SimTunnel>,
+    pub(crate) members: BTreeMap<AgentId, MemberEntry>,
     /// Its settled part survives a restart, as it would in the store.
-    pub(crate) belief: Belief<Arc<GroupState>>,
+    pub(crate) quorum_view: QuorumView<Arc<GroupState>>,
     pub(crate) view: Option<Arc<GroupState>>,
     pub(crate) balancer: Balancer,
     pub(crate) budget: RetryBudget,
@@ -37,28 +37,28 @@ pub(crate) struct Gateway {
 }
 
 #[derive(Debug)]
-pub(crate) struct Tunnel {
-    pub(crate) heard: Ms,
+pub(crate) struct SimTunnel {
+    pub(crate) last_received: Ms,
     pub(crate) drains: bool,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Member {
-    pub(crate) said: Option<Said>,
+pub(crate) struct MemberEntry {
+    pub(crate) snapshot: Option<SimSnapshot>,
     pub(crate) in_flight: u32,
 }
 
-impl Gateway {
+impl SimGateway {
     pub(crate) fn new(number: usize, boot: u32, now: Instant) -> Self {
         Self {
             number,
             is_alive: true,
             frozen_until: 0,
             boot,
-            fresh: BTreeMap::new(),
+            unverified: BTreeMap::new(),
             tunnels: BTreeMap::new(),
             members: BTreeMap::new(),
-            belief: Belief::default(),
+            quorum_view: QuorumView::default(),
             view: None,
             balancer: Balancer::default(),
             budget: RetryBudget::new(now),
@@ -75,7 +75,7 @@ impl Gateway {
     }
 
     /// Adds a verified tunnel; returns the tunnels that it replaces.
-    pub(crate) fn admit(
+    pub(crate) fn add_tunnel(
         &mut self,
         id: TunnelId,
         agent: AgentId,
@@ -97,25 +97,25 @@ impl Gateway {
             .copied()
             .collect();
         let restarted = fenced.iter().any(|other| other.boot != id.boot);
-        let came = restarted || !self.tunnels.keys().any(own);
+        let is_new = restarted || !self.tunnels.keys().any(own);
         fenced.iter().for_each(|other| _ = self.tunnels.remove(other));
-        self.tunnels.insert(id, Tunnel { heard: now, drains: false });
+        self.tunnels.insert(id, SimTunnel { last_received: now, drains: false });
         let member = self.members.entry(agent).or_default();
         if restarted {
-            member.said = None;
+            member.snapshot = None;
         }
-        if came {
-            self.balancer.arrived(agent, at);
+        if is_new {
+            self.balancer.on_connect(agent, at);
         }
         Some(fenced)
     }
 
     /// Removes a tunnel; returns whether it was verified.
-    pub(crate) fn forget(&mut self, id: TunnelId, agent: AgentId, at: Instant) -> bool {
-        self.fresh.remove(&id);
+    pub(crate) fn remove_tunnel(&mut self, id: TunnelId, agent: AgentId, at: Instant) -> bool {
+        self.unverified.remove(&id);
         let was = self.tunnels.remove(&id).is_some();
         if was && !self.has_tunnel(id.agent) {
-            self.balancer.left(agent, at);
+            self.balancer.on_disconnect(agent, at);
         }
         was
     }
@@ -124,16 +124,19 @@ impl Gateway {
         self.tunnels.keys().any(|tunnel| tunnel.agent == agent)
     }
 
-    pub(crate) fn hear(&mut self, agent: AgentId, said: Said, ids: &[AgentId]) {
+    pub(crate) fn receive_snapshot(&mut self, agent: AgentId, snapshot: SimSnapshot, ids: &[AgentId]) {
         let Some(member) = self.members.get_mut(&agent) else { return };
-        member.said = Some(said);
+        member.snapshot = Some(snapshot);
         let present = ids.iter().enumerate().filter(|(number, _)| self.has_tunnel(*number));
-        let said: Vec<_> =
-            present.filter_map(|(_, id)| Some((*id, self.members.get(id)?.said.as_ref()?))).collect();
-        self.belief.hear(said.iter().map(|(id, said)| (*id, &said.report, &said.state)), std::iter::empty());
-        self.view = match self.belief.believed() {
-            Believed::Nothing => None,
-            Believed::View(view) | Believed::Disputed { settled: view, .. } => Some(view.clone()),
+        let snapshot: Vec<_> =
+            present.filter_map(|(_, id)| Some((*id, self.members.get(id)?.snapshot.as_ref()?))).collect();
+        self.quorum_view.evaluate(
+            snapshot.iter().map(|(id, snapshot)| (*id, &snapshot.report, &snapshot.state)),
+            std::iter::empty(),
+        );
+        self.view = match self.quorum_view.effective_view() {
+            EffectiveView::Unknown => None,
+            EffectiveView::View(view) | EffectiveView::Disputed { settled: view, .. } => Some(view.clone()),
         };
         if let Some(state) = &self.view {
             self.balancer.retain_resources(|name| state.config.resources.contains_key(name));
@@ -141,61 +144,68 @@ impl Gateway {
     }
 
     /// Loads the settled view, which the store has kept since the previous process.
-    pub(crate) fn remember(&mut self, kept: Electorate, view: Option<(u64, Arc<GroupState>)>) {
+    pub(crate) fn restore_view(&mut self, stored: VoterSet, view: Option<(u64, Arc<GroupState>)>) {
         self.view = view.as_ref().map(|(_, view)| view.clone());
-        self.belief.remember(kept, view);
+        self.quorum_view.restore(stored, view);
     }
 
     /// The state of all tunnels of an agent together.
-    pub(crate) fn offers(&self, agent: usize, now: Ms) -> Tunnels {
+    pub(crate) fn tunnel_availability(&self, agent: usize, now: Ms) -> TunnelAvailability {
         let own = self.tunnels.iter().filter(|(id, _)| id.agent == agent);
-        let each = own.map(|(_, tunnel)| match now.saturating_sub(tunnel.heard) {
-            DEAD.. => Tunnels::None,
-            _ if tunnel.drains => Tunnels::Draining,
-            SUSPECT.. => Tunnels::Suspect,
-            _ => Tunnels::Serving,
+        let each = own.map(|(_, tunnel)| match now.saturating_sub(tunnel.last_received) {
+            DEAD_TIMEOUT.. => TunnelAvailability::None,
+            _ if tunnel.drains => TunnelAvailability::Draining,
+            SUSPECT_TIMEOUT.. => TunnelAvailability::Suspect,
+            _ => TunnelAvailability::Serving,
         });
-        each.fold(Tunnels::None, |sum, one| match (sum, one) {
-            (Tunnels::Draining, _) | (_, Tunnels::Draining) => Tunnels::Draining,
-            (Tunnels::Serving, _) | (_, Tunnels::Serving) => Tunnels::Serving,
-            (Tunnels::Suspect, _) | (_, Tunnels::Suspect) => Tunnels::Suspect,
-            (Tunnels::None, Tunnels::None) => Tunnels::None,
+        each.fold(TunnelAvailability::None, |sum, one| match (sum, one) {
+            (TunnelAvailability::Draining, _) | (_, TunnelAvailability::Draining) => {
+                TunnelAvailability::Draining
+            }
+            (TunnelAvailability::Serving, _) | (_, TunnelAvailability::Serving) => {
+                TunnelAvailability::Serving
+            }
+            (TunnelAvailability::Suspect, _) | (_, TunnelAvailability::Suspect) => {
+                TunnelAvailability::Suspect
+            }
+            (TunnelAvailability::None, TunnelAvailability::None) => TunnelAvailability::None,
         })
     }
 
     /// The tunnel that a session on the agent would take.
     pub(crate) fn best_tunnel(&self, agent: usize, now: Ms) -> Option<TunnelId> {
         let open = self.tunnels.iter().filter(|(id, tunnel)| {
-            id.agent == agent && !tunnel.drains && now.saturating_sub(tunnel.heard) < DEAD
+            id.agent == agent && !tunnel.drains && now.saturating_sub(tunnel.last_received) < DEAD_TIMEOUT
         });
-        open.min_by_key(|(id, tunnel)| (now.saturating_sub(tunnel.heard) >= SUSPECT, **id)).map(|(id, _)| *id)
+        open.min_by_key(|(id, tunnel)| (now.saturating_sub(tunnel.last_received) >= SUSPECT_TIMEOUT, **id))
+            .map(|(id, _)| *id)
     }
 
     /// The members to try; `None` while the group has reported nothing, or has no such resource.
-    pub(crate) fn plan(
+    pub(crate) fn rank_members(
         &mut self,
-        ask: &Ask<'_>,
+        request: &SessionRequest<'_>,
         ids: &[AgentId],
         random: u64,
         clock: (Ms, Instant),
-    ) -> Option<Plan> {
+    ) -> Option<RoutingPlan> {
         let (now, at) = clock;
         let state = self.view.clone()?;
-        let resource = state.config.resources.get(ask.resource)?;
+        let resource = state.config.resources.get(request.resource)?;
         let candidates: Vec<_> = ids
             .iter()
             .enumerate()
             .filter(|(_, id)| self.members.contains_key(id))
-            .map(|(number, id)| self.candidate(&state, ask.resource, number, *id, now))
+            .map(|(number, id)| self.candidate(&state, request.resource, number, *id, now))
             .collect();
-        let wanted = Wanted {
-            resource: ask.resource,
+        let routing = RoutingRequest {
+            resource: request.resource,
             policy: resource.policy,
-            revision: state.resource_revisions.get(ask.resource).copied().unwrap_or_default(),
-            tried: ask.tried,
-            caller: ask.caller,
+            revision: state.resource_revisions.get(request.resource).copied().unwrap_or_default(),
+            tried: request.tried,
+            caller: request.caller,
         };
-        Some(self.balancer.order(wanted, &candidates, random, at))
+        Some(self.balancer.rank_candidates(routing, &candidates, random, at))
     }
 
     pub(crate) fn candidate(
@@ -207,25 +217,25 @@ impl Gateway {
         now: Ms,
     ) -> Candidate {
         let known = state.members.get(&id);
-        let said = self.members.get(&id).and_then(|member| member.said.as_ref());
+        let snapshot = self.members.get(&id).and_then(|member| member.snapshot.as_ref());
         Candidate {
             agent: id,
-            tunnels: self.offers(number, now),
-            intent: known.map_or(Intent::Enabled, |known| known.intent),
-            revision: said.map_or(0, |said| said.state.revision),
-            verdict: said.map_or(Verdict::Up, |said| said.state.resource_verdict(id, resource)),
-            weight: known.map_or(WEIGHT_DEFAULT, |known| known.weight),
+            tunnels: self.tunnel_availability(number, now),
+            admin_state: known.map_or(MemberAdminState::Enabled, |known| known.admin_state),
+            revision: snapshot.map_or(0, |snapshot| snapshot.state.revision),
+            health: snapshot.map_or(HealthState::Up, |snapshot| snapshot.state.resource_status(id, resource)),
+            weight: known.map_or(DEFAULT_WEIGHT, |known| known.weight),
             tier: known.map_or(0, |known| known.tier),
-            exhausted: said.is_some_and(|said| said.vitals.is_exhausted()),
+            exhausted: snapshot.is_some_and(|snapshot| snapshot.usage.is_exhausted()),
             in_flight: self.members.get(&id).map_or(0, |member| member.in_flight),
-            member: known.is_some(),
+            is_member: known.is_some(),
         }
     }
 }
 
 /// The properties of a session that affect routing.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Ask<'a> {
+pub(crate) struct SessionRequest<'a> {
     pub(crate) resource: &'a Name,
     pub(crate) tried: &'a [AgentId],
     pub(crate) caller: u64,

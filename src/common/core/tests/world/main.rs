@@ -7,49 +7,50 @@
 
 #![allow(clippy::unwrap_used, clippy::unwrap_in_result, reason = "a world that cannot go on has failed")]
 
+mod active_faults;
 mod agent;
-mod calls;
-mod chance;
-mod dials;
+mod dispatch;
 mod event;
+mod fault_injection;
 mod faults;
 mod gateway;
+mod group;
 mod invariants;
-mod links;
+mod mass_reconnect;
+mod messages;
 mod net;
-mod peers;
 mod pings;
 mod queue;
+mod replicated_log;
+mod rng;
 mod session;
 mod setup;
-mod site;
-mod storm;
-mod trouble;
-mod truth;
+mod simulation;
 mod tunnel;
-mod world;
+mod tunnel_lifecycle;
 
-use setup::Setup;
-use world::World;
+use setup::RunConfig;
+use simulation::Simulation;
 
 /// The default number of seeds.
-const SEEDS: u64 = 250;
+const DEFAULT_SEED_COUNT: u64 = 250;
 
-fn number(variable: &str, default: u64) -> u64 {
+fn env_number(variable: &str, default: u64) -> u64 {
     std::env::var(variable).map_or(default, |text| text.parse().expect("a number"))
 }
 
-fn live(seed: u64) {
-    if let Err(report) = World::new(seed, Setup::drawn).live() {
+fn run_seed(seed: u64) {
+    if let Err(report) = Simulation::new(seed, RunConfig::random).run() {
         panic!("seed {seed}: {report}\nagain: WARREN_WORLD_FROM={seed} WARREN_WORLD_SEEDS=1");
     }
 }
 
 #[test]
-fn lives() {
-    let (from, seeds) = (number("WARREN_WORLD_FROM", 1), number("WARREN_WORLD_SEEDS", SEEDS));
+fn invariants_hold_for_random_fault_schedules() {
+    let (from, seeds) =
+        (env_number("WARREN_WORLD_FROM", 1), env_number("WARREN_WORLD_SEEDS", DEFAULT_SEED_COUNT));
     let halves = [0, 1].map(|half| {
-        std::thread::spawn(move || (from..from + seeds).filter(|seed| seed % 2 == half).for_each(live))
+        std::thread::spawn(move || (from..from + seeds).filter(|seed| seed % 2 == half).for_each(run_seed))
     });
     for half in halves {
         if let Err(panic) = half.join() {
@@ -59,13 +60,13 @@ fn lives() {
 }
 
 #[test]
-fn a_seed_is_a_life_to_the_letter() {
-    let life = |seed| {
-        let mut world = World::new(seed, Setup::drawn);
-        world.live().unwrap();
+fn same_seed_gives_the_same_run() {
+    let run = |seed| {
+        let mut world = Simulation::new(seed, RunConfig::random);
+        world.run().unwrap();
         world.digest()
     };
     for seed in [3, 17] {
-        assert_eq!(life(seed), life(seed));
+        assert_eq!(run(seed), run(seed));
     }
 }

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{chance::Chance, queue::Ms};
+use super::{queue::Ms, rng::SimRng};
 
 /// A process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -15,46 +15,46 @@ pub(crate) enum Node {
 }
 
 /// How long a lost message waits to be sent again.
-const AGAIN: Ms = 200;
+const RETRANSMIT_DELAY: Ms = 200;
 
 #[derive(Debug, Default)]
-pub(crate) struct Net {
-    cut: BTreeMap<(Node, Node), u32>,
+pub(crate) struct SimNetwork {
+    partitions: BTreeMap<(Node, Node), u32>,
     /// Paths that are slow and lose a fifth.
-    poor: BTreeSet<(Node, Node)>,
+    lossy: BTreeSet<(Node, Node)>,
 }
 
-impl Net {
+impl SimNetwork {
     /// Cuts may overlap: a path is open once each cut was mended.
-    pub(crate) fn cut(&mut self, from: Node, to: Node) {
-        *self.cut.entry((from, to)).or_default() += 1;
+    pub(crate) fn partition(&mut self, from: Node, to: Node) {
+        *self.partitions.entry((from, to)).or_default() += 1;
     }
 
-    pub(crate) fn mend(&mut self, from: Node, to: Node) {
-        if let Some(cuts) = self.cut.get_mut(&(from, to)) {
+    pub(crate) fn heal(&mut self, from: Node, to: Node) {
+        if let Some(cuts) = self.partitions.get_mut(&(from, to)) {
             *cuts = cuts.saturating_sub(1);
         }
     }
 
-    pub(crate) fn spoil(&mut self, from: Node, to: Node, poor: bool) {
-        if poor {
-            self.poor.insert((from, to));
+    pub(crate) fn set_lossy(&mut self, from: Node, to: Node, lossy: bool) {
+        if lossy {
+            self.lossy.insert((from, to));
         } else {
-            self.poor.remove(&(from, to));
+            self.lossy.remove(&(from, to));
         }
     }
 
     pub(crate) fn is_open(&self, from: Node, to: Node) -> bool {
-        self.cut.get(&(from, to)).is_none_or(|cuts| *cuts == 0)
+        self.partitions.get(&(from, to)).is_none_or(|cuts| *cuts == 0)
     }
 
     /// How long the next message takes.
-    pub(crate) fn delay(&self, from: Node, to: Node, chance: &mut Chance) -> Ms {
-        let is_poor = self.poor.contains(&(from, to));
-        let mut delay = if is_poor { chance.between(150, 400) } else { chance.between(2, 12) };
+    pub(crate) fn delay(&self, from: Node, to: Node, rng: &mut SimRng) -> Ms {
+        let is_poor = self.lossy.contains(&(from, to));
+        let mut delay = if is_poor { rng.between(150, 400) } else { rng.between(2, 12) };
         let loss = if is_poor { 20 } else { 1 };
-        let mut again = AGAIN;
-        while chance.percent(loss) {
+        let mut again = RETRANSMIT_DELAY;
+        while rng.with_probability_percent(loss) {
             delay += again;
             again *= 2;
         }

@@ -1,54 +1,56 @@
 //! Both sides of each tunnel ping each other, and detect dead tunnels.
 
-use warren_core::{uplink::Ending, vitals::Vital};
+use warren_core::{uplink::DisconnectReason, usage::UsageMetric};
 
 use super::{
-    event::Event,
-    gateway::DEAD,
+    event::SimEvent,
+    gateway::DEAD_TIMEOUT,
     queue::Ms,
-    tunnel::{Message, Side},
-    world::World,
+    simulation::Simulation,
+    tunnel::{Side, TunnelMessage},
 };
 
-const PING_EVERY: Ms = 2_000;
+const PING_INTERVAL: Ms = 2_000;
 
-impl World {
-    pub(crate) fn agent_pings(&mut self, number: usize) {
+impl Simulation {
+    pub(crate) fn send_agent_pings(&mut self, number: usize) {
         let boot = self.agents[number].boot;
-        self.queue.plan(self.now + PING_EVERY, Event::AgentPings { agent: number, boot });
-        self.read_vitals(number);
-        for (tunnel, heard) in self.agents[number].tunnels.values().copied().collect::<Vec<_>>() {
-            if self.now >= heard + DEAD {
-                self.send(tunnel, Side::Gateway, Message::Reset);
-                self.agent_loses(tunnel, Ending::Lost);
+        self.queue.schedule(self.now + PING_INTERVAL, SimEvent::AgentPings { agent: number, boot });
+        self.measure_usage(number);
+        for (tunnel, last_received) in self.agents[number].tunnels.values().copied().collect::<Vec<_>>() {
+            if self.now >= last_received + DEAD_TIMEOUT {
+                self.send(tunnel, Side::Gateway, TunnelMessage::Reset);
+                self.close_tunnel_at_agent(tunnel, DisconnectReason::Lost);
             } else {
-                self.send(tunnel, Side::Gateway, Message::Ping);
+                self.send(tunnel, Side::Gateway, TunnelMessage::Ping);
             }
         }
     }
 
-    pub(crate) fn gateway_pings(&mut self, number: usize) {
+    pub(crate) fn send_gateway_pings(&mut self, number: usize) {
         let boot = self.gateways[number].boot;
-        self.queue.plan(self.now + PING_EVERY, Event::GatewayPings { gateway: number, boot });
-        self.gateways[number].fresh.retain(|_, since| self.now < *since + 10_000);
+        self.queue.schedule(self.now + PING_INTERVAL, SimEvent::GatewayPings { gateway: number, boot });
+        self.gateways[number].unverified.retain(|_, since| self.now < *since + 10_000);
         let tunnels = self.gateways[number].tunnels.iter();
-        for (tunnel, heard) in tunnels.map(|(id, tunnel)| (*id, tunnel.heard)).collect::<Vec<_>>() {
-            if self.now >= heard + DEAD {
-                self.send(tunnel, Side::Agent, Message::Reset);
-                self.gateway_loses(tunnel);
+        for (tunnel, last_received) in
+            tunnels.map(|(id, tunnel)| (*id, tunnel.last_received)).collect::<Vec<_>>()
+        {
+            if self.now >= last_received + DEAD_TIMEOUT {
+                self.send(tunnel, Side::Agent, TunnelMessage::Reset);
+                self.close_tunnel_at_gateway(tunnel);
             } else {
-                self.send(tunnel, Side::Agent, Message::Ping);
+                self.send(tunnel, Side::Agent, TunnelMessage::Ping);
             }
         }
     }
 
-    fn read_vitals(&mut self, number: usize) {
+    fn measure_usage(&mut self, number: usize) {
         let used = if self.agents[number].exhausted > 0 { 99 } else { 5 };
         let now_ms = self.now + 1;
         let agent = &mut self.agents[number];
-        let changed = agent.vitals.read(Vital::Files, used, 100, now_ms);
+        let changed = agent.usage.record(UsageMetric::FileDescriptors, used, 100, now_ms);
         if changed.is_some() {
-            self.tell_gateways(number);
+            self.send_snapshots(number);
         }
     }
 }

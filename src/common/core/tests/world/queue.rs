@@ -7,25 +7,25 @@ use std::collections::BTreeMap;
 pub(crate) type Ms = u64;
 
 #[derive(Debug)]
-pub(crate) struct Queue<E> {
+pub(crate) struct EventQueue<E> {
     events: BTreeMap<(Ms, u64), E>,
-    planned: u64,
+    next_sequence: u64,
 }
 
-impl<E> Default for Queue<E> {
+impl<E> Default for EventQueue<E> {
     fn default() -> Self {
-        Self { events: BTreeMap::new(), planned: 0 }
+        Self { events: BTreeMap::new(), next_sequence: 0 }
     }
 }
 
-impl<E> Queue<E> {
-    pub(crate) fn plan(&mut self, at: Ms, event: E) {
-        self.planned += 1;
-        self.events.insert((at, self.planned), event);
+impl<E> EventQueue<E> {
+    pub(crate) fn schedule(&mut self, at: Ms, event: E) {
+        self.next_sequence += 1;
+        self.events.insert((at, self.next_sequence), event);
     }
 
     /// The next event before this time.
-    pub(crate) fn next(&mut self, before: Ms) -> Option<(Ms, E)> {
+    pub(crate) fn pop_before(&mut self, before: Ms) -> Option<(Ms, E)> {
         let next = self.events.first_entry().filter(|next| next.key().0 < before)?;
         Some((next.key().0, next.remove()))
     }

@@ -4,74 +4,74 @@ use warren_core::id::{AgentId, Name};
 
 use super::{
     queue::Ms,
-    tunnel::{Result, TunnelId},
+    tunnel::{OpenResult, TunnelId},
 };
 
-pub(crate) const RETRIES_MAX: usize = 2;
-pub(crate) const RETRY_WITHIN: Ms = 8_000;
-pub(crate) const WAIT_FOR_MEMBER: Ms = 5_000;
-pub(crate) const ANSWER_WITHIN: Ms = 6_500;
+pub(crate) const MAX_RETRIES: usize = 2;
+pub(crate) const RETRY_DEADLINE: Ms = 8_000;
+pub(crate) const MEMBER_WAIT_TIMEOUT: Ms = 5_000;
+pub(crate) const OPEN_TIMEOUT: Ms = 6_500;
 
 #[derive(Debug)]
-pub(crate) struct Session {
+pub(crate) struct SimSession {
     pub(crate) gateway: usize,
     pub(crate) gateway_boot: u32,
     pub(crate) resource: Name,
     pub(crate) caller: u64,
     /// Whether the caller sends first: then a lost open may have reached the target.
-    pub(crate) speaks: bool,
-    pub(crate) begun: Ms,
+    pub(crate) sends_first: bool,
+    pub(crate) started_at: Ms,
     pub(crate) tried: Vec<AgentId>,
     /// Members through which the target could not be reached.
     pub(crate) missed: Vec<AgentId>,
     /// The open in progress.
-    pub(crate) on: Option<Attempt>,
-    pub(crate) outcome: Option<Outcome>,
+    pub(crate) attempt: Option<Attempt>,
+    pub(crate) outcome: Option<SessionOutcome>,
 }
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Attempt {
     pub(crate) tunnel: TunnelId,
     pub(crate) number: usize,
-    pub(crate) begun: Ms,
+    pub(crate) started_at: Ms,
 }
 
 /// Why an open failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Failed {
-    Answered(Result),
+pub(crate) enum OpenFailure {
+    Rejected(OpenResult),
     TunnelLost,
-    NoAnswer,
+    TimedOut,
 }
 
 /// The result of opening a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Outcome {
+pub(crate) enum SessionOutcome {
     Open,
     NoMember,
     /// The last attempt failed. `exhausted` means that the failure was retryable but no retries were left.
     Failed {
-        failed: Failed,
+        failed: OpenFailure,
         exhausted: bool,
     },
     /// The gateway died.
-    Gone,
+    GatewayDied,
 }
 
-impl Failed {
+impl OpenFailure {
     /// Whether no byte of the caller can have reached a target.
-    pub(crate) fn may_retry(self, speaks: bool) -> bool {
+    pub(crate) fn may_retry(self, sends_first: bool) -> bool {
         match self {
-            Self::Answered(_) => true,
-            Self::TunnelLost | Self::NoAnswer => !speaks,
+            Self::Rejected(_) => true,
+            Self::TunnelLost | Self::TimedOut => !sends_first,
         }
     }
 
     pub(crate) fn is_members_fault(self) -> bool {
-        matches!(self, Self::Answered(Result::Internal) | Self::TunnelLost | Self::NoAnswer)
+        matches!(self, Self::Rejected(OpenResult::Internal) | Self::TunnelLost | Self::TimedOut)
     }
 
     pub(crate) fn is_targets_fault(self) -> bool {
-        self == Self::Answered(Result::Refused)
+        self == Self::Rejected(OpenResult::Refused)
     }
 }

@@ -3,14 +3,14 @@
 use warren_core::config::Policy;
 
 use super::{
-    chance::Chance,
-    faults::{Fault, Planned},
+    faults::{Fault, ScheduledFault},
     queue::Ms,
+    rng::SimRng,
 };
 
 /// The parameters of a run.
 #[derive(Debug, Clone)]
-pub(crate) struct Setup {
+pub(crate) struct RunConfig {
     pub(crate) agents: usize,
     pub(crate) gateways: usize,
     pub(crate) policies: Vec<Policy>,
@@ -18,61 +18,61 @@ pub(crate) struct Setup {
     pub(crate) faults: usize,
     pub(crate) edits: usize,
     /// Faults that a test adds.
-    pub(crate) given: Vec<Planned>,
+    pub(crate) scheduled_faults: Vec<ScheduledFault>,
     /// Faults and edits happen between these times.
-    pub(crate) trouble: (Ms, Ms),
+    pub(crate) fault_window: (Ms, Ms),
     /// By this time, everything must work again.
-    pub(crate) healed: Ms,
+    pub(crate) recovered_at: Ms,
     /// From then until this time, every caller must be served.
     pub(crate) end: Ms,
     /// Mean time between two callers.
-    pub(crate) call_every: Ms,
+    pub(crate) session_interval: Ms,
     /// The longest session.
-    pub(crate) session: Ms,
+    pub(crate) max_session_duration: Ms,
 }
 
-impl Setup {
+impl RunConfig {
     /// A random run.
-    pub(crate) fn drawn(chance: &mut Chance) -> Self {
-        let resources = chance.between(1, 2);
+    pub(crate) fn random(rng: &mut SimRng) -> Self {
+        let resources = rng.between(1, 2);
         Self {
-            agents: chance.pick(4) + 2,
-            gateways: chance.pick(2) + 1,
-            policies: (0..resources).map(|_| Policy::ALL[chance.pick(Policy::ALL.len())]).collect(),
-            faults: chance.pick(12) + 2,
-            edits: chance.pick(6),
-            given: Vec::new(),
-            trouble: (4_000, 40_000),
-            healed: HEALED_AT,
-            end: HEALED_AT + 6_000,
-            call_every: 350,
-            session: 5_000,
+            agents: rng.pick_index(4) + 2,
+            gateways: rng.pick_index(2) + 1,
+            policies: (0..resources).map(|_| Policy::ALL[rng.pick_index(Policy::ALL.len())]).collect(),
+            faults: rng.pick_index(12) + 2,
+            edits: rng.pick_index(6),
+            scheduled_faults: Vec::new(),
+            fault_window: (4_000, 40_000),
+            recovered_at: RECOVERED_AT,
+            end: RECOVERED_AT + 6_000,
+            session_interval: 350,
+            max_session_duration: 5_000,
         }
     }
 
     /// Three agents, one gateway, one resource, and no faults.
-    pub(crate) fn quiet() -> Self {
+    pub(crate) fn without_faults() -> Self {
         Self {
             agents: 3,
             gateways: 1,
             policies: vec![Policy::P2c],
             faults: 0,
             edits: 0,
-            given: Vec::new(),
-            trouble: (4_000, 4_000),
-            healed: 1_000_000,
+            scheduled_faults: Vec::new(),
+            fault_window: (4_000, 4_000),
+            recovered_at: 1_000_000,
             end: 20_000,
-            call_every: 100,
-            session: 1_000,
+            session_interval: 100,
+            max_session_duration: 1_000,
         }
     }
 
-    pub(crate) fn with(mut self, at: Ms, lasts: Ms, fault: Fault) -> Self {
-        self.given.push(Planned { at, lasts, fault });
+    pub(crate) fn with_fault(mut self, at: Ms, duration: Ms, fault: Fault) -> Self {
+        self.scheduled_faults.push(ScheduledFault { at, duration, fault });
         self
     }
 }
 
 /// Faults end at 40 s. Recovery must be complete 60 s later: the longest dial delay is 30 s, and a flapping
 /// target needs up to 16 checks at 2.4 s intervals.
-pub(crate) const HEALED_AT: Ms = 100_000;
+pub(crate) const RECOVERED_AT: Ms = 100_000;

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use warren_core::{
-    belief::Report,
     id::Name,
+    quorum_view::AgentReport,
     state::{GroupState, Revision},
-    vitals::Vitals,
+    usage::HostUsage,
 };
 
 /// A connection between two processes. Each new process and each new dial has another tunnel.
@@ -29,15 +29,15 @@ pub(crate) enum Side {
 
 /// What a member reports about its group and itself.
 #[derive(Debug, Clone)]
-pub(crate) struct Said {
-    pub(crate) report: Report,
+pub(crate) struct SimSnapshot {
+    pub(crate) report: AgentReport,
     pub(crate) state: Arc<GroupState>,
-    pub(crate) vitals: Vitals,
+    pub(crate) usage: HostUsage,
 }
 
 /// The result of an open, as the agent reports it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Result {
+pub(crate) enum OpenResult {
     Ok,
     Refused,
     Internal,
@@ -45,16 +45,16 @@ pub(crate) enum Result {
 }
 
 #[derive(Debug, Clone)]
-pub(crate) enum Message {
+pub(crate) enum TunnelMessage {
     /// The gateway accepted the connection.
     Welcome,
     /// The gateway tests the tunnel with an echo.
     Echo,
-    EchoAnswer,
+    EchoReply,
     /// The gateway uses the tunnel: it is verified.
-    Used,
+    Verified,
     Ping,
-    Said(Box<Said>),
+    Snapshot(Box<SimSnapshot>),
     AgentDrains,
     GatewayDrains,
     Open {
@@ -63,13 +63,13 @@ pub(crate) enum Message {
         resource: Name,
         revision: Revision,
     },
-    Answer {
+    OpenResponse {
         session: u64,
         attempt: usize,
-        result: Result,
+        result: OpenResult,
     },
     /// The agent no longer needs this tunnel: its sessions continue on another one.
-    Moves,
+    Migrate,
     /// The connection is gone.
     Reset,
 }

@@ -21,33 +21,33 @@ pub enum ProxyFailure {
     Unreachable,
     #[error("is configured with an unusable password file `{}`", path.display())]
     PasswordFile { path: PathBuf },
-    #[error("rejected the username or password ({how})")]
-    Credentials { how: &'static str },
-    #[error("requires authentication ({how}); add a username and password to the proxy URL")]
-    NoCredentials { how: &'static str },
+    #[error("rejected the username or password ({detail})")]
+    BadCredentials { detail: &'static str },
+    #[error("requires authentication ({detail}); add a username and password to the proxy URL")]
+    NoCredentials { detail: &'static str },
     /// The HTTP proxy does not offer Basic authentication.
-    #[error("requires {offered} authentication, but only Basic is supported ({how})")]
-    Scheme { offered: String, how: &'static str },
-    #[error("denied the connection to {to} ({how})")]
-    Forbidden { to: String, how: String },
+    #[error("requires {offered} authentication, but only Basic is supported ({detail})")]
+    UnsupportedAuthScheme { offered: String, detail: &'static str },
+    #[error("denied the connection to {destination} ({detail})")]
+    Forbidden { destination: String, detail: String },
     /// The proxy could not reach the destination.
-    #[error("could not connect to {to} ({how})")]
-    Target { to: String, how: String },
-    #[error("rejected the request ({how})")]
-    Answer { how: String },
+    #[error("could not connect to {destination} ({detail})")]
+    UpstreamUnreachable { destination: String, detail: String },
+    #[error("rejected the request ({detail})")]
+    UnexpectedResponse { detail: String },
     #[error("did not send a valid {expected} response; check the proxy URL")]
     NotAProxy { expected: &'static str },
     #[error("sent more than {max} bytes of response headers")]
-    TooLong { max: usize },
+    HeadTooLarge { max: usize },
     #[error("closed the connection")]
     Closed,
     #[error("dropped the connection")]
     Broken,
-    #[error("did not respond within {}", warren_core::text::duration(*after))]
-    Silent { after: Duration },
+    #[error("did not respond within {}", warren_core::text::display_duration(*after))]
+    Timeout { after: Duration },
     /// The destination's host name cannot be encoded in a proxy request.
-    #[error("cannot be used for {to}: the hostname is not valid in a proxy request")]
-    Unspeakable { to: String },
+    #[error("cannot be used for {destination}: the hostname is not valid in a proxy request")]
+    InvalidHost { destination: String },
 }
 
 impl ProxyFailure {
@@ -56,27 +56,29 @@ impl ProxyFailure {
         match self {
             Self::Unreachable => "proxy_unreachable",
             Self::PasswordFile { .. } => "proxy_password_file",
-            Self::Credentials { .. } | Self::NoCredentials { .. } | Self::Scheme { .. } => {
+            Self::BadCredentials { .. } | Self::NoCredentials { .. } | Self::UnsupportedAuthScheme { .. } => {
                 "proxy_auth_failed"
             }
             Self::Forbidden { .. } => "proxy_forbidden",
-            Self::Target { .. } => "proxy_connect_failed",
-            Self::Answer { .. } | Self::NotAProxy { .. } | Self::TooLong { .. } => "proxy_invalid_response",
+            Self::UpstreamUnreachable { .. } => "proxy_connect_failed",
+            Self::UnexpectedResponse { .. } | Self::NotAProxy { .. } | Self::HeadTooLarge { .. } => {
+                "proxy_invalid_response"
+            }
             Self::Closed | Self::Broken => "proxy_closed",
-            Self::Silent { .. } => "proxy_timeout",
-            Self::Unspeakable { .. } => "invalid_url",
+            Self::Timeout { .. } => "proxy_timeout",
+            Self::InvalidHost { .. } => "invalid_url",
         }
     }
 
     /// Whether an operator must change a setting first. Until then, retries are useless and could lock an
     /// account.
-    pub const fn needs_people(&self) -> bool {
+    pub const fn needs_operator(&self) -> bool {
         matches!(
             self,
             Self::PasswordFile { .. }
-                | Self::Credentials { .. }
+                | Self::BadCredentials { .. }
                 | Self::NoCredentials { .. }
-                | Self::Scheme { .. }
+                | Self::UnsupportedAuthScheme { .. }
                 | Self::Forbidden { .. }
         )
     }
@@ -84,13 +86,13 @@ impl ProxyFailure {
 
 /// A [`ProxyError`] that does not name its proxy yet.
 #[derive(Debug)]
-pub(super) struct Trouble {
+pub(super) struct AttemptError {
     pub(super) failure: ProxyFailure,
     source: Option<Box<dyn Error + Send + Sync>>,
 }
 
-impl Trouble {
-    pub(super) fn of(self, proxy: &Proxy) -> ProxyError {
+impl AttemptError {
+    pub(super) fn with_proxy(self, proxy: &Proxy) -> ProxyError {
         ProxyError { proxy: proxy.to_string(), failure: self.failure, source: self.source }
     }
 
@@ -103,13 +105,13 @@ impl Trouble {
     }
 }
 
-impl From<ProxyFailure> for Trouble {
+impl From<ProxyFailure> for AttemptError {
     fn from(failure: ProxyFailure) -> Self {
         Self { failure, source: None }
     }
 }
 
-impl From<io::Error> for Trouble {
+impl From<io::Error> for AttemptError {
     fn from(error: io::Error) -> Self {
         match error.kind() {
             io::ErrorKind::UnexpectedEof => ProxyFailure::Closed.into(),

@@ -6,32 +6,32 @@ use tokio::net::TcpStream;
 use tokio_socks::{Error, tcp::Socks5Stream};
 use tokio_util::io::InspectWriter;
 
-use super::{Login, ProxyFailure, authority, error::Trouble};
+use super::{ProxyCredentials, ProxyFailure, error::AttemptError, format_authority};
 
-pub(super) const UNFIT: &str = "SOCKS5 requires a password of 1 to 255 bytes";
+pub(super) const INVALID_PASSWORD_LENGTH: &str = "SOCKS5 requires a password of 1 to 255 bytes";
 
 /// The first byte of an authentication request (RFC 1929, section 2). Other requests start with 5.
 const AUTH_VERSION: u8 = 1;
 
 /// Whether a username or password has a length that SOCKS5 can encode.
-pub(super) fn fits(text: &str) -> bool {
+pub(super) fn has_valid_length(text: &str) -> bool {
     (1..=255).contains(&text.len())
 }
 
 /// Asks the proxy to resolve `host` and connect to it. Bytes that follow the reply stay in the socket.
-pub(super) async fn ask(
+pub(super) async fn handshake(
     socket: &mut TcpStream,
     host: &str,
     port: u16,
-    login: Option<&Login>,
-) -> Result<(), Trouble> {
+    credentials: Option<&ProxyCredentials>,
+) -> Result<(), AttemptError> {
     // Some proxies reject a password by closing the connection, or with the wrong version byte. The library's
     // error does not say in which step that happened, and retrying a wrong password could lock the account.
     let mut is_authenticating = false;
     let socket =
         InspectWriter::new(socket, |sent: &[u8]| is_authenticating = sent.first() == Some(&AUTH_VERSION));
-    let connected = match login {
-        Some(Login { user, password }) => {
+    let connected = match credentials {
+        Some(ProxyCredentials { user, password }) => {
             Socks5Stream::connect_with_password_and_socket(socket, (host, port), user, password)
                 .await
                 .map(drop)
@@ -39,23 +39,31 @@ pub(super) async fn ask(
         None => Socks5Stream::connect_with_socket(socket, (host, port)).await.map(drop),
     };
     let Err(error) = connected else { return Ok(()) };
-    let to = authority(host, port);
-    let unreachable = |how: &str| ProxyFailure::Target { to: to.clone(), how: how.to_owned() };
-    let rejected = |how: &str| ProxyFailure::Answer { how: format!("SOCKS5 {how}") };
+    let destination = format_authority(host, port);
+    let unreachable = |detail: &str| ProxyFailure::UpstreamUnreachable {
+        destination: destination.clone(),
+        detail: detail.to_owned(),
+    };
+    let rejected = |detail: &str| ProxyFailure::UnexpectedResponse { detail: format!("SOCKS5 {detail}") };
     let failure = match error {
         Error::Io(error) if is_authenticating && error.kind() == ErrorKind::UnexpectedEof => {
-            ProxyFailure::Credentials { how: "SOCKS5 connection closed during authentication" }
+            ProxyFailure::BadCredentials { detail: "SOCKS5 connection closed during authentication" }
         }
         Error::Io(error) => return Err(error.into()),
-        _ if is_authenticating => ProxyFailure::Credentials { how: "SOCKS5" },
-        Error::NoAcceptableAuthMethods if login.is_some() => ProxyFailure::Credentials { how: "SOCKS5" },
+        _ if is_authenticating => ProxyFailure::BadCredentials { detail: "SOCKS5" },
+        Error::NoAcceptableAuthMethods if credentials.is_some() => {
+            ProxyFailure::BadCredentials { detail: "SOCKS5" }
+        }
         Error::NoAcceptableAuthMethods | Error::AuthorizationRequired => {
-            ProxyFailure::NoCredentials { how: "SOCKS5" }
+            ProxyFailure::NoCredentials { detail: "SOCKS5" }
         }
-        Error::InvalidTargetAddress(_) if !fits(host) => ProxyFailure::Unspeakable { to: to.clone() },
-        Error::ConnectionNotAllowedByRuleset => {
-            ProxyFailure::Forbidden { to: to.clone(), how: "not allowed by ruleset".to_owned() }
+        Error::InvalidTargetAddress(_) if !has_valid_length(host) => {
+            ProxyFailure::InvalidHost { destination: destination.clone() }
         }
+        Error::ConnectionNotAllowedByRuleset => ProxyFailure::Forbidden {
+            destination: destination.clone(),
+            detail: "not allowed by ruleset".to_owned(),
+        },
         Error::GeneralSocksServerFailure => unreachable("general failure"),
         Error::NetworkUnreachable => unreachable("network unreachable"),
         Error::HostUnreachable => unreachable("host unreachable"),

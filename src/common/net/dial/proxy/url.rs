@@ -5,7 +5,7 @@ use std::{path::PathBuf, str::FromStr};
 use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use warren_core::destination::Target;
 
-use super::{Kind, Password, Proxy, socks};
+use super::{PasswordSource, Proxy, ProxyProtocol, socks};
 
 const HTTP_PORT: u16 = 80;
 const SOCKS_PORT: u16 = 1080;
@@ -16,7 +16,7 @@ pub enum ProxyUrlError {
     #[error(
         "invalid proxy URL: expected http://[USER:PASSWORD@]HOST:PORT, socks5://[USER:PASSWORD@]HOST:PORT or none"
     )]
-    Form,
+    Malformed,
     #[error("https:// proxy URLs are not supported; use http:// or socks5://")]
     Https,
     #[error("the proxy username or password is not valid UTF-8 after percent-decoding")]
@@ -26,7 +26,7 @@ pub enum ProxyUrlError {
     #[error("SOCKS5 authentication requires both a username and a password, each 1 to 255 bytes long")]
     Socks,
     #[error("the proxy password is set both in the URL and in a password file; use only one")]
-    TwoPasswords,
+    ConflictingPasswords,
     #[error("a proxy password is set without a username; add USER@ to the proxy URL")]
     NoUser,
 }
@@ -40,42 +40,46 @@ impl Proxy {
     /// conflict.
     pub fn parse(url: &str, password_file: Option<PathBuf>) -> Result<Self, ProxyUrlError> {
         let (scheme, rest) = url.trim().split_once("://").unwrap_or(("http", url.trim()));
-        let (kind, port) = match scheme.to_ascii_lowercase().as_str() {
-            "http" => (Kind::Http, HTTP_PORT),
+        let (protocol, port) = match scheme.to_ascii_lowercase().as_str() {
+            "http" => (ProxyProtocol::Http, HTTP_PORT),
             // `socks5h` conventionally means that the proxy resolves names. Warren always does that.
-            "socks5" | "socks5h" => (Kind::Socks5, SOCKS_PORT),
+            "socks5" | "socks5h" => (ProxyProtocol::Socks5, SOCKS_PORT),
             "https" => return Err(ProxyUrlError::Https),
-            _ => return Err(ProxyUrlError::Form),
+            _ => return Err(ProxyUrlError::Malformed),
         };
-        let (login, place) = match rest.rsplit_once('@') {
-            Some((login, place)) => (Some(login), place),
+        let (userinfo, place) = match rest.rsplit_once('@') {
+            Some((userinfo, place)) => (Some(userinfo), place),
             None => (None, rest),
         };
-        let place = read_place(place.strip_suffix('/').unwrap_or(place), port).ok_or(ProxyUrlError::Form)?;
-        let (user, password) = match login.map(|login| login.split_once(':').unwrap_or((login, ""))) {
-            Some((user, password)) => (Some(decode(user)?), Some(decode(password)?)),
-            None => (None, None),
-        };
-        let password = password.filter(|password| !password.is_empty()).map(Password::Given);
+        let address =
+            parse_address(place.strip_suffix('/').unwrap_or(place), port).ok_or(ProxyUrlError::Malformed)?;
+        let (user, password) =
+            match userinfo.map(|userinfo| userinfo.split_once(':').unwrap_or((userinfo, ""))) {
+                Some((user, password)) => (Some(percent_decode(user)?), Some(percent_decode(password)?)),
+                None => (None, None),
+            };
+        let password = password.filter(|password| !password.is_empty()).map(PasswordSource::Inline);
         if user.as_ref().is_some_and(|user| user.is_empty() || user.contains(':')) {
             return Err(ProxyUrlError::User);
         }
         let password = match (password, password_file) {
-            (Some(_), Some(_)) => return Err(ProxyUrlError::TwoPasswords),
+            (Some(_), Some(_)) => return Err(ProxyUrlError::ConflictingPasswords),
             (None, Some(_)) if user.is_none() => return Err(ProxyUrlError::NoUser),
-            (given, file) => given.or(file.map(Password::File)),
+            (given, file) => given.or(file.map(PasswordSource::File)),
         };
-        let proxy = Self { kind, place, user, password };
-        if kind == Kind::Socks5 && !proxy.fits_socks() {
+        let proxy = Self { protocol, address, user, password };
+        if protocol == ProxyProtocol::Socks5 && !proxy.has_valid_socks_credentials() {
             return Err(ProxyUrlError::Socks);
         }
         Ok(proxy)
     }
 
-    fn fits_socks(&self) -> bool {
+    fn has_valid_socks_credentials(&self) -> bool {
         match (&self.user, &self.password) {
-            (Some(user), Some(Password::Given(password))) => socks::fits(user) && socks::fits(password),
-            (Some(user), Some(Password::File(_))) => socks::fits(user),
+            (Some(user), Some(PasswordSource::Inline(password))) => {
+                socks::has_valid_length(user) && socks::has_valid_length(password)
+            }
+            (Some(user), Some(PasswordSource::File(_))) => socks::has_valid_length(user),
             (Some(_), None) => false,
             (None, _) => true,
         }
@@ -95,16 +99,16 @@ impl FromStr for Proxy {
     }
 }
 
-pub(super) fn encode(text: &str) -> String {
+pub(super) fn percent_encode(text: &str) -> String {
     utf8_percent_encode(text, NON_ALPHANUMERIC).to_string()
 }
 
-fn read_place(place: &str, port: u16) -> Option<Target> {
+fn parse_address(place: &str, port: u16) -> Option<Target> {
     let bare = place.trim_start_matches('[').trim_end_matches(']');
     place.parse().or_else(|_| Target::new(bare, port)).ok()
 }
 
-fn decode(text: &str) -> Result<String, ProxyUrlError> {
+fn percent_decode(text: &str) -> Result<String, ProxyUrlError> {
     let decoded = percent_decode_str(text).decode_utf8().map_err(|_| ProxyUrlError::Encoding)?;
     Ok(decoded.into_owned())
 }

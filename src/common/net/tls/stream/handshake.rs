@@ -10,20 +10,21 @@ use rustls_pki_types::ServerName;
 use tokio::net::TcpStream;
 
 use super::{
-    Keys, Outgoing, Plain, READ_MIN, TlsStream, broken,
-    records::{Records, Step},
+    CiphertextBuffer, KeyExtraction, MIN_READ_SIZE, PlaintextQueue, TlsStream,
+    records::{RecordCodec, TlsProgress},
+    to_io_error,
 };
 
 /// A sans-I/O TLS handshake that ends in a [`TlsStream`]. The caller transfers the bytes.
 #[derive(Debug)]
-pub struct Handshake {
-    records: Records,
+pub struct EmbeddedHandshake {
+    records: RecordCodec,
     incoming: BytesMut,
-    plain: Plain,
-    outgoing: Outgoing,
+    plaintext: PlaintextQueue,
+    outgoing: CiphertextBuffer,
 }
 
-impl Handshake {
+impl EmbeddedHandshake {
     /// Starts a client handshake.
     ///
     /// # Errors
@@ -32,9 +33,9 @@ impl Handshake {
     pub fn client(config: Arc<ClientConfig>, name: ServerName<'static>) -> io::Result<Self> {
         UnbufferedClientConnection::new(config, name)
             .map(Box::new)
-            .map(Records::Client)
+            .map(RecordCodec::Client)
             .map(Self::new)
-            .map_err(broken)
+            .map_err(to_io_error)
     }
 
     /// Starts a server handshake.
@@ -45,14 +46,14 @@ impl Handshake {
     pub fn server(config: Arc<ServerConfig>) -> io::Result<Self> {
         UnbufferedServerConnection::new(config)
             .map(Box::new)
-            .map(Records::Server)
+            .map(RecordCodec::Server)
             .map(Self::new)
-            .map_err(broken)
+            .map_err(to_io_error)
     }
 
-    fn new(records: Records) -> Self {
-        let (incoming, plain) = (BytesMut::new(), Plain::default());
-        Self { records, incoming, plain, outgoing: Outgoing::default() }
+    fn new(records: RecordCodec) -> Self {
+        let (incoming, plaintext) = (BytesMut::new(), PlaintextQueue::default());
+        Self { records, incoming, plaintext, outgoing: CiphertextBuffer::default() }
     }
 
     /// Processes bytes from the peer, and returns whether the handshake is complete. A client starts with an
@@ -61,37 +62,37 @@ impl Handshake {
     /// # Errors
     ///
     /// Fails on a TLS error, or if the peer closes the session.
-    pub fn hear(&mut self, bytes: &[u8]) -> io::Result<bool> {
+    pub fn process_input(&mut self, bytes: &[u8]) -> io::Result<bool> {
         self.incoming.extend_from_slice(bytes);
-        match self.records.decipher(&mut self.incoming, None, &mut self.plain, &mut self.outgoing)? {
-            Step::NeedsMore => Ok(false),
-            Step::Open => Ok(true),
-            Step::Ended => Err(io::ErrorKind::UnexpectedEof.into()),
+        match self.records.decrypt(&mut self.incoming, None, &mut self.plaintext, &mut self.outgoing)? {
+            TlsProgress::Handshaking => Ok(false),
+            TlsProgress::Open => Ok(true),
+            TlsProgress::Closed => Err(io::ErrorKind::UnexpectedEof.into()),
         }
     }
 
     /// Removes and returns the bytes to send to the peer.
-    pub fn told(&mut self) -> Vec<u8> {
-        let told = self.outgoing.bytes().to_vec();
-        self.outgoing.sent(told.len());
-        told
+    pub fn take_output(&mut self) -> Vec<u8> {
+        let output = self.outgoing.bytes().to_vec();
+        self.outgoing.mark_sent(output.len());
+        output
     }
 
     /// Continues the connection as plain TLS records on `socket`.
-    pub fn over(self, socket: TcpStream) -> TlsStream {
-        let Self { records, incoming, plain, outgoing } = self;
+    pub fn into_stream(self, socket: TcpStream) -> TlsStream {
+        let Self { records, incoming, plaintext, outgoing } = self;
         TlsStream {
-            lent: super::Lent::default(),
+            shared_buffers: super::SharedBuffers::default(),
             socket,
             records,
-            keys: Keys::Fixed,
+            key_extraction: KeyExtraction::Disabled,
             incoming,
-            plain,
+            plaintext,
             outgoing,
-            room: READ_MIN,
-            ended: false,
-            said_close: false,
-            shown: None,
+            read_size: MIN_READ_SIZE,
+            received_close_notify: false,
+            sent_close_notify: false,
+            local_certificate: None,
         }
     }
 }

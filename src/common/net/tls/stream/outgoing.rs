@@ -3,7 +3,7 @@
 use std::cell::Cell;
 
 /// The largest buffer that an idle connection retains, in bytes.
-const KEPT: usize = 8 * 1024;
+const MAX_IDLE_BUFFER_SIZE: usize = 8 * 1024;
 
 thread_local! {
     /// A large buffer that no connection is using. A socket usually accepts a whole write, so all connections
@@ -13,69 +13,69 @@ thread_local! {
 
 /// Unsent ciphertext. The buffer fills from the front and is reused once it is drained.
 #[derive(Debug, Default)]
-pub(super) struct Outgoing {
+pub(super) struct CiphertextBuffer {
     buffer: Vec<u8>,
-    from: usize,
-    to: usize,
+    start: usize,
+    end: usize,
 }
 
-impl Outgoing {
+impl CiphertextBuffer {
     #[cfg(test)]
     pub(super) fn capacity(&self) -> usize {
         self.buffer.capacity()
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.from == self.to
+        self.start == self.end
     }
 
     pub(super) fn bytes(&self) -> &[u8] {
-        &self.buffer[self.from..self.to]
+        &self.buffer[self.start..self.end]
     }
 
     /// Called when the socket would block. Swaps a mostly empty large buffer for one that just fits the
     /// unsent bytes.
-    pub(super) fn wait(&mut self) {
-        if self.buffer.len() > KEPT.max(4 * self.to) {
+    pub(super) fn shrink_while_blocked(&mut self) {
+        if self.buffer.len() > MAX_IDLE_BUFFER_SIZE.max(4 * self.end) {
             let unsent = self.bytes().to_vec();
-            (self.from, self.to) = (0, unsent.len());
+            (self.start, self.end) = (0, unsent.len());
             SPARE.set(std::mem::replace(&mut self.buffer, unsent));
         }
     }
 
     /// Marks `count` bytes as sent.
-    pub(super) fn sent(&mut self, count: usize) {
-        self.from += count;
+    pub(super) fn mark_sent(&mut self, count: usize) {
+        self.start += count;
         if self.is_empty() {
-            if self.buffer.len() > KEPT {
+            if self.buffer.len() > MAX_IDLE_BUFFER_SIZE {
                 SPARE.set(std::mem::take(&mut self.buffer));
             }
-            (self.from, self.to) = (0, 0);
+            (self.start, self.end) = (0, 0);
         }
     }
 
     /// Returns at least `size` writable bytes. They are zeroed only when first allocated.
-    fn room(&mut self, size: usize) -> &mut [u8] {
-        let needed = self.to + size;
-        if needed > KEPT && self.buffer.len() <= KEPT {
+    fn reserve(&mut self, size: usize) -> &mut [u8] {
+        let needed = self.end + size;
+        if needed > MAX_IDLE_BUFFER_SIZE && self.buffer.len() <= MAX_IDLE_BUFFER_SIZE {
             let mut spare = SPARE.take();
             spare.resize(spare.len().max(needed), 0);
-            spare[..self.to].copy_from_slice(&self.buffer[..self.to]);
+            spare[..self.end].copy_from_slice(&self.buffer[..self.end]);
             self.buffer = spare;
         } else if self.buffer.len() < needed {
             self.buffer.resize(needed, 0);
         }
-        &mut self.buffer[self.to..]
+        &mut self.buffer[self.end..]
     }
 
     /// Lets `write` append up to `max_len` bytes. `write` returns the number that it wrote.
-    pub(super) fn put<E>(
+    pub(super) fn append_with<E>(
         &mut self,
-        most: usize,
+        max_len: usize,
         write: impl FnOnce(&mut [u8]) -> Result<usize, E>,
     ) -> Result<(), E> {
-        let count = write(self.room(most))?;
-        self.to += count;
+        let count = write(self.reserve(max_len))?;
+        self.end += count;
         Ok(())
     }
 }
@@ -84,24 +84,24 @@ impl Outgoing {
 mod tests {
     use super::*;
 
-    fn put(outgoing: &mut Outgoing, byte: u8, count: usize) {
-        let fill = |room: &mut [u8]| {
-            room[..count].fill(byte);
+    fn put(outgoing: &mut CiphertextBuffer, byte: u8, count: usize) {
+        let fill = |buffer: &mut [u8]| {
+            buffer[..count].fill(byte);
             Ok::<_, ()>(count)
         };
-        outgoing.put(count, fill).unwrap();
+        outgoing.append_with(count, fill).unwrap();
     }
 
     #[test]
-    fn connections_share_the_large_buffer_and_never_its_bytes() {
-        let (mut bulk, mut slow) = (Outgoing::default(), Outgoing::default());
+    fn large_buffer_is_reused_without_leaking_bytes() {
+        let (mut bulk, mut slow) = (CiphertextBuffer::default(), CiphertextBuffer::default());
         put(&mut bulk, 1, 200_000);
-        bulk.sent(200_000);
+        bulk.mark_sent(200_000);
         put(&mut slow, 2, 10);
         put(&mut slow, 3, 20_000);
         assert_eq!((bulk.capacity(), slow.capacity()), (0, 200_000));
-        slow.sent(4);
-        slow.wait();
+        slow.mark_sent(4);
+        slow.shrink_while_blocked();
         put(&mut bulk, 4, 30_000);
         assert_eq!((bulk.capacity(), slow.capacity()), (200_000, 20_006));
         assert_eq!(slow.bytes(), [vec![2; 6], vec![3; 20_000]].concat());

@@ -15,10 +15,10 @@ use tokio::{
 use super::*;
 
 fn configs() -> (Arc<ServerConfig>, Arc<ClientConfig>) {
-    configs_of(CipherSuite::TLS13_AES_128_GCM_SHA256)
+    configs_for_suite(CipherSuite::TLS13_AES_128_GCM_SHA256)
 }
 
-pub(super) fn configs_of(suite: CipherSuite) -> (Arc<ServerConfig>, Arc<ClientConfig>) {
+pub(super) fn configs_for_suite(suite: CipherSuite) -> (Arc<ServerConfig>, Arc<ClientConfig>) {
     build_configs(suite, true)
 }
 
@@ -50,7 +50,7 @@ fn build_configs(suite: CipherSuite, is_mutual: bool) -> (Arc<ServerConfig>, Arc
     (Arc::new(server), Arc::new(client))
 }
 
-async fn pair(
+async fn connect_pair(
     server: Arc<ServerConfig>,
     client: Arc<ClientConfig>,
 ) -> (io::Result<TlsStream>, io::Result<TlsStream>) {
@@ -65,29 +65,29 @@ async fn pair(
 }
 
 /// Returns the error that `end` reports and the bytes that it sends when its peer does not speak TLS.
-async fn answer_to_no_tls(end: impl AsyncFnOnce(TcpStream) -> io::Error) -> (io::Error, Vec<u8>) {
+async fn response_to_non_tls_input(end: impl AsyncFnOnce(TcpStream) -> io::Error) -> (io::Error, Vec<u8>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let mut stranger = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-    stranger.write_all(b"SSH-2.0-OpenSSH\r\n").await.unwrap();
+    let mut peer = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+    peer.write_all(b"SSH-2.0-OpenSSH\r\n").await.unwrap();
     let error = end(listener.accept().await.unwrap().0).await;
-    let mut answer = Vec::new();
-    stranger.read_to_end(&mut answer).await.unwrap();
-    (error, answer)
+    let mut response = Vec::new();
+    peer.read_to_end(&mut response).await.unwrap();
+    (error, response)
 }
 
 #[tokio::test]
-async fn who_speaks_no_tls_is_told_once_and_is_an_error() {
+async fn non_tls_peer_gets_exactly_one_alert() {
     const ALERT: [u8; 7] = [21, 3, 3, 0, 2, 2, 50];
     let (server, client) = configs();
     let accept = async |socket| TlsStream::accept(server, socket).await.unwrap_err();
-    let (error, answer) = answer_to_no_tls(accept).await;
-    assert_eq!((error.kind(), &*answer), (io::ErrorKind::InvalidData, &ALERT[..]));
+    let (error, response) = response_to_non_tls_input(accept).await;
+    assert_eq!((error.kind(), &*response), (io::ErrorKind::InvalidData, &ALERT[..]));
     let connect =
         async |socket| TlsStream::connect(client, "localhost".try_into().unwrap(), socket).await.unwrap_err();
-    let (error, answer) = answer_to_no_tls(connect).await;
+    let (error, response) = response_to_non_tls_input(connect).await;
     assert_eq!(error.kind(), io::ErrorKind::InvalidData);
-    assert!(answer.ends_with(&ALERT), "its hello, and one alert: {answer:?}");
-    assert!(!answer[..answer.len() - ALERT.len()].ends_with(&ALERT), "one alert: {answer:?}");
+    assert!(response.ends_with(&ALERT), "its hello, and one alert: {response:?}");
+    assert!(!response[..response.len() - ALERT.len()].ends_with(&ALERT), "one alert: {response:?}");
 }
 
 pub(super) fn pattern(len: usize) -> Vec<u8> {
@@ -95,9 +95,9 @@ pub(super) fn pattern(len: usize) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn carries_bytes_of_any_size_both_ways_and_ends() {
+async fn echoes_writes_of_all_sizes_and_closes() {
     let (server, client) = configs();
-    let (server, client) = pair(server, client).await;
+    let (server, client) = connect_pair(server, client).await;
     let (mut server, mut client) = (server.unwrap(), client.unwrap());
     assert!(client.peer_certificates().is_some());
     let echo = tokio::spawn(async move {
@@ -120,17 +120,17 @@ async fn carries_bytes_of_any_size_both_ways_and_ends() {
         }
         write.shutdown().await.unwrap();
     };
-    let mut back = Vec::new();
-    let (_, count) = tokio::join!(send, read.read_to_end(&mut back));
+    let mut received = Vec::new();
+    let (_, count) = tokio::join!(send, read.read_to_end(&mut received));
     assert_eq!(count.unwrap(), sent.len());
-    assert_eq!(back, sent);
+    assert_eq!(received, sent);
     echo.await.unwrap();
 }
 
 #[tokio::test]
-async fn many_slices_leave_in_one_write() {
+async fn vectored_write_takes_all_slices() {
     let (server, client) = configs();
-    let (server, client) = pair(server, client).await;
+    let (server, client) = connect_pair(server, client).await;
     let (mut server, mut client) = (server.unwrap(), client.unwrap());
     let parts = [pattern(24), pattern(65_536), pattern(24), pattern(65_536), pattern(3)];
     let slices: Vec<_> = parts.iter().map(|part| IoSlice::new(part)).collect();
@@ -138,15 +138,15 @@ async fn many_slices_leave_in_one_write() {
         std::future::poll_fn(|cx| Pin::new(&mut client).poll_write_vectored(cx, &slices)).await.unwrap();
     assert_eq!(count, parts.iter().map(Vec::len).sum::<usize>());
     client.flush().await.unwrap();
-    let mut back = vec![0; count];
-    server.read_exact(&mut back).await.unwrap();
-    assert_eq!(back, parts.concat());
+    let mut received = vec![0; count];
+    server.read_exact(&mut received).await.unwrap();
+    assert_eq!(received, parts.concat());
 }
 
 #[tokio::test]
-async fn a_reader_with_little_room_loses_nothing() {
+async fn small_read_buffer_loses_no_data() {
     let (server, client) = configs();
-    let (server, client) = pair(server, client).await;
+    let (server, client) = connect_pair(server, client).await;
     let (mut server, mut client) = (server.unwrap(), client.unwrap());
     let sent = pattern(200_000);
     let writer = sent.clone();
@@ -156,32 +156,33 @@ async fn a_reader_with_little_room_loses_nothing() {
         client.shutdown().await.unwrap();
         client
     });
-    let mut back = Vec::new();
+    let mut received = Vec::new();
     let mut small = [0; 7];
     loop {
         match server.read(&mut small).await.unwrap() {
             0 => break,
-            count => back.extend_from_slice(&small[..count]),
+            count => received.extend_from_slice(&small[..count]),
         }
     }
-    assert_eq!(back, sent);
+    assert_eq!(received, sent);
     client.await.unwrap();
 }
 
 #[tokio::test]
-async fn a_stranger_is_told_by_an_alert() {
+async fn untrusted_server_receives_an_alert() {
     let (server, _) = configs();
     let (_, other) = configs();
-    let (server, client) = pair(server, other).await;
-    let of = |error: io::Error| error.get_ref().unwrap().downcast_ref::<rustls::Error>().unwrap().clone();
-    assert!(matches!(of(client.unwrap_err()), rustls::Error::InvalidCertificate(_)));
-    assert!(matches!(of(server.unwrap_err()), rustls::Error::AlertReceived(_)));
+    let (server, client) = connect_pair(server, other).await;
+    let tls_error =
+        |error: io::Error| error.get_ref().unwrap().downcast_ref::<rustls::Error>().unwrap().clone();
+    assert!(matches!(tls_error(client.unwrap_err()), rustls::Error::InvalidCertificate(_)));
+    assert!(matches!(tls_error(server.unwrap_err()), rustls::Error::AlertReceived(_)));
 }
 
 #[tokio::test]
-async fn an_end_without_goodbye_is_an_error() {
+async fn eof_without_close_notify_is_an_error() {
     let (server, client) = configs();
-    let (server, client) = pair(server, client).await;
+    let (server, client) = connect_pair(server, client).await;
     drop(server.unwrap());
     let error = client.unwrap().read(&mut [0; 10]).await.unwrap_err();
     assert_eq!(error.kind(), io::ErrorKind::UnexpectedEof);
@@ -189,21 +190,21 @@ async fn an_end_without_goodbye_is_an_error() {
 
 #[cfg(target_os = "linux")]
 #[tokio::test]
-async fn an_end_that_nobody_has_read_yet_can_be_seen() {
+async fn peer_close_is_detected_behind_unread_data() {
     let (server, client) = configs();
-    let (server, client) = pair(server, client).await;
+    let (server, client) = connect_pair(server, client).await;
     let (server, mut client) = (server.unwrap(), client.unwrap());
-    assert!(!server.has_ended());
+    assert!(!server.is_peer_closed());
     client.write_all(b"last words").await.unwrap();
-    assert!(!server.has_ended(), "data is not a close");
+    assert!(!server.is_peer_closed(), "data is not a close");
     drop(client);
-    assert!(server.has_ended());
+    assert!(server.is_peer_closed());
 }
 
 #[tokio::test]
-async fn a_connection_that_waits_holds_next_to_nothing() {
+async fn idle_connection_releases_its_buffers() {
     let (server, client) = configs();
-    let (server, client) = pair(server, client).await;
+    let (server, client) = connect_pair(server, client).await;
     let (mut server, mut client) = (server.unwrap(), client.unwrap());
     for _ in 0..2 {
         client.write_all(b"SELECT 1").await.unwrap();
@@ -212,9 +213,9 @@ async fn a_connection_that_waits_holds_next_to_nothing() {
         client.read_exact(&mut [0]).await.unwrap();
     }
     for end in [&mut server, &mut client] {
-        let waits = tokio::time::timeout(std::time::Duration::from_millis(20), end.read(&mut [0])).await;
-        assert!(waits.is_err());
-        let held = end.incoming.capacity() + end.plain.capacity() + end.outgoing.capacity();
+        let idle_read = tokio::time::timeout(std::time::Duration::from_millis(20), end.read(&mut [0])).await;
+        assert!(idle_read.is_err());
+        let held = end.incoming.capacity() + end.plaintext.capacity() + end.outgoing.capacity();
         assert!(held <= 1_024, "{held}");
     }
 }
@@ -223,50 +224,55 @@ async fn a_connection_that_waits_holds_next_to_nothing() {
 async fn own_record_layer_requires_tls_13_a_peer_certificate_and_key_extraction() {
     let (new, old) =
         (CipherSuite::TLS13_AES_128_GCM_SHA256, CipherSuite::TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256);
-    for (suite, is_mutual, allows, is_taken) in [
+    for (suite, is_mutual, allows_extraction, is_extracted) in [
         (new, true, true, true),
         (new, false, true, false),
         (new, true, false, false),
         (old, true, true, false),
     ] {
         let (mut server, client) = build_configs(suite, is_mutual);
-        Arc::make_mut(&mut server).enable_secret_extraction = allows;
-        let (server, client) = pair(server, client).await;
+        Arc::make_mut(&mut server).enable_secret_extraction = allows_extraction;
+        let (server, client) = connect_pair(server, client).await;
         let (mut server, mut client) = (server.unwrap(), client.unwrap());
         server.use_own_record_layer();
         for _ in 0..2 {
-            let mut pieces = Vec::new();
+            let mut chunks = Vec::new();
             client.write_all(b"ping").await.unwrap();
-            std::future::poll_fn(|cx| server.poll_pieces(cx, &mut pieces)).await.unwrap();
-            server.write_all(&pieces.concat()).await.unwrap();
+            std::future::poll_fn(|cx| server.poll_read_chunks(cx, &mut chunks)).await.unwrap();
+            server.write_all(&chunks.concat()).await.unwrap();
             assert_eq!(&client.read_u32().await.unwrap().to_be_bytes(), b"ping");
-            assert_eq!(matches!(server.records, Records::Direct(_)), is_taken);
+            assert_eq!(matches!(server.records, RecordCodec::Own(_)), is_extracted);
         }
     }
 }
 
 #[tokio::test]
-async fn small_pieces_that_wait_keep_only_so_many_buffers() {
+async fn retained_chunks_pin_a_bounded_number_of_buffers() {
     let (server, client) = configs();
-    let (server, client) = pair(server, client).await;
+    let (server, client) = connect_pair(server, client).await;
     let (mut server, mut client) = (server.unwrap(), client.unwrap());
     server.use_own_record_layer();
     server.write_all(b"hello").await.unwrap();
     let sent = pattern(16_000);
-    let mut carry = async |server: &mut TlsStream| {
-        let mut pieces = Vec::new();
+    let mut transfer = async |server: &mut TlsStream| {
+        let mut chunks = Vec::new();
         client.write_all(&sent).await.unwrap();
-        std::future::poll_fn(|cx| server.poll_pieces(cx, &mut pieces)).await.unwrap();
-        assert_eq!(pieces.concat(), sent);
-        pieces[0].split_to(4_096).freeze()
+        std::future::poll_fn(|cx| server.poll_read_chunks(cx, &mut chunks)).await.unwrap();
+        assert_eq!(chunks.concat(), sent);
+        chunks[0].split_to(4_096).freeze()
     };
-    let mut waiting = Vec::new();
-    for _ in 0..10 * lent::LENT_MAX {
-        waiting.push(carry(&mut server).await);
+    let mut retained = Vec::new();
+    for _ in 0..10 * shared_buffers::MAX_SHARED_BUFFERS {
+        retained.push(transfer(&mut server).await);
     }
-    assert!((lent::LENT_MAX..=lent::LENT_MAX + 1).contains(&server.lent.count()), "{}", server.lent.count());
-    assert!(waiting.pop().unwrap().is_unique(), "the last one is a copy");
-    waiting.clear();
-    assert!(!carry(&mut server).await.is_unique(), "buffers are shared again");
-    assert_eq!(server.lent.count(), 0);
+    assert!(
+        (shared_buffers::MAX_SHARED_BUFFERS..=shared_buffers::MAX_SHARED_BUFFERS + 1)
+            .contains(&server.shared_buffers.count()),
+        "{}",
+        server.shared_buffers.count()
+    );
+    assert!(retained.pop().unwrap().is_unique(), "the last one is a copy");
+    retained.clear();
+    assert!(!transfer(&mut server).await.is_unique(), "buffers are shared again");
+    assert_eq!(server.shared_buffers.count(), 0);
 }

@@ -3,14 +3,14 @@
 use bytes::{Bytes, BytesMut};
 use divan::{Bencher, black_box, counter::BytesCount};
 use warren_tunnel::frame::{
-    Decoder, Frame, Hello, OpenRequest, OpenResult, ResetReason, encode, encode_data_header,
+    Frame, FrameDecoder, Hello, OpenRequest, OpenResult, ResetReason, encode, encode_data_header,
 };
 
 /// Frames per decoded chunk, enough to amortize the cost of the chunk itself.
-const TRAIN: usize = 100;
-const BULK: usize = 64 * 1024;
+const FRAMES_PER_CHUNK: usize = 100;
+const PAYLOAD_LEN: usize = 64 * 1024;
 /// The plaintext size of one TLS record.
-const PIECE: usize = 16 * 1024;
+const CHUNK_LEN: usize = 16 * 1024;
 const KINDS: [&str; 7] = ["hello", "open", "open_ack", "data_64", "credit", "fin", "reset"];
 
 fn frame(kind: &str) -> Frame {
@@ -32,14 +32,14 @@ fn frame(kind: &str) -> Frame {
     }
 }
 
-fn train(kind: &str) -> Bytes {
+fn encode_many(kind: &str) -> Bytes {
     let mut wire = BytesMut::new();
-    (0..TRAIN).for_each(|_| encode(&frame(kind), &mut wire));
+    (0..FRAMES_PER_CHUNK).for_each(|_| encode(&frame(kind), &mut wire));
     wire.freeze()
 }
 
-fn count(decoder: &mut Decoder, piece: Bytes) -> usize {
-    decoder.push(piece);
+fn count_decoded(decoder: &mut FrameDecoder, chunk: Bytes) -> usize {
+    decoder.push(chunk);
     let mut frames = 0;
     while let Ok(Some(frame)) = decoder.next_frame() {
         black_box(frame);
@@ -59,15 +59,17 @@ fn encode_one(bencher: Bencher<'_, '_>, kind: &str) {
 
 #[divan::bench(args = KINDS)]
 fn decode_100(bencher: Bencher<'_, '_>, kind: &str) {
-    let (wire, mut decoder) = (train(kind), Decoder::new());
-    bencher.counter(TRAIN).bench_local(|| assert_eq!(count(&mut decoder, wire.clone()), TRAIN));
+    let (wire, mut decoder) = (encode_many(kind), FrameDecoder::new());
+    bencher
+        .counter(FRAMES_PER_CHUNK)
+        .bench_local(|| assert_eq!(count_decoded(&mut decoder, wire.clone()), FRAMES_PER_CHUNK));
 }
 
 /// Encodes as the state machine does: a header, followed by the payload without a copy.
 #[divan::bench]
 fn encode_64_kib_of_data(bencher: Bencher<'_, '_>) {
-    let (payload, mut out) = (Bytes::from(vec![7; BULK]), BytesMut::with_capacity(1024));
-    bencher.counter(BytesCount::new(BULK)).bench_local(|| {
+    let (payload, mut out) = (Bytes::from(vec![7; PAYLOAD_LEN]), BytesMut::with_capacity(1024));
+    bencher.counter(BytesCount::new(PAYLOAD_LEN)).bench_local(|| {
         out.clear();
         encode_data_header(7, 1 << 20, payload.len(), &mut out);
         (black_box(out.len()), payload.clone())
@@ -77,13 +79,13 @@ fn encode_64_kib_of_data(bencher: Bencher<'_, '_>) {
 #[divan::bench]
 fn decode_64_kib_of_data(bencher: Bencher<'_, '_>) {
     let mut wire = BytesMut::new();
-    encode(&Frame::Data { session: 7, offset: 0, bytes: Bytes::from(vec![7; BULK]) }, &mut wire);
-    let (wire, mut decoder) = (wire.freeze(), Decoder::new());
-    bencher.counter(BytesCount::new(BULK)).bench_local(|| {
+    encode(&Frame::Data { session: 7, offset: 0, bytes: Bytes::from(vec![7; PAYLOAD_LEN]) }, &mut wire);
+    let (wire, mut decoder) = (wire.freeze(), FrameDecoder::new());
+    bencher.counter(BytesCount::new(PAYLOAD_LEN)).bench_local(|| {
         let mut rest = wire.clone();
         while !rest.is_empty() {
-            let piece = rest.split_to(rest.len().min(PIECE));
-            count(&mut decoder, piece);
+            let chunk = rest.split_to(rest.len().min(CHUNK_LEN));
+            count_decoded(&mut decoder, chunk);
         }
     });
 }

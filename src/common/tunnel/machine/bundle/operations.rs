@@ -7,19 +7,19 @@ use bytes::Bytes;
 use super::{Bundle, TunnelKey};
 use crate::{
     frame::{OpenRequest, OpenResult, ResetReason},
-    machine::{Entry, NotSent, Received, Refusal, SessionPhase, Tunnel},
+    machine::{OpenRejection, RecvOutcome, SessionEntry, SessionPhase, SessionSendError, Tunnel},
 };
 
-enum Place<'a> {
-    On(&'a mut Tunnel),
-    Parked(&'a mut Entry),
-    Nowhere,
+enum SessionLocation<'a> {
+    Attached(&'a mut Tunnel),
+    Parked(&'a mut SessionEntry),
+    Unknown,
 }
 
 impl Bundle {
     /// The tunnel that currently carries the session.
-    pub fn home(&self, id: u64) -> Option<TunnelKey> {
-        self.homes.get(&id).copied()
+    pub fn tunnel_of(&self, id: u64) -> Option<TunnelKey> {
+        self.session_tunnels.get(&id).copied()
     }
 
     /// Gateway: opens a session on one tunnel.
@@ -33,30 +33,32 @@ impl Bundle {
         id: u64,
         request: OpenRequest,
         now: Instant,
-    ) -> Result<(), Refusal> {
-        let gone = Refusal { result: OpenResult::Internal, detail: "the tunnel is closed" };
-        self.tunnels.get_mut(&key).ok_or(gone)?.open(id, request, now)?;
-        self.homes.insert(id, key);
+    ) -> Result<(), OpenRejection> {
+        let closed = OpenRejection { result: OpenResult::Internal, detail: "the tunnel is closed" };
+        self.tunnels.get_mut(&key).ok_or(closed)?.open(id, request, now)?;
+        self.session_tunnels.insert(id, key);
         Ok(())
     }
 
     /// Agent: see [`Tunnel::accept`].
     pub fn accept(&mut self, id: u64) {
-        match self.place(id) {
-            Place::On(tunnel) => tunnel.accept(id),
-            Place::Parked(entry) if entry.phase == SessionPhase::Offered => entry.phase = SessionPhase::Open,
-            Place::Parked(_) | Place::Nowhere => {}
+        match self.locate_session(id) {
+            SessionLocation::Attached(tunnel) => tunnel.accept(id),
+            SessionLocation::Parked(entry) if entry.phase == SessionPhase::Offered => {
+                entry.phase = SessionPhase::Open
+            }
+            SessionLocation::Parked(_) | SessionLocation::Unknown => {}
         }
     }
 
     /// Agent: see [`Tunnel::reject`]. If the session is parked, the gateway does not learn the reason.
-    pub fn refuse(&mut self, id: u64, result: OpenResult, detail: &str) {
-        match self.place(id) {
-            Place::On(tunnel) => tunnel.refuse(id, result, detail),
-            Place::Parked(_) => self.parked.forget(id),
-            Place::Nowhere => {}
+    pub fn reject(&mut self, id: u64, result: OpenResult, detail: &str) {
+        match self.locate_session(id) {
+            SessionLocation::Attached(tunnel) => tunnel.reject(id, result, detail),
+            SessionLocation::Parked(_) => self.parked.discard(id),
+            SessionLocation::Unknown => {}
         }
-        self.homes.remove(&id);
+        self.session_tunnels.remove(&id);
     }
 
     /// See [`Tunnel::send_capacity`].
@@ -64,17 +66,17 @@ impl Bundle {
     /// # Errors
     ///
     /// Fails if the session is gone or closed for writing.
-    pub fn send_room(&mut self, id: u64) -> Result<usize, NotSent> {
-        if let Some(tunnel) = self.homes.get(&id).and_then(|key| self.tunnels.get_mut(key)) {
-            return tunnel.send_room(id);
+    pub fn send_capacity(&mut self, id: u64) -> Result<usize, SessionSendError> {
+        if let Some(tunnel) = self.session_tunnels.get(&id).and_then(|key| self.tunnels.get_mut(key)) {
+            return tunnel.send_capacity(id);
         }
         let config = &self.config;
-        self.parked.get_mut(id).map_or(Err(NotSent::Gone), |entry| entry.send_room(config))
+        self.parked.get_mut(id).map_or(Err(SessionSendError::Gone), |entry| entry.send_capacity(config))
     }
 
     /// See [`Tunnel::has_backlog`].
     pub fn has_backlog(&mut self, id: u64) -> bool {
-        if let Some(tunnel) = self.homes.get(&id).and_then(|key| self.tunnels.get_mut(key)) {
+        if let Some(tunnel) = self.session_tunnels.get(&id).and_then(|key| self.tunnels.get_mut(key)) {
             return tunnel.has_backlog(id);
         }
         self.parked.get_mut(id).is_some_and(|entry| entry.has_backlog())
@@ -85,95 +87,97 @@ impl Bundle {
     /// # Errors
     ///
     /// Fails if the session is gone or closed for writing.
-    pub fn send(&mut self, id: u64, bytes: &mut Bytes) -> Result<usize, NotSent> {
-        if let Some(tunnel) = self.homes.get(&id).and_then(|key| self.tunnels.get_mut(key)) {
+    pub fn send(&mut self, id: u64, bytes: &mut Bytes) -> Result<usize, SessionSendError> {
+        if let Some(tunnel) = self.session_tunnels.get(&id).and_then(|key| self.tunnels.get_mut(key)) {
             return tunnel.send(id, bytes);
         }
         let config = &self.config;
-        self.parked.get_mut(id).map_or(Err(NotSent::Gone), |entry| entry.send(bytes, config))
+        self.parked.get_mut(id).map_or(Err(SessionSendError::Gone), |entry| entry.send(bytes, config))
     }
 
     /// See [`Tunnel::recv`].
-    pub fn recv(&mut self, id: u64, max: usize, now: Instant) -> Received {
-        match self.place(id) {
-            Place::On(tunnel) => tunnel.recv(id, max, now),
-            Place::Parked(entry) => entry.recv(max, now),
-            Place::Nowhere => Received::Gone,
+    pub fn recv(&mut self, id: u64, max: usize, now: Instant) -> RecvOutcome {
+        match self.locate_session(id) {
+            SessionLocation::Attached(tunnel) => tunnel.recv(id, max, now),
+            SessionLocation::Parked(entry) => entry.recv(max, now),
+            SessionLocation::Unknown => RecvOutcome::Gone,
         }
     }
 
     /// See [`Tunnel::unacknowledged`].
     pub fn unacknowledged(&self, id: u64) -> u64 {
-        match self.homes.get(&id).and_then(|key| self.tunnels.get(key)) {
+        match self.session_tunnels.get(&id).and_then(|key| self.tunnels.get(key)) {
             Some(tunnel) => tunnel.unacknowledged(id),
             None => self.parked.get(id).map_or(0, |entry| entry.session.unacknowledged()),
         }
     }
 
     /// See [`Tunnel::preface_len`].
-    pub fn preface(&self, id: u64) -> u16 {
-        match self.homes.get(&id).and_then(|key| self.tunnels.get(key)) {
-            Some(tunnel) => tunnel.preface(id),
+    pub fn preface_len(&self, id: u64) -> u16 {
+        match self.session_tunnels.get(&id).and_then(|key| self.tunnels.get(key)) {
+            Some(tunnel) => tunnel.preface_len(id),
             None => self.parked.get(id).map_or(0, |entry| entry.preface),
         }
     }
 
     /// See [`Tunnel::finish`].
     pub fn finish(&mut self, id: u64) {
-        match self.place(id) {
-            Place::On(tunnel) => tunnel.finish(id),
-            Place::Parked(entry) => entry.session.finish(),
-            Place::Nowhere => {}
+        match self.locate_session(id) {
+            SessionLocation::Attached(tunnel) => tunnel.finish(id),
+            SessionLocation::Parked(entry) => entry.session.finish(),
+            SessionLocation::Unknown => {}
         }
     }
 
     /// See [`Tunnel::reset`]. If the session is parked, the peer learns of the reset on the next tunnel.
     pub fn reset(&mut self, id: u64, reason: ResetReason, detail: &str) {
-        match self.place(id) {
-            Place::On(tunnel) => tunnel.reset(id, reason, detail),
-            Place::Parked(_) => self.parked.forget(id),
-            Place::Nowhere => {}
+        match self.locate_session(id) {
+            SessionLocation::Attached(tunnel) => tunnel.reset(id, reason, detail),
+            SessionLocation::Parked(_) => self.parked.discard(id),
+            SessionLocation::Unknown => {}
         }
     }
 
     /// See [`Tunnel::release`].
     pub fn release(&mut self, id: u64, now: Instant) {
-        match self.place(id) {
-            Place::On(_) => {
-                if let Some(key) = self.home(id) {
-                    self.act(key, now, |tunnel| tunnel.release(id, now));
-                    self.forget_if_empty(key);
+        match self.locate_session(id) {
+            SessionLocation::Attached(_) => {
+                if let Some(key) = self.tunnel_of(id) {
+                    self.with_tunnel(key, now, |tunnel| tunnel.release(id, now));
+                    self.remove_tunnel_if_empty(key);
                 }
             }
-            Place::Parked(entry) if entry.may_linger() => {
+            SessionLocation::Parked(entry) if entry.can_close_cleanly() => {
                 entry.released = true;
                 entry.session.discard_received();
             }
-            Place::Parked(_) => self.parked.forget(id),
-            Place::Nowhere => {}
+            SessionLocation::Parked(_) => self.parked.discard(id),
+            SessionLocation::Unknown => {}
         }
-        self.homes.remove(&id);
+        self.session_tunnels.remove(&id);
     }
 
     /// See [`Tunnel::is_readable_after_close`].
-    pub fn outlives(&self, id: u64) -> bool {
-        match self.homes.get(&id).and_then(|key| self.tunnels.get(key)) {
-            Some(tunnel) => tunnel.outlives(id),
-            None => self.parked.get(id).is_some_and(|entry| entry.phase == SessionPhase::Lost),
+    pub fn is_readable_after_close(&self, id: u64) -> bool {
+        match self.session_tunnels.get(&id).and_then(|key| self.tunnels.get(key)) {
+            Some(tunnel) => tunnel.is_readable_after_close(id),
+            None => self.parked.get(id).is_some_and(|entry| entry.phase == SessionPhase::TunnelEnded),
         }
     }
 
-    pub(super) fn forget_if_empty(&mut self, key: TunnelKey) {
-        if self.left.contains(&key) && self.tunnels.get(&key).is_none_or(|tunnel| tunnel.sessions() == 0) {
-            self.left.remove(&key);
+    pub(super) fn remove_tunnel_if_empty(&mut self, key: TunnelKey) {
+        if self.stopped.contains(&key)
+            && self.tunnels.get(&key).is_none_or(|tunnel| tunnel.session_count() == 0)
+        {
+            self.stopped.remove(&key);
             self.tunnels.remove(&key);
         }
     }
 
-    fn place(&mut self, id: u64) -> Place<'_> {
-        if let Some(tunnel) = self.homes.get(&id).and_then(|key| self.tunnels.get_mut(key)) {
-            return Place::On(tunnel);
+    fn locate_session(&mut self, id: u64) -> SessionLocation<'_> {
+        if let Some(tunnel) = self.session_tunnels.get(&id).and_then(|key| self.tunnels.get_mut(key)) {
+            return SessionLocation::Attached(tunnel);
         }
-        self.parked.get_mut(id).map_or(Place::Nowhere, Place::Parked)
+        self.parked.get_mut(id).map_or(SessionLocation::Unknown, SessionLocation::Parked)
     }
 }

@@ -1,13 +1,13 @@
 //! Tests of session migration between tunnels.
 
 mod apps;
-mod cut;
-mod directed;
+mod cut_at_every_byte;
 mod driver;
-mod judge;
-mod life;
-mod net;
+mod helpers;
+mod network;
+mod oracle;
 mod pipe;
-mod script;
+mod scenarios;
+mod session_record;
 mod sim;
-mod world;
+mod simulation;

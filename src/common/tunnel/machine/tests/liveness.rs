@@ -2,46 +2,46 @@
 
 use std::time::Duration;
 
-use super::pair::Pair;
+use super::pair::MachinePair;
 use crate::{
     frame::{CloseReason, Frame, ResetReason},
-    machine::{Config, Event, Liveness},
+    machine::{Config, Liveness, TunnelEvent},
 };
 
 const SECOND: Duration = Duration::from_secs(1);
 
 #[test]
 fn pings_keep_an_idle_tunnel_alive() {
-    let mut pair = Pair::new();
+    let mut pair = MachinePair::new();
     pair.latency = Duration::from_millis(20);
-    pair.pass(60 * SECOND);
-    assert_eq!(pair.gateway.events(), []);
+    pair.advance_time(60 * SECOND);
+    assert_eq!(pair.gateway.take_events(), []);
     assert_eq!(pair.agent.tunnel.liveness(), Liveness::Alive);
     let rtt = pair.gateway.tunnel.rtt().unwrap();
     assert!(rtt > Duration::from_millis(35) && rtt <= Duration::from_millis(40), "{rtt:?}");
 }
 
 #[test]
-fn silence_makes_suspect_then_dead() {
-    let mut pair = Pair::new();
+fn silent_tunnel_turns_suspect_then_closes() {
+    let mut pair = MachinePair::new();
     pair.open(1);
     pair.agent.muted = true;
     pair.gateway.muted = true;
-    pair.pass(3900 * SECOND / 1000);
+    pair.advance_time(3900 * SECOND / 1000);
     assert_eq!(pair.gateway.tunnel.liveness(), Liveness::Alive);
-    pair.pass(SECOND / 5);
+    pair.advance_time(SECOND / 5);
     assert_eq!(
-        (pair.gateway.tunnel.liveness(), pair.gateway.events()),
-        (Liveness::Suspect, vec![Event::Suspect])
+        (pair.gateway.tunnel.liveness(), pair.gateway.take_events()),
+        (Liveness::Suspect, vec![TunnelEvent::Suspect])
     );
-    pair.pass(4 * SECOND);
-    let events = pair.gateway.events();
+    pair.advance_time(4 * SECOND);
+    let events = pair.gateway.take_events();
     assert!(
         matches!(
             &events[..],
             [
-                Event::Reset { reason: ResetReason::TunnelLost, .. },
-                Event::Closed { reason: CloseReason::NotAlive, by_peer: false, .. }
+                TunnelEvent::Reset { reason: ResetReason::TunnelLost, .. },
+                TunnelEvent::Closed { reason: CloseReason::ConnectionLost, by_peer: false, .. }
             ]
         ),
         "{events:?}"
@@ -51,45 +51,49 @@ fn silence_makes_suspect_then_dead() {
 }
 
 #[test]
-fn any_frame_ends_the_suspicion() {
-    let mut pair = Pair::new();
+fn any_frame_recovers_suspect_tunnel() {
+    let mut pair = MachinePair::new();
     pair.agent.muted = true;
-    pair.pass(5 * SECOND);
-    assert_eq!(pair.gateway.events(), [Event::Suspect]);
+    pair.advance_time(5 * SECOND);
+    assert_eq!(pair.gateway.take_events(), [TunnelEvent::Suspect]);
     pair.inject_to_gateway(&Frame::Ping { nonce: 1 });
-    assert_eq!(pair.gateway.events(), [Event::Recovered]);
+    assert_eq!(pair.gateway.take_events(), [TunnelEvent::Recovered]);
     assert_eq!(pair.gateway.tunnel.liveness(), Liveness::Alive);
 }
 
 #[test]
-fn when_one_direction_is_lost_the_other_end_is_told() {
-    let mut pair = Pair::new();
+fn one_way_loss_sends_close_to_peer() {
+    let mut pair = MachinePair::new();
     pair.agent.muted = true;
-    pair.pass(9 * SECOND);
-    let closed =
-        |event: &Event| matches!(event, Event::Closed { reason: CloseReason::NotAlive, by_peer: true, .. });
-    assert!(pair.agent.events().iter().any(closed), "the gateway's close frame reached the agent");
+    pair.advance_time(9 * SECOND);
+    let closed = |event: &TunnelEvent| {
+        matches!(event, TunnelEvent::Closed { reason: CloseReason::ConnectionLost, by_peer: true, .. })
+    };
+    assert!(pair.agent.take_events().iter().any(closed), "the gateway's close frame reached the agent");
 }
 
 #[test]
-fn without_a_hello_the_tunnel_closes() {
-    let mut pair = Pair::strangers(Config::default(), Config::default());
+fn tunnel_closes_after_hello_timeout() {
+    let mut pair = MachinePair::before_handshake(Config::default(), Config::default());
     pair.agent.muted = true;
-    pair.pass(4900 * SECOND / 1000);
+    pair.advance_time(4900 * SECOND / 1000);
     assert!(!pair.gateway.tunnel.is_ended());
-    pair.pass(SECOND / 5);
-    let events = pair.gateway.events();
-    assert!(matches!(&events[..], [Event::Closed { reason: CloseReason::NotAlive, .. }]), "{events:?}");
+    pair.advance_time(SECOND / 5);
+    let events = pair.gateway.take_events();
+    assert!(
+        matches!(&events[..], [TunnelEvent::Closed { reason: CloseReason::ConnectionLost, .. }]),
+        "{events:?}"
+    );
 }
 
 #[test]
-fn a_blocked_connection_gets_one_ping_not_a_heap() {
-    let mut pair = Pair::new();
+fn blocked_connection_queues_only_one_ping() {
+    let mut pair = MachinePair::new();
     let mut now = pair.now;
     for _ in 0..20 {
         now += 2 * SECOND;
         pair.gateway.tunnel.handle_frame(Frame::Pong { nonce: 0 }, now).unwrap();
         pair.gateway.tunnel.handle_timeout(now);
     }
-    assert!(matches!(&pair.gateway.batch(now)[..], [Frame::Ping { .. }]));
+    assert!(matches!(&pair.gateway.next_batch(now)[..], [Frame::Ping { .. }]));
 }

@@ -9,42 +9,42 @@ use bytes::{Bytes, BytesMut};
 
 use crate::{
     budget::Budget,
-    frame::{Decoder, Frame, Hello, OpenRequest, OpenResult, encode},
-    machine::{Config, Event, ProtocolError, Received, Role, Tunnel},
+    frame::{Frame, FrameDecoder, Hello, OpenRequest, OpenResult, encode},
+    machine::{Config, ProtocolError, RecvOutcome, Tunnel, TunnelEvent, TunnelRole},
 };
 
-pub(super) const BATCH: usize = 128 * 1024;
+pub(super) const BATCH_SIZE: usize = 128 * 1024;
 
-pub(super) struct Pair {
+pub(super) struct MachinePair {
     pub(super) now: Instant,
-    pub(super) gateway: End,
-    pub(super) agent: End,
+    pub(super) gateway: PairEndpoint,
+    pub(super) agent: PairEndpoint,
     pub(super) latency: Duration,
     /// Applied to each batch in transit.
     pub(super) rewrite: fn(Vec<Bytes>) -> Vec<Bytes>,
 }
 
-pub(super) struct End {
+pub(super) struct PairEndpoint {
     pub(super) tunnel: Tunnel,
     pub(super) budget: Budget,
-    pub(super) events: VecDeque<Event>,
-    pub(super) fault: Option<ProtocolError>,
-    decoder: Decoder,
+    pub(super) events: VecDeque<TunnelEvent>,
+    pub(super) violation: Option<ProtocolError>,
+    decoder: FrameDecoder,
     /// Chunks in transit to this side, with their arrival times.
-    wire: VecDeque<(Instant, Bytes)>,
+    in_flight: VecDeque<(Instant, Bytes)>,
     /// Everything that this side sends is dropped.
     pub(super) muted: bool,
 }
 
-impl Pair {
+impl MachinePair {
     /// Two sides that have exchanged their hellos.
     pub(super) fn new() -> Self {
-        Self::with(Config::default(), Config::default())
+        Self::with_configs(Config::default(), Config::default())
     }
 
-    pub(super) fn with(gateway: Config, agent: Config) -> Self {
-        let mut pair = Self::strangers(gateway, agent);
-        pair.settle();
+    pub(super) fn with_configs(gateway: Config, agent: Config) -> Self {
+        let mut pair = Self::before_handshake(gateway, agent);
+        pair.run_until_idle();
         assert!(pair.gateway.tunnel.is_ready() && pair.agent.tunnel.is_ready());
         pair.gateway.events.clear();
         pair.agent.events.clear();
@@ -52,12 +52,12 @@ impl Pair {
     }
 
     /// Two sides that have not sent anything yet.
-    pub(super) fn strangers(gateway: Config, agent: Config) -> Self {
+    pub(super) fn before_handshake(gateway: Config, agent: Config) -> Self {
         let now = Instant::now();
         Self {
             now,
-            gateway: End::new(gateway, Role::Gateway, now),
-            agent: End::new(agent, Role::Agent, now),
+            gateway: PairEndpoint::new(gateway, TunnelRole::Gateway, now),
+            agent: PairEndpoint::new(agent, TunnelRole::Agent, now),
             latency: Duration::ZERO,
             rewrite: |batch| batch,
         }
@@ -67,29 +67,29 @@ impl Pair {
     pub(super) fn exchange(&mut self) -> bool {
         let (now, at, rewrite) = (self.now, self.now + self.latency, self.rewrite);
         let mut moved = false;
-        let mut carry = |from: &mut End, to: &mut End| {
+        let mut transmit = |from: &mut PairEndpoint, to: &mut PairEndpoint| {
             let mut batch = Vec::new();
-            from.tunnel.poll_transmit(now, BATCH, &mut batch);
+            from.tunnel.poll_transmit(now, BATCH_SIZE, &mut batch);
             moved |= !batch.is_empty();
             if !from.muted {
-                to.wire.extend(rewrite(batch).into_iter().map(|piece| (at, piece)));
+                to.in_flight.extend(rewrite(batch).into_iter().map(|chunk| (at, chunk)));
             }
         };
-        carry(&mut self.gateway, &mut self.agent);
-        carry(&mut self.agent, &mut self.gateway);
+        transmit(&mut self.gateway, &mut self.agent);
+        transmit(&mut self.agent, &mut self.gateway);
         for end in [&mut self.gateway, &mut self.agent] {
-            while end.wire.front().is_some_and(|(at, _)| *at <= now) {
-                let (_, piece) = end.wire.pop_front().unwrap();
+            while end.in_flight.front().is_some_and(|(at, _)| *at <= now) {
+                let (_, chunk) = end.in_flight.pop_front().unwrap();
                 moved = true;
-                end.deliver(piece, now);
+                end.deliver(chunk, now);
             }
-            end.collect();
+            end.collect_events();
         }
         moved
     }
 
     /// Exchanges batches until nothing more happens without advancing the clock.
-    pub(super) fn settle(&mut self) {
+    pub(super) fn run_until_idle(&mut self) {
         for _ in 0..100_000 {
             if !self.exchange() {
                 return;
@@ -99,13 +99,13 @@ impl Pair {
     }
 
     /// Advances the clock by `time`, stopping at every timer and delivery.
-    pub(super) fn pass(&mut self, time: Duration) {
+    pub(super) fn advance_time(&mut self, time: Duration) {
         let end = self.now + time;
         loop {
-            self.settle();
+            self.run_until_idle();
             let ends = [&self.gateway, &self.agent];
             let timers = ends.iter().filter_map(|end| end.tunnel.poll_timeout());
-            let arrivals = ends.iter().filter_map(|end| end.wire.front().map(|(at, _)| *at));
+            let arrivals = ends.iter().filter_map(|end| end.in_flight.front().map(|(at, _)| *at));
             let next = timers.chain(arrivals).min().unwrap_or(end).min(end);
             if self.now >= end && next >= end {
                 return;
@@ -113,7 +113,7 @@ impl Pair {
             self.now = next.max(self.now + Duration::from_nanos(1));
             for end in [&mut self.gateway, &mut self.agent] {
                 end.tunnel.handle_timeout(self.now);
-                end.collect();
+                end.collect_events();
             }
         }
     }
@@ -121,13 +121,13 @@ impl Pair {
     /// Opens session `id`, which the agent accepts.
     pub(super) fn open(&mut self, id: u64) {
         self.gateway.tunnel.open(id, OpenRequest::resource("db"), self.now).unwrap();
-        self.settle();
+        self.run_until_idle();
         self.agent.tunnel.accept(id);
-        self.settle();
+        self.run_until_idle();
         assert!(
-            matches!(self.agent.events.pop_front(), Some(Event::Incoming { session, .. }) if session == id)
+            matches!(self.agent.events.pop_front(), Some(TunnelEvent::Incoming { session, .. }) if session == id)
         );
-        let opened = Event::Opened { session: id, result: OpenResult::Ok, detail: String::new() };
+        let opened = TunnelEvent::Opened { session: id, result: OpenResult::Ok, detail: String::new() };
         assert_eq!(self.gateway.events.pop_front(), Some(opened));
     }
 
@@ -141,28 +141,28 @@ impl Pair {
     }
 }
 
-impl End {
-    fn new(config: Config, role: Role, now: Instant) -> Self {
+impl PairEndpoint {
+    fn new(config: Config, role: TunnelRole, now: Instant) -> Self {
         let budget = Budget::new(config.budget);
         let tunnel = Tunnel::new(config, role, Hello::new(1, 1, 0), budget.clone(), now);
-        let (decoder, wire) = (Decoder::new(), VecDeque::new());
-        Self { tunnel, budget, events: VecDeque::new(), fault: None, decoder, wire, muted: false }
+        let (decoder, in_flight) = (FrameDecoder::new(), VecDeque::new());
+        Self { tunnel, budget, events: VecDeque::new(), violation: None, decoder, in_flight, muted: false }
     }
 
     pub(super) fn inject(&mut self, frame: &Frame, now: Instant) {
         let mut bytes = BytesMut::new();
         encode(frame, &mut bytes);
         self.deliver(bytes.freeze(), now);
-        self.collect();
+        self.collect_events();
     }
 
-    fn deliver(&mut self, piece: Bytes, now: Instant) {
-        self.decoder.push(piece);
+    fn deliver(&mut self, chunk: Bytes, now: Instant) {
+        self.decoder.push(chunk);
         loop {
             match self.decoder.next_frame() {
                 Ok(Some(frame)) => {
                     if let Err(fault) = self.tunnel.handle_frame(frame, now) {
-                        self.fault.get_or_insert(fault);
+                        self.violation.get_or_insert(fault);
                     }
                 }
                 Ok(None) => return,
@@ -174,9 +174,9 @@ impl End {
         }
     }
 
-    pub(super) fn collect(&mut self) {
+    pub(super) fn collect_events(&mut self) {
         while let Some(event) = self.tunnel.poll_event() {
-            if !matches!(event, Event::RoundTrip { .. }) {
+            if !matches!(event, TunnelEvent::RoundTrip { .. }) {
                 self.events.push_back(event);
             }
         }
@@ -190,33 +190,33 @@ impl End {
     /// Reads all available bytes.
     pub(super) fn read(&mut self, id: u64, now: Instant) -> Vec<u8> {
         let mut out = Vec::new();
-        while let Received::Bytes(bytes) = self.tunnel.recv(id, usize::MAX, now) {
+        while let RecvOutcome::Bytes(bytes) = self.tunnel.recv(id, usize::MAX, now) {
             out.extend_from_slice(&bytes);
         }
         out
     }
 
     pub(super) fn is_finished(&mut self, id: u64, now: Instant) -> bool {
-        self.tunnel.recv(id, usize::MAX, now) == Received::Finished
+        self.tunnel.recv(id, usize::MAX, now) == RecvOutcome::Finished
     }
 
-    pub(super) fn events(&mut self) -> Vec<Event> {
-        self.collect();
+    pub(super) fn take_events(&mut self) -> Vec<TunnelEvent> {
+        self.collect_events();
         self.events.drain(..).collect()
     }
 
     /// The frames of the next batch.
-    pub(super) fn batch(&mut self, now: Instant) -> Vec<Frame> {
+    pub(super) fn next_batch(&mut self, now: Instant) -> Vec<Frame> {
         let mut out = Vec::new();
-        self.tunnel.poll_transmit(now, BATCH, &mut out);
-        let mut decoder = Decoder::new();
+        self.tunnel.poll_transmit(now, BATCH_SIZE, &mut out);
+        let mut decoder = FrameDecoder::new();
         decoder.push(out.concat().into());
         std::iter::from_fn(|| decoder.next_frame().unwrap()).collect()
     }
 }
 
 /// Sums the data bytes of each session.
-pub(super) fn by_session(frames: &[Frame]) -> BTreeMap<u64, usize> {
+pub(super) fn bytes_by_session(frames: &[Frame]) -> BTreeMap<u64, usize> {
     let mut sums = BTreeMap::new();
     for frame in frames {
         if let Frame::Data { session, bytes, .. } = frame {

@@ -8,10 +8,10 @@ use std::{
 use bytes::Bytes;
 use rand::{Rng, SeedableRng, rngs::StdRng};
 
-use super::pair::{End, Pair};
+use super::pair::{MachinePair, PairEndpoint};
 use crate::{
     frame::{OpenRequest, OpenResult, ResetReason},
-    machine::{Config, Event, Received},
+    machine::{Config, RecvOutcome, TunnelEvent},
 };
 
 const SEEDS: u64 = 400;
@@ -26,67 +26,67 @@ enum Side {
 
 /// The expected state of one direction of a session.
 #[derive(Debug, Default)]
-struct Stream {
+struct StreamModel {
     written: u64,
     read: u64,
     finished: bool,
-    end_seen: bool,
+    saw_eof: bool,
 }
 
-struct World {
+struct TunnelSimulation {
     seed: u64,
     rng: StdRng,
-    pair: Pair,
+    pair: MachinePair,
     next_id: u64,
     /// Keyed by session and writing side.
-    streams: BTreeMap<(u64, Side), Stream>,
+    streams: BTreeMap<(u64, Side), StreamModel>,
     /// Sessions that a side may use.
     live: BTreeMap<Side, BTreeSet<u64>>,
-    cut: BTreeSet<u64>,
+    aborted: BTreeSet<u64>,
 }
 
 #[test]
-fn bytes_arrive_once_and_in_order_and_nothing_is_left() {
+fn random_traffic_arrives_in_order_without_leaks() {
     for seed in 0..SEEDS {
-        let mut world = World::new(seed);
+        let mut world = TunnelSimulation::new(seed);
         for _ in 0..STEPS {
             world.step();
         }
-        world.heal();
+        world.finish_and_verify();
     }
 }
 
-impl World {
+impl TunnelSimulation {
     fn new(seed: u64) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
         let mut config = || Config {
-            window_initial: rng.random_range(4096..40_000),
-            window_max: 100_000,
+            initial_window: rng.random_range(4096..40_000),
+            max_window: 100_000,
             max_frame: rng.random_range(1024..20_000),
-            send_queue_max: rng.random_range(2000..50_000),
+            max_send_queue: rng.random_range(2000..50_000),
             budget: rng.random_range(100_000..4_000_000),
-            sessions_max: 12,
+            max_sessions: 12,
             ..Config::default()
         };
-        let mut pair = Pair::with(config(), config());
+        let mut pair = MachinePair::with_configs(config(), config());
         pair.latency = Duration::from_millis(rng.random_range(0..30));
-        let (streams, live, cut) = (BTreeMap::new(), BTreeMap::new(), BTreeSet::new());
-        Self { seed, rng, pair, next_id: 1, streams, live, cut }
+        let (streams, live, aborted) = (BTreeMap::new(), BTreeMap::new(), BTreeSet::new());
+        Self { seed, rng, pair, next_id: 1, streams, live, aborted }
     }
 
     fn step(&mut self) {
         match self.rng.random_range(0..100) {
             0..10 => self.open(),
             10..45 => self.write(),
-            45..75 => self.read_some(),
+            45..75 => self.read_random(),
             75..79 => self.finish(),
             79..81 => self.reset(),
             81..90 => {
                 self.pair.exchange();
             }
-            _ => self.pair.pass(Duration::from_millis(self.rng.random_range(0..80))),
+            _ => self.pair.advance_time(Duration::from_millis(self.rng.random_range(0..80))),
         }
-        self.watch();
+        self.process_events();
     }
 
     fn open(&mut self) {
@@ -95,13 +95,13 @@ impl World {
         if self.pair.gateway.tunnel.open(id, OpenRequest::resource("r"), self.pair.now).is_ok() {
             self.live.entry(Side::Gateway).or_default().insert(id);
             for side in SIDES {
-                self.streams.insert((id, side), Stream::default());
+                self.streams.insert((id, side), StreamModel::default());
             }
         }
     }
 
     fn write(&mut self) {
-        let Some((side, id)) = self.pick() else { return };
+        let Some((side, id)) = self.pick_session() else { return };
         let stream = self.streams.get_mut(&(id, side)).unwrap();
         if stream.finished {
             return;
@@ -111,8 +111,8 @@ impl World {
         stream.written += end(&mut self.pair, side).tunnel.send(id, &mut bytes).unwrap() as u64;
     }
 
-    fn read_some(&mut self) {
-        let Some((side, id)) = self.pick() else { return };
+    fn read_random(&mut self) {
+        let Some((side, id)) = self.pick_session() else { return };
         let max = self.rng.random_range(1..30_000);
         self.read(side, id, max);
     }
@@ -122,7 +122,7 @@ impl World {
         let writer = if side == Side::Gateway { Side::Agent } else { Side::Gateway };
         let stream = self.streams.get_mut(&(id, writer)).unwrap();
         match end(&mut self.pair, side).tunnel.recv(id, max, now) {
-            Received::Bytes(bytes) => {
+            RecvOutcome::Bytes(bytes) => {
                 assert!(bytes.len() <= max);
                 assert_eq!(
                     bytes,
@@ -133,44 +133,44 @@ impl World {
                 stream.read += bytes.len() as u64;
                 true
             }
-            Received::Finished => {
+            RecvOutcome::Finished => {
                 assert!(stream.finished && stream.read == stream.written, "seed {} session {id}", self.seed);
-                stream.end_seen = true;
+                stream.saw_eof = true;
                 false
             }
-            Received::Nothing | Received::Gone => false,
+            RecvOutcome::WouldBlock | RecvOutcome::Gone => false,
         }
     }
 
     fn finish(&mut self) {
-        let Some((side, id)) = self.pick() else { return };
+        let Some((side, id)) = self.pick_session() else { return };
         self.streams.get_mut(&(id, side)).unwrap().finished = true;
         end(&mut self.pair, side).tunnel.finish(id);
     }
 
     fn reset(&mut self) {
-        let Some((side, id)) = self.pick() else { return };
-        self.cut.insert(id);
-        end(&mut self.pair, side).tunnel.reset(id, ResetReason::CallerGone, "");
+        let Some((side, id)) = self.pick_session() else { return };
+        self.aborted.insert(id);
+        end(&mut self.pair, side).tunnel.reset(id, ResetReason::CallerDisconnected, "");
     }
 
     /// Reacts to the events, and releases sessions that have ended.
-    fn watch(&mut self) {
+    fn process_events(&mut self) {
         for side in SIDES {
-            for event in end(&mut self.pair, side).events() {
+            for event in end(&mut self.pair, side).take_events() {
                 match event {
-                    Event::Incoming { session, .. } if self.rng.random_bool(0.9) => {
+                    TunnelEvent::Incoming { session, .. } if self.rng.random_bool(0.9) => {
                         self.pair.agent.tunnel.accept(session);
                         self.live.entry(Side::Agent).or_default().insert(session);
                     }
-                    Event::Incoming { session, .. } => {
-                        self.pair.agent.tunnel.refuse(session, OpenResult::Refused, "");
+                    TunnelEvent::Incoming { session, .. } => {
+                        self.pair.agent.tunnel.reject(session, OpenResult::Refused, "");
                     }
-                    Event::Opened { session, result, .. } if result != OpenResult::Ok => {
-                        self.lose(side, session)
+                    TunnelEvent::Opened { session, result, .. } if result != OpenResult::Ok => {
+                        self.record_loss(side, session)
                     }
-                    Event::Reset { session, .. } => self.lose(side, session),
-                    Event::Closed { detail, .. } => panic!("seed {}: closed: {detail}", self.seed),
+                    TunnelEvent::Reset { session, .. } => self.record_loss(side, session),
+                    TunnelEvent::Closed { detail, .. } => panic!("seed {}: closed: {detail}", self.seed),
                     _ => {}
                 }
             }
@@ -180,7 +180,7 @@ impl World {
                     Side::Gateway => (&self.streams[&(*id, side)], &self.streams[&(*id, Side::Agent)]),
                     Side::Agent => (&self.streams[&(*id, side)], &self.streams[&(*id, Side::Gateway)]),
                 };
-                ours.finished && theirs.end_seen
+                ours.finished && theirs.saw_eof
             };
             let done: Vec<u64> =
                 self.live.get(&side).into_iter().flatten().copied().filter(|id| ended(id)).collect();
@@ -191,13 +191,13 @@ impl World {
         }
     }
 
-    fn lose(&mut self, side: Side, id: u64) {
-        self.cut.insert(id);
+    fn record_loss(&mut self, side: Side, id: u64) {
+        self.aborted.insert(id);
         self.live.entry(side).or_default().remove(&id);
     }
 
     /// Finishes and drains all sessions, then asserts that every byte arrived and no memory is held.
-    fn heal(&mut self) {
+    fn finish_and_verify(&mut self) {
         for round in 0..20_000 {
             let mut busy = false;
             for side in SIDES {
@@ -208,28 +208,32 @@ impl World {
                     busy = true;
                 }
             }
-            self.pair.pass(Duration::from_millis(20));
-            self.watch();
+            self.pair.advance_time(Duration::from_millis(20));
+            self.process_events();
             if !busy && round > 2 {
                 break;
             }
         }
-        self.pair.pass(Duration::from_millis(300));
+        self.pair.advance_time(Duration::from_millis(300));
         for ((id, side), stream) in &self.streams {
-            if !self.cut.contains(id) {
+            if !self.aborted.contains(id) {
                 assert_eq!(stream.read, stream.written, "seed {} session {id} {side:?}", self.seed);
-                assert!(stream.end_seen, "seed {} session {id} {side:?}", self.seed);
+                assert!(stream.saw_eof, "seed {} session {id} {side:?}", self.seed);
             }
         }
         for side in SIDES {
             let end = end(&mut self.pair, side);
-            let left =
-                (end.tunnel.sessions(), end.tunnel.unanswered(), end.budget.held(), end.budget.grown());
+            let left = (
+                end.tunnel.session_count(),
+                end.tunnel.pending_opens(),
+                end.budget.held(),
+                end.budget.grown(),
+            );
             assert_eq!(left, (0, 0, 0, 0), "seed {} {side:?}", self.seed);
         }
     }
 
-    fn pick(&mut self) -> Option<(Side, u64)> {
+    fn pick_session(&mut self) -> Option<(Side, u64)> {
         let side = SIDES[self.rng.random_range(0..2)];
         let ids = self.live.get(&side).filter(|ids| !ids.is_empty())?;
         let index = self.rng.random_range(0..ids.len());
@@ -237,7 +241,7 @@ impl World {
     }
 }
 
-fn end(pair: &mut Pair, side: Side) -> &mut End {
+fn end(pair: &mut MachinePair, side: Side) -> &mut PairEndpoint {
     match side {
         Side::Gateway => &mut pair.gateway,
         Side::Agent => &mut pair.agent,

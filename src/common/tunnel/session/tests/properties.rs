@@ -4,7 +4,7 @@ use std::{collections::VecDeque, sync::LazyLock};
 
 use proptest::{collection::vec, prelude::*};
 
-use super::{super::chunks::Chunks, *};
+use super::{super::chunks::ChunkQueue, *};
 
 const BUDGET: usize = 1 << 20;
 
@@ -21,7 +21,7 @@ enum ChunkStep {
 enum SendStep {
     Push {
         len: usize,
-        queue_max: usize,
+        queue_limit: usize,
     },
     Next {
         max: usize,
@@ -81,7 +81,7 @@ fn chunk_step() -> impl Strategy<Value = ChunkStep> {
 
 fn send_step() -> impl Strategy<Value = SendStep> {
     prop_oneof![
-        8 => (length(), 0usize..60_000).prop_map(|(len, queue_max)| SendStep::Push { len, queue_max }),
+        8 => (length(), 0usize..60_000).prop_map(|(len, queue_limit)| SendStep::Push { len, queue_limit }),
         8 => length().prop_map(|max| SendStep::Next { max }),
         8 => any::<(u8, u16)>().prop_map(|(part, window)| SendStep::Credit { part, window: window.into() }),
         2 => (any::<bool>(), 1u64..1000).prop_map(|(above, by)| SendStep::WrongCredit { above, by }),
@@ -114,27 +114,27 @@ pub(super) fn pattern(from: u64, len: usize) -> Bytes {
     STREAM.slice(start..start + len)
 }
 
-fn part_of(part: u8, whole: u64) -> u64 {
+fn fraction_of(part: u8, whole: u64) -> u64 {
     whole * u64::from(part) / u64::from(u8::MAX)
 }
 
 proptest! {
     #[test]
-    fn chunks_are_a_queue_of_bytes(steps in vec(chunk_step(), 1..120)) {
-        let (mut chunks, mut model, mut written) = (Chunks::default(), VecDeque::new(), 0u64);
+    fn chunk_queue_matches_model(steps in vec(chunk_step(), 1..120)) {
+        let (mut chunks, mut model, mut written) = (ChunkQueue::default(), VecDeque::new(), 0u64);
         for step in steps {
             match step {
                 ChunkStep::Push(len) => {
-                    let piece = pattern(written, len);
+                    let chunk = pattern(written, len);
                     written += len as u64;
-                    model.extend(&piece);
-                    chunks.push(piece);
+                    model.extend(&chunk);
+                    chunks.push(chunk);
                 }
                 ChunkStep::Pop(max) => match chunks.pop(max) {
                     None => prop_assert!(model.is_empty() || max == 0),
-                    Some(piece) => {
-                        prop_assert!((1..=max).contains(&piece.len()));
-                        prop_assert_eq!(model.drain(..piece.len()).collect::<Vec<u8>>(), piece);
+                    Some(chunk) => {
+                        prop_assert!((1..=max).contains(&chunk.len()));
+                        prop_assert_eq!(model.drain(..chunk.len()).collect::<Vec<u8>>(), chunk);
                     }
                 },
                 ChunkStep::Drop(count) => {
@@ -152,8 +152,8 @@ proptest! {
             prop_assert_eq!((chunks.len(), chunks.is_empty()), (model.len(), model.is_empty()));
         }
         let mut rest = Vec::new();
-        while let Some(piece) = chunks.pop(usize::MAX) {
-            rest.extend_from_slice(&piece);
+        while let Some(chunk) = chunks.pop(usize::MAX) {
+            rest.extend_from_slice(&chunk);
         }
         prop_assert_eq!(rest, Vec::from(model));
     }
@@ -163,34 +163,34 @@ proptest! {
     #[test]
     fn sending_follows_the_model(window in 0u32..50_000, steps in vec(send_step(), 1..120)) {
         let budget = Budget::new(BUDGET);
-        let mut session = Session::new(window, 0, budget.clone());
+        let mut session = SessionBuffers::new(window, 0, budget.clone());
         let (mut written, mut sent, mut acked, mut limit) = (0u64, 0u64, 0u64, u64::from(window));
         for step in steps {
             match step {
                 SendStep::Push { .. } if session.is_send_finished() => {}
-                SendStep::Push { len, queue_max } => {
+                SendStep::Push { len, queue_limit } => {
                     let mut bytes = pattern(written, len);
-                    let count = session.push(&mut bytes, queue_max);
-                    prop_assert_eq!(count, len.min(queue_max.saturating_sub((written - sent) as usize)));
+                    let count = session.push(&mut bytes, queue_limit);
+                    prop_assert_eq!(count, len.min(queue_limit.saturating_sub((written - sent) as usize)));
                     prop_assert_eq!(bytes, pattern(written + count as u64, len - count));
                     written += count as u64;
                 }
                 SendStep::Next { max } => {
-                    let (offset, bytes) = super::sent(&mut session, max);
+                    let (offset, bytes) = take_sendable(&mut session, max);
                     prop_assert_eq!(offset, sent);
                     prop_assert_eq!(bytes.len() as u64, (max as u64).min(written - sent).min(limit - sent));
                     prop_assert_eq!(&bytes, &pattern(sent, bytes.len()));
                     sent += bytes.len() as u64;
                 }
                 SendStep::Credit { part, window } => {
-                    acked += part_of(part, sent - acked);
+                    acked += fraction_of(part, sent - acked);
                     limit = limit.max(acked + u64::from(window));
                     prop_assert_eq!(session.handle_credit(acked, window), Ok(()));
                 }
                 SendStep::WrongCredit { above, by } => {
                     let consumed = if above { sent + by } else { acked.saturating_sub(by) };
                     if consumed != acked {
-                        let refused = Err(Violation::Credit { consumed, acked, sent });
+                        let refused = Err(SessionViolation::Credit { consumed, acked, sent });
                         prop_assert_eq!(session.handle_credit(consumed, u32::MAX), refused);
                     }
                 }
@@ -212,44 +212,44 @@ proptest! {
     #[test]
     fn receiving_follows_the_model(
         initial in 100u32..40_000,
-        window_max in 100u32..200_000,
-        limit_of_budget in 1000usize..400_000,
+        max_window in 100u32..200_000,
+        budget_limit in 1000usize..400_000,
         steps in vec(recv_step(), 1..160),
     ) {
-        let budget = Budget::new(limit_of_budget);
-        let mut session = Session::new(0, initial, budget.clone());
+        let budget = Budget::new(budget_limit);
+        let mut session = SessionBuffers::new(0, initial, budget.clone());
         let (mut received, mut consumed, mut limit, mut fin) = (0u64, 0u64, u64::from(initial), None);
         let mut now = Instant::now();
         for step in steps {
             let offset_of = |offset| match fin {
-                Some(fin) => Err(Violation::AfterFin { fin }),
-                None => Err(Violation::Offset { offset, expected: received }),
+                Some(fin) => Err(SessionViolation::AfterFin { fin }),
+                None => Err(SessionViolation::Offset { offset, expected: received }),
             };
             match step {
                 RecvStep::Data { part } => {
-                    let len = part_of(part, limit - received) as usize;
-                    let answer = session.handle_data(received, pattern(received, len));
-                    prop_assert_eq!(answer, fin.map_or(Ok(()), |fin| Err(Violation::AfterFin { fin })));
+                    let len = fraction_of(part, limit - received) as usize;
+                    let result = session.handle_data(received, pattern(received, len));
+                    prop_assert_eq!(result, fin.map_or(Ok(()), |fin| Err(SessionViolation::AfterFin { fin })));
                     received += if fin.is_none() { len as u64 } else { 0 };
                 }
                 RecvStep::Gap { by } => {
-                    let answer = session.handle_data(received + by, Bytes::from_static(b"x"));
-                    prop_assert_eq!(answer, offset_of(received + by));
+                    let result = session.handle_data(received + by, Bytes::from_static(b"x"));
+                    prop_assert_eq!(result, offset_of(received + by));
                     prop_assert_eq!(session.handle_fin(received + by), offset_of(received + by));
                 }
                 RecvStep::Repeat { by } => {
                     if let Some(offset) = received.checked_sub(by) {
-                        let answer = session.handle_data(offset, Bytes::from_static(b"x"));
-                        prop_assert_eq!(answer, offset_of(offset));
+                        let result = session.handle_data(offset, Bytes::from_static(b"x"));
+                        prop_assert_eq!(result, offset_of(offset));
                     }
                 }
                 RecvStep::Overrun { by } => {
                     let len = (limit - received) as usize + by;
-                    let over = Violation::OverWindow { end: received + len as u64, limit };
-                    let expected = fin.map_or(over, |fin| Violation::AfterFin { fin });
+                    let over = SessionViolation::OverWindow { end: received + len as u64, limit };
+                    let expected = fin.map_or(over, |fin| SessionViolation::AfterFin { fin });
                     prop_assert_eq!(session.handle_data(received, pattern(received, len)), Err(expected));
                 }
-                RecvStep::Take { max } => match session.take(max, now) {
+                RecvStep::Take { max } => match session.read(max, now) {
                     None => prop_assert_eq!(consumed, received),
                     Some(bytes) => {
                         prop_assert!((1..=max).contains(&bytes.len()));
@@ -264,11 +264,11 @@ proptest! {
                 RecvStep::Credit { after_ms, rtt_ms } => {
                     now += Duration::from_millis(after_ms);
                     let rtt = rtt_ms.map(Duration::from_millis);
-                    let (told, window) = session.credit(now, rtt, window_max);
-                    prop_assert_eq!(told, consumed + u64::from(fin == Some(consumed)), "the fin counts as one byte");
+                    let (credited, window) = session.next_credit(now, rtt, max_window);
+                    prop_assert_eq!(credited, consumed + u64::from(fin == Some(consumed)), "the fin counts as one byte");
                     let promised = consumed + u64::from(window);
                     prop_assert!(promised >= limit, "{promised} after {limit}");
-                    prop_assert!(promised <= limit.max(consumed + u64::from(window_max.max(initial))));
+                    prop_assert!(promised <= limit.max(consumed + u64::from(max_window.max(initial))));
                     limit = promised;
                     prop_assert_eq!(session.credit_due(), CreditDue::No);
                 }
@@ -282,8 +282,8 @@ proptest! {
             prop_assert_eq!(session.is_recv_complete(), fin.is_some());
             prop_assert_eq!(session.is_recv_finished(), fin == Some(consumed));
             prop_assert_eq!(budget.held() as u64, received - consumed);
-            prop_assert!(budget.grown() <= limit_of_budget / 2);
-            prop_assert!(budget.grown() <= window_max.saturating_sub(initial) as usize);
+            prop_assert!(budget.grown() <= budget_limit / 2);
+            prop_assert!(budget.grown() <= max_window.saturating_sub(initial) as usize);
         }
         drop(session);
         prop_assert_eq!((budget.held(), budget.grown()), (0, 0));

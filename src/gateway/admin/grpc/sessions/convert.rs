@@ -13,10 +13,14 @@ use warren_core::{
 };
 use warren_proxy::sessions::{self, NO_GROUP, SessionRecord};
 
-use crate::api::Live;
+use crate::api::GatewayHandles;
 
-impl Live {
-    pub(crate) fn shown(&self, record: SessionRecord, groups: &BTreeMap<GroupId, String>) -> Session {
+impl GatewayHandles {
+    pub(crate) fn session_to_proto(
+        &self,
+        record: SessionRecord,
+        groups: &BTreeMap<GroupId, String>,
+    ) -> Session {
         let group = groups.get(&record.group);
         // Sessions without attempts are common in long lists, and need no agent names.
         let names = if record.attempts.is_empty() { BTreeMap::new() } else { self.agent_names(record.group) };
@@ -27,13 +31,13 @@ impl Live {
             caller_name: record.caller_name.map(|name| name.to_string()).unwrap_or_default(),
             agent_id: record.member.map(|member| member.to_string()).unwrap_or_default(),
             agent_name: record.member_name,
-            start_time: timestamp(record.opened),
-            end_time: record.closed.and_then(timestamp),
+            start_time: to_timestamp(record.opened),
+            end_time: record.closed.and_then(to_timestamp),
             bytes_to_target: record.bytes_up,
             bytes_to_caller: record.bytes_down,
             outcome: record.outcome.as_str().to_owned(),
             message: record.detail,
-            attempts: record.attempts.into_iter().map(|tried| attempt(tried, &names)).collect(),
+            attempts: record.attempts.into_iter().map(|attempt| attempt_to_proto(attempt, &names)).collect(),
             trace_id: TraceId(record.trace).to_string(),
             gateway: self.gateway.to_string(),
             id: record.id.to_string(),
@@ -44,7 +48,7 @@ impl Live {
         if record.caller.ip().is_unspecified() {
             session.caller_address.clear();
         }
-        if self.neighbours.is_alone() { session } else { named(session, self.gateway) }
+        if self.peers.is_standalone() { session } else { qualify_session_id(session, self.gateway) }
     }
 
     /// Returns the names of a group's agents, from its replicated state and from the enrollment records.
@@ -53,13 +57,13 @@ impl Live {
         let members =
             view.iter().flat_map(|view| &view.members).map(|(id, member)| (*id, member.name.clone()));
         members
-            .chain(self.registry.names(group).into_iter().map(|(id, name)| (id, name.to_string())))
+            .chain(self.registry.agent_names(group).into_iter().map(|(id, name)| (id, name.to_string())))
             .collect()
     }
 }
 
 /// Appends `@GATEWAY` to a session ID that is only a number, as it is on a gateway that knows no peers.
-pub(super) fn named(mut session: Session, gateway: GatewayId) -> Session {
+pub(super) fn qualify_session_id(mut session: Session, gateway: GatewayId) -> Session {
     if !session.id.contains('@') {
         session.id = format!("{}@{gateway}", session.id);
     }
@@ -67,9 +71,9 @@ pub(super) fn named(mut session: Session, gateway: GatewayId) -> Session {
     session
 }
 
-fn attempt(attempt: sessions::Attempt, names: &BTreeMap<AgentId, String>) -> Attempt {
+fn attempt_to_proto(attempt: sessions::SessionAttempt, names: &BTreeMap<AgentId, String>) -> Attempt {
     let mut candidates: Vec<_> =
-        attempt.candidates.into_iter().map(|record| candidate(record, names)).collect();
+        attempt.candidates.into_iter().map(|record| candidate_to_proto(record, names)).collect();
     candidates.sort_by(|one, other| one.agent_name.cmp(&other.agent_name));
     Attempt {
         agent_id: attempt.chosen.to_string(),
@@ -82,17 +86,17 @@ fn attempt(attempt: sessions::Attempt, names: &BTreeMap<AgentId, String>) -> Att
     }
 }
 
-fn timestamp(at: SystemTime) -> Option<time::Timestamp> {
+fn to_timestamp(at: SystemTime) -> Option<time::Timestamp> {
     let since = at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     time::from_millis(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
 }
 
-fn candidate(candidate: CandidateRecord, names: &BTreeMap<AgentId, String>) -> Candidate {
+fn candidate_to_proto(candidate: CandidateRecord, names: &BTreeMap<AgentId, String>) -> Candidate {
     Candidate {
         agent_id: candidate.member.to_string(),
         agent_name: names.get(&candidate.member).cloned().unwrap_or_default(),
         score: candidate.score,
         sessions: candidate.sessions,
-        exclusion_reason: candidate.excluded.map(|why| why.as_str().to_owned()).unwrap_or_default(),
+        exclusion_reason: candidate.excluded.map(|reason| reason.as_str().to_owned()).unwrap_or_default(),
     }
 }

@@ -9,67 +9,70 @@ use warren_api::{
 };
 use warren_core::id::GatewayId;
 
-use super::convert::named;
+use super::convert::qualify_session_id;
 use crate::{
     error::Problem,
-    peers::fanout::{Missing, Untold},
+    peers::fanout::{PeerFailure, PeerFailures},
 };
 
 /// Merges a peer gateway's sessions into `list` and keeps at most `limit`. Open sessions sort before closed
 /// ones, and newer before older.
-pub(super) fn join(
+pub(super) fn merge_peer_sessions(
     list: &mut ListSessionsResponse,
     gateway: GatewayId,
-    theirs: ListSessionsResponse,
+    remote: ListSessionsResponse,
     limit: usize,
 ) {
-    list.total_open = list.total_open.saturating_add(theirs.total_open);
-    let mut ours = mem::take(&mut list.sessions).into_iter().peekable();
-    let mut theirs = theirs.sessions.into_iter().map(|session| named(session, gateway)).peekable();
+    list.total_open = list.total_open.saturating_add(remote.total_open);
+    let mut local = mem::take(&mut list.sessions).into_iter().peekable();
+    let mut remote =
+        remote.sessions.into_iter().map(|session| qualify_session_id(session, gateway)).peekable();
     let key = |session: &Session| match time::to_millis(session.end_time) {
         0 => (false, Reverse(time::to_millis(session.start_time))),
         closed => (true, Reverse(closed)),
     };
     // Merge instead of sorting: the next page relies on each gateway's own order.
     let merged = iter::from_fn(|| {
-        theirs.next_if(|other| ours.peek().is_none_or(|own| key(other) < key(own))).or_else(|| ours.next())
+        remote
+            .next_if(|other| local.peek().is_none_or(|next_local| key(other) < key(next_local)))
+            .or_else(|| local.next())
     });
     list.sessions = merged.take(limit).collect();
 }
 
 /// Returns the more informative of two records of one trace. One with attempts wins, and otherwise the newer.
-pub(super) fn better(one: Option<Session>, other: Session) -> Session {
-    let tells = |session: &Session| (!session.attempts.is_empty(), time::to_millis(session.start_time));
+pub(super) fn more_informative(one: Option<Session>, other: Session) -> Session {
+    let rank = |session: &Session| (!session.attempts.is_empty(), time::to_millis(session.start_time));
     match one {
-        Some(one) if tells(&one) >= tells(&other) => one,
+        Some(one) if rank(&one) >= rank(&other) => one,
         _ => other,
     }
 }
 
 /// The error for a session that no gateway reported. It is "not found" only if all gateways responded.
-pub(super) fn not_found(id: &str, missing: &Missing) -> Problem {
-    let unheard: Vec<_> = missing
+pub(super) fn session_not_found_error(id: &str, failures: &PeerFailures) -> Problem {
+    let unreachable: Vec<_> = failures
         .iter()
-        .filter(|(_, untold)| untold.reason.as_deref() != Some("unknown_session"))
-        .map(|(gateway, untold)| format!("{gateway}: {}", untold.why))
+        .filter(|(_, failure)| failure.reason.as_deref() != Some("unknown_session"))
+        .map(|(gateway, failure)| format!("{gateway}: {}", failure.message))
         .collect();
-    if unheard.is_empty() {
-        return Problem::unknown("session", id);
+    if unreachable.is_empty() {
+        return Problem::not_found("session", id);
     }
     let message = format!(
         "session `{id}` was not found, but some gateways could not be queried ({})",
-        unheard.join(", ")
+        unreachable.join(", ")
     );
     Problem::new(Code::Unavailable, "unreachable", message)
 }
 
 /// Converts failed peer requests for a response's `unreachable` field.
-pub(super) fn told(missing: Missing) -> Vec<UnreachableGateway> {
-    let told = |(gateway, Untold { why, .. }): (GatewayId, _)| UnreachableGateway {
+pub(super) fn unreachable_gateways(failures: PeerFailures) -> Vec<UnreachableGateway> {
+    let convert = |(gateway, PeerFailure { message, .. }): (GatewayId, _)| UnreachableGateway {
         gateway: gateway.to_string(),
-        message: why,
+        message,
     };
-    missing.into_iter().map(told).collect()
+    failures.into_iter().map(convert).collect()
 }
 
 #[cfg(test)]
@@ -90,11 +93,11 @@ mod tests {
     }
 
     #[test]
-    fn open_sessions_come_first_and_the_newest_of_each() {
+    fn merge_sorts_open_before_closed_and_newest_first() {
         let gateway = GatewayId::from_random(2);
         let mut all = list(vec![session("1@a", 30, 0), session("2@a", 10, 0), session("3@a", 5, 20)], 2);
-        let theirs = vec![session("1", 40, 0), session("2", 20, 0), session("3", 1, 50), session("4", 2, 10)];
-        join(&mut all, gateway, list(theirs, 7), 6);
+        let remote = vec![session("1", 40, 0), session("2", 20, 0), session("3", 1, 50), session("4", 2, 10)];
+        merge_peer_sessions(&mut all, gateway, list(remote, 7), 6);
         let ids: Vec<_> =
             all.sessions.iter().map(|session| session.id.replace(&gateway.to_string(), "b")).collect();
         assert_eq!(ids, ["1@b", "1@a", "2@b", "2@a", "3@b", "3@a"], "the list is cut at the limit");
@@ -103,22 +106,25 @@ mod tests {
     }
 
     #[test]
-    fn of_one_trace_the_record_with_its_tries_tells_more() {
-        let tried = Session { attempts: vec![Default::default()], ..session("tried", 1, 0) };
-        let passed_on = || session("passed-on", 2, 0);
-        assert_eq!(better(Some(tried.clone()), passed_on()).id, "tried");
-        assert_eq!(better(Some(passed_on()), tried).id, "tried");
-        assert_eq!(better(Some(session("older", 1, 0)), passed_on()).id, "passed-on");
-        assert_eq!(better(None, passed_on()).id, "passed-on");
+    fn record_with_attempts_is_preferred() {
+        let attempted = Session { attempts: vec![Default::default()], ..session("tried", 1, 0) };
+        let forwarded = || session("passed-on", 2, 0);
+        assert_eq!(more_informative(Some(attempted.clone()), forwarded()).id, "tried");
+        assert_eq!(more_informative(Some(forwarded()), attempted).id, "tried");
+        assert_eq!(more_informative(Some(session("older", 1, 0)), forwarded()).id, "passed-on");
+        assert_eq!(more_informative(None, forwarded()).id, "passed-on");
     }
 
     #[test]
-    fn unknown_is_said_only_when_everybody_was_heard() {
-        let unknown = Untold { reason: Some("unknown_session".into()), why: "there is none".into() };
-        let mut missing = Missing::from([(GatewayId::from_random(1), unknown)]);
-        assert_eq!(not_found("7", &missing).reason, "unknown_session");
-        missing.insert(GatewayId::from_random(2), Untold { reason: None, why: "no tunnel to it".into() });
-        let problem = not_found("7", &missing);
+    fn not_found_requires_response_from_every_gateway() {
+        let unknown = PeerFailure { reason: Some("unknown_session".into()), message: "there is none".into() };
+        let mut failures = PeerFailures::from([(GatewayId::from_random(1), unknown)]);
+        assert_eq!(session_not_found_error("7", &failures).reason, "unknown_session");
+        failures.insert(
+            GatewayId::from_random(2),
+            PeerFailure { reason: None, message: "no tunnel to it".into() },
+        );
+        let problem = session_not_found_error("7", &failures);
         assert!(problem.reason == "unreachable" && problem.message.contains("no tunnel to it"));
     }
 }

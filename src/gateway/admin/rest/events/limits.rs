@@ -19,24 +19,24 @@ use tokio::{
 use tonic::Code;
 use warren_core::id::{CustomerId, GroupId, UserId};
 use warren_net::limiter::{KeyedLimiter, Permit};
-use warren_store::{Scope, audit::ids};
+use warren_store::{Scope, audit::scope_ids};
 
 use crate::error::Problem;
 
-const STREAMS_MAX: usize = 256;
-const OF_PARTY_MAX: usize = 64;
-const OF_USER_MAX: usize = 16;
+const MAX_STREAMS: usize = 256;
+const MAX_STREAMS_PER_TENANT: usize = 64;
+const MAX_STREAMS_PER_USER: usize = 16;
 /// Polls may use one part in this many of a runtime thread. Tests use no throttling, which would make them
 /// slow.
-const SHARE: u32 = if cfg!(test) { 1 } else { 20 };
+const THROTTLE_FACTOR: u32 = if cfg!(test) { 1 } else { 20 };
 /// After this time the next poll may start, even if this one still waits for an agent or a peer gateway.
-const ALONE_MAX: Duration = Duration::from_millis(50);
+const MAX_EXCLUSIVE_TIME: Duration = Duration::from_millis(50);
 /// Caps the time charged for one step, in case the process was suspended during it.
-const STEP_MAX: Duration = Duration::from_millis(100);
+const MAX_CHARGED_STEP: Duration = Duration::from_millis(100);
 
 /// The unit of fairness among event streams.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-enum Party {
+enum StreamTenant {
     /// Users with access to all groups.
     Global,
     Customer(CustomerId),
@@ -45,68 +45,75 @@ enum Party {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Seats {
-    by_party: KeyedLimiter<Party>,
-    by_user: KeyedLimiter<(Party, UserId)>,
-    party_queues: Mutex<BTreeMap<Party, Weak<Queue<()>>>>,
-    turn: Queue<()>,
-    paid_at: Mutex<Option<Instant>>,
+pub(super) struct StreamLimiter {
+    by_tenant: KeyedLimiter<StreamTenant>,
+    by_user: KeyedLimiter<(StreamTenant, UserId)>,
+    tenant_queues: Mutex<BTreeMap<StreamTenant, Weak<Queue<()>>>>,
+    poll_queue: Queue<()>,
+    next_poll_at: Mutex<Option<Instant>>,
 }
 
 /// Permission to keep one event stream open.
 #[derive(Debug)]
-pub(super) struct Seat {
-    seats: Arc<Seats>,
-    turn: Arc<Queue<()>>,
-    _permits: (Permit<Party>, Permit<(Party, UserId)>),
+pub(super) struct StreamPermit {
+    limiter: Arc<StreamLimiter>,
+    tenant_queue: Arc<Queue<()>>,
+    _permits: (Permit<StreamTenant>, Permit<(StreamTenant, UserId)>),
 }
 
-impl Seats {
-    pub(super) fn take(self: &Arc<Self>, user: UserId, scope: &Scope) -> Result<Seat, Problem> {
-        let party = match ids(Some(scope)) {
-            (Some(customer), _) => Party::Customer(customer),
-            (None, Some(group)) => Party::Group(group),
-            (None, None) => Party::Global,
+impl StreamLimiter {
+    pub(super) fn try_acquire(
+        self: &Arc<Self>,
+        user: UserId,
+        scope: &Scope,
+    ) -> Result<StreamPermit, Problem> {
+        let tenant = match scope_ids(Some(scope)) {
+            (Some(customer), _) => StreamTenant::Customer(customer),
+            (None, Some(group)) => StreamTenant::Group(group),
+            (None, None) => StreamTenant::Global,
         };
         // Holding this lock also makes the three checks atomic.
-        let mut queues = self.party_queues.lock();
+        let mut queues = self.tenant_queues.lock();
         // The overall limit exempts the gateway's operators, so customers cannot lock them out.
-        let (true, Ok(party_permit), Ok(user_permit)) = (
-            party == Party::Global || self.by_party.in_use() < STREAMS_MAX,
-            self.by_party.try_acquire_up_to(party, OF_PARTY_MAX),
-            self.by_user.try_acquire_up_to((party, user), OF_USER_MAX),
+        let (true, Ok(tenant_permit), Ok(user_permit)) = (
+            tenant == StreamTenant::Global || self.by_tenant.in_use() < MAX_STREAMS,
+            self.by_tenant.try_acquire_up_to(tenant, MAX_STREAMS_PER_TENANT),
+            self.by_user.try_acquire_up_to((tenant, user), MAX_STREAMS_PER_USER),
         ) else {
             let message = "too many open event streams; close one, or poll the API instead";
             return Err(Problem::new(Code::ResourceExhausted, "rate_limited", message));
         };
         queues.retain(|_, queue| queue.strong_count() > 0);
-        let turn = queues.get(&party).and_then(Weak::upgrade).unwrap_or_default();
-        queues.insert(party, Arc::downgrade(&turn));
-        Ok(Seat { seats: self.clone(), turn, _permits: (party_permit, user_permit) })
+        let tenant_queue = queues.get(&tenant).and_then(Weak::upgrade).unwrap_or_default();
+        queues.insert(tenant, Arc::downgrade(&tenant_queue));
+        Ok(StreamPermit { limiter: self.clone(), tenant_queue, _permits: (tenant_permit, user_permit) })
     }
 }
 
-impl Seat {
+impl StreamPermit {
     /// Runs `poll` when it is this stream's turn, and charges its CPU time.
-    pub(super) async fn in_turn<T>(&self, look: impl Future<Output = T>) -> T {
-        let turn = (self.turn.lock().await, self.seats.turn.lock().await);
-        let paid_at = *self.seats.paid_at.lock();
-        if let Some(paid_at) = paid_at {
-            sleep_until(paid_at).await;
+    pub(super) async fn run_throttled<T>(&self, poll: impl Future<Output = T>) -> T {
+        let turn = (self.tenant_queue.lock().await, self.limiter.poll_queue.lock().await);
+        let next_poll_at = *self.limiter.next_poll_at.lock();
+        if let Some(next_poll_at) = next_poll_at {
+            sleep_until(next_poll_at).await;
         }
-        let mut look = pin!(look);
-        let mut counted = poll_fn(|context| {
-            let begun = Instant::now();
-            let step = look.as_mut().poll(context);
-            let mut paid_at = self.seats.paid_at.lock();
-            *paid_at = Some(paid_at.unwrap_or(begun).max(begun) + begun.elapsed().min(STEP_MAX) * SHARE);
+        let mut poll = pin!(poll);
+        let mut metered = poll_fn(|context| {
+            let started = Instant::now();
+            let step = poll.as_mut().poll(context);
+            let mut next_poll_at = self.limiter.next_poll_at.lock();
+            *next_poll_at = Some(
+                next_poll_at.unwrap_or(started).max(started)
+                    + started.elapsed().min(MAX_CHARGED_STEP) * THROTTLE_FACTOR,
+            );
             step
         });
-        if let Ok(seen) = timeout(ALONE_MAX, &mut counted).await {
-            return seen;
+        if let Ok(output) = timeout(MAX_EXCLUSIVE_TIME, &mut metered).await {
+            return output;
         }
         drop(turn);
-        counted.await
+        metered.await
     }
 }
 
@@ -116,37 +123,39 @@ mod tests {
 
     use super::*;
 
-    fn take(seats: &Arc<Seats>, customer: u64, user: u64) -> Option<Seat> {
+    fn try_acquire(limiter: &Arc<StreamLimiter>, customer: u64, user: u64) -> Option<StreamPermit> {
         let customer = CustomerRef { id: CustomerId::from_random(customer), name: "acme".parse().ok()? };
-        seats.take(UserId::from_random(user), &Scope::Customer(customer)).ok()
+        limiter.try_acquire(UserId::from_random(user), &Scope::Customer(customer)).ok()
     }
 
     #[test]
-    fn no_user_and_no_customer_takes_all_seats() {
-        let seats = Arc::default();
-        let most = |who: fn(u64) -> (u64, u64)| {
-            let taken: Vec<_> =
-                (0..999).map(who).filter_map(|(customer, user)| take(&seats, customer, user)).collect();
+    fn streams_are_limited_per_user_tenant_and_gateway() {
+        let limiter = Arc::default();
+        let count_granted = |ids: fn(u64) -> (u64, u64)| {
+            let taken: Vec<_> = (0..999)
+                .map(ids)
+                .filter_map(|(customer, user)| try_acquire(&limiter, customer, user))
+                .collect();
             taken.len()
         };
         assert_eq!(
-            [most(|_| (1, 1)), most(|n| (1, n)), most(|n| (n, n))],
-            [OF_USER_MAX, OF_PARTY_MAX, STREAMS_MAX]
+            [count_granted(|_| (1, 1)), count_granted(|n| (1, n)), count_granted(|n| (n, n))],
+            [MAX_STREAMS_PER_USER, MAX_STREAMS_PER_TENANT, MAX_STREAMS]
         );
-        assert_eq!((seats.by_party.in_use(), seats.by_user.in_use()), (0, 0));
-        let _all: Vec<_> = (0..999).filter_map(|n| take(&seats, n, n)).collect();
-        assert!(seats.take(UserId::from_random(1), &Scope::All).is_ok());
+        assert_eq!((limiter.by_tenant.in_use(), limiter.by_user.in_use()), (0, 0));
+        let _all: Vec<_> = (0..999).filter_map(|n| try_acquire(&limiter, n, n)).collect();
+        assert!(limiter.try_acquire(UserId::from_random(1), &Scope::All).is_ok());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_customer_waits_for_one_look_of_another_however_many_hang() {
-        let (seats, begun) = (Arc::default(), Instant::now());
+    async fn hanging_polls_delay_other_tenant_by_one_turn() {
+        let (limiter, started) = (Arc::default(), Instant::now());
         for user in 0..9 {
-            let seat = take(&seats, 1, user).unwrap();
-            tokio::spawn(async move { seat.in_turn(std::future::pending::<()>()).await });
+            let permit = try_acquire(&limiter, 1, user).unwrap();
+            tokio::spawn(async move { permit.run_throttled(std::future::pending::<()>()).await });
         }
         tokio::task::yield_now().await;
-        take(&seats, 2, 9).unwrap().in_turn(async {}).await;
-        assert!(begun.elapsed() < ALONE_MAX * 2);
+        try_acquire(&limiter, 2, 9).unwrap().run_throttled(async {}).await;
+        assert!(started.elapsed() < MAX_EXCLUSIVE_TIME * 2);
     }
 }

@@ -7,71 +7,76 @@ use warren_core::id::GroupId;
 use warren_store::{AuditFilter, AuditRecord, Store, StoreError, audit};
 
 /// Number of entries read per query.
-const PAGE: u32 = 200;
-const PAGES_MAX: usize = 50;
+const PAGE_SIZE: u32 = 200;
+const MAX_PAGES: usize = 50;
 /// How far entries can be out of revision order, in milliseconds, because of slow requests and clock skew.
-const DISORDER_MS: u64 = 300_000;
+const MAX_REORDER_MS: u64 = 300_000;
 
-pub(super) struct Asked {
-    first: u64,
+pub(super) struct AuditScan {
+    first_revision: u64,
     /// The revisions for which no entry has been found.
     missing: BTreeSet<u64>,
     /// Users with a change whose outcome is unknown.
-    unsure: BTreeSet<String>,
+    uncertain_actors: BTreeSet<String>,
     /// Entries before this time belong to earlier revisions.
     since_ms: u64,
 }
 
-impl Asked {
+impl AuditScan {
     pub(super) fn new(revisions: RangeInclusive<u64>) -> Self {
-        Self { first: *revisions.start(), missing: revisions.collect(), unsure: BTreeSet::new(), since_ms: 0 }
+        Self {
+            first_revision: *revisions.start(),
+            missing: revisions.collect(),
+            uncertain_actors: BTreeSet::new(),
+            since_ms: 0,
+        }
     }
 
     /// Scans the group's entries, newest first, until none can belong to `revisions` any more.
-    pub(super) async fn read(
+    pub(super) async fn search(
         store: &Store,
         group: GroupId,
         since_ms: u64,
         revisions: RangeInclusive<u64>,
     ) -> Result<Self, StoreError> {
-        let mut asked = Self::new(revisions);
-        let mut filter = AuditFilter { group: Some(group), since_ms, ..AuditFilter::newest(PAGE) };
-        for _ in 0..PAGES_MAX {
+        let mut scan = Self::new(revisions);
+        let mut filter = AuditFilter { group: Some(group), since_ms, ..AuditFilter::newest(PAGE_SIZE) };
+        for _ in 0..MAX_PAGES {
             let page = store.audit_log().query(&filter).await?;
-            page.iter().for_each(|entry| asked.note(entry));
-            let Some(last) = page.last().filter(|last| asked.needs_older_than(last)) else { break };
+            page.iter().for_each(|entry| scan.process_entry(entry));
+            let Some(last) = page.last().filter(|last| scan.needs_entries_before(last)) else { break };
             filter.before = Some(last.number);
         }
-        Ok(asked)
+        Ok(scan)
     }
 
     /// Processes one entry. Entries must be passed newest first.
-    pub(super) fn note(&mut self, entry: &AuditRecord) {
+    pub(super) fn process_entry(&mut self, entry: &AuditRecord) {
         for line in &entry.changes {
-            match audit::revision_in(line) {
-                Some(revision) if revision < self.first => {
-                    self.since_ms = self.since_ms.max(entry.at_ms.saturating_sub(DISORDER_MS));
+            match audit::parse_revision_line(line) {
+                Some(revision) if revision < self.first_revision => {
+                    self.since_ms = self.since_ms.max(entry.at_ms.saturating_sub(MAX_REORDER_MS));
                 }
                 Some(revision) => drop(self.missing.remove(&revision)),
-                None if line == audit::UNSURE && entry.at_ms >= self.since_ms => {
-                    self.unsure.insert(entry.who.clone());
+                None if line == audit::MAYBE_APPLIED_LINE && entry.at_ms >= self.since_ms => {
+                    self.uncertain_actors.insert(entry.actor.clone());
                 }
                 None => {}
             }
         }
     }
 
-    pub(super) fn has_all(&self) -> bool {
+    pub(super) fn found_all(&self) -> bool {
         self.missing.is_empty()
     }
 
     /// Whether a gateway requested `revision`, or may have done so on behalf of `author`.
-    pub(super) fn explains(&self, revision: u64, author: &str) -> bool {
-        !self.missing.contains(&revision) || self.unsure.contains(author)
+    pub(super) fn accounts_for(&self, revision: u64, author: &str) -> bool {
+        !self.missing.contains(&revision) || self.uncertain_actors.contains(author)
     }
 
-    fn needs_older_than(&self, entry: &AuditRecord) -> bool {
-        !self.has_all() && entry.at_ms >= self.since_ms
+    fn needs_entries_before(&self, entry: &AuditRecord) -> bool {
+        !self.found_all() && entry.at_ms >= self.since_ms
     }
 }
 
@@ -80,27 +85,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_search_ends_some_minutes_before_an_earlier_revision() {
-        let mut asked = Asked::new(7..=9);
+    fn scan_stops_shortly_before_earlier_revision() {
+        let mut scan = AuditScan::new(7..=9);
         let entries = [
             (60, "ann", "+ revision 9"),
-            (30, "bob", audit::UNSURE),
+            (30, "bob", audit::MAYBE_APPLIED_LINE),
             (20, "ann", "+ revision 6"),
             (19, "ann", "+ revision 7"),
-            (10, "eve", audit::UNSURE),
+            (10, "eve", audit::MAYBE_APPLIED_LINE),
         ];
-        let goes_on = entries.map(|(minute, who, line)| {
+        let continues = entries.map(|(minute, who, line)| {
             let entry = AuditRecord {
                 at_ms: minute * 60_000,
-                who: who.into(),
+                actor: who.into(),
                 changes: vec![line.into()],
                 ..Default::default()
             };
-            asked.note(&entry);
-            asked.needs_older_than(&entry)
+            scan.process_entry(&entry);
+            scan.needs_entries_before(&entry)
         });
-        assert_eq!(goes_on, [true, true, true, true, false]);
-        assert_eq!([7, 8, 9].map(|revision| asked.explains(revision, "eve")), [true, false, true]);
-        assert!(asked.explains(8, "bob"));
+        assert_eq!(continues, [true, true, true, true, false]);
+        assert_eq!([7, 8, 9].map(|revision| scan.accounts_for(revision, "eve")), [true, false, true]);
+        assert!(scan.accounts_for(8, "bob"));
     }
 }

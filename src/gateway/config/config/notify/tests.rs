@@ -1,13 +1,13 @@
 use super::*;
-use crate::config::{GatewayConfig, Overrides};
+use crate::config::{GatewayConfig, GatewayOverrides};
 
-fn parse(text: &str) -> Result<Vec<Receiver>, String> {
-    let config = GatewayConfig::parse("gateway.yaml", text, &Overrides::default());
+fn parse(text: &str) -> Result<Vec<ReceiverConfig>, String> {
+    let config = GatewayConfig::parse("gateway.yaml", text, &GatewayOverrides::default());
     config.map(|config| config.notify).map_err(|error| error.to_string())
 }
 
 #[test]
-fn what_is_dumped_reads_back() {
+fn dumped_receivers_round_trip() {
     let text = "notify:\n\
         - {name: ops, webhook: {url: 'https://h/x?y', secret_file: /s}}\n\
         - {name: chat, groups: [acme/site-1, site-2], webhook: {url_file: /u, format: slack}}\n\
@@ -16,21 +16,21 @@ fn what_is_dumped_reads_back() {
     let receivers = parse(text).unwrap();
     let config = GatewayConfig { notify: receivers.clone(), ..GatewayConfig::default() };
     assert_eq!(parse(&config.dump()).unwrap(), receivers, "{}", config.dump());
-    let Way::Mail(mail) = &receivers[2].way else { panic!() };
+    let ReceiverTransport::Email(mail) = &receivers[2].transport else { panic!() };
     assert_eq!((mail.server.user.as_deref(), mail.server.host.as_str()), (Some("w@x.org"), "mail"));
-    assert_eq!((mail.server.port, mail.server.tls), (465, MailTls::On));
+    assert_eq!((mail.server.port, mail.server.tls), (465, SmtpTlsMode::Implicit));
 }
 
 #[test]
-fn a_url_that_may_be_the_only_key_is_not_shown() {
+fn unsigned_webhook_url_is_redacted() {
     let receivers = parse("notify: [{name: chat, webhook: {url: 'https://chat/T1/hush'}}]").unwrap();
     let config = GatewayConfig { notify: receivers, ..GatewayConfig::default() };
     assert!(!format!("{config:?} {}", config.dump()).contains("hush"), "{config:?}");
 }
 
 #[test]
-fn mistakes_are_told_with_their_place_and_without_secrets() {
-    for (text, told) in [
+fn receiver_errors_name_the_key_and_omit_secrets() {
+    for (text, expected) in [
         ("{name: a}", "exactly one of `webhook` and `email`"),
         ("{webhook: {url: 'https://h'}}", "notify[0].name"),
         ("{name: a, webhook: {url: 'ftp://u:hush@h'}}", "notify[0].webhook.url"),
@@ -56,7 +56,7 @@ fn mistakes_are_told_with_their_place_and_without_secrets() {
         ),
     ] {
         let error = parse(&format!("notify: [{text}]")).unwrap_err();
-        assert!(error.contains(told), "{text}: {error}");
+        assert!(error.contains(expected), "{text}: {error}");
         assert!(!error.contains("hush"), "{error}");
     }
 }

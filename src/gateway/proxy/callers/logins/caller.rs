@@ -5,7 +5,7 @@ use std::{fmt, sync::Arc};
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::{FutureExt, future::BoxFuture};
-use warren_core::config::Engine;
+use warren_core::config::LoginProtocol;
 use warren_protocols::{
     frontend::{AgentSession, AliasResolver, AuthorizedCaller, PreconnectOptions, SessionRoute},
     rejection::{Rejection, RejectionKind},
@@ -15,27 +15,27 @@ use warren_tunnel::{OpenResult, SessionStream};
 
 use super::{LoginServer, scoped_cancel_key};
 use crate::{
-    callers::passes::ResourceAccess,
-    dispatch::{Call, CancelTarget, Dispatcher, Kind, NotOpened},
-    sessions::{Failure, Wanted},
+    callers::revocation::ResourceAccess,
+    dispatch::{CallerSession, CancelTarget, Dispatcher, OpenFailure, SessionPurpose},
+    sessions::{ResourceKey, SessionFailure},
 };
 
 pub(super) struct LoginCaller {
     pub(super) server: Arc<LoginServer>,
-    pub(super) protocol: Engine,
+    pub(super) protocol: LoginProtocol,
     pub(super) access: ResourceAccess,
     pub(super) is_routed_by_database: bool,
 }
 
 struct LoginSession {
-    call: Call,
+    call: CallerSession,
     dispatcher: Dispatcher,
-    protocol: Engine,
+    protocol: LoginProtocol,
     access: ResourceAccess,
 }
 
 impl LoginCaller {
-    fn wrap_session(&self, call: Call) -> Box<dyn AgentSession> {
+    fn wrap_session(&self, call: CallerSession) -> Box<dyn AgentSession> {
         let dispatcher = self.server.services.dispatcher.clone();
         Box::new(LoginSession { call, dispatcher, protocol: self.protocol, access: self.access.clone() })
     }
@@ -44,7 +44,7 @@ impl LoginCaller {
 #[async_trait]
 impl AuthorizedCaller for LoginCaller {
     fn name(&self) -> &str {
-        &self.access.who.name
+        &self.access.principal.name
     }
 
     fn is_routed_by_database(&self) -> bool {
@@ -53,13 +53,18 @@ impl AuthorizedCaller for LoginCaller {
 
     async fn open_session(&self, preface: Bytes) -> Result<Box<dyn AgentSession>, Rejection> {
         let dispatcher = &self.server.services.dispatcher;
-        let call =
-            dispatcher.call(self.access.wanted.clone(), self.access.calling(), Kind::Login(preface)).await;
+        let call = dispatcher
+            .open_session(
+                self.access.resource_key.clone(),
+                self.access.caller_info(),
+                SessionPurpose::Login(preface),
+            )
+            .await;
         Ok(self.wrap_session(call.map_err(open_rejection)?))
     }
 
     fn update_greeting(&self, greeting: Bytes) {
-        self.server.greetings.update(&self.access.wanted, greeting);
+        self.server.greetings.update(&self.access.resource_key, greeting);
     }
 
     fn take_preconnected(&self, options: &PreconnectOptions) -> Option<(Box<dyn AgentSession>, Bytes)> {
@@ -72,33 +77,33 @@ impl AuthorizedCaller for LoginCaller {
     }
 
     fn has_preconnected(&self) -> bool {
-        self.server.preconnector.has_sessions(&self.access.wanted)
+        self.server.preconnector.has_sessions(&self.access.resource_key)
     }
 
     async fn release_preconnected(&self) -> bool {
-        self.server.preconnector.release(&self.access.wanted).await
+        self.server.preconnector.release(&self.access.resource_key).await
     }
 }
 
 impl LoginSession {
     fn register_key(&mut self, key: Bytes, connection_id: u32) {
-        let (wanted, caller) = (self.access.wanted.clone(), self.access.who.name.clone());
+        let (resource_key, caller) = (self.access.resource_key.clone(), self.access.principal.name.clone());
         self.dispatcher.register_cancel_key(
             &mut self.call,
             key,
-            CancelTarget { wanted, caller, connection_id },
+            CancelTarget { resource_key, caller, connection_id },
         );
     }
 }
 
 impl AgentSession for LoginSession {
     fn stream(&mut self) -> &mut SessionStream {
-        self.call.agent()
+        self.call.agent_stream()
     }
 
     fn route(&self) -> Option<SessionRoute> {
-        let Wanted { group, resource } = self.access.wanted.clone();
-        Some(SessionRoute { group, resource, agent: self.call.member()? })
+        let ResourceKey { group, resource } = self.access.resource_key.clone();
+        Some(SessionRoute { group, resource, agent: self.call.agent_id()? })
     }
 
     fn register_cancel_key(&mut self, key: &[u8]) {
@@ -106,10 +111,10 @@ impl AgentSession for LoginSession {
     }
 
     fn register_alias(&mut self, alias: u32, connection_id: u32) -> AliasResolver {
-        let (wanted, caller) = (self.access.wanted.clone(), self.access.who.name.clone());
+        let (resource_key, caller) = (self.access.resource_key.clone(), self.access.principal.name.clone());
         // The prefix keeps these guessable keys apart from the cancel keys of unauthenticated clients.
         let key_of = move |alias: u32| {
-            Bytes::from(format!("alias/{}/{}/{alias}/{caller}", wanted.group, wanted.resource))
+            Bytes::from(format!("alias/{}/{}/{alias}/{caller}", resource_key.group, resource_key.resource))
         };
         self.register_key(key_of(alias), connection_id);
         let dispatcher = self.dispatcher.clone();
@@ -125,27 +130,31 @@ impl AgentSession for LoginSession {
     }
 
     fn splice(self: Box<Self>, client: ProxyStream) -> BoxFuture<'static, ()> {
-        let (call, pass) = (self.call, self.access.pass);
-        async move { call.join(client, Bytes::new(), pass.ended()).await }.boxed()
+        let (call, revocation) = (self.call, self.access.revocation);
+        async move { call.splice(client, Bytes::new(), revocation.revoked()).await }.boxed()
     }
 
     fn relay(self: Box<Self>, client: SessionStream) -> BoxFuture<'static, ()> {
-        let (call, pass) = (self.call, self.access.pass);
-        async move { call.relay(client, pass.ended()).await }.boxed()
+        let (call, revocation) = (self.call, self.access.revocation);
+        async move { call.relay(client, revocation.revoked()).await }.boxed()
     }
 }
 
 impl fmt::Debug for LoginSession {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("LoginSession").field("resource", &self.access.wanted).finish_non_exhaustive()
+        f.debug_struct("LoginSession").field("resource", &self.access.resource_key).finish_non_exhaustive()
     }
 }
 
 /// Converts a failure to open a session into the client's error.
-fn open_rejection(error: NotOpened) -> Rejection {
+fn open_rejection(error: OpenFailure) -> Rejection {
     let kind = match error.failure {
-        Failure::Answered(OpenResult::Busy) | Failure::GatewayFull => RejectionKind::Overloaded,
-        Failure::Answered(OpenResult::Denied) | Failure::CallerDenied => RejectionKind::Forbidden,
+        SessionFailure::AgentRejected(OpenResult::Busy) | SessionFailure::SessionLimit => {
+            RejectionKind::Overloaded
+        }
+        SessionFailure::AgentRejected(OpenResult::Denied) | SessionFailure::CallerDenied => {
+            RejectionKind::Forbidden
+        }
         _ => RejectionKind::Unavailable,
     };
     let detail = format!("Reason: {}. Warren session ID: {}.", error.failure.as_str(), error.session);

@@ -14,8 +14,8 @@ use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 use warren_core::{
-    admission::source_of,
-    config::{Engine, Speaks},
+    admission::client_source_address,
+    config::{LoginProtocol, Protocol},
 };
 use warren_net::tls::TlsStream;
 use warren_protocols::{
@@ -25,18 +25,18 @@ use warren_protocols::{
 
 use super::{LoginServer, caller::LoginCaller, scoped_cancel_key};
 use crate::{
-    callers::{Refused, Who},
-    dispatch::{Calling, Kind},
-    metrics::refused_call,
-    sessions::Wanted,
+    callers::{CallerError, Principal},
+    dispatch::{CallerInfo, SessionPurpose},
+    metrics::count_rejected_request,
+    sessions::ResourceKey,
 };
 
 pub(super) struct ConnectionContext {
     server: Arc<LoginServer>,
-    protocol: Engine,
-    from: SocketAddr,
+    protocol: LoginProtocol,
+    remote_addr: SocketAddr,
     /// The resource that was selected before the handshake began.
-    resource: Option<Wanted>,
+    resource: Option<ResourceKey>,
     /// The client's SNI in lowercase, if the frontend has accepted TLS.
     server_name: OnceLock<String>,
     authenticated: CancellationToken,
@@ -45,14 +45,14 @@ pub(super) struct ConnectionContext {
 impl ConnectionContext {
     pub(super) fn new(
         server: Arc<LoginServer>,
-        protocol: Engine,
-        from: SocketAddr,
-        resource: Option<Wanted>,
+        protocol: LoginProtocol,
+        remote_addr: SocketAddr,
+        resource: Option<ResourceKey>,
     ) -> Self {
         Self {
             server,
             protocol,
-            from,
+            remote_addr,
             resource,
             server_name: OnceLock::new(),
             authenticated: CancellationToken::new(),
@@ -65,30 +65,35 @@ impl ConnectionContext {
     }
 
     /// Returns the resource that the port or SNI selects.
-    fn addressed_resource(&self) -> Option<Wanted> {
-        self.resource.clone().or_else(|| self.server.services.resolver.by_host(self.server_name.get()?))
+    fn addressed_resource(&self) -> Option<ResourceKey> {
+        self.resource.clone().or_else(|| self.server.services.resolver.resolve_host(self.server_name.get()?))
     }
 
     /// Checks that the caller may log in to `addressed`, or without one, selects a resource by `database`.
-    fn authorize(&self, who: Who, addressed: Option<Wanted>, database: &str) -> Result<LoginCaller, Refused> {
+    fn authorize(
+        &self,
+        principal: Principal,
+        addressed: Option<ResourceKey>,
+        database: &str,
+    ) -> Result<LoginCaller, CallerError> {
         let services = &self.server.services;
-        let (resolver, protocol) = (&services.resolver, Speaks::Login(self.protocol));
-        let (wanted, is_routed_by_database) = if let Some(wanted) = addressed {
-            if !resolver.covers(&who, &wanted) {
-                return Err(resolver.no_right(&who, &wanted));
+        let (resolver, protocol) = (&services.resolver, Protocol::Login(self.protocol));
+        let (resource_key, is_routed_by_database) = if let Some(resource_key) = addressed {
+            if !resolver.is_allowed(&principal, &resource_key) {
+                return Err(resolver.not_allowed_error(&principal, &resource_key));
             }
-            (wanted, false)
+            (resource_key, false)
         } else if let Some(host) = self.server_name.get().filter(|host| resolver.is_in_domain(host)) {
-            return Err(Refused::NoHost { host: host.clone() });
-        } else if let Ok(wanted) = resolver.find(&who, database, None) {
-            (wanted, true)
+            return Err(CallerError::UnknownHost { host: host.clone() });
+        } else if let Ok(resource_key) = resolver.resolve(&principal, database, None) {
+            (resource_key, true)
         } else {
-            (resolver.find_only_resource(&who, protocol, database)?, false)
+            (resolver.find_only_resource(&principal, protocol, database)?, false)
         };
-        if services.dispatcher.speaks(&wanted) != Some(protocol) {
-            return Err(Refused::NoLogin { resource: resolver.full_name(&wanted) });
+        if services.dispatcher.protocol(&resource_key) != Some(protocol) {
+            return Err(CallerError::LoginUnsupported { resource: resolver.full_name(&resource_key) });
         }
-        let access = services.authenticator.grant(who, self.from, wanted);
+        let access = services.authenticator.grant(principal, self.remote_addr, resource_key);
         Ok(LoginCaller {
             server: self.server.clone(),
             protocol: self.protocol,
@@ -105,7 +110,7 @@ impl FrontendContext for ConnectionContext {
             self.server_name.get_or_init(|| hello.server_name().unwrap_or_default().to_ascii_lowercase());
             self.server.tls_config(self.protocol)
         };
-        TlsStream::accept_by(select_config, socket).await
+        TlsStream::accept_with_selector(select_config, socket).await
     }
 
     fn tls12_config(&self) -> Arc<ServerConfig> {
@@ -118,22 +123,23 @@ impl FrontendContext for ConnectionContext {
         hint: ResourceHint<'_>,
     ) -> Result<Box<dyn AuthorizedCaller>, Rejection> {
         let services = &self.server.services;
-        let addressed = self.addressed_resource().or_else(|| services.resolver.by_host(hint.host));
-        let who = match credential {
-            ClientCredential::Missing => Err(Refused::NoToken),
-            ClientCredential::Token(token) => services.authenticator.identify_token(token).await,
+        let addressed = self.addressed_resource().or_else(|| services.resolver.resolve_host(hint.host));
+        let principal = match credential {
+            ClientCredential::Missing => Err(CallerError::MissingToken),
+            ClientCredential::Token(token) => services.authenticator.authenticate_token(token).await,
             ClientCredential::Proof { caller, proof } => {
-                services.authenticator.identify_proof(caller, proof).await
+                services.authenticator.authenticate_proof(caller, proof).await
             }
         };
-        match who.and_then(|who| self.authorize(who, addressed.clone(), hint.database)) {
+        match principal.and_then(|principal| self.authorize(principal, addressed.clone(), hint.database)) {
             Ok(caller) => {
                 self.authenticated.cancel();
                 Ok(Box::new(caller))
             }
             Err(error) => {
-                let wanted = addressed.or_else(|| services.resolver.resource_named(hint.database));
-                services.rejections.report(&error, self.from, wanted.as_ref());
+                let resource_key =
+                    addressed.or_else(|| services.resolver.resolve_unauthenticated(hint.database));
+                services.rejections.report(&error, self.remote_addr, resource_key.as_ref());
                 Err(error.to_rejection())
             }
         }
@@ -141,37 +147,41 @@ impl FrontendContext for ConnectionContext {
 
     fn count_failure(&self, failure: HandshakeFailure) {
         match failure {
-            HandshakeFailure::Protocol => refused_call("login_protocol_error"),
-            HandshakeFailure::Timeout => refused_call("login_timeout"),
-            HandshakeFailure::OutdatedGreeting => refused_call("greeting_outdated"),
+            HandshakeFailure::Protocol => count_rejected_request("login_protocol_error"),
+            HandshakeFailure::Timeout => count_rejected_request("login_timeout"),
+            HandshakeFailure::OutdatedGreeting => count_rejected_request("greeting_outdated"),
         }
     }
 
     async fn cached_greeting(&self) -> Option<Bytes> {
-        self.server.greetings.get(self.resource.as_ref()?, self.from).await
+        self.server.greetings.get(self.resource.as_ref()?, self.remote_addr).await
     }
 
     async fn forward_cancel(&self, key: &[u8], preface: Bytes) {
-        let (dispatcher, from) = (&self.server.services.dispatcher, self.from);
+        let (dispatcher, remote_addr) = (&self.server.services.dispatcher, self.remote_addr);
         let (key, addressed) = (scoped_cancel_key(self.protocol, key), self.addressed_resource());
         let target = dispatcher.find_cancel_target(&key).await;
-        let Some(target) = target.filter(|target| addressed.is_none_or(|wanted| wanted == target.wanted))
+        let Some(target) =
+            target.filter(|target| addressed.is_none_or(|resource_key| resource_key == target.resource_key))
         else {
-            refused_call("cancel_key_unknown");
-            debug!(remote_addr = %from, "ignored a query cancellation request with an unknown key");
+            count_rejected_request("cancel_key_unknown");
+            debug!(remote_addr = %remote_addr, "ignored a query cancellation request with an unknown key");
             return;
         };
         // Clients send the key without TLS, so it can be replayed.
-        let is_admitted = self.server.cancel_limiter.lock().admit(source_of(from.ip()), Instant::now());
+        let is_admitted =
+            self.server.cancel_limiter.lock().admit(client_source_address(remote_addr.ip()), Instant::now());
         if !is_admitted {
-            refused_call("cancel_rate_limited");
+            count_rejected_request("cancel_rate_limited");
             return;
         }
-        let (resource, calling) = (target.wanted.resource.clone(), Calling { from, name: target.caller });
-        match dispatcher.call(target.wanted, calling, Kind::Cancel(preface)).await {
+        let (resource, caller_info) =
+            (target.resource_key.resource.clone(), CallerInfo { from: remote_addr, name: target.caller });
+        match dispatcher.open_session(target.resource_key, caller_info, SessionPurpose::Cancel(preface)).await
+        {
             Ok(call) => call.finish(),
             Err(error) => {
-                debug!(remote_addr = %from, %resource, detail = error.detail, "failed to forward a query cancellation request");
+                debug!(remote_addr = %remote_addr, %resource, detail = error.detail, "failed to forward a query cancellation request");
             }
         }
     }

@@ -25,9 +25,9 @@ use warren_protocols::frontend::{PreconnectOptions, Readiness};
 use warren_tunnel::SessionStream;
 
 use crate::{
-    callers::{Services, passes::ResourceAccess},
-    dispatch::{Call, Calling, Dispatcher, Kind},
-    sessions::Wanted,
+    callers::{CallerServices, revocation::ResourceAccess},
+    dispatch::{CallerInfo, CallerSession, Dispatcher, SessionPurpose},
+    sessions::ResourceKey,
 };
 
 mod pool;
@@ -50,7 +50,7 @@ pub(super) struct Preconnector {
 }
 
 struct IdleSession {
-    call: Call,
+    call: CallerSession,
     /// What the server has sent so far.
     received: Bytes,
     /// The resource's revision when the session was opened.
@@ -59,7 +59,7 @@ struct IdleSession {
 }
 
 impl Preconnector {
-    pub(super) fn new(services: &Services, max_per_key: usize) -> Self {
+    pub(super) fn new(services: &CallerServices, max_per_key: usize) -> Self {
         Self {
             pool: Mutex::new(PreconnectPool::new(max_per_key)),
             dispatcher: services.dispatcher.clone(),
@@ -69,13 +69,18 @@ impl Preconnector {
     }
 
     /// Takes a usable session for this caller, and the bytes that it has received.
-    pub(super) fn take(&self, access: &ResourceAccess, options: &PreconnectOptions) -> Option<(Call, Bytes)> {
+    pub(super) fn take(
+        &self,
+        access: &ResourceAccess,
+        options: &PreconnectOptions,
+    ) -> Option<(CallerSession, Bytes)> {
         let key = pool_key(access, options);
         loop {
             let mut idle = self.pool.lock().take(&key)?;
-            let is_eligible = self.dispatcher.serves(&access.wanted, idle.call.member(), idle.revision);
+            let is_eligible =
+                self.dispatcher.agent_can_serve(&access.resource_key, idle.call.agent_id(), idle.revision);
             if is_eligible && !idle.is_stale() {
-                self.dispatcher.give(&idle.call, &access.wanted, access.from);
+                self.dispatcher.assign_preconnected(&idle.call, &access.resource_key, access.remote_addr);
                 return Some((idle.call, idle.received));
             }
             self.tasks.spawn(idle.close());
@@ -91,24 +96,24 @@ impl Preconnector {
     ) {
         // With the PROXY protocol, the server must see each connection's own source address and port.
         let uses_proxy_protocol = |resource: &Resource| resource.proxy_protocol;
-        if self.dispatcher.with_resource(&access.wanted, uses_proxy_protocol) != Some(false) {
+        if self.dispatcher.with_resource(&access.resource_key, uses_proxy_protocol) != Some(false) {
             return;
         }
         let key = pool_key(access, &options);
         let Some(stop) = self.pool.lock().record_request(&key, was_hit, Instant::now()) else { return };
-        let (preconnector, calling) = (self.clone(), access.calling());
-        self.tasks.spawn(async move { preconnector.run_worker(key, calling, options, stop).await });
+        let (preconnector, caller_info) = (self.clone(), access.caller_info());
+        self.tasks.spawn(async move { preconnector.run_worker(key, caller_info, options, stop).await });
     }
 
     /// Returns whether any sessions to the resource are idle or being opened.
-    pub(super) fn has_sessions(&self, wanted: &Wanted) -> bool {
-        self.pool.lock().has_workers(wanted)
+    pub(super) fn has_sessions(&self, resource_key: &ResourceKey) -> bool {
+        self.pool.lock().has_workers(resource_key)
     }
 
     /// Closes the resource's sessions and waits up to [`CLOSE_TIMEOUT`] for the server to close its side. Returns
     /// whether there were any.
-    pub(super) async fn release(&self, wanted: &Wanted) -> bool {
-        let signals = self.pool.lock().stop_workers(wanted);
+    pub(super) async fn release(&self, resource_key: &ResourceKey) -> bool {
+        let signals = self.pool.lock().stop_workers(resource_key);
         let _ = timeout(CLOSE_TIMEOUT, join_all(signals.iter().map(watch::Sender::closed))).await;
         !signals.is_empty()
     }
@@ -117,18 +122,20 @@ impl Preconnector {
     async fn run_worker(
         &self,
         key: PoolKey,
-        calling: Calling,
+        caller_info: CallerInfo,
         options: PreconnectOptions,
         mut stop: watch::Receiver<bool>,
     ) {
-        let wanted = Wanted { group: key.group, resource: key.resource.clone() };
+        let resource_key = ResourceKey { group: key.group, resource: key.resource.clone() };
         while !*stop.borrow() {
-            let Some((revision, mut changes)) = self.dispatcher.follow(&wanted) else { break };
-            let Some(idle) = self.open(&wanted, revision, &calling, &options).await else { break };
-            let agent = idle.call.member();
+            let Some((revision, mut changes)) = self.dispatcher.watch_resource(&resource_key) else { break };
+            let Some(idle) = self.open(&resource_key, revision, &caller_info, &options).await else { break };
+            let agent = idle.call.agent_id();
             let mut on_taken = self.pool.lock().put(&key, idle);
             let became_ineligible = async {
-                while self.dispatcher.serves(&wanted, agent, revision) && changes.changed().await.is_ok() {}
+                while self.dispatcher.agent_can_serve(&resource_key, agent, revision)
+                    && changes.changed().await.is_ok()
+                {}
             };
             let taken = tokio::select! {
                 taken = &mut on_taken => Some(taken.is_ok()),
@@ -156,14 +163,15 @@ impl Preconnector {
 
     async fn open(
         &self,
-        wanted: &Wanted,
+        resource_key: &ResourceKey,
         revision: Revision,
-        calling: &Calling,
+        caller_info: &CallerInfo,
         options: &PreconnectOptions,
     ) -> Option<IdleSession> {
-        let kind = Kind::Ahead(options.preface.clone());
-        let mut call = self.dispatcher.call(wanted.clone(), calling.clone(), kind).await.ok()?;
-        let received = timeout(READY_TIMEOUT, read_until_ready(call.agent(), options)).await;
+        let kind = SessionPurpose::Preconnect(options.preface.clone());
+        let mut call =
+            self.dispatcher.open_session(resource_key.clone(), caller_info.clone(), kind).await.ok()?;
+        let received = timeout(READY_TIMEOUT, read_until_ready(call.agent_stream(), options)).await;
         let Ok(Some(received)) = received else {
             call.finish();
             return None;
@@ -175,12 +183,12 @@ impl Preconnector {
 impl IdleSession {
     /// Returns whether the server has sent more data or closed the connection since the session became ready.
     fn is_stale(&mut self) -> bool {
-        self.call.agent().recv_bytes().now_or_never().is_some()
+        self.call.agent_stream().recv_bytes().now_or_never().is_some()
     }
 
     /// Waits for the server to close its side, because only that frees its connection slot.
     async fn close(mut self) {
-        let stream = self.call.agent();
+        let stream = self.call.agent_stream();
         if !self.terminate.is_empty() {
             let _ = stream.send_bytes(Bytes::from_static(self.terminate)).await;
         }
@@ -197,8 +205,8 @@ impl fmt::Debug for Preconnector {
 }
 
 fn pool_key(access: &ResourceAccess, options: &PreconnectOptions) -> PoolKey {
-    let Wanted { group, resource } = access.wanted.clone();
-    PoolKey { group, resource, caller: access.who.name.clone(), preface: options.preface.clone() }
+    let ResourceKey { group, resource } = access.resource_key.clone();
+    PoolKey { group, resource, caller: access.principal.name.clone(), preface: options.preface.clone() }
 }
 
 async fn read_until_ready(stream: &SessionStream, options: &PreconnectOptions) -> Option<Bytes> {

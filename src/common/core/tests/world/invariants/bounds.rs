@@ -2,17 +2,22 @@
 
 use std::time::Duration;
 
-use warren_core::state::{HISTORY_MAX, Intent};
+use warren_core::state::{MAX_HISTORY_ENTRIES, MemberAdminState};
 
-use super::Books;
-use crate::{agent::SLOTS, world::World};
+use super::RunLog;
+use crate::{agent::SLOTS, simulation::Simulation};
 
 /// The budget is 20% of first attempts, plus ten per second, plus an initial 100.
-pub(crate) fn retries(world: &World, gateway: usize) -> Result<(), String> {
+pub(crate) fn check_retry_budget(world: &Simulation, gateway: usize) -> Result<(), String> {
     for seconds in [1, 10, 60] {
         let within = Duration::from_secs(seconds);
-        let retries = Books::lately(&world.books.again, gateway, world.at(), within);
-        let first = Books::lately(&world.books.first, gateway, world.at(), Duration::from_secs(86_400));
+        let retries = RunLog::count_recent(&world.run_log.retries, gateway, world.instant(), within);
+        let first = RunLog::count_recent(
+            &world.run_log.first_attempts,
+            gateway,
+            world.instant(),
+            Duration::from_secs(86_400),
+        );
         let most = first / 5 + 10 * usize::try_from(seconds).unwrap() + 101;
         if retries > most {
             return Err(format!("{retries} retries within {seconds} s at g{gateway}, {first} first tries"));
@@ -21,13 +26,13 @@ pub(crate) fn retries(world: &World, gateway: usize) -> Result<(), String> {
     Ok(())
 }
 
-pub(crate) fn at_the_end(world: &World) -> Result<(), String> {
+pub(crate) fn check_final_counters(world: &Simulation) -> Result<(), String> {
     for gateway in &world.gateways {
         for (id, member) in &gateway.members {
             let open = world.sessions.values().filter(|session| {
                 session.gateway == gateway.number
                     && session.gateway_boot == gateway.boot
-                    && session.on.is_some_and(|on| session.tried[on.number - 1] == *id)
+                    && session.attempt.is_some_and(|on| session.tried[on.number - 1] == *id)
             });
             let open = u32::try_from(open.count()).unwrap();
             if member.in_flight != open {
@@ -43,12 +48,16 @@ pub(crate) fn at_the_end(world: &World) -> Result<(), String> {
         if agent.tunnels.len() > SLOTS + 1 {
             return Err(format!("a{} has {} connections", agent.number, agent.tunnels.len()));
         }
-        if agent.state.history.len() > HISTORY_MAX {
+        if agent.state.history.len() > MAX_HISTORY_ENTRIES {
             return Err(format!("a{} keeps {} revisions", agent.number, agent.state.history.len()));
         }
-        let unknown = agent.state.resource_verdicts.keys().find(|id| !agent.state.members.contains_key(id));
+        let unknown = agent.state.resource_health.keys().find(|id| !agent.state.members.contains_key(id));
         if unknown.is_some()
-            || agent.state.members.values().any(|m| m.intent == Intent::Enabled && m.weight == 0)
+            || agent
+                .state
+                .members
+                .values()
+                .any(|m| m.admin_state == MemberAdminState::Enabled && m.weight == 0)
         {
             return Err(format!("a{} has a verdict of nobody, or a member without weight", agent.number));
         }
@@ -58,15 +67,22 @@ pub(crate) fn at_the_end(world: &World) -> Result<(), String> {
 
 #[cfg(test)]
 mod tests {
-    use crate::{faults::Fault, session::Outcome, setup::Setup, world::World};
+    use crate::{faults::Fault, session::SessionOutcome, setup::RunConfig, simulation::Simulation};
 
     #[test]
-    fn a_target_that_refuses_everybody_is_not_asked_twice_for_ever() {
-        let mut setup = Setup { call_every: 4, session: 20, end: 12_000, ..Setup::quiet() };
-        setup = setup.with(4_000, 8_000, Fault::Target(0));
-        let mut world = World::new(6, |_| setup);
-        world.live().unwrap();
-        let failed = world.began(6_000, 12_000).filter(|s| matches!(s.outcome, Some(Outcome::Failed { .. })));
+    fn retry_budget_limits_attempts_on_a_dead_target() {
+        let mut setup = RunConfig {
+            session_interval: 4,
+            max_session_duration: 20,
+            end: 12_000,
+            ..RunConfig::without_faults()
+        };
+        setup = setup.with_fault(4_000, 8_000, Fault::TargetDown(0));
+        let mut world = Simulation::new(6, |_| setup);
+        world.run().unwrap();
+        let failed = world
+            .sessions_started_between(6_000, 12_000)
+            .filter(|s| matches!(s.outcome, Some(SessionOutcome::Failed { .. })));
         let (mut sessions, mut tries) = (0, 0);
         for session in failed {
             sessions += 1;

@@ -1,10 +1,11 @@
 //! At most half of the members are ejected, whatever they do.
 
-use crate::world::World;
+use crate::simulation::Simulation;
 
-pub(crate) fn at_most_half(world: &World, gateway: usize) -> Result<(), String> {
+pub(crate) fn check_at_most_half_ejected(world: &Simulation, gateway: usize) -> Result<(), String> {
     let there = &world.gateways[gateway];
-    let is_out = |id: &&warren_core::id::AgentId| there.balancer.ejected_until(**id, world.at()).is_some();
+    let is_out =
+        |id: &&warren_core::id::AgentId| there.balancer.ejected_until(**id, world.instant()).is_some();
     let ejected = world.ids.iter().filter(is_out).count();
     match ejected * 2 <= world.agents.len() {
         true => Ok(()),
@@ -14,24 +15,25 @@ pub(crate) fn at_most_half(world: &World, gateway: usize) -> Result<(), String> 
 
 #[cfg(test)]
 mod tests {
-    use crate::{faults::Fault, setup::Setup, world::World};
+    use crate::{faults::Fault, setup::RunConfig, simulation::Simulation};
 
     #[test]
-    fn a_group_that_fails_as_a_whole_is_tried_as_a_whole() {
-        let mut setup = Setup { agents: 4, end: 40_000, ..Setup::quiet() };
+    fn half_the_group_stays_in_service_when_all_members_fail() {
+        let mut setup = RunConfig { agents: 4, end: 40_000, ..RunConfig::without_faults() };
         for agent in 0..4 {
-            setup = setup.with(5_000, 20_000, Fault::FailsFast(agent));
+            setup = setup.with_fault(5_000, 20_000, Fault::FailsFast(agent));
         }
-        let mut world = World::new(5, |_| setup);
+        let mut world = Simulation::new(5, |_| setup);
         let mut worst = 0;
         for at in (6_000..25_000).step_by(500) {
             world.run_until(at).unwrap();
             let there = &world.gateways[0];
-            let out = world.ids.iter().filter(|id| there.balancer.ejected_until(**id, world.at()).is_some());
+            let out =
+                world.ids.iter().filter(|id| there.balancer.ejected_until(**id, world.instant()).is_some());
             worst = worst.max(out.count());
         }
         assert_eq!(worst, 2, "two of four, never three");
-        world.live().unwrap();
-        assert!((0..4).all(|agent| world.books.tries[&agent] > 10), "{:?}", world.books.tries);
+        world.run().unwrap();
+        assert!((0..4).all(|agent| world.run_log.attempts[&agent] > 10), "{:?}", world.run_log.attempts);
     }
 }

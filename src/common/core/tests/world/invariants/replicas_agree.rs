@@ -1,18 +1,18 @@
 //! Members that have applied the same entries have the same state. A repeated request is applied once. A
 //! revision never falls.
 
-use warren_core::state::{Answer, GroupState};
+use warren_core::state::{GroupState, ProposalResult};
 
-pub(crate) fn same(replica: &GroupState, expected: &GroupState) -> Result<(), String> {
+pub(crate) fn check_replica_matches(replica: &GroupState, expected: &GroupState) -> Result<(), String> {
     match replica == expected {
         true => Ok(()),
         false => Err(format!("a replica differs: {replica:?} is not {expected:?}")),
     }
 }
 
-pub(crate) fn applied_once(
-    first: &Answer,
-    again: &Answer,
+pub(crate) fn check_applied_once(
+    first: &ProposalResult,
+    again: &ProposalResult,
     once: &GroupState,
     twice: &GroupState,
 ) -> Result<(), String> {
@@ -22,7 +22,7 @@ pub(crate) fn applied_once(
     }
 }
 
-pub(crate) fn goes_on(before: &GroupState, after: &GroupState) -> Result<(), String> {
+pub(crate) fn check_revision_is_monotonic(before: &GroupState, after: &GroupState) -> Result<(), String> {
     let counted = after.history.back().is_none_or(|entry| entry.revision == after.revision);
     match after.revision >= before.revision && counted {
         true => Ok(()),
@@ -32,17 +32,17 @@ pub(crate) fn goes_on(before: &GroupState, after: &GroupState) -> Result<(), Str
 
 #[cfg(test)]
 mod tests {
-    use warren_core::state::HISTORY_MAX;
+    use warren_core::state::MAX_HISTORY_ENTRIES;
 
-    use crate::{setup::Setup, world::World};
+    use crate::{setup::RunConfig, simulation::Simulation};
 
     #[test]
-    fn many_edits_leave_every_member_with_the_same() {
-        let setup = Setup { edits: 1_200, trouble: (2_000, 18_000), ..Setup::quiet() };
-        let mut world = World::new(4, |_| setup);
-        world.live().unwrap();
-        let newest = world.site.newest();
-        assert!(newest.revision > HISTORY_MAX as u64, "more than are kept");
+    fn replicas_converge_after_many_edits() {
+        let setup = RunConfig { edits: 1_200, fault_window: (2_000, 18_000), ..RunConfig::without_faults() };
+        let mut world = Simulation::new(4, |_| setup);
+        world.run().unwrap();
+        let newest = world.raft.latest_state();
+        assert!(newest.revision > MAX_HISTORY_ENTRIES as u64, "more than are kept");
         assert!(world.agents.iter().all(|agent| *agent.state == *newest));
     }
 }

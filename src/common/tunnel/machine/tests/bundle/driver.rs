@@ -5,20 +5,20 @@ use std::time::Duration;
 use bytes::Bytes;
 use rand::Rng;
 
-use super::net::{GATEWAY, Net, SIDES, Stage};
+use super::network::{GATEWAY, LinkStage, SIDES, SimNetwork};
 use crate::{
     frame::{CloseReason, Frame},
     machine::{ProtocolError, Tunnel},
 };
 
-impl Net {
+impl SimNetwork {
     /// Runs everything that is due now. Returns whether anything happened.
-    pub(super) fn exchange(&mut self) -> bool {
+    pub(super) fn run_round(&mut self) -> bool {
         let mut moved = false;
-        for line in 0..self.lines.len() {
+        for link in 0..self.links.len() {
             for side in SIDES {
-                if self.is_held(side, line) {
-                    moved |= self.run_end(side, line);
+                if self.is_attached(side, link) {
+                    moved |= self.run_driver(side, link);
                 }
             }
         }
@@ -26,146 +26,148 @@ impl Net {
         for side in SIDES {
             let bundle = &mut self.hosts[side].bundle;
             if bundle.poll_expiry().is_some_and(|at| at <= now) {
-                bundle.expire(now);
+                bundle.expire_parked(now);
                 moved = true;
             }
             // Every driver runs in every round, so none needs to be woken.
-            bundle.take_touched();
-            self.collect_parked(side);
+            bundle.take_modified();
+            self.collect_parked_events(side);
         }
         moved
     }
 
     /// Runs one side's driver for one link.
-    fn run_end(&mut self, side: usize, line: usize) -> bool {
+    fn run_driver(&mut self, side: usize, link: usize) -> bool {
         // The hello is sent before anything is received.
-        let greets = matches!(self.lines[line].ends[side].stage, Stage::Greeting(_));
-        let mut moved = greets && self.transmit(side, line);
-        moved |= self.receive(side, line);
-        moved |= self.be_told(side, line);
-        moved |= self.join(side, line);
-        moved |= self.handle_timeout(side, line);
-        self.collect(side, line);
-        moved |= self.transmit(side, line);
-        moved |= self.part(side, line);
-        self.collect(side, line);
+        let is_handshaking = matches!(self.links[link].ends[side].stage, LinkStage::Handshaking(_));
+        let mut moved = is_handshaking && self.transmit(side, link);
+        moved |= self.receive(side, link);
+        moved |= self.detect_disconnect(side, link);
+        moved |= self.join_bundle(side, link);
+        moved |= self.handle_timeout(side, link);
+        self.collect_events(side, link);
+        moved |= self.transmit(side, link);
+        moved |= self.stop_driver_if_closed(side, link);
+        self.collect_events(side, link);
         moved
     }
 
-    fn receive(&mut self, side: usize, line: usize) -> bool {
+    fn receive(&mut self, side: usize, link: usize) -> bool {
         let now = self.now;
         let mut moved = false;
         // Bytes after the hello are read by the driver, once the tunnel has joined.
-        if matches!(self.lines[line].ends[side].stage, Stage::Greeted(..)) {
+        if matches!(self.links[link].ends[side].stage, LinkStage::Negotiated(..)) {
             return false;
         }
-        while let Some(piece) = self.lines[line].pipes[1 - side].arrive(now) {
+        while let Some(chunk) = self.links[link].pipes[1 - side].poll_delivery(now) {
             moved = true;
-            let Some(bytes) = piece else {
-                self.lose(side, line, "the peer closed the connection");
+            let Some(bytes) = chunk else {
+                self.handle_connection_lost(side, link, "the peer closed the connection");
                 break;
             };
-            self.lines[line].ends[side].decoder.push(bytes);
+            self.links[link].ends[side].decoder.push(bytes);
             while let Some(frame) =
-                self.lines[line].ends[side].decoder.next_frame().expect("the network changes no bytes")
+                self.links[link].ends[side].decoder.next_frame().expect("the network changes no bytes")
             {
-                self.take_frame(side, line, frame);
+                self.handle_frame(side, link, frame);
             }
         }
         moved
     }
 
-    fn take_frame(&mut self, side: usize, line: usize, frame: Frame) {
+    fn handle_frame(&mut self, side: usize, link: usize, frame: Frame) {
         let (now, label) = (self.now, &self.label);
-        let fine = |result: Result<(), ProtocolError>| {
+        let assert_ok = |result: Result<(), ProtocolError>| {
             assert_eq!(result, Ok(()), "{label}: side {side} reported a protocol violation");
         };
-        let joins_after = self.lines[line].pipes[1 - side].joins_after();
-        let end = &mut self.lines[line].ends[side];
+        let joins_after = self.links[link].pipes[1 - side].joins_after();
+        let end = &mut self.links[link].ends[side];
         match &mut end.stage {
-            Stage::Greeting(tunnel) => {
-                fine(tunnel.handle_frame(frame, now));
+            LinkStage::Handshaking(tunnel) => {
+                assert_ok(tunnel.handle_frame(frame, now));
                 if tunnel.is_ready()
-                    && let Stage::Greeting(tunnel) = std::mem::replace(&mut end.stage, Stage::Gone)
+                    && let LinkStage::Handshaking(tunnel) =
+                        std::mem::replace(&mut end.stage, LinkStage::Stopped)
                 {
-                    end.stage = Stage::Greeted(tunnel, Vec::new(), now + joins_after);
+                    end.stage = LinkStage::Negotiated(tunnel, Vec::new(), now + joins_after);
                 }
             }
-            Stage::Greeted(_, frames, _) => frames.push(frame),
-            Stage::Joined(key) => fine(self.hosts[side].bundle.handle_frame(*key, frame, now)),
-            Stage::Gone => {}
+            LinkStage::Negotiated(_, frames, _) => frames.push(frame),
+            LinkStage::Joined(key) => assert_ok(self.hosts[side].bundle.handle_frame(*key, frame, now)),
+            LinkStage::Stopped => {}
         }
     }
 
-    fn be_told(&mut self, side: usize, line: usize) -> bool {
-        let told = self.lines[line].ends[side].told_at.is_some_and(|at| at <= self.now);
-        if told {
-            self.lose(side, line, "connection reset");
+    fn detect_disconnect(&mut self, side: usize, link: usize) -> bool {
+        let detected = self.links[link].ends[side].detects_loss_at.is_some_and(|at| at <= self.now);
+        if detected {
+            self.handle_connection_lost(side, link, "connection reset");
         }
-        told
+        detected
     }
 
     /// Tells this side that its connection is lost.
-    fn lose(&mut self, side: usize, line: usize, detail: &str) {
-        self.lines[line].ends[side].told_at = None;
-        self.act(side, line, |tunnel| tunnel.lost(detail));
-        self.leave(side, line);
+    fn handle_connection_lost(&mut self, side: usize, link: usize, detail: &str) {
+        self.links[link].ends[side].detects_loss_at = None;
+        self.with_tunnel(side, link, |tunnel| tunnel.handle_connection_lost(detail));
+        self.stop_driver(side, link);
     }
 
-    fn leave(&mut self, side: usize, line: usize) {
-        self.collect(side, line);
-        let stage = std::mem::replace(&mut self.lines[line].ends[side].stage, Stage::Gone);
-        if let Stage::Joined(key) = stage {
-            self.hosts[side].bundle.leave(key);
+    fn stop_driver(&mut self, side: usize, link: usize) {
+        self.collect_events(side, link);
+        let stage = std::mem::replace(&mut self.links[link].ends[side].stage, LinkStage::Stopped);
+        if let LinkStage::Joined(key) = stage {
+            self.hosts[side].bundle.handle_driver_stopped(key);
         }
         let now = self.now;
-        self.lines[line].pipes[side].end(now);
+        self.links[link].pipes[side].close(now);
     }
 
-    fn join(&mut self, side: usize, line: usize) -> bool {
+    fn join_bundle(&mut self, side: usize, link: usize) -> bool {
         let now = self.now;
-        let end = &mut self.lines[line].ends[side];
-        if !matches!(&end.stage, Stage::Greeted(_, _, at) if *at <= now) {
+        let end = &mut self.links[link].ends[side];
+        if !matches!(&end.stage, LinkStage::Negotiated(_, _, at) if *at <= now) {
             return false;
         }
-        let Stage::Greeted(tunnel, frames, _) = std::mem::replace(&mut end.stage, Stage::Gone) else {
+        let LinkStage::Negotiated(tunnel, frames, _) = std::mem::replace(&mut end.stage, LinkStage::Stopped)
+        else {
             return false;
         };
         let key = self.hosts[side].bundle.join(*tunnel, now);
-        self.lines[line].ends[side].stage = Stage::Joined(key);
-        if SIDES.iter().all(|side| self.key(*side, line).is_some()) {
-            self.lines[line].joined_at = Some(now);
+        self.links[link].ends[side].stage = LinkStage::Joined(key);
+        if SIDES.iter().all(|side| self.key(*side, link).is_some()) {
+            self.links[link].joined_at = Some(now);
         }
         for frame in frames {
-            self.take_frame(side, line, frame);
+            self.handle_frame(side, link, frame);
         }
         if side == GATEWAY {
-            self.fence(line);
+            self.fence_older_tunnels(link);
         }
         true
     }
 
     /// The gateway closes the older tunnels of the same slot, as its registry does.
-    fn fence(&mut self, joined: usize) {
-        let same = |line: &usize| self.lines[*line].slot == self.lines[joined].slot;
-        let mut same: Vec<usize> = (0..self.lines.len()).filter(same).collect();
-        same.retain(|line| self.key(GATEWAY, *line).is_some());
+    fn fence_older_tunnels(&mut self, joined: usize) {
+        let same = |link: &usize| self.links[*link].slot == self.links[joined].slot;
+        let mut same: Vec<usize> = (0..self.links.len()).filter(same).collect();
+        same.retain(|link| self.key(GATEWAY, *link).is_some());
         same.pop();
-        for line in same {
-            self.act(GATEWAY, line, |tunnel| tunnel.close(CloseReason::Fenced, "superseded"));
+        for link in same {
+            self.with_tunnel(GATEWAY, link, |tunnel| tunnel.close(CloseReason::Fenced, "superseded"));
         }
     }
 
-    fn handle_timeout(&mut self, side: usize, line: usize) -> bool {
+    fn handle_timeout(&mut self, side: usize, link: usize) -> bool {
         let now = self.now;
         let due = |tunnel: &Tunnel| tunnel.poll_timeout().is_some_and(|at| at <= now);
-        match &mut self.lines[line].ends[side].stage {
-            Stage::Greeting(tunnel) if due(tunnel) => {
+        match &mut self.links[link].ends[side].stage {
+            LinkStage::Handshaking(tunnel) if due(tunnel) => {
                 tunnel.handle_timeout(now);
-                self.leave(side, line);
+                self.stop_driver(side, link);
                 true
             }
-            Stage::Joined(key) if self.hosts[side].bundle.tunnel(*key).is_some_and(due) => {
+            LinkStage::Joined(key) if self.hosts[side].bundle.tunnel(*key).is_some_and(due) => {
                 self.hosts[side].bundle.handle_timeout(*key, now);
                 true
             }
@@ -173,38 +175,42 @@ impl Net {
         }
     }
 
-    fn transmit(&mut self, side: usize, line: usize) -> bool {
+    fn transmit(&mut self, side: usize, link: usize) -> bool {
         let Self { now, shape, rng, .. } = self;
         let (now, shape) = (*now, *shape);
-        if self.lines[line].pipes[side].under_way() >= shape.under_way_max {
+        if self.links[link].pipes[side].bytes_in_flight() >= shape.max_in_flight {
             return false;
         }
         let mut out = Vec::new();
-        match &mut self.lines[line].ends[side].stage {
-            Stage::Greeting(tunnel) => tunnel.poll_transmit(now, 4096, &mut out),
-            Stage::Joined(key) => {
-                let max = rng.random_range(shape.batch_max / 8..=shape.batch_max);
+        match &mut self.links[link].ends[side].stage {
+            LinkStage::Handshaking(tunnel) => tunnel.poll_transmit(now, 4096, &mut out),
+            LinkStage::Joined(key) => {
+                let max = rng.random_range(shape.max_batch / 8..=shape.max_batch);
                 self.hosts[side].bundle.poll_transmit(*key, now, max, &mut out)
             }
-            Stage::Greeted(..) | Stage::Gone => 0,
+            LinkStage::Negotiated(..) | LinkStage::Stopped => 0,
         };
         let moved = !out.is_empty();
         for mut bytes in out {
             while !bytes.is_empty() {
-                let whole = bytes.len() <= shape.piece_max && shape.piece_max == usize::MAX;
-                let max = shape.piece_max.min(bytes.len());
+                let whole = bytes.len() <= shape.max_chunk && shape.max_chunk == usize::MAX;
+                let max = shape.max_chunk.min(bytes.len());
                 let len = if whole { max } else { self.rng.random_range(1..=max) };
-                let piece: Bytes = bytes.split_to(len);
-                let late = if self.rng.random_bool(shape.late) { self.rng.random_range(0..20) } else { 0 };
-                self.lines[line].pipes[side].push(piece, now + Duration::from_millis(late));
+                let chunk: Bytes = bytes.split_to(len);
+                let late = if self.rng.random_bool(shape.delay_probability) {
+                    self.rng.random_range(0..20)
+                } else {
+                    0
+                };
+                self.links[link].pipes[side].push(chunk, now + Duration::from_millis(late));
             }
         }
         moved
     }
 
     /// Stops the driver of an ended tunnel once its last frame is sent or the close timeout has passed.
-    fn part(&mut self, side: usize, line: usize) -> bool {
-        let Some(key) = self.key(side, line) else { return false };
+    fn stop_driver_if_closed(&mut self, side: usize, link: usize) -> bool {
+        let Some(key) = self.key(side, link) else { return false };
         let Some(tunnel) = self.hosts[side].bundle.tunnel(key) else {
             panic!("{}: side {side} removed a tunnel whose driver is running", self.label);
         };
@@ -213,12 +219,12 @@ impl Net {
         }
         let closed = tunnel.is_closed();
         let now = self.now;
-        let within = self.hosts[side].config.close_within;
-        let by = *self.lines[line].ends[side].leave_by.get_or_insert(now + within);
-        let parts = closed || by <= now;
-        if parts {
-            self.leave(side, line);
+        let close_timeout = self.hosts[side].config.close_timeout;
+        let deadline = *self.links[link].ends[side].stop_deadline.get_or_insert(now + close_timeout);
+        let stops = closed || deadline <= now;
+        if stops {
+            self.stop_driver(side, link);
         }
-        parts
+        stops
     }
 }

@@ -12,7 +12,7 @@ pub(super) struct Pipe {
     latency: Duration,
     /// The delay between the reader receiving the hello and joining its bundle.
     joins_after: Duration,
-    under_way: VecDeque<(Instant, Bytes)>,
+    in_flight: VecDeque<(Instant, Bytes)>,
     bytes: usize,
     arrived: u64,
     /// Delivery is paused.
@@ -21,10 +21,10 @@ pub(super) struct Pipe {
     stalls_at: u64,
     flows_since: Option<Instant>,
     /// Bytes beyond this count never arrive.
-    arrives_max: u64,
+    delivery_limit: u64,
     /// When the writer's close reaches the reader.
-    end: Option<Instant>,
-    end_seen: bool,
+    closed_at: Option<Instant>,
+    eof_delivered: bool,
 }
 
 impl Pipe {
@@ -32,15 +32,15 @@ impl Pipe {
         Self {
             latency,
             joins_after,
-            under_way: VecDeque::new(),
+            in_flight: VecDeque::new(),
             bytes: 0,
             arrived: 0,
             stalled: false,
             stalls_at: u64::MAX,
             flows_since: None,
-            arrives_max: u64::MAX,
-            end: None,
-            end_seen: false,
+            delivery_limit: u64::MAX,
+            closed_at: None,
+            eof_delivered: false,
         }
     }
 
@@ -48,20 +48,20 @@ impl Pipe {
         self.joins_after
     }
 
-    pub(super) fn push(&mut self, piece: Bytes, now: Instant) {
-        let earliest = self.under_way.back().map_or(now, |(at, _)| *at);
-        self.bytes += piece.len();
-        self.under_way.push_back((earliest.max(now + self.latency), piece));
+    pub(super) fn push(&mut self, chunk: Bytes, now: Instant) {
+        let earliest = self.in_flight.back().map_or(now, |(at, _)| *at);
+        self.bytes += chunk.len();
+        self.in_flight.push_back((earliest.max(now + self.latency), chunk));
     }
 
     /// Lets only the first `count` bytes of the connection through.
-    pub(super) fn limit(&mut self, count: u64) {
-        self.arrives_max = self.arrives_max.min(count);
+    pub(super) fn limit_delivery(&mut self, count: u64) {
+        self.delivery_limit = self.delivery_limit.min(count);
     }
 
     /// Discards all bytes that have not arrived, now and in the future.
-    pub(super) fn cut(&mut self) {
-        self.arrives_max = self.arrived;
+    pub(super) fn drop_in_flight(&mut self) {
+        self.delivery_limit = self.arrived;
     }
 
     pub(super) fn stall(&mut self) {
@@ -74,7 +74,7 @@ impl Pipe {
         self.stalled = count == 0;
     }
 
-    pub(super) fn flow(&mut self, now: Instant) {
+    pub(super) fn unstall(&mut self, now: Instant) {
         self.stalls_at = u64::MAX;
         if std::mem::take(&mut self.stalled) {
             self.flows_since = Some(now);
@@ -82,7 +82,7 @@ impl Pipe {
     }
 
     pub(super) fn is_impaired(&self) -> bool {
-        self.stalled || self.arrives_max < u64::MAX
+        self.stalled || self.delivery_limit < u64::MAX
     }
 
     pub(super) fn flows_since(&self) -> Option<Instant> {
@@ -90,11 +90,11 @@ impl Pipe {
     }
 
     /// Closes the writing end.
-    pub(super) fn end(&mut self, now: Instant) {
-        self.end.get_or_insert(now + self.latency);
+    pub(super) fn close(&mut self, now: Instant) {
+        self.closed_at.get_or_insert(now + self.latency);
     }
 
-    pub(super) fn under_way(&self) -> usize {
+    pub(super) fn bytes_in_flight(&self) -> usize {
         self.bytes
     }
 
@@ -103,29 +103,29 @@ impl Pipe {
     }
 
     pub(super) fn next_arrival(&self) -> Option<Instant> {
-        if self.stalled || self.arrived >= self.arrives_max || self.end_seen {
+        if self.stalled || self.arrived >= self.delivery_limit || self.eof_delivered {
             return None;
         }
-        self.under_way.front().map(|(at, _)| *at).or(self.end)
+        self.in_flight.front().map(|(at, _)| *at).or(self.closed_at)
     }
 
     /// Returns the chunk that arrives now, `Some(None)` at EOF, or `None` if nothing is due.
-    pub(super) fn arrive(&mut self, now: Instant) -> Option<Option<Bytes>> {
+    pub(super) fn poll_delivery(&mut self, now: Instant) -> Option<Option<Bytes>> {
         self.next_arrival().filter(|at| *at <= now)?;
-        let Some((_, mut piece)) = self.under_way.pop_front() else {
-            self.end_seen = true;
+        let Some((_, mut chunk)) = self.in_flight.pop_front() else {
+            self.eof_delivered = true;
             return Some(None);
         };
-        self.bytes -= piece.len();
-        let room = usize::try_from(self.stalls_at - self.arrived).unwrap_or(usize::MAX);
-        if piece.len() > room {
-            let rest = piece.split_off(room);
+        self.bytes -= chunk.len();
+        let allowed = usize::try_from(self.stalls_at - self.arrived).unwrap_or(usize::MAX);
+        if chunk.len() > allowed {
+            let rest = chunk.split_off(allowed);
             self.bytes += rest.len();
-            self.under_way.push_front((now, rest));
+            self.in_flight.push_front((now, rest));
         }
-        piece.truncate(usize::try_from(self.arrives_max - self.arrived).unwrap_or(usize::MAX));
-        self.arrived += piece.len() as u64;
+        chunk.truncate(usize::try_from(self.delivery_limit - self.arrived).unwrap_or(usize::MAX));
+        self.arrived += chunk.len() as u64;
         self.stalled |= self.arrived == self.stalls_at;
-        Some(Some(piece))
+        Some(Some(chunk))
     }
 }

@@ -10,53 +10,59 @@ use std::{
 };
 
 use super::{
-    judge::{Fair, Tally},
-    world::World,
+    oracle::{LossCause, RunStats},
+    simulation::BundleSimulation,
 };
 
 const SEEDS: Range<u64> = 0..3000;
 
 #[test]
-fn sessions_outlive_their_tunnels() {
+fn sessions_survive_random_tunnel_failures() {
     let seeds = seeds();
     let count = seeds.end - seeds.start;
     let next = AtomicU64::new(seeds.start);
     let threads = thread::available_parallelism().map_or(1, NonZero::get);
-    let tally = thread::scope(|scope| {
+    let stats = thread::scope(|scope| {
         let run = || {
-            let mut tally = Tally::default();
+            let mut stats = RunStats::default();
             loop {
                 let seed = next.fetch_add(1, Relaxed);
                 if seed >= seeds.end {
-                    return tally;
+                    return stats;
                 }
-                tally.add(&World::new(seed).run());
+                stats.add(&BundleSimulation::new(seed).run());
             }
         };
         let runs: Vec<_> = (0..threads).map(|_| scope.spawn(run)).collect();
-        let mut sum = Tally::default();
+        let mut sum = RunStats::default();
         for run in runs {
             sum.add(&run.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
         }
         sum
     });
-    println!("{count} seeds: {tally:?}");
+    println!("{count} seeds: {stats:?}");
     // A run that loses every session would pass all other checks.
     if count >= 1000 {
-        let lost = |fair| tally.losses.get(&fair).copied().unwrap_or(0);
-        assert!(tally.opened > 6 * count && tally.resumed > count, "enough activity: {tally:?}");
-        assert!(tally.whole * 2 > tally.opened, "most sessions complete: {tally:?}");
-        assert!(lost(Fair::Expired) * 20 < tally.opened, "few parked sessions expire: {tally:?}");
-        let opens = [Fair::Unsaid, Fair::Unheard, Fair::Late, Fair::Busy].map(lost);
-        assert!(opens.iter().sum::<u64>() * 3 < tally.opened, "most opens are answered: {tally:?}");
-        assert!(opens.iter().all(|count| *count > 0), "{tally:?}");
+        let lost = |cause| stats.losses.get(&cause).copied().unwrap_or(0);
+        assert!(stats.opened > 6 * count && stats.resumed > count, "enough activity: {stats:?}");
+        assert!(stats.completed * 2 > stats.opened, "most sessions complete: {stats:?}");
+        assert!(lost(LossCause::Expired) * 20 < stats.opened, "few parked sessions expire: {stats:?}");
+        let opens = [
+            LossCause::OpenWithoutData,
+            LossCause::OpenNotReceived,
+            LossCause::OpenTimedOut,
+            LossCause::Busy,
+        ]
+        .map(lost);
+        assert!(opens.iter().sum::<u64>() * 3 < stats.opened, "most opens are answered: {stats:?}");
+        assert!(opens.iter().all(|count| *count > 0), "{stats:?}");
     }
 }
 
 #[test]
-fn the_same_seed_gives_the_same_life() {
+fn simulation_is_deterministic() {
     for seed in 7..12 {
-        assert_eq!(World::new(seed).run(), World::new(seed).run(), "seed {seed}");
+        assert_eq!(BundleSimulation::new(seed).run(), BundleSimulation::new(seed).run(), "seed {seed}");
     }
 }
 

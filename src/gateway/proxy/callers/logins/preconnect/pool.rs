@@ -12,7 +12,7 @@ use bytes::Bytes;
 use tokio::sync::{oneshot, watch};
 use warren_core::id::{GroupId, Name};
 
-use crate::sessions::Wanted;
+use crate::sessions::ResourceKey;
 
 /// How long a key's last worker stays after the last request.
 const KEEP_WARM: Duration = Duration::from_secs(30);
@@ -102,13 +102,13 @@ impl<T> PreconnectPool<T> {
     }
 
     /// Returns whether the resource has a worker, even one whose session is not ready yet.
-    pub(super) fn has_workers(&self, wanted: &Wanted) -> bool {
-        self.subpools_of(wanted).next().is_some()
+    pub(super) fn has_workers(&self, resource_key: &ResourceKey) -> bool {
+        self.subpools_of(resource_key).next().is_some()
     }
 
     /// Signals all workers of a resource to stop. They have stopped when the returned senders are closed.
-    pub(super) fn stop_workers(&self, wanted: &Wanted) -> Vec<watch::Sender<bool>> {
-        let signals: Vec<_> = self.subpools_of(wanted).map(|subpool| subpool.stop.clone()).collect();
+    pub(super) fn stop_workers(&self, resource_key: &ResourceKey) -> Vec<watch::Sender<bool>> {
+        let signals: Vec<_> = self.subpools_of(resource_key).map(|subpool| subpool.stop.clone()).collect();
         signals.iter().for_each(|signal| signal.send_modify(|stop| *stop = true));
         signals
     }
@@ -133,11 +133,11 @@ impl<T> PreconnectPool<T> {
         }
     }
 
-    fn subpools_of(&self, wanted: &Wanted) -> impl Iterator<Item = &Subpool<T>> {
-        let Wanted { group, resource } = wanted.clone();
+    fn subpools_of(&self, resource_key: &ResourceKey) -> impl Iterator<Item = &Subpool<T>> {
+        let ResourceKey { group, resource } = resource_key.clone();
         self.subpools
             .range(PoolKey { group, resource, caller: Arc::default(), preface: Bytes::new() }..)
-            .take_while(|(key, _)| key.group == wanted.group && key.resource == wanted.resource)
+            .take_while(|(key, _)| key.group == resource_key.group && key.resource == resource_key.resource)
             .map(|(_, subpool)| subpool)
     }
 }
@@ -146,8 +146,8 @@ impl<T> PreconnectPool<T> {
 mod tests {
     use super::*;
 
-    fn shop() -> Wanted {
-        Wanted { group: GroupId::from_random(1), resource: "shop".parse().unwrap() }
+    fn shop() -> ResourceKey {
+        ResourceKey { group: GroupId::from_random(1), resource: "shop".parse().unwrap() }
     }
 
     fn key() -> PoolKey {

@@ -1,0 +1,234 @@
+//! The cluster under test in a chaos run. Each agent has one relay for its tunnels and one for connections
+//! from its peers.
+
+use std::{
+    fs,
+    net::{SocketAddr, TcpListener},
+    os::fd::OwnedFd,
+    path::PathBuf,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::SeqCst},
+    },
+    thread,
+    time::{Duration, Instant},
+};
+
+use warren_testkit::{
+    AgentProcess, GROUP, Relay, Site,
+    history::ConfigEditors,
+    http,
+    load::{BulkTarget, InteractiveTarget},
+    relay,
+    rpc::admin::{ConfigDocument, GetConfigRequest, RevisionResponse, SetConfigRequest},
+    target,
+};
+
+use super::{Options, ledger::DRAIN_TIMEOUT, schedule::INITIAL_MEMBERS};
+
+/// Detailed logs, so that a logged secret is found.
+const LOG_FILTER: &str = "info,warren_admin=debug,warren_gateway=debug,warren_proxy=debug,warren_agent=debug,warren_exec=debug,warren_files=debug,warren_secrets=debug,warren_group=debug,warren_identity=debug";
+/// Denied addresses: the first by the agents' egress policy, the second by the group config.
+const EGRESS_DENIED_IP: &str = "127.0.0.2";
+const GROUP_DENIED_IP: &str = "127.0.0.3";
+
+#[derive(Debug)]
+pub(super) struct ChaosCluster {
+    pub(super) site: Site,
+    /// The relays of the site's agents, by position.
+    pub(super) relays: Vec<AgentRelays>,
+    pub(super) temporary_agent: Option<TemporaryAgent>,
+    temporary_agent_count: usize,
+    /// The addresses of the resources for callers.
+    pub(super) interactive: SocketAddr,
+    pub(super) bulk: SocketAddr,
+    pub(super) forbidden: [SocketAddr; 2],
+    pub(super) bulk_target: Arc<BulkTarget>,
+    denied_connections: Arc<AtomicUsize>,
+    /// All tokens that were created.
+    pub(super) tokens: Vec<String>,
+}
+
+/// The relays of one agent.
+#[derive(Debug)]
+pub(super) struct AgentRelays {
+    /// From the agent to the gateway.
+    pub(super) tunnels: Relay,
+    /// From the agent's peers to the agent.
+    pub(super) peers: Relay,
+    /// Reserves the port on which the agent listens.
+    _port: OwnedFd,
+    listen_addr: SocketAddr,
+}
+
+/// An agent that joins during the run and is later revoked.
+#[derive(Debug)]
+pub(super) struct TemporaryAgent {
+    pub(super) agent: AgentProcess,
+    _relays: AgentRelays,
+}
+
+impl ChaosCluster {
+    pub(super) fn start() -> Self {
+        let drain = format!("{}s", DRAIN_TIMEOUT.as_secs());
+        let mut site =
+            Site::builder().gateway_args(&["--drain-timeout", &drain, "--log", LOG_FILTER]).start();
+        let file = site.path("agent.yaml");
+        fs::write(file, format!("egress:\n  deny: [{EGRESS_DENIED_IP}/32]\n")).expect("the site's directory");
+        let mut member_relays = Vec::new();
+        let mut tokens = Vec::new();
+        for number in 1..=INITIAL_MEMBERS {
+            let (relays, token) = (AgentRelays::new(&site), site.create_token(&[]));
+            let mut agent = launch_agent(&site, &format!("agent-{number}"), &relays, &token);
+            agent.id = wait_for_id(&mut agent);
+            site.agents.push(agent);
+            member_relays.push(relays);
+            tokens.push(token);
+        }
+        site.wait_for_members(INITIAL_MEMBERS);
+        // This must be done before such a resource exists, because members probe each resource that they
+        // know.
+        deny_in_group_config(&site);
+        let denied_connections = Arc::new(AtomicUsize::new(0));
+        let forbidden =
+            [("vetoed", EGRESS_DENIED_IP), ("ruled-out", GROUP_DENIED_IP)].map(|(name, address)| {
+                site.create_resource(name, start_tripwire(address, denied_connections.clone()))
+            });
+        let bulk_target = Arc::new(BulkTarget::start(u64::MAX));
+        let interactive = site.create_resource("answers", InteractiveTarget::new().address);
+        let bulk = site.create_resource("bulk", bulk_target.address);
+        Self {
+            site,
+            relays: member_relays,
+            temporary_agent: None,
+            temporary_agent_count: 0,
+            interactive,
+            bulk,
+            forbidden,
+            bulk_target,
+            denied_connections,
+            tokens,
+        }
+    }
+
+    /// Starts to edit the config.
+    pub(super) fn start_editors(&mut self, options: &Options, start: Instant) -> ConfigEditors {
+        ConfigEditors::start(&mut self.site, target::echo(), options.load.editors, start, options.seed)
+    }
+
+    /// Starts one more agent.
+    pub(super) fn start_temporary_agent(&mut self, token: &str) {
+        self.temporary_agent_count += 1;
+        let relays = AgentRelays::new(&self.site);
+        let agent =
+            launch_agent(&self.site, &format!("newcomer-{}", self.temporary_agent_count), &relays, token);
+        self.temporary_agent = Some(TemporaryAgent { agent, _relays: relays });
+        self.tokens.push(token.to_owned());
+    }
+
+    /// How often a connection reached a denied target.
+    pub(super) fn denied_connections(&self) -> usize {
+        self.denied_connections.load(SeqCst)
+    }
+
+    /// Returns the index of the initial member whose metrics say that it is the leader. Skips `unresponsive`
+    /// members.
+    pub(super) fn leader(&mut self, unresponsive: &[usize]) -> Option<usize> {
+        let leads = |agent: &mut AgentProcess| {
+            let is_running = agent.process.exit_status().is_none() && agent.process.is_ready();
+            let address = is_running.then(|| agent.process.address("metrics"))?;
+            let (_, text) = http::get(address, "/metrics").ok()?;
+            (http::sum_samples(&text, "warren_raft_is_leader", "") == 1.0).then_some(())
+        };
+        (0..INITIAL_MEMBERS)
+            .find(|index| !unresponsive.contains(index) && leads(&mut self.site.agents[*index]).is_some())
+    }
+
+    pub(super) fn log_dir(&self) -> PathBuf {
+        self.site.path("")
+    }
+}
+
+impl TemporaryAgent {
+    /// Returns the agent's ID once it has become ready.
+    pub(super) fn id(&mut self) -> Option<String> {
+        if self.agent.id.is_empty() && self.agent.process.is_ready() {
+            self.agent.id = wait_for_id(&mut self.agent);
+        }
+        Some(self.agent.id.clone()).filter(|id| !id.is_empty())
+    }
+}
+
+impl AgentRelays {
+    fn new(site: &Site) -> Self {
+        let (port, listen_addr) = relay::reserve_port();
+        Self {
+            tunnels: Relay::start(site.listen_addr()),
+            peers: Relay::start(listen_addr),
+            _port: port,
+            listen_addr,
+        }
+    }
+}
+
+fn launch_agent(site: &Site, name: &str, relays: &AgentRelays, token: &str) -> AgentProcess {
+    let data = site.path(name).join("data");
+    let file = site.path("agent.yaml");
+    let drain = format!("{}s", DRAIN_TIMEOUT.as_secs());
+    let args = [
+        "agent",
+        "--name",
+        name,
+        "--data-dir",
+        &data.to_string_lossy(),
+        "--config",
+        &file.to_string_lossy(),
+        "--token",
+        token,
+        "--gateway",
+        &relays.tunnels.url(),
+        "--ca",
+        &site.ca_path(),
+        "--peer-listen",
+        &relays.listen_addr.to_string(),
+        "--peer-advertise",
+        &relays.peers.address().to_string(),
+        "--metrics",
+        "127.0.0.1:0",
+        "--drain-timeout",
+        &drain,
+        "--log",
+        LOG_FILTER,
+    ];
+    site.launch_agent(name, args.map(String::from).to_vec(), &[])
+}
+
+fn wait_for_id(agent: &mut AgentProcess) -> String {
+    agent.process.wait_ready()["id"].as_str().expect("a ready agent has an id").to_owned()
+}
+
+/// Listens at a denied address and counts connections. There should be none.
+fn start_tripwire(address: &str, denied_connections: Arc<AtomicUsize>) -> SocketAddr {
+    let listener = TcpListener::bind((address, 0)).expect("an address of the loopback interface");
+    let address = listener.local_addr().expect("a bound listener has an address");
+    thread::spawn(move || {
+        for _ in listener.incoming().flatten() {
+            denied_connections.fetch_add(1, SeqCst);
+        }
+    });
+    address
+}
+
+/// Denies an address by the group's own rules.
+fn deny_in_group_config(site: &Site) {
+    const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+    let admin = site.admin_client();
+    let request = GetConfigRequest { group: GROUP.to_owned() };
+    let config: ConfigDocument = admin.call("Config/Get", request, CALL_TIMEOUT).expect("the group's config");
+    let document = format!("{}\ndestinations:\n  deny: [{GROUP_DENIED_IP}/32]\n", config.document.trim_end());
+    let request =
+        SetConfigRequest { group: GROUP.to_owned(), document, expected_revision: Some(config.revision) };
+    admin
+        .call::<_, RevisionResponse>("Config/Set", request, CALL_TIMEOUT)
+        .expect("edit config of a healthy group");
+}

@@ -1,0 +1,128 @@
+//! Applies and reverts each kind of fault.
+
+use std::time::Duration;
+
+use warren_testkit::relay::CloseMode;
+
+use super::{ActiveFault, FaultInjector, FaultPhase};
+use crate::chaos::{
+    admin_worker::{AdminAction, AdminState},
+    cluster::TemporaryAgent,
+    fault::Fault,
+};
+
+impl FaultInjector<'_> {
+    /// Applies a fault that needs no admin action.
+    pub(super) fn apply_fault(&mut self, active: &mut ActiveFault) {
+        let ids = active.victims.iter().map(|&index| self.cluster.site.agents[index].id.clone()).collect();
+        active.entry = Some(self.ledger.record_start(active.fault, ids, self.now()));
+        for &index in &active.victims {
+            let (agent, relays) = (&mut self.cluster.site.agents[index], &self.cluster.relays[index]);
+            match active.fault {
+                Fault::Kill(_) | Fault::LoseQuorum | Fault::KillAll => agent.process.kill(),
+                Fault::Terminate(_) => agent.process.terminate(),
+                Fault::Freeze(_) => agent.process.freeze(),
+                Fault::Reload(_) => agent.process.send_sighup(),
+                Fault::Cut(_, end) => relays.tunnels.cut(end),
+                Fault::BlackHole(_, directions) => relays.tunnels.black_hole(directions.directions()),
+                Fault::Refuse(_) => {
+                    relays.tunnels.refuse_connections();
+                    relays.tunnels.cut(CloseMode::Reset);
+                }
+                Fault::Delay(_, delay) => relays.tunnels.set_delay(delay),
+                Fault::PeerBlackHole(_, directions) => relays.peers.black_hole(directions.directions()),
+                Fault::PeerCut(_, end) => relays.peers.cut(end),
+                Fault::PeerDelay(_, delay) => relays.peers.set_delay(delay),
+                _ => {}
+            }
+        }
+        match active.fault {
+            Fault::KillGateway => self.cluster.site.kill_gateway(),
+            Fault::TerminateGateway => self.cluster.site.gateway.terminate(),
+            Fault::FreezeGateway => self.cluster.site.gateway.freeze(),
+            _ => {}
+        }
+        active.phase = FaultPhase::ActiveUntil(self.now() + active.duration);
+    }
+
+    /// Reverts an expired fault.
+    pub(super) fn revert_fault(&mut self, active: &mut ActiveFault) {
+        for &index in &active.victims {
+            let (agent, relays) = (&self.cluster.site.agents[index], &self.cluster.relays[index]);
+            match active.fault {
+                Fault::Freeze(_) => agent.process.thaw(),
+                Fault::BlackHole(..) | Fault::Refuse(_) => relays.tunnels.heal(),
+                Fault::Delay(..) => relays.tunnels.set_delay(Duration::ZERO),
+                Fault::PeerBlackHole(..) => relays.peers.heal(),
+                Fault::PeerDelay(..) => relays.peers.set_delay(Duration::ZERO),
+                Fault::Drain(_) | Fault::Disable(_) => {
+                    self.admin.submit(
+                        active.number,
+                        AdminAction::SetAdminState(agent.id.clone(), AdminState::Enabled),
+                    );
+                }
+                _ => {}
+            }
+        }
+        match active.fault {
+            Fault::FreezeGateway => self.cluster.site.gateway.thaw(),
+            Fault::TemporaryAgent => self.cluster.temporary_agent = None,
+            _ => {}
+        }
+        active.phase = match active.fault {
+            Fault::Drain(_) | Fault::Disable(_) => FaultPhase::AwaitingAdmin,
+            Fault::Kill(_)
+            | Fault::Terminate(_)
+            | Fault::LoseQuorum
+            | Fault::KillAll
+            | Fault::KillGateway
+            | Fault::TerminateGateway => return self.poll_recovery(active),
+            _ => FaultPhase::Finished,
+        };
+        self.record_end(active);
+    }
+
+    /// Restarts the victims once they have exited, and checks whether they are ready. For a temporary agent,
+    /// only checks readiness.
+    pub(super) fn poll_recovery(&mut self, active: &mut ActiveFault) {
+        active.phase = FaultPhase::Recovering;
+        match active.fault {
+            Fault::TemporaryAgent => {
+                if let Some(id) = self.cluster.temporary_agent.as_mut().and_then(TemporaryAgent::id) {
+                    self.log_event(active.number, &format!("temporary agent is {id}"));
+                    active.phase = FaultPhase::ServingUntil(self.now() + active.duration);
+                }
+            }
+            Fault::KillGateway | Fault::TerminateGateway => {
+                if self.cluster.site.gateway.exit_status().is_some() {
+                    self.cluster.site.restart_gateway();
+                    self.record_end(active);
+                    active.phase = FaultPhase::Finished;
+                }
+            }
+            _ => {
+                let agents = &mut self.cluster.site.agents;
+                let all_exited =
+                    active.victims.iter().all(|&index| agents[index].process.exit_status().is_some());
+                if all_exited {
+                    // Record the end before the victims restart.
+                    self.record_end(active);
+                    active.victims.iter().for_each(|&index| self.cluster.site.agents[index].restart());
+                    return;
+                }
+                let is_active = active.entry.is_some_and(|entry| self.ledger.is_active(entry));
+                let agents = &mut self.cluster.site.agents;
+                for &index in &active.victims {
+                    if !is_active && let Some(status) = agents[index].process.exit_status() {
+                        let name = &agents[index].name;
+                        self.violations.push(format!("{name} exited with {status} after its restart"));
+                        agents[index].restart();
+                    }
+                }
+                if !is_active && active.victims.iter().all(|&index| agents[index].process.is_ready()) {
+                    active.phase = FaultPhase::Finished;
+                }
+            }
+        }
+    }
+}

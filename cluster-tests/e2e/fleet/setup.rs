@@ -1,0 +1,91 @@
+//! Starts the gateway, groups and agents of the fleet test.
+
+use std::{
+    fs,
+    net::SocketAddr,
+    time::{Duration, Instant},
+};
+
+use warren_testkit::{
+    Site, assert_holds, eventually,
+    rpc::{
+        RpcClient,
+        admin::{CreateGroupRequest, CreateTokenRequest, CreateTokenResponse, EmptyResponse},
+    },
+};
+
+use super::FleetArgs;
+use crate::herd::Herd;
+
+const RPC_TIMEOUT: Duration = Duration::from_secs(10);
+const ENROLL_TIMEOUT: Duration = Duration::from_secs(60);
+const REPORT_DELAY: Duration = Duration::from_secs(2);
+/// Number of agents started at once, in one process.
+const AGENTS_PER_HERD: usize = 150;
+const GROUP_READY_TIMEOUT: Duration = Duration::from_secs(120);
+/// Raises the enrollment rate limit, because all agents connect from one address.
+const LIMITS: &str = "limits: {enrollments_per_second: 1000}\n";
+
+/// Starts a gateway, creates the groups and enrolls their agents.
+pub(super) fn start_fleet(args: &FleetArgs) -> (Site, Vec<Herd>) {
+    let site = Site::builder().gateway_config(LIMITS).start();
+    let (started, admin, mut tokens) = (Instant::now(), site.admin_client(), String::new());
+    // Agents are numbered by group, so the first ones belong to the groups that serve sessions.
+    let (members, serving) = (args.agents / args.groups, args.called + args.holding);
+    assert!(serving <= args.groups, "--called and --holding are more than --groups");
+    for number in 0..args.groups {
+        let group = format!("site-{number}");
+        call_admin_api::<_, EmptyResponse>(
+            &admin,
+            "Groups/Create",
+            CreateGroupRequest { name: group.clone() },
+        );
+        let created: CreateTokenResponse =
+            call_admin_api(&admin, "Tokens/Create", CreateTokenRequest { group, org_only: true });
+        tokens += &format!("{}\n", created.token).repeat(members);
+    }
+    let (file, dir) = (site.path("tokens"), site.path("herds"));
+    fs::create_dir_all(&dir).expect("the site's directory can be written");
+    fs::write(&file, tokens).expect("the site's directory can be written");
+    println!("{} groups made after {:.0?}", args.groups, started.elapsed());
+    // One machine cannot run thousands of agents, so those that serve no sessions are frozen once they have
+    // reported.
+    let (mut herds, all, mut first) = (Vec::new(), members * args.groups, 0);
+    while first < all {
+        let serves = first < serving * members;
+        let count = match first {
+            0 => args.called * members,
+            // One process per group, because each held session uses one of its file descriptors.
+            _ if serves => members,
+            _ => AGENTS_PER_HERD.min(all - first),
+        };
+        let mut herd = Herd::start(&site.url(), &site.ca_path(), &file, &dir, first, count);
+        eventually("these agents have a tunnel", ENROLL_TIMEOUT, || {
+            (herd.counts().connected == u64::try_from(count).expect("a count")).then_some(())
+        });
+        if !serves {
+            assert_holds("the groups report their state", REPORT_DELAY, || true);
+            herd.freeze();
+        }
+        herds.push(herd);
+        first += count;
+    }
+    println!("{all} agents were connected after {:.0?}; those of {serving} groups serve", started.elapsed());
+    (site, herds)
+}
+
+/// Creates a resource and returns the address on which it listens.
+pub(super) fn create_resource(site: &Site, group: &str, name: &str, target: &str) -> SocketAddr {
+    let create = ["resources", "create", name, "--group", group, "--target", target];
+    // The newest groups may not be ready yet.
+    let created = || site.run(&create).try_json()?["listen"].as_str()?.parse().ok();
+    eventually("the resource is created", GROUP_READY_TIMEOUT, created).0
+}
+
+fn call_admin_api<Q: prost::Message + 'static, A: prost::Message + Default + 'static>(
+    admin: &RpcClient,
+    method: &str,
+    request: Q,
+) -> A {
+    admin.call(method, request, RPC_TIMEOUT).unwrap_or_else(|failure| panic!("{method}: {failure}"))
+}

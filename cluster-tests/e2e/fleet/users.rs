@@ -1,0 +1,154 @@
+//! Simulates console and CLI users: API calls, event streams and page loads.
+
+use std::{
+    io::{self, Read},
+    path::Path,
+    process::{Child, Command, Stdio},
+    thread,
+};
+
+use warren_testkit::Site;
+
+/// The API calls with the largest responses. Only the CLI makes these.
+pub(super) const LARGE_LIST_PATHS: [&str; 4] =
+    ["groups", "agents", "resources", "sessions?include_closed=true&page_size=1000"];
+
+/// An event stream like that of an open console tab. Closed on drop.
+pub(super) struct ConsoleTab(Child);
+
+impl ConsoleTab {
+    /// Opens the stream and waits for the first event.
+    pub(super) fn open(site: &Site, ApiCall { token, path, .. }: &ApiCall) -> Self {
+        let mut curl = curl_command(site, token);
+        curl.args(["--no-buffer", "--fail", "--get", "--data-urlencode", &format!("watch={path}")]);
+        let mut tab = Self(
+            curl.arg(format!("{}/v1/events", site.url())).stdout(Stdio::piped()).spawn().expect("curl runs"),
+        );
+        let mut events = tab.0.stdout.take().expect("a pipe");
+        events.read_exact(&mut [0]).expect("an event arrives");
+        thread::spawn(move || io::copy(&mut events, &mut io::sink()));
+        tab
+    }
+
+    pub(super) fn is_open(&mut self) -> bool {
+        matches!(self.0.try_wait(), Ok(None))
+    }
+}
+
+impl Drop for ConsoleTab {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// Returns the API paths that the console requests.
+pub(super) fn console_api_paths(group: &str, session: &str) -> Vec<String> {
+    [
+        "groups?page_size=50&unhealthy=false",
+        "groups?page_size=20&unhealthy=true",
+        "groups?page_size=50&search=site-99",
+        &format!("groups/{group}"),
+        &format!("groups/{group}/status"),
+        &format!("groups/{group}/secrets"),
+        &format!("sessions?group={group}&include_closed=true&page_size=10&omit_attempts=true"),
+        "sessions?include_closed=true&page_size=50&failed=false&omit_attempts=true",
+        "sessions?include_closed=true&page_size=50&failed=true&omit_attempts=true",
+        "sessions?include_closed=true&caller=10.9.8.7",
+        &format!("sessions/{session}"),
+        "agents?group=site-0",
+        "callers?page_size=50",
+        "notifications/receivers",
+        "audit?page_size=50&failed=false",
+        "agents?page_size=100",
+    ]
+    .map(str::to_owned)
+    .to_vec()
+}
+
+/// An API call made by one user, with its measured latencies and response size.
+pub(super) struct ApiCall {
+    token: String,
+    path: String,
+    latencies_ms: Vec<f64>,
+    bytes: u32,
+}
+
+impl ApiCall {
+    pub(super) fn new(token: &str, path: String) -> Self {
+        Self { token: token.to_owned(), path, latencies_ms: Vec::new(), bytes: 0 }
+    }
+
+    /// Prints the call's latency and response size. Returns the p99 latency in milliseconds.
+    pub(super) fn print_latency(&mut self) -> f64 {
+        self.latencies_ms.sort_by(f64::total_cmp);
+        let at = |percent: usize| self.latencies_ms[(self.latencies_ms.len() * percent).div_ceil(100) - 1];
+        println!(
+            "{}: p50 {:.1} ms, p99 {:.1} ms, {:.1} kB",
+            self.path,
+            at(50),
+            at(99),
+            f64::from(self.bytes) / 1_000.0
+        );
+        at(99)
+    }
+}
+
+/// Makes each call `times` times, at up to `pace` calls per second, over one connection per user.
+pub(super) fn measure_calls(site: &Site, calls: &mut [ApiCall], times: usize, pace: u32) {
+    for calls in calls.chunk_by_mut(|one, other| one.token == other.token) {
+        let mut curl = curl_command(site, &calls[0].token);
+        curl.args([
+            "--rate",
+            &format!("{pace}/s"),
+            "--write-out",
+            "%{http_code} %{time_total} %{size_download}\n",
+        ]);
+        for call in calls.iter().cycle().take(calls.len() * times) {
+            curl.args(["--output", "/dev/null", &format!("{}/v1/{}", site.url(), call.path)]);
+        }
+        let output = curl.output().expect("curl runs");
+        let stdout = String::from_utf8_lossy(&output.stdout);
+        assert_eq!(
+            stdout.lines().count(),
+            calls.len() * times,
+            "{}",
+            String::from_utf8_lossy(&output.stderr)
+        );
+        for (line, number) in stdout.lines().zip((0..calls.len()).cycle()) {
+            let (call, parts) = (&mut calls[number], line.split(' ').collect::<Vec<_>>());
+            let ["200", seconds, bytes] = parts[..] else { panic!("{}: curl says {line}", call.path) };
+            call.latencies_ms.push(seconds.parse::<f64>().expect("seconds") * 1_000.0);
+            call.bytes = bytes.parse().expect("bytes");
+        }
+    }
+}
+
+/// Returns the number of open sessions that the API reports.
+pub(super) fn count_open_sessions(site: &Site) -> usize {
+    let output = curl_command(site, &site.admin_token())
+        .arg(format!("{}/v1/sessions?page_size=1", site.url()))
+        .output();
+    let list: serde_json::Value = serde_json::from_slice(&output.expect("curl runs").stdout).expect("JSON");
+    list["total_open"].as_u64().expect("a count") as usize
+}
+
+/// Loads each page in a browser and prints the measurements.
+pub(super) fn measure_page_loads(site: &Site, pages: &[(&str, &str)]) {
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("console");
+    if !dir.join("node_modules").exists() {
+        println!("no pages: `npm install` has not been run in cluster-tests/console");
+        return;
+    }
+    let mut browser = Command::new("node");
+    browser.arg(dir.join("first_view.mjs")).args([site.url(), site.admin_token()]);
+    browser.args(pages.iter().map(|(name, at)| format!("{name}={at}")));
+    assert!(browser.status().expect("node runs").success(), "the pages are shown");
+}
+
+fn curl_command(site: &Site, token: &str) -> Command {
+    let mut curl = Command::new("curl");
+    curl.args(["--silent", "--show-error", "--cacert", &site.ca_path()]);
+    curl.args(["--header", &format!("authorization: Bearer {token}")]);
+    curl
+}

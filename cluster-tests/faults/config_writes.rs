@@ -1,0 +1,123 @@
+//! Writes config repeatedly over a persistent connection, so that timings exclude CLI startup.
+
+use std::{
+    sync::{Arc, Mutex, PoisonError},
+    time::{Duration, Instant},
+};
+
+use warren_testkit::{
+    GROUP, Site,
+    rpc::{
+        RpcClient, RpcError,
+        admin::{ConfigDocument, GetConfigRequest, RevisionResponse, SetConfigRequest},
+    },
+    thread_group::ThreadGroup,
+};
+
+/// Longer than the gateway's own timeout for requests to a group.
+const RPC_TIMEOUT: Duration = Duration::from_secs(10);
+/// The resource that is edited.
+const RESOURCE_NAME: &str = "mark";
+
+/// Writes a different config document on each call.
+#[derive(Debug)]
+pub(super) struct ConfigWriter {
+    admin: RpcClient,
+    /// The document's text before and after its number.
+    template: (String, String),
+    next: u64,
+}
+
+/// The completion time and result of one config write.
+#[derive(Debug, Clone)]
+pub(super) struct WriteAttempt {
+    pub(super) finished_at: Instant,
+    pub(super) outcome: Result<(), RpcError>,
+}
+
+/// Writes config back to back on another thread until `finish` is called.
+#[derive(Debug)]
+pub(super) struct BackgroundWriter {
+    attempts: Arc<Mutex<Vec<WriteAttempt>>>,
+    worker: ThreadGroup<()>,
+}
+
+impl ConfigWriter {
+    pub(super) fn new(site: &Site) -> Self {
+        site.create_resource(RESOURCE_NAME, "127.0.0.1:9");
+        let admin = site.admin_client();
+        let config: ConfigDocument = admin
+            .call("Config/Get", GetConfigRequest { group: GROUP.to_owned() }, RPC_TIMEOUT)
+            .expect("config of a healthy group");
+        let head = format!("  {RESOURCE_NAME}:\n");
+        let (before, after) = config.document.split_once(&head).expect("the resource was just created");
+        let template = (format!("{before}{head}    description: n"), format!("\n{after}"));
+        Self { admin, template, next: 0 }
+    }
+
+    pub(super) fn write(&mut self) -> WriteAttempt {
+        self.next += 1;
+        let (before, after) = &self.template;
+        let document = format!("{before}{}{after}", self.next);
+        let request = SetConfigRequest { group: GROUP.to_owned(), document, expected_revision: None };
+        let outcome = self.admin.call::<_, RevisionResponse>("Config/Set", request, RPC_TIMEOUT).map(drop);
+        WriteAttempt { finished_at: Instant::now(), outcome }
+    }
+
+    pub(super) fn start(mut self) -> BackgroundWriter {
+        let (all, mut worker) = (Arc::new(Mutex::new(Vec::new())), ThreadGroup::default());
+        let attempts = all.clone();
+        worker.spawn(move |stop| {
+            while !stop.is_set() {
+                let edit = self.write();
+                attempts.lock().unwrap_or_else(PoisonError::into_inner).push(edit);
+            }
+        });
+        BackgroundWriter { attempts: all, worker }
+    }
+}
+
+impl BackgroundWriter {
+    /// Counts the writes that succeeded after `moment`, or all successful writes if it is `None`.
+    pub(super) fn successes_since(&self, moment: Option<Instant>) -> usize {
+        let attempts = self.attempts.lock().unwrap_or_else(PoisonError::into_inner);
+        attempts
+            .iter()
+            .filter(|edit| edit.outcome.is_ok() && moment.is_none_or(|from| edit.finished_at > from))
+            .count()
+    }
+
+    pub(super) fn finish(self) -> Vec<WriteAttempt> {
+        for worker in self.worker.stop_and_join() {
+            worker.expect("the writer thread panicked");
+        }
+        std::mem::take(&mut *self.attempts.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+}
+
+/// Returns when writes resumed: the end of the longest gap between successful writes after `since`.
+pub(super) fn writes_resumed_at(attempts: &[WriteAttempt], since: Instant) -> Instant {
+    let successes: Vec<_> = attempts
+        .iter()
+        .filter(|edit| edit.outcome.is_ok() && edit.finished_at > since)
+        .map(|edit| edit.finished_at)
+        .collect();
+    let gaps = [since].into_iter().chain(successes.iter().copied()).zip(&successes);
+    gaps.max_by_key(|(from, until)| **until - *from).map_or(since, |(_, until)| *until)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn in_flight_success_does_not_count_as_recovery() {
+        let since = Instant::now();
+        let at = |millis| since + Duration::from_millis(millis);
+        let edit = |millis, outcome| WriteAttempt { finished_at: at(millis), outcome };
+        let no_response = || Err(RpcError::NoResponse("gone".to_owned()));
+        let attempts = [edit(1, Ok(())), edit(5, no_response()), edit(350, Ok(())), edit(360, Ok(()))];
+        assert_eq!(writes_resumed_at(&attempts, since), at(350));
+        assert_eq!(writes_resumed_at(&attempts[..2], since), at(1));
+    }
+}

@@ -1,0 +1,104 @@
+//! Output limits, user switching and session records for commands.
+
+use std::{fs, time::Duration};
+
+use rustix::process::{Pid, Signal, geteuid, kill_process};
+use serde_json::{Value, json};
+use warren_testkit::{CliOutput, eventually, warren};
+
+use super::commands::{CommandFixture, is_alive};
+
+const TIMEOUT: Duration = Duration::from_secs(20);
+
+fn mcp_tool_call(tool: &str) -> Value {
+    json!({ "jsonrpc": "2.0", "id": 1, "method": "tools/call", "params": { "name": tool } })
+}
+
+#[test]
+#[ignore = "needs curl"]
+fn response_links_to_session_record_with_command_and_exit_code() {
+    let fixture =
+        CommandFixture::new(&["commands: {tools: {fails: {run: [/bin/sh, -c, 'echo no; exit 3']}}}"]);
+    for (path, extra, status) in [
+        ("fails", &[][..], 500),
+        ("fails", &["--http1.1", "-H", "Accept: application/x-ndjson"], 200),
+        ("fails", &["--http2", "-H", "Accept: application/x-ndjson"], 200),
+        ("mcp", &["-d", &mcp_tool_call("fails").to_string()], 200),
+    ] {
+        let response = fixture.curl(path).arg("-i").args(extra).output().unwrap();
+        let response = String::from_utf8_lossy(&response.stdout).to_lowercase();
+        let session =
+            response.lines().find_map(|line| line.strip_prefix("warren-session: ")).expect(&response);
+        let (record, _) = eventually("the session has ended", TIMEOUT, || {
+            Some(fixture.site.run_json(&["sessions", "show", session]))
+                .filter(|record| record["outcome"] == "closed")
+        });
+        assert_eq!(record["message"], format!("POST /{path} {status}: fails, exit code 3"));
+    }
+}
+
+#[test]
+#[ignore = "needs curl"]
+fn output_limit_kills_command_but_background_child_survives_normal_exit() {
+    let file = "
+commands:
+  tools:
+    floods: {run: [/bin/sh, -c, 'sleep 60 & echo $!; yes; wait'], max_output: 1KiB}
+    fits: {run: [/bin/echo, abc], max_output: 4B}
+    leaves: {run: [/bin/sh, -c, 'sleep 60 & echo $!']}";
+    let fixture = CommandFixture::new(&[file]);
+    let child = |output: &Value| output.as_str().unwrap().lines().next().unwrap().parse().unwrap();
+    let (status, response) = fixture.post("floods", &Value::Null);
+    assert_eq!(
+        (status, response["stdout"].as_str().unwrap().len(), &response["truncated"]),
+        (500, 1_024, &true.into())
+    );
+    eventually("the child process exits", TIMEOUT, || (!is_alive(child(&response["stdout"]))).then_some(()));
+    assert!(fixture.post("mcp", &mcp_tool_call("floods")).1.to_string().contains("output limit exceeded"));
+    assert_eq!(fixture.post("fits", &Value::Null).0, 200);
+
+    let result = &fixture.post("mcp", &mcp_tool_call("leaves")).1["result"];
+    let child_pid = child(&result["content"][0]["text"]);
+    assert!(result["isError"] == false && is_alive(child_pid), "{result}");
+    kill_process(Pid::from_raw(child_pid).unwrap(), Signal::KILL).unwrap();
+}
+
+#[test]
+#[ignore = "needs curl"]
+fn command_runs_as_configured_user_or_fails() {
+    let file = "commands: {tools: {who: {run: [/usr/bin/id], user: nobody}}}";
+    let fixture = CommandFixture::new(&[file]);
+    let (status, response) = fixture.post("who", &Value::Null);
+    let output = response["stdout"].as_str().unwrap_or_default();
+    match geteuid().is_root() {
+        true => assert!(output.contains("(nobody)") && !output.contains("root"), "{response}"),
+        false => assert!(matches!(status, 502 | 503), "{status} {response}"),
+    }
+}
+
+#[test]
+fn doctor_reports_missing_folders_and_executables() {
+    let home = tempfile::tempdir().unwrap();
+    let text = "folders: {good: {path: /usr/share}, lost: {path: /no/folder}}\ncommands: {tools: {a: {run: [/no/program]}}}";
+    fs::write(home.path().join("agent.yaml"), text).unwrap();
+    let mut doctor = warren();
+    doctor.args(["doctor", "--config", "agent.yaml", "--data-dir", "data", "--output", "json"]);
+    doctor.args(["--gateway", "https://127.0.0.1:1"]).current_dir(home.path());
+    let report = CliOutput::from(doctor.output().unwrap()).try_json().unwrap();
+    let offers = report["checks"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .filter(|check| check["name"] == "folder" || check["name"] == "commands");
+    let found: Value =
+        offers.map(|check| json!([check["name"], check["subject"], check["status"]])).collect();
+    assert_eq!(
+        found,
+        json!([
+            ["folder", "good", "ok"],
+            ["folder", "lost", "failed"],
+            ["commands", "tools", "failed"],
+            ["commands", "tools", "warn"]
+        ])
+    );
+}

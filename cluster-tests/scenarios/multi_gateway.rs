@@ -1,0 +1,336 @@
+//! Multiple gateways that share a PostgreSQL database, with agents connected to some or all of them.
+
+use std::{
+    net::SocketAddr,
+    process::Command,
+    time::{Duration, Instant},
+};
+
+use serde_json::Value;
+use warren_testkit::{
+    CliOutput, ExtraGateway, GROUP, Postgres, Process, Site, caller, connect_load::ConnectLoad, eventually,
+    http, target,
+};
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum time for a change at one gateway to take effect at another.
+const MAX_PROPAGATION_DELAY: Duration = Duration::from_secs(1);
+/// Maximum time to open a session during a rolling restart, chosen to be below common driver timeouts. All
+/// three gateways may briefly have no agent.
+const MAX_OPEN_LATENCY: Duration = Duration::from_secs(5);
+/// Longer than a gateway needs to drain and stop.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(40);
+
+struct GatewayCluster {
+    postgres: Postgres,
+    site: Site,
+    /// All gateways except the first. Each binds its resource ports to a different loopback address.
+    others: Vec<ExtraGateway>,
+}
+
+impl GatewayCluster {
+    /// Starts the gateways, and agents that are configured with all of their URLs.
+    fn new(postgres: Postgres, gateways: u8, agents: usize) -> Self {
+        let mut cluster = Self::without_agents(postgres, gateways);
+        let urls: Vec<_> = cluster.others.iter().map(|other| other.url.clone()).collect();
+        let extra: Vec<&str> = urls.iter().flat_map(|url| ["--gateway", url]).collect();
+        for number in 1..=agents {
+            cluster.site.add_agent(&format!("agent-{number}"), &extra);
+        }
+        cluster.site.wait_for_members(agents);
+        cluster
+    }
+
+    fn without_agents(postgres: Postgres, gateways: u8) -> Self {
+        let store = postgres.create_database("warren");
+        let key = postgres.data_dir().with_file_name("operator.key");
+        let shared = ["--store", &store, "--operator-key-file", key.to_str().unwrap()];
+        let site = Site::builder().gateway_args(&shared).start();
+        let others = (2..=gateways).map(|number| ExtraGateway::start(&site, number, &shared)).collect();
+        Self { postgres, site, others }
+    }
+
+    /// Runs the CLI as an admin of the second gateway.
+    fn run_at_second_gateway(&self, args: &[&str]) -> CliOutput {
+        self.site.run_with_env(args, &[("WARREN_API", &self.others[0].url)])
+    }
+
+    /// Waits until `count` agents have a tunnel to the second gateway.
+    fn wait_for_agents_at_second_gateway(&self, count: usize) {
+        eventually("agents have tunnels to the other gateway", TIMEOUT, || {
+            let status = self.run_at_second_gateway(&["groups", "status", GROUP]).try_json()?;
+            let members = status["members"].as_array()?;
+            let is_connected = |member: &&Value| member["tunnels"] == 1 && member["status"] == "active";
+            (members.iter().filter(is_connected).count() == count).then_some(())
+        });
+    }
+
+    /// Returns the number of sessions that were successfully forwarded to a peer gateway.
+    fn forwarded_sessions(&mut self) -> f64 {
+        let gateways = std::iter::once(&mut self.site.gateway);
+        let gateways = gateways.chain(self.others.iter_mut().map(|other| &mut other.process));
+        let count = |gateway: &mut Process| {
+            let metrics = http::metrics(gateway.address("metrics"));
+            http::sum_samples(&metrics, "warren_gateway_forwarded_total", "result=\"ok\"")
+        };
+        gateways.map(count).sum()
+    }
+}
+
+/// Maps a resource's address at the first gateway to its address at gateway `number`.
+fn address_at_gateway(number: u8, first_gateway: SocketAddr) -> SocketAddr {
+    SocketAddr::from(([127, 0, 0, number], first_gateway.port()))
+}
+
+fn address_at_second_gateway(first_gateway: SocketAddr) -> SocketAddr {
+    address_at_gateway(2, first_gateway)
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn changes_propagate_between_gateways_within_one_second() {
+    let postgres = Postgres::start(&[]);
+    let mut cluster = GatewayCluster::new(postgres, 2, 2);
+    cluster.wait_for_agents_at_second_gateway(2);
+    let echo = cluster.site.create_resource("echo", target::echo());
+    let (_, elapsed) = eventually("the second gateway serves the resource", TIMEOUT, || {
+        caller::open_echo(address_at_second_gateway(echo)).ok()
+    });
+    assert!(elapsed < MAX_PROPAGATION_DELAY, "creation took {elapsed:?}");
+
+    let target = target::echo().to_string();
+    let created = cluster
+        .run_at_second_gateway(&["resources", "create", "second", "--group", GROUP, "--target", &target])
+        .assert_success();
+    let second: SocketAddr = created.try_json().unwrap()["listen"].as_str().unwrap().parse().unwrap();
+    assert_eq!(second.ip(), std::net::IpAddr::from([127, 0, 0, 2]));
+    let first_gateway = SocketAddr::from(([127, 0, 0, 1], second.port()));
+    let (_, elapsed) = eventually("the first gateway serves the resource", TIMEOUT, || {
+        caller::open_echo(first_gateway).ok()
+    });
+    assert!(elapsed < MAX_PROPAGATION_DELAY, "creation took {elapsed:?}");
+
+    let (_session, _) = caller::open_echo(first_gateway).unwrap();
+    let listed = cluster
+        .run_at_second_gateway(&["sessions", "list", "--resource", "second"])
+        .assert_success()
+        .try_json()
+        .unwrap();
+    let first = cluster.site.run_json(&["sessions", "list", "--resource", "second"])[0].clone();
+    assert_eq!(
+        (&listed[0]["id"], &listed[0]["trace_id"]),
+        (&first["id"], &first["trace_id"]),
+        "both gateways list the same session"
+    );
+    let gateway = cluster.site.gateway.wait_ready()["id"].clone();
+    let id = first["id"].as_str().unwrap();
+    assert_eq!(Some(id.split_once('@').unwrap().1), gateway.as_str(), "the session ID names its gateway");
+    let details =
+        cluster.run_at_second_gateway(&["sessions", "show", id]).assert_success().try_json().unwrap();
+    assert_eq!((&details["trace_id"], &details["outcome"]), (&first["trace_id"], &"open".into()));
+
+    cluster.site.run(&["resources", "delete", "echo", "--group", GROUP]).assert_success();
+    let (_, elapsed) = eventually("the second gateway closes the port", TIMEOUT, || {
+        caller::connect(address_at_second_gateway(echo)).err()
+    });
+    assert!(elapsed < MAX_PROPAGATION_DELAY, "deletion took {elapsed:?}");
+
+    let vic = cluster.site.run_json(&["users", "create", "vic", "--role", "viewer"]);
+    let token = vic["token"].as_str().unwrap().to_owned();
+    let as_vic = [("WARREN_API", cluster.others[0].url.as_str()), ("WARREN_TOKEN", &token)];
+    cluster.site.run_with_env(&["groups", "list"], &as_vic).assert_success();
+    cluster.site.run(&["users", "delete", "vic"]).assert_success();
+    assert_eq!(cluster.site.run_with_env(&["groups", "list"], &as_vic).code, 3);
+
+    let metrics = cluster.site.agents[1].process.address("metrics");
+    let tunnels = || http::sum_samples(&http::metrics(metrics), "warren_agent_tunnels", "");
+    assert_eq!(tunnels(), 2.0, "one to each gateway");
+    cluster.run_at_second_gateway(&["agents", "revoke", "agent-2"]).assert_success();
+    let (_, elapsed) =
+        eventually("both gateways disconnect the agent", TIMEOUT, || (tunnels() == 0.0).then_some(()));
+    assert!(elapsed < MAX_PROPAGATION_DELAY, "revocation took {elapsed:?}");
+    caller::open_echo(first_gateway).unwrap();
+}
+
+/// Tools such as Terraform read back what they create, and treat a missing object as deleted.
+#[test]
+#[ignore = "needs curl and PostgreSQL"]
+fn write_at_one_gateway_is_visible_to_next_read_at_another() {
+    const ROUNDS: usize = 50;
+    let postgres = Postgres::start(&[]);
+    let cluster = GatewayCluster::new(postgres, 2, 2);
+    cluster.wait_for_agents_at_second_gateway(2);
+    let (ca, token) =
+        (cluster.site.ca_path(), format!("authorization: Bearer {}", cluster.site.admin_token()));
+    let status = |url: &str, extra: &[&str]| {
+        let mut curl = Command::new("curl");
+        curl.args(["-sS", "-o", "/dev/null", "-w", "%{http_code}", "--cacert", &ca, "-H", &token]);
+        curl.args(["-H", "content-type: application/json"]).args(extra).arg(url);
+        String::from_utf8(curl.output().unwrap().stdout).unwrap()
+    };
+    let (first_gateway, second_gateway) = (cluster.site.url(), cluster.others[0].url.clone());
+    let (all, target) = ("v1/groups/site/resources", target::echo());
+    let mut missing = Vec::new();
+    for round in 0..ROUNDS {
+        let body = format!(r#"{{"name": "r{round}", "target": "{target}"}}"#);
+        assert_eq!(status(&format!("{first_gateway}/{all}"), &["-d", &body]), "201");
+        let read = status(&format!("{second_gateway}/{all}/r{round}"), &[]);
+        assert_eq!(status(&format!("{first_gateway}/{all}/r{round}"), &["-X", "DELETE"]), "200");
+        let gone = status(&format!("{second_gateway}/{all}/r{round}"), &[]);
+        if (&*read, &*gone) != ("200", "404") {
+            missing.push((round, read, gone));
+        }
+    }
+    assert!(missing.is_empty(), "{} of {ROUNDS}: {missing:?}", missing.len());
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn database_outage_does_not_affect_sessions() {
+    let postgres = Postgres::start(&[]);
+    let mut cluster = GatewayCluster::new(postgres, 2, 1);
+    cluster.wait_for_agents_at_second_gateway(1);
+    let echo = cluster.site.create_resource("echo", target::echo());
+    eventually("the second gateway serves the resource", TIMEOUT, || {
+        caller::open_echo(address_at_second_gateway(echo)).ok()
+    });
+    let mut sessions =
+        [echo, address_at_second_gateway(echo)].map(|endpoint| caller::open_echo(endpoint).unwrap().0);
+
+    cluster.postgres.stop();
+    let refused = cluster.site.run(&["groups", "list"]);
+    assert!(refused.code != 0 && refused.stderr.contains("database is unavailable"), "{refused:?}");
+    for (session, endpoint) in sessions.iter_mut().zip([echo, address_at_second_gateway(echo)]) {
+        caller::round_trip(session, b"as before").unwrap();
+        caller::open_echo(endpoint).unwrap();
+    }
+    // An agent that the gateways already know can reconnect without the store.
+    cluster.site.agents[0].restart();
+    cluster.site.agents[0].process.wait_ready();
+    eventually("sessions are opened on it", TIMEOUT, || caller::open_echo(echo).ok());
+
+    cluster.postgres.launch();
+    eventually("the store answers again", TIMEOUT, || {
+        (cluster.site.run(&["groups", "list"]).code == 0).then_some(())
+    });
+    cluster.site.create_resource("second", target::echo());
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn agent_connected_to_one_gateway_is_reachable_through_all() {
+    let postgres = Postgres::start(&[]);
+    let mut cluster = GatewayCluster::without_agents(postgres, 3);
+    cluster.site.add_agent("agent-1", &[]);
+    cluster.site.wait_for_members(1);
+    let echo = cluster.site.create_resource("echo", target::echo());
+    for number in [2, 3] {
+        eventually("it is served", TIMEOUT, || caller::open_echo(address_at_gateway(number, echo)).ok());
+        caller::verify_echo(address_at_gateway(number, echo), 3_000_000).unwrap();
+    }
+    assert!(cluster.forwarded_sessions() >= 4.0);
+    let (mut session, _) = caller::open_echo(address_at_second_gateway(echo)).unwrap();
+    let details = cluster.run_at_second_gateway(&["sessions", "list"]).try_json().unwrap();
+    assert!(details.to_string().contains("via gwy-"), "{details}");
+
+    // The only gateway with an agent is down.
+    cluster.site.kill_gateway();
+    assert!(caller::closes_without_data(address_at_second_gateway(echo)));
+    cluster.site.restart_gateway();
+    eventually("it is served again", TIMEOUT, || caller::open_echo(address_at_second_gateway(echo)).ok());
+    let error = caller::round_trip(&mut session, b"are you still there?").unwrap_err();
+    assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset, "a failure must reset the connection");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn gateway_without_tunnels_forwards_admin_requests_to_peer() {
+    let postgres = Postgres::start(&[]);
+    let mut cluster = GatewayCluster::without_agents(postgres, 2);
+    for name in ["agent-1", "agent-2"] {
+        cluster.site.add_agent(name, &[]);
+    }
+    cluster.site.wait_for_members(2);
+    let started = Instant::now();
+    let status = cluster.run_at_second_gateway(&["groups", "status", GROUP]).try_json().unwrap();
+    println!("a status from the other gateway after {:?}", started.elapsed());
+    let is_active = |member: &Value| member["tunnels"] == 2 && member["status"] == "active";
+    assert!(status["members"].as_array().unwrap().iter().all(is_active), "{status}");
+
+    let target = target::echo().to_string();
+    let started = Instant::now();
+    let created = cluster
+        .run_at_second_gateway(&["resources", "create", "echo", "--group", GROUP, "--target", &target])
+        .assert_success();
+    println!("a resource made through it after {:?}", started.elapsed());
+    let echo: SocketAddr = created.try_json().unwrap()["listen"].as_str().unwrap().parse().unwrap();
+    for number in [1, 2] {
+        eventually("it is served", TIMEOUT, || caller::open_echo(address_at_gateway(number, echo)).ok());
+    }
+    let config = cluster.run_at_second_gateway(&["config", "get", "--group", GROUP]).assert_success();
+    assert!(config.stdout.contains("echo"), "{config:?}");
+    assert!(
+        cluster
+            .run_at_second_gateway(&["agents", "logs", "agent-2"])
+            .assert_success()
+            .stdout
+            .contains("joined the group")
+    );
+    let probes = cluster
+        .run_at_second_gateway(&["resources", "test", "echo", "--group", GROUP])
+        .assert_success()
+        .try_json()
+        .unwrap();
+    assert!(probes.as_array().unwrap().iter().all(|probe| probe["result"] == "ok"), "{probes}");
+    cluster.run_at_second_gateway(&["agents", "drain", "agent-1"]).assert_success();
+    let details = cluster.site.run_json(&["groups", "status", GROUP]).to_string();
+    assert!(details.contains(r#""status":"draining""#), "{details}");
+    let refused = cluster.run_at_second_gateway(&["agents", "drain", "agent-2"]);
+    assert_eq!(refused.code, 3, "the last one stays: {refused:?}");
+    cluster.run_at_second_gateway(&["agents", "enable", "agent-1"]).assert_success();
+
+    cluster.site.kill_gateway();
+    let unreachable = cluster.run_at_second_gateway(&["config", "get", "--group", GROUP]);
+    assert!(
+        unreachable.code == 4 && unreachable.stderr.contains("or to a reachable peer gateway"),
+        "{unreachable:?}"
+    );
+}
+
+/// Each agent has two tunnels, so one of the three gateways has no tunnel to it. The next gateway restarts as
+/// soon as the previous one is ready, long before agents have reconnected to that one.
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn rolling_gateway_restart_fails_no_caller_with_multiple_addresses() {
+    let postgres = Postgres::start(&[]);
+    let mut cluster = GatewayCluster::new(postgres, 3, 2);
+    let echo = cluster.site.create_resource("echo", target::echo());
+    let addresses = [1, 2, 3].map(|number| address_at_gateway(number, echo));
+    for address in addresses {
+        eventually("it is served", TIMEOUT, || caller::open_echo(address).ok());
+    }
+    assert!(cluster.forwarded_sessions() > 0.0, "one of the gateways has no agent of its own");
+    // 100 new sessions per second.
+    let opens = ConnectLoad::start_with_failover(&addresses, 20, Duration::from_millis(200));
+    cluster.site.gateway.terminate();
+    cluster.site.gateway.wait(SHUTDOWN_TIMEOUT);
+    cluster.site.restart_gateway();
+    for other in &mut cluster.others {
+        other.process.terminate();
+        other.process.wait(SHUTDOWN_TIMEOUT);
+        other.restart(&cluster.site);
+    }
+    let restarted = opens.count();
+    eventually("new sessions open", TIMEOUT, || (opens.count() > restarted + 200).then_some(()));
+    let opens = opens.finish();
+    let failed: Vec<_> = opens.iter().filter(|opened| opened.outcome.is_err()).collect();
+    assert!(failed.is_empty() && opens.len() > 100, "{} of {}: {failed:#?}", failed.len(), opens.len());
+    let moved = opens.iter().filter(|opened| opened.addresses_tried > 1).count();
+    let slowest = opens.iter().max_by_key(|opened| opened.elapsed).unwrap();
+    println!(
+        "{} opens, {moved} at another address than the first, slowest {:?}",
+        opens.len(),
+        slowest.elapsed
+    );
+    assert!(slowest.elapsed < MAX_OPEN_LATENCY, "{slowest:?}");
+}

@@ -1,0 +1,36 @@
+//! A single-agent group works, and can grow without a restart.
+
+use warren_testkit::{GROUP, Site, caller, target};
+
+#[test]
+fn group_grows_to_three_and_restarted_agent_catches_up() {
+    let mut site = Site::with_agents(1);
+    let echo = site.create_resource("echo", target::echo());
+    caller::open_echo(echo).unwrap();
+    for name in ["agent-2", "agent-3"] {
+        site.add_agent(name, &[]);
+    }
+    site.wait_for_members(3);
+    site.agents[2].process.kill();
+    let late = target::echo();
+    for number in 0..20 {
+        site.create_resource(&format!("late-{number}"), late);
+    }
+    site.agents[2].restart();
+    site.agents[2].process.wait_ready();
+    site.wait_for_members(3);
+    let status = site.status();
+    assert_eq!(status["revision"], 21, "{status}");
+    assert_eq!(status["state"], "healthy", "{status}");
+}
+
+#[test]
+fn single_agent_restarts_into_same_group() {
+    let mut site = Site::with_agents(1);
+    let echo = site.create_resource("echo", target::echo());
+    site.agents[0].restart();
+    site.agents[0].process.wait_ready();
+    site.wait_for_members(1);
+    caller::open_echo(echo).unwrap();
+    assert_eq!(site.run_json(&["config", "history", "--group", GROUP]).as_array().map(Vec::len), Some(1));
+}

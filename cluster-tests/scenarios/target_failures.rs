@@ -1,0 +1,104 @@
+//! What callers and operators see when a target is unreachable.
+
+use std::time::Duration;
+
+use serde_json::Value;
+use warren_testkit::{GROUP, Site, caller, eventually, target};
+
+/// Waits for a closed session of `resource`, and returns the newest one.
+fn last_closed_session(site: &Site, resource: &str) -> Value {
+    let (session, _) = eventually("the session is in the records", Duration::from_secs(15), || {
+        site.sessions(resource).into_iter().find(|session| session["outcome"] != "open")
+    });
+    session
+}
+
+#[test]
+fn each_target_failure_has_distinct_outcome() {
+    let mut site = Site::builder().start();
+    let config_file = site.path("veto.yaml");
+    std::fs::write(
+        &config_file,
+        "dial_timeout: 1s\negress:\n  deny: [127.0.0.66/32, '*.forbidden.example']\n",
+    )
+    .unwrap();
+    site.add_agent("agent-1", &["--config", config_file.to_str().unwrap()]);
+    site.wait_for_members(1);
+    // A listener with a full queue does not answer further connections, like a firewall that drops packets.
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let black_hole = listener.local_addr().unwrap();
+    let fill: Vec<_> = (0..4_200)
+        .map_while(|_| std::net::TcpStream::connect_timeout(&black_hole, Duration::from_millis(100)).ok())
+        .collect();
+
+    let cases = [
+        ("refusing", target::refusing().to_string(), "refused"),
+        ("hole", black_hole.to_string(), "timeout"),
+        ("nowhere", "no-such-host.invalid:80".to_owned(), "dns_failed"),
+        ("vetoed", "127.0.0.66:80".to_owned(), "denied"),
+    ];
+    let cases_count = cases.len();
+    for (name, target, result) in cases {
+        // Without this flag, the port would refuse connections once every member reports the target as down.
+        let port = site.create_resource_with(name, target, &["--when-down", "accept"]);
+        assert!(caller::closes_without_data(port), "{name}: the connection is closed");
+        let session = last_closed_session(&site, name);
+        assert_eq!(session["outcome"], result, "{name}: {session}");
+        let tested = site.run(&["resources", "test", name]);
+        let probe = &tested.try_json().unwrap()[0];
+        assert_eq!(
+            (tested.code, probe["agent_name"].as_str(), probe["result"].as_str()),
+            (1, Some("agent-1"), Some(result))
+        );
+    }
+    let top = site.run_json(&["top", "--once"]);
+    assert_eq!(
+        (top["total_groups"].as_u64(), top["failed"].as_array().map(Vec::len)),
+        (Some(1), Some(cases_count))
+    );
+    drop(fill);
+    let echo = site.create_resource("echo", target::echo());
+    caller::open_echo(echo).unwrap();
+    assert_eq!(site.run_json(&["resources", "test", "echo"])[0]["result"], "ok");
+}
+
+#[test]
+fn agent_egress_policy_is_reloaded_on_sighup() {
+    let mut site = Site::builder().start();
+    let file = site.path("agent.yaml");
+    std::fs::write(&file, "egress: {}\n").unwrap();
+    site.add_agent("agent-1", &["--config", file.to_str().unwrap()]);
+    site.wait_for_members(1);
+    let echo = site.create_resource("echo", target::echo());
+    caller::open_echo(echo).unwrap();
+
+    std::fs::write(&file, "egress:\n  deny: [127.0.0.0/8]\n").unwrap();
+    site.agents[0].process.send_sighup();
+    eventually("the egress policy applies", Duration::from_secs(10), || {
+        caller::open_echo(echo).is_err().then_some(())
+    });
+    std::fs::write(&file, "egress:\n  deny: [nonsense/99]\n").unwrap();
+    site.agents[0].process.send_sighup();
+    eventually("the config error is logged", Duration::from_secs(10), || {
+        site.agents[0].process.log().contains("egress.deny[0]").then_some(())
+    });
+    assert!(caller::open_echo(echo).is_err(), "a broken file changes nothing");
+    std::fs::write(&file, "egress: {}\n").unwrap();
+    site.agents[0].process.send_sighup();
+    eventually("the egress policy is lifted", Duration::from_secs(10), || caller::open_echo(echo).ok());
+}
+
+#[test]
+fn group_destination_rules_deny_sessions() {
+    let site = Site::with_agents(1);
+    let echo = site.create_resource("echo", target::echo());
+    caller::open_echo(echo).unwrap();
+    let mut config = site.run_json(&["config", "get", "--group", GROUP])["config"].clone();
+    config["destinations"] = serde_json::json!({"deny": ["127.0.0.0/8"]});
+    let file = site.path("config.json");
+    std::fs::write(&file, config.to_string()).unwrap();
+    site.run(&["config", "set", "--group", GROUP, "--file", file.to_str().unwrap()]).assert_success();
+    eventually("the rule applies", Duration::from_secs(5), || caller::open_echo(echo).is_err().then_some(()));
+    site.run(&["config", "rollback", "--group", GROUP, "1"]).assert_success();
+    eventually("it is rolled back", Duration::from_secs(5), || caller::open_echo(echo).ok());
+}

@@ -1,0 +1,40 @@
+//! Additional gateways for tests with several gateways.
+
+use crate::{LaunchEnv, Process, Site};
+
+/// An additional gateway that shares a site's store. Its resource ports use a separate loopback address.
+#[derive(Debug)]
+pub struct ExtraGateway {
+    pub process: Process,
+    /// The URL for agents and for the CLI.
+    pub url: String,
+    name: String,
+    args: Vec<String>,
+}
+
+impl ExtraGateway {
+    /// Starts a gateway whose resource ports are on `127.0.0.<number>`. `shared_args` are the flags common to
+    /// all gateways of the store.
+    pub fn start(site: &Site, number: u8, shared_args: &[&str]) -> Self {
+        let name = format!("gateway-{number}");
+        let dir = site.path(&name);
+        let (data, host) = (dir.join("data").display().to_string(), format!("127.0.0.{number}"));
+        let own = ["gateway", "--listen", "127.0.0.1:0", "--metrics", "127.0.0.1:0", "--ingress-host", &host];
+        let data_args = ["--data-dir", &data];
+        let own = own.iter().chain(shared_args).chain(&data_args);
+        let mut args: Vec<String> = own.map(ToString::to_string).collect();
+        let mut process = Process::start(&name, &dir, &args, &LaunchEnv::default());
+        let ready = process.wait_ready();
+        let field =
+            |name: &str| ready[name].as_str().expect("ready file has the gateway's address").to_owned();
+        // After a restart, agents must find the gateway at the same address.
+        args[2] = field("listen");
+        let url = field("url");
+        Self { process, url, name, args }
+    }
+
+    pub fn restart(&mut self, site: &Site) {
+        self.process = Process::start(&self.name, &site.path(&self.name), &self.args, &LaunchEnv::default());
+        self.process.wait_ready();
+    }
+}

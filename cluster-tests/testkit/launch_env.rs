@@ -1,0 +1,50 @@
+//! The environment in which a test launches a process.
+
+use std::{
+    net::{IpAddr, Ipv4Addr},
+    path::{Path, PathBuf},
+};
+
+/// How to launch a process: a wrapper command such as `nsenter`, environment variables, the listen address,
+/// and the binary.
+#[derive(Debug, Clone)]
+pub struct LaunchEnv {
+    pub(crate) prefix: Vec<String>,
+    pub(crate) env: Vec<(String, String)>,
+    pub address: IpAddr,
+    /// A binary other than the one under test.
+    pub(crate) binary: Option<PathBuf>,
+}
+
+impl Default for LaunchEnv {
+    /// Runs the binary under test directly, on loopback.
+    fn default() -> Self {
+        Self { prefix: Vec::new(), env: Vec::new(), address: Ipv4Addr::LOCALHOST.into(), binary: None }
+    }
+}
+
+impl LaunchEnv {
+    /// Makes processes listen on `0.0.0.0`.
+    pub fn listen_on_all_addresses(self) -> Self {
+        Self { address: Ipv4Addr::UNSPECIFIED.into(), ..self }
+    }
+
+    /// Returns an environment that runs a different binary, such as an older version.
+    pub fn with_binary(binary: impl Into<PathBuf>) -> Self {
+        Self { binary: Some(binary.into()), ..Self::default() }
+    }
+
+    /// Returns an environment in which `file` is mounted over `/etc/hosts`.
+    pub fn with_hosts_file(file: &Path) -> Self {
+        let mount = format!("mount --bind '{}' /etc/hosts && exec \"$@\"", file.display());
+        let prefix = ["unshare", "--mount", "--", "sh", "-e", "-c", &mount, "sh"];
+        Self { prefix: prefix.map(str::to_owned).to_vec(), ..Self::default() }
+    }
+
+    /// Adds a variable to the environment.
+    #[must_use]
+    pub fn with_env(mut self, name: &str, value: impl Into<String>) -> Self {
+        self.env.push((name.to_owned(), value.into()));
+        self
+    }
+}

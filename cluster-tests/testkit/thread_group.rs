@@ -1,0 +1,108 @@
+//! Background threads that run until the test stops them.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::SeqCst},
+    },
+    thread,
+};
+
+/// A group of threads that share a stop flag.
+///
+/// Dropping the group, for example during a panic, sets the flag but does not join the threads. Their
+/// blocking calls return when the test's processes exit.
+#[derive(Debug)]
+pub struct ThreadGroup<T> {
+    stop: StopFlag,
+    threads: Vec<thread::JoinHandle<T>>,
+}
+
+/// Signals a thread to stop.
+#[derive(Debug, Clone, Default)]
+pub struct StopFlag(Arc<AtomicBool>);
+
+impl StopFlag {
+    pub fn is_set(&self) -> bool {
+        self.0.load(SeqCst)
+    }
+
+    fn set(&self) {
+        self.0.store(true, SeqCst);
+    }
+}
+
+impl<T> Default for ThreadGroup<T> {
+    fn default() -> Self {
+        Self { stop: StopFlag::default(), threads: Vec::new() }
+    }
+}
+
+impl<T: Send + 'static> ThreadGroup<T> {
+    /// Spawns a thread. `work` must poll the stop flag regularly.
+    pub fn spawn(&mut self, work: impl FnOnce(&StopFlag) -> T + Send + 'static) {
+        let stop = self.stop.clone();
+        self.threads.push(thread::spawn(move || work(&stop)));
+    }
+
+    /// Returns the number of threads that are still running.
+    pub fn running_count(&self) -> usize {
+        self.threads.iter().filter(|thread| !thread.is_finished()).count()
+    }
+
+    /// Sets the stop flag and joins all threads. Returns their results in spawn order.
+    pub fn stop_and_join(self) -> Vec<thread::Result<T>> {
+        self.stop.set();
+        self.join()
+    }
+
+    /// Joins all threads without setting the stop flag.
+    pub fn join(mut self) -> Vec<thread::Result<T>> {
+        std::mem::take(&mut self.threads).into_iter().map(thread::JoinHandle::join).collect()
+    }
+}
+
+impl<T> Drop for ThreadGroup<T> {
+    fn drop(&mut self) {
+        self.stop.set();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        panic::catch_unwind,
+        sync::mpsc::{RecvTimeoutError, channel},
+        time::{Duration, Instant},
+    };
+
+    use super::*;
+    use crate::wait;
+
+    #[test]
+    fn panic_in_owner_stops_threads() {
+        let (alive, ended) = channel::<()>();
+        let panicked = catch_unwind(move || {
+            let mut group = ThreadGroup::default();
+            group.spawn(move |stop| {
+                while !stop.is_set() {
+                    wait::sleep_until(Instant::now() + Duration::from_millis(1));
+                }
+                drop(alive);
+            });
+            assert_eq!(group.running_count(), 0, "deliberate panic: the thread is still running");
+        });
+        assert!(panicked.is_err());
+        assert_eq!(ended.recv_timeout(Duration::from_secs(10)), Err(RecvTimeoutError::Disconnected));
+    }
+
+    #[test]
+    fn results_are_in_spawn_order() {
+        let mut group = ThreadGroup::default();
+        for number in 0..3 {
+            group.spawn(move |_| number);
+        }
+        let results: Vec<_> = group.stop_and_join().into_iter().map(Result::unwrap).collect();
+        assert_eq!(results, [0, 1, 2]);
+    }
+}

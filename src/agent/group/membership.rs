@@ -1,0 +1,264 @@
+//! Membership changes on the leader: adding, updating, promoting, demoting and removing members (Raft thesis,
+//! chapter 4). Voter changes use joint consensus (section 4.3).
+//!
+//! Each member is both a node in the Raft membership and a record in the state machine, which users see. A
+//! joining member gets its node first, then its record. A departing member loses its record first, which bans
+//! its ID, then its node. Both steps run under one lock, and if the leader dies between them, the next
+//! leader's autopilot finishes the change. Every record therefore has a node, and only an explicit removal
+//! bans an agent.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use openraft::ChangeMembers;
+use tokio::{
+    sync::MutexGuard,
+    time::{Instant, timeout, timeout_at},
+};
+use warren_core::{
+    id::AgentId,
+    state::{
+        AppliedProposal, FeatureLevel, GroupCommand, MAX_GROUP_MEMBERS, Proposal, ProposalRejection,
+        ProposalResult, RequestId,
+    },
+};
+
+use crate::{
+    commit::{await_while_leader, commit_own_command, commit_proposal, map_write_error},
+    error::ProposeError,
+    member::LocalMember,
+    raft_types::{RaftMembership, RaftNode},
+    request::LeaderError,
+};
+
+/// Timeout for one membership change.
+pub(crate) const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// An agent that has asked to join the group.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct JoiningMember {
+    pub(crate) agent: AgentId,
+    pub(crate) node: RaftNode,
+    pub(crate) version: String,
+    /// The highest feature level that the agent supports.
+    pub(crate) level: FeatureLevel,
+}
+
+/// Adds an agent as a learner (Raft thesis, section 4.2.1), or updates an existing member's address, name and
+/// version. Does nothing if they are unchanged.
+///
+/// The inner error rejects an agent that was removed or is too old, or one that would exceed the group's size
+/// limit.
+pub(crate) async fn add_member(
+    member: &Arc<LocalMember>,
+    joining: &JoiningMember,
+    deadline: Instant,
+) -> Result<Result<RaftMembership, ProposalRejection>, LeaderError> {
+    let _guard = lock_membership(member, deadline).await?;
+    let JoiningMember { agent, node, version, level: known } = joining;
+    if member.state().departed.contains(agent) {
+        return Ok(Err(ProposalRejection::Departed(*agent)));
+    }
+    // The lock keeps the autopilot from raising the level after this check.
+    let level = member.state().level;
+    if *known < level {
+        return Ok(Err(ProposalRejection::Outdated { known: *known, level }));
+    }
+    let mut nodes = member.membership().nodes;
+    let (count, known) = (nodes.len(), nodes.remove(agent));
+    if known.is_none() && count >= MAX_GROUP_MEMBERS {
+        return Ok(Err(ProposalRejection::TooManyMembers(count)));
+    }
+    let nodes = [(agent.number(), node.clone())].into();
+    match known {
+        Some(known) if known == *node => {}
+        Some(_) => {
+            tracing::info!(%agent, address = node.address, "updating member address");
+            commit_change(member, ChangeMembers::SetNodes(nodes), deadline).await?;
+        }
+        None => {
+            tracing::info!(%agent, name = node.name, address = node.address, "adding learner");
+            commit_change(member, ChangeMembers::AddNodes(nodes), deadline).await?;
+        }
+    }
+    let state = member.state();
+    let recorded = state.members.get(agent).is_some_and(|existing| {
+        existing.name == node.name && existing.peer_address == node.address && existing.version == *version
+    });
+    if !recorded && let Err(refusal) = write_member_record(member, joining, deadline).await? {
+        // A new leader may not have applied its whole log yet. Its autopilot will remove the node again.
+        return Ok(Err(refusal));
+    }
+    Ok(Ok(member.membership()))
+}
+
+/// Commits a member's record to the state machine.
+pub(crate) async fn write_member_record(
+    member: &Arc<LocalMember>,
+    joining: &JoiningMember,
+    deadline: Instant,
+) -> Result<ProposalResult, LeaderError> {
+    let JoiningMember { agent, node, version, .. } = joining.clone();
+    let command = GroupCommand::Join { member: agent, name: node.name, peer_address: node.address, version };
+    commit_own_command(member, command, deadline).await
+}
+
+/// Permanently removes an agent, even one that has not joined yet. `author` is recorded as the requester.
+pub(crate) async fn remove_member(
+    member: &Arc<LocalMember>,
+    request: RequestId,
+    author: &str,
+    leaver: AgentId,
+    deadline: Instant,
+) -> Result<ProposalResult, LeaderError> {
+    let _guard = lock_membership(member, deadline).await?;
+    let membership = member.membership();
+    check_removal_keeps_quorum(member, &membership, leaver)?;
+    let state = member.state();
+    let answer = if state.departed.contains(&leaver) {
+        Ok(AppliedProposal { revision: state.revision })
+    } else {
+        let (author, command) = (author.to_owned(), GroupCommand::Leave { member: leaver });
+        commit_proposal(member, Proposal { request, author, via_agent: None, at_ms: 0, command }, deadline)
+            .await?
+    };
+    if answer.is_ok() {
+        tracing::info!(agent = %leaver, author, "agent permanently removed from the group");
+        remove_node(member, &membership, leaver, deadline).await?;
+    }
+    Ok(answer)
+}
+
+/// Removes an agent from the Raft membership, first as a voter and then as a learner. The caller must hold
+/// the membership lock.
+pub(crate) async fn remove_node(
+    member: &LocalMember,
+    membership: &RaftMembership,
+    leaver: AgentId,
+    deadline: Instant,
+) -> Result<(), LeaderError> {
+    check_removal_keeps_quorum(member, membership, leaver)?;
+    if membership.voters.contains(&leaver) {
+        tracing::info!(agent = %leaver, "removing voter");
+        let change = ChangeMembers::RemoveVoters([leaver.number()].into());
+        if leaver == member.me() {
+            // The next leader removes the learner.
+            return commit_self_demotion(member, change).await;
+        }
+        commit_change(member, change, deadline).await?;
+    }
+    if membership.nodes.contains_key(&leaver) {
+        tracing::info!(agent = %leaver, "removing learner");
+        commit_change(member, ChangeMembers::RemoveNodes([leaver.number()].into()), deadline).await?;
+    }
+    Ok(())
+}
+
+/// Promotes a learner to voter.
+pub(crate) async fn promote_learner(
+    member: &LocalMember,
+    learner: AgentId,
+    deadline: Instant,
+) -> Result<(), LeaderError> {
+    tracing::info!(agent = %learner, "promoting learner to voter");
+    commit_change(member, ChangeMembers::AddVoterIds([learner.number()].into()), deadline).await
+}
+
+/// Demotes a voter to learner, so that another member can take its place.
+pub(crate) async fn demote_voter(
+    member: &LocalMember,
+    membership: &RaftMembership,
+    voter: AgentId,
+    deadline: Instant,
+) -> Result<(), LeaderError> {
+    check_removal_keeps_quorum(member, membership, voter)?;
+    tracing::info!(agent = %voter, "demoting unreachable voter to learner");
+    commit_change(member, ChangeMembers::RemoveVoters([voter.number()].into()), deadline).await
+}
+
+/// Completes a joint consensus that a previous leader started. A voter that it drops becomes a learner, and
+/// its record decides whether it is removed afterward.
+pub(crate) async fn leave_joint_consensus(
+    member: &LocalMember,
+    deadline: Instant,
+) -> Result<(), LeaderError> {
+    let membership = member.metrics().membership_config;
+    let [_, .., goal] = membership.membership().get_joint_config().as_slice() else { return Ok(()) };
+    commit_change(member, ChangeMembers::ReplaceAllVoters(goal.clone()), deadline).await
+}
+
+/// Serializes membership changes. A local lock is enough, because only the leader changes the membership.
+async fn lock_membership(member: &LocalMember, deadline: Instant) -> Result<MutexGuard<'_, ()>, LeaderError> {
+    let busy = |_| LeaderError::Failed(ProposeError::Busy);
+    timeout_at(deadline.min(Instant::now() + MEMBERSHIP_CHANGE_TIMEOUT), member.membership_lock.lock())
+        .await
+        .map_err(busy)
+}
+
+/// Commits a membership change. Voters that it drops stay as learners, including those dropped by an
+/// unfinished change of a previous leader.
+async fn commit_change(
+    member: &LocalMember,
+    change: ChangeMembers<u64, RaftNode>,
+    deadline: Instant,
+) -> Result<(), LeaderError> {
+    let deadline = deadline.min(Instant::now() + MEMBERSHIP_CHANGE_TIMEOUT);
+    let changing = member.write(member.raft.change_membership(change, true));
+    let changed = await_while_leader(member, deadline, changing).await?;
+    changed.map(drop).map_err(map_write_error)
+}
+
+/// Commits a change that removes the leader's own vote (Raft thesis, section 4.2.2). Losing leadership along
+/// the way is expected.
+async fn commit_self_demotion(
+    member: &LocalMember,
+    change: ChangeMembers<u64, RaftNode>,
+) -> Result<(), LeaderError> {
+    let changing = member.write(member.raft.change_membership(change, true));
+    let changed = timeout(MEMBERSHIP_CHANGE_TIMEOUT, changing).await;
+    changed.map_err(|_| LeaderError::Failed(ProposeError::Timeout))?.map(drop).map_err(map_write_error)
+}
+
+fn check_removal_keeps_quorum(
+    member: &LocalMember,
+    membership: &RaftMembership,
+    leaver: AgentId,
+) -> Result<(), LeaderError> {
+    if !membership.voters.contains(&leaver) {
+        return Ok(());
+    }
+    let remaining = check_remaining_quorum(membership, leaver, |remaining| {
+        member.peers.count_responsive(remaining, member.me())
+    });
+    remaining.map_err(LeaderError::Failed)
+}
+
+/// Checks that a majority of the remaining voters is reachable once `leaver` is gone.
+fn check_remaining_quorum(
+    membership: &RaftMembership,
+    leaver: AgentId,
+    reachable: impl Fn(&BTreeSet<AgentId>) -> usize,
+) -> Result<(), ProposeError> {
+    let remaining: BTreeSet<_> = membership.voters.iter().copied().filter(|voter| *voter != leaver).collect();
+    let reachable = reachable(&remaining);
+    if remaining.is_empty() || reachable < remaining.len() / 2 + 1 {
+        return Err(ProposeError::WouldLoseQuorum { voters: remaining.len(), reachable });
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn removal_that_loses_quorum_is_rejected() {
+        let voters = |numbers: &[u64]| numbers.iter().map(|n| AgentId::from_random(*n)).collect();
+        let membership = RaftMembership { voters: voters(&[1, 2, 3]), ..RaftMembership::default() };
+        let leaver = AgentId::from_random(3);
+        assert_eq!(check_remaining_quorum(&membership, leaver, BTreeSet::len), Ok(()));
+        let error = check_remaining_quorum(&membership, leaver, |_| 1);
+        assert_eq!(error, Err(ProposeError::WouldLoseQuorum { voters: 2, reachable: 1 }));
+        let last = RaftMembership { voters: voters(&[3]), ..RaftMembership::default() };
+        assert!(check_remaining_quorum(&last, leaver, BTreeSet::len).is_err());
+    }
+}

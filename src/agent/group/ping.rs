@@ -1,0 +1,98 @@
+//! Pings every peer periodically and records the results in the peer table.
+
+use std::{error::Error, io, sync::Arc, time::Duration};
+
+use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
+use tokio_util::task::TaskTracker;
+use tonic::{Request, Status};
+use warren_api::v1;
+use warren_core::id::AgentId;
+
+use crate::{
+    member::{LocalMember, RaftStatus},
+    peer_table::PeerReport,
+    raft_types::RaftNode,
+};
+
+/// Time between two pings to the same peer.
+const PING_INTERVAL: Duration = Duration::from_millis(500);
+/// Timeout for a periodic ping.
+const PING_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Pings all peers until the member stops.
+pub(crate) async fn run(member: Arc<LocalMember>) {
+    let pings = TaskTracker::new();
+    let mut tick = interval(PING_INTERVAL);
+    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    while member.stop.run_until_cancelled(tick.tick()).await.is_some() {
+        // A stopped member must not look alive to its peers.
+        if matches!(member.status(), RaftStatus::Stopped(_)) {
+            continue;
+        }
+        let nodes = member.membership().nodes;
+        let others = nodes.keys().copied().filter(|peer| *peer != member.me()).collect();
+        // Each peer has at most one ping in flight, so the group's size bounds the number of tasks.
+        for peer in member.peers.start_pings(&others, Instant::now()) {
+            let Some(node) = nodes.get(&peer).cloned() else { continue };
+            let member = member.clone();
+            pings.spawn(async move {
+                let request = ping_peer(&member, peer, &node, PING_TIMEOUT);
+                let response = member.stop.run_until_cancelled(request).await.flatten();
+                let now = Instant::now();
+                match response {
+                    Some(response) => {
+                        member.peers.record_response(peer, PeerReport::from_response(&response), now);
+                    }
+                    None => member.peers.record_miss(peer, now),
+                }
+            });
+        }
+    }
+    pings.close();
+    pings.wait().await;
+}
+
+/// Pings one peer. Returns `None` if the peer is revoked, or if the RPC fails or times out.
+pub(crate) async fn ping_peer(
+    member: &LocalMember,
+    peer: AgentId,
+    node: &RaftNode,
+    ping_timeout: Duration,
+) -> Option<v1::PingResponse> {
+    if member.trust.is_revoked(peer) {
+        return None;
+    }
+    let mut client = member.pool.client(peer, &node.address);
+    let envelope = member.pool.envelope(peer, member.log.identity(), node.log_id);
+    let mut request = Request::new(v1::PingRequest { envelope });
+    request.set_timeout(ping_timeout);
+    let response = timeout(ping_timeout, client.ping(request)).await;
+    member.pool.record_rpc_result(peer, matches!(response, Ok(Ok(_))));
+    match response {
+        Ok(Ok(response)) => Some(response.into_inner()),
+        Ok(Err(status)) => {
+            member.trust.record_rejection(peer, &status, member.log.identity().epoch);
+            if is_connection_refused(&status) {
+                member.peers.record_connection_refused(peer);
+            }
+            tracing::debug!(%peer, error = status.message(), "peer ping failed");
+            None
+        }
+        Err(_) => None,
+    }
+}
+
+/// Returns whether an RPC failed because no process listens on the peer's port.
+fn is_connection_refused(status: &Status) -> bool {
+    let mut cause = status.source();
+    while let Some(error) = cause {
+        if error
+            .downcast_ref::<io::Error>()
+            .is_some_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
+        {
+            return true;
+        }
+        cause = error.source();
+    }
+    false
+}

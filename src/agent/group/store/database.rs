@@ -1,0 +1,433 @@
+//! The redb database, with one table for log entries and one for metadata.
+
+use std::{
+    collections::BTreeMap,
+    fmt,
+    fs::{self, File, OpenOptions, TryLockError},
+    io,
+    path::Path,
+};
+
+use redb::{
+    Database, DatabaseError, ReadableDatabase, ReadableTable, StorageBackend, StorageError, TableDefinition,
+    backends::FileBackend,
+};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use thiserror::Error;
+use warren_core::{
+    id::{AgentId, GroupId},
+    state::FeatureLevel,
+};
+
+use super::{
+    platform,
+    snapshot::{EncodedSnapshot, VerifiedSnapshot},
+    sync_tracking::{SyncFailedFlag, SyncTrackingBackend},
+};
+use crate::{
+    error::OpenLogError,
+    persisted_trust::PersistedTrust,
+    raft_types::{LogEntry, LogId, Vote},
+};
+
+const LOG_TABLE: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
+const META_TABLE: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
+/// Size of redb's page cache. The log is read from memory, so the cache only needs to hold one transaction.
+const CACHE_BYTES: usize = 2 << 20;
+/// The newest file format that this version can read.
+const MAX_FORMAT: u32 = BASE_FORMAT + FeatureLevel::NEWEST.number();
+/// File format at the oldest feature level. Each later level adds one.
+const BASE_FORMAT: u32 = 2;
+
+/// Name of the file that stays locked while the log is open.
+const LOCK_FILE: &str = "group.lock";
+
+const HEADER_KEY: &str = "owner";
+const VOTE_KEY: &str = "vote";
+const PURGED_KEY: &str = "purged";
+const COMMITTED_KEY: &str = "committed";
+const TRUST_KEY: &str = "trust";
+const SNAPSHOT_META_KEY: &str = "snapshot-meta";
+const SNAPSHOT_DATA_KEY: &str = "snapshot-data";
+
+/// An error reading or writing the database.
+#[derive(Debug, Error)]
+pub(crate) enum DiskError {
+    #[error("failed to read or write the Raft log")]
+    Database(#[from] redb::Error),
+    /// The disk is full. The write had no effect, earlier writes are intact, and it can be retried.
+    #[error("no disk space left for the Raft log")]
+    Full(#[source] redb::Error),
+    #[error("failed to decode {what} in the Raft log")]
+    Format { what: String, source: serde_json::Error },
+    /// The data is well-formed JSON with a structure that this version does not know.
+    #[error("{what} was written by a newer version of Warren; upgrade this agent")]
+    NewerVersion { what: String, source: serde_json::Error },
+    #[error("the Raft snapshot is corrupt (checksum mismatch)")]
+    ChecksumMismatch,
+    #[error("the Raft log has a gap: entry {expected} is missing")]
+    Gap { expected: u64 },
+    #[error(
+        "the Raft log was compacted through entry {purged}, but {}",
+        snapshot.map_or("there is no snapshot".to_owned(), |index| format!("the snapshot ends at entry {index}"))
+    )]
+    MissingSnapshot { purged: u64, snapshot: Option<u64> },
+    #[error("the Raft log is closed")]
+    Closed,
+}
+
+impl DiskError {
+    /// Returns whether the stored data is corrupt, as opposed to inaccessible or too new.
+    pub(super) fn is_corruption(&self) -> bool {
+        match self {
+            Self::Database(redb::Error::Corrupted(_)) => true,
+            Self::Database(redb::Error::Io(error)) => is_corrupt_file(error),
+            Self::Database(_) | Self::Full(_) | Self::NewerVersion { .. } | Self::Closed => false,
+            Self::Format { .. }
+            | Self::ChecksumMismatch
+            | Self::Gap { .. }
+            | Self::MissingSnapshot { .. } => true,
+        }
+    }
+}
+
+/// One write operation on the database.
+#[derive(Debug)]
+pub(super) enum WriteOp {
+    Vote(Vec<u8>),
+    Append(Vec<(u64, Vec<u8>)>),
+    /// Removes the entries from this index on.
+    Truncate(u64),
+    /// Removes the entries up to and including `index`, and records the log ID of the last one.
+    Purge {
+        index: u64,
+        log_id: Vec<u8>,
+    },
+    /// Stores a snapshot with this last index, unless the one on disk is newer.
+    Snapshot(EncodedSnapshot, Option<u64>),
+    Committed(Vec<u8>),
+    Header(Vec<u8>),
+    Trust(Vec<u8>),
+}
+
+/// The full contents of the database.
+#[derive(Debug, Default)]
+pub(super) struct DatabaseContents {
+    pub(super) vote: Option<Vote>,
+    pub(super) purged: Option<LogId>,
+    pub(super) committed: Option<LogId>,
+    /// Each entry by index, with its encoded size in bytes.
+    pub(super) log: BTreeMap<u64, (LogEntry, usize)>,
+    pub(super) snapshot: Option<VerifiedSnapshot>,
+    pub(super) trust: PersistedTrust,
+}
+
+/// The open database. Each transaction uses two-phase commit, syncing its data before its commit record. A
+/// commit torn by power loss is therefore never accepted, and committed data that fails its checksum is
+/// corrupt.
+pub(super) struct RaftDatabase {
+    /// `None` after a failed write, until the next write reopens the file.
+    db: Option<Database>,
+    open: Opener,
+    sync_failed: SyncFailedFlag,
+    /// Released after the database is closed.
+    _lock: Option<File>,
+}
+
+type Opener = Box<dyn Fn() -> Result<Database, DatabaseError> + Send>;
+
+/// Identifies the log's owner, epoch and file format.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct LogHeader {
+    pub(super) format: u32,
+    pub(super) group: GroupId,
+    pub(super) agent: AgentId,
+    /// The log's random ID, chosen when the file was created.
+    pub(super) log_id: u64,
+    /// The epoch of the last recovery, or 0 if the group was never recovered.
+    pub(super) epoch: u64,
+    /// The group's later epoch, if this member has been fenced.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) superseded: Option<u64>,
+    /// The group's feature level.
+    #[serde(default)]
+    pub(super) level: FeatureLevel,
+}
+
+impl LogHeader {
+    pub(super) fn new(group: GroupId, agent: AgentId, log_id: u64) -> Self {
+        Self {
+            format: BASE_FORMAT,
+            group,
+            agent,
+            log_id,
+            epoch: 0,
+            superseded: None,
+            level: FeatureLevel::OLDEST,
+        }
+    }
+
+    /// Serializes the header. The format number follows the feature level, so that versions that do not
+    /// support the level refuse to open the log.
+    pub(super) fn to_json(&self) -> Result<Vec<u8>, DiskError> {
+        let format = BASE_FORMAT + self.level.number();
+        to_json(HEADER_KEY, &Self { format, ..self.clone() })
+    }
+}
+
+impl RaftDatabase {
+    pub(super) fn open(dir: &Path, path: &Path) -> Result<Self, OpenLogError> {
+        let dir_error = |source| OpenLogError::Directory { path: dir.to_owned(), source };
+        fs::create_dir_all(dir).map_err(dir_error)?;
+        let lock_file = acquire_lock_file(dir, path)?;
+        let (sync_failed, file) = (SyncFailedFlag::default(), path.to_owned());
+        let flag = sync_failed.clone();
+        let open = Box::new(move || open_database(FileBackend::new(open_private_file(&file)?)?, &flag));
+        let opened = Self::initialize(open, sync_failed);
+        // Sync the directory too, or a power loss could drop the new file and the whole log with it.
+        platform::sync_directory(dir).map_err(dir_error)?;
+        opened.map(|disk| Self { _lock: Some(lock_file), ..disk }).map_err(|error| match error {
+            DiskError::Database(redb::Error::DatabaseAlreadyOpen) => {
+                OpenLogError::InUse { path: path.to_owned() }
+            }
+            error => to_open_error(path, error),
+        })
+    }
+
+    #[cfg(test)]
+    pub(super) fn with_backend(backend: impl StorageBackend + Clone) -> Result<Self, DiskError> {
+        let sync_failed = SyncFailedFlag::default();
+        let flag = sync_failed.clone();
+        Self::initialize(Box::new(move || open_database(backend.clone(), &flag)), sync_failed)
+    }
+
+    fn initialize(open: Opener, sync_failed: SyncFailedFlag) -> Result<Self, DiskError> {
+        let db = open().map_err(redb::Error::from)?;
+        let txn = begin_transaction(&db)?;
+        txn.open_table(LOG_TABLE).map_err(redb::Error::from)?;
+        txn.open_table(META_TABLE).map_err(redb::Error::from)?;
+        txn.commit().map_err(redb::Error::from)?;
+        Ok(Self { db: Some(db), open, sync_failed, _lock: None })
+    }
+
+    /// Writes the header of a new log, or checks that an existing log has a supported format and belongs to
+    /// this agent.
+    pub(super) fn init_or_check_header(
+        &mut self,
+        path: &Path,
+        my_group: GroupId,
+        me: AgentId,
+    ) -> Result<LogHeader, OpenLogError> {
+        let open_error = |error| to_open_error(path, error);
+        if let Some(header) = self.read_json::<LogHeader>(HEADER_KEY).map_err(open_error)? {
+            if !(BASE_FORMAT..=MAX_FORMAT).contains(&header.format) {
+                let (path, found) = (path.to_owned(), header.format);
+                return Err(OpenLogError::UnsupportedFormat { path, found, supported: MAX_FORMAT });
+            }
+            if (header.group, header.agent) != (my_group, me) {
+                let (agent, group) = (header.agent, header.group);
+                return Err(OpenLogError::WrongOwner { path: path.to_owned(), agent, group, me, my_group });
+            }
+            return Ok(header);
+        }
+        let header = LogHeader::new(my_group, me, rand::random_range(1..=u64::MAX));
+        let bytes = header.to_json().map_err(open_error)?;
+        self.write([WriteOp::Header(bytes)].iter()).map_err(open_error)?;
+        Ok(header)
+    }
+
+    pub(super) fn load(&self) -> Result<DatabaseContents, DiskError> {
+        let txn = self.handle()?.begin_read().map_err(redb::Error::from)?;
+        let table = txn.open_table(LOG_TABLE).map_err(redb::Error::from)?;
+        let mut log = BTreeMap::new();
+        for item in table.iter().map_err(redb::Error::from)? {
+            let (index, bytes) = item.map_err(redb::Error::from)?;
+            let (index, bytes) = (index.value(), bytes.value());
+            let entry: LogEntry = from_json(&format!("entry {index}"), bytes)?;
+            log.insert(index, (entry, bytes.len()));
+        }
+        let snapshot = match (self.read_raw(SNAPSHOT_META_KEY)?, self.read_raw(SNAPSHOT_DATA_KEY)?) {
+            (Some(meta), Some(data)) => Some(EncodedSnapshot { header: meta, data: data.into() }.verify()?),
+            _ => None,
+        };
+        let purged: Option<LogId> = self.read_json(PURGED_KEY)?;
+        let snapshot_at = snapshot.as_ref().and_then(VerifiedSnapshot::last_index);
+        if let Some(LogId { index, .. }) = purged
+            && snapshot_at < Some(index)
+        {
+            return Err(DiskError::MissingSnapshot { purged: index, snapshot: snapshot_at });
+        }
+        let first = purged.map_or(0, |id| id.index + 1);
+        for (expected, (index, (entry, _))) in (first..).zip(&log) {
+            if (*index, entry.log_id.index) != (expected, expected) {
+                return Err(DiskError::Gap { expected });
+            }
+        }
+        let (vote, committed) = (self.read_json(VOTE_KEY)?, self.read_json(COMMITTED_KEY)?);
+        let trust = self.read_json(TRUST_KEY)?.unwrap_or_default();
+        Ok(DatabaseContents { vote, purged, committed, log, snapshot, trust })
+    }
+
+    /// Applies all operations in one transaction, which is durable when this returns. After
+    /// [`DiskError::Full`], they can be retried. After any other error, the disk's contents are unknown.
+    pub(super) fn write<'a>(&mut self, ops: impl Iterator<Item = &'a WriteOp>) -> Result<(), DiskError> {
+        let opened = self.db.take().map_or_else(|| (self.open)().map_err(redb::Error::from), Ok);
+        let written = opened.and_then(|db| commit_ops(&db, ops).map(|()| db));
+        match written {
+            Ok(db) => {
+                self.db = Some(db);
+                Ok(())
+            }
+            Err(redb::Error::Io(error)) if is_disk_full(&error) && !self.sync_failed.is_set() => {
+                Err(DiskError::Full(redb::Error::Io(error)))
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    fn handle(&self) -> Result<&Database, DiskError> {
+        self.db.as_ref().ok_or(DiskError::Closed)
+    }
+
+    pub(super) fn read_raw(&self, key: &str) -> Result<Option<Vec<u8>>, DiskError> {
+        let db = self.handle()?;
+        let read = || {
+            let table = db.begin_read()?.open_table(META_TABLE)?;
+            Ok::<_, redb::Error>(table.get(key)?.map(|bytes| bytes.value().to_vec()))
+        };
+        read().map_err(DiskError::from)
+    }
+
+    fn read_json<T: DeserializeOwned>(&self, key: &str) -> Result<Option<T>, DiskError> {
+        self.read_raw(key)?.map(|bytes| from_json(key, &bytes)).transpose()
+    }
+}
+
+impl fmt::Debug for RaftDatabase {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Disk").field("open", &self.db.is_some()).finish_non_exhaustive()
+    }
+}
+
+/// Converts a disk error to an [`OpenLogError`] that tells the operator what to do.
+pub(super) fn to_open_error(path: &Path, error: DiskError) -> OpenLogError {
+    let path = path.to_owned();
+    if error.is_corruption() {
+        OpenLogError::Corrupt { path, source: Box::new(error) }
+    } else if matches!(error, DiskError::NewerVersion { .. }) {
+        OpenLogError::NewerVersion { path, source: Box::new(error) }
+    } else {
+        OpenLogError::Disk { path, source: Box::new(error) }
+    }
+}
+
+/// Opens the database and verifies the checksum of every page.
+fn open_database(file: impl StorageBackend, sync_failed: &SyncFailedFlag) -> Result<Database, DatabaseError> {
+    let mut builder = Database::builder();
+    builder.set_cache_size(CACHE_BYTES).set_check_integrity_on_open(true);
+    builder.create_with_backend(SyncTrackingBackend::new(file, sync_failed.clone()))
+}
+
+/// Opens or creates a file that only its owner can read. The log holds internal names and addresses, and redb
+/// would use the umask's default.
+fn open_private_file(path: &Path) -> Result<File, StorageError> {
+    let mut options = OpenOptions::new();
+    options.create(true).truncate(false).write(true).read(true);
+    platform::restrict_to_owner(&mut options).open(path).map_err(StorageError::Io)
+}
+
+/// Locks a separate lock file. redb locks the database file too, but releases that lock whenever a full disk
+/// forces it to reopen.
+fn acquire_lock_file(dir: &Path, path: &Path) -> Result<File, OpenLogError> {
+    let open = || {
+        platform::restrict_to_owner(OpenOptions::new().create(true).append(true)).open(dir.join(LOCK_FILE))
+    };
+    let unusable = |source| OpenLogError::Directory { path: dir.to_owned(), source };
+    let file = open().map_err(unusable)?;
+    match file.try_lock() {
+        Ok(()) => Ok(file),
+        Err(TryLockError::WouldBlock) => Err(OpenLogError::InUse { path: path.to_owned() }),
+        Err(TryLockError::Error(source)) => Err(unusable(source)),
+    }
+}
+
+fn begin_transaction(db: &Database) -> Result<redb::WriteTransaction, redb::Error> {
+    let mut txn = db.begin_write()?;
+    txn.set_two_phase_commit(true);
+    Ok(txn)
+}
+
+fn commit_ops<'a>(db: &Database, ops: impl Iterator<Item = &'a WriteOp>) -> Result<(), redb::Error> {
+    let txn = begin_transaction(db)?;
+    {
+        let mut log = txn.open_table(LOG_TABLE)?;
+        let mut meta = txn.open_table(META_TABLE)?;
+        for op in ops {
+            match op {
+                WriteOp::Vote(vote) => drop(meta.insert(VOTE_KEY, vote.as_slice())?),
+                WriteOp::Append(entries) => {
+                    for (index, entry) in entries {
+                        log.insert(index, entry.as_slice())?;
+                    }
+                }
+                WriteOp::Truncate(from) => log.retain_in::<u64, _>(*from.., |_, _| false)?,
+                WriteOp::Purge { index, log_id } => {
+                    log.retain_in::<u64, _>(..=*index, |_, _| false)?;
+                    meta.insert(PURGED_KEY, log_id.as_slice())?;
+                }
+                WriteOp::Snapshot(saved, _) => {
+                    meta.insert(SNAPSHOT_META_KEY, saved.header.as_slice())?;
+                    meta.insert(SNAPSHOT_DATA_KEY, saved.data.as_ref())?;
+                }
+                WriteOp::Committed(log_id) => drop(meta.insert(COMMITTED_KEY, log_id.as_slice())?),
+                WriteOp::Header(header) => drop(meta.insert(HEADER_KEY, header.as_slice())?),
+                WriteOp::Trust(trust) => drop(meta.insert(TRUST_KEY, trust.as_slice())?),
+            }
+        }
+    }
+    txn.commit()?;
+    Ok(())
+}
+
+fn is_disk_full(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+}
+
+/// Returns whether an I/O error means that the file is truncated or is not a database.
+fn is_corrupt_file(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData)
+}
+
+/// Serializes a value as JSON. This fails only because of a bug, and `what` names the value in the error.
+pub(super) fn to_json<T: Serialize>(what: &str, value: &T) -> Result<Vec<u8>, DiskError> {
+    serde_json::to_vec(value).map_err(|source| DiskError::Format { what: format!("`{what}`"), source })
+}
+
+pub(super) fn from_json<T: DeserializeOwned>(what: &str, bytes: &[u8]) -> Result<T, DiskError> {
+    serde_json::from_slice(bytes).map_err(|source| {
+        let what = format!("`{what}`");
+        if source.is_data() {
+            DiskError::NewerVersion { what, source }
+        } else {
+            DiskError::Format { what, source }
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{super::DATABASE_FILE, *};
+
+    #[test]
+    fn log_stays_locked_while_disk_is_full() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join(DATABASE_FILE);
+        let mut disk = RaftDatabase::open(dir.path(), &path).unwrap();
+        // Simulates a write that found no space.
+        disk.db = None;
+        let second = RaftDatabase::open(dir.path(), &path);
+        assert!(matches!(second, Err(OpenLogError::InUse { .. })), "{second:?}");
+        drop(disk);
+        RaftDatabase::open(dir.path(), &path).unwrap();
+    }
+}

@@ -1,0 +1,153 @@
+//! The Raft state machine. It lives in memory, and is rebuilt at startup from the last snapshot and the log
+//! (Raft thesis, section 5.1).
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use openraft::{
+    EntryPayload, ErrorSubject, ErrorVerb, OptionalSend, RaftSnapshotBuilder, storage::RaftStateMachine,
+};
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use warren_core::state::GroupState;
+
+use super::{
+    database::{DiskError, WriteOp},
+    snapshot::{VerifiedSnapshot, decode_state},
+    to_storage_error,
+    writer::LogWriter,
+};
+use crate::raft_types::{
+    ApplyResult, LogEntry, LogId, RaftSnapshot, SnapshotMeta, StorageError, StoredMembership, Types,
+};
+
+/// The state as of the last applied entry. It is copied on write while readers hold the `Arc`.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct AppliedState {
+    pub(crate) state: Arc<GroupState>,
+    pub(crate) applied: Option<LogId>,
+    pub(crate) membership: Arc<StoredMembership>,
+}
+
+/// A handle to the state machine. Clones share one state.
+#[derive(Debug, Clone)]
+pub(crate) struct StateMachine {
+    current: Arc<watch::Sender<AppliedState>>,
+    snapshot: Arc<Mutex<Option<VerifiedSnapshot>>>,
+    writer: LogWriter,
+}
+
+impl StateMachine {
+    pub(super) fn new(snapshot: Option<VerifiedSnapshot>, writer: LogWriter) -> Self {
+        let current = snapshot.as_ref().map_or_else(AppliedState::default, |saved| AppliedState {
+            state: saved.state.clone(),
+            applied: saved.meta.last_log_id,
+            membership: Arc::new(saved.meta.last_membership.clone()),
+        });
+        let snapshot = Arc::new(Mutex::new(snapshot));
+        Self { current: Arc::new(watch::Sender::new(current)), snapshot, writer }
+    }
+
+    pub(crate) fn watch(&self) -> watch::Receiver<AppliedState> {
+        self.current.subscribe()
+    }
+
+    /// Persists a snapshot and makes it the one that is sent to followers, unless a newer one exists.
+    async fn save_snapshot(&self, new_snapshot: VerifiedSnapshot) -> Result<(), Arc<DiskError>> {
+        let saved = new_snapshot.encode().map_err(Arc::new)?;
+        self.writer.write_and_sync(WriteOp::Snapshot(saved, new_snapshot.last_index())).await?;
+        let mut stored = self.snapshot.lock();
+        if stored.as_ref().is_none_or(|stored| stored.last_index() <= new_snapshot.last_index()) {
+            *stored = Some(new_snapshot);
+        }
+        Ok(())
+    }
+}
+
+impl RaftStateMachine<Types> for StateMachine {
+    type SnapshotBuilder = SnapshotBuilder;
+
+    async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), StorageError> {
+        let current = self.current.borrow();
+        Ok((current.applied, current.membership.as_ref().clone()))
+    }
+
+    async fn apply<I>(&mut self, entries: I) -> Result<Vec<ApplyResult>, StorageError>
+    where
+        I: IntoIterator<Item = LogEntry> + OptionalSend,
+        I::IntoIter: OptionalSend,
+    {
+        let mut results = Vec::new();
+        self.current.send_modify(|current| {
+            for entry in entries {
+                current.applied = Some(entry.log_id);
+                results.push(match entry.payload {
+                    EntryPayload::Blank => ApplyResult(None),
+                    EntryPayload::Normal(proposal) => {
+                        ApplyResult(Some(Arc::make_mut(&mut current.state).apply(&proposal)))
+                    }
+                    EntryPayload::Membership(membership) => {
+                        current.membership = Arc::new(StoredMembership::new(Some(entry.log_id), membership));
+                        ApplyResult(None)
+                    }
+                });
+            }
+        });
+        Ok(results)
+    }
+
+    /// Captures the current state. Entries can be applied while the builder works.
+    async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
+        SnapshotBuilder { machine: self.clone(), current: self.current.borrow().clone() }
+    }
+
+    async fn begin_receiving_snapshot(&mut self) -> Result<Box<Bytes>, StorageError> {
+        Ok(Box::default())
+    }
+
+    async fn install_snapshot(&mut self, meta: &SnapshotMeta, data: Box<Bytes>) -> Result<(), StorageError> {
+        let storage_error = |error| {
+            to_storage_error(ErrorSubject::Snapshot(Some(meta.signature())), ErrorVerb::Write, &error)
+        };
+        let state = match decode_state(&data).map_err(Arc::new) {
+            Ok(state) => Arc::new(state),
+            Err(error) => {
+                // Fail the purge that is already waiting for this snapshot.
+                self.writer.fail(error.clone()).await.map_err(storage_error)?;
+                return Err(storage_error(error));
+            }
+        };
+        let installed = VerifiedSnapshot { meta: meta.clone(), state: state.clone(), data: *data };
+        self.save_snapshot(installed).await.map_err(storage_error)?;
+        self.current.send_replace(AppliedState {
+            state,
+            applied: meta.last_log_id,
+            membership: Arc::new(meta.last_membership.clone()),
+        });
+        Ok(())
+    }
+
+    async fn get_current_snapshot(&mut self) -> Result<Option<RaftSnapshot>, StorageError> {
+        let stored = self.snapshot.lock();
+        Ok(stored.as_ref().map(VerifiedSnapshot::to_raft_snapshot))
+    }
+}
+
+/// Builds one snapshot from a captured state.
+#[derive(Debug)]
+pub(crate) struct SnapshotBuilder {
+    machine: StateMachine,
+    current: AppliedState,
+}
+
+impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
+    async fn build_snapshot(&mut self) -> Result<RaftSnapshot, StorageError> {
+        let storage_error = |error| to_storage_error(ErrorSubject::Snapshot(None), ErrorVerb::Write, &error);
+        let AppliedState { state, applied, membership } = &self.current;
+        let new_snapshot = VerifiedSnapshot::from_state(state, *applied, membership)
+            .map_err(|e| storage_error(Arc::new(e)))?;
+        let raft_snapshot = new_snapshot.to_raft_snapshot();
+        self.machine.save_snapshot(new_snapshot).await.map_err(storage_error)?;
+        Ok(raft_snapshot)
+    }
+}

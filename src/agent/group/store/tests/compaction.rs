@@ -1,0 +1,59 @@
+//! Tests that log compaction keeps the database file small.
+
+use openraft::{
+    EntryPayload, RaftSnapshotBuilder,
+    storage::{RaftLogStorage, RaftLogStorageExt, RaftStateMachine},
+};
+use warren_core::{
+    config::Resource,
+    state::{ConfigEdit, GroupCommand, Proposal, RequestId},
+};
+
+use super::{GROUP, ME, log_id_at};
+use crate::{
+    options::Tuning,
+    raft_types::LogEntry,
+    store::{DATABASE_FILE, open},
+};
+
+const CHANGES: u64 = 100_000;
+const BATCH: u64 = 500;
+const MAX_FILE_BYTES: u64 = 8 << 20;
+
+/// Returns an entry that changes the port of one of ten resources.
+fn config_change_entry(index: u64) -> LogEntry {
+    let target = format!("db-{}.corp.example:{}", index % 10, 1 + index % 60_000);
+    let resource = Resource::new(target.parse().unwrap());
+    let change = ConfigEdit::PutResource { name: format!("db-{}", index % 10).parse().unwrap(), resource };
+    let command = GroupCommand::Config { expected: None, change };
+    let request = RequestId(u128::from(index));
+    let proposal = Proposal { request, author: "ann".into(), via_agent: None, at_ms: index, command };
+    LogEntry { log_id: log_id_at(index), payload: EntryPayload::Normal(proposal) }
+}
+
+#[tokio::test]
+async fn file_stays_small_after_100k_changes() {
+    let Tuning { snapshot_interval, retained_entries, .. } = Tuning::default();
+    let dir = tempfile::tempdir().unwrap();
+    let mut store = open(dir.path(), GROUP, ME).unwrap();
+    let mut largest = 0;
+    for first in (0..CHANGES).step_by(usize::try_from(BATCH).unwrap()) {
+        let entries: Vec<_> = (first..first + BATCH).map(config_change_entry).collect();
+        store.log.blocking_append(entries.clone()).await.unwrap();
+        store.state_machine.apply(entries).await.unwrap();
+        let last = first + BATCH - 1;
+        if (last + 1).is_multiple_of(snapshot_interval) {
+            store.state_machine.get_snapshot_builder().await.build_snapshot().await.unwrap();
+            store.log.purge(log_id_at(last - retained_entries)).await.unwrap();
+        }
+        largest = largest.max(std::fs::metadata(dir.path().join(DATABASE_FILE)).unwrap().len());
+    }
+    let state = store.state_machine.watch().borrow().state.clone();
+    assert_eq!(state.revision, CHANGES);
+    store.writer.close().await;
+    let closed = std::fs::metadata(dir.path().join(DATABASE_FILE)).unwrap().len();
+    println!("{largest} bytes at most, {closed} when closed");
+    assert!(largest < MAX_FILE_BYTES, "{largest} bytes");
+    let again = open(dir.path(), GROUP, ME).unwrap();
+    assert_eq!(again.state_machine.watch().borrow().state, state);
+}

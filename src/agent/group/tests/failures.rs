@@ -1,0 +1,206 @@
+//! Tests for member failures and network partitions.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, timeout};
+use warren_core::state::{AppliedProposal, HealthState};
+
+use super::harness::{TEST_TIMEOUT, TestCluster, agent, has_resource};
+use crate::ProposeError;
+
+const FAIL_FAST_LIMIT: Duration = Duration::from_secs(8);
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn quorum_loss_rejects_changes_and_keeps_config() {
+    let mut cluster = TestCluster::with_voters(3).await;
+    assert!(cluster.put_resource(1, 1, "db").await.unwrap().is_ok());
+    let leader = cluster.leader().await;
+    for number in 1..=3 {
+        cluster.wait_for_view(number, "up to date", |view| has_resource(view, "db")).await;
+    }
+    let others: Vec<_> = cluster.running.keys().copied().filter(|number| *number != leader).collect();
+    let mut addresses = Vec::new();
+    for number in &others {
+        addresses.push((*number, cluster.stop(*number).await));
+    }
+    for request in [10, 11] {
+        let asked = Instant::now();
+        let refused = cluster.put_resource(leader, request, "web").await.unwrap_err();
+        assert!(matches!(refused, ProposeError::NoQuorum { voters: 3, reachable: 1, .. }), "{refused}");
+        assert!(
+            refused
+                .to_string()
+                .starts_with("no quorum: 1 of 3 voters are reachable and config changes need 2"),
+            "{refused}"
+        );
+        assert!(asked.elapsed() < FAIL_FAST_LIMIT, "refused after {:?}", asked.elapsed());
+    }
+    let view = cluster.wait_for_view(leader, "aware", |view| !view.quorum).await;
+    assert!(has_resource(&view, "db"));
+    let read = cluster.group(leader).read_linearizable(TEST_TIMEOUT).await.unwrap_err();
+    assert_eq!(read.reason(), "no_quorum");
+
+    // The same holds for a follower that is started alone.
+    let address = cluster.stop(leader).await;
+    let (number, other) = addresses.remove(0);
+    let group = cluster.start_at(number, other).await;
+    assert!(has_resource(&group.watch().borrow(), "db"), "committed config is available without a leader");
+    let asked = Instant::now();
+    let refused = cluster.put_resource(number, 12, "web").await.unwrap_err();
+    assert!(refused.reason() == "no_quorum" || refused.reason() == "no_leader", "{refused}");
+    assert!(asked.elapsed() < FAIL_FAST_LIMIT, "refused after {:?}", asked.elapsed());
+
+    // With a second member back, the group accepts changes again.
+    cluster.start_at(leader, address).await;
+    cluster.leader().await;
+    assert!(cluster.put_resource(number, 13, "app").await.unwrap().is_ok());
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn partitioned_follower_does_not_depose_leader() {
+    let cluster = TestCluster::with_voters(3).await;
+    let leader = cluster.leader().await;
+    let isolated = cluster.follower().await;
+    let term = cluster.group(leader).watch().borrow().term;
+    let elections = cluster.group(isolated).elections_started();
+    cluster.isolate(isolated);
+    cluster.wait_for_view(isolated, "alone", |view| !view.quorum).await;
+    // Long enough for many election timeouts.
+    sleep(Duration::from_secs(3)).await;
+    assert_eq!(
+        cluster.group(isolated).elections_started(),
+        elections,
+        "it campaigned without winning a pre-vote"
+    );
+    assert!(cluster.put_resource(leader, 1, "db").await.unwrap().is_ok());
+    cluster.reconnect(isolated);
+    let view =
+        cluster.wait_for_view(isolated, "up to date", |view| has_resource(view, "db") && view.quorum).await;
+    // On an overloaded machine, the others may have held an election of their own.
+    let undisturbed = (view.term, view.leader) == (term, Some(agent(leader)));
+    assert!(
+        undisturbed || cluster.group(isolated).elections_started() == elections,
+        "it deposed the leader: {view:?}"
+    );
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn partitioned_leader_rejects_changes_and_rejoins_as_follower() {
+    let cluster = TestCluster::with_voters(3).await;
+    // The old leader appends a write before it notices the partition, so the outcome is unknown. If the test
+    // stalls for a whole lease between the partition and the write, the leader rejects the write and the test
+    // retries.
+    let (old, other) = timeout(TEST_TIMEOUT, async {
+        loop {
+            let old = cluster.leader().await;
+            let other = *cluster.running.keys().find(|number| **number != old).unwrap();
+            cluster.isolate(old);
+            let refused = cluster.put_resource(old, 5, "lost").await.unwrap_err();
+            match refused {
+                ProposeError::NoQuorum { sent: true, .. } => return (old, other),
+                ProposeError::NoQuorum { sent: false, .. } => cluster.reconnect(old),
+                other => panic!("{other:?}"),
+            }
+        }
+    })
+    .await
+    .unwrap();
+    assert_eq!(cluster.put_resource(other, 1, "db").await, Ok(Ok(AppliedProposal { revision: 1 })));
+    let refused = cluster.put_resource(old, 6, "web").await.unwrap_err();
+    assert!(matches!(refused, ProposeError::NoQuorum { sent: false, .. }), "{refused:?}");
+    cluster.reconnect(old);
+    cluster
+        .wait_for_view(old, "following", |view| has_resource(view, "db") && view.quorum && !view.is_leader())
+        .await;
+    // Retried with the same request ID, the uncertain change is applied once.
+    assert_eq!(cluster.put_resource(old, 5, "lost").await, Ok(Ok(AppliedProposal { revision: 2 })));
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn dead_member_can_be_removed_but_quorum_is_protected() {
+    let mut cluster = TestCluster::with_voters(3).await;
+    let leader = cluster.leader().await;
+    let dead = cluster.follower().await;
+    cluster.stop(dead).await;
+    cluster
+        .wait_for_view(leader, "marking the member down", |view| {
+            view.state.members[&agent(dead)].health.status == HealthState::Down
+        })
+        .await;
+    let other = *cluster.running.keys().find(|number| **number != leader).unwrap();
+    let refused = cluster.remove(leader, agent(other)).await;
+    assert_eq!(refused, Err(ProposeError::WouldLoseQuorum { voters: 2, reachable: 1 }));
+    // Through a follower.
+    assert!(cluster.remove(other, agent(dead)).await.unwrap().is_ok());
+    cluster
+        .wait_for_view(other, "two of two", |view| view.roles.len() == 2 && view.state.members.len() == 2)
+        .await;
+    assert!(cluster.put_resource(other, 3, "db").await.unwrap().is_ok());
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn disk_failure_stops_only_that_member() {
+    let cluster = TestCluster::with_voters(3).await;
+    let broken = cluster.leader().await;
+    let group = cluster.group(broken).clone();
+    group.fail_disk().await;
+    let failed = cluster.put_resource(broken, 1, "db").await.unwrap_err();
+    assert_eq!(failed.reason(), "stopped", "{failed}");
+    let cause = group.stopped().await.unwrap();
+    assert!(cause.contains("closed"), "{cause}");
+    let last = group.watch().borrow().clone();
+    assert_eq!(
+        (last.leader, last.quorum),
+        (None, false),
+        "a stopped member must not report itself as the leader"
+    );
+    let other = *cluster.running.keys().find(|number| **number != broken).unwrap();
+    assert!(cluster.put_resource(other, 1, "db").await.unwrap().is_ok());
+    // The broken member still listens, but must not look alive.
+    cluster
+        .wait_for_view(other, "marking the member down", |view| {
+            view.state.members[&agent(broken)].health.status == HealthState::Down
+        })
+        .await;
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leader_that_cannot_send_is_replaced() {
+    let cluster = TestCluster::with_voters(3).await;
+    let muted = cluster.leader().await;
+    let others: Vec<_> = cluster.running.keys().copied().filter(|number| *number != muted).collect();
+    let term = cluster.group(muted).watch().borrow().term;
+    for other in &others {
+        cluster.block_link(muted, *other);
+    }
+    // The old leader still receives RPCs, so it learns of its successor.
+    let view =
+        cluster.wait_for_view(muted, "following", |view| view.leader.is_some() && !view.is_leader()).await;
+    assert!(view.term > term);
+    assert!(cluster.put_resource(others[0], 1, "db").await.unwrap().is_ok());
+    cluster.wait_for_view(muted, "up to date", |view| has_resource(view, "db")).await;
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restarted_member_catches_up_promptly() {
+    let mut cluster = TestCluster::with_voters(3).await;
+    let leader = cluster.leader().await;
+    let restarted = cluster.follower().await;
+    for round in 1..=3 {
+        let address = cluster.stop(restarted).await;
+        let name = format!("r{round}");
+        assert!(cluster.put_resource(leader, round, &name).await.unwrap().is_ok());
+        cluster.start_at(restarted, address).await;
+        let back = Instant::now();
+        cluster.wait_for_view(restarted, "up to date", |view| has_resource(view, &name) && view.quorum).await;
+        println!("caught up after {:?}", back.elapsed());
+        assert!(back.elapsed() < Duration::from_secs(2), "caught up after {:?}", back.elapsed());
+    }
+    cluster.shutdown().await;
+}

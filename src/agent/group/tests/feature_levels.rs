@@ -1,0 +1,94 @@
+//! Tests for groups whose members run different versions.
+
+use openraft::{CommittedLeaderId, EntryPayload, raft::AppendEntriesRequest};
+use tonic::Code;
+use warren_api::v1::{self, peer_client::PeerClient};
+use warren_core::{
+    id::AgentId,
+    state::{FeatureLevel, GroupCommand, Proposal, ProposalRejection, RequestId},
+};
+
+use super::{
+    harness::{PlaintextDialer, TEST_TIMEOUT, TestCluster, agent, put_resource_command},
+    rejections::envelope,
+};
+use crate::{
+    Group, JoinError, PeerDialer,
+    raft_types::{LogEntry, LogId, Types, Vote},
+};
+
+/// Returns an `AppendEntries` payload with a command that this version does not know.
+fn append_with_unknown_command(leader: AgentId) -> String {
+    let command = GroupCommand::Weight { member: leader, weight: 5 };
+    let proposal =
+        Proposal { request: RequestId(1), author: "ann".into(), via_agent: None, at_ms: 1, command };
+    let log_id = LogId::new(CommittedLeaderId::new(9, leader.number()), 99);
+    let request = AppendEntriesRequest::<Types> {
+        vote: Vote::new_committed(9, leader.number()),
+        prev_log_id: None,
+        entries: vec![LogEntry { log_id, payload: EntryPayload::Normal(proposal) }],
+        leader_commit: None,
+    };
+    serde_json::to_string(&request).unwrap().replace("\"weight\":{", "\"colour\":{")
+}
+
+async fn set_tier(group: &Group, member: AgentId) -> Result<(), ProposalRejection> {
+    let tier = GroupCommand::Tier { member, tier: 1 };
+    group.propose(RequestId(rand::random()), "ann", tier, TEST_TIMEOUT).await.unwrap().map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn features_wait_until_all_members_support_them() {
+    let mut cluster = TestCluster::new();
+    cluster.tuning.level = FeatureLevel::OLDEST;
+    cluster.start(1).await.bootstrap().await.unwrap();
+    cluster.tuning.level = FeatureLevel::NEWEST;
+    cluster.join(2).await;
+    let refused = set_tier(cluster.group(2), agent(1)).await;
+    assert!(
+        matches!(refused, Err(ProposalRejection::Level { level: FeatureLevel::OLDEST, .. })),
+        "{refused:?}"
+    );
+    assert!(
+        cluster.put_resource(2, 1, "db").await.unwrap().is_ok(),
+        "changes that both versions support succeed"
+    );
+
+    let address = cluster.stop(1).await;
+    cluster.start_at(1, address).await;
+    cluster.wait_for_view(2, "at the newest level", |view| view.state.level == FeatureLevel::NEWEST).await;
+    assert_eq!(set_tier(cluster.group(2), agent(1)).await, Ok(()));
+
+    // An agent that does not support the new level cannot join.
+    cluster.tuning.level = FeatureLevel::OLDEST;
+    let group = cluster.start(3).await;
+    let refused = group.join(&cluster.peers(), TEST_TIMEOUT).await;
+    let names_fix =
+        matches!(&refused, Err(JoinError::Rejected { reason, .. }) if reason.contains("upgrade the agent"));
+    assert!(names_fix, "{refused:?}");
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn member_stops_with_error_on_unknown_entry() {
+    let cluster = TestCluster::with_voters(3).await;
+    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    let address = cluster.running[&follower].address.to_string();
+    let channel = PlaintextDialer(agent(leader).to_string()).channel(agent(follower), &address);
+    let envelope = envelope(cluster.id, agent(leader), agent(follower));
+    let message = v1::RaftMessage { envelope, payload: append_with_unknown_command(agent(leader)).into() };
+    let refused = PeerClient::new(channel).append(message).await.unwrap_err();
+    assert_eq!(refused.code(), Code::InvalidArgument, "{refused}");
+    let view = cluster.wait_for_view(follower, "stopped", |view| !view.error.is_empty()).await;
+    assert!(
+        view.error.contains("was written by a newer version of Warren; upgrade this agent"),
+        "{}",
+        view.error
+    );
+    let asked = cluster
+        .group(leader)
+        .propose(RequestId(5), "ann", put_resource_command("x", "x:1"), TEST_TIMEOUT)
+        .await;
+    assert!(asked.unwrap().is_ok(), "the other members keep working");
+    cluster.shutdown().await;
+}

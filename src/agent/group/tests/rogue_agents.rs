@@ -1,0 +1,279 @@
+//! Tests for malicious agents with a valid certificate: revoked agents, non-members and lying members.
+
+use std::collections::BTreeSet;
+
+use openraft::{CommittedLeaderId, Vote, raft::VoteRequest};
+use prost::Message;
+use tonic::{Code, Status, transport::Channel};
+use warren_api::v1::{self, peer_client::PeerClient, peer_proposal_response::Outcome};
+use warren_core::{
+    id::{AgentId, GroupId},
+    state::{
+        FeatureLevel, GroupCommand, HealthState, Proposal, ProposalRejection, ProposalResult, RequestId,
+    },
+};
+use warren_identity::TokenKey;
+
+use super::{
+    harness::{PlaintextDialer, TEST_TIMEOUT, TestCluster, agent, has_resource, voter_count},
+    rejections::envelope,
+};
+use crate::{
+    PeerDialer, SignedRequest, TrustUpdate,
+    raft_types::LogId,
+    request::{LeaderRequest, LeaderResponse},
+};
+
+fn client(cluster: &TestCluster, caller: u64, to: u64) -> PeerClient<Channel> {
+    let address = cluster.running[&to].address.to_string();
+    PeerClient::new(PlaintextDialer(agent(caller).to_string()).channel(agent(to), &address))
+}
+
+/// Requests a vote with a higher term and a longer log than any real member has.
+async fn request_forged_vote(cluster: &TestCluster, caller: u64, to: u64) -> Result<(), Status> {
+    let (term, candidate) = (cluster.group(to).watch().borrow().term + 50, agent(caller).number());
+    let last_log_id = Some(LogId::new(CommittedLeaderId::new(term, candidate), 1_000_000));
+    let request: VoteRequest<u64> = VoteRequest { vote: Vote::new(term, candidate), last_log_id };
+    let payload = serde_json::to_vec(&request).unwrap().into();
+    let message = v1::RaftMessage { envelope: envelope(cluster.id, agent(caller), agent(to)), payload };
+    client(cluster, caller, to).vote(message).await.map(drop)
+}
+
+async fn ping(cluster: &TestCluster, caller: u64, to: u64, epoch: u64) -> Result<(), Status> {
+    let envelope = envelope(cluster.id, agent(caller), agent(to)).map(|call| v1::Envelope { epoch, ..call });
+    client(cluster, caller, to).ping(v1::PingRequest { envelope }).await.map(drop)
+}
+
+async fn propose(
+    cluster: &TestCluster,
+    caller: u64,
+    to: u64,
+    author: &str,
+    command: GroupCommand,
+) -> Result<ProposalResult, Status> {
+    let (request, author) = (RequestId(rand::random()), author.to_owned());
+    let ask = LeaderRequest::Propose(Proposal { request, author, via_agent: None, at_ms: 0, command });
+    let asked = v1::PeerProposal {
+        envelope: envelope(cluster.id, agent(caller), agent(to)),
+        proposal: serde_json::to_vec(&ask).unwrap().into(),
+        timeout_ms: 5_000,
+        ..Default::default()
+    };
+    match client(cluster, caller, to).propose(asked).await?.into_inner().outcome {
+        Some(Outcome::Answer(answer)) => match serde_json::from_slice(&answer).unwrap() {
+            LeaderResponse::Answer(answer) => Ok(answer),
+            LeaderResponse::ReadIndex { .. } => panic!("unexpected read index response"),
+        },
+        other => panic!("{other:?}"),
+    }
+}
+
+fn assert_denied<T: std::fmt::Debug>(answer: Result<T, Status>, why: &str) {
+    let status = answer.unwrap_err();
+    assert!(status.code() == Code::PermissionDenied && status.message().contains(why), "{status}");
+}
+
+fn revocation_of(number: u64) -> TrustUpdate {
+    TrustUpdate { revoked: vec![agent(number)], ..TrustUpdate::default() }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn revoked_voter_of_two_is_rejected_across_restart() {
+    let mut cluster = TestCluster::with_voters(2).await;
+    assert!(cluster.put_resource(1, 1, "db").await.unwrap().is_ok());
+    cluster.group(1).update_trust(&revocation_of(2)).await.unwrap();
+    // The revoked agent's unmodified process still acts as a member.
+    let edit = cluster.put_resource(2, 2, "backdoor").await.unwrap_err();
+    assert!(["no_quorum", "timeout"].contains(&edit.reason()), "{edit}");
+    // Forged RPCs are rejected too, even after the honest member restarts.
+    for round in 0..2 {
+        assert_denied(request_forged_vote(&cluster, 2, 1).await, "was revoked");
+        assert_denied(ping(&cluster, 2, 1, 1).await, "was revoked");
+        let command = GroupCommand::Weight { member: agent(1), weight: 5 };
+        assert_denied(propose(&cluster, 2, 1, "ann", command).await, "was revoked");
+        let join = v1::JoinRequest {
+            envelope: envelope(cluster.id, agent(2), agent(1)),
+            name: "x".into(),
+            peer_address: "h:1".into(),
+            ..Default::default()
+        };
+        assert_denied(client(&cluster, 2, 1).join(join).await, "was revoked");
+        if round == 0 {
+            let address = cluster.stop(1).await;
+            cluster.start_at(1, address).await;
+        }
+    }
+    let view =
+        cluster.wait_for_view(1, "alone", |view| !view.quorum && view.reachable_peers.is_empty()).await;
+    assert!(
+        view.leader != Some(agent(2)) && has_resource(&view, "db") && !has_resource(&view, "backdoor"),
+        "{view:?}"
+    );
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn revoked_member_is_down_and_gets_no_entries() {
+    let cluster = TestCluster::with_voters(3).await;
+    for number in [1, 2] {
+        cluster.group(number).update_trust(&revocation_of(3)).await.unwrap();
+    }
+    assert!(cluster.put_resource(1, 1, "db").await.unwrap().is_ok(), "two of three decide");
+    let down = |view: &warren_core::view::GroupView| {
+        view.state.members[&agent(3)].health.status == HealthState::Down
+            && !view.reachable_peers.contains(&agent(3))
+    };
+    cluster.wait_for_view(1, "without it", down).await;
+    assert!(!has_resource(&cluster.group(3).watch().borrow(), "db"));
+    assert!(cluster.remove(1, agent(3)).await.unwrap().is_ok(), "it leaves without its own vote");
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unconfirmed_epoch_claim_fences_no_member() {
+    let mut cluster = TestCluster::with_voters(3).await;
+    // Claims come from voters and from an agent that has only enrolled.
+    for (caller, to) in [(2, 1), (2, 3), (3, 2), (9, 1), (9, 2)] {
+        for epoch in [1_000_001, u64::MAX] {
+            assert_denied(ping(&cluster, caller, to, epoch).await, "cannot verify the claim");
+        }
+    }
+    assert!(cluster.put_resource(1, 1, "db").await.unwrap().is_ok());
+    // The claims have no effect after a restart either.
+    let address = cluster.stop(1).await;
+    cluster.start_at(1, address).await;
+    cluster.wait_for_view(1, "back", |view| view.quorum && view.error.is_empty()).await;
+    assert!(cluster.put_resource(1, 2, "web").await.unwrap().is_ok());
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn agents_cannot_act_for_other_agents() {
+    let mut cluster = TestCluster::with_voters(2).await;
+    cluster.wait_for_view(1, "at the newest level", |view| view.state.level == FeatureLevel::NEWEST).await;
+    let weight = || GroupCommand::Weight { member: agent(1), weight: 5 };
+    let leader = cluster.leader().await;
+    let other = 3 - leader;
+    // A member may forward this change for a gateway, and the log records that member. It may not make the
+    // change on its own behalf.
+    assert!(cluster.put_resource(other, 1, "db").await.unwrap().is_ok());
+    let view = cluster.wait_for_view(leader, "up to date", |view| has_resource(view, "db")).await;
+    let entry = view.state.history.back().unwrap();
+    assert_eq!((entry.author.as_str(), entry.via_agent), ("ann", Some(agent(other))));
+    let own = propose(&cluster, other, leader, &format!("agent {}", agent(leader)), weight()).await.unwrap();
+    assert_eq!(own, Err(ProposalRejection::NotPermitted(agent(other))));
+
+    // A non-member is rejected even by a member that is alone and may be stale.
+    assert_denied(ping(&cluster, 9, leader, 0).await, "not a member");
+    cluster.stop(other).await;
+    cluster.wait_for_view(leader, "alone", |view| !view.quorum).await;
+    assert_denied(request_forged_vote(&cluster, 9, leader).await, "is not a known voter");
+    assert_denied(ping(&cluster, 9, leader, 0).await, "not a member");
+    assert_denied(propose(&cluster, 9, leader, "ann", weight()).await, "not a member");
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn forged_gateway_requests_are_rejected() {
+    let cluster = TestCluster::with_voters(2).await;
+    let key = TokenKey::generate().unwrap();
+    let signers = vec![*key.verifier().public_key()];
+    for number in [1, 2] {
+        cluster
+            .group(number)
+            .update_trust(&TrustUpdate { signers: signers.clone(), ..TrustUpdate::default() })
+            .await
+            .unwrap();
+    }
+    let leader = cluster.leader().await;
+    let other = 3 - leader;
+    let weight = || GroupCommand::Weight { member: agent(1), weight: 5 };
+    let expected = Err(ProposalRejection::NotPermitted(agent(other)));
+    assert_eq!(propose(&cluster, other, leader, "ann", weight()).await.unwrap(), expected);
+
+    let propose_signed = async |group: GroupId, key: &TokenKey| {
+        let set = v1::SetWeight { member: agent(1).to_string(), weight: 5 };
+        let ask = v1::ChangeRequest {
+            request_id: RequestId(rand::random()).to_string(),
+            author: "ann".into(),
+            group: group.to_string(),
+            known_index: 0,
+            command: Some(v1::change_request::Command::Weight(set)),
+        };
+        let ask = ask.encode_to_vec();
+        let signature = key.sign_request(&ask);
+        let signed = SignedRequest::decode(ask.into(), signature.into()).unwrap();
+        cluster.group(other).propose_signed(&signed, TEST_TIMEOUT).await.unwrap().map(drop)
+    };
+    assert_eq!(propose_signed(cluster.id, &key).await, Ok(()));
+    assert_eq!(
+        propose_signed(cluster.id, &TokenKey::generate().unwrap()).await,
+        Err(ProposalRejection::BadGatewaySignature)
+    );
+    assert_eq!(
+        propose_signed(GroupId::from_random(77), &key).await,
+        Err(ProposalRejection::BadGatewaySignature)
+    );
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn implausible_term_does_not_block_elections() {
+    let cluster = TestCluster::with_voters(3).await;
+    let leader = cluster.leader().await;
+    let liar = if leader == 1 { 2 } else { 1 };
+    let candidate = agent(liar).number();
+    let request: VoteRequest<u64> = VoteRequest { vote: Vote::new(u64::MAX, candidate), last_log_id: None };
+    let payload: bytes::Bytes = serde_json::to_vec(&request).unwrap().into();
+    for to in [1, 2, 3].into_iter().filter(|to| *to != liar) {
+        let message = v1::RaftMessage {
+            envelope: envelope(cluster.id, agent(liar), agent(to)),
+            payload: payload.clone(),
+        };
+        assert_denied(client(&cluster, liar, to).vote(message).await, "claims an implausible term");
+    }
+    cluster.group(leader).transfer_leadership().await;
+    assert!(cluster.put_resource(3, 1, "db").await.unwrap().is_ok(), "another leads");
+    cluster.shutdown().await;
+}
+
+/// The peers that the returning member knows are followers, and vouch for the new leader.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn returning_member_follows_leader_confirmed_by_voter() {
+    let mut cluster = TestCluster::with_voters(3).await;
+    let address = cluster.stop(3).await;
+    cluster.join(4).await;
+    cluster.wait_for_view(1, "four voters", |view| voter_count(view) == 4).await;
+    while cluster.leader().await != 4 {
+        let leader = cluster.leader().await;
+        cluster.group(leader).transfer_leadership().await;
+    }
+    assert!(cluster.put_resource(4, 1, "db").await.unwrap().is_ok());
+    cluster.start_at(3, address).await;
+    cluster.wait_for_view(3, "up to date", |view| has_resource(view, "db")).await;
+    cluster.shutdown().await;
+}
+
+/// None of the peers that the returning member knows is left, so the gateway supplies the voters.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn returning_member_follows_leader_confirmed_by_gateway() {
+    let mut cluster = TestCluster::with_voters(3).await;
+    let address = cluster.stop(3).await;
+    for number in [4, 5] {
+        cluster.join(number).await;
+    }
+    cluster.wait_for_view(4, "five voters", |view| voter_count(view) == 5).await;
+    for number in [1, 2] {
+        assert!(cluster.remove(5, agent(number)).await.unwrap().is_ok());
+        cluster.wait_for_view(5, "one less", |view| !view.roles.contains_key(&agent(number))).await;
+        cluster.stop(number).await;
+    }
+    assert!(cluster.put_resource(5, 1, "db").await.unwrap().is_ok());
+    let away = cluster.start_at(3, address).await;
+    assert_denied(request_forged_vote(&cluster, 4, 3).await, "is not a known voter");
+    let voters: BTreeSet<AgentId> = [3, 4, 5].map(agent).into();
+    away.update_trust(&TrustUpdate { voters, ..TrustUpdate::default() }).await.unwrap();
+    cluster.wait_for_view(3, "up to date", |view| has_resource(view, "db")).await;
+    tokio::time::timeout(TEST_TIMEOUT, cluster.leader()).await.unwrap();
+    cluster.shutdown().await;
+}

@@ -1,0 +1,252 @@
+//! An HTTP client connection to an application, which carries one request at a time.
+
+use std::{
+    io::{self, ErrorKind},
+    pin::Pin,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    task::{Context, Poll},
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use http_body_util::combinators::UnsyncBoxBody;
+use hyper::{
+    Request, Response, StatusCode,
+    body::Incoming,
+    client::conn::{http1, http2},
+};
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use warren_net::tls::TlsPeer;
+use warren_protocols::http::MAX_HEADERS;
+
+use super::credentials::TlsSecrets;
+
+pub(super) type Body = UnsyncBoxBody<Bytes, hyper::Error>;
+
+/// Size limit of the read buffer, and therefore of a response head, in bytes.
+const MAX_BUFFER_LEN: usize = 64 << 10;
+/// Connections are replaced after this time, so that DNS and certificate changes take effect.
+const MAX_AGE: Duration = Duration::from_secs(300);
+/// The HTTP/2 receive window, in bytes.
+const HTTP2_WINDOW: u32 = 4 << 20;
+
+/// Discards writes after the application has closed the connection, so that an early response, such as a 413
+/// during an upload, can still be read.
+#[derive(Debug)]
+struct EarlyResponseStream<S> {
+    stream: S,
+    is_write_closed: bool,
+    /// Set after a protocol switch, from which point no write may be discarded.
+    is_upgraded: Arc<AtomicBool>,
+}
+
+#[derive(Debug)]
+pub(super) struct UpstreamConnection {
+    sender: RequestSender,
+    is_upgraded: Arc<AtomicBool>,
+    opened_at: Instant,
+    tls_info: Arc<TlsInfo>,
+}
+
+/// What a connection's TLS handshake established. Empty without TLS.
+#[derive(Debug, Default)]
+pub(super) struct TlsInfo {
+    /// The `tls-server-end-point` channel binding (RFC 5929, section 4).
+    pub(super) channel_binding: Option<Vec<u8>>,
+    pub(super) peer: Option<TlsPeer>,
+    pub(super) secrets: TlsSecrets,
+}
+
+#[derive(Debug)]
+enum RequestSender {
+    Http1(http1::SendRequest<Body>),
+    Http2(http2::SendRequest<Body>),
+}
+
+impl UpstreamConnection {
+    /// Returns whether the connection is too old for another request.
+    pub(super) fn is_expired(&self) -> bool {
+        self.opened_at.elapsed() > MAX_AGE
+    }
+
+    /// Performs the HTTP handshake. The connection stays open until it is dropped or the application closes
+    /// it.
+    pub(super) async fn start(
+        stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+        is_http2: bool,
+    ) -> hyper::Result<Self> {
+        let is_upgraded = Arc::new(AtomicBool::new(false));
+        let sender = if is_http2 {
+            let io = TokioIo::new(stream);
+            let mut builder = http2::Builder::new(TokioExecutor::new());
+            builder
+                .timer(TokioTimer::new())
+                .initial_stream_window_size(HTTP2_WINDOW)
+                .initial_connection_window_size(HTTP2_WINDOW);
+            let (sender, connection) = builder.handshake(io).await?;
+            tokio::spawn(async move { drop(connection.await) });
+            RequestSender::Http2(sender)
+        } else {
+            let io = TokioIo::new(EarlyResponseStream {
+                stream,
+                is_write_closed: false,
+                is_upgraded: is_upgraded.clone(),
+            });
+            let mut builder = http1::Builder::new();
+            // Some embedded devices match header names case-sensitively.
+            builder.preserve_header_case(true).title_case_headers(true);
+            builder.max_headers(MAX_HEADERS).max_buf_size(MAX_BUFFER_LEN);
+            let (sender, connection) = builder.handshake(io).await?;
+            tokio::spawn(async move { drop(connection.with_upgrades().await) });
+            RequestSender::Http1(sender)
+        };
+        Ok(Self { sender, is_upgraded, opened_at: Instant::now(), tls_info: Arc::default() })
+    }
+
+    pub(super) fn with_tls_info(self, handshake: TlsInfo) -> Self {
+        Self { tls_info: Arc::new(handshake), ..self }
+    }
+
+    pub(super) const fn tls_info(&self) -> &Arc<TlsInfo> {
+        &self.tls_info
+    }
+
+    pub(super) async fn send(&mut self, request: Request<Body>) -> hyper::Result<Response<Incoming>> {
+        self.ready().await?;
+        let response = match &mut self.sender {
+            RequestSender::Http1(sender) => sender.send_request(request).await,
+            RequestSender::Http2(sender) => sender.send_request(request).await,
+        }?;
+        self.is_upgraded.store(response.status() == StatusCode::SWITCHING_PROTOCOLS, Relaxed);
+        Ok(response)
+    }
+
+    /// Waits until the previous response has been read completely.
+    pub(super) async fn ready(&mut self) -> hyper::Result<()> {
+        match &mut self.sender {
+            RequestSender::Http1(sender) => sender.ready().await,
+            RequestSender::Http2(sender) => sender.ready().await,
+        }
+    }
+
+    pub(super) fn is_ready(&self) -> bool {
+        match &self.sender {
+            RequestSender::Http1(sender) => sender.is_ready(),
+            RequestSender::Http2(sender) => sender.is_ready(),
+        }
+    }
+}
+
+impl<S> EarlyResponseStream<S> {
+    fn may_discard(&self) -> bool {
+        !self.is_upgraded.load(Relaxed)
+    }
+
+    /// Treats a write to a closed connection as successful. A later read reports the error, after the
+    /// response.
+    fn discard_if_closed(
+        &mut self,
+        written: Poll<io::Result<usize>>,
+        length: usize,
+    ) -> Poll<io::Result<usize>> {
+        match written {
+            Poll::Ready(Err(error))
+                if self.may_discard()
+                    && matches!(error.kind(), ErrorKind::BrokenPipe | ErrorKind::ConnectionReset) =>
+            {
+                self.is_write_closed = true;
+                Poll::Ready(Ok(length))
+            }
+            written => written,
+        }
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for EarlyResponseStream<S> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        out: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_read(cx, out)
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for EarlyResponseStream<S> {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        if self.is_write_closed && self.may_discard() {
+            return Poll::Ready(Ok(bytes.len()));
+        }
+        let written = Pin::new(&mut self.stream).poll_write(cx, bytes);
+        self.discard_if_closed(written, bytes.len())
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let length = slices.iter().map(|slice| slice.len()).sum();
+        if self.is_write_closed && self.may_discard() {
+            return Poll::Ready(Ok(length));
+        }
+        let written = Pin::new(&mut self.stream).poll_write_vectored(cx, slices);
+        self.discard_if_closed(written, length)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if self.is_write_closed && self.may_discard() {
+            return Poll::Ready(Ok(()));
+        }
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use http_body_util::{BodyExt, Full};
+    use tokio::{
+        io::{AsyncReadExt, AsyncWriteExt},
+        net::{TcpListener, TcpStream},
+    };
+
+    use super::*;
+
+    /// Web servers do this when an upload is too large.
+    #[tokio::test]
+    async fn early_response_is_read_after_the_server_resets_an_upload() {
+        const RESPONSE: &[u8] =
+            b"HTTP/1.1 413 Payload Too Large\r\nConnection: close\r\nContent-Length: 0\r\n\r\n";
+        let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
+        let address = listener.local_addr().unwrap();
+        tokio::spawn(async move {
+            loop {
+                let (mut socket, _) = listener.accept().await.unwrap();
+                socket.read_exact(&mut [0; 100]).await.unwrap();
+                socket.write_all(RESPONSE).await.unwrap();
+                // Closing with unread bytes resets the connection.
+            }
+        });
+        for _ in 0..100 {
+            let mut connection =
+                UpstreamConnection::start(TcpStream::connect(address).await.unwrap(), false).await.unwrap();
+            let body =
+                Full::new(Bytes::from(vec![7; 8 << 20])).map_err(|never| match never {}).boxed_unsync();
+            let request = Request::post("/upload").header("host", "x").body(body).unwrap();
+            let response = connection.send(request).await.unwrap();
+            assert_eq!(response.status(), 413);
+        }
+    }
+}

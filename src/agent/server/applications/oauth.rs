@@ -1,0 +1,213 @@
+//! Fetches and caches OAuth access tokens with the client credentials grant (RFC 6749, section 4.4).
+//!
+//! A token is used for 90% of its lifetime, or until the application rejects it. Concurrent requests for the
+//! same account share one fetch. Rejections are cached too, because many servers lock an account after
+//! repeated failures.
+
+use std::{
+    collections::BTreeMap,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use base64::{Engine, prelude::BASE64_STANDARD};
+use bytes::Bytes;
+use http_body_util::{BodyExt, Full, Limited};
+use hyper::{Request, Response, StatusCode, body::Incoming, header};
+use parking_lot::Mutex;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use serde::Deserialize;
+use serde_json::Value;
+use thiserror::Error;
+use warren_core::config::OAuthConfig;
+use warren_secrets::Secret;
+use zeroize::Zeroizing;
+
+use super::UpstreamConnection;
+
+/// Maximum size of a token endpoint's response, in bytes.
+const MAX_RESPONSE_LEN: usize = 64 << 10;
+/// How long a token is cached if the response has no `expires_in`.
+const DEFAULT_TTL: Duration = Duration::from_secs(300);
+/// Minimum time that a token is cached, even if the application rejects it.
+const MIN_TTL: Duration = Duration::from_secs(5);
+/// How long a client secret is not retried after the token endpoint has rejected it.
+const REJECTION_TTL: Duration = Duration::from_secs(30);
+/// The error codes of RFC 6749, section 5.2. Any other text from the server may quote the client secret.
+const ERROR_CODES: [&str; 6] = [
+    "invalid_request",
+    "invalid_client",
+    "invalid_grant",
+    "unauthorized_client",
+    "unsupported_grant_type",
+    "invalid_scope",
+];
+
+/// Holds one slot per OAuth account. Cheap to clone.
+#[derive(Debug, Clone, Default)]
+pub(super) struct AccessTokenCache(Arc<Mutex<BTreeMap<String, Arc<TokenSlot>>>>);
+
+/// One account's cached result. It stays locked during a fetch.
+pub(super) type TokenSlot = tokio::sync::Mutex<Option<CachedToken>>;
+
+pub(super) struct CachedToken {
+    /// The token, or the endpoint's rejection.
+    pub(super) result: Result<Secret, OAuthTokenError>,
+    /// The client secret that was used, so that a new value or policy takes effect at once.
+    secret: Secret,
+    fetched_at: Instant,
+    expires_at: Instant,
+}
+
+impl std::fmt::Debug for CachedToken {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Kept(…)")
+    }
+}
+
+/// The relevant fields of a token response (RFC 6749, sections 5.1 and 5.2).
+#[derive(Deserialize)]
+struct TokenResponse {
+    access_token: Option<String>,
+    /// In seconds. Some servers send a string.
+    expires_in: Option<Value>,
+    error: Option<String>,
+}
+
+/// Why the token endpoint issued no token.
+#[derive(Debug, Clone, Error)]
+pub(super) enum OAuthTokenError {
+    #[error("{0}")]
+    Transport(String),
+    #[error("the OAuth token endpoint returned {0} with an invalid JSON body")]
+    InvalidBody(StatusCode),
+    #[error("{0}")]
+    Rejected(String),
+}
+
+impl OAuthTokenError {
+    fn transport(error: impl std::fmt::Display) -> Self {
+        Self::Transport(error.to_string())
+    }
+}
+
+impl AccessTokenCache {
+    pub(super) fn slot(&self, account: &OAuthConfig) -> Arc<TokenSlot> {
+        let mut slots = self.0.lock();
+        // Drop the slots of accounts that are no longer used.
+        slots.retain(|_, slot| {
+            Arc::strong_count(slot) > 1
+                || slot.try_lock().map_or(true, |cached| cached.as_ref().is_some_and(CachedToken::is_fresh))
+        });
+        slots.entry(cache_key(account)).or_default().clone()
+    }
+
+    /// Drops a token that the application has rejected, unless it is very recent. Otherwise callers could
+    /// force a fetch with every request for a forbidden URL.
+    pub(super) fn invalidate(&self, account: &OAuthConfig) {
+        let slot = self.slot(account);
+        if let Ok(mut cached) = slot.try_lock()
+            && cached.as_ref().is_some_and(|cached| cached.fetched_at.elapsed() > MIN_TTL)
+        {
+            *cached = None;
+        }
+    }
+}
+
+fn cache_key(account: &OAuthConfig) -> String {
+    let scope = account.scope.as_ref().map(|scope| scope.as_str()).unwrap_or_default();
+    [&account.token_url.to_string(), account.client_id.as_str(), account.client_secret.secret.as_str(), scope]
+        .join("\n")
+}
+
+impl CachedToken {
+    fn is_fresh(&self) -> bool {
+        Instant::now() < self.expires_at
+    }
+
+    /// Returns whether this result is unexpired and was obtained with `secret`.
+    pub(super) fn is_valid_for(&self, secret: &Secret) -> bool {
+        self.is_fresh() && self.secret == *secret
+    }
+}
+
+/// Requests a token on a connection to the token endpoint. `released` is the value of `secret`. A rejection
+/// of the client is a cacheable result. Transport and server errors are not.
+pub(super) async fn fetch_token(
+    mut connection: UpstreamConnection,
+    account: &OAuthConfig,
+    secret: &Secret,
+    released: &[u8],
+) -> Result<CachedToken, OAuthTokenError> {
+    let encoded = |text: &[u8]| {
+        let text = String::from_utf8_lossy(text);
+        Zeroizing::new(utf8_percent_encode(&text, NON_ALPHANUMERIC).to_string())
+    };
+    let login =
+        Zeroizing::new(format!("{}:{}", *encoded(account.client_id.as_str().as_bytes()), *encoded(released)));
+    let login = Zeroizing::new(format!("Basic {}", BASE64_STANDARD.encode(login.as_bytes())));
+    let mut form = "grant_type=client_credentials".to_owned();
+    if let Some(scope) = &account.scope {
+        form = format!("{form}&scope={}", *encoded(scope.as_str().as_bytes()));
+    }
+    let host = account.token_url.to_string();
+    let host = host.split('/').nth(2).unwrap_or_default();
+    let request = Request::post(&account.token_url.path)
+        .header(header::HOST, host)
+        .header(header::AUTHORIZATION, login.as_str())
+        .header(header::ACCEPT, "application/json")
+        .header(header::CONTENT_TYPE, "application/x-www-form-urlencoded")
+        .body(Full::new(Bytes::from(form)).map_err(|never| match never {}).boxed_unsync())
+        .map_err(OAuthTokenError::transport)?;
+    let response = connection.send(request).await.map_err(OAuthTokenError::transport)?;
+    let (result, ttl) = parse_token_response(response, secret).await?;
+    let fetched_at = Instant::now();
+    let expires_at = fetched_at.checked_add(ttl).unwrap_or(fetched_at);
+    Ok(CachedToken { result, secret: secret.clone(), fetched_at, expires_at })
+}
+
+/// Parses the response into a token or a rejection, and how long to cache it.
+async fn parse_token_response(
+    response: Response<Incoming>,
+    secret: &Secret,
+) -> Result<(Result<Secret, OAuthTokenError>, Duration), OAuthTokenError> {
+    let status = response.status();
+    let body = Limited::new(response.into_body(), MAX_RESPONSE_LEN).collect().await;
+    let body = Zeroizing::new(body.map_err(OAuthTokenError::transport)?.to_bytes().to_vec());
+    let Ok(TokenResponse { access_token, expires_in, error }) = serde_json::from_slice(&body) else {
+        return Err(OAuthTokenError::InvalidBody(status));
+    };
+    match access_token.map(String::into_bytes).map(Zeroizing::new).filter(|_| status.is_success()) {
+        Some(token) => {
+            let seconds = match &expires_in {
+                Some(Value::String(text)) => text.trim().parse().ok(),
+                Some(value) => value.as_f64(),
+                None => None,
+            };
+            let ttl = seconds.and_then(|ttl: f64| Duration::try_from_secs_f64(ttl * 0.9).ok());
+            Ok((Ok(secret.derive(token.into())), ttl.unwrap_or(DEFAULT_TTL)))
+        }
+        None => {
+            let rejection = OAuthTokenError::Rejected(describe_refusal(status, error.as_deref()));
+            if status.is_client_error() { Ok((Err(rejection), REJECTION_TTL)) } else { Err(rejection) }
+        }
+    }
+}
+
+fn describe_refusal(status: StatusCode, error: Option<&str>) -> String {
+    let code = ERROR_CODES.iter().find(|code| error == Some(**code));
+    let code = code.map(|code| format!(": {code}")).unwrap_or_default();
+    format!("the OAuth token endpoint returned {status}{code}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_standard_error_codes_are_reported() {
+        let describe = |error| describe_refusal(StatusCode::UNAUTHORIZED, Some(error));
+        assert!(describe("invalid_client").ends_with("401 Unauthorized: invalid_client"));
+        assert!(describe("invalid_client hunter2").ends_with("401 Unauthorized"));
+    }
+}

@@ -1,0 +1,128 @@
+//! The checks behind `warren doctor`: every hop from the agent's config to the gateway, then the running
+//! agent and its targets.
+//!
+//! ```text
+//! config ─▶ data-dir ─▶ identity ─▶ for each gateway: proxy ─▶ dns ─▶ tcp ─▶ proxy-connect ─▶ tls ─▶ auth ─▶ clock
+//!        ─▶ secrets, folders, commands ─▶ the running agent, its peers and targets ─▶ the quick-start target
+//! ```
+//! The `evaluate` module and `running_agent::evaluate_responses` turn observations into results without I/O.
+//! The other modules collect the observations.
+//!
+//! No check takes a lock, opens the Raft log, creates a tunnel or enrolls, so `doctor` never disturbs a
+//! running agent. The health of peers and resources comes from the running agent's metrics.
+
+use std::time::{Duration, SystemTime};
+
+use futures_util::future::LocalBoxFuture;
+use tokio::time::{Instant, timeout};
+use warren_core::config_reader::ConfigError;
+
+use crate::config::AgentConfig;
+
+mod check;
+mod data_dir;
+mod evaluate;
+mod gateway;
+mod identity;
+mod local_services;
+mod running_agent;
+mod secret;
+mod target;
+#[cfg(test)]
+mod tests;
+
+pub use check::{CheckKind, CheckResult, CheckStatus, DoctorOutcome, DoctorReport};
+
+/// Timeout for checks that access the disk, since a network file system can hang.
+const DISK_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Runs all checks in order, and passes each result to `on_check` as it completes.
+///
+/// Checks that have not finished within `total_timeout` fail. Each step also has its own timeout: 15 s
+/// through a proxy, and 5 s otherwise.
+pub fn run_doctor<'a>(
+    config: &'a AgentConfig,
+    total_timeout: Duration,
+    on_check: &'a mut dyn FnMut(&CheckResult),
+) -> LocalBoxFuture<'a, DoctorReport> {
+    Box::pin(run_checks(config, total_timeout, on_check))
+}
+
+async fn run_checks(
+    config: &AgentConfig,
+    total_timeout: Duration,
+    on_check: &mut dyn FnMut(&CheckResult),
+) -> DoctorReport {
+    let mut runner = CheckRunner { checks: Vec::new(), on_check, deadline: Instant::now() + total_timeout };
+    runner.record(evaluate::config_check(config));
+    data_dir::check_data_dir(config, &mut runner).await;
+    let credentials = identity::check_identity(config, &mut runner).await;
+    for gateway in &config.gateways {
+        gateway::check_gateway(config, &credentials, gateway, &mut runner).await;
+    }
+    secret::check_secrets(config, &mut runner).await;
+    local_services::check_folders_and_commands(config, &mut runner).await;
+    runner.record(evaluate::egress_check(&config.reloadable.egress));
+    running_agent::check_running_agent(config, credentials.agent_id(), &mut runner).await;
+    target::check_quick_start_target(config, &mut runner).await;
+    DoctorReport::new(runner.checks)
+}
+
+/// Returns the report for an invalid config, which prevents all other checks.
+pub fn invalid_config_report(error: &ConfigError) -> DoctorReport {
+    DoctorReport::new(vec![evaluate::invalid_config_check(error)])
+}
+
+/// Collects check results and enforces the overall deadline.
+struct CheckRunner<'a> {
+    checks: Vec<CheckResult>,
+    on_check: &'a mut dyn FnMut(&CheckResult),
+    deadline: Instant,
+}
+
+impl CheckRunner<'_> {
+    fn record(&mut self, check: CheckResult) {
+        (self.on_check)(&check);
+        self.checks.push(check);
+    }
+
+    /// Runs and times one step, for at most `step_timeout` and no later than the overall deadline.
+    async fn run_step<R>(
+        &self,
+        step_timeout: Duration,
+        step: impl Future<Output = R>,
+    ) -> Result<Timed<R>, StepTimeout> {
+        let start = Instant::now();
+        let remaining = self.deadline.saturating_duration_since(start);
+        if remaining.is_zero() {
+            return Err(StepTimeout::OverallDeadline);
+        }
+        let step_timeout = step_timeout.min(remaining);
+        match timeout(step_timeout, step).await {
+            Ok(result) => Ok(Timed { result, elapsed: start.elapsed() }),
+            Err(_) if remaining <= step_timeout => Err(StepTimeout::OverallDeadline),
+            Err(_) => Err(StepTimeout::StepLimit { after: step_timeout }),
+        }
+    }
+}
+
+/// The result of a step, and how long it took.
+struct Timed<R> {
+    result: R,
+    elapsed: Duration,
+}
+
+/// The timeout that ended a step.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum StepTimeout {
+    /// The overall deadline passed.
+    OverallDeadline,
+    StepLimit {
+        after: Duration,
+    },
+}
+
+/// Converts `time` to seconds since the Unix epoch.
+fn unix_seconds(time: SystemTime) -> u64 {
+    time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs()
+}

@@ -1,0 +1,102 @@
+//! Turns observations into check results and hints. These functions perform no I/O and do not read the clock.
+
+use std::time::Duration;
+
+use warren_core::{
+    destination::{EgressRules, Target},
+    text,
+};
+
+use super::{
+    StepTimeout,
+    check::{CheckKind, CheckResult},
+};
+use crate::targets::DialFailure;
+
+mod gateway;
+mod host;
+mod identity;
+
+pub(super) use gateway::{
+    TlsObservation, auth_check, clock_skew_check, dns_check, proxy_connect_check, proxy_settings_check,
+    tcp_check, tls_check,
+};
+pub(super) use host::{
+    DataDirState, config_check, data_dir_check, disk_latency_check, disk_space_check, invalid_config_check,
+};
+pub(super) use identity::{EnrollmentState, TokenClaims, identity_check};
+
+/// Warns if the site does not limit what the gateway can reach.
+pub(super) fn egress_check(rules: &EgressRules) -> CheckResult {
+    if rules.allow.is_empty() {
+        let message = "no allow list: the gateway can reach any service that this host can reach, including on loopback";
+        return CheckResult::warn(CheckKind::Egress, message)
+            .with_hint("list the targets under `egress.allow` in the agent's config file");
+    }
+    CheckResult::ok(CheckKind::Egress, "an allow list is configured")
+}
+
+/// Returns the failed check for a step that timed out.
+pub(super) fn timeout_check(kind: CheckKind, expired: StepTimeout) -> CheckResult {
+    match expired {
+        StepTimeout::OverallDeadline => CheckResult::failed(
+            kind,
+            "the overall timeout expired before this check finished",
+            "increase --timeout",
+        ),
+        StepTimeout::StepLimit { after } => CheckResult::failed(
+            kind,
+            format!("timed out after {}", text::display_duration(after)),
+            match kind {
+                CheckKind::Dns => "check that the DNS servers in /etc/resolv.conf are reachable",
+                CheckKind::DataDir | CheckKind::Identity | CheckKind::Folder | CheckKind::Commands => {
+                    "check for an unresponsive disk or network file system"
+                }
+                CheckKind::Secret => "check that the secret's source is responding",
+                _ => "check whether a firewall is dropping packets or the host is overloaded",
+            },
+        ),
+    }
+}
+
+/// Evaluates a connection attempt to the quick-start target.
+pub(super) fn target_check(target: &Target, result: Result<(), &DialFailure>) -> CheckResult {
+    let failure = match result {
+        Ok(()) => {
+            return CheckResult::ok(CheckKind::Target, "reachable and allowed by the egress policy")
+                .with_subject(target);
+        }
+        Err(failure) => failure,
+    };
+    let hint = match failure {
+        DialFailure::Dns { .. } => "check the target's hostname and this host's DNS configuration",
+        DialFailure::Denied { .. } => {
+            "allow the target under `egress` in the agent's config file, or use a different target"
+        }
+        DialFailure::AgentListener { .. } => "check the target's port",
+        DialFailure::Refused { .. } => "check that the application is running and listening on this port",
+        DialFailure::Timeout { .. } | DialFailure::KernelTimeout { .. } => {
+            "check that the target is up and that no firewall blocks connections from this host"
+        }
+        _ => "check this host's network interfaces, routes and firewall rules",
+    };
+    CheckResult::failed(CheckKind::Target, failure.to_string(), hint).with_subject(target)
+}
+
+fn format_millis(time: Duration) -> String {
+    format!("{:.1} ms", time.as_secs_f64() * 1_000.0)
+}
+
+/// Formats a duration in a single unit, such as `3 days`.
+fn format_duration(time: Duration) -> String {
+    match time.as_secs() {
+        s @ 172_800.. => format!("{} days", s / 86_400),
+        s @ 7_200.. => format!("{} hours", s / 3_600),
+        s @ 120.. => format!("{} minutes", s / 60),
+        1 => "1 second".to_owned(),
+        s => format!("{s} seconds"),
+    }
+}
+
+#[cfg(test)]
+mod tests;

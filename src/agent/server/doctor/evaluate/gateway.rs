@@ -1,0 +1,334 @@
+//! Evaluates each hop on the path to a gateway.
+
+use std::{
+    io,
+    net::IpAddr,
+    path::{Path, PathBuf},
+    time::{Duration, SystemTime},
+};
+
+use warren_identity::{Validity, ca};
+use warren_net::{
+    dial::{DialError, Proxy, ProxyFailure},
+    tls::TlsFailure,
+};
+use warren_tunnel::dial::GatewayResponse;
+
+use super::format_duration;
+use crate::{
+    config::GatewayUrl,
+    doctor::check::{CheckKind, CheckResult},
+    enrollment_client::error_chain,
+    gateway_tls,
+};
+
+/// Clock skew above this triggers a warning, because log timestamps on the two hosts no longer line up.
+const MAX_CLOCK_SKEW: Duration = Duration::from_secs(5);
+/// The resolution of the `Date` header.
+const DATE_RESOLUTION: Duration = Duration::from_secs(1);
+
+/// Reports the proxy in use. `source` is the flag, variable or file that set it, and `ignored` lists
+/// unsupported `NO_PROXY` entries.
+pub(in crate::doctor) fn proxy_settings_check(
+    proxy: Option<&Proxy>,
+    source: Option<&str>,
+    ignored: &[String],
+) -> CheckResult {
+    let message = match (proxy, source) {
+        (Some(proxy), Some(source)) => format!("{proxy} (from {source})"),
+        (Some(proxy), None) => proxy.to_string(),
+        (None, Some(_)) => "disabled or bypassed for this gateway".to_owned(),
+        (None, None) => "none configured".to_owned(),
+    };
+    match ignored {
+        [] => CheckResult::ok(CheckKind::Proxy, message),
+        ignored => {
+            let hint =
+                format!("these NO_PROXY entries are not supported and were ignored: {}", ignored.join(", "));
+            CheckResult::warn(CheckKind::Proxy, message).with_hint(hint)
+        }
+    }
+}
+
+pub(in crate::doctor) fn dns_check(host: &str, resolved: &io::Result<Vec<IpAddr>>) -> CheckResult {
+    let hint =
+        "check that the hostname is correct and that the DNS servers in /etc/resolv.conf are reachable";
+    match resolved {
+        Ok(resolved) if resolved.is_empty() => {
+            CheckResult::failed(CheckKind::Dns, format!("{host} has no IP addresses"), hint)
+        }
+        Ok(resolved) => {
+            let resolved = resolved.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+            CheckResult::ok(CheckKind::Dns, format!("{host} resolves to {resolved}"))
+        }
+        Err(error) => CheckResult::failed(CheckKind::Dns, format!("failed to resolve {host}: {error}"), hint),
+    }
+    .mark_gateway_unreachable()
+}
+
+/// Evaluates the TCP connection to the first hop, which is the gateway or a proxy.
+pub(in crate::doctor) fn tcp_check(
+    address: &str,
+    connected: Result<(), &DialError>,
+    proxy: Option<&Proxy>,
+) -> CheckResult {
+    let first_hop = if proxy.is_some() { "the proxy" } else { "the gateway" };
+    let error = match connected {
+        Ok(()) => return CheckResult::ok(CheckKind::Tcp, format!("connected to {address}")),
+        Err(error) => error,
+    };
+    let hint = match error {
+        DialError::Refused { .. } => {
+            format!("check that {first_hop} is running and that the address and port are correct")
+        }
+        DialError::Timeout { .. } => {
+            format!(
+                "check that {first_hop} is up and that the firewall allows outbound connections to {address}"
+            )
+        }
+        _ => format!("check that this host has a route to {address} and that no firewall blocks it"),
+    };
+    CheckResult::failed(CheckKind::Tcp, error_chain(error), hint).mark_gateway_unreachable()
+}
+
+pub(in crate::doctor) fn proxy_connect_check(
+    gateway: &GatewayUrl,
+    result: Result<(), &DialError>,
+) -> CheckResult {
+    let error = match result {
+        Ok(()) => {
+            return CheckResult::ok(
+                CheckKind::ProxyConnect,
+                format!("connected to {gateway} through the proxy"),
+            );
+        }
+        Err(error) => error,
+    };
+    let hint = match error {
+        DialError::Proxy(error) => proxy_failure_hint(&error.failure),
+        _ => "see docs/guides/proxies.md",
+    };
+    CheckResult::failed(CheckKind::ProxyConnect, error_chain(error), hint).mark_gateway_unreachable()
+}
+
+pub(super) fn proxy_failure_hint(failure: &ProxyFailure) -> &'static str {
+    match failure {
+        ProxyFailure::Unreachable => {
+            "check that the proxy is running and that its address and port are correct"
+        }
+        ProxyFailure::PasswordFile { .. } => "make `proxy.password_file` readable by the agent's user",
+        ProxyFailure::BadCredentials { .. } => {
+            "check the proxy username and password (store the password in `proxy.password_file`)"
+        }
+        ProxyFailure::NoCredentials { .. } => {
+            "add a username to the proxy URL (http://USER@HOST:PORT) and set `proxy.password_file`"
+        }
+        ProxyFailure::UnsupportedAuthScheme { .. } => {
+            "configure the proxy to accept Basic authentication, or to allow this host without authentication"
+        }
+        ProxyFailure::Forbidden { .. } => {
+            "configure the proxy to allow CONNECT to the gateway's host and port"
+        }
+        ProxyFailure::UpstreamUnreachable { .. } => {
+            "the proxy cannot reach the gateway; check DNS and firewall rules on the proxy host"
+        }
+        ProxyFailure::NotAProxy { .. } => "check the proxy's port and URL scheme (http:// or socks5://)",
+        ProxyFailure::UnexpectedResponse { .. }
+        | ProxyFailure::HeadTooLarge { .. }
+        | ProxyFailure::Closed
+        | ProxyFailure::Broken
+        | ProxyFailure::Timeout { .. }
+        | ProxyFailure::InvalidHost { .. } => "check the proxy's log; for help, see docs/guides/proxies.md",
+    }
+}
+
+/// What was observed about the server's certificate during the TLS handshake.
+#[derive(Debug, Default)]
+pub(in crate::doctor) struct TlsObservation {
+    /// The certificate's issuer, or `None` if no certificate was received.
+    pub(in crate::doctor) issuer: Option<String>,
+    pub(in crate::doctor) validity: Option<Validity>,
+    /// A description of the local CA that verified it.
+    pub(in crate::doctor) verified_by: Option<String>,
+    /// Only a CA from `extra_ca` verified it, so a proxy is inspecting TLS.
+    pub(in crate::doctor) is_inspected: bool,
+    /// The configured CA certificate file, if any.
+    pub(in crate::doctor) ca_file: Option<PathBuf>,
+}
+
+pub(in crate::doctor) fn tls_check(
+    gateway: &GatewayUrl,
+    handshake: Result<(), &DialError>,
+    observed: &TlsObservation,
+    now: SystemTime,
+) -> CheckResult {
+    let issuer = observed.issuer.as_deref().unwrap_or("an unknown CA");
+    let error = match handshake {
+        Ok(()) => {
+            let verified_by = observed.verified_by.as_deref().unwrap_or("a configured CA");
+            let expiry = observed.validity.map(|validity| format_duration(validity.remaining(now)));
+            let expiry = expiry.map(|left| format!(", expires in {left}")).unwrap_or_default();
+            let message = format!("certificate issued by {issuer}, trusted via {verified_by}{expiry}");
+            if observed.is_inspected {
+                let hint = format!(
+                    "a proxy is inspecting TLS, which blocks the agent's mTLS tunnels; exempt {} from TLS inspection",
+                    gateway.host()
+                );
+                return CheckResult::failed(CheckKind::Tls, message, hint);
+            }
+            return CheckResult::ok(CheckKind::Tls, message);
+        }
+        Err(error) => error,
+    };
+    let (message, hint) = match error {
+        DialError::Tls { failure: TlsFailure::UnknownIssuer, .. } => {
+            (format!("untrusted certificate issued by {issuer}"), untrusted_issuer_hint(gateway, issuer, observed.ca_file.as_deref()))
+        }
+        DialError::Tls { failure: TlsFailure::Expired | TlsFailure::NotYetValid, .. } => (
+            format!("{}; {}", error_chain(error), describe_validity(observed.validity, now)),
+            "check the clocks on this host and the gateway; if both are correct, renew the gateway's certificate"
+                .to_owned(),
+        ),
+        DialError::Tls { failure: TlsFailure::WrongName, .. } => (
+            format!("certificate issued by {issuer} is not valid for {}", gateway.host()),
+            "check that the hostname in --gateway matches the gateway's --public-url".to_owned(),
+        ),
+        DialError::Timeout { .. } => (
+            error_chain(error),
+            "the TCP connection succeeded but the TLS handshake stalled; check that the port is correct and that no firewall filters TLS".to_owned(),
+        ),
+        _ => (
+            error_chain(error),
+            "the server did not complete a TLS 1.3 handshake; check the port and any proxy or load \
+             balancer in front of the gateway"
+                .to_owned(),
+        ),
+    };
+    CheckResult::failed(CheckKind::Tls, message, hint).mark_gateway_unreachable()
+}
+
+/// Returns the hint for an untrusted issuer. A gateway's private CA has a recognizable name. Any other issuer
+/// is a TLS inspection proxy or a third-party CA.
+fn untrusted_issuer_hint(gateway: &GatewayUrl, issuer: &str, ca_file: Option<&Path>) -> String {
+    if issuer.contains(ca::ROOT_NAME_PREFIX) {
+        let fix = "--ca (to print the certificate, run `warren ca` on the gateway host)";
+        return match ca_file {
+            None => format!("the gateway uses a private CA; pass its certificate with {fix}"),
+            Some(path) => format!(
+                "`{}` does not contain this gateway's CA certificate; pass the correct one with {fix}",
+                path.display()
+            ),
+        };
+    }
+    format!(
+        "if the issuer is a TLS inspection proxy, exempt {} from inspection (see docs/guides/proxies.md); \
+         if it is the gateway's CA, pass its certificate with --ca",
+        gateway.host()
+    )
+}
+
+fn describe_validity(validity: Option<Validity>, now: SystemTime) -> String {
+    let Some(Validity { not_before, not_after }) = validity else {
+        return "its validity period is unknown".to_owned();
+    };
+    match (not_before.duration_since(now), now.duration_since(not_after)) {
+        (Ok(wait), _) if !wait.is_zero() => {
+            format!("according to this host's clock, it becomes valid in {}", format_duration(wait))
+        }
+        (_, Ok(ago)) => format!("according to this host's clock, it expired {} ago", format_duration(ago)),
+        _ => "according to this host's clock, it is valid".to_owned(),
+    }
+}
+
+/// Evaluates the gateway's HTTP response. `enrolled` says whether the agent presented a certificate.
+pub(in crate::doctor) fn auth_check(
+    gateway: &GatewayUrl,
+    response: Result<&GatewayResponse, &DialError>,
+    enrolled: bool,
+) -> CheckResult {
+    let greeting = match response {
+        Ok(greeting) => greeting,
+        Err(DialError::Tls { failure: failure @ TlsFailure::ClientCertificateRejected(_), .. }) => {
+            return CheckResult::failed(
+                CheckKind::Auth,
+                failure.to_string(),
+                "the agent's certificate has expired or was issued by a different gateway; clear the data \
+                 directory and enroll with a new token",
+            );
+        }
+        Err(error) => {
+            let hint = "TLS works but the HTTP request failed; check the gateway's log and any proxy or load balancer in front of the gateway";
+            return CheckResult::failed(CheckKind::Auth, error_chain(error), hint).mark_gateway_unreachable();
+        }
+    };
+    let GatewayResponse { status, reason, text, .. } = greeting;
+    let message = format!("HTTP {status}: {}", sanitize(text));
+    if reason.is_none() {
+        let hint = "this response did not come from a Warren gateway; check the host and port, and make \
+                      sure that a load balancer is not responding in place of the gateway";
+        return CheckResult::failed(CheckKind::Auth, message, hint);
+    }
+    match (status, enrolled) {
+        (400, true) => CheckResult::ok(CheckKind::Auth, "the gateway accepted this agent's certificate"),
+        (401, false) => CheckResult::ok(
+            CheckKind::Auth,
+            "the gateway responded (authentication was not tested because this agent has no certificate yet)",
+        ),
+        (401, true) => {
+            CheckResult::failed(CheckKind::Auth, message, gateway_tls::missing_client_cert_hint(gateway))
+        }
+        (403, _) => CheckResult::failed(
+            CheckKind::Auth,
+            message,
+            "the gateway rejected this agent; stop the agent, clear its data directory, and enroll with a new token",
+        ),
+        (503, _) => CheckResult::failed(
+            CheckKind::Auth,
+            message,
+            "the gateway is not accepting tunnels right now and may be restarting; try again, or check the gateway's log",
+        ),
+        _ => CheckResult::failed(CheckKind::Auth, message, "check the gateway's log"),
+    }
+}
+
+/// Evaluates clock skew. `date` is the gateway's `Date` header. `start` and `end` are the local times before
+/// the request and after the response. Skew that latency or rounding can explain is ignored.
+pub(in crate::doctor) fn clock_skew_check(
+    date: SystemTime,
+    start: SystemTime,
+    end: SystemTime,
+) -> CheckResult {
+    let ahead = start.duration_since(date + DATE_RESOLUTION).unwrap_or_default();
+    let behind = date.duration_since(end).unwrap_or_default();
+    let hint = "synchronize this host and the gateway with NTP";
+    if behind > ca::CLOCK_SKEW_ALLOWANCE {
+        let message = format!("{} behind the gateway", format_duration(behind));
+        let threshold = format!("a skew of more than {}", format_duration(ca::CLOCK_SKEW_ALLOWANCE));
+        return CheckResult::failed(
+            CheckKind::Clock,
+            message,
+            format!("{hint}, because this host rejects newly issued certificates when there is {threshold}"),
+        );
+    }
+    let skew = ahead.max(behind);
+    if skew > MAX_CLOCK_SKEW {
+        let direction = if ahead > behind { "ahead of" } else { "behind" };
+        let message = format!("{} {direction} the gateway", format_duration(skew));
+        return CheckResult::warn(CheckKind::Clock, message)
+            .with_hint(format!("{hint}; clock skew affects certificate validation and log timestamps"));
+    }
+    let accuracy = if skew.is_zero() { DATE_RESOLUTION } else { skew };
+    CheckResult::ok(
+        CheckKind::Clock,
+        format!("within {} of the gateway", format_duration(accuracy.max(DATE_RESOLUTION))),
+    )
+}
+
+/// Truncates untrusted text and replaces its control characters with spaces.
+fn sanitize(text: &str) -> String {
+    const MAX_CHARS: usize = 200;
+    text.chars()
+        .map(|character| if character.is_control() { ' ' } else { character })
+        .take(MAX_CHARS)
+        .collect()
+}

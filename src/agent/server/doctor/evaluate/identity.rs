@@ -1,0 +1,165 @@
+//! Evaluates the agent's certificate or, before enrollment, its registration token.
+
+use std::time::{Duration, SystemTime};
+
+use warren_core::id::{AgentId, GroupId};
+use warren_identity::Validity;
+
+use super::format_duration;
+use crate::{
+    doctor::{
+        check::{CheckKind, CheckResult},
+        unix_seconds,
+    },
+    enroll::EnrollError,
+    enrollment_client::error_chain,
+};
+
+/// The enrollment state found in the data directory.
+#[derive(Debug)]
+pub(in crate::doctor) enum EnrollmentState {
+    Enrolled {
+        agent: AgentId,
+        group: GroupId,
+        group_name: String,
+        validity: Validity,
+        /// A registration token is also available.
+        token: bool,
+    },
+    NotEnrolled {
+        /// The directory's previous agent has left its group.
+        left: bool,
+        token: Result<TokenClaims, EnrollError>,
+    },
+    /// An operator must approve the agent. Holds the gateway's message.
+    AwaitingApproval(String),
+    Unreadable {
+        cause: String,
+        /// The cause is a permission error.
+        is_permission_denied: bool,
+    },
+}
+
+/// The unverified claims of a registration token.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::doctor) struct TokenClaims {
+    pub(in crate::doctor) group: Option<GroupId>,
+    /// The expiry, in seconds since the Unix epoch.
+    pub(in crate::doctor) expiry: Option<u64>,
+}
+
+pub(in crate::doctor) fn identity_check(enrollment: &EnrollmentState, now: SystemTime) -> CheckResult {
+    match enrollment {
+        EnrollmentState::Enrolled { agent, group, group_name, validity, token } => {
+            let agent_label = format!("{agent} in group {group_name} ({group})");
+            certificate_check(&agent_label, *validity, *token, now)
+        }
+        EnrollmentState::NotEnrolled { left, token } => {
+            let state = match left {
+                true => "left its group and will enroll again on the next start",
+                false => "not enrolled yet",
+            };
+            token_check(state, token, now)
+        }
+        EnrollmentState::AwaitingApproval(message) => CheckResult::failed(
+            CheckKind::Identity,
+            format!("not enrolled yet: {message}"),
+            "ask an administrator to approve this agent; enrollment will continue automatically after approval",
+        ),
+        EnrollmentState::Unreadable { cause, is_permission_denied: true } => CheckResult::failed(
+            CheckKind::Identity,
+            cause.clone(),
+            "run doctor as the agent's user or as root",
+        ),
+        EnrollmentState::Unreadable { cause, is_permission_denied: false } => CheckResult::failed(
+            CheckKind::Identity,
+            cause.clone(),
+            "restore the data directory from a backup, or move the directory aside and re-enroll the agent with a new token",
+        ),
+    }
+}
+
+/// Evaluates the certificate's validity period. Expiry is only a warning if the agent has a token, because it
+/// then re-enrolls automatically under the same ID.
+pub(super) fn certificate_check(
+    agent_label: &str,
+    validity: Validity,
+    has_token: bool,
+    now: SystemTime,
+) -> CheckResult {
+    let Validity { not_before, not_after } = validity;
+    if let Ok(wait) = not_before.duration_since(now)
+        && !wait.is_zero()
+    {
+        let message = format!(
+            "{agent_label}, certificate is not valid yet (becomes valid in {})",
+            format_duration(wait)
+        );
+        return CheckResult::failed(
+            CheckKind::Identity,
+            message,
+            "this host's clock is behind; synchronize it with NTP",
+        );
+    }
+    if let Ok(ago) = now.duration_since(not_after) {
+        let message = format!("{agent_label}, certificate expired {} ago", format_duration(ago));
+        let hint = "restart the agent with a new registration token (`warren tokens create`); the agent keeps its ID and group membership";
+        return match has_token {
+            true => CheckResult::warn(CheckKind::Identity, message).with_hint(
+                "the agent will re-enroll automatically if its registration token is still valid; \
+                 otherwise, restart it with a new token",
+            ),
+            false => CheckResult::failed(CheckKind::Identity, message, hint),
+        };
+    }
+    let remaining = validity.remaining(now);
+    let message = format!("{agent_label}, certificate expires in {}", format_duration(remaining));
+    let lifetime = not_after.duration_since(not_before).unwrap_or_default();
+    if remaining < lifetime / 4 {
+        let hint = "the certificate should have been renewed by now; check that the agent is running and can reach a gateway";
+        return CheckResult::warn(CheckKind::Identity, message).with_hint(hint);
+    }
+    CheckResult::ok(CheckKind::Identity, message)
+}
+
+fn token_check(state: &str, token: &Result<TokenClaims, EnrollError>, now: SystemTime) -> CheckResult {
+    let hint = "create a registration token with `warren tokens create --group GROUP` and pass it with --token @FILE";
+    let token = match token {
+        Ok(token) => token,
+        Err(EnrollError::NoToken) => {
+            return CheckResult::failed(
+                CheckKind::Identity,
+                format!("{state}; no registration token provided"),
+                hint,
+            );
+        }
+        Err(error) => {
+            return CheckResult::failed(CheckKind::Identity, format!("{state}; {}", error_chain(error)), hint);
+        }
+    };
+    let Some(group) = token.group else {
+        return CheckResult::failed(
+            CheckKind::Identity,
+            format!("{state}; the registration token is malformed"),
+            hint,
+        );
+    };
+    match token.expiry.map(|end| end.checked_sub(unix_seconds(now))) {
+        Some(None | Some(0)) => {
+            let message = format!(
+                "{state}; the registration token for {group} has expired according to this host's clock"
+            );
+            CheckResult::failed(CheckKind::Identity, message, hint)
+        }
+        Some(Some(left)) => {
+            let left = format_duration(Duration::from_secs(left));
+            CheckResult::ok(
+                CheckKind::Identity,
+                format!("{state}; the registration token for {group} expires in {left}"),
+            )
+        }
+        None => {
+            CheckResult::ok(CheckKind::Identity, format!("{state}; found a registration token for {group}"))
+        }
+    }
+}

@@ -1,0 +1,173 @@
+//! Checks the path to one gateway hop by hop, stopping at the first failure.
+
+use std::{
+    net::IpAddr,
+    time::{Duration, SystemTime},
+};
+
+use rustls_pki_types::CertificateDer;
+use tokio::net::{TcpStream, lookup_host};
+use warren_identity::{Validity, peer_identity::issuer_name};
+use warren_net::{
+    dial::{Connector, DialError, Direct},
+    tls::TlsStream,
+};
+use warren_tunnel::dial::{probe_authorization, probe_tls};
+
+use super::{
+    CheckResult, CheckRunner, StepTimeout, Timed,
+    check::CheckKind,
+    evaluate::{self, TlsObservation},
+    identity::AgentCredentials,
+};
+use crate::config::{AgentConfig, GatewayUrl};
+
+/// Timeout for the DNS lookup. Dialing has its own timeout.
+const DNS_TIMEOUT: Duration = Duration::from_secs(5);
+/// A backstop for steps that enforce a shorter timeout themselves.
+const BACKSTOP_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Records a check for each hop, and stops at the first that fails.
+pub(super) async fn check_gateway(
+    config: &AgentConfig,
+    credentials: &AgentCredentials,
+    gateway: &GatewayUrl,
+    runner: &mut CheckRunner<'_>,
+) {
+    let mut checker = GatewayChecker { config, credentials, gateway, runner };
+    checker.check_proxy_settings();
+    let Some(socket) = checker.check_connect().await else { return };
+    let Some(stream) = checker.check_tls(socket).await else { return };
+    checker.check_auth(stream).await;
+}
+
+struct GatewayChecker<'a, 's> {
+    config: &'a AgentConfig,
+    credentials: &'a AgentCredentials,
+    gateway: &'a GatewayUrl,
+    runner: &'a mut CheckRunner<'s>,
+}
+
+impl GatewayChecker<'_, '_> {
+    fn record(&mut self, check: CheckResult) {
+        self.runner.record(check.with_subject(self.gateway));
+    }
+
+    fn record_timeout(&mut self, kind: CheckKind, timed_out: StepTimeout) {
+        self.record(evaluate::timeout_check(kind, timed_out).mark_gateway_unreachable());
+    }
+
+    fn check_proxy_settings(&mut self) {
+        let settings = &self.config.proxy;
+        self.record(evaluate::proxy_settings_check(
+            settings.proxy_for(self.gateway),
+            settings.source.as_deref(),
+            settings.ignored_no_proxy_entries(),
+        ));
+    }
+
+    async fn check_connect(&mut self) -> Option<TcpStream> {
+        let config = self.config;
+        let (host, port) = config.proxy.first_hop(self.gateway);
+        self.check_dns(host, port).await?;
+        let proxy = config.proxy.proxy_for(self.gateway);
+        let Timed { result, elapsed } =
+            match self.runner.run_step(BACKSTOP_TIMEOUT, Direct.connect(host, port)).await {
+                Ok(timed) => timed,
+                Err(timed_out) => return self.abort_on_timeout(CheckKind::Tcp, timed_out),
+            };
+        let peer = result.as_ref().ok().and_then(|socket| socket.peer_addr().ok());
+        let address = peer.map_or_else(|| format!("{host}:{port}"), |peer| peer.to_string());
+        self.record(evaluate::tcp_check(&address, result.as_ref().map(drop), proxy).with_duration(elapsed));
+        let socket = result.ok()?;
+        if proxy.is_none() {
+            return Some(socket);
+        }
+        drop(socket);
+        let connector = config.proxy.connector();
+        let connecting = connector.connect(self.gateway.host(), self.gateway.port());
+        let Timed { result, elapsed } = match self.runner.run_step(BACKSTOP_TIMEOUT, connecting).await {
+            Ok(timed) => timed,
+            Err(timed_out) => return self.abort_on_timeout(CheckKind::ProxyConnect, timed_out),
+        };
+        self.record(
+            evaluate::proxy_connect_check(self.gateway, result.as_ref().map(drop)).with_duration(elapsed),
+        );
+        result.ok()
+    }
+
+    /// Checks that `host` resolves, unless it is an IP address. Returns `None` on failure.
+    async fn check_dns(&mut self, host: &str, port: u16) -> Option<()> {
+        if host.parse::<IpAddr>().is_ok() {
+            return Some(());
+        }
+        let lookup = async {
+            let mut addresses: Vec<IpAddr> =
+                lookup_host((host, port)).await?.map(|resolved| resolved.ip()).collect();
+            addresses.dedup();
+            Ok(addresses)
+        };
+        let Timed { result, elapsed } = match self.runner.run_step(DNS_TIMEOUT, lookup).await {
+            Ok(timed) => timed,
+            Err(timed_out) => return self.abort_on_timeout(CheckKind::Dns, timed_out),
+        };
+        self.record(evaluate::dns_check(host, &result).with_duration(elapsed));
+        result.ok().filter(|addresses| !addresses.is_empty()).map(drop)
+    }
+
+    async fn check_tls(&mut self, socket: TcpStream) -> Option<TlsStream> {
+        let Some(tls) = &self.credentials.tls else {
+            self.record(CheckResult::skipped(
+                CheckKind::Tls,
+                "no CA certificates are available to verify the gateway",
+            ));
+            return None;
+        };
+        let (tls, inspection, presented) = tls.client_config_with_capture();
+        let url = self.gateway.to_string();
+        let Timed { result, elapsed } =
+            match self.runner.run_step(BACKSTOP_TIMEOUT, probe_tls(&url, tls, socket)).await {
+                Ok(timed) => timed,
+                Err(timed_out) => return self.abort_on_timeout(CheckKind::Tls, timed_out),
+            };
+        let leaf = presented.chain().first().map(CertificateDer::as_ref);
+        let observed = TlsObservation {
+            issuer: leaf.and_then(|leaf| issuer_name(leaf).ok()),
+            validity: leaf.and_then(|leaf| Validity::from_der(leaf).ok()),
+            verified_by: self
+                .credentials
+                .find_verifying_ca(presented.chain(), self.gateway.host())
+                .map(str::to_owned),
+            is_inspected: inspection.is_inspected(),
+            ca_file: self.config.ca.clone(),
+        };
+        let check =
+            evaluate::tls_check(self.gateway, result.as_ref().map(drop), &observed, SystemTime::now());
+        self.record(check.with_duration(elapsed));
+        result.ok()
+    }
+
+    async fn check_auth(&mut self, stream: TlsStream) {
+        let (url, start) = (self.gateway.to_string(), SystemTime::now());
+        let Timed { result, elapsed } =
+            match self.runner.run_step(BACKSTOP_TIMEOUT, probe_authorization(&url, stream)).await {
+                Ok(timed) => timed,
+                Err(timed_out) => return self.record_timeout(CheckKind::Auth, timed_out),
+            };
+        let end = SystemTime::now();
+        let enrolled = self.credentials.agent_id().is_some();
+        self.record(
+            evaluate::auth_check(self.gateway, result.as_ref().map_err(|error: &DialError| error), enrolled)
+                .with_duration(elapsed),
+        );
+        let date = result.ok().and_then(|greeting| httpdate::parse_http_date(&greeting.date?).ok());
+        if let Some(date) = date {
+            self.record(evaluate::clock_skew_check(date, start, end));
+        }
+    }
+
+    fn abort_on_timeout<R>(&mut self, kind: CheckKind, timed_out: StepTimeout) -> Option<R> {
+        self.record_timeout(kind, timed_out);
+        None
+    }
+}

@@ -1,0 +1,275 @@
+//! Queries the running agent's `/readyz` and `/metrics` endpoints, the only sources for the health of its
+//! peers and resources.
+
+use std::{
+    io,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    time::Duration,
+};
+
+use http_body_util::{BodyExt, Empty, Limited};
+use hyper::body::Bytes;
+use hyper::{Request, client::conn::http1, header};
+use hyper_util::rt::TokioIo;
+use tokio::net::TcpStream;
+use warren_core::{id::AgentId, text};
+use warren_group::metrics as group;
+
+use super::{CheckResult, CheckRunner, check::CheckKind, evaluate};
+use crate::{config::AgentConfig, metrics};
+
+/// Timeout for both requests together.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum response size in bytes, enough for more than 1,000 resources.
+const MAX_RESPONSE_SIZE: usize = 4 << 20;
+
+/// The consequence of not being able to query the agent.
+const NOT_CHECKED: &str = "peers and resources were not checked";
+
+/// The running agent's responses.
+#[derive(Debug, Clone, Default)]
+pub(super) struct AgentResponses {
+    /// The HTTP status of `/readyz`.
+    pub(super) readyz_status: u16,
+    /// The body of `/readyz`: `ready`, or the reasons why the agent is not.
+    pub(super) readyz_body: String,
+    /// The body of `/metrics`.
+    pub(super) metrics: String,
+}
+
+/// Checks the running agent. `agent_id` is the ID stored in the data directory, if the agent is enrolled.
+pub(super) async fn check_running_agent(
+    config: &AgentConfig,
+    agent_id: Option<AgentId>,
+    runner: &mut CheckRunner<'_>,
+) {
+    let (Some(agent_id), Some(address)) = (agent_id, config.metrics.filter(|address| address.port() > 0))
+    else {
+        let reason = match (agent_id, config.metrics) {
+            (None, _) => "the agent is not enrolled yet",
+            (_, None) => "the agent has no metrics address (set one with --metrics 127.0.0.1:9101)",
+            (_, Some(_)) => "the agent's metrics port is assigned dynamically (port 0)",
+        };
+        return runner.record(CheckResult::skipped(CheckKind::Agent, format!("{reason}, so {NOT_CHECKED}")));
+    };
+    let fetch = async {
+        let (readyz_status, readyz_body) = http_get(address, "/readyz").await?;
+        let (_, metrics) = http_get(address, "/metrics").await?;
+        io::Result::Ok(AgentResponses { readyz_status, readyz_body, metrics })
+    };
+    match runner.run_step(REQUEST_TIMEOUT, fetch).await {
+        Ok(timed) => {
+            let checks = match &timed.result {
+                Ok(responses) => evaluate_responses(responses, agent_id),
+                Err(error) => vec![no_response_warning(address, &error.to_string())],
+            };
+            let elapsed = timed.elapsed;
+            for (number, check) in checks.into_iter().enumerate() {
+                runner.record(if number == 0 { check.with_duration(elapsed) } else { check });
+            }
+        }
+        Err(super::StepTimeout::StepLimit { after }) => {
+            runner.record(no_response_warning(
+                address,
+                &format!("timed out after {}", text::display_duration(after)),
+            ));
+        }
+        Err(timed_out) => runner.record(evaluate::timeout_check(CheckKind::Agent, timed_out)),
+    }
+}
+
+/// Reports an agent that does not respond. This is only a warning, because it may have been stopped on
+/// purpose.
+fn no_response_warning(address: SocketAddr, reason: &str) -> CheckResult {
+    CheckResult::warn(CheckKind::Agent, format!("no response from {address}: {reason}; {NOT_CHECKED}"))
+        .with_hint(
+            "check that the agent is running (`systemctl status warren-agent`) and read its log \
+            (`journalctl -u warren-agent`)",
+        )
+}
+
+/// Derives checks for the agent, its peers and its targets, in that order.
+pub(super) fn evaluate_responses(responses: &AgentResponses, agent_id: AgentId) -> Vec<CheckResult> {
+    let samples = MetricsText(&responses.metrics);
+    let Some(id) = samples.first_label(metrics::INFO, "id") else {
+        let hint = "set --metrics to an address that no other process uses";
+        return vec![
+            CheckResult::warn(CheckKind::Agent, "the process at the metrics address is not a Warren agent")
+                .with_hint(hint),
+        ];
+    };
+    if id != agent_id.to_string() {
+        let message =
+            format!("the metrics address is in use by a different agent ({id}, expected {agent_id})");
+        return vec![
+            CheckResult::warn(CheckKind::Agent, message)
+                .with_hint("give each agent its own --metrics address"),
+        ];
+    }
+    let mut checks = vec![evaluate_readiness(responses, samples), evaluate_peers(samples)];
+    checks.extend(
+        samples
+            .samples_by_label(metrics::RESOURCE_HEALTH, "resource")
+            .filter_map(|(name, up)| evaluate_resource(name, up)),
+    );
+    checks.extend(evaluate_secret_refusals(samples));
+    checks
+}
+
+fn evaluate_readiness(responses: &AgentResponses, samples: MetricsText<'_>) -> CheckResult {
+    let tunnels = samples.first_value(metrics::TUNNELS).unwrap_or_default();
+    if responses.readyz_status != 200 {
+        let ready: String =
+            responses.readyz_body.trim().chars().filter(|character| !character.is_control()).collect();
+        return CheckResult::failed(
+            CheckKind::Agent,
+            ready,
+            "fix any failed checks above, then check the agent's log",
+        );
+    }
+    if tunnels < 1.0 {
+        let hint = "the agent cannot serve traffic without a tunnel; fix any failed checks above, then check the agent's log";
+        return CheckResult::failed(CheckKind::Agent, "running, but no tunnel is established", hint);
+    }
+    let noun = if tunnels < 2.0 { "tunnel" } else { "tunnels" };
+    CheckResult::ok(CheckKind::Agent, format!("ready, {tunnels} {noun} established"))
+}
+
+fn evaluate_peers(samples: MetricsText<'_>) -> CheckResult {
+    let count_of = |health| {
+        let found =
+            samples.samples_by_label(group::GROUP_MEMBERS, "health").find(|(name, _)| *name == health);
+        found.map_or(0.0, |(_, count)| count)
+    };
+    let (up, suspect, down) = (count_of("up"), count_of("suspect"), count_of("down"));
+    let message = format!("{up} up, {suspect} suspect, {down} down");
+    let connectivity_hint = "check that all agents are running and can reach each other's peer address \
+        (--peer-advertise, port 7400 by default)";
+    if samples.first_value(group::RAFT_STOPPED) == Some(1.0) {
+        let message = format!("Raft has stopped on this agent ({message})");
+        return CheckResult::failed(
+            CheckKind::Peers,
+            message,
+            "check the agent's log for the cause: a full disk, a disk error, or a group recovery that excluded this agent",
+        );
+    }
+    if samples.first_value(group::GROUP_QUORUM) == Some(0.0) {
+        let message = format!("no quorum ({message})");
+        return CheckResult::failed(
+            CheckKind::Peers,
+            message,
+            format!("sessions still work, but config changes require a quorum; {connectivity_hint}"),
+        );
+    }
+    if suspect + down > 0.0 {
+        return CheckResult::warn(CheckKind::Peers, message).with_hint(format!(
+            "run `warren groups status` to see which agents are affected; {connectivity_hint}"
+        ));
+    }
+    CheckResult::ok(CheckKind::Peers, message)
+}
+
+/// Warns about uses that a secret's policy refused. The counter never resets, so it is reported only while a
+/// resource is unhealthy.
+fn evaluate_secret_refusals(samples: MetricsText<'_>) -> Option<CheckResult> {
+    let rules: Vec<&str> =
+        samples.samples_by_label(metrics::SECRET_REFUSALS_TOTAL, "rule").map(|(rule, _)| rule).collect();
+    let is_unhealthy = samples.samples_by_label(metrics::RESOURCE_HEALTH, "resource").any(|(_, up)| up < 1.0);
+    (is_unhealthy && !rules.is_empty()).then(|| {
+        let message =
+            format!("secret policies have refused uses since the agent started (secret_not_allowed: {})", rules.join(", "));
+        CheckResult::warn(CheckKind::Agent, message).with_hint(
+            "search the agent's log for `is not allowed to be sent to`, then correct the resource or the secret's policy",
+        )
+    })
+}
+
+/// Returns `None` for a removed resource, whose gauge is NaN.
+fn evaluate_resource(name: &str, up: f64) -> Option<CheckResult> {
+    let hint = "check that the target is running and reachable from this host; search the agent's log \
+        for `resource is unhealthy` to see the error";
+    let check = match up {
+        up if up >= 1.0 => CheckResult::ok(CheckKind::Target, "health checks are passing"),
+        up if up > 0.0 => {
+            CheckResult::warn(CheckKind::Target, "recent health checks or connections failed").with_hint(hint)
+        }
+        up if up <= 0.0 => CheckResult::failed(CheckKind::Target, "health checks are failing", hint),
+        _ => return None,
+    };
+    Some(check.with_subject(name))
+}
+
+/// A minimal parser for the Prometheus text format as agents write it. The values of the labels that are
+/// looked up must not contain quotes.
+#[derive(Debug, Clone, Copy)]
+struct MetricsText<'a>(&'a str);
+
+impl<'a> MetricsText<'a> {
+    /// Returns the raw labels and the value of each sample of metric `name`.
+    fn samples(self, name: &str) -> impl Iterator<Item = (&'a str, f64)> {
+        self.0.lines().filter_map(move |line| {
+            let rest = line.strip_prefix(name)?;
+            let (labels, value) = match rest.strip_prefix('{') {
+                Some(rest) => rest.rsplit_once("} ")?,
+                None => ("", rest.strip_prefix(' ')?),
+            };
+            Some((labels, value.trim().parse().ok()?))
+        })
+    }
+
+    /// Returns the value of `label` and the sample value for each sample of metric `name`.
+    fn samples_by_label(self, name: &str, label: &str) -> impl Iterator<Item = (&'a str, f64)> {
+        self.samples(name).filter_map(move |(labels, value)| Some((find_label(labels, label)?, value)))
+    }
+
+    fn first_label(self, name: &str, label: &str) -> Option<&'a str> {
+        self.samples_by_label(name, label).map(|(value, _)| value).next()
+    }
+
+    fn first_value(self, name: &str) -> Option<f64> {
+        self.samples(name).map(|(_, value)| value).next()
+    }
+}
+
+fn find_label<'a>(labels: &'a str, label: &str) -> Option<&'a str> {
+    let prefix = format!("{label}=\"");
+    let at = match labels.starts_with(&prefix) {
+        true => prefix.len(),
+        false => labels.find(&format!(",{prefix}"))? + 1 + prefix.len(),
+    };
+    labels[at..].split('"').next()
+}
+
+/// Sends a GET request and returns the status and body. An unspecified address means loopback.
+async fn http_get(address: SocketAddr, path: &str) -> io::Result<(u16, String)> {
+    let ip_address = match address.ip() {
+        IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
+        IpAddr::V6(ip) if ip.is_unspecified() => Ipv6Addr::LOCALHOST.into(),
+        ip => ip,
+    };
+    let socket = TcpStream::connect((ip_address, address.port())).await?;
+    let (mut sender, connection) = http1::handshake(TokioIo::new(socket)).await.map_err(io::Error::other)?;
+    let request = Request::get(path)
+        .header(header::HOST, address.to_string())
+        .header(header::CONNECTION, "close")
+        .body(Empty::<Bytes>::new())
+        .map_err(io::Error::other)?;
+    let fetch = async {
+        let response = sender.send_request(request).await.map_err(io::Error::other)?;
+        let status = response.status().as_u16();
+        let body = Limited::new(response.into_body(), MAX_RESPONSE_SIZE)
+            .collect()
+            .await
+            .map_err(io::Error::other)?;
+        Ok((status, String::from_utf8_lossy(&body.to_bytes()).into_owned()))
+    };
+    let mut fetch = std::pin::pin!(fetch);
+    tokio::select! {
+        result = &mut fetch => result,
+        // The connection has finished, so the request already has its data or its error.
+        _ = connection => fetch.await,
+    }
+}
+
+#[cfg(test)]
+mod tests;

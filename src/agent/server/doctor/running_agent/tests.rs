@@ -1,0 +1,76 @@
+//! Tests of the checks derived from a running agent's metrics.
+
+use super::*;
+use crate::doctor::CheckStatus;
+
+const AGENT_ID: u64 = 7;
+
+fn check_statuses(readyz_status: u16, metrics: &str) -> Vec<(CheckKind, CheckStatus)> {
+    let id = AgentId::from_random(AGENT_ID);
+    let info = format!("warren_agent_info{{group=\"a/site\",agent=\"an \\\"odd\\\" one\",id=\"{id}\"}} 1\n");
+    let responses = AgentResponses {
+        readyz_status,
+        readyz_body: "not ready: draining\n".into(),
+        metrics: info + metrics,
+    };
+    evaluate_responses(&responses, id).into_iter().map(|check| (check.name, check.status)).collect()
+}
+
+const HEALTHY_METRICS: &str = "\
+# TYPE warren_agent_tunnels gauge
+warren_agent_tunnels 2
+warren_agent_tunnels_of_another_name 0
+warren_group_members{health=\"up\"} 3
+warren_group_members{health=\"down\"} 0
+warren_group_has_quorum 1
+warren_raft_stopped 0
+warren_agent_resource_health{resource=\"db\"} 1
+warren_agent_resource_health{resource=\"gone\"} NaN
+";
+
+#[test]
+fn healthy_agent_passes_agent_peer_and_target_checks() {
+    let expected = [
+        (CheckKind::Agent, CheckStatus::Ok),
+        (CheckKind::Peers, CheckStatus::Ok),
+        (CheckKind::Target, CheckStatus::Ok),
+    ];
+    assert_eq!(check_statuses(200, HEALTHY_METRICS), expected);
+}
+
+#[test]
+fn each_problem_affects_its_own_check() {
+    let with_replaced = |line: &str, other: &str| {
+        assert!(HEALTHY_METRICS.contains(line), "{line}");
+        check_statuses(200, &HEALTHY_METRICS.replace(line, other))
+    };
+    assert_eq!(check_statuses(503, HEALTHY_METRICS)[0], (CheckKind::Agent, CheckStatus::Failed));
+    assert_eq!(
+        with_replaced("agent_tunnels 2", "agent_tunnels 0")[0],
+        (CheckKind::Agent, CheckStatus::Failed)
+    );
+    assert_eq!(
+        with_replaced("health=\"down\"} 0", "health=\"down\"} 1")[1],
+        (CheckKind::Peers, CheckStatus::Warn)
+    );
+    assert_eq!(with_replaced("quorum 1", "quorum 0")[1], (CheckKind::Peers, CheckStatus::Failed));
+    assert_eq!(with_replaced("raft_stopped 0", "raft_stopped 1")[1], (CheckKind::Peers, CheckStatus::Failed));
+    assert_eq!(with_replaced("\"db\"} 1", "\"db\"} 0.5")[2], (CheckKind::Target, CheckStatus::Warn));
+    assert_eq!(with_replaced("\"db\"} 1", "\"db\"} 0")[2], (CheckKind::Target, CheckStatus::Failed));
+}
+
+#[test]
+fn foreign_process_at_metrics_address_is_a_warning() {
+    let evaluate = |metrics: &str| {
+        let evaluate =
+            AgentResponses { readyz_status: 200, metrics: metrics.into(), ..AgentResponses::default() };
+        evaluate_responses(&evaluate, AgentId::from_random(AGENT_ID))
+    };
+    let other = AgentId::from_random(8);
+    let another = evaluate(&format!("warren_agent_info{{id=\"{other}\"}} 1\n{HEALTHY_METRICS}"));
+    assert!(another.len() == 1 && another[0].message.contains(&other.to_string()), "{another:?}");
+    for text in ["", "<html>", HEALTHY_METRICS, "warren_agent_info{group=\"x\"} 1\n"] {
+        let checks = evaluate(text);
+        assert!(checks.len() == 1 && checks[0].status == CheckStatus::Warn, "{checks:?}");
+    }
+}

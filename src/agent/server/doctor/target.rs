@@ -1,0 +1,37 @@
+//! Checks that the quick-start target resolves, passes the egress policy and accepts connections.
+
+use std::{sync::Arc, time::Duration};
+
+use tokio::sync::watch;
+use warren_core::{id::AgentId, view::GroupView};
+
+use super::{CheckRunner, check::CheckKind, evaluate};
+use crate::{
+    config::AgentConfig,
+    targets::{EgressPolicy, TargetDialer},
+};
+
+/// Added to the configured dial timeout, so that the dial's own error is reported.
+const TIMEOUT_MARGIN: Duration = Duration::from_secs(1);
+
+pub(super) async fn check_quick_start_target(config: &AgentConfig, runner: &mut CheckRunner<'_>) {
+    let Some(app) = &config.app else { return };
+    // The group's destination rules are in the Raft log, which `doctor` does not open.
+    let empty_view = GroupView::new(AgentId::from_random(0), Arc::default());
+    let (_view, view) = watch::channel(Arc::new(empty_view));
+    let (_live, live) = watch::channel(Arc::new(config.reloadable.clone()));
+    let listeners = config.metrics.into_iter().chain([config.peer_listen]);
+    let targets = TargetDialer::new(view, EgressPolicy::new(live)).with_listeners(listeners);
+    let time_limit = config.reloadable.dial_timeout;
+    match runner.run_step(time_limit + TIMEOUT_MARGIN, targets.probe(&app.target, time_limit)).await {
+        Ok(timed) => {
+            runner.record(
+                evaluate::target_check(&app.target, timed.result.as_ref().copied())
+                    .with_duration(timed.elapsed),
+            );
+        }
+        Err(timed_out) => {
+            runner.record(evaluate::timeout_check(CheckKind::Target, timed_out).with_subject(&app.target))
+        }
+    }
+}

@@ -1,0 +1,199 @@
+//! Enrollment: on its first start, the agent exchanges a registration token and a certificate signing request
+//! for an identity.
+
+use std::{path::PathBuf, time::Duration};
+
+use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
+use thiserror::Error;
+use tokio::{sync::watch, time::sleep};
+use warren_api::v1;
+use warren_core::{
+    backoff::Backoff,
+    id::{AgentId, GroupId},
+    text,
+};
+
+use crate::{
+    config::RegistrationToken,
+    enrollment_client::{FailoverClient, GatewayRequestError},
+    identity::{AgentIds, DataDir, IssuedCertificate, StoredIdentityError},
+};
+
+/// Enrollment failed.
+#[derive(Debug, Error)]
+#[non_exhaustive]
+pub enum EnrollError {
+    #[error("no registration token provided; pass --token or set REGISTRATION_JWT")]
+    NoToken,
+    #[error("the token is a user or caller token, not a registration token")]
+    WrongTokenType,
+    #[error("failed to read token file `{}`", path.display())]
+    TokenFile { path: PathBuf, source: std::io::Error },
+    /// The gateway rejected the token.
+    #[error(transparent)]
+    Rejected(GatewayRequestError),
+    #[error("invalid response from the gateway: {0}")]
+    InvalidResponse(String),
+    #[error(transparent)]
+    Storage(#[from] StoredIdentityError),
+}
+
+/// Backoff while the proxy rejects this agent. It is slow so that the proxy account is not locked out.
+const PROXY_REJECTED_BACKOFF: Backoff =
+    Backoff::new(Duration::from_secs(10), Duration::from_secs(300), Duration::MAX);
+/// Minimum delay for [`PROXY_REJECTED_BACKOFF`].
+const MIN_PROXY_REJECTED_DELAY: Duration = Duration::from_secs(5);
+
+/// Backoff for polling while an operator's approval is pending.
+const APPROVAL_BACKOFF: Backoff =
+    Backoff::new(Duration::from_secs(4), Duration::from_secs(15), Duration::MAX);
+/// Minimum delay for [`APPROVAL_BACKOFF`].
+const MIN_APPROVAL_DELAY: Duration = Duration::from_secs(1);
+
+/// Enrolls with the first gateway that accepts the token, and stores the identity.
+///
+/// Retries indefinitely, with full jitter, while gateways are unreachable or approval is pending. In the
+/// latter case, `pending_approval` holds the gateway's message. A rejection is final. The future is
+/// cancel-safe: the next attempt reuses the key.
+pub(crate) async fn enroll(
+    enrollment_client: &FailoverClient,
+    data_dir: &DataDir,
+    token: Option<&RegistrationToken>,
+    name: &str,
+    pending_approval: &watch::Sender<Option<String>>,
+) -> Result<(), EnrollError> {
+    let token = token.ok_or(EnrollError::NoToken)?;
+    let csr = data_dir.load_or_create_key()?.csr_der().map_err(StoredIdentityError::from)?;
+    let request = build_request(token, csr, name)?;
+    let (mut backoff, mut proxy_backoff, mut approval) =
+        (Backoff::default(), PROXY_REJECTED_BACKOFF, APPROVAL_BACKOFF);
+    let response = loop {
+        match send_request(enrollment_client, &request).await {
+            Ok(response) => break response,
+            Err(refused @ GatewayRequestError::Rejected { .. }) => {
+                data_dir.set_pending_approval(None)?;
+                return Err(EnrollError::Rejected(refused));
+            }
+            Err(GatewayRequestError::AwaitingApproval { message }) => {
+                if pending_approval.borrow().as_ref() != Some(&message) {
+                    tracing::warn!("{message}");
+                    data_dir.set_pending_approval(Some(&message))?;
+                    pending_approval.send_replace(Some(message));
+                }
+                sleep(approval.next_delay(rand::random()).max(MIN_APPROVAL_DELAY)).await;
+            }
+            Err(error @ GatewayRequestError::Unreachable { .. }) => {
+                let wait = backoff.next_delay(rand::random()).max(Duration::from_millis(50));
+                tracing::warn!(%error, retry_in = %text::display_duration(wait), "enrollment failed, retrying");
+                sleep(wait).await;
+            }
+            Err(error @ GatewayRequestError::ProxyRejected { .. }) => {
+                let wait = proxy_backoff.next_delay(rand::random()).max(MIN_PROXY_REJECTED_DELAY);
+                tracing::error!(%error, retry_in = %text::display_duration(wait), "enrollment blocked by the proxy, retrying");
+                sleep(wait).await;
+            }
+        }
+    };
+    let (ids, issued) = parse_response(response)?;
+    data_dir.store_identity(&ids, &issued)?;
+    data_dir.set_pending_approval(None)?;
+    tracing::info!(agent = %ids.agent, group = %ids.group, group_name = ids.group_name, "agent enrolled");
+    Ok(())
+}
+
+/// Returns the group that a token claims, without verifying the signature.
+pub(crate) fn claimed_group(token: &str) -> Option<GroupId> {
+    decode_claims(token)?.get("sub")?.as_str()?.parse().ok()
+}
+
+/// Returns a token's expiry in seconds since the Unix epoch, without verifying the signature.
+pub(crate) fn claimed_expiry(token: &str) -> Option<u64> {
+    decode_claims(token)?.get("exp")?.as_u64()
+}
+
+fn decode_claims(token: &str) -> Option<serde_json::Value> {
+    let body = token.split('.').nth(1)?;
+    serde_json::from_slice(&URL_SAFE_NO_PAD.decode(body).ok()?).ok()
+}
+
+/// Builds the enrollment request. `csr` is DER-encoded.
+pub(crate) fn build_request(
+    token: &RegistrationToken,
+    csr: Vec<u8>,
+    name: &str,
+) -> Result<v1::EnrollRequest, EnrollError> {
+    let (token, name, version) =
+        (read_registration_token(token)?, name.to_owned(), crate::VERSION.to_owned());
+    Ok(v1::EnrollRequest { token, csr: csr.into(), name, version })
+}
+
+/// Sends the enrollment request, without retrying.
+pub(crate) async fn send_request(
+    enrollment_client: &FailoverClient,
+    request: &v1::EnrollRequest,
+) -> Result<v1::EnrollResponse, GatewayRequestError> {
+    let call = |mut client: v1::enrollment_client::EnrollmentClient<_>| {
+        let request = request.clone();
+        async move { client.enroll(request).await }
+    };
+    enrollment_client.call_any_gateway(call).await
+}
+
+/// Returns the token's text, reading its file if necessary. An empty token is an error.
+pub(crate) fn read_token(token: &RegistrationToken) -> Result<String, EnrollError> {
+    let contents = token.read().map_err(|source| {
+        let path = token.file().unwrap_or(std::path::Path::new("")).to_owned();
+        EnrollError::TokenFile { path, source }
+    })?;
+    if contents.is_empty() { Err(EnrollError::NoToken) } else { Ok(contents) }
+}
+
+/// Like [`read_token`], but rejects user and caller tokens.
+pub(crate) fn read_registration_token(token: &RegistrationToken) -> Result<String, EnrollError> {
+    let text = read_token(token)?;
+    if text.starts_with(warren_identity::bearer_secret::PREFIX) {
+        Err(EnrollError::WrongTokenType)
+    } else {
+        Ok(text)
+    }
+}
+
+pub(crate) fn parse_response(
+    response: v1::EnrollResponse,
+) -> Result<(AgentIds, IssuedCertificate), EnrollError> {
+    let invalid = |error: warren_core::id::IdError| EnrollError::InvalidResponse(error.to_string());
+    let agent: AgentId = response.agent_id.parse().map_err(invalid)?;
+    let group: GroupId = response.group_id.parse().map_err(invalid)?;
+    let ids = AgentIds { agent, group, group_name: response.group_name };
+    Ok((ids, IssuedCertificate { certificate: response.certificate, bundle: response.bundle }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn user_and_caller_tokens_are_not_sent_for_enrollment() {
+        let token = RegistrationToken::from(warren_identity::bearer_secret::PREFIX.to_owned() + "abc");
+        assert!(matches!(build_request(&token, Vec::new(), "a"), Err(EnrollError::WrongTokenType)));
+    }
+
+    #[test]
+    fn claimed_group_is_read_from_token_subject() {
+        let group = GroupId::from_random(5);
+        let body = URL_SAFE_NO_PAD.encode(format!("{{\"sub\":\"{group}\"}}"));
+        assert_eq!(claimed_group(&format!("head.{body}.signature")), Some(group));
+        for text in ["", "a.b.c", "a", "a..c"] {
+            assert_eq!(claimed_group(text), None, "{text}");
+        }
+    }
+
+    #[test]
+    fn empty_or_unreadable_token_is_an_error() {
+        let empty = RegistrationToken::from(" \n".to_owned());
+        assert!(matches!(read_token(&empty), Err(EnrollError::NoToken)));
+        let gone = RegistrationToken::from("@/nowhere/token".to_owned());
+        let error = read_token(&gone).unwrap_err().to_string();
+        assert_eq!(error, "failed to read token file `/nowhere/token`");
+    }
+}

@@ -1,0 +1,400 @@
+//! The gRPC client for the gateway's Enrollment service: enrollment, certificate renewal and peer discovery.
+//! These calls use their own connections rather than a tunnel.
+
+use std::{error::Error, future, io, sync::Arc, time::Duration};
+
+use hyper_util::rt::TokioIo;
+use rustls_pki_types::ServerName;
+use thiserror::Error;
+use tokio::{net::TcpStream, time::timeout};
+use tokio_rustls::{TlsConnector, client::TlsStream};
+use tonic::{
+    Code, Response, Status,
+    transport::{Channel, Endpoint},
+};
+use tower::service_fn;
+use warren_api::v1::enrollment_client::EnrollmentClient;
+use warren_core::text;
+use warren_identity::tls;
+use warren_net::{
+    dial::{Connector, DialError},
+    tls::describe_tls_error,
+};
+
+use crate::{
+    config::GatewayUrl,
+    gateway_tls::{self, GatewayTls, InspectionFlag},
+};
+
+/// Timeout for each of the TLS and HTTP/2 handshakes. Dialing has its own timeout.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for one RPC.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// The gRPC metadata key that carries the gateway's reason code.
+const REASON_KEY: &str = "warren-reason";
+/// Reason code: the agent has been revoked.
+const REVOKED: &str = "revoked";
+/// Reason code: an operator must approve the agent first.
+const AWAITING_APPROVAL: &str = "awaiting_approval";
+/// The Enrollment service uses gRPC, so only HTTP/2 is offered.
+pub(crate) const ALPN: &[&str] = &["h2"];
+
+/// A request to the gateway's Enrollment service failed.
+#[derive(Debug, Error)]
+pub enum GatewayRequestError {
+    /// The gateway rejected the request. Retrying will not help.
+    #[error("{gateway} rejected the request: {message} ({reason})")]
+    Rejected { gateway: String, reason: String, message: String },
+    /// An operator must approve this agent first. Retry until then.
+    #[error("{message}")]
+    AwaitingApproval { message: String },
+    /// The gateway was unreachable or had a transient failure. The request can be retried.
+    #[error("cannot reach {gateway}: {cause}")]
+    Unreachable { gateway: String, cause: String },
+    /// The outbound proxy rejected the connection. Retrying helps only after an operator fixes the cause.
+    #[error("cannot reach {gateway}: {cause}")]
+    ProxyRejected { gateway: String, cause: String },
+}
+
+/// Calls the Enrollment service, failing over between the configured gateways.
+#[derive(Debug, Clone)]
+pub(crate) struct FailoverClient {
+    gateways: Vec<GatewayUrl>,
+    connector: Arc<dyn Connector>,
+    tls: GatewayTls,
+}
+
+impl FailoverClient {
+    /// `tls` must offer [`ALPN`].
+    pub(crate) fn new(gateways: Vec<GatewayUrl>, connector: Arc<dyn Connector>, tls: GatewayTls) -> Self {
+        Self { gateways, connector, tls }
+    }
+
+    /// Tries the gateways in order until one accepts the request. Each attempt takes at most 35 s, including
+    /// a proxy.
+    ///
+    /// If all fail, returns the first rejection or, if there was none, the last connection error. A
+    /// revocation is returned immediately.
+    pub(crate) async fn call_any_gateway<T, F>(
+        &self,
+        call: impl Fn(EnrollmentClient<Channel>) -> F,
+    ) -> Result<T, GatewayRequestError>
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
+        let (mut first_rejection, mut last_error) = (None, None);
+        for gateway in &self.gateways {
+            match self.call_gateway(gateway, &call).await {
+                Ok(answer) => return Ok(answer),
+                Err(error) => {
+                    tracing::debug!(%gateway, %error, "gateway request failed");
+                    match error {
+                        GatewayRequestError::Rejected { ref reason, .. } if reason == REVOKED => {
+                            return Err(error);
+                        }
+                        // The other gateways would answer the same.
+                        GatewayRequestError::AwaitingApproval { .. } => return Err(error),
+                        GatewayRequestError::Rejected { .. } => {
+                            first_rejection = first_rejection.or(Some(error))
+                        }
+                        GatewayRequestError::Unreachable { .. }
+                        | GatewayRequestError::ProxyRejected { .. } => last_error = Some(error),
+                    }
+                }
+            }
+        }
+        Err(first_rejection.or(last_error).unwrap_or_else(|| GatewayRequestError::Unreachable {
+            gateway: "any gateway".to_owned(),
+            cause: "no gateways are configured".to_owned(),
+        }))
+    }
+
+    async fn call_gateway<T, F>(
+        &self,
+        gateway: &GatewayUrl,
+        call: impl Fn(EnrollmentClient<Channel>) -> F,
+    ) -> Result<T, GatewayRequestError>
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
+        let unreachable =
+            |cause: String| GatewayRequestError::Unreachable { gateway: gateway.to_string(), cause };
+        let (stream, inspection) = self.dial(gateway).await?;
+        inspection.warn_if_inspected(gateway);
+        let channel = timeout(HANDSHAKE_TIMEOUT, channel(gateway, stream))
+            .await
+            .map_err(|_| {
+                unreachable(format!(
+                    "HTTP/2 handshake timed out after {}",
+                    text::display_duration(HANDSHAKE_TIMEOUT)
+                ))
+            })?
+            .map_err(|error| unreachable(error_chain(&error)))?;
+        let answer = timeout(REQUEST_TIMEOUT, call(EnrollmentClient::new(channel))).await.map_err(|_| {
+            unreachable(format!("request timed out after {}", text::display_duration(REQUEST_TIMEOUT)))
+        })?;
+        answer.map(Response::into_inner).map_err(|status| classify_status(gateway, &status, &inspection))
+    }
+
+    async fn dial(
+        &self,
+        gateway: &GatewayUrl,
+    ) -> Result<(TlsStream<TcpStream>, InspectionFlag), GatewayRequestError> {
+        let unreachable =
+            |cause: String| GatewayRequestError::Unreachable { gateway: gateway.to_string(), cause };
+        let connected = self.connector.connect(gateway.host(), gateway.port()).await;
+        let socket = connected.map_err(|error| match is_proxy_rejection(&error) {
+            true => GatewayRequestError::ProxyRejected {
+                gateway: gateway.to_string(),
+                cause: error_chain(&error),
+            },
+            false => unreachable(error_chain(&error)),
+        })?;
+        let name = ServerName::try_from(gateway.host().to_owned())
+            .map_err(|error| unreachable(error.to_string()))?;
+        let (tls, inspection) = self.tls.client_config();
+        let stream = timeout(HANDSHAKE_TIMEOUT, TlsConnector::from(tls).connect(name, socket))
+            .await
+            .map_err(|_| {
+                unreachable(format!(
+                    "TLS handshake timed out after {}",
+                    text::display_duration(HANDSHAKE_TIMEOUT)
+                ))
+            })?
+            .map_err(|error| unreachable(error_chain(&add_tls_hint(error))))?;
+        Ok((stream, inspection))
+    }
+}
+
+/// Returns whether the proxy will keep rejecting this agent until an operator intervenes.
+pub(crate) fn is_proxy_rejection(error: &DialError) -> bool {
+    matches!(error, DialError::Proxy(error) if error.failure.needs_operator())
+}
+
+/// Starts HTTP/2 on an existing connection. The channel serves one call and does not reconnect.
+async fn channel(
+    gateway: &GatewayUrl,
+    stream: TlsStream<TcpStream>,
+) -> Result<Channel, tonic::transport::Error> {
+    // Use http://, because tonic would add its own TLS layer for https://. The URL only sets `:authority`.
+    let authority = format!("http://{}:{}", bracket_ipv6(gateway.host()), gateway.port());
+    let mut stream = Some(TokioIo::new(stream));
+    let connector = service_fn(move |_| {
+        future::ready(stream.take().ok_or_else(|| io::Error::from(io::ErrorKind::NotConnected)))
+    });
+    Endpoint::from_shared(authority)?.connect_with_connector(connector).await
+}
+
+/// The hint shown when the gateway's certificate is not signed by a trusted CA.
+pub const UNTRUSTED_CA_HINT: &str = "pass the gateway's CA certificate with --ca";
+
+/// Adds a hint to the most common first-start error, an unknown CA.
+fn add_tls_hint(error: io::Error) -> io::Error {
+    match tls::failure_reason(&error) {
+        "unknown_issuer" => {
+            io::Error::other(format!("certificate is not signed by a trusted CA; {UNTRUSTED_CA_HINT}"))
+        }
+        _ => describe_tls_error(error),
+    }
+}
+
+/// Formats an error and its chain of sources as `a: b: c`, omitting repeated messages.
+pub(crate) fn error_chain(error: &dyn Error) -> String {
+    let mut chain = error.to_string();
+    let mut source = error.source();
+    while let Some(cause) = source {
+        let text = cause.to_string();
+        let is_refusal = cause
+            .downcast_ref::<io::Error>()
+            .is_some_and(|error| error.kind() == io::ErrorKind::ConnectionRefused);
+        let is_repeated = chain.contains(&text) || (is_refusal && chain.ends_with("refused the connection"));
+        if !is_repeated {
+            chain = format!("{chain}: {text}");
+        }
+        source = cause.source();
+    }
+    chain
+}
+
+fn classify_status(
+    gateway: &GatewayUrl,
+    status: &Status,
+    inspection: &InspectionFlag,
+) -> GatewayRequestError {
+    let hint = match status.code() {
+        Code::Unauthenticated if inspection.is_inspected() => {
+            format!("; {}", gateway_tls::missing_client_cert_hint(gateway))
+        }
+        _ => String::new(),
+    };
+    let gateway = gateway.to_string();
+    let reason = status.metadata().get(REASON_KEY).and_then(|value| value.to_str().ok());
+    let is_final = matches!(
+        status.code(),
+        Code::InvalidArgument
+            | Code::NotFound
+            | Code::AlreadyExists
+            | Code::PermissionDenied
+            | Code::FailedPrecondition
+            | Code::Unauthenticated
+            | Code::Unimplemented
+            | Code::OutOfRange
+    );
+    match reason {
+        Some(AWAITING_APPROVAL) => {
+            GatewayRequestError::AwaitingApproval { message: add_approval_hint(status.message()) }
+        }
+        _ if !is_final => GatewayRequestError::Unreachable { gateway, cause: describe_status(status) },
+        reason => GatewayRequestError::Rejected {
+            gateway,
+            reason: reason.map_or_else(|| status.code().description().to_owned(), str::to_owned),
+            message: format!("{}{hint}", status.message()),
+        },
+    }
+}
+
+/// Adds the command that approves this agent. Until it is enrolled, the agent knows its ID only from
+/// `message`.
+fn add_approval_hint(message: &str) -> String {
+    let agent = message.split_whitespace().find(|word| word.starts_with("agt-")).unwrap_or("AGENT");
+    format!("{message} (run `warren agents approve {agent}`)")
+}
+
+/// Formats a gRPC status with its sources. Its own `Display` implementation contains `Debug` output.
+fn describe_status(status: &Status) -> String {
+    let message = if status.message().is_empty() { status.code().description() } else { status.message() };
+    match status.source().map(error_chain) {
+        Some(cause) if cause.contains(message) => cause,
+        Some(cause) => format!("{message}: {cause}"),
+        None => message.to_owned(),
+    }
+}
+
+fn bracket_ipv6(host: &str) -> String {
+    if host.contains(':') { format!("[{host}]") } else { host.to_owned() }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::{io::AsyncWriteExt, net::TcpListener};
+    use warren_api::v1;
+    use warren_identity::TrustStore;
+    use warren_net::dial::{Direct, ViaProxy};
+
+    use super::*;
+    use crate::testing::{
+        TestSite,
+        gateway::{FakeGateway, VALID_TOKEN, closed_port},
+    };
+
+    #[test]
+    fn grpc_status_is_classified_as_rejection_or_transient() {
+        let gateway = "https://gw.corp".parse().unwrap();
+        let mut refused = Status::permission_denied("token was rotated away");
+        refused.metadata_mut().insert(REASON_KEY, "token_rotated".parse().unwrap());
+        let classified = classify_status(&gateway, &refused, &InspectionFlag::default());
+        assert!(
+            matches!(&classified, GatewayRequestError::Rejected { reason, .. } if reason == "token_rotated")
+        );
+        assert_eq!(
+            classified.to_string(),
+            "https://gw.corp:443 rejected the request: token was rotated away (token_rotated)"
+        );
+        for status in [Status::unavailable("x"), Status::resource_exhausted("x"), Status::internal("x")] {
+            assert!(matches!(
+                classify_status(&gateway, &status, &InspectionFlag::default()),
+                GatewayRequestError::Unreachable { .. }
+            ));
+        }
+    }
+
+    #[tokio::test]
+    async fn untrusted_gateway_error_suggests_ca_flag() {
+        let gateway = FakeGateway::start(Arc::new(TestSite::new()), 1).await;
+        let roots = TrustStore::from_pem(&TestSite::new().authority.bundle_pem()).unwrap();
+        let tls = GatewayTls::new(roots, None, None, ALPN).unwrap();
+        let failover = FailoverClient::new(vec![gateway.url.parse().unwrap()], Arc::new(Direct), tls);
+        let pending = failover
+            .call_any_gateway(|mut client| async move { client.renew(v1::RenewRequest::default()).await });
+        let error = pending.await.unwrap_err();
+        assert!(matches!(error, GatewayRequestError::Unreachable { .. }));
+        assert!(error.to_string().contains("--ca"), "{error}");
+    }
+
+    #[tokio::test]
+    async fn request_fails_over_to_next_gateway() {
+        let site = Arc::new(TestSite::new());
+        let (refusing, good) =
+            (FakeGateway::start(site.clone(), 1).await, FakeGateway::start(site.clone(), 1).await);
+        refusing.reject_tokens();
+        // This gateway accepts connections and never answers.
+        let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let dead = closed_port().await;
+        let silent_url = format!("https://{}", silent.local_addr().unwrap());
+        let roots = || TrustStore::from_pem(&site.authority.bundle_pem()).unwrap();
+        let call_any_gateway = async |urls: &[&str]| {
+            let gateways = urls.iter().map(|url| url.parse().unwrap()).collect();
+            let tls = GatewayTls::new(roots(), None, None, ALPN).unwrap();
+            let failover = FailoverClient::new(gateways, Arc::new(Direct), tls);
+            let csr = warren_identity::PrivateKey::generate().unwrap().csr_der().unwrap();
+            let request =
+                v1::EnrollRequest { token: VALID_TOKEN.into(), csr: csr.into(), ..Default::default() };
+            failover
+                .call_any_gateway(|mut client| {
+                    let request = request.clone();
+                    async move { client.enroll(request).await }
+                })
+                .await
+        };
+        let dead = format!("https://{dead}");
+        call_any_gateway(&[&dead, &silent_url, &refusing.url, &good.url]).await.unwrap();
+        assert_eq!((refusing.enrollment_count(), good.enrollment_count()), (0, 1));
+        let error = call_any_gateway(&[&refusing.url, &dead]).await.unwrap_err();
+        assert!(matches!(error, GatewayRequestError::Rejected { .. }), "{error}");
+        let error = call_any_gateway(&[&dead]).await.unwrap_err();
+        assert!(matches!(error, GatewayRequestError::Unreachable { .. }), "{error}");
+    }
+
+    #[tokio::test]
+    async fn proxy_rejection_is_reported_as_permanent() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        tokio::spawn(async move {
+            while let Ok((mut socket, _)) = listener.accept().await {
+                socket.write_all(b"HTTP/1.1 407 No\r\nProxy-Authenticate: Basic\r\n\r\n").await.unwrap();
+                // Keep the connection open until the client has read the response.
+                let _ = tokio::io::copy(&mut socket, &mut tokio::io::sink()).await;
+            }
+        });
+        let proxy = format!("http://user:secret@{address}").parse().unwrap();
+        let tls = GatewayTls::new(
+            TrustStore::from_pem(&TestSite::new().authority.bundle_pem()).unwrap(),
+            None,
+            None,
+            ALPN,
+        );
+        let failover = FailoverClient::new(
+            vec!["https://gw.example".parse().unwrap()],
+            Arc::new(ViaProxy::new(proxy, Vec::new())),
+            tls.unwrap(),
+        );
+        let pending = failover
+            .call_any_gateway(|mut client| async move { client.renew(v1::RenewRequest::default()).await });
+        let error = pending.await.unwrap_err();
+        assert!(matches!(error, GatewayRequestError::ProxyRejected { .. }), "{error}");
+        assert_eq!(
+            error.to_string(),
+            format!(
+                "cannot reach https://gw.example:443: proxy http://{address} rejected the username or password (407)"
+            )
+        );
+    }
+
+    #[test]
+    fn error_chain_joins_sources() {
+        #[derive(Debug, Error)]
+        #[error("outer")]
+        struct Outer(#[source] io::Error);
+        assert_eq!(error_chain(&Outer(io::Error::other("inner"))), "outer: inner");
+    }
+}

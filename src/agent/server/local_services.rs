@@ -1,0 +1,120 @@
+//! Connects sessions to the folders and command sets that the agent's config file defines.
+//!
+//! Each one is an HTTP service inside the agent, reached through an in-memory stream instead of a port. A
+//! resource of type `folder` or `commands` refers to it by name. The group's config therefore controls who
+//! may call it, but never what is run or read.
+
+use std::{convert::Infallible, error::Error, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use hyper::{Request, Response, body::Incoming, server::conn::http1, service::service_fn};
+use hyper_util::rt::TokioIo;
+use tokio::{
+    io::{DuplexStream, duplex},
+    sync::watch,
+};
+use warren_core::{config::LocalService, id::Name};
+use warren_exec::{CommandSet, Executor, NotRunnableError};
+use warren_files::{FolderConfig, FolderRegistry, OpenFolderError};
+
+use crate::config::ReloadableConfig;
+
+/// Capacity of the in-memory stream in each direction, in bytes.
+const BUFFER_SIZE: usize = 256 << 10;
+
+/// The agent's folders and command sets. Cheap to clone.
+#[derive(Debug, Clone)]
+pub(crate) struct LocalServices {
+    config: watch::Receiver<Arc<ReloadableConfig>>,
+    executor: Executor,
+    folders: FolderRegistry,
+}
+
+/// This agent cannot serve a folder or command set.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum LocalServiceError {
+    #[error("command set `{0}` is not defined in this agent's config file")]
+    UnknownCommandSet(String),
+    #[error("folder `{0}` is not defined in this agent's config file")]
+    UnknownFolder(String),
+    #[error(transparent)]
+    Command(#[from] NotRunnableError),
+    #[error(transparent)]
+    Folder(#[from] OpenFolderError),
+}
+
+impl LocalServices {
+    pub(crate) fn new(config: watch::Receiver<Arc<ReloadableConfig>>) -> Self {
+        Self { config, executor: Executor::default(), folders: FolderRegistry::default() }
+    }
+
+    /// Checks that this agent can serve `offer`, without running a command.
+    pub(crate) async fn probe(
+        &self,
+        service: LocalService<'_>,
+        timeout: Duration,
+    ) -> Result<(), LocalServiceError> {
+        match service {
+            LocalService::Commands(name) => self.runnable_commands(name).map(drop),
+            LocalService::Folder(name) => Ok(self.folders.probe(name, self.folder(name)?, timeout).await?),
+        }
+    }
+
+    /// Opens an HTTP/1.1 connection to `offer`.
+    pub(crate) async fn connect(
+        &self,
+        service: LocalService<'_>,
+        timeout: Duration,
+    ) -> Result<DuplexStream, LocalServiceError> {
+        match service {
+            LocalService::Commands(name) => {
+                let (executor, set) = (self.executor.clone(), Arc::new(self.runnable_commands(name)?));
+                Ok(serve_in_memory(move |request| {
+                    let (executor, set) = (executor.clone(), set.clone());
+                    async move { executor.handle(&set.0, &set.1, request).await }
+                }))
+            }
+            LocalService::Folder(name) => {
+                let handler = self.folders.open(name, self.folder(name)?, timeout).await?;
+                let name: Arc<str> = name.into();
+                Ok(serve_in_memory(move |request| {
+                    let (handler, name) = (handler.clone(), name.clone());
+                    async move { handler.handle(&name, request).await }
+                }))
+            }
+        }
+    }
+
+    fn runnable_commands(&self, name: &str) -> Result<(Name, CommandSet), LocalServiceError> {
+        let config = self.config.borrow().clone();
+        let entry = config.commands.iter().find(|(key, _)| key.as_str() == name);
+        let (key, commands) = entry.ok_or_else(|| LocalServiceError::UnknownCommandSet(name.to_owned()))?;
+        warren_exec::check_runnable(commands)?;
+        Ok((key.clone(), commands.clone()))
+    }
+
+    fn folder(&self, name: &str) -> Result<FolderConfig, LocalServiceError> {
+        let config = self.config.borrow();
+        let folder =
+            config.folders.iter().find(|(key, _)| key.as_str() == name).map(|(_, folder)| folder.clone());
+        folder.ok_or_else(|| LocalServiceError::UnknownFolder(name.to_owned()))
+    }
+}
+
+/// Spawns an HTTP/1.1 server on an in-memory stream, and returns the client's end. The server stops when that
+/// is dropped.
+fn serve_in_memory<F, B>(handle: impl Fn(Request<Incoming>) -> F + Send + 'static) -> DuplexStream
+where
+    F: Future<Output = Response<B>> + Send + 'static,
+    B: hyper::body::Body<Data = Bytes, Error: Into<Box<dyn Error + Send + Sync>>> + Send + 'static,
+{
+    let (client_io, server_io) = duplex(BUFFER_SIZE);
+    let service = service_fn(move |request| {
+        let response = handle(request);
+        async move { Ok::<_, Infallible>(response.await) }
+    });
+    tokio::spawn(async move {
+        drop(http1::Builder::new().serve_connection(TokioIo::new(server_io), service).await)
+    });
+    client_io
+}

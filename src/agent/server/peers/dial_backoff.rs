@@ -1,0 +1,117 @@
+//! Decides when a peer may be dialed again. Performs no I/O and does not read the clock.
+//!
+//! Peer addresses come from untrusted parties. An address at which the peer has authenticated is dialed on
+//! demand, so that a restarted peer is found immediately. Any other address is subject to exponential
+//! backoff.
+
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
+
+use warren_core::{backoff::Backoff, id::AgentId};
+
+const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
+const MAX_BACKOFF: Duration = Duration::from_secs(2);
+/// Maximum number of tracked peers. At the limit, peers that never authenticated are evicted.
+const MAX_TRACKED_PEERS: usize = 1_024;
+
+/// The dial history of each peer.
+#[derive(Debug, Default)]
+pub(super) struct PeerBackoffs(BTreeMap<AgentId, PeerDialState>);
+
+#[derive(Debug)]
+struct PeerDialState {
+    verified_address: Option<String>,
+    backoff: Backoff,
+    next_dial_at: Option<Instant>,
+    /// The address for which an egress policy denial was last logged.
+    logged_denial: Option<String>,
+}
+
+impl PeerBackoffs {
+    pub(super) fn may_dial(&self, member: AgentId, address: &str, now: Instant) -> bool {
+        self.0.get(&member).is_none_or(|peer_state| {
+            peer_state.verified_address.as_deref() == Some(address)
+                || peer_state.next_dial_at.is_none_or(|next| next <= now)
+        })
+    }
+
+    pub(super) fn record_success(&mut self, member: AgentId, address: &str) {
+        let peer_state = self.peer_state(member);
+        peer_state.verified_address = Some(address.to_owned());
+        (peer_state.next_dial_at, peer_state.logged_denial) = (None, None);
+        // The backoff is not reset, because the peer could claim another address immediately.
+        peer_state.backoff.record_uptime(Duration::ZERO);
+    }
+
+    pub(super) fn record_failure(&mut self, member: AgentId, now: Instant) {
+        let peer_state = self.peer_state(member);
+        peer_state.next_dial_at = Some(now + peer_state.backoff.next_delay(u64::MAX));
+    }
+
+    /// Records that the egress policy denied `address`. Returns `true` if this should be logged, which is
+    /// once per address.
+    pub(super) fn record_denial(&mut self, member: AgentId, address: &str) -> bool {
+        let logged = &mut self.peer_state(member).logged_denial;
+        let is_new = logged.as_deref() != Some(address);
+        if is_new {
+            *logged = Some(address.to_owned());
+        }
+        is_new
+    }
+
+    fn peer_state(&mut self, member: AgentId) -> &mut PeerDialState {
+        if self.0.len() >= MAX_TRACKED_PEERS && !self.0.contains_key(&member) {
+            self.0.retain(|_, peer_state| peer_state.verified_address.is_some());
+        }
+        self.0.entry(member).or_insert_with(|| PeerDialState {
+            verified_address: None,
+            backoff: Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF, Duration::MAX),
+            next_dial_at: None,
+            logged_denial: None,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Counts the dials in 30 s if the peer is called every 100 ms and never responds.
+    fn count_dials(backoffs: &mut PeerBackoffs, member: AgentId, address: &str) -> usize {
+        let start = Instant::now();
+        let calls = (0..300).map(|call| start + Duration::from_millis(100) * call);
+        let dialed = calls.filter(|now| {
+            let is_allowed = backoffs.may_dial(member, address, *now);
+            if is_allowed {
+                backoffs.record_failure(member, *now);
+            }
+            is_allowed
+        });
+        dialed.count()
+    }
+
+    #[test]
+    fn unverified_address_is_dialed_with_backoff() {
+        let (mut backoffs, member) = (PeerBackoffs::default(), AgentId::from_random(1));
+        assert!(count_dials(&mut backoffs, member, "10.0.0.1:22") <= 20);
+        backoffs.record_success(member, "10.0.0.1:7400");
+        assert_eq!(
+            count_dials(&mut backoffs, member, "10.0.0.1:7400"),
+            300,
+            "an authenticated address has no backoff"
+        );
+        assert!(
+            count_dials(&mut backoffs, member, "10.0.0.2:22") <= 20,
+            "a new address is subject to backoff"
+        );
+    }
+
+    #[test]
+    fn denied_peer_is_logged_once_per_address() {
+        let (mut backoffs, member) = (PeerBackoffs::default(), AgentId::from_random(1));
+        let mut should_log = |address| backoffs.record_denial(member, address);
+        assert_eq!([should_log("a:1"), should_log("a:1"), should_log("b:1")], [true, false, true]);
+    }
+}

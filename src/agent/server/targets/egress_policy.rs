@@ -1,0 +1,107 @@
+//! The site's current egress policy, with the resolved addresses of the hostnames that it denies.
+
+use std::{io, sync::Arc, time::Duration};
+
+use tokio::{
+    sync::watch,
+    task::JoinSet,
+    time::{sleep_until, timeout},
+};
+use tokio_util::task::AbortOnDropHandle;
+use warren_core::destination::{DeniedNameCache, ResolvedNames};
+
+use super::resolve::CanonicalResolver;
+use crate::config::ReloadableConfig;
+
+/// Maximum number of concurrent lookups of denied hostnames.
+const MAX_CONCURRENT_LOOKUPS: usize = 8;
+/// Timeout for one DNS lookup.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// A handle to the egress policy. A background task re-resolves denied hostnames while any clone exists.
+/// Cheap to clone.
+#[derive(Debug, Clone)]
+pub(crate) struct EgressPolicy {
+    config: watch::Receiver<Arc<ReloadableConfig>>,
+    names: watch::Receiver<Arc<ResolvedNames>>,
+    _lookup_task: Arc<AbortOnDropHandle<()>>,
+}
+
+impl EgressPolicy {
+    pub(crate) fn new(config: watch::Receiver<Arc<ReloadableConfig>>) -> Self {
+        let (names_tx, names) = watch::channel(Arc::default());
+        let task = tokio::spawn(resolve_denied_names(config.clone(), names_tx));
+        Self { config, names, _lookup_task: Arc::new(AbortOnDropHandle::new(task)) }
+    }
+
+    /// Returns the current config.
+    pub(crate) fn config(&self) -> Arc<ReloadableConfig> {
+        self.config.borrow().clone()
+    }
+
+    /// Returns the current config and the addresses of its denied hostnames. Waits until each hostname has
+    /// been looked up once.
+    pub(crate) async fn snapshot(&self) -> (Arc<ReloadableConfig>, Arc<ResolvedNames>) {
+        let config = self.config.borrow().clone();
+        let mut names = self.names.clone();
+        let resolved =
+            names.wait_for(|names| names.covers(&config.egress)).await.map(|resolved| resolved.clone());
+        let resolved = resolved.unwrap_or_else(|_| self.names.borrow().clone());
+        (config, resolved)
+    }
+}
+
+async fn resolve_denied_names(
+    mut config: watch::Receiver<Arc<ReloadableConfig>>,
+    names_tx: watch::Sender<Arc<ResolvedNames>>,
+) {
+    let (resolver, mut cache, mut lookups) =
+        (CanonicalResolver::new(MAX_CONCURRENT_LOOKUPS), DeniedNameCache::default(), JoinSet::new());
+    loop {
+        let now = std::time::Instant::now();
+        cache.sync_with_rules(&config.borrow_and_update().egress, now);
+        let resolved = cache.snapshot();
+        names_tx.send_if_modified(|published| {
+            let is_changed = **published != resolved;
+            if is_changed {
+                *published = Arc::new(resolved);
+            }
+            is_changed
+        });
+        while lookups.len() < MAX_CONCURRENT_LOOKUPS
+            && let Some(name) = cache.take_due(now)
+        {
+            let resolver = resolver.clone();
+            lookups.spawn(async move {
+                let result = timeout(LOOKUP_TIMEOUT, resolver.resolve(&name)).await;
+                (name, result.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())))
+            });
+        }
+        // At the concurrency limit, wait for a lookup to finish instead.
+        let due = cache.next_due().filter(|_| lookups.len() < MAX_CONCURRENT_LOOKUPS);
+        tokio::select! {
+            Ok(()) = config.changed() => {}
+            Some(Ok((name, result))) = lookups.join_next() => record_lookup(&mut cache, &name, result),
+            () = sleep_until(due.unwrap_or(now).into()), if due.is_some() => {}
+            // The config channel has closed, so the agent has stopped.
+            else => return,
+        }
+    }
+}
+
+fn record_lookup(cache: &mut DeniedNameCache, name: &str, result: io::Result<Vec<std::net::IpAddr>>) {
+    let now = std::time::Instant::now();
+    let error = match result {
+        Ok(addresses) => return cache.record_addresses(name, addresses, now),
+        Err(error) => error,
+    };
+    match cache.record_failure(name, now) {
+        Some(0) => {
+            tracing::warn!(host = name, %error, "failed to resolve a host in `egress.deny`; the host is blocked by name but not by IP address")
+        }
+        Some(retained) => {
+            tracing::warn!(host = name, %error, addresses = retained, "failed to resolve a host in `egress.deny`; its last known addresses remain blocked");
+        }
+        None => {}
+    }
+}

@@ -1,0 +1,24 @@
+//! Half-open TCP health checks, which the target application does not see. Load balancers use the same
+//! technique.
+//!
+//! The final ACK of the handshake is delayed, and a reset is sent instead. The target's kernel has responded,
+//! but the application never accepts a connection. A plain connect and close causes problems: MySQL and
+//! MariaDB block a host after 100 connections without a login, an FTP data port treats the connection as an
+//! upload, and other servers log each one.
+
+use std::{io, net::SocketAddr, time::Duration};
+
+use socket2::SockRef;
+use tokio::net::{TcpSocket, TcpStream};
+
+/// Connects to `address` without sending the final ACK. The returned stream must only be dropped.
+///
+/// Only Linux can delay the ACK. On other systems, the application sees a connection that is reset.
+pub(super) async fn connect_half_open(address: SocketAddr) -> io::Result<TcpStream> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    let options = SockRef::from(&socket);
+    options.set_linger(Some(Duration::ZERO))?;
+    #[cfg(target_os = "linux")]
+    options.set_tcp_quickack(false)?;
+    socket.connect(address).await
+}

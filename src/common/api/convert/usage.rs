@@ -1,0 +1,48 @@
+//! Encodes and decodes an agent's CPU, memory, file descriptor and disk usage.
+
+use warren_core::usage::{HostUsage, UsageSample};
+
+use super::{ConvertError, health_status_from_proto, health_status_to_proto};
+use crate::{time, v1};
+
+/// Sets the usage fields of `report`.
+pub fn set_usage(report: &mut v1::SelfReport, usage: &HostUsage) {
+    let encode = |one: &UsageSample| Some(usage_to_proto(one));
+    (report.cpu, report.memory) = (encode(&usage.cpu), encode(&usage.memory));
+    (report.files, report.disk) = (encode(&usage.files), encode(&usage.disk));
+}
+
+pub fn usage_to_proto(reading: &UsageSample) -> v1::Usage {
+    let UsageSample { used, limit, status, since_ms } = *reading;
+    v1::Usage {
+        used,
+        limit,
+        status: health_status_to_proto(status).into(),
+        since_time: time::from_millis(since_ms),
+    }
+}
+
+/// Decodes the usage fields of `report`. A missing measurement counts as healthy.
+///
+/// # Errors
+///
+/// Fails if a status is unspecified or unknown.
+pub fn usage_from_proto(report: &v1::SelfReport) -> Result<HostUsage, ConvertError> {
+    let read = |one: &Option<v1::Usage>| -> Result<UsageSample, ConvertError> {
+        let Some(v1::Usage { used, limit, status, since_time }) = *one else {
+            return Ok(UsageSample::default());
+        };
+        Ok(UsageSample {
+            used,
+            limit,
+            status: health_status_from_proto(status)?,
+            since_ms: time::to_millis(since_time),
+        })
+    };
+    Ok(HostUsage {
+        cpu: read(&report.cpu)?,
+        memory: read(&report.memory)?,
+        files: read(&report.files)?,
+        disk: read(&report.disk)?,
+    })
+}

@@ -1,0 +1,84 @@
+//! A circuit breaker. Each member has one, and so does each path from a member to a target.
+//!
+//! The breaker opens after too many consecutive failures. When its timeout expires, it is half-open and
+//! admits one trial session at a time. A success closes it, and a failure opens it again for longer.
+
+use std::time::{Duration, Instant};
+
+use super::{BASE_EJECTION_TIME, MAX_EJECTION_TIME};
+
+/// The trip count resets once the breaker has not been open for this long.
+const TRIP_RESET_TIMEOUT: Duration = Duration::from_secs(600);
+/// How long a trial session without an outcome blocks other sessions.
+pub(super) const TRIAL_TIMEOUT: Duration = Duration::from_secs(15);
+
+#[derive(Debug, Clone, Default)]
+pub(super) struct CircuitBreaker {
+    /// The number of consecutive failures.
+    failures: u32,
+    /// How often the breaker has opened. The open period grows with this count.
+    trips: u32,
+    /// When the latest open period ends.
+    until: Option<Instant>,
+    /// Whether the breaker is open or half-open.
+    tripped: bool,
+    /// When the trial session began.
+    trial_started: Option<Instant>,
+}
+
+impl CircuitBreaker {
+    /// Whether the breaker is open or a trial session is in progress.
+    pub(super) fn is_blocking(&self, now: Instant) -> bool {
+        self.open_until(now).is_some()
+            || self.trial_started.is_some_and(|since| now.saturating_duration_since(since) < TRIAL_TIMEOUT)
+    }
+
+    /// Returns the end of the open period, or `None` if the breaker is not open.
+    pub(super) fn open_until(&self, now: Instant) -> Option<Instant> {
+        self.until.filter(|until| self.tripped && *until > now)
+    }
+
+    /// Records that a session was admitted. If the breaker is half-open, that session is the trial.
+    pub(super) fn on_selected(&mut self, now: Instant) {
+        if self.tripped && self.open_until(now).is_none() {
+            self.trial_started = Some(now);
+        }
+    }
+
+    /// Records a success. Returns whether it closed the breaker.
+    pub(super) fn record_success(&mut self, now: Instant) -> bool {
+        (self.failures, self.trial_started) = (0, None);
+        // A success during the open period comes from a session that started earlier.
+        let passed = self.tripped && self.open_until(now).is_none();
+        self.tripped &= !passed;
+        passed
+    }
+
+    /// Records a failure, and returns whether it opened the breaker. If `can_open`, the breaker opens after
+    /// `limit` consecutive failures, or after one while half-open.
+    pub(super) fn record_failure(&mut self, limit: u32, can_open: bool, now: Instant) -> bool {
+        self.trial_started = None;
+        self.failures = self.failures.saturating_add(1);
+        let limit = if self.tripped { 1 } else { limit };
+        if self.failures < limit || !can_open || self.open_until(now).is_some() {
+            return false;
+        }
+        if self.is_trip_count_expired(now) {
+            self.trips = 0;
+        }
+        (self.failures, self.tripped) = (0, true);
+        self.trips = self.trips.saturating_add(1);
+        self.until = Some(now + BASE_EJECTION_TIME.saturating_mul(self.trips).min(MAX_EJECTION_TIME));
+        true
+    }
+
+    /// Returns a closed breaker that keeps only the trip count, for a member that has restarted.
+    pub(super) fn after_restart(&self) -> Self {
+        Self { trips: self.trips, until: self.until, ..Self::default() }
+    }
+
+    /// Whether the next open period would have the base duration again.
+    pub(super) fn is_trip_count_expired(&self, now: Instant) -> bool {
+        self.until.is_none_or(|until| now.saturating_duration_since(until) > TRIP_RESET_TIMEOUT)
+    }
+}

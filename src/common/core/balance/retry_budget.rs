@@ -1,0 +1,44 @@
+//! A retry budget, which keeps retries from doubling the load on a failing group.
+
+use std::time::Instant;
+
+/// The cost of one retry. A first attempt deposits 1. Whole numbers keep the sums exact.
+const RETRY_COST: f64 = 5.0;
+/// The refill rate regardless of traffic: ten retries per second.
+const MIN_REFILL_PER_SECOND: f64 = 10.0 * RETRY_COST;
+/// Ten seconds of the minimum refill, which is also the most that the refill alone accumulates.
+const INITIAL_BALANCE: f64 = 10.0 * MIN_REFILL_PER_SECOND;
+/// First attempts can accumulate up to 1,000 additional retries.
+const MAX_BALANCE: f64 = INITIAL_BALANCE + 1_000.0 * RETRY_COST;
+
+/// Allows one retry for every five first attempts, and at least ten retries per second.
+#[derive(Debug)]
+pub struct RetryBudget {
+    balance: f64,
+    refilled_at: Instant,
+}
+
+impl RetryBudget {
+    pub fn new(now: Instant) -> Self {
+        Self { balance: INITIAL_BALANCE, refilled_at: now }
+    }
+
+    /// Credits the budget for a session's first attempt.
+    pub fn deposit(&mut self) {
+        self.balance = (self.balance + 1.0).min(MAX_BALANCE);
+    }
+
+    /// Spends one retry. Returns `false` if the budget is exhausted.
+    pub fn try_withdraw(&mut self, now: Instant) -> bool {
+        let floor = now.saturating_duration_since(self.refilled_at).as_secs_f64() * MIN_REFILL_PER_SECOND;
+        self.refilled_at = now;
+        if self.balance < INITIAL_BALANCE {
+            self.balance = (self.balance + floor).min(INITIAL_BALANCE);
+        }
+        let affordable = self.balance >= RETRY_COST;
+        if affordable {
+            self.balance -= RETRY_COST;
+        }
+        affordable
+    }
+}

@@ -1,0 +1,75 @@
+//! Maps dotted paths to line numbers, using the YAML parser's spans.
+
+use std::collections::HashMap;
+
+use serde_saphyr::granit_parser::{Event, Parser};
+
+/// The 1-based line of every key and list item in a document.
+pub(super) struct LineIndex(HashMap<String, usize>);
+
+/// A mapping or sequence whose end has not been reached yet.
+enum Container {
+    /// `value_path` is set between a key and its value.
+    Mapping {
+        path: String,
+        value_path: Option<String>,
+    },
+    Sequence {
+        path: String,
+        next_index: usize,
+    },
+}
+
+/// Longer paths are not indexed, so that one huge key with many children cannot exhaust memory.
+const MAX_PATH_LEN: usize = 512;
+
+impl LineIndex {
+    /// Indexes `text` up to its first syntax error.
+    pub(super) fn new(text: &str) -> Self {
+        let mut lines = HashMap::new();
+        let mut stack: Vec<Container> = Vec::new();
+        for (event, span) in Parser::new_from_str(text).map_while(Result::ok) {
+            let scalar = match &event {
+                Event::Scalar(text, ..) => text.as_ref(),
+                Event::Alias(..) | Event::MappingStart(..) | Event::SequenceStart(..) => "",
+                Event::MappingEnd | Event::SequenceEnd => {
+                    stack.pop();
+                    continue;
+                }
+                _ => continue,
+            };
+            let mut path = match stack.last_mut() {
+                None => String::new(),
+                Some(Container::Mapping { path, value_path }) => match value_path.take() {
+                    Some(path) => path,
+                    None => value_path.insert(super::join_path(path, scalar)).clone(),
+                },
+                Some(Container::Sequence { path, next_index }) => {
+                    *next_index += 1;
+                    format!("{path}[{}]", *next_index - 1)
+                }
+            };
+            if path.len() > MAX_PATH_LEN {
+                path = "...".to_owned();
+            } else if !path.is_empty() {
+                // A key comes before its value, so the key's line wins.
+                lines.entry(path.clone()).or_insert(span.start.line());
+            }
+            match event {
+                Event::MappingStart(..) => stack.push(Container::Mapping { path, value_path: None }),
+                Event::SequenceStart(..) => stack.push(Container::Sequence { path, next_index: 0 }),
+                _ => {}
+            }
+        }
+        Self(lines)
+    }
+
+    pub(super) fn line(&self, path: &str) -> Option<usize> {
+        self.0.get(path).copied()
+    }
+}
+
+/// `path`, then each section or list that contains it, innermost first. Excludes the top level.
+pub(super) fn with_ancestors(path: &str) -> impl Iterator<Item = &str> {
+    std::iter::successors(Some(path), |path| path.rfind(['.', '[']).map(|end| &path[..end]))
+}

@@ -1,0 +1,265 @@
+//! Derives a gateway's view of a group from its agents' reports, so that no single agent is trusted.
+//!
+//! The gateway tracks the group's voters: initially the agent that bootstrapped it, and later those that a
+//! majority of the known voters report. Reports from other agents are ignored. [`Agreement`] lists the
+//! possible outcomes.
+//!
+//! Followers apply a change slightly after the leader, so a short dispute is normal. A long one means that a
+//! voter is malicious, stuck, or was recovered alone (`warren recover`). Revoking that voter, or the voters
+//! that were not recovered, ends the dispute.
+
+use std::collections::BTreeSet;
+
+use crate::id::AgentId;
+
+#[cfg(test)]
+mod tests;
+
+/// What one agent reports about its group.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct AgentReport {
+    /// The group's epoch, which increases when the group is bootstrapped or recovered.
+    pub epoch: u64,
+    /// Index of the last log entry that the agent has applied.
+    pub applied: u64,
+    /// Digest of the config and the members' settings. Two reports of one epoch with the same digest agree.
+    pub digest: u64,
+    pub voters: BTreeSet<AgentId>,
+    /// Whether the agent claims to be in contact with a quorum.
+    pub quorum: bool,
+}
+
+/// The voters of a group as of one log index. Gateways persist this in the store.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct VoterSet {
+    pub epoch: u64,
+    pub applied: u64,
+    pub voters: BTreeSet<AgentId>,
+}
+
+/// The extent to which the voters agree on the current view.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Agreement {
+    /// A majority of the known voters has reported the view.
+    #[default]
+    Settled,
+    /// Only a minority of the voters is connected. Their view applies until the others return.
+    Minority,
+    /// A majority is connected but disagrees. The settled view applies, and a newer one may only add to it.
+    Disputed,
+}
+
+/// The view that the gateway acts on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum EffectiveView<'a, V> {
+    /// No voter has reported anything yet.
+    Unknown,
+    View(&'a V),
+    /// `settled` applies. Entries that only `claimed` has may be added, but existing entries must not change.
+    Disputed {
+        settled: &'a V,
+        claimed: &'a V,
+    },
+}
+
+/// Determines one group's state by majority vote of its agents' reports. `V` is the full view in a report.
+#[derive(Debug, Clone)]
+pub struct QuorumView<V> {
+    voter_set: VoterSet,
+    settled: Option<(u64, V)>,
+    claim: Option<UnconfirmedView<V>>,
+    agreement: Agreement,
+}
+
+/// A view reported by fewer than a majority of the voters.
+#[derive(Debug, Clone)]
+struct UnconfirmedView<V> {
+    epoch: u64,
+    applied: u64,
+    reporters: BTreeSet<AgentId>,
+    view: V,
+}
+
+/// A set of agents whose reports have the same epoch, digest and voters.
+struct MatchingReports<'a, V> {
+    report: &'a AgentReport,
+    view: &'a V,
+    reporters: BTreeSet<AgentId>,
+    /// The last log entry that each agent has applied, highest first.
+    applied: Vec<u64>,
+}
+
+impl<V> Default for QuorumView<V> {
+    fn default() -> Self {
+        Self { voter_set: VoterSet::default(), settled: None, claim: None, agreement: Agreement::Settled }
+    }
+}
+
+impl<V: Clone> QuorumView<V> {
+    /// The known voters, without revoked ones.
+    pub const fn voter_set(&self) -> &VoterSet {
+        &self.voter_set
+    }
+
+    /// Returns the digest and view that a majority last agreed on.
+    pub fn settled(&self) -> Option<(u64, &V)> {
+        self.settled.as_ref().map(|(content, view)| (*content, view))
+    }
+
+    pub const fn agreement(&self) -> Agreement {
+        self.agreement
+    }
+
+    pub fn effective_view(&self) -> EffectiveView<'_, V> {
+        match (&self.settled, &self.claim, self.agreement) {
+            (_, Some(claim), Agreement::Minority) => EffectiveView::View(&claim.view),
+            (Some((_, settled)), Some(claim), _) => EffectiveView::Disputed { settled, claimed: &claim.view },
+            (Some((_, settled)), None, _) => EffectiveView::View(settled),
+            (None, ..) => EffectiveView::Unknown,
+        }
+    }
+
+    /// Adopts a stored voter set if it is newer than the current one. `view` is the stored digest and view,
+    /// or `None` if the group has never reported.
+    pub fn restore(&mut self, stored: VoterSet, view: Option<(u64, V)>) {
+        let known = &self.voter_set;
+        if known.voters.is_empty() || (stored.epoch, stored.applied) > (known.epoch, known.applied) {
+            self.voter_set = stored;
+            self.settled = view.or(self.settled.take());
+        }
+    }
+
+    /// Removes a revoked agent from the voters, and drops a claim that it supported.
+    pub fn revoke(&mut self, agent: AgentId) {
+        self.voter_set.voters.remove(&agent);
+        self.claim.take_if(|claim| claim.reporters.contains(&agent));
+    }
+
+    /// The last log index that the gateway knows of.
+    pub fn known_index(&self) -> u64 {
+        match (&self.claim, self.agreement) {
+            (Some(claim), Agreement::Minority) => claim.applied,
+            _ => self.voter_set.applied,
+        }
+    }
+
+    /// Updates the view from the latest `reports` of all connected agents that are not revoked.
+    ///
+    /// `silent` lists connected agents that have not reported. They count as present, so that a malicious
+    /// voter cannot appear to be the only one left by stalling the others.
+    pub fn evaluate<'a>(
+        &mut self,
+        reports: impl Iterator<Item = (AgentId, &'a AgentReport, &'a V)>,
+        silent: impl Iterator<Item = AgentId>,
+    ) where
+        V: 'a,
+    {
+        let with_voters = reports.filter(|(_, report, _)| !report.voters.is_empty());
+        let voter_reports: Vec<_> =
+            with_voters.filter(|(agent, ..)| self.voter_set.voters.contains(agent)).collect();
+        if voter_reports.is_empty() {
+            // Without reports, the last view stays.
+            return;
+        }
+        let groups = group_matching_reports(&voter_reports);
+        let majority = self.voter_set.voters.len() / 2 + 1;
+        if let Some(group) = groups.iter().find(|group| group.reporters.len() >= majority)
+            && self.try_settle(group, majority)
+        {
+            return;
+        }
+        let silent = silent.filter(|agent| self.voter_set.voters.contains(agent)).count();
+        let (reporting, is_minority) = (voter_reports.len(), voter_reports.len() + silent < majority);
+        let newer = |group: &&MatchingReports<'_, V>| self.is_ahead_of_settled(group);
+        let most = groups.iter().filter(|group| group.reporters.len() * 2 > reporting).find(newer);
+        let claimed = match most.filter(|_| is_minority) {
+            Some(most) => Some((Agreement::Minority, most)),
+            // Prefer a voter that is in contact with a quorum.
+            None => groups
+                .iter()
+                .filter(newer)
+                .max_by_key(|group| {
+                    (group.report.quorum, group.reporters.len(), group.report.epoch, group.applied[0])
+                })
+                .map(|best| (Agreement::Disputed, best)),
+        };
+        match claimed {
+            Some((agreement, group)) => self.record_claim(agreement, group),
+            None => (self.claim, self.agreement) = (None, Agreement::Settled),
+        }
+    }
+
+    /// Adopts the view of a majority. Returns `false` if it is older than the settled view.
+    fn try_settle(&mut self, group: &MatchingReports<'_, V>, majority: usize) -> bool {
+        let AgentReport { epoch, digest, .. } = *group.report;
+        // At least one honest member has applied this much, even if others lie.
+        let applied = group.applied[majority - 1];
+        let known = &self.voter_set;
+        let same =
+            epoch == known.epoch && self.settled.as_ref().is_some_and(|(settled, _)| *settled == digest);
+        let is_newer = (epoch, applied) >= (known.epoch, known.applied);
+        if self.settled.is_some() && !(same || is_newer) {
+            // The members restarted and are still replaying their logs.
+            return false;
+        }
+        let applied = applied.max(if epoch == known.epoch { known.applied } else { 0 });
+        self.voter_set = VoterSet { epoch, applied, voters: group.report.voters.clone() };
+        self.settled = Some((digest, group.view.clone()));
+        (self.claim, self.agreement) = (None, Agreement::Settled);
+        true
+    }
+
+    /// Whether these reports are newer than the settled view. A member that missed a deletion must not
+    /// restore the deleted entry.
+    fn is_ahead_of_settled(&self, group: &MatchingReports<'_, V>) -> bool {
+        let Some((settled, _)) = &self.settled else { return true };
+        let AgentReport { epoch, digest, .. } = *group.report;
+        let known = &self.voter_set;
+        epoch > known.epoch || epoch == known.epoch && group.applied[0] >= known.applied && digest != *settled
+    }
+
+    fn record_claim(&mut self, agreement: Agreement, group: &MatchingReports<'_, V>) {
+        self.agreement = agreement;
+        let (epoch, applied) = (group.report.epoch, group.applied[0]);
+        // A restarted member briefly reports an older index while it replays its log.
+        let was_ahead = |claim: &UnconfirmedView<V>| {
+            claim.epoch == epoch && claim.applied > applied && !claim.reporters.is_disjoint(&group.reporters)
+        };
+        if !self.claim.as_ref().is_some_and(was_ahead) {
+            self.claim = Some(UnconfirmedView {
+                epoch,
+                applied,
+                reporters: group.reporters.clone(),
+                view: group.view.clone(),
+            });
+        }
+    }
+}
+
+fn group_matching_reports<'a, V>(
+    voter_reports: &[(AgentId, &'a AgentReport, &'a V)],
+) -> Vec<MatchingReports<'a, V>> {
+    let mut groups: Vec<MatchingReports<'a, V>> = Vec::new();
+    for &(agent, report, view) in voter_reports {
+        let same = |group: &&mut MatchingReports<'_, V>| {
+            (group.report.epoch, group.report.digest) == (report.epoch, report.digest)
+                && group.report.voters == report.voters
+        };
+        match groups.iter_mut().find(same) {
+            Some(group) => {
+                group.reporters.insert(agent);
+                group.applied.push(report.applied);
+                // Data outside the digest, such as health, comes from the most up-to-date agent.
+                if (report.quorum, report.applied) > (group.report.quorum, group.report.applied) {
+                    (group.report, group.view) = (report, view);
+                }
+            }
+            None => {
+                let (reporters, applied) = (BTreeSet::from([agent]), vec![report.applied]);
+                groups.push(MatchingReports { report, view, reporters, applied });
+            }
+        }
+    }
+    groups.iter_mut().for_each(|group| group.applied.sort_unstable_by(|a, b| b.cmp(a)));
+    groups
+}

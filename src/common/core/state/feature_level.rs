@@ -1,0 +1,246 @@
+//! Feature levels, which make rolling upgrades of a group safe.
+//!
+//! Members may run different versions. A group runs at the lowest level among them, and a command that needs
+//! a higher level is kept out of the log. The level is replicated, so all members raise it at the same log
+//! index, and it never decreases.
+//!
+//! Every addition to the log or snapshot format, and every change in how an entry is applied, needs a new
+//! level, an arm in [`GroupCommand::required_level`], and a row here:
+//!
+//! | level | adds |
+//! |---|---|
+//! | 0 | everything from before levels existed |
+//! | 1 | tiers, the policy `sticky`, protection of the last member that reaches a resource |
+//! | 2 | history names the member to which a gateway sent a change |
+//! | 3 | resources with `health_check`, `when_down` or `proxy_protocol` |
+//! | 4 | resources with `callers` |
+//! | 5 | resources with `postgres` or `mysql`, secrets |
+//! | 6 | resources of type `http`, `folder` or `commands` |
+//! | 7 | applications with `oauth` |
+//! | 8 | resources with `sqlserver` |
+//! | 9 | applications with `ntlm` |
+//! | 10 | applications with `client_certificate` |
+//!
+//! A new login protocol declares its level in [`LoginProtocol::info`] instead.
+//!
+//! Fields with default values are not serialized, because a version that does not know a field rejects the
+//! whole entry.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+use thiserror::Error;
+
+use super::{ConfigEdit, GroupCommand};
+use crate::config::{LoginProtocol, Policy, Resource, ResourceKind};
+
+/// The feature level of a binary or a group. Deserializing a level above [`Self::NEWEST`] fails.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(try_from = "u32")]
+pub struct FeatureLevel(u32);
+
+impl FeatureLevel {
+    /// The level of a new group, which every version supports.
+    pub const OLDEST: Self = Self(0);
+    pub(super) const TIERS: Self = Self(1);
+    /// Adds [`Proposal::via_agent`](super::Proposal::via_agent).
+    pub const VIA_AGENT: Self = Self(2);
+    pub(super) const OPTIONS: Self = Self(3);
+    pub(super) const CALLERS: Self = Self(4);
+    pub(super) const LOGINS: Self = Self(5);
+    pub(super) const HTTP: Self = Self(6);
+    pub(super) const OAUTH: Self = Self(7);
+    pub(super) const NTLM: Self = Self(9);
+    pub(super) const CLIENT_CERTIFICATE: Self = Self(10);
+    /// The level of this binary: the highest of the levels above and those of the login protocols.
+    pub const NEWEST: Self = {
+        let (mut newest, mut index) = (Self::CLIENT_CERTIFICATE.0, 0);
+        while index < LoginProtocol::ALL.len() {
+            let level = LoginProtocol::ALL[index].info().feature_level;
+            if level > newest {
+                newest = level;
+            }
+            index += 1;
+        }
+        Self(newest)
+    };
+
+    /// Converts a level that a peer reports, capping it at this binary's level.
+    pub fn capped_to_newest(reported: u32) -> Self {
+        Self(reported).min(Self::NEWEST)
+    }
+
+    pub const fn number(self) -> u32 {
+        self.0
+    }
+
+    pub(super) fn is_oldest(&self) -> bool {
+        *self == Self::OLDEST
+    }
+}
+
+impl fmt::Display for FeatureLevel {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Error)]
+#[error(
+    "feature level {reported} requires a newer version of Warren; this version supports up to level {}",
+    FeatureLevel::NEWEST
+)]
+pub struct FeatureLevelError {
+    reported: u32,
+}
+
+impl TryFrom<u32> for FeatureLevel {
+    type Error = FeatureLevelError;
+
+    fn try_from(reported: u32) -> Result<Self, FeatureLevelError> {
+        if reported <= Self::NEWEST.0 { Ok(Self(reported)) } else { Err(FeatureLevelError { reported }) }
+    }
+}
+
+impl GroupCommand {
+    /// The level that every member must support before this command may enter the log.
+    pub fn required_level(&self) -> FeatureLevel {
+        match self {
+            Self::Tier { .. } => FeatureLevel::TIERS,
+            Self::Level { level } => *level,
+            Self::Secret { .. } => FeatureLevel::LOGINS,
+            Self::Config { change, .. } => change.required_level(),
+            Self::AdminState { .. }
+            | Self::Weight { .. }
+            | Self::Join { .. }
+            | Self::Leave { .. }
+            | Self::Health { .. } => FeatureLevel::OLDEST,
+        }
+    }
+}
+
+impl ConfigEdit {
+    fn required_level(&self) -> FeatureLevel {
+        let of = |resource: &Resource| match &resource.kind {
+            ResourceKind::Http(_, http) if http.client_certificate.is_some() => {
+                FeatureLevel::CLIENT_CERTIFICATE
+            }
+            ResourceKind::Http(_, http) if http.has_ntlm() => FeatureLevel::NTLM,
+            ResourceKind::Http(_, http) if http.has_oauth() => FeatureLevel::OAUTH,
+            ResourceKind::Http(..) | ResourceKind::Folder(_) | ResourceKind::Commands(_) => {
+                FeatureLevel::HTTP
+            }
+            ResourceKind::Login(database) => FeatureLevel(database.protocol.info().feature_level),
+            ResourceKind::Tcp(_) if !resource.callers.is_open() => FeatureLevel::CALLERS,
+            ResourceKind::Tcp(_) if resource.uses_level_3_options() => FeatureLevel::OPTIONS,
+            ResourceKind::Tcp(_) if resource.policy == Policy::Sticky => FeatureLevel::TIERS,
+            ResourceKind::Tcp(_) => FeatureLevel::OLDEST,
+        };
+        match self {
+            Self::CreateResource { resource, .. } | Self::PutResource { resource, .. } => of(resource),
+            Self::Replace { config } => config.resources.values().map(of).max().unwrap_or_default(),
+            // Configs in history were checked before.
+            Self::DeleteResource { .. } | Self::Rollback { .. } => FeatureLevel::OLDEST,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::state::{GroupState, Proposal};
+
+    fn command(json: Value) -> Result<GroupCommand, serde_json::Error> {
+        serde_json::from_value(json)
+    }
+
+    #[test]
+    fn each_command_requires_the_level_that_introduced_it() {
+        let agent = "agt-0000000001";
+        let of = |json: Value| command(json).unwrap().required_level().number();
+        assert_eq!(of(json!({ "weight": { "member": agent, "weight": 5 } })), 0);
+        assert_eq!(of(json!({ "intent": { "member": agent, "intent": "draining", "force": false } })), 0);
+        assert_eq!(of(json!({ "tier": { "member": agent, "tier": 1 } })), 1);
+        assert_eq!(of(json!({ "level": { "level": 1 } })), 1);
+        let put = |key: &str, value: Value| {
+            let mut resource = json!({ "target": "db:1" });
+            resource[key] = value;
+            let put = json!({ "put_resource": { "name": "db", "resource": resource } });
+            let replace = json!({ "replace": { "config": { "resources": { "db": resource } } } });
+            [put, replace].map(|change| of(json!({ "config": { "expected": null, "change": change } })))
+        };
+        assert_eq!(put("policy", "p2c".into()), [0, 0]);
+        assert_eq!(put("policy", "sticky".into()), [1, 1]);
+        assert_eq!(put("health_check", json!({ "disabled": true })), [3, 3]);
+        assert_eq!(put("when_down", "accept".into()), [3, 3]);
+        assert_eq!(put("proxy_protocol", true.into()), [3, 3]);
+        assert_eq!(put("callers", "token".into()), [4, 4]);
+        let login = json!({ "user": "app", "password": { "secret": "db" } });
+        assert_eq!(put("postgres", login.clone()), [5, 5]);
+        assert_eq!(put("mysql", login.clone()), [5, 5]);
+        assert_eq!(put("sqlserver", login), [8, 8]);
+        assert_eq!(put("http", json!({})), [6, 6]);
+        let oauth =
+            json!({ "token_url": "https://l/t", "client_id": "a", "client_secret": { "secret": "b" } });
+        assert_eq!(put("http", json!({ "auth": { "oauth": oauth } })), [7, 7]);
+        let ntlm = json!({ "user": "a", "password": { "secret": "b" } });
+        assert_eq!(put("http", json!({ "auth": { "ntlm": ntlm } })), [9, 9]);
+        let mtls = json!({ "tls": { "mode": "verify" }, "client_certificate": { "secret": "b" } });
+        assert_eq!(put("http", mtls), [10, 10]);
+    }
+
+    #[test]
+    fn data_from_a_newer_version_is_rejected() {
+        let (newest, next) = (FeatureLevel::NEWEST, FeatureLevel::NEWEST.0 + 1);
+        let newer = command(json!({ "level": { "level": next } })).unwrap_err().to_string();
+        let expected = format!(
+            "level {next} requires a newer version of Warren; this version supports up to level {newest}"
+        );
+        assert!(newer.contains(&expected), "{newer}");
+        let unknown = command(json!({ "colour": { "member": "agt-0000000001" } })).unwrap_err();
+        assert!(unknown.is_data());
+        let weight = |more: &str| json!({ "weight": { "member": "agt-0000000001", "weight": 5, more: 1 } });
+        assert!(
+            command(weight("until")).unwrap_err().is_data(),
+            "a field that is skipped would be lost here alone"
+        );
+
+        let mut state = serde_json::to_value(GroupState::default()).unwrap();
+        state["zones"] = json!([]);
+        assert!(serde_json::from_value::<GroupState>(state).unwrap_err().is_data());
+    }
+
+    /// A binary at level 0 can read only these fields.
+    #[test]
+    fn level_0_state_serializes_no_newer_fields() {
+        let mut state = GroupState::default();
+        let join = json!({ "join": { "member": "agt-0000000001", "name": "a", "peer_address": "a:1", "version": "1" } });
+        let put = json!({ "put_resource": { "name": "db", "resource": { "target": "db:1" } } });
+        let commands = [join, json!({ "config": { "expected": null, "change": put } })];
+        for (number, commands) in (0..).zip(commands) {
+            let request = format!("{number:032x}").parse().unwrap();
+            let command = command(commands).unwrap();
+            state
+                .apply(&Proposal { request, author: "ann".into(), via_agent: None, at_ms: 1, command })
+                .unwrap();
+        }
+        let written = serde_json::to_value(&state).unwrap();
+        let keys = |value: &Value| value.as_object().unwrap().keys().cloned().collect::<Vec<_>>();
+        let known = [
+            "config",
+            "history",
+            "members",
+            "requests",
+            "resource_revisions",
+            "resource_verdicts",
+            "revision",
+        ];
+        assert_eq!(keys(&written), known);
+        let member = ["intent", "name", "peer_address", "verdict", "version", "weight"];
+        assert_eq!(keys(&written["members"]["agt-0000000001"]), member);
+        assert_eq!(keys(&written["config"]["resources"]["db"]), ["policy", "target", "type"]);
+        assert_eq!(keys(&written["history"][0]), ["at_ms", "author", "config", "diff", "revision"]);
+    }
+}

@@ -1,0 +1,59 @@
+//! Parses an agent's certificate signing request (CSR; PKCS #10, RFC 2986).
+
+use aws_lc_rs::digest;
+use rcgen::{CertificateSigningRequestParams, PKCS_ECDSA_P256_SHA256, PublicKey, PublicKeyData};
+use rustls_pki_types::{CertificateSigningRequestDer, pem::PemObject};
+
+use super::CaError;
+
+/// Maximum size of a CSR, in bytes.
+pub const MAX_CSR_BYTES: usize = 16 * 1024;
+
+/// A CSR with a verified signature. Only its public key is retained; requested names are discarded.
+#[derive(Debug, Clone)]
+pub struct AgentCsr {
+    pub(super) public_key: PublicKey,
+    pub(super) predecessor: Option<String>,
+}
+
+impl AgentCsr {
+    /// Parses and verifies an untrusted CSR in PEM or DER.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the CSR exceeds [`MAX_CSR_BYTES`], is malformed, has an invalid signature, or is not for a
+    /// P-256 key.
+    pub fn parse(csr: &[u8]) -> Result<Self, CaError> {
+        if csr.len() > MAX_CSR_BYTES {
+            return Err(CaError::RequestTooLarge);
+        }
+        let malformed =
+            |_| CaError::InvalidRequest { source: rcgen::Error::CouldNotParseCertificationRequest };
+        let der = if csr.trim_ascii_start().starts_with(b"-----BEGIN") {
+            CertificateSigningRequestDer::from_pem_slice(csr).map_err(malformed)?
+        } else {
+            csr.into()
+        };
+        let request = CertificateSigningRequestParams::from_der(&der)
+            .map_err(|source| CaError::InvalidRequest { source })?;
+        // rcgen infers the key type from the signature alone. An uncompressed P-256 point has 65 bytes.
+        let key = request.public_key;
+        if key.algorithm() != &PKCS_ECDSA_P256_SHA256 || key.der_bytes().len() != 65 {
+            return Err(CaError::UnsupportedKeyType);
+        }
+        Ok(Self { public_key: key, predecessor: None })
+    }
+
+    /// Sets the credential that the new certificate replaces, such as the previous certificate's serial.
+    /// [`super::is_successor_of`] checks a serial against it.
+    pub fn with_predecessor(self, predecessor: &str) -> Self {
+        Self { predecessor: Some(predecessor.to_owned()), ..self }
+    }
+
+    /// Returns the SHA-256 hash of the public key, which identifies a retried request.
+    pub fn key_hash(&self) -> [u8; 32] {
+        let mut hash = [0; 32];
+        hash.copy_from_slice(digest::digest(&digest::SHA256, self.public_key.der_bytes()).as_ref());
+        hash
+    }
+}

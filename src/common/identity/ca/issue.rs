@@ -1,0 +1,182 @@
+//! Builds and signs agent and gateway certificates (RFC 5280).
+
+use std::{
+    net::IpAddr,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
+
+use base64::{Engine, engine::general_purpose::STANDARD};
+use rcgen::{
+    CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyUsagePurpose,
+    PublicKeyData, SanType, SerialNumber,
+};
+use rustls_pki_types::{CertificateDer, ServerName};
+use warren_core::id::{AgentId, GatewayId, GroupId};
+
+use super::{AgentCsr, CLOCK_SKEW_ALLOWANCE, CaError, CertificateAuthority, serial};
+use crate::peer_identity::{self, Validity};
+
+const AGENT_DOMAIN: &str = "agent.warren.internal";
+const GATEWAY_DOMAIN: &str = "gateway.warren.internal";
+const MIN_LIFETIME: Duration = Duration::from_secs(60);
+
+/// A newly issued certificate.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct IssuedCertificate {
+    pub pem: String,
+    pub der: CertificateDer<'static>,
+    /// The serial number in lowercase hex. See [`super::is_successor_of`] for what an agent's serial encodes.
+    pub serial: String,
+    pub validity: Validity,
+}
+
+/// Returns the DNS name in an agent's certificate. The name is never resolved. Peers use it as the TLS server
+/// name, so a connection to the wrong agent fails.
+pub fn agent_dns_name(agent: AgentId) -> String {
+    format!("{agent}.{AGENT_DOMAIN}")
+}
+
+/// Returns [`agent_dns_name`] as a rustls server name.
+pub fn agent_server_name(agent: AgentId) -> ServerName<'static> {
+    ServerName::try_from(agent_dns_name(agent)).expect("IDs are valid DNS labels")
+}
+
+/// Returns the internal DNS name in a gateway's certificate. The name is never resolved. Peer gateways use it
+/// as the TLS server name, regardless of the address that they dial.
+pub fn gateway_dns_name(gateway: GatewayId) -> String {
+    format!("{gateway}.{GATEWAY_DOMAIN}")
+}
+
+/// Returns [`gateway_dns_name`] as a rustls server name.
+pub fn gateway_server_name(gateway: GatewayId) -> ServerName<'static> {
+    ServerName::try_from(gateway_dns_name(gateway)).expect("IDs are valid DNS labels")
+}
+
+pub(super) fn agent(
+    authority: &CertificateAuthority,
+    request: &AgentCsr,
+    group: GroupId,
+    agent: AgentId,
+    now: SystemTime,
+    lifetime: Duration,
+) -> Result<IssuedCertificate, CaError> {
+    let names = vec![uri_san(peer_identity::agent_uri(group, agent))?, dns_san(agent_dns_name(agent))?];
+    let usages = vec![ExtendedKeyUsagePurpose::ClientAuth, ExtendedKeyUsagePurpose::ServerAuth];
+    let params = params(&agent.to_string(), names, usages);
+    let serial = serial::generate(request.predecessor.as_deref());
+    sign(authority, params, &request.public_key, serial, now, lifetime)
+}
+
+pub(super) fn gateway(
+    authority: &CertificateAuthority,
+    key: &impl PublicKeyData,
+    gateway: GatewayId,
+    names: &[String],
+    now: SystemTime,
+    lifetime: Duration,
+) -> Result<IssuedCertificate, CaError> {
+    if names.is_empty() {
+        return Err(CaError::NoName);
+    }
+    let mut sans = vec![uri_san(peer_identity::gateway_uri(gateway))?, dns_san(gateway_dns_name(gateway))?];
+    for name in names {
+        sans.push(parse_gateway_san(name)?);
+    }
+    let usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+    let params = params(&gateway.to_string(), sans, usages);
+    sign(authority, params, key, serial::generate(None), now, lifetime)
+}
+
+pub(super) fn pem(label: &str, der: &[u8]) -> String {
+    let body = STANDARD.encode(der);
+    let mut text = format!("-----BEGIN {label}-----\n");
+    for line in body.as_bytes().chunks(64) {
+        text.extend(line.iter().map(|&byte| char::from(byte)));
+        text.push('\n');
+    }
+    text + &format!("-----END {label}-----\n")
+}
+
+fn params(common_name: &str, names: Vec<SanType>, usages: Vec<ExtendedKeyUsagePurpose>) -> CertificateParams {
+    let mut params = CertificateParams::default();
+    params.distinguished_name = DistinguishedName::new();
+    params.distinguished_name.push(DnType::CommonName, common_name);
+    params.subject_alt_names = names;
+    params.is_ca = IsCa::ExplicitNoCa;
+    params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+    params.extended_key_usages = usages;
+    params.use_authority_key_identifier_extension = true;
+    params
+}
+
+fn sign(
+    authority: &CertificateAuthority,
+    mut params: CertificateParams,
+    key: &impl PublicKeyData,
+    serial: SerialNumber,
+    now: SystemTime,
+    lifetime: Duration,
+) -> Result<IssuedCertificate, CaError> {
+    if lifetime < MIN_LIFETIME {
+        return Err(CaError::LifetimeTooShort);
+    }
+    let root_expiry = authority.validity.not_after;
+    if now >= root_expiry {
+        return Err(CaError::Expired);
+    }
+    let not_after = now.checked_add(lifetime).map_or(root_expiry, |end| end.min(root_expiry));
+    let validity = Validity {
+        not_before: truncate_to_seconds(now - CLOCK_SKEW_ALLOWANCE),
+        not_after: truncate_to_seconds(not_after),
+    };
+    let serial_hex = peer_identity::hex_serial(serial.as_ref());
+    params.not_before = validity.not_before.into();
+    params.not_after = validity.not_after.into();
+    params.serial_number = Some(serial);
+
+    let sign_error = |source| CaError::Sign { source };
+    let issuer =
+        Issuer::from_ca_cert_der(&authority.certificate, authority.key.pair()).map_err(sign_error)?;
+    let der: CertificateDer<'static> = params.signed_by(key, &issuer).map_err(sign_error)?.into();
+    Ok(IssuedCertificate { pem: pem("CERTIFICATE", &der), der, serial: serial_hex, validity })
+}
+
+/// X.509 validity times have one-second resolution.
+fn truncate_to_seconds(time: SystemTime) -> SystemTime {
+    UNIX_EPOCH + Duration::from_secs(time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs())
+}
+
+fn parse_gateway_san(name: &str) -> Result<SanType, CaError> {
+    let invalid = |reason| CaError::InvalidName { name: name.to_owned(), reason };
+    if let Ok(address) = name.parse::<IpAddr>() {
+        return Ok(SanType::IpAddress(address));
+    }
+    let lower = name.to_ascii_lowercase();
+    let base_name = lower.strip_prefix("*.").unwrap_or(&lower);
+    if !matches!(ServerName::try_from(base_name), Ok(ServerName::DnsName(_))) || base_name.ends_with('.') {
+        return Err(invalid("expected a DNS name or an IP address"));
+    }
+    // These names would let a gateway impersonate an agent or another gateway.
+    let is_in_domain = |domain: &str| base_name == domain || base_name.ends_with(&format!(".{domain}"));
+    if is_in_domain(AGENT_DOMAIN) {
+        return Err(invalid("this domain is reserved for agents"));
+    }
+    if is_in_domain(GATEWAY_DOMAIN) {
+        return Err(invalid("this domain is reserved for gateway peering"));
+    }
+    dns_san(lower)
+}
+
+fn dns_san(name: String) -> Result<SanType, CaError> {
+    let ia5 = name.as_str().try_into();
+    Ok(SanType::DnsName(
+        ia5.map_err(|_| CaError::InvalidName { name, reason: "only ASCII characters are allowed" })?,
+    ))
+}
+
+fn uri_san(name: String) -> Result<SanType, CaError> {
+    let ia5 = name.as_str().try_into();
+    Ok(SanType::URI(
+        ia5.map_err(|_| CaError::InvalidName { name, reason: "only ASCII characters are allowed" })?,
+    ))
+}

@@ -1,0 +1,20 @@
+//! Platform-specific file permissions and durability.
+//!
+//! Unix uses file modes and directory syncs. Windows has neither: a new file inherits the ACL of its
+//! directory, so the Windows functions that would set a mode do nothing.
+
+#[cfg(unix)]
+mod unix;
+#[cfg(windows)]
+mod windows;
+
+#[cfg(unix)]
+pub use unix::{
+    create_private_dir, insecure_mode, make_world_readable, restrict_dir_to_owner, sync_dir_entry,
+    with_private_mode,
+};
+#[cfg(windows)]
+pub use windows::{
+    create_private_dir, insecure_mode, make_world_readable, restrict_dir_to_owner, sync_dir_entry,
+    with_private_mode,
+};

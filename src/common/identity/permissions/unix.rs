@@ -1,0 +1,64 @@
+//! File permissions and durability on Unix.
+
+use std::{
+    fs::{self, DirBuilder, File, Metadata, OpenOptions, Permissions},
+    io,
+    os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt},
+    path::Path,
+};
+
+const PRIVATE_FILE_MODE: u32 = 0o600;
+const PRIVATE_DIR_MODE: u32 = 0o700;
+const WORLD_READABLE_MODE: u32 = 0o644;
+const GROUP_AND_OTHER_BITS: u32 = 0o077;
+
+/// Makes `options` create files that only their owner can access.
+pub fn with_private_mode(options: &mut OpenOptions) -> &mut OpenOptions {
+    options.mode(PRIVATE_FILE_MODE)
+}
+
+/// Returns the file's mode if it grants any access to the group or others.
+pub fn insecure_mode(metadata: &Metadata) -> Option<u32> {
+    let mode = metadata.permissions().mode() & 0o777;
+    (mode & GROUP_AND_OTHER_BITS != 0).then_some(mode)
+}
+
+/// Creates a directory and its parents with owner-only access. Existing directories are not changed.
+///
+/// # Errors
+///
+/// Fails if a directory cannot be created.
+pub fn create_private_dir(path: &Path) -> io::Result<()> {
+    DirBuilder::new().recursive(true).mode(PRIVATE_DIR_MODE).create(path)
+}
+
+/// Sets a directory's mode to 0700.
+///
+/// # Errors
+///
+/// Fails if the mode cannot be read or changed.
+pub fn restrict_dir_to_owner(path: &Path) -> io::Result<()> {
+    if fs::metadata(path)?.permissions().mode() & 0o777 == PRIVATE_DIR_MODE {
+        return Ok(());
+    }
+    fs::set_permissions(path, Permissions::from_mode(PRIVATE_DIR_MODE))
+}
+
+/// Sets a file's mode to 0644.
+///
+/// # Errors
+///
+/// Fails if the mode cannot be changed.
+pub fn make_world_readable(path: &Path) -> io::Result<()> {
+    fs::set_permissions(path, Permissions::from_mode(WORLD_READABLE_MODE))
+}
+
+/// Syncs the parent directory of `path`, so that the file's directory entry survives a power loss.
+///
+/// # Errors
+///
+/// Fails if the directory cannot be opened or synced.
+pub fn sync_dir_entry(path: &Path) -> io::Result<()> {
+    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    File::open(dir)?.sync_all()
+}

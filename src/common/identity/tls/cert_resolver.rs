@@ -1,0 +1,36 @@
+//! Selects the certificate that a gateway presents to each client.
+
+use std::sync::Arc;
+
+use rustls::{
+    server::{ClientHello, ResolvesServerCert},
+    sign::CertifiedKey,
+};
+
+use super::{SwappableKey, trust::is_internal_root};
+
+/// Chooses between the gateway's internal certificate and an optional publicly trusted one.
+///
+/// Clients that list the gateway's CA in the `certificate_authorities` extension (RFC 8446, section 4.2.4),
+/// such as agents and peer gateways, get the internal certificate. All other clients get the public one if it
+/// is configured.
+#[derive(Debug, Clone)]
+pub struct GatewayCertResolver {
+    pub internal: Arc<SwappableKey>,
+    pub public: Option<Arc<SwappableKey>>,
+}
+
+impl From<Arc<SwappableKey>> for GatewayCertResolver {
+    fn from(internal: Arc<SwappableKey>) -> Self {
+        Self { internal, public: None }
+    }
+}
+
+impl ResolvesServerCert for GatewayCertResolver {
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        let trusts_internal_ca =
+            || hello.certificate_authorities().is_some_and(|names| names.iter().any(is_internal_root));
+        let selected = self.public.as_ref().filter(|_| !trusts_internal_ca()).unwrap_or(&self.internal);
+        Some(selected.current())
+    }
+}

@@ -1,0 +1,145 @@
+//! Exchanges hello frames on a new stream, to identify the peer and agree on a version.
+
+use std::future::poll_fn;
+
+use bytes::Bytes;
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    time::timeout,
+};
+use warren_net::tls::TlsStream;
+
+use super::{Transport, TunnelClosed, shared::now};
+use crate::{
+    budget::Budget,
+    frame::{CloseReason, Frame, Hello},
+    machine::{Config, Tunnel, TunnelEvent, TunnelRole},
+    websocket::WebSocketSide,
+};
+
+/// Size limit of the first batch, which holds only the hello.
+const MAX_BATCH_SIZE: usize = 4 * 1024;
+
+/// A tunnel that has exchanged hellos and is ready to join a bundle.
+#[derive(Debug)]
+pub struct NegotiatedTunnel<S> {
+    pub(super) wire: Transport<S>,
+    pub(super) tunnel: Tunnel,
+    /// Frames that arrived after the hello.
+    pub(super) frames: Vec<Frame>,
+    /// The peer's hello.
+    pub peer: Hello,
+}
+
+impl NegotiatedTunnel<TlsStream> {
+    /// Enables the TLS stream's optimizations: Warren's record layer if both peers have certificates and
+    /// [`Config::rustls_only`](crate::Config::rustls_only) is off, and [early close
+    /// detection](Self::with_close_check).
+    pub fn with_tls_optimizations(mut self) -> Self {
+        self.wire.enable_tls_optimizations(self.tunnel.config().rustls_only);
+        self
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> NegotiatedTunnel<S> {
+    /// Sets a check that runs before open frames are sent. It detects a close by the peer that has not been
+    /// read yet, so that the open fails as unsent and can be retried safely.
+    pub fn with_close_check(mut self, is_peer_closed: fn(&S) -> bool) -> Self {
+        self.wire.set_close_check(is_peer_closed);
+        self
+    }
+}
+
+/// Sends the hello and waits up to [`Config::hello_timeout`] for the peer's.
+pub(super) async fn handshake<S: AsyncRead + AsyncWrite + Unpin>(
+    stream: S,
+    read_buf: Bytes,
+    role: TunnelRole,
+    side: WebSocketSide,
+    config: Config,
+    hello: Hello,
+    process_budget: &Budget,
+) -> Result<NegotiatedTunnel<S>, TunnelClosed> {
+    let hello_timeout = config.hello_timeout;
+    let mut wire = Transport::new(stream, read_buf, side);
+    let mut tunnel = Tunnel::new(config.clone(), role, hello, process_budget.child(config.budget), now());
+    let mut frames = Vec::new();
+    let result = timeout(hello_timeout, exchange_hellos(&mut wire, &mut tunnel, &mut frames)).await;
+    match result {
+        Ok(Ok(peer)) => Ok(NegotiatedTunnel { wire, tunnel, frames, peer }),
+        Ok(Err(close_reason)) => Err(close_reason),
+        Err(_) => Err(connection_lost(format!(
+            "handshake timed out after {}",
+            warren_core::text::display_duration(hello_timeout)
+        ))),
+    }
+}
+
+async fn exchange_hellos<S: AsyncRead + AsyncWrite + Unpin>(
+    wire: &mut Transport<S>,
+    tunnel: &mut Tunnel,
+    frames: &mut Vec<Frame>,
+) -> Result<Hello, TunnelClosed> {
+    flush_tunnel(wire, tunnel).await?;
+    let mut read_result = wire.decode_buffered(frames);
+    loop {
+        let mut rest = std::mem::take(frames).into_iter();
+        for frame in rest.by_ref() {
+            // An error ends the tunnel, which is checked below.
+            let _ = tunnel.handle_frame(frame, now());
+            if tunnel.is_ready() || tunnel.is_ended() {
+                break;
+            }
+        }
+        frames.extend(rest);
+        // Checked after the frames, because a version mismatch is more informative than a decode error behind
+        // it.
+        if let Err(error) = read_result {
+            tunnel.fail(&error);
+        }
+        if let Some(peer) = tunnel.peer().copied().filter(|_| tunnel.is_ready()) {
+            return Ok(peer);
+        }
+        if tunnel.is_ended() {
+            let close_reason = close_reason_from_events(tunnel);
+            // Send the close frame, in case the peer is still reading.
+            let _ = flush_tunnel(wire, tunnel).await;
+            let _ = poll_fn(|cx| wire.poll_close(cx)).await;
+            return Err(close_reason);
+        }
+        let read = poll_fn(|cx| wire.poll_read(cx, frames)).await;
+        read_result = match read {
+            Ok(Ok(super::transport::ReadOutcome::Eof)) => {
+                return Err(connection_lost("the peer closed the connection".to_owned()));
+            }
+            Ok(read_result) => read_result,
+            Err(error) => return Err(connection_lost(format!("read failed: {error}"))),
+        };
+    }
+}
+
+async fn flush_tunnel<S: AsyncRead + AsyncWrite + Unpin>(
+    wire: &mut Transport<S>,
+    tunnel: &mut Tunnel,
+) -> Result<(), TunnelClosed> {
+    let write_failed = |error: std::io::Error| connection_lost(format!("write failed: {error}"));
+    wire.fill_batch(|batch| tunnel.poll_transmit(now(), MAX_BATCH_SIZE, batch));
+    while wire.has_batch() {
+        poll_fn(|cx| wire.poll_write(cx)).await.map_err(write_failed)?;
+    }
+    poll_fn(|cx| wire.poll_flush(cx)).await.map_err(write_failed)
+}
+
+/// Extracts the close reason from the tunnel's events.
+fn close_reason_from_events(tunnel: &mut Tunnel) -> TunnelClosed {
+    while let Some(event) = tunnel.poll_event() {
+        if let TunnelEvent::Closed { reason, detail, by_peer } = event {
+            return TunnelClosed { reason, detail, by_peer };
+        }
+    }
+    connection_lost("connection closed during the handshake".to_owned())
+}
+
+fn connection_lost(detail: String) -> TunnelClosed {
+    TunnelClosed { reason: CloseReason::ConnectionLost, detail, by_peer: false }
+}

@@ -1,0 +1,34 @@
+//! A background task that resets parked sessions when their resume timeout expires.
+
+use std::sync::Arc;
+
+use tokio::time::{Instant, sleep_until};
+
+use super::shared::{SharedBundle, now};
+
+/// Spawns a task that runs for as long as the bundle has parked sessions. Does nothing outside a tokio
+/// runtime, in which case they are dropped with the bundle.
+pub(super) fn spawn_expiry_task(shared: Arc<SharedBundle>) {
+    if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+        runtime.spawn(expire_parked_sessions(shared));
+    }
+}
+
+async fn expire_parked_sessions(shared: Arc<SharedBundle>) {
+    loop {
+        let mut wakers = Vec::new();
+        let next = {
+            let mut state = shared.state.lock();
+            state.bundle.expire_parked(now());
+            state.dispatch_parked_events(&mut wakers);
+            let next = state.bundle.poll_expiry();
+            state.has_expiry_task = next.is_some();
+            next
+        };
+        wakers.into_iter().for_each(std::task::Waker::wake);
+        match next {
+            Some(at) => sleep_until(Instant::from_std(at)).await,
+            None => return,
+        }
+    }
+}

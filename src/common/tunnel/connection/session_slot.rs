@@ -1,0 +1,76 @@
+//! Per-session state outside the state machine: wakers, the open result, the error and byte counts.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    task::Waker,
+};
+
+use super::SessionError;
+use crate::frame::OpenResult;
+
+/// Live byte counts of a session.
+#[derive(Debug, Default)]
+pub struct SessionMeter {
+    pub(super) sent: AtomicU64,
+    pub(super) received: AtomicU64,
+}
+
+impl SessionMeter {
+    /// Bytes that the application has queued for sending.
+    pub fn sent(&self) -> u64 {
+        self.sent.load(Relaxed)
+    }
+
+    /// Bytes delivered to the application.
+    pub fn received(&self) -> u64 {
+        self.received.load(Relaxed)
+    }
+}
+
+/// Exists while the application holds the session as an `IncomingSession` or a `SessionStream`.
+#[derive(Debug, Default)]
+pub(super) struct SessionSlot {
+    pub(super) reader: Option<Waker>,
+    pub(super) writer: Option<Waker>,
+    /// A task that waits for the session to be reset.
+    pub(super) reset_watcher: Option<Waker>,
+    pub(super) open_state: OpenState,
+    pub(super) error: Option<SessionError>,
+    pub(super) meter: Arc<SessionMeter>,
+}
+
+/// The progress of the session's open.
+#[derive(Debug, Default)]
+pub(super) enum OpenState {
+    #[default]
+    Pending,
+    Awaited(Waker),
+    Completed(OpenResult, String),
+    /// The session was reset before the agent responded.
+    Reset,
+}
+
+impl SessionSlot {
+    /// Records the first error, and collects all of the session's wakers.
+    pub(super) fn fail(&mut self, error: SessionError, wakers: &mut Vec<Waker>) {
+        self.error.get_or_insert(error);
+        wakers.extend(self.reader.take());
+        wakers.extend(self.writer.take());
+        wakers.extend(self.reset_watcher.take());
+    }
+
+    pub(super) fn complete_open(&mut self, open_state: OpenState, wakers: &mut Vec<Waker>) {
+        match &self.open_state {
+            OpenState::Pending => self.open_state = open_state,
+            OpenState::Awaited(_) => {
+                if let OpenState::Awaited(waker) = std::mem::replace(&mut self.open_state, open_state) {
+                    wakers.push(waker);
+                }
+            }
+            OpenState::Completed(..) | OpenState::Reset => {}
+        }
+    }
+}

@@ -1,0 +1,59 @@
+//! Tracks abandoned tunnels, and whether the peer has been told about each.
+//!
+//! Before a session resumes, the peer must know that all of its earlier tunnels are abandoned. Otherwise, a
+//! late frame on one of them could move the session back. An announcement is lost if the tunnel that carries
+//! it fails too, so the next tunnel repeats it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::TunnelKey;
+
+/// Maximum size of each set. The peer has noticed by itself that older tunnels have ended.
+const MAX_TRACKED: usize = 32;
+
+/// Sets of tunnels, identified by `connection_seq`.
+#[derive(Debug, Default)]
+pub(super) struct AbandonedTunnels {
+    /// Ended locally, and not yet announced on a live tunnel.
+    unannounced: BTreeSet<u64>,
+    /// Announced, keyed by the tunnel that carried the announcement.
+    announced: BTreeMap<TunnelKey, BTreeSet<u64>>,
+    /// Abandoned by the peer, possibly before they joined this bundle.
+    abandoned_by_peer: BTreeSet<u64>,
+}
+
+impl AbandonedTunnels {
+    /// Records that a tunnel has ended. Announcements that were sent on it must be repeated.
+    pub(super) fn record_ended(&mut self, key: TunnelKey, connection_seq: u64) {
+        self.unannounced.extend(self.announced.remove(&key).unwrap_or_default());
+        self.unannounced.insert(connection_seq);
+        trim(&mut self.unannounced);
+    }
+
+    /// Returns the abandoned tunnels to announce on tunnel `key`, and marks them as announced there.
+    pub(super) fn take_announcements(&mut self, key: TunnelKey) -> BTreeSet<u64> {
+        let connection_seqs = std::mem::take(&mut self.unannounced);
+        if !connection_seqs.is_empty() {
+            let announced = self.announced.entry(key).or_default();
+            announced.extend(&connection_seqs);
+            trim(announced);
+        }
+        connection_seqs
+    }
+
+    /// Records an `Abandon` frame from the peer.
+    pub(super) fn record_peer_abandoned(&mut self, connection_seq: u64) {
+        self.abandoned_by_peer.insert(connection_seq);
+        trim(&mut self.abandoned_by_peer);
+    }
+
+    pub(super) fn is_abandoned_by_peer(&self, connection_seq: u64) -> bool {
+        self.abandoned_by_peer.contains(&connection_seq)
+    }
+}
+
+fn trim(connection_seqs: &mut BTreeSet<u64>) {
+    while connection_seqs.len() > MAX_TRACKED {
+        connection_seqs.pop_first();
+    }
+}

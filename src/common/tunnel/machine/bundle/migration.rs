@@ -1,0 +1,207 @@
+//! Parks the sessions of a failed tunnel, and resumes them on another.
+
+use std::time::{Duration, Instant};
+
+use super::{ABANDONED_BY_PEER, Bundle, TunnelKey, parked::ParkedSession};
+use crate::{
+    frame::{CloseReason, OpenResult, ResetReason, ResumePoint, ResumeResult},
+    machine::{BundleEvent, Liveness, Tunnel, TunnelEvent, TunnelRole},
+};
+
+/// Migration prefers tunnels that received a frame within this time, since others may be about to turn
+/// suspect.
+const RECENT_ACTIVITY: Duration = Duration::from_millis(2_500);
+/// How much longer the agent waits than the gateway, so that the gateway decides.
+const AGENT_GRACE: Duration = Duration::from_secs(5);
+
+impl Bundle {
+    pub(super) fn handle_bundle_events(&mut self, key: TunnelKey, now: Instant) {
+        while let Some(tunnel) = self.tunnels.get_mut(&key).filter(|tunnel| tunnel.has_bundle_events()) {
+            for event in tunnel.take_bundle_events() {
+                match event {
+                    BundleEvent::Ended { reason } => self.handle_tunnel_ended(key, reason, now),
+                    BundleEvent::Resume { session, point } => self.handle_resume(key, session, &point, now),
+                    BundleEvent::Abandon { connection_seq } => self.handle_abandon(key, connection_seq, now),
+                    BundleEvent::ResumeDone { connection_seq } => {
+                        self.handle_resume_done(connection_seq, now)
+                    }
+                    BundleEvent::Completed { session } => self.completed.insert(session),
+                }
+            }
+        }
+    }
+
+    /// Parks the sessions of an ended tunnel, and resumes them if another tunnel is available.
+    fn handle_tunnel_ended(&mut self, key: TunnelKey, reason: CloseReason, now: Instant) {
+        let Some(tunnel) = self.tunnels.get_mut(&key) else { return };
+        let connection_seq = tunnel.connection_seq();
+        let resumable = if reason.allows_resume() { tunnel.take_resumable_sessions() } else { Vec::new() };
+        self.abandoned.record_ended(key, connection_seq);
+        let other = self.best_tunnel(now);
+        let wait = match self.role {
+            TunnelRole::Gateway => self.config.resume_timeout,
+            TunnelRole::Agent => self.config.resume_timeout + AGENT_GRACE,
+        };
+        for (id, entry) in resumable {
+            self.session_tunnels.remove(&id);
+            let until = entry.phase.open_deadline().map_or(now + wait, |deadline| deadline.min(now + wait));
+            let parked = ParkedSession { entry, connection_seq, deadline: until };
+            // If the agent cannot know of the session, or no data was sent with the open, retrying on another
+            // agent is better than waiting for this one.
+            if other.is_none() && parked.entry.open_unsent {
+                if !parked.entry.released {
+                    let (result, detail) =
+                        (OpenResult::Internal, "the tunnel was lost before the session request was sent");
+                    self.events.push_back(TunnelEvent::Opened {
+                        session: id,
+                        result,
+                        detail: detail.to_owned(),
+                    });
+                }
+                continue;
+            }
+            if other.is_none() && parked.is_pending_open_without_data() {
+                self.drop_parked_session(
+                    id,
+                    parked,
+                    ResetReason::TunnelLost,
+                    "tunnel lost while the session was opening",
+                    now,
+                );
+                continue;
+            }
+            self.parked.insert(id, parked);
+        }
+        if let Some(other) = other {
+            self.migrate_to(other);
+        }
+    }
+
+    /// Selects the tunnel to migrate sessions to, if any is alive.
+    fn best_tunnel(&self, now: Instant) -> Option<TunnelKey> {
+        let usable = |tunnel: &Tunnel| tunnel.is_ready() && tunnel.liveness() == Liveness::Alive;
+        let usable = self.tunnels.iter().filter(|(_, tunnel)| usable(tunnel));
+        usable
+            .min_by_key(|(key, tunnel)| {
+                let stale = tunnel.silence(now) > RECENT_ACTIVITY;
+                (stale, tunnel.is_peer_draining(), tunnel.session_count(), **key)
+            })
+            .map(|(key, _)| *key)
+    }
+
+    /// Closes all suspect tunnels, provided that another one is alive.
+    pub(super) fn abandon_suspect_tunnels(&mut self, now: Instant) {
+        if self.config.resume_timeout.is_zero() || self.best_tunnel(now).is_none() {
+            return;
+        }
+        let suspect = |(key, tunnel): (&TunnelKey, &Tunnel)| {
+            (tunnel.is_ready() && tunnel.liveness() == Liveness::Suspect).then_some(*key)
+        };
+        let suspects: Vec<_> = self.tunnels.iter().filter_map(suspect).collect();
+        for key in suspects {
+            let detail = "moved sessions from an unresponsive tunnel to another tunnel";
+            self.with_tunnel(key, now, |tunnel| tunnel.close(CloseReason::ConnectionLost, detail));
+            self.modified.push(key);
+        }
+    }
+
+    /// Announces the abandoned tunnels on tunnel `key`. A gateway then resumes all parked sessions there and
+    /// sends `ResumeDone`, which tells the agent that the remaining sessions of those tunnels have ended.
+    pub(super) fn migrate_to(&mut self, key: TunnelKey) {
+        let Some(tunnel) = self.tunnels.get_mut(&key) else { return };
+        let abandoned = self.abandoned.take_announcements(key);
+        // Sent first, so that late frames on the old tunnels cannot undo the resumes.
+        for connection_seq in &abandoned {
+            tunnel.queue_abandon(*connection_seq);
+        }
+        if self.role == TunnelRole::Gateway {
+            for (id, ParkedSession { entry, .. }) in self.parked.take_all() {
+                // The application never looks up a released session.
+                if !entry.released {
+                    self.session_tunnels.insert(id, key);
+                }
+                tunnel.request_resume(id, entry);
+            }
+            abandoned.into_iter().for_each(|connection_seq| tunnel.queue_resume_done(connection_seq));
+        }
+        self.modified.push(key);
+    }
+
+    /// Agent: handles the gateway's request to resume a session on tunnel `key`.
+    fn handle_resume(&mut self, key: TunnelKey, id: u64, point: &ResumePoint, now: Instant) {
+        let parked_entry = self.parked.remove(id).map(|parked| parked.entry);
+        // The gateway may notice the failure first, in which case the session is still on its old tunnel.
+        let entry =
+            parked_entry.or_else(|| self.tunnels.values_mut().find_map(|tunnel| tunnel.detach_session(id)));
+        let failure = if self.completed.contains(id) {
+            ResumeResult::Finished
+        } else if self.offered.was_never_inserted(id) {
+            ResumeResult::NotReceived
+        } else {
+            ResumeResult::Unknown
+        };
+        let Some(tunnel) = self.tunnels.get_mut(&key) else { return };
+        match entry {
+            Some(entry) => {
+                if !entry.released {
+                    self.session_tunnels.insert(id, key);
+                }
+                tunnel.accept_resume(id, entry, point, now);
+            }
+            None => tunnel.reject_resume(id, failure),
+        }
+    }
+
+    fn handle_abandon(&mut self, sender: TunnelKey, connection_seq: u64, now: Instant) {
+        let is_abandoned = |(key, tunnel): (&TunnelKey, &Tunnel)| {
+            (tunnel.connection_seq() == connection_seq && *key != sender && !tunnel.is_ended())
+                .then_some(*key)
+        };
+        self.abandoned.record_peer_abandoned(connection_seq);
+        let Some(key) = self.tunnels.iter().find_map(is_abandoned) else { return };
+        self.with_tunnel(key, now, |tunnel| tunnel.close(CloseReason::ConnectionLost, ABANDONED_BY_PEER));
+        self.modified.push(key);
+    }
+
+    /// Agent: resets the sessions of that tunnel that the gateway did not resume.
+    fn handle_resume_done(&mut self, connection_seq: u64, now: Instant) {
+        for id in self.parked.ids_from_tunnel(connection_seq) {
+            if let Some(parked) = self.parked.remove(id) {
+                self.drop_parked_session(
+                    id,
+                    parked,
+                    ResetReason::Unknown,
+                    "the gateway no longer has this session",
+                    now,
+                );
+            }
+        }
+    }
+
+    pub(super) fn drop_parked_session(
+        &mut self,
+        session: u64,
+        parked: ParkedSession,
+        reason: ResetReason,
+        detail: &str,
+        now: Instant,
+    ) {
+        self.session_tunnels.remove(&session);
+        let ParkedSession { entry, .. } = parked;
+        let detail = detail.to_owned();
+        let (released, done) = (entry.released, entry.is_finished_locally());
+        let timed_out = entry.phase.open_deadline().is_some_and(|deadline| deadline <= now);
+        if !released && (done || entry.is_fully_delivered()) {
+            self.parked.keep_for_reader(session, entry);
+        }
+        // The application needs no event if it has released the session or seen both directions close.
+        if released || done {
+            return;
+        }
+        self.events.push_back(if timed_out {
+            TunnelEvent::Opened { session, result: OpenResult::Timeout, detail }
+        } else {
+            TunnelEvent::Reset { session, reason, detail, by_peer: false }
+        });
+    }
+}

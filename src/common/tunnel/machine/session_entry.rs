@@ -1,0 +1,181 @@
+//! The state machine's per-session state.
+
+use std::time::Instant;
+
+use bytes::Bytes;
+
+use super::{Config, RecvOutcome, SessionSendError};
+use crate::{
+    frame::SessionKind,
+    session::{CreditDue, SessionBuffers},
+};
+
+/// Send queue limit while the budget is exhausted, in bytes. It allows progress without using much memory.
+const LOW_MEMORY_SEND_QUEUE: usize = 16 * 1024;
+
+/// A session and its protocol state. It moves between tunnels as a unit.
+#[derive(Debug)]
+pub(super) struct SessionEntry {
+    pub(super) session: SessionBuffers,
+    pub(super) phase: SessionPhase,
+    pub(super) kind: SessionKind,
+    /// The application has released the session. It is removed once its queued data is delivered.
+    pub(super) released: bool,
+    /// Gateway: the tunnel ended before the open was sent, so the agent cannot know of the session.
+    pub(super) open_unsent: bool,
+    /// A reader found no data and is waiting for [`TunnelEvent::Readable`](super::TunnelEvent::Readable).
+    pub(super) reader_blocked: bool,
+    /// A writer found the queue full and is waiting for
+    /// [`TunnelEvent::Writable`](super::TunnelEvent::Writable).
+    pub(super) writer_blocked: bool,
+    pub(super) credit_scheduled: CreditDue,
+    pub(super) lane: Lane,
+    /// Gateway: the length of the agent's preface, which precedes the target's data. Set when the open
+    /// succeeds.
+    pub(super) preface: u16,
+    /// The latest batch that included this session, and the number of its frames in that batch.
+    pub(super) batch: (u64, u8),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum SessionPhase {
+    /// Gateway: waiting for the `OpenAck`.
+    Opening {
+        deadline: Instant,
+    },
+    /// Agent: waiting for the application to accept or reject the session.
+    Offered,
+    Open,
+    /// Gateway: waiting for the `ResumeAck`. `opening` is the open's deadline if that is still pending too.
+    Resuming {
+        opening: Option<Instant>,
+    },
+    /// The tunnel has ended after all data was delivered. The application can still read what remains.
+    TunnelEnded,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Lane {
+    None,
+    Sparse,
+    Bulk,
+}
+
+impl SessionPhase {
+    pub(super) fn open_deadline(self) -> Option<Instant> {
+        match self {
+            Self::Opening { deadline } => Some(deadline),
+            Self::Resuming { opening } => opening,
+            Self::Offered | Self::Open | Self::TunnelEnded => None,
+        }
+    }
+
+    /// Whether the open has been neither accepted nor rejected.
+    pub(super) fn is_pending_open(self) -> bool {
+        self == Self::Offered || self.open_deadline().is_some()
+    }
+}
+
+impl SessionEntry {
+    pub(super) fn new(session: SessionBuffers, kind: SessionKind, phase: SessionPhase) -> Self {
+        Self {
+            session,
+            phase,
+            kind,
+            released: false,
+            open_unsent: false,
+            reader_blocked: false,
+            writer_blocked: false,
+            credit_scheduled: CreditDue::No,
+            lane: Lane::None,
+            preface: 0,
+            batch: (0, 0),
+        }
+    }
+
+    /// Clears the state that is specific to the previous tunnel.
+    pub(super) fn detach(&mut self) {
+        self.phase = match self.phase {
+            SessionPhase::Resuming { opening: Some(deadline) } => SessionPhase::Opening { deadline },
+            SessionPhase::Resuming { opening: None } => SessionPhase::Open,
+            phase => phase,
+        };
+        (self.credit_scheduled, self.lane, self.batch) = (CreditDue::No, Lane::None, (0, 0));
+    }
+
+    /// Whether the local application has closed its direction and read to EOF. The peer may not know yet.
+    pub(super) fn is_finished_locally(&self) -> bool {
+        self.session.is_send_finished() && self.session.is_recv_finished()
+    }
+
+    /// Whether the session is established and each side has received all of the other's data.
+    pub(super) fn is_fully_delivered(&self) -> bool {
+        let answered = !self.phase.is_pending_open();
+        answered && self.session.is_recv_complete() && self.session.unacknowledged() == 0
+    }
+
+    /// Whether the session would complete normally, rather than be reset, if it were released now.
+    pub(super) fn can_close_cleanly(&self) -> bool {
+        self.phase != SessionPhase::TunnelEnded
+            && self.session.is_send_finished()
+            && self.session.is_recv_complete()
+    }
+
+    /// The current limit on unsent bytes.
+    pub(super) fn send_queue_limit(&self, config: &Config) -> usize {
+        let max = config.max_send_queue;
+        if self.session.budget().is_exhausted() { max.min(LOW_MEMORY_SEND_QUEUE) } else { max }
+    }
+
+    /// The bytes that count against `send_queue_limit`. While the budget is exhausted, this includes sent
+    /// bytes that the peer has not read.
+    pub(super) fn send_queue_len(&self) -> usize {
+        match self.session.budget().is_exhausted() {
+            true => usize::try_from(self.session.unacknowledged()).unwrap_or(usize::MAX),
+            false => self.session.queued(),
+        }
+    }
+
+    /// The number of bytes that [`send`](Self::send) would accept now.
+    pub(super) fn send_capacity(&mut self, config: &Config) -> Result<usize, SessionSendError> {
+        self.check_writable()?;
+        let capacity = self.send_queue_limit(config).saturating_sub(self.send_queue_len());
+        self.writer_blocked = capacity == 0;
+        Ok(capacity)
+    }
+
+    /// Whether queued bytes are waiting to be sent.
+    pub(super) fn has_backlog(&mut self) -> bool {
+        self.writer_blocked = self.check_writable().is_ok() && self.session.queued() > 0;
+        self.writer_blocked
+    }
+
+    /// Queues as much of `bytes` as fits, and returns the number of bytes taken.
+    pub(super) fn send(&mut self, bytes: &mut Bytes, config: &Config) -> Result<usize, SessionSendError> {
+        self.check_writable()?;
+        let capacity = self.send_queue_limit(config).saturating_sub(self.send_queue_len());
+        let count = self.session.push(bytes, self.session.queued() + capacity);
+        self.writer_blocked = count == 0 && !bytes.is_empty();
+        Ok(count)
+    }
+
+    /// Returns up to `max` received bytes.
+    pub(super) fn recv(&mut self, max: usize, now: Instant) -> RecvOutcome {
+        match self.session.read(max, now) {
+            Some(bytes) => RecvOutcome::Bytes(bytes),
+            None if self.session.is_recv_finished() => RecvOutcome::Finished,
+            None => {
+                self.reader_blocked = true;
+                RecvOutcome::WouldBlock
+            }
+        }
+    }
+
+    fn check_writable(&self) -> Result<(), SessionSendError> {
+        match self.phase {
+            SessionPhase::TunnelEnded => Err(SessionSendError::Gone),
+            _ if self.session.is_send_finished() => Err(SessionSendError::Finished),
+            _ => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,71 @@
+//! Calls a method through gRPC, through REST, or the way the console does.
+
+use std::sync::LazyLock;
+
+use prost_reflect::{DynamicMessage, SerializeOptions};
+use serde_json::Value;
+
+use super::{
+    events::EventStream,
+    gateway::{RawResponse, TestGateway},
+    rest::send_rest,
+};
+use crate::rest::operations::{self, RestOperation};
+
+static OPERATIONS: LazyLock<Vec<RestOperation>> = LazyLock::new(operations::list_all);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Transport {
+    Grpc,
+    Rest,
+    /// Reads through an event stream and writes through REST.
+    Console,
+}
+
+impl Transport {
+    pub(super) async fn call(
+        self,
+        gateway: &TestGateway,
+        token: &str,
+        method: &str,
+        message: Vec<u8>,
+    ) -> RawResponse {
+        if self == Self::Grpc {
+            return gateway.call_grpc(token, method, message).await;
+        }
+        let operation = OPERATIONS.iter().find(|operation| operation.name == method).unwrap();
+        let (path, body) = to_rest_request(operation, &message);
+        let json = if self == Self::Console && operation.http_method.is_safe() {
+            EventStream::open(gateway, token, &[path.trim_start_matches("/v1/")]).await.next().await["body"]
+                .take()
+        } else {
+            send_rest(gateway, token, &format!("{} {path}", operation.http_method), body).await.2
+        };
+        let reason = json["reason"].as_str().filter(|_| json["maybe_applied"].is_boolean());
+        RawResponse { reason: reason.unwrap_or_default().to_owned(), text: json.to_string() }
+    }
+}
+
+/// Converts a request message to a REST path with its query, and a body.
+fn to_rest_request(operation: &RestOperation, message: &[u8]) -> (String, Value) {
+    let message = DynamicMessage::decode(operation.input.clone(), message).unwrap();
+    let options = SerializeOptions::new().use_proto_field_name(true).skip_default_fields(false);
+    let mut fields = message.serialize_with_options(serde_json::value::Serializer, &options).unwrap();
+    // In REST, an unspecified enum and an empty list are omitted.
+    let is_unspecified = |value: &Value| value.as_str().is_some_and(|text| text.ends_with("_UNSPECIFIED"));
+    fields
+        .as_object_mut()
+        .unwrap()
+        .retain(|_, value| !is_unspecified(value) && !value.as_array().is_some_and(Vec::is_empty));
+    let mut path = format!("{}?", operation.path);
+    for (name, value) in fields.as_object().unwrap() {
+        let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+        let text: String = form_urlencoded::byte_serialize(text.as_bytes()).collect();
+        if operation.is_path_param(name) {
+            path = path.replace(&format!("{{{name}}}"), &text);
+        } else if !operation.takes_body {
+            path += &format!("{name}={text}&");
+        }
+    }
+    (path, if operation.takes_body { fields } else { Value::Null })
+}

@@ -1,0 +1,187 @@
+//! Email delivery over SMTP (RFC 5321).
+//!
+//! All recipients share one mail transaction. A rejected recipient does not prevent delivery to the others.
+
+use std::{fs, io, path::Path, time::Duration};
+
+use lettre::{
+    Address,
+    address::AddressError,
+    message::{Mailbox, Message as Email, header},
+    transport::smtp::{
+        Error as SmtpError,
+        authentication::{Credentials, Mechanism},
+        client::{AsyncSmtpConnection, Certificate, CertificateStore, TlsParameters},
+        commands::{Data, Mail as MailFrom, Rcpt},
+        extension::ClientId,
+    },
+};
+use thiserror::Error;
+use warren_gateway_config::config::notify::{EmailAddress, EmailConfig, SmtpServer, SmtpTlsMode};
+
+use crate::{
+    outbox::{DeliveryOutcome, Notification},
+    render,
+};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Why an email could not be built or submitted.
+#[derive(Debug, Error)]
+enum MailError {
+    #[error("failed to read {path}: {source}")]
+    Read { path: String, source: io::Error },
+    #[error("invalid email address `{address}`: {source}")]
+    Address { address: String, source: AddressError },
+    #[error(transparent)]
+    Build(#[from] lettre::error::Error),
+    #[error(transparent)]
+    Smtp(#[from] SmtpError),
+}
+
+/// Emails the notification to the addresses in `remaining`, or to all recipients if `remaining` is empty.
+pub(crate) async fn send(
+    mail: &EmailConfig,
+    ca: Option<&Path>,
+    notification: &Notification,
+    source: &str,
+    remaining: &[String],
+) -> DeliveryOutcome {
+    let to: Vec<&EmailAddress> = mail
+        .to
+        .iter()
+        .filter(|to| remaining.is_empty() || remaining.contains(&address_to_string(to)))
+        .collect();
+    let server = format!("{}:{}", mail.server.host, mail.server.port);
+    let all = || to.iter().map(|to| address_to_string(to)).collect();
+    let failed = |reason: String| DeliveryOutcome::Failed { reason, remaining: all(), retry_after: None };
+    let email = match build_email(mail, notification, source) {
+        Ok(email) => email,
+        Err(error) => return failed(error.to_string()),
+    };
+    let mut connection = match connect(mail, ca).await {
+        Ok(connection) => connection,
+        Err(reason) => return failed(format!("failed to connect to mail server {server}: {reason}")),
+    };
+    let outcome = submit_email(&mut connection, mail, &to, &email).await;
+    // The outcome is already known, so a failed QUIT does not matter.
+    drop(connection.quit().await);
+    outcome.unwrap_or_else(|reason| failed(format!("failed to send email through {server}: {reason}")))
+}
+
+async fn submit_email(
+    connection: &mut AsyncSmtpConnection,
+    mail: &EmailConfig,
+    to: &[&EmailAddress],
+    email: &[u8],
+) -> Result<DeliveryOutcome, MailError> {
+    let from = parse_address(&mail.from)?;
+    connection.command(MailFrom::new(Some(from), Vec::new())).await?;
+    let (mut accepted, mut rejected, mut deferred) = (0, Vec::new(), Vec::new());
+    for to in to {
+        match connection.command(Rcpt::new(parse_address(to)?, Vec::new())).await {
+            Ok(_) => accepted += 1,
+            Err(error) if error.is_permanent() => {
+                rejected.push(format!("recipient {} was rejected: {error}", to.as_str()))
+            }
+            Err(error) if error.is_transient() => deferred.push((address_to_string(to), error.to_string())),
+            Err(error) => return Err(error.into()),
+        }
+    }
+    if accepted > 0 {
+        connection.command(Data).await?;
+        connection.message(email).await?;
+    }
+    let rejected = (!rejected.is_empty()).then(|| rejected.join("; "));
+    if deferred.is_empty() {
+        return Ok(match rejected {
+            Some(reason) if accepted == 0 => DeliveryOutcome::Rejected { reason },
+            rejected => DeliveryOutcome::Delivered { rejected },
+        });
+    }
+    let reason = deferred
+        .iter()
+        .map(|(to, reason)| format!("delivery to {to} was deferred: {reason}"))
+        .chain(rejected);
+    let reason = reason.collect::<Vec<_>>().join("; ");
+    Ok(DeliveryOutcome::Failed {
+        reason,
+        remaining: deferred.into_iter().map(|(to, _)| to).collect(),
+        retry_after: None,
+    })
+}
+
+async fn connect(mail: &EmailConfig, ca: Option<&Path>) -> Result<AsyncSmtpConnection, MailError> {
+    let SmtpServer { host, port, user, tls } = &mail.server;
+    let hello = ClientId::Domain(domain_of(&mail.from).to_owned());
+    let parameters = || tls_parameters(host, ca);
+    let implicit_tls = if *tls == SmtpTlsMode::Implicit { Some(parameters()?) } else { None };
+    let connect = AsyncSmtpConnection::connect_tokio1(
+        (host.as_str(), *port),
+        Some(CONNECT_TIMEOUT),
+        &hello,
+        implicit_tls,
+        None,
+    );
+    let mut connection = connect.await?;
+    if *tls == SmtpTlsMode::StartTls {
+        connection.starttls(parameters()?, &hello).await?;
+    }
+    if let (Some(user), Some(file)) = (user, &mail.password_file) {
+        // Read for every notification, so that a rotated password takes effect without a restart.
+        let password = read_file(file)?.trim_end_matches(['\r', '\n']).to_owned();
+        let credentials = Credentials::new(user.clone(), password);
+        connection.auth(&[Mechanism::Plain, Mechanism::Login], &credentials).await?;
+    }
+    Ok(connection)
+}
+
+fn tls_parameters(host: &str, ca: Option<&Path>) -> Result<TlsParameters, MailError> {
+    let mut parameters = TlsParameters::builder(host.to_owned());
+    if let Some(file) = ca {
+        let root = Certificate::from_pem(read_file(file)?.as_bytes())?;
+        parameters = parameters.certificate_store(CertificateStore::None).add_root_certificate(root);
+    }
+    Ok(parameters.build()?)
+}
+
+/// Formats the email. Every attempt has the same `Message-ID`, so that mail clients can drop duplicates.
+fn build_email(mail: &EmailConfig, notification: &Notification, source: &str) -> Result<Vec<u8>, MailError> {
+    let mailbox =
+        |mail_address: &EmailAddress| parse_address(mail_address).map(|address| Mailbox::new(None, address));
+    let date = std::time::UNIX_EPOCH + Duration::from_millis(notification.created_ms);
+    let mut email = Email::builder()
+        .from(mailbox(&mail.from)?)
+        .subject(format!("[Warren] {}", render::subject(notification)))
+        .date(date)
+        .message_id(Some(format!("<{}@{}>", notification.id, domain_of(&mail.from))))
+        .header(header::ContentType::TEXT_PLAIN)
+        // Suppresses automatic replies (RFC 3834, section 5).
+        .raw_header(header::HeaderValue::new(
+            header::HeaderName::new_from_ascii_str("Auto-Submitted"),
+            "auto-generated".to_owned(),
+        ));
+    for to in &mail.to {
+        email = email.to(mailbox(to)?);
+    }
+    Ok(email.body(render::body(notification, source))?.formatted())
+}
+
+fn parse_address(mail_address: &EmailAddress) -> Result<Address, MailError> {
+    mail_address
+        .as_str()
+        .parse()
+        .map_err(|source| MailError::Address { address: mail_address.as_str().to_owned(), source })
+}
+
+fn domain_of(mail_address: &EmailAddress) -> &str {
+    mail_address.as_str().rsplit_once('@').map_or("localhost", |(_, domain)| domain)
+}
+
+fn address_to_string(address: &EmailAddress) -> String {
+    address.as_str().to_owned()
+}
+
+fn read_file(file: &Path) -> Result<String, MailError> {
+    fs::read_to_string(file).map_err(|source| MailError::Read { path: file.display().to_string(), source })
+}

@@ -1,0 +1,410 @@
+//! The notifier task: evaluates all groups once per second and sends notifications for alert changes.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    error::Error,
+    sync::Arc,
+    time::Duration,
+};
+
+use rand::Rng;
+use tokio::{
+    task::JoinSet,
+    time::{Instant, MissedTickBehavior, interval, timeout},
+};
+use tokio_util::sync::CancellationToken;
+use tracing::{debug, info, warn};
+use warren_api::convert::Snapshot;
+use warren_core::id::{GatewayId, GroupId, Name};
+use warren_proxy::registry::Registry;
+use warren_store::{Store, StoreError, clock::now_ms};
+
+use crate::{
+    Alert, GATEWAYS_LABEL, Receivers,
+    evaluate::{AlertEvaluator, GroupEvaluation, ObservedAlerts, determine_resolution, intersect_alerts},
+    metrics,
+    outbox::{DeliveryOutcome, DeliveryStatus, GroupChanges, Notification, Outbox},
+    receivers::{new_notification_id, outbox_key, parse_outboxes},
+    state::AlertTracker,
+};
+
+const EVALUATION_INTERVAL: Duration = Duration::from_secs(1);
+/// Lifetime of the notifier lease, in seconds. Another gateway takes over if it is not renewed in time.
+const LEASE_TTL_S: u64 = 12;
+const LEASE_RENEW_INTERVAL: Duration = Duration::from_secs(3);
+const LEASE_RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
+const GROUP_KEY_PREFIX: &str = "group/";
+
+/// Returns the alerts about this gateway itself, such as an expiring certificate.
+pub(crate) type GatewayAlertSource = Box<dyn Fn() -> Vec<Alert> + Send + Sync>;
+
+/// Evaluates alerts on one gateway, and sends notifications while that gateway holds the notifier lease.
+#[allow(missing_debug_implementations, reason = "holds a closure")]
+pub struct Notifier {
+    registry: Registry,
+    store: Store,
+    gateway: GatewayId,
+    receivers: Receivers,
+    gateway_alerts: GatewayAlertSource,
+    evaluator: AlertEvaluator,
+    /// The alerts last read from each peer gateway, with their publication time in Unix milliseconds.
+    peer_alerts: BTreeMap<GatewayId, (u64, ObservedAlerts)>,
+    /// The JSON that this gateway last published for its peers.
+    published: String,
+    lease: Option<LeaseState>,
+    deliveries: JoinSet<(Name, DeliveryOutcome)>,
+}
+
+/// State that only the holder of the notifier lease has.
+#[derive(Default)]
+struct LeaseState {
+    renewed_at: Option<Instant>,
+    trackers: BTreeMap<String, AlertTracker>,
+    outboxes: BTreeMap<Name, Outbox>,
+    /// Receivers with a delivery in progress.
+    delivering: BTreeSet<Name>,
+    /// Changes that are not yet saved in the store. `None` deletes the key.
+    unsaved: BTreeMap<String, Option<String>>,
+}
+
+/// The result of one evaluation on this gateway. Only `observed` is shared with peer gateways.
+#[derive(Default)]
+struct LocalEvaluation {
+    observed: ObservedAlerts,
+    disconnected: BTreeMap<GroupId, Vec<Alert>>,
+    labels: BTreeMap<GroupId, String>,
+    snapshots: BTreeMap<GroupId, Arc<Snapshot>>,
+}
+
+impl Notifier {
+    /// Creates a notifier. `certificate_lifetime` is the lifetime of agent certificates.
+    pub fn new(
+        registry: Registry,
+        store: Store,
+        gateway: GatewayId,
+        receivers: Receivers,
+        certificate_lifetime: Duration,
+        gateway_alerts: GatewayAlertSource,
+    ) -> Self {
+        Self {
+            registry,
+            store,
+            gateway,
+            receivers,
+            gateway_alerts,
+            evaluator: AlertEvaluator::new(now_ms(), certificate_lifetime.as_secs()),
+            peer_alerts: BTreeMap::new(),
+            published: String::new(),
+            lease: None,
+            deliveries: JoinSet::new(),
+        }
+    }
+
+    /// Runs until `stop` is canceled, then releases the lease so that another gateway can take over.
+    pub async fn run(mut self, stop: CancellationToken) {
+        if self.receivers.is_empty() && !self.store.is_shared() {
+            return;
+        }
+        let mut ticks = interval(EVALUATION_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut failed = false;
+        loop {
+            tokio::select! {
+                () = stop.cancelled() => break,
+                Some(sent) = self.deliveries.join_next() => {
+                    if let Ok((name, outcome)) = sent {
+                        self.record_delivery(&name, outcome);
+                    }
+                }
+                _ = ticks.tick() => {}
+            }
+            let result = self.tick(now_ms()).await;
+            if let Some(error) = result.as_ref().err().filter(|_| !failed) {
+                warn!(error = error as &dyn Error, "store unavailable, notifications paused");
+            }
+            failed = result.is_err();
+        }
+        if self.lease.is_some() && self.store.is_shared() {
+            drop(timeout(LEASE_RELEASE_TIMEOUT, self.store.notifier().release_lease(self.gateway)).await);
+        }
+    }
+
+    async fn tick(&mut self, now_ms: u64) -> Result<(), StoreError> {
+        let evaluation = self.evaluate_groups(now_ms);
+        let is_shared = self.store.is_shared();
+        if is_shared {
+            self.publish_alerts(&evaluation.observed, now_ms).await?;
+        }
+        if self.receivers.is_empty() || !self.ensure_lease().await? {
+            return Ok(());
+        }
+        let is_complete = !is_shared || self.load_peer_alerts().await?;
+        if is_complete {
+            self.enqueue_changes(evaluation, now_ms);
+        }
+        self.flush_outboxes(now_ms);
+        if self.save_state().await? {
+            self.start_deliveries(now_ms);
+        }
+        Ok(())
+    }
+
+    fn evaluate_groups(&mut self, now_ms: u64) -> LocalEvaluation {
+        let mut evaluation = LocalEvaluation::default();
+        for group in self.registry.stored_groups() {
+            let status = self.registry.evaluate_health(group.group, now_ms);
+            let names = self.registry.agent_names(group.group);
+            let is_revoked = |id| self.registry.is_revoked(id);
+            match self.evaluator.evaluate(&group, &status, &names, is_revoked, now_ms) {
+                GroupEvaluation::Unknown => {}
+                GroupEvaluation::Connected(alerts) => {
+                    drop(evaluation.observed.groups.insert(group.group, alerts))
+                }
+                GroupEvaluation::Disconnected(alerts) => {
+                    drop(evaluation.disconnected.insert(group.group, alerts))
+                }
+            }
+            evaluation.labels.insert(group.group, group.label.to_string());
+            evaluation.snapshots.extend(group.view.clone().map(|snapshot| (group.group, snapshot)));
+        }
+        evaluation.observed.gateway = (self.gateway_alerts)();
+        evaluation
+    }
+
+    /// Publishes this gateway's alerts for its peers if they have changed.
+    async fn publish_alerts(&mut self, observed: &ObservedAlerts, now_ms: u64) -> Result<(), StoreError> {
+        let text = serde_json::to_string(observed).unwrap_or_default();
+        if text != self.published {
+            self.store.observations().save(self.gateway, now_ms, &text).await?;
+            self.published = text;
+        }
+        Ok(())
+    }
+
+    /// Acquires or renews the notifier lease. Returns `false` if another gateway holds it.
+    async fn ensure_lease(&mut self) -> Result<bool, StoreError> {
+        let is_fresh = |lease: &LeaseState| {
+            lease.renewed_at.is_some_and(|renewed_at| renewed_at.elapsed() < LEASE_RENEW_INTERVAL)
+        };
+        if self.lease.as_ref().is_some_and(is_fresh) {
+            return Ok(true);
+        }
+        // Another gateway may have held the lease since it expired, so the state must be reloaded.
+        let is_expired = |lease: &LeaseState| {
+            lease
+                .renewed_at
+                .is_some_and(|renewed_at| renewed_at.elapsed() >= Duration::from_secs(LEASE_TTL_S))
+        };
+        if self.store.is_shared() && self.lease.as_ref().is_some_and(is_expired) {
+            self.drop_lease();
+        }
+        let before = Instant::now();
+        if !self.store.notifier().acquire_lease(self.gateway, LEASE_TTL_S).await? {
+            self.drop_lease();
+            return Ok(false);
+        }
+        if self.lease.is_none() {
+            let saved = self.store.notifier().load_state().await?;
+            info!("notifier lease acquired; this gateway now sends notifications");
+            self.lease = Some(LeaseState::restore(&saved, &self.receivers));
+        }
+        if let Some(lease) = &mut self.lease {
+            lease.renewed_at = Some(before);
+        }
+        Ok(true)
+    }
+
+    fn drop_lease(&mut self) {
+        if self.lease.take().is_some() {
+            info!("notifier lease lost; this gateway no longer sends notifications");
+            self.deliveries.abort_all();
+        }
+    }
+
+    /// Reads the alerts of peer gateways. Returns `false` if a peer's report is missing or unreadable,
+    /// because an agent that appears to be down may be connected to that peer.
+    async fn load_peer_alerts(&mut self) -> Result<bool, StoreError> {
+        let reports = self.store.observations().list().await?;
+        self.peer_alerts.retain(|id, _| reports.iter().any(|report| report.gateway == *id));
+        let mut is_complete = true;
+        for report in reports.into_iter().filter(|report| report.gateway != self.gateway) {
+            let Some(made_ms) = report.created_ms else {
+                debug!(gateway = %report.gateway, "waiting for health report from peer gateway");
+                is_complete = false;
+                continue;
+            };
+            if self.peer_alerts.get(&report.gateway).is_some_and(|(known, _)| *known == made_ms) {
+                continue;
+            }
+            let text = self.store.observations().get(report.gateway).await?.unwrap_or_default();
+            match serde_json::from_str(&text) {
+                Ok(observed) => drop(self.peer_alerts.insert(report.gateway, (made_ms, observed))),
+                // A newer version may report alert types that this one cannot parse.
+                Err(_) => is_complete = false,
+            }
+        }
+        Ok(is_complete)
+    }
+
+    /// Updates the state of every alert and adds the changes to the outboxes of the matching receivers.
+    fn enqueue_changes(&mut self, evaluation: LocalEvaluation, now_ms: u64) {
+        let LocalEvaluation { observed, mut disconnected, labels, snapshots } = evaluation;
+        let Some(lease) = &mut self.lease else { return };
+        let reports = || self.peer_alerts.values().map(|(_, other)| other).chain([&observed]);
+        let mut changes = Vec::new();
+        for (group, label) in &labels {
+            let agreed_alerts = intersect_alerts(reports().filter_map(|sight| sight.groups.get(group)));
+            // No gateway has a tunnel to this group. Its state is unknown shortly after startup.
+            let Some(alerts) = agreed_alerts.or_else(|| disconnected.remove(group)) else { continue };
+            let Some(mut update) = lease.update_group(group.to_string(), label, &alerts, now_ms) else {
+                continue;
+            };
+            if let Some(snapshot) = snapshots.get(group) {
+                for alert in &mut update.changes.resolved {
+                    alert.resolution =
+                        determine_resolution(&alert.alert, snapshot, |id| self.registry.is_revoked(id));
+                }
+            }
+            changes.push(update);
+        }
+        let gateway_alerts: BTreeMap<String, Alert> =
+            reports().flat_map(|sight| &sight.gateway).map(|alert| (alert.key(), alert.clone())).collect();
+        let gateway_alerts: Vec<Alert> = gateway_alerts.into_values().collect();
+        changes.extend(lease.update_group(String::new(), GATEWAYS_LABEL, &gateway_alerts, now_ms));
+        lease.evict_deleted_groups(&labels);
+        for group in changes {
+            info!(
+                group = group.label,
+                firing = group.changes.firing.len(),
+                resolved = group.changes.resolved.len(),
+                "alert state changed"
+            );
+            for receiver in self.receivers.matching(&group) {
+                lease.outboxes.entry(receiver.clone()).or_default().enqueue(group.clone(), now_ms);
+                lease.mark_outbox_unsaved(receiver);
+            }
+        }
+    }
+
+    fn flush_outboxes(&mut self, now_ms: u64) {
+        let Some(lease) = &mut self.lease else { return };
+        for name in self.receivers.names() {
+            let outbox = lease.outboxes.entry(name.clone()).or_default();
+            metrics::set_pending_groups(name.as_str(), outbox.pending_groups());
+            if outbox.flush(now_ms, new_notification_id) {
+                lease.mark_outbox_unsaved(name);
+            }
+        }
+    }
+
+    /// Saves pending changes. Returns `false` if the lease was lost.
+    ///
+    /// State is saved before anything is sent. Otherwise a crash could duplicate or lose a notification.
+    async fn save_state(&mut self) -> Result<bool, StoreError> {
+        let Some(lease) = &mut self.lease else { return Ok(false) };
+        if lease.unsaved.is_empty() {
+            return Ok(true);
+        }
+        let changes: Vec<_> = lease.unsaved.clone().into_iter().collect();
+        if self.store.notifier().save_state(self.gateway, &changes).await? {
+            lease.unsaved.clear();
+            return Ok(true);
+        }
+        self.drop_lease();
+        Ok(false)
+    }
+
+    fn start_deliveries(&mut self, now_ms: u64) {
+        let Some(lease) = &mut self.lease else { return };
+        for (name, outbox) in &lease.outboxes {
+            let Some((notification, remaining)) = outbox.due_notification(now_ms) else { continue };
+            if !lease.delivering.insert(name.clone()) {
+                continue;
+            }
+            let (receivers, name) = (self.receivers.clone(), name.clone());
+            let (notification, remaining): (Notification, Vec<String>) =
+                (notification.clone(), remaining.to_vec());
+            self.deliveries.spawn(async move {
+                let outcome = receivers.deliver(&name, &notification, &remaining).await;
+                (name, outcome)
+            });
+        }
+    }
+
+    fn record_delivery(&mut self, name: &Name, outcome: DeliveryOutcome) {
+        let Some(lease) = &mut self.lease else { return };
+        lease.delivering.remove(name);
+        let Some(outbox) = lease.outboxes.get_mut(name) else { return };
+        let status = outbox.record_attempt(outcome, now_ms(), rand::rng().random());
+        let error = outbox.last_error.as_str();
+        match status {
+            DeliveryStatus::Sent if error.is_empty() => debug!(receiver = %name, "notification sent"),
+            DeliveryStatus::Sent => {
+                warn!(receiver = %name, error, "notification rejected for some recipients")
+            }
+            DeliveryStatus::Retrying => warn!(receiver = %name, error, "notification failed, retrying"),
+            DeliveryStatus::Dropped => {
+                warn!(receiver = %name, error, "notification failed, giving up")
+            }
+        }
+        metrics::record_attempt(name.as_str(), status);
+        lease.mark_outbox_unsaved(name);
+    }
+}
+
+impl LeaseState {
+    fn restore(saved: &BTreeMap<String, String>, receivers: &Receivers) -> Self {
+        let trackers = saved.iter().filter_map(|(key, value)| {
+            let fired = serde_json::from_str(value).ok()?;
+            Some((key.strip_prefix(GROUP_KEY_PREFIX)?.to_owned(), AlertTracker::restore(fired)))
+        });
+        let mut outboxes = parse_outboxes(saved);
+        let known =
+            receivers.names().filter_map(|name| Some((name.clone(), outboxes.remove(name.as_str())?)));
+        let configured_outboxes = known.collect();
+        // Delete the outboxes of receivers that are no longer configured.
+        let unsaved = outboxes.keys().map(|name| (outbox_key(name), None)).collect();
+        Self { trackers: trackers.collect(), outboxes: configured_outboxes, unsaved, ..Self::default() }
+    }
+
+    fn update_group(
+        &mut self,
+        id: String,
+        label: &str,
+        alerts: &[Alert],
+        now_ms: u64,
+    ) -> Option<GroupChanges> {
+        if alerts.is_empty() && !self.trackers.contains_key(&id) {
+            return None;
+        }
+        let tracker = self.trackers.entry(id.clone()).or_default();
+        let changes = tracker.update(alerts, now_ms);
+        if changes.is_some() {
+            self.unsaved
+                .insert(format!("{GROUP_KEY_PREFIX}{id}"), serde_json::to_string(&tracker.snapshot()).ok());
+        }
+        if tracker.is_idle() {
+            self.trackers.remove(&id);
+            self.unsaved.insert(format!("{GROUP_KEY_PREFIX}{id}"), None);
+        }
+        Some(GroupChanges { id, label: label.to_owned(), changes: changes? })
+    }
+
+    /// Drops the alert state of groups that no longer exist.
+    fn evict_deleted_groups(&mut self, groups: &BTreeMap<GroupId, String>) {
+        let known: BTreeSet<String> = groups.keys().map(ToString::to_string).collect();
+        let unsaved = &mut self.unsaved;
+        self.trackers.retain(|id, _| {
+            let exists = id.is_empty() || known.contains(id);
+            if !exists {
+                unsaved.insert(format!("{GROUP_KEY_PREFIX}{id}"), None);
+            }
+            exists
+        });
+    }
+
+    fn mark_outbox_unsaved(&mut self, receiver: &Name) {
+        let text = self.outboxes.get(receiver).and_then(|outbox| serde_json::to_string(outbox).ok());
+        self.unsaved.insert(outbox_key(receiver.as_str()), text);
+    }
+}

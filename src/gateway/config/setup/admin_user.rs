@@ -1,0 +1,91 @@
+//! Creates the initial admin user and resets its token.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+
+use rand::Rng;
+use tracing::info;
+use warren_core::id::{Name, UserId};
+use warren_identity::{bearer_secret, keyfile};
+use warren_store::{
+    Scope, Store, StoreError, StoreLocation, UserRecord, UserRole, UserToken, audit, clock::now_s,
+};
+
+use super::{SetupError, ca_rotation::LOCAL_ADMIN_ACTOR};
+use crate::config::GatewayConfig;
+
+/// Name of the file in the data directory that holds the token of the user [`ADMIN_NAME`].
+pub(super) const TOKEN_FILE: &str = "admin.token";
+const ADMIN_NAME: &str = "admin";
+
+/// Creates the initial admin user if there are no users yet.
+pub(super) async fn create_initial_admin(store: &Store, token_path: &Path) -> Result<(), SetupError> {
+    if !store.users().list().await?.is_empty() {
+        return Ok(());
+    }
+    // Write the file first: a crash in between must not leave a user with an unknown token.
+    let hash = write_new_token(token_path)?;
+    match store.users().create(&new_admin_record(hash)).await {
+        Ok(()) => info!(path = %token_path.display(), "created the admin user and wrote its token file"),
+        // Another gateway on the same store created the user first, so this token is not valid.
+        Err(StoreError::AlreadyExists { .. }) => {
+            fs::remove_file(token_path).map_err(|source| SetupError::Io {
+                action: "remove",
+                path: token_path.to_owned(),
+                source,
+            })?;
+        }
+        Err(error) => return Err(error.into()),
+    }
+    Ok(())
+}
+
+/// Resets the token of the user `admin`, writes it to `admin.token` in the data directory, and returns that
+/// path. The old token stops working immediately. If needed, the user is recreated or its admin role is
+/// restored. Safe to call while gateways are running.
+///
+/// No authentication is required, because write access to the store already grants full control.
+///
+/// # Errors
+///
+/// Fails if the store does not exist, or if the store or the token file cannot be written.
+pub async fn reset_admin_token(config: &GatewayConfig) -> Result<PathBuf, SetupError> {
+    if let StoreLocation::Sqlite(path) = &config.store
+        && !path.exists()
+    {
+        return Err(SetupError::NotInitialized { path: path.clone() });
+    }
+    let store = Store::open_existing(&config.store).await?;
+    let token_path = config.data_dir.join(TOKEN_FILE);
+    let user = new_admin_record(write_new_token(&token_path)?);
+    store.users().upsert(&user).await?;
+    audit::write(&store, LOCAL_ADMIN_ACTOR, "users.reset-token", ADMIN_NAME, "ok").await;
+    store.close().await;
+    Ok(token_path)
+}
+
+/// Generates a token, writes it to `path` and returns its hash.
+fn write_new_token(path: &Path) -> Result<[u8; 32], SetupError> {
+    let token = bearer_secret::generate_secret();
+    keyfile::write_private(path, format!("{token}\n").as_bytes()).map_err(SetupError::AdminToken)?;
+    Ok(bearer_secret::hash_secret(&token))
+}
+
+fn new_admin_record(hash: [u8; 32]) -> UserRecord {
+    let name: Name = ADMIN_NAME.parse().expect("the default admin name is valid");
+    let id = UserId::from_random(rand::rng().random());
+    let created_s = now_s();
+    UserRecord {
+        id,
+        name,
+        sso_name: None,
+        role: UserRole::Admin,
+        scope: Scope::All,
+        created_s,
+        token: UserToken { hash, created_s, expires_s: None },
+        previous_token: None,
+        creator: None,
+    }
+}

@@ -1,0 +1,161 @@
+//! CA rotation: replaces the root certificate in stages, without disconnecting agents.
+
+use std::time::SystemTime;
+
+use tracing::info;
+use warren_core::id::{AgentId, GroupId, Name};
+use warren_store::{AgentRecord, Store, audit, clock::now_s};
+
+use super::{
+    SetupError,
+    ca::{CA_SETTING, Ca, StoredCa, StoredRoot},
+    load_operator_key,
+};
+use crate::config::GatewayConfig;
+
+/// The actor recorded in the audit log for commands that access the store directly.
+pub(super) const LOCAL_ADMIN_ACTOR: &str = "local administrator";
+
+/// A CA rotation command.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RotationCommand {
+    /// Reports the status without changing anything.
+    Status,
+    /// Creates a new root and starts distributing it to agents.
+    Begin,
+    /// Removes the old root.
+    Finish {
+        /// Finish even if this locks out agents.
+        force: bool,
+    },
+}
+
+/// The stage of a rotation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RotationStage {
+    /// No rotation is in progress.
+    Idle,
+    /// The new root is being distributed to agents and does not sign yet.
+    Distributing,
+    /// The new root signs agent certificates.
+    Signing,
+}
+
+/// The status of a CA rotation.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RotationStatus {
+    pub stage: RotationStage,
+    /// Agents that have not completed this stage yet.
+    pub pending_agents: Vec<PendingRotationAgent>,
+}
+
+/// An agent that still uses a valid certificate from an earlier stage.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PendingRotationAgent {
+    pub agent: AgentId,
+    pub name: Name,
+    pub group: GroupId,
+    /// When the certificate expires, in Unix seconds. After that, the rotation stops waiting for the agent.
+    pub certificate_expires_s: u64,
+}
+
+impl RotationStatus {
+    async fn load(store: &Store, stored: &StoredCa) -> Result<Self, SetupError> {
+        let stage = match &stored.next {
+            None => return Ok(Self { stage: RotationStage::Idle, pending_agents: Vec::new() }),
+            Some(next) if next.signs => RotationStage::Signing,
+            Some(_) => RotationStage::Distributing,
+        };
+        let now_s = now_s();
+        let is_pending = |agent: &&AgentRecord| {
+            agent.is_admitted() && agent.not_after_s > now_s && agent.ca_generation < stored.generation
+        };
+        let agents = store.agents().list().await?;
+        let pending_agents = agents.iter().filter(is_pending).map(|agent| PendingRotationAgent {
+            agent: agent.id,
+            name: agent.name.clone(),
+            group: agent.group,
+            certificate_expires_s: agent.not_after_s,
+        });
+        Ok(Self { stage, pending_agents: pending_agents.collect() })
+    }
+}
+
+/// Runs one rotation command atomically and returns the resulting status. Safe to call while gateways are
+/// running.
+///
+/// No authentication is required, because the store and the operator key already grant full control.
+///
+/// # Errors
+///
+/// Fails if the command is not allowed in the current stage, the operator key is wrong, or the store is
+/// unavailable or modified concurrently.
+pub async fn rotate_ca(
+    config: &GatewayConfig,
+    command: RotationCommand,
+) -> Result<RotationStatus, SetupError> {
+    let store = Store::open_existing(&config.store).await?;
+    let result = run_rotation_command(&store, config, command).await;
+    store.close().await;
+    result
+}
+
+async fn run_rotation_command(
+    store: &Store,
+    config: &GatewayConfig,
+    command: RotationCommand,
+) -> Result<RotationStatus, SetupError> {
+    let no_gateway = || SetupError::NotInitialized { path: config.data_dir.clone() };
+    let text = store.settings().get(CA_SETTING).await?.ok_or_else(no_gateway)?;
+    let stored = StoredCa::from_json(&text)?;
+    let (action, updated) = match command {
+        RotationCommand::Status => return RotationStatus::load(store, &stored).await,
+        RotationCommand::Begin => {
+            if stored.root.sealed_key.contains(' ') {
+                return Err(SetupError::OperatorKeyRotationInProgress);
+            }
+            let operator = load_operator_key(&config.operator_key, true)?;
+            // Verify the key first: no gateway could decrypt a new root encrypted with the wrong one.
+            stored.root.decrypt(&operator)?;
+            let updated = StoredRoot::generate(&operator, SystemTime::now())?;
+            ("ca.begin-rotation", stored.begin_rotation(updated).ok_or(SetupError::RotationInProgress)?)
+        }
+        RotationCommand::Finish { force } => {
+            let RotationStatus { stage, pending_agents } = RotationStatus::load(store, &stored).await?;
+            let is_complete = stage == RotationStage::Signing && pending_agents.is_empty();
+            let updated = stored.finish_rotation().ok_or(SetupError::NoRotation)?;
+            if !is_complete && !force {
+                return Err(SetupError::RotationIncomplete { stage, behind: pending_agents.len() });
+            }
+            ("ca.finish-rotation", updated)
+        }
+    };
+    if !store.settings().compare_and_swap(CA_SETTING, &text, &updated.to_json()?).await? {
+        return Err(SetupError::ConcurrentUpdate);
+    }
+    let audit_subject = if command == (RotationCommand::Finish { force: true }) { "forced" } else { "" };
+    audit::write(store, LOCAL_ADMIN_ACTOR, action, audit_subject, "ok").await;
+    RotationStatus::load(store, &updated).await
+}
+
+/// Switches signing to the new root once all agents trust it. Any gateway may call this.
+///
+/// # Errors
+///
+/// Fails if the store is unavailable or the CA cannot be reloaded.
+pub async fn advance_rotation(store: &Store, ca: &Ca) -> Result<(), SetupError> {
+    if !ca.current().is_distributing() {
+        return Ok(());
+    }
+    let text =
+        store.settings().get(CA_SETTING).await?.ok_or(SetupError::CorruptSetting { key: CA_SETTING })?;
+    let stored = StoredCa::from_json(&text)?;
+    let Some(updated) = stored.clone().sign_with_next() else { return Ok(()) };
+    if RotationStatus::load(store, &stored).await?.pending_agents.is_empty()
+        && store.settings().compare_and_swap(CA_SETTING, &text, &updated.to_json()?).await?
+    {
+        info!("all agents trust the new CA, which now issues agent certificates");
+        ca.reload(store).await?;
+    }
+    Ok(())
+}

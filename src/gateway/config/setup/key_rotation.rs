@@ -1,0 +1,104 @@
+//! Rotation of the operator key, which encrypts the secrets in the store.
+//!
+//! During a rotation, the secrets are encrypted with both keys, so gateways can switch to the new key in any
+//! order.
+
+use std::path::Path;
+
+use warren_identity::{OperatorKey, TokenKey};
+use warren_store::{Store, audit};
+
+use super::{
+    SetupError, TOKEN_KEY_SETTING,
+    ca::{CA_SETTING, StoredCa, StoredRoot},
+    ca_rotation::LOCAL_ADMIN_ACTOR,
+    load_operator_key,
+};
+use crate::config::GatewayConfig;
+
+/// Encrypts the store's secrets with the key in `path` as well, creating that file if needed, and returns the
+/// key's fingerprint. Safe to call while gateways are running, and to repeat after an interruption.
+///
+/// # Errors
+///
+/// Fails if a key cannot be loaded, the configured key is wrong, or the store is unavailable or modified
+/// concurrently.
+pub async fn add_operator_key(config: &GatewayConfig, path: &Path) -> Result<String, SetupError> {
+    let current_key = load_operator_key(&config.operator_key, true)?;
+    let other = OperatorKey::load_or_create(path).map_err(SetupError::OperatorKey)?;
+    let seal = |root: StoredRoot| {
+        let added = root.decrypt(&current_key)?.export(&other)?.sealed_key;
+        Ok(StoredRoot { sealed_key: append_ciphertext(&root.sealed_key, &other, &added), ..root })
+    };
+    let seal_token_key = |sealed: &str| {
+        let added = TokenKey::import(sealed, &current_key)?.export(&other)?;
+        Ok(append_ciphertext(sealed, &other, &added))
+    };
+    update_secrets(config, "operator-key.add", &other.fingerprint(), seal, seal_token_key).await?;
+    Ok(other.fingerprint())
+}
+
+/// Removes the copies of the store's secrets that are encrypted with any key but the configured one. Returns
+/// that key's fingerprint.
+///
+/// # Errors
+///
+/// Fails if the configured key cannot decrypt the secrets, or the store is unavailable or modified
+/// concurrently.
+pub async fn drop_other_operator_keys(config: &GatewayConfig) -> Result<String, SetupError> {
+    let current_key = load_operator_key(&config.operator_key, true)?;
+    let current_ciphertext = |sealed: &str| current_key.find_own_ciphertext(sealed).to_owned();
+    let keep = |root: StoredRoot| {
+        root.decrypt(&current_key)?;
+        Ok(StoredRoot { sealed_key: current_ciphertext(&root.sealed_key), ..root })
+    };
+    let keep_token_key = |sealed: &str| {
+        TokenKey::import(sealed, &current_key)?;
+        Ok(current_ciphertext(sealed))
+    };
+    update_secrets(config, "operator-key.drop-others", &current_key.fingerprint(), keep, keep_token_key)
+        .await?;
+    Ok(current_key.fingerprint())
+}
+
+/// Appends `added` to `sealed`, unless `sealed` already has a ciphertext for the key `other`.
+fn append_ciphertext(sealed: &str, other: &OperatorKey, added: &str) -> String {
+    match other.find_own_ciphertext(sealed) {
+        "" => format!("{sealed} {added}"),
+        _ => sealed.to_owned(),
+    }
+}
+
+/// Transforms every encrypted secret and writes an audit entry. Nothing is written unless all transforms
+/// succeed.
+async fn update_secrets(
+    config: &GatewayConfig,
+    action: &str,
+    key: &str,
+    change_root: impl Fn(StoredRoot) -> Result<StoredRoot, SetupError>,
+    change_token_key: impl Fn(&str) -> Result<String, SetupError>,
+) -> Result<(), SetupError> {
+    let store = Store::open_existing(&config.store).await?;
+    let read = async |name| {
+        let text = store.settings().get(name).await?;
+        text.ok_or_else(|| SetupError::NotInitialized { path: config.data_dir.clone() })
+    };
+    let (authority, token_key) = (read(CA_SETTING).await?, read(TOKEN_KEY_SETTING).await?);
+    let mut stored = StoredCa::from_json(&authority)?;
+    stored.root = change_root(stored.root)?;
+    if let Some(next) = &mut stored.next {
+        next.root = change_root(next.root.clone())?;
+    }
+    let changed = [
+        (CA_SETTING, authority, stored.to_json()?),
+        (TOKEN_KEY_SETTING, token_key.clone(), change_token_key(&token_key)?),
+    ];
+    for (name, before, after) in changed {
+        if before != after && !store.settings().compare_and_swap(name, &before, &after).await? {
+            return Err(SetupError::ConcurrentUpdate);
+        }
+    }
+    audit::write(&store, LOCAL_ADMIN_ACTOR, action, key, "ok").await;
+    store.close().await;
+    Ok(())
+}

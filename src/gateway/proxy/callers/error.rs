@@ -1,0 +1,147 @@
+//! The reasons for rejecting a caller. Callers see these messages.
+
+use axum::{
+    body::Body,
+    http::{HeaderValue, Response, StatusCode, header},
+};
+use thiserror::Error;
+use warren_protocols::{
+    rejection::{Rejection, RejectionKind},
+    s3::SignatureError,
+};
+use warren_store::StoreError;
+use warren_tunnel::upgrade::UpgradeError;
+
+use crate::{sessions::SessionFailure, tunnel_lifecycle};
+
+#[derive(Debug, Error)]
+pub(super) enum CallerError {
+    #[error("token required; send a caller token as the password or as `Bearer TOKEN`")]
+    MissingToken,
+    #[error("invalid token")]
+    UnknownToken,
+    #[error("invalid caller name or token")]
+    InvalidProof,
+    #[error("this is an agent registration token; use a caller token instead")]
+    RegistrationToken,
+    #[error("CONNECT requires HTTP/1.1")]
+    HttpVersion,
+    #[error("the token for `{caller}` has expired")]
+    TokenExpired { caller: String },
+    #[error("`{caller}` has the viewer role; connecting to resources requires the operator role")]
+    ViewerRole { caller: String },
+    #[error(
+        "resource `{requested}` does not exist or `{caller}` is not allowed to use it; allowed resources include {example}"
+    )]
+    NotAllowed { caller: String, requested: String, example: String },
+    #[error(
+        "resource `{requested}` does not exist, or `{caller}` is not allowed to use it; this caller currently \
+         has no access to any resources"
+    )]
+    NoResources { caller: String, requested: String },
+    #[error("`{requested}` is ambiguous; specify one of {candidates}")]
+    Ambiguous { requested: String, candidates: String },
+    #[error("this token has access to multiple databases; set the database name to one of {candidates}")]
+    AmbiguousDatabase { candidates: String },
+    #[error("no resource matches the hostname `{host}`")]
+    UnknownHost { host: String },
+    #[error(
+        "resource `{resource}` does not accept database logins at the gateway; use `warren connect \
+         {resource}`, or configure a database account for the resource"
+    )]
+    LoginUnsupported { resource: String },
+    #[error("invalid token: the password must be a caller token, which starts with `wrn_`")]
+    NotAToken,
+    #[error("invalid access key; run `warren s3-keys` to get the S3 credentials for a token")]
+    InvalidAccessKey,
+    #[error(transparent)]
+    Signature(#[from] SignatureError),
+    #[error("{detail}")]
+    OpenFailed { failure: SessionFailure, detail: String },
+    #[error("the gateway is shutting down or restarting; try again shortly")]
+    Stopping,
+    #[error("the gateway has reached the maximum number of caller tunnels")]
+    TunnelLimit,
+    #[error("the gateway's store is unavailable")]
+    Store(#[source] StoreError),
+    #[error(transparent)]
+    Upgrade(#[from] UpgradeError),
+}
+
+impl CallerError {
+    /// Returns a stable identifier for metrics and clients.
+    pub(super) const fn reason(&self) -> &'static str {
+        match self {
+            Self::MissingToken => "missing_token",
+            Self::UnknownToken | Self::InvalidProof => "invalid_token",
+            Self::RegistrationToken | Self::NotAToken | Self::InvalidAccessKey => "invalid_token",
+            Self::Signature(error) => error.reason(),
+            Self::UnknownHost { .. } => "unknown_resource",
+            Self::LoginUnsupported { .. } => "not_a_database",
+            Self::HttpVersion => "unsupported_http_version",
+            Self::TokenExpired { .. } => "token_expired",
+            Self::ViewerRole { .. } => "permission_denied",
+            Self::NotAllowed { .. } | Self::NoResources { .. } => "resource_not_allowed",
+            Self::Ambiguous { .. } | Self::AmbiguousDatabase { .. } => "ambiguous_resource",
+            Self::OpenFailed { failure, .. } => failure.as_str(),
+            Self::Stopping => "stopping",
+            Self::TunnelLimit => "tunnel_limit",
+            Self::Store(_) => "store_unavailable",
+            Self::Upgrade(_) => "invalid_upgrade",
+        }
+    }
+
+    /// Converts this error for a client of a login protocol.
+    pub(super) fn to_rejection(&self) -> Rejection {
+        let kind = match self {
+            Self::TunnelLimit => RejectionKind::Overloaded,
+            Self::Stopping | Self::Store(_) => RejectionKind::Unavailable,
+            _ if self.status() == StatusCode::UNAUTHORIZED => RejectionKind::InvalidToken,
+            _ => RejectionKind::Forbidden,
+        };
+        match self {
+            Self::MissingToken => Rejection::new(kind, "token required; use a caller token as the password"),
+            _ => Rejection::new(kind, self.to_string()),
+        }
+    }
+
+    const fn status(&self) -> StatusCode {
+        match self {
+            Self::HttpVersion => StatusCode::HTTP_VERSION_NOT_SUPPORTED,
+            Self::MissingToken
+            | Self::UnknownToken
+            | Self::InvalidProof
+            | Self::RegistrationToken
+            | Self::NotAToken
+            | Self::TokenExpired { .. } => StatusCode::UNAUTHORIZED,
+            Self::UnknownHost { .. } => StatusCode::NOT_FOUND,
+            Self::ViewerRole { .. }
+            | Self::NotAllowed { .. }
+            | Self::NoResources { .. }
+            | Self::InvalidAccessKey
+            | Self::Signature(_) => StatusCode::FORBIDDEN,
+            Self::Ambiguous { .. }
+            | Self::AmbiguousDatabase { .. }
+            | Self::LoginUnsupported { .. }
+            | Self::Upgrade(_) => StatusCode::BAD_REQUEST,
+            Self::OpenFailed { .. } => StatusCode::BAD_GATEWAY,
+            Self::Stopping | Self::TunnelLimit | Self::Store(_) => StatusCode::SERVICE_UNAVAILABLE,
+        }
+    }
+
+    /// Converts this error to an HTTP response. If `is_proxy_request` is set, a 401 becomes a 407.
+    pub(super) fn into_response(self, is_proxy_request: bool) -> Response<Body> {
+        let (status, challenge) = match self.status() {
+            StatusCode::UNAUTHORIZED if is_proxy_request => {
+                (StatusCode::PROXY_AUTHENTICATION_REQUIRED, Some(header::PROXY_AUTHENTICATE))
+            }
+            StatusCode::UNAUTHORIZED => (StatusCode::UNAUTHORIZED, Some(header::WWW_AUTHENTICATE)),
+            status => (status, None),
+        };
+        let mut response = tunnel_lifecycle::rejection_response(status, self.reason(), &self.to_string());
+        if let Some(challenge) = challenge {
+            response.headers_mut().insert(challenge, HeaderValue::from_static("Basic realm=\"warren\""));
+        }
+        response
+    }
+}

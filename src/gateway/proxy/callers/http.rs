@@ -1,0 +1,621 @@
+//! The HTTP frontend. Each request is authenticated, load balanced and recorded as a session of its own.
+//!
+//! Tokens are accepted only over TLS. The [`browser`] module has the rules for browsers.
+
+use std::{
+    convert::Infallible,
+    error::Error,
+    net::{IpAddr, SocketAddr},
+    pin::pin,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use axum::{
+    body::Body,
+    http::{HeaderValue, Method, Request, Response, StatusCode, header, uri::Authority},
+};
+use bytes::Bytes;
+use hyper::{body::Incoming, service::service_fn};
+use hyper_util::{
+    rt::{TokioExecutor, TokioIo, TokioTimer},
+    server::conn::auto,
+};
+use parking_lot::Mutex;
+use rustls::ServerConfig;
+use tokio::{
+    net::TcpStream,
+    time::{sleep, timeout},
+};
+use tokio_util::sync::CancellationToken;
+use tracing::{debug, trace};
+use warren_core::{
+    admission::client_source_address,
+    config::{Resource, ResourceKind},
+};
+use warren_identity::{CookieKey, bearer_secret, tls};
+use warren_net::{admission::Ticket, limiter::KeyedLimiter, tls::TlsStream};
+use warren_protocols::{
+    frontend::TLS_HANDSHAKE,
+    http::{ALPN, CredentialKind, Origin, OriginRewriter, is_refused_method, sandbox_response},
+    s3::is_signed,
+};
+
+use super::{CallerError, CallerServices, Principal, revocation::RevocationSignal};
+use crate::{
+    dispatch::SOURCE_DENIED_DETAIL, metrics::count_rejected_request, sessions::ResourceKey, tunnel_lifecycle,
+};
+
+mod browser;
+mod commands;
+mod downstream;
+mod pool;
+mod request_body;
+mod response_body;
+mod s3;
+mod token;
+mod tunneled;
+mod upstream;
+
+use downstream::{DownstreamStream, GracefulClose};
+use pool::HttpSessionPool;
+use request_body::DrainingBody;
+use token::PresentedToken;
+
+/// Maximum number of concurrent connections, in addition to the unauthenticated ones.
+const MAX_CONNECTIONS: usize = 50_000;
+/// Timeout for the TLS handshake.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// A connection is closed after this time unless one of its requests has been authorized.
+const AUTHENTICATION_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum number of unsent bytes in a caller's socket buffer.
+#[cfg(target_os = "linux")]
+const MAX_UNSENT_BYTES: u32 = 256 << 10;
+/// How long a connection may be idle between requests.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
+const PING_INTERVAL: Duration = Duration::from_secs(20);
+const PING_TIMEOUT: Duration = Duration::from_secs(20);
+/// Maximum size of a request head, in bytes. Applications can have large cookies.
+const MAX_HEAD_LEN: usize = 64 << 10;
+const MAX_CONCURRENT_STREAMS: u32 = 128;
+
+/// Serves the connections of HTTP resources, folders and commands.
+#[derive(Debug)]
+pub(super) struct HttpFrontend {
+    services: CallerServices,
+    tls: Arc<ServerConfig>,
+    cookie_key: CookieKey,
+    /// The port of the gateway's public URL.
+    public_port: Option<u16>,
+    /// Limits connections. One source address can take at most four fifths of the permits.
+    connection_limiter: KeyedLimiter<IpAddr>,
+    session_pool: HttpSessionPool,
+}
+
+/// The state of one caller's HTTP connection.
+struct HttpConnection {
+    frontend: Arc<HttpFrontend>,
+    resource_key: ResourceKey,
+    remote_addr: SocketAddr,
+    is_tls: bool,
+    /// The SNI host name if the caller connected to the main port, and otherwise `None`.
+    server_name: Option<String>,
+    /// The ports that a browser's `Host` may name. Empty for a caller that was authenticated before this connection.
+    ports: Vec<u16>,
+    /// Whether this is a resource's port on a gateway with several customers.
+    shares_host_with_customers: bool,
+    /// Whether the caller authenticated before this connection began, with a caller tunnel or `CONNECT`.
+    is_preauthenticated: bool,
+    /// The caller that last authenticated on this connection.
+    last_caller: Mutex<Option<AuthenticatedCaller>>,
+    /// Canceled when the first request is authorized.
+    authorized: CancellationToken,
+    /// Cloned by each request in progress, so the reference count shows whether the connection is idle.
+    busy: Arc<()>,
+    /// The number of requests so far.
+    request_count: AtomicU64,
+}
+
+/// An authenticated caller whose token is being watched for revocation.
+#[derive(Clone)]
+struct AuthenticatedCaller {
+    principal: Principal,
+    revocation: Arc<RevocationSignal>,
+}
+
+/// The settings of the resource as they apply to one request.
+struct RequestPolicy {
+    rewriter: OriginRewriter,
+    requires_token: bool,
+    /// Whether requests use the site's credentials, files or commands.
+    is_privileged: bool,
+    /// Whether the request's `Host` is safe from DNS rebinding.
+    is_trusted_host: bool,
+    /// Folders also accept S3 requests.
+    is_folder: bool,
+    has_commands: bool,
+}
+
+/// The credential with which a request authenticates.
+enum RequestProof<'a> {
+    Token(&'a str),
+    /// The hash of the token, from a verified signature or session cookie.
+    Signed([u8; 32]),
+}
+
+impl HttpFrontend {
+    pub(super) fn new(
+        services: CallerServices,
+        base_tls: &ServerConfig,
+        cookie_key: CookieKey,
+        public_port: Option<u16>,
+        max_unauthenticated: usize,
+    ) -> Self {
+        // Unauthenticated connections hold these permits too, and must not use up those of valid callers.
+        let connection_limiter = KeyedLimiter::fair_share(MAX_CONNECTIONS + max_unauthenticated, 4);
+        Self {
+            services,
+            tls: tls::resumable_config(base_tls, &ALPN),
+            cookie_key,
+            public_port,
+            connection_limiter,
+            session_pool: HttpSessionPool::default(),
+        }
+    }
+
+    pub(super) fn tls_config(&self) -> Arc<ServerConfig> {
+        self.tls.clone()
+    }
+
+    /// Serves a connection to the resource's own port, with or without TLS.
+    pub(super) async fn serve_port(
+        self: Arc<Self>,
+        socket: TcpStream,
+        remote_addr: SocketAddr,
+        resource_key: ResourceKey,
+        mut ticket: Ticket,
+    ) {
+        let Ok(permit) = self.connection_limiter.try_acquire(client_source_address(remote_addr.ip())) else {
+            return count_rejected_request("http_connection_limit");
+        };
+        let Ok(local) = socket.local_addr() else { return count_rejected_request("handshake_failed") };
+        let accepted = tokio::select! {
+            accepted = timeout(HANDSHAKE_TIMEOUT, self.accept_stream(socket)) => accepted,
+            () = ticket.evicted() => return count_rejected_request("login_evicted"),
+        };
+        let http_connection = |is_tls| HttpConnection {
+            ports: vec![local.port()],
+            shares_host_with_customers: self.services.resolver.registry.has_multiple_customers(),
+            ..HttpConnection::new(&self, resource_key, remote_addr, is_tls, None)
+        };
+        match accepted {
+            Ok(Ok(AcceptedStream::Tls(stream))) => {
+                let downstream = DownstreamStream::new(*stream, Bytes::new());
+                Arc::new(http_connection(true)).serve(downstream, Some(ticket)).await;
+            }
+            Ok(Ok(AcceptedStream::Plain(socket))) => {
+                let downstream = DownstreamStream::new(socket, Bytes::new());
+                Arc::new(http_connection(false)).serve(downstream, Some(ticket)).await;
+            }
+            Ok(Err(error)) => {
+                count_rejected_request("handshake_failed");
+                debug!(remote_addr = %remote_addr, error = &error as &dyn Error, "TLS handshake with caller failed");
+            }
+            Err(_) => count_rejected_request("login_timeout"),
+        }
+        drop(permit);
+    }
+
+    /// Serves a connection to the main port that was routed by SNI.
+    pub(super) async fn serve_sni(
+        self: Arc<Self>,
+        stream: TlsStream,
+        remote_addr: SocketAddr,
+        host: String,
+        resource_key: ResourceKey,
+        ticket: Ticket,
+    ) {
+        let Ok(permit) = self.connection_limiter.try_acquire(client_source_address(remote_addr.ip())) else {
+            return count_rejected_request("http_connection_limit");
+        };
+        limit_unsent(stream.socket());
+        let mut http_connection = HttpConnection::new(&self, resource_key, remote_addr, true, None);
+        http_connection.server_name = Some(host);
+        let Ok(local) = stream.socket().local_addr() else {
+            return count_rejected_request("handshake_failed");
+        };
+        http_connection.ports = std::iter::once(local.port()).chain(self.public_port).collect();
+        Arc::new(http_connection).serve(DownstreamStream::new(stream, Bytes::new()), Some(ticket)).await;
+        drop(permit);
+    }
+
+    async fn accept_stream(&self, socket: TcpStream) -> std::io::Result<AcceptedStream> {
+        limit_unsent(&socket);
+        let mut first = [0];
+        socket.peek(&mut first).await?;
+        if first == [TLS_HANDSHAKE] {
+            return Ok(AcceptedStream::Tls(Box::new(TlsStream::accept(self.tls_config(), socket).await?)));
+        }
+        Ok(AcceptedStream::Plain(socket))
+    }
+}
+
+/// Sets `TCP_NOTSENT_LOWAT`. With a large send buffer, a slow caller would appear to be stalled for minutes.
+fn limit_unsent(socket: &TcpStream) {
+    #[cfg(target_os = "linux")]
+    if let Err(error) = socket2::SockRef::from(socket).set_tcp_notsent_lowat(MAX_UNSENT_BYTES) {
+        debug!(error = &error as &dyn Error, "failed to set TCP_NOTSENT_LOWAT on caller socket");
+    }
+    #[cfg(not(target_os = "linux"))]
+    let _ = socket;
+}
+
+enum AcceptedStream {
+    Tls(Box<TlsStream>),
+    Plain(TcpStream),
+}
+
+impl HttpConnection {
+    /// `authenticated` is set for a caller that authenticated before this connection.
+    fn new(
+        frontend: &Arc<HttpFrontend>,
+        resource_key: ResourceKey,
+        remote_addr: SocketAddr,
+        is_tls: bool,
+        authenticated: Option<AuthenticatedCaller>,
+    ) -> Self {
+        let (frontend, is_preauthenticated, last_caller) =
+            (frontend.clone(), authenticated.is_some(), Mutex::new(authenticated));
+        let (authorized, busy) = (CancellationToken::new(), Arc::default());
+        Self {
+            frontend,
+            resource_key,
+            remote_addr,
+            is_tls,
+            server_name: None,
+            ports: Vec::new(),
+            shares_host_with_customers: false,
+            is_preauthenticated,
+            last_caller,
+            authorized,
+            busy,
+            request_count: AtomicU64::new(0),
+        }
+    }
+
+    fn services(&self) -> &CallerServices {
+        &self.frontend.services
+    }
+
+    /// Serves requests until the connection closes. `ticket` is held until the first request is authorized.
+    async fn serve<S: GracefulClose>(
+        self: Arc<Self>,
+        downstream: DownstreamStream<S>,
+        ticket: Option<Ticket>,
+    ) {
+        let mut builder = auto::Builder::new(TokioExecutor::new());
+        builder
+            .http1()
+            .timer(TokioTimer::new())
+            .header_read_timeout(IDLE_TIMEOUT)
+            .max_buf_size(MAX_HEAD_LEN)
+            .preserve_header_case(true);
+        builder
+            .http2()
+            .timer(TokioTimer::new())
+            .keep_alive_interval(PING_INTERVAL)
+            .keep_alive_timeout(PING_TIMEOUT)
+            .max_header_list_size(MAX_HEAD_LEN as u32)
+            .max_send_buf_size(MAX_HEAD_LEN)
+            .max_concurrent_streams(MAX_CONCURRENT_STREAMS);
+        let (http_connection, monitor) = (self.clone(), downstream.monitor());
+        let service = service_fn(move |request: Request<Incoming>| {
+            let http_connection = http_connection.clone();
+            async move {
+                Ok::<_, Infallible>(http_connection.handle_request(request.map(DrainingBody::new)).await)
+            }
+        });
+        let mut connection = pin!(builder.serve_connection_with_upgrades(TokioIo::new(downstream), service));
+        let mut deadline = pin!(self.authentication_deadline(ticket));
+        let ended = tokio::select! {
+            ended = connection.as_mut() => ended,
+            () = monitor.disconnected() => return,
+            reason = &mut deadline => return count_rejected_request(reason),
+            () = self.idle_or_draining() => {
+                connection.as_mut().graceful_shutdown();
+                tokio::select! {
+                    ended = connection.as_mut() => ended,
+                    () = monitor.disconnected() => return,
+                }
+            }
+        };
+        match ended {
+            Ok(()) if self.is_preauthenticated || self.authorized.is_cancelled() => monitor.close_on_drop(),
+            // An unauthenticated connection stays evictable until its socket is closed.
+            Ok(()) => tokio::select! {
+                () = monitor.close_gracefully() => {}
+                reason = deadline => count_rejected_request(reason),
+            },
+            Err(error) => {
+                trace!(remote_addr = %self.remote_addr, error = &*error, "connection closed with an error")
+            }
+        }
+    }
+
+    /// Resolves when the connection should shut down gracefully, because it is idle or the gateway is
+    /// draining.
+    async fn idle_or_draining(&self) {
+        let idle = async {
+            let (mut idle_checks, mut last) = (0, 0);
+            while idle_checks < 3 {
+                sleep(IDLE_TIMEOUT / 3).await;
+                let request_count = self.request_count.load(Relaxed);
+                let is_idle = request_count == last && Arc::strong_count(&self.busy) == 1;
+                idle_checks = if is_idle { idle_checks + 1 } else { 0 };
+                last = request_count;
+            }
+        };
+        tokio::select! {
+            () = self.services().draining.cancelled() => {}
+            () = idle => {}
+        }
+    }
+
+    /// Resolves with a metric label if the connection times out or is evicted before any request is
+    /// authorized.
+    async fn authentication_deadline(&self, ticket: Option<Ticket>) -> &'static str {
+        let Some(mut ticket) = ticket else { return std::future::pending().await };
+        tokio::select! {
+            biased;
+            () = self.authorized.cancelled() => {}
+            () = ticket.evicted() => return "login_evicted",
+            () = sleep(AUTHENTICATION_TIMEOUT) => return "login_timeout",
+        }
+        drop(ticket);
+        std::future::pending().await
+    }
+
+    async fn handle_request(&self, request: Request<DrainingBody>) -> Response<Body> {
+        if !is_signed(request.uri(), request.headers()) {
+            return self.proxy_request(request, false).await;
+        }
+        let path = request.uri().path().to_owned();
+        s3::to_s3_error(self.proxy_request(request, true).await, &path).await
+    }
+
+    async fn proxy_request(&self, mut request: Request<DrainingBody>, is_signed: bool) -> Response<Body> {
+        let _busy = self.busy.clone();
+        self.request_count.fetch_add(1, Relaxed);
+        let presented = PresentedToken::extract(request.headers_mut());
+        let host = request_authority(&request);
+        let origin = Origin::new(self.is_tls, &host);
+        let policy = self
+            .services()
+            .dispatcher
+            .with_resource(&self.resource_key, |resource| self.request_policy(resource, &origin));
+        let Some(Some(policy)) = policy else {
+            return tunnel_lifecycle::rejection_response(
+                StatusCode::BAD_GATEWAY,
+                "unknown_resource",
+                "this HTTP resource no longer exists",
+            );
+        };
+        if let Some(name) = self.server_name.as_deref().filter(|name| !matches_server_name(name, &host)) {
+            // Browsers coalesce connections to hosts that share a certificate, and open a new one after a
+            // 421.
+            let text = format!("this connection was established for a different host ({name})");
+            return tunnel_lifecycle::rejection_response(
+                StatusCode::MISDIRECTED_REQUEST,
+                "host_mismatch",
+                &text,
+            );
+        }
+        if let Some(response) = self.reject_foreign_host(&origin) {
+            return response;
+        }
+        if policy.requires_token && !self.is_tls && !self.is_preauthenticated {
+            return tls_required_response(&request, &host);
+        }
+        // The resource may have been changed since the caller connected.
+        let is_at_port = !self.is_preauthenticated && self.server_name.is_none();
+        if is_at_port && !self.services().dispatcher.allows_source(&self.resource_key, self.remote_addr.ip())
+        {
+            self.services().dispatcher.sessions().record_rejection(
+                Some(&self.resource_key),
+                self.remote_addr,
+                "caller_denied",
+                SOURCE_DENIED_DETAIL,
+            );
+            return tunnel_lifecycle::rejection_response(
+                StatusCode::FORBIDDEN,
+                "caller_denied",
+                SOURCE_DENIED_DETAIL,
+            );
+        }
+        if self.is_preauthenticated && !policy.is_trusted_host {
+            count_rejected_request("host_not_allowed");
+            let text = "the Host header was rejected to prevent DNS rebinding; use 127.0.0.1, localhost or the application's own hostname";
+            return tunnel_lifecycle::rejection_response(
+                StatusCode::MISDIRECTED_REQUEST,
+                "host_not_allowed",
+                text,
+            );
+        }
+        let has_login = request.headers().contains_key(header::AUTHORIZATION);
+        let is_s3 = is_signed && policy.is_folder;
+        // Any page can send something that looks like a signature, and the browser would add its cookie.
+        let is_by_signature = is_s3 && !self.is_preauthenticated;
+        if is_by_signature && let Some(response) = self.reject_foreign_signature(&host) {
+            return response;
+        }
+        let presented = presented.filter(|_| !is_by_signature);
+        let session = self.read_session_cookie(request.headers(), &origin);
+        let is_basic = presented.as_ref().is_some_and(|presented| presented.is_basic_auth);
+        let credential = if is_by_signature || presented.is_some() && !is_basic {
+            CredentialKind::Explicit
+        } else if is_basic || session.is_some() {
+            CredentialKind::Ambient
+        } else {
+            CredentialKind::Missing
+        };
+        if let Some(response) = self.enforce_browser_policy(&request, &policy, credential) {
+            return response;
+        }
+        let by_cookie = session.map(|session| RequestProof::Signed(session.token_hash));
+        let proof = match is_by_signature {
+            true => self.verify_signature(&request).map(|hash| Some(RequestProof::Signed(hash))),
+            false => {
+                Ok(presented.as_ref().map(|presented| RequestProof::Token(&presented.token)).or(by_cookie))
+            }
+        };
+        let authenticated = match proof {
+            Ok(proof) => self.authenticate(proof, policy.requires_token).await,
+            Err(error) => Err(error),
+        };
+        let authenticated = match authenticated {
+            // `Authorization` can hold the application's own login. Without a token elsewhere, it was meant
+            // as one.
+            Err(CallerError::MissingToken) if has_login => Err(CallerError::NotAToken),
+            authenticated => authenticated,
+        };
+        let authenticated = match authenticated {
+            Ok(authenticated) => authenticated,
+            Err(error) => {
+                self.services().rejections.report_http(&error, self.remote_addr, Some(&self.resource_key));
+                return error.into_response(false);
+            }
+        };
+        self.authorized.cancel();
+        if is_refused_method(request.method()) {
+            return tunnel_lifecycle::rejection_response(
+                StatusCode::METHOD_NOT_ALLOWED,
+                "method_not_allowed",
+                "CONNECT, TRACE and TRACK are not allowed on an HTTP resource",
+            );
+        }
+        if is_s3 && !s3::prepare_for_agent(&mut request, &self.resource_key.resource) {
+            return tunnel_lifecycle::rejection_response(
+                StatusCode::URI_TOO_LONG,
+                "uri_too_long",
+                "the request URI is too long",
+            );
+        }
+        let signed_in = authenticated.as_ref().filter(|_| is_basic);
+        let cookie = signed_in
+            .and_then(|caller| self.issue_session_cookie(caller.principal.token_hash, session, &origin));
+        let is_served_by_agent = policy.is_folder || policy.has_commands;
+        let is_index = policy.is_folder && !is_s3 && request.uri().path().ends_with('/');
+        let mut response = self.forward_request(request, policy, authenticated).await;
+        if is_served_by_agent {
+            response.headers_mut().remove(header::SET_COOKIE);
+        }
+        if is_served_by_agent || self.shares_host_with_customers {
+            sandbox_response(response.headers_mut(), is_index);
+        }
+        if let Some(cookie) = cookie {
+            response.headers_mut().append(header::SET_COOKIE, cookie);
+        }
+        response
+    }
+
+    fn request_policy(&self, resource: &Resource, origin: &Origin) -> Option<RequestPolicy> {
+        let public = origin.clone();
+        let rewriter = match &resource.kind {
+            ResourceKind::Http(target, http) => OriginRewriter::new(target, http, public),
+            ResourceKind::Folder(_) | ResourceKind::Commands(_) => OriginRewriter::served_by_agent(public),
+            ResourceKind::Tcp(_) | ResourceKind::Login(_) => return None,
+        };
+        let rewriter = rewriter.with_cookie_scope(self.cookie_scope(origin));
+        let label = self.services().resolver.registry.group_label(self.resource_key.group);
+        let full_name = format!("{}.{}", label.replace('/', "."), self.resource_key.resource);
+        let name = format!("{}.{}", label.rsplit('/').next().unwrap_or_default(), self.resource_key.resource);
+        let is_trusted_host = rewriter.is_trusted_host(&[
+            &name,
+            &full_name,
+            resource.target().map_or(&name, |target| target.host()),
+        ]);
+        let is_trusted_source = self.services().resolver.trusts_source(resource, self.remote_addr.ip());
+        let is_untrusted_source = self.server_name.is_some() && !is_trusted_source;
+        let is_folder = matches!(resource.kind, ResourceKind::Folder(_));
+        let has_commands = matches!(resource.kind, ResourceKind::Commands(_));
+        let requires_token = resource.requires_token() || is_untrusted_source;
+        Some(RequestPolicy {
+            rewriter,
+            requires_token,
+            is_privileged: resource.is_privileged(),
+            is_trusted_host,
+            is_folder,
+            has_commands,
+        })
+    }
+
+    /// Authenticates and authorizes a request. Returns `None` if it has no credential and needs none.
+    async fn authenticate(
+        &self,
+        proof: Option<RequestProof<'_>>,
+        requires_token: bool,
+    ) -> Result<Option<AuthenticatedCaller>, CallerError> {
+        let last = self.last_caller.lock().clone();
+        let last = last.filter(|caller| !caller.revocation.is_revoked());
+        if self.is_preauthenticated {
+            return last.map(Some).ok_or(CallerError::UnknownToken);
+        }
+        let hash = match proof {
+            None => return if requires_token { Err(CallerError::MissingToken) } else { Ok(None) },
+            Some(RequestProof::Token(token)) => bearer_secret::hash_secret(token),
+            Some(RequestProof::Signed(hash)) => hash,
+        };
+        if let Some(authenticated) = last.filter(|caller| caller.principal.token_hash == hash) {
+            return Ok(Some(authenticated));
+        }
+        let principal = match proof {
+            Some(RequestProof::Token(token)) => {
+                self.services().authenticator.authenticate_token(token).await?
+            }
+            _ => self.services().authenticator.authenticate_hash(hash).await?,
+        };
+        if !self.services().resolver.is_allowed(&principal, &self.resource_key) {
+            return Err(self.services().resolver.not_allowed_error(&principal, &self.resource_key));
+        }
+        let authenticated = AuthenticatedCaller {
+            revocation: self.services().authenticator.revocations.track(&principal),
+            principal,
+        };
+        *self.last_caller.lock() = Some(authenticated.clone());
+        Ok(Some(authenticated))
+    }
+}
+
+/// Returns whether a request's `host`, which may have a port, matches the TLS server name.
+fn matches_server_name(name: &str, host: &str) -> bool {
+    let host = host.rsplit_once(':').map_or(host, |(host, _)| host);
+    // HTTP/1.0 names no host.
+    host.is_empty() || host.eq_ignore_ascii_case(name)
+}
+
+/// Returns the request's authority, which is in `Host` for HTTP/1.1 and in the URI for HTTP/2.
+fn request_authority<B>(request: &Request<B>) -> String {
+    let header = request.headers().get(header::HOST).and_then(|host| host.to_str().ok());
+    let host = request.uri().authority().map(Authority::as_str).or(header).unwrap_or_default();
+    host.parse::<Authority>().map(|host| host.to_string()).unwrap_or_default()
+}
+
+/// Responds to a cleartext request that needs a token. `GET` and `HEAD` are redirected to HTTPS, and others
+/// are rejected.
+fn tls_required_response<B>(request: &Request<B>, host: &str) -> Response<Body> {
+    count_rejected_request("tls_required");
+    let path = request.uri().path_and_query().map_or("/", |path| path.as_str());
+    let text = "this port requires TLS; use https://";
+    let is_redirectable = matches!(*request.method(), Method::GET | Method::HEAD) && !host.is_empty();
+    let Some(Ok(location)) = is_redirectable.then(|| HeaderValue::from_str(&format!("https://{host}{path}")))
+    else {
+        return tunnel_lifecycle::rejection_response(StatusCode::FORBIDDEN, "tls_required", text);
+    };
+    let mut response =
+        tunnel_lifecycle::rejection_response(StatusCode::TEMPORARY_REDIRECT, "tls_required", text);
+    response.headers_mut().insert(header::LOCATION, location);
+    response
+}

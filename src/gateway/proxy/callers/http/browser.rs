@@ -1,0 +1,140 @@
+//! Applies the browser rules of `warren_protocols::http` to a connection, and issues session cookies.
+//!
+//! | Endpoint | Session cookie | Renamed application cookies | Pages |
+//! |---|---|---|---|
+//! | The resource's host name | Yes | None | Allowed |
+//! | A port, on a gateway with one customer | No | `HttpOnly` | Allowed |
+//! | A port, on a gateway with several customers | No | All | Refused, and sandboxed in case a browser goes unrecognized |
+//! | A local port of `warren connect` | No | `HttpOnly` | Allowed |
+//!
+//! Folders and commands are sandboxed at every endpoint.
+
+use axum::{
+    body::Body,
+    http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header},
+};
+use warren_core::admission::client_source_address;
+use warren_identity::BrowserSession;
+use warren_net::sampled;
+use warren_protocols::http::{BrowserPolicy, CookieScope, CredentialKind, Origin};
+use warren_store::clock::now_s;
+
+use super::{HttpConnection, RequestPolicy};
+use crate::{metrics::count_rejected_request, tunnel_lifecycle};
+
+/// Browsers let no other host set a cookie whose name starts with `__Host-`.
+const SESSION_COOKIE: &str = "__Host-warren-session";
+/// Lifetime of a session cookie, in seconds. Only the token renews it, so a stolen cookie cannot be kept alive.
+const SESSION_LIFETIME_S: u64 = 3_600;
+
+impl HttpConnection {
+    pub(super) fn cookie_scope(&self, origin: &Origin) -> CookieScope {
+        let resource = || format!("{}-{}", self.resource_key.group, self.resource_key.resource);
+        if self.server_name.is_some() || self.is_preauthenticated && !origin.is_address_or_localhost() {
+            CookieScope::OwnHost
+        } else if self.shares_host_with_customers {
+            CookieScope::All(resource())
+        } else {
+            CookieScope::HttpOnly(resource())
+        }
+    }
+
+    /// Refuses a request that reached this resource's port under another resource's host name. The gateway's certificate is valid
+    /// for that name on every port, and browsers would send that resource's cookies.
+    pub(super) fn reject_foreign_host(&self, origin: &Origin) -> Option<Response<Body>> {
+        let (domain, host) = (self.services().resolver.domain.as_ref()?, origin.host());
+        if self.server_name.is_some() || !domain.is_reserved(host) {
+            return None;
+        }
+        let group = self.resource_key.group;
+        let own = domain.resource_host(
+            group,
+            &self.services().resolver.registry.group_label(group),
+            &self.resource_key.resource,
+        );
+        let text = "this hostname does not belong to the resource on this port";
+        (host != own).then(|| self.reject(StatusCode::MISDIRECTED_REQUEST, "host_mismatch", text))
+    }
+
+    /// Refuses a request that a browser may have sent on behalf of another origin.
+    pub(super) fn enforce_browser_policy<B>(
+        &self,
+        request: &Request<B>,
+        request_policy: &RequestPolicy,
+        credential: CredentialKind,
+    ) -> Option<Response<Body>> {
+        let policy = BrowserPolicy {
+            ports: &self.ports,
+            is_protected: if self.is_preauthenticated {
+                request_policy.is_privileged
+            } else {
+                request_policy.requires_token
+            },
+            shares_host_with_customers: self.shares_host_with_customers
+                && !request_policy.is_folder
+                && !request_policy.has_commands,
+        };
+        // The connection is already authenticated, so a token in the request proves nothing about its sender.
+        let credential = if self.is_preauthenticated { CredentialKind::Missing } else { credential };
+        let refusal = request_policy
+            .rewriter
+            .check_browser(request.method(), request.headers(), credential, policy)
+            .err()?;
+        Some(self.reject(refusal.status(), refusal.reason(), &refusal.to_string()))
+    }
+
+    /// Returns the session in the request's cookie, if the cookie is valid here.
+    pub(super) fn read_session_cookie(&self, headers: &HeaderMap, origin: &Origin) -> Option<BrowserSession> {
+        self.server_name.as_ref()?;
+        let lines = headers.get_all(header::COOKIE).into_iter();
+        let mut cookies = lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b';'));
+        let value = cookies.find_map(|cookie| {
+            cookie.trim_ascii().strip_prefix(SESSION_COOKIE.as_bytes())?.strip_prefix(b"=")
+        })?;
+        self.frontend.cookie_key.open(str::from_utf8(value).ok()?, &self.cookie_audience(origin), now_s())
+    }
+
+    /// Returns a `Set-Cookie` value for a caller that sent its token with Basic authentication, unless `current` is still fresh.
+    /// The cookie keeps the caller signed in when the application needs `Authorization` for itself.
+    pub(super) fn issue_session_cookie(
+        &self,
+        token_hash: [u8; 32],
+        current: Option<BrowserSession>,
+        origin: &Origin,
+    ) -> Option<HeaderValue> {
+        self.server_name.as_ref()?;
+        let now_s = now_s();
+        let is_fresh = |session: BrowserSession| {
+            session.token_hash == token_hash && session.expires_s > now_s + SESSION_LIFETIME_S / 2
+        };
+        if current.is_some_and(is_fresh) {
+            return None;
+        }
+        let session = BrowserSession { token_hash, expires_s: now_s + SESSION_LIFETIME_S };
+        let value = self.frontend.cookie_key.seal(&session, &self.cookie_audience(origin))?;
+        format!("{SESSION_COOKIE}={value}; Path=/; Secure; HttpOnly; SameSite=Lax").parse().ok()
+    }
+
+    /// The client's network is included so that a stolen cookie is useless elsewhere.
+    fn cookie_audience(&self, origin: &Origin) -> String {
+        format!(
+            "{} {} {} {}",
+            self.resource_key.group,
+            self.resource_key.resource,
+            origin.url(),
+            client_source_address(self.remote_addr.ip())
+        )
+    }
+
+    pub(super) fn reject(&self, status: StatusCode, reason: &'static str, text: &str) -> Response<Body> {
+        count_rejected_request(reason);
+        sampled!(info, remote_addr = %self.remote_addr, resource = self.resource_key.resource.as_str(), reason, "request rejected");
+        self.services().dispatcher.sessions().record_rejection(
+            Some(&self.resource_key),
+            self.remote_addr,
+            reason,
+            text,
+        );
+        tunnel_lifecycle::rejection_response(status, reason, text)
+    }
+}

@@ -1,0 +1,119 @@
+//! A pool of idle HTTP sessions, by resource, agent and revision.
+
+use std::{
+    collections::HashMap,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use axum::body::Body;
+use hyper::client::conn::http1::SendRequest;
+use parking_lot::Mutex;
+use tokio::time::sleep;
+use tokio_util::task::AbortOnDropHandle;
+use warren_core::{
+    id::{AgentId, GroupId, Name},
+    state::Revision,
+};
+
+use super::response_body::StallDetector;
+use crate::{dispatch::ReusableSession, sessions::ResourceKey};
+
+/// How long a session stays in the pool. This also delays an agent's drain.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum number of idle sessions per resource and agent.
+const MAX_IDLE_PER_KEY: usize = 128;
+
+/// Cheap to clone.
+#[derive(Clone, Default)]
+pub(in crate::callers) struct HttpSessionPool(Arc<Mutex<IdleSessions>>);
+
+/// An open session, on which the agent waits for the next request.
+pub(super) struct PooledSession {
+    pub(super) sender: SendRequest<Body>,
+    pub(super) client: AbortOnDropHandle<()>,
+    pub(super) stall_detector: StallDetector,
+    pub(super) reuse_info: ReusableSession,
+}
+
+#[derive(PartialEq, Eq, Hash)]
+struct SessionPoolKey {
+    group: GroupId,
+    resource: Name,
+    agent: AgentId,
+    revision: Revision,
+}
+
+#[derive(Default)]
+struct IdleSessions {
+    /// Each session with the time of its last use, oldest first.
+    idle: HashMap<SessionPoolKey, Vec<(Instant, PooledSession)>>,
+    /// Whether a task is running that closes expired sessions.
+    has_sweeper: bool,
+}
+
+impl HttpSessionPool {
+    /// Returns whether the pool may have a session for the resource.
+    pub(super) fn has_sessions(&self, resource_key: &ResourceKey) -> bool {
+        self.0
+            .lock()
+            .idle
+            .keys()
+            .any(|key| key.group == resource_key.group && key.resource == resource_key.resource)
+    }
+
+    pub(super) fn take(
+        &self,
+        resource_key: &ResourceKey,
+        agent: AgentId,
+        revision: Revision,
+    ) -> Option<PooledSession> {
+        let mut sessions = self.0.lock();
+        let idle = sessions.idle.get_mut(&pool_key(resource_key, agent, revision))?;
+        while let Some((last_used, session)) = idle.pop() {
+            if last_used.elapsed() < IDLE_TIMEOUT && !session.sender.is_closed() {
+                return Some(session);
+            }
+        }
+        None
+    }
+
+    pub(super) fn put(&self, resource_key: &ResourceKey, session: PooledSession) {
+        let Some((agent, revision)) = session.reuse_info.member else { return };
+        let mut sessions = self.0.lock();
+        let idle = sessions.idle.entry(pool_key(resource_key, agent, revision)).or_default();
+        if idle.len() < MAX_IDLE_PER_KEY && !session.sender.is_closed() {
+            idle.push((Instant::now(), session));
+        }
+        if !std::mem::replace(&mut sessions.has_sweeper, true) {
+            tokio::spawn(self.clone().sweep());
+        }
+    }
+
+    async fn sweep(self) {
+        loop {
+            sleep(IDLE_TIMEOUT).await;
+            let mut sessions = self.0.lock();
+            for idle in sessions.idle.values_mut() {
+                idle.retain(|(last_used, session)| {
+                    last_used.elapsed() < IDLE_TIMEOUT && !session.sender.is_closed()
+                });
+            }
+            sessions.idle.retain(|_, idle| !idle.is_empty());
+            if sessions.idle.is_empty() {
+                sessions.has_sweeper = false;
+                return;
+            }
+        }
+    }
+}
+
+impl std::fmt::Debug for HttpSessionPool {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Kept").finish_non_exhaustive()
+    }
+}
+
+fn pool_key(resource_key: &ResourceKey, agent: AgentId, revision: Revision) -> SessionPoolKey {
+    SessionPoolKey { group: resource_key.group, resource: resource_key.resource.clone(), agent, revision }
+}

@@ -1,0 +1,192 @@
+//! The latest greeting of each resource whose server speaks first.
+//!
+//! Drivers choose their behavior by the version and capabilities in the greeting. The gateway answers
+//! unauthenticated clients from this cache, so that they never cause a connection to the server. Agents fill it
+//! from memory, with the greeting of their last health check.
+
+use std::{
+    collections::BTreeMap,
+    net::SocketAddr,
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::{io::AsyncReadExt, sync::watch, time::timeout};
+use tokio_util::task::TaskTracker;
+use tracing::debug;
+use warren_core::{
+    id::{GroupId, Name},
+    state::Revision,
+};
+
+use crate::{
+    callers::CallerServices,
+    dispatch::{CallerInfo, Dispatcher, SessionPurpose},
+    sessions::ResourceKey,
+};
+
+/// Minimum time between two requests to the agents for one resource.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
+/// Minimum time until the next request after one that returned no greeting.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the entry of an unused or deleted resource is kept.
+const RETENTION: Duration = Duration::from_secs(3_600);
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum size of a greeting, in bytes.
+const MAX_GREETING_LEN: u64 = 64 << 10;
+
+/// Fetches greetings from agents and caches them.
+#[derive(Debug)]
+pub(super) struct GreetingCache {
+    table: GreetingTable,
+    dispatcher: Dispatcher,
+    tasks: TaskTracker,
+}
+
+/// Holds at most one entry per resource.
+#[derive(Debug, Default)]
+struct GreetingTable(Mutex<BTreeMap<(GroupId, Name), GreetingEntry>>);
+
+#[derive(Debug)]
+struct GreetingEntry {
+    revision: Revision,
+    requested_at: Instant,
+    state: watch::Sender<GreetingState>,
+}
+
+#[derive(Debug)]
+enum GreetingState {
+    Fetching,
+    Unavailable,
+    Cached(Bytes),
+}
+
+impl GreetingCache {
+    pub(super) fn new(services: &CallerServices) -> Self {
+        Self {
+            table: GreetingTable::default(),
+            dispatcher: services.dispatcher.clone(),
+            tasks: services.tasks.clone(),
+        }
+    }
+
+    /// Records the greeting of an authenticated caller's connection.
+    pub(super) fn update(&self, resource_key: &ResourceKey, greeting: Bytes) {
+        self.table.update(resource_key, greeting);
+    }
+
+    /// Returns the greeting for an unauthenticated client. Waits only while the first one is being fetched.
+    pub(super) async fn get(&self, resource_key: &ResourceKey, remote_addr: SocketAddr) -> Option<Bytes> {
+        let (revision, _) = self.dispatcher.watch_resource(resource_key)?;
+        let (state, must_fetch) = self.table.lookup(resource_key, revision, Instant::now());
+        let mut current = state.subscribe();
+        if must_fetch {
+            // In its own task, because other clients wait for the result even if this one is evicted.
+            let (dispatcher, resource_key) = (self.dispatcher.clone(), resource_key.clone());
+            self.tasks.spawn(async move {
+                let fetched = Box::pin(fetch_greeting(&dispatcher, resource_key, remote_addr)).await;
+                state.send_modify(|state| match fetched {
+                    Some(greeting) => *state = GreetingState::Cached(greeting),
+                    None if matches!(state, GreetingState::Cached(_)) => {}
+                    None => *state = GreetingState::Unavailable,
+                });
+            });
+        }
+        let is_fetching = matches!(*current.borrow_and_update(), GreetingState::Fetching);
+        if is_fetching {
+            // This fails only if the resource changed and the task ended.
+            let _ = current.changed().await;
+        }
+        match &*current.borrow() {
+            GreetingState::Cached(greeting) => Some(greeting.clone()),
+            GreetingState::Fetching | GreetingState::Unavailable => None,
+        }
+    }
+}
+
+impl GreetingTable {
+    fn update(&self, resource_key: &ResourceKey, greeting: Bytes) {
+        if let Some(entry) = self.0.lock().get(&(resource_key.group, resource_key.resource.clone())) {
+            entry.state.send_replace(GreetingState::Cached(greeting));
+        }
+    }
+
+    /// Returns the resource's state, and whether the caller must fetch the greeting and update that state.
+    fn lookup(
+        &self,
+        resource_key: &ResourceKey,
+        revision: Revision,
+        now: Instant,
+    ) -> (watch::Sender<GreetingState>, bool) {
+        let (mut entries, key) = (self.0.lock(), (resource_key.group, resource_key.resource.clone()));
+        if let Some(entry) = entries.get_mut(&key).filter(|entry| entry.revision == revision) {
+            let has_failed = matches!(*entry.state.borrow(), GreetingState::Unavailable);
+            let interval = if has_failed { RETRY_INTERVAL } else { REFRESH_INTERVAL };
+            let is_due = now.duration_since(entry.requested_at) >= interval;
+            if is_due {
+                entry.requested_at = now;
+                if has_failed {
+                    entry.state.send_replace(GreetingState::Fetching);
+                }
+            }
+            return (entry.state.clone(), is_due);
+        }
+        entries.retain(|_, entry| now.duration_since(entry.requested_at) < RETENTION);
+        let state = watch::Sender::new(GreetingState::Fetching);
+        entries.insert(key, GreetingEntry { revision, requested_at: now, state: state.clone() });
+        (state, true)
+    }
+}
+
+async fn fetch_greeting(
+    dispatcher: &Dispatcher,
+    resource_key: ResourceKey,
+    remote_addr: SocketAddr,
+) -> Option<Bytes> {
+    let (resource, caller_info) =
+        (resource_key.resource.clone(), CallerInfo { from: remote_addr, name: "".into() });
+    let mut call = match dispatcher
+        .open_session(resource_key, caller_info, SessionPurpose::CachedGreeting)
+        .await
+    {
+        Ok(call) => call,
+        Err(error) => {
+            debug!(%resource, detail = error.detail, "failed to fetch the server's greeting from an agent");
+            return None;
+        }
+    };
+    let mut greeting = Vec::new();
+    let read = timeout(
+        READ_TIMEOUT,
+        AsyncReadExt::take(call.agent_stream(), MAX_GREETING_LEN).read_to_end(&mut greeting),
+    )
+    .await;
+    call.finish();
+    matches!(read, Ok(Ok(1..))).then(|| greeting.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn greeting_is_fetched_once_per_interval_for_any_number_of_clients() {
+        let (table, start) = (GreetingTable::default(), Instant::now());
+        let resource_key = ResourceKey { group: GroupId::from_random(1), resource: "shop".parse().unwrap() };
+        let fetches = |revision, after| {
+            (0..100).filter(|_| table.lookup(&resource_key, revision, start + after).1).count()
+        };
+        assert_eq!(fetches(1, Duration::ZERO), 1);
+        assert_eq!(fetches(1, RETRY_INTERVAL), 0, "the first request is still running");
+        table.lookup(&resource_key, 1, start).0.send_replace(GreetingState::Unavailable);
+        assert_eq!(fetches(1, Duration::ZERO), 0);
+        assert_eq!(fetches(1, RETRY_INTERVAL), 1);
+        table.update(&resource_key, Bytes::from_static(b"greeting"));
+        assert_eq!(fetches(1, REFRESH_INTERVAL), 0);
+        assert_eq!(fetches(1, REFRESH_INTERVAL * 2), 1);
+        let state = |revision| table.lookup(&resource_key, revision, start).0;
+        assert!(matches!(*state(1).borrow(), GreetingState::Cached(_)), "clients do not wait for a refresh");
+        assert!(matches!(*state(2).borrow(), GreetingState::Fetching), "the target might have changed");
+    }
+}

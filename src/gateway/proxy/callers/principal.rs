@@ -1,0 +1,34 @@
+//! An authenticated caller and its permissions.
+
+use std::sync::Arc;
+
+use warren_core::id::{GroupId, Name};
+use warren_store::{ResourceGrant, Scope};
+
+/// A caller with a valid token.
+#[derive(Debug, Clone)]
+pub(super) struct Principal {
+    /// The name that appears in session records.
+    pub(super) name: Arc<str>,
+    pub(super) token_hash: [u8; 32],
+    pub(super) permissions: CallerPermissions,
+    pub(super) expires_s: Option<u64>,
+}
+
+/// The resources that a caller may use.
+#[derive(Debug, Clone)]
+pub(super) enum CallerPermissions {
+    Explicit(Arc<[ResourceGrant]>),
+    /// All resources of all groups in the scope, for users with the operator role or higher.
+    Scoped(Scope),
+}
+
+impl CallerPermissions {
+    /// Returns whether the resource is allowed. `group` must be one of the caller's groups.
+    pub(super) fn allows(&self, group: GroupId, resource: &Name) -> bool {
+        match self {
+            Self::Explicit(rights) => rights.iter().any(|right| right.covers(group, resource)),
+            Self::Scoped(_) => true,
+        }
+    }
+}

@@ -1,0 +1,314 @@
+//! Resolves the name that a caller requests to one of the resources that it may use.
+//!
+//! A resource is named `GROUP/RESOURCE`, or `GROUP.RESOURCE` where a host name is expected. Its target's
+//! address also works, so that clients configured with that address need no change.
+
+use std::{net::IpAddr, sync::Arc};
+
+use serde::Serialize;
+use warren_core::{
+    config::{Protocol, Resource},
+    domain::{Domain, HostLabel},
+    id::{GroupId, Name},
+};
+
+use super::{
+    error::CallerError,
+    principal::{CallerPermissions, Principal},
+    revocation::RevocationTracker,
+};
+use crate::{dispatch::Dispatcher, registry::Registry, sessions::ResourceKey};
+
+/// Resolves names and host names to resources, and checks callers' permissions.
+#[derive(Debug)]
+pub(super) struct ResourceResolver {
+    pub(super) registry: Registry,
+    pub(super) dispatcher: Dispatcher,
+    /// Has the current permissions of connected callers.
+    pub(super) revocations: Arc<RevocationTracker>,
+    /// The parent domain of the resources' host names.
+    pub(super) domain: Option<Domain>,
+    /// Whether clients from a resource's allowed networks need no token at its host name.
+    pub(super) trust_source_networks: bool,
+}
+
+/// A resource that a caller may use.
+#[derive(Debug, Clone, Serialize, PartialEq, Eq)]
+pub(super) struct CallerEndpoint {
+    /// `GROUP/RESOURCE`.
+    resource: String,
+    /// The target's port, so that `warren connect` can listen on the port that clients expect.
+    port: u16,
+    /// Whether the target is on the agent's own host. There, `warren connect` must not listen on the target's
+    /// port, or it would connect to itself.
+    target_is_loopback: bool,
+    description: String,
+    #[serde(skip)]
+    key: GroupAndName,
+}
+
+type GroupAndName = (GroupId, Name);
+
+/// How specifically a string names a resource, from most to least specific.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum NameMatch {
+    /// The full name, spelled so that it can be split in only one way. No other resource matches at this rank.
+    Unique,
+    /// The full name, with periods both as separators and inside of names.
+    Full,
+    /// The name without the customer, which groups of several customers can share.
+    Short,
+}
+
+impl ResourceResolver {
+    /// Resolves a resource name or a target address. `port` comes from a proxy request and applies only to an
+    /// address.
+    pub(super) fn resolve(
+        &self,
+        principal: &Principal,
+        text: &str,
+        port: Option<u16>,
+    ) -> Result<ResourceKey, CallerError> {
+        let text = text.trim_start_matches('/');
+        let permissions = self.current_permissions(principal);
+        let (is_full_name, mut found) =
+            self.best_matches(text, self.accessible_groups(principal), |group, resource| {
+                permissions.allows(group, resource)
+            });
+        // Any customer can choose names that spell a target's address, so a short name does not take precedence over one.
+        let is_address = port.is_some() || text.contains(':');
+        if is_address && !is_full_name {
+            let target = port.map_or_else(|| text.to_owned(), |port| format!("{text}:{port}"));
+            let has_target = |resource: &Resource| {
+                resource.target().is_some_and(|address| address.to_string().eq_ignore_ascii_case(&target))
+            };
+            found.extend(
+                self.filter_endpoints(principal, has_target).into_iter().map(|endpoint| endpoint.key),
+            );
+        }
+        found.sort();
+        found.dedup();
+        let name =
+            |(group, resource): &GroupAndName| format!("{}/{resource}", self.registry.group_label(*group));
+        match found.len() {
+            1 => Ok(found.remove(0)).map(|(group, resource)| ResourceKey { group, resource }),
+            0 => Err(self.unresolved_error(principal, text.to_owned())),
+            _ => {
+                let candidates: Vec<_> = found.iter().map(name).collect();
+                Err(CallerError::Ambiguous { requested: text.to_owned(), candidates: candidates.join(", ") })
+            }
+        }
+    }
+
+    /// Returns whether `text` is a full name, and the allowed resources of `groups` that it names most specifically.
+    fn best_matches(
+        &self,
+        text: &str,
+        groups: Vec<GroupId>,
+        is_allowed: impl Fn(GroupId, &Name) -> bool,
+    ) -> (bool, Vec<GroupAndName>) {
+        let mut matches: Vec<(NameMatch, GroupAndName)> = Vec::new();
+        for group in groups {
+            let matched = match_name(text, group, &self.registry.group_label(group));
+            let allowed = matched.filter(|(_, resource)| is_allowed(group, resource));
+            matches.extend(allowed.map(|(rank, resource)| (rank, (group, resource))));
+        }
+        let best = matches.iter().map(|(rank, _)| *rank).min().unwrap_or(NameMatch::Short);
+        let found = matches.into_iter().filter(|(rank, _)| *rank == best).map(|(_, key)| key).collect();
+        (best != NameMatch::Short, found)
+    }
+
+    /// Returns the caller's name and the resources that it may use, as JSON.
+    pub(super) fn endpoints_json(&self, principal: &Principal) -> String {
+        serde_json::json!({ "caller": &*principal.name, "endpoints": self.list_endpoints(principal) })
+            .to_string()
+    }
+
+    /// Returns the resources that the caller may use, sorted by name.
+    pub(super) fn list_endpoints(&self, principal: &Principal) -> Vec<CallerEndpoint> {
+        self.filter_endpoints(principal, |_| true)
+    }
+
+    /// Returns the resource that has this host name.
+    pub(super) fn resolve_host(&self, host: &str) -> Option<ResourceKey> {
+        let (domain, host) = (self.domain.as_ref()?, host.to_ascii_lowercase());
+        let mut groups = self.registry.stored_group_ids().into_iter();
+        let (group, candidates) = match domain.parse_host(&host)? {
+            HostLabel::Readable { group, resource } => {
+                (groups.find(|id| *self.registry.group_label(*id) == *group)?, vec![resource])
+            }
+            HostLabel::Generated(group) => {
+                let group = groups.find(|id| *id == group)?;
+                (group, self.registry.get_or_create_group(group).view()?.resources.keys().cloned().collect())
+            }
+        };
+        let label = self.registry.group_label(group);
+        let resource =
+            candidates.into_iter().find(|resource| domain.resource_host(group, &label, resource) == host)?;
+        let resource_key = ResourceKey { group, resource };
+        self.dispatcher.with_resource(&resource_key, |_| ())?;
+        Some(resource_key)
+    }
+
+    /// Returns whether `host` is below the resources' parent domain.
+    pub(super) fn is_in_domain(&self, host: &str) -> bool {
+        self.domain.as_ref().is_some_and(|domain| domain.strip_domain(host).is_some())
+    }
+
+    /// Returns whether a client at `from` may use the resource's host name without a token.
+    pub(super) fn trusts_source(&self, resource: &Resource, source_ip: IpAddr) -> bool {
+        self.trust_source_networks && resource.host_name_allows_without_token(source_ip)
+    }
+
+    /// Returns the resource that a rejected caller named, without checking permissions. Returns `None` if the
+    /// name matches groups of several customers, because the rejection could then be recorded for the wrong
+    /// one.
+    pub(super) fn resolve_unauthenticated(&self, text: &str) -> Option<ResourceKey> {
+        let mut matches =
+            self.best_matches(text, self.registry.stored_group_ids(), |_, _| true).1.into_iter();
+        let resource_key = matches.next().map(|(group, resource)| ResourceKey { group, resource })?;
+        (matches.next().is_none() && self.dispatcher.with_resource(&resource_key, |_| ()).is_some())
+            .then_some(resource_key)
+    }
+
+    /// Returns the caller's only resource with this protocol. `requested` is for the error message.
+    pub(super) fn find_only_resource(
+        &self,
+        principal: &Principal,
+        protocol: Protocol,
+        requested: &str,
+    ) -> Result<ResourceKey, CallerError> {
+        let mut candidates =
+            self.filter_endpoints(principal, |resource| resource.protocol() == Some(protocol));
+        match candidates.len() {
+            0 => Err(CallerError::NoResources {
+                caller: principal.name.to_string(),
+                requested: requested.to_owned(),
+            }),
+            1 => {
+                let (group, resource) = candidates.remove(0).key;
+                Ok(ResourceKey { group, resource })
+            }
+            _ => {
+                let names: Vec<_> =
+                    candidates.iter().map(|candidate| candidate.resource.replace('/', ".")).collect();
+                Err(CallerError::AmbiguousDatabase { candidates: names.join(", ") })
+            }
+        }
+    }
+
+    /// Returns `GROUP/RESOURCE`, preceded by the customer if the group has one.
+    pub(super) fn full_name(&self, resource_key: &ResourceKey) -> String {
+        format!("{}/{}", self.registry.group_label(resource_key.group), resource_key.resource)
+    }
+
+    fn filter_endpoints(
+        &self,
+        principal: &Principal,
+        predicate: impl Fn(&Resource) -> bool,
+    ) -> Vec<CallerEndpoint> {
+        let (mut endpoints, permissions) = (Vec::new(), self.current_permissions(principal));
+        for group in self.accessible_groups(principal) {
+            let Some(view) = self.registry.get_or_create_group(group).view() else { continue };
+            let label = self.registry.group_label(group);
+            let allowed = view
+                .resources
+                .iter()
+                .filter(|(name, entry)| permissions.allows(group, name) && predicate(&entry.resource));
+            endpoints.extend(allowed.map(|(name, entry)| CallerEndpoint {
+                resource: format!("{label}/{name}"),
+                // Folders and commands are served over HTTP.
+                port: entry.resource.target().map_or(80, |target| target.port()),
+                target_is_loopback: entry.resource.target().is_some_and(|target| is_loopback(target.host())),
+                description: entry.resource.description.clone(),
+                key: (group, name.clone()),
+            }));
+        }
+        endpoints.sort_by(|left, right| left.resource.cmp(&right.resource));
+        endpoints
+    }
+
+    /// Returns whether the caller may use the resource.
+    pub(super) fn is_allowed(&self, principal: &Principal, resource_key: &ResourceKey) -> bool {
+        self.accessible_groups(principal).contains(&resource_key.group)
+            && self.current_permissions(principal).allows(resource_key.group, &resource_key.resource)
+    }
+
+    /// Returns the error for a caller that may not use the resource.
+    pub(super) fn not_allowed_error(&self, principal: &Principal, resource_key: &ResourceKey) -> CallerError {
+        self.unresolved_error(principal, self.full_name(resource_key))
+    }
+
+    fn unresolved_error(&self, principal: &Principal, requested: String) -> CallerError {
+        let caller = principal.name.to_string();
+        match self.filter_endpoints(principal, |_| true).into_iter().next() {
+            Some(endpoint) => CallerError::NotAllowed { caller, requested, example: endpoint.resource },
+            None => CallerError::NoResources { caller, requested },
+        }
+    }
+
+    /// Returns the caller's current permissions, which can change while it is connected.
+    fn current_permissions(&self, principal: &Principal) -> CallerPermissions {
+        self.revocations
+            .connected_principal(&principal.token_hash)
+            .map_or_else(|| principal.permissions.clone(), |principal| principal.permissions)
+    }
+
+    fn accessible_groups(&self, principal: &Principal) -> Vec<GroupId> {
+        let (mut groups, permissions) =
+            (self.registry.stored_group_ids(), self.current_permissions(principal));
+        groups.retain(|group| match &permissions {
+            CallerPermissions::Explicit(rights) => rights.iter().any(|right| right.group == *group),
+            CallerPermissions::Scoped(scope) => self.registry.is_in_scope(*group, scope),
+        });
+        groups
+    }
+}
+
+/// Returns the resource that `text` names in a group. `label` is `GROUP` or `CUSTOMER/GROUP`.
+fn match_name(text: &str, group: GroupId, label: &str) -> Option<(NameMatch, Name)> {
+    let resource_after = |prefix: &str, separator: char| {
+        text.strip_prefix(prefix)?.strip_prefix(separator)?.parse::<Name>().ok()
+    };
+    let (id, short) = (group.to_string(), label.rsplit('/').next().unwrap_or_default());
+    let unique =
+        resource_after(label, '/').or_else(|| resource_after(&id, '/')).or_else(|| resource_after(&id, '.'));
+    if let Some(resource) = unique {
+        return Some((NameMatch::Unique, resource));
+    }
+    if let Some(resource) =
+        resource_after(&label.replace('/', "."), '.').or_else(|| resource_after(label, '.'))
+    {
+        let has_periods = label.contains('.') || resource.as_str().contains('.');
+        return Some((if has_periods { NameMatch::Full } else { NameMatch::Unique }, resource));
+    }
+    resource_after(short, '/')
+        .or_else(|| resource_after(short, '.'))
+        .map(|resource| (NameMatch::Short, resource))
+}
+
+fn is_loopback(host: &str) -> bool {
+    host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn full_name_outranks_every_name_that_another_customer_can_choose() {
+        let rank = |text, label| match_name(text, GroupId::from_random(1), label).map(|(rank, _)| rank);
+        for text in ["acme/plant/erp", "acme.plant.erp", "acme/plant.erp", "grp-0000000001.erp"] {
+            assert_eq!(rank(text, "acme/plant"), Some(NameMatch::Unique), "{text}");
+        }
+        for label in ["other/acme", "other/acme.plant"] {
+            assert_eq!(rank("acme.plant.erp", label), Some(NameMatch::Short), "{label}");
+        }
+        for label in ["acme", "acme.plant"] {
+            assert_eq!(rank("acme.plant.erp", label), Some(NameMatch::Full), "{label}");
+        }
+        assert_eq!(rank("plant.erp", "acme/plant"), Some(NameMatch::Short));
+        assert_eq!(rank("grp-0000000002.erp", "other/grp-0000000002"), Some(NameMatch::Short));
+        assert_eq!(rank("plants.erp", "acme/plant"), None);
+    }
+}

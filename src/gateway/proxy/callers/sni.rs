@@ -1,0 +1,130 @@
+//! Routes TLS connections on the main port to resources by server name indication (SNI).
+//!
+//! ```text
+//! shop--site-1.apps.example.com     HTTP    each request carries a token
+//! orders--site-1.apps.example.com   login   the token is the password
+//! cache--site-1.apps.example.com    TCP     only from allowed networks, with `trust_source_networks`
+//! ```
+//!
+//! [`warren_core::domain`] defines the host names.
+
+use std::{
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+};
+
+use axum::{
+    body::Body,
+    http::{Request, Response, StatusCode, header},
+};
+use bytes::Bytes;
+use rustls::{ServerConfig, server::ClientHello};
+use warren_core::config::{Protocol, Resource};
+use warren_net::{admission::Ticket, tls::TlsStream};
+use warren_protocols::{frontend::ClientConnection, stream::ProxyStream};
+
+use super::Callers;
+use crate::{
+    dispatch::{CallerInfo, SessionPurpose},
+    sessions::ResourceKey,
+    tunnel_lifecycle,
+};
+
+/// A resource that a client has selected by SNI.
+#[derive(Debug)]
+pub(crate) struct SniRoute {
+    host: String,
+    resource_key: ResourceKey,
+    protocol: Option<Protocol>,
+}
+
+impl Callers {
+    /// Returns whether the gateway has a domain for the resources' host names.
+    pub(crate) fn has_sni_routing(&self) -> bool {
+        self.services.resolver.domain.is_some()
+    }
+
+    /// Returns an error response if a request to the gateway itself has a `Host` in the resources' domain.
+    pub(crate) fn reject_misdirected<B>(&self, request: &Request<B>) -> Option<Response<Body>> {
+        let header = request.headers().get(header::HOST).and_then(|host| host.to_str().ok());
+        let host = request.uri().host().or(header).unwrap_or_default();
+        let host = host.rsplit_once(':').map_or(host, |(host, _)| host);
+        if !self.services.resolver.domain.as_ref()?.is_reserved(host) {
+            return None;
+        }
+        Some(match self.services.resolver.resolve_host(host) {
+            // Browsers coalesce connections to hosts that share a certificate, and open a new one after a
+            // 421.
+            Some(_) => tunnel_lifecycle::rejection_response(
+                StatusCode::MISDIRECTED_REQUEST,
+                "host_mismatch",
+                "this hostname does not belong to an HTTP resource, or the connection was established for a different host",
+            ),
+            None => tunnel_lifecycle::rejection_response(
+                StatusCode::NOT_FOUND,
+                "unknown_resource",
+                "no resource matches this hostname",
+            ),
+        })
+    }
+
+    /// Returns the resource that the client's SNI selects and its TLS configuration, or `None` if the
+    /// connection is for the gateway itself.
+    pub(crate) fn route_by_sni(
+        &self,
+        hello: &ClientHello<'_>,
+        source_ip: IpAddr,
+    ) -> Option<(SniRoute, Arc<ServerConfig>)> {
+        let host = hello.server_name()?.to_ascii_lowercase();
+        let resource_key = self.services.resolver.resolve_host(&host)?;
+        let routable = |resource: &Resource| match resource.protocol() {
+            Some(protocol) => protocol.routes_by_host_name().then_some(Some(protocol)),
+            None => self.services.resolver.trusts_source(resource, source_ip).then_some(None),
+        };
+        let protocol = self.services.dispatcher.with_resource(&resource_key, routable)??;
+        let tls = match protocol {
+            Some(Protocol::Login(protocol)) => self.logins.tls_config(protocol),
+            Some(Protocol::Http) => self.http.tls_config(),
+            None => self.tcp_tls.clone(),
+        };
+        Some((SniRoute { host, resource_key, protocol }, tls))
+    }
+
+    /// Spawns a task to serve a connection that was routed by SNI.
+    pub(crate) fn serve_sni(
+        &self,
+        stream: TlsStream,
+        remote_addr: SocketAddr,
+        route: SniRoute,
+        ticket: Ticket,
+    ) {
+        let SniRoute { host, resource_key, protocol } = route;
+        let tasks = &self.services.tasks;
+        match protocol {
+            Some(Protocol::Login(protocol)) => {
+                let client = ClientConnection::Tls(Box::new(stream));
+                tasks.spawn(self.logins.clone().serve(
+                    protocol,
+                    client,
+                    remote_addr,
+                    Some(resource_key),
+                    ticket,
+                ));
+            }
+            Some(Protocol::Http) => {
+                tasks.spawn(self.http.clone().serve_sni(stream, remote_addr, host, resource_key, ticket));
+            }
+            None => {
+                let (dispatcher, caller_info) =
+                    (self.services.dispatcher.clone(), CallerInfo { from: remote_addr, name: "".into() });
+                tasks.spawn(async move {
+                    if let Ok(call) =
+                        dispatcher.open_session(resource_key, caller_info, SessionPurpose::Plain).await
+                    {
+                        call.splice(ProxyStream::new(stream), Bytes::new(), std::future::pending()).await;
+                    }
+                });
+            }
+        }
+    }
+}

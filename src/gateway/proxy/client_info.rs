@@ -1,0 +1,36 @@
+//! What request handlers know about the client of a connection to the main port.
+
+use std::net::SocketAddr;
+
+use tokio_util::sync::CancellationToken;
+use warren_identity::{IdentityError, PeerIdentity};
+
+/// The header or trailer that carries a stable code for why a request was rejected.
+pub const REASON_HEADER: &str = "warren-reason";
+
+/// The client of a connection. The listener adds this to the extensions of every request.
+#[derive(Debug, Clone)]
+pub struct ClientInfo {
+    pub address: SocketAddr,
+    pub auth_state: ConnectionAuthState,
+    /// The agent identity in the client certificate, or why there is none. The certificate may have expired
+    /// or been revoked since the handshake.
+    pub identity: Result<PeerIdentity, IdentityError>,
+}
+
+/// Records whether a connection has authenticated, which happens when one of its requests presents a valid
+/// token.
+#[derive(Debug, Clone, Default)]
+pub struct ConnectionAuthState(CancellationToken);
+
+impl ConnectionAuthState {
+    /// Waits until the connection is authenticated.
+    pub async fn wait_until_authenticated(&self) {
+        self.0.cancelled().await;
+    }
+
+    /// Marks the connection as authenticated.
+    pub fn mark_authenticated(&self) {
+        self.0.cancel();
+    }
+}

@@ -1,0 +1,268 @@
+//! Reads an agent's stream of group snapshots, and limits the CPU time that the gateway spends on it.
+//!
+//! An agent could send large snapshots nonstop. Each agent may use a tenth of one thread, plus a short burst
+//! after an idle period. `ReportBudget` applies a similar limit to the whole group.
+
+use std::{
+    pin::pin,
+    time::{Duration, Instant},
+};
+
+use futures_util::FutureExt;
+use prost::Message;
+use tokio::{sync::watch, task::block_in_place, time::sleep};
+use tonic::{Status, Streaming};
+use tracing::warn;
+use warren_api::{
+    convert::{ConfigDeltaDecoder, Snapshot},
+    v1::GroupSnapshot,
+};
+use warren_store::Store;
+
+use super::ControlError;
+use crate::registry::{AgentTunnel, GroupEntry, Registry};
+
+/// An agent may use one part in this many of a thread's time.
+const CPU_SHARE_DIVISOR: u32 = 10;
+/// CPU time that an agent may use at once after an idle period. Urgent updates, such as a leader change, come
+/// in bursts.
+const CPU_BURST: Duration = Duration::from_millis(200);
+/// Snapshots above this size, in bytes, are processed with `block_in_place`.
+const LARGE_SNAPSHOT_BYTES: usize = 32 * 1024;
+/// Each delta may copy the config. Copying this many bytes costs as much as a large snapshot.
+const LARGE_COPY_BYTES: usize = 512 * 1024;
+/// Maximum number of deltas processed in one batch.
+const MAX_BATCH_DELTAS: usize = 32;
+/// Maximum time spent draining queued snapshots for one batch.
+const MAX_DRAIN_TIME: Duration = Duration::from_millis(20);
+
+/// Reads an agent's snapshots in batches.
+pub(super) struct SnapshotReader {
+    snapshots: Streaming<GroupSnapshot>,
+    /// The current batch, oldest first. Each message after the first is a delta.
+    batch: Vec<GroupSnapshot>,
+    /// CPU time spent decoding the current batch.
+    decode_time: Duration,
+}
+
+impl SnapshotReader {
+    /// Waits for the first snapshot.
+    pub(super) async fn start(snapshots: Streaming<GroupSnapshot>) -> Result<Self, Status> {
+        let mut reader = Self { snapshots, batch: Vec::new(), decode_time: Duration::ZERO };
+        reader.read_batch().await?;
+        Ok(reader)
+    }
+
+    /// Waits for a snapshot, then drains any that queued up while the agent was throttled. A full snapshot
+    /// replaces the messages before it.
+    async fn read_batch(&mut self) -> Result<(), Status> {
+        let (next, decoded) = measure_poll_time(self.snapshots.message()).await;
+        self.batch.extend(next?);
+        let started = Instant::now();
+        while (1..MAX_BATCH_DELTAS).contains(&self.batch.len()) && started.elapsed() < MAX_DRAIN_TIME {
+            match self.snapshots.message().now_or_never().transpose()? {
+                Some(Some(newer)) if newer.delta.is_some() => self.batch.push(newer),
+                Some(Some(full)) => self.batch = vec![full],
+                // Nothing more is queued, or the stream has ended, which the next read will see.
+                Some(None) | None => break,
+            }
+        }
+        self.decode_time = decoded + started.elapsed();
+        Ok(())
+    }
+}
+
+/// Applies the agent's snapshots to the registry, until the stream ends or a snapshot is invalid.
+pub(super) async fn apply_snapshots(
+    registry: &Registry,
+    tunnel: &AgentTunnel,
+    mut reader: SnapshotReader,
+    facts_tx: watch::Sender<AgentFacts>,
+) -> Result<(), ControlError> {
+    let group = registry.get_or_create_group(tunnel.group);
+    let mut budget = CpuBudget { remaining: CPU_BURST, updated_at: Instant::now() };
+    let mut config = ConfigDeltaDecoder::default();
+    while let Some(newest) = reader.batch.pop() {
+        let older = std::mem::take(&mut reader.batch);
+        let permit = group.report_budget.acquire().await;
+        let started = Instant::now();
+        let is_large = older.iter().chain([&newest]).map(Message::encoded_len).sum::<usize>()
+            > LARGE_SNAPSHOT_BYTES
+            || config.size_bytes() * (older.len() + 1) > LARGE_COPY_BYTES;
+        let work = || apply_batch(registry, tunnel, &mut config, older, newest);
+        let applied = match is_large {
+            // Let other tasks move off this thread.
+            true => block_in_place(work),
+            false => work(),
+        };
+        let spent = reader.decode_time + started.elapsed();
+        permit.charge(spent);
+        let facts = applied?;
+        facts_tx.send_if_modified(|before| std::mem::replace(before, facts.clone()) != facts);
+        sleep(budget.charge(spent, Instant::now())).await;
+        reader.read_batch().await?;
+    }
+    Ok(())
+}
+
+fn apply_batch(
+    registry: &Registry,
+    tunnel: &AgentTunnel,
+    config: &mut ConfigDeltaDecoder,
+    older: Vec<GroupSnapshot>,
+    newest: GroupSnapshot,
+) -> Result<AgentFacts, ControlError> {
+    older.into_iter().try_for_each(|wire| config.apply_delta(&wire))?;
+    let snapshot = config.decode(&newest)?;
+    drop(newest);
+    if snapshot.member != tunnel.agent {
+        return Err(ControlError::WrongAgent(snapshot.member));
+    }
+    let facts = AgentFacts::from_snapshot(&snapshot);
+    registry.apply_snapshot(tunnel, snapshot);
+    Ok(facts)
+}
+
+/// A token bucket for the CPU time that one agent's snapshots may use.
+struct CpuBudget {
+    remaining: Duration,
+    updated_at: Instant,
+}
+
+impl CpuBudget {
+    /// Charges `spent` to the bucket, and returns how long the agent must wait.
+    fn charge(&mut self, spent: Duration, now: Instant) -> Duration {
+        let earned = now.saturating_duration_since(self.updated_at) / CPU_SHARE_DIVISOR;
+        let left = (self.remaining + earned).min(CPU_BURST);
+        self.remaining = left.saturating_sub(spent);
+        let wait = spent.saturating_sub(left) * CPU_SHARE_DIVISOR;
+        // The wait pays off the deficit, so the bucket does not refill during it.
+        self.updated_at = now + wait;
+        wait
+    }
+}
+
+/// Returns the output of `work`, and the time spent polling it.
+async fn measure_poll_time<T>(work: impl Future<Output = T>) -> (T, Duration) {
+    let (mut work, mut spent) = (pin!(work), Duration::ZERO);
+    std::future::poll_fn(move |context| {
+        let started = Instant::now();
+        let polled = work.as_mut().poll(context);
+        spent += started.elapsed();
+        polled.map(|done| (done, spent))
+    })
+    .await
+}
+
+/// The part of a snapshot that is saved in the store. It is written separately, so that a slow store does not
+/// delay status updates.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct AgentFacts {
+    version: Option<String>,
+}
+
+impl AgentFacts {
+    fn from_snapshot(snapshot: &Snapshot) -> Self {
+        let own = snapshot.members.get(&snapshot.member);
+        Self { version: own.map(|own| own.version.clone()) }
+    }
+}
+
+/// Saves the agent's version when it changes, at most once a minute across all of the agent's tunnels.
+/// Returns when the channel closes.
+pub(super) async fn persist_agent_version(
+    store: &Store,
+    group: &GroupEntry,
+    tunnel: &AgentTunnel,
+    mut facts_rx: watch::Receiver<AgentFacts>,
+) {
+    let known = store.agents().get(tunnel.agent).await.ok().flatten();
+    let mut saved = known.map(|record| record.version);
+    while facts_rx.changed().await.is_ok() {
+        let has_changed = |facts: &AgentFacts| facts.version.is_some() && facts.version != saved;
+        if !has_changed(&facts_rx.borrow()) {
+            continue;
+        }
+        while let Some(wait) =
+            group.report_budget.throttle_store_write(tunnel.agent, tokio::time::Instant::now())
+        {
+            sleep(wait).await;
+        }
+        // The agent may have reported another version meanwhile.
+        let Some(version) = facts_rx.borrow_and_update().version.clone() else { continue };
+        match store.agents().set_version(tunnel.agent, &version).await {
+            Ok(()) => saved = Some(version),
+            Err(error) => {
+                let error: &(dyn std::error::Error + 'static) = &error;
+                warn!(agent = %tunnel.agent, error, "failed to record agent version");
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use warren_store::testing::{enroll_agents, open_test_store, test_agent_id};
+
+    use super::*;
+    use crate::testing::{connect_agent, echo_handler, snapshot};
+
+    #[test]
+    fn cpu_budget_allows_burst_then_a_tenth() {
+        let (start, ms) = (Instant::now(), Duration::from_millis);
+        let mut budget = CpuBudget { remaining: CPU_BURST, updated_at: start };
+        assert_eq!([ms(100), ms(100)].map(|spent| budget.charge(spent, start)), [ms(0), ms(0)]);
+        assert_eq!(budget.charge(ms(30), start), ms(300));
+        assert_eq!(budget.charge(ms(30), start + ms(300)), ms(300));
+        assert_eq!(budget.charge(ms(300), start + ms(3_600_000)), ms(1_000));
+        // The limit holds in the long run.
+        let (mut now, mut busy) = (start, Duration::ZERO);
+        for _ in 0..1_000 {
+            now += ms(7) + budget.charge(ms(7), now + ms(7));
+            busy += ms(7);
+        }
+        assert!(busy <= (now - start) / CPU_SHARE_DIVISOR + CPU_BURST, "{busy:?} of {:?}", now - start);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn poll_time_excludes_waiting() {
+        let work = async {
+            sleep(Duration::from_secs(3_600)).await;
+            let started = Instant::now();
+            while started.elapsed() < Duration::from_millis(2) {}
+        };
+        let ((), spent) = measure_poll_time(work).await;
+        assert!((Duration::from_millis(2)..Duration::from_secs(600)).contains(&spent), "{spent:?}");
+    }
+
+    #[tokio::test]
+    async fn flapping_agent_version_is_written_once() {
+        let dir = tempfile::tempdir().unwrap();
+        let (registry, store) = (Registry::default(), open_test_store(&dir).await);
+        enroll_agents(&store, &[test_agent_id(1)]).await;
+        let member = connect_agent(&registry, 1, echo_handler).await;
+        let group = registry.get_or_create_group(member.tunnel.group);
+        let (facts_tx, facts_rx) = watch::channel(AgentFacts::default());
+        let saved = async || store.agents().get(test_agent_id(1)).await.unwrap().unwrap().version;
+        let work = async {
+            for version in ["1", "2", "3"] {
+                let mut report = snapshot(1, &[1], &[]);
+                report.members.get_mut(&test_agent_id(1)).unwrap().version = version.to_owned();
+                facts_tx.send_replace(AgentFacts::from_snapshot(&report));
+                while saved().await.is_empty() {}
+                // These writes give the next version time to be saved, if it were not rate-limited.
+                for address in ["a:1", "a:2", "a:3", "a:4"] {
+                    store.agents().set_peer_address(test_agent_id(1), address).await.unwrap();
+                }
+            }
+        };
+        tokio::select! {
+            () = work => {}
+            () = persist_agent_version(&store, &group, &member.tunnel, facts_rx) => panic!("the version writer must not exit first"),
+        }
+        assert_eq!(saved().await, "1");
+        assert!(
+            group.report_budget.throttle_store_write(test_agent_id(1), tokio::time::Instant::now()).is_some()
+        );
+    }
+}

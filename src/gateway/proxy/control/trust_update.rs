@@ -1,0 +1,121 @@
+//! Builds the trust update that tells a member about revoked agents, the group's voters and the gateway's
+//! signing key.
+
+use std::time::Duration;
+
+use warren_api::{convert::Snapshot, v1::UpdateTrustRequest};
+use warren_core::quorum_view::VoterSet;
+use warren_store::AgentRecord;
+
+/// Maximum number of revoked agents per update. Members remember those from earlier updates.
+const MAX_REVOKED: usize = 1_024;
+/// Delay before members are told of a revocation, in seconds. A group with quorum removes the revoked member
+/// well within this time, and a group of two needs that member's vote to do so.
+const REVOCATION_DELAY_S: u64 = 3;
+/// How long after its certificate expires an agent stays on the list, in seconds. A site's clocks may lag.
+const MAX_CLOCK_SKEW_S: u64 = 86_400;
+
+/// Returns the trust update for the group's `agents` at `now_s`, and the delay until a pending revocation is
+/// due.
+///
+/// The epoch and voters come from `settled`, so that the gateway never relays a minority's claims to
+/// returning members.
+pub(super) fn build_trust_update(
+    agents: &[AgentRecord],
+    view: Option<&Snapshot>,
+    settled: &VoterSet,
+    signer: Option<[u8; 32]>,
+    now_s: u64,
+) -> (UpdateTrustRequest, Option<Duration>) {
+    let has_quorum = view.is_some_and(|view| view.quorum);
+    let (mut revoked, mut recheck_after) = (Vec::new(), None::<u64>);
+    for agent in agents {
+        let Some(revoked_s) = agent.revoked_s else { continue };
+        let announce_s = if has_quorum { revoked_s + REVOCATION_DELAY_S } else { revoked_s };
+        if announce_s > now_s {
+            let wait = announce_s - now_s;
+            recheck_after = Some(recheck_after.map_or(wait, |recheck_after| recheck_after.min(wait)));
+        } else if agent.not_after_s + MAX_CLOCK_SKEW_S > now_s {
+            revoked.push(agent);
+        }
+    }
+    // List current members first, then the latest revocations. Anyone with a registration token could fill
+    // the list by enrolling agents that then get revoked.
+    let is_member = |agent: &AgentRecord| view.is_some_and(|view| view.members.contains_key(&agent.id));
+    revoked.sort_by_key(|agent| (!is_member(agent), std::cmp::Reverse(agent.revoked_s), agent.id));
+    let update = UpdateTrustRequest {
+        revoked: revoked.iter().take(MAX_REVOKED).map(|agent| agent.id.to_string()).collect(),
+        epoch: settled.epoch,
+        voters: settled.voters.iter().map(ToString::to_string).collect(),
+        signers: signer.iter().map(|key| key.to_vec().into()).collect(),
+    };
+    (update, recheck_after.map(Duration::from_secs))
+}
+
+#[cfg(test)]
+mod tests {
+    use warren_store::testing::{name, test_agent_id, test_group_id};
+
+    use super::*;
+    use crate::testing::snapshot;
+
+    const NOW_S: u64 = 1_000_000;
+
+    fn agent_record(number: u64, revoked_s: Option<u64>, not_after_s: u64) -> AgentRecord {
+        AgentRecord {
+            id: test_agent_id(number),
+            group: test_group_id(),
+            name: name("a"),
+            serial: String::new(),
+            not_after_s,
+            peer_address: String::new(),
+            version: String::new(),
+            enrolled_s: 1,
+            revoked_s,
+            last_credential: String::new(),
+            last_credential_s: 0,
+            cloned_s: None,
+            approved_s: None,
+            ca_generation: 0,
+        }
+    }
+
+    fn ids(numbers: &[u64]) -> Vec<String> {
+        numbers.iter().map(|number| test_agent_id(*number).to_string()).collect()
+    }
+
+    #[test]
+    fn update_lists_unexpired_revocations_members_first() {
+        let agents = [
+            agent_record(1, None, NOW_S),
+            agent_record(2, Some(NOW_S - 90), NOW_S),
+            agent_record(3, Some(NOW_S - 50), NOW_S - MAX_CLOCK_SKEW_S),
+            agent_record(4, Some(NOW_S - 70), NOW_S),
+            agent_record(5, Some(NOW_S - 80), NOW_S),
+        ];
+        let mut view = snapshot(1, &[1, 5], &[]);
+        view.quorum = false;
+        let known = VoterSet { epoch: 1, applied: 7, voters: [test_agent_id(1), test_agent_id(5)].into() };
+        let (request, recheck_after) = build_trust_update(&agents, Some(&view), &known, Some([7; 32]), NOW_S);
+        assert_eq!((request.revoked, recheck_after), (ids(&[5, 4, 2]), None));
+        assert_eq!((request.epoch, request.voters.len(), request.signers.len()), (1, 2, 1));
+        let (request, _) = build_trust_update(&agents, None, &VoterSet::default(), None, NOW_S);
+        assert_eq!((request.revoked, request.epoch, request.voters.len()), (ids(&[4, 5, 2]), 0, 0));
+    }
+
+    #[test]
+    fn revocation_is_delayed_only_while_group_has_quorum() {
+        let agents = [agent_record(2, Some(NOW_S), NOW_S)];
+        let mut view = snapshot(1, &[1, 2], &[]);
+        let known = VoterSet::default();
+        let update = |view: &Snapshot, now_s| build_trust_update(&agents, Some(view), &known, None, now_s);
+        let (request, recheck_after) = update(&view, NOW_S);
+        assert_eq!(
+            (request.revoked, recheck_after),
+            (Vec::new(), Some(Duration::from_secs(REVOCATION_DELAY_S)))
+        );
+        assert_eq!(update(&view, NOW_S + REVOCATION_DELAY_S).0.revoked, ids(&[2]));
+        view.quorum = false;
+        assert_eq!(update(&view, NOW_S).0.revoked, ids(&[2]), "at once");
+    }
+}

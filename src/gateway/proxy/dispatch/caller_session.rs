@@ -1,0 +1,368 @@
+//! Sessions for callers that select a resource by name, instead of connecting to the resource's port.
+
+use std::{
+    net::SocketAddr,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use tokio_util::task::task_tracker::TaskTrackerToken;
+use tracing::debug;
+use warren_core::{id::AgentId, state::Revision, trace::TraceId};
+use warren_protocols::{backend, stream::ProxyStream};
+use warren_tunnel::{
+    IncomingSession, ResetReason, SessionStream,
+    relay::{RelayOutcome, relay},
+    splice::SpliceOutcome,
+};
+
+use super::{
+    DispatchError, Dispatcher, DispatcherInner, EarlyDataSource, NO_PREFACE, OpenedSession, PendingStream,
+    ReusableSession, SessionOpenOptions, SessionSlot, cancel_keys::CancelKeyGuard, limits::SessionPermit,
+};
+use crate::sessions::{ResourceKey, SessionFailure, SessionOutcome, SessionRecorder};
+
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(1);
+static CACHED_GREETING: Bytes = Bytes::from_static(backend::CACHED_GREETING);
+/// The detail recorded when a session is reset because its token expired or was revoked.
+pub(crate) const TOKEN_INVALID_DETAIL: &str = "the caller's token is no longer valid";
+
+#[derive(Debug, Clone)]
+pub(crate) struct CallerInfo {
+    pub(crate) from: SocketAddr,
+    pub(crate) name: Arc<str>,
+}
+
+/// What a session is for, which determines its preface and retry behavior.
+#[derive(Debug)]
+pub(crate) enum SessionPurpose {
+    /// A plain byte stream.
+    Plain,
+    /// A login. The preface holds what the agent needs to log in to the target.
+    Login(Bytes),
+    /// A query cancellation. It is tried once and quickly, because a late one could hit a later statement.
+    Cancel(Bytes),
+    /// One HTTP request.
+    Request { preface: Bytes, is_idempotent: bool },
+    /// A login opened in advance for a future caller. Failures do not count against the agent.
+    Preconnect(Bytes),
+    /// A request for the server greeting in an agent's cache. It reaches no target and is not listed.
+    CachedGreeting,
+}
+
+/// Why a caller's session could not be opened.
+#[derive(Debug)]
+pub(crate) struct OpenFailure {
+    pub(crate) failure: SessionFailure,
+    pub(crate) detail: String,
+    /// The ID of the session's record, or 0 if it has none.
+    pub(crate) session: u64,
+}
+
+/// A session that has reached its target and is ready to be joined with the caller's stream.
+pub(crate) struct CallerSession {
+    established: OpenedSession,
+    recorder: SessionRecorder,
+    pub(super) cancel_key: Option<CancelKeyGuard>,
+    _permit: SessionPermit,
+    /// Makes gateway shutdown wait for this session.
+    _task: TaskTrackerToken,
+}
+
+/// The record and permits of one HTTP request, whose stream the HTTP client owns.
+pub(crate) struct RequestSession {
+    pub(super) slot: SessionSlot,
+    pub(super) recorder: SessionRecorder,
+    pub(super) reusable: ReusableSession,
+    pub(super) _permit: SessionPermit,
+    pub(super) _task: TaskTrackerToken,
+}
+
+impl Dispatcher {
+    /// Opens a session for a caller that sends no early data.
+    pub(crate) async fn open_session(
+        &self,
+        resource_key: ResourceKey,
+        caller_info: CallerInfo,
+        purpose: SessionPurpose,
+    ) -> Result<CallerSession, OpenFailure> {
+        self.open_with_permit(EarlyDataSource::Silent, resource_key, caller_info, purpose).await
+    }
+
+    /// Opens a session for the HTTP request that is being written to a [`PendingStream`]. The request's first
+    /// bytes are sent as early data.
+    pub(crate) async fn open_request_session(
+        &self,
+        stream: &PendingStream,
+        resource_key: ResourceKey,
+        caller_info: CallerInfo,
+        purpose: SessionPurpose,
+    ) -> Result<RequestSession, OpenFailure> {
+        let revision = self.watch_resource(&resource_key).map(|(revision, _)| revision);
+        let call = self
+            .open_with_permit(EarlyDataSource::Request(stream), resource_key, caller_info, purpose)
+            .await?;
+        let member = call.agent_id().zip(revision);
+        let CallerSession { established: OpenedSession { session, slot }, recorder, _permit, _task, .. } =
+            call;
+        let reusable = ReusableSession { member, session_id: session.id(), meter: session.meter() };
+        stream.attach_session(session);
+        Ok(RequestSession { slot, recorder, reusable, _permit, _task })
+    }
+
+    async fn open_with_permit(
+        &self,
+        caller: EarlyDataSource<'_>,
+        resource_key: ResourceKey,
+        caller_info: CallerInfo,
+        purpose: SessionPurpose,
+    ) -> Result<CallerSession, OpenFailure> {
+        let inner = &self.inner;
+        let (task, opening) = (inner.tasks.token(), inner.opening.token());
+        let permit = inner.limiter.try_acquire(resource_key.group, caller_info.from.ip());
+        let permit = permit.map_err(|error| OpenFailure {
+            failure: SessionFailure::SessionLimit,
+            detail: error.to_string(),
+            session: 0,
+        })?;
+        let (recorder, opened) = inner.open_and_record(caller, &resource_key, &caller_info, &purpose).await;
+        drop(opening);
+        match opened {
+            Ok(established) => {
+                Ok(CallerSession { established, recorder, cancel_key: None, _permit: permit, _task: task })
+            }
+            Err(DispatchError { failure, detail }) => {
+                let session = recorder.id();
+                recorder.end(SessionOutcome::NotOpened(failure), detail.clone());
+                Err(OpenFailure { failure, detail, session })
+            }
+        }
+    }
+
+    /// Assigns a pre-opened session to its caller, and lists it.
+    pub(crate) fn assign_preconnected(
+        &self,
+        call: &CallerSession,
+        resource_key: &ResourceKey,
+        from: SocketAddr,
+    ) {
+        call.recorder.assign_caller(from);
+        self.inner.group_meters(resource_key.group).record_open_duration(Duration::ZERO);
+    }
+
+    /// Returns whether the agent could still get a new session for the resource, and the resource is still at
+    /// `revision`.
+    pub(crate) fn agent_can_serve(
+        &self,
+        resource_key: &ResourceKey,
+        member: Option<AgentId>,
+        revision: Revision,
+    ) -> bool {
+        let group = self.inner.registry.get_or_create_group(resource_key.group);
+        member.is_some_and(|member| group.agent_can_serve(member, &resource_key.resource, revision))
+    }
+
+    /// Spawns a task that opens and relays a session requested over a caller's own tunnel. The session is
+    /// reset when `ended` resolves.
+    pub(crate) fn spawn_tunneled_session(
+        &self,
+        incoming: IncomingSession,
+        resource_key: ResourceKey,
+        caller_info: CallerInfo,
+        ended: impl Future<Output = ()> + Send + 'static,
+    ) {
+        let inner = self.inner.clone();
+        let opening = inner.opening.token();
+        let permit = match inner.limiter.try_acquire(resource_key.group, caller_info.from.ip()) {
+            Ok(permit) => permit,
+            Err(error) => return incoming.reject(warren_tunnel::OpenResult::Busy, &error.to_string()),
+        };
+        self.inner.tasks.spawn(async move {
+            let (recorder, opened) =
+                inner.open_and_record(EarlyDataSource::CallerTunnel(&incoming), &resource_key, &caller_info, &SessionPurpose::Plain).await;
+            drop(opening);
+            match opened {
+                Ok(OpenedSession { session, slot }) => {
+                    let (outcome, detail) = tokio::select! {
+                        end = relay(incoming.accept(), session) => relay_outcome(end),
+                        // Dropping the relay resets both sides.
+                        () = ended => (SessionOutcome::Reset(ResetReason::Revoked), TOKEN_INVALID_DETAIL.to_owned()),
+                    };
+                    recorder.end(outcome, detail);
+                    drop(slot);
+                }
+                Err(lost) => DispatcherInner::reject_incoming(incoming, recorder, lost),
+            }
+            drop(permit);
+        });
+    }
+}
+
+impl SessionPurpose {
+    fn open_options<'a>(&'a self, inner: &DispatcherInner) -> SessionOpenOptions<'a> {
+        match self {
+            Self::Plain => inner.default_options(&NO_PREFACE),
+            Self::Login(preface) => inner.default_options(preface),
+            Self::CachedGreeting => inner.default_options(&CACHED_GREETING),
+            Self::Request { preface, is_idempotent } => {
+                SessionOpenOptions { is_idempotent: *is_idempotent, ..inner.default_options(preface) }
+            }
+            Self::Preconnect(preface) => SessionOpenOptions {
+                agent_wait_timeout: Duration::ZERO,
+                may_forward: false,
+                is_best_effort: true,
+                ..inner.default_options(preface)
+            },
+            Self::Cancel(preface) => SessionOpenOptions {
+                agent_wait_timeout: CANCEL_TIMEOUT,
+                open_timeout: CANCEL_TIMEOUT,
+                retry_window: CANCEL_TIMEOUT,
+                is_best_effort: true,
+                ..inner.default_options(preface)
+            },
+        }
+    }
+}
+
+impl DispatcherInner {
+    async fn open_and_record(
+        &self,
+        caller: EarlyDataSource<'_>,
+        resource_key: &ResourceKey,
+        caller_info: &CallerInfo,
+        purpose: &SessionPurpose,
+    ) -> (SessionRecorder, Result<OpenedSession, DispatchError>) {
+        let started = Instant::now();
+        let meters = self.group_meters(resource_key.group);
+        let is_preconnect = matches!(purpose, SessionPurpose::Preconnect(_) | SessionPurpose::CachedGreeting);
+        let recorder = match is_preconnect {
+            true => self.sessions.begin_preconnected(resource_key, &meters, caller_info.from),
+            false => self.sessions.begin(resource_key, &meters, caller_info.from, rand::random()),
+        };
+        recorder.set_caller_name(caller_info.name.clone());
+        recorder.treat_drop_as_disconnect();
+        let options = purpose.open_options(self);
+        let opened = tokio::select! {
+            opened = Box::pin(self.open_with_retries(caller, &recorder, resource_key, caller_info.from, options)) => opened,
+            () = self.shutdown.stop.cancelled() => Err(DispatchError::stopping()),
+        };
+        if opened.is_ok() && !is_preconnect {
+            meters.record_open_duration(started.elapsed());
+        }
+        (recorder, opened)
+    }
+}
+
+impl CallerSession {
+    /// Proxies between the caller's stream and the session until both directions finish or `ended` resolves.
+    /// `early` holds bytes that were already read from the stream.
+    pub(crate) async fn splice(self, stream: ProxyStream, early: Bytes, ended: impl Future<Output = ()>) {
+        let Self { established: OpenedSession { session, slot }, recorder, .. } = self;
+        if !early.is_empty() {
+            // If this fails, the splice below fails too.
+            let _ = session.send_bytes(early).await;
+        }
+        let (outcome, detail) = tokio::select! {
+            report = stream.splice(session, ResetReason::CallerDisconnected) => match report.end {
+                SpliceOutcome::Finished => (SessionOutcome::Closed, String::new()),
+                SpliceOutcome::Session(cut) => (SessionOutcome::Reset(cut.reason), cut.detail),
+                SpliceOutcome::Socket(error) => (SessionOutcome::Reset(ResetReason::CallerDisconnected), error.to_string()),
+            },
+            // Dropping the splice resets both sides.
+            () = ended => (SessionOutcome::Reset(ResetReason::Revoked), TOKEN_INVALID_DETAIL.to_owned()),
+        };
+        debug!(session = recorder.id(), trace_id = %TraceId(recorder.trace()), outcome = outcome.as_str(), detail, "caller session closed");
+        recorder.end(outcome, detail);
+        drop(slot);
+    }
+
+    /// Like [`Self::splice`], for a caller that has its own tunnel.
+    pub(crate) async fn relay(self, caller: SessionStream, ended: impl Future<Output = ()>) {
+        let Self { established: OpenedSession { session, slot }, recorder, .. } = self;
+        let (outcome, detail) = tokio::select! {
+            end = relay(caller, session) => relay_outcome(end),
+            // Dropping the relay resets both sides.
+            () = ended => (SessionOutcome::Reset(ResetReason::Revoked), TOKEN_INVALID_DETAIL.to_owned()),
+        };
+        recorder.end(outcome, detail);
+        drop(slot);
+    }
+
+    /// Returns the agent that carries the session, or `None` if it was forwarded to a peer gateway.
+    pub(crate) fn agent_id(&self) -> Option<AgentId> {
+        match &self.established.slot {
+            SessionSlot::Lease { lease } => Some(lease.tunnel.agent),
+            SessionSlot::Forwarded { .. } => None,
+        }
+    }
+
+    /// Returns the stream to the agent, for the exchange that precedes the caller's data.
+    pub(crate) fn agent_stream(&mut self) -> &mut SessionStream {
+        &mut self.established.session
+    }
+
+    /// Closes a session that has no more data to exchange.
+    pub(crate) fn finish(self) {
+        self.established.session.finish();
+        self.recorder.end(SessionOutcome::Closed, String::new());
+    }
+}
+
+impl RequestSession {
+    /// Returns the ID of the session's record.
+    pub(crate) fn id(&self) -> u64 {
+        self.recorder.id()
+    }
+
+    /// Returns what a later request needs to reuse this session.
+    pub(crate) fn reusable(&self) -> &ReusableSession {
+        &self.reusable
+    }
+
+    pub(crate) fn end(self, outcome: SessionOutcome, detail: String) {
+        self.recorder.end(outcome, detail);
+        drop(self.slot);
+    }
+
+    /// See [`SessionRecorder::set_request`].
+    pub(crate) fn set_request(&self, request: String) {
+        self.recorder.set_request(request);
+    }
+}
+
+/// Returns the outcome of a relay between a caller's session (first) and an agent's session (second).
+fn relay_outcome(end: RelayOutcome) -> (SessionOutcome, String) {
+    match end {
+        RelayOutcome::Finished => (SessionOutcome::Closed, String::new()),
+        // The caller's own tunnel ended, which says nothing about the agent's tunnel.
+        RelayOutcome::FirstReset(cut)
+            if matches!(cut.reason, ResetReason::TunnelLost | ResetReason::PeerRestarted) =>
+        {
+            (SessionOutcome::Reset(ResetReason::CallerDisconnected), cut.detail)
+        }
+        RelayOutcome::FirstReset(cut) | RelayOutcome::SecondReset(cut) => {
+            (SessionOutcome::Reset(cut.reason), cut.detail)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use warren_tunnel::SessionError;
+
+    use super::*;
+
+    #[test]
+    fn lost_caller_tunnel_is_caller_disconnect() {
+        let lost = || SessionError { reason: ResetReason::TunnelLost, detail: String::new(), by_peer: false };
+        assert_eq!(
+            relay_outcome(RelayOutcome::FirstReset(lost())).0,
+            SessionOutcome::Reset(ResetReason::CallerDisconnected)
+        );
+        assert_eq!(
+            relay_outcome(RelayOutcome::SecondReset(lost())).0,
+            SessionOutcome::Reset(ResetReason::TunnelLost)
+        );
+    }
+}

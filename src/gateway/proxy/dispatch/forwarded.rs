@@ -1,0 +1,155 @@
+//! Serves sessions that a peer gateway has forwarded to this one.
+//!
+//! They are dispatched like local sessions, but are never forwarded again and never wait for an agent. The
+//! peer does the waiting, and asks again.
+
+use std::{net::SocketAddr, sync::Arc, time::Duration};
+
+use tokio::time::timeout;
+use tokio_util::task::task_tracker::TaskTrackerToken;
+use tracing::debug;
+use warren_core::trace::{SpanId, TraceId};
+use warren_tunnel::{
+    IncomingSession, OpenResult,
+    relay::{RelayOutcome, relay},
+};
+
+use super::{
+    DispatchError, Dispatcher, DispatcherInner, EarlyDataSource, OpenedSession, RETRY_WINDOW,
+    SOURCE_DENIED_DETAIL, SessionOpenOptions,
+};
+use crate::sessions::{ResourceKey, SessionFailure, SessionOutcome, SessionRecorder};
+
+impl Dispatcher {
+    /// Spawns a task that opens and relays a forwarded session. `from` is the peer gateway's numeric ID.
+    pub(crate) fn spawn_forwarded_session(
+        &self,
+        incoming: IncomingSession,
+        resource_key: ResourceKey,
+        from: u64,
+    ) {
+        let inner = self.inner.clone();
+        let opening = inner.opening.token();
+        // The peer may not know the resource's allowed networks yet. They do not apply to a named caller,
+        // which has a token.
+        if incoming.request().caller_name.is_empty()
+            && !inner.allows_source(&resource_key, caller_address(&incoming).ip())
+        {
+            return incoming.reject(OpenResult::Denied, SOURCE_DENIED_DETAIL);
+        }
+        let permit = match inner.limiter.try_acquire(resource_key.group, caller_address(&incoming).ip()) {
+            Ok(permit) => permit,
+            Err(error) => return incoming.reject(OpenResult::Busy, &error.to_string()),
+        };
+        self.inner.tasks.spawn(async move {
+            inner.serve_forwarded_session(incoming, resource_key, from, opening).await;
+            drop(permit);
+        });
+    }
+}
+
+/// Returns the caller's address as the peer gateway saw it, or the unspecified address if it is invalid.
+fn caller_address(incoming: &IncomingSession) -> SocketAddr {
+    incoming.request().caller.parse().unwrap_or(SocketAddr::from(([0, 0, 0, 0], 0)))
+}
+
+impl DispatcherInner {
+    async fn serve_forwarded_session(
+        self: Arc<Self>,
+        incoming: IncomingSession,
+        resource_key: ResourceKey,
+        gateway: u64,
+        opening: TaskTrackerToken,
+    ) {
+        let request = incoming.request();
+        let from = caller_address(&incoming);
+        let trace = TraceId(request.trace);
+        let parent_span = SpanId::for_attempt(trace, gateway, incoming.session());
+        let label = self.registry.group_label(resource_key.group);
+        let recorder =
+            self.sessions.begin_forwarded(&resource_key, label.clone(), from, trace.0, parent_span);
+        if !request.caller_name.is_empty() {
+            recorder.set_caller_name(request.caller_name.as_str().into());
+        }
+        // The peer sends the preface right behind the request, so a timeout means that it has failed.
+        let Ok(Ok(preface)) = timeout(request.deadline, incoming.read_preface()).await else {
+            return Self::reject_incoming(incoming, recorder, DispatchError::timed_out());
+        };
+        let options = SessionOpenOptions {
+            agent_wait_timeout: Duration::ZERO,
+            may_forward: false,
+            open_timeout: self.limits.open_timeout.min(request.deadline),
+            retry_window: RETRY_WINDOW,
+            is_best_effort: false,
+            is_idempotent: false,
+            preface: &preface,
+        };
+        let open = timeout(
+            request.deadline,
+            Box::pin(self.open_with_retries(
+                EarlyDataSource::Forwarded(&incoming),
+                &recorder,
+                &resource_key,
+                from,
+                options,
+            )),
+        );
+        let opened = tokio::select! {
+            opened = open => opened.unwrap_or_else(|_| Err(DispatchError::timed_out())),
+            () = self.shutdown.stop.cancelled() => Err(DispatchError::stopping()),
+        };
+        drop(opening);
+        match opened {
+            Ok(OpenedSession { session, slot }) => {
+                let (outcome, detail) = match relay(incoming.accept(), session).await {
+                    RelayOutcome::Finished => (SessionOutcome::Closed, String::new()),
+                    RelayOutcome::FirstReset(cut) | RelayOutcome::SecondReset(cut) => {
+                        (SessionOutcome::Reset(cut.reason), cut.detail)
+                    }
+                };
+                debug!(
+                    session = recorder.id(),
+                    group = &*label,
+                    resource = %resource_key.resource,
+                    trace_id = %trace,
+                    outcome = outcome.as_str(),
+                    detail,
+                    "forwarded session closed"
+                );
+                recorder.end(outcome, detail);
+                drop(slot);
+            }
+            Err(dispatch_error) => Self::reject_incoming(incoming, recorder, dispatch_error),
+        }
+    }
+
+    pub(super) fn reject_incoming(
+        incoming: IncomingSession,
+        recorder: SessionRecorder,
+        DispatchError { failure, detail }: DispatchError,
+    ) {
+        let result = match failure {
+            SessionFailure::AgentRejected(result) => result,
+            SessionFailure::UnknownResource => OpenResult::Unknown,
+            SessionFailure::CallerDenied | SessionFailure::Rejected(_) => OpenResult::Denied,
+            SessionFailure::Stopping => OpenResult::Draining,
+            SessionFailure::NoAgent | SessionFailure::SessionLimit => OpenResult::Busy,
+            SessionFailure::TunnelLost
+            | SessionFailure::AgentTimeout
+            | SessionFailure::CallerDisconnected => OpenResult::Internal,
+        };
+        let trace = TraceId(recorder.trace());
+        debug!(session = recorder.id(), trace_id = %trace, reason = failure.as_str(), detail, "failed to open forwarded session");
+        incoming.reject(result, &detail);
+        recorder.end(SessionOutcome::NotOpened(failure), detail);
+    }
+}
+
+impl DispatchError {
+    fn timed_out() -> Self {
+        Self {
+            failure: SessionFailure::AgentTimeout,
+            detail: "timed out waiting for an agent to respond".to_owned(),
+        }
+    }
+}

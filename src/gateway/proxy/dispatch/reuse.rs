@@ -1,0 +1,80 @@
+//! Reuses an open session for later HTTP requests.
+//!
+//! The balancer still chooses an agent for each request. If the caller has an idle session on that agent, the
+//! request uses it instead of opening a new one.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use warren_core::{balance::SelectionRule, id::AgentId, state::Revision};
+use warren_tunnel::{OpenResult, SessionMeter};
+
+use super::{CallerInfo, Dispatcher, RequestSession, SessionSlot, sticky_key};
+use crate::{
+    registry::{ChosenAgent, RouteRequest, RouteResult},
+    sessions::{ResourceKey, SessionAttempt},
+};
+
+/// What a later request needs to know about an open session.
+#[derive(Debug, Clone)]
+pub(crate) struct ReusableSession {
+    /// The agent, and the resource's revision when the session was opened. `None` if the session was
+    /// forwarded.
+    pub(crate) member: Option<(AgentId, Revision)>,
+    /// The session's ID in the agent's tunnels.
+    pub(crate) session_id: u64,
+    pub(crate) meter: Arc<SessionMeter>,
+}
+
+impl Dispatcher {
+    /// Starts a request on an idle session. `take` must return an idle session for the given agent and
+    /// resource revision, if there is one. Returns `None` if the request needs a new session.
+    pub(crate) fn reuse_session<T>(
+        &self,
+        resource_key: &ResourceKey,
+        caller_info: &CallerInfo,
+        take: impl FnOnce((AgentId, Revision)) -> Option<(T, ReusableSession)>,
+    ) -> Option<(T, RequestSession)> {
+        let (inner, started) = (&self.inner, Instant::now());
+        if inner.sessions.is_tracing() {
+            // Agents emit one span per session, so tracing needs a session for each request.
+            return None;
+        }
+        let group = inner.registry.get_or_create_group(resource_key.group);
+        let route_request = RouteRequest {
+            resource: &resource_key.resource,
+            tried: &[],
+            caller: sticky_key(caller_info.from),
+        };
+        let RouteResult::Agent(chosen) = group.route(route_request, rand::random(), started) else {
+            return None;
+        };
+        let ChosenAgent { plan, lease, name, revision } = chosen;
+        let member = lease.tunnel.agent;
+        if plan.rule == SelectionRule::Panic {
+            return None;
+        }
+        let (idle, reusable) = take((member, revision))?;
+        let permit = inner.limiter.try_acquire(resource_key.group, caller_info.from.ip()).ok()?;
+        let meters = inner.group_meters(resource_key.group);
+        let recorder = inner.sessions.begin(resource_key, &meters, caller_info.from, rand::random());
+        recorder.set_caller_name(caller_info.name.clone());
+        recorder.treat_drop_as_disconnect();
+        recorder.record_attempt_started(member, name);
+        let attempt = SessionAttempt {
+            candidates: plan.records,
+            chosen: member,
+            rule: plan.rule,
+            result: OpenResult::Ok.as_str(),
+            after: Duration::ZERO,
+            took: Duration::ZERO,
+            number: Some(reusable.session_id),
+        };
+        recorder.record_reused(attempt, reusable.meter.clone());
+        meters.record_open_duration(started.elapsed());
+        let slot = SessionSlot::Lease { lease };
+        Some((idle, RequestSession { slot, recorder, reusable, _permit: permit, _task: inner.tasks.token() }))
+    }
+}

@@ -1,0 +1,160 @@
+//! Selects where a session goes: to a local agent or to a peer gateway.
+
+use std::{
+    ops::ControlFlow::{self, Break, Continue},
+    time::Instant,
+};
+
+use tokio::{sync::watch, time::timeout_at};
+use warren_core::balance::SelectionRule;
+
+use super::{
+    DispatchError, DispatcherInner, SessionOpenOptions,
+    early_data::EarlyData,
+    forward::{ForwardOutcome, ForwardedSession, PeerRejection, SessionForwarder},
+};
+use crate::{
+    registry::{ChosenAgent, GroupEntry, RouteRequest, RouteResult},
+    sessions::SessionFailure,
+};
+
+/// Where a session goes.
+pub(super) enum SelectedRoute {
+    Agent(ChosenAgent),
+    /// A peer gateway has accepted the session.
+    Forwarded(ForwardedSession),
+}
+
+impl DispatcherInner {
+    /// Selects the route for the first attempt.
+    ///
+    /// If no local agent is available, waits for one while asking the peer gateways. If only unhealthy agents
+    /// are available (panic routing), asks the peers once before using one of them.
+    pub(super) async fn select_route(
+        &self,
+        group: &GroupEntry,
+        route_request: RouteRequest<'_>,
+        options: SessionOpenOptions<'_>,
+        forwarder: &SessionForwarder<'_>,
+    ) -> Result<SelectedRoute, DispatchError> {
+        let until = tokio::time::Instant::now() + options.agent_wait_timeout;
+        let (mut changes, mut peer_connected) = (group.watch(), self.peers.watch_connections());
+        let may_forward = options.may_forward && !self.peers.is_standalone();
+        let mut may_try_peers = may_forward;
+        let mut declined = None;
+        loop {
+            changes.mark_unchanged();
+            peer_connected.mark_unchanged();
+            let no_agent = match Self::select_agent(group, route_request) {
+                Ok(chosen) if chosen.plan.rule == SelectionRule::Panic && may_try_peers => {
+                    // Release the agent's slot while waiting for the peers.
+                    drop(chosen);
+                    may_try_peers = false;
+                    match self
+                        .forward_unless_agent_appears(group, &mut changes, route_request, forwarder)
+                        .await?
+                    {
+                        Break(route) => return Ok(route),
+                        Continue(_) => continue,
+                    }
+                }
+                Ok(chosen) => return Ok(SelectedRoute::Agent(chosen)),
+                Err(no_agent) => no_agent,
+            };
+            // An unknown resource is conclusive only while agents are connected. Otherwise, the view may be
+            // stale.
+            let is_conclusive = no_agent.failure == SessionFailure::UnknownResource && group.has_tunnels();
+            let is_draining = self.shutdown.drain.is_cancelled();
+            let mut wake = until;
+            if may_forward && !is_conclusive {
+                let is_last_chance =
+                    is_draining || declined.is_none() && tokio::time::Instant::now() >= until;
+                match forwarder.check_throttle() {
+                    Err(next) if !is_last_chance => wake = next.min(until),
+                    // No early data has been read yet.
+                    _ => match self
+                        .forward_unless_agent_appears(group, &mut changes, route_request, forwarder)
+                        .await?
+                    {
+                        Break(route) => return Ok(route),
+                        Continue(outcome) => {
+                            declined = outcome;
+                            wake = forwarder.record_all_declined().min(until);
+                        }
+                    },
+                }
+            }
+            if is_draining {
+                // Agents no longer connect to this gateway.
+                return Err(DispatchError::stopping().with_peer_rejection(declined));
+            }
+            if tokio::time::Instant::now() >= until {
+                return Err(no_agent.with_peer_rejection(declined));
+            }
+            // Each of these events triggers another selection.
+            tokio::select! {
+                () = self.shutdown.drain.cancelled() => {}
+                // This cannot fail, because `self` holds the sender.
+                _ = peer_connected.changed() => {}
+                _ = timeout_at(wake, changes.changed()) => {}
+            }
+        }
+    }
+
+    /// Asks the peer gateways, but gives up as soon as a local agent becomes available, since a peer may be
+    /// slow to decline. Returns `Continue` with the last rejection if no peer accepts.
+    async fn forward_unless_agent_appears(
+        &self,
+        group: &GroupEntry,
+        changes: &mut watch::Receiver<u64>,
+        route_request: RouteRequest<'_>,
+        forwarder: &SessionForwarder<'_>,
+    ) -> Result<ControlFlow<SelectedRoute, Option<PeerRejection>>, DispatchError> {
+        let agent_appears = async {
+            while changes.changed().await.is_ok() {
+                match Self::select_agent(group, route_request) {
+                    Ok(chosen) if chosen.plan.rule != SelectionRule::Panic => return chosen,
+                    _ => {}
+                }
+            }
+            // The group was deleted, so no agent will connect.
+            std::future::pending().await
+        };
+        let no_early_data = EarlyData::default();
+        tokio::select! {
+            biased;
+            outcome = forwarder.try_peers(&no_early_data) => Ok(match outcome? {
+                ForwardOutcome::Accepted(forwarded) => Break(SelectedRoute::Forwarded(forwarded)),
+                ForwardOutcome::Declined(declined) => Continue(declined),
+            }),
+            chosen = agent_appears => Ok(Break(SelectedRoute::Agent(chosen))),
+        }
+    }
+
+    /// Returns the best local agent that has not been tried yet.
+    pub(super) fn select_agent(
+        group: &GroupEntry,
+        route_request: RouteRequest<'_>,
+    ) -> Result<ChosenAgent, DispatchError> {
+        let (failure, detail) = match group.route(route_request, rand::random(), Instant::now()) {
+            RouteResult::Agent(chosen) => return Ok(chosen),
+            RouteResult::UnknownGroup => {
+                (SessionFailure::NoAgent, "no agents in the group are connected".to_owned())
+            }
+            RouteResult::UnknownResource => (
+                SessionFailure::UnknownResource,
+                format!("resource `{}` not found in the group", route_request.resource),
+            ),
+            RouteResult::NoAgent(plan) => {
+                let describe = |record: &warren_core::balance::CandidateRecord| {
+                    let excluded = record.excluded.map_or("", |excluded| excluded.as_str());
+                    format!("{}: {excluded}", record.member)
+                };
+                let all: Vec<_> = plan.records.iter().map(describe).collect();
+                let reasons = if all.is_empty() { String::new() } else { format!(" ({})", all.join(", ")) };
+                (SessionFailure::NoAgent, format!("no agent is available{reasons}"))
+            }
+        };
+        Err(DispatchError { failure, detail })
+    }
+}

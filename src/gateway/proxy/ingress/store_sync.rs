@@ -1,0 +1,121 @@
+//! Syncs the local listeners with the addresses in the shared store.
+
+use std::{
+    collections::BTreeMap,
+    error::Error,
+    net::SocketAddr,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use tokio::{sync::watch, time::sleep};
+use tracing::{info, warn};
+use warren_store::ListenerRecord;
+
+use super::{IngressError, IngressInner, ResourceKey, ResourceListener, bind};
+
+/// How long an agent may still report a resource after a peer gateway has removed its listener.
+const PEER_REMOVAL_GRACE: Duration = Duration::from_secs(10);
+
+impl IngressInner {
+    pub(super) fn apply_stored_listeners(self: &Arc<Self>, stored: Vec<ListenerRecord>) -> bool {
+        let stored: BTreeMap<ResourceKey, SocketAddr> = stored
+            .into_iter()
+            .map(|record| {
+                (
+                    ResourceKey { group: record.group, resource: record.resource },
+                    record.at.to_local(self.host),
+                )
+            })
+            .collect();
+        let (obsolete, skipped) = {
+            let mut entries = self.listeners.lock();
+            let stale = entries.iter().filter(|(key, entry)| match stored.get(key) {
+                // A listener that was saved after the store was read is missing from the list, but must stay
+                // open.
+                None => entry.seen_in_store,
+                Some(address) => entry.address != Some(*address),
+            });
+            let (held, free): (Vec<_>, Vec<_>) = stale.partition(|(_, entry)| entry.reserved);
+            let (obsolete, skipped): (Vec<ResourceKey>, _) =
+                (free.into_iter().map(|(key, _)| key.clone()).collect(), !held.is_empty());
+            for (key, entry) in entries.iter_mut().filter(|(_, entry)| !entry.reserved) {
+                entry.seen_in_store = stored.contains_key(key);
+            }
+            (obsolete, skipped)
+        };
+        for key in &obsolete {
+            self.clone().close_removed_by_peer(key);
+        }
+        for (key, address) in stored {
+            if !self.listeners.lock().contains_key(&key) && !self.stop.is_cancelled() {
+                self.clone().restore_listener(key, address);
+            }
+        }
+        !skipped
+    }
+
+    /// Closes a listener that a peer gateway has removed or moved.
+    fn close_removed_by_peer(&self, key: &ResourceKey) {
+        let Some(entry) = self.listeners.lock().remove(key) else { return };
+        entry.stop.cancel();
+        self.quarantine_port(key, &entry);
+        let (now, mut removed) = (Instant::now(), self.removed_by_peer.lock());
+        removed.retain(|_, at| now.duration_since(*at) < PEER_REMOVAL_GRACE);
+        removed.insert(key.clone(), now);
+        info!(group = %key.group, resource = %key.resource, "a peer gateway removed the resource's listener");
+    }
+
+    pub(super) fn was_removed_by_peer(&self, key: &ResourceKey) -> bool {
+        self.removed_by_peer.lock().get(key).is_some_and(|at| at.elapsed() < PEER_REMOVAL_GRACE)
+    }
+
+    fn restore_listener(self: Arc<Self>, key: ResourceKey, address: SocketAddr) {
+        let stop = self.stop.child_token();
+        let bind_retry = stop.child_token();
+        let entry = ResourceListener {
+            address: Some(address),
+            stop,
+            bind_retry: Some(bind_retry.clone()),
+            reserved: false,
+            seen_in_store: true,
+            accepting: watch::Sender::new(true),
+        };
+        self.listeners.lock().insert(key.clone(), entry);
+        let Err(error) = self.clone().bind_stored_address(&key) else { return };
+        warn!(resource = %key.resource, %address, error = &error as &dyn Error, "failed to bind resource listener, retrying");
+        let inner = self.clone();
+        self.tasks.spawn(async move {
+            let retry = async {
+                for pause in bind::retry_delays() {
+                    sleep(pause).await;
+                    if inner.clone().bind_stored_address(&key).is_ok() {
+                        return;
+                    }
+                }
+            };
+            tokio::select! {
+                () = retry => {}
+                () = bind_retry.cancelled() => {}
+            }
+        });
+    }
+
+    /// Binds a resource's stored address and starts accepting. Does nothing if it is already bound or the
+    /// resource is gone.
+    pub(super) fn bind_stored_address(self: Arc<Self>, key: &ResourceKey) -> Result<(), IngressError> {
+        let mut entries = self.listeners.lock();
+        let Some(entry) = entries.get_mut(key).filter(|entry| entry.bind_retry.is_some()) else {
+            return Ok(());
+        };
+        let Some(address) = entry.address else { return Ok(()) };
+        let listener = bind::bind_resource_port(address, self.dead_peer_timeout)?;
+        if let Some(bind_retry) = entry.bind_retry.take() {
+            bind_retry.cancel();
+        }
+        let stop = entry.stop.clone();
+        drop(entries);
+        self.spawn_accept_loop(key.clone(), listener, stop);
+        Ok(())
+    }
+}

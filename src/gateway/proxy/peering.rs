@@ -1,0 +1,246 @@
+//! Peering between gateways that share a store. Sessions and API requests are forwarded to a peer when their
+//! group has no local tunnel.
+//!
+//! ```text
+//! caller ─▶ this gateway (dialer) ══ tunnel, mTLS ══▶ peer gateway (peer_listener) ══▶ agent ─▶ target
+//! ```
+//! Only the gateway that dials a tunnel opens sessions on it, so each pair of gateways has one tunnel in each
+//! direction. As with agents, sessions resume on the next tunnel if one breaks.
+//!
+//! Nothing records which gateway has which group. A gateway without an agent for a group tries its peers,
+//! starting with the one that accepted the group's last session. A peer without an agent declines
+//! immediately.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+    },
+};
+
+use parking_lot::RwLock;
+use tokio::{
+    sync::{Semaphore, SemaphorePermit, watch},
+    time::Instant,
+};
+use warren_core::id::{GatewayId, GroupId, Name};
+use warren_net::limiter::KeyedLimiter;
+use warren_tunnel::{Bundles, Config, Liveness, TunnelHandle, TunnelStatus};
+
+use crate::metrics;
+
+mod dialer;
+mod forward_throttle;
+pub mod forwarded_api;
+
+pub use dialer::PeerConnector;
+use forward_throttle::ForwardThrottle;
+
+/// Maximum number of groups with a preferred peer. The map is cleared when it is full.
+const MAX_PREFERRED_PEERS: usize = 100_000;
+
+/// The peer gateways that this gateway has a tunnel to. Cheap to clone, and empty by default.
+#[derive(Debug, Clone, Default)]
+pub struct PeerGateways {
+    inner: Arc<PeerGatewaysInner>,
+}
+
+#[derive(Debug, Default)]
+struct PeerGatewaysInner {
+    /// The newest tunnel to each peer, with its sequence number.
+    tunnels: RwLock<BTreeMap<GatewayId, (u64, TunnelHandle)>>,
+    next_sequence: AtomicU64,
+    preferred: RwLock<BTreeMap<GroupId, GatewayId>>,
+    throttle: ForwardThrottle,
+    /// Incremented whenever a tunnel to a peer comes up.
+    connected: watch::Sender<u64>,
+    /// The limits for each peer. They outlive a tunnel, because its sessions resume on the next one.
+    limits: RwLock<BTreeMap<GatewayId, PeerLimits>>,
+    /// The session state of all outbound peer tunnels.
+    bundles: OnceLock<Bundles>,
+    /// Whether peer gateways may exist.
+    enabled: AtomicBool,
+    /// Limits concurrent API requests that fan out to all peers.
+    fanout: FanoutLimit,
+}
+
+/// Maximum number of concurrent fan-out requests. Each may fetch a long list from every peer.
+const MAX_FANOUTS: usize = 4;
+
+#[derive(Debug)]
+struct FanoutLimit(Semaphore);
+
+impl Default for FanoutLimit {
+    fn default() -> Self {
+        Self(Semaphore::new(MAX_FANOUTS))
+    }
+}
+
+/// A peer gateway and the tunnel to it.
+#[derive(Debug, Clone)]
+pub struct PeerGateway {
+    pub gateway: GatewayId,
+    pub tunnel: TunnelHandle,
+    pub(crate) limits: PeerLimits,
+}
+
+/// Divides the capacity of the tunnel to one peer fairly among groups.
+#[derive(Debug, Clone)]
+pub(crate) struct PeerLimits {
+    /// Open requests that are waiting for a response.
+    pub(crate) opens: KeyedLimiter<GroupId>,
+    pub(crate) sessions: KeyedLimiter<GroupId>,
+}
+
+impl Default for PeerLimits {
+    fn default() -> Self {
+        let Config { max_sessions, max_pending_opens, .. } = Config::default();
+        Self {
+            opens: KeyedLimiter::fair_share(max_pending_opens, 1),
+            sessions: KeyedLimiter::fair_share(max_sessions, 1),
+        }
+    }
+}
+
+impl PeerGateways {
+    /// Returns the peers to try for a group, starting with the one that accepted its last session.
+    pub fn candidates_for(&self, group: GroupId) -> Vec<PeerGateway> {
+        let mut choices = self.available();
+        let preferred_peer = self.inner.preferred.read().get(&group).copied();
+        choices.sort_by_key(|choice| Some(choice.gateway) != preferred_peer);
+        choices
+    }
+
+    /// Returns the peers that accept new sessions.
+    pub fn available(&self) -> Vec<PeerGateway> {
+        self.matching(|status| status.peer_drain.is_none())
+    }
+
+    /// Returns the peers that can be queried, including those that are draining.
+    pub fn reachable(&self) -> Vec<PeerGateway> {
+        self.matching(|_| true)
+    }
+
+    fn matching(&self, filter: impl Fn(&TunnelStatus) -> bool) -> Vec<PeerGateway> {
+        let tunnels = self.inner.tunnels.read();
+        let is_usable = |tunnel: &TunnelHandle| {
+            let status = tunnel.status();
+            let status = status.borrow();
+            status.closed.is_none() && status.liveness == Liveness::Alive && filter(&status)
+        };
+        tunnels
+            .iter()
+            .filter(|(_, (_, tunnel))| is_usable(tunnel))
+            .map(|(gateway, (_, tunnel))| (*gateway, tunnel.clone()))
+            .map(|(gateway, tunnel)| PeerGateway { gateway, tunnel, limits: self.limits_for(gateway) })
+            .collect()
+    }
+
+    /// Claims the right to ask the peers about this resource now, or returns when to try again.
+    pub(crate) fn check_throttle(&self, group: GroupId, resource: &Name) -> Result<(), Instant> {
+        self.inner.throttle.try_acquire(group, resource, Instant::now())
+    }
+
+    /// Records that all peers declined a session for the resource, and returns when to try again.
+    pub(crate) fn record_all_declined(&self, group: GroupId, resource: &Name) -> Instant {
+        self.inner.throttle.record_declined(group, resource, Instant::now())
+    }
+
+    /// Returns a receiver that is notified whenever a peer connects.
+    pub(crate) fn watch_connections(&self) -> watch::Receiver<u64> {
+        self.inner.connected.subscribe()
+    }
+
+    /// Lifts the throttle after a peer has accepted a session. Returns whether other callers may be waiting
+    /// on it.
+    pub(crate) fn lift_throttle(&self, group: GroupId, resource: &Name) -> bool {
+        self.inner.throttle.lift(group, resource)
+    }
+
+    /// Records that `gateway` accepted a session for the group, so that it is tried first next time.
+    pub fn set_preferred_peer(&self, group: GroupId, gateway: GatewayId) {
+        if self.inner.preferred.read().get(&group) == Some(&gateway) {
+            return;
+        }
+        let mut preferred = self.inner.preferred.write();
+        if preferred.len() >= MAX_PREFERRED_PEERS {
+            preferred.clear();
+        }
+        preferred.insert(group, gateway);
+    }
+
+    /// Returns the session state of the outbound peer tunnels, creating it on the first call.
+    fn bundles(&self, make: impl FnOnce() -> Bundles) -> Bundles {
+        self.inner.bundles.get_or_init(make).clone()
+    }
+
+    /// Returns whether this gateway runs without peering.
+    pub fn is_standalone(&self) -> bool {
+        !self.inner.enabled.load(Relaxed)
+    }
+
+    /// Records that peer gateways may exist, even if none is connected yet.
+    pub fn enable_peering(&self) {
+        self.inner.enabled.store(true, Relaxed);
+        self.update_gauge();
+    }
+
+    /// Updates the gauge of connected peers, if peering is enabled.
+    pub fn update_gauge(&self) {
+        if !self.is_standalone() {
+            metrics::set_connected_peers(self.inner.tunnels.read().len());
+        }
+    }
+
+    /// Sets the tunnel to `gateway`, replacing any earlier one. Returns the tunnel's sequence number.
+    pub fn add_tunnel(&self, gateway: GatewayId, tunnel: TunnelHandle) -> u64 {
+        let number = self.inner.next_sequence.fetch_add(1, Relaxed) + 1;
+        let mut tunnels = self.inner.tunnels.write();
+        tunnels.insert(gateway, (number, tunnel));
+        metrics::set_connected_peers(tunnels.len());
+        drop(tunnels);
+        self.inner.throttle.lift_all();
+        self.inner.connected.send_modify(|came| *came += 1);
+        number
+    }
+
+    fn remove_tunnel(&self, gateway: GatewayId, number: u64) {
+        let mut tunnels = self.inner.tunnels.write();
+        if tunnels.get(&gateway).is_some_and(|(newest, _)| *newest == number) {
+            tunnels.remove(&gateway);
+        }
+        metrics::set_connected_peers(tunnels.len());
+    }
+
+    /// Drops the limiters of gateways that no longer exist. Outstanding permits stay valid.
+    pub(crate) fn retain_limits(&self, of: &BTreeSet<GatewayId>) {
+        self.inner.limits.write().retain(|gateway, _| of.contains(gateway));
+    }
+
+    fn limits_for(&self, gateway: GatewayId) -> PeerLimits {
+        if let Some(limits) = self.inner.limits.read().get(&gateway) {
+            return limits.clone();
+        }
+        self.inner.limits.write().entry(gateway).or_default().clone()
+    }
+
+    /// Waits for a permit to send a request to all peers at once.
+    pub async fn acquire_fanout_permit(&self) -> Option<SemaphorePermit<'_>> {
+        self.inner.fanout.0.acquire().await.ok()
+    }
+
+    fn tunnels(&self) -> Vec<TunnelHandle> {
+        self.inner.tunnels.read().values().map(|(_, tunnel)| tunnel.clone()).collect()
+    }
+}
+
+/// Formats a resource as `GROUP_ID/NAME`, which identifies it between gateways.
+pub(crate) fn format_resource_path(group: GroupId, resource: &Name) -> String {
+    format!("{group}/{resource}")
+}
+
+pub(crate) fn parse_resource_path(text: &str) -> Option<(GroupId, Name)> {
+    let (group, resource) = text.split_once('/')?;
+    Some((group.parse().ok()?, resource.parse().ok()?))
+}

@@ -1,0 +1,217 @@
+//! Maintains an outbound tunnel to each peer gateway that the store lists as alive.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, btree_map},
+    error::Error,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use rustls::ClientConfig;
+use tokio::{
+    sync::watch,
+    task::JoinHandle,
+    time::{MissedTickBehavior, interval, sleep},
+};
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tracing::{debug, info, warn};
+use warren_core::text::error_chain;
+use warren_core::{backoff::Backoff, id::GatewayId};
+use warren_identity::ca::gateway_server_name;
+use warren_net::{dial::Direct, tls::TlsStream};
+use warren_store::{Store, StoreError};
+use warren_tunnel::{
+    Budget, Bundles, CloseReason, Config, Driver, Hello, TunnelClosed, TunnelHandle, TunnelRole,
+    dial::dial_with_server_name, echo::check_echo, websocket::WebSocketSide,
+};
+
+use super::PeerGateways;
+use crate::tunnel_lifecycle;
+
+/// How often the list of gateways is read if the store sends no notification.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// Timeout for the echo check on a new tunnel.
+const ECHO_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Dials the peer gateways, and reconnects when a tunnel breaks.
+#[derive(Debug)]
+pub struct PeerConnector {
+    store: Store,
+    dialer: PeerGatewayDialer,
+    /// Keyed by ID and address, because a gateway that has moved may be listed twice for a while.
+    dial_tasks: BTreeMap<PeerEndpoint, DialTask>,
+    tasks: TaskTracker,
+}
+
+#[derive(Debug, Clone)]
+struct PeerGatewayDialer {
+    peers: PeerGateways,
+    tls: Arc<ClientConfig>,
+    bundles: Bundles,
+    hello: Hello,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct PeerEndpoint {
+    gateway: GatewayId,
+    address: String,
+}
+
+#[derive(Debug)]
+struct DialTask {
+    /// Whether the store lists the gateway as alive at this address. If not, it is not dialed again, but an
+    /// open tunnel stays up.
+    is_alive: watch::Sender<bool>,
+    task: JoinHandle<()>,
+}
+
+impl PeerConnector {
+    /// Creates the dialer. `tls` presents this gateway's certificate, and `budget` limits the sessions'
+    /// memory.
+    pub fn new(
+        peers: PeerGateways,
+        store: Store,
+        tls: Arc<ClientConfig>,
+        own: GatewayId,
+        tunnel_config: Config,
+        budget: Budget,
+    ) -> Self {
+        let bundles = peers.bundles(|| {
+            Bundles::with_side(WebSocketSide::Client, TunnelRole::Gateway, tunnel_config, budget)
+        });
+        let hello = Hello { gateway_id: own.number(), ..Hello::new(rand::random(), 0, 0) };
+        let dialer = PeerGatewayDialer { peers, tls, bundles, hello };
+        Self { store, dialer, dial_tasks: BTreeMap::new(), tasks: TaskTracker::new() }
+    }
+
+    /// Dials every live gateway until `stop` is canceled. Established tunnels are left for
+    /// [`PeerGateways::drain`].
+    pub async fn run(mut self, stop: CancellationToken) {
+        let mut notifications = self.store.changes().subscribe();
+        let mut ticks = interval(POLL_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            tokio::select! {
+                () = stop.cancelled() => break,
+                _ = ticks.tick() => {}
+                // The sender is dropped only when the store closes during shutdown.
+                Ok(()) = notifications.changed() => {}
+            }
+            let refreshed = tokio::select! {
+                () = stop.cancelled() => break,
+                refreshed = self.refresh_peers() => refreshed,
+            };
+            if let Err(error) = refreshed {
+                // Keep the known peers. Store outages are reported elsewhere.
+                debug!(error = &error as &dyn Error, "failed to list peer gateways");
+            }
+        }
+        for dial_task in self.dial_tasks.values() {
+            dial_task.is_alive.send_replace(false);
+        }
+        self.tasks.close();
+        self.tasks.wait().await;
+    }
+
+    async fn refresh_peers(&mut self) -> Result<(), StoreError> {
+        let own = self.dialer.hello.gateway_id;
+        let all = self.store.gateways().list().await?;
+        self.dialer.peers.retain_limits(&all.iter().map(|gateway| gateway.id).collect());
+        let serving: BTreeSet<PeerEndpoint> = all
+            .into_iter()
+            .filter(|gateway| gateway.is_alive() && gateway.id.number() != own)
+            .map(|gateway| PeerEndpoint { gateway: gateway.id, address: gateway.address })
+            .collect();
+        for (endpoint, dial_task) in &self.dial_tasks {
+            let serves = serving.contains(endpoint);
+            dial_task.is_alive.send_if_modified(|before| std::mem::replace(before, serves) != serves);
+        }
+        self.dial_tasks.retain(|_, dial_task| !dial_task.task.is_finished());
+        for endpoint in serving {
+            let btree_map::Entry::Vacant(entry) = self.dial_tasks.entry(endpoint) else { continue };
+            let (is_alive, alive_rx) = watch::channel(true);
+            let task = self.tasks.spawn(self.dialer.clone().maintain_tunnel(entry.key().clone(), alive_rx));
+            entry.insert(DialTask { is_alive, task });
+        }
+        Ok(())
+    }
+}
+
+impl PeerGatewayDialer {
+    async fn maintain_tunnel(self, peer: PeerEndpoint, mut serves: watch::Receiver<bool>) {
+        let PeerEndpoint { gateway, address } = peer;
+        let mut backoff =
+            Backoff::new(Duration::from_millis(100), Duration::from_secs(5), Duration::from_secs(15));
+        let mut logged = false;
+        while *serves.borrow_and_update() {
+            let started = Instant::now();
+            match self.run_tunnel(gateway, &address).await {
+                Ok(TunnelClosed { reason, detail, .. }) => {
+                    logged = false;
+                    backoff.record_uptime(started.elapsed());
+                    info!(%gateway, %reason, detail, "tunnel to peer gateway closed");
+                }
+                Err(error) if std::mem::replace(&mut logged, true) => {
+                    debug!(%gateway, address, error = &*error, "failed to connect to peer gateway");
+                }
+                Err(error) => {
+                    warn!(%gateway, address, error = error_chain(&*error), "failed to connect to a peer gateway, retrying; sessions cannot be forwarded to that gateway in the meantime");
+                }
+            }
+            tokio::select! {
+                () = sleep(backoff.next_delay(rand::random())) => {}
+                // An error means that the tunnel is no longer wanted.
+                changed = serves.changed() => if changed.is_err() { return },
+            }
+        }
+    }
+
+    /// Dials a peer, verifies the tunnel and keeps it registered until it closes.
+    async fn run_tunnel(
+        &self,
+        gateway: GatewayId,
+        address: &str,
+    ) -> Result<TunnelClosed, Box<dyn Error + Send + Sync>> {
+        let (handle, driver) = self.dial(gateway, address).await?;
+        let driving = tokio::spawn(driver.into_task());
+        if let Err(error) = check_echo(&handle, ECHO_TIMEOUT).await {
+            handle.close(CloseReason::ConnectionLost, "echo check failed");
+            drop(driving.await);
+            return Err(error.into());
+        }
+        info!(%gateway, address, "tunnel to peer gateway established");
+        let number = self.peers.add_tunnel(gateway, handle.clone());
+        let closed = handle.closed().await;
+        self.peers.remove_tunnel(gateway, number);
+        // The driver may still have to send its last frame.
+        drop(driving.await);
+        Ok(closed)
+    }
+
+    async fn dial(
+        &self,
+        gateway: GatewayId,
+        address: &str,
+    ) -> Result<(TunnelHandle, Driver<TlsStream>), Box<dyn Error + Send + Sync>> {
+        let name = gateway_server_name(gateway);
+        let dialed = dial_with_server_name(address, name, self.tls.clone(), &Direct).await?;
+        let greeted = self.bundles.handshake(dialed.stream, dialed.read_buf, self.hello).await?;
+        Ok(self.bundles.join(gateway.number(), greeted.with_tls_optimizations()))
+    }
+}
+
+impl PeerGateways {
+    /// Stops forwarding new sessions, and gives open ones `deadline` to finish. Returns how many had to be
+    /// reset.
+    pub async fn drain(&self, deadline: Duration) -> usize {
+        match self.inner.bundles.get() {
+            Some(bundles) => tunnel_lifecycle::drain_tunnels(bundles, &self.tunnels(), deadline).await,
+            None => 0,
+        }
+    }
+
+    /// Closes all outbound peer tunnels.
+    pub fn close(&self) {
+        tunnel_lifecycle::close_tunnels(&self.tunnels());
+    }
+}

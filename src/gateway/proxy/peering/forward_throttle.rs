@@ -1,0 +1,90 @@
+//! Throttles attempts to forward sessions that the peer gateways keep declining.
+//!
+//! A thousand callers may be waiting for the same resource, and the peers' response to one applies to all. So
+//! only one caller asks per interval. As soon as a peer accepts a session, all of them may ask.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+use warren_core::id::{GroupId, Name};
+
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+/// Maximum number of tracked resources. Further ones are not throttled.
+const MAX_TRACKED_RESOURCES: usize = 10_000;
+
+/// When the peers were last asked for each resource without accepting.
+#[derive(Debug, Default)]
+pub(super) struct ForwardThrottle(Mutex<BTreeMap<(GroupId, Name), Instant>>);
+
+impl ForwardThrottle {
+    /// Claims the right to ask now, or returns when to try again.
+    pub(super) fn try_acquire(&self, group: GroupId, resource: &Name, now: Instant) -> Result<(), Instant> {
+        let (key, mut last_attempts) = ((group, resource.clone()), self.0.lock());
+        if let Some(next) = last_attempts.get(&key).map(|at| *at + RETRY_INTERVAL).filter(|next| *next > now)
+        {
+            return Err(next);
+        }
+        if last_attempts.len() >= MAX_TRACKED_RESOURCES {
+            last_attempts.retain(|_, at| *at + RETRY_INTERVAL > now);
+        }
+        if last_attempts.len() < MAX_TRACKED_RESOURCES {
+            last_attempts.insert(key, now);
+        }
+        Ok(())
+    }
+
+    /// Records that all peers declined, and returns when to try again.
+    pub(super) fn record_declined(&self, group: GroupId, resource: &Name, now: Instant) -> Instant {
+        if let Some(at) = self.0.lock().get_mut(&(group, resource.clone())) {
+            *at = now;
+        }
+        now + RETRY_INTERVAL
+    }
+
+    /// Lifts the throttle for a resource. Returns whether it was throttled.
+    pub(super) fn lift(&self, group: GroupId, resource: &Name) -> bool {
+        self.0.lock().remove(&(group, resource.clone())).is_some()
+    }
+
+    /// Lifts all throttles, because a new peer has connected.
+    pub(super) fn lift_all(&self) {
+        self.0.lock().clear();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use warren_store::testing::{name, test_group_id};
+
+    use super::*;
+
+    #[test]
+    fn one_attempt_per_interval_until_lifted() {
+        let (throttle, now, db) = (ForwardThrottle::default(), Instant::now(), name("db"));
+        let take = |resource: &str, after| {
+            throttle.try_acquire(test_group_id(), &name(resource), now + after).is_ok()
+        };
+        let moment = Duration::from_millis(1);
+        assert!(take("db", Duration::ZERO));
+        assert!(!take("db", moment));
+        assert!(take("files", moment), "other resources are not throttled");
+        assert!(take("db", RETRY_INTERVAL) && !take("db", RETRY_INTERVAL + moment));
+        assert!(throttle.lift(test_group_id(), &db));
+        assert!(take("db", RETRY_INTERVAL + moment));
+    }
+
+    #[test]
+    fn throttle_returns_next_attempt_time() {
+        let (throttle, now, db) = (ForwardThrottle::default(), Instant::now(), name("db"));
+        throttle.try_acquire(test_group_id(), &db, now).unwrap();
+        assert_eq!(throttle.try_acquire(test_group_id(), &db, now), Err(now + RETRY_INTERVAL));
+        assert!(!throttle.lift(test_group_id(), &name("other")));
+        // A late rejection restarts the interval.
+        let (late, next) = (now + RETRY_INTERVAL, now + 2 * RETRY_INTERVAL);
+        assert_eq!(throttle.record_declined(test_group_id(), &db, late), next);
+        assert_eq!(throttle.try_acquire(test_group_id(), &db, late), Err(next));
+        throttle.lift_all();
+        assert_eq!(throttle.try_acquire(test_group_id(), &db, late), Ok(()));
+    }
+}

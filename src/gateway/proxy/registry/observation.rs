@@ -1,0 +1,73 @@
+//! Point-in-time copies of the registry's state, for the admin API, metrics and health evaluation.
+
+use std::{
+    collections::BTreeMap,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use warren_api::convert::Snapshot;
+use warren_core::id::{AgentId, GroupId};
+use warren_tunnel::Liveness;
+
+/// A group as this gateway sees it.
+#[derive(Debug, Clone)]
+pub struct GroupObservation {
+    pub group: GroupId,
+    /// The group's display name, also used as a metric label.
+    pub label: Arc<str>,
+    /// The state that most of the group's voters report.
+    pub view: Option<Arc<Snapshot>>,
+    /// The agents that have, or recently had, a tunnel to this gateway.
+    pub members: BTreeMap<AgentId, AgentObservation>,
+}
+
+/// One agent as this gateway sees it.
+#[derive(Debug, Clone, Default)]
+pub struct AgentObservation {
+    /// Verified tunnels only.
+    pub tunnels: Vec<TunnelObservation>,
+    /// Number of this gateway's sessions on the agent, including those being opened.
+    pub sessions: u32,
+    /// The agent's latest snapshot.
+    pub snapshot: Option<Arc<Snapshot>>,
+    /// The agent announced a shutdown before its last tunnel closed, as it does for an upgrade.
+    pub stopped: bool,
+    /// An operator has taken the agent out of service for a drill.
+    pub in_drill: bool,
+}
+
+/// One verified tunnel.
+#[derive(Debug, Clone)]
+pub struct TunnelObservation {
+    /// The tunnel's index among the agent's parallel tunnels.
+    pub slot: u16,
+    pub since: Instant,
+    pub liveness: Liveness,
+    pub rtt: Option<Duration>,
+    /// The agent accepts no new sessions on this tunnel.
+    pub draining: bool,
+}
+
+impl TunnelObservation {
+    /// Returns whether new sessions may be opened on the tunnel.
+    pub fn accepts_sessions(&self) -> bool {
+        self.liveness == Liveness::Alive && !self.draining
+    }
+}
+
+impl AgentObservation {
+    /// Returns the number of tunnels that accept new sessions.
+    pub fn serving_tunnels(&self) -> u32 {
+        count_u32(self.tunnels.iter().filter(|tunnel| tunnel.accepts_sessions()))
+    }
+
+    /// Returns the lowest RTT among the agent's tunnels.
+    pub fn rtt(&self) -> Option<Duration> {
+        self.tunnels.iter().filter_map(|tunnel| tunnel.rtt).min()
+    }
+}
+
+pub(super) fn count_u32(items: impl Iterator) -> u32 {
+    u32::try_from(items.count()).unwrap_or(u32::MAX)
+}

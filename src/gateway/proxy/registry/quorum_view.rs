@@ -1,0 +1,190 @@
+//! Builds the gateway's view of a group from its agents' snapshots, without trusting any single agent. The
+//! rules for choosing a snapshot are in `warren_core`.
+//!
+//! The config and member settings come from the chosen snapshot as a whole. Fast-changing fields do not: each
+//! agent's resource health comes from that agent, and the leader, quorum and member health are what most
+//! voters report.
+
+use std::{
+    collections::BTreeMap,
+    hash::{BuildHasher, Hash, Hasher, RandomState},
+    sync::{Arc, LazyLock},
+};
+
+use warren_api::convert::Snapshot;
+use warren_core::{
+    id::AgentId,
+    quorum_view::{AgentReport, Agreement, EffectiveView, VoterSet},
+};
+
+use super::{
+    GroupEntry,
+    group::{AgentEntry, GroupEntryState},
+};
+
+/// Random per process, so that an agent cannot craft a hash collision.
+static HASH_KEYS: LazyLock<RandomState> = LazyLock::new(RandomState::new);
+
+/// An agent's latest snapshot, and the summary that is compared with other agents' snapshots.
+#[derive(Debug)]
+pub(super) struct AgentSnapshot {
+    pub(super) report: AgentReport,
+    pub(super) snapshot: Arc<Snapshot>,
+    /// Hash of the resources and the config document.
+    config_hash: u64,
+}
+
+impl AgentSnapshot {
+    /// Summarizes a snapshot. `before` is the same agent's previous one, whose config hash is reused if
+    /// possible.
+    pub(super) fn new(snapshot: Snapshot, before: Option<&Self>) -> Self {
+        let is_same = |before: &&Self| {
+            Arc::ptr_eq(&before.snapshot.resources, &snapshot.resources)
+                && Arc::ptr_eq(&before.snapshot.document, &snapshot.document)
+        };
+        let config_digest =
+            before.filter(is_same).map_or_else(|| config_hash(&snapshot), |before| before.config_hash);
+        let report = AgentReport {
+            epoch: snapshot.epoch,
+            applied: snapshot.applied,
+            digest: content_hash(&snapshot, config_digest),
+            voters: snapshot.voters(),
+            quorum: snapshot.quorum,
+        };
+        Self { report, snapshot: Arc::new(snapshot), config_hash: config_digest }
+    }
+}
+
+/// Hashes the fields that the Raft log determines, which are equal on members that have applied the same
+/// entries. Health and software versions are left out, because brief differences in them are harmless.
+fn content_hash(snapshot: &Snapshot, config_digest: u64) -> u64 {
+    let mut hasher = HASH_KEYS.build_hasher();
+    (snapshot.revision, config_digest).hash(&mut hasher);
+    for (id, member) in &snapshot.members {
+        (id, &member.name, &member.peer_address).hash(&mut hasher);
+        (member.admin_state, member.weight, member.tier, member.role).hash(&mut hasher);
+    }
+    hasher.finish()
+}
+
+fn config_hash(snapshot: &Snapshot) -> u64 {
+    HASH_KEYS.hash_one((&snapshot.document, &snapshot.resources))
+}
+
+/// A view that a majority of a group's voters has reported, in the form that is saved in the store.
+#[derive(Debug, Clone)]
+pub struct AgreedView {
+    pub(crate) electorate: VoterSet,
+    /// Changes whenever the view needs to be saved again. Only comparable within this process.
+    pub(crate) content_hash: u64,
+    pub view: Arc<Snapshot>,
+}
+
+impl GroupEntry {
+    /// Restores the last agreed voters and view. Without a view, only the bootstrap agent is trusted at
+    /// first.
+    pub(super) fn restore_view(&self, electorate: VoterSet, view: Option<Snapshot>) {
+        let mut state = self.state.lock();
+        let view = view.map(|view| (content_hash(&view, config_hash(&view)), Arc::new(view)));
+        state.quorum_view.restore(electorate, view);
+        state.recompute_view();
+        drop(state);
+        self.notify_changed();
+    }
+
+    pub(crate) fn electorate(&self) -> VoterSet {
+        self.state.lock().quorum_view.voter_set().clone()
+    }
+
+    /// Returns the highest Raft log index that this gateway knows of.
+    pub(super) fn known_log_index(&self) -> u64 {
+        self.state.lock().quorum_view.known_index()
+    }
+
+    pub(super) fn agreed_view(&self) -> Option<AgreedView> {
+        let state = self.state.lock();
+        let (content_hash, view) = state.quorum_view.settled()?;
+        Some(AgreedView {
+            electorate: state.quorum_view.voter_set().clone(),
+            content_hash,
+            view: view.clone(),
+        })
+    }
+
+    /// Returns whether a majority of the voters backs the current view.
+    pub(super) fn is_view_agreed(&self) -> bool {
+        self.state.lock().quorum_view.agreement() == Agreement::Settled
+    }
+}
+
+impl GroupEntryState {
+    /// Recomputes the view. Call this whenever an agent reports, connects or disconnects.
+    pub(super) fn recompute_view(&mut self) {
+        let present = self.members.iter().filter(|(_, member)| !member.tunnels.is_empty());
+        let latest = present.filter_map(|(id, member)| Some((*id, member.latest.as_ref()?)));
+        // An agent whose Raft has stopped says so itself. Its snapshot is stale, but the agent counts as
+        // connected.
+        let (running, stopped): (Vec<_>, Vec<_>) =
+            latest.partition(|(_, latest)| latest.snapshot.error.is_empty());
+        let running = running.into_iter().map(|(id, latest)| (id, &latest.report, &latest.snapshot));
+        self.quorum_view.evaluate(running, stopped.into_iter().map(|(id, _)| id));
+        let (base, claimed) = match self.quorum_view.effective_view() {
+            EffectiveView::Unknown => return,
+            EffectiveView::View(view) => (view, None),
+            EffectiveView::Disputed { settled, claimed } => (settled, Some(claimed)),
+        };
+        let mut view =
+            Snapshot { self_report: Default::default(), reachable_peers: None, ..(**base).clone() };
+        (view.usage, view.error, view.exited_peers) = Default::default();
+        for (name, resource) in claimed.into_iter().flat_map(|claimed| claimed.resources.iter()) {
+            if !view.resources.contains_key(name) {
+                Arc::make_mut(&mut view.resources).insert(name.clone(), resource.clone());
+            }
+        }
+        self.merge_live_status(&mut view);
+        if self.view.as_deref() != Some(&view) {
+            self.view = Some(Arc::new(view));
+        }
+    }
+
+    /// Overwrites the fast-changing fields with what the connected agents report.
+    fn merge_live_status(&self, view: &mut Snapshot) {
+        let latest = |(id, member): (&AgentId, &AgentEntry)| {
+            let latest = member.latest.as_ref().filter(|_| !member.tunnels.is_empty())?;
+            Some((*id, latest.snapshot.clone()))
+        };
+        let present: BTreeMap<_, _> = self.members.iter().filter_map(latest).collect();
+        view.resource_health.retain(|(of, _), _| !present.contains_key(of));
+        for (id, own) in present.iter().filter(|(id, _)| view.members.contains_key(id)) {
+            let verdicts = own.resource_health.iter().filter(|((of, _), _)| of == id);
+            view.resource_health.extend(verdicts.map(|(key, status)| (key.clone(), status.clone())));
+        }
+        let electorate = &self.quorum_view.voter_set().voters;
+        let voters: Vec<_> = electorate.iter().filter_map(|id| present.get(id)).collect();
+        if voters.is_empty() {
+            return;
+        }
+        let with_quorum: Vec<_> = voters.iter().filter(|own| own.quorum).collect();
+        view.quorum = with_quorum.len() * 2 >= voters.len();
+        let leaders =
+            if view.quorum { with_quorum.iter().map(|own| own.leader).collect() } else { Vec::new() };
+        view.leader = most_frequent(leaders.into_iter().flatten());
+        let terms = voters.iter().filter(|own| own.leader == view.leader).map(|own| own.term);
+        view.term = terms.max().unwrap_or(view.term);
+        for (id, member) in &mut view.members {
+            let verdicts = voters.iter().filter_map(|own| Some(&own.members.get(id)?.health));
+            let Some(verdict) = most_frequent(verdicts.clone().map(|status| status.status)) else { continue };
+            if let Some(status) = verdicts.clone().find(|status| status.status == verdict) {
+                member.health = status.clone();
+            }
+        }
+    }
+}
+
+/// Returns the most frequent value, or the first of several equally frequent ones.
+fn most_frequent<T: Copy + PartialEq>(all: impl Iterator<Item = T>) -> Option<T> {
+    let all: Vec<T> = all.collect();
+    let count = |one: &T| all.iter().filter(|other| *other == one).count();
+    let best = all.iter().map(count).max()?;
+    all.iter().copied().find(|one| count(one) == best)
+}

@@ -1,0 +1,237 @@
+//! Chooses the agent and tunnel for a session, by passing the registry's state to the load balancer.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering::Relaxed},
+    },
+    time::Instant,
+};
+
+use warren_api::convert::Snapshot;
+use warren_core::{
+    balance::{Candidate, RoutingPlan, RoutingRequest, TunnelAvailability},
+    id::{AgentId, Name},
+    state::{DEFAULT_WEIGHT, HealthState, MemberAdminState, Revision},
+};
+use warren_tunnel::Liveness;
+
+use super::{
+    AgentTunnel, GroupEntry,
+    group::{AgentEntry, GroupEntryState},
+};
+
+/// The inputs for routing one session.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct RouteRequest<'a> {
+    pub(crate) resource: &'a Name,
+    /// Agents that have already been tried.
+    pub(crate) tried: &'a [AgentId],
+    /// The caller's hash key for sticky balancing.
+    pub(crate) caller: u64,
+}
+
+/// The result of routing a session.
+#[derive(Debug)]
+pub(crate) enum RouteResult {
+    /// No agent of the group has reported anything yet.
+    UnknownGroup,
+    UnknownResource,
+    /// No agent is available for the session.
+    NoAgent(RoutingPlan),
+    Agent(ChosenAgent),
+}
+
+/// Whether a resource can currently be served through this gateway.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ResourceAvailability {
+    /// Some agent may reach the target, or the resource is not known yet.
+    Available,
+    /// Every available local agent reports the target as down. `everywhere` is true if all of the group's
+    /// members do.
+    Down { everywhere: bool },
+    /// No agent is available on this gateway.
+    NoAgent,
+}
+
+/// The agent that was chosen for an attempt.
+#[derive(Debug)]
+pub(crate) struct ChosenAgent {
+    pub(crate) plan: RoutingPlan,
+    pub(crate) lease: AgentLease,
+    /// The agent's name.
+    pub(crate) name: String,
+    /// The config revision that the agent must have applied.
+    pub(crate) revision: Revision,
+}
+
+/// Counts a session against its agent and tunnel until it is dropped. Counting starts at routing time, so
+/// that callers that arrive together are spread across agents.
+#[derive(Debug)]
+pub(crate) struct AgentLease {
+    pub(crate) tunnel: Arc<AgentTunnel>,
+    agent_sessions: Arc<AtomicU32>,
+}
+
+impl AgentLease {
+    fn new(tunnel: Arc<AgentTunnel>, agent_sessions: Arc<AtomicU32>) -> Self {
+        tunnel.sessions.fetch_add(1, Relaxed);
+        agent_sessions.fetch_add(1, Relaxed);
+        Self { tunnel, agent_sessions }
+    }
+}
+
+impl Drop for AgentLease {
+    fn drop(&mut self) {
+        self.tunnel.sessions.fetch_sub(1, Relaxed);
+        self.agent_sessions.fetch_sub(1, Relaxed);
+    }
+}
+
+impl GroupEntry {
+    /// Chooses an agent for a session and takes a lease on it. `random` must be a fresh random number.
+    pub(crate) fn route(&self, request: RouteRequest<'_>, random: u64, now: Instant) -> RouteResult {
+        self.state.lock().route(request, random, now)
+    }
+
+    pub(crate) fn availability(&self, resource: &Name) -> ResourceAvailability {
+        self.state.lock().availability(resource)
+    }
+
+    /// Returns whether the agent is healthy and enabled for the resource, and the resource is still at
+    /// `revision`.
+    pub(crate) fn agent_can_serve(&self, agent: AgentId, resource: &Name, revision: Revision) -> bool {
+        let state = self.state.lock();
+        let (Some(view), Some(member)) = (&state.view, state.members.get(&agent)) else { return false };
+        let candidate =
+            balancer_candidate(view, resource, agent, member, state.agent_in_drill(Instant::now()));
+        view.resources.get(resource).is_some_and(|known| known.revision == revision)
+            && candidate.is_member
+            && candidate.admin_state == MemberAdminState::Enabled
+            && candidate.tunnels == TunnelAvailability::Serving
+            && candidate.health == HealthState::Up
+            && state.balancer.ejected_until(agent, Instant::now()).is_none()
+    }
+}
+
+impl GroupEntryState {
+    fn availability(&self, resource: &Name) -> ResourceAvailability {
+        let Some(view) = &self.view else { return ResourceAvailability::NoAgent };
+        if !view.resources.contains_key(resource) {
+            return ResourceAvailability::Available;
+        }
+        let drilled = self.agent_in_drill(Instant::now());
+        let local = self.members.iter();
+        let local =
+            local.map(|(id, member)| (member, balancer_candidate(view, resource, *id, member, drilled)));
+        let is_available = |candidate: &Candidate| {
+            let may = candidate.is_member && candidate.admin_state == MemberAdminState::Enabled;
+            may && matches!(candidate.tunnels, TunnelAvailability::Serving | TunnelAvailability::Suspect)
+        };
+        let mut local = local.filter(|(_, candidate)| is_available(candidate)).peekable();
+        if local.peek().is_none() {
+            return ResourceAvailability::NoAgent;
+        }
+        // One successful probe does not mark a target as up yet, but it is enough to let callers try.
+        let is_recovering = |member: &AgentEntry| {
+            let own = member.snapshot();
+            own.is_some_and(|own| {
+                own.self_report.recovering_resources.iter().any(|name| name == resource.as_str())
+            })
+        };
+        if local.any(|(member, candidate)| candidate.health != HealthState::Down || is_recovering(member)) {
+            return ResourceAvailability::Available;
+        }
+        let everywhere =
+            view.members.keys().all(|id| view.resource_status(*id, resource) == HealthState::Down);
+        ResourceAvailability::Down { everywhere }
+    }
+
+    fn route(&mut self, request: RouteRequest<'_>, random: u64, now: Instant) -> RouteResult {
+        let RouteRequest { resource, tried, caller } = request;
+        let Some(view) = self.view.clone() else { return RouteResult::UnknownGroup };
+        let Some(known) = view.resources.get(resource) else { return RouteResult::UnknownResource };
+        let drilled = self.agent_in_drill(now);
+        let candidates = self.members.iter();
+        let candidates: Vec<_> = candidates
+            .map(|(id, member)| balancer_candidate(&view, resource, *id, member, drilled))
+            .collect();
+        let policy = known.resource.policy;
+        let balance_request = RoutingRequest { resource, policy, revision: known.revision, tried, caller };
+        let plan = self.balancer.rank_candidates(balance_request, &candidates, random, now);
+        let first = plan.choices.first().and_then(|id| Some((*id, self.members.get(id)?)));
+        let Some((id, tunnel, sessions)) =
+            first.and_then(|(id, member)| Some((id, member.best_tunnel()?, member.sessions.clone())))
+        else {
+            return RouteResult::NoAgent(plan);
+        };
+        let name = view.members.get(&id).map(|member| member.name.clone()).unwrap_or_default();
+        RouteResult::Agent(ChosenAgent {
+            plan,
+            lease: AgentLease::new(tunnel, sessions),
+            name,
+            revision: known.revision,
+        })
+    }
+}
+
+impl AgentEntry {
+    fn best_tunnel(&self) -> Option<Arc<AgentTunnel>> {
+        let open = self.tunnels.iter().filter_map(|tunnel| match tunnel.liveness_and_draining() {
+            (Liveness::Dead, _) | (_, true) => None,
+            (liveness, false) => Some((liveness, tunnel.session_count(), tunnel)),
+        });
+        open.min_by_key(|(liveness, sessions, _)| (*liveness, *sessions)).map(|(_, _, tunnel)| tunnel.clone())
+    }
+
+    pub(super) fn tunnels_state(&self) -> TunnelAvailability {
+        let each = self.tunnels.iter().map(|tunnel| match tunnel.liveness_and_draining() {
+            (Liveness::Dead, _) => TunnelAvailability::None,
+            (_, true) => TunnelAvailability::Draining,
+            (Liveness::Suspect, false) => TunnelAvailability::Suspect,
+            (Liveness::Alive, false) => TunnelAvailability::Serving,
+        });
+        // An agent drains as a whole, but announces it on each tunnel separately.
+        each.fold(TunnelAvailability::None, |sum, one| match (sum, one) {
+            (TunnelAvailability::Draining, _) | (_, TunnelAvailability::Draining) => {
+                TunnelAvailability::Draining
+            }
+            (TunnelAvailability::Serving, _) | (_, TunnelAvailability::Serving) => {
+                TunnelAvailability::Serving
+            }
+            (TunnelAvailability::Suspect, _) | (_, TunnelAvailability::Suspect) => {
+                TunnelAvailability::Suspect
+            }
+            (TunnelAvailability::None, TunnelAvailability::None) => TunnelAvailability::None,
+        })
+    }
+}
+
+/// Describes an agent to the load balancer. `drilled` is the agent that is in a drill, if any.
+fn balancer_candidate(
+    view: &Snapshot,
+    resource: &Name,
+    agent: AgentId,
+    member: &AgentEntry,
+    drilled: Option<AgentId>,
+) -> Candidate {
+    let known = view.members.get(&agent);
+    let own = member.snapshot();
+    Candidate {
+        agent,
+        tunnels: member.tunnels_state(),
+        admin_state: match known {
+            Some(known) if drilled != Some(agent) => known.admin_state,
+            Some(_) => MemberAdminState::Draining,
+            None => MemberAdminState::Enabled,
+        },
+        revision: own.map_or(0, |own| own.revision),
+        // Resource health comes from the agent's own snapshot.
+        health: own.map_or(HealthState::Up, |own| own.resource_status(agent, resource)),
+        weight: known.map_or(DEFAULT_WEIGHT, |known| known.weight),
+        tier: known.map_or(0, |known| known.tier),
+        exhausted: own.is_some_and(|own| own.usage.is_exhausted()),
+        in_flight: member.sessions.load(Relaxed),
+        is_member: known.is_some(),
+    }
+}

@@ -1,0 +1,71 @@
+//! The record and byte counters of a session that has not ended yet.
+
+use std::sync::Arc;
+
+use warren_core::{id::GroupId, trace::SpanId};
+use warren_tunnel::SessionMeter;
+
+use super::{SessionAttempt, SessionMeters, SessionRecord, spans::TracedSession};
+
+/// A session that is open or being opened.
+#[derive(Debug)]
+pub(super) struct ActiveSession {
+    /// Boxed, so that it can move to the history without a copy.
+    pub(super) record: Box<SessionRecord>,
+    /// A copy of `record.group`, so that a search can skip other groups without following the pointer.
+    pub(super) group: GroupId,
+    /// `None` for a forwarded session, which the peer gateway counts.
+    pub(super) meters: Option<Arc<SessionMeters>>,
+    pub(super) meter: Option<Arc<SessionMeter>>,
+    /// The group's name.
+    pub(super) label: Arc<str>,
+    /// The peer gateway's span, for a forwarded session.
+    pub(super) parent_span: Option<SpanId>,
+    /// Bytes up and down that `meter` had counted for earlier requests.
+    pub(super) bytes_before_reuse: (u64, u64),
+    /// Bytes up and down that have been added to the metrics.
+    pub(super) bytes_in_metrics: (u64, u64),
+}
+
+impl ActiveSession {
+    /// Returns whether the caller connected to this gateway, rather than to a peer.
+    pub(super) fn is_local(&self) -> bool {
+        self.meters.is_some()
+    }
+
+    pub(super) fn push_attempt(&mut self, attempt: SessionAttempt) {
+        // Few sessions need a second attempt.
+        self.record.attempts.reserve_exact(1);
+        self.record.attempts.push(attempt);
+    }
+
+    pub(super) fn current_record(&self) -> SessionRecord {
+        let (bytes_up, bytes_down) = self.bytes_transferred();
+        SessionRecord { bytes_up, bytes_down, ..(*self.record).clone() }
+    }
+
+    pub(super) fn to_traced_session(&self) -> TracedSession {
+        TracedSession {
+            record: (*self.record).clone(),
+            group: self.label.clone(),
+            parent_span: self.parent_span,
+        }
+    }
+
+    /// Returns the bytes sent to the target and to the caller so far.
+    pub(super) fn bytes_transferred(&self) -> (u64, u64) {
+        let (up, down) = self.bytes_before_reuse;
+        let count = |meter: &Arc<SessionMeter>| {
+            (meter.sent().saturating_sub(up), meter.received().saturating_sub(down))
+        };
+        self.meter.as_ref().map_or((0, 0), count)
+    }
+
+    pub(super) fn update_byte_metrics(&mut self) {
+        let (now, before) = (self.bytes_transferred(), self.bytes_in_metrics);
+        if let Some(meters) = &self.meters {
+            meters.add_bytes(now.0.saturating_sub(before.0), now.1.saturating_sub(before.1));
+        }
+        self.bytes_in_metrics = now;
+    }
+}

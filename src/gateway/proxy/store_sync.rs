@@ -1,0 +1,132 @@
+//! Keeps this gateway's in-memory state in sync with changes that other gateways make in the shared store.
+//!
+//! Users, tokens and agents are read from the store on every use. Revocations, group names and listen
+//! addresses are cached, and are reloaded when the store's change counter moves. PostgreSQL sends a
+//! notification for each change, and the counter is also polled twice a second.
+
+use std::{error::Error, time::Duration};
+
+use tokio::time::{MissedTickBehavior, interval};
+use tracing::{info, warn};
+use warren_store::{Revocation, Store, StoreError};
+use warren_tunnel::CloseReason;
+
+use crate::{ingress::Ingress, registry::Registry, tunnels::AgentAuthCache, view_store};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Reloads cached state from the store whenever the store changes.
+#[derive(Debug)]
+pub struct StoreSync {
+    store: Store,
+    registry: Registry,
+    ingress: Ingress,
+    auth_cache: AgentAuthCache,
+    /// Sequence number of the last revocation that was read.
+    last_revocation: u64,
+    change_counter: Option<u64>,
+    counter_without_snapshots: Option<u64>,
+    /// The last read failed. Used to log an outage only once.
+    store_unavailable: bool,
+}
+
+impl StoreSync {
+    pub fn new(store: Store, registry: Registry, ingress: Ingress, auth_cache: AgentAuthCache) -> Self {
+        Self {
+            store,
+            registry,
+            ingress,
+            auth_cache,
+            last_revocation: 0,
+            change_counter: None,
+            counter_without_snapshots: None,
+            store_unavailable: false,
+        }
+    }
+
+    /// Syncs on every change notification and poll interval. Never returns.
+    pub async fn run(mut self) {
+        let mut notifications = self.store.changes().subscribe();
+        let mut ticks = interval(POLL_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            tokio::select! {
+                // The sender is dropped only when the store closes during shutdown.
+                Ok(()) = notifications.changed() => {}
+                _ = ticks.tick() => {}
+            }
+            match self.sync_once().await {
+                Ok(()) if self.store_unavailable => {
+                    self.store_unavailable = false;
+                    info!("store is available again");
+                }
+                Ok(()) => {}
+                Err(error) => {
+                    if !std::mem::replace(&mut self.store_unavailable, true) {
+                        warn!(
+                            error = &error as &dyn Error,
+                            "failed to read changes from the store; sessions are not affected"
+                        );
+                    }
+                }
+            }
+        }
+    }
+
+    /// Reloads the cached state if the store has changed.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the store cannot be read.
+    pub async fn sync_once(&mut self) -> Result<(), StoreError> {
+        // Read the counter first, so that changes made during the reload trigger another one.
+        let change_counter = self.store.changes().counter().await?;
+        if self.change_counter == Some(change_counter) {
+            self.auth_cache.record_store_response(tokio::time::Instant::now());
+            return Ok(());
+        }
+        // A config change in one group should not make every gateway reload the listeners of all groups.
+        let others = self.store.changes().counter_without_snapshots().await?;
+        let only_snapshots_changed = self.counter_without_snapshots == Some(others);
+        if !only_snapshots_changed {
+            self.apply_revocations().await?;
+            self.sync_groups().await?;
+        }
+        view_store::load_into_registry(&self.registry, &self.store).await?;
+        let synced = only_snapshots_changed || self.ingress.sync_from_store().await?;
+        self.auth_cache.record_store_response(tokio::time::Instant::now());
+        (self.change_counter, self.counter_without_snapshots) =
+            synced.then_some((change_counter, others)).unzip();
+        Ok(())
+    }
+
+    async fn apply_revocations(&mut self) -> Result<(), StoreError> {
+        for Revocation { number, group, agent } in
+            self.store.agents().revocations_after(self.last_revocation).await?
+        {
+            let closed = self.registry.disconnect_agent(group, agent, CloseReason::Revoked);
+            if closed > 0 {
+                info!(%group, %agent, tunnels = closed, "agent was revoked; closing its tunnels");
+            }
+            self.last_revocation = self.last_revocation.max(number);
+        }
+        Ok(())
+    }
+
+    async fn sync_groups(&mut self) -> Result<(), StoreError> {
+        // List the known groups first, so that one created during the read is not mistaken for a deleted one.
+        let before = self.registry.stored_group_ids();
+        let groups = self.store.groups().list().await?;
+        for group in &groups {
+            self.registry.set_group_record(group);
+        }
+        for deleted in before.into_iter().filter(|id| groups.iter().all(|group| group.id != *id)) {
+            info!(group = %deleted, "closing the tunnels of a deleted group");
+            self.registry.remove_group(deleted, CloseReason::Revoked);
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,44 @@
+//! Starts the notifier and provides the expiry alerts for the gateway's own certificates.
+
+use std::time::{Duration, SystemTime};
+
+use warren_alerting::{Alert, Notifier};
+
+use super::GatewayComponents;
+
+/// Alert early for the CA, because a new root must reach every agent and user before the old one expires.
+const CA_EXPIRY_THRESHOLD: Duration = Duration::from_secs(90 * 86_400);
+const CERTIFICATE_EXPIRY_THRESHOLD: Duration = Duration::from_secs(14 * 86_400);
+
+/// Runs the notifier until the gateway starts draining.
+pub(super) async fn run_notifier(components: GatewayComponents, certificate_lifetime: Duration) {
+    let (registry, store) = (components.registry.clone(), components.state.store.clone());
+    let (gateway, receivers) = (components.record.id, components.receivers.clone());
+    let stop = components.shutdown.drain.clone();
+    let gateway_alerts = Box::new(move || certificate_alerts(&components));
+    Notifier::new(registry, store, gateway, receivers, certificate_lifetime, gateway_alerts).run(stop).await;
+}
+
+fn certificate_alerts(components: &GatewayComponents) -> Vec<Alert> {
+    let (now, gateway) = (SystemTime::now(), components.record.id);
+    let root = components.state.authority.current().gateway_root().validity();
+    // All gateways share the CA, so its alert has a fixed ID and is sent only once.
+    let root = Alert::for_expiring_certificate(
+        "ca".to_owned(),
+        "the gateway CA".to_owned(),
+        root,
+        CA_EXPIRY_THRESHOLD,
+        now,
+    );
+    let expiry_alert = |id: String, name: String, validity| {
+        Alert::for_expiring_certificate(id, name, validity, CERTIFICATE_EXPIRY_THRESHOLD, now)
+    };
+    let own = components.certificate.key.validity().ok();
+    let own = own
+        .and_then(|own| expiry_alert(gateway.to_string(), format!("gateway {}", components.record.url), own));
+    let callers = components.caller_certificate.as_ref().and_then(|callers| callers.key.validity().ok());
+    let callers = callers.and_then(|own| {
+        expiry_alert(format!("{gateway}/callers"), format!("callers of {}", components.record.url), own)
+    });
+    [root, own, callers].into_iter().flatten().collect()
+}

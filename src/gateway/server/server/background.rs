@@ -1,0 +1,222 @@
+//! The gateway's periodic tasks.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    error::Error,
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
+
+use tokio::{
+    task::yield_now,
+    time::{Interval, MissedTickBehavior, interval},
+};
+use tracing::{debug, info, warn};
+use warren_core::id::{AgentId, GroupId, Name};
+use warren_gateway_config::setup::{self, CallerCertificate, SetupError};
+use warren_proxy::{group_metrics, metrics};
+use warren_store::{Store, StoreError, clock::now_ms};
+
+use super::GatewayComponents;
+
+/// Interval between heartbeats, which show peer gateways that this one is alive.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
+/// Interval between group status updates. Determines the precision of a status's start time.
+const GROUP_STATUS_INTERVAL: Duration = Duration::from_secs(1);
+/// Can be long, because enrollments are rare and a group status request reads them from the store directly.
+const ENROLLED_AGENTS_INTERVAL: Duration = Duration::from_secs(30);
+const METRICS_INTERVAL: Duration = Duration::from_secs(5);
+/// Maximum delay before a change to the CA takes effect.
+const CA_RELOAD_INTERVAL: Duration = Duration::from_secs(5);
+/// Maximum delay before a renewed caller-facing certificate is used.
+const CALLER_CERTIFICATE_RELOAD_INTERVAL: Duration = Duration::from_secs(10);
+/// Number of groups to process before yielding to other tasks.
+const GROUPS_PER_YIELD: usize = 16;
+const CERTIFICATE_RENEWAL_INTERVAL: Duration = Duration::from_secs(3_600);
+
+/// Periodically updates group status and metrics, and renews the gateway's certificate. Runs until aborted
+/// and never waits for the store.
+pub(super) async fn run_maintenance(components: GatewayComponents) {
+    let mut exported = BTreeMap::new();
+    let [mut status_ticker, mut metrics_ticker, mut renewal_ticker] =
+        [GROUP_STATUS_INTERVAL, METRICS_INTERVAL, CERTIFICATE_RENEWAL_INTERVAL].map(new_ticker);
+    loop {
+        tokio::select! {
+            _ = status_ticker.tick() => update_group_statuses(&components).await,
+            _ = metrics_ticker.tick() => update_gauges(&components, &mut exported).await,
+            _ = renewal_ticker.tick() => match components.certificate.renew_if_due(SystemTime::now()) {
+                Ok(true) => info!("gateway certificate renewed"),
+                Ok(false) => {}
+                Err(error) => {
+                    warn!(error = &error as &dyn Error, "failed to renew gateway certificate");
+                }
+            }
+        }
+    }
+}
+
+/// Reloads the CA when it changes in the store, and advances a CA rotation. Runs until aborted.
+pub(super) async fn watch_ca(components: GatewayComponents) {
+    let (store, authority) = (&components.state.store, &components.state.authority);
+    let (mut changes, mut ticker, mut failed) =
+        (store.changes().subscribe(), new_ticker(CA_RELOAD_INTERVAL), false);
+    loop {
+        tokio::select! {
+            // This fails only when the store is being closed during shutdown.
+            Ok(()) = changes.changed() => {}
+            _ = ticker.tick() => {}
+        }
+        let reloaded = async {
+            if authority.reload(store).await? {
+                info!(generation = authority.current().generation(), "certificate authority updated");
+                components.certificate.renew_if_due(SystemTime::now())?;
+            }
+            setup::advance_rotation(store, authority).await
+        };
+        let error: Option<SetupError> = reloaded.await.err();
+        if let Some(error) = error.as_ref().filter(|_| !failed) {
+            warn!(
+                error = error as &dyn Error,
+                "failed to reload the certificate authority; the previous one remains in use"
+            );
+        }
+        failed = error.is_some();
+    }
+}
+
+/// Reloads the caller-facing certificate when its files change. Runs until aborted.
+pub(super) async fn watch_caller_certificate(certificate: Option<CallerCertificate>) {
+    let Some(certificate) = certificate else { return std::future::pending().await };
+    let (mut ticker, mut failed) = (new_ticker(CALLER_CERTIFICATE_RELOAD_INTERVAL), false);
+    loop {
+        ticker.tick().await;
+        let reloaded = certificate.reload();
+        match &reloaded {
+            Ok(true) => info!("caller-facing certificate reloaded"),
+            Err(error) if !failed => {
+                warn!(
+                    error = error as &dyn Error,
+                    "failed to reload the caller-facing certificate; keeping the previous one"
+                );
+            }
+            _ => {}
+        }
+        failed = reloaded.is_err();
+    }
+}
+
+/// Writes heartbeats to a shared store until the gateway starts draining, then deregisters the gateway.
+pub(super) async fn send_heartbeats(components: GatewayComponents) {
+    let (store, drain) = (&components.state.store, &components.shutdown.drain);
+    if !store.is_shared() {
+        // No other gateway reads this store, so heartbeats would only cause disk writes.
+        return;
+    }
+    let heartbeats = async {
+        let mut heartbeats = new_ticker(HEARTBEAT_INTERVAL);
+        loop {
+            heartbeats.tick().await;
+            if let Err(error) = store.gateways().heartbeat(&components.record).await {
+                debug!(error = &error as &dyn Error, "failed to write gateway heartbeat to the store");
+            }
+        }
+    };
+    tokio::select! {
+        () = drain.cancelled() => {}
+        () = heartbeats => {}
+    }
+    components.deregister().await;
+}
+
+/// Periodically loads the enrolled agents into the registry. Runs until aborted.
+pub(super) async fn poll_enrolled_agents(components: GatewayComponents) {
+    let (mut ticker, mut cloned) = (new_ticker(ENROLLED_AGENTS_INTERVAL), Vec::new());
+    loop {
+        ticker.tick().await;
+        match load_enrolled_agents(&components, &components.state.store).await {
+            Ok(found) => cloned = found,
+            Err(error) => warn!(error = &error as &dyn Error, "failed to list enrolled agents"),
+        }
+        // If the store is unavailable, set the previous counts again so that the gauges do not expire.
+        cloned.iter().for_each(|(label, count)| metrics::set_cloned_agents(label, *count));
+    }
+}
+
+fn new_ticker(period: Duration) -> Interval {
+    let mut ticker = interval(period);
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    ticker
+}
+
+/// Loads the enrolled agents into the registry. Returns the number of cloned agent identities in each group.
+async fn load_enrolled_agents(
+    components: &GatewayComponents,
+    store: &Store,
+) -> Result<Vec<(Arc<str>, usize)>, StoreError> {
+    let mut groups: BTreeMap<GroupId, (BTreeMap<AgentId, Name>, usize)> = BTreeMap::new();
+    for agent in store.agents().list().await?.iter().filter(|agent| agent.is_admitted()) {
+        let (enrolled, cloned) = groups.entry(agent.group).or_default();
+        *cloned += usize::from(agent.cloned_s.is_some());
+        enrolled.insert(agent.id, agent.name.clone());
+    }
+    let cloned = components.registry.stored_groups().into_iter().map(|group| {
+        let (enrolled, cloned) = groups.remove(&group.group).unwrap_or_default();
+        components.registry.set_enrolled_agents(group.group, enrolled);
+        (group.label, cloned)
+    });
+    Ok(cloned.collect())
+}
+
+/// Recomputes the status of every group, so that the registry records when it changes.
+async fn update_group_statuses(components: &GatewayComponents) {
+    for (index, group) in components.registry.stored_group_ids().into_iter().enumerate() {
+        if index % GROUPS_PER_YIELD == 0 {
+            yield_now().await;
+        }
+        components.registry.evaluate_health(group, now_ms());
+    }
+}
+
+/// The label values under which a group's gauges were last set.
+struct GaugeLabels {
+    label: Arc<str>,
+    members: BTreeSet<String>,
+}
+
+/// Sets all gauges and clears those of removed groups and agents. Unchanged gauges are set too, because idle
+/// ones expire after a few minutes.
+async fn update_gauges(components: &GatewayComponents, exported: &mut BTreeMap<GroupId, GaugeLabels>) {
+    components.peers.update_gauge();
+    let mut open = components.sessions.update_byte_metrics();
+    let mut before = std::mem::take(exported);
+    for (index, group) in components.registry.stored_groups().into_iter().enumerate() {
+        if index % GROUPS_PER_YIELD == 0 {
+            yield_now().await;
+        }
+        let status = components.registry.evaluate_health(group.group, now_ms());
+        let open = open.remove(&group.group).unwrap_or_default();
+        let members = group_metrics::set_group_gauges(
+            &group,
+            &status,
+            &components.registry.agent_names(group.group),
+            open,
+        );
+        let label = group.label.clone();
+        if let Some(previous) = before.get(&group.group).filter(|previous| previous.label == label) {
+            group_metrics::clear_agent_gauges(&label, previous.members.difference(&members));
+            before.remove(&group.group);
+        }
+        exported.insert(group.group, GaugeLabels { label, members });
+    }
+    for GaugeLabels { label, members } in before.values() {
+        group_metrics::clear_group_gauges(label);
+        group_metrics::clear_agent_gauges(label, members.iter());
+    }
+    metrics::set_certificate_expiry(
+        "ca",
+        components.state.authority.current().gateway_root().validity().not_after,
+    );
+    if let Ok(validity) = components.certificate.key.validity() {
+        metrics::set_certificate_expiry("gateway", validity.not_after);
+    }
+}

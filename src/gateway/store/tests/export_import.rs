@@ -1,0 +1,121 @@
+//! Tests of export and import.
+
+use std::fmt::Debug;
+
+use super::*;
+
+/// Adds data to every table.
+async fn populate(store: &Store) {
+    store.settings().get_or_insert("authority", "sealed").await.unwrap();
+    let acme = create_customer(store, 1, "acme").await;
+    let site = group_record(1, "prod", Some(&acme));
+    store.groups().create(&site).await.unwrap();
+    let gone = create_group(store, 2).await;
+    let token_id = create_token(store, 1, &site, Some(9)).await;
+    let (one, two) =
+        (enroll_agent(store, 1, &site, token_id).await, enroll_agent(store, 2, &site, token_id).await);
+    assert!(store.bootstrap().claim(site.id, one).await.unwrap());
+    store.agents().record_certificate(one, "ab", NOW + 9, 1).await.unwrap();
+    store.agents().revoke(two, NOW).await.unwrap();
+    store.groups().delete(gone.id, NOW).await.unwrap();
+    let at = ListenerAddress { host: None, port: 5000 };
+    store
+        .listeners()
+        .get_or_insert(&ListenerRecord { group: site.id, resource: name("db"), at })
+        .await
+        .unwrap();
+    store.users().create(&user_record(1, UserRole::Admin)).await.unwrap();
+    let caller = CallerRecord {
+        id: CallerId::from_random(1),
+        name: name("etl"),
+        scope: Scope::from(&site),
+        allow: vec![ResourceGrant { group: site.id, resource: None }],
+        created_s: NOW,
+        token_hash: [7; 32],
+        scram_verifier: Some("of 7".to_owned()),
+        expires_s: None,
+        creator: None,
+    };
+    store.callers().create(&caller).await.unwrap();
+    store.audit_log().append(&audit_entry(7)).await.unwrap();
+    let state = [("group".to_owned(), Some("told".to_owned()))];
+    assert!(store.notifier().acquire_lease(GatewayId::from_random(1), 60).await.unwrap());
+    assert!(store.notifier().save_state(GatewayId::from_random(1), &state).await.unwrap());
+}
+
+/// Reads everything that the repositories expose, for comparison.
+async fn read_everything(store: &Store) -> impl PartialEq + Debug {
+    let settled = store.settings().get("authority").await.unwrap();
+    let owners = (store.customers().list().await.unwrap(), store.groups().list().await.unwrap());
+    let enrolled = (store.agents().list().await.unwrap(), store.agents().revocations_after(0).await.unwrap());
+    let rest = (store.tokens().list().await.unwrap(), store.listeners().list().await.unwrap());
+    (
+        settled,
+        owners,
+        enrolled,
+        rest,
+        store.users().list().await.unwrap(),
+        store.callers().list().await.unwrap(),
+        store.notifier().load_state().await.unwrap(),
+        store.audit_log().query(&AuditFilter::newest(9)).await.unwrap(),
+    )
+}
+
+async fn assert_export_imports(from: TestStore, to: TestStore) {
+    populate(&from.store).await;
+    let text = Store::open_existing(&from.location).await.unwrap().export().await.unwrap().to_text(NOW);
+    let export = StoreExport::from_text(&text).unwrap();
+    let target = Store::open(&to.location).await.unwrap();
+    target.import(&export).await.unwrap();
+    assert_eq!(read_everything(&to.store).await, read_everything(&from.store).await);
+    assert_eq!(target.export().await.unwrap(), export);
+    assert!(
+        matches!(target.import(&export).await, Err(StoreError::NotEmpty { .. })),
+        "the store is no longer empty"
+    );
+
+    // The copy is fully usable: sequence numbers continue after the imported rows.
+    let one = AgentId::from_random(1);
+    let before = to.store.agents().revocations_after(0).await.unwrap();
+    to.store.agents().revoke(one, NOW).await.unwrap();
+    let revocations = to.store.agents().revocations_after(before[0].number).await.unwrap();
+    assert_eq!(revocations.iter().map(|revocation| revocation.agent).collect::<Vec<_>>(), [one]);
+    to.store.audit_log().append(&audit_entry(8)).await.unwrap();
+    assert_eq!(to.store.audit_log().query(&AuditFilter::newest(9)).await.unwrap().len(), 2);
+}
+
+#[tokio::test]
+async fn sqlite_export_imports_into_sqlite() {
+    assert_export_imports(TestStore::sqlite().await, TestStore::sqlite().await).await;
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn sqlite_export_imports_into_postgres() {
+    let to = TestStore::postgres().await;
+    assert_export_imports(TestStore::sqlite().await, to).await;
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn postgres_export_imports_into_sqlite() {
+    let from = TestStore::postgres().await;
+    assert_export_imports(from, TestStore::sqlite().await).await;
+}
+
+#[tokio::test]
+async fn open_existing_does_not_create_store() {
+    let dir = tempfile::tempdir().unwrap();
+    let location = StoreLocation::Sqlite(dir.path().join("mistyped.db"));
+    let rejected = Store::open_existing(&location).await;
+    assert!(matches!(rejected, Err(StoreError::NotInitialized { .. })));
+    assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn open_existing_rejects_empty_postgres_database() {
+    let server = shared_server();
+    let rejected = Store::open_existing(&create_database(&server)).await;
+    assert!(matches!(rejected, Err(StoreError::NotInitialized { .. })));
+}

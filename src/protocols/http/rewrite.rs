@@ -1,0 +1,196 @@
+//! Maps between an application's public origin at the gateway and its own origin at the site.
+
+use warren_core::{
+    config::{HostHeader, HttpConfig, HttpTls},
+    destination::Target,
+};
+
+use super::CookieScope;
+
+/// The scheme, host and port of a URL (RFC 6454). A default port is omitted.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Origin {
+    is_tls: bool,
+    authority: String,
+}
+
+/// Rewrites requests and responses between an application's public and upstream origins.
+#[derive(Debug, Clone)]
+pub struct OriginRewriter {
+    pub(super) public: Origin,
+    pub(super) upstream: Origin,
+    /// Whether the application receives the caller's `HostHeader` unchanged.
+    pub(super) preserves_host: bool,
+    pub(super) cookies: CookieScope,
+}
+
+impl Origin {
+    /// `authority` is a host with an optional port, as in a `HostHeader` header.
+    pub fn new(is_tls: bool, authority: &str) -> Self {
+        let authority = authority.to_ascii_lowercase();
+        let default_port = if is_tls { ":443" } else { ":80" };
+        let authority = authority.strip_suffix(default_port).map(str::to_owned).unwrap_or(authority);
+        Self { is_tls, authority }
+    }
+
+    pub(super) const fn scheme(&self) -> &'static str {
+        if self.is_tls { "https" } else { "http" }
+    }
+
+    pub(super) fn authority(&self) -> &str {
+        &self.authority
+    }
+
+    pub(super) const fn is_tls(&self) -> bool {
+        self.is_tls
+    }
+
+    /// Returns the serialized origin, such as `https://gateway.example.com:18080`.
+    pub fn url(&self) -> String {
+        format!("{}://{}", self.scheme(), self.authority)
+    }
+
+    /// Returns whether the host is an IP address or `localhost`, which all local ports share.
+    pub fn is_address_or_localhost(&self) -> bool {
+        let host = self.host();
+        host == "localhost" || host.starts_with('[') || host.parse::<std::net::IpAddr>().is_ok()
+    }
+
+    /// Returns whether the origin has this port. An HTTP/1.0 request without `HostHeader` matches any.
+    pub(super) fn has_port(&self, port: u16) -> bool {
+        let default = if self.is_tls { 443 } else { 80 };
+        self.authority.is_empty() || self.port().map_or(Some(default), |own| own.parse().ok()) == Some(port)
+    }
+
+    /// Returns the host without the port.
+    pub fn host(&self) -> &str {
+        split_host_port(&self.authority).0
+    }
+
+    fn port(&self) -> Option<&str> {
+        split_host_port(&self.authority).1
+    }
+
+    /// Returns whether a URL with this authority refers to this origin. A missing port matches, because
+    /// applications behind a proxy often omit it or assume the wrong scheme.
+    fn matches_authority(&self, authority: &str) -> bool {
+        let (host, port) = split_host_port(authority);
+        host.eq_ignore_ascii_case(self.host()) && (port.is_none() || port == self.port())
+    }
+}
+
+impl OriginRewriter {
+    /// `public` is the origin that the caller connected to.
+    pub fn new(target: &Target, http: &HttpConfig, public: Origin) -> Self {
+        let is_tls = http.tls_for(target) != HttpTls::Off;
+        let upstream = Origin::new(is_tls, &http.authority_for(target));
+        Self {
+            public,
+            upstream,
+            preserves_host: http.host == HostHeader::Preserve,
+            cookies: CookieScope::OwnHost,
+        }
+    }
+
+    /// For folders and commands, which agents serve themselves and which have no address of their own.
+    pub fn served_by_agent(public: Origin) -> Self {
+        Self {
+            public,
+            upstream: Origin::new(false, "localhost"),
+            preserves_host: false,
+            cookies: CookieScope::OwnHost,
+        }
+    }
+
+    /// Sets which of the application's cookies are renamed.
+    pub fn with_cookie_scope(self, cookies: CookieScope) -> Self {
+        Self { cookies, ..self }
+    }
+
+    /// Returns the `HostHeader` value that the application receives.
+    pub fn authority(&self) -> &str {
+        if self.preserves_host && !self.public.authority.is_empty() {
+            &self.public.authority
+        } else {
+            &self.upstream.authority
+        }
+    }
+
+    /// Converts an absolute URL of the application to a path-absolute reference. Returns `None` for any other
+    /// URL.
+    pub(super) fn to_relative_url(&self, url: &str) -> Option<String> {
+        let (_, rest) = url.split_once("//").filter(|(scheme, _)| is_http_scheme(scheme))?;
+        let (authority, path) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
+        if !self.upstream.matches_authority(authority) && !self.public.matches_authority(authority) {
+            return None;
+        }
+        // Browsers strip these characters and treat a backslash as a slash. Two leading slashes would name
+        // another host.
+        let path: String =
+            path.chars().filter(|character| !matches!(character, '\t' | '\r' | '\n')).collect();
+        Some(match path.strip_prefix('/') {
+            Some(rest) if rest.starts_with(['/', '\\']) => format!("/.{path}"),
+            Some(_) => path,
+            None => format!("/{path}"),
+        })
+    }
+
+    /// Returns whether the caller's `HostHeader` is an IP address, a local name, the application's own or one of
+    /// `names`. This prevents DNS rebinding, in which a page points its own host name at a local port.
+    pub fn is_trusted_host(&self, names: &[&str]) -> bool {
+        let host = self.public.host().trim_start_matches('[').trim_end_matches(']');
+        let is_known = [self.upstream.host(), "localhost", ""].contains(&host) || names.contains(&host);
+        is_known || host.ends_with(".localhost") || host.parse::<std::net::IpAddr>().is_ok()
+    }
+}
+
+fn is_http_scheme(text: &str) -> bool {
+    ["", "http:", "https:"].iter().any(|scheme| text.eq_ignore_ascii_case(scheme))
+}
+
+fn split_host_port(authority: &str) -> (&str, Option<&str>) {
+    match authority.rsplit_once(':') {
+        // The last group of an IPv6 address is not a port.
+        Some((host, port)) if !port.ends_with(']') => (host, Some(port)),
+        _ => (authority, None),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_application_urls_become_relative() {
+        let rewriter = OriginRewriter::new(
+            &"10.0.0.5:5000".parse().unwrap(),
+            &HttpConfig::default(),
+            Origin::new(true, "gw.example.com:18080"),
+        );
+        for (url, expected) in [
+            ("http://10.0.0.5:5000/a?b#c", Some("/a?b#c")),
+            ("https://10.0.0.5/a", Some("/a")),
+            ("http://GW.example.com:18080", Some("/")),
+            ("//10.0.0.5:5000?x", Some("/?x")),
+            ("http://10.0.0.5:5000//evil.example/", Some("/.//evil.example/")),
+            ("http://10.0.0.5:5000/\\evil.example/", Some("/./\\evil.example/")),
+            ("http://10.0.0.5:5000/\t/evil.example/", Some("/.//evil.example/")),
+            ("http://10.0.0.5:5001/a", None),
+            ("https://login.example.com/?next=http://10.0.0.5:5000/", None),
+            ("/a", None),
+            ("a//b", None),
+        ] {
+            assert_eq!(rewriter.to_relative_url(url).as_deref(), expected, "{url}");
+        }
+        let is_trusted = |host: &str| {
+            let (target, public) = ("erp.corp:80".parse().unwrap(), Origin::new(false, host));
+            OriginRewriter::new(&target, &HttpConfig::default(), public).is_trusted_host(&["site-1.erp"])
+        };
+        for host in ["127.0.0.1:19500", "[::1]:1", "localhost:1", "erp.corp", "site-1.erp:80"] {
+            assert!(is_trusted(host), "{host}");
+        }
+        assert!(!is_trusted("evil.example:19500") && !is_trusted("127.0.0.1.evil.example"));
+        assert_eq!(Origin::new(true, "[fd00::1]:443").url(), "https://[fd00::1]");
+        assert_eq!(Origin::new(false, "[fd00::1]:443").host(), "[fd00::1]");
+    }
+}

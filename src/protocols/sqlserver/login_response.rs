@@ -1,0 +1,131 @@
+//! Parses the token stream with which a server responds to a login (MS-TDS, sections 2.2.2.2 and 2.2.7).
+
+use super::packet::{TdsMessage, decode_utf16};
+use crate::{
+    account::{ErrorCause, ServerError},
+    reader::ByteReader,
+};
+
+const ENVCHANGE: u8 = 0xe3;
+const ERROR: u8 = 0xaa;
+const INFO: u8 = 0xab;
+const LOGINACK: u8 = 0xad;
+const FEATUREEXTACK: u8 = 0xae;
+const SESSIONSTATE: u8 = 0xe4;
+const DONE: u8 = 0xfd;
+/// The `ENVCHANGE` types for routing and enhanced routing.
+const ROUTING_TYPES: [u8; 2] = [20, 21];
+
+/// The relevant contents of a login response.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct LoginResponse {
+    /// The offset of the TDS version in `LOGINACK`. Set only if the login succeeded.
+    pub(super) version_offset: Option<usize>,
+    /// The first error. Later ones only say that the login failed.
+    pub(super) error: Option<ErrorToken>,
+    pub(super) redirect: Option<Redirect>,
+}
+
+/// The relevant fields of an `ERROR` token.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct ErrorToken {
+    pub(super) number: u32,
+    pub(super) message: String,
+}
+
+/// A server to which the client is redirected.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Redirect {
+    /// A host, optionally followed by a backslash and an instance name.
+    pub server: String,
+    pub port: u16,
+    pub database: Option<String>,
+}
+
+impl LoginResponse {
+    /// Parses a message body. `is_tds72` is whether the login used TDS 7.2 or later.
+    pub(super) fn parse(body: &[u8], is_tds72: bool) -> Option<Self> {
+        let (mut reader, mut response) = (ByteReader(body), Self::default());
+        while let Some(token) = reader.read_u8() {
+            match token {
+                DONE => {
+                    reader.read_bytes(if is_tds72 { 12 } else { 8 })?;
+                    continue;
+                }
+                SESSIONSTATE => {
+                    let length = reader.read_u32_le()?;
+                    reader.read_bytes(length)?;
+                    continue;
+                }
+                FEATUREEXTACK => {
+                    while reader.read_u8()? != 0xff {
+                        let length = reader.read_u32_le()?;
+                        reader.read_bytes(length)?;
+                    }
+                    continue;
+                }
+                _ => {}
+            }
+            let length = reader.read_u16_le()?;
+            let offset = body.len() - reader.0.len();
+            let mut token_reader = ByteReader(reader.read_bytes(length)?);
+            match token {
+                // The version follows the one-byte `Interface` field.
+                LOGINACK if length >= 5 => response.version_offset = Some(offset + 1),
+                ERROR if response.error.is_none() => {
+                    let number = u32::from_le_bytes(token_reader.read_array()?);
+                    token_reader.read_bytes(2)?;
+                    let length = token_reader.read_u16_le()?;
+                    response.error = Some(ErrorToken {
+                        number,
+                        message: decode_utf16(token_reader.read_bytes(length * 2)?),
+                    });
+                }
+                ENVCHANGE if token_reader.read_u8().is_some_and(|kind| ROUTING_TYPES.contains(&kind)) => {
+                    response.redirect = Some(Redirect::parse(token_reader)?);
+                }
+                ENVCHANGE | ERROR | INFO => {}
+                // For example an SSPI token, which a password login never causes.
+                _ => return None,
+            }
+        }
+        Some(response)
+    }
+}
+
+impl Redirect {
+    fn parse(mut reader: ByteReader<'_>) -> Option<Self> {
+        let length = reader.read_u16_le()?;
+        let mut reader = ByteReader(reader.read_bytes(length)?);
+        // The only defined transport is TCP.
+        if reader.read_u8()? != 0 {
+            return None;
+        }
+        let port = u16::from_le_bytes(reader.read_array()?);
+        let mut read_string = || {
+            let length = reader.read_u16_le()?;
+            Some(decode_utf16(reader.read_bytes(length * 2)?))
+        };
+        Some(Self {
+            server: read_string()?,
+            port,
+            database: read_string().filter(|database| !database.is_empty()),
+        })
+    }
+}
+
+pub(super) fn to_server_error(token: ErrorToken, message: TdsMessage) -> ServerError {
+    let cause = match token.number {
+        18_456 => ErrorCause::Password,
+        // Only Windows authentication is allowed, the account is disabled or locked, the password has expired
+        // or must be changed, a logon trigger failed, or a firewall rule denies this address.
+        18_452 | 18_470 | 18_486 | 18_487 | 18_488 | 17_892 | 40_615 | 40_914 => ErrorCause::Account,
+        _ => ErrorCause::Other,
+    };
+    ServerError {
+        cause,
+        code: token.number.to_string(),
+        message: token.message,
+        encoded: message.into_packets(),
+    }
+}

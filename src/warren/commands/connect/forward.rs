@@ -1,0 +1,141 @@
+//! Forwards local ports, or stdin and stdout, to a resource.
+
+use std::{
+    hash::{DefaultHasher, Hash, Hasher},
+    io,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    time::Duration,
+};
+
+use tokio::{
+    io::{AsyncWriteExt, copy, split, stdin, stdout},
+    net::{TcpListener, TcpStream},
+    time::sleep,
+};
+use warren_tunnel::{ResetReason, splice::splice};
+
+use super::tunnel::{ClientTunnel, describe_open_error};
+use crate::{exit::CliError, output::print_stderr};
+
+/// The range of local ports that are derived from a resource's name.
+const STABLE_PORT_RANGE: std::ops::Range<u16> = 20_000..30_000;
+/// Delay after a failed accept, such as when the process is out of file descriptors.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// Starts forwarding a local port to `resource`, and returns the bound address.
+///
+/// Without `listen`, tries `port`, then a stable port derived from the resource's name, then any free port.
+pub(super) async fn listen_and_forward(
+    tunnel: &ClientTunnel,
+    resource: &str,
+    port: Option<u16>,
+    listen: Option<SocketAddr>,
+) -> Result<SocketAddr, CliError> {
+    let (listeners, local_addr) = match listen {
+        Some(address) => bind(address).await.map_err(|error| {
+            CliError::usage(format!("failed to listen on {address} (choose another address with --listen)"))
+                .with_source(error)
+        })?,
+        None => bind_default_port(resource, port)
+            .await
+            .map_err(|error| CliError::usage("failed to find a free local port").with_source(error))?,
+    };
+    for listener in listeners {
+        let (tunnel, resource) = (tunnel.clone(), resource.to_owned());
+        tokio::spawn(async move {
+            loop {
+                match listener.accept().await {
+                    Ok((socket, _)) => {
+                        tunnel.spawn_session(forward_connection(tunnel.clone(), resource.clone(), socket))
+                    }
+                    Err(_) => sleep(ACCEPT_RETRY_DELAY).await,
+                }
+            }
+        });
+    }
+    Ok(local_addr)
+}
+
+async fn bind_default_port(resource: &str, port: Option<u16>) -> io::Result<(Vec<TcpListener>, SocketAddr)> {
+    let mut hasher = DefaultHasher::new();
+    resource.hash(&mut hasher);
+    let width = u64::from(STABLE_PORT_RANGE.end - STABLE_PORT_RANGE.start);
+    let stable_port = STABLE_PORT_RANGE.start + u16::try_from(hasher.finish() % width).unwrap_or_default();
+    // Skip privileged ports.
+    for port in [port.filter(|port| *port >= 1024), Some(stable_port)].into_iter().flatten() {
+        if let Ok(bound) = bind((Ipv4Addr::LOCALHOST, port).into()).await {
+            return Ok(bound);
+        }
+    }
+    bind((Ipv4Addr::LOCALHOST, 0).into()).await
+}
+
+/// Binds `address`. A loopback address is bound on both IPv4 and IPv6, because `localhost` may resolve to
+/// either and clients could otherwise reach a different server.
+async fn bind(address: SocketAddr) -> io::Result<(Vec<TcpListener>, SocketAddr)> {
+    let listener = TcpListener::bind(address).await?;
+    let local_addr = listener.local_addr()?;
+    let other_loopback = match local_addr.ip() {
+        IpAddr::V4(Ipv4Addr::LOCALHOST) => IpAddr::V6(Ipv6Addr::LOCALHOST),
+        IpAddr::V6(Ipv6Addr::LOCALHOST) => IpAddr::V4(Ipv4Addr::LOCALHOST),
+        _ => return Ok((vec![listener], local_addr)),
+    };
+    match TcpListener::bind((other_loopback, local_addr.port())).await {
+        Ok(other) => Ok((vec![listener, other], local_addr)),
+        Err(error) if error.kind() == io::ErrorKind::AddrInUse && address.port() == 0 => {
+            drop(listener);
+            Box::pin(bind(address)).await
+        }
+        Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
+            let other = SocketAddr::new(other_loopback, local_addr.port());
+            Err(io::Error::new(error.kind(), format!("{other} is already in use")))
+        }
+        // For example, the machine has no IPv6.
+        Err(_) => Ok((vec![listener], local_addr)),
+    }
+}
+
+async fn forward_connection(tunnel: ClientTunnel, resource: String, socket: TcpStream) {
+    // Best effort: without TCP_NODELAY, small writes are only slower.
+    let _ = socket.set_nodelay(true);
+    match tunnel.open(&resource).await {
+        Ok((session, response)) => {
+            let report_error = async {
+                if let Err(error) = response.await {
+                    print_stderr(format_args!("{resource}: {}", describe_open_error(&error)));
+                }
+            };
+            // Start forwarding without waiting for the open response.
+            tokio::join!(splice(session, socket, ResetReason::CallerDisconnected), report_error);
+        }
+        Err(reason) => {
+            print_stderr(format_args!("{resource}: {reason}"));
+            // Reset the connection, so that the client does not mistake the failure for an empty response.
+            let _ = socket.set_zero_linger();
+        }
+    }
+}
+
+/// Forwards one session over stdin and stdout. Returns when the target closes its side, because the reader of
+/// stdout is waiting for EOF.
+pub(super) async fn forward_stdio(tunnel: &ClientTunnel, resource: &str) -> anyhow::Result<()> {
+    let refused = |reason: String| CliError::unreachable(format!("{resource}: {reason}"));
+    let (session, response) = tunnel.open(resource).await.map_err(|failure| refused(failure.to_string()))?;
+    response.await.map_err(|error| refused(describe_open_error(&error)))?;
+    let (mut reader, mut writer) = split(session);
+    let upload = async {
+        copy(&mut stdin(), &mut writer).await?;
+        writer.shutdown().await?;
+        std::future::pending::<io::Result<()>>().await
+    };
+    let download = async {
+        let mut out = stdout();
+        copy(&mut reader, &mut out).await?;
+        out.flush().await
+    };
+    tokio::select! {
+        done = download => done?,
+        failed = upload => failed?,
+    }
+    Ok(())
+}

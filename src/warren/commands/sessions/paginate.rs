@@ -1,0 +1,32 @@
+//! Fetches a session list that spans several pages.
+
+use std::collections::BTreeSet;
+
+use warren_api::v1::{ListSessionsRequest, ListSessionsResponse, sessions_client::SessionsClient};
+
+use crate::client::{AuthChannel, with_deadline};
+
+/// Fetches up to `request.page_size` sessions. A session that appears on two pages is listed once, in its
+/// first state.
+pub(crate) async fn list_all(
+    sessions: &mut SessionsClient<AuthChannel>,
+    request: ListSessionsRequest,
+) -> anyhow::Result<ListSessionsResponse> {
+    let limit = request.page_size as usize;
+    let mut all = with_deadline(sessions.list(request.clone())).await?;
+    let mut seen: BTreeSet<_> = all.sessions.iter().map(|session| session.id.clone()).collect();
+    while all.sessions.len() < limit && !all.next_page_token.is_empty() {
+        let page = with_deadline(
+            sessions.list(ListSessionsRequest { page_token: all.next_page_token.clone(), ..request.clone() }),
+        )
+        .await?;
+        all.sessions.extend(page.sessions.into_iter().filter(|session| seen.insert(session.id.clone())));
+        all.unreachable.retain(|gateway| !page.unreachable.contains(gateway));
+        all.unreachable.extend(page.unreachable);
+        // Stop if the page token does not advance.
+        all.next_page_token =
+            if page.next_page_token == all.next_page_token { String::new() } else { page.next_page_token };
+    }
+    all.sessions.truncate(limit);
+    Ok(all)
+}

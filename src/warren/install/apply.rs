@@ -1,0 +1,195 @@
+//! Applies an install or uninstall plan step by step.
+
+use std::{fs, io, path::Path, time::Duration};
+
+use anyhow::Context;
+use serde::Deserialize;
+use tokio::time::{Instant, sleep};
+
+use super::{
+    describe, detect,
+    machine::Machine,
+    paths::{InstallPaths, LEFT_GROUP_MARKER},
+    plan::{InstallPlan, InstallStep},
+};
+use crate::{
+    exit::{CliError, Exit},
+    output::print_stderr,
+};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// How often to print the service's latest log line while waiting for it. A normal start takes less time.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
+
+/// Applies a plan to a machine.
+#[derive(Debug)]
+pub(super) struct PlanExecutor<'a> {
+    pub(super) machine: &'a Machine,
+    pub(super) paths: &'a InstallPaths,
+    pub(super) wait: Duration,
+    pub(super) data_dir: &'a Path,
+    /// The agent's ID, if it is enrolled.
+    pub(super) agent: Option<String>,
+}
+
+/// The ready file of a running agent or gateway.
+#[derive(Debug, Clone, Deserialize)]
+pub(super) struct ServiceReadyFile {
+    pub(super) id: String,
+    /// Agents only.
+    #[serde(default)]
+    pub(super) group: String,
+    /// Gateways only, like `ca` and `token`, which are file paths.
+    #[serde(default)]
+    pub(super) url: String,
+    #[serde(default)]
+    pub(super) ca: String,
+    #[serde(default)]
+    pub(super) token: String,
+}
+
+impl PlanExecutor<'_> {
+    /// Applies each step in order. Returns the service's ready file if the plan waits for it.
+    pub(super) async fn apply(&self, plan: &InstallPlan) -> anyhow::Result<Option<ServiceReadyFile>> {
+        let count = plan.steps.len();
+        let mut ready = None;
+        for (index, step) in plan.steps.iter().enumerate() {
+            print_stderr(format_args!("[{}/{count}] {}", index + 1, describe::describe_step(step)));
+            match step {
+                InstallStep::AwaitReady => ready = Some(self.await_ready().await?),
+                InstallStep::VerifyLeftGroup => self.verify_left_group().await?,
+                step => self.apply_step(step).await.with_context(|| {
+                    format!(
+                        "step {} of {count} failed: {} (fix the problem and rerun the command)",
+                        index + 1,
+                        describe::describe_step(step)
+                    )
+                })?,
+            }
+        }
+        Ok(ready)
+    }
+
+    async fn apply_step(&self, step: &InstallStep) -> anyhow::Result<()> {
+        let machine = self.machine;
+        match step {
+            InstallStep::CreateDir { path, mode, owner } => machine.create_dir(path, *mode, *owner).await,
+            InstallStep::Write { path, mode, owner, content } => {
+                machine.write_file(path, *mode, *owner, content).await
+            }
+            InstallStep::Touch(path) => machine.touch_as_service_user(path).await,
+            InstallStep::Remove(path) => Ok(machine.remove_file(path)?),
+            InstallStep::RemoveDirAll(path) => Ok(machine.remove_dir_all(path)?),
+            InstallStep::RemoveIfEmpty(path) => match fs::remove_dir(machine.resolve_path(path)) {
+                Err(error)
+                    if !matches!(
+                        error.kind(),
+                        io::ErrorKind::NotFound | io::ErrorKind::DirectoryNotEmpty
+                    ) =>
+                {
+                    Err(error.into())
+                }
+                _ => Ok(()),
+            },
+            InstallStep::Run(argv) => match machine.run(argv).await {
+                Err(error) if argv.iter().any(|word| word == "restart") => {
+                    Err(error.context(self.append_log_tail("the service failed to start".to_owned()).await))
+                }
+                result => result,
+            },
+            InstallStep::AwaitReady | InstallStep::VerifyLeftGroup => {
+                unreachable!("wait steps are handled by the caller")
+            }
+        }
+    }
+
+    /// Waits for the service's ready file, printing log lines meanwhile.
+    async fn await_ready(&self) -> anyhow::Result<ServiceReadyFile> {
+        let unit = self.paths.unit();
+        let path = self.machine.resolve_path(&self.paths.ready_file());
+        let deadline = Instant::now() + self.wait;
+        let (mut message, mut next_progress) = (String::new(), Instant::now() + PROGRESS_INTERVAL);
+        loop {
+            if let Some(ready) = read_ready_file(&path)? {
+                return Ok(ready);
+            }
+            let state = self.machine.unit_state(&unit).await?;
+            if state.is_failed() {
+                let exit = match state.exit_status {
+                    Some(2) => Exit::Usage,
+                    Some(3) => Exit::Refused,
+                    _ => Exit::Failed,
+                };
+                let message = self.append_log_tail(format!("{unit} exited and will not be restarted")).await;
+                return Err(CliError::new(exit, message).into());
+            }
+            if Instant::now() > deadline {
+                let message = format!(
+                    "{unit} is installed but not ready after {}s; the service will keep retrying (see `systemctl status {unit}`)",
+                    self.wait.as_secs_f64()
+                );
+                return Err(CliError::unreachable(self.append_log_tail(message).await).into());
+            }
+            if Instant::now() > next_progress {
+                next_progress = Instant::now() + PROGRESS_INTERVAL;
+                let lines = self.machine.journal_since_start(&unit).await;
+                if let Some(permanent_failure_hint) = permanent_failure_hint(&lines) {
+                    let message = format!("{unit} is installed but cannot connect: {permanent_failure_hint}");
+                    return Err(CliError::new(Exit::Refused, message).into());
+                }
+                let newest = lines.last().cloned().unwrap_or_default();
+                if !newest.is_empty() && newest != message {
+                    print_stderr(format_args!("      {newest}"));
+                    message = newest;
+                }
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Checks that the agent left its group. If it did not, restarts the agent and fails.
+    async fn verify_left_group(&self) -> anyhow::Result<()> {
+        let left = detect::read_file(&self.machine.resolve_path(&self.data_dir.join(LEFT_GROUP_MARKER)))?;
+        if let (Some(left), Some(agent)) = (left, &self.agent)
+            && left.content.trim_ascii() == agent.as_bytes()
+        {
+            return Ok(());
+        }
+        let unit = self.paths.unit();
+        let message = self
+            .append_log_tail("the agent could not leave its group and is being restarted".to_owned())
+            .await;
+        self.machine.run(&["systemctl", "start", &unit]).await?;
+        Err(CliError::new(Exit::Refused, message).into())
+    }
+
+    async fn append_log_tail(&self, message: String) -> String {
+        let unit = self.paths.unit();
+        let lines = self.machine.journal_tail(&unit).await;
+        if lines.is_empty() {
+            return format!("{message}; see `journalctl -u {unit}`");
+        }
+        let lines: String = lines.iter().map(|line| format!("\n  {line}")).collect();
+        format!("{message}; last log lines:{lines}")
+    }
+}
+
+/// Returns a hint if the log shows an error that waiting cannot fix.
+fn permanent_failure_hint(lines: &[String]) -> Option<&'static str> {
+    let log_contains = |needle| lines.iter().any(|line| line.contains(needle));
+    if log_contains(warren_agent::REVOKED_MESSAGE) {
+        return Some(
+            "this agent was revoked; to enroll it as a new agent, run `warren agent install --re-enroll --token @FILE`",
+        );
+    }
+    log_contains(warren_agent::UNTRUSTED_CA_HINT).then_some(
+        "the gateway's certificate is not trusted; rerun this command and pass the gateway's ca.pem with --ca",
+    )
+}
+
+fn read_ready_file(path: &Path) -> anyhow::Result<Option<ServiceReadyFile>> {
+    let Some(file) = detect::read_file(path)? else { return Ok(None) };
+    serde_json::from_slice(&file.content)
+        .map(Some)
+        .with_context(|| format!("failed to parse ready file `{}`", path.display()))
+}

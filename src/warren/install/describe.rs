@@ -1,0 +1,126 @@
+//! Describes a plan as text, for `--dry-run` and progress messages.
+
+use std::fmt::Write;
+
+use super::{
+    machine::{FileContent, FileOwner},
+    plan::{InstallPlan, InstallStep},
+};
+
+/// Describes every step, including file contents with secrets redacted.
+pub(super) fn describe_plan(plan: &InstallPlan) -> String {
+    let mut text = String::new();
+    for step in &plan.steps {
+        let _ = writeln!(text, "# {}", describe_step(step));
+        match step {
+            InstallStep::Write { content: FileContent::Text(content), .. } if !content.is_empty() => {
+                for line in redact_secrets(content) {
+                    let _ = writeln!(text, "    {line}");
+                }
+            }
+            _ => {}
+        }
+    }
+    if plan.steps.is_empty() {
+        text.push_str("# nothing to do\n");
+    }
+    text
+}
+
+/// Describes a step in one line.
+pub(super) fn describe_step(step: &InstallStep) -> String {
+    match step {
+        InstallStep::CreateDir { path, mode, owner } => {
+            format!("create {} (mode {mode:04o}, {})", path.display(), describe_owner(*owner))
+        }
+        InstallStep::Write { path, mode, owner, content } => {
+            let what = match content {
+                FileContent::Text(_) => String::new(),
+                FileContent::Secret(_) => "contents redacted; ".to_owned(),
+                FileContent::Copy(from) => format!("copy of {}; ", from.display()),
+            };
+            format!("write {} ({what}mode {mode:04o}, {})", path.display(), describe_owner(*owner))
+        }
+        InstallStep::Touch(path) => format!("create empty file {} as the service user", path.display()),
+        InstallStep::Remove(path) => format!("remove {}", path.display()),
+        InstallStep::RemoveDirAll(path) => format!("remove {} and its contents", path.display()),
+        InstallStep::RemoveIfEmpty(path) => format!("remove {} if it is empty", path.display()),
+        InstallStep::Run(words) => format!("run {}", words.join(" ")),
+        InstallStep::AwaitReady => "wait for the service to become ready".to_owned(),
+        InstallStep::VerifyLeftGroup => "verify that the agent has left its group".to_owned(),
+    }
+}
+
+fn describe_owner(owner: FileOwner) -> &'static str {
+    match owner {
+        FileOwner::Root => "owner root",
+        FileOwner::RootForService => "owner root, readable by the service",
+        FileOwner::Service => "owned by the service user",
+    }
+}
+
+/// Redacts the YAML lines that may contain a secret (`proxy`, `headers` and inline `token`), including nested
+/// lines. Errs on the side of redacting, because a line may hold several settings or a comment.
+pub(super) fn redact_secrets(text: &str) -> impl Iterator<Item = &str> {
+    let mut in_secret = false;
+    text.lines().filter_map(move |line| {
+        let is_key = !line.is_empty() && !line.starts_with([' ', '-', '#']);
+        let secret = mentions_key(line, "proxy")
+            || mentions_key(line, "headers")
+            || (mentions_key(line, "token") && !line.contains("@/"));
+        let skipped = secret || (in_secret && !is_key);
+        let first = skipped && (is_key || !in_secret);
+        in_secret = skipped;
+        match (first, skipped) {
+            (true, _) => Some("(redacted)"),
+            (false, true) => None,
+            (false, false) => Some(line),
+        }
+    })
+}
+
+fn mentions_key(line: &str, key: &str) -> bool {
+    line.split(key).skip(1).any(|after| after.trim_start_matches(['"', '\'', ' ']).starts_with(':'))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn secrets_are_redacted_in_any_yaml_style() {
+        for text in [
+            "{gateways: [https://g], proxy: \"http://u:hush@p\"}",
+            "\"proxy\": http://u:hush@p",
+            "{\n  'token' : hush,\n  name: a\n}",
+            "# proxy: http://u:hush@p",
+            "proxy:\n  no_proxy: [a]\n\n  url: http://u:hush@p",
+            "otlp: {endpoint: 'https://c', headers: [authorization=hush]}",
+            "otlp:\n  headers:\n  - authorization=@/token\n  - x-key=hush\n  url: https://c",
+        ] {
+            assert!(!redact_secrets(text).any(|line| line.contains("hush")), "{text}");
+        }
+        let visible =
+            ["token: \"@/etc/warren/agent.token\"", "egress: {deny: [10.0.0.0/8]}", "name: proxy-1"];
+        assert_eq!(redact_secrets(&visible.join("\n")).collect::<Vec<_>>(), visible);
+    }
+
+    #[test]
+    fn dry_run_output_redacts_secrets() {
+        let text = "metrics: none\nproxy:\n  url: http://u:hush@p\n  no_proxy: [a]\ntoken: eyJhush\ngateways:\n- https://g\n";
+        let visible = redact_secrets(text).collect::<Vec<_>>();
+        assert_eq!(visible, ["metrics: none", "(redacted)", "(redacted)", "gateways:", "- https://g"]);
+        let step = InstallStep::Write {
+            path: "/etc/warren/agent.token".into(),
+            mode: 0o600,
+            owner: FileOwner::Service,
+            content: FileContent::Secret("hush".into()),
+        };
+        let plan = InstallPlan { steps: vec![step], changes: Vec::new() };
+        assert_eq!(
+            describe_plan(&plan),
+            "# write /etc/warren/agent.token (contents redacted; mode 0600, owned by the service user)\n"
+        );
+        assert!(!format!("{plan:?}").contains("hush"));
+    }
+}

@@ -1,0 +1,202 @@
+//! Serves `/metrics`, `/livez` and `/readyz` on a separate address.
+
+use std::{fmt, net::SocketAddr, time::Duration};
+
+use axum::{
+    Extension, Router,
+    extract::State,
+    http::{StatusCode, header},
+    response::IntoResponse,
+    routing::get,
+};
+use hyper_util::{
+    rt::{TokioExecutor, TokioIo, TokioTimer},
+    server::conn::auto,
+    service::TowerToHyperService,
+};
+use tokio::{
+    net::{TcpListener, TcpStream},
+    sync::watch,
+    task::JoinHandle,
+    time::{sleep, timeout},
+};
+use warren_net::{admission::Pool, sampled};
+
+use crate::{
+    exit::{CliError, Exit},
+    status_page::{self, ClientAddr, StatusSource},
+    telemetry::Telemetry,
+};
+
+/// Maximum number of connections. At the limit, the oldest connection of the heaviest source is evicted.
+const MAX_CONNECTIONS: usize = 128;
+const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(5);
+/// Connections are closed after this long, and scrapers reconnect.
+const MAX_CONNECTION_AGE: Duration = Duration::from_secs(300);
+/// How often histogram samples are aggregated, so that they do not accumulate without a scraper.
+const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
+/// Delay after a failed accept, such as when the process is out of file descriptors.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// Whether this process can accept new work.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct ReadinessReport {
+    /// Human-readable reasons why the process is not ready. Empty if it is ready.
+    pub(crate) not_ready_reasons: Vec<String>,
+}
+
+/// The metrics server, bound but not yet serving.
+#[derive(Debug)]
+pub(crate) struct MetricsServer {
+    listener: TcpListener,
+    pub(crate) address: SocketAddr,
+}
+
+impl MetricsServer {
+    pub(crate) async fn bind(address: SocketAddr) -> Result<Self, CliError> {
+        let bind_error =
+            || CliError::new(Exit::Failed, format!("failed to listen on metrics address {address}"));
+        let listener = TcpListener::bind(address).await.map_err(|error| bind_error().with_source(error))?;
+        let address = listener.local_addr().map_err(|error| bind_error().with_source(error))?;
+        Ok(Self { listener, address })
+    }
+
+    /// Serves requests until the returned guard is dropped. With `site`, also serves the agent's status page.
+    pub(crate) fn serve(
+        self,
+        telemetry: Telemetry,
+        readiness: watch::Receiver<ReadinessReport>,
+        site: Option<StatusSource>,
+    ) -> MetricsServerGuard {
+        let pages = site.map(status_page::router).unwrap_or_default();
+        let router = router(telemetry.clone(), readiness).merge(pages);
+        let accept_task = tokio::spawn(accept_loop(self.listener, router));
+        let upkeep_task = tokio::spawn(async move {
+            loop {
+                sleep(UPKEEP_INTERVAL).await;
+                telemetry.upkeep();
+            }
+        });
+        MetricsServerGuard([accept_task, upkeep_task])
+    }
+}
+
+/// Stops the metrics server when dropped.
+#[derive(Debug)]
+pub(crate) struct MetricsServerGuard([JoinHandle<()>; 2]);
+
+impl Drop for MetricsServerGuard {
+    fn drop(&mut self) {
+        self.0.iter().for_each(JoinHandle::abort);
+    }
+}
+
+fn router(telemetry: Telemetry, readiness: watch::Receiver<ReadinessReport>) -> Router {
+    Router::new()
+        .route("/livez", get(async || "alive\n"))
+        .route("/readyz", get(readyz).with_state(readiness))
+        .route("/metrics", get(metrics).with_state(telemetry))
+}
+
+async fn readyz(State(readiness): State<watch::Receiver<ReadinessReport>>) -> impl IntoResponse {
+    let readiness = readiness.borrow().clone();
+    let status =
+        if readiness.not_ready_reasons.is_empty() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+    (status, readiness.to_string())
+}
+
+async fn metrics(State(telemetry): State<Telemetry>) -> impl IntoResponse {
+    ([(header::CONTENT_TYPE, "text/plain; version=0.0.4")], telemetry.render())
+}
+
+async fn accept_loop(listener: TcpListener, router: Router) {
+    let connections = Pool::for_sockets(MAX_CONNECTIONS);
+    loop {
+        let (stream, peer) = match listener.accept().await {
+            Ok(accepted) => accepted,
+            Err(error) => {
+                sampled!(warn, %error, "failed to accept metrics connection");
+                sleep(ACCEPT_RETRY_DELAY).await;
+                continue;
+            }
+        };
+        let router = router.clone().layer(Extension(ClientAddr(peer)));
+        connections.ready().await;
+        let mut ticket = connections.admit(peer.ip());
+        tokio::spawn(async move {
+            tokio::select! {
+                () = serve_connection(stream, router) => {}
+                () = ticket.evicted() => tracing::debug!(remote_addr = %peer, "metrics connection evicted"),
+            }
+        });
+    }
+}
+
+async fn serve_connection(stream: TcpStream, router: Router) {
+    let mut server = auto::Builder::new(TokioExecutor::new());
+    server.http1().timer(TokioTimer::new()).header_read_timeout(HEADER_READ_TIMEOUT);
+    let connection = server.serve_connection(TokioIo::new(stream), TowerToHyperService::new(router));
+    if let Ok(Err(error)) = timeout(MAX_CONNECTION_AGE, connection).await {
+        tracing::debug!(%error, "metrics connection closed with an error");
+    }
+}
+
+impl fmt::Display for ReadinessReport {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.not_ready_reasons.is_empty() {
+            return f.write_str("ready\n");
+        }
+        self.not_ready_reasons.iter().try_for_each(|reason| writeln!(f, "not ready: {reason}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    use super::*;
+
+    async fn http_get(address: SocketAddr, path: &str) -> String {
+        let mut stream = TcpStream::connect(address).await.unwrap();
+        let request = format!("GET {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n");
+        stream.write_all(request.as_bytes()).await.unwrap();
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await.unwrap();
+        response
+    }
+
+    #[tokio::test]
+    async fn idle_connections_do_not_block_a_probe() {
+        let server = MetricsServer::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
+        let address = server.address;
+        let (_sender, readiness) = watch::channel(ReadinessReport::default());
+        let _guard = server.serve(Telemetry::detached(), readiness, None);
+        let mut idle = Vec::new();
+        for _ in 0..MAX_CONNECTIONS + 10 {
+            idle.push(TcpStream::connect(address).await.unwrap());
+        }
+        let response = timeout(MAX_CONNECTION_AGE / 5, http_get(address, "/livez")).await.unwrap();
+        assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+    }
+
+    #[tokio::test]
+    async fn readyz_reports_not_ready_reasons() {
+        let server = MetricsServer::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
+        let address = server.address;
+        let (sender, readiness) =
+            watch::channel(ReadinessReport { not_ready_reasons: vec!["no tunnel is verified".into()] });
+        let guard = server.serve(Telemetry::detached(), readiness, None);
+        let response = http_get(address, "/readyz").await;
+        assert!(
+            response.starts_with("HTTP/1.1 503") && response.contains("not ready: no tunnel"),
+            "{response}"
+        );
+        assert!(http_get(address, "/livez").await.starts_with("HTTP/1.1 200"));
+        sender.send_replace(ReadinessReport::default());
+        assert!(http_get(address, "/readyz").await.starts_with("HTTP/1.1 200"));
+        let response = http_get(address, "/metrics").await;
+        assert!(response.starts_with("HTTP/1.1 200") && response.contains("version=0.0.4"), "{response}");
+        assert!(http_get(address, "/other").await.starts_with("HTTP/1.1 404"));
+        drop(guard);
+    }
+}

@@ -1,0 +1,83 @@
+//! The gRPC channel to the collector, which connects on first use and reconnects automatically.
+
+use std::{fs, io, path::Path, sync::Arc, time::Duration};
+
+use hyper_util::rt::TokioIo;
+use rustls::pki_types::ServerName;
+use tokio::net::TcpStream;
+use tokio_rustls::{TlsConnector, client::TlsStream};
+use tonic::transport::{Channel, Endpoint, Uri};
+use warren_core::{destination::Target, trace::CollectorUrl};
+use warren_identity::tls::{self, TrustStore};
+use warren_net::tls::describe_tls_error;
+
+use crate::exit::CliError;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout of one export request, so that a hung collector is treated as unreachable.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// Idle time during a request after which an HTTP/2 ping is sent.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
+const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Creates a channel that connects on first use. `ca` is as for [`CollectorTlsConnector::new`].
+pub(super) fn lazy_channel(collector: &CollectorUrl, ca: Option<&Path>) -> Result<Channel, CliError> {
+    // The connector handles TLS. An https URI would make tonic require its own TLS configuration.
+    let endpoint = Endpoint::from_shared(format!("http://{}", collector.target()))
+        .map_err(|error| config_error(collector, "invalid address").with_source(error))?
+        .connect_timeout(CONNECT_TIMEOUT)
+        .timeout(REQUEST_TIMEOUT)
+        .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
+        .keep_alive_timeout(KEEPALIVE_TIMEOUT)
+        .user_agent(concat!("warren/", env!("CARGO_PKG_VERSION")))
+        .map_err(|error| config_error(collector, "invalid user agent").with_source(error))?;
+    if !collector.is_tls() {
+        return Ok(endpoint.connect_lazy());
+    }
+    let connector = Arc::new(CollectorTlsConnector::new(collector, ca)?);
+    Ok(endpoint.connect_with_connector_lazy(tower::service_fn(move |_: Uri| {
+        let connector = connector.clone();
+        async move { Ok::<_, io::Error>(TokioIo::new(connector.connect().await?)) }
+    })))
+}
+
+/// Connects to a collector that has an https URL.
+pub(super) struct CollectorTlsConnector {
+    target: Target,
+    name: ServerName<'static>,
+    tls: TlsConnector,
+}
+
+impl CollectorTlsConnector {
+    /// Trusts the CA certificates in the file `ca`, or else the system's roots.
+    pub(super) fn new(collector: &CollectorUrl, ca: Option<&Path>) -> Result<Self, CliError> {
+        let roots = match ca {
+            Some(path) => tls::roots_from_pem(&fs::read_to_string(path).map_err(|error| {
+                config_error(collector, &format!("failed to read `{}`", path.display())).with_source(error)
+            })?),
+            None => tls::native_roots(),
+        };
+        let roots = roots
+            .map_err(|error| config_error(collector, "failed to load CA certificates").with_source(error))?;
+        let config = TrustStore::new(roots).and_then(|trust| tls::agent_client_config(trust, None, &["h2"]));
+        let target = collector.target().clone();
+        Ok(Self {
+            name: ServerName::try_from(target.host().to_owned())
+                .map_err(|error| config_error(collector, "invalid host name").with_source(error))?,
+            tls: TlsConnector::from(
+                config
+                    .map_err(|error| config_error(collector, "failed to configure TLS").with_source(error))?,
+            ),
+            target,
+        })
+    }
+
+    pub(super) async fn connect(&self) -> io::Result<TlsStream<TcpStream>> {
+        let socket = TcpStream::connect((self.target.host(), self.target.port())).await?;
+        self.tls.connect(self.name.clone(), socket).await.map_err(describe_tls_error)
+    }
+}
+
+fn config_error(collector: &CollectorUrl, what: &str) -> CliError {
+    CliError::usage(format!("cannot export traces to {collector}: {what}"))
+}

@@ -1,0 +1,84 @@
+//! Process limits on Unix.
+
+use std::fmt;
+
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+/// The open file limit before and after it was raised. `None` means unlimited.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct OpenFileLimit {
+    pub(crate) before: Option<u64>,
+    pub(crate) after: Option<u64>,
+}
+
+/// Raises the soft limit on open files to the hard limit, and logs the result.
+pub(crate) fn raise_open_files() -> OpenFileLimit {
+    let Rlimit { current: before, maximum } = getrlimit(Resource::Nofile);
+    if before == maximum {
+        tracing::info!(limit = %DisplayLimit(maximum), "open file limit");
+        return OpenFileLimit { before, after: before };
+    }
+    match setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }) {
+        Ok(()) => {
+            tracing::info!(previous = %DisplayLimit(before), limit = %DisplayLimit(maximum), "raised open file limit");
+            OpenFileLimit { before, after: maximum }
+        }
+        Err(error) => {
+            let limit = DisplayLimit(before);
+            tracing::warn!(%error, %limit, "failed to raise the open file limit; the current limit may restrict the number of concurrent sessions");
+            OpenFileLimit { before, after: before }
+        }
+    }
+}
+
+/// Disables core dumps, which would contain keys. This also stops other processes of the same user from
+/// reading this process's memory.
+#[cfg(target_os = "linux")]
+pub(crate) fn keep_memory_private() {
+    use rustix::process::{DumpableBehavior, set_dumpable_behavior};
+
+    if let Err(error) = set_dumpable_behavior(DumpableBehavior::NotDumpable) {
+        tracing::warn!(%error, "failed to disable core dumps, so a crash could write private keys to disk");
+    }
+}
+
+#[cfg(not(target_os = "linux"))]
+pub(crate) fn keep_memory_private() {}
+
+struct DisplayLimit(Option<u64>);
+
+impl fmt::Display for DisplayLimit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.0 {
+            Some(limit) => write!(f, "{limit}"),
+            None => f.write_str("unlimited"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn proc_self_stays_readable_without_core_dumps() {
+        keep_memory_private();
+        assert_eq!(
+            rustix::process::dumpable_behavior().unwrap(),
+            rustix::process::DumpableBehavior::NotDumpable
+        );
+        assert!(std::fs::read_dir("/proc/self/fd").is_ok() && std::fs::read("/proc/self/statm").is_ok());
+    }
+
+    #[test]
+    fn soft_limit_is_raised_to_hard_limit() {
+        let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+        // Lower the limit by only one, so that other tests in this process are not affected.
+        let lower = maximum.map(|hard| hard - 1).or(current);
+        setrlimit(Resource::Nofile, Rlimit { current: lower, maximum }).unwrap();
+        assert_eq!(raise_open_files(), OpenFileLimit { before: lower, after: maximum });
+        assert_eq!(getrlimit(Resource::Nofile).current, maximum);
+        assert_eq!(raise_open_files(), OpenFileLimit { before: maximum, after: maximum });
+    }
+}

@@ -1,0 +1,60 @@
+//! The tracing layer that feeds the agent's in-memory log buffer, which operators read with `warren agents
+//! logs`.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tracing::Subscriber;
+use tracing_subscriber::{EnvFilter, Layer, fmt, registry::LookupSpan, reload};
+use warren_agent::LogBuffer;
+
+use super::parse_filter;
+
+/// Controls the log buffer's filter, which can be more verbose than the main log's.
+pub(super) struct LogBufferFilter {
+    state: Mutex<FilterState>,
+    reload: Box<dyn Fn(EnvFilter) + Send + Sync>,
+}
+
+struct FilterState {
+    /// The filter directives of the main log.
+    directives: String,
+    debug_enabled: bool,
+}
+
+impl LogBufferFilter {
+    /// Follows a change to the main log's filter.
+    pub(super) fn set_directives(&self, filter: &str) {
+        self.update(|state| filter.clone_into(&mut state.directives));
+    }
+
+    fn update(&self, change: impl FnOnce(&mut FilterState)) {
+        let mut state = self.state.lock();
+        change(&mut state);
+        let FilterState { directives, debug_enabled } = &*state;
+        let filter = if *debug_enabled { format!("{directives},debug") } else { directives.clone() };
+        if let Ok(filter) = parse_filter(&filter) {
+            (self.reload)(filter);
+        }
+    }
+}
+
+/// Builds the layer that writes to `journal`. It uses the main log's filter, plus `debug` while an operator
+/// has enabled remote debug logging.
+pub(super) fn build_layer<S: Subscriber + for<'a> LookupSpan<'a>>(
+    journal: LogBuffer,
+    filter: &str,
+) -> (Box<dyn Layer<S> + Send + Sync>, Arc<LogBufferFilter>) {
+    // The caller has already validated the filter.
+    let (filter_layer, handle) = reload::Layer::new(parse_filter(filter).unwrap_or_default());
+    let reload = Box::new(move |filter| drop(handle.reload(filter)));
+    let state = Mutex::new(FilterState { directives: filter.to_owned(), debug_enabled: false });
+    let detail = Arc::new(LogBufferFilter { state, reload });
+    let toggle = detail.clone();
+    journal.on_verbose_change(move |enabled| {
+        tracing::info!(enabled = enabled, "remote debug logging setting changed");
+        toggle.update(|state| state.debug_enabled = enabled);
+    });
+    let layer = fmt::layer().with_ansi(false).with_writer(move || journal.clone()).log_internal_errors(false);
+    (layer.with_filter(filter_layer).boxed(), detail)
+}

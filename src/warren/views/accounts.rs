@@ -1,0 +1,188 @@
+//! Output of `warren customers`, `warren users` and `warren audit`.
+
+use serde::Serialize;
+use warren_api::enums::ApiEnum;
+use warren_api::v1;
+
+use super::{DisplayTime, non_empty};
+use crate::output::{TableRow, TextPage, View};
+
+#[derive(Debug, Serialize)]
+pub(crate) struct CustomerView {
+    id: String,
+    name: String,
+    groups: Vec<String>,
+    created: DisplayTime,
+}
+
+#[derive(Debug, Serialize)]
+pub(crate) struct UserView {
+    id: String,
+    name: String,
+    role: String,
+    /// The user's scope is `customer` or `group`, or global if both are `None`.
+    customer: Option<String>,
+    group: Option<String>,
+    created: DisplayTime,
+    created_by: Option<String>,
+    /// When the user's token expires.
+    expires: DisplayTime,
+    /// When the previous token expires, after a renewal with an overlap.
+    previous_token_expires: DisplayTime,
+}
+
+/// The output of `users create` and `users renew`, the only commands that show the user's token.
+#[derive(Debug, Serialize)]
+pub(crate) struct NewUserView {
+    pub(crate) token: String,
+    #[serde(flatten)]
+    pub(crate) user: UserView,
+}
+
+#[derive(Debug, Serialize)]
+pub(crate) struct AuditEntryView {
+    id: u64,
+    created: DisplayTime,
+    actor: String,
+    /// The ID of the user, token or agent that acted.
+    actor_id: Option<String>,
+    actor_address: Option<String>,
+    action: String,
+    subject: String,
+    outcome: String,
+    changes: Vec<String>,
+}
+
+impl From<v1::Customer> for CustomerView {
+    fn from(customer: v1::Customer) -> Self {
+        let v1::Customer { id, name, create_time, groups } = customer;
+        Self { id, name, groups, created: DisplayTime::from(create_time) }
+    }
+}
+
+impl From<v1::User> for UserView {
+    fn from(user: v1::User) -> Self {
+        let role = user.role().json_name();
+        let v1::User {
+            id,
+            name,
+            create_time,
+            customer,
+            group,
+            expire_time,
+            previous_token_expire_time,
+            created_by,
+            ..
+        } = user;
+        let [created, expires, previous_token_expires] =
+            [create_time, expire_time, previous_token_expire_time].map(DisplayTime::from);
+        let (customer, group) = (non_empty(customer), non_empty(group));
+        Self {
+            id,
+            name,
+            role,
+            customer,
+            group,
+            created,
+            created_by: non_empty(created_by),
+            expires,
+            previous_token_expires,
+        }
+    }
+}
+
+impl From<v1::AuditEntry> for AuditEntryView {
+    fn from(entry: v1::AuditEntry) -> Self {
+        let v1::AuditEntry {
+            create_time,
+            actor,
+            action,
+            subject,
+            outcome,
+            id,
+            actor_id,
+            actor_address,
+            changes,
+        } = entry;
+        let (actor_id, actor_address) = (non_empty(actor_id), non_empty(actor_address));
+        Self {
+            id,
+            created: DisplayTime::from(create_time),
+            actor,
+            actor_id,
+            actor_address,
+            action,
+            subject,
+            outcome,
+            changes,
+        }
+    }
+}
+
+impl TableRow for CustomerView {
+    const COLUMNS: &'static [&'static str] = &["ID", "NAME", "GROUPS", "CREATED"];
+
+    fn cells(&self) -> Vec<String> {
+        vec![self.id.clone(), self.name.clone(), self.groups.join(", "), self.created.relative()]
+    }
+}
+
+impl View for CustomerView {
+    fn render(&self, page: &mut TextPage) {
+        page.field("id", &self.id);
+        page.field("name", &self.name);
+        page.field("groups", self.groups.join(", "));
+        page.field("created", self.created.absolute_and_relative());
+    }
+}
+
+impl TableRow for UserView {
+    const COLUMNS: &'static [&'static str] = &["ID", "NAME", "ROLE", "SCOPE", "CREATED", "EXPIRES"];
+
+    fn cells(&self) -> Vec<String> {
+        vec![
+            self.id.clone(),
+            self.name.clone(),
+            self.role.clone(),
+            self.scope().to_owned(),
+            self.created.relative(),
+            self.expires.relative(),
+        ]
+    }
+}
+
+impl UserView {
+    fn scope(&self) -> &str {
+        self.group.as_deref().or(self.customer.as_deref()).unwrap_or_default()
+    }
+
+    /// Returns a one-line description of the user.
+    pub(crate) fn summary(&self) -> String {
+        let scope = match self.scope() {
+            "" => String::new(),
+            scope => format!(", scope {scope}"),
+        };
+        let expiry = match self.expires.absolute_and_relative() {
+            expiry if expiry.is_empty() => expiry,
+            expiry => format!(", token expires {expiry}"),
+        };
+        format!("user {}: role {}{scope}{expiry}", self.name, self.role)
+    }
+}
+
+impl TableRow for AuditEntryView {
+    const COLUMNS: &'static [&'static str] =
+        &["TIME", "ACTION", "TARGET", "ACTOR", "OUTCOME", "SOURCE", "CHANGE"];
+
+    fn cells(&self) -> Vec<String> {
+        vec![
+            self.created.absolute(),
+            self.action.clone(),
+            self.subject.clone(),
+            self.actor.clone(),
+            self.outcome.clone(),
+            self.actor_address.clone().unwrap_or_default(),
+            self.changes.join("\n"),
+        ]
+    }
+}

@@ -1,0 +1,107 @@
+//! Formats timestamps: RFC 3339 in JSON, relative in tables, and both local and relative in detail views.
+
+use jiff::{SignedDuration, Timestamp, tz::TimeZone};
+use serde::{Serialize, Serializer};
+use warren_api::time;
+
+/// A timestamp that may be unknown. Serializes as RFC 3339 in UTC, or null.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct DisplayTime(Option<Timestamp>);
+
+impl DisplayTime {
+    /// Converts Unix seconds. Zero means unknown.
+    pub(crate) fn from_seconds(seconds: u64) -> Self {
+        Self::from_millis(seconds.saturating_mul(1_000))
+    }
+
+    /// Converts Unix milliseconds. Zero means unknown.
+    pub(crate) fn from_millis(millis: u64) -> Self {
+        let known = i64::try_from(millis).ok().filter(|millis| *millis != 0);
+        Self(known.and_then(|millis| Timestamp::from_millisecond(millis).ok()))
+    }
+
+    pub(crate) fn is_known(self) -> bool {
+        self.0.is_some()
+    }
+
+    /// Formats the time relative to `now`, such as `3m ago` or `in 6d 23h`. Empty if unknown.
+    pub(crate) fn relative_to(self, now: Timestamp) -> String {
+        let Some(at) = self.0 else { return String::new() };
+        let ahead = at.duration_since(now);
+        match ahead.as_secs() {
+            0 => "now".into(),
+            seconds if seconds > 0 => format!("in {}", format_coarse_duration(ahead)),
+            _ => format!("{} ago", format_coarse_duration(ahead.abs())),
+        }
+    }
+
+    /// Formats the time relative to the current time.
+    pub(crate) fn relative(self) -> String {
+        self.relative_to(Timestamp::now())
+    }
+
+    /// Formats the local date and time. Empty if unknown.
+    pub(crate) fn absolute(self) -> String {
+        let Some(at) = self.0 else { return String::new() };
+        at.to_zoned(TimeZone::system()).strftime("%Y-%m-%d %H:%M:%S %:z").to_string()
+    }
+
+    /// Formats the local date and time, followed by the relative time in parentheses.
+    pub(crate) fn absolute_and_relative(self) -> String {
+        if self.is_known() { format!("{} ({})", self.absolute(), self.relative()) } else { String::new() }
+    }
+}
+
+impl From<Option<time::Timestamp>> for DisplayTime {
+    fn from(at: Option<time::Timestamp>) -> Self {
+        Self::from_millis(time::to_millis(at))
+    }
+}
+
+impl Serialize for DisplayTime {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match self.0 {
+            Some(at) => serializer.collect_str(&at),
+            None => serializer.serialize_none(),
+        }
+    }
+}
+
+/// Formats a duration in its largest unit and the next smaller one.
+fn format_coarse_duration(duration: SignedDuration) -> String {
+    const UNITS: [(i64, &str); 4] = [(86_400, "d"), (3_600, "h"), (60, "m"), (1, "s")];
+    let seconds = duration.as_secs();
+    let Some(largest) = UNITS.iter().position(|(size, _)| seconds >= *size) else { return "0s".into() };
+    let (size, unit) = UNITS[largest];
+    let head = format!("{}{unit}", seconds / size);
+    match UNITS.get(largest + 1).map(|(below, name)| (seconds % size / below, name)) {
+        Some((count, name)) if count > 0 => format!("{head} {count}{name}"),
+        _ => head,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn relative_time_has_at_most_two_units() {
+        let now = Timestamp::from_second(1_000_000).unwrap();
+        let relative = |seconds| DisplayTime::from_seconds(seconds).relative_to(now);
+        assert_eq!(relative(1_000_000), "now");
+        assert_eq!(relative(1_000_000 - 180), "3m ago");
+        assert_eq!(relative(1_000_000 + 7 * 86_400 - 3_600), "in 6d 23h");
+        assert_eq!(relative(1_000_000 + 86_400 + 5), "in 1d");
+        assert_eq!(relative(0), "");
+    }
+
+    #[test]
+    fn serializes_as_utc_or_null() {
+        assert_eq!(
+            serde_json::to_string(&DisplayTime::from_seconds(60)).unwrap(),
+            r#""1970-01-01T00:01:00Z""#
+        );
+        assert_eq!(serde_json::to_string(&DisplayTime::from_millis(0)).unwrap(), "null");
+        assert_eq!(DisplayTime::from_millis(u64::MAX), DisplayTime::from_millis(0));
+    }
+}
