@@ -18,7 +18,10 @@ use tokio_util::sync::CancellationToken;
 use warren_core::id::Name;
 use warren_net::limiter::Permit;
 
-use crate::{command, output_limit::OutputLimit};
+use crate::{
+    command::{CommandLimits, CommandSpec},
+    output_limit::OutputLimit,
+};
 
 /// How long to keep reading output after the process exits. A background child may hold the pipes open
 /// forever.
@@ -80,7 +83,7 @@ pub(crate) struct Invocation {
 
 /// Spawns the command and returns its events. Dropping the receiver kills the process.
 pub(crate) fn spawn_command(
-    command: &command::CommandSpec,
+    command: &CommandSpec,
     arguments: &[String],
     invocation: Invocation,
 ) -> io::Result<mpsc::Receiver<ProcessEvent>> {
@@ -92,7 +95,7 @@ pub(crate) fn spawn_command(
 }
 
 /// Configures the executable, environment, working directory, user and process group, but not the arguments.
-pub(crate) fn configure_process(command: &command::CommandSpec) -> Command {
+pub(crate) fn configure_process(command: &CommandSpec) -> Command {
     let mut process = Command::new(command.executable());
     // The agent's environment may contain its registration token.
     process.env_clear();
@@ -113,7 +116,7 @@ pub(crate) fn configure_process(command: &command::CommandSpec) -> Command {
 
 async fn supervise(
     mut child: Child,
-    limits: command::CommandLimits,
+    limits: CommandLimits,
     events: mpsc::Sender<ProcessEvent>,
     invocation: Invocation,
 ) {
@@ -168,13 +171,13 @@ impl Invocation {
     fn finish(self, termination: Option<Termination>, elapsed: Duration) {
         let Self { set, command, caller, permit } = self;
         drop(permit);
-        let elapsed_ms = elapsed.as_millis();
+        let duration_ms = elapsed.as_millis();
         match termination {
             Some(termination) => {
-                tracing::info!(command_set = %set, %command, caller, result = termination.to_string(), duration_ms = elapsed_ms, "command finished")
+                tracing::info!(command_set = %set, %command, caller, result = termination.to_string(), duration_ms, "command finished")
             }
             None => {
-                tracing::info!(command_set = %set, %command, caller, duration_ms = elapsed_ms, "caller disconnected, command terminated")
+                tracing::info!(command_set = %set, %command, caller, duration_ms, "caller disconnected, command terminated")
             }
         }
     }

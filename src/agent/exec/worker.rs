@@ -141,7 +141,7 @@ async fn run_worker(mut child: Child, mut calls: mpsc::Receiver<WorkerCall>, nam
     // Dropping the senders fails all pending calls.
     drop((calls, pending, group));
     let status = child.wait().await.map(|status| status.to_string()).unwrap_or_default();
-    tracing::info!(command = name, reason = reason, status, "persistent command stopped");
+    tracing::info!(command = name, reason, status, "persistent command stopped");
 }
 
 async fn write_request(stdin: &mut ChildStdin, request: &Value) -> bool {

@@ -221,7 +221,7 @@ impl FolderHandler {
 
 impl fmt::Debug for FolderHandler {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Handler").finish_non_exhaustive()
+        f.debug_struct("FolderHandler").finish_non_exhaustive()
     }
 }
 

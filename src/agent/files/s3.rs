@@ -75,10 +75,10 @@ pub(crate) async fn handle_request(
     let id = format!("{:016X}", rand::random::<u64>());
     let mut response = match route(folder, bucket_names, &path, request).await {
         Ok(response) => response,
-        Err(s3_error) => {
-            let text = s3::error_xml(s3_error.code, &s3_error.message, &path, &id);
+        Err(error) => {
+            let text = s3::error_xml(error.code, &error.message, &path, &id);
             let mut response = xml_response(if is_head { String::new() } else { text });
-            *response.status_mut() = s3_error.status;
+            *response.status_mut() = error.status;
             response
         }
     };
@@ -102,99 +102,86 @@ async fn route(
     let query = head.uri.query().unwrap_or_default().split('&').filter(|part| !part.is_empty());
     let query = query.map(|part| part.split_once('=').unwrap_or((part, "")));
     let query: Result<_, S3Error> = query.map(|(name, value)| Ok((text(name)?, text(value)?))).collect();
-    let s3_request = S3Request {
+    let request = S3Request {
         method: head.method,
         bucket: text(bucket)?,
         key: text(key)?,
         query: query?,
         headers: head.headers,
     };
-    let request_body = S3Body::new(&s3_request.headers, body);
-    s3_request.reject_unsupported_headers()?;
-    let resource_name = String::from_utf8_lossy(bucket_names[0]);
-    if s3_request.bucket.is_empty() {
-        s3_request.allow_only_parameters(&[
-            "max-buckets",
-            "prefix",
-            "continuation-token",
-            "bucket-region",
-        ])?;
-        return list_buckets(&folder.fs, &resource_name).await;
+    let body = S3Body::new(&request.headers, body);
+    request.reject_unsupported_headers()?;
+    let resource = String::from_utf8_lossy(bucket_names[0]);
+    if request.bucket.is_empty() {
+        request.allow_only_parameters(&["max-buckets", "prefix", "continuation-token", "bucket-region"])?;
+        return list_buckets(&folder.fs, &resource).await;
     }
-    if !bucket_names.contains(&s3_request.bucket.as_bytes()) {
+    if !bucket_names.contains(&request.bucket.as_bytes()) {
         let message = format!(
-            "bucket not found; this endpoint serves only bucket `{resource_name}` and requires path-style addressing"
+            "bucket not found; this endpoint serves only bucket `{resource}` and requires path-style addressing"
         );
         return Err(S3Error::new(StatusCode::NOT_FOUND, "NoSuchBucket", message));
     }
-    if s3_request.key.is_empty() {
-        route_bucket_request(folder, s3_request, request_body).await
+    if request.key.is_empty() {
+        route_bucket_request(folder, request, body).await
     } else {
-        route_object_request(folder, s3_request, request_body).await
+        route_object_request(folder, request, body).await
     }
 }
 
-async fn route_bucket_request(
-    folder: &FolderHandler,
-    s3_request: S3Request,
-    request_body: S3Body,
-) -> S3Result {
-    let has = |name: &str| s3_request.query.contains_key(name);
-    match s3_request.method {
+async fn route_bucket_request(folder: &FolderHandler, request: S3Request, body: S3Body) -> S3Result {
+    let has = |name: &str| request.query.contains_key(name);
+    match request.method {
         Method::HEAD => {
-            s3_request.allow_only_parameters(&[])?;
+            request.allow_only_parameters(&[])?;
             let mut response = empty_response(StatusCode::OK);
             response.headers_mut().insert("x-amz-bucket-region", HeaderValue::from_static(REGION));
             Ok(response)
         }
         // `CreateBucket` succeeds without effect, because some clients call it before writing.
         Method::PUT => {
-            s3_request.allow_only_parameters(&[])?;
+            request.allow_only_parameters(&[])?;
             let mut response = empty_response(StatusCode::OK);
-            set_header(&mut response, header::LOCATION, &format!("/{}", encode_key(&s3_request.bucket)));
+            set_header(&mut response, header::LOCATION, &format!("/{}", encode_key(&request.bucket)));
             Ok(response)
         }
         Method::GET if has("location") => Ok(xml_response(XmlWriter::new("LocationConstraint").finish())),
         Method::GET if has("versioning") => {
             Ok(xml_response(XmlWriter::new("VersioningConfiguration").finish()))
         }
-        Method::GET if has("uploads") => multipart::list_uploads(&folder.fs, &s3_request).await,
-        Method::GET => list_objects(&folder.fs, &s3_request).await,
-        Method::POST if has("delete") => objects::delete_objects(&folder.fs, request_body).await,
+        Method::GET if has("uploads") => multipart::list_uploads(&folder.fs, &request).await,
+        Method::GET => list_objects(&folder.fs, &request).await,
+        Method::POST if has("delete") => objects::delete_objects(&folder.fs, body).await,
         Method::DELETE => {
-            s3_request.allow_only_parameters(&[])?;
+            request.allow_only_parameters(&[])?;
             let message = "this bucket is a Warren folder resource and cannot be deleted through the S3 API";
             Err(S3Error::new(StatusCode::FORBIDDEN, "AccessDenied", message))
         }
-        _ => Err(S3Error::not_implemented(format!("unsupported bucket operation ({})", s3_request.method))),
+        _ => Err(S3Error::not_implemented(format!("unsupported bucket operation ({})", request.method))),
     }
 }
 
-async fn route_object_request(
-    folder: &FolderHandler,
-    s3_request: S3Request,
-    request_body: S3Body,
-) -> S3Result {
-    let (fs, upload) = (&folder.fs, s3_request.query.get("uploadId").cloned());
-    let is_copy = s3_request.headers.contains_key("x-amz-copy-source");
-    match (s3_request.method.as_str(), upload) {
-        ("GET", Some(id)) => multipart::list_parts(fs, &s3_request, &id).await,
-        ("GET" | "HEAD", None) => objects::get_object(folder, &s3_request).await,
-        ("PUT", Some(id)) if is_copy => multipart::upload_part_copy(fs, &s3_request, &id).await,
-        ("PUT", Some(id)) => multipart::upload_part(fs, &s3_request, &id, request_body).await,
-        ("PUT", None) if is_copy => objects::copy_object(fs, &s3_request).await,
-        ("PUT", None) => objects::put_object(fs, &s3_request, request_body).await,
-        ("POST", Some(id)) => multipart::complete_upload(fs, s3_request, id, request_body).await,
-        ("POST", None) if s3_request.query.contains_key("uploads") => {
-            multipart::create_upload(fs, &s3_request).await
+async fn route_object_request(folder: &FolderHandler, request: S3Request, body: S3Body) -> S3Result {
+    let (fs, upload) = (&folder.fs, request.query.get("uploadId").cloned());
+    let is_copy = request.headers.contains_key("x-amz-copy-source");
+    match (request.method.as_str(), upload) {
+        ("GET", Some(id)) => multipart::list_parts(fs, &request, &id).await,
+        ("GET" | "HEAD", None) => objects::get_object(folder, &request).await,
+        ("PUT", Some(id)) if is_copy => multipart::upload_part_copy(fs, &request, &id).await,
+        ("PUT", Some(id)) => multipart::upload_part(fs, &request, &id, body).await,
+        ("PUT", None) if is_copy => objects::copy_object(fs, &request).await,
+        ("PUT", None) => objects::put_object(fs, &request, body).await,
+        ("POST", Some(id)) => multipart::complete_upload(fs, request, id, body).await,
+        ("POST", None) if request.query.contains_key("uploads") => {
+            multipart::create_upload(fs, &request).await
         }
-        ("DELETE", Some(id)) => multipart::abort_upload(fs, &s3_request, &id).await,
+        ("DELETE", Some(id)) => multipart::abort_upload(fs, &request, &id).await,
         ("DELETE", None) => {
-            s3_request.allow_only_parameters(&[])?;
-            objects::delete_object(fs, &s3_request.key).await?;
+            request.allow_only_parameters(&[])?;
+            objects::delete_object(fs, &request.key).await?;
             Ok(empty_response(StatusCode::NO_CONTENT))
         }
-        _ => Err(S3Error::not_implemented(format!("unsupported object operation ({})", s3_request.method))),
+        _ => Err(S3Error::not_implemented(format!("unsupported object operation ({})", request.method))),
     }
 }
 
@@ -269,9 +256,9 @@ async fn list_buckets(fs: &FolderFs, name: &str) -> S3Result {
 }
 
 /// Serves `ListObjects` and `ListObjectsV2`.
-async fn list_objects(fs: &FolderFs, s3_request: &S3Request) -> S3Result {
-    let is_v2 = s3_request.parameter("list-type") == "2";
-    s3_request.allow_only_parameters(match is_v2 {
+async fn list_objects(fs: &FolderFs, request: &S3Request) -> S3Result {
+    let is_v2 = request.parameter("list-type") == "2";
+    request.allow_only_parameters(match is_v2 {
         true => &[
             "list-type",
             "prefix",
@@ -284,7 +271,7 @@ async fn list_objects(fs: &FolderFs, s3_request: &S3Request) -> S3Result {
         ],
         false => &["prefix", "delimiter", "max-keys", "encoding-type", "marker"],
     })?;
-    let use_delimiter = match s3_request.parameter("delimiter") {
+    let use_delimiter = match request.parameter("delimiter") {
         "" => false,
         "/" => true,
         other => {
@@ -292,16 +279,16 @@ async fn list_objects(fs: &FolderFs, s3_request: &S3Request) -> S3Result {
         }
     };
     // The continuation token is the hex-encoded last key, so it needs no escaping.
-    let token = s3_request.parameter("continuation-token");
+    let token = request.parameter("continuation-token");
     let after = match (is_v2, token) {
-        (false, _) => s3_request.parameter("marker").to_owned(),
-        (true, "") => s3_request.parameter("start-after").to_owned(),
+        (false, _) => request.parameter("marker").to_owned(),
+        (true, "") => request.parameter("start-after").to_owned(),
         (true, token) => {
             let key = hex::decode(token).ok().and_then(|bytes| String::from_utf8(bytes).ok());
             key.ok_or_else(|| S3Error::invalid_argument("invalid continuation token"))?
         }
     };
-    let (max, prefix) = (s3_request.page_size("max-keys")?, s3_request.parameter("prefix").to_owned());
+    let (max, prefix) = (request.page_size("max-keys")?, request.parameter("prefix").to_owned());
     // Stop the blocking directory walk if the caller disconnects.
     let canceled = CancellationToken::new();
     let _cancel_on_drop = canceled.clone().drop_guard();
@@ -315,10 +302,10 @@ async fn list_objects(fs: &FolderFs, s3_request: &S3Request) -> S3Result {
     };
     let page = fs.run_blocking_at(".".into(), move |dir, _| Ok(list::list_page(dir, &query))).await??;
 
-    let is_encoded = s3_request.parameter("encoding-type") == "url";
+    let is_encoded = request.parameter("encoding-type") == "url";
     let name = |text: &str| if is_encoded { encode_key(text) } else { text.to_owned() };
     let mut result = XmlWriter::new("ListBucketResult")
-        .with_element("Name", &s3_request.bucket)
+        .with_element("Name", &request.bucket)
         .with_element("Prefix", name(&prefix));
     if use_delimiter {
         result.add_element("Delimiter", "/");
@@ -416,9 +403,9 @@ async fn respond_with_keepalive(
         let Ok(outcome) = timeout(KEEPALIVE_INTERVAL, &mut task).await else {
             return Some((" ".to_owned(), (Some(task), false)));
         };
-        let text = outcome.map_err(aborted).flatten().unwrap_or_else(|s3_error| {
-            let error = s3::error_xml(s3_error.code, &s3_error.message, "", "");
-            error.strip_prefix(XML_DECLARATION).map(str::to_owned).unwrap_or(error)
+        let text = outcome.map_err(aborted).flatten().unwrap_or_else(|error| {
+            let xml = s3::error_xml(error.code, &error.message, "", "");
+            xml.strip_prefix(XML_DECLARATION).map(str::to_owned).unwrap_or(xml)
         });
         Some((text, (None, false)))
     });

@@ -16,10 +16,8 @@ const MAX_XML_SIZE: usize = 64 << 10;
 /// Maximum nesting depth of an XML request body.
 const MAX_XML_DEPTH: usize = 32;
 
-pub(crate) async fn handle_request(
-    FolderHandler { dav, fs }: &FolderHandler,
-    request: Request<Incoming>,
-) -> FolderResponse {
+pub(crate) async fn handle_request(handler: &FolderHandler, request: Request<Incoming>) -> FolderResponse {
+    let FolderHandler { dav, fs } = handler;
     let caller = request.headers().get(CALLER_HEADER).and_then(|name| name.to_str().ok()).unwrap_or_default();
     let locks = RequestLocks::new(fs.dir.clone(), fs.shared.clone(), caller);
     let files = FolderFs { locks: locks.clone(), ..fs.clone() };
@@ -28,14 +26,14 @@ pub(crate) async fn handle_request(
         (Some(_), Err(_)) => return error_response(StatusCode::BAD_REQUEST, "invalid path"),
         (None, _) => None,
     };
-    let request_config = DavConfig::new().locksystem(Box::new(locks.clone()));
-    let request_config = match &copy_move {
-        Some(copy_move) => request_config.filesystem(Box::new(copy_move.clone())),
-        None => request_config.filesystem(Box::new(files)),
+    let config = DavConfig::new().locksystem(Box::new(locks.clone()));
+    let config = match &copy_move {
+        Some(copy_move) => config.filesystem(Box::new(copy_move.clone())),
+        None => config.filesystem(Box::new(files)),
     };
     let response = match *request.method() {
         Method::PUT if !request.headers().contains_key(header::CONTENT_RANGE) => {
-            dav.handle_with(request_config, request).await
+            dav.handle_with(config, request).await
         }
         // A partial update cannot be atomic.
         Method::PUT | Method::PATCH => {
@@ -56,16 +54,14 @@ pub(crate) async fn handle_request(
                     "the request body must be UTF-8 XML, must not contain a DOCTYPE and must not be nested too deeply",
                 );
             }
-            dav.handle_with(request_config, Request::from_parts(head, Full::new(text))).await
+            dav.handle_with(config, Request::from_parts(head, Full::new(text))).await
         }
     };
     if let Some(error) = copy_move.and_then(|copy_move| copy_move.error()) {
         return error_response(error.status(), &error.to_string());
     }
     match locks.error().filter(|_| !response.status().is_success()) {
-        Some(lock_error) => {
-            error_response(lock_error.status().unwrap_or(response.status()), &lock_error.to_string())
-        }
+        Some(error) => error_response(error.status().unwrap_or(response.status()), &error.to_string()),
         None => response.map(BodyExt::boxed_unsync),
     }
 }

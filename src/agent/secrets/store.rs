@@ -176,7 +176,7 @@ impl SecretStore {
         let key = (self.config)().site_key.clone().ok_or_else(|| SecretError::NoSiteKey(name.clone()))?;
         let mut cache = self.decrypted.lock();
         if let Some(decrypted) =
-            cache.get(name).filter(|decrypted| decrypted.sealed == sealed && decrypted.key == *key.public())
+            cache.get(name).filter(|entry| entry.sealed == sealed && entry.key == *key.public())
         {
             return Ok(decrypted.clone());
         }
@@ -194,7 +194,7 @@ impl SecretStore {
 
 impl fmt::Debug for SecretStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Secrets").finish_non_exhaustive()
+        f.debug_struct("SecretStore").finish_non_exhaustive()
     }
 }
 

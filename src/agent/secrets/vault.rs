@@ -126,10 +126,8 @@ impl VaultClient {
         let request = VaultRequest::post("sys/capabilities-self", json!({ "paths": [reference.path] }));
         let response = self.send_authenticated(&entry.config, &request).await.map_err(to_source_error)?.0;
         let capabilities = response.data.unwrap_or_default().remove("capabilities").unwrap_or_default();
-        let allows_read =
-            |capabilities: &Value| ["read", "root"].iter().any(|sufficient| capabilities == sufficient);
-        let may_read =
-            capabilities.as_array().is_some_and(|capabilities| capabilities.iter().any(allows_read));
+        let allows_read = |capability: &Value| capability == "read" || capability == "root";
+        let may_read = capabilities.as_array().is_some_and(|all| all.iter().any(allows_read));
         if may_read { Ok(()) } else { Err(to_source_error(VaultError::Forbidden)) }
     }
 
@@ -143,14 +141,14 @@ impl VaultClient {
     /// the leases.
     pub async fn shutdown(&self) {
         let revoke = async {
-            let Some((vault_config, token)) = self.0.tokens.lock().await.close() else { return Ok(()) };
+            let Some((config, token)) = self.0.tokens.lock().await.close() else { return Ok(()) };
             if token.is_from_login {
                 let request = VaultRequest::post("auth/token/revoke-self", Value::Null);
-                return token.send(&vault_config, &request).await.map(drop);
+                return token.send(&config, &request).await.map(drop);
             }
             for lease in self.entries().iter().filter_map(|entry| entry.cache.lock().lease()) {
                 let request = VaultRequest::post("sys/leases/revoke", json!({ "lease_id": &*lease.id }));
-                token.send(&vault_config, &request).await?;
+                token.send(&config, &request).await?;
             }
             Ok(())
         };
@@ -236,34 +234,34 @@ impl VaultClient {
     /// and retries once if the token is no longer valid.
     async fn send_authenticated(
         &self,
-        vault_config: &Arc<VaultConfig>,
+        config: &Arc<VaultConfig>,
         request: &VaultRequest<'_>,
     ) -> Result<(VaultResponse, u64), VaultError> {
-        let token = self.0.tokens.lock().await.get_or_log_in(vault_config).await?;
-        match token.send(vault_config, request).await {
+        let token = self.0.tokens.lock().await.get_or_log_in(config).await?;
+        match token.send(config, request).await {
             Err(VaultError::Forbidden) => {
                 let mut tokens = self.0.tokens.lock().await;
-                tokens.discard_if_invalid(vault_config, &token).await;
-                let newer = tokens.get_or_log_in(vault_config).await?;
+                tokens.discard_if_invalid(config, &token).await;
+                let newer = tokens.get_or_log_in(config).await?;
                 drop(tokens);
                 if newer.generation == token.generation {
                     return Err(VaultError::Forbidden);
                 }
-                Ok((newer.send(vault_config, request).await?, newer.generation))
+                Ok((newer.send(config, request).await?, newer.generation))
             }
             result => Ok((result?, token.generation)),
         }
     }
 
     fn entry_for(&self, reference: &VaultSecretRef) -> Result<Arc<VaultPathEntry>, SourceError> {
-        let vault_config = (self.0.config)().vault.clone();
-        let vault_config = vault_config.ok_or(SourceError::VaultNotConfigured)?;
+        let config = (self.0.config)().vault.clone();
+        let config = config.ok_or(SourceError::VaultNotConfigured)?;
         let mut entries = self.0.entries.lock();
-        if let Some(entry) = entries.get(&reference.path).filter(|entry| entry.config == vault_config) {
+        if let Some(entry) = entries.get(&reference.path).filter(|entry| entry.config == config) {
             return Ok(entry.clone());
         }
-        let (path, cache, guard) = (reference.path.clone(), Mutex::default(), Arc::default());
-        let entry = Arc::new(VaultPathEntry { config: vault_config, path, cache, request_lock: guard });
+        let (path, cache, request_lock) = (reference.path.clone(), Mutex::default(), Arc::default());
+        let entry = Arc::new(VaultPathEntry { config, path, cache, request_lock });
         entries.insert(reference.path.clone(), entry.clone());
         self.0.entry_added.notify_one();
         Ok(entry)
@@ -295,6 +293,6 @@ impl VaultPathEntry {
 
 impl std::fmt::Debug for VaultClient {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("VaultServer").finish_non_exhaustive()
+        f.debug_struct("VaultClient").finish_non_exhaustive()
     }
 }

@@ -44,7 +44,7 @@ use response_counters::ResponseCounters;
 pub(crate) struct ApplicationClient {
     targets: TargetDialer,
     secrets: SecretStore,
-    offers: LocalServices,
+    services: LocalServices,
     pool: ConnectionPool,
     tokens: AccessTokenCache,
 }
@@ -85,11 +85,11 @@ impl fmt::Display for Upstream {
 }
 
 impl ApplicationClient {
-    pub(crate) fn new(targets: TargetDialer, secrets: SecretStore, offers: LocalServices) -> Self {
+    pub(crate) fn new(targets: TargetDialer, secrets: SecretStore, services: LocalServices) -> Self {
         Self {
             targets,
             secrets,
-            offers,
+            services,
             pool: ConnectionPool::default(),
             tokens: AccessTokenCache::default(),
         }
@@ -112,10 +112,7 @@ impl ApplicationClient {
         // A pooled connection might be closing, so only retryable requests use one. gRPC is the exception:
         // its servers keep connections open, and one per call would be expensive.
         let may_reuse = preface.may_retry || preface.is_http2;
-        let pooled = upstream
-            .application()
-            .filter(|_| may_reuse)
-            .and_then(|application| self.pool.take(&application.key));
+        let pooled = upstream.application().filter(|_| may_reuse).and_then(|app| self.pool.take(&app.key));
         let pooled = pooled.filter(|connection| connection.tls_info().secrets == secrets.tls);
         let is_pooled = pooled.is_some();
         let connection = match pooled {
@@ -162,10 +159,10 @@ impl ApplicationClient {
     /// Checks that this agent can serve a folder or a command set.
     pub(crate) async fn probe_local_service(
         &self,
-        offer: LocalService<'_>,
+        service: LocalService<'_>,
         time_limit: Duration,
     ) -> Result<(), LoginFailure> {
-        self.offers.probe(offer, time_limit).await.map_err(local_service_failure)
+        self.services.probe(service, time_limit).await.map_err(local_service_failure)
     }
 
     /// Returns what serves the resource's requests, or `None` if it does not use HTTP.
@@ -205,7 +202,7 @@ impl ApplicationClient {
         secrets: &ResourceSecrets,
         time_limit: Duration,
     ) -> Result<UpstreamConnection, LoginFailure> {
-        let offer = match upstream {
+        let service = match upstream {
             Upstream::Application(application) => {
                 let stream = self.connect_application(application, secrets, time_limit).await?;
                 let tls = TlsInfo {
@@ -221,7 +218,7 @@ impl ApplicationClient {
             Upstream::Folder(name) => LocalService::Folder(name.as_str()),
             Upstream::Commands(name) => LocalService::Commands(name.as_str()),
         };
-        let stream = self.offers.connect(offer, time_limit).await.map_err(local_service_failure)?;
+        let stream = self.services.connect(service, time_limit).await.map_err(local_service_failure)?;
         let connection = UpstreamConnection::start(stream, false).await;
         connection.map_err(|error| LoginFailure::NotAvailable(format!("failed to open {upstream}: {error}")))
     }

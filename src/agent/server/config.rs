@@ -72,7 +72,6 @@ pub struct AgentConfig {
     /// PEM files with the CA certificates of TLS inspection proxies. Default: none.
     pub extra_ca: Vec<PathBuf>,
     /// The outbound proxy, used only for gateway connections. Default: taken from the environment, or none.
-    #[serde(rename = "proxy")]
     pub proxy: ProxySettings,
     /// The file from which [`SecretsConfig::site_key`] was loaded at startup. Default: none.
     pub site_key: Option<PathBuf>,

@@ -209,9 +209,8 @@ impl Control for ControlService {
         &self,
         request: Request<v1::ProposeRequest>,
     ) -> Result<Response<v1::ProposeResponse>, Status> {
-        let v1::ProposeRequest { change_request: encoded_change, signature, timeout_ms } =
-            request.into_inner();
-        let signed = SignedRequest::decode(encoded_change, signature)
+        let v1::ProposeRequest { change_request, signature, timeout_ms } = request.into_inner();
+        let signed = SignedRequest::decode(change_request, signature)
             .map_err(|error| Status::invalid_argument(error_chain(&error)))?;
         let time_limit = match timeout_ms {
             0 => DEFAULT_PROPOSE_TIMEOUT,
@@ -262,8 +261,8 @@ impl Control for ControlService {
                 "remote log access is disabled on this agent (`remote_logs: false`)",
             ));
         };
-        let v1::LogRequest { after, limit, verbose: detail } = *request.get_ref();
-        if detail {
+        let v1::LogRequest { after, limit, verbose } = *request.get_ref();
+        if verbose {
             log_buffer.enable_verbose();
         }
         let (lines, last) = log_buffer.lines_after(after, limit.clamp(1, MAX_LOG_LINES) as usize);
@@ -287,12 +286,8 @@ impl Control for ControlService {
             Ok(()) => (OpenResult::Ok, String::new()),
             Err(failure) => (failure.open_result(), failure.to_string()),
         };
-        let elapsed_us = u64::try_from(start.elapsed().as_micros()).unwrap_or(u64::MAX);
-        Ok(Response::new(v1::ProbeResponse {
-            result: result.as_str().to_owned(),
-            detail,
-            duration_us: elapsed_us,
-        }))
+        let duration_us = u64::try_from(start.elapsed().as_micros()).unwrap_or(u64::MAX);
+        Ok(Response::new(v1::ProbeResponse { result: result.as_str().to_owned(), detail, duration_us }))
     }
 }
 

@@ -103,14 +103,14 @@ impl Decommission {
                 Ok(Ok(_) | Err(ProposalRejection::UnknownMember(_) | ProposalRejection::Departed(_))) => {
                     return true;
                 }
-                Ok(Err(refusal)) => refusal.to_string(),
+                Ok(Err(rejection)) => rejection.to_string(),
                 Err(error) => error.to_string(),
             };
             if Instant::now() + RETRY_DELAY + LEAVE_REQUEST_TIMEOUT > deadline {
-                tracing::warn!(agent = %self.agent_id, error = error, "failed to leave the group, giving up");
+                tracing::warn!(agent = %self.agent_id, error, "failed to leave the group, giving up");
                 return false;
             }
-            tracing::debug!(agent = %self.agent_id, error = error, "failed to leave the group, retrying");
+            tracing::debug!(agent = %self.agent_id, error, "failed to leave the group, retrying");
             sleep(RETRY_DELAY).await;
         }
     }

@@ -56,7 +56,7 @@ const MIN_APPROVAL_DELAY: Duration = Duration::from_secs(1);
 /// latter case, `pending_approval` holds the gateway's message. A rejection is final. The future is
 /// cancel-safe: the next attempt reuses the key.
 pub(crate) async fn enroll(
-    enrollment_client: &FailoverClient,
+    client: &FailoverClient,
     data_dir: &DataDir,
     token: Option<&RegistrationToken>,
     name: &str,
@@ -68,11 +68,11 @@ pub(crate) async fn enroll(
     let (mut backoff, mut proxy_backoff, mut approval) =
         (Backoff::default(), PROXY_REJECTED_BACKOFF, APPROVAL_BACKOFF);
     let response = loop {
-        match send_request(enrollment_client, &request).await {
+        match send_request(client, &request).await {
             Ok(response) => break response,
-            Err(refused @ GatewayRequestError::Rejected { .. }) => {
+            Err(rejection @ GatewayRequestError::Rejected { .. }) => {
                 data_dir.set_pending_approval(None)?;
-                return Err(EnrollError::Rejected(refused));
+                return Err(EnrollError::Rejected(rejection));
             }
             Err(GatewayRequestError::AwaitingApproval { message }) => {
                 if pending_approval.borrow().as_ref() != Some(&message) {
@@ -129,14 +129,14 @@ pub(crate) fn build_request(
 
 /// Sends the enrollment request, without retrying.
 pub(crate) async fn send_request(
-    enrollment_client: &FailoverClient,
+    client: &FailoverClient,
     request: &v1::EnrollRequest,
 ) -> Result<v1::EnrollResponse, GatewayRequestError> {
     let call = |mut client: v1::enrollment_client::EnrollmentClient<_>| {
         let request = request.clone();
         async move { client.enroll(request).await }
     };
-    enrollment_client.call_any_gateway(call).await
+    client.call_any_gateway(call).await
 }
 
 /// Returns the token's text, reading its file if necessary. An empty token is an error.

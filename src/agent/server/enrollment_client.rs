@@ -85,7 +85,7 @@ impl FailoverClient {
         let (mut first_rejection, mut last_error) = (None, None);
         for gateway in &self.gateways {
             match self.call_gateway(gateway, &call).await {
-                Ok(answer) => return Ok(answer),
+                Ok(response) => return Ok(response),
                 Err(error) => {
                     tracing::debug!(%gateway, %error, "gateway request failed");
                     match error {
@@ -130,10 +130,11 @@ impl FailoverClient {
                 ))
             })?
             .map_err(|error| unreachable(error_chain(&error)))?;
-        let answer = timeout(REQUEST_TIMEOUT, call(EnrollmentClient::new(channel))).await.map_err(|_| {
-            unreachable(format!("request timed out after {}", text::display_duration(REQUEST_TIMEOUT)))
-        })?;
-        answer.map(Response::into_inner).map_err(|status| classify_status(gateway, &status, &inspection))
+        let response =
+            timeout(REQUEST_TIMEOUT, call(EnrollmentClient::new(channel))).await.map_err(|_| {
+                unreachable(format!("request timed out after {}", text::display_duration(REQUEST_TIMEOUT)))
+            })?;
+        response.map(Response::into_inner).map_err(|status| classify_status(gateway, &status, &inspection))
     }
 
     async fn dial(

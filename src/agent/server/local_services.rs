@@ -48,7 +48,7 @@ impl LocalServices {
         Self { config, executor: Executor::default(), folders: FolderRegistry::default() }
     }
 
-    /// Checks that this agent can serve `offer`, without running a command.
+    /// Checks that this agent can serve `service`, without running a command.
     pub(crate) async fn probe(
         &self,
         service: LocalService<'_>,
@@ -60,7 +60,7 @@ impl LocalServices {
         }
     }
 
-    /// Opens an HTTP/1.1 connection to `offer`.
+    /// Opens an HTTP/1.1 connection to `service`.
     pub(crate) async fn connect(
         &self,
         service: LocalService<'_>,

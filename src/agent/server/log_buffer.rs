@@ -33,7 +33,7 @@ struct VerboseMode {
 
 impl fmt::Debug for VerboseMode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Detail").finish_non_exhaustive()
+        f.debug_struct("VerboseMode").finish_non_exhaustive()
     }
 }
 

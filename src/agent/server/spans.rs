@@ -47,9 +47,7 @@ pub(crate) struct SessionSummary {
     pub(crate) outcome: &'static str,
     #[serde(rename = "message")]
     pub(crate) detail: String,
-    #[serde(rename = "bytes_to_target")]
     bytes_to_target: u64,
-    #[serde(rename = "bytes_to_caller")]
     bytes_to_caller: u64,
 }
 

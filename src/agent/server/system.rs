@@ -6,7 +6,7 @@ use std::{fs, io, path::Path};
 
 mod memory;
 
-pub(crate) use memory::memory_usage as memory;
+pub(crate) use memory::memory_usage;
 
 /// The resource usage of this process at one point in time.
 #[derive(Debug, Clone, Copy)]

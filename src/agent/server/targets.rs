@@ -100,41 +100,36 @@ impl TargetDialer {
         hasher.finish()
     }
 
-    /// Connects to the target of `resource`, whose config is `resource_config`, for the caller at address
-    /// `caller`.
+    /// Connects to the target of the resource called `name`, for the caller at address `caller`.
     ///
     /// The config is passed in rather than looked up, because a login must use the same version as the dial.
     /// Otherwise the gateway could swap the target between the two.
     pub(crate) async fn connect_resource(
         &self,
-        resource: &Name,
-        resource_config: Option<&Resource>,
+        name: &Name,
+        resource: Option<&Resource>,
         caller: &str,
         time_limit: Duration,
     ) -> Result<TcpStream, DialFailure> {
-        let resource_config =
-            resource_config.ok_or_else(|| DialFailure::UnknownResource(resource.to_string()))?;
-        let target =
-            resource_config.target().ok_or_else(|| DialFailure::UnknownResource(resource.to_string()))?;
-        let mut dial_result = self.dial(target, time_limit).await;
-        if let (true, Ok(socket)) = (resource_config.proxy_protocol, &mut dial_result)
+        let unknown = || DialFailure::UnknownResource(name.to_string());
+        let resource = resource.ok_or_else(unknown)?;
+        let target = resource.target().ok_or_else(unknown)?;
+        let mut result = self.dial(target, time_limit).await;
+        if let (true, Ok(socket)) = (resource.proxy_protocol, &mut result)
             && let Err(source) = send_proxy_header(socket, caller).await
         {
-            dial_result = Err(DialFailure::Internal { target: target.clone(), source });
+            result = Err(DialFailure::Internal { target: target.clone(), source });
         }
-        if let (HealthCheckMode::Off, Some(outcomes)) = (resource_config.probe, &self.outcomes) {
-            let failure = dial_result.as_ref().err().map(ToString::to_string);
+        if let (HealthCheckMode::Off, Some(outcomes)) = (resource.probe, &self.outcomes) {
+            let failure = result.as_ref().err().map(ToString::to_string);
             // Dropping an outcome is harmless when the queue is already full of them.
-            let _ = outcomes.try_send(DialOutcome {
-                resource: resource.clone(),
-                target: target.clone(),
-                failure,
-            });
+            let _ =
+                outcomes.try_send(DialOutcome { resource: name.clone(), target: target.clone(), failure });
         }
-        dial_result
+        result
     }
 
-    /// Connects to `target` if all rules allow it. DNS resolution may exceed `timeout` by up to
+    /// Connects to `target` if all rules allow it. DNS resolution may exceed `time_limit` by up to
     /// [`DNS_GRACE_PERIOD`].
     pub(crate) async fn dial(&self, target: &Target, time_limit: Duration) -> Result<TcpStream, DialFailure> {
         let socket = self.resolve_and_connect(target, time_limit, TcpStream::connect).await?;

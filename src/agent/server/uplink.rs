@@ -13,7 +13,7 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use warren_core::{
     text,
-    uplink::{DisconnectReason, Uplink as Machine, UplinkCommand},
+    uplink::{self, DisconnectReason, UplinkCommand},
 };
 use warren_net::dial::Connector;
 use warren_tunnel::{Bundles, CloseReason, TunnelHandle};
@@ -80,18 +80,18 @@ pub(crate) struct ConnectedTunnels {
 }
 
 impl ConnectedTunnels {
-    /// Tells every gateway that this agent accepts no new sessions, then waits up to `timeout` for open
+    /// Tells every gateway that this agent accepts no new sessions, then waits up to `time_limit` for open
     /// sessions, including those waiting to resume. Resets the remaining sessions and returns their number.
     /// No tunnel may be opened meanwhile.
     pub(crate) async fn drain(&self, time_limit: Duration, detail: &str) -> usize {
-        let deadline_at = tokio::time::Instant::now() + time_limit;
+        let deadline = tokio::time::Instant::now() + time_limit;
         let handles = self.handles();
         let drains = handles.iter().map(|handle| handle.drain(time_limit, detail));
         let terminated: usize = futures_util::future::join_all(drains).await.into_iter().sum();
-        terminated + self.bundles.drain(deadline_at).await
+        terminated + self.bundles.drain(deadline).await
     }
 
-    /// Closes every tunnel, and waits up to `timeout` for the close to complete.
+    /// Closes every tunnel, and waits up to `time_limit` for the close to complete.
     pub(crate) async fn close(&self, time_limit: Duration) {
         let handles = self.handles();
         handles.iter().for_each(|handle| handle.close(CloseReason::Shutdown, "agent is shutting down"));
@@ -109,7 +109,7 @@ impl ConnectedTunnels {
 #[derive(Debug)]
 pub(crate) struct Uplink {
     context: TunnelContext,
-    machine: Machine,
+    machine: uplink::Uplink,
     tunnels: ConnectedTunnels,
     tasks: TaskTracker,
     proxy_rejected: bool,
@@ -125,7 +125,7 @@ impl Uplink {
     ) -> (Self, ConnectedTunnels, watch::Receiver<UplinkStatus>) {
         let (status, status_rx) = watch::channel(UplinkStatus::default());
         let tunnels = ConnectedTunnels { connected: Arc::default(), bundles: context.bundles.clone() };
-        let machine = Machine::new(slots, context.gateways.len(), Instant::now());
+        let machine = uplink::Uplink::new(slots, context.gateways.len(), Instant::now());
         let tasks = TaskTracker::new();
         let events = mpsc::channel(EVENT_QUEUE_LEN);
         let outage = watch::Sender::new(Some(GatewayOutage::starting_now()));
@@ -204,7 +204,8 @@ impl Uplink {
         }
     }
 
-    fn handle_event(&mut self, TunnelUpdate { slot, connection_seq, event }: TunnelUpdate) {
+    fn handle_event(&mut self, update: TunnelUpdate) {
+        let TunnelUpdate { slot, connection_seq, event } = update;
         let (now, random) = (Instant::now(), rand::random());
         match event {
             TunnelEvent::Connected => {
@@ -213,12 +214,12 @@ impl Uplink {
             }
             TunnelEvent::Verified => self.machine.on_verified(slot, connection_seq, now),
             TunnelEvent::Draining => self.machine.on_gateway_draining(slot, connection_seq, now, random),
-            TunnelEvent::Ended { ending, detail } => {
-                ::metrics::counter!(metrics::RECONNECTS_TOTAL, "reason" => ending.as_str()).increment(1);
-                self.proxy_rejected = ending == DisconnectReason::ProxyRefused;
-                self.machine.on_disconnected(slot, connection_seq, ending, now, random);
+            TunnelEvent::Ended { reason, detail } => {
+                ::metrics::counter!(metrics::RECONNECTS_TOTAL, "reason" => reason.as_str()).increment(1);
+                self.proxy_rejected = reason == DisconnectReason::ProxyRefused;
+                self.machine.on_disconnected(slot, connection_seq, reason, now, random);
                 let wait = self.machine.next_dial(slot).map(|next| next.saturating_duration_since(now));
-                log_tunnel_end(slot, ending, &detail, wait);
+                log_tunnel_end(slot, reason, &detail, wait);
                 self.outage
                     .send_if_modified(|outage| outage.as_mut().map(|outage| outage.error = detail).is_some());
             }
@@ -251,14 +252,14 @@ impl GatewayOutage {
 /// The start of the log message for a revoked agent.
 pub const REVOKED_MESSAGE: &str = "this agent has been revoked";
 
-fn log_tunnel_end(slot: usize, ending: DisconnectReason, detail: &str, wait: Option<Duration>) {
+fn log_tunnel_end(slot: usize, reason: DisconnectReason, detail: &str, wait: Option<Duration>) {
     let retry_in = wait.map(|wait| tracing::field::display(text::display_duration(wait)));
-    match ending {
+    match reason {
         DisconnectReason::Closed | DisconnectReason::Duplicate => {
-            tracing::info!(slot, reason = %ending.as_str(), detail, retry_in, "tunnel closed");
+            tracing::info!(slot, reason = %reason.as_str(), detail, retry_in, "tunnel closed");
         }
         DisconnectReason::Unreachable | DisconnectReason::Lost => {
-            tracing::warn!(slot, reason = %ending.as_str(), error = detail, retry_in, "tunnel down, reconnecting");
+            tracing::warn!(slot, reason = %reason.as_str(), error = detail, retry_in, "tunnel down, reconnecting");
         }
         DisconnectReason::Revoked => {
             tracing::error!(
@@ -286,7 +287,7 @@ fn log_tunnel_end(slot: usize, ending: DisconnectReason, detail: &str, wait: Opt
             );
         }
         DisconnectReason::Unauthorized | DisconnectReason::Protocol => {
-            tracing::error!(slot, reason = %ending.as_str(), error = detail, retry_in, "gateway rejected the tunnel");
+            tracing::error!(slot, reason = %reason.as_str(), error = detail, retry_in, "gateway rejected the tunnel");
         }
     }
 }

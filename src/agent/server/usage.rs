@@ -10,7 +10,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use warren_core::{
     state::HealthState,
-    usage::{HostUsage as UsageReport, UsageMetric},
+    usage::{HostUsage, UsageMetric},
 };
 
 use crate::system;
@@ -24,16 +24,16 @@ const CPU_WINDOW_SAMPLES: usize = 6;
 #[derive(Debug)]
 pub(crate) struct UsageMonitor {
     data_dir: PathBuf,
-    usage: UsageReport,
+    usage: HostUsage,
     /// The host's busy and total CPU time at the latest samples, in milliseconds.
     cpu_samples: VecDeque<(u64, u64)>,
-    publisher: watch::Sender<UsageReport>,
+    publisher: watch::Sender<HostUsage>,
 }
 
 impl UsageMonitor {
-    pub(crate) fn new(data_dir: PathBuf) -> (Self, watch::Receiver<UsageReport>) {
-        let (publisher, receiver) = watch::channel(UsageReport::default());
-        (Self { data_dir, usage: UsageReport::default(), cpu_samples: VecDeque::new(), publisher }, receiver)
+    pub(crate) fn new(data_dir: PathBuf) -> (Self, watch::Receiver<HostUsage>) {
+        let (publisher, receiver) = watch::channel(HostUsage::default());
+        (Self { data_dir, usage: HostUsage::default(), cpu_samples: VecDeque::new(), publisher }, receiver)
     }
 
     pub(crate) async fn run(mut self, stop: CancellationToken) {
@@ -55,7 +55,7 @@ impl UsageMonitor {
         let now_ms = crate::time::now_ms();
         let readings = [
             (UsageMetric::Cpu, self.sample_cpu()),
-            (UsageMetric::Memory, system::memory()),
+            (UsageMetric::Memory, system::memory_usage()),
             (UsageMetric::FileDescriptors, system::fd_usage()),
             (UsageMetric::Disk, system::disk_usage(&self.data_dir)),
         ];

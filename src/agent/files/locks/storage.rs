@@ -75,17 +75,17 @@ pub(super) async fn update_table<T: Send + 'static>(
         let guard = shared.lock_table_guard.lock().await;
         loop {
             match run_blocking(dir, |dir| try_lock_table(dir)).await? {
-                Some(file_lock) => return Ok::<_, LockError>((guard, file_lock)),
+                Some(lock) => return Ok::<_, LockError>((guard, lock)),
                 None => sleep(LOCK_POLL_INTERVAL).await,
             }
         }
     };
-    let (_guard, file_lock) = timeout(IO_TIMEOUT, acquire).await.map_err(|_| LockError::Timeout)??;
+    let (_guard, lock) = timeout(IO_TIMEOUT, acquire).await.map_err(|_| LockError::Timeout)??;
     run_blocking(dir, move |dir| {
         let mut table = read_table(dir)?;
         let result = update(&mut table)?;
         write_table(dir, &table)?;
-        drop(file_lock);
+        drop(lock);
         Ok(result)
     })
     .await
@@ -104,11 +104,11 @@ pub(super) async fn run_blocking<T: Send + 'static>(
 /// Takes the file lock for updates, or returns `None` if another agent holds it.
 fn try_lock_table(dir: &Dir) -> Result<Option<std::fs::File>, LockError> {
     dir.create_dir_all(LOCK_DIR)?;
-    let file_lock = dir
+    let lock = dir
         .open_with(Path::new(LOCK_DIR).join(UPDATE_LOCK_FILE), OpenOptions::new().write(true).create(true))?;
-    let file_lock = file_lock.into_std();
+    let lock = lock.into_std();
     // Proceed without the lock on file systems that do not support locking.
-    Ok((!matches!(file_lock.try_lock(), Err(TryLockError::WouldBlock))).then_some(file_lock))
+    Ok((!matches!(lock.try_lock(), Err(TryLockError::WouldBlock))).then_some(lock))
 }
 
 fn write_table(dir: &Arc<Dir>, table: &LockTable) -> Result<(), LockError> {

@@ -86,12 +86,11 @@ pub(super) async fn create_upload(fs: &FolderFs, request: &S3Request) -> S3Resul
     let id = format!("{:032x}", rand::random::<u128>());
     let upload =
         UploadManifest { key: request.key.clone(), metadata: ObjectMetadata::from_headers(&request.headers) };
-    let (dir, limits, upload_path) = (fs.dir.clone(), fs.limits, upload_dir(&id)?);
+    let (dir, limits, path) = (fs.dir.clone(), fs.limits, upload_dir(&id)?);
     run_blocking(move || {
         limits.check_write(&dir, 0)?;
-        dir.create_dir(&upload_path)?;
-        Ok(dir
-            .write(upload_path.join(MANIFEST_FILE), serde_json::to_vec(&upload).map_err(io::Error::from)?)?)
+        dir.create_dir(&path)?;
+        Ok(dir.write(path.join(MANIFEST_FILE), serde_json::to_vec(&upload).map_err(io::Error::from)?)?)
     })
     .await?;
     let result = XmlWriter::new("InitiateMultipartUploadResult").with_element("Bucket", &request.bucket);
@@ -192,8 +191,8 @@ pub(super) async fn complete_upload(fs: &FolderFs, request: S3Request, id: Strin
         let fs = owned_fs;
         let etag = match assemble_parts(&fs, &request.key, &id, parts, conditions).await {
             // A client that lost the response retries, by which time the parts are gone.
-            Err(s3_error) if matches!(s3_error.code, "NoSuchUpload" | "InvalidPart" | "NoSuchKey") => {
-                completed_etag(&fs, &request.key, &id).await?.ok_or(s3_error)?
+            Err(error) if matches!(error.code, "NoSuchUpload" | "InvalidPart" | "NoSuchKey") => {
+                completed_etag(&fs, &request.key, &id).await?.ok_or(error)?
             }
             assembled => assembled?,
         };
@@ -210,8 +209,8 @@ pub(super) async fn complete_upload(fs: &FolderFs, request: S3Request, id: Strin
 
 /// Waits until no agent is assembling this upload, and locks it. A client that times out may retry
 /// concurrently.
-async fn lock_upload(dir: &Arc<Dir>, upload_path: &Path) -> Result<std::fs::File, S3Error> {
-    let (dir, path) = (dir.clone(), upload_path.join(LOCK_FILE));
+async fn lock_upload(dir: &Arc<Dir>, path: &Path) -> Result<std::fs::File, S3Error> {
+    let (dir, path) = (dir.clone(), path.join(LOCK_FILE));
     let open = move || match dir.open_with(path, OpenOptions::new().write(true).create(true)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Err(S3Error::no_such_upload()),
         opened => Ok(opened?.into_std()),
@@ -231,8 +230,8 @@ async fn assemble_parts(
     parts: Vec<(u32, String)>,
     conditions: Preconditions,
 ) -> Result<String, S3Error> {
-    let (dir, upload_path) = (fs.dir.clone(), upload_dir(id)?);
-    let upload_lock = lock_upload(&dir, &upload_path).await?;
+    let (dir, path) = (fs.dir.clone(), upload_dir(id)?);
+    let upload_lock = lock_upload(&dir, &path).await?;
     let upload = {
         let (dir, id, key) = (dir.clone(), id.to_owned(), key.to_owned());
         run_blocking(move || UploadManifest::read(&dir, &id, &key)).await?
@@ -242,10 +241,10 @@ async fn assemble_parts(
     id.clone_into(&mut metadata.upload);
     let fs = fs.clone();
     run_blocking(move || {
-        let info = parts.iter().filter_map(|(_, name)| dir.metadata(upload_path.join(name)).ok());
-        fs.limits.check_write(&dir, info.map(|part| part.len()).sum())?;
+        let files = parts.iter().filter_map(|(_, name)| dir.metadata(path.join(name)).ok());
+        fs.limits.check_write(&dir, files.map(|file| file.len()).sum())?;
         for (number, name) in &parts {
-            let from = dir.open(upload_path.join(name)).map_err(|error| match error.kind() {
+            let from = dir.open(path.join(name)).map_err(|error| match error.kind() {
                 io::ErrorKind::NotFound => {
                     let message = format!("part {number} was not found or its ETag does not match");
                     S3Error::new(StatusCode::BAD_REQUEST, "InvalidPart", message)
@@ -259,7 +258,7 @@ async fn assemble_parts(
         let info = objects::commit_upload(&fs, part, metadata, &conditions)?;
         // Windows cannot remove an open file.
         drop(upload_lock);
-        remove_upload_dir(&dir, &upload_path);
+        remove_upload_dir(&dir, &path);
         Ok(quoted_etag(&info))
     })
     .await
@@ -294,8 +293,8 @@ pub(super) async fn abort_upload(fs: &FolderFs, request: &S3Request, id: &str) -
 
 /// Removes an upload's directory. This can fail if a part is still arriving, in which case the rest expires
 /// after a day.
-fn remove_upload_dir(dir: &Arc<Dir>, upload_path: &Path) {
-    if let Err(error) = dir.remove_dir_all(upload_path) {
+fn remove_upload_dir(dir: &Arc<Dir>, path: &Path) {
+    if let Err(error) = dir.remove_dir_all(path) {
         tracing::debug!(%error, "failed to remove the parts of a multipart upload; they will be left to expire");
     }
 }
@@ -303,7 +302,7 @@ fn remove_upload_dir(dir: &Arc<Dir>, upload_path: &Path) {
 pub(super) async fn list_parts(fs: &FolderFs, request: &S3Request, id: &str) -> S3Result {
     request.allow_only_parameters(&["uploadId", "max-parts", "part-number-marker"])?;
     let (dir, upload_id, key) = (fs.dir.clone(), id.to_owned(), request.key.clone());
-    let info = run_blocking(move || {
+    let parts = run_blocking(move || {
         UploadManifest::read(&dir, &upload_id, &key)?;
         let mut parts = std::collections::BTreeMap::<u32, (String, Metadata)>::new();
         for entry in dir.read_dir(upload_dir(&upload_id)?)? {
@@ -330,7 +329,7 @@ pub(super) async fn list_parts(fs: &FolderFs, request: &S3Request, id: &str) -> 
         .with_element("Key", &request.key);
     result.add_element("UploadId", id);
     result.add_element("MaxParts", max);
-    let rest = info.range(after.saturating_add(1)..);
+    let rest = parts.range(after.saturating_add(1)..);
     result.add_element("IsTruncated", rest.clone().nth(max).is_some());
     if let Some((last, _)) = rest.clone().take(max).last() {
         result.add_element("NextPartNumberMarker", last);

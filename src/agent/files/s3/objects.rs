@@ -47,9 +47,9 @@ const RESPONSE_OVERRIDES: [(&str, HeaderName); 6] = [
 /// Maximum number of keys in one `DeleteObjects` request.
 const MAX_DELETE_KEYS: usize = 1_000;
 
-pub(super) async fn get_object(handler: &FolderHandler, s3_request: &S3Request) -> S3Result {
-    s3_request.allow_only_parameters(&RESPONSE_OVERRIDES.map(|(name, _)| name))?;
-    let KeyPath { path, is_dir } = key_to_path(&s3_request.key)?;
+pub(super) async fn get_object(handler: &FolderHandler, request: &S3Request) -> S3Result {
+    request.allow_only_parameters(&RESPONSE_OVERRIDES.map(|(name, _)| name))?;
+    let KeyPath { path, is_dir } = key_to_path(&request.key)?;
     let read = |dir: &Dir, path: &Path| {
         Ok((FileInfo::from_metadata(&visible_metadata(dir, path)?), ObjectMetadata::read(dir, path)))
     };
@@ -65,21 +65,20 @@ pub(super) async fn get_object(handler: &FolderHandler, s3_request: &S3Request) 
         return Ok(response);
     }
     // The WebDAV handler would answer an unsatisfiable range with the whole file.
-    let range = s3_request.header("range").and_then(|range| range.strip_prefix("bytes=")).unwrap_or_default();
-    let range_start = range.split_once('-').and_then(|(range_start, _)| range_start.parse::<u64>().ok());
-    if range_start.is_some_and(|range_start| range_start >= info.length) || range == "-0" {
+    let range = request.header("range").and_then(|range| range.strip_prefix("bytes=")).unwrap_or_default();
+    let start = range.split_once('-').and_then(|(start, _)| start.parse::<u64>().ok());
+    if start.is_some_and(|start| start >= info.length) || range == "-0" {
         let message = format!("range {range} is not satisfiable (object size is {} bytes)", info.length);
         return Err(S3Error::new(StatusCode::RANGE_NOT_SATISFIABLE, "InvalidRange", message));
     }
-    let mut request =
-        Request::builder().method(&s3_request.method).uri(format!("/{}", encode_key(&s3_request.key)));
-    let forwarded = FORWARDED_HEADERS.iter().filter_map(|name| Some((name, s3_request.headers.get(name)?)));
+    let mut get = Request::builder().method(&request.method).uri(format!("/{}", encode_key(&request.key)));
+    let forwarded = FORWARDED_HEADERS.iter().filter_map(|name| Some((name, request.headers.get(name)?)));
     for (name, value) in forwarded.filter(|(name, _)| **name != header::RANGE || !range.contains(',')) {
-        request = request.header(name, value);
+        get = get.header(name, value);
     }
-    let request =
-        request.body(Empty::<Bytes>::new()).map_err(|error| S3Error::invalid_argument(error.to_string()))?;
-    let mut response = handler.dav.handle(request).await;
+    let get =
+        get.body(Empty::<Bytes>::new()).map_err(|error| S3Error::invalid_argument(error.to_string()))?;
+    let mut response = handler.dav.handle(get).await;
     match response.status() {
         StatusCode::PRECONDITION_FAILED => return Err(S3Error::precondition_failed()),
         StatusCode::NOT_FOUND => return Err(S3Error::no_such_key()),
@@ -93,7 +92,7 @@ pub(super) async fn get_object(handler: &FolderHandler, s3_request: &S3Request) 
         &httpdate::fmt_http_date(xml::round_up_to_seconds(info.modified)),
     );
     for (parameter, name) in RESPONSE_OVERRIDES {
-        match s3_request.parameter(parameter) {
+        match request.parameter(parameter) {
             "" => {}
             value => set_header(&mut response, name, value),
         }
@@ -172,8 +171,8 @@ pub(super) async fn begin_upload(
         if let Err(locked) = locks.check_write(path, WriteKind::Content) {
             return Ok(Err(locked.into()));
         }
-        if let Err(s3_error) = conditions.check(&dir, path) {
-            return Ok(Err(s3_error));
+        if let Err(error) = conditions.check(&dir, path) {
+            return Ok(Err(error));
         }
         if let Err(full) = limits.check_write(&dir, 0) {
             return Ok(Err(full.into()));
@@ -215,10 +214,10 @@ pub(super) async fn write_body(
     Ok(checksums)
 }
 
-pub(super) async fn put_object(fs: &FolderFs, s3_request: &S3Request, body: S3Body) -> S3Result {
-    s3_request.allow_only_parameters(&[])?;
+pub(super) async fn put_object(fs: &FolderFs, request: &S3Request, body: S3Body) -> S3Result {
+    request.allow_only_parameters(&[])?;
     let (conditions, KeyPath { path, is_dir }) =
-        (Preconditions::from_headers(&s3_request.headers)?, key_to_path(&s3_request.key)?);
+        (Preconditions::from_headers(&request.headers)?, key_to_path(&request.key)?);
     if is_dir {
         if !fs.writable {
             return Err(S3Error::read_only());
@@ -236,10 +235,10 @@ pub(super) async fn put_object(fs: &FolderFs, s3_request: &S3Request, body: S3Bo
         .await?;
         return Ok(empty_response(StatusCode::OK));
     }
-    let (file, temp_file) = begin_upload(fs, &s3_request.key, &conditions).await?;
+    let (file, temp_file) = begin_upload(fs, &request.key, &conditions).await?;
     let mut response = empty_response(StatusCode::OK);
     *response.headers_mut() = write_body(fs, file, body).await?;
-    let metadata = ObjectMetadata::from_headers(&s3_request.headers);
+    let metadata = ObjectMetadata::from_headers(&request.headers);
     let fs = fs.clone();
     let info = run_blocking(move || commit_upload(&fs, temp_file, metadata, &conditions)).await?;
     set_header(&mut response, header::ETAG, &quoted_etag(&info));
@@ -253,17 +252,16 @@ async fn check_locks(fs: &FolderFs, path: &Path, change: WriteKind) -> Result<()
 }
 
 /// Parses the `x-amz-copy-source` header.
-pub(super) fn parse_copy_source(s3_request: &S3Request) -> Result<KeyPath, S3Error> {
-    let header_value = s3_request.header("x-amz-copy-source").unwrap_or_default();
-    let (header_value, version) = header_value.split_once("?versionId=").unwrap_or((header_value, "null"));
-    let header_value = percent_decode_str(header_value.trim_start_matches('/')).decode_utf8();
-    let header_value =
-        header_value.map_err(|_| S3Error::invalid_argument("x-amz-copy-source must be valid UTF-8"))?;
-    match header_value.split_once('/') {
-        Some((bucket, key)) if bucket == s3_request.bucket && version == "null" => key_to_path(key),
+pub(super) fn parse_copy_source(request: &S3Request) -> Result<KeyPath, S3Error> {
+    let source = request.header("x-amz-copy-source").unwrap_or_default();
+    let (source, version) = source.split_once("?versionId=").unwrap_or((source, "null"));
+    let source = percent_decode_str(source.trim_start_matches('/')).decode_utf8();
+    let source = source.map_err(|_| S3Error::invalid_argument("x-amz-copy-source must be valid UTF-8"))?;
+    match source.split_once('/') {
+        Some((bucket, key)) if bucket == request.bucket && version == "null" => key_to_path(key),
         _ => Err(S3Error::not_implemented(format!(
-            "cannot copy `{header_value}`: the source must be an unversioned object in bucket `{}`",
-            s3_request.bucket
+            "cannot copy `{source}`: the source must be an unversioned object in bucket `{}`",
+            request.bucket
         ))),
     }
 }
@@ -289,13 +287,12 @@ pub(super) fn open_copy_source(
     Ok(dir.open(path)?.into_std())
 }
 
-pub(super) async fn copy_object(fs: &FolderFs, s3_request: &S3Request) -> S3Result {
-    s3_request.allow_only_parameters(&[])?;
-    let (source, conditions) =
-        (parse_copy_source(s3_request)?, Preconditions::from_headers(&s3_request.headers)?);
-    let (mut file, temp_file) = begin_upload(fs, &s3_request.key, &conditions).await?;
-    let headers = s3_request.headers.clone();
-    let replaces_metadata = s3_request.header("x-amz-metadata-directive") == Some("REPLACE");
+pub(super) async fn copy_object(fs: &FolderFs, request: &S3Request) -> S3Result {
+    request.allow_only_parameters(&[])?;
+    let (source, conditions) = (parse_copy_source(request)?, Preconditions::from_headers(&request.headers)?);
+    let (mut file, temp_file) = begin_upload(fs, &request.key, &conditions).await?;
+    let headers = request.headers.clone();
+    let replaces_metadata = request.header("x-amz-metadata-directive") == Some("REPLACE");
     let (dir, owned_fs) = (fs.dir.clone(), fs.clone());
     let copied = run_blocking(move || {
         let path = super::super::normalize::match_on_disk(&dir, &source.path);
@@ -360,10 +357,10 @@ pub(super) async fn delete_objects(fs: &FolderFs, body: S3Body) -> S3Result {
         match delete_object(fs, key).await {
             Ok(()) if is_quiet => {}
             Ok(()) => result.add_nested("Deleted", |deleted| deleted.add_element("Key", key)),
-            Err(s3_error) => result.add_nested("Error", |error| {
-                error.add_element("Key", key);
-                error.add_element("Code", s3_error.code);
-                error.add_element("Message", s3_error.message);
+            Err(error) => result.add_nested("Error", |xml| {
+                xml.add_element("Key", key);
+                xml.add_element("Code", error.code);
+                xml.add_element("Message", error.message);
             }),
         }
     }

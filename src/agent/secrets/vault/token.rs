@@ -197,7 +197,7 @@ impl VaultToken {
 
 impl std::fmt::Debug for TokenManager {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Desk").finish_non_exhaustive()
+        f.debug_struct("TokenManager").finish_non_exhaustive()
     }
 }
 

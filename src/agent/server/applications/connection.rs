@@ -107,8 +107,8 @@ impl UpstreamConnection {
         Ok(Self { sender, is_upgraded, opened_at: Instant::now(), tls_info: Arc::default() })
     }
 
-    pub(super) fn with_tls_info(self, handshake: TlsInfo) -> Self {
-        Self { tls_info: Arc::new(handshake), ..self }
+    pub(super) fn with_tls_info(self, info: TlsInfo) -> Self {
+        Self { tls_info: Arc::new(info), ..self }
     }
 
     pub(super) const fn tls_info(&self) -> &Arc<TlsInfo> {

@@ -97,7 +97,7 @@ impl ProxyState {
 
 impl fmt::Debug for HttpSessionProxy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Exchange").field("upstream", &self.upstream).finish_non_exhaustive()
+        f.debug_struct("HttpSessionProxy").field("upstream", &self.upstream).finish_non_exhaustive()
     }
 }
 
@@ -169,7 +169,7 @@ impl HttpSessionProxy {
             true => (self.secrets.clone(), self.may_retry),
             false => (self.reload_secrets().await?, is_retryable(&head)),
         };
-        let has_ntlm = self.upstream.application().is_some_and(|application| application.http.has_ntlm());
+        let has_ntlm = self.upstream.application().is_some_and(|app| app.http.has_ntlm());
         let mut must_close = has_ntlm || has_connection_auth(&head.headers);
         let retryable = retryable && body.is_end_stream();
         let result = self.send_with_retry(head, body, &secrets, retryable).await;
@@ -179,7 +179,7 @@ impl HttpSessionProxy {
                 must_close |= has_connection_auth(response.headers());
                 if let (StatusCode::UNAUTHORIZED, Some(HttpCredentials::OAuth(account))) = (
                     response.status(),
-                    self.upstream.application().and_then(|application| application.http.credentials.as_ref()),
+                    self.upstream.application().and_then(|app| app.http.credentials.as_ref()),
                 ) {
                     self.applications.tokens.invalidate(account);
                 }
@@ -213,20 +213,14 @@ impl HttpSessionProxy {
     async fn reload_secrets(&self) -> Result<ResourceSecrets, StaleSession> {
         let Application { http, key } = self.upstream.application().ok_or(StaleSession)?;
         let current = self.applications.describe_application(&key.resource, &key.target, http, self.is_http2);
-        let handshake = self
-            .state
-            .lock()
-            .connection
-            .as_ref()
-            .map(|connection| connection.tls_info().clone())
-            .ok_or(StaleSession)?;
+        let tls = self.state.lock().connection.as_ref().ok_or(StaleSession)?.tls_info().clone();
         if !(self.is_current)() || current.key != *key {
             return Err(StaleSession);
         }
         let secrets = self.applications.read_secrets(&current).await.map_err(|_| StaleSession)?;
         let authorizing =
-            self.applications.authorize(&current, &secrets, handshake.peer.as_ref(), None, self.time_limit);
-        if handshake.secrets != secrets.tls || authorizing.await.is_err() {
+            self.applications.authorize(&current, &secrets, tls.peer.as_ref(), None, self.time_limit);
+        if tls.secrets != secrets.tls || authorizing.await.is_err() {
             return Err(StaleSession);
         }
         Ok(secrets)
@@ -290,8 +284,8 @@ impl HttpSessionProxy {
     ) -> Result<Response<Incoming>, RequestError> {
         let site_credential = match self.upstream.application() {
             Some(application) => {
-                let handshake = connection.tls_info().clone();
-                let peer = handshake.peer.as_ref();
+                let tls = connection.tls_info().clone();
+                let peer = tls.peer.as_ref();
                 self.applications.authorize(application, secrets, peer, authority, self.time_limit).await?
             }
             None => None,

@@ -49,7 +49,7 @@ pub(super) enum NtlmLoginError {
 
 impl fmt::Debug for NtlmAccount {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Account").field("user", &self.user).finish_non_exhaustive()
+        f.debug_struct("NtlmAccount").field("user", &self.user).finish_non_exhaustive()
     }
 }
 

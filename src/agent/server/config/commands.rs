@@ -47,11 +47,11 @@ fn read_command(
     }
     let mut fields = SectionReader::at_path(path.clone(), value, problems);
     let defaults = CommandLimits::default();
-    let time_limit = fields.duration("timeout").unwrap_or(defaults.timeout);
-    if time_limit.is_zero() || time_limit > MAX_TIMEOUT {
+    let timeout = fields.duration("timeout").unwrap_or(defaults.timeout);
+    if timeout.is_zero() || timeout > MAX_TIMEOUT {
         fields.report("timeout", "must be between 1ms and 1h");
     }
-    let at_once = fields
+    let concurrency = fields
         .integer("max_concurrency", 1..=MAX_CONCURRENCY)
         .and_then(|number| usize::try_from(number).ok());
     let working_dir = fields.string("working_dir").map_or(defaults.working_dir, PathBuf::from);
@@ -59,8 +59,8 @@ fn read_command(
     let user = fields.string("user").map(|name| find_user(&name));
     let user = user.and_then(|found| found.map_err(|error| fields.report("user", error)).ok());
     let limits = CommandLimits {
-        timeout: time_limit,
-        max_concurrency: at_once.unwrap_or(defaults.max_concurrency),
+        timeout,
+        max_concurrency: concurrency.unwrap_or(defaults.max_concurrency),
         working_dir,
         max_output,
         user,
@@ -93,14 +93,13 @@ pub(super) fn serialize<S: Serializer>(
     serializer: S,
 ) -> Result<S::Ok, S::Error> {
     let command = |(name, command): (&Name, &CommandSpec)| {
-        let CommandLimits { timeout: time_limit, max_concurrency, working_dir, max_output, user } =
-            &command.limits;
+        let CommandLimits { timeout, max_concurrency, working_dir, max_output, user } = &command.limits;
         let fields = json!({
             "run": command.argv(),
             "description": command.description,
             "parameters": command.parameters(),
             "persistent": command.is_persistent(),
-            "timeout": format_duration(*time_limit),
+            "timeout": format_duration(*timeout),
             "max_concurrency": max_concurrency,
             "working_dir": working_dir,
             "max_output": max_output.map(format_size),

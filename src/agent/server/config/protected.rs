@@ -49,14 +49,10 @@ pub(super) fn protect_agent_files(
 /// Lists the files that hold credentials, and those whose replacement would give a caller control of the
 /// agent.
 fn protected_paths(config: &AgentConfig) -> Vec<ProtectedPath> {
-    let (live, mut protected_paths) = (&config.reloadable, Vec::new());
+    let (live, mut paths) = (&config.reloadable, Vec::new());
     let mut add = |description: &str, path: Option<&Path>, is_public| {
         let description = description.to_owned();
-        protected_paths.extend(path.map(|path| ProtectedPath {
-            description,
-            path: path.to_owned(),
-            is_public,
-        }));
+        paths.extend(path.map(|path| ProtectedPath { description, path: path.to_owned(), is_public }));
     };
     add("the site key", config.site_key.as_deref(), false);
     add("the data directory", Some(config.data_dir.as_path()), false);
@@ -96,7 +92,7 @@ fn protected_paths(config: &AgentConfig) -> Vec<ProtectedPath> {
         add(&format!("the executable of command `{name}`"), Some(Path::new(command.executable())), true);
     }
     add("the agent's binary", env::current_exe().ok().as_deref(), true);
-    protected_paths
+    paths
 }
 
 #[cfg(all(test, unix))]

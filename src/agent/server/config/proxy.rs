@@ -118,25 +118,25 @@ impl ProxySettings {
 /// Selects the proxy. In order of precedence: `--proxy`, `WARREN_PROXY`, the config file, then standard
 /// variables such as `HTTPS_PROXY`.
 pub(super) fn read(root: &mut SectionReader<'_>, overrides: &ConfigOverrides) -> ProxySettings {
-    let mut section_config = ProxySection::read(root);
+    let mut section = ProxySection::read(root);
     if let Some(ProxyUrl { source, url }) = &overrides.proxy {
         root.mark_overridden("proxy");
-        return section_config.build_settings("proxy", source, url, false);
+        return section.build_settings("proxy", source, url, false);
     }
-    if let Some(url) = section_config.url.take() {
-        return section_config.build_settings(section_config.key, "config file", &url, true);
+    if let Some(url) = section.url.take() {
+        return section.build_settings(section.key, "config file", &url, true);
     }
     match &overrides.environment_proxy {
         Some(ProxyUrl { source, url }) => {
-            let mut settings = section_config.build_settings(source, source, url, false);
-            if let (None, Some(text)) = (&section_config.no_proxy, &overrides.environment_no_proxy) {
+            let mut settings = section.build_settings(source, source, url, false);
+            if let (None, Some(text)) = (&section.no_proxy, &overrides.environment_no_proxy) {
                 (settings.no_proxy, settings.ignored) = proxy_env::parse_no_proxy(text);
             }
             settings
         }
         None => {
-            if section_config.password_file.is_some() {
-                section_config.report_error("proxy.password_file", "requires proxy.url");
+            if section.password_file.is_some() {
+                section.report_error("proxy.password_file", "requires proxy.url");
             }
             ProxySettings::default()
         }
@@ -169,8 +169,8 @@ impl<'p> ProxySection<'p> {
         let password_file = section.string("password_file").map(PathBuf::from);
         let no_proxy = section.list::<String>("no_proxy").map(|texts| {
             let read = texts.iter().enumerate().filter_map(|(index, text)| {
-                let note = |error| problems.report(format!("proxy.no_proxy[{index}]"), error);
-                proxy_env::parse_no_proxy_entry(text).map_err(note).ok()
+                let report = |error| problems.report(format!("proxy.no_proxy[{index}]"), error);
+                proxy_env::parse_no_proxy_entry(text).map_err(report).ok()
             });
             read.collect()
         });
@@ -189,12 +189,10 @@ impl<'p> ProxySection<'p> {
             return settings;
         }
         let parsed = match (Proxy::parse(url, None), self.password_file.clone()) {
-            (_, section_config @ Some(_)) if is_from_file => Proxy::parse(url, section_config),
-            (Ok(proxy), section_config @ Some(_)) if proxy.lacks_password() => {
-                Proxy::parse(url, section_config)
-            }
+            (_, file @ Some(_)) if is_from_file => Proxy::parse(url, file),
+            (Ok(proxy), file @ Some(_)) if proxy.lacks_password() => Proxy::parse(url, file),
             // A SOCKS5 URL with a username but no password fails to parse without the file.
-            (Err(ProxyUrlError::Socks), section_config @ Some(_)) => Proxy::parse(url, section_config),
+            (Err(ProxyUrlError::Socks), file @ Some(_)) => Proxy::parse(url, file),
             (parsed, _) => parsed,
         };
         settings.proxy = parsed.map_err(|error| self.report_error(key, error)).ok();

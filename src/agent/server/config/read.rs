@@ -266,10 +266,7 @@ fn read_bounded_usize(
     bounds: std::ops::RangeInclusive<u64>,
     default: usize,
 ) -> usize {
-    fields
-        .integer(key, bounds)
-        .and_then(|read_bounded_usize| usize::try_from(read_bounded_usize).ok())
-        .unwrap_or(default)
+    fields.integer(key, bounds).and_then(|value| usize::try_from(value).ok()).unwrap_or(default)
 }
 
 fn default_peer_listen() -> SocketAddr {

@@ -58,7 +58,7 @@ pub(super) fn read_vault(
     }))
 }
 
-/// What [`read_vault`] can read.
+/// Serializes the settings in the form that the config file uses.
 pub(super) fn dump(config: &VaultConfig) -> Value {
     let VaultConfig { address, ca, namespace, auth_method, auth_mount, role, credential, proxy: _ } = config;
     let mut fields = json!({ "address": address.to_string(), "auth_method": auth_method.as_str() });

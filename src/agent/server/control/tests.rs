@@ -66,8 +66,8 @@ async fn watch_sends_initial_snapshot_and_changes() {
     let site = TestSite::new();
     let member = bootstrap_member(&site).await;
     let verification = TunnelVerification::unverified();
-    let mut connect_client = connect_client(&member, &verification).await;
-    let mut snapshots = connect_client.watch(v1::WatchRequest::default()).await.unwrap().into_inner();
+    let mut client = connect_client(&member, &verification).await;
+    let mut snapshots = client.watch(v1::WatchRequest::default()).await.unwrap().into_inner();
     let first = snapshots.next().await.unwrap().unwrap();
     timeout(TEST_TIMEOUT, verification.wait_until_verified()).await.unwrap();
     assert_eq!(first.member, member.id.to_string());
@@ -78,7 +78,7 @@ async fn watch_sends_initial_snapshot_and_changes() {
     );
 
     let proposed_at = Instant::now();
-    let outcome = connect_client.propose(put_resource_request(1, None)).await.unwrap().into_inner().outcome;
+    let outcome = client.propose(put_resource_request(1, None)).await.unwrap().into_inner().outcome;
     assert_eq!(outcome, Some(Outcome::Revision(1)));
     loop {
         let snapshot = snapshots.next().await.unwrap().unwrap();
@@ -98,16 +98,16 @@ async fn watch_sends_initial_snapshot_and_changes() {
 async fn propose_returns_typed_outcomes() {
     let site = TestSite::new();
     let member = bootstrap_member(&site).await;
-    let mut connect_client = connect_client(&member, &TunnelVerification::unverified()).await;
-    connect_client.propose(put_resource_request(1, None)).await.unwrap();
-    let retried = connect_client.propose(put_resource_request(1, None)).await.unwrap().into_inner().outcome;
+    let mut client = connect_client(&member, &TunnelVerification::unverified()).await;
+    client.propose(put_resource_request(1, None)).await.unwrap();
+    let retried = client.propose(put_resource_request(1, None)).await.unwrap().into_inner().outcome;
     assert_eq!(retried, Some(Outcome::Revision(1)), "the same request is applied once");
-    let stale = connect_client.propose(put_resource_request(2, Some(9))).await.unwrap().into_inner().outcome;
+    let stale = client.propose(put_resource_request(2, Some(9))).await.unwrap().into_inner().outcome;
     assert!(matches!(stale, Some(Outcome::Refused(refused)) if refused.reason == "revision_conflict"));
     let garbled = v1::ProposeRequest { change_request: (&b"x"[..]).into(), ..put_resource_request(3, None) };
-    assert_eq!(connect_client.propose(garbled).await.unwrap_err().code(), Code::InvalidArgument);
+    assert_eq!(client.propose(garbled).await.unwrap_err().code(), Code::InvalidArgument);
 
-    let history = connect_client.history(v1::HistoryRequest { limit: 1 }).await.unwrap().into_inner();
+    let history = client.history(v1::HistoryRequest { limit: 1 }).await.unwrap().into_inner();
     assert_eq!(history.entries.len(), 1);
     assert_eq!((history.entries[0].revision, history.entries[0].author.as_str()), (1, "ann"));
     member.shutdown().await;
@@ -117,9 +117,9 @@ async fn propose_returns_typed_outcomes() {
 async fn agent_revoked_by_trust_update_cannot_join() {
     let site = TestSite::new();
     let (member, revoked_member) = (bootstrap_member(&site).await, site.start_member(2, 1).await);
-    let mut connect_client = connect_client(&member, &TunnelVerification::unverified()).await;
+    let mut client = connect_client(&member, &TunnelVerification::unverified()).await;
     let revoked = vec!["??".to_owned(), revoked_member.id.to_string()];
-    connect_client.update_trust(v1::UpdateTrustRequest { revoked, ..Default::default() }).await.unwrap();
+    client.update_trust(v1::UpdateTrustRequest { revoked, ..Default::default() }).await.unwrap();
     let refused =
         revoked_member.group.join(&[(member.id, member.address.clone())], TEST_TIMEOUT).await.unwrap_err();
     assert!(refused.to_string().contains("was revoked"), "{refused}");

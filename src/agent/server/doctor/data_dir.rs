@@ -41,8 +41,8 @@ pub(super) async fn check_data_dir(config: &AgentConfig, runner: &mut CheckRunne
         runner.record(evaluate::disk_space_check(used, size));
     }
     match state {
-        DataDirState::OwnedByCurrentUser { latencies: Ok(syncs) } => {
-            runner.record(evaluate::disk_latency_check(syncs, config.raft_profile))
+        DataDirState::OwnedByCurrentUser { latencies: Ok(latencies) } => {
+            runner.record(evaluate::disk_latency_check(latencies, config.raft_profile))
         }
         DataDirState::OwnedByOtherUser { .. } => {
             runner.record(CheckResult::skipped(
@@ -62,9 +62,13 @@ fn inspect_dir(path: &Path) -> DataDirState {
     let metadata = match fs::metadata(path) {
         Ok(metadata) => metadata,
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            let above = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
-            let above = above.ancestors().skip(1).find(|above| above.exists()).unwrap_or(Path::new("/"));
-            return DataDirState::Absent { ancestor: above.to_owned(), can_create: check_writable(above) };
+            let ancestor = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
+            let ancestor =
+                ancestor.ancestors().skip(1).find(|ancestor| ancestor.exists()).unwrap_or(Path::new("/"));
+            return DataDirState::Absent {
+                ancestor: ancestor.to_owned(),
+                can_create: check_writable(ancestor),
+            };
         }
         Err(error) if error.kind() == io::ErrorKind::NotADirectory => return DataDirState::NotADirectory,
         Err(error) => return DataDirState::Inaccessible(error),
@@ -83,8 +87,8 @@ fn inspect_dir(path: &Path) -> DataDirState {
 fn foreign_owner(metadata: &fs::Metadata) -> Option<(u32, u32)> {
     use std::os::unix::fs::MetadataExt;
 
-    let (owner, we) = (metadata.uid(), rustix::process::geteuid().as_raw());
-    (owner != we).then_some((owner, we))
+    let (owner, current_uid) = (metadata.uid(), rustix::process::geteuid().as_raw());
+    (owner != current_uid).then_some((owner, current_uid))
 }
 
 /// Always returns `None`: Windows uses ACLs, so only a test write shows who has access.

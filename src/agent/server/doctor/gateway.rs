@@ -160,7 +160,7 @@ impl GatewayChecker<'_, '_> {
             evaluate::auth_check(self.gateway, result.as_ref().map_err(|error: &DialError| error), enrolled)
                 .with_duration(elapsed),
         );
-        let date = result.ok().and_then(|greeting| httpdate::parse_http_date(&greeting.date?).ok());
+        let date = result.ok().and_then(|response| httpdate::parse_http_date(&response.date?).ok());
         if let Some(date) = date {
             self.record(evaluate::clock_skew_check(date, start, end));
         }

@@ -46,7 +46,7 @@ pub(super) struct AgentCredentials {
 #[derive(Debug)]
 struct CaSource {
     description: String,
-    load_trusted_cas: Arc<TrustStore>,
+    store: Arc<TrustStore>,
 }
 
 impl AgentCredentials {
@@ -58,7 +58,7 @@ impl AgentCredentials {
     pub(super) fn find_verifying_ca(&self, chain: &[CertificateDer<'_>], host: &str) -> Option<&str> {
         let ((leaf, intermediates), name) = (chain.split_first()?, ServerName::try_from(host).ok()?);
         let verifies = |ca: &&CaSource| {
-            let verifier = ca.load_trusted_cas.server_verifier();
+            let verifier = ca.store.server_verifier();
             verifier.verify_server_cert(leaf, intermediates, &name, &[], UnixTime::now()).is_ok()
         };
         self.ca_sources.iter().find(verifies).map(|ca| &*ca.description)
@@ -92,19 +92,17 @@ pub(super) async fn check_identity(config: &AgentConfig, runner: &mut CheckRunne
 }
 
 fn load_credentials(config: &AgentConfig) -> (EnrollmentState, CheckResult, AgentCredentials) {
-    let configured_ca = read_configured_ca(config);
-    let (state, identity) = load_identity(config, configured_ca.as_ref().ok().and_then(Option::as_deref));
+    let ca = read_configured_ca(config);
+    let (state, identity) = load_identity(config, ca.as_ref().ok().and_then(Option::as_deref));
     let mut credentials = AgentCredentials { identity, ..AgentCredentials::default() };
-    let hint = match &configured_ca {
+    let hint = match &ca {
         Err(_) => {
             "--ca must be a readable PEM file; run `warren ca` on the gateway host to print its CA certificate"
         }
         Ok(_) if !config.extra_ca.is_empty() => "check that every file in `extra_ca` is a readable PEM file",
         Ok(_) => "install the system CA certificates, or pass the gateway's CA certificate with --ca",
     };
-    let roots = match configured_ca
-        .and_then(|configured_ca| load_trusted_cas(config, configured_ca.as_deref(), &mut credentials))
-    {
+    let roots = match ca.and_then(|ca| load_trusted_cas(config, ca.as_deref(), &mut credentials)) {
         Ok(()) => {
             let description: Vec<_> = credentials.ca_sources.iter().map(|ca| &*ca.description).collect();
             CheckResult::ok(CheckKind::Ca, format!("trusting {}", description.join(" and ")))
@@ -128,7 +126,7 @@ fn load_identity(config: &AgentConfig, ca: Option<&str>) -> (EnrollmentState, Op
     if data_dir.has_left_group() {
         return (EnrollmentState::NotEnrolled { left: true, token: token() }, None);
     }
-    let broken = |error: &(dyn std::error::Error + 'static)| {
+    let unreadable = |error: &(dyn std::error::Error + 'static)| {
         let mut chain = std::iter::successors(Some(error), |error| error.source());
         let is_permission_denied = chain.any(|cause| {
             let io = cause.downcast_ref::<io::Error>();
@@ -142,11 +140,11 @@ fn load_identity(config: &AgentConfig, ca: Option<&str>) -> (EnrollmentState, Op
             Some(message) => return (EnrollmentState::AwaitingApproval(message), None),
             None => return (EnrollmentState::NotEnrolled { left: false, token: token() }, None),
         },
-        Err(error) => return broken(&error),
+        Err(error) => return unreadable(&error),
     };
     let validity = match identity.validity() {
         Ok(validity) => validity,
-        Err(error) => return broken(&error),
+        Err(error) => return unreadable(&error),
     };
     let ids = &identity.ids;
     let state = EnrollmentState::Enrolled {
@@ -164,17 +162,16 @@ fn read_token_claims(token: &RegistrationToken) -> Result<TokenClaims, EnrollErr
     Ok(TokenClaims { group: enroll::claimed_group(&text), expiry: enroll::claimed_expiry(&text) })
 }
 
-/// Loads the CAs that a starting agent would trust: `configured_ca` or the system store, the bundle received
+/// Loads the CAs that a starting agent would trust: `ca` or the system store, the bundle received
 /// at enrollment, and `extra_ca`.
 fn load_trusted_cas(
     config: &AgentConfig,
-    configured_ca: Option<&str>,
+    ca: Option<&str>,
     credentials: &mut AgentCredentials,
 ) -> Result<(), CaCheckError> {
     let mut ca_sources = Vec::new();
-    let mut add =
-        |description: String, load_trusted_cas| ca_sources.push(CaSource { description, load_trusted_cas });
-    match (configured_ca, &config.ca) {
+    let mut add = |description: String, store| ca_sources.push(CaSource { description, store });
+    match (ca, &config.ca) {
         (Some(pem), Some(path)) => add(format!("`{}`", path.display()), TrustStore::from_pem(pem)?),
         _ => match tls::native_roots() {
             Ok(roots) => add("the system CA store".to_owned(), TrustStore::new(roots)?),
@@ -191,7 +188,7 @@ fn load_trusted_cas(
     }
     let gateway_cas = match &credentials.identity {
         Some(identity) => identity.gateway_cas.clone(),
-        None => TrustStore::new(tls::gateway_roots(configured_ca, None)?)?,
+        None => TrustStore::new(tls::gateway_roots(ca, None)?)?,
     };
     let client_cert = credentials.identity.as_ref().map(|identity| identity.certificate.clone());
     let extra_ca = load_extra_ca(config)?;

@@ -31,23 +31,23 @@ struct PeerDialState {
 
 impl PeerBackoffs {
     pub(super) fn may_dial(&self, member: AgentId, address: &str, now: Instant) -> bool {
-        self.0.get(&member).is_none_or(|peer_state| {
-            peer_state.verified_address.as_deref() == Some(address)
-                || peer_state.next_dial_at.is_none_or(|next| next <= now)
+        self.0.get(&member).is_none_or(|state| {
+            state.verified_address.as_deref() == Some(address)
+                || state.next_dial_at.is_none_or(|next| next <= now)
         })
     }
 
     pub(super) fn record_success(&mut self, member: AgentId, address: &str) {
-        let peer_state = self.peer_state(member);
-        peer_state.verified_address = Some(address.to_owned());
-        (peer_state.next_dial_at, peer_state.logged_denial) = (None, None);
+        let state = self.peer_state(member);
+        state.verified_address = Some(address.to_owned());
+        (state.next_dial_at, state.logged_denial) = (None, None);
         // The backoff is not reset, because the peer could claim another address immediately.
-        peer_state.backoff.record_uptime(Duration::ZERO);
+        state.backoff.record_uptime(Duration::ZERO);
     }
 
     pub(super) fn record_failure(&mut self, member: AgentId, now: Instant) {
-        let peer_state = self.peer_state(member);
-        peer_state.next_dial_at = Some(now + peer_state.backoff.next_delay(u64::MAX));
+        let state = self.peer_state(member);
+        state.next_dial_at = Some(now + state.backoff.next_delay(u64::MAX));
     }
 
     /// Records that the egress policy denied `address`. Returns `true` if this should be logged, which is
@@ -63,7 +63,7 @@ impl PeerBackoffs {
 
     fn peer_state(&mut self, member: AgentId) -> &mut PeerDialState {
         if self.0.len() >= MAX_TRACKED_PEERS && !self.0.contains_key(&member) {
-            self.0.retain(|_, peer_state| peer_state.verified_address.is_some());
+            self.0.retain(|_, state| state.verified_address.is_some());
         }
         self.0.entry(member).or_insert_with(|| PeerDialState {
             verified_address: None,

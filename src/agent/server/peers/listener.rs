@@ -56,7 +56,7 @@ pub(crate) struct PeerListener {
     socket: TcpListener,
     tls: Arc<ServerConfig>,
     group_id: GroupId,
-    connection_limiter: KeyedLimiter<AgentId>,
+    limiter: KeyedLimiter<AgentId>,
 }
 
 impl PeerListener {
@@ -78,7 +78,7 @@ impl PeerListener {
         let group_id = identity.ids.group;
         let tls =
             tls::peer_server_config(identity.certificate.clone(), identity.peer_cas.clone(), group_id, ALPN)?;
-        Ok(Self { socket, tls, group_id, connection_limiter: KeyedLimiter::default() })
+        Ok(Self { socket, tls, group_id, limiter: KeyedLimiter::default() })
     }
 
     /// Serves until `stop` is canceled, then aborts all connections.
@@ -118,11 +118,10 @@ impl PeerListener {
             handshakes.ready().await;
             let mut ticket = handshakes.admit(from.ip());
             let (acceptor, ready) = (TlsAcceptor::from(self.tls.clone()), ready.clone());
-            let (group, connection_limiter, stop) =
-                (self.group_id, self.connection_limiter.clone(), stop.clone());
+            let (group, limiter, stop) = (self.group_id, self.limiter.clone(), stop.clone());
             tokio::spawn(async move {
                 let handshake = tokio::select! {
-                    result = timeout(HANDSHAKE_TIMEOUT, authenticate_peer(acceptor, socket, group, connection_limiter, stop)) => result,
+                    result = timeout(HANDSHAKE_TIMEOUT, authenticate_peer(acceptor, socket, group, limiter, stop)) => result,
                     () = ticket.evicted() => return record_rejection("handshake_evicted", from, "too many concurrent handshakes"),
                 };
                 drop(ticket);
@@ -143,7 +142,7 @@ async fn authenticate_peer(
     acceptor: TlsAcceptor,
     socket: TcpStream,
     group: GroupId,
-    connection_limiter: KeyedLimiter<AgentId>,
+    limiter: KeyedLimiter<AgentId>,
     stop: CancellationToken,
 ) -> io::Result<PeerStream> {
     socket.set_nodelay(true)?;
@@ -152,7 +151,7 @@ async fn authenticate_peer(
     let peer = PeerIdentity::from_chain(chain, SystemTime::now()).map_err(io::Error::other)?;
     peer.expect_group(group).map_err(io::Error::other)?;
     let caller = PeerCaller { group: peer.group, agent: peer.agent };
-    let permit = connection_limiter.try_acquire_up_to(peer.agent, MAX_CONNECTIONS_PER_AGENT);
+    let permit = limiter.try_acquire_up_to(peer.agent, MAX_CONNECTIONS_PER_AGENT);
     let _permit =
         permit.map_err(|_| io::Error::other(format!("too many connections from {}", peer.agent)))?;
     Ok(PeerStream { stream, caller, _permit, stopped: Box::pin(stop.cancelled_owned()) })

@@ -83,10 +83,9 @@ impl ProbeScheduler {
         }
         let before = self.resources.len();
         let mut removed = Vec::new();
-        self.resources.retain(|name, tracked| match resources.get(name) {
+        self.resources.retain(|name, state| match resources.get(name) {
             Some(resource) => {
-                resource.kind == tracked.kind
-                    && secret_updated_ms(resource, view) == tracked.secret_updated_ms
+                resource.kind == state.kind && secret_updated_ms(resource, view) == state.secret_updated_ms
             }
             None => {
                 removed.push(name.clone());
@@ -95,7 +94,7 @@ impl ProbeScheduler {
         });
         let dropped = self.resources.len() < before;
         for (name, resource) in resources {
-            let tracked = self.resources.entry(name.clone()).or_insert_with(|| ResourceProbeState {
+            let state = self.resources.entry(name.clone()).or_insert_with(|| ResourceProbeState {
                 kind: resource.kind.clone(),
                 secret_updated_ms: secret_updated_ms(resource, view),
                 probe: HealthCheckMode::AgentDefault,
@@ -105,15 +104,14 @@ impl ProbeScheduler {
                 is_evaluated: false,
                 failure_expires_at: None,
             });
-            let before = std::mem::replace(&mut tracked.probe, resource.probe);
+            let before = std::mem::replace(&mut state.probe, resource.probe);
             if before != resource.probe {
-                tracked.failure_expires_at = None;
-                tracked.is_evaluated &= before != HealthCheckMode::Off;
-                tracked.due = Some(now).filter(|_| resource.probe != HealthCheckMode::Off);
+                state.failure_expires_at = None;
+                state.is_evaluated &= before != HealthCheckMode::Off;
+                state.due = Some(now).filter(|_| resource.probe != HealthCheckMode::Off);
                 if resource.probe == HealthCheckMode::Off {
                     // The results of earlier probes no longer count.
-                    self.results
-                        .send_modify(|results| tracked.set_health(name, HealthState::Up, "", results));
+                    self.results.send_modify(|results| state.set_health(name, HealthState::Up, "", results));
                     self.reset_resources.push(name.clone());
                 }
             }
@@ -121,9 +119,7 @@ impl ProbeScheduler {
         if dropped {
             let remaining = &self.resources;
             self.results.send_modify(|results| {
-                results
-                    .health
-                    .retain(|name, _| remaining.get(name).is_some_and(|tracked| tracked.is_evaluated));
+                results.health.retain(|name, _| remaining.get(name).is_some_and(|state| state.is_evaluated));
             });
         }
         self.revision = view.state.revision;
@@ -132,12 +128,12 @@ impl ProbeScheduler {
     }
 
     fn publish_progress(&self) {
-        let is_recovering = |tracked: &ResourceProbeState| {
-            tracked.tracker.status() == HealthState::Down && tracked.tracker.is_in_transition()
+        let is_recovering = |state: &ResourceProbeState| {
+            state.tracker.status() == HealthState::Down && state.tracker.is_in_transition()
         };
-        let recovering = self.resources.iter().filter(|(_, tracked)| is_recovering(tracked));
+        let recovering = self.resources.iter().filter(|(_, state)| is_recovering(state));
         let recovering = recovering.map(|(name, _)| name.clone()).collect();
-        let all_evaluated = self.resources.values().all(|tracked| tracked.is_evaluated);
+        let all_evaluated = self.resources.values().all(|state| state.is_evaluated);
         self.results.send_if_modified(|results| {
             let revision = if all_evaluated { self.revision } else { results.progress.revision };
             let progress = ProbeProgress { revision, recovering };
@@ -149,46 +145,45 @@ impl ProbeScheduler {
 
     /// Makes every scheduled probe due now, for use after the destination rules have changed.
     pub(super) fn make_all_due(&mut self, now: Instant) {
-        self.resources.values_mut().filter_map(|tracked| tracked.due.as_mut()).for_each(|due| *due = now);
+        self.resources.values_mut().filter_map(|state| state.due.as_mut()).for_each(|due| *due = now);
     }
 
     /// Returns a resource whose probe is due at `now`, and marks its probe as running.
     pub(super) fn take_due(&mut self, now: Instant) -> Option<(Name, ResourceKind)> {
-        let due = |tracked: &ResourceProbeState| tracked.due.is_some_and(|due| due <= now);
-        let (name, tracked) = self.resources.iter_mut().find(|(_, tracked)| due(tracked))?;
-        tracked.due = None;
-        Some((name.clone(), tracked.kind.clone()))
+        let due = |state: &ResourceProbeState| state.due.is_some_and(|due| due <= now);
+        let (name, state) = self.resources.iter_mut().find(|(_, state)| due(state))?;
+        state.due = None;
+        Some((name.clone(), state.kind.clone()))
     }
 
     /// Returns the time of the next probe or failure expiry.
     pub(super) fn next_due(&self) -> Option<Instant> {
-        self.resources.values().flat_map(|tracked| [tracked.due, tracked.failure_expires_at]).flatten().min()
+        self.resources.values().flat_map(|state| [state.due, state.failure_expires_at]).flatten().min()
     }
 
     /// Records a session's dial outcome, which counts only if the resource's probes are disabled. Returns the
     /// new health if it changed.
     pub(super) fn record_dial_outcome(&mut self, outcome: &DialOutcome, now: Instant) -> Option<HealthState> {
-        let tracked = self.resources.get_mut(&outcome.resource)?;
-        if tracked.kind.target() != Some(&outcome.target) || tracked.probe != HealthCheckMode::Off {
+        let state = self.resources.get_mut(&outcome.resource)?;
+        if state.kind.target() != Some(&outcome.target) || state.probe != HealthCheckMode::Off {
             return None;
         }
-        let verdict = if outcome.failure.is_some() { HealthState::Suspect } else { HealthState::Up };
-        tracked.failure_expires_at = outcome.failure.is_some().then(|| now + SESSION_FAILURE_TTL);
-        let changed = tracked.tracker.status() != verdict;
+        let status = if outcome.failure.is_some() { HealthState::Suspect } else { HealthState::Up };
+        state.failure_expires_at = outcome.failure.is_some().then(|| now + SESSION_FAILURE_TTL);
+        let changed = state.tracker.status() != status;
         if changed {
             let detail = outcome.failure.as_deref().unwrap_or_default();
-            self.results
-                .send_modify(|results| tracked.set_health(&outcome.resource, verdict, detail, results));
+            self.results.send_modify(|results| state.set_health(&outcome.resource, status, detail, results));
         }
-        changed.then_some(verdict)
+        changed.then_some(status)
     }
 
     /// Expires old session failures. Without probes, the agent could not otherwise learn that a target has
     /// recovered.
     pub(super) fn expire_session_failures(&mut self, now: Instant) {
-        for (name, tracked) in &mut self.resources {
-            if tracked.failure_expires_at.take_if(|until| *until <= now).is_some() {
-                self.results.send_modify(|results| tracked.set_health(name, HealthState::Up, "", results));
+        for (name, state) in &mut self.resources {
+            if state.failure_expires_at.take_if(|until| *until <= now).is_some() {
+                self.results.send_modify(|results| state.set_health(name, HealthState::Up, "", results));
                 self.reset_resources.push(name.clone());
             }
         }
@@ -212,22 +207,22 @@ impl ProbeScheduler {
         now: Instant,
         random: u64,
     ) -> Option<HealthState> {
-        let tracked = self.resources.get_mut(name).filter(|tracked| tracked.kind == *kind)?;
-        let interval = match tracked.probe {
+        let state = self.resources.get_mut(name).filter(|state| state.kind == *kind)?;
+        let interval = match state.probe {
             // The setting changed while the probe was running.
             HealthCheckMode::Off => return None,
             HealthCheckMode::Interval(every) => every,
             HealthCheckMode::AgentDefault => interval,
         };
-        let changed = tracked.tracker.record_check(evidence);
+        let changed = state.tracker.record_check(evidence);
         let interval =
-            if tracked.tracker.is_in_transition() { interval / FAST_PROBE_DIVISOR } else { interval };
-        tracked.due = Some(now + jittered(interval, random));
-        if changed.is_some() || !tracked.is_evaluated {
-            tracked.is_evaluated = true;
-            let verdict = tracked.tracker.status();
+            if state.tracker.is_in_transition() { interval / FAST_PROBE_DIVISOR } else { interval };
+        state.due = Some(now + jittered(interval, random));
+        if changed.is_some() || !state.is_evaluated {
+            state.is_evaluated = true;
+            let status = state.tracker.status();
             self.results.send_modify(|results| {
-                results.health.insert(name.clone(), (verdict, detail.to_owned()));
+                results.health.insert(name.clone(), (status, detail.to_owned()));
             });
         }
         self.publish_progress();
@@ -235,15 +230,15 @@ impl ProbeScheduler {
     }
 
     pub(super) fn health_of(&self, name: &Name) -> Option<HealthState> {
-        self.resources.get(name).map(|tracked| tracked.tracker.status())
+        self.resources.get(name).map(|state| state.tracker.status())
     }
 }
 
 impl ResourceProbeState {
     /// Sets the health directly, without a probe.
-    fn set_health(&mut self, name: &Name, verdict: HealthState, detail: &str, results: &mut HealthResults) {
-        (self.tracker, self.is_evaluated) = (HealthTracker::from_status(verdict), true);
-        results.health.insert(name.clone(), (verdict, detail.to_owned()));
+    fn set_health(&mut self, name: &Name, status: HealthState, detail: &str, results: &mut HealthResults) {
+        (self.tracker, self.is_evaluated) = (HealthTracker::from_status(status), true);
+        results.health.insert(name.clone(), (status, detail.to_owned()));
     }
 }
 
@@ -259,16 +254,14 @@ pub(super) fn unreported_changes(health: &HealthByResource, view: &GroupView) ->
     if !state.members.contains_key(&view.me) {
         return Vec::new();
     }
-    let is_changed = |(name, (verdict, _)): &(&Name, &(HealthState, String))| {
-        state.config.resources.contains_key(*name) && state.resource_status(view.me, name) != *verdict
-    };
-    let change = |(name, (verdict, detail)): (&Name, &(HealthState, String))| HealthChange {
-        member: view.me,
-        resource: Some(name.clone()),
-        status: *verdict,
-        detail: detail.clone(),
-    };
-    health.iter().filter(is_changed).map(change).collect()
+    let mut changes = Vec::new();
+    for (name, (status, detail)) in health {
+        if state.config.resources.contains_key(name) && state.resource_status(view.me, name) != *status {
+            let (resource, detail) = (Some(name.clone()), detail.clone());
+            changes.push(HealthChange { member: view.me, resource, status: *status, detail });
+        }
+    }
+    changes
 }
 
 /// Returns `interval` ± 20%, so that agents do not probe in lockstep.

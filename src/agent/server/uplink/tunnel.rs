@@ -32,7 +32,7 @@ pub(super) enum TunnelEvent {
     /// The gateway wants no new sessions on this tunnel.
     Draining,
     Ended {
-        ending: DisconnectReason,
+        reason: DisconnectReason,
         detail: String,
     },
 }
@@ -50,11 +50,11 @@ pub(super) struct TunnelTask {
 impl TunnelTask {
     /// Dials, serves until the tunnel ends, and reports how it ended.
     pub(super) async fn run(self) {
-        let (ending, detail) = match self.dial_and_serve().await {
-            Ok(closed) => (ending_for_close(closed.reason), closed.to_string()),
-            Err(error) => (ending_for_dial_error(&error), self.describe_dial_error(&error)),
+        let (reason, detail) = match self.dial_and_serve().await {
+            Ok(closed) => (classify_close(closed.reason), closed.to_string()),
+            Err(error) => (classify_dial_error(&error), self.describe_dial_error(&error)),
         };
-        self.send_event(TunnelEvent::Ended { ending, detail }).await;
+        self.send_event(TunnelEvent::Ended { reason, detail }).await;
     }
 
     async fn dial_and_serve(&self) -> Result<TunnelClosed, DialError> {
@@ -120,15 +120,13 @@ impl TunnelTask {
     }
 
     async fn send_event(&self, event: TunnelEvent) {
+        let update = TunnelUpdate { slot: self.slot, connection_seq: self.connection_seq, event };
         // An error means that the uplink has stopped and needs no events.
-        let _ = self
-            .events
-            .send(TunnelUpdate { slot: self.slot, connection_seq: self.connection_seq, event })
-            .await;
+        let _ = self.events.send(update).await;
     }
 }
 
-fn ending_for_close(reason: CloseReason) -> DisconnectReason {
+fn classify_close(reason: CloseReason) -> DisconnectReason {
     match reason {
         CloseReason::Shutdown | CloseReason::Recycled => DisconnectReason::Closed,
         CloseReason::ProtocolError => DisconnectReason::Protocol,
@@ -140,7 +138,7 @@ fn ending_for_close(reason: CloseReason) -> DisconnectReason {
     }
 }
 
-fn ending_for_dial_error(error: &DialError) -> DisconnectReason {
+fn classify_dial_error(error: &DialError) -> DisconnectReason {
     match error {
         error if is_proxy_rejection(error) => DisconnectReason::ProxyRefused,
         DialError::Rejected { status: FORBIDDEN, body } if body.contains("revoked") => {
@@ -161,14 +159,14 @@ mod tests {
     #[test]
     fn gateway_rejection_is_distinguished_from_outage() {
         let rejected =
-            |status, body: &str| ending_for_dial_error(&DialError::Rejected { status, body: body.into() });
+            |status, body: &str| classify_dial_error(&DialError::Rejected { status, body: body.into() });
         assert_eq!(rejected(403, "agent agt-1 is revoked"), DisconnectReason::Revoked);
         assert_eq!(rejected(403, "no"), DisconnectReason::Unauthorized);
         assert_eq!(rejected(503, "draining"), DisconnectReason::Unreachable);
-        assert_eq!(ending_for_close(CloseReason::Revoked), DisconnectReason::Revoked);
-        assert!(ending_for_close(CloseReason::Fenced).needs_operator());
+        assert_eq!(classify_close(CloseReason::Revoked), DisconnectReason::Revoked);
+        assert!(classify_close(CloseReason::Fenced).needs_operator());
         assert!(
-            ending_for_close(CloseReason::VersionMismatch).needs_operator(),
+            classify_close(CloseReason::VersionMismatch).needs_operator(),
             "reconnecting cannot fix a version mismatch"
         );
         assert!(DisconnectReason::ProxyRefused.needs_operator());

@@ -246,8 +246,8 @@ pub(in crate::doctor) fn auth_check(
     response: Result<&GatewayResponse, &DialError>,
     enrolled: bool,
 ) -> CheckResult {
-    let greeting = match response {
-        Ok(greeting) => greeting,
+    let response = match response {
+        Ok(response) => response,
         Err(DialError::Tls { failure: failure @ TlsFailure::ClientCertificateRejected(_), .. }) => {
             return CheckResult::failed(
                 CheckKind::Auth,
@@ -261,7 +261,7 @@ pub(in crate::doctor) fn auth_check(
             return CheckResult::failed(CheckKind::Auth, error_chain(error), hint).mark_gateway_unreachable();
         }
     };
-    let GatewayResponse { status, reason, text, .. } = greeting;
+    let GatewayResponse { status, reason, text, .. } = response;
     let message = format!("HTTP {status}: {}", sanitize(text));
     if reason.is_none() {
         let hint = "this response did not come from a Warren gateway; check the host and port, and make \

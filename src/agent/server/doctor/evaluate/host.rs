@@ -54,7 +54,7 @@ pub(in crate::doctor) fn invalid_config_check(error: &ConfigError) -> CheckResul
 
 pub(in crate::doctor) fn data_dir_check(path: &Path, state: &DataDirState) -> CheckResult {
     let dir = path.display();
-    let data_dir_hint = "set --data-dir to a directory that is writable by the user the agent runs as, or run this check as that user";
+    let hint = "set --data-dir to a directory that is writable by the user the agent runs as, or run this check as that user";
     match state {
         DataDirState::OwnedByCurrentUser { latencies: Ok(_) } => {
             CheckResult::ok(CheckKind::DataDir, format!("{dir} is writable"))
@@ -62,7 +62,7 @@ pub(in crate::doctor) fn data_dir_check(path: &Path, state: &DataDirState) -> Ch
         DataDirState::OwnedByCurrentUser { latencies: Err(error) } => {
             let hint = match error.kind() {
                 io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => "free up space on this disk",
-                _ => data_dir_hint,
+                _ => hint,
             };
             CheckResult::failed(CheckKind::DataDir, format!("{dir} is not writable: {error}"), hint)
         }
@@ -80,24 +80,24 @@ pub(in crate::doctor) fn data_dir_check(path: &Path, state: &DataDirState) -> Ch
             format!("{dir} does not exist yet and will be created on first start"),
         ),
         DataDirState::Absent { ancestor, can_create: Err(error) } => {
-            let state =
+            let message =
                 format!("{dir} does not exist and cannot be created in {}: {error}", ancestor.display());
-            CheckResult::failed(CheckKind::DataDir, state, data_dir_hint)
+            CheckResult::failed(CheckKind::DataDir, message, hint)
         }
         DataDirState::NotADirectory => {
-            CheckResult::failed(CheckKind::DataDir, format!("{dir} is not a directory"), data_dir_hint)
+            CheckResult::failed(CheckKind::DataDir, format!("{dir} is not a directory"), hint)
         }
         DataDirState::Inaccessible(error) => {
-            CheckResult::failed(CheckKind::DataDir, format!("failed to access {dir}: {error}"), data_dir_hint)
+            CheckResult::failed(CheckKind::DataDir, format!("failed to access {dir}: {error}"), hint)
         }
     }
 }
 
 /// Evaluates disk space with the thresholds that a running agent uses. Sizes are in bytes.
 pub(in crate::doctor) fn disk_space_check(used: u64, size: u64) -> CheckResult {
-    let mut vitals = HostUsage::default();
-    vitals.record(UsageMetric::Disk, used, size, 0);
-    let (disk, free) = (vitals.get(UsageMetric::Disk), size.saturating_sub(used));
+    let mut usage = HostUsage::default();
+    usage.record(UsageMetric::Disk, used, size, 0);
+    let (disk, free) = (usage.get(UsageMetric::Disk), size.saturating_sub(used));
     let message = format!("{:.1} GB free ({}% used)", free as f64 / 1e9, disk.permille() / 10);
     let hint = "free up disk space; an agent with a full disk cannot store config changes";
     match disk.status {

@@ -51,8 +51,8 @@ pub(in crate::doctor) struct TokenClaims {
 pub(in crate::doctor) fn identity_check(enrollment: &EnrollmentState, now: SystemTime) -> CheckResult {
     match enrollment {
         EnrollmentState::Enrolled { agent, group, group_name, validity, token } => {
-            let agent_label = format!("{agent} in group {group_name} ({group})");
-            certificate_check(&agent_label, *validity, *token, now)
+            let agent = format!("{agent} in group {group_name} ({group})");
+            certificate_check(&agent, *validity, *token, now)
         }
         EnrollmentState::NotEnrolled { left, token } => {
             let state = match left {
@@ -82,7 +82,7 @@ pub(in crate::doctor) fn identity_check(enrollment: &EnrollmentState, now: Syste
 /// Evaluates the certificate's validity period. Expiry is only a warning if the agent has a token, because it
 /// then re-enrolls automatically under the same ID.
 pub(super) fn certificate_check(
-    agent_label: &str,
+    agent: &str,
     validity: Validity,
     has_token: bool,
     now: SystemTime,
@@ -91,10 +91,8 @@ pub(super) fn certificate_check(
     if let Ok(wait) = not_before.duration_since(now)
         && !wait.is_zero()
     {
-        let message = format!(
-            "{agent_label}, certificate is not valid yet (becomes valid in {})",
-            format_duration(wait)
-        );
+        let message =
+            format!("{agent}, certificate is not valid yet (becomes valid in {})", format_duration(wait));
         return CheckResult::failed(
             CheckKind::Identity,
             message,
@@ -102,7 +100,7 @@ pub(super) fn certificate_check(
         );
     }
     if let Ok(ago) = now.duration_since(not_after) {
-        let message = format!("{agent_label}, certificate expired {} ago", format_duration(ago));
+        let message = format!("{agent}, certificate expired {} ago", format_duration(ago));
         let hint = "restart the agent with a new registration token (`warren tokens create`); the agent keeps its ID and group membership";
         return match has_token {
             true => CheckResult::warn(CheckKind::Identity, message).with_hint(
@@ -113,7 +111,7 @@ pub(super) fn certificate_check(
         };
     }
     let remaining = validity.remaining(now);
-    let message = format!("{agent_label}, certificate expires in {}", format_duration(remaining));
+    let message = format!("{agent}, certificate expires in {}", format_duration(remaining));
     let lifetime = not_after.duration_since(not_before).unwrap_or_default();
     if remaining < lifetime / 4 {
         let hint = "the certificate should have been renewed by now; check that the agent is running and can reach a gateway";
@@ -134,7 +132,11 @@ fn token_check(state: &str, token: &Result<TokenClaims, EnrollError>, now: Syste
             );
         }
         Err(error) => {
-            return CheckResult::failed(CheckKind::Identity, format!("{state}; {}", error_chain(error)), hint);
+            return CheckResult::failed(
+                CheckKind::Identity,
+                format!("{state}; {}", error_chain(error)),
+                hint,
+            );
         }
     };
     let Some(group) = token.group else {
