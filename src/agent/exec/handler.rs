@@ -12,11 +12,12 @@ use hyper::{
 };
 use serde_json::{Value, json};
 use warren_core::id::Name;
+use warren_net::limiter::Permit;
 use warren_protocols::{commands::COMMAND_RESULT_HEADER, http::CALLER_HEADER};
 
 use crate::{
     CommandSet, Executor,
-    command::{CommandSpec, MCP_PATH},
+    command::{CommandSpec, MCP_PATH, ParameterError},
     mcp,
     output::{RunningCommand, result_header},
     process::{Invocation, ProcessEvent, Termination, spawn_command},
@@ -35,12 +36,27 @@ const NOT_RUN: &str = "not run";
 pub(crate) type CommandResponse = Response<UnsyncBoxBody<Bytes, Infallible>>;
 
 /// The reason why a call produced no result.
+#[derive(Debug, thiserror::Error)]
 enum CallError {
-    InvalidParameters(String),
+    #[error(transparent)]
+    InvalidParameters(#[from] ParameterError),
     /// A persistent command failed to produce a result.
-    Worker(WorkerError),
+    #[error(transparent)]
+    Worker(#[from] WorkerError),
+    #[error("the command's concurrency limit ({0}) has been reached; try again later")]
     Busy(usize),
+    #[error("failed to start command: {0}")]
     Spawn(String),
+}
+
+/// One caller's call of a command.
+struct Call<'a> {
+    executor: &'a Executor,
+    set: &'a Name,
+    name: &'a Name,
+    command: &'a CommandSpec,
+    values: &'a Value,
+    caller: &'a str,
 }
 
 /// The buffered output and exit status of a finished command.
@@ -63,12 +79,8 @@ pub(crate) async fn handle_request(
     commands: &CommandSet,
     request: Request<Incoming>,
 ) -> CommandResponse {
-    let caller = request
-        .headers()
-        .get(CALLER_HEADER)
-        .and_then(|name| name.to_str().ok())
-        .unwrap_or_default()
-        .to_owned();
+    let caller = request.headers().get(CALLER_HEADER).and_then(|name| name.to_str().ok());
+    let caller = caller.unwrap_or_default().to_owned();
     let wants_stream = request.headers().get(header::ACCEPT).and_then(|accepted| accepted.to_str().ok());
     let wants_stream = wants_stream.is_some_and(|accepted| accepted.contains(NDJSON));
     let (method, path) = (request.method().clone(), request.uri().path().trim_matches('/').to_owned());
@@ -82,24 +94,24 @@ pub(crate) async fn handle_request(
         (Method::POST, path) => {
             let message = match read_json_body(request).await {
                 Ok(message) => message,
-                Err(call_error) => return call_error,
+                Err(response) => return response,
             };
             if path == MCP_PATH {
                 return handle_mcp(executor, set, commands, &message, &caller).await;
             }
-            let name = path.parse::<Name>().ok().filter(|name| commands.contains_key(name));
-            let Some(name) = name else {
+            let Some((name, command)) =
+                path.parse::<Name>().ok().and_then(|name| commands.get_key_value(&name))
+            else {
                 return error_response(StatusCode::NOT_FOUND, &format!("command `{path}` not found"));
             };
-            if commands[&name].is_persistent() {
-                let call_result = call_worker(executor, set, commands, &name, &message, &caller).await;
-                let result_header = worker_result_header(&name, &call_result);
-                let reply = call_result.map_or_else(CallError::into_response, |finished| {
-                    json_response(StatusCode::OK, &finished)
-                });
-                return with_headers(result_header, reply);
+            let call = Call { executor, set, name, command, values: &message, caller: &caller };
+            if command.is_persistent() {
+                let result = call.send_to_worker().await;
+                let header = worker_result_header(name, &result);
+                let reply = result.map(|reply| json_response(StatusCode::OK, &reply));
+                return with_headers(header, reply.unwrap_or_else(CallError::into_response));
             }
-            match start_command(executor, set, commands, &name, &message, &caller) {
+            match call.spawn() {
                 Ok(running) if wants_stream => {
                     let mut response = Response::new(running.into_ndjson_body());
                     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(NDJSON));
@@ -108,9 +120,9 @@ pub(crate) async fn handle_request(
                 }
                 Ok(running) => {
                     let finished = collect_output(running).await;
-                    with_headers(result_header(&name, finished.termination), finished.into_response())
+                    with_headers(result_header(name, finished.termination), finished.into_response())
                 }
-                Err(call_error) => call_error.into_response(),
+                Err(error) => error.into_response(),
             }
         }
         (_, path) if path == MCP_PATH || commands.keys().any(|name| name.as_str() == path) => {
@@ -127,41 +139,41 @@ async fn handle_mcp(
     message: &Value,
     caller: &str,
 ) -> CommandResponse {
-    let call = match mcp::handle_message(message, commands) {
+    let tool = match mcp::handle_message(message, commands) {
         mcp::McpAction::Respond(reply) => return json_response(StatusCode::OK, &reply),
         mcp::McpAction::Acknowledge => return json_response(StatusCode::ACCEPTED, &Value::Null),
-        mcp::McpAction::CallTool(call) => call,
+        mcp::McpAction::CallTool(tool) => tool,
     };
-    let Ok(name) = call.name.parse::<Name>() else {
+    let Some((name, command)) = tool.name.parse::<Name>().ok().and_then(|name| commands.get_key_value(&name))
+    else {
         return error_response(StatusCode::BAD_REQUEST, "unknown tool");
     };
-    let (tool_result, result_header) = if commands.get(&name).is_some_and(CommandSpec::is_persistent) {
-        let call_result = call_worker(executor, set, commands, &name, &call.arguments, caller).await;
-        let result_header = worker_result_header(&name, &call_result);
-        let tool_result = call_result.map(|mut finished| match finished["result"].take() {
+    let call = Call { executor, set, name, command, values: &tool.arguments, caller };
+    let (result, header) = if command.is_persistent() {
+        let result = call.send_to_worker().await;
+        let header = worker_result_header(name, &result);
+        let result = result.map(|mut reply| match reply["result"].take() {
             Value::String(text) => (text, false),
-            result => (result.to_string(), false),
+            other => (other.to_string(), false),
         });
-        (tool_result, result_header)
+        (result, header)
     } else {
-        match start_command(executor, set, commands, &name, &call.arguments, caller) {
+        match call.spawn() {
             Ok(running) => {
-                let finished = collect_output(running).await;
-                (
-                    Ok((finished.to_mcp_text(), finished.termination != Termination::Exited(Some(0)))),
-                    result_header(&name, finished.termination),
-                )
+                let output = collect_output(running).await;
+                let is_error = output.termination != Termination::Exited(Some(0));
+                (Ok((output.to_mcp_text(), is_error)), result_header(name, output.termination))
             }
-            Err(call_error) => (Err(call_error), result_header(&name, NOT_RUN)),
+            Err(error) => (Err(error), result_header(name, NOT_RUN)),
         }
     };
-    let (text, is_error) = tool_result.unwrap_or_else(|call_error| (call_error.status_and_message().1, true));
-    with_headers(result_header, json_response(StatusCode::OK, &call.response(&text, is_error)))
+    let (text, is_error) = result.unwrap_or_else(|error| (error.to_string(), true));
+    with_headers(header, json_response(StatusCode::OK, &tool.response(&text, is_error)))
 }
 
 /// Returns the access log header for a call to a persistent command. It never includes the command's output.
-fn worker_result_header(name: &Name, call_result: &Result<Value, CallError>) -> HeaderMap {
-    match call_result {
+fn worker_result_header(name: &Name, result: &Result<Value, CallError>) -> HeaderMap {
+    match result {
         Ok(_) => result_header(name, "succeeded"),
         Err(CallError::Worker(_)) => result_header(name, "failed"),
         Err(_) => result_header(name, NOT_RUN),
@@ -191,53 +203,37 @@ async fn read_json_body(request: Request<Incoming>) -> Result<Value, CommandResp
     })
 }
 
-fn start_command(
-    executor: &Executor,
-    set: &Name,
-    commands: &CommandSet,
-    name: &Name,
-    values: &Value,
-    caller: &str,
-) -> Result<RunningCommand, CallError> {
-    let Some(command) = commands.get(name) else {
-        return Err(CallError::InvalidParameters(format!("command `{name}` not found")));
-    };
-    let arguments =
-        command.build_arguments(values).map_err(|error| CallError::InvalidParameters(error.to_string()))?;
-    let limit = command.limits.max_concurrency;
-    let permit = executor
-        .in_progress
-        .try_acquire_up_to(format!("{set}/{name}"), limit)
-        .map_err(|_| CallError::Busy(limit))?;
-    let started_at = Instant::now();
-    let run = Invocation { set: set.clone(), command: name.clone(), caller: caller.to_owned(), permit };
-    let started = spawn_command(command, &arguments, run);
-    let events = started.map_err(|error| CallError::Spawn(format!("{}: {error}", command.executable())))?;
-    Ok(RunningCommand { name: name.clone(), events, started_at })
-}
+impl Call<'_> {
+    /// Starts a new process for the call.
+    fn spawn(&self) -> Result<RunningCommand, CallError> {
+        let Self { set, name, command, caller, .. } = *self;
+        let arguments = command.build_arguments(self.values)?;
+        let permit = self.acquire_permit()?;
+        let started_at = Instant::now();
+        let run = Invocation { set: set.clone(), command: name.clone(), caller: caller.to_owned(), permit };
+        let started = spawn_command(command, &arguments, run);
+        let events =
+            started.map_err(|error| CallError::Spawn(format!("{}: {error}", command.executable())))?;
+        Ok(RunningCommand { name: name.clone(), events, started_at })
+    }
 
-/// Sends a call to a persistent command, and waits for its result.
-async fn call_worker(
-    executor: &Executor,
-    set: &Name,
-    commands: &CommandSet,
-    name: &Name,
-    values: &Value,
-    caller: &str,
-) -> Result<Value, CallError> {
-    let command = &commands[name];
-    let parameters = command
-        .validate_parameters(values)
-        .map_err(|error| CallError::InvalidParameters(error.to_string()))?;
-    let (key, limit) = (format!("{set}/{name}"), command.limits.max_concurrency);
-    let _permit =
-        executor.in_progress.try_acquire_up_to(key.clone(), limit).map_err(|_| CallError::Busy(limit))?;
-    let call = json!({ "command": name, "caller": caller, "parameters": parameters });
-    let started_at = Instant::now();
-    let result = executor.workers.call(&key, command, call).await;
-    let duration_ms = u64::try_from(started_at.elapsed().as_millis()).unwrap_or(u64::MAX);
-    tracing::info!(command_set = %set, command = %name, caller, success = result.is_ok(), duration_ms = duration_ms, "command finished");
-    Ok(json!({ "result": result.map_err(CallError::Worker)?, "duration_ms": duration_ms }))
+    /// Sends the call to a persistent command, and waits for its result.
+    async fn send_to_worker(&self) -> Result<Value, CallError> {
+        let Self { set, name, command, caller, .. } = *self;
+        let parameters = command.validate_parameters(self.values)?;
+        let _permit = self.acquire_permit()?;
+        let call = json!({ "command": name, "caller": caller, "parameters": parameters });
+        let started_at = Instant::now();
+        let result = self.executor.workers.call(&format!("{set}/{name}"), command, call).await;
+        let duration_ms = u64::try_from(started_at.elapsed().as_millis()).unwrap_or(u64::MAX);
+        tracing::info!(command_set = %set, command = %name, caller, success = result.is_ok(), duration_ms, "command finished");
+        Ok(json!({ "result": result?, "duration_ms": duration_ms }))
+    }
+
+    fn acquire_permit(&self) -> Result<Permit<String>, CallError> {
+        let (key, limit) = (format!("{}/{}", self.set, self.name), self.command.limits.max_concurrency);
+        self.executor.in_progress.try_acquire_up_to(key, limit).map_err(|_| CallError::Busy(limit))
+    }
 }
 
 async fn collect_output(mut running: RunningCommand) -> CommandOutput {
@@ -299,21 +295,14 @@ impl CommandOutput {
 }
 
 impl CallError {
-    fn status_and_message(self) -> (StatusCode, String) {
-        match self {
-            Self::InvalidParameters(payload) => (StatusCode::BAD_REQUEST, payload),
-            Self::Busy(limit) => (
-                StatusCode::TOO_MANY_REQUESTS,
-                format!("the command's concurrency limit ({limit}) has been reached; try again later"),
-            ),
-            Self::Spawn(payload) => (StatusCode::BAD_GATEWAY, format!("failed to start command: {payload}")),
-            Self::Worker(failure) => (failure.status(), failure.to_string()),
-        }
-    }
-
     fn into_response(self) -> CommandResponse {
-        let (status, payload) = self.status_and_message();
-        let mut response = error_response(status, &payload);
+        let status = match &self {
+            Self::InvalidParameters(_) => StatusCode::BAD_REQUEST,
+            Self::Busy(_) => StatusCode::TOO_MANY_REQUESTS,
+            Self::Spawn(_) => StatusCode::BAD_GATEWAY,
+            Self::Worker(error) => error.status(),
+        };
+        let mut response = error_response(status, &self.to_string());
         if status == StatusCode::TOO_MANY_REQUESTS {
             response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
         }

@@ -46,13 +46,8 @@ impl RunningCommand {
                             "timed_out": termination == Termination::TimedOut,
                             "duration_ms": running.elapsed_ms(),
                         });
-                        return Some((
-                            vec![
-                                json_line(&last),
-                                Frame::trailers(result_header(&running.name, termination)),
-                            ],
-                            None,
-                        ));
+                        let trailers = Frame::trailers(result_header(&running.name, termination));
+                        return Some((vec![json_line(&last), trailers], None));
                     }
                 };
                 if !text.is_empty() {

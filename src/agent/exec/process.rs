@@ -125,20 +125,9 @@ async fn supervise(
     let exited = CancellationToken::new();
     let output_limit = Arc::new(OutputLimit::new(limits.max_output));
     let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
-    let stdout_task = tokio::spawn(forward_output(
-        stdout,
-        events.clone(),
-        ProcessEvent::Stdout,
-        exited.clone(),
-        output_limit.clone(),
-    ));
-    let stderr_task = tokio::spawn(forward_output(
-        stderr,
-        events.clone(),
-        ProcessEvent::Stderr,
-        exited.clone(),
-        output_limit.clone(),
-    ));
+    let forwarder = Forwarder { events: events.clone(), exited: exited.clone(), limit: output_limit.clone() };
+    let stdout_task = tokio::spawn(forwarder.clone().run(stdout, ProcessEvent::Stdout));
+    let stderr_task = tokio::spawn(forwarder.run(stderr, ProcessEvent::Stderr));
     let termination = tokio::select! {
         // Check the output limit first, so that the whole process group is killed.
         biased;
@@ -183,36 +172,41 @@ impl Invocation {
     }
 }
 
-/// Forwards one output pipe as events. After the process exits, reads only for a limited time and size.
-async fn forward_output(
-    pipe: Option<impl AsyncRead + Unpin>,
+/// Forwards a process's output as events.
+#[derive(Clone)]
+struct Forwarder {
     events: mpsc::Sender<ProcessEvent>,
-    event: impl Fn(Bytes) -> ProcessEvent,
     exited: CancellationToken,
-    output_limit: Arc<OutputLimit>,
-) {
-    let Some(mut pipe) = pipe else { return };
-    let (mut time_left, mut bytes_left) = (DRAIN_TIMEOUT, MAX_DRAIN_BYTES);
-    loop {
-        let mut chunk = BytesMut::with_capacity(CHUNK_SIZE);
-        let read = tokio::select! {
-            biased;
-            read = pipe.read_buf(&mut chunk) => read,
-            () = exited.cancelled() => {
-                // Time spent waiting for a slow caller does not count toward the timeout.
-                let start = Instant::now();
-                let read = timeout(time_left, pipe.read_buf(&mut chunk)).await;
-                time_left = time_left.saturating_sub(start.elapsed());
-                read.unwrap_or(Ok(0))
+    limit: Arc<OutputLimit>,
+}
+
+impl Forwarder {
+    /// Forwards one pipe. After the process exits, reads only for a limited time and size.
+    async fn run(self, pipe: Option<impl AsyncRead + Unpin>, event: fn(Bytes) -> ProcessEvent) {
+        let Self { events, exited, limit } = self;
+        let Some(mut pipe) = pipe else { return };
+        let (mut time_left, mut bytes_left) = (DRAIN_TIMEOUT, MAX_DRAIN_BYTES);
+        loop {
+            let mut chunk = BytesMut::with_capacity(CHUNK_SIZE);
+            let read = tokio::select! {
+                biased;
+                read = pipe.read_buf(&mut chunk) => read,
+                () = exited.cancelled() => {
+                    // Time spent waiting for a slow caller does not count toward the timeout.
+                    let start = Instant::now();
+                    let read = timeout(time_left, pipe.read_buf(&mut chunk)).await;
+                    time_left = time_left.saturating_sub(start.elapsed());
+                    read.unwrap_or(Ok(0))
+                }
+            };
+            if exited.is_cancelled() {
+                bytes_left = bytes_left.saturating_sub(chunk.len());
             }
-        };
-        if exited.is_cancelled() {
-            bytes_left = bytes_left.saturating_sub(chunk.len());
-        }
-        chunk.truncate(output_limit.consume(chunk.len()));
-        let has_output = read.is_ok() && !chunk.is_empty() && bytes_left > 0;
-        if !has_output || events.send(event(chunk.freeze())).await.is_err() {
-            return;
+            chunk.truncate(limit.consume(chunk.len()));
+            let has_output = read.is_ok() && !chunk.is_empty() && bytes_left > 0;
+            if !has_output || events.send(event(chunk.freeze())).await.is_err() {
+                return;
+            }
         }
     }
 }

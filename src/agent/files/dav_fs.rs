@@ -48,20 +48,16 @@ impl DavFileSystem for FolderFs {
                 let file = self.run_blocking(path, open).await?;
                 return Ok(self.wrap_file(file.into_std(), None, None));
             }
+            let limits = self.limits;
             // `LOCK` on an unmapped URL creates an empty file (RFC 4918, section 7.3).
             if !options.truncate {
-                let limits = self.limits;
                 let create = move |dir: &Dir, path: &Path| {
                     limits.check_write(dir, 0)?;
                     dir.open_with(path, OpenOptions::new().write(true).create_new(true))
                 };
-                return Ok(self.wrap_file(
-                    self.run_blocking_write(path, create).await?.into_std(),
-                    None,
-                    None,
-                ));
+                let file = self.run_blocking_write(path, create).await?;
+                return Ok(self.wrap_file(file.into_std(), None, None));
             }
-            let limits = self.limits;
             let (is_new, size, dir) = (options.create_new, options.size, self.dir.clone());
             let created = self.run_blocking_write(path, move |_, path| {
                 if is_new && dir.metadata(path).is_ok() {
@@ -113,10 +109,8 @@ impl DavFileSystem for FolderFs {
     /// Reports a symbolic link as a file, so that `DELETE` removes the link and not what it points to.
     fn symlink_metadata<'a>(&'a self, path: &'a DavPath) -> FsFuture<'a, Box<dyn DavMetaData>> {
         Box::pin(self.run_blocking(path, |dir, path| {
-            let (info, is_dir) = (
-                FileInfo::from_metadata(&visible_metadata(dir, path)?),
-                dir.symlink_metadata(path)?.is_dir(),
-            );
+            let info = FileInfo::from_metadata(&visible_metadata(dir, path)?);
+            let is_dir = dir.symlink_metadata(path)?.is_dir();
             Ok(Box::new(FileInfo { is_dir, ..info }) as Box<dyn DavMetaData>)
         }))
     }

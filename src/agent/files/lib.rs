@@ -157,11 +157,9 @@ struct FolderShared {
 
 impl Default for FolderShared {
     fn default() -> Self {
-        let [open_permits, copy_permits] =
-            [MAX_CONCURRENT_OPENS, MAX_CONCURRENT_COPIES].map(|count| Arc::new(Semaphore::new(count)));
         Self {
-            open_permits,
-            copy_permits,
+            open_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_OPENS)),
+            copy_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_COPIES)),
             rename_lock: Mutex::default(),
             lock_table_guard: tokio::sync::Mutex::default(),
         }

@@ -70,11 +70,8 @@ pub(crate) enum LockError {
 
 impl RequestLocks {
     pub(crate) fn new(dir: Arc<Dir>, shared: Arc<FolderShared>, caller: &str) -> Self {
-        Self {
-            dir,
-            shared,
-            request: Arc::new(RequestLockState { caller: caller.to_owned(), ..RequestLockState::default() }),
-        }
+        let request = RequestLockState { caller: caller.to_owned(), ..RequestLockState::default() };
+        Self { dir, shared, request: Arc::new(request) }
     }
 
     /// Checks that no lock prevents this request from making `change` at `path`. Blocks on disk I/O.
@@ -110,11 +107,8 @@ impl RequestLocks {
     }
 
     async fn table(&self) -> Option<&LockTable> {
-        let table = self
-            .request
-            .table
-            .get_or_init(|| storage::run_blocking(&self.dir, |dir| storage::read_table(dir)))
-            .await;
+        let read = || storage::run_blocking(&self.dir, |dir| storage::read_table(dir));
+        let table = self.request.table.get_or_init(read).await;
         self.record_error(table.as_ref().map_err(|error| *error))
     }
 }

@@ -185,14 +185,19 @@ async fn route_object_request(folder: &FolderHandler, request: S3Request, body: 
     }
 }
 
+impl FolderFs {
+    fn check_writable(&self) -> Result<(), S3Error> {
+        let message = "this folder is configured as read-only on the agent";
+        if self.writable { Ok(()) } else { Err(S3Error::new(StatusCode::FORBIDDEN, "AccessDenied", message)) }
+    }
+}
+
 impl S3Request {
     /// Rejects query parameters other than `names`. Otherwise `PUT /key?tagging`, for example, would
     /// overwrite the object.
     fn allow_only_parameters(&self, names: &[&str]) -> Result<(), S3Error> {
-        let mut others = self.query.keys().filter(|name| *name != "x-id" && !names.contains(&name.as_str()));
-        others
-            .next()
-            .map_or(Ok(()), |name| Err(S3Error::not_implemented(format!("`{name}` is not supported"))))
+        let other = self.query.keys().find(|name| *name != "x-id" && !names.contains(&name.as_str()));
+        other.map_or(Ok(()), |name| Err(S3Error::not_implemented(format!("`{name}` is not supported"))))
     }
 
     /// Rejects headers that request a feature the client would then rely on, such as encryption or object
@@ -216,7 +221,7 @@ impl S3Request {
             None | Some("private" | "bucket-owner-full-control") => Ok(()),
             Some(acl) => {
                 let message = format!("ACL `{acl}` is not supported; access is controlled by caller tokens");
-                Err(S3Error::new(StatusCode::BAD_REQUEST, "AccessControlListNotSupported", message))
+                Err(S3Error::bad_request("AccessControlListNotSupported", message))
             }
         }
     }

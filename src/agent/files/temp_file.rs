@@ -83,18 +83,11 @@ pub(crate) fn sync_parent_dir(dir: &Dir, path: &Path) -> io::Result<()> {
         return Ok(());
     }
     let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    match dir.open(parent).and_then(|parent| parent.sync_all()) {
+    dir.open(parent).and_then(|parent| parent.sync_all()).or_else(|error| match error.kind() {
         // Some file systems cannot sync directories, and some directories are writable but not readable.
-        Err(error)
-            if matches!(
-                error.kind(),
-                io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported | io::ErrorKind::PermissionDenied
-            ) =>
-        {
-            Ok(())
-        }
-        result => result,
-    }
+        io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported | io::ErrorKind::PermissionDenied => Ok(()),
+        _ => Err(error),
+    })
 }
 
 impl Drop for TempFile {

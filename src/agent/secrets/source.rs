@@ -125,13 +125,9 @@ pub(crate) fn trim_and_validate(value: Vec<u8>) -> Result<Zeroizing<Vec<u8>>, So
 
 async fn run_command(argv: &[String]) -> Result<Vec<u8>, SourceError> {
     let (program, arguments) = argv.split_first().ok_or(SourceError::NoCommand)?;
-    let running = Command::new(program)
-        .args(arguments)
-        .stdin(Stdio::null())
-        .stderr(Stdio::null())
-        .kill_on_drop(true)
-        .output();
-    let output = running.await.map_err(|error| SourceError::Io(program.into(), error.into()))?;
+    let mut command = Command::new(program);
+    command.args(arguments).stdin(Stdio::null()).stderr(Stdio::null()).kill_on_drop(true);
+    let output = command.output().await.map_err(|error| SourceError::Io(program.into(), error.into()))?;
     if output.status.success() {
         Ok(output.stdout)
     } else {

@@ -139,12 +139,9 @@ impl SecretStore {
         source: SecretSource,
         refresh: bool,
     ) -> Result<SecretValue, SecretError> {
+        let source_kind = source.description();
+        let unreadable = |cause| SecretError::Unreadable { name: name.clone(), source_kind, cause };
         if let SecretSource::Vault(reference) = &source {
-            let unreadable = |cause| SecretError::Unreadable {
-                name: name.clone(),
-                source_kind: source.description(),
-                cause,
-            };
             return self.vault_client.get(reference, refresh).await.map_err(unreadable);
         }
         let cached = self.cached_value(name, &source);
@@ -165,9 +162,7 @@ impl SecretStore {
                 tracing::warn!(secret = %name, error = %cause, "failed to read secret, using the cached value");
                 Ok(value)
             }
-            (Err(cause), None) => {
-                Err(SecretError::Unreadable { name: name.clone(), source_kind: source.description(), cause })
-            }
+            (Err(cause), None) => Err(unreadable(cause)),
         }
     }
 

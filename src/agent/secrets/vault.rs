@@ -112,11 +112,8 @@ impl VaultClient {
         let entry = self.entry_for(reference)?;
         let to_source_error = |error: VaultError| SourceError::VaultRequest(error.to_string());
         let path = format!("sys/internal/ui/mounts/{}", reference.path);
-        let mount = self
-            .send_authenticated(&entry.config, &VaultRequest::get(&path))
-            .await
-            .map_err(to_source_error)?
-            .0;
+        let request = VaultRequest::get(&path);
+        let (mount, _) = self.send_authenticated(&entry.config, &request).await.map_err(to_source_error)?;
         let engine = mount.data.unwrap_or_default().remove("type");
         if engine.as_ref().and_then(Value::as_str).is_some_and(|engine| ["kv", "generic"].contains(&engine)) {
             let guard = entry.request_lock.clone().lock_owned().await;

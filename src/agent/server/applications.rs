@@ -44,7 +44,7 @@ use response_counters::ResponseCounters;
 pub(crate) struct ApplicationClient {
     targets: TargetDialer,
     secrets: SecretStore,
-    services: LocalServices,
+    pub(crate) services: LocalServices,
     pool: ConnectionPool,
     tokens: AccessTokenCache,
 }
@@ -86,13 +86,8 @@ impl fmt::Display for Upstream {
 
 impl ApplicationClient {
     pub(crate) fn new(targets: TargetDialer, secrets: SecretStore, services: LocalServices) -> Self {
-        Self {
-            targets,
-            secrets,
-            services,
-            pool: ConnectionPool::default(),
-            tokens: AccessTokenCache::default(),
-        }
+        let (pool, tokens) = (ConnectionPool::default(), AccessTokenCache::default());
+        Self { targets, secrets, services, pool, tokens }
     }
 
     /// Takes a pooled connection or opens one for a session's first request. The session can carry more
@@ -156,15 +151,6 @@ impl ApplicationClient {
         self.authorize(&application, &secrets, peer.as_ref(), None, time_limit).await.map(drop)
     }
 
-    /// Checks that this agent can serve a folder or a command set.
-    pub(crate) async fn probe_local_service(
-        &self,
-        service: LocalService<'_>,
-        time_limit: Duration,
-    ) -> Result<(), LoginFailure> {
-        self.services.probe(service, time_limit).await.map_err(local_service_failure)
-    }
-
     /// Returns what serves the resource's requests, or `None` if it does not use HTTP.
     pub(crate) fn upstream(&self, resource: &str, kind: &ResourceKind, is_http2: bool) -> Option<Upstream> {
         match kind {
@@ -218,7 +204,7 @@ impl ApplicationClient {
             Upstream::Folder(name) => LocalService::Folder(name.as_str()),
             Upstream::Commands(name) => LocalService::Commands(name.as_str()),
         };
-        let stream = self.services.connect(service, time_limit).await.map_err(local_service_failure)?;
+        let stream = self.services.connect(service, time_limit).await?;
         let connection = UpstreamConnection::start(stream, false).await;
         connection.map_err(|error| LoginFailure::NotAvailable(format!("failed to open {upstream}: {error}")))
     }
@@ -273,8 +259,10 @@ impl ApplicationClient {
     }
 }
 
-fn local_service_failure(error: LocalServiceError) -> LoginFailure {
-    LoginFailure::NotAvailable(error.to_string())
+impl From<LocalServiceError> for LoginFailure {
+    fn from(error: LocalServiceError) -> Self {
+        Self::NotAvailable(error.to_string())
+    }
 }
 
 fn login_failure(target: &Target, reason: &str) -> LoginFailure {

@@ -67,11 +67,11 @@ pub(crate) struct ControlContext {
     usage: watch::Receiver<HostUsage>,
     probe_progress: watch::Receiver<ProbeProgress>,
     started_at: Instant,
-    /// The settings that hold the site key, whose public key is reported to gateways.
+    /// Supplies the site key, whose public key is reported to gateways, and `remote_logs`.
     config: watch::Receiver<Arc<ReloadableConfig>>,
     prober: Option<Prober>,
     probe_permits: Arc<Semaphore>,
-    log_buffer: Option<(LogBuffer, watch::Receiver<Arc<ReloadableConfig>>)>,
+    log_buffer: Option<LogBuffer>,
 }
 
 impl ControlContext {
@@ -96,23 +96,14 @@ impl ControlContext {
         }
     }
 
-    /// Reports the site key in `live` to gateways, also after a reload.
-    pub(crate) fn with_site_key(self, config: watch::Receiver<Arc<ReloadableConfig>>) -> Self {
-        Self { config, ..self }
-    }
-
-    /// Enables on-demand health checks.
-    pub(crate) fn with_prober(self, prober: Prober) -> Self {
-        Self { prober: Some(prober), ..self }
-    }
-
-    /// Lets gateways read recent log lines while `remote_logs` is enabled.
-    pub(crate) fn with_log_buffer(
+    /// Enables site key reporting, on-demand health checks and remote log access.
+    pub(crate) fn with_diagnostics(
         self,
-        log_buffer: LogBuffer,
         config: watch::Receiver<Arc<ReloadableConfig>>,
+        prober: Prober,
+        log_buffer: LogBuffer,
     ) -> Self {
-        Self { log_buffer: Some((log_buffer, config)), ..self }
+        Self { config, prober: Some(prober), log_buffer: Some(log_buffer), ..self }
     }
 
     /// Starts serving one gateway's control session. The tunnel is marked as verified when the gateway calls
@@ -132,24 +123,18 @@ impl ControlContext {
     fn self_report(&self) -> v1::SelfReport {
         let expires = self.identity.validity().ok();
         let expires = expires.and_then(|validity| validity.not_after.duration_since(UNIX_EPOCH).ok());
+        let progress = self.probe_progress.borrow().clone();
+        let site_key = self.config.borrow().secrets.site_key.as_ref().map(|key| key.public().to_string());
         let mut report = v1::SelfReport {
             resident_bytes: system::resident_bytes().unwrap_or_default(),
             sessions: u32::try_from(*self.sessions.borrow()).unwrap_or(u32::MAX),
             uptime_s: self.started_at.elapsed().as_secs(),
             certificate_expires_s: expires.unwrap_or_default().as_secs(),
+            site_key: site_key.unwrap_or_default(),
+            probed_revision: Some(progress.revision),
+            recovering_resources: progress.recovering.iter().map(ToString::to_string).collect(),
             ..Default::default()
         };
-        let probe_progress = self.probe_progress.borrow().clone();
-        report.site_key = self
-            .config
-            .borrow()
-            .secrets
-            .site_key
-            .as_ref()
-            .map(|key| key.public().to_string())
-            .unwrap_or_default();
-        report.probed_revision = Some(probe_progress.revision);
-        report.recovering_resources = probe_progress.recovering.iter().map(ToString::to_string).collect();
         convert::set_usage(&mut report, &self.usage.borrow());
         report
     }
@@ -255,8 +240,8 @@ impl Control for ControlService {
     }
 
     async fn log(&self, request: Request<v1::LogRequest>) -> Result<Response<v1::LogResponse>, Status> {
-        let allowed = self.context.log_buffer.as_ref().filter(|(_, config)| config.borrow().remote_logs);
-        let Some((log_buffer, _)) = allowed else {
+        let allowed = self.context.log_buffer.as_ref().filter(|_| self.context.config.borrow().remote_logs);
+        let Some(log_buffer) = allowed else {
             return Err(Status::permission_denied(
                 "remote log access is disabled on this agent (`remote_logs: false`)",
             ));
@@ -276,11 +261,8 @@ impl Control for ControlService {
         let Ok(_permit) = self.context.probe_permits.try_acquire() else {
             return Err(Status::resource_exhausted("too many health checks are in progress on this agent"));
         };
-        let name: Name = request
-            .get_ref()
-            .resource
-            .parse()
-            .map_err(|error| Status::invalid_argument(error_chain(&error)))?;
+        let name = request.get_ref().resource.parse::<Name>();
+        let name = name.map_err(|error| Status::invalid_argument(error_chain(&error)))?;
         let start = Instant::now();
         let (result, detail) = match prober.probe_by_name(&name).await {
             Ok(()) => (OpenResult::Ok, String::new()),
@@ -310,14 +292,11 @@ fn to_propose_response(result: Result<ProposalResult, ProposeError>) -> v1::Prop
             reason: refusal.reason().to_owned(),
             message: refusal.to_string(),
         }),
-        Err(error) => {
-            let may_be_applied = error.may_still_be_applied();
-            Outcome::Failed(v1::Failed {
-                reason: error.reason().to_owned(),
-                message: error.to_string(),
-                maybe_applied: may_be_applied,
-            })
-        }
+        Err(error) => Outcome::Failed(v1::Failed {
+            reason: error.reason().to_owned(),
+            message: error.to_string(),
+            maybe_applied: error.may_still_be_applied(),
+        }),
     };
     v1::ProposeResponse { outcome: Some(outcome) }
 }

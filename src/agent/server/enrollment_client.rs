@@ -84,22 +84,18 @@ impl FailoverClient {
     {
         let (mut first_rejection, mut last_error) = (None, None);
         for gateway in &self.gateways {
-            match self.call_gateway(gateway, &call).await {
+            let error = match self.call_gateway(gateway, &call).await {
                 Ok(response) => return Ok(response),
-                Err(error) => {
-                    tracing::debug!(%gateway, %error, "gateway request failed");
-                    match error {
-                        GatewayRequestError::Rejected { ref reason, .. } if reason == REVOKED => {
-                            return Err(error);
-                        }
-                        // The other gateways would answer the same.
-                        GatewayRequestError::AwaitingApproval { .. } => return Err(error),
-                        GatewayRequestError::Rejected { .. } => {
-                            first_rejection = first_rejection.or(Some(error))
-                        }
-                        GatewayRequestError::Unreachable { .. }
-                        | GatewayRequestError::ProxyRejected { .. } => last_error = Some(error),
-                    }
+                Err(error) => error,
+            };
+            tracing::debug!(%gateway, %error, "gateway request failed");
+            match error {
+                GatewayRequestError::Rejected { ref reason, .. } if reason == REVOKED => return Err(error),
+                // The other gateways would answer the same.
+                GatewayRequestError::AwaitingApproval { .. } => return Err(error),
+                GatewayRequestError::Rejected { .. } => first_rejection = first_rejection.or(Some(error)),
+                GatewayRequestError::Unreachable { .. } | GatewayRequestError::ProxyRejected { .. } => {
+                    last_error = Some(error)
                 }
             }
         }
@@ -117,23 +113,14 @@ impl FailoverClient {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let unreachable =
-            |cause: String| GatewayRequestError::Unreachable { gateway: gateway.to_string(), cause };
         let (stream, inspection) = self.dial(gateway).await?;
         inspection.warn_if_inspected(gateway);
         let channel = timeout(HANDSHAKE_TIMEOUT, channel(gateway, stream))
             .await
-            .map_err(|_| {
-                unreachable(format!(
-                    "HTTP/2 handshake timed out after {}",
-                    text::display_duration(HANDSHAKE_TIMEOUT)
-                ))
-            })?
-            .map_err(|error| unreachable(error_chain(&error)))?;
-        let response =
-            timeout(REQUEST_TIMEOUT, call(EnrollmentClient::new(channel))).await.map_err(|_| {
-                unreachable(format!("request timed out after {}", text::display_duration(REQUEST_TIMEOUT)))
-            })?;
+            .map_err(|_| timed_out(gateway, "HTTP/2 handshake", HANDSHAKE_TIMEOUT))?
+            .map_err(|error| unreachable(gateway, error_chain(&error)))?;
+        let response = timeout(REQUEST_TIMEOUT, call(EnrollmentClient::new(channel))).await;
+        let response = response.map_err(|_| timed_out(gateway, "request", REQUEST_TIMEOUT))?;
         response.map(Response::into_inner).map_err(|status| classify_status(gateway, &status, &inspection))
     }
 
@@ -141,30 +128,31 @@ impl FailoverClient {
         &self,
         gateway: &GatewayUrl,
     ) -> Result<(TlsStream<TcpStream>, InspectionFlag), GatewayRequestError> {
-        let unreachable =
-            |cause: String| GatewayRequestError::Unreachable { gateway: gateway.to_string(), cause };
         let connected = self.connector.connect(gateway.host(), gateway.port()).await;
         let socket = connected.map_err(|error| match is_proxy_rejection(&error) {
             true => GatewayRequestError::ProxyRejected {
                 gateway: gateway.to_string(),
                 cause: error_chain(&error),
             },
-            false => unreachable(error_chain(&error)),
+            false => unreachable(gateway, error_chain(&error)),
         })?;
         let name = ServerName::try_from(gateway.host().to_owned())
-            .map_err(|error| unreachable(error.to_string()))?;
+            .map_err(|error| unreachable(gateway, error.to_string()))?;
         let (tls, inspection) = self.tls.client_config();
         let stream = timeout(HANDSHAKE_TIMEOUT, TlsConnector::from(tls).connect(name, socket))
             .await
-            .map_err(|_| {
-                unreachable(format!(
-                    "TLS handshake timed out after {}",
-                    text::display_duration(HANDSHAKE_TIMEOUT)
-                ))
-            })?
-            .map_err(|error| unreachable(error_chain(&add_tls_hint(error))))?;
+            .map_err(|_| timed_out(gateway, "TLS handshake", HANDSHAKE_TIMEOUT))?
+            .map_err(|error| unreachable(gateway, error_chain(&add_tls_hint(error))))?;
         Ok((stream, inspection))
     }
+}
+
+fn unreachable(gateway: &GatewayUrl, cause: String) -> GatewayRequestError {
+    GatewayRequestError::Unreachable { gateway: gateway.to_string(), cause }
+}
+
+fn timed_out(gateway: &GatewayUrl, step: &str, after: Duration) -> GatewayRequestError {
+    unreachable(gateway, format!("{step} timed out after {}", text::display_duration(after)))
 }
 
 /// Returns whether the proxy will keep rejecting this agent until an operator intervenes.

@@ -16,7 +16,7 @@
 //! ACL. Files are replaced atomically, so a crash leaves either the old or the new version.
 
 use std::{
-    fs, io,
+    fmt, fs, io,
     net::IpAddr,
     path::{Path, PathBuf},
     sync::Arc,
@@ -159,7 +159,7 @@ impl DataDir {
     }
 
     pub(crate) fn store_peer_port(&self, port: u16) -> Result<(), StoredIdentityError> {
-        Ok(keyfile::write_private(&self.path("peer.port"), format!("{port}\n").as_bytes())?)
+        self.write_line("peer.port", port)
     }
 
     /// Returns the peer address that was last advertised.
@@ -168,7 +168,7 @@ impl DataDir {
     }
 
     pub(crate) fn store_peer_address(&self, address: IpAddr) -> Result<(), StoredIdentityError> {
-        Ok(keyfile::write_private(&self.path("peer.address"), format!("{address}\n").as_bytes())?)
+        self.write_line("peer.address", address)
     }
 
     /// Returns and stores a boot ID greater than that of every earlier start from this directory or an older
@@ -190,16 +190,11 @@ impl DataDir {
     /// Writes the pending-approval message for `doctor` and the installer to read, or removes it if `message`
     /// is `None`.
     pub(crate) fn set_pending_approval(&self, message: Option<&str>) -> Result<(), StoredIdentityError> {
+        if let Some(message) = message {
+            return self.write_line(PENDING_APPROVAL_FILE, message);
+        }
         let path = self.path(PENDING_APPROVAL_FILE);
-        let Some(message) = message else {
-            return match fs::remove_file(&path) {
-                Err(source) if source.kind() != io::ErrorKind::NotFound => {
-                    Err(StoredIdentityError::Io { action: "remove", path, source })
-                }
-                _ => Ok(()),
-            };
-        };
-        Ok(keyfile::write_private(&path, format!("{message}\n").as_bytes())?)
+        remove_if_present(&path).map_err(|source| StoredIdentityError::Io { action: "remove", path, source })
     }
 
     /// Returns the pending-approval message, if enrollment is waiting for an operator.
@@ -224,7 +219,7 @@ impl DataDir {
     /// Records that the agent has left its group permanently. Its key must not be reused, because the gateway
     /// would assign it the same ID again.
     pub(crate) fn mark_left_group(&self, agent: AgentId) -> Result<(), StoredIdentityError> {
-        Ok(keyfile::write_private(&self.path(LEFT_GROUP_FILE), format!("{agent}\n").as_bytes())?)
+        self.write_line(LEFT_GROUP_FILE, agent)
     }
 
     /// If the agent has left its group, deletes its identity and Raft log and returns its ID. The marker is
@@ -245,10 +240,7 @@ impl DataDir {
         for name in
             ["agent.json", "agent.key", "agent.crt", "ca-bundle.pem", PENDING_APPROVAL_FILE, LEFT_GROUP_FILE]
         {
-            match fs::remove_file(self.path(name)) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed(error)),
-                _ => {}
-            }
+            remove_if_present(&self.path(name)).map_err(failed)?;
         }
         Ok(Some(left))
     }
@@ -269,18 +261,24 @@ impl DataDir {
 
     fn read_file(&self, name: &str) -> Result<String, StoredIdentityError> {
         let path = self.path(name);
-        match fs::read_to_string(&path) {
-            Ok(text) => Ok(text),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                Err(StoredIdentityError::Missing { path })
-            }
-            Err(source) => Err(StoredIdentityError::Io { action: "read", path, source }),
-        }
+        fs::read_to_string(&path).map_err(|source| match source.kind() {
+            io::ErrorKind::NotFound => StoredIdentityError::Missing { path },
+            _ => StoredIdentityError::Io { action: "read", path, source },
+        })
+    }
+
+    fn write_line(&self, name: &str, value: impl fmt::Display) -> Result<(), StoredIdentityError> {
+        Ok(keyfile::write_private(&self.path(name), format!("{value}\n").as_bytes())?)
     }
 
     fn path(&self, name: &str) -> PathBuf {
         self.0.join(name)
     }
+}
+
+fn remove_if_present(path: &Path) -> io::Result<()> {
+    fs::remove_file(path)
+        .or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }
 
 /// An enrolled agent's TLS identity. The certificate and CA bundle can be replaced without affecting

@@ -116,7 +116,7 @@ impl MembershipTask {
                 continue;
             }
             let wait = backoff.next_delay(rand::random()).max(Duration::from_millis(50));
-            if is_member(&current_view(&self.group), self.me) {
+            if is_member(&current_view(&self.group)) {
                 // This is not urgent: the group works, only an address may be stale.
                 tracing::info!(%error, retry_in = %text::display_duration(wait), "failed to advertise peer address, retrying");
             } else {
@@ -130,7 +130,7 @@ impl MembershipTask {
         let has_log = self.group.has_log();
         let discovered = match self.discover_peers(has_log).await {
             // A rejection by the gateway is final: a revoked agent must not rejoin through its peers.
-            Err(refused @ GatewayRequestError::Rejected { .. }) => return Err(refused.into()),
+            Err(rejection @ GatewayRequestError::Rejected { .. }) => return Err(rejection.into()),
             discovered => discovered,
         };
         if !has_log {
@@ -168,11 +168,8 @@ impl MembershipTask {
 
     /// Returns whether the group's record has this agent's current name, address and version.
     fn is_record_current(&self, view: &GroupView) -> bool {
-        view.state.members.get(&self.me).is_some_and(|member| {
-            member.peer_address == self.address
-                && member.name == self.name
-                && member.version == crate::VERSION
-        })
+        let Some(member) = view.state.members.get(&self.me) else { return false };
+        member.peer_address == self.address && member.name == self.name && member.version == crate::VERSION
     }
 
     async fn discover_peers(&self, has_log: bool) -> Result<Discovery, GatewayRequestError> {
@@ -206,8 +203,8 @@ impl MembershipTask {
                     );
                     return;
                 }
-                Ok(Err(refusal)) => {
-                    tracing::error!(resource = %app.name, error = %refusal, "group rejected the quick-start resource");
+                Ok(Err(rejection)) => {
+                    tracing::error!(resource = %app.name, error = %rejection, "group rejected the quick-start resource");
                     return;
                 }
                 Err(error) => {
@@ -247,7 +244,7 @@ fn is_local_address(address: &str) -> bool {
 
 /// Resolves once `me` is a member in the group's view. Never resolves if the group stops before.
 pub(crate) async fn wait_until_member(mut view: watch::Receiver<Arc<GroupView>>, me: AgentId) {
-    if view.wait_for(|view| is_member(view, me)).await.is_err() {
+    if view.wait_for(|view| view.state.members.contains_key(&me)).await.is_err() {
         std::future::pending().await
     }
 }
@@ -257,8 +254,9 @@ pub(crate) fn current_view(group: &Group) -> Arc<GroupView> {
     group.watch().borrow().clone()
 }
 
-pub(crate) fn is_member(view: &GroupView, me: AgentId) -> bool {
-    view.state.members.contains_key(&me)
+/// Returns whether the agent that holds this view is a member of the group.
+pub(crate) fn is_member(view: &GroupView) -> bool {
+    view.state.members.contains_key(&view.me)
 }
 
 /// Parses a discovery response, skipping this agent and peers with malformed IDs.

@@ -204,17 +204,13 @@ async fn report_health(
     loop {
         let (pending, latest) = {
             let results = results.borrow_and_update();
-            (
-                scheduler::unreported_changes(&results.health, &views.borrow_and_update()),
-                results.progress.clone(),
-            )
+            let pending = scheduler::unreported_changes(&results.health, &views.borrow_and_update());
+            (pending, results.progress.clone())
         };
         progress.send_if_modified(|progress| {
             let revision = if pending.is_empty() { latest.revision } else { progress.revision };
-            let latest = ProbeProgress { revision, ..latest };
-            let is_changed = latest != *progress;
-            *progress = latest;
-            is_changed
+            let previous = std::mem::replace(progress, ProbeProgress { revision, ..latest });
+            previous != *progress
         });
         if pending.is_empty() {
             tokio::select! {
@@ -237,7 +233,7 @@ async fn report_health(
                     backoff.record_uptime(Duration::ZERO);
                     continue;
                 }
-                Ok(Err(refusal)) => refusal.to_string(),
+                Ok(Err(rejection)) => rejection.to_string(),
                 Err(error) => error.to_string(),
             };
         tracing::debug!(error, "failed to report resource health to the group, retrying");

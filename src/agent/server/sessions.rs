@@ -83,6 +83,7 @@ struct SessionHandlerInner {
 }
 
 /// Metric handles that every session uses, registered once.
+#[derive(Debug)]
 struct SessionMetrics {
     open_count: Gauge,
     dial_duration: Histogram,
@@ -275,11 +276,10 @@ impl SessionHandler {
         let Some(resource) = resource.as_ref().and_then(Resource::login_target) else {
             // A preface means that the gateway's version of this resource has a login, and this agent's does
             // not.
-            return if request.preface == 0 {
-                Ok((permit, SessionBackend::Socket(socket)))
-            } else {
-                Err(config_mismatch())
-            };
+            if request.preface > 0 {
+                return Err(config_mismatch());
+            }
+            return Ok((permit, SessionBackend::Socket(socket)));
         };
         let preface = incoming.read_preface().await.map_err(|reset| busy(&reset.to_string()))?;
         let remaining = time_limit.saturating_sub(started.elapsed());
@@ -319,23 +319,15 @@ impl SessionHandler {
         let busy = |detail: String| OpenRejection { result: OpenResult::Busy, detail };
         let preface = incoming.read_preface().await.map_err(|reset| busy(reset.to_string()))?;
         let preface = HttpPreface::parse(&preface).ok_or_else(config_mismatch)?;
-        let upstream = self
-            .0
-            .applications
-            .upstream(&incoming.request().name, &resource.kind, preface.is_http2)
-            .ok_or_else(config_mismatch)?;
-        let (view, name, opened_with) =
-            (self.0.view.clone(), incoming.request().name.clone(), resource.clone());
+        let (applications, name) = (&self.0.applications, &incoming.request().name);
+        let upstream =
+            applications.upstream(name, &resource.kind, preface.is_http2).ok_or_else(config_mismatch)?;
+        let (view, key, original) = (self.0.view.clone(), name.parse::<Name>().ok(), resource.clone());
         let is_current = Box::new(move || {
-            let name: Result<Name, _> = name.parse();
-            name.is_ok_and(|name| view.borrow().state.config.resources.get(&name) == Some(&opened_with))
+            key.as_ref().is_some_and(|key| view.borrow().state.config.resources.get(key) == Some(&original))
         });
-        let opened = self
-            .0
-            .applications
-            .open(&incoming.request().name, upstream, preface, time_limit, is_current)
-            .await;
-        opened.map_err(|failure| OpenRejection::from_login_failure(&incoming.request().name, &failure))
+        let opened = applications.open(name, upstream, preface, time_limit, is_current).await;
+        opened.map_err(|failure| OpenRejection::from_login_failure(name, &failure))
     }
 
     /// Describes a dial for its trace span.
@@ -477,12 +469,6 @@ impl SessionMetrics {
             dial_duration: ::metrics::histogram!(metrics::DIAL_DURATION),
             opened: sessions_counter(OpenResult::Ok.as_str()),
         }
-    }
-}
-
-impl fmt::Debug for SessionMetrics {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Meters").finish_non_exhaustive()
     }
 }
 

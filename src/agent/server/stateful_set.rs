@@ -62,21 +62,19 @@ const fn is_ordinal_removed(ordinal: u32, desired: DesiredPods) -> bool {
 }
 
 /// Asks the API server whether a scale-down has removed this agent's pod.
-pub(crate) async fn is_pod_scaled_down(kubernetes: &KubernetesConfig) -> Result<bool, KubernetesApiError> {
-    let desired = timeout(REQUEST_TIMEOUT, fetch_desired_pods(kubernetes))
+pub(crate) async fn is_pod_scaled_down(config: &KubernetesConfig) -> Result<bool, KubernetesApiError> {
+    let desired = timeout(REQUEST_TIMEOUT, fetch_desired_pods(config))
         .await
         .map_err(|_| KubernetesApiError::Timeout)??;
-    tracing::info!(pod = %kubernetes.pod, replicas = desired.replicas, start_ordinal = desired.start_ordinal, deleting = desired.is_deleting, "checked whether the StatefulSet is scaling down");
-    Ok(is_ordinal_removed(kubernetes.pod.ordinal, desired))
+    tracing::info!(pod = %config.pod, replicas = desired.replicas, start_ordinal = desired.start_ordinal, deleting = desired.is_deleting, "checked whether the StatefulSet is scaling down");
+    Ok(is_ordinal_removed(config.pod.ordinal, desired))
 }
 
-async fn fetch_desired_pods(kubernetes: &KubernetesConfig) -> Result<DesiredPods, KubernetesApiError> {
+async fn fetch_desired_pods(config: &KubernetesConfig) -> Result<DesiredPods, KubernetesApiError> {
     // Read the files on every call, because Kubernetes rotates the token.
-    let (token, roots) = (
-        read_service_account_file(kubernetes, "token").await?,
-        read_service_account_file(kubernetes, "ca.crt").await?,
-    );
-    let (api, pod) = (&kubernetes.api_server, &kubernetes.pod);
+    let token = read_service_account_file(config, "token").await?;
+    let roots = read_service_account_file(config, "ca.crt").await?;
+    let (api, pod) = (&config.api_server, &config.pod);
     let tls = tls::agent_client_config(TrustStore::from_pem(&roots)?, None, &["http/1.1"])?;
     let url =
         format!("https://{api}/apis/apps/v1/namespaces/{}/statefulsets/{}", pod.namespace, pod.stateful_set);
@@ -92,10 +90,10 @@ async fn fetch_desired_pods(kubernetes: &KubernetesConfig) -> Result<DesiredPods
 }
 
 async fn read_service_account_file(
-    kubernetes: &KubernetesConfig,
+    config: &KubernetesConfig,
     name: &str,
 ) -> Result<String, KubernetesApiError> {
-    let path = kubernetes.service_account_dir.join(name);
+    let path = config.service_account_dir.join(name);
     fs::read_to_string(&path).await.map_err(|source| KubernetesApiError::ServiceAccount { path, source })
 }
 

@@ -129,7 +129,19 @@ impl StatusReader {
         let view = self.view.borrow().clone();
         let state = &view.state;
         let name = |id| state.members.get(id).map(|member| member.name.clone());
-        let sessions = self.sessions.recent_sessions(MAX_LISTED);
+        let agents = state.members.iter().map(|(id, member)| {
+            let (status, message) = member_status(&view, *id, member);
+            let role = view.roles.get(id).map_or("none", |role| role.as_str());
+            LocalMemberStatus {
+                id: id.to_string(),
+                name: member.name.clone(),
+                status: status.as_str(),
+                message,
+                role: if view.leader == Some(*id) { "leader" } else { role },
+                weight: member.weight,
+                version: member.version.clone(),
+            }
+        });
         LocalGroupStatus {
             group: self.info.group_name.clone(),
             agent_id: self.info.id.to_string(),
@@ -139,31 +151,10 @@ impl StatusReader {
             leader: view.leader.as_ref().and_then(name),
             revision: state.revision,
             raft_error: view.error.to_string(),
-            agents: state
-                .members
-                .iter()
-                .map(|(id, member)| {
-                    let (status, message) = member_status(&view, *id, member);
-                    let role = if view.leader == Some(*id) {
-                        "leader"
-                    } else {
-                        view.roles.get(id).map_or("none", |role| role.as_str())
-                    };
-                    let (id, name, version) = (id.to_string(), member.name.clone(), member.version.clone());
-                    LocalMemberStatus {
-                        id,
-                        name,
-                        status: status.as_str(),
-                        message,
-                        role,
-                        weight: member.weight,
-                        version,
-                    }
-                })
-                .collect(),
+            agents: agents.collect(),
             resources: self.resource_statuses(&view),
             total_resources: state.config.resources.len(),
-            sessions,
+            sessions: self.sessions.recent_sessions(MAX_LISTED),
             total_active_sessions: *self.sessions.open_count().borrow(),
             secrets: state.secrets.keys().map(ToString::to_string).collect(),
         }
@@ -200,11 +191,10 @@ impl StatusReader {
             let healthy = others
                 .filter(|id| view.quorum && reported(id).is_none())
                 .map(|id| (id, (HealthState::Up, String::new())));
-            let by_agent = unhealthy.chain(healthy).take(MAX_PEERS_PER_RESOURCE).chain(own).map(
-                |(id, (health, detail))| {
-                    (id.to_string(), LocalHealthStatus { health: health.as_str(), message: detail })
-                },
-            );
+            let by_agent = unhealthy.chain(healthy).take(MAX_PEERS_PER_RESOURCE).chain(own);
+            let by_agent = by_agent.map(|(id, (health, message))| {
+                (id.to_string(), LocalHealthStatus { health: health.as_str(), message })
+            });
             LocalResourceStatus {
                 name: name.to_string(),
                 description: resource.description.clone(),

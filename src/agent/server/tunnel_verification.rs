@@ -1,18 +1,12 @@
 //! Records that a tunnel is verified, meaning that the gateway has exchanged data over it.
 
-use std::sync::Arc;
-
 use tokio::sync::watch;
 
 /// A one-way flag shared by a tunnel and its sessions.
-#[derive(Debug, Clone)]
-pub(crate) struct TunnelVerification(Arc<watch::Sender<bool>>);
+#[derive(Debug, Clone, Default)]
+pub(crate) struct TunnelVerification(watch::Sender<bool>);
 
 impl TunnelVerification {
-    pub(crate) fn unverified() -> Self {
-        Self(Arc::new(watch::Sender::new(false)))
-    }
-
     pub(crate) fn mark_verified(&self) {
         self.0.send_if_modified(|is_verified| !std::mem::replace(is_verified, true));
     }

@@ -126,18 +126,15 @@ impl Uplink {
         let (status, status_rx) = watch::channel(UplinkStatus::default());
         let tunnels = ConnectedTunnels { connected: Arc::default(), bundles: context.bundles.clone() };
         let machine = uplink::Uplink::new(slots, context.gateways.len(), Instant::now());
-        let tasks = TaskTracker::new();
-        let events = mpsc::channel(EVENT_QUEUE_LEN);
-        let outage = watch::Sender::new(Some(GatewayOutage::starting_now()));
         let uplink = Self {
             context,
             machine,
             tunnels: tunnels.clone(),
-            tasks,
+            tasks: TaskTracker::new(),
             proxy_rejected: false,
             status,
-            outage,
-            events,
+            outage: watch::Sender::new(Some(GatewayOutage::starting_now())),
+            events: mpsc::channel(EVENT_QUEUE_LEN),
         };
         (uplink, tunnels, status_rx)
     }

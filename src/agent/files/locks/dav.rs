@@ -101,12 +101,8 @@ impl DavLockSystem for RequestLocks {
         let (components, path) = (lock_path(path.as_rel_ospath()), path.clone());
         Box::pin(async move {
             let Some(table) = self.table().await else { return Vec::new() };
-            table
-                .locks
-                .iter()
-                .filter(|lock| lock.covers(&components))
-                .map(|lock| to_dav_lock(lock, &path))
-                .collect()
+            let locks = table.locks.iter().filter(|lock| lock.covers(&components));
+            locks.map(|lock| to_dav_lock(lock, &path)).collect()
         })
     }
 

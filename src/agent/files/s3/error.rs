@@ -20,8 +20,12 @@ impl S3Error {
         Self { status, code, message: message.into() }
     }
 
+    pub(super) fn bad_request(code: &'static str, message: impl Into<String>) -> Self {
+        Self::new(StatusCode::BAD_REQUEST, code, message)
+    }
+
     pub(super) fn invalid_argument(message: impl Into<String>) -> Self {
-        Self::new(StatusCode::BAD_REQUEST, "InvalidArgument", message)
+        Self::bad_request("InvalidArgument", message)
     }
 
     pub(super) fn not_implemented(message: impl Into<String>) -> Self {
@@ -32,9 +36,8 @@ impl S3Error {
         Self::new(StatusCode::NOT_FOUND, "NoSuchKey", "the specified key does not exist")
     }
 
-    pub(super) fn read_only() -> Self {
-        let message = "this folder is configured as read-only on the agent";
-        Self::new(StatusCode::FORBIDDEN, "AccessDenied", message)
+    pub(super) fn directory_with_content() -> Self {
+        Self::invalid_argument("a key that ends with a slash represents a directory and cannot have content")
     }
 
     pub(super) fn precondition_failed() -> Self {

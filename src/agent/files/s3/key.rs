@@ -2,8 +2,6 @@
 
 use std::path::PathBuf;
 
-use hyper::StatusCode;
-
 use super::{super::is_hidden, error::S3Error};
 
 /// Maximum length of a key, in bytes, as in S3.
@@ -22,7 +20,7 @@ pub(super) struct KeyPath {
 pub(super) fn key_to_path(key: &str) -> Result<KeyPath, S3Error> {
     if key.len() > MAX_KEY_LEN {
         let message = format!("object key is too long ({} bytes, maximum {MAX_KEY_LEN})", key.len());
-        return Err(S3Error::new(StatusCode::BAD_REQUEST, "KeyTooLongError", message));
+        return Err(S3Error::bad_request("KeyTooLongError", message));
     }
     let (names, is_dir) = key.strip_suffix('/').map_or((key, false), |names| (names, true));
     let invalid = |reason: &str| {

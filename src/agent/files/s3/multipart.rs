@@ -29,7 +29,7 @@ use super::{
     S3Request, S3Result, empty_response,
     error::S3Error,
     key::key_to_path,
-    metadata::{ObjectMetadata, quoted_etag},
+    metadata::{ObjectMetadata, etag_of, quoted_etag},
     objects::{self, Preconditions, write_body},
     request_body::S3Body,
     respond_with_keepalive, run_blocking,
@@ -75,13 +75,9 @@ impl UploadManifest {
 
 pub(super) async fn create_upload(fs: &FolderFs, request: &S3Request) -> S3Result {
     request.allow_only_parameters(&["uploads"])?;
-    if !fs.writable {
-        return Err(S3Error::read_only());
-    }
+    fs.check_writable()?;
     if key_to_path(&request.key)?.is_dir {
-        return Err(S3Error::invalid_argument(
-            "a key that ends with a slash represents a directory and cannot have content",
-        ));
+        return Err(S3Error::directory_with_content());
     }
     let id = format!("{:032x}", rand::random::<u128>());
     let upload =
@@ -90,7 +86,8 @@ pub(super) async fn create_upload(fs: &FolderFs, request: &S3Request) -> S3Resul
     run_blocking(move || {
         limits.check_write(&dir, 0)?;
         dir.create_dir(&path)?;
-        Ok(dir.write(path.join(MANIFEST_FILE), serde_json::to_vec(&upload).map_err(io::Error::from)?)?)
+        let manifest = serde_json::to_vec(&upload).map_err(io::Error::from)?;
+        Ok(dir.write(path.join(MANIFEST_FILE), manifest)?)
     })
     .await?;
     let result = XmlWriter::new("InitiateMultipartUploadResult").with_element("Bucket", &request.bucket);
@@ -105,9 +102,7 @@ async fn create_part_file(
     id: &str,
 ) -> Result<(std::fs::File, TempFile, HeaderValue), S3Error> {
     request.allow_only_parameters(&["uploadId", "partNumber"])?;
-    if !fs.writable {
-        return Err(S3Error::read_only());
-    }
+    fs.check_writable()?;
     let number =
         request.parameter("partNumber").parse().ok().filter(|number| (1..=MAX_PARTS).contains(number));
     let number: u32 = number
@@ -155,10 +150,9 @@ pub(super) async fn upload_part_copy(fs: &FolderFs, request: &S3Request, id: &st
         io::copy(&mut from.take(length), &mut file)?;
         file.sync_all()?;
         part.persist()?;
+        let modified = xml::format_timestamp(Some(std::time::SystemTime::now()));
         let result = XmlWriter::new("CopyPartResult").with_element("ETag", etag.to_str().unwrap_or_default());
-        Ok(result
-            .with_element("LastModified", xml::format_timestamp(Some(std::time::SystemTime::now())))
-            .finish())
+        Ok(result.with_element("LastModified", modified).finish())
     });
     respond_with_keepalive(fs, copied).await
 }
@@ -166,9 +160,7 @@ pub(super) async fn upload_part_copy(fs: &FolderFs, request: &S3Request, id: &st
 /// Serves `CompleteMultipartUpload`: concatenates the parts and renames the result into place.
 pub(super) async fn complete_upload(fs: &FolderFs, request: S3Request, id: String, body: S3Body) -> S3Result {
     request.allow_only_parameters(&["uploadId"])?;
-    if !fs.writable {
-        return Err(S3Error::read_only());
-    }
+    fs.check_writable()?;
     let conditions = Preconditions::from_headers(&request.headers)?;
     let (parts, _) = xml::read_records(body, "Part").await?;
     let parsed = parts.iter().map(|part| {
@@ -180,11 +172,11 @@ pub(super) async fn complete_upload(fs: &FolderFs, request: S3Request, id: Strin
     let parts: Option<Vec<(u32, String)>> = parsed.collect();
     let parts = parts.filter(|parts| !parts.is_empty()).ok_or_else(|| {
         let message = "each part must have a valid PartNumber and ETag";
-        S3Error::new(StatusCode::BAD_REQUEST, "InvalidPart", message)
+        S3Error::bad_request("InvalidPart", message)
     })?;
     if !parts.is_sorted_by(|one, next| one.0 < next.0) {
         let message = "parts must be listed in ascending order of part number";
-        return Err(S3Error::new(StatusCode::BAD_REQUEST, "InvalidPartOrder", message));
+        return Err(S3Error::bad_request("InvalidPartOrder", message));
     }
     let owned_fs = fs.clone();
     let assembled = async move {
@@ -247,7 +239,7 @@ async fn assemble_parts(
             let from = dir.open(path.join(name)).map_err(|error| match error.kind() {
                 io::ErrorKind::NotFound => {
                     let message = format!("part {number} was not found or its ETag does not match");
-                    S3Error::new(StatusCode::BAD_REQUEST, "InvalidPart", message)
+                    S3Error::bad_request("InvalidPart", message)
                 }
                 _ => error.into(),
             })?;
@@ -269,19 +261,14 @@ async fn completed_etag(fs: &FolderFs, key: &str, id: &str) -> Result<Option<Str
     let id = id.to_owned();
     let read = move |dir: &Dir, path: &Path| {
         let is_same_upload = ObjectMetadata::read(dir, path).upload == id;
-        Ok(visible_metadata(dir, path)
-            .ok()
-            .filter(|_| is_same_upload)
-            .map(|info| quoted_etag(&FileInfo::from_metadata(&info))))
+        Ok(visible_metadata(dir, path).ok().filter(|_| is_same_upload).as_ref().map(etag_of))
     };
     Ok(fs.run_blocking_at(key_to_path(key)?.path, read).await?)
 }
 
 pub(super) async fn abort_upload(fs: &FolderFs, request: &S3Request, id: &str) -> S3Result {
     request.allow_only_parameters(&["uploadId"])?;
-    if !fs.writable {
-        return Err(S3Error::read_only());
-    }
+    fs.check_writable()?;
     let (dir, id, key) = (fs.dir.clone(), id.to_owned(), request.key.clone());
     run_blocking(move || {
         UploadManifest::read(&dir, &id, &key)?;

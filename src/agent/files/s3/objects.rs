@@ -8,14 +8,16 @@ use http_body_util::{BodyExt, Empty};
 use hyper::{
     HeaderMap, Request, StatusCode,
     body::Bytes,
-    header::{self, HeaderName, HeaderValue},
+    header::{self, HeaderName},
 };
 use percent_encoding::percent_decode_str;
 use tokio::{fs::File, io::AsyncWriteExt};
 use warren_protocols::s3::encode_key;
 
 use super::{
-    super::{FileInfo, FolderFs, FolderHandler, TempFile, WriteKind, sync_parent_dir, visible_metadata},
+    super::{
+        FileInfo, FolderFs, FolderHandler, TempFile, WriteKind, normalize, sync_parent_dir, visible_metadata,
+    },
     S3Request, S3Result, empty_response,
     error::S3Error,
     key::{KeyPath, key_to_path},
@@ -59,9 +61,7 @@ pub(super) async fn get_object(handler: &FolderHandler, request: &S3Request) -> 
     }
     if is_dir {
         let mut response = empty_response(StatusCode::OK);
-        response
-            .headers_mut()
-            .insert(header::CONTENT_TYPE, HeaderValue::from_static("application/x-directory"));
+        set_header(&mut response, header::CONTENT_TYPE, "application/x-directory");
         return Ok(response);
     }
     // The WebDAV handler would answer an unsatisfiable range with the whole file.
@@ -86,11 +86,8 @@ pub(super) async fn get_object(handler: &FolderHandler, request: &S3Request) -> 
         _ => {}
     }
     metadata.add_to_headers(response.headers_mut());
-    set_header(
-        &mut response,
-        header::LAST_MODIFIED,
-        &httpdate::fmt_http_date(xml::round_up_to_seconds(info.modified)),
-    );
+    let modified = httpdate::fmt_http_date(xml::round_up_to_seconds(info.modified));
+    set_header(&mut response, header::LAST_MODIFIED, &modified);
     for (parameter, name) in RESPONSE_OVERRIDES {
         match request.parameter(parameter) {
             "" => {}
@@ -162,38 +159,27 @@ pub(super) async fn begin_upload(
     key: &str,
     conditions: &Preconditions,
 ) -> Result<(std::fs::File, TempFile), S3Error> {
-    if !fs.writable {
-        return Err(S3Error::read_only());
-    }
-    let (dir, conditions, owned_key) = (fs.dir.clone(), conditions.clone(), key.to_owned());
-    let (locks, limits) = (fs.locks.clone(), fs.limits);
-    let created = fs.run_blocking_at(key_to_path(key)?.path, move |_, path| {
-        if let Err(locked) = locks.check_write(path, WriteKind::Content) {
-            return Ok(Err(locked.into()));
-        }
-        if let Err(error) = conditions.check(&dir, path) {
-            return Ok(Err(error));
-        }
-        if let Err(full) = limits.check_write(&dir, 0) {
-            return Ok(Err(full.into()));
-        }
-        let map_conflict = |error: io::Error| match error.kind() {
+    fs.check_writable()?;
+    let path = key_to_path(key)?.path;
+    let (fs, conditions, key) = (fs.clone(), conditions.clone(), key.to_owned());
+    run_blocking(move || {
+        let path = normalize::match_on_disk(&fs.dir, &path);
+        fs.locks.check_write(&path, WriteKind::Content)?;
+        conditions.check(&fs.dir, &path)?;
+        fs.limits.check_write(&fs.dir, 0)?;
+        let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
+        let created = parent.map_or(Ok(()), |parent| fs.dir.create_dir_all(parent));
+        created.and_then(|()| TempFile::create(fs.dir, &path)).map_err(|error| match error.kind() {
             io::ErrorKind::NotADirectory | io::ErrorKind::AlreadyExists | io::ErrorKind::IsADirectory => {
                 let message = format!(
-                    "cannot create `{owned_key}`: a directory with that name exists, or a parent path is a file"
+                    "cannot create `{key}`: a directory with that name exists, or a parent path is a file"
                 );
-                Ok(Err(S3Error::new(StatusCode::CONFLICT, "OperationAborted", message)))
+                S3Error::new(StatusCode::CONFLICT, "OperationAborted", message)
             }
-            _ => Err(error),
-        };
-        let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
-        match parent.map_or(Ok(()), |parent| dir.create_dir_all(parent)).and_then(|()| TempFile::create(dir, path))
-        {
-            Ok(created) => Ok(Ok(created)),
-            Err(error) => map_conflict(error),
-        }
-    });
-    created.await?
+            _ => error.into(),
+        })
+    })
+    .await
 }
 
 /// Writes the request body to `file` and syncs it. Returns the checksum headers for the response.
@@ -219,13 +205,9 @@ pub(super) async fn put_object(fs: &FolderFs, request: &S3Request, body: S3Body)
     let (conditions, KeyPath { path, is_dir }) =
         (Preconditions::from_headers(&request.headers)?, key_to_path(&request.key)?);
     if is_dir {
-        if !fs.writable {
-            return Err(S3Error::read_only());
-        }
+        fs.check_writable()?;
         if !body.read_to_end(0).await?.is_empty() {
-            return Err(S3Error::invalid_argument(
-                "a key that ends with a slash represents a directory and cannot have content",
-            ));
+            return Err(S3Error::directory_with_content());
         }
         check_locks(fs, &path, WriteKind::Content).await?;
         let limits = fs.limits;
@@ -295,7 +277,7 @@ pub(super) async fn copy_object(fs: &FolderFs, request: &S3Request) -> S3Result 
     let replaces_metadata = request.header("x-amz-metadata-directive") == Some("REPLACE");
     let (dir, owned_fs) = (fs.dir.clone(), fs.clone());
     let copied = run_blocking(move || {
-        let path = super::super::normalize::match_on_disk(&dir, &source.path);
+        let path = normalize::match_on_disk(&dir, &source.path);
         let mut from = open_copy_source(&dir, &path, &headers)?;
         owned_fs.limits.check_write(&dir, from.metadata()?.len())?;
         io::copy(&mut from, &mut file)?;
@@ -314,35 +296,22 @@ pub(super) async fn copy_object(fs: &FolderFs, request: &S3Request) -> S3Result 
 
 /// Deletes an object. As in S3, deleting a missing key succeeds. A non-empty directory is left in place.
 pub(super) async fn delete_object(fs: &FolderFs, key: &str) -> Result<(), S3Error> {
-    if !fs.writable {
-        return Err(S3Error::read_only());
-    }
+    fs.check_writable()?;
     let KeyPath { path, is_dir } = key_to_path(key)?;
     check_locks(fs, &path, WriteKind::Entry).await?;
     let remove = move |dir: &Dir, path: &Path| {
+        use io::ErrorKind::{DirectoryNotEmpty, IsADirectory, NotADirectory, NotFound};
         let removed = if is_dir { dir.remove_dir(path) } else { dir.remove_file(path) };
-        match removed {
-            Err(error)
-                if matches!(
-                    error.kind(),
-                    io::ErrorKind::NotFound
-                        | io::ErrorKind::NotADirectory
-                        | io::ErrorKind::IsADirectory
-                        | io::ErrorKind::DirectoryNotEmpty
-                ) =>
-            {
-                Ok(())
-            }
-            removed => removed,
-        }
+        removed.or_else(|error| match error.kind() {
+            NotFound | NotADirectory | IsADirectory | DirectoryNotEmpty => Ok(()),
+            _ => Err(error),
+        })
     };
     Ok(fs.run_blocking_at(path, remove).await?)
 }
 
 pub(super) async fn delete_objects(fs: &FolderFs, body: S3Body) -> S3Result {
-    if !fs.writable {
-        return Err(S3Error::read_only());
-    }
+    fs.check_writable()?;
     let (files, options) = xml::read_records(body, "Object").await?;
     if files.len() > MAX_DELETE_KEYS {
         return Err(S3Error::invalid_argument(format!(

@@ -7,7 +7,7 @@ use bytes::{Bytes, BytesMut};
 use crc::{CRC_32_ISCSI, CRC_32_ISO_HDLC, CRC_64_NVME, Crc, Table};
 use http_body_util::BodyExt;
 use hyper::{
-    HeaderMap, StatusCode,
+    HeaderMap,
     body::Incoming,
     header::{HeaderName, HeaderValue},
 };
@@ -67,9 +67,8 @@ impl S3Body {
                 }
             }
             let Some(frame) = self.body.frame().await else { return Ok(None) };
-            let incomplete = |_| {
-                S3Error::new(StatusCode::BAD_REQUEST, "IncompleteBody", "the request body ended unexpectedly")
-            };
+            let incomplete =
+                |_| S3Error::bad_request("IncompleteBody", "the request body ended unexpectedly");
             let Ok(bytes) = frame.map_err(incomplete)?.into_data() else { continue };
             match self.chunks {
                 Some(_) => self.buffer.extend_from_slice(&bytes),
@@ -93,19 +92,17 @@ impl S3Body {
                 "the request body does not match its declared length (received {} bytes)",
                 self.received
             );
-            return Err(S3Error::new(StatusCode::BAD_REQUEST, "IncompleteBody", message));
+            return Err(S3Error::bad_request("IncompleteBody", message));
         }
         let trailers = self.chunks.take().map(|chunks| chunks.trailers).unwrap_or_default();
         let mut headers = HeaderMap::new();
         for Checksum { name, hasher, expected } in self.checksums {
-            let trailer = trailers
-                .iter()
-                .find(|(computed, _)| name == computed.as_str())
-                .map(|(_, value)| value.clone());
+            let trailer =
+                trailers.iter().find(|(key, _)| name == key.as_str()).map(|(_, value)| value.clone());
             let computed = hasher.finish();
             if let Some(expected) = expected.or(trailer).filter(|expected| *expected != computed) {
                 let message = format!("{name} mismatch: expected {expected}, computed {computed}");
-                return Err(S3Error::new(StatusCode::BAD_REQUEST, "BadDigest", message));
+                return Err(S3Error::bad_request("BadDigest", message));
             }
             if let (true, Ok(computed)) =
                 (name.as_str().starts_with(CHECKSUM_PREFIX), HeaderValue::from_str(&computed))
@@ -122,7 +119,7 @@ impl S3Body {
         while let Some(bytes) = self.next_chunk().await? {
             if content.len() + bytes.len() > max_len {
                 let message = format!("request body exceeds the limit of {max_len} bytes");
-                return Err(S3Error::new(StatusCode::BAD_REQUEST, "EntityTooLarge", message));
+                return Err(S3Error::bad_request("EntityTooLarge", message));
             }
             content.extend_from_slice(&bytes);
         }

@@ -74,7 +74,7 @@ pub(super) async fn read_records(
 }
 
 fn parse_records(text: &[u8], name: &str) -> Result<(Vec<XmlRecord>, XmlRecord), S3Error> {
-    let malformed = |reason: String| S3Error::new(hyper::StatusCode::BAD_REQUEST, "MalformedXML", reason);
+    let malformed = |reason: String| S3Error::bad_request("MalformedXML", reason);
     if may_have_doctype(text) {
         return Err(malformed("the XML body must be UTF-8 and must not contain a DOCTYPE".into()));
     }

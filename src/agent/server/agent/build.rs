@@ -20,7 +20,7 @@ use warren_net::dial::Connector;
 use warren_secrets::{SealedSecrets, SecretStore};
 use warren_tunnel::{Budget, Bundles, Config as TunnelConfig, TunnelRole};
 
-use super::{Agent, BackgroundTasks, readiness};
+use super::{Agent, BackgroundTasks, readiness::ReadinessTracker};
 use crate::{
     applications::ApplicationClient,
     config::{AgentConfig, RegistrationToken, ReloadableConfig},
@@ -109,53 +109,38 @@ pub(super) async fn build(
     };
     record_info_metrics(&info, &config.name);
 
-    let (live_config, _) = watch::channel(Arc::new(config.reloadable.clone()));
-    let egress = EgressPolicy::new(live_config.subscribe());
+    let (live, _) = watch::channel(Arc::new(config.reloadable.clone()));
+    let egress = EgressPolicy::new(live.subscribe());
     let group = open_group(&config, &info, &identity, egress.clone()).await?;
     let listeners = config.metrics_bound.into_iter().chain([peer_bound]);
     let targets = TargetDialer::new(group.watch(), egress).with_listeners(listeners);
     let limits = SessionLimits { sessions: config.max_sessions, pending_dials: config.max_pending_dials };
     let sealed_secrets = SealedSecrets { group: info.group, view: group.watch() };
-    let secrets = SecretStore::new(ReloadableConfig::secrets_reader(live_config.subscribe()), sealed_secrets);
+    let secrets = SecretStore::new(ReloadableConfig::secrets_reader(live.subscribe()), sealed_secrets);
     let vault_client = secrets.vault_client.clone();
     let logins = LoginClient::new(targets.clone(), secrets.clone());
-    let applications =
-        ApplicationClient::new(targets.clone(), secrets, LocalServices::new(live_config.subscribe()));
+    let applications = ApplicationClient::new(targets.clone(), secrets, LocalServices::new(live.subscribe()));
     let (health_checker, probe_channels) = HealthChecker::new(
         group.clone(),
         targets.clone(),
         logins.clone(),
         applications.clone(),
-        live_config.subscribe(),
+        live.subscribe(),
     );
     let targets = targets.with_outcome_sender(probe_channels.dial_outcomes);
-    let sessions = SessionHandler::new(
-        targets,
-        logins,
-        applications,
-        group.watch(),
-        live_config.subscribe(),
-        limits,
-        tracer,
-    );
+    let sessions =
+        SessionHandler::new(targets, logins, applications, group.watch(), live.subscribe(), limits, tracer);
     let tls = |client_cert, alpn| {
         GatewayTls::new(identity.gateway_cas.clone(), extra_ca.clone(), client_cert, alpn)
     };
     let client_cert = || Some(identity.certificate.clone());
-    let client = FailoverClient::new(
-        config.gateways.clone(),
-        connector.clone(),
-        tls(client_cert(), enrollment_client::ALPN)?,
-    );
+    let failover = |tls| FailoverClient::new(config.gateways.clone(), connector.clone(), tls);
+    let client = failover(tls(client_cert(), enrollment_client::ALPN)?);
     let (renewed_tx, renewed) = mpsc::channel(1);
     let reenrollment = match config.token.clone() {
         Some(token) => {
             // Re-enrollment presents no certificate, because an expired one would fail the handshake.
-            let client = FailoverClient::new(
-                config.gateways.clone(),
-                connector.clone(),
-                tls(None, enrollment_client::ALPN)?,
-            );
+            let client = failover(tls(None, enrollment_client::ALPN)?);
             Some(Reenrollment { client, token, name: config.name.clone() })
         }
         None => None,
@@ -178,9 +163,7 @@ pub(super) async fn build(
             usage,
             probe_channels.progress,
         )
-        .with_site_key(live_config.subscribe())
-        .with_prober(health_checker.prober())
-        .with_log_buffer(log_buffer, live_config.subscribe()),
+        .with_diagnostics(live.subscribe(), health_checker.prober(), log_buffer),
         bundles: Bundles::new(TunnelRole::Agent, tunnel_config, Budget::default()),
         boot_id: data_dir.next_boot_id(SystemTime::now(), rand::random())?,
     };
@@ -200,7 +183,7 @@ pub(super) async fn build(
         info: info.clone(),
         gateways: config.gateways.clone(),
         view: group.watch(),
-        config: live_config.subscribe(),
+        config: live.subscribe(),
         outage: uplink.outage(),
         health_results: health_checker.results(),
         sessions: sessions.clone(),
@@ -215,17 +198,17 @@ pub(super) async fn build(
         renewal: RenewalTask::new(identity, client, renewed_tx).with_reenrollment(reenrollment),
         vault_client,
     };
-    let readiness = readiness::ReadinessTracker::new();
+
     Ok(Agent {
         config,
         info,
         group,
-        reloadable_config: live_config,
+        reloadable_config: live,
         sessions,
         tunnels,
         decommission,
         uplink_status,
-        readiness,
+        readiness: ReadinessTracker::default(),
         status_reader,
         background,
     })

@@ -48,14 +48,10 @@ impl Readiness {
 }
 
 /// Maintains the current [`Readiness`]. Cheap to clone.
-#[derive(Debug, Clone)]
-pub(super) struct ReadinessTracker(Arc<watch::Sender<Readiness>>);
+#[derive(Debug, Clone, Default)]
+pub(super) struct ReadinessTracker(watch::Sender<Readiness>);
 
 impl ReadinessTracker {
-    pub(super) fn new() -> Self {
-        Self(Arc::new(watch::Sender::new(Readiness::default())))
-    }
-
     pub(super) fn subscribe(&self) -> watch::Receiver<Readiness> {
         self.0.subscribe()
     }
@@ -73,10 +69,7 @@ impl ReadinessTracker {
     ) {
         loop {
             let UplinkStatus { verified, revoked, proxy_rejected } = *uplink.borrow_and_update();
-            let is_member = {
-                let view = views.borrow_and_update();
-                is_member(&view, view.me)
-            };
+            let is_member = is_member(&views.borrow_and_update());
             self.0.send_if_modified(|readiness| {
                 let proxy_rejected = proxy_rejected && verified == 0;
                 let updated =

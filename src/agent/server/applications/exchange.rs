@@ -295,10 +295,8 @@ impl HttpSessionProxy {
             Some(RequestCredential::Ntlm(account)) => {
                 let login = timeout(self.time_limit, ntlm::log_in(connection, &head, &account)).await;
                 let login = login.unwrap_or(Err(ntlm::NtlmLoginError::Timeout));
-                Some((
-                    header::AUTHORIZATION,
-                    login.map_err(|error| RequestError::Upstream(error.to_string()))?,
-                ))
+                let value = login.map_err(|error| RequestError::Upstream(error.to_string()))?;
+                Some((header::AUTHORIZATION, value))
             }
             None => None,
         };
@@ -326,10 +324,8 @@ impl HttpSessionProxy {
             return;
         };
         // Only connections to applications are pooled.
-        let Some((mut connection, application)) = connection.zip(self.upstream.application()) else {
-            return;
-        };
-        let key = application.key.clone();
+        let Some((mut connection, app)) = connection.zip(self.upstream.application()) else { return };
+        let key = app.key.clone();
         let pool = self.applications.pool.clone();
         if connection.is_ready() {
             return pool.put(key, connection);

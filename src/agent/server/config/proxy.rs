@@ -37,7 +37,7 @@ pub struct ProxySettings {
     /// The flag, variable or file that the setting came from, or `None` if nothing was set.
     pub source: Option<String>,
     /// Unsupported `NO_PROXY` entries. They may be meant for other programs, so they are not errors.
-    ignored: Vec<String>,
+    pub(crate) ignored: Vec<String>,
 }
 
 /// Compares the effective settings, ignoring where they came from.
@@ -73,11 +73,6 @@ impl ProxySettings {
     /// Returns the proxy to use for `gateway`, if any.
     pub(crate) fn proxy_for(&self, gateway: &GatewayUrl) -> Option<&Proxy> {
         self.proxy.as_ref().filter(|_| !self.bypasses_proxy(gateway))
-    }
-
-    /// Returns the unsupported `NO_PROXY` entries.
-    pub(crate) fn ignored_no_proxy_entries(&self) -> &[String] {
-        &self.ignored
     }
 
     /// Logs how each gateway is reached.
@@ -136,7 +131,7 @@ pub(super) fn read(root: &mut SectionReader<'_>, overrides: &ConfigOverrides) ->
         }
         None => {
             if section.password_file.is_some() {
-                section.report_error("proxy.password_file", "requires proxy.url");
+                section.problems.report("proxy.password_file", "requires proxy.url");
             }
             ProxySettings::default()
         }
@@ -195,17 +190,14 @@ impl<'p> ProxySection<'p> {
             (Err(ProxyUrlError::Socks), file @ Some(_)) => Proxy::parse(url, file),
             (parsed, _) => parsed,
         };
-        settings.proxy = parsed.map_err(|error| self.report_error(key, error)).ok();
+        settings.proxy = parsed.map_err(|error| self.problems.report(key, error)).ok();
         if let Some(path) = settings.proxy.as_ref().and_then(Proxy::password_file)
             && let Err(error) = fs::read_to_string(path)
         {
-            self.report_error("proxy.password_file", format!("failed to read `{}`: {error}", path.display()));
+            self.problems
+                .report("proxy.password_file", format!("failed to read `{}`: {error}", path.display()));
         }
         settings
-    }
-
-    fn report_error(&self, key: &str, problem: impl fmt::Display) {
-        self.problems.report(key, problem);
     }
 }
 

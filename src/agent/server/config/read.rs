@@ -28,10 +28,7 @@ use super::{
 
 /// `running` is the config that the agent started with, if this is a reload.
 pub(super) fn load(source: ConfigSource, running: Option<&AgentConfig>) -> Result<AgentConfig, ConfigError> {
-    let origin = source
-        .file
-        .as_ref()
-        .map_or_else(|| "agent configuration".to_owned(), |path| path.display().to_string());
+    let origin = source.file.as_ref().map_or("agent configuration".into(), |path| path.display().to_string());
     let text = match &source.file {
         Some(path) => fs::read_to_string(path).map_err(|error| {
             ConfigError::for_document(&origin, format_args!("failed to read the config file: {error}"))
@@ -60,7 +57,7 @@ fn read_config(mut root: SectionReader<'_>, source: ConfigSource) -> AgentConfig
     let site_key = site_key_file.as_deref().and_then(|path| read_site_key(&mut root, path));
     let proxy = proxy::read(&mut root, &source.overrides);
     let vault_proxy = proxy.via_proxy();
-    let config = AgentConfig {
+    let mut config = AgentConfig {
         data_dir: root.string("data_dir").map_or_else(|| PathBuf::from(DEFAULT_DATA_DIR), PathBuf::from),
         gateways,
         ca: read_ca(&mut root),
@@ -89,11 +86,11 @@ fn read_config(mut root: SectionReader<'_>, source: ConfigSource) -> AgentConfig
         source,
     };
     let mut limits = root.section("limits");
-    let max_sessions = read_bounded_usize(&mut limits, "sessions", 1..=1_000_000, 16_384);
-    let max_pending_dials = read_bounded_usize(&mut limits, "pending_dials", 1..=65_536, 1_024);
+    config.max_sessions = read_bounded_usize(&mut limits, "sessions", 1..=1_000_000, 16_384);
+    config.max_pending_dials = read_bounded_usize(&mut limits, "pending_dials", 1..=65_536, 1_024);
     limits.finish();
     root.finish();
-    AgentConfig { max_sessions, max_pending_dials, ..config }
+    config
 }
 
 fn read_reloadable(
@@ -130,10 +127,8 @@ fn read_reloadable(
     if !DEAD_PEER_TIMEOUT_RANGE.contains(&dead_peer_timeout) {
         root.report("dead_peer_timeout", "must be between 30s and 2h");
     }
-    let (has_vault, vault) = (
-        root.has("vault"),
-        root.optional_section("vault", |section| vault::read_vault(section, vault_proxy)),
-    );
+    let has_vault = root.has("vault");
+    let vault = root.optional_section("vault", |section| vault::read_vault(section, vault_proxy));
     let secrets = super::secrets::read_secrets(root.section("secrets"));
     if !has_vault && secrets.values().any(|secret| matches!(secret.source, SecretSource::Vault(_))) {
         root.report("vault", "required because `secrets` refers to Vault; set at least vault.address");
@@ -221,13 +216,7 @@ fn read_extra_ca(root: &mut SectionReader<'_>) -> Vec<PathBuf> {
 }
 
 fn read_site_key(root: &mut SectionReader<'_>, path: &Path) -> Option<Arc<SiteKey>> {
-    match load_site_key(path) {
-        Ok(key) => Some(Arc::new(key)),
-        Err(problem) => {
-            root.report("site_key", problem);
-            None
-        }
-    }
+    load_site_key(path).map(Arc::new).map_err(|error| root.report("site_key", error)).ok()
 }
 
 fn read_app(mut app: SectionReader<'_>, name: &str) -> Option<QuickStartResource> {

@@ -63,16 +63,14 @@ pub(super) fn dump(config: &VaultConfig) -> Value {
     let VaultConfig { address, ca, namespace, auth_method, auth_mount, role, credential, proxy: _ } = config;
     let mut fields = json!({ "address": address.to_string(), "auth_method": auth_method.as_str() });
     let optional = [
-        ("ca", ca.as_ref().map(|path| json!(path))),
-        ("namespace", namespace.as_ref().map(|name| json!(name))),
-        ("auth_mount", auth_mount.as_ref().map(|name| json!(name))),
-        ("role", role.as_ref().map(|name| json!(name))),
-        ("credential", credential.as_ref().map(|source| json!(source.to_string()))),
+        ("ca", json!(ca)),
+        ("namespace", json!(namespace)),
+        ("auth_mount", json!(auth_mount)),
+        ("role", json!(role)),
+        ("credential", json!(credential.as_ref().map(ToString::to_string))),
     ];
-    for (key, value) in optional {
-        if let Some(value) = value {
-            fields[key] = value;
-        }
+    for (key, value) in optional.into_iter().filter(|(_, value)| !value.is_null()) {
+        fields[key] = value;
     }
     fields
 }

@@ -65,7 +65,7 @@ fn put_resource_request(request: u128, expected: Option<u64>) -> v1::ProposeRequ
 async fn watch_sends_initial_snapshot_and_changes() {
     let site = TestSite::new();
     let member = bootstrap_member(&site).await;
-    let verification = TunnelVerification::unverified();
+    let verification = TunnelVerification::default();
     let mut client = connect_client(&member, &verification).await;
     let mut snapshots = client.watch(v1::WatchRequest::default()).await.unwrap().into_inner();
     let first = snapshots.next().await.unwrap().unwrap();
@@ -98,7 +98,7 @@ async fn watch_sends_initial_snapshot_and_changes() {
 async fn propose_returns_typed_outcomes() {
     let site = TestSite::new();
     let member = bootstrap_member(&site).await;
-    let mut client = connect_client(&member, &TunnelVerification::unverified()).await;
+    let mut client = connect_client(&member, &TunnelVerification::default()).await;
     client.propose(put_resource_request(1, None)).await.unwrap();
     let retried = client.propose(put_resource_request(1, None)).await.unwrap().into_inner().outcome;
     assert_eq!(retried, Some(Outcome::Revision(1)), "the same request is applied once");
@@ -117,7 +117,7 @@ async fn propose_returns_typed_outcomes() {
 async fn agent_revoked_by_trust_update_cannot_join() {
     let site = TestSite::new();
     let (member, revoked_member) = (bootstrap_member(&site).await, site.start_member(2, 1).await);
-    let mut client = connect_client(&member, &TunnelVerification::unverified()).await;
+    let mut client = connect_client(&member, &TunnelVerification::default()).await;
     let revoked = vec!["??".to_owned(), revoked_member.id.to_string()];
     client.update_trust(v1::UpdateTrustRequest { revoked, ..Default::default() }).await.unwrap();
     let refused =

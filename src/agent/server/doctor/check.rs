@@ -113,11 +113,7 @@ impl DoctorReport {
     pub fn add_stopped_service(&mut self, unit: &str, state: &str) -> &CheckResult {
         let hint = format!("run `journalctl -u {unit}` to see why it stopped, then `systemctl start {unit}`");
         self.ok = false;
-        self.checks.push(CheckResult::failed(
-            CheckKind::Agent,
-            format!("{unit} is not running ({state})"),
-            hint,
-        ));
+        self.checks.push(CheckKind::Agent.failed(format!("{unit} is not running ({state})"), hint));
         &self.checks[self.checks.len() - 1]
     }
 
@@ -141,34 +137,6 @@ impl DoctorReport {
 }
 
 impl CheckResult {
-    pub(super) fn ok(name: CheckKind, message: impl Into<String>) -> Self {
-        Self::new(name, CheckStatus::Ok, message)
-    }
-
-    pub(super) fn warn(name: CheckKind, message: impl Into<String>) -> Self {
-        Self::new(name, CheckStatus::Warn, message)
-    }
-
-    pub(super) fn failed(name: CheckKind, message: impl Into<String>, hint: impl Into<String>) -> Self {
-        Self::new(name, CheckStatus::Failed, message).with_hint(hint)
-    }
-
-    pub(super) fn skipped(name: CheckKind, reason: impl Into<String>) -> Self {
-        Self::new(name, CheckStatus::Skipped, reason)
-    }
-
-    fn new(name: CheckKind, status: CheckStatus, message: impl Into<String>) -> Self {
-        Self {
-            name,
-            subject: None,
-            status,
-            message: message.into(),
-            duration: None,
-            hint: None,
-            is_gateway_unreachable: false,
-        }
-    }
-
     pub(super) fn with_subject(mut self, subject: impl fmt::Display) -> Self {
         self.subject = Some(subject.to_string());
         self
@@ -192,6 +160,35 @@ impl CheckResult {
 }
 
 impl CheckKind {
+    /// Returns a passed check of this kind.
+    pub(super) fn passed(self, message: impl Into<String>) -> CheckResult {
+        self.result(CheckStatus::Ok, message.into())
+    }
+
+    pub(super) fn warning(self, message: impl Into<String>) -> CheckResult {
+        self.result(CheckStatus::Warn, message.into())
+    }
+
+    pub(super) fn failed(self, message: impl Into<String>, hint: impl Into<String>) -> CheckResult {
+        self.result(CheckStatus::Failed, message.into()).with_hint(hint)
+    }
+
+    pub(super) fn skipped(self, reason: impl Into<String>) -> CheckResult {
+        self.result(CheckStatus::Skipped, reason.into())
+    }
+
+    fn result(self, status: CheckStatus, message: String) -> CheckResult {
+        CheckResult {
+            name: self,
+            subject: None,
+            status,
+            message,
+            duration: None,
+            hint: None,
+            is_gateway_unreachable: false,
+        }
+    }
+
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Config => "config",
@@ -252,10 +249,9 @@ mod tests {
 
     #[test]
     fn outcome_depends_on_failures_not_warnings() {
-        let (ok, warn) =
-            (CheckResult::ok(CheckKind::DataDir, ""), CheckResult::warn(CheckKind::DiskLatency, ""));
-        let failed = |kind| CheckResult::failed(kind, "", "");
-        let skipped = CheckResult::skipped(CheckKind::Tls, "");
+        let (ok, warn) = (CheckKind::DataDir.passed(""), CheckKind::DiskLatency.warning(""));
+        let failed = |kind: CheckKind| kind.failed("", "");
+        let skipped = CheckKind::Tls.skipped("");
         assert_eq!(outcome(vec![ok.clone(), warn, skipped]), (true, DoctorOutcome::Passed));
         assert_eq!(outcome(vec![ok.clone(), failed(CheckKind::Target)]), (false, DoctorOutcome::Failed));
         let away = failed(CheckKind::Tcp).mark_gateway_unreachable();
@@ -265,14 +261,15 @@ mod tests {
         );
         assert_eq!(outcome(vec![failed(CheckKind::Config)]), (false, DoctorOutcome::InvalidConfig));
         assert_eq!(
-            outcome(vec![CheckResult::warn(CheckKind::Clock, "").mark_gateway_unreachable()]),
+            outcome(vec![CheckKind::Clock.warning("").mark_gateway_unreachable()]),
             (true, DoctorOutcome::Passed)
         );
     }
 
     #[test]
     fn json_report_uses_displayed_names() {
-        let check = CheckResult::ok(CheckKind::Tcp, "x")
+        let check = CheckKind::Tcp
+            .passed("x")
             .with_subject("https://gw:443")
             .with_duration(Duration::from_micros(1_260));
         let text = serde_json::to_string(&DoctorReport::new(vec![check])).unwrap();

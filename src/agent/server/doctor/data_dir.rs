@@ -11,7 +11,7 @@ use tokio::task::spawn_blocking;
 use warren_identity::permissions;
 
 use super::{
-    CheckResult, CheckRunner, DISK_TIMEOUT,
+    CheckRunner, DISK_TIMEOUT,
     check::CheckKind,
     evaluate::{self, DataDirState},
 };
@@ -30,10 +30,7 @@ pub(super) async fn check_data_dir(config: &AgentConfig, runner: &mut CheckRunne
         (system::disk_usage(existing_dir), state)
     });
     let (disk, state) = match runner.run_step(DISK_TIMEOUT, inspection).await {
-        Ok(timed) => match timed.result {
-            Ok(state) => state,
-            Err(panicked) => (None, DataDirState::Inaccessible(panicked.into())),
-        },
+        Ok(timed) => timed.result.unwrap_or_else(|error| (None, DataDirState::Inaccessible(error.into()))),
         Err(timed_out) => return runner.record(evaluate::timeout_check(CheckKind::DataDir, timed_out)),
     };
     runner.record(evaluate::data_dir_check(&config.data_dir, &state));
@@ -45,13 +42,11 @@ pub(super) async fn check_data_dir(config: &AgentConfig, runner: &mut CheckRunne
             runner.record(evaluate::disk_latency_check(latencies, config.raft_profile))
         }
         DataDirState::OwnedByOtherUser { .. } => {
-            runner.record(CheckResult::skipped(
-                CheckKind::DiskLatency,
-                "the data directory is owned by another user",
-            ));
+            runner.record(CheckKind::DiskLatency.skipped("the data directory is owned by another user"));
         }
-        DataDirState::Absent { .. } => runner
-            .record(CheckResult::skipped(CheckKind::DiskLatency, "the data directory does not exist yet")),
+        DataDirState::Absent { .. } => {
+            runner.record(CheckKind::DiskLatency.skipped("the data directory does not exist yet"))
+        }
         DataDirState::OwnedByCurrentUser { latencies: Err(_) }
         | DataDirState::NotADirectory
         | DataDirState::Inaccessible(_) => {}

@@ -2,10 +2,7 @@
 
 use std::time::Duration;
 
-use warren_core::{
-    destination::{EgressRules, Target},
-    text,
-};
+use warren_core::{destination::EgressRules, text};
 
 use super::{
     StepTimeout,
@@ -30,22 +27,20 @@ pub(super) use identity::{EnrollmentState, TokenClaims, identity_check};
 pub(super) fn egress_check(rules: &EgressRules) -> CheckResult {
     if rules.allow.is_empty() {
         let message = "no allow list: the gateway can reach any service that this host can reach, including on loopback";
-        return CheckResult::warn(CheckKind::Egress, message)
+        return CheckKind::Egress
+            .warning(message)
             .with_hint("list the targets under `egress.allow` in the agent's config file");
     }
-    CheckResult::ok(CheckKind::Egress, "an allow list is configured")
+    CheckKind::Egress.passed("an allow list is configured")
 }
 
 /// Returns the failed check for a step that timed out.
 pub(super) fn timeout_check(kind: CheckKind, expired: StepTimeout) -> CheckResult {
     match expired {
-        StepTimeout::OverallDeadline => CheckResult::failed(
-            kind,
-            "the overall timeout expired before this check finished",
-            "increase --timeout",
-        ),
-        StepTimeout::StepLimit { after } => CheckResult::failed(
-            kind,
+        StepTimeout::OverallDeadline => {
+            kind.failed("the overall timeout expired before this check finished", "increase --timeout")
+        }
+        StepTimeout::StepLimit { after } => kind.failed(
             format!("timed out after {}", text::display_duration(after)),
             match kind {
                 CheckKind::Dns => "check that the DNS servers in /etc/resolv.conf are reachable",
@@ -60,13 +55,9 @@ pub(super) fn timeout_check(kind: CheckKind, expired: StepTimeout) -> CheckResul
 }
 
 /// Evaluates a connection attempt to the quick-start target.
-pub(super) fn target_check(target: &Target, result: Result<(), &DialFailure>) -> CheckResult {
-    let failure = match result {
-        Ok(()) => {
-            return CheckResult::ok(CheckKind::Target, "reachable and allowed by the egress policy")
-                .with_subject(target);
-        }
-        Err(failure) => failure,
+pub(super) fn target_check(result: Result<(), &DialFailure>) -> CheckResult {
+    let Err(failure) = result else {
+        return CheckKind::Target.passed("reachable and allowed by the egress policy");
     };
     let hint = match failure {
         DialFailure::Dns { .. } => "check the target's hostname and this host's DNS configuration",
@@ -80,7 +71,7 @@ pub(super) fn target_check(target: &Target, result: Result<(), &DialFailure>) ->
         }
         _ => "check this host's network interfaces, routes and firewall rules",
     };
-    CheckResult::failed(CheckKind::Target, failure.to_string(), hint).with_subject(target)
+    CheckKind::Target.failed(failure.to_string(), hint)
 }
 
 fn format_millis(time: Duration) -> String {

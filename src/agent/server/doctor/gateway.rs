@@ -9,13 +9,13 @@ use rustls_pki_types::CertificateDer;
 use tokio::net::{TcpStream, lookup_host};
 use warren_identity::{Validity, peer_identity::issuer_name};
 use warren_net::{
-    dial::{Connector, DialError, Direct},
+    dial::{Connector, Direct},
     tls::TlsStream,
 };
 use warren_tunnel::dial::{probe_authorization, probe_tls};
 
 use super::{
-    CheckResult, CheckRunner, StepTimeout, Timed,
+    CheckResult, CheckRunner, Timed,
     check::CheckKind,
     evaluate::{self, TlsObservation},
     identity::AgentCredentials,
@@ -53,17 +53,22 @@ impl GatewayChecker<'_, '_> {
         self.runner.record(check.with_subject(self.gateway));
     }
 
-    fn record_timeout(&mut self, kind: CheckKind, timed_out: StepTimeout) {
-        self.record(evaluate::timeout_check(kind, timed_out).mark_gateway_unreachable());
+    /// Runs one step. If it times out, records the failure and returns `None`.
+    async fn run_step<F: Future>(
+        &mut self,
+        kind: CheckKind,
+        limit: Duration,
+        step: F,
+    ) -> Option<Timed<F::Output>> {
+        let timed = self.runner.run_step(limit, step).await;
+        let failed = |error| evaluate::timeout_check(kind, error).mark_gateway_unreachable();
+        timed.map_err(|error| self.record(failed(error))).ok()
     }
 
     fn check_proxy_settings(&mut self) {
         let settings = &self.config.proxy;
-        self.record(evaluate::proxy_settings_check(
-            settings.proxy_for(self.gateway),
-            settings.source.as_deref(),
-            settings.ignored_no_proxy_entries(),
-        ));
+        let (proxy, source) = (settings.proxy_for(self.gateway), settings.source.as_deref());
+        self.record(evaluate::proxy_settings_check(proxy, source, &settings.ignored));
     }
 
     async fn check_connect(&mut self) -> Option<TcpStream> {
@@ -72,10 +77,7 @@ impl GatewayChecker<'_, '_> {
         self.check_dns(host, port).await?;
         let proxy = config.proxy.proxy_for(self.gateway);
         let Timed { result, elapsed } =
-            match self.runner.run_step(BACKSTOP_TIMEOUT, Direct.connect(host, port)).await {
-                Ok(timed) => timed,
-                Err(timed_out) => return self.abort_on_timeout(CheckKind::Tcp, timed_out),
-            };
+            self.run_step(CheckKind::Tcp, BACKSTOP_TIMEOUT, Direct.connect(host, port)).await?;
         let peer = result.as_ref().ok().and_then(|socket| socket.peer_addr().ok());
         let address = peer.map_or_else(|| format!("{host}:{port}"), |peer| peer.to_string());
         self.record(evaluate::tcp_check(&address, result.as_ref().map(drop), proxy).with_duration(elapsed));
@@ -86,13 +88,10 @@ impl GatewayChecker<'_, '_> {
         drop(socket);
         let connector = config.proxy.connector();
         let connecting = connector.connect(self.gateway.host(), self.gateway.port());
-        let Timed { result, elapsed } = match self.runner.run_step(BACKSTOP_TIMEOUT, connecting).await {
-            Ok(timed) => timed,
-            Err(timed_out) => return self.abort_on_timeout(CheckKind::ProxyConnect, timed_out),
-        };
-        self.record(
-            evaluate::proxy_connect_check(self.gateway, result.as_ref().map(drop)).with_duration(elapsed),
-        );
+        let Timed { result, elapsed } =
+            self.run_step(CheckKind::ProxyConnect, BACKSTOP_TIMEOUT, connecting).await?;
+        let check = evaluate::proxy_connect_check(self.gateway, result.as_ref().map(drop));
+        self.record(check.with_duration(elapsed));
         result.ok()
     }
 
@@ -107,37 +106,26 @@ impl GatewayChecker<'_, '_> {
             addresses.dedup();
             Ok(addresses)
         };
-        let Timed { result, elapsed } = match self.runner.run_step(DNS_TIMEOUT, lookup).await {
-            Ok(timed) => timed,
-            Err(timed_out) => return self.abort_on_timeout(CheckKind::Dns, timed_out),
-        };
+        let Timed { result, elapsed } = self.run_step(CheckKind::Dns, DNS_TIMEOUT, lookup).await?;
         self.record(evaluate::dns_check(host, &result).with_duration(elapsed));
         result.ok().filter(|addresses| !addresses.is_empty()).map(drop)
     }
 
     async fn check_tls(&mut self, socket: TcpStream) -> Option<TlsStream> {
         let Some(tls) = &self.credentials.tls else {
-            self.record(CheckResult::skipped(
-                CheckKind::Tls,
-                "no CA certificates are available to verify the gateway",
-            ));
+            self.record(CheckKind::Tls.skipped("no CA certificates are available to verify the gateway"));
             return None;
         };
         let (tls, inspection, presented) = tls.client_config_with_capture();
         let url = self.gateway.to_string();
         let Timed { result, elapsed } =
-            match self.runner.run_step(BACKSTOP_TIMEOUT, probe_tls(&url, tls, socket)).await {
-                Ok(timed) => timed,
-                Err(timed_out) => return self.abort_on_timeout(CheckKind::Tls, timed_out),
-            };
+            self.run_step(CheckKind::Tls, BACKSTOP_TIMEOUT, probe_tls(&url, tls, socket)).await?;
         let leaf = presented.chain().first().map(CertificateDer::as_ref);
+        let verified_by = self.credentials.find_verifying_ca(presented.chain(), self.gateway.host());
         let observed = TlsObservation {
             issuer: leaf.and_then(|leaf| issuer_name(leaf).ok()),
             validity: leaf.and_then(|leaf| Validity::from_der(leaf).ok()),
-            verified_by: self
-                .credentials
-                .find_verifying_ca(presented.chain(), self.gateway.host())
-                .map(str::to_owned),
+            verified_by: verified_by.map(str::to_owned),
             is_inspected: inspection.is_inspected(),
             ca_file: self.config.ca.clone(),
         };
@@ -149,25 +137,14 @@ impl GatewayChecker<'_, '_> {
 
     async fn check_auth(&mut self, stream: TlsStream) {
         let (url, start) = (self.gateway.to_string(), SystemTime::now());
-        let Timed { result, elapsed } =
-            match self.runner.run_step(BACKSTOP_TIMEOUT, probe_authorization(&url, stream)).await {
-                Ok(timed) => timed,
-                Err(timed_out) => return self.record_timeout(CheckKind::Auth, timed_out),
-            };
+        let step = self.run_step(CheckKind::Auth, BACKSTOP_TIMEOUT, probe_authorization(&url, stream));
+        let Some(Timed { result, elapsed }) = step.await else { return };
         let end = SystemTime::now();
         let enrolled = self.credentials.agent_id().is_some();
-        self.record(
-            evaluate::auth_check(self.gateway, result.as_ref().map_err(|error: &DialError| error), enrolled)
-                .with_duration(elapsed),
-        );
+        self.record(evaluate::auth_check(self.gateway, result.as_ref(), enrolled).with_duration(elapsed));
         let date = result.ok().and_then(|response| httpdate::parse_http_date(&response.date?).ok());
         if let Some(date) = date {
             self.record(evaluate::clock_skew_check(date, start, end));
         }
-    }
-
-    fn abort_on_timeout<R>(&mut self, kind: CheckKind, timed_out: StepTimeout) -> Option<R> {
-        self.record_timeout(kind, timed_out);
-        None
     }
 }

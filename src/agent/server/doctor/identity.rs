@@ -105,9 +105,9 @@ fn load_credentials(config: &AgentConfig) -> (EnrollmentState, CheckResult, Agen
     let roots = match ca.and_then(|ca| load_trusted_cas(config, ca.as_deref(), &mut credentials)) {
         Ok(()) => {
             let description: Vec<_> = credentials.ca_sources.iter().map(|ca| &*ca.description).collect();
-            CheckResult::ok(CheckKind::Ca, format!("trusting {}", description.join(" and ")))
+            CheckKind::Ca.passed(format!("trusting {}", description.join(" and ")))
         }
-        Err(error) => CheckResult::failed(CheckKind::Ca, error_chain(&error), hint),
+        Err(error) => CheckKind::Ca.failed(error_chain(&error), hint),
     };
     (state, roots, credentials)
 }

@@ -30,8 +30,8 @@ pub(super) async fn check_folders_and_commands(config: &AgentConfig, runner: &mu
         // The inner timeout fires first, and its error names the path that hangs.
         let check = match runner.run_step(2 * DISK_TIMEOUT, services.probe(service, DISK_TIMEOUT)).await {
             Ok(timed) => match timed.result {
-                Ok(()) => CheckResult::ok(kind, ok_message).with_duration(timed.elapsed),
-                Err(error) => CheckResult::failed(kind, error.to_string(), PATH_HINT),
+                Ok(()) => kind.passed(ok_message).with_duration(timed.elapsed),
+                Err(error) => kind.failed(error.to_string(), PATH_HINT),
             },
             Err(timed_out) => evaluate::timeout_check(kind, timed_out),
         };
@@ -60,7 +60,7 @@ fn privileged_user_warning(set: &CommandSet, agent_uid: Option<u32>) -> Option<C
     } else {
         "offer only commands that cannot be made to read arbitrary files"
     };
-    (!names.is_empty()).then(|| CheckResult::warn(CheckKind::Commands, message).with_hint(hint))
+    (!names.is_empty()).then(|| CheckKind::Commands.warning(message).with_hint(hint))
 }
 
 /// Returns the agent's UID, taken from the owner of its data directory. It may differ from the user who runs

@@ -8,8 +8,7 @@ use std::{
 };
 
 use http_body_util::{BodyExt, Empty, Limited};
-use hyper::body::Bytes;
-use hyper::{Request, client::conn::http1, header};
+use hyper::{Request, body::Bytes, client::conn::http1, header};
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 use warren_core::{id::AgentId, text};
@@ -50,7 +49,7 @@ pub(super) async fn check_running_agent(
             (_, None) => "the agent has no metrics address (set one with --metrics 127.0.0.1:9101)",
             (_, Some(_)) => "the agent's metrics port is assigned dynamically (port 0)",
         };
-        return runner.record(CheckResult::skipped(CheckKind::Agent, format!("{reason}, so {NOT_CHECKED}")));
+        return runner.record(CheckKind::Agent.skipped(format!("{reason}, so {NOT_CHECKED}")));
     };
     let fetch = async {
         let (readyz_status, readyz_body) = http_get(address, "/readyz").await?;
@@ -69,10 +68,8 @@ pub(super) async fn check_running_agent(
             }
         }
         Err(super::StepTimeout::StepLimit { after }) => {
-            runner.record(no_response_warning(
-                address,
-                &format!("timed out after {}", text::display_duration(after)),
-            ));
+            let reason = format!("timed out after {}", text::display_duration(after));
+            runner.record(no_response_warning(address, &reason));
         }
         Err(timed_out) => runner.record(evaluate::timeout_check(CheckKind::Agent, timed_out)),
     }
@@ -81,11 +78,10 @@ pub(super) async fn check_running_agent(
 /// Reports an agent that does not respond. This is only a warning, because it may have been stopped on
 /// purpose.
 fn no_response_warning(address: SocketAddr, reason: &str) -> CheckResult {
-    CheckResult::warn(CheckKind::Agent, format!("no response from {address}: {reason}; {NOT_CHECKED}"))
-        .with_hint(
-            "check that the agent is running (`systemctl status warren-agent`) and read its log \
+    CheckKind::Agent.warning(format!("no response from {address}: {reason}; {NOT_CHECKED}")).with_hint(
+        "check that the agent is running (`systemctl status warren-agent`) and read its log \
             (`journalctl -u warren-agent`)",
-        )
+    )
 }
 
 /// Derives checks for the agent, its peers and its targets, in that order.
@@ -93,25 +89,19 @@ pub(super) fn evaluate_responses(responses: &AgentResponses, agent_id: AgentId) 
     let samples = MetricsText(&responses.metrics);
     let Some(id) = samples.first_label(metrics::INFO, "id") else {
         let hint = "set --metrics to an address that no other process uses";
-        return vec![
-            CheckResult::warn(CheckKind::Agent, "the process at the metrics address is not a Warren agent")
-                .with_hint(hint),
-        ];
+        let message = "the process at the metrics address is not a Warren agent";
+        return vec![CheckKind::Agent.warning(message).with_hint(hint)];
     };
     if id != agent_id.to_string() {
         let message =
             format!("the metrics address is in use by a different agent ({id}, expected {agent_id})");
         return vec![
-            CheckResult::warn(CheckKind::Agent, message)
-                .with_hint("give each agent its own --metrics address"),
+            CheckKind::Agent.warning(message).with_hint("give each agent its own --metrics address"),
         ];
     }
     let mut checks = vec![evaluate_readiness(responses, samples), evaluate_peers(samples)];
-    checks.extend(
-        samples
-            .samples_by_label(metrics::RESOURCE_HEALTH, "resource")
-            .filter_map(|(name, up)| evaluate_resource(name, up)),
-    );
+    let resources = samples.samples_by_label(metrics::RESOURCE_HEALTH, "resource");
+    checks.extend(resources.filter_map(|(name, up)| evaluate_resource(name, up)));
     checks.extend(evaluate_secret_refusals(samples));
     checks
 }
@@ -119,20 +109,15 @@ pub(super) fn evaluate_responses(responses: &AgentResponses, agent_id: AgentId) 
 fn evaluate_readiness(responses: &AgentResponses, samples: MetricsText<'_>) -> CheckResult {
     let tunnels = samples.first_value(metrics::TUNNELS).unwrap_or_default();
     if responses.readyz_status != 200 {
-        let ready: String =
-            responses.readyz_body.trim().chars().filter(|character| !character.is_control()).collect();
-        return CheckResult::failed(
-            CheckKind::Agent,
-            ready,
-            "fix any failed checks above, then check the agent's log",
-        );
+        let ready: String = responses.readyz_body.trim().chars().filter(|c| !c.is_control()).collect();
+        return CheckKind::Agent.failed(ready, "fix any failed checks above, then check the agent's log");
     }
     if tunnels < 1.0 {
         let hint = "the agent cannot serve traffic without a tunnel; fix any failed checks above, then check the agent's log";
-        return CheckResult::failed(CheckKind::Agent, "running, but no tunnel is established", hint);
+        return CheckKind::Agent.failed("running, but no tunnel is established", hint);
     }
     let noun = if tunnels < 2.0 { "tunnel" } else { "tunnels" };
-    CheckResult::ok(CheckKind::Agent, format!("ready, {tunnels} {noun} established"))
+    CheckKind::Agent.passed(format!("ready, {tunnels} {noun} established"))
 }
 
 fn evaluate_peers(samples: MetricsText<'_>) -> CheckResult {
@@ -147,26 +132,22 @@ fn evaluate_peers(samples: MetricsText<'_>) -> CheckResult {
         (--peer-advertise, port 7400 by default)";
     if samples.first_value(group::RAFT_STOPPED) == Some(1.0) {
         let message = format!("Raft has stopped on this agent ({message})");
-        return CheckResult::failed(
-            CheckKind::Peers,
-            message,
-            "check the agent's log for the cause: a full disk, a disk error, or a group recovery that excluded this agent",
-        );
+        let hint = "check the agent's log for the cause: a full disk, a disk error, or a group recovery that excluded this agent";
+        return CheckKind::Peers.failed(message, hint);
     }
     if samples.first_value(group::GROUP_QUORUM) == Some(0.0) {
         let message = format!("no quorum ({message})");
-        return CheckResult::failed(
-            CheckKind::Peers,
+        return CheckKind::Peers.failed(
             message,
             format!("sessions still work, but config changes require a quorum; {connectivity_hint}"),
         );
     }
     if suspect + down > 0.0 {
-        return CheckResult::warn(CheckKind::Peers, message).with_hint(format!(
+        return CheckKind::Peers.warning(message).with_hint(format!(
             "run `warren groups status` to see which agents are affected; {connectivity_hint}"
         ));
     }
-    CheckResult::ok(CheckKind::Peers, message)
+    CheckKind::Peers.passed(message)
 }
 
 /// Warns about uses that a secret's policy refused. The counter never resets, so it is reported only while a
@@ -178,7 +159,7 @@ fn evaluate_secret_refusals(samples: MetricsText<'_>) -> Option<CheckResult> {
     (is_unhealthy && !rules.is_empty()).then(|| {
         let message =
             format!("secret policies have refused uses since the agent started (secret_not_allowed: {})", rules.join(", "));
-        CheckResult::warn(CheckKind::Agent, message).with_hint(
+        CheckKind::Agent.warning(message).with_hint(
             "search the agent's log for `is not allowed to be sent to`, then correct the resource or the secret's policy",
         )
     })
@@ -189,11 +170,11 @@ fn evaluate_resource(name: &str, up: f64) -> Option<CheckResult> {
     let hint = "check that the target is running and reachable from this host; search the agent's log \
         for `resource is unhealthy` to see the error";
     let check = match up {
-        up if up >= 1.0 => CheckResult::ok(CheckKind::Target, "health checks are passing"),
+        up if up >= 1.0 => CheckKind::Target.passed("health checks are passing"),
         up if up > 0.0 => {
-            CheckResult::warn(CheckKind::Target, "recent health checks or connections failed").with_hint(hint)
+            CheckKind::Target.warning("recent health checks or connections failed").with_hint(hint)
         }
-        up if up <= 0.0 => CheckResult::failed(CheckKind::Target, "health checks are failing", hint),
+        up if up <= 0.0 => CheckKind::Target.failed("health checks are failing", hint),
         _ => return None,
     };
     Some(check.with_subject(name))
@@ -257,10 +238,8 @@ async fn http_get(address: SocketAddr, path: &str) -> io::Result<(u16, String)> 
     let fetch = async {
         let response = sender.send_request(request).await.map_err(io::Error::other)?;
         let status = response.status().as_u16();
-        let body = Limited::new(response.into_body(), MAX_RESPONSE_SIZE)
-            .collect()
-            .await
-            .map_err(io::Error::other)?;
+        let body = Limited::new(response.into_body(), MAX_RESPONSE_SIZE).collect().await;
+        let body = body.map_err(io::Error::other)?;
         Ok((status, String::from_utf8_lossy(&body.to_bytes()).into_owned()))
     };
     let mut fetch = std::pin::pin!(fetch);

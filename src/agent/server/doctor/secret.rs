@@ -23,7 +23,7 @@ pub(super) async fn check_secrets(config: &AgentConfig, runner: &mut CheckRunner
         let check = match source {
             SecretSource::Env(variable) => {
                 let reason = format!("environment variable {variable} is only visible to the running agent");
-                CheckResult::skipped(CheckKind::Secret, reason).with_subject(name)
+                CheckKind::Secret.skipped(reason).with_subject(name)
             }
             _ => match runner.run_step(READ_TIMEOUT, vault_client.check_readable(source)).await {
                 Ok(timed) => evaluate_read(name, source, timed.result).with_duration(timed.elapsed),
@@ -38,10 +38,10 @@ pub(super) async fn check_secrets(config: &AgentConfig, runner: &mut CheckRunner
 fn evaluate_read(name: &Name, source: &SecretSource, result: Result<(), SourceError>) -> CheckResult {
     let from = source.description();
     let check = match result {
-        Ok(()) => CheckResult::ok(CheckKind::Secret, format!("readable from {from}")),
+        Ok(()) => CheckKind::Secret.passed(format!("readable from {from}")),
         Err(reason) => {
             let hint = "logins that use this secret will fail; fix the secret's source or its definition in the agent's config file";
-            CheckResult::failed(CheckKind::Secret, format!("failed to read from {from}: {reason}"), hint)
+            CheckKind::Secret.failed(format!("failed to read from {from}: {reason}"), hint)
         }
     };
     check.with_subject(name)

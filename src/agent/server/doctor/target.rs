@@ -23,15 +23,10 @@ pub(super) async fn check_quick_start_target(config: &AgentConfig, runner: &mut 
     let listeners = config.metrics.into_iter().chain([config.peer_listen]);
     let targets = TargetDialer::new(view, EgressPolicy::new(live)).with_listeners(listeners);
     let time_limit = config.reloadable.dial_timeout;
-    match runner.run_step(time_limit + TIMEOUT_MARGIN, targets.probe(&app.target, time_limit)).await {
-        Ok(timed) => {
-            runner.record(
-                evaluate::target_check(&app.target, timed.result.as_ref().copied())
-                    .with_duration(timed.elapsed),
-            );
-        }
-        Err(timed_out) => {
-            runner.record(evaluate::timeout_check(CheckKind::Target, timed_out).with_subject(&app.target))
-        }
-    }
+    let probe = targets.probe(&app.target, time_limit);
+    let check = match runner.run_step(time_limit + TIMEOUT_MARGIN, probe).await {
+        Ok(timed) => evaluate::target_check(timed.result.as_ref().copied()).with_duration(timed.elapsed),
+        Err(timed_out) => evaluate::timeout_check(CheckKind::Target, timed_out),
+    };
+    runner.record(check.with_subject(&app.target));
 }

@@ -91,14 +91,11 @@ impl LoginContext {
         &self,
         result: Result<LoginOutcome, LoginError>,
     ) -> Result<Result<LoginOutcome, ServerError>, LoginFailure> {
+        let passwords = &self.logins.rejected_passwords;
         let error = match result {
             Ok(outcome) => {
                 if let Some(password) = self.password.clone().filter(|_| self.locks_accounts()) {
-                    self.logins.rejected_passwords.record_accepted(
-                        self.account_key(),
-                        password,
-                        Instant::now(),
-                    );
+                    passwords.record_accepted(self.account_key(), password, Instant::now());
                 }
                 return Ok(Ok(outcome));
             }
@@ -109,12 +106,7 @@ impl LoginContext {
             LoginError::Server(error) if error.cause == ErrorCause::Password => {
                 if let Some(password) = self.password.clone() {
                     let retry_at = (!self.locks_accounts()).then(|| Instant::now() + RETRY_DELAY);
-                    self.logins.rejected_passwords.record_rejected(
-                        self.account_key(),
-                        password,
-                        error.clone(),
-                        retry_at,
-                    );
+                    passwords.record_rejected(self.account_key(), password, error.clone(), retry_at);
                 }
                 self.rejected(error)
             }
@@ -154,11 +146,8 @@ impl LoginContext {
 
     /// Returns the user that the password's source names, such as a dynamic Vault user, or else the resource's.
     fn user(&self) -> String {
-        self.password
-            .as_ref()
-            .and_then(Secret::user)
-            .unwrap_or(self.configured.login.user.as_str())
-            .to_owned()
+        let user = self.password.as_ref().and_then(Secret::user);
+        user.unwrap_or(self.configured.login.user.as_str()).to_owned()
     }
 
     fn account_key(&self) -> AccountKey {

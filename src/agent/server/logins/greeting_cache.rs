@@ -11,14 +11,8 @@ const FIRST_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_SERVERS: usize = 4_096;
 
 /// Filled by health checks and logins. Cheap to clone.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct GreetingCache(watch::Sender<BTreeMap<String, Bytes>>);
-
-impl Default for GreetingCache {
-    fn default() -> Self {
-        Self(watch::Sender::new(BTreeMap::new()))
-    }
-}
 
 impl GreetingCache {
     pub(super) fn insert(&self, target: &Target, greeting: Bytes) {

@@ -62,12 +62,8 @@ impl RejectedPasswords {
     }
 
     pub(super) fn record_accepted(&self, account: AccountKey, password: Secret, now: Instant) {
-        self.insert(PasswordRecord {
-            account,
-            password,
-            result: Ok(()),
-            expires_at: Some(now + CONFIRMATION_TTL),
-        });
+        let expires_at = Some(now + CONFIRMATION_TTL);
+        self.insert(PasswordRecord { account, password, result: Ok(()), expires_at });
     }
 
     /// Serializes the logins to `account` while `password` is unconfirmed, so that a burst of callers sends a

@@ -117,10 +117,8 @@ impl ProbeScheduler {
             }
         }
         if dropped {
-            let remaining = &self.resources;
-            self.results.send_modify(|results| {
-                results.health.retain(|name, _| remaining.get(name).is_some_and(|state| state.is_evaluated));
-            });
+            let is_evaluated = |name: &Name| self.resources.get(name).is_some_and(|state| state.is_evaluated);
+            self.results.send_modify(|results| results.health.retain(|name, _| is_evaluated(name)));
         }
         self.revision = view.state.revision;
         self.publish_progress();
@@ -136,10 +134,8 @@ impl ProbeScheduler {
         let all_evaluated = self.resources.values().all(|state| state.is_evaluated);
         self.results.send_if_modified(|results| {
             let revision = if all_evaluated { self.revision } else { results.progress.revision };
-            let progress = ProbeProgress { revision, recovering };
-            let is_changed = progress != results.progress;
-            results.progress = progress;
-            is_changed
+            let previous = std::mem::replace(&mut results.progress, ProbeProgress { revision, recovering });
+            previous != results.progress
         });
     }
 

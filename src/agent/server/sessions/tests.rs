@@ -60,7 +60,7 @@ async fn start_traced_agent(site: &TestSite, limits: SessionLimits, tracer: Trac
     tokio::spawn(driver);
     let (handle, driver) = run(agent_io, Default::default(), TunnelRole::Agent, config, hello, &budget);
     tokio::spawn(driver);
-    let verification = TunnelVerification::unverified();
+    let verification = TunnelVerification::default();
     let (serving, agent_verification) = (sessions.clone(), verification.clone());
     tokio::spawn(async move {
         while let Some(incoming) = handle.accept().await {

@@ -13,10 +13,7 @@ use warren_core::destination::{Target, reaches_listener};
 use super::{DialFailure, TargetDialer};
 
 impl TargetDialer {
-    /// Checks the resolved `addresses` of `target` against this agent's listeners and its peers' addresses.
-    ///
-    /// # Errors
-    /// Fails if any of the addresses leads to one of them.
+    /// Fails if any of the resolved `addresses` of `target` leads to a listener of this agent or of a peer.
     pub(super) async fn reject_agent_listeners(
         &self,
         target: &Target,
@@ -24,12 +21,8 @@ impl TargetDialer {
     ) -> Result<(), DialFailure> {
         let port = target.port();
         let view = self.view.borrow().clone();
-        let peers: Vec<Target> = view
-            .state
-            .members
-            .values()
-            .filter_map(|member| member.peer_address.parse().ok().filter(|peer: &Target| peer.port() == port))
-            .collect();
+        let peers = view.state.members.values().filter_map(|member| member.peer_address.parse().ok());
+        let peers: Vec<_> = peers.filter(|peer: &Target| peer.port() == port).collect();
         let mut peer_listeners = Vec::new();
         for peer in peers {
             // If the name does not resolve, the peer is unreachable for this agent's Raft traffic as well.

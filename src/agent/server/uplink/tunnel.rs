@@ -95,7 +95,7 @@ impl TunnelTask {
 
     /// Accepts sessions until the tunnel closes. `gateway` is the gateway's numeric ID.
     async fn serve(&self, handle: &TunnelHandle, gateway: u64) {
-        let (verification, mut status) = (TunnelVerification::unverified(), handle.status());
+        let (verification, mut status) = (TunnelVerification::default(), handle.status());
         let (mut verified, mut draining) = (false, false);
         loop {
             tokio::select! {

@@ -41,11 +41,11 @@ pub(in crate::doctor) fn proxy_settings_check(
         (None, None) => "none configured".to_owned(),
     };
     match ignored {
-        [] => CheckResult::ok(CheckKind::Proxy, message),
+        [] => CheckKind::Proxy.passed(message),
         ignored => {
             let hint =
                 format!("these NO_PROXY entries are not supported and were ignored: {}", ignored.join(", "));
-            CheckResult::warn(CheckKind::Proxy, message).with_hint(hint)
+            CheckKind::Proxy.warning(message).with_hint(hint)
         }
     }
 }
@@ -55,13 +55,13 @@ pub(in crate::doctor) fn dns_check(host: &str, resolved: &io::Result<Vec<IpAddr>
         "check that the hostname is correct and that the DNS servers in /etc/resolv.conf are reachable";
     match resolved {
         Ok(resolved) if resolved.is_empty() => {
-            CheckResult::failed(CheckKind::Dns, format!("{host} has no IP addresses"), hint)
+            CheckKind::Dns.failed(format!("{host} has no IP addresses"), hint)
         }
         Ok(resolved) => {
             let resolved = resolved.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
-            CheckResult::ok(CheckKind::Dns, format!("{host} resolves to {resolved}"))
+            CheckKind::Dns.passed(format!("{host} resolves to {resolved}"))
         }
-        Err(error) => CheckResult::failed(CheckKind::Dns, format!("failed to resolve {host}: {error}"), hint),
+        Err(error) => CheckKind::Dns.failed(format!("failed to resolve {host}: {error}"), hint),
     }
     .mark_gateway_unreachable()
 }
@@ -73,9 +73,8 @@ pub(in crate::doctor) fn tcp_check(
     proxy: Option<&Proxy>,
 ) -> CheckResult {
     let first_hop = if proxy.is_some() { "the proxy" } else { "the gateway" };
-    let error = match connected {
-        Ok(()) => return CheckResult::ok(CheckKind::Tcp, format!("connected to {address}")),
-        Err(error) => error,
+    let Err(error) = connected else {
+        return CheckKind::Tcp.passed(format!("connected to {address}"));
     };
     let hint = match error {
         DialError::Refused { .. } => {
@@ -88,27 +87,21 @@ pub(in crate::doctor) fn tcp_check(
         }
         _ => format!("check that this host has a route to {address} and that no firewall blocks it"),
     };
-    CheckResult::failed(CheckKind::Tcp, error_chain(error), hint).mark_gateway_unreachable()
+    CheckKind::Tcp.failed(error_chain(error), hint).mark_gateway_unreachable()
 }
 
 pub(in crate::doctor) fn proxy_connect_check(
     gateway: &GatewayUrl,
     result: Result<(), &DialError>,
 ) -> CheckResult {
-    let error = match result {
-        Ok(()) => {
-            return CheckResult::ok(
-                CheckKind::ProxyConnect,
-                format!("connected to {gateway} through the proxy"),
-            );
-        }
-        Err(error) => error,
+    let Err(error) = result else {
+        return CheckKind::ProxyConnect.passed(format!("connected to {gateway} through the proxy"));
     };
     let hint = match error {
         DialError::Proxy(error) => proxy_failure_hint(&error.failure),
         _ => "see docs/guides/proxies.md",
     };
-    CheckResult::failed(CheckKind::ProxyConnect, error_chain(error), hint).mark_gateway_unreachable()
+    CheckKind::ProxyConnect.failed(error_chain(error), hint).mark_gateway_unreachable()
 }
 
 pub(super) fn proxy_failure_hint(failure: &ProxyFailure) -> &'static str {
@@ -163,22 +156,19 @@ pub(in crate::doctor) fn tls_check(
     now: SystemTime,
 ) -> CheckResult {
     let issuer = observed.issuer.as_deref().unwrap_or("an unknown CA");
-    let error = match handshake {
-        Ok(()) => {
-            let verified_by = observed.verified_by.as_deref().unwrap_or("a configured CA");
-            let expiry = observed.validity.map(|validity| format_duration(validity.remaining(now)));
-            let expiry = expiry.map(|left| format!(", expires in {left}")).unwrap_or_default();
-            let message = format!("certificate issued by {issuer}, trusted via {verified_by}{expiry}");
-            if observed.is_inspected {
-                let hint = format!(
-                    "a proxy is inspecting TLS, which blocks the agent's mTLS tunnels; exempt {} from TLS inspection",
-                    gateway.host()
-                );
-                return CheckResult::failed(CheckKind::Tls, message, hint);
-            }
-            return CheckResult::ok(CheckKind::Tls, message);
+    let Err(error) = handshake else {
+        let verified_by = observed.verified_by.as_deref().unwrap_or("a configured CA");
+        let expiry = observed.validity.map(|validity| format_duration(validity.remaining(now)));
+        let expiry = expiry.map(|left| format!(", expires in {left}")).unwrap_or_default();
+        let message = format!("certificate issued by {issuer}, trusted via {verified_by}{expiry}");
+        if observed.is_inspected {
+            let hint = format!(
+                "a proxy is inspecting TLS, which blocks the agent's mTLS tunnels; exempt {} from TLS inspection",
+                gateway.host()
+            );
+            return CheckKind::Tls.failed(message, hint);
         }
-        Err(error) => error,
+        return CheckKind::Tls.passed(message);
     };
     let (message, hint) = match error {
         DialError::Tls { failure: TlsFailure::UnknownIssuer, .. } => {
@@ -204,7 +194,7 @@ pub(in crate::doctor) fn tls_check(
                 .to_owned(),
         ),
     };
-    CheckResult::failed(CheckKind::Tls, message, hint).mark_gateway_unreachable()
+    CheckKind::Tls.failed(message, hint).mark_gateway_unreachable()
 }
 
 /// Returns the hint for an untrusted issuer. A gateway's private CA has a recognizable name. Any other issuer
@@ -249,8 +239,7 @@ pub(in crate::doctor) fn auth_check(
     let response = match response {
         Ok(response) => response,
         Err(DialError::Tls { failure: failure @ TlsFailure::ClientCertificateRejected(_), .. }) => {
-            return CheckResult::failed(
-                CheckKind::Auth,
+            return CheckKind::Auth.failed(
                 failure.to_string(),
                 "the agent's certificate has expired or was issued by a different gateway; clear the data \
                  directory and enroll with a new token",
@@ -258,7 +247,7 @@ pub(in crate::doctor) fn auth_check(
         }
         Err(error) => {
             let hint = "TLS works but the HTTP request failed; check the gateway's log and any proxy or load balancer in front of the gateway";
-            return CheckResult::failed(CheckKind::Auth, error_chain(error), hint).mark_gateway_unreachable();
+            return CheckKind::Auth.failed(error_chain(error), hint).mark_gateway_unreachable();
         }
     };
     let GatewayResponse { status, reason, text, .. } = response;
@@ -266,29 +255,24 @@ pub(in crate::doctor) fn auth_check(
     if reason.is_none() {
         let hint = "this response did not come from a Warren gateway; check the host and port, and make \
                       sure that a load balancer is not responding in place of the gateway";
-        return CheckResult::failed(CheckKind::Auth, message, hint);
+        return CheckKind::Auth.failed(message, hint);
     }
-    match (status, enrolled) {
-        (400, true) => CheckResult::ok(CheckKind::Auth, "the gateway accepted this agent's certificate"),
-        (401, false) => CheckResult::ok(
-            CheckKind::Auth,
-            "the gateway responded (authentication was not tested because this agent has no certificate yet)",
-        ),
-        (401, true) => {
-            CheckResult::failed(CheckKind::Auth, message, gateway_tls::missing_client_cert_hint(gateway))
+    let hint: &str = match (status, enrolled) {
+        (400, true) => return CheckKind::Auth.passed("the gateway accepted this agent's certificate"),
+        (401, false) => {
+            let message = "the gateway responded (authentication was not tested because this agent has no certificate yet)";
+            return CheckKind::Auth.passed(message);
         }
-        (403, _) => CheckResult::failed(
-            CheckKind::Auth,
-            message,
-            "the gateway rejected this agent; stop the agent, clear its data directory, and enroll with a new token",
-        ),
-        (503, _) => CheckResult::failed(
-            CheckKind::Auth,
-            message,
-            "the gateway is not accepting tunnels right now and may be restarting; try again, or check the gateway's log",
-        ),
-        _ => CheckResult::failed(CheckKind::Auth, message, "check the gateway's log"),
-    }
+        (401, true) => &gateway_tls::missing_client_cert_hint(gateway),
+        (403, _) => {
+            "the gateway rejected this agent; stop the agent, clear its data directory, and enroll with a new token"
+        }
+        (503, _) => {
+            "the gateway is not accepting tunnels right now and may be restarting; try again, or check the gateway's log"
+        }
+        _ => "check the gateway's log",
+    };
+    CheckKind::Auth.failed(message, hint)
 }
 
 /// Evaluates clock skew. `date` is the gateway's `Date` header. `start` and `end` are the local times before
@@ -304,8 +288,7 @@ pub(in crate::doctor) fn clock_skew_check(
     if behind > ca::CLOCK_SKEW_ALLOWANCE {
         let message = format!("{} behind the gateway", format_duration(behind));
         let threshold = format!("a skew of more than {}", format_duration(ca::CLOCK_SKEW_ALLOWANCE));
-        return CheckResult::failed(
-            CheckKind::Clock,
+        return CheckKind::Clock.failed(
             message,
             format!("{hint}, because this host rejects newly issued certificates when there is {threshold}"),
         );
@@ -314,21 +297,16 @@ pub(in crate::doctor) fn clock_skew_check(
     if skew > MAX_CLOCK_SKEW {
         let direction = if ahead > behind { "ahead of" } else { "behind" };
         let message = format!("{} {direction} the gateway", format_duration(skew));
-        return CheckResult::warn(CheckKind::Clock, message)
+        return CheckKind::Clock
+            .warning(message)
             .with_hint(format!("{hint}; clock skew affects certificate validation and log timestamps"));
     }
-    let accuracy = if skew.is_zero() { DATE_RESOLUTION } else { skew };
-    CheckResult::ok(
-        CheckKind::Clock,
-        format!("within {} of the gateway", format_duration(accuracy.max(DATE_RESOLUTION))),
-    )
+    let accuracy = skew.max(DATE_RESOLUTION);
+    CheckKind::Clock.passed(format!("within {} of the gateway", format_duration(accuracy)))
 }
 
 /// Truncates untrusted text and replaces its control characters with spaces.
 fn sanitize(text: &str) -> String {
     const MAX_CHARS: usize = 200;
-    text.chars()
-        .map(|character| if character.is_control() { ' ' } else { character })
-        .take(MAX_CHARS)
-        .collect()
+    text.chars().map(|c| if c.is_control() { ' ' } else { c }).take(MAX_CHARS).collect()
 }

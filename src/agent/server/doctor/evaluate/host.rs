@@ -43,13 +43,13 @@ pub(in crate::doctor) enum DataDirState {
 pub(in crate::doctor) fn config_check(config: &AgentConfig) -> CheckResult {
     let gateways = config.gateways.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
     let message = format!("agent `{}`, gateway {gateways}", config.name);
-    CheckResult::ok(CheckKind::Config, message)
+    CheckKind::Config.passed(message)
 }
 
 pub(in crate::doctor) fn invalid_config_check(error: &ConfigError) -> CheckResult {
     let hint = "this command accepts the same config file, flags and environment variables as `warren \
                   agent`; for an installed agent, use --config /etc/warren/agent.yaml";
-    CheckResult::failed(CheckKind::Config, error.to_string(), hint)
+    CheckKind::Config.failed(error.to_string(), hint)
 }
 
 pub(in crate::doctor) fn data_dir_check(path: &Path, state: &DataDirState) -> CheckResult {
@@ -57,38 +57,33 @@ pub(in crate::doctor) fn data_dir_check(path: &Path, state: &DataDirState) -> Ch
     let hint = "set --data-dir to a directory that is writable by the user the agent runs as, or run this check as that user";
     match state {
         DataDirState::OwnedByCurrentUser { latencies: Ok(_) } => {
-            CheckResult::ok(CheckKind::DataDir, format!("{dir} is writable"))
+            CheckKind::DataDir.passed(format!("{dir} is writable"))
         }
         DataDirState::OwnedByCurrentUser { latencies: Err(error) } => {
             let hint = match error.kind() {
                 io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => "free up space on this disk",
                 _ => hint,
             };
-            CheckResult::failed(CheckKind::DataDir, format!("{dir} is not writable: {error}"), hint)
+            CheckKind::DataDir.failed(format!("{dir} is not writable: {error}"), hint)
         }
-        DataDirState::OwnedByOtherUser { owner, current_uid: 0 } => CheckResult::ok(
-            CheckKind::DataDir,
-            format!("{dir} is owned by UID {owner} (write test skipped when running as root)"),
-        ),
-        DataDirState::OwnedByOtherUser { owner, current_uid } => CheckResult::warn(
-            CheckKind::DataDir,
-            format!("{dir} is owned by UID {owner}, but `warren doctor` is running as UID {current_uid}"),
-        )
-        .with_hint("run this command as root or as the user that runs the agent"),
-        DataDirState::Absent { can_create: Ok(()), .. } => CheckResult::ok(
-            CheckKind::DataDir,
-            format!("{dir} does not exist yet and will be created on first start"),
-        ),
+        DataDirState::OwnedByOtherUser { owner, current_uid: 0 } => CheckKind::DataDir
+            .passed(format!("{dir} is owned by UID {owner} (write test skipped when running as root)")),
+        DataDirState::OwnedByOtherUser { owner, current_uid } => CheckKind::DataDir
+            .warning(format!(
+                "{dir} is owned by UID {owner}, but `warren doctor` is running as UID {current_uid}"
+            ))
+            .with_hint("run this command as root or as the user that runs the agent"),
+        DataDirState::Absent { can_create: Ok(()), .. } => {
+            CheckKind::DataDir.passed(format!("{dir} does not exist yet and will be created on first start"))
+        }
         DataDirState::Absent { ancestor, can_create: Err(error) } => {
             let message =
                 format!("{dir} does not exist and cannot be created in {}: {error}", ancestor.display());
-            CheckResult::failed(CheckKind::DataDir, message, hint)
+            CheckKind::DataDir.failed(message, hint)
         }
-        DataDirState::NotADirectory => {
-            CheckResult::failed(CheckKind::DataDir, format!("{dir} is not a directory"), hint)
-        }
+        DataDirState::NotADirectory => CheckKind::DataDir.failed(format!("{dir} is not a directory"), hint),
         DataDirState::Inaccessible(error) => {
-            CheckResult::failed(CheckKind::DataDir, format!("failed to access {dir}: {error}"), hint)
+            CheckKind::DataDir.failed(format!("failed to access {dir}: {error}"), hint)
         }
     }
 }
@@ -101,9 +96,9 @@ pub(in crate::doctor) fn disk_space_check(used: u64, size: u64) -> CheckResult {
     let message = format!("{:.1} GB free ({}% used)", free as f64 / 1e9, disk.permille() / 10);
     let hint = "free up disk space; an agent with a full disk cannot store config changes";
     match disk.status {
-        HealthState::Up => CheckResult::ok(CheckKind::DiskSpace, message),
-        HealthState::Suspect => CheckResult::warn(CheckKind::DiskSpace, message).with_hint(hint),
-        HealthState::Down => CheckResult::failed(CheckKind::DiskSpace, message, hint),
+        HealthState::Up => CheckKind::DiskSpace.passed(message),
+        HealthState::Suspect => CheckKind::DiskSpace.warning(message).with_hint(hint),
+        HealthState::Down => CheckKind::DiskSpace.failed(message, hint),
     }
 }
 
@@ -122,7 +117,7 @@ pub(in crate::doctor) fn disk_latency_check(
     );
     let max = profile.max_sync_time();
     if median <= max {
-        return CheckResult::ok(CheckKind::DiskLatency, message).with_duration(median);
+        return CheckKind::DiskLatency.passed(message).with_duration(median);
     }
     let explanation = format!(
         "fsync latency above {} can cause unnecessary leader elections with the `{}` Raft profile",
@@ -135,7 +130,5 @@ pub(in crate::doctor) fn disk_latency_check(
             "reduce other I/O on this disk or set `raft_profile: slow-disk` on every agent in the group"
         }
     };
-    CheckResult::warn(CheckKind::DiskLatency, message)
-        .with_duration(median)
-        .with_hint(format!("{explanation}; {fix}"))
+    CheckKind::DiskLatency.warning(message).with_duration(median).with_hint(format!("{explanation}; {fix}"))
 }

@@ -61,21 +61,17 @@ pub(in crate::doctor) fn identity_check(enrollment: &EnrollmentState, now: Syste
             };
             token_check(state, token, now)
         }
-        EnrollmentState::AwaitingApproval(message) => CheckResult::failed(
-            CheckKind::Identity,
-            format!("not enrolled yet: {message}"),
-            "ask an administrator to approve this agent; enrollment will continue automatically after approval",
-        ),
-        EnrollmentState::Unreadable { cause, is_permission_denied: true } => CheckResult::failed(
-            CheckKind::Identity,
-            cause.clone(),
-            "run doctor as the agent's user or as root",
-        ),
-        EnrollmentState::Unreadable { cause, is_permission_denied: false } => CheckResult::failed(
-            CheckKind::Identity,
-            cause.clone(),
-            "restore the data directory from a backup, or move the directory aside and re-enroll the agent with a new token",
-        ),
+        EnrollmentState::AwaitingApproval(message) => {
+            let hint = "ask an administrator to approve this agent; enrollment will continue automatically after approval";
+            CheckKind::Identity.failed(format!("not enrolled yet: {message}"), hint)
+        }
+        EnrollmentState::Unreadable { cause, is_permission_denied: true } => {
+            CheckKind::Identity.failed(cause, "run doctor as the agent's user or as root")
+        }
+        EnrollmentState::Unreadable { cause, is_permission_denied: false } => {
+            let hint = "restore the data directory from a backup, or move the directory aside and re-enroll the agent with a new token";
+            CheckKind::Identity.failed(cause, hint)
+        }
     }
 }
 
@@ -93,21 +89,17 @@ pub(super) fn certificate_check(
     {
         let message =
             format!("{agent}, certificate is not valid yet (becomes valid in {})", format_duration(wait));
-        return CheckResult::failed(
-            CheckKind::Identity,
-            message,
-            "this host's clock is behind; synchronize it with NTP",
-        );
+        return CheckKind::Identity.failed(message, "this host's clock is behind; synchronize it with NTP");
     }
     if let Ok(ago) = now.duration_since(not_after) {
         let message = format!("{agent}, certificate expired {} ago", format_duration(ago));
         let hint = "restart the agent with a new registration token (`warren tokens create`); the agent keeps its ID and group membership";
         return match has_token {
-            true => CheckResult::warn(CheckKind::Identity, message).with_hint(
+            true => CheckKind::Identity.warning(message).with_hint(
                 "the agent will re-enroll automatically if its registration token is still valid; \
                  otherwise, restart it with a new token",
             ),
-            false => CheckResult::failed(CheckKind::Identity, message, hint),
+            false => CheckKind::Identity.failed(message, hint),
         };
     }
     let remaining = validity.remaining(now);
@@ -115,9 +107,9 @@ pub(super) fn certificate_check(
     let lifetime = not_after.duration_since(not_before).unwrap_or_default();
     if remaining < lifetime / 4 {
         let hint = "the certificate should have been renewed by now; check that the agent is running and can reach a gateway";
-        return CheckResult::warn(CheckKind::Identity, message).with_hint(hint);
+        return CheckKind::Identity.warning(message).with_hint(hint);
     }
-    CheckResult::ok(CheckKind::Identity, message)
+    CheckKind::Identity.passed(message)
 }
 
 fn token_check(state: &str, token: &Result<TokenClaims, EnrollError>, now: SystemTime) -> CheckResult {
@@ -125,43 +117,27 @@ fn token_check(state: &str, token: &Result<TokenClaims, EnrollError>, now: Syste
     let token = match token {
         Ok(token) => token,
         Err(EnrollError::NoToken) => {
-            return CheckResult::failed(
-                CheckKind::Identity,
-                format!("{state}; no registration token provided"),
-                hint,
-            );
+            return CheckKind::Identity.failed(format!("{state}; no registration token provided"), hint);
         }
         Err(error) => {
-            return CheckResult::failed(
-                CheckKind::Identity,
-                format!("{state}; {}", error_chain(error)),
-                hint,
-            );
+            return CheckKind::Identity.failed(format!("{state}; {}", error_chain(error)), hint);
         }
     };
     let Some(group) = token.group else {
-        return CheckResult::failed(
-            CheckKind::Identity,
-            format!("{state}; the registration token is malformed"),
-            hint,
-        );
+        return CheckKind::Identity.failed(format!("{state}; the registration token is malformed"), hint);
     };
     match token.expiry.map(|end| end.checked_sub(unix_seconds(now))) {
         Some(None | Some(0)) => {
             let message = format!(
                 "{state}; the registration token for {group} has expired according to this host's clock"
             );
-            CheckResult::failed(CheckKind::Identity, message, hint)
+            CheckKind::Identity.failed(message, hint)
         }
         Some(Some(left)) => {
             let left = format_duration(Duration::from_secs(left));
-            CheckResult::ok(
-                CheckKind::Identity,
-                format!("{state}; the registration token for {group} expires in {left}"),
-            )
+            CheckKind::Identity
+                .passed(format!("{state}; the registration token for {group} expires in {left}"))
         }
-        None => {
-            CheckResult::ok(CheckKind::Identity, format!("{state}; found a registration token for {group}"))
-        }
+        None => CheckKind::Identity.passed(format!("{state}; found a registration token for {group}")),
     }
 }
