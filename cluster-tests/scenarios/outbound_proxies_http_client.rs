@@ -152,5 +152,5 @@ fn vault_uses_the_agents_proxy_and_password_file() {
     let check = check_secret(PASSWORD);
     assert_eq!(check["status"], "ok", "{check}");
     let check = check_secret("wrong-password").to_string();
-    assert!(check.contains("proxy authorization required") && !check.contains("wrong-password"), "{check}");
+    assert!(check.contains("authentication with proxy") && !check.contains("wrong-password"), "{check}");
 }

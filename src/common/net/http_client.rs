@@ -3,16 +3,19 @@
 //! These requests are rare and carry credentials. Each one therefore uses a new connection and rereads its CA
 //! file, and redirects are returned rather than followed. Errors name the server's host and port, but never
 //! the URL's path or query, which may be secret. The caller sets the deadline.
+//!
+//! If a proxy rejects the credentials, further requests to that server fail at once for 10 s to 5 min.
 
 use std::{
     error::Error,
     net::IpAddr,
     path::{Path, PathBuf},
     sync::Arc,
+    time::Instant,
 };
 
 use hyper::{HeaderMap, Request, StatusCode, http::request};
-use reqwest::{Client, Url, redirect};
+use reqwest::{Client, ClientBuilder, Url, redirect};
 use rustls::ClientConfig;
 use warren_core::text::error_chain;
 
@@ -21,8 +24,17 @@ use crate::{
     tls::{self, CertVerification, TlsFailure},
 };
 
+mod proxy_backoff;
 #[cfg(test)]
 mod tests;
+
+use proxy_backoff::{ProxyBackoff, ProxyRoute};
+
+/// How reqwest words a 407 and a failed SOCKS5 login. The types of these errors are not public.
+const PROXY_REJECTION_MESSAGES: [&str; 2] = ["proxy authorization required", "credentials not accepted"];
+
+/// Shared by all requests of this process.
+static PROXY_BACKOFF: ProxyBackoff = ProxyBackoff::new();
 
 /// How the certificate of an `https://` server is verified.
 #[derive(Debug)]
@@ -57,6 +69,8 @@ pub enum HttpError {
     ProxyUrl { variable: &'static str, cause: ProxyUrlError },
     #[error("proxy {proxy} {failure}")]
     ProxyCredentials { proxy: String, failure: ProxyFailure },
+    #[error("authentication with proxy {proxy} failed; requests to {server} are paused for up to 5 minutes")]
+    ProxyAuth { server: String, proxy: String },
     #[error("failed to connect to {server}: {cause}")]
     Connect { server: String, cause: String },
     #[error("failed to connect to {server} through proxy {proxy}: {cause}")]
@@ -87,6 +101,16 @@ pub async fn send(
     trust: ServerTrust<'_>,
     proxy: ProxySelection<'_>,
 ) -> Result<HttpResponse, HttpError> {
+    // Boxed to keep the futures of all callers small.
+    Box::pin(send_with_backoff(head, body, trust, proxy)).await
+}
+
+async fn send_with_backoff(
+    head: request::Builder,
+    body: Vec<u8>,
+    trust: ServerTrust<'_>,
+    proxy: ProxySelection<'_>,
+) -> Result<HttpResponse, HttpError> {
     let request: Request<Vec<u8>> = head.body(body).map_err(|_| HttpError::InvalidRequest)?;
     let request = reqwest::Request::try_from(request).map_err(|_| HttpError::InvalidRequest)?;
     let url = request.url();
@@ -96,23 +120,49 @@ pub async fn send(
         return Err(HttpError::InvalidRequest);
     };
     let server = format!("{host}:{port}");
-    let mut client = Client::builder()
+    let client = Client::builder()
         .tls_backend_preconfigured(trust.client_config(url).await?)
         .redirect(redirect::Policy::none())
         .pool_max_idle_per_host(0)
         .user_agent(concat!("warren/", env!("CARGO_PKG_VERSION")))
         .no_proxy();
-    let proxy = proxy.for_url(url)?;
-    if let Some(proxy) = &proxy {
-        let url = proxy.url_with_credentials().await;
-        let url =
-            url.map_err(|ProxyError { proxy, failure, .. }| HttpError::ProxyCredentials { proxy, failure })?;
-        client = client.proxy(reqwest::Proxy::all(url).map_err(|_| HttpError::InvalidRequest)?);
+    let Some(proxy) = proxy.for_url(url)? else { return execute(client, request, server, None).await };
+    let host = host.trim_matches(['[', ']']).to_owned();
+    let proxy_url = proxy.url_with_credentials().await;
+    let proxy_url = proxy_url
+        .map_err(|ProxyError { proxy, failure, .. }| HttpError::ProxyCredentials { proxy, failure })?;
+    let route = ProxyRoute::new(&server, &proxy_url);
+    let client = client.proxy(reqwest::Proxy::all(proxy_url).map_err(|_| HttpError::InvalidRequest)?);
+    if PROXY_BACKOFF.admit(&route, Instant::now()) {
+        let result = execute(client, request, server.clone(), Some(&proxy)).await;
+        let is_rejected = match &result {
+            // reqwest reports other rejections, such as Tinyproxy's 401, like an unreachable server. Only a
+            // handshake of our own can tell the two apart.
+            Err(HttpError::ConnectViaProxy { cause, .. }) => {
+                PROXY_REJECTION_MESSAGES.iter().any(|message| cause.contains(*message))
+                    || proxy.rejects_credentials(&host, port).await
+            }
+            _ => false,
+        };
+        if !is_rejected {
+            PROXY_BACKOFF.reset(&route);
+            return result;
+        }
+        PROXY_BACKOFF.record_rejection(route, Instant::now());
     }
-    // Boxed to keep the futures of all callers small.
-    match Box::pin(async { client.build()?.execute(request).await }).await {
+    Err(HttpError::ProxyAuth { server, proxy: proxy.to_string() })
+}
+
+async fn execute(
+    client: ClientBuilder,
+    request: reqwest::Request,
+    server: String,
+    proxy: Option<&Proxy>,
+) -> Result<HttpResponse, HttpError> {
+    let response = async { client.build()?.execute(request).await };
+    match response.await {
         Ok(inner) => Ok(HttpResponse { inner, server }),
-        Err(error) => Err(HttpError::classify(error, server, proxy.as_ref())),
+        Err(error) => Err(HttpError::classify(error, server, proxy)),
     }
 }
 

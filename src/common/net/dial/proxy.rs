@@ -126,6 +126,16 @@ impl Proxy {
         }
     }
 
+    /// Performs a handshake, and returns whether the proxy rejected the credentials. Without credentials,
+    /// returns `false` at once.
+    pub(crate) async fn rejects_credentials(&self, host: &str, port: u16) -> bool {
+        self.user.is_some()
+            && matches!(
+                self.connect(host, port).await.map_err(|error| error.failure),
+                Err(ProxyFailure::BadCredentials { .. } | ProxyFailure::UnsupportedAuthScheme { .. })
+            )
+    }
+
     /// Connects to the proxy (5 s timeout) and performs its handshake (10 s timeout).
     async fn connect(&self, host: &str, port: u16) -> Result<TcpStream, AttemptError> {
         let credentials = self.load_credentials().await?;

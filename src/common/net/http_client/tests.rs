@@ -1,5 +1,7 @@
 //! Tests against scripted servers. `cluster-tests` covers TLS and real proxies.
 
+use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpListener,
@@ -66,12 +68,54 @@ async fn proxy_receives_its_credentials_and_errors_omit_them() {
     let (address, head) = serve_once("HTTP/1.1 407 Denied\r\n\r\n").await;
     let via = ViaProxy::new(format!("http://us%40er:p%2541@{address}").parse().unwrap(), Vec::new());
     let error = get("https://vault.example/v1", ProxySelection::Configured(&via)).await.unwrap_err();
-    let expected = format!("failed to connect to vault.example:443 through proxy http://{address}: ");
+    let expected = format!("authentication with proxy http://{address} failed; ");
     assert!(error.to_string().starts_with(&expected) && !error.to_string().contains("41@"), "{error}");
     let head = head.await.unwrap();
     assert!(head.starts_with("CONNECT vault.example:443 "), "{head}");
     // us@er:p%41
     assert!(head.contains("Basic dXNAZXI6cCU0MQ==\r\n"), "{head}");
+}
+
+#[tokio::test]
+async fn only_rejected_proxy_credentials_pause_requests() {
+    // Each case has the proxy's replies, whether they are a rejection, and the connections for three requests.
+    let cases: [(&str, &[&[u8]], bool, usize); 5] = [
+        ("http", &[b"HTTP/1.1 407 Denied\r\n\r\n"], true, 1),
+        ("http", &[b"HTTP/1.1 401 Denied\r\n\r\n"], true, 2),
+        ("socks5", &[&[5, 2], &[1, 1]], true, 1),
+        ("socks5", &[&[5, 2], &[]], true, 2),
+        ("http", &[b"HTTP/1.1 502 Bad Gateway\r\n\r\n"], false, 6),
+    ];
+    for (case, (scheme, replies, is_rejection, expected)) in cases.into_iter().enumerate() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let proxy = format!("{scheme}://user:wrong@{}", listener.local_addr().unwrap());
+        let via = ViaProxy::new(proxy.parse().unwrap(), Vec::new());
+        let connections = AtomicUsize::new(0);
+        let serve = async {
+            while let Ok((mut socket, _)) = listener.accept().await {
+                connections.fetch_add(1, SeqCst);
+                for reply in replies {
+                    assert_ne!(socket.read(&mut [0; 1024]).await.unwrap(), 0);
+                    socket.write_all(reply).await.unwrap();
+                }
+            }
+        };
+        let requests = async {
+            for path in 0..3 {
+                let url = format!("https://vault{case}.example/{path}");
+                let error = get(&url, ProxySelection::Configured(&via)).await.unwrap_err();
+                assert_eq!(
+                    matches!(error, HttpError::ProxyAuth { .. }),
+                    is_rejection,
+                    "case {case}: {error}"
+                );
+            }
+        };
+        tokio::select! {
+            () = serve => panic!("the proxy stopped"),
+            () = requests => assert_eq!(connections.load(SeqCst), expected, "case {case}"),
+        }
+    }
 }
 
 #[test]

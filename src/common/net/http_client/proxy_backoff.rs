@@ -1,0 +1,90 @@
+//! Pauses requests after a proxy rejects their credentials, so that retries do not lock the proxy account.
+
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
+
+use aws_lc_rs::digest;
+use parking_lot::Mutex;
+use warren_core::backoff::Backoff;
+
+/// The same limits as for tunnels.
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(300), Duration::MAX);
+
+/// Identifies a server, a proxy and its credentials, without holding the password.
+///
+/// A corrected password is a new route, so it applies at once. The server is included because a proxy may
+/// demand authentication for only some destinations.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct ProxyRoute(Vec<u8>);
+
+impl ProxyRoute {
+    pub(super) fn new(server: &str, proxy_url: &str) -> Self {
+        Self(digest::digest(&digest::SHA256, format!("{server} {proxy_url}").as_bytes()).as_ref().to_vec())
+    }
+}
+
+/// The routes whose last request was rejected.
+pub(super) struct ProxyBackoff(Mutex<BTreeMap<ProxyRoute, RoutePause>>);
+
+struct RoutePause {
+    until: Instant,
+    backoff: Backoff,
+}
+
+impl RoutePause {
+    fn start(mut backoff: Backoff, now: Instant) -> Self {
+        // No jitter: a shorter pause would only add failed logins.
+        Self { until: now + backoff.next_delay(u64::MAX), backoff }
+    }
+}
+
+impl ProxyBackoff {
+    pub(super) const fn new() -> Self {
+        Self(Mutex::new(BTreeMap::new()))
+    }
+
+    /// Returns whether a request may be sent. The first request after a pause starts the next pause, so that
+    /// only one request tries the credentials again.
+    pub(super) fn admit(&self, route: &ProxyRoute, now: Instant) -> bool {
+        let mut pauses = self.0.lock();
+        let Some(pause) = pauses.get_mut(route) else { return true };
+        let has_ended = now >= pause.until;
+        if has_ended {
+            *pause = RoutePause::start(pause.backoff, now);
+        }
+        has_ended
+    }
+
+    pub(super) fn record_rejection(&self, route: ProxyRoute, now: Instant) {
+        self.0.lock().entry(route).or_insert_with(|| RoutePause::start(BACKOFF, now));
+    }
+
+    pub(super) fn reset(&self, route: &ProxyRoute) {
+        self.0.lock().remove(route);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_request_is_admitted_per_doubling_pause_until_reset() {
+        let (backoff, start) = (ProxyBackoff::new(), Instant::now());
+        let route = ProxyRoute::new("vault:443", "http://user:wrong@proxy:3128");
+        let mut admitted = Vec::new();
+        for second in (0..1_000).flat_map(|second| [second; 3]) {
+            let now = start + Duration::from_secs(second);
+            if backoff.admit(&route, now) {
+                admitted.push(second);
+                backoff.record_rejection(route.clone(), now);
+            }
+        }
+        assert_eq!(admitted, [0, 10, 30, 70, 150, 310, 610, 910]);
+        assert!(backoff.admit(&ProxyRoute::new("vault:443", "http://user:right@proxy:3128"), start));
+        backoff.reset(&route);
+        assert!(backoff.admit(&route, start));
+    }
+}
