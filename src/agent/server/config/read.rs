@@ -40,12 +40,16 @@ pub(super) fn load(source: ConfigSource, running: Option<&AgentConfig>) -> Resul
     if let Value::Object(map) = &mut root {
         apply_overrides(map, &source.overrides, &problems);
     }
-    let mut config = read_config(SectionReader::root(root, &problems), source);
+    let mut config = read_config(SectionReader::root(root, &problems), source, running);
     protected::protect_agent_files(&mut config, running, &problems);
     problems.into_result(&origin, config).map_err(|error| error.locate(&text))
 }
 
-fn read_config(mut root: SectionReader<'_>, source: ConfigSource) -> AgentConfig {
+fn read_config(
+    mut root: SectionReader<'_>,
+    source: ConfigSource,
+    running: Option<&AgentConfig>,
+) -> AgentConfig {
     let gateways = read_gateways(&mut root);
     let name = read_name(&mut root);
     let mut log = root.section("log");
@@ -56,7 +60,8 @@ fn read_config(mut root: SectionReader<'_>, source: ConfigSource) -> AgentConfig
     let site_key_file = root.string("site_key").map(PathBuf::from);
     let site_key = site_key_file.as_deref().and_then(|path| read_site_key(&mut root, path));
     let proxy = proxy::read(&mut root, &source.overrides);
-    let vault_proxy = proxy.via_proxy();
+    // A new proxy takes effect only after a restart. Giving it to Vault now would drop the cache and leases.
+    let vault_proxy = running.map_or(&proxy, |running| &running.proxy).via_proxy();
     let mut config = AgentConfig {
         data_dir: root.string("data_dir").map_or_else(|| PathBuf::from(DEFAULT_DATA_DIR), PathBuf::from),
         gateways,

@@ -201,3 +201,20 @@ fn proxy_change_requires_restart() {
     fs::write(&path, "gateways: [https://gw]\nproxy: http://other:3\n").unwrap();
     assert_eq!(config.reload().unwrap().needs_restart, ["proxy"]);
 }
+
+#[test]
+fn reload_keeps_running_proxy_for_vault() {
+    let file = |proxy: &str| {
+        format!(
+            "gateways: [https://gw]\nproxy: {proxy}\nvault: {{address: 'https://vault', credential: 'env:TOKEN'}}\n"
+        )
+    };
+    let (_folder, path) = write_config(&file("http://old:3"));
+    let config = AgentConfig::load(Some(&path), ConfigOverrides::default()).unwrap();
+    for proxy in ["http://new:3", "none"] {
+        fs::write(&path, file(proxy)).unwrap();
+        let reload = config.reload().unwrap();
+        assert_eq!(reload.needs_restart, ["proxy"]);
+        assert_eq!(reload.reloadable, config.reloadable);
+    }
+}
