@@ -152,7 +152,7 @@ fn reject(requester: &ClientInfo, error: &SignInError) -> Response {
         true => sampled!(warn, remote_addr = %from, %error, "SSO sign-in failed"),
         false => debug!(remote_addr = %from, %error, "SSO sign-in rejected"),
     }
-    render_result(status, "problem", &error.to_string())
+    render_result(status, "problem", &error.public_message())
 }
 
 /// Renders the console with the sign-in's result in a `meta` element, and clears the cookie.

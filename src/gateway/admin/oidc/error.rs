@@ -57,6 +57,16 @@ impl SignInError {
         }
     }
 
+    /// The message for the sign-in page, which unauthenticated clients can see.
+    pub(super) fn public_message(&self) -> String {
+        match self {
+            Self::Request(ProviderRequestError::Proxy(_)) => {
+                "request to the identity provider failed; see the gateway's log for details".to_owned()
+            }
+            _ => self.to_string(),
+        }
+    }
+
     pub(super) const fn http_status(&self) -> StatusCode {
         match self {
             Self::InvalidState | Self::InvalidCode | Self::Provider(_) => StatusCode::BAD_REQUEST,

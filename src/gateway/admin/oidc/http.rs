@@ -20,6 +20,9 @@ pub(super) enum ProviderRequestError {
     InvalidUrl(String),
     #[error(transparent)]
     Http(HttpError),
+    /// Names the outbound proxy, so it must not be shown to unauthenticated clients.
+    #[error(transparent)]
+    Proxy(HttpError),
     #[error("{0}; if it uses a private CA, set `oidc.ca`")]
     Tls(HttpError),
     /// Omits the path, because the sign-in page shows this message to unauthenticated clients.
@@ -36,6 +39,10 @@ impl From<HttpError> for ProviderRequestError {
         match error {
             HttpError::Tls { .. } | HttpError::NoRoots => Self::Tls(error),
             HttpError::CaFile { .. } => Self::CaFile,
+            HttpError::ProxyUrl { .. }
+            | HttpError::ProxyCredentials { .. }
+            | HttpError::ProxyAuth { .. }
+            | HttpError::ConnectViaProxy { .. } => Self::Proxy(error),
             _ => Self::Http(error),
         }
     }

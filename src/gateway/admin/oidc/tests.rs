@@ -8,6 +8,7 @@ use futures_util::future::join_all;
 use tower::ServiceExt;
 use warren_gateway_config::config::GatewayConfig;
 use warren_identity::IdentityError;
+use warren_net::{dial::ProxyFailure, http_client::HttpError};
 
 use super::*;
 use crate::{AdminContext, tests::gateway::TestGateway};
@@ -48,5 +49,19 @@ async fn invalid_codes_do_not_stop_exchanges_from_the_same_address() {
     });
     for response in join_all(callbacks).await {
         assert_eq!(response.unwrap().status(), StatusCode::BAD_GATEWAY);
+    }
+}
+
+#[test]
+fn proxy_address_is_logged_but_not_shown() {
+    let (server, proxy) = (|| "login.example:443".to_owned(), || "http://proxy.corp:3128".to_owned());
+    for error in [
+        HttpError::ConnectViaProxy { server: server(), proxy: proxy(), cause: "refused".to_owned() },
+        HttpError::ProxyAuth { server: server(), proxy: proxy() },
+        HttpError::ProxyCredentials { proxy: proxy(), failure: ProxyFailure::Unreachable },
+    ] {
+        let error = SignInError::Request(error.into());
+        assert!(error.http_status().is_server_error() && error.to_string().contains("proxy.corp"), "{error}");
+        assert!(!error.public_message().contains("proxy"), "{error}");
     }
 }
