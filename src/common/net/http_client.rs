@@ -1,8 +1,8 @@
 //! The HTTP/1.1 client for external services: identity providers, Vault, webhooks and the Kubernetes API.
 //!
 //! These requests are rare and carry credentials. Each one therefore uses a new connection and rereads its CA
-//! file, and redirects are returned rather than followed. Errors name the server's host and port, but never
-//! the URL's path or query, which may be secret. The caller sets the deadline.
+//! file or the system trust store, and redirects are returned rather than followed. Errors name the server's
+//! host and port, but never the URL's path or query, which may be secret. The caller sets the deadline.
 //!
 //! If a proxy rejects the credentials, further requests to that server fail at once for 10 s to 5 min.
 
@@ -30,6 +30,7 @@ mod tests;
 
 use proxy_backoff::{ProxyBackoff, ProxyRoute};
 
+const ALPN: Option<&str> = Some("http/1.1");
 /// How reqwest words a 407 and a failed SOCKS5 login. The types of these errors are not public.
 const PROXY_REJECTION_MESSAGES: [&str; 2] = ["proxy authorization required", "credentials not accepted"];
 
@@ -209,7 +210,9 @@ impl ServerTrust<'_> {
                 Self::Custom(config) => return Ok(Arc::unwrap_or_clone(config)),
                 // reqwest needs a configuration even for plain HTTP. No certificate matches this pin.
                 Self::CaFile(_) if url.scheme() != "https" => CertVerification::Pin([0; 32]),
-                Self::CaFile(None) => CertVerification::SystemRoots,
+                Self::CaFile(None) => {
+                    return tls::client_config_with_current_roots(ALPN).await.map_err(|_| HttpError::NoRoots);
+                }
                 Self::CaFile(Some(path)) => {
                     let pem = tokio::fs::read_to_string(path).await;
                     CertVerification::Roots(pem.map_err(|error| HttpError::CaFile {
@@ -218,7 +221,7 @@ impl ServerTrust<'_> {
                     })?)
                 }
             };
-        tls::client_config(&verification, Some("http/1.1")).map_err(|_| HttpError::NoRoots)
+        tls::client_config(&verification, ALPN).map_err(|_| HttpError::NoRoots)
     }
 }
 

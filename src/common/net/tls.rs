@@ -6,10 +6,11 @@ mod error;
 mod legacy_cert;
 mod peer;
 mod stream;
+mod system_roots;
 mod verify;
 
-pub(crate) use client::client_config;
 pub use client::{channel_binding, connect, connect_with_client_cert, tls12_client_config};
+pub(crate) use client::{client_config, client_config_with_current_roots};
 pub use client_cert::{ClientCertificate, ClientCertificateError};
 pub use error::{TargetTlsError, TlsFailure, describe_tls_error};
 pub use peer::TlsPeer;

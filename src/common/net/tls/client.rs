@@ -24,7 +24,8 @@ use super::{
     error::{TargetTlsError, describe_tls_error},
     peer::PolicyVerifier,
     stream::TlsStream,
-    verify::{CertVerification, verifier},
+    system_roots::current_system_roots,
+    verify::{CertVerification, verifier, webpki_verifier},
 };
 
 /// Performs a TLS 1.2 or 1.3 client handshake with `host`. Has no timeout.
@@ -96,6 +97,18 @@ pub(crate) fn client_config(
 ) -> Result<ClientConfig, TargetTlsError> {
     let mut config = config(verification, &[&TLS13, &TLS12])?;
     config.alpn_protocols = alpn.into_iter().map(|name| name.as_bytes().to_vec()).collect();
+    Ok(config)
+}
+
+/// Like [`client_config`] with [`CertVerification::SystemRoots`], but rereads the system trust store.
+pub(crate) async fn client_config_with_current_roots(
+    alpn: Option<&str>,
+) -> Result<ClientConfig, TargetTlsError> {
+    let roots = tokio::task::spawn_blocking(current_system_roots).await.map_err(|_| TargetTlsError::Roots)?;
+    let verifier = webpki_verifier(roots, Arc::new(default_provider()))?;
+    // No certificate matches this pin, which is replaced below.
+    let mut config = client_config(&CertVerification::Pin([0; 32]), alpn)?;
+    config.dangerous().set_certificate_verifier(verifier);
     Ok(config)
 }
 

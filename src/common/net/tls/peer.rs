@@ -22,7 +22,8 @@ use warren_core::secret_policy::{SecretPolicy, ServerPin};
 
 use super::{
     stream::TlsStream,
-    verify::{parse_roots, system_roots, webpki_verifier},
+    system_roots::system_roots,
+    verify::{parse_roots, webpki_verifier},
 };
 
 /// The server at the other end of a completed TLS handshake.

@@ -1,6 +1,6 @@
 //! Server certificate verification: by CA, by pinned fingerprint, or not at all.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use aws_lc_rs::digest;
 use rustls::{
@@ -13,7 +13,7 @@ use rustls::{
 };
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime, pem::PemObject};
 
-use super::{error::TargetTlsError, legacy_cert};
+use super::{error::TargetTlsError, legacy_cert, system_roots::system_roots};
 
 /// How a server's certificate is verified. Every mode verifies the handshake signature.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -47,17 +47,6 @@ pub(super) fn parse_roots(pem: &str) -> Result<Arc<RootCertStore>, TargetTlsErro
         roots.add(root.map_err(|_| TargetTlsError::Roots)?).map_err(|_| TargetTlsError::Roots)?;
     }
     Ok(Arc::new(roots))
-}
-
-/// Returns the system trust store, which is loaded once per process.
-pub(super) fn system_roots() -> Arc<RootCertStore> {
-    static ROOTS: OnceLock<Arc<RootCertStore>> = OnceLock::new();
-    let read = || {
-        let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-        Arc::new(roots)
-    };
-    ROOTS.get_or_init(read).clone()
 }
 
 pub(super) fn webpki_verifier(

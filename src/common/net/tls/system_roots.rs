@@ -1,0 +1,75 @@
+//! Loads and caches the system trust store.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use parking_lot::Mutex;
+use rustls::RootCertStore;
+
+/// Reading the store is expensive, and unauthenticated clients can cause requests to the identity provider.
+const MIN_RELOAD_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Returns the system trust store as it was when it was first found to have certificates.
+pub(super) fn system_roots() -> Arc<RootCertStore> {
+    static CACHE: RootCache = RootCache::new(Duration::MAX);
+    CACHE.get(Instant::now(), load)
+}
+
+/// Returns the system trust store as it was at most a second ago. Blocks while reading it.
+pub(super) fn current_system_roots() -> Arc<RootCertStore> {
+    static CACHE: RootCache = RootCache::new(MIN_RELOAD_INTERVAL);
+    CACHE.get(Instant::now(), load)
+}
+
+fn load() -> RootCertStore {
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+    roots
+}
+
+struct RootCache {
+    max_age: Duration,
+    loaded: Mutex<Option<(Instant, Arc<RootCertStore>)>>,
+}
+
+impl RootCache {
+    const fn new(max_age: Duration) -> Self {
+        Self { max_age, loaded: Mutex::new(None) }
+    }
+
+    /// An empty store is never reused, because it may be the result of a failed read.
+    fn get(&self, now: Instant, load: impl FnOnce() -> RootCertStore) -> Arc<RootCertStore> {
+        let mut loaded = self.loaded.lock();
+        if let Some((at, roots)) = &*loaded
+            && !roots.is_empty()
+            && now.saturating_duration_since(*at) < self.max_age
+        {
+            return roots.clone();
+        }
+        let roots = Arc::new(load());
+        *loaded = Some((now, roots.clone()));
+        roots
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn store_is_reread_when_empty_or_stale() {
+        let certified = rcgen::generate_simple_self_signed(["ca.example".to_owned()]).unwrap();
+        let store = |count: usize| {
+            let mut roots = RootCertStore::empty();
+            roots.add_parsable_certificates(vec![certified.cert.der().clone(); count]);
+            roots
+        };
+        let (cache, start) = (RootCache::new(MIN_RELOAD_INTERVAL), Instant::now());
+        assert_eq!(cache.get(start, || store(0)).len(), 0);
+        assert_eq!(cache.get(start, || store(1)).len(), 1);
+        assert_eq!(cache.get(start, || store(2)).len(), 1);
+        assert_eq!(cache.get(start + MIN_RELOAD_INTERVAL, || store(2)).len(), 2);
+    }
+}
