@@ -61,15 +61,13 @@ impl ExchangeQueue {
 
     /// Waits until the client at `remote_addr` may exchange the one code that `attempt` is entitled to.
     ///
-    /// Fails if the attempt was already used, or if the wait times out or is evicted.
+    /// Fails if the attempt was already used, or if the wait times out or is evicted. The attempt counts as
+    /// used only once this succeeds, so a client can retry after an interrupted wait.
     pub(super) async fn acquire(
         &self,
         attempt: &SignInAttempt,
         remote_addr: SocketAddr,
     ) -> Result<ExchangePermit, SignInError> {
-        if !self.used_attempts.lock().admit(attempt.state(), Instant::now()) {
-            return Err(SignInError::InvalidState);
-        }
         let mut ticket = self.waiting.admit(remote_addr.ip());
         let permits = async {
             let connection = self.connections.get(remote_addr).acquire_owned().await.ok()?;
@@ -82,6 +80,9 @@ impl ExchangeQueue {
             () = ticket.evicted() => None,
         };
         let permits = permits.ok_or(SignInError::Overloaded)?;
+        if !self.used_attempts.lock().admit(attempt.state(), Instant::now()) {
+            return Err(SignInError::InvalidState);
+        }
         let held = permits.clone();
         tokio::spawn(async move {
             sleep(MIN_HOLD_TIME).await;
@@ -168,6 +169,16 @@ mod tests {
         assert_eq!(exchanges.load(SeqCst), MAX_EXCHANGES);
         sleep(MIN_HOLD_TIME).await;
         assert_eq!(exchanges.load(SeqCst), 2 * MAX_EXCHANGES);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn interrupted_wait_does_not_use_the_attempt() {
+        let (queue, attempt) = (ExchangeQueue::new(), SignInAttempt::new());
+        let running = queue.acquire(&SignInAttempt::new(), client(1, 1)).await.unwrap();
+        assert!(timeout(WAIT_TIMEOUT / 2, queue.acquire(&attempt, client(1, 1))).await.is_err());
+        assert!(matches!(queue.acquire(&attempt, client(1, 1)).await, Err(SignInError::Overloaded)));
+        drop(running);
+        queue.acquire(&attempt, client(1, 1)).await.unwrap();
     }
 
     #[tokio::test(start_paused = true)]
