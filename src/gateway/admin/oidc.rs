@@ -125,9 +125,13 @@ async fn handle_callback(
     headers: HeaderMap,
     Query(query): Query<CallbackQuery>,
 ) -> Response {
-    let sign_in = Box::pin(sso.sign_in(&requester, &headers, query));
+    // Check `state` before trusting or displaying anything else in the query.
+    let attempt = SignInAttempt::from_cookie(&headers).filter(|attempt| attempt.matches_state(&query.state));
+    // Any site can send the browser here, so only the attempt's own callback may end it.
+    let clear_cookie = attempt.is_some().then(|| [(SET_COOKIE, SignInAttempt::clear_cookie_value())]);
+    let sign_in = Box::pin(sso.sign_in(&requester, attempt, query));
     let signed_in = with_client_address(requester.address, sign_in).await;
-    match signed_in {
+    let page = match signed_in {
         Ok(token) => {
             requester.auth_state.mark_authenticated();
             render_result(StatusCode::OK, "session", &token)
@@ -142,7 +146,8 @@ async fn handle_callback(
             .await;
             reject(&requester, &error)
         }
-    }
+    };
+    (clear_cookie, page).into_response()
 }
 
 fn reject(requester: &ClientInfo, error: &SignInError) -> Response {
@@ -155,10 +160,9 @@ fn reject(requester: &ClientInfo, error: &SignInError) -> Response {
     render_result(status, "problem", &error.public_message())
 }
 
-/// Renders the console with the sign-in's result in a `meta` element, and clears the cookie.
+/// Renders the console with the sign-in's result in a `meta` element.
 fn render_result(status: StatusCode, name: &str, content: &str) -> Response {
-    let cookie = (SET_COOKIE, SignInAttempt::clear_cookie_value());
-    (status, [cookie], console::render_page(&[(name, content)], "no-store")).into_response()
+    (status, console::render_page(&[(name, content)], "no-store")).into_response()
 }
 
 impl SsoService {
@@ -166,12 +170,9 @@ impl SsoService {
     async fn sign_in(
         &self,
         requester: &ClientInfo,
-        headers: &HeaderMap,
+        attempt: Option<SignInAttempt>,
         query: CallbackQuery,
     ) -> Result<String, SignInError> {
-        // Check `state` before trusting or displaying anything else in the query.
-        let attempt =
-            SignInAttempt::from_cookie(headers).filter(|attempt| attempt.matches_state(&query.state));
         let attempt = attempt.ok_or(SignInError::InvalidState)?;
         if !query.error.is_empty() {
             return Err(SignInError::from_oauth_error(&query.error, &query.error_description));

@@ -25,27 +25,47 @@ pub(super) fn test_config() -> OidcConfig {
     }
 }
 
-#[tokio::test]
-async fn invalid_codes_do_not_stop_exchanges_from_the_same_address() {
-    let gateway = TestGateway::new().await;
-    // Nothing listens at the issuer, so every exchange that is attempted ends with status 502.
+/// Nothing listens at the issuer, so every exchange that is attempted ends with status 502.
+fn test_router(gateway: &TestGateway) -> Router {
     let config = GatewayConfig {
         oidc: Some(OidcConfig { issuer: "https://127.0.0.1:1".into(), ..test_config() }),
         public_url: Some("https://gateway.example".parse().unwrap()),
         ..GatewayConfig::clone(&gateway.context.config)
     };
-    let router = router(&ApiState::new(AdminContext { config: Arc::new(config), ..gateway.context.clone() }));
+    router(&ApiState::new(AdminContext { config: Arc::new(config), ..gateway.context.clone() }))
+}
+
+fn callback_request(attempt: &SignInAttempt, state: &str, port: u16) -> Request<Body> {
+    let requester = ClientInfo {
+        address: ([192, 0, 2, 1], port).into(),
+        identity: Err(IdentityError::NoCertificate),
+        auth_state: Default::default(),
+    };
+    Request::get(format!("{CALLBACK_PATH}?code=guess&state={state}"))
+        .header(COOKIE, attempt.set_cookie_value())
+        .extension(requester)
+        .body(Body::empty())
+        .unwrap()
+}
+
+#[tokio::test]
+async fn only_callback_with_matching_state_clears_cookie() {
+    let gateway = TestGateway::new().await;
+    let (router, attempt) = (test_router(&gateway), SignInAttempt::new());
+    let forged = router.clone().oneshot(callback_request(&attempt, "guess", 1)).await.unwrap();
+    assert_eq!(forged.status(), StatusCode::BAD_REQUEST);
+    assert!(!forged.headers().contains_key(SET_COOKIE));
+    let genuine = router.oneshot(callback_request(&attempt, &attempt.state(), 1)).await.unwrap();
+    assert_eq!(genuine.headers()[SET_COOKIE], SignInAttempt::clear_cookie_value());
+}
+
+#[tokio::test]
+async fn invalid_codes_do_not_stop_exchanges_from_the_same_address() {
+    let gateway = TestGateway::new().await;
+    let router = test_router(&gateway);
     let callbacks = (1..=60).map(|port| {
         let attempt = SignInAttempt::new();
-        let requester = ClientInfo {
-            address: ([192, 0, 2, 1], port).into(),
-            identity: Err(IdentityError::NoCertificate),
-            auth_state: Default::default(),
-        };
-        let request = Request::get(format!("{END}?code=guess&state={}", attempt.state()))
-            .header(COOKIE, attempt.set_cookie_value())
-            .extension(requester);
-        router.clone().oneshot(request.body(Body::empty()).unwrap())
+        router.clone().oneshot(callback_request(&attempt, &attempt.state(), port))
     });
     for response in join_all(callbacks).await {
         assert_eq!(response.unwrap().status(), StatusCode::BAD_GATEWAY);
