@@ -6,7 +6,10 @@
 use std::{io, time::Duration};
 
 use futures_util::future::BoxFuture;
-use sqlx::{AssertSqlSafe, Either, PgPool, Postgres, Sqlite, SqlitePool, pool::PoolConnection};
+use sqlx::{
+    AssertSqlSafe, Either, PgPool, Postgres, Sqlite, SqlitePool,
+    pool::{PoolConnection, PoolOptions},
+};
 use tokio::time::timeout;
 
 use crate::{Result, StoreError, StoreLocation};
@@ -338,9 +341,26 @@ pub(crate) fn is_unavailable(error: &sqlx::Error) -> bool {
     }
 }
 
+/// The options that all pools share. Slow acquires are logged at debug level, because sqlx does not sample
+/// them and unauthenticated clients can cause them.
+fn pool_options<D: sqlx::Database>() -> PoolOptions<D> {
+    PoolOptions::new().acquire_slow_level(log::LevelFilter::Debug)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn slow_acquire_is_logged_at_debug_level() {
+        let log = tempfile::NamedTempFile::new().unwrap();
+        let subscriber = tracing_subscriber::fmt().with_env_filter("sqlx::pool::acquire=debug");
+        let _guard = tracing::subscriber::set_default(subscriber.with_writer(log.reopen().unwrap()).finish());
+        let options = pool_options::<Sqlite>().acquire_slow_threshold(Duration::ZERO);
+        options.connect("sqlite::memory:").await.unwrap().acquire().await.unwrap();
+        let log = std::fs::read_to_string(log.path()).unwrap();
+        assert!(log.contains("DEBUG") && !log.contains("WARN"), "{log}");
+    }
 
     #[test]
     fn unavailable_database_is_distinguished_from_rejection() {

@@ -3,13 +3,13 @@
 use std::{io, str::FromStr, time::Duration};
 
 use sqlx::{
-    Connection, Executor, PgConnection, PgPool,
-    postgres::{PgConnectOptions, PgPoolOptions, PgSslMode},
+    Connection, Executor, PgConnection, PgPool, Postgres,
+    postgres::{PgConnectOptions, PgSslMode},
 };
 use tokio::time::timeout;
 use tracing::warn;
 
-use super::{ACQUIRE_TIMEOUT, STATEMENT_TIMEOUT};
+use super::{ACQUIRE_TIMEOUT, STATEMENT_TIMEOUT, pool_options};
 use crate::location::{PostgresUrl, ResolvedPassword};
 
 /// Few statements run concurrently, and connections are expensive for the server.
@@ -31,7 +31,7 @@ pub(crate) async fn open(url: &PostgresUrl) -> sqlx::Result<PgPool> {
         sqlx::Error::Io(io::Error::new(io::ErrorKind::TimedOut, message))
     };
     first.map_err(timed_out)??.close().await?;
-    let pool = PgPoolOptions::new()
+    let pool = pool_options::<Postgres>()
         .max_connections(MAX_CONNECTIONS)
         .acquire_timeout(ACQUIRE_TIMEOUT)
         .idle_timeout(IDLE_TIMEOUT)
@@ -53,7 +53,7 @@ pub(crate) async fn open(url: &PostgresUrl) -> sqlx::Result<PgPool> {
 
 /// Creates a pool with one connection that never expires, for `LISTEN`.
 pub(crate) fn single_connection_pool(url: &PostgresUrl) -> sqlx::Result<PgPool> {
-    let pool = PgPoolOptions::new().max_connections(1).acquire_timeout(ACQUIRE_TIMEOUT);
+    let pool = pool_options::<Postgres>().max_connections(1).acquire_timeout(ACQUIRE_TIMEOUT);
     Ok(pool.idle_timeout(None).max_lifetime(None).connect_lazy_with(connect_options(url)?))
 }
 

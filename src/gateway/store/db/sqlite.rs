@@ -3,12 +3,12 @@
 use std::{path::Path, time::Duration};
 
 use sqlx::{
-    SqlitePool,
-    sqlite::{SqliteConnectOptions, SqliteJournalMode, SqlitePoolOptions, SqliteSynchronous},
+    Sqlite, SqlitePool,
+    sqlite::{SqliteConnectOptions, SqliteJournalMode, SqliteSynchronous},
 };
 use warren_identity::keyfile;
 
-use super::ACQUIRE_TIMEOUT;
+use super::{ACQUIRE_TIMEOUT, pool_options};
 
 /// SQLite has only one writer at a time. The other connections serve readers meanwhile.
 const MAX_CONNECTIONS: u32 = 4;
@@ -25,6 +25,6 @@ pub(crate) async fn open(path: &Path) -> sqlx::Result<SqlitePool> {
         .synchronous(SqliteSynchronous::Normal)
         .foreign_keys(true)
         .busy_timeout(BUSY_TIMEOUT);
-    let pool = SqlitePoolOptions::new().max_connections(MAX_CONNECTIONS).acquire_timeout(ACQUIRE_TIMEOUT * 2);
+    let pool = pool_options::<Sqlite>().max_connections(MAX_CONNECTIONS).acquire_timeout(ACQUIRE_TIMEOUT * 2);
     pool.connect_with(options).await
 }
