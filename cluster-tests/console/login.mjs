@@ -1,38 +1,9 @@
-// Tests console SSO. `node login.mjs CERTIFICATE KEY` starts an OIDC provider, prints its URL, and reads the gateway's URL
-// from stdin. The script requests actions from the test harness on stdout, one per line, and waits for a reply on stdin.
+// Tests console SSO in a browser. See identity_provider.mjs for the arguments.
 
 import assert from 'node:assert/strict';
-import { once } from 'node:events';
-import { readFileSync } from 'node:fs';
-import { createServer } from 'node:https';
-import { createInterface } from 'node:readline';
-import Provider from 'oidc-provider';
 import { chromium } from 'playwright-core';
+import { requestAction, stopProvider, url } from './identity_provider.mjs';
 
-// The provider logs notices to stdout, which is reserved for requests to the harness.
-console.info = console.error;
-const [certificate, key] = process.argv.slice(2);
-const replies = createInterface({ input: process.stdin })[Symbol.asyncIterator]();
-async function requestAction(line) {
-  console.log(line);
-  return (await replies.next()).value;
-}
-
-const server = createServer({ cert: readFileSync(certificate), key: readFileSync(key) }).listen(0, '127.0.0.1');
-await once(server, 'listening');
-const issuer = `https://localhost:${server.address().port}`;
-const groups = { ann: ['staff', 'site-team'], bob: ['staff'] };
-const provider = new Provider(issuer, {
-  clients: [{ client_id: 'warren', client_secret: 'right & proper', redirect_uris: ['https://localhost/console/signed-in'] }],
-  claims: { openid: ['sub'], email: ['email'], profile: ['groups'] },
-  cookies: { keys: ['of a test'] },
-  findAccount: (_, id) => ({ accountId: id, claims: () => ({ sub: id, email: `${id}@example.com`, groups: groups[id] }) }),
-});
-// The gateway's port is not known yet.
-provider.Client.prototype.redirectUriAllowed = (address) => new URL(address).pathname === '/console/signed-in';
-server.on('request', provider.callback());
-
-const url = await requestAction(`issuer ${issuer}`);
 const browser = await chromium.launch({ executablePath: process.env.CHROMIUM ?? '/usr/bin/chromium', args: ['--no-sandbox'] });
 const sso = 'Sign in with SSO';
 
@@ -91,6 +62,4 @@ await requestAction('take a wrong secret');
 await ann.getByRole('link', { name: sso }).click();
 await ann.getByText('check `oidc.client_id` and `oidc.client_secret_file`').waitFor();
 await browser.close();
-server.closeAllConnections();
-server.close();
-process.stdin.destroy();
+stopProvider();

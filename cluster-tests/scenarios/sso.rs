@@ -15,8 +15,21 @@ use warren_testkit::{
 #[test]
 #[ignore = "needs Node.js and Chromium"]
 fn users_sign_in_to_console_with_oidc() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("console");
     require(&[Requirement::Program("node"), Requirement::Program("chromium")]);
+    run_sso_script("login.mjs");
+}
+
+#[test]
+#[ignore = "needs Node.js"]
+fn users_sign_in_during_flood_of_invalid_codes_from_same_address() {
+    require(&[Requirement::Program("node")]);
+    run_sso_script("login_flood.mjs");
+}
+
+/// Runs a script from `cluster-tests/console`, starts a gateway that uses the script's identity provider, and
+/// performs the actions that the script requests.
+fn run_sso_script(script_name: &str) {
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("console");
     assert!(
         folder.join("node_modules/oidc-provider").exists(),
         "`npm install` has not been run in cluster-tests/console"
@@ -32,7 +45,7 @@ fn users_sign_in_to_console_with_oidc() {
     let key = file("login.key", &certified.signing_key.serialize_pem());
     let secret = file("secret", "right & proper\n");
     let mut script = Command::new("node")
-        .arg(folder.join("login.mjs"))
+        .arg(folder.join(script_name))
         .args([&certificate, &key])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
