@@ -49,26 +49,26 @@ impl Actor {
 pub(super) struct BodyReceived(pub(super) CancellationToken);
 
 /// Middleware that passes authorized requests on to the services and rejects all others.
-pub(super) async fn auth_middleware(State(door): State<ApiState>, request: Request, next: Next) -> Response {
-    let Some(requester) = request.extensions().get::<ClientInfo>().cloned() else {
+pub(super) async fn auth_middleware(State(state): State<ApiState>, request: Request, next: Next) -> Response {
+    let Some(client) = request.extensions().get::<ClientInfo>().cloned() else {
         return reject(missing_address_error());
     };
     warren_store::audit::with_client_address(
-        requester.address,
-        authorize_and_serve(door, requester, request, next),
+        client.address,
+        authorize_and_serve(state, client, request, next),
     )
     .await
 }
 
 async fn authorize_and_serve(
     state: ApiState,
-    requester: ClientInfo,
+    client: ClientInfo,
     mut request: Request,
     next: Next,
 ) -> Response {
     let method = method_name(request.uri()).to_owned();
     if request.uri().path().starts_with(STANDARD_SERVICES_PREFIX) || method.starts_with("Enrollment/") {
-        return serve_anonymous(&state, requester.address.ip(), request, next).await;
+        return serve_anonymous(&state, client.address.ip(), request, next).await;
     }
     let header = request.headers().get(AUTHORIZATION).and_then(|value| value.to_str().ok());
     let bearer = parse_bearer_token(header).map(str::to_owned);
@@ -76,7 +76,7 @@ async fn authorize_and_serve(
         with_timeout(UNAUTHENTICATED_TIMEOUT, authorize(&state, &method, bearer.as_deref())).await;
     match authorized {
         Ok(user) => {
-            requester.auth_state.mark_authenticated();
+            client.auth_state.mark_authenticated();
             request.extensions_mut().insert(Actor(user));
             respond_with_timeout(REQUEST_TIMEOUT, next.run(request)).await
         }
@@ -104,12 +104,12 @@ pub(super) async fn authorize_request(
     head: &Parts,
     method: &str,
 ) -> Result<(UserRecord, String), Problem> {
-    let requester = head.extensions.get::<ClientInfo>().ok_or_else(missing_address_error)?;
+    let client = head.extensions.get::<ClientInfo>().ok_or_else(missing_address_error)?;
     let token = parse_bearer_token(head.headers.get(AUTHORIZATION).and_then(|value| value.to_str().ok()));
     let authorized = with_timeout(UNAUTHENTICATED_TIMEOUT, authorize(state, method, token));
-    let user = warren_store::audit::with_client_address(requester.address, authorized).await;
+    let user = warren_store::audit::with_client_address(client.address, authorized).await;
     let user = user.inspect_err(|problem| count_rejected_request(&problem.reason))?;
-    requester.auth_state.mark_authenticated();
+    client.auth_state.mark_authenticated();
     Ok((user, token.unwrap_or_default().to_owned()))
 }
 

@@ -157,8 +157,8 @@ impl EnrollmentService {
         }
     }
 
-    async fn renew(&self, params: RenewRequest, requester: &ClientInfo) -> Result<RenewResponse, Problem> {
-        let (agent, identity) = self.authenticate_agent(requester).await?;
+    async fn renew(&self, params: RenewRequest, client: &ClientInfo) -> Result<RenewResponse, Problem> {
+        let (agent, identity) = self.authenticate_agent(client).await?;
         let request = AgentCsr::parse(&params.csr).map_err(certificate_error)?;
         if agent.cloned_s.is_some() {
             return Err(Problem::new(
@@ -181,10 +181,10 @@ impl EnrollmentService {
     async fn discover_peers(
         &self,
         request: DiscoverRequest,
-        requester: &ClientInfo,
+        client: &ClientInfo,
     ) -> Result<DiscoverResponse, Problem> {
         check_peer_address(&request.peer_address)?;
-        let (agent, _) = self.authenticate_agent(requester).await?;
+        let (agent, _) = self.authenticate_agent(client).await?;
         self.store.agents().set_peer_address(agent.id, &request.peer_address).await?;
         if !request.name.is_empty() {
             let name = parse_agent_name(&request.name)?;
@@ -221,8 +221,8 @@ impl EnrollmentService {
     }
 
     /// Revokes the calling agent at its own request. A background task then removes it from its group.
-    async fn leave(&self, requester: &ClientInfo) -> Result<LeaveResponse, Problem> {
-        let (agent, _) = self.authenticate_agent(requester).await?;
+    async fn leave(&self, client: &ClientInfo) -> Result<LeaveResponse, Problem> {
+        let (agent, _) = self.authenticate_agent(client).await?;
         self.store.agents().revoke(agent.id, now_s()).await?;
         self.registry.disconnect_agent(agent.group, agent.id, CloseReason::Revoked);
         info!(agent = %agent.id, group = %agent.group, name = %agent.name, "agent left its group and was revoked");
@@ -235,11 +235,11 @@ impl EnrollmentService {
     /// records which certificate it presented.
     async fn authenticate_agent<'c>(
         &self,
-        requester: &'c ClientInfo,
+        client: &'c ClientInfo,
     ) -> Result<(AgentRecord, &'c PeerIdentity), Problem> {
-        let identity = requester.identity.as_ref().map_err(|error| identity_error(error.clone()))?;
+        let identity = client.identity.as_ref().map_err(|error| identity_error(error.clone()))?;
         identity.check_validity(SystemTime::now()).map_err(identity_error)?;
-        self.check_rate_limit(identity.agent.to_string(), requester.address)?;
+        self.check_rate_limit(identity.agent.to_string(), client.address)?;
         let agent =
             self.store.agents().get(identity.agent).await?.filter(|agent| agent.group == identity.group);
         let Some(agent) = agent else {
@@ -263,7 +263,7 @@ impl EnrollmentService {
     async fn finish_request<T>(
         &self,
         method: &'static str,
-        requester: &ClientInfo,
+        client: &ClientInfo,
         result: Result<T, Problem>,
     ) -> Result<Response<T>, Status> {
         metrics::count_enrollment_request(
@@ -274,8 +274,8 @@ impl EnrollmentService {
             if problem.reason != AWAITING_APPROVAL {
                 count_rejected_request(&problem.reason);
             }
-            let agent = requester.identity.as_ref().ok().map(|identity| identity.agent);
-            debug!(remote_addr = %requester.address, agent = agent.map(tracing::field::display), method = method, reason = &*problem.reason, error = problem.message, "agent request rejected");
+            let agent = client.identity.as_ref().ok().map(|identity| identity.agent);
+            debug!(remote_addr = %client.address, agent = agent.map(tracing::field::display), method = method, reason = &*problem.reason, error = problem.message, "agent request rejected");
             if let Some(agent) = agent.filter(|_| problem.code == Code::PermissionDenied) {
                 self.audit_rejection(&format!("agent {agent}"), method, &agent.to_string(), problem).await;
             }
@@ -317,41 +317,41 @@ impl EnrollmentService {
 #[tonic::async_trait]
 impl Enrollment for EnrollmentService {
     async fn enroll(&self, request: Request<EnrollRequest>) -> Result<Response<EnrollResponse>, Status> {
-        let requester = accept_requester(&request)?;
-        let result = Self::enroll_agent(self, request.into_inner(), requester.address).await;
-        self.finish_request("enroll", &requester, result).await
+        let client = accept_request(&request)?;
+        let result = Self::enroll_agent(self, request.into_inner(), client.address).await;
+        self.finish_request("enroll", &client, result).await
     }
 
     async fn renew(&self, request: Request<RenewRequest>) -> Result<Response<RenewResponse>, Status> {
-        let requester = accept_requester(&request)?;
-        let result = Self::renew(self, request.into_inner(), &requester).await;
-        self.finish_request("renew", &requester, result).await
+        let client = accept_request(&request)?;
+        let result = Self::renew(self, request.into_inner(), &client).await;
+        self.finish_request("renew", &client, result).await
     }
 
     async fn confirm(&self, request: Request<ConfirmRequest>) -> Result<Response<ConfirmResponse>, Status> {
-        let requester = accept_requester(&request)?;
+        let client = accept_request(&request)?;
         // Authenticating the agent also records which certificate it presented.
-        let result = self.authenticate_agent(&requester).await.map(|_| ConfirmResponse {});
-        self.finish_request("confirm", &requester, result).await
+        let result = self.authenticate_agent(&client).await.map(|_| ConfirmResponse {});
+        self.finish_request("confirm", &client, result).await
     }
 
     async fn discover(
         &self,
         request: Request<DiscoverRequest>,
     ) -> Result<Response<DiscoverResponse>, Status> {
-        let requester = accept_requester(&request)?;
-        let result = Self::discover_peers(self, request.into_inner(), &requester).await;
-        self.finish_request("discover", &requester, result).await
+        let client = accept_request(&request)?;
+        let result = Self::discover_peers(self, request.into_inner(), &client).await;
+        self.finish_request("discover", &client, result).await
     }
 
     async fn leave(&self, request: Request<LeaveRequest>) -> Result<Response<LeaveResponse>, Status> {
-        let requester = accept_requester(&request)?;
-        let result = Self::leave(self, &requester).await;
-        self.finish_request("leave", &requester, result).await
+        let client = accept_request(&request)?;
+        let result = Self::leave(self, &client).await;
+        self.finish_request("leave", &client, result).await
     }
 }
 
-fn accept_requester<T>(request: &Request<T>) -> Result<ClientInfo, Problem> {
+fn accept_request<T>(request: &Request<T>) -> Result<ClientInfo, Problem> {
     if let Some(BodyReceived(received)) = request.extensions().get::<BodyReceived>() {
         received.cancel();
     }

@@ -120,8 +120,8 @@ impl MethodSpec {
         Self { is_mutating: false, ..self }
     }
 
-    const fn routed_by(self, subject: RoutingTarget) -> Self {
-        Self { target: Some(subject), ..self }
+    const fn routed_by(self, target: RoutingTarget) -> Self {
+        Self { target: Some(target), ..self }
     }
 
     const fn with_fanout(self) -> Self {
@@ -186,7 +186,7 @@ mod tests {
 
     #[test]
     fn methods_have_expected_role_and_routing() {
-        for (method, role, subject, fans_out) in [
+        for (method, role, target, fans_out) in [
             ("Groups/List", UserRole::Viewer, None, true),
             ("Groups/GetStatus", UserRole::Viewer, Some(RoutingTarget::Group), false),
             ("Groups/Delete", UserRole::Admin, None, false),
@@ -199,7 +199,7 @@ mod tests {
             ("Users/Renew", UserRole::Admin, None, false),
         ] {
             let spec = find_spec(method).unwrap();
-            assert_eq!((spec.min_role, spec.target, spec.fans_out), (role, subject, fans_out), "{method}");
+            assert_eq!((spec.min_role, spec.target, spec.fans_out), (role, target, fans_out), "{method}");
         }
         assert_eq!(find_spec("Agents/SetAdminState").unwrap().audit_action(), "agents.set-admin-state");
         for method in ["", "Brand/New", "Groups/", "Groups/list"] {

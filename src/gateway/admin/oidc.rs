@@ -100,10 +100,7 @@ async fn check_at_startup(sso: SsoService) {
     }
 }
 
-async fn start_sign_in(
-    State(sso): State<SsoService>,
-    Extension(requester): Extension<ClientInfo>,
-) -> Response {
+async fn start_sign_in(State(sso): State<SsoService>, Extension(client): Extension<ClientInfo>) -> Response {
     let attempt = SignInAttempt::new();
     match sso.provider.authorization_url(&attempt, &sso.redirect_uri).await {
         Ok(url) => {
@@ -115,13 +112,13 @@ async fn start_sign_in(
             ];
             (StatusCode::SEE_OTHER, headers).into_response()
         }
-        Err(error) => reject(&requester, &error),
+        Err(error) => reject(&client, &error),
     }
 }
 
 async fn handle_callback(
     State(sso): State<SsoService>,
-    Extension(requester): Extension<ClientInfo>,
+    Extension(client): Extension<ClientInfo>,
     headers: HeaderMap,
     Query(query): Query<CallbackQuery>,
 ) -> Response {
@@ -129,29 +126,29 @@ async fn handle_callback(
     let attempt = SignInAttempt::from_cookie(&headers).filter(|attempt| attempt.matches_state(&query.state));
     // Any site can send the browser here, so only the attempt's own callback may end it.
     let clear_cookie = attempt.is_some().then(|| [(SET_COOKIE, SignInAttempt::clear_cookie_value())]);
-    let sign_in = Box::pin(sso.sign_in(&requester, attempt, query));
-    let signed_in = with_client_address(requester.address, sign_in).await;
+    let sign_in = Box::pin(sso.sign_in(&client, attempt, query));
+    let signed_in = with_client_address(client.address, sign_in).await;
     let page = match signed_in {
         Ok(token) => {
-            requester.auth_state.mark_authenticated();
+            client.auth_state.mark_authenticated();
             render_result(StatusCode::OK, "session", &token)
         }
         // Already audited under the user's name.
-        Err(error @ SignInError::NoRole(_)) => reject(&requester, &error),
+        Err(error @ SignInError::NoRole(_)) => reject(&client, &error),
         Err(error) => {
             with_client_address(
-                requester.address,
+                client.address,
                 sso.api_state.record_failed_sign_in("sso", &error.to_string()),
             )
             .await;
-            reject(&requester, &error)
+            reject(&client, &error)
         }
     };
     (clear_cookie, page).into_response()
 }
 
-fn reject(requester: &ClientInfo, error: &SignInError) -> Response {
-    let (from, status) = (requester.address, error.http_status());
+fn reject(client: &ClientInfo, error: &SignInError) -> Response {
+    let (from, status) = (client.address, error.http_status());
     // Unauthenticated clients must not be able to flood the log.
     match status.is_server_error() {
         true => sampled!(warn, remote_addr = %from, %error, "SSO sign-in failed"),
@@ -169,7 +166,7 @@ impl SsoService {
     /// Completes a sign-in and returns the token of the new session.
     async fn sign_in(
         &self,
-        requester: &ClientInfo,
+        client: &ClientInfo,
         attempt: Option<SignInAttempt>,
         query: CallbackQuery,
     ) -> Result<String, SignInError> {
@@ -177,7 +174,7 @@ impl SsoService {
         if !query.error.is_empty() {
             return Err(SignInError::from_oauth_error(&query.error, &query.error_description));
         }
-        let permit = self.exchanges.acquire(&attempt, requester.address).await?;
+        let permit = self.exchanges.acquire(&attempt, client.address).await?;
         let claims = self.provider.fetch_claims(&query.code, &attempt, &self.redirect_uri).await?;
         drop(permit);
         let config = &self.provider.config;

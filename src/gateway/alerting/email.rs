@@ -41,29 +41,29 @@ enum MailError {
 
 /// Emails the notification to the addresses in `remaining`, or to all recipients if `remaining` is empty.
 pub(crate) async fn send(
-    mail: &EmailConfig,
+    config: &EmailConfig,
     ca: Option<&Path>,
     notification: &Notification,
     source: &str,
     remaining: &[String],
 ) -> DeliveryOutcome {
-    let to: Vec<&EmailAddress> = mail
+    let to: Vec<&EmailAddress> = config
         .to
         .iter()
         .filter(|to| remaining.is_empty() || remaining.contains(&address_to_string(to)))
         .collect();
-    let server = format!("{}:{}", mail.server.host, mail.server.port);
+    let server = format!("{}:{}", config.server.host, config.server.port);
     let all = || to.iter().map(|to| address_to_string(to)).collect();
     let failed = |reason: String| DeliveryOutcome::Failed { reason, remaining: all(), retry_after: None };
-    let email = match build_email(mail, notification, source) {
+    let email = match build_email(config, notification, source) {
         Ok(email) => email,
         Err(error) => return failed(error.to_string()),
     };
-    let mut connection = match connect(mail, ca).await {
+    let mut connection = match connect(config, ca).await {
         Ok(connection) => connection,
         Err(reason) => return failed(format!("failed to connect to mail server {server}: {reason}")),
     };
-    let outcome = submit_email(&mut connection, mail, &to, &email).await;
+    let outcome = submit_email(&mut connection, config, &to, &email).await;
     // The outcome is already known, so a failed QUIT does not matter.
     drop(connection.quit().await);
     outcome.unwrap_or_else(|reason| failed(format!("failed to send email through {server}: {reason}")))
@@ -71,11 +71,11 @@ pub(crate) async fn send(
 
 async fn submit_email(
     connection: &mut AsyncSmtpConnection,
-    mail: &EmailConfig,
+    config: &EmailConfig,
     to: &[&EmailAddress],
     email: &[u8],
 ) -> Result<DeliveryOutcome, MailError> {
-    let from = parse_address(&mail.from)?;
+    let from = parse_address(&config.from)?;
     connection.command(MailFrom::new(Some(from), Vec::new())).await?;
     let (mut accepted, mut rejected, mut deferred) = (0, Vec::new(), Vec::new());
     for to in to {
@@ -111,9 +111,9 @@ async fn submit_email(
     })
 }
 
-async fn connect(mail: &EmailConfig, ca: Option<&Path>) -> Result<AsyncSmtpConnection, MailError> {
-    let SmtpServer { host, port, user, tls } = &mail.server;
-    let hello = ClientId::Domain(domain_of(&mail.from).to_owned());
+async fn connect(config: &EmailConfig, ca: Option<&Path>) -> Result<AsyncSmtpConnection, MailError> {
+    let SmtpServer { host, port, user, tls } = &config.server;
+    let hello = ClientId::Domain(domain_of(&config.from).to_owned());
     let parameters = || tls_parameters(host, ca);
     let implicit_tls = if *tls == SmtpTlsMode::Implicit { Some(parameters()?) } else { None };
     let connect = AsyncSmtpConnection::connect_tokio1(
@@ -127,7 +127,7 @@ async fn connect(mail: &EmailConfig, ca: Option<&Path>) -> Result<AsyncSmtpConne
     if *tls == SmtpTlsMode::StartTls {
         connection.starttls(parameters()?, &hello).await?;
     }
-    if let (Some(user), Some(file)) = (user, &mail.password_file) {
+    if let (Some(user), Some(file)) = (user, &config.password_file) {
         // Read for every notification, so that a rotated password takes effect without a restart.
         let password = read_file(file)?.trim_end_matches(['\r', '\n']).to_owned();
         let credentials = Credentials::new(user.clone(), password);
@@ -146,36 +146,39 @@ fn tls_parameters(host: &str, ca: Option<&Path>) -> Result<TlsParameters, MailEr
 }
 
 /// Formats the email. Every attempt has the same `Message-ID`, so that mail clients can drop duplicates.
-fn build_email(mail: &EmailConfig, notification: &Notification, source: &str) -> Result<Vec<u8>, MailError> {
-    let mailbox =
-        |mail_address: &EmailAddress| parse_address(mail_address).map(|address| Mailbox::new(None, address));
+fn build_email(
+    config: &EmailConfig,
+    notification: &Notification,
+    source: &str,
+) -> Result<Vec<u8>, MailError> {
+    let mailbox = |address: &EmailAddress| parse_address(address).map(|address| Mailbox::new(None, address));
     let date = std::time::UNIX_EPOCH + Duration::from_millis(notification.created_ms);
     let mut email = Email::builder()
-        .from(mailbox(&mail.from)?)
+        .from(mailbox(&config.from)?)
         .subject(format!("[Warren] {}", render::subject(notification)))
         .date(date)
-        .message_id(Some(format!("<{}@{}>", notification.id, domain_of(&mail.from))))
+        .message_id(Some(format!("<{}@{}>", notification.id, domain_of(&config.from))))
         .header(header::ContentType::TEXT_PLAIN)
         // Suppresses automatic replies (RFC 3834, section 5).
         .raw_header(header::HeaderValue::new(
             header::HeaderName::new_from_ascii_str("Auto-Submitted"),
             "auto-generated".to_owned(),
         ));
-    for to in &mail.to {
+    for to in &config.to {
         email = email.to(mailbox(to)?);
     }
     Ok(email.body(render::body(notification, source))?.formatted())
 }
 
-fn parse_address(mail_address: &EmailAddress) -> Result<Address, MailError> {
-    mail_address
+fn parse_address(address: &EmailAddress) -> Result<Address, MailError> {
+    address
         .as_str()
         .parse()
-        .map_err(|source| MailError::Address { address: mail_address.as_str().to_owned(), source })
+        .map_err(|source| MailError::Address { address: address.as_str().to_owned(), source })
 }
 
-fn domain_of(mail_address: &EmailAddress) -> &str {
-    mail_address.as_str().rsplit_once('@').map_or("localhost", |(_, domain)| domain)
+fn domain_of(address: &EmailAddress) -> &str {
+    address.as_str().rsplit_once('@').map_or("localhost", |(_, domain)| domain)
 }
 
 fn address_to_string(address: &EmailAddress) -> String {

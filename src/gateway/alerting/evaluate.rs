@@ -67,7 +67,7 @@ impl AlertEvaluator {
     pub(crate) fn evaluate(
         &mut self,
         group: &GroupObservation,
-        standing: &GroupHealthReport,
+        report: &GroupHealthReport,
         names: &BTreeMap<AgentId, Name>,
         is_revoked: impl Fn(AgentId) -> bool,
         now_ms: u64,
@@ -84,7 +84,7 @@ impl AlertEvaluator {
         if in_grace_period || monitored.is_empty() {
             return GroupEvaluation::Unknown;
         }
-        let rules = GroupRules { group, view, standing, names };
+        let rules = GroupRules { group, view, report, names };
         let mut alerts: Vec<Alert> = monitored.iter().filter_map(|id| rules.check_agent(*id)).collect();
         if group.members.keys().any(has_tunnel) {
             alerts.extend(rules.check_group(&alerts));
@@ -101,7 +101,7 @@ impl AlertEvaluator {
 struct GroupRules<'a> {
     group: &'a GroupObservation,
     view: &'a Snapshot,
-    standing: &'a GroupHealthReport,
+    report: &'a GroupHealthReport,
     names: &'a BTreeMap<AgentId, Name>,
 }
 
@@ -120,7 +120,7 @@ impl GroupRules<'_> {
 
     fn check_agent(&self, id: AgentId) -> Option<Alert> {
         let observed = self.group.members.get(&id);
-        let health = self.standing.evaluation.members.get(&id);
+        let health = self.report.evaluation.members.get(&id);
         let is_connected = observed.is_some_and(|observed| !observed.tunnels.is_empty());
         match health {
             Some(ExplainedStatus { status: MemberStatus::Degraded, reason }) => {
@@ -144,7 +144,7 @@ impl GroupRules<'_> {
 
     /// Returns the group-level and resource alerts. `members` holds the alerts of the group's agents.
     fn check_group(&self, members: &[Alert]) -> Vec<Alert> {
-        let health = &self.standing.evaluation.members;
+        let health = &self.report.evaluation.members;
         let serves = |id: &&AgentId| health.get(*id).is_some_and(|health| health.status.is_serving());
         let serving: BTreeSet<AgentId> = self.view.members.keys().filter(serves).copied().collect();
         let id = self.group.group.to_string();

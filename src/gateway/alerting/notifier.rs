@@ -183,17 +183,14 @@ impl Notifier {
 
     /// Acquires or renews the notifier lease. Returns `false` if another gateway holds it.
     async fn ensure_lease(&mut self) -> Result<bool, StoreError> {
-        let is_fresh = |lease: &LeaseState| {
-            lease.renewed_at.is_some_and(|renewed_at| renewed_at.elapsed() < LEASE_RENEW_INTERVAL)
-        };
+        let is_fresh =
+            |lease: &LeaseState| lease.renewed_at.is_some_and(|at| at.elapsed() < LEASE_RENEW_INTERVAL);
         if self.lease.as_ref().is_some_and(is_fresh) {
             return Ok(true);
         }
         // Another gateway may have held the lease since it expired, so the state must be reloaded.
         let is_expired = |lease: &LeaseState| {
-            lease
-                .renewed_at
-                .is_some_and(|renewed_at| renewed_at.elapsed() >= Duration::from_secs(LEASE_TTL_S))
+            lease.renewed_at.is_some_and(|at| at.elapsed() >= Duration::from_secs(LEASE_TTL_S))
         };
         if self.store.is_shared() && self.lease.as_ref().is_some_and(is_expired) {
             self.drop_lease();
@@ -228,17 +225,17 @@ impl Notifier {
         self.peer_alerts.retain(|id, _| reports.iter().any(|report| report.gateway == *id));
         let mut is_complete = true;
         for report in reports.into_iter().filter(|report| report.gateway != self.gateway) {
-            let Some(made_ms) = report.created_ms else {
+            let Some(created_ms) = report.created_ms else {
                 debug!(gateway = %report.gateway, "waiting for health report from peer gateway");
                 is_complete = false;
                 continue;
             };
-            if self.peer_alerts.get(&report.gateway).is_some_and(|(known, _)| *known == made_ms) {
+            if self.peer_alerts.get(&report.gateway).is_some_and(|(known, _)| *known == created_ms) {
                 continue;
             }
             let text = self.store.observations().get(report.gateway).await?.unwrap_or_default();
             match serde_json::from_str(&text) {
-                Ok(observed) => drop(self.peer_alerts.insert(report.gateway, (made_ms, observed))),
+                Ok(observed) => drop(self.peer_alerts.insert(report.gateway, (created_ms, observed))),
                 // A newer version may report alert types that this one cannot parse.
                 Err(_) => is_complete = false,
             }
@@ -253,7 +250,7 @@ impl Notifier {
         let reports = || self.peer_alerts.values().map(|(_, other)| other).chain([&observed]);
         let mut changes = Vec::new();
         for (group, label) in &labels {
-            let agreed_alerts = intersect_alerts(reports().filter_map(|sight| sight.groups.get(group)));
+            let agreed_alerts = intersect_alerts(reports().filter_map(|report| report.groups.get(group)));
             // No gateway has a tunnel to this group. Its state is unknown shortly after startup.
             let Some(alerts) = agreed_alerts.or_else(|| disconnected.remove(group)) else { continue };
             let Some(mut update) = lease.update_group(group.to_string(), label, &alerts, now_ms) else {
@@ -268,7 +265,7 @@ impl Notifier {
             changes.push(update);
         }
         let gateway_alerts: BTreeMap<String, Alert> =
-            reports().flat_map(|sight| &sight.gateway).map(|alert| (alert.key(), alert.clone())).collect();
+            reports().flat_map(|report| &report.gateway).map(|alert| (alert.key(), alert.clone())).collect();
         let gateway_alerts: Vec<Alert> = gateway_alerts.into_values().collect();
         changes.extend(lease.update_group(String::new(), GATEWAYS_LABEL, &gateway_alerts, now_ms));
         lease.evict_deleted_groups(&labels);

@@ -153,7 +153,7 @@ impl Outbox {
         let in_flight = self
             .in_flight
             .as_ref()
-            .map_or(0, |way| way.notification.groups.len() + way.notification.omitted_groups);
+            .map_or(0, |pending| pending.notification.groups.len() + pending.notification.omitted_groups);
         self.queued.len() + self.omitted_groups + in_flight
     }
 
@@ -188,8 +188,8 @@ impl Outbox {
                 // Equal jitter: wait at least half of the backoff, so that retries are never immediate.
                 let ceiling = (INITIAL_BACKOFF_MS << in_flight.attempts.min(12)).min(MAX_BACKOFF_MS);
                 let wait_ms = ceiling / 2 + random % (ceiling / 2 + 1);
-                let retry_after_ms = retry_after
-                    .map_or(0, |retry_after| u64::try_from(retry_after.as_millis()).unwrap_or(u64::MAX));
+                let retry_after_ms =
+                    retry_after.map_or(0, |delay| u64::try_from(delay.as_millis()).unwrap_or(u64::MAX));
                 in_flight.attempts += 1;
                 in_flight.next_attempt_ms = now_ms + wait_ms.max(retry_after_ms.min(MAX_BACKOFF_MS));
                 DeliveryStatus::Retrying

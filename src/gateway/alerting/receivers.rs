@@ -82,8 +82,8 @@ impl Receivers {
             let outbox = saved.get(receiver.name.as_str());
             let (transport, destination) = match &receiver.transport {
                 ReceiverTransport::Webhook(config) => ("webhook", webhook::display_origin(config)),
-                ReceiverTransport::Email(mail) => {
-                    let to: Vec<_> = mail.to.iter().map(|to| to.as_str()).collect();
+                ReceiverTransport::Email(config) => {
+                    let to: Vec<_> = config.to.iter().map(|to| to.as_str()).collect();
                     ("email", to.join(", "))
                 }
             };
@@ -142,7 +142,7 @@ impl Receivers {
         name: &Name,
         notification: &Notification,
         remaining: &[String],
-        time_limit: Duration,
+        limit: Duration,
     ) -> DeliveryOutcome {
         let Some(receiver) = self.all.iter().find(|receiver| receiver.name == *name) else {
             return DeliveryOutcome::Rejected { reason: "receiver is no longer configured".to_owned() };
@@ -153,13 +153,13 @@ impl Receivers {
                 ReceiverTransport::Webhook(config) => {
                     webhook::send(config, ca, notification, &self.url, now_ms() / 1_000).await
                 }
-                ReceiverTransport::Email(mail) => {
-                    email::send(mail, ca, notification, &self.url, remaining).await
+                ReceiverTransport::Email(config) => {
+                    email::send(config, ca, notification, &self.url, remaining).await
                 }
             }
         };
-        timeout(time_limit, sent).await.unwrap_or_else(|_| DeliveryOutcome::Failed {
-            reason: format!("timed out after {}s", time_limit.as_secs()),
+        timeout(limit, sent).await.unwrap_or_else(|_| DeliveryOutcome::Failed {
+            reason: format!("timed out after {}s", limit.as_secs()),
             remaining: remaining.to_vec(),
             retry_after: None,
         })

@@ -104,16 +104,16 @@ fn write_group_details(text: &mut String, group: &GroupChanges, console: &str) {
     };
     let since = |fired: &FiredAlert| format!("{} (since {})", fired.alert, format_time(fired.since_ms));
     write_section(&format!("Firing: {}", group.label), &changes.firing, &since);
-    let over = |fired: &FiredAlert| {
-        let over = fired.resolved_ms.unwrap_or(fired.since_ms);
+    let period = |fired: &FiredAlert| {
+        let end_ms = fired.resolved_ms.unwrap_or(fired.since_ms);
         format!(
             "{} (fired from {} to {})",
             fired.alert.describe_resolution(fired.resolution),
             format_time(fired.since_ms),
-            format_time(over)
+            format_time(end_ms)
         )
     };
-    write_section(&format!("Resolved: {}", group.label), &changes.resolved, &over);
+    write_section(&format!("Resolved: {}", group.label), &changes.resolved, &period);
     write_section(&format!("Still firing: {}", group.label), &changes.still_firing, &since);
     let firing = || changes.firing.iter().chain(&changes.still_firing);
     if let Some(most_severe) = firing().max_by_key(|fired| fired.alert.kind) {

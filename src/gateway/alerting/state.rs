@@ -51,7 +51,7 @@ pub(crate) struct FiredAlert {
     recurrences: u32,
     /// When the condition cleared, in Unix milliseconds. `None` while it is active or masked.
     #[serde(skip)]
-    well_ms: Option<u64>,
+    cleared_ms: Option<u64>,
 }
 
 /// Tracks the pending, firing and recently resolved alerts of one group.
@@ -108,7 +108,7 @@ impl AlertTracker {
         let still_firing = still_firing.map(|(_, fired)| fired.clone()).collect();
         let resolved = resolved.iter().filter_map(|key| {
             let fired = self.fired.get_mut(key)?;
-            fired.resolved_ms = fired.well_ms;
+            fired.resolved_ms = fired.cleared_ms;
             Some(fired.clone())
         });
         let resolved = resolved.collect();
@@ -131,9 +131,9 @@ impl AlertTracker {
         }
         for (key, fired) in &mut self.fired {
             if active.contains_key(key) || alerts.iter().any(|alert| alert.masks(&fired.alert)) {
-                fired.well_ms = None;
+                fired.cleared_ms = None;
             } else {
-                fired.well_ms.get_or_insert(now_ms);
+                fired.cleared_ms.get_or_insert(now_ms);
             }
         }
         self.fired.retain(|key, fired| {
@@ -146,7 +146,7 @@ impl AlertTracker {
     /// Returns the keys of the alerts to resolve now. Waits for others that are about to resolve, unless a
     /// notification is being sent anyway.
     fn keys_to_resolve(&self, now_ms: u64, is_notifying: bool) -> Vec<String> {
-        let cleared_for = |fired: &FiredAlert| now_ms.saturating_sub(fired.well_ms.unwrap_or(now_ms));
+        let cleared_for = |fired: &FiredAlert| now_ms.saturating_sub(fired.cleared_ms.unwrap_or(now_ms));
         let firing = || self.fired.iter().filter(|(_, fired)| fired.resolved_ms.is_none());
         let resolvable: Vec<String> = firing()
             .filter(|(_, fired)| cleared_for(fired) >= fired.resolve_delay_ms())
@@ -154,7 +154,7 @@ impl AlertTracker {
             .collect();
         let others_resolving = firing().any(|(key, fired)| {
             let remaining = fired.resolve_delay_ms().saturating_sub(cleared_for(fired));
-            fired.well_ms.is_some() && !resolvable.contains(key) && remaining <= RESOLVE_BATCH_WINDOW_MS
+            fired.cleared_ms.is_some() && !resolvable.contains(key) && remaining <= RESOLVE_BATCH_WINDOW_MS
         });
         if others_resolving && !is_notifying { Vec::new() } else { resolvable }
     }
@@ -169,7 +169,7 @@ impl AlertTracker {
             resolved_ms: None,
             resolution: AlertResolution::default(),
             recurrences,
-            well_ms: None,
+            cleared_ms: None,
         };
         self.fired.insert(key, fired.clone());
         fired

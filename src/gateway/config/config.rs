@@ -211,7 +211,7 @@ pub struct GatewayOverrides {
 
 impl fmt::Debug for GatewayOverrides {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Overrides").field("listen", &self.listen).finish_non_exhaustive()
+        f.debug_struct("GatewayOverrides").field("listen", &self.listen).finish_non_exhaustive()
     }
 }
 

@@ -122,8 +122,8 @@ pub struct Gateway {
     listener: TcpListener,
     server: Arc<MainListener>,
     components: GatewayComponents,
-    store_watcher: StoreSync,
-    peer_links: PeerConnector,
+    store_sync: StoreSync,
+    connector: PeerConnector,
     lock: DataDirLock,
     readiness: watch::Sender<bool>,
 }
@@ -201,15 +201,15 @@ impl Gateway {
         let components = GatewayComponents::new(&config, state, certificates, &info, sessions);
         components.check_id_is_unique().await?;
         // Load the current state from the store before accepting any connection.
-        let mut store_watcher = components.build_store_watcher();
-        store_watcher.sync_once().await?;
+        let mut store_sync = components.build_store_sync();
+        store_sync.sync_once().await?;
         if components.state.store.is_shared() {
             components.state.store.gateways().heartbeat(&components.record).await?;
         }
         let server = components.build_server(&config)?;
-        let peer_links = components.build_peer_links(&config)?;
+        let connector = components.build_peer_connector(&config)?;
         let readiness = watch::Sender::new(false);
-        Ok(Self { config, info, listener, server, components, store_watcher, peer_links, lock, readiness })
+        Ok(Self { config, info, listener, server, components, store_sync, connector, lock, readiness })
     }
 
     pub fn info(&self) -> &GatewayInfo {
@@ -228,7 +228,7 @@ impl Gateway {
     }
 
     async fn serve(self, drain: CancellationToken, stop: CancellationToken) -> usize {
-        let Self { config, info, listener, server, components, store_watcher, peer_links, lock, readiness } =
+        let Self { config, info, listener, server, components, store_sync, connector, lock, readiness } =
             self;
         let shutdown = components.shutdown.clone();
         let listener_task = tokio::spawn(server.run(listener));
@@ -243,7 +243,7 @@ impl Gateway {
             tokio::spawn(background::poll_enrolled_agents(components.clone())),
             tokio::spawn(background::watch_ca(components.clone())),
             tokio::spawn(background::watch_caller_certificate(components.caller_certificate.clone())),
-            tokio::spawn(store_watcher.run()),
+            tokio::spawn(store_sync.run()),
             tokio::spawn(async move { callers.run_revocation().await }),
             tokio::spawn(view_store::save_on_change(
                 components.registry.clone(),
@@ -261,7 +261,7 @@ impl Gateway {
         ];
         // Only a shared store has other gateways.
         let peering_task =
-            components.state.store.is_shared().then(|| tokio::spawn(peer_links.run(shutdown.drain.clone())));
+            components.state.store.is_shared().then(|| tokio::spawn(connector.run(shutdown.drain.clone())));
         info!(id = %info.id, listen = %info.listen, url = %info.url, "gateway started");
         readiness.send_replace(true);
         tokio::select! {
@@ -422,7 +422,7 @@ impl GatewayComponents {
         }
     }
 
-    fn build_peer_links(&self, config: &GatewayConfig) -> Result<PeerConnector, TlsError> {
+    fn build_peer_connector(&self, config: &GatewayConfig) -> Result<PeerConnector, TlsError> {
         let (key, trust) = (self.certificate.key.clone(), self.state.trust.clone());
         let tls = tls::peer_gateway_client_config(key, trust, &["http/1.1"])?;
         Ok(PeerConnector::new(
@@ -435,9 +435,9 @@ impl GatewayComponents {
         ))
     }
 
-    fn build_store_watcher(&self) -> StoreSync {
-        let known = self.tunnels.auth_cache();
-        StoreSync::new(self.state.store.clone(), self.registry.clone(), self.ingress.clone(), known)
+    fn build_store_sync(&self) -> StoreSync {
+        let auth_cache = self.tunnels.auth_cache();
+        StoreSync::new(self.state.store.clone(), self.registry.clone(), self.ingress.clone(), auth_cache)
     }
 
     /// Fails if another live gateway has the same ID. Agents would treat the two as one gateway and lose

@@ -66,13 +66,13 @@ pub(crate) struct ConnectionGuard {
     connection: Option<AnyPoolConnection>,
     in_flight: bool,
     in_transaction: bool,
-    time_limit: Duration,
+    timeout: Duration,
 }
 
 /// A transaction, which is rolled back unless [`Transaction::commit`] succeeds.
 #[derive(Debug)]
 pub(crate) struct Transaction {
-    connection_guard: ConnectionGuard,
+    guard: ConnectionGuard,
     database: Database,
     operation: &'static str,
 }
@@ -94,16 +94,16 @@ impl Database {
 
     pub(crate) fn acquire(&self, operation: &'static str) -> BoxFuture<'_, Result<ConnectionGuard>> {
         Box::pin(async move {
-            let connection_guard = match self {
+            let acquired = match self {
                 Self::Sqlite(pool, _) => pool.acquire().await.map(Either::Left),
                 Self::Postgres(pool) => pool.acquire().await.map(Either::Right),
             };
-            let connection = Some(connection_guard.map_err(|error| classify_error(operation, error))?);
+            let connection = Some(acquired.map_err(|error| classify_error(operation, error))?);
             Ok(ConnectionGuard {
                 connection,
                 in_flight: false,
                 in_transaction: false,
-                time_limit: RESPONSE_TIMEOUT,
+                timeout: RESPONSE_TIMEOUT,
             })
         })
     }
@@ -137,7 +137,7 @@ impl Database {
             Self::Sqlite(..) => "PRAGMA defer_foreign_keys = ON",
             Self::Postgres(_) => "SET CONSTRAINTS ALL DEFERRED",
         };
-        tx.connection_guard.execute_raw(operation, defer).await?;
+        tx.guard.execute_raw(operation, defer).await?;
         Ok(tx)
     }
 
@@ -171,10 +171,10 @@ impl Database {
 
 impl Transaction {
     async fn begin(database: Database, operation: &'static str, begin: &'static str) -> Result<Self> {
-        let mut connection_guard = database.acquire(operation).await?;
-        connection_guard.in_transaction = true;
-        connection_guard.execute_raw(operation, begin).await?;
-        Ok(Self { connection_guard, database, operation })
+        let mut guard = database.acquire(operation).await?;
+        guard.in_transaction = true;
+        guard.execute_raw(operation, begin).await?;
+        Ok(Self { guard, database, operation })
     }
 
     pub(crate) async fn commit(self) -> Result<()> {
@@ -202,21 +202,21 @@ impl Transaction {
         self.finish("ROLLBACK").await
     }
 
-    pub(crate) const fn connection_guard(&mut self) -> &mut ConnectionGuard {
-        &mut self.connection_guard
+    pub(crate) const fn guard(&mut self) -> &mut ConnectionGuard {
+        &mut self.guard
     }
 
     async fn finish(mut self, command: &'static str) -> Result<()> {
-        self.connection_guard.execute_raw(self.operation, command).await?;
-        self.connection_guard.in_transaction = false;
+        self.guard.execute_raw(self.operation, command).await?;
+        self.guard.in_transaction = false;
         Ok(())
     }
 
     async fn use_bulk_timeout(&mut self) -> Result<()> {
-        self.connection_guard.time_limit = BULK_TIMEOUT;
-        if matches!(self.connection_guard.connection, Some(Either::Right(_))) {
+        self.guard.timeout = BULK_TIMEOUT;
+        if matches!(self.guard.connection, Some(Either::Right(_))) {
             let command = format!("SET LOCAL statement_timeout = {}", BULK_TIMEOUT.as_millis());
-            self.connection_guard.execute_raw(self.operation, &command).await?;
+            self.guard.execute_raw(self.operation, &command).await?;
         }
         Ok(())
     }
@@ -226,18 +226,14 @@ impl ConnectionGuard {
     /// Returns the number of affected rows.
     pub(crate) fn execute<'a>(&'a mut self, statement: &'a Statement) -> BoxFuture<'a, Result<u64>> {
         Box::pin(async move {
-            let (operation, time_limit) = (statement.operation(), self.time_limit);
+            let (operation, limit) = (statement.operation(), self.timeout);
             let result = match self.start_statement(operation)? {
-                Either::Left(connection) => {
-                    with_timeout(time_limit, statement.to_sqlx_query().execute(&mut **connection))
-                        .await
-                        .map(|result| result.rows_affected())
-                }
-                Either::Right(connection) => {
-                    with_timeout(time_limit, statement.to_sqlx_query().execute(&mut **connection))
-                        .await
-                        .map(|result| result.rows_affected())
-                }
+                Either::Left(conn) => with_timeout(limit, statement.to_sqlx_query().execute(&mut **conn))
+                    .await
+                    .map(|result| result.rows_affected()),
+                Either::Right(conn) => with_timeout(limit, statement.to_sqlx_query().execute(&mut **conn))
+                    .await
+                    .map(|result| result.rows_affected()),
             };
             self.finish_statement(operation, result)
         })
@@ -248,18 +244,14 @@ impl ConnectionGuard {
         statement: &'a Statement,
     ) -> BoxFuture<'a, Result<Vec<DbRow>>> {
         Box::pin(async move {
-            let (operation, time_limit) = (statement.operation(), self.time_limit);
+            let (operation, limit) = (statement.operation(), self.timeout);
             let result = match self.start_statement(operation)? {
-                Either::Left(connection) => {
-                    with_timeout(time_limit, statement.to_sqlx_query().fetch_all(&mut **connection))
-                        .await
-                        .map(|rows| rows.into_iter().map(DbRow::from).collect())
-                }
-                Either::Right(connection) => {
-                    with_timeout(time_limit, statement.to_sqlx_query().fetch_all(&mut **connection))
-                        .await
-                        .map(|rows| rows.into_iter().map(DbRow::from).collect())
-                }
+                Either::Left(conn) => with_timeout(limit, statement.to_sqlx_query().fetch_all(&mut **conn))
+                    .await
+                    .map(|rows| rows.into_iter().map(DbRow::from).collect()),
+                Either::Right(conn) => with_timeout(limit, statement.to_sqlx_query().fetch_all(&mut **conn))
+                    .await
+                    .map(|rows| rows.into_iter().map(DbRow::from).collect()),
             };
             self.finish_statement(operation, result)
         })
@@ -268,14 +260,10 @@ impl ConnectionGuard {
     /// Runs SQL without parameters and without preparing it.
     fn execute_raw<'a>(&'a mut self, operation: &'static str, text: &'a str) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            let (time_limit, command) = (self.time_limit, sqlx::raw_sql(AssertSqlSafe(text)));
+            let (limit, command) = (self.timeout, sqlx::raw_sql(AssertSqlSafe(text)));
             let result = match self.start_statement(operation)? {
-                Either::Left(connection) => {
-                    with_timeout(time_limit, command.execute(&mut **connection)).await.map(drop)
-                }
-                Either::Right(connection) => {
-                    with_timeout(time_limit, command.execute(&mut **connection)).await.map(drop)
-                }
+                Either::Left(conn) => with_timeout(limit, command.execute(&mut **conn)).await.map(drop),
+                Either::Right(conn) => with_timeout(limit, command.execute(&mut **conn)).await.map(drop),
             };
             self.finish_statement(operation, result)
         })
@@ -297,23 +285,20 @@ impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         if self.in_flight || self.in_transaction {
             match self.connection.take() {
-                Some(Either::Left(connection)) => drop(connection.detach()),
-                Some(Either::Right(connection)) => drop(connection.detach()),
+                Some(Either::Left(conn)) => drop(conn.detach()),
+                Some(Either::Right(conn)) => drop(conn.detach()),
                 None => {}
             }
         }
     }
 }
 
-async fn with_timeout<T>(
-    time_limit: Duration,
-    future: impl Future<Output = sqlx::Result<T>>,
-) -> sqlx::Result<T> {
+async fn with_timeout<T>(limit: Duration, future: impl Future<Output = sqlx::Result<T>>) -> sqlx::Result<T> {
     let timed_out = |_| {
-        let message = format!("query timed out after {}s", time_limit.as_secs());
+        let message = format!("query timed out after {}s", limit.as_secs());
         sqlx::Error::Io(io::Error::new(io::ErrorKind::TimedOut, message))
     };
-    timeout(time_limit, future).await.map_err(timed_out)?
+    timeout(limit, future).await.map_err(timed_out)?
 }
 
 /// Converts the error of a failed `operation`, distinguishing an unavailable database from a rejection.

@@ -239,12 +239,11 @@ impl Store {
     ///
     /// Fails if the database operation fails.
     pub async fn export(&self) -> Result<StoreExport> {
-        let operation = "export the store";
-        let mut tx = self.database.begin_export(operation).await?;
+        let op = "export the store";
+        let mut tx = self.database.begin_export(op).await?;
         let mut rows = Vec::new();
         for table in &TABLES {
-            let found =
-                table.select_statement(operation).fetch_all(&mut tx, |row| table.read_row(row)).await?;
+            let found = table.select_statement(op).fetch_all(&mut tx, |row| table.read_row(row)).await?;
             rows.extend(found.into_iter().map(|row| (table, row)));
         }
         tx.rollback().await?;
@@ -257,46 +256,53 @@ impl Store {
     ///
     /// Returns [`StoreError::NotEmpty`] if the store already has data, or a database error.
     pub async fn import(&self, export: &StoreExport) -> Result<()> {
-        let operation = "import into the store";
-        let mut tx = self.database.begin_import(operation).await?;
+        let op = "import into the store";
+        let mut tx = self.database.begin_import(op).await?;
         for table in &TABLES {
-            let first = sql(operation, format!("SELECT 1 AS one FROM {} LIMIT 1", table.name));
+            let first = sql(op, format!("SELECT 1 AS one FROM {} LIMIT 1", table.name));
             if first.fetch_row(&mut tx).await?.is_some() {
                 tx.rollback().await?;
                 return Err(StoreError::NotEmpty { what: table.name });
             }
         }
         for (table, row) in &export.rows {
-            let insert = row
-                .iter()
-                .fold(table.insert_statement(operation), |insert, value| insert.bind(value.clone()));
+            let insert =
+                row.iter().fold(table.insert_statement(op), |insert, value| insert.bind(value.clone()));
             insert.execute(&mut tx).await?;
         }
-        sql(operation, "UPDATE change_counter SET number = number + 1").execute(&mut tx).await?;
+        sql(op, "UPDATE change_counter SET number = number + 1").execute(&mut tx).await?;
         for table in TABLES.iter().filter(|table| table.has_sequence && !self.database.is_sqlite()) {
-            advance_sequence(&mut tx, operation, table.name).await?;
+            advance_sequence(&mut tx, op, table.name).await?;
         }
         tx.commit().await
     }
 }
 
 /// Advances a PostgreSQL sequence past the imported rows. SQLite does that by itself.
-async fn advance_sequence(tx: &mut Transaction, operation: &'static str, table: &str) -> Result<()> {
+async fn advance_sequence(tx: &mut Transaction, op: &'static str, table: &str) -> Result<()> {
     let text = format!(
         "SELECT setval(pg_get_serial_sequence('{table}', 'number'), \
          (SELECT coalesce(max(number), 0) + 1 FROM {table}), false)"
     );
-    sql(operation, text).fetch_row(tx).await.map(drop)
+    sql(op, text).fetch_row(tx).await.map(drop)
 }
 
 impl TableSchema {
-    fn select_statement(&self, act: &'static str) -> Statement {
-        sql(act, format!("SELECT {} FROM {} ORDER BY {}", self.column_list(), self.name, self.order))
+    fn select_statement(&self, op: &'static str) -> Statement {
+        sql(op, format!("SELECT {} FROM {} ORDER BY {}", self.column_list(), self.name, self.order))
     }
 
-    fn insert_statement(&self, act: &'static str) -> Statement {
-        let places: Vec<String> = (1..=self.columns.len()).map(|place| format!("${place}")).collect();
-        sql(act, format!("INSERT INTO {} ({}) VALUES ({})", self.name, self.column_list(), places.join(", ")))
+    fn insert_statement(&self, op: &'static str) -> Statement {
+        let placeholders: Vec<String> = (1..=self.columns.len()).map(|index| format!("${index}")).collect();
+        sql(
+            op,
+            format!(
+                "INSERT INTO {} ({}) VALUES ({})",
+                self.name,
+                self.column_list(),
+                placeholders.join(", ")
+            ),
+        )
     }
 
     fn column_list(&self) -> String {

@@ -31,7 +31,7 @@ pub(crate) struct GroupOverview {
     /// Includes revoked agents.
     pub(crate) agents: Vec<AgentRecord>,
     pub(crate) observed: Option<Arc<GroupObservation>>,
-    pub(crate) standing: GroupHealthReport,
+    pub(crate) health: GroupHealthReport,
     resource_errors: OnceLock<BTreeMap<Name, Vec<String>>>,
 }
 
@@ -86,8 +86,8 @@ impl ScopedApi {
         let enrolled = agents.iter().filter(|agent| agent.is_admitted());
         let enrolled = enrolled.map(|agent| (agent.id, agent.name.clone())).collect();
         self.context.registry.set_enrolled_agents(group.id, enrolled);
-        let standing = self.context.registry.evaluate_health(group.id, now_ms());
-        GroupOverview { group, agents, observed, standing, resource_errors: OnceLock::new() }
+        let health = self.context.registry.evaluate_health(group.id, now_ms());
+        GroupOverview { group, agents, observed, health, resource_errors: OnceLock::new() }
     }
 
     /// Like [`Self::cached_snapshot`], with a more specific error for a group that has no agents.
@@ -192,12 +192,12 @@ impl GroupOverview {
     }
 
     fn agent_health(&self, agent: AgentId) -> Option<&ExplainedStatus<Status>> {
-        self.standing.evaluation.members.get(&agent)
+        self.health.evaluation.members.get(&agent)
     }
 
     pub(crate) fn to_group_status(&self, resources: Vec<v1::ResourceView>) -> GroupStatus {
         let view = self.snapshot();
-        let health = self.standing.evaluation.group;
+        let health = self.health.evaluation.group;
 
         let mut members: Vec<_> =
             self.listed_agent_ids().into_iter().map(|id| self.member_to_proto(id)).collect();
@@ -208,7 +208,7 @@ impl GroupOverview {
             state: group_health_to_proto(health.status).into(),
             reason: health.reason.as_str().to_owned(),
             message: health.reason.to_string(),
-            since_time: time::from_millis(self.standing.since_ms),
+            since_time: time::from_millis(self.health.since_ms),
             leader: view.and_then(|view| view.leader).map(|leader| leader.to_string()).unwrap_or_default(),
             revision: view.map_or(0, |view| view.revision),
             quorum: view.is_some_and(|view| view.quorum),
@@ -245,7 +245,7 @@ impl GroupOverview {
             _ => MemberRole::None,
         };
         let health = self.agent_health(id);
-        let reachability = self.standing.evaluation.reachability.get(&id).copied().unwrap_or_default();
+        let reachability = self.health.evaluation.reachability.get(&id).copied().unwrap_or_default();
         let status = match record {
             Some(record) => self.agent_status(record),
             None => agent_health_to_proto(health),
@@ -268,7 +268,7 @@ impl GroupOverview {
             problems: view.map(|view| unhealthy_resources(view, id)).unwrap_or_default(),
             tier: replicated.map_or(0, |replicated| replicated.tier.into()),
             message: health.map(|health| health.reason.clone()).unwrap_or_default(),
-            since_time: self.standing.members_since_ms.get(&id).copied().and_then(time::from_millis),
+            since_time: self.health.members_since_ms.get(&id).copied().and_then(time::from_millis),
             reachable_from: reachability.reachable_from,
             peers_reporting: reachability.peers_reporting,
             usage: report.map(|report| usage_to_proto(&report.usage)).unwrap_or_default(),

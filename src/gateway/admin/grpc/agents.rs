@@ -77,8 +77,8 @@ impl Agents for AdminServices {
             Ok(ChangeResponse { revision })
         };
         let subject = |params: &SetAgentAdminStateRequest| {
-            let admin_state = convert::admin_state_from_proto(params.admin_state)
-                .map_or("?", |admin_state| admin_state.as_str());
+            let admin_state =
+                convert::admin_state_from_proto(params.admin_state).map_or("?", |state| state.as_str());
             format!("{} {admin_state}{}", params.agent, if params.force { " (forced)" } else { "" })
         };
         self.audited_change(request, "agents.set-admin-state", apply, subject).await

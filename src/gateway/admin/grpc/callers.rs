@@ -364,9 +364,9 @@ mod tests {
     fn expiry_is_capped_at_the_maximum_lifetime() {
         let max = Some(Duration::from_secs(60));
         assert_eq!(
-            [None, Some(110), Some(900)].map(|listen| cap_expiry(listen, max, 100)),
+            [None, Some(110), Some(900)].map(|expiry| cap_expiry(expiry, max, 100)),
             [160, 110, 160].map(Some)
         );
-        assert_eq!([None, Some(900)].map(|listen| cap_expiry(listen, None, 100)), [None, Some(900)]);
+        assert_eq!([None, Some(900)].map(|expiry| cap_expiry(expiry, None, 100)), [None, Some(900)]);
     }
 }

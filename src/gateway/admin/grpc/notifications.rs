@@ -46,13 +46,14 @@ impl Notifications for AdminServices {
     }
 }
 
-fn receiver_to_proto(state: ReceiverStatus) -> Receiver {
+fn receiver_to_proto(status: ReceiverStatus) -> Receiver {
     Receiver {
-        name: state.name.to_string(),
-        r#type: if state.transport == "webhook" { ReceiverType::Webhook } else { ReceiverType::Email }.into(),
-        destination: state.destination,
-        last_send_time: state.last_success_ms.and_then(time::from_millis),
-        last_error: state.last_error,
-        pending_groups: u32::try_from(state.pending_groups).unwrap_or(u32::MAX),
+        name: status.name.to_string(),
+        r#type: if status.transport == "webhook" { ReceiverType::Webhook } else { ReceiverType::Email }
+            .into(),
+        destination: status.destination,
+        last_send_time: status.last_success_ms.and_then(time::from_millis),
+        last_error: status.last_error,
+        pending_groups: u32::try_from(status.pending_groups).unwrap_or(u32::MAX),
     }
 }

@@ -282,8 +282,8 @@ impl ScopedApi {
         let view = self.require_snapshot(&group).await?;
         let resource =
             view.resources.get(&name).ok_or_else(|| Problem::not_found("resource", name.as_str()))?;
-        let gathered = self.load_overview(group).await?;
-        Ok(resource_to_proto(self, &gathered, &name, resource))
+        let overview = self.load_overview(group).await?;
+        Ok(resource_to_proto(self, &overview, &name, resource))
     }
 }
 
@@ -303,24 +303,24 @@ fn validate_spec(spec: ResourceSpec) -> Result<Resource, Problem> {
 
 pub(crate) fn resource_to_proto(
     api: &ScopedApi,
-    gathered: &GroupOverview,
+    overview: &GroupOverview,
     name: &Name,
     resource: &SnapshotResource,
 ) -> ResourceView {
-    let members: Vec<_> = gathered.snapshot().into_iter().flat_map(|view| view.members.keys()).collect();
-    let serving = members.iter().map(|id| **id).filter(|id| gathered.accepts_sessions(*id));
+    let members: Vec<_> = overview.snapshot().into_iter().flat_map(|view| view.members.keys()).collect();
+    let serving = members.iter().map(|id| **id).filter(|id| overview.accepts_sessions(*id));
     let (probed, pending): (Vec<AgentId>, Vec<AgentId>) =
-        serving.partition(|id| gathered.has_probed(*id, resource.revision));
+        serving.partition(|id| overview.has_probed(*id, resource.revision));
     let healthy = probed.iter().filter(|&&id| {
-        gathered.snapshot().map_or(HealthState::Up, |view| view.resource_status(id, name)) == HealthState::Up
+        overview.snapshot().map_or(HealthState::Up, |view| view.resource_status(id, name)) == HealthState::Up
     });
     let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
-    let listen = api.context.ingress.address(gathered.group.id, name);
+    let listen = api.context.ingress.address(overview.group.id, name);
     // Unlike the config document, the API also shows default values.
     let spec = ResourceSpec { when_down: Some(resource.resource.when_down), ..(&resource.resource).into() };
     let view = ResourceView {
         name: name.to_string(),
-        group: gathered.group.label(),
+        group: overview.group.label(),
         listen: listen.map(|listen| listen.to_string()).unwrap_or_default(),
         auth: convert::auth(&resource.resource).into(),
         revision: resource.revision,
@@ -328,12 +328,12 @@ pub(crate) fn resource_to_proto(
         total_agents: count(members.len()),
         pending_agents: count(pending.len()),
         host: api
-            .resource_host_name(&gathered.group, name, &resource.resource)
+            .resource_host_name(&overview.group, name, &resource.resource)
             .map(|(host, port)| format!("{host}:{port}"))
             .unwrap_or_default(),
-        problems: gathered.errors_for_resource(name),
+        problems: overview.errors_for_resource(name),
         // The group's snapshot may lag behind the change that was just made.
-        config_revision: gathered.snapshot().map_or(0, |view| view.revision).max(resource.revision),
+        config_revision: overview.snapshot().map_or(0, |view| view.revision).max(resource.revision),
         ..Default::default()
     };
     view.with_spec(spec.with_callers(&resource.resource.callers))

@@ -31,8 +31,8 @@ impl Secrets for AdminServices {
             check_site_key(sealed.fingerprint, &api.load_overview(group.clone()).await?.site_keys())?;
             api.set_secret(&group, &actor, &name, params.sealed_value).await?;
             let view = api.cached_snapshot(&group)?;
-            let secret_info = view.secrets.iter().find(|secret| secret.name == name.as_str());
-            Ok(secret_info.map(|secret_info| secret_to_proto(&group, secret_info)).unwrap_or_default())
+            let info = view.secrets.iter().find(|secret| secret.name == name.as_str());
+            Ok(info.map(|info| secret_to_proto(&group, info)).unwrap_or_default())
         };
         self.audited_change(request, "secrets.set", apply, |params| {
             format!("{}/{}", params.group, params.name)

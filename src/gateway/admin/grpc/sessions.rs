@@ -69,7 +69,7 @@ impl Sessions for AdminServices {
         let mut list = ListSessionsResponse { sessions, total_open, ..Default::default() };
         if let Some(fanout) = fanout {
             let on_response =
-                |gateway, peer_response| merge::merge_peer_sessions(&mut list, gateway, peer_response, limit);
+                |gateway, response| merge::merge_peer_sessions(&mut list, gateway, response, limit);
             let failures = api.query_all_peers(&fanout, &params, on_response).await?;
             list.unreachable = merge::unreachable_gateways(failures);
         }
@@ -83,9 +83,9 @@ impl Sessions for AdminServices {
     async fn get(&self, request: Request<GetSessionRequest>) -> Result<Response<Session>, Status> {
         let (api, fanout) = (self.scoped_api(&request)?, FanoutContext::from_request(&request));
         let params = request.into_inner();
-        let local_gateway = api.context.gateway;
+        let own_id = api.context.gateway;
         let (local, remote) = match params.id.parse()? {
-            SessionRef::Number { number, gateway } if gateway.is_none_or(|at| at == local_gateway) => {
+            SessionRef::Number { number, gateway } if gateway.is_none_or(|at| at == own_id) => {
                 (api.store.session(number).await, None)
             }
             SessionRef::Number { number, gateway } => (Ok(None), Some((number.to_string(), gateway))),
@@ -100,10 +100,10 @@ impl Sessions for AdminServices {
         let is_complete = found.as_ref().is_some_and(|session| !session.attempts.is_empty());
         let mut failures = PeerFailures::new();
         if let (Some(fanout), Some((id, at)), false) = (fanout, remote, is_complete) {
-            let on_response = |gateway, peer_response| {
+            let on_response = |gateway, response| {
                 found = Some(merge::more_informative(
                     found.take(),
-                    convert::qualify_session_id(peer_response, gateway),
+                    convert::qualify_session_id(response, gateway),
                 ))
             };
             let request = GetSessionRequest { id };
@@ -121,10 +121,10 @@ impl Sessions for AdminServices {
     ) -> Result<Response<TerminateSessionResponse>, Status> {
         let fanout = FanoutContext::from_request(&request);
         let apply = |api: ScopedApi, Actor(user): Actor, params: TerminateSessionRequest| async move {
-            let local_gateway = api.context.gateway;
+            let own_id = api.context.gateway;
             let (local, at) = match params.id.parse()? {
-                SessionRef::Number { number, gateway } if gateway.is_none_or(|at| at == local_gateway) => {
-                    (api.store.session(number).await?, Some(local_gateway))
+                SessionRef::Number { number, gateway } if gateway.is_none_or(|at| at == own_id) => {
+                    (api.store.session(number).await?, Some(own_id))
                 }
                 SessionRef::Number { gateway, .. } => (None, gateway),
                 SessionRef::Trace(trace) => (api.store.session_by_trace(trace).await?, None),

@@ -137,7 +137,7 @@ impl ScopedApi {
             .map(|id| (id, PeerFailure::not_connected()))
             .collect();
         let peers = self.context.peers.reachable();
-        failures.retain(|id, _| peers.iter().all(|other| other.gateway != *id));
+        failures.retain(|id, _| peers.iter().all(|peer| peer.gateway != *id));
         failures.extend(self.query_peers(fanout, request, peers, on_response).await);
         Ok(failures)
     }
@@ -151,7 +151,7 @@ impl ScopedApi {
         on_response: impl FnMut(GatewayId, A),
     ) -> PeerFailures {
         let mut peers = self.context.peers.reachable();
-        peers.retain(|other| other.gateway == gateway);
+        peers.retain(|peer| peer.gateway == gateway);
         if peers.is_empty() {
             return PeerFailures::from([(gateway, PeerFailure::not_connected())]);
         }
@@ -166,11 +166,11 @@ impl ScopedApi {
         mut on_response: impl FnMut(GatewayId, A),
     ) -> PeerFailures {
         let Ok(_permit) = timeout(FANOUT_TIMEOUT, self.context.peers.acquire_fanout_permit()).await else {
-            return peers.into_iter().map(|other| (other.gateway, PeerFailure::busy())).collect();
+            return peers.into_iter().map(|peer| (peer.gateway, PeerFailure::busy())).collect();
         };
         let body = encode_frame(request);
         let mut responses: FuturesUnordered<_> =
-            peers.into_iter().map(|other| fetch_from_peer(other, head, body.clone())).collect();
+            peers.into_iter().map(|peer| fetch_from_peer(peer, head, body.clone())).collect();
         let mut failures = PeerFailures::new();
         while let Some((gateway, response)) = responses.next().await {
             match response {
@@ -192,9 +192,9 @@ impl ScopedApi {
 
 /// Replaces the entries of each group in `remote_groups` that `other` has a tunnel to, keeping the list's
 /// order. Removes those groups from the set.
-fn merge_remote_groups<L: MergeableList>(list: &mut L, mut other: L, remote_groups: &mut BTreeSet<String>) {
+fn merge_remote_groups<L: MergeableList>(list: &mut L, mut peer: L, remote_groups: &mut BTreeSet<String>) {
     let mut remote = BTreeMap::<String, Vec<L::Item>>::new();
-    for entry in std::mem::take(other.entries()) {
+    for entry in std::mem::take(peer.entries()) {
         remote.entry(L::group(&entry).to_owned()).or_default().push(entry);
     }
     remote.retain(|group, entries| remote_groups.contains(group) && entries.iter().any(L::is_connected));
@@ -210,16 +210,16 @@ fn merge_remote_groups<L: MergeableList>(list: &mut L, mut other: L, remote_grou
 }
 
 async fn fetch_from_peer<A: Message + Default>(
-    other: PeerGateway,
+    peer: PeerGateway,
     head: &Parts,
     body: Bytes,
 ) -> (GatewayId, Result<A, PeerFailure>) {
     let response = async {
-        let response = forward::send_to_peer(&other.tunnel, head, body).await;
+        let response = forward::send_to_peer(&peer.tunnel, head, body).await;
         decode_response(response.map_err(|error| PeerFailure::new(error.to_string()))?).await
     };
     let timed_out = |_| Err(PeerFailure::new(format!("no response within {}s", FANOUT_TIMEOUT.as_secs())));
-    (other.gateway, timeout(FANOUT_TIMEOUT, response).await.unwrap_or_else(timed_out))
+    (peer.gateway, timeout(FANOUT_TIMEOUT, response).await.unwrap_or_else(timed_out))
 }
 
 async fn decode_response<A: Message + Default>(response: Response) -> Result<A, PeerFailure> {
@@ -252,7 +252,7 @@ mod tests {
             ],
             ..Default::default()
         };
-        let other = ListAgentsResponse {
+        let peer = ListAgentsResponse {
             agents: vec![
                 agent("a", "there", 2),
                 agent("b", "one", 2),
@@ -262,7 +262,7 @@ mod tests {
             ..Default::default()
         };
         let mut remote_groups = BTreeSet::from(["b".to_owned(), "c".to_owned()]);
-        merge_remote_groups(&mut list, other, &mut remote_groups);
+        merge_remote_groups(&mut list, peer, &mut remote_groups);
         let expected =
             [agent("a", "here", 1), agent("b", "one", 2), agent("b", "new", 0), agent("c", "no", 0)];
         assert_eq!(list.agents, expected);

@@ -75,11 +75,11 @@ pub(crate) enum ForwardError {
 
 /// Middleware that passes a request to the local services or forwards it to a peer gateway.
 pub(crate) async fn forward_middleware(
-    State(door): State<ApiState>,
+    State(state): State<ApiState>,
     mut request: Request,
     next: Next,
 ) -> Response {
-    let peers = door.context.peers.clone();
+    let peers = state.context.peers.clone();
     let is_forwarded = request.headers().contains_key(FORWARDED_HEADER);
     // Enrollment methods are not in the table.
     let Some(spec) = methods::find_spec(auth::method_name(request.uri())) else {
@@ -102,10 +102,10 @@ pub(crate) async fn forward_middleware(
     let serve_locally = |head, body: Bytes| next.run(Request::from_parts(head, Body::from(body)));
     // If the target does not exist, the local service reports that.
     let actor = head.extensions.get::<Actor>().cloned();
-    let Some((group, agent)) = resolve_target(&door, actor, target, &body).await else {
+    let Some((group, agent)) = resolve_target(&state, actor, target, &body).await else {
         return serve_locally(head, body).await;
     };
-    let registry = &door.context.registry;
+    let registry = &state.context.registry;
     let is_local = match agent {
         Some(agent) if target == RoutingTarget::ConnectedAgent => registry.is_agent_connected(group, agent),
         _ => registry.has_tunnels(group),
@@ -175,11 +175,8 @@ pub(crate) async fn send_to_peer(
     body: Bytes,
 ) -> Result<Response, ForwardError> {
     let not_sent = |error: &dyn std::error::Error| ForwardError::NotSent(error.to_string());
-    let from = head
-        .extensions
-        .get::<ClientInfo>()
-        .map(|requester| requester.address.to_string())
-        .unwrap_or_default();
+    let from =
+        head.extensions.get::<ClientInfo>().map(|client| client.address.to_string()).unwrap_or_default();
     let connect = async {
         let request = OpenRequest { caller: from, ..OpenRequest::control() };
         let session = tunnel.open(request).await.map_err(|error| not_sent(&error))?;

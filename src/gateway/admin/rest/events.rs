@@ -72,8 +72,8 @@ async fn open_stream(
     let watches = parse_watches(head.uri.query().unwrap_or_default())?;
     let (permit, drain) = (Arc::new(limiter.try_acquire(user.id, &user.scope)?), state.context.drain.clone());
     let (events, mut receiver) = mpsc::channel(1);
-    let (token, requester) = (head.headers.remove(AUTHORIZATION), head.extensions.remove());
-    let poller = StreamPoller { operations, token, requester, permit: permit.clone(), events };
+    let (token, client) = (head.headers.remove(AUTHORIZATION), head.extensions.remove());
+    let poller = StreamPoller { operations, token, client, permit: permit.clone(), events };
     // Poll in a separate task, so that a stalled client cannot hold up the polls of other streams.
     tokio::spawn(async move {
         let all: FuturesUnordered<_> =
@@ -86,7 +86,7 @@ async fn open_stream(
     });
     let receiver = stream::poll_fn(move |context| {
         // Unread events use memory, so the permit is held until the response is dropped.
-        let _seat = &permit;
+        let _permit = &permit;
         receiver.poll_recv(context)
     });
     let events = Sse::new(receiver.map(Ok::<_, Infallible>)).keep_alive(KeepAlive::new());
@@ -118,7 +118,7 @@ fn parse_watches(query: &str) -> Result<Vec<(String, Uri)>, Problem> {
 struct StreamPoller {
     operations: Router,
     token: Option<HeaderValue>,
-    requester: Option<ClientInfo>,
+    client: Option<ClientInfo>,
     permit: Arc<StreamPermit>,
     events: mpsc::Sender<Event>,
 }
@@ -164,7 +164,7 @@ impl StreamPoller {
         let mut request = Request::new(Body::empty());
         *request.uri_mut() = uri.clone();
         request.headers_mut().extend(self.token.clone().map(|token| (AUTHORIZATION, token)));
-        if let Some(from) = &self.requester {
+        if let Some(from) = &self.client {
             request.extensions_mut().insert(from.clone());
         }
         let Ok(response) = self.operations.clone().oneshot(request).await;

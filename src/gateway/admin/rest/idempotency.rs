@@ -36,7 +36,7 @@ const SEAL_CONTEXT: &str = "answer to a change with an idempotency key";
 const MAX_SAVED_BYTES: usize = 64 << 10;
 
 pub(super) async fn idempotency_middleware(
-    State((door, operation)): State<(ApiState, Arc<RestOperation>)>,
+    State((state, operation)): State<(ApiState, Arc<RestOperation>)>,
     request: Request,
     next: Next,
 ) -> Response {
@@ -45,7 +45,7 @@ pub(super) async fn idempotency_middleware(
     let Some(key) = key.map(|key| hash_secret(&STANDARD.encode(key))) else {
         return next.run(request).await;
     };
-    let result = Box::pin(run_once(door, &operation, key, request, next)).await;
+    let result = Box::pin(run_once(state, &operation, key, request, next)).await;
     result.unwrap_or_else(|failure| problem::from_status(failure.into(), false))
 }
 
@@ -65,12 +65,12 @@ async fn run_once(
     let revision = head.headers.get(IF_MATCH).map(|tag| STANDARD.encode(tag)).unwrap_or_default();
     let (path, query) = (head.uri.path(), head.uri.query().unwrap_or_default());
     let fingerprint = [&*token, &operation.name, path, query, &revision, &STANDARD.encode(&body)].join("\n");
-    let keyed_request = IdempotentRequest { user: user.id, key, request: hash_secret(&fingerprint) };
+    let keyed = IdempotentRequest { user: user.id, key, request: hash_secret(&fingerprint) };
     let seal_key = OperatorKey::from_text(&format!("{SEAL_CONTEXT} {token}")).map_err(internal_error)?;
     let (store, request) = (state.context.store.clone(), Request::from_parts(head, body.into()));
     // Use a separate task, so that the response is saved even if the client disconnects.
     let task = tokio::spawn(async move {
-        match store.idempotency_keys().claim(&keyed_request, now_ms()).await? {
+        match store.idempotency_keys().claim(&keyed, now_ms()).await? {
             IdempotencyState::New => {}
             IdempotencyState::Completed(sealed) => return replay_response(&seal_key, &sealed),
             IdempotencyState::Conflict => {
@@ -90,10 +90,8 @@ async fn run_once(
             let sealed = seal_key
                 .seal(SEAL_CONTEXT, &serde_json::to_vec(&saved).map_err(internal_error)?)
                 .map_err(internal_error)?;
-            if let Err(error) = store
-                .idempotency_keys()
-                .finish(&keyed_request, saved.may_have_changed().then_some(&sealed))
-                .await
+            if let Err(error) =
+                store.idempotency_keys().finish(&keyed, saved.may_have_changed().then_some(&sealed)).await
             {
                 warn!(error = &error as &dyn Error, "failed to save the response for an idempotency key");
             }

@@ -19,23 +19,20 @@ const DESCRIPTION: &str = "The Warren admin API. Authenticate with the header `A
 
 type Schemas = BTreeMap<String, Value>;
 
-pub(crate) fn build_document(rest_operations: &[RestOperation]) -> Value {
+pub(crate) fn build_document(ops: &[RestOperation]) -> Value {
     let (mut paths, mut schemas) = (BTreeMap::<_, Map<_, _>>::new(), Schemas::new());
     // Requests come first, so a message that is used in both directions gets the schema for requests.
-    for rest_operation in rest_operations {
-        rest_operation.input.fields().for_each(|field| define_schemas(&field.kind(), true, &mut schemas));
+    for op in ops {
+        op.input.fields().for_each(|field| define_schemas(&field.kind(), true, &mut schemas));
     }
     let mut tags = Vec::new();
-    for rest_operation in rest_operations {
-        let method = rest_operation.http_method.as_str().to_lowercase();
-        paths
-            .entry(rest_operation.path.as_str())
-            .or_default()
-            .insert(method, operation_object(rest_operation));
-        if rest_operation.output.fields().len() > 0 {
-            define_schemas(&Kind::Message(rest_operation.output.clone()), false, &mut schemas);
+    for op in ops {
+        let method = op.http_method.as_str().to_lowercase();
+        paths.entry(op.path.as_str()).or_default().insert(method, operation_object(op));
+        if op.output.fields().len() > 0 {
+            define_schemas(&Kind::Message(op.output.clone()), false, &mut schemas);
         }
-        tags.push(json!({ "name": rest_operation.name.split('/').next(), "description": rest_operation.service_description }));
+        tags.push(json!({ "name": op.name.split('/').next(), "description": op.service_description }));
     }
     tags.dedup();
     tags.push(json!({ "name": "Events", "description": "Live updates, delivered as server-sent events." }));
@@ -54,56 +51,51 @@ pub(crate) fn build_document(rest_operations: &[RestOperation]) -> Value {
     })
 }
 
-fn operation_object(rest_operation: &RestOperation) -> Value {
-    let (service, method) = rest_operation.name.split_once('/').unwrap_or_default();
-    let role = methods::find_spec(&rest_operation.name)
-        .map(|spec| format!("\n\nMinimum role: `{}`.", spec.min_role));
+fn operation_object(op: &RestOperation) -> Value {
+    let (service, method) = op.name.split_once('/').unwrap_or_default();
+    let role = methods::find_spec(&op.name).map(|spec| format!("\n\nMinimum role: `{}`.", spec.min_role));
     let mut operation = json!({
         "operationId": format!("{}{method}", service.to_lowercase()),
         "tags": [service],
-        "summary": rest_operation.summary,
-        "description": format!("{}{}", rest_operation.description, role.unwrap_or_default()),
-        "parameters": parameter_objects(rest_operation, service),
+        "summary": op.summary,
+        "description": format!("{}{}", op.description, role.unwrap_or_default()),
+        "parameters": parameter_objects(op, service),
         "responses": { "default": error_response_object() },
     });
-    if rest_operation.takes_body {
-        operation["requestBody"] = request_body_object(rest_operation);
+    if op.takes_body {
+        operation["requestBody"] = request_body_object(op);
     }
-    if rest_operation.output.fields().len() == 0 {
+    if op.output.fields().len() == 0 {
         operation["responses"]["204"] = json!({ "description": "Success. The response has no body." });
         return operation;
     }
-    let content = json!({ "schema": schema_ref(schema_name(&rest_operation.output)), "example": examples::for_message(rest_operation.output.name()) });
-    let success = &mut operation["responses"][rest_operation.success_status().as_str()];
+    let content = json!({ "schema": schema_ref(schema_name(&op.output)), "example": examples::for_message(op.output.name()) });
+    let success = &mut operation["responses"][op.success_status().as_str()];
     *success = json!({ "description": "Success.", "content": { "application/json": content } });
-    if ETAG_FIELDS.iter().any(|name| rest_operation.output.get_field_by_name(name).is_some()) {
+    if ETAG_FIELDS.iter().any(|name| op.output.get_field_by_name(name).is_some()) {
         let description = "The group's config revision, for use in `If-Match`.";
         success["headers"]["ETag"] = json!({ "description": description, "schema": { "type": "string" } });
     }
     operation
 }
 
-fn parameter_objects(rest_operation: &RestOperation, service: &str) -> Vec<Value> {
+fn parameter_objects(op: &RestOperation, service: &str) -> Vec<Value> {
     let mut parameters = Vec::new();
-    for field in rest_operation
-        .input
-        .fields()
-        .filter(|field| !rest_operation.takes_body || rest_operation.is_path_param(field.name()))
-    {
-        let is_in_path = rest_operation.is_path_param(field.name());
+    for field in op.input.fields().filter(|field| !op.takes_body || op.is_path_param(field.name())) {
+        let is_in_path = op.is_path_param(field.name());
         let mut parameter = json!({
             "name": field.name(),
             "in": if is_in_path { "path" } else { "query" },
             "required": is_in_path,
             "description": field_description(&field),
-            "schema": constrained_schema(rest_operation, &field),
+            "schema": constrained_schema(op, &field),
         });
         if is_in_path {
             parameter["example"] = examples::for_parameter(service, field.name());
         }
         parameters.push(parameter);
     }
-    if rest_operation.input.get_field_by_name(EXPECTED_REVISION).is_some() {
+    if op.input.get_field_by_name(EXPECTED_REVISION).is_some() {
         parameters.push(json!({
             "name": "If-Match",
             "in": "header",
@@ -111,7 +103,7 @@ fn parameter_objects(rest_operation: &RestOperation, service: &str) -> Vec<Value
             "schema": { "type": "string", "pattern": constraints::REVISION_PATTERN },
         }));
     }
-    if !rest_operation.http_method.is_safe() {
+    if !op.http_method.is_safe() {
         parameters.push(json!({
             "name": idempotency::KEY_HEADER,
             "in": "header",
@@ -122,19 +114,19 @@ fn parameter_objects(rest_operation: &RestOperation, service: &str) -> Vec<Value
     parameters
 }
 
-fn request_body_object(rest_operation: &RestOperation) -> Value {
-    let fields = rest_operation.input.fields().filter(|field| !rest_operation.is_path_param(field.name()));
+fn request_body_object(op: &RestOperation) -> Value {
+    let fields = op.input.fields().filter(|field| !op.is_path_param(field.name()));
     let properties: Map<_, _> =
-        fields.map(|field| property_entry(&field, constrained_schema(rest_operation, &field))).collect();
-    let mut schema = json!({ "type": "object", "properties": properties, "required": rest_operation.required_fields, "additionalProperties": false });
-    for name in rest_operation.required_fields {
+        fields.map(|field| property_entry(&field, constrained_schema(op, &field))).collect();
+    let mut schema = json!({ "type": "object", "properties": properties, "required": op.required_fields, "additionalProperties": false });
+    for name in op.required_fields {
         let property = &mut schema["properties"][name];
         if property.get("type").is_some_and(|kind| kind == "string") && property.get("pattern").is_none() {
             property["minLength"] = 1.into();
         }
     }
-    let content = json!({ "schema": schema, "example": examples::for_message(rest_operation.input.name()) });
-    json!({ "required": !rest_operation.required_fields.is_empty(), "content": { "application/json": content } })
+    let content = json!({ "schema": schema, "example": examples::for_message(op.input.name()) });
+    json!({ "required": !op.required_fields.is_empty(), "content": { "application/json": content } })
 }
 
 fn events_operation() -> Value {
@@ -170,10 +162,10 @@ fn error_response_object() -> Value {
 }
 
 /// The schema of a request field, with the limits that its protobuf type does not express.
-fn constrained_schema(rest_operation: &RestOperation, field: &FieldDescriptor) -> Value {
+fn constrained_schema(op: &RestOperation, field: &FieldDescriptor) -> Value {
     let mut schema = field_schema(field);
     if let (Value::Object(schema), Value::Object(keywords)) =
-        (&mut schema, constraints::for_field(&rest_operation.name, field.name()))
+        (&mut schema, constraints::for_field(&op.name, field.name()))
     {
         schema.extend(keywords);
     }
@@ -295,11 +287,11 @@ mod tests {
 
     #[test]
     fn document_describes_every_operation() {
-        let rest_operations = operations::list_all();
-        let document = build_document(&rest_operations);
+        let ops = operations::list_all();
+        let document = build_document(&ops);
         let paths = document["paths"].as_object().unwrap();
         let operations: usize = paths.values().map(|path| path.as_object().unwrap().len()).sum();
-        assert_eq!(operations, rest_operations.len() + 1, "one operation per method, plus the event stream");
+        assert_eq!(operations, ops.len() + 1, "one operation per method, plus the event stream");
         let update = &paths["/v1/groups/{group}/resources/{name}"]["patch"];
         assert_eq!(update["parameters"].as_array().unwrap().len(), 4, "{update}");
         assert!(update["responses"]["200"]["headers"]["ETag"].is_object());
@@ -315,22 +307,13 @@ mod tests {
 
     #[test]
     fn every_operation_has_a_summary_a_description_and_valid_examples() {
-        let rest_operations = operations::list_all();
-        let document = build_document(&rest_operations);
-        for rest_operation in &rest_operations {
-            let (name, operation) = (
-                &rest_operation.name,
-                &document["paths"][&rest_operation.path][rest_operation.http_method.as_str().to_lowercase()],
-            );
-            assert!(
-                (1..=60).contains(&rest_operation.summary.len())
-                    && operation["summary"] == rest_operation.summary,
-                "{name}"
-            );
-            assert!(
-                rest_operation.description.ends_with('.') && !rest_operation.service_description.is_empty(),
-                "{name}"
-            );
+        let ops = operations::list_all();
+        let document = build_document(&ops);
+        for op in &ops {
+            let (name, operation) =
+                (&op.name, &document["paths"][&op.path][op.http_method.as_str().to_lowercase()]);
+            assert!((1..=60).contains(&op.summary.len()) && operation["summary"] == op.summary, "{name}");
+            assert!(op.description.ends_with('.') && !op.service_description.is_empty(), "{name}");
             for parameter in operation["parameters"].as_array().unwrap() {
                 assert_ne!(parameter["description"], "", "{name}: {parameter}");
                 assert!(parameter["in"] != "path" || parameter["example"].is_string(), "{name}: {parameter}");
@@ -345,18 +328,13 @@ mod tests {
                     example,
                 )
             };
-            if rest_operation.takes_body {
-                let (_, example) = parse(&rest_operation.input, &operation["requestBody"]);
-                assert!(
-                    rest_operation.required_fields.iter().all(|field| example.contains_key(*field)),
-                    "{name}"
-                );
+            if op.takes_body {
+                let (_, example) = parse(&op.input, &operation["requestBody"]);
+                assert!(op.required_fields.iter().all(|field| example.contains_key(*field)), "{name}");
             }
-            if rest_operation.output.fields().len() > 0 {
-                let (message, example) = parse(
-                    &rest_operation.output,
-                    &operation["responses"][rest_operation.success_status().as_str()],
-                );
+            if op.output.fields().len() > 0 {
+                let (message, example) =
+                    parse(&op.output, &operation["responses"][op.success_status().as_str()]);
                 let written: Value =
                     serde_json::from_slice(&json::encode_response(&message).unwrap()).unwrap();
                 assert_eq!(

@@ -82,12 +82,11 @@ impl RestOperation {
         let service = method.parent_service();
         let name = format!("{}/{}", service.name(), method.name());
         let required_fields = REQUIRED_FIELDS.into_iter().find(|(operation, _)| *operation == name);
-        let text_of_comment = leading_comment(&service.parent_file(), method.path());
-        let (summary, description) =
-            text_of_comment.split_once("\n\n").unwrap_or((text_of_comment.as_str(), ""));
+        let comment = leading_comment(&service.parent_file(), method.path());
+        let (summary, description) = comment.split_once("\n\n").unwrap_or((comment.as_str(), ""));
         Some(Self {
             name,
-            required_fields: required_fields.map_or(&[], |(_, required_fields)| required_fields),
+            required_fields: required_fields.map_or(&[], |(_, fields)| fields),
             summary: summary.to_owned(),
             description: description.to_owned(),
             service_description: leading_comment(&service.parent_file(), service.path()),
@@ -134,7 +133,7 @@ mod tests {
     fn every_method_has_unique_rest_path() {
         let operations = list_all();
         let names: BTreeSet<_> = operations.iter().map(|operation| operation.name.as_str()).collect();
-        assert_eq!(names, METHODS.iter().map(|http_method| http_method.method).collect());
+        assert_eq!(names, METHODS.iter().map(|spec| spec.method).collect());
         let paths: BTreeSet<_> =
             operations.iter().map(|operation| (operation.http_method.as_str(), &operation.path)).collect();
         assert_eq!(paths.len(), operations.len());

@@ -92,7 +92,7 @@ async fn reconcile_group(
             if outcome != OK {
                 warn!(%group, revision, actor = actor, outcome, "detected a config change that did not come from a gateway");
             }
-            let changes = history_entry.map(|history_entry| history_entry.diff.clone()).unwrap_or_default();
+            let changes = history_entry.map(|entry| entry.diff.clone()).unwrap_or_default();
             let subject = format!("{group} revision {revision}");
             audit::write_with_changes(store, &actor, "config.write", &subject, &outcome, changes).await;
         }
@@ -106,11 +106,11 @@ fn attribute_unaudited_change(
     history_entry: Option<&HistoryEntry>,
     scan: &AuditScan,
 ) -> Option<(String, String)> {
-    let author = history_entry.map_or("", |history_entry| history_entry.author.as_str());
+    let author = history_entry.map_or("", |entry| entry.author.as_str());
     if scan.accounts_for(revision, author) {
         return None;
     }
-    let via_agent = history_entry.map_or("", |history_entry| history_entry.via_agent.as_str());
+    let via_agent = history_entry.map_or("", |entry| entry.via_agent.as_str());
     Some(match (author, via_agent) {
         (agent, _) if agent.starts_with(AGENT_AUTHOR_PREFIX) => (agent.to_owned(), OK.to_owned()),
         ("", _) => (

@@ -58,23 +58,13 @@ pub(super) fn parse_config(
     });
     set_if_some(&mut config.drain_timeout, drain_override.or(drain));
     config.threads = root.parse_with_override("threads", overrides.threads.as_deref());
-    set_bounded_duration(
-        &mut root,
-        "agent_wait_timeout",
-        &mut config.agent_wait_timeout,
-        Duration::ZERO..=MINUTE,
-    );
-    set_bounded_duration(
-        &mut root,
-        "certificate_lifetime",
-        &mut config.certificate_lifetime,
-        MINUTE..=90 * DAY,
-    );
-    set_bounded_duration(&mut root, "token_lifetime", &mut config.token_lifetime, MINUTE..=365 * DAY);
+    set_duration(&mut root, "agent_wait_timeout", &mut config.agent_wait_timeout, Duration::ZERO..=MINUTE);
+    set_duration(&mut root, "certificate_lifetime", &mut config.certificate_lifetime, MINUTE..=90 * DAY);
+    set_duration(&mut root, "token_lifetime", &mut config.token_lifetime, MINUTE..=365 * DAY);
     let mut max_caller_lifetime = Duration::ZERO;
-    set_bounded_duration(&mut root, "max_caller_lifetime", &mut max_caller_lifetime, MINUTE..=3_650 * DAY);
+    set_duration(&mut root, "max_caller_lifetime", &mut max_caller_lifetime, MINUTE..=3_650 * DAY);
     config.max_caller_lifetime = Some(max_caller_lifetime).filter(|lifetime| !lifetime.is_zero());
-    set_bounded_duration(&mut root, "audit_retention", &mut config.audit_retention, DAY..=3_650 * DAY);
+    set_duration(&mut root, "audit_retention", &mut config.audit_retention, DAY..=3_650 * DAY);
 
     let mut ingress = root.section("ingress");
     set_if_some(
@@ -87,7 +77,7 @@ pub(super) fn parse_config(
     );
     set_if_some(&mut config.ingress.allowed_addresses, ingress.list("allowed_addresses"));
     set_if_some(&mut config.ingress.allowed_ports, ingress.list("allowed_ports"));
-    set_bounded_duration(
+    set_duration(
         &mut ingress,
         "dead_peer_timeout",
         &mut config.ingress.dead_peer_timeout,
@@ -219,16 +209,11 @@ fn parse_access_log(root: &mut SectionReader<'_>) -> AccessLogTarget {
 fn parse_tunnel_section(mut section: SectionReader<'_>, config: &mut GatewayConfig) {
     let timeouts = &mut config.tunnel;
     let bounds = Duration::from_millis(100)..=10 * MINUTE;
-    set_bounded_duration(&mut section, "ping_interval", &mut timeouts.ping_interval, bounds.clone());
-    set_bounded_duration(&mut section, "suspect_timeout", &mut timeouts.suspect_timeout, bounds.clone());
-    set_bounded_duration(&mut section, "dead_timeout", &mut timeouts.dead_timeout, bounds.clone());
-    set_bounded_duration(&mut section, "echo_interval", &mut timeouts.echo_interval, bounds);
-    set_bounded_duration(
-        &mut section,
-        "resume_timeout",
-        &mut timeouts.resume_timeout,
-        Duration::ZERO..=10 * MINUTE,
-    );
+    set_duration(&mut section, "ping_interval", &mut timeouts.ping_interval, bounds.clone());
+    set_duration(&mut section, "suspect_timeout", &mut timeouts.suspect_timeout, bounds.clone());
+    set_duration(&mut section, "dead_timeout", &mut timeouts.dead_timeout, bounds.clone());
+    set_duration(&mut section, "echo_interval", &mut timeouts.echo_interval, bounds);
+    set_duration(&mut section, "resume_timeout", &mut timeouts.resume_timeout, Duration::ZERO..=10 * MINUTE);
     if timeouts.ping_interval >= timeouts.suspect_timeout || timeouts.suspect_timeout >= timeouts.dead_timeout
     {
         section.report(
@@ -262,7 +247,7 @@ fn parse_limits_section(mut section: SectionReader<'_>, config: &mut GatewayConf
 }
 
 /// Sets `field` to the duration at `key`, if present. Reports an error if it is outside `bounds`.
-fn set_bounded_duration(
+fn set_duration(
     fields: &mut SectionReader<'_>,
     key: &'static str,
     field: &mut Duration,

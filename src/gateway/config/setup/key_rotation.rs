@@ -24,18 +24,18 @@ use crate::config::GatewayConfig;
 /// Fails if a key cannot be loaded, the configured key is wrong, or the store is unavailable or modified
 /// concurrently.
 pub async fn add_operator_key(config: &GatewayConfig, path: &Path) -> Result<String, SetupError> {
-    let current_key = load_operator_key(&config.operator_key, true)?;
-    let other = OperatorKey::load_or_create(path).map_err(SetupError::OperatorKey)?;
+    let key = load_operator_key(&config.operator_key, true)?;
+    let new_key = OperatorKey::load_or_create(path).map_err(SetupError::OperatorKey)?;
     let seal = |root: StoredRoot| {
-        let added = root.decrypt(&current_key)?.export(&other)?.sealed_key;
-        Ok(StoredRoot { sealed_key: append_ciphertext(&root.sealed_key, &other, &added), ..root })
+        let added = root.decrypt(&key)?.export(&new_key)?.sealed_key;
+        Ok(StoredRoot { sealed_key: append_ciphertext(&root.sealed_key, &new_key, &added), ..root })
     };
     let seal_token_key = |sealed: &str| {
-        let added = TokenKey::import(sealed, &current_key)?.export(&other)?;
-        Ok(append_ciphertext(sealed, &other, &added))
+        let added = TokenKey::import(sealed, &key)?.export(&new_key)?;
+        Ok(append_ciphertext(sealed, &new_key, &added))
     };
-    update_secrets(config, "operator-key.add", &other.fingerprint(), seal, seal_token_key).await?;
-    Ok(other.fingerprint())
+    update_secrets(config, "operator-key.add", &new_key.fingerprint(), seal, seal_token_key).await?;
+    Ok(new_key.fingerprint())
 }
 
 /// Removes the copies of the store's secrets that are encrypted with any key but the configured one. Returns
@@ -46,24 +46,23 @@ pub async fn add_operator_key(config: &GatewayConfig, path: &Path) -> Result<Str
 /// Fails if the configured key cannot decrypt the secrets, or the store is unavailable or modified
 /// concurrently.
 pub async fn drop_other_operator_keys(config: &GatewayConfig) -> Result<String, SetupError> {
-    let current_key = load_operator_key(&config.operator_key, true)?;
-    let current_ciphertext = |sealed: &str| current_key.find_own_ciphertext(sealed).to_owned();
+    let key = load_operator_key(&config.operator_key, true)?;
+    let current_ciphertext = |sealed: &str| key.find_own_ciphertext(sealed).to_owned();
     let keep = |root: StoredRoot| {
-        root.decrypt(&current_key)?;
+        root.decrypt(&key)?;
         Ok(StoredRoot { sealed_key: current_ciphertext(&root.sealed_key), ..root })
     };
     let keep_token_key = |sealed: &str| {
-        TokenKey::import(sealed, &current_key)?;
+        TokenKey::import(sealed, &key)?;
         Ok(current_ciphertext(sealed))
     };
-    update_secrets(config, "operator-key.drop-others", &current_key.fingerprint(), keep, keep_token_key)
-        .await?;
-    Ok(current_key.fingerprint())
+    update_secrets(config, "operator-key.drop-others", &key.fingerprint(), keep, keep_token_key).await?;
+    Ok(key.fingerprint())
 }
 
 /// Appends `added` to `sealed`, unless `sealed` already has a ciphertext for the key `other`.
-fn append_ciphertext(sealed: &str, other: &OperatorKey, added: &str) -> String {
-    match other.find_own_ciphertext(sealed) {
+fn append_ciphertext(sealed: &str, new_key: &OperatorKey, added: &str) -> String {
+    match new_key.find_own_ciphertext(sealed) {
         "" => format!("{sealed} {added}"),
         _ => sealed.to_owned(),
     }

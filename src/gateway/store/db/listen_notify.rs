@@ -101,10 +101,10 @@ async fn listen(
     let mut listener = timeout(timeouts.connect_timeout, connect).await.map_err(timed_out)??;
     listener.eager_reconnect(false);
     // Notifications may have been missed while there was no connection.
-    notifications.send_modify(|notifications| *notifications += 1);
+    notifications.send_modify(|count| *count += 1);
     loop {
         match timeout(timeouts.ping_interval, listener.try_recv()).await {
-            Ok(Ok(Some(_))) => notifications.send_modify(|notifications| *notifications += 1),
+            Ok(Ok(Some(_))) => notifications.send_modify(|count| *count += 1),
             Ok(Ok(None)) => return Err(io::Error::from(io::ErrorKind::ConnectionAborted).into()),
             Ok(Err(error)) => return Err(error),
             Err(_) => {

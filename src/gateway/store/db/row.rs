@@ -70,7 +70,7 @@ impl From<PgRow> for DbRow {
 
 impl fmt::Debug for DbRow {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Row(…)")
+        f.write_str("DbRow(…)")
     }
 }
 
@@ -81,9 +81,7 @@ pub(crate) fn map_unique_violation(
     name: impl fmt::Display,
 ) -> StoreError {
     match &error {
-        StoreError::Database { source: sqlx::Error::Database(db_error), .. }
-            if db_error.is_unique_violation() =>
-        {
+        StoreError::Database { source: sqlx::Error::Database(cause), .. } if cause.is_unique_violation() => {
             StoreError::AlreadyExists { what, name: name.to_string() }
         }
         _ => error,

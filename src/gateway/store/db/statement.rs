@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use sqlx::{AssertSqlSafe, Database as Kind, Encode, Type, query::Query};
+use sqlx::{AssertSqlSafe, Encode, Type, query::Query};
 
 use super::{Database, DbRow, Transaction};
 use crate::Result;
@@ -50,7 +50,7 @@ impl Statement {
                 database.sync_to_disk(self.operation).await?;
                 Ok(count)
             }
-            SqlExecutor::Transaction(tx) => tx.connection_guard().execute(&self).await,
+            SqlExecutor::Transaction(tx) => tx.guard().execute(&self).await,
         }
     }
 
@@ -64,7 +64,7 @@ impl Statement {
                 }
                 Ok(rows)
             }
-            SqlExecutor::Transaction(tx) => tx.connection_guard().fetch_rows(&self).await,
+            SqlExecutor::Transaction(tx) => tx.guard().fetch_rows(&self).await,
         }
     }
 
@@ -93,11 +93,11 @@ impl Statement {
         self.operation
     }
 
-    pub(crate) fn to_sqlx_query<K: Kind>(&self) -> Query<'static, K, K::Arguments>
+    pub(crate) fn to_sqlx_query<DB: sqlx::Database>(&self) -> Query<'static, DB, DB::Arguments>
     where
-        Option<String>: for<'q> Encode<'q, K> + Type<K>,
-        Option<i64>: for<'q> Encode<'q, K> + Type<K>,
-        Vec<u8>: for<'q> Encode<'q, K> + Type<K>,
+        Option<String>: for<'q> Encode<'q, DB> + Type<DB>,
+        Option<i64>: for<'q> Encode<'q, DB> + Type<DB>,
+        Vec<u8>: for<'q> Encode<'q, DB> + Type<DB>,
     {
         let query = sqlx::query(AssertSqlSafe(self.text.clone()));
         self.values.iter().cloned().fold(query, |query, value| match value {

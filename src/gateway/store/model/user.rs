@@ -77,9 +77,7 @@ impl UserRecord {
         if matches(&self.token.hash) {
             return Some(self.token.expires_s.unwrap_or(u64::MAX));
         }
-        self.previous_token
-            .filter(|previous_token| matches(&previous_token.hash))
-            .map(|previous_token| previous_token.expires_s)
+        self.previous_token.filter(|token| matches(&token.hash)).map(|token| token.expires_s)
     }
 
     /// Replaces the current token. The old one stays valid for `overlap_s` seconds, unless it expires sooner.

@@ -192,17 +192,17 @@ impl AgentRepository<'_> {
     ///
     /// # Errors
     ///
-    /// Returns [`Unknown`](crate::StoreError::NotFound) if the agent does not exist, or a database error.
+    /// Returns [`NotFound`](crate::StoreError::NotFound) if the agent does not exist, or a database error.
     pub async fn revoke(self, id: AgentId, now_s: u64) -> Result<bool> {
-        let mut work = self.db.begin(REVOKE).await?;
-        let revoked = revoke_in_transaction(&mut work, id, now_s).await?;
+        let mut tx = self.db.begin(REVOKE).await?;
+        let revoked = revoke_in_transaction(&mut tx, id, now_s).await?;
         let exists = sql(REVOKE, "SELECT id FROM agents WHERE id = $1")
             .bind(id.to_string())
-            .fetch_row(&mut work)
+            .fetch_row(&mut tx)
             .await?;
         match revoked {
-            true => work.commit_and_notify().await?,
-            false => work.rollback().await?,
+            true => tx.commit_and_notify().await?,
+            false => tx.rollback().await?,
         }
         exists.map(|_| revoked).ok_or_else(|| not_found("agent", id))
     }
@@ -229,11 +229,11 @@ impl AgentRepository<'_> {
 }
 
 /// Revokes an agent within a transaction. Returns `false` if it is unknown or already revoked.
-pub(super) async fn revoke_in_transaction(work: &mut Transaction, id: AgentId, now_s: u64) -> Result<bool> {
+pub(super) async fn revoke_in_transaction(tx: &mut Transaction, id: AgentId, now_s: u64) -> Result<bool> {
     let revoked = sql(REVOKE, "UPDATE agents SET revoked_s = $1 WHERE id = $2 AND revoked_s IS NULL")
         .bind(now_s)
         .bind(id.to_string())
-        .execute(&mut *work)
+        .execute(&mut *tx)
         .await?;
     if revoked == 0 {
         return Ok(false);
@@ -241,12 +241,12 @@ pub(super) async fn revoke_in_transaction(work: &mut Transaction, id: AgentId, n
     sql(REVOKE, "INSERT INTO revocations (agent, at_s) VALUES ($1, $2)")
         .bind(id.to_string())
         .bind(now_s)
-        .execute(&mut *work)
+        .execute(&mut *tx)
         .await?;
     // An agent that is revoked before it has bootstrapped its group must not block that group.
     sql(REVOKE, "UPDATE groups SET bootstrap_agent = NULL WHERE bootstrap_agent = $1 AND bootstrapped = 0")
         .bind(id.to_string())
-        .execute(&mut *work)
+        .execute(&mut *tx)
         .await?;
     Ok(true)
 }

@@ -103,7 +103,7 @@ impl AuditLogRepository<'_> {
             .await
     }
 
-    /// If the log has more than `entries_max` entries, deletes one batch of the oldest entries of the
+    /// If the log has more than `max_entries` entries, deletes one batch of the oldest entries of the
     /// source that has the most, so that no source displaces the others. Returns how many. Call it until it
     /// returns 0.
     ///
@@ -111,20 +111,20 @@ impl AuditLogRepository<'_> {
     ///
     /// Fails if the database operation fails.
     pub async fn evict(self, max_entries: u64) -> Result<u64> {
-        let act = "evict audit log entries";
-        let count = sql(act, "SELECT count(*) AS entries FROM audit")
+        let op = "evict audit log entries";
+        let count = sql(op, "SELECT count(*) AS entries FROM audit")
             .fetch_optional(self.db, |row| row.number::<u64>("entries"));
         let excess = count.await?.unwrap_or_default().saturating_sub(max_entries);
         if excess == 0 {
             return Ok(0);
         }
         let largest_source = "SELECT source, count(*) AS entries FROM audit GROUP BY source ORDER BY entries DESC, source LIMIT 1";
-        let source = sql(act, largest_source)
+        let source = sql(op, largest_source)
             .fetch_optional(self.db, |row| row.text("source"))
             .await?
             .unwrap_or_default();
         let oldest = "SELECT number FROM audit WHERE source = $1 ORDER BY number LIMIT $2";
-        sql(act, format!("DELETE FROM audit WHERE number IN ({oldest})"))
+        sql(op, format!("DELETE FROM audit WHERE number IN ({oldest})"))
             .bind(source)
             .bind(excess.min(DELETE_BATCH_SIZE))
             .execute(self.db)

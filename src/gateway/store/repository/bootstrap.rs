@@ -22,10 +22,10 @@ impl BootstrapRepository<'_> {
     ///
     /// Fails if the database operation fails.
     pub async fn claim(self, group: GroupId, agent: AgentId) -> Result<bool> {
-        let operation = "choose an agent to bootstrap the group";
-        let mut tx = self.db.begin(operation).await?;
+        let op = "choose an agent to bootstrap the group";
+        let mut tx = self.db.begin(op).await?;
         let claimed = sql(
-            operation,
+            op,
             "UPDATE groups SET bootstrap_agent = $2 WHERE id = $1 AND deleted_s IS NULL AND bootstrapped = 0 \
              AND (bootstrap_agent IS NULL OR bootstrap_agent = $2) \
              AND EXISTS (SELECT 1 FROM agents WHERE id = $2 AND group_id = $1 AND revoked_s IS NULL)",
@@ -49,20 +49,20 @@ impl BootstrapRepository<'_> {
     ///
     /// Fails if the database operation fails.
     pub async fn mark_bootstrapped(self, group: GroupId, agent: AgentId) -> Result<()> {
-        let act = "mark a group as bootstrapped";
-        let mut work = self.db.begin(act).await?;
+        let op = "mark a group as bootstrapped";
+        let mut tx = self.db.begin(op).await?;
         let marked = sql(
-            act,
+            op,
             "UPDATE groups SET bootstrapped = 1, bootstrap_agent = $2 WHERE id = $1 AND bootstrapped = 0 \
              AND (bootstrap_agent IS NULL OR bootstrap_agent = $2)",
         )
         .bind(group.to_string())
         .bind(agent.to_string())
-        .execute(&mut work)
+        .execute(&mut tx)
         .await?;
         match marked {
-            0 => work.rollback().await,
-            _ => work.commit_and_notify().await,
+            0 => tx.rollback().await,
+            _ => tx.commit_and_notify().await,
         }
     }
 
@@ -73,32 +73,32 @@ impl BootstrapRepository<'_> {
     ///
     /// Fails if the database operation fails.
     pub async fn rebootstrap(self, group: GroupId, agent: AgentId, document: &str) -> Result<bool> {
-        let act = "re-bootstrap a group";
-        let mut work = self.db.begin(act).await?;
+        let op = "re-bootstrap a group";
+        let mut tx = self.db.begin(op).await?;
         let claimed = sql(
-            act,
+            op,
             "UPDATE groups SET bootstrap_agent = $2, bootstrapped = 0 WHERE id = $1 AND deleted_s IS NULL AND bootstrapped = 1 \
              AND EXISTS (SELECT 1 FROM agents WHERE id = $2 AND group_id = $1 AND revoked_s IS NULL)",
         )
         .bind(group.to_string())
         .bind(agent.to_string())
-        .execute(&mut work)
+        .execute(&mut tx)
         .await?;
         if claimed == 0 {
-            work.rollback().await?;
+            tx.rollback().await?;
             return Ok(false);
         }
-        sql(act, "DELETE FROM group_snapshots WHERE group_id = $1")
+        sql(op, "DELETE FROM group_snapshots WHERE group_id = $1")
             .bind(group.to_string())
-            .execute(&mut work)
+            .execute(&mut tx)
             .await?;
         // If this agent is also lost before the config is restored, the next one gets the same config.
-        sql(act, "INSERT INTO settings (key, value) VALUES ($1, $2) ON CONFLICT (key) DO NOTHING")
+        sql(op, "INSERT INTO settings (key, value) VALUES ($1, $2) ON CONFLICT (key) DO NOTHING")
             .bind(saved_config_key(group))
             .bind(document)
-            .execute(&mut work)
+            .execute(&mut tx)
             .await?;
-        work.commit_and_notify().await?;
+        tx.commit_and_notify().await?;
         Ok(true)
     }
 

@@ -30,25 +30,25 @@ impl CallerRepository<'_> {
     ///
     /// Fails if the name is in use, the scope does not exist or the database operation fails.
     pub async fn create(self, caller: &CallerRecord) -> Result<()> {
-        let act = "create a caller";
-        let mut work = self.db.begin(act).await?;
+        let op = "create a caller";
+        let mut tx = self.db.begin(op).await?;
         let (customer, group) = users::scope_columns(&caller.scope);
         let owner_id = group.clone().or_else(|| customer.clone()).unwrap_or_default();
         // An expired caller gives up its name.
         sql(
-            act,
+            op,
             "DELETE FROM callers WHERE name = $1 AND coalesce(group_id, customer, '') = $2 AND expires_s <= $3",
         )
         .bind(caller.name.as_str())
         .bind(owner_id)
         .bind(caller.created_s)
-        .execute(&mut work)
+        .execute(&mut tx)
         .await?;
         let insert = "INSERT INTO callers (id, name, customer, group_id, allowed_resources, created_s, token_hash, expires_s, scram_verifier, \
                       creator_id, creator_name) SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11 \
                       WHERE ($3 IS NULL OR EXISTS (SELECT 1 FROM customers WHERE id = $3 AND deleted_s IS NULL)) \
                       AND ($4 IS NULL OR EXISTS (SELECT 1 FROM groups WHERE id = $4 AND deleted_s IS NULL))";
-        let created = sql(act, insert)
+        let created = sql(op, insert)
             .bind(caller.id.to_string())
             .bind(caller.name.as_str())
             .bind(customer)
@@ -59,12 +59,12 @@ impl CallerRepository<'_> {
             .bind(caller.expires_s)
             .bind(caller.scram_verifier.clone())
             .bind_creator(caller.creator.as_ref())
-            .execute(&mut work)
+            .execute(&mut tx)
             .await;
         if created.map_err(|error| map_unique_violation(error, "caller", &caller.name))? == 0 {
             return Err(not_found("customer or group", caller.scope.label().unwrap_or_default()));
         }
-        work.commit().await
+        tx.commit().await
     }
 
     /// Lists callers by scope and name, including recently expired ones.
@@ -104,9 +104,9 @@ impl CallerRepository<'_> {
     /// Returns [`StoreError::NotFound`] if the caller does not exist, or a database error.
     pub async fn update(self, caller: &CallerRecord) -> Result<()> {
         // If the token was rotated meanwhile, the new token keeps its own expiration time.
-        let put = "UPDATE callers SET allowed_resources = $1, \
+        let query = "UPDATE callers SET allowed_resources = $1, \
                    expires_s = CASE WHEN token_hash = $3 THEN $4 ELSE expires_s END WHERE id = $2";
-        let updated = sql("update a caller's allowed resources", put)
+        let updated = sql("update a caller's allowed resources", query)
             .bind(encode_grants(&caller.allow))
             .bind(caller.id.to_string())
             .bind(&caller.token_hash)
@@ -122,9 +122,9 @@ impl CallerRepository<'_> {
     ///
     /// Returns [`StoreError::NotFound`] if the caller does not exist, or a database error.
     pub async fn rotate_token(self, caller: &CallerRecord) -> Result<()> {
-        let put = "UPDATE callers SET token_hash = $1, expires_s = $2, created_s = $3, scram_verifier = $4, \
+        let query = "UPDATE callers SET token_hash = $1, expires_s = $2, created_s = $3, scram_verifier = $4, \
                    creator_id = $6, creator_name = $7 WHERE id = $5";
-        let rotated = sql("rotate a caller's token", put)
+        let rotated = sql("rotate a caller's token", query)
             .bind(&caller.token_hash)
             .bind(caller.expires_s)
             .bind(caller.created_s)
@@ -174,13 +174,13 @@ impl CallerRepository<'_> {
     ) -> Result<BTreeMap<[u8; 32], Vec<ResourceGrant>>> {
         let mut valid = BTreeMap::new();
         for chunk in hashes.chunks(MAX_HASHES_PER_QUERY) {
-            let places: Vec<_> = (2..chunk.len() + 2).map(|place| format!("${place}")).collect();
-            let places = places.join(", ");
+            let placeholders: Vec<_> = (2..chunk.len() + 2).map(|index| format!("${index}")).collect();
+            let placeholders = placeholders.join(", ");
             let query = format!(
-                "SELECT token_hash, allowed_resources FROM callers WHERE token_hash IN ({places}) AND (expires_s IS NULL OR expires_s > $1) \
-                 UNION ALL SELECT token_hash, '' AS allowed_resources FROM users WHERE token_hash IN ({places}) \
+                "SELECT token_hash, allowed_resources FROM callers WHERE token_hash IN ({placeholders}) AND (expires_s IS NULL OR expires_s > $1) \
+                 UNION ALL SELECT token_hash, '' AS allowed_resources FROM users WHERE token_hash IN ({placeholders}) \
                  AND (expires_s IS NULL OR expires_s > $1) \
-                 UNION ALL SELECT previous_token_hash AS token_hash, '' AS allowed_resources FROM users WHERE previous_token_hash IN ({places}) \
+                 UNION ALL SELECT previous_token_hash AS token_hash, '' AS allowed_resources FROM users WHERE previous_token_hash IN ({placeholders}) \
                  AND previous_expires_s > $1"
             );
             let query =
@@ -199,7 +199,7 @@ fn encode_grants(grants: &[ResourceGrant]) -> String {
 
 fn grants_from_row(row: &DbRow) -> Result<Vec<ResourceGrant>> {
     let grants = row.text("allowed_resources")?;
-    let corrupt = |query: &str| StoreError::Corrupt { what: "allowed_resources", found: query.to_owned() };
+    let corrupt = |grant: &str| StoreError::Corrupt { what: "allowed_resources", found: grant.to_owned() };
     grants.lines().map(|grant| grant.parse().map_err(|()| corrupt(grant))).collect()
 }
 

@@ -60,10 +60,10 @@ impl CustomerRepository<'_> {
     /// Returns [`StoreError::CustomerInUse`] if it still has groups, [`StoreError::NotFound`] if it does not
     /// exist, or a database error.
     pub async fn delete(self, id: CustomerId, now_s: u64) -> Result<()> {
-        let operation = "delete a customer";
-        let mut tx = self.db.begin(operation).await?;
+        let op = "delete a customer";
+        let mut tx = self.db.begin(op).await?;
         let deleted = sql(
-            operation,
+            op,
             "UPDATE customers SET deleted_s = $1 WHERE id = $2 AND deleted_s IS NULL AND NOT EXISTS \
              (SELECT 1 FROM groups WHERE groups.customer = customers.id AND groups.deleted_s IS NULL)",
         )
@@ -72,29 +72,23 @@ impl CustomerRepository<'_> {
         .execute(&mut tx)
         .await?;
         if deleted > 0 {
-            sql(operation, "DELETE FROM users WHERE customer = $1")
-                .bind(id.to_string())
-                .execute(&mut tx)
-                .await?;
-            sql(operation, "DELETE FROM callers WHERE customer = $1")
-                .bind(id.to_string())
-                .execute(&mut tx)
-                .await?;
+            sql(op, "DELETE FROM users WHERE customer = $1").bind(id.to_string()).execute(&mut tx).await?;
+            sql(op, "DELETE FROM callers WHERE customer = $1").bind(id.to_string()).execute(&mut tx).await?;
             return tx.commit().await;
         }
-        let kept = fetch(&mut tx, id).await?;
+        let existing = fetch(&mut tx, id).await?;
         tx.rollback().await?;
-        Err(match kept {
+        Err(match existing {
             Some(customer) => StoreError::CustomerInUse { name: customer.name.to_string() },
             None => not_found("customer", id),
         })
     }
 }
 
-async fn fetch(on: impl Into<SqlExecutor<'_>>, id: CustomerId) -> Result<Option<CustomerRecord>> {
+async fn fetch(executor: impl Into<SqlExecutor<'_>>, id: CustomerId) -> Result<Option<CustomerRecord>> {
     sql("read a customer", "SELECT id, name, created_s FROM customers WHERE id = $1 AND deleted_s IS NULL")
         .bind(id.to_string())
-        .fetch_optional(on, customer_from_row)
+        .fetch_optional(executor, customer_from_row)
         .await
 }
 

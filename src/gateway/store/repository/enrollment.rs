@@ -107,7 +107,7 @@ async fn enroll_in_transaction(
 
 /// Handles an enrollment with a key that the group already knows.
 async fn reenroll(
-    work: &mut Transaction,
+    tx: &mut Transaction,
     existing: ExistingAgent,
     group: GroupRecord,
     token: TokenId,
@@ -125,18 +125,18 @@ async fn reenroll(
             .bind(token.to_string())
             .bind(now_s)
             .bind(id.to_string())
-            .execute(&mut *work)
+            .execute(&mut *tx)
             .await?;
     }
     Ok(Ok(EnrollmentResult { agent: id, group, already_enrolled: true, awaits_approval }))
 }
 
-async fn count_pending_approvals(work: &mut Transaction, group: GroupId) -> Result<u32> {
+async fn count_pending_approvals(tx: &mut Transaction, group: GroupId) -> Result<u32> {
     let count = sql(
         OPERATION,
         "SELECT count(*) AS count FROM agents WHERE group_id = $1 AND approved_s = 0 AND revoked_s IS NULL",
     );
-    let count = count.bind(group.to_string()).fetch_optional(work, |row| row.number("count")).await?;
+    let count = count.bind(group.to_string()).fetch_optional(tx, |row| row.number("count")).await?;
     Ok(count.unwrap_or_default())
 }
 
@@ -162,7 +162,7 @@ impl ExistingAgent {
 
 /// Finds the group's agent with this key, regardless of its token. An agent whose certificate has expired can
 /// thus enroll with a new token and keep its ID.
-async fn find_by_key(work: &mut Transaction, agent: &NewAgent) -> Result<Option<ExistingAgent>> {
+async fn find_by_key(tx: &mut Transaction, agent: &NewAgent) -> Result<Option<ExistingAgent>> {
     let read = |row: &DbRow| {
         let is_set = |column| Ok::<_, StoreError>(row.number_optional::<u64>(column)?.is_some());
         let approved_s = row.number_optional("approved_s")?;
@@ -179,6 +179,6 @@ async fn find_by_key(work: &mut Transaction, agent: &NewAgent) -> Result<Option<
     sql(OPERATION, "SELECT * FROM agents WHERE group_id = $1 AND key_hash = $2")
         .bind(agent.group.to_string())
         .bind(&agent.key_hash)
-        .fetch_optional(work, read)
+        .fetch_optional(tx, read)
         .await
 }

@@ -25,13 +25,13 @@ impl GatewayRepository<'_> {
     ///
     /// Fails if the database operation fails.
     pub async fn heartbeat(self, gateway: &GatewayRecord) -> Result<()> {
-        let operation = "record a gateway heartbeat";
+        let op = "record a gateway heartbeat";
         let now = self.db.now_expression();
         let refresh = format!(
             "UPDATE gateways SET last_seen_s = {now} WHERE id = $1 AND url = $2 AND address = $3 AND version = $4 \
              AND last_seen_s >= {now} - $5"
         );
-        let refresh = sql(operation, refresh)
+        let refresh = sql(op, refresh)
             .bind(gateway.id.to_string())
             .bind(gateway.url.as_str())
             .bind(gateway.address.as_str())
@@ -42,23 +42,23 @@ impl GatewayRepository<'_> {
         if refresh > 0 {
             return Ok(());
         }
-        let mut work = self.db.begin(operation).await?;
+        let mut tx = self.db.begin(op).await?;
         let delete_stale = format!("DELETE FROM gateways WHERE last_seen_s < {now} - $1");
-        sql(operation, delete_stale).bind(RETENTION_S).execute(&mut work).await?;
-        let put = format!(
+        sql(op, delete_stale).bind(RETENTION_S).execute(&mut tx).await?;
+        let query = format!(
             "INSERT INTO gateways (id, url, address, version, last_seen_s) VALUES ($1, $2, $3, $4, {now}) \
              ON CONFLICT (id) DO UPDATE SET url = excluded.url, address = excluded.address, \
              version = excluded.version, last_seen_s = excluded.last_seen_s"
         );
-        sql(operation, put)
+        sql(op, query)
             .bind(gateway.id.to_string())
             .bind(gateway.url.as_str())
             .bind(gateway.address.as_str())
             .bind(gateway.version.as_str())
-            .execute(&mut work)
+            .execute(&mut tx)
             .await?;
-        sql(operation, DELETE_ORPHANED_OBSERVATIONS).execute(&mut work).await?;
-        work.commit_and_notify().await
+        sql(op, DELETE_ORPHANED_OBSERVATIONS).execute(&mut tx).await?;
+        tx.commit_and_notify().await
     }
 
     /// Deletes a gateway that is shutting down.
@@ -67,17 +67,15 @@ impl GatewayRepository<'_> {
     ///
     /// Fails if the database operation fails.
     pub async fn deregister(self, gateway: GatewayId) -> Result<()> {
-        let act = "deregister a gateway";
-        let mut work = self.db.begin(act).await?;
-        let deleted = sql(act, "DELETE FROM gateways WHERE id = $1")
-            .bind(gateway.to_string())
-            .execute(&mut work)
-            .await?;
+        let op = "deregister a gateway";
+        let mut tx = self.db.begin(op).await?;
+        let deleted =
+            sql(op, "DELETE FROM gateways WHERE id = $1").bind(gateway.to_string()).execute(&mut tx).await?;
         match deleted {
-            0 => work.rollback().await,
+            0 => tx.rollback().await,
             _ => {
-                sql(act, DELETE_ORPHANED_OBSERVATIONS).execute(&mut work).await?;
-                work.commit_and_notify().await
+                sql(op, DELETE_ORPHANED_OBSERVATIONS).execute(&mut tx).await?;
+                tx.commit_and_notify().await
             }
         }
     }
@@ -98,12 +96,12 @@ impl GatewayRepository<'_> {
 
 fn gateway_from_row(row: &DbRow) -> Result<GatewayRecord> {
     // The database's clock may have been set back.
-    let silent_s: i64 = row.number("silent_s")?;
+    let age_s: i64 = row.number("silent_s")?;
     Ok(GatewayRecord {
         id: row.parse("id")?,
         url: row.text("url")?,
         address: row.text("address")?,
         version: row.text("version")?,
-        heartbeat_age_s: silent_s.max(0).unsigned_abs(),
+        heartbeat_age_s: age_s.max(0).unsigned_abs(),
     })
 }

@@ -22,11 +22,11 @@ impl GroupRepository<'_> {
     ///
     /// Fails if the name is in use, the customer does not exist or the database operation fails.
     pub async fn create(self, group: &GroupRecord) -> Result<()> {
-        let operation = "create a group";
-        let mut tx = self.db.begin(operation).await?;
+        let op = "create a group";
+        let mut tx = self.db.begin(op).await?;
         // The customer may just have been soft-deleted, which the foreign key would not catch.
         let created = sql(
-            operation,
+            op,
             "INSERT INTO groups (id, name, customer, created_s, generation) SELECT $1, $2, $3, $4, $5 \
              WHERE $3 IS NULL OR EXISTS (SELECT 1 FROM customers WHERE id = $3 AND deleted_s IS NULL)",
         )
@@ -76,54 +76,54 @@ impl GroupRepository<'_> {
     ///
     /// # Errors
     ///
-    /// Returns [`Unknown`](crate::StoreError::NotFound) if the group does not exist, or a database error.
+    /// Returns [`NotFound`](crate::StoreError::NotFound) if the group does not exist, or a database error.
     pub async fn delete(self, id: GroupId, now_s: u64) -> Result<Vec<AgentId>> {
-        let act = "delete a group";
-        let mut work = self.db.begin(act).await?;
-        let deleted = sql(act, "UPDATE groups SET deleted_s = $1 WHERE id = $2 AND deleted_s IS NULL")
+        let op = "delete a group";
+        let mut tx = self.db.begin(op).await?;
+        let deleted = sql(op, "UPDATE groups SET deleted_s = $1 WHERE id = $2 AND deleted_s IS NULL")
             .bind(now_s)
             .bind(id.to_string())
-            .execute(&mut work)
+            .execute(&mut tx)
             .await?;
         if deleted == 0 {
-            work.rollback().await?;
+            tx.rollback().await?;
             return Err(not_found("group", id));
         }
         let agents: Vec<AgentId> = sql(
-            act,
+            op,
             "SELECT id FROM agents WHERE group_id = $1 AND revoked_s IS NULL ORDER BY enrolled_s, id",
         )
         .bind(id.to_string())
-        .fetch_all(&mut work, |row| row.parse("id"))
+        .fetch_all(&mut tx, |row| row.parse("id"))
         .await?;
         for &agent in &agents {
-            agents::revoke_in_transaction(&mut work, agent, now_s).await?;
+            agents::revoke_in_transaction(&mut tx, agent, now_s).await?;
         }
-        sql(act, "UPDATE tokens SET revoked_s = $1 WHERE group_id = $2 AND revoked_s IS NULL")
+        sql(op, "UPDATE tokens SET revoked_s = $1 WHERE group_id = $2 AND revoked_s IS NULL")
             .bind(now_s)
             .bind(id.to_string())
-            .execute(&mut work)
+            .execute(&mut tx)
             .await?;
-        sql(act, "DELETE FROM listeners WHERE group_id = $1").bind(id.to_string()).execute(&mut work).await?;
-        sql(act, "DELETE FROM group_snapshots WHERE group_id = $1")
+        sql(op, "DELETE FROM listeners WHERE group_id = $1").bind(id.to_string()).execute(&mut tx).await?;
+        sql(op, "DELETE FROM group_snapshots WHERE group_id = $1")
             .bind(id.to_string())
-            .execute(&mut work)
+            .execute(&mut tx)
             .await?;
-        sql(act, "DELETE FROM users WHERE group_id = $1").bind(id.to_string()).execute(&mut work).await?;
-        sql(act, "DELETE FROM callers WHERE group_id = $1").bind(id.to_string()).execute(&mut work).await?;
-        work.commit_and_notify().await?;
+        sql(op, "DELETE FROM users WHERE group_id = $1").bind(id.to_string()).execute(&mut tx).await?;
+        sql(op, "DELETE FROM callers WHERE group_id = $1").bind(id.to_string()).execute(&mut tx).await?;
+        tx.commit_and_notify().await?;
         Ok(agents)
     }
 }
 
-pub(super) async fn fetch(on: impl Into<SqlExecutor<'_>>, id: GroupId) -> Result<Option<GroupRecord>> {
+pub(super) async fn fetch(executor: impl Into<SqlExecutor<'_>>, id: GroupId) -> Result<Option<GroupRecord>> {
     sql(
         "read a group",
         "SELECT g.id, g.name, g.created_s, g.generation, c.id AS customer, c.name AS customer_name \
          FROM groups g LEFT JOIN customers c ON c.id = g.customer WHERE g.id = $1 AND g.deleted_s IS NULL",
     )
     .bind(id.to_string())
-    .fetch_optional(on, group_from_row)
+    .fetch_optional(executor, group_from_row)
     .await
 }
 

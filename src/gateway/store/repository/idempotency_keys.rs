@@ -23,8 +23,8 @@ impl IdempotencyKeyRepository<'_> {
     ///
     /// Fails if the database operation fails.
     pub async fn claim(self, request: &IdempotentRequest, now_ms: u64) -> Result<IdempotencyState> {
-        let operation = "save an idempotency key";
-        let of_user = |text: &'static str| sql(operation, text).bind(request.user.to_string());
+        let op = "save an idempotency key";
+        let user_query = |text: &'static str| sql(op, text).bind(request.user.to_string());
         let read = |row: &DbRow| {
             if row.hash("request")? != request.request {
                 return Ok(IdempotencyState::Conflict);
@@ -33,19 +33,20 @@ impl IdempotencyKeyRepository<'_> {
                 .get::<Option<String>>("response")?
                 .map_or(IdempotencyState::InProgress, IdempotencyState::Completed))
         };
-        let mut tx = self.db.begin(operation).await?;
-        let old = sql(operation, "DELETE FROM idempotency_keys WHERE created_ms < $1")
+        let mut tx = self.db.begin(op).await?;
+        let old = sql(op, "DELETE FROM idempotency_keys WHERE created_ms < $1")
             .bind(now_ms.saturating_sub(RETENTION_MS));
         old.execute(&mut tx).await?;
-        let find = of_user("SELECT request, response FROM idempotency_keys WHERE user_id = $1 AND key = $2");
+        let find =
+            user_query("SELECT request, response FROM idempotency_keys WHERE user_id = $1 AND key = $2");
         let existing = find.bind(&request.key).fetch_optional(&mut tx, read).await?;
         if existing.is_none() {
-            let evict = of_user(
+            let evict = user_query(
                 "DELETE FROM idempotency_keys WHERE user_id = $1 AND created_ms <= \
                  (SELECT created_ms FROM idempotency_keys WHERE user_id = $1 ORDER BY created_ms DESC LIMIT 1 OFFSET $2)",
             );
             evict.bind(MAX_KEYS_PER_USER - 1).execute(&mut tx).await?;
-            let add = of_user(
+            let add = user_query(
                 "INSERT INTO idempotency_keys (user_id, key, request, created_ms) VALUES ($1, $2, $3, $4)",
             );
             add.bind(&request.key).bind(&request.request).bind(now_ms).execute(&mut tx).await?;
@@ -59,18 +60,18 @@ impl IdempotencyKeyRepository<'_> {
     /// # Errors
     ///
     /// Fails if the database operation fails.
-    pub async fn finish(self, request: &IdempotentRequest, answer: Option<&str>) -> Result<()> {
-        let of_key = |text: &'static str| {
+    pub async fn finish(self, request: &IdempotentRequest, response: Option<&str>) -> Result<()> {
+        let key_query = |text: &'static str| {
             sql("save the response for an idempotency key", text)
                 .bind(request.user.to_string())
                 .bind(&request.key)
         };
-        let statement = match answer {
-            Some(answer) => {
-                of_key("UPDATE idempotency_keys SET response = $3 WHERE user_id = $1 AND key = $2")
-                    .bind(answer)
+        let statement = match response {
+            Some(response) => {
+                key_query("UPDATE idempotency_keys SET response = $3 WHERE user_id = $1 AND key = $2")
+                    .bind(response)
             }
-            None => of_key("DELETE FROM idempotency_keys WHERE user_id = $1 AND key = $2"),
+            None => key_query("DELETE FROM idempotency_keys WHERE user_id = $1 AND key = $2"),
         };
         statement.execute(self.db).await.map(drop)
     }

@@ -29,13 +29,13 @@ impl ListenerRepository<'_> {
     ///
     /// # Errors
     ///
-    /// Returns [`Taken`](crate::StoreError::AlreadyExists) if another resource has the address, or a database
+    /// Returns [`AlreadyExists`](crate::StoreError::AlreadyExists) if another resource has the address, or a database
     /// error.
     pub async fn get_or_insert(self, listener: &ListenerRecord) -> Result<ListenerRecord> {
-        let operation = "save a listener";
-        let mut tx = self.db.begin(operation).await?;
+        let op = "save a listener";
+        let mut tx = self.db.begin(op).await?;
         let inserted = sql(
-            operation,
+            op,
             "INSERT INTO listeners (group_id, resource, address) VALUES ($1, $2, $3) \
              ON CONFLICT (group_id, resource) DO NOTHING",
         )
@@ -49,7 +49,7 @@ impl ListenerRepository<'_> {
             tx.commit_and_notify().await?;
             return Ok(listener.clone());
         }
-        let existing = sql(operation, "SELECT * FROM listeners WHERE group_id = $1 AND resource = $2")
+        let existing = sql(op, "SELECT * FROM listeners WHERE group_id = $1 AND resource = $2")
             .bind(listener.group.to_string())
             .bind(listener.resource.as_str())
             .fetch_optional(&mut tx, listener_from_row)
@@ -62,23 +62,23 @@ impl ListenerRepository<'_> {
     ///
     /// # Errors
     ///
-    /// Returns [`Taken`](crate::StoreError::AlreadyExists) if another resource has the address, or a database
+    /// Returns [`AlreadyExists`](crate::StoreError::AlreadyExists) if another resource has the address, or a database
     /// error.
     pub async fn upsert(self, listener: &ListenerRecord) -> Result<()> {
-        let act = "move a listener";
-        let mut work = self.db.begin(act).await?;
+        let op = "move a listener";
+        let mut tx = self.db.begin(op).await?;
         sql(
-            act,
+            op,
             "INSERT INTO listeners (group_id, resource, address) VALUES ($1, $2, $3) \
              ON CONFLICT (group_id, resource) DO UPDATE SET address = excluded.address",
         )
         .bind(listener.group.to_string())
         .bind(listener.resource.as_str())
         .bind(listener.at.to_string())
-        .execute(&mut work)
+        .execute(&mut tx)
         .await
         .map_err(|error| map_unique_violation(error, "listener", listener.at))?;
-        work.commit_and_notify().await
+        tx.commit_and_notify().await
     }
 
     /// Deletes a resource's listener and returns its address.
@@ -87,17 +87,17 @@ impl ListenerRepository<'_> {
     ///
     /// Fails if the database operation fails.
     pub async fn delete(self, group: GroupId, resource: &Name) -> Result<Option<ListenerAddress>> {
-        let act = "delete a listener";
-        let mut work = self.db.begin(act).await?;
+        let op = "delete a listener";
+        let mut tx = self.db.begin(op).await?;
         let address =
-            sql(act, "DELETE FROM listeners WHERE group_id = $1 AND resource = $2 RETURNING address")
+            sql(op, "DELETE FROM listeners WHERE group_id = $1 AND resource = $2 RETURNING address")
                 .bind(group.to_string())
                 .bind(resource.as_str())
-                .fetch_optional(&mut work, |row| row.parse("address"))
+                .fetch_optional(&mut tx, |row| row.parse("address"))
                 .await?;
         match address {
-            Some(_) => work.commit_and_notify().await?,
-            None => work.rollback().await?,
+            Some(_) => tx.commit_and_notify().await?,
+            None => tx.rollback().await?,
         }
         Ok(address)
     }

@@ -70,32 +70,32 @@ impl NotifierRepository<'_> {
     ///
     /// Fails if the database operation fails.
     pub async fn save_state(self, gateway: GatewayId, changes: &[(String, Option<String>)]) -> Result<bool> {
-        let act = "save notification state";
-        let mut work = self.db.begin(act).await?;
+        let op = "save notification state";
+        let mut tx = self.db.begin(op).await?;
         if !self.db.is_sqlite() {
             // Lock the row, so that no other gateway can acquire the lease before this commits.
             let lock_lease = format!(
                 "UPDATE notifier_lease SET gateway = gateway WHERE gateway = $1 AND expires_s > {}",
                 self.db.now_expression()
             );
-            if sql(act, lock_lease).bind(gateway.to_string()).execute(&mut work).await? == 0 {
-                work.rollback().await?;
+            if sql(op, lock_lease).bind(gateway.to_string()).execute(&mut tx).await? == 0 {
+                tx.rollback().await?;
                 return Ok(false);
             }
         }
         for (key, value) in changes {
             let change = match value {
                 Some(value) => sql(
-                    act,
+                    op,
                     "INSERT INTO notifier_state (key, value) VALUES ($1, $2) ON CONFLICT (key) DO UPDATE SET value = excluded.value",
                 )
                 .bind(key.as_str())
                 .bind(value.as_str()),
-                None => sql(act, "DELETE FROM notifier_state WHERE key = $1").bind(key.as_str()),
+                None => sql(op, "DELETE FROM notifier_state WHERE key = $1").bind(key.as_str()),
             };
-            change.execute(&mut work).await?;
+            change.execute(&mut tx).await?;
         }
-        work.commit().await?;
+        tx.commit().await?;
         Ok(true)
     }
 }

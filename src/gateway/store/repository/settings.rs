@@ -28,9 +28,9 @@ impl SettingRepository<'_> {
     ///
     /// Fails if the database operation fails.
     pub async fn get_or_insert(self, key: &str, value: &str) -> Result<String> {
-        let operation = "save a setting";
-        let mut tx = self.db.begin(operation).await?;
-        sql(operation, "INSERT INTO settings (key, value) VALUES ($1, $2) ON CONFLICT (key) DO NOTHING")
+        let op = "save a setting";
+        let mut tx = self.db.begin(op).await?;
+        sql(op, "INSERT INTO settings (key, value) VALUES ($1, $2) ON CONFLICT (key) DO NOTHING")
             .bind(key)
             .bind(value)
             .execute(&mut tx)
@@ -47,9 +47,9 @@ impl SettingRepository<'_> {
     ///
     /// Fails if the database operation fails.
     pub async fn compare_and_swap(self, key: &str, before: &str, after: &str) -> Result<bool> {
-        let operation = "change a setting";
-        let mut tx = self.db.begin(operation).await?;
-        let replaced = sql(operation, "UPDATE settings SET value = $1 WHERE key = $2 AND value = $3")
+        let op = "change a setting";
+        let mut tx = self.db.begin(op).await?;
+        let replaced = sql(op, "UPDATE settings SET value = $1 WHERE key = $2 AND value = $3")
             .bind(after)
             .bind(key)
             .bind(before)

@@ -84,10 +84,10 @@ impl SnapshotRepository<'_> {
     ///
     /// Fails if the database operation fails.
     pub async fn save(self, snapshot: &SnapshotRecord) -> Result<bool> {
-        let act = "cache a group's state";
-        let mut work = self.db.begin(act).await?;
+        let op = "cache a group's state";
+        let mut tx = self.db.begin(op).await?;
         let saved = sql(
-            act,
+            op,
             "INSERT INTO group_snapshots (group_id, epoch, applied, snapshot) \
              SELECT id, $2, $3, $4 FROM groups WHERE id = $1 AND deleted_s IS NULL \
              ON CONFLICT (group_id) DO UPDATE \
@@ -98,19 +98,19 @@ impl SnapshotRepository<'_> {
         .bind(snapshot.epoch)
         .bind(snapshot.applied)
         .bind(snapshot.snapshot.clone())
-        .execute(&mut work)
+        .execute(&mut tx)
         .await?;
         if saved == 0 {
-            work.rollback().await?;
+            tx.rollback().await?;
             return Ok(false);
         }
         // A group that reports a snapshot has a Raft log, so no agent may bootstrap it again.
-        sql(act, "UPDATE groups SET bootstrapped = 1 WHERE id = $1 AND bootstrapped = 0")
+        sql(op, "UPDATE groups SET bootstrapped = 1 WHERE id = $1 AND bootstrapped = 0")
             .bind(snapshot.group.to_string())
-            .execute(&mut work)
+            .execute(&mut tx)
             .await?;
-        sql(act, "UPDATE change_counter SET view_changes = view_changes + 1").execute(&mut work).await?;
-        work.commit_and_notify().await?;
+        sql(op, "UPDATE change_counter SET view_changes = view_changes + 1").execute(&mut tx).await?;
+        tx.commit_and_notify().await?;
         Ok(true)
     }
 

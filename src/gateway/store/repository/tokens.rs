@@ -19,14 +19,14 @@ impl TokenRepository<'_> {
     ///
     /// # Errors
     ///
-    /// Returns [`Unknown`](crate::StoreError::NotFound) if the group was deleted or its tokens were rotated
+    /// Returns [`NotFound`](crate::StoreError::NotFound) if the group was deleted or its tokens were rotated
     /// meanwhile, or a database error.
     pub async fn create(self, token: &TokenRecord) -> Result<()> {
-        let operation = "create a token";
-        let mut tx = self.db.begin(operation).await?;
+        let op = "create a token";
+        let mut tx = self.db.begin(op).await?;
         // The group may just have been deleted, or its tokens rotated.
         let created = sql(
-            operation,
+            op,
             "INSERT INTO tokens (id, group_id, customer, created_s, expires_s, max_uses, generation, require_approval, \
              creator_id, creator_name) SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9, $10 \
              WHERE EXISTS (SELECT 1 FROM groups WHERE id = $2 AND deleted_s IS NULL AND generation = $7)",
@@ -75,23 +75,23 @@ impl TokenRepository<'_> {
     ///
     /// # Errors
     ///
-    /// Returns [`Unknown`](crate::StoreError::NotFound) if the group does not exist, or a database error.
+    /// Returns [`NotFound`](crate::StoreError::NotFound) if the group does not exist, or a database error.
     pub async fn rotate(self, group: GroupId) -> Result<u32> {
-        let act = "rotate tokens";
-        let mut work = self.db.begin(act).await?;
+        let op = "rotate tokens";
+        let mut tx = self.db.begin(op).await?;
         let generation = sql(
-            act,
+            op,
             "UPDATE groups SET generation = generation + 1 WHERE id = $1 AND deleted_s IS NULL RETURNING generation",
         )
         .bind(group.to_string())
-        .fetch_optional(&mut work, |row| row.number("generation"))
+        .fetch_optional(&mut tx, |row| row.number("generation"))
         .await?;
         let revoke_pending = format!(
             "UPDATE agents SET revoked_s = {} WHERE group_id = $1 AND approved_s = 0 AND revoked_s IS NULL",
             self.db.now_expression()
         );
-        sql(act, revoke_pending).bind(group.to_string()).execute(&mut work).await?;
-        work.commit().await?;
+        sql(op, revoke_pending).bind(group.to_string()).execute(&mut tx).await?;
+        tx.commit().await?;
         generation.ok_or_else(|| not_found("group", group))
     }
 
@@ -100,34 +100,31 @@ impl TokenRepository<'_> {
     ///
     /// # Errors
     ///
-    /// Returns [`Unknown`](crate::StoreError::NotFound) if the token does not exist, or a database error.
+    /// Returns [`NotFound`](crate::StoreError::NotFound) if the token does not exist, or a database error.
     pub async fn revoke(self, id: TokenId, now_s: u64) -> Result<bool> {
-        let act = "revoke a token";
-        let mut work = self.db.begin(act).await?;
-        let revoked = sql(act, "UPDATE tokens SET revoked_s = $1 WHERE id = $2 AND revoked_s IS NULL")
+        let op = "revoke a token";
+        let mut tx = self.db.begin(op).await?;
+        let revoked = sql(op, "UPDATE tokens SET revoked_s = $1 WHERE id = $2 AND revoked_s IS NULL")
             .bind(now_s)
             .bind(id.to_string())
-            .execute(&mut work)
+            .execute(&mut tx)
             .await?;
         // These agents have no certificate yet, so gateways need no notification.
-        sql(
-            act,
-            "UPDATE agents SET revoked_s = $1 WHERE token = $2 AND approved_s = 0 AND revoked_s IS NULL",
-        )
-        .bind(now_s)
-        .bind(id.to_string())
-        .execute(&mut work)
-        .await?;
-        let record = fetch(&mut work, id).await?;
-        work.commit().await?;
+        sql(op, "UPDATE agents SET revoked_s = $1 WHERE token = $2 AND approved_s = 0 AND revoked_s IS NULL")
+            .bind(now_s)
+            .bind(id.to_string())
+            .execute(&mut tx)
+            .await?;
+        let record = fetch(&mut tx, id).await?;
+        tx.commit().await?;
         record.map(|_| revoked > 0).ok_or_else(|| not_found("token", id))
     }
 }
 
-pub(super) async fn fetch(on: impl Into<SqlExecutor<'_>>, id: TokenId) -> Result<Option<TokenRecord>> {
+pub(super) async fn fetch(executor: impl Into<SqlExecutor<'_>>, id: TokenId) -> Result<Option<TokenRecord>> {
     sql("read a token", "SELECT * FROM tokens WHERE id = $1")
         .bind(id.to_string())
-        .fetch_optional(on, token_from_row)
+        .fetch_optional(executor, token_from_row)
         .await
 }
 

@@ -30,10 +30,10 @@ impl UserRepository<'_> {
     ///
     /// Fails if the name is in use, the scope does not exist or the database operation fails.
     pub async fn create(self, user: &UserRecord) -> Result<()> {
-        let act = "create a user";
-        let mut work = self.db.begin(act).await?;
-        insert(&mut work, act, user).await?;
-        work.commit().await
+        let op = "create a user";
+        let mut tx = self.db.begin(op).await?;
+        insert(&mut tx, op, user).await?;
+        tx.commit().await
     }
 
     /// Creates a user, or sets the role and token of the user with the same name and scope, who keeps its
@@ -43,20 +43,20 @@ impl UserRepository<'_> {
     ///
     /// Fails if the scope does not exist or the database operation fails.
     pub async fn upsert(self, user: &UserRecord) -> Result<()> {
-        let act = "replace a user";
-        let mut work = self.db.begin(act).await?;
-        let put = "UPDATE users SET role = $1, token_hash = $2, token_created_s = $3, expires_s = $4, previous_token_hash = $5, \
+        let op = "replace a user";
+        let mut tx = self.db.begin(op).await?;
+        let query = "UPDATE users SET role = $1, token_hash = $2, token_created_s = $3, expires_s = $4, previous_token_hash = $5, \
                    previous_expires_s = $6 WHERE name = $7 AND coalesce(group_id, customer, '') = $8";
         let (customer, group) = scope_columns(&user.scope);
-        let replaced = bind_token(sql(act, put).bind(user.role.as_str()), user)
+        let replaced = bind_token(sql(op, query).bind(user.role.as_str()), user)
             .bind(user.name.as_str())
             .bind(group.or(customer).unwrap_or_default())
-            .execute(&mut work)
+            .execute(&mut tx)
             .await?;
         if replaced == 0 {
-            insert(&mut work, act, user).await?;
+            insert(&mut tx, op, user).await?;
         }
-        work.commit().await
+        tx.commit().await
     }
 
     /// Saves a user's current token, previous token and creator.
@@ -65,9 +65,9 @@ impl UserRepository<'_> {
     ///
     /// Returns [`StoreError::NotFound`] if the user does not exist, or a database error.
     pub async fn update_token(self, user: &UserRecord) -> Result<()> {
-        let put = "UPDATE users SET token_hash = $1, token_created_s = $2, expires_s = $3, previous_token_hash = $4, \
+        let query = "UPDATE users SET token_hash = $1, token_created_s = $2, expires_s = $3, previous_token_hash = $4, \
                    previous_expires_s = $5, creator_id = $7, creator_name = $8 WHERE id = $6";
-        let statement = bind_token(sql("renew a user's token", put), user).bind(user.id.to_string());
+        let statement = bind_token(sql("renew a user's token", query), user).bind(user.id.to_string());
         let renewed = statement.bind_creator(user.creator.as_ref()).execute(self.db).await?;
         if renewed == 0 { Err(not_found("user", user.id)) } else { Ok(()) }
     }
@@ -79,25 +79,25 @@ impl UserRepository<'_> {
     ///
     /// Fails if the scope does not exist or the database operation fails.
     pub async fn sign_in(self, user: &UserRecord, now_s: u64) -> Result<()> {
-        let act = "complete a user's sign-in";
-        let mut work = self.db.begin(act).await?;
-        let existing = sql(act, format!("{SELECT} WHERE u.id = $1"))
+        let op = "complete a user's sign-in";
+        let mut tx = self.db.begin(op).await?;
+        let existing = sql(op, format!("{SELECT} WHERE u.id = $1"))
             .bind(user.id.to_string())
-            .fetch_all(&mut work, user_from_row)
+            .fetch_all(&mut tx, user_from_row)
             .await?
             .pop()
-            .filter(|existing| existing.token.expires_s.is_some_and(|ends_s| ends_s > now_s));
+            .filter(|existing| existing.token.expires_s.is_some_and(|expires_s| expires_s > now_s));
         let previous_token = existing.map(|existing| PreviousToken {
             hash: existing.token.hash,
             expires_s: existing.token.expires_s.unwrap_or_default(),
         });
-        sql(act, "DELETE FROM users WHERE sso_subject IS NOT NULL AND (id = $1 OR expires_s <= $2)")
+        sql(op, "DELETE FROM users WHERE sso_subject IS NOT NULL AND (id = $1 OR expires_s <= $2)")
             .bind(user.id.to_string())
             .bind(now_s)
-            .execute(&mut work)
+            .execute(&mut tx)
             .await?;
-        insert(&mut work, act, &UserRecord { previous_token, ..user.clone() }).await?;
-        work.commit().await
+        insert(&mut tx, op, &UserRecord { previous_token, ..user.clone() }).await?;
+        tx.commit().await
     }
 
     /// Ends the SSO session with this token. Has no effect on API tokens.
@@ -106,17 +106,17 @@ impl UserRepository<'_> {
     ///
     /// Fails if the database operation fails.
     pub async fn sign_out(self, token_hash: &[u8; 32], now_s: u64) -> Result<()> {
-        let act = "sign out a user";
-        let mut work = self.db.begin(act).await?;
+        let op = "sign out a user";
+        let mut tx = self.db.begin(op).await?;
         // If the user has a second session, it becomes the current one.
         let promote_previous = "UPDATE users SET token_hash = previous_token_hash, expires_s = previous_expires_s, previous_token_hash = $3, previous_expires_s = 0 \
                      WHERE sso_subject IS NOT NULL AND token_hash = $1 AND previous_expires_s > $2";
-        sql(act, promote_previous).bind(token_hash).bind(now_s).bind(&[][..]).execute(&mut work).await?;
+        sql(op, promote_previous).bind(token_hash).bind(now_s).bind(&[][..]).execute(&mut tx).await?;
         let clear_previous = "UPDATE users SET previous_token_hash = $2, previous_expires_s = 0 WHERE sso_subject IS NOT NULL AND previous_token_hash = $1";
-        sql(act, clear_previous).bind(token_hash).bind(&[][..]).execute(&mut work).await?;
+        sql(op, clear_previous).bind(token_hash).bind(&[][..]).execute(&mut tx).await?;
         let delete_user = "DELETE FROM users WHERE sso_subject IS NOT NULL AND token_hash = $1";
-        sql(act, delete_user).bind(token_hash).execute(&mut work).await?;
-        work.commit().await
+        sql(op, delete_user).bind(token_hash).execute(&mut tx).await?;
+        tx.commit().await
     }
 
     /// Lists users by scope and name.
@@ -145,38 +145,38 @@ impl UserRepository<'_> {
     /// Returns [`StoreError::LastAdmin`] for the last global admin with a valid token,
     /// [`StoreError::NotFound`] if the user does not exist, or a database error.
     pub async fn delete(self, id: UserId, now_s: u64) -> Result<()> {
-        let act = "delete a user";
-        let mut work = self.db.begin(act).await?;
+        let op = "delete a user";
+        let mut tx = self.db.begin(op).await?;
         let delete = format!(
             "DELETE FROM users WHERE id = $1 AND (NOT {IS_GLOBAL_ADMIN} OR (SELECT count(*) FROM users WHERE {IS_GLOBAL_ADMIN}) > 1)"
         );
-        let deleted = sql(act, delete).bind(id.to_string()).bind(now_s).execute(&mut work).await?;
+        let deleted = sql(op, delete).bind(id.to_string()).bind(now_s).execute(&mut tx).await?;
         if deleted > 0 {
-            return work.commit().await;
+            return tx.commit().await;
         }
-        let kept = fetch_all(&mut work).await?.into_iter().find(|user| user.id == id);
-        work.rollback().await?;
-        Err(kept.map_or_else(
+        let existing = fetch_all(&mut tx).await?.into_iter().find(|user| user.id == id);
+        tx.rollback().await?;
+        Err(existing.map_or_else(
             || not_found("user", id),
             |user| StoreError::LastAdmin { name: user.name.to_string() },
         ))
     }
 }
 
-async fn fetch_all(on: impl Into<SqlExecutor<'_>>) -> Result<Vec<UserRecord>> {
+async fn fetch_all(executor: impl Into<SqlExecutor<'_>>) -> Result<Vec<UserRecord>> {
     let order = "ORDER BY coalesce(c.name, o.name, ''), coalesce(g.name, ''), u.name";
-    sql("list users", format!("{SELECT} {order}")).fetch_all(on, user_from_row).await
+    sql("list users", format!("{SELECT} {order}")).fetch_all(executor, user_from_row).await
 }
 
 /// Inserts a user, unless its customer or group was just soft-deleted, which the foreign key would not catch.
-async fn insert(work: &mut Transaction, act: &'static str, user: &UserRecord) -> Result<()> {
+async fn insert(tx: &mut Transaction, op: &'static str, user: &UserRecord) -> Result<()> {
     let insert = "INSERT INTO users (id, name, role, customer, group_id, created_s, token_hash, token_created_s, expires_s, \
                   previous_token_hash, previous_expires_s, sso_subject, creator_id, creator_name) \
                   SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14 \
                   WHERE ($4 IS NULL OR EXISTS (SELECT 1 FROM customers WHERE id = $4 AND deleted_s IS NULL)) \
                   AND ($5 IS NULL OR EXISTS (SELECT 1 FROM groups WHERE id = $5 AND deleted_s IS NULL))";
     let (customer, group) = scope_columns(&user.scope);
-    let statement = sql(act, insert)
+    let statement = sql(op, insert)
         .bind(user.id.to_string())
         .bind(user.name.as_str())
         .bind(user.role.as_str())
@@ -186,7 +186,7 @@ async fn insert(work: &mut Transaction, act: &'static str, user: &UserRecord) ->
     let created = bind_token(statement, user)
         .bind(user.sso_name.clone())
         .bind_creator(user.creator.as_ref())
-        .execute(work)
+        .execute(tx)
         .await;
     match created.map_err(|error| map_unique_violation(error, "user", &user.name))? {
         0 if matches!(user.scope, Scope::Group(_)) => {
@@ -209,13 +209,13 @@ pub(super) fn scope_columns(scope: &Scope) -> (Option<String>, Option<String>) {
 /// Binds five values: the current token's hash, creation time and expiry, and the previous token's hash and
 /// expiry.
 fn bind_token(statement: Statement, user: &UserRecord) -> Statement {
-    let former = user.previous_token.as_ref();
+    let previous = user.previous_token.as_ref();
     statement
         .bind(&user.token.hash)
         .bind(user.token.created_s)
         .bind(user.token.expires_s)
-        .bind(former.map_or(&[][..], |former| &former.hash[..]))
-        .bind(former.map_or(0, |former| former.expires_s))
+        .bind(previous.map_or(&[][..], |previous| &previous.hash[..]))
+        .bind(previous.map_or(0, |previous| previous.expires_s))
 }
 
 impl Statement {

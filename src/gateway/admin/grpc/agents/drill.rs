@@ -31,7 +31,7 @@ impl ScopedApi {
     pub(crate) async fn run_drill(
         &self,
         fanout: Option<FanoutContext>,
-        is_passed_on: bool,
+        is_forwarded: bool,
         params: DrillAgentRequest,
     ) -> Result<DrillAgentResponse, Problem> {
         let seconds =
@@ -63,7 +63,7 @@ impl ScopedApi {
             }
             None => Default::default(),
         };
-        if !had_tunnel && !is_passed_on && seconds > 0 {
+        if !had_tunnel && !is_forwarded && seconds > 0 {
             registry.end_drill(group.id, agent.id);
             if let Some(fanout) = &fanout {
                 let cancel = DrillAgentRequest { duration: None, ..request };

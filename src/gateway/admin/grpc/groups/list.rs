@@ -104,7 +104,7 @@ impl ScopedApi {
 impl From<&GroupOverview> for GroupSummary {
     fn from(overview: &GroupOverview) -> Self {
         let agents = count_u32(overview.agents.iter().filter(|agent| agent.revoked_s.is_none()));
-        Self { group: overview.group.clone(), health: overview.standing.evaluation.group, agents }
+        Self { group: overview.group.clone(), health: overview.health.evaluation.group, agents }
     }
 }
 
