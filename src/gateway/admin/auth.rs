@@ -15,9 +15,9 @@ use tonic::{Code, Status, body::Body};
 use tracing::debug;
 use warren_identity::bearer_secret;
 use warren_proxy::{client_info::ClientInfo, metrics::count_rejected_request, tokens::TokenOwner};
-use warren_store::{UserRecord, clock::now_s};
+use warren_store::{UserRecord, audit::with_client_address, clock::now_s};
 
-use crate::{audit, error::Problem, methods, state::ApiState};
+use crate::{audit::AuditDetails, error::Problem, methods, state::ApiState};
 
 /// Deadline for an authenticated request, including its body. It exceeds the timeout of any proposal.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -53,11 +53,7 @@ pub(super) async fn auth_middleware(State(state): State<ApiState>, request: Requ
     let Some(client) = request.extensions().get::<ClientInfo>().cloned() else {
         return reject(missing_address_error());
     };
-    warren_store::audit::with_client_address(
-        client.address,
-        authorize_and_serve(state, client, request, next),
-    )
-    .await
+    with_client_address(client.address, authorize_and_serve(state, client, request, next)).await
 }
 
 async fn authorize_and_serve(
@@ -107,7 +103,7 @@ pub(super) async fn authorize_request(
     let client = head.extensions.get::<ClientInfo>().ok_or_else(missing_address_error)?;
     let token = parse_bearer_token(head.headers.get(AUTHORIZATION).and_then(|value| value.to_str().ok()));
     let authorized = with_timeout(UNAUTHENTICATED_TIMEOUT, authorize(state, method, token));
-    let user = warren_store::audit::with_client_address(client.address, authorized).await;
+    let user = with_client_address(client.address, authorized).await;
     let user = user.inspect_err(|problem| count_rejected_request(&problem.reason))?;
     client.auth_state.mark_authenticated();
     Ok((user, token.unwrap_or_default().to_owned()))
@@ -146,7 +142,7 @@ async fn authorize(state: &ApiState, method: &str, bearer: Option<&str>) -> Resu
     if now_s() >= expires_s {
         let action = methods::find_spec(method)
             .map_or_else(|| "unknown".to_owned(), methods::MethodSpec::audit_action);
-        state.record_action(&user, audit::AuditDetails::default(), &action, "", Err("token expired")).await;
+        state.record_action(&user, AuditDetails::default(), &action, "", Err("token expired")).await;
         let message = format!("the token for user `{}` has expired", user.label());
         return Err(Problem::new(Code::Unauthenticated, "token_expired", message));
     }
@@ -156,15 +152,8 @@ async fn authorize(state: &ApiState, method: &str, bearer: Option<&str>) -> Resu
     };
     let Some(denial) = spec.denial_reason(&user) else { return Ok(user) };
     debug!(user = user.label(), method, "permission denied");
-    state
-        .record_action(
-            &user,
-            audit::AuditDetails::default(),
-            &spec.audit_action(),
-            "",
-            Err("permission denied"),
-        )
-        .await;
+    let action = spec.audit_action();
+    state.record_action(&user, AuditDetails::default(), &action, "", Err("permission denied")).await;
     Err(Problem::new(Code::PermissionDenied, "permission_denied", denial))
 }
 
@@ -185,12 +174,9 @@ async fn with_timeout<T>(
     timeout(limit, future).await.unwrap_or_else(|_| Err(timeout_error()))
 }
 
-fn missing_address_error() -> Problem {
-    Problem::new(
-        Code::Internal,
-        "missing_remote_address",
-        "internal error: the request has no remote address",
-    )
+pub(super) fn missing_address_error() -> Problem {
+    let message = "internal error: the request has no remote address";
+    Problem::new(Code::Internal, "missing_remote_address", message)
 }
 
 pub(super) fn timeout_error() -> Problem {

@@ -13,7 +13,7 @@ use std::{
 
 use parking_lot::Mutex;
 use rand::Rng;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Code, Request, Response};
 use tracing::{debug, info};
 use warren_api::v1::{
     ConfirmRequest, ConfirmResponse, DiscoverRequest, DiscoverResponse, EnrollRequest, EnrollResponse,
@@ -41,7 +41,13 @@ use warren_proxy::{
 use warren_store::{AgentRecord, EnrollRejection, GroupRecord, NewAgent, Store, audit, clock::now_s};
 use warren_tunnel::CloseReason;
 
-use crate::{auth::BodyReceived, context::AdminContext, error::Problem, tasks::rebootstrap};
+use crate::{
+    auth::{BodyReceived, missing_address_error},
+    context::AdminContext,
+    error::Problem,
+    grpc::RpcResult,
+    tasks::rebootstrap,
+};
 
 mod audit_dedup;
 
@@ -161,15 +167,11 @@ impl EnrollmentService {
         let (agent, identity) = self.authenticate_agent(client).await?;
         let request = AgentCsr::parse(&params.csr).map_err(certificate_error)?;
         if agent.cloned_s.is_some() {
-            return Err(Problem::new(
-                Code::PermissionDenied,
-                "identity_cloned",
-                clone_detection::clone_advice(agent.id),
-            ));
+            let advice = clone_detection::clone_advice(agent.id);
+            return Err(Problem::new(Code::PermissionDenied, "identity_cloned", advice));
         }
-        let (issued, bundle) = self
-            .issue_certificate(&request.with_predecessor(&identity.serial), agent.group, agent.id)
-            .await?;
+        let request = request.with_predecessor(&identity.serial);
+        let (issued, bundle) = self.issue_certificate(&request, agent.group, agent.id).await?;
         debug!(agent = %agent.id, serial = issued.serial, "certificate renewed");
         Ok(RenewResponse {
             not_after_s: unix_seconds(issued.validity.not_after),
@@ -252,10 +254,9 @@ impl EnrollmentService {
         if agent.revoked_s.is_some() {
             return Err(revoked_error(agent.id));
         }
-        Ok((
-            clone_detection::record_certificate(&self.store, agent, &identity.serial, now_s()).await?,
-            identity,
-        ))
+        let agent =
+            clone_detection::record_certificate(&self.store, agent, &identity.serial, now_s()).await?;
+        Ok((agent, identity))
     }
 
     /// Records a request's result in the metrics and converts it to a response. Denying an agent that has a
@@ -265,11 +266,9 @@ impl EnrollmentService {
         method: &'static str,
         client: &ClientInfo,
         result: Result<T, Problem>,
-    ) -> Result<Response<T>, Status> {
-        metrics::count_enrollment_request(
-            method,
-            result.as_ref().err().map_or("ok", |problem| &*problem.reason),
-        );
+    ) -> RpcResult<T> {
+        let reason = result.as_ref().err().map_or("ok", |problem| &*problem.reason);
+        metrics::count_enrollment_request(method, reason);
         if let Err(problem) = &result {
             if problem.reason != AWAITING_APPROVAL {
                 count_rejected_request(&problem.reason);
@@ -284,12 +283,8 @@ impl EnrollmentService {
     }
 
     async fn audit_rejection(&self, actor: &str, method: &'static str, subject: &str, problem: &Problem) {
-        if self.audit_dedup.lock().should_audit(
-            &format!("{actor} {subject}"),
-            method,
-            &problem.reason,
-            Instant::now(),
-        ) {
+        let key = format!("{actor} {subject}");
+        if self.audit_dedup.lock().should_audit(&key, method, &problem.reason, Instant::now()) {
             let action = format!("agents.{method}");
             audit::write(&self.store, actor, &action, subject, &problem.message).await;
         }
@@ -316,35 +311,32 @@ impl EnrollmentService {
 
 #[tonic::async_trait]
 impl Enrollment for EnrollmentService {
-    async fn enroll(&self, request: Request<EnrollRequest>) -> Result<Response<EnrollResponse>, Status> {
+    async fn enroll(&self, request: Request<EnrollRequest>) -> RpcResult<EnrollResponse> {
         let client = accept_request(&request)?;
-        let result = Self::enroll_agent(self, request.into_inner(), client.address).await;
+        let result = self.enroll_agent(request.into_inner(), client.address).await;
         self.finish_request("enroll", &client, result).await
     }
 
-    async fn renew(&self, request: Request<RenewRequest>) -> Result<Response<RenewResponse>, Status> {
+    async fn renew(&self, request: Request<RenewRequest>) -> RpcResult<RenewResponse> {
         let client = accept_request(&request)?;
         let result = Self::renew(self, request.into_inner(), &client).await;
         self.finish_request("renew", &client, result).await
     }
 
-    async fn confirm(&self, request: Request<ConfirmRequest>) -> Result<Response<ConfirmResponse>, Status> {
+    async fn confirm(&self, request: Request<ConfirmRequest>) -> RpcResult<ConfirmResponse> {
         let client = accept_request(&request)?;
         // Authenticating the agent also records which certificate it presented.
         let result = self.authenticate_agent(&client).await.map(|_| ConfirmResponse {});
         self.finish_request("confirm", &client, result).await
     }
 
-    async fn discover(
-        &self,
-        request: Request<DiscoverRequest>,
-    ) -> Result<Response<DiscoverResponse>, Status> {
+    async fn discover(&self, request: Request<DiscoverRequest>) -> RpcResult<DiscoverResponse> {
         let client = accept_request(&request)?;
-        let result = Self::discover_peers(self, request.into_inner(), &client).await;
+        let result = self.discover_peers(request.into_inner(), &client).await;
         self.finish_request("discover", &client, result).await
     }
 
-    async fn leave(&self, request: Request<LeaveRequest>) -> Result<Response<LeaveResponse>, Status> {
+    async fn leave(&self, request: Request<LeaveRequest>) -> RpcResult<LeaveResponse> {
         let client = accept_request(&request)?;
         let result = Self::leave(self, &client).await;
         self.finish_request("leave", &client, result).await
@@ -355,14 +347,7 @@ fn accept_request<T>(request: &Request<T>) -> Result<ClientInfo, Problem> {
     if let Some(BodyReceived(received)) = request.extensions().get::<BodyReceived>() {
         received.cancel();
     }
-    let no_address = || {
-        Problem::new(
-            Code::Internal,
-            "missing_remote_address",
-            "internal error: the request has no remote address",
-        )
-    };
-    request.extensions().get().cloned().ok_or_else(no_address)
+    request.extensions().get().cloned().ok_or_else(missing_address_error)
 }
 
 fn identity_error(error: IdentityError) -> Problem {
@@ -386,11 +371,8 @@ fn certificate_error(error: CaError) -> Problem {
         }
         other => {
             tracing::error!(error = error_chain(&other), "failed to issue agent certificate");
-            Problem::new(
-                Code::Unavailable,
-                "signing_failed",
-                "the gateway failed to issue a certificate; see the gateway log for details",
-            )
+            let message = "the gateway failed to issue a certificate; see the gateway log for details";
+            Problem::new(Code::Unavailable, "signing_failed", message)
         }
     }
 }
@@ -429,16 +411,11 @@ fn parse_agent_name(name: &str) -> Result<Name, Problem> {
 
 /// Checks that a peer address has the form `HOST:PORT`, since other agents will dial it.
 fn check_peer_address(address: &str) -> Result<(), Problem> {
-    let invalid = || {
-        Problem::invalid(format!(
-            "invalid peer address `{}`: expected HOST:PORT",
-            truncate_utf8(address.to_owned(), 80)
-        ))
-    };
-    if address.len() > MAX_ADDRESS_BYTES {
-        return Err(invalid());
+    if address.len() <= MAX_ADDRESS_BYTES && address.parse::<warren_core::destination::Target>().is_ok() {
+        return Ok(());
     }
-    address.parse::<warren_core::destination::Target>().map(|_| ()).map_err(|_| invalid())
+    let address = truncate_utf8(address.to_owned(), 80);
+    Err(Problem::invalid(format!("invalid peer address `{address}`: expected HOST:PORT")))
 }
 
 fn truncate_utf8(mut text: String, max_bytes: usize) -> String {

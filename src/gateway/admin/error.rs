@@ -133,11 +133,9 @@ impl From<StoreError> for Problem {
             StoreError::LastAdmin { .. } => Self::new(Code::FailedPrecondition, "last_admin", message),
             failed @ StoreError::Unavailable { .. } => {
                 sampled!(error, error = error_chain(&failed), "store unavailable");
-                Self::new(
-                    Code::Unavailable,
-                    "store_unavailable",
-                    "the gateway's database is unavailable; try again later (open sessions are not affected)",
-                )
+                let message =
+                    "the gateway's database is unavailable; try again later (open sessions are not affected)";
+                Self::new(Code::Unavailable, "store_unavailable", message)
             }
             failed @ (StoreError::Database { .. }
             | StoreError::Corrupt { .. }
@@ -147,11 +145,8 @@ impl From<StoreError> for Problem {
             | StoreError::OpenUnavailable { .. }
             | StoreError::Open { .. }) => {
                 sampled!(error, error = error_chain(&failed), "database operation failed");
-                Self::new(
-                    Code::Unavailable,
-                    "store_failed",
-                    "the gateway's database returned an error; see the gateway log for details",
-                )
+                let message = "the gateway's database returned an error; see the gateway log for details";
+                Self::new(Code::Unavailable, "store_failed", message)
             }
         }
     }

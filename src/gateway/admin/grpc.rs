@@ -23,6 +23,9 @@ mod sessions;
 mod tokens;
 mod users;
 
+/// The result of a unary gRPC method.
+pub(crate) type RpcResult<T> = Result<Response<T>, Status>;
+
 /// Adds every admin service to `routes`.
 pub(crate) fn mount(routes: Routes, state: &ApiState) -> Routes {
     let services = Arc::new(AdminServices { state: state.clone() });
@@ -70,7 +73,7 @@ impl AdminServices {
         action: &'static str,
         apply: impl FnOnce(ScopedApi, Actor, M) -> F,
         subject: impl FnOnce(&M) -> String,
-    ) -> Result<Response<T>, Status>
+    ) -> RpcResult<T>
     where
         T: Send + 'static,
         F: Future<Output = Result<T, Problem>> + Send + 'static,

@@ -27,7 +27,7 @@ use warren_gateway_config::config::{OidcConfig, PublicUrl, RoleRule};
 use warren_identity::bearer_secret;
 use warren_net::sampled;
 use warren_proxy::client_info::ClientInfo;
-use warren_store::{CustomerRef, Scope, UserRecord, UserToken, audit::with_client_address, clock::now_s};
+use warren_store::{Scope, UserRecord, UserToken, audit::with_client_address, clock::now_s};
 
 use crate::{audit::AuditDetails, console, state::ApiState};
 
@@ -136,11 +136,8 @@ async fn handle_callback(
         // Already audited under the user's name.
         Err(error @ SignInError::NoRole(_)) => reject(&client, &error),
         Err(error) => {
-            with_client_address(
-                client.address,
-                sso.api_state.record_failed_sign_in("sso", &error.to_string()),
-            )
-            .await;
+            let reason = error.to_string();
+            with_client_address(client.address, sso.api_state.record_failed_sign_in("sso", &reason)).await;
             reject(&client, &error)
         }
     };
@@ -189,11 +186,8 @@ impl SsoService {
         let (token, created_s) = (bearer_secret::generate_secret(), now_s());
         let expires_s = Some(created_s + config.session_ttl.as_secs());
         let hash = bearer_secret::hash_secret(&token);
-        let user = identity.to_user_record(
-            rule.role,
-            self.resolve_scope(rule).await?,
-            UserToken { hash, created_s, expires_s },
-        );
+        let scope = self.resolve_scope(rule).await?;
+        let user = identity.to_user_record(rule.role, scope, UserToken { hash, created_s, expires_s });
         self.api_state.context.store.users().sign_in(&user, created_s).await?;
         self.audit_sign_in(&user, Ok(())).await;
         Ok(token)
@@ -218,7 +212,7 @@ impl SsoService {
         let customers = store.customers().list().await?;
         let customer = customers.into_iter().find(|customer| customer.name.as_str() == name);
         let customer = customer.ok_or_else(|| SignInError::UnknownScope(format!("customer `{name}`")))?;
-        Ok(Scope::Customer(CustomerRef { id: customer.id, name: customer.name }))
+        Ok(Scope::Customer(customer.into()))
     }
 }
 

@@ -78,17 +78,10 @@ pub(super) fn router(grpc: &Router, state: &ApiState) -> Router {
             from_fn_with_state((state.clone(), operation.clone()), idempotency::idempotency_middleware);
         let handler = async move |path_params: Result<RawPathParams, RawPathParamsRejection>,
                                   request: Request| {
-            let path_params = match path_params {
-                Ok(path_params) => {
-                    path_params.iter().map(|(name, text)| (name.to_owned(), text.to_owned())).collect()
-                }
-                Err(_) => {
-                    return problem::from_status(
-                        invalid_path_error(&operation, request.uri().path()).into(),
-                        false,
-                    );
-                }
+            let Ok(params) = path_params else {
+                return invalid_path_error(&operation, request.uri().path()).into_response();
             };
+            let path_params = params.iter().map(|(name, text)| (name.to_owned(), text.to_owned())).collect();
             transcode(operation.clone(), grpc.clone(), path_params, request).await
         };
         router = router.route(&path, on(filter, handler).route_layer(idempotency_layer));
@@ -106,24 +99,19 @@ fn invalid_path_error(operation: &RestOperation, path: &str) -> Problem {
     let mut segments = operation.path.split('/').zip(path.split('/'));
     let invalid =
         segments.find(|(_, text)| percent_encoding::percent_decode_str(text).decode_utf8().is_err());
-    Problem::invalid_field(
-        invalid.map_or("path", |(name, _)| name.trim_matches(['{', '}'])),
-        "must be valid UTF-8",
-    )
+    let field = invalid.map_or("path", |(name, _)| name.trim_matches(['{', '}']));
+    Problem::invalid_field(field, "must be valid UTF-8")
 }
 
 async fn method_not_allowed(request: Request) -> Response {
     let (method, path) = (request.method(), request.uri().path());
     let message = format!("method {method} is not allowed for `{path}`; see /v1/openapi.json");
-    problem::from_status(
-        Problem::new(Code::Unimplemented, problem::METHOD_NOT_ALLOWED, message).into(),
-        false,
-    )
+    Problem::new(Code::Unimplemented, problem::METHOD_NOT_ALLOWED, message).into_response()
 }
 
 async fn unknown_path(request: Request) -> Response {
     let message = format!("unknown API path `{}`; see /v1/openapi.json", request.uri().path());
-    problem::from_status(Problem::new(Code::NotFound, UNKNOWN_PATH, message).into(), false)
+    Problem::new(Code::NotFound, UNKNOWN_PATH, message).into_response()
 }
 
 async fn transcode(
@@ -173,7 +161,6 @@ fn grpc_headers(head: &Parts) -> HeaderMap {
 
 /// A REST request whose body has not been read yet.
 struct RestRequest {
-    /// The path parameters.
     path_params: Vec<(String, String)>,
     query: String,
     if_match: Option<HeaderValue>,
@@ -187,18 +174,14 @@ impl RestRequest {
         // Fields in the wrong place must not be silently ignored.
         let mut fields = if operation.takes_body {
             if let Some((name, _)) = form_urlencoded::parse(query.as_bytes()).next() {
-                return Err(Problem::invalid_field(
-                    &name,
-                    "this operation takes a JSON body, not query parameters",
-                ));
+                let message = "this operation takes a JSON body, not query parameters";
+                return Err(Problem::invalid_field(&name, message));
             }
             body
         } else {
             if let Some(name) = body.keys().next() {
-                return Err(Problem::invalid_field(
-                    name,
-                    "this operation takes query parameters, not a request body",
-                ));
+                let message = "this operation takes query parameters, not a request body";
+                return Err(Problem::invalid_field(name, message));
             }
             json::parse_query(&operation.input, query)?
         };
@@ -210,10 +193,8 @@ impl RestRequest {
         }
         if let Some(tag) = self.if_match {
             if operation.input.get_field_by_name(EXPECTED_REVISION).is_none() {
-                return Err(Problem::invalid_field(
-                    "If-Match",
-                    "supported only by operations that change a group's config",
-                ));
+                let message = "supported only by operations that change a group's config";
+                return Err(Problem::invalid_field("If-Match", message));
             }
             let Some(revision) = tag.to_str().ok().and_then(parse_etag) else {
                 return Err(Problem::invalid_field("If-Match", "expected a config revision such as \"7\""));

@@ -116,14 +116,10 @@ async fn connect(config: &EmailConfig, ca: Option<&Path>) -> Result<AsyncSmtpCon
     let hello = ClientId::Domain(domain_of(&config.from).to_owned());
     let parameters = || tls_parameters(host, ca);
     let implicit_tls = if *tls == SmtpTlsMode::Implicit { Some(parameters()?) } else { None };
-    let connect = AsyncSmtpConnection::connect_tokio1(
-        (host.as_str(), *port),
-        Some(CONNECT_TIMEOUT),
-        &hello,
-        implicit_tls,
-        None,
-    );
-    let mut connection = connect.await?;
+    let server = (host.as_str(), *port);
+    let mut connection =
+        AsyncSmtpConnection::connect_tokio1(server, Some(CONNECT_TIMEOUT), &hello, implicit_tls, None)
+            .await?;
     if *tls == SmtpTlsMode::StartTls {
         connection.starttls(parameters()?, &hello).await?;
     }
@@ -174,7 +170,7 @@ fn parse_address(address: &EmailAddress) -> Result<Address, MailError> {
     address
         .as_str()
         .parse()
-        .map_err(|source| MailError::Address { address: address.as_str().to_owned(), source })
+        .map_err(|source| MailError::Address { address: address_to_string(address), source })
 }
 
 fn domain_of(address: &EmailAddress) -> &str {

@@ -86,15 +86,13 @@ impl AlertEvaluator {
         }
         let rules = GroupRules { group, view, report, names };
         let mut alerts: Vec<Alert> = monitored.iter().filter_map(|id| rules.check_agent(*id)).collect();
-        if group.members.keys().any(has_tunnel) {
-            alerts.extend(rules.check_group(&alerts));
-            let (threshold_s, now_s) = (self.expiry_threshold_s, now_ms / 1_000);
-            alerts.extend(monitored.iter().filter_map(|id| rules.check_certificate(*id, threshold_s, now_s)));
-            GroupEvaluation::Connected(alerts)
-        } else {
-            alerts.extend(rules.check_group(&alerts));
-            GroupEvaluation::Disconnected(alerts)
+        alerts.extend(rules.check_group(&alerts));
+        if !group.members.keys().any(has_tunnel) {
+            return GroupEvaluation::Disconnected(alerts);
         }
+        let (threshold_s, now_s) = (self.expiry_threshold_s, now_ms / 1_000);
+        alerts.extend(monitored.iter().filter_map(|id| rules.check_certificate(*id, threshold_s, now_s)));
+        GroupEvaluation::Connected(alerts)
     }
 }
 
@@ -159,11 +157,8 @@ impl GroupRules<'_> {
             // If no agent has failed, operators took all of them out of service, which is not an alert.
             let unresponsive = || members.iter().filter(|alert| alert.kind == AlertKind::AgentNotResponding);
             let expected = unresponsive().all(|alert| alert.expected);
-            return unresponsive()
-                .next()
-                .map(|_| group_alert(AlertKind::GroupDown, expected))
-                .into_iter()
-                .collect();
+            let alert = unresponsive().next().map(|_| group_alert(AlertKind::GroupDown, expected));
+            return alert.into_iter().collect();
         }
         let mut alerts = Vec::new();
         if !self.view.quorum {
@@ -194,13 +189,8 @@ impl GroupRules<'_> {
         let member = self.group.members.get(&id).filter(|member| !member.tunnels.is_empty())?;
         let expires_s = member.snapshot.as_ref()?.self_report.certificate_expires_s;
         let expires_soon = expires_s > 0 && expires_s < now_s + threshold_s;
-        expires_soon.then(|| {
-            self.agent_alert(
-                AlertKind::CertificateExpiring,
-                id,
-                format!("valid until {}", format_time(expires_s * 1_000)),
-            )
-        })
+        let reason = || format!("valid until {}", format_time(expires_s * 1_000));
+        expires_soon.then(|| self.agent_alert(AlertKind::CertificateExpiring, id, reason()))
     }
 }
 
@@ -234,8 +224,7 @@ fn sanitize_line(text: &str) -> String {
 }
 
 /// Returns the alerts of one group that are in every gateway's report, or `None` if there is no report.
-pub(crate) fn intersect_alerts<'a>(reports: impl Iterator<Item = &'a Vec<Alert>>) -> Option<Vec<Alert>> {
-    let mut reports = reports.peekable();
+pub(crate) fn intersect_alerts<'a>(mut reports: impl Iterator<Item = &'a Vec<Alert>>) -> Option<Vec<Alert>> {
     let mut common = reports.next()?.clone();
     for other in reports {
         common.retain_mut(|alert| {

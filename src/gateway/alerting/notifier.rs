@@ -23,8 +23,8 @@ use crate::{
     Alert, GATEWAYS_LABEL, Receivers,
     evaluate::{AlertEvaluator, GroupEvaluation, ObservedAlerts, determine_resolution, intersect_alerts},
     metrics,
-    outbox::{DeliveryOutcome, DeliveryStatus, GroupChanges, Notification, Outbox},
-    receivers::{new_notification_id, outbox_key, parse_outboxes},
+    outbox::{DeliveryOutcome, DeliveryStatus, GroupChanges, Outbox},
+    receivers::{DELIVERY_TIMEOUT, new_notification_id, outbox_key, parse_outboxes},
     state::AlertTracker,
 };
 
@@ -319,10 +319,9 @@ impl Notifier {
                 continue;
             }
             let (receivers, name) = (self.receivers.clone(), name.clone());
-            let (notification, remaining): (Notification, Vec<String>) =
-                (notification.clone(), remaining.to_vec());
+            let (notification, remaining) = (notification.clone(), remaining.to_vec());
             self.deliveries.spawn(async move {
-                let outcome = receivers.deliver(&name, &notification, &remaining).await;
+                let outcome = receivers.deliver(&name, &notification, &remaining, DELIVERY_TIMEOUT).await;
                 (name, outcome)
             });
         }

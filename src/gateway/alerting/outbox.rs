@@ -150,10 +150,8 @@ impl Outbox {
 
     /// Returns the number of groups with undelivered changes.
     pub(crate) fn pending_groups(&self) -> usize {
-        let in_flight = self
-            .in_flight
-            .as_ref()
-            .map_or(0, |pending| pending.notification.groups.len() + pending.notification.omitted_groups);
+        let notification = self.in_flight.as_ref().map(|in_flight| &in_flight.notification);
+        let in_flight = notification.map_or(0, |sent| sent.groups.len() + sent.omitted_groups);
         self.queued.len() + self.omitted_groups + in_flight
     }
 

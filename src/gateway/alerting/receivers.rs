@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// Timeout for one delivery attempt, from DNS resolution to the response.
-const DELIVERY_TIMEOUT: Duration = Duration::from_secs(20);
+pub(crate) const DELIVERY_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for a test notification. Shorter, because an operator is waiting for the result.
 const TEST_TIMEOUT: Duration = Duration::from_secs(8);
 const OUTBOX_KEY_PREFIX: &str = "receiver/";
@@ -120,7 +120,7 @@ impl Receivers {
             omitted_groups: 0,
             is_test: true,
         };
-        match self.deliver_with_timeout(&receiver.name, &notification, &[], TEST_TIMEOUT).await {
+        match self.deliver(&receiver.name, &notification, &[], TEST_TIMEOUT).await {
             DeliveryOutcome::Delivered { rejected } => Ok(rejected),
             DeliveryOutcome::Rejected { reason } | DeliveryOutcome::Failed { reason, .. } => {
                 Err(TestNotificationError::DeliveryFailed { name: receiver.name.clone(), reason })
@@ -129,15 +129,6 @@ impl Receivers {
     }
 
     pub(crate) async fn deliver(
-        &self,
-        name: &Name,
-        notification: &Notification,
-        remaining: &[String],
-    ) -> DeliveryOutcome {
-        self.deliver_with_timeout(name, notification, remaining, DELIVERY_TIMEOUT).await
-    }
-
-    async fn deliver_with_timeout(
         &self,
         name: &Name,
         notification: &Notification,

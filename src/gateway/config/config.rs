@@ -219,11 +219,7 @@ impl fmt::Debug for GatewayOverrides {
 #[derive(Debug, Error)]
 pub enum ConfigLoadError {
     #[error("failed to read config file `{}`", path.display())]
-    Read {
-        path: PathBuf,
-        #[source]
-        source: std::io::Error,
-    },
+    Read { path: PathBuf, source: std::io::Error },
     #[error(transparent)]
     Invalid(#[from] ConfigError),
 }

@@ -33,8 +33,9 @@ pub use admin_user::reset_admin_token;
 use admin_user::{TOKEN_FILE, create_initial_admin};
 use ca::CA_SETTING;
 pub use ca::{Ca, CaSnapshot};
-pub use ca_rotation::advance_rotation;
-pub use ca_rotation::{PendingRotationAgent, RotationCommand, RotationStage, RotationStatus, rotate_ca};
+pub use ca_rotation::{
+    PendingRotationAgent, RotationCommand, RotationStage, RotationStatus, advance_rotation, rotate_ca,
+};
 pub use caller_certificate::{CallerCertificate, CallerCertificateError};
 pub use key_rotation::{add_operator_key, drop_other_operator_keys};
 
@@ -194,10 +195,8 @@ async fn load_or_create_token_key(store: &Store, operator_key: &OperatorKey) -> 
     let stored = match store.settings().get(TOKEN_KEY_SETTING).await? {
         Some(stored) => stored,
         None => {
-            store
-                .settings()
-                .get_or_insert(TOKEN_KEY_SETTING, &TokenKey::generate()?.export(operator_key)?)
-                .await?
+            let generated = TokenKey::generate()?.export(operator_key)?;
+            store.settings().get_or_insert(TOKEN_KEY_SETTING, &generated).await?
         }
     };
     Ok(TokenKey::import(&stored, operator_key)?)
@@ -213,16 +212,11 @@ async fn load_or_create_gateway_id(store: &Store, path: &Path) -> Result<Gateway
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => return Err(failed("read")(error)),
     }
-    let fresh = GatewayId::from_random(rand::rng().random());
-    let id = match store.is_shared() {
-        true => fresh,
-        false => store
-            .settings()
-            .get_or_insert(GATEWAY_ID_KEY, &fresh.to_string())
-            .await?
-            .parse()
-            .map_err(corrupt)?,
-    };
+    let mut id = GatewayId::from_random(rand::rng().random());
+    if !store.is_shared() {
+        let stored = store.settings().get_or_insert(GATEWAY_ID_KEY, &id.to_string()).await?;
+        id = stored.parse().map_err(corrupt)?;
+    }
     // If two processes start at once, the first one's ID wins.
     keyfile::create_private(path, format!("{id}\n").as_bytes()).map_err(SetupError::SaveGatewayId)?;
     fs::read_to_string(path).map_err(failed("read"))?.trim().parse().map_err(corrupt)

@@ -91,11 +91,7 @@ pub enum GatewayStartError {
          can write to)",
         path.display()
     )]
-    AccessLog {
-        path: PathBuf,
-        #[source]
-        source: io::Error,
-    },
+    AccessLog { path: PathBuf, source: io::Error },
     #[error("failed to read from the store")]
     Store(#[from] StoreError),
     #[error("the gateway at {url} is already using the ID {id}; give each gateway its own data directory")]
@@ -238,6 +234,7 @@ impl Gateway {
         let heartbeat_task = tokio::spawn(background::send_heartbeats(components.clone()));
         let notifier_task =
             tokio::spawn(alerts::run_notifier(components.clone(), config.certificate_lifetime));
+        let (registry, store) = (&components.registry, &components.state.store);
         let background_tasks = [
             tokio::spawn(background::run_maintenance(components.clone())),
             tokio::spawn(background::poll_enrolled_agents(components.clone())),
@@ -245,23 +242,14 @@ impl Gateway {
             tokio::spawn(background::watch_caller_certificate(components.caller_certificate.clone())),
             tokio::spawn(store_sync.run()),
             tokio::spawn(async move { callers.run_revocation().await }),
-            tokio::spawn(view_store::save_on_change(
-                components.registry.clone(),
-                components.state.store.clone(),
-            )),
-            tokio::spawn(unaudited_changes::run(components.registry.clone(), components.state.store.clone())),
-            tokio::spawn(
-                RevokedMemberRemover::new(components.registry.clone(), components.state.store.clone()).run(),
-            ),
-            tokio::spawn(rebootstrap::run(components.registry.clone(), components.state.store.clone())),
-            tokio::spawn(warren_store::audit::enforce_retention(
-                components.state.store.clone(),
-                config.audit_retention,
-            )),
+            tokio::spawn(view_store::save_on_change(registry.clone(), store.clone())),
+            tokio::spawn(unaudited_changes::run(registry.clone(), store.clone())),
+            tokio::spawn(RevokedMemberRemover::new(registry.clone(), store.clone()).run()),
+            tokio::spawn(rebootstrap::run(registry.clone(), store.clone())),
+            tokio::spawn(warren_store::audit::enforce_retention(store.clone(), config.audit_retention)),
         ];
         // Only a shared store has other gateways.
-        let peering_task =
-            components.state.store.is_shared().then(|| tokio::spawn(connector.run(shutdown.drain.clone())));
+        let peering_task = store.is_shared().then(|| tokio::spawn(connector.run(shutdown.drain.clone())));
         info!(id = %info.id, listen = %info.listen, url = %info.url, "gateway started");
         readiness.send_replace(true);
         tokio::select! {
@@ -283,7 +271,7 @@ impl Gateway {
         }
         background_tasks.iter().for_each(JoinHandle::abort);
         drop(timeout(SHUTDOWN_STEP_TIMEOUT, components.sessions.flush()).await);
-        drop(timeout(SHUTDOWN_STEP_TIMEOUT, components.state.store.close()).await);
+        drop(timeout(SHUTDOWN_STEP_TIMEOUT, store.close()).await);
         drop(lock);
         info!(terminated_sessions = terminated, "gateway stopped");
         terminated
@@ -350,29 +338,20 @@ impl GatewayComponents {
             // Start discovery before the first caller connects, because no agent may be connected here yet.
             peers.enable_peering();
         }
-        let dispatcher = Dispatcher::new(
-            registry.clone(),
-            peers.clone(),
-            sessions.clone(),
-            limits,
-            ShutdownPhases { drain: shutdown.drain.clone(), stop: shutdown.terminate.clone() },
-        );
-        let ingress = Ingress::new(
-            &config.ingress,
-            state.store.clone(),
-            registry.clone(),
-            dispatcher.clone(),
-            shutdown.drain.clone(),
-        );
+        let phases = ShutdownPhases { drain: shutdown.drain.clone(), stop: shutdown.terminate.clone() };
+        let dispatcher = Dispatcher::new(registry.clone(), peers.clone(), sessions.clone(), limits, phases);
+        let (store, drain) = (&state.store, &shutdown.drain);
+        let ingress =
+            Ingress::new(&config.ingress, store.clone(), registry.clone(), dispatcher.clone(), drain.clone());
         let (tunnel, budget) = (tunnel_config(config), Budget::new(TUNNEL_BUDGET_BYTES));
         let inbound_peers = PeerListener::new(
-            state.store.clone(),
+            store.clone(),
             registry.clone(),
             dispatcher.clone(),
             info.id,
             tunnel.clone(),
             budget.clone(),
-            shutdown.drain.clone(),
+            drain.clone(),
         );
         let callers_config = CallersConfig {
             access_keys: state.token_key.access_keys(),
@@ -386,13 +365,8 @@ impl GatewayComponents {
             unauthenticated: unauthenticated_pool(config.limits.unauthenticated_connections),
             max_preconnected: config.limits.preconnect,
         };
-        let callers = Callers::new(
-            callers_config,
-            state.store.clone(),
-            registry.clone(),
-            dispatcher.clone(),
-            shutdown.drain.clone(),
-        );
+        let callers =
+            Callers::new(callers_config, store.clone(), registry.clone(), dispatcher.clone(), drain.clone());
         let ingress = ingress.with_login_handler(callers.clone());
         let limits = TunnelLimits {
             gateway: state.gateway_id,
@@ -401,8 +375,7 @@ impl GatewayComponents {
             max_tunnels: config.limits.tunnels,
             budget: budget.clone(),
         };
-        let tunnels =
-            AgentTunnels::new(registry.clone(), state.store.clone(), limits, shutdown.drain.clone());
+        let tunnels = AgentTunnels::new(registry.clone(), store.clone(), limits, drain.clone());
         Self {
             record,
             state,
@@ -506,10 +479,8 @@ impl GatewayComponents {
             let until = Instant::now() + deadline;
             let drain_outbound = async {
                 // Callers accepted before the drain can still be routed to an agent or a peer gateway.
-                drop(
-                    timeout(PENDING_OPENS_TIMEOUT.min(deadline), self.dispatcher.wait_for_pending_opens())
-                        .await,
-                );
+                let pending_opens = self.dispatcher.wait_for_pending_opens();
+                drop(timeout(PENDING_OPENS_TIMEOUT.min(deadline), pending_opens).await);
                 let remaining = until.saturating_duration_since(Instant::now());
                 tokio::join!(self.tunnels.drain(remaining), self.peers.drain(remaining))
             };

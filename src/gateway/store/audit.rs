@@ -75,13 +75,9 @@ pub async fn write_with_changes(
         None => None,
     };
     let (customer, _) = scope_ids(scope.as_ref());
+    let actor_id = actor.split_once(' ').filter(|_| group.is_some()).map_or("", |(_, id)| id);
     let entry = AuditRecord {
-        actor_id: actor
-            .split_once(' ')
-            .map(|(_, id)| id)
-            .filter(|_| group.is_some())
-            .unwrap_or_default()
-            .to_owned(),
+        actor_id: actor_id.to_owned(),
         changes: truncate_changes(&changes),
         customer,
         group,

@@ -198,6 +198,11 @@ impl Transaction {
         self.commit().await
     }
 
+    /// Like [`Self::commit_and_notify`], but rolls back if nothing has `changed`.
+    pub(crate) async fn commit_and_notify_if(self, changed: bool) -> Result<()> {
+        if changed { self.commit_and_notify().await } else { self.rollback().await }
+    }
+
     pub(crate) async fn rollback(self) -> Result<()> {
         self.finish("ROLLBACK").await
     }
@@ -248,10 +253,10 @@ impl ConnectionGuard {
             let result = match self.start_statement(operation)? {
                 Either::Left(conn) => with_timeout(limit, statement.to_sqlx_query().fetch_all(&mut **conn))
                     .await
-                    .map(|rows| rows.into_iter().map(DbRow::from).collect()),
+                    .map(|rows| rows.into_iter().map(DbRow::Sqlite).collect()),
                 Either::Right(conn) => with_timeout(limit, statement.to_sqlx_query().fetch_all(&mut **conn))
                     .await
-                    .map(|rows| rows.into_iter().map(DbRow::from).collect()),
+                    .map(|rows| rows.into_iter().map(DbRow::Postgres).collect()),
             };
             self.finish_statement(operation, result)
         })

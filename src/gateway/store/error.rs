@@ -15,17 +15,9 @@ pub enum StoreError {
     LastAdmin { name: String },
     /// The database was unreachable or timed out. The statement may still have been executed.
     #[error("failed to {operation}: the store's database is unavailable")]
-    Unavailable {
-        operation: &'static str,
-        #[source]
-        source: Box<dyn std::error::Error + Send + Sync>,
-    },
+    Unavailable { operation: &'static str, source: Box<dyn std::error::Error + Send + Sync> },
     #[error("failed to {operation}: database error")]
-    Database {
-        operation: &'static str,
-        #[source]
-        source: sqlx::Error,
-    },
+    Database { operation: &'static str, source: sqlx::Error },
     #[error("the store contains an invalid value for {what}: {found}")]
     Corrupt { what: &'static str, found: String },
     #[error(
@@ -40,17 +32,9 @@ pub enum StoreError {
     )]
     SchemaMismatch { path: String },
     #[error("store `{path}` is unavailable")]
-    OpenUnavailable {
-        path: String,
-        #[source]
-        source: sqlx::Error,
-    },
+    OpenUnavailable { path: String, source: sqlx::Error },
     #[error("failed to open store `{path}`")]
-    Open {
-        path: String,
-        #[source]
-        source: Box<dyn std::error::Error + Send + Sync>,
-    },
+    Open { path: String, source: Box<dyn std::error::Error + Send + Sync> },
 }
 
 /// The result of a store operation.

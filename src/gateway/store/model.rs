@@ -48,6 +48,12 @@ pub struct CustomerRef {
     pub name: Name,
 }
 
+impl From<CustomerRecord> for CustomerRef {
+    fn from(customer: CustomerRecord) -> Self {
+        Self { id: customer.id, name: customer.name }
+    }
+}
+
 impl GroupRecord {
     /// Returns `NAME` or `CUSTOMER/NAME`, which is unique among existing groups. Used in messages and
     /// metrics.
@@ -229,18 +235,6 @@ impl TokenRecord {
             TokenState::Exhausted
         } else {
             TokenState::Active
-        }
-    }
-}
-
-impl TokenState {
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Active => "active",
-            Self::Expired => "expired",
-            Self::Exhausted => "used up",
-            Self::Rotated => "rotated",
-            Self::Revoked => "revoked",
         }
     }
 }

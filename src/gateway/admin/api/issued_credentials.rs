@@ -4,7 +4,10 @@ use std::collections::BTreeSet;
 
 use warren_api::v1::DeleteUserResponse;
 use warren_core::id::UserId;
-use warren_store::{Creator, Scope, TokenState, clock::now_s};
+use warren_store::{
+    Creator, TokenState,
+    clock::{format_timestamp, now_s},
+};
 
 use super::ScopedApi;
 use crate::error::Problem;
@@ -12,6 +15,11 @@ use crate::error::Problem;
 /// Returns the value of a `created_by` field.
 pub(crate) fn creator_name(creator: Option<&Creator>) -> String {
     creator.map(|creator| creator.name.clone()).unwrap_or_default()
+}
+
+/// Describes a token's expiration time for the audit log.
+pub(crate) fn describe_expiry(expires_s: Option<u64>) -> String {
+    expires_s.map_or_else(|| "never expires".to_owned(), |at_s| format!("expires {}", format_timestamp(at_s)))
 }
 
 impl ScopedApi {
@@ -31,11 +39,8 @@ impl ScopedApi {
         let ids: BTreeSet<UserId> =
             callers.chain(tokens).filter(is_match).map(|creator| creator.id).collect();
         if ids.len() > 1 {
-            return Err(Problem::ambiguous(
-                "user",
-                text,
-                &ids.iter().map(ToString::to_string).collect::<Vec<_>>(),
-            ));
+            let ids: Vec<_> = ids.iter().map(ToString::to_string).collect();
+            return Err(Problem::ambiguous("user", text, &ids));
         }
         Ok(ids.first().copied())
     }
@@ -69,7 +74,7 @@ impl ScopedApi {
                 && token.state(group.generation, now_s) == TokenState::Active
             {
                 if revoke {
-                    self.store.for_scope(&Scope::from(group))?.tokens().revoke(token.id, now_s).await?;
+                    self.store.for_group(group)?.tokens().revoke(token.id, now_s).await?;
                     self.audit.record_old(format_args!("token {}", token.id));
                 }
                 response.registration_tokens.push(token.id.to_string());

@@ -29,7 +29,7 @@ impl ScopedApi {
         let registry = &self.context.registry;
         if !self.context.peers.is_standalone() && registry.has_tunnels(group.id) {
             // A change may just have been acknowledged by a peer gateway.
-            view_store::catch_up(registry, self.store.for_scope(&Scope::from(&group))?, group.id).await?;
+            view_store::catch_up(registry, self.store.for_group(&group)?, group.id).await?;
         }
         Ok(group)
     }

@@ -33,10 +33,7 @@ pub(crate) fn paginate<T>(
         return Ok(String::new());
     }
     all.truncate(limit);
-    Ok(all
-        .last()
-        .map(|last| URL_SAFE_NO_PAD.encode(format!("{TOKEN_PREFIX}{}", key(last))))
-        .unwrap_or_default())
+    Ok(URL_SAFE_NO_PAD.encode(format!("{TOKEN_PREFIX}{}", key(&all[limit - 1]))))
 }
 
 /// Returns the key of the previous page's last entry, or an empty string for the first page.

@@ -17,7 +17,7 @@ use warren_proxy::{
     registry::{GroupRequestError, Registry},
     view_store,
 };
-use warren_store::{GroupRecord, Scope};
+use warren_store::GroupRecord;
 
 use super::ScopedApi;
 use crate::{auth::Actor, error::Problem};
@@ -89,7 +89,7 @@ impl ScopedApi {
         let revision = self.propose(group, actor, command).await?;
         self.wait_for_snapshot(group.id, |view| view.revision >= revision).await;
         if !self.context.peers.is_standalone() {
-            let store = self.store.for_scope(&Scope::from(group))?;
+            let store = self.store.for_group(group)?;
             if let Err(error) = view_store::save_now(&self.context.registry, store, group.id).await {
                 let error = &error as &dyn std::error::Error;
                 tracing::warn!(group = %group.id, error, "failed to save group state, so peer gateways may briefly be out of date");

@@ -45,6 +45,11 @@ impl ScopedStore {
         Err(Problem::not_found("scope", &owner.label().unwrap_or_default()))
     }
 
+    /// Like [`Self::for_scope`], for records that belong to `group`.
+    pub(crate) fn for_group(&self, group: &GroupRecord) -> Result<&Store, Problem> {
+        self.for_scope(&Scope::from(group))
+    }
+
     pub(crate) async fn customers(&self) -> Result<Vec<CustomerRecord>> {
         let mut customers = self.store.customers().list().await?;
         customers.retain(|customer| self.scope.contains_customer(customer.id));

@@ -20,7 +20,7 @@ use warren_core::{
     view::MembershipRole,
 };
 use warren_proxy::registry::{GroupHealthReport, GroupObservation};
-use warren_store::{AgentRecord, GroupRecord, Scope, clock::now_ms};
+use warren_store::{AgentRecord, GroupRecord, clock::now_ms};
 
 use super::ScopedApi;
 use crate::error::{NO_AGENT_AVAILABLE, Problem};
@@ -76,7 +76,7 @@ impl ScopedApi {
     }
 
     pub(crate) async fn load_overview(&self, group: GroupRecord) -> Result<GroupOverview, Problem> {
-        let agents = self.store.for_scope(&Scope::from(&group))?.agents().list_in_group(group.id).await?;
+        let agents = self.store.for_group(&group)?.agents().list_in_group(group.id).await?;
         Ok(self.build_overview(group, agents))
     }
 
@@ -103,7 +103,7 @@ impl ScopedApi {
         if problem.reason != NO_AGENT_AVAILABLE {
             return problem;
         }
-        let agents = match self.store.for_scope(&Scope::from(group)) {
+        let agents = match self.store.for_group(group) {
             Ok(store) => store.agents().list_in_group(group.id).await,
             Err(_) => return problem,
         };

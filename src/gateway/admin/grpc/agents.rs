@@ -1,6 +1,8 @@
 //! The `Agents` service: inspects, configures, approves and revokes agents.
 
-use tonic::{Code, Request, Response, Status};
+use std::fmt::Display;
+
+use tonic::{Code, Request, Response};
 use tracing::info;
 use warren_api::{
     convert::{self, SnapshotMember},
@@ -17,7 +19,7 @@ use warren_core::state::{MAX_TIER, MAX_WEIGHT, MemberAdminState};
 use warren_store::{AgentRecord, GroupRecord, Scope, clock::now_s};
 use warren_tunnel::CloseReason;
 
-use super::AdminServices;
+use super::{AdminServices, RpcResult};
 use crate::{
     api::{ScopedApi, status::GroupOverview},
     auth::Actor,
@@ -31,17 +33,14 @@ mod log;
 
 #[tonic::async_trait]
 impl Agents for AdminServices {
-    async fn list(
-        &self,
-        request: Request<ListAgentsRequest>,
-    ) -> Result<Response<ListAgentsResponse>, Status> {
+    async fn list(&self, request: Request<ListAgentsRequest>) -> RpcResult<ListAgentsResponse> {
         let api = self.scoped_api(&request)?;
         // For a single group, the forwarding middleware has already tried the peer gateways.
         let fanout = FanoutContext::from_request(&request).filter(|_| request.get_ref().group.is_empty());
         Ok(Response::new(api.list_agents(fanout, request.into_inner()).await?))
     }
 
-    async fn get(&self, request: Request<GetAgentRequest>) -> Result<Response<Agent>, Status> {
+    async fn get(&self, request: Request<GetAgentRequest>) -> RpcResult<Agent> {
         let api = self.scoped_api(&request)?;
         let agent = api.find_agent(&request.into_inner().agent).await?;
         let overview = api.load_overview(api.load_agent_group(&agent).await?).await?;
@@ -51,7 +50,7 @@ impl Agents for AdminServices {
     async fn set_admin_state(
         &self,
         request: Request<SetAgentAdminStateRequest>,
-    ) -> Result<Response<ChangeResponse>, Status> {
+    ) -> RpcResult<ChangeResponse> {
         let apply = |api: ScopedApi, actor: Actor, params: SetAgentAdminStateRequest| async move {
             let admin_state = convert::admin_state_from_proto(params.admin_state).map_err(|_| {
                 Problem::invalid_field("admin_state", "expected one of: enabled, draining, disabled")
@@ -60,12 +59,7 @@ impl Agents for AdminServices {
             if admin_state != MemberAdminState::Enabled && !params.force {
                 api.ensure_not_last_available(&group, &agent).await?;
             }
-            api.audit_setting_change(
-                &agent,
-                "admin_state",
-                |member| member.admin_state.as_str().to_owned(),
-                admin_state.as_str(),
-            );
+            api.audit_setting(&agent, "admin_state", |old| old.admin_state.as_str(), admin_state.as_str());
             let command =
                 SetIntent { member: agent.id.to_string(), intent: params.admin_state, force: params.force };
             let revision = api.propose(&group, &actor, Command::Intent(command)).await?;
@@ -84,67 +78,44 @@ impl Agents for AdminServices {
         self.audited_change(request, "agents.set-admin-state", apply, subject).await
     }
 
-    async fn get_log(&self, request: Request<GetAgentLogRequest>) -> Result<Response<AgentLog>, Status> {
+    async fn get_log(&self, request: Request<GetAgentLogRequest>) -> RpcResult<AgentLog> {
         let api = self.scoped_api(&request)?;
         Ok(Response::new(api.fetch_agent_log(request.into_inner()).await?))
     }
 
-    async fn set_weight(
-        &self,
-        request: Request<SetAgentWeightRequest>,
-    ) -> Result<Response<ChangeResponse>, Status> {
+    async fn set_weight(&self, request: Request<SetAgentWeightRequest>) -> RpcResult<ChangeResponse> {
         let apply = |api: ScopedApi, actor: Actor, params: SetAgentWeightRequest| async move {
             if params.weight == 0 || params.weight > MAX_WEIGHT.into() {
                 let message = format!("must be between 1 and {MAX_WEIGHT}");
                 return Err(Problem::invalid_field("weight", message).with_reason("invalid_weight"));
             }
             let (agent, group) = api.find_unrevoked_agent(&params.agent).await?;
-            api.audit_setting_change(
-                &agent,
-                "weight",
-                |member| member.weight.to_string(),
-                &params.weight.to_string(),
-            );
+            api.audit_setting(&agent, "weight", |old| old.weight, params.weight);
             let command = SetWeight { member: agent.id.to_string(), weight: params.weight };
             let revision = api.propose(&group, &actor, Command::Weight(command)).await?;
             Ok(ChangeResponse { revision })
         };
-        self.audited_change(request, "agents.set-weight", apply, |params| {
-            format!("{} {}", params.agent, params.weight)
-        })
-        .await
+        let subject = |params: &SetAgentWeightRequest| format!("{} {}", params.agent, params.weight);
+        self.audited_change(request, "agents.set-weight", apply, subject).await
     }
 
-    async fn set_tier(
-        &self,
-        request: Request<SetAgentTierRequest>,
-    ) -> Result<Response<ChangeResponse>, Status> {
+    async fn set_tier(&self, request: Request<SetAgentTierRequest>) -> RpcResult<ChangeResponse> {
         let apply = |api: ScopedApi, actor: Actor, params: SetAgentTierRequest| async move {
             if params.tier > MAX_TIER.into() {
                 let message = format!("must be between 0 and {MAX_TIER}");
                 return Err(Problem::invalid_field("tier", message).with_reason("invalid_tier"));
             }
             let (agent, group) = api.find_unrevoked_agent(&params.agent).await?;
-            api.audit_setting_change(
-                &agent,
-                "tier",
-                |member| member.tier.to_string(),
-                &params.tier.to_string(),
-            );
+            api.audit_setting(&agent, "tier", |old| old.tier, params.tier);
             let command = SetTier { member: agent.id.to_string(), tier: params.tier };
             let revision = api.propose(&group, &actor, Command::Tier(command)).await?;
             Ok(ChangeResponse { revision })
         };
-        self.audited_change(request, "agents.set-tier", apply, |params| {
-            format!("{} {}", params.agent, params.tier)
-        })
-        .await
+        let subject = |params: &SetAgentTierRequest| format!("{} {}", params.agent, params.tier);
+        self.audited_change(request, "agents.set-tier", apply, subject).await
     }
 
-    async fn drill(
-        &self,
-        request: Request<DrillAgentRequest>,
-    ) -> Result<Response<DrillAgentResponse>, Status> {
+    async fn drill(&self, request: Request<DrillAgentRequest>) -> RpcResult<DrillAgentResponse> {
         let (fanout, is_forwarded) = (FanoutContext::from_request(&request), forward::is_forwarded(&request));
         let apply =
             |api: ScopedApi, _, params| async move { api.run_drill(fanout, is_forwarded, params).await };
@@ -152,24 +123,18 @@ impl Agents for AdminServices {
             |params: &DrillAgentRequest| match params.duration.map_or(0, |duration| duration.seconds) {
                 0 => format!("{} (stopped)", params.agent),
                 seconds => {
-                    format!(
-                        "{} ({} for {seconds}s)",
-                        params.agent,
-                        if params.disconnect { "disconnected" } else { "drained" }
-                    )
+                    let mode = if params.disconnect { "disconnected" } else { "drained" };
+                    format!("{} ({mode} for {seconds}s)", params.agent)
                 }
             };
         self.audited_change(request, "agents.drill", apply, subject).await
     }
 
-    async fn approve(
-        &self,
-        request: Request<ApproveAgentRequest>,
-    ) -> Result<Response<ApproveAgentResponse>, Status> {
+    async fn approve(&self, request: Request<ApproveAgentRequest>) -> RpcResult<ApproveAgentResponse> {
         let apply = |api: ScopedApi, actor: Actor, params: ApproveAgentRequest| async move {
             let agent = api.find_agent(&params.agent).await?;
             let group = api.load_agent_group(&agent).await?;
-            if api.store.for_scope(&Scope::from(&group))?.agents().approve(agent.id, now_s()).await? {
+            if api.store.for_group(&group)?.agents().approve(agent.id, now_s()).await? {
                 info!(agent = %agent.id, name = %agent.name, actor = actor.0.label(), "agent approved");
                 return Ok(ApproveAgentResponse {});
             }
@@ -190,10 +155,7 @@ impl Agents for AdminServices {
         self.audited_change(request, "agents.approve", apply, |params| params.agent.clone()).await
     }
 
-    async fn revoke(
-        &self,
-        request: Request<RevokeAgentRequest>,
-    ) -> Result<Response<RevokeAgentResponse>, Status> {
+    async fn revoke(&self, request: Request<RevokeAgentRequest>) -> RpcResult<RevokeAgentResponse> {
         let apply = |api: ScopedApi, actor, params: RevokeAgentRequest| async move {
             let agent = api.find_agent(&params.agent).await?;
             if !params.force {
@@ -214,7 +176,7 @@ impl ScopedApi {
     /// The removal can fail for lack of a quorum. Revoking the agent again retries it.
     async fn revoke_agent(&self, actor: &Actor, agent: AgentRecord) -> Result<RevokeAgentResponse, Problem> {
         let group = self.load_agent_group(&agent).await?;
-        self.store.for_scope(&Scope::from(&group))?.agents().revoke(agent.id, now_s()).await?;
+        self.store.for_group(&group)?.agents().revoke(agent.id, now_s()).await?;
         let closed_tunnels = self.context.registry.disconnect_agent(group.id, agent.id, CloseReason::Revoked);
         info!(agent = %agent.id, group = group.label(), actor = actor.0.label(), closed_tunnels = closed_tunnels, "agent revoked");
         // Also needed for an agent that has not joined yet. While its certificate is valid, it could still
@@ -249,12 +211,12 @@ impl ScopedApi {
     }
 
     /// Records the old and the new value of an agent's setting in the audit entry.
-    fn audit_setting_change(
+    fn audit_setting<T: Display>(
         &self,
         agent: &AgentRecord,
         setting: &str,
-        current: fn(&SnapshotMember) -> String,
-        new: &str,
+        current: fn(&SnapshotMember) -> T,
+        new: impl Display,
     ) {
         let observed = self.context.registry.group(agent.group);
         let view = observed.and_then(|observed| observed.view.clone());

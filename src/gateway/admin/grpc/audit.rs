@@ -1,13 +1,13 @@
 //! The `Audit` service: queries the audit log.
 
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response};
 use warren_api::{
     time,
     v1::{AuditEntry, ListAuditRequest, ListAuditResponse, audit_server::Audit},
 };
 use warren_store::AuditFilter;
 
-use super::AdminServices;
+use super::{AdminServices, RpcResult};
 use crate::{error::Problem, validate};
 
 const DEFAULT_PAGE_SIZE: u32 = 100;
@@ -15,7 +15,7 @@ const MAX_PAGE_SIZE: u32 = 10_000;
 
 #[tonic::async_trait]
 impl Audit for AdminServices {
-    async fn list(&self, request: Request<ListAuditRequest>) -> Result<Response<ListAuditResponse>, Status> {
+    async fn list(&self, request: Request<ListAuditRequest>) -> RpcResult<ListAuditResponse> {
         let api = self.scoped_api(&request)?;
         let params = request.into_inner();
         let non_empty = |text: String| Some(text).filter(|text| !text.is_empty());

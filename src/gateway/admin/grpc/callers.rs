@@ -4,7 +4,7 @@ use std::{net::SocketAddr, time::Duration};
 
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use rand::Rng;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Code, Request, Response};
 use warren_api::{
     convert, time,
     v1::{
@@ -20,14 +20,15 @@ use warren_core::{
 };
 use warren_identity::bearer_secret;
 use warren_protocols::postgres::{SCRAM_USER_PREFIX, ScramVerifier};
-use warren_store::{
-    CallerRecord, Creator, CustomerRef, GroupRecord, ResourceGrant, Scope,
-    clock::{format_timestamp, now_s},
-};
+use warren_store::{CallerRecord, Creator, GroupRecord, ResourceGrant, Scope, clock::now_s};
 
-use super::AdminServices;
+use super::{AdminServices, RpcResult};
 use crate::{
-    api::{ScopedApi, issued_credentials::creator_name, pagination},
+    api::{
+        ScopedApi,
+        issued_credentials::{creator_name, describe_expiry},
+        pagination,
+    },
     auth::Actor,
     error::Problem,
     validate,
@@ -38,7 +39,7 @@ pub(crate) const MAX_GRANTS: usize = 100;
 
 #[tonic::async_trait]
 impl Callers for AdminServices {
-    async fn create(&self, request: Request<CreateCallerRequest>) -> Result<Response<CallerToken>, Status> {
+    async fn create(&self, request: Request<CreateCallerRequest>) -> RpcResult<CallerToken> {
         let apply = |api: ScopedApi, actor: Actor, params: CreateCallerRequest| async move {
             if params.name.starts_with(SCRAM_USER_PREFIX) {
                 let message =
@@ -47,10 +48,7 @@ impl Callers for AdminServices {
             }
             let scope = match params.customer.as_str() {
                 "" => api.store.scope().clone(),
-                customer => {
-                    let customer = api.find_customer(customer).await?;
-                    Scope::Customer(CustomerRef { id: customer.id, name: customer.name })
-                }
+                customer => Scope::Customer(api.find_customer(customer).await?.into()),
             };
             let allow = api.parse_grants(&params.allow, &scope).await?;
             let (token, created_s) = (bearer_secret::generate_secret(), now_s());
@@ -75,14 +73,14 @@ impl Callers for AdminServices {
                 problem
             })?;
             api.audit.set_scope(caller.scope.clone());
-            api.audit.record_new(format_args!("caller {}, {}", caller.id, describe_expiry(&caller)));
+            api.audit.record_new(format_args!("caller {}, {}", caller.id, describe_expiry(caller.expires_s)));
             params.allow.iter().for_each(|grant| api.audit.record_new(format_args!("allow {grant}")));
             api.build_token_response(caller, token).await
         };
         self.audited_change(request, "callers.create", apply, |params| params.name.clone()).await
     }
 
-    async fn update(&self, request: Request<UpdateCallerRequest>) -> Result<Response<Caller>, Status> {
+    async fn update(&self, request: Request<UpdateCallerRequest>) -> RpcResult<Caller> {
         let apply = |api: ScopedApi, _, params: UpdateCallerRequest| async move {
             let mut caller = api.find_caller(&params.caller).await?;
             let groups = api.store.groups().await?;
@@ -94,9 +92,9 @@ impl Callers for AdminServices {
             // A token that predates the maximum lifetime must not gain access that lasts longer.
             let expires_s = cap_expiry(caller.expires_s, api.context.config.max_caller_lifetime, now_s());
             if expires_s != caller.expires_s {
-                api.audit.record_old(describe_expiry(&caller));
+                api.audit.record_old(describe_expiry(caller.expires_s));
                 caller.expires_s = expires_s;
-                api.audit.record_new(describe_expiry(&caller));
+                api.audit.record_new(describe_expiry(caller.expires_s));
             }
             api.store.for_scope(&caller.scope)?.callers().update(&caller).await?;
             let caller = caller_to_proto(&caller, &groups);
@@ -106,10 +104,10 @@ impl Callers for AdminServices {
         self.audited_change(request, "callers.update", apply, |params| params.caller.clone()).await
     }
 
-    async fn rotate(&self, request: Request<RotateCallerRequest>) -> Result<Response<CallerToken>, Status> {
+    async fn rotate(&self, request: Request<RotateCallerRequest>) -> RpcResult<CallerToken> {
         let apply = |api: ScopedApi, actor: Actor, params: RotateCallerRequest| async move {
             let mut caller = api.find_caller(&params.caller).await?;
-            api.audit.record_old(describe_expiry(&caller));
+            api.audit.record_old(describe_expiry(caller.expires_s));
             let (token, now_s) = (bearer_secret::generate_secret(), now_s());
             let previous_ttl_s = caller.expires_s.map(|expires_s| expires_s.saturating_sub(caller.created_s));
             caller.expires_s = api.caller_expiry(params.ttl, previous_ttl_s, now_s)?;
@@ -117,16 +115,13 @@ impl Callers for AdminServices {
             (caller.token_hash, caller.created_s) = (bearer_secret::hash_secret(&token), now_s);
             caller.scram_verifier = Some(ScramVerifier::from_token(&token).to_base64());
             api.store.for_scope(&caller.scope)?.callers().rotate_token(&caller).await?;
-            api.audit.record_new(describe_expiry(&caller));
+            api.audit.record_new(describe_expiry(caller.expires_s));
             api.build_token_response(caller, token).await
         };
         self.audited_change(request, "callers.rotate", apply, |params| params.caller.clone()).await
     }
 
-    async fn list(
-        &self,
-        request: Request<ListCallersRequest>,
-    ) -> Result<Response<ListCallersResponse>, Status> {
+    async fn list(&self, request: Request<ListCallersRequest>) -> RpcResult<ListCallersResponse> {
         let api = self.scoped_api(&request)?;
         let groups = api.store.groups().await.map_err(Problem::from)?;
         let (params, mut callers) = (request.get_ref(), api.store.callers().await.map_err(Problem::from)?);
@@ -139,17 +134,14 @@ impl Callers for AdminServices {
         Ok(Response::new(ListCallersResponse { callers, next_page_token: next, total_size: total }))
     }
 
-    async fn get(&self, request: Request<GetCallerRequest>) -> Result<Response<Caller>, Status> {
+    async fn get(&self, request: Request<GetCallerRequest>) -> RpcResult<Caller> {
         let api = self.scoped_api(&request)?;
         let caller = api.find_caller(&request.get_ref().caller).await?;
         let groups = api.store.groups().await.map_err(Problem::from)?;
         Ok(Response::new(caller_to_proto(&caller, &groups)))
     }
 
-    async fn delete(
-        &self,
-        request: Request<DeleteCallerRequest>,
-    ) -> Result<Response<DeleteCallerResponse>, Status> {
+    async fn delete(&self, request: Request<DeleteCallerRequest>) -> RpcResult<DeleteCallerResponse> {
         let apply = |api: ScopedApi, _, params: DeleteCallerRequest| async move {
             let caller = api.find_caller(&params.caller).await?;
             api.store.for_scope(&caller.scope)?.callers().delete(caller.id).await?;
@@ -171,26 +163,23 @@ impl ScopedApi {
         default_s: Option<u64>,
         now_s: u64,
     ) -> Result<Option<u64>, Problem> {
-        let (ttl_s, max) = (
-            validate::duration_seconds("ttl", ttl, MAX_CALLER_LIFETIME)?,
-            self.context.config.max_caller_lifetime,
-        );
+        let ttl_s = validate::duration_seconds("ttl", ttl, MAX_CALLER_LIFETIME)?;
+        let max = self.context.config.max_caller_lifetime;
         if let Some(max) = max.filter(|max| ttl_s > Some(max.as_secs())) {
             let message =
                 format!("must be at most {}, this gateway's maximum caller lifetime", format_duration(max));
             return Err(Problem::invalid_field("ttl", message));
         }
-        Ok(cap_expiry(expiry_from_ttl(ttl_s.or(default_s), now_s), max, now_s))
+        let expires_s = ttl_s.or(default_s).filter(|ttl| *ttl > 0).map(|ttl| now_s + ttl);
+        Ok(cap_expiry(expires_s, max, now_s))
     }
 
     /// Parses a caller's `GROUP/RESOURCE` grants. Fails if a group is outside `scope` or a resource does not
     /// exist.
     async fn parse_grants(&self, entries: &[String], scope: &Scope) -> Result<Vec<ResourceGrant>, Problem> {
         if entries.is_empty() || entries.len() > MAX_GRANTS {
-            return Err(Problem::invalid_field(
-                "allow",
-                format!("must have between 1 and {MAX_GRANTS} entries"),
-            ));
+            let message = format!("must have between 1 and {MAX_GRANTS} entries");
+            return Err(Problem::invalid_field("allow", message));
         }
         let mut grants = Vec::new();
         for (index, text) in entries.iter().enumerate() {
@@ -258,30 +247,25 @@ impl ScopedApi {
         let mut endpoints = Vec::new();
         for group in groups {
             let Ok(view) = self.cached_snapshot(group) else { continue };
-            let may_use = |name: &&Name| caller.allow.iter().any(|grant| grant.covers(group.id, name));
-            for name in view.resources.keys().filter(may_use) {
+            let may_use = |name: &Name| caller.allow.iter().any(|grant| grant.covers(group.id, name));
+            for (name, entry) in view.resources.iter().filter(|(name, _)| may_use(name)) {
+                let resource = &entry.resource;
                 // Omit a port that rejects all callers.
-                let resource = view.resources.get(name).map(|entry| &entry.resource);
-                let listen = self.context.ingress.address(group.id, name);
-                let listen = listen.filter(|_| resource.is_some_and(|resource| !resource.is_port_closed()));
-                let protocol = resource.and_then(|resource| resource.protocol());
-                let by_host_name =
-                    resource.and_then(|resource| self.resource_host_name(group, name, resource));
+                let listen =
+                    self.context.ingress.address(group.id, name).filter(|_| !resource.is_port_closed());
+                let protocol = resource.protocol();
+                let by_host_name = self.resource_host_name(group, name, resource);
                 let listen = listen.map(|listen| (self.public_host(listen), listen.port()));
                 // Plain TCP clients do not use TLS by default, which a host name requires.
                 let by_host_name = by_host_name.filter(|_| protocol.is_some());
                 // A host name requires a token, unless the gateway trusts the resource's allowed source networks.
-                let is_trusted = |resource: &Resource| {
-                    self.context.config.trust_source_networks
-                        && matches!(resource.callers, SourceAcl::Networks(_))
-                };
+                let is_trusted = self.context.config.trust_source_networks
+                    && matches!(resource.callers, SourceAcl::Networks(_));
                 let is_open = (listen.is_some() || by_host_name.is_some())
-                    && resource.is_some_and(|resource| {
-                        !resource.requires_token() && (by_host_name.is_none() || is_trusted(resource))
-                    });
+                    && !resource.requires_token()
+                    && (by_host_name.is_none() || is_trusted);
                 let listen = by_host_name.or(listen);
-                let database =
-                    resource.and_then(Resource::login_target).and_then(LoginTarget::default_database);
+                let database = resource.login_target().and_then(LoginTarget::default_database);
                 let mut endpoint = Endpoint {
                     resource: format!("{}/{name}", group.label()),
                     port: listen.as_ref().map_or(0, |(_, port)| u32::from(*port)),
@@ -306,10 +290,6 @@ impl ScopedApi {
     }
 }
 
-fn expiry_from_ttl(ttl: Option<u64>, now_s: u64) -> Option<u64> {
-    ttl.filter(|ttl| *ttl > 0).map(|ttl| now_s + ttl)
-}
-
 /// Limits an expiration time to `max` from now. `None` means never and unlimited, respectively.
 fn cap_expiry(expires_s: Option<u64>, max: Option<Duration>, now_s: u64) -> Option<u64> {
     expires_s.into_iter().chain(max.map(|max| now_s + max.as_secs())).min()
@@ -331,13 +311,6 @@ fn connection_url(endpoint: &Endpoint, protocol: Option<Protocol>, token: &str) 
         .replace("{token}", token)
         .replace("{address}", &address)
         .replace("{database}", &utf8_percent_encode(database, NON_ALPHANUMERIC).to_string())
-}
-
-fn describe_expiry(caller: &CallerRecord) -> String {
-    caller.expires_s.map_or_else(
-        || "never expires".to_owned(),
-        |expires_s| format!("expires {}", format_timestamp(expires_s)),
-    )
 }
 
 fn caller_to_proto(caller: &CallerRecord, groups: &[GroupRecord]) -> Caller {

@@ -1,13 +1,13 @@
 //! The `Config` service: reads, replaces and rolls back a group's config.
 
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response};
 use warren_api::v1::{
     ChangeResponse, ConfigDocument, ConfigHistory, GetConfigHistoryRequest, GetConfigRequest,
     RollbackConfigRequest, SetConfigRequest, config_change::Change, config_server::Config,
 };
 use warren_core::config::GroupDocument;
 
-use super::AdminServices;
+use super::{AdminServices, RpcResult};
 use crate::{
     api::{ScopedApi, ports::strip_listen_addresses},
     error::Problem,
@@ -17,16 +17,13 @@ const DEFAULT_HISTORY_LIMIT: u32 = 20;
 
 #[tonic::async_trait]
 impl Config for AdminServices {
-    async fn get(&self, request: Request<GetConfigRequest>) -> Result<Response<ConfigDocument>, Status> {
+    async fn get(&self, request: Request<GetConfigRequest>) -> RpcResult<ConfigDocument> {
         let api = self.scoped_api(&request)?;
         let params = request.into_inner();
         let group = api.find_group(&params.group).await?;
         let view = api.require_snapshot(&group).await?;
-        let document = match params.revision {
+        let document = match params.revision.filter(|revision| *revision != view.revision) {
             None => ConfigDocument { revision: view.revision, document: api.render_config(&group, &view) },
-            Some(revision) if revision == view.revision => {
-                ConfigDocument { revision, document: api.render_config(&group, &view) }
-            }
             Some(revision) => {
                 let history =
                     api.context.registry.config_history(group.id, 0).await.map_err(Problem::from)?;
@@ -38,7 +35,7 @@ impl Config for AdminServices {
         Ok(Response::new(document))
     }
 
-    async fn set(&self, request: Request<SetConfigRequest>) -> Result<Response<ChangeResponse>, Status> {
+    async fn set(&self, request: Request<SetConfigRequest>) -> RpcResult<ChangeResponse> {
         let apply = |api: ScopedApi, actor, params: SetConfigRequest| async move {
             let group = api.find_group(&params.group).await?;
             // Parse it here too, so that all errors are reported at once, even if the group is unreachable.
@@ -60,10 +57,7 @@ impl Config for AdminServices {
         self.audited_change(request, "config.set", apply, |params| params.group.clone()).await
     }
 
-    async fn get_history(
-        &self,
-        request: Request<GetConfigHistoryRequest>,
-    ) -> Result<Response<ConfigHistory>, Status> {
+    async fn get_history(&self, request: Request<GetConfigHistoryRequest>) -> RpcResult<ConfigHistory> {
         let api = self.scoped_api(&request)?;
         let params = request.into_inner();
         let group = api.find_group(&params.group).await?;
@@ -79,10 +73,7 @@ impl Config for AdminServices {
         Ok(Response::new(ConfigHistory { entries }))
     }
 
-    async fn rollback(
-        &self,
-        request: Request<RollbackConfigRequest>,
-    ) -> Result<Response<ChangeResponse>, Status> {
+    async fn rollback(&self, request: Request<RollbackConfigRequest>) -> RpcResult<ChangeResponse> {
         let apply = |api: ScopedApi, actor, params: RollbackConfigRequest| async move {
             let group = api.find_group(&params.group).await?;
             let change = Change::Rollback(params.revision);

@@ -1,7 +1,7 @@
 //! The `Customers` service: manages the tenants that own groups.
 
 use rand::Rng;
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response};
 use warren_api::{
     time,
     v1::{
@@ -12,7 +12,7 @@ use warren_api::{
 use warren_core::id::CustomerId;
 use warren_store::{CustomerRecord, GroupRecord, Scope, clock::now_s};
 
-use super::AdminServices;
+use super::{AdminServices, RpcResult};
 use crate::{
     api::{ScopedApi, pagination},
     error::Problem,
@@ -21,7 +21,7 @@ use crate::{
 
 #[tonic::async_trait]
 impl Customers for AdminServices {
-    async fn create(&self, request: Request<CreateCustomerRequest>) -> Result<Response<Customer>, Status> {
+    async fn create(&self, request: Request<CreateCustomerRequest>) -> RpcResult<Customer> {
         let apply = |api: ScopedApi, _, params: CreateCustomerRequest| async move {
             let id = CustomerId::from_random(rand::rng().random());
             let customer =
@@ -33,10 +33,7 @@ impl Customers for AdminServices {
         self.audited_change(request, "customers.create", apply, |params| params.name.clone()).await
     }
 
-    async fn list(
-        &self,
-        request: Request<ListCustomersRequest>,
-    ) -> Result<Response<ListCustomersResponse>, Status> {
+    async fn list(&self, request: Request<ListCustomersRequest>) -> RpcResult<ListCustomersResponse> {
         let api = self.scoped_api(&request)?;
         let groups = api.store.groups().await.map_err(Problem::from)?;
         let mut customers = api.store.customers().await.map_err(Problem::from)?;
@@ -48,17 +45,14 @@ impl Customers for AdminServices {
         Ok(Response::new(ListCustomersResponse { customers, next_page_token: next, total_size: total }))
     }
 
-    async fn get(&self, request: Request<GetCustomerRequest>) -> Result<Response<Customer>, Status> {
+    async fn get(&self, request: Request<GetCustomerRequest>) -> RpcResult<Customer> {
         let api = self.scoped_api(&request)?;
         let customer = api.find_customer(&request.into_inner().customer).await?;
         let groups = api.store.groups().await.map_err(Problem::from)?;
         Ok(Response::new(customer_to_proto(customer, &groups)))
     }
 
-    async fn delete(
-        &self,
-        request: Request<DeleteCustomerRequest>,
-    ) -> Result<Response<DeleteCustomerResponse>, Status> {
+    async fn delete(&self, request: Request<DeleteCustomerRequest>) -> RpcResult<DeleteCustomerResponse> {
         let apply = |api: ScopedApi, _, params: DeleteCustomerRequest| async move {
             let customer = api.find_customer(&params.customer).await?;
             api.store.for_scope(&Scope::All)?.customers().delete(customer.id, now_s()).await?;

@@ -1,16 +1,16 @@
 //! The `Groups` service: manages groups and reports their status.
 
 use rand::Rng;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Code, Request, Response};
 use warren_api::v1::{
     CreateGroupRequest, DeleteGroupRequest, DeleteGroupResponse, GetGroupRequest, GetGroupStatusRequest,
     Group, GroupStatus, ListGroupsRequest, ListGroupsResponse, groups_server::Groups,
 };
 use warren_core::id::GroupId;
-use warren_store::{CustomerRef, GroupRecord, Scope, clock::now_s};
+use warren_store::{GroupRecord, Scope, clock::now_s};
 use warren_tunnel::CloseReason;
 
-use super::{AdminServices, resources};
+use super::{AdminServices, RpcResult, resources};
 use crate::{
     api::{ScopedApi, status::GroupOverview},
     error::Problem,
@@ -27,16 +27,13 @@ const FIRST_GENERATION: u32 = 1;
 
 #[tonic::async_trait]
 impl Groups for AdminServices {
-    async fn create(&self, request: Request<CreateGroupRequest>) -> Result<Response<Group>, Status> {
+    async fn create(&self, request: Request<CreateGroupRequest>) -> RpcResult<Group> {
         let apply = |api: ScopedApi, _, params: CreateGroupRequest| async move {
             let customer = match (params.customer.as_str(), api.store.scope()) {
                 // A user with customer scope can only create groups for that customer.
                 ("", Scope::Customer(own_customer)) => Some(own_customer.clone()),
                 ("", _) => None,
-                (text, _) => {
-                    let customer = api.find_customer(text).await?;
-                    Some(CustomerRef { id: customer.id, name: customer.name })
-                }
+                (text, _) => Some(api.find_customer(text).await?.into()),
             };
             let group = GroupRecord {
                 id: GroupId::from_random(rand::rng().random()),
@@ -45,7 +42,7 @@ impl Groups for AdminServices {
                 created_s: now_s(),
                 generation: FIRST_GENERATION,
             };
-            api.store.for_scope(&Scope::from(&group))?.groups().create(&group).await?;
+            api.store.for_group(&group)?.groups().create(&group).await?;
             api.audit.set_scope(Scope::from(&group));
             api.audit.record_new(format_args!("group {}", group.id));
             api.context.registry.set_group_record(&group);
@@ -54,32 +51,23 @@ impl Groups for AdminServices {
         self.audited_change(request, "groups.create", apply, |params| params.name.clone()).await
     }
 
-    async fn list(
-        &self,
-        request: Request<ListGroupsRequest>,
-    ) -> Result<Response<ListGroupsResponse>, Status> {
+    async fn list(&self, request: Request<ListGroupsRequest>) -> RpcResult<ListGroupsResponse> {
         let (api, fanout) = (self.scoped_api(&request)?, FanoutContext::from_request(&request));
         Ok(Response::new(api.list_groups(fanout, request.into_inner()).await?))
     }
 
-    async fn get(&self, request: Request<GetGroupRequest>) -> Result<Response<Group>, Status> {
+    async fn get(&self, request: Request<GetGroupRequest>) -> RpcResult<Group> {
         let api = self.scoped_api(&request)?;
         let group = api.find_group(&request.into_inner().group).await?;
         Ok(Response::new(group_to_proto(&api.load_overview(group).await?)))
     }
 
-    async fn delete(
-        &self,
-        request: Request<DeleteGroupRequest>,
-    ) -> Result<Response<DeleteGroupResponse>, Status> {
+    async fn delete(&self, request: Request<DeleteGroupRequest>) -> RpcResult<DeleteGroupResponse> {
         let apply = |api: ScopedApi, _, params| async move { api.delete_group(params).await };
         self.audited_change(request, "groups.delete", apply, |params| params.group.clone()).await
     }
 
-    async fn get_status(
-        &self,
-        request: Request<GetGroupStatusRequest>,
-    ) -> Result<Response<GroupStatus>, Status> {
+    async fn get_status(&self, request: Request<GetGroupStatusRequest>) -> RpcResult<GroupStatus> {
         let api = self.scoped_api(&request)?;
         let group = api.find_group(&request.into_inner().group).await?;
         let overview = api.load_overview(group).await?;
@@ -93,7 +81,7 @@ impl Groups for AdminServices {
 impl ScopedApi {
     async fn delete_group(&self, request: DeleteGroupRequest) -> Result<DeleteGroupResponse, Problem> {
         let group = self.find_group_by_scoped_name(&request.group).await?;
-        let store = self.store.for_scope(&Scope::from(&group))?;
+        let store = self.store.for_group(&group)?;
         let agents = store.agents().list_in_group(group.id).await?;
         let active_agents = agents.iter().filter(|agent| agent.revoked_s.is_none()).count();
         if active_agents > 0 && !request.force {

@@ -1,6 +1,6 @@
 //! The `Notifications` service: lists and tests the receivers of alerts.
 
-use tonic::{Code, Request, Response, Status};
+use tonic::{Code, Request, Response};
 use warren_alerting::{ReceiverStatus, TestNotificationError};
 use warren_api::{
     time,
@@ -11,25 +11,19 @@ use warren_api::{
 };
 use warren_store::Scope;
 
-use super::AdminServices;
+use super::{AdminServices, RpcResult};
 use crate::{api::ScopedApi, error::Problem};
 
 #[tonic::async_trait]
 impl Notifications for AdminServices {
-    async fn list(
-        &self,
-        request: Request<ListReceiversRequest>,
-    ) -> Result<Response<ListReceiversResponse>, Status> {
+    async fn list(&self, request: Request<ListReceiversRequest>) -> RpcResult<ListReceiversResponse> {
         let api = self.scoped_api(&request)?;
         let listed = api.context.receivers.list_status(api.store.for_scope(&Scope::All)?).await;
         let receivers = listed.map_err(Problem::from)?.into_iter().map(receiver_to_proto).collect();
         Ok(Response::new(ListReceiversResponse { receivers }))
     }
 
-    async fn test(
-        &self,
-        request: Request<TestReceiverRequest>,
-    ) -> Result<Response<TestReceiverResponse>, Status> {
+    async fn test(&self, request: Request<TestReceiverRequest>) -> RpcResult<TestReceiverResponse> {
         let apply = |api: ScopedApi, _, params: TestReceiverRequest| async move {
             let warning = api.context.receivers.send_test(&params.receiver).await.map_err(|error| {
                 let (code, reason) = match error {

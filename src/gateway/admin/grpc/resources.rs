@@ -6,7 +6,7 @@ use std::{
 };
 
 use tokio::time::sleep;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Code, Request, Response};
 use warren_api::{
     convert::{self, ResourceMessage, SnapshotResource},
     v1::{
@@ -23,7 +23,7 @@ use warren_core::{
 };
 use warren_store::GroupRecord;
 
-use super::AdminServices;
+use super::{AdminServices, RpcResult};
 use crate::{
     api::{
         ScopedApi,
@@ -48,10 +48,7 @@ const UPDATE_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 #[tonic::async_trait]
 impl Resources for AdminServices {
-    async fn create(
-        &self,
-        request: Request<CreateResourceRequest>,
-    ) -> Result<Response<ResourceView>, Status> {
+    async fn create(&self, request: Request<CreateResourceRequest>) -> RpcResult<ResourceView> {
         let apply = |api: ScopedApi, actor, params| async move { api.create_resource(&actor, params).await };
         let subject = |params: &CreateResourceRequest| {
             format!("{}/{} {}", params.group, params.name, redact_address(&params.target))
@@ -61,10 +58,7 @@ impl Resources for AdminServices {
         self.audited_change(request, "resources.create", apply, subject).await
     }
 
-    async fn list(
-        &self,
-        request: Request<ListResourcesRequest>,
-    ) -> Result<Response<ListResourcesResponse>, Status> {
+    async fn list(&self, request: Request<ListResourcesRequest>) -> RpcResult<ListResourcesResponse> {
         let api = self.scoped_api(&request)?;
         let params = request.into_inner();
         let groups = match params.group.as_str() {
@@ -108,26 +102,20 @@ impl Resources for AdminServices {
         }))
     }
 
-    async fn get(&self, request: Request<GetResourceRequest>) -> Result<Response<ResourceView>, Status> {
+    async fn get(&self, request: Request<GetResourceRequest>) -> RpcResult<ResourceView> {
         let api = self.scoped_api(&request)?;
         let params = request.into_inner();
         let group = api.find_group(&params.group).await?;
         Ok(Response::new(api.describe_resource(group, &params.name).await?))
     }
 
-    async fn update(
-        &self,
-        request: Request<UpdateResourceRequest>,
-    ) -> Result<Response<ResourceView>, Status> {
+    async fn update(&self, request: Request<UpdateResourceRequest>) -> RpcResult<ResourceView> {
         let apply = |api: ScopedApi, actor, params| async move { api.update_resource(&actor, params).await };
         let subject = |params: &UpdateResourceRequest| format!("{}/{}", params.group, params.name);
         self.audited_change(request, "resources.update", apply, subject).await
     }
 
-    async fn delete(
-        &self,
-        request: Request<DeleteResourceRequest>,
-    ) -> Result<Response<ChangeResponse>, Status> {
+    async fn delete(&self, request: Request<DeleteResourceRequest>) -> RpcResult<ChangeResponse> {
         let apply = |api: ScopedApi, actor: Actor, params: DeleteResourceRequest| async move {
             let name: Name = validate::parse_field("name", &params.name)?;
             let group = api.find_group(&params.group).await?;
@@ -143,10 +131,7 @@ impl Resources for AdminServices {
         self.audited_change(request, "resources.delete", apply, subject).await
     }
 
-    async fn test(
-        &self,
-        request: Request<TestResourceRequest>,
-    ) -> Result<Response<TestResourceResponse>, Status> {
+    async fn test(&self, request: Request<TestResourceRequest>) -> RpcResult<TestResourceResponse> {
         let api = self.scoped_api(&request)?;
         Ok(Response::new(api.test_resource(request.into_inner()).await?))
     }
@@ -166,11 +151,8 @@ impl ScopedApi {
         let observed = self.context.registry.group(group.id);
         let view = observed.and_then(|observed| observed.view.clone());
         if view.is_some_and(|view| view.resources.contains_key(&name)) {
-            return Err(Problem::new(
-                Code::AlreadyExists,
-                "resource_exists",
-                format!("resource `{name}` already exists"),
-            ));
+            let message = format!("resource `{name}` already exists");
+            return Err(Problem::new(Code::AlreadyExists, "resource_exists", message));
         }
         let listen = Some(&*request.listen)
             .filter(|listen| !listen.is_empty())
@@ -241,10 +223,8 @@ impl ScopedApi {
             let sets_access = update.callers.is_some() || !update.allowed_networks.is_empty();
             let resource = validate_spec(update.merged_with(current))?;
             if request.target.as_deref() == Some("") && resource.target().is_some() {
-                return Err(Problem::invalid_field(
-                    "target",
-                    "must not be empty; omit it to keep the current target",
-                ));
+                let message = "must not be empty; omit it to keep the current target";
+                return Err(Problem::invalid_field("target", message));
             }
             if current.requires_token() && !resource.requires_token() && !sets_access {
                 let message = format!(
@@ -290,10 +270,8 @@ impl ScopedApi {
 /// Validates a resource before the group sees it, so that errors name the fields of the request.
 fn validate_spec(spec: ResourceSpec) -> Result<Resource, Problem> {
     if spec.description.as_ref().is_some_and(|text| text.len() > MAX_DESCRIPTION_BYTES) {
-        return Err(Problem::invalid_field(
-            "description",
-            format!("must be at most {MAX_DESCRIPTION_BYTES} bytes long"),
-        ));
+        let message = format!("must be at most {MAX_DESCRIPTION_BYTES} bytes long");
+        return Err(Problem::invalid_field("description", message));
     }
     Resource::try_from(spec).map_err(|error| Problem {
         field: error.0.first().map(|first| first.field.as_str().into()),

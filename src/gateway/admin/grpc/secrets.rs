@@ -1,6 +1,6 @@
 //! The `Secrets` service: manages secrets that are encrypted for a site's key.
 
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response};
 use warren_api::{
     time,
     v1::{
@@ -12,12 +12,12 @@ use warren_core::{id::Name, sealed_secret::SealedSecret};
 use warren_identity::SitePublicKey;
 use warren_store::GroupRecord;
 
-use super::AdminServices;
+use super::{AdminServices, RpcResult};
 use crate::{api::ScopedApi, auth::Actor, error::Problem, validate};
 
 #[tonic::async_trait]
 impl Secrets for AdminServices {
-    async fn set(&self, request: Request<SetSecretRequest>) -> Result<Response<Secret>, Status> {
+    async fn set(&self, request: Request<SetSecretRequest>) -> RpcResult<Secret> {
         let apply = |api: ScopedApi, actor: Actor, params: SetSecretRequest| async move {
             let group = api.find_group(&params.group).await?;
             let name: Name = validate::parse_field("name", &params.name)?;
@@ -34,16 +34,11 @@ impl Secrets for AdminServices {
             let info = view.secrets.iter().find(|secret| secret.name == name.as_str());
             Ok(info.map(|info| secret_to_proto(&group, info)).unwrap_or_default())
         };
-        self.audited_change(request, "secrets.set", apply, |params| {
-            format!("{}/{}", params.group, params.name)
-        })
-        .await
+        let subject = |params: &SetSecretRequest| format!("{}/{}", params.group, params.name);
+        self.audited_change(request, "secrets.set", apply, subject).await
     }
 
-    async fn list(
-        &self,
-        request: Request<ListSecretsRequest>,
-    ) -> Result<Response<ListSecretsResponse>, Status> {
+    async fn list(&self, request: Request<ListSecretsRequest>) -> RpcResult<ListSecretsResponse> {
         let api = self.scoped_api(&request)?;
         let group = api.find_group(&request.get_ref().group).await?;
         let view = api.require_snapshot(&group).await?;
@@ -55,20 +50,15 @@ impl Secrets for AdminServices {
         }))
     }
 
-    async fn delete(
-        &self,
-        request: Request<DeleteSecretRequest>,
-    ) -> Result<Response<DeleteSecretResponse>, Status> {
+    async fn delete(&self, request: Request<DeleteSecretRequest>) -> RpcResult<DeleteSecretResponse> {
         let apply = |api: ScopedApi, actor: Actor, params: DeleteSecretRequest| async move {
             let group = api.find_group(&params.group).await?;
             let name: Name = validate::parse_field("name", &params.name)?;
             api.set_secret(&group, &actor, &name, String::new()).await?;
             Ok(DeleteSecretResponse {})
         };
-        self.audited_change(request, "secrets.delete", apply, |params| {
-            format!("{}/{}", params.group, params.name)
-        })
-        .await
+        let subject = |params: &DeleteSecretRequest| format!("{}/{}", params.group, params.name);
+        self.audited_change(request, "secrets.delete", apply, subject).await
     }
 }
 

@@ -6,7 +6,7 @@ use std::{
 };
 
 use tokio::task::yield_now;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Code, Request, Response};
 use warren_api::v1::{
     GetSessionRequest, ListSessionsRequest, ListSessionsResponse, Session, TerminateSessionRequest,
     TerminateSessionResponse, sessions_server::Sessions,
@@ -17,7 +17,7 @@ use warren_core::{
 };
 use warren_proxy::sessions::{CallerFilter, SessionFilter};
 
-use super::AdminServices;
+use super::{AdminServices, RpcResult};
 use crate::{
     api::ScopedApi,
     auth::Actor,
@@ -41,10 +41,7 @@ const RECORDS_PER_YIELD: usize = 200;
 
 #[tonic::async_trait]
 impl Sessions for AdminServices {
-    async fn list(
-        &self,
-        request: Request<ListSessionsRequest>,
-    ) -> Result<Response<ListSessionsResponse>, Status> {
+    async fn list(&self, request: Request<ListSessionsRequest>) -> RpcResult<ListSessionsResponse> {
         let (api, fanout) = (self.scoped_api(&request)?, FanoutContext::from_request(&request));
         let params = request.into_inner();
         let mut cursor: SessionCursor = params.page_token.parse()?;
@@ -80,7 +77,7 @@ impl Sessions for AdminServices {
         Ok(Response::new(list))
     }
 
-    async fn get(&self, request: Request<GetSessionRequest>) -> Result<Response<Session>, Status> {
+    async fn get(&self, request: Request<GetSessionRequest>) -> RpcResult<Session> {
         let (api, fanout) = (self.scoped_api(&request)?, FanoutContext::from_request(&request));
         let params = request.into_inner();
         let own_id = api.context.gateway;
@@ -118,7 +115,7 @@ impl Sessions for AdminServices {
     async fn terminate(
         &self,
         request: Request<TerminateSessionRequest>,
-    ) -> Result<Response<TerminateSessionResponse>, Status> {
+    ) -> RpcResult<TerminateSessionResponse> {
         let fanout = FanoutContext::from_request(&request);
         let apply = |api: ScopedApi, Actor(user): Actor, params: TerminateSessionRequest| async move {
             let own_id = api.context.gateway;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use rand::Rng;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Code, Request, Response};
 use tracing::error;
 use warren_api::{
     time,
@@ -16,11 +16,11 @@ use warren_api::{
 use warren_core::{id::TokenId, text::error_chain};
 use warren_identity::TokenClaims;
 use warren_store::{
-    Creator, GroupRecord, Scope, TokenRecord,
+    Creator, GroupRecord, TokenRecord,
     clock::{format_timestamp, now_s},
 };
 
-use super::AdminServices;
+use super::{AdminServices, RpcResult};
 use crate::{
     api::{ScopedApi, issued_credentials::creator_name, pagination},
     auth::Actor,
@@ -32,18 +32,12 @@ pub(crate) const MAX_TOKEN_LIFETIME: Duration = Duration::from_secs(365 * 86_400
 
 #[tonic::async_trait]
 impl Tokens for AdminServices {
-    async fn create(
-        &self,
-        request: Request<CreateTokenRequest>,
-    ) -> Result<Response<CreateTokenResponse>, Status> {
+    async fn create(&self, request: Request<CreateTokenRequest>) -> RpcResult<CreateTokenResponse> {
         let apply = |api: ScopedApi, actor, params| async move { api.create_token(&actor, params).await };
         self.audited_change(request, "tokens.create", apply, |params| params.group.clone()).await
     }
 
-    async fn list(
-        &self,
-        request: Request<ListTokensRequest>,
-    ) -> Result<Response<ListTokensResponse>, Status> {
+    async fn list(&self, request: Request<ListTokensRequest>) -> RpcResult<ListTokensResponse> {
         let api = self.scoped_api(&request)?;
         let groups = match request.get_ref().group.as_str() {
             "" => api.store.groups().await.map_err(Problem::from)?,
@@ -64,13 +58,10 @@ impl Tokens for AdminServices {
         Ok(Response::new(ListTokensResponse { tokens, next_page_token: next, total_size: total }))
     }
 
-    async fn rotate(
-        &self,
-        request: Request<RotateTokensRequest>,
-    ) -> Result<Response<RotateTokensResponse>, Status> {
+    async fn rotate(&self, request: Request<RotateTokensRequest>) -> RpcResult<RotateTokensResponse> {
         let apply = |api: ScopedApi, _, params: RotateTokensRequest| async move {
             let group = api.find_group(&params.group).await?;
-            let generation = api.store.for_scope(&Scope::from(&group))?.tokens().rotate(group.id).await?;
+            let generation = api.store.for_group(&group)?.tokens().rotate(group.id).await?;
             api.audit.record_old(format_args!("generation {}", group.generation));
             api.audit.record_new(format_args!("generation {generation}"));
             Ok(RotateTokensResponse { generation })
@@ -78,13 +69,10 @@ impl Tokens for AdminServices {
         self.audited_change(request, "tokens.rotate", apply, |params| params.group.clone()).await
     }
 
-    async fn revoke(
-        &self,
-        request: Request<RevokeTokenRequest>,
-    ) -> Result<Response<RevokeTokenResponse>, Status> {
+    async fn revoke(&self, request: Request<RevokeTokenRequest>) -> RpcResult<RevokeTokenResponse> {
         let apply = |api: ScopedApi, _, params: RevokeTokenRequest| async move {
             let (token, group) = api.find_token(&params.id).await?;
-            api.store.for_scope(&Scope::from(&group))?.tokens().revoke(token.id, now_s()).await?;
+            api.store.for_group(&group)?.tokens().revoke(token.id, now_s()).await?;
             Ok(RevokeTokenResponse {})
         };
         self.audited_change(request, "tokens.revoke", apply, |params| params.id.clone()).await
@@ -132,7 +120,7 @@ impl ScopedApi {
             error!(error = error_chain(&sign_error), "failed to sign registration token");
             Problem::new(Code::Internal, sign_error.reason(), sign_error.to_string())
         })?;
-        self.store.for_scope(&Scope::from(&group))?.tokens().create(&record).await?;
+        self.store.for_group(&group)?.tokens().create(&record).await?;
         let uses = record.max_uses.map_or_else(|| "unlimited".to_owned(), |uses| uses.to_string());
         self.audit.record_new(format_args!(
             "token {}, max uses {uses}, expires {}",

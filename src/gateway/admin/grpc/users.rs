@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use rand::Rng;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Code, Request, Response};
 use warren_api::{
     enums::ApiEnum,
     time,
@@ -15,14 +15,15 @@ use warren_api::{
 };
 use warren_core::id::UserId;
 use warren_identity::bearer_secret;
-use warren_store::{
-    Creator, CustomerRef, Scope, UserRecord, UserRole, UserToken,
-    clock::{format_timestamp, now_s},
-};
+use warren_store::{Creator, Scope, UserRecord, UserRole, UserToken, clock::now_s};
 
-use super::AdminServices;
+use super::{AdminServices, RpcResult};
 use crate::{
-    api::{ScopedApi, issued_credentials::creator_name, pagination},
+    api::{
+        ScopedApi,
+        issued_credentials::{creator_name, describe_expiry},
+        pagination,
+    },
     auth::{self, Actor},
     error::Problem,
     validate,
@@ -34,10 +35,7 @@ pub(crate) const MAX_TOKEN_OVERLAP: Duration = Duration::from_secs(30 * 86_400);
 
 #[tonic::async_trait]
 impl Users for AdminServices {
-    async fn create(
-        &self,
-        request: Request<CreateUserRequest>,
-    ) -> Result<Response<CreateUserResponse>, Status> {
+    async fn create(&self, request: Request<CreateUserRequest>) -> RpcResult<CreateUserResponse> {
         let apply = |api: ScopedApi, actor: Actor, params: CreateUserRequest| async move {
             let scope = api.resolve_new_user_scope(&params).await?;
             let ttl = validate::duration_seconds("ttl", params.ttl, MAX_TOKEN_LIFETIME)?;
@@ -51,10 +49,8 @@ impl Users for AdminServices {
                     v1::UserRole::Operator => UserRole::Operator,
                     v1::UserRole::Admin => UserRole::Admin,
                     v1::UserRole::Unspecified => {
-                        return Err(Problem::invalid_field(
-                            "role",
-                            "expected one of: viewer, operator, admin",
-                        ));
+                        let message = "expected one of: viewer, operator, admin";
+                        return Err(Problem::invalid_field("role", message));
                     }
                 },
                 scope,
@@ -65,7 +61,8 @@ impl Users for AdminServices {
             };
             api.store.for_scope(&user.scope)?.users().create(&user).await?;
             api.audit.set_scope(user.scope.clone());
-            api.audit.record_new(format_args!("user {}, token {}", user.id, describe_expiry(&user)));
+            let expiry = describe_expiry(user.token.expires_s);
+            api.audit.record_new(format_args!("user {}, token {expiry}", user.id));
             Ok(CreateUserResponse { user: Some(user_to_proto(&user, now_s())), token: secret })
         };
         let subject = |params: &CreateUserRequest| {
@@ -76,7 +73,7 @@ impl Users for AdminServices {
         self.audited_change(request, "users.create", apply, subject).await
     }
 
-    async fn list(&self, request: Request<ListUsersRequest>) -> Result<Response<ListUsersResponse>, Status> {
+    async fn list(&self, request: Request<ListUsersRequest>) -> RpcResult<ListUsersResponse> {
         let mut users = self.scoped_api(&request)?.store.users().await.map_err(Problem::from)?;
         let (params, total, now_s) = (request.get_ref(), pagination::count_u32(&users), now_s());
         let next = pagination::paginate(&mut users, params.page_size, &params.page_token, |user| {
@@ -86,12 +83,12 @@ impl Users for AdminServices {
         Ok(Response::new(ListUsersResponse { users, next_page_token: next, total_size: total }))
     }
 
-    async fn get(&self, request: Request<GetUserRequest>) -> Result<Response<User>, Status> {
+    async fn get(&self, request: Request<GetUserRequest>) -> RpcResult<User> {
         let user = self.scoped_api(&request)?.find_user(&request.get_ref().user).await?;
         Ok(Response::new(user_to_proto(&user, now_s())))
     }
 
-    async fn renew(&self, request: Request<RenewUserRequest>) -> Result<Response<RenewUserResponse>, Status> {
+    async fn renew(&self, request: Request<RenewUserRequest>) -> RpcResult<RenewUserResponse> {
         let apply = |api: ScopedApi, actor: Actor, params: RenewUserRequest| async move {
             let ttl = validate::duration_seconds("ttl", params.ttl, MAX_TOKEN_LIFETIME)?;
             let overlap = validate::duration_seconds("overlap", params.overlap, MAX_TOKEN_OVERLAP)?;
@@ -101,7 +98,7 @@ impl Users for AdminServices {
                     format!("user `{}` signs in with SSO and has no API token to renew", user.label());
                 return Err(Problem::new(Code::FailedPrecondition, "sso_user", message));
             }
-            api.audit.record_old(format_args!("token {}", describe_expiry(&user)));
+            api.audit.record_old(format_args!("token {}", describe_expiry(user.token.expires_s)));
             let previous_ttl_s =
                 user.token.expires_s.map(|expires_s| expires_s.saturating_sub(user.token.created_s));
             let lifetime_s = ttl.or(previous_ttl_s).unwrap_or_default();
@@ -112,16 +109,13 @@ impl Users for AdminServices {
                 user.creator = Some(Creator::from(&actor.0));
             }
             api.store.for_scope(&user.scope)?.users().update_token(&user).await?;
-            api.audit.record_new(format_args!("token {}", describe_expiry(&user)));
+            api.audit.record_new(format_args!("token {}", describe_expiry(user.token.expires_s)));
             Ok(RenewUserResponse { user: Some(user_to_proto(&user, now_s())), token: secret })
         };
         self.audited_change(request, "users.renew", apply, |params| params.user.clone()).await
     }
 
-    async fn delete(
-        &self,
-        request: Request<DeleteUserRequest>,
-    ) -> Result<Response<DeleteUserResponse>, Status> {
+    async fn delete(&self, request: Request<DeleteUserRequest>) -> RpcResult<DeleteUserResponse> {
         let apply = |api: ScopedApi, _, params: DeleteUserRequest| async move {
             let id = match api.find_user(&params.user).await {
                 Ok(user) => {
@@ -139,11 +133,10 @@ impl Users for AdminServices {
         self.audited_change(request, "users.delete", apply, |params| params.user.clone()).await
     }
 
-    async fn whoami(&self, request: Request<WhoamiRequest>) -> Result<Response<WhoamiResponse>, Status> {
+    async fn whoami(&self, request: Request<WhoamiRequest>) -> RpcResult<WhoamiResponse> {
         let Actor(user) = Actor::from_request(&request)?;
         // The request may use the user's previous token, which has its own expiration time.
-        let header = request.metadata().get("authorization").and_then(|value| value.to_str().ok());
-        let token = auth::parse_bearer_token(header).unwrap_or_default();
+        let token = bearer_token(&request);
         let expires_s = user
             .token_expiry(|hash| bearer_secret::matches_hash(token, hash))
             .filter(|expiry_s| *expiry_s != u64::MAX);
@@ -156,13 +149,10 @@ impl Users for AdminServices {
         }))
     }
 
-    async fn sign_out(&self, request: Request<SignOutRequest>) -> Result<Response<SignOutResponse>, Status> {
+    async fn sign_out(&self, request: Request<SignOutRequest>) -> RpcResult<SignOutResponse> {
         let Actor(user) = Actor::from_request(&request)?;
         // The auth middleware has already verified this token.
-        let token = auth::parse_bearer_token(
-            request.metadata().get("authorization").and_then(|value| value.to_str().ok()),
-        );
-        let hash = bearer_secret::hash_secret(token.unwrap_or_default());
+        let hash = bearer_secret::hash_secret(bearer_token(&request));
         if user.sso_name.is_none() {
             return Ok(Response::new(SignOutResponse {}));
         }
@@ -179,14 +169,16 @@ impl ScopedApi {
     async fn resolve_new_user_scope(&self, request: &CreateUserRequest) -> Result<Scope, Problem> {
         match (request.customer.as_str(), request.group.as_str()) {
             ("", "") => Ok(self.store.scope().clone()),
-            (customer, "") => {
-                let customer = self.find_customer(customer).await?;
-                Ok(Scope::Customer(CustomerRef { id: customer.id, name: customer.name }))
-            }
+            (customer, "") => Ok(Scope::Customer(self.find_customer(customer).await?.into())),
             ("", group) => Ok(Scope::from(&self.find_group(group).await?)),
             _ => Err(Problem::invalid_field("group", "cannot be combined with `customer`")),
         }
     }
+}
+
+fn bearer_token<T>(request: &Request<T>) -> &str {
+    let header = request.metadata().get("authorization").and_then(|value| value.to_str().ok());
+    auth::parse_bearer_token(header).unwrap_or_default()
 }
 
 /// Generates a bearer token and its stored form. A `lifetime_s` of 0 means that it never expires.
@@ -195,13 +187,6 @@ fn generate_token(lifetime_s: u64, now_s: u64) -> (String, UserToken) {
     let expires_s = (lifetime_s > 0).then_some(now_s + lifetime_s);
     let token = UserToken { hash: bearer_secret::hash_secret(&secret), created_s: now_s, expires_s };
     (secret, token)
-}
-
-fn describe_expiry(user: &UserRecord) -> String {
-    user.token.expires_s.map_or_else(
-        || "never expires".to_owned(),
-        |expires_s| format!("expires {}", format_timestamp(expires_s)),
-    )
 }
 
 fn user_to_proto(user: &UserRecord, now_s: u64) -> User {

@@ -9,7 +9,7 @@
 //! The request travels unchanged, with its bearer token, through the tunnel between the gateways. The peer
 //! authenticates the user, handles the request and writes the audit entry. No request is forwarded twice.
 
-use std::{fmt, time::Duration};
+use std::time::Duration;
 
 use axum::{
     body::{Body, Bytes, to_bytes},
@@ -66,10 +66,13 @@ impl FanoutContext {
 }
 
 /// Why a forwarded request got no response.
+#[derive(Debug, thiserror::Error)]
 pub(crate) enum ForwardError {
     /// The request was not sent.
+    #[error("{0}")]
     NotSent(String),
     /// The request was sent, and the peer may still carry it out.
+    #[error("{0}")]
     NoResponse(String),
 }
 
@@ -175,8 +178,8 @@ pub(crate) async fn send_to_peer(
     body: Bytes,
 ) -> Result<Response, ForwardError> {
     let not_sent = |error: &dyn std::error::Error| ForwardError::NotSent(error.to_string());
-    let from =
-        head.extensions.get::<ClientInfo>().map(|client| client.address.to_string()).unwrap_or_default();
+    let client = head.extensions.get::<ClientInfo>();
+    let from = client.map(|client| client.address.to_string()).unwrap_or_default();
     let connect = async {
         let request = OpenRequest { caller: from, ..OpenRequest::control() };
         let session = tunnel.open(request).await.map_err(|error| not_sent(&error))?;
@@ -189,10 +192,8 @@ pub(crate) async fn send_to_peer(
     let connection = tokio_util::task::AbortOnDropHandle::new(tokio::spawn(connection));
     let no_response = |error: &dyn std::error::Error| ForwardError::NoResponse(error.to_string());
     let response = async {
-        let response = sender
-            .send_request(build_forwarded_request(head, body))
-            .await
-            .map_err(|error| no_response(&error))?;
+        let request = build_forwarded_request(head, body);
+        let response = sender.send_request(request).await.map_err(|error| no_response(&error))?;
         let (head, body) = response.into_parts();
         let body =
             Limited::new(body, MAX_RESPONSE_BYTES).collect().await.map_err(|error| no_response(&*error))?;
@@ -225,19 +226,8 @@ pub(crate) fn reason_code(response: &Response) -> Option<&str> {
 }
 
 fn no_agent_error() -> Problem {
-    Problem::new(
-        Code::Unavailable,
-        NO_AGENT_AVAILABLE,
-        "none of the group's agents are connected to this gateway",
-    )
-}
-
-impl fmt::Display for ForwardError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::NotSent(cause) | Self::NoResponse(cause) => f.write_str(cause),
-        }
-    }
+    let message = "none of the group's agents are connected to this gateway";
+    Problem::new(Code::Unavailable, NO_AGENT_AVAILABLE, message)
 }
 
 fn lost_response_error(gateway: GatewayId, cause: &str) -> Problem {

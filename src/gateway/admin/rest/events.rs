@@ -33,7 +33,6 @@ use tonic::Code;
 use tower::ServiceExt;
 use warren_proxy::client_info::ClientInfo;
 
-use super::problem;
 use crate::{auth, error::Problem, state::ApiState};
 
 mod limits;
@@ -55,10 +54,7 @@ const MAX_EVENT_BYTES: usize = 1 << 20;
 /// Builds the route. `operations` serves the watched requests.
 pub(super) fn route(state: ApiState, operations: Router) -> MethodRouter {
     let limiter = Arc::new(StreamLimiter::default());
-    get(async move |request: Request| {
-        let opened = open_stream(&state, operations.clone(), &limiter, request).await;
-        opened.unwrap_or_else(|failure| problem::from_status(failure.into(), false))
-    })
+    get(async move |request: Request| open_stream(&state, operations.clone(), &limiter, request).await)
 }
 
 async fn open_stream(
@@ -97,10 +93,8 @@ async fn open_stream(
 /// Parses the `watch` parameters into each one's text and URI.
 fn parse_watches(query: &str) -> Result<Vec<(String, Uri)>, Problem> {
     if let Some((name, _)) = form_urlencoded::parse(query.as_bytes()).find(|(name, _)| name != WATCH_PARAM) {
-        return Err(Problem::invalid_field(
-            &name,
-            format!("unknown parameter; did you mean `{WATCH_PARAM}`?"),
-        ));
+        let message = format!("unknown parameter; did you mean `{WATCH_PARAM}`?");
+        return Err(Problem::invalid_field(&name, message));
     }
     let parsed = form_urlencoded::parse(query.as_bytes()).map(|(_, path)| {
         let uri = format!("/v1/{path}").parse().ok()?;
@@ -172,12 +166,8 @@ impl StreamPoller {
         if let Ok(body) = to_bytes(response.into_body(), MAX_EVENT_BYTES).await {
             return (status, body);
         }
-        let too_large = Problem::new(
-            Code::OutOfRange,
-            "response_too_large",
-            "the response is too large for an event; set `page_size` to request fewer results",
-        );
-        let response = problem::from_status(too_large.into(), false);
+        let message = "the response is too large for an event; set `page_size` to request fewer results";
+        let response = Problem::new(Code::OutOfRange, "response_too_large", message).into_response();
         (response.status(), to_bytes(response.into_body(), MAX_EVENT_BYTES).await.unwrap_or_default())
     }
 }

@@ -10,7 +10,7 @@ use axum::{
     extract::{Request, State},
     http::{HeaderName, HeaderValue, StatusCode, header::IF_MATCH},
     middleware::Next,
-    response::Response,
+    response::{IntoResponse, Response},
 };
 use base64::{Engine, engine::general_purpose::STANDARD};
 use serde::{Deserialize, Serialize};
@@ -21,7 +21,7 @@ use tracing::warn;
 use warren_identity::{OperatorKey, bearer_secret::hash_secret};
 use warren_store::{IdempotencyState, IdempotentRequest, clock::now_ms};
 
-use super::{RestOperation, problem};
+use super::RestOperation;
 use crate::{
     auth,
     error::{NO_AGENT_AVAILABLE, Problem},
@@ -45,8 +45,7 @@ pub(super) async fn idempotency_middleware(
     let Some(key) = key.map(|key| hash_secret(&STANDARD.encode(key))) else {
         return next.run(request).await;
     };
-    let result = Box::pin(run_once(state, &operation, key, request, next)).await;
-    result.unwrap_or_else(|failure| problem::from_status(failure.into(), false))
+    Box::pin(run_once(state, &operation, key, request, next)).await.into_response()
 }
 
 async fn run_once(
@@ -90,13 +89,12 @@ async fn run_once(
             let sealed = seal_key
                 .seal(SEAL_CONTEXT, &serde_json::to_vec(&saved).map_err(internal_error)?)
                 .map_err(internal_error)?;
-            if let Err(error) =
-                store.idempotency_keys().finish(&keyed, saved.may_have_changed().then_some(&sealed)).await
-            {
+            let response = saved.may_have_changed().then_some(sealed.as_str());
+            if let Err(error) = store.idempotency_keys().finish(&keyed, response).await {
                 warn!(error = &error as &dyn Error, "failed to save the response for an idempotency key");
             }
         }
-        saved.into_response()
+        saved.try_into_response()
     });
     task.await.map_err(internal_error)?
 }
@@ -105,7 +103,7 @@ fn replay_response(seal_key: &OperatorKey, sealed: &str) -> Result<Response, Pro
     let saved: SavedResponse =
         serde_json::from_slice(&seal_key.open(SEAL_CONTEXT, sealed).map_err(internal_error)?)
             .map_err(internal_error)?;
-    let mut response = saved.into_response()?;
+    let mut response = saved.try_into_response()?;
     response.headers_mut().insert(REPLAYED_HEADER, HeaderValue::from_static("true"));
     Ok(response)
 }
@@ -142,7 +140,7 @@ impl SavedResponse {
         !(is_rejected && json["maybe_applied"] == false)
     }
 
-    fn into_response(self) -> Result<Response, Problem> {
+    fn try_into_response(self) -> Result<Response, Problem> {
         let head = Response::builder().status(self.status);
         let head = self.headers.into_iter().fold(head, |head, (name, value)| head.header(name, value));
         head.body(Body::from(self.body)).map_err(internal_error)

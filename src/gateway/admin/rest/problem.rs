@@ -12,12 +12,18 @@ use serde_json::json;
 use tonic::{Code, Status};
 use warren_proxy::client_info::REASON_HEADER;
 
-use crate::error::{FIELD_KEY, MAYBE_APPLIED_KEY};
+use crate::error::{FIELD_KEY, MAYBE_APPLIED_KEY, Problem};
 
 const PROBLEM_JSON: HeaderValue = HeaderValue::from_static("application/problem+json");
 
 /// The reason code for an unsupported HTTP method.
 pub(super) const METHOD_NOT_ALLOWED: &str = "method_not_allowed";
+
+impl IntoResponse for Problem {
+    fn into_response(self) -> Response {
+        from_status(self.into(), false)
+    }
+}
 
 /// Builds the error response. `is_conditional` says whether the request had an `If-Match` header.
 pub(super) fn from_status(status: Status, is_conditional: bool) -> Response {

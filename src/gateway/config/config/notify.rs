@@ -10,14 +10,15 @@
 //!            from: warren@example.com, to: [night@example.com]}
 //! ```
 
-use std::{collections::BTreeSet, fmt, fs, path::PathBuf, str::FromStr};
+use std::{collections::BTreeSet, fmt, path::PathBuf, str::FromStr};
 
 use hyper::http::Uri;
 use serde::{Serialize, Serializer, ser::SerializeMap};
 use serde_json::Value;
 use thiserror::Error;
 use warren_core::{config_reader::SectionReader, id::Name};
-use warren_identity::tls::roots_from_pem;
+
+use super::values::parse_ca_file;
 
 mod smtp_server;
 
@@ -44,10 +45,9 @@ pub struct ReceiverConfig {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
 pub enum ReceiverTransport {
-    #[serde(rename = "webhook")]
     Webhook(WebhookConfig),
-    #[serde(rename = "email")]
     Email(EmailConfig),
 }
 
@@ -144,13 +144,7 @@ fn parse_receiver(mut fields: SectionReader<'_>, names: &mut BTreeSet<Name>) -> 
     }
     let groups = fields.list("groups").unwrap_or_default();
     let customers = fields.list("customers").unwrap_or_default();
-    let ca = fields.string("ca").map(PathBuf::from);
-    if let Some(path) = &ca {
-        let pem_text = fs::read_to_string(path).map_err(|error| error.to_string());
-        if let Err(error) = pem_text.and_then(|pem| roots_from_pem(&pem).map_err(|error| error.to_string())) {
-            fields.report("ca", format!("failed to load CA certificate `{}`: {error}", path.display()));
-        }
-    }
+    let ca = parse_ca_file(&mut fields);
     let transport = match (fields.has("webhook"), fields.has("email")) {
         (true, false) => parse_webhook(fields.section("webhook")).map(ReceiverTransport::Webhook),
         (false, true) => parse_email(fields.section("email")).map(ReceiverTransport::Email),
@@ -186,12 +180,11 @@ fn parse_webhook(mut fields: SectionReader<'_>) -> Option<WebhookConfig> {
 }
 
 fn parse_email(mut fields: SectionReader<'_>) -> Option<EmailConfig> {
-    let require = |fields: &SectionReader<'_>, key: &str| {
+    for key in ["server", "from", "to"] {
         if !fields.has(key) {
             fields.report(key, "required");
         }
-    };
-    ["server", "from", "to"].iter().for_each(|key| require(&fields, key));
+    }
     let server: Option<SmtpServer> = fields.parse("server");
     let from = fields.parse("from");
     let to: Vec<EmailAddress> = fields.list("to").unwrap_or_default();

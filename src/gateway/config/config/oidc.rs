@@ -1,13 +1,14 @@
 //! The `oidc` section: single sign-on to the console with OpenID Connect.
 
-use std::{fs, path::PathBuf, time::Duration};
+use std::{path::PathBuf, time::Duration};
 
 use hyper::Uri;
 use serde::Serialize;
 use serde_json::Value;
 use warren_core::{config_dump, config_reader::SectionReader};
-use warren_identity::tls::roots_from_pem;
 use warren_store::UserRole;
+
+use super::values::parse_ca_file;
 
 const MINUTE: Duration = Duration::from_secs(60);
 const DEFAULT_SESSION_TTL: Duration = Duration::from_secs(8 * 3_600);
@@ -70,13 +71,7 @@ pub(super) fn parse_section(mut section: SectionReader<'_>) -> Option<OidcConfig
         section.report("client_id", "required: the client ID registered with the identity provider");
     }
     let client_secret_file = section.string("client_secret_file").map(PathBuf::from);
-    let ca = section.string("ca").map(PathBuf::from);
-    if let Some(path) = &ca {
-        let pem_text = fs::read_to_string(path).map_err(|error| error.to_string());
-        if let Err(error) = pem_text.and_then(|pem| roots_from_pem(&pem).map_err(|error| error.to_string())) {
-            section.report("ca", format!("failed to load CA certificate `{}`: {error}", path.display()));
-        }
-    }
+    let ca = parse_ca_file(&mut section);
     let scopes = section.list("scopes").unwrap_or_else(|| vec!["profile".to_owned(), "email".to_owned()]);
     let session_ttl = section.duration("session_ttl").unwrap_or(DEFAULT_SESSION_TTL);
     if !(MINUTE..=MAX_SESSION_TTL).contains(&session_ttl) {

@@ -67,14 +67,10 @@ pub(super) fn parse_config(
     set_duration(&mut root, "audit_retention", &mut config.audit_retention, DAY..=3_650 * DAY);
 
     let mut ingress = root.section("ingress");
-    set_if_some(
-        &mut config.ingress.host,
-        ingress.parse_with_override("host", overrides.ingress_host.as_deref()),
-    );
-    set_if_some(
-        &mut config.ingress.ports,
-        ingress.parse_with_override("ports", overrides.ingress_ports.as_deref()),
-    );
+    let host = ingress.parse_with_override("host", overrides.ingress_host.as_deref());
+    set_if_some(&mut config.ingress.host, host);
+    let ports = ingress.parse_with_override("ports", overrides.ingress_ports.as_deref());
+    set_if_some(&mut config.ingress.ports, ports);
     set_if_some(&mut config.ingress.allowed_addresses, ingress.list("allowed_addresses"));
     set_if_some(&mut config.ingress.allowed_ports, ingress.list("allowed_ports"));
     set_duration(
@@ -227,10 +223,8 @@ fn parse_tunnel_section(mut section: SectionReader<'_>, config: &mut GatewayConf
 fn parse_limits_section(mut section: SectionReader<'_>, config: &mut GatewayConfig) {
     let limits = &mut config.limits;
     let count = |section: &mut SectionReader<'_>, key, field: &mut usize| {
-        set_if_some(
-            field,
-            section.integer(key, 1..=1_000_000).and_then(|number| usize::try_from(number).ok()),
-        );
+        let number = section.integer(key, 1..=1_000_000);
+        set_if_some(field, number.and_then(|number| usize::try_from(number).ok()));
     };
     count(&mut section, "unauthenticated_connections", &mut limits.unauthenticated_connections);
     count(&mut section, "connections", &mut limits.connections);
@@ -239,10 +233,7 @@ fn parse_limits_section(mut section: SectionReader<'_>, config: &mut GatewayConf
     let preconnect = section.integer("preconnect", 0..=256);
     set_if_some(&mut limits.preconnect, preconnect.and_then(|number| usize::try_from(number).ok()));
     let enrollments = section.integer("enrollments_per_second", 1..=100_000);
-    set_if_some(
-        &mut limits.enrollments_per_second,
-        enrollments.and_then(|number| u32::try_from(number).ok()),
-    );
+    set_if_some(&mut limits.enrollments_per_second, enrollments.and_then(|rate| rate.try_into().ok()));
     section.finish();
 }
 
@@ -255,14 +246,10 @@ fn set_duration(
 ) {
     match fields.duration(key) {
         Some(time) if bounds.contains(&time) => *field = time,
-        Some(_) => fields.report(
-            key,
-            format!(
-                "must be between {} and {}",
-                format_duration(*bounds.start()),
-                format_duration(*bounds.end())
-            ),
-        ),
+        Some(_) => {
+            let (min, max) = (format_duration(*bounds.start()), format_duration(*bounds.end()));
+            fields.report(key, format!("must be between {min} and {max}"));
+        }
         None => {}
     }
 }

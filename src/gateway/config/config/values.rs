@@ -1,7 +1,7 @@
 //! Configuration values that are parsed from text.
 
 use std::{
-    fmt,
+    fmt, fs,
     net::{IpAddr, SocketAddr},
     path::PathBuf,
     str::FromStr,
@@ -9,7 +9,8 @@ use std::{
 
 use serde::Serialize;
 use thiserror::Error;
-use warren_core::serialize_as;
+use warren_core::{config_reader::SectionReader, serialize_as};
+use warren_identity::tls::roots_from_pem;
 
 /// An invalid configuration value.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -22,6 +23,16 @@ pub enum ConfigValueError {
     Alias(String),
     #[error("expected `off`, `log` or a file path")]
     AccessLog,
+}
+
+/// Reads the key `ca`, and reports an error unless it names a PEM file with CA certificates.
+pub(super) fn parse_ca_file(section: &mut SectionReader<'_>) -> Option<PathBuf> {
+    let path = PathBuf::from(section.string("ca")?);
+    let pem = fs::read_to_string(&path).map_err(|error| error.to_string());
+    if let Err(error) = pem.and_then(|pem| roots_from_pem(&pem).map_err(|error| error.to_string())) {
+        section.report("ca", format!("failed to load CA certificate `{}`: {error}", path.display()));
+    }
+    Some(path)
 }
 
 /// Where the access log is written. It has one entry per finished session.

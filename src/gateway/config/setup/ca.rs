@@ -140,13 +140,8 @@ impl Ca {
         let text = match store.settings().get(CA_SETTING).await? {
             Some(text) => text,
             None => {
-                store
-                    .settings()
-                    .get_or_insert(
-                        CA_SETTING,
-                        &StoredCa::new(StoredRoot::generate(&operator_key, now)?).to_json()?,
-                    )
-                    .await?
+                let generated = StoredCa::new(StoredRoot::generate(&operator_key, now)?).to_json()?;
+                store.settings().get_or_insert(CA_SETTING, &generated).await?
             }
         };
         let current = CaSnapshot::from_stored(StoredCa::from_json(&text)?, &operator_key)?;

@@ -23,13 +23,8 @@ fn certificate_alerts(components: &GatewayComponents) -> Vec<Alert> {
     let (now, gateway) = (SystemTime::now(), components.record.id);
     let root = components.state.authority.current().gateway_root().validity();
     // All gateways share the CA, so its alert has a fixed ID and is sent only once.
-    let root = Alert::for_expiring_certificate(
-        "ca".to_owned(),
-        "the gateway CA".to_owned(),
-        root,
-        CA_EXPIRY_THRESHOLD,
-        now,
-    );
+    let (id, name) = ("ca".to_owned(), "the gateway CA".to_owned());
+    let root = Alert::for_expiring_certificate(id, name, root, CA_EXPIRY_THRESHOLD, now);
     let expiry_alert = |id: String, name: String, validity| {
         Alert::for_expiring_certificate(id, name, validity, CERTIFICATE_EXPIRY_THRESHOLD, now)
     };

@@ -15,7 +15,7 @@ use tracing::{debug, info, warn};
 use warren_core::id::{AgentId, GroupId, Name};
 use warren_gateway_config::setup::{self, CallerCertificate, SetupError};
 use warren_proxy::{group_metrics, metrics};
-use warren_store::{Store, StoreError, clock::now_ms};
+use warren_store::{StoreError, clock::now_ms};
 
 use super::GatewayComponents;
 
@@ -133,7 +133,7 @@ pub(super) async fn poll_enrolled_agents(components: GatewayComponents) {
     let (mut ticker, mut cloned) = (new_ticker(ENROLLED_AGENTS_INTERVAL), Vec::new());
     loop {
         ticker.tick().await;
-        match load_enrolled_agents(&components, &components.state.store).await {
+        match load_enrolled_agents(&components).await {
             Ok(found) => cloned = found,
             Err(error) => warn!(error = &error as &dyn Error, "failed to list enrolled agents"),
         }
@@ -149,12 +149,9 @@ fn new_ticker(period: Duration) -> Interval {
 }
 
 /// Loads the enrolled agents into the registry. Returns the number of cloned agent identities in each group.
-async fn load_enrolled_agents(
-    components: &GatewayComponents,
-    store: &Store,
-) -> Result<Vec<(Arc<str>, usize)>, StoreError> {
+async fn load_enrolled_agents(components: &GatewayComponents) -> Result<Vec<(Arc<str>, usize)>, StoreError> {
     let mut groups: BTreeMap<GroupId, (BTreeMap<AgentId, Name>, usize)> = BTreeMap::new();
-    for agent in store.agents().list().await?.iter().filter(|agent| agent.is_admitted()) {
+    for agent in components.state.store.agents().list().await?.iter().filter(|agent| agent.is_admitted()) {
         let (enrolled, cloned) = groups.entry(agent.group).or_default();
         *cloned += usize::from(agent.cloned_s.is_some());
         enrolled.insert(agent.id, agent.name.clone());
@@ -195,12 +192,8 @@ async fn update_gauges(components: &GatewayComponents, exported: &mut BTreeMap<G
         }
         let status = components.registry.evaluate_health(group.group, now_ms());
         let open = open.remove(&group.group).unwrap_or_default();
-        let members = group_metrics::set_group_gauges(
-            &group,
-            &status,
-            &components.registry.agent_names(group.group),
-            open,
-        );
+        let names = components.registry.agent_names(group.group);
+        let members = group_metrics::set_group_gauges(&group, &status, &names, open);
         let label = group.label.clone();
         if let Some(previous) = before.get(&group.group).filter(|previous| previous.label == label) {
             group_metrics::clear_agent_gauges(&label, previous.members.difference(&members));
@@ -212,10 +205,8 @@ async fn update_gauges(components: &GatewayComponents, exported: &mut BTreeMap<G
         group_metrics::clear_group_gauges(label);
         group_metrics::clear_agent_gauges(label, members.iter());
     }
-    metrics::set_certificate_expiry(
-        "ca",
-        components.state.authority.current().gateway_root().validity().not_after,
-    );
+    let ca = components.state.authority.current().gateway_root().validity();
+    metrics::set_certificate_expiry("ca", ca.not_after);
     if let Ok(validity) = components.certificate.key.validity() {
         metrics::set_certificate_expiry("gateway", validity.not_after);
     }

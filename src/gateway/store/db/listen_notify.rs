@@ -42,16 +42,10 @@ impl Default for ListenerTimeouts {
     }
 }
 
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct ChangeListener {
     notifications: watch::Sender<u64>,
     task: Arc<Mutex<Option<AbortOnDropHandle<()>>>>,
-}
-
-impl Default for ChangeListener {
-    fn default() -> Self {
-        Self { notifications: watch::Sender::new(0), task: Arc::default() }
-    }
 }
 
 impl ChangeListener {
@@ -68,19 +62,15 @@ impl ChangeListener {
                 sleep(RECONNECT_DELAY).await;
             }
         });
-        self.replace_task(Some(AbortOnDropHandle::new(task)));
+        *self.task.lock() = Some(AbortOnDropHandle::new(task));
     }
 
     pub(crate) fn stop(&self) {
-        self.replace_task(None);
+        *self.task.lock() = None;
     }
 
     pub(crate) fn subscribe(&self) -> watch::Receiver<u64> {
         self.notifications.subscribe()
-    }
-
-    fn replace_task(&self, task: Option<AbortOnDropHandle<()>>) {
-        *self.task.lock() = task;
     }
 }
 

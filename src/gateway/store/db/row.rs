@@ -56,18 +56,6 @@ impl DbRow {
     }
 }
 
-impl From<SqliteRow> for DbRow {
-    fn from(row: SqliteRow) -> Self {
-        Self::Sqlite(row)
-    }
-}
-
-impl From<PgRow> for DbRow {
-    fn from(row: PgRow) -> Self {
-        Self::Postgres(row)
-    }
-}
-
 impl fmt::Debug for DbRow {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("DbRow(…)")

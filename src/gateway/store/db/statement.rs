@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 
 use sqlx::{AssertSqlSafe, Encode, Type, query::Query};
+use warren_core::id::{AgentId, CallerId, CustomerId, GatewayId, GroupId, Name, TokenId, UserId};
 
 use super::{Database, DbRow, Transaction};
 use crate::Result;
@@ -120,63 +121,34 @@ impl<'a> From<&'a mut Transaction> for SqlExecutor<'a> {
     }
 }
 
-impl From<String> for SqlValue {
-    fn from(text: String) -> Self {
-        Self::Text(Some(text))
-    }
+macro_rules! impl_from {
+    ($($type:ty: |$value:ident| $converted:expr;)+) => {
+        $(impl From<$type> for SqlValue {
+            fn from($value: $type) -> Self {
+                $converted
+            }
+        })+
+    };
 }
 
-impl From<&str> for SqlValue {
-    fn from(text: &str) -> Self {
-        Self::Text(Some(text.to_owned()))
-    }
-}
-
-impl From<Option<String>> for SqlValue {
-    fn from(text: Option<String>) -> Self {
-        Self::Text(text)
-    }
-}
-
-/// Saturates at `i64::MAX`, which stored numbers never approach.
-impl From<u64> for SqlValue {
-    fn from(number: u64) -> Self {
-        Self::Number(Some(i64::try_from(number).unwrap_or(i64::MAX)))
-    }
-}
-
-impl From<u32> for SqlValue {
-    fn from(number: u32) -> Self {
-        Self::Number(Some(number.into()))
-    }
-}
-
-impl From<Option<u32>> for SqlValue {
-    fn from(number: Option<u32>) -> Self {
-        Self::Number(number.map(i64::from))
-    }
-}
-
-impl From<Vec<u8>> for SqlValue {
-    fn from(bytes: Vec<u8>) -> Self {
-        Self::Bytes(bytes)
-    }
-}
-
-impl From<Option<u64>> for SqlValue {
-    fn from(number: Option<u64>) -> Self {
-        Self::Number(number.map(|number| i64::try_from(number).unwrap_or(i64::MAX)))
-    }
-}
-
-impl From<&[u8]> for SqlValue {
-    fn from(bytes: &[u8]) -> Self {
-        Self::Bytes(bytes.to_vec())
-    }
-}
-
-impl From<&[u8; 32]> for SqlValue {
-    fn from(hash: &[u8; 32]) -> Self {
-        Self::Bytes(hash.to_vec())
-    }
+impl_from! {
+    Option<String>: |text| Self::Text(text);
+    String: |text| Some(text).into();
+    &str: |text| text.to_owned().into();
+    &Name: |name| name.as_str().into();
+    AgentId: |id| id.to_string().into();
+    CallerId: |id| id.to_string().into();
+    CustomerId: |id| id.to_string().into();
+    GatewayId: |id| id.to_string().into();
+    GroupId: |id| id.to_string().into();
+    TokenId: |id| id.to_string().into();
+    UserId: |id| id.to_string().into();
+    // Saturates at `i64::MAX`, which stored numbers never approach.
+    Option<u64>: |number| Self::Number(number.map(|number| i64::try_from(number).unwrap_or(i64::MAX)));
+    u64: |number| Some(number).into();
+    Option<u32>: |number| Self::Number(number.map(i64::from));
+    u32: |number| Some(number).into();
+    Vec<u8>: |bytes| Self::Bytes(bytes);
+    &[u8]: |bytes| bytes.to_vec().into();
+    &[u8; 32]: |hash| hash.to_vec().into();
 }

@@ -28,7 +28,7 @@ impl AgentRepository<'_> {
     /// Fails if the database operation fails.
     pub async fn get(self, id: AgentId) -> Result<Option<AgentRecord>> {
         sql("read an agent record", "SELECT * FROM agents WHERE id = $1")
-            .bind(id.to_string())
+            .bind(id)
             .fetch_optional(self.db, agent_from_row)
             .await
     }
@@ -50,7 +50,7 @@ impl AgentRepository<'_> {
     /// Fails if the database operation fails.
     pub async fn list_in_group(self, group: GroupId) -> Result<Vec<AgentRecord>> {
         let text = format!("{SELECT} WHERE a.group_id = $1 ORDER BY a.enrolled_s, a.id");
-        sql("list agents", text).bind(group.to_string()).fetch_all(self.db, agent_from_row).await
+        sql("list agents", text).bind(group).fetch_all(self.db, agent_from_row).await
     }
 
     /// Records a certificate issued by the given CA `generation`. Returns `false` if the agent is revoked,
@@ -73,7 +73,7 @@ impl AgentRepository<'_> {
         )
         .bind(serial)
         .bind(not_after_s)
-        .bind(id.to_string())
+        .bind(id)
         .bind(generation)
         .execute(self.db)
         .await?;
@@ -91,7 +91,7 @@ impl AgentRepository<'_> {
             "UPDATE agents SET approved_s = $1 WHERE id = $2 AND approved_s = 0 AND revoked_s IS NULL",
         )
         .bind(now_s)
-        .bind(id.to_string())
+        .bind(id)
         .execute(self.db)
         .await?;
         Ok(approved > 0)
@@ -118,7 +118,7 @@ impl AgentRepository<'_> {
         )
         .bind(serial)
         .bind(now_s)
-        .bind(id.to_string())
+        .bind(id)
         .bind(before)
         .execute(self.db)
         .await?;
@@ -136,7 +136,7 @@ impl AgentRepository<'_> {
             "UPDATE agents SET cloned_s = $1 WHERE id = $2 AND cloned_s IS NULL",
         )
         .bind(now_s)
-        .bind(id.to_string())
+        .bind(id)
         .execute(self.db)
         .await?;
         Ok(marked > 0)
@@ -149,8 +149,8 @@ impl AgentRepository<'_> {
     /// Fails if the database operation fails.
     pub async fn rename(self, id: AgentId, name: &Name) -> Result<()> {
         sql("rename an agent", "UPDATE agents SET name = $2 WHERE id = $1")
-            .bind(id.to_string())
-            .bind(name.as_str())
+            .bind(id)
+            .bind(name)
             .execute(self.db)
             .await
             .map(drop)
@@ -166,7 +166,7 @@ impl AgentRepository<'_> {
             "record a peer address",
             "UPDATE agents SET peer_address = $2 WHERE id = $1 AND peer_address <> $2",
         )
-        .bind(id.to_string())
+        .bind(id)
         .bind(peer_address)
         .execute(self.db)
         .await
@@ -180,7 +180,7 @@ impl AgentRepository<'_> {
     /// Fails if the database operation fails.
     pub async fn set_version(self, id: AgentId, version: &str) -> Result<()> {
         sql("record an agent's version", "UPDATE agents SET version = $2 WHERE id = $1 AND version <> $2")
-            .bind(id.to_string())
+            .bind(id)
             .bind(version)
             .execute(self.db)
             .await
@@ -196,14 +196,8 @@ impl AgentRepository<'_> {
     pub async fn revoke(self, id: AgentId, now_s: u64) -> Result<bool> {
         let mut tx = self.db.begin(REVOKE).await?;
         let revoked = revoke_in_transaction(&mut tx, id, now_s).await?;
-        let exists = sql(REVOKE, "SELECT id FROM agents WHERE id = $1")
-            .bind(id.to_string())
-            .fetch_row(&mut tx)
-            .await?;
-        match revoked {
-            true => tx.commit_and_notify().await?,
-            false => tx.rollback().await?,
-        }
+        let exists = sql(REVOKE, "SELECT id FROM agents WHERE id = $1").bind(id).fetch_row(&mut tx).await?;
+        tx.commit_and_notify_if(revoked).await?;
         exists.map(|_| revoked).ok_or_else(|| not_found("agent", id))
     }
 
@@ -232,20 +226,20 @@ impl AgentRepository<'_> {
 pub(super) async fn revoke_in_transaction(tx: &mut Transaction, id: AgentId, now_s: u64) -> Result<bool> {
     let revoked = sql(REVOKE, "UPDATE agents SET revoked_s = $1 WHERE id = $2 AND revoked_s IS NULL")
         .bind(now_s)
-        .bind(id.to_string())
+        .bind(id)
         .execute(&mut *tx)
         .await?;
     if revoked == 0 {
         return Ok(false);
     }
     sql(REVOKE, "INSERT INTO revocations (agent, at_s) VALUES ($1, $2)")
-        .bind(id.to_string())
+        .bind(id)
         .bind(now_s)
         .execute(&mut *tx)
         .await?;
     // An agent that is revoked before it has bootstrapped its group must not block that group.
     sql(REVOKE, "UPDATE groups SET bootstrap_agent = NULL WHERE bootstrap_agent = $1 AND bootstrapped = 0")
-        .bind(id.to_string())
+        .bind(id)
         .execute(&mut *tx)
         .await?;
     Ok(true)

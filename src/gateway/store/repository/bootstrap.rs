@@ -30,15 +30,12 @@ impl BootstrapRepository<'_> {
              AND (bootstrap_agent IS NULL OR bootstrap_agent = $2) \
              AND EXISTS (SELECT 1 FROM agents WHERE id = $2 AND group_id = $1 AND revoked_s IS NULL)",
         )
-        .bind(group.to_string())
-        .bind(agent.to_string())
+        .bind(group)
+        .bind(agent)
         .execute(&mut tx)
         .await?;
-        match claimed {
-            0 => tx.rollback().await?,
-            // The other gateways must know which agent to believe.
-            _ => tx.commit_and_notify().await?,
-        }
+        // The other gateways must know which agent to believe.
+        tx.commit_and_notify_if(claimed > 0).await?;
         Ok(claimed > 0)
     }
 
@@ -56,14 +53,11 @@ impl BootstrapRepository<'_> {
             "UPDATE groups SET bootstrapped = 1, bootstrap_agent = $2 WHERE id = $1 AND bootstrapped = 0 \
              AND (bootstrap_agent IS NULL OR bootstrap_agent = $2)",
         )
-        .bind(group.to_string())
-        .bind(agent.to_string())
+        .bind(group)
+        .bind(agent)
         .execute(&mut tx)
         .await?;
-        match marked {
-            0 => tx.rollback().await,
-            _ => tx.commit_and_notify().await,
-        }
+        tx.commit_and_notify_if(marked > 0).await
     }
 
     /// Lets `agent` create a new Raft log for a group that lost its own, and saves `document` as the config
@@ -80,18 +74,15 @@ impl BootstrapRepository<'_> {
             "UPDATE groups SET bootstrap_agent = $2, bootstrapped = 0 WHERE id = $1 AND deleted_s IS NULL AND bootstrapped = 1 \
              AND EXISTS (SELECT 1 FROM agents WHERE id = $2 AND group_id = $1 AND revoked_s IS NULL)",
         )
-        .bind(group.to_string())
-        .bind(agent.to_string())
+        .bind(group)
+        .bind(agent)
         .execute(&mut tx)
         .await?;
         if claimed == 0 {
             tx.rollback().await?;
             return Ok(false);
         }
-        sql(op, "DELETE FROM group_snapshots WHERE group_id = $1")
-            .bind(group.to_string())
-            .execute(&mut tx)
-            .await?;
+        sql(op, "DELETE FROM group_snapshots WHERE group_id = $1").bind(group).execute(&mut tx).await?;
         // If this agent is also lost before the config is restored, the next one gets the same config.
         sql(op, "INSERT INTO settings (key, value) VALUES ($1, $2) ON CONFLICT (key) DO NOTHING")
             .bind(saved_config_key(group))

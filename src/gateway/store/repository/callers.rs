@@ -39,7 +39,7 @@ impl CallerRepository<'_> {
             op,
             "DELETE FROM callers WHERE name = $1 AND coalesce(group_id, customer, '') = $2 AND expires_s <= $3",
         )
-        .bind(caller.name.as_str())
+        .bind(&caller.name)
         .bind(owner_id)
         .bind(caller.created_s)
         .execute(&mut tx)
@@ -49,8 +49,8 @@ impl CallerRepository<'_> {
                       WHERE ($3 IS NULL OR EXISTS (SELECT 1 FROM customers WHERE id = $3 AND deleted_s IS NULL)) \
                       AND ($4 IS NULL OR EXISTS (SELECT 1 FROM groups WHERE id = $4 AND deleted_s IS NULL))";
         let created = sql(op, insert)
-            .bind(caller.id.to_string())
-            .bind(caller.name.as_str())
+            .bind(caller.id)
+            .bind(&caller.name)
             .bind(customer)
             .bind(group)
             .bind(encode_grants(&caller.allow))
@@ -94,7 +94,7 @@ impl CallerRepository<'_> {
     /// Fails if the database operation fails.
     pub async fn list_by_name(self, name: &Name) -> Result<Vec<CallerRecord>> {
         let query = format!("{SELECT} WHERE u.name = $1");
-        sql("find callers", query).bind(name.as_str()).fetch_all(self.db, caller_from_row).await
+        sql("find callers", query).bind(name).fetch_all(self.db, caller_from_row).await
     }
 
     /// Saves a caller's grants and, unless its token was rotated meanwhile, its expiration time.
@@ -108,7 +108,7 @@ impl CallerRepository<'_> {
                    expires_s = CASE WHEN token_hash = $3 THEN $4 ELSE expires_s END WHERE id = $2";
         let updated = sql("update a caller's allowed resources", query)
             .bind(encode_grants(&caller.allow))
-            .bind(caller.id.to_string())
+            .bind(caller.id)
             .bind(&caller.token_hash)
             .bind(caller.expires_s)
             .execute(self.db)
@@ -129,7 +129,7 @@ impl CallerRepository<'_> {
             .bind(caller.expires_s)
             .bind(caller.created_s)
             .bind(caller.scram_verifier.clone())
-            .bind(caller.id.to_string())
+            .bind(caller.id)
             .bind_creator(caller.creator.as_ref())
             .execute(self.db)
             .await?;
@@ -142,10 +142,8 @@ impl CallerRepository<'_> {
     ///
     /// Returns [`StoreError::NotFound`] if the caller does not exist, or a database error.
     pub async fn delete(self, id: CallerId) -> Result<()> {
-        let deleted = sql("delete a caller", "DELETE FROM callers WHERE id = $1")
-            .bind(id.to_string())
-            .execute(self.db)
-            .await?;
+        let deleted =
+            sql("delete a caller", "DELETE FROM callers WHERE id = $1").bind(id).execute(self.db).await?;
         if deleted == 0 { Err(not_found("caller", id)) } else { Ok(()) }
     }
 

@@ -21,8 +21,8 @@ impl CustomerRepository<'_> {
     /// Returns [`StoreError::AlreadyExists`] if the name is in use, or a database error.
     pub async fn create(self, customer: &CustomerRecord) -> Result<()> {
         sql("create a customer", "INSERT INTO customers (id, name, created_s) VALUES ($1, $2, $3)")
-            .bind(customer.id.to_string())
-            .bind(customer.name.as_str())
+            .bind(customer.id)
+            .bind(&customer.name)
             .bind(customer.created_s)
             .execute(self.db)
             .await
@@ -68,12 +68,12 @@ impl CustomerRepository<'_> {
              (SELECT 1 FROM groups WHERE groups.customer = customers.id AND groups.deleted_s IS NULL)",
         )
         .bind(now_s)
-        .bind(id.to_string())
+        .bind(id)
         .execute(&mut tx)
         .await?;
         if deleted > 0 {
-            sql(op, "DELETE FROM users WHERE customer = $1").bind(id.to_string()).execute(&mut tx).await?;
-            sql(op, "DELETE FROM callers WHERE customer = $1").bind(id.to_string()).execute(&mut tx).await?;
+            sql(op, "DELETE FROM users WHERE customer = $1").bind(id).execute(&mut tx).await?;
+            sql(op, "DELETE FROM callers WHERE customer = $1").bind(id).execute(&mut tx).await?;
             return tx.commit().await;
         }
         let existing = fetch(&mut tx, id).await?;
@@ -87,7 +87,7 @@ impl CustomerRepository<'_> {
 
 async fn fetch(executor: impl Into<SqlExecutor<'_>>, id: CustomerId) -> Result<Option<CustomerRecord>> {
     sql("read a customer", "SELECT id, name, created_s FROM customers WHERE id = $1 AND deleted_s IS NULL")
-        .bind(id.to_string())
+        .bind(id)
         .fetch_optional(executor, customer_from_row)
         .await
 }

@@ -76,7 +76,7 @@ async fn enroll_in_transaction(
         OPERATION,
         "UPDATE tokens SET uses = uses + 1 WHERE id = $1 AND (max_uses IS NULL OR uses < max_uses)",
     )
-    .bind(token.to_string())
+    .bind(token)
     .execute(&mut *tx)
     .await?;
     if used == 0 {
@@ -87,10 +87,10 @@ async fn enroll_in_transaction(
         "INSERT INTO agents (id, group_id, name, token, key_hash, version, enrolled_s, last_credential, last_credential_s, approved_s) \
          VALUES ($1, $2, $3, $4, $5, $6, $7, $4, $7, $8)",
     )
-    .bind(agent.id.to_string())
-    .bind(agent.group.to_string())
-    .bind(agent.name.as_str())
-    .bind(token.to_string())
+    .bind(agent.id)
+    .bind(agent.group)
+    .bind(&agent.name)
+    .bind(token)
     .bind(&agent.key_hash)
     .bind(agent.version.as_str())
     .bind(now_s)
@@ -122,9 +122,9 @@ async fn reenroll(
     }
     if !awaits_approval {
         sql(OPERATION, "UPDATE agents SET last_credential = $1, last_credential_s = $2 WHERE id = $3")
-            .bind(token.to_string())
+            .bind(token)
             .bind(now_s)
-            .bind(id.to_string())
+            .bind(id)
             .execute(&mut *tx)
             .await?;
     }
@@ -136,7 +136,7 @@ async fn count_pending_approvals(tx: &mut Transaction, group: GroupId) -> Result
         OPERATION,
         "SELECT count(*) AS count FROM agents WHERE group_id = $1 AND approved_s = 0 AND revoked_s IS NULL",
     );
-    let count = count.bind(group.to_string()).fetch_optional(tx, |row| row.number("count")).await?;
+    let count = count.bind(group).fetch_optional(tx, |row| row.number("count")).await?;
     Ok(count.unwrap_or_default())
 }
 
@@ -177,7 +177,7 @@ async fn find_by_key(tx: &mut Transaction, agent: &NewAgent) -> Result<Option<Ex
         })
     };
     sql(OPERATION, "SELECT * FROM agents WHERE group_id = $1 AND key_hash = $2")
-        .bind(agent.group.to_string())
+        .bind(agent.group)
         .bind(&agent.key_hash)
         .fetch_optional(tx, read)
         .await

@@ -32,7 +32,7 @@ impl GatewayRepository<'_> {
              AND last_seen_s >= {now} - $5"
         );
         let refresh = sql(op, refresh)
-            .bind(gateway.id.to_string())
+            .bind(gateway.id)
             .bind(gateway.url.as_str())
             .bind(gateway.address.as_str())
             .bind(gateway.version.as_str())
@@ -51,7 +51,7 @@ impl GatewayRepository<'_> {
              version = excluded.version, last_seen_s = excluded.last_seen_s"
         );
         sql(op, query)
-            .bind(gateway.id.to_string())
+            .bind(gateway.id)
             .bind(gateway.url.as_str())
             .bind(gateway.address.as_str())
             .bind(gateway.version.as_str())
@@ -69,15 +69,11 @@ impl GatewayRepository<'_> {
     pub async fn deregister(self, gateway: GatewayId) -> Result<()> {
         let op = "deregister a gateway";
         let mut tx = self.db.begin(op).await?;
-        let deleted =
-            sql(op, "DELETE FROM gateways WHERE id = $1").bind(gateway.to_string()).execute(&mut tx).await?;
-        match deleted {
-            0 => tx.rollback().await,
-            _ => {
-                sql(op, DELETE_ORPHANED_OBSERVATIONS).execute(&mut tx).await?;
-                tx.commit_and_notify().await
-            }
+        let deleted = sql(op, "DELETE FROM gateways WHERE id = $1").bind(gateway).execute(&mut tx).await?;
+        if deleted > 0 {
+            sql(op, DELETE_ORPHANED_OBSERVATIONS).execute(&mut tx).await?;
         }
+        tx.commit_and_notify_if(deleted > 0).await
     }
 
     /// Lists gateways by ID, including those whose heartbeats have stopped.

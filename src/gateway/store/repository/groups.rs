@@ -8,6 +8,10 @@ use crate::{
     db::{Database, DbRow, ListCache, SqlExecutor, map_unique_violation, not_found, sql},
 };
 
+/// Selects the groups that have not been deleted, with their customers.
+const SELECT: &str = "SELECT g.id, g.name, g.created_s, g.generation, c.id AS customer, c.name AS customer_name \
+    FROM groups g LEFT JOIN customers c ON c.id = g.customer WHERE g.deleted_s IS NULL";
+
 /// Repository returned by [`Store::groups`](crate::Store::groups).
 #[derive(Debug, Clone, Copy)]
 pub struct GroupRepository<'a> {
@@ -30,8 +34,8 @@ impl GroupRepository<'_> {
             "INSERT INTO groups (id, name, customer, created_s, generation) SELECT $1, $2, $3, $4, $5 \
              WHERE $3 IS NULL OR EXISTS (SELECT 1 FROM customers WHERE id = $3 AND deleted_s IS NULL)",
         )
-        .bind(group.id.to_string())
-        .bind(group.name.as_str())
+        .bind(group.id)
+        .bind(&group.name)
         .bind(group.customer.as_ref().map(|customer| customer.id.to_string()))
         .bind(group.created_s)
         .bind(group.generation)
@@ -62,12 +66,7 @@ impl GroupRepository<'_> {
     ///
     /// Fails if the database operation fails.
     pub async fn list(self) -> Result<Vec<GroupRecord>> {
-        let query = sql(
-            "list groups",
-            "SELECT g.id, g.name, g.created_s, g.generation, c.id AS customer, c.name AS customer_name \
-             FROM groups g LEFT JOIN customers c ON c.id = g.customer WHERE g.deleted_s IS NULL \
-             ORDER BY coalesce(c.name, ''), g.name",
-        );
+        let query = sql("list groups", format!("{SELECT} ORDER BY coalesce(c.name, ''), g.name"));
         Ok(self.cache.get_or_load(self.db, query.fetch_all(self.db, group_from_row)).await?.to_vec())
     }
 
@@ -82,7 +81,7 @@ impl GroupRepository<'_> {
         let mut tx = self.db.begin(op).await?;
         let deleted = sql(op, "UPDATE groups SET deleted_s = $1 WHERE id = $2 AND deleted_s IS NULL")
             .bind(now_s)
-            .bind(id.to_string())
+            .bind(id)
             .execute(&mut tx)
             .await?;
         if deleted == 0 {
@@ -93,7 +92,7 @@ impl GroupRepository<'_> {
             op,
             "SELECT id FROM agents WHERE group_id = $1 AND revoked_s IS NULL ORDER BY enrolled_s, id",
         )
-        .bind(id.to_string())
+        .bind(id)
         .fetch_all(&mut tx, |row| row.parse("id"))
         .await?;
         for &agent in &agents {
@@ -101,30 +100,23 @@ impl GroupRepository<'_> {
         }
         sql(op, "UPDATE tokens SET revoked_s = $1 WHERE group_id = $2 AND revoked_s IS NULL")
             .bind(now_s)
-            .bind(id.to_string())
+            .bind(id)
             .execute(&mut tx)
             .await?;
-        sql(op, "DELETE FROM listeners WHERE group_id = $1").bind(id.to_string()).execute(&mut tx).await?;
-        sql(op, "DELETE FROM group_snapshots WHERE group_id = $1")
-            .bind(id.to_string())
-            .execute(&mut tx)
-            .await?;
-        sql(op, "DELETE FROM users WHERE group_id = $1").bind(id.to_string()).execute(&mut tx).await?;
-        sql(op, "DELETE FROM callers WHERE group_id = $1").bind(id.to_string()).execute(&mut tx).await?;
+        sql(op, "DELETE FROM listeners WHERE group_id = $1").bind(id).execute(&mut tx).await?;
+        sql(op, "DELETE FROM group_snapshots WHERE group_id = $1").bind(id).execute(&mut tx).await?;
+        sql(op, "DELETE FROM users WHERE group_id = $1").bind(id).execute(&mut tx).await?;
+        sql(op, "DELETE FROM callers WHERE group_id = $1").bind(id).execute(&mut tx).await?;
         tx.commit_and_notify().await?;
         Ok(agents)
     }
 }
 
 pub(super) async fn fetch(executor: impl Into<SqlExecutor<'_>>, id: GroupId) -> Result<Option<GroupRecord>> {
-    sql(
-        "read a group",
-        "SELECT g.id, g.name, g.created_s, g.generation, c.id AS customer, c.name AS customer_name \
-         FROM groups g LEFT JOIN customers c ON c.id = g.customer WHERE g.id = $1 AND g.deleted_s IS NULL",
-    )
-    .bind(id.to_string())
-    .fetch_optional(executor, group_from_row)
-    .await
+    sql("read a group", format!("{SELECT} AND g.id = $1"))
+        .bind(id)
+        .fetch_optional(executor, group_from_row)
+        .await
 }
 
 fn group_from_row(row: &DbRow) -> Result<GroupRecord> {

@@ -24,7 +24,7 @@ impl IdempotencyKeyRepository<'_> {
     /// Fails if the database operation fails.
     pub async fn claim(self, request: &IdempotentRequest, now_ms: u64) -> Result<IdempotencyState> {
         let op = "save an idempotency key";
-        let user_query = |text: &'static str| sql(op, text).bind(request.user.to_string());
+        let user_query = |text: &'static str| sql(op, text).bind(request.user);
         let read = |row: &DbRow| {
             if row.hash("request")? != request.request {
                 return Ok(IdempotencyState::Conflict);
@@ -62,9 +62,7 @@ impl IdempotencyKeyRepository<'_> {
     /// Fails if the database operation fails.
     pub async fn finish(self, request: &IdempotentRequest, response: Option<&str>) -> Result<()> {
         let key_query = |text: &'static str| {
-            sql("save the response for an idempotency key", text)
-                .bind(request.user.to_string())
-                .bind(&request.key)
+            sql("save the response for an idempotency key", text).bind(request.user).bind(&request.key)
         };
         let statement = match response {
             Some(response) => {

@@ -39,8 +39,8 @@ impl ListenerRepository<'_> {
             "INSERT INTO listeners (group_id, resource, address) VALUES ($1, $2, $3) \
              ON CONFLICT (group_id, resource) DO NOTHING",
         )
-        .bind(listener.group.to_string())
-        .bind(listener.resource.as_str())
+        .bind(listener.group)
+        .bind(&listener.resource)
         .bind(listener.at.to_string())
         .execute(&mut tx)
         .await
@@ -50,8 +50,8 @@ impl ListenerRepository<'_> {
             return Ok(listener.clone());
         }
         let existing = sql(op, "SELECT * FROM listeners WHERE group_id = $1 AND resource = $2")
-            .bind(listener.group.to_string())
-            .bind(listener.resource.as_str())
+            .bind(listener.group)
+            .bind(&listener.resource)
             .fetch_optional(&mut tx, listener_from_row)
             .await?;
         tx.rollback().await?;
@@ -72,8 +72,8 @@ impl ListenerRepository<'_> {
             "INSERT INTO listeners (group_id, resource, address) VALUES ($1, $2, $3) \
              ON CONFLICT (group_id, resource) DO UPDATE SET address = excluded.address",
         )
-        .bind(listener.group.to_string())
-        .bind(listener.resource.as_str())
+        .bind(listener.group)
+        .bind(&listener.resource)
         .bind(listener.at.to_string())
         .execute(&mut tx)
         .await
@@ -91,14 +91,11 @@ impl ListenerRepository<'_> {
         let mut tx = self.db.begin(op).await?;
         let address =
             sql(op, "DELETE FROM listeners WHERE group_id = $1 AND resource = $2 RETURNING address")
-                .bind(group.to_string())
-                .bind(resource.as_str())
+                .bind(group)
+                .bind(resource)
                 .fetch_optional(&mut tx, |row| row.parse("address"))
                 .await?;
-        match address {
-            Some(_) => tx.commit_and_notify().await?,
-            None => tx.rollback().await?,
-        }
+        tx.commit_and_notify_if(address.is_some()).await?;
         Ok(address)
     }
 }

@@ -33,8 +33,7 @@ impl NotifierRepository<'_> {
              SET gateway = excluded.gateway, expires_s = excluded.expires_s \
              WHERE notifier_lease.gateway = excluded.gateway OR notifier_lease.expires_s <= {now}"
         );
-        let acquire =
-            sql("acquire the lease for sending notifications", text).bind(gateway.to_string()).bind(ttl_s);
+        let acquire = sql("acquire the lease for sending notifications", text).bind(gateway).bind(ttl_s);
         Ok(acquire.execute(self.db).await? > 0)
     }
 
@@ -46,7 +45,7 @@ impl NotifierRepository<'_> {
     pub async fn release_lease(self, gateway: GatewayId) -> Result<()> {
         let text = "UPDATE notifier_lease SET expires_s = 0 WHERE gateway = $1";
         sql("release the lease for sending notifications", text)
-            .bind(gateway.to_string())
+            .bind(gateway)
             .execute(self.db)
             .await
             .map(drop)
@@ -78,7 +77,7 @@ impl NotifierRepository<'_> {
                 "UPDATE notifier_lease SET gateway = gateway WHERE gateway = $1 AND expires_s > {}",
                 self.db.now_expression()
             );
-            if sql(op, lock_lease).bind(gateway.to_string()).execute(&mut tx).await? == 0 {
+            if sql(op, lock_lease).bind(gateway).execute(&mut tx).await? == 0 {
                 tx.rollback().await?;
                 return Ok(false);
             }

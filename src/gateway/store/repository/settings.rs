@@ -55,10 +55,7 @@ impl SettingRepository<'_> {
             .bind(before)
             .execute(&mut tx)
             .await?;
-        match replaced {
-            0 => tx.rollback().await?,
-            _ => tx.commit_and_notify().await?,
-        }
+        tx.commit_and_notify_if(replaced > 0).await?;
         Ok(replaced > 0)
     }
 }

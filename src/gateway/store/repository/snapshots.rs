@@ -32,7 +32,7 @@ impl SnapshotRepository<'_> {
             "read a group's cached state",
             "SELECT epoch, applied, snapshot FROM group_snapshots WHERE group_id = $1",
         )
-        .bind(group.to_string())
+        .bind(group)
         .fetch_optional(self.db, read)
         .await
     }
@@ -71,7 +71,7 @@ impl SnapshotRepository<'_> {
             "check whether a group's cached state is current",
             "SELECT epoch, applied FROM group_snapshots WHERE group_id = $1",
         )
-        .bind(group.to_string())
+        .bind(group)
         .fetch_optional(self.db, |row| Ok((row.number("epoch")?, row.number("applied")?)))
         .await?;
         Ok(found.unwrap_or_default())
@@ -94,7 +94,7 @@ impl SnapshotRepository<'_> {
              SET epoch = excluded.epoch, applied = excluded.applied, snapshot = excluded.snapshot \
              WHERE (excluded.epoch, excluded.applied) > (group_snapshots.epoch, group_snapshots.applied)",
         )
-        .bind(snapshot.group.to_string())
+        .bind(snapshot.group)
         .bind(snapshot.epoch)
         .bind(snapshot.applied)
         .bind(snapshot.snapshot.clone())
@@ -106,7 +106,7 @@ impl SnapshotRepository<'_> {
         }
         // A group that reports a snapshot has a Raft log, so no agent may bootstrap it again.
         sql(op, "UPDATE groups SET bootstrapped = 1 WHERE id = $1 AND bootstrapped = 0")
-            .bind(snapshot.group.to_string())
+            .bind(snapshot.group)
             .execute(&mut tx)
             .await?;
         sql(op, "UPDATE change_counter SET view_changes = view_changes + 1").execute(&mut tx).await?;
@@ -124,7 +124,7 @@ impl SnapshotRepository<'_> {
             "look up the last config revision in the audit log",
             "SELECT audited_revision FROM group_snapshots WHERE group_id = $1",
         )
-        .bind(group.to_string())
+        .bind(group)
         .fetch_optional(self.db, |row| row.number("audited_revision"))
         .await?;
         Ok(found.unwrap_or_default())
@@ -141,7 +141,7 @@ impl SnapshotRepository<'_> {
             "record that a config revision has been audited",
             "UPDATE group_snapshots SET audited_revision = $3 WHERE group_id = $1 AND audited_revision = $2",
         )
-        .bind(group.to_string())
+        .bind(group)
         .bind(from)
         .bind(to)
         .execute(self.db)

@@ -31,8 +31,8 @@ impl TokenRepository<'_> {
              creator_id, creator_name) SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9, $10 \
              WHERE EXISTS (SELECT 1 FROM groups WHERE id = $2 AND deleted_s IS NULL AND generation = $7)",
         )
-        .bind(token.id.to_string())
-        .bind(token.group.to_string())
+        .bind(token.id)
+        .bind(token.group)
         .bind(token.customer.map(|customer| customer.to_string()))
         .bind(token.created_s)
         .bind(token.expires_s)
@@ -83,14 +83,14 @@ impl TokenRepository<'_> {
             op,
             "UPDATE groups SET generation = generation + 1 WHERE id = $1 AND deleted_s IS NULL RETURNING generation",
         )
-        .bind(group.to_string())
+        .bind(group)
         .fetch_optional(&mut tx, |row| row.number("generation"))
         .await?;
         let revoke_pending = format!(
             "UPDATE agents SET revoked_s = {} WHERE group_id = $1 AND approved_s = 0 AND revoked_s IS NULL",
             self.db.now_expression()
         );
-        sql(op, revoke_pending).bind(group.to_string()).execute(&mut tx).await?;
+        sql(op, revoke_pending).bind(group).execute(&mut tx).await?;
         tx.commit().await?;
         generation.ok_or_else(|| not_found("group", group))
     }
@@ -106,13 +106,13 @@ impl TokenRepository<'_> {
         let mut tx = self.db.begin(op).await?;
         let revoked = sql(op, "UPDATE tokens SET revoked_s = $1 WHERE id = $2 AND revoked_s IS NULL")
             .bind(now_s)
-            .bind(id.to_string())
+            .bind(id)
             .execute(&mut tx)
             .await?;
         // These agents have no certificate yet, so gateways need no notification.
         sql(op, "UPDATE agents SET revoked_s = $1 WHERE token = $2 AND approved_s = 0 AND revoked_s IS NULL")
             .bind(now_s)
-            .bind(id.to_string())
+            .bind(id)
             .execute(&mut tx)
             .await?;
         let record = fetch(&mut tx, id).await?;
@@ -123,7 +123,7 @@ impl TokenRepository<'_> {
 
 pub(super) async fn fetch(executor: impl Into<SqlExecutor<'_>>, id: TokenId) -> Result<Option<TokenRecord>> {
     sql("read a token", "SELECT * FROM tokens WHERE id = $1")
-        .bind(id.to_string())
+        .bind(id)
         .fetch_optional(executor, token_from_row)
         .await
 }

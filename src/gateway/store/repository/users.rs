@@ -49,7 +49,7 @@ impl UserRepository<'_> {
                    previous_expires_s = $6 WHERE name = $7 AND coalesce(group_id, customer, '') = $8";
         let (customer, group) = scope_columns(&user.scope);
         let replaced = bind_token(sql(op, query).bind(user.role.as_str()), user)
-            .bind(user.name.as_str())
+            .bind(&user.name)
             .bind(group.or(customer).unwrap_or_default())
             .execute(&mut tx)
             .await?;
@@ -67,7 +67,7 @@ impl UserRepository<'_> {
     pub async fn update_token(self, user: &UserRecord) -> Result<()> {
         let query = "UPDATE users SET token_hash = $1, token_created_s = $2, expires_s = $3, previous_token_hash = $4, \
                    previous_expires_s = $5, creator_id = $7, creator_name = $8 WHERE id = $6";
-        let statement = bind_token(sql("renew a user's token", query), user).bind(user.id.to_string());
+        let statement = bind_token(sql("renew a user's token", query), user).bind(user.id);
         let renewed = statement.bind_creator(user.creator.as_ref()).execute(self.db).await?;
         if renewed == 0 { Err(not_found("user", user.id)) } else { Ok(()) }
     }
@@ -82,7 +82,7 @@ impl UserRepository<'_> {
         let op = "complete a user's sign-in";
         let mut tx = self.db.begin(op).await?;
         let existing = sql(op, format!("{SELECT} WHERE u.id = $1"))
-            .bind(user.id.to_string())
+            .bind(user.id)
             .fetch_all(&mut tx, user_from_row)
             .await?
             .pop()
@@ -92,7 +92,7 @@ impl UserRepository<'_> {
             expires_s: existing.token.expires_s.unwrap_or_default(),
         });
         sql(op, "DELETE FROM users WHERE sso_subject IS NOT NULL AND (id = $1 OR expires_s <= $2)")
-            .bind(user.id.to_string())
+            .bind(user.id)
             .bind(now_s)
             .execute(&mut tx)
             .await?;
@@ -150,7 +150,7 @@ impl UserRepository<'_> {
         let delete = format!(
             "DELETE FROM users WHERE id = $1 AND (NOT {IS_GLOBAL_ADMIN} OR (SELECT count(*) FROM users WHERE {IS_GLOBAL_ADMIN}) > 1)"
         );
-        let deleted = sql(op, delete).bind(id.to_string()).bind(now_s).execute(&mut tx).await?;
+        let deleted = sql(op, delete).bind(id).bind(now_s).execute(&mut tx).await?;
         if deleted > 0 {
             return tx.commit().await;
         }
@@ -177,8 +177,8 @@ async fn insert(tx: &mut Transaction, op: &'static str, user: &UserRecord) -> Re
                   AND ($5 IS NULL OR EXISTS (SELECT 1 FROM groups WHERE id = $5 AND deleted_s IS NULL))";
     let (customer, group) = scope_columns(&user.scope);
     let statement = sql(op, insert)
-        .bind(user.id.to_string())
-        .bind(user.name.as_str())
+        .bind(user.id)
+        .bind(&user.name)
         .bind(user.role.as_str())
         .bind(customer)
         .bind(group)

@@ -40,10 +40,7 @@ pub(super) fn resolve<T: ScopedRecord>(
             names.filter(|name| name.ends_with(&suffix)).take(MAX_SUGGESTIONS).collect();
         let mut problem = Problem::not_found(T::KIND, text);
         if !suggestions.is_empty() {
-            problem.message += &format!(
-                "; did you mean {}?",
-                suggestions.iter().map(|name| format!("`{name}`")).collect::<Vec<_>>().join(" or ")
-            );
+            problem.message += &format!("; did you mean `{}`?", suggestions.join("` or `"));
         }
         problem
     })

@@ -42,10 +42,8 @@ impl ScopedApi {
         if seconds == 0 {
             registry.end_drill(group.id, agent.id);
         } else {
-            let (mode, duration) = (
-                if params.disconnect { DrillMode::Disconnect } else { DrillMode::Drain },
-                Duration::from_secs(seconds),
-            );
+            let mode = if params.disconnect { DrillMode::Disconnect } else { DrillMode::Drain };
+            let duration = Duration::from_secs(seconds);
             self.ensure_sessions_can_resume(mode, duration)?;
             if had_tunnel {
                 self.ensure_failover_exists(&group, &agent).await?;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use warren_api::v1::{AgentStatus, ListAgentsRequest, ListAgentsResponse};
 use warren_core::id::GroupId;
-use warren_store::{GroupRecord, Scope};
+use warren_store::GroupRecord;
 
 use super::agent_to_proto;
 use crate::{
@@ -26,8 +26,7 @@ impl ScopedApi {
             "" => (self.store.groups().await?, self.store.agents().await?),
             text => {
                 let group = self.find_group(text).await?;
-                let agents =
-                    self.store.for_scope(&Scope::from(&group))?.agents().list_in_group(group.id).await?;
+                let agents = self.store.for_group(&group)?.agents().list_in_group(group.id).await?;
                 (vec![group], agents.into())
             }
         };
@@ -40,12 +39,8 @@ impl ScopedApi {
         {
             *counts.entry(agent.group).or_default() += 1;
         }
-        let groups = select_page_groups(
-            groups,
-            &counts,
-            &pagination::decode_token(&request.page_token)?,
-            request.page_size,
-        );
+        let after = pagination::decode_token(&request.page_token)?;
+        let groups = select_page_groups(groups, &counts, &after, request.page_size);
         let remote_groups =
             groups.iter().filter(|group| self.is_remote_group(group.id)).map(GroupRecord::label).collect();
         let mut list = ListAgentsResponse { total_size: counts.values().sum(), ..Default::default() };

@@ -27,11 +27,8 @@ impl ScopedApi {
             }
             _ => Problem::new(Code::Unavailable, "unreachable", status.message()),
         })?;
-        let lines = response
-            .lines
-            .iter()
-            .take(limit as usize)
-            .map(|line| truncate(line, MAX_LINE_BYTES).into_owned());
+        let lines = response.lines.iter().take(limit as usize);
+        let lines = lines.map(|line| truncate(line, MAX_LINE_BYTES).into_owned());
         Ok(AgentLog { lines: lines.collect(), last_line: response.last })
     }
 }

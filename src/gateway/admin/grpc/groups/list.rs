@@ -49,13 +49,8 @@ impl ScopedApi {
         let summaries = self.summarize_groups(groups).await?;
         if fanout.is_none() || self.context.peers.is_standalone() {
             let is_unhealthy = |summary: &GroupSummary| summary.health.status != GroupHealth::Healthy;
-            return filter_and_paginate(
-                summaries,
-                &request,
-                is_unhealthy,
-                |summary| pagination::group_record_key(&summary.group),
-                |summary| summary.to_proto(),
-            );
+            let key = |summary: &GroupSummary| pagination::group_record_key(&summary.group);
+            return filter_and_paginate(summaries, &request, is_unhealthy, key, |summary| summary.to_proto());
         }
         let remote_groups =
             summaries.iter().map(|summary| summary.group.id).filter(|id| self.is_remote_group(*id));
