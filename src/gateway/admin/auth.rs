@@ -43,8 +43,8 @@ impl Actor {
     }
 }
 
-/// A request extension for methods that need no API token. The handler cancels it once the whole request has
-/// arrived, which exempts the request from eviction.
+/// A request extension for methods that need no API token. The handler cancels the token once the whole body
+/// has arrived. From then on, the request is not dropped to make room for other anonymous requests.
 #[derive(Debug, Clone, Default)]
 pub(super) struct BodyReceived(pub(super) CancellationToken);
 
@@ -93,8 +93,8 @@ async fn serve_anonymous(state: &ApiState, from: IpAddr, mut request: Request, n
     }
 }
 
-/// Authorizes a request for `method` outside the middleware, for work that precedes the gRPC call. Returns
-/// the user and the bearer token.
+/// Authorizes a request for `method` in REST handlers that need the user before the gRPC auth middleware
+/// runs. Returns the user and the bearer token.
 pub(super) async fn authorize_request(
     state: &ApiState,
     head: &Parts,

@@ -14,7 +14,7 @@ use axum::{
     routing::{any, get},
 };
 
-/// Allows no third-party content and no framing.
+/// The `Content-Security-Policy` header, which allows no third-party content and no framing.
 const CONTENT_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; \
                       form-action 'none'; frame-ancestors 'none'";
 

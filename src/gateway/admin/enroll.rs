@@ -71,7 +71,7 @@ pub(crate) struct EnrollmentService {
     token_key: Arc<TokenKey>,
     certificate_lifetime: Duration,
     audit_dedup: Mutex<AuditDeduplicator>,
-    /// Keyed by the ID of the token or agent, and by source address.
+    /// Limits requests per source address and credential (the ID of a token or an agent).
     rate_limit: Mutex<RateLimit<(String, IpAddr)>>,
 }
 
@@ -392,7 +392,7 @@ fn rejection_error(rejection: EnrollRejection) -> Problem {
     Problem::new(Code::PermissionDenied, reason, rejection.to_string())
 }
 
-/// The code is `Unavailable`, which makes agents retry.
+/// The error for an agent that awaits approval. Its code is `Unavailable`, which makes the agent retry.
 fn awaiting_approval_error(agent: AgentId, group: &GroupRecord) -> Problem {
     let message = format!("an admin must approve agent {agent} before it can join group `{}`", group.label());
     Problem::new(Code::Unavailable, AWAITING_APPROVAL, message)

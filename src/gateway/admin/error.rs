@@ -15,8 +15,8 @@ use warren_net::sampled;
 use warren_proxy::{client_info::REASON_HEADER, ingress::IngressError};
 use warren_store::StoreError;
 
-/// The message is sent in a header. Percent-encoding can triple its size, and clients accept 16 KiB of
-/// headers.
+/// Maximum length of an error message, in bytes. It is sent in a header, where percent-encoding can triple
+/// its size, and clients accept 16 KiB of headers.
 const MAX_MESSAGE_BYTES: usize = 4_096;
 
 /// Reason code for a group that has no agent connected to this gateway.
@@ -25,7 +25,7 @@ pub(crate) const NO_AGENT_AVAILABLE: &str = "no_agent_available";
 pub(crate) const MAYBE_APPLIED_KEY: &str = "warren-maybe-applied";
 /// Metadata key for the path of an invalid request field.
 pub(crate) const FIELD_KEY: &str = "warren-field";
-/// Limits the path of an unknown field, which comes from the request and can have any length.
+/// Maximum length of a field path in an error, in bytes. Unknown fields in a request can have any length.
 const MAX_FIELD_PATH_BYTES: usize = 200;
 
 /// An API error. gRPC sends it as a status with metadata, and REST as problem details (RFC 9457).

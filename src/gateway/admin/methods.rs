@@ -13,7 +13,7 @@ pub(super) struct MethodSpec {
     pub(super) min_role: UserRole,
     /// The narrowest scope that may call the method.
     min_scope: ScopeLevel,
-    /// What the request refers to, if it must be handled by a gateway with a tunnel to that group.
+    /// Set if the request must be handled by a gateway that has a tunnel to the group or agent it names.
     pub(super) target: Option<RoutingTarget>,
     /// Whether the request is sent to all gateways, each of which has part of the result.
     pub(super) fans_out: bool,
@@ -26,7 +26,8 @@ pub(super) struct MethodSpec {
 pub(super) enum RoutingTarget {
     Group,
     Agent,
-    /// An agent that must be connected itself. Another agent of its group is not enough.
+    /// An agent that needs its own tunnel to the gateway. A tunnel from another agent of its group is not
+    /// enough.
     ConnectedAgent,
 }
 

@@ -55,8 +55,8 @@ pub(super) mod openapi;
 pub(super) mod operations;
 mod problem;
 
-/// The response fields that supply the `ETag`, in order of preference. A resource has its own `revision`
-/// besides the config's.
+/// The response fields that supply the `ETag`, in order of preference. `config_revision` comes first, because
+/// a resource's `revision` is its own and not that of the group's config.
 const ETAG_FIELDS: [&str; 2] = ["config_revision", "revision"];
 /// Responses of at least this many bytes are converted to JSON on the blocking thread pool.
 const LARGE_RESPONSE_BYTES: usize = 16 << 10;

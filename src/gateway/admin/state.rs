@@ -58,7 +58,8 @@ impl ApiState {
         self.audit_limits.lock().user_failures.admit((user, client_source_address(from)), Instant::now())
     }
 
-    /// Counts a failed sign-in. If it is to be audited, returns how many earlier ones were not.
+    /// Counts a failed sign-in. Returns `None` if the rate limit suppresses its audit entry, and otherwise
+    /// the number of entries suppressed before it.
     pub(super) fn sample_sign_in_failure(&self, from: IpAddr) -> Option<u64> {
         let (mut limits, now) = (self.audit_limits.lock(), Instant::now());
         let suppressed = limits.sign_in_failures.sample(client_source_address(from), now)?;

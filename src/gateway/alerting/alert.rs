@@ -115,7 +115,8 @@ impl Alert {
         if self.expected { GRACEFUL_STOP_PENDING_MS } else { self.kind.pending_period_ms() }
     }
 
-    /// Returns whether this alert makes `other` unobservable, so that `other` must not be resolved yet.
+    /// Returns whether this alert hides the condition behind `other`, as a group that is down hides an
+    /// unreachable resource. `other` then must not be reported as resolved.
     pub(crate) fn masks(&self, other: &Self) -> bool {
         match self.kind {
             AlertKind::GroupDown => {

@@ -194,8 +194,8 @@ impl GroupRules<'_> {
     }
 }
 
-/// Determines why `alert` stopped firing. An alert also ends when its resource or agent is no longer monitored,
-/// which must not be reported as a recovery.
+/// Determines why `alert` stopped firing. An alert also ends when its resource or agent is no longer
+/// monitored, which must not be reported as a recovery.
 pub(crate) fn determine_resolution(
     alert: &Alert,
     view: &Snapshot,

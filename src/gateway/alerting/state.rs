@@ -22,7 +22,7 @@ const FLAP_WINDOW_MS: u64 = 1_800_000;
 const RESOLVE_BATCH_WINDOW_MS: u64 = 30_000;
 /// Minimum age at which a pending alert fires early, together with another alert of its group.
 const EARLY_FIRE_MIN_AGE_MS: u64 = 1_000;
-/// Only alerts whose pending period is at most this long may fire early.
+/// An alert may fire early with others only if its pending period is at most this long.
 const EARLY_FIRE_MAX_PENDING_MS: u64 = 15_000;
 
 /// The alerts of one group that fired or resolved, and those that are still firing.

@@ -17,7 +17,7 @@ pub use retention::enforce_retention;
 
 /// Name of the metric that counts dropped audit entries.
 pub const AUDIT_ENTRIES_DROPPED_TOTAL: &str = "warren_gateway_audit_entries_dropped_total";
-/// Longer fields are truncated, because subjects and outcomes contain user input.
+/// Maximum length of an entry's field, in bytes. Subjects and outcomes contain user input.
 const MAX_FIELD_BYTES: usize = 1_024;
 const MAX_CHANGES_BYTES: usize = 4_096;
 const REVISION_PREFIX: &str = "+ revision ";

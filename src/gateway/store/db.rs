@@ -38,8 +38,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(7);
 /// Timeout for the statements of an export or import.
 const BULK_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Serializes write transactions, as SQLite does. What a transaction has read is then still valid when it
-/// commits, and sequence numbers increase in commit order. The lock ID is arbitrary.
+/// Begins a PostgreSQL transaction under a global lock, so that writes run one at a time as on SQLite. Reads
+/// then stay valid until the commit, and sequence numbers increase in commit order. The lock ID is arbitrary.
 const BEGIN_WRITE: &str = "BEGIN ISOLATION LEVEL READ COMMITTED; SELECT pg_advisory_xact_lock(7022364301)";
 const BEGIN_SNAPSHOT_READ: &str = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY";
 

@@ -34,8 +34,8 @@ impl ScopedApi {
         Ok(group)
     }
 
-    /// Like [`Self::find_group`], but a bare name never matches a group of a narrower scope. Used for
-    /// deletion.
+    /// Finds a group to delete. Unlike in [`Self::find_group`], a global user must name a customer's group as
+    /// `CUSTOMER/NAME`, so that a repeated request cannot delete another group with the same name.
     pub(crate) async fn find_group_by_scoped_name(&self, text: &str) -> Result<GroupRecord, Problem> {
         let group = scoped_name::resolve(self.store.groups().await?, text, self.store.scope())?;
         self.find_group(&group.id.to_string()).await

@@ -55,7 +55,7 @@ pub(crate) fn group_label_key(label: &str) -> String {
     if label.contains('/') { label.to_owned() } else { format!("/{label}") }
 }
 
-/// Returns the same key as [`group_label_key`], from a record.
+/// Returns a group's sort key, `CUSTOMER/NAME`. It equals the [`group_label_key`] of the group's label.
 pub(crate) fn group_record_key(group: &GroupRecord) -> String {
     [group.customer.as_ref().map_or("", |customer| customer.name.as_str()), "/", group.name.as_str()].concat()
 }

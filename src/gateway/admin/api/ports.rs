@@ -17,7 +17,7 @@ use warren_store::{GroupRecord, Scope, UserRole};
 use super::ScopedApi;
 use crate::{auth::Actor, error::Problem};
 
-/// A port that is prepared but does not accept callers yet.
+/// A resource's listen port that is set aside for a pending config change and does not accept callers yet.
 pub(crate) enum PreparedPort {
     /// The resource had no port before.
     New(Reservation),

@@ -28,7 +28,7 @@ use crate::error::{NO_AGENT_AVAILABLE, Problem};
 /// Everything that this gateway knows about a group at one point in time.
 pub(crate) struct GroupOverview {
     pub(crate) group: GroupRecord,
-    /// Includes revoked agents.
+    /// The group's enrolled agents, including revoked ones.
     pub(crate) agents: Vec<AgentRecord>,
     pub(crate) observed: Option<Arc<GroupObservation>>,
     pub(crate) health: GroupHealthReport,
@@ -41,7 +41,7 @@ pub(crate) const NO_AGENTS: &str = "no_agents";
 const GROUPS_PER_YIELD: usize = 64;
 
 impl ScopedApi {
-    /// Like [`Self::load_overview`] for several groups, with a single store query.
+    /// Loads the agents of all `groups` with one store query, and evaluates each group's health.
     pub(crate) async fn load_overviews(
         &self,
         groups: Vec<GroupRecord>,
@@ -52,7 +52,7 @@ impl ScopedApi {
         Ok(self.build_overviews(groups, &self.store.agents().await?).await)
     }
 
-    /// Like [`Self::load_overviews`], with agents that are already loaded.
+    /// Evaluates the health of each group. `all_agents` may include the agents of other groups.
     pub(crate) async fn build_overviews(
         &self,
         groups: Vec<GroupRecord>,
@@ -80,7 +80,7 @@ impl ScopedApi {
         Ok(self.build_overview(group, agents))
     }
 
-    /// Like [`Self::load_overview`], with agents that are already loaded.
+    /// Evaluates a group's health, given its enrolled agents.
     pub(crate) fn build_overview(&self, group: GroupRecord, agents: Vec<AgentRecord>) -> GroupOverview {
         let observed = self.context.registry.group(group.id);
         let enrolled = agents.iter().filter(|agent| agent.is_admitted());
@@ -98,7 +98,8 @@ impl ScopedApi {
         }
     }
 
-    /// Replaces a "no agent available" error with "no agents" if the group has none enrolled.
+    /// If `problem` says that no agent is connected and the group has none enrolled, returns an error that
+    /// asks the user to enroll one. Otherwise returns `problem`.
     pub(crate) async fn refine_no_agent_error(&self, group: &GroupRecord, problem: Problem) -> Problem {
         if problem.reason != NO_AGENT_AVAILABLE {
             return problem;

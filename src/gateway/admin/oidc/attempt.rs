@@ -7,7 +7,7 @@ use axum::http::{HeaderMap, header::COOKIE};
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use warren_identity::bearer_secret;
 
-/// The `__Host-` prefix stops other hosts, such as a resource under the gateway's domain, from setting it.
+/// The sign-in cookie. Its `__Host-` prefix stops other hosts, such as a resource's, from setting it.
 const COOKIE_NAME: &str = "__Host-warren-login";
 const MAX_SEED_BYTES: usize = 64;
 pub(super) const ATTEMPT_LIFETIME: Duration = Duration::from_secs(600);

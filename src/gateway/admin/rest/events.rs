@@ -42,7 +42,7 @@ use limits::{StreamLimiter, StreamPermit};
 pub(super) const PATH: &str = "/v1/events";
 pub(super) const WATCH_PARAM: &str = "watch";
 pub(super) const MAX_WATCHES: usize = 8;
-/// The method as which opening a stream is authorized. Every role may call it.
+/// Opening a stream requires the same permissions as this method, which every role may call.
 const AUTH_METHOD: &str = "Groups/List";
 /// Minimum interval between two polls of one watch.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -90,7 +90,7 @@ async fn open_stream(
     Ok(([("x-accel-buffering", "no"), ("cache-control", "no-store")], events).into_response())
 }
 
-/// Parses the `watch` parameters into each one's text and URI.
+/// Returns the text of each `watch` query parameter, with the API URI that it names.
 fn parse_watches(query: &str) -> Result<Vec<(String, Uri)>, Problem> {
     if let Some((name, _)) = form_urlencoded::parse(query.as_bytes()).find(|(name, _)| name != WATCH_PARAM) {
         let message = format!("unknown parameter; did you mean `{WATCH_PARAM}`?");

@@ -1,7 +1,7 @@
 //! Examples for the OpenAPI document.
 //!
-//! `examples.json` has one example for each message, by the message's name. The string `"$Name"` stands for the example of
-//! the message `Name`. A request example omits path parameters, which share the entry `parameters`.
+//! `examples.json` has one example per message, keyed by its name. The string `"$Name"` stands for the
+//! example of the message `Name`. Examples of path parameters are under the key `parameters`.
 
 use std::sync::LazyLock;
 

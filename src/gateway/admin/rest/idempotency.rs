@@ -32,7 +32,7 @@ use crate::{
 pub(super) const KEY_HEADER: &str = "Idempotency-Key";
 const REPLAYED_HEADER: &str = "idempotent-replayed";
 const SEAL_CONTEXT: &str = "answer to a change with an idempotency key";
-/// Larger responses are not saved. Their key still prevents the change from being repeated.
+/// Maximum size of a saved response, in bytes. If one is larger, its key still blocks a repeated change.
 const MAX_SAVED_BYTES: usize = 64 << 10;
 
 pub(super) async fn idempotency_middleware(

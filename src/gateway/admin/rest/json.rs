@@ -1,8 +1,8 @@
-//! The JSON form of messages: fields have their names from `proto/admin.proto`, integers are numbers, and enum values
-//! are lowercase without the enum's prefix. Timestamps and durations follow the protobuf JSON mapping.
+//! The JSON form of messages: fields have their names from `proto/admin.proto`, integers are numbers, and
+//! enum values are lowercase without a prefix. Timestamps and durations follow the protobuf JSON mapping.
 //!
-//! Requests are checked against their descriptors before they are decoded, so that every error names the field. Errors
-//! never repeat a value from the request, because it could be a secret.
+//! Requests are checked against their descriptors before they are decoded, so that every error names the
+//! field. Errors never repeat a value from the request, because it could be a secret.
 
 use std::collections::BTreeMap;
 
@@ -33,7 +33,8 @@ pub(crate) fn decode_request(
         .map_err(|_| Problem::invalid("failed to decode the request"))
 }
 
-/// Checks every field and rewrites it to the standard protobuf JSON mapping. `prefix` is empty or ends with a period.
+/// Validates every field and rewrites it to the standard protobuf JSON mapping. `prefix` is the message's
+/// path for use in errors, such as `postgres.`, and is empty at the top level.
 fn check_message(
     kind: &MessageDescriptor,
     fields: &mut Map<String, Value>,
@@ -146,7 +147,7 @@ pub(super) const fn type_name(value: &Value) -> &'static str {
     }
 }
 
-/// The error for a name that `kind` does not have. It suggests the nearest valid name, or lists them all.
+/// The error for a field that the message lacks. It suggests the closest valid name, or lists them all.
 fn unknown_name_error(kind: &MessageDescriptor, name: &str, path: &str, noun: &str) -> Problem {
     /// Only a prefix is compared, which bounds the work for a huge name.
     const COMPARED_CHARS: usize = 64;

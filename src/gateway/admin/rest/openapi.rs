@@ -221,7 +221,7 @@ fn with_description(mut schema: Value, description: String) -> Value {
     schema
 }
 
-/// A field's comment. Client generators handle `oneOf` poorly, so a oneof is described in prose.
+/// Returns a field's comment. A oneof is described in prose, because client generators handle `oneOf` poorly.
 fn field_description(field: &FieldDescriptor) -> String {
     let text = leading_comment(&field.parent_file(), field.path());
     let siblings = field
@@ -252,7 +252,7 @@ fn field_schema(field: &FieldDescriptor) -> Value {
     if field.is_list() { json!({ "type": "array", "items": item }) } else { item }
 }
 
-/// Client generators use the suffix `Response` for their own types.
+/// Returns a message's name without the suffix `Response`, which client generators use for their own types.
 fn schema_name(kind: &MessageDescriptor) -> &str {
     kind.name().trim_end_matches("Response")
 }

@@ -39,7 +39,7 @@ const REQUIRED_FIELDS: [(&str, &[&str]); 13] = [
 /// A gRPC method and its REST mapping.
 #[derive(Debug, Clone)]
 pub(crate) struct RestOperation {
-    /// `Service/Method`.
+    /// The gRPC method, as `Service/Method`.
     pub(crate) name: String,
     /// The first paragraph of the method's comment.
     pub(super) summary: String,

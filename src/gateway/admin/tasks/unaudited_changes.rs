@@ -18,7 +18,7 @@ mod audit_scan;
 
 use audit_scan::AuditScan;
 
-/// Long enough for a change's audit entry to be written before its revision is checked.
+/// Interval between checks. It leaves time for a change's audit entry to be written first.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// How far back the audit log is searched, in milliseconds.
 const SEARCH_WINDOW_MS: u64 = 86_400_000;

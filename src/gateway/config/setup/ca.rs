@@ -81,7 +81,8 @@ impl StoredCa {
         self.next.is_none().then_some(Self { next, generation: self.generation + 1, ..self })
     }
 
-    /// Makes the next root sign agent certificates. Returns `None` if it already does or if there is none.
+    /// Advances a rotation so that the new root signs agent certificates. Returns `None` if it already does
+    /// or no rotation is in progress.
     pub(super) fn sign_with_next(self) -> Option<Self> {
         let next = self.next.filter(|next| !next.signs)?;
         let next = Some(NextRoot { signs: true, ..next });

@@ -60,7 +60,7 @@ pub async fn drop_other_operator_keys(config: &GatewayConfig) -> Result<String, 
     Ok(key.fingerprint())
 }
 
-/// Appends `added` to `sealed`, unless `sealed` already has a ciphertext for the key `other`.
+/// Appends the ciphertext `added` to the space-separated list `sealed`, unless that has one for `new_key`.
 fn append_ciphertext(sealed: &str, new_key: &OperatorKey, added: &str) -> String {
     match new_key.find_own_ciphertext(sealed) {
         "" => format!("{sealed} {added}"),

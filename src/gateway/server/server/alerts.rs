@@ -6,7 +6,7 @@ use warren_alerting::{Alert, Notifier};
 
 use super::GatewayComponents;
 
-/// Alert early for the CA, because a new root must reach every agent and user before the old one expires.
+/// How long before the CA expires its alert fires. A new root needs time to reach every agent and user.
 const CA_EXPIRY_THRESHOLD: Duration = Duration::from_secs(90 * 86_400);
 const CERTIFICATE_EXPIRY_THRESHOLD: Duration = Duration::from_secs(14 * 86_400);
 

@@ -23,7 +23,8 @@ use super::GatewayComponents;
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval between group status updates. Determines the precision of a status's start time.
 const GROUP_STATUS_INTERVAL: Duration = Duration::from_secs(1);
-/// Can be long, because enrollments are rare and a group status request reads them from the store directly.
+/// Interval between reloads of the enrolled agents. It can be long, because enrollments are rare and a group
+/// status request reads them from the store directly.
 const ENROLLED_AGENTS_INTERVAL: Duration = Duration::from_secs(30);
 const METRICS_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum delay before a change to the CA takes effect.

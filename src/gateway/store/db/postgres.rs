@@ -12,7 +12,7 @@ use tracing::warn;
 use super::{ACQUIRE_TIMEOUT, STATEMENT_TIMEOUT, pool_options};
 use crate::location::{PostgresUrl, ResolvedPassword};
 
-/// Few statements run concurrently, and connections are expensive for the server.
+/// The pool size. It is small because few statements run concurrently and connections are expensive.
 const MAX_CONNECTIONS: u32 = 8;
 /// Timeout for the first connection, including DNS and TLS.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);

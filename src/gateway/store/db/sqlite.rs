@@ -10,7 +10,7 @@ use warren_identity::keyfile;
 
 use super::{ACQUIRE_TIMEOUT, pool_options};
 
-/// SQLite has only one writer at a time. The other connections serve readers meanwhile.
+/// The pool size. SQLite has one writer at a time, and the other connections serve readers meanwhile.
 const MAX_CONNECTIONS: u32 = 4;
 const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -28,7 +28,7 @@ struct WalInner {
     path: PathBuf,
     /// Number of changes committed so far.
     written: AtomicU64,
-    /// Locked during a sync.
+    /// How much of the log is on disk. The lock is held during a sync, so only one runs at a time.
     synced: Mutex<SyncProgress>,
 }
 

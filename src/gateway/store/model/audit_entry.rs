@@ -16,7 +16,7 @@ pub struct AuditRecord {
     pub actor_id: String,
     /// The client's address, or empty for the gateway's own actions.
     pub address: String,
-    /// `noun.verb`.
+    /// What was done, as `noun.verb`, such as `agents.revoke`.
     pub action: String,
     pub subject: String,
     /// `ok`, or the error message.
@@ -26,8 +26,8 @@ pub struct AuditRecord {
     /// The affected customer.
     pub customer: Option<CustomerId>,
     pub group: Option<GroupId>,
-    /// The key under which the entry counts for eviction: the user's ID, or the group ID of an agent or
-    /// token.
+    /// Who caused the entry: a user's ID, or the group ID of an agent or token. A full log evicts entries of
+    /// the source that has the most.
     pub source: String,
 }
 
@@ -41,7 +41,7 @@ pub struct AuditFilter {
     pub since_ms: u64,
     /// The actor's name or ID.
     pub actor: Option<String>,
-    /// `noun` or `noun.verb`.
+    /// An action such as `agents.revoke`, or a prefix such as `agents`.
     pub action: Option<String>,
     pub group: Option<GroupId>,
     /// Only failures.

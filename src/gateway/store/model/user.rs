@@ -26,7 +26,7 @@ pub struct UserRecord {
     pub creator: Option<Creator>,
 }
 
-/// The user who received a token when it was issued. It remains after that user is deleted.
+/// The user who issued a token or created another user. The record outlives that user.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Creator {
     pub id: UserId,

@@ -97,8 +97,8 @@ impl AgentRepository<'_> {
         Ok(approved > 0)
     }
 
-    /// Records that the agent now connects with certificate `serial` instead of `before`. Returns `false`
-    /// if `before` is not the recorded credential, because another gateway was faster.
+    /// Records that the agent now connects with certificate `serial` instead of `before`. Returns `false` if
+    /// `before` is no longer the recorded credential, because another gateway changed it first.
     ///
     /// # Errors
     ///

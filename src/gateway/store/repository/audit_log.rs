@@ -88,7 +88,7 @@ impl AuditLogRepository<'_> {
         statement.fetch_all(self.db, entry_from_row).await
     }
 
-    /// Deletes one batch of entries older than `before_ms`, and returns how many. Call it until it returns
+    /// Deletes a batch of entries older than `before_ms`. Returns the number deleted; call it until that is
     /// 0.
     ///
     /// # Errors
@@ -103,9 +103,8 @@ impl AuditLogRepository<'_> {
             .await
     }
 
-    /// If the log has more than `max_entries` entries, deletes one batch of the oldest entries of the
-    /// source that has the most, so that no source displaces the others. Returns how many. Call it until it
-    /// returns 0.
+    /// If the log has more than `max_entries`, deletes a batch of the oldest entries of the source that has
+    /// the most, so that no source displaces the others. Returns the number deleted; call it until that is 0.
     ///
     /// # Errors
     ///

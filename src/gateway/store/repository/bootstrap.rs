@@ -34,7 +34,7 @@ impl BootstrapRepository<'_> {
         .bind(agent)
         .execute(&mut tx)
         .await?;
-        // The other gateways must know which agent to believe.
+        // Other gateways must learn which agent's reports to accept.
         tx.commit_and_notify_if(claimed > 0).await?;
         Ok(claimed > 0)
     }

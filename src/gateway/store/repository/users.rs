@@ -7,8 +7,8 @@ use crate::{
     db::{Database, DbRow, SqlExecutor, Statement, Transaction, map_unique_violation, not_found, sql},
 };
 
-/// Matches the users who can create any other user at time `$2`. The last of them cannot be deleted. SSO
-/// users do not count, because the identity provider may be down.
+/// SQL condition for global admins whose API token is valid at time `$2`. The last of them cannot be deleted.
+/// SSO users do not count, because the identity provider may be down.
 const IS_GLOBAL_ADMIN: &str = "(role = 'admin' AND customer IS NULL AND group_id IS NULL AND sso_subject IS NULL \
      AND (expires_s IS NULL OR expires_s > $2))";
 

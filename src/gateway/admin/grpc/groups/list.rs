@@ -20,7 +20,7 @@ use crate::{
     peers::forward::FanoutContext,
 };
 
-/// Longer lists use each group's cached health instead of evaluating it again.
+/// If more groups than this are listed, their cached health is used instead of being evaluated again.
 const MAX_FRESHLY_EVALUATED_GROUPS: usize = 100;
 
 /// The data of a list entry, before conversion to protobuf.

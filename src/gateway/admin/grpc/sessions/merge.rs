@@ -40,7 +40,7 @@ pub(super) fn merge_peer_sessions(
     list.sessions = merged.take(limit).collect();
 }
 
-/// Returns the more informative of two records of one trace. One with attempts wins, and otherwise the newer.
+/// Picks one of two records of the same session: the one that lists connection attempts, or else the newer.
 pub(super) fn more_informative(one: Option<Session>, other: Session) -> Session {
     let rank = |session: &Session| (!session.attempts.is_empty(), time::to_millis(session.start_time));
     match one {

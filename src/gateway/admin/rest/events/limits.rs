@@ -26,15 +26,14 @@ use crate::error::Problem;
 const MAX_STREAMS: usize = 256;
 const MAX_STREAMS_PER_TENANT: usize = 64;
 const MAX_STREAMS_PER_USER: usize = 16;
-/// Polls may use one part in this many of a runtime thread. Tests use no throttling, which would make them
-/// slow.
+/// Polls may use 1/`THROTTLE_FACTOR` of a runtime thread's time. Tests run without throttling.
 const THROTTLE_FACTOR: u32 = if cfg!(test) { 1 } else { 20 };
 /// After this time the next poll may start, even if this one still waits for an agent or a peer gateway.
 const MAX_EXCLUSIVE_TIME: Duration = Duration::from_millis(50);
-/// Caps the time charged for one step, in case the process was suspended during it.
+/// Maximum time charged for one `Future::poll` call, in case the process was suspended during it.
 const MAX_CHARGED_STEP: Duration = Duration::from_millis(100);
 
-/// The unit of fairness among event streams.
+/// The party that an event stream belongs to. Limits and polling turns apply per tenant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 enum StreamTenant {
     /// Users with access to all groups.
@@ -91,7 +90,7 @@ impl StreamLimiter {
 }
 
 impl StreamPermit {
-    /// Runs `poll` when it is this stream's turn, and charges its CPU time.
+    /// Waits for this stream's turn and runs `poll`. Its CPU time delays the next poll of any stream.
     pub(super) async fn run_throttled<T>(&self, poll: impl Future<Output = T>) -> T {
         let turn = (self.tenant_queue.lock().await, self.limiter.poll_queue.lock().await);
         let next_poll_at = *self.limiter.next_poll_at.lock();

@@ -32,7 +32,8 @@ impl AuditScan {
         }
     }
 
-    /// Scans the group's entries, newest first, until none can belong to `revisions` any more.
+    /// Searches the group's audit entries for `revisions`, newest first, until all are found or the remaining
+    /// entries are too old.
     pub(super) async fn search(
         store: &Store,
         group: GroupId,
