@@ -272,11 +272,8 @@ impl Balancer {
     /// Whether ejecting `agent` leaves at least half of the members, including `joining` new ones, in
     /// service.
     fn can_eject(&self, agent: AgentId, joining: usize, now: Instant) -> bool {
-        let others_ejected = self
-            .members
-            .iter()
-            .filter(|(id, stats)| **id != agent && stats.is_ejected_or_suppressed(now))
-            .count();
-        (others_ejected + 1) * 2 <= self.members.len() + joining
+        let others = self.members.iter().filter(|(id, _)| **id != agent);
+        let ejected = others.filter(|(_, stats)| stats.is_ejected_or_suppressed(now)).count();
+        (ejected + 1) * 2 <= self.members.len() + joining
     }
 }

@@ -88,7 +88,7 @@ impl GroupConfig {
     ///
     /// Returns all syntax and validation errors at once.
     pub fn parse(origin: &str, text: &str) -> Result<Self, ConfigError> {
-        read(origin, text, &mut RejectListen)
+        read(origin, text, None)
     }
 
     /// Serializes the config in the form that [`Self::parse`] reads.
@@ -101,13 +101,10 @@ impl GroupConfig {
     pub fn diff(&self, newer: &Self) -> Vec<String> {
         let mut lines = Vec::new();
         for (name, old) in &self.resources {
-            match newer.resources.get(name) {
-                None => lines.push(format!("- resource {name} {old}")),
-                Some(new) if new != old => {
-                    lines.push(format!("- resource {name} {old}"));
-                    lines.push(format!("+ resource {name} {new}"));
-                }
-                Some(_) => {}
+            let new = newer.resources.get(name);
+            if new != Some(old) {
+                lines.push(format!("- resource {name} {old}"));
+                lines.extend(new.map(|new| format!("+ resource {name} {new}")));
             }
         }
         for (name, new) in newer.resources.iter().filter(|(name, _)| !self.resources.contains_key(name)) {
@@ -149,13 +146,7 @@ impl Resource {
 
     /// The target and the site's account, if the resource uses a login protocol.
     pub fn login_target(&self) -> Option<&LoginTarget> {
-        match &self.kind {
-            ResourceKind::Login(database) => Some(database),
-            ResourceKind::Tcp(_)
-            | ResourceKind::Http(..)
-            | ResourceKind::Folder(_)
-            | ResourceKind::Commands(_) => None,
-        }
+        if let ResourceKind::Login(target) = &self.kind { Some(target) } else { None }
     }
 
     /// The protocol between callers and the gateway, or `None` if bytes are forwarded without inspection.
@@ -226,39 +217,23 @@ impl fmt::Display for Resource {
     }
 }
 
-/// Handles the `listen` key of each resource in a document.
-trait ListenReader {
-    fn read(&mut self, name: &Name, fields: &mut SectionReader<'_>);
-}
-
-/// Leaves `listen` unread, so it is reported as an unknown key. A group's own config has no listen addresses.
-struct RejectListen;
-
-impl ListenReader for RejectListen {
-    fn read(&mut self, _: &Name, _: &mut SectionReader<'_>) {}
-}
-
-impl ListenReader for BTreeMap<Name, ListenAddress> {
-    fn read(&mut self, name: &Name, fields: &mut SectionReader<'_>) {
-        if let Some(listen) = fields.parse("listen") {
-            self.insert(name.clone(), listen);
-        }
-    }
-}
-
-fn read(origin: &str, text: &str, listen: &mut impl ListenReader) -> Result<GroupConfig, ConfigError> {
+/// Reads a document. Without `listen` to collect the listen addresses, that key is reported as unknown.
+fn read(
+    origin: &str,
+    text: &str,
+    mut listen: Option<&mut BTreeMap<Name, ListenAddress>>,
+) -> Result<GroupConfig, ConfigError> {
     let problems = ProblemCollector::default();
     let mut root = SectionReader::root(parse_yaml(origin, text)?, &problems);
-    let resources = root.section("resources").entries();
-    if resources.len() > MAX_RESOURCES {
-        problems.report(
-            "resources",
-            format!("too many resources: {} (the limit is {MAX_RESOURCES})", resources.len()),
-        );
+    let entries = root.section("resources").entries();
+    if entries.len() > MAX_RESOURCES {
+        let message = format!("too many resources: {} (the limit is {MAX_RESOURCES})", entries.len());
+        problems.report("resources", message);
     }
-    let resources =
-        resources.into_iter().filter_map(|(name, value)| read_resource(&name, value, listen, &problems));
-    let resources = resources.collect();
+    let mut resources = BTreeMap::new();
+    for (name, value) in entries {
+        resources.extend(read_resource(&name, value, listen.as_deref_mut(), &problems));
+    }
     let mut destinations = root.section("destinations");
     let rules = EgressRules {
         allow: destinations.list("allow").unwrap_or_default(),
@@ -266,15 +241,14 @@ fn read(origin: &str, text: &str, listen: &mut impl ListenReader) -> Result<Grou
     };
     destinations.finish();
     root.finish();
-    problems
-        .into_result(origin, GroupConfig { resources, destinations: rules })
-        .map_err(|error| error.locate(text))
+    let config = GroupConfig { resources, destinations: rules };
+    problems.into_result(origin, config).map_err(|error| error.locate(text))
 }
 
 fn read_resource(
     name: &str,
     value: Value,
-    listen: &mut impl ListenReader,
+    listen: Option<&mut BTreeMap<Name, ListenAddress>>,
     problems: &ProblemCollector,
 ) -> Option<(Name, Resource)> {
     let path = format!("resources.{name}");
@@ -283,8 +257,8 @@ fn read_resource(
     let resource = Resource::try_from(spec::read_spec(&mut fields)).map_err(|SpecError(errors)| {
         errors.iter().for_each(|error| fields.report(&error.field, &error.message));
     });
-    if let Some(name) = &name {
-        listen.read(name, &mut fields);
+    if let (Some(name), Some(listen)) = (&name, listen) {
+        listen.extend(fields.parse::<ListenAddress>("listen").map(|address| (name.clone(), address)));
     }
     fields.finish();
     Some((name?, resource.ok()?))

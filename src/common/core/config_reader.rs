@@ -46,11 +46,8 @@ pub struct ConfigError {
 impl ConfigError {
     /// A single error that concerns the whole document.
     pub fn for_document(origin: &str, message: impl fmt::Display) -> Self {
-        let problem = ConfigProblem {
-            path: String::new(),
-            message: message.to_string(),
-            location: ProblemLocation::Unknown,
-        };
+        let (path, message) = (String::new(), message.to_string());
+        let problem = ConfigProblem { path, message, location: ProblemLocation::Unknown };
         Self { origin: origin.to_owned(), problems: vec![problem] }
     }
 
@@ -122,11 +119,8 @@ pub struct ProblemCollector {
 impl ProblemCollector {
     pub fn report(&self, path: impl Into<String>, message: impl fmt::Display) {
         let path = path.into();
-        let location = if is_overridden(&path, &self.overridden.borrow()) {
-            ProblemLocation::Override
-        } else {
-            ProblemLocation::Unknown
-        };
+        let overridden = is_overridden(&path, &self.overridden.borrow());
+        let location = if overridden { ProblemLocation::Override } else { ProblemLocation::Unknown };
         self.found.borrow_mut().push(ConfigProblem { path, message: message.to_string(), location });
     }
 
@@ -141,9 +135,8 @@ impl ProblemCollector {
     /// All recorded errors in the order of reading, without line numbers: see [`ConfigError::locate`].
     pub fn into_result<T>(self, origin: &str, value: T) -> Result<T, ConfigError> {
         let mut problems = self.found.into_inner();
-        for (index, hint) in
-            suggest::hints_for_unknown_keys(&self.unknown.into_inner(), &self.sections.into_inner())
-        {
+        let (unknown, sections) = (self.unknown.into_inner(), self.sections.into_inner());
+        for (index, hint) in suggest::hints_for_unknown_keys(&unknown, &sections) {
             problems[index].message += &hint;
         }
         if problems.is_empty() { Ok(value) } else { Err(ConfigError { origin: origin.to_owned(), problems }) }
@@ -173,13 +166,18 @@ fn join_path(path: &str, key: &str) -> String {
     if path.is_empty() { key.to_owned() } else { format!("{path}.{key}") }
 }
 
+/// Whether a YAML document has only comments and whitespace.
+pub(crate) fn is_blank(text: &str) -> bool {
+    text.lines().all(|line| line.trim().is_empty() || line.trim_start().starts_with('#'))
+}
+
 /// Parses YAML or JSON into a tree. An empty document is an empty mapping.
 ///
 /// # Errors
 ///
 /// Fails on a syntax error. The message omits the source lines, which may contain secrets.
 pub fn parse_yaml(origin: &str, text: &str) -> Result<Value, ConfigError> {
-    if text.lines().all(|line| line.trim().is_empty() || line.trim_start().starts_with('#')) {
+    if is_blank(text) {
         return Ok(Value::Object(Map::new()));
     }
     serde_saphyr::from_str(text).map_err(|error| {
@@ -273,48 +271,36 @@ impl<'p> SectionReader<'p> {
 
     /// Consumes `key` and returns `true` if its value is `false`. Any other value is left for another getter.
     pub fn take_if_false(&mut self, key: &'static str) -> bool {
-        let take_if_false = self.map.get(key) == Some(&Value::Bool(false));
-        if take_if_false {
-            self.take(key);
-        }
-        take_if_false
+        self.map.get(key) == Some(&Value::Bool(false)) && self.take(key).is_some()
     }
 
     /// Reads an integer within `bounds`.
     pub fn integer(&mut self, key: &'static str, bounds: RangeInclusive<u64>) -> Option<u64> {
         let value = self.take(key)?;
-        match value.as_u64() {
-            Some(number) if bounds.contains(&number) => Some(number),
-            _ => self.report_type_mismatch(
-                key,
-                &format!("an integer from {} to {}", bounds.start(), bounds.end()),
-                &value,
-            ),
-        }
+        value.as_u64().filter(|number| bounds.contains(number)).or_else(|| {
+            let expected = format!("an integer from {} to {}", bounds.start(), bounds.end());
+            self.report_type_mismatch(key, &expected, &value)
+        })
     }
 
     /// Reads a string and parses it with [`FromStr`].
-    pub fn parse<T>(&mut self, key: &'static str) -> Option<T>
-    where
-        T: FromStr,
-        T::Err: fmt::Display,
-    {
+    pub fn parse<T: FromStr<Err: fmt::Display>>(&mut self, key: &'static str) -> Option<T> {
         let text = self.string(key)?;
         self.parse_or_report(&self.path_of(key), &text)
     }
 
     /// Like [`Self::parse`], but a value from a flag or environment variable takes precedence. Both are
     /// validated.
-    pub fn parse_with_override<T>(&mut self, key: &'static str, override_value: Option<&str>) -> Option<T>
-    where
-        T: FromStr,
-        T::Err: fmt::Display,
-    {
+    pub fn parse_with_override<T: FromStr<Err: fmt::Display>>(
+        &mut self,
+        key: &'static str,
+        flag: Option<&str>,
+    ) -> Option<T> {
         let own = self.parse(key);
-        if override_value.is_some() {
+        if flag.is_some() {
             self.mark_overridden(key);
         }
-        override_value.and_then(|text| self.parse_or_report(&self.path_of(key), text.trim())).or(own)
+        flag.and_then(|text| self.parse_or_report(&self.path_of(key), text.trim())).or(own)
     }
 
     /// Reads a duration such as `500ms`, `30s`, `5m`, `1h` or `7d`.
@@ -322,10 +308,8 @@ impl<'p> SectionReader<'p> {
         let text = self.string(key)?;
         let parsed = parse_duration(&text);
         if parsed.is_none() {
-            self.report(
-                key,
-                format!("invalid duration `{text}`: expected a value such as 500ms, 30s, 5m, 1h or 7d"),
-            );
+            let expected = "expected a value such as 500ms, 30s, 5m, 1h or 7d";
+            self.report(key, format!("invalid duration `{text}`: {expected}"));
         }
         parsed
     }
@@ -337,20 +321,14 @@ impl<'p> SectionReader<'p> {
             .iter()
             .find_map(|(unit, bytes)| text.strip_suffix(unit)?.parse::<u64>().ok()?.checked_mul(*bytes));
         if parsed.is_none() {
-            self.report(
-                key,
-                format!("invalid size `{text}`: expected a value such as 500B, 64KiB, 10MiB or 5GiB"),
-            );
+            let expected = "expected a value such as 500B, 64KiB, 10MiB or 5GiB";
+            self.report(key, format!("invalid size `{text}`: {expected}"));
         }
         parsed
     }
 
     /// Reads a list of strings and parses each. A single string counts as a list of one.
-    pub fn list<T>(&mut self, key: &'static str) -> Option<Vec<T>>
-    where
-        T: FromStr,
-        T::Err: fmt::Display,
-    {
+    pub fn list<T: FromStr<Err: fmt::Display>>(&mut self, key: &'static str) -> Option<Vec<T>> {
         let items = match self.take(key)? {
             Value::Array(items) => items,
             single @ Value::String(_) => vec![single],
@@ -414,18 +392,14 @@ impl<'p> SectionReader<'p> {
         }
     }
 
-    fn parse_or_report<T>(&self, path: &str, text: &str) -> Option<T>
-    where
-        T: FromStr,
-        T::Err: fmt::Display,
-    {
-        let note = |error: T::Err| match expected_format::<T>() {
-            Some(expected) => {
-                self.problems.report(path, format!("invalid address `{text}`: expected {expected}"))
+    fn parse_or_report<T: FromStr<Err: fmt::Display>>(&self, path: &str, text: &str) -> Option<T> {
+        let report = |error: T::Err| match expected_format::<T>() {
+            Some(format) => {
+                self.problems.report(path, format!("invalid address `{text}`: expected {format}"))
             }
             None => self.problems.report(path, error),
         };
-        text.parse::<T>().map_err(note).ok()
+        text.parse::<T>().map_err(report).ok()
     }
 
     fn report_type_mismatch<T>(&self, key: &str, expected: &str, found: &Value) -> Option<T> {

@@ -6,7 +6,7 @@
 use std::{fmt, net::IpAddr, str::FromStr};
 
 use ipnet::IpNet;
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 mod address;
@@ -257,10 +257,8 @@ impl EgressRules {
         if let Some(net) = metadata_endpoints::find_network(address)
             && !self.allow.iter().any(|pattern| pattern.is_within(&net) && pattern.allows(target, address))
         {
-            return Err(EgressDenial::MetadataEndpoint(DestinationPattern {
-                host: HostPattern::Net(net),
-                ports: ALL_PORTS,
-            }));
+            let pattern = DestinationPattern { host: HostPattern::Net(net), ports: ALL_PORTS };
+            return Err(EgressDenial::MetadataEndpoint(pattern));
         }
         self.check_allow_list(target, address)
     }
@@ -296,16 +294,15 @@ impl EgressRules {
     fn check_deny_list(
         &self,
         target: &Target,
-        address: IpAddr,
+        ip: IpAddr,
         names: &ResolvedNames,
     ) -> Result<(), EgressDenial> {
-        let hit = self.deny.iter().find(|pattern| pattern.denies(target, address, names));
+        let hit = self.deny.iter().find(|pattern| pattern.denies(target, ip, names));
         hit.map_or(Ok(()), |pattern| Err(EgressDenial::Denied(pattern.clone())))
     }
 
-    fn check_allow_list(&self, target: &Target, address: IpAddr) -> Result<(), EgressDenial> {
-        let is_listed =
-            self.allow.is_empty() || self.allow.iter().any(|pattern| pattern.allows(target, address));
+    fn check_allow_list(&self, target: &Target, ip: IpAddr) -> Result<(), EgressDenial> {
+        let is_listed = self.allow.is_empty() || self.allow.iter().any(|pattern| pattern.allows(target, ip));
         if is_listed { Ok(()) } else { Err(EgressDenial::NotListed) }
     }
 }
@@ -340,7 +337,6 @@ fn split_ports(text: &str) -> Option<(&str, (u16, u16))> {
         };
     }
     match text.matches(':').count() {
-        0 => Some((text, ALL_PORTS)),
         1 => text.split_once(':').and_then(|(host, ports)| Some((host, parse_ports(ports)?))),
         _ => Some((text, ALL_PORTS)),
     }
@@ -352,23 +348,7 @@ fn parse_ports(text: &str) -> Option<(u16, u16)> {
     (low > 0 && low <= high).then_some((low, high))
 }
 
-macro_rules! serde_as_text {
-    ($($name:ty),*) => {$(
-        impl Serialize for $name {
-            fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-                serializer.collect_str(self)
-            }
-        }
-
-        impl<'de> Deserialize<'de> for $name {
-            fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-                String::deserialize(deserializer)?.parse().map_err(serde::de::Error::custom)
-            }
-        }
-    )*};
-}
-pub(crate) use serde_as_text;
-serde_as_text!(Target, DestinationPattern);
+crate::text::serde_as_text!(Target, DestinationPattern);
 
 #[cfg(test)]
 mod tests {

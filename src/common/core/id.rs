@@ -5,7 +5,6 @@
 
 use std::{fmt, str::FromStr, sync::Arc};
 
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use thiserror::Error;
 
 const ALPHABET: &[u8; 32] = b"0123456789abcdefghjkmnpqrstvwxyz";
@@ -73,17 +72,7 @@ macro_rules! id {
             }
         }
 
-        impl Serialize for $name {
-            fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-                serializer.collect_str(self)
-            }
-        }
-
-        impl<'de> Deserialize<'de> for $name {
-            fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-                String::deserialize(deserializer)?.parse().map_err(serde::de::Error::custom)
-            }
-        }
+        crate::text::serde_as_text!($name);
     };
 }
 
@@ -137,8 +126,7 @@ fn read_base32(text: &str) -> Option<u64> {
 
 /// The name of a resource, group, customer or agent: 1 to 63 characters of `a-z 0-9 - _ .`, starting with a
 /// letter or digit.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
-#[serde(transparent)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Name(Arc<str>);
 
 /// Why a string is not a valid name.
@@ -169,13 +157,8 @@ impl Name {
             .chars()
             .map(|c| if c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.') { c } else { '-' })
             .collect();
-        let trimmed = dashed.trim_matches(['-', '_', '.']);
-        trimmed
-            .chars()
-            .take(Self::MAX_LEN)
-            .collect::<String>()
-            .parse()
-            .map_err(|_| NameError(text.to_owned()))
+        let slug: String = dashed.trim_matches(['-', '_', '.']).chars().take(Self::MAX_LEN).collect();
+        slug.parse().map_err(|_| NameError(text.to_owned()))
     }
 }
 
@@ -183,11 +166,9 @@ impl FromStr for Name {
     type Err = NameError;
 
     fn from_str(text: &str) -> Result<Self, NameError> {
-        let mut bytes = text.bytes();
-        let first_fits = bytes.next().is_some_and(|b| b.is_ascii_lowercase() || b.is_ascii_digit());
-        let rest_fits =
-            bytes.all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || matches!(b, b'-' | b'_' | b'.'));
-        if first_fits && rest_fits && text.len() <= Self::MAX_LEN {
+        let is_alphanumeric = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
+        let is_allowed = |c: char| is_alphanumeric(c) || matches!(c, '-' | '_' | '.');
+        if text.len() <= Self::MAX_LEN && text.starts_with(is_alphanumeric) && text.chars().all(is_allowed) {
             Ok(Self(text.into()))
         } else {
             Err(NameError(text.to_owned()))
@@ -207,11 +188,7 @@ impl fmt::Debug for Name {
     }
 }
 
-impl<'de> Deserialize<'de> for Name {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        String::deserialize(deserializer)?.parse().map_err(serde::de::Error::custom)
-    }
-}
+crate::text::serde_as_text!(Name);
 
 #[cfg(test)]
 mod tests {

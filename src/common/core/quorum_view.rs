@@ -103,7 +103,7 @@ impl<V: Clone> QuorumView<V> {
 
     /// Returns the digest and view that a majority last agreed on.
     pub fn settled(&self) -> Option<(u64, &V)> {
-        self.settled.as_ref().map(|(content, view)| (*content, view))
+        self.settled.as_ref().map(|(digest, view)| (*digest, view))
     }
 
     pub const fn agreement(&self) -> Agreement {
@@ -155,13 +155,12 @@ impl<V: Clone> QuorumView<V> {
         V: 'a,
     {
         let with_voters = reports.filter(|(_, report, _)| !report.voters.is_empty());
-        let voter_reports: Vec<_> =
-            with_voters.filter(|(agent, ..)| self.voter_set.voters.contains(agent)).collect();
-        if voter_reports.is_empty() {
+        let votes: Vec<_> = with_voters.filter(|(agent, ..)| self.voter_set.voters.contains(agent)).collect();
+        if votes.is_empty() {
             // Without reports, the last view stays.
             return;
         }
-        let groups = group_matching_reports(&voter_reports);
+        let groups = group_matching_reports(&votes);
         let majority = self.voter_set.voters.len() / 2 + 1;
         if let Some(group) = groups.iter().find(|group| group.reporters.len() >= majority)
             && self.try_settle(group, majority)
@@ -169,7 +168,7 @@ impl<V: Clone> QuorumView<V> {
             return;
         }
         let silent = silent.filter(|agent| self.voter_set.voters.contains(agent)).count();
-        let (reporting, is_minority) = (voter_reports.len(), voter_reports.len() + silent < majority);
+        let (reporting, is_minority) = (votes.len(), votes.len() + silent < majority);
         let newer = |group: &&MatchingReports<'_, V>| self.is_ahead_of_settled(group);
         let most = groups.iter().filter(|group| group.reporters.len() * 2 > reporting).find(newer);
         let claimed = match most.filter(|_| is_minority) {
@@ -226,21 +225,15 @@ impl<V: Clone> QuorumView<V> {
             claim.epoch == epoch && claim.applied > applied && !claim.reporters.is_disjoint(&group.reporters)
         };
         if !self.claim.as_ref().is_some_and(was_ahead) {
-            self.claim = Some(UnconfirmedView {
-                epoch,
-                applied,
-                reporters: group.reporters.clone(),
-                view: group.view.clone(),
-            });
+            let (reporters, view) = (group.reporters.clone(), group.view.clone());
+            self.claim = Some(UnconfirmedView { epoch, applied, reporters, view });
         }
     }
 }
 
-fn group_matching_reports<'a, V>(
-    voter_reports: &[(AgentId, &'a AgentReport, &'a V)],
-) -> Vec<MatchingReports<'a, V>> {
+fn group_matching_reports<'a, V>(votes: &[(AgentId, &'a AgentReport, &'a V)]) -> Vec<MatchingReports<'a, V>> {
     let mut groups: Vec<MatchingReports<'a, V>> = Vec::new();
-    for &(agent, report, view) in voter_reports {
+    for &(agent, report, view) in votes {
         let same = |group: &&mut MatchingReports<'_, V>| {
             (group.report.epoch, group.report.digest) == (report.epoch, report.digest)
                 && group.report.voters == report.voters

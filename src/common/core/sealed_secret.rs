@@ -2,7 +2,7 @@
 //!
 //! Parsing needs no key, so gateways and Raft leaders can reject anything else before it is stored. It does not
 //! authenticate: only an agent with the site key can do that. `docs/reference/sealed-secrets.md` is the
-//! specification, and `warren_identity::envelope` does the encryption.
+//! specification, and `warren_identity::site_key` does the encryption.
 
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use thiserror::Error;

@@ -1,6 +1,6 @@
 //! The number of worker threads of a server.
 
-use std::{fmt, num::ParseIntError, str::FromStr};
+use std::{fmt, str::FromStr};
 
 use thiserror::Error;
 
@@ -34,12 +34,8 @@ impl FromStr for ThreadCount {
     type Err = ThreadCountError;
 
     fn from_str(text: &str) -> Result<Self, ThreadCountError> {
-        let count = text.trim().parse().map_err(|_: ParseIntError| ThreadCountError(text.to_owned()))?;
-        if (1..=MAX_THREADS).contains(&count) {
-            Ok(Self(count))
-        } else {
-            Err(ThreadCountError(text.to_owned()))
-        }
+        let count = text.trim().parse().ok().filter(|count| (1..=MAX_THREADS).contains(count));
+        count.map(Self).ok_or_else(|| ThreadCountError(text.to_owned()))
     }
 }
 

@@ -112,7 +112,7 @@ pub struct Uplink {
     epoch: u64,
     commands: VecDeque<UplinkCommand>,
     /// Draining connections with their gateways, by epoch, at most [`MAX_DRAINING_CONNECTIONS`].
-    draining_connections: VecDeque<(u64, usize)>,
+    draining: VecDeque<(u64, usize)>,
     /// When a slot next dials a gateway that has no tunnel.
     rebalance_at: Option<Instant>,
     rebalance_backoff: Backoff,
@@ -139,7 +139,7 @@ impl Uplink {
             gateways: (0..gateways.max(1)).map(|_| GatewayHistory::default()).collect(),
             epoch: 0,
             commands: VecDeque::new(),
-            draining_connections: VecDeque::new(),
+            draining: VecDeque::new(),
             rebalance_at: None,
             rebalance_backoff: rebalance_backoff(),
             random: 0,
@@ -169,19 +169,12 @@ impl Uplink {
     /// The gateway is draining. The connection stays open for its sessions, and the slot dials a new one.
     pub fn on_gateway_draining(&mut self, slot: usize, epoch: u64, now: Instant, random: u64) {
         self.random = random;
-        let Some(gateway) = self.remove_spare(slot, epoch).or_else(|| {
-            let slot = self.current_slot(slot, epoch)?;
-            let gateway = slot.gateway();
-            slot.on_disconnected(DisconnectReason::Closed, now, random);
-            Some(gateway)
-        }) else {
-            return;
-        };
+        let Some(gateway) = self.disconnect(slot, epoch, DisconnectReason::Closed, now) else { return };
         self.gateways[gateway].avoid_until = Some(now + DRAINING_AVOID_PERIOD);
-        if self.draining_connections.len() == MAX_DRAINING_CONNECTIONS {
-            self.draining_connections.pop_front();
+        if self.draining.len() == MAX_DRAINING_CONNECTIONS {
+            self.draining.pop_front();
         }
-        self.draining_connections.push_back((epoch, gateway));
+        self.draining.push_back((epoch, gateway));
         self.schedule_rebalance(now);
     }
 
@@ -195,21 +188,14 @@ impl Uplink {
         random: u64,
     ) {
         self.random = random;
-        if let Some(left) = self.draining_connections.iter().position(|(left, _)| *left == epoch) {
+        if let Some(index) = self.draining.iter().position(|(draining, _)| *draining == epoch) {
             // The draining process has ended, and a new one may start soon.
-            let gateway = self.draining_connections.remove(left).map_or(0, |(_, gateway)| gateway);
+            let gateway = self.draining.remove(index).map_or(0, |(_, gateway)| gateway);
             self.gateways[gateway].avoid_until = None;
             (self.rebalance_at, self.rebalance_backoff) = (None, rebalance_backoff());
             return self.schedule_rebalance(now);
         }
-        let Some(gateway) = self.remove_spare(slot, epoch).or_else(|| {
-            let slot = self.current_slot(slot, epoch)?;
-            let gateway = slot.gateway();
-            slot.on_disconnected(reason, now, random);
-            Some(gateway)
-        }) else {
-            return;
-        };
+        let Some(gateway) = self.disconnect(slot, epoch, reason, now) else { return };
         self.revoked |= reason == DisconnectReason::Revoked;
         self.gateways[gateway].failures = self.gateways[gateway].failures.saturating_add(1);
         self.schedule_rebalance(now);
@@ -285,24 +271,26 @@ impl Uplink {
         self.commands.push_back(UplinkCommand::Dial { slot: index, gateway, epoch: self.epoch });
     }
 
-    /// Handles the end of the old connection that a slot kept while dialling a new one. Returns its gateway.
-    fn remove_spare(&mut self, slot: usize, epoch: u64) -> Option<usize> {
-        self.slots.get_mut(slot)?.remove_spare(epoch)
+    /// Removes a slot's current or spare connection, and returns its gateway. `None` if `epoch` is stale.
+    fn disconnect(
+        &mut self,
+        slot: usize,
+        epoch: u64,
+        reason: DisconnectReason,
+        now: Instant,
+    ) -> Option<usize> {
+        let random = self.random;
+        self.slots.get_mut(slot)?.remove_spare(epoch).or_else(|| {
+            let slot = self.current_slot(slot, epoch)?;
+            let gateway = slot.gateway();
+            slot.on_disconnected(reason, now, random);
+            Some(gateway)
+        })
     }
 
     fn current_slot(&mut self, slot: usize, epoch: u64) -> Option<&mut TunnelSlot> {
         self.slots.get_mut(slot).filter(|slot| slot.epoch() == epoch && !slot.is_waiting())
     }
-}
-
-/// The backoff for transient failures.
-const fn transient_backoff() -> Backoff {
-    Backoff::new(Duration::from_millis(500), Duration::from_secs(30), Duration::from_secs(15))
-}
-
-/// The backoff for failures that an operator must fix.
-const fn permanent_backoff() -> Backoff {
-    Backoff::new(Duration::from_secs(10), Duration::from_secs(300), Duration::from_secs(15))
 }
 
 #[cfg(test)]

@@ -116,12 +116,11 @@ impl HostUsage {
 
     /// Returns the metrics that are not up, each with a message such as `file descriptor usage at 96%`.
     pub fn problems(&self) -> impl Iterator<Item = (UsageMetric, &UsageSample, String)> {
-        UsageMetric::ALL.into_iter().map(|metric| (metric, self.get(metric))).filter_map(
-            |(metric, sample)| {
-                let message = || format!("{} usage at {}%", metric.label(), sample.permille() / 10);
-                (sample.status != HealthState::Up).then(|| (metric, sample, message()))
-            },
-        )
+        UsageMetric::ALL.into_iter().filter_map(|metric| {
+            let sample = self.get(metric);
+            let message = || format!("{} usage at {}%", metric.label(), sample.permille() / 10);
+            (sample.status != HealthState::Up).then(|| (metric, sample, message()))
+        })
     }
 
     const fn get_mut(&mut self, metric: UsageMetric) -> &mut UsageSample {

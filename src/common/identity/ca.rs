@@ -12,7 +12,6 @@ use std::{
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, KeyUsagePurpose};
 use rustls_pki_types::{CertificateDer, pem::PemObject};
 use thiserror::Error;
-use warren_core::id::{AgentId, GatewayId, GroupId};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::{
@@ -184,44 +183,6 @@ impl CertificateAuthority {
         self.validity
     }
 
-    /// Issues an agent's certificate, for both client and server authentication.
-    ///
-    /// The SANs are the agent's identity URI and [`agent_dns_name`]. The certificate expires after `lifetime`
-    /// or with the root, whichever comes first.
-    ///
-    /// # Errors
-    ///
-    /// Fails if `lifetime` is under one minute, the root has expired, or signing fails.
-    pub fn issue_agent(
-        &self,
-        request: &AgentCsr,
-        group: GroupId,
-        agent: AgentId,
-        now: SystemTime,
-        lifetime: Duration,
-    ) -> Result<IssuedCertificate, CaError> {
-        issue::agent(self, request, group, agent, now, lifetime)
-    }
-
-    /// Generates a key and issues a gateway certificate for it. `names` are DNS names (optionally with a
-    /// leading `*.`) or IP addresses.
-    ///
-    /// # Errors
-    ///
-    /// Fails if `names` is empty or has an invalid or reserved name, and for the same reasons as
-    /// [`Self::issue_agent`].
-    pub fn issue_gateway(
-        &self,
-        gateway: GatewayId,
-        names: &[String],
-        now: SystemTime,
-        lifetime: Duration,
-    ) -> Result<(IssuedCertificate, PrivateKey), CaError> {
-        let key = PrivateKey::generate()?;
-        let issued = issue::gateway(self, key.pair(), gateway, names, now, lifetime)?;
-        Ok((issued, key))
-    }
-
     fn from_parts(key: PrivateKey, certificate: CertificateDer<'static>) -> Result<Self, CaError> {
         let (_, parsed) = X509Certificate::from_der(&certificate).map_err(|_| CaError::InvalidRoot)?;
         if parsed.public_key().subject_public_key.data.as_ref() != key.pair().public_key_raw() {
@@ -234,9 +195,9 @@ impl CertificateAuthority {
 
 impl fmt::Debug for CertificateAuthority {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Authority")
+        f.debug_struct("CertificateAuthority")
             .field("validity", &self.validity)
-            .field("also_trusted", &self.extra_roots.len())
+            .field("extra_roots", &self.extra_roots.len())
             .finish_non_exhaustive()
     }
 }

@@ -110,27 +110,21 @@ impl Jwks {
             ErrorKind::Json(_) => IdTokenError::UnsupportedAlgorithm,
             _ => IdTokenError::Malformed,
         })?;
-        let mut candidates = self.0.iter().filter(|key| {
+        let candidates = self.0.iter().filter(|key| {
             header.kid.is_none() || key.common.key_id.is_none() || key.common.key_id == header.kid
         });
         // The key type limits the allowed algorithms. The token's header alone never selects one.
         let mut last_error = IdTokenError::UnknownKey;
-        let claims = candidates.find_map(|key| {
-            if !allowed_algorithms(key).contains(&header.alg) {
-                return None;
-            }
+        for key in candidates.filter(|key| allowed_algorithms(key).contains(&header.alg)) {
             match verify_with_key(token, key, header.alg) {
-                Ok(claims) => Some(claims),
-                Err(error) => {
-                    last_error = error;
-                    None
-                }
+                Ok(claims) => return Ok(claims),
+                Err(error) => last_error = error,
             }
-        });
-        if claims.is_none() && !SUPPORTED_ALGORITHMS.contains(&header.alg) {
+        }
+        if !SUPPORTED_ALGORITHMS.contains(&header.alg) {
             return Err(IdTokenError::UnsupportedAlgorithm);
         }
-        claims.ok_or(last_error)
+        Err(last_error)
     }
 }
 
@@ -150,13 +144,9 @@ const SUPPORTED_ALGORITHMS: [Algorithm; 9] = [
 fn allowed_algorithms(key: &Jwk) -> &'static [Algorithm] {
     match &key.algorithm {
         AlgorithmParameters::RSA(_) => &SUPPORTED_ALGORITHMS[..6],
-        AlgorithmParameters::EllipticCurve(key) if key.curve == EllipticCurve::P256 => {
-            &SUPPORTED_ALGORITHMS[6..7]
-        }
-        AlgorithmParameters::EllipticCurve(key) if key.curve == EllipticCurve::P384 => {
-            &SUPPORTED_ALGORITHMS[7..8]
-        }
-        AlgorithmParameters::OctetKeyPair(_) => &SUPPORTED_ALGORITHMS[8..],
+        AlgorithmParameters::EllipticCurve(key) if key.curve == EllipticCurve::P256 => &[Algorithm::ES256],
+        AlgorithmParameters::EllipticCurve(key) if key.curve == EllipticCurve::P384 => &[Algorithm::ES384],
+        AlgorithmParameters::OctetKeyPair(_) => &[Algorithm::EdDSA],
         _ => &[],
     }
 }

@@ -26,7 +26,7 @@ pub enum KeyError {
 
 /// A P-256 private key. It is zeroized on drop and omitted from `Debug` output.
 ///
-/// To enroll, an agent generates a key, sends [`csr_pem`](Self::csr_pem) with its registration token, and
+/// To enroll, an agent generates a key, sends [`csr_der`](Self::csr_der) with its registration token, and
 /// stores the key with [`save`](Self::save).
 pub struct PrivateKey {
     pair: Zeroizing<KeyPair>,

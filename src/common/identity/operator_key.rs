@@ -96,7 +96,9 @@ impl OperatorKey {
     /// Returns a short, non-secret identifier of the key. Every sealed value includes it.
     pub fn fingerprint(&self) -> String {
         let mut bytes = [0; FINGERPRINT_BYTES];
-        self.derive(&[b"fingerprint"], FingerprintLength, |okm| okm.fill(&mut bytes))
+        self.root_key()
+            .expand(&[b"fingerprint"], FingerprintLength)
+            .and_then(|okm| okm.fill(&mut bytes))
             .expect("six bytes is within the HKDF output limit");
         URL_SAFE_NO_PAD.encode(bytes)
     }
@@ -163,22 +165,13 @@ impl OperatorKey {
     }
 
     fn cipher(&self, purpose: &str) -> Result<LessSafeKey, Unspecified> {
-        let mut key = None;
-        self.derive(&[b"seal ", purpose.as_bytes()], &AES_256_GCM, |okm| {
-            key = Some(LessSafeKey::new(UnboundKey::from(okm)));
-            Ok(())
-        })?;
-        key.ok_or(Unspecified)
+        let info: [&[u8]; 2] = [b"seal ", purpose.as_bytes()];
+        let key = UnboundKey::from(self.root_key().expand(&info, &AES_256_GCM)?);
+        Ok(LessSafeKey::new(key))
     }
 
-    fn derive<L: hkdf::KeyType>(
-        &self,
-        info: &[&[u8]],
-        length: L,
-        use_output: impl FnOnce(hkdf::Okm<'_, L>) -> Result<(), Unspecified>,
-    ) -> Result<(), Unspecified> {
-        let prk = hkdf::Salt::new(hkdf::HKDF_SHA256, SALT).extract(self.text.as_bytes());
-        use_output(prk.expand(info, length)?)
+    fn root_key(&self) -> hkdf::Prk {
+        hkdf::Salt::new(hkdf::HKDF_SHA256, SALT).extract(self.text.as_bytes())
     }
 }
 

@@ -9,12 +9,6 @@ mod unix;
 mod windows;
 
 #[cfg(unix)]
-pub use unix::{
-    create_private_dir, insecure_mode, make_world_readable, restrict_dir_to_owner, sync_dir_entry,
-    with_private_mode,
-};
+pub use unix::*;
 #[cfg(windows)]
-pub use windows::{
-    create_private_dir, insecure_mode, make_world_readable, restrict_dir_to_owner, sync_dir_entry,
-    with_private_mode,
-};
+pub use windows::*;

@@ -4,7 +4,7 @@
 //! follower. Gateways sign with the registration token key. A domain separator prevents one kind of signature
 //! from being used as the other.
 
-use aws_lc_rs::signature::{ED25519, Ed25519KeyPair, UnparsedPublicKey};
+use aws_lc_rs::signature::{ED25519, UnparsedPublicKey};
 
 use crate::registration_token::TokenKey;
 
@@ -18,8 +18,7 @@ fn signing_input(request: &[u8]) -> Vec<u8> {
 impl TokenKey {
     /// Returns the 64-byte Ed25519 signature of `request`.
     pub fn sign_request(&self, request: &[u8]) -> Vec<u8> {
-        let pair: &Ed25519KeyPair = self.pair();
-        pair.sign(&signing_input(request)).as_ref().to_vec()
+        self.pair().sign(&signing_input(request)).as_ref().to_vec()
     }
 }
 

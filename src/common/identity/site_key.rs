@@ -130,20 +130,12 @@ impl SiteKey {
         if fingerprint != configured {
             return Err(SiteKeyError::WrongKey { sealed_for: fingerprint.to_owned(), configured });
         }
-        let (encapsulated_key, ciphertext) =
+        let (key, ciphertext) =
             body.split_at_checked(ENCAPSULATED_KEY_BYTES).ok_or(SiteKeyError::AuthenticationFailed)?;
-        let encapsulated_key = EncapsulatedSecret(encapsulated_key.to_vec());
-        let value = hpke_suite().open(
-            &encapsulated_key,
-            HPKE_INFO,
-            &associated_data(header, secret_path),
-            ciphertext,
-            &self.private,
-        );
-        Ok(OpenedSecret {
-            value: Zeroizing::new(value.map_err(|_| SiteKeyError::AuthenticationFailed)?),
-            policy,
-        })
+        let (key, aad) = (EncapsulatedSecret(key.to_vec()), associated_data(header, secret_path));
+        let value = hpke_suite().open(&key, HPKE_INFO, &aad, ciphertext, &self.private);
+        let value = Zeroizing::new(value.map_err(|_| SiteKeyError::AuthenticationFailed)?);
+        Ok(OpenedSecret { value, policy })
     }
 }
 
@@ -166,12 +158,8 @@ impl SitePublicKey {
             return Err(SiteKeyError::ValueLength);
         }
         let header = format_header(&self.fingerprint(), policy).map_err(SiteKeyError::Policy)?;
-        let sealed = hpke_suite().seal(
-            HPKE_INFO,
-            &associated_data(&header, secret_path),
-            value,
-            &HpkePublicKey(self.0.to_vec()),
-        );
+        let aad = associated_data(&header, secret_path);
+        let sealed = hpke_suite().seal(HPKE_INFO, &aad, value, &HpkePublicKey(self.0.to_vec()));
         let (encapsulated_key, ciphertext) = sealed.map_err(|_| SiteKeyError::EncryptionFailed)?;
         Ok(format!("{header}.{}", URL_SAFE_NO_PAD.encode([encapsulated_key.0, ciphertext].concat())))
     }

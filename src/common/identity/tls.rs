@@ -105,10 +105,8 @@ pub fn tls12_only_config(server: &ServerConfig) -> Arc<ServerConfig> {
         // The provider has no TLS 1.2 cipher suite, so a TLS 1.2 client cannot connect anyway.
         return Arc::new(without_resumption(server.clone(), &[]));
     };
-    Arc::new(without_resumption(
-        builder.with_no_client_auth().with_cert_resolver(server.cert_resolver.clone()),
-        &[],
-    ))
+    let config = builder.with_no_client_auth().with_cert_resolver(server.cert_resolver.clone());
+    Arc::new(without_resumption(config, &[]))
 }
 
 /// Returns a copy of `server` with session resumption enabled, for clients that reconnect often, such as
@@ -149,7 +147,7 @@ pub fn agent_client_config(
     key: Option<Arc<SwappableKey>>,
     alpn: &[&str],
 ) -> Result<Arc<ClientConfig>, TlsError> {
-    client(trust::ServerVerifier::any_identity(roots), key, alpn)
+    client(trust::ServerVerifier::new(roots, None), key, alpn)
 }
 
 /// Builds the configuration for connecting to another agent of `group`. Use [`crate::ca::agent_server_name`]
@@ -164,7 +162,7 @@ pub fn peer_client_config(
     group: GroupId,
     alpn: &[&str],
 ) -> Result<Arc<ClientConfig>, TlsError> {
-    client(trust::ServerVerifier::group_members(roots, group), Some(key), alpn)
+    client(trust::ServerVerifier::new(roots, Some(group)), Some(key), alpn)
 }
 
 /// Builds the configuration for connecting to a peer gateway. Use [`crate::ca::gateway_server_name`] as the
@@ -178,7 +176,7 @@ pub fn peer_gateway_client_config(
     roots: Arc<TrustStore>,
     alpn: &[&str],
 ) -> Result<Arc<ClientConfig>, TlsError> {
-    client(trust::ServerVerifier::any_identity(roots), Some(key), alpn)
+    client(trust::ServerVerifier::new(roots, None), Some(key), alpn)
 }
 
 /// Returns the roots that may sign a gateway's certificate.
@@ -245,7 +243,7 @@ pub fn native_roots() -> Result<RootCertStore, TlsError> {
 pub fn failure_reason(error: &io::Error) -> &'static str {
     let tls = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
     match tls {
-        Some(rustls::Error::InvalidCertificate(verdict)) => certificate_error_reason(verdict),
+        Some(rustls::Error::InvalidCertificate(error)) => certificate_error_reason(error),
         Some(rustls::Error::AlertReceived(alert)) => alert_reason(*alert),
         Some(rustls::Error::NoCertificatesPresented) => "no_certificate",
         Some(rustls::Error::NoApplicationProtocol) => "alpn_mismatch",

@@ -60,8 +60,7 @@ pub async fn dial(
     connector: &dyn Connector,
 ) -> Result<DialedStream, DialError> {
     let gateway = TunnelUrl::parse(url)?;
-    let name = gateway.server_name()?;
-    connect_and_upgrade(&gateway, name, tls, connector).await
+    connect_and_upgrade(&gateway, gateway.server_name()?, tls, connector).await
 }
 
 /// Like [`dial`], for a caller that authenticates with an `Authorization` header instead of a certificate.
@@ -76,8 +75,7 @@ pub async fn dial_with_token(
     authorization: HeaderValue,
 ) -> Result<DialedStream, DialError> {
     let gateway = TunnelUrl { authorization: Some(authorization), ..TunnelUrl::parse(url)? };
-    let name = gateway.server_name()?;
-    connect_and_upgrade(&gateway, name, tls, connector).await
+    connect_and_upgrade(&gateway, gateway.server_name()?, tls, connector).await
 }
 
 /// Like [`dial`], but verifies the certificate against `name` instead of the URL's host.
@@ -199,7 +197,8 @@ async fn request_upgrade(gateway: &TunnelUrl, stream: TlsStream) -> Result<Diale
     let exchange = async {
         let response = sender.send_request(request).await.map_err(upgrade_failed)?;
         if response.status() != StatusCode::SWITCHING_PROTOCOLS {
-            return Err(read_rejection(response).await);
+            let status = response.status().as_u16();
+            return Err(DialError::Rejected { status, body: read_body_text(response).await });
         }
         if response.headers().get(header::SEC_WEBSOCKET_ACCEPT) != Some(&accept_key(key.as_bytes())) {
             return Err(DialError::NotAGateway { host: gateway.host.clone() });
@@ -218,9 +217,8 @@ async fn request_upgrade(gateway: &TunnelUrl, stream: TlsStream) -> Result<Diale
     Ok(DialedStream { stream: parts.io.into_inner(), read_buf: parts.read_buf })
 }
 
-async fn read_rejection(response: Response<Incoming>) -> DialError {
-    let status = response.status().as_u16();
+/// Returns an empty string if the body is unreadable or too large.
+async fn read_body_text(response: Response<Incoming>) -> String {
     let body = Limited::new(response.into_body(), MAX_REJECTION_BODY_SIZE).collect().await;
-    let body = body.map(|body| String::from_utf8_lossy(&body.to_bytes()).trim().to_owned());
-    DialError::Rejected { status, body: body.unwrap_or_default() }
+    body.map(|body| String::from_utf8_lossy(&body.to_bytes()).trim().to_owned()).unwrap_or_default()
 }

@@ -10,7 +10,7 @@
 //! ```text
 //!              hello received              close(), a protocol error,            close frame sent
 //!  Handshaking ────────────────▶ Ready ── silence, a timeout ──────▶ Closing ────────────────▶ Closed
-//!     └──────────────────────────────────────────▲                       peer's close, lost() ─────▲
+//!     └──────────────────────────────────────────▲                       peer's close, EOF ────────▲
 //!
 //!  a session:      open / Open frame            OpenAck ok             both fins consumed, released
 //!  (gateway)     ─────────────────▶ Opening ─────────────▶ Open ──────────────────────────────────▶ gone
@@ -253,9 +253,8 @@ impl Tunnel {
 
     /// Removes and returns a session.
     fn take_session(&mut self, id: u64) -> Option<SessionEntry> {
-        self.sessions.get(&id)?;
+        let phase = self.sessions.get(&id)?.phase;
         // `set_phase` updates the counters.
-        let phase = self.sessions[&id].phase;
         self.set_phase(id, SessionPhase::Open);
         let mut entry = self.sessions.remove(&id)?;
         entry.phase = phase;
@@ -285,12 +284,11 @@ impl Tunnel {
     fn reset_session(&mut self, id: u64, reason: ResetReason, detail: &str) {
         self.lanes.push_control(Frame::Reset { session: id, reason, detail: detail.to_owned() });
         self.remove_session(id);
-        self.events.push_back(TunnelEvent::Reset {
-            session: id,
-            reason,
-            detail: detail.to_owned(),
-            by_peer: false,
-        });
+        self.emit_reset(id, reason, detail, false);
+    }
+
+    fn emit_reset(&mut self, session: u64, reason: ResetReason, detail: &str, by_peer: bool) {
+        self.events.push_back(TunnelEvent::Reset { session, reason, detail: detail.to_owned(), by_peer });
     }
 
     fn check_drained(&mut self) {
@@ -344,21 +342,13 @@ impl Tunnel {
         let cause = reason.reset_reason();
         ids.retain(|id| self.sessions[id].phase != SessionPhase::TunnelEnded);
         for session in ids {
-            let keep = self
-                .sessions
-                .get(&session)
-                .is_some_and(|entry| !entry.released && entry.is_fully_delivered());
-            if keep {
+            let entry = self.sessions.get(&session);
+            if entry.is_some_and(|entry| !entry.released && entry.is_fully_delivered()) {
                 self.set_phase(session, SessionPhase::TunnelEnded);
             } else {
                 self.remove_session(session);
             }
-            self.events.push_back(TunnelEvent::Reset {
-                session,
-                reason: cause,
-                detail: detail.to_owned(),
-                by_peer: false,
-            });
+            self.emit_reset(session, cause, detail, false);
         }
         self.events.push_back(TunnelEvent::Closed { reason, detail: detail.to_owned(), by_peer });
     }

@@ -20,8 +20,6 @@ pub use decode::{WebSocketDecoder, WebSocketItem};
 pub const MAX_MESSAGE_LEN: u64 = 1 << 20;
 /// Maximum payload of a ping, pong or close, in bytes (RFC 6455, section 5.5).
 pub const MAX_CONTROL_LEN: usize = 125;
-/// Maximum length of a frame header, in bytes.
-pub const MAX_HEADER_LEN: usize = 14;
 
 /// The WebSocket role. A client masks its frames, and a server does not.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

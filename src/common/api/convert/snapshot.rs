@@ -191,23 +191,14 @@ pub(super) fn decode_with_config(
     config: &ConfigDeltaDecoder,
 ) -> Result<Snapshot, ConvertError> {
     let (resources, document) = (config.resources.clone(), config.document.clone());
-    if snapshot.members.len() > MAX_MEMBERS {
-        return Err(ConvertError::TooMany {
-            what: "agents",
-            found: snapshot.members.len(),
-            max: MAX_MEMBERS,
-        });
+    let found = snapshot.members.len();
+    if found > MAX_MEMBERS {
+        return Err(ConvertError::TooMany { what: "agents", found, max: MAX_MEMBERS });
     }
-    let is_too_long = |member: &v1::Member| {
-        [&member.name, &member.peer_address, &member.version]
-            .into_iter()
-            .any(|text| text.len() > MAX_FIELD_LEN)
-    };
-    if snapshot.members.iter().any(is_too_long) {
-        return Err(ConvertError::TooLong {
-            what: "an agent's name, address or version",
-            max: MAX_FIELD_LEN,
-        });
+    let mut fields = snapshot.members.iter().flat_map(|m| [&m.name, &m.peer_address, &m.version]);
+    if fields.any(|text| text.len() > MAX_FIELD_LEN) {
+        let what = "an agent's name, address or version";
+        return Err(ConvertError::TooLong { what, max: MAX_FIELD_LEN });
     }
     let mut members = BTreeMap::new();
     for member in &snapshot.members {
@@ -234,15 +225,15 @@ pub(super) fn decode_with_config(
         }
     }
     let mut self_report = snapshot.self_.clone().unwrap_or_default();
-    self_report.recovering_resources.truncate(MAX_RESOURCES);
-    self_report.recovering_resources.sort_unstable();
-    self_report.recovering_resources.dedup();
-    self_report
-        .recovering_resources
-        .retain(|name| name.parse::<Name>().is_ok_and(|name| resources.contains_key(&name)));
+    let recovering = &mut self_report.recovering_resources;
+    recovering.truncate(MAX_RESOURCES);
+    recovering.sort_unstable();
+    recovering.dedup();
+    recovering.retain(|name| name.parse::<Name>().is_ok_and(|name| resources.contains_key(&name)));
     let ids = |ids: &[String]| ids.iter().take(MAX_MEMBERS).map(|id| id.parse()).collect::<Result<_, _>>();
-    let hears = snapshot.reachability.as_ref().map(|reachability| ids(&reachability.reachable_peers));
-    let ended = snapshot.reachability.as_ref().map(|reachability| ids(&reachability.exited_peers));
+    let reachable = snapshot.reachability.as_ref().map(|reachability| ids(&reachability.reachable_peers));
+    let exited = snapshot.reachability.as_ref().map(|reachability| ids(&reachability.exited_peers));
+    let secrets = snapshot.secrets.iter().filter(|secret| is_secret_info_within_limits(secret));
     let mut error = snapshot.error.clone();
     truncate_message(&mut error);
     Ok(Snapshot {
@@ -260,15 +251,9 @@ pub(super) fn decode_with_config(
         document,
         usage: usage_from_proto(&self_report)?,
         self_report,
-        reachable_peers: hears.transpose()?,
-        exited_peers: ended.transpose()?.unwrap_or_default(),
-        secrets: snapshot
-            .secrets
-            .iter()
-            .filter(|secret| is_secret_info_within_limits(secret))
-            .take(MAX_SECRETS)
-            .cloned()
-            .collect(),
+        reachable_peers: reachable.transpose()?,
+        exited_peers: exited.transpose()?.unwrap_or_default(),
+        secrets: secrets.take(MAX_SECRETS).cloned().collect(),
     })
 }
 

@@ -14,12 +14,8 @@ pub fn set_usage(report: &mut v1::SelfReport, usage: &HostUsage) {
 
 pub fn usage_to_proto(reading: &UsageSample) -> v1::Usage {
     let UsageSample { used, limit, status, since_ms } = *reading;
-    v1::Usage {
-        used,
-        limit,
-        status: health_status_to_proto(status).into(),
-        since_time: time::from_millis(since_ms),
-    }
+    let status = health_status_to_proto(status).into();
+    v1::Usage { used, limit, status, since_time: time::from_millis(since_ms) }
 }
 
 /// Decodes the usage fields of `report`. A missing measurement counts as healthy.
@@ -32,12 +28,8 @@ pub fn usage_from_proto(report: &v1::SelfReport) -> Result<HostUsage, ConvertErr
         let Some(v1::Usage { used, limit, status, since_time }) = *one else {
             return Ok(UsageSample::default());
         };
-        Ok(UsageSample {
-            used,
-            limit,
-            status: health_status_from_proto(status)?,
-            since_ms: time::to_millis(since_time),
-        })
+        let status = health_status_from_proto(status)?;
+        Ok(UsageSample { used, limit, status, since_ms: time::to_millis(since_time) })
     };
     Ok(HostUsage {
         cpu: read(&report.cpu)?,

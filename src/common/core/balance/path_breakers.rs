@@ -26,17 +26,10 @@ struct ResourceBreakers {
 }
 
 impl PathBreakers {
-    pub(super) fn is_blocking(
-        &self,
-        resource: &Name,
-        revision: Revision,
-        agent: AgentId,
-        now: Instant,
-    ) -> bool {
-        let breakers = self.0.get(resource).filter(|breakers| breakers.revision == revision);
-        breakers
-            .and_then(|breakers| breakers.members.get(&agent))
-            .is_some_and(|breaker| breaker.is_blocking(now))
+    pub(super) fn is_blocking(&self, name: &Name, revision: Revision, agent: AgentId, now: Instant) -> bool {
+        let current = self.0.get(name).filter(|breakers| breakers.revision == revision);
+        let breaker = current.and_then(|breakers| breakers.members.get(&agent));
+        breaker.is_some_and(|breaker| breaker.is_blocking(now))
     }
 
     pub(super) fn on_selected(&mut self, resource: &Name, agent: AgentId, now: Instant) {

@@ -220,7 +220,7 @@ fn ejected_member_gets_one_trial_session() {
     fixture.now += BASE_EJECTION_TIME * 2;
     assert_eq!(on_trial(&mut fixture), 1);
     fixture.now += Duration::from_secs(15);
-    assert_eq!(on_trial(&mut fixture), 1, "a trial of which nothing was heard does not keep it out for ever");
+    assert_eq!(on_trial(&mut fixture), 1, "a trial without an outcome times out");
     fixture.balancer.record_open(agent(1), OpenOutcome::Ok(Duration::from_millis(1)), fixture.now);
     let counts = fixture.count_first_choices(Policy::RoundRobin, &members, 210);
     assert!((5..20).contains(&counts[0]), "it starts slowly: {counts:?}");
@@ -373,10 +373,10 @@ fn any_candidate(number: u64) -> impl Strategy<Value = Candidate> {
         1 => Just(TunnelAvailability::Draining),
         1 => Just(TunnelAvailability::None),
     ];
-    let intent = prop_oneof![3 => Just(MemberAdminState::Enabled), 1 => Just(MemberAdminState::Draining), 1 => Just(MemberAdminState::Disabled)];
-    let verdict = prop_oneof![3 => Just(HealthState::Up), 1 => Just(HealthState::Suspect), 1 => Just(HealthState::Down)];
+    let admin_state = prop_oneof![3 => Just(MemberAdminState::Enabled), 1 => Just(MemberAdminState::Draining), 1 => Just(MemberAdminState::Disabled)];
+    let health = prop_oneof![3 => Just(HealthState::Up), 1 => Just(HealthState::Suspect), 1 => Just(HealthState::Down)];
     let rest = (0..3_u64, 1..=1_000_u16, 0..50_u32, any::<bool>(), 0..3_u8, any::<bool>());
-    (tunnels, intent, verdict, rest).prop_map(
+    (tunnels, admin_state, health, rest).prop_map(
         move |(tunnels, admin_state, health, (revision, weight, in_flight, is_member, tier, exhausted))| {
             Candidate {
                 tunnels,

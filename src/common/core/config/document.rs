@@ -13,7 +13,7 @@ use serde::Serialize;
 
 use super::{GroupConfig, Resource};
 use crate::{
-    config_reader::{ConfigError, ProblemCollector, parse_yaml},
+    config_reader::{ConfigError, is_blank, parse_yaml},
     destination::EgressRules,
     id::Name,
 };
@@ -60,15 +60,12 @@ impl GroupDocument {
     pub fn parse(origin: &str, text: &str) -> Result<Self, ConfigError> {
         // Serializers write `null` for an empty value.
         if is_blank(text) || parse_yaml(origin, text)?.is_null() {
-            let problems = ProblemCollector::default();
-            problems.report(
-                "",
-                "the document is empty; to delete all resources, submit a document containing only {}",
-            );
-            return problems.into_result(origin, Self::default());
+            let message =
+                "the document is empty; to delete all resources, submit a document containing only {}";
+            return Err(ConfigError::for_document(origin, message));
         }
         let mut listen = BTreeMap::new();
-        let config = super::read(origin, text, &mut listen)?;
+        let config = super::read(origin, text, Some(&mut listen))?;
         Ok(Self { config, listen })
     }
 
@@ -77,15 +74,10 @@ impl GroupDocument {
         let resources = self.config.resources.iter().map(|(name, resource)| {
             (name, SerializedResource { resource, listen: self.listen.get(name).map(ToString::to_string) })
         });
-        let rendered =
-            SerializedDocument { resources: resources.collect(), destinations: &self.config.destinations };
-        serde_saphyr::to_string(&rendered)
+        let destinations = &self.config.destinations;
+        serde_saphyr::to_string(&SerializedDocument { resources: resources.collect(), destinations })
             .unwrap_or_else(|error| format!("# failed to serialize the config: {error}\n"))
     }
-}
-
-fn is_blank(text: &str) -> bool {
-    text.lines().all(|line| line.trim().is_empty() || line.trim_start().starts_with('#'))
 }
 
 impl ListenAddress {

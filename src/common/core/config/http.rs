@@ -38,7 +38,7 @@ pub enum HttpTls {
     Pin([u8; 32]),
 }
 
-/// The `HostHeader` header that agents send to the application.
+/// The `Host` header that agents send to the application.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub enum HostHeader {
     /// The target's host.

@@ -2,8 +2,6 @@
 
 use std::{fmt, str::FromStr};
 
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
-
 use super::{DatabaseUse, HttpConfig, KeywordError, LoginConfig, LoginProtocol, Protocol};
 use crate::{destination::Target, id::Name};
 
@@ -65,7 +63,7 @@ impl ResourceKind {
     pub fn resource_type(&self) -> ResourceType {
         match self {
             Self::Tcp(_) => ResourceType::Tcp,
-            Self::Login(target_login) => ResourceType::Login(target_login.protocol),
+            Self::Login(server) => ResourceType::Login(server.protocol),
             Self::Http(..) => ResourceType::Http,
             Self::Folder(_) => ResourceType::Folder,
             Self::Commands(_) => ResourceType::Commands,
@@ -76,7 +74,7 @@ impl ResourceKind {
     pub fn target(&self) -> Option<&Target> {
         match self {
             Self::Tcp(target) | Self::Http(target, _) => Some(target),
-            Self::Login(target_login) => Some(&target_login.target),
+            Self::Login(server) => Some(&server.target),
             Self::Folder(_) | Self::Commands(_) => None,
         }
     }
@@ -85,9 +83,7 @@ impl ResourceKind {
     pub fn with_target(&self, target: Target) -> Option<Self> {
         match self {
             Self::Tcp(_) => Some(Self::Tcp(target)),
-            Self::Login(target_login) => {
-                Some(Self::Login(Box::new(LoginTarget { target, ..(**target_login).clone() })))
-            }
+            Self::Login(server) => Some(Self::Login(Box::new(LoginTarget { target, ..(**server).clone() }))),
             Self::Http(_, http) => Some(Self::Http(target, http.clone())),
             Self::Folder(_) | Self::Commands(_) => None,
         }
@@ -96,7 +92,7 @@ impl ResourceKind {
     /// The secrets with which agents authenticate to the target.
     pub fn credential_secrets(&self) -> Vec<&Name> {
         match self {
-            Self::Login(target_login) => vec![&target_login.login.password.secret],
+            Self::Login(server) => vec![&server.login.password.secret],
             Self::Http(_, http) => http.secrets().collect(),
             Self::Tcp(_) | Self::Folder(_) | Self::Commands(_) => Vec::new(),
         }
@@ -108,7 +104,7 @@ impl fmt::Display for ResourceKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Tcp(target) | Self::Http(target, _) => target.fmt(f),
-            Self::Login(target_login) => target_login.target.fmt(f),
+            Self::Login(server) => server.target.fmt(f),
             Self::Folder(name) => write!(f, "folder {name}"),
             Self::Commands(name) => write!(f, "command set {name}"),
         }
@@ -166,4 +162,4 @@ impl FromStr for ResourceType {
     }
 }
 
-crate::destination::serde_as_text!(ResourceType);
+crate::text::serde_as_text!(ResourceType);

@@ -240,8 +240,8 @@ impl From<&Resource> for ResourceSpec {
         };
         match &resource.kind {
             ResourceKind::Tcp(_) => {}
-            ResourceKind::Login(database) => {
-                spec.logins.insert(database.protocol, (&database.login).into());
+            ResourceKind::Login(server) => {
+                spec.logins.insert(server.protocol, (&server.login).into());
             }
             ResourceKind::Http(_, http) => {
                 spec.http = Some(HttpSpec::from(&**http)).filter(|http| !is_default(http));
@@ -254,13 +254,11 @@ impl From<&Resource> for ResourceSpec {
 }
 
 impl From<HealthCheckMode> for HealthCheckSpec {
-    fn from(probe: HealthCheckMode) -> Self {
-        match probe {
+    fn from(mode: HealthCheckMode) -> Self {
+        match mode {
             HealthCheckMode::AgentDefault => Self::default(),
             HealthCheckMode::Off => Self { disabled: true, interval: None },
-            HealthCheckMode::Interval(interval) => {
-                Self { disabled: false, interval: Some(Interval(interval)) }
-            }
+            HealthCheckMode::Interval(period) => Self { disabled: false, interval: Some(Interval(period)) },
         }
     }
 }

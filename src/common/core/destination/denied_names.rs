@@ -82,13 +82,9 @@ impl DeniedNameCache {
         now: Instant,
     ) {
         if let Some(entry) = self.0.get_mut(name) {
-            let addresses =
-                addresses.into_iter().map(address::unwrap_ipv4).take(MAX_ADDRESSES_PER_NAME).collect();
-            *entry = CachedLookup {
-                due: Some(now + REFRESH_INTERVAL),
-                addresses: Some(addresses),
-                is_failing: false,
-            };
+            let addresses = addresses.into_iter().map(address::unwrap_ipv4).take(MAX_ADDRESSES_PER_NAME);
+            let due = Some(now + REFRESH_INTERVAL);
+            *entry = CachedLookup { due, addresses: Some(addresses.collect()), is_failing: false };
         }
     }
 
@@ -127,7 +123,7 @@ mod tests {
         cache.record_addresses("db.corp", [address], now);
         now += REFRESH_INTERVAL;
         assert_eq!(cache.take_due(now).as_deref(), Some("db.corp"));
-        assert_eq!(cache.record_failure("db.corp", now), Some(1), "told when it begins");
+        assert_eq!(cache.record_failure("db.corp", now), Some(1), "the first failure is reported");
         now += RETRY_INTERVAL;
         assert!(cache.take_due(now).is_some());
         assert_eq!(cache.record_failure("db.corp", now), None, "and not again");

@@ -6,8 +6,6 @@ use std::{
     str::FromStr,
 };
 
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
-
 use super::PolicyError;
 use crate::{
     config::{TokenUrl, parse_header_name, parse_sha256_hex},
@@ -199,7 +197,7 @@ impl fmt::Display for ServerPin {
     }
 }
 
-crate::destination::serde_as_text!(SecretUse, MinTls, ServerPin, VirtualHost, TokenUrl);
+crate::text::serde_as_text!(SecretUse, MinTls, ServerPin, VirtualHost, TokenUrl);
 
 #[cfg(test)]
 mod tests {

@@ -3,9 +3,10 @@
 use std::sync::Arc;
 
 use super::{
-    AppliedProposal, ConfigEdit, FeatureLevel, GroupCommand, GroupState, HealthChange, HealthRecord,
-    HealthState, HistoryEntry, MAX_CACHED_RESULTS, MAX_DEPARTED_AGENTS, MAX_HISTORY_ENTRIES, MAX_TIER,
-    MAX_WEIGHT, MemberAdminState, MemberRecord, Proposal, ProposalRejection, ProposalResult, Revision,
+    AppliedProposal, ConfigEdit, DEFAULT_WEIGHT, FeatureLevel, GroupCommand, GroupState, HealthChange,
+    HealthRecord, HealthState, HistoryEntry, MAX_CACHED_RESULTS, MAX_DEPARTED_AGENTS, MAX_HISTORY_ENTRIES,
+    MAX_TIER, MAX_WEIGHT, MemberAdminState, MemberRecord, Proposal, ProposalRejection, ProposalResult,
+    Revision,
 };
 use crate::{
     config::{GroupConfig, MAX_RESOURCES},
@@ -40,26 +41,38 @@ impl GroupState {
                 self.commit_config(config, proposal);
             }
             GroupCommand::AdminState { member, admin_state, force } => {
-                self.set_admin_state(*member, *admin_state, *force)?
+                // An unknown member is reported as such, not as the last one.
+                self.member_mut(*member)?;
+                if *admin_state != MemberAdminState::Enabled && !*force {
+                    self.check_not_last_member(*member)?;
+                }
+                self.member_mut(*member)?.admin_state = *admin_state;
             }
             GroupCommand::Weight { member, weight } => {
                 if !(1..=MAX_WEIGHT).contains(weight) {
                     return Err(ProposalRejection::Weight(*weight));
                 }
-                self.members.get_mut(member).ok_or(ProposalRejection::UnknownMember(*member))?.weight =
-                    *weight;
+                self.member_mut(*member)?.weight = *weight;
             }
             GroupCommand::Tier { member, tier } => {
                 if *tier > MAX_TIER {
                     return Err(ProposalRejection::Tier(*tier));
                 }
-                self.members.get_mut(member).ok_or(ProposalRejection::UnknownMember(*member))?.tier = *tier;
+                self.member_mut(*member)?.tier = *tier;
             }
             GroupCommand::Join { member, .. } if self.departed.contains(member) => {
                 return Err(ProposalRejection::Departed(*member));
             }
             GroupCommand::Join { member, name, peer_address, version } => {
-                let joined = GroupCommand::new_member(name, peer_address, version, proposal.at_ms);
+                let joined = MemberRecord {
+                    name: name.clone(),
+                    peer_address: peer_address.clone(),
+                    admin_state: MemberAdminState::Enabled,
+                    weight: DEFAULT_WEIGHT,
+                    tier: 0,
+                    health: HealthRecord { since_ms: proposal.at_ms, ..HealthRecord::default() },
+                    version: version.clone(),
+                };
                 let existing = self.members.entry(*member).or_insert_with(|| joined.clone());
                 (existing.name, existing.peer_address, existing.version) =
                     (joined.name, joined.peer_address, joined.version);
@@ -84,10 +97,8 @@ impl GroupState {
                 config.resources.insert(name.clone(), resource.clone());
             }
             ConfigEdit::DeleteResource { name } => {
-                config
-                    .resources
-                    .remove(name)
-                    .ok_or_else(|| ProposalRejection::UnknownResource(name.clone()))?;
+                let removed = config.resources.remove(name);
+                removed.ok_or_else(|| ProposalRejection::UnknownResource(name.clone()))?;
             }
             ConfigEdit::Replace { config: newer } => config = newer.clone(),
             ConfigEdit::Rollback { to } => {
@@ -123,15 +134,8 @@ impl GroupState {
         if self.history.len() == MAX_HISTORY_ENTRIES {
             self.history.pop_front();
         }
-        let Proposal { author, via_agent, at_ms, .. } = proposal;
-        self.history.push_back(Arc::new(HistoryEntry {
-            revision,
-            author: author.clone(),
-            via_agent: *via_agent,
-            at_ms: *at_ms,
-            diff,
-            config,
-        }));
+        let (author, via_agent, at_ms) = (proposal.author.clone(), proposal.via_agent, proposal.at_ms);
+        self.history.push_back(Arc::new(HistoryEntry { revision, author, via_agent, at_ms, diff, config }));
     }
 
     /// Removes an agent permanently. This also applies to one that never joined, since its certificate may be
@@ -148,22 +152,8 @@ impl GroupState {
         self.departed.push_back(id);
     }
 
-    fn set_admin_state(
-        &mut self,
-        id: AgentId,
-        admin_state: MemberAdminState,
-        force: bool,
-    ) -> Result<(), ProposalRejection> {
-        if !self.members.contains_key(&id) {
-            return Err(ProposalRejection::UnknownMember(id));
-        }
-        if admin_state != MemberAdminState::Enabled && !force {
-            self.check_not_last_member(id)?;
-        }
-        if let Some(member) = self.members.get_mut(&id) {
-            member.admin_state = admin_state;
-        }
-        Ok(())
+    fn member_mut(&mut self, id: AgentId) -> Result<&mut MemberRecord, ProposalRejection> {
+        self.members.get_mut(&id).ok_or(ProposalRejection::UnknownMember(id))
     }
 
     /// Checks that every resource that this member can reach is also served by another member.

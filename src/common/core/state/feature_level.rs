@@ -130,7 +130,7 @@ impl ConfigEdit {
             ResourceKind::Http(..) | ResourceKind::Folder(_) | ResourceKind::Commands(_) => {
                 FeatureLevel::HTTP
             }
-            ResourceKind::Login(database) => FeatureLevel(database.protocol.info().feature_level),
+            ResourceKind::Login(server) => FeatureLevel(server.protocol.info().feature_level),
             ResourceKind::Tcp(_) if !resource.callers.is_open() => FeatureLevel::CALLERS,
             ResourceKind::Tcp(_) if resource.uses_level_3_options() => FeatureLevel::OPTIONS,
             ResourceKind::Tcp(_) if resource.policy == Policy::Sticky => FeatureLevel::TIERS,

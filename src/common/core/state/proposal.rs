@@ -2,10 +2,10 @@
 
 use std::{fmt, str::FromStr};
 
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use super::{FeatureLevel, HealthState, MemberAdminState, MemberRecord, Revision};
+use super::{FeatureLevel, HealthState, MemberAdminState, Revision};
 use crate::{
     config::{GroupConfig, Resource},
     id::{AgentId, Name},
@@ -206,21 +206,6 @@ impl ProposalRejection {
     }
 }
 
-impl GroupCommand {
-    /// Creates the entry of a member that has just joined.
-    pub(super) fn new_member(name: &str, peer_address: &str, version: &str, at_ms: u64) -> MemberRecord {
-        MemberRecord {
-            name: name.to_owned(),
-            peer_address: peer_address.to_owned(),
-            admin_state: MemberAdminState::Enabled,
-            weight: super::DEFAULT_WEIGHT,
-            tier: 0,
-            health: super::HealthRecord { status: HealthState::Up, since_ms: at_ms, detail: String::new() },
-            version: version.to_owned(),
-        }
-    }
-}
-
 impl fmt::Display for RequestId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:032x}", self.0)
@@ -249,14 +234,4 @@ impl FromStr for RequestId {
     }
 }
 
-impl Serialize for RequestId {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_str(self)
-    }
-}
-
-impl<'de> Deserialize<'de> for RequestId {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        String::deserialize(deserializer)?.parse().map_err(serde::de::Error::custom)
-    }
-}
+crate::text::serde_as_text!(RequestId);

@@ -178,10 +178,8 @@ pub fn assess_member(observed: &MemberObservations) -> ExplainedStatus<MemberSta
         reasons.push(format!("reported as {} by its peers", observed.health.as_str()));
     }
     if observed.resources_down > 0 {
-        reasons.push(format!(
-            "{} unreachable from this agent",
-            pluralize(observed.resources_down, "resource is", "resources are")
-        ));
+        let resources_are = pluralize(observed.resources_down, "resource is", "resources are");
+        reasons.push(format!("{resources_are} unreachable from this agent"));
     }
     // High CPU or disk usage is shown separately, because the member still serves sessions.
     let exhausted = observed.usage.problems().filter(|(_, reading, _)| reading.status == HealthState::Down);

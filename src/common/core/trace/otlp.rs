@@ -128,10 +128,10 @@ fn read_headers(section: &mut SectionReader<'_>, overrides: &OtlpOverrides) -> V
     let collect_valid = |from: &str,
                          headers: &mut dyn Iterator<Item = Result<OtlpHeader, OtlpHeaderError>>|
      -> Vec<OtlpHeader> {
-        let note = |index, error| problems.report(format!("{from}[{index}]"), error);
+        let report = |index, error| problems.report(format!("{from}[{index}]"), error);
         headers
             .enumerate()
-            .filter_map(|(index, read)| read.map_err(|error| note(index, error)).ok())
+            .filter_map(|(index, read)| read.map_err(|error| report(index, error)).ok())
             .collect()
     };
     let flags = &mut overrides.headers.iter().map(|text| OtlpHeader::from_command_line(text));

@@ -2,15 +2,16 @@
 
 use std::time::{Duration, Instant};
 
-use super::{
-    DisconnectReason, MIN_PERMANENT_FAILURE_DELAY, VERIFY_TIMEOUT, permanent_backoff, transient_backoff,
-};
+use super::{DisconnectReason, MIN_PERMANENT_FAILURE_DELAY, VERIFY_TIMEOUT};
 use crate::backoff::Backoff;
 
 /// By default, the sessions of a broken tunnel wait this long for another tunnel.
 const RESUME_WINDOW: Duration = Duration::from_secs(30);
 /// Maximum dial delay while sessions are waiting to resume.
 const MAX_DELAY_WHILE_RESUMING: Duration = Duration::from_secs(4);
+/// The backoff for failures that an operator must fix.
+const PERMANENT_BACKOFF: Backoff =
+    Backoff::new(Duration::from_secs(10), Duration::from_secs(300), Duration::from_secs(15));
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SlotPhase {
@@ -58,8 +59,8 @@ impl TunnelSlot {
             epoch: 0,
             spare: None,
             lost_at: None,
-            transient_backoff: transient_backoff(),
-            permanent_backoff: permanent_backoff(),
+            transient_backoff: Backoff::default(),
+            permanent_backoff: PERMANENT_BACKOFF,
         }
     }
 

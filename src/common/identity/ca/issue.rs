@@ -14,10 +14,14 @@ use rustls_pki_types::{CertificateDer, ServerName};
 use warren_core::id::{AgentId, GatewayId, GroupId};
 
 use super::{AgentCsr, CLOCK_SKEW_ALLOWANCE, CaError, CertificateAuthority, serial};
-use crate::peer_identity::{self, Validity};
+use crate::{
+    key::PrivateKey,
+    peer_identity::{self, Validity},
+};
 
 const AGENT_DOMAIN: &str = "agent.warren.internal";
 const GATEWAY_DOMAIN: &str = "gateway.warren.internal";
+const ASCII_ONLY: &str = "only ASCII characters are allowed";
 const MIN_LIFETIME: Duration = Duration::from_secs(60);
 
 /// A newly issued certificate.
@@ -52,39 +56,56 @@ pub fn gateway_server_name(gateway: GatewayId) -> ServerName<'static> {
     ServerName::try_from(gateway_dns_name(gateway)).expect("IDs are valid DNS labels")
 }
 
-pub(super) fn agent(
-    authority: &CertificateAuthority,
-    request: &AgentCsr,
-    group: GroupId,
-    agent: AgentId,
-    now: SystemTime,
-    lifetime: Duration,
-) -> Result<IssuedCertificate, CaError> {
-    let names = vec![uri_san(peer_identity::agent_uri(group, agent))?, dns_san(agent_dns_name(agent))?];
-    let usages = vec![ExtendedKeyUsagePurpose::ClientAuth, ExtendedKeyUsagePurpose::ServerAuth];
-    let params = params(&agent.to_string(), names, usages);
-    let serial = serial::generate(request.predecessor.as_deref());
-    sign(authority, params, &request.public_key, serial, now, lifetime)
-}
+impl CertificateAuthority {
+    /// Issues an agent's certificate, for both client and server authentication.
+    ///
+    /// The SANs are the agent's identity URI and [`agent_dns_name`]. The certificate expires after `lifetime`
+    /// or with the root, whichever comes first.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `lifetime` is under one minute, the root has expired, or signing fails.
+    pub fn issue_agent(
+        &self,
+        request: &AgentCsr,
+        group: GroupId,
+        agent: AgentId,
+        now: SystemTime,
+        lifetime: Duration,
+    ) -> Result<IssuedCertificate, CaError> {
+        let names = vec![uri_san(peer_identity::agent_uri(group, agent))?, dns_san(agent_dns_name(agent))?];
+        let usages = vec![ExtendedKeyUsagePurpose::ClientAuth, ExtendedKeyUsagePurpose::ServerAuth];
+        let params = params(&agent.to_string(), names, usages);
+        let serial = serial::generate(request.predecessor.as_deref());
+        sign(self, params, &request.public_key, serial, now, lifetime)
+    }
 
-pub(super) fn gateway(
-    authority: &CertificateAuthority,
-    key: &impl PublicKeyData,
-    gateway: GatewayId,
-    names: &[String],
-    now: SystemTime,
-    lifetime: Duration,
-) -> Result<IssuedCertificate, CaError> {
-    if names.is_empty() {
-        return Err(CaError::NoName);
+    /// Generates a key and issues a gateway certificate for it. `names` are DNS names (optionally with a
+    /// leading `*.`) or IP addresses.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `names` is empty or has an invalid or reserved name, and for the same reasons as
+    /// [`Self::issue_agent`].
+    pub fn issue_gateway(
+        &self,
+        id: GatewayId,
+        names: &[String],
+        now: SystemTime,
+        lifetime: Duration,
+    ) -> Result<(IssuedCertificate, PrivateKey), CaError> {
+        if names.is_empty() {
+            return Err(CaError::NoName);
+        }
+        let mut sans = vec![uri_san(peer_identity::gateway_uri(id))?, dns_san(gateway_dns_name(id))?];
+        for name in names {
+            sans.push(parse_gateway_san(name)?);
+        }
+        let usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+        let params = params(&id.to_string(), sans, usages);
+        let key = PrivateKey::generate()?;
+        Ok((sign(self, params, key.pair(), serial::generate(None), now, lifetime)?, key))
     }
-    let mut sans = vec![uri_san(peer_identity::gateway_uri(gateway))?, dns_san(gateway_dns_name(gateway))?];
-    for name in names {
-        sans.push(parse_gateway_san(name)?);
-    }
-    let usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-    let params = params(&gateway.to_string(), sans, usages);
-    sign(authority, params, key, serial::generate(None), now, lifetime)
 }
 
 pub(super) fn pem(label: &str, der: &[u8]) -> String {
@@ -169,14 +190,10 @@ fn parse_gateway_san(name: &str) -> Result<SanType, CaError> {
 
 fn dns_san(name: String) -> Result<SanType, CaError> {
     let ia5 = name.as_str().try_into();
-    Ok(SanType::DnsName(
-        ia5.map_err(|_| CaError::InvalidName { name, reason: "only ASCII characters are allowed" })?,
-    ))
+    ia5.map(SanType::DnsName).map_err(|_| CaError::InvalidName { name, reason: ASCII_ONLY })
 }
 
 fn uri_san(name: String) -> Result<SanType, CaError> {
     let ia5 = name.as_str().try_into();
-    Ok(SanType::URI(
-        ia5.map_err(|_| CaError::InvalidName { name, reason: "only ASCII characters are allowed" })?,
-    ))
+    ia5.map(SanType::URI).map_err(|_| CaError::InvalidName { name, reason: ASCII_ONLY })
 }

@@ -30,11 +30,8 @@ pub(super) fn generate(predecessor: Option<&str>) -> SerialNumber {
 }
 
 fn predecessor_tag(predecessor: &str) -> [u8; PREDECESSOR_TAG_BYTES] {
-    let mut tag = [0; PREDECESSOR_TAG_BYTES];
-    tag.copy_from_slice(
-        &digest::digest(&digest::SHA256, predecessor.as_bytes()).as_ref()[..PREDECESSOR_TAG_BYTES],
-    );
-    tag
+    let hash = digest::digest(&digest::SHA256, predecessor.as_bytes());
+    std::array::from_fn(|index| hash.as_ref()[index])
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 
 use rcgen::{KeyPair, PKCS_ECDSA_P384_SHA384, PKCS_ED25519, SanType};
 use std::time::UNIX_EPOCH;
+use warren_core::id::{AgentId, GatewayId, GroupId};
 use x509_parser::prelude::{GeneralName, ParsedExtension};
 
 use super::*;
@@ -56,7 +57,7 @@ fn imported_ca_issues_valid_certificates() {
     let (_, leaf) = X509Certificate::from_der(&issued.der).unwrap();
     let (_, root) = X509Certificate::from_der(&original.certificate).unwrap();
     leaf.verify_signature(Some(root.public_key())).unwrap();
-    assert!(format!("{imported:?}").starts_with("Authority { validity"), "{imported:?}");
+    assert!(format!("{imported:?}").starts_with("CertificateAuthority { validity"), "{imported:?}");
 }
 
 #[test]

@@ -58,7 +58,7 @@ impl TrustStore {
 
     /// Returns a verifier of the server's chain and name, for a client that adds its own checks.
     pub fn server_verifier(self: &Arc<Self>) -> Arc<dyn ServerCertVerifier> {
-        ServerVerifier::any_identity(self.clone())
+        ServerVerifier::new(self.clone(), None)
     }
 
     /// Replaces the roots, starting with the next handshake.
@@ -147,23 +147,11 @@ pub(super) struct ServerVerifier {
 }
 
 impl ServerVerifier {
-    /// Accepts any server whose certificate is valid for the server name.
-    pub(super) fn any_identity(trust: Arc<TrustStore>) -> Arc<Self> {
-        Self::new(trust, None)
-    }
-
-    /// Also requires the server to be an agent of `group`.
-    pub(super) fn group_members(trust: Arc<TrustStore>, group: GroupId) -> Arc<Self> {
-        Self::new(trust, Some(group))
-    }
-
-    fn new(trust: Arc<TrustStore>, group: Option<GroupId>) -> Arc<Self> {
-        let internal_roots = trust.current.load().internal_roots.clone();
-        Arc::new(Self {
-            trust,
-            group,
-            hints: Some(internal_roots).filter(|internal_roots| !internal_roots.is_empty()),
-        })
+    /// Accepts a server whose certificate is valid for the server name. With `group`, it must also be an
+    /// agent of that group.
+    pub(super) fn new(trust: Arc<TrustStore>, group: Option<GroupId>) -> Arc<Self> {
+        let hints = Some(trust.current.load().internal_roots.clone()).filter(|roots| !roots.is_empty());
+        Arc::new(Self { trust, group, hints })
     }
 }
 

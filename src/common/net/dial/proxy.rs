@@ -141,14 +141,11 @@ impl Proxy {
         let credentials = self.load_credentials().await?;
         let connected = Direct.connect(self.address.host(), self.address.port()).await;
         let mut socket = connected.map_err(AttemptError::unreachable)?;
+        let credentials = credentials.as_ref();
         let handshake = async {
             match self.protocol {
-                ProxyProtocol::Http => {
-                    http_connect::handshake(&mut socket, host, port, credentials.as_ref()).await
-                }
-                ProxyProtocol::Socks5 => {
-                    socks::handshake(&mut socket, host, port, credentials.as_ref()).await
-                }
+                ProxyProtocol::Http => http_connect::handshake(&mut socket, host, port, credentials).await,
+                ProxyProtocol::Socks5 => socks::handshake(&mut socket, host, port, credentials).await,
             }
         };
         let result = timeout(HANDSHAKE_TIMEOUT, handshake).await;

@@ -74,14 +74,14 @@ impl Resolver {
         }
         let mut in_flight = {
             let mut hosts = self.hosts.lock();
-            let name = hosts.entry(host.to_owned()).or_default();
-            let cached = name.cached.as_ref().filter(|(_, at)| at.elapsed() < CACHE_TTL);
+            let state = hosts.entry(host.to_owned()).or_default();
+            let cached = state.cached.as_ref().filter(|(_, at)| at.elapsed() < CACHE_TTL);
             if let Some((addresses, _)) = cached.filter(|(_, at)| at.elapsed() < REFRESH_AGE) {
                 return Ok(addresses.clone());
             }
             // The lookup task is gone if its runtime has shut down.
-            name.in_flight.take_if(|in_flight| in_flight.has_changed().is_err());
-            let in_flight = name.in_flight.get_or_insert_with(|| self.spawn_lookup(host.to_owned()));
+            state.in_flight.take_if(|in_flight| in_flight.has_changed().is_err());
+            let in_flight = state.in_flight.get_or_insert_with(|| self.spawn_lookup(host.to_owned()));
             if let Some((addresses, _)) = cached {
                 return Ok(addresses.clone());
             }
@@ -118,20 +118,20 @@ impl Resolver {
 
     fn record_result(&self, host: &str, result: &LookupResult, elapsed: Duration) {
         let mut hosts = self.hosts.lock();
-        if let Some(name) = hosts.get_mut(host) {
-            name.in_flight = None;
+        if let Some(state) = hosts.get_mut(host) {
+            state.in_flight = None;
             match result {
                 Ok(addresses) if elapsed > SLOW_LOOKUP_THRESHOLD => {
-                    name.cached = Some((addresses.clone(), Instant::now()))
+                    state.cached = Some((addresses.clone(), Instant::now()))
                 }
-                Ok(_) => name.cached = None,
+                Ok(_) => state.cached = None,
                 // Keep serving the cached result until it expires.
                 Err(_) => {}
             }
         }
         let is_cached =
-            |name: &HostState| name.cached.as_ref().is_some_and(|(_, at)| at.elapsed() < CACHE_TTL);
-        hosts.retain(|_, name| name.in_flight.is_some() || is_cached(name));
+            |state: &HostState| state.cached.as_ref().is_some_and(|(_, at)| at.elapsed() < CACHE_TTL);
+        hosts.retain(|_, state| state.in_flight.is_some() || is_cached(state));
     }
 }
 
@@ -141,7 +141,7 @@ fn no_addresses_error() -> LookupResult {
 
 impl fmt::Debug for Resolver {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Resolver").field("known", &self.hosts).finish_non_exhaustive()
+        f.debug_struct("Resolver").field("hosts", &self.hosts).finish_non_exhaustive()
     }
 }
 

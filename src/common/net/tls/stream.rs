@@ -120,7 +120,7 @@ impl TlsStream {
         mut socket: TcpStream,
     ) -> io::Result<Self> {
         let (mut acceptor, mut read) = (Acceptor::default(), BytesMut::with_capacity(MIN_READ_SIZE));
-        let (config, shown) = loop {
+        let (config, certificate) = loop {
             let from = read.len();
             if from >= MIN_READ_SIZE {
                 return Err(io::Error::new(io::ErrorKind::InvalidData, "the TLS ClientHello is too large"));
@@ -133,8 +133,8 @@ impl TlsStream {
             match acceptor.accept() {
                 Ok(Some(accepted)) => {
                     let config = select_config(&accepted.client_hello());
-                    let shown = config.cert_resolver.resolve(accepted.client_hello());
-                    break (config, shown);
+                    let certificate = config.cert_resolver.resolve(accepted.client_hello());
+                    break (config, certificate);
                 }
                 Ok(None) => {}
                 Err((error, mut alert)) => {
@@ -146,7 +146,7 @@ impl TlsStream {
             }
         };
         let mut stream = Self::accept_buffered(config, socket, read).await?;
-        stream.local_certificate = shown;
+        stream.local_certificate = certificate;
         Ok(stream)
     }
 

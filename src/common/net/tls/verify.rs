@@ -13,7 +13,7 @@ use rustls::{
 };
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime, pem::PemObject};
 
-use super::{error::TargetTlsError, legacy_cert, system_roots::system_roots};
+use super::{error::TargetTlsError, legacy_cert::is_signature_valid, system_roots::system_roots};
 
 /// How a server's certificate is verified. Every mode verifies the handshake signature.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -75,13 +75,7 @@ impl PinVerifier {
         let algorithms = &self.provider.signature_verification_algorithms;
         match result {
             Err(Error::InvalidCertificate(_))
-                if legacy_cert::is_signature_valid(
-                    leaf,
-                    signed.scheme,
-                    signed.signature(),
-                    message,
-                    algorithms,
-                ) =>
+                if is_signature_valid(leaf, signed.scheme, signed.signature(), message, algorithms) =>
             {
                 Ok(HandshakeSignatureValid::assertion())
             }

@@ -48,8 +48,8 @@ struct PeerBundle {
 
 impl Bundles {
     /// Creates an empty set in which the agent is the WebSocket client. All tunnels share `process_budget`.
-    pub fn new(role: TunnelRole, config: Config, process: Budget) -> Self {
-        Self::with_side(role.into(), role, config, process)
+    pub fn new(role: TunnelRole, config: Config, process_budget: Budget) -> Self {
+        Self::with_side(role.into(), role, config, process_budget)
     }
 
     /// Like [`Self::new`], but `side` sets this process's WebSocket role independently of its tunnel role.

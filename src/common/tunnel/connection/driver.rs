@@ -311,14 +311,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
             && !self.wire.has_batch()
             && self.is_closed()
         {
-            let shutdown_failed = match self.wire.poll_close(cx) {
-                Poll::Ready(result) => Some(result.is_err()),
-                Poll::Pending => None,
-            };
-            match shutdown_failed {
-                Some(true) => self.phase = DriverPhase::Done,
-                Some(false) => self.phase = DriverPhase::Lingering { deadline },
-                None => {}
+            match self.wire.poll_close(cx) {
+                Poll::Ready(Ok(())) => self.phase = DriverPhase::Lingering { deadline },
+                Poll::Ready(Err(_)) => self.phase = DriverPhase::Done,
+                Poll::Pending => {}
             }
         }
         match self.phase {

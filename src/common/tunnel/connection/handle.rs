@@ -156,7 +156,7 @@ impl TunnelHandle {
             let notified = self.signals.incoming.notified();
             {
                 let mut state = self.shared.state.lock();
-                let queue = state.tunnels.get_mut(&self.signals.key).map(|end| &mut end.incoming);
+                let queue = state.tunnels.get_mut(&self.signals.key).map(|tunnel| &mut tunnel.incoming);
                 if let Some((queue, (session, request))) =
                     queue.and_then(|queue| queue.pop_front().map(|first| (queue, first)))
                 {
@@ -213,11 +213,8 @@ impl TunnelHandle {
     /// Waits until the tunnel is closed.
     pub async fn closed(&self) -> TunnelClosed {
         let mut status = self.status();
-        let closed = status
-            .wait_for(|status| status.closed.is_some())
-            .await
-            .ok()
-            .and_then(|status| status.closed.clone());
+        let status = status.wait_for(|status| status.closed.is_some()).await;
+        let closed = status.ok().and_then(|status| status.closed.clone());
         closed.expect("wait_for only returns once the tunnel is closed")
     }
 
@@ -231,7 +228,7 @@ impl TunnelHandle {
         let state = self.shared.state.lock();
         let (key, parked) = (self.signals.key, state.bundle.parked_count());
         let (bytes_in, bytes_out) =
-            state.tunnels.get(&key).map_or((0, 0), |end| (end.bytes_in, end.bytes_out));
+            state.tunnels.get(&key).map_or((0, 0), |tunnel| (tunnel.bytes_in, tunnel.bytes_out));
         let tunnel = state.bundle.tunnel(key);
         TunnelStats {
             liveness: tunnel.map_or(Liveness::Dead, Tunnel::liveness),

@@ -179,9 +179,8 @@ impl BundleState {
         bytes_out: u64,
     ) -> Option<Instant> {
         let next = self.bundle.tunnel(key).and_then(Tunnel::poll_timeout);
-        let tunnel_state = self.tunnels.entry(key).or_default();
-        (tunnel_state.bytes_in, tunnel_state.bytes_out, tunnel_state.timer_deadline) =
-            (bytes_in, bytes_out, next);
+        let state = self.tunnels.entry(key).or_default();
+        (state.bytes_in, state.bytes_out, state.timer_deadline) = (bytes_in, bytes_out, next);
         next
     }
 
@@ -191,15 +190,15 @@ impl BundleState {
 
     fn driver_to_wake(&mut self, key: TunnelKey) -> Option<Waker> {
         let tunnel = self.bundle.tunnel(key)?;
-        let tunnel_state = self.tunnels.get_mut(&key)?;
+        let state = self.tunnels.get_mut(&key)?;
         // The driver has already been woken, so its timers need no check.
-        tunnel_state.driver.as_ref()?;
-        let has_earlier_timeout = || match (tunnel.poll_timeout(), tunnel_state.timer_deadline) {
+        state.driver.as_ref()?;
+        let has_earlier_timeout = || match (tunnel.poll_timeout(), state.timer_deadline) {
             (Some(next), Some(armed)) => next < armed,
             (next, armed) => next.is_some() && armed.is_none(),
         };
         if tunnel.has_transmit() || tunnel.has_events() || has_earlier_timeout() {
-            tunnel_state.driver.take()
+            state.driver.take()
         } else {
             None
         }
@@ -303,11 +302,7 @@ impl BundleState {
 
     /// Removes a closed tunnel's state, unless it still has sessions waiting to be accepted.
     pub(super) fn remove_closed_tunnel(&mut self, key: TunnelKey) {
-        if self
-            .tunnels
-            .get(&key)
-            .is_some_and(|tunnel_state| tunnel_state.closed.is_some() && tunnel_state.incoming.is_empty())
-        {
+        if self.tunnels.get(&key).is_some_and(|state| state.closed.is_some() && state.incoming.is_empty()) {
             self.tunnels.remove(&key);
         }
     }
@@ -353,7 +348,7 @@ impl StatusChange {
             Self::Ready(peer) => status.peer = Some(peer),
             Self::Liveness(liveness) => status.liveness = liveness,
             Self::PeerDrain(drain) => status.peer_drain = Some(drain),
-            Self::Drained(cut) => status.drained = Some(cut),
+            Self::Drained(reset_count) => status.drained = Some(reset_count),
             Self::Closed(closed) => {
                 status.liveness = Liveness::Dead;
                 status.closed = Some(closed);

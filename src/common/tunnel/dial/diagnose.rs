@@ -9,14 +9,14 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use http_body_util::{BodyExt, Empty, Limited};
+use http_body_util::Empty;
 use hyper::{Request, Response, body::Incoming, client::conn::http1, header};
 use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
 use tokio::{net::TcpStream, time::timeout};
 use warren_net::tls::TlsStream;
 
-use super::{DialError, MAX_REJECTION_BODY_SIZE, STEP_TIMEOUT, TunnelUrl, configure_socket, tls_handshake};
+use super::{DialError, STEP_TIMEOUT, TunnelUrl, configure_socket, read_body_text, tls_handshake};
 
 /// The header in which a gateway sends the reason code for a rejection.
 const REASON_HEADER: &str = "warren-reason";
@@ -81,7 +81,5 @@ async fn read_probe_response(response: Response<Incoming>) -> GatewayResponse {
     let header = |name: &str| Some(response.headers().get(name)?.to_str().ok()?.to_owned());
     let (reason, date) = (header(REASON_HEADER), header(header::DATE.as_str()));
     let status = response.status().as_u16();
-    let body = Limited::new(response.into_body(), MAX_REJECTION_BODY_SIZE).collect().await;
-    let text = body.map(|body| String::from_utf8_lossy(&body.to_bytes()).trim().to_owned());
-    GatewayResponse { status, reason, text: text.unwrap_or_default(), date }
+    GatewayResponse { status, reason, text: read_body_text(response).await, date }
 }

@@ -223,20 +223,9 @@ fn parse(head: &FrameHeader, payload: &[u8]) -> Result<Frame, DecodeError> {
             let name = f.read_short_string("name", MAX_NAME_LEN)?;
             let caller = f.read_short_string("caller", MAX_CALLER_ADDRESS_LEN)?;
             let Extensions { caller_name, preface } = f.read_extensions()?;
-            Frame::Open {
-                session,
-                request: OpenRequest {
-                    kind,
-                    name,
-                    deadline,
-                    min_revision,
-                    trace,
-                    span,
-                    caller,
-                    caller_name,
-                    preface,
-                },
-            }
+            let request =
+                OpenRequest { kind, name, deadline, min_revision, trace, span, caller, caller_name, preface };
+            Frame::Open { session, request }
         }
         FrameType::OpenAck => Frame::OpenAck {
             session,

@@ -105,11 +105,8 @@ fn put_open(out: &mut BytesMut, request: &OpenRequest) {
         out.put_slice(text.as_bytes());
     }
     if !request.caller_name.is_empty() {
-        put_extension(
-            out,
-            extension::CALLER_NAME,
-            truncate_utf8(&request.caller_name, MAX_CALLER_NAME_LEN).as_bytes(),
-        );
+        let name = truncate_utf8(&request.caller_name, MAX_CALLER_NAME_LEN);
+        put_extension(out, extension::CALLER_NAME, name.as_bytes());
     }
     put_preface(out, request.preface);
 }

@@ -33,7 +33,7 @@ impl<'a> FieldReader<'a> {
         let hello = Hello {
             version_min: self.u16("version_min")?,
             version_max: self.u16("version_max")?,
-            gateway_id: self.u64("place")?,
+            gateway_id: self.u64("gateway_id")?,
             features: 0,
             boot_id: 0,
             connection_seq: 0,

@@ -22,6 +22,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use warren_core::text::display_duration;
 
 use super::{Config, Liveness, ProtocolError, SessionIdHasher, Tunnel, TunnelEvent, TunnelRole};
 use crate::frame::{CloseReason, Frame, ResetReason};
@@ -225,7 +226,7 @@ impl Bundle {
             } else {
                 format!(
                     "the tunnel did not reconnect within {}",
-                    warren_core::text::display_duration(self.config.resume_timeout)
+                    display_duration(self.config.resume_timeout)
                 )
             };
             self.drop_parked_session(id, parked, ResetReason::TunnelLost, &detail, now);

@@ -92,9 +92,7 @@ impl Tunnel {
     ) {
         if let Err(source) = entry.session.resume(point) {
             self.fail(&ProtocolError::Session { session: id, source });
-            let reason = ResetReason::Internal;
-            let detail = "invalid resume offset".to_owned();
-            self.events.push_back(TunnelEvent::Reset { session: id, reason, detail, by_peer: true });
+            self.emit_reset(id, ResetReason::Internal, "invalid resume offset", true);
             return;
         }
         entry.session.move_to_budget(self.budget.clone());
@@ -199,20 +197,24 @@ impl Tunnel {
                 let released = entry.released;
                 self.remove_session(session);
                 if !released {
-                    let (result, detail) = (
-                        OpenResult::Internal,
-                        "the session request was lost when the tunnel closed".to_owned(),
-                    );
-                    self.events.push_back(TunnelEvent::Opened { session, result, detail });
+                    let detail = "the session request was lost when the tunnel closed".to_owned();
+                    self.events.push_back(TunnelEvent::Opened {
+                        session,
+                        result: OpenResult::Internal,
+                        detail,
+                    });
                 }
             }
             (ResumeResult::Finished | ResumeResult::Unknown | ResumeResult::NotReceived, _) => {
                 let released = entry.released;
                 self.remove_session(session);
                 if !released {
-                    let (reason, detail) =
-                        (ResetReason::Unknown, "the agent no longer has this session".to_owned());
-                    self.events.push_back(TunnelEvent::Reset { session, reason, detail, by_peer: true });
+                    self.emit_reset(
+                        session,
+                        ResetReason::Unknown,
+                        "the agent no longer has this session",
+                        true,
+                    );
                 }
             }
         }

@@ -60,20 +60,16 @@ impl Tunnel {
             }
             Frame::Credit { session, consumed, window } => {
                 let Some(entry) = self.established_session(session, name)? else { return Ok(()) };
-                entry
-                    .session
-                    .handle_credit(consumed, window)
-                    .map_err(|source| ProtocolError::Session { session, source })?;
+                let result = entry.session.handle_credit(consumed, window);
+                result.map_err(|source| ProtocolError::Session { session, source })?;
                 self.schedule(session, Lane::Bulk);
                 self.wake_writer(session);
                 self.remove_if_complete(session);
             }
             Frame::Fin { session, offset } => {
                 let Some(entry) = self.established_session(session, name)? else { return Ok(()) };
-                entry
-                    .session
-                    .handle_fin(offset)
-                    .map_err(|source| ProtocolError::Session { session, source })?;
+                let result = entry.session.handle_fin(offset);
+                result.map_err(|source| ProtocolError::Session { session, source })?;
                 self.wake_reader(session);
                 self.schedule_credit(session, now);
                 self.remove_if_complete(session);

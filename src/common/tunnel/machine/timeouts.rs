@@ -2,6 +2,8 @@
 
 use std::time::Instant;
 
+use warren_core::text::display_duration;
+
 use super::{CreditDue, Liveness, Tunnel, TunnelEvent, TunnelPhase};
 use crate::frame::{CloseReason, Frame, OpenResult, ResetReason, SessionKind};
 
@@ -28,10 +30,8 @@ impl Tunnel {
     pub fn handle_timeout(&mut self, now: Instant) {
         match self.phase {
             TunnelPhase::Handshaking if now >= self.hello_deadline => {
-                let detail = format!(
-                    "handshake timed out after {}",
-                    warren_core::text::display_duration(self.config.hello_timeout)
-                );
+                let detail =
+                    format!("handshake timed out after {}", display_duration(self.config.hello_timeout));
                 self.terminate(CloseReason::ConnectionLost, &detail, false, true);
             }
             TunnelPhase::Ready => {
@@ -48,10 +48,7 @@ impl Tunnel {
         match self.keepalive.handle_timeout(now) {
             Some(Liveness::Suspect) => self.events.push_back(TunnelEvent::Suspect),
             Some(Liveness::Dead) => {
-                let detail = format!(
-                    "no data received for {}",
-                    warren_core::text::display_duration(self.config.dead_timeout)
-                );
+                let detail = format!("no data received for {}", display_duration(self.config.dead_timeout));
                 self.terminate(CloseReason::ConnectionLost, &detail, false, true);
             }
             Some(Liveness::Alive) | None => {}

@@ -47,8 +47,8 @@ impl Simulation {
     }
 
     pub(crate) fn has_majority(&self, agent: usize) -> bool {
-        let heard = (0..self.agents.len()).filter(|other| self.can_communicate(agent, *other));
-        heard.count() * 2 > self.agents.len()
+        let reachable = (0..self.agents.len()).filter(|other| self.can_communicate(agent, *other));
+        reachable.count() * 2 > self.agents.len()
     }
 
     /// Whether the agent is in touch with a leader that has a majority.

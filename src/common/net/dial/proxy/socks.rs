@@ -39,10 +39,10 @@ pub(super) async fn handshake(
         None => Socks5Stream::connect_with_socket(socket, (host, port)).await.map(drop),
     };
     let Err(error) = connected else { return Ok(()) };
-    let destination = format_authority(host, port);
+    let destination = || format_authority(host, port);
     let unreachable = |detail: &str| ProxyFailure::UpstreamUnreachable {
-        destination: destination.clone(),
-        detail: detail.to_owned(),
+        destination: destination(),
+        detail: detail.into(),
     };
     let rejected = |detail: &str| ProxyFailure::UnexpectedResponse { detail: format!("SOCKS5 {detail}") };
     let failure = match error {
@@ -58,10 +58,10 @@ pub(super) async fn handshake(
             ProxyFailure::NoCredentials { detail: "SOCKS5" }
         }
         Error::InvalidTargetAddress(_) if !has_valid_length(host) => {
-            ProxyFailure::InvalidHost { destination: destination.clone() }
+            ProxyFailure::InvalidHost { destination: destination() }
         }
         Error::ConnectionNotAllowedByRuleset => ProxyFailure::Forbidden {
-            destination: destination.clone(),
+            destination: destination(),
             detail: "not allowed by ruleset".to_owned(),
         },
         Error::GeneralSocksServerFailure => unreachable("general failure"),

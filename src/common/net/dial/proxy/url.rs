@@ -47,12 +47,12 @@ impl Proxy {
             "https" => return Err(ProxyUrlError::Https),
             _ => return Err(ProxyUrlError::Malformed),
         };
-        let (userinfo, place) = match rest.rsplit_once('@') {
-            Some((userinfo, place)) => (Some(userinfo), place),
+        let (userinfo, authority) = match rest.rsplit_once('@') {
+            Some((userinfo, authority)) => (Some(userinfo), authority),
             None => (None, rest),
         };
-        let address =
-            parse_address(place.strip_suffix('/').unwrap_or(place), port).ok_or(ProxyUrlError::Malformed)?;
+        let address = parse_address(authority.strip_suffix('/').unwrap_or(authority), port)
+            .ok_or(ProxyUrlError::Malformed)?;
         let (user, password) =
             match userinfo.map(|userinfo| userinfo.split_once(':').unwrap_or((userinfo, ""))) {
                 Some((user, password)) => (Some(percent_decode(user)?), Some(percent_decode(password)?)),
@@ -103,9 +103,9 @@ pub(super) fn percent_encode(text: &str) -> String {
     utf8_percent_encode(text, NON_ALPHANUMERIC).to_string()
 }
 
-fn parse_address(place: &str, port: u16) -> Option<Target> {
-    let bare = place.trim_start_matches('[').trim_end_matches(']');
-    place.parse().or_else(|_| Target::new(bare, port)).ok()
+fn parse_address(authority: &str, port: u16) -> Option<Target> {
+    let bare = authority.trim_start_matches('[').trim_end_matches(']');
+    authority.parse().or_else(|_| Target::new(bare, port)).ok()
 }
 
 fn percent_decode(text: &str) -> Result<String, ProxyUrlError> {

@@ -31,11 +31,8 @@ impl EmbeddedHandshake {
     ///
     /// Fails if rustls rejects the configuration.
     pub fn client(config: Arc<ClientConfig>, name: ServerName<'static>) -> io::Result<Self> {
-        UnbufferedClientConnection::new(config, name)
-            .map(Box::new)
-            .map(RecordCodec::Client)
-            .map(Self::new)
-            .map_err(to_io_error)
+        let connection = UnbufferedClientConnection::new(config, name).map_err(to_io_error)?;
+        Ok(Self::new(RecordCodec::Client(Box::new(connection))))
     }
 
     /// Starts a server handshake.
@@ -44,11 +41,8 @@ impl EmbeddedHandshake {
     ///
     /// Fails if rustls rejects the configuration.
     pub fn server(config: Arc<ServerConfig>) -> io::Result<Self> {
-        UnbufferedServerConnection::new(config)
-            .map(Box::new)
-            .map(RecordCodec::Server)
-            .map(Self::new)
-            .map_err(to_io_error)
+        let connection = UnbufferedServerConnection::new(config).map_err(to_io_error)?;
+        Ok(Self::new(RecordCodec::Server(Box::new(connection))))
     }
 
     fn new(records: RecordCodec) -> Self {

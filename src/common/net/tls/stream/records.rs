@@ -149,8 +149,8 @@ impl std::fmt::Debug for RecordCodec {
         f.write_str(match self {
             Self::Client(_) => "Client",
             Self::Server(_) => "Server",
-            Self::Own(_) => "Direct",
-            Self::Failed => "Lost",
+            Self::Own(_) => "Own",
+            Self::Failed => "Failed",
         })
     }
 }

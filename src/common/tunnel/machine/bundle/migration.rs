@@ -44,30 +44,22 @@ impl Bundle {
         };
         for (id, entry) in resumable {
             self.session_tunnels.remove(&id);
-            let until = entry.phase.open_deadline().map_or(now + wait, |deadline| deadline.min(now + wait));
-            let parked = ParkedSession { entry, connection_seq, deadline: until };
+            let deadline =
+                entry.phase.open_deadline().map_or(now + wait, |deadline| deadline.min(now + wait));
+            let parked = ParkedSession { entry, connection_seq, deadline };
             // If the agent cannot know of the session, or no data was sent with the open, retrying on another
             // agent is better than waiting for this one.
             if other.is_none() && parked.entry.open_unsent {
                 if !parked.entry.released {
-                    let (result, detail) =
-                        (OpenResult::Internal, "the tunnel was lost before the session request was sent");
-                    self.events.push_back(TunnelEvent::Opened {
-                        session: id,
-                        result,
-                        detail: detail.to_owned(),
-                    });
+                    let result = OpenResult::Internal;
+                    let detail = "the tunnel was lost before the session request was sent".to_owned();
+                    self.events.push_back(TunnelEvent::Opened { session: id, result, detail });
                 }
                 continue;
             }
             if other.is_none() && parked.is_pending_open_without_data() {
-                self.drop_parked_session(
-                    id,
-                    parked,
-                    ResetReason::TunnelLost,
-                    "tunnel lost while the session was opening",
-                    now,
-                );
+                let detail = "tunnel lost while the session was opening";
+                self.drop_parked_session(id, parked, ResetReason::TunnelLost, detail, now);
                 continue;
             }
             self.parked.insert(id, parked);
@@ -167,13 +159,8 @@ impl Bundle {
     fn handle_resume_done(&mut self, connection_seq: u64, now: Instant) {
         for id in self.parked.ids_from_tunnel(connection_seq) {
             if let Some(parked) = self.parked.remove(id) {
-                self.drop_parked_session(
-                    id,
-                    parked,
-                    ResetReason::Unknown,
-                    "the gateway no longer has this session",
-                    now,
-                );
+                let detail = "the gateway no longer has this session";
+                self.drop_parked_session(id, parked, ResetReason::Unknown, detail, now);
             }
         }
     }

@@ -13,8 +13,8 @@ pub(crate) fn check_drained_member_not_chosen(
     let gateway = world.sessions[&session].gateway;
     for choice in &plan.choices {
         let seen = world.run_log.admin_states.get(&(gateway, *choice));
-        if let Some(intent) = seen.filter(|intent| **intent != MemberAdminState::Enabled) {
-            return Err(format!("{choice} is chosen, and g{gateway} has seen that it is {intent:?}"));
+        if let Some(state) = seen.filter(|state| **state != MemberAdminState::Enabled) {
+            return Err(format!("{choice} is chosen, and g{gateway} has seen that it is {state:?}"));
         }
     }
     Ok(())

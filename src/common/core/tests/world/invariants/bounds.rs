@@ -59,7 +59,10 @@ pub(crate) fn check_final_counters(world: &Simulation) -> Result<(), String> {
                 .values()
                 .any(|m| m.admin_state == MemberAdminState::Enabled && m.weight == 0)
         {
-            return Err(format!("a{} has a verdict of nobody, or a member without weight", agent.number));
+            return Err(format!(
+                "a{} has health for an unknown member, or a member without weight",
+                agent.number
+            ));
         }
     }
     Ok(())

@@ -21,11 +21,11 @@ pub(crate) fn check_recovered(world: &Simulation) -> Result<(), String> {
     let state = world.raft.latest_state();
     for (id, member) in &state.members {
         if member.health.status != HealthState::Up {
-            return Err(format!("{id} is judged {:?} by its peers", member.health));
+            return Err(format!("{id} is reported as {:?} by its peers", member.health));
         }
         for resource in &world.resources {
             if state.resource_status(*id, resource) != HealthState::Up {
-                return Err(format!("{id} judges {resource} {:?}", state.resource_status(*id, resource)));
+                return Err(format!("{id} reports {resource} as {:?}", state.resource_status(*id, resource)));
             }
         }
     }

@@ -134,7 +134,7 @@ fn exchange_survives_connection_loss_at_every_byte() {
             survived += u64::from(
                 caught
                     .unwrap_or_else(|panic| {
-                        eprintln!("cut at {limits:?}, told after {detected_after:?}");
+                        eprintln!("cut at {limits:?}, detected after {detected_after:?}");
                         std::panic::resume_unwind(panic)
                     })
                     .is_some(),
