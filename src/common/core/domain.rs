@@ -1,14 +1,16 @@
 //! Resource host names, which the gateway serves on its main port.
 //!
-//! Every resource has exactly one host name. It is a single label under the domain, so that one wildcard certificate covers all of them.
+//! Every resource has exactly one host name. It is a single label under the domain, so that one wildcard
+//! certificate covers all of them.
 //!
 //! | Form | Label | Used when |
 //! |---|---|---|
 //! | Readable | `shop--site-1`, or `shop--site-1--acme` with a customer | Each name consists of letters, digits and single inner hyphens, and the label fits 63 bytes |
 //! | Generated | `web-v2-1c9e04d7---0k3v9m2xqd` | Otherwise. It ends with a checksum of the resource name and the group's ID |
 //!
-//! A readable label splits in only one way, a generated label contains its group's ID, and only generated labels contain three hyphens
-//! in a row. No choice of names can therefore produce the host name of a resource in another group.
+//! A readable label splits in only one way, a generated label contains its group's ID, and only generated
+//! labels contain three hyphens in a row. No choice of names can therefore produce the host name of a
+//! resource in another group.
 
 use std::{fmt, str::FromStr};
 
@@ -34,7 +36,8 @@ pub struct Domain(String);
 #[error("invalid domain `{0}`: expected a name such as apps.example.com, without a leading `*.`")]
 pub struct DomainError(String);
 
-/// What a host name says about its resource. Confirm a candidate by comparing the result of [`Domain::resource_host`] with the host name.
+/// The resource or group that a host name refers to. To confirm a match, compare the host name with the
+/// result of [`Domain::resource_host`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HostLabel {
     /// `group` is `GROUP` or `CUSTOMER/GROUP`.
@@ -48,7 +51,8 @@ impl Domain {
         &self.0
     }
 
-    /// Returns the host name of a resource, in lowercase. `group` is `GROUP` or `CUSTOMER/GROUP`, and `id` is that group's ID.
+    /// Returns the host name of a resource, in lowercase. `group` is `GROUP` or `CUSTOMER/GROUP`, and `id` is
+    /// that group's ID.
     pub fn resource_host(&self, id: GroupId, group: &str, resource: &Name) -> String {
         let label = readable_label(group, resource).unwrap_or_else(|| generated_label(id, resource));
         format!("{label}.{}", self.0)
@@ -65,8 +69,8 @@ impl Domain {
         Some(HostLabel::Readable { group, resource: resource.parse().ok()? })
     }
 
-    /// Returns whether `host` is reserved for resources, whether or not one has it. The gateway's own name may be under the domain
-    /// too, but is never reserved.
+    /// Returns whether `host` is reserved for resources, whether or not one has it. The gateway's own name
+    /// may be under the domain too, but is never reserved.
     pub fn is_reserved(&self, host: &str) -> bool {
         self.strip_domain(host.trim_end_matches('.'))
             .is_some_and(|label| label.contains('.') || label.contains(NAME_SEPARATOR))
@@ -94,7 +98,8 @@ fn generated_label(group: GroupId, resource: &Name) -> String {
     let words: Vec<_> = resource.as_str().split(['.', '_', '-']).filter(|word| !word.is_empty()).collect();
     let mut slug = words.join("-");
     slug.truncate(MAX_SLUG_LEN);
-    // FNV-1a. It need not resist attacks, because a collision affects only the group whose operator chose both names.
+    // FNV-1a. It need not resist attacks, because a collision affects only the group whose operator chose
+    // both names.
     let checksum = resource
         .as_str()
         .bytes()

@@ -148,14 +148,14 @@ impl Uplink {
         }
     }
 
-    /// The connection is up: TLS, upgrade and hello are done.
+    /// Records that a connection has completed TLS, the upgrade and the hello exchange.
     pub fn on_connected(&mut self, slot: usize, epoch: u64, now: Instant) {
         if let Some(slot) = self.current_slot(slot, epoch) {
             slot.on_connected(now);
         }
     }
 
-    /// The gateway has used the connection: it carries data.
+    /// Records that the gateway has used a connection, which proves that it carries data.
     pub fn on_verified(&mut self, slot: usize, epoch: u64, now: Instant) {
         self.revoked = false;
         let Some(state) = self.current_slot(slot, epoch) else { return };
@@ -166,7 +166,8 @@ impl Uplink {
         self.schedule_rebalance(now);
     }
 
-    /// The gateway is draining. The connection stays open for its sessions, and the slot dials a new one.
+    /// Records that a gateway is draining. The connection stays open for its sessions, and the slot dials a
+    /// new one.
     pub fn on_gateway_draining(&mut self, slot: usize, epoch: u64, now: Instant, random: u64) {
         self.random = random;
         let Some(gateway) = self.disconnect(slot, epoch, DisconnectReason::Closed, now) else { return };
@@ -178,7 +179,7 @@ impl Uplink {
         self.schedule_rebalance(now);
     }
 
-    /// The connection closed or the dial failed. `random` must be uniformly distributed.
+    /// Records that a connection closed or a dial failed. `random` must be uniformly distributed.
     pub fn on_disconnected(
         &mut self,
         slot: usize,

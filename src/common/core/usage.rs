@@ -65,7 +65,7 @@ impl UsageMetric {
         }
     }
 
-    /// The thresholds for Suspect and Down, thousandths in use.
+    /// The usage at which the status becomes Suspect and Down, in thousandths of the limit.
     const fn thresholds(self) -> (u64, u64) {
         match self {
             Self::Cpu => (950, NEVER),
@@ -77,7 +77,7 @@ impl UsageMetric {
 }
 
 impl UsageSample {
-    /// Thousandths in use.
+    /// The usage in thousandths of the limit.
     pub fn permille(&self) -> u64 {
         let part = u128::from(self.used) * 1_000 / u128::from(self.limit.max(1));
         u64::try_from(part).unwrap_or(u64::MAX)

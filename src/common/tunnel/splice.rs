@@ -126,7 +126,8 @@ const fn is_socket_failure(reason: ResetReason) -> bool {
     matches!(reason, ResetReason::TargetReset | ResetReason::CallerDisconnected)
 }
 
-/// Futures that are needed only at the end of a session are boxed, to keep idle sessions small.
+/// Runs both directions until they have closed or one side fails. Futures that are needed only at the end of
+/// a session are boxed, to keep idle sessions small.
 async fn copy_bidirectional(session: &SessionStream, socket: &mut TcpStream) -> SpliceOutcome {
     let (eof, write_failed) = (Notify::new(), AtomicBool::new(false));
     let (read, write) = socket.split();

@@ -125,7 +125,8 @@ impl<T> Scalar<T> for Option<T> {
     }
 }
 
-/// Protobuf cannot share a `oneof` between messages, so each has its own `Settings` enum with the same variants.
+/// Implements [`ResourceMessage`] for one message. This is a macro because protobuf cannot share a `oneof`
+/// between messages, so each has its own `Settings` enum.
 macro_rules! resource_message {
     ($message:ident, $module:ident, $protocol:ident { $($variant:ident = $name:literal,)+ }) => {
         impl ResourceMessage for v1::$message {
@@ -195,7 +196,7 @@ with_login_protocols!(resource_message! { ResourceView, resource_view, LoginProt
 with_login_protocols!(resource_message! { CreateResourceRequest, create_resource_request, LoginProtocol });
 with_login_protocols!(resource_message! { UpdateResourceRequest, update_resource_request, LoginProtocol });
 
-/// A required string is missing when it is empty.
+/// Returns `None` for an empty string, which is how protobuf represents a missing one.
 fn text(text: String) -> Option<String> {
     (!text.is_empty()).then_some(text)
 }

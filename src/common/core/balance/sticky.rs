@@ -18,7 +18,7 @@ pub fn caller_key(bytes: &[u8]) -> u64 {
     })
 }
 
-/// Higher is better.
+/// Returns the weighted hash of a caller and a member. The member with the highest score gets the session.
 pub(super) fn rendezvous_score(caller: u64, agent: AgentId, share: f64) -> f64 {
     let drawn = super::random::splitmix64(caller ^ super::random::splitmix64(agent.number()));
     // Above 0 and below 1, so that the logarithm is finite and not 0.

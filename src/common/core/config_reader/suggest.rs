@@ -115,7 +115,7 @@ fn split_words(key: &str) -> impl Iterator<Item = &str> {
     key.split(['_', '-', '.', ' ']).filter(|word| !word.is_empty())
 }
 
-/// Also true for a typo or an abbreviation, such as `clear` for `cleartext`.
+/// Whether two words are equal, or one is a typo or prefix of the other, such as `clear` for `cleartext`.
 fn is_same_word(a: &str, b: &str) -> bool {
     let shorter = a.len().min(b.len());
     a == b || shorter >= 3 && (a.starts_with(b) || b.starts_with(a)) || shorter >= 5 && is_typo(a, b)

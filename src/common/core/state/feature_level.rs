@@ -9,7 +9,7 @@
 //!
 //! | level | adds |
 //! |---|---|
-//! | 0 | everything from before levels existed |
+//! | 0 | the base format |
 //! | 1 | tiers, the policy `sticky`, protection of the last member that reaches a resource |
 //! | 2 | history names the member to which a gateway sent a change |
 //! | 3 | resources with `health_check`, `when_down` or `proxy_protocol` |

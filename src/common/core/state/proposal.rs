@@ -148,30 +148,25 @@ pub enum ProposalRejection {
     UnknownSecret(Name),
     #[error("a group can have at most {0} secrets")]
     TooManySecrets(usize),
-    /// Never enters the log.
+    /// Rejected before it is proposed, so it never enters the Raft log. The same holds for all variants
+    /// below.
     #[error("the value is not a sealed secret; encrypt it with the site's public key")]
     SecretNotSealed,
-    /// Never enters the log.
     #[error("agent {0} is not allowed to make this change; make the change through a gateway")]
     NotPermitted(AgentId),
-    /// Never enters the log.
     #[error("the group has reached its limit of {0} agents; revoke agents that are no longer in use")]
     TooManyMembers(usize),
-    /// Never enters the log.
     #[error("the request does not have a valid gateway signature")]
     #[serde(rename = "not_asked")]
     BadGatewaySignature,
-    /// Never enters the log.
     #[error("the request has expired; try again")]
     #[serde(rename = "late")]
     RequestExpired,
-    /// Never enters the log.
     #[error(
         "this change requires feature level {needs}, but the group is at level {level}; upgrade all of its \
          agents and revoke any that are no longer in use"
     )]
     Level { needs: FeatureLevel, level: FeatureLevel },
-    /// Never enters the log.
     #[error(
         "the group is at feature level {level}, but this agent only supports up to level {known}; upgrade the agent"
     )]

@@ -94,7 +94,8 @@ impl SpanId {
         self.0.get().to_be_bytes()
     }
 
-    /// Must be the same in every process and every release, so that their spans match.
+    /// Hashes the inputs into a span ID. The result must be the same in every process and release, so that
+    /// their spans match.
     fn derive(role: SpanIdDomain, trace: TraceId, words: [u64; 2]) -> Self {
         let (high, low_half) = trace.halves();
         let all = [role as u64, high, low_half].into_iter().chain(words);

@@ -15,7 +15,7 @@ const PERMANENT_BACKOFF: Backoff =
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SlotPhase {
-    /// Dials at `until`. `refused` means that an operator must fix the last failure.
+    /// The slot dials at `until`. `refused` is set if the last failure is one that an operator must fix.
     Waiting {
         until: Instant,
         refused: bool,
@@ -133,12 +133,12 @@ impl TunnelSlot {
         }
     }
 
-    /// Whether it has, or is about to have, a tunnel to `gateway`.
+    /// Whether the slot has, or is dialing, a tunnel to `gateway`.
     pub(super) fn uses_gateway(&self, gateway: usize) -> bool {
         !self.is_waiting() && self.gateway == gateway
     }
 
-    /// Whether it has a connection that the gateway has used.
+    /// Whether the slot has a connection that the gateway has used.
     pub(super) fn is_verified(&self) -> bool {
         matches!(self.phase, SlotPhase::Verified { .. }) || self.spare.is_some()
     }

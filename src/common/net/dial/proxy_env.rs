@@ -33,7 +33,7 @@ pub fn parse_no_proxy_entry(entry: &str) -> Result<DestinationPattern, Destinati
     if entry.starts_with('.') { format!("*{entry}").parse() } else { entry.parse() }
 }
 
-/// Skips variables that are empty.
+/// Returns the name and value of the first of these environment variables that is set and not blank.
 fn first_set(names: &[&'static str]) -> Option<(&'static str, String)> {
     names
         .iter()

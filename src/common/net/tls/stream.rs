@@ -224,7 +224,7 @@ impl TlsStream {
         Self::finish_handshake(RecordCodec::Server(session.into()), key_extraction, socket, incoming).await
     }
 
-    /// `incoming` holds handshake bytes that were already read from the socket.
+    /// Runs the handshake to completion. `incoming` holds bytes that were already read from the socket.
     async fn finish_handshake(
         records: RecordCodec,
         key_extraction: KeyExtraction,

@@ -108,7 +108,7 @@ impl Driver<TlsStream> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
-    /// `frames` were received earlier and have not been handled yet.
+    /// Creates a driver. `frames` arrived during the handshake, and are handled on the first poll.
     pub(super) fn new(
         wire: Transport<S>,
         frames: Vec<Frame>,

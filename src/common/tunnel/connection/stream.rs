@@ -314,7 +314,7 @@ impl AsyncWrite for SessionStream {
         self.poll_write_vectored(cx, &[io::IoSlice::new(buf)])
     }
 
-    /// Otherwise, hyper would first copy the head and the body into its own buffer.
+    /// Returns `true`, because hyper would otherwise copy the head and the body into its own buffer first.
     fn is_write_vectored(&self) -> bool {
         true
     }

@@ -21,7 +21,8 @@ pub(super) struct SessionEntry {
     pub(super) kind: SessionKind,
     /// The application has released the session. It is removed once its queued data is delivered.
     pub(super) released: bool,
-    /// Gateway: the tunnel ended before the open was sent, so the agent cannot know of the session.
+    /// Set on the gateway if the tunnel ended before the open frame was sent, so the agent cannot know of the
+    /// session.
     pub(super) open_unsent: bool,
     /// A reader found no data and is waiting for [`TunnelEvent::Readable`](super::TunnelEvent::Readable).
     pub(super) reader_blocked: bool,
@@ -30,8 +31,8 @@ pub(super) struct SessionEntry {
     pub(super) writer_blocked: bool,
     pub(super) credit_scheduled: CreditDue,
     pub(super) lane: Lane,
-    /// Gateway: the length of the agent's preface, which precedes the target's data. Set when the open
-    /// succeeds.
+    /// The number of leading received bytes that come from the agent rather than the target. The gateway sets
+    /// it when the open succeeds.
     pub(super) preface: u16,
     /// The latest batch that included this session, and the number of its frames in that batch.
     pub(super) batch: (u64, u8),
@@ -39,14 +40,15 @@ pub(super) struct SessionEntry {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SessionPhase {
-    /// Gateway: waiting for the `OpenAck`.
+    /// The gateway has sent `Open`, and waits until `deadline` for the agent's `OpenAck`.
     Opening {
         deadline: Instant,
     },
-    /// Agent: waiting for the application to accept or reject the session.
+    /// The agent has received `Open`, and waits for its application to accept or reject the session.
     Offered,
     Open,
-    /// Gateway: waiting for the `ResumeAck`. `opening` is the open's deadline if that is still pending too.
+    /// The gateway has asked to resume the session on a new tunnel, and waits for the agent's `ResumeAck`. If
+    /// the agent has not yet accepted the session either, `opening` is the deadline for that.
     Resuming {
         opening: Option<Instant>,
     },

@@ -176,8 +176,8 @@ impl Tunnel {
         }
     }
 
-    /// Returns whether the queue was emptied. Until it is, no data may be sent, since it could overtake its
-    /// open.
+    /// Encodes queued control frames, and returns whether all of them fit into the batch. Otherwise no data
+    /// may be sent yet, because it could overtake its session's open frame.
     fn transmit_control_queue(&mut self, max_bytes: usize) -> bool {
         while self.lanes.scratch.len() < max_bytes {
             let Some(frame) = self.lanes.control.pop_front() else { return true };

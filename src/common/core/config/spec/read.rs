@@ -39,7 +39,8 @@ pub(in crate::config) fn read_spec(fields: &mut SectionReader<'_>) -> ResourceSp
     }
 }
 
-/// An empty list reads as "allow nobody", so it must not silently leave the port open.
+/// Reads `allowed_networks`. An empty list is an error, because it looks like "allow nobody" but would leave
+/// the port open.
 fn read_allowed_networks(fields: &mut SectionReader<'_>) -> Vec<String> {
     let networks = fields.list("allowed_networks");
     if networks.as_ref().is_some_and(Vec::is_empty) {
@@ -113,7 +114,7 @@ fn read_auth(fields: &mut SectionReader<'_>) -> AuthSpec {
     }
 }
 
-/// `{name: NAME}`, or just the name.
+/// Reads a block that is written as `{name: NAME}`, or as just the name.
 fn read_name(fields: &mut SectionReader<'_>, key: &'static str) -> Option<NameSpec> {
     Some(match fields.take(key)? {
         Value::String(name) => NameSpec { name: Some(name) },
@@ -121,7 +122,7 @@ fn read_name(fields: &mut SectionReader<'_>, key: &'static str) -> Option<NameSp
     })
 }
 
-/// `{mode: MODE, ..}`, or just the mode.
+/// Reads the `tls` block, which is written as `{mode: MODE, ..}`, or as just the mode.
 fn read_tls(fields: &mut SectionReader<'_>) -> Option<TlsSpec> {
     match fields.take("tls")? {
         Value::String(mode) => {
@@ -136,7 +137,8 @@ fn read_tls(fields: &mut SectionReader<'_>) -> Option<TlsSpec> {
     }
 }
 
-/// Anything but `{secret: NAME}` may be the secret's value. It is discarded, and validation reports the field.
+/// Reads `{secret: NAME}`. Any other form may be the secret's value, so it is discarded and validation
+/// reports the field.
 fn read_secret_ref(fields: &mut SectionReader<'_>, key: &'static str) -> Option<SecretSpec> {
     let secret = match fields.take(key)? {
         value @ Value::Object(_) => read_nested(fields, key, value, |fields| fields.string("secret")),

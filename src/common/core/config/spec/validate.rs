@@ -57,7 +57,8 @@ impl TryFrom<HttpSpec> for HttpConfig {
     }
 }
 
-/// A method returns `None` for a required value only after it has recorded an error.
+/// Collects the errors of a resource's fields. A method returns `None` for a required value only after it has
+/// recorded an error.
 #[derive(Default)]
 struct SpecValidator {
     path: Vec<&'static str>,
@@ -113,7 +114,7 @@ impl SpecValidator {
         self.check(key, text.parse())
     }
 
-    /// The error never repeats the input, which may be the secret's value.
+    /// Parses a reference to a secret. The error never repeats the input, which may be the secret's value.
     fn validate_secret_ref(&mut self, key: &str, spec: Option<SecretSpec>) -> Option<SecretRef> {
         const EXPECTED: &str = "expected the name of a secret, such as {secret: orders-db}; \
                                 secret values are never stored in the config";
@@ -249,7 +250,7 @@ impl SpecValidator {
         Some(LoginConfig { user: user?, password: password?, database, tls, implicit_tls })
     }
 
-    /// `None` if no field is set, or after an error.
+    /// Checks that the TLS fields are consistent. Returns `None` if no field is set, or after an error.
     fn validate_tls(&mut self, spec: TlsSpec) -> Option<ValidatedTls> {
         match (spec.mode, spec.ca, spec.pin) {
             (mode, None, None) => mode.map(ValidatedTls::Mode),

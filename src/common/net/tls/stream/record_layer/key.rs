@@ -23,7 +23,7 @@ pub(super) struct TrafficKey {
 }
 
 impl TrafficKey {
-    /// `extracted` is the sequence number and key material as rustls exports them.
+    /// Creates a key from the sequence number and key material that rustls exports.
     pub(super) fn new(extracted: (u64, ConnectionTrafficSecrets)) -> Result<Self, Error> {
         let (sequence, secrets) = extracted;
         let unsupported = || Error::General("unsupported cipher suite".to_owned());
