@@ -86,7 +86,7 @@ pub struct MemberRecord {
     /// Share of new sessions, 1 ..= [`MAX_WEIGHT`].
     pub weight: u16,
     /// Sessions go to the first tier that has a usable member. 0 is the first tier, [`MAX_TIER`] the last.
-    #[serde(default, skip_serializing_if = "is_first")]
+    #[serde(default, skip_serializing_if = "is_first_tier")]
     pub tier: u8,
     /// The member's health as observed by its peers.
     #[serde(rename = "verdict")]
@@ -170,7 +170,7 @@ pub struct HistoryEntry {
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
-const fn is_first(tier: &u8) -> bool {
+const fn is_first_tier(tier: &u8) -> bool {
     *tier == 0
 }
 

@@ -211,7 +211,7 @@ fn root_from_pem(pem: &str) -> Result<CertificateDer<'static>, CaError> {
 }
 
 fn to_pem(certificate: &CertificateDer<'_>) -> String {
-    issue::pem("CERTIFICATE", certificate)
+    issue::encode_pem("CERTIFICATE", certificate)
 }
 
 #[cfg(test)]

@@ -127,7 +127,7 @@ impl PeerIdentity {
     /// Fails if the certificate is malformed, does not have exactly one agent URI, or is not valid at `now`.
     pub fn from_leaf(der: &[u8], now: SystemTime) -> Result<Self, IdentityError> {
         let certificate = parse_certificate(der)?;
-        let (group, agent) = names(&certificate)?;
+        let (group, agent) = read_group_and_agent(&certificate)?;
         let identity = Self {
             group,
             agent,
@@ -218,7 +218,7 @@ fn parse_certificate(der: &[u8]) -> Result<X509Certificate<'_>, IdentityError> {
     }
 }
 
-fn names(certificate: &X509Certificate<'_>) -> Result<(GroupId, AgentId), IdentityError> {
+fn read_group_and_agent(certificate: &X509Certificate<'_>) -> Result<(GroupId, AgentId), IdentityError> {
     parse_agent_path(identity_uri_path(certificate)?).ok_or(IdentityError::NotAnAgent)
 }
 

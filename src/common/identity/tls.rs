@@ -77,7 +77,7 @@ pub fn gateway_server_config(
     agents: Arc<TrustStore>,
     alpn: &[&str],
 ) -> Result<Arc<ServerConfig>, TlsError> {
-    server(Arc::new(certificates.into()), trust::ClientVerifier::optional(agents), alpn)
+    mtls_server_config(Arc::new(certificates.into()), trust::ClientVerifier::optional(agents), alpn)
 }
 
 /// Builds the configuration for callers' connections, such as database logins. It requests no client
@@ -134,7 +134,7 @@ pub fn peer_server_config(
     group: GroupId,
     alpn: &[&str],
 ) -> Result<Arc<ServerConfig>, TlsError> {
-    server(key, trust::ClientVerifier::group_members(roots, group), alpn)
+    mtls_server_config(key, trust::ClientVerifier::group_members(roots, group), alpn)
 }
 
 /// Builds the configuration for connecting to a gateway. `key` is `None` for enrollment and the CLI.
@@ -147,7 +147,7 @@ pub fn agent_client_config(
     key: Option<Arc<SwappableKey>>,
     alpn: &[&str],
 ) -> Result<Arc<ClientConfig>, TlsError> {
-    client(trust::ServerVerifier::new(roots, None), key, alpn)
+    client_config(trust::ServerVerifier::new(roots, None), key, alpn)
 }
 
 /// Builds the configuration for connecting to another agent of `group`. Use [`crate::ca::agent_server_name`]
@@ -162,7 +162,7 @@ pub fn peer_client_config(
     group: GroupId,
     alpn: &[&str],
 ) -> Result<Arc<ClientConfig>, TlsError> {
-    client(trust::ServerVerifier::new(roots, Some(group)), Some(key), alpn)
+    client_config(trust::ServerVerifier::new(roots, Some(group)), Some(key), alpn)
 }
 
 /// Builds the configuration for connecting to a peer gateway. Use [`crate::ca::gateway_server_name`] as the
@@ -176,7 +176,7 @@ pub fn peer_gateway_client_config(
     roots: Arc<TrustStore>,
     alpn: &[&str],
 ) -> Result<Arc<ClientConfig>, TlsError> {
-    client(trust::ServerVerifier::new(roots, None), Some(key), alpn)
+    client_config(trust::ServerVerifier::new(roots, None), Some(key), alpn)
 }
 
 /// Returns the roots that may sign a gateway's certificate.
@@ -282,7 +282,7 @@ fn alert_reason(alert: AlertDescription) -> &'static str {
     }
 }
 
-fn server(
+fn mtls_server_config(
     key: Arc<dyn ResolvesServerCert>,
     verifier: Arc<trust::ClientVerifier>,
     alpn: &[&str],
@@ -304,7 +304,7 @@ fn without_resumption(mut config: ServerConfig, alpn: &[&str]) -> ServerConfig {
     config
 }
 
-fn client(
+fn client_config(
     verifier: Arc<trust::ServerVerifier>,
     key: Option<Arc<SwappableKey>>,
     alpn: &[&str],

@@ -131,8 +131,8 @@ const fn is_socket_failure(reason: ResetReason) -> bool {
 async fn copy_bidirectional(session: &SessionStream, socket: &mut TcpStream) -> SpliceOutcome {
     let (eof, write_failed) = (Notify::new(), AtomicBool::new(false));
     let (read, write) = socket.split();
-    let mut from = pin!(from_socket(session, read, &eof, &write_failed));
-    let mut to = pin!(to_socket(session, write.as_ref()));
+    let mut from = pin!(copy_from_socket(session, read, &eof, &write_failed));
+    let mut to = pin!(copy_to_socket(session, write.as_ref()));
     // Until EOF, a read reports the socket's reset after its last bytes. After EOF, only this future does.
     let mut error_after_eof = pin!(async {
         eof.notified().await;
@@ -181,7 +181,7 @@ async fn copy_bidirectional(session: &SessionStream, socket: &mut TcpStream) -> 
 
 /// Copies from the socket until EOF, then notifies `eof`. Once `write_failed` is set, an EOF is really a
 /// reset whose error the writer has already consumed.
-async fn from_socket(
+async fn copy_from_socket(
     session: &SessionStream,
     mut socket: ReadHalf<'_>,
     eof: &Notify,
@@ -250,7 +250,7 @@ async fn try_read(socket: &mut ReadHalf<'_>, buffer: &mut BytesMut) -> Poll<io::
     poll_fn(|cx| Poll::Ready(pin!(socket.read_buf(buffer)).poll(cx))).await
 }
 
-async fn to_socket(session: &SessionStream, socket: &TcpStream) -> Result<(), SpliceOutcome> {
+async fn copy_to_socket(session: &SessionStream, socket: &TcpStream) -> Result<(), SpliceOutcome> {
     let mut since_yield = 0;
     let mut chunks = VecDeque::new();
     while session.recv_many(MAX_WRITE_SIZE, &mut chunks).await.map_err(SpliceOutcome::Session)? {

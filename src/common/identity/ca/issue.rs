@@ -75,7 +75,7 @@ impl CertificateAuthority {
     ) -> Result<IssuedCertificate, CaError> {
         let names = vec![uri_san(peer_identity::agent_uri(group, agent))?, dns_san(agent_dns_name(agent))?];
         let usages = vec![ExtendedKeyUsagePurpose::ClientAuth, ExtendedKeyUsagePurpose::ServerAuth];
-        let params = params(&agent.to_string(), names, usages);
+        let params = leaf_params(&agent.to_string(), names, usages);
         let serial = serial::generate(request.predecessor.as_deref());
         sign(self, params, &request.public_key, serial, now, lifetime)
     }
@@ -102,13 +102,13 @@ impl CertificateAuthority {
             sans.push(parse_gateway_san(name)?);
         }
         let usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-        let params = params(&id.to_string(), sans, usages);
+        let params = leaf_params(&id.to_string(), sans, usages);
         let key = PrivateKey::generate()?;
         Ok((sign(self, params, key.pair(), serial::generate(None), now, lifetime)?, key))
     }
 }
 
-pub(super) fn pem(label: &str, der: &[u8]) -> String {
+pub(super) fn encode_pem(label: &str, der: &[u8]) -> String {
     let body = STANDARD.encode(der);
     let mut text = format!("-----BEGIN {label}-----\n");
     for line in body.as_bytes().chunks(64) {
@@ -118,7 +118,11 @@ pub(super) fn pem(label: &str, der: &[u8]) -> String {
     text + &format!("-----END {label}-----\n")
 }
 
-fn params(common_name: &str, names: Vec<SanType>, usages: Vec<ExtendedKeyUsagePurpose>) -> CertificateParams {
+fn leaf_params(
+    common_name: &str,
+    names: Vec<SanType>,
+    usages: Vec<ExtendedKeyUsagePurpose>,
+) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, common_name);
@@ -159,7 +163,7 @@ fn sign(
     let issuer =
         Issuer::from_ca_cert_der(&authority.certificate, authority.key.pair()).map_err(sign_error)?;
     let der: CertificateDer<'static> = params.signed_by(key, &issuer).map_err(sign_error)?.into();
-    Ok(IssuedCertificate { pem: pem("CERTIFICATE", &der), der, serial: serial_hex, validity })
+    Ok(IssuedCertificate { pem: encode_pem("CERTIFICATE", &der), der, serial: serial_hex, validity })
 }
 
 /// X.509 validity times have one-second resolution.

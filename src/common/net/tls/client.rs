@@ -87,7 +87,7 @@ pub fn tls12_client_config(
     verification: &CertVerification,
 ) -> Result<(Arc<ClientConfig>, ServerName<'static>), TargetTlsError> {
     let name = server_name(host)?;
-    Ok((Arc::new(config(verification, &[&TLS12])?), name))
+    Ok((Arc::new(config_for_versions(verification, &[&TLS12])?), name))
 }
 
 /// Builds a configuration for TLS 1.2 and 1.3 without a client certificate.
@@ -95,7 +95,7 @@ pub(crate) fn client_config(
     verification: &CertVerification,
     alpn: Option<&str>,
 ) -> Result<ClientConfig, TargetTlsError> {
-    let mut config = config(verification, &[&TLS13, &TLS12])?;
+    let mut config = config_for_versions(verification, &[&TLS13, &TLS12])?;
     config.alpn_protocols = alpn.into_iter().map(|name| name.as_bytes().to_vec()).collect();
     Ok(config)
 }
@@ -116,7 +116,7 @@ fn server_name(host: &str) -> Result<ServerName<'static>, TargetTlsError> {
     ServerName::try_from(host.to_owned()).map_err(|_| TargetTlsError::Name(host.to_owned()))
 }
 
-fn config(
+fn config_for_versions(
     verification: &CertVerification,
     versions: &[&'static SupportedProtocolVersion],
 ) -> Result<ClientConfig, TargetTlsError> {
