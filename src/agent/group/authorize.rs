@@ -27,7 +27,6 @@ pub(crate) fn agent_author(member: AgentId) -> String {
     format!("{AGENT_AUTHOR_PREFIX}{member}")
 }
 
-/// Returns whether the author is an agent.
 pub(crate) fn is_agent_author(author: &str) -> bool {
     author.starts_with(AGENT_AUTHOR_PREFIX)
 }

@@ -135,8 +135,8 @@ impl ConditionTimer {
         for agent in matching {
             self.0.entry(*agent).or_insert(now);
         }
-        let caught_up = self.0.iter().filter(|(_, since)| now.duration_since(**since) >= min_duration);
-        caught_up.map(|(agent, _)| *agent).collect()
+        let due = self.0.iter().filter(|(_, since)| now.duration_since(**since) >= min_duration);
+        due.map(|(agent, _)| *agent).collect()
     }
 }
 
@@ -147,15 +147,10 @@ fn health_changes(
     observed: &BTreeMap<AgentId, (HealthState, &'static str)>,
 ) -> Vec<HealthChange> {
     let changes = state.members.iter().filter_map(|(agent, record)| {
-        let (health, detail) =
+        let (status, detail) =
             if *agent == me { (HealthState::Up, "group leader") } else { *observed.get(agent)? };
-        let changed = record.health.status != health;
-        changed.then(|| HealthChange {
-            member: *agent,
-            resource: None,
-            status: health,
-            detail: detail.to_owned(),
-        })
+        let change = || HealthChange { member: *agent, resource: None, status, detail: detail.to_owned() };
+        (record.health.status != status).then(change)
     });
     changes.collect()
 }
@@ -246,9 +241,8 @@ async fn run_next_task(
             let node = membership.nodes.get(&agent).cloned().unwrap_or_default();
             // The leader does not know the agent's version. The agent reports it with its next join request.
             let version = if agent == member.me() { member.options.version.clone() } else { String::new() };
-            membership::write_member_record(member, &JoiningMember { agent, node, version, level }, deadline)
-                .await
-                .map(drop)
+            let joining = JoiningMember { agent, node, version, level };
+            membership::write_member_record(member, &joining, deadline).await.map(drop)
         }
         MaintenanceTask::RaiseFeatureLevel(level) => {
             tracing::info!(feature_level = %level, "raising the group's feature level");

@@ -13,7 +13,6 @@ use crate::{
     authorize,
     error::ProposeError,
     member::{LocalMember, RaftStatus},
-    raft_types::ApplyResult,
     request::LeaderError,
 };
 
@@ -29,14 +28,8 @@ pub(crate) async fn commit_proposal(
     proposal.at_ms = now_ms();
     let writing = member.write(member.raft.client_write(proposal));
     let written = await_while_leader(member, deadline, writing).await?;
-    match written {
-        Ok(response) => match response.data {
-            ApplyResult(Some(answer)) => Ok(answer),
-            // Only Raft's internal entries have no result, and a proposal is not one of them.
-            ApplyResult(None) => Err(LeaderError::NotLeader { sent: true }),
-        },
-        Err(error) => Err(map_write_error(error)),
-    }
+    // Only Raft's internal entries have no result, and a proposal is not one of them.
+    written.map_err(map_write_error)?.data.0.ok_or(LeaderError::NotLeader { sent: true })
 }
 
 /// Commits a command that the leader issues on its own behalf.

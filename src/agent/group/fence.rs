@@ -44,8 +44,7 @@ impl LogIdentity {
     /// Returns the epoch that recovering this log starts, which is later than both its own epoch and
     /// `superseded_by`. Returns `None` if the log's epoch is implausibly high.
     pub(crate) fn recovery_epoch(self, superseded_by: Option<u64>) -> Option<u64> {
-        let superseded_by =
-            superseded_by.filter(|superseded_by| is_plausible_successor(self.epoch, *superseded_by));
+        let superseded_by = superseded_by.filter(|later| is_plausible_successor(self.epoch, *later));
         let next = self.epoch.max(superseded_by.unwrap_or(0)) / EPOCHS_PER_RECOVERY + 1;
         (next <= MAX_RECOVERIES).then(|| next * EPOCHS_PER_RECOVERY + self.log_id % EPOCHS_PER_RECOVERY)
     }

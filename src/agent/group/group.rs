@@ -127,16 +127,16 @@ impl Group {
             shutting_down: AtomicBool::new(false),
             stop: CancellationToken::new(),
         });
-        let (view, views) = watch::channel(Arc::new(view::initial_view(&member)));
-        let (ended, end) = watch::channel(None);
+        let (view_tx, view) = watch::channel(Arc::new(view::initial_view(&member)));
+        let (stop_cause_tx, stop_cause) = watch::channel(None);
         let tasks = TaskTracker::new();
-        tasks.spawn(view::publish_updates(member.clone(), view, ended));
+        tasks.spawn(view::publish_updates(member.clone(), view_tx, stop_cause_tx));
         tasks.spawn(pre_vote::run(member.clone()));
         tasks.spawn(ping::run(member.clone()));
         tasks.spawn(autopilot::run(member.clone()));
         tasks.spawn(self_fence::stop_when_superseded(member.clone()));
         tasks.spawn(feature_level::persist_changes(member.clone()));
-        Ok(Self { member, view: views, stop_cause: end, writer: store.writer, tasks })
+        Ok(Self { member, view, stop_cause, writer: store.writer, tasks })
     }
 
     /// Returns whether the log on disk shows that this agent has been a member before.
@@ -226,12 +226,8 @@ impl Group {
         member: AgentId,
         timeout: Duration,
     ) -> Result<ProposalResult, ProposeError> {
-        self.submit_change(
-            LeaderRequest::Remove { request, author: author.to_owned(), member },
-            None,
-            timeout,
-        )
-        .await
+        let request = LeaderRequest::Remove { request, author: author.to_owned(), member };
+        self.submit_change(request, None, timeout).await
     }
 
     /// Permanently removes this member. An ordinary shutdown does not need this: a stopped agent stays a
@@ -346,9 +342,7 @@ impl Group {
             view.wait_for(|view| view.roles.contains_key(&me) && view.state.members.contains_key(&me));
         match timeout(SHUTDOWN_TIMEOUT, listed).await {
             Ok(Ok(_)) => Ok(()),
-            Ok(Err(_)) | Err(_) => {
-                Err(JoinError::Stopped("group state is no longer being updated".to_owned()))
-            }
+            _ => Err(JoinError::Stopped("group state is no longer being updated".to_owned())),
         }
     }
 
@@ -396,7 +390,7 @@ impl Group {
 
 fn raft_config(options: &Options, timing: RaftTiming, tuning: Tuning) -> Result<Arc<Config>, OpenLogError> {
     let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
-    let raft_config = Config {
+    let config = Config {
         cluster_name: options.group.to_string(),
         heartbeat_interval: millis(timing.heartbeat),
         election_timeout_min: millis(timing.election_min),
@@ -408,7 +402,5 @@ fn raft_config(options: &Options, timing: RaftTiming, tuning: Tuning) -> Result<
         enable_elect: false,
         ..Config::default()
     };
-    let raft_config =
-        raft_config.validate().map_err(|source| OpenLogError::Start { source: source.into() })?;
-    Ok(Arc::new(raft_config))
+    config.validate().map(Arc::new).map_err(|source| OpenLogError::Start { source: source.into() })
 }

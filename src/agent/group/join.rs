@@ -145,8 +145,8 @@ async fn add_self_as_leader(member: &Arc<LocalMember>, deadline: Instant) -> Joi
     let joining = JoiningMember { agent: member.me(), node: member.raft_node(), version, level };
     match membership::add_member(member, &joining, deadline).await {
         Ok(Ok(_)) => JoinRoundOutcome::Joined,
-        Ok(Err(refusal)) => {
-            JoinRoundOutcome::Failed(JoinError::Rejected { peer: member.me(), reason: refusal.to_string() })
+        Ok(Err(rejection)) => {
+            JoinRoundOutcome::Failed(JoinError::Rejected { peer: member.me(), reason: rejection.to_string() })
         }
         Err(LeaderError::NotLeader { .. }) => JoinRoundOutcome::Retry("the leader changed".to_owned()),
         Err(LeaderError::Unreachable(error) | LeaderError::Failed(error)) => {

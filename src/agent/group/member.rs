@@ -119,11 +119,8 @@ impl LocalMember {
     }
 
     pub(crate) fn raft_node(&self) -> RaftNode {
-        RaftNode {
-            address: self.address(),
-            name: self.options.name.clone(),
-            log_id: self.log.identity().log_id,
-        }
+        let log_id = self.log.identity().log_id;
+        RaftNode { address: self.address(), name: self.options.name.clone(), log_id }
     }
 
     /// Returns the address that this member advertises to its peers.
@@ -160,12 +157,8 @@ impl LocalMember {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
         let contact_timeout = self.timing.contact_timeout().max(self.write_latency(&metrics) * 5);
-        match status_from_metrics(
-            &metrics,
-            self.election_timer.last_heartbeat(),
-            Instant::now(),
-            contact_timeout,
-        ) {
+        let heartbeat = self.election_timer.last_heartbeat();
+        match status_from_metrics(&metrics, heartbeat, Instant::now(), contact_timeout) {
             // Raft's metrics are not updated while it waits for a write.
             RaftStatus::Leader if self.log.current_write_duration() > contact_timeout => {
                 RaftStatus::LeaderWithoutQuorum
@@ -201,7 +194,6 @@ impl LocalMember {
         work.await
     }
 
-    /// Returns whether this member is transferring its leadership.
     pub(crate) fn is_transferring_leadership(&self) -> bool {
         self.transferring.load(Relaxed)
     }
@@ -220,8 +212,8 @@ impl LocalMember {
     /// a log.
     pub(crate) fn no_leader_error(&self, sent: bool) -> ProposeError {
         let membership = self.membership();
-        let in_touch = self.peers.count_responsive(&membership.voters, self.me());
-        leaderless_error(&membership, in_touch, sent)
+        let reachable = self.peers.count_responsive(&membership.voters, self.me());
+        leaderless_error(&membership, reachable, sent)
     }
 
     /// Returns the error for a leader that has lost quorum. Raft notices the loss before the pings do, so the
@@ -256,8 +248,7 @@ fn status_from_metrics(
     if metrics.membership_config.nodes().next().is_none() {
         return RaftStatus::Uninitialized;
     }
-    let fresh =
-        last_heartbeat.is_some_and(|last_heartbeat| now.duration_since(last_heartbeat) <= contact_timeout);
+    let fresh = last_heartbeat.is_some_and(|at| now.duration_since(at) <= contact_timeout);
     match (metrics.state, metrics.millis_since_quorum_ack) {
         (ServerState::Leader, Some(millis)) if u128::from(millis) <= contact_timeout.as_millis() => {
             RaftStatus::Leader
@@ -277,7 +268,7 @@ fn status_from_metrics(
 
 impl fmt::Debug for LocalMember {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Member")
+        f.debug_struct("LocalMember")
             .field("group", &self.options.group)
             .field("me", &self.me())
             .finish_non_exhaustive()
@@ -293,40 +284,40 @@ mod tests {
     fn sent_proposal_is_reported_as_maybe_applied() {
         let voters = [1, 2, 3].map(AgentId::from_random).into();
         let membership = RaftMembership { voters, ..RaftMembership::default() };
-        for in_touch in 1..=3 {
+        for reachable in 1..=3 {
             assert!(
-                leaderless_error(&membership, in_touch, true).may_still_be_applied(),
-                "{in_touch} in touch"
+                leaderless_error(&membership, reachable, true).may_still_be_applied(),
+                "{reachable} reachable"
             );
             assert!(
-                !leaderless_error(&membership, in_touch, false).may_still_be_applied(),
-                "{in_touch} in touch"
+                !leaderless_error(&membership, reachable, false).may_still_be_applied(),
+                "{reachable} reachable"
             );
         }
     }
 
     #[test]
     fn status_depends_on_recent_leader_and_quorum_contact() {
-        let (in_touch, now) = (RaftProfile::Lan.timing().contact_timeout(), Instant::now());
+        let (timeout, now) = (RaftProfile::Lan.timing().contact_timeout(), Instant::now());
         let mut metrics = RaftMetrics::new_initial(1);
-        assert_eq!(status_from_metrics(&metrics, None, now, in_touch), RaftStatus::Uninitialized);
+        assert_eq!(status_from_metrics(&metrics, None, now, timeout), RaftStatus::Uninitialized);
 
         let nodes = std::collections::BTreeMap::from([(1, RaftNode::default()), (2, RaftNode::default())]);
         let membership = openraft::Membership::new(vec![BTreeSet::from([1, 2])], nodes);
         metrics.membership_config = Arc::new(StoredMembership::new(None, membership));
         metrics.current_leader = Some(2);
         metrics.state = ServerState::Follower;
-        assert_eq!(status_from_metrics(&metrics, None, now, in_touch), RaftStatus::Leaderless);
+        assert_eq!(status_from_metrics(&metrics, None, now, timeout), RaftStatus::Leaderless);
         let leader = agent_id(2).unwrap();
-        assert_eq!(status_from_metrics(&metrics, Some(now), now, in_touch), RaftStatus::Follower(leader));
-        let late = now + in_touch + Duration::from_millis(1);
-        assert_eq!(status_from_metrics(&metrics, Some(now), late, in_touch), RaftStatus::Leaderless);
+        assert_eq!(status_from_metrics(&metrics, Some(now), now, timeout), RaftStatus::Follower(leader));
+        let late = now + timeout + Duration::from_millis(1);
+        assert_eq!(status_from_metrics(&metrics, Some(now), late, timeout), RaftStatus::Leaderless);
 
         metrics.state = ServerState::Leader;
-        assert_eq!(status_from_metrics(&metrics, None, now, in_touch), RaftStatus::Leaderless);
+        assert_eq!(status_from_metrics(&metrics, None, now, timeout), RaftStatus::Leaderless);
         metrics.millis_since_quorum_ack = Some(100);
-        assert_eq!(status_from_metrics(&metrics, None, now, in_touch), RaftStatus::Leader);
+        assert_eq!(status_from_metrics(&metrics, None, now, timeout), RaftStatus::Leader);
         metrics.millis_since_quorum_ack = Some(701);
-        assert_eq!(status_from_metrics(&metrics, None, now, in_touch), RaftStatus::LeaderWithoutQuorum);
+        assert_eq!(status_from_metrics(&metrics, None, now, timeout), RaftStatus::LeaderWithoutQuorum);
     }
 }

@@ -64,13 +64,13 @@ pub(crate) async fn add_member(
         return Ok(Err(ProposalRejection::Outdated { known: *known, level }));
     }
     let mut nodes = member.membership().nodes;
-    let (count, known) = (nodes.len(), nodes.remove(agent));
-    if known.is_none() && count >= MAX_GROUP_MEMBERS {
+    let (count, existing) = (nodes.len(), nodes.remove(agent));
+    if existing.is_none() && count >= MAX_GROUP_MEMBERS {
         return Ok(Err(ProposalRejection::TooManyMembers(count)));
     }
     let nodes = [(agent.number(), node.clone())].into();
-    match known {
-        Some(known) if known == *node => {}
+    match existing {
+        Some(existing) if existing == *node => {}
         Some(_) => {
             tracing::info!(%agent, address = node.address, "updating member address");
             commit_change(member, ChangeMembers::SetNodes(nodes), deadline).await?;
@@ -84,9 +84,9 @@ pub(crate) async fn add_member(
     let recorded = state.members.get(agent).is_some_and(|existing| {
         existing.name == node.name && existing.peer_address == node.address && existing.version == *version
     });
-    if !recorded && let Err(refusal) = write_member_record(member, joining, deadline).await? {
+    if !recorded && let Err(rejection) = write_member_record(member, joining, deadline).await? {
         // A new leader may not have applied its whole log yet. Its autopilot will remove the node again.
-        return Ok(Err(refusal));
+        return Ok(Err(rejection));
     }
     Ok(Ok(member.membership()))
 }
@@ -114,18 +114,18 @@ pub(crate) async fn remove_member(
     let membership = member.membership();
     check_removal_keeps_quorum(member, &membership, leaver)?;
     let state = member.state();
-    let answer = if state.departed.contains(&leaver) {
+    let result = if state.departed.contains(&leaver) {
         Ok(AppliedProposal { revision: state.revision })
     } else {
         let (author, command) = (author.to_owned(), GroupCommand::Leave { member: leaver });
         commit_proposal(member, Proposal { request, author, via_agent: None, at_ms: 0, command }, deadline)
             .await?
     };
-    if answer.is_ok() {
+    if result.is_ok() {
         tracing::info!(agent = %leaver, author, "agent permanently removed from the group");
         remove_node(member, &membership, leaver, deadline).await?;
     }
-    Ok(answer)
+    Ok(result)
 }
 
 /// Removes an agent from the Raft membership, first as a voter and then as a learner. The caller must hold
@@ -189,9 +189,8 @@ pub(crate) async fn leave_joint_consensus(
 /// Serializes membership changes. A local lock is enough, because only the leader changes the membership.
 async fn lock_membership(member: &LocalMember, deadline: Instant) -> Result<MutexGuard<'_, ()>, LeaderError> {
     let busy = |_| LeaderError::Failed(ProposeError::Busy);
-    timeout_at(deadline.min(Instant::now() + MEMBERSHIP_CHANGE_TIMEOUT), member.membership_lock.lock())
-        .await
-        .map_err(busy)
+    let deadline = deadline.min(Instant::now() + MEMBERSHIP_CHANGE_TIMEOUT);
+    timeout_at(deadline, member.membership_lock.lock()).await.map_err(busy)
 }
 
 /// Commits a membership change. Voters that it drops stay as learners, including those dropped by an
@@ -226,10 +225,8 @@ fn check_removal_keeps_quorum(
     if !membership.voters.contains(&leaver) {
         return Ok(());
     }
-    let remaining = check_remaining_quorum(membership, leaver, |remaining| {
-        member.peers.count_responsive(remaining, member.me())
-    });
-    remaining.map_err(LeaderError::Failed)
+    let reachable = |voters: &BTreeSet<AgentId>| member.peers.count_responsive(voters, member.me());
+    check_remaining_quorum(membership, leaver, reachable).map_err(LeaderError::Failed)
 }
 
 /// Checks that a majority of the remaining voters is reachable once `leaver` is gone.

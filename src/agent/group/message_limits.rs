@@ -5,7 +5,6 @@
 
 use std::{
     convert::Infallible,
-    fmt,
     sync::Arc,
     task::{Context, Poll},
 };
@@ -29,7 +28,7 @@ const MAX_NON_MEMBER_BYTES: usize = 64 << 10;
 const MAX_LEARNER_BYTES: usize = 9 << 20;
 
 /// The `Peer` gRPC service with request size limits, to be mounted on the agent's peer listener.
-#[derive(Clone)]
+#[derive(Debug, Clone)]
 pub struct SizeLimitedPeerService {
     member: Arc<LocalMember>,
     service: PeerServer<PeerService>,
@@ -54,12 +53,6 @@ impl SizeLimitedPeerService {
     }
 }
 
-impl fmt::Debug for SizeLimitedPeerService {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Door").field("member", &self.member).finish_non_exhaustive()
-    }
-}
-
 impl NamedService for SizeLimitedPeerService {
     const NAME: &'static str = <PeerServer<PeerService> as NamedService>::NAME;
 }
@@ -74,8 +67,7 @@ impl Service<http::Request<Body>> for SizeLimitedPeerService {
     }
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        let limit = self.size_limit(request.extensions().get());
-        let request = match limit {
+        let request = match self.size_limit(request.extensions().get()) {
             Some(limit) => request.map(|body| Body::new(Limited::new(body, limit))),
             None => request,
         };

@@ -2,38 +2,23 @@
 
 use warren_core::metric_catalog::{MetricInfo, MetricKind};
 
-/// This member's current Raft term.
 pub const RAFT_TERM: &str = "warren_raft_term";
-/// 1 on the leader, 0 on other members.
 pub const RAFT_IS_LEADER: &str = "warren_raft_is_leader";
-/// Index of the last log entry.
 pub const RAFT_LAST_LOG_INDEX: &str = "warren_raft_last_log_index";
-/// Index of the last committed entry.
 pub const RAFT_COMMITTED_INDEX: &str = "warren_raft_committed_index";
-/// Index of the last applied entry.
 pub const RAFT_APPLIED_INDEX: &str = "warren_raft_applied_index";
-/// Leader changes that this member has seen.
 pub const RAFT_LEADER_CHANGES_TOTAL: &str = "warren_raft_leader_changes_total";
-/// Elections that this member started.
 pub const RAFT_ELECTIONS_TOTAL: &str = "warren_raft_elections_total";
-/// Time to write log entries to disk, in seconds.
 pub const RAFT_APPEND_DURATION: &str = "warren_raft_append_duration_seconds";
-/// Latest config revision that this member has applied.
 pub const GROUP_REVISION: &str = "warren_group_config_revision";
-/// Number of voters.
 pub const GROUP_VOTERS: &str = "warren_group_voters";
-/// Number of members in each health state.
 pub const GROUP_MEMBERS: &str = "warren_group_members";
-/// 1 if the group has quorum, as seen by this member.
 pub const GROUP_QUORUM: &str = "warren_group_has_quorum";
-/// 1 if Raft has stopped on this member.
 pub const RAFT_STOPPED: &str = "warren_raft_stopped";
-/// Peer requests that this member rejected, by reason.
 pub const GROUP_PEER_REQUESTS_REJECTED_TOTAL: &str = "warren_group_peer_requests_rejected_total";
-/// Proposals submitted through this member, by result.
 pub const GROUP_PROPOSALS_TOTAL: &str = "warren_group_proposals_total";
 
-/// All metrics of this crate.
+/// The type, labels and description of each metric.
 pub const CATALOG: &[MetricInfo] = &[
     MetricInfo {
         name: RAFT_TERM,

@@ -1,6 +1,6 @@
 //! The client side of Raft's RPCs: implements openraft's network traits over pooled gRPC connections.
 
-use std::{future::Future, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use openraft::{
@@ -126,7 +126,7 @@ impl RaftNetwork<Types> for RaftConnection {
         self.pool.record_rpc_result(peer, sent.is_ok());
         let reply =
             sent.inspect_err(|status| self.record_rejection(peer, status)).map_err(unreachable)?.into_inner();
-        let reply = decode(&reply.payload).map_err(|e| Unreachable::new(&e))?;
+        let reply = serde_json::from_slice(&reply.payload).map_err(|e| Unreachable::new(&e))?;
         self.check_response_term(peer, reply).map_err(unreachable)
     }
 
@@ -149,10 +149,9 @@ impl RaftConnection {
         }
         // An RPC to itself would deadlock.
         if peer == self.me {
-            Err(Status::internal("this agent cannot send a Raft request to itself"))
-        } else {
-            Ok(peer)
+            return Err(Status::internal("this agent cannot send a Raft request to itself"));
         }
+        Ok(peer)
     }
 
     fn record_rejection(&self, peer: AgentId, status: &Status) {
@@ -202,21 +201,14 @@ impl RaftConnection {
             return Err(Timeout { action, id, target, timeout: rpc_timeout }.into());
         };
         self.pool.record_rpc_result(peer, result.is_ok());
-        let reply = result
-            .inspect_err(|status| self.record_rejection(peer, status))
-            .map_err(unreachable)?
-            .into_inner();
-        let reply = decode(&reply.payload).map_err(|e| RPCError::Unreachable(Unreachable::new(&e)))?;
+        let reply = result.inspect_err(|status| self.record_rejection(peer, status)).map_err(unreachable)?;
+        let reply = serde_json::from_slice(&reply.get_ref().payload).map_err(|e| Unreachable::new(&e))?;
         self.check_response_term(peer, reply).map_err(unreachable)
     }
 }
 
 fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, Unreachable> {
     serde_json::to_vec(value).map_err(|e| Unreachable::new(&e))
-}
-
-fn decode<T: DeserializeOwned>(payload: &[u8]) -> Result<T, serde_json::Error> {
-    serde_json::from_slice(payload)
 }
 
 fn snapshot_chunks(

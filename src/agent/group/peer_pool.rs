@@ -1,7 +1,7 @@
 //! Keeps one gRPC channel per peer, along with the peer's address and write latency.
 
 use std::{
-    collections::{BTreeMap, btree_map},
+    collections::BTreeMap,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -69,10 +69,7 @@ impl PeerPool {
     /// Returns a client for a peer that the Raft membership lists at `address`.
     pub(crate) fn client(&self, peer: AgentId, address: &str) -> PeerClient<Channel> {
         let mut peers = self.peers.lock();
-        let pooled = match peers.entry(peer) {
-            btree_map::Entry::Vacant(entry) => entry.insert(PooledPeer::default()),
-            btree_map::Entry::Occupied(entry) => entry.into_mut(),
-        };
+        let pooled = peers.entry(peer).or_default();
         if pooled.listed_address.as_deref() != Some(address) {
             let moved = pooled.listed_address.replace(address.to_owned()).is_some();
             if moved {
@@ -104,10 +101,8 @@ impl PeerPool {
     /// Returns the timeout for an `AppendEntries` RPC: twice the peer's recent latency, up to a limit.
     pub(crate) fn append_timeout(&self, peer: AgentId) -> Duration {
         let peers = self.peers.lock();
-        let longest = peers
-            .get(&peer)
-            .map(|pooled| pooled.latency.estimate(Instant::now()).max(pooled.timed_out_after));
-        (longest.unwrap_or_default() * 2).min(MAX_APPEND_TIMEOUT)
+        let Some(pooled) = peers.get(&peer) else { return Duration::ZERO };
+        (pooled.latency.estimate(Instant::now()).max(pooled.timed_out_after) * 2).min(MAX_APPEND_TIMEOUT)
     }
 
     /// Records how long an append took, or how long this member waited for it without a response.

@@ -33,7 +33,6 @@ struct PeerRecord {
     report: PeerReport,
     /// The peer's port has refused a connection since the last contact.
     refused: bool,
-    /// A ping to the peer is in flight.
     ping_in_flight: bool,
 }
 

@@ -84,15 +84,7 @@ pub(crate) async fn ping_peer(
 
 /// Returns whether an RPC failed because no process listens on the peer's port.
 fn is_connection_refused(status: &Status) -> bool {
-    let mut cause = status.source();
-    while let Some(error) = cause {
-        if error
-            .downcast_ref::<io::Error>()
-            .is_some_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
-        {
-            return true;
-        }
-        cause = error.source();
-    }
-    false
+    std::iter::successors(status.source(), |&error| error.source())
+        .filter_map(|error| error.downcast_ref::<io::Error>())
+        .any(|error| error.kind() == io::ErrorKind::ConnectionRefused)
 }

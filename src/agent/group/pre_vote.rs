@@ -266,11 +266,9 @@ async fn run_pre_vote(
     last_leader: Option<AgentId>,
 ) -> bool {
     let deadline = member.timing.election_min;
-    let heard_recently = member
-        .election_timer
-        .last_heartbeat()
-        .is_some_and(|heard_recently| heard_recently.elapsed() < LEADER_VETO_WINDOW);
-    let leader = last_leader.filter(|leader| heard_recently && *leader != member.me());
+    let heartbeat = member.election_timer.last_heartbeat();
+    let may_veto = heartbeat.is_some_and(|at| at.elapsed() < LEADER_VETO_WINDOW);
+    let leader = last_leader.filter(|leader| may_veto && *leader != member.me());
     let others = membership.voters.iter().filter(|voter| **voter != member.me());
     let mut pending: FuturesUnordered<_> = others
         .map(|voter| async move {
@@ -320,7 +318,7 @@ pub(crate) fn live_leader(member: &LocalMember) -> Option<AgentId> {
     let fresh = if leader == member.me() {
         metrics.millis_since_quorum_ack.is_some_and(|millis| u128::from(millis) <= lease.as_millis())
     } else {
-        member.election_timer.last_heartbeat().is_some_and(|heard| heard.elapsed() <= lease)
+        member.election_timer.last_heartbeat().is_some_and(|at| at.elapsed() <= lease)
     };
     fresh.then_some(leader)
 }

@@ -39,7 +39,7 @@ const RESPONSE_MARGIN: Duration = Duration::from_millis(20);
 /// quorum. `signed` is set if the request comes from a gateway.
 pub(crate) async fn submit(
     member: &Arc<LocalMember>,
-    leader_request: LeaderRequest,
+    request: LeaderRequest,
     signed: Option<&SignedRequest>,
     deadline: Instant,
 ) -> Result<LeaderResponse, ProposeError> {
@@ -48,22 +48,18 @@ pub(crate) async fn submit(
     let started = Instant::now();
     let (mut sent, mut transport_error) = (false, None);
     loop {
-        let failure = match member.status() {
-            RaftStatus::Uninitialized => LeaderError::Failed(ProposeError::NotReady),
-            RaftStatus::Stopped(cause) => LeaderError::Failed(ProposeError::Stopped(cause)),
+        let result = match member.status() {
+            RaftStatus::Uninitialized => Err(LeaderError::Failed(ProposeError::NotReady)),
+            RaftStatus::Stopped(cause) => Err(LeaderError::Failed(ProposeError::Stopped(cause))),
             RaftStatus::Leader | RaftStatus::LeaderWithoutQuorum => {
-                match execute(member, &leader_request, origin, deadline).await {
-                    Ok(response) => return Ok(response),
-                    Err(failure) => failure,
-                }
+                execute(member, &request, origin, deadline).await
             }
-            RaftStatus::Follower(leader) => {
-                match forward(member, leader, &leader_request, signed, deadline).await {
-                    Ok(response) => return Ok(response),
-                    Err(failure) => failure,
-                }
-            }
-            RaftStatus::Leaderless => LeaderError::NotLeader { sent: false },
+            RaftStatus::Follower(leader) => forward(member, leader, &request, signed, deadline).await,
+            RaftStatus::Leaderless => Err(LeaderError::NotLeader { sent: false }),
+        };
+        let failure = match result {
+            Ok(response) => return Ok(response),
+            Err(failure) => failure,
         };
         let waited_too_long =
             Instant::now() >= deadline || started.elapsed() >= member.timing.quorum_wait_timeout();
@@ -115,7 +111,7 @@ pub(crate) async fn submit(
 /// Authorizes and executes a request on the leader.
 pub(crate) async fn execute(
     member: &Arc<LocalMember>,
-    leader_request: &LeaderRequest,
+    request: &LeaderRequest,
     origin: RequestOrigin,
     deadline: Instant,
 ) -> Result<LeaderResponse, LeaderError> {
@@ -131,14 +127,14 @@ pub(crate) async fn execute(
             return Err(LeaderError::NotLeader { sent: false });
         }
     }
-    let leader_request = match authorize::authorize_request(leader_request.clone(), origin, &member.state()) {
-        Ok(leader_request) => leader_request,
-        Err(refusal) => {
-            tracing::debug!(peer = %origin.agent, reason = refusal.reason(), "rejected a change proposed by a peer");
-            return Ok(LeaderResponse::Answer(Err(refusal)));
+    let request = match authorize::authorize_request(request.clone(), origin, &member.state()) {
+        Ok(request) => request,
+        Err(rejection) => {
+            tracing::debug!(peer = %origin.agent, reason = rejection.reason(), "rejected a change proposed by a peer");
+            return Ok(LeaderResponse::Answer(Err(rejection)));
         }
     };
-    match leader_request {
+    match request {
         LeaderRequest::Propose(proposal) => {
             let (needs, level) = (proposal.command.required_level(), member.state().level);
             if needs > level {
@@ -147,9 +143,8 @@ pub(crate) async fn execute(
             commit_proposal(member, proposal, deadline).await.map(LeaderResponse::Answer)
         }
         LeaderRequest::Remove { request, author, member: leaver } => {
-            membership::remove_member(member, request, &author, leaver, deadline)
-                .await
-                .map(LeaderResponse::Answer)
+            let result = membership::remove_member(member, request, &author, leaver, deadline).await;
+            result.map(LeaderResponse::Answer)
         }
         LeaderRequest::ReadIndex => {
             read_index(member, deadline).await.map(|index| LeaderResponse::ReadIndex { index })
@@ -171,7 +166,7 @@ async fn read_index(member: &Arc<LocalMember>, deadline: Instant) -> Result<u64,
 async fn forward(
     member: &LocalMember,
     leader: AgentId,
-    leader_request: &LeaderRequest,
+    request: &LeaderRequest,
     signed: Option<&SignedRequest>,
     deadline: Instant,
 ) -> Result<LeaderResponse, LeaderError> {
@@ -180,13 +175,12 @@ async fn forward(
         return Err(LeaderError::NotLeader { sent: false });
     };
     let message = match signed {
-        Some(SignedRequest { encoded: leader_request, signature, .. }) => PeerProposal {
-            change_request: leader_request.clone(),
-            signature: signature.clone(),
-            ..Default::default()
-        },
+        Some(signed) => {
+            let (change_request, signature) = (signed.encoded.clone(), signed.signature.clone());
+            PeerProposal { change_request, signature, ..Default::default() }
+        }
         None => {
-            let proposal = serde_json::to_vec(leader_request).map_err(|e| reason(e.to_string()))?.into();
+            let proposal = serde_json::to_vec(request).map_err(|e| reason(e.to_string()))?.into();
             PeerProposal { proposal, ..Default::default() }
         }
     };

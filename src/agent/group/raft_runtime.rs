@@ -4,7 +4,7 @@
 //! on slow disks every vote would time out and no leader would be elected. [`network`](crate::network) sets
 //! the real timeout of each RPC, and openraft's is only a backstop.
 
-use std::{future::Future, time::Duration};
+use std::time::Duration;
 
 use openraft::{AsyncRuntime, OptionalSend, TokioRuntime};
 

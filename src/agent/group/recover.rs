@@ -160,12 +160,12 @@ fn plan_recovery(
             }
         }
     }
-    let members_in_log = RaftMembership::from_stored(&membership.into());
-    let voters = &members_in_log.voters;
+    let membership = RaftMembership::from_stored(&membership.into());
+    let voters = &membership.voters;
     let all_agents: BTreeSet<AgentId> =
-        members_in_log.nodes.keys().chain(state.members.keys()).chain([&me]).copied().collect();
+        membership.nodes.keys().chain(state.members.keys()).chain([&me]).copied().collect();
     let members = all_agents.into_iter().map(|agent| {
-        let (node, record) = (members_in_log.nodes.get(&agent), state.members.get(&agent));
+        let (node, record) = (membership.nodes.get(&agent), state.members.get(&agent));
         let name = record.map(|record| &record.name).or(node.map(|node| &node.name));
         let address = node.map(|node| &node.address).or(record.map(|record| &record.peer_address));
         RecoveryMember {
@@ -176,12 +176,12 @@ fn plan_recovery(
         }
     });
     let last = stored.last;
-    let recovery = RecoveryPlan {
+    let plan = RecoveryPlan {
         group,
         me,
         epoch: stored.identity.epoch,
         next_epoch,
-        alone: voters.iter().eq([&me]) && !members_in_log.joint && stored.superseded_by.is_none(),
+        alone: voters.iter().eq([&me]) && !membership.joint && stored.superseded_by.is_none(),
         voter: voters.contains(&me),
         superseded_by: stored.superseded_by,
         members: members.collect(),
@@ -190,27 +190,27 @@ fn plan_recovery(
         last_log: last.index,
         committed: stored.committed,
     };
-    (recovery, members_in_log.nodes)
+    (plan, membership.nodes)
 }
 
 /// Returns the vote and the log entries that make the survivor the only member.
 fn recovery_entries(
-    recovery: &RecoveryPlan,
+    plan: &RecoveryPlan,
     nodes: &BTreeMap<AgentId, RaftNode>,
     at_ms: u64,
     mut random: impl FnMut() -> u128,
 ) -> (Vote, Vec<LogEntry>) {
-    let me = recovery.me.number();
-    let leader = CommittedLeaderId::new(recovery.term.saturating_add(1), me);
-    let node = nodes.get(&recovery.me).cloned().unwrap_or_default();
+    let me = plan.me.number();
+    let leader = CommittedLeaderId::new(plan.term.saturating_add(1), me);
+    let node = nodes.get(&plan.me).cloned().unwrap_or_default();
     let alone = Membership::new(vec![[me].into()], BTreeMap::from([(me, node)]));
-    let others = recovery.members.iter().filter(|member| member.agent != recovery.me);
+    let others = plan.members.iter().filter(|member| member.agent != plan.me);
     let leaving = others.map(|other| {
         let (request, command) = (RequestId(random()), GroupCommand::Leave { member: other.agent });
         EntryPayload::Normal(Proposal { request, author: AUTHOR.to_owned(), via_agent: None, at_ms, command })
     });
     let payloads = std::iter::once(EntryPayload::Membership(alone)).chain(leaving);
-    let entries = (recovery.last_log + 1..).zip(payloads);
+    let entries = (plan.last_log + 1..).zip(payloads);
     let entries = entries.map(|(index, payload)| LogEntry { log_id: LogId::new(leader, index), payload });
-    (Vote::new(recovery.term.saturating_add(1), me), entries.collect())
+    (Vote::new(plan.term.saturating_add(1), me), entries.collect())
 }

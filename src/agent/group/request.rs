@@ -33,24 +33,16 @@ pub(crate) enum LeaderResponse {
 }
 
 /// Why one attempt to get a decision from the leader failed.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum LeaderError {
     /// The recipient is not the leader. If `sent` is true, the request may have reached its log.
-    NotLeader {
-        sent: bool,
-    },
+    #[error("this agent is not the leader")]
+    NotLeader { sent: bool },
     /// The leader did not respond, but may have received the request.
+    #[error(transparent)]
     Unreachable(ProposeError),
+    #[error(transparent)]
     Failed(ProposeError),
-}
-
-impl std::fmt::Display for LeaderError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::NotLeader { .. } => f.write_str("this agent is not the leader"),
-            Self::Unreachable(error) | Self::Failed(error) => write!(f, "{error}"),
-        }
-    }
 }
 
 /// The member that sent a request to the leader.

@@ -88,18 +88,13 @@ impl PeerService {
                 format!("agent {caller} was revoked; clear its data directory and enroll it as a new agent");
             return Err(reject("revoked", message));
         }
-        let v1::Envelope { epoch, from_log_id: from_log, to_log_id: to_log, .. } =
+        let v1::Envelope { epoch, from_log_id, to_log_id: to_log, .. } =
             envelope.cloned().unwrap_or_default();
         let node = member.membership().nodes.remove(&caller);
         let recorded_log = node.as_ref().map_or(0, |node| node.log_id);
-        let call = IncomingRpc {
-            caller,
-            from: LogIdentity { epoch, log_id: from_log },
-            to_log,
-            recorded_log,
-            is_join,
-        };
-        let checked = fence::check_rpc(me, member.log.identity(), call);
+        let from = LogIdentity { epoch, log_id: from_log_id };
+        let rpc = IncomingRpc { caller, from, to_log, recorded_log, is_join };
+        let checked = fence::check_rpc(me, member.log.identity(), rpc);
         if let Err(FenceError::NewerEpoch { epoch, group, .. }) = &checked {
             member.trust.record_epoch_claim(caller, *epoch, *group, node.is_some());
         }
@@ -138,19 +133,16 @@ impl PeerService {
     /// Rejects a vote with an implausible term, or one that names a candidate other than the caller.
     fn check_vote(&self, caller: AgentId, vote: &Vote) -> Result<(), Status> {
         if vote.leader_id().voted_for() != Some(caller.number()) {
-            return Err(reject(
-                "term",
-                format!("agent {caller} sent a Raft request on behalf of another agent"),
-            ));
+            let message = format!("agent {caller} sent a Raft request on behalf of another agent");
+            return Err(reject("term", message));
         }
         let (claimed, own) = (term_check::vote_term(vote), self.member.raft.metrics().borrow().current_term);
         if term_check::is_plausible(claimed, own) {
             return Ok(());
         }
-        Err(reject(
-            "term",
-            format!("agent {caller} claims an implausible term ({claimed}); the current term is {own}"),
-        ))
+        let message =
+            format!("agent {caller} claims an implausible term ({claimed}); the current term is {own}");
+        Err(reject("term", message))
     }
 
     /// Awaits `work`, which syncs the disk, and calls `on_tick` at every heartbeat interval. The leader is
@@ -188,14 +180,14 @@ impl PeerService {
         caller: AgentId,
         payload: &[u8],
     ) -> Result<T, Status> {
-        let unknown = match serde_json::from_slice(payload) {
+        let error = match serde_json::from_slice(payload) {
             Ok(value) => return Ok(value),
-            Err(unknown) => unknown,
+            Err(error) => error,
         };
-        let message = decode_error_status(&unknown);
+        let message = decode_error_status(&error);
         // Only the leader can trigger this. Otherwise, any peer could stop this member with garbage.
-        if unknown.is_data() && self.member.log.voted_for() == Some(caller) {
-            self.member.log.stop_on_newer_data(&format!("data from the leader {caller}"), unknown).await;
+        if error.is_data() && self.member.log.voted_for() == Some(caller) {
+            self.member.log.stop_on_newer_data(&format!("data from the leader {caller}"), error).await;
         }
         Err(message)
     }
@@ -207,23 +199,19 @@ impl PeerService {
         caller: AgentId,
         message: v1::PeerProposal,
     ) -> Result<Result<(LeaderRequest, bool), ProposalRejection>, Status> {
-        let v1::PeerProposal { proposal, change_request: ask, signature, .. } = message;
-        if ask.is_empty() {
+        let v1::PeerProposal { proposal, change_request, signature, .. } = message;
+        if change_request.is_empty() {
             // Until a gateway has sent its public keys, members are trusted.
-            let for_gateway = self.member.trust.verify_gateway_signature(&[], &[]).is_none();
-            return Ok(Ok((decode_json(&proposal)?, for_gateway)));
+            let from_gateway = self.member.trust.verify_gateway_signature(&[], &[]).is_none();
+            return Ok(Ok((decode_json(&proposal)?, from_gateway)));
         }
-        let signed =
-            SignedRequest::decode(ask, signature).map_err(|e| Status::invalid_argument(e.to_string()))?;
+        let signed = SignedRequest::decode(change_request, signature)
+            .map_err(|e| Status::invalid_argument(e.to_string()))?;
         let checked = signed_request::verify(&self.member, &signed);
-        Ok(checked.map(|()| (signed.to_leader_request(), true)).inspect_err(|refusal| {
-            count_rejection(refusal.reason());
-            tracing::warn!(peer = %caller, reason = refusal.reason(), "rejected a request that a peer forwarded");
+        Ok(checked.map(|()| (signed.to_leader_request(), true)).inspect_err(|rejection| {
+            count_rejection(rejection.reason());
+            tracing::warn!(peer = %caller, reason = rejection.reason(), "rejected a request that a peer forwarded");
         }))
-    }
-
-    fn is_removed(&self, caller: AgentId) -> bool {
-        self.member.state().departed.contains(&caller)
     }
 
     fn parse_join_request(&self, request: v1::JoinRequest, agent: AgentId) -> Result<JoiningMember, Status> {
@@ -232,9 +220,8 @@ impl PeerService {
         let port =
             peer_address.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse::<u16>().ok()?)));
         if !port.is_some_and(|(host, port)| !host.is_empty() && port != 0) {
-            return Err(Status::invalid_argument(format!(
-                "invalid peer address `{peer_address}`: expected HOST:PORT"
-            )));
+            let message = format!("invalid peer address `{peer_address}`: expected HOST:PORT");
+            return Err(Status::invalid_argument(message));
         }
         if !(fits(&name) && fits(&peer_address) && fits(&version)) {
             return Err(Status::invalid_argument("the agent's name, address or version is too long"));
@@ -269,10 +256,8 @@ impl Peer for PeerService {
                 self.member.election_timer.record_heartbeat(Instant::now());
             }
         };
-        let response = self
-            .await_with_ticks(self.member.raft.append_entries(rpc), on_tick)
-            .await?
-            .map_err(raft_stopped_status)?;
+        let response = self.await_with_ticks(self.member.raft.append_entries(rpc), on_tick).await?;
+        let response = response.map_err(raft_stopped_status)?;
         if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
             self.member.election_timer.record_heartbeat(Instant::now());
         }
@@ -327,14 +312,12 @@ impl Peer for PeerService {
         }
         let wait = Duration::from_millis(request.get_ref().timeout_ms.into()).min(MAX_PROPOSAL_TIMEOUT);
         let deadline = Instant::now() + wait;
-        let response = match (
-            self.decode_proposal(caller, request.into_inner())?,
-            self.member.proposal_permits.try_acquire(),
-        ) {
-            (Err(refusal), _) => Ok(LeaderResponse::Answer(Err(refusal))),
-            (Ok((ask, from_gateway)), Ok(_permit)) => {
+        let decoded = self.decode_proposal(caller, request.into_inner())?;
+        let response = match (decoded, self.member.proposal_permits.try_acquire()) {
+            (Err(rejection), _) => Ok(LeaderResponse::Answer(Err(rejection))),
+            (Ok((request, from_gateway)), Ok(_permit)) => {
                 let origin = RequestOrigin { agent: caller, from_gateway };
-                propose::execute(&self.member, &ask, origin, deadline).await
+                propose::execute(&self.member, &request, origin, deadline).await
             }
             (Ok(_), Err(_)) => Err(LeaderError::Failed(ProposeError::Busy)),
         };
@@ -350,11 +333,11 @@ impl Peer for PeerService {
         let caller = request.extensions().get::<PeerCaller>().copied();
         let caller = self.check_caller(caller, request.get_ref().envelope.as_ref(), true)?;
         let joining = self.parse_join_request(request.into_inner(), caller)?;
-        let rejection_response = |refusal: ProposalRejection| {
-            Ok(Response::new(v1::JoinResponse { outcome: Some(Outcome::Refused(refusal.to_string())) }))
+        let rejection_response = |rejection: ProposalRejection| {
+            Ok(Response::new(v1::JoinResponse { outcome: Some(Outcome::Refused(rejection.to_string())) }))
         };
         // Followers reject a removed agent too, since the leader would give the same answer.
-        if self.is_removed(caller) {
+        if self.member.state().departed.contains(&caller) {
             return rejection_response(ProposalRejection::Departed(caller));
         }
         if self.member.membership().nodes.contains_key(&caller) {
@@ -365,7 +348,7 @@ impl Peer for PeerService {
         }
         let deadline = Instant::now() + membership::MEMBERSHIP_CHANGE_TIMEOUT;
         let outcome = match membership::add_member(&self.member, &joining, deadline).await {
-            Ok(Err(refusal)) => return rejection_response(refusal),
+            Ok(Err(rejection)) => return rejection_response(rejection),
             Ok(Ok(membership)) => {
                 let peers = membership.nodes.into_iter();
                 let peers =
@@ -435,17 +418,13 @@ fn check_envelope(
     let caller =
         caller.ok_or_else(|| Status::permission_denied("a verified client certificate is required"))?;
     if caller.group.to_string() != group {
-        return Err(Status::permission_denied(format!(
-            "the certificate is for group {}, not {group}",
-            caller.group
-        )));
+        let message = format!("the certificate is for group {}, not {group}", caller.group);
+        return Err(Status::permission_denied(message));
     }
     let envelope = envelope.ok_or_else(|| Status::invalid_argument("missing request envelope"))?;
     if envelope.group != group {
-        return Err(Status::failed_precondition(format!(
-            "this agent belongs to group {group}, not {}",
-            envelope.group
-        )));
+        let message = format!("this agent belongs to group {group}, not {}", envelope.group);
+        return Err(Status::failed_precondition(message));
     }
     if envelope.from != caller.agent.to_string() {
         let message = format!(
@@ -455,10 +434,8 @@ fn check_envelope(
         return Err(Status::permission_denied(message));
     }
     if envelope.to != me.to_string() {
-        return Err(Status::failed_precondition(format!(
-            "this agent is {me}, but the request is addressed to {}",
-            envelope.to
-        )));
+        let message = format!("this agent is {me}, but the request is addressed to {}", envelope.to);
+        return Err(Status::failed_precondition(message));
     }
     Ok(caller.agent)
 }

@@ -54,7 +54,7 @@ impl SignedRequest {
 
 impl fmt::Debug for SignedRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Warrant").field("request", &self.request).finish_non_exhaustive()
+        f.debug_struct("SignedRequest").field("request", &self.request).finish_non_exhaustive()
     }
 }
 
@@ -62,23 +62,21 @@ impl fmt::Debug for SignedRequest {
 /// machine to detect a replay.
 ///
 /// A leader that has never received a gateway's keys cannot check the signature, and trusts its members.
-pub(crate) fn verify(member: &LocalMember, signed_request: &SignedRequest) -> Result<(), ProposalRejection> {
+pub(crate) fn verify(member: &LocalMember, signed: &SignedRequest) -> Result<(), ProposalRejection> {
     let last = member.log.last_log_id().map_or(0, |last| last.index);
-    verify_with(signed_request, &member.options.group.to_string(), last, |ask, signature| {
-        member.trust.verify_gateway_signature(ask, signature).unwrap_or(true)
+    verify_with(signed, &member.options.group.to_string(), last, |message, signature| {
+        member.trust.verify_gateway_signature(message, signature).unwrap_or(true)
     })
 }
 
 fn verify_with(
-    signed_request: &SignedRequest,
+    signed: &SignedRequest,
     group: &str,
     last: u64,
     verify_signature: impl FnOnce(&[u8], &[u8]) -> bool,
 ) -> Result<(), ProposalRejection> {
-    let GroupChangeRequest { group: request_group, known_index, .. } = &signed_request.request;
-    if request_group.to_string() != group
-        || !verify_signature(&signed_request.encoded, &signed_request.signature)
-    {
+    let GroupChangeRequest { group: request_group, known_index, .. } = &signed.request;
+    if request_group.to_string() != group || !verify_signature(&signed.encoded, &signed.signature) {
         return Err(ProposalRejection::BadGatewaySignature);
     }
     // Each request takes one log entry, so the state machine remembers every request ID within this window.
@@ -89,10 +87,7 @@ fn verify_with(
 }
 
 fn sanitize_author(author: &str) -> &str {
-    let mut end = author.len().min(MAX_AUTHOR_BYTES);
-    while !author.is_char_boundary(end) {
-        end -= 1;
-    }
+    let end = author.floor_char_boundary(MAX_AUTHOR_BYTES);
     // Only an agent itself may use an agent's name as the author.
     if author.is_empty() || authorize::is_agent_author(author) { "gateway" } else { &author[..end] }
 }

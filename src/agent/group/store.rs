@@ -14,7 +14,6 @@
 mod database;
 mod log;
 mod offline;
-mod platform;
 mod snapshot;
 mod state_machine;
 mod sync_tracking;

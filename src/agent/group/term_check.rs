@@ -10,7 +10,6 @@ use crate::raft_types::Vote;
 /// Maximum number of terms that a member may have missed. No real group holds this many elections.
 const MAX_MISSED_TERMS: u64 = 1_000_000;
 
-/// Returns the term of a vote.
 pub(crate) fn vote_term(vote: &Vote) -> u64 {
     vote.leader_id().get_term()
 }

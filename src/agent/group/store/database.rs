@@ -18,9 +18,9 @@ use warren_core::{
     id::{AgentId, GroupId},
     state::FeatureLevel,
 };
+use warren_identity::permissions;
 
 use super::{
-    platform,
     snapshot::{EncodedSnapshot, VerifiedSnapshot},
     sync_tracking::{SyncFailedFlag, SyncTrackingBackend},
 };
@@ -156,15 +156,8 @@ pub(super) struct LogHeader {
 
 impl LogHeader {
     pub(super) fn new(group: GroupId, agent: AgentId, log_id: u64) -> Self {
-        Self {
-            format: BASE_FORMAT,
-            group,
-            agent,
-            log_id,
-            epoch: 0,
-            superseded: None,
-            level: FeatureLevel::OLDEST,
-        }
+        let level = FeatureLevel::OLDEST;
+        Self { format: BASE_FORMAT, group, agent, log_id, epoch: 0, superseded: None, level }
     }
 
     /// Serializes the header. The format number follows the feature level, so that versions that do not
@@ -185,7 +178,10 @@ impl RaftDatabase {
         let open = Box::new(move || open_database(FileBackend::new(open_private_file(&file)?)?, &flag));
         let opened = Self::initialize(open, sync_failed);
         // Sync the directory too, or a power loss could drop the new file and the whole log with it.
-        platform::sync_directory(dir).map_err(dir_error)?;
+        // On Windows, the first transaction has already flushed the name along with the file.
+        if cfg!(unix) {
+            permissions::sync_dir_entry(path).map_err(dir_error)?;
+        }
         opened.map(|disk| Self { _lock: Some(lock_file), ..disk }).map_err(|error| match error {
             DiskError::Database(redb::Error::DatabaseAlreadyOpen) => {
                 OpenLogError::InUse { path: path.to_owned() }
@@ -305,7 +301,7 @@ impl RaftDatabase {
 
 impl fmt::Debug for RaftDatabase {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Disk").field("open", &self.db.is_some()).finish_non_exhaustive()
+        f.debug_struct("RaftDatabase").field("open", &self.db.is_some()).finish_non_exhaustive()
     }
 }
 
@@ -333,17 +329,16 @@ fn open_database(file: impl StorageBackend, sync_failed: &SyncFailedFlag) -> Res
 fn open_private_file(path: &Path) -> Result<File, StorageError> {
     let mut options = OpenOptions::new();
     options.create(true).truncate(false).write(true).read(true);
-    platform::restrict_to_owner(&mut options).open(path).map_err(StorageError::Io)
+    permissions::with_private_mode(&mut options).open(path).map_err(StorageError::Io)
 }
 
 /// Locks a separate lock file. redb locks the database file too, but releases that lock whenever a full disk
 /// forces it to reopen.
 fn acquire_lock_file(dir: &Path, path: &Path) -> Result<File, OpenLogError> {
-    let open = || {
-        platform::restrict_to_owner(OpenOptions::new().create(true).append(true)).open(dir.join(LOCK_FILE))
-    };
+    let mut options = OpenOptions::new();
+    permissions::with_private_mode(&mut options).create(true).append(true);
     let unusable = |source| OpenLogError::Directory { path: dir.to_owned(), source };
-    let file = open().map_err(unusable)?;
+    let file = options.open(dir.join(LOCK_FILE)).map_err(unusable)?;
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(TryLockError::WouldBlock) => Err(OpenLogError::InUse { path: path.to_owned() }),

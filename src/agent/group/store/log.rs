@@ -152,8 +152,8 @@ impl LogStore {
 
     /// Persists that this member is fenced, so that it stays fenced after a restart.
     pub(crate) async fn save_superseded(&self) -> Result<(), Arc<DiskError>> {
-        let superseded_by = self.superseded_by();
-        self.update_header(|header| LogHeader { superseded: superseded_by, ..header }).await
+        let superseded = self.superseded_by();
+        self.update_header(|header| LogHeader { superseded, ..header }).await
     }
 
     /// Returns the ID of the last entry, even if that entry has been compacted.
@@ -276,9 +276,7 @@ impl RaftLogStorage<Types> for LogStore {
             cache.entries = cache.entries.split_off(&(log_id.index + 1));
         }
         let bytes = to_json("purged", &log_id).map_err(|e| storage_error(Arc::new(e)))?;
-        self.writer
-            .write_and_sync(WriteOp::Purge { index: log_id.index, log_id: bytes })
-            .await
-            .map_err(storage_error)
+        let purge = WriteOp::Purge { index: log_id.index, log_id: bytes };
+        self.writer.write_and_sync(purge).await.map_err(storage_error)
     }
 }

@@ -43,11 +43,8 @@ impl EncodedSnapshot {
         if header.sha256 != sha256(&self.data) {
             return Err(DiskError::ChecksumMismatch);
         }
-        Ok(VerifiedSnapshot {
-            meta: header.meta,
-            state: Arc::new(decode_state(&self.data)?),
-            data: self.data,
-        })
+        let state = Arc::new(decode_state(&self.data)?);
+        Ok(VerifiedSnapshot { meta: header.meta, state, data: self.data })
     }
 }
 

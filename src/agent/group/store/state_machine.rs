@@ -53,12 +53,12 @@ impl StateMachine {
     }
 
     /// Persists a snapshot and makes it the one that is sent to followers, unless a newer one exists.
-    async fn save_snapshot(&self, new_snapshot: VerifiedSnapshot) -> Result<(), Arc<DiskError>> {
-        let saved = new_snapshot.encode().map_err(Arc::new)?;
-        self.writer.write_and_sync(WriteOp::Snapshot(saved, new_snapshot.last_index())).await?;
+    async fn save_snapshot(&self, snapshot: VerifiedSnapshot) -> Result<(), Arc<DiskError>> {
+        let saved = snapshot.encode().map_err(Arc::new)?;
+        self.writer.write_and_sync(WriteOp::Snapshot(saved, snapshot.last_index())).await?;
         let mut stored = self.snapshot.lock();
-        if stored.as_ref().is_none_or(|stored| stored.last_index() <= new_snapshot.last_index()) {
-            *stored = Some(new_snapshot);
+        if stored.as_ref().is_none_or(|stored| stored.last_index() <= snapshot.last_index()) {
+            *stored = Some(snapshot);
         }
         Ok(())
     }
@@ -144,10 +144,10 @@ impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
     async fn build_snapshot(&mut self) -> Result<RaftSnapshot, StorageError> {
         let storage_error = |error| to_storage_error(ErrorSubject::Snapshot(None), ErrorVerb::Write, &error);
         let AppliedState { state, applied, membership } = &self.current;
-        let new_snapshot = VerifiedSnapshot::from_state(state, *applied, membership)
+        let snapshot = VerifiedSnapshot::from_state(state, *applied, membership)
             .map_err(|e| storage_error(Arc::new(e)))?;
-        let raft_snapshot = new_snapshot.to_raft_snapshot();
-        self.machine.save_snapshot(new_snapshot).await.map_err(storage_error)?;
+        let raft_snapshot = snapshot.to_raft_snapshot();
+        self.machine.save_snapshot(snapshot).await.map_err(storage_error)?;
         Ok(raft_snapshot)
     }
 }

@@ -84,8 +84,8 @@ impl std::fmt::Debug for Completion {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
             Self::Flushed(_) => "Flushed",
-            Self::Reply(_) => "Told",
-            Self::Detached => "Nobody",
+            Self::Reply(_) => "Reply",
+            Self::Detached => "Detached",
         })
     }
 }
@@ -110,7 +110,7 @@ impl LogWriter {
         start: impl FnOnce(WriterThread) -> io::Result<JobQueue>,
     ) -> io::Result<Self> {
         let (closing, closed) = mpsc::channel();
-        let (reply, failure) = watch::channel(None);
+        let (failure_tx, failure) = watch::channel(None);
         let (progress_tx, progress) = watch::channel(Ok(snapshot));
         let timing = Arc::default();
         let worker = WriterThread {
@@ -118,18 +118,12 @@ impl LogWriter {
             progress: progress_tx,
             committed: None,
             closed,
-            failure: reply,
+            failure: failure_tx,
             timing: Arc::clone(&timing),
         };
         let queue = start(worker)?;
-        Ok(Self {
-            queue,
-            queue_permits: Arc::new(Semaphore::new(MAX_QUEUED_JOBS)),
-            closing,
-            progress,
-            failure,
-            timing,
-        })
+        let queue_permits = Arc::new(Semaphore::new(MAX_QUEUED_JOBS));
+        Ok(Self { queue, queue_permits, closing, progress, failure, timing })
     }
 
     /// Returns why writes are paused or have stopped, if they are.
