@@ -1,6 +1,6 @@
 //! The CLI's gRPC client for the admin API.
 
-use std::{future::Future, time::Duration};
+use std::time::Duration;
 
 use tonic::{
     Request, Response, Status,

@@ -43,9 +43,8 @@ impl ContextFile {
             Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Self::default()),
             Err(error) => {
-                return Err(CliError::usage(format!("failed to read context file `{}`", path.display()))
-                    .with_source(error)
-                    .into());
+                let message = format!("failed to read context file `{}`", path.display());
+                return Err(CliError::usage(message).with_source(error).into());
             }
         };
         Ok(Self::parse(&path.display().to_string(), &text)?)
@@ -61,13 +60,9 @@ impl ContextFile {
                 fields.report("api", "must be set to the gateway URL, such as https://gateway.example.com");
             }
             let api = fields.string("api").unwrap_or_default();
-            let context = SavedContext {
-                api,
-                token: fields.string("token"),
-                ca: fields.string("ca").map(PathBuf::from),
-            };
+            let (token, ca) = (fields.string("token"), fields.string("ca").map(PathBuf::from));
             fields.finish();
-            (name, context)
+            (name, SavedContext { api, token, ca })
         };
         let contexts = root.section("contexts").entries().into_iter().map(read).collect();
         root.finish();

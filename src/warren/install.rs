@@ -100,24 +100,14 @@ async fn install(mut args: AgentInstallArgs, format: OutputFormat) -> anyhow::Re
         );
         return Err(CliError::new(Exit::Refused, message).into());
     }
-    let options = plan::InstallOptions {
-        settings,
-        token,
-        start: !args.no_start,
-        force: args.force,
-        re_enroll: args.re_enroll,
-    };
+    let AgentInstallArgs { no_start, force, re_enroll, .. } = args;
+    let options = plan::InstallOptions { settings, token, start: !no_start, force, re_enroll };
     let plan = plan::plan_install(&paths, &options, &host)?;
     if args.selector.dry_run {
         return output::print(&describe::describe_plan(&plan));
     }
-    let executor = PlanExecutor {
-        machine: &machine,
-        paths: &paths,
-        wait: args.wait,
-        data_dir: &data_dir,
-        agent: host.agent,
-    };
+    let (wait, agent) = (args.wait, host.agent);
+    let executor = PlanExecutor { machine: &machine, paths: &paths, wait, data_dir: &data_dir, agent };
     let ready = executor.apply(&plan).await?;
     print_install_result(&paths, &plan, ready.as_ref(), format)
 }
@@ -137,12 +127,7 @@ fn print_install_result(
         group: ready.map(|ready| ready.group.as_str()),
         ready: ready.is_some(),
     };
-    for change in changes {
-        print_stderr(format_args!("  changed: {change}"));
-    }
-    if changes.is_empty() {
-        print_stderr("  no changes");
-    }
+    print_changes(changes);
     let message = match ready {
         Some(ServiceReadyFile { id, group, .. }) => format!(
             "Agent {id} is running in group {group}.\n  Config file: {}\n  Logs: journalctl -u {unit}\n  Status (from an admin machine): warren groups status {group}",
@@ -170,14 +155,8 @@ async fn uninstall(args: AgentUninstallArgs, format: OutputFormat) -> anyhow::Re
     }
     let agent = host.agent.clone();
     let left = host.has_left || (args.leave && host.enrolled);
-    let executor = PlanExecutor {
-        machine: &machine,
-        paths: &paths,
-        wait: std::time::Duration::ZERO,
-        data_dir: &data_dir,
-        agent: host.agent,
-    };
-    executor.apply(&plan).await?;
+    let (wait, data_dir) = (std::time::Duration::ZERO, data_dir.as_path());
+    PlanExecutor { machine: &machine, paths: &paths, wait, data_dir, agent: host.agent }.apply(&plan).await?;
     for change in &plan.changes {
         print_stderr(format_args!("  changed: {change}"));
     }
@@ -201,6 +180,15 @@ fn resolve_target(selector: &ServiceSelector) -> anyhow::Result<(Machine, Instal
         machine.check_prerequisites()?;
     }
     Ok((machine, paths))
+}
+
+fn print_changes(changes: &[String]) {
+    for change in changes {
+        print_stderr(format_args!("  changed: {change}"));
+    }
+    if changes.is_empty() {
+        print_stderr("  no changes");
+    }
 }
 
 fn read_text(machine: &Machine, path: &Path) -> anyhow::Result<Option<String>> {

@@ -118,7 +118,7 @@ impl SpanExporter {
 
 impl fmt::Debug for SpanExporter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Exporter").finish_non_exhaustive()
+        f.debug_struct("SpanExporter").finish_non_exhaustive()
     }
 }
 

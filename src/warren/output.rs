@@ -76,7 +76,7 @@ fn terminal_width() -> Option<usize> {
     #[cfg(unix)]
     let width = rustix::termios::tcgetwinsize(io::stdout()).ok().map(|size| usize::from(size.ws_col));
     #[cfg(not(unix))]
-    let width = None;
+    let width = None::<usize>;
     width.filter(|width| *width > 0)
 }
 

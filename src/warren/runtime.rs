@@ -1,6 +1,6 @@
 //! Builds the Tokio runtimes for servers and CLI commands.
 
-use std::{future::Future, thread};
+use std::thread;
 
 use tokio::runtime::{Builder, Runtime};
 use warren_core::threads::ThreadCount;
@@ -20,25 +20,20 @@ pub(crate) fn run_server<T>(
     });
     let mut builder = Builder::new_multi_thread();
     builder.worker_threads(threads.count()).event_interval(EVENT_INTERVAL);
-    block_on(&mut builder, server)
+    builder.enable_all().build()?.block_on(server)
 }
 
 /// Runs a CLI command to completion.
 pub(crate) fn run_command<T>(command: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
-    block_on(&mut Builder::new_multi_thread(), command)
+    Runtime::new()?.block_on(command)
 }
 
 /// Like [`run_command`], but returns without waiting for blocking tasks that are still running.
 pub(crate) fn run_command_without_joining<T>(
     command: impl Future<Output = anyhow::Result<T>>,
 ) -> anyhow::Result<T> {
-    let runtime = Builder::new_multi_thread().enable_all().build()?;
+    let runtime = Runtime::new()?;
     let result = runtime.block_on(command);
     runtime.shutdown_background();
     result
-}
-
-fn block_on<T>(builder: &mut Builder, future: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
-    let runtime: Runtime = builder.enable_all().build()?;
-    runtime.block_on(future)
 }

@@ -49,8 +49,8 @@ async fn start_metrics_server(
     site: Option<StatusSource>,
 ) -> Result<(Option<SocketAddr>, Option<MetricsServerGuard>), CliError> {
     let Some(address) = address else { return Ok((None, None)) };
-    let observer = MetricsServer::bind(address).await?;
-    Ok((Some(observer.address), Some(observer.serve(telemetry.clone(), readiness, site))))
+    let server = MetricsServer::bind(address).await?;
+    Ok((Some(server.address), Some(server.serve(telemetry.clone(), readiness, site))))
 }
 
 /// Spawns a task that converts each value of `from` into a report for `/readyz`.
@@ -71,6 +71,6 @@ fn forward_readiness<T: Clone + Send + Sync + 'static>(
 }
 
 /// Reads an environment variable, treating an empty value as unset.
-fn nonempty_env_var(name: &str) -> Option<String> {
+pub(crate) fn nonempty_env_var(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.trim().is_empty())
 }

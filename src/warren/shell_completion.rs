@@ -9,8 +9,7 @@ use std::{env, ffi::OsStr, time::Duration};
 use clap::{Arg, Command, CommandFactory, FromArgMatches, Parser};
 use clap_complete::{ArgValueCompleter, CompleteEnv, CompletionCandidate};
 use tokio::time::timeout;
-use warren_api::enums::ApiEnum;
-use warren_api::v1;
+use warren_api::{enums::ApiEnum, v1};
 
 use crate::{
     client::{AdminClient, ConnectionArgs, with_deadline},
@@ -99,7 +98,7 @@ impl NameKind {
         let named = if self == Self::Contexts {
             let contexts = context_file::path().map_err(Into::into).and_then(|path| ContextFile::load(&path));
             contexts
-                .map(|known| known.contexts.into_iter().map(|(name, context)| (name, context.api)).collect())
+                .map(|file| file.contexts.into_iter().map(|(name, context)| (name, context.api)).collect())
         } else {
             let typed = TypedFlags::from_words(env::args_os().filter_map(|word| word.into_string().ok()));
             runtime::run_command_without_joining(async {
@@ -151,16 +150,14 @@ impl NameKind {
                     ..Default::default()
                 };
                 let agents = with_deadline(api.agents().list(request)).await?.agents;
-                agents
-                    .into_iter()
-                    .map(|agent| (agent.name.clone(), format!("{}, {}", agent.group, agent.status().label())))
-                    .collect()
+                let describe = |agent: &v1::Agent| format!("{}, {}", agent.group, agent.status().label());
+                agents.iter().map(|agent| (agent.name.clone(), describe(agent))).collect()
             }
             Self::Resources => {
                 let request =
                     v1::ListResourcesRequest { group, search, page_size: limit, ..Default::default() };
                 let resources = with_deadline(api.resources().list(request)).await?.resources;
-                resources.into_iter().map(|known| (known.name, known.target)).collect()
+                resources.into_iter().map(|view| (view.name, view.target)).collect()
             }
             Self::ResourcePaths => {
                 // Only the part after the group is a search term.
@@ -172,10 +169,8 @@ impl NameKind {
                     ..Default::default()
                 };
                 let resources = with_deadline(api.resources().list(request)).await?.resources;
-                resources
-                    .into_iter()
-                    .map(|known| (format!("{}/{}", known.group, known.name), known.target))
-                    .collect()
+                let path = |view: &v1::ResourceView| format!("{}/{}", view.group, view.name);
+                resources.into_iter().map(|view| (path(&view), view.target)).collect()
             }
             Self::Callers => {
                 let callers =

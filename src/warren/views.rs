@@ -33,7 +33,7 @@ pub(crate) use recovery::RecoveryView;
 pub(crate) use resource::ResourceDetails;
 pub(crate) use secret::SecretView;
 pub(crate) use session::{SessionView, format_bytes};
-pub(crate) use timestamp::DisplayTime;
+pub(crate) use timestamp::{DisplayTime, ceil_millis};
 pub(crate) use token::{NewTokenView, RegistrationTokenView};
 
 /// The result of a change: the ID of the changed object, and the resulting config revision.
@@ -50,6 +50,6 @@ pub(crate) struct DeleteOutput<'a> {
 }
 
 /// Converts protobuf's empty string to `None`.
-fn non_empty(text: String) -> Option<String> {
+pub(crate) fn non_empty(text: String) -> Option<String> {
     Some(text).filter(|text| !text.is_empty())
 }

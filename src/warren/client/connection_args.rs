@@ -156,9 +156,8 @@ impl ConnectionConfig {
 pub(crate) fn resolve_token(text: &str) -> Result<String, CliError> {
     let Some(path) = text.strip_prefix('@') else {
         if Path::new(text).is_file() {
-            return Err(CliError::usage(format!(
-                "`{text}` is a file, not a token; use @{text} to read the token from it"
-            )));
+            let message = format!("`{text}` is a file, not a token; use @{text} to read the token from it");
+            return Err(CliError::usage(message));
         }
         return Ok(text.trim().to_owned());
     };

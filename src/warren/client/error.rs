@@ -43,12 +43,8 @@ impl RpcError {
 
 impl From<Status> for RpcError {
     fn from(status: Status) -> Self {
-        let reason = status
-            .metadata()
-            .get(REASON_METADATA_KEY)
-            .and_then(|value| value.to_str().ok())
-            .unwrap_or_default();
-        let reason = reason.to_owned();
+        let reason = status.metadata().get(REASON_METADATA_KEY).and_then(|value| value.to_str().ok());
+        let reason = reason.unwrap_or_default().to_owned();
         let is_transport_error = reason.is_empty() && status.source().is_some();
         let message = match status.message() {
             _ if is_transport_error => "lost the connection to the gateway before it responded".to_owned(),

@@ -159,14 +159,9 @@ pub(crate) async fn run(command: ApiCommand<AgentsCommand>, format: OutputFormat
     match command.subcommand {
         AgentsCommand::List { group, all, search, pagination: PaginationArgs { limit, page_token } } => {
             let group = group.unwrap_or_default();
-            let not_revoked = format.is_table() && !all;
-            let request = v1::ListAgentsRequest {
-                group,
-                search,
-                page_size: limit,
-                page_token,
-                exclude_revoked: not_revoked,
-            };
+            let exclude_revoked = format.is_table() && !all;
+            let request =
+                v1::ListAgentsRequest { group, search, page_size: limit, page_token, exclude_revoked };
             let response = with_deadline(api.agents().list(request)).await?;
             PaginationArgs::print_next_page_hint(&response.next_page_token);
 
@@ -178,10 +173,9 @@ pub(crate) async fn run(command: ApiCommand<AgentsCommand>, format: OutputFormat
                 .show(&AgentView::from(with_deadline(api.agents().get(v1::GetAgentRequest { agent })).await?))
         }
         AgentsCommand::Logs { selector, lines, follow, debug, level } => {
-            let want_debug = debug || level >= Some(Level::DEBUG);
+            let debug = debug || level >= Some(Level::DEBUG);
             let agent = selector.resolve_id(&api).await?;
-            let mut request =
-                v1::GetAgentLogRequest { agent, after_line: 0, limit: lines, debug: want_debug };
+            let mut request = v1::GetAgentLogRequest { agent, after_line: 0, limit: lines, debug };
             let mut log = with_deadline(api.agents().get_log(request.clone())).await?;
             loop {
                 if level.is_some() {
@@ -234,10 +228,8 @@ pub(crate) async fn run(command: ApiCommand<AgentsCommand>, format: OutputFormat
             let request = v1::SetAgentWeightRequest { agent: agent.clone(), weight };
             let changed = with_deadline(api.agents().set_weight(request)).await?;
             let changed = ChangeOutput { id: &agent, revision: changed.revision };
-            format.show_result(
-                &changed,
-                format_args!("Set the weight of agent {} to {weight}.", selector.agent),
-            )
+            let message = format!("Set the weight of agent {} to {weight}.", selector.agent);
+            format.show_result(&changed, message)
         }
         AgentsCommand::Tier { selector, tier } => {
             let agent = selector.resolve_id(&api).await?;
@@ -267,10 +259,8 @@ async fn set_admin_state(
         v1::AdminState::Disabled => "is disabled. No new sessions are routed to it.",
         v1::AdminState::Enabled | v1::AdminState::Unspecified => "is enabled.",
     };
-    format.show_result(
-        &ChangeOutput { id: &agent, revision: changed.revision },
-        format_args!("Agent {} {message}", selector.agent),
-    )
+    let changed = ChangeOutput { id: &agent, revision: changed.revision };
+    format.show_result(&changed, format_args!("Agent {} {message}", selector.agent))
 }
 
 async fn drain_and_wait(
@@ -317,10 +307,8 @@ impl AgentSelector {
             let agent = self.agent.clone();
             return Ok(with_deadline(api.agents().get(v1::GetAgentRequest { agent })).await?.id);
         };
-        let response = with_deadline(
-            api.agents().list(v1::ListAgentsRequest { group: group.clone(), ..Default::default() }),
-        )
-        .await?;
+        let request = v1::ListAgentsRequest { group: group.clone(), ..Default::default() };
+        let response = with_deadline(api.agents().list(request)).await?;
         let ids = matching_agent_ids(&response.agents, &self.agent);
         let describe = |agent: &v1::Agent| {
             format!("{} ({})", agent.id, if agent.tunnels > 0 { "online" } else { "offline" })

@@ -2,8 +2,7 @@
 
 use clap::{Args, Subcommand};
 use jiff::Timestamp;
-use warren_api::time;
-use warren_api::v1;
+use warren_api::{time, v1};
 
 use super::ApiCommand;
 use crate::{

@@ -85,11 +85,8 @@ pub(crate) async fn run(command: ApiCommand<CallersCommand>, format: OutputForma
             format.show(&CallerView::from(updated))
         }
         CallersCommand::Rotate { caller, expires } => {
-            let ttl = expires.map(to_api_seconds);
-            print_new_token(
-                with_deadline(callers.rotate(v1::RotateCallerRequest { caller, ttl })).await?,
-                format,
-            )
+            let request = v1::RotateCallerRequest { caller, ttl: expires.map(to_api_seconds) };
+            print_new_token(with_deadline(callers.rotate(request)).await?, format)
         }
         CallersCommand::List => {
             let response = with_deadline(callers.list(v1::ListCallersRequest::default())).await?;
@@ -122,14 +119,10 @@ fn print_new_token(new: v1::CallerToken, format: OutputFormat) -> anyhow::Result
         new.caller.name
     ));
     for endpoint in &new.endpoints {
+        let command = format!("warren connect {}", endpoint.resource);
         match endpoint.hostname_url() {
-            Some(address) => {
-                print_stderr(format_args!(
-                    "Connect to {address}, or run: warren connect {}",
-                    endpoint.resource
-                ));
-            }
-            None => print_stderr(format_args!("To connect, run: warren connect {}", endpoint.resource)),
+            Some(url) => print_stderr(format_args!("Connect to {url}, or run: {command}")),
+            None => print_stderr(format_args!("To connect, run: {command}")),
         }
     }
     print(&new.token)

@@ -118,9 +118,8 @@ pub(crate) async fn run(command: ApiCommand<ConfigCommand>, format: OutputFormat
         ConfigCommand::Diff(args) => diff::run(&command.api, args, format).await,
         ConfigCommand::History { target, limit } => {
             let mut config = command.api.connect().await?.config();
-            let response =
-                with_deadline(config.get_history(v1::GetConfigHistoryRequest { group: target.group, limit }))
-                    .await?;
+            let request = v1::GetConfigHistoryRequest { group: target.group, limit };
+            let response = with_deadline(config.get_history(request)).await?;
             format.show(&response.entries.into_iter().map(HistoryEntryView::from).collect::<RowList<_>>())
         }
         ConfigCommand::Rollback { revision, target, expect_revision } => {

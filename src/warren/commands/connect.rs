@@ -112,29 +112,16 @@ async fn serve(args: &ConnectArgs, format: OutputFormat, tunnel: &mut ClientTunn
     for (index, endpoint) in selected.into_iter().enumerate() {
         // Do not reuse the port of a loopback target: if the agent runs on this machine, the target needs it.
         let preferred_port = Some(endpoint.port).filter(|_| !endpoint.target_is_loopback);
-        let listen = forward::listen_and_forward(
-            tunnel,
-            &endpoint.resource,
-            preferred_port,
-            args.listen.get(index).copied(),
-        )
-        .await?;
-        endpoints.push(LocalEndpoint {
-            resource: endpoint.resource.clone(),
-            listen,
-            target_port: endpoint.port,
-        });
+        let (resource, requested) = (endpoint.resource.clone(), args.listen.get(index).copied());
+        let listen = forward::listen_and_forward(tunnel, &resource, preferred_port, requested).await?;
+        endpoints.push(LocalEndpoint { resource, listen, target_port: endpoint.port });
     }
     let proxy = match args.proxy {
         Some(address) => Some(proxy::serve(tunnel, address).await?),
         None => None,
     };
-    endpoints
-        .iter()
-        .map(|endpoint| endpoint.listen)
-        .chain(proxy)
-        .filter_map(exposure_warning)
-        .for_each(print_stderr);
+    let addresses = endpoints.iter().map(|endpoint| endpoint.listen).chain(proxy);
+    addresses.filter_map(exposure_warning).for_each(print_stderr);
     let ready = ConnectReadyFile { endpoints: &endpoints, proxy };
     if let Some(file) = &args.ready_file {
         ready_file::write(file, &ready)?;

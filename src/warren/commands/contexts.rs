@@ -62,10 +62,8 @@ pub(crate) fn run(command: &ApiCommand<ContextCommand>, format: OutputFormat) ->
         ContextCommand::Set { name } => {
             upsert_context(&mut contexts, name, &command.api)?;
             contexts.save(&file)?;
-            format.show_result(
-                &context_rows(&contexts),
-                format_args!("Saved context {name} to {}", file.display()),
-            )
+            let message = format!("Saved context {name} to {}", file.display());
+            format.show_result(&context_rows(&contexts), message)
         }
     }
 }

@@ -48,10 +48,7 @@ pub(crate) async fn run(command: ApiCommand<CustomersCommand>, format: OutputFor
         }
         CustomersCommand::Delete { customer } => {
             with_deadline(customers.delete(v1::DeleteCustomerRequest { customer: customer.clone() })).await?;
-            format.show_result(
-                &DeleteOutput { deleted: &customer },
-                format_args!("Deleted customer {customer}."),
-            )
+            format.show_result(&DeleteOutput { deleted: &customer }, format!("Deleted customer {customer}."))
         }
     }
 }

@@ -78,9 +78,8 @@ struct Drill<'a> {
 pub(crate) async fn run(args: DrillArgs, format: OutputFormat) -> anyhow::Result<()> {
     let access = args.api.connection_config()?;
     let api = AdminClient::connect(&access).await?;
-    let mut status =
-        with_deadline(api.groups().get_status(v1::GetGroupStatusRequest { group: args.group.clone() }))
-            .await?;
+    let request = v1::GetGroupStatusRequest { group: args.group.clone() };
+    let mut status = with_deadline(api.groups().get_status(request)).await?;
     for member in status.members.iter_mut().filter(|member| !is_serving(member.status())) {
         // The agent may be connected to another gateway.
         member.status = agent_status(&api, &member.id).await.unwrap_or_default().into();
@@ -110,11 +109,8 @@ pub(crate) async fn run(args: DrillArgs, format: OutputFormat) -> anyhow::Result
         return Err(interrupted().into());
     }
     if !report.passed() {
-        return Err(CliError::new(
-            Exit::Failed,
-            "drill failed: clients were affected, or an agent did not return to service",
-        )
-        .into());
+        let message = "drill failed: clients were affected, or an agent did not return to service";
+        return Err(CliError::new(Exit::Failed, message).into());
     }
     Ok(())
 }

@@ -1,7 +1,6 @@
 //! `warren login` and `warren logout`: save and remove a context's API token.
 
 use std::{
-    env,
     io::{IsTerminal, Read, stdin},
     path::{self, PathBuf},
 };
@@ -16,6 +15,7 @@ use crate::{
     context_file::{self, ContextFile, SavedContext},
     exit::CliError,
     output::{OutputFormat, print_stderr},
+    serve::nonempty_env_var,
 };
 
 /// Maximum size of a token read from stdin.
@@ -69,19 +69,13 @@ pub(crate) async fn login(args: LoginArgs, format: OutputFormat) -> anyhow::Resu
     let mut connection = ConnectionConfig::new(&context.api, "", context.ca.clone())?;
     AdminClient::connect(&connection).await?;
     connection.token = read_token(args.token.as_deref(), &connection.api)?;
-    let identity = CurrentUser::fetch(&AdminClient::connect(&connection).await?, &connection).await.map_err(
-        |error| {
-            // Drop the usual hint for an invalid token, which is to log in.
-            match error.downcast::<RpcError>() {
-                Ok(rpc_error) => CliError::new(
-                    rpc_error.exit_code(),
-                    format!("failed to log in to {}: {}", connection.api, rpc_error.message()),
-                )
-                .into(),
-                Err(error) => error,
-            }
-        },
-    )?;
+    let api = AdminClient::connect(&connection).await?;
+    let identity = CurrentUser::fetch(&api, &connection).await.map_err(|error| {
+        // Drop the usual hint for an invalid token, which is to log in.
+        let Some(rpc) = error.downcast_ref::<RpcError>() else { return error };
+        let message = format!("failed to log in to {}: {}", connection.api, rpc.message());
+        anyhow::Error::new(CliError::new(rpc.exit_code(), message))
+    })?;
     context.token = Some(connection.token);
     // The file may have changed while the prompt was open.
     let mut contexts = ContextFile::load(&file)?;
@@ -169,10 +163,8 @@ fn read_token(flag: Option<&str>, url: &str) -> anyhow::Result<String> {
         }
         None => {
             let mut token = String::new();
-            stdin()
-                .take(MAX_TOKEN_BYTES)
-                .read_to_string(&mut token)
-                .context("failed to read the token from stdin")?;
+            let read = stdin().take(MAX_TOKEN_BYTES).read_to_string(&mut token);
+            read.context("failed to read the token from stdin")?;
             token
         }
     };
@@ -183,10 +175,6 @@ fn read_token(flag: Option<&str>, url: &str) -> anyhow::Result<String> {
         .into()),
         token => Ok(token.to_owned()),
     }
-}
-
-fn nonempty_env_var(name: &str) -> Option<String> {
-    env::var(name).ok().filter(|value| !value.trim().is_empty())
 }
 
 #[cfg(test)]

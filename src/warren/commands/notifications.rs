@@ -38,10 +38,7 @@ pub(crate) async fn run(
                 "" => format!("Test notification delivered to {receiver}."),
                 _ => format!("Test notification to {receiver} was only partly delivered: {warning}"),
             };
-            format.show_result(
-                &TestNotificationOutput { tested: &receiver, warning: &warning },
-                format_args!("{message}"),
-            )
+            format.show_result(&TestNotificationOutput { tested: &receiver, warning: &warning }, message)
         }
     }
 }

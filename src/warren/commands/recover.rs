@@ -30,10 +30,10 @@ pub(crate) struct RecoverArgs {
 
 pub(crate) async fn run(args: RecoverArgs, format: OutputFormat) -> anyhow::Result<()> {
     let data_dir = args.data_dir.clone();
-    let stopped_agent = tokio::task::spawn_blocking(move || StoppedAgent::open(&data_dir)).await??;
-    let reachable = stopped_agent.reachable_voters().await?;
-    let mut view = RecoveryView::new(&stopped_agent, &reachable);
-    let recovery = stopped_agent.recovery();
+    let agent = tokio::task::spawn_blocking(move || StoppedAgent::open(&data_dir)).await??;
+    let reachable = agent.reachable_voters().await?;
+    let mut view = RecoveryView::new(&agent, &reachable);
+    let recovery = agent.recovery();
     if recovery.alone {
         let message = format_args!(
             "Nothing to recover: this agent is already the only voter in its group (epoch {}).",
@@ -44,7 +44,7 @@ pub(crate) async fn run(args: RecoverArgs, format: OutputFormat) -> anyhow::Resu
     if args.dry_run {
         return format.show(&view);
     }
-    if let Some(reason) = refusal_reason(&stopped_agent, reachable.len()).filter(|_| !args.force) {
+    if let Some(reason) = refusal_reason(&agent, reachable.len()).filter(|_| !args.force) {
         return Err(CliError::new(Exit::Refused, reason).into());
     }
     for line in view.warning() {
@@ -53,7 +53,7 @@ pub(crate) async fn run(args: RecoverArgs, format: OutputFormat) -> anyhow::Resu
     if !args.yes && !confirm("Make this agent the only member of the group? [y/N]", false)? {
         return Err(CliError::usage("canceled; use --yes to recover without confirmation").into());
     }
-    tokio::task::spawn_blocking(move || stopped_agent.recover()).await??;
+    tokio::task::spawn_blocking(move || agent.recover()).await??;
     view.recovered = true;
     format.show_result(
         &view,
@@ -66,8 +66,8 @@ pub(crate) async fn run(args: RecoverArgs, format: OutputFormat) -> anyhow::Resu
 }
 
 /// Returns why recovery should be refused without `--force`, if there is a reason.
-fn refusal_reason(stopped_agent: &StoppedAgent, reachable: usize) -> Option<String> {
-    let recovery = stopped_agent.recovery();
+fn refusal_reason(agent: &StoppedAgent, reachable: usize) -> Option<String> {
+    let recovery = agent.recovery();
     if let Some(epoch) = recovery.superseded_by {
         return Some(format!(
             "the group was already recovered without this agent (epoch {epoch}); move its data directory aside and enroll it again"

@@ -251,12 +251,8 @@ pub(crate) async fn run(command: ApiCommand<ResourcesCommand>, format: OutputFor
         ResourcesCommand::Test { name, group } => {
             let group = resolve_group(&api, group, &name).await?;
             let request = v1::TestResourceRequest { group, name: name.clone() };
-            let results: RowList<_> = with_deadline(resources.test(request))
-                .await?
-                .results
-                .into_iter()
-                .map(ProbeResultView::from)
-                .collect();
+            let response = with_deadline(resources.test(request)).await?;
+            let results: RowList<_> = response.results.into_iter().map(ProbeResultView::from).collect();
             format.show(&results)?;
             if !results.0.iter().any(ProbeResultView::is_ok) {
                 let message = match results.0.iter().any(ProbeResultView::has_no_tunnel) {

@@ -119,9 +119,8 @@ fn read_secret_value(from: Option<&Path>) -> anyhow::Result<Zeroizing<Vec<u8>>> 
         Some(path) => {
             let unreadable = || CliError::usage(format!("failed to read `{}`", path.display()));
             let file = fs::File::open(path).map_err(|error| unreadable().with_source(error))?;
-            file.take(MAX_SECRET_BYTES + 1)
-                .read_to_end(&mut secret)
-                .map_err(|error| unreadable().with_source(error))?;
+            let read = file.take(MAX_SECRET_BYTES + 1).read_to_end(&mut secret);
+            read.map_err(|error| unreadable().with_source(error))?;
         }
         None => {
             if from.is_none() && stdin().is_terminal() {
@@ -139,10 +138,8 @@ fn read_secret_value(from: Option<&Path>) -> anyhow::Result<Zeroizing<Vec<u8>>> 
         return Err(CliError::usage("the secret must not be empty").into());
     }
     if secret.len() as u64 > MAX_SECRET_BYTES {
-        return Err(CliError::usage(format!(
-            "the secret exceeds the size limit of {MAX_SECRET_BYTES} bytes"
-        ))
-        .into());
+        let message = format!("the secret exceeds the size limit of {MAX_SECRET_BYTES} bytes");
+        return Err(CliError::usage(message).into());
     }
     Ok(secret)
 }

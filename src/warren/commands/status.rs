@@ -12,7 +12,7 @@ use super::whoami::{CurrentUser, GatewayInfo};
 use crate::{
     client::{AdminClient, ConnectionArgs, with_deadline},
     output::{OutputFormat, TextPage, View},
-    shell_completion::qualified_group_name as full_name,
+    shell_completion::qualified_group_name,
     views::DisplayTime,
 };
 
@@ -68,12 +68,8 @@ pub(crate) async fn run(args: StatusArgs, format: OutputFormat) -> anyhow::Resul
         None => list_groups_unhealthy_first(&api, MAX_GROUPS).await?,
     };
     let groups = try_join_all(list.groups.iter().map(|group| summarize_group(&api, group))).await?;
-    format.show(&StatusOverview {
-        gateway,
-        total_groups: list.total_size,
-        unhealthy_groups: list.unhealthy_size,
-        groups,
-    })
+    let (total_groups, unhealthy_groups) = (list.total_size, list.unhealthy_size);
+    format.show(&StatusOverview { gateway, total_groups, unhealthy_groups, groups })
 }
 
 /// Lists up to `limit` groups, starting with those that are not healthy.
@@ -88,7 +84,7 @@ pub(super) async fn list_groups_unhealthy_first(
         list.groups.retain(|group| unhealthy.iter().all(|other| other.id != group.id));
         list.groups.extend(unhealthy);
     }
-    list.groups.sort_by_key(|group| (group.state() == v1::GroupState::Healthy, full_name(group)));
+    list.groups.sort_by_key(|group| (group.state() == v1::GroupState::Healthy, qualified_group_name(group)));
     list.groups.truncate(limit as usize);
     Ok(list)
 }
@@ -98,7 +94,7 @@ async fn summarize_group(api: &AdminClient, group: &v1::Group) -> anyhow::Result
     let mut status = with_deadline(api.groups().get_status(request)).await?;
     let disconnected = status.members.iter_mut().filter(|member| member.tunnels == 0);
     try_join_all(disconnected.map(|member| check_other_gateways(api, member))).await?;
-    Ok(GroupSummary::new(full_name(group), &status))
+    Ok(GroupSummary::new(qualified_group_name(group), &status))
 }
 
 /// Updates `member` if it is connected to another gateway. A group's status is one gateway's view, whereas a

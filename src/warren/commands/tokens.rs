@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use serde::Serialize;
-use warren_api::time;
-use warren_api::v1;
+use warren_api::{time, v1};
 
 use super::ApiCommand;
 use crate::{

@@ -15,7 +15,7 @@ use super::status::{format_group_count, list_groups_unhealthy_first};
 use crate::{
     client::{AdminClient, ConnectionArgs, with_deadline},
     output::{OutputFormat, TableRow, TextPage, View},
-    shell_completion::qualified_group_name as full_name,
+    shell_completion::qualified_group_name,
     views::SessionView,
 };
 
@@ -109,6 +109,8 @@ async fn load_snapshot(api: &AdminClient, previous: &mut SessionSample) -> anyho
     };
     let failed = with_deadline(api.sessions().list(request)).await?.sessions;
 
+    let group_states =
+        groups.groups.iter().map(|group| (qualified_group_name(group), Some(group.state().json_name())));
     let meter = ActivityMeter::new(previous, &sample);
     let top = TopSnapshot {
         total_groups: groups.total_size,
@@ -116,12 +118,7 @@ async fn load_snapshot(api: &AdminClient, previous: &mut SessionSample) -> anyho
         open_sessions: sample.total_open,
         window_ms: sample.window_ms,
         unreachable_gateways: sample.unreachable.iter().cloned().collect(),
-        groups: build_rows(
-            &meter,
-            &sample,
-            groups.groups.iter().map(|group| (full_name(group), Some(group.state().json_name()))).collect(),
-            |session| Some(session.group.clone()),
-        ),
+        groups: build_rows(&meter, &sample, group_states.collect(), |session| Some(session.group.clone())),
         agents: build_rows(
             &meter,
             &sample,
@@ -133,10 +130,7 @@ async fn load_snapshot(api: &AdminClient, previous: &mut SessionSample) -> anyho
         resources: build_rows(
             &meter,
             &sample,
-            resources
-                .iter()
-                .map(|resource| (format!("{}/{}", resource.group, resource.name), None))
-                .collect(),
+            resources.iter().map(|view| (format!("{}/{}", view.group, view.name), None)).collect(),
             |session| Some(format!("{}/{}", session.group, session.resource)),
         ),
         failed: failed.into_iter().map(SessionView::from).collect(),

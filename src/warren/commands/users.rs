@@ -107,14 +107,8 @@ pub(crate) async fn run(command: ApiCommand<UsersCommand>, format: OutputFormat)
             let request = v1::DeleteUserRequest { user: user.clone(), revoke_tokens };
             let v1::DeleteUserResponse { id, callers, registration_tokens, users } =
                 with_deadline(users.delete(request)).await?;
-            let deleted = DeletedUser {
-                deleted: user,
-                id,
-                callers,
-                registration_tokens,
-                users,
-                revoked: revoke_tokens,
-            };
+            let revoked = revoke_tokens;
+            let deleted = DeletedUser { deleted: user, id, callers, registration_tokens, users, revoked };
             format.show_result(&deleted, deleted.summary())
         }
     }

@@ -7,7 +7,7 @@ use warren_api::{enums::ApiEnum, v1};
 use crate::{
     client::{AdminClient, ConnectionArgs, ConnectionConfig, with_deadline},
     output::{OutputFormat, TextPage, View},
-    views::DisplayTime,
+    views::{DisplayTime, non_empty},
 };
 
 #[derive(Debug, Args)]
@@ -46,7 +46,6 @@ impl CurrentUser {
     pub(super) async fn fetch(api: &AdminClient, connection: &ConnectionConfig) -> anyhow::Result<Self> {
         let response = with_deadline(api.users().whoami(v1::WhoamiRequest {})).await?;
         let user = response.user.unwrap_or_default();
-        let non_empty = |text: String| Some(text).filter(|text| !text.is_empty());
         Ok(Self {
             role: user.role().json_name(),
             user: user.name,
@@ -84,10 +83,8 @@ impl View for CurrentUser {
         page.field("role", &self.role);
         page.field("scope", self.scope());
         let expires = self.token_expires;
-        page.field(
-            "token expires",
-            if expires.is_known() { expires.absolute_and_relative() } else { "never".to_owned() },
-        );
+        let expires = if expires.is_known() { expires.absolute_and_relative() } else { "never".to_owned() };
+        page.field("token expires", expires);
         page.field("gateway", self.gateway.summary());
     }
 }

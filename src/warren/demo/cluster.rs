@@ -188,11 +188,8 @@ impl<'a> DemoCluster<'a> {
 }
 
 async fn connect(gateway: &DemoGateway, display: &ProgressOutput) -> anyhow::Result<AdminClient> {
-    let connection = ConnectionConfig::new(
-        &gateway.url,
-        &format!("@{}", gateway.token.display()),
-        Some(gateway.ca.clone()),
-    )?;
+    let token = format!("@{}", gateway.token.display());
+    let connection = ConnectionConfig::new(&gateway.url, &token, Some(gateway.ca.clone()))?;
     loop {
         match AdminClient::connect(&connection).await {
             Err(failure) if failure.exit_code() == Exit::Unreachable => {

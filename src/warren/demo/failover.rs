@@ -12,10 +12,11 @@ use warren_api::v1;
 use super::{
     cluster::{AGENTS, DemoCluster, DemoEndpoint, GROUP, POLL_INTERVAL, has_leader},
     load::{self, BackgroundLoad, LoadClient},
-    report::{FailoverReport, SessionCounts, ceil_millis, unix_now_ms},
+    report::{FailoverReport, SessionCounts, unix_now_ms},
     sample_services::SampleServices,
     session_stats::{AgentKill, SessionStats},
 };
+use crate::views::ceil_millis;
 
 const ECHO: &str = "echo";
 const WEB: &str = "web";

@@ -98,11 +98,8 @@ fn env_script(gateway: &DemoGateway) -> String {
 /// A client command for the endpoint at `listen`, guessed from the target's port.
 fn client_command(target: &Target, listen: &str, curl: &str) -> String {
     let (host, port) = listen.rsplit_once(':').unwrap_or((listen, ""));
-    let is_local = target.host() == "localhost"
-        || target
-            .host()
-            .parse()
-            .is_ok_and(|address: IpAddr| address.is_loopback() || address.is_unspecified());
+    let is_local_ip = |ip: IpAddr| ip.is_loopback() || ip.is_unspecified();
+    let is_local = target.host() == "localhost" || target.host().parse().is_ok_and(is_local_ip);
     // `--connect-to` keeps the target's name in the Host header and in TLS.
     let by_name =
         |scheme| format!("{curl} --connect-to ::{listen} {}", shell_quote(&format!("{scheme}://{target}/")));

@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeMap,
-    time::{Duration, SystemTime, UNIX_EPOCH},
+    time::{SystemTime, UNIX_EPOCH},
 };
 
 use serde::Serialize;
@@ -49,11 +49,6 @@ impl FailoverReport {
     }
 }
 
-/// Converts to milliseconds, rounding up so that a nonzero duration is never reported as 0.
-pub(super) fn ceil_millis(time: Duration) -> u64 {
-    u64::try_from(time.as_micros().div_ceil(1_000)).unwrap_or(u64::MAX)
-}
-
 /// Returns the current Unix time in milliseconds.
 pub(super) fn unix_now_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -86,12 +81,5 @@ mod tests {
             report.summary(),
             ["Result: 9 connections opened, 0 failed, 2 reset when agent-1 was killed."]
         );
-    }
-
-    #[test]
-    fn ceil_millis_rounds_up() {
-        assert_eq!(ceil_millis(Duration::from_micros(1)), 1);
-        assert_eq!(ceil_millis(Duration::from_micros(2_001)), 3);
-        assert_eq!(ceil_millis(Duration::ZERO), 0);
     }
 }

@@ -5,10 +5,8 @@ use std::{collections::BTreeMap, time::Instant};
 use parking_lot::Mutex;
 use warren_api::{time, v1};
 
-use super::{
-    client::SessionFailure,
-    report::{ceil_millis, unix_now_ms},
-};
+use super::{client::SessionFailure, report::unix_now_ms};
+use crate::views::ceil_millis;
 
 /// Session counts and failures, shared by all client tasks.
 #[derive(Debug, Default)]

@@ -1,6 +1,6 @@
 //! Applies an install or uninstall plan step by step.
 
-use std::{fs, io, path::Path, time::Duration};
+use std::{fs, io::ErrorKind, path::Path, time::Duration};
 
 use anyhow::Context;
 use serde::Deserialize;
@@ -54,16 +54,13 @@ impl PlanExecutor<'_> {
         let count = plan.steps.len();
         let mut ready = None;
         for (index, step) in plan.steps.iter().enumerate() {
-            print_stderr(format_args!("[{}/{count}] {}", index + 1, describe::describe_step(step)));
+            let (number, line) = (index + 1, describe::describe_step(step));
+            print_stderr(format_args!("[{number}/{count}] {line}"));
             match step {
                 InstallStep::AwaitReady => ready = Some(self.await_ready().await?),
                 InstallStep::VerifyLeftGroup => self.verify_left_group().await?,
                 step => self.apply_step(step).await.with_context(|| {
-                    format!(
-                        "step {} of {count} failed: {} (fix the problem and rerun the command)",
-                        index + 1,
-                        describe::describe_step(step)
-                    )
+                    format!("step {number} of {count} failed: {line} (fix the problem and rerun the command)")
                 })?,
             }
         }
@@ -81,15 +78,10 @@ impl PlanExecutor<'_> {
             InstallStep::Remove(path) => Ok(machine.remove_file(path)?),
             InstallStep::RemoveDirAll(path) => Ok(machine.remove_dir_all(path)?),
             InstallStep::RemoveIfEmpty(path) => match fs::remove_dir(machine.resolve_path(path)) {
-                Err(error)
-                    if !matches!(
-                        error.kind(),
-                        io::ErrorKind::NotFound | io::ErrorKind::DirectoryNotEmpty
-                    ) =>
-                {
-                    Err(error.into())
+                Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::DirectoryNotEmpty) => {
+                    Ok(())
                 }
-                _ => Ok(()),
+                result => Ok(result?),
             },
             InstallStep::Run(argv) => match machine.run(argv).await {
                 Err(error) if argv.iter().any(|word| word == "restart") => {
@@ -133,8 +125,8 @@ impl PlanExecutor<'_> {
             if Instant::now() > next_progress {
                 next_progress = Instant::now() + PROGRESS_INTERVAL;
                 let lines = self.machine.journal_since_start(&unit).await;
-                if let Some(permanent_failure_hint) = permanent_failure_hint(&lines) {
-                    let message = format!("{unit} is installed but cannot connect: {permanent_failure_hint}");
+                if let Some(hint) = permanent_failure_hint(&lines) {
+                    let message = format!("{unit} is installed but cannot connect: {hint}");
                     return Err(CliError::new(Exit::Refused, message).into());
                 }
                 let newest = lines.last().cloned().unwrap_or_default();
@@ -156,9 +148,8 @@ impl PlanExecutor<'_> {
             return Ok(());
         }
         let unit = self.paths.unit();
-        let message = self
-            .append_log_tail("the agent could not leave its group and is being restarted".to_owned())
-            .await;
+        let message = "the agent could not leave its group and is being restarted";
+        let message = self.append_log_tail(message.to_owned()).await;
         self.machine.run(&["systemctl", "start", &unit]).await?;
         Err(CliError::new(Exit::Refused, message).into())
     }

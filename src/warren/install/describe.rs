@@ -12,13 +12,10 @@ pub(super) fn describe_plan(plan: &InstallPlan) -> String {
     let mut text = String::new();
     for step in &plan.steps {
         let _ = writeln!(text, "# {}", describe_step(step));
-        match step {
-            InstallStep::Write { content: FileContent::Text(content), .. } if !content.is_empty() => {
-                for line in redact_secrets(content) {
-                    let _ = writeln!(text, "    {line}");
-                }
+        if let InstallStep::Write { content: FileContent::Text(content), .. } = step {
+            for line in redact_secrets(content) {
+                let _ = writeln!(text, "    {line}");
             }
-            _ => {}
         }
     }
     if plan.steps.is_empty() {

@@ -110,8 +110,8 @@ impl HostState {
             }
         }
         let drop_ins = paths.drop_in().parent().map(Path::to_owned);
-        let folders = [Some(PathBuf::from(CONFIG_DIR)), drop_ins, Some(data_dir.to_owned())];
-        host.dirs.extend(folders.into_iter().flatten().filter(|path| machine.resolve_path(path).is_dir()));
+        let dirs = [Some(PathBuf::from(CONFIG_DIR)), drop_ins, Some(data_dir.to_owned())];
+        host.dirs.extend(dirs.into_iter().flatten().filter(|path| machine.resolve_path(path).is_dir()));
         host.has_left = read_file(&machine.resolve_path(&data_dir.join(LEFT_GROUP_MARKER)))?.is_some();
         if let Some(file) =
             read_file(&machine.resolve_path(&data_dir.join("agent.json")))?.filter(|_| !host.has_left)
@@ -184,12 +184,8 @@ pub(super) fn read_file(path: &Path) -> anyhow::Result<Option<ExistingFile>> {
     if content.len() as u64 > MAX_FILE_BYTES {
         anyhow::bail!("`{}` exceeds the size limit of {MAX_FILE_BYTES} bytes", path.display());
     }
-    Ok(Some(ExistingFile {
-        content,
-        mode: metadata.mode() & 0o7777,
-        uid: metadata.uid(),
-        gid: metadata.gid(),
-    }))
+    let mode = metadata.mode() & 0o7777;
+    Ok(Some(ExistingFile { content, mode, uid: metadata.uid(), gid: metadata.gid() }))
 }
 
 /// Returns whether any of `files` is newer than `runtime_dir`, which systemd creates at each start.

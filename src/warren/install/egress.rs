@@ -9,9 +9,6 @@ use crate::output::print_stderr;
 
 /// Fills in `--egress-allow` from the user's answer. Does nothing if an agent is already installed, if the flag or
 /// a config file was given, or if no user can answer.
-///
-/// # Errors
-/// Fails if stdin cannot be read.
 pub(super) fn prompt(args: &mut AgentInstallArgs, is_installed: bool) -> io::Result<()> {
     let is_decided = is_installed || args.config.is_some() || !args.egress_allow.is_empty();
     if !is_decided && !args.selector.dry_run && io::stdin().is_terminal() && io::stderr().is_terminal() {
@@ -28,12 +25,8 @@ pub(super) fn prompt(args: &mut AgentInstallArgs, is_installed: bool) -> io::Res
 fn read_patterns(input: impl BufRead) -> io::Result<Vec<DestinationPattern>> {
     for line in input.lines() {
         let line = line?;
-        match line
-            .split([',', ' ', '\t'])
-            .filter(|word| !word.is_empty())
-            .map(str::parse::<DestinationPattern>)
-            .collect()
-        {
+        let words = line.split([',', ' ', '\t']).filter(|word| !word.is_empty());
+        match words.map(str::parse::<DestinationPattern>).collect() {
             Ok(patterns) => return Ok(patterns),
             Err(error) => print_stderr(format_args!("{error}\nEnter the destinations again.")),
         }

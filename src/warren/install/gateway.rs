@@ -22,7 +22,7 @@ use super::{
     is_agent_data_dir,
     machine::Machine,
     paths::InstallPaths,
-    plan, read_text,
+    plan, print_changes, read_text,
     settings::{
         self, MergedSettings, absolute, absolute_header_path, diff_settings, file_header, parse_mapping,
     },
@@ -99,7 +99,7 @@ struct InstallMode {
 }
 
 /// The JSON output of both commands.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize)]
 struct GatewayInstallOutput<'a> {
     unit: &'a str,
     changes: &'a [String],
@@ -119,18 +119,13 @@ pub(crate) async fn run(command: GatewayServiceCommand, format: OutputFormat) ->
 async fn install(args: GatewayInstallArgs, format: OutputFormat) -> anyhow::Result<()> {
     let (machine, paths) = resolve_target(&args.mode)?;
     let existing = read_text(&machine, &paths.config())?;
-    let given = args.config.as_deref().map(settings::read_config).transpose()?;
+    let file = args.config.as_deref().map(settings::read_config).transpose()?;
     let settings =
-        merge_settings(&paths, &gateway_overrides(&args.settings)?, given.as_ref(), existing.as_deref())?;
+        merge_settings(&paths, &gateway_overrides(&args.settings)?, file.as_ref(), existing.as_deref())?;
     let data_dir = settings.data_dir.clone();
     let host = HostState::detect(&machine, &paths, &data_dir).await?;
-    let options = plan::InstallOptions {
-        settings,
-        token: None,
-        start: !args.no_start,
-        force: args.force,
-        re_enroll: false,
-    };
+    let (start, force) = (!args.no_start, args.force);
+    let options = plan::InstallOptions { settings, token: None, start, force, re_enroll: false };
     let plan = plan::plan_install(&paths, &options, &host)?;
     if args.mode.dry_run {
         return output::print(&describe::describe_plan(&plan));
@@ -148,12 +143,7 @@ fn print_install_result(
     format: OutputFormat,
 ) -> anyhow::Result<()> {
     let unit = paths.unit();
-    for change in changes {
-        print_stderr(format_args!("  changed: {change}"));
-    }
-    if changes.is_empty() {
-        print_stderr("  no changes");
-    }
+    print_changes(changes);
     let ready_field = |read: fn(&ServiceReadyFile) -> &str| ready.map(read);
     let (url, ca, token) =
         (ready_field(|ready| &ready.url), ready_field(|ready| &ready.ca), ready_field(|ready| &ready.token));
@@ -164,10 +154,8 @@ fn print_install_result(
         ),
         _ => format!("Installed but not started. To start it, run: systemctl start {unit}"),
     };
-    format.show_result(
-        &GatewayInstallOutput { unit: &unit, changes, ready: ready.is_some(), url, ca, token },
-        text,
-    )
+    let view = GatewayInstallOutput { unit: &unit, changes, ready: ready.is_some(), url, ca, token };
+    format.show_result(&view, text)
 }
 
 async fn uninstall(args: GatewayUninstallArgs, format: OutputFormat) -> anyhow::Result<()> {
@@ -184,14 +172,8 @@ async fn uninstall(args: GatewayUninstallArgs, format: OutputFormat) -> anyhow::
     if args.mode.dry_run {
         return output::print(&describe::describe_plan(&plan));
     }
-    let executor = PlanExecutor {
-        machine: &machine,
-        paths: &paths,
-        wait: Duration::ZERO,
-        data_dir: &data_dir,
-        agent: None,
-    };
-    executor.apply(&plan).await?;
+    let (wait, data_dir) = (Duration::ZERO, data_dir.as_path());
+    PlanExecutor { machine: &machine, paths: &paths, wait, data_dir, agent: None }.apply(&plan).await?;
     for change in &plan.changes {
         print_stderr(format_args!("  changed: {change}"));
     }
@@ -204,17 +186,8 @@ async fn uninstall(args: GatewayUninstallArgs, format: OutputFormat) -> anyhow::
             paths.config().display()
         ),
     };
-    format.show_result(
-        &GatewayInstallOutput {
-            unit: &unit,
-            changes: &plan.changes,
-            ready: false,
-            url: None,
-            ca: None,
-            token: None,
-        },
-        text,
-    )
+    let view = GatewayInstallOutput { unit: &unit, changes: &plan.changes, ..Default::default() };
+    format.show_result(&view, text)
 }
 
 fn resolve_target(mode: &InstallMode) -> anyhow::Result<(Machine, InstallPaths)> {
@@ -243,18 +216,18 @@ pub(super) fn merge_settings(
     }
     let origin = paths.config().display().to_string();
     let old = parse_mapping(&origin, existing.unwrap_or_default())?;
-    let mut given =
+    let mut incoming =
         flatten(&file.map(|(name, text)| parse_mapping(name, text)).transpose()?.unwrap_or_default());
-    given.extend(settings_from_flags(overrides));
-    make_paths_absolute(&mut given);
+    incoming.extend(settings_from_flags(overrides));
+    make_paths_absolute(&mut incoming);
     let has_password =
         |url: &str| matches!(url.parse(), Ok(StoreLocation::Postgres(url)) if url.has_password());
-    if given.get("/store").and_then(Value::as_str).is_some_and(has_password) {
+    if incoming.get("/store").and_then(Value::as_str).is_some_and(has_password) {
         let message = "the store URL must not contain a password; use --store-password-file FILE";
         return Err(CliError::usage(message).into());
     }
     let mut merged = flatten(&old);
-    merged.extend(given);
+    merged.extend(incoming);
     let merged = unflatten(merged);
     let yaml = serde_saphyr::to_string(&Value::Object(merged.clone()))
         .context("failed to serialize the configuration")?;
@@ -274,34 +247,34 @@ pub(super) fn merge_settings(
 }
 
 /// Returns the settings from flags and environment variables.
-fn settings_from_flags(given: &GatewayOverrides) -> FlatSettings {
+fn settings_from_flags(flags: &GatewayOverrides) -> FlatSettings {
     let path = |path: &Option<PathBuf>| path.as_deref().map(|path| path.display().to_string());
     let texts = [
-        ("/data_dir", path(&given.data_dir)),
-        ("/listen", given.listen.clone()),
-        ("/public_url", given.public_url.clone()),
-        ("/domain", given.domain.clone()),
-        ("/caller_cert", path(&given.caller_cert)),
-        ("/caller_key", path(&given.caller_key)),
-        ("/internal_url", given.internal_url.clone()),
-        ("/metrics", given.metrics.clone()),
-        ("/store", given.store.clone()),
-        ("/store_password_file", path(&given.store_password_file)),
-        ("/ingress/host", given.ingress_host.clone()),
-        ("/ingress/ports", given.ingress_ports.clone()),
-        ("/operator_key_file", path(&given.operator_key_file)),
-        ("/drain_timeout", given.drain_timeout.clone()),
-        ("/threads", given.threads.clone()),
-        ("/log/filter", given.log_filter.clone()),
-        ("/log/format", given.log_format.clone()),
-        ("/otlp/endpoint", given.otlp.endpoint.clone()),
-        ("/otlp/sample_ratio", given.otlp.sample_ratio.clone()),
-        ("/otlp/ca", path(&given.otlp.ca)),
+        ("/data_dir", path(&flags.data_dir)),
+        ("/listen", flags.listen.clone()),
+        ("/public_url", flags.public_url.clone()),
+        ("/domain", flags.domain.clone()),
+        ("/caller_cert", path(&flags.caller_cert)),
+        ("/caller_key", path(&flags.caller_key)),
+        ("/internal_url", flags.internal_url.clone()),
+        ("/metrics", flags.metrics.clone()),
+        ("/store", flags.store.clone()),
+        ("/store_password_file", path(&flags.store_password_file)),
+        ("/ingress/host", flags.ingress_host.clone()),
+        ("/ingress/ports", flags.ingress_ports.clone()),
+        ("/operator_key_file", path(&flags.operator_key_file)),
+        ("/drain_timeout", flags.drain_timeout.clone()),
+        ("/threads", flags.threads.clone()),
+        ("/log/filter", flags.log_filter.clone()),
+        ("/log/format", flags.log_format.clone()),
+        ("/otlp/endpoint", flags.otlp.endpoint.clone()),
+        ("/otlp/sample_ratio", flags.otlp.sample_ratio.clone()),
+        ("/otlp/ca", path(&flags.otlp.ca)),
     ];
     let number = |text: String| text.parse::<u64>().map_or_else(|_| Value::from(text), Value::from);
     let mut flat: FlatSettings =
         texts.into_iter().filter_map(|(key, text)| Some((key.to_owned(), number(text?)))).collect();
-    for (key, list) in [("/aliases", &given.aliases), ("/otlp/headers", &given.otlp.headers)] {
+    for (key, list) in [("/aliases", &flags.aliases), ("/otlp/headers", &flags.otlp.headers)] {
         if !list.is_empty() {
             flat.insert(key.to_owned(), list.clone().into());
         }
@@ -378,7 +351,7 @@ mod tests {
 
     #[test]
     fn config_file_contains_only_explicit_settings() {
-        let given = GatewayOverrides {
+        let incoming = GatewayOverrides {
             public_url: Some("https://gateway.example.com".into()),
             ingress_host: Some("10.0.0.7".into()),
             ready_file: Some("/run/x".into()),
@@ -386,7 +359,7 @@ mod tests {
             drain_timeout: Some("30s".into()),
             ..GatewayOverrides::default()
         };
-        let first = merged_settings(given, None);
+        let first = merged_settings(incoming, None);
         assert!(
             first.text.ends_with(
                 "drain_timeout: 30s\ningress:\n  host: \"10.0.0.7\"\npublic_url: https://gateway.example.com\n"
@@ -409,12 +382,12 @@ mod tests {
 
     #[test]
     fn relative_paths_are_made_absolute() {
-        let given = GatewayOverrides {
+        let incoming = GatewayOverrides {
             store: Some("sqlite:own.db".into()),
             operator_key_file: Some("key".into()),
             ..GatewayOverrides::default()
         };
-        let text = merged_settings(given, None).text;
+        let text = merged_settings(incoming, None).text;
         let cwd = std::env::current_dir().unwrap();
         for part in [format!("sqlite:{}/own.db", cwd.display()), format!("{}/key", cwd.display())] {
             assert!(text.contains(&part), "{part} in {text}");
@@ -434,12 +407,13 @@ mod tests {
 
     #[test]
     fn inline_secrets_are_rejected() {
-        let given = GatewayOverrides { store_password: Some("hush".into()), ..GatewayOverrides::default() };
+        let incoming =
+            GatewayOverrides { store_password: Some("hush".into()), ..GatewayOverrides::default() };
         let with_url =
             GatewayOverrides { store: Some("postgres://w:hush@db/w".into()), ..GatewayOverrides::default() };
-        for given in [given, with_url] {
+        for incoming in [incoming, with_url] {
             let message =
-                merge_settings(&InstallPaths::gateway(), &given, None, None).unwrap_err().to_string();
+                merge_settings(&InstallPaths::gateway(), &incoming, None, None).unwrap_err().to_string();
             assert!(message.contains("--store-password-file") && !message.contains("hush"), "{message}");
         }
     }

@@ -150,10 +150,8 @@ impl Machine {
     /// Fails unless the process runs as root and systemd is running.
     pub(super) fn check_prerequisites(&self) -> Result<(), CliError> {
         if rustix::process::geteuid().as_raw() != self.root_uid() {
-            return Err(CliError::new(
-                Exit::Refused,
-                "this command must be run as root; use sudo, or preview the changes with --dry-run",
-            ));
+            let message = "this command must be run as root; use sudo, or preview the changes with --dry-run";
+            return Err(CliError::new(Exit::Refused, message));
         }
         if !self.has_systemd() {
             let message = "systemd is not running on this machine; configure your service manager to run \
@@ -185,10 +183,7 @@ impl Machine {
 
     /// Returns the unit's most recent log lines, or none if there is no journal.
     pub(super) async fn journal_tail(&self, unit: &str) -> Vec<String> {
-        let argv =
-            ["journalctl", "--unit", unit, "--lines", LOG_LINES, "--no-pager", "--output", "cat", "--quiet"];
-        let result = self.output(&argv).await.map(|result| result.stdout).unwrap_or_default();
-        String::from_utf8_lossy(&result).lines().map(str::to_owned).collect()
+        self.journal(&["--unit", unit]).await
     }
 
     /// Like [`Self::journal_tail`], but only since the unit's last start.
@@ -196,9 +191,14 @@ impl Machine {
         let show_command = ["systemctl", "show", "--value", "--property=InvocationID", unit];
         let start = self.output(&show_command).await.map(|result| result.stdout).unwrap_or_default();
         let start = format!("_SYSTEMD_INVOCATION_ID={}", String::from_utf8_lossy(&start).trim());
-        let argv = ["journalctl", &start, "--lines", LOG_LINES, "--no-pager", "--output", "cat", "--quiet"];
-        let result = self.output(&argv).await.map(|result| result.stdout).unwrap_or_default();
-        String::from_utf8_lossy(&result).lines().map(str::to_owned).collect()
+        self.journal(&[&start]).await
+    }
+
+    async fn journal(&self, filter: &[&str]) -> Vec<String> {
+        let options: &[&str] = &["--lines", LOG_LINES, "--no-pager", "--output", "cat", "--quiet"];
+        let result = output(Command::new("journalctl").args(filter).args(options)).await;
+        let stdout = result.map(|result| result.stdout).unwrap_or_default();
+        String::from_utf8_lossy(&stdout).lines().map(str::to_owned).collect()
     }
 
     /// Runs a command and fails unless it exits successfully.

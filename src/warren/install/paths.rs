@@ -87,17 +87,12 @@ impl InstallPaths {
     /// Returns the name of the service user. Each instance has its own, so that a compromised instance cannot
     /// read the keys of another customer's instance.
     pub(super) fn user(&self) -> String {
-        self.instance
-            .as_ref()
-            .map_or_else(|| DEFAULT_USER.to_owned(), |name| format!("{DEFAULT_USER}-{name}"))
+        self.instance.as_ref().map_or(DEFAULT_USER.to_owned(), |name| format!("{DEFAULT_USER}-{name}"))
     }
 
     /// Returns the path of the file that declares the service user to systemd-sysusers.
     pub(super) fn sysusers(&self) -> PathBuf {
-        let name = self
-            .instance
-            .as_ref()
-            .map_or_else(|| DEFAULT_USER.to_owned(), |_| format!("warren-{}", self.label()));
+        let name = if self.instance.is_some() { format!("warren-{}", self.label()) } else { self.user() };
         Path::new(SYSUSERS_DIR).join(format!("{name}.conf"))
     }
 

@@ -76,12 +76,8 @@ pub(super) fn plan_install(
     plan_config_files(paths, options, host, &mut plan);
     if needs_copy && !host.binary_is_current {
         let content = FileContent::Copy(host.current_exe.clone());
-        plan.steps.push(InstallStep::Write {
-            path: program.clone(),
-            mode: 0o755,
-            owner: FileOwner::Root,
-            content,
-        });
+        let path = program.clone();
+        plan.steps.push(InstallStep::Write { path, mode: 0o755, owner: FileOwner::Root, content });
         plan.changes.push(format!("installed binary {}", program.display()));
     }
     let before_units = plan.steps.len();
@@ -100,22 +96,14 @@ pub(super) fn plan_install(
     // An agent that is ready is already enrolled and needs no token.
     let token = options.token.as_ref().filter(|_| !host.ready);
     if let Some(token) = token {
-        let write = InstallStep::Write {
-            path: paths.token(),
-            mode: 0o600,
-            owner: FileOwner::Service,
-            content: FileContent::Secret(format!("{token}\n")),
-        };
-        plan.steps.push(write);
+        let (path, content) = (paths.token(), FileContent::Secret(format!("{token}\n")));
+        plan.steps.push(InstallStep::Write { path, mode: 0o600, owner: FileOwner::Service, content });
     }
     if options.start {
         if needs_restart || token.is_some() || !host.active || host.stale {
             plan.steps.push(systemctl(&["restart", &paths.unit()]));
-            plan.changes.push(format!(
-                "{} {}",
-                if host.active { "restarted" } else { "started" },
-                paths.unit()
-            ));
+            let action = if host.active { "restarted" } else { "started" };
+            plan.changes.push(format!("{action} {}", paths.unit()));
         }
         plan.steps.push(InstallStep::AwaitReady);
         if token.is_some() || host.files.contains_key(&paths.token()) {
@@ -256,11 +244,8 @@ fn plan_config_files(
     plan: &mut InstallPlan,
 ) {
     if !host.dirs.contains(Path::new(CONFIG_DIR)) {
-        plan.steps.push(InstallStep::CreateDir {
-            path: CONFIG_DIR.into(),
-            mode: 0o755,
-            owner: FileOwner::Root,
-        });
+        let path = CONFIG_DIR.into();
+        plan.steps.push(InstallStep::CreateDir { path, mode: 0o755, owner: FileOwner::Root });
     }
     if let Some(ca) = &options.settings.ca {
         // The certificate was validated as PEM, so it is text.
@@ -269,17 +254,11 @@ fn plan_config_files(
             plan.changes.push(format!("wrote CA certificate {}", paths.ca().display()));
         }
     }
-    if let Some(key) = &options.settings.site_key
-        && plan_write(
-            host,
-            plan,
-            &paths.site_key(),
-            0o600,
-            FileOwner::Service,
-            FileContent::Secret(key.to_string()),
-        )
-    {
-        plan.changes.push(format!("wrote site key {}", paths.site_key().display()));
+    if let Some(key) = &options.settings.site_key {
+        let key = FileContent::Secret(key.to_string());
+        if plan_write(host, plan, &paths.site_key(), 0o600, FileOwner::Service, key) {
+            plan.changes.push(format!("wrote site key {}", paths.site_key().display()));
+        }
     }
     let text = options.settings.text.clone();
     let previous =
@@ -296,11 +275,8 @@ fn plan_config_files(
     }
     let data_dir = &options.settings.data_dir;
     if !data_dir.starts_with(paths.state_dir()) && !host.dirs.contains(data_dir) {
-        plan.steps.push(InstallStep::CreateDir {
-            path: data_dir.clone(),
-            mode: 0o700,
-            owner: FileOwner::Service,
-        });
+        let path = data_dir.clone();
+        plan.steps.push(InstallStep::CreateDir { path, mode: 0o700, owner: FileOwner::Service });
         plan.changes.push(format!("created directory {}", data_dir.display()));
     }
 }

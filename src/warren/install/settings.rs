@@ -159,25 +159,25 @@ fn apply_flags(incoming: &mut Map<String, Value>, args: &AgentInstallArgs, old: 
     let app: Map<_, _> = app.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))).collect();
     if !app.is_empty() {
         let current = incoming.get("app").or_else(|| old.get("app"));
-        let mut whole = current.and_then(Value::as_object).cloned().unwrap_or_default();
-        whole.extend(app);
-        incoming.insert("app".to_owned(), whole.into());
+        let mut merged = current.and_then(Value::as_object).cloned().unwrap_or_default();
+        merged.extend(app);
+        incoming.insert("app".to_owned(), merged.into());
     }
 }
 
 /// Makes the path in a `NAME=@FILE` header absolute. Other headers are returned unchanged.
 pub(super) fn absolute_header_path(text: &str) -> String {
     let file = text.split_once('=').and_then(|(name, value)| Some((name, value.trim().strip_prefix('@')?)));
-    let whole = |(name, path)| format!("{name}=@{}", absolute(Path::new(path)).display());
-    file.map_or_else(|| text.to_owned(), whole)
+    let rewrite = |(name, path)| format!("{name}=@{}", absolute(Path::new(path)).display());
+    file.map_or_else(|| text.to_owned(), rewrite)
 }
 
 /// Makes paths absolute, because the service has a different working directory.
 fn make_paths_absolute(incoming: &mut Map<String, Value>) {
-    let whole = |path: &str| absolute(Path::new(path)).display().to_string();
+    let resolve = |path: &str| absolute(Path::new(path)).display().to_string();
     let change = |value: &mut Value, is_header: bool| {
         if let Value::String(text) = value {
-            *text = if is_header { absolute_header_path(text) } else { whole(text) };
+            *text = if is_header { absolute_header_path(text) } else { resolve(text) };
         }
     };
     let path_keys = [

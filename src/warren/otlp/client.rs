@@ -86,17 +86,17 @@ impl CollectorClient {
         let deadline = Instant::now() + RETRY_TIMEOUT;
         let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF, Duration::ZERO);
         loop {
-            let export_error = match self.send(spans).await {
+            let error = match self.send(spans).await {
                 Ok(response) => return self.record_response(spans.len(), response),
-                Err(export_error) => export_error,
+                Err(error) => error,
             };
             if let Some(OutageEvent::Started) = self.outage.record_failure(Instant::now()) {
                 let collector = &self.collector;
-                tracing::warn!(%collector, error = &export_error as &dyn Error, "trace export failed; further errors will not be logged until an export succeeds");
+                tracing::warn!(%collector, error = &error as &dyn Error, "trace export failed; further errors will not be logged until an export succeeds");
             }
             let delay = backoff.next_delay(rand::random());
             let is_final =
-                !export_error.is_retryable() || closing.is_cancelled() || Instant::now() + delay > deadline;
+                !error.is_retryable() || closing.is_cancelled() || Instant::now() + delay > deadline;
             if is_final {
                 return self.record_failure(spans.len());
             }

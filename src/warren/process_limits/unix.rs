@@ -4,30 +4,16 @@ use std::fmt;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// The open file limit before and after it was raised. `None` means unlimited.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct OpenFileLimit {
-    pub(crate) before: Option<u64>,
-    pub(crate) after: Option<u64>,
-}
-
 /// Raises the soft limit on open files to the hard limit, and logs the result.
-pub(crate) fn raise_open_files() -> OpenFileLimit {
+pub(crate) fn raise_open_files() {
     let Rlimit { current: before, maximum } = getrlimit(Resource::Nofile);
+    let (previous, limit) = (DisplayLimit(before), DisplayLimit(maximum));
     if before == maximum {
-        tracing::info!(limit = %DisplayLimit(maximum), "open file limit");
-        return OpenFileLimit { before, after: before };
-    }
-    match setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }) {
-        Ok(()) => {
-            tracing::info!(previous = %DisplayLimit(before), limit = %DisplayLimit(maximum), "raised open file limit");
-            OpenFileLimit { before, after: maximum }
-        }
-        Err(error) => {
-            let limit = DisplayLimit(before);
-            tracing::warn!(%error, %limit, "failed to raise the open file limit; the current limit may restrict the number of concurrent sessions");
-            OpenFileLimit { before, after: before }
-        }
+        tracing::info!(%limit, "open file limit");
+    } else if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }) {
+        tracing::warn!(%error, limit = %previous, "failed to raise the open file limit; the current limit may restrict the number of concurrent sessions");
+    } else {
+        tracing::info!(%previous, %limit, "raised open file limit");
     }
 }
 
@@ -77,8 +63,10 @@ mod tests {
         // Lower the limit by only one, so that other tests in this process are not affected.
         let lower = maximum.map(|hard| hard - 1).or(current);
         setrlimit(Resource::Nofile, Rlimit { current: lower, maximum }).unwrap();
-        assert_eq!(raise_open_files(), OpenFileLimit { before: lower, after: maximum });
+        assert_eq!(getrlimit(Resource::Nofile).current, lower);
+        raise_open_files();
         assert_eq!(getrlimit(Resource::Nofile).current, maximum);
-        assert_eq!(raise_open_files(), OpenFileLimit { before: maximum, after: maximum });
+        raise_open_files();
+        assert_eq!(getrlimit(Resource::Nofile).current, maximum);
     }
 }

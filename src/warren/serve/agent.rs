@@ -11,8 +11,8 @@ use serde::Serialize;
 use tokio::{sync::watch, time::timeout};
 use tokio_util::task::AbortOnDropHandle;
 use warren_agent::{
-    Agent, AgentConfig, AgentInfo, ConfigOverrides, LogBuffer, ProxyUrl, Readiness as AgentReadiness,
-    RegistrationToken, ReloadableConfig,
+    Agent, AgentConfig, AgentInfo, ConfigOverrides, LogBuffer, ProxyUrl, Readiness, RegistrationToken,
+    ReloadableConfig,
 };
 use warren_core::trace::OtlpOverrides;
 use warren_net::dial::proxy_env;
@@ -58,9 +58,9 @@ pub(crate) fn run(args: &AgentArgs) -> anyhow::Result<()> {
 async fn serve(args: &AgentArgs, mut config: AgentConfig) -> anyhow::Result<()> {
     let filter = config.reloadable.log_filter.as_deref().unwrap_or(DEFAULT_LOG_FILTER);
     let gauges = config.metrics.map(|_| GaugeRetention::Forever);
-    let journal = LogBuffer::default();
+    let logs = LogBuffer::default();
     let telemetry =
-        Telemetry::start(filter, config.log_format, gauges, &config.data_dir, Some(journal.clone()))?;
+        Telemetry::start(filter, config.log_format, gauges, &config.data_dir, Some(logs.clone()))?;
     let signals = ShutdownSignals::listen()?;
     process_limits::raise_open_files();
     process_limits::keep_memory_private();
@@ -82,14 +82,14 @@ async fn serve(args: &AgentArgs, mut config: AgentConfig) -> anyhow::Result<()> 
             not_ready(waiting_for.as_deref().unwrap_or("the agent is starting"))
         });
     let agent = tokio::select! {
-        built = Agent::build_with_hooks(config, tracer, journal, waiting_for) => built?,
+        built = Agent::build_with_hooks(config, tracer, logs, waiting_for) => built?,
         // The agent is still waiting for a gateway or for approval, so there is nothing to drain.
         () = signals.drain.cancelled() => return Ok(()),
     };
     drop(startup_readiness);
     // This cannot fail, because nothing else sets the cell.
     let _ = site.set(agent.status_reader());
-    let exporter_handle = exporter.map(|exporter| exporter.start(otlp_resource(agent.info(), &agent_name)));
+    let exporter = exporter.map(|exporter| exporter.start(otlp_resource(agent.info(), &agent_name)));
     let _readiness_task = forward_readiness(agent.readiness(), readiness, |state| ReadinessReport {
         not_ready_reasons: state.reasons().into_iter().map(String::from).collect(),
     });
@@ -113,16 +113,16 @@ async fn serve(args: &AgentArgs, mut config: AgentConfig) -> anyhow::Result<()> 
             running.await;
         }
     }
-    if let Some(exporter_handle) = exporter_handle {
-        exporter_handle.shutdown(&stop).await;
+    if let Some(exporter) = exporter {
+        exporter.shutdown(&stop).await;
     }
     Ok(())
 }
 
 /// Removes the ready file while the agent cannot serve sessions, and restores it afterward. Returns when the
 /// agent stops.
-async fn maintain_ready_file(path: &Path, info: &AgentReadyFile, mut state: watch::Receiver<AgentReadiness>) {
-    let is_serving = |state: &AgentReadiness| state.tunnels > 0 && !state.revoked;
+async fn maintain_ready_file(path: &Path, info: &AgentReadyFile, mut state: watch::Receiver<Readiness>) {
+    let is_serving = |state: &Readiness| state.tunnels > 0 && !state.revoked;
     // A ready file error must not stop the agent.
     let log_error = |result: anyhow::Result<()>| {
         if let Err(error) = result {
@@ -157,13 +157,8 @@ fn otlp_resource(info: &AgentInfo, agent_name: &str) -> OtlpResource {
 impl AgentReadyFile {
     fn new(ready: AgentInfo, metrics: Option<SocketAddr>) -> Self {
         let AgentInfo { id, group, group_name, peer_address } = ready;
-        Self {
-            id: id.to_string(),
-            group: group_name,
-            group_id: group.to_string(),
-            peer: peer_address,
-            metrics,
-        }
+        let (id, group_id) = (id.to_string(), group.to_string());
+        Self { id, group: group_name, group_id, peer: peer_address, metrics }
     }
 }
 

@@ -83,8 +83,7 @@ async fn serve(args: &GatewayArgs, config: GatewayConfig, format: OutputFormat) 
         () = signals.drain.cancelled() => return Ok(()),
     };
     let info = GatewayReadyFile::new(&gateway, metrics);
-    let exporter_handle =
-        exporter.map(|exporter| exporter.start(OtlpResource::new("warren-gateway", &info.id)));
+    let exporter = exporter.map(|exporter| exporter.start(OtlpResource::new("warren-gateway", &info.id)));
     let (mut is_serving, state) = (gateway.readiness(), gateway.readiness());
     let _readiness_task = forward_readiness(state, readiness, |is_serving| match is_serving {
         true => ReadinessReport::default(),
@@ -102,8 +101,8 @@ async fn serve(args: &GatewayArgs, config: GatewayConfig, format: OutputFormat) 
         }
         running.await;
     }
-    if let Some(exporter_handle) = exporter_handle {
-        exporter_handle.shutdown(&stop).await;
+    if let Some(exporter) = exporter {
+        exporter.shutdown(&stop).await;
     }
     Ok(())
 }

@@ -1,8 +1,7 @@
 //! Output of `warren customers`, `warren users` and `warren audit`.
 
 use serde::Serialize;
-use warren_api::enums::ApiEnum;
-use warren_api::v1;
+use warren_api::{enums::ApiEnum, v1};
 
 use super::{DisplayTime, non_empty};
 use crate::output::{TableRow, TextPage, View};
@@ -62,59 +61,32 @@ impl From<v1::Customer> for CustomerView {
 
 impl From<v1::User> for UserView {
     fn from(user: v1::User) -> Self {
-        let role = user.role().json_name();
-        let v1::User {
-            id,
-            name,
-            create_time,
-            customer,
-            group,
-            expire_time,
-            previous_token_expire_time,
-            created_by,
-            ..
-        } = user;
-        let [created, expires, previous_token_expires] =
-            [create_time, expire_time, previous_token_expire_time].map(DisplayTime::from);
-        let (customer, group) = (non_empty(customer), non_empty(group));
         Self {
-            id,
-            name,
-            role,
-            customer,
-            group,
-            created,
-            created_by: non_empty(created_by),
-            expires,
-            previous_token_expires,
+            role: user.role().json_name(),
+            id: user.id,
+            name: user.name,
+            customer: non_empty(user.customer),
+            group: non_empty(user.group),
+            created: DisplayTime::from(user.create_time),
+            created_by: non_empty(user.created_by),
+            expires: DisplayTime::from(user.expire_time),
+            previous_token_expires: DisplayTime::from(user.previous_token_expire_time),
         }
     }
 }
 
 impl From<v1::AuditEntry> for AuditEntryView {
     fn from(entry: v1::AuditEntry) -> Self {
-        let v1::AuditEntry {
-            create_time,
-            actor,
-            action,
-            subject,
-            outcome,
-            id,
-            actor_id,
-            actor_address,
-            changes,
-        } = entry;
-        let (actor_id, actor_address) = (non_empty(actor_id), non_empty(actor_address));
         Self {
-            id,
-            created: DisplayTime::from(create_time),
-            actor,
-            actor_id,
-            actor_address,
-            action,
-            subject,
-            outcome,
-            changes,
+            id: entry.id,
+            created: DisplayTime::from(entry.create_time),
+            actor: entry.actor,
+            actor_id: non_empty(entry.actor_id),
+            actor_address: non_empty(entry.actor_address),
+            action: entry.action,
+            subject: entry.subject,
+            outcome: entry.outcome,
+            changes: entry.changes,
         }
     }
 }

@@ -78,10 +78,8 @@ impl View for AgentView {
         page.field("certificate expires", self.certificate_expires.absolute_and_relative());
         if self.clone_detected.is_known() {
             let hint = "revoke this agent, clear its data directory and enroll it again";
-            page.field(
-                "identity",
-                format_args!("clone detected {}; {hint}", self.clone_detected.absolute_and_relative()),
-            );
+            let detected = self.clone_detected.absolute_and_relative();
+            page.field("identity", format_args!("clone detected {detected}; {hint}"));
         }
     }
 }

@@ -3,8 +3,7 @@
 use std::net::IpAddr;
 
 use serde::Serialize;
-use warren_api::enums::ApiEnum;
-use warren_api::v1;
+use warren_api::{enums::ApiEnum, v1};
 
 use super::{DisplayTime, non_empty};
 use crate::output::{TableRow, TextPage, View};
@@ -80,9 +79,7 @@ impl EndpointView {
             auth,
         }
     }
-}
 
-impl EndpointView {
     /// Returns the URL without credentials, if the resource has its own host name under the gateway's domain.
     pub(crate) fn hostname_url(&self) -> Option<String> {
         let host =

@@ -115,8 +115,8 @@ impl UsageView {
     }
 }
 
-const fn health_label(health_status: v1::HealthStatus) -> &'static str {
-    match health_status {
+const fn health_label(status: v1::HealthStatus) -> &'static str {
+    match status {
         v1::HealthStatus::Unspecified => "unknown",
         v1::HealthStatus::Up => "up",
         v1::HealthStatus::Suspect => "suspect",
@@ -124,8 +124,8 @@ const fn health_label(health_status: v1::HealthStatus) -> &'static str {
     }
 }
 
-fn is_unhealthy(health_status: &str) -> bool {
-    matches!(health_status, "suspect" | "down")
+fn is_unhealthy(status: &str) -> bool {
+    matches!(status, "suspect" | "down")
 }
 
 impl MemberView {
@@ -168,14 +168,8 @@ impl MemberView {
     /// Returns a table row for each problem with the agent's status, its health as seen by peers, its system
     /// usage and its resources.
     pub(super) fn problem_rows(&self) -> Vec<Vec<String>> {
-        let line = |check: &str, health_status: &str, since: DisplayTime, detail: &str| {
-            vec![
-                self.name.clone(),
-                check.to_owned(),
-                health_status.to_owned(),
-                since.relative(),
-                detail.to_owned(),
-            ]
+        let line = |check: &str, status: &str, since: DisplayTime, detail: &str| {
+            vec![self.name.clone(), check.to_owned(), status.to_owned(), since.relative(), detail.to_owned()]
         };
         let health = |check: &str, health: &HealthView| {
             line(check, health.status, health.since, health.message.as_str())

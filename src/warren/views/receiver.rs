@@ -1,11 +1,10 @@
 //! Output of `warren notifications`.
 
 use serde::Serialize;
-use warren_api::enums::ApiEnum;
-use warren_api::v1;
+use warren_api::{enums::ApiEnum, v1};
 
 use super::{DisplayTime, non_empty};
-use crate::output::{TableRow, TextPage, View};
+use crate::output::TableRow;
 
 #[derive(Debug, Serialize)]
 pub(crate) struct AlertReceiverView {
@@ -49,16 +48,5 @@ impl TableRow for AlertReceiverView {
             self.pending_groups.to_string(),
             self.last_error.clone().unwrap_or_default(),
         ]
-    }
-}
-
-impl View for AlertReceiverView {
-    fn render(&self, page: &mut TextPage) {
-        page.field("receiver", &self.name);
-        page.field("type", &self.r#type);
-        page.field("destination", &self.destination);
-        page.field("last sent", self.last_sent.absolute_and_relative());
-        page.field("pending", self.pending_groups.to_string());
-        page.field("last error", self.last_error.clone().unwrap_or_default());
     }
 }

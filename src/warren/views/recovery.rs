@@ -34,8 +34,8 @@ struct RecoveryMemberView {
 }
 
 impl RecoveryView {
-    pub(crate) fn new(stopped_agent: &StoppedAgent, reachable: &[AgentId]) -> Self {
-        let recovery = stopped_agent.recovery();
+    pub(crate) fn new(agent: &StoppedAgent, reachable: &[AgentId]) -> Self {
+        let recovery = agent.recovery();
         let members = recovery.members.iter().map(|member| RecoveryMemberView {
             id: member.agent.to_string(),
             name: member.name.clone(),
@@ -46,7 +46,7 @@ impl RecoveryView {
         });
         Self {
             recovered: false,
-            group: stopped_agent.group_name().to_owned(),
+            group: agent.group_name().to_owned(),
             group_id: recovery.group.to_string(),
             survivor: recovery.me.to_string(),
             epoch: recovery.epoch,

@@ -91,10 +91,8 @@ impl ResourceDetails {
     fn render_settings(&self, page: &mut TextPage) {
         let spec = &*self.spec;
         page.field("target", or_empty(&spec.target));
-        page.field(
-            if spec.folder.is_some() { "folder" } else { "command set" },
-            or_empty(&self.served_name()),
-        );
+        let label = if spec.folder.is_some() { "folder" } else { "command set" };
+        page.field(label, or_empty(&self.served_name()));
         for login in spec.logins.values() {
             page.field("user", or_empty(&login.user));
             page.field("password", describe_secret(&login.password));
@@ -104,10 +102,8 @@ impl ResourceDetails {
         }
         if let Some(http) = &spec.http {
             page.field("target TLS", or_empty(&http.tls.as_ref().map(describe_tls)));
-            page.field(
-                "host header",
-                if http.preserve_host { "preserved".to_owned() } else { or_empty(&http.host) },
-            );
+            let host = if http.preserve_host { "preserved".to_owned() } else { or_empty(&http.host) };
+            page.field("host header", host);
             page.field("client certificate", describe_secret(&http.client_certificate));
             page.field("target auth", or_empty(&http.auth.as_ref().and_then(describe_target_auth)));
         }
@@ -134,11 +130,8 @@ fn describe_target_auth(auth: &AuthSpec) -> Option<String> {
     let AuthSpec { basic, ntlm, bearer, header, oauth } = auth;
     if let Some(account) = basic.as_ref().or(ntlm.as_ref()) {
         let scheme = if basic.is_some() { "Basic" } else { "NTLM" };
-        Some(format!(
-            "{scheme}, user {}, password {}",
-            or_empty(&account.user),
-            describe_secret(&account.password)
-        ))
+        let (user, password) = (or_empty(&account.user), describe_secret(&account.password));
+        Some(format!("{scheme}, user {user}, password {password}"))
     } else if let Some(bearer) = bearer {
         Some(format!("bearer token {}", describe_secret(&bearer.token)))
     } else if let Some(header) = header {
@@ -198,13 +191,10 @@ impl View for ResourceDetails {
         self.render_settings(page);
         page.field("policy", or_empty(&spec.policy));
         let healthy = format!("{} of {}", self.healthy_agents, self.total_agents);
-        page.field(
-            "healthy agents",
-            match self.pending_agents {
-                0 => healthy,
-                pending => format!("{healthy} ({pending} pending)"),
-            },
-        );
+        match self.pending_agents {
+            0 => page.field("healthy agents", healthy),
+            pending => page.field("healthy agents", format!("{healthy} ({pending} pending)")),
+        }
         self.problems.iter().for_each(|problem| page.field("unreachable from", problem));
         page.field(
             "health check",

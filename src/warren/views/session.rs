@@ -1,8 +1,7 @@
 //! Output of `warren sessions`, including each session's routing decisions.
 
 use serde::Serialize;
-use warren_api::time;
-use warren_api::v1;
+use warren_api::{time, v1};
 
 use super::{DisplayTime, non_empty};
 use crate::output::{TableRow, TextPage, View};
@@ -134,11 +133,11 @@ impl View for SessionView {
             None => self.caller_address.clone(),
         };
         page.field("caller", caller);
-        let member = match (&self.agent_name, &self.agent_id) {
+        let agent = match (&self.agent_name, &self.agent_id) {
             (Some(name), Some(id)) => format!("{name} ({id})"),
             (_, id) => id.clone().unwrap_or_else(|| "none".into()),
         };
-        page.field("agent", member);
+        page.field("agent", agent);
         page.field("opened", self.opened.absolute_and_relative());
         page.field("closed", self.closed.absolute_and_relative());
         page.field("caller to target", format_bytes(self.bytes_to_target));
@@ -158,8 +157,8 @@ impl AttemptView {
         let duration = format!("{:.1} ms", self.duration_us as f64 / 1e3);
         let chosen_row = |score: String, sessions: String| {
             let decision = format!("selected ({}): {}", self.rule, self.result);
-            let member = self.agent_name.clone().or_else(|| self.agent_id.clone()).unwrap_or_default();
-            vec![number.to_string(), member, score, sessions, decision, duration.clone()]
+            let agent = self.agent_name.clone().or_else(|| self.agent_id.clone()).unwrap_or_default();
+            vec![number.to_string(), agent, score, sessions, decision, duration.clone()]
         };
         let mut rows = Vec::new();
         for candidate in &self.candidates {
@@ -168,13 +167,10 @@ impl AttemptView {
                 rows.push(chosen_row(score, sessions));
                 continue;
             }
-            let decision = candidate
-                .exclusion_reason
-                .as_ref()
-                .map(|reason| format!("excluded: {reason}"))
-                .unwrap_or_default();
-            let member = candidate.agent_name.clone().unwrap_or_else(|| candidate.agent_id.clone());
-            rows.push(vec![number.to_string(), member, score, sessions, decision, String::new()]);
+            let reason = candidate.exclusion_reason.as_ref();
+            let decision = reason.map(|reason| format!("excluded: {reason}")).unwrap_or_default();
+            let agent = candidate.agent_name.clone().unwrap_or_else(|| candidate.agent_id.clone());
+            rows.push(vec![number.to_string(), agent, score, sessions, decision, String::new()]);
         }
         if rows.iter().all(|row| row[5].is_empty()) {
             rows.push(chosen_row(String::new(), String::new()));
@@ -200,9 +196,9 @@ mod tests {
     use super::*;
 
     fn session() -> SessionView {
-        let candidate = |member: &str, excluded: &str| v1::Candidate {
-            agent_id: member.into(),
-            agent_name: member.replace("agt", "agent"),
+        let candidate = |agent: &str, excluded: &str| v1::Candidate {
+            agent_id: agent.into(),
+            agent_name: agent.replace("agt", "agent"),
             score: 1.5,
             sessions: 2,
             exclusion_reason: excluded.into(),

@@ -67,6 +67,11 @@ impl Serialize for DisplayTime {
     }
 }
 
+/// Converts to milliseconds, rounding up so that a nonzero duration is never reported as 0.
+pub(crate) fn ceil_millis(time: std::time::Duration) -> u64 {
+    u64::try_from(time.as_micros().div_ceil(1_000)).unwrap_or(u64::MAX)
+}
+
 /// Formats a duration in its largest unit and the next smaller one.
 fn format_coarse_duration(duration: SignedDuration) -> String {
     const UNITS: [(i64, &str); 4] = [(86_400, "d"), (3_600, "h"), (60, "m"), (1, "s")];
@@ -103,5 +108,13 @@ mod tests {
         );
         assert_eq!(serde_json::to_string(&DisplayTime::from_millis(0)).unwrap(), "null");
         assert_eq!(DisplayTime::from_millis(u64::MAX), DisplayTime::from_millis(0));
+    }
+
+    #[test]
+    fn ceil_millis_rounds_up() {
+        use std::time::Duration;
+        assert_eq!(ceil_millis(Duration::from_micros(1)), 1);
+        assert_eq!(ceil_millis(Duration::from_micros(2_001)), 3);
+        assert_eq!(ceil_millis(Duration::ZERO), 0);
     }
 }

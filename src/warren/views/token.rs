@@ -1,8 +1,7 @@
 //! Output of `warren tokens`. Only `create` includes the token itself.
 
 use serde::Serialize;
-use warren_api::enums::ApiEnum;
-use warren_api::v1;
+use warren_api::{enums::ApiEnum, v1};
 
 use super::{DisplayTime, non_empty};
 use crate::output::TableRow;

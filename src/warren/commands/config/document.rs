@@ -30,11 +30,8 @@ pub(super) fn read(path: &Path) -> anyhow::Result<String> {
         CliError::usage(format!("failed to read {}", display_name(path))).with_source(error)
     })?;
     if text.len() as u64 > MAX_DOCUMENT_BYTES {
-        return Err(CliError::usage(format!(
-            "`{}` exceeds the size limit of {MAX_DOCUMENT_BYTES} bytes",
-            path.display()
-        ))
-        .into());
+        let message = format!("`{}` exceeds the size limit of {MAX_DOCUMENT_BYTES} bytes", path.display());
+        return Err(CliError::usage(message).into());
     }
     Ok(text)
 }

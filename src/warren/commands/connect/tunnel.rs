@@ -152,11 +152,8 @@ impl ClientTunnel {
     /// the returned response future resolves.
     pub(crate) async fn open(&self, name: &str) -> Result<(SessionStream, PendingOpen), CliError> {
         let request = OpenRequest { deadline: OPEN_TIMEOUT, ..OpenRequest::resource(name) };
-        self.wait_until_up()
-            .await?
-            .open_early(request)
-            .await
-            .map_err(|error| CliError::unreachable(describe_open_error(&error)))
+        let tunnel = self.wait_until_up().await?;
+        tunnel.open_early(request).await.map_err(|error| CliError::unreachable(describe_open_error(&error)))
     }
 
     /// Waits until the tunnel has failed permanently.
@@ -170,11 +167,8 @@ impl ClientTunnel {
 
     async fn wait_until_up(&self) -> Result<TunnelHandle, CliError> {
         let mut tunnel = self.tunnel.clone();
-        let up = timeout(
-            RECONNECT_WAIT_TIMEOUT,
-            tunnel.wait_for(|state| !matches!(state, ClientTunnelState::Down)),
-        )
-        .await;
+        let up = tunnel.wait_for(|state| !matches!(state, ClientTunnelState::Down));
+        let up = timeout(RECONNECT_WAIT_TIMEOUT, up).await;
         match up.ok().and_then(Result::ok).as_deref() {
             Some(ClientTunnelState::Up(tunnel)) => Ok(tunnel.clone()),
             Some(ClientTunnelState::Rejected(failure)) => Err(CliError::new(Exit::Refused, failure)),

@@ -6,7 +6,10 @@ use serde::Serialize;
 use warren_api::v1;
 
 use super::{DrillArgs, impact::ClientImpact, targets::DrillTargets};
-use crate::output::{TextPage, View};
+use crate::{
+    output::{TextPage, View},
+    views::ceil_millis,
+};
 
 /// The longest acceptable time without a successful open, as documented in `docs/guides/groups.md`.
 const MAX_GAP: Duration = Duration::from_secs(5);
@@ -119,19 +122,11 @@ impl View for DrillReport {
         let columns =
             ["AGENT", "OPENED", "FAILED", "INTERRUPTED", "MAX LATENCY", "MAX GAP", "FAILOVER", "RECOVERY"];
         page.table(&columns, self.agents.iter().map(AgentDrillReport::cells));
-        let reasons = self
-            .agents
-            .iter()
-            .flat_map(|member| member.errors.iter().map(move |error| format!("{}: {error}", member.name)));
-        let reasons: Vec<_> = reasons.collect();
+        let errors = self.agents.iter().flat_map(|agent| agent.errors.iter().map(move |e| (&agent.name, e)));
+        let reasons: Vec<_> = errors.map(|(name, error)| format!("{name}: {error}")).collect();
         if !reasons.is_empty() {
             page.lines([""]);
             page.lines(reasons);
         }
     }
-}
-
-/// Rounds up, so that a nonzero duration is never reported as 0.
-fn ceil_millis(time: Duration) -> u64 {
-    u64::try_from(time.as_micros().div_ceil(1_000)).unwrap_or(u64::MAX)
 }

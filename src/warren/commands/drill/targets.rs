@@ -29,17 +29,12 @@ pub(super) struct DrillTarget {
 impl DrillTargets {
     pub(super) fn select(status: &v1::GroupStatus, requested: &[String]) -> Result<Self, CliError> {
         let all = &status.resources;
-        if let Some(name) = requested.iter().find(|name| !all.iter().any(|resource| resource.name == **name))
-        {
-            return Err(CliError::not_found(format!(
-                "resource `{name}` not found in group {}",
-                status.group
-            )));
+        if let Some(name) = requested.iter().find(|name| !all.iter().any(|view| view.name == **name)) {
+            let message = format!("resource `{name}` not found in group {}", status.group);
+            return Err(CliError::not_found(message));
         }
         let (mut used, mut skipped) = (Vec::new(), Vec::new());
-        for resource in
-            all.iter().filter(|resource| requested.is_empty() || requested.contains(&resource.name))
-        {
+        for resource in all.iter().filter(|view| requested.is_empty() || requested.contains(&view.name)) {
             match skip_reason(resource, !requested.is_empty()) {
                 Some(reason) => skipped.push((resource.name.clone(), reason)),
                 None => used.push(DrillTarget {

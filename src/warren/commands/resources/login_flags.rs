@@ -7,7 +7,7 @@ use warren_core::config::{LoginConfig, LoginProtocol, spec::LoginSpec};
 
 /// The login settings on the command line. The `settings` group allows at most one entry.
 ///
-/// This must be flattened after `Options`, whose argument groups it joins.
+/// This must be flattened after `ResourceFlags`, whose argument groups it joins.
 #[derive(Debug)]
 pub(super) struct LoginFlags(pub(super) BTreeMap<LoginProtocol, LoginSpec>);
 

@@ -4,8 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use jiff::Timestamp;
 use tokio::time::sleep;
-use warren_api::time;
-use warren_api::v1;
+use warren_api::{time, v1};
 
 use super::paginate;
 use crate::{
@@ -32,11 +31,8 @@ pub(super) async fn run(
     }
     loop {
         // Fetch open sessions separately, so that closed ones cannot push them past the limit.
-        let open = paginate::list_all(
-            &mut sessions,
-            v1::ListSessionsRequest { include_closed: false, ..request.clone() },
-        )
-        .await?;
+        let open = v1::ListSessionsRequest { include_closed: false, ..request.clone() };
+        let open = paginate::list_all(&mut sessions, open).await?;
         let since = time::to_millis(request.since_time).max(unix_millis(started - CLOCK_SKEW_ALLOWANCE));
         let all = v1::ListSessionsRequest {
             include_closed: true,

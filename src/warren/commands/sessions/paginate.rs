@@ -16,10 +16,8 @@ pub(crate) async fn list_all(
     let mut all = with_deadline(sessions.list(request.clone())).await?;
     let mut seen: BTreeSet<_> = all.sessions.iter().map(|session| session.id.clone()).collect();
     while all.sessions.len() < limit && !all.next_page_token.is_empty() {
-        let page = with_deadline(
-            sessions.list(ListSessionsRequest { page_token: all.next_page_token.clone(), ..request.clone() }),
-        )
-        .await?;
+        let next = ListSessionsRequest { page_token: all.next_page_token.clone(), ..request.clone() };
+        let page = with_deadline(sessions.list(next)).await?;
         all.sessions.extend(page.sessions.into_iter().filter(|session| seen.insert(session.id.clone())));
         all.unreachable.retain(|gateway| !page.unreachable.contains(gateway));
         all.unreachable.extend(page.unreachable);

@@ -65,15 +65,8 @@ impl InstallPaths {
 
     /// Returns the installation's files outside the data directory.
     pub(super) fn files(&self) -> impl Iterator<Item = PathBuf> {
-        [
-            self.config(),
-            self.token(),
-            self.site_key(),
-            self.ca(),
-            self.log(),
-            self.file_with_extension("log.1"),
-        ]
-        .into_iter()
+        let backup = self.file_with_extension("log.1");
+        [self.config(), self.token(), self.site_key(), self.ca(), self.log(), backup].into_iter()
     }
 
     fn file_with_extension(&self, extension: &str) -> PathBuf {

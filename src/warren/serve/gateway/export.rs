@@ -113,9 +113,6 @@ impl TransferSummary {
 
     /// Prints the summary as JSON or YAML. In table format, the caller has already printed a message.
     fn show(&self, format: OutputFormat) -> anyhow::Result<()> {
-        match format {
-            OutputFormat::Table | OutputFormat::Wide => Ok(()),
-            OutputFormat::Json | OutputFormat::Yaml => format.show_result(self, ""),
-        }
+        if format.is_table() { Ok(()) } else { format.show_result(self, "") }
     }
 }

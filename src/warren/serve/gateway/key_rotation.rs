@@ -38,10 +38,8 @@ pub(super) async fn run_if_requested(
         format.show_result(&OperatorKeyOutput { operator_key: &key }, message)?;
     } else if args.drop_other_operator_keys {
         let key = setup::drop_other_operator_keys(config).await?;
-        format.show_result(
-            &OperatorKeyOutput { operator_key: &key },
-            format!("Secrets are now encrypted only with operator key {key}."),
-        )?;
+        let message = format!("Secrets are now encrypted only with operator key {key}.");
+        format.show_result(&OperatorKeyOutput { operator_key: &key }, message)?;
     } else {
         return Ok(false);
     }
@@ -84,11 +82,11 @@ impl From<RotationStatus> for CaRotationView {
             ),
             (RotationStage::Signing, true) => ("signing", "run `--rotate-ca finish` to remove the old CA"),
         };
-        let to_view = |behind: PendingRotationAgent| PendingAgentView {
-            agent: behind.agent.to_string(),
-            name: behind.name.to_string(),
-            group: behind.group.to_string(),
-            certificate_expires: DisplayTime::from_seconds(behind.certificate_expires_s),
+        let to_view = |pending: PendingRotationAgent| PendingAgentView {
+            agent: pending.agent.to_string(),
+            name: pending.name.to_string(),
+            group: pending.group.to_string(),
+            certificate_expires: DisplayTime::from_seconds(pending.certificate_expires_s),
         };
         Self { stage, next, pending_agents: pending_agents.into_iter().map(to_view).collect() }
     }
@@ -99,9 +97,9 @@ impl View for CaRotationView {
         page.field("stage", self.stage);
         page.field("next step", self.next);
         if !self.pending_agents.is_empty() {
-            let rows = self.pending_agents.iter().map(|behind| {
-                let expires = behind.certificate_expires.relative();
-                vec![behind.agent.clone(), behind.name.clone(), behind.group.clone(), expires]
+            let rows = self.pending_agents.iter().map(|pending| {
+                let expires = pending.certificate_expires.relative();
+                vec![pending.agent.clone(), pending.name.clone(), pending.group.clone(), expires]
             });
             page.table(&["PENDING AGENT", "NAME", "GROUP", "CERTIFICATE EXPIRES"], rows);
         }
