@@ -39,17 +39,17 @@ pub(crate) type AuthChannel = InterceptedService<Channel, BearerAuth>;
 #[derive(Debug, Clone)]
 pub(crate) struct BearerAuth(MetadataValue<Ascii>);
 
-macro_rules! nouns {
-    ($($noun:ident: $module:ident::$client:ident;)*) => {
+macro_rules! service_clients {
+    ($($name:ident: $module:ident::$client:ident;)*) => {
         impl AdminClient {
-            $(pub(crate) fn $noun(&self) -> v1::$module::$client<AuthChannel> {
+            $(pub(crate) fn $name(&self) -> v1::$module::$client<AuthChannel> {
                 v1::$module::$client::new(self.service.clone())
             })*
         }
     };
 }
 
-nouns! {
+service_clients! {
     customers: customers_client::CustomersClient;
     groups: groups_client::GroupsClient;
     agents: agents_client::AgentsClient;
@@ -66,22 +66,22 @@ nouns! {
 
 impl AdminClient {
     /// Connects eagerly, so that an unreachable gateway is reported before the first RPC and with a hint.
-    pub(crate) async fn connect(access: &ConnectionConfig) -> Result<Self, CliError> {
-        let mut header: MetadataValue<Ascii> = format!("Bearer {}", access.token)
+    pub(crate) async fn connect(config: &ConnectionConfig) -> Result<Self, CliError> {
+        let mut header: MetadataValue<Ascii> = format!("Bearer {}", config.token)
             .parse()
             .map_err(|_| CliError::usage("the API token contains invalid characters"))?;
         header.set_sensitive(true);
-        let dialer = dial::ApiDialer::new(access)?;
+        let dialer = dial::ApiDialer::new(config)?;
         let connector = dialer.into_connector().await?;
         // The connector handles TLS. An https URI would make tonic require its own TLS configuration.
-        let endpoint = Endpoint::from_shared(format!("http://{}", access.authority()))
+        let endpoint = Endpoint::from_shared(format!("http://{}", config.authority()))
             .map_err(|error| {
-                CliError::usage(format!("invalid gateway URL `{}`", access.api)).with_source(error)
+                CliError::usage(format!("invalid gateway URL `{}`", config.api)).with_source(error)
             })?
             .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
             .keep_alive_while_idle(true);
         let channel = endpoint.connect_with_connector(connector).await.map_err(|error| {
-            CliError::unreachable(format!("failed to connect to the gateway at {}", access.api))
+            CliError::unreachable(format!("failed to connect to the gateway at {}", config.api))
                 .with_source(error)
         })?;
         Ok(Self { service: InterceptedService::new(channel, BearerAuth(header)) })

@@ -109,21 +109,21 @@ async fn run_demo(
     is_ready: &mut bool,
 ) -> anyhow::Result<()> {
     let setup = async {
-        let site = DemoCluster::start(processes, display).await?;
+        let demo = DemoCluster::start(processes, display).await?;
         let samples = if let Some(target) = &args.target {
-            let (endpoint, report) = custom_target::publish(&site, target).await?;
-            print_result(args, &site, vec![endpoint], report)?;
+            let (endpoint, report) = custom_target::publish(&demo, target).await?;
+            print_result(args, &demo, vec![endpoint], report)?;
             None
         } else {
             let samples = SampleServices::start().await?;
-            let (endpoints, report) = failover::run(&site, &samples, args.sessions).await?;
+            let (endpoints, report) = failover::run(&demo, &samples, args.sessions).await?;
             display.print_lines(&report.summary());
-            print_result(args, &site, endpoints, report)?;
+            print_result(args, &demo, endpoints, report)?;
             Some(samples)
         };
-        anyhow::Ok((site, samples))
+        anyhow::Ok((demo, samples))
     };
-    let (site, _samples) = tokio::select! {
+    let (demo, _samples) = tokio::select! {
         result = setup => result?,
         exited = processes.next_exit() => bail!("{}", exited?),
     };
@@ -131,19 +131,19 @@ async fn run_demo(
     if args.once {
         return Ok(());
     }
-    match supervise(&site).await? {}
+    match supervise(&demo).await? {}
 }
 
 fn print_result(
     args: &DemoArgs,
-    site: &DemoCluster<'_>,
+    demo: &DemoCluster<'_>,
     endpoints: Vec<DemoEndpoint>,
     report: impl Serialize,
 ) -> anyhow::Result<()> {
-    site.display.end_step();
-    let guide = if args.once { None } else { Some(DemoGuide::create(site, endpoints)?) };
+    demo.display.end_step();
+    let guide = if args.once { None } else { Some(DemoGuide::create(demo, endpoints)?) };
     if let Some(guide) = &guide {
-        site.display.print_lines(&guide.lines(args.target.as_ref()));
+        demo.display.print_lines(&guide.lines(args.target.as_ref()));
     }
     if args.json {
         let output = DemoOutput { report, guide: guide.as_ref() };
@@ -153,30 +153,30 @@ fn print_result(
 }
 
 /// Restarts the agents that the user kills. Fails if the gateway exits.
-async fn supervise(site: &DemoCluster<'_>) -> anyhow::Result<Infallible> {
+async fn supervise(demo: &DemoCluster<'_>) -> anyhow::Result<Infallible> {
     let mut restarts = FuturesUnordered::new();
     loop {
         tokio::select! {
-            exited = site.processes.next_exit() => {
+            exited = demo.processes.next_exit() => {
                 let exited = exited?;
                 if exited.name == GATEWAY {
                     bail!("{exited}");
                 }
                 if !exited.was_stopped() {
                     // For example, the user revoked it. A restart would fail the same way.
-                    site.display.print_event(&exited.to_string());
+                    demo.display.print_event(&exited.to_string());
                     continue;
                 }
                 let (name, seconds) = (exited.name, RESTART_DELAY.as_secs());
-                site.display.print_event(&format!("{name} stopped; restarting it in {seconds} seconds"));
+                demo.display.print_event(&format!("{name} stopped; restarting it in {seconds} seconds"));
                 restarts.push(async move {
                     sleep(RESTART_DELAY).await;
                     name
                 });
             }
             Some(name) = restarts.next() => {
-                let kill = process::kill_command(site.restart_agent(&name)?);
-                site.display.print_event(&format!("Restarted {name}; to kill it again, run: {kill}"));
+                let kill = process::kill_command(demo.restart_agent(&name)?);
+                demo.display.print_event(&format!("Restarted {name}; to kill it again, run: {kill}"));
             }
         }
     }

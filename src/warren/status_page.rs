@@ -38,8 +38,8 @@ pub(crate) fn router(site: StatusSource) -> Router {
         .route("/languages.js", get(async || serve_asset("languages.js")))
         .route("/style.css", get(async || serve_asset("style.css")))
         .route("/icon.svg", get(async || serve_asset("icon.svg")))
-        .route("/group", get(async |Extension(sight): Extension<StatusReader>| Json(sight.group_status())))
-        .route("/config", get(async |Extension(sight): Extension<StatusReader>| Json(sight.config_status())))
+        .route("/group", get(async |Extension(agent): Extension<StatusReader>| Json(agent.group_status())))
+        .route("/config", get(async |Extension(agent): Extension<StatusReader>| Json(agent.config_status())))
         .layer(from_fn_with_state(site, check_access))
 }
 
@@ -49,16 +49,16 @@ async fn check_access(
     mut request: Request,
     next: Next,
 ) -> Response {
-    let Some(sight) = site.get().cloned() else {
+    let Some(reader) = site.get().cloned() else {
         return (StatusCode::SERVICE_UNAVAILABLE, "the agent is starting\n").into_response();
     };
     let host = request.headers().get(header::HOST).and_then(|host| host.to_str().ok());
-    if let Some(reason) = denial_reason(sight.page_access(), peer.ip(), host.unwrap_or_default()) {
-        let is_off = matches!(sight.page_access(), StatusPageAccess::Off);
+    if let Some(reason) = denial_reason(reader.page_access(), peer.ip(), host.unwrap_or_default()) {
+        let is_off = matches!(reader.page_access(), StatusPageAccess::Off);
         let status = if is_off { StatusCode::NOT_FOUND } else { StatusCode::FORBIDDEN };
         return (status, reason).into_response();
     }
-    request.extensions_mut().insert(sight);
+    request.extensions_mut().insert(reader);
     next.run(request).await
 }
 

@@ -56,19 +56,19 @@ pub(crate) struct Telemetry {
 
 impl Telemetry {
     /// Initializes logging, and metrics if `gauges` is set. Disk metrics describe `data_dir`. Log lines are
-    /// also written to `journal`. Fails if `filter` is invalid or if called twice.
+    /// also written to `buffer`. Fails if `filter` is invalid or if called twice.
     pub(crate) fn start(
         filter: &str,
         format: LogFormat,
         gauges: Option<GaugeRetention>,
         data_dir: &Path,
-        journal: Option<LogBuffer>,
+        buffer: Option<LogBuffer>,
     ) -> Result<Self, CliError> {
         let already_initialized =
             |error| CliError::usage("logging is already initialized").with_source(error);
         let base = parse_filter(filter)?;
-        let (journal, buffer_filter) =
-            journal.map(|journal| log_buffer_layer::build_layer(journal, filter)).unzip();
+        let (buffer, buffer_filter) =
+            buffer.map(|buffer| log_buffer_layer::build_layer(buffer, filter)).unzip();
         let (filter, handle) = reload::Layer::new(base);
         let lines = log_writer::LogWriter::start(output());
         let layer = fmt::layer().with_writer(lines.writer.clone()).log_internal_errors(false);
@@ -77,7 +77,7 @@ impl Telemetry {
             LogFormat::Json => layer.json().flatten_event(true).boxed(),
         };
         let layer = layer.with_filter(filter);
-        tracing_subscriber::registry().with(layer).with(journal).try_init().map_err(already_initialized)?;
+        tracing_subscriber::registry().with(layer).with(buffer).try_init().map_err(already_initialized)?;
         let prometheus = gauges.map(install_recorder).transpose()?;
         let (data_dir, log_writer) = (data_dir.to_owned(), Some(Arc::new(lines)));
         Ok(Self { filter: handle, buffer_filter, prometheus, data_dir, log_writer })

@@ -36,8 +36,8 @@ pub(super) struct ApiDialer {
 }
 
 /// Builds a client TLS configuration that trusts the configured CA certificate, or else the system's roots.
-pub(crate) fn client_tls_config(access: &ConnectionConfig) -> Result<Arc<ClientConfig>, CliError> {
-    let roots = match &access.ca {
+pub(crate) fn client_tls_config(config: &ConnectionConfig) -> Result<Arc<ClientConfig>, CliError> {
+    let roots = match &config.ca {
         Some(path) => {
             let unreadable =
                 || CliError::usage(format!("failed to load CA certificate `{}`", path.display()));
@@ -54,18 +54,18 @@ pub(crate) fn client_tls_config(access: &ConnectionConfig) -> Result<Arc<ClientC
 }
 
 impl ApiDialer {
-    pub(super) fn new(access: &ConnectionConfig) -> Result<Self, CliError> {
-        let name = ServerName::try_from(access.host.clone()).map_err(|error| {
-            CliError::usage(format!("invalid host name `{}`", access.host)).with_source(error)
+    pub(super) fn new(config: &ConnectionConfig) -> Result<Self, CliError> {
+        let name = ServerName::try_from(config.host.clone()).map_err(|error| {
+            CliError::usage(format!("invalid host name `{}`", config.host)).with_source(error)
         })?;
-        let tls = TlsConnector::from(client_tls_config(access)?);
+        let tls = TlsConnector::from(client_tls_config(config)?);
         Ok(Self {
-            api: access.api.clone(),
-            host: access.host.clone(),
-            port: access.port,
+            api: config.api.clone(),
+            host: config.host.clone(),
+            port: config.port,
             name,
             tls,
-            has_ca: access.ca.is_some(),
+            has_ca: config.ca.is_some(),
         })
     }
 
@@ -147,8 +147,8 @@ mod tests {
         let authority =
             warren_identity::CertificateAuthority::generate(std::time::SystemTime::now()).unwrap();
         fs::write(&ca, authority.bundle_pem()).unwrap();
-        let access = ConnectionConfig::new(&format!("https://127.0.0.1:{port}"), "t", Some(ca)).unwrap();
-        let error = super::super::AdminClient::connect(&access).await.unwrap_err();
+        let config = ConnectionConfig::new(&format!("https://127.0.0.1:{port}"), "t", Some(ca)).unwrap();
+        let error = super::super::AdminClient::connect(&config).await.unwrap_err();
         (error.exit_code(), format!("{:#}", anyhow::Error::new(error)))
     }
 

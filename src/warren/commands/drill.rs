@@ -76,8 +76,8 @@ struct Drill<'a> {
 }
 
 pub(crate) async fn run(args: DrillArgs, format: OutputFormat) -> anyhow::Result<()> {
-    let access = args.api.connection_config()?;
-    let api = AdminClient::connect(&access).await?;
+    let config = args.api.connection_config()?;
+    let api = AdminClient::connect(&config).await?;
     let request = v1::GetGroupStatusRequest { group: args.group.clone() };
     let mut status = with_deadline(api.groups().get_status(request)).await?;
     for member in status.members.iter_mut().filter(|member| !is_serving(member.status())) {
@@ -87,7 +87,7 @@ pub(crate) async fn run(args: DrillArgs, format: OutputFormat) -> anyhow::Result
     let members = select_agents(&status, &args.agent)?;
     let targets = DrillTargets::select(&status, &args.resource)?;
     let signals = ShutdownSignals::listen()?;
-    let drill = Drill { args: &args, api, tunnel: ClientTunnel::connect(&access).await?, targets, signals };
+    let drill = Drill { args: &args, api, tunnel: ClientTunnel::connect(&config).await?, targets, signals };
     let mut report = DrillReport::new(&status.group, &args, &drill.targets);
     let mut result = Ok(());
     for member in members {

@@ -63,19 +63,19 @@ impl<'a> DemoCluster<'a> {
         display.print_event(&format!("Started a gateway at {}", gateway.url));
 
         display.begin_step("Starting 3 agents");
-        let mut site = Self { processes, display, gateway, api, agent_ids: Vec::new() };
-        let token = site.create_group().await?;
+        let mut demo = Self { processes, display, gateway, api, agent_ids: Vec::new() };
+        let token = demo.create_group().await?;
         for name in AGENTS {
-            site.spawn_agent(name, &["--token", &format!("@{}", token.display())])?;
+            demo.spawn_agent(name, &["--token", &format!("@{}", token.display())])?;
         }
         for name in AGENTS {
             let DemoAgentReady { id } = processes.wait_ready(name).await?;
-            site.agent_ids.push(id);
+            demo.agent_ids.push(id);
         }
         display.begin_step("Waiting for the agents to form a group");
-        let leader = site.agent_name(&site.wait_until(is_formed).await?.leader);
+        let leader = demo.agent_name(&demo.wait_until(is_formed).await?.leader);
         display.print_event(&format!("Started 3 agents in group \"{GROUP}\" (leader: {leader})"));
-        Ok(site)
+        Ok(demo)
     }
 
     /// Repeats an API call until it succeeds or fails with an error that waiting cannot fix.

@@ -29,25 +29,25 @@ pub(super) struct PublishReport {
 /// # Errors
 /// Fails with exit code 4 if no agent can reach the target.
 pub(super) async fn publish(
-    site: &DemoCluster<'_>,
+    demo: &DemoCluster<'_>,
     target: &Target,
 ) -> anyhow::Result<(DemoEndpoint, PublishReport)> {
-    site.display.begin_step(&format!("Publishing {target}"));
-    let endpoint = site.create_resource(RESOURCE, target.to_string()).await?;
-    site.display.begin_step(&format!("Checking that the agents can reach {target}"));
-    check_reachable(site, target).await?;
-    let status = site.wait_until(has_leader).await?;
-    site.display.print_event(&format!("{target} is now reachable at {}", endpoint.listen));
-    let (leader, target) = (site.agent_name(&status.leader), target.to_string());
+    demo.display.begin_step(&format!("Publishing {target}"));
+    let endpoint = demo.create_resource(RESOURCE, target.to_string()).await?;
+    demo.display.begin_step(&format!("Checking that the agents can reach {target}"));
+    check_reachable(demo, target).await?;
+    let status = demo.wait_until(has_leader).await?;
+    demo.display.print_event(&format!("{target} is now reachable at {}", endpoint.listen));
+    let (leader, target) = (demo.agent_name(&status.leader), target.to_string());
     Ok((endpoint, PublishReport { members: AGENTS.len(), leader, revision: status.revision, target }))
 }
 
 /// Uses the agents' TCP health check, which sends no data to the target.
-async fn check_reachable(site: &DemoCluster<'_>, target: &Target) -> anyhow::Result<()> {
+async fn check_reachable(demo: &DemoCluster<'_>, target: &Target) -> anyhow::Result<()> {
     let request = v1::TestResourceRequest { group: GROUP.into(), name: RESOURCE.into() };
     let is_definite = |result: &str| DEFINITE_FAILURES.iter().any(|failure| failure.as_str() == result);
     loop {
-        let response = site.retry(async |api| api.resources().test(request.clone()).await).await;
+        let response = demo.retry(async |api| api.resources().test(request.clone()).await).await;
         let results = response.with_context(|| format!("failed to test the connection to {target}"))?.results;
         // The agents share one machine, so one agent's answer holds for all of them.
         if results.iter().any(|agent| agent.result == OpenResult::Ok.as_str()) {
@@ -55,7 +55,7 @@ async fn check_reachable(site: &DemoCluster<'_>, target: &Target) -> anyhow::Res
         }
         let error = match results.iter().find(|agent| is_definite(&agent.result)) {
             Some(agent) => Some(agent.message.clone()),
-            None => health_check_error(&site.group_status().await?),
+            None => health_check_error(&demo.group_status().await?),
         };
         if let Some(error) = error {
             let hint = "Check that the address is correct and that the service is running and reachable from this machine.";
@@ -64,7 +64,7 @@ async fn check_reachable(site: &DemoCluster<'_>, target: &Target) -> anyhow::Res
             );
         }
         if let Some(agent) = results.first() {
-            site.display.set_detail(&format!("retrying: {}", agent.message));
+            demo.display.set_detail(&format!("retrying: {}", agent.message));
         }
         sleep(POLL_INTERVAL * 5).await;
     }

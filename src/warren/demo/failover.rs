@@ -30,14 +30,14 @@ const RECENT_SESSIONS: u32 = 50;
 
 /// Runs the test against the sample services. Returns their endpoints, the web server's first, and the result.
 pub(super) async fn run(
-    site: &DemoCluster<'_>,
+    demo: &DemoCluster<'_>,
     samples: &SampleServices,
     sessions: u32,
 ) -> anyhow::Result<(Vec<DemoEndpoint>, FailoverReport)> {
-    let display = site.display;
+    let display = demo.display;
     display.begin_step("Publishing two sample services");
-    let web = site.create_resource(WEB, samples.web.to_string()).await?;
-    let echo = site.create_resource(ECHO, samples.echo.to_string()).await?;
+    let web = demo.create_resource(WEB, samples.web.to_string()).await?;
+    let echo = demo.create_resource(ECHO, samples.echo.to_string()).await?;
     display.print_event(&format!(
         "Published two sample services: {WEB} at {}, {ECHO} at {}",
         web.listen, echo.listen
@@ -45,43 +45,43 @@ pub(super) async fn run(
 
     let stats = Arc::new(SessionStats::default());
     let client = LoadClient { echo: echo.listen.clone(), web: web.listen.clone(), stats: stats.clone() };
-    demonstrate_balancing(site, &client, sessions).await?;
+    demonstrate_balancing(demo, &client, sessions).await?;
 
     display.begin_step("Opening connections to keep the agents busy");
     let background = BackgroundLoad::start(&client);
-    wait_for_attempts(site, &stats, stats.attempts(), CONNECTIONS_PER_PHASE).await;
-    let victim_id = busiest_agent(site).await?;
-    let victim = site.agent_name(&victim_id);
+    wait_for_attempts(demo, &stats, stats.attempts(), CONNECTIONS_PER_PHASE).await;
+    let victim_id = busiest_agent(demo).await?;
+    let victim = demo.agent_name(&victim_id);
     let killed = Instant::now();
-    site.processes.kill(&victim).await?;
+    demo.processes.kill(&victim).await?;
     let kill = AgentKill { agent: victim_id.clone(), exited_at: Instant::now() };
     display.print_event(&format!("Killed the busiest agent, {victim}, with SIGKILL"));
 
     display.begin_step("Waiting for failover");
     let (session_ms, config_ms) =
-        tokio::join!(time_first_session(&client, killed), time_first_config_change(site, killed));
+        tokio::join!(time_first_session(&client, killed), time_first_config_change(demo, killed));
     let config_ms = config_ms?;
     display.print_event(&format!(
         "Failed over: first new connection after {session_ms} ms, first config change after {config_ms} ms"
     ));
     display.begin_step(&format!("Opening connections while {victim} is down"));
-    wait_for_attempts(site, &stats, stats.attempts(), CONNECTIONS_PER_PHASE).await;
+    wait_for_attempts(demo, &stats, stats.attempts(), CONNECTIONS_PER_PHASE).await;
 
     display.begin_step(&format!("Restarting {victim}"));
     let restarted_ms = unix_now_ms();
-    site.restart_agent(&victim)?;
-    let returned_ms = wait_for_session_on(site, &stats, &victim_id, restarted_ms).await? - restarted_ms;
+    demo.restart_agent(&victim)?;
+    let returned_ms = wait_for_session_on(demo, &stats, &victim_id, restarted_ms).await? - restarted_ms;
     display
         .print_event(&format!("Restarted {victim}; it was serving connections again after {returned_ms} ms"));
 
     display.begin_step("Collecting results");
     background.stop().await;
-    record_all_sessions(site, &stats).await?;
-    let status = site.wait_until(has_leader).await?;
-    let totals = stats.totals(Some(&kill), |id| site.agent_name(id));
+    record_all_sessions(demo, &stats).await?;
+    let status = demo.wait_until(has_leader).await?;
+    let totals = stats.totals(Some(&kill), |id| demo.agent_name(id));
     let report = FailoverReport {
         members: AGENTS.len(),
-        leader: site.agent_name(&status.leader),
+        leader: demo.agent_name(&status.leader),
         revision: status.revision,
         sessions: SessionCounts {
             opened: totals.opened,
@@ -91,7 +91,7 @@ pub(super) async fn run(
         spread: stats
             .sessions_per_agent()
             .into_iter()
-            .map(|(id, count)| (site.agent_name(&id), count))
+            .map(|(id, count)| (demo.agent_name(&id), count))
             .collect(),
         first_session_after_kill_ms: session_ms,
         config_after_kill_ms: config_ms,
@@ -104,27 +104,27 @@ pub(super) async fn run(
 
 /// Opens `sessions` connections and prints how many each agent carried.
 async fn demonstrate_balancing(
-    site: &DemoCluster<'_>,
+    demo: &DemoCluster<'_>,
     client: &LoadClient,
     sessions: u32,
 ) -> anyhow::Result<()> {
     let stats = &client.stats;
-    site.display.begin_step("Opening connections");
-    tokio::join!(load::run_sessions(client, sessions), wait_for_attempts(site, stats, 0, sessions.into()));
-    record_all_sessions(site, stats).await?;
+    demo.display.begin_step("Opening connections");
+    tokio::join!(load::run_sessions(client, sessions), wait_for_attempts(demo, stats, 0, sessions.into()));
+    record_all_sessions(demo, stats).await?;
     let spread = stats.sessions_per_agent();
-    let share = |id: &String| format!("{} on {}", spread.get(id).unwrap_or(&0), site.agent_name(id));
-    let shares: Vec<_> = site.agent_ids.iter().map(share).collect();
+    let share = |id: &String| format!("{} on {}", spread.get(id).unwrap_or(&0), demo.agent_name(id));
+    let shares: Vec<_> = demo.agent_ids.iter().map(share).collect();
     let total: u64 = spread.values().sum();
-    site.display.print_event(&format!("Load balanced {total} connections: {}", shares.join(", ")));
+    demo.display.print_event(&format!("Load balanced {total} connections: {}", shares.join(", ")));
     Ok(())
 }
 
 /// Shows progress until `count` connections beyond the first `start` have been opened or have failed to open.
-async fn wait_for_attempts(site: &DemoCluster<'_>, stats: &SessionStats, start: u64, count: u64) {
+async fn wait_for_attempts(demo: &DemoCluster<'_>, stats: &SessionStats, start: u64, count: u64) {
     loop {
         let done = (stats.attempts() - start).min(count);
-        site.display.set_detail(&format!("{done} of {count}"));
+        demo.display.set_detail(&format!("{done} of {count}"));
         if done == count {
             return;
         }
@@ -133,8 +133,8 @@ async fn wait_for_attempts(site: &DemoCluster<'_>, stats: &SessionStats, start: 
 }
 
 /// The ID of the agent with the most open sessions.
-async fn busiest_agent(site: &DemoCluster<'_>) -> anyhow::Result<String> {
-    let agents = site.group_status().await?.members;
+async fn busiest_agent(demo: &DemoCluster<'_>) -> anyhow::Result<String> {
+    let agents = demo.group_status().await?.members;
     Ok(agents.into_iter().max_by_key(|agent| agent.sessions).context("the group has no agents")?.id)
 }
 
@@ -147,28 +147,28 @@ async fn time_first_session(client: &LoadClient, killed: Instant) -> u64 {
 }
 
 /// Milliseconds from the kill until the group has committed a configuration change.
-async fn time_first_config_change(site: &DemoCluster<'_>, killed: Instant) -> anyhow::Result<u64> {
+async fn time_first_config_change(demo: &DemoCluster<'_>, killed: Instant) -> anyhow::Result<u64> {
     let request = v1::UpdateResourceRequest {
         group: GROUP.into(),
         name: WEB.into(),
         description: Some("Sample web server".into()),
         ..Default::default()
     };
-    (site.retry(async |api| api.resources().update(request.clone()).await).await)
+    (demo.retry(async |api| api.resources().update(request.clone()).await).await)
         .context("failed to change the configuration after the agent was killed")?;
     Ok(ceil_millis(killed.elapsed()))
 }
 
 /// Waits for the agent's first session since `since_ms`, and returns when it started. Both are Unix times.
 async fn wait_for_session_on(
-    site: &DemoCluster<'_>,
+    demo: &DemoCluster<'_>,
     stats: &SessionStats,
     agent: &str,
     since_ms: u64,
 ) -> anyhow::Result<u64> {
     let request = v1::ListSessionsRequest { agent: agent.into(), ..list_request(RECENT_SESSIONS) };
     loop {
-        record_sessions(site, stats, &request).await?;
+        record_sessions(demo, stats, &request).await?;
         if let Some(opened_ms) = stats.first_session_since(agent, since_ms) {
             return Ok(opened_ms);
         }
@@ -177,10 +177,10 @@ async fn wait_for_session_on(
 }
 
 /// Copies all of the gateway's session records to `stats`. No connections may be opened meanwhile.
-async fn record_all_sessions(site: &DemoCluster<'_>, stats: &SessionStats) -> anyhow::Result<()> {
+async fn record_all_sessions(demo: &DemoCluster<'_>, stats: &SessionStats) -> anyhow::Result<()> {
     let mut request = list_request(PAGE_SIZE);
     loop {
-        request.page_token = record_sessions(site, stats, &request).await?;
+        request.page_token = record_sessions(demo, stats, &request).await?;
         if request.page_token.is_empty() {
             return Ok(());
         }
@@ -189,11 +189,11 @@ async fn record_all_sessions(site: &DemoCluster<'_>, stats: &SessionStats) -> an
 
 /// Copies one page of session records to `stats` and returns the token for the next page.
 async fn record_sessions(
-    site: &DemoCluster<'_>,
+    demo: &DemoCluster<'_>,
     stats: &SessionStats,
     request: &v1::ListSessionsRequest,
 ) -> anyhow::Result<String> {
-    let page = site.retry(async |api| api.sessions().list(request.clone()).await).await;
+    let page = demo.retry(async |api| api.sessions().list(request.clone()).await).await;
     let page = page.context("failed to list sessions")?;
     stats.add_gateway_records(page.sessions);
     Ok(page.next_page_token)

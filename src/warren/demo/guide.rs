@@ -35,14 +35,14 @@ struct DemoAgent {
 
 impl DemoGuide {
     /// Also writes the shell script that points the CLI at the gateway. The first endpoint gets a usage example.
-    pub(super) fn create(site: &DemoCluster<'_>, endpoints: Vec<DemoEndpoint>) -> anyhow::Result<Self> {
-        let gateway = site.gateway.clone();
-        let env_file = site.processes.directory().join("env");
+    pub(super) fn create(demo: &DemoCluster<'_>, endpoints: Vec<DemoEndpoint>) -> anyhow::Result<Self> {
+        let gateway = demo.gateway.clone();
+        let env_file = demo.processes.directory().join("env");
         fs::write(&env_file, env_script(&gateway))
             .with_context(|| format!("failed to write {}", env_file.display()))?;
         let token = resolve_token(&format!("@{}", gateway.token.display()))?;
         let console_url = format!("{}/console/#token={token}", gateway.url.trim_end_matches('/'));
-        let agent = |name| Ok(DemoAgent { name, pid: site.processes.pid(name)? });
+        let agent = |name| Ok(DemoAgent { name, pid: demo.processes.pid(name)? });
         let agents = AGENTS.into_iter().map(agent).collect::<anyhow::Result<_>>()?;
         Ok(Self { gateway, console_url, endpoints, agents, env_file })
     }

@@ -351,7 +351,7 @@ mod tests {
 
     #[test]
     fn config_file_contains_only_explicit_settings() {
-        let incoming = GatewayOverrides {
+        let flags = GatewayOverrides {
             public_url: Some("https://gateway.example.com".into()),
             ingress_host: Some("10.0.0.7".into()),
             ready_file: Some("/run/x".into()),
@@ -359,7 +359,7 @@ mod tests {
             drain_timeout: Some("30s".into()),
             ..GatewayOverrides::default()
         };
-        let first = merged_settings(incoming, None);
+        let first = merged_settings(flags, None);
         assert!(
             first.text.ends_with(
                 "drain_timeout: 30s\ningress:\n  host: \"10.0.0.7\"\npublic_url: https://gateway.example.com\n"
@@ -382,12 +382,12 @@ mod tests {
 
     #[test]
     fn relative_paths_are_made_absolute() {
-        let incoming = GatewayOverrides {
+        let flags = GatewayOverrides {
             store: Some("sqlite:own.db".into()),
             operator_key_file: Some("key".into()),
             ..GatewayOverrides::default()
         };
-        let text = merged_settings(incoming, None).text;
+        let text = merged_settings(flags, None).text;
         let cwd = std::env::current_dir().unwrap();
         for part in [format!("sqlite:{}/own.db", cwd.display()), format!("{}/key", cwd.display())] {
             assert!(text.contains(&part), "{part} in {text}");
@@ -407,13 +407,12 @@ mod tests {
 
     #[test]
     fn inline_secrets_are_rejected() {
-        let incoming =
-            GatewayOverrides { store_password: Some("hush".into()), ..GatewayOverrides::default() };
+        let flags = GatewayOverrides { store_password: Some("hush".into()), ..GatewayOverrides::default() };
         let with_url =
             GatewayOverrides { store: Some("postgres://w:hush@db/w".into()), ..GatewayOverrides::default() };
-        for incoming in [incoming, with_url] {
+        for flags in [flags, with_url] {
             let message =
-                merge_settings(&InstallPaths::gateway(), &incoming, None, None).unwrap_err().to_string();
+                merge_settings(&InstallPaths::gateway(), &flags, None, None).unwrap_err().to_string();
             assert!(message.contains("--store-password-file") && !message.contains("hush"), "{message}");
         }
     }

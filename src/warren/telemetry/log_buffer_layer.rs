@@ -39,22 +39,22 @@ impl LogBufferFilter {
     }
 }
 
-/// Builds the layer that writes to `journal`. It uses the main log's filter, plus `debug` while an operator
+/// Builds the layer that writes to `buffer`. It uses the main log's filter, plus `debug` while an operator
 /// has enabled remote debug logging.
 pub(super) fn build_layer<S: Subscriber + for<'a> LookupSpan<'a>>(
-    journal: LogBuffer,
+    buffer: LogBuffer,
     filter: &str,
 ) -> (Box<dyn Layer<S> + Send + Sync>, Arc<LogBufferFilter>) {
     // The caller has already validated the filter.
     let (filter_layer, handle) = reload::Layer::new(parse_filter(filter).unwrap_or_default());
     let reload = Box::new(move |filter| drop(handle.reload(filter)));
     let state = Mutex::new(FilterState { directives: filter.to_owned(), debug_enabled: false });
-    let detail = Arc::new(LogBufferFilter { state, reload });
-    let toggle = detail.clone();
-    journal.on_verbose_change(move |enabled| {
+    let control = Arc::new(LogBufferFilter { state, reload });
+    let toggle = control.clone();
+    buffer.on_verbose_change(move |enabled| {
         tracing::info!(enabled = enabled, "remote debug logging setting changed");
         toggle.update(|state| state.debug_enabled = enabled);
     });
-    let layer = fmt::layer().with_ansi(false).with_writer(move || journal.clone()).log_internal_errors(false);
-    (layer.with_filter(filter_layer).boxed(), detail)
+    let layer = fmt::layer().with_ansi(false).with_writer(move || buffer.clone()).log_internal_errors(false);
+    (layer.with_filter(filter_layer).boxed(), control)
 }

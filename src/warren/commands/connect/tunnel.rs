@@ -91,13 +91,13 @@ struct ClientTunnelDialer {
 impl ClientTunnel {
     /// Connects to the gateway. The first attempt is not retried, so configuration errors are reported
     /// immediately.
-    pub(crate) async fn connect(access: &ConnectionConfig) -> Result<Self, CliError> {
+    pub(crate) async fn connect(config: &ConnectionConfig) -> Result<Self, CliError> {
         let drivers = TaskTracker::new();
         let dialer = ClientTunnelDialer {
-            api: access.api.clone(),
-            tls: client_tls_config(access)?,
-            has_ca: access.ca.is_some(),
-            token: access.token_source.clone(),
+            api: config.api.clone(),
+            tls: client_tls_config(config)?,
+            has_ca: config.ca.is_some(),
+            token: config.token_source.clone(),
             drivers: drivers.clone(),
             bundles: Bundles::with_side(
                 WebSocketSide::Client,
