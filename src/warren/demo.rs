@@ -101,7 +101,8 @@ pub(crate) async fn run(args: DemoArgs) -> anyhow::Result<()> {
     finished.unwrap_or_else(|| if is_ready { Ok(()) } else { Err(anyhow!("interrupted")) })
 }
 
-/// Sets `is_ready` once the demo has a result, after which Ctrl-C is the normal way to stop it.
+/// Starts the cluster, runs the demo and then supervises the agents. Sets `is_ready` once the demo has a
+/// result, after which Ctrl-C is the normal way to stop it.
 async fn run_demo(
     args: &DemoArgs,
     processes: &ChildProcesses,
@@ -182,7 +183,7 @@ async fn supervise(demo: &DemoCluster<'_>) -> anyhow::Result<Infallible> {
     }
 }
 
-/// The directory holds tokens and private keys, so other users must not be able to read it.
+/// Creates the demo's temporary directory. It holds tokens and private keys, so only its owner can read it.
 fn private_directory() -> std::io::Result<TempDir> {
     let mut builder = tempfile::Builder::new();
     #[cfg(unix)]

@@ -45,7 +45,7 @@ impl CliError {
         Self::new(Exit::Usage, message)
     }
 
-    /// Has the same exit code as a `NOT_FOUND` response from the gateway.
+    /// Creates an error for a missing object, with the same exit code as the gateway's `NOT_FOUND` response.
     pub(crate) fn not_found(message: impl fmt::Display) -> Self {
         Self::new(Exit::Failed, message)
     }

@@ -19,7 +19,7 @@ use crate::{
 
 /// The variable that a completion script sets to the name of its shell.
 pub(crate) const COMPLETE_ENV_VAR: &str = "WARREN_COMPLETE";
-/// Short, because the user's shell blocks until the lookup returns.
+/// Timeout for fetching names from the gateway. It is short, because the user's shell blocks meanwhile.
 const LOOKUP_TIMEOUT: Duration = Duration::from_millis(1_500);
 const MAX_CANDIDATES: u32 = 200;
 

@@ -81,7 +81,8 @@ fn denial_reason(page: StatusPageAccess, peer: IpAddr, host: &str) -> Option<&'s
     }
 }
 
-/// Guards against DNS rebinding, which on some networks also works with unqualified names.
+/// Returns whether a `Host` header names this machine by `localhost` or a loopback address. This guards
+/// against DNS rebinding, which on some networks also works with unqualified names.
 fn is_loopback_host(host: &str) -> bool {
     host_name(host).is_some_and(|name| {
         name.eq_ignore_ascii_case("localhost")

@@ -15,7 +15,7 @@ use crate::request::{LeaderRequest, RequestOrigin};
 
 /// Prefix that marks an author as an agent.
 const AGENT_AUTHOR_PREFIX: &str = "agent ";
-/// Maximum length of an author, in bytes. Authors in signed requests are truncated to half of this.
+/// Maximum length in bytes of an author, the name that the log records as having made a change.
 const MAX_AUTHOR_BYTES: usize = 256;
 /// Maximum length of a health detail or a resource description from an agent, in bytes.
 const MAX_DETAIL_BYTES: usize = 1_024;

@@ -27,7 +27,8 @@ pub(crate) struct LogIdentity {
     pub(crate) log_id: u64,
 }
 
-/// An epoch divided by this gives the number of recoveries. The remainder comes from the survivor's log ID.
+/// Size of the range of epochs that each recovery chooses from. An epoch divided by this is the number of
+/// recoveries so far, and the remainder comes from the log ID of the member that was recovered.
 const EPOCHS_PER_RECOVERY: u64 = 1_000_000;
 /// Maximum number of recoveries. Keeps epochs far from overflowing.
 const MAX_RECOVERIES: u64 = 1_000_000_000;

@@ -26,8 +26,8 @@ struct UnknownSender {
 }
 
 impl UnknownSender {
-    /// A member that was offline may not know the current voters. It then relies on the gateway or on a known
-    /// voter, never on the sender's own claim.
+    /// Returns whether to accept Raft RPCs from this sender. A member that was offline may not know the
+    /// current voters. It then relies on the gateway or on a known voter, never on the sender's own claim.
     fn may_act_as_leader(self) -> bool {
         match self {
             Self { is_member: false, is_removed: true, .. } => false,

@@ -50,8 +50,8 @@ pub(crate) struct LocalMember {
     /// Held during a membership change, including the write of the member's record. Raft allows one change at
     /// a time.
     pub(crate) membership_lock: tokio::sync::Mutex<()>,
-    /// [`LocalMember::write`] holds this for reading. A leadership transfer holds it for writing, to keep the
-    /// log from growing.
+    /// Lets a leadership transfer pause appends to the log. [`LocalMember::write`] takes the read lock, and
+    /// the transfer takes the write lock.
     pub(crate) write_gate: RwLock<()>,
     pub(crate) proposal_permits: Semaphore,
     /// Number of elections that this member has started.
@@ -67,16 +67,16 @@ pub(crate) struct LocalMember {
 /// A member's role in the Raft group, taking recent contact with the leader or the quorum into account.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum RaftStatus {
-    /// Has neither bootstrapped nor joined a group.
+    /// The member has neither bootstrapped nor joined a group.
     Uninitialized,
-    /// Is the leader, and a quorum has acknowledged it recently.
+    /// The member is the leader, and a quorum has acknowledged it recently.
     Leader,
-    /// Is the leader, but no quorum has acknowledged it recently.
+    /// The member is the leader, but no quorum has acknowledged it recently.
     LeaderWithoutQuorum,
     Follower(AgentId),
-    /// Has not heard from a leader recently, or an election is in progress.
+    /// The member has not heard from a leader recently, or an election is in progress.
     Leaderless,
-    /// Does not participate, either permanently or until its disk has space. Holds the cause.
+    /// Raft has stopped, either permanently or until the disk has space. The string is the cause.
     Stopped(String),
 }
 

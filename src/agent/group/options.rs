@@ -39,7 +39,7 @@ pub(crate) struct Tuning {
 }
 
 impl Default for Tuning {
-    /// A thousand entries replay in well under a second.
+    /// Takes a snapshot every 1,000 entries, which can be replayed at startup in well under a second.
     fn default() -> Self {
         Self {
             snapshot_interval: 1_000,

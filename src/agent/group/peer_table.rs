@@ -18,7 +18,7 @@ use crate::failure_detector::{FailureDetector, combine_with_peer_reports};
 /// A peer counts as reachable for this long after the last contact.
 const REACHABLE_WINDOW: Duration = Duration::from_secs(2);
 
-/// A live peer pings this member at least this often.
+/// A running peer pings this member at least this often, so a longer silence suggests that it has exited.
 const EXIT_SILENCE: Duration = Duration::from_secs(1);
 
 /// The health and latest report of each peer.

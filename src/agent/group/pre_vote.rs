@@ -45,8 +45,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How long the remaining voters have to object once a majority has granted the pre-vote.
 const OBJECTION_TIMEOUT: Duration = Duration::from_millis(20);
-/// Replaces [`OBJECTION_TIMEOUT`] while the previous leader has not responded. A dead leader adds no delay if
-/// its port refuses connections.
+/// How long the previous leader has to object to a pre-vote, which is longer than [`OBJECTION_TIMEOUT`] for
+/// other voters. A dead leader adds no delay if its port refuses connections.
 const LEADER_OBJECTION_TIMEOUT: Duration = Duration::from_millis(100);
 /// The previous leader can veto an election only for this long after its last heartbeat, because it may be
 /// lying.

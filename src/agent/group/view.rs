@@ -22,7 +22,7 @@ use crate::{
     store::AppliedState,
 };
 
-/// The view is also rebuilt on a timer, because peer failures cause no Raft event.
+/// How often the view is rebuilt without a Raft event. A timer is needed because peer failures cause none.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(200);
 /// Minimum time between two updates. Raft's metrics change with every message.
 const MIN_UPDATE_INTERVAL: Duration = Duration::from_millis(5);

@@ -16,7 +16,8 @@ use crate::{
     exit::CliError,
 };
 
-/// Set on each option, because `next_help_heading` would also apply to the options of the enclosing command.
+/// The help heading of the connection options. It is set on each option, because `next_help_heading` would
+/// also apply to the options of the enclosing command.
 const HEADING: &str = "Connection options";
 
 /// How to reach the gateway. Without `--api` the current context of `~/.config/warren/config.yaml` is used.

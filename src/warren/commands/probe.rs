@@ -15,7 +15,7 @@ use crate::{
     output,
 };
 
-/// Shorter than the default health check timeout of container runtimes.
+/// Timeout for the whole probe. It is shorter than the default health check timeout of container runtimes.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_RESPONSE_BYTES: u64 = 16 * 1024;
 

@@ -16,7 +16,7 @@ use crate::{
     views::DisplayTime,
 };
 
-/// Each listed group costs a request, and the overview should fit on one screen.
+/// Maximum number of groups to show. Each costs a request, and the overview should fit on one screen.
 const MAX_GROUPS: u32 = 15;
 const MAX_PROBLEM_ROWS: usize = 15;
 

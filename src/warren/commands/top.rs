@@ -29,7 +29,7 @@ const MAX_ROWS: u32 = 10;
 const MAX_GROUPS: u32 = 100;
 const MAX_FAILED_SESSIONS: u32 = 10;
 const FAILED_WINDOW: Duration = Duration::from_secs(3_600);
-/// Throughput needs two samples, so the first screen takes this long.
+/// Delay before the first screen is shown, because measuring throughput takes two samples.
 const FIRST_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Args)]

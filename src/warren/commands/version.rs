@@ -13,7 +13,7 @@ use crate::{
     output::{OutputFormat, TextPage, View, print_stderr},
 };
 
-/// Short, so that the command stays usable offline.
+/// How long to wait for the gateway's version. It is short, so that the command stays usable offline.
 const GATEWAY_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Args)]
@@ -37,7 +37,7 @@ struct ClientVersion {
     version: &'static str,
 }
 
-/// Has either a version or an error.
+/// The gateway's version, or the error that prevented fetching it.
 #[derive(Debug, Serialize)]
 struct GatewayVersion {
     url: String,

@@ -26,7 +26,7 @@ pub(super) struct DemoCluster<'a> {
     pub(super) display: &'a ProgressOutput,
     pub(super) gateway: DemoGateway,
     pub(super) api: AdminClient,
-    /// In the order of [`AGENTS`].
+    /// The agents' IDs, in the order of [`AGENTS`].
     pub(super) agent_ids: Vec<String>,
 }
 
@@ -229,7 +229,8 @@ pub(super) fn has_leader(status: &v1::GroupStatus) -> bool {
     status.quorum && !status.leader.is_empty()
 }
 
-/// Does not require the agents to be healthy: on an overloaded machine, they may stay degraded and still work.
+/// Returns whether the group has a leader and every agent is a connected, up-to-date voter. The agents need
+/// not be healthy: on an overloaded machine, they may stay degraded and still work.
 fn is_formed(status: &v1::GroupStatus) -> bool {
     let is_ready = |agent: &v1::GroupMember| {
         agent.tunnels > 0

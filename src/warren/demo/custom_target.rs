@@ -42,7 +42,7 @@ pub(super) async fn publish(
     Ok((endpoint, PublishReport { members: AGENTS.len(), leader, revision: status.revision, target }))
 }
 
-/// Uses the agents' TCP health check, which sends no data to the target.
+/// Checks that the agents can reach `target`, using their TCP health check, which sends it no data.
 async fn check_reachable(demo: &DemoCluster<'_>, target: &Target) -> anyhow::Result<()> {
     let request = v1::TestResourceRequest { group: GROUP.into(), name: RESOURCE.into() };
     let is_definite = |result: &str| DEFINITE_FAILURES.iter().any(|failure| failure.as_str() == result);

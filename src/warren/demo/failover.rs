@@ -23,9 +23,9 @@ const WEB: &str = "web";
 /// How many connections are attempted just before the kill, and again before the restart.
 const CONNECTIONS_PER_PHASE: u64 = 100;
 const RECONNECT_DELAY: Duration = Duration::from_millis(20);
-/// Small enough for an overloaded gateway to return a page within the API's timeout.
+/// Sessions per page. Small enough for an overloaded gateway to return a page within the API's timeout.
 const PAGE_SIZE: u32 = 200;
-/// More sessions than one agent accepts between two polls.
+/// How many of an agent's sessions each poll fetches. One agent accepts fewer than this between two polls.
 const RECENT_SESSIONS: u32 = 50;
 
 /// Runs the test against the sample services. Returns their endpoints, the web server's first, and the result.

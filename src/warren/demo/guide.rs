@@ -19,7 +19,7 @@ const PROXY_VARIABLES: [&str; 5] = ["http_proxy", "https_proxy", "HTTPS_PROXY", 
 #[derive(Debug, Serialize)]
 pub(super) struct DemoGuide {
     gateway: DemoGateway,
-    /// Signs in as the admin. The token is in the fragment, which browsers do not send to the server.
+    /// A console URL that signs in as the admin. The token is in the fragment, which browsers do not send.
     console_url: String,
     endpoints: Vec<DemoEndpoint>,
     agents: Vec<DemoAgent>,
@@ -34,7 +34,8 @@ struct DemoAgent {
 }
 
 impl DemoGuide {
-    /// Also writes the shell script that points the CLI at the gateway. The first endpoint gets a usage example.
+    /// Builds the guide, and writes the shell script that points the CLI at the gateway. The first endpoint
+    /// gets a usage example.
     pub(super) fn create(demo: &DemoCluster<'_>, endpoints: Vec<DemoEndpoint>) -> anyhow::Result<Self> {
         let gateway = demo.gateway.clone();
         let env_file = demo.processes.directory().join("env");
@@ -79,7 +80,8 @@ impl DemoGuide {
     }
 }
 
-/// Also adds this binary's directory to `PATH`, since `cargo run` does not install it.
+/// Returns a shell script that points the CLI at the demo's gateway. It also adds this binary's directory to
+/// `PATH`, since `cargo run` does not install it.
 fn env_script(gateway: &DemoGateway) -> String {
     let mut script = format!(
         "unset WARREN_CONTEXT\nexport WARREN_API={}\nexport WARREN_TOKEN={}\nexport WARREN_CA={}\n",

@@ -36,10 +36,10 @@ pub(super) struct PlanExecutor<'a> {
 #[derive(Debug, Clone, Deserialize)]
 pub(super) struct ServiceReadyFile {
     pub(super) id: String,
-    /// Agents only.
+    /// The agent's group. Empty for a gateway.
     #[serde(default)]
     pub(super) group: String,
-    /// Gateways only, like `ca` and `token`, which are file paths.
+    /// The gateway's URL. It is empty for an agent, as are the file paths `ca` and `token`.
     #[serde(default)]
     pub(super) url: String,
     #[serde(default)]

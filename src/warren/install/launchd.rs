@@ -38,7 +38,7 @@ fn job_label(paths: &InstallPaths) -> String {
     paths.unit().trim_end_matches(".service").replacen('-', ".", 1)
 }
 
-/// Each instance has its own user, as on Linux.
+/// Returns the name of the service user. Each instance has its own, as on Linux.
 fn service_user(paths: &InstallPaths) -> String {
     format!("_{}", paths.user())
 }

@@ -117,7 +117,7 @@ impl UnitState {
 }
 
 impl Machine {
-    /// `root` defaults to `/`, and `user` is the name of the service user.
+    /// Creates a handle to the host. `root` defaults to `/`, and `user` is the name of the service user.
     pub(super) fn new(root: Option<PathBuf>, user: String) -> Self {
         Self { root: root.unwrap_or_else(|| PathBuf::from("/")), user }
     }
@@ -266,7 +266,7 @@ impl Machine {
         ignore_not_found(fs::remove_dir_all(self.resolve_path(path)))
     }
 
-    /// Takes an open file rather than a path, which another process could replace.
+    /// Sets a file's owner and mode. It takes an open file, because another process could replace a path.
     async fn set_owner_and_mode(&self, file: &fs::File, mode: u32, owner: FileOwner) -> anyhow::Result<()> {
         let (uid, gid) = match owner {
             FileOwner::Root => (self.root_uid(), None),

@@ -20,7 +20,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Creates a channel that connects on first use. `ca` is as for [`CollectorTlsConnector::new`].
+/// Creates a channel that connects on first use. `ca` is a PEM file that replaces the system roots.
 pub(super) fn lazy_channel(collector: &CollectorUrl, ca: Option<&Path>) -> Result<Channel, CliError> {
     // The connector handles TLS. An https URI would make tonic require its own TLS configuration.
     let endpoint = Endpoint::from_shared(format!("http://{}", collector.target()))

@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::ShutdownMode;
 
-/// Set from the Service Control Manager's thread.
+/// Canceled by the Service Control Manager's thread to request a drain. `STOP` requests an immediate stop.
 static DRAIN: LazyLock<CancellationToken> = LazyLock::new(CancellationToken::new);
 static STOP: LazyLock<CancellationToken> = LazyLock::new(CancellationToken::new);
 

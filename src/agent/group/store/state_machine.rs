@@ -21,7 +21,8 @@ use crate::raft_types::{
     ApplyResult, LogEntry, LogId, RaftSnapshot, SnapshotMeta, StorageError, StoredMembership, Types,
 };
 
-/// The state as of the last applied entry. It is copied on write while readers hold the `Arc`.
+/// The group's state as of the last applied log entry. Applying an entry copies the state only if a reader
+/// still holds the `Arc`.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct AppliedState {
     pub(crate) state: Arc<GroupState>,

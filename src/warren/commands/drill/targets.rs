@@ -7,7 +7,7 @@ use warren_core::config::{Protocol, ResourceType};
 
 use crate::exit::CliError;
 
-/// MySQL blocks a host after 100 connections that do not log in.
+/// Targets on this port are skipped, because MySQL blocks a host after 100 connections that do not log in.
 const MYSQL_PORT_SUFFIX: &str = ":3306";
 
 #[derive(Debug)]

@@ -15,7 +15,7 @@ use crate::{
 /// The period that rates, failures and latency cover, unless there are too many sessions to fetch.
 const WINDOW_MS: u64 = 60_000;
 const PAGE_SIZE: u32 = 1_000;
-/// Bounds the load that one refresh puts on the gateways.
+/// Maximum number of session pages per refresh, which bounds the load on the gateways.
 const MAX_PAGES: usize = 5;
 
 /// The open and recently closed sessions at one point in time.
@@ -42,7 +42,7 @@ pub(super) struct Activity {
     failed_sessions: Option<usize>,
     /// Median time from accepting a caller to reaching the target.
     median_connect_us: Option<u64>,
-    /// Both directions, since the previous sample.
+    /// Throughput in both directions since the previous sample.
     bytes_per_second: Option<u64>,
 }
 

@@ -18,7 +18,7 @@ use super::paths::{BINARY_PATH, InstallPaths};
 use crate::exit::{CliError, Exit};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Covers the drain plus a margin.
+/// How long to wait for the service to stop. Covers the drain plus a margin.
 const STOP_TIMEOUT: Duration = Duration::from_secs(150);
 const RESTART_DELAY: Duration = Duration::from_secs(5);
 const ERROR_SERVICE_DOES_NOT_EXIST: i32 = 1060;
