@@ -55,7 +55,10 @@ pub struct NtlmLogin<'a> {
 
 impl fmt::Debug for NtlmLogin<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Login").field("user", &self.user).field("host", &self.host).finish_non_exhaustive()
+        f.debug_struct("NtlmLogin")
+            .field("user", &self.user)
+            .field("host", &self.host)
+            .finish_non_exhaustive()
     }
 }
 

@@ -32,7 +32,7 @@ use warren_tunnel::{Budget, Config};
 
 use crate::{
     client_info::ClientInfo, dispatch::Dispatcher, registry::Registry, sessions::ResourceKey,
-    tunnel_lifecycle,
+    tunnel_lifecycle::rejection_response,
 };
 
 mod authn;
@@ -131,14 +131,8 @@ impl Callers {
             trust_source_networks: config.trust_source_networks,
         });
         let rejections = Arc::new(RejectionReporter { registry, sessions: dispatcher.sessions().clone() });
-        let services = CallerServices {
-            authenticator,
-            resolver,
-            rejections,
-            dispatcher,
-            tasks: TaskTracker::new(),
-            draining,
-        };
+        let tasks = TaskTracker::new();
+        let services = CallerServices { authenticator, resolver, rejections, dispatcher, tasks, draining };
         let logins = Arc::new(LoginServer::new(services.clone(), &config.tls, config.max_preconnected));
         let http = Arc::new(HttpFrontend::new(
             services.clone(),
@@ -195,14 +189,8 @@ impl Callers {
         let tasks = &self.services.tasks;
         match self.services.dispatcher.protocol(&resource_key) {
             Some(Protocol::Login(protocol)) => {
-                let client = ClientConnection::Tcp(socket);
-                tasks.spawn(self.logins.clone().serve(
-                    protocol,
-                    client,
-                    remote_addr,
-                    Some(resource_key),
-                    ticket,
-                ));
+                let (logins, client) = (self.logins.clone(), ClientConnection::Tcp(socket));
+                tasks.spawn(logins.serve(protocol, client, remote_addr, Some(resource_key), ticket));
             }
             Some(Protocol::Http) => {
                 tasks.spawn(self.http.clone().serve_port(socket, remote_addr, resource_key, ticket));
@@ -247,7 +235,7 @@ impl Callers {
         if request.headers().contains_key(header::ORIGIN) {
             let refusal = warren_protocols::http::BrowserRefusal::CrossOrigin;
             crate::metrics::count_rejected_request(refusal.reason());
-            return tunnel_lifecycle::rejection_response(
+            return rejection_response(
                 refusal.status(),
                 refusal.reason(),
                 "web pages cannot use this endpoint",

@@ -67,30 +67,23 @@ pub async fn record_certificate(
     for _ in 0..MAX_SWAP_ATTEMPTS {
         match classify_certificate(&agent, serial, now_s) {
             PresentedCert::Current | PresentedCert::RecentlyReplaced => break,
-            PresentedCert::Successor
+            PresentedCert::Successor => {
                 if store
                     .agents()
                     .swap_last_credential(agent.id, &agent.last_credential, serial, now_s)
-                    .await? =>
-            {
-                break;
+                    .await?
+                {
+                    break;
+                }
+                let Some(latest) = store.agents().get(agent.id).await? else { break };
+                agent = latest;
             }
-            PresentedCert::Successor => match store.agents().get(agent.id).await? {
-                Some(again) => agent = again,
-                None => break,
-            },
             PresentedCert::Cloned => {
                 if agent.cloned_s.is_none() && store.agents().mark_cloned(agent.id, now_s).await? {
-                    warn!(agent = %agent.id, group = %agent.group, name = %agent.name, serial, current_serial = agent.last_credential, "{}", clone_advice(agent.id));
+                    let advice = clone_advice(agent.id);
+                    warn!(agent = %agent.id, group = %agent.group, name = %agent.name, serial, current_serial = agent.last_credential, "{advice}");
                     let subject = format!("{} {}", agent.id, agent.name);
-                    audit::write(
-                        store,
-                        "gateway",
-                        "agents.clone-detected",
-                        &subject,
-                        &clone_advice(agent.id),
-                    )
-                    .await;
+                    audit::write(store, "gateway", "agents.clone-detected", &subject, &advice).await;
                 }
                 agent.cloned_s = agent.cloned_s.or(Some(now_s));
                 break;

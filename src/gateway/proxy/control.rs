@@ -28,7 +28,7 @@ use crate::registry::{AgentTunnel, Registry};
 mod snapshot_stream;
 mod trust_update;
 
-use snapshot_stream::{AgentFacts, SnapshotReader};
+use snapshot_stream::SnapshotReader;
 
 /// Timeout for starting the watch and receiving the first snapshot.
 const FIRST_SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -94,7 +94,7 @@ async fn watch_group(registry: &Registry, store: &Store, tunnel: &AgentTunnel) -
     let reader = timeout(FIRST_SNAPSHOT_TIMEOUT, first).await.map_err(|_| ControlError::Timeout)??;
     let group = registry.get_or_create_group(tunnel.group);
     group.set_control_client(tunnel, client.clone());
-    let (version_tx, version_rx) = watch::channel(AgentFacts::default());
+    let (version_tx, version_rx) = watch::channel(None);
     tokio::select! {
         result = snapshot_stream::apply_snapshots(registry, tunnel, reader, version_tx) => result,
         // Ends after `listen`.
@@ -125,13 +125,9 @@ async fn send_trust_updates(
                 Err(error) => log_update_failure_and_wait(tunnel, &error).await,
             }
         }
-        let (update, recheck_after) = trust_update::build_trust_update(
-            &agents,
-            group.view().as_deref(),
-            &group.electorate(),
-            registry.signer_public_key(),
-            now_s(),
-        );
+        let (view, voters, signer) = (group.view(), group.electorate(), registry.signer_public_key());
+        let (update, recheck_after) =
+            trust_update::build_trust_update(&agents, view.as_deref(), &voters, signer, now_s());
         if last_sent.as_ref() != Some(&update) {
             match timeout(TRUST_UPDATE_TIMEOUT, client.update_trust(update.clone())).await {
                 Ok(Ok(_)) => last_sent = Some(update),
@@ -164,13 +160,10 @@ async fn connect_control_client(tunnel: &AgentTunnel) -> Result<ControlClient<Ch
     let session = Mutex::new(Some(session));
     let connector = tower::service_fn(move |_| {
         let session = session.lock().take();
-        std::future::ready(session.map(TokioIo::new).ok_or_else(session_closed_error))
+        let closed = || io::Error::new(io::ErrorKind::NotConnected, "the control session is closed");
+        std::future::ready(session.map(TokioIo::new).ok_or_else(closed))
     });
     let endpoint = Endpoint::from_static("http://control.warren.internal");
     let channel = endpoint.connect_with_connector(connector).await?;
     Ok(ControlClient::new(channel).max_decoding_message_size(MAX_SNAPSHOT_BYTES))
-}
-
-fn session_closed_error() -> io::Error {
-    io::Error::new(io::ErrorKind::NotConnected, "the control session is closed")
 }

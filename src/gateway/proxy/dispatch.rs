@@ -186,8 +186,12 @@ struct SessionOpenOptions<'a> {
 }
 
 impl DispatchError {
+    fn new(failure: SessionFailure, detail: impl Into<String>) -> Self {
+        Self { failure, detail: detail.into() }
+    }
+
     fn stopping() -> Self {
-        Self { failure: SessionFailure::Stopping, detail: "gateway is shutting down".to_owned() }
+        Self::new(SessionFailure::Stopping, "gateway is shutting down")
     }
 }
 
@@ -222,35 +226,25 @@ impl Dispatcher {
         &self,
         caller: TcpStream,
         from: SocketAddr,
-        resource_key: ResourceKey,
+        key: ResourceKey,
         meters: Arc<SessionMeters>,
     ) {
         let inner = self.inner.clone();
         let opening = inner.opening.token();
-        let recorder = inner.sessions.begin(&resource_key, &meters, from, rand::random());
-        if !inner.allows_source(&resource_key, from.ip()) {
-            let dispatch_error = DispatchError {
-                failure: SessionFailure::CallerDenied,
-                detail: SOURCE_DENIED_DETAIL.to_owned(),
-            };
-            return DispatcherInner::reset_caller(caller, recorder, &resource_key, &meters, dispatch_error);
+        let recorder = inner.sessions.begin(&key, &meters, from, rand::random());
+        if !inner.allows_source(&key, from.ip()) {
+            let error = DispatchError::new(SessionFailure::CallerDenied, SOURCE_DENIED_DETAIL);
+            return DispatcherInner::reset_caller(caller, recorder, &key, &meters, error);
         }
-        let permit = match inner.limiter.try_acquire(resource_key.group, from.ip()) {
+        let permit = match inner.limiter.try_acquire(key.group, from.ip()) {
             Ok(permit) => permit,
             Err(error) => {
-                let dispatch_error =
-                    DispatchError { failure: SessionFailure::SessionLimit, detail: error.to_string() };
-                return DispatcherInner::reset_caller(
-                    caller,
-                    recorder,
-                    &resource_key,
-                    &meters,
-                    dispatch_error,
-                );
+                let error = DispatchError::new(SessionFailure::SessionLimit, error.to_string());
+                return DispatcherInner::reset_caller(caller, recorder, &key, &meters, error);
             }
         };
         self.inner.tasks.spawn(async move {
-            inner.serve_tcp_caller(caller, from, recorder, resource_key, meters, opening).await;
+            inner.serve_tcp_caller(caller, from, recorder, key, meters, opening).await;
             drop(permit);
         });
     }
@@ -267,34 +261,27 @@ impl Dispatcher {
 
     /// Returns the protocol that the gateway terminates for the resource, or `None` for plain TCP or an
     /// unknown resource.
-    pub(crate) fn protocol(&self, resource_key: &ResourceKey) -> Option<Protocol> {
-        self.with_resource(resource_key, Resource::protocol).flatten()
+    pub(crate) fn protocol(&self, key: &ResourceKey) -> Option<Protocol> {
+        self.with_resource(key, Resource::protocol).flatten()
     }
 
     /// Calls `read` with the resource's current config. Returns `None` if the resource does not exist.
-    pub(crate) fn with_resource<T>(
-        &self,
-        resource_key: &ResourceKey,
-        read: impl FnOnce(&Resource) -> T,
-    ) -> Option<T> {
-        let view = self.inner.registry.get_or_create_group(resource_key.group).view();
-        let known = view.as_ref().and_then(|view| view.resources.get(&resource_key.resource));
+    pub(crate) fn with_resource<T>(&self, key: &ResourceKey, read: impl FnOnce(&Resource) -> T) -> Option<T> {
+        let view = self.inner.registry.get_or_create_group(key.group).view();
+        let known = view.as_ref().and_then(|view| view.resources.get(&key.resource));
         known.map(|known| read(&known.resource))
     }
 
     /// Returns the resource's current revision, and a receiver that is notified of every change in its group.
-    pub(crate) fn watch_resource(
-        &self,
-        resource_key: &ResourceKey,
-    ) -> Option<(Revision, watch::Receiver<u64>)> {
-        let group = self.inner.registry.get_or_create_group(resource_key.group);
+    pub(crate) fn watch_resource(&self, key: &ResourceKey) -> Option<(Revision, watch::Receiver<u64>)> {
+        let group = self.inner.registry.get_or_create_group(key.group);
         let changes = group.watch();
-        Some((group.view()?.resources.get(&resource_key.resource)?.revision, changes))
+        Some((group.view()?.resources.get(&key.resource)?.revision, changes))
     }
 
     /// Returns whether the resource's allowed networks include this source address.
-    pub(crate) fn allows_source(&self, resource_key: &ResourceKey, from: IpAddr) -> bool {
-        self.inner.allows_source(resource_key, from)
+    pub(crate) fn allows_source(&self, key: &ResourceKey, from: IpAddr) -> bool {
+        self.inner.allows_source(key, from)
     }
 
     /// Returns how long callers wait for an agent.
@@ -329,9 +316,9 @@ impl DispatcherInner {
 
     /// Returns whether the resource's allowed networks include this source address. An unknown resource fails
     /// later.
-    fn allows_source(&self, resource_key: &ResourceKey, from: IpAddr) -> bool {
-        let view = self.registry.get_or_create_group(resource_key.group).view();
-        let known = view.as_ref().and_then(|view| view.resources.get(&resource_key.resource));
+    fn allows_source(&self, key: &ResourceKey, from: IpAddr) -> bool {
+        let view = self.registry.get_or_create_group(key.group).view();
+        let known = view.as_ref().and_then(|view| view.resources.get(&key.resource));
         known.is_none_or(|known| known.resource.port_allows(from))
     }
 
@@ -352,7 +339,7 @@ impl DispatcherInner {
         caller: TcpStream,
         from: SocketAddr,
         recorder: SessionRecorder,
-        resource_key: ResourceKey,
+        key: ResourceKey,
         meters: Arc<SessionMeters>,
         opening: TaskTrackerToken,
     ) {
@@ -360,50 +347,41 @@ impl DispatcherInner {
         let options = self.default_options(&NO_PREFACE);
         // Box the large open future, so that an established session does not hold on to its memory.
         let opened = tokio::select! {
-            opened = Box::pin(self.open_with_retries(EarlyDataSource::Socket(&caller), &recorder, &resource_key, from, options)) => opened,
+            opened = Box::pin(self.open_with_retries(EarlyDataSource::Socket(&caller), &recorder, &key, from, options)) => opened,
             () = self.shutdown.stop.cancelled() => Err(DispatchError::stopping()),
         };
         drop(opening);
         match opened {
-            Ok(established) => {
+            Ok(opened) => {
                 meters.record_open_duration(started.elapsed());
-                Self::splice_tcp_caller(caller, established, recorder, &resource_key, &meters).await;
+                Self::splice_tcp_caller(caller, opened, recorder, &key, &meters).await;
             }
-            Err(dispatch_error) => {
-                Self::reset_caller(caller, recorder, &resource_key, &meters, dispatch_error)
-            }
+            Err(error) => Self::reset_caller(caller, recorder, &key, &meters, error),
         }
     }
 
     async fn splice_tcp_caller(
         caller: TcpStream,
-        established: OpenedSession,
+        opened: OpenedSession,
         recorder: SessionRecorder,
-        resource_key: &ResourceKey,
+        key: &ResourceKey,
         meters: &SessionMeters,
     ) {
-        let report = splice(established.session, caller, ResetReason::CallerDisconnected).await;
-        let (outcome, detail) = match report.end {
-            SpliceOutcome::Finished => (SessionOutcome::Closed, String::new()),
-            SpliceOutcome::Session(cut) => (SessionOutcome::Reset(cut.reason), cut.detail),
-            SpliceOutcome::Socket(error) => {
-                (SessionOutcome::Reset(ResetReason::CallerDisconnected), error.to_string())
-            }
-        };
-        let (up, down) = (report.from_socket, report.to_socket);
+        let report = splice(opened.session, caller, ResetReason::CallerDisconnected).await;
+        let (outcome, detail) = splice_outcome(report.end);
         debug!(
             session = recorder.id(),
             group = &*meters.label,
-            resource = %resource_key.resource,
+            resource = %key.resource,
             trace_id = %TraceId(recorder.trace()),
             outcome = outcome.as_str(),
             detail,
-            bytes_to_target = up,
-            bytes_to_caller = down,
+            bytes_to_target = report.from_socket,
+            bytes_to_caller = report.to_socket,
             "session closed"
         );
         recorder.end(outcome, detail);
-        drop(established.slot);
+        drop(opened.slot);
     }
 
     /// Opens the session on the best available agent, with retries. Falls back to peer gateways.
@@ -411,7 +389,7 @@ impl DispatcherInner {
         &self,
         caller: EarlyDataSource<'_>,
         recorder: &SessionRecorder,
-        resource_key: &ResourceKey,
+        key: &ResourceKey,
         from: SocketAddr,
         options: SessionOpenOptions<'_>,
     ) -> Result<OpenedSession, DispatchError> {
@@ -421,34 +399,33 @@ impl DispatcherInner {
         tokio::task::yield_now().await;
         let arrived = Instant::now();
         let until = arrived + options.retry_window;
-        let group = self.registry.get_or_create_group(resource_key.group);
+        let group = self.registry.get_or_create_group(key.group);
         group.record_first_attempt();
-        let key = sticky_key(from);
+        let sticky = sticky_key(from);
         let mut early = EarlyData::default();
         let mut tried: Vec<AgentId> = Vec::new();
         let mut target_failed: Vec<AgentId> = Vec::new();
         let mut last: Option<DispatchError> = None;
         loop {
-            let route_request = RouteRequest { resource: &resource_key.resource, tried: &tried, caller: key };
-            let forwarder = self.forwarder(recorder, resource_key, from, until, options.preface);
+            let routing = RouteRequest { resource: &key.resource, tried: &tried, caller: sticky };
+            let forwarder = self.forwarder(recorder, key, from, until, options.preface);
             let route = match tried.is_empty() {
-                true => self.select_route(&group, route_request, options, &forwarder).await?,
-                false => match Self::select_agent(&group, route_request) {
+                true => self.select_route(&group, routing, options, &forwarder).await?,
+                false => match Self::select_agent(&group, routing) {
                     Ok(chosen) => SelectedRoute::Agent(chosen),
                     Err(no_agent) => {
                         // If the target failed through the local agents, it would fail through the same
                         // agents at a peer.
                         let may_forward = options.may_forward && target_failed.is_empty();
                         // The last failure is more useful than "no agent is available".
-                        let dispatch_error = last.take().unwrap_or(no_agent);
-                        match if may_forward {
-                            forwarder.try_peers(&early).await?
-                        } else {
-                            ForwardOutcome::Declined(None)
-                        } {
+                        let error = last.take().unwrap_or(no_agent);
+                        if !may_forward {
+                            return Err(error);
+                        }
+                        match forwarder.try_peers(&early).await? {
                             ForwardOutcome::Accepted(forwarded) => SelectedRoute::Forwarded(forwarded),
                             ForwardOutcome::Declined(declined) => {
-                                return Err(dispatch_error.with_peer_rejection(declined));
+                                return Err(error.with_peer_rejection(declined));
                             }
                         }
                     }
@@ -461,12 +438,12 @@ impl DispatcherInner {
                     return Ok(OpenedSession { session, slot: SessionSlot::Forwarded { _permit: permit } });
                 }
             };
-            let member = lease.tunnel.agent;
+            let agent = lease.tunnel.agent;
             // Agent names go to authenticated callers only. A raw TCP caller is never sent the detail.
             let may_name = matches!(caller, EarlyDataSource::Socket(_)) || !recorder.caller_name().is_empty();
             let agent_label =
                 if may_name && !name.is_empty() { name.clone() } else { "the agent".to_owned() };
-            recorder.record_attempt_started(member, name);
+            recorder.record_attempt_started(agent, name);
             let request = OpenRequest {
                 deadline: options.open_timeout,
                 min_revision: revision,
@@ -474,63 +451,48 @@ impl DispatcherInner {
                 caller: from.to_string(),
                 caller_name: recorder.caller_name(),
                 preface: preface_len(options.preface),
-                ..OpenRequest::resource(resource_key.resource.as_str())
+                ..OpenRequest::resource(key.resource.as_str())
             };
-            let attempt_timeout = options.open_timeout + self.limits.response_grace;
+            let timeout = options.open_timeout + self.limits.response_grace;
             let started = Instant::now();
             let mut number = None;
-            let outcome = try_open(
-                &lease.tunnel.handle,
-                request,
-                options.preface,
-                &mut early,
-                caller,
-                attempt_timeout,
-                &mut number,
-            )
-            .await;
+            let tunnel = &lease.tunnel.handle;
+            let outcome =
+                try_open(tunnel, request, options.preface, &mut early, caller, timeout, &mut number).await;
             let (now, after, took) = (Instant::now(), started - arrived, started.elapsed());
             let result = outcome.as_ref().map_or_else(AttemptError::as_str, |_| OpenResult::Ok.as_str());
             let (candidates, rule) = (plan.records, plan.rule);
-            let attempt_record =
-                SessionAttempt { candidates, chosen: member, rule, result, after, took, number };
+            let attempt = SessionAttempt { candidates, chosen: agent, rule, result, after, took, number };
             let failed = match outcome {
                 Ok(session) => {
                     // The target is reachable, so the agents that failed have a bad path to it.
-                    group.record_target_reached(
-                        member,
-                        &target_failed,
-                        &resource_key.resource,
-                        revision,
-                        took,
-                        now,
-                    );
-                    recorder.record_opened(attempt_record, session.meter());
+                    group.record_target_reached(agent, &target_failed, &key.resource, revision, took, now);
+                    recorder.record_opened(attempt, session.meter());
                     return Ok(OpenedSession { session, slot: SessionSlot::Lease { lease } });
                 }
                 Err(failed) => failed,
             };
             drop(lease);
-            recorder.record_failed_attempt(attempt_record);
+            recorder.record_failed_attempt(attempt);
             let trace = TraceId(recorder.trace());
             let detail = failed.describe(&agent_label);
-            debug!(session = recorder.id(), trace_id = %trace, agent = %member, result, detail, "session attempt failed");
+            debug!(session = recorder.id(), trace_id = %trace, %agent, result, detail, "session attempt failed");
+            let error = DispatchError::new(failed.failure(), detail);
             if options.is_best_effort {
-                return Err(DispatchError { failure: failed.failure(), detail });
+                return Err(error);
             }
             if failed.is_agent_fault() {
-                group.record_attempt(member, OpenOutcome::Failed, now);
+                group.record_attempt(agent, OpenOutcome::Failed, now);
             } else if failed.is_target_fault() {
-                target_failed.push(member);
+                target_failed.push(agent);
             }
-            tried.push(member);
+            tried.push(agent);
             let may_retry =
                 failed.may_retry(options.is_idempotent) && tried.len() <= MAX_RETRIES && now < until;
-            let dispatch_error = DispatchError { failure: failed.failure(), detail };
             if !(may_retry && group.try_take_retry(now)) {
-                return Err(dispatch_error);
+                return Err(error);
             }
-            last = Some(dispatch_error);
+            last = Some(error);
             metrics::count_retry(result);
         }
     }
@@ -540,16 +502,16 @@ impl DispatcherInner {
     fn reset_caller(
         caller: TcpStream,
         recorder: SessionRecorder,
-        resource_key: &ResourceKey,
+        key: &ResourceKey,
         meters: &SessionMeters,
-        dispatch_error: DispatchError,
+        error: DispatchError,
     ) {
-        let DispatchError { failure, detail } = dispatch_error;
+        let DispatchError { failure, detail } = error;
         sampled!(
             info,
             session = recorder.id(),
             group = &*meters.label,
-            resource = %resource_key.resource,
+            resource = %key.resource,
             trace_id = %TraceId(recorder.trace()),
             reason = failure.as_str(),
             detail,
@@ -559,6 +521,16 @@ impl DispatcherInner {
         // This fails only if the caller has already disconnected.
         let _ = caller.set_zero_linger();
         drop(caller);
+    }
+}
+
+fn splice_outcome(end: SpliceOutcome) -> (SessionOutcome, String) {
+    match end {
+        SpliceOutcome::Finished => (SessionOutcome::Closed, String::new()),
+        SpliceOutcome::Session(reset) => (SessionOutcome::Reset(reset.reason), reset.detail),
+        SpliceOutcome::Socket(error) => {
+            (SessionOutcome::Reset(ResetReason::CallerDisconnected), error.to_string())
+        }
     }
 }
 

@@ -151,6 +151,14 @@ struct ResourceListener {
     accepting: watch::Sender<bool>,
 }
 
+impl ResourceListener {
+    /// Creates an accepting listener that is neither reserved nor known to be in the store.
+    fn new(address: Option<SocketAddr>, stop: CancellationToken) -> Self {
+        let accepting = watch::Sender::new(true);
+        Self { address, stop, bind_retry: None, reserved: false, seen_in_store: false, accepting }
+    }
+}
+
 impl Ingress {
     /// Creates an ingress without listeners. Canceling `stop` stops all of its accept loops.
     pub fn new(
@@ -236,11 +244,7 @@ impl Ingress {
 
     /// Returns the resource's listen address, if it has one.
     pub fn address(&self, group: GroupId, resource: &Name) -> Option<SocketAddr> {
-        self.inner
-            .listeners
-            .lock()
-            .get(&ResourceKey { group, resource: resource.clone() })
-            .and_then(|entry| entry.address)
+        self.inner.listeners.lock().get(&ResourceKey { group, resource: resource.clone() })?.address
     }
 
     /// Closes a deleted resource's listener and removes it from the store. Open sessions continue.
@@ -250,9 +254,7 @@ impl Ingress {
 
     /// Like [`Ingress::close`], for every resource of a group.
     pub async fn close_group(&self, group: GroupId) {
-        let keys: Vec<_> =
-            self.inner.listeners.lock().keys().filter(|key| key.group == group).cloned().collect();
-        for key in keys {
+        for key in self.inner.keys_of(group) {
             self.inner.close(&key).await;
         }
     }
@@ -288,6 +290,10 @@ impl IngressInner {
     /// Returns the quota that applies to the group. All groups of one customer share a quota.
     fn quota_for(&self, group: GroupId) -> PortQuota {
         PortQuota::Shared(self.registry.customer_groups(group))
+    }
+
+    fn keys_of(&self, group: GroupId) -> Vec<ResourceKey> {
+        self.listeners.lock().keys().filter(|key| key.group == group).cloned().collect()
     }
 
     fn spawn_accept_loop(self: Arc<Self>, key: ResourceKey, listener: TcpListener, stop: CancellationToken) {

@@ -99,7 +99,7 @@ pub struct MainListener {
 
 impl fmt::Debug for MainListener {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Front").field("limits", &self.limits).finish_non_exhaustive()
+        f.debug_struct("MainListener").field("limits", &self.limits).finish_non_exhaustive()
     }
 }
 
@@ -150,8 +150,8 @@ impl MainListener {
             Ok(Ok(AcceptedConnection::Login(socket, protocol))) => {
                 return self.callers.serve_detected(socket, from, protocol, ticket);
             }
-            Ok(Ok(AcceptedConnection::Sni(stream, named))) => {
-                return self.callers.serve_sni(*stream, from, named, ticket);
+            Ok(Ok(AcceptedConnection::Sni(stream, route))) => {
+                return self.callers.serve_sni(*stream, from, route, ticket);
             }
             Ok(Err(error)) => {
                 count_rejection(RejectionReason::HandshakeFailed(failure_reason(&error)));
@@ -163,12 +163,8 @@ impl MainListener {
         let identity = PeerIdentity::from_chain(certificates, SystemTime::now());
         let info = ClientInfo { address: from, auth_state: Default::default(), identity };
         let gateway = GatewayIdentity::from_chain(certificates);
-        self.serve_http(
-            stream,
-            MainPortClient { info, gateway, has_sent_request: AtomicBool::new(false) },
-            ticket,
-        )
-        .await;
+        let client = MainPortClient { info, gateway, has_sent_request: AtomicBool::new(false) };
+        self.serve_http(stream, client, ticket).await;
     }
 
     async fn detect_and_handshake(
@@ -185,17 +181,17 @@ impl MainListener {
         if !self.callers.has_sni_routing() {
             return Ok(AcceptedConnection::Tls(Box::new(TlsStream::accept(self.tls.clone(), socket).await?)));
         }
-        let mut named = None;
-        let choose = |hello: &ClientHello<'_>| match self.callers.route_by_sni(hello, from.ip()) {
+        let mut route = None;
+        let select_config = |hello: &ClientHello<'_>| match self.callers.route_by_sni(hello, from.ip()) {
             Some((resource, tls)) => {
-                named = Some(resource);
+                route = Some(resource);
                 tls
             }
             None => self.tls.clone(),
         };
-        let stream = Box::new(TlsStream::accept_with_selector(choose, socket).await?);
-        Ok(match named {
-            Some(named) => AcceptedConnection::Sni(stream, named),
+        let stream = Box::new(TlsStream::accept_with_selector(select_config, socket).await?);
+        Ok(match route {
+            Some(route) => AcceptedConnection::Sni(stream, route),
             None => AcceptedConnection::Tls(stream),
         })
     }
@@ -280,7 +276,7 @@ impl MainListener {
 
     async fn route_request(&self, mut request: Request<Incoming>, client: &MainPortClient) -> Response<Body> {
         let path = request.uri().path();
-        let asks = match request.method() {
+        let kind = match request.method() {
             &Method::CONNECT => Some(CallerRequestKind::Connect),
             _ if path == upgrade::PATH && Callers::has_authorization(request.headers()) => {
                 Some(CallerRequestKind::Tunnel)
@@ -288,8 +284,8 @@ impl MainListener {
             _ if path == ENDPOINTS_PATH => Some(CallerRequestKind::Endpoints),
             _ => None,
         };
-        if let Some(asks) = asks {
-            return self.callers.handle_request(&mut request, &client.info, asks).await;
+        if let Some(kind) = kind {
+            return self.callers.handle_request(&mut request, &client.info, kind).await;
         }
         if request.uri().path() == upgrade::PATH {
             if let Some(gateway) = &client.gateway {
@@ -361,7 +357,7 @@ async fn enforce_connection_limits(
     connection_permits: &Semaphore,
     client: &MainPortClient,
 ) -> DisconnectReason {
-    let too_long = async {
+    let deadline = async {
         sleep(REQUEST_HEADER_TIMEOUT).await;
         if !client.has_sent_request.load(Relaxed) {
             return DisconnectReason::NoRequest;
@@ -373,7 +369,7 @@ async fn enforce_connection_limits(
         biased;
         () = client.info.auth_state.wait_until_authenticated() => {}
         () = wait_for_eviction(ticket) => return DisconnectReason::Evicted,
-        reason = too_long => return reason,
+        reason = deadline => return reason,
     }
     let Ok(_permit) = connection_permits.try_acquire() else { return DisconnectReason::ConnectionLimit };
     *ticket = None;

@@ -3,7 +3,10 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use metrics::{counter, gauge};
-use warren_core::metric_catalog::{MetricInfo, MetricKind};
+use warren_core::metric_catalog::{
+    MetricInfo,
+    MetricKind::{self, Counter, Gauge, Histogram},
+};
 
 /// Verified tunnels.
 pub const TUNNELS: &str = "warren_gateway_tunnels";
@@ -52,128 +55,118 @@ pub const CERTIFICATE_EXPIRY: &str = "warren_gateway_certificate_expiry_timestam
 pub const CATALOG: &[MetricInfo] = &[
     metric(
         UNAVAILABLE_LISTENERS,
-        MetricKind::Gauge,
+        Gauge,
         &[],
         "Number of resource listeners that are refusing connections because no agent can reach the target.",
     ),
-    metric(
-        TUNNELS,
-        MetricKind::Gauge,
-        &["group"],
-        "Number of tunnels to this gateway that are connected and verified.",
-    ),
-    metric(
-        AGENTS,
-        MetricKind::Gauge,
-        &["group", "status"],
-        "Number of agents known to this gateway, by status.",
-    ),
+    metric(TUNNELS, Gauge, &["group"], "Number of tunnels to this gateway that are connected and verified."),
+    metric(AGENTS, Gauge, &["group", "status"], "Number of agents known to this gateway, by status."),
     metric(
         AGENT_SERVING,
-        MetricKind::Gauge,
+        Gauge,
         &["group", "agent"],
         "Whether the agent accepts sessions from this gateway (1) or is not responding (0). Not reported while the agent is draining, disabled or stopping. If you run multiple gateways, use the maximum value.",
     ),
     metric(
         GROUP_STATE,
-        MetricKind::Gauge,
+        Gauge,
         &["group", "state"],
         "Group state: 1 for the current state (awaiting_setup, healthy, at_risk, degraded or down) and 0 for the others.",
     ),
     metric(
         GROUP_REASON,
-        MetricKind::Gauge,
+        Gauge,
         &["group", "reason"],
         "Reason for the group state, such as quorum_at_risk: 1 for the current reason and 0 for the others.",
     ),
     metric(
         GROUP_STATE_CHANGE,
-        MetricKind::Gauge,
+        Gauge,
         &["group"],
         "Unix timestamp, in seconds, of the group's last state change as seen by this gateway.",
     ),
     metric(
         SESSIONS,
-        MetricKind::Gauge,
+        Gauge,
         &["group"],
         "Number of caller sessions on this gateway, including sessions that are still being opened.",
     ),
     metric(
         PEER_SESSIONS,
-        MetricKind::Gauge,
+        Gauge,
         &["group"],
         "Number of active sessions that peer gateways have forwarded to this gateway.",
     ),
     metric(
         SESSIONS_TOTAL,
-        MetricKind::Counter,
+        Counter,
         &["group", "result"],
         "Number of sessions that completed or failed, by result.",
     ),
     metric(
         SESSION_OPEN_DURATION,
-        MetricKind::Histogram,
+        Histogram,
         &["group"],
         "Time taken to open a session, in seconds. Measured from when the caller connects until the agent reaches the target, including retries.",
     ),
     metric(
         SESSION_BYTES_TOTAL,
-        MetricKind::Counter,
+        Counter,
         &["group", "direction"],
         "Number of bytes transferred in sessions, by direction: to_target or to_caller.",
     ),
     metric(
         RETRIES_TOTAL,
-        MetricKind::Counter,
+        Counter,
         &["reason"],
         "Number of connection attempts that failed and were retried on another agent, by failure reason.",
     ),
     metric(
         FORWARDED_TOTAL,
-        MetricKind::Counter,
+        Counter,
         &["result"],
         "Number of sessions forwarded to peer gateways, by result. A gateway forwards a session when none of its own agents is available.",
     ),
-    metric(PEERS, MetricKind::Gauge, &[], "Number of peer gateways available for session forwarding."),
+    metric(PEERS, Gauge, &[], "Number of peer gateways available for session forwarding."),
     metric(
         REJECTED_TOTAL,
-        MetricKind::Counter,
+        Counter,
         &["reason"],
         "Number of connections, tunnels and requests that were rejected, by reason.",
     ),
     metric(
         warren_store::audit::AUDIT_ENTRIES_DROPPED_TOTAL,
-        MetricKind::Counter,
+        Counter,
         &["reason"],
         "Number of audit log entries dropped, by reason. The reason is rate_limited (one user sent more than 5 failed requests per second), store_unavailable (the write failed) or evicted (the audit log was full).",
     ),
     metric(
         ACCESS_LOG_ENTRIES_TOTAL,
-        MetricKind::Counter,
+        Counter,
         &["result"],
         "Number of session records sent to the access log or the failed-session log, by result: written, dropped (queue full) or failed (write error).",
     ),
     metric(
         ENROLLMENT_REQUESTS_TOTAL,
-        MetricKind::Counter,
+        Counter,
         &["method", "result"],
         "Number of requests that agents made to the enrollment API, by method (enroll, renew, confirm, discover or leave) and result.",
     ),
     metric(
         CLONED_AGENTS,
-        MetricKind::Gauge,
+        Gauge,
         &["group"],
         "Number of agents whose identity is in use on more than one host. Revoked agents are not counted.",
     ),
     metric(
         CONFIG_REVISION,
-        MetricKind::Gauge,
+        Gauge,
         &["group"],
         "Current config revision of the group, as reported by most of its Raft voters.",
     ),
     metric(
         CERTIFICATE_EXPIRY,
-        MetricKind::Gauge,
+        Gauge,
         &["certificate"],
         "Expiration time of the CA certificate (ca) and the gateway certificate (gateway), in seconds since the Unix epoch.",
     ),

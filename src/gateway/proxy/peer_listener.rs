@@ -125,18 +125,12 @@ impl PeerListener {
         identity: &GatewayIdentity,
         api: Router,
     ) -> Response<Body> {
-        match self.accept_tunnel(request, identity, api).await {
-            Ok(response) => response,
-            Err(rejection) => {
-                count_rejection(rejection.metric_reason());
-                debug!(gateway = %identity.gateway, error = &rejection as &dyn Error, "rejected a tunnel from a peer gateway");
-                tunnel_lifecycle::rejection_response(
-                    rejection.status(),
-                    rejection.metric_reason().as_str(),
-                    &rejection.to_string(),
-                )
-            }
-        }
+        self.accept_tunnel(request, identity, api).await.unwrap_or_else(|rejection| {
+            let reason = rejection.metric_reason();
+            count_rejection(reason);
+            debug!(gateway = %identity.gateway, error = &rejection as &dyn Error, "rejected a tunnel from a peer gateway");
+            tunnel_lifecycle::rejection_response(rejection.status(), reason.as_str(), &rejection.to_string())
+        })
     }
 
     async fn accept_tunnel<B>(
@@ -149,12 +143,8 @@ impl PeerListener {
             return Err(PeerTunnelRejection::Stopping);
         }
         self.inner.authorize_peer(identity).await?;
-        let permit = self
-            .inner
-            .tunnel_permits
-            .clone()
-            .try_acquire_owned()
-            .map_err(|_| PeerTunnelRejection::TunnelLimit)?;
+        let permit = self.inner.tunnel_permits.clone().try_acquire_owned();
+        let permit = permit.map_err(|_| PeerTunnelRejection::TunnelLimit)?;
         let (response, upgrading) = upgrade::upgrade(request)?;
         let (inner, gateway) = (self.inner.clone(), identity.gateway);
         self.inner.tasks.spawn(async move {

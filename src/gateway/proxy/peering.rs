@@ -20,10 +20,7 @@ use std::{
 };
 
 use parking_lot::RwLock;
-use tokio::{
-    sync::{Semaphore, SemaphorePermit, watch},
-    time::Instant,
-};
+use tokio::sync::{Semaphore, SemaphorePermit, watch};
 use warren_core::id::{GatewayId, GroupId, Name};
 use warren_net::limiter::KeyedLimiter;
 use warren_tunnel::{Bundles, Config, Liveness, TunnelHandle, TunnelStatus};
@@ -137,25 +134,13 @@ impl PeerGateways {
             .collect()
     }
 
-    /// Claims the right to ask the peers about this resource now, or returns when to try again.
-    pub(crate) fn check_throttle(&self, group: GroupId, resource: &Name) -> Result<(), Instant> {
-        self.inner.throttle.try_acquire(group, resource, Instant::now())
-    }
-
-    /// Records that all peers declined a session for the resource, and returns when to try again.
-    pub(crate) fn record_all_declined(&self, group: GroupId, resource: &Name) -> Instant {
-        self.inner.throttle.record_declined(group, resource, Instant::now())
+    pub(crate) fn throttle(&self) -> &ForwardThrottle {
+        &self.inner.throttle
     }
 
     /// Returns a receiver that is notified whenever a peer connects.
     pub(crate) fn watch_connections(&self) -> watch::Receiver<u64> {
         self.inner.connected.subscribe()
-    }
-
-    /// Lifts the throttle after a peer has accepted a session. Returns whether other callers may be waiting
-    /// on it.
-    pub(crate) fn lift_throttle(&self, group: GroupId, resource: &Name) -> bool {
-        self.inner.throttle.lift(group, resource)
     }
 
     /// Records that `gateway` accepted a session for the group, so that it is tried first next time.
@@ -168,11 +153,6 @@ impl PeerGateways {
             preferred.clear();
         }
         preferred.insert(group, gateway);
-    }
-
-    /// Returns the session state of the outbound peer tunnels, creating it on the first call.
-    fn bundles(&self, make: impl FnOnce() -> Bundles) -> Bundles {
-        self.inner.bundles.get_or_init(make).clone()
     }
 
     /// Returns whether this gateway runs without peering.
@@ -201,7 +181,7 @@ impl PeerGateways {
         metrics::set_connected_peers(tunnels.len());
         drop(tunnels);
         self.inner.throttle.lift_all();
-        self.inner.connected.send_modify(|came| *came += 1);
+        self.inner.connected.send_modify(|count| *count += 1);
         number
     }
 

@@ -55,12 +55,12 @@ pub(crate) use tunnel::AgentTunnel;
 pub use tunnel::TunnelAdmissionError;
 
 /// A handle to this gateway's registry of groups, agents and tunnels. Cheap to clone.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct Registry {
     inner: Arc<RegistryInner>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct RegistryInner {
     groups: RwLock<BTreeMap<GroupId, Arc<GroupEntry>>>,
     revoked: RwLock<BTreeSet<AgentId>>,
@@ -70,21 +70,6 @@ struct RegistryInner {
     signer: OnceLock<Arc<TokenKey>>,
     /// Groups that were bootstrapped again and are waiting for their config to be restored.
     rebootstrapping: RwLock<BTreeSet<GroupId>>,
-}
-
-impl Default for Registry {
-    fn default() -> Self {
-        Self {
-            inner: Arc::new(RegistryInner {
-                groups: RwLock::default(),
-                revoked: RwLock::default(),
-                last_tunnel_id: AtomicU64::new(0),
-                changed: watch::Sender::new(0),
-                signer: OnceLock::new(),
-                rebootstrapping: RwLock::default(),
-            }),
-        }
-    }
 }
 
 impl Registry {
@@ -157,8 +142,7 @@ impl Registry {
 
     /// Returns every group that exists in the store, whether or not its agents have connected.
     pub fn stored_groups(&self) -> Vec<GroupObservation> {
-        let groups: Vec<_> = self.inner.groups.read().values().cloned().collect();
-        groups.iter().filter(|group| group.is_stored()).map(|group| group.observe()).collect()
+        self.all_groups().iter().filter(|group| group.is_stored()).map(|group| group.observe()).collect()
     }
 
     /// Closes an agent's tunnels, which resets its sessions, and returns the number of tunnels. If the reason
@@ -290,8 +274,7 @@ impl Registry {
 
     /// Returns the current view of each group.
     pub fn views(&self) -> Vec<(GroupId, Arc<Snapshot>)> {
-        let groups: Vec<_> = self.inner.groups.read().values().cloned().collect();
-        groups.iter().filter_map(|group| Some((group.id, group.view()?))).collect()
+        self.all_groups().iter().filter_map(|group| Some((group.id, group.view()?))).collect()
     }
 
     /// Restores a group's voters and last agreed view, as read from the store.
@@ -308,8 +291,7 @@ impl Registry {
 
     /// Returns each group's last view that a majority of its voters agreed on.
     pub fn agreed_views(&self) -> Vec<(GroupId, AgreedView)> {
-        let groups: Vec<_> = self.inner.groups.read().values().cloned().collect();
-        groups.iter().filter_map(|group| Some((group.id, group.agreed_view()?))).collect()
+        self.all_groups().iter().filter_map(|group| Some((group.id, group.agreed_view()?))).collect()
     }
 
     /// Returns whether a majority of the group's voters backs its current view.
@@ -342,8 +324,7 @@ impl Registry {
 
     /// Returns the tunnels of all groups.
     pub fn tunnels(&self) -> Vec<Arc<AgentTunnel>> {
-        let groups: Vec<_> = self.inner.groups.read().values().cloned().collect();
-        groups.iter().flat_map(|group| group.tunnels()).collect()
+        self.all_groups().iter().flat_map(|group| group.tunnels()).collect()
     }
 
     pub(crate) fn get_or_create_group(&self, group: GroupId) -> Arc<GroupEntry> {
@@ -352,6 +333,11 @@ impl Registry {
         }
         let mut groups = self.inner.groups.write();
         groups.entry(group).or_insert_with(|| Arc::new(GroupEntry::new(group, Instant::now()))).clone()
+    }
+
+    /// Copies the list, so that its lock is not held while a group is locked.
+    fn all_groups(&self) -> Vec<Arc<GroupEntry>> {
+        self.inner.groups.read().values().cloned().collect()
     }
 
     fn get_group(&self, group: GroupId) -> Option<Arc<GroupEntry>> {

@@ -181,7 +181,8 @@ impl SessionLog {
         caller: SocketAddr,
         trace: [u8; 16],
     ) -> SessionRecorder {
-        let recorder = self.new_recorder(resource_key, SessionOrigin::local(meters), caller, trace);
+        let recorder =
+            self.new_recorder(resource_key, meters.label.clone(), Some(meters), None, caller, trace);
         recorder.list();
         recorder
     }
@@ -193,8 +194,8 @@ impl SessionLog {
         meters: &Arc<SessionMeters>,
         caller: SocketAddr,
     ) -> SessionRecorder {
-        let mut recorder =
-            self.new_recorder(resource_key, SessionOrigin::local(meters), caller, rand::random());
+        let label = meters.label.clone();
+        let mut recorder = self.new_recorder(resource_key, label, Some(meters), None, caller, rand::random());
         recorder.is_preconnected = true;
         recorder
     }
@@ -212,18 +213,16 @@ impl SessionLog {
         trace: [u8; 16],
         parent_span: SpanId,
     ) -> SessionRecorder {
-        self.new_recorder(
-            resource_key,
-            SessionOrigin { label, meters: None, parent_span: Some(parent_span) },
-            caller,
-            trace,
-        )
+        self.new_recorder(resource_key, label, None, Some(parent_span), caller, trace)
     }
 
+    /// A local session has `meters`, and a forwarded one has `parent_span`.
     fn new_recorder(
         &self,
         resource_key: &ResourceKey,
-        SessionOrigin { label, meters, parent_span }: SessionOrigin,
+        label: Arc<str>,
+        meters: Option<&Arc<SessionMeters>>,
+        parent_span: Option<SpanId>,
         caller: SocketAddr,
         trace: [u8; 16],
     ) -> SessionRecorder {
@@ -232,27 +231,10 @@ impl SessionLog {
             log.last_id += 1;
             log.last_id
         };
-        let record = Box::new(SessionRecord {
-            id,
-            group: resource_key.group,
-            resource: resource_key.resource.clone(),
-            caller,
-            caller_name: None,
-            member: None,
-            member_name: String::new(),
-            opened: SystemTime::now(),
-            closed: None,
-            bytes_up: 0,
-            bytes_down: 0,
-            outcome: SessionOutcome::Open,
-            detail: String::new(),
-            attempts: Vec::new(),
-            trace,
-        });
         let active = ActiveSession {
-            record,
+            record: Box::new(SessionRecord::new(id, resource_key.clone(), caller, trace)),
             group: resource_key.group,
-            meters,
+            meters: meters.cloned(),
             meter: None,
             label,
             parent_span,
@@ -272,26 +254,10 @@ impl SessionLog {
 }
 
 /// Identifies a resource by its group and name.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ResourceKey {
     pub group: GroupId,
     pub resource: Name,
-}
-
-/// Whether a session is local or forwarded, and what its metrics and spans need.
-struct SessionOrigin {
-    /// The group's name.
-    label: Arc<str>,
-    /// `None` for a forwarded session.
-    meters: Option<Arc<SessionMeters>>,
-    /// The peer gateway's span, for a forwarded session.
-    parent_span: Option<SpanId>,
-}
-
-impl SessionOrigin {
-    fn local(meters: &Arc<SessionMeters>) -> Self {
-        Self { label: meters.label.clone(), meters: Some(meters.clone()), parent_span: None }
-    }
 }
 
 /// The number of one group's sessions that are open or being opened.

@@ -47,8 +47,8 @@ pub(crate) async fn upgrade_and_handshake(
 pub(crate) async fn drain_tunnels(bundles: &Bundles, tunnels: &[TunnelHandle], deadline: Duration) -> usize {
     let until = Instant::now() + deadline;
     let drains = tunnels.iter().map(|tunnel| tunnel.drain(deadline, SHUTDOWN_DETAIL));
-    let cut: usize = futures_util::future::join_all(drains).await.into_iter().sum();
-    cut + bundles.drain(until).await
+    let reset: usize = futures_util::future::join_all(drains).await.into_iter().sum();
+    reset + bundles.drain(until).await
 }
 
 pub(crate) fn close_tunnels(tunnels: &[TunnelHandle]) {
@@ -62,12 +62,11 @@ pub(crate) fn close_tunnels(tunnels: &[TunnelHandle]) {
 pub(crate) fn rejection_response(status: StatusCode, reason: &'static str, text: &str) -> Response<Body> {
     let mut response = Response::new(Body::from(format!("{text}\n")));
     *response.status_mut() = status;
-    response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
-    response.headers_mut().insert("warren-reason", HeaderValue::from_static(reason));
+    let headers = response.headers_mut();
+    headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
+    headers.insert("warren-reason", HeaderValue::from_static(reason));
     // The text can quote a request or an agent.
-    response
-        .headers_mut()
-        .insert(header::CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
-    warren_protocols::http::sandbox_response(response.headers_mut(), false);
+    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
+    warren_protocols::http::sandbox_response(headers, false);
     response
 }

@@ -5,7 +5,11 @@
 //!     └────────── no ──────────▶ 403, with the reason
 //! ```
 
-use std::{error::Error, sync::Arc, time::Duration, time::SystemTime};
+use std::{
+    error::Error,
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
 
 use axum::{
     body::Body,
@@ -134,14 +138,11 @@ impl AgentTunnels {
         request: &mut Request<B>,
         identity: Result<&PeerIdentity, IdentityError>,
     ) -> Response<Body> {
-        match self.accept_tunnel(request, identity).await {
-            Ok(response) => response,
-            Err(rejection) => {
-                count_rejection(rejection.metric_reason());
-                debug!(error = &rejection as &dyn Error, "tunnel rejected");
-                rejection.to_response()
-            }
-        }
+        self.accept_tunnel(request, identity).await.unwrap_or_else(|rejection| {
+            count_rejection(rejection.metric_reason());
+            debug!(error = &rejection as &dyn Error, "tunnel rejected");
+            rejection.to_response()
+        })
     }
 
     /// Tells every agent that this gateway is draining, and gives open sessions `deadline` to finish. Returns
@@ -182,11 +183,8 @@ impl AgentTunnels {
         if let Some(left) = self.inner.registry.drill_disconnect_remaining(identity.group, identity.agent) {
             return Err(AgentTunnelRejection::Drill(left));
         }
-        let permit = self
-            .inner
-            .limiter
-            .try_acquire(identity.group)
-            .map_err(|held| AgentTunnelRejection::TunnelLimit { held })?;
+        let permit = self.inner.limiter.try_acquire(identity.group);
+        let permit = permit.map_err(|held| AgentTunnelRejection::TunnelLimit { held })?;
         let (response, upgrading) = upgrade::upgrade(request)?;
         let (inner, identity) = (self.inner.clone(), identity.clone());
         self.inner.tasks.spawn(async move {
@@ -233,9 +231,9 @@ impl AgentTunnelsInner {
         }
         let store = self.store.clone();
         self.tasks.spawn(async move {
-            let member = record.id;
+            let agent = record.id;
             if let Err(error) = clone_detection::record_certificate(&store, record, &serial, now_s).await {
-                debug!(agent = %member, error = &error as &dyn Error, "failed to record the agent's current certificate");
+                debug!(%agent, error = &error as &dyn Error, "failed to record the agent's current certificate");
             }
         });
     }
@@ -245,8 +243,8 @@ impl AgentTunnelsInner {
             .await
         {
             Ok(greeted) => greeted,
-            Err(setup_error) => {
-                match &setup_error {
+            Err(error) => {
+                match &error {
                     TunnelSetupError::Handshake(TunnelClosed {
                         reason: CloseReason::VersionMismatch,
                         detail,
@@ -258,7 +256,7 @@ impl AgentTunnelsInner {
                     TunnelSetupError::Handshake(_) => count_rejection(RejectionReason::Unverified),
                     TunnelSetupError::Upgrade(_) | TunnelSetupError::Timeout => {}
                 }
-                return debug!(agent = %identity.agent, error = &setup_error as &dyn Error, "tunnel handshake failed");
+                return debug!(agent = %identity.agent, error = &error as &dyn Error, "tunnel handshake failed");
             }
         };
         let (handle, driver) = self.bundles.join(identity.agent.number(), greeted);
@@ -270,14 +268,14 @@ impl AgentTunnelsInner {
 
     /// Verifies and registers a tunnel, then monitors it until it closes. A separate task drives its I/O.
     async fn run_tunnel(self: &Arc<Self>, handle: TunnelHandle, identity: PeerIdentity) {
-        let member = identity.agent;
+        let agent = identity.agent;
         let hello = match verify_tunnel(&handle).await {
             Ok(hello) => hello,
             Err(error) => {
                 let detail = error.to_string();
                 count_rejection(RejectionReason::Unverified);
                 handle.close(CloseReason::ConnectionLost, &detail);
-                return debug!(agent = %member, error = detail, "tunnel verification failed");
+                return debug!(%agent, error = detail, "tunnel verification failed");
             }
         };
         let tunnel = match self.registry.admit(&identity, hello, handle.clone()) {
@@ -285,19 +283,19 @@ impl AgentTunnelsInner {
             Err(rejection) => {
                 count_rejection(RejectionReason::NotAdmitted(rejection.as_str()));
                 handle.close(rejection.close_reason(), &rejection.to_string());
-                return info!(agent = %member, reason = rejection.as_str(), "tunnel rejected");
+                return info!(%agent, reason = rejection.as_str(), "tunnel rejected");
             }
         };
-        info!(group = %identity.group, agent = %member, tunnel = tunnel.id, slot = hello.slot, "tunnel established");
+        info!(group = %identity.group, %agent, tunnel = tunnel.id, slot = hello.slot, "tunnel established");
         let closed = tokio::select! {
             closed = handle.closed() => closed,
             closed = self.monitor_tunnel(&tunnel, &identity) => closed,
             () = control::run_control_sessions(self.registry.clone(), self.store.clone(), tunnel.clone()) => handle.closed().await,
         };
         self.registry.remove_tunnel(&tunnel);
-        self.tasks.spawn(self.clone().reset_sessions_if_exited(identity.group, member));
+        self.tasks.spawn(self.clone().reset_sessions_if_exited(identity.group, agent));
         let TunnelClosed { reason, detail, by_peer } = closed;
-        info!(group = %identity.group, agent = %member, tunnel = tunnel.id, %reason, detail, by_peer, "tunnel closed");
+        info!(group = %identity.group, %agent, tunnel = tunnel.id, %reason, detail, by_peer, "tunnel closed");
     }
 
     /// Resets a disconnected agent's sessions as soon as its peers confirm that its process has exited. Until

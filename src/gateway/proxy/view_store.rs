@@ -122,12 +122,8 @@ pub async fn catch_up(registry: &Registry, store: &Store, group: GroupId) -> Res
 
 fn to_store_record(group: GroupId, agreed: &AgreedView) -> SnapshotRecord {
     let VoterSet { epoch, applied, .. } = agreed.electorate;
-    SnapshotRecord {
-        group,
-        epoch,
-        applied,
-        snapshot: convert::persistent_snapshot(&agreed.view).encode_to_vec(),
-    }
+    let snapshot = convert::persistent_snapshot(&agreed.view).encode_to_vec();
+    SnapshotRecord { group, epoch, applied, snapshot }
 }
 
 /// Loads each group's voters and view into the registry, where the stored ones are newer.
@@ -153,11 +149,11 @@ pub async fn load_into_registry(registry: &Registry, store: &Store) -> Result<()
                 };
                 (snapshot.voters(), Some(snapshot))
             }
-            None => match bootstrap_agent.filter(|founder| !registry.is_revoked(*founder)) {
+            None => match bootstrap_agent.filter(|agent| !registry.is_revoked(*agent)) {
                 // No view was saved and the bootstrap agent is revoked, so a majority of the other agents
                 // decides.
                 None if bootstrapped => (enrolled_agents(store, group).await?, None),
-                founder => (founder.into_iter().collect(), None),
+                agent => (agent.into_iter().collect(), None),
             },
         };
         registry.restore_view(group, VoterSet { epoch, applied, voters }, view);

@@ -19,13 +19,13 @@ pub struct Origin {
 pub struct OriginRewriter {
     pub(super) public: Origin,
     pub(super) upstream: Origin,
-    /// Whether the application receives the caller's `HostHeader` unchanged.
+    /// Whether the application receives the caller's `Host` unchanged.
     pub(super) preserves_host: bool,
     pub(super) cookies: CookieScope,
 }
 
 impl Origin {
-    /// `authority` is a host with an optional port, as in a `HostHeader` header.
+    /// `authority` is a host with an optional port, as in a `Host` header.
     pub fn new(is_tls: bool, authority: &str) -> Self {
         let authority = authority.to_ascii_lowercase();
         let default_port = if is_tls { ":443" } else { ":80" };
@@ -56,7 +56,7 @@ impl Origin {
         host == "localhost" || host.starts_with('[') || host.parse::<std::net::IpAddr>().is_ok()
     }
 
-    /// Returns whether the origin has this port. An HTTP/1.0 request without `HostHeader` matches any.
+    /// Returns whether the origin has this port. An HTTP/1.0 request without `Host` matches any.
     pub(super) fn has_port(&self, port: u16) -> bool {
         let default = if self.is_tls { 443 } else { 80 };
         self.authority.is_empty() || self.port().map_or(Some(default), |own| own.parse().ok()) == Some(port)
@@ -84,22 +84,14 @@ impl OriginRewriter {
     pub fn new(target: &Target, http: &HttpConfig, public: Origin) -> Self {
         let is_tls = http.tls_for(target) != HttpTls::Off;
         let upstream = Origin::new(is_tls, &http.authority_for(target));
-        Self {
-            public,
-            upstream,
-            preserves_host: http.host == HostHeader::Preserve,
-            cookies: CookieScope::OwnHost,
-        }
+        let preserves_host = http.host == HostHeader::Preserve;
+        Self { public, upstream, preserves_host, cookies: CookieScope::OwnHost }
     }
 
     /// For folders and commands, which agents serve themselves and which have no address of their own.
     pub fn served_by_agent(public: Origin) -> Self {
-        Self {
-            public,
-            upstream: Origin::new(false, "localhost"),
-            preserves_host: false,
-            cookies: CookieScope::OwnHost,
-        }
+        let upstream = Origin::new(false, "localhost");
+        Self { public, upstream, preserves_host: false, cookies: CookieScope::OwnHost }
     }
 
     /// Sets which of the application's cookies are renamed.
@@ -107,7 +99,7 @@ impl OriginRewriter {
         Self { cookies, ..self }
     }
 
-    /// Returns the `HostHeader` value that the application receives.
+    /// Returns the `Host` value that the application receives.
     pub fn authority(&self) -> &str {
         if self.preserves_host && !self.public.authority.is_empty() {
             &self.public.authority
@@ -126,8 +118,7 @@ impl OriginRewriter {
         }
         // Browsers strip these characters and treat a backslash as a slash. Two leading slashes would name
         // another host.
-        let path: String =
-            path.chars().filter(|character| !matches!(character, '\t' | '\r' | '\n')).collect();
+        let path: String = path.chars().filter(|c| !matches!(c, '\t' | '\r' | '\n')).collect();
         Some(match path.strip_prefix('/') {
             Some(rest) if rest.starts_with(['/', '\\']) => format!("/.{path}"),
             Some(_) => path,
@@ -135,7 +126,7 @@ impl OriginRewriter {
         })
     }
 
-    /// Returns whether the caller's `HostHeader` is an IP address, a local name, the application's own or one of
+    /// Returns whether the caller's `Host` is an IP address, a local name, the application's own or one of
     /// `names`. This prevents DNS rebinding, in which a page points its own host name at a local port.
     pub fn is_trusted_host(&self, names: &[&str]) -> bool {
         let host = self.public.host().trim_start_matches('[').trim_end_matches(']');

@@ -10,7 +10,7 @@ use std::{
 use async_trait::async_trait;
 use bytes::{Bytes, BytesMut};
 use tokio::{
-    io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
+    io::{AsyncRead, AsyncReadExt, AsyncWriteExt},
     time::timeout,
 };
 use tracing::debug;
@@ -31,7 +31,7 @@ use crate::{
         PreconnectOptions, Readiness, ResourceHint, close_gracefully, send_rejection, timeout_rejection,
     },
     rejection::{Rejection, RejectionKind},
-    stream::{DynStream, ProxyStream},
+    stream::{ByteStream, DynStream, ProxyStream},
 };
 
 /// How long an open session may take to deliver the server's greeting.
@@ -146,7 +146,7 @@ impl MysqlFrontend {
     /// Returns whether the client is logged in.
     async fn forward_login(
         &self,
-        client: &mut (impl AsyncRead + AsyncWrite + Unpin),
+        client: &mut impl ByteStream,
         exchange: &mut ClientExchange,
         session: &mut dyn AgentSession,
         caller: &str,
@@ -289,11 +289,7 @@ fn settings_changed() -> Rejection {
     )
 }
 
-async fn reject(
-    exchange: &mut ClientExchange,
-    client: &mut (impl AsyncRead + AsyncWrite + Unpin),
-    rejection: &Rejection,
-) {
+async fn reject(exchange: &mut ClientExchange, client: &mut impl ByteStream, rejection: &Rejection) {
     if exchange.send_packet(client, &encode_rejection(rejection)).await.is_ok() {
         close_gracefully(client).await;
     }

@@ -38,28 +38,17 @@ impl HandshakeResponse {
         let plugin = if flags & capability::PLUGIN_AUTH == 0 { &[] } else { reader.read_cstr() };
         let mut attributes = Vec::new();
         if flags & capability::CONNECT_ATTRS != 0 && !reader.0.is_empty() {
-            let mut attribute_reader = ByteReader(reader.read_lenenc_string()?);
-            while !attribute_reader.0.is_empty() {
+            let mut pairs = ByteReader(reader.read_lenenc_string()?);
+            while !pairs.0.is_empty() {
                 if attributes.len() == MAX_ATTRIBUTES {
                     return None;
                 }
-                attributes.push((
-                    attribute_reader.read_lenenc_string()?.to_vec(),
-                    attribute_reader.read_lenenc_string()?.to_vec(),
-                ));
+                attributes.push((pairs.read_lenenc_string()?.to_vec(), pairs.read_lenenc_string()?.to_vec()));
             }
         }
         let (database, plugin) = (database.to_vec(), String::from_utf8_lossy(plugin).into_owned());
-        Some(Self {
-            flags,
-            fixed_fields,
-            user,
-            auth_response,
-            database,
-            plugin,
-            attributes,
-            trailing: reader.0.to_vec(),
-        })
+        let trailing = reader.0.to_vec();
+        Some(Self { flags, fixed_fields, user, auth_response, database, plugin, attributes, trailing })
     }
 
     /// Returns a minimal response for a health check.
@@ -72,17 +61,8 @@ impl HandshakeResponse {
         let mut fixed_fields = [0; 28];
         // A maximum packet size of 16 MiB, and utf8mb4.
         (fixed_fields[3], fixed_fields[4]) = (1, 45);
-        let (user, auth_response, database, attributes, trailing) = Default::default();
-        Self {
-            flags,
-            fixed_fields,
-            user,
-            auth_response,
-            database,
-            plugin: String::new(),
-            attributes,
-            trailing,
-        }
+        let (user, auth_response, database, plugin, attributes, trailing) = Default::default();
+        Self { flags, fixed_fields, user, auth_response, database, plugin, attributes, trailing }
     }
 
     /// Removes the user name and the authentication response, which must not leave the gateway.

@@ -285,12 +285,8 @@ fn parse_error(body: &Bytes) -> ServerError {
         code if code.starts_with("28") => ErrorCause::Account,
         _ => ErrorCause::Other,
     };
-    ServerError {
-        cause,
-        code,
-        message: message::error_field(body, b'M'),
-        encoded: message::encode(b'E', &[body]),
-    }
+    let encoded = message::encode(b'E', &[body]);
+    ServerError { cause, code, message: message::error_field(body, b'M'), encoded }
 }
 
 fn auth_method_name(auth_code: u32) -> String {

@@ -4,11 +4,7 @@ use std::{sync::OnceLock, time::Duration};
 
 use async_trait::async_trait;
 use bytes::{Bytes, BytesMut};
-use tokio::{
-    io::{AsyncRead, AsyncWrite, AsyncWriteExt},
-    net::TcpStream,
-    time::timeout,
-};
+use tokio::{io::AsyncWriteExt, net::TcpStream, time::timeout};
 use warren_net::tls::{TlsStream, channel_binding};
 
 use super::{
@@ -27,7 +23,7 @@ use crate::{
         send_rejection, timeout_rejection,
     },
     rejection::{Rejection, RejectionKind},
-    stream::{DynStream, ProxyStream},
+    stream::{ByteStream, DynStream, ProxyStream},
 };
 
 /// Maximum number of packets that a client can use to negotiate encryption and start up.
@@ -161,9 +157,7 @@ async fn negotiate_tls(
 }
 
 /// Reads a startup message or a `CancelRequest`, and declines encryption because the stream already has it.
-async fn read_startup(
-    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
-) -> Result<FirstPacket, ClientLoginError> {
+async fn read_startup(stream: &mut impl ByteStream) -> Result<FirstPacket, ClientLoginError> {
     for _ in 0..MAX_STARTUP_PACKETS {
         match read_first_packet(stream).await? {
             FirstPacket::SslRequest | FirstPacket::GssEncRequest => {
@@ -212,7 +206,7 @@ async fn authenticate(
 
 /// Opens a session and sends the client the server's response, or else a rejection.
 async fn start_session(
-    client: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    client: &mut impl ByteStream,
     caller: &dyn AuthorizedCaller,
     startup: &Startup,
 ) -> Option<Box<dyn AgentSession>> {

@@ -101,13 +101,9 @@ impl Signature {
                     all.into_iter().find(|(found, _)| *found == name).map(|(_, value)| value.to_owned())
                 };
                 let date = headers.get("x-amz-date").and_then(|date| date.to_str().ok());
-                (
-                    field("Credential"),
-                    field("SignedHeaders"),
-                    field("Signature"),
-                    date.map(str::to_owned),
-                    None,
-                )
+                let [credential, headers, signature_hex] =
+                    ["Credential", "SignedHeaders", "Signature"].map(field);
+                (credential, headers, signature_hex, date.map(str::to_owned), None)
             }
             None => {
                 let field = |name: &str| {
@@ -175,11 +171,9 @@ impl Signature {
         let text = format!("{ALGORITHM}\n{}\n{}\n{digest}", self.time, self.scope);
         let first = format!("AWS4{secret_key}").into_bytes();
         let key = self.scope.split('/').fold(first, |key, part| hmac_sha256(&key, part));
-        constant_time::verify_slices_are_equal(
-            hex::encode(hmac_sha256(&key, &text)).as_bytes(),
-            self.signature_hex.as_bytes(),
-        )
-        .map_err(|_| SignatureError::Mismatch)?;
+        let expected = hex::encode(hmac_sha256(&key, &text));
+        constant_time::verify_slices_are_equal(expected.as_bytes(), self.signature_hex.as_bytes())
+            .map_err(|_| SignatureError::Mismatch)?;
         // These headers can change what the request does, for example by making it copy another file.
         let is_unsigned = |name: &&HeaderName| {
             name.as_str().starts_with("x-amz-") && !self.headers.iter().any(|signed| signed == name.as_str())
@@ -217,11 +211,8 @@ impl Signature {
             .collect();
         query.sort();
         let query: Vec<_> = query.into_iter().map(|(name, value)| format!("{name}={value}")).collect();
-        let lines: String = self
-            .headers
-            .iter()
-            .map(|name| format!("{name}:{}\n", canonical_header_value(headers, name, host)))
-            .collect();
+        let line = |name: &String| format!("{name}:{}\n", canonical_header_value(headers, name, host));
+        let lines: String = self.headers.iter().map(line).collect();
         let content =
             headers.get(CONTENT_SHA256).and_then(|content| content.to_str().ok()).unwrap_or(UNSIGNED_PAYLOAD);
         format!("{method}\n{path}\n{}\n{lines}\n{}\n{content}", query.join("&"), self.headers.join(";"))

@@ -250,11 +250,8 @@ pub async fn log_in(
         }
         (None, _, Some(error)) => {
             let error = to_server_error(error, message);
-            Err(LoginError::Server(if error.cause == ErrorCause::Password {
-                error.redact_message()
-            } else {
-                error
-            }))
+            let may_quote = error.cause == ErrorCause::Password;
+            Err(LoginError::Server(if may_quote { error.redact_message() } else { error }))
         }
         (None, _, None) => Err(LoginError::Protocol),
     }

@@ -3,11 +3,7 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
-use tokio::{
-    io::{AsyncRead, AsyncWrite},
-    net::TcpStream,
-    time::timeout,
-};
+use tokio::{net::TcpStream, time::timeout};
 use warren_net::tls::TlsStream;
 
 use super::{
@@ -23,7 +19,7 @@ use crate::{
         send_rejection,
     },
     rejection::{Rejection, RejectionKind},
-    stream::{DynStream, ProxyStream},
+    stream::{ByteStream, DynStream, ProxyStream},
 };
 
 /// How long a client has to send its first byte.
@@ -109,7 +105,7 @@ async fn peek_first_byte(socket: &TcpStream) -> Result<u8, ClientLoginError> {
 
 /// Reads the `LOGIN7` message. Rejects the client and returns `None` if it is not a valid login with a password.
 async fn read_password_login(
-    client: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    client: &mut impl ByteStream,
     gateway: &dyn FrontendContext,
 ) -> Result<Option<Login7>, ClientLoginError> {
     match read_login(client).await {
@@ -146,7 +142,7 @@ async fn authenticate(
 
 /// Opens a session, or else sends the client a rejection. The server's response is the session's first data.
 async fn start_session(
-    client: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    client: &mut impl ByteStream,
     caller: &dyn AuthorizedCaller,
     prelogin: Prelogin,
     login: Login7,

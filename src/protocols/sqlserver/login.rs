@@ -168,9 +168,8 @@ impl Login7 {
     pub(super) fn auth_method(&self) -> ClientAuthMethod {
         let mut features = ByteReader(&self.features);
         let mut is_federated = false;
-        while let Some(feature_id) = features.read_u8().filter(|feature_id| *feature_id != FEATURE_TERMINATOR)
-        {
-            is_federated |= feature_id == FEATURE_FEDAUTH;
+        while let Some(id) = features.read_u8().filter(|id| *id != FEATURE_TERMINATOR) {
+            is_federated |= id == FEATURE_FEDAUTH;
             let length = features.read_u32_le().unwrap_or_default();
             features.read_bytes(length);
         }
@@ -279,6 +278,6 @@ fn take_feature_extensions(input: &[u8]) -> Option<&[u8]> {
 impl fmt::Debug for Login7 {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let host = decode_utf16(&self.fields[HOST]);
-        f.debug_struct("Login").field("host", &host).field("server", &self.server()).finish_non_exhaustive()
+        f.debug_struct("Login7").field("host", &host).field("server", &self.server()).finish_non_exhaustive()
     }
 }

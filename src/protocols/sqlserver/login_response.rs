@@ -76,10 +76,8 @@ impl LoginResponse {
                     let number = u32::from_le_bytes(token_reader.read_array()?);
                     token_reader.read_bytes(2)?;
                     let length = token_reader.read_u16_le()?;
-                    response.error = Some(ErrorToken {
-                        number,
-                        message: decode_utf16(token_reader.read_bytes(length * 2)?),
-                    });
+                    let message = decode_utf16(token_reader.read_bytes(length * 2)?);
+                    response.error = Some(ErrorToken { number, message });
                 }
                 ENVCHANGE if token_reader.read_u8().is_some_and(|kind| ROUTING_TYPES.contains(&kind)) => {
                     response.redirect = Some(Redirect::parse(token_reader)?);
@@ -106,11 +104,8 @@ impl Redirect {
             let length = reader.read_u16_le()?;
             Some(decode_utf16(reader.read_bytes(length * 2)?))
         };
-        Some(Self {
-            server: read_string()?,
-            port,
-            database: read_string().filter(|database| !database.is_empty()),
-        })
+        let server = read_string()?;
+        Some(Self { server, port, database: read_string().filter(|database| !database.is_empty()) })
     }
 }
 
@@ -122,10 +117,6 @@ pub(super) fn to_server_error(token: ErrorToken, message: TdsMessage) -> ServerE
         18_452 | 18_470 | 18_486 | 18_487 | 18_488 | 17_892 | 40_615 | 40_914 => ErrorCause::Account,
         _ => ErrorCause::Other,
     };
-    ServerError {
-        cause,
-        code: token.number.to_string(),
-        message: token.message,
-        encoded: message.into_packets(),
-    }
+    let code = token.number.to_string();
+    ServerError { cause, code, message: token.message, encoded: message.into_packets() }
 }

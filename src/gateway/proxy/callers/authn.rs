@@ -48,12 +48,8 @@ impl Authenticator {
         remote_addr: SocketAddr,
         resource_key: ResourceKey,
     ) -> ResourceAccess {
-        ResourceAccess {
-            revocation: self.revocations.track(&principal),
-            principal,
-            remote_addr,
-            resource_key,
-        }
+        let revocation = self.revocations.track(&principal);
+        ResourceAccess { revocation, principal, remote_addr, resource_key }
     }
 
     /// Authenticates a request by its `Proxy-Authorization` or `Authorization` header.
@@ -71,12 +67,8 @@ impl Authenticator {
         if token.len() > MAX_TOKEN_LEN || !token.starts_with(bearer_secret::PREFIX) {
             return Err(CallerError::UnknownToken);
         }
-        self.find_principal(
-            bearer_secret::hash_secret(token),
-            |stored| bearer_secret::matches_hash(token, stored),
-            now_s(),
-        )
-        .await
+        let is_match = |stored: &[u8; 32]| bearer_secret::matches_hash(token, stored);
+        self.find_principal(bearer_secret::hash_secret(token), is_match, now_s()).await
     }
 
     /// Authenticates the caller with this name whose token matches a challenge response.
@@ -87,10 +79,8 @@ impl Authenticator {
     ) -> Result<Principal, CallerError> {
         let name: Name = name.parse().map_err(|_| CallerError::InvalidProof)?;
         let is_proven = |caller: &CallerRecord| {
-            caller
-                .scram_verifier
-                .as_deref()
-                .is_some_and(|verifier| proof.verify(&caller.token_hash, verifier))
+            let verifier = caller.scram_verifier.as_deref();
+            verifier.is_some_and(|verifier| proof.verify(&caller.token_hash, verifier))
         };
         let caller = self.tokens.find_caller(&name, is_proven).await.map_err(CallerError::Store)?;
         caller_principal(&caller.filter(is_proven).ok_or(CallerError::InvalidProof)?, now_s())

@@ -17,7 +17,7 @@ use warren_protocols::stream::ProxyStream;
 use warren_tunnel::upgrade::PendingUpgrade;
 
 use super::{CallerError, Callers, Principal};
-use crate::dispatch::{OpenFailure, SessionPurpose};
+use crate::dispatch::SessionPurpose;
 
 impl Callers {
     pub(super) async fn handle_connect(
@@ -34,37 +34,30 @@ impl Callers {
         let services = &self.services;
         let resource_key = services.resolver.resolve(&principal, host, port)?;
         let access = services.authenticator.grant(principal, remote_addr, resource_key);
-        match services.dispatcher.protocol(&access.resource_key) {
+        let (dispatcher, tasks) = (&services.dispatcher, &services.tasks);
+        match dispatcher.protocol(&access.resource_key) {
             Some(Protocol::Login(protocol)) => {
-                services.tasks.spawn(self.logins.clone().serve_connect(
-                    protocol,
-                    PendingUpgrade::from_request(request),
-                    access,
-                ));
+                let upgrading = PendingUpgrade::from_request(request);
+                tasks.spawn(self.logins.clone().serve_connect(protocol, upgrading, access));
             }
             Some(Protocol::Http) => {
-                services
-                    .tasks
-                    .spawn(self.http.clone().serve_connect(PendingUpgrade::from_request(request), access));
+                tasks.spawn(self.http.clone().serve_connect(PendingUpgrade::from_request(request), access));
             }
             None => {
-                let call = services
-                    .dispatcher
-                    .open_session(access.resource_key.clone(), access.caller_info(), SessionPurpose::Plain)
-                    .await;
-                let call = call.map_err(|OpenFailure { failure, detail, .. }| CallerError::OpenFailed {
-                    failure,
-                    detail,
+                let opened = access.open_session(dispatcher, SessionPurpose::Plain).await;
+                let call = opened.map_err(|error| CallerError::OpenFailed {
+                    failure: error.failure,
+                    detail: error.detail,
                 })?;
                 let (upgrading, revocation) = (PendingUpgrade::from_request(request), access.revocation);
-                services.tasks.spawn(async move {
+                tasks.spawn(async move {
                     match upgrading.into_stream::<TlsStream>().await {
                         Ok(upgraded) => {
                             let client = ProxyStream::new(upgraded.stream);
                             call.splice(client, upgraded.read_buf, revocation.revoked()).await;
                         }
                         Err(error) => debug!(
-                            remote_addr = %remote_addr,
+                            %remote_addr,
                             error = &error as &dyn Error,
                             "caller disconnected before the CONNECT response was sent"
                         ),

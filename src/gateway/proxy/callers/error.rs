@@ -12,7 +12,7 @@ use warren_protocols::{
 use warren_store::StoreError;
 use warren_tunnel::upgrade::UpgradeError;
 
-use crate::{sessions::SessionFailure, tunnel_lifecycle};
+use crate::{sessions::SessionFailure, tunnel_lifecycle::rejection_response};
 
 #[derive(Debug, Error)]
 pub(super) enum CallerError {
@@ -138,7 +138,7 @@ impl CallerError {
             StatusCode::UNAUTHORIZED => (StatusCode::UNAUTHORIZED, Some(header::WWW_AUTHENTICATE)),
             status => (status, None),
         };
-        let mut response = tunnel_lifecycle::rejection_response(status, self.reason(), &self.to_string());
+        let mut response = rejection_response(status, self.reason(), &self.to_string());
         if let Some(challenge) = challenge {
             response.headers_mut().insert(challenge, HeaderValue::from_static("Basic realm=\"warren\""));
         }

@@ -46,7 +46,8 @@ use warren_protocols::{
 
 use super::{CallerError, CallerServices, Principal, revocation::RevocationSignal};
 use crate::{
-    dispatch::SOURCE_DENIED_DETAIL, metrics::count_rejected_request, sessions::ResourceKey, tunnel_lifecycle,
+    dispatch::SOURCE_DENIED_DETAIL, metrics::count_rejected_request, sessions::ResourceKey,
+    tunnel_lifecycle::rejection_response,
 };
 
 mod browser;
@@ -186,7 +187,7 @@ impl HttpFrontend {
             accepted = timeout(HANDSHAKE_TIMEOUT, self.accept_stream(socket)) => accepted,
             () = ticket.evicted() => return count_rejected_request("login_evicted"),
         };
-        let http_connection = |is_tls| HttpConnection {
+        let state = |is_tls| HttpConnection {
             ports: vec![local.port()],
             shares_host_with_customers: self.services.resolver.registry.has_multiple_customers(),
             ..HttpConnection::new(&self, resource_key, remote_addr, is_tls, None)
@@ -194,15 +195,15 @@ impl HttpFrontend {
         match accepted {
             Ok(Ok(AcceptedStream::Tls(stream))) => {
                 let downstream = DownstreamStream::new(*stream, Bytes::new());
-                Arc::new(http_connection(true)).serve(downstream, Some(ticket)).await;
+                Arc::new(state(true)).serve(downstream, Some(ticket)).await;
             }
             Ok(Ok(AcceptedStream::Plain(socket))) => {
                 let downstream = DownstreamStream::new(socket, Bytes::new());
-                Arc::new(http_connection(false)).serve(downstream, Some(ticket)).await;
+                Arc::new(state(false)).serve(downstream, Some(ticket)).await;
             }
             Ok(Err(error)) => {
                 count_rejected_request("handshake_failed");
-                debug!(remote_addr = %remote_addr, error = &error as &dyn Error, "TLS handshake with caller failed");
+                debug!(%remote_addr, error = &error as &dyn Error, "TLS handshake with caller failed");
             }
             Err(_) => count_rejected_request("login_timeout"),
         }
@@ -222,13 +223,13 @@ impl HttpFrontend {
             return count_rejected_request("http_connection_limit");
         };
         limit_unsent(stream.socket());
-        let mut http_connection = HttpConnection::new(&self, resource_key, remote_addr, true, None);
-        http_connection.server_name = Some(host);
+        let mut state = HttpConnection::new(&self, resource_key, remote_addr, true, None);
+        state.server_name = Some(host);
         let Ok(local) = stream.socket().local_addr() else {
             return count_rejected_request("handshake_failed");
         };
-        http_connection.ports = std::iter::once(local.port()).chain(self.public_port).collect();
-        Arc::new(http_connection).serve(DownstreamStream::new(stream, Bytes::new()), Some(ticket)).await;
+        state.ports = std::iter::once(local.port()).chain(self.public_port).collect();
+        Arc::new(state).serve(DownstreamStream::new(stream, Bytes::new()), Some(ticket)).await;
         drop(permit);
     }
 
@@ -267,21 +268,18 @@ impl HttpConnection {
         is_tls: bool,
         authenticated: Option<AuthenticatedCaller>,
     ) -> Self {
-        let (frontend, is_preauthenticated, last_caller) =
-            (frontend.clone(), authenticated.is_some(), Mutex::new(authenticated));
-        let (authorized, busy) = (CancellationToken::new(), Arc::default());
         Self {
-            frontend,
+            frontend: frontend.clone(),
             resource_key,
             remote_addr,
             is_tls,
             server_name: None,
             ports: Vec::new(),
             shares_host_with_customers: false,
-            is_preauthenticated,
-            last_caller,
-            authorized,
-            busy,
+            is_preauthenticated: authenticated.is_some(),
+            last_caller: Mutex::new(authenticated),
+            authorized: CancellationToken::new(),
+            busy: Arc::default(),
             request_count: AtomicU64::new(0),
         }
     }
@@ -311,12 +309,10 @@ impl HttpConnection {
             .max_header_list_size(MAX_HEAD_LEN as u32)
             .max_send_buf_size(MAX_HEAD_LEN)
             .max_concurrent_streams(MAX_CONCURRENT_STREAMS);
-        let (http_connection, monitor) = (self.clone(), downstream.monitor());
+        let (state, monitor) = (self.clone(), downstream.monitor());
         let service = service_fn(move |request: Request<Incoming>| {
-            let http_connection = http_connection.clone();
-            async move {
-                Ok::<_, Infallible>(http_connection.handle_request(request.map(DrainingBody::new)).await)
-            }
+            let state = state.clone();
+            async move { Ok::<_, Infallible>(state.handle_request(request.map(DrainingBody::new)).await) }
         });
         let mut connection = pin!(builder.serve_connection_with_upgrades(TokioIo::new(downstream), service));
         let mut deadline = pin!(self.authentication_deadline(ticket));
@@ -392,12 +388,11 @@ impl HttpConnection {
         let presented = PresentedToken::extract(request.headers_mut());
         let host = request_authority(&request);
         let origin = Origin::new(self.is_tls, &host);
-        let policy = self
-            .services()
-            .dispatcher
-            .with_resource(&self.resource_key, |resource| self.request_policy(resource, &origin));
+        let dispatcher = &self.services().dispatcher;
+        let policy =
+            dispatcher.with_resource(&self.resource_key, |resource| self.request_policy(resource, &origin));
         let Some(Some(policy)) = policy else {
-            return tunnel_lifecycle::rejection_response(
+            return rejection_response(
                 StatusCode::BAD_GATEWAY,
                 "unknown_resource",
                 "this HTTP resource no longer exists",
@@ -407,11 +402,7 @@ impl HttpConnection {
             // Browsers coalesce connections to hosts that share a certificate, and open a new one after a
             // 421.
             let text = format!("this connection was established for a different host ({name})");
-            return tunnel_lifecycle::rejection_response(
-                StatusCode::MISDIRECTED_REQUEST,
-                "host_mismatch",
-                &text,
-            );
+            return rejection_response(StatusCode::MISDIRECTED_REQUEST, "host_mismatch", &text);
         }
         if let Some(response) = self.reject_foreign_host(&origin) {
             return response;
@@ -421,28 +412,15 @@ impl HttpConnection {
         }
         // The resource may have been changed since the caller connected.
         let is_at_port = !self.is_preauthenticated && self.server_name.is_none();
-        if is_at_port && !self.services().dispatcher.allows_source(&self.resource_key, self.remote_addr.ip())
-        {
-            self.services().dispatcher.sessions().record_rejection(
-                Some(&self.resource_key),
-                self.remote_addr,
-                "caller_denied",
-                SOURCE_DENIED_DETAIL,
-            );
-            return tunnel_lifecycle::rejection_response(
-                StatusCode::FORBIDDEN,
-                "caller_denied",
-                SOURCE_DENIED_DETAIL,
-            );
+        if is_at_port && !dispatcher.allows_source(&self.resource_key, self.remote_addr.ip()) {
+            let (reason, text) = ("caller_denied", SOURCE_DENIED_DETAIL);
+            dispatcher.sessions().record_rejection(Some(&self.resource_key), self.remote_addr, reason, text);
+            return rejection_response(StatusCode::FORBIDDEN, reason, text);
         }
         if self.is_preauthenticated && !policy.is_trusted_host {
             count_rejected_request("host_not_allowed");
             let text = "the Host header was rejected to prevent DNS rebinding; use 127.0.0.1, localhost or the application's own hostname";
-            return tunnel_lifecycle::rejection_response(
-                StatusCode::MISDIRECTED_REQUEST,
-                "host_not_allowed",
-                text,
-            );
+            return rejection_response(StatusCode::MISDIRECTED_REQUEST, "host_not_allowed", text);
         }
         let has_login = request.headers().contains_key(header::AUTHORIZATION);
         let is_s3 = is_signed && policy.is_folder;
@@ -476,28 +454,26 @@ impl HttpConnection {
             Err(error) => Err(error),
         };
         let authenticated = match authenticated {
-            // `Authorization` can hold the application's own login. Without a token elsewhere, it was meant
-            // as one.
-            Err(CallerError::MissingToken) if has_login => Err(CallerError::NotAToken),
-            authenticated => authenticated,
-        };
-        let authenticated = match authenticated {
             Ok(authenticated) => authenticated,
-            Err(error) => {
+            Err(mut error) => {
+                // `Authorization` can hold the application's own login. Without a token elsewhere, it was meant as one.
+                if has_login && matches!(error, CallerError::MissingToken) {
+                    error = CallerError::NotAToken;
+                }
                 self.services().rejections.report_http(&error, self.remote_addr, Some(&self.resource_key));
                 return error.into_response(false);
             }
         };
         self.authorized.cancel();
         if is_refused_method(request.method()) {
-            return tunnel_lifecycle::rejection_response(
+            return rejection_response(
                 StatusCode::METHOD_NOT_ALLOWED,
                 "method_not_allowed",
                 "CONNECT, TRACE and TRACK are not allowed on an HTTP resource",
             );
         }
         if is_s3 && !s3::prepare_for_agent(&mut request, &self.resource_key.resource) {
-            return tunnel_lifecycle::rejection_response(
+            return rejection_response(
                 StatusCode::URI_TOO_LONG,
                 "uri_too_long",
                 "the request URI is too long",
@@ -529,23 +505,22 @@ impl HttpConnection {
             ResourceKind::Tcp(_) | ResourceKind::Login(_) => return None,
         };
         let rewriter = rewriter.with_cookie_scope(self.cookie_scope(origin));
-        let label = self.services().resolver.registry.group_label(self.resource_key.group);
+        let resolver = &self.services().resolver;
+        let label = resolver.registry.group_label(self.resource_key.group);
         let full_name = format!("{}.{}", label.replace('/', "."), self.resource_key.resource);
         let name = format!("{}.{}", label.rsplit('/').next().unwrap_or_default(), self.resource_key.resource);
-        let is_trusted_host = rewriter.is_trusted_host(&[
-            &name,
-            &full_name,
-            resource.target().map_or(&name, |target| target.host()),
-        ]);
-        let is_trusted_source = self.services().resolver.trusts_source(resource, self.remote_addr.ip());
+        let target_host = resource.target().map_or(name.as_str(), |target| target.host());
+        let is_trusted_host = rewriter.is_trusted_host(&[&name, &full_name, target_host]);
+        let is_trusted_source = resolver.trusts_source(resource, self.remote_addr.ip());
         let is_untrusted_source = self.server_name.is_some() && !is_trusted_source;
         let is_folder = matches!(resource.kind, ResourceKind::Folder(_));
         let has_commands = matches!(resource.kind, ResourceKind::Commands(_));
         let requires_token = resource.requires_token() || is_untrusted_source;
+        let is_privileged = resource.is_privileged();
         Some(RequestPolicy {
             rewriter,
             requires_token,
-            is_privileged: resource.is_privileged(),
+            is_privileged,
             is_trusted_host,
             is_folder,
             has_commands,
@@ -571,19 +546,16 @@ impl HttpConnection {
         if let Some(authenticated) = last.filter(|caller| caller.principal.token_hash == hash) {
             return Ok(Some(authenticated));
         }
+        let CallerServices { authenticator, resolver, .. } = self.services();
         let principal = match proof {
-            Some(RequestProof::Token(token)) => {
-                self.services().authenticator.authenticate_token(token).await?
-            }
-            _ => self.services().authenticator.authenticate_hash(hash).await?,
+            Some(RequestProof::Token(token)) => authenticator.authenticate_token(token).await?,
+            _ => authenticator.authenticate_hash(hash).await?,
         };
-        if !self.services().resolver.is_allowed(&principal, &self.resource_key) {
-            return Err(self.services().resolver.not_allowed_error(&principal, &self.resource_key));
+        if !resolver.is_allowed(&principal, &self.resource_key) {
+            return Err(resolver.not_allowed_error(&principal, &self.resource_key));
         }
-        let authenticated = AuthenticatedCaller {
-            revocation: self.services().authenticator.revocations.track(&principal),
-            principal,
-        };
+        let authenticated =
+            AuthenticatedCaller { revocation: authenticator.revocations.track(&principal), principal };
         *self.last_caller.lock() = Some(authenticated.clone());
         Ok(Some(authenticated))
     }
@@ -612,10 +584,9 @@ fn tls_required_response<B>(request: &Request<B>, host: &str) -> Response<Body> 
     let is_redirectable = matches!(*request.method(), Method::GET | Method::HEAD) && !host.is_empty();
     let Some(Ok(location)) = is_redirectable.then(|| HeaderValue::from_str(&format!("https://{host}{path}")))
     else {
-        return tunnel_lifecycle::rejection_response(StatusCode::FORBIDDEN, "tls_required", text);
+        return rejection_response(StatusCode::FORBIDDEN, "tls_required", text);
     };
-    let mut response =
-        tunnel_lifecycle::rejection_response(StatusCode::TEMPORARY_REDIRECT, "tls_required", text);
+    let mut response = rejection_response(StatusCode::TEMPORARY_REDIRECT, "tls_required", text);
     response.headers_mut().insert(header::LOCATION, location);
     response
 }

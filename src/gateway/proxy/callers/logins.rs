@@ -173,7 +173,7 @@ impl LoginServer {
 fn report_error<T>(result: Result<Option<T>, HandshakeError>, remote_addr: SocketAddr) -> Option<T> {
     result.unwrap_or_else(|error| {
         count_rejected_request("login_protocol_error");
-        debug!(remote_addr = %remote_addr, error = &*error as &dyn Error, "database login failed");
+        debug!(%remote_addr, error = &*error as &dyn Error, "database login failed");
         None
     })
 }

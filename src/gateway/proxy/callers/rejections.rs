@@ -29,7 +29,7 @@ impl RejectionReporter {
         count_rejected_request(reason);
         sampled!(
             info,
-            remote_addr = %remote_addr,
+            %remote_addr,
             group = resource_key.map(|resource_key| self.registry.group_label(resource_key.group)).as_deref(),
             resource = resource_key.map(|resource_key| resource_key.resource.as_str()),
             reason,

@@ -44,10 +44,8 @@ pub(super) struct CallerEndpoint {
     target_is_loopback: bool,
     description: String,
     #[serde(skip)]
-    key: GroupAndName,
+    key: ResourceKey,
 }
-
-type GroupAndName = (GroupId, Name);
 
 /// How specifically a string names a resource, from most to least specific.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -71,10 +69,9 @@ impl ResourceResolver {
     ) -> Result<ResourceKey, CallerError> {
         let text = text.trim_start_matches('/');
         let permissions = self.current_permissions(principal);
+        let is_allowed = |group, resource: &Name| permissions.allows(group, resource);
         let (is_full_name, mut found) =
-            self.best_matches(text, self.accessible_groups(principal), |group, resource| {
-                permissions.allows(group, resource)
-            });
+            self.best_matches(text, self.accessible_groups(principal), is_allowed);
         // Any customer can choose names that spell a target's address, so a short name does not take precedence over one.
         let is_address = port.is_some() || text.contains(':');
         if is_address && !is_full_name {
@@ -82,19 +79,16 @@ impl ResourceResolver {
             let has_target = |resource: &Resource| {
                 resource.target().is_some_and(|address| address.to_string().eq_ignore_ascii_case(&target))
             };
-            found.extend(
-                self.filter_endpoints(principal, has_target).into_iter().map(|endpoint| endpoint.key),
-            );
+            let endpoints = self.filter_endpoints(principal, has_target);
+            found.extend(endpoints.into_iter().map(|endpoint| endpoint.key));
         }
         found.sort();
         found.dedup();
-        let name =
-            |(group, resource): &GroupAndName| format!("{}/{resource}", self.registry.group_label(*group));
         match found.len() {
-            1 => Ok(found.remove(0)).map(|(group, resource)| ResourceKey { group, resource }),
+            1 => Ok(found.remove(0)),
             0 => Err(self.unresolved_error(principal, text.to_owned())),
             _ => {
-                let candidates: Vec<_> = found.iter().map(name).collect();
+                let candidates: Vec<_> = found.iter().map(|key| self.full_name(key)).collect();
                 Err(CallerError::Ambiguous { requested: text.to_owned(), candidates: candidates.join(", ") })
             }
         }
@@ -106,12 +100,12 @@ impl ResourceResolver {
         text: &str,
         groups: Vec<GroupId>,
         is_allowed: impl Fn(GroupId, &Name) -> bool,
-    ) -> (bool, Vec<GroupAndName>) {
-        let mut matches: Vec<(NameMatch, GroupAndName)> = Vec::new();
+    ) -> (bool, Vec<ResourceKey>) {
+        let mut matches: Vec<(NameMatch, ResourceKey)> = Vec::new();
         for group in groups {
             let matched = match_name(text, group, &self.registry.group_label(group));
             let allowed = matched.filter(|(_, resource)| is_allowed(group, resource));
-            matches.extend(allowed.map(|(rank, resource)| (rank, (group, resource))));
+            matches.extend(allowed.map(|(rank, resource)| (rank, ResourceKey { group, resource })));
         }
         let best = matches.iter().map(|(rank, _)| *rank).min().unwrap_or(NameMatch::Short);
         let found = matches.into_iter().filter(|(rank, _)| *rank == best).map(|(_, key)| key).collect();
@@ -166,7 +160,7 @@ impl ResourceResolver {
     pub(super) fn resolve_unauthenticated(&self, text: &str) -> Option<ResourceKey> {
         let mut matches =
             self.best_matches(text, self.registry.stored_group_ids(), |_, _| true).1.into_iter();
-        let resource_key = matches.next().map(|(group, resource)| ResourceKey { group, resource })?;
+        let resource_key = matches.next()?;
         (matches.next().is_none() && self.dispatcher.with_resource(&resource_key, |_| ()).is_some())
             .then_some(resource_key)
     }
@@ -185,10 +179,7 @@ impl ResourceResolver {
                 caller: principal.name.to_string(),
                 requested: requested.to_owned(),
             }),
-            1 => {
-                let (group, resource) = candidates.remove(0).key;
-                Ok(ResourceKey { group, resource })
-            }
+            1 => Ok(candidates.remove(0).key),
             _ => {
                 let names: Vec<_> =
                     candidates.iter().map(|candidate| candidate.resource.replace('/', ".")).collect();
@@ -211,9 +202,8 @@ impl ResourceResolver {
         for group in self.accessible_groups(principal) {
             let Some(view) = self.registry.get_or_create_group(group).view() else { continue };
             let label = self.registry.group_label(group);
-            let allowed = view
-                .resources
-                .iter()
+            let resources = view.resources.iter();
+            let allowed = resources
                 .filter(|(name, entry)| permissions.allows(group, name) && predicate(&entry.resource));
             endpoints.extend(allowed.map(|(name, entry)| CallerEndpoint {
                 resource: format!("{label}/{name}"),
@@ -221,7 +211,7 @@ impl ResourceResolver {
                 port: entry.resource.target().map_or(80, |target| target.port()),
                 target_is_loopback: entry.resource.target().is_some_and(|target| is_loopback(target.host())),
                 description: entry.resource.description.clone(),
-                key: (group, name.clone()),
+                key: ResourceKey { group, resource: name.clone() },
             }));
         }
         endpoints.sort_by(|left, right| left.resource.cmp(&right.resource));
@@ -258,7 +248,7 @@ impl ResourceResolver {
         let (mut groups, permissions) =
             (self.registry.stored_group_ids(), self.current_permissions(principal));
         groups.retain(|group| match &permissions {
-            CallerPermissions::Explicit(rights) => rights.iter().any(|right| right.group == *group),
+            CallerPermissions::Explicit(grants) => grants.iter().any(|grant| grant.group == *group),
             CallerPermissions::Scoped(scope) => self.registry.is_in_scope(*group, scope),
         });
         groups

@@ -15,7 +15,10 @@ use tracing::{debug, info};
 use warren_store::{ResourceGrant, Store, clock::now_s};
 
 use super::principal::{CallerPermissions, Principal};
-use crate::{dispatch::CallerInfo, sessions::ResourceKey};
+use crate::{
+    dispatch::{CallerInfo, CallerSession, Dispatcher, OpenFailure, SessionPurpose},
+    sessions::ResourceKey,
+};
 
 const REVALIDATE_INTERVAL: Duration = Duration::from_millis(500);
 /// How long an expired caller stays in the store, in seconds.
@@ -50,6 +53,14 @@ impl ResourceAccess {
     pub(super) fn caller_info(&self) -> CallerInfo {
         CallerInfo { from: self.remote_addr, name: self.principal.name.clone() }
     }
+
+    pub(super) async fn open_session(
+        &self,
+        dispatcher: &Dispatcher,
+        purpose: SessionPurpose,
+    ) -> Result<CallerSession, OpenFailure> {
+        dispatcher.open_session(self.resource_key.clone(), self.caller_info(), purpose).await
+    }
 }
 
 impl RevocationSignal {
@@ -69,25 +80,22 @@ impl RevocationTracker {
     pub(super) fn track(&self, principal: &Principal) -> Arc<RevocationSignal> {
         let mut connected = self.connected.lock();
         if let Some(revocation) =
-            connected.get(&principal.token_hash).and_then(|connected| connected.revocation.upgrade())
+            connected.get(&principal.token_hash).and_then(|caller| caller.revocation.upgrade())
         {
             return revocation;
         }
         let revocation = Arc::new(RevocationSignal(CancellationToken::new()));
-        connected.insert(
-            principal.token_hash,
-            ConnectedCaller { principal: principal.clone(), revocation: Arc::downgrade(&revocation) },
-        );
+        let caller =
+            ConnectedCaller { principal: principal.clone(), revocation: Arc::downgrade(&revocation) };
+        connected.insert(principal.token_hash, caller);
         revocation
     }
 
     /// Returns the caller with this token and its current permissions, if it is connected.
     pub(super) fn connected_principal(&self, token_hash: &[u8; 32]) -> Option<Principal> {
-        self.connected
-            .lock()
-            .get(token_hash)
-            .filter(|connected| connected.revocation.strong_count() > 0)
-            .map(|connected| connected.principal.clone())
+        let connected = self.connected.lock();
+        let caller = connected.get(token_hash)?;
+        (caller.revocation.strong_count() > 0).then(|| caller.principal.clone())
     }
 
     /// Revalidates tokens and deletes expired callers from the store. Never returns.
@@ -109,18 +117,16 @@ impl RevocationTracker {
 
     /// Revalidates all tokens once. During a store outage, only expired tokens are revoked.
     async fn revalidate(&self, store: &Store) {
-        let hashes: Vec<_> = {
+        let mut hashes: Vec<_> = {
             let mut connected = self.connected.lock();
-            connected.retain(|_, connected| connected.revocation.strong_count() > 0);
+            connected.retain(|_, caller| caller.revocation.strong_count() > 0);
             connected.keys().copied().collect()
         };
-        let (now_s, mut hashes) = (now_s(), hashes);
+        let now_s = now_s();
         // Expiry is known without the store.
         hashes.retain(|hash| {
-            let has_expired = self
-                .connected_principal(hash)
-                .and_then(|principal| principal.expires_s)
-                .is_some_and(|expires_s| expires_s <= now_s);
+            let expires_s = self.connected_principal(hash).and_then(|principal| principal.expires_s);
+            let has_expired = expires_s.is_some_and(|expires_s| expires_s <= now_s);
             if has_expired {
                 self.revoke(hash, "closing the caller's sessions because its token expired");
             }
@@ -136,7 +142,7 @@ impl RevocationTracker {
         for hash in &hashes {
             match valid.get(hash) {
                 None => self.revoke(hash, "caller token is no longer valid, closing the caller's sessions"),
-                Some(rights) if self.update_permissions(hash, rights) => {
+                Some(grants) if self.update_permissions(hash, grants) => {
                     self.revoke(hash, "closing the caller's sessions because its permissions were reduced");
                 }
                 Some(_) => {}
@@ -147,17 +153,17 @@ impl RevocationTracker {
     /// Updates a caller's permissions. Returns whether it has lost any.
     fn update_permissions(&self, hash: &[u8; 32], current: &[ResourceGrant]) -> bool {
         let mut connected = self.connected.lock();
-        let Some(CallerPermissions::Explicit(rights)) =
-            connected.get_mut(hash).map(|connected| &mut connected.principal.permissions)
+        let Some(CallerPermissions::Explicit(grants)) =
+            connected.get_mut(hash).map(|caller| &mut caller.principal.permissions)
         else {
             return false;
         };
         let covers = |new: &ResourceGrant, old: &ResourceGrant| {
             new.group == old.group && (new.resource.is_none() || new.resource == old.resource)
         };
-        let is_reduced = rights.iter().any(|old| !current.iter().any(|new| covers(new, old)));
-        if **rights != *current {
-            *rights = current.into();
+        let is_reduced = grants.iter().any(|old| !current.iter().any(|new| covers(new, old)));
+        if **grants != *current {
+            *grants = current.into();
         }
         is_reduced
     }

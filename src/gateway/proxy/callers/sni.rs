@@ -27,7 +27,7 @@ use super::Callers;
 use crate::{
     dispatch::{CallerInfo, SessionPurpose},
     sessions::ResourceKey,
-    tunnel_lifecycle,
+    tunnel_lifecycle::rejection_response,
 };
 
 /// A resource that a client has selected by SNI.
@@ -55,12 +55,12 @@ impl Callers {
         Some(match self.services.resolver.resolve_host(host) {
             // Browsers coalesce connections to hosts that share a certificate, and open a new one after a
             // 421.
-            Some(_) => tunnel_lifecycle::rejection_response(
+            Some(_) => rejection_response(
                 StatusCode::MISDIRECTED_REQUEST,
                 "host_mismatch",
                 "this hostname does not belong to an HTTP resource, or the connection was established for a different host",
             ),
-            None => tunnel_lifecycle::rejection_response(
+            None => rejection_response(
                 StatusCode::NOT_FOUND,
                 "unknown_resource",
                 "no resource matches this hostname",
@@ -102,14 +102,8 @@ impl Callers {
         let tasks = &self.services.tasks;
         match protocol {
             Some(Protocol::Login(protocol)) => {
-                let client = ClientConnection::Tls(Box::new(stream));
-                tasks.spawn(self.logins.clone().serve(
-                    protocol,
-                    client,
-                    remote_addr,
-                    Some(resource_key),
-                    ticket,
-                ));
+                let (logins, client) = (self.logins.clone(), ClientConnection::Tls(Box::new(stream)));
+                tasks.spawn(logins.serve(protocol, client, remote_addr, Some(resource_key), ticket));
             }
             Some(Protocol::Http) => {
                 tasks.spawn(self.http.clone().serve_sni(stream, remote_addr, host, resource_key, ticket));

@@ -141,13 +141,8 @@ impl CallerTunnels {
 
     async fn serve(&self, upgrading: PendingUpgrade, principal: Principal, remote_addr: SocketAddr) {
         let connection_seq = self.connection_seq.fetch_add(1, Relaxed) + 1;
-        let handshake = match tunnel_lifecycle::upgrade_and_handshake(
-            &self.bundles,
-            upgrading,
-            Hello::new(self.boot_id, connection_seq, 0),
-        )
-        .await
-        {
+        let hello = Hello::new(self.boot_id, connection_seq, 0);
+        let handshake = match tunnel_lifecycle::upgrade_and_handshake(&self.bundles, upgrading, hello).await {
             Ok(handshake) => handshake,
             Err(error) => {
                 return debug!(
@@ -161,14 +156,13 @@ impl CallerTunnels {
         let bundle_id = self.hasher.hash_one((principal.token_hash, handshake.peer.gateway_id));
         let (handle, driver) = self.bundles.join(bundle_id, handshake);
         let driver_task = self.services.tasks.spawn(driver.into_task());
-        self.open
-            .lock()
-            .insert(connection_seq, OpenTunnel { token_hash: principal.token_hash, handle: handle.clone() });
+        let tunnel = OpenTunnel { token_hash: principal.token_hash, handle: handle.clone() };
+        self.open.lock().insert(connection_seq, tunnel);
         if self.services.draining.is_cancelled() {
             // The drain may have missed this tunnel.
             handle.close(CloseReason::Shutdown, "gateway is shutting down");
         }
-        info!(caller = &*principal.name, remote_addr = %remote_addr, "caller tunnel established");
+        info!(caller = &*principal.name, %remote_addr, "caller tunnel established");
         let revocation = self.services.authenticator.revocations.track(&principal);
         tokio::select! {
             () = self.accept_sessions(&handle, &principal, remote_addr, &revocation) => {}
@@ -179,7 +173,7 @@ impl CallerTunnels {
         }
         self.open.lock().remove(&connection_seq);
         let closed = handle.closed().await;
-        info!(caller = &*principal.name, remote_addr = %remote_addr, reason = %closed.reason, detail = closed.detail, "caller tunnel closed");
+        info!(caller = &*principal.name, %remote_addr, reason = %closed.reason, detail = closed.detail, "caller tunnel closed");
         drop(driver_task.await);
     }
 
@@ -249,11 +243,8 @@ impl CallerTunnels {
                 resource_key,
             },
             Err(error) => {
-                services.rejections.report(
-                    &error,
-                    remote_addr,
-                    services.resolver.resolve_unauthenticated(host).as_ref(),
-                );
+                let key = services.resolver.resolve_unauthenticated(host);
+                services.rejections.report(&error, remote_addr, key.as_ref());
                 incoming.reject(OpenResult::Denied, &error.to_string());
                 return;
             }
@@ -268,11 +259,12 @@ impl CallerTunnels {
             None => {
                 // A session may outlive the tunnel that it began on.
                 let (caller_info, revocation) = (access.caller_info(), access.revocation);
+                let revoked = async move { revocation.revoked().await };
                 services.dispatcher.spawn_tunneled_session(
                     incoming,
                     access.resource_key,
                     caller_info,
-                    async move { revocation.revoked().await },
+                    revoked,
                 );
             }
         }

@@ -77,7 +77,7 @@ pub(super) async fn apply_snapshots(
     registry: &Registry,
     tunnel: &AgentTunnel,
     mut reader: SnapshotReader,
-    facts_tx: watch::Sender<AgentFacts>,
+    version_tx: watch::Sender<Option<String>>,
 ) -> Result<(), ControlError> {
     let group = registry.get_or_create_group(tunnel.group);
     let mut budget = CpuBudget { remaining: CPU_BURST, updated_at: Instant::now() };
@@ -90,15 +90,12 @@ pub(super) async fn apply_snapshots(
             > LARGE_SNAPSHOT_BYTES
             || config.size_bytes() * (older.len() + 1) > LARGE_COPY_BYTES;
         let work = || apply_batch(registry, tunnel, &mut config, older, newest);
-        let applied = match is_large {
-            // Let other tasks move off this thread.
-            true => block_in_place(work),
-            false => work(),
-        };
+        // Let other tasks move off this thread during a large batch.
+        let applied = if is_large { block_in_place(work) } else { work() };
         let spent = reader.decode_time + started.elapsed();
         permit.charge(spent);
-        let facts = applied?;
-        facts_tx.send_if_modified(|before| std::mem::replace(before, facts.clone()) != facts);
+        let version = applied?;
+        version_tx.send_if_modified(|before| std::mem::replace(before, version.clone()) != version);
         sleep(budget.charge(spent, Instant::now())).await;
         reader.read_batch().await?;
     }
@@ -111,16 +108,16 @@ fn apply_batch(
     config: &mut ConfigDeltaDecoder,
     older: Vec<GroupSnapshot>,
     newest: GroupSnapshot,
-) -> Result<AgentFacts, ControlError> {
+) -> Result<Option<String>, ControlError> {
     older.into_iter().try_for_each(|wire| config.apply_delta(&wire))?;
     let snapshot = config.decode(&newest)?;
     drop(newest);
     if snapshot.member != tunnel.agent {
         return Err(ControlError::WrongAgent(snapshot.member));
     }
-    let facts = AgentFacts::from_snapshot(&snapshot);
+    let version = agent_version(&snapshot);
     registry.apply_snapshot(tunnel, snapshot);
-    Ok(facts)
+    Ok(version)
 }
 
 /// A token bucket for the CPU time that one agent's snapshots may use.
@@ -154,33 +151,24 @@ async fn measure_poll_time<T>(work: impl Future<Output = T>) -> (T, Duration) {
     .await
 }
 
-/// The part of a snapshot that is saved in the store. It is written separately, so that a slow store does not
-/// delay status updates.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct AgentFacts {
-    version: Option<String>,
-}
-
-impl AgentFacts {
-    fn from_snapshot(snapshot: &Snapshot) -> Self {
-        let own = snapshot.members.get(&snapshot.member);
-        Self { version: own.map(|own| own.version.clone()) }
-    }
+/// Returns the software version that the snapshot's agent reports for itself.
+fn agent_version(snapshot: &Snapshot) -> Option<String> {
+    snapshot.members.get(&snapshot.member).map(|own| own.version.clone())
 }
 
 /// Saves the agent's version when it changes, at most once a minute across all of the agent's tunnels.
-/// Returns when the channel closes.
+/// Runs apart from [`apply_snapshots`], so that a slow store does not delay status updates.
 pub(super) async fn persist_agent_version(
     store: &Store,
     group: &GroupEntry,
     tunnel: &AgentTunnel,
-    mut facts_rx: watch::Receiver<AgentFacts>,
+    mut version_rx: watch::Receiver<Option<String>>,
 ) {
     let known = store.agents().get(tunnel.agent).await.ok().flatten();
     let mut saved = known.map(|record| record.version);
-    while facts_rx.changed().await.is_ok() {
-        let has_changed = |facts: &AgentFacts| facts.version.is_some() && facts.version != saved;
-        if !has_changed(&facts_rx.borrow()) {
+    while version_rx.changed().await.is_ok() {
+        let has_changed = |version: &Option<String>| version.is_some() && *version != saved;
+        if !has_changed(&version_rx.borrow()) {
             continue;
         }
         while let Some(wait) =
@@ -189,7 +177,7 @@ pub(super) async fn persist_agent_version(
             sleep(wait).await;
         }
         // The agent may have reported another version meanwhile.
-        let Some(version) = facts_rx.borrow_and_update().version.clone() else { continue };
+        let Some(version) = version_rx.borrow_and_update().clone() else { continue };
         match store.agents().set_version(tunnel.agent, &version).await {
             Ok(()) => saved = Some(version),
             Err(error) => {
@@ -242,13 +230,13 @@ mod tests {
         enroll_agents(&store, &[test_agent_id(1)]).await;
         let member = connect_agent(&registry, 1, echo_handler).await;
         let group = registry.get_or_create_group(member.tunnel.group);
-        let (facts_tx, facts_rx) = watch::channel(AgentFacts::default());
+        let (facts_tx, facts_rx) = watch::channel(None);
         let saved = async || store.agents().get(test_agent_id(1)).await.unwrap().unwrap().version;
         let work = async {
             for version in ["1", "2", "3"] {
                 let mut report = snapshot(1, &[1], &[]);
                 report.members.get_mut(&test_agent_id(1)).unwrap().version = version.to_owned();
-                facts_tx.send_replace(AgentFacts::from_snapshot(&report));
+                facts_tx.send_replace(agent_version(&report));
                 while saved().await.is_empty() {}
                 // These writes give the next version time to be saved, if it were not rate-limited.
                 for address in ["a:1", "a:2", "a:3", "a:4"] {

@@ -4,9 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::timeout;
-use warren_tunnel::{
-    OpenError, OpenRequest, OpenResult, PendingOpen, ResetReason, SessionStream, TunnelHandle,
-};
+use warren_tunnel::{OpenError, OpenRequest, OpenResult, ResetReason, SessionStream, TunnelHandle};
 
 use super::early_data::{EarlyData, EarlyDataSource};
 use crate::sessions::SessionFailure;
@@ -34,26 +32,20 @@ pub(super) enum AttemptError {
 /// Opens a session on `tunnel`, and sends `preface` and the early data without waiting for the response. On
 /// success, all of `early` has been sent.
 ///
-/// `number` is set to the session's ID in the tunnel once the request is sent.
+/// `session_id` is set to the session's ID in the tunnel once the request is sent.
 pub(super) async fn try_open(
     tunnel: &TunnelHandle,
     request: OpenRequest,
     preface: &Bytes,
     early: &mut EarlyData,
-    caller: EarlyDataSource<'_>,
+    source: EarlyDataSource<'_>,
     attempt_timeout: Duration,
-    number: &mut Option<u64>,
+    session_id: &mut Option<u64>,
 ) -> Result<SessionStream, AttemptError> {
     let mut data_sent = false;
-    match timeout(
-        attempt_timeout,
-        open_with_early_data(tunnel, request, preface, early, caller, &mut data_sent, number),
-    )
-    .await
-    {
-        Ok(outcome) => outcome,
-        Err(_) => Err(AttemptError::Timeout { data_sent, after: attempt_timeout }),
-    }
+    let open = open_with_early_data(tunnel, request, preface, early, source, &mut data_sent, session_id);
+    let result = timeout(attempt_timeout, open).await;
+    result.unwrap_or(Err(AttemptError::Timeout { data_sent, after: attempt_timeout }))
 }
 
 async fn open_with_early_data(
@@ -61,15 +53,17 @@ async fn open_with_early_data(
     request: OpenRequest,
     preface: &Bytes,
     early: &mut EarlyData,
-    caller: EarlyDataSource<'_>,
+    source: EarlyDataSource<'_>,
     data_sent: &mut bool,
-    number: &mut Option<u64>,
+    session_id: &mut Option<u64>,
 ) -> Result<SessionStream, AttemptError> {
     let (session, mut response) =
         tunnel.open_early(request).await.map_err(|error| AttemptError::from_open_error(error, false))?;
-    *number = Some(session.id());
-    // If this fails, the agent's response explains why.
-    let _ = send_preface(&session, preface).await;
+    *session_id = Some(session.id());
+    if !preface.is_empty() {
+        // If this fails, the agent's response explains why.
+        let _ = session.send_bytes(preface.clone()).await;
+    }
     for bytes in early.chunks() {
         *data_sent = true;
         if session.send_bytes(bytes.clone()).await.is_err() {
@@ -77,15 +71,15 @@ async fn open_with_early_data(
             break;
         }
     }
-    loop {
+    let result = loop {
         tokio::select! {
             biased;
-            response_result = &mut response => return into_attempt_result(session, response_result, *data_sent),
-            more = early.read_more(caller) => match more {
+            result = &mut response => break result,
+            more = early.read_more(source) => match more {
                 Ok(bytes) => {
                     *data_sent = true;
                     if session.send_bytes(bytes).await.is_err() {
-                        return await_response(session, response).await;
+                        break response.await;
                     }
                 }
                 Err(error) => {
@@ -94,35 +88,16 @@ async fn open_with_early_data(
                 }
             },
         }
-    }
-}
-
-async fn send_preface(session: &SessionStream, preface: &Bytes) -> std::io::Result<()> {
-    if preface.is_empty() { Ok(()) } else { session.send_bytes(preface.clone()).await }
-}
-
-async fn await_response(
-    session: SessionStream,
-    response: PendingOpen,
-) -> Result<SessionStream, AttemptError> {
-    let response_result = response.await;
-    into_attempt_result(session, response_result, true)
-}
-
-fn into_attempt_result(
-    session: SessionStream,
-    response_result: Result<(), OpenError>,
-    data_sent: bool,
-) -> Result<SessionStream, AttemptError> {
-    response_result.map(|()| session).map_err(|error| AttemptError::from_open_error(error, data_sent))
+    };
+    result.map(|()| session).map_err(|error| AttemptError::from_open_error(error, *data_sent))
 }
 
 impl AttemptError {
     pub(super) fn from_open_error(error: OpenError, data_sent: bool) -> Self {
         match error {
             OpenError::Rejected { result, detail } => Self::Rejected { result, detail },
-            OpenError::Reset(cut) => {
-                Self::TunnelLost { data_sent, detail: format!("{} ({})", cut.detail, cut.reason) }
+            OpenError::Reset(reset) => {
+                Self::TunnelLost { data_sent, detail: format!("{} ({})", reset.detail, reset.reason) }
             }
             OpenError::TunnelLost(closed) => {
                 Self::TunnelLost { data_sent, detail: format!("{} ({})", closed.detail, closed.reason) }
@@ -174,9 +149,7 @@ impl AttemptError {
             }
         )
     }
-}
 
-impl AttemptError {
     /// Describes the failure for users. `peer` names the agent or gateway that the session was sent to.
     pub(super) fn describe(&self, peer: &str) -> String {
         match self {

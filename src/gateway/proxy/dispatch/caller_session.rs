@@ -14,12 +14,12 @@ use warren_protocols::{backend, stream::ProxyStream};
 use warren_tunnel::{
     IncomingSession, ResetReason, SessionStream,
     relay::{RelayOutcome, relay},
-    splice::SpliceOutcome,
 };
 
 use super::{
     DispatchError, Dispatcher, DispatcherInner, EarlyDataSource, NO_PREFACE, OpenedSession, PendingStream,
     ReusableSession, SessionOpenOptions, SessionSlot, cancel_keys::CancelKeyGuard, limits::SessionPermit,
+    splice_outcome,
 };
 use crate::sessions::{ResourceKey, SessionFailure, SessionOutcome, SessionRecorder};
 
@@ -62,7 +62,7 @@ pub(crate) struct OpenFailure {
 
 /// A session that has reached its target and is ready to be joined with the caller's stream.
 pub(crate) struct CallerSession {
-    established: OpenedSession,
+    opened: OpenedSession,
     recorder: SessionRecorder,
     pub(super) cancel_key: Option<CancelKeyGuard>,
     _permit: SessionPermit,
@@ -83,11 +83,11 @@ impl Dispatcher {
     /// Opens a session for a caller that sends no early data.
     pub(crate) async fn open_session(
         &self,
-        resource_key: ResourceKey,
-        caller_info: CallerInfo,
+        key: ResourceKey,
+        caller: CallerInfo,
         purpose: SessionPurpose,
     ) -> Result<CallerSession, OpenFailure> {
-        self.open_with_permit(EarlyDataSource::Silent, resource_key, caller_info, purpose).await
+        self.open_with_permit(EarlyDataSource::Silent, key, caller, purpose).await
     }
 
     /// Opens a session for the HTTP request that is being written to a [`PendingStream`]. The request's first
@@ -95,17 +95,14 @@ impl Dispatcher {
     pub(crate) async fn open_request_session(
         &self,
         stream: &PendingStream,
-        resource_key: ResourceKey,
-        caller_info: CallerInfo,
+        key: ResourceKey,
+        caller: CallerInfo,
         purpose: SessionPurpose,
     ) -> Result<RequestSession, OpenFailure> {
-        let revision = self.watch_resource(&resource_key).map(|(revision, _)| revision);
-        let call = self
-            .open_with_permit(EarlyDataSource::Request(stream), resource_key, caller_info, purpose)
-            .await?;
-        let member = call.agent_id().zip(revision);
-        let CallerSession { established: OpenedSession { session, slot }, recorder, _permit, _task, .. } =
-            call;
+        let revision = self.watch_resource(&key).map(|(revision, _)| revision);
+        let session = self.open_with_permit(EarlyDataSource::Request(stream), key, caller, purpose).await?;
+        let member = session.agent_id().zip(revision);
+        let CallerSession { opened: OpenedSession { session, slot }, recorder, _permit, _task, .. } = session;
         let reusable = ReusableSession { member, session_id: session.id(), meter: session.meter() };
         stream.attach_session(session);
         Ok(RequestSession { slot, recorder, reusable, _permit, _task })
@@ -113,24 +110,24 @@ impl Dispatcher {
 
     async fn open_with_permit(
         &self,
-        caller: EarlyDataSource<'_>,
-        resource_key: ResourceKey,
-        caller_info: CallerInfo,
+        source: EarlyDataSource<'_>,
+        key: ResourceKey,
+        caller: CallerInfo,
         purpose: SessionPurpose,
     ) -> Result<CallerSession, OpenFailure> {
         let inner = &self.inner;
         let (task, opening) = (inner.tasks.token(), inner.opening.token());
-        let permit = inner.limiter.try_acquire(resource_key.group, caller_info.from.ip());
+        let permit = inner.limiter.try_acquire(key.group, caller.from.ip());
         let permit = permit.map_err(|error| OpenFailure {
             failure: SessionFailure::SessionLimit,
             detail: error.to_string(),
             session: 0,
         })?;
-        let (recorder, opened) = inner.open_and_record(caller, &resource_key, &caller_info, &purpose).await;
+        let (recorder, opened) = inner.open_and_record(source, &key, &caller, &purpose).await;
         drop(opening);
         match opened {
-            Ok(established) => {
-                Ok(CallerSession { established, recorder, cancel_key: None, _permit: permit, _task: task })
+            Ok(opened) => {
+                Ok(CallerSession { opened, recorder, cancel_key: None, _permit: permit, _task: task })
             }
             Err(DispatchError { failure, detail }) => {
                 let session = recorder.id();
@@ -141,58 +138,54 @@ impl Dispatcher {
     }
 
     /// Assigns a pre-opened session to its caller, and lists it.
-    pub(crate) fn assign_preconnected(
-        &self,
-        call: &CallerSession,
-        resource_key: &ResourceKey,
-        from: SocketAddr,
-    ) {
-        call.recorder.assign_caller(from);
-        self.inner.group_meters(resource_key.group).record_open_duration(Duration::ZERO);
+    pub(crate) fn assign_preconnected(&self, session: &CallerSession, key: &ResourceKey, from: SocketAddr) {
+        session.recorder.assign_caller(from);
+        self.inner.group_meters(key.group).record_open_duration(Duration::ZERO);
     }
 
     /// Returns whether the agent could still get a new session for the resource, and the resource is still at
     /// `revision`.
     pub(crate) fn agent_can_serve(
         &self,
-        resource_key: &ResourceKey,
+        key: &ResourceKey,
         member: Option<AgentId>,
         revision: Revision,
     ) -> bool {
-        let group = self.inner.registry.get_or_create_group(resource_key.group);
-        member.is_some_and(|member| group.agent_can_serve(member, &resource_key.resource, revision))
+        let group = self.inner.registry.get_or_create_group(key.group);
+        member.is_some_and(|member| group.agent_can_serve(member, &key.resource, revision))
     }
 
     /// Spawns a task that opens and relays a session requested over a caller's own tunnel. The session is
-    /// reset when `ended` resolves.
+    /// reset when `revoked` resolves.
     pub(crate) fn spawn_tunneled_session(
         &self,
         incoming: IncomingSession,
-        resource_key: ResourceKey,
-        caller_info: CallerInfo,
-        ended: impl Future<Output = ()> + Send + 'static,
+        key: ResourceKey,
+        caller: CallerInfo,
+        revoked: impl Future<Output = ()> + Send + 'static,
     ) {
         let inner = self.inner.clone();
         let opening = inner.opening.token();
-        let permit = match inner.limiter.try_acquire(resource_key.group, caller_info.from.ip()) {
+        let permit = match inner.limiter.try_acquire(key.group, caller.from.ip()) {
             Ok(permit) => permit,
             Err(error) => return incoming.reject(warren_tunnel::OpenResult::Busy, &error.to_string()),
         };
         self.inner.tasks.spawn(async move {
+            let source = EarlyDataSource::CallerTunnel(&incoming);
             let (recorder, opened) =
-                inner.open_and_record(EarlyDataSource::CallerTunnel(&incoming), &resource_key, &caller_info, &SessionPurpose::Plain).await;
+                inner.open_and_record(source, &key, &caller, &SessionPurpose::Plain).await;
             drop(opening);
             match opened {
                 Ok(OpenedSession { session, slot }) => {
                     let (outcome, detail) = tokio::select! {
                         end = relay(incoming.accept(), session) => relay_outcome(end),
                         // Dropping the relay resets both sides.
-                        () = ended => (SessionOutcome::Reset(ResetReason::Revoked), TOKEN_INVALID_DETAIL.to_owned()),
+                        () = revoked => revoked_outcome(),
                     };
                     recorder.end(outcome, detail);
                     drop(slot);
                 }
-                Err(lost) => DispatcherInner::reject_incoming(incoming, recorder, lost),
+                Err(error) => DispatcherInner::reject_incoming(incoming, recorder, error),
             }
             drop(permit);
         });
@@ -228,23 +221,23 @@ impl SessionPurpose {
 impl DispatcherInner {
     async fn open_and_record(
         &self,
-        caller: EarlyDataSource<'_>,
-        resource_key: &ResourceKey,
-        caller_info: &CallerInfo,
+        source: EarlyDataSource<'_>,
+        key: &ResourceKey,
+        caller: &CallerInfo,
         purpose: &SessionPurpose,
     ) -> (SessionRecorder, Result<OpenedSession, DispatchError>) {
         let started = Instant::now();
-        let meters = self.group_meters(resource_key.group);
+        let meters = self.group_meters(key.group);
         let is_preconnect = matches!(purpose, SessionPurpose::Preconnect(_) | SessionPurpose::CachedGreeting);
         let recorder = match is_preconnect {
-            true => self.sessions.begin_preconnected(resource_key, &meters, caller_info.from),
-            false => self.sessions.begin(resource_key, &meters, caller_info.from, rand::random()),
+            true => self.sessions.begin_preconnected(key, &meters, caller.from),
+            false => self.sessions.begin(key, &meters, caller.from, rand::random()),
         };
-        recorder.set_caller_name(caller_info.name.clone());
+        recorder.set_caller_name(caller.name.clone());
         recorder.treat_drop_as_disconnect();
         let options = purpose.open_options(self);
         let opened = tokio::select! {
-            opened = Box::pin(self.open_with_retries(caller, &recorder, resource_key, caller_info.from, options)) => opened,
+            opened = Box::pin(self.open_with_retries(source, &recorder, key, caller.from, options)) => opened,
             () = self.shutdown.stop.cancelled() => Err(DispatchError::stopping()),
         };
         if opened.is_ok() && !is_preconnect {
@@ -255,22 +248,18 @@ impl DispatcherInner {
 }
 
 impl CallerSession {
-    /// Proxies between the caller's stream and the session until both directions finish or `ended` resolves.
+    /// Proxies between the caller's stream and the session until both directions finish or `revoked` resolves.
     /// `early` holds bytes that were already read from the stream.
-    pub(crate) async fn splice(self, stream: ProxyStream, early: Bytes, ended: impl Future<Output = ()>) {
-        let Self { established: OpenedSession { session, slot }, recorder, .. } = self;
+    pub(crate) async fn splice(self, stream: ProxyStream, early: Bytes, revoked: impl Future<Output = ()>) {
+        let Self { opened: OpenedSession { session, slot }, recorder, .. } = self;
         if !early.is_empty() {
             // If this fails, the splice below fails too.
             let _ = session.send_bytes(early).await;
         }
         let (outcome, detail) = tokio::select! {
-            report = stream.splice(session, ResetReason::CallerDisconnected) => match report.end {
-                SpliceOutcome::Finished => (SessionOutcome::Closed, String::new()),
-                SpliceOutcome::Session(cut) => (SessionOutcome::Reset(cut.reason), cut.detail),
-                SpliceOutcome::Socket(error) => (SessionOutcome::Reset(ResetReason::CallerDisconnected), error.to_string()),
-            },
+            report = stream.splice(session, ResetReason::CallerDisconnected) => splice_outcome(report.end),
             // Dropping the splice resets both sides.
-            () = ended => (SessionOutcome::Reset(ResetReason::Revoked), TOKEN_INVALID_DETAIL.to_owned()),
+            () = revoked => revoked_outcome(),
         };
         debug!(session = recorder.id(), trace_id = %TraceId(recorder.trace()), outcome = outcome.as_str(), detail, "caller session closed");
         recorder.end(outcome, detail);
@@ -278,12 +267,12 @@ impl CallerSession {
     }
 
     /// Like [`Self::splice`], for a caller that has its own tunnel.
-    pub(crate) async fn relay(self, caller: SessionStream, ended: impl Future<Output = ()>) {
-        let Self { established: OpenedSession { session, slot }, recorder, .. } = self;
+    pub(crate) async fn relay(self, caller: SessionStream, revoked: impl Future<Output = ()>) {
+        let Self { opened: OpenedSession { session, slot }, recorder, .. } = self;
         let (outcome, detail) = tokio::select! {
             end = relay(caller, session) => relay_outcome(end),
             // Dropping the relay resets both sides.
-            () = ended => (SessionOutcome::Reset(ResetReason::Revoked), TOKEN_INVALID_DETAIL.to_owned()),
+            () = revoked => revoked_outcome(),
         };
         recorder.end(outcome, detail);
         drop(slot);
@@ -291,7 +280,7 @@ impl CallerSession {
 
     /// Returns the agent that carries the session, or `None` if it was forwarded to a peer gateway.
     pub(crate) fn agent_id(&self) -> Option<AgentId> {
-        match &self.established.slot {
+        match &self.opened.slot {
             SessionSlot::Lease { lease } => Some(lease.tunnel.agent),
             SessionSlot::Forwarded { .. } => None,
         }
@@ -299,12 +288,12 @@ impl CallerSession {
 
     /// Returns the stream to the agent, for the exchange that precedes the caller's data.
     pub(crate) fn agent_stream(&mut self) -> &mut SessionStream {
-        &mut self.established.session
+        &mut self.opened.session
     }
 
     /// Closes a session that has no more data to exchange.
     pub(crate) fn finish(self) {
-        self.established.session.finish();
+        self.opened.session.finish();
         self.recorder.end(SessionOutcome::Closed, String::new());
     }
 }
@@ -331,18 +320,22 @@ impl RequestSession {
     }
 }
 
+fn revoked_outcome() -> (SessionOutcome, String) {
+    (SessionOutcome::Reset(ResetReason::Revoked), TOKEN_INVALID_DETAIL.to_owned())
+}
+
 /// Returns the outcome of a relay between a caller's session (first) and an agent's session (second).
 fn relay_outcome(end: RelayOutcome) -> (SessionOutcome, String) {
     match end {
         RelayOutcome::Finished => (SessionOutcome::Closed, String::new()),
         // The caller's own tunnel ended, which says nothing about the agent's tunnel.
-        RelayOutcome::FirstReset(cut)
-            if matches!(cut.reason, ResetReason::TunnelLost | ResetReason::PeerRestarted) =>
+        RelayOutcome::FirstReset(reset)
+            if matches!(reset.reason, ResetReason::TunnelLost | ResetReason::PeerRestarted) =>
         {
-            (SessionOutcome::Reset(ResetReason::CallerDisconnected), cut.detail)
+            (SessionOutcome::Reset(ResetReason::CallerDisconnected), reset.detail)
         }
-        RelayOutcome::FirstReset(cut) | RelayOutcome::SecondReset(cut) => {
-            (SessionOutcome::Reset(cut.reason), cut.detail)
+        RelayOutcome::FirstReset(reset) | RelayOutcome::SecondReset(reset) => {
+            (SessionOutcome::Reset(reset.reason), reset.detail)
         }
     }
 }

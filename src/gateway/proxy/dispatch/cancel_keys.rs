@@ -111,23 +111,16 @@ async fn read_message(session: &mut SessionStream) -> Option<Bytes> {
 
 impl CancelTarget {
     fn encode(&self) -> String {
-        format!(
-            "{} {} {}",
-            format_resource_path(self.resource_key.group, &self.resource_key.resource),
-            self.connection_id,
-            self.caller
-        )
+        let path = format_resource_path(self.resource_key.group, &self.resource_key.resource);
+        format!("{path} {} {}", self.connection_id, self.caller)
     }
 
     fn decode(message: &[u8]) -> Option<Self> {
         let mut fields = str::from_utf8(message).ok()?.splitn(3, ' ');
         let (group, resource) = parse_resource_path(fields.next()?)?;
         let connection_id = fields.next()?.parse().ok()?;
-        Some(Self {
-            resource_key: ResourceKey { group, resource },
-            caller: fields.next()?.into(),
-            connection_id,
-        })
+        let caller = fields.next()?.into();
+        Some(Self { resource_key: ResourceKey { group, resource }, caller, connection_id })
     }
 }
 

@@ -50,18 +50,20 @@ impl EarlyData {
         match caller {
             EarlyDataSource::Socket(socket) => self.read_from_socket(socket).await,
             EarlyDataSource::CallerTunnel(incoming) => self.read_from_tunnel(incoming).await,
-            EarlyDataSource::Request(stream) => {
-                let bytes = stream.next_written().await;
-                self.length += bytes.len();
-                self.chunks.push(bytes.clone());
-                Ok(bytes)
-            }
+            EarlyDataSource::Request(stream) => Ok(self.push(stream.next_written().await)),
             EarlyDataSource::Silent => std::future::pending().await,
             EarlyDataSource::Forwarded(incoming) => {
                 incoming.canceled().await;
                 Err(io::Error::new(io::ErrorKind::ConnectionAborted, "canceled by the peer gateway"))
             }
         }
+    }
+
+    /// Buffers `bytes` and returns them.
+    fn push(&mut self, bytes: Bytes) -> Bytes {
+        self.length += bytes.len();
+        self.chunks.push(bytes.clone());
+        bytes
     }
 
     async fn read_from_socket(&mut self, caller: &TcpStream) -> io::Result<Bytes> {
@@ -82,11 +84,9 @@ impl EarlyData {
         let remaining = MAX_EARLY_DATA_BYTES - self.length;
         if !self.ended && remaining > 0 {
             let bytes = caller.read_early_data(remaining.min(MAX_READ_BYTES)).await;
-            let bytes = bytes.map_err(|cut| io::Error::new(io::ErrorKind::ConnectionAborted, cut))?;
+            let bytes = bytes.map_err(|reset| io::Error::new(io::ErrorKind::ConnectionAborted, reset))?;
             if !bytes.is_empty() {
-                self.length += bytes.len();
-                self.chunks.push(bytes.clone());
-                return Ok(bytes);
+                return Ok(self.push(bytes));
             }
             self.ended = true;
         }
@@ -101,12 +101,7 @@ impl EarlyData {
                 self.ended = true;
                 Ok(None)
             }
-            Ok(count) => {
-                self.length += count;
-                let bytes = Bytes::copy_from_slice(&buffer[..count]);
-                self.chunks.push(bytes.clone());
-                Ok(Some(bytes))
-            }
+            Ok(count) => Ok(Some(self.push(Bytes::copy_from_slice(&buffer[..count])))),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(None),
             Err(error) => Err(error),
         }

@@ -32,7 +32,7 @@ const PEER_OPEN_TIMEOUT: Duration = Duration::from_secs(8);
 pub(super) struct SessionForwarder<'a> {
     dispatcher: &'a DispatcherInner,
     recorder: &'a SessionRecorder,
-    resource_key: &'a ResourceKey,
+    key: &'a ResourceKey,
     from: SocketAddr,
     /// No peer is tried after this time.
     until: Instant,
@@ -63,12 +63,12 @@ impl DispatcherInner {
     pub(super) fn forwarder<'a>(
         &'a self,
         recorder: &'a SessionRecorder,
-        resource_key: &'a ResourceKey,
+        key: &'a ResourceKey,
         from: SocketAddr,
         until: Instant,
         preface: &'a Bytes,
     ) -> SessionForwarder<'a> {
-        SessionForwarder { dispatcher: self, recorder, resource_key, from, until, preface }
+        SessionForwarder { dispatcher: self, recorder, key, from, until, preface }
     }
 }
 
@@ -77,8 +77,8 @@ impl SessionForwarder<'_> {
     /// rejection is final. Cancel safe.
     pub(super) async fn try_peers(&self, early: &EarlyData) -> Result<ForwardOutcome, DispatchError> {
         let mut last = None;
-        let peers = &self.dispatcher.peers;
-        for peer in peers.candidates_for(self.resource_key.group) {
+        let (peers, group) = (&self.dispatcher.peers, self.key.group);
+        for peer in peers.candidates_for(group) {
             let gateway = peer.gateway;
             let left = self.until.saturating_duration_since(Instant::now());
             if left.is_zero() {
@@ -89,18 +89,13 @@ impl SessionForwarder<'_> {
             let opened = self.open_on_peer(&peer, left.min(PEER_OPEN_TIMEOUT), &mut session_id).await;
             let result = opened.as_ref().map_or_else(AttemptError::as_str, |_| OpenResult::Ok.as_str());
             let took = started.elapsed();
-            self.recorder.record_forward_attempt(&ForwardAttempt {
-                to: gateway,
-                session_id,
-                result,
-                start,
-                took,
-            });
+            let attempt = ForwardAttempt { to: gateway, session_id, result, start, took };
+            self.recorder.record_forward_attempt(&attempt);
             let failed = match opened {
                 Ok((session, permit)) => {
-                    peers.set_preferred_peer(self.resource_key.group, gateway);
-                    if peers.lift_throttle(self.resource_key.group, &self.resource_key.resource) {
-                        self.dispatcher.registry.notify_group_changed(self.resource_key.group);
+                    peers.set_preferred_peer(group, gateway);
+                    if peers.throttle().lift(group, &self.key.resource) {
+                        self.dispatcher.registry.notify_group_changed(group);
                     }
                     metrics::count_forwarded_session(OpenResult::Ok.as_str());
                     for bytes in early.chunks() {
@@ -116,10 +111,7 @@ impl SessionForwarder<'_> {
             debug!(session = self.recorder.id(), trace_id = %TraceId(self.recorder.trace()), %gateway, result = failed.as_str(), detail = failed.describe("the peer gateway"), "failed to forward session");
             if is_final_rejection(&failed) {
                 metrics::count_forwarded_session(failed.as_str());
-                return Err(DispatchError {
-                    failure: failed.failure(),
-                    detail: describe_peer_failure(gateway, &failed),
-                });
+                return Err(DispatchError::new(failed.failure(), describe_peer_failure(gateway, &failed)));
             }
             last = Some(PeerRejection { gateway, failed });
         }
@@ -128,22 +120,24 @@ impl SessionForwarder<'_> {
 
     /// Claims the right to ask the peers about this resource now, or returns when to try again.
     pub(super) fn check_throttle(&self) -> Result<(), tokio::time::Instant> {
-        self.dispatcher.peers.check_throttle(self.resource_key.group, &self.resource_key.resource)
+        let ResourceKey { group, resource } = self.key;
+        self.dispatcher.peers.throttle().try_acquire(*group, resource, tokio::time::Instant::now())
     }
 
     /// Records that all peers declined, and returns when to try again.
     pub(super) fn record_all_declined(&self) -> tokio::time::Instant {
-        self.dispatcher.peers.record_all_declined(self.resource_key.group, &self.resource_key.resource)
+        let ResourceKey { group, resource } = self.key;
+        self.dispatcher.peers.throttle().record_declined(*group, resource, tokio::time::Instant::now())
     }
 
     async fn open_on_peer(
         &self,
         to: &PeerGateway,
         open_timeout: Duration,
-        number: &mut Option<u64>,
+        session_id: &mut Option<u64>,
     ) -> Result<(SessionStream, Permit<GroupId>), AttemptError> {
         let PeerGateway { tunnel, limits, .. } = to;
-        let group = self.resource_key.group;
+        let group = self.key.group;
         let (Ok(_open), Ok(permit)) = (limits.opens.try_acquire(group), limits.sessions.try_acquire(group))
         else {
             let detail = "the group has reached its limit of forwarded sessions".to_owned();
@@ -155,17 +149,14 @@ impl SessionForwarder<'_> {
             caller: self.from.to_string(),
             caller_name: self.recorder.caller_name(),
             preface: preface_len(self.preface),
-            ..OpenRequest::resource(peering::format_resource_path(
-                self.resource_key.group,
-                &self.resource_key.resource,
-            ))
+            ..OpenRequest::resource(peering::format_resource_path(group, &self.key.resource))
         };
         let open_timeout = open_timeout + self.dispatcher.limits.response_grace;
         let mut status = tunnel.status();
         let unresponsive = async { drop(status.wait_for(|status| status.liveness != Liveness::Alive).await) };
         let open = async {
             let (session, response) = tunnel.open_early(request).await?;
-            *number = Some(session.id());
+            *session_id = Some(session.id());
             if !self.preface.is_empty() {
                 // If this fails, the peer's response explains why.
                 let _ = session.send_bytes(self.preface.clone()).await;

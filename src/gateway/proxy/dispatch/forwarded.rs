@@ -15,34 +15,29 @@ use warren_tunnel::{
 };
 
 use super::{
-    DispatchError, Dispatcher, DispatcherInner, EarlyDataSource, OpenedSession, RETRY_WINDOW,
-    SOURCE_DENIED_DETAIL, SessionOpenOptions,
+    DispatchError, Dispatcher, DispatcherInner, EarlyDataSource, OpenedSession, SOURCE_DENIED_DETAIL,
+    SessionOpenOptions,
 };
 use crate::sessions::{ResourceKey, SessionFailure, SessionOutcome, SessionRecorder};
 
 impl Dispatcher {
     /// Spawns a task that opens and relays a forwarded session. `from` is the peer gateway's numeric ID.
-    pub(crate) fn spawn_forwarded_session(
-        &self,
-        incoming: IncomingSession,
-        resource_key: ResourceKey,
-        from: u64,
-    ) {
+    pub(crate) fn spawn_forwarded_session(&self, incoming: IncomingSession, key: ResourceKey, from: u64) {
         let inner = self.inner.clone();
         let opening = inner.opening.token();
         // The peer may not know the resource's allowed networks yet. They do not apply to a named caller,
         // which has a token.
         if incoming.request().caller_name.is_empty()
-            && !inner.allows_source(&resource_key, caller_address(&incoming).ip())
+            && !inner.allows_source(&key, caller_address(&incoming).ip())
         {
             return incoming.reject(OpenResult::Denied, SOURCE_DENIED_DETAIL);
         }
-        let permit = match inner.limiter.try_acquire(resource_key.group, caller_address(&incoming).ip()) {
+        let permit = match inner.limiter.try_acquire(key.group, caller_address(&incoming).ip()) {
             Ok(permit) => permit,
             Err(error) => return incoming.reject(OpenResult::Busy, &error.to_string()),
         };
         self.inner.tasks.spawn(async move {
-            inner.serve_forwarded_session(incoming, resource_key, from, opening).await;
+            inner.serve_forwarded_session(incoming, key, from, opening).await;
             drop(permit);
         });
     }
@@ -57,7 +52,7 @@ impl DispatcherInner {
     async fn serve_forwarded_session(
         self: Arc<Self>,
         incoming: IncomingSession,
-        resource_key: ResourceKey,
+        key: ResourceKey,
         gateway: u64,
         opening: TaskTrackerToken,
     ) {
@@ -65,37 +60,28 @@ impl DispatcherInner {
         let from = caller_address(&incoming);
         let trace = TraceId(request.trace);
         let parent_span = SpanId::for_attempt(trace, gateway, incoming.session());
-        let label = self.registry.group_label(resource_key.group);
-        let recorder =
-            self.sessions.begin_forwarded(&resource_key, label.clone(), from, trace.0, parent_span);
+        let label = self.registry.group_label(key.group);
+        let recorder = self.sessions.begin_forwarded(&key, label.clone(), from, trace.0, parent_span);
         if !request.caller_name.is_empty() {
             recorder.set_caller_name(request.caller_name.as_str().into());
         }
+        let timed_out =
+            || DispatchError::new(SessionFailure::AgentTimeout, "timed out waiting for an agent to respond");
         // The peer sends the preface right behind the request, so a timeout means that it has failed.
         let Ok(Ok(preface)) = timeout(request.deadline, incoming.read_preface()).await else {
-            return Self::reject_incoming(incoming, recorder, DispatchError::timed_out());
+            return Self::reject_incoming(incoming, recorder, timed_out());
         };
         let options = SessionOpenOptions {
             agent_wait_timeout: Duration::ZERO,
             may_forward: false,
             open_timeout: self.limits.open_timeout.min(request.deadline),
-            retry_window: RETRY_WINDOW,
-            is_best_effort: false,
-            is_idempotent: false,
-            preface: &preface,
+            ..self.default_options(&preface)
         };
-        let open = timeout(
-            request.deadline,
-            Box::pin(self.open_with_retries(
-                EarlyDataSource::Forwarded(&incoming),
-                &recorder,
-                &resource_key,
-                from,
-                options,
-            )),
-        );
+        let source = EarlyDataSource::Forwarded(&incoming);
+        let open = Box::pin(self.open_with_retries(source, &recorder, &key, from, options));
+        let open = timeout(request.deadline, open);
         let opened = tokio::select! {
-            opened = open => opened.unwrap_or_else(|_| Err(DispatchError::timed_out())),
+            opened = open => opened.unwrap_or_else(|_| Err(timed_out())),
             () = self.shutdown.stop.cancelled() => Err(DispatchError::stopping()),
         };
         drop(opening);
@@ -103,14 +89,14 @@ impl DispatcherInner {
             Ok(OpenedSession { session, slot }) => {
                 let (outcome, detail) = match relay(incoming.accept(), session).await {
                     RelayOutcome::Finished => (SessionOutcome::Closed, String::new()),
-                    RelayOutcome::FirstReset(cut) | RelayOutcome::SecondReset(cut) => {
-                        (SessionOutcome::Reset(cut.reason), cut.detail)
+                    RelayOutcome::FirstReset(reset) | RelayOutcome::SecondReset(reset) => {
+                        (SessionOutcome::Reset(reset.reason), reset.detail)
                     }
                 };
                 debug!(
                     session = recorder.id(),
                     group = &*label,
-                    resource = %resource_key.resource,
+                    resource = %key.resource,
                     trace_id = %trace,
                     outcome = outcome.as_str(),
                     detail,
@@ -119,15 +105,16 @@ impl DispatcherInner {
                 recorder.end(outcome, detail);
                 drop(slot);
             }
-            Err(dispatch_error) => Self::reject_incoming(incoming, recorder, dispatch_error),
+            Err(error) => Self::reject_incoming(incoming, recorder, error),
         }
     }
 
     pub(super) fn reject_incoming(
         incoming: IncomingSession,
         recorder: SessionRecorder,
-        DispatchError { failure, detail }: DispatchError,
+        error: DispatchError,
     ) {
+        let DispatchError { failure, detail } = error;
         let result = match failure {
             SessionFailure::AgentRejected(result) => result,
             SessionFailure::UnknownResource => OpenResult::Unknown,
@@ -142,14 +129,5 @@ impl DispatcherInner {
         debug!(session = recorder.id(), trace_id = %trace, reason = failure.as_str(), detail, "failed to open forwarded session");
         incoming.reject(result, &detail);
         recorder.end(SessionOutcome::NotOpened(failure), detail);
-    }
-}
-
-impl DispatchError {
-    fn timed_out() -> Self {
-        Self {
-            failure: SessionFailure::AgentTimeout,
-            detail: "timed out waiting for an agent to respond".to_owned(),
-        }
     }
 }

@@ -127,9 +127,8 @@ impl AsyncWrite for PendingStream {
         if state.session.is_none() && state.length < MAX_EARLY_DATA_BYTES {
             let mut early = Vec::new();
             for slice in slices {
-                early.extend_from_slice(
-                    &slice[..slice.len().min(MAX_EARLY_DATA_BYTES - state.length - early.len())],
-                );
+                let remaining = MAX_EARLY_DATA_BYTES - state.length - early.len();
+                early.extend_from_slice(&slice[..slice.len().min(remaining)]);
             }
             let count = early.len();
             state.length += count;

@@ -35,7 +35,7 @@ impl Dispatcher {
         &self,
         resource_key: &ResourceKey,
         caller_info: &CallerInfo,
-        take: impl FnOnce((AgentId, Revision)) -> Option<(T, ReusableSession)>,
+        take: impl FnOnce(AgentId, Revision) -> Option<(T, ReusableSession)>,
     ) -> Option<(T, RequestSession)> {
         let (inner, started) = (&self.inner, Instant::now());
         if inner.sessions.is_tracing() {
@@ -43,12 +43,12 @@ impl Dispatcher {
             return None;
         }
         let group = inner.registry.get_or_create_group(resource_key.group);
-        let route_request = RouteRequest {
+        let request = RouteRequest {
             resource: &resource_key.resource,
             tried: &[],
             caller: sticky_key(caller_info.from),
         };
-        let RouteResult::Agent(chosen) = group.route(route_request, rand::random(), started) else {
+        let RouteResult::Agent(chosen) = group.route(request, rand::random(), started) else {
             return None;
         };
         let ChosenAgent { plan, lease, name, revision } = chosen;
@@ -56,7 +56,7 @@ impl Dispatcher {
         if plan.rule == SelectionRule::Panic {
             return None;
         }
-        let (idle, reusable) = take((member, revision))?;
+        let (idle, reusable) = take(member, revision)?;
         let permit = inner.limiter.try_acquire(resource_key.group, caller_info.from.ip()).ok()?;
         let meters = inner.group_meters(resource_key.group);
         let recorder = inner.sessions.begin(resource_key, &meters, caller_info.from, rand::random());

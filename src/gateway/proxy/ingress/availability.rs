@@ -126,12 +126,8 @@ impl GroupPortCheck {
         if changed && !open && !is_closed && cfg!(target_os = "linux") {
             let detail = "no agent can reach the target, so the resource's port started refusing connections; \
                           those connections are not listed individually";
-            ingress.dispatcher.sessions().record_rejection(
-                Some(key),
-                ([0; 4], 0).into(),
-                "port_closed",
-                detail,
-            );
+            let nobody = ([0; 4], 0).into();
+            ingress.dispatcher.sessions().record_rejection(Some(key), nobody, "port_closed", detail);
         }
     }
 }

@@ -103,9 +103,7 @@ impl ListenerReconciler {
         for group in groups {
             let since = *self.abandoned.entry(group).or_insert(now);
             if now.duration_since(since) >= ABANDONED_GROUP_TIMEOUT {
-                let keys: Vec<_> =
-                    ingress.listeners.lock().keys().filter(|key| key.group == group).cloned().collect();
-                for key in keys {
+                for key in ingress.keys_of(group) {
                     ingress.close_unless_reserved(&key).await;
                 }
             }
@@ -125,8 +123,7 @@ impl ListenerReconciler {
             self.missing.retain(|key, _| key.group != group);
             return false;
         }
-        let listening: BTreeSet<ResourceKey> =
-            ingress.listeners.lock().keys().filter(of_group).cloned().collect();
+        let listening: BTreeSet<ResourceKey> = ingress.keys_of(group).into_iter().collect();
         let keys = view.resources.keys().map(|resource| ResourceKey { group, resource: resource.clone() });
         let new: Vec<_> =
             keys.filter(|key| !listening.contains(key) && !ingress.was_removed_by_peer(key)).collect();
@@ -141,11 +138,10 @@ impl ListenerReconciler {
         });
         // Without a majority, the view may be stale. No single agent may cause a port to close.
         let is_authoritative = view.quorum && ingress.registry.is_view_agreed(group);
-        for key in listening
-            .into_iter()
-            .filter(|key| is_authoritative && !view.resources.contains_key(&key.resource))
-        {
-            self.missing.entry(key).or_insert(now);
+        for key in listening {
+            if is_authoritative && !view.resources.contains_key(&key.resource) {
+                self.missing.entry(key).or_insert(now);
+            }
         }
         more
     }

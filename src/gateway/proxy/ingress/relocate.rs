@@ -7,7 +7,7 @@
 
 use std::{net::SocketAddr, sync::Arc};
 
-use tokio::{net::TcpListener, sync::watch};
+use tokio::net::TcpListener;
 use warren_core::id::{GroupId, Name};
 use warren_store::{ListenerAddress, ListenerRecord, StoreError};
 
@@ -43,11 +43,8 @@ impl Ingress {
         resource: &Name,
         listen: &str,
     ) -> Result<ListenerMove, IngressError> {
-        self.inner.clone().prepare_move(
-            ResourceKey { group, resource: resource.clone() },
-            listen,
-            &PortQuota::Unlimited,
-        )
+        let key = ResourceKey { group, resource: resource.clone() };
+        self.inner.clone().prepare_move(key, listen, &PortQuota::Unlimited)
     }
 
     /// Like [`Ingress::prepare_move`], for an admin whose scope is one customer or group.
@@ -68,10 +65,8 @@ impl Ingress {
     /// Returns the resource that listens on `address`.
     pub fn resource_at(&self, address: SocketAddr) -> Option<(GroupId, Name)> {
         let entries = self.inner.listeners.lock();
-        entries
-            .iter()
-            .find(|(_, entry)| entry.address == Some(address))
-            .map(|(key, _)| (key.group, key.resource.clone()))
+        let (key, _) = entries.iter().find(|(_, entry)| entry.address == Some(address))?;
+        Some((key.group, key.resource.clone()))
     }
 }
 
@@ -92,14 +87,8 @@ impl ListenerMove {
             error => error.into(),
         })?;
         let stop = ingress.stop.child_token();
-        let entry = ResourceListener {
-            address: Some(address),
-            stop: stop.clone(),
-            bind_retry: None,
-            reserved: true,
-            seen_in_store: true,
-            accepting: watch::Sender::new(true),
-        };
+        let entry = ResourceListener::new(Some(address), stop.clone());
+        let entry = ResourceListener { reserved: true, seen_in_store: true, ..entry };
         let old = ingress.listeners.lock().insert(key.clone(), entry);
         if let Some(old) = old {
             old.stop.cancel();

@@ -12,7 +12,7 @@ use std::{
     time::Instant,
 };
 
-use tokio::{net::TcpListener, sync::watch};
+use tokio::net::TcpListener;
 use warren_gateway_config::config::PortRange;
 use warren_store::{
     ListenerAddress, ListenerRecord, StoreError,
@@ -100,9 +100,7 @@ impl Reservation {
         }
         Ok(self.address)
     }
-}
 
-impl Reservation {
     /// Creates the reservation for an existing listener that the caller has marked as reserved.
     pub(super) const fn for_existing_listener(
         ingress: Arc<IngressInner>,
@@ -255,34 +253,21 @@ impl IngressInner {
         if self.stop.is_cancelled() {
             return Err(IngressError::Stopping);
         }
-        let unspecified = SocketAddr::new(self.host, 0);
+        let address = SocketAddr::new(self.host, 0);
         let mut entries = self.listeners.lock();
         match entries.entry(key.clone()) {
             btree_map::Entry::Occupied(entry) => {
-                let address = entry.get().address.unwrap_or(unspecified);
+                let address = entry.get().address.unwrap_or(address);
                 return Err(IngressError::AlreadyListening { resource: key.resource, address });
             }
             btree_map::Entry::Vacant(slot) => {
-                let stop = self.stop.child_token();
-                let entry = ResourceListener {
-                    address: None,
-                    stop,
-                    bind_retry: None,
+                slot.insert(ResourceListener {
                     reserved: true,
-                    seen_in_store: false,
-                    accepting: watch::Sender::new(true),
-                };
-                slot.insert(entry);
+                    ..ResourceListener::new(None, self.stop.child_token())
+                });
             }
         }
         drop(entries);
-        Ok(Reservation {
-            ingress: self,
-            key,
-            address: unspecified,
-            listener: None,
-            persisted: false,
-            preexisting: false,
-        })
+        Ok(Reservation { ingress: self, key, address, listener: None, persisted: false, preexisting: false })
     }
 }

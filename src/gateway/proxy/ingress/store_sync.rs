@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tokio::{sync::watch, time::sleep};
+use tokio::time::sleep;
 use tracing::{info, warn};
 use warren_store::ListenerRecord;
 
@@ -19,15 +19,10 @@ const PEER_REMOVAL_GRACE: Duration = Duration::from_secs(10);
 
 impl IngressInner {
     pub(super) fn apply_stored_listeners(self: &Arc<Self>, stored: Vec<ListenerRecord>) -> bool {
-        let stored: BTreeMap<ResourceKey, SocketAddr> = stored
-            .into_iter()
-            .map(|record| {
-                (
-                    ResourceKey { group: record.group, resource: record.resource },
-                    record.at.to_local(self.host),
-                )
-            })
-            .collect();
+        let to_entry = |record: ListenerRecord| {
+            (ResourceKey { group: record.group, resource: record.resource }, record.at.to_local(self.host))
+        };
+        let stored: BTreeMap<ResourceKey, SocketAddr> = stored.into_iter().map(to_entry).collect();
         let (obsolete, skipped) = {
             let mut entries = self.listeners.lock();
             let stale = entries.iter().filter(|(key, entry)| match stored.get(key) {
@@ -45,7 +40,7 @@ impl IngressInner {
             (obsolete, skipped)
         };
         for key in &obsolete {
-            self.clone().close_removed_by_peer(key);
+            self.close_removed_by_peer(key);
         }
         for (key, address) in stored {
             if !self.listeners.lock().contains_key(&key) && !self.stop.is_cancelled() {
@@ -73,14 +68,8 @@ impl IngressInner {
     fn restore_listener(self: Arc<Self>, key: ResourceKey, address: SocketAddr) {
         let stop = self.stop.child_token();
         let bind_retry = stop.child_token();
-        let entry = ResourceListener {
-            address: Some(address),
-            stop,
-            bind_retry: Some(bind_retry.clone()),
-            reserved: false,
-            seen_in_store: true,
-            accepting: watch::Sender::new(true),
-        };
+        let entry = ResourceListener::new(Some(address), stop);
+        let entry = ResourceListener { bind_retry: Some(bind_retry.clone()), seen_in_store: true, ..entry };
         self.listeners.lock().insert(key.clone(), entry);
         let Err(error) = self.clone().bind_stored_address(&key) else { return };
         warn!(resource = %key.resource, %address, error = &error as &dyn Error, "failed to bind resource listener, retrying");

@@ -15,8 +15,7 @@ use tokio::{
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tracing::{debug, info, warn};
-use warren_core::text::error_chain;
-use warren_core::{backoff::Backoff, id::GatewayId};
+use warren_core::{backoff::Backoff, id::GatewayId, text::error_chain};
 use warren_identity::ca::gateway_server_name;
 use warren_net::{dial::Direct, tls::TlsStream};
 use warren_store::{Store, StoreError};
@@ -76,9 +75,9 @@ impl PeerConnector {
         tunnel_config: Config,
         budget: Budget,
     ) -> Self {
-        let bundles = peers.bundles(|| {
-            Bundles::with_side(WebSocketSide::Client, TunnelRole::Gateway, tunnel_config, budget)
-        });
+        let new_bundles =
+            || Bundles::with_side(WebSocketSide::Client, TunnelRole::Gateway, tunnel_config, budget);
+        let bundles = peers.inner.bundles.get_or_init(new_bundles).clone();
         let hello = Hello { gateway_id: own.number(), ..Hello::new(rand::random(), 0, 0) };
         let dialer = PeerGatewayDialer { peers, tls, bundles, hello };
         Self { store, dialer, dial_tasks: BTreeMap::new(), tasks: TaskTracker::new() }

@@ -15,11 +15,11 @@ const MAX_TRACKED_RESOURCES: usize = 10_000;
 
 /// When the peers were last asked for each resource without accepting.
 #[derive(Debug, Default)]
-pub(super) struct ForwardThrottle(Mutex<BTreeMap<(GroupId, Name), Instant>>);
+pub(crate) struct ForwardThrottle(Mutex<BTreeMap<(GroupId, Name), Instant>>);
 
 impl ForwardThrottle {
     /// Claims the right to ask now, or returns when to try again.
-    pub(super) fn try_acquire(&self, group: GroupId, resource: &Name, now: Instant) -> Result<(), Instant> {
+    pub(crate) fn try_acquire(&self, group: GroupId, resource: &Name, now: Instant) -> Result<(), Instant> {
         let (key, mut last_attempts) = ((group, resource.clone()), self.0.lock());
         if let Some(next) = last_attempts.get(&key).map(|at| *at + RETRY_INTERVAL).filter(|next| *next > now)
         {
@@ -35,7 +35,7 @@ impl ForwardThrottle {
     }
 
     /// Records that all peers declined, and returns when to try again.
-    pub(super) fn record_declined(&self, group: GroupId, resource: &Name, now: Instant) -> Instant {
+    pub(crate) fn record_declined(&self, group: GroupId, resource: &Name, now: Instant) -> Instant {
         if let Some(at) = self.0.lock().get_mut(&(group, resource.clone())) {
             *at = now;
         }
@@ -43,7 +43,7 @@ impl ForwardThrottle {
     }
 
     /// Lifts the throttle for a resource. Returns whether it was throttled.
-    pub(super) fn lift(&self, group: GroupId, resource: &Name) -> bool {
+    pub(crate) fn lift(&self, group: GroupId, resource: &Name) -> bool {
         self.0.lock().remove(&(group, resource.clone())).is_some()
     }
 

@@ -182,10 +182,8 @@ impl Registry {
         let ask = |member: AgentId, client, left| {
             let hedged = ask(client, left);
             async move {
-                hedged
-                    .await
-                    .map(tonic::Response::into_inner)
-                    .map_err(|s| control_call_error(group, member, &s))
+                let response = hedged.await.map_err(|status| control_call_error(group, member, &status));
+                response.map(tonic::Response::into_inner)
             }
         };
         hedged_request(controls, deadline, try_next, ask).await

@@ -68,11 +68,8 @@ pub fn evaluate_group(observed: Option<&GroupObservation>, enrolled: &[AgentId])
     };
     let group = assess_group(&facts);
     let reachability = health.iter().map(|(id, (facts, _))| (*id, facts.reachability)).collect();
-    HealthEvaluation {
-        group,
-        members: health.into_iter().map(|(id, (_, health))| (id, health)).collect(),
-        reachability,
-    }
+    let members = health.into_iter().map(|(id, (_, health))| (id, health)).collect();
+    HealthEvaluation { group, members, reachability }
 }
 
 fn agent_facts(
@@ -84,7 +81,7 @@ fn agent_facts(
     let seen = members.and_then(|members| members.get(&id));
     let member = view.and_then(|view| view.members.get(&id));
     let tunnels = seen.map_or(0, |seen| count_u32(seen.tunnels.iter()));
-    let applied = seen.and_then(|seen| seen.snapshot.as_ref()).map(|snapshot| snapshot.revision);
+    let snapshot = seen.and_then(|seen| seen.snapshot.as_ref());
     MemberObservations {
         admin_state: member.map(|member| member.admin_state),
         tunnels_serving: seen.map_or(0, AgentObservation::serving_tunnels),
@@ -92,21 +89,14 @@ fn agent_facts(
         draining: seen.is_some_and(|seen| seen.tunnels.iter().any(|live_tunnel| live_tunnel.draining)),
         in_drill: seen.is_some_and(|seen| seen.in_drill),
         health: member.map_or(HealthState::Up, |member| member.health.status),
-        reachability: if member.is_some() {
-            peer_reachability(members, id)
-        } else {
-            PeerReachability::default()
-        },
-        usage: seen.and_then(|seen| seen.snapshot.as_ref()).map(|own| own.usage).unwrap_or_default(),
+        reachability: member.map(|_| peer_reachability(members, id)).unwrap_or_default(),
+        usage: snapshot.map(|own| own.usage).unwrap_or_default(),
         resources_down,
-        revisions_behind: match (view, applied) {
-            (Some(view), Some(applied)) => view.revision.saturating_sub(applied),
-            _ => 0,
-        },
+        revisions_behind: view
+            .zip(snapshot)
+            .map_or(0, |(view, own)| view.revision.saturating_sub(own.revision)),
         voter: member.is_some_and(|member| member.role == Some(MembershipRole::Voter)),
-        error: seen
-            .and_then(|seen| seen.snapshot.as_ref())
-            .map_or_else(String::new, |snapshot| snapshot.error.clone()),
+        error: snapshot.map(|own| own.error.clone()).unwrap_or_default(),
     }
 }
 

@@ -6,7 +6,7 @@
 
 use warren_core::id::AgentId;
 
-use super::{GroupEntry, group::GroupEntryState};
+use super::GroupEntry;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AgentLiveness {
@@ -19,25 +19,16 @@ pub(crate) enum AgentLiveness {
 
 impl GroupEntry {
     pub(crate) fn agent_liveness(&self, agent: AgentId) -> AgentLiveness {
-        self.state.lock().agent_liveness(agent)
-    }
-}
-
-impl GroupEntryState {
-    fn agent_liveness(&self, agent: AgentId) -> AgentLiveness {
-        if self.members.get(&agent).is_some_and(|member| !member.tunnels.is_empty()) {
+        let state = self.state.lock();
+        if state.members.get(&agent).is_some_and(|member| !member.tunnels.is_empty()) {
             return AgentLiveness::Connected;
         }
-        let voters = &self.quorum_view.voter_set().voters;
-        let others = self
-            .members
-            .iter()
-            .filter(|(id, member)| **id != agent && voters.contains(id) && !member.tunnels.is_empty());
-        let reports: Vec<bool> = others
-            .filter_map(|(_, member)| member.snapshot())
-            .map(|own| own.exited_peers.contains(&agent))
-            .collect();
-        let majority_agrees = reports.iter().filter(|ended| **ended).count() * 2 > reports.len();
+        let voters = &state.quorum_view.voter_set().voters;
+        let connected = state.members.iter().filter(|(_, member)| !member.tunnels.is_empty());
+        let snapshots =
+            connected.filter(|(id, _)| voters.contains(id)).filter_map(|(_, member)| member.snapshot());
+        let reports: Vec<bool> = snapshots.map(|own| own.exited_peers.contains(&agent)).collect();
+        let majority_agrees = reports.iter().filter(|exited| **exited).count() * 2 > reports.len();
         if majority_agrees { AgentLiveness::Exited } else { AgentLiveness::Unknown }
     }
 }

@@ -104,11 +104,8 @@ impl GroupEntry {
     pub(super) fn agreed_view(&self) -> Option<AgreedView> {
         let state = self.state.lock();
         let (content_hash, view) = state.quorum_view.settled()?;
-        Some(AgreedView {
-            electorate: state.quorum_view.voter_set().clone(),
-            content_hash,
-            view: view.clone(),
-        })
+        let electorate = state.quorum_view.voter_set().clone();
+        Some(AgreedView { electorate, content_hash, view: view.clone() })
     }
 
     /// Returns whether a majority of the voters backs the current view.

@@ -152,10 +152,9 @@ impl GroupEntryState {
         let Some(view) = self.view.clone() else { return RouteResult::UnknownGroup };
         let Some(known) = view.resources.get(resource) else { return RouteResult::UnknownResource };
         let drilled = self.agent_in_drill(now);
-        let candidates = self.members.iter();
-        let candidates: Vec<_> = candidates
-            .map(|(id, member)| balancer_candidate(&view, resource, *id, member, drilled))
-            .collect();
+        let candidates =
+            self.members.iter().map(|(id, member)| balancer_candidate(&view, resource, *id, member, drilled));
+        let candidates: Vec<_> = candidates.collect();
         let policy = known.resource.policy;
         let balance_request = RoutingRequest { resource, policy, revision: known.revision, tried, caller };
         let plan = self.balancer.rank_candidates(balance_request, &candidates, random, now);
@@ -166,12 +165,8 @@ impl GroupEntryState {
             return RouteResult::NoAgent(plan);
         };
         let name = view.members.get(&id).map(|member| member.name.clone()).unwrap_or_default();
-        RouteResult::Agent(ChosenAgent {
-            plan,
-            lease: AgentLease::new(tunnel, sessions),
-            name,
-            revision: known.revision,
-        })
+        let lease = AgentLease::new(tunnel, sessions);
+        RouteResult::Agent(ChosenAgent { plan, lease, name, revision: known.revision })
     }
 }
 
@@ -192,18 +187,10 @@ impl AgentEntry {
             (Liveness::Alive, false) => TunnelAvailability::Serving,
         });
         // An agent drains as a whole, but announces it on each tunnel separately.
-        each.fold(TunnelAvailability::None, |sum, one| match (sum, one) {
-            (TunnelAvailability::Draining, _) | (_, TunnelAvailability::Draining) => {
-                TunnelAvailability::Draining
-            }
-            (TunnelAvailability::Serving, _) | (_, TunnelAvailability::Serving) => {
-                TunnelAvailability::Serving
-            }
-            (TunnelAvailability::Suspect, _) | (_, TunnelAvailability::Suspect) => {
-                TunnelAvailability::Suspect
-            }
-            (TunnelAvailability::None, TunnelAvailability::None) => TunnelAvailability::None,
-        })
+        let precedence =
+            [TunnelAvailability::Suspect, TunnelAvailability::Serving, TunnelAvailability::Draining];
+        let rank = |state: &TunnelAvailability| precedence.iter().position(|other| other == state);
+        each.max_by_key(rank).unwrap_or(TunnelAvailability::None)
     }
 }
 

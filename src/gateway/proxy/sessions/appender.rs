@@ -5,7 +5,6 @@
 
 use std::{
     error::Error,
-    fmt,
     fs::{self, File, OpenOptions},
     io::{self, Write},
     path::{Path, PathBuf},
@@ -21,6 +20,7 @@ use crate::metrics::{LogWriteResult, count_access_log_entries};
 const MAX_BATCH_LINES: usize = 1_024;
 
 /// Writes each `T` to a file as one line. Cheap to clone.
+#[derive(Debug)]
 pub struct LineAppender<T>(mpsc::Sender<AppenderMessage<T>>);
 
 enum AppenderMessage<T> {
@@ -93,12 +93,6 @@ impl<T: Send + 'static> LineAppender<T> {
 impl<T> Clone for LineAppender<T> {
     fn clone(&self) -> Self {
         Self(self.0.clone())
-    }
-}
-
-impl<T> fmt::Debug for LineAppender<T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Appender").finish_non_exhaustive()
     }
 }
 

@@ -12,7 +12,7 @@ use warren_core::{
     id::{AgentId, GroupId, Name},
 };
 
-use super::SessionOutcome;
+use super::{ResourceKey, SessionOutcome};
 
 /// The record of one open or ended session.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -43,6 +43,29 @@ pub struct SessionRecord {
     pub attempts: Vec<SessionAttempt>,
     /// The trace ID, which the agent also receives.
     pub trace: [u8; 16],
+}
+
+impl SessionRecord {
+    /// Creates the record of a caller that has just connected.
+    pub(super) fn new(id: u64, key: ResourceKey, caller: SocketAddr, trace: [u8; 16]) -> Self {
+        Self {
+            id,
+            group: key.group,
+            resource: key.resource,
+            caller,
+            caller_name: None,
+            member: None,
+            member_name: String::new(),
+            opened: SystemTime::now(),
+            closed: None,
+            bytes_up: 0,
+            bytes_down: 0,
+            outcome: SessionOutcome::Open,
+            detail: String::new(),
+            attempts: Vec::new(),
+            trace,
+        }
+    }
 }
 
 /// One of a fixed set of result codes. The alias keeps serde from borrowing it from the input.

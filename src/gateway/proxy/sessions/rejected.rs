@@ -5,7 +5,7 @@
 
 use std::{
     net::{IpAddr, SocketAddr},
-    time::{Duration, Instant, SystemTime},
+    time::{Duration, Instant},
 };
 
 use warren_core::{
@@ -63,29 +63,12 @@ impl SessionLog {
         reason: &'static str,
         detail: &str,
     ) {
-        let (group, resource) = match (resource_key, "unknown".parse::<Name>()) {
-            (Some(resource_key), _) => (resource_key.group, resource_key.resource.clone()),
-            (None, Ok(placeholder)) => (NO_GROUP, placeholder),
-            (None, Err(_)) => return,
-        };
-        let now = SystemTime::now();
-        let mut record = Box::new(SessionRecord {
-            id: 0,
-            group,
-            resource,
-            caller: from,
-            caller_name: None,
-            member: None,
-            member_name: String::new(),
-            opened: now,
-            closed: Some(now),
-            bytes_up: 0,
-            bytes_down: 0,
-            outcome: SessionOutcome::NotOpened(SessionFailure::Rejected(reason)),
-            detail: detail.to_owned(),
-            attempts: Vec::new(),
-            trace: rand::random(),
-        });
+        let unknown = || Some(ResourceKey { group: NO_GROUP, resource: "unknown".parse().ok()? });
+        let Some(key) = resource_key.cloned().or_else(unknown) else { return };
+        let mut record = Box::new(SessionRecord::new(0, key, from, rand::random()));
+        record.closed = Some(record.opened);
+        record.outcome = SessionOutcome::NotOpened(SessionFailure::Rejected(reason));
+        record.detail = detail.to_owned();
         let mut log = self.state.lock();
         if log.rejections.admit(&mut record, Instant::now()) {
             log.last_id += 1;

@@ -20,7 +20,7 @@ use warren_protocols::http::{BrowserPolicy, CookieScope, CredentialKind, Origin}
 use warren_store::clock::now_s;
 
 use super::{HttpConnection, RequestPolicy};
-use crate::{metrics::count_rejected_request, tunnel_lifecycle};
+use crate::{metrics::count_rejected_request, tunnel_lifecycle::rejection_response};
 
 /// Browsers let no other host set a cookie whose name starts with `__Host-`.
 const SESSION_COOKIE: &str = "__Host-warren-session";
@@ -47,11 +47,8 @@ impl HttpConnection {
             return None;
         }
         let group = self.resource_key.group;
-        let own = domain.resource_host(
-            group,
-            &self.services().resolver.registry.group_label(group),
-            &self.resource_key.resource,
-        );
+        let label = self.services().resolver.registry.group_label(group);
+        let own = domain.resource_host(group, &label, &self.resource_key.resource);
         let text = "this hostname does not belong to the resource on this port";
         (host != own).then(|| self.reject(StatusCode::MISDIRECTED_REQUEST, "host_mismatch", text))
     }
@@ -60,26 +57,20 @@ impl HttpConnection {
     pub(super) fn enforce_browser_policy<B>(
         &self,
         request: &Request<B>,
-        request_policy: &RequestPolicy,
+        policy: &RequestPolicy,
         credential: CredentialKind,
     ) -> Option<Response<Body>> {
-        let policy = BrowserPolicy {
+        let rules = BrowserPolicy {
             ports: &self.ports,
-            is_protected: if self.is_preauthenticated {
-                request_policy.is_privileged
-            } else {
-                request_policy.requires_token
-            },
+            is_protected: if self.is_preauthenticated { policy.is_privileged } else { policy.requires_token },
             shares_host_with_customers: self.shares_host_with_customers
-                && !request_policy.is_folder
-                && !request_policy.has_commands,
+                && !policy.is_folder
+                && !policy.has_commands,
         };
         // The connection is already authenticated, so a token in the request proves nothing about its sender.
         let credential = if self.is_preauthenticated { CredentialKind::Missing } else { credential };
-        let refusal = request_policy
-            .rewriter
-            .check_browser(request.method(), request.headers(), credential, policy)
-            .err()?;
+        let refusal =
+            policy.rewriter.check_browser(request.method(), request.headers(), credential, rules).err()?;
         Some(self.reject(refusal.status(), refusal.reason(), &refusal.to_string()))
     }
 
@@ -117,24 +108,15 @@ impl HttpConnection {
 
     /// The client's network is included so that a stolen cookie is useless elsewhere.
     fn cookie_audience(&self, origin: &Origin) -> String {
-        format!(
-            "{} {} {} {}",
-            self.resource_key.group,
-            self.resource_key.resource,
-            origin.url(),
-            client_source_address(self.remote_addr.ip())
-        )
+        let (key, source) = (&self.resource_key, client_source_address(self.remote_addr.ip()));
+        format!("{} {} {} {source}", key.group, key.resource, origin.url())
     }
 
     pub(super) fn reject(&self, status: StatusCode, reason: &'static str, text: &str) -> Response<Body> {
         count_rejected_request(reason);
         sampled!(info, remote_addr = %self.remote_addr, resource = self.resource_key.resource.as_str(), reason, "request rejected");
-        self.services().dispatcher.sessions().record_rejection(
-            Some(&self.resource_key),
-            self.remote_addr,
-            reason,
-            text,
-        );
-        tunnel_lifecycle::rejection_response(status, reason, text)
+        let sessions = self.services().dispatcher.sessions();
+        sessions.record_rejection(Some(&self.resource_key), self.remote_addr, reason, text);
+        rejection_response(status, reason, text)
     }
 }

@@ -11,10 +11,7 @@ use hyper::client::conn::http1::SendRequest;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
-use warren_core::{
-    id::{AgentId, GroupId, Name},
-    state::Revision,
-};
+use warren_core::{id::AgentId, state::Revision};
 
 use super::response_body::StallDetector;
 use crate::{dispatch::ReusableSession, sessions::ResourceKey};
@@ -38,8 +35,7 @@ pub(super) struct PooledSession {
 
 #[derive(PartialEq, Eq, Hash)]
 struct SessionPoolKey {
-    group: GroupId,
-    resource: Name,
+    resource: ResourceKey,
     agent: AgentId,
     revision: Revision,
 }
@@ -54,22 +50,18 @@ struct IdleSessions {
 
 impl HttpSessionPool {
     /// Returns whether the pool may have a session for the resource.
-    pub(super) fn has_sessions(&self, resource_key: &ResourceKey) -> bool {
-        self.0
-            .lock()
-            .idle
-            .keys()
-            .any(|key| key.group == resource_key.group && key.resource == resource_key.resource)
+    pub(super) fn has_sessions(&self, resource: &ResourceKey) -> bool {
+        self.0.lock().idle.keys().any(|key| key.resource == *resource)
     }
 
     pub(super) fn take(
         &self,
-        resource_key: &ResourceKey,
+        resource: &ResourceKey,
         agent: AgentId,
         revision: Revision,
     ) -> Option<PooledSession> {
         let mut sessions = self.0.lock();
-        let idle = sessions.idle.get_mut(&pool_key(resource_key, agent, revision))?;
+        let idle = sessions.idle.get_mut(&SessionPoolKey { resource: resource.clone(), agent, revision })?;
         while let Some((last_used, session)) = idle.pop() {
             if last_used.elapsed() < IDLE_TIMEOUT && !session.sender.is_closed() {
                 return Some(session);
@@ -78,10 +70,11 @@ impl HttpSessionPool {
         None
     }
 
-    pub(super) fn put(&self, resource_key: &ResourceKey, session: PooledSession) {
+    pub(super) fn put(&self, resource: &ResourceKey, session: PooledSession) {
         let Some((agent, revision)) = session.reuse_info.member else { return };
         let mut sessions = self.0.lock();
-        let idle = sessions.idle.entry(pool_key(resource_key, agent, revision)).or_default();
+        let idle =
+            sessions.idle.entry(SessionPoolKey { resource: resource.clone(), agent, revision }).or_default();
         if idle.len() < MAX_IDLE_PER_KEY && !session.sender.is_closed() {
             idle.push((Instant::now(), session));
         }
@@ -110,10 +103,6 @@ impl HttpSessionPool {
 
 impl std::fmt::Debug for HttpSessionPool {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Kept").finish_non_exhaustive()
+        f.debug_struct("HttpSessionPool").finish_non_exhaustive()
     }
-}
-
-fn pool_key(resource_key: &ResourceKey, agent: AgentId, revision: Revision) -> SessionPoolKey {
-    SessionPoolKey { group: resource_key.group, resource: resource_key.resource.clone(), agent, revision }
 }

@@ -27,7 +27,7 @@ use crate::{
 pub(super) struct StreamedBody {
     body: Incoming,
     /// The session, and the request's summary for its record.
-    session_guard: Option<(RequestSession, String)>,
+    session: Option<(RequestSession, String)>,
     /// The task that reads the response. It closes the session after a complete response.
     client: Option<AbortOnDropHandle<()>>,
     stall_detector: StallDetector,
@@ -91,7 +91,7 @@ pub(super) enum BodyError {
 impl StreamedBody {
     pub(super) fn new(
         body: Incoming,
-        session_guard: RequestSession,
+        session: RequestSession,
         summary: String,
         client: AbortOnDropHandle<()>,
         stall_detector: StallDetector,
@@ -101,7 +101,7 @@ impl StreamedBody {
         let revoked = revocation.map(|revocation| Box::pin(wait_for_revocation(Some(revocation))) as _);
         Self {
             body,
-            session_guard: Some((session_guard, summary)),
+            session: Some((session, summary)),
             client: Some(client),
             stall_detector,
             _busy: busy,
@@ -111,9 +111,8 @@ impl StreamedBody {
     }
 
     fn end_session(&mut self, outcome: SessionOutcome, detail: &str) {
-        if let Some((session_guard, summary)) = self.session_guard.take() {
-            session_guard
-                .end(outcome, if detail.is_empty() { summary } else { format!("{summary}: {detail}") });
+        if let Some((session, summary)) = self.session.take() {
+            session.end(outcome, if detail.is_empty() { summary } else { format!("{summary}: {detail}") });
         }
     }
 }
@@ -137,10 +136,8 @@ impl Body for StreamedBody {
         self.stall_detector.record_poll(polled.is_ready());
         match ready!(polled) {
             Some(Ok(frame)) if self.is_command && frame.is_trailers() => {
-                self.end_session(
-                    SessionOutcome::Closed,
-                    frame.trailers_ref().and_then(commands::command_result).unwrap_or_default(),
-                );
+                let result = frame.trailers_ref().and_then(commands::command_result);
+                self.end_session(SessionOutcome::Closed, result.unwrap_or_default());
                 Poll::Ready(None)
             }
             Some(Ok(frame)) => Poll::Ready(Some(Ok(frame))),

@@ -89,7 +89,7 @@ pub(super) async fn to_s3_error(response: Response<Body>, path: &str) -> Respons
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tunnel_lifecycle;
+    use crate::tunnel_lifecycle::rejection_response;
 
     #[tokio::test]
     async fn gateway_errors_become_s3_errors_and_agent_responses_are_unchanged() {
@@ -99,9 +99,7 @@ mod tests {
             (StatusCode::UNAUTHORIZED, "token_expired", "ExpiredToken", 400),
             (StatusCode::FORBIDDEN, "resource_not_allowed", "AccessDenied", 403),
         ] {
-            let response =
-                to_s3_error(tunnel_lifecycle::rejection_response(status, reason, "a <reason>"), "/drop/a")
-                    .await;
+            let response = to_s3_error(rejection_response(status, reason, "a <reason>"), "/drop/a").await;
             assert_eq!(response.status().as_u16(), expected_status);
             assert_eq!(response.headers().contains_key("x-amz-retry-after"), expected_status == 503);
             let text = to_bytes(response.into_body(), MAX_ERROR_BODY_LEN).await.unwrap();

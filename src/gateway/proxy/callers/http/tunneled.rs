@@ -41,8 +41,8 @@ impl HttpFrontend {
         if !first_bytes.starts_with(&[TLS_HANDSHAKE]) {
             return self.serve_preauthenticated(stream, first_bytes, access).await;
         }
-        if let Some(call) = self.open_passthrough(&access).await {
-            call.splice(ProxyStream::new(stream), first_bytes, access.revocation.revoked()).await;
+        if let Some(upstream) = self.open_passthrough(&access).await {
+            upstream.splice(ProxyStream::new(stream), first_bytes, access.revocation.revoked()).await;
         }
     }
 
@@ -57,10 +57,10 @@ impl HttpFrontend {
         if !first_bytes.starts_with(&[TLS_HANDSHAKE]) {
             return self.serve_preauthenticated(session, first_bytes, access).await;
         }
-        if let Some(mut call) = self.open_passthrough(&access).await {
+        if let Some(mut upstream) = self.open_passthrough(&access).await {
             // If this fails, so does the relay that follows.
-            let _ = call.agent_stream().send_bytes(first_bytes).await;
-            call.relay(session, access.revocation.revoked()).await;
+            let _ = upstream.agent_stream().send_bytes(first_bytes).await;
+            upstream.relay(session, access.revocation.revoked()).await;
         }
     }
 
@@ -72,27 +72,17 @@ impl HttpFrontend {
     ) {
         let ResourceAccess { principal, revocation, remote_addr, resource_key } = access;
         let downstream = DownstreamStream::new(stream, first_bytes);
-        Arc::new(HttpConnection::new(
-            self,
-            resource_key,
-            remote_addr,
-            false,
-            Some(AuthenticatedCaller { principal, revocation }),
-        ))
-        .serve(downstream, None)
-        .await;
+        let caller = Some(AuthenticatedCaller { principal, revocation });
+        let connection = HttpConnection::new(self, resource_key, remote_addr, false, caller);
+        Arc::new(connection).serve(downstream, None).await;
     }
 
     async fn open_passthrough(&self, access: &ResourceAccess) -> Option<CallerSession> {
-        let call = self
-            .services
-            .dispatcher
-            .open_session(access.resource_key.clone(), access.caller_info(), SessionPurpose::Plain)
-            .await;
-        if let Err(error) = &call {
+        let upstream = access.open_session(&self.services.dispatcher, SessionPurpose::Plain).await;
+        if let Err(error) = &upstream {
             debug!(remote_addr = %access.remote_addr, detail = error.detail, "failed to open session for caller");
         }
-        call.ok()
+        upstream.ok()
     }
 }
 

@@ -35,7 +35,7 @@ use crate::{
         CallerInfo, OpenFailure, PendingStream, RequestSession, SessionPurpose, TOKEN_INVALID_DETAIL,
     },
     sessions::{SessionFailure, SessionOutcome},
-    tunnel_lifecycle,
+    tunnel_lifecycle::rejection_response,
 };
 
 /// Maximum number of retries of an idempotent request whose session was lost.
@@ -50,7 +50,7 @@ const HTTP2_WINDOW: u32 = 4 << 20;
 /// A response, and the session that it holds until its body has been read.
 struct UpstreamResponse {
     response: Response<UpstreamBody>,
-    session_guard: RequestSession,
+    guard: RequestSession,
 }
 
 enum UpstreamBody {
@@ -80,7 +80,7 @@ impl HttpConnection {
     ) -> Response<Body> {
         let (name, revocation) =
             authenticated.map(|caller| (caller.principal.name, caller.revocation)).unzip();
-        let caller_info = CallerInfo { from: self.remote_addr, name: name.unwrap_or_default() };
+        let caller = CallerInfo { from: self.remote_addr, name: name.unwrap_or_default() };
         let upgrading = is_upgrade_request(request.headers()).then(|| on(&mut request));
         let (mut head, body) = request.into_parts();
         let mut summary = request_summary(&head.method, &head.uri);
@@ -89,10 +89,8 @@ impl HttpConnection {
             may_retry: is_retryable(&head) && body.is_end_stream(),
         };
         let is_chunked = !body.is_end_stream() && body.size_hint().exact().is_none();
-        policy.rewriter.rewrite_request(
-            &mut head,
-            ForwardedCaller { address: self.remote_addr.ip(), name: &caller_info.name },
-        );
+        let forwarded = ForwardedCaller { address: self.remote_addr.ip(), name: &caller.name };
+        policy.rewriter.rewrite_request(&mut head, forwarded);
         if policy.has_commands {
             commands::request_trailers(&mut head.headers);
         }
@@ -101,41 +99,40 @@ impl HttpConnection {
             head.headers.insert(header::TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
         }
         let result = tokio::select! {
-            result = self.send_with_retries(head, body, &caller_info, preface) => result,
+            result = self.send_with_retries(head, body, &caller, preface) => result,
             () = wait_for_revocation(revocation.clone()) => {
-                return tunnel_lifecycle::rejection_response(StatusCode::UNAUTHORIZED, "token_expired", TOKEN_INVALID_DETAIL);
+                return rejection_response(StatusCode::UNAUTHORIZED, "token_expired", TOKEN_INVALID_DETAIL);
             }
         };
-        let result = match result {
-            Ok(result) => result,
-            Err(failure) => return failure.into_response(&summary, &policy),
+        let UpstreamResponse { mut response, guard } = match result {
+            Ok(upstream) => upstream,
+            Err(error) => return error.into_response(&summary, &policy),
         };
-        let UpstreamResponse { mut response, session_guard } = result;
         summary = format!("{summary} {}", response.status().as_u16());
         let application = (response.status() == StatusCode::SWITCHING_PROTOCOLS).then(|| on(&mut response));
         let (mut head, reply) = response.into_parts();
         policy.rewriter.rewrite_response(&mut head);
         if policy.has_commands {
-            commands::finish_response(&mut head.headers, session_guard.id(), &mut summary);
+            commands::finish_response(&mut head.headers, guard.id(), &mut summary);
         }
         let body = match (application, reply) {
             (Some(application), reply) => {
                 let busy = self.busy.clone();
                 self.services().tasks.spawn(async move {
-                    proxy_upgraded(upgrading, application, session_guard, summary, revocation).await;
+                    proxy_upgraded(upgrading, application, guard, summary, revocation).await;
                     // The client task must live until it has handed over the upgraded connection.
                     drop((reply, busy));
                 });
                 Body::empty()
             }
             (None, UpstreamBody::Buffered(bytes)) => {
-                session_guard.end(SessionOutcome::Closed, summary);
+                guard.end(SessionOutcome::Closed, summary);
                 Body::from(bytes)
             }
             (None, UpstreamBody::Streaming(body, client, stall_detector)) => {
                 let busy = self.busy.clone();
                 let mut streamed =
-                    StreamedBody::new(body, session_guard, summary, client, stall_detector, busy, revocation);
+                    StreamedBody::new(body, guard, summary, client, stall_detector, busy, revocation);
                 streamed.is_command = policy.has_commands;
                 Body::new(streamed)
             }
@@ -148,7 +145,7 @@ impl HttpConnection {
         &self,
         head: request::Parts,
         body: DrainingBody,
-        caller_info: &CallerInfo,
+        caller: &CallerInfo,
         preface: HttpPreface,
     ) -> Result<UpstreamResponse, UpstreamError> {
         if preface.may_retry
@@ -157,7 +154,7 @@ impl HttpConnection {
         {
             let request = Request::from_parts(head.clone(), Body::empty());
             // If the pooled session has closed, the request falls back to a new one.
-            if let Some(result) = self.send_on_pooled(request, caller_info).await {
+            if let Some(result) = self.send_on_pooled(request, caller).await {
                 return Ok(result);
             }
         }
@@ -165,7 +162,7 @@ impl HttpConnection {
         let mut retries_left = if preface.may_retry { MAX_RETRIES } else { 0 };
         loop {
             let request = Request::from_parts(head.clone(), body.take().unwrap_or_default());
-            match self.send_on_new_session(request, caller_info, preface).await {
+            match self.send_on_new_session(request, caller, preface).await {
                 Err(UpstreamError::Lost { session, detail }) if retries_left > 0 => {
                     debug!(session, detail, "retrying request");
                     retries_left -= 1;
@@ -177,32 +174,25 @@ impl HttpConnection {
 
     /// Sends the request on a pooled session. Returns `None` if the chosen agent has none, or the session
     /// fails.
-    async fn send_on_pooled(
-        &self,
-        request: Request<Body>,
-        caller_info: &CallerInfo,
-    ) -> Option<UpstreamResponse> {
-        let take = |(agent, revision)| {
+    async fn send_on_pooled(&self, request: Request<Body>, caller: &CallerInfo) -> Option<UpstreamResponse> {
+        let take = |agent, revision| {
             let session = self.frontend.session_pool.take(&self.resource_key, agent, revision)?;
             let reuse_info = session.reuse_info.clone();
             Some((session, reuse_info))
         };
-        let (mut session, session_guard) =
-            self.services().dispatcher.reuse_session(&self.resource_key, caller_info, take)?;
-        session_guard.set_request(request_summary(request.method(), request.uri()));
+        let (mut session, guard) =
+            self.services().dispatcher.reuse_session(&self.resource_key, caller, take)?;
+        guard.set_request(request_summary(request.method(), request.uri()));
         let result = async {
             session.sender.ready().await?;
             session.sender.send_request(request).await
         };
         match self.buffer_response(result.await, session).await {
-            Ok(response) => Some(UpstreamResponse { response, session_guard }),
+            Ok(response) => Some(UpstreamResponse { response, guard }),
             Err(error) => {
                 let detail = describe_error(&error);
-                debug!(
-                    session = session_guard.id(),
-                    detail, "pooled session closed before the target responded"
-                );
-                session_guard.end(SessionOutcome::Reset(ResetReason::TargetReset), detail);
+                debug!(session = guard.id(), detail, "pooled session closed before the target responded");
+                guard.end(SessionOutcome::Reset(ResetReason::TargetReset), detail);
                 None
             }
         }
@@ -211,48 +201,39 @@ impl HttpConnection {
     async fn send_on_new_session(
         &self,
         request: Request<Body>,
-        caller_info: &CallerInfo,
+        caller: &CallerInfo,
         preface: HttpPreface,
     ) -> Result<UpstreamResponse, UpstreamError> {
-        let (pending_stream, summary) =
-            (PendingStream::default(), request_summary(request.method(), request.uri()));
+        let (stream, summary) = (PendingStream::default(), request_summary(request.method(), request.uri()));
         let lost =
             |session, error: &hyper::Error| UpstreamError::Lost { session, detail: describe_error(error) };
-        let started = start_request(request, pending_stream.clone(), preface.is_http2).await;
+        let started = start_request(request, stream.clone(), preface.is_http2).await;
         let StartedRequest { response_future, sender, client, stall_detector } =
             started.map_err(|error| lost(0, &error))?;
-        let kind = SessionPurpose::Request {
+        let purpose = SessionPurpose::Request {
             preface: Bytes::copy_from_slice(&preface.to_bytes()),
             is_idempotent: preface.may_retry,
         };
-        let opened = self
-            .services()
-            .dispatcher
-            .open_request_session(&pending_stream, self.resource_key.clone(), caller_info.clone(), kind)
-            .await;
-        let session_guard = opened.map_err(UpstreamError::NotOpened)?;
-        session_guard.set_request(summary);
-        drop(pending_stream);
+        let (dispatcher, key) = (&self.services().dispatcher, self.resource_key.clone());
+        let opened = dispatcher.open_request_session(&stream, key, caller.clone(), purpose).await;
+        let guard = opened.map_err(UpstreamError::NotOpened)?;
+        guard.set_request(summary);
+        drop(stream);
         let result = response_future.await;
         let read = match sender {
             Some(sender) => {
-                let session = PooledSession {
-                    sender,
-                    client,
-                    stall_detector,
-                    reuse_info: session_guard.reusable().clone(),
-                };
+                let reuse_info = guard.reusable().clone();
+                let session = PooledSession { sender, client, stall_detector, reuse_info };
                 self.buffer_response(result, session).await
             }
             None => result
                 .map(|response| response.map(|body| UpstreamBody::Streaming(body, client, stall_detector))),
         };
         match read {
-            Ok(response) => Ok(UpstreamResponse { response, session_guard }),
+            Ok(response) => Ok(UpstreamResponse { response, guard }),
             Err(error) => {
-                let failure = lost(session_guard.id(), &error);
-                session_guard
-                    .end(SessionOutcome::Reset(ResetReason::TargetReset), failure.detail().to_owned());
+                let failure = lost(guard.id(), &error);
+                guard.end(SessionOutcome::Reset(ResetReason::TargetReset), failure.detail().to_owned());
                 Err(failure)
             }
         }
@@ -268,10 +249,8 @@ impl HttpConnection {
         let is_short = body.size_hint().exact().is_some_and(|length| length <= MAX_BUFFERED_BODY_LEN);
         if !is_short || head.status == StatusCode::SWITCHING_PROTOCOLS {
             // The session ends when the client task does.
-            return Ok(Response::from_parts(
-                head,
-                UpstreamBody::Streaming(body, session.client, session.stall_detector),
-            ));
+            let body = UpstreamBody::Streaming(body, session.client, session.stall_detector);
+            return Ok(Response::from_parts(head, body));
         }
         let bytes = body.collect().await?.to_bytes();
         self.frontend.session_pool.put(&self.resource_key, session);
@@ -299,7 +278,7 @@ struct StartedRequest {
 /// Starts writing the request to a stream whose session is not open yet.
 async fn start_request(
     request: Request<Body>,
-    pending_stream: PendingStream,
+    stream: PendingStream,
     is_http2: bool,
 ) -> hyper::Result<StartedRequest> {
     let stall_detector = StallDetector::default();
@@ -310,7 +289,7 @@ async fn start_request(
             .timer(TokioTimer::new())
             .initial_stream_window_size(HTTP2_WINDOW)
             .initial_connection_window_size(HTTP2_WINDOW);
-        let (mut sender, connection) = builder.handshake(TokioIo::new(pending_stream)).await?;
+        let (mut sender, connection) = builder.handshake(TokioIo::new(stream)).await?;
         let client =
             AbortOnDropHandle::new(tokio::spawn(async move { reader.run_until_stalled(connection).await }));
         let response_future = sender.send_request(request);
@@ -325,27 +304,23 @@ async fn start_request(
     let mut builder = http1::Builder::new();
     builder.preserve_header_case(true).title_case_headers(true);
     builder.max_headers(MAX_HEADERS).max_buf_size(MAX_HEAD_LEN);
-    let (mut sender, connection) = builder.handshake(TokioIo::new(pending_stream)).await?;
+    let (mut sender, connection) = builder.handshake(TokioIo::new(stream)).await?;
     let client = tokio::spawn(async move { reader.run_until_stalled(connection.with_upgrades()).await });
+    let client = AbortOnDropHandle::new(client);
     let response_future = Box::pin(sender.send_request(request));
-    Ok(StartedRequest {
-        response_future,
-        sender: Some(sender),
-        client: AbortOnDropHandle::new(client),
-        stall_detector,
-    })
+    Ok(StartedRequest { response_future, sender: Some(sender), client, stall_detector })
 }
 
 /// Copies bytes both ways after a protocol switch, for example to WebSocket.
 async fn proxy_upgraded(
     caller: Option<OnUpgrade>,
     application: OnUpgrade,
-    session_guard: RequestSession,
+    guard: RequestSession,
     summary: String,
     revocation: Option<Arc<RevocationSignal>>,
 ) {
     let Some(caller) = caller else {
-        return session_guard.end(SessionOutcome::Reset(ResetReason::Internal), summary);
+        return guard.end(SessionOutcome::Reset(ResetReason::Internal), summary);
     };
     let copy = async {
         let (caller, application) = tokio::try_join!(caller, application)?;
@@ -360,7 +335,7 @@ async fn proxy_upgraded(
         },
         () = wait_for_revocation(revocation) => (SessionOutcome::Reset(ResetReason::Revoked), TOKEN_INVALID_DETAIL.to_owned()),
     };
-    session_guard.end(outcome, detail);
+    guard.end(outcome, detail);
 }
 
 /// Resolves when the caller's token is revoked. Never resolves for a caller without a token.
@@ -390,7 +365,7 @@ impl UpstreamError {
             policy.rewriter.authority(),
             self.detail()
         );
-        let mut response = tunnel_lifecycle::rejection_response(status, reason, &text);
+        let mut response = rejection_response(status, reason, &text);
         if status == StatusCode::SERVICE_UNAVAILABLE {
             response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
         }

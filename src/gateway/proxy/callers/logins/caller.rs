@@ -52,14 +52,8 @@ impl AuthorizedCaller for LoginCaller {
     }
 
     async fn open_session(&self, preface: Bytes) -> Result<Box<dyn AgentSession>, Rejection> {
-        let dispatcher = &self.server.services.dispatcher;
-        let call = dispatcher
-            .open_session(
-                self.access.resource_key.clone(),
-                self.access.caller_info(),
-                SessionPurpose::Login(preface),
-            )
-            .await;
+        let call =
+            self.access.open_session(&self.server.services.dispatcher, SessionPurpose::Login(preface)).await;
         Ok(self.wrap_session(call.map_err(open_rejection)?))
     }
 
@@ -88,11 +82,8 @@ impl AuthorizedCaller for LoginCaller {
 impl LoginSession {
     fn register_key(&mut self, key: Bytes, connection_id: u32) {
         let (resource_key, caller) = (self.access.resource_key.clone(), self.access.principal.name.clone());
-        self.dispatcher.register_cancel_key(
-            &mut self.call,
-            key,
-            CancelTarget { resource_key, caller, connection_id },
-        );
+        let target = CancelTarget { resource_key, caller, connection_id };
+        self.dispatcher.register_cancel_key(&mut self.call, key, target);
     }
 }
 

@@ -49,14 +49,8 @@ impl ConnectionContext {
         remote_addr: SocketAddr,
         resource: Option<ResourceKey>,
     ) -> Self {
-        Self {
-            server,
-            protocol,
-            remote_addr,
-            resource,
-            server_name: OnceLock::new(),
-            authenticated: CancellationToken::new(),
-        }
+        let (server_name, authenticated) = (OnceLock::new(), CancellationToken::new());
+        Self { server, protocol, remote_addr, resource, server_name, authenticated }
     }
 
     /// Resolves when the client has been authenticated and authorized.
@@ -94,12 +88,8 @@ impl ConnectionContext {
             return Err(CallerError::LoginUnsupported { resource: resolver.full_name(&resource_key) });
         }
         let access = services.authenticator.grant(principal, self.remote_addr, resource_key);
-        Ok(LoginCaller {
-            server: self.server.clone(),
-            protocol: self.protocol,
-            access,
-            is_routed_by_database,
-        })
+        let server = self.server.clone();
+        Ok(LoginCaller { server, protocol: self.protocol, access, is_routed_by_database })
     }
 }
 
@@ -165,7 +155,7 @@ impl FrontendContext for ConnectionContext {
             target.filter(|target| addressed.is_none_or(|resource_key| resource_key == target.resource_key))
         else {
             count_rejected_request("cancel_key_unknown");
-            debug!(remote_addr = %remote_addr, "ignored a query cancellation request with an unknown key");
+            debug!(%remote_addr, "ignored a query cancellation request with an unknown key");
             return;
         };
         // Clients send the key without TLS, so it can be replayed.
@@ -181,7 +171,7 @@ impl FrontendContext for ConnectionContext {
         {
             Ok(call) => call.finish(),
             Err(error) => {
-                debug!(remote_addr = %remote_addr, %resource, detail = error.detail, "failed to forward a query cancellation request");
+                debug!(%remote_addr, %resource, detail = error.detail, "failed to forward a query cancellation request");
             }
         }
     }

@@ -15,10 +15,7 @@ use parking_lot::Mutex;
 use tokio::{io::AsyncReadExt, sync::watch, time::timeout};
 use tokio_util::task::TaskTracker;
 use tracing::debug;
-use warren_core::{
-    id::{GroupId, Name},
-    state::Revision,
-};
+use warren_core::state::Revision;
 
 use crate::{
     callers::CallerServices,
@@ -46,7 +43,7 @@ pub(super) struct GreetingCache {
 
 /// Holds at most one entry per resource.
 #[derive(Debug, Default)]
-struct GreetingTable(Mutex<BTreeMap<(GroupId, Name), GreetingEntry>>);
+struct GreetingTable(Mutex<BTreeMap<ResourceKey, GreetingEntry>>);
 
 #[derive(Debug)]
 struct GreetingEntry {
@@ -107,7 +104,7 @@ impl GreetingCache {
 
 impl GreetingTable {
     fn update(&self, resource_key: &ResourceKey, greeting: Bytes) {
-        if let Some(entry) = self.0.lock().get(&(resource_key.group, resource_key.resource.clone())) {
+        if let Some(entry) = self.0.lock().get(resource_key) {
             entry.state.send_replace(GreetingState::Cached(greeting));
         }
     }
@@ -119,8 +116,8 @@ impl GreetingTable {
         revision: Revision,
         now: Instant,
     ) -> (watch::Sender<GreetingState>, bool) {
-        let (mut entries, key) = (self.0.lock(), (resource_key.group, resource_key.resource.clone()));
-        if let Some(entry) = entries.get_mut(&key).filter(|entry| entry.revision == revision) {
+        let mut entries = self.0.lock();
+        if let Some(entry) = entries.get_mut(resource_key).filter(|entry| entry.revision == revision) {
             let has_failed = matches!(*entry.state.borrow(), GreetingState::Unavailable);
             let interval = if has_failed { RETRY_INTERVAL } else { REFRESH_INTERVAL };
             let is_due = now.duration_since(entry.requested_at) >= interval;
@@ -134,7 +131,10 @@ impl GreetingTable {
         }
         entries.retain(|_, entry| now.duration_since(entry.requested_at) < RETENTION);
         let state = watch::Sender::new(GreetingState::Fetching);
-        entries.insert(key, GreetingEntry { revision, requested_at: now, state: state.clone() });
+        entries.insert(
+            resource_key.clone(),
+            GreetingEntry { revision, requested_at: now, state: state.clone() },
+        );
         (state, true)
     }
 }
@@ -157,17 +157,16 @@ async fn fetch_greeting(
         }
     };
     let mut greeting = Vec::new();
-    let read = timeout(
-        READ_TIMEOUT,
-        AsyncReadExt::take(call.agent_stream(), MAX_GREETING_LEN).read_to_end(&mut greeting),
-    )
-    .await;
+    let mut reader = AsyncReadExt::take(call.agent_stream(), MAX_GREETING_LEN);
+    let read = timeout(READ_TIMEOUT, reader.read_to_end(&mut greeting)).await;
     call.finish();
     matches!(read, Ok(Ok(1..))).then(|| greeting.into())
 }
 
 #[cfg(test)]
 mod tests {
+    use warren_core::id::GroupId;
+
     use super::*;
 
     #[test]
