@@ -183,17 +183,17 @@ impl Callers {
         &self,
         socket: TcpStream,
         remote_addr: SocketAddr,
-        resource_key: ResourceKey,
+        key: ResourceKey,
         ticket: Ticket,
     ) {
         let tasks = &self.services.tasks;
-        match self.services.dispatcher.protocol(&resource_key) {
+        match self.services.dispatcher.protocol(&key) {
             Some(Protocol::Login(protocol)) => {
                 let (logins, client) = (self.logins.clone(), ClientConnection::Tcp(socket));
-                tasks.spawn(logins.serve(protocol, client, remote_addr, Some(resource_key), ticket));
+                tasks.spawn(logins.serve(protocol, client, remote_addr, Some(key), ticket));
             }
             Some(Protocol::Http) => {
-                tasks.spawn(self.http.clone().serve_port(socket, remote_addr, resource_key, ticket));
+                tasks.spawn(self.http.clone().serve_port(socket, remote_addr, key, ticket));
             }
             // The resource has just been changed or deleted.
             None => {}
@@ -228,7 +228,7 @@ impl Callers {
     pub(crate) async fn handle_request(
         &self,
         request: &mut Request<Incoming>,
-        requester: &ClientInfo,
+        client: &ClientInfo,
         kind: CallerRequestKind,
     ) -> Response<Body> {
         // Any page can open a WebSocket to this port, and the browser would attach cached Basic credentials.
@@ -241,34 +241,28 @@ impl Callers {
                 "web pages cannot use this endpoint",
             );
         }
-        let result = match self.authenticate(request.headers(), requester).await {
+        let result = match self.authenticate(request.headers(), client).await {
             Ok(principal) => match kind {
-                CallerRequestKind::Connect => {
-                    self.handle_connect(request, principal, requester.address).await
-                }
-                CallerRequestKind::Tunnel => self.tunnels.accept(request, principal, requester.address),
+                CallerRequestKind::Connect => self.handle_connect(request, principal, client.address).await,
+                CallerRequestKind::Tunnel => self.tunnels.accept(request, principal, client.address),
                 CallerRequestKind::Endpoints => Ok(self.endpoints_response(&principal)),
             },
             Err(error) => Err(error),
         };
         result.unwrap_or_else(|error| {
             let host = request.uri().host().filter(|_| kind == CallerRequestKind::Connect);
-            let resource_key = host.and_then(|host| self.services.resolver.resolve_unauthenticated(host));
-            self.services.rejections.report_http(&error, requester.address, resource_key.as_ref());
+            let key = host.and_then(|host| self.services.resolver.resolve_unauthenticated(host));
+            self.services.rejections.report_http(&error, client.address, key.as_ref());
             error.into_response(matches!(kind, CallerRequestKind::Connect))
         })
     }
 
-    async fn authenticate(
-        &self,
-        headers: &HeaderMap,
-        requester: &ClientInfo,
-    ) -> Result<Principal, CallerError> {
+    async fn authenticate(&self, headers: &HeaderMap, client: &ClientInfo) -> Result<Principal, CallerError> {
         if self.services.draining.is_cancelled() {
             return Err(CallerError::Stopping);
         }
         let principal = self.services.authenticator.authenticate_headers(headers).await?;
-        requester.auth_state.mark_authenticated();
+        client.auth_state.mark_authenticated();
         Ok(principal)
     }
 

@@ -45,7 +45,7 @@ pub fn set_group_gauges(
     for (status, count) in members {
         gauge!(AGENTS, "group" => label(), "status" => status.label()).set(f64::from(count));
     }
-    let as_gauge = |as_gauge: bool| if as_gauge { 1.0 } else { 0.0 };
+    let as_gauge = |is_set: bool| if is_set { 1.0 } else { 0.0 };
     let health = report.evaluation.group;
     for state in GroupHealth::ALL {
         gauge!(GROUP_STATE, "group" => label(), "state" => state.label())

@@ -219,14 +219,15 @@ impl PeerListenerInner {
     async fn serve_tunnel(&self, upgrading: PendingUpgrade, gateway: GatewayId, api: &Router) {
         let connection_seq = self.connections.fetch_add(1, Relaxed) + 1;
         let hello = Hello { gateway_id: self.own.number(), ..Hello::new(self.boot, connection_seq, 0) };
-        let greeted = match tunnel_lifecycle::upgrade_and_handshake(&self.bundles, upgrading, hello).await {
-            Ok(greeted) => greeted,
+        let negotiated = match tunnel_lifecycle::upgrade_and_handshake(&self.bundles, upgrading, hello).await
+        {
+            Ok(negotiated) => negotiated,
             Err(error) => {
                 return debug!(%gateway, error = &error as &dyn Error, "tunnel handshake with peer gateway failed");
             }
         };
-        let (handle, driver) = self.bundles.join(gateway.number(), greeted);
-        let driving = self.tasks.spawn(driver.into_task());
+        let (handle, driver) = self.bundles.join(gateway.number(), negotiated);
+        let driver_task = self.tasks.spawn(driver.into_task());
         self.tunnels.lock().insert(connection_seq, handle.clone());
         if self.draining.is_cancelled() {
             // The drain may have missed this tunnel.
@@ -237,7 +238,7 @@ impl PeerListenerInner {
         self.tunnels.lock().remove(&connection_seq);
         let closed = handle.closed().await;
         info!(%gateway, reason = %closed.reason, detail = closed.detail, "tunnel from peer gateway closed");
-        drop(driving.await);
+        drop(driver_task.await);
     }
 
     /// Accepts sessions until the tunnel closes.

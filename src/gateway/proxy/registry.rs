@@ -174,9 +174,9 @@ impl Registry {
     /// Closes all of a group's tunnels and removes the group. Returns the number of tunnels.
     pub fn remove_group(&self, group: GroupId, reason: CloseReason) -> usize {
         let removed = self.inner.groups.write().remove(&group);
-        let cut = removed.map_or(0, |group| group.close_tunnels(None, reason));
+        let closed = removed.map_or(0, |group| group.close_tunnels(None, reason));
         self.notify_changed();
-        cut
+        closed
     }
 
     /// Records a group's display name and customer.

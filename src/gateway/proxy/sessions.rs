@@ -176,13 +176,12 @@ impl SessionLog {
     /// Starts and lists the record of a caller that has just connected.
     pub fn begin(
         &self,
-        resource_key: &ResourceKey,
+        key: &ResourceKey,
         meters: &Arc<SessionMeters>,
         caller: SocketAddr,
         trace: [u8; 16],
     ) -> SessionRecorder {
-        let recorder =
-            self.new_recorder(resource_key, meters.label.clone(), Some(meters), None, caller, trace);
+        let recorder = self.new_recorder(key, meters.label.clone(), Some(meters), None, caller, trace);
         recorder.list();
         recorder
     }
@@ -190,12 +189,12 @@ impl SessionLog {
     /// Starts the record of a pre-opened session. It is not listed until [`SessionRecorder::assign_caller`].
     pub(crate) fn begin_preconnected(
         &self,
-        resource_key: &ResourceKey,
+        key: &ResourceKey,
         meters: &Arc<SessionMeters>,
         caller: SocketAddr,
     ) -> SessionRecorder {
         let label = meters.label.clone();
-        let mut recorder = self.new_recorder(resource_key, label, Some(meters), None, caller, rand::random());
+        let mut recorder = self.new_recorder(key, label, Some(meters), None, caller, rand::random());
         recorder.is_preconnected = true;
         recorder
     }
@@ -207,19 +206,19 @@ impl SessionLog {
     /// `parent_span` is the peer's span for the forwarding attempt.
     pub(crate) fn begin_forwarded(
         &self,
-        resource_key: &ResourceKey,
+        key: &ResourceKey,
         label: Arc<str>,
         caller: SocketAddr,
         trace: [u8; 16],
         parent_span: SpanId,
     ) -> SessionRecorder {
-        self.new_recorder(resource_key, label, None, Some(parent_span), caller, trace)
+        self.new_recorder(key, label, None, Some(parent_span), caller, trace)
     }
 
     /// A local session has `meters`, and a forwarded one has `parent_span`.
     fn new_recorder(
         &self,
-        resource_key: &ResourceKey,
+        key: &ResourceKey,
         label: Arc<str>,
         meters: Option<&Arc<SessionMeters>>,
         parent_span: Option<SpanId>,
@@ -232,8 +231,8 @@ impl SessionLog {
             log.last_id
         };
         let active = ActiveSession {
-            record: Box::new(SessionRecord::new(id, resource_key.clone(), caller, trace)),
-            group: resource_key.group,
+            record: Box::new(SessionRecord::new(id, key.clone(), caller, trace)),
+            group: key.group,
             meters: meters.cloned(),
             meter: None,
             label,

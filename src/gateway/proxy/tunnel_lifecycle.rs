@@ -38,8 +38,8 @@ pub(crate) async fn upgrade_and_handshake(
 ) -> Result<NegotiatedTunnel<TlsStream>, TunnelSetupError> {
     let upgraded = timeout(UPGRADE_TIMEOUT, upgrading.into_stream::<TlsStream>()).await;
     let upgraded = upgraded.map_err(|_| TunnelSetupError::Timeout)??;
-    let greeted = bundles.handshake(upgraded.stream, upgraded.read_buf, hello).await;
-    Ok(greeted.map_err(TunnelSetupError::Handshake)?.with_tls_optimizations())
+    let negotiated = bundles.handshake(upgraded.stream, upgraded.read_buf, hello).await;
+    Ok(negotiated.map_err(TunnelSetupError::Handshake)?.with_tls_optimizations())
 }
 
 /// Stops new sessions on the tunnels. Open sessions, including those waiting to resume, get `deadline` to

@@ -239,10 +239,10 @@ impl AgentTunnelsInner {
     }
 
     async fn handshake_and_run(self: Arc<Self>, upgrading: PendingUpgrade, identity: PeerIdentity) {
-        let greeted = match tunnel_lifecycle::upgrade_and_handshake(&self.bundles, upgrading, self.hello)
+        let negotiated = match tunnel_lifecycle::upgrade_and_handshake(&self.bundles, upgrading, self.hello)
             .await
         {
-            Ok(greeted) => greeted,
+            Ok(negotiated) => negotiated,
             Err(error) => {
                 match &error {
                     TunnelSetupError::Handshake(TunnelClosed {
@@ -259,7 +259,7 @@ impl AgentTunnelsInner {
                 return debug!(agent = %identity.agent, error = &error as &dyn Error, "tunnel handshake failed");
             }
         };
-        let (handle, driver) = self.bundles.join(identity.agent.number(), greeted);
+        let (handle, driver) = self.bundles.join(identity.agent.number(), negotiated);
         let driver = self.tasks.spawn(driver.into_task());
         self.run_tunnel(handle, identity).await;
         // The driver exits after sending its last frame, or at its own deadline.

@@ -31,6 +31,6 @@ pub(super) fn encode(message_type: u8, parts: &[&[u8]]) -> Bytes {
 /// Returns a field of an `ErrorResponse` body, or an empty string if it is absent.
 pub(super) fn error_field(error: &[u8], field_type: u8) -> String {
     let mut fields = error.split(|byte| *byte == 0);
-    let found = fields.find_map(|error_field| error_field.strip_prefix(&[field_type]));
+    let found = fields.find_map(|field| field.strip_prefix(&[field_type]));
     found.map(|text| String::from_utf8_lossy(text).into_owned()).unwrap_or_default()
 }

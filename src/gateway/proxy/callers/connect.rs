@@ -45,7 +45,7 @@ impl Callers {
             }
             None => {
                 let opened = access.open_session(dispatcher, SessionPurpose::Plain).await;
-                let call = opened.map_err(|error| CallerError::OpenFailed {
+                let session = opened.map_err(|error| CallerError::OpenFailed {
                     failure: error.failure,
                     detail: error.detail,
                 })?;
@@ -54,7 +54,7 @@ impl Callers {
                     match upgrading.into_stream::<TlsStream>().await {
                         Ok(upgraded) => {
                             let client = ProxyStream::new(upgraded.stream);
-                            call.splice(client, upgraded.read_buf, revocation.revoked()).await;
+                            session.splice(client, upgraded.read_buf, revocation.revoked()).await;
                         }
                         Err(error) => debug!(
                             %remote_addr,

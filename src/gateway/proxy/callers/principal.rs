@@ -27,7 +27,7 @@ impl CallerPermissions {
     /// Returns whether the resource is allowed. `group` must be one of the caller's groups.
     pub(super) fn allows(&self, group: GroupId, resource: &Name) -> bool {
         match self {
-            Self::Explicit(rights) => rights.iter().any(|right| right.covers(group, resource)),
+            Self::Explicit(grants) => grants.iter().any(|grant| grant.covers(group, resource)),
             Self::Scoped(_) => true,
         }
     }

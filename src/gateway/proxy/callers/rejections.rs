@@ -19,25 +19,20 @@ pub(super) struct RejectionReporter {
 
 impl RejectionReporter {
     /// Reports a rejected caller in the metrics, the log and the list of failed sessions.
-    pub(super) fn report(
-        &self,
-        error: &CallerError,
-        remote_addr: SocketAddr,
-        resource_key: Option<&ResourceKey>,
-    ) {
+    pub(super) fn report(&self, error: &CallerError, remote_addr: SocketAddr, key: Option<&ResourceKey>) {
         let reason = error.reason();
         count_rejected_request(reason);
         sampled!(
             info,
             %remote_addr,
-            group = resource_key.map(|resource_key| self.registry.group_label(resource_key.group)).as_deref(),
-            resource = resource_key.map(|resource_key| resource_key.resource.as_str()),
+            group = key.map(|key| self.registry.group_label(key.group)).as_deref(),
+            resource = key.map(|key| key.resource.as_str()),
             reason,
             error = error as &dyn Error,
             "caller rejected"
         );
         if let Some(detail) = customer_detail(error) {
-            self.sessions.record_rejection(resource_key, remote_addr, reason, &detail);
+            self.sessions.record_rejection(key, remote_addr, reason, &detail);
         }
     }
 
@@ -47,11 +42,11 @@ impl RejectionReporter {
         &self,
         error: &CallerError,
         remote_addr: SocketAddr,
-        resource_key: Option<&ResourceKey>,
+        key: Option<&ResourceKey>,
     ) {
         match error {
             CallerError::MissingToken => count_rejected_request(error.reason()),
-            _ => self.report(error, remote_addr, resource_key),
+            _ => self.report(error, remote_addr, key),
         }
     }
 }

@@ -139,9 +139,9 @@ impl ResourceResolver {
         let label = self.registry.group_label(group);
         let resource =
             candidates.into_iter().find(|resource| domain.resource_host(group, &label, resource) == host)?;
-        let resource_key = ResourceKey { group, resource };
-        self.dispatcher.with_resource(&resource_key, |_| ())?;
-        Some(resource_key)
+        let key = ResourceKey { group, resource };
+        self.dispatcher.with_resource(&key, |_| ())?;
+        Some(key)
     }
 
     /// Returns whether `host` is below the resources' parent domain.
@@ -160,9 +160,8 @@ impl ResourceResolver {
     pub(super) fn resolve_unauthenticated(&self, text: &str) -> Option<ResourceKey> {
         let mut matches =
             self.best_matches(text, self.registry.stored_group_ids(), |_, _| true).1.into_iter();
-        let resource_key = matches.next()?;
-        (matches.next().is_none() && self.dispatcher.with_resource(&resource_key, |_| ()).is_some())
-            .then_some(resource_key)
+        let key = matches.next()?;
+        (matches.next().is_none() && self.dispatcher.with_resource(&key, |_| ()).is_some()).then_some(key)
     }
 
     /// Returns the caller's only resource with this protocol. `requested` is for the error message.
@@ -189,8 +188,8 @@ impl ResourceResolver {
     }
 
     /// Returns `GROUP/RESOURCE`, preceded by the customer if the group has one.
-    pub(super) fn full_name(&self, resource_key: &ResourceKey) -> String {
-        format!("{}/{}", self.registry.group_label(resource_key.group), resource_key.resource)
+    pub(super) fn full_name(&self, key: &ResourceKey) -> String {
+        format!("{}/{}", self.registry.group_label(key.group), key.resource)
     }
 
     fn filter_endpoints(
@@ -219,14 +218,14 @@ impl ResourceResolver {
     }
 
     /// Returns whether the caller may use the resource.
-    pub(super) fn is_allowed(&self, principal: &Principal, resource_key: &ResourceKey) -> bool {
-        self.accessible_groups(principal).contains(&resource_key.group)
-            && self.current_permissions(principal).allows(resource_key.group, &resource_key.resource)
+    pub(super) fn is_allowed(&self, principal: &Principal, key: &ResourceKey) -> bool {
+        self.accessible_groups(principal).contains(&key.group)
+            && self.current_permissions(principal).allows(key.group, &key.resource)
     }
 
     /// Returns the error for a caller that may not use the resource.
-    pub(super) fn not_allowed_error(&self, principal: &Principal, resource_key: &ResourceKey) -> CallerError {
-        self.unresolved_error(principal, self.full_name(resource_key))
+    pub(super) fn not_allowed_error(&self, principal: &Principal, key: &ResourceKey) -> CallerError {
+        self.unresolved_error(principal, self.full_name(key))
     }
 
     fn unresolved_error(&self, principal: &Principal, requested: String) -> CallerError {

@@ -34,7 +34,7 @@ use crate::{
 #[derive(Debug)]
 pub(crate) struct SniRoute {
     host: String,
-    resource_key: ResourceKey,
+    key: ResourceKey,
     protocol: Option<Protocol>,
 }
 
@@ -76,18 +76,18 @@ impl Callers {
         source_ip: IpAddr,
     ) -> Option<(SniRoute, Arc<ServerConfig>)> {
         let host = hello.server_name()?.to_ascii_lowercase();
-        let resource_key = self.services.resolver.resolve_host(&host)?;
+        let key = self.services.resolver.resolve_host(&host)?;
         let routable = |resource: &Resource| match resource.protocol() {
             Some(protocol) => protocol.routes_by_host_name().then_some(Some(protocol)),
             None => self.services.resolver.trusts_source(resource, source_ip).then_some(None),
         };
-        let protocol = self.services.dispatcher.with_resource(&resource_key, routable)??;
+        let protocol = self.services.dispatcher.with_resource(&key, routable)??;
         let tls = match protocol {
             Some(Protocol::Login(protocol)) => self.logins.tls_config(protocol),
             Some(Protocol::Http) => self.http.tls_config(),
             None => self.tcp_tls.clone(),
         };
-        Some((SniRoute { host, resource_key, protocol }, tls))
+        Some((SniRoute { host, key, protocol }, tls))
     }
 
     /// Spawns a task to serve a connection that was routed by SNI.
@@ -98,24 +98,22 @@ impl Callers {
         route: SniRoute,
         ticket: Ticket,
     ) {
-        let SniRoute { host, resource_key, protocol } = route;
+        let SniRoute { host, key, protocol } = route;
         let tasks = &self.services.tasks;
         match protocol {
             Some(Protocol::Login(protocol)) => {
                 let (logins, client) = (self.logins.clone(), ClientConnection::Tls(Box::new(stream)));
-                tasks.spawn(logins.serve(protocol, client, remote_addr, Some(resource_key), ticket));
+                tasks.spawn(logins.serve(protocol, client, remote_addr, Some(key), ticket));
             }
             Some(Protocol::Http) => {
-                tasks.spawn(self.http.clone().serve_sni(stream, remote_addr, host, resource_key, ticket));
+                tasks.spawn(self.http.clone().serve_sni(stream, remote_addr, host, key, ticket));
             }
             None => {
-                let (dispatcher, caller_info) =
+                let (dispatcher, caller) =
                     (self.services.dispatcher.clone(), CallerInfo { from: remote_addr, name: "".into() });
                 tasks.spawn(async move {
-                    if let Ok(call) =
-                        dispatcher.open_session(resource_key, caller_info, SessionPurpose::Plain).await
-                    {
-                        call.splice(ProxyStream::new(stream), Bytes::new(), std::future::pending()).await;
+                    if let Ok(session) = dispatcher.open_session(key, caller, SessionPurpose::Plain).await {
+                        session.splice(ProxyStream::new(stream), Bytes::new(), std::future::pending()).await;
                     }
                 });
             }

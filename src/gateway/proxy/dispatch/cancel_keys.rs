@@ -57,9 +57,9 @@ pub(super) struct CancelKeyGuard {
 }
 
 impl Dispatcher {
-    /// Makes `key` resolve to `target` until `call` ends.
-    pub(crate) fn register_cancel_key(&self, call: &mut CallerSession, key: Bytes, target: CancelTarget) {
-        call.cancel_key = Some(self.inner.cancel_keys.insert(key, target));
+    /// Makes `key` resolve to `target` until `session` ends.
+    pub(crate) fn register_cancel_key(&self, session: &mut CallerSession, key: Bytes, target: CancelTarget) {
+        session.cancel_key = Some(self.inner.cancel_keys.insert(key, target));
     }
 
     /// Finds the open session with this key, at this gateway or at a peer.

@@ -133,8 +133,8 @@ impl AsyncWrite for PendingStream {
             let count = early.len();
             state.length += count;
             state.buffered.push_back(early.into());
-            if let Some(opener) = state.dispatcher_waker.take() {
-                opener.wake();
+            if let Some(dispatcher) = state.dispatcher_waker.take() {
+                dispatcher.wake();
             }
             return Poll::Ready(Ok(count));
         }
@@ -151,8 +151,8 @@ impl AsyncWrite for PendingStream {
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut state = self.0.lock();
         let session = ready!(state.poll_session(cx))?;
-        let shut = ready!(Pin::new(session).poll_shutdown(cx));
+        let result = ready!(Pin::new(session).poll_shutdown(cx));
         state.is_shut_down = true;
-        Poll::Ready(shut)
+        Poll::Ready(result)
     }
 }

@@ -33,8 +33,8 @@ impl Dispatcher {
     /// resource revision, if there is one. Returns `None` if the request needs a new session.
     pub(crate) fn reuse_session<T>(
         &self,
-        resource_key: &ResourceKey,
-        caller_info: &CallerInfo,
+        key: &ResourceKey,
+        caller: &CallerInfo,
         take: impl FnOnce(AgentId, Revision) -> Option<(T, ReusableSession)>,
     ) -> Option<(T, RequestSession)> {
         let (inner, started) = (&self.inner, Instant::now());
@@ -42,12 +42,8 @@ impl Dispatcher {
             // Agents emit one span per session, so tracing needs a session for each request.
             return None;
         }
-        let group = inner.registry.get_or_create_group(resource_key.group);
-        let request = RouteRequest {
-            resource: &resource_key.resource,
-            tried: &[],
-            caller: sticky_key(caller_info.from),
-        };
+        let group = inner.registry.get_or_create_group(key.group);
+        let request = RouteRequest { resource: &key.resource, tried: &[], caller: sticky_key(caller.from) };
         let RouteResult::Agent(chosen) = group.route(request, rand::random(), started) else {
             return None;
         };
@@ -57,10 +53,10 @@ impl Dispatcher {
             return None;
         }
         let (idle, reusable) = take(member, revision)?;
-        let permit = inner.limiter.try_acquire(resource_key.group, caller_info.from.ip()).ok()?;
-        let meters = inner.group_meters(resource_key.group);
-        let recorder = inner.sessions.begin(resource_key, &meters, caller_info.from, rand::random());
-        recorder.set_caller_name(caller_info.name.clone());
+        let permit = inner.limiter.try_acquire(key.group, caller.from.ip()).ok()?;
+        let meters = inner.group_meters(key.group);
+        let recorder = inner.sessions.begin(key, &meters, caller.from, rand::random());
+        recorder.set_caller_name(caller.name.clone());
         recorder.treat_drop_as_disconnect();
         recorder.record_attempt_started(member, name);
         let attempt = SessionAttempt {

@@ -33,7 +33,7 @@ impl DispatcherInner {
     pub(super) async fn select_route(
         &self,
         group: &GroupEntry,
-        route_request: RouteRequest<'_>,
+        request: RouteRequest<'_>,
         options: SessionOpenOptions<'_>,
         forwarder: &SessionForwarder<'_>,
     ) -> Result<SelectedRoute, DispatchError> {
@@ -45,15 +45,12 @@ impl DispatcherInner {
         loop {
             changes.mark_unchanged();
             peer_connected.mark_unchanged();
-            let no_agent = match Self::select_agent(group, route_request) {
+            let no_agent = match Self::select_agent(group, request) {
                 Ok(chosen) if chosen.plan.rule == SelectionRule::Panic && may_try_peers => {
                     // Release the agent's slot while waiting for the peers.
                     drop(chosen);
                     may_try_peers = false;
-                    match self
-                        .forward_unless_agent_appears(group, &mut changes, route_request, forwarder)
-                        .await?
-                    {
+                    match self.forward_unless_agent_appears(group, &mut changes, request, forwarder).await? {
                         Break(route) => return Ok(route),
                         Continue(_) => continue,
                     }
@@ -73,7 +70,7 @@ impl DispatcherInner {
                     Err(next) if !is_last_chance => wake = next.min(until),
                     // No early data has been read yet.
                     _ => match self
-                        .forward_unless_agent_appears(group, &mut changes, route_request, forwarder)
+                        .forward_unless_agent_appears(group, &mut changes, request, forwarder)
                         .await?
                     {
                         Break(route) => return Ok(route),
@@ -107,12 +104,12 @@ impl DispatcherInner {
         &self,
         group: &GroupEntry,
         changes: &mut watch::Receiver<u64>,
-        route_request: RouteRequest<'_>,
+        request: RouteRequest<'_>,
         forwarder: &SessionForwarder<'_>,
     ) -> Result<ControlFlow<SelectedRoute, Option<PeerRejection>>, DispatchError> {
         let agent_appears = async {
             while changes.changed().await.is_ok() {
-                match Self::select_agent(group, route_request) {
+                match Self::select_agent(group, request) {
                     Ok(chosen) if chosen.plan.rule != SelectionRule::Panic => return chosen,
                     _ => {}
                 }
@@ -134,16 +131,16 @@ impl DispatcherInner {
     /// Returns the best local agent that has not been tried yet.
     pub(super) fn select_agent(
         group: &GroupEntry,
-        route_request: RouteRequest<'_>,
+        request: RouteRequest<'_>,
     ) -> Result<ChosenAgent, DispatchError> {
-        let (failure, detail) = match group.route(route_request, rand::random(), Instant::now()) {
+        let (failure, detail) = match group.route(request, rand::random(), Instant::now()) {
             RouteResult::Agent(chosen) => return Ok(chosen),
             RouteResult::UnknownGroup => {
                 (SessionFailure::NoAgent, "no agents in the group are connected".to_owned())
             }
             RouteResult::UnknownResource => (
                 SessionFailure::UnknownResource,
-                format!("resource `{}` not found in the group", route_request.resource),
+                format!("resource `{}` not found in the group", request.resource),
             ),
             RouteResult::NoAgent(plan) => {
                 let describe = |record: &warren_core::balance::CandidateRecord| {

@@ -163,8 +163,9 @@ impl PortAllocator {
     /// Checks that `groups` may have one more port. Ports quarantined for them count, since no other group
     /// can use those.
     fn check_quota(&self, groups: &BTreeSet<GroupId>, used: &UsedAddresses) -> Result<(), PortDenial> {
-        let resting = self.quarantined.iter().filter(|(address, _)| !used.contains_key(address));
-        let all: Vec<&GroupId> = used.values().chain(resting.map(|(_, (owner, _))| &owner.group)).collect();
+        let quarantined = self.quarantined.iter().filter(|(address, _)| !used.contains_key(address));
+        let all: Vec<&GroupId> =
+            used.values().chain(quarantined.map(|(_, (owner, _))| &owner.group)).collect();
         let held = all.iter().filter(|group| groups.contains(group)).count();
         if self.is_within_quota(held, all.len()) { Ok(()) } else { Err(PortDenial::QuotaExceeded { held }) }
     }

@@ -116,17 +116,17 @@ impl PeerConnector {
         let own = self.dialer.hello.gateway_id;
         let all = self.store.gateways().list().await?;
         self.dialer.peers.retain_limits(&all.iter().map(|gateway| gateway.id).collect());
-        let serving: BTreeSet<PeerEndpoint> = all
+        let alive: BTreeSet<PeerEndpoint> = all
             .into_iter()
             .filter(|gateway| gateway.is_alive() && gateway.id.number() != own)
             .map(|gateway| PeerEndpoint { gateway: gateway.id, address: gateway.address })
             .collect();
         for (endpoint, dial_task) in &self.dial_tasks {
-            let serves = serving.contains(endpoint);
-            dial_task.is_alive.send_if_modified(|before| std::mem::replace(before, serves) != serves);
+            let is_alive = alive.contains(endpoint);
+            dial_task.is_alive.send_if_modified(|before| std::mem::replace(before, is_alive) != is_alive);
         }
         self.dial_tasks.retain(|_, dial_task| !dial_task.task.is_finished());
-        for endpoint in serving {
+        for endpoint in alive {
             let btree_map::Entry::Vacant(entry) = self.dial_tasks.entry(endpoint) else { continue };
             let (is_alive, alive_rx) = watch::channel(true);
             let task = self.tasks.spawn(self.dialer.clone().maintain_tunnel(entry.key().clone(), alive_rx));
@@ -137,12 +137,12 @@ impl PeerConnector {
 }
 
 impl PeerGatewayDialer {
-    async fn maintain_tunnel(self, peer: PeerEndpoint, mut serves: watch::Receiver<bool>) {
+    async fn maintain_tunnel(self, peer: PeerEndpoint, mut is_alive: watch::Receiver<bool>) {
         let PeerEndpoint { gateway, address } = peer;
         let mut backoff =
             Backoff::new(Duration::from_millis(100), Duration::from_secs(5), Duration::from_secs(15));
         let mut logged = false;
-        while *serves.borrow_and_update() {
+        while *is_alive.borrow_and_update() {
             let started = Instant::now();
             match self.run_tunnel(gateway, &address).await {
                 Ok(TunnelClosed { reason, detail, .. }) => {
@@ -160,7 +160,7 @@ impl PeerGatewayDialer {
             tokio::select! {
                 () = sleep(backoff.next_delay(rand::random())) => {}
                 // An error means that the tunnel is no longer wanted.
-                changed = serves.changed() => if changed.is_err() { return },
+                changed = is_alive.changed() => if changed.is_err() { return },
             }
         }
     }
@@ -172,10 +172,10 @@ impl PeerGatewayDialer {
         address: &str,
     ) -> Result<TunnelClosed, Box<dyn Error + Send + Sync>> {
         let (handle, driver) = self.dial(gateway, address).await?;
-        let driving = tokio::spawn(driver.into_task());
+        let driver_task = tokio::spawn(driver.into_task());
         if let Err(error) = check_echo(&handle, ECHO_TIMEOUT).await {
             handle.close(CloseReason::ConnectionLost, "echo check failed");
-            drop(driving.await);
+            drop(driver_task.await);
             return Err(error.into());
         }
         info!(%gateway, address, "tunnel to peer gateway established");
@@ -183,7 +183,7 @@ impl PeerGatewayDialer {
         let closed = handle.closed().await;
         self.peers.remove_tunnel(gateway, number);
         // The driver may still have to send its last frame.
-        drop(driving.await);
+        drop(driver_task.await);
         Ok(closed)
     }
 
@@ -194,8 +194,8 @@ impl PeerGatewayDialer {
     ) -> Result<(TunnelHandle, Driver<TlsStream>), Box<dyn Error + Send + Sync>> {
         let name = gateway_server_name(gateway);
         let dialed = dial_with_server_name(address, name, self.tls.clone(), &Direct).await?;
-        let greeted = self.bundles.handshake(dialed.stream, dialed.read_buf, self.hello).await?;
-        Ok(self.bundles.join(gateway.number(), greeted.with_tls_optimizations()))
+        let negotiated = self.bundles.handshake(dialed.stream, dialed.read_buf, self.hello).await?;
+        Ok(self.bundles.join(gateway.number(), negotiated.with_tls_optimizations()))
     }
 }
 

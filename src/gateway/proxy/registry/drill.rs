@@ -28,7 +28,7 @@ pub enum DrillMode {
 #[derive(Debug)]
 pub(super) struct Drill {
     agent: AgentId,
-    drill_mode: DrillMode,
+    mode: DrillMode,
     until: Instant,
     /// No agent has had a tunnel to this gateway since the drill began, so the remaining agents are at peer
     /// gateways.
@@ -45,20 +45,20 @@ impl Registry {
         &self,
         group: GroupId,
         agent: AgentId,
-        drill_mode: DrillMode,
+        mode: DrillMode,
         duration: Duration,
     ) -> Result<(), AgentId> {
-        let (known, now) = (self.get_or_create_group(group), Instant::now());
-        if let Some(other) = known.state.lock().begin_drill(agent, drill_mode, now, duration) {
+        let (entry, now) = (self.get_or_create_group(group), Instant::now());
+        if let Some(other) = entry.state.lock().begin_drill(agent, mode, now, duration) {
             return Err(other);
         }
-        let mode = match drill_mode {
+        let label = match mode {
             DrillMode::Drain => "drain",
             DrillMode::Disconnect => "disconnect",
         };
-        info!(%group, %agent, mode, duration = %warren_core::text::display_duration(duration), "drill started");
-        if drill_mode == DrillMode::Disconnect {
-            known.close_tunnels(Some(agent), CloseReason::ConnectionLost);
+        info!(%group, %agent, mode = label, duration = %warren_core::text::display_duration(duration), "drill started");
+        if mode == DrillMode::Disconnect {
+            entry.close_tunnels(Some(agent), CloseReason::ConnectionLost);
         }
         self.notify_group_changed(group);
         let registry = self.clone();
@@ -86,7 +86,7 @@ impl Registry {
         let state = group.state.lock();
         let drill = state
             .active_drill(now)
-            .filter(|drill| drill.agent == agent && drill.drill_mode == DrillMode::Disconnect)?;
+            .filter(|drill| drill.agent == agent && drill.mode == DrillMode::Disconnect)?;
         Some(drill.until.duration_since(now))
     }
 }
@@ -104,14 +104,14 @@ impl GroupEntryState {
     fn begin_drill(
         &mut self,
         agent: AgentId,
-        drill_mode: DrillMode,
+        mode: DrillMode,
         now: Instant,
         duration: Duration,
     ) -> Option<AgentId> {
         let other = self.agent_in_drill(now).filter(|other| *other != agent);
         if other.is_none() {
             let others_at_peers = self.members.values().all(|member| member.tunnels.is_empty());
-            self.drill = Some(Drill { agent, drill_mode, until: now + duration, others_at_peers });
+            self.drill = Some(Drill { agent, mode, until: now + duration, others_at_peers });
         }
         other
     }
@@ -120,10 +120,10 @@ impl GroupEntryState {
     pub(super) fn abort_drill_if_last_agent(&mut self) -> Option<AgentId> {
         let agent = self.agent_in_drill(Instant::now())?;
         let other_can_serve = self.members.iter().any(|(id, member)| {
-            let known = self.view.as_ref().and_then(|view| view.members.get(id));
+            let entry = self.view.as_ref().and_then(|view| view.members.get(id));
             *id != agent
                 && member.tunnels_state() == TunnelAvailability::Serving
-                && known.is_none_or(|known| known.admin_state == MemberAdminState::Enabled)
+                && entry.is_none_or(|entry| entry.admin_state == MemberAdminState::Enabled)
         });
         let drill = self.drill.as_mut()?;
         if other_can_serve || drill.others_at_peers {

@@ -63,13 +63,13 @@ impl Registry {
     pub async fn propose(
         &self,
         group: GroupId,
-        ask: v1::ChangeRequest,
+        change: v1::ChangeRequest,
         timeout: Duration,
     ) -> Result<v1::ProposeResponse, GroupRequestError> {
         let deadline = Instant::now() + timeout;
-        let request = self.sign_request(group, ask);
-        let ask = |mut client: ControlClient<Channel>, share: Duration| {
-            let timeout_ms = u32::try_from(share.as_millis()).unwrap_or(u32::MAX);
+        let request = self.sign_request(group, change);
+        let send = |mut client: ControlClient<Channel>, remaining: Duration| {
+            let timeout_ms = u32::try_from(remaining.as_millis()).unwrap_or(u32::MAX);
             let request = v1::ProposeRequest { timeout_ms, ..request.clone() };
             async move { client.propose(request).await }
         };
@@ -79,25 +79,25 @@ impl Registry {
             maybe_applied_elsewhere.fetch_or(failed.maybe_applied, Relaxed);
             true
         };
-        let hedged = self.request_any_member(group, deadline, try_next, ask).await;
-        let silent = hedged.timed_out || hedged.last_error.is_some();
+        let hedged = self.request_any_member(group, deadline, try_next, send).await;
+        let has_unanswered = hedged.timed_out || hedged.last_error.is_some();
         let mut response = hedged.into_result(timeout)?;
-        if silent || maybe_applied_elsewhere.into_inner() {
+        if has_unanswered || maybe_applied_elsewhere.into_inner() {
             mark_maybe_applied(&mut response);
         }
         Ok(response)
     }
 
     /// Signs a request, so that the leader can verify that it came from a gateway.
-    fn sign_request(&self, group: GroupId, ask: v1::ChangeRequest) -> v1::ProposeRequest {
-        let ask = v1::ChangeRequest {
+    fn sign_request(&self, group: GroupId, change: v1::ChangeRequest) -> v1::ProposeRequest {
+        let change = v1::ChangeRequest {
             group: group.to_string(),
             known_index: self.get_or_create_group(group).known_log_index(),
-            ..ask
+            ..change
         }
         .encode_to_vec();
-        let signature = self.inner.signer.get().map(|key| key.sign_request(&ask)).unwrap_or_default();
-        v1::ProposeRequest { change_request: ask.into(), signature: signature.into(), timeout_ms: 0 }
+        let signature = self.inner.signer.get().map(|key| key.sign_request(&change)).unwrap_or_default();
+        v1::ProposeRequest { change_request: change.into(), signature: signature.into(), timeout_ms: 0 }
     }
 
     /// Returns up to `limit` config revisions, newest first. A limit of 0 returns all retained revisions.
@@ -112,10 +112,10 @@ impl Registry {
     ) -> Result<Vec<v1::HistoryEntry>, GroupRequestError> {
         const TIMEOUT: Duration = Duration::from_secs(5);
         let deadline = Instant::now() + TIMEOUT;
-        let ask = |mut client: ControlClient<Channel>, _| async move {
+        let send = |mut client: ControlClient<Channel>, _| async move {
             client.history(v1::HistoryRequest { limit }).await
         };
-        let hedged = self.request_any_member(group, deadline, |_| false, ask).await;
+        let hedged = self.request_any_member(group, deadline, |_| false, send).await;
         hedged.into_result(TIMEOUT).map(|response: v1::HistoryResponse| response.entries)
     }
 
@@ -131,8 +131,8 @@ impl Registry {
                     Ok(Err(status)) => ("unreachable", status.message().to_owned()),
                     Err(_) => ("timeout", "the agent did not respond".to_owned()),
                 };
-            let took_us = u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX);
-            (member, v1::ProbeResponse { result: result.to_owned(), detail, duration_us: took_us })
+            let duration_us = u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX);
+            (member, v1::ProbeResponse { result: result.to_owned(), detail, duration_us })
         });
         join_all(probes).await
     }
@@ -176,17 +176,17 @@ impl Registry {
         group: GroupId,
         deadline: Instant,
         try_next: impl Fn(&T) -> bool,
-        ask: impl Fn(ControlClient<Channel>, Duration) -> F,
+        send: impl Fn(ControlClient<Channel>, Duration) -> F,
     ) -> HedgedResponse<T> {
         let controls = self.wait_for_control_clients(group, deadline).await;
-        let ask = |member: AgentId, client, left| {
-            let hedged = ask(client, left);
+        let send = |member: AgentId, client, remaining| {
+            let pending = send(client, remaining);
             async move {
-                let response = hedged.await.map_err(|status| control_call_error(group, member, &status));
+                let response = pending.await.map_err(|status| control_call_error(group, member, &status));
                 response.map(tonic::Response::into_inner)
             }
         };
-        hedged_request(controls, deadline, try_next, ask).await
+        hedged_request(controls, deadline, try_next, send).await
     }
 }
 
@@ -205,7 +205,7 @@ impl<T> HedgedResponse<T> {
     fn into_result(self, timeout: Duration) -> Result<T, GroupRequestError> {
         let Self { members, response, last_error, timed_out } = self;
         match (response, last_error) {
-            (Some(answer), _) => Ok(answer),
+            (Some(response), _) => Ok(response),
             (None, _) if timed_out => Err(GroupRequestError::TimedOut { after: timeout }),
             (None, Some(last)) => Err(GroupRequestError::Unreachable { members, last }),
             (None, None) => Err(GroupRequestError::NoAgent),
@@ -219,7 +219,7 @@ async fn hedged_request<C, T, E: Display, F: Future<Output = Result<T, E>>>(
     members: Vec<(AgentId, C)>,
     deadline: Instant,
     try_next: impl Fn(&T) -> bool,
-    ask: impl Fn(AgentId, C, Duration) -> F,
+    send: impl Fn(AgentId, C, Duration) -> F,
 ) -> HedgedResponse<T> {
     let mut waiting = members.into_iter();
     let mut in_flight = FuturesUnordered::new();
@@ -227,21 +227,21 @@ async fn hedged_request<C, T, E: Display, F: Future<Output = Result<T, E>>>(
     loop {
         if let Some((member, client)) = waiting.next() {
             hedged.members += 1;
-            in_flight.push(ask(member, client, deadline.saturating_duration_since(Instant::now())));
+            in_flight.push(send(member, client, deadline.saturating_duration_since(Instant::now())));
         } else if in_flight.is_empty() {
             return hedged;
         }
         let more = waiting.len() > 0;
         let until = if more { deadline.min(Instant::now() + HEDGE_DELAY) } else { deadline };
         match timeout_at(until, in_flight.next()).await {
-            Ok(Some(Ok(answer))) => {
-                let try_next = try_next(&answer);
-                hedged.response = Some(answer);
+            Ok(Some(Ok(response))) => {
+                let try_next = try_next(&response);
+                hedged.response = Some(response);
                 if !try_next {
                     return hedged;
                 }
             }
-            Ok(Some(Err(why))) => hedged.last_error = Some(why.to_string()),
+            Ok(Some(Err(error))) => hedged.last_error = Some(error.to_string()),
             Ok(None) => {}
             Err(_) if Instant::now() < deadline => {}
             Err(_) => {

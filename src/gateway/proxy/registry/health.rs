@@ -51,7 +51,7 @@ pub fn evaluate_group(observed: Option<&GroupObservation>, enrolled: &[AgentId])
         .into_iter()
         .map(|id| {
             let path_failures = path_failures.get(&id).copied().unwrap_or_default();
-            let facts = agent_facts(view, seen, path_failures, id);
+            let facts = member_observations(view, seen, path_failures, id);
             let health = assess_member(&facts);
             (id, (facts, health))
         })
@@ -72,7 +72,7 @@ pub fn evaluate_group(observed: Option<&GroupObservation>, enrolled: &[AgentId])
     HealthEvaluation { group, members, reachability }
 }
 
-fn agent_facts(
+fn member_observations(
     view: Option<&Snapshot>,
     members: Option<&ObservedAgents>,
     resources_down: u32,
@@ -86,7 +86,7 @@ fn agent_facts(
         admin_state: member.map(|member| member.admin_state),
         tunnels_serving: seen.map_or(0, AgentObservation::serving_tunnels),
         tunnels,
-        draining: seen.is_some_and(|seen| seen.tunnels.iter().any(|live_tunnel| live_tunnel.draining)),
+        draining: seen.is_some_and(|seen| seen.tunnels.iter().any(|tunnel| tunnel.draining)),
         in_drill: seen.is_some_and(|seen| seen.in_drill),
         health: member.map_or(HealthState::Up, |member| member.health.status),
         reachability: member.map(|_| peer_reachability(members, id)).unwrap_or_default(),
@@ -108,10 +108,10 @@ fn peer_reachability(members: Option<&ObservedAgents>, id: AgentId) -> PeerReach
         let own = seen.snapshot.as_deref()?;
         Some((own.reachable_peers.as_ref()?, &own.exited_peers))
     });
-    reports.fold(PeerReachability::default(), |sum, (hears, ended)| PeerReachability {
-        reachable_from: sum.reachable_from + u32::from(hears.contains(&id)),
+    reports.fold(PeerReachability::default(), |sum, (reachable, exited)| PeerReachability {
+        reachable_from: sum.reachable_from + u32::from(reachable.contains(&id)),
         peers_reporting: sum.peers_reporting + 1,
-        exit_reports: sum.exit_reports + u32::from(ended.contains(&id)),
+        exit_reports: sum.exit_reports + u32::from(exited.contains(&id)),
     })
 }
 
@@ -152,8 +152,8 @@ fn count_unreachable_resources(view: &Snapshot, serves: impl Fn(&AgentId) -> boo
     let serving: BTreeSet<AgentId> = view.members.keys().copied().filter(serves).collect();
     let left = |down: &BTreeSet<AgentId>| serving.difference(down).count();
     let down_by_resource = agents_down_by_resource(view);
-    let with = |many: usize| {
-        count_u32(down_by_resource.values().filter(|down| serving.len() > many && left(down) == many))
+    let with = |count: usize| {
+        count_u32(down_by_resource.values().filter(|down| serving.len() > count && left(down) == count))
     };
     (with(0), with(1))
 }

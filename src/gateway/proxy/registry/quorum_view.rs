@@ -153,8 +153,8 @@ impl GroupEntryState {
         let present: BTreeMap<_, _> = self.members.iter().filter_map(latest).collect();
         view.resource_health.retain(|(of, _), _| !present.contains_key(of));
         for (id, own) in present.iter().filter(|(id, _)| view.members.contains_key(id)) {
-            let verdicts = own.resource_health.iter().filter(|((of, _), _)| of == id);
-            view.resource_health.extend(verdicts.map(|(key, status)| (key.clone(), status.clone())));
+            let reports = own.resource_health.iter().filter(|((of, _), _)| of == id);
+            view.resource_health.extend(reports.map(|(key, status)| (key.clone(), status.clone())));
         }
         let electorate = &self.quorum_view.voter_set().voters;
         let voters: Vec<_> = electorate.iter().filter_map(|id| present.get(id)).collect();
@@ -169,9 +169,9 @@ impl GroupEntryState {
         let terms = voters.iter().filter(|own| own.leader == view.leader).map(|own| own.term);
         view.term = terms.max().unwrap_or(view.term);
         for (id, member) in &mut view.members {
-            let verdicts = voters.iter().filter_map(|own| Some(&own.members.get(id)?.health));
-            let Some(verdict) = most_frequent(verdicts.clone().map(|status| status.status)) else { continue };
-            if let Some(status) = verdicts.clone().find(|status| status.status == verdict) {
+            let reports = voters.iter().filter_map(|own| Some(&own.members.get(id)?.health));
+            let Some(majority) = most_frequent(reports.clone().map(|status| status.status)) else { continue };
+            if let Some(status) = reports.clone().find(|status| status.status == majority) {
                 member.health = status.clone();
             }
         }

@@ -164,8 +164,8 @@ impl AccessLogEntry {
     }
 }
 
-fn to_timestamp(to_timestamp: SystemTime) -> Timestamp {
-    Timestamp::try_from(to_timestamp).unwrap_or_default()
+fn to_timestamp(time: SystemTime) -> Timestamp {
+    Timestamp::try_from(time).unwrap_or_default()
 }
 
 #[cfg(test)]

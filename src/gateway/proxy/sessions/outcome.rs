@@ -88,8 +88,8 @@ impl SessionOutcome {
     }
 
     fn final_outcomes() -> impl Iterator<Item = Self> {
-        let refused = OpenResult::ALL.iter().filter(|result| **result != OpenResult::Ok);
-        let failed = refused.map(|result| SessionFailure::AgentRejected(*result)).chain([
+        let rejected = OpenResult::ALL.iter().filter(|result| **result != OpenResult::Ok);
+        let failed = rejected.map(|result| SessionFailure::AgentRejected(*result)).chain([
             SessionFailure::AgentRejected(OpenResult::Other(u8::MAX)),
             SessionFailure::TunnelLost,
             SessionFailure::AgentTimeout,
@@ -100,8 +100,8 @@ impl SessionOutcome {
             SessionFailure::SessionLimit,
             SessionFailure::Stopping,
         ]);
-        let cut = ResetReason::ALL.iter().map(|reason| Self::Reset(*reason));
-        failed.map(Self::NotOpened).chain(cut).chain([Self::Closed])
+        let reset = ResetReason::ALL.iter().map(|reason| Self::Reset(*reason));
+        failed.map(Self::NotOpened).chain(reset).chain([Self::Closed])
     }
 }
 

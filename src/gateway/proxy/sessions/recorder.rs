@@ -152,8 +152,8 @@ impl SessionRecorder {
     }
 
     pub(super) fn list(&self) {
-        let draft = self.unlisted.lock().take();
-        if let Some(active) = draft {
+        let unlisted = self.unlisted.lock().take();
+        if let Some(active) = unlisted {
             self.log.state.lock().insert_open(active);
         }
     }

@@ -40,15 +40,14 @@ enum SearchPhase {
 impl<'a> SessionSearch<'a> {
     pub(super) fn new(log: &'a SessionLog, filter: &'a SessionFilter) -> Self {
         let is_past_open = filter.after.is_some_and(|page_end| page_end.closed_ms > 0);
-        let now = log.state.lock();
+        let state = log.state.lock();
+        let has_open = || state.counts.keys().any(|group| filter.matches_group(*group));
         // Open sessions never match a filter for failed ones.
-        let phase =
-            if !is_past_open && !filter.failed && now.counts.keys().any(|group| filter.matches_group(*group))
-            {
-                SearchPhase::Open(filter.after.map_or(u64::MAX, |page_end| page_end.id))
-            } else {
-                SearchPhase::after_open_sessions(&now, filter)
-            };
+        let phase = if !is_past_open && !filter.failed && has_open() {
+            SearchPhase::Open(filter.after.map_or(u64::MAX, |page_end| page_end.id))
+        } else {
+            SearchPhase::after_open_sessions(&state, filter)
+        };
         Self { log, filter, phase, found: Vec::new(), open: BTreeSet::new() }
     }
 
@@ -70,8 +69,8 @@ impl<'a> SessionSearch<'a> {
     pub fn finish(mut self) -> (Vec<SessionRecord>, usize) {
         while self.step() {}
         let log = self.log.state.lock();
-        let bound = log.counts.iter().filter(|(group, _)| self.filter.is_in_scope(**group));
-        (self.found, bound.map(|(_, open)| open.local).sum())
+        let in_scope = log.counts.iter().filter(|(group, _)| self.filter.is_in_scope(**group));
+        (self.found, in_scope.map(|(_, open)| open.local).sum())
     }
 
     fn scan_open(&mut self, log: &SessionLogState, before: u64) -> SearchPhase {

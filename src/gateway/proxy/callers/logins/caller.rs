@@ -28,16 +28,16 @@ pub(super) struct LoginCaller {
 }
 
 struct LoginSession {
-    call: CallerSession,
+    session: CallerSession,
     dispatcher: Dispatcher,
     protocol: LoginProtocol,
     access: ResourceAccess,
 }
 
 impl LoginCaller {
-    fn wrap_session(&self, call: CallerSession) -> Box<dyn AgentSession> {
+    fn wrap_session(&self, session: CallerSession) -> Box<dyn AgentSession> {
         let dispatcher = self.server.services.dispatcher.clone();
-        Box::new(LoginSession { call, dispatcher, protocol: self.protocol, access: self.access.clone() })
+        Box::new(LoginSession { session, dispatcher, protocol: self.protocol, access: self.access.clone() })
     }
 }
 
@@ -52,9 +52,9 @@ impl AuthorizedCaller for LoginCaller {
     }
 
     async fn open_session(&self, preface: Bytes) -> Result<Box<dyn AgentSession>, Rejection> {
-        let call =
+        let session =
             self.access.open_session(&self.server.services.dispatcher, SessionPurpose::Login(preface)).await;
-        Ok(self.wrap_session(call.map_err(open_rejection)?))
+        Ok(self.wrap_session(session.map_err(open_rejection)?))
     }
 
     fn update_greeting(&self, greeting: Bytes) {
@@ -62,8 +62,8 @@ impl AuthorizedCaller for LoginCaller {
     }
 
     fn take_preconnected(&self, options: &PreconnectOptions) -> Option<(Box<dyn AgentSession>, Bytes)> {
-        let (call, received) = self.server.preconnector.take(&self.access, options)?;
-        Some((self.wrap_session(call), received))
+        let (session, received) = self.server.preconnector.take(&self.access, options)?;
+        Some((self.wrap_session(session), received))
     }
 
     fn preconnect(&self, options: PreconnectOptions, was_hit: bool) {
@@ -83,18 +83,18 @@ impl LoginSession {
     fn register_key(&mut self, key: Bytes, connection_id: u32) {
         let (resource_key, caller) = (self.access.resource_key.clone(), self.access.principal.name.clone());
         let target = CancelTarget { resource_key, caller, connection_id };
-        self.dispatcher.register_cancel_key(&mut self.call, key, target);
+        self.dispatcher.register_cancel_key(&mut self.session, key, target);
     }
 }
 
 impl AgentSession for LoginSession {
     fn stream(&mut self) -> &mut SessionStream {
-        self.call.agent_stream()
+        self.session.agent_stream()
     }
 
     fn route(&self) -> Option<SessionRoute> {
         let ResourceKey { group, resource } = self.access.resource_key.clone();
-        Some(SessionRoute { group, resource, agent: self.call.agent_id()? })
+        Some(SessionRoute { group, resource, agent: self.session.agent_id()? })
     }
 
     fn register_cancel_key(&mut self, key: &[u8]) {
@@ -117,17 +117,17 @@ impl AgentSession for LoginSession {
     }
 
     fn finish(self: Box<Self>) {
-        self.call.finish();
+        self.session.finish();
     }
 
     fn splice(self: Box<Self>, client: ProxyStream) -> BoxFuture<'static, ()> {
-        let (call, revocation) = (self.call, self.access.revocation);
-        async move { call.splice(client, Bytes::new(), revocation.revoked()).await }.boxed()
+        let (session, revocation) = (self.session, self.access.revocation);
+        async move { session.splice(client, Bytes::new(), revocation.revoked()).await }.boxed()
     }
 
     fn relay(self: Box<Self>, client: SessionStream) -> BoxFuture<'static, ()> {
-        let (call, revocation) = (self.call, self.access.revocation);
-        async move { call.relay(client, revocation.revoked()).await }.boxed()
+        let (session, revocation) = (self.session, self.access.revocation);
+        async move { session.relay(client, revocation.revoked()).await }.boxed()
     }
 }
 

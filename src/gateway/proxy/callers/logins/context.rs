@@ -165,11 +165,10 @@ impl FrontendContext for ConnectionContext {
             count_rejected_request("cancel_rate_limited");
             return;
         }
-        let (resource, caller_info) =
+        let (resource, caller) =
             (target.resource_key.resource.clone(), CallerInfo { from: remote_addr, name: target.caller });
-        match dispatcher.open_session(target.resource_key, caller_info, SessionPurpose::Cancel(preface)).await
-        {
-            Ok(call) => call.finish(),
+        match dispatcher.open_session(target.resource_key, caller, SessionPurpose::Cancel(preface)).await {
+            Ok(session) => session.finish(),
             Err(error) => {
                 debug!(%remote_addr, %resource, detail = error.detail, "failed to forward a query cancellation request");
             }

@@ -69,20 +69,20 @@ impl GreetingCache {
     }
 
     /// Records the greeting of an authenticated caller's connection.
-    pub(super) fn update(&self, resource_key: &ResourceKey, greeting: Bytes) {
-        self.table.update(resource_key, greeting);
+    pub(super) fn update(&self, key: &ResourceKey, greeting: Bytes) {
+        self.table.update(key, greeting);
     }
 
     /// Returns the greeting for an unauthenticated client. Waits only while the first one is being fetched.
-    pub(super) async fn get(&self, resource_key: &ResourceKey, remote_addr: SocketAddr) -> Option<Bytes> {
-        let (revision, _) = self.dispatcher.watch_resource(resource_key)?;
-        let (state, must_fetch) = self.table.lookup(resource_key, revision, Instant::now());
+    pub(super) async fn get(&self, key: &ResourceKey, remote_addr: SocketAddr) -> Option<Bytes> {
+        let (revision, _) = self.dispatcher.watch_resource(key)?;
+        let (state, must_fetch) = self.table.lookup(key, revision, Instant::now());
         let mut current = state.subscribe();
         if must_fetch {
             // In its own task, because other clients wait for the result even if this one is evicted.
-            let (dispatcher, resource_key) = (self.dispatcher.clone(), resource_key.clone());
+            let (dispatcher, key) = (self.dispatcher.clone(), key.clone());
             self.tasks.spawn(async move {
-                let fetched = Box::pin(fetch_greeting(&dispatcher, resource_key, remote_addr)).await;
+                let fetched = Box::pin(fetch_greeting(&dispatcher, key, remote_addr)).await;
                 state.send_modify(|state| match fetched {
                     Some(greeting) => *state = GreetingState::Cached(greeting),
                     None if matches!(state, GreetingState::Cached(_)) => {}
@@ -103,8 +103,8 @@ impl GreetingCache {
 }
 
 impl GreetingTable {
-    fn update(&self, resource_key: &ResourceKey, greeting: Bytes) {
-        if let Some(entry) = self.0.lock().get(resource_key) {
+    fn update(&self, key: &ResourceKey, greeting: Bytes) {
+        if let Some(entry) = self.0.lock().get(key) {
             entry.state.send_replace(GreetingState::Cached(greeting));
         }
     }
@@ -112,12 +112,12 @@ impl GreetingTable {
     /// Returns the resource's state, and whether the caller must fetch the greeting and update that state.
     fn lookup(
         &self,
-        resource_key: &ResourceKey,
+        key: &ResourceKey,
         revision: Revision,
         now: Instant,
     ) -> (watch::Sender<GreetingState>, bool) {
         let mut entries = self.0.lock();
-        if let Some(entry) = entries.get_mut(resource_key).filter(|entry| entry.revision == revision) {
+        if let Some(entry) = entries.get_mut(key).filter(|entry| entry.revision == revision) {
             let has_failed = matches!(*entry.state.borrow(), GreetingState::Unavailable);
             let interval = if has_failed { RETRY_INTERVAL } else { REFRESH_INTERVAL };
             let is_due = now.duration_since(entry.requested_at) >= interval;
@@ -131,35 +131,24 @@ impl GreetingTable {
         }
         entries.retain(|_, entry| now.duration_since(entry.requested_at) < RETENTION);
         let state = watch::Sender::new(GreetingState::Fetching);
-        entries.insert(
-            resource_key.clone(),
-            GreetingEntry { revision, requested_at: now, state: state.clone() },
-        );
+        entries.insert(key.clone(), GreetingEntry { revision, requested_at: now, state: state.clone() });
         (state, true)
     }
 }
 
-async fn fetch_greeting(
-    dispatcher: &Dispatcher,
-    resource_key: ResourceKey,
-    remote_addr: SocketAddr,
-) -> Option<Bytes> {
-    let (resource, caller_info) =
-        (resource_key.resource.clone(), CallerInfo { from: remote_addr, name: "".into() });
-    let mut call = match dispatcher
-        .open_session(resource_key, caller_info, SessionPurpose::CachedGreeting)
-        .await
-    {
-        Ok(call) => call,
+async fn fetch_greeting(dispatcher: &Dispatcher, key: ResourceKey, remote_addr: SocketAddr) -> Option<Bytes> {
+    let (resource, caller) = (key.resource.clone(), CallerInfo { from: remote_addr, name: "".into() });
+    let mut session = match dispatcher.open_session(key, caller, SessionPurpose::CachedGreeting).await {
+        Ok(session) => session,
         Err(error) => {
             debug!(%resource, detail = error.detail, "failed to fetch the server's greeting from an agent");
             return None;
         }
     };
     let mut greeting = Vec::new();
-    let mut reader = AsyncReadExt::take(call.agent_stream(), MAX_GREETING_LEN);
+    let mut reader = AsyncReadExt::take(session.agent_stream(), MAX_GREETING_LEN);
     let read = timeout(READ_TIMEOUT, reader.read_to_end(&mut greeting)).await;
-    call.finish();
+    session.finish();
     matches!(read, Ok(Ok(1..))).then(|| greeting.into())
 }
 

@@ -50,7 +50,7 @@ pub(super) struct Preconnector {
 }
 
 struct IdleSession {
-    call: CallerSession,
+    session: CallerSession,
     /// What the server has sent so far.
     received: Bytes,
     /// The resource's revision when the session was opened.
@@ -78,10 +78,10 @@ impl Preconnector {
         loop {
             let mut idle = self.pool.lock().take(&key)?;
             let is_eligible =
-                self.dispatcher.agent_can_serve(&access.resource_key, idle.call.agent_id(), idle.revision);
+                self.dispatcher.agent_can_serve(&access.resource_key, idle.session.agent_id(), idle.revision);
             if is_eligible && !idle.is_stale() {
-                self.dispatcher.assign_preconnected(&idle.call, &access.resource_key, access.remote_addr);
-                return Some((idle.call, idle.received));
+                self.dispatcher.assign_preconnected(&idle.session, &access.resource_key, access.remote_addr);
+                return Some((idle.session, idle.received));
             }
             self.tasks.spawn(idle.close());
         }
@@ -101,19 +101,19 @@ impl Preconnector {
         }
         let key = pool_key(access, &options);
         let Some(stop) = self.pool.lock().record_request(&key, was_hit, Instant::now()) else { return };
-        let (preconnector, caller_info) = (self.clone(), access.caller_info());
-        self.tasks.spawn(async move { preconnector.run_worker(key, caller_info, options, stop).await });
+        let (preconnector, caller) = (self.clone(), access.caller_info());
+        self.tasks.spawn(async move { preconnector.run_worker(key, caller, options, stop).await });
     }
 
     /// Returns whether any sessions to the resource are idle or being opened.
-    pub(super) fn has_sessions(&self, resource_key: &ResourceKey) -> bool {
-        self.pool.lock().has_workers(resource_key)
+    pub(super) fn has_sessions(&self, resource: &ResourceKey) -> bool {
+        self.pool.lock().has_workers(resource)
     }
 
     /// Closes the resource's sessions and waits up to [`CLOSE_TIMEOUT`] for the server to close its side. Returns
     /// whether there were any.
-    pub(super) async fn release(&self, resource_key: &ResourceKey) -> bool {
-        let signals = self.pool.lock().stop_workers(resource_key);
+    pub(super) async fn release(&self, resource: &ResourceKey) -> bool {
+        let signals = self.pool.lock().stop_workers(resource);
         let _ = timeout(CLOSE_TIMEOUT, join_all(signals.iter().map(watch::Sender::closed))).await;
         !signals.is_empty()
     }
@@ -122,18 +122,18 @@ impl Preconnector {
     async fn run_worker(
         &self,
         key: PoolKey,
-        caller_info: CallerInfo,
+        caller: CallerInfo,
         options: PreconnectOptions,
         mut stop: watch::Receiver<bool>,
     ) {
-        let resource_key = ResourceKey { group: key.group, resource: key.resource.clone() };
+        let resource = ResourceKey { group: key.group, resource: key.resource.clone() };
         while !*stop.borrow() {
-            let Some((revision, mut changes)) = self.dispatcher.watch_resource(&resource_key) else { break };
-            let Some(idle) = self.open(&resource_key, revision, &caller_info, &options).await else { break };
-            let agent = idle.call.agent_id();
+            let Some((revision, mut changes)) = self.dispatcher.watch_resource(&resource) else { break };
+            let Some(idle) = self.open(&resource, revision, &caller, &options).await else { break };
+            let agent = idle.session.agent_id();
             let mut on_taken = self.pool.lock().put(&key, idle);
             let became_ineligible = async {
-                while self.dispatcher.agent_can_serve(&resource_key, agent, revision)
+                while self.dispatcher.agent_can_serve(&resource, agent, revision)
                     && changes.changed().await.is_ok()
                 {}
             };
@@ -163,38 +163,38 @@ impl Preconnector {
 
     async fn open(
         &self,
-        resource_key: &ResourceKey,
+        resource: &ResourceKey,
         revision: Revision,
-        caller_info: &CallerInfo,
+        caller: &CallerInfo,
         options: &PreconnectOptions,
     ) -> Option<IdleSession> {
-        let kind = SessionPurpose::Preconnect(options.preface.clone());
-        let mut call =
-            self.dispatcher.open_session(resource_key.clone(), caller_info.clone(), kind).await.ok()?;
-        let received = timeout(READY_TIMEOUT, read_until_ready(call.agent_stream(), options)).await;
+        let purpose = SessionPurpose::Preconnect(options.preface.clone());
+        let mut session =
+            self.dispatcher.open_session(resource.clone(), caller.clone(), purpose).await.ok()?;
+        let received = timeout(READY_TIMEOUT, read_until_ready(session.agent_stream(), options)).await;
         let Ok(Some(received)) = received else {
-            call.finish();
+            session.finish();
             return None;
         };
-        Some(IdleSession { call, received, revision, terminate: options.terminate })
+        Some(IdleSession { session, received, revision, terminate: options.terminate })
     }
 }
 
 impl IdleSession {
     /// Returns whether the server has sent more data or closed the connection since the session became ready.
     fn is_stale(&mut self) -> bool {
-        self.call.agent_stream().recv_bytes().now_or_never().is_some()
+        self.session.agent_stream().recv_bytes().now_or_never().is_some()
     }
 
     /// Waits for the server to close its side, because only that frees its connection slot.
     async fn close(mut self) {
-        let stream = self.call.agent_stream();
+        let stream = self.session.agent_stream();
         if !self.terminate.is_empty() {
             let _ = stream.send_bytes(Bytes::from_static(self.terminate)).await;
         }
         stream.finish();
         let _ = timeout(CLOSE_TIMEOUT, async { while let Ok(Some(_)) = stream.recv_bytes().await {} }).await;
-        self.call.finish();
+        self.session.finish();
     }
 }
 
