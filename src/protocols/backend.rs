@@ -55,8 +55,8 @@ pub trait Backend: Debug + Send + Sync {
     ///
     /// # Errors
     ///
-    /// Returns [`LoginError::Server`] if the server rejects the login. The client receives that error unless it
-    /// concerns the password. After any other error, the gateway may try another agent.
+    /// Returns [`LoginError::Server`] if the server rejects the login. The client receives that error unless
+    /// it concerns the password. After any other error, the gateway may try another agent.
     async fn log_in(
         &self,
         socket: TcpStream,
@@ -68,8 +68,8 @@ pub trait Backend: Debug + Send + Sync {
     ///
     /// # Errors
     ///
-    /// Fails like [`Self::log_in`]. A server error that concerns neither the password nor the account counts as
-    /// healthy.
+    /// Fails like [`Self::log_in`]. A server error that concerns neither the password nor the account counts
+    /// as healthy.
     async fn probe(&self, socket: TcpStream, agent: &mut dyn BackendContext) -> Result<(), LoginError>;
 
     /// Encodes the failure of a [`PendingLogin`] for the client. Other backends need not implement this.
@@ -102,8 +102,8 @@ pub trait BackendContext: Send + Sync {
     ///
     /// # Errors
     ///
-    /// Fails if the secret is unavailable or its policy refuses every method. The first call also fails if the
-    /// server recently rejected the password.
+    /// Fails if the secret is unavailable or its policy refuses every method. The first call also fails if
+    /// the server recently rejected the password.
     async fn account(&mut self) -> Result<SiteAccount, LoginError>;
 
     /// Stores the server's greeting, which gateways send to clients that have not authenticated yet.

@@ -133,8 +133,8 @@ pub trait FrontendContext: Send + Sync {
 pub trait AuthorizedCaller: Send + Sync {
     fn name(&self) -> &str;
 
-    /// Returns whether [`ResourceHint::database`] named the resource. If so, it is not the name of a database,
-    /// and the frontend must remove it from the preface.
+    /// Returns whether [`ResourceHint::database`] named the resource. If so, it is not the name of a
+    /// database, and the frontend must remove it from the preface.
     fn is_routed_by_database(&self) -> bool;
 
     /// Opens a session on an agent, which passes `preface` to the backend.
@@ -156,8 +156,8 @@ pub trait AuthorizedCaller: Send + Sync {
     /// Returns whether any caller has preconnected sessions to the resource.
     fn has_preconnected(&self) -> bool;
 
-    /// Closes all preconnected sessions to the resource, to free the server's connection slots. Returns whether
-    /// there were any.
+    /// Closes all preconnected sessions to the resource, to free the server's connection slots. Returns
+    /// whether there were any.
     async fn release_preconnected(&self) -> bool;
 }
 

@@ -7,9 +7,9 @@
 //!   │ ◀── Location: /b ──── │ ◀─────────────────────────────── │ ◀ Location: http://erp.corp/b │
 //! ```
 //!
-//! Applications reject a foreign `Host` or `Origin`, and put their own origin in redirects, so [`OriginRewriter`] rewrites
-//! both directions. Each request is load balanced separately. If its agent fails and [`is_retryable`] allows it,
-//! the request is retried on another.
+//! Applications reject a foreign `Host` or `Origin`, and put their own origin in redirects, so
+//! [`OriginRewriter`] rewrites both directions. Each request is load balanced separately. If its agent fails
+//! and [`is_retryable`] allows it, the request is retried on another.
 
 use hyper::{
     HeaderMap, Method, Version,

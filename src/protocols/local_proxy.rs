@@ -1,4 +1,5 @@
-//! Requests to the local proxy of `warren connect`, which serves SOCKS5 (RFC 1928, without authentication) and HTTP on one port.
+//! Requests to the local proxy of `warren connect`, which serves SOCKS5 (RFC 1928, without authentication)
+//! and HTTP on one port.
 
 use std::io;
 
@@ -114,7 +115,8 @@ async fn read_http_request(
     Ok(request)
 }
 
-/// Returns the destination of a proxy request and the head to send there, which is empty for `CONNECT` (RFC 9112, section 3.2).
+/// Returns the destination of a proxy request and the head to send there, which is empty for `CONNECT` (RFC
+/// 9112, section 3.2).
 ///
 /// The forwarded head closes the connection after the response, because the next request could be for another server.
 fn parse_head(head: &[u8]) -> Option<(String, Vec<u8>)> {
@@ -140,7 +142,7 @@ fn parse_head(head: &[u8]) -> Option<(String, Vec<u8>)> {
     is_printable(host).then_some((destination, forwarded))
 }
 
-/// Destinations appear in messages on the user's terminal.
+/// Returns whether a destination is safe to print in messages on the user's terminal.
 fn is_printable(destination: &str) -> bool {
     destination.bytes().all(|byte| byte.is_ascii_graphic())
 }

@@ -127,7 +127,7 @@ impl AsyncWrite for TargetStream {
         }
     }
 
-    /// Without this, hyper copies request bodies into a buffer before writing them.
+    /// Returns `true`, or else hyper copies request bodies into a buffer before writing them.
     fn is_write_vectored(&self) -> bool {
         true
     }

@@ -71,7 +71,7 @@ pub struct Callers {
     logins: Arc<LoginServer>,
     http: Arc<HttpFrontend>,
     tunnels: Arc<CallerTunnels>,
-    /// For TCP resources that are selected by SNI.
+    /// The TLS config for TCP resources that are selected by SNI.
     tcp_tls: Arc<ServerConfig>,
     /// Connections that have not authenticated yet, on all of the gateway's ports.
     unauthenticated: Pool,
@@ -84,7 +84,8 @@ pub struct CallersConfig {
     pub access_keys: AccessKeys,
     /// Encrypts browser session cookies.
     pub cookie_key: CookieKey,
-    /// Must have no ALPN IDs and request no client certificates. Each protocol derives its own from it.
+    /// The base TLS config, from which each protocol derives its own. It must have no ALPN IDs and must not
+    /// request client certificates.
     pub tls: Arc<ServerConfig>,
     /// The protocol settings of caller tunnels.
     pub tunnel: Config,

@@ -97,7 +97,7 @@ async fn watch_group(registry: &Registry, store: &Store, tunnel: &AgentTunnel) -
     let (version_tx, version_rx) = watch::channel(None);
     tokio::select! {
         result = snapshot_stream::apply_snapshots(registry, tunnel, reader, version_tx) => result,
-        // Ends after `listen`.
+        // Ends only after `apply_snapshots`, which holds the sender.
         () = snapshot_stream::persist_agent_version(store, &group, tunnel, version_rx) => Ok(()),
         () = send_trust_updates(registry, store, tunnel, client) => Ok(()),
     }

@@ -351,7 +351,7 @@ fn is_size_rejection(response: &Response<Body>) -> bool {
 /// Enforces the deadlines and limits of one connection.
 ///
 /// Resolves when the gateway must close the connection. Once the client authenticates, exchanges its ticket
-/// for a permit of `room`.
+/// for one of `connection_permits`.
 async fn enforce_connection_limits(
     ticket: &mut Option<Ticket>,
     connection_permits: &Semaphore,

@@ -31,7 +31,7 @@ const MIN_PAUSE: Duration = Duration::from_millis(200);
 const MAX_PAUSE: Duration = Duration::from_secs(2);
 
 type TokenHash = [u8; 32];
-/// Empty until the snapshot has been read.
+/// Receives the result of reloading the token snapshot. Holds `None` until the reload has finished.
 type Reload = watch::Receiver<Option<Result<(), Arc<StoreError>>>>;
 
 /// The caller or user that a token was issued to. The token may have expired.
@@ -118,7 +118,9 @@ impl TokenLookup {
         })
     }
 
-    /// `in_snapshot` returns the key of the wanted entry. `in_store` runs only if the store is to be asked
+    /// Finds a token in the store or in the snapshot, as the module documentation describes.
+    ///
+    /// `in_snapshot` returns the key of the matching entry. `in_store` runs only if the store is to be asked
     /// directly.
     async fn look_up(
         &self,
@@ -161,6 +163,8 @@ impl TokenLookup {
         Err(StoreError::Unavailable { operation: "look up a token", source })
     }
 
+    /// Starts reloading the snapshot.
+    ///
     /// The read has its own task, because the client that requested it could otherwise cancel it by
     /// disconnecting.
     fn spawn_reload(&self) -> Reload {

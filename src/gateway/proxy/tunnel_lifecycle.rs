@@ -57,7 +57,7 @@ pub(crate) fn close_tunnels(tunnels: &[TunnelHandle]) {
     }
 }
 
-/// Builds the response that rejects a tunnel request. `reason` is a stable code, and `text` is shown to the
+/// Builds the response that rejects a request. `reason` is a stable code, and `text` is shown to the
 /// operator.
 pub(crate) fn rejection_response(status: StatusCode, reason: &'static str, text: &str) -> Response<Body> {
     let mut response = Response::new(Body::from(format!("{text}\n")));

@@ -1,8 +1,8 @@
 //! Decides which requests from browsers may reach a resource.
 //!
-//! A browser attaches cookies and cached Basic credentials to requests that any page triggers, and the pages of all customers are the
-//! same site to it, so `SameSite` does not help. The checks use `Origin` (RFC 6454, section 7) and the W3C Fetch Metadata headers,
-//! which pages cannot forge.
+//! A browser attaches cookies and cached Basic credentials to requests that any page triggers, and the pages
+//! of all customers are the same site to it, so `SameSite` does not help. The checks use `Origin` (RFC 6454,
+//! section 7) and the W3C Fetch Metadata headers, which pages cannot forge.
 
 use hyper::{
     HeaderMap, Method, StatusCode,
@@ -95,7 +95,8 @@ impl OriginRewriter {
         if is_browser && policy.shares_host_with_customers {
             return Err(BrowserRefusal::HostNameRequired);
         }
-        // Whoever controls another port can serve a page there and then forward the port here. The page would be same-origin.
+        // Whoever controls another port can serve a page there and then forward the port here. The page would
+        // be same-origin.
         let is_ambient = credential == CredentialKind::Ambient;
         let is_own_port =
             policy.ports.is_empty() || policy.ports.iter().any(|port| self.public.has_port(*port));
@@ -103,7 +104,8 @@ impl OriginRewriter {
             return Err(BrowserRefusal::PortMismatch);
         }
         let changes_state = !method.is_safe() || headers.contains_key(header::UPGRADE);
-        // Other pages may link to a private response, but not embed it or read it through the application's CORS headers.
+        // Other pages may link to a private response, but not embed it or read it through the application's
+        // CORS headers.
         let is_link = headers.get(FETCH_DEST).is_some_and(|destination| destination == "document");
         let is_private_read = (is_ambient || policy.is_protected) && !is_link;
         if (changes_state || is_private_read) && self.is_cross_origin(headers) {
@@ -125,8 +127,8 @@ impl OriginRewriter {
     }
 }
 
-/// Makes browsers render a response in an opaque origin, without scripts or forms (CSP Level 3, section 6.3.2). A directory index
-/// needs `allows_downloads` for its links to work.
+/// Makes browsers render a response in an opaque origin, without scripts or forms (CSP Level 3, section
+/// 6.3.2). A directory index needs `allows_downloads` for its links to work.
 pub fn sandbox_response(headers: &mut HeaderMap, allows_downloads: bool) {
     let policy = if allows_downloads { "sandbox allow-downloads" } else { "sandbox" };
     headers.insert(header::CONTENT_SECURITY_POLICY, HeaderValue::from_static(policy));

@@ -1,8 +1,9 @@
 //! Keeps each application's cookies to itself, and Warren's cookies away from all applications.
 //!
-//! Browsers send a host's cookies to every port of that host (RFC 6265, section 8.5). Where resources share a host, the gateway adds
-//! the resource's identity to cookie names, and forwards such a cookie only to the resource that set it. Values are handled as bytes,
-//! because browsers accept cookies that are not valid text.
+//! Browsers send a host's cookies to every port of that host (RFC 6265, section 8.5). Where resources share a
+//! host, the gateway adds the resource's identity to cookie names, and forwards such a cookie only to the
+//! resource that set it. Values are handled as bytes, because browsers accept cookies that are not valid
+//! text.
 
 use hyper::{
     HeaderMap,
@@ -10,7 +11,8 @@ use hyper::{
     http::HeaderValue,
 };
 
-/// Prefixes of the cookies that the gateway and the console set, and of renamed cookies. Matched without case, as browsers do.
+/// Prefixes of the cookies that the gateway and the console set, and of renamed cookies. Matched without
+/// case, as browsers do.
 const RESERVED_PREFIXES: [&str; 3] = ["__Host-warren-", "__Secure-warren-", "__warren-"];
 
 /// Which of an application's cookies are renamed.
@@ -19,14 +21,16 @@ pub enum CookieScope {
     /// None, because the resource has the host to itself.
     #[default]
     OwnHost,
-    /// Those marked `HttpOnly`, so that the application's scripts still find the others. The text identifies the resource.
+    /// Those marked `HttpOnly`, so that the application's scripts still find the others. The text identifies
+    /// the resource.
     HttpOnly(String),
     /// All of them. The text identifies the resource.
     All(String),
 }
 
 impl CookieScope {
-    /// Rewrites a request's cookies for the application, on a single line as HTTP/1.1 requires (RFC 9113, section 8.2.3).
+    /// Rewrites a request's cookies for the application, on a single line as HTTP/1.1 requires (RFC 9113,
+    /// section 8.2.3).
     pub(super) fn rewrite_request(&self, headers: &mut HeaderMap, is_tls: bool) {
         let prefix = self.prefix(is_tls);
         let lines = headers.get_all(COOKIE).into_iter();
@@ -86,11 +90,14 @@ impl CookieScope {
         if !has("expires") && !has("max-age") && !value_of(pair).is_empty() {
             return vec![cookie];
         }
-        // Applications often omit `HttpOnly` when they delete a cookie, so delete the renamed one too. The last `Max-Age` wins.
+        // Applications often omit `HttpOnly` when they delete a cookie, so delete the renamed one too. The
+        // last `Max-Age` wins.
         let deletion = [prefix.as_bytes(), &cookie[..], &b"; Max-Age=0"[..]].concat();
         vec![cookie, deletion]
     }
 
+    /// Returns the prefix that is added to the names of renamed cookies, if any are renamed.
+    ///
     /// `__Secure-` keeps a plain HTTP page on another port from setting the cookie. Resource names never contain `~`.
     fn prefix(&self, is_tls: bool) -> Option<String> {
         let (Self::HttpOnly(resource) | Self::All(resource)) = self else { return None };

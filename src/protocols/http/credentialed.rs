@@ -1,8 +1,8 @@
 //! Prepares a request that will carry the site's credentials.
 //!
 //! This runs in the agent and assumes that the gateway sends arbitrary requests. The gateway must not choose
-//! which virtual host receives the credential, have the server reflect it, or make the server read it as part of
-//! another request.
+//! which virtual host receives the credential, have the server reflect it, or make the server read it as part
+//! of another request.
 
 use hyper::{
     HeaderMap, Method, Version,
@@ -13,8 +13,8 @@ use thiserror::Error;
 
 use super::{CALLER_HEADER, header_tokens, is_refused_method, is_upgrade_request, remove_untrusted_headers};
 
-/// Headers that frame a request, or that override its host, path or method at some servers. Names are compared
-/// without punctuation, because many servers treat `_`, `.` and `-` alike.
+/// Headers that frame a request, or that override its host, path or method at some servers. Names are
+/// compared without punctuation, because many servers treat `_`, `.` and `-` alike.
 const RESERVED_HEADERS: [&str; 31] = [
     "connection",
     "contentlength",
@@ -48,7 +48,7 @@ const RESERVED_HEADERS: [&str; 31] = [
     "xoriginalurl",
     "xrewriteurl",
 ];
-/// After an upgrade to one of these, further HTTP requests would pass unchecked.
+/// Protocols to which a connection may not be upgraded, because later HTTP requests would pass unchecked.
 const REFUSED_UPGRADES: [&str; 4] = ["h2", "h2c", "http", "tls"];
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
@@ -86,8 +86,8 @@ pub enum UnsafeRequest {
 /// Rewrites the target, host and framing of `head`, and removes headers that could override them.
 /// `body_length` is the length in bytes of the body that will be sent, if it is known.
 ///
-/// An HTTP/1.1 request with a body is the last one on its connection. A server that responds without reading the
-/// body would parse it as the beginning of a request, and the next request's credential as the rest.
+/// An HTTP/1.1 request with a body is the last one on its connection. A server that responds without reading
+/// the body would parse it as the beginning of a request, and the next request's credential as the rest.
 ///
 /// # Errors
 ///
@@ -160,6 +160,8 @@ pub fn is_reserved_header(name: &HeaderName) -> bool {
     RESERVED_HEADERS.iter().any(|reserved| letters().eq(reserved.bytes()))
 }
 
+/// Returns the host that the request names.
+///
 /// The request target's authority takes precedence over `Host` (RFC 9112, section 3.2.2).
 fn requested_host(head: &request::Parts) -> Option<&str> {
     if let Some(authority) = head.uri.authority() {

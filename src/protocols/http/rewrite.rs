@@ -25,7 +25,7 @@ pub struct OriginRewriter {
 }
 
 impl Origin {
-    /// `authority` is a host with an optional port, as in a `Host` header.
+    /// Creates an origin. `authority` is a host with an optional port, as in a `Host` header.
     pub fn new(is_tls: bool, authority: &str) -> Self {
         let authority = authority.to_ascii_lowercase();
         let default_port = if is_tls { ":443" } else { ":80" };
@@ -80,7 +80,7 @@ impl Origin {
 }
 
 impl OriginRewriter {
-    /// `public` is the origin that the caller connected to.
+    /// Creates the rewriter for an HTTP resource. `public` is the origin that the caller connected to.
     pub fn new(target: &Target, http: &HttpConfig, public: Origin) -> Self {
         let is_tls = http.tls_for(target) != HttpTls::Off;
         let upstream = Origin::new(is_tls, &http.authority_for(target));
@@ -88,7 +88,7 @@ impl OriginRewriter {
         Self { public, upstream, preserves_host, cookies: CookieScope::OwnHost }
     }
 
-    /// For folders and commands, which agents serve themselves and which have no address of their own.
+    /// Creates the rewriter for a folder or commands, which agents serve themselves without a target.
     pub fn served_by_agent(public: Origin) -> Self {
         let upstream = Origin::new(false, "localhost");
         Self { public, upstream, preserves_host: false, cookies: CookieScope::OwnHost }

@@ -33,7 +33,7 @@ const PROXY_HEADERS: [&str; 26] = [
     "x-scheme",
     "x-url-scheme",
 ];
-/// Prefixes of more such headers.
+/// Name prefixes of further headers that applications expect only their own proxy to set.
 const PROXY_HEADER_PREFIXES: [&str; 8] = [
     "forwarded",
     "x-auth-request",
@@ -60,8 +60,8 @@ const INTERPRETED_HEADERS: [&str; 12] = [
     "upgrade",
 ];
 
-/// Returns whether a method opens a tunnel, or echoes the request together with the site's credentials (RFC 9110, sections 9.3.6
-/// and 9.3.8). `TRACK` is the IIS equivalent of `TRACE`.
+/// Returns whether a method opens a tunnel, or echoes the request together with the site's credentials (RFC
+/// 9110, sections 9.3.6 and 9.3.8). `TRACK` is the IIS equivalent of `TRACE`.
 pub fn is_refused_method(method: &Method) -> bool {
     ["connect", "trace", "track"].into_iter().any(|refused| eq_normalized(method.as_str(), refused))
 }

@@ -7,14 +7,14 @@ use ed25519_dalek::{
     hazmat::{ExpandedSecretKey, raw_sign},
 };
 
-/// `mysql_native_password`.
+/// Computes the challenge response of `mysql_native_password`.
 pub(super) fn scramble_native(password: &[u8], nonce: &[u8]) -> Vec<u8> {
     let digest = |parts: &[&[u8]]| digest(&SHA1_FOR_LEGACY_USE_ONLY, parts);
     let password_hash = digest(&[password]);
     xor(&password_hash, &digest(&[nonce, &digest(&[&password_hash])]))
 }
 
-/// `caching_sha2_password`.
+/// Computes the challenge response of `caching_sha2_password`.
 pub(super) fn scramble_sha2(password: &[u8], nonce: &[u8]) -> Vec<u8> {
     let digest = |parts: &[&[u8]]| digest(&SHA256, parts);
     let password_hash = digest(&[password]);

@@ -74,8 +74,8 @@ impl Backend for MysqlBackend {
 
 #[async_trait]
 impl PendingLogin for GreetedConnection {
-    /// Sends the greeting to the frontend, which needs its connection ID to cancel queries. The frontend responds
-    /// with two packets: the caller's name and the client's handshake response.
+    /// Sends the greeting to the frontend, which needs its connection ID to cancel queries. The frontend
+    /// responds with two packets: the caller's name and the client's handshake response.
     async fn finish(
         self: Box<Self>,
         session: &mut SessionStream,

@@ -36,6 +36,7 @@ use crate::{
 
 /// How long an open session may take to deliver the server's greeting.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long an unused preconnected session stays open.
 /// Servers wait 10 seconds for a handshake response by default (`connect_timeout`).
 const PRECONNECT_IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Buffer size for the bytes that a client sends before the server has accepted its login.
@@ -236,8 +237,8 @@ async fn open_session(caller: &dyn AuthorizedCaller) -> Result<GreetedSession, R
     Ok(GreetedSession { session, greeting, was_preconnected: false })
 }
 
-/// Waits for the result of the login, and meanwhile forwards what the client sends. Returns the result's payload
-/// and any bytes that followed it.
+/// Waits for the result of the login, and meanwhile forwards what the client sends. Returns the result's
+/// payload and any bytes that followed it.
 async fn read_result_while_forwarding(
     client: &mut (impl AsyncRead + Unpin),
     backend: &SessionStream,

@@ -78,8 +78,9 @@ impl Greeting {
 
     /// Returns a copy with an alias, chosen by `random`, in place of the connection ID.
     ///
-    /// Servers count their IDs upward. An alias is at least 100 million away from this greeting's ID, so a `KILL` with an
-    /// untranslated alias matches no connection. Aliases below 2^31 are preferred, because some drivers read a signed number.
+    /// Servers count their IDs upward. An alias is at least 100 million away from this greeting's ID, so a
+    /// `KILL` with an untranslated alias matches no connection. Aliases below 2^31 are preferred, because
+    /// some drivers read a signed number.
     #[must_use]
     pub fn with_alias(&self, random: u32) -> Self {
         let is_near_low_range = (900_000_000..2_900_000_000).contains(&self.connection_id());

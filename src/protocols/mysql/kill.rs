@@ -1,8 +1,9 @@
 //! Finds `KILL` commands in the bytes that a client sends after its login.
 //!
-//! Clients cancel a query by sending `KILL QUERY <id>` on a second connection, where the ID comes from the first
-//! connection's greeting. The gateway greets with an alias (see [`Greeting::with_alias`]), so it has to replace the alias
-//! with the server's connection ID. An alias has ten digits, so the replacement never changes a packet's length.
+//! Clients cancel a query by sending `KILL QUERY <id>` on a second connection, where the ID comes from the
+//! first connection's greeting. The gateway greets with an alias (see [`Greeting::with_alias`]), so it has to
+//! replace the alias with the server's connection ID. An alias has ten digits, so the replacement never
+//! changes a packet's length.
 
 use std::ops::Range;
 
@@ -48,8 +49,8 @@ impl KillScanner {
 
     /// Returns how many leading bytes of `input` can be forwarded unchanged. The next call must start with the rest.
     ///
-    /// If a [`KillCommand`] is returned, the rest starts with its complete packet, which the next call lets through. Otherwise
-    /// the rest is an incomplete packet of at most 70 bytes.
+    /// If a [`KillCommand`] is returned, the rest starts with its complete packet, which the next call lets
+    /// through. Otherwise the rest is an incomplete packet of at most 70 bytes.
     pub fn scan(&mut self, input: &[u8]) -> (usize, Option<KillCommand>) {
         let mut scanned = 0;
         loop {

@@ -31,7 +31,7 @@ pub(super) struct KillRewriter<S> {
 }
 
 impl<S> KillRewriter<S> {
-    /// The next byte of `stream` must be the start of a command.
+    /// Wraps a client's stream. The next byte of `stream` must be the start of a command.
     pub(super) fn new(stream: S, scanner: KillScanner, resolve: AliasResolver) -> Self {
         Self { stream, scanner, resolve, buffer: BytesMut::new(), scanned: 0, pending: None }
     }

@@ -1,8 +1,8 @@
 //! Caches the `OK_Packet` with which a server accepts a login, to save a round trip to the site.
 //!
 //! The packet holds only the server's status, so it is the same for all logins with the same parameters. An
-//! authenticated client gets the cached packet at once, and its first statement follows the login to the site. If
-//! the server then rejects the login, the client gets that error as the result of its statement.
+//! authenticated client gets the cached packet at once, and its first statement follows the login to the
+//! site. If the server then rejects the login, the client gets that error as the result of its statement.
 
 use std::{
     collections::BTreeMap,
@@ -24,7 +24,8 @@ const MAX_ENTRY_LEN: usize = 1_000;
 #[derive(Debug, Default)]
 pub(super) struct OkPacketCache(Mutex<BTreeMap<OkPacketKey, CachedPacket>>);
 
-/// Includes the agent, because agents can have different passwords.
+/// Identifies logins that get the same `OK_Packet`. The agent is part of the key, because agents can have
+/// different passwords.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct OkPacketKey {
     route: SessionRoute,

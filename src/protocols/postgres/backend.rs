@@ -24,7 +24,7 @@ use crate::{
 
 /// Maximum size of a server message during a login, in bytes. Fits an error with all of its fields.
 const MAX_MESSAGE_LEN: usize = 30_000;
-/// The minimum that RFC 7677, section 4, recommends, and PostgreSQL's default.
+/// SCRAM with fewer iterations counts as a weak method. RFC 7677, section 4, recommends this minimum.
 const MIN_SCRAM_ITERATIONS: u32 = 4_096;
 const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
 
@@ -116,8 +116,8 @@ async fn negotiate_tls(
 ///
 /// # Errors
 ///
-/// Fails if the server rejects the login, violates the protocol or `rules`, or chooses a method that is
-/// unsupported or refused by the secret's policy.
+/// Fails if the server rejects the login, violates the protocol or `requirements`, or chooses a method that
+/// is unsupported or refused by the secret's policy.
 pub async fn log_in(
     stream: &mut TargetStream,
     startup: Startup,
@@ -305,8 +305,8 @@ mod tests {
     use super::*;
     use crate::account::testing::StrongOnly;
 
-    /// Logs in to a server that sends `request`, and answers a SCRAM opening with this iteration count. Returns the
-    /// error, and the number of password messages that the server received.
+    /// Logs in to a server that sends `request`, and answers a SCRAM opening with this iteration count.
+    /// Returns the error, and the number of password messages that the server received.
     async fn log_in_to_fake_server(
         request: &[u8],
         iterations: u32,

@@ -121,8 +121,8 @@ impl TokenProof for ScramExchange {
     }
 }
 
-/// Accepts TLS, either directly or after an `SSLRequest`. Returns `None` after a `CancelRequest`, which clients
-/// send without TLS.
+/// Accepts TLS, either directly or after an `SSLRequest`. Returns `None` after a `CancelRequest`, which
+/// clients send without TLS.
 async fn negotiate_tls(
     mut socket: TcpStream,
     gateway: &dyn FrontendContext,
@@ -170,6 +170,8 @@ async fn read_startup(stream: &mut impl ByteStream) -> Result<FirstPacket, Clien
     Err(ClientLoginError::ExpectedPassword)
 }
 
+/// Reads the client's request and, unless it is a cancellation, verifies the client's token.
+///
 /// Returns `None` if the client disconnects instead of authenticating, as `psql` does to prompt for a password.
 async fn authenticate(
     stream: &mut TlsStream,
@@ -269,7 +271,7 @@ async fn open_session(
     Ok((session, response.freeze()))
 }
 
-/// Returns `None` for logins that must not be preconnected.
+/// Describes a preconnected session for this login, or returns `None` if it must not have one.
 fn preconnect_options(startup: &Startup) -> Option<PreconnectOptions> {
     let preface = startup.to_packet();
     if startup.is_replication() || preface.len() > MAX_PRECONNECT_STARTUP_LEN {

@@ -17,7 +17,7 @@ use super::{ClientLoginError, auth::read_password_message, message};
 pub const SCRAM_USER_PREFIX: &str = "scram.";
 
 const SALT: &[u8; 16] = b"warren's callers";
-/// PostgreSQL's default. Some clients refuse fewer iterations.
+/// The PBKDF2 iteration count, which is PostgreSQL's default. Some clients refuse fewer iterations.
 const ITERATIONS: NonZeroU32 = NonZeroU32::new(4_096).unwrap();
 const MECHANISM_PLUS: &str = "SCRAM-SHA-256-PLUS";
 const MECHANISM: &str = "SCRAM-SHA-256";

@@ -186,9 +186,9 @@ impl Login7 {
 
     /// Whether the site's password may be put into this login, which comes from the gateway.
     ///
-    /// The login must not change the password, and the server must read it with the layout in which it is written.
-    /// Otherwise, or if a long field overflowed the 16-bit offsets, a field that the server quotes in an error could
-    /// overlap the password.
+    /// The login must not change the password, and the server must read it with the layout in which it is
+    /// written. Otherwise, or if a long field overflowed the 16-bit offsets, a field that the server quotes
+    /// in an error could overlap the password.
     pub(super) fn is_safe_for_site_password(&self) -> bool {
         let is_old_version = matches!(self.version() >> 24, 0x07 | 0x70 | 0x71);
         let has_newer_flags = self.header[OPTION_FLAGS_3] & (CHANGES_PASSWORD | HAS_EXTENSION) != 0;

@@ -41,7 +41,7 @@ impl Authenticator {
         self.revocations.run(&self.store).await;
     }
 
-    /// Starts watching the token of a caller that has been authorized to use `wanted`.
+    /// Starts watching the token of a caller that has been authorized to use the resource.
     pub(super) fn grant(
         &self,
         principal: Principal,

@@ -106,7 +106,8 @@ struct HttpConnection {
     server_name: Option<String>,
     /// The ports that a browser's `Host` may name. Empty for a caller that was authenticated before this connection.
     ports: Vec<u16>,
-    /// Whether this is a resource's port on a gateway with several customers.
+    /// Whether other customers' resources share this connection's host name. That is the case on a
+    /// resource's own port if the gateway has several customers.
     shares_host_with_customers: bool,
     /// Whether the caller authenticated before this connection began, with a caller tunnel or `CONNECT`.
     is_preauthenticated: bool,
@@ -260,7 +261,8 @@ enum AcceptedStream {
 }
 
 impl HttpConnection {
-    /// `authenticated` is set for a caller that authenticated before this connection.
+    /// Creates the connection's state. `authenticated` is set if the caller already presented its token, to
+    /// open a caller tunnel or in a `CONNECT` request.
     fn new(
         frontend: &Arc<HttpFrontend>,
         resource_key: ResourceKey,

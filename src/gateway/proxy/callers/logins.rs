@@ -43,7 +43,7 @@ const CANCELS_PER_SECOND: u32 = 5;
 #[derive(Debug)]
 pub(super) struct LoginServer {
     services: CallerServices,
-    /// Has an entry for every protocol.
+    /// The frontend and TLS config of every login protocol.
     protocols: BTreeMap<LoginProtocol, ProtocolHandler>,
     tls12: Arc<ServerConfig>,
     greetings: GreetingCache,
@@ -58,7 +58,8 @@ struct ProtocolHandler {
 }
 
 impl LoginServer {
-    /// `max_preconnected` limits the idle sessions for one caller and set of login parameters.
+    /// Creates the server. `max_preconnected` limits the idle sessions per caller and set of login
+    /// parameters.
     pub(super) fn new(services: CallerServices, tls: &ServerConfig, max_preconnected: usize) -> Self {
         let protocols = LoginProtocol::ALL.map(|protocol| {
             let (frontend, mut tls) = (frontend_for(protocol), tls.clone());

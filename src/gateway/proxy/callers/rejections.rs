@@ -36,8 +36,8 @@ impl RejectionReporter {
         }
     }
 
-    /// Like [`Self::report`], for HTTP. A request without a token is the normal first step of Basic authentication
-    /// (RFC 9110, section 11.6.1), so it is only counted.
+    /// Like [`Self::report`], for HTTP. A request without a token is the normal first step of Basic
+    /// authentication (RFC 9110, section 11.6.1), so it is only counted.
     pub(super) fn report_http(
         &self,
         error: &CallerError,

@@ -72,7 +72,8 @@ impl ResourceResolver {
         let is_allowed = |group, resource: &Name| permissions.allows(group, resource);
         let (is_full_name, mut found) =
             self.best_matches(text, self.accessible_groups(principal), is_allowed);
-        // Any customer can choose names that spell a target's address, so a short name does not take precedence over one.
+        // Any customer can choose names that spell a target's address, so a short name does not take
+        // precedence over one.
         let is_address = port.is_some() || text.contains(':');
         if is_address && !is_full_name {
             let target = port.map_or_else(|| text.to_owned(), |port| format!("{text}:{port}"));
@@ -149,7 +150,7 @@ impl ResourceResolver {
         self.domain.as_ref().is_some_and(|domain| domain.strip_domain(host).is_some())
     }
 
-    /// Returns whether a client at `from` may use the resource's host name without a token.
+    /// Returns whether a client at `source_ip` may use the resource's host name without a token.
     pub(super) fn trusts_source(&self, resource: &Resource, source_ip: IpAddr) -> bool {
         self.trust_source_networks && resource.host_name_allows_without_token(source_ip)
     }

@@ -60,12 +60,13 @@ pub(super) struct CallerTunnels {
     logins: Arc<LoginServer>,
     http: Arc<HttpFrontend>,
     bundles: Bundles,
-    /// Randomly keyed, so that a caller cannot compute another's bundle ID and resume its sessions.
+    /// Derives bundle IDs. Its key is random, so that a caller cannot compute another caller's ID and
+    /// resume that caller's sessions.
     hasher: RandomState,
-    /// Increases from one start of the gateway to the next.
+    /// Identifies this gateway process to callers. It increases with each restart.
     boot_id: u64,
     connection_seq: AtomicU64,
-    /// By connection sequence number.
+    /// The open tunnels, by connection sequence number.
     open: Mutex<BTreeMap<u64, OpenTunnel>>,
     permits: Arc<Semaphore>,
 }

@@ -22,14 +22,14 @@ use warren_store::Store;
 use super::ControlError;
 use crate::registry::{AgentTunnel, GroupEntry, Registry};
 
-/// An agent may use one part in this many of a thread's time.
+/// Processing one agent's snapshots may take `1 / CPU_SHARE_DIVISOR` of a thread's time.
 const CPU_SHARE_DIVISOR: u32 = 10;
 /// CPU time that an agent may use at once after an idle period. Urgent updates, such as a leader change, come
 /// in bursts.
 const CPU_BURST: Duration = Duration::from_millis(200);
 /// Snapshots above this size, in bytes, are processed with `block_in_place`.
 const LARGE_SNAPSHOT_BYTES: usize = 32 * 1024;
-/// Each delta may copy the config. Copying this many bytes costs as much as a large snapshot.
+/// A batch also counts as large if applying its deltas may copy more than this many bytes of config.
 const LARGE_COPY_BYTES: usize = 512 * 1024;
 /// Maximum number of deltas processed in one batch.
 const MAX_BATCH_DELTAS: usize = 32;

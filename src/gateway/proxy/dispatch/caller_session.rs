@@ -248,8 +248,8 @@ impl DispatcherInner {
 }
 
 impl CallerSession {
-    /// Proxies between the caller's stream and the session until both directions finish or `revoked` resolves.
-    /// `early` holds bytes that were already read from the stream.
+    /// Proxies between the caller's stream and the session until both directions finish or `revoked`
+    /// resolves. `early` holds bytes that were already read from the stream.
     pub(crate) async fn splice(self, stream: ProxyStream, early: Bytes, revoked: impl Future<Output = ()>) {
         let Self { opened: OpenedSession { session, slot }, recorder, .. } = self;
         if !early.is_empty() {

@@ -26,11 +26,11 @@ use crate::{
 
 /// Name of the control session in which a peer gateway looks up a key.
 pub(crate) const CANCEL_LOOKUP: &str = "cancel-key";
-/// A late cancellation could hit a later query, so a lookup gives up early.
+/// Timeout for a lookup at peer gateways. It is short, because a late cancellation could hit a later query.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
-/// Concurrent lookups at peer gateways. Further ones wait in order of arrival.
+/// Maximum number of concurrent lookups at peer gateways. Further ones wait in order of arrival.
 const MAX_LOOKUPS: usize = 64;
-/// Longest key or answer, in bytes.
+/// Longest key or response, in bytes.
 const MAX_MESSAGE_BYTES: u64 = 1_024;
 
 /// The session that a key belongs to.
@@ -42,15 +42,15 @@ pub(crate) struct CancelTarget {
     pub(crate) connection_id: u32,
 }
 
-/// Holds one entry per open database session.
+/// The cancel keys of the database sessions that are open on this gateway.
 pub(super) struct CancelKeys {
-    /// By key and serial number, because two sessions can have the same key.
+    /// Indexed by cancel key and a serial number, because two sessions can have the same key.
     targets: Mutex<BTreeMap<(Bytes, u64), CancelTarget>>,
     serial: AtomicU64,
     lookups: Semaphore,
 }
 
-/// Removes its key when dropped.
+/// Unregisters a cancel key when it is dropped.
 pub(super) struct CancelKeyGuard {
     keys: Arc<CancelKeys>,
     entry: (Bytes, u64),
@@ -136,7 +136,8 @@ impl CancelKeys {
         CancelKeyGuard { keys: self.clone(), entry }
     }
 
-    /// Returns `None` for a key that several sessions share, since a guess could cancel the wrong query.
+    /// Returns the session that has this key. Returns `None` if several sessions have it, since picking one
+    /// could cancel the wrong query.
     fn get(&self, key: &Bytes) -> Option<CancelTarget> {
         let targets = self.targets.lock();
         let mut matches = targets.range((key.clone(), 0)..=(key.clone(), u64::MAX));

@@ -118,7 +118,7 @@ impl SessionForwarder<'_> {
         Ok(ForwardOutcome::Declined(last))
     }
 
-    /// Claims the right to ask the peers about this resource now, or returns when to try again.
+    /// Returns `Ok` if this caller may try the peers now, and otherwise the time at which to check again.
     pub(super) fn check_throttle(&self) -> Result<(), tokio::time::Instant> {
         let ResourceKey { group, resource } = self.key;
         self.dispatcher.peers.throttle().try_acquire(*group, resource, tokio::time::Instant::now())

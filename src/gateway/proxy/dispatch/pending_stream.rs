@@ -113,7 +113,7 @@ impl AsyncWrite for PendingStream {
         self.poll_write_vectored(cx, &[io::IoSlice::new(bytes)])
     }
 
-    /// Without this, hyper copies each request body into its own buffer first.
+    /// Returns `true`, or else hyper copies each request body into its own buffer first.
     fn is_write_vectored(&self) -> bool {
         true
     }

@@ -73,8 +73,8 @@ pub(crate) async fn accept_loop(
     }
 }
 
-/// Like [`accept_loop`], but refuses connections while `open` is false, without releasing the address. This works
-/// only on Linux. Other systems keep accepting.
+/// Like [`accept_loop`], but refuses connections while `open` is false, without releasing the address. This
+/// works only on Linux. Other systems keep accepting.
 pub(super) async fn pausable_accept_loop(
     mut listener: TcpListener,
     mut on_accept: impl FnMut(TcpStream, SocketAddr),

@@ -21,7 +21,7 @@ const QUARANTINE_DURATION: Duration = Duration::from_secs(24 * 3_600);
 /// After a search finds no free port, automatic searches pause for this long. Each port tried costs a system
 /// call.
 const EXHAUSTED_BACKOFF: Duration = Duration::from_secs(1);
-/// A customer must leave one part in this many of the ports that it could otherwise use.
+/// A customer must leave `1 / RESERVE_DIVISOR` of the ports that are available to it for other customers.
 const RESERVE_DIVISOR: usize = 5;
 
 #[derive(Debug)]

@@ -13,12 +13,12 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum number of tracked resources. Further ones are not throttled.
 const MAX_TRACKED_RESOURCES: usize = 10_000;
 
-/// When the peers were last asked for each resource without accepting.
+/// The time of the last unsuccessful forwarding attempt for each resource.
 #[derive(Debug, Default)]
 pub(crate) struct ForwardThrottle(Mutex<BTreeMap<(GroupId, Name), Instant>>);
 
 impl ForwardThrottle {
-    /// Claims the right to ask now, or returns when to try again.
+    /// Lets one caller per interval try the peers for a resource. The others get the time of the next try.
     pub(crate) fn try_acquire(&self, group: GroupId, resource: &Name, now: Instant) -> Result<(), Instant> {
         let (key, mut last_attempts) = ((group, resource.clone()), self.0.lock());
         if let Some(next) = last_attempts.get(&key).map(|at| *at + RETRY_INTERVAL).filter(|next| *next > now)

@@ -175,7 +175,7 @@ impl GroupEntry {
             let gone: Vec<_> = state.members.keys().filter(revoked).copied().collect();
             for id in gone {
                 state.members.remove(&id);
-                // `remove` will not find the agent when its tunnels close.
+                // `remove_tunnel` will not find the agent when its tunnels close.
                 state.balancer.on_disconnect(id, Instant::now());
             }
             if let Some(agent) = agent {

@@ -11,7 +11,7 @@ use warren_core::id::AgentId;
 /// Work up to this amount needs no pause. Small snapshots do not warrant one, and all members report a change
 /// at the same time.
 const PAUSE_THRESHOLD: Duration = Duration::from_millis(50);
-/// A group may use one part in this many of a thread's time.
+/// Processing one group's snapshots may take `1 / CPU_SHARE_DIVISOR` of a thread's time.
 const CPU_SHARE_DIVISOR: u32 = 10;
 /// Minimum time between two store writes for one agent.
 const STORE_WRITE_INTERVAL: Duration = Duration::from_secs(60);

@@ -131,7 +131,7 @@ struct LineFile {
     file: File,
     /// The file may end in the middle of a line.
     has_partial_line: bool,
-    /// The last write failed.
+    /// Whether the last write failed.
     failed: bool,
     rotation: LogRotation,
     /// The file's size in bytes, for size-based rotation.

@@ -22,7 +22,7 @@ use warren_store::clock::now_s;
 use super::{HttpConnection, RequestPolicy};
 use crate::{metrics::count_rejected_request, tunnel_lifecycle::rejection_response};
 
-/// Browsers let no other host set a cookie whose name starts with `__Host-`.
+/// Name of the session cookie. Browsers let no other host set a cookie whose name starts with `__Host-`.
 const SESSION_COOKIE: &str = "__Host-warren-session";
 /// Lifetime of a session cookie, in seconds. Only the token renews it, so a stolen cookie cannot be kept alive.
 const SESSION_LIFETIME_S: u64 = 3_600;
@@ -39,8 +39,8 @@ impl HttpConnection {
         }
     }
 
-    /// Refuses a request that reached this resource's port under another resource's host name. The gateway's certificate is valid
-    /// for that name on every port, and browsers would send that resource's cookies.
+    /// Refuses a request that reached this resource's port under another resource's host name. The gateway's
+    /// certificate is valid for that name on every port, and browsers would send that resource's cookies.
     pub(super) fn reject_foreign_host(&self, origin: &Origin) -> Option<Response<Body>> {
         let (domain, host) = (self.services().resolver.domain.as_ref()?, origin.host());
         if self.server_name.is_some() || !domain.is_reserved(host) {
@@ -85,8 +85,9 @@ impl HttpConnection {
         self.frontend.cookie_key.open(str::from_utf8(value).ok()?, &self.cookie_audience(origin), now_s())
     }
 
-    /// Returns a `Set-Cookie` value for a caller that sent its token with Basic authentication, unless `current` is still fresh.
-    /// The cookie keeps the caller signed in when the application needs `Authorization` for itself.
+    /// Returns a `Set-Cookie` value for a caller that sent its token with Basic authentication, unless
+    /// `current` is still fresh. The cookie keeps the caller signed in when the application needs
+    /// `Authorization` for itself.
     pub(super) fn issue_session_cookie(
         &self,
         token_hash: [u8; 32],
@@ -106,7 +107,8 @@ impl HttpConnection {
         format!("{SESSION_COOKIE}={value}; Path=/; Secure; HttpOnly; SameSite=Lax").parse().ok()
     }
 
-    /// The client's network is included so that a stolen cookie is useless elsewhere.
+    /// Returns the string that a session cookie is bound to: the resource, the origin and the client's
+    /// network. A stolen cookie is therefore useless from another network.
     fn cookie_audience(&self, origin: &Origin) -> String {
         let (key, source) = (&self.resource_key, client_source_address(self.remote_addr.ip()));
         format!("{} {} {} {source}", key.group, key.resource, origin.url())

@@ -21,7 +21,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of idle sessions per resource and agent.
 const MAX_IDLE_PER_KEY: usize = 128;
 
-/// Cheap to clone.
+/// Idle sessions that later HTTP requests can reuse. Cheap to clone.
 #[derive(Clone, Default)]
 pub(in crate::callers) struct HttpSessionPool(Arc<Mutex<IdleSessions>>);
 

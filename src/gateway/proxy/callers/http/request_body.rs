@@ -18,7 +18,8 @@ use tokio::{runtime::Handle, time::timeout};
 const MAX_DRAIN_LEN: usize = 1 << 20;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The inner body is `None` only during `drop`.
+/// A request body whose unread rest is discarded in the background when it is dropped. The inner body
+/// is `None` only during `drop`.
 pub(super) struct DrainingBody(Option<Incoming>);
 
 impl DrainingBody {

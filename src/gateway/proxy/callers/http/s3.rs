@@ -18,9 +18,9 @@ const RETRY_AFTER_S: u32 = 5;
 const MAX_ERROR_BODY_LEN: usize = 64 << 10;
 
 impl HttpConnection {
-    /// Refuses a signed request that was made for another port. A signature identifies its resource only by `Host`, so the holder
-    /// of a presigned URL could otherwise use it on any folder of the same name that the signer can access. At a host name, the TLS
-    /// server name already ties `Host` to the resource.
+    /// Refuses a signed request that was made for another port. A signature identifies its resource only by
+    /// `Host`, so the holder of a presigned URL could otherwise use it on any folder of the same name that
+    /// the signer can access. At a host name, the TLS server name already ties `Host` to the resource.
     pub(super) fn reject_foreign_signature(&self, host: &str) -> Option<Response<Body>> {
         let default_port = if self.is_tls { 443 } else { 80 };
         let port = host.parse::<Authority>().ok().map(|host| host.port_u16().unwrap_or(default_port));
@@ -51,7 +51,8 @@ pub(super) fn prepare_for_agent<B>(request: &mut Request<B>, bucket: &Name) -> b
     let headers = request.headers_mut();
     headers.remove(header::AUTHORIZATION);
     headers.remove("x-amz-security-token");
-    // `Connection` is not signed, and the headers that it names would be dropped later (RFC 9110, section 7.6.1), signed or not.
+    // `Connection` is not signed, and the headers that it names would be dropped later (RFC 9110, section
+    // 7.6.1), signed or not.
     headers.remove(header::CONNECTION);
     if let Ok(bucket) = HeaderValue::from_str(bucket.as_str()) {
         headers.insert(BUCKET_HEADER, bucket);

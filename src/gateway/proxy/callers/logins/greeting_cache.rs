@@ -1,8 +1,8 @@
 //! The latest greeting of each resource whose server speaks first.
 //!
 //! Drivers choose their behavior by the version and capabilities in the greeting. The gateway answers
-//! unauthenticated clients from this cache, so that they never cause a connection to the server. Agents fill it
-//! from memory, with the greeting of their last health check.
+//! unauthenticated clients from this cache, so that they never cause a connection to the server. Agents fill
+//! it from memory, with the greeting of their last health check.
 
 use std::{
     collections::BTreeMap,
@@ -41,7 +41,7 @@ pub(super) struct GreetingCache {
     tasks: TaskTracker,
 }
 
-/// Holds at most one entry per resource.
+/// The cached greetings, at most one per resource.
 #[derive(Debug, Default)]
 struct GreetingTable(Mutex<BTreeMap<ResourceKey, GreetingEntry>>);
 

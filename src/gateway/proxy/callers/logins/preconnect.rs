@@ -3,8 +3,8 @@
 //! A login takes several round trips to the site. A caller that logs in repeatedly gets a session in which the
 //! server has already responded to the preface. Each protocol describes such sessions with [`PreconnectOptions`].
 //!
-//! The pool is sized by recent misses. An unused session is closed after a few seconds, or as soon as its agent
-//! would no longer be chosen for the resource.
+//! The pool is sized by recent misses. An unused session is closed after a few seconds, or as soon as its
+//! agent would no longer be chosen for the resource.
 
 use std::{
     fmt,
@@ -110,8 +110,8 @@ impl Preconnector {
         self.pool.lock().has_workers(resource)
     }
 
-    /// Closes the resource's sessions and waits up to [`CLOSE_TIMEOUT`] for the server to close its side. Returns
-    /// whether there were any.
+    /// Closes the resource's sessions and waits up to [`CLOSE_TIMEOUT`] for the server to close its side.
+    /// Returns whether there were any.
     pub(super) async fn release(&self, resource: &ResourceKey) -> bool {
         let signals = self.pool.lock().stop_workers(resource);
         let _ = timeout(CLOSE_TIMEOUT, join_all(signals.iter().map(watch::Sender::closed))).await;

@@ -14,7 +14,7 @@ use warren_core::id::{GroupId, Name};
 
 use crate::sessions::ResourceKey;
 
-/// How long a key's last worker stays after the last request.
+/// How long the pool keeps one session ready for a key after the last login with that key.
 const KEEP_WARM: Duration = Duration::from_secs(30);
 /// Maximum number of workers for all keys together.
 const MAX_WORKERS: usize = 256;
@@ -50,7 +50,7 @@ struct ReadySession<T> {
 }
 
 impl<T> PreconnectPool<T> {
-    /// A limit of 0 disables preconnecting.
+    /// Creates an empty pool. A limit of 0 disables preconnecting.
     pub(super) const fn new(max_workers_per_key: usize) -> Self {
         Self { subpools: BTreeMap::new(), workers: 0, max_workers_per_key }
     }
@@ -113,8 +113,8 @@ impl<T> PreconnectPool<T> {
         signals
     }
 
-    /// Returns whether a worker whose session expired unused continues, and otherwise removes it. Only a key's last
-    /// worker continues, until [`KEEP_WARM`] has passed.
+    /// Returns whether a worker whose session expired unused continues, and otherwise removes it. Only a
+    /// key's last worker continues, until [`KEEP_WARM`] has passed.
     pub(super) fn retain_idle_worker(&mut self, key: &PoolKey, now: Instant) -> bool {
         let Some(subpool) = self.subpools.get(key) else { return false };
         let is_retained = subpool.workers == 1 && now.duration_since(subpool.last_request) < KEEP_WARM;
