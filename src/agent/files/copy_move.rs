@@ -164,7 +164,7 @@ fn or_root(path: &Path) -> &Path {
     if path.as_os_str().is_empty() { Path::new(".") } else { path }
 }
 
-/// A value that is equal for all names of a file, even on a case-insensitive file system.
+/// Returns an ID that is the same for all names of a file, even on a case-insensitive file system.
 #[cfg(unix)]
 fn file_id(dir: &Dir, path: &Path) -> Option<(u64, u64)> {
     use cap_std::fs::MetadataExt;

@@ -21,7 +21,7 @@ use zeroize::Zeroizing;
 /// Name of the counter of uses that a policy refused, labeled by `rule`.
 pub const SECRET_REFUSALS_TOTAL: &str = "warren_agent_secret_refusals_total";
 
-/// A value as its source provides it. It has no policy, so it cannot be read. Cheap to clone.
+/// A raw value from a source. Its bytes are inaccessible until a [`Secret`] gives it a policy. Cheap to clone.
 #[derive(Clone, PartialEq, Eq)]
 pub struct SecretValue {
     bytes: Arc<Zeroizing<Vec<u8>>>,
@@ -36,7 +36,7 @@ pub struct SecretValue {
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret {
     name: Name,
-    /// `None` for a source in the agent's config file.
+    /// The encrypted form stored in the group, or `None` if the agent's config file defines the secret.
     sealed: Option<Arc<StoredSecret>>,
     policy: Arc<SecretPolicy>,
     value: SecretValue,
@@ -64,7 +64,7 @@ pub enum SecretChannel<'a> {
     Handshake(VerifiesServer),
 }
 
-/// Only [`Secret::client_certificate`] can construct this, and it arranges the verification.
+/// Proof that a TLS handshake will verify the server. Only [`Secret::client_certificate`] can construct it.
 #[derive(Debug, Clone, Copy)]
 pub struct VerifiesServer(());
 
@@ -76,7 +76,7 @@ impl<'a> SecretChannel<'a> {
 }
 
 impl Secret {
-    /// A policy without uses gets the default uses for this kind of value.
+    /// Creates a secret. If `policy` lists no uses, it gets the default uses for this kind of value.
     pub(crate) fn new(
         name: Name,
         value: SecretValue,

@@ -101,7 +101,7 @@ struct CachedValue {
 }
 
 impl SecretStore {
-    /// `config` returns the current settings. It is called on every lookup, so that a reload applies at once.
+    /// Creates the store. It calls `config` for the settings on every lookup, so a reload applies at once.
     pub fn new(
         config: impl Fn() -> Arc<SecretsConfig> + Clone + Send + Sync + 'static,
         sealed: SealedSecrets,

@@ -71,7 +71,7 @@ struct VaultPathEntry {
 }
 
 impl VaultClient {
-    /// `config` returns the current settings.
+    /// Creates a client that calls `config` for the current settings.
     pub fn new(config: impl Fn() -> Arc<SecretsConfig> + Send + Sync + 'static) -> Self {
         let (entries, entry_added, tokens) = (Mutex::default(), Notify::new(), tokio::sync::Mutex::default());
         Self(Arc::new(VaultClientInner { config: Arc::new(config), entries, entry_added, tokens }))

@@ -56,7 +56,7 @@ pub(crate) struct Application {
     key: ConnectionKey,
 }
 
-/// What answers the requests to an HTTP-based resource.
+/// The application, folder or command set that serves the requests to an HTTP-based resource.
 #[derive(Debug, Clone)]
 pub(crate) enum Upstream {
     Application(Box<Application>),

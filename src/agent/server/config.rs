@@ -117,7 +117,7 @@ pub struct AgentConfig {
     pub otlp: OtlpConfig,
     /// Lets a stopping agent detect a StatefulSet scale-down and leave its group. Default: disabled.
     pub kubernetes: Option<KubernetesConfig>,
-    /// Default: text.
+    /// The format of log lines. Default: text.
     #[serde(rename = "log.format")]
     pub log_format: LogFormat,
     #[serde(flatten)]
@@ -242,16 +242,16 @@ pub struct ConfigOverrides {
     pub environment_proxy: Option<ProxyUrl>,
     /// `NO_PROXY`, for `environment_proxy`.
     pub environment_no_proxy: Option<String>,
-    /// `APP_HOST`.
+    /// The quick-start target's host, from `APP_HOST`.
     pub app_host: Option<String>,
-    /// `APP_PORT`.
+    /// The quick-start target's port, from `APP_PORT`.
     pub app_port: Option<String>,
     pub otlp: OtlpOverrides,
     /// `--pod` or `WARREN_POD`.
     pub pod: Option<String>,
-    /// `KUBERNETES_SERVICE_HOST`, which every pod has.
+    /// The API server's host, from `KUBERNETES_SERVICE_HOST`, which is set in every pod.
     pub kubernetes_host: Option<String>,
-    /// `KUBERNETES_SERVICE_PORT`.
+    /// The API server's port, from `KUBERNETES_SERVICE_PORT`.
     pub kubernetes_port: Option<String>,
 }
 
@@ -423,7 +423,7 @@ fn serialize_profile<S: Serializer>(profile: &RaftProfile, serializer: S) -> Res
     serializer.serialize_str(profile.as_str())
 }
 
-/// Unlike the `Serialize` implementation of [`EgressRules`], includes empty lists.
+/// Serializes the rules including empty lists, which the `Serialize` implementation of [`EgressRules`] omits.
 fn serialize_egress<S: Serializer>(rules: &EgressRules, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.collect_map([("allow", &rules.allow), ("deny", &rules.deny)])
 }

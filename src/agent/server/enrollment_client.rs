@@ -36,7 +36,7 @@ const REASON_KEY: &str = "warren-reason";
 const REVOKED: &str = "revoked";
 /// Reason code: an operator must approve the agent first.
 const AWAITING_APPROVAL: &str = "awaiting_approval";
-/// The Enrollment service uses gRPC, so only HTTP/2 is offered.
+/// The ALPN protocols of connections to the Enrollment service. gRPC requires HTTP/2.
 pub(crate) const ALPN: &[&str] = &["h2"];
 
 /// A request to the gateway's Enrollment service failed.
@@ -65,7 +65,7 @@ pub(crate) struct FailoverClient {
 }
 
 impl FailoverClient {
-    /// `tls` must offer [`ALPN`].
+    /// Creates the client. `tls` must offer [`ALPN`].
     pub(crate) fn new(gateways: Vec<GatewayUrl>, connector: Arc<dyn Connector>, tls: GatewayTls) -> Self {
         Self { gateways, connector, tls }
     }

@@ -36,7 +36,7 @@ pub(crate) struct PresentedChain(Arc<OnceLock<Vec<CertificateDer<'static>>>>);
 pub(crate) struct InspectionFlag(Arc<AtomicBool>);
 
 impl GatewayTls {
-    /// `client_cert` is the agent's certificate, or `None` before enrollment.
+    /// Creates the configuration. `client_cert` is the agent's certificate, or `None` before enrollment.
     pub(crate) fn new(
         gateway_cas: Arc<TrustStore>,
         extra_cas: Option<Arc<TrustStore>>,

@@ -43,7 +43,7 @@ pub(crate) struct LoginClient {
 /// A login that has progressed far enough for the agent to accept its session.
 #[derive(Debug)]
 pub(crate) struct TargetLogin {
-    /// An error here does not concern the password, so the client receives it.
+    /// The server's response so far. An error here is unrelated to the password, and is sent to the client.
     outcome: Result<LoginOutcome, ServerError>,
     context: LoginContext,
 }

@@ -7,7 +7,7 @@ mod listener;
 pub(crate) use dialer::TlsPeerDialer;
 pub(crate) use listener::PeerListener;
 
-/// Peers use gRPC, so only HTTP/2 is offered.
+/// The ALPN protocols of peer connections. gRPC requires HTTP/2.
 const ALPN: &[&str] = &["h2"];
 
 #[cfg(test)]

@@ -50,7 +50,7 @@ pub(crate) struct Reenrollment {
 }
 
 impl RenewalTask {
-    /// `client` must present the identity's certificate.
+    /// Creates the task. `client` must present the identity's certificate.
     pub(crate) fn new(
         identity: Arc<AgentIdentity>,
         client: FailoverClient,

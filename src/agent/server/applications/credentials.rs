@@ -24,7 +24,7 @@ pub(super) struct ResourceSecrets {
     credential: Option<Secret>,
 }
 
-/// The secrets of a TLS handshake. A connection is reused only while they stay the same.
+/// The CA and client certificate used in a TLS handshake. A connection is reused only if they are unchanged.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct TlsSecrets {
     pub(super) ca: Option<Secret>,
@@ -40,7 +40,7 @@ pub(super) enum RequestCredential {
 }
 
 impl ApplicationClient {
-    /// Reads the resource's secrets, and refuses what their policies forbid on any connection.
+    /// Reads the resource's secrets. Fails early if their policies would forbid this use on any connection.
     pub(super) async fn read_secrets(
         &self,
         application: &Application,

@@ -18,9 +18,9 @@ use zeroize::Zeroizing;
 
 use super::UpstreamConnection;
 
-/// IIS may offer only `Negotiate`, under which it accepts the same messages.
+/// The authentication schemes to try. IIS may offer only `Negotiate`, which also accepts NTLM messages.
 const SCHEMES: [&str; 2] = ["NTLM", "Negotiate"];
-/// Seconds from 1601 to 1970.
+/// Seconds from the Windows `FILETIME` epoch (1601) to the Unix epoch.
 const FILETIME_EPOCH_OFFSET_S: u64 = 11_644_473_600;
 
 #[derive(Clone)]

@@ -15,22 +15,23 @@ use warren_core::{
 
 use super::UpstreamConnection;
 
-/// Many servers close an idle connection after 5 s.
+/// How long an idle connection stays in the pool. Many servers close one after 5 s.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Maximum number of idle connections per key.
 const MAX_IDLE_PER_KEY: usize = 64;
 
-/// Cheap to clone.
+/// Idle connections that later sessions can reuse. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub(super) struct ConnectionPool(Arc<Mutex<IdleConnections>>);
 
 /// What two requests must have in common to share a connection.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(super) struct ConnectionKey {
-    /// A request without credentials must not leave bytes on a connection that will carry another resource's.
+    /// Resources never share a connection. Otherwise a request without credentials could leave bytes on it
+    /// that the server would treat as part of a request with credentials.
     pub(super) resource: String,
-    /// The same applies to a later version of the same resource. `egress_generation` does not separate the
-    /// versions, because the gateway can delay a session until after the config has changed.
+    /// Separates versions of one resource that have different credentials. `egress_generation` is not enough,
+    /// because the gateway can delay a session until after the config has changed.
     pub(super) credentials: Option<HttpCredentials>,
     /// Identifies the egress policy under which the connection was opened.
     pub(super) egress_generation: u64,

@@ -26,7 +26,7 @@ use super::{
     kubernetes, protected, proxy, vault,
 };
 
-/// `running` is the config that the agent started with, if this is a reload.
+/// Reads and validates the config. On a reload, `running` is the config that the agent started with.
 pub(super) fn load(source: ConfigSource, running: Option<&AgentConfig>) -> Result<AgentConfig, ConfigError> {
     let origin = source.file.as_ref().map_or("agent configuration".into(), |path| path.display().to_string());
     let text = match &source.file {

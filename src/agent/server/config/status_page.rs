@@ -8,8 +8,8 @@ use warren_core::serialize_as;
 /// Who may view the agent's status page.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum StatusPageAccess {
-    /// Nobody. This is the default because callers of a resource that targets the page's address would count
-    /// as local clients: the agent itself dials it.
+    /// The page is disabled. This is the default, because if a resource targeted the page's address, its
+    /// remote callers would appear to be local clients.
     #[default]
     Off,
     /// Clients on the agent's host.

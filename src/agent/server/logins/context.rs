@@ -36,7 +36,7 @@ pub(super) struct LoginContext {
     password: Option<Secret>,
 }
 
-/// A secret, and the server that is about to request it.
+/// A password together with the server that will receive it, for checking the secret's policy.
 #[derive(Debug)]
 struct TargetPassword {
     secret: Secret,
@@ -227,7 +227,7 @@ impl TargetPassword {
         Ok(password)
     }
 
-    /// The TLS server name is always the target's host, so there is no virtual host to check.
+    /// Describes this use of the password. It has no virtual host: the TLS server name is the target's host.
     const fn purpose(&self, method: AuthMethod) -> SecretPurpose<'_> {
         SecretPurpose {
             recipient: Recipient::Server(&self.target),

@@ -19,10 +19,10 @@ use warren_secrets::Secret;
 pub(super) const RETRY_DELAY: Duration = Duration::from_secs(60);
 /// How long after a successful login a password counts as confirmed.
 const CONFIRMATION_TTL: Duration = Duration::from_secs(30);
-/// Room for an old and a new password for every resource. Beyond that, the oldest record is dropped.
+/// Maximum number of records: an old and a new password per resource. The oldest record is evicted first.
 const MAX_RECORDS: usize = 2 * MAX_RESOURCES;
 
-/// Cheap to clone.
+/// The recent login result of each account and password. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub(super) struct RejectedPasswords {
     records: Arc<Mutex<VecDeque<PasswordRecord>>>,

@@ -57,7 +57,7 @@ struct TlsPeerDialerInner {
 }
 
 impl TlsPeerDialer {
-    /// `own_address` is the `host:port` that this agent advertises.
+    /// Creates the dialer. `own_address` is the `host:port` that this agent advertises.
     pub(crate) fn new(
         identity: &AgentIdentity,
         egress: EgressPolicy,

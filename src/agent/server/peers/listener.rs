@@ -39,7 +39,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_HANDSHAKES: usize = 256;
 /// The HTTP/2 keepalive interval and timeout.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
-/// A peer keeps one connection, and opens another while an old one is closing.
+/// Maximum number of connections from one peer. It normally has one, or two while it reconnects.
 const MAX_CONNECTIONS_PER_AGENT: usize = 8;
 /// Maximum lifetime of a connection, so that certificates are verified again periodically.
 const MAX_CONNECTION_AGE: Duration = Duration::from_secs(3_600);
