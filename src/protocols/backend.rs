@@ -13,8 +13,8 @@ use warren_net::tls::CertVerification;
 use warren_tunnel::SessionStream;
 
 use crate::{
-    account::{LoginError, SiteAccount},
     rejection::Rejection,
+    site_account::{LoginError, SiteAccount},
     stream::ProxyStream,
 };
 
@@ -26,30 +26,30 @@ pub const CACHED_GREETING: &[u8] = b"cached-greeting";
 ///
 /// A session goes through these phases:
 ///
-/// 1. **Connect.** The agent connects to the target and checks the preface with [`Self::accepts`].
+/// 1. **Connect.** The agent connects to the target and checks the preface with [`Self::recognizes_preface`].
 /// 2. **Log in.** [`Self::log_in`] negotiates TLS and authenticates, within the session's deadline. The preface
 ///    comes from the gateway, which the site does not trust with its secrets, so the backend must validate it.
-///    The backend [releases](crate::account::Password::release) the password only after the server has chosen
+///    The backend [releases](crate::site_account::Password::release) the password only after the server has chosen
 ///    a method, and sends nothing derived from it if that fails.
 /// 3. **Proxy.** The agent sends the server's response to the client and then copies bytes.
 ///
 /// If the server rejects the password, the agent reloads it and retries once if it has changed. A rejected
-/// password is not sent again for a minute, or at all if the server [locks accounts](Self::locks_accounts).
+/// password is not sent again for a minute, or at all if the server [locks accounts](Self::servers_lock_accounts).
 #[async_trait]
 pub trait Backend: Debug + Send + Sync {
     /// Returns the protocol's safest authentication method. If a secret's policy refuses even that one, the
     /// login fails early.
-    fn safest_method(&self) -> AuthMethod;
+    fn safest_auth_method(&self) -> AuthMethod;
 
     /// Returns whether servers commonly lock an account after a few wrong passwords, however far apart. If so,
     /// the agent tries an unconfirmed password on one connection at a time, and never resends a rejected one.
-    fn locks_accounts(&self) -> bool {
+    fn servers_lock_accounts(&self) -> bool {
         false
     }
 
     /// Returns whether the preface belongs to this protocol. If not, the gateway has another revision of the
     /// resource.
-    fn accepts(&self, preface: &[u8]) -> bool;
+    fn recognizes_preface(&self, preface: &[u8]) -> bool;
 
     /// Logs in on behalf of the caller whose request is in `preface`.
     ///

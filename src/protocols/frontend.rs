@@ -35,7 +35,7 @@ pub const TLS_HANDSHAKE: u8 = 0x16;
 
 /// A protocol violation or I/O error that ends a handshake. The gateway counts and logs it.
 pub type HandshakeError = Box<dyn Error + Send + Sync>;
-/// Returns the server's connection ID for an alias. See [`AgentSession::register_alias`].
+/// Returns the server's connection ID for an alias. See [`AgentSession::register_connection_id_alias`].
 pub type AliasResolver = Box<dyn Fn(u32) -> BoxFuture<'static, Option<u32>> + Send>;
 
 /// Plays the server's role in a client's login. One instance serves all connections of a gateway.
@@ -43,7 +43,7 @@ pub type AliasResolver = Box<dyn Fn(u32) -> BoxFuture<'static, Option<u32>> + Se
 /// A connection goes through these phases:
 ///
 /// 1. **Detect.** The gateway selects the frontend by the resource's port, by SNI, or on its main port by
-///    [`Self::detect`].
+///    [`Self::recognizes_first_byte`].
 /// 2. **Authenticate.** [`Self::handshake`] negotiates TLS, reads the token and calls
 ///    [`FrontendContext::authenticate`]. Until that succeeds, the gateway cancels the handshake after
 ///    [`LOGIN_TIMEOUT`] or when it evicts the connection. The frontend must bound the size of what it reads.
@@ -56,7 +56,7 @@ pub type AliasResolver = Box<dyn Fn(u32) -> BoxFuture<'static, Option<u32>> + Se
 pub trait Frontend: Debug + Send + Sync {
     /// Returns whether a connection to the main port that starts with this byte uses this protocol. Must be
     /// `false` for [`TLS_HANDSHAKE`] and for the bytes that other protocols claim.
-    fn detect(&self, _first_byte: u8) -> bool {
+    fn recognizes_first_byte(&self, _first_byte: u8) -> bool {
         false
     }
 
@@ -145,20 +145,20 @@ pub trait AuthorizedCaller: Send + Sync {
     async fn open_session(&self, preface: Bytes) -> Result<Box<dyn AgentSession>, Rejection>;
 
     /// Replaces the resource's [cached greeting](FrontendContext::cached_greeting).
-    fn update_greeting(&self, greeting: Bytes);
+    fn update_cached_greeting(&self, greeting: Bytes);
 
     /// Takes a session that was opened in advance for this caller, and the bytes that it has received.
     fn take_preconnected(&self, options: &PreconnectOptions) -> Option<(Box<dyn AgentSession>, Bytes)>;
 
     /// Records a successful login. If it found no preconnected session, the gateway opens one for the next.
-    fn preconnect(&self, options: PreconnectOptions, was_hit: bool);
+    fn replenish_preconnected(&self, options: PreconnectOptions, was_hit: bool);
 
     /// Returns whether any caller has preconnected sessions to the resource.
     fn has_preconnected(&self) -> bool;
 
     /// Closes all preconnected sessions to the resource, to free the server's connection slots. Returns
     /// whether there were any.
-    async fn release_preconnected(&self) -> bool;
+    async fn close_preconnected_sessions(&self) -> bool;
 }
 
 /// An open session to the backend. Dropping it resets the session.
@@ -174,7 +174,7 @@ pub trait AgentSession: Debug + Send {
 
     /// Maps `alias` to the server's `connection_id` until this session ends. The returned resolver finds the
     /// aliases of this caller's sessions to this resource on any gateway, and no others.
-    fn register_alias(&mut self, alias: u32, connection_id: u32) -> AliasResolver;
+    fn register_connection_id_alias(&mut self, alias: u32, connection_id: u32) -> AliasResolver;
 
     /// Closes the session normally.
     fn finish(self: Box<Self>);

@@ -18,23 +18,23 @@ use hyper::{
 };
 
 mod authorization;
-mod browser;
+mod browser_policy;
 mod cookies;
-mod credentialed;
+mod credentialed_request;
+mod origin_rewrite;
 mod request_head;
 mod response_head;
-mod rewrite;
-mod untrusted;
+mod untrusted_headers;
 
 pub use authorization::parse_token;
-pub use browser::{BrowserPolicy, BrowserRefusal, CredentialKind, sandbox_response};
+pub use browser_policy::{BrowserPolicy, BrowserRefusal, CredentialKind, sandbox_response};
 pub use cookies::CookieScope;
-pub use credentialed::{
-    PreparedRequest, UnsafeRequest, UpstreamRoute, is_reserved_header, prepare_credentialed,
+pub use credentialed_request::{
+    PreparedRequest, UnsafeRequest, UpstreamRoute, is_reserved_header, sanitize_credentialed_request,
 };
+pub use origin_rewrite::{Origin, OriginRewriter};
 pub use request_head::ForwardedCaller;
-pub use rewrite::{Origin, OriginRewriter};
-pub use untrusted::{is_refused_method, remove_all_spellings, remove_untrusted_headers};
+pub use untrusted_headers::{is_refused_method, remove_header_all_spellings, remove_untrusted_headers};
 
 /// The ALPN protocol IDs offered to callers.
 pub const ALPN: [&str; 2] = ["h2", "http/1.1"];
@@ -92,7 +92,7 @@ pub fn is_upgrade_request(headers: &HeaderMap) -> bool {
 
 /// Returns whether the headers use NTLM or Negotiate. These authenticate the connection, so it must not be
 /// shared.
-pub fn has_connection_auth(headers: &HeaderMap) -> bool {
+pub fn uses_connection_bound_auth(headers: &HeaderMap) -> bool {
     let is_bound = |value: &HeaderValue| {
         let scheme = value.as_bytes().split(|byte| byte.is_ascii_whitespace()).next().unwrap_or_default();
         scheme.eq_ignore_ascii_case(b"ntlm") || scheme.eq_ignore_ascii_case(b"negotiate")
@@ -185,7 +185,7 @@ mod tests {
         let binds = |name: &'static str, value: &'static str| {
             let mut headers = HeaderMap::new();
             headers.insert(name, HeaderValue::from_static(value));
-            has_connection_auth(&headers)
+            uses_connection_bound_auth(&headers)
         };
         assert!(binds("www-authenticate", "NTLM") && binds("authorization", "Negotiate YII="));
         assert!(!binds("www-authenticate", "Basic realm=\"ntlm\"") && !binds("authorization", "Bearer x"));

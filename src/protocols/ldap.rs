@@ -5,19 +5,19 @@
 //! ```
 //!
 //! Until a client has bound with a valid token, the gateway answers its requests itself. Afterwards, messages
-//! are copied without being decoded, except for the two types that [`filter`] intercepts: further binds and
+//! are copied without being decoded, except for the two types that [`stream_filter`] intercepts: further binds and
 //! search references.
 
 mod backend;
 mod codec;
-mod filter;
 mod frontend;
+mod stream_filter;
 #[cfg(test)]
 mod tests;
 
 pub(crate) use backend::LdapBackend;
 pub use backend::simple_bind;
 pub use codec::CodecError;
-pub use filter::{DirectoryFilter, RebindFilter};
 pub(crate) use frontend::LdapFrontend;
 pub use frontend::{ClientTransport, UnboundOutcome, serve_unbound};
+pub use stream_filter::{DirectoryFilter, RebindFilter};

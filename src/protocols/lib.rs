@@ -18,9 +18,8 @@ use warren_core::config::LoginProtocol;
 
 use crate::{backend::Backend, frontend::Frontend};
 
-pub mod account;
 pub mod backend;
-pub mod commands;
+pub mod command_response;
 pub mod frontend;
 pub mod http;
 pub mod ldap;
@@ -31,6 +30,7 @@ pub mod postgres;
 mod reader;
 pub mod rejection;
 pub mod s3;
+pub mod site_account;
 pub mod sqlserver;
 pub mod stream;
 
@@ -62,7 +62,7 @@ mod tests {
     fn each_first_byte_selects_at_most_one_protocol_and_tls_selects_none() {
         let frontends = LoginProtocol::ALL.map(frontend_for);
         for byte in 0..=u8::MAX {
-            let matches = frontends.iter().filter(|frontend| frontend.detect(byte)).count();
+            let matches = frontends.iter().filter(|frontend| frontend.recognizes_first_byte(byte)).count();
             assert!(matches <= usize::from(byte != frontend::TLS_HANDSHAKE), "{byte:#04x}");
         }
     }

@@ -15,27 +15,27 @@
 
 mod auth;
 mod backend;
+mod client_exchange;
 mod error;
-mod exchange;
 mod frontend;
 mod greeting;
-mod kill;
+mod handshake_response;
 mod kill_rewriter;
+mod kill_scanner;
 mod ok_cache;
 mod packet;
-mod response;
 #[cfg(test)]
 mod tests;
 
 pub(crate) use backend::MysqlBackend;
 pub use backend::{log_in, read_greeting};
+pub use client_exchange::ClientExchange;
 pub use error::parse_greeting_error;
-pub use exchange::ClientExchange;
 pub(crate) use frontend::MysqlFrontend;
 pub use greeting::{Greeting, nonce};
-pub use kill::{KillCommand, KillScanner};
-pub use packet::{encode, read, split_first};
-pub use response::HandshakeResponse;
+pub use handshake_response::HandshakeResponse;
+pub use kill_scanner::{KillCommand, KillScanner};
+pub use packet::{encode, read, take_first_payload};
 
 /// The session preface that makes an agent connect to the server and forward its greeting.
 pub const CONNECT_PREFACE: &[u8] = b"greet";

@@ -18,7 +18,7 @@ mod aws_chunked;
 mod signature;
 
 pub use aws_chunked::AwsChunkedDecoder;
-pub use signature::{Signature, SignatureError, encode_key};
+pub use signature::{Signature, SignatureError, percent_encode_object_key};
 
 /// Marks a request to the agent as an S3 request. Its value is the resource's name, which is also the
 /// bucket's.

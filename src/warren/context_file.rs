@@ -66,7 +66,9 @@ impl ContextFile {
         };
         let contexts = root.section("contexts").entries().into_iter().map(read).collect();
         root.finish();
-        problems.into_result(origin, Self { current, contexts }).map_err(|error| error.locate(text))
+        problems
+            .into_result(origin, Self { current, contexts })
+            .map_err(|error| error.with_line_numbers(text))
     }
 
     /// Atomically replaces the file, creating its directory if necessary.

@@ -81,7 +81,7 @@ struct DemoOutput<'a, R> {
 
 pub(crate) async fn run(args: DemoArgs) -> anyhow::Result<()> {
     let mut signals = ShutdownSignals::listen()?;
-    let directory = private_directory().context("failed to create a temporary directory")?;
+    let directory = create_private_temp_dir().context("failed to create a temporary directory")?;
     let processes = ChildProcesses::new(directory.path());
     let display = ProgressOutput::new(args.json);
     let mut is_ready = false;
@@ -132,7 +132,7 @@ async fn run_demo(
     if args.once {
         return Ok(());
     }
-    match supervise(&demo).await? {}
+    match restart_killed_agents(&demo).await? {}
 }
 
 fn print_result(
@@ -154,7 +154,7 @@ fn print_result(
 }
 
 /// Restarts the agents that the user kills. Fails if the gateway exits.
-async fn supervise(demo: &DemoCluster<'_>) -> anyhow::Result<Infallible> {
+async fn restart_killed_agents(demo: &DemoCluster<'_>) -> anyhow::Result<Infallible> {
     let mut restarts = FuturesUnordered::new();
     loop {
         tokio::select! {
@@ -163,7 +163,7 @@ async fn supervise(demo: &DemoCluster<'_>) -> anyhow::Result<Infallible> {
                 if exited.name == GATEWAY {
                     bail!("{exited}");
                 }
-                if !exited.was_stopped() {
+                if !exited.was_stopped_on_request() {
                     // For example, the user revoked it. A restart would fail the same way.
                     demo.display.print_event(&exited.to_string());
                     continue;
@@ -184,7 +184,7 @@ async fn supervise(demo: &DemoCluster<'_>) -> anyhow::Result<Infallible> {
 }
 
 /// Creates the demo's temporary directory. It holds tokens and private keys, so only its owner can read it.
-fn private_directory() -> std::io::Result<TempDir> {
+fn create_private_temp_dir() -> std::io::Result<TempDir> {
     let mut builder = tempfile::Builder::new();
     #[cfg(unix)]
     builder.permissions(std::os::unix::fs::PermissionsExt::from_mode(0o700));

@@ -14,10 +14,10 @@ use crate::{
 
 /// Returns the exit code of the outermost cause that has one, or else [`Exit::Failed`].
 pub(crate) fn exit_code_of(error: &anyhow::Error) -> Exit {
-    error.chain().find_map(classify).unwrap_or(Exit::Failed)
+    error.chain().find_map(exit_code_of_cause).unwrap_or(Exit::Failed)
 }
 
-fn classify(cause: &(dyn Error + 'static)) -> Option<Exit> {
+fn exit_code_of_cause(cause: &(dyn Error + 'static)) -> Option<Exit> {
     if let Some(failure) = cause.downcast_ref::<CliError>() {
         return Some(failure.exit_code());
     }
@@ -39,12 +39,12 @@ fn classify(cause: &(dyn Error + 'static)) -> Option<Exit> {
         });
     }
     match cause.downcast_ref() {
-        Some(warren_gateway::GatewayStartError::Setup(error)) => return Some(classify_setup_error(error)),
+        Some(warren_gateway::GatewayStartError::Setup(error)) => return Some(setup_error_exit_code(error)),
         Some(warren_gateway::GatewayStartError::AccessLog { .. }) => return Some(Exit::Usage),
         _ => {}
     }
     if let Some(error) = cause.downcast_ref() {
-        return Some(classify_setup_error(error));
+        return Some(setup_error_exit_code(error));
     }
     match cause.downcast_ref() {
         Some(StoreError::OpenUnavailable { .. } | StoreError::Unavailable { .. }) => {
@@ -57,7 +57,7 @@ fn classify(cause: &(dyn Error + 'static)) -> Option<Exit> {
     config_error.then_some(Exit::Usage)
 }
 
-fn classify_setup_error(error: &SetupError) -> Exit {
+fn setup_error_exit_code(error: &SetupError) -> Exit {
     match error {
         SetupError::OperatorKey(_)
         | SetupError::OperatorKeyMissing { .. }
@@ -69,7 +69,7 @@ fn classify_setup_error(error: &SetupError) -> Exit {
         | SetupError::RotationIncomplete { .. }
         | SetupError::ConcurrentUpdate => Exit::Refused,
         // A transparent error does not appear in the source chain, so classify it here.
-        SetupError::Store(error) => classify(error).unwrap_or(Exit::Failed),
+        SetupError::Store(error) => exit_code_of_cause(error).unwrap_or(Exit::Failed),
         _ => Exit::Failed,
     }
 }

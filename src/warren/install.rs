@@ -32,8 +32,8 @@ mod detect;
 mod egress;
 mod flags;
 mod gateway;
+mod host_ops;
 mod launchd;
-mod machine;
 mod paths;
 mod plan;
 mod redact_args;
@@ -46,7 +46,7 @@ mod uninstall;
 use apply::{PlanExecutor, ServiceReadyFile};
 use detect::HostState;
 use flags::{AgentInstallArgs, AgentUninstallArgs, ServiceManagerKind, ServiceSelector};
-use machine::Machine;
+use host_ops::Machine;
 use paths::InstallPaths;
 use plan::InstallPlan;
 
@@ -81,7 +81,7 @@ pub(crate) async fn run(command: AgentServiceCommand, format: OutputFormat) -> a
 }
 
 async fn install(mut args: AgentInstallArgs, format: OutputFormat) -> anyhow::Result<()> {
-    let (machine, paths) = resolve_target(&args.selector)?;
+    let (machine, paths) = resolve_machine_and_paths(&args.selector)?;
     let existing = read_text(&machine, &paths.config())?;
     egress::prompt(&mut args, existing.is_some())?;
     let settings = settings::merge_settings(&paths, &args, existing.as_deref())?;
@@ -139,7 +139,7 @@ fn print_install_result(
 }
 
 async fn uninstall(args: AgentUninstallArgs, format: OutputFormat) -> anyhow::Result<()> {
-    let (machine, paths) = resolve_target(&args.selector)?;
+    let (machine, paths) = resolve_machine_and_paths(&args.selector)?;
     let settings = read_text(&machine, &paths.config())?.unwrap_or_default();
     let data_dir = settings::data_dir(&paths, &settings)?;
     let host = HostState::detect(&machine, &paths, &data_dir).await?;
@@ -173,7 +173,7 @@ async fn uninstall(args: AgentUninstallArgs, format: OutputFormat) -> anyhow::Re
 }
 
 /// Returns the machine and the agent's paths. Except in a dry run, fails without root privileges or systemd.
-fn resolve_target(selector: &ServiceSelector) -> anyhow::Result<(Machine, InstallPaths)> {
+fn resolve_machine_and_paths(selector: &ServiceSelector) -> anyhow::Result<(Machine, InstallPaths)> {
     let paths = InstallPaths::agent(selector.instance.clone());
     let machine = Machine::new(selector.root.clone(), paths.user());
     if !selector.dry_run {

@@ -68,14 +68,14 @@ fn main() -> ExitCode {
 }
 
 /// Treats empty environment variables as unset. Compose files and service managers often pass them.
-fn without_empty_variables(command: Command) -> Command {
+fn ignore_empty_env_vars(command: Command) -> Command {
     let is_empty = |arg: &Arg| {
         let value = arg.get_env().and_then(env::var_os);
         value.is_some_and(|value| value.to_string_lossy().trim().is_empty())
     };
     command
         .mut_args(|arg| if is_empty(&arg) { arg.env(Resettable::Reset) } else { arg })
-        .mut_subcommands(without_empty_variables)
+        .mut_subcommands(ignore_empty_env_vars)
 }
 
 /// Makes `--help` use the compact `-h` layout for commands that have no long help.
@@ -93,7 +93,7 @@ fn with_short_help(command: Command) -> Command {
 
 /// Builds the clap command with Warren's help and environment customizations.
 fn build_command() -> Command {
-    cli::help::with_sections(with_short_help(without_empty_variables(Cli::command())))
+    cli::help::with_sections(with_short_help(ignore_empty_env_vars(Cli::command())))
 }
 
 /// Parses the arguments. If that fails or only prints help or the version, returns the code to exit with.

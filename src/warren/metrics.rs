@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use metrics::{counter, describe_counter, describe_gauge, describe_histogram, gauge};
-use warren_agent::system::{DiskSpace, ProcessUsage};
+use warren_agent::system_usage::{DiskSpace, ProcessUsage};
 use warren_core::metric_catalog::{MetricInfo, MetricKind};
 
 // The standard Prometheus process metrics have no `warren_` prefix.
@@ -105,7 +105,7 @@ pub(crate) fn record_dropped_log_lines(count: usize) {
 
 /// Updates the process and disk gauges for a scrape. Returns the CPU time counter in the Prometheus text
 /// format, because the recorder supports only integer counters and whole seconds are too coarse for rates.
-pub(crate) fn record_process(data_dir: &Path) -> String {
+pub(crate) fn record_process_metrics(data_dir: &Path) -> String {
     let (usage, space) = (ProcessUsage::now(), DiskSpace::of(data_dir));
     gauge!(BUILD_INFO, "version" => env!("CARGO_PKG_VERSION")).set(1.0);
     let values = [

@@ -20,7 +20,7 @@ use tokio::{
     task::JoinHandle,
     time::{sleep, timeout},
 };
-use warren_net::{admission::Pool, sampled};
+use warren_net::{preauth_pool::Pool, sampled};
 
 use crate::{
     exit::{CliError, Exit},
@@ -74,7 +74,7 @@ impl MetricsServer {
         let upkeep_task = tokio::spawn(async move {
             loop {
                 sleep(UPKEEP_INTERVAL).await;
-                telemetry.upkeep();
+                telemetry.aggregate_histograms();
             }
         });
         MetricsServerGuard([accept_task, upkeep_task])
@@ -106,7 +106,7 @@ async fn readyz(State(readiness): State<watch::Receiver<ReadinessReport>>) -> im
 }
 
 async fn metrics(State(telemetry): State<Telemetry>) -> impl IntoResponse {
-    ([(header::CONTENT_TYPE, "text/plain; version=0.0.4")], telemetry.render())
+    ([(header::CONTENT_TYPE, "text/plain; version=0.0.4")], telemetry.render_metrics())
 }
 
 async fn accept_loop(listener: TcpListener, router: Router) {
@@ -121,7 +121,7 @@ async fn accept_loop(listener: TcpListener, router: Router) {
             }
         };
         let router = router.clone().layer(Extension(ClientAddr(peer)));
-        connections.ready().await;
+        connections.wait_for_evicted_to_close().await;
         let mut ticket = connections.admit(peer.ip());
         tokio::spawn(async move {
             tokio::select! {

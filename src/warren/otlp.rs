@@ -81,7 +81,7 @@ pub(crate) fn init(otlp: &OtlpConfig) -> Result<(Tracer, Option<SpanExporter>), 
     for error in CollectorHeaders::new(otlp.headers.clone()).read_errors() {
         tracing::warn!(%collector, error = &error as &dyn Error, "failed to read OTLP header, pausing trace export");
     }
-    if otlp.exposes_headers() {
+    if otlp.sends_headers_unencrypted() {
         tracing::warn!(%collector, "OTLP headers are sent unencrypted because the collector URL does not use HTTPS");
     }
     Ok((tracer, Some(SpanExporter { queue, client })))

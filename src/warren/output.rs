@@ -14,13 +14,13 @@ use serde::Serialize;
 use crate::exit::{CliError, Exit};
 
 mod escape;
-mod page;
 mod pagination;
+mod text_page;
 mod watch;
 
 use escape::escape_control_chars;
-pub(crate) use page::TextPage;
 pub(crate) use pagination::PaginationArgs;
+pub(crate) use text_page::TextPage;
 
 /// How results are printed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum)]
@@ -92,7 +92,7 @@ impl OutputFormat {
             Self::Table | Self::Wide => {
                 let width = if self == Self::Table { terminal_width() } else { None };
                 let stdout = io::stdout();
-                let page = TextPage::new(stdout.is_terminal()).without_bold(!supports_color(&stdout));
+                let page = TextPage::new(stdout.is_terminal()).disable_bold_if(!supports_color(&stdout));
                 let mut page = page.with_width(width);
                 view.render(&mut page);
                 write_stdout(&page.finish())

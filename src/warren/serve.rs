@@ -31,7 +31,7 @@ fn remove_ready_file(path: Option<&Path>) -> anyhow::Result<()> {
     path.map_or(Ok(()), ready_file::remove)
 }
 
-fn not_ready(reason: &str) -> ReadinessReport {
+fn not_ready_report(reason: &str) -> ReadinessReport {
     ReadinessReport { not_ready_reasons: vec![reason.to_owned()] }
 }
 

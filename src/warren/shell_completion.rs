@@ -9,7 +9,7 @@ use std::{env, ffi::OsStr, time::Duration};
 use clap::{Arg, Command, CommandFactory, FromArgMatches, Parser};
 use clap_complete::{ArgValueCompleter, CompleteEnv, CompletionCandidate};
 use tokio::time::timeout;
-use warren_api::{enums::ApiEnum, v1};
+use warren_api::{enum_names::ApiEnum, v1};
 
 use crate::{
     client::{AdminClient, ConnectionArgs, with_deadline},

@@ -84,7 +84,7 @@ impl Telemetry {
     }
 
     /// Replaces the log filter.
-    pub(crate) fn set_filter(&self, filter: &str) -> Result<(), CliError> {
+    pub(crate) fn set_log_filter(&self, filter: &str) -> Result<(), CliError> {
         if let Some(buffer_filter) = &self.buffer_filter {
             buffer_filter.set_directives(filter);
         }
@@ -95,9 +95,9 @@ impl Telemetry {
     }
 
     /// Renders all metrics in the Prometheus text format.
-    pub(crate) fn render(&self) -> String {
+    pub(crate) fn render_metrics(&self) -> String {
         let Some(prometheus) = &self.prometheus else { return String::new() };
-        let cpu = metrics::record_process(&self.data_dir);
+        let cpu = metrics::record_process_metrics(&self.data_dir);
         metrics::record_dropped_log_lines(
             self.log_writer.as_deref().map_or(0, log_writer::LogWriter::dropped_lines),
         );
@@ -106,7 +106,7 @@ impl Telemetry {
 
     /// Aggregates histogram samples. Call this every few seconds, because the recorder buffers every sample
     /// until then.
-    pub(crate) fn upkeep(&self) {
+    pub(crate) fn aggregate_histograms(&self) {
         if let Some(prometheus) = &self.prometheus {
             prometheus.run_upkeep();
         }
@@ -195,7 +195,7 @@ mod tests {
 
     #[test]
     fn cpu_time_is_a_fractional_counter() {
-        let text = Telemetry::detached().render();
+        let text = Telemetry::detached().render_metrics();
         let (_, cpu) = text.split_once("# TYPE process_cpu_seconds_total counter\n").unwrap();
         let value = cpu.lines().next().unwrap().strip_prefix("process_cpu_seconds_total ").unwrap();
         assert!(value.contains('.') && value.parse::<f64>().is_ok(), "{text}");

@@ -5,7 +5,7 @@ use std::fmt::Debug;
 use tokio::net::TcpStream;
 use warren_core::secret_policy::{AuthMethod, PolicyRefusal};
 use warren_net::tls::TlsPeer;
-use warren_protocols::account::{Account, Password, SecretNotAllowed};
+use warren_protocols::site_account::{Account, Password, SecretNotAllowed};
 
 use crate::stream::{block_on, send_and_read_reply, socket_pair};
 

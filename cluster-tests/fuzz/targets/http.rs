@@ -51,7 +51,7 @@ fn check_request(input: &[u8]) -> bool {
     }
     let host = head.headers.get(header::HOST).and_then(|host| host.to_str().ok());
     let rewriter = build_rewriter(flags, host.unwrap_or(PUBLIC_HOST));
-    let _ = (rewriter.is_trusted_host(&[]), http::has_connection_auth(&head.headers));
+    let _ = (rewriter.is_trusted_host(&[]), http::uses_connection_bound_auth(&head.headers));
     let policy = BrowserPolicy { ports: &[8443], is_protected: true, shares_host_with_customers: false };
     if rewriter.check_browser(&head.method, &head.headers, CredentialKind::Ambient, policy).is_ok()
         && !head.method.is_safe()
@@ -89,7 +89,7 @@ fn check_credentialed(mut head: request::Parts, flags: u8) {
         is_tls: true,
         is_http2: flags & 4 != 0,
     };
-    let Ok(prepared) = http::prepare_credentialed(&mut head, Some(0), route) else { return };
+    let Ok(prepared) = http::sanitize_credentialed_request(&mut head, Some(0), route) else { return };
     let headers = head.headers.get_all(header::HOST).iter().map(HeaderValue::as_bytes);
     let hosts: Vec<_> =
         headers.chain(head.uri.authority().map(|authority| authority.as_str().as_bytes())).collect();
@@ -123,7 +123,7 @@ fn check_response(input: &[u8]) -> bool {
     let (Ok(response), Some(original)) = (response, to_header_map(parsed.headers)) else { return false };
     let (mut head, ()) = response.into_parts();
     head.headers = original.clone();
-    let _ = http::has_connection_auth(&head.headers);
+    let _ = http::uses_connection_bound_auth(&head.headers);
     rewriter.rewrite_response(&mut head);
 
     assert!(!HOP_BY_HOP.iter().any(|name| head.headers.contains_key(*name)));

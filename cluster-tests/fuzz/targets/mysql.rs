@@ -64,14 +64,14 @@ fn check_server(input: &[u8]) -> bool {
     let mut input = Input(input);
     let (write_size, policy) = (input.read_size(), Policy::from_flags(input.byte()));
     // The gateway reads the first packet too.
-    if let Some(payload) = mysql::split_first(&mut input.0.into()) {
+    if let Some(payload) = mysql::take_first_payload(&mut input.0.into()) {
         let _ = mysql::parse_greeting_error(&payload);
     }
     let result = policy.log_in_whole_and_split(input.0, write_size, async |mut socket| {
         let greeting = mysql::read_greeting(&mut socket).await.map_err(|error| error.to_string())?;
         assert_eq!(Greeting::parse(&greeting.to_payload()).as_ref(), Some(&greeting));
         let response = HandshakeResponse::parse(&response("", "libmysql")).expect("a valid response");
-        let _ = response.clone().adapt(&Greeting::fallback(), &greeting);
+        let _ = response.clone().reconcile_capabilities(&Greeting::fallback(), &greeting);
         let result =
             mysql::log_in(socket, &greeting, response, policy.account(), "db", &TlsSettings::default()).await;
         result.map(|(_, ok_packet)| ok_packet).map_err(|error| error.to_string())
@@ -121,7 +121,7 @@ fn check_commands(input: &[u8]) -> bool {
 }
 
 fn command_seeds() -> Vec<Vec<u8>> {
-    let alias = Greeting::fallback().with_alias(1).connection_id();
+    let alias = Greeting::fallback().with_aliased_connection_id(1).connection_id();
     let query = mysql::encode(0, format!("\x03KILL QUERY {alias};").as_bytes());
     vec![
         [&[0, 0][..], &mysql::encode(0, b"\x03SELECT 1"), &query].concat(),

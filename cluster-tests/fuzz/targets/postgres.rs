@@ -5,11 +5,11 @@ use std::sync::LazyLock;
 use base64::{Engine, prelude::BASE64_STANDARD};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, duplex};
 use warren_protocols::{
-    account::ServerRequirements,
     postgres::{
         FirstPacket, ScramVerifier, Startup, StartupStatus, find_cancel_key, log_in, read_first_packet,
         request_password, request_scram_proof,
     },
+    site_account::ServerRequirements,
     stream::TargetStream,
 };
 

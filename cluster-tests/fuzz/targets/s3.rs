@@ -3,7 +3,7 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::BytesMut;
-use warren_identity::access_key::{decode_access_key, encode_access_key};
+use warren_identity::s3_access_key::{access_key_id_for_hash, token_hash_from_access_key_id};
 use warren_protocols::s3::{self, AwsChunkedDecoder, Signature};
 
 use super::http::parse_request;
@@ -32,8 +32,8 @@ fn check_signature(input: &[u8]) -> bool {
         );
     }
     let result = Signature::parse(&head.uri, &head.headers).and_then(|signature| {
-        if let Some(hash) = decode_access_key(&signature.access_key) {
-            assert!(encode_access_key(&hash).eq_ignore_ascii_case(&signature.access_key));
+        if let Some(hash) = token_hash_from_access_key_id(&signature.access_key) {
+            assert!(access_key_id_for_hash(&hash).eq_ignore_ascii_case(&signature.access_key));
         }
         let check =
             |key| signature.verify(key, &head.method, &head.uri, &head.headers, HOST, UNIX_EPOCH + NOW);
@@ -72,7 +72,7 @@ fn signature_seeds() -> Vec<Vec<u8>> {
         &X-Amz-Date=20130524T000000Z&X-Amz-Expires=86400&X-Amz-SignedHeaders=host\
         &X-Amz-Signature=aeeed9bbccd4d02ee5c0109b86d86835f995330da4c265957d157751f604d404 HTTP/1.1\r\n\r\n";
     // The access key is not signed. Warren's own have 64 hexadecimal digits.
-    let own_key = header.replace("AKIAIOSFODNN7EXAMPLE", &encode_access_key(&[0xab; 32]));
+    let own_key = header.replace("AKIAIOSFODNN7EXAMPLE", &access_key_id_for_hash(&[0xab; 32]));
     vec![header.into(), presigned.into(), own_key.into()]
 }
 

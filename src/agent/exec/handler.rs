@@ -12,16 +12,16 @@ use hyper::{
 };
 use serde_json::{Value, json};
 use warren_core::id::Name;
-use warren_net::limiter::Permit;
-use warren_protocols::{commands::COMMAND_RESULT_HEADER, http::CALLER_HEADER};
+use warren_net::keyed_limiter::Permit;
+use warren_protocols::{command_response::COMMAND_RESULT_HEADER, http::CALLER_HEADER};
 
 use crate::{
     CommandSet, Executor,
-    command::{CommandSpec, MCP_PATH, ParameterError},
+    command_spec::{CommandSpec, MCP_PATH, ParameterError},
     mcp,
-    output::{RunningCommand, result_header},
+    output::{RunningCommand, access_log_result_header},
     process::{Invocation, ProcessEvent, Termination, spawn_command},
-    worker::WorkerError,
+    worker_pool::WorkerError,
 };
 
 /// Maximum size of a request body, in bytes.
@@ -107,7 +107,7 @@ pub(crate) async fn handle_request(
             let call = Call { executor, set, name, command, values: &message, caller: &caller };
             if command.is_persistent() {
                 let result = call.send_to_worker().await;
-                let header = worker_result_header(name, &result);
+                let header = worker_access_log_header(name, &result);
                 let reply = result.map(|reply| json_response(StatusCode::OK, &reply));
                 return with_headers(header, reply.unwrap_or_else(CallError::into_response));
             }
@@ -120,7 +120,10 @@ pub(crate) async fn handle_request(
                 }
                 Ok(running) => {
                     let finished = collect_output(running).await;
-                    with_headers(result_header(name, finished.termination), finished.into_response())
+                    with_headers(
+                        access_log_result_header(name, finished.termination),
+                        finished.into_response(),
+                    )
                 }
                 Err(error) => error.into_response(),
             }
@@ -151,7 +154,7 @@ async fn handle_mcp(
     let call = Call { executor, set, name, command, values: &tool.arguments, caller };
     let (result, header) = if command.is_persistent() {
         let result = call.send_to_worker().await;
-        let header = worker_result_header(name, &result);
+        let header = worker_access_log_header(name, &result);
         let result = result.map(|mut reply| match reply["result"].take() {
             Value::String(text) => (text, false),
             other => (other.to_string(), false),
@@ -162,9 +165,9 @@ async fn handle_mcp(
             Ok(running) => {
                 let output = collect_output(running).await;
                 let is_error = output.termination != Termination::Exited(Some(0));
-                (Ok((output.to_mcp_text(), is_error)), result_header(name, output.termination))
+                (Ok((output.to_mcp_text(), is_error)), access_log_result_header(name, output.termination))
             }
-            Err(error) => (Err(error), result_header(name, NOT_RUN)),
+            Err(error) => (Err(error), access_log_result_header(name, NOT_RUN)),
         }
     };
     let (text, is_error) = result.unwrap_or_else(|error| (error.to_string(), true));
@@ -172,11 +175,11 @@ async fn handle_mcp(
 }
 
 /// Returns the access log header for a call to a persistent command. It never includes the command's output.
-fn worker_result_header(name: &Name, result: &Result<Value, CallError>) -> HeaderMap {
+fn worker_access_log_header(name: &Name, result: &Result<Value, CallError>) -> HeaderMap {
     match result {
-        Ok(_) => result_header(name, "succeeded"),
-        Err(CallError::Worker(_)) => result_header(name, "failed"),
-        Err(_) => result_header(name, NOT_RUN),
+        Ok(_) => access_log_result_header(name, "succeeded"),
+        Err(CallError::Worker(_)) => access_log_result_header(name, "failed"),
+        Err(_) => access_log_result_header(name, NOT_RUN),
     }
 }
 

@@ -14,20 +14,20 @@ use std::collections::BTreeMap;
 use hyper::{Request, body::Incoming};
 use thiserror::Error;
 use warren_core::id::Name;
-use warren_net::limiter::KeyedLimiter;
+use warren_net::keyed_limiter::KeyedLimiter;
 
-mod command;
+mod command_spec;
 mod handler;
 mod mcp;
 mod output;
 mod output_limit;
 mod process;
-mod user;
-mod worker;
+mod unix_user;
+mod worker_pool;
 
-pub use command::{CommandLimits, CommandSpec, CommandSpecError, MCP_PATH, UnixUser};
-pub use user::{UserError, find_user};
-use worker::WorkerPool;
+pub use command_spec::{CommandLimits, CommandSpec, CommandSpecError, MCP_PATH, UnixUser};
+pub use unix_user::{UserError, find_user};
+use worker_pool::WorkerPool;
 
 /// The commands that callers reach through one resource, by name.
 pub type CommandSet = BTreeMap<Name, CommandSpec>;
@@ -73,7 +73,7 @@ pub fn check_runnable(commands: &CommandSet) -> Result<(), NotRunnableError> {
             return Err(NotRunnableError::NotExecutable { name: name.clone(), program: program.to_owned() });
         }
         if let Some(user) = &command.limits.user {
-            user::check_can_run_as(user)
+            unix_user::check_can_run_as(user)
                 .map_err(|error| NotRunnableError::User { name: name.clone(), error })?;
         }
     }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use serde_json::{Value, json};
 use warren_core::id::Name;
 
-use crate::command::CommandSpec;
+use crate::command_spec::CommandSpec;
 
 /// The latest protocol version that starts with `initialize`.
 const LATEST_SESSION_VERSION: &str = "2025-11-25";

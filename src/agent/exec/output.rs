@@ -9,7 +9,7 @@ use hyper::{HeaderMap, body::Frame};
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use warren_core::id::Name;
-use warren_protocols::commands::COMMAND_RESULT_HEADER;
+use warren_protocols::command_response::COMMAND_RESULT_HEADER;
 
 use crate::process::{ProcessEvent, Termination};
 
@@ -46,7 +46,7 @@ impl RunningCommand {
                             "timed_out": termination == Termination::TimedOut,
                             "duration_ms": running.elapsed_ms(),
                         });
-                        let trailers = Frame::trailers(result_header(&running.name, termination));
+                        let trailers = Frame::trailers(access_log_result_header(&running.name, termination));
                         return Some((vec![json_line(&last), trailers], None));
                     }
                 };
@@ -60,7 +60,7 @@ impl RunningCommand {
 }
 
 /// Returns the header that reports a command's outcome to the gateway's access log.
-pub(crate) fn result_header(name: &Name, termination: impl fmt::Display) -> HeaderMap {
+pub(crate) fn access_log_result_header(name: &Name, termination: impl fmt::Display) -> HeaderMap {
     format!("{name}, {termination}").parse().into_iter().map(|value| (COMMAND_RESULT_HEADER, value)).collect()
 }
 

@@ -16,10 +16,10 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 use warren_core::id::Name;
-use warren_net::limiter::Permit;
+use warren_net::keyed_limiter::Permit;
 
 use crate::{
-    command::{CommandLimits, CommandSpec},
+    command_spec::{CommandLimits, CommandSpec},
     output_limit::OutputLimit,
 };
 

@@ -23,8 +23,8 @@ use thiserror::Error;
 use tokio::sync::OnceCell;
 
 use super::{
-    FileInfo, FolderFs, TEMP_PREFIX, WriteLimits, is_hidden, normalize, properties, relative_path,
-    safe_permissions, sync_parent_dir, visible_metadata,
+    FileInfo, FolderFs, TEMP_PREFIX, WriteLimits, dead_properties, file_or_dir_metadata,
+    is_reserved_temp_name, permissions_without_setuid, relative_path, sync_parent_dir, unicode_names,
 };
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -62,7 +62,7 @@ impl CopyMoveFs {
         self.result.get()?.err()
     }
 
-    fn run_once<'a>(&'a self, destination: &'a DavPath, overwrite: bool) -> FsFuture<'a, ()> {
+    fn copy_or_move_once<'a>(&'a self, destination: &'a DavPath, overwrite: bool) -> FsFuture<'a, ()> {
         Box::pin(async move {
             let result = self.result.get_or_init(|| self.run(destination, overwrite)).await;
             // The response is built from `error`, so this value only stops the library.
@@ -80,7 +80,7 @@ impl CopyMoveFs {
         };
         let task = move |dir: &Dir, from: &Path| {
             let _permit = permit;
-            let to = normalize::match_on_disk(dir, &destination);
+            let to = unicode_names::match_unicode_form_on_disk(dir, &destination);
             if is_within(dir, from, &to) || is_within(dir, &to, from) {
                 return Ok(Err(CopyMoveError::Overlap));
             }
@@ -129,25 +129,25 @@ impl DavFileSystem for CopyMoveFs {
     /// Reports a directory as a file, so that the library deletes the destination with a single call.
     fn symlink_metadata<'a>(&'a self, path: &'a DavPath) -> FsFuture<'a, Box<dyn DavMetaData>> {
         Box::pin(async move {
-            let info = FileInfo::from_metadata(&self.folder.run_blocking(path, visible_metadata).await?);
+            let info = FileInfo::from_metadata(&self.folder.run_blocking(path, file_or_dir_metadata).await?);
             Ok(Box::new(FileInfo { is_dir: false, ..info }) as Box<dyn DavMetaData>)
         })
     }
 
     fn remove_file<'a>(&'a self, destination: &'a DavPath) -> FsFuture<'a, ()> {
-        self.run_once(destination, true)
+        self.copy_or_move_once(destination, true)
     }
 
     fn create_dir<'a>(&'a self, destination: &'a DavPath) -> FsFuture<'a, ()> {
-        self.run_once(destination, false)
+        self.copy_or_move_once(destination, false)
     }
 
     fn rename<'a>(&'a self, _: &'a DavPath, destination: &'a DavPath) -> FsFuture<'a, ()> {
-        self.run_once(destination, false)
+        self.copy_or_move_once(destination, false)
     }
 
     fn copy<'a>(&'a self, _: &'a DavPath, destination: &'a DavPath) -> FsFuture<'a, ()> {
-        self.run_once(destination, false)
+        self.copy_or_move_once(destination, false)
     }
 }
 
@@ -155,12 +155,13 @@ impl DavFileSystem for CopyMoveFs {
 fn is_within(dir: &Dir, path: &Path, ancestor: &Path) -> bool {
     let id = file_id(dir, ancestor);
     // The parent matters if `path` does not exist yet or is a link.
-    let mut resolved = path.ancestors().take(2).filter_map(|path| dir.canonicalize(or_root(path)).ok());
+    let mut resolved = path.ancestors().take(2).filter_map(|path| dir.canonicalize(dot_if_empty(path)).ok());
     path.starts_with(ancestor)
-        || id.is_some() && resolved.any(|path| path.ancestors().any(|path| file_id(dir, or_root(path)) == id))
+        || id.is_some()
+            && resolved.any(|path| path.ancestors().any(|path| file_id(dir, dot_if_empty(path)) == id))
 }
 
-fn or_root(path: &Path) -> &Path {
+fn dot_if_empty(path: &Path) -> &Path {
     if path.as_os_str().is_empty() { Path::new(".") } else { path }
 }
 
@@ -186,7 +187,7 @@ fn rename_with_rollback(dir: &Dir, from: &Path, to: &Path, overwrite: bool) -> i
     let (Some(parent), Some(name)) = (to.parent(), to.file_name().map(Path::new)) else {
         return Err(io::ErrorKind::PermissionDenied.into());
     };
-    let parent = dir.open_dir(or_root(parent))?;
+    let parent = dir.open_dir(dot_if_empty(parent))?;
     let scratch = create_scratch_dir(&parent, name)?;
     let old = scratch.join("old");
     let result = parent.rename(name, &parent, &old).and_then(|()| dir.rename(from, &parent, name));
@@ -226,13 +227,13 @@ fn copy_atomically(
 fn copy_tree(dir: &Dir, from: &Path, to: &Path, recursive: bool, limits: WriteLimits) -> io::Result<()> {
     let mut pending = vec![(from.to_owned(), to.to_owned())];
     while let Some((from, to)) = pending.pop() {
-        let metadata = visible_metadata(dir, &from)?;
+        let metadata = file_or_dir_metadata(dir, &from)?;
         if metadata.is_file() {
             limits.check_write(dir, metadata.len())?;
             let mut file = dir.open_with(&to, OpenOptions::new().write(true).create_new(true))?.into_std();
-            dir.set_permissions(&to, safe_permissions(&metadata))?;
+            dir.set_permissions(&to, permissions_without_setuid(&metadata))?;
             io::copy(&mut dir.open(&from)?.into_std(), &mut file)?;
-            properties::copy(dir, &from, &to);
+            dead_properties::copy(dir, &from, &to);
             file.sync_all()?;
         } else {
             limits.check_write(dir, 0)?;
@@ -243,7 +244,7 @@ fn copy_tree(dir: &Dir, from: &Path, to: &Path, recursive: bool, limits: WriteLi
             for entry in dir.read_dir(&from)? {
                 let entry = entry?;
                 let (name, kind) = (entry.file_name(), entry.metadata()?);
-                if (kind.is_dir() || kind.is_file()) && !is_hidden(name.as_encoded_bytes()) {
+                if (kind.is_dir() || kind.is_file()) && !is_reserved_temp_name(name.as_encoded_bytes()) {
                     pending.push((from.join(&name), to.join(&name)));
                 }
             }

@@ -23,8 +23,8 @@ use tokio::{
 };
 
 use super::{
-    FileInfo, FolderFs, RequestLocks, TEMP_PREFIX, TempFile, UploadMeter, WriteKind, is_hidden, properties,
-    remove_if_abandoned, to_fs_error, visible_metadata,
+    FileInfo, FolderFs, RequestLocks, TEMP_PREFIX, TempFile, UploadMeter, WriteKind, dead_properties,
+    file_or_dir_metadata, is_reserved_temp_name, remove_temp_if_abandoned, to_fs_error,
 };
 
 impl FolderFs {
@@ -44,7 +44,8 @@ impl DavFileSystem for FolderFs {
         Box::pin(async move {
             if !options.write {
                 // Check the file type first: opening a pipe would block forever.
-                let open = |dir: &Dir, path: &Path| visible_metadata(dir, path).and_then(|_| dir.open(path));
+                let open =
+                    |dir: &Dir, path: &Path| file_or_dir_metadata(dir, path).and_then(|_| dir.open(path));
                 let file = self.run_blocking(path, open).await?;
                 return Ok(self.wrap_file(file.into_std(), None, None));
             }
@@ -85,7 +86,7 @@ impl DavFileSystem for FolderFs {
                     if should_clean
                         && entry.file_name().as_encoded_bytes().starts_with(TEMP_PREFIX.as_bytes())
                     {
-                        remove_if_abandoned(&dir, &entry);
+                        remove_temp_if_abandoned(&dir, &entry);
                     }
                     ListedEntry::from_dir_entry(&entry)
                 });
@@ -101,7 +102,7 @@ impl DavFileSystem for FolderFs {
 
     fn metadata<'a>(&'a self, path: &'a DavPath) -> FsFuture<'a, Box<dyn DavMetaData>> {
         Box::pin(async move {
-            let info = self.run_blocking(path, visible_metadata).await?;
+            let info = self.run_blocking(path, file_or_dir_metadata).await?;
             Ok(Box::new(FileInfo::from_metadata(&info)) as Box<dyn DavMetaData>)
         })
     }
@@ -109,7 +110,7 @@ impl DavFileSystem for FolderFs {
     /// Reports a symbolic link as a file, so that `DELETE` removes the link and not what it points to.
     fn symlink_metadata<'a>(&'a self, path: &'a DavPath) -> FsFuture<'a, Box<dyn DavMetaData>> {
         Box::pin(self.run_blocking(path, |dir, path| {
-            let info = FileInfo::from_metadata(&visible_metadata(dir, path)?);
+            let info = FileInfo::from_metadata(&file_or_dir_metadata(dir, path)?);
             let is_dir = dir.symlink_metadata(path)?.is_dir();
             Ok(Box::new(FileInfo { is_dir, ..info }) as Box<dyn DavMetaData>)
         }))
@@ -142,16 +143,16 @@ impl DavFileSystem for FolderFs {
         let limits = self.limits;
         Box::pin(self.run_blocking_write(path, move |dir, path| {
             limits.check_write(dir, 0)?;
-            properties::patch(dir, path, changes)
+            dead_properties::patch(dir, path, changes)
         }))
     }
 
     fn get_props<'a>(&'a self, path: &'a DavPath, with_content: bool) -> FsFuture<'a, Vec<DavProp>> {
-        Box::pin(self.run_blocking(path, move |dir, path| properties::get_all(dir, path, with_content)))
+        Box::pin(self.run_blocking(path, move |dir, path| dead_properties::get_all(dir, path, with_content)))
     }
 
     fn get_prop<'a>(&'a self, path: &'a DavPath, property: DavProp) -> FsFuture<'a, Vec<u8>> {
-        Box::pin(self.run_blocking(path, move |dir, path| properties::get_one(dir, path, &property)))
+        Box::pin(self.run_blocking(path, move |dir, path| dead_properties::get_one(dir, path, &property)))
     }
 }
 
@@ -230,7 +231,7 @@ impl ListedEntry {
     fn from_dir_entry(entry: &DirEntry) -> Option<Self> {
         let name = entry.file_name().into_encoded_bytes();
         let info = entry.metadata().ok().filter(|info| info.is_dir() || info.is_file());
-        let info = info.filter(|_| !is_hidden(&name))?;
+        let info = info.filter(|_| !is_reserved_temp_name(&name))?;
         Some(Self { name, info: FileInfo::from_metadata(&info) })
     }
 }

@@ -34,22 +34,22 @@ use warren_protocols::s3::{BUCKET_HEADER, PATH_PREFIX};
 
 mod copy_move;
 mod dav_fs;
-mod limits;
+mod dead_properties;
 mod locks;
-mod normalize;
-mod properties;
-mod protected;
+mod protected_paths;
 mod s3;
 mod temp_file;
 #[cfg(test)]
 mod tests;
+mod unicode_names;
 mod webdav;
+mod write_limits;
 
-use limits::UploadMeter;
-pub use limits::WriteLimits;
 use locks::{LOCK_DIR, RequestLocks, WriteKind};
-pub use protected::{OverlapError, ProtectedPath};
-use temp_file::{TempFile, safe_permissions, sync_parent_dir};
+pub use protected_paths::{OverlapError, ProtectedPath};
+use temp_file::{TempFile, permissions_without_setuid, sync_parent_dir};
+use write_limits::UploadMeter;
+pub use write_limits::WriteLimits;
 
 /// The name prefix of temporary files. Names with this prefix are hidden from callers.
 const TEMP_PREFIX: &str = ".warren-part-";
@@ -244,7 +244,7 @@ impl FolderFs {
         operation: impl FnOnce(&Dir, &Path) -> io::Result<T> + Send + 'static,
     ) -> FsResult<T> {
         let dir = self.dir.clone();
-        let operation = move || operation(&dir, &normalize::match_on_disk(&dir, &path));
+        let operation = move || operation(&dir, &unicode_names::match_unicode_form_on_disk(&dir, &path));
         spawn_blocking(operation).await.map_err(|_| FsError::GeneralFailure)?.map_err(to_fs_error)
     }
 
@@ -261,25 +261,25 @@ impl FolderFs {
 /// Converts a request path to a path relative to the folder. Fails with `NotFound` if a component is hidden.
 fn relative_path(path: &DavPath) -> FsResult<PathBuf> {
     let path = path.as_rel_ospath();
-    if path.iter().any(|name| is_hidden(name.as_encoded_bytes())) {
+    if path.iter().any(|name| is_reserved_temp_name(name.as_encoded_bytes())) {
         return Err(FsError::NotFound);
     }
     Ok(if path.as_os_str().is_empty() { PathBuf::from(".") } else { path.to_owned() })
 }
 
 /// Returns whether `name` is reserved for temporary files. Ignores case, because some file systems do.
-fn is_hidden(name: &[u8]) -> bool {
+fn is_reserved_temp_name(name: &[u8]) -> bool {
     name.get(..TEMP_PREFIX.len()).is_some_and(|prefix| prefix.eq_ignore_ascii_case(TEMP_PREFIX.as_bytes()))
 }
 
 /// Returns the metadata of a regular file or directory. Pipes and devices are reported as not found.
-fn visible_metadata(dir: &Dir, path: &Path) -> io::Result<Metadata> {
+fn file_or_dir_metadata(dir: &Dir, path: &Path) -> io::Result<Metadata> {
     let metadata = dir.metadata(path)?;
     if metadata.is_dir() || metadata.is_file() { Ok(metadata) } else { Err(io::ErrorKind::NotFound.into()) }
 }
 
 /// Removes a temporary file or directory that a killed agent or a client abandoned more than a day ago.
-fn remove_if_abandoned(dir: &Dir, entry: &DirEntry) {
+fn remove_temp_if_abandoned(dir: &Dir, entry: &DirEntry) {
     // Never remove the lock table, which may be in use.
     if entry.file_name() == LOCK_DIR {
         return;

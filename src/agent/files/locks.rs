@@ -18,7 +18,7 @@ use thiserror::Error;
 use tokio::sync::OnceCell;
 use unicode_normalization::UnicodeNormalization;
 
-use super::{FolderShared, normalize};
+use super::{FolderShared, unicode_names};
 
 mod dav;
 mod storage;
@@ -81,12 +81,13 @@ impl RequestLocks {
             return Ok(());
         }
         // If the path does not exist, the change creates its topmost missing component.
-        let on_disk = normalize::match_on_disk(&self.dir, path);
+        let on_disk = unicode_names::match_unicode_form_on_disk(&self.dir, path);
         let is_missing = |path: &&Path| !path.as_os_str().is_empty() && !self.dir.exists(path);
         let created = on_disk.ancestors().take_while(is_missing).last();
         let (path, change) = created.map_or((path, change), |created| (created, WriteKind::Entry));
         let tokens = self.request.tokens.get().map_or(&[][..], Vec::as_slice);
-        let is_allowed = table.allows_write(&lock_path(path), change, &self.request.caller, tokens);
+        let is_allowed =
+            table.allows_write(&normalized_components(path), change, &self.request.caller, tokens);
         is_allowed.then_some(()).ok_or(LockError::Locked)
     }
 
@@ -106,7 +107,7 @@ impl RequestLocks {
         result.map_err(|error| self.request.error.set(error)).ok()
     }
 
-    async fn table(&self) -> Option<&LockTable> {
+    async fn load_table_once(&self) -> Option<&LockTable> {
         let read = || storage::run_blocking(&self.dir, |dir| storage::read_table(dir));
         let table = self.request.table.get_or_init(read).await;
         self.record_error(table.as_ref().map_err(|error| *error))
@@ -114,7 +115,7 @@ impl RequestLocks {
 }
 
 /// Splits `path` into NFC-normalized components, so that both Unicode forms of a name share one lock.
-fn lock_path(path: &Path) -> Vec<String> {
+fn normalized_components(path: &Path) -> Vec<String> {
     path.iter().map(|name| name.to_string_lossy().nfc().collect()).collect()
 }
 

@@ -24,10 +24,10 @@ use hyper::{
 use percent_encoding::percent_decode_str;
 use tokio::{task::spawn_blocking, time::timeout};
 use tokio_util::sync::CancellationToken;
-use warren_protocols::s3::{self, PATH_PREFIX, REQUEST_ID, encode_key};
+use warren_protocols::s3::{self, PATH_PREFIX, REQUEST_ID, percent_encode_object_key};
 
 mod error;
-mod key;
+mod key_path;
 mod list;
 mod metadata;
 mod multipart;
@@ -41,7 +41,7 @@ use error::S3Error;
 use request_body::S3Body;
 use xml::{XML_DECLARATION, XmlWriter};
 
-use super::{FolderFs, FolderHandler, FolderResponse, visible_metadata};
+use super::{FolderFs, FolderHandler, FolderResponse, file_or_dir_metadata};
 
 /// Maximum number of entries in one listing response.
 const MAX_PAGE_SIZE: usize = 1_000;
@@ -142,7 +142,11 @@ async fn route_bucket_request(folder: &FolderHandler, request: S3Request, body: 
         Method::PUT => {
             request.allow_only_parameters(&[])?;
             let mut response = empty_response(StatusCode::OK);
-            set_header(&mut response, header::LOCATION, &format!("/{}", encode_key(&request.bucket)));
+            set_header(
+                &mut response,
+                header::LOCATION,
+                &format!("/{}", percent_encode_object_key(&request.bucket)),
+            );
             Ok(response)
         }
         Method::GET if has("location") => Ok(xml_response(XmlWriter::new("LocationConstraint").finish())),
@@ -247,7 +251,7 @@ impl S3Request {
 }
 
 async fn list_buckets(fs: &FolderFs, name: &str) -> S3Result {
-    let info = fs.run_blocking_at(".".into(), visible_metadata).await?;
+    let info = fs.run_blocking_at(".".into(), file_or_dir_metadata).await?;
     let created = super::FileInfo::from_metadata(&info).modified().ok();
     let mut result = XmlWriter::new("ListAllMyBucketsResult");
     result.add_nested("Owner", |owner| owner.add_element("ID", "warren"));
@@ -308,7 +312,7 @@ async fn list_objects(fs: &FolderFs, request: &S3Request) -> S3Result {
     let page = fs.run_blocking_at(".".into(), move |dir, _| Ok(list::list_page(dir, &query))).await??;
 
     let is_encoded = request.parameter("encoding-type") == "url";
-    let name = |text: &str| if is_encoded { encode_key(text) } else { text.to_owned() };
+    let name = |text: &str| if is_encoded { percent_encode_object_key(text) } else { text.to_owned() };
     let mut result = XmlWriter::new("ListBucketResult")
         .with_element("Name", &request.bucket)
         .with_element("Prefix", name(&prefix));

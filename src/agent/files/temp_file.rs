@@ -9,7 +9,7 @@ use std::{
 use cap_std::fs::{Dir, Metadata, OpenOptions, Permissions};
 use tokio::runtime::Handle;
 
-use super::{TEMP_PREFIX, properties};
+use super::{TEMP_PREFIX, dead_properties};
 
 /// A temporary file that is removed on drop, unless it has been renamed into place.
 #[derive(Debug)]
@@ -32,8 +32,8 @@ impl TempFile {
         let file = dir.open_with(&temp_path, OpenOptions::new().write(true).create_new(true))?;
         let temp_file = Self { dir, temp_path, destination: path.to_owned(), is_renamed: false };
         if let Ok(existing) = existing {
-            file.set_permissions(safe_permissions(&existing))?;
-            properties::copy(&temp_file.dir, path, &temp_file.temp_path);
+            file.set_permissions(permissions_without_setuid(&existing))?;
+            dead_properties::copy(&temp_file.dir, path, &temp_file.temp_path);
         }
         Ok((file.into_std(), temp_file))
     }
@@ -66,7 +66,7 @@ impl TempFile {
 
 /// Returns the permissions to copy to a caller's file. The setuid and setgid bits are dropped, so that the
 /// file cannot run as the agent's user, which may be root.
-pub(crate) fn safe_permissions(existing: &Metadata) -> Permissions {
+pub(crate) fn permissions_without_setuid(existing: &Metadata) -> Permissions {
     #[cfg(unix)]
     {
         use cap_std::fs::PermissionsExt;

@@ -11,7 +11,7 @@ use warren_core::{
     state::{ConfigEdit, FeatureLevel, GroupCommand, GroupState, Proposal, ProposalRejection, Revision},
 };
 
-use crate::request::{LeaderRequest, RequestOrigin};
+use crate::leader_request::{LeaderRequest, RequestOrigin};
 
 /// Prefix that marks an author as an agent.
 const AGENT_AUTHOR_PREFIX: &str = "agent ";
@@ -106,7 +106,7 @@ fn check_agent_command(
         }
         GroupCommand::Config { expected, change: ConfigEdit::PutResource { name, resource } } => {
             // The proposal must apply to the same revision that is checked here.
-            check_revision(*expected, state.revision)?;
+            check_expected_revision(*expected, state.revision)?;
             // A resource with a login would make every member send the site's password to a target of this
             // agent's choice.
             let ResourceKind::Tcp(target) = &resource.kind else {
@@ -139,7 +139,7 @@ fn check_agent_command(
     if permitted { Ok(()) } else { Err(ProposalRejection::NotPermitted(from)) }
 }
 
-fn check_revision(expected: Option<Revision>, actual: Revision) -> Result<(), ProposalRejection> {
+fn check_expected_revision(expected: Option<Revision>, actual: Revision) -> Result<(), ProposalRejection> {
     match expected {
         Some(expected) if expected == actual => Ok(()),
         _ => Err(ProposalRejection::Stale { expected: expected.unwrap_or_default(), actual }),

@@ -13,11 +13,11 @@ use warren_core::{
 
 use crate::{
     commit::commit_own_command,
-    member::LocalMember,
+    leader_request::LeaderError,
+    local_member::LocalMember,
     membership::{self, JoiningMember, MEMBERSHIP_CHANGE_TIMEOUT},
     options::RaftProfile,
     raft_types::RaftMembership,
-    request::LeaderError,
 };
 
 /// Maximum number of voters. With more, every change would wait for more disks.
@@ -67,7 +67,7 @@ impl MaintenanceTask {
 /// `level` is the highest feature level that all members support. `caught_up` lists the learners that are
 /// ready for promotion, `dead` the voters that have been down long enough to be demoted, and `live` counts
 /// the voters that are not down.
-fn next_task(
+fn next_maintenance_task(
     membership: &RaftMembership,
     state: &GroupState,
     level: FeatureLevel,
@@ -130,7 +130,12 @@ struct ConditionTimer(BTreeMap<AgentId, Instant>);
 impl ConditionTimer {
     /// Records which agents meet the condition at `now`, and returns those that have met it for at least
     /// `min_duration`.
-    fn update(&mut self, matching: &[AgentId], now: Instant, min_duration: Duration) -> Vec<AgentId> {
+    fn update_and_list_sustained(
+        &mut self,
+        matching: &[AgentId],
+        now: Instant,
+        min_duration: Duration,
+    ) -> Vec<AgentId> {
         self.0.retain(|agent, _| matching.contains(agent));
         for agent in matching {
             self.0.entry(*agent).or_insert(now);
@@ -175,9 +180,9 @@ pub(crate) async fn run(member: Arc<LocalMember>) {
             }
         }
         let min_duration = promotion_delay(member.options.profile);
-        let caught_up = caught_up.update(&caught_up_learners(&member), now, min_duration);
+        let caught_up = caught_up.update_and_list_sustained(&caught_up_learners(&member), now, min_duration);
         let down = down_voters(&member);
-        let dead = dead.update(&down, now, member.tuning.dead_voter_timeout);
+        let dead = dead.update_and_list_sustained(&down, now, member.tuning.dead_voter_timeout);
         if let Err(error) = run_next_task(&member, &caught_up, &dead, &down).await {
             tracing::debug!(error = %error, "group maintenance failed, retrying");
         }
@@ -230,7 +235,7 @@ async fn run_next_task(
     let level =
         common_feature_level(&membership, member.me(), member.tuning.level, &member.peers.feature_levels());
     let live = membership.voters.iter().filter(|voter| !down.contains(voter)).count();
-    let Some(task) = next_task(&membership, &member.state(), level, caught_up, dead, live) else {
+    let Some(task) = next_maintenance_task(&membership, &member.state(), level, caught_up, dead, live) else {
         return Ok(());
     };
     tracing::debug!(task = task.as_str(), "running group maintenance");
@@ -249,7 +254,7 @@ async fn run_next_task(
             commit_own_command(member, GroupCommand::Level { level }, deadline).await.map(drop)
         }
         MaintenanceTask::RemoveNode(agent) => {
-            membership::remove_node(member, &membership, agent, deadline).await
+            membership::remove_raft_node(member, &membership, agent, deadline).await
         }
         MaintenanceTask::Promote(agent) => membership::promote_learner(member, agent, deadline).await,
         MaintenanceTask::Demote(agent) => {
@@ -309,7 +314,7 @@ mod tests {
         dead: &[AgentId],
     ) -> Option<MaintenanceTask> {
         let live = membership.voters.iter().filter(|voter| !dead.contains(voter)).count();
-        next_task(membership, state, FeatureLevel::OLDEST, caught_up, dead, live)
+        next_maintenance_task(membership, state, FeatureLevel::OLDEST, caught_up, dead, live)
     }
 
     #[test]
@@ -327,12 +332,12 @@ mod tests {
         assert_eq!(level(&[(2, FeatureLevel::OLDEST)]), FeatureLevel::OLDEST);
         assert_eq!(level(&[]), FeatureLevel::OLDEST, "an unresponsive member counts as the oldest level");
         assert_eq!(
-            next_task(&two, &state(&[1, 2]), newest, &[], &[], 2),
+            next_maintenance_task(&two, &state(&[1, 2]), newest, &[], &[], 2),
             Some(MaintenanceTask::RaiseFeatureLevel(newest))
         );
         let mut raised = state(&[1, 2]);
         raised.level = newest;
-        assert_eq!(next_task(&two, &raised, newest, &[], &[], 2), None);
+        assert_eq!(next_maintenance_task(&two, &raised, newest, &[], &[], 2), None);
     }
 
     #[test]
@@ -427,11 +432,11 @@ mod tests {
         let (mut caught_up, start, min_duration) =
             (ConditionTimer::default(), Instant::now(), Duration::from_secs(2));
         let at = |ms| start + Duration::from_millis(ms);
-        assert_eq!(caught_up.update(&[id(2)], at(0), min_duration), []);
-        assert_eq!(caught_up.update(&[id(2)], at(1_900), min_duration), []);
-        assert_eq!(caught_up.update(&[id(2)], at(2_000), min_duration), [id(2)]);
-        assert_eq!(caught_up.update(&[], at(2_100), min_duration), []);
-        assert_eq!(caught_up.update(&[id(2)], at(2_200), min_duration), []);
+        assert_eq!(caught_up.update_and_list_sustained(&[id(2)], at(0), min_duration), []);
+        assert_eq!(caught_up.update_and_list_sustained(&[id(2)], at(1_900), min_duration), []);
+        assert_eq!(caught_up.update_and_list_sustained(&[id(2)], at(2_000), min_duration), [id(2)]);
+        assert_eq!(caught_up.update_and_list_sustained(&[], at(2_100), min_duration), []);
+        assert_eq!(caught_up.update_and_list_sustained(&[id(2)], at(2_200), min_duration), []);
     }
 
     #[test]

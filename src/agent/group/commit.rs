@@ -12,8 +12,8 @@ use warren_core::state::{GroupCommand, Proposal, ProposalResult, RequestId};
 use crate::{
     authorize,
     error::ProposeError,
-    member::{LocalMember, RaftStatus},
-    request::LeaderError,
+    leader_request::LeaderError,
+    local_member::{LocalMember, RaftStatus},
 };
 
 /// How often a pending write checks that this member is still the leader.
@@ -26,7 +26,7 @@ pub(crate) async fn commit_proposal(
     deadline: Instant,
 ) -> Result<ProposalResult, LeaderError> {
     proposal.at_ms = now_ms();
-    let writing = member.write(member.raft.client_write(proposal));
+    let writing = member.with_write_gate(member.raft.client_write(proposal));
     let written = await_while_leader(member, deadline, writing).await?;
     // Only Raft's internal entries have no result, and a proposal is not one of them.
     written.map_err(map_write_error)?.data.0.ok_or(LeaderError::NotLeader { sent: true })

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use warren_core::id::AgentId;
 
-use crate::fence::is_plausible_successor;
+use crate::rpc_fence::is_plausible_later_epoch;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct EpochClaims {
@@ -35,7 +35,7 @@ impl EpochClaims {
     /// report it.
     pub(crate) fn confirmed_epoch(&self, own: u64, is_voter: impl Fn(AgentId) -> bool) -> Option<u64> {
         let claimed = self.by_peer.iter().any(|(by, epoch)| *epoch == self.gateway_epoch && is_voter(*by));
-        (claimed && is_plausible_successor(own, self.gateway_epoch)).then_some(self.gateway_epoch)
+        (claimed && is_plausible_later_epoch(own, self.gateway_epoch)).then_some(self.gateway_epoch)
     }
 }
 

@@ -19,31 +19,32 @@ use tokio::{
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use warren_api::v1::peer_server::PeerServer;
 use warren_core::{
+    group_view::GroupView,
     id::AgentId,
     state::{GroupCommand, GroupState, Proposal, ProposalResult, RequestId},
-    view::GroupView,
 };
 
 use crate::{
     authorize, autopilot,
     error::{JoinError, OpenLogError, ProposeError},
-    feature_level, join, leader_transfer,
-    member::{ElectionTimer, LocalMember, MAX_PROPOSALS},
+    feature_level_store, join,
+    leader_request::{LeaderRequest, LeaderResponse},
+    leader_transfer,
+    local_member::{ElectionTimer, LocalMember, MAX_PROPOSALS},
     message_limits::SizeLimitedPeerService,
     metrics::GROUP_PROPOSALS_TOTAL,
-    network::PeerNetwork,
     options::{Options, PeerDialer, RaftTiming, Tuning},
     peer_pool::{MAX_MESSAGE_BYTES, PeerPool},
+    peer_service::PeerService,
     peer_table::PeerTable,
+    peer_trust::{PeerTrust, TrustUpdate},
     ping, pre_vote, propose,
+    raft_network::PeerNetwork,
     raft_types::Raft,
-    request::{LeaderRequest, LeaderResponse},
     self_fence,
-    service::PeerService,
     signed_request::SignedRequest,
     store::{self, LogWriter, RaftStore},
-    trust::{PeerTrust, TrustUpdate},
-    view::{self, StopCause},
+    view_publisher::{self, StopCause},
 };
 
 /// How long shutdown waits for each component.
@@ -66,7 +67,7 @@ pub struct Group {
 
 impl Group {
     /// Opens and replays the Raft log, and resumes participation if this agent is already a member. The
-    /// caller must start serving [`Self::service`] soon afterward, or the peers will mark this member as
+    /// caller must start serving [`Self::peer_service`] soon afterward, or the peers will mark this member as
     /// down.
     ///
     /// # Errors
@@ -127,15 +128,15 @@ impl Group {
             shutting_down: AtomicBool::new(false),
             stop: CancellationToken::new(),
         });
-        let (view_tx, view) = watch::channel(Arc::new(view::initial_view(&member)));
+        let (view_tx, view) = watch::channel(Arc::new(view_publisher::initial_view(&member)));
         let (stop_cause_tx, stop_cause) = watch::channel(None);
         let tasks = TaskTracker::new();
-        tasks.spawn(view::publish_updates(member.clone(), view_tx, stop_cause_tx));
+        tasks.spawn(view_publisher::publish_updates(member.clone(), view_tx, stop_cause_tx));
         tasks.spawn(pre_vote::run(member.clone()));
         tasks.spawn(ping::run(member.clone()));
         tasks.spawn(autopilot::run(member.clone()));
         tasks.spawn(self_fence::stop_when_superseded(member.clone()));
-        tasks.spawn(feature_level::persist_changes(member.clone()));
+        tasks.spawn(feature_level_store::persist_changes(member.clone()));
         Ok(Self { member, view, stop_cause, writer: store.writer, tasks })
     }
 
@@ -154,7 +155,7 @@ impl Group {
     pub fn bootstrap(&self) -> BoxFuture<'_, Result<(), JoinError>> {
         Box::pin(async {
             join::bootstrap(&self.member).await?;
-            self.wait_until_listed().await
+            self.wait_until_in_view().await
         })
     }
 
@@ -176,7 +177,7 @@ impl Group {
     ) -> BoxFuture<'a, Result<(), JoinError>> {
         Box::pin(async move {
             join::join(&self.member, peers, Instant::now() + timeout).await?;
-            self.wait_until_listed().await
+            self.wait_until_in_view().await
         })
     }
 
@@ -265,7 +266,7 @@ impl Group {
     }
 
     /// Subscribes to this member's view of the group. The view may be stale while `quorum` is false.
-    pub fn watch(&self) -> watch::Receiver<Arc<GroupView>> {
+    pub fn watch_view(&self) -> watch::Receiver<Arc<GroupView>> {
         self.view.clone()
     }
 
@@ -277,7 +278,7 @@ impl Group {
     /// Fails if no leader confirms its quorum within `timeout`, or if Raft has stopped.
     pub async fn read_linearizable(&self, timeout: Duration) -> Result<Arc<GroupState>, ProposeError> {
         let deadline = Instant::now() + timeout;
-        let index = match self.submit(LeaderRequest::ReadIndex, None, deadline).await? {
+        let index = match self.submit_to_leader(LeaderRequest::ReadIndex, None, deadline).await? {
             LeaderResponse::ReadIndex { index } => index,
             LeaderResponse::Answer(_) => return Err(ProposeError::NoLeader),
         };
@@ -291,7 +292,7 @@ impl Group {
     }
 
     /// Returns the gRPC service to mount on the agent's peer listener.
-    pub fn service(&self) -> SizeLimitedPeerService {
+    pub fn peer_service(&self) -> SizeLimitedPeerService {
         let service = PeerServer::new(PeerService::new(self.member.clone()));
         let service =
             service.max_decoding_message_size(MAX_MESSAGE_BYTES).max_encoding_message_size(MAX_MESSAGE_BYTES);
@@ -317,10 +318,10 @@ impl Group {
 
     /// Stops Raft and closes the log, so that it can be opened again. The agent stays a member of its group.
     pub fn shutdown(&self) -> BoxFuture<'_, ()> {
-        Box::pin(self.close())
+        Box::pin(self.stop_raft_and_close_log())
     }
 
-    async fn close(&self) {
+    async fn stop_raft_and_close_log(&self) {
         self.member.stop.cancel();
         self.tasks.close();
         if timeout(SHUTDOWN_TIMEOUT, self.member.raft.shutdown()).await.is_err() {
@@ -335,7 +336,7 @@ impl Group {
     }
 
     /// Waits until the published view lists this member.
-    async fn wait_until_listed(&self) -> Result<(), JoinError> {
+    async fn wait_until_in_view(&self) -> Result<(), JoinError> {
         let me = self.member.me();
         let mut view = self.view.clone();
         let listed =
@@ -362,7 +363,7 @@ impl Group {
         self.member.elections_started.load(std::sync::atomic::Ordering::Relaxed)
     }
 
-    fn submit<'a>(
+    fn submit_to_leader<'a>(
         &'a self,
         request: LeaderRequest,
         signed: Option<&'a SignedRequest>,
@@ -378,7 +379,7 @@ impl Group {
         timeout: Duration,
     ) -> Result<ProposalResult, ProposeError> {
         let deadline = Instant::now() + timeout;
-        let response = self.submit(request, signed, deadline).await;
+        let response = self.submit_to_leader(request, signed, deadline).await;
         let result = response.and_then(|response| match response {
             LeaderResponse::Answer(answer) => Ok(answer),
             LeaderResponse::ReadIndex { .. } => Err(ProposeError::NoLeader),

@@ -10,9 +10,9 @@ use warren_core::id::AgentId;
 
 use crate::{
     error::JoinError,
-    member::{LocalMember, RaftStatus},
+    leader_request::LeaderError,
+    local_member::{LocalMember, RaftStatus},
     membership::{self, JoiningMember},
-    request::LeaderError,
 };
 
 /// Timeout for bootstrapping, which writes only to the local disk.
@@ -205,7 +205,7 @@ async fn send_join_request(
         Ok(Ok(response)) => response.into_inner(),
         Ok(Err(status)) if matches!(status.code(), Code::PermissionDenied | Code::InvalidArgument) => {
             if member.membership().nodes.contains_key(&peer) {
-                member.trust.record_rejection(peer, &status, member.log.identity().epoch);
+                member.trust.record_epoch_from_rejection(peer, &status, member.log.identity().epoch);
             }
             return JoinReply::Rejected(status.message().to_owned());
         }

@@ -6,7 +6,7 @@
 
 use warren_core::id::AgentId;
 
-use crate::member::LocalMember;
+use crate::local_member::LocalMember;
 
 /// What this member knows about a sender of Raft RPCs that is not a voter in the local log.
 #[derive(Debug, Clone, Copy, Default)]

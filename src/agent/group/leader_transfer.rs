@@ -24,7 +24,7 @@ use warren_api::v1::TransferLeadershipRequest;
 use warren_core::id::AgentId;
 
 use crate::{
-    member::LocalMember,
+    local_member::LocalMember,
     pre_vote,
     raft_types::{LogId, RaftMembership, RaftMetrics, Types, Vote, agent_id},
 };

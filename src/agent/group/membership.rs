@@ -25,9 +25,9 @@ use warren_core::{
 use crate::{
     commit::{await_while_leader, commit_own_command, commit_proposal, map_write_error},
     error::ProposeError,
-    member::LocalMember,
+    leader_request::LeaderError,
+    local_member::LocalMember,
     raft_types::{RaftMembership, RaftNode},
-    request::LeaderError,
 };
 
 /// Timeout for one membership change.
@@ -73,11 +73,11 @@ pub(crate) async fn add_member(
         Some(existing) if existing == *node => {}
         Some(_) => {
             tracing::info!(%agent, address = node.address, "updating member address");
-            commit_change(member, ChangeMembers::SetNodes(nodes), deadline).await?;
+            commit_membership_change(member, ChangeMembers::SetNodes(nodes), deadline).await?;
         }
         None => {
             tracing::info!(%agent, name = node.name, address = node.address, "adding learner");
-            commit_change(member, ChangeMembers::AddNodes(nodes), deadline).await?;
+            commit_membership_change(member, ChangeMembers::AddNodes(nodes), deadline).await?;
         }
     }
     let state = member.state();
@@ -123,14 +123,14 @@ pub(crate) async fn remove_member(
     };
     if result.is_ok() {
         tracing::info!(agent = %leaver, author, "agent permanently removed from the group");
-        remove_node(member, &membership, leaver, deadline).await?;
+        remove_raft_node(member, &membership, leaver, deadline).await?;
     }
     Ok(result)
 }
 
 /// Removes an agent from the Raft membership, first as a voter and then as a learner. The caller must hold
 /// the membership lock.
-pub(crate) async fn remove_node(
+pub(crate) async fn remove_raft_node(
     member: &LocalMember,
     membership: &RaftMembership,
     leaver: AgentId,
@@ -144,11 +144,12 @@ pub(crate) async fn remove_node(
             // The next leader removes the learner.
             return commit_self_demotion(member, change).await;
         }
-        commit_change(member, change, deadline).await?;
+        commit_membership_change(member, change, deadline).await?;
     }
     if membership.nodes.contains_key(&leaver) {
         tracing::info!(agent = %leaver, "removing learner");
-        commit_change(member, ChangeMembers::RemoveNodes([leaver.number()].into()), deadline).await?;
+        commit_membership_change(member, ChangeMembers::RemoveNodes([leaver.number()].into()), deadline)
+            .await?;
     }
     Ok(())
 }
@@ -160,7 +161,7 @@ pub(crate) async fn promote_learner(
     deadline: Instant,
 ) -> Result<(), LeaderError> {
     tracing::info!(agent = %learner, "promoting learner to voter");
-    commit_change(member, ChangeMembers::AddVoterIds([learner.number()].into()), deadline).await
+    commit_membership_change(member, ChangeMembers::AddVoterIds([learner.number()].into()), deadline).await
 }
 
 /// Demotes a voter to learner, so that another member can take its place.
@@ -172,7 +173,7 @@ pub(crate) async fn demote_voter(
 ) -> Result<(), LeaderError> {
     check_removal_keeps_quorum(member, membership, voter)?;
     tracing::info!(agent = %voter, "demoting unreachable voter to learner");
-    commit_change(member, ChangeMembers::RemoveVoters([voter.number()].into()), deadline).await
+    commit_membership_change(member, ChangeMembers::RemoveVoters([voter.number()].into()), deadline).await
 }
 
 /// Completes a joint consensus that a previous leader started. A voter that it drops becomes a learner, and
@@ -183,7 +184,7 @@ pub(crate) async fn leave_joint_consensus(
 ) -> Result<(), LeaderError> {
     let membership = member.metrics().membership_config;
     let [_, .., goal] = membership.membership().get_joint_config().as_slice() else { return Ok(()) };
-    commit_change(member, ChangeMembers::ReplaceAllVoters(goal.clone()), deadline).await
+    commit_membership_change(member, ChangeMembers::ReplaceAllVoters(goal.clone()), deadline).await
 }
 
 /// Serializes membership changes. A local lock is enough, because only the leader changes the membership.
@@ -195,13 +196,13 @@ async fn lock_membership(member: &LocalMember, deadline: Instant) -> Result<Mute
 
 /// Commits a membership change. Voters that it drops stay as learners, including those dropped by an
 /// unfinished change of a previous leader.
-async fn commit_change(
+async fn commit_membership_change(
     member: &LocalMember,
     change: ChangeMembers<u64, RaftNode>,
     deadline: Instant,
 ) -> Result<(), LeaderError> {
     let deadline = deadline.min(Instant::now() + MEMBERSHIP_CHANGE_TIMEOUT);
-    let changing = member.write(member.raft.change_membership(change, true));
+    let changing = member.with_write_gate(member.raft.change_membership(change, true));
     let changed = await_while_leader(member, deadline, changing).await?;
     changed.map(drop).map_err(map_write_error)
 }
@@ -212,7 +213,7 @@ async fn commit_self_demotion(
     member: &LocalMember,
     change: ChangeMembers<u64, RaftNode>,
 ) -> Result<(), LeaderError> {
-    let changing = member.write(member.raft.change_membership(change, true));
+    let changing = member.with_write_gate(member.raft.change_membership(change, true));
     let changed = timeout(MEMBERSHIP_CHANGE_TIMEOUT, changing).await;
     changed.map_err(|_| LeaderError::Failed(ProposeError::Timeout))?.map(drop).map_err(map_write_error)
 }

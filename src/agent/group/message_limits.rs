@@ -19,7 +19,8 @@ use tonic::{
 use warren_api::v1::peer_server::PeerServer;
 
 use crate::{
-    leader_eligibility::may_act_as_leader, member::LocalMember, options::PeerCaller, service::PeerService,
+    leader_eligibility::may_act_as_leader, local_member::LocalMember, options::PeerCaller,
+    peer_service::PeerService,
 };
 
 /// Maximum request size for an agent that is not a member, in bytes.

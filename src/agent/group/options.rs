@@ -133,7 +133,7 @@ pub(crate) struct RaftTiming {
 
 impl RaftTiming {
     /// Returns how long after the leader's last heartbeat no other member can be elected.
-    /// `LocalMember::lease` extends this on slow disks.
+    /// `LocalMember::leader_lease` extends this on slow disks.
     pub(crate) const fn lease(self) -> Duration {
         self.election_max
     }

@@ -66,7 +66,7 @@ impl PeerReport {
 impl PeerTable {
     /// Makes the table track exactly `others`, and returns those without a ping in flight. The caller must
     /// ping each of them and record a response or a miss.
-    pub(crate) fn start_pings(&self, others: &BTreeSet<AgentId>, now: Instant) -> Vec<AgentId> {
+    pub(crate) fn claim_peers_to_ping(&self, others: &BTreeSet<AgentId>, now: Instant) -> Vec<AgentId> {
         let mut table = self.0.lock();
         table.retain(|peer, _| others.contains(peer));
         let due = others.iter().filter(|peer| {
@@ -76,7 +76,7 @@ impl PeerTable {
         due.copied().collect()
     }
 
-    pub(crate) fn record_response(&self, peer: AgentId, report: PeerReport, now: Instant) {
+    pub(crate) fn record_ping_response(&self, peer: AgentId, report: PeerReport, now: Instant) {
         if let Some(record) = self.0.lock().get_mut(&peer) {
             record.detector.record_response(now);
             record.last_contact = Some(now);
@@ -85,7 +85,7 @@ impl PeerTable {
         }
     }
 
-    pub(crate) fn record_miss(&self, peer: AgentId, now: Instant) {
+    pub(crate) fn record_missed_ping(&self, peer: AgentId, now: Instant) {
         if let Some(record) = self.0.lock().get_mut(&peer) {
             record.detector.record_miss(now);
             record.report.reachable_peers.clear();
@@ -202,15 +202,15 @@ mod tests {
         let (table, start) = (PeerTable::default(), Instant::now());
         let at = |ms| start + Duration::from_millis(ms);
         let [b, c] = [2, 3].map(AgentId::from_random);
-        table.start_pings(&agents(&[2, 3]), start);
+        table.claim_peers_to_ping(&agents(&[2, 3]), start);
         table.record_connection_refused(c);
         assert_eq!(
             table.exited_peers(at(5_000)),
             agents(&[]),
             "a firewall may refuse for a peer that was never reached"
         );
-        table.record_response(b, PeerReport::default(), at(0));
-        table.record_miss(b, at(500));
+        table.record_ping_response(b, PeerReport::default(), at(0));
+        table.record_missed_ping(b, at(500));
         assert_eq!(table.exited_peers(at(5_000)), agents(&[]), "a timeout does not prove an exit");
         table.record_connection_refused(b);
         assert_eq!(table.exited_peers(at(900)), agents(&[]));
@@ -227,34 +227,34 @@ mod tests {
     fn peer_reachable_only_by_others_is_suspect() {
         let (table, mut now) = (PeerTable::default(), Instant::now());
         let [b, c] = [2, 3].map(AgentId::from_random);
-        assert_eq!(table.start_pings(&agents(&[2, 3]), now).len(), 2);
-        assert_eq!(table.start_pings(&agents(&[2, 3]), now), [], "each peer has a ping in flight");
+        assert_eq!(table.claim_peers_to_ping(&agents(&[2, 3]), now).len(), 2);
+        assert_eq!(table.claim_peers_to_ping(&agents(&[2, 3]), now), [], "each peer has a ping in flight");
         for _ in 0..10 {
             now += Duration::from_millis(500);
-            table.record_response(
+            table.record_ping_response(
                 b,
                 PeerReport { reachable_peers: agents(&[3]), ..PeerReport::default() },
                 now,
             );
-            table.record_miss(c, now);
+            table.record_missed_ping(c, now);
         }
         assert_eq!(table.health()[&c].0, HealthState::Suspect);
         assert_eq!(table.count_responsive(&agents(&[1, 2, 3]), AgentId::from_random(1)), 2);
         assert_eq!(table.reachable_peers(now), [b]);
         assert_eq!(table.transfer_candidates(), agents(&[2]), "{c} does not answer");
-        table.record_response(b, PeerReport { shutting_down: true, ..PeerReport::default() }, now);
+        table.record_ping_response(b, PeerReport { shutting_down: true, ..PeerReport::default() }, now);
         assert_eq!(table.transfer_candidates(), agents(&[]));
         assert_eq!(table.health()[&c], (HealthState::Down, "unreachable from all peers"));
         // A peer that left the group is dropped from the table.
-        table.start_pings(&agents(&[2]), now);
+        table.claim_peers_to_ping(&agents(&[2]), now);
         assert!(!table.health().contains_key(&c));
-        table.record_response(b, PeerReport { leader: Some(c), ..PeerReport::default() }, now);
+        table.record_ping_response(b, PeerReport { leader: Some(c), ..PeerReport::default() }, now);
         assert!(table.is_followed_by_voter(c, &agents(&[2])));
         assert!(!table.is_followed_by_voter(c, &agents(&[1])), "only voters' reports count");
-        table.record_miss(b, now);
+        table.record_missed_ping(b, now);
         assert!(!table.is_followed_by_voter(c, &agents(&[2])));
         assert!(table.leader_has_quorum(b), "quorum is assumed without a report");
-        table.record_response(b, PeerReport { has_quorum: Some(false), ..PeerReport::default() }, now);
+        table.record_ping_response(b, PeerReport { has_quorum: Some(false), ..PeerReport::default() }, now);
         assert!(!table.leader_has_quorum(b));
         table.record_incoming_ping(b, now + Duration::from_secs(9));
         assert_eq!(table.reachable_peers(now + Duration::from_secs(10)), [b]);

@@ -9,7 +9,7 @@ use warren_api::v1;
 use warren_core::id::AgentId;
 
 use crate::{
-    member::{LocalMember, RaftStatus},
+    local_member::{LocalMember, RaftStatus},
     peer_table::PeerReport,
     raft_types::RaftNode,
 };
@@ -32,7 +32,7 @@ pub(crate) async fn run(member: Arc<LocalMember>) {
         let nodes = member.membership().nodes;
         let others = nodes.keys().copied().filter(|peer| *peer != member.me()).collect();
         // Each peer has at most one ping in flight, so the group's size bounds the number of tasks.
-        for peer in member.peers.start_pings(&others, Instant::now()) {
+        for peer in member.peers.claim_peers_to_ping(&others, Instant::now()) {
             let Some(node) = nodes.get(&peer).cloned() else { continue };
             let member = member.clone();
             pings.spawn(async move {
@@ -41,9 +41,9 @@ pub(crate) async fn run(member: Arc<LocalMember>) {
                 let now = Instant::now();
                 match response {
                     Some(response) => {
-                        member.peers.record_response(peer, PeerReport::from_response(&response), now);
+                        member.peers.record_ping_response(peer, PeerReport::from_response(&response), now);
                     }
-                    None => member.peers.record_miss(peer, now),
+                    None => member.peers.record_missed_ping(peer, now),
                 }
             });
         }
@@ -71,7 +71,7 @@ pub(crate) async fn ping_peer(
     match response {
         Ok(Ok(response)) => Some(response.into_inner()),
         Ok(Err(status)) => {
-            member.trust.record_rejection(peer, &status, member.log.identity().epoch);
+            member.trust.record_epoch_from_rejection(peer, &status, member.log.identity().epoch);
             if is_connection_refused(&status) {
                 member.peers.record_connection_refused(peer);
             }

@@ -31,7 +31,7 @@ use tokio::time::{Instant, sleep};
 use warren_core::id::AgentId;
 
 use crate::{
-    member::{LocalMember, RaftStatus},
+    local_member::{LocalMember, RaftStatus},
     metrics::RAFT_ELECTIONS_TOTAL,
     options::RaftTiming,
     ping::ping_peer,
@@ -235,7 +235,7 @@ fn next_action(
     }
     let rank = election_rank(&membership.voters, member.me(), last_leader);
     let mut wait =
-        (wait.duration(member.timing, member.lease(), rank) * backoff_factor).min(MAX_ELECTION_DELAY);
+        (wait.duration(member.timing, member.leader_lease(), rank) * backoff_factor).min(MAX_ELECTION_DELAY);
     if member.shutting_down.load(Relaxed) {
         wait += member.timing.shutdown_election_delay();
     }
@@ -310,7 +310,7 @@ async fn run_pre_vote(
 /// Returns the current leader, if this member has heard from it within the lease. This is the leader that the
 /// member reports in responses to pings and join requests.
 pub(crate) fn live_leader(member: &LocalMember) -> Option<AgentId> {
-    let lease = member.lease();
+    let lease = member.leader_lease();
     let metrics = member.raft.metrics();
     let metrics = metrics.borrow();
     let leader =

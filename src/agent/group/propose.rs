@@ -23,9 +23,9 @@ use crate::{
     authorize,
     commit::{await_while_leader, commit_proposal},
     error::ProposeError,
-    member::{LocalMember, RaftStatus},
+    leader_request::{LeaderError, LeaderRequest, LeaderResponse, RequestOrigin},
+    local_member::{LocalMember, RaftStatus},
     membership,
-    request::{LeaderError, LeaderRequest, LeaderResponse, RequestOrigin},
     signed_request::SignedRequest,
 };
 
@@ -52,9 +52,11 @@ pub(crate) async fn submit(
             RaftStatus::Uninitialized => Err(LeaderError::Failed(ProposeError::NotReady)),
             RaftStatus::Stopped(cause) => Err(LeaderError::Failed(ProposeError::Stopped(cause))),
             RaftStatus::Leader | RaftStatus::LeaderWithoutQuorum => {
-                execute(member, &request, origin, deadline).await
+                execute_as_leader(member, &request, origin, deadline).await
             }
-            RaftStatus::Follower(leader) => forward(member, leader, &request, signed, deadline).await,
+            RaftStatus::Follower(leader) => {
+                forward_to_leader(member, leader, &request, signed, deadline).await
+            }
             RaftStatus::Leaderless => Err(LeaderError::NotLeader { sent: false }),
         };
         let failure = match result {
@@ -109,7 +111,7 @@ pub(crate) async fn submit(
 }
 
 /// Authorizes and executes a request on the leader.
-pub(crate) async fn execute(
+pub(crate) async fn execute_as_leader(
     member: &Arc<LocalMember>,
     request: &LeaderRequest,
     origin: RequestOrigin,
@@ -163,7 +165,7 @@ async fn read_index(member: &Arc<LocalMember>, deadline: Instant) -> Result<u64,
 }
 
 /// Sends a request to the leader, without retrying.
-async fn forward(
+async fn forward_to_leader(
     member: &LocalMember,
     leader: AgentId,
     request: &LeaderRequest,
@@ -207,7 +209,9 @@ async fn forward(
     let Ok(answer) = answer else { return Err(LeaderError::Failed(ProposeError::Timeout)) };
     member.pool.record_rpc_result(leader, answer.is_ok());
     let outcome = answer
-        .inspect_err(|status| member.trust.record_rejection(leader, status, member.log.identity().epoch))
+        .inspect_err(|status| {
+            member.trust.record_epoch_from_rejection(leader, status, member.log.identity().epoch)
+        })
         .map_err(|status| reason(status.message().to_owned()))?
         .into_inner()
         .outcome;

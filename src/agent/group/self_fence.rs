@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::member::LocalMember;
+use crate::local_member::LocalMember;
 
 /// Waits until a later epoch is confirmed, then stops Raft. The epoch is persisted first, so that the member
 /// stays fenced after a restart.

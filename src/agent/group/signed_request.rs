@@ -9,7 +9,7 @@ use bytes::Bytes;
 use warren_api::convert::{ConvertError, GroupChangeRequest, GroupOperation, decode_change_request};
 use warren_core::state::{MAX_CACHED_RESULTS, Proposal, ProposalRejection};
 
-use crate::{authorize, member::LocalMember, request::LeaderRequest};
+use crate::{authorize, leader_request::LeaderRequest, local_member::LocalMember};
 
 /// Authors are truncated to this many bytes.
 const MAX_AUTHOR_BYTES: usize = 128;
@@ -62,7 +62,10 @@ impl fmt::Debug for SignedRequest {
 /// machine to detect a replay.
 ///
 /// A leader that has never received a gateway's keys cannot check the signature, and trusts its members.
-pub(crate) fn verify(member: &LocalMember, signed: &SignedRequest) -> Result<(), ProposalRejection> {
+pub(crate) fn verify_signature_and_age(
+    member: &LocalMember,
+    signed: &SignedRequest,
+) -> Result<(), ProposalRejection> {
     let last = member.log.last_log_id().map_or(0, |last| last.index);
     verify_with(signed, &member.options.group.to_string(), last, |message, signature| {
         member.trust.verify_gateway_signature(message, signature).unwrap_or(true)

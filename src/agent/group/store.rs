@@ -68,7 +68,7 @@ pub(crate) fn open_in_memory(
 ) -> Result<RaftStore, OpenLogError> {
     let path = PathBuf::from("memory");
     let disk = RaftDatabase::with_backend(file).map_err(|error| database::to_open_error(&path, error))?;
-    load_store(disk, path, group, me, LogWriter::inline)
+    load_store(disk, path, group, me, LogWriter::without_thread)
 }
 
 fn load_store(

@@ -15,7 +15,7 @@ pub(crate) fn vote_term(vote: &Vote) -> u64 {
 }
 
 /// Returns whether a member at term `own` may accept the term `claimed`.
-pub(crate) const fn is_plausible(claimed: u64, own: u64) -> bool {
+pub(crate) const fn is_plausible_term(claimed: u64, own: u64) -> bool {
     claimed <= own.saturating_add(MAX_MISSED_TERMS)
 }
 
@@ -51,7 +51,11 @@ mod tests {
 
     #[test]
     fn huge_term_jumps_are_implausible() {
-        assert!(is_plausible(7, 900) && is_plausible(1_000_900, 900) && !is_plausible(1_000_901, 900));
-        assert!(!is_plausible(u64::MAX, u64::MAX / 2));
+        assert!(
+            is_plausible_term(7, 900)
+                && is_plausible_term(1_000_900, 900)
+                && !is_plausible_term(1_000_901, 900)
+        );
+        assert!(!is_plausible_term(u64::MAX, u64::MAX / 2));
     }
 }

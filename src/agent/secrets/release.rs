@@ -15,7 +15,7 @@ use warren_core::{
     state::StoredSecret,
 };
 use warren_net::tls::{CertVerification, ClientCertificate, ClientCertificateError, TlsPeer};
-use warren_protocols::account::SecretNotAllowed;
+use warren_protocols::site_account::SecretNotAllowed;
 use zeroize::Zeroizing;
 
 /// Name of the counter of uses that a policy refused, labeled by `rule`.
@@ -64,7 +64,7 @@ pub enum SecretChannel<'a> {
     Handshake(VerifiesServer),
 }
 
-/// Proof that a TLS handshake will verify the server. Only [`Secret::client_certificate`] can construct it.
+/// Proof that a TLS handshake will verify the server. Only [`Secret::release_as_client_certificate`] can construct it.
 #[derive(Debug, Clone, Copy)]
 pub struct VerifiesServer(());
 
@@ -120,7 +120,11 @@ impl Secret {
     /// # Errors
     ///
     /// Fails if [`Self::release`] would fail whatever certificate the server presents.
-    pub fn precheck(&self, purpose: &SecretPurpose<'_>, may_use_tls: bool) -> Result<(), SecretNotAllowed> {
+    pub fn precheck_policy(
+        &self,
+        purpose: &SecretPurpose<'_>,
+        may_use_tls: bool,
+    ) -> Result<(), SecretNotAllowed> {
         self.check_policy(purpose, if may_use_tls { Transport::VerifiedTls } else { Transport::Plain })
     }
 
@@ -130,7 +134,7 @@ impl Secret {
     ///
     /// The outer error is a policy refusal. The inner one means that the value is not a valid certificate and
     /// key.
-    pub fn client_certificate(
+    pub fn release_as_client_certificate(
         &self,
         target: &Target,
         server_name: &str,
@@ -147,7 +151,7 @@ impl Secret {
     /// # Errors
     ///
     /// Fails if the policy does not allow this use for `target`.
-    pub fn ca_bundle(&self, target: &Target) -> Result<CertVerification, SecretNotAllowed> {
+    pub fn release_as_ca_bundle(&self, target: &Target) -> Result<CertVerification, SecretNotAllowed> {
         let purpose = SecretPurpose {
             recipient: Recipient::Server(target),
             usage: SecretUse::CaBundle,
@@ -159,7 +163,7 @@ impl Secret {
     }
 
     /// Puts a value that was obtained with this secret, such as an access token, under the same policy.
-    pub fn derive(&self, value: SecretValue) -> Self {
+    pub fn with_derived_value(&self, value: SecretValue) -> Self {
         Self { value, ..self.clone() }
     }
 
@@ -312,7 +316,7 @@ mod tests {
     #[test]
     fn secret_and_derived_values_follow_policy() {
         let secret = Secret::for_test("hunter2");
-        let derived = secret.derive(Zeroizing::new(b"hunter2".to_vec()).into());
+        let derived = secret.with_derived_value(Zeroizing::new(b"hunter2".to_vec()).into());
         for secret in [secret, derived] {
             let challenge = AuthMethod::ChallengeResponse;
             assert_eq!(release(&secret, "erp.corp:443", challenge).unwrap(), b"hunter2");
@@ -330,7 +334,8 @@ mod tests {
     fn password_or_key_is_not_released_as_ca_bundle() {
         let key = "-----BEGIN PRIVATE KEY----- MIGH -----END PRIVATE KEY-----";
         for (value, rule) in [("hunter2", PolicyRefusal::Use), (key, PolicyRefusal::PrivateKey)] {
-            let refused = Secret::for_test(value).ca_bundle(&"erp.corp:443".parse().unwrap()).unwrap_err();
+            let refused =
+                Secret::for_test(value).release_as_ca_bundle(&"erp.corp:443".parse().unwrap()).unwrap_err();
             assert_eq!(refused.rule, rule);
         }
     }

@@ -11,9 +11,9 @@ use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::sync::watch;
 use warren_core::{
+    group_view::GroupView,
     id::{GroupId, Name},
     state::StoredSecret,
-    view::GroupView,
 };
 use warren_identity::{SiteKey, SiteKeyError, SitePublicKey};
 

@@ -118,7 +118,7 @@ impl VaultClient {
         if engine.as_ref().and_then(Value::as_str).is_some_and(|engine| ["kv", "generic"].contains(&engine)) {
             let guard = entry.request_lock.clone().lock_owned().await;
             self.clone().refresh_entry(entry.clone(), RefreshTrigger::Login { refresh: false }, guard).await;
-            return entry.cache.lock().diagnose(reference);
+            return entry.cache.lock().check_readable_listing_fields(reference);
         }
         let request = VaultRequest::post("sys/capabilities-self", json!({ "paths": [reference.path] }));
         let response = self.send_authenticated(&entry.config, &request).await.map_err(to_source_error)?.0;
@@ -138,7 +138,9 @@ impl VaultClient {
     /// the leases.
     pub async fn shutdown(&self) {
         let revoke = async {
-            let Some((config, token)) = self.0.tokens.lock().await.close() else { return Ok(()) };
+            let Some((config, token)) = self.0.tokens.lock().await.close_and_take_token() else {
+                return Ok(());
+            };
             if token.is_from_login {
                 let request = VaultRequest::post("auth/token/revoke-self", Value::Null);
                 return token.send(&config, &request).await.map(drop);
@@ -170,7 +172,7 @@ impl VaultClient {
             tokens.renew_if_due().await;
             tokens.generation()
         };
-        self.evict_unreferenced();
+        self.evict_unconfigured_paths();
         let trigger = RefreshTrigger::Maintenance { token };
         for entry in self.entries() {
             if entry.cache.lock().due_action(trigger, Instant::now()) != DueAction::Wait
@@ -265,7 +267,7 @@ impl VaultClient {
     }
 
     /// Evicts paths that the config no longer refers to. Their leases are left to expire.
-    fn evict_unreferenced(&self) {
+    fn evict_unconfigured_paths(&self) {
         let config = (self.0.config)();
         let is_referenced = |path: &String| {
             config.local.values().any(

@@ -13,17 +13,17 @@ use warren_group::Group;
 use warren_secrets::VaultClient;
 
 use crate::{
+    cert_renewal::RenewalTask,
     config::{AgentConfig, ReloadableConfig},
     decommission::{self, Decommission},
     log_buffer::LogBuffer,
-    membership::{self, MembershipTask},
+    membership_task::{self, MembershipTask},
     peers::PeerListener,
     probes::HealthChecker,
-    renewal::RenewalTask,
     sessions::SessionHandler,
     status::{AgentInfo, StatusReader},
     uplink::{ConnectedTunnels, Uplink, UplinkStatus},
-    usage::UsageMonitor,
+    usage_monitor::UsageMonitor,
 };
 
 mod build;
@@ -44,7 +44,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An enrolled agent that has opened its Raft log and bound its peer port, but is not serving yet.
 ///
-/// Call [`build`](Self::build), take the [`ready`](Self::ready), [`readiness`](Self::readiness) and
+/// Call [`build`](Self::build), take the [`wait_until_ready`](Self::wait_until_ready), [`readiness`](Self::readiness) and
 /// [`reloadable_config`](Self::reloadable_config) handles as needed, then call [`run`](Self::run).
 #[derive(Debug)]
 pub struct Agent {
@@ -110,11 +110,11 @@ impl Agent {
     }
 
     /// Resolves once a tunnel is verified and the agent is a member of its group.
-    pub fn ready(&self) -> impl Future<Output = AgentInfo> + Send + 'static {
-        let (info, view) = (self.info.clone(), self.group.watch());
+    pub fn wait_until_ready(&self) -> impl Future<Output = AgentInfo> + Send + 'static {
+        let (info, view) = (self.info.clone(), self.group.watch_view());
         let mut status = self.uplink_status.clone();
         async move {
-            membership::wait_until_member(view, info.id).await;
+            membership_task::wait_until_member(view, info.id).await;
             if status.wait_for(|status| status.verified > 0).await.is_err() {
                 std::future::pending::<()>().await;
             }
@@ -123,7 +123,7 @@ impl Agent {
     }
 
     /// Subscribes to the agent's readiness, as reported at `/readyz`.
-    pub fn readiness(&self) -> watch::Receiver<Readiness> {
+    pub fn watch_readiness(&self) -> watch::Receiver<Readiness> {
         self.readiness.subscribe()
     }
 
@@ -133,7 +133,7 @@ impl Agent {
     }
 
     /// Subscribes to the settings that a reload can change. The binary takes its log filter from them.
-    pub fn reloadable_config(&self) -> watch::Receiver<Arc<ReloadableConfig>> {
+    pub fn watch_reloadable_config(&self) -> watch::Receiver<Arc<ReloadableConfig>> {
         self.reloadable_config.subscribe()
     }
 
@@ -174,7 +174,7 @@ impl Agent {
         tasks.spawn(background.membership.run(dialing.clone()));
         tasks.spawn(background.renewal.run(serving.clone()));
         tasks.spawn(background.vault_client.run(serving.clone()));
-        tasks.spawn(readiness.clone().run(group.watch(), uplink_status, serving.clone()));
+        tasks.spawn(readiness.clone().run(group.watch_view(), uplink_status, serving.clone()));
         let raft_stopped = group.stopped();
         tokio::pin!(raft_stopped);
         let mut is_raft_running = true;
@@ -195,7 +195,7 @@ impl Agent {
         let (mut terminated, mut should_leave) = (0, false);
         if !stop.is_cancelled() {
             let deadline = reloadable_config.borrow().drain_timeout;
-            tracing::info!(timeout = %text::display_duration(deadline), sessions = *sessions.open_count().borrow(), "draining");
+            tracing::info!(timeout = %text::display_duration(deadline), sessions = *sessions.watch_open_count().borrow(), "draining");
             let finish = async {
                 terminated = tunnels.drain(deadline, "agent is draining").await;
                 // Received data may still be on its way to a target.
@@ -215,7 +215,7 @@ impl Agent {
                 decommission::should_leave_group(&decommission.data_dir, config.kubernetes.as_ref());
             (_, _, should_leave) = tokio::join!(finished, resigned, leaving);
         }
-        let still_open = *sessions.open_count().borrow();
+        let still_open = *sessions.watch_open_count().borrow();
         match terminated.max(still_open) {
             0 => tracing::info!("shutting down without interrupting any sessions"),
             terminated => {

@@ -14,7 +14,7 @@ use warren_core::{
     secret_policy::{PolicyRefusal, Recipient},
 };
 use warren_net::tls::{self, CertVerification, TargetTlsError};
-use warren_protocols::{account::LoginError, http::HttpPreface, stream::TargetStream};
+use warren_protocols::{http::HttpPreface, site_account::LoginError, stream::TargetStream};
 use warren_secrets::{Secret, SecretStore};
 
 use crate::{
@@ -25,19 +25,19 @@ use crate::{
 
 mod connection;
 mod credentials;
-mod exchange;
 mod ntlm;
 mod oauth;
 mod pool;
 mod response_counters;
+mod session_proxy;
 
 use connection::{TlsInfo, UpstreamConnection};
 use credentials::ResourceSecrets;
-use exchange::ProxyState;
-pub(crate) use exchange::{HttpSessionProxy, IsCurrent};
 use oauth::AccessTokenCache;
 use pool::{ConnectionKey, ConnectionPool};
 use response_counters::ResponseCounters;
+use session_proxy::ProxyState;
+pub(crate) use session_proxy::{HttpSessionProxy, IsCurrent};
 
 /// Opens connections to applications. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -92,7 +92,7 @@ impl ApplicationClient {
 
     /// Takes a pooled connection or opens one for a session's first request. The session can carry more
     /// requests while `is_current` returns true.
-    pub(crate) async fn open(
+    pub(crate) async fn open_http_session(
         &self,
         name: &str,
         upstream: Upstream,
@@ -112,12 +112,18 @@ impl ApplicationClient {
         let is_pooled = pooled.is_some();
         let connection = match pooled {
             Some(connection) => connection,
-            None => self.dial(&upstream, &secrets, time_limit).await?,
+            None => self.connect_upstream(&upstream, &secrets, time_limit).await?,
         };
         if let Some(application) = upstream.application() {
             // Each request is checked again. Failing here lets the gateway record the reason and try another agent.
-            self.authorize(application, &secrets, connection.tls_info().peer.as_ref(), None, time_limit)
-                .await?;
+            self.release_request_credential(
+                application,
+                &secrets,
+                connection.tls_info().peer.as_ref(),
+                None,
+                time_limit,
+            )
+            .await?;
         }
         let may_retry = preface.may_retry && is_pooled;
         Ok(HttpSessionProxy {
@@ -140,7 +146,7 @@ impl ApplicationClient {
         http: &HttpConfig,
         time_limit: Duration,
     ) -> Result<(), LoginFailure> {
-        let application = self.describe_application("", target, http, false);
+        let application = self.build_application("", target, http, false);
         let secrets = self.read_secrets(&application).await?;
         let peer = if application.key.tls == HttpTls::Off {
             self.targets.probe(target, time_limit).await?;
@@ -148,14 +154,21 @@ impl ApplicationClient {
         } else {
             self.connect_application(&application, &secrets, time_limit).await?.tls_peer()
         };
-        self.authorize(&application, &secrets, peer.as_ref(), None, time_limit).await.map(drop)
+        self.release_request_credential(&application, &secrets, peer.as_ref(), None, time_limit)
+            .await
+            .map(drop)
     }
 
     /// Returns what serves the resource's requests, or `None` if it does not use HTTP.
-    pub(crate) fn upstream(&self, resource: &str, kind: &ResourceKind, is_http2: bool) -> Option<Upstream> {
+    pub(crate) fn upstream_for_resource(
+        &self,
+        resource: &str,
+        kind: &ResourceKind,
+        is_http2: bool,
+    ) -> Option<Upstream> {
         match kind {
             ResourceKind::Http(target, http) => Some(Upstream::Application(Box::new(
-                self.describe_application(resource, target, http, is_http2),
+                self.build_application(resource, target, http, is_http2),
             ))),
             ResourceKind::Folder(name) => Some(Upstream::Folder(name.clone())),
             ResourceKind::Commands(name) => Some(Upstream::Commands(name.clone())),
@@ -163,7 +176,7 @@ impl ApplicationClient {
         }
     }
 
-    fn describe_application(
+    fn build_application(
         &self,
         resource: &str,
         target: &Target,
@@ -173,7 +186,7 @@ impl ApplicationClient {
         let key = ConnectionKey {
             resource: resource.to_owned(),
             credentials: http.credentials.clone(),
-            egress_generation: self.targets.rules_fingerprint(),
+            egress_generation: self.targets.config_fingerprint(),
             target: target.clone(),
             tls: http.tls_for(target),
             authority: http.authority_for(target),
@@ -182,7 +195,7 @@ impl ApplicationClient {
         Application { http: http.clone(), key }
     }
 
-    async fn dial(
+    async fn connect_upstream(
         &self,
         upstream: &Upstream,
         secrets: &ResourceSecrets,
@@ -196,7 +209,7 @@ impl ApplicationClient {
                     peer: stream.tls_peer(),
                     secrets: secrets.tls.clone(),
                 };
-                let connection = UpstreamConnection::start(stream, application.key.is_http2).await;
+                let connection = UpstreamConnection::handshake(stream, application.key.is_http2).await;
                 let connection =
                     connection.map_err(|error| login_failure(&application.key.target, &error.to_string()))?;
                 return Ok(connection.with_tls_info(tls));
@@ -205,7 +218,7 @@ impl ApplicationClient {
             Upstream::Commands(name) => LocalService::Commands(name.as_str()),
         };
         let stream = self.services.connect(service, time_limit).await?;
-        let connection = UpstreamConnection::start(stream, false).await;
+        let connection = UpstreamConnection::handshake(stream, false).await;
         connection.map_err(|error| LoginFailure::NotAvailable(format!("failed to open {upstream}: {error}")))
     }
 
@@ -217,11 +230,19 @@ impl ApplicationClient {
     ) -> Result<TargetStream, LoginFailure> {
         let (key, certificate) = (&application.key, secrets.tls.certificate.as_ref());
         let verification = application.cert_verification(secrets)?;
-        self.connect(&key.target, key.host(), verification, certificate, key.is_http2, time_limit).await
+        self.connect_with_optional_tls(
+            &key.target,
+            key.host(),
+            verification,
+            certificate,
+            key.is_http2,
+            time_limit,
+        )
+        .await
     }
 
     /// Connects to `target`, without TLS if `verification` is `None`.
-    async fn connect(
+    async fn connect_with_optional_tls(
         &self,
         target: &Target,
         server_name: &str,
@@ -235,7 +256,7 @@ impl ApplicationClient {
         let client_certificate = match certificate {
             Some(secret) => {
                 let invalid = |source| LoginFailure::Certificate { secret: secret.name().clone(), source };
-                Some(secret.client_certificate(target, server_name)?.map_err(invalid)?)
+                Some(secret.release_as_client_certificate(target, server_name)?.map_err(invalid)?)
             }
             None => None,
         };

@@ -37,18 +37,18 @@ mod ca_file;
 mod commands;
 mod folders;
 mod kubernetes;
-mod protected;
+mod protected_paths;
 mod proxy;
 mod read;
 mod secrets;
-mod status_page;
+mod status_page_access;
 #[cfg(test)]
 mod tests;
 mod vault;
 
 pub use kubernetes::{KubernetesConfig, PodName, PodNameError};
 pub use proxy::{ProxySettings, ProxyUrl};
-pub use status_page::StatusPageAccess;
+pub use status_page_access::StatusPageAccess;
 
 /// Default data directory, which holds the agent's identity and its Raft log.
 #[cfg(unix)]

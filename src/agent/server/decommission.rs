@@ -15,7 +15,7 @@ use crate::{
     config::KubernetesConfig,
     enrollment_client::{FailoverClient, GatewayRequestError, error_chain},
     identity::DataDir,
-    stateful_set,
+    scale_down,
 };
 
 /// Total time allowed for leaving the group. Several members may leave at once, and the group removes one at
@@ -51,7 +51,7 @@ pub(crate) async fn should_leave_group(data_dir: &DataDir, kubernetes: Option<&K
         }
     }
     let Some(kubernetes) = kubernetes else { return false };
-    match stateful_set::is_pod_scaled_down(kubernetes).await {
+    match scale_down::is_pod_scaled_down(kubernetes).await {
         Ok(is_removed) => is_removed,
         Err(error) => {
             let error = error_chain(&error);

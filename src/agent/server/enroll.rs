@@ -64,11 +64,11 @@ pub(crate) async fn enroll(
 ) -> Result<(), EnrollError> {
     let token = token.ok_or(EnrollError::NoToken)?;
     let csr = data_dir.load_or_create_key()?.csr_der().map_err(StoredIdentityError::from)?;
-    let request = build_request(token, csr, name)?;
+    let request = build_enroll_request(token, csr, name)?;
     let (mut backoff, mut proxy_backoff, mut approval) =
         (Backoff::default(), PROXY_REJECTED_BACKOFF, APPROVAL_BACKOFF);
     let response = loop {
-        match send_request(client, &request).await {
+        match send_enroll_request(client, &request).await {
             Ok(response) => break response,
             Err(rejection @ GatewayRequestError::Rejected { .. }) => {
                 data_dir.set_pending_approval(None)?;
@@ -94,7 +94,7 @@ pub(crate) async fn enroll(
             }
         }
     };
-    let (ids, issued) = parse_response(response)?;
+    let (ids, issued) = parse_enroll_response(response)?;
     data_dir.store_identity(&ids, &issued)?;
     data_dir.set_pending_approval(None)?;
     tracing::info!(agent = %ids.agent, group = %ids.group, group_name = ids.group_name, "agent enrolled");
@@ -117,7 +117,7 @@ fn decode_claims(token: &str) -> Option<serde_json::Value> {
 }
 
 /// Builds the enrollment request. `csr` is DER-encoded.
-pub(crate) fn build_request(
+pub(crate) fn build_enroll_request(
     token: &RegistrationToken,
     csr: Vec<u8>,
     name: &str,
@@ -128,7 +128,7 @@ pub(crate) fn build_request(
 }
 
 /// Sends the enrollment request, without retrying.
-pub(crate) async fn send_request(
+pub(crate) async fn send_enroll_request(
     client: &FailoverClient,
     request: &v1::EnrollRequest,
 ) -> Result<v1::EnrollResponse, GatewayRequestError> {
@@ -158,7 +158,7 @@ pub(crate) fn read_registration_token(token: &RegistrationToken) -> Result<Strin
     }
 }
 
-pub(crate) fn parse_response(
+pub(crate) fn parse_enroll_response(
     response: v1::EnrollResponse,
 ) -> Result<(AgentIds, IssuedCertificate), EnrollError> {
     let invalid = |error: warren_core::id::IdError| EnrollError::InvalidResponse(error.to_string());
@@ -175,7 +175,7 @@ mod tests {
     #[test]
     fn user_and_caller_tokens_are_not_sent_for_enrollment() {
         let token = RegistrationToken::from(warren_identity::bearer_secret::PREFIX.to_owned() + "abc");
-        assert!(matches!(build_request(&token, Vec::new(), "a"), Err(EnrollError::WrongTokenType)));
+        assert!(matches!(build_enroll_request(&token, Vec::new(), "a"), Err(EnrollError::WrongTokenType)));
     }
 
     #[test]

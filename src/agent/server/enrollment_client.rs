@@ -117,11 +117,13 @@ impl FailoverClient {
         inspection.warn_if_inspected(gateway);
         let channel = timeout(HANDSHAKE_TIMEOUT, channel(gateway, stream))
             .await
-            .map_err(|_| timed_out(gateway, "HTTP/2 handshake", HANDSHAKE_TIMEOUT))?
-            .map_err(|error| unreachable(gateway, error_chain(&error)))?;
+            .map_err(|_| timeout_error(gateway, "HTTP/2 handshake", HANDSHAKE_TIMEOUT))?
+            .map_err(|error| unreachable_error(gateway, error_chain(&error)))?;
         let response = timeout(REQUEST_TIMEOUT, call(EnrollmentClient::new(channel))).await;
-        let response = response.map_err(|_| timed_out(gateway, "request", REQUEST_TIMEOUT))?;
-        response.map(Response::into_inner).map_err(|status| classify_status(gateway, &status, &inspection))
+        let response = response.map_err(|_| timeout_error(gateway, "request", REQUEST_TIMEOUT))?;
+        response
+            .map(Response::into_inner)
+            .map_err(|status| grpc_status_to_error(gateway, &status, &inspection))
     }
 
     async fn dial(
@@ -134,25 +136,25 @@ impl FailoverClient {
                 gateway: gateway.to_string(),
                 cause: error_chain(&error),
             },
-            false => unreachable(gateway, error_chain(&error)),
+            false => unreachable_error(gateway, error_chain(&error)),
         })?;
         let name = ServerName::try_from(gateway.host().to_owned())
-            .map_err(|error| unreachable(gateway, error.to_string()))?;
+            .map_err(|error| unreachable_error(gateway, error.to_string()))?;
         let (tls, inspection) = self.tls.client_config();
         let stream = timeout(HANDSHAKE_TIMEOUT, TlsConnector::from(tls).connect(name, socket))
             .await
-            .map_err(|_| timed_out(gateway, "TLS handshake", HANDSHAKE_TIMEOUT))?
-            .map_err(|error| unreachable(gateway, error_chain(&add_tls_hint(error))))?;
+            .map_err(|_| timeout_error(gateway, "TLS handshake", HANDSHAKE_TIMEOUT))?
+            .map_err(|error| unreachable_error(gateway, error_chain(&add_tls_hint(error))))?;
         Ok((stream, inspection))
     }
 }
 
-fn unreachable(gateway: &GatewayUrl, cause: String) -> GatewayRequestError {
+fn unreachable_error(gateway: &GatewayUrl, cause: String) -> GatewayRequestError {
     GatewayRequestError::Unreachable { gateway: gateway.to_string(), cause }
 }
 
-fn timed_out(gateway: &GatewayUrl, step: &str, after: Duration) -> GatewayRequestError {
-    unreachable(gateway, format!("{step} timed out after {}", text::display_duration(after)))
+fn timeout_error(gateway: &GatewayUrl, step: &str, after: Duration) -> GatewayRequestError {
+    unreachable_error(gateway, format!("{step} timed out after {}", text::display_duration(after)))
 }
 
 /// Returns whether the proxy will keep rejecting this agent until an operator intervenes.
@@ -205,7 +207,7 @@ pub(crate) fn error_chain(error: &dyn Error) -> String {
     chain
 }
 
-fn classify_status(
+fn grpc_status_to_error(
     gateway: &GatewayUrl,
     status: &Status,
     inspection: &InspectionFlag,
@@ -281,7 +283,7 @@ mod tests {
         let gateway = "https://gw.corp".parse().unwrap();
         let mut refused = Status::permission_denied("token was rotated away");
         refused.metadata_mut().insert(REASON_KEY, "token_rotated".parse().unwrap());
-        let classified = classify_status(&gateway, &refused, &InspectionFlag::default());
+        let classified = grpc_status_to_error(&gateway, &refused, &InspectionFlag::default());
         assert!(
             matches!(&classified, GatewayRequestError::Rejected { reason, .. } if reason == "token_rotated")
         );
@@ -291,7 +293,7 @@ mod tests {
         );
         for status in [Status::unavailable("x"), Status::resource_exhausted("x"), Status::internal("x")] {
             assert!(matches!(
-                classify_status(&gateway, &status, &InspectionFlag::default()),
+                grpc_status_to_error(&gateway, &status, &InspectionFlag::default()),
                 GatewayRequestError::Unreachable { .. }
             ));
         }

@@ -56,12 +56,14 @@ impl GatewayTls {
         if self.extra_cas.is_none() {
             return (self.config.clone(), InspectionFlag::default());
         }
-        let (config, inspection, _) = self.client_config_with_capture();
+        let (config, inspection, _) = self.client_config_capturing_chain();
         (config, inspection)
     }
 
     /// Like [`Self::client_config`], but also captures the server's certificate chain.
-    pub(crate) fn client_config_with_capture(&self) -> (Arc<ClientConfig>, InspectionFlag, PresentedChain) {
+    pub(crate) fn client_config_capturing_chain(
+        &self,
+    ) -> (Arc<ClientConfig>, InspectionFlag, PresentedChain) {
         let (inspection, presented) = (InspectionFlag::default(), PresentedChain::default());
         let verifier = InspectionVerifier {
             gateway_cas: self.gateway_cas.server_verifier(),

@@ -95,7 +95,7 @@ impl DataDir {
     }
 
     /// Opens the directory for inspection, without creating it or changing its permissions.
-    pub(crate) fn read_only(path: &Path) -> Self {
+    pub(crate) fn open_read_only(path: &Path) -> Self {
         Self(path.to_owned())
     }
 
@@ -224,7 +224,7 @@ impl DataDir {
 
     /// If the agent has left its group, deletes its identity and Raft log and returns its ID. The marker is
     /// removed last, so the next start finishes the job after a crash.
-    pub(crate) fn clear_if_left_group(&self) -> Result<Option<String>, StoredIdentityError> {
+    pub(crate) fn delete_identity_if_left_group(&self) -> Result<Option<String>, StoredIdentityError> {
         let path = self.path(LEFT_GROUP_FILE);
         let left = match fs::read_to_string(&path) {
             Ok(left) => left.trim().to_owned(),
@@ -398,7 +398,7 @@ mod tests {
     fn leaving_group_clears_identity_and_key() {
         let temp = tempfile::tempdir().unwrap();
         let data_dir = DataDir::open(temp.path()).unwrap();
-        assert_eq!(data_dir.clear_if_left_group().unwrap(), None);
+        assert_eq!(data_dir.delete_identity_if_left_group().unwrap(), None);
         let authority = CertificateAuthority::generate(SystemTime::now()).unwrap();
         let csr = data_dir.load_or_create_key().unwrap().csr_der().unwrap();
         data_dir.store_identity(&agent_ids(7), &issue(&authority, &agent_ids(7), &csr)).unwrap();
@@ -407,12 +407,12 @@ mod tests {
         let left = data_dir.load_identity(Some(&authority.bundle_pem())).unwrap().unwrap().ids.agent;
         data_dir.mark_left_group(left).unwrap();
 
-        assert_eq!(data_dir.clear_if_left_group().unwrap(), Some(left.to_string()));
+        assert_eq!(data_dir.delete_identity_if_left_group().unwrap(), Some(left.to_string()));
         assert!(data_dir.load_identity(Some(&authority.bundle_pem())).unwrap().is_none());
         assert!(!data_dir.path("group.redb").exists());
         assert_ne!(data_dir.load_or_create_key().unwrap().csr_der().unwrap(), csr);
         assert_eq!(data_dir.last_peer_port(), Some(7_400));
-        assert_eq!(data_dir.clear_if_left_group().unwrap(), None);
+        assert_eq!(data_dir.delete_identity_if_left_group().unwrap(), None);
     }
 
     #[test]

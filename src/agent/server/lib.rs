@@ -21,10 +21,12 @@
 //!
 //! Futures that the binary awaits are boxed, so that their code is generated in this crate.
 
+mod advertise_address;
 mod agent;
 mod applications;
+mod cert_renewal;
 pub mod config;
-mod control;
+mod control_service;
 mod decommission;
 pub mod doctor;
 mod enroll;
@@ -34,26 +36,24 @@ mod identity;
 mod local_services;
 mod log_buffer;
 mod logins;
-mod membership;
+mod membership_task;
 pub mod metrics;
 mod owned_files;
-mod peer_address;
 mod peers;
 mod probes;
 mod recover;
-mod renewal;
+mod scale_down;
 mod sessions;
 mod spans;
-mod stateful_set;
 mod status;
-pub mod system;
+pub mod system_usage;
 mod targets;
 #[cfg(test)]
 mod testing;
 mod time;
 mod tunnel_verification;
 mod uplink;
-mod usage;
+mod usage_monitor;
 
 pub use agent::{Agent, Readiness, StartError};
 pub use config::{

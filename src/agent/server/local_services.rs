@@ -55,8 +55,10 @@ impl LocalServices {
         timeout: Duration,
     ) -> Result<(), LocalServiceError> {
         match service {
-            LocalService::Commands(name) => self.runnable_commands(name).map(drop),
-            LocalService::Folder(name) => Ok(self.folders.probe(name, self.folder(name)?, timeout).await?),
+            LocalService::Commands(name) => self.find_runnable_command_set(name).map(drop),
+            LocalService::Folder(name) => {
+                Ok(self.folders.probe(name, self.find_folder_config(name)?, timeout).await?)
+            }
         }
     }
 
@@ -68,14 +70,15 @@ impl LocalServices {
     ) -> Result<DuplexStream, LocalServiceError> {
         match service {
             LocalService::Commands(name) => {
-                let (executor, set) = (self.executor.clone(), Arc::new(self.runnable_commands(name)?));
+                let (executor, set) =
+                    (self.executor.clone(), Arc::new(self.find_runnable_command_set(name)?));
                 Ok(serve_in_memory(move |request| {
                     let (executor, set) = (executor.clone(), set.clone());
                     async move { executor.handle(&set.0, &set.1, request).await }
                 }))
             }
             LocalService::Folder(name) => {
-                let handler = self.folders.open(name, self.folder(name)?, timeout).await?;
+                let handler = self.folders.open(name, self.find_folder_config(name)?, timeout).await?;
                 let name: Arc<str> = name.into();
                 Ok(serve_in_memory(move |request| {
                     let (handler, name) = (handler.clone(), name.clone());
@@ -85,7 +88,7 @@ impl LocalServices {
         }
     }
 
-    fn runnable_commands(&self, name: &str) -> Result<(Name, CommandSet), LocalServiceError> {
+    fn find_runnable_command_set(&self, name: &str) -> Result<(Name, CommandSet), LocalServiceError> {
         let config = self.config.borrow().clone();
         let entry = config.commands.iter().find(|(key, _)| key.as_str() == name);
         let (key, commands) = entry.ok_or_else(|| LocalServiceError::UnknownCommandSet(name.to_owned()))?;
@@ -93,7 +96,7 @@ impl LocalServices {
         Ok((key.clone(), commands.clone()))
     }
 
-    fn folder(&self, name: &str) -> Result<FolderConfig, LocalServiceError> {
+    fn find_folder_config(&self, name: &str) -> Result<FolderConfig, LocalServiceError> {
         let config = self.config.borrow();
         let folder =
             config.folders.iter().find(|(key, _)| key.as_str() == name).map(|(_, folder)| folder.clone());

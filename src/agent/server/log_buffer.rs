@@ -71,7 +71,7 @@ impl LogBuffer {
         if expires_at.replace(Instant::now() + VERBOSE_DURATION).is_some() {
             return;
         }
-        self.verbose.notify(true);
+        self.verbose.invoke_callback(true);
         drop(expires_at);
         let verbose = self.verbose.clone();
         tokio::spawn(async move {
@@ -99,13 +99,13 @@ impl VerboseMode {
         let mut expires_at = self.expires_at.lock();
         *expires_at = expires_at.filter(|expires_at| *expires_at > Instant::now());
         if expires_at.is_none() {
-            self.notify(false);
+            self.invoke_callback(false);
         }
         *expires_at
     }
 
     /// Invokes the callback. `expires_at` must be locked, so that calls are made in order.
-    fn notify(&self, is_enabled: bool) {
+    fn invoke_callback(&self, is_enabled: bool) {
         if let Some(callback) = self.callback.get() {
             callback(is_enabled);
         }

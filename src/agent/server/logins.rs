@@ -6,13 +6,13 @@ use std::{io, time::Duration};
 
 use thiserror::Error;
 use tokio::{net::TcpStream, time::timeout};
-use warren_core::{config::LoginTarget, health::CheckResult, id::Name, text};
+use warren_core::{config::LoginTarget, id::Name, target_health::CheckResult, text};
 use warren_net::{sampled, tls::ClientCertificateError};
 use warren_protocols::{
-    account::{ErrorCause, LoginError, SecretNotAllowed, ServerError},
     backend::LoginOutcome,
     backend_for,
     rejection::{Rejection, RejectionKind},
+    site_account::{ErrorCause, LoginError, SecretNotAllowed, ServerError},
     stream::ProxyStream,
 };
 use warren_secrets::{SecretError, SecretStore};
@@ -87,9 +87,9 @@ impl LoginFailure {
     }
 
     /// Returns how strongly this failure counts against the target's health.
-    pub(crate) const fn evidence(&self) -> CheckResult {
+    pub(crate) const fn health_check_result(&self) -> CheckResult {
         match self {
-            Self::Dial(failure) => failure.evidence(),
+            Self::Dial(failure) => failure.health_check_result(),
             // A retry would fail in the same way.
             Self::Secret(_)
             | Self::Rejected { .. }
@@ -121,7 +121,7 @@ impl LoginClient {
         time_limit: Duration,
     ) -> Result<TargetLogin, LoginFailure> {
         let context = LoginContext::new(self, resource, caller, time_limit);
-        run_backend(socket, Operation::LogIn { preface }, context, time_limit).await
+        log_in_with_password_retry(socket, Operation::LogIn { preface }, context, time_limit).await
     }
 
     /// Checks that the site's account can log in.
@@ -131,11 +131,13 @@ impl LoginClient {
         time_limit: Duration,
     ) -> Result<(), LoginFailure> {
         let context = LoginContext::new(self, resource, "", time_limit);
-        context.precheck().await?;
+        context.precheck_password().await?;
         let socket = self.targets.dial(&resource.target, time_limit).await?;
-        let login = run_backend(socket, Operation::Probe, context, time_limit).await?;
+        let login = log_in_with_password_retry(socket, Operation::Probe, context, time_limit).await?;
         match login.outcome {
-            Err(error) if error.cause != ErrorCause::Other => Err(login.context.rejected(error)),
+            Err(error) if error.cause != ErrorCause::Other => {
+                Err(login.context.login_rejected_failure(error))
+            }
             // A server that is full or lacks the database is still up.
             _ => Ok(()),
         }
@@ -159,10 +161,10 @@ impl TargetLogin {
                 Err(error) => break (error.encoded.clone(), error.to_string()),
             };
             let result = pending.finish(session, &mut context).await;
-            outcome = match context.classify(result) {
+            outcome = match context.record_and_classify_result(result) {
                 Ok(outcome) => outcome,
                 Err(failure) => {
-                    let resource = context.configured();
+                    let resource = context.configured_target();
                     sampled!(warn, target = %resource.target, error = error_chain(&failure), "target login failed");
                     let rejection = Rejection::new(RejectionKind::Unavailable, failure.to_string());
                     break (backend_for(resource.protocol).encode_rejection(&rejection), rejection.message);
@@ -181,14 +183,14 @@ enum Operation<'a> {
 }
 
 /// Runs `operation`, and retries once if the server rejects the password and the secret has changed since.
-async fn run_backend(
+async fn log_in_with_password_retry(
     mut socket: TcpStream,
     operation: Operation<'_>,
     mut context: LoginContext,
     time_limit: Duration,
 ) -> Result<TargetLogin, LoginFailure> {
     let (backend, target) =
-        (backend_for(context.configured().protocol), context.configured().target.to_string());
+        (backend_for(context.configured_target().protocol), context.configured_target().target.to_string());
     let attempts = async move {
         let mut may_retry = true;
         loop {
@@ -199,7 +201,7 @@ async fn run_backend(
             };
             let is_wrong_password =
                 matches!(&result, Err(LoginError::Server(error)) if error.cause == ErrorCause::Password);
-            let failure = match context.classify(result) {
+            let failure = match context.record_and_classify_result(result) {
                 Ok(outcome) => return Ok(TargetLogin { outcome, context }),
                 Err(failure) => failure,
             };
@@ -207,7 +209,7 @@ async fn run_backend(
                 return Err(failure);
             }
             may_retry = false;
-            socket = context.restart().await?;
+            socket = context.reconnect_for_retry().await?;
         }
     };
     timeout(time_limit, attempts).await.unwrap_or(Err(LoginFailure::Timeout { target, after: time_limit }))

@@ -18,10 +18,10 @@ use tokio_util::sync::CancellationToken;
 use warren_core::{
     backoff::Backoff,
     config::ResourceKind,
-    health::CheckResult,
+    group_view::GroupView,
     id::Name,
     state::{GroupCommand, HealthState, RequestId},
-    view::GroupView,
+    target_health::CheckResult,
 };
 use warren_group::Group;
 
@@ -29,7 +29,7 @@ use crate::{
     applications::ApplicationClient,
     config::ReloadableConfig,
     logins::LoginClient,
-    membership::current_view,
+    membership_task::current_view,
     metrics,
     targets::{DialOutcome, TargetDialer},
     time::sleep_until_deadline,
@@ -91,7 +91,7 @@ impl HealthChecker {
         applications: ApplicationClient,
         config: watch::Receiver<Arc<ReloadableConfig>>,
     ) -> (Self, HealthCheckerChannels) {
-        let view = group.watch();
+        let view = group.watch_view();
         let ((outcomes_tx, dial_outcomes), (progress, progress_rx)) =
             (mpsc::channel(DIAL_OUTCOME_QUEUE_LEN), watch::channel(ProbeProgress::default()));
         let (scheduler, in_flight) = (ProbeScheduler::default(), JoinSet::new());
@@ -101,7 +101,7 @@ impl HealthChecker {
     }
 
     /// Subscribes to this agent's own health results, which are available even without quorum.
-    pub(crate) fn results(&self) -> watch::Receiver<HealthResults> {
+    pub(crate) fn watch_results(&self) -> watch::Receiver<HealthResults> {
         self.scheduler.subscribe()
     }
 
@@ -111,7 +111,11 @@ impl HealthChecker {
 
     pub(crate) async fn run(mut self, stop: CancellationToken) {
         let mut reporting = JoinSet::new();
-        reporting.spawn(report_health(self.group.clone(), self.scheduler.subscribe(), self.progress.clone()));
+        reporting.spawn(report_health_to_group(
+            self.group.clone(),
+            self.scheduler.subscribe(),
+            self.progress.clone(),
+        ));
         loop {
             let view = self.view.borrow_and_update().clone();
             for removed in self.scheduler.apply_config(&view, Instant::now()) {
@@ -121,7 +125,7 @@ impl HealthChecker {
             drop(view);
             self.scheduler.expire_session_failures(Instant::now());
             for name in self.scheduler.take_reset_resources() {
-                self.publish_health(&name, None, "");
+                self.log_health_and_update_gauge(&name, None, "");
             }
             self.start_due_probes();
             let due = self.next_due();
@@ -134,7 +138,7 @@ impl HealthChecker {
                 }
                 Some(outcome) = self.dial_outcomes.recv() => {
                     let changed = self.scheduler.record_dial_outcome(&outcome, Instant::now());
-                    self.publish_health(&outcome.resource, changed, outcome.failure.as_deref().unwrap_or_default());
+                    self.log_health_and_update_gauge(&outcome.resource, changed, outcome.failure.as_deref().unwrap_or_default());
                 }
                 Ok(()) = self.view.changed() => {}
                 Ok(()) = self.config.changed() => self.scheduler.make_all_due(Instant::now()),
@@ -146,13 +150,13 @@ impl HealthChecker {
 
     fn start_due_probes(&mut self) {
         while self.in_flight.len() < MAX_CONCURRENT_PROBES
-            && let Some((name, kind)) = self.scheduler.take_due(Instant::now())
+            && let Some((name, kind)) = self.scheduler.take_due_probe(Instant::now())
         {
             let prober = self.prober.clone();
             self.in_flight.spawn(async move {
                 let (evidence, detail) = match prober.probe_by_name(&name).await {
                     Ok(()) => (CheckResult::Pass, String::new()),
-                    Err(failure) => (failure.evidence(), truncate_message(failure.to_string())),
+                    Err(failure) => (failure.health_check_result(), truncate_message(failure.to_string())),
                 };
                 CompletedProbe { name, kind, evidence, detail }
             });
@@ -171,10 +175,10 @@ impl HealthChecker {
         let changed =
             self.scheduler.record_probe(&name, &kind, evidence, &detail, interval, now, rand::random());
         tracing::trace!(resource = %name, success = evidence == CheckResult::Pass, "health check finished");
-        self.publish_health(&name, changed, &detail);
+        self.log_health_and_update_gauge(&name, changed, &detail);
     }
 
-    fn publish_health(&self, name: &Name, changed: Option<HealthState>, detail: &str) {
+    fn log_health_and_update_gauge(&self, name: &Name, changed: Option<HealthState>, detail: &str) {
         match changed {
             Some(HealthState::Up) => tracing::info!(resource = %name, "resource is healthy"),
             Some(health) => {
@@ -194,17 +198,17 @@ impl HealthChecker {
 }
 
 /// Proposes the health results that differ from the replicated state, until the checker or the group stops.
-async fn report_health(
+async fn report_health_to_group(
     group: Group,
     mut results: watch::Receiver<HealthResults>,
     progress: watch::Sender<ProbeProgress>,
 ) {
-    let mut views = group.watch();
+    let mut views = group.watch_view();
     let mut backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(10), Duration::ZERO);
     loop {
         let (pending, latest) = {
             let results = results.borrow_and_update();
-            let pending = scheduler::unreported_changes(&results.health, &views.borrow_and_update());
+            let pending = scheduler::unreported_health_changes(&results.health, &views.borrow_and_update());
             (pending, results.progress.clone())
         };
         progress.send_if_modified(|progress| {
@@ -222,7 +226,7 @@ async fn report_health(
         }
         // Wait after the first change, so that others can be batched with it.
         sleep(REPORT_BATCH_DELAY).await;
-        let changes = scheduler::unreported_changes(&results.borrow().health, &views.borrow());
+        let changes = scheduler::unreported_health_changes(&results.borrow().health, &views.borrow());
         if changes.is_empty() {
             continue;
         }

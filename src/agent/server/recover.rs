@@ -73,7 +73,7 @@ impl StoppedAgent {
     }
 
     /// Describes the recovery that [`Self::recover`] would perform.
-    pub fn recovery(&self) -> &RecoveryPlan {
+    pub fn recovery_plan(&self) -> &RecoveryPlan {
         self.survivor.plan()
     }
 

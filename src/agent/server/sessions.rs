@@ -20,10 +20,10 @@ use tokio::{
 };
 use warren_core::{
     config::{LoginTarget, Resource, ResourceKind},
+    group_view::GroupView,
     id::Name,
     state::Revision,
     trace::{TraceId, Tracer},
-    view::GroupView,
 };
 use warren_protocols::{backend::CACHED_GREETING, backend_for, http::HttpPreface};
 use warren_tunnel::{
@@ -35,7 +35,7 @@ use warren_tunnel::{
 use crate::{
     applications::{ApplicationClient, HttpSessionProxy},
     config::ReloadableConfig,
-    control::ControlContext,
+    control_service::ControlContext,
     enrollment_client::error_chain,
     logins::{LoginClient, LoginFailure, TargetLogin},
     metrics,
@@ -117,12 +117,12 @@ impl SessionHandler {
     }
 
     /// Subscribes to the number of open target sessions. The receiver is notified only when it reaches zero.
-    pub(crate) fn open_count(&self) -> watch::Receiver<usize> {
+    pub(crate) fn watch_open_count(&self) -> watch::Receiver<usize> {
         self.0.open_count.subscribe()
     }
 
     /// Lists up to `max` open target sessions, and the most recently ended ones.
-    pub(crate) fn recent_sessions(&self, max: usize) -> SessionLists {
+    pub(crate) fn list_open_and_recent_sessions(&self, max: usize) -> SessionLists {
         self.0.tracker.list(max)
     }
 
@@ -239,8 +239,9 @@ impl SessionHandler {
             let detail = "the agent is draining".to_owned();
             return Err(OpenRejection { result: OpenResult::Draining, detail });
         }
-        let permit =
-            self.try_acquire_permit().ok_or_else(|| busy("the agent has reached its session limit"))?;
+        let permit = self
+            .try_acquire_session_permit()
+            .ok_or_else(|| busy("the agent has reached its session limit"))?;
         let _dial_permit =
             self.0.dial_permits.try_acquire().map_err(|_| busy("too many pending connection attempts"))?;
         if !self.wait_for_revision(request.min_revision).await {
@@ -253,7 +254,7 @@ impl SessionHandler {
         if let Some(database) = resource.as_ref().and_then(Resource::login_target)
             && request.caller_name.is_empty()
         {
-            return self.handle_unauthenticated(incoming, database).await.map(|reply| (permit, reply));
+            return self.serve_cached_greeting_or_deny(incoming, database).await.map(|reply| (permit, reply));
         }
         if let Some(resource) = resource.as_ref().filter(|resource| match resource.kind {
             // The agent serves these itself, so there is no target to dial.
@@ -269,7 +270,7 @@ impl SessionHandler {
             self.0.targets.connect_resource(&name, resource.as_ref(), &request.caller, time_limit).await;
         let elapsed = started.elapsed();
         if let Some(traced) = traced {
-            traced.export_dial_span(&self.describe_dial(&name, &dial_result, start, elapsed));
+            traced.export_dial_span(&self.dial_attempt_for_trace(&name, &dial_result, start, elapsed));
         }
         let socket = dial_result?;
         self.0.metrics.dial_duration.record(elapsed);
@@ -277,14 +278,14 @@ impl SessionHandler {
             // A preface means that the gateway's version of this resource has a login, and this agent's does
             // not.
             if request.preface > 0 {
-                return Err(config_mismatch());
+                return Err(config_mismatch_rejection());
             }
             return Ok((permit, SessionBackend::Socket(socket)));
         };
         let preface = incoming.read_preface().await.map_err(|reset| busy(&reset.to_string()))?;
         let remaining = time_limit.saturating_sub(started.elapsed());
-        if !backend_for(resource.protocol).accepts(&preface) {
-            return Err(config_mismatch());
+        if !backend_for(resource.protocol).recognizes_preface(&preface) {
+            return Err(config_mismatch_rejection());
         }
         let login = self.0.logins.log_in(socket, resource, &preface, &request.caller_name, remaining).await;
         login
@@ -293,13 +294,13 @@ impl SessionHandler {
     }
 
     /// Handles a request for a database that names no authenticated caller. Never connects to the database.
-    async fn handle_unauthenticated(
+    async fn serve_cached_greeting_or_deny(
         &self,
         incoming: &IncomingSession,
         database: &LoginTarget,
     ) -> Result<SessionBackend, OpenRejection> {
         if incoming.request().preface == 0 {
-            return Err(config_mismatch());
+            return Err(config_mismatch_rejection());
         }
         let preface = incoming.read_preface().await;
         if !preface.is_ok_and(|preface| *preface == *CACHED_GREETING) {
@@ -318,20 +319,21 @@ impl SessionHandler {
     ) -> Result<HttpSessionProxy, OpenRejection> {
         let busy = |detail: String| OpenRejection { result: OpenResult::Busy, detail };
         let preface = incoming.read_preface().await.map_err(|reset| busy(reset.to_string()))?;
-        let preface = HttpPreface::parse(&preface).ok_or_else(config_mismatch)?;
+        let preface = HttpPreface::parse(&preface).ok_or_else(config_mismatch_rejection)?;
         let (applications, name) = (&self.0.applications, &incoming.request().name);
-        let upstream =
-            applications.upstream(name, &resource.kind, preface.is_http2).ok_or_else(config_mismatch)?;
+        let upstream = applications
+            .upstream_for_resource(name, &resource.kind, preface.is_http2)
+            .ok_or_else(config_mismatch_rejection)?;
         let (view, key, original) = (self.0.view.clone(), name.parse::<Name>().ok(), resource.clone());
         let is_current = Box::new(move || {
             key.as_ref().is_some_and(|key| view.borrow().state.config.resources.get(key) == Some(&original))
         });
-        let opened = applications.open(name, upstream, preface, time_limit, is_current).await;
+        let opened = applications.open_http_session(name, upstream, preface, time_limit, is_current).await;
         opened.map_err(|failure| OpenRejection::from_login_failure(name, &failure))
     }
 
     /// Describes a dial for its trace span.
-    fn describe_dial(
+    fn dial_attempt_for_trace(
         &self,
         name: &Name,
         dial_result: &Result<TcpStream, DialFailure>,
@@ -357,7 +359,7 @@ impl SessionHandler {
         matches!(timeout(REVISION_WAIT_TIMEOUT, applied).await, Ok(Ok(_)))
     }
 
-    fn try_acquire_permit(&self) -> Option<SessionPermit> {
+    fn try_acquire_session_permit(&self) -> Option<SessionPermit> {
         let mut is_allowed = false;
         self.0.open_count.send_if_modified(|open_count| {
             is_allowed = *open_count < self.0.max_sessions;
@@ -449,7 +451,7 @@ impl OpenRejection {
 }
 
 /// Returns the rejection for a request that does not match this agent's version of the resource.
-fn config_mismatch() -> OpenRejection {
+fn config_mismatch_rejection() -> OpenRejection {
     OpenRejection {
         result: OpenResult::Unknown,
         detail: "the agent and the gateway have different versions of this resource's config".to_owned(),

@@ -92,7 +92,7 @@ impl SessionTrace {
             attributes.push(("client.port", u64::from(caller.port()).into()));
         }
         let is_success = !summary.is_failure();
-        let failure = record_failure(is_success, summary.outcome, &summary.detail, &mut attributes);
+        let failure = add_error_attributes(is_success, summary.outcome, &summary.detail, &mut attributes);
         Span {
             trace: self.trace_id(),
             id: self.gateway_span.server_span(self.trace_id()),
@@ -121,7 +121,7 @@ impl SessionTrace {
             attributes.push(("network.peer.port", u64::from(peer.port()).into()));
         }
         let is_success = dial.result == OpenResult::Ok;
-        let failure = record_failure(is_success, dial.result.as_str(), &dial.detail, &mut attributes);
+        let failure = add_error_attributes(is_success, dial.result.as_str(), &dial.detail, &mut attributes);
         let session = self.gateway_span.server_span(self.trace_id());
         Span {
             trace: self.trace_id(),
@@ -181,7 +181,7 @@ impl SessionSummary {
 }
 
 /// Adds `detail` and, on failure, `error.type` to `attributes`. Returns the span's error message.
-fn record_failure(
+fn add_error_attributes(
     is_success: bool,
     error_type: &'static str,
     detail: &str,

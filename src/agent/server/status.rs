@@ -5,10 +5,10 @@ use std::{collections::BTreeMap, sync::Arc};
 use serde::Serialize;
 use tokio::sync::watch;
 use warren_core::{
+    group_view::GroupView,
     id::{AgentId, GroupId},
     state::{HealthState, MemberAdminState, MemberRecord},
     status::MemberStatus,
-    view::GroupView,
 };
 
 use crate::{
@@ -154,8 +154,8 @@ impl StatusReader {
             agents: agents.collect(),
             resources: self.resource_statuses(&view),
             total_resources: state.config.resources.len(),
-            sessions: self.sessions.recent_sessions(MAX_LISTED),
-            total_active_sessions: *self.sessions.open_count().borrow(),
+            sessions: self.sessions.list_open_and_recent_sessions(MAX_LISTED),
+            total_active_sessions: *self.sessions.watch_open_count().borrow(),
             secrets: state.secrets.keys().map(ToString::to_string).collect(),
         }
     }

@@ -22,17 +22,17 @@ use tokio::{
 use warren_core::{
     config::{HealthCheckMode, Resource},
     destination::{EgressRules, ResolvedNames, Target},
+    group_view::GroupView,
     id::Name,
-    view::GroupView,
 };
 use warren_net::{dial::connect_first_with, keepalive::keepalive};
 
 use crate::metrics;
 
+mod agent_port_guard;
 mod egress_policy;
 mod failure;
 mod half_open;
-mod listeners;
 mod proxy_protocol;
 mod resolve;
 
@@ -92,7 +92,7 @@ impl TargetDialer {
 
     /// Returns a value that changes whenever the group's config or the agent's own config does. Pooled
     /// connections are keyed by it, since either change can alter what may be dialed.
-    pub(crate) fn rules_fingerprint(&self) -> u64 {
+    pub(crate) fn config_fingerprint(&self) -> u64 {
         let mut hasher = DefaultHasher::new();
         self.view.borrow().state.revision.hash(&mut hasher);
         // Each reloaded config is a new allocation, so its address identifies it.
@@ -116,7 +116,7 @@ impl TargetDialer {
         let target = resource.target().ok_or_else(unknown)?;
         let mut result = self.dial(target, time_limit).await;
         if let (true, Ok(socket)) = (resource.proxy_protocol, &mut result)
-            && let Err(source) = send_proxy_header(socket, caller).await
+            && let Err(source) = send_proxy_protocol_header(socket, caller).await
         {
             result = Err(DialFailure::Internal { target: target.clone(), source });
         }
@@ -134,7 +134,7 @@ impl TargetDialer {
     pub(crate) async fn dial(&self, target: &Target, time_limit: Duration) -> Result<TcpStream, DialFailure> {
         let socket = self.resolve_and_connect(target, time_limit, TcpStream::connect).await?;
         let dead_peer_timeout = self.egress.config().dead_peer_timeout;
-        configure_socket(&socket, dead_peer_timeout)
+        set_nodelay_and_keepalive(&socket, dead_peer_timeout)
             .map_err(|source| DialFailure::Internal { target: target.clone(), source })?;
         Ok(socket)
     }
@@ -177,16 +177,21 @@ impl TargetDialer {
         let mut addresses = self.resolver.resolve(target.host()).await.map_err(failed)?;
         addresses.truncate(MAX_ADDRESSES);
         self.reject_agent_listeners(target, &addresses).await?;
-        let (config, names) = self.egress.snapshot().await;
+        let (config, names) = self.egress.config_with_resolved_denied_names().await;
         let view = self.view.borrow();
-        let addresses =
-            filter_allowed(target, &addresses, &view.state.config.destinations, &config.egress, &names)?;
+        let addresses = filter_allowed_addresses(
+            target,
+            &addresses,
+            &view.state.config.destinations,
+            &config.egress,
+            &names,
+        )?;
         Ok(addresses.into_iter().map(|ip| SocketAddr::new(ip, target.port())).collect())
     }
 }
 
 /// Returns the addresses that both rule sets allow or, if there are none, the denial of the first.
-fn filter_allowed(
+fn filter_allowed_addresses(
     target: &Target,
     addresses: &[IpAddr],
     group: &EgressRules,
@@ -217,14 +222,14 @@ fn filter_allowed(
 }
 
 /// Sends a PROXY protocol header with the caller's address.
-async fn send_proxy_header(socket: &mut TcpStream, caller: &str) -> io::Result<()> {
+async fn send_proxy_protocol_header(socket: &mut TcpStream, caller: &str) -> io::Result<()> {
     let caller = caller.parse().map_err(io::Error::other)?;
     let header = proxy_protocol::encode_header(caller, socket.peer_addr()?);
     // These are the connection's first bytes, so the send buffer has space and this does not block.
     socket.write_all(&header).await
 }
 
-fn configure_socket(socket: &TcpStream, dead_peer_timeout: Duration) -> io::Result<()> {
+fn set_nodelay_and_keepalive(socket: &TcpStream, dead_peer_timeout: Duration) -> io::Result<()> {
     socket.set_nodelay(true)?;
     SockRef::from(socket).set_tcp_keepalive(&keepalive(dead_peer_timeout))
 }

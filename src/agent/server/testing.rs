@@ -109,7 +109,7 @@ pub(crate) struct TestMember {
 impl TestMember {
     /// Returns a handle to the group's sealed secrets.
     pub(crate) fn sealed_secrets(&self) -> SealedSecrets {
-        SealedSecrets { group: self.identity.ids.group, view: self.group.watch() }
+        SealedSecrets { group: self.identity.ids.group, view: self.group.watch_view() }
     }
 
     pub(crate) async fn put_tcp_resource(&self, name: &str, target: &str) -> u64 {
@@ -121,7 +121,7 @@ impl TestMember {
         let command = GroupCommand::Config { expected: None, change };
         let result = self.group.propose(RequestId(rand::random()), "test", command, TEST_TIMEOUT).await;
         let revision = result.unwrap().unwrap().revision;
-        let mut view = self.group.watch();
+        let mut view = self.group.watch_view();
         let applied = view.wait_for(|view| view.state.revision >= revision);
         timeout(TEST_TIMEOUT, applied).await.unwrap().unwrap();
         revision

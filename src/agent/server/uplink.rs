@@ -20,7 +20,7 @@ use warren_tunnel::{Bundles, CloseReason, TunnelHandle};
 
 use crate::{
     config::GatewayUrl,
-    control::ControlContext,
+    control_service::ControlContext,
     gateway_tls::GatewayTls,
     metrics,
     sessions::SessionHandler,
@@ -140,7 +140,7 @@ impl Uplink {
     }
 
     /// Subscribes to the current gateway outage, which is `None` while a tunnel is verified.
-    pub(crate) fn outage(&self) -> watch::Receiver<Option<GatewayOutage>> {
+    pub(crate) fn watch_gateway_outage(&self) -> watch::Receiver<Option<GatewayOutage>> {
         self.outage.subscribe()
     }
 
@@ -150,7 +150,7 @@ impl Uplink {
         self.machine.handle_timeout(Instant::now());
         loop {
             while let Some(command) = self.machine.poll_command() {
-                self.execute(command);
+                self.execute_command(command);
             }
             self.publish_status();
             let due = self.machine.poll_timeout();
@@ -162,10 +162,10 @@ impl Uplink {
             }
             self.machine.handle_timeout(Instant::now());
         }
-        self.machine.stop();
+        self.machine.stop_dialing();
     }
 
-    fn execute(&self, command: UplinkCommand) {
+    fn execute_command(&self, command: UplinkCommand) {
         match command {
             UplinkCommand::Dial { slot, gateway, epoch: connection_seq } => {
                 let tunnel = TunnelTask {
@@ -215,7 +215,7 @@ impl Uplink {
                 ::metrics::counter!(metrics::RECONNECTS_TOTAL, "reason" => reason.as_str()).increment(1);
                 self.proxy_rejected = reason == DisconnectReason::ProxyRefused;
                 self.machine.on_disconnected(slot, connection_seq, reason, now, random);
-                let wait = self.machine.next_dial(slot).map(|next| next.saturating_duration_since(now));
+                let wait = self.machine.next_dial_time(slot).map(|next| next.saturating_duration_since(now));
                 log_tunnel_end(slot, reason, &detail, wait);
                 self.outage
                     .send_if_modified(|outage| outage.as_mut().map(|outage| outage.error = detail).is_some());
@@ -225,7 +225,7 @@ impl Uplink {
 
     fn publish_status(&self) {
         let status = UplinkStatus {
-            verified: self.machine.verified_count(),
+            verified: self.machine.verified_tunnel_count(),
             revoked: self.machine.is_revoked(),
             proxy_rejected: self.proxy_rejected,
         };

@@ -7,27 +7,27 @@ use warren_core::{
     config::{GroupConfig, spec::SpecError},
     config_reader::ConfigError,
     destination::DestinationError,
+    group_view::MembershipRole,
     id::{AgentId, IdError, NameError},
     state::{HealthRecord, HealthState, HistoryEntry, MemberAdminState, RequestIdError},
-    view::MembershipRole,
 };
 
 use crate::{time, v1};
 
-mod command;
-mod delta;
+mod config_delta;
+mod group_change_request;
 mod resources;
-mod secret;
+mod secret_metadata;
 mod snapshot;
 mod usage;
 
-pub use command::{GroupChangeRequest, GroupOperation, decode_change_request};
-pub use delta::{ConfigDeltaDecoder, ConfigDeltaEncoder};
+pub use config_delta::{ConfigDeltaDecoder, ConfigDeltaEncoder};
+pub use group_change_request::{GroupChangeRequest, GroupOperation, decode_change_request};
 pub use resources::{
     ResourceMessage, auth, callers, policy, read_resource, read_type, resource, resource_type, tls_mode,
     when_down,
 };
-pub use secret::secret_policy_to_proto;
+pub use secret_metadata::secret_policy_to_proto;
 pub use snapshot::{
     MAX_MEMBERS, Snapshot, SnapshotMember, SnapshotResource, persistent_snapshot, snapshot_from_proto,
     snapshot_to_proto,

@@ -186,7 +186,7 @@ impl Balancer {
     pub fn on_connect(&mut self, agent: AgentId, now: Instant) {
         // Its last disconnect may have gone unnoticed.
         self.on_disconnect(agent, now);
-        let others_warm = self.members.values().any(|stats| stats.is_warm(now));
+        let others_warm = self.members.values().any(|stats| stats.is_past_slow_start(now));
         let can_suppress = self.can_eject(agent, 1, now);
         let past = self.disconnected.get(&agent);
         let suppressed_until =
@@ -214,7 +214,7 @@ impl Balancer {
     /// Drops the state of resources that no longer exist.
     pub fn retain_resources(&mut self, exists: impl Fn(&Name) -> bool) {
         self.round_robin.retain(|resource, _| exists(resource));
-        self.paths.retain(exists);
+        self.paths.retain_resources(exists);
     }
 
     /// Ranks the candidates for one session and counts the first as selected. Each call needs a fresh

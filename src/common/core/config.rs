@@ -12,29 +12,29 @@ use crate::{
 };
 
 mod document;
-mod flags;
+mod flag_syntax;
+mod health_options;
 mod http;
-mod keyword;
-mod kind;
+mod keyword_enum;
 mod login;
+mod login_protocol;
 mod oauth;
-mod options;
-mod protocol;
+mod resource_kind;
 mod source_acl;
 pub mod spec;
 
 pub use document::{GroupDocument, ListenAddress, ListenError};
-pub use flags::SettingsError;
+pub use flag_syntax::SettingsError;
+pub use health_options::{HealthCheckMode, HealthCheckModeError, WhenDown};
 pub(crate) use http::parse_header_name;
 pub use http::{HostHeader, HttpConfig, HttpCredentials, HttpTls};
-pub use keyword::KeywordError;
-use keyword::keywords;
-pub use kind::{LocalService, LoginTarget, ResourceKind, ResourceType};
+pub use keyword_enum::KeywordError;
+use keyword_enum::keywords;
 pub(crate) use login::parse_sha256_hex;
 pub use login::{LoginConfig, SecretRef, TargetTls};
+pub use login_protocol::{DatabaseUse, LoginProtocol, Protocol, ProtocolInfo};
 pub use oauth::{OAuthConfig, TokenUrl, TokenUrlError};
-pub use options::{HealthCheckMode, HealthCheckModeError, WhenDown};
-pub use protocol::{DatabaseUse, LoginProtocol, Protocol, ProtocolInfo};
+pub use resource_kind::{LocalService, LoginTarget, ResourceKind, ResourceType};
 pub use source_acl::{SourceAcl, SourceAclError};
 use spec::{ResourceSpec, SpecError};
 
@@ -157,14 +157,14 @@ impl Resource {
     /// Whether every caller needs a token. This is always true if the resource uses the site's credentials,
     /// files or commands.
     pub fn requires_token(&self) -> bool {
-        self.is_privileged() || self.callers == SourceAcl::Token
+        self.uses_site_privileges() || self.callers == SourceAcl::Token
     }
 
     /// Returns whether the resource uses the site's credentials, files or commands.
-    pub fn is_privileged(&self) -> bool {
+    pub fn uses_site_privileges(&self) -> bool {
         match &self.kind {
             ResourceKind::Tcp(_) => false,
-            ResourceKind::Http(_, http) => http.secrets().next().is_some(),
+            ResourceKind::Http(_, http) => http.secret_names().next().is_some(),
             ResourceKind::Login(_) | ResourceKind::Folder(_) | ResourceKind::Commands(_) => true,
         }
     }
@@ -242,7 +242,7 @@ fn read(
     destinations.finish();
     root.finish();
     let config = GroupConfig { resources, destinations: rules };
-    problems.into_result(origin, config).map_err(|error| error.locate(text))
+    problems.into_result(origin, config).map_err(|error| error.with_line_numbers(text))
 }
 
 fn read_resource(

@@ -2,7 +2,7 @@
 //!
 //! A [`SectionReader`] reads one section. Its methods record errors instead of stopping, and
 //! [`SectionReader::finish`] records unknown keys. [`ProblemCollector::into_result`] then returns all errors,
-//! with suggestions for the unknown keys, and [`ConfigError::locate`] adds line numbers.
+//! with suggestions for the unknown keys, and [`ConfigError::with_line_numbers`] adds line numbers.
 
 use std::{cell::RefCell, fmt, ops::RangeInclusive, str::FromStr, time::Duration};
 
@@ -55,15 +55,15 @@ impl ConfigError {
     ///
     /// An error about a missing key gets the line of the enclosing section.
     #[must_use]
-    pub fn locate(self, text: &str) -> Self {
+    pub fn with_line_numbers(self, text: &str) -> Self {
         let origin = self.origin.clone();
-        self.locate_in(&[(origin.as_str(), text)], &[])
+        self.with_line_numbers_in(&[(origin.as_str(), text)], &[])
     }
 
-    /// Like [`Self::locate`], for a configuration merged from `files` (name and text, highest precedence
+    /// Like [`Self::with_line_numbers`], for a configuration merged from `files` (name and text, highest precedence
     /// first) and from flags that set the `overridden` paths. Replaces any earlier line numbers.
     #[must_use]
-    pub fn locate_in(mut self, files: &[(&str, &str)], overridden: &[String]) -> Self {
+    pub fn with_line_numbers_in(mut self, files: &[(&str, &str)], overridden: &[String]) -> Self {
         let files: Vec<_> = files.iter().map(|(name, text)| (*name, LineIndex::new(text))).collect();
         let find = |path: &str| {
             let (file, line) = files.iter().find_map(|(name, index)| Some((*name, index.line(path)?)))?;
@@ -132,7 +132,7 @@ impl ProblemCollector {
     /// Returns `value` if there are no errors.
     ///
     /// # Errors
-    /// All recorded errors in the order of reading, without line numbers: see [`ConfigError::locate`].
+    /// All recorded errors in the order of reading, without line numbers: see [`ConfigError::with_line_numbers`].
     pub fn into_result<T>(self, origin: &str, value: T) -> Result<T, ConfigError> {
         let mut problems = self.found.into_inner();
         let (unknown, sections) = (self.unknown.into_inner(), self.sections.into_inner());
@@ -151,7 +151,7 @@ fn is_overridden(path: &str, overridden: &[String]) -> bool {
 }
 
 /// The format of a standard library address type, whose own parse error does not say what is expected.
-fn expected_format<T>() -> Option<&'static str> {
+fn expected_address_format<T>() -> Option<&'static str> {
     let name = std::any::type_name::<T>();
     if name == std::any::type_name::<std::net::SocketAddr>() {
         Some("IP:PORT, such as 0.0.0.0:8443")
@@ -393,7 +393,7 @@ impl<'p> SectionReader<'p> {
     }
 
     fn parse_or_report<T: FromStr<Err: fmt::Display>>(&self, path: &str, text: &str) -> Option<T> {
-        let report = |error: T::Err| match expected_format::<T>() {
+        let report = |error: T::Err| match expected_address_format::<T>() {
             Some(format) => {
                 self.problems.report(path, format!("invalid address `{text}`: expected {format}"))
             }
@@ -494,7 +494,7 @@ mod tests {
             rule.finish();
         }
         root.finish();
-        problems.into_result("gateway.yaml", ()).unwrap_err().locate(text)
+        problems.into_result("gateway.yaml", ()).unwrap_err().with_line_numbers(text)
     }
 
     #[test]
@@ -556,7 +556,7 @@ mod tests {
         let files =
             [("new.yaml", "limits: {opens: 0}"), ("old.yaml", "listen: 0.0.0.0:1\nlimits:\n  sessions: 0")];
         let error = parse_errors("listen: x\nlimits: {opens: 0, sessions: 0}")
-            .locate_in(&files, &["listen".to_owned()]);
+            .with_line_numbers_in(&files, &["listen".to_owned()]);
         let error = error.to_string();
         for part in
             ["new.yaml, line 1: limits.opens", "old.yaml, line 3: limits.sessions", "variable: listen"]

@@ -9,13 +9,13 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-mod address;
-mod denied_names;
-mod listeners;
+mod denied_name_cache;
+mod embedded_ipv4;
+mod listener_match;
 mod metadata_endpoints;
 
-pub use denied_names::{DeniedNameCache, MAX_DENIED_NAMES, ResolvedNames};
-pub use listeners::reaches_listener;
+pub use denied_name_cache::{DeniedNameCache, MAX_DENIED_NAMES, ResolvedNames};
+pub use listener_match::reaches_listener;
 
 /// The address of a resource: a host name or IP address, and a port.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -60,7 +60,7 @@ impl Target {
 
     /// Whether the host is an IPv6 address that patterns match as the IPv4 address inside it.
     pub(crate) fn embeds_ipv4(&self) -> bool {
-        self.host.parse::<IpAddr>().is_ok_and(|ip| address::unwrap_ipv4(ip) != ip)
+        self.host.parse::<IpAddr>().is_ok_and(|ip| embedded_ipv4::unwrap_ipv4(ip) != ip)
     }
 }
 
@@ -116,14 +116,14 @@ impl DestinationPattern {
     /// Whether the pattern matches a connection. `address` is what the host resolved to, once known. An IPv4
     /// address written as an IPv6 one is matched as IPv4.
     pub fn matches(&self, host: &str, address: Option<IpAddr>, port: u16) -> bool {
-        if !self.has_port(port) {
+        if !self.covers_port(port) {
             return false;
         }
         let literal = host.parse::<IpAddr>().ok();
         match &self.host {
             HostPattern::Any => true,
             HostPattern::Net(net) => {
-                address.or(literal).is_some_and(|ip| net.contains(&address::unwrap_ipv4(ip)))
+                address.or(literal).is_some_and(|ip| net.contains(&embedded_ipv4::unwrap_ipv4(ip)))
             }
             HostPattern::Name(name) => host.eq_ignore_ascii_case(name),
             HostPattern::Subdomains(suffix) => literal.is_none() && is_subdomain(host, suffix),
@@ -142,11 +142,11 @@ impl DestinationPattern {
     /// Like `matches`, for a deny list: also matches a host by its address, and all forms of an address.
     fn denies(&self, target: &Target, ip: IpAddr, names: &ResolvedNames) -> bool {
         let matches_indirectly = || match &self.host {
-            HostPattern::Net(net) => address::equivalent_addresses(ip).any(|form| net.contains(&form)),
+            HostPattern::Net(net) => embedded_ipv4::equivalent_addresses(ip).any(|form| net.contains(&form)),
             HostPattern::Name(name) => names.resolves_to(name, ip),
             HostPattern::Any | HostPattern::Subdomains(_) => false,
         };
-        self.allows(target, ip) || (self.has_port(target.port) && matches_indirectly())
+        self.allows(target, ip) || (self.covers_port(target.port) && matches_indirectly())
     }
 
     /// Whether the pattern covers only addresses within `net`.
@@ -154,7 +154,7 @@ impl DestinationPattern {
         matches!(&self.host, HostPattern::Net(own) if net.contains(own))
     }
 
-    fn has_port(&self, port: u16) -> bool {
+    fn covers_port(&self, port: u16) -> bool {
         (self.ports.0..=self.ports.1).contains(&port)
     }
 }
@@ -171,7 +171,7 @@ impl FromStr for DestinationPattern {
         } else if let Ok(net) = host.parse::<IpNet>() {
             HostPattern::Net(net.trunc())
         } else if let Ok(ip) = host.parse::<IpAddr>() {
-            HostPattern::Net(IpNet::from(address::unwrap_ipv4(ip)))
+            HostPattern::Net(IpNet::from(embedded_ipv4::unwrap_ipv4(ip)))
         } else if let Some(suffix) = host.strip_prefix("*.").filter(|suffix| is_host_name(suffix)) {
             HostPattern::Subdomains(suffix.to_owned())
         } else if is_host_name(&host) {
@@ -254,7 +254,7 @@ impl EgressRules {
         names: &ResolvedNames,
     ) -> Result<(), EgressDenial> {
         self.check_deny_list(target, address, names)?;
-        if let Some(net) = metadata_endpoints::find_network(address)
+        if let Some(net) = metadata_endpoints::find_metadata_network(address)
             && !self.allow.iter().any(|pattern| pattern.is_within(&net) && pattern.allows(target, address))
         {
             let pattern = DestinationPattern { host: HostPattern::Net(net), ports: ALL_PORTS };

@@ -3,7 +3,6 @@
 //! Functions take the current time and random numbers as arguments, and return what should be done. Other
 //! crates perform the I/O, so everything here can be tested deterministically.
 
-pub mod admission;
 pub mod backoff;
 pub mod balance;
 pub mod config;
@@ -11,20 +10,21 @@ pub mod config_dump;
 pub mod config_reader;
 pub mod destination;
 pub mod domain;
-pub mod health;
+pub mod group_view;
+pub mod host_usage;
 pub mod id;
 pub mod log_format;
 pub mod metric_catalog;
+pub mod preauth_admission;
 pub mod quorum_view;
 pub mod rate_limit;
 pub mod sealed_secret;
 pub mod secret_policy;
 pub mod state;
 pub mod status;
+pub mod target_health;
 pub mod text;
 pub mod threads;
-mod tls_verifier;
+mod tls_verifier_macro;
 pub mod trace;
 pub mod uplink;
-pub mod usage;
-pub mod view;

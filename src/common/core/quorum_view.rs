@@ -130,7 +130,7 @@ impl<V: Clone> QuorumView<V> {
     }
 
     /// Removes a revoked agent from the voters, and drops a claim that it supported.
-    pub fn revoke(&mut self, agent: AgentId) {
+    pub fn remove_revoked_voter(&mut self, agent: AgentId) {
         self.voter_set.voters.remove(&agent);
         self.claim.take_if(|claim| claim.reporters.contains(&agent));
     }
@@ -147,7 +147,7 @@ impl<V: Clone> QuorumView<V> {
     ///
     /// `silent` lists connected agents that have not reported. They count as present, so that a malicious
     /// voter cannot appear to be the only one left by stalling the others.
-    pub fn evaluate<'a>(
+    pub fn tally_reports<'a>(
         &mut self,
         reports: impl Iterator<Item = (AgentId, &'a AgentReport, &'a V)>,
         silent: impl Iterator<Item = AgentId>,
@@ -163,7 +163,7 @@ impl<V: Clone> QuorumView<V> {
         let groups = group_matching_reports(&votes);
         let majority = self.voter_set.voters.len() / 2 + 1;
         if let Some(group) = groups.iter().find(|group| group.reporters.len() >= majority)
-            && self.try_settle(group, majority)
+            && self.try_adopt_majority_view(group, majority)
         {
             return;
         }
@@ -183,13 +183,13 @@ impl<V: Clone> QuorumView<V> {
                 .map(|best| (Agreement::Disputed, best)),
         };
         match claimed {
-            Some((agreement, group)) => self.record_claim(agreement, group),
+            Some((agreement, group)) => self.record_unconfirmed_view(agreement, group),
             None => (self.claim, self.agreement) = (None, Agreement::Settled),
         }
     }
 
     /// Adopts the view of a majority. Returns `false` if it is older than the settled view.
-    fn try_settle(&mut self, group: &MatchingReports<'_, V>, majority: usize) -> bool {
+    fn try_adopt_majority_view(&mut self, group: &MatchingReports<'_, V>, majority: usize) -> bool {
         let AgentReport { epoch, digest, .. } = *group.report;
         // At least one honest member has applied this much, even if others lie.
         let applied = group.applied[majority - 1];
@@ -217,7 +217,7 @@ impl<V: Clone> QuorumView<V> {
         epoch > known.epoch || epoch == known.epoch && group.applied[0] >= known.applied && digest != *settled
     }
 
-    fn record_claim(&mut self, agreement: Agreement, group: &MatchingReports<'_, V>) {
+    fn record_unconfirmed_view(&mut self, agreement: Agreement, group: &MatchingReports<'_, V>) {
         self.agreement = agreement;
         let (epoch, applied) = (group.report.epoch, group.applied[0]);
         // A restarted member briefly reports an older index while it replays its log.

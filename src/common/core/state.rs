@@ -18,14 +18,14 @@ use crate::{
 mod apply;
 mod feature_level;
 mod proposal;
-mod secret;
+mod stored_secret;
 
 pub use feature_level::{FeatureLevel, FeatureLevelError};
 pub use proposal::{
     AppliedProposal, ConfigEdit, GroupCommand, HealthChange, Proposal, ProposalRejection, ProposalResult,
     RequestId, RequestIdError,
 };
-pub use secret::{MAX_SECRETS, StoredSecret};
+pub use stored_secret::{MAX_SECRETS, StoredSecret};
 
 /// Number of the last committed config change; 0 before the first.
 pub type Revision = u64;

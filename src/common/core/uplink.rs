@@ -208,7 +208,7 @@ impl Uplink {
     }
 
     /// Stops dialing. Existing connections are not affected.
-    pub fn stop(&mut self) {
+    pub fn stop_dialing(&mut self) {
         self.stopped = true;
         self.commands.retain(|command| !matches!(command, UplinkCommand::Dial { .. }));
     }
@@ -251,7 +251,7 @@ impl Uplink {
     }
 
     /// The number of verified tunnels.
-    pub fn verified_count(&self) -> usize {
+    pub fn verified_tunnel_count(&self) -> usize {
         self.slots.iter().filter(|slot| slot.is_verified()).count()
     }
 
@@ -261,14 +261,14 @@ impl Uplink {
     }
 
     /// When `slot` dials next, if it waits.
-    pub fn next_dial(&self, slot: usize) -> Option<Instant> {
+    pub fn next_dial_time(&self, slot: usize) -> Option<Instant> {
         self.slots.get(slot).filter(|slot| slot.is_waiting()).and_then(TunnelSlot::deadline)
     }
 
     fn dial(&mut self, index: usize, now: Instant) {
         let gateway = self.choose_gateway(index, now);
         self.epoch += 1;
-        self.slots[index].dial(gateway, self.epoch);
+        self.slots[index].start_dialing(gateway, self.epoch);
         self.commands.push_back(UplinkCommand::Dial { slot: index, gateway, epoch: self.epoch });
     }
 

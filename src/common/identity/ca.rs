@@ -15,9 +15,9 @@ use thiserror::Error;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::{
-    key::{KeyError, PrivateKey},
     operator_key::{OperatorKey, SealError},
     peer_identity::{IdentityError, Validity, issuer_name},
+    private_key::{KeyError, PrivateKey},
     random::random,
 };
 

@@ -19,8 +19,8 @@ use warren_core::id::{CustomerId, GroupId, TokenId};
 use zeroize::Zeroizing;
 
 use crate::{
-    access_key::AccessKeys,
     operator_key::{OperatorKey, SealError},
+    s3_access_key::AccessKeys,
 };
 
 /// Maximum size of a token, in bytes.

@@ -33,11 +33,11 @@ const TICKETS_PER_HANDSHAKE: usize = 1;
 
 mod cert_resolver;
 mod swappable_key;
-mod trust;
+mod trust_store;
 
 pub use cert_resolver::GatewayCertResolver;
 pub use swappable_key::SwappableKey;
-pub use trust::TrustStore;
+pub use trust_store::TrustStore;
 
 /// An error in building a TLS configuration.
 #[derive(Debug, Error)]
@@ -77,7 +77,7 @@ pub fn gateway_server_config(
     agents: Arc<TrustStore>,
     alpn: &[&str],
 ) -> Result<Arc<ServerConfig>, TlsError> {
-    mtls_server_config(Arc::new(certificates.into()), trust::ClientVerifier::optional(agents), alpn)
+    mtls_server_config(Arc::new(certificates.into()), trust_store::ClientVerifier::optional(agents), alpn)
 }
 
 /// Builds the configuration for callers' connections, such as database logins. It requests no client
@@ -134,7 +134,7 @@ pub fn peer_server_config(
     group: GroupId,
     alpn: &[&str],
 ) -> Result<Arc<ServerConfig>, TlsError> {
-    mtls_server_config(key, trust::ClientVerifier::group_members(roots, group), alpn)
+    mtls_server_config(key, trust_store::ClientVerifier::group_members(roots, group), alpn)
 }
 
 /// Builds the configuration for connecting to a gateway. `key` is `None` for enrollment and the CLI.
@@ -147,7 +147,7 @@ pub fn agent_client_config(
     key: Option<Arc<SwappableKey>>,
     alpn: &[&str],
 ) -> Result<Arc<ClientConfig>, TlsError> {
-    client_config(trust::ServerVerifier::new(roots, None), key, alpn)
+    client_config(trust_store::ServerVerifier::new(roots, None), key, alpn)
 }
 
 /// Builds the configuration for connecting to another agent of `group`. Use [`crate::ca::agent_server_name`]
@@ -162,7 +162,7 @@ pub fn peer_client_config(
     group: GroupId,
     alpn: &[&str],
 ) -> Result<Arc<ClientConfig>, TlsError> {
-    client_config(trust::ServerVerifier::new(roots, Some(group)), Some(key), alpn)
+    client_config(trust_store::ServerVerifier::new(roots, Some(group)), Some(key), alpn)
 }
 
 /// Builds the configuration for connecting to a peer gateway. Use [`crate::ca::gateway_server_name`] as the
@@ -176,7 +176,7 @@ pub fn peer_gateway_client_config(
     roots: Arc<TrustStore>,
     alpn: &[&str],
 ) -> Result<Arc<ClientConfig>, TlsError> {
-    client_config(trust::ServerVerifier::new(roots, None), Some(key), alpn)
+    client_config(trust_store::ServerVerifier::new(roots, None), Some(key), alpn)
 }
 
 /// Returns the roots that may sign a gateway's certificate.
@@ -284,7 +284,7 @@ fn alert_reason(alert: AlertDescription) -> &'static str {
 
 fn mtls_server_config(
     key: Arc<dyn ResolvesServerCert>,
-    verifier: Arc<trust::ClientVerifier>,
+    verifier: Arc<trust_store::ClientVerifier>,
     alpn: &[&str],
 ) -> Result<Arc<ServerConfig>, TlsError> {
     let config = ServerConfig::builder_with_provider(crypto_provider())
@@ -305,7 +305,7 @@ fn without_resumption(mut config: ServerConfig, alpn: &[&str]) -> ServerConfig {
 }
 
 fn client_config(
-    verifier: Arc<trust::ServerVerifier>,
+    verifier: Arc<trust_store::ServerVerifier>,
     key: Option<Arc<SwappableKey>>,
     alpn: &[&str],
 ) -> Result<Arc<ClientConfig>, TlsError> {

@@ -2,10 +2,10 @@
 //!
 //! Architecture invariant: this crate depends on neither the tunnel nor the application protocols.
 
-pub mod admission;
 pub mod dial;
 pub mod http_client;
 pub mod keepalive;
-pub mod limiter;
+pub mod keyed_limiter;
 pub mod log_sampling;
+pub mod preauth_pool;
 pub mod tls;

@@ -15,11 +15,12 @@ use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::{
-    budget::Budget,
     frame::Hello,
     machine::{Bundle, Config, Tunnel, TunnelRole},
+    memory_budget::Budget,
 };
 
+mod bundle_state;
 mod bundles;
 mod driver;
 mod handle;
@@ -27,19 +28,18 @@ mod handshake;
 mod open;
 mod resume_timeout;
 mod session_slot;
-mod shared;
 mod stream;
 #[cfg(test)]
 mod tests;
 mod transport;
 
+use bundle_state::{SharedBundle, TunnelSignals};
 pub use bundles::Bundles;
 pub use driver::Driver;
 pub use handle::{PeerDrain, TunnelClosed, TunnelHandle, TunnelStats, TunnelStatus};
 pub use handshake::NegotiatedTunnel;
 pub use open::{IncomingSession, OpenError, PendingOpen};
 pub use session_slot::SessionMeter;
-use shared::{SharedBundle, TunnelSignals};
 pub use stream::{SessionError, SessionInfo, SessionStream};
 use transport::Transport;
 
@@ -60,7 +60,8 @@ where
 {
     let config = Config { resume_timeout: Duration::ZERO, ..config };
     let wire = Transport::new(stream, read_buf, role.into());
-    let tunnel = Tunnel::new(config.clone(), role, hello, process_budget.child(config.budget), shared::now());
+    let tunnel =
+        Tunnel::new(config.clone(), role, hello, process_budget.child(config.budget), bundle_state::now());
     let shared = SharedBundle::new(Bundle::new(config, role));
     attach_tunnel(&shared, tunnel, wire, Vec::new())
 }

@@ -13,12 +13,12 @@
 //! Architecture invariant: the sans-I/O modules do not use tokio, and only [`frame`] and [`websocket`] parse
 //! bytes.
 
-pub mod budget;
 pub mod connection;
 pub mod dial;
 pub mod echo;
 pub mod frame;
 pub mod machine;
+pub mod memory_budget;
 pub mod metrics;
 pub mod relay;
 pub mod session;
@@ -26,10 +26,10 @@ pub mod splice;
 pub mod upgrade;
 pub mod websocket;
 
-pub use budget::Budget;
 pub use connection::{
     Bundles, Driver, IncomingSession, NegotiatedTunnel, OpenError, PeerDrain, PendingOpen, SessionError,
     SessionInfo, SessionMeter, SessionStream, TunnelClosed, TunnelHandle, TunnelStats, TunnelStatus, run,
 };
 pub use frame::{CloseReason, Hello, OpenRequest, OpenResult, ResetReason, SessionKind};
 pub use machine::{Config, Liveness, TunnelRole};
+pub use memory_budget::Budget;

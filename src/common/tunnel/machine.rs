@@ -26,8 +26,8 @@ use std::{
 };
 
 use crate::{
-    budget::Budget,
     frame::{CloseReason, Frame, Hello, OpenResult, ResetReason, SessionKind},
+    memory_budget::Budget,
     session::{CreditDue, SessionBuffers},
 };
 

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use crate::{budget::Budget, frame::ResumePoint};
+use crate::{frame::ResumePoint, memory_budget::Budget};
 
 mod chunks;
 mod recv;
@@ -55,7 +55,7 @@ impl SessionBuffers {
 
     /// Transfers the session's memory accounting to the budget of its new tunnel.
     pub(crate) fn move_to_budget(&mut self, budget: Budget) {
-        let (held, grown) = (self.send.held() + self.recv.held(), self.recv.grown());
+        let (held, grown) = (self.send.held_bytes() + self.recv.held_bytes(), self.recv.window_growth());
         budget.charge(held);
         budget.transfer_growth(grown);
         let old = std::mem::replace(&mut self.budget, budget);
@@ -88,8 +88,8 @@ impl SessionBuffers {
     }
 
     /// The number of queued bytes that the window allows to be sent now.
-    pub(crate) fn sendable(&self) -> usize {
-        self.send.sendable()
+    pub(crate) fn sendable_len(&self) -> usize {
+        self.send.sendable_len()
     }
 
     pub(crate) fn fin_sendable(&self) -> bool {
@@ -150,13 +150,13 @@ impl SessionBuffers {
     }
 
     /// The number of unsent bytes.
-    pub(crate) fn queued(&self) -> usize {
-        self.send.queued()
+    pub(crate) fn queued_len(&self) -> usize {
+        self.send.queued_len()
     }
 
     /// The number of queued or sent bytes that the peer has not consumed.
     pub(crate) fn unacknowledged(&self) -> u64 {
-        self.send.held() as u64
+        self.send.held_bytes() as u64
     }
 
     pub(crate) fn is_send_finished(&self) -> bool {
@@ -164,18 +164,20 @@ impl SessionBuffers {
     }
 
     /// Whether the peer's fin has arrived.
-    pub(crate) fn is_recv_complete(&self) -> bool {
-        self.recv.is_complete()
+    pub(crate) fn has_received_fin(&self) -> bool {
+        self.recv.has_received_fin()
     }
 
     /// Whether the peer's fin has arrived and all data has been read.
-    pub(crate) fn is_recv_finished(&self) -> bool {
-        self.recv.is_finished()
+    pub(crate) fn is_read_to_end(&self) -> bool {
+        self.recv.is_read_to_end()
     }
 
     /// Whether both directions are closed and fully acknowledged.
     pub(crate) fn is_complete(&self) -> bool {
-        self.send.is_fin_acknowledged() && self.recv.is_finished() && self.recv.credit_due() == CreditDue::No
+        self.send.is_fin_acknowledged()
+            && self.recv.is_read_to_end()
+            && self.recv.credit_due() == CreditDue::No
     }
 
     /// The number of bytes sent.
@@ -196,7 +198,7 @@ impl SessionBuffers {
 
 impl Drop for SessionBuffers {
     fn drop(&mut self) {
-        self.budget.release(self.send.held() + self.recv.held());
-        self.budget.release_growth(self.recv.grown());
+        self.budget.release(self.send.held_bytes() + self.recv.held_bytes());
+        self.budget.release_growth(self.recv.window_growth());
     }
 }

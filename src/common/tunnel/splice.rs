@@ -122,7 +122,7 @@ fn reset_on_close(socket: &TcpStream, session: u64) {
 }
 
 /// Whether a reset was caused by the remote socket failing. That socket may have sent an error message first.
-const fn is_socket_failure(reason: ResetReason) -> bool {
+const fn is_remote_socket_failure(reason: ResetReason) -> bool {
     matches!(reason, ResetReason::TargetReset | ResetReason::CallerDisconnected)
 }
 
@@ -169,7 +169,7 @@ async fn copy_bidirectional(session: &SessionStream, socket: &mut TcpStream) -> 
             error = &mut error_after_eof => return SpliceOutcome::Socket(error),
             reset = &mut reset => reset,
         };
-        if !written_all && reset.by_peer && is_socket_failure(reset.reason) {
+        if !written_all && reset.by_peer && is_remote_socket_failure(reset.reason) {
             // All data that preceded the reset has arrived, but some may not have been written to the socket
             // yet.
             let _ = Box::pin(timeout(FLUSH_TIMEOUT, to)).await;
@@ -206,7 +206,7 @@ async fn copy_from_socket(
             }
         }
         if read_size > MIN_READ_SIZE {
-            wait_for_backlog(session, socket.as_ref()).await;
+            wait_until_backlog_sent(session, socket.as_ref()).await;
         }
         // Allocated only when the socket is readable, so that an idle session holds no buffer.
         let mut buffer = BytesMut::with_capacity(read_size);
@@ -236,10 +236,10 @@ async fn copy_from_socket(
 /// Waits until the previous read has been sent, so that the next one is encrypted while it is still in the
 /// CPU cache, and unsent data stays in the kernel. Returns early if the socket has failed, since it reports
 /// the reset only after its last bytes are read.
-async fn wait_for_backlog(session: &SessionStream, socket: &TcpStream) {
+async fn wait_until_backlog_sent(session: &SessionStream, socket: &TcpStream) {
     tokio::select! {
         biased;
-        () = session.wait_for_backlog() => {}
+        () = session.wait_until_backlog_sent() => {}
         _ = socket.ready(Interest::ERROR) => {}
     }
 }

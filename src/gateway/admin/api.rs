@@ -11,9 +11,9 @@ use warren_proxy::{ingress::Ingress, peering::PeerGateways, registry::Registry};
 use crate::{audit::AuditRecorder, auth::Actor, context::AdminContext};
 
 pub(crate) mod issued_credentials;
+pub(crate) mod listen_ports;
 mod lookup;
 pub(crate) mod pagination;
-pub(crate) mod ports;
 pub(crate) mod propose;
 mod scoped_store;
 pub(crate) mod status;

@@ -5,7 +5,7 @@ use warren_store::{
     audit::{self, AuditDropReason, count_dropped_entries},
 };
 
-use crate::state::ApiState;
+use crate::preauth_limits::ApiState;
 
 mod details;
 
@@ -17,7 +17,7 @@ const ANONYMOUS_ACTOR: &str = "(anonymous)";
 impl ApiState {
     /// Records an action that `user` performed or attempted. Entries for failures are rate-limited, so that
     /// they cannot flood the audit log.
-    pub(super) async fn record_action(
+    pub(super) async fn audit_user_action(
         &self,
         user: &UserRecord,
         details: AuditDetails,
@@ -44,9 +44,9 @@ impl ApiState {
 
     /// Records a sign-in that identified no user, subject to a rate limit. Only users with global scope can
     /// see the entry.
-    pub(super) async fn record_failed_sign_in(&self, method: &str, reason: &str) {
+    pub(super) async fn audit_failed_sign_in(&self, method: &str, reason: &str) {
         let Some(suppressed) =
-            audit::client_address().and_then(|from| self.sample_sign_in_failure(from.ip()))
+            audit::client_address().and_then(|from| self.rate_limit_sign_in_audit(from.ip()))
         else {
             return;
         };

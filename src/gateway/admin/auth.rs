@@ -14,10 +14,10 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status, body::Body};
 use tracing::debug;
 use warren_identity::bearer_secret;
-use warren_proxy::{client_info::ClientInfo, metrics::count_rejected_request, tokens::TokenOwner};
+use warren_proxy::{client_info::ClientInfo, metrics::count_rejected_request, token_lookup::TokenOwner};
 use warren_store::{UserRecord, audit::with_client_address, clock::now_s};
 
-use crate::{audit::AuditDetails, error::Problem, methods, state::ApiState};
+use crate::{audit::AuditDetails, error::Problem, method_table, preauth_limits::ApiState};
 
 /// Deadline for an authenticated request, including its body. It exceeds the timeout of any proposal.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -125,10 +125,10 @@ async fn authorize(state: &ApiState, method: &str, bearer: Option<&str>) -> Resu
     let found = match owner {
         // The lookup by hash reveals nothing about the token, and this comparison takes constant time.
         Some(TokenOwner::User(user)) => {
-            user.token_expiry(|hash| bearer_secret::matches_hash(bearer, hash)).zip(Some(user))
+            user.matching_token_expiry(|hash| bearer_secret::matches_hash(bearer, hash)).zip(Some(user))
         }
         Some(TokenOwner::Caller(_)) => {
-            state.record_failed_sign_in("token", "caller token used with the admin API").await;
+            state.audit_failed_sign_in("token", "caller token used with the admin API").await;
             let message =
                 "caller tokens cannot be used with the admin API; use an API token issued to a user";
             return Err(Problem::new(Code::PermissionDenied, "caller_token_not_allowed", message));
@@ -136,24 +136,24 @@ async fn authorize(state: &ApiState, method: &str, bearer: Option<&str>) -> Resu
         None => None,
     };
     let Some((expires_s, user)) = found else {
-        state.record_failed_sign_in("token", "invalid token").await;
+        state.audit_failed_sign_in("token", "invalid token").await;
         return Err(Problem::new(Code::Unauthenticated, "invalid_token", "invalid token"));
     };
     if now_s() >= expires_s {
-        let action = methods::find_spec(method)
-            .map_or_else(|| "unknown".to_owned(), methods::MethodSpec::audit_action);
-        state.record_action(&user, AuditDetails::default(), &action, "", Err("token expired")).await;
+        let action = method_table::find_spec(method)
+            .map_or_else(|| "unknown".to_owned(), method_table::MethodSpec::audit_action);
+        state.audit_user_action(&user, AuditDetails::default(), &action, "", Err("token expired")).await;
         let message = format!("the token for user `{}` has expired", user.label());
         return Err(Problem::new(Code::Unauthenticated, "token_expired", message));
     }
-    let Some(spec) = methods::find_spec(method) else {
+    let Some(spec) = method_table::find_spec(method) else {
         let message = format!("unknown API method `{method}`");
         return Err(Problem::new(Code::Unimplemented, "unknown_method", message));
     };
     let Some(denial) = spec.denial_reason(&user) else { return Ok(user) };
     debug!(user = user.label(), method, "permission denied");
     let action = spec.audit_action();
-    state.record_action(&user, AuditDetails::default(), &action, "", Err("permission denied")).await;
+    state.audit_user_action(&user, AuditDetails::default(), &action, "", Err("permission denied")).await;
     Err(Problem::new(Code::PermissionDenied, "permission_denied", denial))
 }
 

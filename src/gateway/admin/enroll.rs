@@ -22,8 +22,8 @@ use warren_api::v1::{
     enrollment_server::{Enrollment, EnrollmentServer},
 };
 use warren_core::{
-    admission::client_source_address,
     id::{AgentId, Name},
+    preauth_admission::client_source_address,
     rate_limit::RateLimit,
     text::error_chain,
 };
@@ -167,7 +167,7 @@ impl EnrollmentService {
         let (agent, identity) = self.authenticate_agent(client).await?;
         let request = AgentCsr::parse(&params.csr).map_err(certificate_error)?;
         if agent.cloned_s.is_some() {
-            let advice = clone_detection::clone_advice(agent.id);
+            let advice = clone_detection::cloned_identity_message(agent.id);
             return Err(Problem::new(Code::PermissionDenied, "identity_cloned", advice));
         }
         let request = request.with_predecessor(&identity.serial);
@@ -261,7 +261,7 @@ impl EnrollmentService {
 
     /// Records a request's result in the metrics and converts it to a response. Denying an agent that has a
     /// certificate also writes an audit entry.
-    async fn finish_request<T>(
+    async fn record_and_respond<T>(
         &self,
         method: &'static str,
         client: &ClientInfo,
@@ -302,8 +302,11 @@ impl EnrollmentService {
             .issue_agent(request, group, agent, SystemTime::now(), self.certificate_lifetime)
             .map_err(certificate_error)?;
         let (expires_s, generation) = (unix_seconds(issued.validity.not_after), authority.generation());
-        let recorded =
-            self.store.agents().record_certificate(agent, &issued.serial, expires_s, generation).await?;
+        let recorded = self
+            .store
+            .agents()
+            .record_issued_certificate(agent, &issued.serial, expires_s, generation)
+            .await?;
         // Withhold the certificate if the agent was revoked meanwhile.
         if recorded { Ok((issued, authority.bundle_pem())) } else { Err(revoked_error(agent)) }
     }
@@ -312,38 +315,38 @@ impl EnrollmentService {
 #[tonic::async_trait]
 impl Enrollment for EnrollmentService {
     async fn enroll(&self, request: Request<EnrollRequest>) -> RpcResult<EnrollResponse> {
-        let client = accept_request(&request)?;
+        let client = mark_received_and_identify(&request)?;
         let result = self.enroll_agent(request.into_inner(), client.address).await;
-        self.finish_request("enroll", &client, result).await
+        self.record_and_respond("enroll", &client, result).await
     }
 
     async fn renew(&self, request: Request<RenewRequest>) -> RpcResult<RenewResponse> {
-        let client = accept_request(&request)?;
+        let client = mark_received_and_identify(&request)?;
         let result = Self::renew(self, request.into_inner(), &client).await;
-        self.finish_request("renew", &client, result).await
+        self.record_and_respond("renew", &client, result).await
     }
 
     async fn confirm(&self, request: Request<ConfirmRequest>) -> RpcResult<ConfirmResponse> {
-        let client = accept_request(&request)?;
+        let client = mark_received_and_identify(&request)?;
         // Authenticating the agent also records which certificate it presented.
         let result = self.authenticate_agent(&client).await.map(|_| ConfirmResponse {});
-        self.finish_request("confirm", &client, result).await
+        self.record_and_respond("confirm", &client, result).await
     }
 
     async fn discover(&self, request: Request<DiscoverRequest>) -> RpcResult<DiscoverResponse> {
-        let client = accept_request(&request)?;
+        let client = mark_received_and_identify(&request)?;
         let result = self.discover_peers(request.into_inner(), &client).await;
-        self.finish_request("discover", &client, result).await
+        self.record_and_respond("discover", &client, result).await
     }
 
     async fn leave(&self, request: Request<LeaveRequest>) -> RpcResult<LeaveResponse> {
-        let client = accept_request(&request)?;
+        let client = mark_received_and_identify(&request)?;
         let result = Self::leave(self, &client).await;
-        self.finish_request("leave", &client, result).await
+        self.record_and_respond("leave", &client, result).await
     }
 }
 
-fn accept_request<T>(request: &Request<T>) -> Result<ClientInfo, Problem> {
+fn mark_received_and_identify<T>(request: &Request<T>) -> Result<ClientInfo, Problem> {
     if let Some(BodyReceived(received)) = request.extensions().get::<BodyReceived>() {
         received.cancel();
     }

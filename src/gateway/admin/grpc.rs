@@ -7,7 +7,9 @@ use tracing::error;
 use warren_api::v1;
 use warren_store::audit::{MAYBE_APPLIED_LINE, client_address, with_client_address};
 
-use crate::{api::ScopedApi, auth::Actor, error::Problem, framing::MAX_REQUEST_BYTES, state::ApiState};
+use crate::{
+    api::ScopedApi, auth::Actor, error::Problem, framing::MAX_REQUEST_BYTES, preauth_limits::ApiState,
+};
 
 mod agents;
 mod audit;
@@ -67,7 +69,7 @@ impl AdminServices {
 
     /// Runs a mutating request and writes its audit entry. The change runs in its own task, so a client that
     /// disconnects cannot leave it half done.
-    async fn audited_change<T, M, F>(
+    async fn run_audited_change<T, M, F>(
         &self,
         request: Request<M>,
         action: &'static str,
@@ -88,7 +90,7 @@ impl AdminServices {
                 recorder.record_line(MAYBE_APPLIED_LINE.to_owned());
             }
             let outcome = result.as_ref().map(drop).map_err(|problem| problem.message.as_str());
-            state.record_action(&actor.0, recorder.take(), action, &subject, outcome).await;
+            state.audit_user_action(&actor.0, recorder.take(), action, &subject, outcome).await;
             result
         };
         let task = match client_address() {

@@ -4,7 +4,7 @@
 //! rest ─▶ auth ─▶ peers::forward ─▶ grpc ─▶ api ─▶ store, or the group's Raft log
 //! ```
 //! [`rest`] transcodes JSON requests to gRPC, so every request takes the same path. [`auth`] authenticates the
-//! user and checks the role that [`methods`] requires. [`peers`] involves other gateways where needed. [`grpc`]
+//! user and checks the role that [`method_table`] requires. [`peers`] involves other gateways where needed. [`grpc`]
 //! has one module per service, built on the scope-checked operations in [`api`]. [`audit`] records every
 //! attempted change, and [`error`] gives all errors one form.
 //!
@@ -23,11 +23,11 @@ mod enroll;
 mod error;
 mod framing;
 mod grpc;
-mod methods;
+mod method_table;
 mod oidc;
 mod peers;
+mod preauth_limits;
 mod rest;
-mod state;
 pub mod tasks;
 mod validate;
 
@@ -36,7 +36,7 @@ pub use context::AdminContext;
 /// Builds the routes for enrollment, the admin API and the console. Every request must carry a
 /// [`ClientInfo`](warren_proxy::client_info::ClientInfo) extension.
 pub fn routes(context: AdminContext) -> Routes {
-    let state = state::ApiState::new(context.clone());
+    let state = preauth_limits::ApiState::new(context.clone());
     let routes = Routes::new(enroll::EnrollmentService::new(&context).into_server());
     let routes = grpc::mount(routes, &state);
     let routes = grpc::health_reflection::mount(routes, rest::DESCRIPTORS, context.drain);

@@ -29,14 +29,14 @@ use warren_net::sampled;
 use warren_proxy::client_info::ClientInfo;
 use warren_store::{Scope, UserRecord, UserToken, audit::with_client_address, clock::now_s};
 
-use crate::{audit::AuditDetails, console, state::ApiState};
+use crate::{audit::AuditDetails, console, preauth_limits::ApiState};
 
 mod attempt;
 mod claims;
 mod error;
 mod exchange_queue;
-mod http;
 mod provider;
+mod provider_request;
 
 use attempt::SignInAttempt;
 use claims::SsoIdentity;
@@ -84,7 +84,7 @@ pub(super) fn router(api_state: &ApiState) -> Router {
         exchanges,
         redirect_uri: format!("{url}{CALLBACK_PATH}"),
     };
-    tokio::spawn(check_at_startup(sso.clone()));
+    tokio::spawn(check_sso_config(sso.clone()));
     Router::new()
         .route(SIGN_IN_PATH, get(start_sign_in))
         .route(CALLBACK_PATH, get(handle_callback))
@@ -92,7 +92,7 @@ pub(super) fn router(api_state: &ApiState) -> Router {
 }
 
 /// Checks the SSO configuration at startup and logs the result.
-async fn check_at_startup(sso: SsoService) {
+async fn check_sso_config(sso: SsoService) {
     let issuer = &sso.provider.config.issuer;
     match sso.provider.check_config().await {
         Ok(()) => info!(issuer, redirect_uri = sso.redirect_uri, "SSO enabled"),
@@ -112,7 +112,7 @@ async fn start_sign_in(State(sso): State<SsoService>, Extension(client): Extensi
             ];
             (StatusCode::SEE_OTHER, headers).into_response()
         }
-        Err(error) => reject(&client, &error),
+        Err(error) => sign_in_error_page(&client, &error),
     }
 }
 
@@ -131,32 +131,32 @@ async fn handle_callback(
     let page = match signed_in {
         Ok(token) => {
             client.auth_state.mark_authenticated();
-            render_result(StatusCode::OK, "session", &token)
+            render_sign_in_result(StatusCode::OK, "session", &token)
         }
         // Already audited under the user's name.
-        Err(error @ SignInError::NoRole(_)) => reject(&client, &error),
+        Err(error @ SignInError::NoRole(_)) => sign_in_error_page(&client, &error),
         Err(error) => {
             let reason = error.to_string();
-            with_client_address(client.address, sso.api_state.record_failed_sign_in("sso", &reason)).await;
-            reject(&client, &error)
+            with_client_address(client.address, sso.api_state.audit_failed_sign_in("sso", &reason)).await;
+            sign_in_error_page(&client, &error)
         }
     };
     (clear_cookie, page).into_response()
 }
 
-fn reject(client: &ClientInfo, error: &SignInError) -> Response {
+fn sign_in_error_page(client: &ClientInfo, error: &SignInError) -> Response {
     let (from, status) = (client.address, error.http_status());
     // Unauthenticated clients must not be able to flood the log.
     match status.is_server_error() {
         true => sampled!(warn, remote_addr = %from, %error, "SSO sign-in failed"),
         false => debug!(remote_addr = %from, %error, "SSO sign-in rejected"),
     }
-    render_result(status, "problem", &error.public_message())
+    render_sign_in_result(status, "problem", &error.public_message())
 }
 
 /// Renders the console with the sign-in's result in a `meta` element.
-fn render_result(status: StatusCode, name: &str, content: &str) -> Response {
-    (status, console::render_page(&[(name, content)], "no-store")).into_response()
+fn render_sign_in_result(status: StatusCode, name: &str, content: &str) -> Response {
+    (status, console::index_page_response(&[(name, content)], "no-store")).into_response()
 }
 
 impl SsoService {
@@ -188,14 +188,14 @@ impl SsoService {
         let hash = bearer_secret::hash_secret(&token);
         let scope = self.resolve_scope(rule).await?;
         let user = identity.to_user_record(rule.role, scope, UserToken { hash, created_s, expires_s });
-        self.api_state.context.store.users().sign_in(&user, created_s).await?;
+        self.api_state.context.store.users().start_sso_session(&user, created_s).await?;
         self.audit_sign_in(&user, Ok(())).await;
         Ok(token)
     }
 
     async fn audit_sign_in(&self, user: &UserRecord, outcome: Result<(), &str>) {
         self.api_state
-            .record_action(user, AuditDetails::default(), "users.sign-in", user.role.as_str(), outcome)
+            .audit_user_action(user, AuditDetails::default(), "users.sign-in", user.role.as_str(), outcome)
             .await;
     }
 

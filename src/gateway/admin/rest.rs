@@ -40,7 +40,7 @@ use crate::{
     framing::{
         FRAME_HEADER_BYTES, MAX_REQUEST_BYTES, MAX_RESPONSE_BYTES, encode_frame, unreadable_body_error,
     },
-    state::ApiState,
+    preauth_limits::ApiState,
 };
 pub(super) use operations::DESCRIPTORS;
 use operations::RestOperation;
@@ -240,7 +240,7 @@ async fn read_json_body(body: Body) -> Result<Map<String, Value>, Problem> {
         return Ok(Map::new());
     }
     match serde_json::from_slice(&body) {
-        Ok(Value::Object(fields)) => match duplicate_keys::find_first(&body) {
+        Ok(Value::Object(fields)) => match duplicate_keys::find_duplicate_key(&body) {
             Some(path) => Err(Problem::invalid_field(&path, "must not be specified more than once")),
             None => Ok(fields),
         },

@@ -1,7 +1,7 @@
 //! Tests of the admin API against an in-process gateway.
 use tonic::{Code, Status};
 use warren_api::{
-    enums::ApiEnum,
+    enum_names::ApiEnum,
     time,
     v1::{
         AdminState, AgentStatus, BalancingPolicy, CreateCustomerRequest, CreateGroupRequest,
@@ -569,16 +569,16 @@ async fn revoked_member_is_removed_once_group_has_quorum() {
     site.wait_for_revocation(&second.to_string()).await;
     let mut remover = RevokedMemberRemover::new(registry.clone(), gateway.context.store.clone());
     let now = std::time::Instant::now();
-    remover.remove_due_members(now).await;
+    remover.remove_revoked_members(now).await;
     assert!(view().members.contains_key(&second), "no removal is proposed without a quorum");
     site.regain_quorum();
     wait_until("the gateway sees the quorum", || view().quorum).await;
-    remover.remove_due_members(now).await;
+    remover.remove_revoked_members(now).await;
     wait_until("the member is removed", || !view().members.contains_key(&second)).await;
     assert_eq!(site.authors(), ["gateway"]);
     let entry = admin.audit().list(newest_audit_entries(1)).await.unwrap().into_inner().entries.remove(0);
     assert_eq!((entry.actor.as_str(), entry.action.as_str()), ("gateway", "agents.remove"));
-    remover.remove_due_members(now).await;
+    remover.remove_revoked_members(now).await;
     assert_eq!(site.authors().len(), 1);
 }
 

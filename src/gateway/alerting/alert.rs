@@ -117,7 +117,7 @@ impl Alert {
 
     /// Returns whether this alert hides the condition behind `other`, as a group that is down hides an
     /// unreachable resource. `other` then must not be reported as resolved.
-    pub(crate) fn masks(&self, other: &Self) -> bool {
+    pub(crate) fn blocks_resolution_of(&self, other: &Self) -> bool {
         match self.kind {
             AlertKind::GroupDown => {
                 matches!(other.kind, AlertKind::ResourceDown | AlertKind::NoQuorum | AlertKind::AgentDegraded)

@@ -85,13 +85,16 @@ impl AlertEvaluator {
             return GroupEvaluation::Unknown;
         }
         let rules = GroupRules { group, view, report, names };
-        let mut alerts: Vec<Alert> = monitored.iter().filter_map(|id| rules.check_agent(*id)).collect();
-        alerts.extend(rules.check_group(&alerts));
+        let mut alerts: Vec<Alert> =
+            monitored.iter().filter_map(|id| rules.agent_health_alert(*id)).collect();
+        alerts.extend(rules.group_and_resource_alerts(&alerts));
         if !group.members.keys().any(has_tunnel) {
             return GroupEvaluation::Disconnected(alerts);
         }
         let (threshold_s, now_s) = (self.expiry_threshold_s, now_ms / 1_000);
-        alerts.extend(monitored.iter().filter_map(|id| rules.check_certificate(*id, threshold_s, now_s)));
+        alerts.extend(
+            monitored.iter().filter_map(|id| rules.certificate_expiry_alert(*id, threshold_s, now_s)),
+        );
         GroupEvaluation::Connected(alerts)
     }
 }
@@ -116,7 +119,7 @@ impl GroupRules<'_> {
         }
     }
 
-    fn check_agent(&self, id: AgentId) -> Option<Alert> {
+    fn agent_health_alert(&self, id: AgentId) -> Option<Alert> {
         let observed = self.group.members.get(&id);
         let health = self.report.evaluation.members.get(&id);
         let is_connected = observed.is_some_and(|observed| !observed.tunnels.is_empty());
@@ -141,7 +144,7 @@ impl GroupRules<'_> {
     }
 
     /// Returns the group-level and resource alerts. `members` holds the alerts of the group's agents.
-    fn check_group(&self, members: &[Alert]) -> Vec<Alert> {
+    fn group_and_resource_alerts(&self, members: &[Alert]) -> Vec<Alert> {
         let health = &self.report.evaluation.members;
         let serves = |id: &&AgentId| health.get(*id).is_some_and(|health| health.status.is_serving());
         let serving: BTreeSet<AgentId> = self.view.members.keys().filter(serves).copied().collect();
@@ -185,7 +188,7 @@ impl GroupRules<'_> {
         alerts
     }
 
-    fn check_certificate(&self, id: AgentId, threshold_s: u64, now_s: u64) -> Option<Alert> {
+    fn certificate_expiry_alert(&self, id: AgentId, threshold_s: u64, now_s: u64) -> Option<Alert> {
         let member = self.group.members.get(&id).filter(|member| !member.tunnels.is_empty())?;
         let expires_s = member.snapshot.as_ref()?.self_report.certificate_expires_s;
         let expires_soon = expires_s > 0 && expires_s < now_s + threshold_s;

@@ -4,12 +4,13 @@
 //! registry ─▶ evaluate ──┐                                     ┌─▶ outbox ─▶ webhook
 //! peer gateways' alerts ─┴─▶ state: pending, firing, resolved ─┴─▶ outbox ─▶ email
 //! ```
-//! [`state`] and [`outbox`] are state machines that take the time as an argument. [`notifier`] drives them
+//! [`alert_tracker`] and [`outbox`] are state machines that take the time as an argument. [`notifier`] drives them
 //! once per second and saves their state before it sends anything. When gateways share a store, only the
 //! holder of the notifier lease sends. A notification is repeated, with the same ID, only if a delivery fails
 //! or the gateway crashes during it.
 
 mod alert;
+mod alert_tracker;
 mod email;
 mod evaluate;
 pub mod metrics;
@@ -19,7 +20,6 @@ mod payload;
 mod receivers;
 mod render;
 mod signature;
-mod state;
 mod webhook;
 
 pub use alert::{Alert, AlertKind};

@@ -21,11 +21,11 @@ use warren_store::{Store, StoreError, clock::now_ms};
 
 use crate::{
     Alert, GATEWAYS_LABEL, Receivers,
+    alert_tracker::AlertTracker,
     evaluate::{AlertEvaluator, GroupEvaluation, ObservedAlerts, determine_resolution, intersect_alerts},
     metrics,
     outbox::{DeliveryOutcome, DeliveryStatus, GroupChanges, Outbox},
     receivers::{DELIVERY_TIMEOUT, new_notification_id, outbox_key, parse_outboxes},
-    state::AlertTracker,
 };
 
 const EVALUATION_INTERVAL: Duration = Duration::from_secs(1);
@@ -140,9 +140,9 @@ impl Notifier {
         }
         let is_complete = !is_shared || self.load_peer_alerts().await?;
         if is_complete {
-            self.enqueue_changes(evaluation, now_ms);
+            self.enqueue_alert_changes(evaluation, now_ms);
         }
-        self.flush_outboxes(now_ms);
+        self.batch_queued_alerts(now_ms);
         if self.save_state().await? {
             self.start_deliveries(now_ms);
         }
@@ -193,11 +193,11 @@ impl Notifier {
             lease.renewed_at.is_some_and(|at| at.elapsed() >= Duration::from_secs(LEASE_TTL_S))
         };
         if self.store.is_shared() && self.lease.as_ref().is_some_and(is_expired) {
-            self.drop_lease();
+            self.discard_lost_lease();
         }
         let before = Instant::now();
         if !self.store.notifier().acquire_lease(self.gateway, LEASE_TTL_S).await? {
-            self.drop_lease();
+            self.discard_lost_lease();
             return Ok(false);
         }
         if self.lease.is_none() {
@@ -211,7 +211,7 @@ impl Notifier {
         Ok(true)
     }
 
-    fn drop_lease(&mut self) {
+    fn discard_lost_lease(&mut self) {
         if self.lease.take().is_some() {
             info!("notifier lease lost; this gateway no longer sends notifications");
             self.deliveries.abort_all();
@@ -244,7 +244,7 @@ impl Notifier {
     }
 
     /// Updates the state of every alert and adds the changes to the outboxes of the matching receivers.
-    fn enqueue_changes(&mut self, evaluation: LocalEvaluation, now_ms: u64) {
+    fn enqueue_alert_changes(&mut self, evaluation: LocalEvaluation, now_ms: u64) {
         let LocalEvaluation { observed, mut disconnected, labels, snapshots } = evaluation;
         let Some(lease) = &mut self.lease else { return };
         let reports = || self.peer_alerts.values().map(|(_, other)| other).chain([&observed]);
@@ -253,7 +253,8 @@ impl Notifier {
             let agreed_alerts = intersect_alerts(reports().filter_map(|report| report.groups.get(group)));
             // No gateway has a tunnel to this group. Its state is unknown shortly after startup.
             let Some(alerts) = agreed_alerts.or_else(|| disconnected.remove(group)) else { continue };
-            let Some(mut update) = lease.update_group(group.to_string(), label, &alerts, now_ms) else {
+            let Some(mut update) = lease.update_group_alerts(group.to_string(), label, &alerts, now_ms)
+            else {
                 continue;
             };
             if let Some(snapshot) = snapshots.get(group) {
@@ -267,7 +268,7 @@ impl Notifier {
         let gateway_alerts: BTreeMap<String, Alert> =
             reports().flat_map(|report| &report.gateway).map(|alert| (alert.key(), alert.clone())).collect();
         let gateway_alerts: Vec<Alert> = gateway_alerts.into_values().collect();
-        changes.extend(lease.update_group(String::new(), GATEWAYS_LABEL, &gateway_alerts, now_ms));
+        changes.extend(lease.update_group_alerts(String::new(), GATEWAYS_LABEL, &gateway_alerts, now_ms));
         lease.evict_deleted_groups(&labels);
         for group in changes {
             info!(
@@ -276,19 +277,19 @@ impl Notifier {
                 resolved = group.changes.resolved.len(),
                 "alert state changed"
             );
-            for receiver in self.receivers.matching(&group) {
+            for receiver in self.receivers.subscribed_to(&group) {
                 lease.outboxes.entry(receiver.clone()).or_default().enqueue(group.clone(), now_ms);
                 lease.mark_outbox_unsaved(receiver);
             }
         }
     }
 
-    fn flush_outboxes(&mut self, now_ms: u64) {
+    fn batch_queued_alerts(&mut self, now_ms: u64) {
         let Some(lease) = &mut self.lease else { return };
         for name in self.receivers.names() {
             let outbox = lease.outboxes.entry(name.clone()).or_default();
-            metrics::set_pending_groups(name.as_str(), outbox.pending_groups());
-            if outbox.flush(now_ms, new_notification_id) {
+            metrics::set_pending_groups(name.as_str(), outbox.pending_group_count());
+            if outbox.start_batch_if_due(now_ms, new_notification_id) {
                 lease.mark_outbox_unsaved(name);
             }
         }
@@ -307,7 +308,7 @@ impl Notifier {
             lease.unsaved.clear();
             return Ok(true);
         }
-        self.drop_lease();
+        self.discard_lost_lease();
         Ok(false)
     }
 
@@ -363,7 +364,7 @@ impl LeaseState {
         Self { trackers: trackers.collect(), outboxes: configured_outboxes, unsaved, ..Self::default() }
     }
 
-    fn update_group(
+    fn update_group_alerts(
         &mut self,
         id: String,
         label: &str,

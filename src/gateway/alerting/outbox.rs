@@ -11,7 +11,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-use crate::state::{AlertChanges, FiredAlert};
+use crate::alert_tracker::{AlertChanges, FiredAlert};
 
 /// How long to wait for more changes before a batch is sent, like Alertmanager's `group_wait`.
 const BATCH_DELAY_MS: u64 = 4_000;
@@ -113,7 +113,7 @@ impl Outbox {
     }
 
     /// Turns the queued changes into the in-flight notification if it is time to. Returns whether it did.
-    pub(crate) fn flush(&mut self, now_ms: u64, id: impl FnOnce() -> String) -> bool {
+    pub(crate) fn start_batch_if_due(&mut self, now_ms: u64, id: impl FnOnce() -> String) -> bool {
         // `abs_diff`, because the clock may move backward.
         self.sent_ms.retain(|sent| now_ms.abs_diff(*sent) < RATE_WINDOW_MS);
         let is_empty = self.queued.is_empty() && self.omitted_groups == 0;
@@ -149,7 +149,7 @@ impl Outbox {
     }
 
     /// Returns the number of groups with undelivered changes.
-    pub(crate) fn pending_groups(&self) -> usize {
+    pub(crate) fn pending_group_count(&self) -> usize {
         let notification = self.in_flight.as_ref().map(|in_flight| &in_flight.notification);
         let in_flight = notification.map_or(0, |sent| sent.groups.len() + sent.omitted_groups);
         self.queued.len() + self.omitted_groups + in_flight

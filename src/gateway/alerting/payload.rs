@@ -4,9 +4,9 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use crate::{
+    alert_tracker::FiredAlert,
     outbox::{GroupChanges, Notification},
     render,
-    state::FiredAlert,
 };
 
 pub(crate) const CLOUD_EVENT_CONTENT_TYPE: &str = "application/cloudevents+json; charset=utf-8";

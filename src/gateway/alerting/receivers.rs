@@ -67,7 +67,7 @@ impl Receivers {
         self.all.iter().map(|receiver| &receiver.name)
     }
 
-    pub(crate) fn matching(&self, group: &GroupChanges) -> impl Iterator<Item = &Name> {
+    pub(crate) fn subscribed_to(&self, group: &GroupChanges) -> impl Iterator<Item = &Name> {
         self.all.iter().filter(|receiver| matches_group(receiver, group)).map(|receiver| &receiver.name)
     }
 
@@ -93,7 +93,7 @@ impl Receivers {
                 destination,
                 last_success_ms: outbox.and_then(|outbox| outbox.last_success_ms),
                 last_error: outbox.map_or_else(String::new, |outbox| outbox.last_error.clone()),
-                pending_groups: outbox.map_or(0, Outbox::pending_groups),
+                pending_groups: outbox.map_or(0, Outbox::pending_group_count),
             }
         };
         Ok(self.all.iter().map(status).collect())

@@ -5,8 +5,8 @@ use std::fmt::Write;
 use crate::{
     AlertKind,
     alert::format_time,
+    alert_tracker::FiredAlert,
     outbox::{GroupChanges, Notification},
-    state::FiredAlert,
 };
 
 /// Maximum number of groups for a detailed notification. With more, each group gets one summary line.
@@ -22,7 +22,9 @@ pub(crate) fn subject(notification: &Notification) -> String {
     }
     let groups = notification.groups.len() + notification.omitted_groups;
     match &notification.groups[..] {
-        [group] if notification.omitted_groups == 0 => format!("{}: {}", group.label, headline(group)),
+        [group] if notification.omitted_groups == 0 => {
+            format!("{}: {}", group.label, summarize_top_alert(group))
+        }
         _ => {
             let firing = notification.groups.iter().filter(|group| !group.changes.firing.is_empty()).count();
             match firing {
@@ -57,7 +59,7 @@ pub(crate) fn body(notification: &Notification, console: &str) -> String {
         if is_detailed {
             write_group_details(&mut text, group, console);
         } else {
-            let _ = writeln!(text, "  {}: {}", group.label, headline(group));
+            let _ = writeln!(text, "  {}: {}", group.label, summarize_top_alert(group));
         }
     }
     if !is_detailed {
@@ -73,7 +75,7 @@ fn max_severity(alerts: &[FiredAlert]) -> Option<AlertKind> {
     alerts.iter().map(|fired| fired.alert.kind).max()
 }
 
-fn headline(group: &GroupChanges) -> String {
+fn summarize_top_alert(group: &GroupChanges) -> String {
     let changes = &group.changes;
     let (fired, line): (_, fn(&FiredAlert) -> String) = match changes.firing.is_empty() {
         false => (&changes.firing, |fired| fired.alert.to_string()),

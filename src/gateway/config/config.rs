@@ -95,7 +95,7 @@ pub struct IngressConfig {
 
 impl IngressConfig {
     /// Returns whether users other than global admins may have a resource listen on `address`.
-    pub fn permits_address(&self, address: IpAddr) -> bool {
+    pub fn permits_listen_address(&self, address: IpAddr) -> bool {
         let (address, mut allowed) =
             (address.to_canonical(), self.allowed_addresses.iter().chain([&self.host]));
         // The unspecified address covers every address.
@@ -106,7 +106,7 @@ impl IngressConfig {
 
     /// Whether users other than global admins may have a resource listen on `port`. Port 0 is permitted,
     /// because it selects a free port from `ports`.
-    pub fn permits_port(&self, port: u16) -> bool {
+    pub fn permits_listen_port(&self, port: u16) -> bool {
         let mut ranges = self.allowed_ports.iter().chain([&self.ports]);
         port == 0 || ranges.any(|range| (range.low..=range.high).contains(&port))
     }
@@ -250,7 +250,7 @@ impl GatewayConfig {
     pub fn parse(origin: &str, text: &str, overrides: &GatewayOverrides) -> Result<Self, ConfigError> {
         let problems = ProblemCollector::default();
         let config = parse::parse_config(origin, text, overrides, &problems)?;
-        problems.into_result(origin, config).map_err(|error| error.locate(text))
+        problems.into_result(origin, config).map_err(|error| error.with_line_numbers(text))
     }
 
     /// Returns the effective configuration as YAML, without inline operator keys, passwords and header

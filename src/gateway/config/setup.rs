@@ -27,7 +27,7 @@ mod admin_user;
 mod ca;
 mod ca_rotation;
 mod caller_certificate;
-mod key_rotation;
+mod operator_key_rotation;
 
 pub use admin_user::reset_admin_token;
 use admin_user::{TOKEN_FILE, create_initial_admin};
@@ -37,7 +37,7 @@ pub use ca_rotation::{
     PendingRotationAgent, RotationCommand, RotationStage, RotationStatus, advance_rotation, rotate_ca,
 };
 pub use caller_certificate::{CallerCertificate, CallerCertificateError};
-pub use key_rotation::{add_operator_key, drop_other_operator_keys};
+pub use operator_key_rotation::{add_operator_key, drop_other_operator_keys};
 
 const GATEWAY_ID_KEY: &str = "gateway_id";
 const TOKEN_KEY_SETTING: &str = "token_key";
@@ -101,7 +101,7 @@ fn incomplete_rotation_message(stage: RotationStage, behind: usize) -> String {
 pub struct GatewayState {
     pub gateway_id: GatewayId,
     pub store: Store,
-    pub authority: Ca,
+    pub ca: Ca,
     pub token_key: Arc<TokenKey>,
     /// The CA certificates that verify agents.
     pub trust: Arc<TrustStore>,
@@ -124,14 +124,14 @@ impl GatewayState {
             load_operator_key(&config.operator_key, store.settings().get(CA_SETTING).await?.is_some())?;
         let (ca_path, token_path) = (config.data_dir.join("ca.pem"), config.data_dir.join(TOKEN_FILE));
         let tokens = load_or_create_token_key(&store, &operator_key).await?;
-        let authority = Ca::open(&store, operator_key, &ca_path, now).await?;
+        let ca = Ca::open(&store, operator_key, &ca_path, now).await?;
         let gateway_id = load_or_create_gateway_id(&store, &config.data_dir.join(GATEWAY_ID_KEY)).await?;
         create_initial_admin(&store, &token_path).await?;
         Ok(Self {
             gateway_id,
             store,
-            trust: authority.trust(),
-            authority,
+            trust: ca.trust(),
+            ca,
             token_key: Arc::new(tokens),
             ca_path,
             token_path,
@@ -151,11 +151,11 @@ impl GatewayState {
         now: SystemTime,
     ) -> Result<ServerCertificate, SetupError> {
         let names = server_names(public_url, aliases, listen);
-        let authority = self.authority.current();
+        let authority = self.ca.current();
         let (issued, key) = authority.issue_gateway(self.gateway_id, &names, now, GATEWAY_LIFETIME)?;
         Ok(ServerCertificate {
             key: SwappableKey::new(&issued.pem, key.to_rustls())?,
-            authority: self.authority.clone(),
+            ca: self.ca.clone(),
             gateway: self.gateway_id,
             names,
         })
@@ -166,7 +166,7 @@ impl GatewayState {
 #[derive(Debug, Clone)]
 pub struct ServerCertificate {
     pub key: Arc<SwappableKey>,
-    authority: Ca,
+    ca: Ca,
     gateway: GatewayId,
     names: Vec<String>,
 }
@@ -180,7 +180,7 @@ impl ServerCertificate {
     /// Fails if a new certificate cannot be issued. The current one then stays in use.
     pub fn renew_if_due(&self, now: SystemTime) -> Result<bool, SetupError> {
         let validity = self.key.validity().map_err(CaError::from)?;
-        let authority = self.authority.current();
+        let authority = self.ca.current();
         let issuer = issuer_name(&self.key.leaf()).map_err(CaError::from)?;
         if now < validity.renew_at() && issuer == authority.gateway_root().subject_name()? {
             return Ok(false);

@@ -25,7 +25,7 @@ use warren_core::{
     domain::Domain,
 };
 use warren_identity::{AccessKeys, CookieKey};
-use warren_net::admission::{Pool, Ticket};
+use warren_net::preauth_pool::{Pool, Ticket};
 use warren_protocols::frontend::ClientConnection;
 use warren_store::Store;
 use warren_tunnel::{Budget, Config};
@@ -158,17 +158,17 @@ impl Callers {
     }
 
     /// Admits a connection that was just accepted. It holds the ticket until it authenticates or closes.
-    pub(crate) fn admit(&self, remote_addr: SocketAddr) -> Ticket {
+    pub(crate) fn admit_unauthenticated(&self, remote_addr: SocketAddr) -> Ticket {
         self.unauthenticated.admit(remote_addr.ip())
     }
 
     /// Returns the login protocol of a connection to the main port that starts with `first_byte`.
-    pub(crate) fn detect(&self, first_byte: u8) -> Option<LoginProtocol> {
-        self.logins.detect(first_byte)
+    pub(crate) fn detect_login_protocol(&self, first_byte: u8) -> Option<LoginProtocol> {
+        self.logins.detect_protocol(first_byte)
     }
 
     /// Spawns a task to serve a connection to the main port whose protocol was [detected](Self::detect).
-    pub(crate) fn serve_detected(
+    pub(crate) fn serve_detected_login(
         &self,
         socket: TcpStream,
         remote_addr: SocketAddr,
@@ -202,8 +202,8 @@ impl Callers {
     }
 
     /// Closes the sessions of callers whose tokens become invalid. Never returns.
-    pub async fn run_revocation(&self) {
-        self.services.authenticator.run_revocation().await;
+    pub async fn revalidate_tokens_forever(&self) {
+        self.services.authenticator.revalidate_tokens_forever().await;
     }
 
     /// Refuses new sessions on caller tunnels and waits up to `deadline` for open ones to end. Returns how
@@ -221,7 +221,7 @@ impl Callers {
 
     /// Returns whether a request has an authorization header. Agents and peer gateways use client
     /// certificates instead.
-    pub(crate) fn has_authorization(headers: &HeaderMap) -> bool {
+    pub(crate) fn has_authorization_header(headers: &HeaderMap) -> bool {
         headers.contains_key(header::AUTHORIZATION) || headers.contains_key(header::PROXY_AUTHORIZATION)
     }
 
@@ -252,7 +252,7 @@ impl Callers {
         };
         result.unwrap_or_else(|error| {
             let host = request.uri().host().filter(|_| kind == CallerRequestKind::Connect);
-            let key = host.and_then(|host| self.services.resolver.resolve_unauthenticated(host));
+            let key = host.and_then(|host| self.services.resolver.resolve_for_rejection_record(host));
             self.services.rejections.report_http(&error, client.address, key.as_ref());
             error.into_response(matches!(kind, CallerRequestKind::Connect))
         })

@@ -44,7 +44,7 @@ fn classify_certificate(agent: &AgentRecord, serial: &str, now_s: u64) -> Presen
 }
 
 /// Returns whether [`record_certificate`] would change the store.
-pub(crate) fn needs_recording(agent: &AgentRecord, serial: &str, now_s: u64) -> bool {
+pub(crate) fn certificate_needs_recording(agent: &AgentRecord, serial: &str, now_s: u64) -> bool {
     match classify_certificate(agent, serial, now_s) {
         PresentedCert::Current | PresentedCert::RecentlyReplaced => false,
         PresentedCert::Successor => true,
@@ -80,7 +80,7 @@ pub async fn record_certificate(
             }
             PresentedCert::Cloned => {
                 if agent.cloned_s.is_none() && store.agents().mark_cloned(agent.id, now_s).await? {
-                    let advice = clone_advice(agent.id);
+                    let advice = cloned_identity_message(agent.id);
                     warn!(agent = %agent.id, group = %agent.group, name = %agent.name, serial, current_serial = agent.last_credential, "{advice}");
                     let subject = format!("{} {}", agent.id, agent.name);
                     audit::write(store, "gateway", "agents.clone-detected", &subject, &advice).await;
@@ -94,7 +94,7 @@ pub async fn record_certificate(
 }
 
 /// Returns the message that explains a cloned identity and how to fix it.
-pub fn clone_advice(agent: AgentId) -> String {
+pub fn cloned_identity_message(agent: AgentId) -> String {
     format!(
         "two agents are using the identity {agent} because a data directory was cloned or restored from a \
          backup, so the certificate will not be renewed; revoke the agent, clear its data directory and \
@@ -198,7 +198,7 @@ mod tests {
         let (id, token) = enroll_agent(&store).await;
         assert!(store.agents().swap_last_credential(id, &token, "", NOW).await.unwrap());
         let agent = store.agents().get(id).await.unwrap().unwrap();
-        assert!(needs_recording(&agent, "ab", NOW + WEEK));
+        assert!(certificate_needs_recording(&agent, "ab", NOW + WEEK));
         assert_eq!(record_certificate(&store, agent, "ab", NOW + WEEK).await.unwrap().cloned_s, None);
         assert_eq!(store.agents().get(id).await.unwrap().unwrap().last_credential, "ab");
         assert!(

@@ -37,7 +37,7 @@ use warren_core::{
     state::Revision,
     trace::TraceId,
 };
-use warren_net::{limiter::Permit, sampled};
+use warren_net::{keyed_limiter::Permit, sampled};
 use warren_tunnel::{
     OpenRequest, OpenResult, ResetReason, SessionStream,
     splice::{SpliceOutcome, splice},
@@ -57,23 +57,23 @@ mod attempt;
 mod caller_session;
 mod cancel_keys;
 mod early_data;
-mod forward;
-mod forwarded;
+mod forward_to_peer;
 mod limits;
 mod pending_stream;
 mod reuse;
 mod select;
+mod serve_forwarded;
 #[cfg(test)]
 mod tests;
 
-use attempt::{AttemptError, try_open};
+use attempt::{AttemptError, try_open_on_agent};
 pub(crate) use caller_session::{
     CallerInfo, CallerSession, OpenFailure, RequestSession, SessionPurpose, TOKEN_INVALID_DETAIL,
 };
 use cancel_keys::CancelKeys;
 pub(crate) use cancel_keys::{CANCEL_LOOKUP, CancelTarget};
 use early_data::{EarlyData, EarlyDataSource};
-use forward::{ForwardOutcome, ForwardedSession};
+use forward_to_peer::{ForwardOutcome, ForwardedSession};
 use limits::SessionLimiter;
 pub(crate) use pending_stream::PendingStream;
 pub(crate) use reuse::ReusableSession;
@@ -368,7 +368,7 @@ impl DispatcherInner {
         meters: &SessionMeters,
     ) {
         let report = splice(opened.session, caller, ResetReason::CallerDisconnected).await;
-        let (outcome, detail) = splice_outcome(report.end);
+        let (outcome, detail) = session_outcome_of_splice(report.end);
         debug!(
             session = recorder.id(),
             group = &*meters.label,
@@ -400,8 +400,8 @@ impl DispatcherInner {
         let arrived = Instant::now();
         let until = arrived + options.retry_window;
         let group = self.registry.get_or_create_group(key.group);
-        group.record_first_attempt();
-        let sticky = sticky_key(from);
+        group.deposit_retry_budget();
+        let sticky = sticky_routing_key(from);
         let mut early = EarlyData::default();
         let mut tried: Vec<AgentId> = Vec::new();
         let mut target_failed: Vec<AgentId> = Vec::new();
@@ -458,7 +458,8 @@ impl DispatcherInner {
             let mut number = None;
             let tunnel = &lease.tunnel.handle;
             let outcome =
-                try_open(tunnel, request, options.preface, &mut early, caller, timeout, &mut number).await;
+                try_open_on_agent(tunnel, request, options.preface, &mut early, caller, timeout, &mut number)
+                    .await;
             let (now, after, took) = (Instant::now(), started - arrived, started.elapsed());
             let result = outcome.as_ref().map_or_else(AttemptError::as_str, |_| OpenResult::Ok.as_str());
             let (candidates, rule) = (plan.records, plan.rule);
@@ -482,14 +483,14 @@ impl DispatcherInner {
                 return Err(error);
             }
             if failed.is_agent_fault() {
-                group.record_attempt(agent, OpenOutcome::Failed, now);
+                group.record_open_outcome(agent, OpenOutcome::Failed, now);
             } else if failed.is_target_fault() {
                 target_failed.push(agent);
             }
             tried.push(agent);
             let may_retry =
                 failed.may_retry(options.is_idempotent) && tried.len() <= MAX_RETRIES && now < until;
-            if !(may_retry && group.try_take_retry(now)) {
+            if !(may_retry && group.try_withdraw_retry_budget(now)) {
                 return Err(error);
             }
             last = Some(error);
@@ -524,7 +525,7 @@ impl DispatcherInner {
     }
 }
 
-fn splice_outcome(end: SpliceOutcome) -> (SessionOutcome, String) {
+fn session_outcome_of_splice(end: SpliceOutcome) -> (SessionOutcome, String) {
     match end {
         SpliceOutcome::Finished => (SessionOutcome::Closed, String::new()),
         SpliceOutcome::Session(reset) => (SessionOutcome::Reset(reset.reason), reset.detail),
@@ -540,7 +541,7 @@ fn preface_len(preface: &Bytes) -> u16 {
 }
 
 /// Returns the hash key for sticky balancing. It ignores the port, which changes with every connection.
-fn sticky_key(from: SocketAddr) -> u64 {
+fn sticky_routing_key(from: SocketAddr) -> u64 {
     match from.ip().to_canonical() {
         IpAddr::V4(ip) => caller_key(&ip.octets()),
         IpAddr::V6(ip) => caller_key(&ip.octets()),

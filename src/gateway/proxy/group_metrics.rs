@@ -43,12 +43,12 @@ pub fn set_group_gauges(
         *members.entry(health.status).or_default() += 1;
     }
     for (status, count) in members {
-        gauge!(AGENTS, "group" => label(), "status" => status.label()).set(f64::from(count));
+        gauge!(AGENTS, "group" => label(), "status" => status.metric_label()).set(f64::from(count));
     }
     let as_gauge = |is_set: bool| if is_set { 1.0 } else { 0.0 };
     let health = report.evaluation.group;
     for state in GroupHealth::ALL {
-        gauge!(GROUP_STATE, "group" => label(), "state" => state.label())
+        gauge!(GROUP_STATE, "group" => label(), "state" => state.metric_label())
             .set(as_gauge(state == health.status));
     }
     for reason in GroupHealthReason::CODES {
@@ -56,7 +56,7 @@ pub fn set_group_gauges(
             .set(as_gauge(reason == health.reason.as_str()));
     }
     gauge!(GROUP_STATE_CHANGE, "group" => label()).set(report.since_ms as f64 / 1e3);
-    let serving = serving_by_agent_name(observed, report, names);
+    let serving = serving_status_by_agent_name(observed, report, names);
     for (member, serves) in &serving {
         gauge!(AGENT_SERVING, "group" => label(), "agent" => member.clone()).set(as_gauge(*serves));
     }
@@ -65,7 +65,7 @@ pub fn set_group_gauges(
 
 /// Returns the agents that should be serving, by name, and whether they are. Only enrolled agents are
 /// included, because a group could report any number of arbitrary names.
-fn serving_by_agent_name(
+fn serving_status_by_agent_name(
     observed: &GroupObservation,
     report: &GroupHealthReport,
     names: &BTreeMap<AgentId, Name>,
@@ -96,10 +96,10 @@ pub fn clear_group_gauges(label: &str) {
         gauge!(name, "group" => label.to_owned()).set(f64::NAN);
     }
     for status in MemberStatus::ALL {
-        gauge!(AGENTS, "group" => label.to_owned(), "status" => status.label()).set(f64::NAN);
+        gauge!(AGENTS, "group" => label.to_owned(), "status" => status.metric_label()).set(f64::NAN);
     }
     for state in GroupHealth::ALL {
-        gauge!(GROUP_STATE, "group" => label.to_owned(), "state" => state.label()).set(f64::NAN);
+        gauge!(GROUP_STATE, "group" => label.to_owned(), "state" => state.metric_label()).set(f64::NAN);
     }
     for reason in GroupHealthReason::CODES {
         gauge!(GROUP_REASON, "group" => label.to_owned(), "reason" => reason).set(f64::NAN);
@@ -141,7 +141,7 @@ mod tests {
         // The group knows the fourth member, the store does not.
         let names = [1, 2, 3, 5].map(|number| (test_agent_id(number), name(&format!("site-{number}"))));
         assert_eq!(
-            serving_by_agent_name(&observed, &report, &names.into()),
+            serving_status_by_agent_name(&observed, &report, &names.into()),
             BTreeMap::from([("site-1".into(), true), ("site-2".into(), false)])
         );
         let many: BTreeMap<_, _> =
@@ -149,6 +149,6 @@ mod tests {
         let mut observed = observed;
         observed.view = Some(snapshot(10, &(10..1_010).collect::<Vec<_>>(), &[]).into());
         let report = GroupHealthReport { evaluation: evaluate_group(Some(&observed), &[]), ..report };
-        assert_eq!(serving_by_agent_name(&observed, &report, &many).len(), MAX_AGENT_SERIES);
+        assert_eq!(serving_status_by_agent_name(&observed, &report, &many).len(), MAX_AGENT_SERIES);
     }
 }

@@ -234,7 +234,7 @@ impl Ingress {
     ) -> Result<Reservation, IngressError> {
         let requested = listen.filter(|text| !text.is_empty()).map(bind::parse_listen_address).transpose()?;
         let key = ResourceKey { group, resource: resource.clone() };
-        if let Some(reservation) = self.inner.clone().reuse_existing(&key, requested)? {
+        if let Some(reservation) = self.inner.clone().reserve_matching_address(&key, requested)? {
             return Ok(reservation);
         }
         let mut reservation = self.inner.clone().reserve_new(key)?;
@@ -254,7 +254,7 @@ impl Ingress {
 
     /// Like [`Ingress::close`], for every resource of a group.
     pub async fn close_group(&self, group: GroupId) {
-        for key in self.inner.keys_of(group) {
+        for key in self.inner.listener_keys_of_group(group) {
             self.inner.close(&key).await;
         }
     }
@@ -292,7 +292,7 @@ impl IngressInner {
         PortQuota::Shared(self.registry.customer_groups(group))
     }
 
-    fn keys_of(&self, group: GroupId) -> Vec<ResourceKey> {
+    fn listener_keys_of_group(&self, group: GroupId) -> Vec<ResourceKey> {
         self.listeners.lock().keys().filter(|key| key.group == group).cloned().collect()
     }
 
@@ -316,7 +316,12 @@ impl IngressInner {
                     && inner.dispatcher.protocol(&resource_key).is_some()
                     && inner.dispatcher.allows_source(&resource_key, from.ip())
                 {
-                    return callers.serve_resource_port(socket, from, resource_key, callers.admit(from));
+                    return callers.serve_resource_port(
+                        socket,
+                        from,
+                        resource_key,
+                        callers.admit_unauthenticated(from),
+                    );
                 }
                 inner.dispatcher.spawn_tcp_session(socket, from, resource_key, meters.clone());
             };
@@ -327,7 +332,7 @@ impl IngressInner {
 
     async fn close(&self, key: &ResourceKey) {
         let entry = self.listeners.lock().remove(key);
-        self.finish_close(key, entry).await;
+        self.stop_and_delete_listener(key, entry).await;
     }
 
     /// Like [`Self::close`], but does nothing while the listener is reserved.
@@ -336,10 +341,10 @@ impl IngressInner {
             btree_map::Entry::Occupied(entry) if !entry.get().reserved => Some(entry.remove()),
             _ => None,
         };
-        self.finish_close(key, entry).await;
+        self.stop_and_delete_listener(key, entry).await;
     }
 
-    async fn finish_close(&self, key: &ResourceKey, entry: Option<ResourceListener>) {
+    async fn stop_and_delete_listener(&self, key: &ResourceKey, entry: Option<ResourceListener>) {
         let Some(entry) = entry else { return };
         entry.stop.cancel();
         self.quarantine_port(key, &entry);

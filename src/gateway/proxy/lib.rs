@@ -8,17 +8,17 @@
 //! dispatch ─▶ peering ═▶ peer gateway's peer_listener ─▶ its dispatch (if the group has no local tunnel)
 //! ```
 //!
-//! Invariants: only [`control`] and [`registry`] call the agents' control service, and only
+//! Invariants: only [`agent_control_client`] and [`registry`] call the agents' control service, and only
 //! `warren_core::balance` decides which agent gets a session.
 
+pub mod agent_control_client;
 pub mod callers;
 pub mod client_info;
 pub mod clone_detection;
-pub mod control;
 pub mod dispatch;
 pub mod group_metrics;
 pub mod ingress;
-pub mod listener;
+pub mod main_listener;
 pub mod metrics;
 pub mod peer_listener;
 pub mod peering;
@@ -27,7 +27,7 @@ pub mod sessions;
 pub mod store_sync;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
-pub mod tokens;
+pub mod token_lookup;
 mod tunnel_lifecycle;
 pub mod tunnels;
 pub mod view_store;

@@ -22,7 +22,7 @@ use std::{
 use parking_lot::RwLock;
 use tokio::sync::{Semaphore, SemaphorePermit, watch};
 use warren_core::id::{GatewayId, GroupId, Name};
-use warren_net::limiter::KeyedLimiter;
+use warren_net::keyed_limiter::KeyedLimiter;
 use warren_tunnel::{Bundles, Config, Liveness, TunnelHandle, TunnelStatus};
 
 use crate::metrics;
@@ -111,15 +111,15 @@ impl PeerGateways {
 
     /// Returns the peers that accept new sessions.
     pub fn available(&self) -> Vec<PeerGateway> {
-        self.matching(|status| status.peer_drain.is_none())
+        self.live_peers_matching(|status| status.peer_drain.is_none())
     }
 
     /// Returns the peers that can be queried, including those that are draining.
     pub fn reachable(&self) -> Vec<PeerGateway> {
-        self.matching(|_| true)
+        self.live_peers_matching(|_| true)
     }
 
-    fn matching(&self, filter: impl Fn(&TunnelStatus) -> bool) -> Vec<PeerGateway> {
+    fn live_peers_matching(&self, filter: impl Fn(&TunnelStatus) -> bool) -> Vec<PeerGateway> {
         let tunnels = self.inner.tunnels.read();
         let is_usable = |tunnel: &TunnelHandle| {
             let status = tunnel.status();
@@ -163,11 +163,11 @@ impl PeerGateways {
     /// Records that peer gateways may exist, even if none is connected yet.
     pub fn enable_peering(&self) {
         self.inner.enabled.store(true, Relaxed);
-        self.update_gauge();
+        self.update_peer_count_metric();
     }
 
     /// Updates the gauge of connected peers, if peering is enabled.
-    pub fn update_gauge(&self) {
+    pub fn update_peer_count_metric(&self) {
         if !self.is_standalone() {
             metrics::set_connected_peers(self.inner.tunnels.read().len());
         }
@@ -194,7 +194,7 @@ impl PeerGateways {
     }
 
     /// Drops the limiters of gateways that no longer exist. Outstanding permits stay valid.
-    pub(crate) fn retain_limits(&self, of: &BTreeSet<GatewayId>) {
+    pub(crate) fn prune_peer_limits(&self, of: &BTreeSet<GatewayId>) {
         self.inner.limits.write().retain(|gateway, _| of.contains(gateway));
     }
 

@@ -1,6 +1,6 @@
 //! The in-memory registry of agents' tunnels and of each group's reported state.
 //!
-//! [`Registry::admit`] adds a tunnel after it has passed an echo check, and [`Registry::apply_snapshot`]
+//! [`Registry::admit_tunnel`] adds a tunnel after it has passed an echo check, and [`Registry::apply_snapshot`]
 //! records what its agent reports. The registry routes sessions ([`GroupEntry::route`]), sends requests to
 //! groups ([`Registry::propose`]) and provides their status ([`Registry::group`]).
 //!
@@ -119,8 +119,13 @@ impl Registry {
 
     /// Returns the group's last evaluated health, unless it is more than 2 s old or was based on a different
     /// number of `enrolled` agents.
-    pub fn recent_health(&self, group: GroupId, enrolled: usize, now_ms: u64) -> Option<GroupAssessment> {
-        self.get_group(group)?.with_health_tracker(|tracker| tracker.recent(enrolled, now_ms))
+    pub fn cached_group_health(
+        &self,
+        group: GroupId,
+        enrolled: usize,
+        now_ms: u64,
+    ) -> Option<GroupAssessment> {
+        self.get_group(group)?.with_health_tracker(|tracker| tracker.fresh_assessment(enrolled, now_ms))
     }
 
     /// Evaluates the health of the group and its agents, and records when each last changed.
@@ -142,7 +147,11 @@ impl Registry {
 
     /// Returns every group that exists in the store, whether or not its agents have connected.
     pub fn stored_groups(&self) -> Vec<GroupObservation> {
-        self.all_groups().iter().filter(|group| group.is_stored()).map(|group| group.observe()).collect()
+        self.all_groups()
+            .iter()
+            .filter(|group| group.exists_in_store())
+            .map(|group| group.observe())
+            .collect()
     }
 
     /// Closes an agent's tunnels, which resets its sessions, and returns the number of tunnels. If the reason
@@ -223,7 +232,7 @@ impl Registry {
 
     /// Adds a verified tunnel. It replaces the agent's tunnels from an earlier boot, and its previous tunnel
     /// in the same slot.
-    pub(crate) fn admit(
+    pub(crate) fn admit_tunnel(
         &self,
         identity: &PeerIdentity,
         hello: Hello,
@@ -231,7 +240,7 @@ impl Registry {
     ) -> Result<Arc<AgentTunnel>, TunnelAdmissionError> {
         let number = self.inner.last_tunnel_id.fetch_add(1, Relaxed) + 1;
         let tunnel = Arc::new(AgentTunnel::new(number, identity, hello, handle));
-        self.get_or_create_group(identity.group).admit(&tunnel, Instant::now())?;
+        self.get_or_create_group(identity.group).admit_tunnel(&tunnel, Instant::now())?;
         // A concurrent revocation or drill either finds the tunnel in its group, or is detected here.
         let rejection = if self.is_revoked(identity.agent) {
             Some(TunnelAdmissionError::Revoked)
@@ -312,14 +321,15 @@ impl Registry {
     /// Returns whether the groups belong to more than one customer. Groups without a customer count as one.
     pub(crate) fn has_multiple_customers(&self) -> bool {
         let groups = self.inner.groups.read();
-        let mut customers = groups.values().filter(|group| group.is_stored()).map(|group| group.customer());
+        let mut customers =
+            groups.values().filter(|group| group.exists_in_store()).map(|group| group.customer());
         customers.next().is_some_and(|first| customers.any(|other| other != first))
     }
 
     /// Returns the IDs of the groups that have been loaded from the store.
     pub fn stored_group_ids(&self) -> Vec<GroupId> {
         let groups = self.inner.groups.read();
-        groups.values().filter(|group| group.is_stored()).map(|group| group.id).collect()
+        groups.values().filter(|group| group.exists_in_store()).map(|group| group.id).collect()
     }
 
     /// Returns the tunnels of all groups.

@@ -25,7 +25,7 @@ use warren_core::{
 mod access_log;
 mod active;
 mod appender;
-mod failed_log;
+mod failed_sessions_file;
 mod filter;
 mod history;
 mod meters;
@@ -108,7 +108,7 @@ impl SessionLog {
 
     /// Loads the failed sessions of earlier runs from the file at `path`, and appends new ones to it.
     pub fn with_failed_log(self, path: &Path) -> Self {
-        let (records, failed_log) = failed_log::load_and_open(path, SystemTime::now());
+        let (records, failed_log) = failed_sessions_file::load_and_open(path, SystemTime::now());
         let mut log = self.state.lock();
         log.last_id = records.iter().map(|record| record.id).max().unwrap_or_default();
         records.into_iter().for_each(|record| drop(log.history.add(Box::new(record))));
@@ -117,7 +117,7 @@ impl SessionLog {
     }
 
     /// Stops persisting failed sessions. Call this before shutdown resets the remaining ones.
-    pub fn stop_persisting(&self) {
+    pub fn stop_persisting_failures(&self) {
         self.shutting_down.store(true, Relaxed);
     }
 
@@ -150,7 +150,7 @@ impl SessionLog {
     }
 
     /// Returns the number of sessions that are open or being opened.
-    pub fn open_total(&self) -> usize {
+    pub fn open_session_count(&self) -> usize {
         self.state.lock().open.len()
     }
 
@@ -182,7 +182,7 @@ impl SessionLog {
         trace: [u8; 16],
     ) -> SessionRecorder {
         let recorder = self.new_recorder(key, meters.label.clone(), Some(meters), None, caller, trace);
-        recorder.list();
+        recorder.publish_as_open();
         recorder
     }
 

@@ -14,10 +14,10 @@ use tokio::{
 use warren_api::convert::{Snapshot, SnapshotMember, SnapshotResource};
 use warren_core::{
     config::Resource,
+    group_view::MembershipRole as RaftRole,
     id::AgentId,
     quorum_view::VoterSet,
     state::{DEFAULT_WEIGHT, HealthRecord, MemberAdminState},
-    view::MembershipRole as RaftRole,
 };
 use warren_identity::{PeerIdentity, Validity};
 pub use warren_store::testing::{enroll_agents, name, open_test_store, test_agent_id, test_group_id};
@@ -71,7 +71,7 @@ pub async fn connect_agent_with_hello(
 ) -> Result<ConnectedAgent, TunnelAdmissionError> {
     let (near, agent_end) = tunnel_pair(hello);
     let hello = near.ready().await.unwrap();
-    let tunnel = registry.admit(&identity(test_agent_id(number)), hello, near)?;
+    let tunnel = registry.admit_tunnel(&identity(test_agent_id(number)), hello, near)?;
     if registry.electorate(test_group_id()).voters.is_empty() {
         let bootstrap = VoterSet { voters: [test_agent_id(number)].into(), ..Default::default() };
         registry.restore_view(test_group_id(), bootstrap, None);

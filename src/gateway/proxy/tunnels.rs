@@ -21,7 +21,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tracing::{debug, info, warn};
 use warren_core::id::{AgentId, GatewayId, GroupId};
 use warren_identity::{IdentityError, PeerIdentity};
-use warren_net::limiter::KeyedLimiter;
+use warren_net::keyed_limiter::KeyedLimiter;
 use warren_store::{AgentRecord, Store, StoreError, clock::now_s};
 use warren_tunnel::{
     Budget, Bundles, CloseReason, Config, Hello, TunnelClosed, TunnelHandle, TunnelRole,
@@ -30,7 +30,7 @@ use warren_tunnel::{
 };
 
 use crate::{
-    clone_detection, control,
+    agent_control_client, clone_detection,
     metrics::{RejectionReason, count_rejection},
     registry::{AgentLiveness, AgentTunnel, Registry, TunnelAdmissionError},
     tunnel_lifecycle::{self, TunnelSetupError},
@@ -226,7 +226,7 @@ impl AgentTunnelsInner {
     /// wait for the store.
     fn spawn_clone_check(&self, record: AgentRecord, serial: String) {
         let now_s = now_s();
-        if !clone_detection::needs_recording(&record, &serial, now_s) {
+        if !clone_detection::certificate_needs_recording(&record, &serial, now_s) {
             return;
         }
         let store = self.store.clone();
@@ -278,7 +278,7 @@ impl AgentTunnelsInner {
                 return debug!(%agent, error = detail, "tunnel verification failed");
             }
         };
-        let tunnel = match self.registry.admit(&identity, hello, handle.clone()) {
+        let tunnel = match self.registry.admit_tunnel(&identity, hello, handle.clone()) {
             Ok(tunnel) => tunnel,
             Err(rejection) => {
                 count_rejection(RejectionReason::NotAdmitted(rejection.as_str()));
@@ -290,7 +290,7 @@ impl AgentTunnelsInner {
         let closed = tokio::select! {
             closed = handle.closed() => closed,
             closed = self.monitor_tunnel(&tunnel, &identity) => closed,
-            () = control::run_control_sessions(self.registry.clone(), self.store.clone(), tunnel.clone()) => handle.closed().await,
+            () = agent_control_client::run_control_sessions(self.registry.clone(), self.store.clone(), tunnel.clone()) => handle.closed().await,
         };
         self.registry.remove_tunnel(&tunnel);
         self.tasks.spawn(self.clone().reset_sessions_if_exited(identity.group, agent));
@@ -320,7 +320,7 @@ impl AgentTunnelsInner {
         };
         if ended {
             let detail = "agent process exited (confirmed by its peers)";
-            let sessions = self.bundles.peer_exited(agent.number(), detail);
+            let sessions = self.bundles.reset_parked_for_peer(agent.number(), detail);
             info!(%agent, sessions, "agent process exited, resetting its sessions");
         }
     }
@@ -351,7 +351,7 @@ impl AgentTunnelsInner {
                     }
                     if misses >= MAX_ECHO_FAILURES {
                         tunnel.handle.close(CloseReason::ConnectionLost, "echo check failed");
-                    } else if let Some(detail) = self.expiry_reason(identity).await {
+                    } else if let Some(detail) = self.check_agent_expiry(identity).await {
                         // The agent is not revoked, and gets the full reason when it reconnects.
                         tunnel.handle.close(CloseReason::Recycled, &detail);
                     }
@@ -362,7 +362,7 @@ impl AgentTunnelsInner {
 
     /// Returns why the tunnel must close, if the agent's newest certificate has expired or its record is
     /// gone. A tunnel may outlive the certificate that it was opened with.
-    async fn expiry_reason(&self, identity: &PeerIdentity) -> Option<String> {
+    async fn check_agent_expiry(&self, identity: &PeerIdentity) -> Option<String> {
         if identity.check_validity(SystemTime::now()).is_ok() {
             return None;
         }

@@ -41,7 +41,7 @@ impl SavedView {
 
     /// Returns whether saving a newer view can wait. A change of epoch or voters cannot, because it
     /// determines which agents a restarted gateway trusts.
-    fn can_defer(&self, newer: &VoterSet, now: Instant) -> bool {
+    fn can_defer_save(&self, newer: &VoterSet, now: Instant) -> bool {
         now < self.next_write_at
             && (newer.epoch, &newer.voters) == (self.electorate.epoch, &self.electorate.voters)
     }
@@ -58,7 +58,7 @@ pub async fn save_on_change(registry: Registry, store: Store) {
         for (group, agreed) in agreed {
             match saved.get(&group) {
                 Some(last) if last.content == agreed.content_hash => continue,
-                Some(last) if last.can_defer(&agreed.electorate, Instant::now()) => {
+                Some(last) if last.can_defer_save(&agreed.electorate, Instant::now()) => {
                     has_deferred = true;
                     continue;
                 }
@@ -84,7 +84,7 @@ pub async fn save_on_change(registry: Registry, store: Store) {
     }
 }
 
-/// Saves the group's view immediately. Call this before acknowledging a change, so that [`catch_up`] on other
+/// Saves the group's view immediately. Call this before acknowledging a change, so that [`wait_for_stored_version`] on other
 /// gateways waits for it.
 ///
 /// # Errors
@@ -104,7 +104,7 @@ pub async fn save_now(registry: &Registry, store: &Store, group: GroupId) -> Res
 /// # Errors
 ///
 /// Fails if the store cannot be read.
-pub async fn catch_up(registry: &Registry, store: &Store, group: GroupId) -> Result<()> {
+pub async fn wait_for_stored_version(registry: &Registry, store: &Store, group: GroupId) -> Result<()> {
     let (stored_version, mut changes) =
         (store.snapshots().version(group).await?, registry.watch_group(group));
     let caught_up = async {

@@ -33,19 +33,19 @@ use warren_alerting::Receivers;
 use warren_core::{id::GatewayId, trace::Tracer};
 use warren_gateway_config::{
     config::{Alias, GatewayConfig, PublicUrl},
-    lock::{DataDirLock, LockError},
+    data_dir_lock::{DataDirLock, LockError},
     setup::{CallerCertificate, GatewayState, ServerCertificate, SetupError},
 };
 use warren_identity::{
     TlsError,
     tls::{self, GatewayCertResolver},
 };
-use warren_net::admission::Pool;
+use warren_net::preauth_pool::Pool;
 use warren_proxy::{
     callers::{Callers, CallersConfig},
     dispatch::{DispatchLimits, Dispatcher, ShutdownPhases},
     ingress::{Ingress, IngressError, bind},
-    listener::{ALPN, ListenerLimits, MainListener},
+    main_listener::{ALPN, ListenerLimits, MainListener},
     peer_listener::PeerListener,
     peering::{PeerConnector, PeerGateways},
     registry::Registry,
@@ -202,7 +202,7 @@ impl Gateway {
         if components.state.store.is_shared() {
             components.state.store.gateways().heartbeat(&components.record).await?;
         }
-        let server = components.build_server(&config)?;
+        let server = components.build_main_listener(&config)?;
         let connector = components.build_peer_connector(&config)?;
         let readiness = watch::Sender::new(false);
         Ok(Self { config, info, listener, server, components, store_sync, connector, lock, readiness })
@@ -241,7 +241,7 @@ impl Gateway {
             tokio::spawn(background::watch_ca(components.clone())),
             tokio::spawn(background::watch_caller_certificate(components.caller_certificate.clone())),
             tokio::spawn(store_sync.run()),
-            tokio::spawn(async move { callers.run_revocation().await }),
+            tokio::spawn(async move { callers.revalidate_tokens_forever().await }),
             tokio::spawn(view_store::save_on_change(registry.clone(), store.clone())),
             tokio::spawn(unaudited_changes::run(registry.clone(), store.clone())),
             tokio::spawn(RevokedMemberRemover::new(registry.clone(), store.clone()).run()),
@@ -258,7 +258,7 @@ impl Gateway {
         }
         readiness.send_replace(false);
         shutdown.drain.cancel();
-        components.sessions.stop_persisting();
+        components.sessions.stop_persisting_failures();
         components.ingress.wait_for_accept_loops().await;
         let terminated = components.drain(config.drain_timeout, &stop).await;
         // Both tasks began to stop when the drain started, but may be blocked on an unavailable store.
@@ -300,12 +300,12 @@ impl GatewayCertificates {
         let caller_certificate = config.caller_certificate.clone().map(CallerCertificate::open).transpose();
         let caller_certificate = caller_certificate.map_err(SetupError::from)?;
         let login_tls =
-            tls::caller_server_config(server_keys(&certificate, caller_certificate.as_ref()), &[])?;
+            tls::caller_server_config(build_cert_resolver(&certificate, caller_certificate.as_ref()), &[])?;
         Ok(Self { certificate, caller_certificate, login_tls })
     }
 }
 
-fn server_keys(own: &ServerCertificate, callers: Option<&CallerCertificate>) -> GatewayCertResolver {
+fn build_cert_resolver(own: &ServerCertificate, callers: Option<&CallerCertificate>) -> GatewayCertResolver {
     GatewayCertResolver { internal: own.key.clone(), public: callers.map(|callers| callers.key.clone()) }
 }
 
@@ -434,7 +434,7 @@ impl GatewayComponents {
         }
     }
 
-    fn build_server(&self, config: &Arc<GatewayConfig>) -> Result<Arc<MainListener>, TlsError> {
+    fn build_main_listener(&self, config: &Arc<GatewayConfig>) -> Result<Arc<MainListener>, TlsError> {
         let context = AdminContext {
             store: self.state.store.clone(),
             registry: self.registry.clone(),
@@ -442,13 +442,13 @@ impl GatewayComponents {
             sessions: self.sessions.clone(),
             peers: self.peers.clone(),
             gateway: self.record.id,
-            ca: self.state.authority.clone(),
+            ca: self.state.ca.clone(),
             token_key: self.state.token_key.clone(),
             config: config.clone(),
             receivers: self.receivers.clone(),
             drain: self.shutdown.drain.clone(),
         };
-        let keys = server_keys(&self.certificate, self.caller_certificate.as_ref());
+        let keys = build_cert_resolver(&self.certificate, self.caller_certificate.as_ref());
         let tls = tls::gateway_server_config(keys, self.state.trust.clone(), ALPN)?;
         let limits = ListenerLimits {
             max_connections: config.limits.connections,
@@ -469,7 +469,7 @@ impl GatewayComponents {
     /// Waits for sessions to finish until `deadline` or `stop`, then terminates the rest and returns their
     /// number.
     async fn drain(&self, deadline: Duration, stop: &CancellationToken) -> usize {
-        let open = self.sessions.open_total();
+        let open = self.sessions.open_session_count();
         if open > 0 && !stop.is_cancelled() {
             info!(sessions = open, timeout = %warren_core::text::display_duration(deadline), "draining");
         }
@@ -499,7 +499,7 @@ impl GatewayComponents {
             () = sleep(deadline + SHUTDOWN_STEP_TIMEOUT) => {}
             () = stop.cancelled() => {}
         }
-        let terminated = terminated.max(self.sessions.open_total());
+        let terminated = terminated.max(self.sessions.open_session_count());
         if terminated > 0 {
             warn!(sessions = terminated, "drain timed out, terminating remaining sessions");
         }

@@ -56,11 +56,11 @@ pub async fn with_client_address<T>(address: SocketAddr, future: impl Future<Out
 /// The entry belongs to the group of the first ID in `actor` or `subject`. Errors are handled as in
 /// [`append`].
 pub async fn write(store: &Store, actor: &str, action: &str, subject: &str, outcome: &str) {
-    write_with_changes(store, actor, action, subject, outcome, Vec::new()).await;
+    write_entry_with_changes(store, actor, action, subject, outcome, Vec::new()).await;
 }
 
 /// Like [`write()`], with one line for each old and new value.
-pub async fn write_with_changes(
+pub async fn write_entry_with_changes(
     store: &Store,
     actor: &str,
     action: &str,

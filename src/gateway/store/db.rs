@@ -14,6 +14,7 @@ use tokio::time::timeout;
 
 use crate::{Result, StoreError, StoreLocation};
 
+mod group_commit;
 mod list_cache;
 mod listen_notify;
 mod migrations;
@@ -21,13 +22,12 @@ mod postgres;
 mod row;
 mod sqlite;
 mod statement;
-mod wal;
 
+use group_commit::Wal;
 pub(crate) use list_cache::{ListCache, ListCaches};
 pub(crate) use listen_notify::{ChangeListener, ListenerTimeouts};
 pub(crate) use row::{DbRow, map_unique_violation, not_found};
 pub(crate) use statement::{SqlExecutor, SqlValue, Statement, sql};
-use wal::Wal;
 
 /// Timeout for getting a connection from the pool.
 pub(crate) const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(4);
@@ -142,7 +142,7 @@ impl Database {
     }
 
     /// Returns an SQL expression for the Unix time by the database's clock. Gateways' clocks may disagree.
-    pub(crate) const fn now_expression(&self) -> &'static str {
+    pub(crate) const fn unix_time_sql(&self) -> &'static str {
         match self {
             Self::Sqlite(..) => "unixepoch()",
             Self::Postgres(_) => "CAST(extract(epoch FROM now()) AS BIGINT)",

@@ -260,7 +260,7 @@ impl Store {
         let mut tx = self.database.begin_import(op).await?;
         for table in &TABLES {
             let first = sql(op, format!("SELECT 1 AS one FROM {} LIMIT 1", table.name));
-            if first.fetch_row(&mut tx).await?.is_some() {
+            if first.fetch_optional_row(&mut tx).await?.is_some() {
                 tx.rollback().await?;
                 return Err(StoreError::NotEmpty { what: table.name });
             }
@@ -284,7 +284,7 @@ async fn advance_sequence(tx: &mut Transaction, op: &'static str, table: &str) -
         "SELECT setval(pg_get_serial_sequence('{table}', 'number'), \
          (SELECT coalesce(max(number), 0) + 1 FROM {table}), false)"
     );
-    sql(op, text).fetch_row(tx).await.map(drop)
+    sql(op, text).fetch_optional_row(tx).await.map(drop)
 }
 
 impl TableSchema {

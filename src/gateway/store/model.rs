@@ -244,7 +244,7 @@ impl TokenRecord {
 pub struct ListenerRecord {
     pub group: GroupId,
     pub resource: Name,
-    pub at: ListenerAddress,
+    pub address: ListenerAddress,
 }
 
 /// A listen address that all gateways share: `IP:PORT`, or `:PORT` for each gateway's default listen host.

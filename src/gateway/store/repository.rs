@@ -18,9 +18,9 @@ pub mod idempotency_keys;
 pub mod listeners;
 pub mod notifier;
 pub mod observations;
+pub mod registration_tokens;
 pub mod settings;
 pub mod snapshots;
-pub mod tokens;
 pub mod users;
 
 impl Store {
@@ -55,8 +55,8 @@ impl Store {
     }
 
     /// Registration tokens.
-    pub fn tokens(&self) -> tokens::TokenRepository<'_> {
-        tokens::TokenRepository { db: &self.database }
+    pub fn tokens(&self) -> registration_tokens::TokenRepository<'_> {
+        registration_tokens::TokenRepository { db: &self.database }
     }
 
     /// The listen address of each resource, so that all gateways bind the same port, also after a restart.

@@ -314,7 +314,7 @@ async fn agent_needs_approval_if_token_requires_it(fixture: TestStore) {
         "a new agent cannot use the expired token"
     );
     assert!(
-        !store.agents().record_certificate(one, "ab", late, 1).await.unwrap(),
+        !store.agents().record_issued_certificate(one, "ab", late, 1).await.unwrap(),
         "no certificate before approval"
     );
     // A token that needs no approval does not replace the approval.
@@ -326,7 +326,7 @@ async fn agent_needs_approval_if_token_requires_it(fixture: TestStore) {
     // This key was approved: until it has its certificate, the state of the token does not matter.
     store.tokens().revoke(token_id, late).await.unwrap();
     assert!(!enroll(1, token_id, late).await.unwrap().awaits_approval);
-    assert!(store.agents().record_certificate(one, "ab", late + 60, 1).await.unwrap());
+    assert!(store.agents().record_issued_certificate(one, "ab", late + 60, 1).await.unwrap());
     assert!(
         !enroll(1, token_id, late).await.unwrap().awaits_approval,
         "a retry after a lost response succeeds"
@@ -345,7 +345,7 @@ async fn agent_needs_approval_if_token_requires_it(fixture: TestStore) {
     store.tokens().revoke(token_id, NOW).await.unwrap();
     let waits = async |id| store.agents().get(id).await.unwrap().unwrap().awaits_approval();
     assert!(!waits(two).await && waits(three).await, "a pending agent is revoked with its token");
-    store.tokens().rotate(site.id).await.unwrap();
+    store.tokens().invalidate_all(site.id).await.unwrap();
     assert!(!waits(three).await);
     assert!(!store.agents().approve(three, NOW).await.unwrap());
 }
@@ -363,7 +363,7 @@ async fn each_invalid_token_has_distinct_rejection(fixture: TestStore) {
     );
     assert_eq!(rejection(new_agent(1, &other), token_id, NOW).await, EnrollRejection::UnknownToken);
     assert_eq!(rejection(new_agent(1, &site), token_id, NOW + 60).await, EnrollRejection::Expired);
-    assert_eq!(store.tokens().rotate(site.id).await.unwrap(), 2);
+    assert_eq!(store.tokens().invalidate_all(site.id).await.unwrap(), 2);
     assert_eq!(rejection(new_agent(1, &site), token_id, NOW).await, EnrollRejection::Rotated);
     let revoked = create_token(store, 2, &other, None).await;
     assert!(store.tokens().revoke(revoked, NOW).await.unwrap());
@@ -434,10 +434,10 @@ async fn revocations_are_permanent_and_ordered(fixture: TestStore) {
     let token_id = create_token(store, 1, &site, None).await;
     let (one, two) =
         (enroll_agent(store, 1, &site, token_id).await, enroll_agent(store, 2, &site, token_id).await);
-    assert!(store.agents().record_certificate(one, "ab", NOW + 9, 1).await.unwrap());
+    assert!(store.agents().record_issued_certificate(one, "ab", NOW + 9, 1).await.unwrap());
     assert!(store.agents().revoke(one, NOW).await.unwrap());
     assert!(!store.agents().revoke(one, NOW + 1).await.unwrap());
-    assert!(!store.agents().record_certificate(one, "cd", NOW + 99, 1).await.unwrap());
+    assert!(!store.agents().record_issued_certificate(one, "cd", NOW + 99, 1).await.unwrap());
     let stored = store.agents().get(one).await.unwrap().unwrap();
     assert_eq!((stored.serial.as_str(), stored.not_after_s, stored.revoked_s), ("ab", NOW + 9, Some(NOW)));
     let first = store.agents().revocations_after(0).await.unwrap();
@@ -458,7 +458,7 @@ async fn listeners_keep_address_across_restart(fixture: TestStore) {
     let listener = |resource: &str, port| ListenerRecord {
         group: site.id,
         resource: name(resource),
-        at: ListenerAddress { host: None, port },
+        address: ListenerAddress { host: None, port },
     };
     assert_eq!(store.listeners().get_or_insert(&listener("db", 5002)).await.unwrap(), listener("db", 5002));
     store.listeners().get_or_insert(&listener("web", 5001)).await.unwrap();
@@ -618,7 +618,7 @@ async fn previous_token_is_found_after_renewal(fixture: TestStore) {
     store.users().create(&admin).await.unwrap();
     let token = |byte| UserToken { hash: [byte; 32], created_s: NOW, expires_s: Some(NOW + 60) };
     for byte in [2, 3] {
-        admin.renew(token(byte), 5);
+        admin.rotate_token(token(byte), 5);
         store.users().update_token(&admin).await.unwrap();
     }
     for byte in [2, 3] {
@@ -643,20 +643,20 @@ async fn sso_user_has_at_most_two_sessions_and_expires_with_them(fixture: TestSt
     };
     let has_session = async |byte: u8| store.users().get_by_token(&[byte; 32]).await.unwrap().is_some();
     for (byte, now_s) in [(2, NOW), (3, NOW + 10), (4, NOW + 20)] {
-        store.users().sign_in(&ann(byte, now_s), now_s).await.unwrap();
+        store.users().start_sso_session(&ann(byte, now_s), now_s).await.unwrap();
     }
     assert_eq!([has_session(2).await, has_session(3).await, has_session(4).await], [false, true, true]);
     let last = store.users().delete(admin.id, NOW).await;
     assert!(matches!(last, Err(StoreError::LastAdmin { .. })), "SSO admins do not count");
     // Signing out ends only that SSO session, and never an API token.
     for (byte, left) in [(4, [true, false]), (1, [true, false]), (3, [false, false])] {
-        store.users().sign_out(&[byte; 32], NOW + 20).await.unwrap();
+        store.users().end_sso_session(&[byte; 32], NOW + 20).await.unwrap();
         assert_eq!([has_session(3).await, has_session(4).await], left);
     }
     assert!(has_session(1).await);
     let (bob, later) =
         (UserRecord { id: UserId::from_random(3), name: name("u3"), ..ann(5, NOW + 80) }, NOW + 80);
-    store.users().sign_in(&bob, later).await.unwrap();
+    store.users().start_sso_session(&bob, later).await.unwrap();
     assert_eq!(store.users().list().await.unwrap(), [admin, bob]);
 }
 
@@ -721,7 +721,10 @@ async fn audit_log_expires_by_age_then_evicts_largest_source(fixture: TestStore)
         (1, 0)
     );
     assert_eq!(left().await, [6, 5, 4, 3, 2]);
-    let deleted = (store.audit_log().evict(3).await.unwrap(), store.audit_log().evict(3).await.unwrap());
+    let deleted = (
+        store.audit_log().evict_over_limit(3).await.unwrap(),
+        store.audit_log().evict_over_limit(3).await.unwrap(),
+    );
     assert_eq!((deleted, left().await), ((2, 0), vec![6, 5, 3]));
 }
 
@@ -742,8 +745,8 @@ async fn change_counter_tracks_only_cached_data(fixture: TestStore) {
     assert!(changes().await, "a revocation");
     store.agents().revoke(agent, NOW).await.unwrap();
     assert!(!changes().await, "it was already revoked");
-    let at = ListenerAddress { host: None, port: 5000 };
-    let listener = ListenerRecord { group: site.id, resource: name("db"), at };
+    let address = ListenerAddress { host: None, port: 5000 };
+    let listener = ListenerRecord { group: site.id, resource: name("db"), address };
     store.listeners().get_or_insert(&listener).await.unwrap();
     assert!(changes().await, "a listener");
     store.listeners().get_or_insert(&listener).await.unwrap();
@@ -887,9 +890,9 @@ async fn idempotency_key_is_claimed_once_per_day(fixture: TestStore) {
         begin(IdempotentRequest { user: UserId::from_random(2), ..change }, 0).await,
         IdempotencyState::New
     );
-    store.idempotency_keys().finish(&change, None).await.unwrap();
+    store.idempotency_keys().complete_or_release(&change, None).await.unwrap();
     assert_eq!(begin(change, 0).await, IdempotencyState::New);
-    store.idempotency_keys().finish(&change, Some("done")).await.unwrap();
+    store.idempotency_keys().complete_or_release(&change, Some("done")).await.unwrap();
     assert_eq!(begin(change, 23).await, IdempotencyState::Completed("done".into()));
     assert_eq!(begin(change, 25).await, IdempotencyState::New);
 }

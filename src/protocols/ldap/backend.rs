@@ -11,11 +11,11 @@ use zeroize::Zeroizing;
 
 use super::{
     codec::{self, CodecError, LdapRequest, LdapResult, operation, result_code},
-    filter::DirectoryFilter,
+    stream_filter::DirectoryFilter,
 };
 use crate::{
-    account::{Account, ErrorCause, LoginError, ServerError},
     backend::{Backend, BackendContext, LoginOutcome},
+    site_account::{Account, ErrorCause, LoginError, ServerError},
     stream::{ProxyStream, TargetStream},
 };
 
@@ -45,15 +45,15 @@ pub(crate) struct LdapBackend;
 
 #[async_trait]
 impl Backend for LdapBackend {
-    fn safest_method(&self) -> AuthMethod {
+    fn safest_auth_method(&self) -> AuthMethod {
         AuthMethod::Cleartext
     }
 
-    fn locks_accounts(&self) -> bool {
+    fn servers_lock_accounts(&self) -> bool {
         true
     }
 
-    fn accepts(&self, preface: &[u8]) -> bool {
+    fn recognizes_preface(&self, preface: &[u8]) -> bool {
         client_bind_id(preface).is_some()
     }
 

@@ -12,7 +12,7 @@ use zeroize::Zeroizing;
 
 use super::{
     codec::{self, BindRequest, CodecError, LdapRequest, result_code},
-    filter::RebindFilter,
+    stream_filter::RebindFilter,
 };
 use crate::{
     frontend::{

@@ -7,7 +7,7 @@ use super::{
     codec::{self, MessagePrefix, operation},
     *,
 };
-use crate::account::{Account, ErrorCause, LoginError, Password, ServerError, testing::StrongOnly};
+use crate::site_account::{Account, ErrorCause, LoginError, Password, ServerError, testing::StrongOnly};
 
 const TOKEN: &str = "wrn_token";
 

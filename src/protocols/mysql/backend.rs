@@ -18,10 +18,10 @@ use super::{
     MAX_PAYLOAD_LEN, NATIVE_PASSWORD_PLUGIN, auth, capability, error, packet,
 };
 use crate::{
-    account::{Account, ErrorCause, LoginError, ServerError},
     backend::{Backend, BackendContext, LoginOutcome, PendingLogin, TlsSettings},
     reader::ByteReader,
     rejection::Rejection,
+    site_account::{Account, ErrorCause, LoginError, ServerError},
     stream::TargetStream,
 };
 
@@ -44,11 +44,11 @@ struct GreetedConnection {
 
 #[async_trait]
 impl Backend for MysqlBackend {
-    fn safest_method(&self) -> AuthMethod {
+    fn safest_auth_method(&self) -> AuthMethod {
         AuthMethod::ChallengeResponse
     }
 
-    fn accepts(&self, preface: &[u8]) -> bool {
+    fn recognizes_preface(&self, preface: &[u8]) -> bool {
         preface == CONNECT_PREFACE
     }
 

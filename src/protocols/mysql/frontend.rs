@@ -18,8 +18,8 @@ use warren_tunnel::SessionStream;
 
 use super::{
     CONNECT_PREFACE, Greeting, HandshakeResponse, KillScanner, MAX_PAYLOAD_LEN,
+    client_exchange::{ClientExchange, malformed_response},
     error::{encode_greeting_error, encode_rejection, parse_greeting_error},
-    exchange::{ClientExchange, malformed_response},
     kill_rewriter::KillRewriter,
     ok_cache::{OkPacketCache, OkPacketKey},
     packet,
@@ -65,7 +65,7 @@ impl Frontend for MysqlFrontend {
             return Err("MySQL connections cannot start with TLS".into());
         };
         let cached = gateway.cached_greeting().await.and_then(|cached| parse_greeting_packet(&cached));
-        let offered = cached.unwrap_or_else(Greeting::fallback).with_alias(rand::random());
+        let offered = cached.unwrap_or_else(Greeting::fallback).with_aliased_connection_id(rand::random());
         let mut exchange = ClientExchange::send_greeting(&mut socket, &offered, true).await?;
         let rejection = match timeout(AUTHENTICATION_TIMEOUT, exchange.read_response(&mut socket)).await {
             Ok(response) => response?.map(|_| Rejection::tls_required()),
@@ -94,19 +94,20 @@ impl Frontend for MysqlFrontend {
             }
         };
 
-        caller.update_greeting(packet::encode(0, &greeting.to_payload()));
-        let Some(response) = response.adapt(&offered, &greeting) else {
+        caller.update_cached_greeting(packet::encode(0, &greeting.to_payload()));
+        let Some(response) = response.reconcile_capabilities(&offered, &greeting) else {
             session.finish();
             gateway.count_failure(HandshakeFailure::OutdatedGreeting);
             debug!("the MySQL server no longer supports a capability in its cached greeting");
-            reject(&mut exchange, &mut stream, &settings_changed()).await;
+            reject(&mut exchange, &mut stream, &settings_changed_rejection()).await;
             return Ok(None);
         };
-        let resolver = session.register_alias(offered.connection_id(), greeting.connection_id());
+        let resolver =
+            session.register_connection_id_alias(offered.connection_id(), greeting.connection_id());
         let mut stream = KillRewriter::new(stream, KillScanner::new(&offered, &response), resolver);
         let login = self.forward_login(&mut stream, &mut exchange, &mut *session, caller.name(), response);
-        if complete_login(login, gateway).await {
-            caller.preconnect(preconnect_options(), was_preconnected);
+        if run_login_with_timeout(login, gateway).await {
+            caller.replenish_preconnected(preconnect_options(), was_preconnected);
             return Ok(Some(Established { session, client: ProxyStream::new(stream) }));
         }
         session.finish();
@@ -133,8 +134,8 @@ impl Frontend for MysqlFrontend {
             exchange.accept_any_password(&mut client, &response).await?;
             self.forward_login(&mut client, &mut exchange, &mut *session, caller.name(), response).await
         };
-        if complete_login(login, gateway).await {
-            caller.preconnect(preconnect_options(), was_preconnected);
+        if run_login_with_timeout(login, gateway).await {
+            caller.replenish_preconnected(preconnect_options(), was_preconnected);
             return Ok(Some(session));
         }
         session.finish();
@@ -181,7 +182,8 @@ impl MysqlFrontend {
             self.ok_packets.record(key, &result, Instant::now());
         }
         if cached.is_some_and(|cached| cached != result) {
-            let error = if is_logged_in { encode_rejection(&settings_changed()).into() } else { result };
+            let error =
+                if is_logged_in { encode_rejection(&settings_changed_rejection()).into() } else { result };
             // The client reads this as the result of its first statement.
             client.write_all(&packet::encode(1, &error)).await?;
             client.flush().await?;
@@ -196,7 +198,7 @@ impl MysqlFrontend {
 }
 
 /// Runs `login` with a timeout and counts its failures. Returns whether the client is logged in.
-async fn complete_login(
+async fn run_login_with_timeout(
     login: impl Future<Output = io::Result<bool>>,
     gateway: &dyn FrontendContext,
 ) -> bool {
@@ -220,7 +222,7 @@ async fn acquire_session(caller: &dyn AuthorizedCaller) -> Result<GreetedSession
     let had_preconnected = caller.has_preconnected();
     let opened = open_session(caller).await;
     let is_full = matches!(&opened, Err(rejection) if rejection.kind == RejectionKind::Overloaded);
-    if is_full && (caller.release_preconnected().await || had_preconnected) {
+    if is_full && (caller.close_preconnected_sessions().await || had_preconnected) {
         return open_session(caller).await;
     }
     opened
@@ -246,7 +248,7 @@ async fn read_result_while_forwarding(
     let (mut from_backend, mut from_client) = (BytesMut::new(), BytesMut::new());
     let mut is_client_open = true;
     loop {
-        if let Some(result) = packet::split_first(&mut from_backend) {
+        if let Some(result) = packet::take_first_payload(&mut from_backend) {
             return Ok((result, from_backend.freeze()));
         }
         from_client.reserve(EARLY_READ_LEN);
@@ -276,14 +278,14 @@ fn preconnect_options() -> PreconnectOptions {
 
 /// A preconnected session is ready when the server's first packet is complete.
 fn readiness(received: &[u8]) -> Readiness {
-    packet::split_first(&mut received.into()).map_or(Readiness::Pending, |_| Readiness::Ready)
+    packet::take_first_payload(&mut received.into()).map_or(Readiness::Pending, |_| Readiness::Ready)
 }
 
 fn parse_greeting_packet(bytes: &[u8]) -> Option<Greeting> {
-    Greeting::parse(&packet::split_first(&mut bytes.into())?)
+    Greeting::parse(&packet::take_first_payload(&mut bytes.into())?)
 }
 
-fn settings_changed() -> Rejection {
+fn settings_changed_rejection() -> Rejection {
     Rejection::new(
         RejectionKind::Unavailable,
         "the database server's settings changed during login; reconnect",

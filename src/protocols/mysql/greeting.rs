@@ -82,7 +82,7 @@ impl Greeting {
     /// `KILL` with an untranslated alias matches no connection. Aliases below 2^31 are preferred, because
     /// some drivers read a signed number.
     #[must_use]
-    pub fn with_alias(&self, random: u32) -> Self {
+    pub fn with_aliased_connection_id(&self, random: u32) -> Self {
         let is_near_low_range = (900_000_000..2_900_000_000).contains(&self.connection_id());
         let range_start = if is_near_low_range { 3 * MIN_ALIAS } else { MIN_ALIAS };
         Self { connection_id: (range_start + random % ALIAS_RANGE_LEN).to_le_bytes(), ..self.clone() }

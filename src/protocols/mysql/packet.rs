@@ -27,7 +27,7 @@ pub async fn read(stream: &mut (impl AsyncRead + Unpin), max_len: usize) -> io::
 }
 
 /// Removes the first packet from `buffer` and returns its payload, or `None` if the packet is incomplete.
-pub fn split_first(buffer: &mut BytesMut) -> Option<Bytes> {
+pub fn take_first_payload(buffer: &mut BytesMut) -> Option<Bytes> {
     let [a, b, c, _] = *buffer.first_chunk()?;
     let length = usize::try_from(u32::from_le_bytes([a, b, c, 0])).ok()?;
     (buffer.len() >= length + 4).then(|| buffer.split_to(length + 4).freeze().slice(4..))

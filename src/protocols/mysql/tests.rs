@@ -7,9 +7,9 @@ use tokio::{
 
 use super::*;
 use crate::{
-    account::{Account, ErrorCause, LoginError, testing::StrongOnly},
     backend::TlsSettings,
     rejection::{Rejection, RejectionKind},
+    site_account::{Account, ErrorCause, LoginError, testing::StrongOnly},
 };
 
 /// Returns the greeting of MariaDB 10.11.
@@ -48,8 +48,9 @@ fn client_greeting_changes_only_nonce_plugin_and_tls() {
 fn alias_has_ten_digits_and_is_far_from_the_servers_connection_ids() {
     for id in [0, 7, 899_999_999, 900_000_000, 1 << 31, 2_899_999_999, 2_900_000_000, u32::MAX] {
         for random in [0, 999_999_999, u32::MAX] {
-            let alias =
-                Greeting { connection_id: id.to_le_bytes(), ..greeting() }.with_alias(random).connection_id();
+            let alias = Greeting { connection_id: id.to_le_bytes(), ..greeting() }
+                .with_aliased_connection_id(random)
+                .connection_id();
             assert!(alias >= 1_000_000_000 && alias.abs_diff(id) >= 100_000_000, "{alias} for {id}");
         }
     }
@@ -62,10 +63,14 @@ fn response_is_limited_to_offered_capabilities() {
     assert_eq!(Greeting::parse(&fallback.to_payload()).as_ref(), Some(&fallback));
     response.flags |= DEPRECATE_EOF | capability::SSL;
     response.fixed_fields[24] = 0x1d;
-    assert_eq!(response.clone().adapt(&greeting(), &greeting()).as_ref(), Some(&response));
-    let adapted = response.clone().adapt(&fallback, &greeting()).unwrap();
+    assert_eq!(response.clone().reconcile_capabilities(&greeting(), &greeting()).as_ref(), Some(&response));
+    let adapted = response.clone().reconcile_capabilities(&fallback, &greeting()).unwrap();
     assert_eq!((adapted.flags & DEPRECATE_EOF, adapted.fixed_fields[24]), (0, 0));
-    assert_eq!(response.adapt(&greeting(), &fallback), None, "the server was replaced by an older one");
+    assert_eq!(
+        response.reconcile_capabilities(&greeting(), &fallback),
+        None,
+        "the server was replaced by an older one"
+    );
 }
 
 #[test]

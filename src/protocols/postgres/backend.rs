@@ -17,8 +17,8 @@ use warren_net::tls;
 
 use super::{ALPN, FirstPacket, Startup, StartupError, TERMINATE, message};
 use crate::{
-    account::{Account, ErrorCause, LoginError, Password, ServerError, ServerRequirements},
     backend::{Backend, BackendContext, LoginOutcome},
+    site_account::{Account, ErrorCause, LoginError, Password, ServerError, ServerRequirements},
     stream::TargetStream,
 };
 
@@ -33,11 +33,11 @@ pub(crate) struct PostgresBackend;
 
 #[async_trait]
 impl Backend for PostgresBackend {
-    fn safest_method(&self) -> AuthMethod {
+    fn safest_auth_method(&self) -> AuthMethod {
         AuthMethod::ChallengeResponse
     }
 
-    fn accepts(&self, preface: &[u8]) -> bool {
+    fn recognizes_preface(&self, preface: &[u8]) -> bool {
         preface.first() == Some(&0)
     }
 
@@ -303,7 +303,7 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
-    use crate::account::testing::StrongOnly;
+    use crate::site_account::testing::StrongOnly;
 
     /// Logs in to a server that sends `request`, and answers a SCRAM opening with this iteration count.
     /// Returns the error, and the number of password messages that the server received.

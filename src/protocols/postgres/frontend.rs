@@ -55,7 +55,7 @@ struct ScramExchange {
 #[async_trait]
 impl Frontend for PostgresFrontend {
     /// The first packet starts with its length, whose high byte is zero.
-    fn detect(&self, first_byte: u8) -> bool {
+    fn recognizes_first_byte(&self, first_byte: u8) -> bool {
         first_byte == 0
     }
 
@@ -237,19 +237,21 @@ async fn acquire_session(
     if let Some(options) = &preconnect
         && let Some(preconnected) = caller.take_preconnected(options)
     {
-        caller.preconnect(options.clone(), true);
+        caller.replenish_preconnected(options.clone(), true);
         return Ok(preconnected);
     }
     // Preconnected sessions that fill the server now may be gone when its error arrives.
     let had_preconnected = caller.has_preconnected();
     let (session, response) = open_session(caller, startup).await?;
     if let StartupStatus::Rejected(sqlstate) = StartupStatus::parse(&response) {
-        if sqlstate == TOO_MANY_CONNECTIONS && (caller.release_preconnected().await || had_preconnected) {
+        if sqlstate == TOO_MANY_CONNECTIONS
+            && (caller.close_preconnected_sessions().await || had_preconnected)
+        {
             session.finish();
             return open_session(caller, startup).await;
         }
     } else if let Some(options) = preconnect {
-        caller.preconnect(options, false);
+        caller.replenish_preconnected(options, false);
     }
     Ok((session, response))
 }

@@ -227,7 +227,7 @@ fn unsupported_algorithm(algorithm: &str) -> SignatureError {
 }
 
 /// Percent-encodes an object key for a URL path.
-pub fn encode_key(key: &str) -> String {
+pub fn percent_encode_object_key(key: &str) -> String {
     percent_encode(key.as_bytes(), ESCAPED_IN_PATH).to_string()
 }
 

@@ -20,8 +20,8 @@ use super::{
     prelogin::Encryption,
 };
 use crate::{
-    account::{Account, ErrorCause, LoginError},
     backend::{Backend, BackendContext, LoginOutcome},
+    site_account::{Account, ErrorCause, LoginError},
     stream::{ProxyStream, TargetStream},
 };
 
@@ -36,11 +36,11 @@ pub(crate) struct SqlServerBackend;
 
 #[async_trait]
 impl Backend for SqlServerBackend {
-    fn safest_method(&self) -> AuthMethod {
+    fn safest_auth_method(&self) -> AuthMethod {
         AuthMethod::Cleartext
     }
 
-    fn accepts(&self, preface: &[u8]) -> bool {
+    fn recognizes_preface(&self, preface: &[u8]) -> bool {
         preface.first() == Some(&packet::PRELOGIN)
     }
 

@@ -30,7 +30,7 @@ pub(crate) struct SqlServerFrontend;
 
 #[async_trait]
 impl Frontend for SqlServerFrontend {
-    fn detect(&self, first_byte: u8) -> bool {
+    fn recognizes_first_byte(&self, first_byte: u8) -> bool {
         first_byte == packet::PRELOGIN
     }
 

@@ -5,7 +5,7 @@ use std::fmt;
 use bytes::Bytes;
 
 use super::packet::{self, decode_utf16, encode_utf16};
-use crate::{account::Account, reader::ByteReader};
+use crate::{reader::ByteReader, site_account::Account};
 
 /// Size of the fixed header that precedes the offset table, in bytes.
 const HEADER_LEN: usize = 36;
@@ -103,7 +103,7 @@ impl Login7 {
         let mut features = Bytes::new();
         if has_extension {
             let offset = ByteReader(&fields[EXTENSION]).read_u32_le()?;
-            features = Bytes::copy_from_slice(take_feature_extensions(body.get(offset..)?)?);
+            features = Bytes::copy_from_slice(slice_feature_extensions(body.get(offset..)?)?);
         }
         fields[EXTENSION] = Bytes::new();
         Some(Self { header, fields, client_id, is_tds72, features })
@@ -266,7 +266,7 @@ fn format_application_name(application: &str, caller: &str) -> String {
 }
 
 /// Returns the feature extensions at the start of the input, including their terminator.
-fn take_feature_extensions(input: &[u8]) -> Option<&[u8]> {
+fn slice_feature_extensions(input: &[u8]) -> Option<&[u8]> {
     let mut reader = ByteReader(input);
     while reader.read_u8()? != FEATURE_TERMINATOR {
         let length = reader.read_u32_le()?;

@@ -2,8 +2,8 @@
 
 use super::packet::{TdsMessage, decode_utf16};
 use crate::{
-    account::{ErrorCause, ServerError},
     reader::ByteReader,
+    site_account::{ErrorCause, ServerError},
 };
 
 const ENVCHANGE: u8 = 0xe3;

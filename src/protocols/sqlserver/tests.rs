@@ -22,9 +22,9 @@ use super::{
     *,
 };
 use crate::{
-    account::{Account, ErrorCause, LoginError},
     backend::Backend,
     rejection::{Rejection, RejectionKind},
+    site_account::{Account, ErrorCause, LoginError},
 };
 
 const ACCOUNT: Account<'static> =
@@ -217,8 +217,8 @@ async fn login_request_round_trips_without_the_password() {
     let login = Login7::parse(&login("wrn_token", [0; 4], &[])).unwrap();
     let preface = LoginRequest::new(prelogin, login).to_preface();
     assert!(
-        SqlServerBackend.accepts(&preface)
-            && !SqlServerBackend.accepts(b"greet")
+        SqlServerBackend.recognizes_preface(&preface)
+            && !SqlServerBackend.recognizes_preface(b"greet")
             && !contains(&preface, &encode_utf16("wrn"))
     );
     let parsed = LoginRequest::from_preface(&preface).await.unwrap();

@@ -121,7 +121,7 @@ async fn serve(args: &ConnectArgs, format: OutputFormat, tunnel: &mut ClientTunn
         None => None,
     };
     let addresses = endpoints.iter().map(|endpoint| endpoint.listen).chain(proxy);
-    addresses.filter_map(exposure_warning).for_each(print_stderr);
+    addresses.filter_map(non_loopback_warning).for_each(print_stderr);
     let ready = ConnectReadyFile { endpoints: &endpoints, proxy };
     if let Some(file) = &args.ready_file {
         ready_file::write(file, &ready)?;
@@ -193,7 +193,7 @@ fn find_resource<'a>(name: &str, allowed: &'a AllowedResources) -> Result<&'a Al
 }
 
 /// Returns a warning if other machines can reach `address`, because local ports are unauthenticated.
-fn exposure_warning(address: SocketAddr) -> Option<String> {
+fn non_loopback_warning(address: SocketAddr) -> Option<String> {
     (!address.ip().to_canonical().is_loopback()).then(|| {
         format!(
             "warning: {address} has no authentication, so anyone who can reach it has your token's access; \
@@ -214,7 +214,7 @@ mod tests {
 
     #[test]
     fn only_addresses_beyond_loopback_get_a_warning() {
-        let warns = |text: &str| exposure_warning(parse_listen_address(text).unwrap()).is_some();
+        let warns = |text: &str| non_loopback_warning(parse_listen_address(text).unwrap()).is_some();
         assert_eq!(["1080", "[::1]:1080", "[::ffff:127.0.0.1]:1080"].map(warns), [false; 3]);
         assert_eq!(["0.0.0.0:1080", "[::]:1080", "192.0.2.1:1080"].map(warns), [true; 3]);
     }

@@ -52,7 +52,9 @@ pub(crate) fn run(command: &ApiCommand<ContextCommand>, format: OutputFormat) ->
             contexts.current = Some(name.clone());
             contexts.save(&file)?;
             format.show_result(&context_rows(&contexts), format_args!("Switched to context {name}."))?;
-            if let Some(variable) = ["WARREN_API", "WARREN_TOKEN"].into_iter().find(|name| is_set(name)) {
+            if let Some(variable) =
+                ["WARREN_API", "WARREN_TOKEN"].into_iter().find(|name| is_env_var_set(name))
+            {
                 print_stderr(format_args!(
                     "warning: {variable} is set and overrides the current context; unset it or pass --context {name}"
                 ));
@@ -68,7 +70,7 @@ pub(crate) fn run(command: &ApiCommand<ContextCommand>, format: OutputFormat) ->
     }
 }
 
-fn is_set(variable: &str) -> bool {
+fn is_env_var_set(variable: &str) -> bool {
     std::env::var_os(variable).is_some_and(|value| !value.is_empty())
 }
 

@@ -69,15 +69,15 @@ pub(crate) async fn run(args: DoctorArgs, format: OutputFormat) -> anyhow::Resul
         }
     };
     if is_installed && let Some(state) = stopped_unit_state().await {
-        let check = report.add_stopped_service(AGENT_UNIT, &state).clone();
+        let check = report.add_stopped_service_failure(AGENT_UNIT, &state).clone();
         print_check(&check);
     }
     if !format.is_table() {
         print_error = format.show(&report).err();
     } else if report.ok && print_error.is_none() {
-        print_error = output::print(&format!("\n{}\n", summary(&report))).err();
+        print_error = output::print(&format!("\n{}\n", success_summary(&report))).err();
     }
-    exit_result(&report)?;
+    report_to_result(&report)?;
     print_error.map_or(Ok(()), Err)
 }
 
@@ -100,7 +100,7 @@ fn default_config_path(site: &SiteArgs) -> Option<&'static Path> {
 }
 
 /// Converts a failed report into an error with the matching exit code.
-fn exit_result(report: &DoctorReport) -> anyhow::Result<()> {
+fn report_to_result(report: &DoctorReport) -> anyhow::Result<()> {
     let exit = match report.outcome() {
         DoctorOutcome::Passed => return Ok(()),
         DoctorOutcome::Failed => Exit::Failed,
@@ -122,7 +122,7 @@ impl View for DoctorReport {
 /// Lays checks out in columns, under a heading for each section.
 #[derive(Default)]
 struct CheckLayout {
-    section: Option<String>,
+    section_heading: Option<String>,
 }
 
 impl CheckLayout {
@@ -132,11 +132,11 @@ impl CheckLayout {
     /// Returns the lines for one check: a heading if it starts a section, its result, and its hint.
     fn lines(&mut self, check: &CheckResult) -> Vec<String> {
         let mut lines = Vec::new();
-        let section = section(check);
-        if self.section.as_ref() != Some(&section) {
-            lines.extend(self.section.is_some().then(String::new));
-            lines.push(section.clone());
-            self.section = Some(section);
+        let section_heading = section_heading(check);
+        if self.section_heading.as_ref() != Some(&section_heading) {
+            lines.extend(self.section_heading.is_some().then(String::new));
+            lines.push(section_heading.clone());
+            self.section_heading = Some(section_heading);
         }
         let mut text = match &check.subject {
             Some(subject) if !is_gateway_check(check.name) && !mentions_address(&check.message, subject) => {
@@ -165,7 +165,7 @@ fn mentions_address(message: &str, subject: &str) -> bool {
     subject.contains(':') && message.contains(subject)
 }
 
-fn section(check: &CheckResult) -> String {
+fn section_heading(check: &CheckResult) -> String {
     match (check.name, &check.subject) {
         (name, Some(gateway)) if is_gateway_check(name) => format!("Gateway {gateway}"),
         (CheckKind::Secret | CheckKind::Folder | CheckKind::Commands, _) => {
@@ -192,7 +192,7 @@ const fn is_gateway_check(name: CheckKind) -> bool {
 }
 
 /// Returns the last line of a report in which no check failed.
-fn summary(report: &DoctorReport) -> String {
+fn success_summary(report: &DoctorReport) -> String {
     match report.checks.iter().filter(|check| check.status == CheckStatus::Warn).count() {
         0 => "No problems found.".to_owned(),
         1 => "No checks failed, but there is 1 warning.".to_owned(),
@@ -256,7 +256,7 @@ mod tests {
     #[test]
     fn summary_counts_warnings() {
         let with_warnings = |count| {
-            summary(&DoctorReport {
+            success_summary(&DoctorReport {
                 checks: vec![check(CheckKind::Clock, None, CheckStatus::Warn, ""); count],
                 ok: true,
             })

@@ -91,7 +91,7 @@ pub(crate) async fn run(args: DrillArgs, format: OutputFormat) -> anyhow::Result
     let mut report = DrillReport::new(&status.group, &args, &drill.targets);
     let mut result = Ok(());
     for member in members {
-        match drill.test_agent(member).await {
+        match drill.drill_agent(member).await {
             Ok(agent_report) => report.agents.push(agent_report),
             Err(error) => result = Err(error),
         }
@@ -106,7 +106,7 @@ pub(crate) async fn run(args: DrillArgs, format: OutputFormat) -> anyhow::Result
     }
     result?;
     if was_stopped {
-        return Err(interrupted().into());
+        return Err(interrupted_error().into());
     }
     if !report.passed() {
         let message = "drill failed: clients were affected, or an agent did not return to service";
@@ -150,16 +150,16 @@ async fn agent_status(api: &AdminClient, agent: &str) -> anyhow::Result<AgentSta
     Ok(with_deadline(api.agents().get(v1::GetAgentRequest { agent: agent.to_owned() })).await?.status())
 }
 
-fn interrupted() -> CliError {
+fn interrupted_error() -> CliError {
     CliError::new(Exit::Failed, "drill interrupted")
 }
 
 impl Drill<'_> {
-    async fn test_agent(&self, member: &v1::GroupMember) -> anyhow::Result<AgentDrillReport> {
+    async fn drill_agent(&self, member: &v1::GroupMember) -> anyhow::Result<AgentDrillReport> {
         let load = DrillLoad::start(&self.tunnel, &self.targets, self.args.rate);
         load.open_long_lived_sessions().await;
         sleep(WARM_UP).await;
-        let warm_up = load.reset_impact();
+        let warm_up = load.take_impact();
         if let Some(reason) = warm_up.first_problem() {
             load.finish().await;
             let message = format!("test sessions failed before any agent was taken out of service: {reason}");
@@ -167,7 +167,7 @@ impl Drill<'_> {
         }
         if self.signals.drain.is_cancelled() {
             load.finish().await;
-            return Err(interrupted().into());
+            return Err(interrupted_error().into());
         }
         let action = if self.args.disconnect { "Disconnecting" } else { "Draining" };
         let duration = Duration::from_secs(self.args.duration.into());

@@ -33,7 +33,7 @@ pub(crate) async fn run(args: RecoverArgs, format: OutputFormat) -> anyhow::Resu
     let agent = tokio::task::spawn_blocking(move || StoppedAgent::open(&data_dir)).await??;
     let reachable = agent.reachable_voters().await?;
     let mut view = RecoveryView::new(&agent, &reachable);
-    let recovery = agent.recovery();
+    let recovery = agent.recovery_plan();
     if recovery.alone {
         let message = format_args!(
             "Nothing to recover: this agent is already the only voter in its group (epoch {}).",
@@ -67,7 +67,7 @@ pub(crate) async fn run(args: RecoverArgs, format: OutputFormat) -> anyhow::Resu
 
 /// Returns why recovery should be refused without `--force`, if there is a reason.
 fn refusal_reason(agent: &StoppedAgent, reachable: usize) -> Option<String> {
-    let recovery = agent.recovery();
+    let recovery = agent.recovery_plan();
     if let Some(epoch) = recovery.superseded_by {
         return Some(format!(
             "the group was already recovered without this agent (epoch {epoch}); move its data directory aside and enroll it again"

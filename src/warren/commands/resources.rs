@@ -136,7 +136,7 @@ struct ResourceFlags {
     /// Address that agents connect to
     #[arg(long, value_name = "HOST:PORT", conflicts_with_all = ["folder", "commands"])]
     target: Option<Target>,
-    #[arg(long = "type", value_name = "TYPE", help = type_help())]
+    #[arg(long = "type", value_name = "TYPE", help = resource_type_help())]
     resource_type: Option<ResourceType>,
     /// Proxy HTTP requests: `on`, or settings such as tls=ca:corp-ca,bearer=secret:erp
     ///
@@ -176,7 +176,7 @@ struct ResourceFlags {
     description: Option<String>,
 }
 
-fn type_help() -> String {
+fn resource_type_help() -> String {
     let types: Vec<_> = ResourceType::all().map(ResourceType::as_str).collect();
     format!("Resource type: {}; usually implied by the options below", types.join(", "))
 }
@@ -205,10 +205,10 @@ impl ResourceFlags {
 }
 
 /// Prints a resource, and warns on standard error if its port has no authentication.
-fn show(view: v1::ResourceView, format: OutputFormat) -> anyhow::Result<()> {
+fn show_resource(view: v1::ResourceView, format: OutputFormat) -> anyhow::Result<()> {
     let resource = ResourceDetails::from(view);
     format.show(&resource)?;
-    resource.warning().iter().flat_map(|warning| warning.lines()).for_each(print_stderr);
+    resource.no_auth_warning().iter().flat_map(|warning| warning.lines()).for_each(print_stderr);
     Ok(())
 }
 
@@ -227,7 +227,7 @@ pub(crate) async fn run(command: ApiCommand<ResourcesCommand>, format: OutputFor
             };
             let request = request.with_spec(spec);
             let note = redirect_hint::hint_for_target(request.target.as_str());
-            show(with_deadline(resources.create(request)).await?, format)?;
+            show_resource(with_deadline(resources.create(request)).await?, format)?;
             note.into_iter().for_each(print_stderr);
             Ok(())
         }
@@ -246,7 +246,7 @@ pub(crate) async fn run(command: ApiCommand<ResourcesCommand>, format: OutputFor
         ResourcesCommand::Show { name, group } => {
             let group = resolve_group(&api, group, &name).await?;
             let response = with_deadline(resources.get(v1::GetResourceRequest { group, name })).await?;
-            show(response, format)
+            show_resource(response, format)
         }
         ResourcesCommand::Test { name, group } => {
             let group = resolve_group(&api, group, &name).await?;
@@ -275,7 +275,7 @@ pub(crate) async fn run(command: ApiCommand<ResourcesCommand>, format: OutputFor
                 expected_revision: args.expect_revision,
                 ..Default::default()
             };
-            show(with_deadline(resources.update(request.with_spec(spec))).await?, format)
+            show_resource(with_deadline(resources.update(request.with_spec(spec))).await?, format)
         }
         ResourcesCommand::Delete { name, group, expect_revision, force } => {
             let group = resolve_group(&api, group, &name).await?;

@@ -87,21 +87,21 @@ pub(crate) async fn run(command: ApiCommand<SecretsCommand>, format: OutputForma
 
 async fn set(api: &AdminClient, args: SetSecretArgs, format: OutputFormat) -> anyhow::Result<()> {
     let SetSecretArgs { name, group, from_file, site_key, policy: flags } = args;
-    let explicit_key = sealing_key::from_flag(site_key.as_deref())?;
+    let explicit_key = sealing_key::read_key_from_flag(site_key.as_deref())?;
     // Validate the flags before prompting for anything.
     let policy = flags.policy()?;
     let listed = with_deadline(api.secrets().list(v1::ListSecretsRequest { group: group.clone() })).await?;
     let group_id = sealing_key::verify_group_id(&group, &listed.group_id)?;
     let key = match explicit_key {
         Some(key) => key,
-        None => sealing_key::confirm_reported(&group, group_id, &listed.site_keys)?,
+        None => sealing_key::confirm_reported_key(&group, group_id, &listed.site_keys)?,
     };
     let value = read_secret_value(from_file.as_deref())?;
-    let policy = flags.adapt_to_value(policy, ValueKind::classify(&value))?;
+    let policy = flags.adapt_uses_to_value(policy, ValueKind::classify(&value))?;
     let sealed_value = key.seal(&format!("{group_id}/{name}"), &value, &policy)?;
     let request = v1::SetSecretRequest { group: group.clone(), name: name.to_string(), sealed_value };
     let stored = with_deadline(api.secrets().set(request)).await?;
-    sealing_key::update_pin(&group, group_id, &key)?;
+    sealing_key::replace_changed_pin(&group, group_id, &key)?;
     // Show what was sealed here, not what the gateway says about it.
     let secret = SecretView::from(v1::Secret {
         name: name.to_string(),

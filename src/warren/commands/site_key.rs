@@ -64,14 +64,14 @@ pub(super) fn read_key_file(path: &Path) -> Result<Zeroizing<String>, CliError> 
     if path.to_str().is_some_and(|text| text.starts_with(SiteKey::PREFIX)) && !path.exists() {
         return Err(CliError::usage("expected the path of a site key file, but got the private key itself"));
     }
-    fs::read_to_string(path).map(Zeroizing::new).map_err(|error| read_error(path).with_source(error))
+    fs::read_to_string(path).map(Zeroizing::new).map_err(|error| key_file_error(path).with_source(error))
 }
 
 /// Parses the `text` of the key file at `path`.
 pub(super) fn parse_site_key(path: &Path, text: &str) -> Result<SiteKey, CliError> {
-    SiteKey::from_text(text).map_err(|error| read_error(path).with_source(error))
+    SiteKey::from_text(text).map_err(|error| key_file_error(path).with_source(error))
 }
 
-fn read_error(path: &Path) -> CliError {
+fn key_file_error(path: &Path) -> CliError {
     CliError::usage(format!("failed to read site key file `{}`", path.display()))
 }

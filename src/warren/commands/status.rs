@@ -4,7 +4,7 @@ use clap::Args;
 use futures_util::future::try_join_all;
 use serde::Serialize;
 use warren_api::{
-    enums::{ApiEnum, label},
+    enum_names::{ApiEnum, label},
     v1,
 };
 
@@ -93,13 +93,13 @@ async fn summarize_group(api: &AdminClient, group: &v1::Group) -> anyhow::Result
     let request = v1::GetGroupStatusRequest { group: group.id.clone() };
     let mut status = with_deadline(api.groups().get_status(request)).await?;
     let disconnected = status.members.iter_mut().filter(|member| member.tunnels == 0);
-    try_join_all(disconnected.map(|member| check_other_gateways(api, member))).await?;
+    try_join_all(disconnected.map(|member| refresh_from_other_gateways(api, member))).await?;
     Ok(GroupSummary::new(qualified_group_name(group), &status))
 }
 
 /// Updates `member` if it is connected to another gateway. A group's status is one gateway's view, whereas a
 /// request for a single agent is forwarded to a gateway that has a tunnel to it.
-async fn check_other_gateways(api: &AdminClient, member: &mut v1::GroupMember) -> anyhow::Result<()> {
+async fn refresh_from_other_gateways(api: &AdminClient, member: &mut v1::GroupMember) -> anyhow::Result<()> {
     let agent = with_deadline(api.agents().get(v1::GetAgentRequest { agent: member.id.clone() })).await?;
     if agent.tunnels > 0 {
         (member.tunnels, member.status) = (agent.tunnels, agent.status);

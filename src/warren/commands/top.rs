@@ -7,7 +7,7 @@ use jiff::Timestamp;
 use serde::Serialize;
 use tokio::time::sleep;
 use warren_api::{
-    enums::{ApiEnum, label},
+    enum_names::{ApiEnum, label},
     time, v1,
 };
 
@@ -160,11 +160,11 @@ fn build_rows(
         state,
         activity: meter.measure(&sessions),
     });
-    keep_busiest(measured.collect())
+    keep_top_rows(measured.collect())
 }
 
 /// Keeps the unhealthy entries, then those with the most open sessions, then those with the most new ones.
-fn keep_busiest(mut entries: Vec<TopRow>) -> Vec<TopRow> {
+fn keep_top_rows(mut entries: Vec<TopRow>) -> Vec<TopRow> {
     let healthy = v1::GroupState::Healthy.json_name();
     let rank = |entry: &TopRow| {
         (entry.state.as_ref().is_some_and(|state| *state != healthy), entry.activity.open_sessions)

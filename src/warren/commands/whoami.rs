@@ -2,7 +2,7 @@
 
 use clap::Args;
 use serde::Serialize;
-use warren_api::{enums::ApiEnum, v1};
+use warren_api::{enum_names::ApiEnum, v1};
 
 use crate::{
     client::{AdminClient, ConnectionArgs, ConnectionConfig, with_deadline},

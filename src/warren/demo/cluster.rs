@@ -73,13 +73,13 @@ impl<'a> DemoCluster<'a> {
             demo.agent_ids.push(id);
         }
         display.begin_step("Waiting for the agents to form a group");
-        let leader = demo.agent_name(&demo.wait_until(is_formed).await?.leader);
+        let leader = demo.agent_name(&demo.wait_until(is_group_formed).await?.leader);
         display.print_event(&format!("Started 3 agents in group \"{GROUP}\" (leader: {leader})"));
         Ok(demo)
     }
 
     /// Repeats an API call until it succeeds or fails with an error that waiting cannot fix.
-    pub(super) async fn retry<T>(
+    pub(super) async fn call_with_retry<T>(
         &self,
         call: impl AsyncFn(&AdminClient) -> Result<Response<T>, Status>,
     ) -> Result<T, RpcError> {
@@ -103,7 +103,7 @@ impl<'a> DemoCluster<'a> {
 
     pub(super) async fn group_status(&self) -> anyhow::Result<v1::GroupStatus> {
         let request = v1::GetGroupStatusRequest { group: GROUP.into() };
-        let status = self.retry(async |api| api.groups().get_status(request.clone()).await).await;
+        let status = self.call_with_retry(async |api| api.groups().get_status(request.clone()).await).await;
         status.context("failed to get the group status")
     }
 
@@ -134,10 +134,12 @@ impl<'a> DemoCluster<'a> {
             listen: "127.0.0.1:0".into(),
             ..Default::default()
         };
-        (self.retry(async |api| ignore_already_exists(api.resources().create(request.clone()).await)).await)
+        (self
+            .call_with_retry(async |api| ignore_already_exists(api.resources().create(request.clone()).await))
+            .await)
             .with_context(|| format!("failed to create resource {name}"))?;
         loop {
-            let status = self.wait_until(is_formed).await?;
+            let status = self.wait_until(is_group_formed).await?;
             let mut resources = status.resources.into_iter();
             if let Some(resource) =
                 resources.find(|resource| resource.name == name && !resource.listen.is_empty())
@@ -171,7 +173,9 @@ impl<'a> DemoCluster<'a> {
     /// Creates the group and returns the path of a registration token for its agents.
     async fn create_group(&self) -> anyhow::Result<PathBuf> {
         let request = v1::CreateGroupRequest { name: GROUP.into(), customer: String::new() };
-        (self.retry(async |api| ignore_already_exists(api.groups().create(request.clone()).await)).await)
+        (self
+            .call_with_retry(async |api| ignore_already_exists(api.groups().create(request.clone()).await))
+            .await)
             .context("failed to create the group")?;
         let request = v1::CreateTokenRequest {
             group: GROUP.into(),
@@ -179,7 +183,7 @@ impl<'a> DemoCluster<'a> {
             max_uses: u32::try_from(AGENTS.len())?,
             ..Default::default()
         };
-        let response = self.retry(async |api| api.tokens().create(request.clone()).await).await;
+        let response = self.call_with_retry(async |api| api.tokens().create(request.clone()).await).await;
         let token = response.context("failed to create a registration token")?.token;
         let path = self.processes.directory().join("agents.jwt");
         fs::write(&path, token).with_context(|| format!("failed to write token file {}", path.display()))?;
@@ -231,7 +235,7 @@ pub(super) fn has_leader(status: &v1::GroupStatus) -> bool {
 
 /// Returns whether the group has a leader and every agent is a connected, up-to-date voter. The agents need
 /// not be healthy: on an overloaded machine, they may stay degraded and still work.
-fn is_formed(status: &v1::GroupStatus) -> bool {
+fn is_group_formed(status: &v1::GroupStatus) -> bool {
     let is_ready = |agent: &v1::GroupMember| {
         agent.tunnels > 0
             && agent.revision >= status.revision

@@ -47,7 +47,7 @@ async fn check_reachable(demo: &DemoCluster<'_>, target: &Target) -> anyhow::Res
     let request = v1::TestResourceRequest { group: GROUP.into(), name: RESOURCE.into() };
     let is_definite = |result: &str| DEFINITE_FAILURES.iter().any(|failure| failure.as_str() == result);
     loop {
-        let response = demo.retry(async |api| api.resources().test(request.clone()).await).await;
+        let response = demo.call_with_retry(async |api| api.resources().test(request.clone()).await).await;
         let results = response.with_context(|| format!("failed to test the connection to {target}"))?.results;
         // The agents share one machine, so one agent's answer holds for all of them.
         if results.iter().any(|agent| agent.result == OpenResult::Ok.as_str()) {

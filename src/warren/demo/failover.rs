@@ -49,7 +49,7 @@ pub(super) async fn run(
 
     display.begin_step("Opening connections to keep the agents busy");
     let background = BackgroundLoad::start(&client);
-    wait_for_attempts(demo, &stats, stats.attempts(), CONNECTIONS_PER_PHASE).await;
+    wait_for_attempts(demo, &stats, stats.open_attempts(), CONNECTIONS_PER_PHASE).await;
     let victim_id = busiest_agent(demo).await?;
     let victim = demo.agent_name(&victim_id);
     let killed = Instant::now();
@@ -65,7 +65,7 @@ pub(super) async fn run(
         "Failed over: first new connection after {session_ms} ms, first config change after {config_ms} ms"
     ));
     display.begin_step(&format!("Opening connections while {victim} is down"));
-    wait_for_attempts(demo, &stats, stats.attempts(), CONNECTIONS_PER_PHASE).await;
+    wait_for_attempts(demo, &stats, stats.open_attempts(), CONNECTIONS_PER_PHASE).await;
 
     display.begin_step(&format!("Restarting {victim}"));
     let restarted_ms = unix_now_ms();
@@ -123,7 +123,7 @@ async fn demonstrate_balancing(
 /// Shows progress until `count` connections beyond the first `start` have been opened or have failed to open.
 async fn wait_for_attempts(demo: &DemoCluster<'_>, stats: &SessionStats, start: u64, count: u64) {
     loop {
-        let done = (stats.attempts() - start).min(count);
+        let done = (stats.open_attempts() - start).min(count);
         demo.display.set_detail(&format!("{done} of {count}"));
         if done == count {
             return;
@@ -154,7 +154,7 @@ async fn time_first_config_change(demo: &DemoCluster<'_>, killed: Instant) -> an
         description: Some("Sample web server".into()),
         ..Default::default()
     };
-    (demo.retry(async |api| api.resources().update(request.clone()).await).await)
+    (demo.call_with_retry(async |api| api.resources().update(request.clone()).await).await)
         .context("failed to change the configuration after the agent was killed")?;
     Ok(ceil_millis(killed.elapsed()))
 }
@@ -193,7 +193,7 @@ async fn record_sessions(
     stats: &SessionStats,
     request: &v1::ListSessionsRequest,
 ) -> anyhow::Result<String> {
-    let page = demo.retry(async |api| api.sessions().list(request.clone()).await).await;
+    let page = demo.call_with_retry(async |api| api.sessions().list(request.clone()).await).await;
     let page = page.context("failed to list sessions")?;
     stats.add_gateway_records(page.sessions);
     Ok(page.next_page_token)

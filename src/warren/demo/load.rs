@@ -173,7 +173,7 @@ mod tests {
             stats.totals(None, str::to_owned),
             SessionTotals { opened: 50, ..SessionTotals::default() }
         );
-        assert_eq!(stats.attempts(), 50);
+        assert_eq!(stats.open_attempts(), 50);
         let background = BackgroundLoad::start(&client);
         background.stop().await;
         assert_eq!(stats.totals(None, str::to_owned).failed_open, 0);

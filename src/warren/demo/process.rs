@@ -107,7 +107,7 @@ impl ChildProcesses {
     pub(super) async fn next_exit(&self) -> anyhow::Result<ExitedProcess> {
         loop {
             if let Some((name, status)) =
-                self.reap().context("failed to get the status of a child process")?
+                self.take_exited_child().context("failed to get the status of a child process")?
             {
                 let log = fs::read_to_string(self.file_path(&name, "log")).unwrap_or_default();
                 return Ok(ExitedProcess { name, status, log });
@@ -130,7 +130,7 @@ impl ChildProcesses {
         futures_util::future::join_all(self.children.take().values_mut().map(Child::kill)).await;
     }
 
-    fn reap(&self) -> io::Result<Option<(String, ExitStatus)>> {
+    fn take_exited_child(&self) -> io::Result<Option<(String, ExitStatus)>> {
         let mut children = self.children.borrow_mut();
         for (name, child) in children.iter_mut() {
             if let Some(status) = child.try_wait()? {
@@ -149,7 +149,7 @@ impl ChildProcesses {
 
 impl ExitedProcess {
     /// Whether the process was killed or shut down on request, as opposed to failing.
-    pub(super) fn was_stopped(&self) -> bool {
+    pub(super) fn was_stopped_on_request(&self) -> bool {
         self.status.success() || system::was_killed(self.status)
     }
 }

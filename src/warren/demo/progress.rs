@@ -78,7 +78,7 @@ impl ProgressOutput {
 
     /// Ends the current step and prints a line with the elapsed time.
     pub(super) fn print_event(&self, text: &str) {
-        self.print_lines(&[self.with_time(text)]);
+        self.print_lines(&[self.prefix_elapsed_time(text)]);
     }
 
     /// Ends the current step and prints `lines`.
@@ -98,14 +98,14 @@ impl ProgressOutput {
                 && step.spinner.is_none()
                 && step.last_report.elapsed() >= step.report_interval
             {
-                print_stderr(self.with_time(&format!("{}{}...", step.name, step.detail)));
+                print_stderr(self.prefix_elapsed_time(&format!("{}{}...", step.name, step.detail)));
                 step.last_report = Instant::now();
                 step.report_interval = (step.report_interval * 2).min(MAX_REPORT_INTERVAL);
             }
         }
     }
 
-    fn with_time(&self, text: &str) -> String {
+    fn prefix_elapsed_time(&self, text: &str) -> String {
         format!("[{:4.1}s] {text}", self.started.elapsed().as_secs_f64())
     }
 }

@@ -64,7 +64,7 @@ impl SessionStats {
     }
 
     /// Returns how many sessions have opened or failed to open so far.
-    pub(super) fn attempts(&self) -> u64 {
+    pub(super) fn open_attempts(&self) -> u64 {
         let inner = self.0.lock();
         inner.opened + inner.failures.iter().filter(|failure| !failure.was_open).count() as u64
     }
@@ -200,7 +200,7 @@ mod tests {
         assert_eq!((totals.opened, totals.cut_by_kill, totals.failed_open), (1, 1, 3));
         assert_eq!(totals.unexpected_failures[0], "connection via B was interrupted: connection reset");
         assert_eq!(totals.unexpected_failures[2], "connection failed to open: connection reset");
-        assert_eq!(stats.attempts(), 3);
+        assert_eq!(stats.open_attempts(), 3);
         assert_eq!(stats.totals(None, str::to_owned).failed_open, 4);
     }
 

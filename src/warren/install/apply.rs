@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{
     describe, detect,
-    machine::Machine,
+    host_ops::Machine,
     paths::{InstallPaths, LEFT_GROUP_MARKER},
     plan::{InstallPlan, InstallStep},
 };

@@ -3,7 +3,7 @@
 use std::fmt::Write;
 
 use super::{
-    machine::{FileContent, FileOwner},
+    host_ops::{FileContent, FileOwner},
     plan::{InstallPlan, InstallStep},
 };
 

@@ -14,7 +14,7 @@ use rustix::fs::OFlags;
 use serde::Deserialize;
 
 use super::{
-    machine::{FileOwner, Machine, ServiceIds},
+    host_ops::{FileOwner, Machine, ServiceIds},
     paths::{
         BINARY_PATH, CONFIG_DIR, InstallPaths, LEFT_GROUP_MARKER, PACKAGED_SYSUSERS, PACKAGED_UNIT_DIRS,
         UNIT_DIR,
@@ -100,8 +100,8 @@ impl HostState {
             paths.token(),
             paths.site_key(),
             paths.unit_file(),
-            paths.drop_in(),
-            paths.sysusers(),
+            paths.drop_in_file(),
+            paths.sysusers_file(),
             PathBuf::from(PACKAGED_SYSUSERS),
         ];
         for path in files {
@@ -109,7 +109,7 @@ impl HostState {
                 host.files.insert(path, file);
             }
         }
-        let drop_ins = paths.drop_in().parent().map(Path::to_owned);
+        let drop_ins = paths.drop_in_file().parent().map(Path::to_owned);
         let dirs = [Some(PathBuf::from(CONFIG_DIR)), drop_ins, Some(data_dir.to_owned())];
         host.dirs.extend(dirs.into_iter().flatten().filter(|path| machine.resolve_path(path).is_dir()));
         host.has_left = read_file(&machine.resolve_path(&data_dir.join(LEFT_GROUP_MARKER)))?.is_some();
@@ -121,14 +121,14 @@ impl HostState {
         }
         if machine.has_systemd() {
             let unit = paths.unit();
-            host.enabled = machine.succeeds(&["systemctl", "is-enabled", "--quiet", &unit]).await;
+            host.enabled = machine.command_succeeds(&["systemctl", "is-enabled", "--quiet", &unit]).await;
             let state = machine.unit_state(&unit).await?;
             (host.active, host.failed) = (state.is_active(), state.is_failed());
-            let read_at_start = [paths.config(), paths.ca(), paths.unit_file(), paths.drop_in()];
+            let read_at_start = [paths.config(), paths.ca(), paths.unit_file(), paths.drop_in_file()];
             let read_at_start = read_at_start.map(|path| machine.resolve_path(&path));
             host.needs_daemon_reload = state.needs_daemon_reload;
             host.stale = state.is_binary_replaced()
-                || changed_since(&read_at_start, &machine.resolve_path(&paths.runtime_dir()))
+                || changed_since_service_start(&read_at_start, &machine.resolve_path(&paths.runtime_dir()))
                     .context("failed to check whether the configuration changed after the service started")?;
             host.ready = state.is_active() && machine.resolve_path(&paths.ready_file()).exists();
         }
@@ -189,7 +189,7 @@ pub(super) fn read_file(path: &Path) -> anyhow::Result<Option<ExistingFile>> {
 }
 
 /// Returns whether any of `files` is newer than `runtime_dir`, which systemd creates at each start.
-fn changed_since(files: &[PathBuf], runtime_dir: &Path) -> io::Result<bool> {
+fn changed_since_service_start(files: &[PathBuf], runtime_dir: &Path) -> io::Result<bool> {
     let changed = |path: &Path| match fs::metadata(path).and_then(|metadata| metadata.modified()) {
         Ok(time) => Ok(Some(time)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -252,7 +252,7 @@ mod tests {
         let [settings, absent, run] = ["settings", "absent", "run"].map(|name| dir.path().join(name));
         fs::write(&settings, "").unwrap();
         let files = [settings.clone(), absent];
-        assert!(!changed_since(&files, &run).unwrap(), "nothing was started");
+        assert!(!changed_since_service_start(&files, &run).unwrap(), "nothing was started");
         fs::create_dir(&run).unwrap();
         let at = |time: SystemTime| fs::File::options().append(true).open(&settings)?.set_modified(time);
         let started = fs::metadata(&run).unwrap().modified().unwrap();
@@ -262,7 +262,7 @@ mod tests {
             (started + Duration::from_millis(1), true),
         ] {
             at(time).unwrap();
-            assert_eq!(changed_since(&files, &run).unwrap(), changed);
+            assert_eq!(changed_since_service_start(&files, &run).unwrap(), changed);
         }
     }
 

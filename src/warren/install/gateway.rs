@@ -19,8 +19,8 @@ use super::{
     apply::{PlanExecutor, ServiceReadyFile},
     describe,
     detect::HostState,
+    host_ops::Machine,
     is_agent_data_dir,
-    machine::Machine,
     paths::InstallPaths,
     plan, print_changes, read_text,
     settings::{
@@ -117,7 +117,7 @@ pub(crate) async fn run(command: GatewayServiceCommand, format: OutputFormat) ->
 }
 
 async fn install(args: GatewayInstallArgs, format: OutputFormat) -> anyhow::Result<()> {
-    let (machine, paths) = resolve_target(&args.mode)?;
+    let (machine, paths) = resolve_machine_and_paths(&args.mode)?;
     let existing = read_text(&machine, &paths.config())?;
     let file = args.config.as_deref().map(settings::read_config).transpose()?;
     let settings =
@@ -159,7 +159,7 @@ fn print_install_result(
 }
 
 async fn uninstall(args: GatewayUninstallArgs, format: OutputFormat) -> anyhow::Result<()> {
-    let (machine, paths) = resolve_target(&args.mode)?;
+    let (machine, paths) = resolve_machine_and_paths(&args.mode)?;
     let data_dir = settings::data_dir(&paths, &read_text(&machine, &paths.config())?.unwrap_or_default())?;
     let host = HostState::detect(&machine, &paths, &data_dir).await?;
     let options = UninstallOptions {
@@ -190,7 +190,7 @@ async fn uninstall(args: GatewayUninstallArgs, format: OutputFormat) -> anyhow::
     format.show_result(&view, text)
 }
 
-fn resolve_target(mode: &InstallMode) -> anyhow::Result<(Machine, InstallPaths)> {
+fn resolve_machine_and_paths(mode: &InstallMode) -> anyhow::Result<(Machine, InstallPaths)> {
     let paths = InstallPaths::gateway();
     let machine = Machine::new(mode.root.clone(), paths.user());
     if !mode.dry_run {

@@ -59,7 +59,7 @@ impl InstallPaths {
     }
 
     /// Returns the path of the drop-in that grants access to a custom data directory.
-    pub(super) fn drop_in(&self) -> PathBuf {
+    pub(super) fn drop_in_file(&self) -> PathBuf {
         Path::new(UNIT_DIR).join(format!("{}.d", self.unit())).join("data-dir.conf")
     }
 
@@ -91,7 +91,7 @@ impl InstallPaths {
     }
 
     /// Returns the path of the file that declares the service user to systemd-sysusers.
-    pub(super) fn sysusers(&self) -> PathBuf {
+    pub(super) fn sysusers_file(&self) -> PathBuf {
         let name = if self.instance.is_some() { format!("warren-{}", self.label()) } else { self.user() };
         Path::new(SYSUSERS_DIR).join(format!("{name}.conf"))
     }

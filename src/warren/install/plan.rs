@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use super::{
     detect::{ExistingFile, HostState},
-    machine::{FileContent, FileOwner},
+    host_ops::{FileContent, FileOwner},
     paths::{BINARY_PATH, CONFIG_DIR, InstallPaths, PACKAGED_BINARY_PATH, PACKAGED_SYSUSERS, STATE_DIR},
     settings::MergedSettings,
     systemd_unit,
@@ -169,7 +169,7 @@ fn check_preconditions(
         && !host.enrolled
         && options.token.is_none()
         && !host.files.contains_key(&paths.token())
-        && !has_own_token(paths, &options.settings.text)
+        && !has_user_configured_token(paths, &options.settings.text)
     {
         return Err(CliError::usage(
             "this agent is not enrolled yet; create a token with `warren tokens create --group GROUP` and pass it with --token @FILE",
@@ -211,7 +211,7 @@ fn check_preconditions(
 }
 
 /// Returns whether the settings have a token other than the installer's temporary token file.
-fn has_own_token(paths: &InstallPaths, settings: &str) -> bool {
+fn has_user_configured_token(paths: &InstallPaths, settings: &str) -> bool {
     let own = paths.token().display().to_string();
     settings.lines().any(|line| line.starts_with("token:") && !line.contains(&own))
 }
@@ -228,7 +228,7 @@ fn service_binary(host: &HostState) -> (PathBuf, bool) {
 fn plan_user(paths: &InstallPaths, host: &HostState, plan: &mut InstallPlan) {
     let packaged = Path::new(PACKAGED_SYSUSERS);
     let is_packaged = paths.instance.is_none() && host.files.contains_key(packaged);
-    let file = if is_packaged { packaged.to_owned() } else { paths.sysusers() };
+    let file = if is_packaged { packaged.to_owned() } else { paths.sysusers_file() };
     let wrote = !is_packaged
         && plan_write(host, plan, &file, 0o644, FileOwner::Root, systemd_unit::render_sysusers(paths));
     if wrote || host.service_ids.is_none() {
@@ -314,7 +314,7 @@ fn plan_units(
             plan.changes.push(format!("wrote unit {}", unit.display()));
         }
     }
-    let (drop_in, data_dir) = (paths.drop_in(), &options.settings.data_dir);
+    let (drop_in, data_dir) = (paths.drop_in_file(), &options.settings.data_dir);
     if data_dir.starts_with(paths.state_dir()) {
         if host.files.contains_key(&drop_in) {
             plan.steps.push(InstallStep::Remove(drop_in));

@@ -98,7 +98,7 @@ pub(super) fn locate_errors(
     let incoming = incoming.map(|(name, text)| (name.as_str(), text.as_str()));
     let files: Vec<_> =
         incoming.into_iter().chain(installed_text.map(|text| (installed_name, text))).collect();
-    error.locate_in(&files, flag_paths)
+    error.with_line_numbers_in(&files, flag_paths)
 }
 
 /// Returns the config keys that are set by flags.

@@ -10,8 +10,8 @@ use clap::Parser;
 use super::{
     describe,
     detect::{ExistingFile, HostState},
+    host_ops::{FileContent, FileOwner, ServiceIds},
     is_agent_data_dir,
-    machine::{FileContent, FileOwner, ServiceIds},
     paths::{BINARY_PATH, InstallPaths, PACKAGED_BINARY_PATH, PACKAGED_SYSUSERS},
     plan::{self, InstallPlan, InstallStep},
     settings, systemd_unit, uninstall,

@@ -49,7 +49,7 @@ pub(super) fn plan_uninstall(
         plan.steps.push(systemctl(&["reset-failed", &unit]));
     }
     let before_units = plan.steps.len();
-    let drop_in = paths.drop_in();
+    let drop_in = paths.drop_in_file();
     if host.files.contains_key(&drop_in) {
         let dir = drop_in.parent().map(Path::to_owned);
         plan.steps.push(InstallStep::Remove(drop_in));
@@ -105,12 +105,12 @@ fn plan_purge(
         plan.steps.push(InstallStep::RemoveIfEmpty(STATE_DIR.into()));
     }
     // No other service uses an instance's user.
-    if (is_last || paths.instance.is_some()) && host.files.contains_key(&paths.sysusers()) {
+    if (is_last || paths.instance.is_some()) && host.files.contains_key(&paths.sysusers_file()) {
         if host.service_ids.is_some() && !host.is_login_account {
             plan.steps.push(command_step(&["userdel", &paths.user()]));
             plan.changes.push(format!("removed user {}", paths.user()));
         }
-        plan.steps.push(InstallStep::Remove(paths.sysusers()));
+        plan.steps.push(InstallStep::Remove(paths.sysusers_file()));
     }
     if is_last && host.binary_is_current {
         plan.steps.push(InstallStep::Remove(BINARY_PATH.into()));

@@ -18,7 +18,7 @@ use warren_core::trace::OtlpOverrides;
 use warren_net::dial::proxy_env;
 
 use super::{
-    AgentArgs, SiteArgs, forward_readiness, nonempty_env_var, not_ready, remove_ready_file,
+    AgentArgs, SiteArgs, forward_readiness, nonempty_env_var, not_ready_report, remove_ready_file,
     start_metrics_server,
 };
 use crate::{
@@ -68,7 +68,7 @@ async fn serve(args: &AgentArgs, mut config: AgentConfig) -> anyhow::Result<()> 
         signals.stop_with_stdin();
     }
     remove_ready_file(args.ready_file.as_deref())?;
-    let (readiness, readiness_rx) = watch::channel(not_ready("the agent is starting"));
+    let (readiness, readiness_rx) = watch::channel(not_ready_report("the agent is starting"));
     let site = StatusSource::default();
     let (metrics, _metrics_guard) =
         start_metrics_server(config.metrics, &telemetry, readiness_rx, Some(site.clone())).await?;
@@ -79,7 +79,7 @@ async fn serve(args: &AgentArgs, mut config: AgentConfig) -> anyhow::Result<()> 
     let (waiting_for, waiting_for_rx) = watch::channel(None);
     let startup_readiness =
         forward_readiness(waiting_for_rx, readiness.clone(), |waiting_for: &Option<String>| {
-            not_ready(waiting_for.as_deref().unwrap_or("the agent is starting"))
+            not_ready_report(waiting_for.as_deref().unwrap_or("the agent is starting"))
         });
     let agent = tokio::select! {
         built = Agent::build_with_hooks(config, tracer, logs, waiting_for) => built?,
@@ -90,11 +90,11 @@ async fn serve(args: &AgentArgs, mut config: AgentConfig) -> anyhow::Result<()> 
     // This cannot fail, because nothing else sets the cell.
     let _ = site.set(agent.status_reader());
     let exporter = exporter.map(|exporter| exporter.start(otlp_resource(agent.info(), &agent_name)));
-    let _readiness_task = forward_readiness(agent.readiness(), readiness, |state| ReadinessReport {
-        not_ready_reasons: state.reasons().into_iter().map(String::from).collect(),
+    let _readiness_task = forward_readiness(agent.watch_readiness(), readiness, |state| ReadinessReport {
+        not_ready_reasons: state.not_ready_reasons().into_iter().map(String::from).collect(),
     });
-    let _filter_task = reload_log_filter_on_change(agent.reloadable_config(), telemetry);
-    let (ready, state) = (agent.ready(), agent.readiness());
+    let _filter_task = reload_log_filter_on_change(agent.watch_reloadable_config(), telemetry);
+    let (ready, state) = (agent.wait_until_ready(), agent.watch_readiness());
     let running = agent.run(signals.drain, signals.stop, signals.reload);
     tokio::pin!(running);
     let info = tokio::select! {
@@ -171,7 +171,7 @@ fn reload_log_filter_on_change(
         while live.changed().await.is_ok() {
             let filter = live.borrow_and_update().log_filter.clone();
             let filter = filter.as_deref().unwrap_or(DEFAULT_LOG_FILTER);
-            match telemetry.set_filter(filter) {
+            match telemetry.set_log_filter(filter) {
                 Ok(()) => tracing::info!(filter, "log filter applied"),
                 Err(error) => tracing::error!(%error, "invalid log filter; keeping the previous one"),
             }

@@ -8,10 +8,10 @@ use warren_core::trace::OtlpOverrides;
 
 use super::nonempty_env_var;
 
-mod keys;
+mod key_rotation_args;
 mod site;
 
-pub(super) use keys::{CaRotationStep, KeyRotationArgs};
+pub(super) use key_rotation_args::{CaRotationStep, KeyRotationArgs};
 pub(crate) use site::SiteArgs;
 
 /// Run the gateway.

@@ -10,7 +10,7 @@ use warren_gateway::{
 };
 
 use super::{
-    GatewayArgs, GatewaySettings, absolute, forward_readiness, not_ready, remove_ready_file,
+    GatewayArgs, GatewaySettings, absolute, forward_readiness, not_ready_report, remove_ready_file,
     start_metrics_server,
 };
 use crate::{
@@ -72,7 +72,7 @@ async fn serve(args: &GatewayArgs, config: GatewayConfig, format: OutputFormat) 
     }
     let ready_file = config.ready_file.clone();
     remove_ready_file(ready_file.as_deref())?;
-    let (readiness, readiness_rx) = watch::channel(not_ready("the gateway is starting"));
+    let (readiness, readiness_rx) = watch::channel(not_ready_report("the gateway is starting"));
     let (metrics, _metrics_guard) =
         start_metrics_server(config.metrics, &telemetry, readiness_rx, None).await?;
 
@@ -87,7 +87,7 @@ async fn serve(args: &GatewayArgs, config: GatewayConfig, format: OutputFormat) 
     let (mut is_serving, state) = (gateway.readiness(), gateway.readiness());
     let _readiness_task = forward_readiness(state, readiness, |is_serving| match is_serving {
         true => ReadinessReport::default(),
-        false => not_ready("the gateway is not accepting connections"),
+        false => not_ready_report("the gateway is not accepting connections"),
     });
     let running = gateway.run(signals.drain, signals.stop);
     tokio::pin!(running);

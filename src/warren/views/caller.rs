@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use serde::Serialize;
-use warren_api::{enums::ApiEnum, v1};
+use warren_api::{enum_names::ApiEnum, v1};
 
 use super::{DisplayTime, non_empty};
 use crate::output::{TableRow, TextPage, View};

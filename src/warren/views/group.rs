@@ -1,7 +1,7 @@
 //! Output of `warren groups`.
 
 use serde::Serialize;
-use warren_api::enums::{ApiEnum, label};
+use warren_api::enum_names::{ApiEnum, label};
 use warren_api::v1;
 
 use super::{DisplayTime, ResourceDetails, member::MemberView, non_empty};

@@ -1,7 +1,7 @@
 //! One agent in the output of `warren groups status`.
 
 use serde::Serialize;
-use warren_api::enums::{ApiEnum, label};
+use warren_api::enum_names::{ApiEnum, label};
 use warren_api::time;
 use warren_api::v1;
 

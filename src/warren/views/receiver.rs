@@ -1,7 +1,7 @@
 //! Output of `warren notifications`.
 
 use serde::Serialize;
-use warren_api::{enums::ApiEnum, v1};
+use warren_api::{enum_names::ApiEnum, v1};
 
 use super::{DisplayTime, non_empty};
 use crate::output::TableRow;

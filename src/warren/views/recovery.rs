@@ -35,7 +35,7 @@ struct RecoveryMemberView {
 
 impl RecoveryView {
     pub(crate) fn new(agent: &StoppedAgent, reachable: &[AgentId]) -> Self {
-        let recovery = agent.recovery();
+        let recovery = agent.recovery_plan();
         let members = recovery.members.iter().map(|member| RecoveryMemberView {
             id: member.agent.to_string(),
             name: member.name.clone(),

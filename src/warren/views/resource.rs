@@ -61,7 +61,7 @@ impl From<v1::ResourceView> for ResourceDetails {
 
 impl ResourceDetails {
     /// Returns a warning if any client that can reach the resource's port can use it.
-    pub(crate) fn warning(&self) -> Option<String> {
+    pub(crate) fn no_auth_warning(&self) -> Option<String> {
         let Self { name, listen, .. } = self;
         (self.auth == GatewayAuth::None && self.spec.allowed_networks.is_empty() && !listen.is_empty()).then(|| {
             format!(
@@ -84,7 +84,7 @@ impl ResourceDetails {
     }
 
     /// Returns the name of the folder or command set that the resource serves.
-    fn served_name(&self) -> Option<String> {
+    fn folder_or_command_set_name(&self) -> Option<String> {
         self.spec.folder.as_ref().or(self.spec.commands.as_ref())?.name.clone()
     }
 
@@ -92,7 +92,7 @@ impl ResourceDetails {
         let spec = &*self.spec;
         page.field("target", or_empty(&spec.target));
         let label = if spec.folder.is_some() { "folder" } else { "command set" };
-        page.field(label, or_empty(&self.served_name()));
+        page.field(label, or_empty(&self.folder_or_command_set_name()));
         for login in spec.logins.values() {
             page.field("user", or_empty(&login.user));
             page.field("password", describe_secret(&login.password));
@@ -165,7 +165,7 @@ impl TableRow for ResourceDetails {
             self.listen.clone(),
             self.describe_auth(),
             format!("{}/{}", self.healthy_agents, self.total_agents),
-            or_empty(&self.spec.target.clone().or_else(|| self.served_name())),
+            or_empty(&self.spec.target.clone().or_else(|| self.folder_or_command_set_name())),
             or_empty(&self.spec.policy),
             self.revision.to_string(),
             or_empty(&self.spec.description),
@@ -250,14 +250,14 @@ mod tests {
     #[test]
     fn only_an_unrestricted_port_without_authentication_gets_a_warning() {
         let open = view(v1::Auth::None, json!({ "type": "tcp" }));
-        assert!(open.warning().unwrap().contains("anyone who can reach 127.0.0.1:5432"));
+        assert!(open.no_auth_warning().unwrap().contains("anyone who can reach 127.0.0.1:5432"));
         assert_eq!(open.describe_auth(), "none");
         let restricted = view(v1::Auth::None, json!({ "allowed_networks": ["10.0.0.0/8"] }));
         assert_eq!(
-            (restricted.warning(), restricted.describe_auth()),
+            (restricted.no_auth_warning(), restricted.describe_auth()),
             (None, "none (from 10.0.0.0/8)".to_owned())
         );
         let guarded = view(v1::Auth::Token, json!({ "type": "postgres" }));
-        assert_eq!((guarded.warning(), guarded.describe_auth()), (None, "token required".to_owned()));
+        assert_eq!((guarded.no_auth_warning(), guarded.describe_auth()), (None, "token required".to_owned()));
     }
 }

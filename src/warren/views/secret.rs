@@ -60,11 +60,11 @@ impl SecretPolicyView {
             1 => anchors.push("1 CA certificate".to_owned()),
             count => anchors.push(format!("{count} CA certificates")),
         }
-        list_or(&anchors, "system CA certificates")
+        join_or_default(&anchors, "system CA certificates")
     }
 
     /// The settings that differ from their defaults, named as their flags.
-    fn options(&self) -> String {
+    fn non_default_options(&self) -> String {
         let mut options: Vec<_> =
             self.virtual_hosts.iter().map(|host| format!("virtual-host={host}")).collect();
         options.extend(self.token_url.iter().map(|url| format!("token-url={url}")));
@@ -75,11 +75,11 @@ impl SecretPolicyView {
             ("allow-weak-auth", self.allow_weak_auth),
         ];
         options.extend(flags.into_iter().filter(|(_, is_set)| *is_set).map(|(flag, _)| flag.to_owned()));
-        list_or(&options, "-")
+        join_or_default(&options, "-")
     }
 }
 
-fn list_or(items: &[String], default: &str) -> String {
+fn join_or_default(items: &[String], default: &str) -> String {
     if items.is_empty() { default.to_owned() } else { items.join(", ") }
 }
 
@@ -92,7 +92,7 @@ impl TableRow for SecretView {
             self.name.clone(),
             self.policy.servers.join(", "),
             self.policy.uses.join(", "),
-            self.policy.options(),
+            self.policy.non_default_options(),
             self.updated.relative(),
             self.author.clone(),
             self.site_key_fingerprint.clone(),
@@ -109,7 +109,7 @@ impl View for SecretView {
         page.field("site key", &self.site_key_fingerprint);
         page.field("for", policy.servers.join(", "));
         page.field("use", policy.uses.join(", "));
-        page.field("virtual hosts", list_or(&policy.virtual_hosts, "the target's own host"));
+        page.field("virtual hosts", join_or_default(&policy.virtual_hosts, "the target's own host"));
         if let Some(url) = &policy.token_url {
             page.field("token URL", url);
         }

@@ -68,7 +68,7 @@ impl Endpoint {
             }
         }
         self.bundle.expire_parked(now);
-        let next = self.bundle.poll_expiry();
+        let next = self.bundle.next_parked_deadline();
         assert!(next.is_none_or(|at| at > now), "an overdue timer remains after expiry");
     }
 
@@ -82,7 +82,7 @@ impl Endpoint {
             }
         }
         events.extend(std::iter::from_fn(|| self.bundle.poll_event()));
-        self.bundle.take_modified();
+        self.bundle.take_modified_tunnels();
         self.tunnel_keys.retain(|key| self.bundle.tunnel(*key).is_some());
         events
     }
@@ -95,8 +95,8 @@ impl Endpoint {
             tunnels().map(Tunnel::session_count).sum(),
             tunnels().map(Tunnel::pending_opens).sum(),
             self.bundle.parked_count(),
-            self.process_budget.held(),
-            self.process_budget.grown(),
+            self.process_budget.held_bytes(),
+            self.process_budget.window_growth(),
         ]
     }
 }

@@ -9,7 +9,7 @@ use dav_server::{
 use xmltree::Element;
 
 use super::{
-    LockError, MAX_OWNER_SIZE, RequestLocks, WriteKind, lock_path,
+    LockError, MAX_OWNER_SIZE, RequestLocks, WriteKind, normalized_components,
     storage::{self, unix_seconds},
     table::{LockTable, MAX_LOCK_TIMEOUT_S, WriteLock},
 };
@@ -26,13 +26,13 @@ impl DavLockSystem for RequestLocks {
     ) -> LsFuture<'_, Result<DavLock, DavLock>> {
         let lock = WriteLock {
             token: format_token(rand::random()),
-            components: lock_path(path.as_rel_ospath()),
+            components: normalized_components(path.as_rel_ospath()),
             url: path.as_url_string(),
             caller: self.request.caller.clone(),
             owner: owner.and_then(serialize_owner),
             is_shared,
             is_deep,
-            expires_s: expiry_for(lifetime),
+            expires_s: lock_expiry_seconds(lifetime),
         };
         let dav_lock = to_dav_lock(&lock, path);
         let (dir, name) = (self.dir.clone(), path.as_rel_ospath().to_owned());
@@ -49,7 +49,7 @@ impl DavLockSystem for RequestLocks {
 
     fn unlock(&self, path: &DavPath, token: &str) -> LsFuture<'_, Result<(), ()>> {
         let (components, request, token) =
-            (lock_path(path.as_rel_ospath()), self.request.clone(), token.to_owned());
+            (normalized_components(path.as_rel_ospath()), self.request.clone(), token.to_owned());
         Box::pin(
             self.update_table(move |table| table.remove_lock(&components, &request.caller, &token).map(drop)),
         )
@@ -63,8 +63,9 @@ impl DavLockSystem for RequestLocks {
     ) -> LsFuture<'_, Result<DavLock, ()>> {
         let (path, request, token) = (path.clone(), self.request.clone(), token.to_owned());
         Box::pin(self.update_table(move |table| {
-            let mut lock = table.remove_lock(&lock_path(path.as_rel_ospath()), &request.caller, &token)?;
-            lock.expires_s = expiry_for(lifetime);
+            let mut lock =
+                table.remove_lock(&normalized_components(path.as_rel_ospath()), &request.caller, &token)?;
+            lock.expires_s = lock_expiry_seconds(lifetime);
             let dav_lock = to_dav_lock(&lock, &path);
             table.locks.push(lock);
             Ok(dav_lock)
@@ -86,7 +87,7 @@ impl DavLockSystem for RequestLocks {
             let is_ok = if is_condition {
                 let has_token =
                     |table: &LockTable| table.locks.iter().any(|lock| tokens.contains(&lock.token));
-                self.table().await.is_some_and(has_token)
+                self.load_table_once().await.is_some_and(has_token)
             } else {
                 self.request.tokens.get_or_init(|| tokens);
                 let change = if is_deep { WriteKind::Entry } else { WriteKind::Content };
@@ -98,20 +99,20 @@ impl DavLockSystem for RequestLocks {
     }
 
     fn discover(&self, path: &DavPath) -> LsFuture<'_, Vec<DavLock>> {
-        let (components, path) = (lock_path(path.as_rel_ospath()), path.clone());
+        let (components, path) = (normalized_components(path.as_rel_ospath()), path.clone());
         Box::pin(async move {
-            let Some(table) = self.table().await else { return Vec::new() };
+            let Some(table) = self.load_table_once().await else { return Vec::new() };
             let locks = table.locks.iter().filter(|lock| lock.covers(&components));
             locks.map(|lock| to_dav_lock(lock, &path)).collect()
         })
     }
 
     fn delete(&self, path: &DavPath) -> LsFuture<'_, Result<(), ()>> {
-        let components = lock_path(path.as_rel_ospath());
+        let components = normalized_components(path.as_rel_ospath());
         let is_deleted = move |lock: &WriteLock| lock.components.starts_with(&components);
         Box::pin(async move {
             // Do not create a lock table in a folder that has no locks.
-            if !self.table().await.ok_or(())?.locks.iter().any(&is_deleted) {
+            if !self.load_table_once().await.ok_or(())?.locks.iter().any(&is_deleted) {
                 return Ok(());
             }
             let remove_locks = move |table: &mut LockTable| {
@@ -132,7 +133,7 @@ impl RequestLocks {
     }
 }
 
-fn expiry_for(lifetime: Option<Duration>) -> u64 {
+fn lock_expiry_seconds(lifetime: Option<Duration>) -> u64 {
     unix_seconds()
         + lifetime.map_or(MAX_LOCK_TIMEOUT_S, |lifetime| lifetime.as_secs().clamp(1, MAX_LOCK_TIMEOUT_S))
 }

@@ -9,9 +9,12 @@ use cap_std::fs::Dir;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    super::{FileInfo, TEMP_PREFIX, is_hidden, normalize, remove_if_abandoned, visible_metadata},
+    super::{
+        FileInfo, TEMP_PREFIX, file_or_dir_metadata, is_reserved_temp_name, remove_temp_if_abandoned,
+        unicode_names,
+    },
     error::S3Error,
-    key::MAX_KEY_LEN,
+    key_path::MAX_KEY_LEN,
 };
 
 /// Maximum number of names from one directory that are held in memory at a time, which is about one page.
@@ -47,11 +50,11 @@ pub(super) fn list_page(dir: &Dir, query: &ListQuery) -> Result<ListPage, S3Erro
     let mut walker = DirWalker { query, page: ListPage::default() };
     // Start at the deepest directory that the prefix names.
     let base = query.prefix.rfind('/').map_or("", |end| &query.prefix[..=end]);
-    let is_path = |name: &str| !matches!(name, "" | "." | "..") && !is_hidden(name.as_bytes());
+    let is_path = |name: &str| !matches!(name, "" | "." | "..") && !is_reserved_temp_name(name.as_bytes());
     let opened = match base {
         "" => dir.try_clone(),
         base if base[..base.len() - 1].split('/').all(is_path) => {
-            dir.open_dir(normalize::match_on_disk(dir, Path::new(base)))
+            dir.open_dir(unicode_names::match_unicode_form_on_disk(dir, Path::new(base)))
         }
         _ => return Ok(walker.page),
     };
@@ -87,7 +90,7 @@ impl DirWalker<'_> {
     fn visit_dir(&mut self, dir: &Dir, base: &str) -> Result<bool, S3Error> {
         let mut last = String::new();
         loop {
-            let names = self.next_names(dir, base, &last)?;
+            let names = self.next_sorted_name_batch(dir, base, &last)?;
             let is_last_batch = names.len() < NAME_BATCH_SIZE;
             for name in names {
                 let key = format!("{base}{name}");
@@ -97,7 +100,7 @@ impl DirWalker<'_> {
                         Some(inner) if self.visit_dir(&inner, &key)? => return Ok(true),
                         _ => None,
                     },
-                    None => ignore_not_found(visible_metadata(dir, Path::new(&name)), &key)?
+                    None => ignore_not_found(file_or_dir_metadata(dir, Path::new(&name)), &key)?
                         .map(|found| Some(FileInfo::from_metadata(&found))),
                 };
                 if found.is_some() && self.page.entries.len() == self.query.max {
@@ -115,7 +118,7 @@ impl DirWalker<'_> {
 
     /// Returns the next sorted batch of names after `last` that can lead to a matching key. Directory names
     /// end with a slash. Each call scans the whole directory.
-    fn next_names(&self, dir: &Dir, base: &str, last: &str) -> Result<Vec<String>, S3Error> {
+    fn next_sorted_name_batch(&self, dir: &Dir, base: &str, last: &str) -> Result<Vec<String>, S3Error> {
         let mut batch = BinaryHeap::new();
         for entry in ignore_not_found(dir.entries(), base)?.into_iter().flatten() {
             if self.query.canceled.is_cancelled() {
@@ -126,7 +129,7 @@ impl DirWalker<'_> {
             let Ok(mut name) = entry.file_name().into_string() else { continue };
             if name.starts_with(TEMP_PREFIX) {
                 if self.query.remove_abandoned {
-                    remove_if_abandoned(dir, &entry);
+                    remove_temp_if_abandoned(dir, &entry);
                 }
                 continue;
             }
@@ -136,7 +139,7 @@ impl DirWalker<'_> {
                 Some(kind) if kind.is_file() => {}
                 _ => continue,
             }
-            if *name > *last && self.can_match(&format!("{base}{name}")) {
+            if *name > *last && self.can_match_query(&format!("{base}{name}")) {
                 batch.push(name);
                 if batch.len() > NAME_BATCH_SIZE {
                     batch.pop();
@@ -146,7 +149,7 @@ impl DirWalker<'_> {
         Ok(batch.into_sorted_vec())
     }
 
-    fn can_match(&self, key: &str) -> bool {
+    fn can_match_query(&self, key: &str) -> bool {
         let ListQuery { prefix, after, use_delimiter, .. } = self.query;
         let contains_marker =
             key.ends_with('/') && after.starts_with(key) && !(*use_delimiter && after == key);
@@ -240,7 +243,7 @@ mod tests {
         let (_folder, dir) = create_tree(&["a/x/", "b/x/", "c/x/", "d/e"]);
         let query = ListQuery { max: 1, ..ListQuery::default() };
         let walker = DirWalker { query: &query, page: ListPage::default() };
-        assert_eq!(walker.next_names(&dir, "", "").unwrap(), ["a/", "b/", "c/", "d/"]);
+        assert_eq!(walker.next_sorted_name_batch(&dir, "", "").unwrap(), ["a/", "b/", "c/", "d/"]);
         query.canceled.cancel();
         assert!(list_page(&dir, &query).is_err());
     }

@@ -13,7 +13,7 @@ use hyper::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::super::{FileInfo, properties::attribute, visible_metadata};
+use super::super::{FileInfo, dead_properties::attribute, file_or_dir_metadata};
 
 const ATTRIBUTE_NAME: &str = "user.warren.s3";
 const USER_METADATA_PREFIX: &str = "x-amz-meta-";
@@ -62,14 +62,14 @@ impl ObjectMetadata {
     pub(super) fn read(dir: &Dir, path: &Path) -> Self {
         let text = attribute::get(dir, path, ATTRIBUTE_NAME).unwrap_or_default();
         let metadata: Self = serde_json::from_slice(&text).unwrap_or_default();
-        let is_current = visible_metadata(dir, path).is_ok_and(|file| etag_of(&file) == metadata.etag);
+        let is_current = file_or_dir_metadata(dir, path).is_ok_and(|file| etag_of(&file) == metadata.etag);
         if is_current { metadata } else { Self::default() }
     }
 
     /// Stores the metadata. It is silently dropped on file systems without extended attributes.
     pub(super) fn write(mut self, dir: &Dir, path: &Path) -> io::Result<()> {
         if self != Self::default() {
-            self.etag = etag_of(&visible_metadata(dir, path)?);
+            self.etag = etag_of(&file_or_dir_metadata(dir, path)?);
             if let Err(error) = attribute::set(dir, path, ATTRIBUTE_NAME, &serde_json::to_vec(&self)?) {
                 tracing::debug!(%error, "failed to store S3 object metadata");
             }

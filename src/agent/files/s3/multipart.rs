@@ -25,10 +25,10 @@ use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use super::{
-    super::{FileInfo, FolderFs, TEMP_PREFIX, TempFile, normalize, visible_metadata},
+    super::{FileInfo, FolderFs, TEMP_PREFIX, TempFile, file_or_dir_metadata, unicode_names},
     S3Request, S3Result, empty_response,
     error::S3Error,
-    key::key_to_path,
+    key_path::key_to_path,
     metadata::{ObjectMetadata, etag_of, quoted_etag},
     objects::{self, Preconditions, write_body},
     request_body::S3Body,
@@ -142,8 +142,11 @@ pub(super) async fn upload_part_copy(fs: &FolderFs, request: &S3Request, id: &st
     let (mut file, part, etag) = create_part_file(fs, request, id).await?;
     let (dir, limits, headers) = (fs.dir.clone(), fs.limits, request.headers.clone());
     let copied = run_blocking(move || {
-        let mut from =
-            objects::open_copy_source(&dir, &normalize::match_on_disk(&dir, &source.path), &headers)?;
+        let mut from = objects::open_copy_source(
+            &dir,
+            &unicode_names::match_unicode_form_on_disk(&dir, &source.path),
+            &headers,
+        )?;
         from.seek(SeekFrom::Start(range.0))?;
         let length = from.metadata()?.len().min(range.1.saturating_add(1)).saturating_sub(range.0);
         limits.check_write(&dir, length)?;
@@ -162,7 +165,7 @@ pub(super) async fn complete_upload(fs: &FolderFs, request: S3Request, id: Strin
     request.allow_only_parameters(&["uploadId"])?;
     fs.check_writable()?;
     let conditions = Preconditions::from_headers(&request.headers)?;
-    let (parts, _) = xml::read_records(body, "Part").await?;
+    let (parts, _) = xml::read_xml_records(body, "Part").await?;
     let parsed = parts.iter().map(|part| {
         let number: u32 = part.get("PartNumber")?.trim().parse().ok()?;
         let etag = part.get("ETag")?.trim().trim_matches('"');
@@ -184,7 +187,7 @@ pub(super) async fn complete_upload(fs: &FolderFs, request: S3Request, id: Strin
         let etag = match assemble_parts(&fs, &request.key, &id, parts, conditions).await {
             // A client that lost the response retries, by which time the parts are gone.
             Err(error) if matches!(error.code, "NoSuchUpload" | "InvalidPart" | "NoSuchKey") => {
-                completed_etag(&fs, &request.key, &id).await?.ok_or(error)?
+                etag_if_already_completed(&fs, &request.key, &id).await?.ok_or(error)?
             }
             assembled => assembled?,
         };
@@ -228,7 +231,7 @@ async fn assemble_parts(
         let (dir, id, key) = (dir.clone(), id.to_owned(), key.to_owned());
         run_blocking(move || UploadManifest::read(&dir, &id, &key)).await?
     };
-    let (mut file, part) = objects::begin_upload(fs, key, &conditions).await?;
+    let (mut file, part) = objects::create_upload_temp_file(fs, key, &conditions).await?;
     let mut metadata = upload.metadata;
     id.clone_into(&mut metadata.upload);
     let fs = fs.clone();
@@ -257,11 +260,11 @@ async fn assemble_parts(
 }
 
 /// Returns the object's ETag if upload `id` has already been completed.
-async fn completed_etag(fs: &FolderFs, key: &str, id: &str) -> Result<Option<String>, S3Error> {
+async fn etag_if_already_completed(fs: &FolderFs, key: &str, id: &str) -> Result<Option<String>, S3Error> {
     let id = id.to_owned();
     let read = move |dir: &Dir, path: &Path| {
         let is_same_upload = ObjectMetadata::read(dir, path).upload == id;
-        Ok(visible_metadata(dir, path).ok().filter(|_| is_same_upload).as_ref().map(etag_of))
+        Ok(file_or_dir_metadata(dir, path).ok().filter(|_| is_same_upload).as_ref().map(etag_of))
     };
     Ok(fs.run_blocking_at(key_to_path(key)?.path, read).await?)
 }
@@ -357,7 +360,9 @@ pub(super) async fn list_uploads(fs: &FolderFs, request: &S3Request) -> S3Result
             let Ok(text) = dir.read(Path::new(&name).join(MANIFEST_FILE)) else { continue };
             let Ok(upload) = serde_json::from_slice::<UploadManifest>(&text) else { continue };
             // The upload may have just been completed or aborted.
-            let Ok(created) = visible_metadata(dir, &Path::new(&name).join(MANIFEST_FILE)) else { continue };
+            let Ok(created) = file_or_dir_metadata(dir, &Path::new(&name).join(MANIFEST_FILE)) else {
+                continue;
+            };
             if upload.key.starts_with(&prefix) {
                 uploads.push((upload.key, id.to_owned(), FileInfo::from_metadata(&created).modified));
             }
@@ -378,7 +383,9 @@ pub(super) async fn list_uploads(fs: &FolderFs, request: &S3Request) -> S3Result
     if is_encoded {
         result.add_element("EncodingType", "url");
     }
-    let name = |key: &str| if is_encoded { warren_protocols::s3::encode_key(key) } else { key.to_owned() };
+    let name = |key: &str| {
+        if is_encoded { warren_protocols::s3::percent_encode_object_key(key) } else { key.to_owned() }
+    };
     result.add_element("MaxUploads", max);
     result.add_element("IsTruncated", is_truncated);
     if let Some((key, id, _)) = uploads.last().filter(|_| is_truncated) {

@@ -12,15 +12,16 @@ use hyper::{
 };
 use percent_encoding::percent_decode_str;
 use tokio::{fs::File, io::AsyncWriteExt};
-use warren_protocols::s3::encode_key;
+use warren_protocols::s3::percent_encode_object_key;
 
 use super::{
     super::{
-        FileInfo, FolderFs, FolderHandler, TempFile, WriteKind, normalize, sync_parent_dir, visible_metadata,
+        FileInfo, FolderFs, FolderHandler, TempFile, WriteKind, file_or_dir_metadata, sync_parent_dir,
+        unicode_names,
     },
     S3Request, S3Result, empty_response,
     error::S3Error,
-    key::{KeyPath, key_to_path},
+    key_path::{KeyPath, key_to_path},
     metadata::{ObjectMetadata, etag_of, quoted_etag},
     request_body::S3Body,
     respond_with_keepalive, run_blocking, set_header,
@@ -53,7 +54,7 @@ pub(super) async fn get_object(handler: &FolderHandler, request: &S3Request) -> 
     request.allow_only_parameters(&RESPONSE_OVERRIDES.map(|(name, _)| name))?;
     let KeyPath { path, is_dir } = key_to_path(&request.key)?;
     let read = |dir: &Dir, path: &Path| {
-        Ok((FileInfo::from_metadata(&visible_metadata(dir, path)?), ObjectMetadata::read(dir, path)))
+        Ok((FileInfo::from_metadata(&file_or_dir_metadata(dir, path)?), ObjectMetadata::read(dir, path)))
     };
     let (info, metadata) = handler.fs.run_blocking_at(path, read).await?;
     if info.is_dir != is_dir {
@@ -71,7 +72,9 @@ pub(super) async fn get_object(handler: &FolderHandler, request: &S3Request) -> 
         let message = format!("range {range} is not satisfiable (object size is {} bytes)", info.length);
         return Err(S3Error::new(StatusCode::RANGE_NOT_SATISFIABLE, "InvalidRange", message));
     }
-    let mut get = Request::builder().method(&request.method).uri(format!("/{}", encode_key(&request.key)));
+    let mut get = Request::builder()
+        .method(&request.method)
+        .uri(format!("/{}", percent_encode_object_key(&request.key)));
     let forwarded = FORWARDED_HEADERS.iter().filter_map(|name| Some((name, request.headers.get(name)?)));
     for (name, value) in forwarded.filter(|(name, _)| **name != header::RANGE || !range.contains(',')) {
         get = get.header(name, value);
@@ -118,7 +121,7 @@ impl Preconditions {
     /// Evaluates `If-Match` and `If-None-Match` (RFC 9110, section 13.1). Fails with `NoSuchKey` or
     /// `PreconditionFailed`.
     pub(super) fn check(&self, dir: &Dir, path: &Path) -> Result<(), S3Error> {
-        let info = visible_metadata(dir, path).ok();
+        let info = file_or_dir_metadata(dir, path).ok();
         let etag_matches = |etag: &str| {
             let info = info.as_ref().map(etag_of);
             info.is_some_and(|info| etag == "*" || info.trim_matches('"') == etag.trim_matches('"'))
@@ -147,14 +150,14 @@ pub(super) fn commit_upload(
         conditions.check(&dir, &destination)?;
         fs.locks.check_write(&destination, WriteKind::Content)?;
         if conditions.must_not_exist { temp_file.rename_if_absent() } else { temp_file.rename() }?;
-        FileInfo::from_metadata(&visible_metadata(&dir, &destination)?)
+        FileInfo::from_metadata(&file_or_dir_metadata(&dir, &destination)?)
     };
     sync_parent_dir(&dir, &destination)?;
     Ok(info)
 }
 
 /// Creates the temporary file for an upload, and any missing parent directories.
-pub(super) async fn begin_upload(
+pub(super) async fn create_upload_temp_file(
     fs: &FolderFs,
     key: &str,
     conditions: &Preconditions,
@@ -163,7 +166,7 @@ pub(super) async fn begin_upload(
     let path = key_to_path(key)?.path;
     let (fs, conditions, key) = (fs.clone(), conditions.clone(), key.to_owned());
     run_blocking(move || {
-        let path = normalize::match_on_disk(&fs.dir, &path);
+        let path = unicode_names::match_unicode_form_on_disk(&fs.dir, &path);
         fs.locks.check_write(&path, WriteKind::Content)?;
         conditions.check(&fs.dir, &path)?;
         fs.limits.check_write(&fs.dir, 0)?;
@@ -217,7 +220,7 @@ pub(super) async fn put_object(fs: &FolderFs, request: &S3Request, body: S3Body)
         .await?;
         return Ok(empty_response(StatusCode::OK));
     }
-    let (file, temp_file) = begin_upload(fs, &request.key, &conditions).await?;
+    let (file, temp_file) = create_upload_temp_file(fs, &request.key, &conditions).await?;
     let mut response = empty_response(StatusCode::OK);
     *response.headers_mut() = write_body(fs, file, body).await?;
     let metadata = ObjectMetadata::from_headers(&request.headers);
@@ -263,7 +266,7 @@ pub(super) fn open_copy_source(
         Preconditions { must_not_exist: false, if_match }.check(dir, path)?;
     }
     // Check the file type first: opening a pipe would block forever.
-    if visible_metadata(dir, path)?.is_dir() {
+    if file_or_dir_metadata(dir, path)?.is_dir() {
         return Err(S3Error::no_such_key());
     }
     Ok(dir.open(path)?.into_std())
@@ -272,12 +275,12 @@ pub(super) fn open_copy_source(
 pub(super) async fn copy_object(fs: &FolderFs, request: &S3Request) -> S3Result {
     request.allow_only_parameters(&[])?;
     let (source, conditions) = (parse_copy_source(request)?, Preconditions::from_headers(&request.headers)?);
-    let (mut file, temp_file) = begin_upload(fs, &request.key, &conditions).await?;
+    let (mut file, temp_file) = create_upload_temp_file(fs, &request.key, &conditions).await?;
     let headers = request.headers.clone();
     let replaces_metadata = request.header("x-amz-metadata-directive") == Some("REPLACE");
     let (dir, owned_fs) = (fs.dir.clone(), fs.clone());
     let copied = run_blocking(move || {
-        let path = normalize::match_on_disk(&dir, &source.path);
+        let path = unicode_names::match_unicode_form_on_disk(&dir, &source.path);
         let mut from = open_copy_source(&dir, &path, &headers)?;
         owned_fs.limits.check_write(&dir, from.metadata()?.len())?;
         io::copy(&mut from, &mut file)?;
@@ -312,7 +315,7 @@ pub(super) async fn delete_object(fs: &FolderFs, key: &str) -> Result<(), S3Erro
 
 pub(super) async fn delete_objects(fs: &FolderFs, body: S3Body) -> S3Result {
     fs.check_writable()?;
-    let (files, options) = xml::read_records(body, "Object").await?;
+    let (files, options) = xml::read_xml_records(body, "Object").await?;
     if files.len() > MAX_DELETE_KEYS {
         return Err(S3Error::invalid_argument(format!(
             "too many objects in the delete request ({}, maximum {MAX_DELETE_KEYS})",

@@ -65,7 +65,7 @@ pub(super) type XmlRecord = BTreeMap<String, String>;
 
 /// Reads and parses a request document. Returns a record for each child of the root that is called `name`,
 /// and one for the root's own children.
-pub(super) async fn read_records(
+pub(super) async fn read_xml_records(
     body: S3Body,
     name: &'static str,
 ) -> Result<(Vec<XmlRecord>, XmlRecord), S3Error> {

@@ -176,7 +176,7 @@ impl RaftDatabase {
         let (sync_failed, file) = (SyncFailedFlag::default(), path.to_owned());
         let flag = sync_failed.clone();
         let open = Box::new(move || open_database(FileBackend::new(open_private_file(&file)?)?, &flag));
-        let opened = Self::initialize(open, sync_failed);
+        let opened = Self::open_and_create_tables(open, sync_failed);
         // Sync the directory too, or a power loss could drop the new file and the whole log with it.
         // On Windows, the first transaction has already flushed the name along with the file.
         if cfg!(unix) {
@@ -194,10 +194,10 @@ impl RaftDatabase {
     pub(super) fn with_backend(backend: impl StorageBackend + Clone) -> Result<Self, DiskError> {
         let sync_failed = SyncFailedFlag::default();
         let flag = sync_failed.clone();
-        Self::initialize(Box::new(move || open_database(backend.clone(), &flag)), sync_failed)
+        Self::open_and_create_tables(Box::new(move || open_database(backend.clone(), &flag)), sync_failed)
     }
 
-    fn initialize(open: Opener, sync_failed: SyncFailedFlag) -> Result<Self, DiskError> {
+    fn open_and_create_tables(open: Opener, sync_failed: SyncFailedFlag) -> Result<Self, DiskError> {
         let db = open().map_err(redb::Error::from)?;
         let txn = begin_transaction(&db)?;
         txn.open_table(LOG_TABLE).map_err(redb::Error::from)?;
@@ -233,7 +233,7 @@ impl RaftDatabase {
     }
 
     pub(super) fn load(&self) -> Result<DatabaseContents, DiskError> {
-        let txn = self.handle()?.begin_read().map_err(redb::Error::from)?;
+        let txn = self.database()?.begin_read().map_err(redb::Error::from)?;
         let table = txn.open_table(LOG_TABLE).map_err(redb::Error::from)?;
         let mut log = BTreeMap::new();
         for item in table.iter().map_err(redb::Error::from)? {
@@ -281,12 +281,12 @@ impl RaftDatabase {
         }
     }
 
-    fn handle(&self) -> Result<&Database, DiskError> {
+    fn database(&self) -> Result<&Database, DiskError> {
         self.db.as_ref().ok_or(DiskError::Closed)
     }
 
     pub(super) fn read_raw(&self, key: &str) -> Result<Option<Vec<u8>>, DiskError> {
-        let db = self.handle()?;
+        let db = self.database()?;
         let read = || {
             let table = db.begin_read()?.open_table(META_TABLE)?;
             Ok::<_, redb::Error>(table.get(key)?.map(|bytes| bytes.value().to_vec()))

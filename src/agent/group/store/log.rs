@@ -16,9 +16,9 @@ use super::{
     writer::LogWriter,
 };
 use crate::{
-    fence::LogIdentity,
     persisted_trust::PersistedTrust,
     raft_types::{LogEntry, LogId, StorageError, Types, Vote, agent_id},
+    rpc_fence::LogIdentity,
     term_check::vote_term,
 };
 
@@ -106,7 +106,7 @@ impl LogStore {
     pub(crate) async fn stop_on_newer_data(&self, what: &str, source: serde_json::Error) {
         let error = DiskError::NewerVersion { what: what.to_owned(), source };
         // An error means that the writer has already stopped.
-        let _ = self.writer.fail(Arc::new(error)).await;
+        let _ = self.writer.fail_later_writes(Arc::new(error)).await;
     }
 
     /// Returns the persisted trust data.

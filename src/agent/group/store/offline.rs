@@ -17,9 +17,9 @@ use super::{
 };
 use crate::{
     error::OpenLogError,
-    fence::LogIdentity,
     persisted_trust::PersistedTrust,
     raft_types::{LogEntry, LogId, StoredMembership, Vote},
+    rpc_fence::LogIdentity,
 };
 
 /// Holds the database open, so that no agent can start on it.

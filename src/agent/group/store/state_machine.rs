@@ -114,7 +114,7 @@ impl RaftStateMachine<Types> for StateMachine {
             Ok(state) => Arc::new(state),
             Err(error) => {
                 // Fail the purge that is already waiting for this snapshot.
-                self.writer.fail(error.clone()).await.map_err(storage_error)?;
+                self.writer.fail_later_writes(error.clone()).await.map_err(storage_error)?;
                 return Err(storage_error(error));
             }
         };

@@ -100,7 +100,7 @@ impl LogWriter {
     }
 
     #[cfg(test)]
-    pub(super) fn inline(disk: RaftDatabase, snapshot: Option<u64>) -> io::Result<Self> {
+    pub(super) fn without_thread(disk: RaftDatabase, snapshot: Option<u64>) -> io::Result<Self> {
         Self::start_with(disk, snapshot, |worker| Ok(JobQueue::Inline(Arc::new(Mutex::new(Some(worker))))))
     }
 
@@ -167,7 +167,7 @@ impl LogWriter {
     }
 
     /// Makes all later writes fail with `error`, which did not come from the disk.
-    pub(super) async fn fail(&self, error: Arc<DiskError>) -> WriteResult {
+    pub(super) async fn fail_later_writes(&self, error: Arc<DiskError>) -> WriteResult {
         self.enqueue(JobKind::Fail(error), Completion::Detached).await
     }
 
@@ -254,7 +254,7 @@ impl WriterThread {
                     break;
                 }
                 (JobKind::Close, _) => break,
-                (JobKind::Fail(error), _) => self.fail(error),
+                (JobKind::Fail(error), _) => self.record_fatal_error(error),
                 (JobKind::Write(op @ WriteOp::Committed(_)), _) => self.committed = Some(op),
                 (JobKind::Write(WriteOp::Snapshot(_, index)), done) if index < snapshot => waiting.push(done),
                 (JobKind::Write(op), done) => {
@@ -299,7 +299,7 @@ impl WriterThread {
         self.committed = None;
         if let Err(error) = written {
             let error = Arc::new(error);
-            self.fail(error.clone());
+            self.record_fatal_error(error.clone());
             return Err(error);
         }
         let newest = ops.iter().filter_map(|op| match op {
@@ -316,7 +316,7 @@ impl WriterThread {
         Ok(())
     }
 
-    fn fail(&self, error: Arc<DiskError>) {
+    fn record_fatal_error(&self, error: Arc<DiskError>) {
         let message = format_with_cause(&error);
         tracing::error!(error = message, "stopping Raft because the Raft log could not be written");
         self.failure.send_replace(Some(message.into()));

@@ -44,7 +44,10 @@ async fn quorum_loss_rejects_changes_and_keeps_config() {
     let address = cluster.stop(leader).await;
     let (number, other) = addresses.remove(0);
     let group = cluster.start_at(number, other).await;
-    assert!(has_resource(&group.watch().borrow(), "db"), "committed config is available without a leader");
+    assert!(
+        has_resource(&group.watch_view().borrow(), "db"),
+        "committed config is available without a leader"
+    );
     let asked = Instant::now();
     let refused = cluster.put_resource(number, 12, "web").await.unwrap_err();
     assert!(refused.reason() == "no_quorum" || refused.reason() == "no_leader", "{refused}");
@@ -62,7 +65,7 @@ async fn partitioned_follower_does_not_depose_leader() {
     let cluster = TestCluster::with_voters(3).await;
     let leader = cluster.leader().await;
     let isolated = cluster.follower().await;
-    let term = cluster.group(leader).watch().borrow().term;
+    let term = cluster.group(leader).watch_view().borrow().term;
     let elections = cluster.group(isolated).elections_started();
     cluster.isolate(isolated);
     cluster.wait_for_view(isolated, "alone", |view| !view.quorum).await;
@@ -152,7 +155,7 @@ async fn disk_failure_stops_only_that_member() {
     assert_eq!(failed.reason(), "stopped", "{failed}");
     let cause = group.stopped().await.unwrap();
     assert!(cause.contains("closed"), "{cause}");
-    let last = group.watch().borrow().clone();
+    let last = group.watch_view().borrow().clone();
     assert_eq!(
         (last.leader, last.quorum),
         (None, false),
@@ -174,7 +177,7 @@ async fn leader_that_cannot_send_is_replaced() {
     let cluster = TestCluster::with_voters(3).await;
     let muted = cluster.leader().await;
     let others: Vec<_> = cluster.running.keys().copied().filter(|number| *number != muted).collect();
-    let term = cluster.group(muted).watch().borrow().term;
+    let term = cluster.group(muted).watch_view().borrow().term;
     for other in &others {
         cluster.block_link(muted, *other);
     }

@@ -19,9 +19,9 @@ use tonic::{
 };
 use warren_core::{
     config::Resource,
+    group_view::{GroupView, MembershipRole},
     id::{AgentId, GroupId, Name},
     state::{ConfigEdit, GroupCommand, ProposalResult, RequestId},
-    view::{GroupView, MembershipRole},
 };
 
 use crate::{Group, Options, PeerCaller, PeerDialer, ProposeError, RaftProfile, options::Tuning};
@@ -114,7 +114,7 @@ impl TestCluster {
             request.extensions_mut().insert(caller);
             Ok(request)
         };
-        let service = InterceptedService::new(group.service(), admit);
+        let service = InterceptedService::new(group.peer_service(), admit);
         let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
         let server = tokio::spawn(async move {
             Server::builder().add_service(service).serve_with_incoming(incoming).await.unwrap();
@@ -178,7 +178,7 @@ impl TestCluster {
         what: &str,
         condition: impl Fn(&GroupView) -> bool,
     ) -> Arc<GroupView> {
-        let mut view = self.group(number).watch();
+        let mut view = self.group(number).watch_view();
         let found = time::timeout(TEST_TIMEOUT, view.wait_for(|view| condition(view)))
             .await
             .map(|found| found.unwrap().clone());
@@ -190,7 +190,7 @@ impl TestCluster {
         let deadline = time::Instant::now() + TEST_TIMEOUT;
         while time::Instant::now() < deadline {
             for (number, running) in &self.running {
-                let view = running.group.watch().borrow().clone();
+                let view = running.group.watch_view().borrow().clone();
                 if view.is_leader() && view.quorum {
                     return *number;
                 }

@@ -16,7 +16,7 @@ async fn transfer_elects_successor_without_failing_changes() {
         let mut cluster = TestCluster::with_voters(size).await;
         assert!(cluster.put_resource(1, 1, "db").await.unwrap().is_ok());
         let old = cluster.leader().await;
-        let term = cluster.group(old).watch().borrow().term;
+        let term = cluster.group(old).watch_view().borrow().term;
         let elections = cluster.group(old).elections_started();
         let started = Instant::now();
         let resigning = cluster.group(old).clone();
@@ -105,11 +105,11 @@ async fn transfer_skips_stopping_members() {
 async fn transfer_on_follower_changes_nothing() {
     let cluster = TestCluster::with_voters(3).await;
     let leader = cluster.leader().await;
-    let view = cluster.group(leader).watch().borrow().clone();
+    let view = cluster.group(leader).watch_view().borrow().clone();
     let follower = cluster.follower().await;
     cluster.group(follower).transfer_leadership().await;
     assert!(cluster.put_resource(follower, 1, "db").await.unwrap().is_ok());
-    let after = cluster.group(leader).watch().borrow().clone();
+    let after = cluster.group(leader).watch_view().borrow().clone();
     assert_eq!((after.term, after.leader), (view.term, view.leader), "leadership is unchanged");
     cluster.shutdown().await;
 }

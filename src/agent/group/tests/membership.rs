@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use warren_core::{
+    group_view::{GroupView, MembershipRole},
     state::{AppliedProposal, RequestId},
-    view::{GroupView, MembershipRole},
 };
 
 use super::harness::{TEST_TIMEOUT, TestCluster, agent, has_resource, put_resource_command, voter_count};
@@ -22,7 +22,7 @@ async fn single_member_group_keeps_state_across_restart() {
     group.bootstrap().await.unwrap();
     group.bootstrap().await.unwrap();
     assert!(group.has_log());
-    assert!(group.watch().borrow().state.members.contains_key(&agent(1)));
+    assert!(group.watch_view().borrow().state.members.contains_key(&agent(1)));
     assert_eq!(cluster.put_resource(1, 2, "db").await, Ok(Ok(AppliedProposal { revision: 1 })));
     let view = cluster.wait_for_view(1, "leading", |view| view.is_leader() && view.quorum).await;
     assert_eq!(view.state.members[&agent(1)].name, "member-1");
@@ -38,7 +38,7 @@ async fn single_member_group_keeps_state_across_restart() {
     let group = cluster.start_at(1, address).await;
     assert!(group.has_log());
     assert!(
-        has_resource(&group.watch().borrow(), "db"),
+        has_resource(&group.watch_view().borrow(), "db"),
         "the last committed config is there before there is a leader"
     );
     cluster.wait_for_view(1, "leading", |view| view.is_leader() && view.quorum).await;
@@ -101,7 +101,7 @@ async fn new_member_gets_snapshot_after_compaction() {
     }
     let group = cluster.join(2).await;
     let view = cluster.wait_for_view(2, "up to date", |view| view.state.revision == 70).await;
-    assert_eq!(view.state.config, cluster.group(1).watch().borrow().state.config);
+    assert_eq!(view.state.config, cluster.group(1).watch_view().borrow().state.config);
     assert_eq!(view.state.history.len(), 70);
     drop(group);
     // Both start from their snapshots.
@@ -133,7 +133,7 @@ async fn moved_member_announces_new_address() {
         .await;
     assert!(cluster.put_resource(leader, 5, "db").await.unwrap().is_ok());
     cluster.wait_for_view(follower, "up to date", |view| has_resource(view, "db")).await;
-    assert_eq!(voter_count(&group.watch().borrow()), 3);
+    assert_eq!(voter_count(&group.watch_view().borrow()), 3);
     cluster.shutdown().await;
 }
 
@@ -171,7 +171,7 @@ async fn followers_and_leader_can_be_removed() {
     assert!(!view.roles.contains_key(&agent(follower)));
     cluster.stop(follower).await;
     assert!(cluster.remove(leader, agent(follower)).await.unwrap().is_ok(), "removal is idempotent");
-    assert_eq!(cluster.group(leader).watch().borrow().state.departed, [agent(follower)]);
+    assert_eq!(cluster.group(leader).watch_view().borrow().state.departed, [agent(follower)]);
 
     // The leader leaves. The remaining member leads, and completes the removal.
     assert!(cluster.group(leader).leave(TEST_TIMEOUT).await.unwrap().is_ok());

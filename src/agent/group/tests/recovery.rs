@@ -3,7 +3,7 @@
 use std::{fs, sync::Arc, time::Duration};
 
 use tokio::time::Instant;
-use warren_core::{state::AppliedProposal, view::GroupView};
+use warren_core::{group_view::GroupView, state::AppliedProposal};
 
 use super::harness::{PlaintextDialer, TEST_TIMEOUT, TestCluster, agent, has_resource, voter_count};
 use crate::{Group, JoinError, OpenLogError, ProposeError, Survivor, TrustUpdate, store::DATABASE_FILE};
@@ -88,7 +88,7 @@ async fn recovery_keeps_state_and_fences_former_members() {
         assert!(cause.contains("the group was recovered without it"), "{cause}");
         let refused = cluster.put_resource(number, 3, "old").await;
         assert!(matches!(refused, Err(ProposeError::Stopped(_))), "{refused:?}");
-        assert!(!cluster.group(number).watch().borrow().error.is_empty());
+        assert!(!cluster.group(number).watch_view().borrow().error.is_empty());
     }
     println!("both shut out after {:?}", returned.elapsed());
     let address = cluster.stop(2).await;

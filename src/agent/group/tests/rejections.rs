@@ -39,7 +39,7 @@ async fn misaddressed_rpcs_are_rejected() {
 async fn raft_rpcs_from_non_members_are_rejected() {
     let cluster = TestCluster::with_voters(1).await;
     let non_member = agent(9);
-    let term = cluster.group(1).watch().borrow().term;
+    let term = cluster.group(1).watch_view().borrow().term;
     let mut client = client_as(&cluster, non_member);
     let request: VoteRequest<u64> =
         VoteRequest { vote: Vote::new(term + 50, non_member.number()), last_log_id: None };
@@ -55,7 +55,7 @@ async fn raft_rpcs_from_non_members_are_rejected() {
         ..Default::default()
     };
     assert_eq!(client.propose(proposal).await.unwrap_err().code(), Code::PermissionDenied);
-    assert_eq!(cluster.group(1).watch().borrow().term, term);
+    assert_eq!(cluster.group(1).watch_view().borrow().term, term);
     cluster.shutdown().await;
 }
 
@@ -71,7 +71,7 @@ async fn agent_removed_before_joining_cannot_join() {
         let names_cause = matches!(&refused, Err(JoinError::Rejected { reason, .. }) if reason.contains("permanently removed from the group"));
         assert!(names_cause, "{refused:?}");
     }
-    assert_eq!(cluster.group(1).watch().borrow().roles.len(), 2);
+    assert_eq!(cluster.group(1).watch_view().borrow().roles.len(), 2);
     cluster.shutdown().await;
 }
 
@@ -100,7 +100,7 @@ async fn invalid_join_and_snapshot_requests_are_rejected() {
     };
     let refused = client.snapshot(tokio_stream::iter([chunk(b"x", 1)])).await.unwrap_err();
     assert_eq!(refused.code(), Code::PermissionDenied);
-    assert_eq!(cluster.group(1).watch().borrow().roles.len(), 1);
+    assert_eq!(cluster.group(1).watch_view().borrow().roles.len(), 1);
     cluster.shutdown().await;
 }
 
@@ -109,7 +109,7 @@ async fn bootstrap_on_existing_member_creates_no_second_group() {
     let mut cluster = TestCluster::with_voters(2).await;
     cluster.group(2).bootstrap().await.unwrap();
     // Bootstrapping an existing member only announces it again.
-    assert_eq!(cluster.group(1).watch().borrow().roles.len(), 2);
+    assert_eq!(cluster.group(1).watch_view().borrow().roles.len(), 2);
     let newcomer = cluster.start(3).await;
     let nowhere = vec![(agent(1), "127.0.0.1:1".to_owned())];
     let failed = newcomer.join(&nowhere, std::time::Duration::from_secs(1)).await;

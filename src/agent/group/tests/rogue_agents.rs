@@ -20,8 +20,8 @@ use super::{
 };
 use crate::{
     PeerDialer, SignedRequest, TrustUpdate,
+    leader_request::{LeaderRequest, LeaderResponse},
     raft_types::LogId,
-    request::{LeaderRequest, LeaderResponse},
 };
 
 fn client(cluster: &TestCluster, caller: u64, to: u64) -> PeerClient<Channel> {
@@ -31,7 +31,7 @@ fn client(cluster: &TestCluster, caller: u64, to: u64) -> PeerClient<Channel> {
 
 /// Requests a vote with a higher term and a longer log than any real member has.
 async fn request_forged_vote(cluster: &TestCluster, caller: u64, to: u64) -> Result<(), Status> {
-    let (term, candidate) = (cluster.group(to).watch().borrow().term + 50, agent(caller).number());
+    let (term, candidate) = (cluster.group(to).watch_view().borrow().term + 50, agent(caller).number());
     let last_log_id = Some(LogId::new(CommittedLeaderId::new(term, candidate), 1_000_000));
     let request: VoteRequest<u64> = VoteRequest { vote: Vote::new(term, candidate), last_log_id };
     let payload = serde_json::to_vec(&request).unwrap().into();
@@ -119,12 +119,12 @@ async fn revoked_member_is_down_and_gets_no_entries() {
         cluster.group(number).update_trust(&revocation_of(3)).await.unwrap();
     }
     assert!(cluster.put_resource(1, 1, "db").await.unwrap().is_ok(), "two of three decide");
-    let down = |view: &warren_core::view::GroupView| {
+    let down = |view: &warren_core::group_view::GroupView| {
         view.state.members[&agent(3)].health.status == HealthState::Down
             && !view.reachable_peers.contains(&agent(3))
     };
     cluster.wait_for_view(1, "without it", down).await;
-    assert!(!has_resource(&cluster.group(3).watch().borrow(), "db"));
+    assert!(!has_resource(&cluster.group(3).watch_view().borrow(), "db"));
     assert!(cluster.remove(1, agent(3)).await.unwrap().is_ok(), "it leaves without its own vote");
     cluster.shutdown().await;
 }

@@ -23,9 +23,9 @@ use warren_core::{
 };
 
 use crate::{
-    network::InstallSnapshotHeader,
+    leader_request::{LeaderRequest, LeaderResponse},
+    raft_network::InstallSnapshotHeader,
     raft_types::{LogEntry, LogId, RaftNode, SnapshotMeta, StoredMembership, Types, Vote},
-    request::{LeaderRequest, LeaderResponse},
 };
 
 const BASELINE: &str =

@@ -150,7 +150,10 @@ impl PathCache {
 
     /// Checks that the secret is readable. The error may list the secret's field names, which are part of its
     /// content, so it must not be logged or sent to the gateway.
-    pub(super) fn diagnose(&self, reference: &VaultSecretRef) -> Result<(), SourceError> {
+    pub(super) fn check_readable_listing_fields(
+        &self,
+        reference: &VaultSecretRef,
+    ) -> Result<(), SourceError> {
         self.secret_value(reference).map(drop).map_err(|error| match &self.cached {
             Some(CachedSecret { fields, .. }) if !fields.contains_key(field_name(reference)) => {
                 let available = fields.keys().map(String::as_str).collect::<Vec<_>>().join(", ");
@@ -212,7 +215,8 @@ mod tests {
             assert_eq!(read_secret(&cache, "kv/a").unwrap(), ("hunter2".into(), Some("app".into())));
             assert_eq!(read_secret(&cache, "kv/a#port").unwrap().0, "5432");
             assert_eq!(read_secret(&cache, "kv/a#pass").unwrap_err(), "field `pass` not found");
-            let message = cache.diagnose(&"kv/a#pass".parse().unwrap()).unwrap_err().to_string();
+            let message =
+                cache.check_readable_listing_fields(&"kv/a#pass".parse().unwrap()).unwrap_err().to_string();
             assert_eq!(message, "field `pass` not found (available fields: password, port, username)");
         }
     }

@@ -176,7 +176,7 @@ impl TokenManager {
     }
 
     /// Prevents further logins, and returns the current token for revocation.
-    pub(super) fn close(&mut self) -> Option<(Arc<VaultConfig>, VaultToken)> {
+    pub(super) fn close_and_take_token(&mut self) -> Option<(Arc<VaultConfig>, VaultToken)> {
         self.is_closed = true;
         self.token.take()
     }

@@ -22,9 +22,11 @@ use warren_tunnel::{Budget, Bundles, Config as TunnelConfig, TunnelRole};
 
 use super::{Agent, BackgroundTasks, readiness::ReadinessTracker};
 use crate::{
+    advertise_address::initial_peer_address,
     applications::ApplicationClient,
+    cert_renewal::{Reenrollment, RenewalTask},
     config::{AgentConfig, RegistrationToken, ReloadableConfig},
-    control::ControlContext,
+    control_service::ControlContext,
     decommission::Decommission,
     enroll::{self, EnrollError},
     enrollment_client::{self, FailoverClient},
@@ -33,17 +35,15 @@ use crate::{
     local_services::LocalServices,
     log_buffer::LogBuffer,
     logins::LoginClient,
-    membership::MembershipTask,
+    membership_task::MembershipTask,
     metrics,
-    peer_address::initial_peer_address,
     peers::{PeerListener, TlsPeerDialer},
     probes::HealthChecker,
-    renewal::{Reenrollment, RenewalTask},
     sessions::{SessionHandler, SessionLimits},
     status::{AgentInfo, StatusReader},
     targets::{EgressPolicy, TargetDialer},
     uplink::{self, TunnelContext, Uplink},
-    usage::UsageMonitor,
+    usage_monitor::UsageMonitor,
 };
 
 /// The agent failed to start.
@@ -84,7 +84,7 @@ pub(super) async fn build(
     pending_approval: watch::Sender<Option<String>>,
 ) -> Result<Agent, StartError> {
     let data_dir = DataDir::open(&config.data_dir)?;
-    if let Some(previous_id) = data_dir.clear_if_left_group()? {
+    if let Some(previous_id) = data_dir.delete_identity_if_left_group()? {
         tracing::info!(
             previous_agent = previous_id,
             "enrolling with a new ID because this agent has left its group"
@@ -113,9 +113,9 @@ pub(super) async fn build(
     let egress = EgressPolicy::new(live.subscribe());
     let group = open_group(&config, &info, &identity, egress.clone()).await?;
     let listeners = config.metrics_bound.into_iter().chain([peer_bound]);
-    let targets = TargetDialer::new(group.watch(), egress).with_listeners(listeners);
+    let targets = TargetDialer::new(group.watch_view(), egress).with_listeners(listeners);
     let limits = SessionLimits { sessions: config.max_sessions, pending_dials: config.max_pending_dials };
-    let sealed_secrets = SealedSecrets { group: info.group, view: group.watch() };
+    let sealed_secrets = SealedSecrets { group: info.group, view: group.watch_view() };
     let secrets = SecretStore::new(ReloadableConfig::secrets_reader(live.subscribe()), sealed_secrets);
     let vault_client = secrets.vault_client.clone();
     let logins = LoginClient::new(targets.clone(), secrets.clone());
@@ -128,8 +128,15 @@ pub(super) async fn build(
         live.subscribe(),
     );
     let targets = targets.with_outcome_sender(probe_channels.dial_outcomes);
-    let sessions =
-        SessionHandler::new(targets, logins, applications, group.watch(), live.subscribe(), limits, tracer);
+    let sessions = SessionHandler::new(
+        targets,
+        logins,
+        applications,
+        group.watch_view(),
+        live.subscribe(),
+        limits,
+        tracer,
+    );
     let tls = |client_cert, alpn| {
         GatewayTls::new(identity.gateway_cas.clone(), extra_ca.clone(), client_cert, alpn)
     };
@@ -159,7 +166,7 @@ pub(super) async fn build(
         control: ControlContext::new(
             group.clone(),
             identity.clone(),
-            sessions.open_count(),
+            sessions.watch_open_count(),
             usage,
             probe_channels.progress,
         )
@@ -182,10 +189,10 @@ pub(super) async fn build(
     let status_reader = StatusReader {
         info: info.clone(),
         gateways: config.gateways.clone(),
-        view: group.watch(),
+        view: group.watch_view(),
         config: live.subscribe(),
-        outage: uplink.outage(),
-        health_results: health_checker.results(),
+        outage: uplink.watch_gateway_outage(),
+        health_results: health_checker.watch_results(),
         sessions: sessions.clone(),
     };
     let background = BackgroundTasks {

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-use warren_core::view::GroupView;
+use warren_core::group_view::GroupView;
 
-use crate::{membership::is_member, uplink::UplinkStatus};
+use crate::{membership_task::is_member, uplink::UplinkStatus};
 
 /// The conditions that determine whether the agent is ready.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -33,7 +33,7 @@ impl Readiness {
     }
 
     /// Returns the reasons why the agent is not ready, or nothing if it is ready.
-    pub fn reasons(&self) -> Vec<&'static str> {
+    pub fn not_ready_reasons(&self) -> Vec<&'static str> {
         let reasons = [
             (self.draining, "draining"),
             (self.revoked, "the agent has been revoked"),
@@ -95,12 +95,15 @@ mod tests {
     fn tunnel_or_membership_makes_agent_ready() {
         let nothing = Readiness::default();
         assert!(!nothing.is_ready());
-        assert_eq!(nothing.reasons(), ["no tunnel is established and the agent has not joined its group"]);
+        assert_eq!(
+            nothing.not_ready_reasons(),
+            ["no tunnel is established and the agent has not joined its group"]
+        );
         let tunnel = Readiness { tunnels: 1, ..nothing };
         let member = Readiness { is_member: true, ..nothing };
-        assert!(tunnel.is_ready() && member.is_ready() && member.reasons().is_empty());
+        assert!(tunnel.is_ready() && member.is_ready() && member.not_ready_reasons().is_empty());
         assert!(!Readiness { draining: true, ..tunnel }.is_ready());
         assert!(!Readiness { proxy_rejected: true, ..member }.is_ready());
-        assert_eq!(Readiness { revoked: true, ..member }.reasons().len(), 1);
+        assert_eq!(Readiness { revoked: true, ..member }.not_ready_reasons().len(), 1);
     }
 }

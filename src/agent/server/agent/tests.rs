@@ -46,7 +46,7 @@ async fn start_agent(overrides: ConfigOverrides) -> RunningAgent {
     let agent = Agent::build(AgentConfig::load(None, overrides).unwrap(), Tracer::default()).await.unwrap();
     let (drain, stop) = (CancellationToken::new(), CancellationToken::new());
     let (reload, reloads) = mpsc::channel(1);
-    let (ready, readiness) = (agent.ready(), agent.readiness());
+    let (ready, readiness) = (agent.wait_until_ready(), agent.watch_readiness());
     let task = tokio::spawn(agent.run(drain.clone(), stop.clone(), reloads));
     let ready = timeout(TEST_TIMEOUT, ready).await.unwrap();
     RunningAgent { ready, readiness, drain, stop, task, _reload: reload }

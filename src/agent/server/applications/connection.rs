@@ -75,7 +75,7 @@ impl UpstreamConnection {
 
     /// Performs the HTTP handshake. The connection stays open until it is dropped or the application closes
     /// it.
-    pub(super) async fn start(
+    pub(super) async fn handshake(
         stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
         is_http2: bool,
     ) -> hyper::Result<Self> {
@@ -142,20 +142,20 @@ impl UpstreamConnection {
 }
 
 impl<S> EarlyResponseStream<S> {
-    fn may_discard(&self) -> bool {
+    fn may_discard_writes(&self) -> bool {
         !self.is_upgraded.load(Relaxed)
     }
 
     /// Treats a write to a closed connection as successful. A later read reports the error, after the
     /// response.
-    fn discard_if_closed(
+    fn ignore_write_error_if_closed(
         &mut self,
         written: Poll<io::Result<usize>>,
         length: usize,
     ) -> Poll<io::Result<usize>> {
         match written {
             Poll::Ready(Err(error))
-                if self.may_discard()
+                if self.may_discard_writes()
                     && matches!(error.kind(), ErrorKind::BrokenPipe | ErrorKind::ConnectionReset) =>
             {
                 self.is_write_closed = true;
@@ -178,11 +178,11 @@ impl<S: AsyncRead + Unpin> AsyncRead for EarlyResponseStream<S> {
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for EarlyResponseStream<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        if self.is_write_closed && self.may_discard() {
+        if self.is_write_closed && self.may_discard_writes() {
             return Poll::Ready(Ok(bytes.len()));
         }
         let written = Pin::new(&mut self.stream).poll_write(cx, bytes);
-        self.discard_if_closed(written, bytes.len())
+        self.ignore_write_error_if_closed(written, bytes.len())
     }
 
     fn poll_write_vectored(
@@ -191,11 +191,11 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for EarlyResponseStream<S> {
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let length = slices.iter().map(|slice| slice.len()).sum();
-        if self.is_write_closed && self.may_discard() {
+        if self.is_write_closed && self.may_discard_writes() {
             return Poll::Ready(Ok(length));
         }
         let written = Pin::new(&mut self.stream).poll_write_vectored(cx, slices);
-        self.discard_if_closed(written, length)
+        self.ignore_write_error_if_closed(written, length)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -203,7 +203,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for EarlyResponseStream<S> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.is_write_closed && self.may_discard() {
+        if self.is_write_closed && self.may_discard_writes() {
             return Poll::Ready(Ok(()));
         }
         Pin::new(&mut self.stream).poll_flush(cx)
@@ -241,7 +241,9 @@ mod tests {
         });
         for _ in 0..100 {
             let mut connection =
-                UpstreamConnection::start(TcpStream::connect(address).await.unwrap(), false).await.unwrap();
+                UpstreamConnection::handshake(TcpStream::connect(address).await.unwrap(), false)
+                    .await
+                    .unwrap();
             let body =
                 Full::new(Bytes::from(vec![7; 8 << 20])).map_err(|never| match never {}).boxed_unsync();
             let request = Request::post("/upload").header("host", "x").body(body).unwrap();

@@ -10,7 +10,7 @@ use warren_core::{
     secret_policy::{AuthMethod, Recipient, SecretUse},
 };
 use warren_net::tls::{CertVerification, TlsPeer};
-use warren_protocols::{account::SecretNotAllowed, http::is_reserved_header};
+use warren_protocols::{http::is_reserved_header, site_account::SecretNotAllowed};
 use warren_secrets::{Secret, SecretChannel, SecretPurpose};
 use zeroize::Zeroizing;
 
@@ -53,12 +53,12 @@ impl ApplicationClient {
         }
         if let Some(certificate) = &http.client_certificate {
             let secret = self.secrets.get(&certificate.secret, false).await?;
-            secret.precheck(&SecretPurpose::client_certificate(&key.target, &hosts), is_tls)?;
+            secret.precheck_policy(&SecretPurpose::client_certificate(&key.target, &hosts), is_tls)?;
             secrets.tls.certificate = Some(secret);
         }
         if let Some(credentials) = &http.credentials {
             let secret = self.secrets.get(credentials.secret(), false).await?;
-            secret.precheck(&application.purpose(credentials, &hosts), is_tls)?;
+            secret.precheck_policy(&application.secret_purpose(credentials, &hosts), is_tls)?;
             secrets.credential = Some(secret);
         }
         Ok(secrets)
@@ -66,7 +66,7 @@ impl ApplicationClient {
 
     /// Checks that a request for the host `authority` may use the resource's secrets on the connection to `peer`,
     /// and returns what to add to it. `authority` is `None` before the request is known.
-    pub(super) async fn authorize(
+    pub(super) async fn release_request_credential(
         &self,
         application: &Application,
         secrets: &ResourceSecrets,
@@ -84,7 +84,7 @@ impl ApplicationClient {
         let Some((credentials, secret)) = http.credentials.as_ref().zip(secrets.credential.as_ref()) else {
             return Ok(None);
         };
-        let purpose = application.purpose(credentials, &hosts);
+        let purpose = application.secret_purpose(credentials, &hosts);
         let bearer = |token: &[u8]| Zeroizing::new([b"Bearer ", token].concat());
         let (name, value) = match credentials {
             HttpCredentials::Basic { user, .. } => {
@@ -103,7 +103,8 @@ impl ApplicationClient {
             }
             HttpCredentials::Bearer(_) => (header::AUTHORIZATION, bearer(secret.release(&purpose, channel)?)),
             HttpCredentials::OAuth(account) => {
-                let token = self.access_token(application, secrets, account, secret, time_limit).await?;
+                let token =
+                    self.get_or_fetch_access_token(application, secrets, account, secret, time_limit).await?;
                 (header::AUTHORIZATION, bearer(token.release(&purpose, channel)?))
             }
             HttpCredentials::Header { name, .. } => {
@@ -122,7 +123,7 @@ impl ApplicationClient {
     }
 
     /// Returns a cached or new OAuth access token, which has the policy of the client secret.
-    async fn access_token(
+    async fn get_or_fetch_access_token(
         &self,
         application: &Application,
         secrets: &ResourceSecrets,
@@ -137,7 +138,7 @@ impl ApplicationClient {
             virtual_hosts: &[],
             method: AuthMethod::Cleartext,
         };
-        secret.precheck(&purpose, account.token_url.is_tls)?;
+        secret.precheck_policy(&purpose, account.token_url.is_tls)?;
         let slot = self.tokens.slot(account);
         let fetching = async {
             let mut cached = slot.lock().await;
@@ -149,14 +150,16 @@ impl ApplicationClient {
                 _ if !account.token_url.is_tls => None,
                 _ if secret.verifies_with_own_anchors(purpose.method) => Some(CertVerification::None),
                 // The same CA usually signs for the whole site.
-                Some(ca) => Some(ca.ca_bundle(&application.key.target)?),
+                Some(ca) => Some(ca.release_as_ca_bundle(&application.key.target)?),
                 None => Some(CertVerification::SystemRoots),
             };
-            let stream = self.connect(target, target.host(), verification, None, false, time_limit).await?;
+            let stream = self
+                .connect_with_optional_tls(target, target.host(), verification, None, false, time_limit)
+                .await?;
             let peer = stream.tls_peer();
             let client_secret =
                 secret.release(&purpose, SecretChannel::for_connection(peer.as_ref(), target.host()))?;
-            let connection = UpstreamConnection::start(stream, false)
+            let connection = UpstreamConnection::handshake(stream, false)
                 .await
                 .map_err(|error| login_failure(target, &error.to_string()))?;
             let fresh = oauth::fetch_token(connection, account, secret, client_secret)
@@ -184,7 +187,7 @@ impl Application {
         Ok(Some(match (&self.key.tls, &secrets.tls.ca) {
             (HttpTls::Off, _) => return Ok(None),
             (HttpTls::Pin(digest), _) => CertVerification::Pin(*digest),
-            (_, Some(ca)) => ca.ca_bundle(&self.key.target)?,
+            (_, Some(ca)) => ca.release_as_ca_bundle(&self.key.target)?,
             _ if policy_verifies => CertVerification::None,
             _ => CertVerification::SystemRoots,
         }))
@@ -198,7 +201,7 @@ impl Application {
         [server_name, configured, authority].into_iter().flatten().collect()
     }
 
-    fn purpose<'a>(
+    fn secret_purpose<'a>(
         &'a self,
         credentials: &HttpCredentials,
         virtual_hosts: &'a [&'a str],

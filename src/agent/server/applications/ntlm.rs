@@ -125,7 +125,7 @@ mod tests {
             }
             heads
         });
-        (UpstreamConnection::start(socket, false).await.unwrap(), served)
+        (UpstreamConnection::handshake(socket, false).await.unwrap(), served)
     }
 
     fn unauthorized_response(offer: &str) -> String {

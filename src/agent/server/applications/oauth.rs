@@ -104,7 +104,7 @@ impl AccessTokenCache {
 
     /// Drops a token that the application has rejected, unless it is very recent. Otherwise callers could
     /// force a fetch with every request for a forbidden URL.
-    pub(super) fn invalidate(&self, account: &OAuthConfig) {
+    pub(super) fn invalidate_unless_recent(&self, account: &OAuthConfig) {
         let slot = self.slot(account);
         if let Ok(mut cached) = slot.try_lock()
             && cached.as_ref().is_some_and(|cached| cached.fetched_at.elapsed() > MIN_TTL)
@@ -185,16 +185,16 @@ async fn parse_token_response(
                 None => None,
             };
             let ttl = seconds.and_then(|ttl: f64| Duration::try_from_secs_f64(ttl * 0.9).ok());
-            Ok((Ok(secret.derive(token.into())), ttl.unwrap_or(DEFAULT_TTL)))
+            Ok((Ok(secret.with_derived_value(token.into())), ttl.unwrap_or(DEFAULT_TTL)))
         }
         None => {
-            let rejection = OAuthTokenError::Rejected(describe_refusal(status, error.as_deref()));
+            let rejection = OAuthTokenError::Rejected(describe_token_rejection(status, error.as_deref()));
             if status.is_client_error() { Ok((Err(rejection), REJECTION_TTL)) } else { Err(rejection) }
         }
     }
 }
 
-fn describe_refusal(status: StatusCode, error: Option<&str>) -> String {
+fn describe_token_rejection(status: StatusCode, error: Option<&str>) -> String {
     let code = ERROR_CODES.iter().find(|code| error == Some(**code));
     let code = code.map(|code| format!(": {code}")).unwrap_or_default();
     format!("the OAuth token endpoint returned {status}{code}")
@@ -206,7 +206,7 @@ mod tests {
 
     #[test]
     fn only_standard_error_codes_are_reported() {
-        let describe = |error| describe_refusal(StatusCode::UNAUTHORIZED, Some(error));
+        let describe = |error| describe_token_rejection(StatusCode::UNAUTHORIZED, Some(error));
         assert!(describe("invalid_client").ends_with("401 Unauthorized: invalid_client"));
         assert!(describe("invalid_client hunter2").ends_with("401 Unauthorized"));
     }

@@ -72,12 +72,12 @@ impl ConnectionPool {
             connections.push((Instant::now(), connection));
         }
         if !std::mem::replace(&mut idle.has_sweeper, true) {
-            tokio::spawn(self.clone().sweep());
+            tokio::spawn(self.clone().close_expired_until_empty());
         }
     }
 
     /// Closes expired connections until the pool is empty.
-    async fn sweep(self) {
+    async fn close_expired_until_empty(self) {
         loop {
             sleep(IDLE_TIMEOUT).await;
             let mut idle = self.0.lock();

@@ -23,7 +23,7 @@ use warren_secrets::{SecretSource, SecretsConfig, load_site_key};
 use super::{
     AgentConfig, ConfigOverrides, ConfigSource, DEFAULT_DATA_DIR, DEFAULT_PEER_LISTEN, GatewayUrl,
     MAX_TUNNELS, QuickStartResource, RegistrationToken, ReloadableConfig, ca_file, commands, folders,
-    kubernetes, protected, proxy, vault,
+    kubernetes, protected_paths, proxy, vault,
 };
 
 /// Reads and validates the config. On a reload, `running` is the config that the agent started with.
@@ -41,8 +41,8 @@ pub(super) fn load(source: ConfigSource, running: Option<&AgentConfig>) -> Resul
         apply_overrides(map, &source.overrides, &problems);
     }
     let mut config = read_config(SectionReader::root(root, &problems), source, running);
-    protected::protect_agent_files(&mut config, running, &problems);
-    problems.into_result(&origin, config).map_err(|error| error.locate(&text))
+    protected_paths::protect_agent_files(&mut config, running, &problems);
+    problems.into_result(&origin, config).map_err(|error| error.with_line_numbers(&text))
 }
 
 fn read_config(
@@ -51,7 +51,7 @@ fn read_config(
     running: Option<&AgentConfig>,
 ) -> AgentConfig {
     let gateways = read_gateways(&mut root);
-    let name = read_name(&mut root);
+    let name = read_agent_name(&mut root);
     let mut log = root.section("log");
     let log_filter = log.parse_with_override("filter", source.overrides.log.as_deref());
     let log_format =
@@ -79,7 +79,7 @@ fn read_config(
         resume_timeout: root.duration("resume_timeout").unwrap_or(Duration::from_secs(30)),
         rustls_only: root.boolean("rustls_only").unwrap_or(false),
         raft_profile: root.parse("raft_profile").unwrap_or(RaftProfile::Lan),
-        app: root.optional_section("app", |section| read_app(section, &name)),
+        app: root.optional_section("app", |section| read_quick_start_resource(section, &name)),
         otlp: read_otlp(&mut root, &source.overrides),
         kubernetes: root
             .optional_section("kubernetes", |section| kubernetes::read(section, &source.overrides)),
@@ -179,7 +179,7 @@ fn read_gateways(root: &mut SectionReader<'_>) -> Vec<GatewayUrl> {
     gateways
 }
 
-fn read_name(root: &mut SectionReader<'_>) -> String {
+fn read_agent_name(root: &mut SectionReader<'_>) -> String {
     const MAX_NAME_LEN: usize = 253;
     match root.string("name") {
         Some(name) if name.trim().is_empty() || name.len() > MAX_NAME_LEN => {
@@ -224,7 +224,7 @@ fn read_site_key(root: &mut SectionReader<'_>, path: &Path) -> Option<Arc<SiteKe
     load_site_key(path).map(Arc::new).map_err(|error| root.report("site_key", error)).ok()
 }
 
-fn read_app(mut app: SectionReader<'_>, name: &str) -> Option<QuickStartResource> {
+fn read_quick_start_resource(mut app: SectionReader<'_>, name: &str) -> Option<QuickStartResource> {
     let host = app.string("host");
     let has_port = app.has("port");
     let port = app.integer("port", 1..=u64::from(u16::MAX)).and_then(|port| u16::try_from(port).ok());

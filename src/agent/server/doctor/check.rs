@@ -110,7 +110,7 @@ impl DoctorReport {
 
     /// Adds a failed check saying that the agent's service is not running. `state` is the service manager's
     /// term for its state.
-    pub fn add_stopped_service(&mut self, unit: &str, state: &str) -> &CheckResult {
+    pub fn add_stopped_service_failure(&mut self, unit: &str, state: &str) -> &CheckResult {
         let hint = format!("run `journalctl -u {unit}` to see why it stopped, then `systemctl start {unit}`");
         self.ok = false;
         self.checks.push(CheckKind::Agent.failed(format!("{unit} is not running ({state})"), hint));

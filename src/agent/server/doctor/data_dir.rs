@@ -15,7 +15,7 @@ use super::{
     check::CheckKind,
     evaluate::{self, DataDirState},
 };
-use crate::{config::AgentConfig, system};
+use crate::{config::AgentConfig, system_usage};
 
 /// Number of test writes, enough that one slow fsync does not affect the median.
 const TEST_WRITE_COUNT: usize = 5;
@@ -27,11 +27,11 @@ pub(super) async fn check_data_dir(config: &AgentConfig, runner: &mut CheckRunne
     let inspection = spawn_blocking(move || {
         let state = inspect_dir(&path);
         let existing_dir = if let DataDirState::Absent { ancestor, .. } = &state { ancestor } else { &path };
-        (system::disk_usage(existing_dir), state)
+        (system_usage::disk_usage(existing_dir), state)
     });
     let (disk, state) = match runner.run_step(DISK_TIMEOUT, inspection).await {
         Ok(timed) => timed.result.unwrap_or_else(|error| (None, DataDirState::Inaccessible(error.into()))),
-        Err(timed_out) => return runner.record(evaluate::timeout_check(CheckKind::DataDir, timed_out)),
+        Err(timed_out) => return runner.record(evaluate::timed_out_result(CheckKind::DataDir, timed_out)),
     };
     runner.record(evaluate::data_dir_check(&config.data_dir, &state));
     if let Some((used, size)) = disk {
@@ -71,7 +71,7 @@ fn inspect_dir(path: &Path) -> DataDirState {
     if !metadata.is_dir() {
         return DataDirState::NotADirectory;
     }
-    match foreign_owner(&metadata) {
+    match owner_and_own_uid_if_different(&metadata) {
         Some((owner, current_uid)) => DataDirState::OwnedByOtherUser { owner, current_uid },
         None => DataDirState::OwnedByCurrentUser { latencies: measure_fsync_latency(path) },
     }
@@ -79,7 +79,7 @@ fn inspect_dir(path: &Path) -> DataDirState {
 
 /// Returns the owner's UID and this process's UID, if they differ.
 #[cfg(unix)]
-fn foreign_owner(metadata: &fs::Metadata) -> Option<(u32, u32)> {
+fn owner_and_own_uid_if_different(metadata: &fs::Metadata) -> Option<(u32, u32)> {
     use std::os::unix::fs::MetadataExt;
 
     let (owner, current_uid) = (metadata.uid(), rustix::process::geteuid().as_raw());
@@ -88,7 +88,7 @@ fn foreign_owner(metadata: &fs::Metadata) -> Option<(u32, u32)> {
 
 /// Always returns `None`: Windows uses ACLs, so only a test write shows who has access.
 #[cfg(not(unix))]
-fn foreign_owner(_metadata: &fs::Metadata) -> Option<(u32, u32)> {
+fn owner_and_own_uid_if_different(_metadata: &fs::Metadata) -> Option<(u32, u32)> {
     None
 }
 

@@ -35,7 +35,7 @@ pub(super) fn egress_check(rules: &EgressRules) -> CheckResult {
 }
 
 /// Returns the failed check for a step that timed out.
-pub(super) fn timeout_check(kind: CheckKind, expired: StepTimeout) -> CheckResult {
+pub(super) fn timed_out_result(kind: CheckKind, expired: StepTimeout) -> CheckResult {
     match expired {
         StepTimeout::OverallDeadline => {
             kind.failed("the overall timeout expired before this check finished", "increase --timeout")

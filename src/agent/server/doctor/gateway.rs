@@ -61,7 +61,7 @@ impl GatewayChecker<'_, '_> {
         step: F,
     ) -> Option<Timed<F::Output>> {
         let timed = self.runner.run_step(limit, step).await;
-        let failed = |error| evaluate::timeout_check(kind, error).mark_gateway_unreachable();
+        let failed = |error| evaluate::timed_out_result(kind, error).mark_gateway_unreachable();
         timed.map_err(|error| self.record(failed(error))).ok()
     }
 
@@ -116,7 +116,7 @@ impl GatewayChecker<'_, '_> {
             self.record(CheckKind::Tls.skipped("no CA certificates are available to verify the gateway"));
             return None;
         };
-        let (tls, inspection, presented) = tls.client_config_with_capture();
+        let (tls, inspection, presented) = tls.client_config_capturing_chain();
         let url = self.gateway.to_string();
         let Timed { result, elapsed } =
             self.run_step(CheckKind::Tls, BACKSTOP_TIMEOUT, probe_tls(&url, tls, socket)).await?;

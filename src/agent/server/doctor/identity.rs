@@ -85,7 +85,7 @@ pub(super) async fn check_identity(config: &AgentConfig, runner: &mut CheckRunne
             }
         },
         Err(timed_out) => {
-            runner.record(evaluate::timeout_check(CheckKind::Identity, timed_out));
+            runner.record(evaluate::timed_out_result(CheckKind::Identity, timed_out));
             AgentCredentials::default()
         }
     }
@@ -121,7 +121,7 @@ fn read_configured_ca(config: &AgentConfig) -> Result<Option<String>, CaCheckErr
 }
 
 fn load_identity(config: &AgentConfig, ca: Option<&str>) -> (EnrollmentState, Option<AgentIdentity>) {
-    let data_dir = DataDir::read_only(&config.data_dir);
+    let data_dir = DataDir::open_read_only(&config.data_dir);
     let token = || config.token.as_ref().ok_or(EnrollError::NoToken).and_then(read_token_claims);
     if data_dir.has_left_group() {
         return (EnrollmentState::NotEnrolled { left: true, token: token() }, None);

@@ -33,7 +33,7 @@ pub(super) async fn check_folders_and_commands(config: &AgentConfig, runner: &mu
                 Ok(()) => kind.passed(ok_message).with_duration(timed.elapsed),
                 Err(error) => kind.failed(error.to_string(), PATH_HINT),
             },
-            Err(timed_out) => evaluate::timeout_check(kind, timed_out),
+            Err(timed_out) => evaluate::timed_out_result(kind, timed_out),
         };
         runner.record(check.with_subject(name));
     }

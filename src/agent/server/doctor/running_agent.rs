@@ -71,7 +71,7 @@ pub(super) async fn check_running_agent(
             let reason = format!("timed out after {}", text::display_duration(after));
             runner.record(no_response_warning(address, &reason));
         }
-        Err(timed_out) => runner.record(evaluate::timeout_check(CheckKind::Agent, timed_out)),
+        Err(timed_out) => runner.record(evaluate::timed_out_result(CheckKind::Agent, timed_out)),
     }
 }
 

@@ -27,7 +27,7 @@ pub(super) async fn check_secrets(config: &AgentConfig, runner: &mut CheckRunner
             }
             _ => match runner.run_step(READ_TIMEOUT, vault_client.check_readable(source)).await {
                 Ok(timed) => evaluate_read(name, source, timed.result).with_duration(timed.elapsed),
-                Err(timed_out) => evaluate::timeout_check(CheckKind::Secret, timed_out).with_subject(name),
+                Err(timed_out) => evaluate::timed_out_result(CheckKind::Secret, timed_out).with_subject(name),
             },
         };
         runner.record(check);

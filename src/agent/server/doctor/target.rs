@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use tokio::sync::watch;
-use warren_core::{id::AgentId, view::GroupView};
+use warren_core::{group_view::GroupView, id::AgentId};
 
 use super::{CheckRunner, check::CheckKind, evaluate};
 use crate::{
@@ -26,7 +26,7 @@ pub(super) async fn check_quick_start_target(config: &AgentConfig, runner: &mut 
     let probe = targets.probe(&app.target, time_limit);
     let check = match runner.run_step(time_limit + TIMEOUT_MARGIN, probe).await {
         Ok(timed) => evaluate::target_check(timed.result.as_ref().copied()).with_duration(timed.elapsed),
-        Err(timed_out) => evaluate::timeout_check(CheckKind::Target, timed_out),
+        Err(timed_out) => evaluate::timed_out_result(CheckKind::Target, timed_out),
     };
     runner.record(check.with_subject(&app.target));
 }

@@ -58,7 +58,7 @@ async fn run(args: HerdArgs) -> Result<(), Box<dyn std::error::Error>> {
             let Some(agent) = built.transpose().map_err(|error| format!("agent {number}: {error}"))? else {
                 return Ok(());
             };
-            let _ = started_tx.send(agent.readiness()).await;
+            let _ = started_tx.send(agent.watch_readiness()).await;
             let (_reload, reloads) = mpsc::channel(1);
             Box::pin(agent.run(stop.clone(), stop, reloads)).await;
             Ok::<(), String>(())

@@ -12,9 +12,9 @@ use warren_core::{
 };
 use warren_net::tls::{CertVerification, TlsPeer};
 use warren_protocols::{
-    account::{ErrorCause, LoginError, Password, SecretNotAllowed, ServerError, SiteAccount},
     backend::{BackendContext, LoginOutcome, TlsSettings},
     backend_for,
+    site_account::{ErrorCause, LoginError, Password, SecretNotAllowed, ServerError, SiteAccount},
 };
 use warren_secrets::{Secret, SecretChannel, SecretPurpose};
 
@@ -60,41 +60,41 @@ impl LoginContext {
         }
     }
 
-    pub(super) const fn configured(&self) -> &LoginTarget {
+    pub(super) const fn configured_target(&self) -> &LoginTarget {
         &self.configured
     }
 
     /// Fails if the password is unavailable or its policy rules out any login.
-    pub(super) async fn precheck(&self) -> Result<(), LoginFailure> {
+    pub(super) async fn precheck_password(&self) -> Result<(), LoginFailure> {
         let secret = self.load_password(false).await?;
         TargetPassword::new(secret, &self.current)?;
         Ok(())
     }
 
     /// If the server locks accounts, waits until the password is confirmed or no other login is trying it. The
-    /// permit must be held until [`Self::classify`] has recorded the result.
+    /// permit must be held until [`Self::record_and_classify_result`] has recorded the result.
     pub(super) async fn acquire_attempt_permit(&self) -> Result<Option<OwnedMutexGuard<()>>, LoginFailure> {
-        if !self.locks_accounts() {
+        if !self.server_locks_accounts() {
             return Ok(None);
         }
         let password = self.load_password(false).await?;
         Ok(self.logins.rejected_passwords.acquire_attempt_permit(&self.account_key(), &password).await)
     }
 
-    fn locks_accounts(&self) -> bool {
-        backend_for(self.configured.protocol).locks_accounts()
+    fn server_locks_accounts(&self) -> bool {
+        backend_for(self.configured.protocol).servers_lock_accounts()
     }
 
     /// Separates server errors that the client should receive (the inner error) from the site's own failures.
     /// Records whether the server accepted the password.
-    pub(super) fn classify(
+    pub(super) fn record_and_classify_result(
         &self,
         result: Result<LoginOutcome, LoginError>,
     ) -> Result<Result<LoginOutcome, ServerError>, LoginFailure> {
         let passwords = &self.logins.rejected_passwords;
         let error = match result {
             Ok(outcome) => {
-                if let Some(password) = self.password.clone().filter(|_| self.locks_accounts()) {
+                if let Some(password) = self.password.clone().filter(|_| self.server_locks_accounts()) {
                     passwords.record_accepted(self.account_key(), password, Instant::now());
                 }
                 return Ok(Ok(outcome));
@@ -105,10 +105,10 @@ impl LoginContext {
         Err(match error {
             LoginError::Server(error) if error.cause == ErrorCause::Password => {
                 if let Some(password) = self.password.clone() {
-                    let retry_at = (!self.locks_accounts()).then(|| Instant::now() + RETRY_DELAY);
+                    let retry_at = (!self.server_locks_accounts()).then(|| Instant::now() + RETRY_DELAY);
                     passwords.record_rejected(self.account_key(), password, error.clone(), retry_at);
                 }
-                self.rejected(error)
+                self.login_rejected_failure(error)
             }
             LoginError::Server(error) => return Ok(Err(error)),
             LoginError::NotAllowed(refusal) => refusal.into(),
@@ -123,7 +123,7 @@ impl LoginContext {
     }
 
     /// Returns the failure for a server that has rejected the site's account.
-    pub(super) fn rejected(&self, error: ServerError) -> LoginFailure {
+    pub(super) fn login_rejected_failure(&self, error: ServerError) -> LoginFailure {
         let target = self.configured.target.to_string();
         LoginFailure::Rejected { target, user: self.user(), error: Box::new(error) }
     }
@@ -134,7 +134,7 @@ impl LoginContext {
     }
 
     /// Connects to the configured target for another attempt.
-    pub(super) async fn restart(&mut self) -> Result<TcpStream, LoginFailure> {
+    pub(super) async fn reconnect_for_retry(&mut self) -> Result<TcpStream, LoginFailure> {
         self.current.target = self.configured.target.clone();
         self.password = None;
         Ok(self.logins.targets.dial(&self.current.target, self.dial_timeout).await?)
@@ -177,7 +177,7 @@ impl BackendContext for LoginContext {
             TargetTls::Pin(digest) => (CertVerification::Pin(*digest), true),
             TargetTls::Ca(secret) => {
                 let roots = self.logins.secrets.get(secret, false).await.map_err(LoginFailure::from)?;
-                (roots.ca_bundle(&self.current.target)?, true)
+                (roots.release_as_ca_bundle(&self.current.target)?, true)
             }
         };
         Ok(TlsSettings { verification: Some(verification), required })
@@ -188,12 +188,12 @@ impl BackendContext for LoginContext {
         let is_first_use = self.password.replace(secret.clone()).is_none();
         if is_first_use
             && let Some(error) =
-                self.logins.rejected_passwords.get(&self.account_key(), &secret, Instant::now())
+                self.logins.rejected_passwords.cached_rejection(&self.account_key(), &secret, Instant::now())
         {
             // The password may have been changed a moment ago.
             let reloaded = self.load_password(true).await?;
             if reloaded == secret {
-                return Err(self.rejected(error).into());
+                return Err(self.login_rejected_failure(error).into());
             }
             secret = reloaded;
             self.password = Some(secret.clone());
@@ -211,7 +211,7 @@ impl BackendContext for LoginContext {
     }
 }
 
-/// Carries the agent's failure through a backend. [`LoginContext::classify`] unwraps it.
+/// Carries the agent's failure through a backend. [`LoginContext::record_and_classify_result`] unwraps it.
 impl From<LoginFailure> for LoginError {
     fn from(failure: LoginFailure) -> Self {
         Self::Context(Box::new(failure))
@@ -222,8 +222,8 @@ impl TargetPassword {
     /// Fails if the policy refuses every method that the resource's server could choose.
     fn new(secret: Secret, resource: &LoginTarget) -> Result<Self, SecretNotAllowed> {
         let password = Self { secret, target: resource.target.clone() };
-        let method = backend_for(resource.protocol).safest_method();
-        password.secret.precheck(&password.purpose(method), resource.login.tls != TargetTls::Off)?;
+        let method = backend_for(resource.protocol).safest_auth_method();
+        password.secret.precheck_policy(&password.purpose(method), resource.login.tls != TargetTls::Off)?;
         Ok(password)
     }
 

@@ -12,7 +12,7 @@ use std::{
 use parking_lot::Mutex;
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 use warren_core::config::MAX_RESOURCES;
-use warren_protocols::account::ServerError;
+use warren_protocols::site_account::ServerError;
 use warren_secrets::Secret;
 
 /// How long a rejected password is not retried, if the server does not lock accounts.
@@ -46,7 +46,12 @@ struct PasswordRecord {
 
 impl RejectedPasswords {
     /// Returns the server's error if it has rejected this password and no retry is due.
-    pub(super) fn get(&self, account: &AccountKey, password: &Secret, now: Instant) -> Option<ServerError> {
+    pub(super) fn cached_rejection(
+        &self,
+        account: &AccountKey,
+        password: &Secret,
+        now: Instant,
+    ) -> Option<ServerError> {
         self.last_result(account, password, now)?.err()
     }
 
@@ -116,7 +121,7 @@ mod tests {
     use std::pin::pin;
 
     use futures_util::FutureExt;
-    use warren_protocols::account::ErrorCause;
+    use warren_protocols::site_account::ErrorCause;
 
     use super::*;
 
@@ -138,10 +143,10 @@ mod tests {
         let secret = Secret::for_test;
         let (rejected, now) = (RejectedPasswords::default(), Instant::now());
         rejected.record_rejected(account("db:5432"), secret("old"), error(), Some(now + RETRY_DELAY));
-        assert_eq!(rejected.get(&account("db:5432"), &secret("old"), now), Some(error()));
-        assert_eq!(rejected.get(&account("db:5432"), &secret("new"), now), None);
-        assert_eq!(rejected.get(&account("db:5433"), &secret("old"), now), None);
-        assert_eq!(rejected.get(&account("db:5432"), &secret("old"), now + RETRY_DELAY), None);
+        assert_eq!(rejected.cached_rejection(&account("db:5432"), &secret("old"), now), Some(error()));
+        assert_eq!(rejected.cached_rejection(&account("db:5432"), &secret("new"), now), None);
+        assert_eq!(rejected.cached_rejection(&account("db:5433"), &secret("old"), now), None);
+        assert_eq!(rejected.cached_rejection(&account("db:5432"), &secret("old"), now + RETRY_DELAY), None);
     }
 
     #[test]
@@ -151,7 +156,7 @@ mod tests {
         refusals.record_rejected(account.clone(), secret("typo"), error(), None);
         refusals.record_accepted(account.clone(), secret("new"), Instant::now());
         assert_eq!(
-            refusals.get(&account, &secret("old"), Instant::now() + RETRY_DELAY * 10_000),
+            refusals.cached_rejection(&account, &secret("old"), Instant::now() + RETRY_DELAY * 10_000),
             Some(error())
         );
     }

@@ -52,7 +52,7 @@ impl PeerBackoffs {
 
     /// Records that the egress policy denied `address`. Returns `true` if this should be logged, which is
     /// once per address.
-    pub(super) fn record_denial(&mut self, member: AgentId, address: &str) -> bool {
+    pub(super) fn record_denial_if_new(&mut self, member: AgentId, address: &str) -> bool {
         let logged = &mut self.peer_state(member).logged_denial;
         let is_new = logged.as_deref() != Some(address);
         if is_new {
@@ -111,7 +111,7 @@ mod tests {
     #[test]
     fn denied_peer_is_logged_once_per_address() {
         let (mut backoffs, member) = (PeerBackoffs::default(), AgentId::from_random(1));
-        let mut should_log = |address| backoffs.record_denial(member, address);
+        let mut should_log = |address| backoffs.record_denial_if_new(member, address);
         assert_eq!([should_log("a:1"), should_log("a:1"), should_log("b:1")], [true, false, true]);
     }
 }

@@ -112,7 +112,7 @@ impl TlsPeerDialerInner {
         let target = address.parse::<Target>().map_err(io::Error::other)?;
         // Resolve on every dial, because peer addresses change.
         let allowed = self.allowed_addresses(&target).await?;
-        let allowed = allowed.map_err(|denial| self.report_denial(peer, address, &denial))?;
+        let allowed = allowed.map_err(|denial| self.report_egress_denial(peer, address, &denial))?;
         let socket = connect_first(allowed).await?;
         socket.set_nodelay(true)?;
         TlsConnector::from(self.tls.clone()).connect(agent_server_name(peer), socket).await
@@ -123,7 +123,7 @@ impl TlsPeerDialerInner {
     async fn allowed_addresses(&self, target: &Target) -> io::Result<Result<Vec<SocketAddr>, EgressDenial>> {
         let mut addresses = self.resolver.resolve(target.host()).await?;
         addresses.truncate(MAX_ADDRESSES);
-        let (config, names) = self.egress.snapshot().await;
+        let (config, names) = self.egress.config_with_resolved_denied_names().await;
         let rules = config.egress.for_peers(&config.allowed_peers, self.port);
         let (mut allowed, mut first_denial) = (Vec::with_capacity(addresses.len()), None);
         for address in addresses {
@@ -138,13 +138,13 @@ impl TlsPeerDialerInner {
         })
     }
 
-    fn report_denial(&self, peer: AgentId, address: &str, denial: &EgressDenial) -> io::Error {
+    fn report_egress_denial(&self, peer: AgentId, address: &str, denial: &EgressDenial) -> io::Error {
         ::metrics::counter!(metrics::EGRESS_DENIED_TOTAL, "policy" => RuleSet::Site.as_str()).increment(1);
         let rule = match denial {
             EgressDenial::Denied(pattern) | EgressDenial::MetadataEndpoint(pattern) => pattern.to_string(),
             EgressDenial::NotListed => "no matching allow rule".to_owned(),
         };
-        if self.backoffs.lock().record_denial(peer, address) {
+        if self.backoffs.lock().record_denial_if_new(peer, address) {
             tracing::warn!(
                 %peer,
                 address,

@@ -24,8 +24,8 @@ use warren_core::id::{AgentId, GroupId};
 use warren_group::{Group, PeerCaller};
 use warren_identity::{PeerIdentity, TlsError, tls};
 use warren_net::{
-    admission::Pool,
-    limiter::{KeyedLimiter, Permit},
+    keyed_limiter::{KeyedLimiter, Permit},
+    preauth_pool::Pool,
     sampled,
 };
 
@@ -90,7 +90,7 @@ impl PeerListener {
             .timeout(RPC_TIMEOUT)
             .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
             .http2_keepalive_timeout(Some(KEEPALIVE_INTERVAL))
-            .add_service(group.service())
+            .add_service(group.peer_service())
             .serve_with_incoming(ReceiverStream::new(connections));
         tokio::select! {
             () = stop.cancelled() => {}
@@ -115,7 +115,7 @@ impl PeerListener {
                     continue;
                 }
             };
-            handshakes.ready().await;
+            handshakes.wait_for_evicted_to_close().await;
             let mut ticket = handshakes.admit(from.ip());
             let (acceptor, ready) = (TlsAcceptor::from(self.tls.clone()), ready.clone());
             let (group, limiter, stop) = (self.group_id, self.limiter.clone(), stop.clone());

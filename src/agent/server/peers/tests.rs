@@ -16,7 +16,7 @@ use warren_identity::{ca::agent_server_name, tls};
 use super::*;
 use crate::{
     config::ReloadableConfig,
-    membership::{current_view, wait_until_member},
+    membership_task::{current_view, wait_until_member},
     testing::{TEST_TIMEOUT, TestSite, fixed_egress_policy, permissive_config},
 };
 
@@ -25,11 +25,11 @@ async fn members_replicate_over_mutual_tls() {
     let site = TestSite::new();
     let (first, second) = (site.start_member(1, 1).await, site.start_member(2, 1).await);
     first.group.bootstrap().await.unwrap();
-    wait_until_member(first.group.watch(), first.id).await;
+    wait_until_member(first.group.watch_view(), first.id).await;
     second.group.join(&[(first.id, first.address.clone())], TEST_TIMEOUT).await.unwrap();
-    timeout(TEST_TIMEOUT, wait_until_member(second.group.watch(), second.id)).await.unwrap();
+    timeout(TEST_TIMEOUT, wait_until_member(second.group.watch_view(), second.id)).await.unwrap();
     assert_eq!(second.put_tcp_resource("db", "db.corp:5432").await, 1, "a follower forwards to the leader");
-    let mut views = first.group.watch();
+    let mut views = first.group.watch_view();
     timeout(TEST_TIMEOUT, views.wait_for(|view| view.state.revision == 1)).await.unwrap().unwrap();
     assert_eq!(current_view(&first.group).state.members.len(), 2);
     second.shutdown().await;

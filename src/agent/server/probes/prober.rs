@@ -5,8 +5,8 @@ use std::sync::Arc;
 use tokio::sync::watch;
 use warren_core::{
     config::{LocalService, ResourceKind},
+    group_view::GroupView,
     id::Name,
-    view::GroupView,
 };
 
 use crate::{

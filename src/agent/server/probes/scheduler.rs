@@ -9,10 +9,10 @@ use tokio::sync::watch;
 use warren_core::{
     config::{HealthCheckMode, Resource, ResourceKind},
     destination::EgressRules,
-    health::{CheckResult, HealthTracker},
+    group_view::GroupView,
     id::Name,
     state::{HealthChange, HealthState, Revision},
-    view::GroupView,
+    target_health::{CheckResult, HealthTracker},
 };
 
 use crate::targets::DialOutcome;
@@ -121,13 +121,13 @@ impl ProbeScheduler {
             self.results.send_modify(|results| results.health.retain(|name, _| is_evaluated(name)));
         }
         self.revision = view.state.revision;
-        self.publish_progress();
+        self.publish_probed_revision_and_recovering();
         removed
     }
 
-    fn publish_progress(&self) {
+    fn publish_probed_revision_and_recovering(&self) {
         let is_recovering = |state: &ResourceProbeState| {
-            state.tracker.status() == HealthState::Down && state.tracker.is_in_transition()
+            state.tracker.status() == HealthState::Down && state.tracker.may_change_on_next_check()
         };
         let recovering = self.resources.iter().filter(|(_, state)| is_recovering(state));
         let recovering = recovering.map(|(name, _)| name.clone()).collect();
@@ -145,7 +145,7 @@ impl ProbeScheduler {
     }
 
     /// Returns a resource whose probe is due at `now`, and marks its probe as running.
-    pub(super) fn take_due(&mut self, now: Instant) -> Option<(Name, ResourceKind)> {
+    pub(super) fn take_due_probe(&mut self, now: Instant) -> Option<(Name, ResourceKind)> {
         let due = |state: &ResourceProbeState| state.due.is_some_and(|due| due <= now);
         let (name, state) = self.resources.iter_mut().find(|(_, state)| due(state))?;
         state.due = None;
@@ -212,7 +212,7 @@ impl ProbeScheduler {
         };
         let changed = state.tracker.record_check(evidence);
         let interval =
-            if state.tracker.is_in_transition() { interval / FAST_PROBE_DIVISOR } else { interval };
+            if state.tracker.may_change_on_next_check() { interval / FAST_PROBE_DIVISOR } else { interval };
         state.due = Some(now + jittered(interval, random));
         if changed.is_some() || !state.is_evaluated {
             state.is_evaluated = true;
@@ -221,7 +221,7 @@ impl ProbeScheduler {
                 results.health.insert(name.clone(), (status, detail.to_owned()));
             });
         }
-        self.publish_progress();
+        self.publish_probed_revision_and_recovering();
         changed
     }
 
@@ -245,7 +245,7 @@ fn secret_updated_ms(resource: &Resource, view: &GroupView) -> Option<u64> {
 
 /// Returns the results that differ from the group's replicated state. Returns nothing until this agent is a
 /// member.
-pub(super) fn unreported_changes(health: &HealthByResource, view: &GroupView) -> Vec<HealthChange> {
+pub(super) fn unreported_health_changes(health: &HealthByResource, view: &GroupView) -> Vec<HealthChange> {
     let state = &view.state;
     if !state.members.contains_key(&view.me) {
         return Vec::new();
@@ -327,12 +327,12 @@ mod tests {
         evidence: CheckResult,
         now: Instant,
     ) -> Option<HealthState> {
-        let Some((name, kind)) = scheduler.take_due(now) else { panic!("nothing is due") };
+        let Some((name, kind)) = scheduler.take_due_probe(now) else { panic!("nothing is due") };
         scheduler.record_probe(&name, &kind, evidence, "refused", INTERVAL, now, u64::MAX / 2)
     }
 
     fn unreported_health(scheduler: &ProbeScheduler, group: &GroupFixture) -> Vec<HealthState> {
-        let changes = unreported_changes(&scheduler.subscribe().borrow().health, &group.view());
+        let changes = unreported_health_changes(&scheduler.subscribe().borrow().health, &group.view());
         changes.into_iter().map(|change| change.status).collect()
     }
 
@@ -359,7 +359,7 @@ mod tests {
         group.put("db:1");
         scheduler.apply_config(&group.view(), now);
         assert_eq!(run_due_probe(&mut scheduler, CheckResult::PermanentFail, now), Some(HealthState::Down));
-        let changes = unreported_changes(&scheduler.subscribe().borrow().health, &group.view());
+        let changes = unreported_health_changes(&scheduler.subscribe().borrow().health, &group.view());
         assert_eq!((changes.len(), changes[0].detail.as_str()), (1, "refused"));
         group.apply(GroupCommand::Health { changes });
         assert_eq!(unreported_health(&scheduler, &group), []);

@@ -28,10 +28,10 @@ async fn health_changes_are_replicated_to_group() {
     let site = TestSite::new();
     let member = site.start_member(1, 1).await;
     member.group.bootstrap().await.unwrap();
-    crate::membership::wait_until_member(member.group.watch(), member.id).await;
+    crate::membership_task::wait_until_member(member.group.watch_view(), member.id).await;
     let fast_probes = ReloadableConfig { probe_interval: Duration::from_millis(100), ..permissive_config() };
     let (live_tx, live) = watch::channel(Arc::new(fast_probes.clone()));
-    let targets = TargetDialer::new(member.group.watch(), EgressPolicy::new(live.clone()));
+    let targets = TargetDialer::new(member.group.watch_view(), EgressPolicy::new(live.clone()));
     let stop = CancellationToken::new();
     let secrets = SecretStore::new(ReloadableConfig::secrets_reader(live.clone()), member.sealed_secrets());
     let logins = LoginClient::new(targets.clone(), secrets.clone());
@@ -42,7 +42,7 @@ async fn health_changes_are_replicated_to_group() {
 
     let address = closed_port().await;
     member.put_tcp_resource("db", &address.to_string()).await;
-    let mut views = member.group.watch();
+    let mut views = member.group.watch_view();
     let revision = views.borrow().state.revision;
     timeout(TEST_TIMEOUT, channels.progress.wait_for(|looked| looked.revision >= revision))
         .await

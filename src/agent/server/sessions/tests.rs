@@ -37,18 +37,18 @@ async fn start_agent(site: &TestSite, limits: SessionLimits) -> TestAgent {
 async fn start_traced_agent(site: &TestSite, limits: SessionLimits, tracer: Tracer) -> TestAgent {
     let member = site.start_member(1, 1).await;
     member.group.bootstrap().await.unwrap();
-    crate::membership::wait_until_member(member.group.watch(), member.id).await;
+    crate::membership_task::wait_until_member(member.group.watch_view(), member.id).await;
     let (live_tx, live) = watch::channel(Arc::new(permissive_config()));
-    let targets = TargetDialer::new(member.group.watch(), EgressPolicy::new(live.clone()));
+    let targets = TargetDialer::new(member.group.watch_view(), EgressPolicy::new(live.clone()));
     let secrets = SecretStore::new(ReloadableConfig::secrets_reader(live.clone()), member.sealed_secrets());
     let logins = LoginClient::new(targets.clone(), secrets.clone());
     let applications = ApplicationClient::new(targets.clone(), secrets, LocalServices::new(live.clone()));
     let sessions =
-        SessionHandler::new(targets, logins, applications, member.group.watch(), live, limits, tracer);
+        SessionHandler::new(targets, logins, applications, member.group.watch_view(), live, limits, tracer);
     let control = ControlContext::new(
         member.group.clone(),
         member.identity.clone(),
-        sessions.open_count(),
+        sessions.watch_open_count(),
         watch::channel(Default::default()).1,
         watch::channel(Default::default()).1,
     );
@@ -103,7 +103,7 @@ async fn database_is_not_contacted_without_an_authenticated_caller() {
 
     let site = TestSite::new();
     let agent = start_agent(&site, HIGH_LIMITS).await;
-    let mut view = agent.member.group.watch();
+    let mut view = agent.member.group.watch_view();
     timeout(TEST_TIMEOUT, view.wait_for(|view| view.state.level == FeatureLevel::NEWEST))
         .await
         .unwrap()
@@ -145,7 +145,7 @@ async fn echo_verifies_tunnel() {
     let agent = start_agent(&site, HIGH_LIMITS).await;
     check_echo(&agent.gateway, TEST_TIMEOUT).await.unwrap();
     timeout(TEST_TIMEOUT, agent.verification.wait_until_verified()).await.unwrap();
-    assert_eq!(*agent.sessions.open_count().borrow(), 0, "an echo does not count as a session");
+    assert_eq!(*agent.sessions.watch_open_count().borrow(), 0, "an echo does not count as a session");
     agent.member.shutdown().await;
 }
 

@@ -41,11 +41,15 @@ impl EgressPolicy {
 
     /// Returns the current config and the addresses of its denied hostnames. Waits until each hostname has
     /// been looked up once.
-    pub(crate) async fn snapshot(&self) -> (Arc<ReloadableConfig>, Arc<ResolvedNames>) {
+    pub(crate) async fn config_with_resolved_denied_names(
+        &self,
+    ) -> (Arc<ReloadableConfig>, Arc<ResolvedNames>) {
         let config = self.config.borrow().clone();
         let mut names = self.names.clone();
-        let resolved =
-            names.wait_for(|names| names.covers(&config.egress)).await.map(|resolved| resolved.clone());
+        let resolved = names
+            .wait_for(|names| names.has_all_denied_names(&config.egress))
+            .await
+            .map(|resolved| resolved.clone());
         let resolved = resolved.unwrap_or_else(|_| self.names.borrow().clone());
         (config, resolved)
     }
@@ -69,7 +73,7 @@ async fn resolve_denied_names(
             is_changed
         });
         while lookups.len() < MAX_CONCURRENT_LOOKUPS
-            && let Some(name) = cache.take_due(now)
+            && let Some(name) = cache.take_due_name(now)
         {
             let resolver = resolver.clone();
             lookups.spawn(async move {
@@ -81,7 +85,7 @@ async fn resolve_denied_names(
         let due = cache.next_due().filter(|_| lookups.len() < MAX_CONCURRENT_LOOKUPS);
         tokio::select! {
             Ok(()) = config.changed() => {}
-            Some(Ok((name, result))) = lookups.join_next() => record_lookup(&mut cache, &name, result),
+            Some(Ok((name, result))) = lookups.join_next() => cache_denied_host_lookup(&mut cache, &name, result),
             () = sleep_until(due.unwrap_or(now).into()), if due.is_some() => {}
             // The config channel has closed, so the agent has stopped.
             else => return,
@@ -89,7 +93,11 @@ async fn resolve_denied_names(
     }
 }
 
-fn record_lookup(cache: &mut DeniedNameCache, name: &str, result: io::Result<Vec<std::net::IpAddr>>) {
+fn cache_denied_host_lookup(
+    cache: &mut DeniedNameCache,
+    name: &str,
+    result: io::Result<Vec<std::net::IpAddr>>,
+) {
     let now = std::time::Instant::now();
     let error = match result {
         Ok(addresses) => return cache.record_addresses(name, addresses, now),

@@ -5,7 +5,7 @@ use std::{io, net::IpAddr, time::Duration};
 use thiserror::Error;
 use warren_core::{
     destination::{EgressDenial, Target},
-    health::CheckResult,
+    target_health::CheckResult,
     text,
 };
 use warren_tunnel::OpenResult;
@@ -77,7 +77,7 @@ impl DialFailure {
 
     /// Returns how a health check counts this failure. A policy denial is conclusive, while other errors may
     /// be transient.
-    pub(crate) const fn evidence(&self) -> CheckResult {
+    pub(crate) const fn health_check_result(&self) -> CheckResult {
         match self {
             Self::Denied { .. } | Self::AgentListener { .. } => CheckResult::PermanentFail,
             _ => CheckResult::Fail,

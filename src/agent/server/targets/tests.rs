@@ -172,8 +172,14 @@ fn unspecified_and_mapped_addresses_do_not_bypass_rules() {
         let address = canonical_destination(text.parse().unwrap());
         let target = "db.corp:80".parse().unwrap();
         assert!(
-            filter_allowed(&target, &[address], &EgressRules::default(), &deny, &ResolvedNames::default())
-                .is_err(),
+            filter_allowed_addresses(
+                &target,
+                &[address],
+                &EgressRules::default(),
+                &deny,
+                &ResolvedNames::default()
+            )
+            .is_err(),
             "{text}"
         );
     }
@@ -184,7 +190,7 @@ fn denied_addresses_of_a_hostname_are_skipped() {
     let (inside, outside) = ("10.0.0.1".parse().unwrap(), "169.254.1.1".parse().unwrap());
     let target = "db.corp:80".parse().unwrap();
     let deny = rules(&[], &["169.254.0.0/16"]);
-    let allowed = filter_allowed(
+    let allowed = filter_allowed_addresses(
         &target,
         &[outside, inside],
         &deny,

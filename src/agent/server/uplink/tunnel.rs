@@ -51,8 +51,8 @@ impl TunnelTask {
     /// Dials, serves until the tunnel ends, and reports how it ended.
     pub(super) async fn run(self) {
         let (reason, detail) = match self.dial_and_serve().await {
-            Ok(closed) => (classify_close(closed.reason), closed.to_string()),
-            Err(error) => (classify_dial_error(&error), self.describe_dial_error(&error)),
+            Ok(closed) => (disconnect_reason_for_close(closed.reason), closed.to_string()),
+            Err(error) => (disconnect_reason_for_dial_error(&error), self.describe_dial_error(&error)),
         };
         self.send_event(TunnelEvent::Ended { reason, detail }).await;
     }
@@ -126,7 +126,7 @@ impl TunnelTask {
     }
 }
 
-fn classify_close(reason: CloseReason) -> DisconnectReason {
+fn disconnect_reason_for_close(reason: CloseReason) -> DisconnectReason {
     match reason {
         CloseReason::Shutdown | CloseReason::Recycled => DisconnectReason::Closed,
         CloseReason::ProtocolError => DisconnectReason::Protocol,
@@ -138,7 +138,7 @@ fn classify_close(reason: CloseReason) -> DisconnectReason {
     }
 }
 
-fn classify_dial_error(error: &DialError) -> DisconnectReason {
+fn disconnect_reason_for_dial_error(error: &DialError) -> DisconnectReason {
     match error {
         error if is_proxy_rejection(error) => DisconnectReason::ProxyRefused,
         DialError::Rejected { status: FORBIDDEN, body } if body.contains("revoked") => {
@@ -158,15 +158,16 @@ mod tests {
 
     #[test]
     fn gateway_rejection_is_distinguished_from_outage() {
-        let rejected =
-            |status, body: &str| classify_dial_error(&DialError::Rejected { status, body: body.into() });
+        let rejected = |status, body: &str| {
+            disconnect_reason_for_dial_error(&DialError::Rejected { status, body: body.into() })
+        };
         assert_eq!(rejected(403, "agent agt-1 is revoked"), DisconnectReason::Revoked);
         assert_eq!(rejected(403, "no"), DisconnectReason::Unauthorized);
         assert_eq!(rejected(503, "draining"), DisconnectReason::Unreachable);
-        assert_eq!(classify_close(CloseReason::Revoked), DisconnectReason::Revoked);
-        assert!(classify_close(CloseReason::Fenced).needs_operator());
+        assert_eq!(disconnect_reason_for_close(CloseReason::Revoked), DisconnectReason::Revoked);
+        assert!(disconnect_reason_for_close(CloseReason::Fenced).needs_operator());
         assert!(
-            classify_close(CloseReason::VersionMismatch).needs_operator(),
+            disconnect_reason_for_close(CloseReason::VersionMismatch).needs_operator(),
             "reconnecting cannot fix a version mismatch"
         );
         assert!(DisconnectReason::ProxyRefused.needs_operator());

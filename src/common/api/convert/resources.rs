@@ -320,7 +320,7 @@ mod tests {
     use warren_core::config::GroupConfig;
 
     use super::*;
-    use crate::enums::ApiEnum;
+    use crate::enum_names::ApiEnum;
 
     const CONFIG: &str = "
 resources:

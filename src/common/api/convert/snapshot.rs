@@ -7,16 +7,16 @@ use std::{
 
 use warren_core::{
     config::{MAX_RESOURCES, Resource},
+    group_view::{GroupView, MembershipRole},
+    host_usage::HostUsage,
     id::{AgentId, Name},
     state::{HealthRecord, HealthState, MAX_SECRETS, MemberAdminState, Revision},
-    usage::HostUsage,
-    view::{GroupView, MembershipRole},
 };
 
 use super::{
     self as convert, ConfigDeltaDecoder, ConvertError, admin_state_from_proto, admin_state_to_proto,
     health_from_proto, health_to_proto, parse_optional_agent_id, role_from_proto, role_to_proto,
-    secret::{is_policy_within_limits, secret_info_to_proto},
+    secret_metadata::{is_policy_within_limits, secret_info_to_proto},
     usage_from_proto,
 };
 use crate::v1;
@@ -336,7 +336,7 @@ mod tests {
         };
         let mut own = v1::SelfReport { sessions: 4, ..Default::default() };
         let mut vitals = HostUsage::default();
-        vitals.record(warren_core::usage::UsageMetric::FileDescriptors, 99, 100, 7);
+        vitals.record(warren_core::host_usage::UsageMetric::FileDescriptors, 99, 100, 7);
         convert::set_usage(&mut own, &vitals);
         let read = snapshot_from_proto(&snapshot_to_proto(&view, own.clone())).unwrap();
         assert_eq!(

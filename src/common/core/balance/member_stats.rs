@@ -33,7 +33,7 @@ impl MemberStats {
         Self { latency: None, breaker, suppressed_until, slow_start_since, connected_at: now }
     }
 
-    pub(super) fn is_warm(&self, now: Instant) -> bool {
+    pub(super) fn is_past_slow_start(&self, now: Instant) -> bool {
         now.saturating_duration_since(self.connected_at) >= SLOW_START_WINDOW
     }
 

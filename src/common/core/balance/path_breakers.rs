@@ -59,7 +59,7 @@ impl PathBreakers {
         self.0.values_mut().for_each(|breakers| _ = breakers.members.remove(&agent));
     }
 
-    pub(super) fn retain(&mut self, exists: impl Fn(&Name) -> bool) {
+    pub(super) fn retain_resources(&mut self, exists: impl Fn(&Name) -> bool) {
         self.0.retain(|resource, breakers| exists(resource) && !breakers.members.is_empty());
     }
 }

@@ -80,7 +80,7 @@ impl HttpConfig {
     }
 
     /// Returns the secrets with which agents authenticate.
-    pub fn secrets(&self) -> impl Iterator<Item = &Name> {
+    pub fn secret_names(&self) -> impl Iterator<Item = &Name> {
         let certificate = self.client_certificate.iter().map(|certificate| &certificate.secret);
         certificate.chain(self.credentials.iter().map(HttpCredentials::secret))
     }

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     HealthCheckMode, HostHeader, HttpConfig, HttpCredentials, HttpTls, LoginConfig, LoginProtocol, Policy,
-    Resource, ResourceKind, ResourceType, SecretRef, SourceAcl, TargetTls, WhenDown, keyword::keywords,
+    Resource, ResourceKind, ResourceType, SecretRef, SourceAcl, TargetTls, WhenDown, keyword_enum::keywords,
 };
 use crate::id::Name;
 

@@ -56,7 +56,7 @@ fn suggest_key(unknown: &UnknownKey, sections: &[SectionKeys]) -> (String, bool)
         return (did_you_mean(vec![format!("`{valid}`")]), true);
     }
     let shared =
-        |valid: &str| split_words(&key).filter(|a| split_words(valid).any(|b| is_same_word(a, b))).count();
+        |valid: &str| split_words(&key).filter(|a| split_words(valid).any(|b| is_similar_word(a, b))).count();
     let most_shared = by_similarity.iter().map(|valid| shared(valid)).max().unwrap_or_default();
     let related = by_similarity.iter().filter(|valid| most_shared > 0 && shared(valid) == most_shared);
     let misplaced = suggest_other_sections(&key, &section.path, sections);
@@ -116,7 +116,7 @@ fn split_words(key: &str) -> impl Iterator<Item = &str> {
 }
 
 /// Whether two words are equal, or one is a typo or prefix of the other, such as `clear` for `cleartext`.
-fn is_same_word(a: &str, b: &str) -> bool {
+fn is_similar_word(a: &str, b: &str) -> bool {
     let shorter = a.len().min(b.len());
     a == b || shorter >= 3 && (a.starts_with(b) || b.starts_with(a)) || shorter >= 5 && is_typo(a, b)
 }

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
-use super::address;
+use super::embedded_ipv4;
 
 /// Taken from each provider's documentation.
 const METADATA_NETWORKS: [IpNet; 11] = [
@@ -31,10 +31,10 @@ const METADATA_NETWORKS: [IpNet; 11] = [
 ];
 
 /// Returns the metadata network that contains `ip` or an address embedded in it.
-pub(super) fn find_network(ip: IpAddr) -> Option<IpNet> {
+pub(super) fn find_metadata_network(ip: IpAddr) -> Option<IpNet> {
     METADATA_NETWORKS
         .into_iter()
-        .find(|net| address::equivalent_addresses(ip).any(|form| net.contains(&form)))
+        .find(|net| embedded_ipv4::equivalent_addresses(ip).any(|form| net.contains(&form)))
 }
 
 const fn ipv4_net([a, b, c, d]: [u8; 4], length: u8) -> IpNet {
@@ -68,10 +68,10 @@ mod tests {
             "fd00:a9fe:a9fe::1",
             "fd00:42::42",
         ] {
-            assert!(find_network(text.parse().unwrap()).is_some(), "{text}");
+            assert!(find_metadata_network(text.parse().unwrap()).is_some(), "{text}");
         }
         for text in ["10.0.0.1", "127.0.0.1", "::1", "100.100.100.201", "fd00::254", "8.8.8.8"] {
-            assert_eq!(find_network(text.parse().unwrap()), None, "{text}");
+            assert_eq!(find_metadata_network(text.parse().unwrap()), None, "{text}");
         }
     }
 }

@@ -24,7 +24,7 @@ fn view_with_voters(voters: &[u64]) -> QuorumView<u64> {
 fn evaluate_reports(view: &mut QuorumView<u64>, reports: &[(u64, AgentReport)]) -> Option<u64> {
     let reports =
         reports.iter().map(|(agent, report)| (AgentId::from_random(*agent), report, &report.digest));
-    view.evaluate(reports, std::iter::empty());
+    view.tally_reports(reports, std::iter::empty());
     match view.effective_view() {
         EffectiveView::Unknown => None,
         EffectiveView::View(view) | EffectiveView::Disputed { settled: view, .. } => Some(*view),
@@ -76,7 +76,7 @@ fn silent_connected_voters_prevent_minority_view() {
     evaluate_reports(&mut view, &[(1, old.clone()), (2, old.clone()), (3, old)]);
     let (liar, lie) = (AgentId::from_random(1), report(9, 99, &[1]));
     let mut is_accepted = |silent: &[u64]| {
-        view.evaluate(std::iter::once((liar, &lie, &lie.digest)), agents(silent).into_iter());
+        view.tally_reports(std::iter::once((liar, &lie, &lie.digest)), agents(silent).into_iter());
         view.effective_view() == EffectiveView::View(&99)
     };
     assert!(!is_accepted(&[2, 3]) && !is_accepted(&[2]));
@@ -106,8 +106,8 @@ fn recovered_voter_is_trusted_while_others_are_disconnected() {
     assert_eq!(evaluate_reports(&mut view, &[(1, recovered.clone()), (2, cut_off)]), Some(50));
     assert_eq!(view.effective_view(), EffectiveView::Disputed { settled: &50, claimed: &70 });
     // An admin decides, by revoking the lost voters.
-    view.revoke(AgentId::from_random(2));
-    view.revoke(AgentId::from_random(3));
+    view.remove_revoked_voter(AgentId::from_random(2));
+    view.remove_revoked_voter(AgentId::from_random(3));
     assert_eq!(evaluate_reports(&mut view, &[(1, recovered)]), Some(70));
     assert_eq!((view.agreement(), view.voter_set().epoch), (Agreement::Settled, 1_000_007));
 }
@@ -120,7 +120,7 @@ fn revoking_an_agent_drops_its_unconfirmed_view() {
     let lie = AgentReport { epoch: u64::MAX, ..report(u64::MAX, 99, &[1]) };
     assert_eq!(evaluate_reports(&mut view, &[(1, lie.clone())]), Some(99), "nobody else is there to serve");
     assert_eq!(evaluate_reports(&mut view, &[(1, lie), (2, old.clone()), (3, old.clone())]), Some(50));
-    view.revoke(AgentId::from_random(1));
+    view.remove_revoked_voter(AgentId::from_random(1));
     assert_eq!(evaluate_reports(&mut view, &[(2, old.clone()), (3, old)]), Some(50));
     assert_eq!(view.agreement(), Agreement::Settled);
 }
@@ -206,7 +206,10 @@ fn to_report(ForgedReport { epoch, applied, content, voters, quorum }: &ForgedRe
 }
 
 fn effective_digests(view: &mut QuorumView<u64>, reports: &Reports) -> Vec<u64> {
-    view.evaluate(reports.iter().map(|(agent, report)| (*agent, report, &report.digest)), std::iter::empty());
+    view.tally_reports(
+        reports.iter().map(|(agent, report)| (*agent, report, &report.digest)),
+        std::iter::empty(),
+    );
     match view.effective_view() {
         EffectiveView::Unknown => vec![],
         EffectiveView::View(view) => vec![*view],

@@ -32,7 +32,7 @@ impl GroupHealth {
     }
 
     /// The value of metric labels.
-    pub const fn label(self) -> &'static str {
+    pub const fn metric_label(self) -> &'static str {
         match self {
             Self::AwaitingSetup => "awaiting_setup",
             Self::Healthy => "healthy",

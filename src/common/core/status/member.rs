@@ -2,8 +2,8 @@
 
 use super::{ExplainedStatus, pluralize};
 use crate::{
+    host_usage::HostUsage,
     state::{HealthState, MemberAdminState},
-    usage::HostUsage,
 };
 
 /// The status of one member.
@@ -39,7 +39,7 @@ impl MemberStatus {
     }
 
     /// The value of metric labels.
-    pub const fn label(self) -> &'static str {
+    pub const fn metric_label(self) -> &'static str {
         match self {
             Self::AwaitingSetup => "awaiting_setup",
             Self::Active => "active",
@@ -182,7 +182,8 @@ pub fn assess_member(observed: &MemberObservations) -> ExplainedStatus<MemberSta
         reasons.push(format!("{resources_are} unreachable from this agent"));
     }
     // High CPU or disk usage is shown separately, because the member still serves sessions.
-    let exhausted = observed.usage.problems().filter(|(_, reading, _)| reading.status == HealthState::Down);
+    let exhausted =
+        observed.usage.unhealthy_metrics().filter(|(_, reading, _)| reading.status == HealthState::Down);
     reasons.extend(exhausted.map(|(_, _, explained)| explained));
     if observed.revisions_behind > 0 {
         let revisions = u32::try_from(observed.revisions_behind).unwrap_or(u32::MAX);
@@ -196,8 +197,8 @@ pub fn assess_member(observed: &MemberObservations) -> ExplainedStatus<MemberSta
 mod tests {
     use super::*;
     use crate::{
+        host_usage::UsageMetric,
         status::testing::{disconnected_member, reachability, serving_member},
-        usage::UsageMetric,
     };
 
     #[test]

@@ -20,7 +20,7 @@ pub struct SpanId(NonZeroU64);
 pub struct TraceIdError(String);
 
 impl TraceId {
-    pub fn is_none(self) -> bool {
+    pub fn is_zero(self) -> bool {
         self.0 == [0; 16]
     }
 

@@ -28,7 +28,7 @@ impl SampleRatio {
 
     pub fn is_sampled(self, trace: TraceId) -> bool {
         let random = trace.low_half() & ((1 << RANDOM_BITS) - 1);
-        !trace.is_none() && random >= self.threshold()
+        !trace.is_zero() && random >= self.threshold()
     }
 
     /// The rejection threshold, OpenTelemetry's `th`: a trace is sampled if its random bits are at least

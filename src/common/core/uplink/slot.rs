@@ -64,7 +64,7 @@ impl TunnelSlot {
         }
     }
 
-    pub(super) fn dial(&mut self, gateway: usize, epoch: u64) {
+    pub(super) fn start_dialing(&mut self, gateway: usize, epoch: u64) {
         if let SlotPhase::Verified { since } = self.phase {
             self.spare = Some(SpareConnection { gateway: self.gateway, epoch: self.epoch, since });
         }

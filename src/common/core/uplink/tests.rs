@@ -37,7 +37,7 @@ impl Fixture {
     }
 
     fn dial_delay(&self, slot: usize) -> Duration {
-        self.uplink.next_dial(slot).unwrap() - self.now
+        self.uplink.next_dial_time(slot).unwrap() - self.now
     }
 }
 
@@ -147,11 +147,11 @@ fn slot_dials_another_gateway_while_one_drains() {
     fixture.advance_to_timeout();
     fixture.establish(0, 1);
     fixture.uplink.on_gateway_draining(0, 1, fixture.now, 0);
-    assert_eq!(fixture.uplink.verified_count(), 0);
+    assert_eq!(fixture.uplink.verified_tunnel_count(), 0);
     assert_eq!(fixture.advance_to_timeout(), [dial(0, 1, 2)]);
     fixture.establish(0, 2);
     fixture.disconnect(0, 1, DisconnectReason::Closed, 0);
-    assert_eq!(fixture.uplink.verified_count(), 1, "the end of the old tunnel is no news");
+    assert_eq!(fixture.uplink.verified_tunnel_count(), 1, "the end of the old tunnel is no news");
 }
 
 /// Two slots on gateway 1, because gateway 0 drained.
@@ -194,16 +194,16 @@ fn tunnels_rebalance_when_a_gateway_returns() {
     assert!(due <= MIN_REBALANCE_DELAY + Duration::from_secs(5), "{due:?}");
     for _ in 0..5 {
         let (slot, epoch) = next_rebalance_dial(&mut fixture);
-        assert_eq!(fixture.uplink.verified_count(), 2, "the old connection is kept meanwhile");
+        assert_eq!(fixture.uplink.verified_tunnel_count(), 2, "the old connection is kept meanwhile");
         fixture.disconnect(slot, epoch, DisconnectReason::Unreachable, u64::MAX);
-        assert_eq!(fixture.uplink.verified_count(), 2, "and stays when the look came to nothing");
+        assert_eq!(fixture.uplink.verified_tunnel_count(), 2, "and stays when the look came to nothing");
     }
     let (slot, epoch) = next_rebalance_dial(&mut fixture);
     fixture.establish(slot, epoch);
     assert_eq!((slot, fixture.drain_commands()), (1, vec![UplinkCommand::Release { slot, epoch: 2 }]));
     assert_eq!(fixture.uplink.poll_timeout(), None, "spread again, and nothing to look for");
     fixture.disconnect(slot, 2, DisconnectReason::Closed, 0);
-    assert_eq!(fixture.uplink.verified_count(), 2);
+    assert_eq!(fixture.uplink.verified_tunnel_count(), 2);
 }
 
 #[test]
@@ -211,14 +211,14 @@ fn losing_the_spare_connection_does_not_abort_the_new_dial() {
     let mut fixture = both_slots_on_one_gateway();
     let (slot, epoch) = next_rebalance_dial(&mut fixture);
     fixture.disconnect(slot, 2, DisconnectReason::Lost, u64::MAX);
-    assert_eq!(fixture.uplink.verified_count(), 1);
+    assert_eq!(fixture.uplink.verified_tunnel_count(), 1);
     fixture.disconnect(slot, epoch, DisconnectReason::Unreachable, u64::MAX);
-    assert!(fixture.uplink.next_dial(slot).is_some());
+    assert!(fixture.uplink.next_dial_time(slot).is_some());
     let mut fixture = both_slots_on_one_gateway();
     let (slot, epoch) = next_rebalance_dial(&mut fixture);
     fixture.disconnect(slot, 2, DisconnectReason::Lost, u64::MAX);
     fixture.establish(slot, epoch);
-    assert_eq!((fixture.uplink.verified_count(), fixture.drain_commands()), (2, vec![]));
+    assert_eq!((fixture.uplink.verified_tunnel_count(), fixture.drain_commands()), (2, vec![]));
 }
 
 #[test]
@@ -248,10 +248,10 @@ fn events_of_replaced_connections_are_ignored() {
     fixture.advance_to_timeout();
     fixture.uplink.on_connected(0, 1, fixture.now);
     fixture.uplink.on_verified(0, 1, fixture.now);
-    assert_eq!(fixture.uplink.verified_count(), 0);
+    assert_eq!(fixture.uplink.verified_tunnel_count(), 0);
     fixture.establish(0, 2);
     fixture.disconnect(0, 1, DisconnectReason::Lost, 0);
-    assert_eq!(fixture.uplink.verified_count(), 1);
+    assert_eq!(fixture.uplink.verified_tunnel_count(), 1);
 }
 
 #[test]
@@ -259,7 +259,7 @@ fn stopped_uplink_does_not_dial() {
     let mut fixture = Fixture::new(2, 1);
     fixture.advance(Duration::ZERO);
     fixture.establish(0, 1);
-    fixture.uplink.stop();
+    fixture.uplink.stop_dialing();
     assert_eq!(fixture.advance(DIAL_STAGGER), []);
     fixture.disconnect(0, 1, DisconnectReason::Closed, 0);
     assert_eq!(fixture.uplink.poll_timeout(), None);

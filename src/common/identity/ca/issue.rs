@@ -15,8 +15,8 @@ use warren_core::id::{AgentId, GatewayId, GroupId};
 
 use super::{AgentCsr, CLOCK_SKEW_ALLOWANCE, CaError, CertificateAuthority, serial};
 use crate::{
-    key::PrivateKey,
     peer_identity::{self, Validity},
+    private_key::PrivateKey,
 };
 
 const AGENT_DOMAIN: &str = "agent.warren.internal";

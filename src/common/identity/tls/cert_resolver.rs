@@ -7,7 +7,7 @@ use rustls::{
     sign::CertifiedKey,
 };
 
-use super::{SwappableKey, trust::is_internal_root};
+use super::{SwappableKey, trust_store::is_internal_root};
 
 /// Chooses between the gateway's internal certificate and an optional publicly trusted one.
 ///

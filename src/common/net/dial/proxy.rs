@@ -162,7 +162,7 @@ impl Proxy {
                 let read = timeout(PASSWORD_FILE_TIMEOUT, read_password(path)).await;
                 let password =
                     read.map_err(|_| unusable(io::ErrorKind::TimedOut.into()))?.map_err(unusable)?;
-                if self.protocol == ProxyProtocol::Socks5 && !socks::has_valid_length(&password) {
+                if self.protocol == ProxyProtocol::Socks5 && !socks::is_valid_field_length(&password) {
                     return Err(unusable(io::Error::other(socks::INVALID_PASSWORD_LENGTH)));
                 }
                 password

@@ -4,12 +4,12 @@ use warren_core::destination::{DestinationError, DestinationPattern};
 
 /// The name and value of the first variable that names a proxy for HTTPS. The value may contain a password.
 pub fn proxy_url() -> Option<(&'static str, String)> {
-    first_set(&["HTTPS_PROXY", "https_proxy", "ALL_PROXY", "all_proxy"])
+    first_set_variable(&["HTTPS_PROXY", "https_proxy", "ALL_PROXY", "all_proxy"])
 }
 
 /// The value of `NO_PROXY` or `no_proxy`.
 pub fn no_proxy() -> Option<String> {
-    first_set(&["NO_PROXY", "no_proxy"]).map(|(_, value)| value)
+    first_set_variable(&["NO_PROXY", "no_proxy"]).map(|(_, value)| value)
 }
 
 /// Parses a list separated by commas or spaces. Returns the patterns and the unsupported entries.
@@ -34,7 +34,7 @@ pub fn parse_no_proxy_entry(entry: &str) -> Result<DestinationPattern, Destinati
 }
 
 /// Returns the name and value of the first of these environment variables that is set and not blank.
-fn first_set(names: &[&'static str]) -> Option<(&'static str, String)> {
+fn first_set_variable(names: &[&'static str]) -> Option<(&'static str, String)> {
     names
         .iter()
         .find_map(|&name| Some((name, std::env::var(name).ok().filter(|value| !value.trim().is_empty())?)))

@@ -29,20 +29,20 @@ use tokio::{
     net::TcpStream,
 };
 
-mod handshake;
-mod outgoing;
+mod ciphertext_buffer;
+mod embedded_handshake;
 mod plaintext;
+mod record_codec;
 mod record_layer;
-mod records;
 mod rustls_records;
 mod shared_buffers;
 #[cfg(test)]
 mod tests;
 
-pub use handshake::EmbeddedHandshake;
-use outgoing::CiphertextBuffer;
+use ciphertext_buffer::CiphertextBuffer;
+pub use embedded_handshake::EmbeddedHandshake;
 use plaintext::PlaintextQueue;
-use records::{RecordCodec, TlsProgress};
+use record_codec::{RecordCodec, TlsProgress};
 use shared_buffers::SharedBuffers;
 
 /// Maximum size of one socket read, in bytes.
@@ -152,12 +152,12 @@ impl TlsStream {
 
     /// The peer's certificate chain, leaf first. Unavailable after [`Self::use_own_record_layer`].
     pub fn peer_certificates(&self) -> Option<&[CertificateDer<'static>]> {
-        self.records.state()?.peer_certificates()
+        self.records.rustls_state()?.peer_certificates()
     }
 
     /// The negotiated ALPN protocol. Unavailable after [`Self::use_own_record_layer`].
     pub fn alpn_protocol(&self) -> Option<&[u8]> {
-        self.records.state()?.alpn_protocol()
+        self.records.rustls_state()?.alpn_protocol()
     }
 
     /// Switches from rustls to Warren's record layer after one of the next writes.
@@ -166,7 +166,7 @@ impl TlsStream {
     /// configuration sets `enable_secret_extraction`. Client configurations set it only if they have a
     /// certificate, so both ends are authenticated.
     pub fn use_own_record_layer(&mut self) {
-        let version = self.records.state().and_then(|state| state.protocol_version());
+        let version = self.records.rustls_state().and_then(|state| state.protocol_version());
         if self.key_extraction == KeyExtraction::Allowed
             && version == Some(ProtocolVersion::TLSv1_3)
             && self.peer_certificates().is_some()
@@ -372,7 +372,7 @@ impl TlsStream {
         // is written.
         if self.key_extraction == KeyExtraction::Requested && taken > 0 && self.incoming.is_empty() {
             self.key_extraction = KeyExtraction::Disabled;
-            self.records.extract_keys()?;
+            self.records.switch_to_own_record_layer()?;
         }
         // The next write or flush sends whatever the socket does not accept now.
         if let Poll::Ready(Err(error)) = self.poll_send(cx) {

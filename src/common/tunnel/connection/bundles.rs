@@ -13,13 +13,14 @@ use tokio::{
 };
 
 use super::{
-    Driver, NegotiatedTunnel, TunnelClosed, TunnelHandle, attach_tunnel, handshake,
-    shared::{SharedBundle, now},
+    Driver, NegotiatedTunnel, TunnelClosed, TunnelHandle, attach_tunnel,
+    bundle_state::{SharedBundle, now},
+    handshake,
 };
 use crate::{
-    budget::Budget,
     frame::{Hello, ResetReason},
     machine::{Bundle, Config, DRAIN_TIMEOUT_DETAIL, TunnelRole},
+    memory_budget::Budget,
     websocket::WebSocketSide,
 };
 
@@ -105,7 +106,7 @@ impl Bundles {
 
     /// Resets the parked sessions of a peer whose process is known to have exited, and returns their number.
     /// `detail` becomes the reset message. Sessions that are still on a tunnel are not affected.
-    pub fn peer_exited(&self, peer_id: u64, detail: &str) -> usize {
+    pub fn reset_parked_for_peer(&self, peer_id: u64, detail: &str) -> usize {
         let bundles: Vec<_> = {
             let peers = self.inner.peers.lock();
             peers.get(&peer_id).into_iter().flatten().filter_map(|peer| peer.bundle.upgrade()).collect()

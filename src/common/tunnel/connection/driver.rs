@@ -18,7 +18,7 @@ use warren_net::tls::TlsStream;
 
 use super::{
     TunnelClosed, TunnelSignals,
-    shared::{BundleState, DeferredActions, SharedBundle, now},
+    bundle_state::{BundleState, DeferredActions, SharedBundle, now},
     transport::{ReadOutcome, Transport},
 };
 use crate::{
@@ -187,7 +187,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
                 Err(error) => {
                     let ended = state.bundle.with_tunnel(key, now, |tunnel| {
                         let ended = tunnel.is_ended();
-                        tunnel.fail(&error);
+                        tunnel.close_with_protocol_error(&error);
                         ended
                     });
                     violation = violation.take().or_else(|| (ended == Some(false)).then_some(error));

@@ -12,8 +12,8 @@ use tokio::sync::watch;
 
 use super::{
     IncomingSession, OpenError, PendingOpen, SessionError, SessionStream, TunnelSignals,
+    bundle_state::{SharedBundle, now},
     session_slot::SessionSlot,
-    shared::{SharedBundle, now},
 };
 use crate::{
     frame::{CloseReason, Hello, OpenRequest, ResetReason},

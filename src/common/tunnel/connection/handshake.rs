@@ -9,11 +9,11 @@ use tokio::{
 };
 use warren_net::tls::TlsStream;
 
-use super::{Transport, TunnelClosed, shared::now};
+use super::{Transport, TunnelClosed, bundle_state::now};
 use crate::{
-    budget::Budget,
     frame::{CloseReason, Frame, Hello},
     machine::{Config, Tunnel, TunnelEvent, TunnelRole},
+    memory_budget::Budget,
     websocket::WebSocketSide,
 };
 
@@ -68,7 +68,7 @@ pub(super) async fn handshake<S: AsyncRead + AsyncWrite + Unpin>(
     match result {
         Ok(Ok(peer)) => Ok(NegotiatedTunnel { wire, tunnel, frames, peer }),
         Ok(Err(close_reason)) => Err(close_reason),
-        Err(_) => Err(connection_lost(format!(
+        Err(_) => Err(connection_lost_error(format!(
             "handshake timed out after {}",
             warren_core::text::display_duration(hello_timeout)
         ))),
@@ -95,7 +95,7 @@ async fn exchange_hellos<S: AsyncRead + AsyncWrite + Unpin>(
         // Checked after the frames, because a version mismatch is more informative than a decode error behind
         // it.
         if let Err(error) = read_result {
-            tunnel.fail(&error);
+            tunnel.close_with_protocol_error(&error);
         }
         if let Some(peer) = tunnel.peer().copied().filter(|_| tunnel.is_ready()) {
             return Ok(peer);
@@ -110,10 +110,10 @@ async fn exchange_hellos<S: AsyncRead + AsyncWrite + Unpin>(
         let read = poll_fn(|cx| wire.poll_read(cx, frames)).await;
         read_result = match read {
             Ok(Ok(super::transport::ReadOutcome::Eof)) => {
-                return Err(connection_lost("the peer closed the connection".to_owned()));
+                return Err(connection_lost_error("the peer closed the connection".to_owned()));
             }
             Ok(read_result) => read_result,
-            Err(error) => return Err(connection_lost(format!("read failed: {error}"))),
+            Err(error) => return Err(connection_lost_error(format!("read failed: {error}"))),
         };
     }
 }
@@ -122,7 +122,7 @@ async fn flush_tunnel<S: AsyncRead + AsyncWrite + Unpin>(
     wire: &mut Transport<S>,
     tunnel: &mut Tunnel,
 ) -> Result<(), TunnelClosed> {
-    let write_failed = |error: std::io::Error| connection_lost(format!("write failed: {error}"));
+    let write_failed = |error: std::io::Error| connection_lost_error(format!("write failed: {error}"));
     wire.fill_batch(|batch| tunnel.poll_transmit(now(), MAX_BATCH_SIZE, batch));
     while wire.has_batch() {
         poll_fn(|cx| wire.poll_write(cx)).await.map_err(write_failed)?;
@@ -137,9 +137,9 @@ fn close_reason_from_events(tunnel: &mut Tunnel) -> TunnelClosed {
             return TunnelClosed { reason, detail, by_peer };
         }
     }
-    connection_lost("connection closed during the handshake".to_owned())
+    connection_lost_error("connection closed during the handshake".to_owned())
 }
 
-fn connection_lost(detail: String) -> TunnelClosed {
+fn connection_lost_error(detail: String) -> TunnelClosed {
     TunnelClosed { reason: CloseReason::ConnectionLost, detail, by_peer: false }
 }

@@ -11,8 +11,8 @@ use bytes::{Bytes, BytesMut};
 
 use super::{
     SessionError, SessionStream, TunnelClosed,
+    bundle_state::{SharedBundle, now},
     session_slot::OpenState,
-    shared::{SharedBundle, now},
 };
 use crate::{
     frame::{OpenRequest, OpenResult, ResetReason},

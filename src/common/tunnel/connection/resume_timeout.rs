@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tokio::time::{Instant, sleep_until};
 
-use super::shared::{SharedBundle, now};
+use super::bundle_state::{SharedBundle, now};
 
 /// Spawns a task that runs for as long as the bundle has parked sessions. Does nothing outside a tokio
 /// runtime, in which case they are dropped with the bundle.
@@ -21,7 +21,7 @@ async fn expire_parked_sessions(shared: Arc<SharedBundle>) {
             let mut state = shared.state.lock();
             state.bundle.expire_parked(now());
             state.dispatch_parked_events(&mut wakers);
-            let next = state.bundle.poll_expiry();
+            let next = state.bundle.next_parked_deadline();
             state.has_expiry_task = next.is_some();
             next
         };

@@ -18,7 +18,7 @@ use tokio::{
 
 use super::{
     SessionMeter,
-    shared::{BundleState, SharedBundle, now, register_waker},
+    bundle_state::{BundleState, SharedBundle, now, register_waker},
 };
 use crate::{
     frame::ResetReason,
@@ -197,7 +197,7 @@ impl SessionStream {
 
     /// Waits until all queued bytes are sent or the session is reset. Takes the place of the session's one
     /// writer.
-    pub(crate) async fn wait_for_backlog(&self) {
+    pub(crate) async fn wait_until_backlog_sent(&self) {
         poll_fn(|cx| {
             let mut state = self.shared.state.lock();
             if !state.bundle.has_backlog(self.session) {

@@ -112,7 +112,7 @@ async fn bulk_transfer_survives_odd_buffer_size() {
     let (a, b) = tokio::join!(pump(gateway_stream, bytes.clone()), pump(agent_stream, bytes.clone()));
     assert!(a == bytes && b == bytes);
     let released = async {
-        while pair.budget.held() + pair.budget.grown() > 0 {
+        while pair.budget.held_bytes() + pair.budget.window_growth() > 0 {
             sleep(Duration::from_millis(10)).await;
         }
     };

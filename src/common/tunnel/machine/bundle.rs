@@ -44,7 +44,7 @@ pub struct TunnelKey(u64);
 const ABANDONED_BY_PEER: &str = "the peer abandoned the tunnel";
 
 /// The sans-I/O state machine of a bundle. Drive each tunnel through its key, as described for [`Tunnel`].
-/// Any call may give other tunnels something to send, and [`Bundle::take_modified`] lists those.
+/// Any call may give other tunnels something to send, and [`Bundle::take_modified_tunnels`] lists those.
 #[derive(Debug)]
 pub struct Bundle {
     config: Config,
@@ -141,7 +141,7 @@ impl Bundle {
             if self.tunnels.get(&key).is_none_or(Tunnel::is_ended) {
                 return Ok(());
             }
-            self.with_tunnel(key, now, |tunnel| tunnel.fail(&error));
+            self.with_tunnel(key, now, |tunnel| tunnel.close_with_protocol_error(&error));
             return Err(error);
         }
         let result = self.with_tunnel(key, now, |tunnel| tunnel.handle_frame(frame, now)).unwrap_or(Ok(()));
@@ -177,12 +177,12 @@ impl Bundle {
     }
 
     /// Returns the tunnels that were modified as a side effect and may have something to send.
-    pub fn take_modified(&mut self) -> Vec<TunnelKey> {
+    pub fn take_modified_tunnels(&mut self) -> Vec<TunnelKey> {
         std::mem::take(&mut self.modified)
     }
 
-    /// Whether [`Self::take_modified`] would return a tunnel.
-    pub fn has_modified(&self) -> bool {
+    /// Whether [`Self::take_modified_tunnels`] would return a tunnel.
+    pub fn has_modified_tunnels(&self) -> bool {
         !self.modified.is_empty()
     }
 
@@ -213,7 +213,7 @@ impl Bundle {
     }
 
     /// When [`expire_parked`](Self::expire_parked) must be called next.
-    pub fn poll_expiry(&self) -> Option<Instant> {
+    pub fn next_parked_deadline(&self) -> Option<Instant> {
         self.parked.next_deadline()
     }
 

@@ -91,7 +91,7 @@ impl Keepalive {
             self.ping_due = true;
             self.next_ping = Some(now + self.ping_interval);
         }
-        let silence = self.silence(now);
+        let silence = self.time_since_last_frame(now);
         let liveness = match silence {
             _ if silence >= self.dead_timeout => Liveness::Dead,
             _ if silence >= self.suspect_timeout => Liveness::Suspect,
@@ -100,7 +100,7 @@ impl Keepalive {
         (std::mem::replace(&mut self.liveness, liveness) != liveness).then_some(liveness)
     }
 
-    pub(super) fn silence(&self, now: Instant) -> Duration {
+    pub(super) fn time_since_last_frame(&self, now: Instant) -> Duration {
         now.saturating_duration_since(self.last_received)
     }
 
@@ -112,7 +112,7 @@ impl Keepalive {
         self.next_ping.map(|ping| ping.min(silence))
     }
 
-    pub(super) fn has_ping(&self) -> bool {
+    pub(super) fn is_ping_due(&self) -> bool {
         self.ping_due
     }
 
@@ -159,7 +159,7 @@ mod tests {
         assert_eq!(keepalive.poll_ping(start), Some(1));
         assert_eq!(keepalive.poll_timeout(), Some(at(2)));
         assert_eq!(keepalive.handle_timeout(at(2)), None);
-        assert!(keepalive.has_ping());
+        assert!(keepalive.is_ping_due());
         assert_eq!(keepalive.handle_timeout(at(4)), Some(Liveness::Suspect));
         assert!(keepalive.handle_frame_received(at(5)));
         assert_eq!(keepalive.liveness(), Liveness::Alive);

@@ -43,8 +43,8 @@ impl Tunnel {
     }
 
     /// How long the peer has been silent.
-    pub(super) fn silence(&self, now: Instant) -> Duration {
-        self.keepalive.silence(now)
+    pub(super) fn time_since_last_frame(&self, now: Instant) -> Duration {
+        self.keepalive.time_since_last_frame(now)
     }
 
     pub(super) fn take_bundle_events(&mut self) -> Vec<BundleEvent> {
@@ -91,7 +91,7 @@ impl Tunnel {
         now: Instant,
     ) {
         if let Err(source) = entry.session.resume(point) {
-            self.fail(&ProtocolError::Session { session: id, source });
+            self.close_with_protocol_error(&ProtocolError::Session { session: id, source });
             self.emit_reset(id, ResetReason::Internal, "invalid resume offset", true);
             return;
         }
@@ -101,7 +101,7 @@ impl Tunnel {
         let point = entry.session.resume_point();
         self.insert_session(id, entry);
         self.lanes.push_control(Frame::ResumeAck { session: id, result, point, preface: 0 });
-        self.schedule(id, Lane::Bulk);
+        self.schedule_send(id, Lane::Bulk);
         self.schedule_credit(id, now);
         self.remove_if_complete(id);
     }
@@ -180,12 +180,12 @@ impl Tunnel {
                     self.events.push_back(TunnelEvent::Opened { session, result, detail });
                 }
                 self.events.push_back(TunnelEvent::Resumed { session });
-                self.schedule(session, Lane::Bulk);
+                self.schedule_send(session, Lane::Bulk);
                 self.schedule_credit(session, now);
                 self.remove_if_complete(session);
             }
             // Each side has received all of the other's data.
-            (ResumeResult::Finished, None) if entry.session.is_recv_complete() => {
+            (ResumeResult::Finished, None) if entry.session.has_received_fin() => {
                 let released = entry.released;
                 self.set_phase(session, SessionPhase::TunnelEnded);
                 if released {

@@ -119,10 +119,10 @@ impl Tunnel {
     /// Fails if the session is gone or closed for writing.
     pub fn send(&mut self, id: u64, bytes: &mut Bytes) -> Result<usize, SessionSendError> {
         let entry = self.sessions.get_mut(&id).ok_or(SessionSendError::Gone)?;
-        let was_idle = entry.session.queued() == 0;
+        let was_idle = entry.session.queued_len() == 0;
         let count = entry.send(bytes, &self.config)?;
         let lane = if was_idle && count <= MAX_SPARSE_BYTES { Lane::Sparse } else { Lane::Bulk };
-        self.schedule(id, lane);
+        self.schedule_send(id, lane);
         Ok(count)
     }
 
@@ -142,7 +142,7 @@ impl Tunnel {
             self.sessions.get_mut(&id).filter(|entry| entry.phase != SessionPhase::TunnelEnded)
         {
             entry.session.finish();
-            self.schedule(id, Lane::Sparse);
+            self.schedule_send(id, Lane::Sparse);
         }
     }
 
@@ -165,7 +165,7 @@ impl Tunnel {
                 self.reject(id, OpenResult::Internal, "the agent dropped the session request")
             }
             SessionPhase::Open | SessionPhase::Resuming { opening: None }
-                if entry.session.is_send_finished() && entry.session.is_recv_complete() =>
+                if entry.session.is_send_finished() && entry.session.has_received_fin() =>
             {
                 entry.released = true;
                 entry.session.discard_received();

@@ -26,11 +26,11 @@ impl Tunnel {
             return Ok(());
         }
         self.frames_in += 1;
-        self.dispatch_frame(frame, now).inspect_err(|error| self.fail(error))
+        self.dispatch_frame(frame, now).inspect_err(|error| self.close_with_protocol_error(error))
     }
 
     /// Closes the tunnel because of a protocol violation, such as a frame that could not be decoded.
-    pub fn fail(&mut self, error: &ProtocolError) {
+    pub fn close_with_protocol_error(&mut self, error: &ProtocolError) {
         self.terminate(CloseReason::ProtocolError, &error_chain(error), false, true);
     }
 
@@ -62,7 +62,7 @@ impl Tunnel {
                 let Some(entry) = self.established_session(session, name)? else { return Ok(()) };
                 let result = entry.session.handle_credit(consumed, window);
                 result.map_err(|source| ProtocolError::Session { session, source })?;
-                self.schedule(session, Lane::Bulk);
+                self.schedule_send(session, Lane::Bulk);
                 self.wake_writer(session);
                 self.remove_if_complete(session);
             }
@@ -170,7 +170,7 @@ impl Tunnel {
             entry.session.handle_window(window);
             entry.preface = preface;
             self.set_phase(session, SessionPhase::Open);
-            self.schedule(session, Lane::Bulk);
+            self.schedule_send(session, Lane::Bulk);
         } else {
             self.remove_session(session);
         }

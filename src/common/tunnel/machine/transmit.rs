@@ -110,7 +110,7 @@ impl SendQueues {
     }
 
     /// Moves the frames encoded so far into `out`, so that a payload chunk can follow them.
-    fn flush(&mut self, out: &mut Vec<Bytes>) {
+    fn move_encoded_to(&mut self, out: &mut Vec<Bytes>) {
         if !self.scratch.is_empty() {
             out.push(self.scratch.split().freeze());
         }
@@ -120,7 +120,7 @@ impl SendQueues {
 impl Tunnel {
     /// Whether [`poll_transmit`](Self::poll_transmit) may have something to send.
     pub fn has_transmit(&self) -> bool {
-        self.phase != TunnelPhase::Closed && (!self.lanes.is_empty() || self.keepalive.has_ping())
+        self.phase != TunnelPhase::Closed && (!self.lanes.is_empty() || self.keepalive.is_ping_due())
     }
 
     /// Whether an open or resume frame is waiting to be sent.
@@ -143,17 +143,17 @@ impl Tunnel {
             let used: usize = out[first..].iter().map(Bytes::len).sum();
             self.transmit_bulk(max_bytes.saturating_sub(used), MAX_BATCH_FRAMES - frames, out);
         }
-        self.lanes.flush(out);
+        self.lanes.move_encoded_to(out);
         out[first..].iter().map(Bytes::len).sum()
     }
 
     /// Queues a session in `lane` if it has something to send and is not queued already.
-    pub(super) fn schedule(&mut self, id: u64, lane: Lane) {
+    pub(super) fn schedule_send(&mut self, id: u64, lane: Lane) {
         let Some(entry) = self.sessions.get_mut(&id) else { return };
         let is_resuming = matches!(entry.phase, SessionPhase::Resuming { .. });
         if is_resuming
             || entry.lane != Lane::None
-            || (entry.session.sendable() == 0 && !entry.session.fin_sendable())
+            || (entry.session.sendable_len() == 0 && !entry.session.fin_sendable())
         {
             return;
         }
@@ -207,7 +207,7 @@ impl Tunnel {
             let Some(id) = self.lanes.sparse.pop_front() else { break };
             bytes += self.transmit_session(id, MAX_SPARSE_BYTES, out);
             frames += 1;
-            self.schedule(id, Lane::Bulk);
+            self.schedule_send(id, Lane::Bulk);
         }
         frames
     }
@@ -233,7 +233,7 @@ impl Tunnel {
             let quantum = if self.lanes.bulk.is_empty() { usize::MAX } else { share };
             bytes += self.transmit_session(id, quantum.min(max_bytes - bytes), out);
             frames += 1;
-            self.schedule(id, Lane::Bulk);
+            self.schedule_send(id, Lane::Bulk);
         }
     }
 
@@ -243,11 +243,11 @@ impl Tunnel {
         let max_frame = self.peer.map_or(0, |peer| peer.max_frame).min(self.config.max_frame) as usize;
         let Some(entry) = self.sessions.get_mut(&id) else { return 0 };
         entry.lane = Lane::None;
-        let count = entry.session.sendable().min(max).min(max_frame);
+        let count = entry.session.sendable_len().min(max).min(max_frame);
         if count > 0 {
             self.lanes.frames += 1;
             encode_data_header(id, entry.session.sent(), count, &mut self.lanes.scratch);
-            self.lanes.flush(out);
+            self.lanes.move_encoded_to(out);
             entry.session.next_data(count, out);
         }
         if entry.session.fin_sendable() {

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 
 use super::{ChunkQueue, SessionViolation};
-use crate::{budget::Budget, frame::ResumePoint};
+use crate::{frame::ResumePoint, memory_budget::Budget};
 
 /// At or above this RTT, windows grow in larger steps.
 const HIGH_RTT: Duration = Duration::from_millis(5);
@@ -112,7 +112,7 @@ impl RecvSide {
         let uncredited = self.credit_offset() - self.credited;
         if uncredited == 0 {
             CreditDue::No
-        } else if uncredited >= u64::from((self.window / 4).min(MAX_CREDIT_STEP)) || self.is_finished() {
+        } else if uncredited >= u64::from((self.window / 4).min(MAX_CREDIT_STEP)) || self.is_read_to_end() {
             CreditDue::Now
         } else {
             CreditDue::Later
@@ -121,7 +121,7 @@ impl RecvSide {
 
     /// The bytes consumed, plus one once the reader has reached the fin. That acknowledges the fin.
     fn credit_offset(&self) -> u64 {
-        self.consumed + u64::from(self.is_finished())
+        self.consumed + u64::from(self.is_read_to_end())
     }
 
     /// Tunes the window, and returns the `consumed` and `window` fields of the next credit frame.
@@ -153,12 +153,12 @@ impl RecvSide {
     }
 
     /// Whether the fin has arrived, even if data is still unread.
-    pub(super) fn is_complete(&self) -> bool {
+    pub(super) fn has_received_fin(&self) -> bool {
         self.fin.is_some()
     }
 
     /// Whether the fin has arrived and all data has been read.
-    pub(super) fn is_finished(&self) -> bool {
+    pub(super) fn is_read_to_end(&self) -> bool {
         self.fin == Some(self.consumed)
     }
 
@@ -170,11 +170,11 @@ impl RecvSide {
         self.consumed
     }
 
-    pub(super) fn held(&self) -> usize {
+    pub(super) fn held_bytes(&self) -> usize {
         self.queue.len()
     }
 
-    pub(super) fn grown(&self) -> usize {
+    pub(super) fn window_growth(&self) -> usize {
         self.window.saturating_sub(self.initial_window) as usize
     }
 
@@ -182,9 +182,9 @@ impl RecvSide {
     /// the budget allows. Halves the window instead while the budget is exhausted.
     fn tune_window(&mut self, now: Instant, rtt: Option<Duration>, max_window: u32, budget: &Budget) {
         if budget.is_exhausted() {
-            let before = self.grown();
+            let before = self.window_growth();
             self.window = (self.window / 2).max(LOW_MEMORY_WINDOW.min(self.initial_window));
-            budget.release_growth(before - self.grown());
+            budget.release_growth(before - self.window_growth());
             self.measurement_start = None;
             return;
         }
@@ -201,7 +201,7 @@ impl RecvSide {
             let next = self.window.saturating_mul(factor).min(max_window);
             // Growth back to the initial window needs no reservation.
             let extra = next.saturating_sub(self.initial_window) as usize;
-            if next > self.window && budget.try_reserve_growth(extra.saturating_sub(self.grown())) {
+            if next > self.window && budget.try_reserve_growth(extra.saturating_sub(self.window_growth())) {
                 self.window = next;
                 return;
             }

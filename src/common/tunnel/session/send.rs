@@ -66,7 +66,7 @@ impl SendSide {
     }
 
     /// The number of queued bytes that the window allows to be sent now.
-    pub(super) fn sendable(&self) -> usize {
+    pub(super) fn sendable_len(&self) -> usize {
         usize::try_from(self.limit - self.sent).unwrap_or(usize::MAX).min(self.queued.len())
     }
 
@@ -76,7 +76,7 @@ impl SendSide {
 
     /// Appends chunks totaling at most `max` bytes to `out`. Returns their offset and length.
     pub(super) fn next_data(&mut self, max: usize, out: &mut Vec<Bytes>) -> (u64, usize) {
-        let (offset, count) = (self.sent, max.min(self.sendable()));
+        let (offset, count) = (self.sent, max.min(self.sendable_len()));
         let mut left = count;
         while let Some(chunk) = self.queued.pop(left) {
             left -= chunk.len();
@@ -153,7 +153,7 @@ impl SendSide {
         self.fin == FinState::Acknowledged
     }
 
-    pub(super) fn queued(&self) -> usize {
+    pub(super) fn queued_len(&self) -> usize {
         self.queued.len()
     }
 
@@ -161,7 +161,7 @@ impl SendSide {
         self.sent
     }
 
-    pub(super) fn held(&self) -> usize {
+    pub(super) fn held_bytes(&self) -> usize {
         self.queued.len() + self.retained.len()
     }
 }

@@ -26,15 +26,15 @@ fn sends_within_queue_and_credit() {
     let mut bytes = Bytes::from(vec![7; 300]);
     assert_eq!(session.push(&mut bytes, 250), 250);
     assert_eq!(bytes.len(), 50, "the rest stays with the writer");
-    assert_eq!(session.sendable(), 100);
+    assert_eq!(session.sendable_len(), 100);
     assert_eq!(take_sendable(&mut session, 60), (0, vec![7; 60]));
     assert_eq!(take_sendable(&mut session, 60), (60, vec![7; 40]));
-    assert_eq!(session.sendable(), 0);
-    assert_eq!(budget.held(), 250, "sent bytes are retained");
+    assert_eq!(session.sendable_len(), 0);
+    assert_eq!(budget.held_bytes(), 250, "sent bytes are retained");
     session.handle_credit(30, 200).unwrap();
-    assert_eq!((session.sendable(), budget.held()), (130, 220));
+    assert_eq!((session.sendable_len(), budget.held_bytes()), (130, 220));
     drop(session);
-    assert_eq!(budget.held(), 0);
+    assert_eq!(budget.held_bytes(), 0);
 }
 
 #[test]
@@ -43,7 +43,7 @@ fn smaller_window_does_not_lower_send_limit() {
     session.push(&mut Bytes::from(vec![0; 100]), 1000);
     take_sendable(&mut session, 10);
     session.handle_credit(10, 5).unwrap();
-    assert_eq!(session.sendable(), 90);
+    assert_eq!(session.sendable_len(), 90);
 }
 
 #[test]
@@ -79,7 +79,7 @@ fn gaps_duplicates_and_overruns_are_rejected() {
         Err(SessionViolation::AfterFin { fin: 10 })
     );
     assert_eq!(session.handle_fin(10), Err(SessionViolation::AfterFin { fin: 10 }));
-    assert_eq!(budget.held(), 10);
+    assert_eq!(budget.held_bytes(), 10);
 }
 
 #[test]
@@ -135,9 +135,9 @@ fn window_grows_when_it_limits_throughput() {
     assert_eq!(consume(&mut session, &mut now, 4, 20 * MS, 4 * MS), 1000, "slow reader");
     assert_eq!(consume(&mut session, &mut now, 2, 6 * MS, 4 * MS), 2000);
     assert_eq!(consume(&mut session, &mut now, 20, MS, 4 * MS), 4000, "the cap");
-    assert_eq!(budget.grown(), 3000);
+    assert_eq!(budget.window_growth(), 3000);
     drop(session);
-    assert_eq!(budget.grown(), 0);
+    assert_eq!(budget.window_growth(), 0);
 }
 
 #[test]
@@ -176,6 +176,6 @@ fn window_growth_follows_memory_budget() {
     );
     budget.charge(5000);
     consume(&mut session, &mut now, 4, MS, 20 * MS);
-    assert_eq!(budget.grown(), 0);
+    assert_eq!(budget.window_growth(), 0);
     budget.release(5000);
 }

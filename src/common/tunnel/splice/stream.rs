@@ -17,7 +17,7 @@ use warren_net::tls::SocketStream;
 
 use super::{
     FLUSH_TIMEOUT, MAX_READ_SIZE, MAX_WRITE_SIZE, MIN_READ_SIZE, RESETS_WHEN_KILLED, SpliceOutcome,
-    SpliceReport, YIELD_AFTER_BYTES, is_socket_failure, outcome_from_send_error, reset_on_close,
+    SpliceReport, YIELD_AFTER_BYTES, is_remote_socket_failure, outcome_from_send_error, reset_on_close,
     wait_until_delivered, write_all,
 };
 use crate::{connection::SessionStream, frame::ResetReason};
@@ -59,8 +59,8 @@ async fn copy_bidirectional<S: SocketStream>(
     read: &mut ReadHalf<S>,
     write: &mut WriteHalf<S>,
 ) -> SpliceOutcome {
-    let mut from = pin!(from_stream(session, read));
-    let mut to = pin!(to_stream(session, write));
+    let mut from = pin!(copy_from_stream(session, read));
+    let mut to = pin!(copy_to_stream(session, write));
     let mut reset = pin!(session.wait_for_reset());
     let (mut read_all, mut written_all) = (false, false);
     while !(read_all && written_all) {
@@ -74,7 +74,7 @@ async fn copy_bidirectional<S: SocketStream>(
                 Err(end) => return end,
             },
             reset = &mut reset => {
-                if !written_all && reset.by_peer && is_socket_failure(reset.reason) {
+                if !written_all && reset.by_peer && is_remote_socket_failure(reset.reason) {
                     // All data that preceded the reset has arrived, but some may not have been written to the
                     // stream yet.
                     let _ = timeout(FLUSH_TIMEOUT, to).await;
@@ -86,7 +86,7 @@ async fn copy_bidirectional<S: SocketStream>(
     SpliceOutcome::Finished
 }
 
-async fn from_stream(
+async fn copy_from_stream(
     session: &SessionStream,
     read: &mut (impl AsyncRead + Unpin),
 ) -> Result<(), SpliceOutcome> {
@@ -129,7 +129,7 @@ async fn read_chunk(
     .await
 }
 
-async fn to_stream(
+async fn copy_to_stream(
     session: &SessionStream,
     write: &mut (impl AsyncWrite + Unpin),
 ) -> Result<(), SpliceOutcome> {

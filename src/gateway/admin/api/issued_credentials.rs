@@ -61,8 +61,8 @@ impl ScopedApi {
         for caller in self.store.callers().await? {
             if is_issued(caller.creator.as_ref()) && !caller.is_expired(now_s) {
                 if revoke {
-                    self.store.for_scope(&caller.scope)?.callers().delete(caller.id).await?;
-                    self.audit.record_old(format_args!("caller {}", caller.id));
+                    self.store.checked_for_scope(&caller.scope)?.callers().delete(caller.id).await?;
+                    self.audit.record_old_value(format_args!("caller {}", caller.id));
                 }
                 response.callers.push(caller.label());
             }
@@ -74,8 +74,8 @@ impl ScopedApi {
                 && token.state(group.generation, now_s) == TokenState::Active
             {
                 if revoke {
-                    self.store.for_group(group)?.tokens().revoke(token.id, now_s).await?;
-                    self.audit.record_old(format_args!("token {}", token.id));
+                    self.store.checked_for_group(group)?.tokens().revoke(token.id, now_s).await?;
+                    self.audit.record_old_value(format_args!("token {}", token.id));
                 }
                 response.registration_tokens.push(token.id.to_string());
             }

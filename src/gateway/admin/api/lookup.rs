@@ -24,12 +24,13 @@ impl ScopedApi {
 
     /// Finds a group by ID, by `CUSTOMER/NAME`, or by a name that only one group has.
     pub(crate) async fn find_group(&self, text: &str) -> Result<GroupRecord, Problem> {
-        let group = self.resolve_group(text).await?;
+        let group = self.find_group_record(text).await?;
         self.audit.set_scope(Scope::from(&group));
         let registry = &self.context.registry;
         if !self.context.peers.is_standalone() && registry.has_tunnels(group.id) {
             // A change may just have been acknowledged by a peer gateway.
-            view_store::catch_up(registry, self.store.for_group(&group)?, group.id).await?;
+            view_store::wait_for_stored_version(registry, self.store.checked_for_group(&group)?, group.id)
+                .await?;
         }
         Ok(group)
     }
@@ -37,11 +38,11 @@ impl ScopedApi {
     /// Finds a group to delete. Unlike in [`Self::find_group`], a global user must name a customer's group as
     /// `CUSTOMER/NAME`, so that a repeated request cannot delete another group with the same name.
     pub(crate) async fn find_group_by_scoped_name(&self, text: &str) -> Result<GroupRecord, Problem> {
-        let group = scoped_name::resolve(self.store.groups().await?, text, self.store.scope())?;
+        let group = scoped_name::find_by_scoped_name(self.store.groups().await?, text, self.store.scope())?;
         self.find_group(&group.id.to_string()).await
     }
 
-    async fn resolve_group(&self, text: &str) -> Result<GroupRecord, Problem> {
+    async fn find_group_record(&self, text: &str) -> Result<GroupRecord, Problem> {
         if text.is_empty() {
             return Err(Problem::invalid_field("group", "required"));
         }
@@ -104,16 +105,16 @@ impl ScopedApi {
         Ok((token, group))
     }
 
-    /// Finds a caller by ID or scoped name. See [`scoped_name::resolve`].
+    /// Finds a caller by ID or scoped name. See [`scoped_name::find_by_scoped_name`].
     pub(crate) async fn find_caller(&self, text: &str) -> Result<CallerRecord, Problem> {
-        let caller = scoped_name::resolve(self.store.callers().await?, text, self.store.scope())?;
+        let caller = scoped_name::find_by_scoped_name(self.store.callers().await?, text, self.store.scope())?;
         self.audit.set_scope(caller.scope.clone());
         Ok(caller)
     }
 
-    /// Finds a user by ID or scoped name. See [`scoped_name::resolve`].
+    /// Finds a user by ID or scoped name. See [`scoped_name::find_by_scoped_name`].
     pub(crate) async fn find_user(&self, text: &str) -> Result<UserRecord, Problem> {
-        let user = scoped_name::resolve(self.store.users().await?, text, self.store.scope())?;
+        let user = scoped_name::find_by_scoped_name(self.store.users().await?, text, self.store.scope())?;
         self.audit.set_scope(user.scope.clone());
         Ok(user)
     }

@@ -23,7 +23,7 @@ pub(crate) fn paginate<T>(
     token: &str,
     key: impl Fn(&T) -> String,
 ) -> Result<String, Problem> {
-    let after = decode_token(token)?;
+    let after = decode_page_token(token)?;
     all.sort_by_cached_key(&key);
     if !after.is_empty() {
         all.drain(..all.partition_point(|entry| key(entry) <= after));
@@ -37,7 +37,7 @@ pub(crate) fn paginate<T>(
 }
 
 /// Returns the key of the previous page's last entry, or an empty string for the first page.
-pub(crate) fn decode_token(token: &str) -> Result<String, Problem> {
+pub(crate) fn decode_page_token(token: &str) -> Result<String, Problem> {
     if token.is_empty() {
         return Ok(String::new());
     }
@@ -51,17 +51,17 @@ pub(crate) fn count_u32(all: impl IntoIterator) -> u32 {
 }
 
 /// Returns the sort key for a group label. Groups without a customer sort first.
-pub(crate) fn group_label_key(label: &str) -> String {
+pub(crate) fn group_label_sort_key(label: &str) -> String {
     if label.contains('/') { label.to_owned() } else { format!("/{label}") }
 }
 
-/// Returns a group's sort key, `CUSTOMER/NAME`. It equals the [`group_label_key`] of the group's label.
-pub(crate) fn group_record_key(group: &GroupRecord) -> String {
+/// Returns a group's sort key, `CUSTOMER/NAME`. It equals the [`group_label_sort_key`] of the group's label.
+pub(crate) fn group_sort_key(group: &GroupRecord) -> String {
     [group.customer.as_ref().map_or("", |customer| customer.name.as_str()), "/", group.name.as_str()].concat()
 }
 
 /// Returns a key that sorts by customer, group and name. A comma sorts before every character of a name.
-pub(crate) fn scoped_name_key(scope: &Scope, name: &Name) -> String {
+pub(crate) fn scoped_name_sort_key(scope: &Scope, name: &Name) -> String {
     let (customer, group) = match scope {
         Scope::All => (None, ""),
         Scope::Customer(customer) => (Some(customer), ""),
@@ -78,14 +78,14 @@ mod tests {
     fn pagination_is_stable_under_inserts_and_deletes() {
         let list = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>();
         let mut first = list(&["b", "acme/a", "c", "a"]);
-        let next = paginate(&mut first, 2, "", |name| group_label_key(name)).unwrap();
-        assert_eq!((first, decode_token(&next).unwrap().as_str()), (list(&["a", "b"]), "/b"));
+        let next = paginate(&mut first, 2, "", |name| group_label_sort_key(name)).unwrap();
+        assert_eq!((first, decode_page_token(&next).unwrap().as_str()), (list(&["a", "b"]), "/b"));
         // `b` was deleted, and `aa` was inserted before it.
         let mut second = list(&["acme/a", "c", "aa", "a"]);
-        let next = paginate(&mut second, 2, &next, |name| group_label_key(name)).unwrap();
+        let next = paginate(&mut second, 2, &next, |name| group_label_sort_key(name)).unwrap();
         assert_eq!((second, next.as_str()), (list(&["c", "acme/a"]), ""));
         let mut all = list(&["b", "a"]);
-        assert_eq!(paginate(&mut all, 0, "", |name| group_label_key(name)).unwrap(), "");
+        assert_eq!(paginate(&mut all, 0, "", |name| group_label_sort_key(name)).unwrap(), "");
         assert_eq!(all, list(&["a", "b"]));
     }
 }

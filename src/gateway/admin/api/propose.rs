@@ -76,7 +76,7 @@ impl ScopedApi {
     }
 
     /// Changes a group's config, and returns the new revision once this gateway applies it to new sessions.
-    pub(crate) async fn change_config(
+    pub(crate) async fn propose_config_change(
         &self,
         group: &GroupRecord,
         actor: &Actor,
@@ -89,7 +89,7 @@ impl ScopedApi {
         let revision = self.propose(group, actor, command).await?;
         self.wait_for_snapshot(group.id, |view| view.revision >= revision).await;
         if !self.context.peers.is_standalone() {
-            let store = self.store.for_group(group)?;
+            let store = self.store.checked_for_group(group)?;
             if let Err(error) = view_store::save_now(&self.context.registry, store, group.id).await {
                 let error = &error as &dyn std::error::Error;
                 tracing::warn!(group = %group.id, error, "failed to save group state, so peer gateways may briefly be out of date");

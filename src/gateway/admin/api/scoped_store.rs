@@ -37,7 +37,7 @@ impl ScopedStore {
 
     /// Returns the unfiltered store, for reading or changing records that belong to `owner`. Fails if `owner`
     /// is outside the user's scope.
-    pub(crate) fn for_scope(&self, owner: &Scope) -> Result<&Store, Problem> {
+    pub(crate) fn checked_for_scope(&self, owner: &Scope) -> Result<&Store, Problem> {
         if self.scope.contains(owner) {
             return Ok(&self.store);
         }
@@ -45,9 +45,9 @@ impl ScopedStore {
         Err(Problem::not_found("scope", &owner.label().unwrap_or_default()))
     }
 
-    /// Like [`Self::for_scope`], for records that belong to `group`.
-    pub(crate) fn for_group(&self, group: &GroupRecord) -> Result<&Store, Problem> {
-        self.for_scope(&Scope::from(group))
+    /// Like [`Self::checked_for_scope`], for records that belong to `group`.
+    pub(crate) fn checked_for_group(&self, group: &GroupRecord) -> Result<&Store, Problem> {
+        self.checked_for_scope(&Scope::from(group))
     }
 
     pub(crate) async fn customers(&self) -> Result<Vec<CustomerRecord>> {
@@ -143,16 +143,16 @@ impl ScopedStore {
     }
 
     pub(crate) async fn session(&self, number: u64) -> Result<Option<SessionRecord>> {
-        self.filter_session(self.sessions.get(number)).await
+        self.session_if_in_scope(self.sessions.get(number)).await
     }
 
     pub(crate) async fn session_by_trace(&self, trace: TraceId) -> Result<Option<SessionRecord>> {
         // Take the newest. A trace has several records if a peer gateway retried the session.
         let filter = SessionFilter { trace: Some(trace), ended: true, limit: 1, ..Default::default() };
-        self.filter_session(self.search_sessions(&filter).await.0.pop()).await
+        self.session_if_in_scope(self.search_sessions(&filter).await.0.pop()).await
     }
 
-    async fn filter_session(&self, session: Option<SessionRecord>) -> Result<Option<SessionRecord>> {
+    async fn session_if_in_scope(&self, session: Option<SessionRecord>) -> Result<Option<SessionRecord>> {
         let Some(session) = session else { return Ok(None) };
         Ok(self.contains_group(session.group).await?.then_some(session))
     }

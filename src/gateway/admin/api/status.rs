@@ -13,11 +13,11 @@ use warren_api::{
     v1::{self, AgentStatus, GroupMember, GroupState, GroupStatus, MemberRole, ResourceHealth, UsageKind},
 };
 use warren_core::{
+    group_view::MembershipRole,
+    host_usage::{HostUsage, UsageMetric},
     id::{AgentId, Name},
     state::{DEFAULT_WEIGHT, HealthState, Revision},
     status::{ExplainedStatus, GroupHealth, MemberStatus as Status},
-    usage::{HostUsage, UsageMetric},
-    view::MembershipRole,
 };
 use warren_proxy::registry::{GroupHealthReport, GroupObservation};
 use warren_store::{AgentRecord, GroupRecord, clock::now_ms};
@@ -76,7 +76,7 @@ impl ScopedApi {
     }
 
     pub(crate) async fn load_overview(&self, group: GroupRecord) -> Result<GroupOverview, Problem> {
-        let agents = self.store.for_group(&group)?.agents().list_in_group(group.id).await?;
+        let agents = self.store.checked_for_group(&group)?.agents().list_in_group(group.id).await?;
         Ok(self.build_overview(group, agents))
     }
 
@@ -104,7 +104,7 @@ impl ScopedApi {
         if problem.reason != NO_AGENT_AVAILABLE {
             return problem;
         }
-        let agents = match self.store.for_group(group) {
+        let agents = match self.store.checked_for_group(group) {
             Ok(store) => store.agents().list_in_group(group.id).await,
             Err(_) => return problem,
         };
@@ -161,7 +161,7 @@ impl GroupOverview {
 
     /// Whether an agent has probed every resource as of `revision`. An agent that does not report its
     /// progress counts as done.
-    pub(crate) fn has_probed(&self, agent: AgentId, revision: Revision) -> bool {
+    pub(crate) fn has_probed_revision(&self, agent: AgentId, revision: Revision) -> bool {
         let member = self.observed.as_ref().and_then(|observed| observed.members.get(&agent));
         let report = member.and_then(|member| member.snapshot.as_deref());
         report.and_then(|report| report.self_report.probed_revision).is_none_or(|probed| probed >= revision)
@@ -201,7 +201,7 @@ impl GroupOverview {
         let health = self.health.evaluation.group;
 
         let mut members: Vec<_> =
-            self.listed_agent_ids().into_iter().map(|id| self.member_to_proto(id)).collect();
+            self.member_and_enrolled_ids().into_iter().map(|id| self.member_to_proto(id)).collect();
         members.sort_by(|one, other| one.name.cmp(&other.name));
         GroupStatus {
             group: self.group.name.to_string(),
@@ -221,7 +221,7 @@ impl GroupOverview {
 
     /// Returns the group's members and the agents that may still join. A revoked agent is included until the
     /// group has removed it.
-    fn listed_agent_ids(&self) -> BTreeSet<AgentId> {
+    fn member_and_enrolled_ids(&self) -> BTreeSet<AgentId> {
         let enrolled = self.agents.iter().filter(|agent| agent.revoked_s.is_none()).map(|agent| agent.id);
         let members = self.snapshot().into_iter().flat_map(|view| view.members.keys().copied());
         enrolled.chain(members).collect()

@@ -22,12 +22,12 @@ impl AuditRecorder {
     }
 
     /// Records a value that was replaced or removed.
-    pub(crate) fn record_old(&self, value: impl fmt::Display) {
+    pub(crate) fn record_old_value(&self, value: impl fmt::Display) {
         self.record_line(format!("- {value}"));
     }
 
     /// Records a value that was added.
-    pub(crate) fn record_new(&self, value: impl fmt::Display) {
+    pub(crate) fn record_new_value(&self, value: impl fmt::Display) {
         self.record_line(format!("+ {value}"));
     }
 

@@ -233,8 +233,11 @@ async fn agent_gets_no_certificate_until_approved() {
         .agent_id;
     let rejected = approve(&never_waited).await.unwrap_err();
     assert_eq!(code_and_reason(&rejected), (Code::FailedPrecondition, "not_pending_approval"));
-    let mut states: Vec<_> =
-        list().await.into_iter().map(|agent| warren_api::enums::ApiEnum::label(agent.status())).collect();
+    let mut states: Vec<_> = list()
+        .await
+        .into_iter()
+        .map(|agent| warren_api::enum_names::ApiEnum::label(agent.status()))
+        .collect();
     states.sort();
     assert_eq!(states, ["Awaiting setup", "Awaiting setup", "Revoked"]);
     let audit = gateway.context.store.audit_log().query(&AuditFilter::newest(100)).await.unwrap();

@@ -59,7 +59,12 @@ impl Agents for AdminServices {
             if admin_state != MemberAdminState::Enabled && !params.force {
                 api.ensure_not_last_available(&group, &agent).await?;
             }
-            api.audit_setting(&agent, "admin_state", |old| old.admin_state.as_str(), admin_state.as_str());
+            api.audit_agent_setting(
+                &agent,
+                "admin_state",
+                |old| old.admin_state.as_str(),
+                admin_state.as_str(),
+            );
             let command =
                 SetIntent { member: agent.id.to_string(), intent: params.admin_state, force: params.force };
             let revision = api.propose(&group, &actor, Command::Intent(command)).await?;
@@ -75,7 +80,7 @@ impl Agents for AdminServices {
                 convert::admin_state_from_proto(params.admin_state).map_or("?", |state| state.as_str());
             format!("{} {admin_state}{}", params.agent, if params.force { " (forced)" } else { "" })
         };
-        self.audited_change(request, "agents.set-admin-state", apply, subject).await
+        self.run_audited_change(request, "agents.set-admin-state", apply, subject).await
     }
 
     async fn get_log(&self, request: Request<GetAgentLogRequest>) -> RpcResult<AgentLog> {
@@ -90,13 +95,13 @@ impl Agents for AdminServices {
                 return Err(Problem::invalid_field("weight", message).with_reason("invalid_weight"));
             }
             let (agent, group) = api.find_unrevoked_agent(&params.agent).await?;
-            api.audit_setting(&agent, "weight", |old| old.weight, params.weight);
+            api.audit_agent_setting(&agent, "weight", |old| old.weight, params.weight);
             let command = SetWeight { member: agent.id.to_string(), weight: params.weight };
             let revision = api.propose(&group, &actor, Command::Weight(command)).await?;
             Ok(ChangeResponse { revision })
         };
         let subject = |params: &SetAgentWeightRequest| format!("{} {}", params.agent, params.weight);
-        self.audited_change(request, "agents.set-weight", apply, subject).await
+        self.run_audited_change(request, "agents.set-weight", apply, subject).await
     }
 
     async fn set_tier(&self, request: Request<SetAgentTierRequest>) -> RpcResult<ChangeResponse> {
@@ -106,13 +111,13 @@ impl Agents for AdminServices {
                 return Err(Problem::invalid_field("tier", message).with_reason("invalid_tier"));
             }
             let (agent, group) = api.find_unrevoked_agent(&params.agent).await?;
-            api.audit_setting(&agent, "tier", |old| old.tier, params.tier);
+            api.audit_agent_setting(&agent, "tier", |old| old.tier, params.tier);
             let command = SetTier { member: agent.id.to_string(), tier: params.tier };
             let revision = api.propose(&group, &actor, Command::Tier(command)).await?;
             Ok(ChangeResponse { revision })
         };
         let subject = |params: &SetAgentTierRequest| format!("{} {}", params.agent, params.tier);
-        self.audited_change(request, "agents.set-tier", apply, subject).await
+        self.run_audited_change(request, "agents.set-tier", apply, subject).await
     }
 
     async fn drill(&self, request: Request<DrillAgentRequest>) -> RpcResult<DrillAgentResponse> {
@@ -127,14 +132,14 @@ impl Agents for AdminServices {
                     format!("{} ({mode} for {seconds}s)", params.agent)
                 }
             };
-        self.audited_change(request, "agents.drill", apply, subject).await
+        self.run_audited_change(request, "agents.drill", apply, subject).await
     }
 
     async fn approve(&self, request: Request<ApproveAgentRequest>) -> RpcResult<ApproveAgentResponse> {
         let apply = |api: ScopedApi, actor: Actor, params: ApproveAgentRequest| async move {
             let agent = api.find_agent(&params.agent).await?;
             let group = api.load_agent_group(&agent).await?;
-            if api.store.for_group(&group)?.agents().approve(agent.id, now_s()).await? {
+            if api.store.checked_for_group(&group)?.agents().approve(agent.id, now_s()).await? {
                 info!(agent = %agent.id, name = %agent.name, actor = actor.0.label(), "agent approved");
                 return Ok(ApproveAgentResponse {});
             }
@@ -152,7 +157,7 @@ impl Agents for AdminServices {
             };
             Err(Problem::new(Code::FailedPrecondition, reason, message))
         };
-        self.audited_change(request, "agents.approve", apply, |params| params.agent.clone()).await
+        self.run_audited_change(request, "agents.approve", apply, |params| params.agent.clone()).await
     }
 
     async fn revoke(&self, request: Request<RevokeAgentRequest>) -> RpcResult<RevokeAgentResponse> {
@@ -166,7 +171,7 @@ impl Agents for AdminServices {
         let subject = |params: &RevokeAgentRequest| {
             format!("{}{}", params.agent, if params.force { " (forced)" } else { "" })
         };
-        self.audited_change(request, "agents.revoke", apply, subject).await
+        self.run_audited_change(request, "agents.revoke", apply, subject).await
     }
 }
 
@@ -176,7 +181,7 @@ impl ScopedApi {
     /// The removal can fail for lack of a quorum. Revoking the agent again retries it.
     async fn revoke_agent(&self, actor: &Actor, agent: AgentRecord) -> Result<RevokeAgentResponse, Problem> {
         let group = self.load_agent_group(&agent).await?;
-        self.store.for_group(&group)?.agents().revoke(agent.id, now_s()).await?;
+        self.store.checked_for_group(&group)?.agents().revoke(agent.id, now_s()).await?;
         let closed_tunnels = self.context.registry.disconnect_agent(group.id, agent.id, CloseReason::Revoked);
         info!(agent = %agent.id, group = group.label(), actor = actor.0.label(), closed_tunnels = closed_tunnels, "agent revoked");
         // Also needed for an agent that has not joined yet. While its certificate is valid, it could still
@@ -211,7 +216,7 @@ impl ScopedApi {
     }
 
     /// Records the old and the new value of an agent's setting in the audit entry.
-    fn audit_setting<T: Display>(
+    fn audit_agent_setting<T: Display>(
         &self,
         agent: &AgentRecord,
         setting: &str,
@@ -221,9 +226,9 @@ impl ScopedApi {
         let observed = self.context.registry.group(agent.group);
         let view = observed.and_then(|observed| observed.view.clone());
         if let Some(member) = view.as_ref().and_then(|view| view.members.get(&agent.id)) {
-            self.audit.record_old(format_args!("{setting} {}", current(member)));
+            self.audit.record_old_value(format_args!("{setting} {}", current(member)));
         }
-        self.audit.record_new(format_args!("{setting} {new}"));
+        self.audit.record_new_value(format_args!("{setting} {new}"));
     }
 
     pub(crate) async fn find_unrevoked_agent(

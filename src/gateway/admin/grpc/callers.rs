@@ -60,10 +60,10 @@ impl Callers for AdminServices {
                 created_s,
                 token_hash: bearer_secret::hash_secret(&token),
                 scram_verifier: Some(ScramVerifier::from_token(&token).to_base64()),
-                expires_s: api.caller_expiry(params.ttl, None, created_s)?,
+                expires_s: api.caller_token_expiry(params.ttl, None, created_s)?,
                 creator: Some(Creator::from(&actor.0)),
             };
-            let created = api.store.for_scope(&caller.scope)?.callers().create(&caller).await;
+            let created = api.store.checked_for_scope(&caller.scope)?.callers().create(&caller).await;
             created.map_err(|error| {
                 let name = caller.label();
                 let mut problem = Problem::from(error);
@@ -73,11 +73,15 @@ impl Callers for AdminServices {
                 problem
             })?;
             api.audit.set_scope(caller.scope.clone());
-            api.audit.record_new(format_args!("caller {}, {}", caller.id, describe_expiry(caller.expires_s)));
-            params.allow.iter().for_each(|grant| api.audit.record_new(format_args!("allow {grant}")));
+            api.audit.record_new_value(format_args!(
+                "caller {}, {}",
+                caller.id,
+                describe_expiry(caller.expires_s)
+            ));
+            params.allow.iter().for_each(|grant| api.audit.record_new_value(format_args!("allow {grant}")));
             api.build_token_response(caller, token).await
         };
-        self.audited_change(request, "callers.create", apply, |params| params.name.clone()).await
+        self.run_audited_change(request, "callers.create", apply, |params| params.name.clone()).await
     }
 
     async fn update(&self, request: Request<UpdateCallerRequest>) -> RpcResult<Caller> {
@@ -87,38 +91,38 @@ impl Callers for AdminServices {
             caller_to_proto(&caller, &groups)
                 .allow
                 .iter()
-                .for_each(|grant| api.audit.record_old(format_args!("allow {grant}")));
+                .for_each(|grant| api.audit.record_old_value(format_args!("allow {grant}")));
             caller.allow = api.parse_grants(&params.allow, &caller.scope).await?;
             // A token that predates the maximum lifetime must not gain access that lasts longer.
             let expires_s = cap_expiry(caller.expires_s, api.context.config.max_caller_lifetime, now_s());
             if expires_s != caller.expires_s {
-                api.audit.record_old(describe_expiry(caller.expires_s));
+                api.audit.record_old_value(describe_expiry(caller.expires_s));
                 caller.expires_s = expires_s;
-                api.audit.record_new(describe_expiry(caller.expires_s));
+                api.audit.record_new_value(describe_expiry(caller.expires_s));
             }
-            api.store.for_scope(&caller.scope)?.callers().update(&caller).await?;
+            api.store.checked_for_scope(&caller.scope)?.callers().update(&caller).await?;
             let caller = caller_to_proto(&caller, &groups);
-            caller.allow.iter().for_each(|grant| api.audit.record_new(format_args!("allow {grant}")));
+            caller.allow.iter().for_each(|grant| api.audit.record_new_value(format_args!("allow {grant}")));
             Ok(caller)
         };
-        self.audited_change(request, "callers.update", apply, |params| params.caller.clone()).await
+        self.run_audited_change(request, "callers.update", apply, |params| params.caller.clone()).await
     }
 
     async fn rotate(&self, request: Request<RotateCallerRequest>) -> RpcResult<CallerToken> {
         let apply = |api: ScopedApi, actor: Actor, params: RotateCallerRequest| async move {
             let mut caller = api.find_caller(&params.caller).await?;
-            api.audit.record_old(describe_expiry(caller.expires_s));
+            api.audit.record_old_value(describe_expiry(caller.expires_s));
             let (token, now_s) = (bearer_secret::generate_secret(), now_s());
             let previous_ttl_s = caller.expires_s.map(|expires_s| expires_s.saturating_sub(caller.created_s));
-            caller.expires_s = api.caller_expiry(params.ttl, previous_ttl_s, now_s)?;
+            caller.expires_s = api.caller_token_expiry(params.ttl, previous_ttl_s, now_s)?;
             caller.creator = Some(Creator::from(&actor.0));
             (caller.token_hash, caller.created_s) = (bearer_secret::hash_secret(&token), now_s);
             caller.scram_verifier = Some(ScramVerifier::from_token(&token).to_base64());
-            api.store.for_scope(&caller.scope)?.callers().rotate_token(&caller).await?;
-            api.audit.record_new(describe_expiry(caller.expires_s));
+            api.store.checked_for_scope(&caller.scope)?.callers().rotate_token(&caller).await?;
+            api.audit.record_new_value(describe_expiry(caller.expires_s));
             api.build_token_response(caller, token).await
         };
-        self.audited_change(request, "callers.rotate", apply, |params| params.caller.clone()).await
+        self.run_audited_change(request, "callers.rotate", apply, |params| params.caller.clone()).await
     }
 
     async fn list(&self, request: Request<ListCallersRequest>) -> RpcResult<ListCallersResponse> {
@@ -128,7 +132,7 @@ impl Callers for AdminServices {
         callers.retain(|caller| caller.label().contains(&params.search));
         let total = pagination::count_u32(&callers);
         let next = pagination::paginate(&mut callers, params.page_size, &params.page_token, |caller| {
-            pagination::scoped_name_key(&caller.scope, &caller.name)
+            pagination::scoped_name_sort_key(&caller.scope, &caller.name)
         })?;
         let callers = callers.iter().map(|caller| caller_to_proto(caller, &groups)).collect();
         Ok(Response::new(ListCallersResponse { callers, next_page_token: next, total_size: total }))
@@ -144,11 +148,11 @@ impl Callers for AdminServices {
     async fn delete(&self, request: Request<DeleteCallerRequest>) -> RpcResult<DeleteCallerResponse> {
         let apply = |api: ScopedApi, _, params: DeleteCallerRequest| async move {
             let caller = api.find_caller(&params.caller).await?;
-            api.store.for_scope(&caller.scope)?.callers().delete(caller.id).await?;
-            api.audit.record_old(format_args!("caller {}", caller.id));
+            api.store.checked_for_scope(&caller.scope)?.callers().delete(caller.id).await?;
+            api.audit.record_old_value(format_args!("caller {}", caller.id));
             Ok(DeleteCallerResponse {})
         };
-        self.audited_change(request, "callers.delete", apply, |params| params.caller.clone()).await
+        self.run_audited_change(request, "callers.delete", apply, |params| params.caller.clone()).await
     }
 }
 
@@ -157,7 +161,7 @@ impl ScopedApi {
     ///
     /// # Errors
     /// Fails if `ttl` exceeds the gateway's maximum.
-    fn caller_expiry(
+    fn caller_token_expiry(
         &self,
         ttl: Option<time::Duration>,
         default_s: Option<u64>,

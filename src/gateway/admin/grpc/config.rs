@@ -9,7 +9,7 @@ use warren_core::config::GroupDocument;
 
 use super::{AdminServices, RpcResult};
 use crate::{
-    api::{ScopedApi, ports::strip_listen_addresses},
+    api::{ScopedApi, listen_ports::strip_listen_addresses},
     error::Problem,
 };
 
@@ -23,7 +23,9 @@ impl Config for AdminServices {
         let group = api.find_group(&params.group).await?;
         let view = api.require_snapshot(&group).await?;
         let document = match params.revision.filter(|revision| *revision != view.revision) {
-            None => ConfigDocument { revision: view.revision, document: api.render_config(&group, &view) },
+            None => {
+                ConfigDocument { revision: view.revision, document: api.render_config_yaml(&group, &view) }
+            }
             Some(revision) => {
                 let history =
                     api.context.registry.config_history(group.id, 0).await.map_err(Problem::from)?;
@@ -41,20 +43,21 @@ impl Config for AdminServices {
             // Parse it here too, so that all errors are reported at once, even if the group is unreachable.
             let document = GroupDocument::parse("config", &params.document)
                 .map_err(|error| Problem { field: Some("document".into()), ..Problem::invalid(error) })?;
-            let ports = api.prepare_ports(&group, &actor, &document)?;
+            let ports = api.prebind_config_ports(&group, &actor, &document)?;
             let change = Change::Replace(document.config.to_yaml());
-            let revision = match api.change_config(&group, &actor, params.expected_revision, change).await {
-                Ok(revision) => Ok(revision),
-                // The change may still be applied, in which case its resources need their ports.
-                Err(problem) if problem.maybe_applied => Err(problem),
-                Err(problem) => return Err(problem),
-            };
+            let revision =
+                match api.propose_config_change(&group, &actor, params.expected_revision, change).await {
+                    Ok(revision) => Ok(revision),
+                    // The change may still be applied, in which case its resources need their ports.
+                    Err(problem) if problem.maybe_applied => Err(problem),
+                    Err(problem) => return Err(problem),
+                };
             for port in ports {
-                api.open_port(&group, &actor, port).await?;
+                api.commit_prepared_port(&group, &actor, port).await?;
             }
             Ok(ChangeResponse { revision: revision? })
         };
-        self.audited_change(request, "config.set", apply, |params| params.group.clone()).await
+        self.run_audited_change(request, "config.set", apply, |params| params.group.clone()).await
     }
 
     async fn get_history(&self, request: Request<GetConfigHistoryRequest>) -> RpcResult<ConfigHistory> {
@@ -77,11 +80,12 @@ impl Config for AdminServices {
         let apply = |api: ScopedApi, actor, params: RollbackConfigRequest| async move {
             let group = api.find_group(&params.group).await?;
             let change = Change::Rollback(params.revision);
-            let revision = api.change_config(&group, &actor, params.expected_revision, change).await?;
+            let revision =
+                api.propose_config_change(&group, &actor, params.expected_revision, change).await?;
             Ok(ChangeResponse { revision })
         };
         let subject =
             |params: &RollbackConfigRequest| format!("{} to revision {}", params.group, params.revision);
-        self.audited_change(request, "config.rollback", apply, subject).await
+        self.run_audited_change(request, "config.rollback", apply, subject).await
     }
 }

@@ -26,11 +26,11 @@ impl Customers for AdminServices {
             let id = CustomerId::from_random(rand::rng().random());
             let customer =
                 CustomerRecord { id, name: validate::parse_field("name", &params.name)?, created_s: now_s() };
-            api.store.for_scope(&Scope::All)?.customers().create(&customer).await?;
-            api.audit.record_new(format_args!("customer {}", customer.id));
+            api.store.checked_for_scope(&Scope::All)?.customers().create(&customer).await?;
+            api.audit.record_new_value(format_args!("customer {}", customer.id));
             Ok(customer_to_proto(customer, &[]))
         };
-        self.audited_change(request, "customers.create", apply, |params| params.name.clone()).await
+        self.run_audited_change(request, "customers.create", apply, |params| params.name.clone()).await
     }
 
     async fn list(&self, request: Request<ListCustomersRequest>) -> RpcResult<ListCustomersResponse> {
@@ -55,11 +55,11 @@ impl Customers for AdminServices {
     async fn delete(&self, request: Request<DeleteCustomerRequest>) -> RpcResult<DeleteCustomerResponse> {
         let apply = |api: ScopedApi, _, params: DeleteCustomerRequest| async move {
             let customer = api.find_customer(&params.customer).await?;
-            api.store.for_scope(&Scope::All)?.customers().delete(customer.id, now_s()).await?;
-            api.audit.record_old(format_args!("customer {}", customer.id));
+            api.store.checked_for_scope(&Scope::All)?.customers().delete(customer.id, now_s()).await?;
+            api.audit.record_old_value(format_args!("customer {}", customer.id));
             Ok(DeleteCustomerResponse {})
         };
-        self.audited_change(request, "customers.delete", apply, |params| params.customer.clone()).await
+        self.run_audited_change(request, "customers.delete", apply, |params| params.customer.clone()).await
     }
 }
 

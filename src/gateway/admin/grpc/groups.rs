@@ -42,13 +42,13 @@ impl Groups for AdminServices {
                 created_s: now_s(),
                 generation: FIRST_GENERATION,
             };
-            api.store.for_group(&group)?.groups().create(&group).await?;
+            api.store.checked_for_group(&group)?.groups().create(&group).await?;
             api.audit.set_scope(Scope::from(&group));
-            api.audit.record_new(format_args!("group {}", group.id));
+            api.audit.record_new_value(format_args!("group {}", group.id));
             api.context.registry.set_group_record(&group);
             Ok(group_to_proto(&api.build_overview(group, Vec::new())))
         };
-        self.audited_change(request, "groups.create", apply, |params| params.name.clone()).await
+        self.run_audited_change(request, "groups.create", apply, |params| params.name.clone()).await
     }
 
     async fn list(&self, request: Request<ListGroupsRequest>) -> RpcResult<ListGroupsResponse> {
@@ -64,7 +64,7 @@ impl Groups for AdminServices {
 
     async fn delete(&self, request: Request<DeleteGroupRequest>) -> RpcResult<DeleteGroupResponse> {
         let apply = |api: ScopedApi, _, params| async move { api.delete_group(params).await };
-        self.audited_change(request, "groups.delete", apply, |params| params.group.clone()).await
+        self.run_audited_change(request, "groups.delete", apply, |params| params.group.clone()).await
     }
 
     async fn get_status(&self, request: Request<GetGroupStatusRequest>) -> RpcResult<GroupStatus> {
@@ -81,7 +81,7 @@ impl Groups for AdminServices {
 impl ScopedApi {
     async fn delete_group(&self, request: DeleteGroupRequest) -> Result<DeleteGroupResponse, Problem> {
         let group = self.find_group_by_scoped_name(&request.group).await?;
-        let store = self.store.for_group(&group)?;
+        let store = self.store.checked_for_group(&group)?;
         let agents = store.agents().list_in_group(group.id).await?;
         let active_agents = agents.iter().filter(|agent| agent.revoked_s.is_none()).count();
         if active_agents > 0 && !request.force {
@@ -93,7 +93,7 @@ impl ScopedApi {
         }
         // Update the store first. From then on the group's agents are rejected, even if this process dies.
         let revoked = store.groups().delete(group.id, now_s()).await?;
-        self.audit.record_old(format_args!("group {}, agents {active_agents}", group.id));
+        self.audit.record_old_value(format_args!("group {}, agents {active_agents}", group.id));
         for agent in revoked {
             self.context.registry.disconnect_agent(group.id, agent, CloseReason::Revoked);
         }

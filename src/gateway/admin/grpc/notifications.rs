@@ -18,7 +18,7 @@ use crate::{api::ScopedApi, error::Problem};
 impl Notifications for AdminServices {
     async fn list(&self, request: Request<ListReceiversRequest>) -> RpcResult<ListReceiversResponse> {
         let api = self.scoped_api(&request)?;
-        let listed = api.context.receivers.list_status(api.store.for_scope(&Scope::All)?).await;
+        let listed = api.context.receivers.list_status(api.store.checked_for_scope(&Scope::All)?).await;
         let receivers = listed.map_err(Problem::from)?.into_iter().map(receiver_to_proto).collect();
         Ok(Response::new(ListReceiversResponse { receivers }))
     }
@@ -36,7 +36,7 @@ impl Notifications for AdminServices {
             })?;
             Ok(TestReceiverResponse { warning: warning.unwrap_or_default() })
         };
-        self.audited_change(request, "notifications.test", apply, |params| params.receiver.clone()).await
+        self.run_audited_change(request, "notifications.test", apply, |params| params.receiver.clone()).await
     }
 }
 

@@ -27,7 +27,7 @@ use super::{AdminServices, RpcResult};
 use crate::{
     api::{
         ScopedApi,
-        pagination::{self, count_u32, group_label_key},
+        pagination::{self, count_u32, group_label_sort_key},
         status::{GroupOverview, NO_AGENTS},
     },
     auth::Actor,
@@ -55,7 +55,7 @@ impl Resources for AdminServices {
                 .trim_end()
                 .to_owned()
         };
-        self.audited_change(request, "resources.create", apply, subject).await
+        self.run_audited_change(request, "resources.create", apply, subject).await
     }
 
     async fn list(&self, request: Request<ListResourcesRequest>) -> RpcResult<ListResourcesResponse> {
@@ -85,7 +85,7 @@ impl Resources for AdminServices {
         let total = count_u32(&matching);
         let next =
             pagination::paginate(&mut matching, params.page_size, &params.page_token, |(_, label, name)| {
-                format!("{}/{name}", group_label_key(label))
+                format!("{}/{name}", group_label_sort_key(label))
             })?;
         let page_groups: BTreeSet<_> = matching.iter().map(|(group, ..)| *group).collect();
         let groups = groups.into_iter().filter(|group| page_groups.contains(&group.id)).collect();
@@ -112,7 +112,7 @@ impl Resources for AdminServices {
     async fn update(&self, request: Request<UpdateResourceRequest>) -> RpcResult<ResourceView> {
         let apply = |api: ScopedApi, actor, params| async move { api.update_resource(&actor, params).await };
         let subject = |params: &UpdateResourceRequest| format!("{}/{}", params.group, params.name);
-        self.audited_change(request, "resources.update", apply, subject).await
+        self.run_audited_change(request, "resources.update", apply, subject).await
     }
 
     async fn delete(&self, request: Request<DeleteResourceRequest>) -> RpcResult<ChangeResponse> {
@@ -120,15 +120,16 @@ impl Resources for AdminServices {
             let name: Name = validate::parse_field("name", &params.name)?;
             let group = api.find_group(&params.group).await?;
             let change = Change::Delete(name.to_string());
-            let revision = api.change_config(&group, &actor, params.expected_revision, change).await?;
+            let revision =
+                api.propose_config_change(&group, &actor, params.expected_revision, change).await?;
             if let Some(address) = api.context.ingress.address(group.id, &name) {
-                api.audit.record_old(format_args!("listen {address}"));
+                api.audit.record_old_value(format_args!("listen {address}"));
             }
             api.context.ingress.close(group.id, &name).await;
             Ok(ChangeResponse { revision })
         };
         let subject = |params: &DeleteResourceRequest| format!("{}/{}", params.group, params.name);
-        self.audited_change(request, "resources.delete", apply, subject).await
+        self.run_audited_change(request, "resources.delete", apply, subject).await
     }
 
     async fn test(&self, request: Request<TestResourceRequest>) -> RpcResult<TestResourceResponse> {
@@ -160,20 +161,21 @@ impl ScopedApi {
         let mut reservation = self.reserve_port(&group, actor, &name, listen.as_deref())?;
         reservation.persist().await?;
         let change = Change::Create(convert::resource(&name, &settings, 0));
-        let revision = match self.change_config(&group, actor, request.expected_revision, change).await {
-            Ok(revision) => revision,
-            Err(problem) => {
-                if problem.maybe_applied {
-                    // If the change is never applied, the port is released like that of a deleted resource.
-                    reservation.commit().await?;
-                } else {
-                    reservation.release().await;
+        let revision =
+            match self.propose_config_change(&group, actor, request.expected_revision, change).await {
+                Ok(revision) => revision,
+                Err(problem) => {
+                    if problem.maybe_applied {
+                        // If the change is never applied, the port is released like that of a deleted resource.
+                        reservation.commit().await?;
+                    } else {
+                        reservation.release().await;
+                    }
+                    return Err(problem);
                 }
-                return Err(problem);
-            }
-        };
+            };
         let address = reservation.commit().await?;
-        self.audit.record_new(format_args!("listen {address}"));
+        self.audit.record_new_value(format_args!("listen {address}"));
         let resource = SnapshotResource { resource: settings, revision };
         let described = self.describe_after_first_probe(group, &name, &resource).await?;
         Ok(ResourceView { listen: address.to_string(), ..described })
@@ -210,7 +212,7 @@ impl ScopedApi {
         let unknown = || Problem::not_found("resource", name.as_str());
         let port = match request.listen.as_deref().filter(|listen| !listen.is_empty()) {
             Some(listen) if self.require_snapshot(&group).await?.resources.contains_key(&name) => {
-                self.prepare_port(&group, actor, &name, &self.expand_listen_address(listen))?
+                self.prebind_port(&group, actor, &name, &self.expand_listen_address(listen))?
             }
             Some(_) => return Err(unknown()),
             None => None,
@@ -239,7 +241,7 @@ impl ScopedApi {
                 break;
             }
             let change = Change::Put(convert::resource(&name, &resource, 0));
-            match self.change_config(&group, actor, Some(expected), change).await {
+            match self.propose_config_change(&group, actor, Some(expected), change).await {
                 Ok(_) => break,
                 Err(problem)
                     if problem.reason == "revision_conflict"
@@ -252,7 +254,7 @@ impl ScopedApi {
             }
         }
         if let Some(port) = port {
-            self.open_port(&group, actor, port).await?;
+            self.commit_prepared_port(&group, actor, port).await?;
         }
         self.describe_resource(group, name.as_str()).await
     }
@@ -288,7 +290,7 @@ pub(crate) fn resource_to_proto(
     let members: Vec<_> = overview.snapshot().into_iter().flat_map(|view| view.members.keys()).collect();
     let serving = members.iter().map(|id| **id).filter(|id| overview.accepts_sessions(*id));
     let (probed, pending): (Vec<AgentId>, Vec<AgentId>) =
-        serving.partition(|id| overview.has_probed(*id, resource.revision));
+        serving.partition(|id| overview.has_probed_revision(*id, resource.revision));
     let healthy = probed.iter().filter(|&&id| {
         overview.snapshot().map_or(HealthState::Up, |view| view.resource_status(id, name)) == HealthState::Up
     });

@@ -35,7 +35,7 @@ impl Secrets for AdminServices {
             Ok(info.map(|info| secret_to_proto(&group, info)).unwrap_or_default())
         };
         let subject = |params: &SetSecretRequest| format!("{}/{}", params.group, params.name);
-        self.audited_change(request, "secrets.set", apply, subject).await
+        self.run_audited_change(request, "secrets.set", apply, subject).await
     }
 
     async fn list(&self, request: Request<ListSecretsRequest>) -> RpcResult<ListSecretsResponse> {
@@ -58,7 +58,7 @@ impl Secrets for AdminServices {
             Ok(DeleteSecretResponse {})
         };
         let subject = |params: &DeleteSecretRequest| format!("{}/{}", params.group, params.name);
-        self.audited_change(request, "secrets.delete", apply, subject).await
+        self.run_audited_change(request, "secrets.delete", apply, subject).await
     }
 }
 

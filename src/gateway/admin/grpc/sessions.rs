@@ -98,7 +98,7 @@ impl Sessions for AdminServices {
         let mut failures = PeerFailures::new();
         if let (Some(fanout), Some((id, at)), false) = (fanout, remote, is_complete) {
             let on_response = |gateway, response| {
-                found = Some(merge::more_informative(
+                found = Some(merge::pick_fuller_record(
                     found.take(),
                     convert::qualify_session_id(response, gateway),
                 ))
@@ -156,7 +156,7 @@ impl Sessions for AdminServices {
                 Err(merge::session_not_found_error(&params.id, &failures))
             }
         };
-        self.audited_change(request, "sessions.terminate", apply, |params| params.id.clone()).await
+        self.run_audited_change(request, "sessions.terminate", apply, |params| params.id.clone()).await
     }
 }
 

@@ -34,7 +34,7 @@ pub(crate) const MAX_TOKEN_LIFETIME: Duration = Duration::from_secs(365 * 86_400
 impl Tokens for AdminServices {
     async fn create(&self, request: Request<CreateTokenRequest>) -> RpcResult<CreateTokenResponse> {
         let apply = |api: ScopedApi, actor, params| async move { api.create_token(&actor, params).await };
-        self.audited_change(request, "tokens.create", apply, |params| params.group.clone()).await
+        self.run_audited_change(request, "tokens.create", apply, |params| params.group.clone()).await
     }
 
     async fn list(&self, request: Request<ListTokensRequest>) -> RpcResult<ListTokensResponse> {
@@ -61,21 +61,21 @@ impl Tokens for AdminServices {
     async fn rotate(&self, request: Request<RotateTokensRequest>) -> RpcResult<RotateTokensResponse> {
         let apply = |api: ScopedApi, _, params: RotateTokensRequest| async move {
             let group = api.find_group(&params.group).await?;
-            let generation = api.store.for_group(&group)?.tokens().rotate(group.id).await?;
-            api.audit.record_old(format_args!("generation {}", group.generation));
-            api.audit.record_new(format_args!("generation {generation}"));
+            let generation = api.store.checked_for_group(&group)?.tokens().invalidate_all(group.id).await?;
+            api.audit.record_old_value(format_args!("generation {}", group.generation));
+            api.audit.record_new_value(format_args!("generation {generation}"));
             Ok(RotateTokensResponse { generation })
         };
-        self.audited_change(request, "tokens.rotate", apply, |params| params.group.clone()).await
+        self.run_audited_change(request, "tokens.rotate", apply, |params| params.group.clone()).await
     }
 
     async fn revoke(&self, request: Request<RevokeTokenRequest>) -> RpcResult<RevokeTokenResponse> {
         let apply = |api: ScopedApi, _, params: RevokeTokenRequest| async move {
             let (token, group) = api.find_token(&params.id).await?;
-            api.store.for_group(&group)?.tokens().revoke(token.id, now_s()).await?;
+            api.store.checked_for_group(&group)?.tokens().revoke(token.id, now_s()).await?;
             Ok(RevokeTokenResponse {})
         };
-        self.audited_change(request, "tokens.revoke", apply, |params| params.id.clone()).await
+        self.run_audited_change(request, "tokens.revoke", apply, |params| params.id.clone()).await
     }
 }
 
@@ -120,9 +120,9 @@ impl ScopedApi {
             error!(error = error_chain(&sign_error), "failed to sign registration token");
             Problem::new(Code::Internal, sign_error.reason(), sign_error.to_string())
         })?;
-        self.store.for_group(&group)?.tokens().create(&record).await?;
+        self.store.checked_for_group(&group)?.tokens().create(&record).await?;
         let uses = record.max_uses.map_or_else(|| "unlimited".to_owned(), |uses| uses.to_string());
-        self.audit.record_new(format_args!(
+        self.audit.record_new_value(format_args!(
             "token {}, max uses {uses}, expires {}",
             record.id,
             format_timestamp(record.expires_s)

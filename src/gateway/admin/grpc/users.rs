@@ -5,7 +5,7 @@ use std::time::Duration;
 use rand::Rng;
 use tonic::{Code, Request, Response};
 use warren_api::{
-    enums::ApiEnum,
+    enum_names::ApiEnum,
     time,
     v1::{
         self, CreateUserRequest, CreateUserResponse, DeleteUserRequest, DeleteUserResponse, GetUserRequest,
@@ -59,10 +59,10 @@ impl Users for AdminServices {
                 previous_token: None,
                 creator: Some(Creator::from(&actor.0)),
             };
-            api.store.for_scope(&user.scope)?.users().create(&user).await?;
+            api.store.checked_for_scope(&user.scope)?.users().create(&user).await?;
             api.audit.set_scope(user.scope.clone());
             let expiry = describe_expiry(user.token.expires_s);
-            api.audit.record_new(format_args!("user {}, token {expiry}", user.id));
+            api.audit.record_new_value(format_args!("user {}, token {expiry}", user.id));
             Ok(CreateUserResponse { user: Some(user_to_proto(&user, now_s())), token: secret })
         };
         let subject = |params: &CreateUserRequest| {
@@ -70,14 +70,14 @@ impl Users for AdminServices {
             let scope = scope.map(|scope| format!("{scope}/")).unwrap_or_default();
             format!("{scope}{} {}", params.name, params.role().json_name())
         };
-        self.audited_change(request, "users.create", apply, subject).await
+        self.run_audited_change(request, "users.create", apply, subject).await
     }
 
     async fn list(&self, request: Request<ListUsersRequest>) -> RpcResult<ListUsersResponse> {
         let mut users = self.scoped_api(&request)?.store.users().await.map_err(Problem::from)?;
         let (params, total, now_s) = (request.get_ref(), pagination::count_u32(&users), now_s());
         let next = pagination::paginate(&mut users, params.page_size, &params.page_token, |user| {
-            pagination::scoped_name_key(&user.scope, &user.name)
+            pagination::scoped_name_sort_key(&user.scope, &user.name)
         })?;
         let users = users.iter().map(|user| user_to_proto(user, now_s)).collect();
         Ok(Response::new(ListUsersResponse { users, next_page_token: next, total_size: total }))
@@ -98,29 +98,29 @@ impl Users for AdminServices {
                     format!("user `{}` signs in with SSO and has no API token to renew", user.label());
                 return Err(Problem::new(Code::FailedPrecondition, "sso_user", message));
             }
-            api.audit.record_old(format_args!("token {}", describe_expiry(user.token.expires_s)));
+            api.audit.record_old_value(format_args!("token {}", describe_expiry(user.token.expires_s)));
             let previous_ttl_s =
                 user.token.expires_s.map(|expires_s| expires_s.saturating_sub(user.token.created_s));
             let lifetime_s = ttl.or(previous_ttl_s).unwrap_or_default();
             let (secret, token) = generate_token(lifetime_s, now_s());
-            user.renew(token, overlap.unwrap_or_default());
+            user.rotate_token(token, overlap.unwrap_or_default());
             // Whoever holds the token could otherwise hide its origin by renewing it.
             if actor.0.id != user.id {
                 user.creator = Some(Creator::from(&actor.0));
             }
-            api.store.for_scope(&user.scope)?.users().update_token(&user).await?;
-            api.audit.record_new(format_args!("token {}", describe_expiry(user.token.expires_s)));
+            api.store.checked_for_scope(&user.scope)?.users().update_token(&user).await?;
+            api.audit.record_new_value(format_args!("token {}", describe_expiry(user.token.expires_s)));
             Ok(RenewUserResponse { user: Some(user_to_proto(&user, now_s())), token: secret })
         };
-        self.audited_change(request, "users.renew", apply, |params| params.user.clone()).await
+        self.run_audited_change(request, "users.renew", apply, |params| params.user.clone()).await
     }
 
     async fn delete(&self, request: Request<DeleteUserRequest>) -> RpcResult<DeleteUserResponse> {
         let apply = |api: ScopedApi, _, params: DeleteUserRequest| async move {
             let id = match api.find_user(&params.user).await {
                 Ok(user) => {
-                    api.store.for_scope(&user.scope)?.users().delete(user.id, now_s()).await?;
-                    api.audit.record_old(format_args!("user {}, {}", user.id, user.role));
+                    api.store.checked_for_scope(&user.scope)?.users().delete(user.id, now_s()).await?;
+                    api.audit.record_old_value(format_args!("user {}, {}", user.id, user.role));
                     user.id
                 }
                 Err(problem) if params.revoke_tokens && problem.code == Code::NotFound => {
@@ -130,7 +130,7 @@ impl Users for AdminServices {
             };
             api.list_or_revoke_issued_credentials(id, params.revoke_tokens).await
         };
-        self.audited_change(request, "users.delete", apply, |params| params.user.clone()).await
+        self.run_audited_change(request, "users.delete", apply, |params| params.user.clone()).await
     }
 
     async fn whoami(&self, request: Request<WhoamiRequest>) -> RpcResult<WhoamiResponse> {
@@ -138,7 +138,7 @@ impl Users for AdminServices {
         // The request may use the user's previous token, which has its own expiration time.
         let token = bearer_token(&request);
         let expires_s = user
-            .token_expiry(|hash| bearer_secret::matches_hash(token, hash))
+            .matching_token_expiry(|hash| bearer_secret::matches_hash(token, hash))
             .filter(|expiry_s| *expiry_s != u64::MAX);
         Ok(Response::new(WhoamiResponse {
             user: Some(user_to_proto(&user, now_s())),
@@ -157,10 +157,10 @@ impl Users for AdminServices {
             return Ok(Response::new(SignOutResponse {}));
         }
         let apply = |api: ScopedApi, _, _| async move {
-            api.store.for_scope(&user.scope)?.users().sign_out(&hash, now_s()).await?;
+            api.store.checked_for_scope(&user.scope)?.users().end_sso_session(&hash, now_s()).await?;
             Ok(SignOutResponse {})
         };
-        self.audited_change(request, "users.sign-out", apply, |_| String::new()).await
+        self.run_audited_change(request, "users.sign-out", apply, |_| String::new()).await
     }
 }
 

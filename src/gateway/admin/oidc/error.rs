@@ -5,7 +5,7 @@ use thiserror::Error;
 use warren_identity::IdTokenError;
 use warren_store::StoreError;
 
-use super::http::{ProviderRequestError, sanitize};
+use super::provider_request::{ProviderRequestError, sanitize};
 use crate::error::Problem;
 
 #[derive(Debug, Error)]

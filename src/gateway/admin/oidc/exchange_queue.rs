@@ -18,8 +18,8 @@ use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
     time::{sleep, timeout},
 };
-use warren_core::{admission::client_source_address, rate_limit::RateLimit};
-use warren_net::admission::Pool;
+use warren_core::{preauth_admission::client_source_address, rate_limit::RateLimit};
+use warren_net::preauth_pool::Pool;
 
 use super::{
     attempt::{ATTEMPT_LIFETIME, SignInAttempt},

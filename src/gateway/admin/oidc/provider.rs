@@ -22,7 +22,7 @@ use super::{
     attempt::SignInAttempt,
     claims,
     error::SignInError,
-    http::{ProviderRequest, fetch_json, send},
+    provider_request::{ProviderRequest, fetch_json, send},
 };
 
 /// Deadline for all requests to the provider that one browser request causes.
@@ -134,7 +134,7 @@ impl OidcClient {
         let json = fetch_json(&self.config, ProviderRequest::get(&url)).await?;
         let endpoints = DiscoveryDocument::deserialize(json).map_err(|_| SignInError::InvalidDiscovery)?;
         if endpoints.issuer != *issuer {
-            return Err(SignInError::IssuerMismatch(super::http::sanitize(&endpoints.issuer)));
+            return Err(SignInError::IssuerMismatch(super::provider_request::sanitize(&endpoints.issuer)));
         }
         if !endpoints.authorization_endpoint.starts_with("https://") {
             return Err(SignInError::InvalidDiscovery);

@@ -107,7 +107,7 @@ impl MergeableList for ListAgentsResponse {
 impl ScopedApi {
     /// Replaces the entries of the `remote_groups` in `list` with those from peer gateways that have a tunnel
     /// to them.
-    pub(crate) async fn fill_from_peers<M: Message, L: MergeableList>(
+    pub(crate) async fn merge_peer_lists<M: Message, L: MergeableList>(
         &self,
         fanout: Option<FanoutContext>,
         request: &M,
@@ -185,7 +185,7 @@ impl ScopedApi {
     }
 
     /// Whether none of the group's agents is connected to this gateway.
-    pub(crate) fn is_remote_group(&self, group: GroupId) -> bool {
+    pub(crate) fn lacks_local_tunnel(&self, group: GroupId) -> bool {
         !self.context.registry.has_tunnels(group)
     }
 }

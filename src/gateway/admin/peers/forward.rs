@@ -42,8 +42,8 @@ use crate::{
     auth::{self, Actor},
     error::{NO_AGENT_AVAILABLE, Problem},
     framing::{FRAME_HEADER_BYTES, MAX_REQUEST_BYTES, MAX_RESPONSE_BYTES, unreadable_body_error},
-    methods::{self, RoutingTarget},
-    state::ApiState,
+    method_table::{self, RoutingTarget},
+    preauth_limits::ApiState,
 };
 
 /// Marks a request that a peer gateway has forwarded.
@@ -85,7 +85,7 @@ pub(crate) async fn forward_middleware(
     let peers = state.context.peers.clone();
     let is_forwarded = request.headers().contains_key(FORWARDED_HEADER);
     // Enrollment methods are not in the table.
-    let Some(spec) = methods::find_spec(auth::method_name(request.uri())) else {
+    let Some(spec) = method_table::find_spec(auth::method_name(request.uri())) else {
         return next.run(request).await;
     };
     if spec.fans_out && !is_forwarded && !peers.is_standalone() {

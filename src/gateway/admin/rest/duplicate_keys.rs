@@ -6,7 +6,7 @@ use std::{collections::BTreeSet, fmt};
 use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 
 /// Returns the path of the first key that occurs twice in one object, such as `postgres.user`.
-pub(super) fn find_first(json: &[u8]) -> Option<String> {
+pub(super) fn find_duplicate_key(json: &[u8]) -> Option<String> {
     let DuplicateKeyPath(path) = serde_json::from_slice(json).ok()?;
     path.map(|path| path.trim_start_matches('.').to_owned())
 }
@@ -69,7 +69,7 @@ mod tests {
             (r#"{"a": 1, "\u0061": 2}"#, Some("a")),
             (r#"{"a": [{}, {"b": {"c": 1, "c": 2}}], "d": 1}"#, Some("a[1].b.c")),
         ] {
-            assert_eq!(find_first(json.as_bytes()).as_deref(), path, "{json}");
+            assert_eq!(find_duplicate_key(json.as_bytes()).as_deref(), path, "{json}");
         }
     }
 }

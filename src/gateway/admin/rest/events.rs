@@ -33,7 +33,7 @@ use tonic::Code;
 use tower::ServiceExt;
 use warren_proxy::client_info::ClientInfo;
 
-use crate::{auth, error::Problem, state::ApiState};
+use crate::{auth, error::Problem, preauth_limits::ApiState};
 
 mod limits;
 
@@ -73,7 +73,7 @@ async fn open_stream(
     // Poll in a separate task, so that a stalled client cannot hold up the polls of other streams.
     tokio::spawn(async move {
         let all: FuturesUnordered<_> =
-            watches.iter().map(|(name, uri)| poller.poll_until_end(name, uri)).collect();
+            watches.iter().map(|(name, uri)| poller.stream_watch_changes(name, uri)).collect();
         tokio::select! {
             _ = all.any(|ended| async move { ended == WatchEnd::Stream }) => {}
             () = poller.events.closed() => {}
@@ -124,10 +124,10 @@ enum WatchEnd {
 }
 
 impl StreamPoller {
-    async fn poll_until_end(&self, name: &str, uri: &Uri) -> WatchEnd {
+    async fn stream_watch_changes(&self, name: &str, uri: &Uri) -> WatchEnd {
         let (name, hasher, mut last) = (Value::from(name), RandomState::new(), None);
         loop {
-            let (status, body) = self.permit.run_throttled(self.poll_once(uri)).await;
+            let (status, body) = self.permit.run_throttled(self.fetch_watched_path(uri)).await;
             let hash = hasher.hash_one(&body);
             if last.replace(hash) != Some(hash) {
                 let text = String::from_utf8_lossy(&body);
@@ -154,7 +154,7 @@ impl StreamPoller {
         }
     }
 
-    async fn poll_once(&self, uri: &Uri) -> (StatusCode, Bytes) {
+    async fn fetch_watched_path(&self, uri: &Uri) -> (StatusCode, Bytes) {
         let mut request = Request::new(Body::empty());
         *request.uri_mut() = uri.clone();
         request.headers_mut().extend(self.token.clone().map(|token| (AUTHORIZATION, token)));

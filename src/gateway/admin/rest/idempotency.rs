@@ -26,7 +26,7 @@ use crate::{
     auth,
     error::{NO_AGENT_AVAILABLE, Problem},
     framing::{MAX_REQUEST_BYTES, unreadable_body_error},
-    state::ApiState,
+    preauth_limits::ApiState,
 };
 
 pub(super) const KEY_HEADER: &str = "Idempotency-Key";
@@ -45,10 +45,10 @@ pub(super) async fn idempotency_middleware(
     let Some(key) = key.map(|key| hash_secret(&STANDARD.encode(key))) else {
         return next.run(request).await;
     };
-    Box::pin(run_once(state, &operation, key, request, next)).await.into_response()
+    Box::pin(run_or_replay(state, &operation, key, request, next)).await.into_response()
 }
 
-async fn run_once(
+async fn run_or_replay(
     state: ApiState,
     operation: &RestOperation,
     key: [u8; 32],
@@ -90,7 +90,7 @@ async fn run_once(
                 .seal(SEAL_CONTEXT, &serde_json::to_vec(&saved).map_err(internal_error)?)
                 .map_err(internal_error)?;
             let response = saved.may_have_changed().then_some(sealed.as_str());
-            if let Err(error) = store.idempotency_keys().finish(&keyed, response).await {
+            if let Err(error) = store.idempotency_keys().complete_or_release(&keyed, response).await {
                 warn!(error = &error as &dyn Error, "failed to save the response for an idempotency key");
             }
         }

@@ -11,7 +11,7 @@ use prost_reflect::{
     SerializeOptions,
 };
 use serde_json::{Map, Value};
-use warren_api::{enums::json_name, time};
+use warren_api::{enum_names::json_name, time};
 
 use crate::{error::Problem, validate};
 

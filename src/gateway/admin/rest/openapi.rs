@@ -10,7 +10,7 @@ use super::{
     json::{DURATION, MAX_INTEGER, TIMESTAMP, enum_names},
     operations::{RestOperation, leading_comment},
 };
-use crate::methods;
+use crate::method_table;
 
 const DESCRIPTION: &str = "The Warren admin API. Authenticate with the header `Authorization: Bearer TOKEN`.\n\n\
     You can refer to groups, customers and agents by name or by ID. In a URL path, encode a slash in a name as `%2F`.\n\n\
@@ -53,7 +53,8 @@ pub(crate) fn build_document(ops: &[RestOperation]) -> Value {
 
 fn operation_object(op: &RestOperation) -> Value {
     let (service, method) = op.name.split_once('/').unwrap_or_default();
-    let role = methods::find_spec(&op.name).map(|spec| format!("\n\nMinimum role: `{}`.", spec.min_role));
+    let role =
+        method_table::find_spec(&op.name).map(|spec| format!("\n\nMinimum role: `{}`.", spec.min_role));
     let mut operation = json!({
         "operationId": format!("{}{method}", service.to_lowercase()),
         "tags": [service],

@@ -127,7 +127,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
-    use crate::methods::METHODS;
+    use crate::method_table::METHODS;
 
     #[test]
     fn every_method_has_unique_rest_path() {

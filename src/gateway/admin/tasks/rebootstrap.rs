@@ -107,8 +107,15 @@ async fn restore_config(registry: &Registry, store: &Store, group: GroupId) {
             info!(%group, revision, "restored the group's config after the group was bootstrapped again");
             let (subject, revision_line) =
                 (format!("{group} revision {revision}"), audit::revision_line(revision));
-            audit::write_with_changes(store, ACTOR, RESTORE_ACTION, &subject, "ok", vec![revision_line])
-                .await;
+            audit::write_entry_with_changes(
+                store,
+                ACTOR,
+                RESTORE_ACTION,
+                &subject,
+                "ok",
+                vec![revision_line],
+            )
+            .await;
             if let Err(error) = store.bootstrap().delete_saved_config(group).await {
                 warn!(%group, error = &error as &dyn Error, "failed to mark group config as restored");
             }

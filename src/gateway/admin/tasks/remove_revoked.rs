@@ -44,12 +44,12 @@ impl RevokedMemberRemover {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
-            self.remove_due_members(Instant::now()).await;
+            self.remove_revoked_members(Instant::now()).await;
         }
     }
 
     /// Proposes at most one removal per group, for all groups concurrently.
-    pub(crate) async fn remove_due_members(&mut self, now: Instant) {
+    pub(crate) async fn remove_revoked_members(&mut self, now: Instant) {
         self.retry_at.retain(|_, at| *at > now);
         let due =
             self.registry.views().into_iter().filter(|(_, view)| view.quorum).filter_map(|(group, view)| {

@@ -47,7 +47,7 @@ pub async fn run(registry: Registry, store: Store) {
             if checked.get(&group).is_some_and(|checked| *checked >= revision) {
                 continue;
             }
-            match reconcile_group(&registry, &store, group, revision).await {
+            match audit_missing_revisions(&registry, &store, group, revision).await {
                 Ok(()) => drop(checked.insert(group, revision)),
                 Err(error) => {
                     warn!(%group, error = &error as &dyn Error, "failed to compare config changes with the audit log, retrying");
@@ -58,7 +58,7 @@ pub async fn run(registry: Registry, store: Store) {
     }
 }
 
-async fn reconcile_group(
+async fn audit_missing_revisions(
     registry: &Registry,
     store: &Store,
     group: GroupId,
@@ -77,7 +77,7 @@ async fn reconcile_group(
     // Agents report the revision and could inflate it, so limit the number of entries.
     let revisions = from.max(to.saturating_sub(MAX_HISTORY_ENTRIES as u64)) + 1..=to;
     let scan = AuditScan::search(store, group, since_ms, revisions.clone()).await?;
-    if scan.found_all() {
+    if scan.found_all_revisions() {
         store.snapshots().advance_audited_revision(group, from, to).await?;
         return Ok(());
     }
@@ -94,7 +94,7 @@ async fn reconcile_group(
             }
             let changes = history_entry.map(|entry| entry.diff.clone()).unwrap_or_default();
             let subject = format!("{group} revision {revision}");
-            audit::write_with_changes(store, &actor, "config.write", &subject, &outcome, changes).await;
+            audit::write_entry_with_changes(store, &actor, "config.write", &subject, &outcome, changes).await;
         }
     }
     Ok(())
@@ -107,7 +107,7 @@ fn attribute_unaudited_change(
     scan: &AuditScan,
 ) -> Option<(String, String)> {
     let author = history_entry.map_or("", |entry| entry.author.as_str());
-    if scan.accounts_for(revision, author) {
+    if scan.explains_revision(revision, author) {
         return None;
     }
     let via_agent = history_entry.map_or("", |entry| entry.via_agent.as_str());

@@ -27,10 +27,10 @@ use warren_api::{
     },
 };
 use warren_core::{
+    group_view::{GroupView, MembershipRole},
     id::{AgentId, GroupId},
     quorum_view::VoterSet,
     state::{GroupCommand, GroupState, Proposal, RequestId},
-    view::{GroupView, MembershipRole},
 };
 use warren_identity::PeerIdentity;
 use warren_tunnel::{Budget, CloseReason, Hello, OpenResult, SessionKind, TunnelHandle, echo};

@@ -100,7 +100,7 @@ impl TestGateway {
             sessions,
             peers: Default::default(),
             gateway,
-            ca: foundation.authority,
+            ca: foundation.ca,
             token_key: foundation.token_key,
             config,
             receivers: Receivers::new(Vec::new(), "https://gateway"),

@@ -15,7 +15,7 @@ use super::{
     gateway::{RawResponse, TestGateway},
     transport::Transport,
 };
-use crate::methods::METHODS;
+use crate::method_table::METHODS;
 
 /// The IDs or the names of one tenant's records.
 #[derive(Debug, Clone, Default)]

@@ -171,7 +171,7 @@ async fn sso_session_expires_and_cannot_be_renewed() {
             previous_token: None,
             creator: None,
         };
-        gateway.context.store.users().sign_in(&sso_user, now_s).await.unwrap();
+        gateway.context.store.users().start_sso_session(&sso_user, now_s).await.unwrap();
         gateway.client(&token)
     };
     let (inside, ended) = (sign_in(1, now_s + 3_600).await, sign_in(2, now_s).await);

@@ -1,5 +1,5 @@
 use super::*;
-use crate::{Alert, AlertKind, state::AlertTracker};
+use crate::{Alert, AlertKind, alert_tracker::AlertTracker};
 
 /// Returns the changes of a group when an agent stops responding, and when it recovers.
 fn firing_and_resolved(group: &str) -> [GroupChanges; 2] {
@@ -29,14 +29,14 @@ fn simultaneous_changes_are_batched_up_to_group_limit() {
     for number in 0..300 {
         let [firing, _] = firing_and_resolved(&format!("site-{number}"));
         outbox.enqueue(firing, 1_000 + number * 10);
-        assert!(!outbox.flush(1_000 + number * 10, || unreachable!()));
+        assert!(!outbox.start_batch_if_due(1_000 + number * 10, || unreachable!()));
     }
-    assert!(outbox.flush(5_000, || "m1".into()));
+    assert!(outbox.start_batch_if_due(5_000, || "m1".into()));
     let (notification, to) = outbox.due_notification(5_000).unwrap();
     assert_eq!((notification.groups.len(), notification.omitted_groups, to.len()), (200, 100, 0));
-    assert_eq!(outbox.pending_groups(), 300);
+    assert_eq!(outbox.pending_group_count(), 300);
     assert_eq!(outbox.record_attempt(DELIVERED, 5_100, 0), DeliveryStatus::Sent);
-    assert_eq!((outbox.due_notification(99_000), outbox.pending_groups()), (None, 0));
+    assert_eq!((outbox.due_notification(99_000), outbox.pending_group_count()), (None, 0));
 }
 
 #[test]
@@ -44,7 +44,7 @@ fn failed_notification_is_retried_with_same_id_then_dropped() {
     let mut outbox = Outbox::default();
     let [firing, resolved] = firing_and_resolved("site");
     outbox.enqueue(firing, 0);
-    assert!(outbox.flush(4_000, || "m1".into()));
+    assert!(outbox.start_batch_if_due(4_000, || "m1".into()));
     let (mut now_ms, mut attempts, mut waits) = (4_000, 0, Vec::new());
     let final_status = loop {
         let (notification, _) = outbox.due_notification(now_ms).unwrap();
@@ -55,7 +55,10 @@ fn failed_notification_is_retried_with_same_id_then_dropped() {
             status => break status,
         }
         outbox.enqueue(resolved.clone(), now_ms);
-        assert!(!outbox.flush(now_ms + 9_000, || unreachable!()), "only one notification is in flight");
+        assert!(
+            !outbox.start_batch_if_due(now_ms + 9_000, || unreachable!()),
+            "only one notification is in flight"
+        );
         let next = (now_ms..).step_by(500).find(|at| outbox.due_notification(*at).is_some()).unwrap();
         waits.push(next - now_ms);
         now_ms = next;
@@ -64,14 +67,14 @@ fn failed_notification_is_retried_with_same_id_then_dropped() {
     assert!((20..60).contains(&attempts), "{attempts}");
     assert!(waits.is_sorted() && waits[0] <= 2_000 && *waits.last().unwrap() <= 900_000, "{waits:?}");
     assert_eq!(outbox.last_error, "status 500");
-    assert!(outbox.flush(now_ms, || "m2".into()), "queued changes are sent next");
+    assert!(outbox.start_batch_if_due(now_ms, || "m2".into()), "queued changes are sent next");
 }
 
 #[test]
 fn email_retry_goes_only_to_remaining_recipients() {
     let mut outbox = Outbox::default();
     outbox.enqueue(firing_and_resolved("site")[0].clone(), 0);
-    outbox.flush(4_000, || "m1".into());
+    outbox.start_batch_if_due(4_000, || "m1".into());
     let left = vec!["b@x".to_owned()];
     outbox.record_attempt(
         DeliveryOutcome::Failed { reason: "greylisted".into(), remaining: left.clone(), retry_after: None },
@@ -93,7 +96,7 @@ fn rate_limited_changes_are_merged_into_one_notification() {
         if second % 10 == 0 {
             outbox.enqueue(firing_and_resolved(&format!("site-{second}"))[0].clone(), now_ms);
         }
-        if outbox.flush(now_ms, || second.to_string()) {
+        if outbox.start_batch_if_due(now_ms, || second.to_string()) {
             messages.push(outbox.due_notification(now_ms).unwrap().0.groups.len());
             outbox.record_attempt(DELIVERED, now_ms, 0);
         }
@@ -107,12 +110,12 @@ fn alert_resolved_before_sending_is_reported_only_as_resolved() {
     let mut outbox = Outbox::default();
     outbox.enqueue(firing.clone(), 0);
     outbox.enqueue(resolved.clone(), 1_000);
-    outbox.flush(4_000, || "m1".into());
+    outbox.start_batch_if_due(4_000, || "m1".into());
     let news = &outbox.due_notification(4_000).unwrap().0.groups[0].changes;
     assert_eq!((news.firing.len(), news.resolved.len(), news.still_firing.len()), (0, 1, 0));
     // The alert fires again before its resolution is sent, so the receiver has nothing to learn.
     let mut outbox = Outbox::default();
     outbox.enqueue(resolved, 0);
     outbox.enqueue(firing, 1_000);
-    assert_eq!(outbox.pending_groups(), 0);
+    assert_eq!(outbox.pending_group_count(), 0);
 }

@@ -1,5 +1,5 @@
 use super::*;
-use crate::{Alert, state::AlertTracker};
+use crate::{Alert, alert_tracker::AlertTracker};
 
 const URL: &str = "https://gateway.example.com";
 

@@ -75,7 +75,10 @@ fn file_and_flag_errors_are_reported_together() {
 #[test]
 fn permitted_addresses_are_ingress_host_and_allowed_addresses() {
     let permits = |settings: &str, address: &str| {
-        parse(&format!("ingress: {settings}")).unwrap().ingress.permits_address(address.parse().unwrap())
+        parse(&format!("ingress: {settings}"))
+            .unwrap()
+            .ingress
+            .permits_listen_address(address.parse().unwrap())
     };
     for (settings, permitted, denied) in [
         (
@@ -103,10 +106,10 @@ fn permitted_addresses_are_ingress_host_and_allowed_addresses() {
 fn permitted_ports_are_the_range_and_the_allowed_ports() {
     let config = parse("ingress: {ports: 20000-20010, allowed_ports: [5432, 8000-8001]}").unwrap();
     for port in [0, 5432, 8000, 8001, 20_000, 20_010] {
-        assert!(config.ingress.permits_port(port), "{port}");
+        assert!(config.ingress.permits_listen_port(port), "{port}");
     }
     for port in [80, 5433, 8002, 19_999, 20_011] {
-        assert!(!config.ingress.permits_port(port), "{port}");
+        assert!(!config.ingress.permits_listen_port(port), "{port}");
     }
     assert_eq!(parse(&config.dump()).unwrap(), config);
 }

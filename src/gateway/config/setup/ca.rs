@@ -83,7 +83,7 @@ impl StoredCa {
 
     /// Advances a rotation so that the new root signs agent certificates. Returns `None` if it already does
     /// or no rotation is in progress.
-    pub(super) fn sign_with_next(self) -> Option<Self> {
+    pub(super) fn start_signing_with_new_root(self) -> Option<Self> {
         let next = self.next.filter(|next| !next.signs)?;
         let next = Some(NextRoot { signs: true, ..next });
         Some(Self { next, generation: self.generation + 1, ..self })
@@ -205,7 +205,7 @@ impl CaSnapshot {
     }
 
     /// Returns whether a new root is still being distributed to agents and does not sign yet.
-    pub(super) fn is_distributing(&self) -> bool {
+    pub(super) fn is_distributing_new_root(&self) -> bool {
         self.distributing
     }
 

@@ -144,13 +144,13 @@ async fn run_rotation_command(
 ///
 /// Fails if the store is unavailable or the CA cannot be reloaded.
 pub async fn advance_rotation(store: &Store, ca: &Ca) -> Result<(), SetupError> {
-    if !ca.current().is_distributing() {
+    if !ca.current().is_distributing_new_root() {
         return Ok(());
     }
     let text =
         store.settings().get(CA_SETTING).await?.ok_or(SetupError::CorruptSetting { key: CA_SETTING })?;
     let stored = StoredCa::from_json(&text)?;
-    let Some(updated) = stored.clone().sign_with_next() else { return Ok(()) };
+    let Some(updated) = stored.clone().start_signing_with_new_root() else { return Ok(()) };
     if RotationStatus::load(store, &stored).await?.pending_agents.is_empty()
         && store.settings().compare_and_swap(CA_SETTING, &text, &updated.to_json()?).await?
     {

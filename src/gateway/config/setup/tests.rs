@@ -30,7 +30,7 @@ async fn second_start_reuses_id_keys_and_admin() {
     let token = fs::read_to_string(&first.token_path).unwrap();
     let second = GatewayState::open(&config, now).await.unwrap();
     assert_eq!(first.gateway_id, second.gateway_id);
-    let roots = |state: &GatewayState| state.authority.current().bundle_pem();
+    let roots = |state: &GatewayState| state.ca.current().bundle_pem();
     assert_eq!(roots(&first), roots(&second));
     assert_eq!(first.token_key.verifier(), second.token_key.verifier());
     assert_eq!(fs::read_to_string(&second.ca_path).unwrap(), roots(&second));
@@ -93,7 +93,7 @@ async fn wrong_or_missing_operator_key_fails_startup() {
 
 /// Issues a certificate to `agent` and records it as in use. Returns the issuer's name.
 async fn renew_agent_certificate(state: &GatewayState, agent: AgentId) -> String {
-    let (store, authority) = (&state.store, state.authority.current());
+    let (store, authority) = (&state.store, state.ca.current());
     let record = store.agents().get(agent).await.unwrap().unwrap();
     let request = AgentCsr::parse(&PrivateKey::generate().unwrap().csr_der().unwrap()).unwrap();
     let (now, day) = (SystemTime::now(), Duration::from_secs(86_400));
@@ -102,7 +102,7 @@ async fn renew_agent_certificate(state: &GatewayState, agent: AgentId) -> String
     assert!(
         store
             .agents()
-            .record_certificate(agent, &issued.serial, expires_s, authority.generation())
+            .record_issued_certificate(agent, &issued.serial, expires_s, authority.generation())
             .await
             .unwrap()
     );
@@ -136,8 +136,8 @@ async fn ca_rotation_advances_as_agents_renew() {
     let rotate = async |step| rotate_ca(&config, step).await;
     let pending_count = async || rotate(RotationCommand::Status).await.unwrap().pending_agents.len();
     let reload = async |gateway: &GatewayState| {
-        gateway.authority.reload(&gateway.store).await.unwrap();
-        advance_rotation(&gateway.store, &gateway.authority).await.unwrap();
+        gateway.ca.reload(&gateway.store).await.unwrap();
+        advance_rotation(&gateway.store, &gateway.ca).await.unwrap();
         certificate.renew_if_due(now).unwrap();
     };
     assert!(matches!(rotate(RotationCommand::Finish { force: true }).await, Err(SetupError::NoRotation)));
@@ -149,7 +149,7 @@ async fn ca_rotation_advances_as_agents_renew() {
     reload(&first).await;
     let both = fs::read_to_string(&first.ca_path).unwrap();
     assert_eq!(both.matches("BEGIN").count(), 2);
-    assert_eq!(second.authority.current().bundle_pem(), both);
+    assert_eq!(second.ca.current().bundle_pem(), both);
 
     assert_eq!(
         renew_agent_certificate(&first, agents[0]).await,
@@ -190,7 +190,7 @@ async fn either_operator_key_works_during_key_rotation() {
     let new = GatewayConfig { operator_key: OperatorKeySource::File(path.clone()), ..old.clone() };
     let start = async |config: &GatewayConfig| {
         let started = GatewayState::open(config, SystemTime::now()).await?;
-        Ok::<_, SetupError>((started.authority.current().bundle_pem(), started.token_key.verifier()))
+        Ok::<_, SetupError>((started.ca.current().bundle_pem(), started.token_key.verifier()))
     };
     let before = start(&old).await.unwrap();
     let added = add_operator_key(&old, &path).await.unwrap();

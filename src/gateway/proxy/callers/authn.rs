@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     sessions::ResourceKey,
-    tokens::{TokenLookup, TokenOwner},
+    token_lookup::{TokenLookup, TokenOwner},
 };
 
 /// Maximum length of a token, in bytes. Longer ones are rejected without a lookup.
@@ -37,12 +37,12 @@ impl Authenticator {
     }
 
     /// Revalidates the tokens of connected callers. Never returns.
-    pub(super) async fn run_revocation(&self) {
+    pub(super) async fn revalidate_tokens_forever(&self) {
         self.revocations.run(&self.store).await;
     }
 
     /// Starts watching the token of a caller that has been authorized to use the resource.
-    pub(super) fn grant(
+    pub(super) fn track_resource_access(
         &self,
         principal: Principal,
         remote_addr: SocketAddr,
@@ -83,11 +83,11 @@ impl Authenticator {
             verifier.is_some_and(|verifier| proof.verify(&caller.token_hash, verifier))
         };
         let caller = self.tokens.find_caller(&name, is_proven).await.map_err(CallerError::Store)?;
-        caller_principal(&caller.filter(is_proven).ok_or(CallerError::InvalidProof)?, now_s())
+        principal_from_caller_record(&caller.filter(is_proven).ok_or(CallerError::InvalidProof)?, now_s())
     }
 
     /// Authenticates a caller by a token hash from a verified S3 signature or session cookie.
-    pub(super) async fn authenticate_hash(&self, hash: [u8; 32]) -> Result<Principal, CallerError> {
+    pub(super) async fn authenticate_token_hash(&self, hash: [u8; 32]) -> Result<Principal, CallerError> {
         self.find_principal(hash, |stored| *stored == hash, now_s()).await
     }
 
@@ -100,7 +100,7 @@ impl Authenticator {
         // The timing of a lookup by hash reveals nothing about the token, and `is_match` takes constant time.
         let user = match self.tokens.find(&hash).await {
             Ok(Some(TokenOwner::Caller(caller))) if is_match(&caller.token_hash) => {
-                return caller_principal(&caller, now_s);
+                return principal_from_caller_record(&caller, now_s);
             }
             Ok(Some(TokenOwner::User(user))) => user,
             Ok(_) => return Err(CallerError::UnknownToken),
@@ -109,7 +109,7 @@ impl Authenticator {
                 return self.revocations.connected_principal(&hash).ok_or(CallerError::Store(error));
             }
         };
-        let expires_s = user.token_expiry(&is_match).ok_or(CallerError::UnknownToken)?;
+        let expires_s = user.matching_token_expiry(&is_match).ok_or(CallerError::UnknownToken)?;
         if now_s >= expires_s {
             return Err(CallerError::TokenExpired { caller: user.label() });
         }
@@ -125,7 +125,7 @@ impl Authenticator {
     }
 }
 
-fn caller_principal(caller: &CallerRecord, now_s: u64) -> Result<Principal, CallerError> {
+fn principal_from_caller_record(caller: &CallerRecord, now_s: u64) -> Result<Principal, CallerError> {
     let name = caller.label();
     if caller.is_expired(now_s) {
         return Err(CallerError::TokenExpired { caller: name });

@@ -33,7 +33,7 @@ impl Callers {
         let (host, port) = authority.map_or(("", None), |authority| (authority.host(), authority.port_u16()));
         let services = &self.services;
         let resource_key = services.resolver.resolve(&principal, host, port)?;
-        let access = services.authenticator.grant(principal, remote_addr, resource_key);
+        let access = services.authenticator.track_resource_access(principal, remote_addr, resource_key);
         let (dispatcher, tasks) = (&services.dispatcher, &services.tasks);
         match dispatcher.protocol(&access.resource_key) {
             Some(Protocol::Login(protocol)) => {

@@ -33,11 +33,11 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, trace};
 use warren_core::{
-    admission::client_source_address,
     config::{Resource, ResourceKind},
+    preauth_admission::client_source_address,
 };
 use warren_identity::{CookieKey, bearer_secret, tls};
-use warren_net::{admission::Ticket, limiter::KeyedLimiter, tls::TlsStream};
+use warren_net::{keyed_limiter::KeyedLimiter, preauth_pool::Ticket, tls::TlsStream};
 use warren_protocols::{
     frontend::TLS_HANDSHAKE,
     http::{ALPN, CredentialKind, Origin, OriginRewriter, is_refused_method, sandbox_response},
@@ -185,7 +185,7 @@ impl HttpFrontend {
         };
         let Ok(local) = socket.local_addr() else { return count_rejected_request("handshake_failed") };
         let accepted = tokio::select! {
-            accepted = timeout(HANDSHAKE_TIMEOUT, self.accept_stream(socket)) => accepted,
+            accepted = timeout(HANDSHAKE_TIMEOUT, self.accept_tls_or_plaintext(socket)) => accepted,
             () = ticket.evicted() => return count_rejected_request("login_evicted"),
         };
         let state = |is_tls| HttpConnection {
@@ -223,7 +223,7 @@ impl HttpFrontend {
         let Ok(permit) = self.connection_limiter.try_acquire(client_source_address(remote_addr.ip())) else {
             return count_rejected_request("http_connection_limit");
         };
-        limit_unsent(stream.socket());
+        limit_unsent_socket_bytes(stream.socket());
         let mut state = HttpConnection::new(&self, resource_key, remote_addr, true, None);
         state.server_name = Some(host);
         let Ok(local) = stream.socket().local_addr() else {
@@ -234,8 +234,8 @@ impl HttpFrontend {
         drop(permit);
     }
 
-    async fn accept_stream(&self, socket: TcpStream) -> std::io::Result<AcceptedStream> {
-        limit_unsent(&socket);
+    async fn accept_tls_or_plaintext(&self, socket: TcpStream) -> std::io::Result<AcceptedStream> {
+        limit_unsent_socket_bytes(&socket);
         let mut first = [0];
         socket.peek(&mut first).await?;
         if first == [TLS_HANDSHAKE] {
@@ -246,7 +246,7 @@ impl HttpFrontend {
 }
 
 /// Sets `TCP_NOTSENT_LOWAT`. With a large send buffer, a slow caller would appear to be stalled for minutes.
-fn limit_unsent(socket: &TcpStream) {
+fn limit_unsent_socket_bytes(socket: &TcpStream) {
     #[cfg(target_os = "linux")]
     if let Err(error) = socket2::SockRef::from(socket).set_tcp_notsent_lowat(MAX_UNSENT_BYTES) {
         debug!(error = &error as &dyn Error, "failed to set TCP_NOTSENT_LOWAT on caller socket");
@@ -317,16 +317,16 @@ impl HttpConnection {
             async move { Ok::<_, Infallible>(state.handle_request(request.map(DrainingBody::new)).await) }
         });
         let mut connection = pin!(builder.serve_connection_with_upgrades(TokioIo::new(downstream), service));
-        let mut deadline = pin!(self.authentication_deadline(ticket));
+        let mut deadline = pin!(self.enforce_authentication_deadline(ticket));
         let ended = tokio::select! {
             ended = connection.as_mut() => ended,
-            () = monitor.disconnected() => return,
+            () = monitor.wait_for_disconnect_or_stall() => return,
             reason = &mut deadline => return count_rejected_request(reason),
-            () = self.idle_or_draining() => {
+            () = self.wait_until_idle_or_draining() => {
                 connection.as_mut().graceful_shutdown();
                 tokio::select! {
                     ended = connection.as_mut() => ended,
-                    () = monitor.disconnected() => return,
+                    () = monitor.wait_for_disconnect_or_stall() => return,
                 }
             }
         };
@@ -345,7 +345,7 @@ impl HttpConnection {
 
     /// Resolves when the connection should shut down gracefully, because it is idle or the gateway is
     /// draining.
-    async fn idle_or_draining(&self) {
+    async fn wait_until_idle_or_draining(&self) {
         let idle = async {
             let (mut idle_checks, mut last) = (0, 0);
             while idle_checks < 3 {
@@ -364,7 +364,7 @@ impl HttpConnection {
 
     /// Resolves with a metric label if the connection times out or is evicted before any request is
     /// authorized.
-    async fn authentication_deadline(&self, ticket: Option<Ticket>) -> &'static str {
+    async fn enforce_authentication_deadline(&self, ticket: Option<Ticket>) -> &'static str {
         let Some(mut ticket) = ticket else { return std::future::pending().await };
         tokio::select! {
             biased;
@@ -406,7 +406,7 @@ impl HttpConnection {
             let text = format!("this connection was established for a different host ({name})");
             return rejection_response(StatusCode::MISDIRECTED_REQUEST, "host_mismatch", &text);
         }
-        if let Some(response) = self.reject_foreign_host(&origin) {
+        if let Some(response) = self.reject_other_resource_host(&origin) {
             return response;
         }
         if policy.requires_token && !self.is_tls && !self.is_preauthenticated {
@@ -428,7 +428,7 @@ impl HttpConnection {
         let is_s3 = is_signed && policy.is_folder;
         // Any page can send something that looks like a signature, and the browser would add its cookie.
         let is_by_signature = is_s3 && !self.is_preauthenticated;
-        if is_by_signature && let Some(response) = self.reject_foreign_signature(&host) {
+        if is_by_signature && let Some(response) = self.reject_signature_for_other_port(&host) {
             return response;
         }
         let presented = presented.filter(|_| !is_by_signature);
@@ -474,7 +474,7 @@ impl HttpConnection {
                 "CONNECT, TRACE and TRACK are not allowed on an HTTP resource",
             );
         }
-        if is_s3 && !s3::prepare_for_agent(&mut request, &self.resource_key.resource) {
+        if is_s3 && !s3::rewrite_request_for_agent(&mut request, &self.resource_key.resource) {
             return rejection_response(
                 StatusCode::URI_TOO_LONG,
                 "uri_too_long",
@@ -513,12 +513,12 @@ impl HttpConnection {
         let name = format!("{}.{}", label.rsplit('/').next().unwrap_or_default(), self.resource_key.resource);
         let target_host = resource.target().map_or(name.as_str(), |target| target.host());
         let is_trusted_host = rewriter.is_trusted_host(&[&name, &full_name, target_host]);
-        let is_trusted_source = resolver.trusts_source(resource, self.remote_addr.ip());
+        let is_trusted_source = resolver.allows_source_without_token(resource, self.remote_addr.ip());
         let is_untrusted_source = self.server_name.is_some() && !is_trusted_source;
         let is_folder = matches!(resource.kind, ResourceKind::Folder(_));
         let has_commands = matches!(resource.kind, ResourceKind::Commands(_));
         let requires_token = resource.requires_token() || is_untrusted_source;
-        let is_privileged = resource.is_privileged();
+        let is_privileged = resource.uses_site_privileges();
         Some(RequestPolicy {
             rewriter,
             requires_token,
@@ -551,7 +551,7 @@ impl HttpConnection {
         let CallerServices { authenticator, resolver, .. } = self.services();
         let principal = match proof {
             Some(RequestProof::Token(token)) => authenticator.authenticate_token(token).await?,
-            _ => authenticator.authenticate_hash(hash).await?,
+            _ => authenticator.authenticate_token_hash(hash).await?,
         };
         if !resolver.is_allowed(&principal, &self.resource_key) {
             return Err(resolver.not_allowed_error(&principal, &self.resource_key));

@@ -15,7 +15,7 @@ use rustls::ServerConfig;
 use tokio::{io::AsyncWriteExt, time::timeout};
 use tracing::debug;
 use warren_core::{config::LoginProtocol, rate_limit::RateLimit};
-use warren_net::{admission::Ticket, tls::TlsStream};
+use warren_net::{preauth_pool::Ticket, tls::TlsStream};
 use warren_protocols::{
     frontend::{AgentSession, ClientConnection, Established, Frontend, HandshakeError, LOGIN_TIMEOUT},
     frontend_for,
@@ -77,8 +77,10 @@ impl LoginServer {
     }
 
     /// Returns the protocol of a connection to the main port that starts with `first_byte`.
-    pub(super) fn detect(&self, first_byte: u8) -> Option<LoginProtocol> {
-        LoginProtocol::ALL.into_iter().find(|protocol| self.protocols[protocol].frontend.detect(first_byte))
+    pub(super) fn detect_protocol(&self, first_byte: u8) -> Option<LoginProtocol> {
+        LoginProtocol::ALL
+            .into_iter()
+            .find(|protocol| self.protocols[protocol].frontend.recognizes_first_byte(first_byte))
     }
 
     pub(super) fn tls_config(&self, protocol: LoginProtocol) -> Arc<ServerConfig> {
@@ -112,7 +114,7 @@ impl LoginServer {
                 Some(result) => result,
                 None => handshake.await,
             };
-            report_error(result, remote_addr)
+            report_handshake_error(result, remote_addr)
         };
         if let Some(Established { session, client }) = established {
             session.splice(client).await;
@@ -166,12 +168,15 @@ impl LoginServer {
             ConnectionContext::new(self.clone(), protocol, remote_addr, Some(access.resource_key.clone()));
         let caller = LoginCaller { server: self.clone(), protocol, access, is_routed_by_database: false };
         let result = self.protocols[&protocol].frontend.handshake_tunneled(client, &caller, &context).await;
-        report_error(result, remote_addr)
+        report_handshake_error(result, remote_addr)
     }
 }
 
 /// Counts and logs a failed handshake.
-fn report_error<T>(result: Result<Option<T>, HandshakeError>, remote_addr: SocketAddr) -> Option<T> {
+fn report_handshake_error<T>(
+    result: Result<Option<T>, HandshakeError>,
+    remote_addr: SocketAddr,
+) -> Option<T> {
     result.unwrap_or_else(|error| {
         count_rejected_request("login_protocol_error");
         debug!(%remote_addr, error = &*error as &dyn Error, "database login failed");

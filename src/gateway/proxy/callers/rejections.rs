@@ -31,7 +31,7 @@ impl RejectionReporter {
             error = error as &dyn Error,
             "caller rejected"
         );
-        if let Some(detail) = customer_detail(error) {
+        if let Some(detail) = customer_visible_detail(error) {
             self.sessions.record_rejection(key, remote_addr, reason, &detail);
         }
     }
@@ -54,7 +54,7 @@ impl RejectionReporter {
 /// Returns the text for the resource's customer, or `None` if the session already has a record. The caller
 /// may belong to another customer, so the text omits the caller's name, its resources and anything that it
 /// sent.
-fn customer_detail(error: &CallerError) -> Option<String> {
+fn customer_visible_detail(error: &CallerError) -> Option<String> {
     let text = match error {
         CallerError::OpenFailed { .. } => return None,
         CallerError::MissingToken => "the caller sent no token",

@@ -151,14 +151,14 @@ impl ResourceResolver {
     }
 
     /// Returns whether a client at `source_ip` may use the resource's host name without a token.
-    pub(super) fn trusts_source(&self, resource: &Resource, source_ip: IpAddr) -> bool {
+    pub(super) fn allows_source_without_token(&self, resource: &Resource, source_ip: IpAddr) -> bool {
         self.trust_source_networks && resource.host_name_allows_without_token(source_ip)
     }
 
     /// Returns the resource that a rejected caller named, without checking permissions. Returns `None` if the
     /// name matches groups of several customers, because the rejection could then be recorded for the wrong
     /// one.
-    pub(super) fn resolve_unauthenticated(&self, text: &str) -> Option<ResourceKey> {
+    pub(super) fn resolve_for_rejection_record(&self, text: &str) -> Option<ResourceKey> {
         let mut matches =
             self.best_matches(text, self.registry.stored_group_ids(), |_, _| true).1.into_iter();
         let key = matches.next()?;
@@ -166,7 +166,7 @@ impl ResourceResolver {
     }
 
     /// Returns the caller's only resource with this protocol. `requested` is for the error message.
-    pub(super) fn find_only_resource(
+    pub(super) fn find_sole_allowed_resource(
         &self,
         principal: &Principal,
         protocol: Protocol,

@@ -20,7 +20,7 @@ use axum::{
 use bytes::Bytes;
 use rustls::{ServerConfig, server::ClientHello};
 use warren_core::config::{Protocol, Resource};
-use warren_net::{admission::Ticket, tls::TlsStream};
+use warren_net::{preauth_pool::Ticket, tls::TlsStream};
 use warren_protocols::{frontend::ClientConnection, stream::ProxyStream};
 
 use super::Callers;
@@ -79,7 +79,7 @@ impl Callers {
         let key = self.services.resolver.resolve_host(&host)?;
         let routable = |resource: &Resource| match resource.protocol() {
             Some(protocol) => protocol.routes_by_host_name().then_some(Some(protocol)),
-            None => self.services.resolver.trusts_source(resource, source_ip).then_some(None),
+            None => self.services.resolver.allows_source_without_token(resource, source_ip).then_some(None),
         };
         let protocol = self.services.dispatcher.with_resource(&key, routable)??;
         let tls = match protocol {

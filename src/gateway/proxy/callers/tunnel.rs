@@ -25,7 +25,7 @@ use tokio::{
 };
 use tracing::{debug, info};
 use warren_core::config::Protocol;
-use warren_identity::access_key::encode_access_key;
+use warren_identity::s3_access_key::access_key_id_for_hash;
 use warren_protocols::s3::KEYS_SESSION;
 use warren_store::clock::now_ms;
 use warren_tunnel::{
@@ -114,7 +114,7 @@ impl CallerTunnels {
     /// Returns the caller's S3 credentials as JSON.
     fn s3_keys_json(&self, principal: &Principal) -> String {
         let secret_key = self.services.authenticator.access_keys.secret_key_for(&principal.token_hash);
-        serde_json::json!({ "access_key": encode_access_key(&principal.token_hash), "secret_key": secret_key })
+        serde_json::json!({ "access_key": access_key_id_for_hash(&principal.token_hash), "secret_key": secret_key })
             .to_string()
     }
 
@@ -169,7 +169,7 @@ impl CallerTunnels {
             () = self.accept_sessions(&handle, &principal, remote_addr, &revocation) => {}
             () = revocation.revoked() => {
                 handle.close(CloseReason::Revoked, TOKEN_INVALID_DETAIL);
-                self.bundles.peer_exited(bundle_id, TOKEN_INVALID_DETAIL);
+                self.bundles.reset_parked_for_peer(bundle_id, TOKEN_INVALID_DETAIL);
             }
         }
         self.open.lock().remove(&connection_seq);
@@ -244,7 +244,7 @@ impl CallerTunnels {
                 resource_key,
             },
             Err(error) => {
-                let key = services.resolver.resolve_unauthenticated(host);
+                let key = services.resolver.resolve_for_rejection_record(host);
                 services.rejections.report(&error, remote_addr, key.as_ref());
                 incoming.reject(OpenResult::Denied, &error.to_string());
                 return;

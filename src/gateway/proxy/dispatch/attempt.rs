@@ -33,7 +33,7 @@ pub(super) enum AttemptError {
 /// success, all of `early` has been sent.
 ///
 /// `session_id` is set to the session's ID in the tunnel once the request is sent.
-pub(super) async fn try_open(
+pub(super) async fn try_open_on_agent(
     tunnel: &TunnelHandle,
     request: OpenRequest,
     preface: &Bytes,
@@ -153,8 +153,8 @@ impl AttemptError {
     /// Describes the failure for users. `peer` names the agent or gateway that the session was sent to.
     pub(super) fn describe(&self, peer: &str) -> String {
         match self {
-            Self::Rejected { result, detail } if detail.is_empty() => summarize_result(*result, peer),
-            Self::Rejected { result, detail } => format!("{}: {detail}", summarize_result(*result, peer)),
+            Self::Rejected { result, detail } if detail.is_empty() => describe_open_result(*result, peer),
+            Self::Rejected { result, detail } => format!("{}: {detail}", describe_open_result(*result, peer)),
             Self::TunnelLost { data_sent: true, detail } => {
                 format!("lost the tunnel to {peer} with caller data in flight: {detail}")
             }
@@ -165,7 +165,7 @@ impl AttemptError {
     }
 }
 
-fn summarize_result(result: OpenResult, peer: &str) -> String {
+fn describe_open_result(result: OpenResult, peer: &str) -> String {
     match result {
         OpenResult::Refused => format!("connection failed on {peer}"),
         OpenResult::Timeout => format!("connection from {peer} to the target timed out"),

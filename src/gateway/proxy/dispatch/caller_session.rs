@@ -19,7 +19,7 @@ use warren_tunnel::{
 use super::{
     DispatchError, Dispatcher, DispatcherInner, EarlyDataSource, NO_PREFACE, OpenedSession, PendingStream,
     ReusableSession, SessionOpenOptions, SessionSlot, cancel_keys::CancelKeyGuard, limits::SessionPermit,
-    splice_outcome,
+    session_outcome_of_splice,
 };
 use crate::sessions::{ResourceKey, SessionFailure, SessionOutcome, SessionRecorder};
 
@@ -178,7 +178,7 @@ impl Dispatcher {
             match opened {
                 Ok(OpenedSession { session, slot }) => {
                     let (outcome, detail) = tokio::select! {
-                        end = relay(incoming.accept(), session) => relay_outcome(end),
+                        end = relay(incoming.accept(), session) => session_outcome_of_relay(end),
                         // Dropping the relay resets both sides.
                         () = revoked => revoked_outcome(),
                     };
@@ -257,7 +257,7 @@ impl CallerSession {
             let _ = session.send_bytes(early).await;
         }
         let (outcome, detail) = tokio::select! {
-            report = stream.splice(session, ResetReason::CallerDisconnected) => splice_outcome(report.end),
+            report = stream.splice(session, ResetReason::CallerDisconnected) => session_outcome_of_splice(report.end),
             // Dropping the splice resets both sides.
             () = revoked => revoked_outcome(),
         };
@@ -270,7 +270,7 @@ impl CallerSession {
     pub(crate) async fn relay(self, caller: SessionStream, revoked: impl Future<Output = ()>) {
         let Self { opened: OpenedSession { session, slot }, recorder, .. } = self;
         let (outcome, detail) = tokio::select! {
-            end = relay(caller, session) => relay_outcome(end),
+            end = relay(caller, session) => session_outcome_of_relay(end),
             // Dropping the relay resets both sides.
             () = revoked => revoked_outcome(),
         };
@@ -314,9 +314,9 @@ impl RequestSession {
         drop(self.slot);
     }
 
-    /// See [`SessionRecorder::set_request`].
+    /// See [`SessionRecorder::set_request_summary`].
     pub(crate) fn set_request(&self, request: String) {
-        self.recorder.set_request(request);
+        self.recorder.set_request_summary(request);
     }
 }
 
@@ -325,7 +325,7 @@ fn revoked_outcome() -> (SessionOutcome, String) {
 }
 
 /// Returns the outcome of a relay between a caller's session (first) and an agent's session (second).
-fn relay_outcome(end: RelayOutcome) -> (SessionOutcome, String) {
+fn session_outcome_of_relay(end: RelayOutcome) -> (SessionOutcome, String) {
     match end {
         RelayOutcome::Finished => (SessionOutcome::Closed, String::new()),
         // The caller's own tunnel ended, which says nothing about the agent's tunnel.
@@ -350,11 +350,11 @@ mod tests {
     fn lost_caller_tunnel_is_caller_disconnect() {
         let lost = || SessionError { reason: ResetReason::TunnelLost, detail: String::new(), by_peer: false };
         assert_eq!(
-            relay_outcome(RelayOutcome::FirstReset(lost())).0,
+            session_outcome_of_relay(RelayOutcome::FirstReset(lost())).0,
             SessionOutcome::Reset(ResetReason::CallerDisconnected)
         );
         assert_eq!(
-            relay_outcome(RelayOutcome::SecondReset(lost())).0,
+            session_outcome_of_relay(RelayOutcome::SecondReset(lost())).0,
             SessionOutcome::Reset(ResetReason::TunnelLost)
         );
     }

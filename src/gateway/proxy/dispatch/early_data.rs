@@ -50,7 +50,7 @@ impl EarlyData {
         match caller {
             EarlyDataSource::Socket(socket) => self.read_from_socket(socket).await,
             EarlyDataSource::CallerTunnel(incoming) => self.read_from_tunnel(incoming).await,
-            EarlyDataSource::Request(stream) => Ok(self.push(stream.next_written().await)),
+            EarlyDataSource::Request(stream) => Ok(self.push(stream.next_buffered_write().await)),
             EarlyDataSource::Silent => std::future::pending().await,
             EarlyDataSource::Forwarded(incoming) => {
                 incoming.canceled().await;
@@ -96,7 +96,7 @@ impl EarlyData {
 
     fn try_read_chunk(&mut self, caller: &TcpStream, remaining: usize) -> io::Result<Option<Bytes>> {
         let mut buffer = vec![0; remaining];
-        match read_available(caller, &mut buffer) {
+        match read_available_bytes(caller, &mut buffer) {
             Ok(0) => {
                 self.ended = true;
                 Ok(None)
@@ -110,7 +110,7 @@ impl EarlyData {
 
 /// Reads the available bytes. A short read has drained the socket, so it clears tokio's readiness flag to
 /// save the next read a system call.
-fn read_available(socket: &TcpStream, buffer: &mut [u8]) -> io::Result<usize> {
+fn read_available_bytes(socket: &TcpStream, buffer: &mut [u8]) -> io::Result<usize> {
     let mut all = None;
     let outcome = socket.try_io(Interest::READABLE, || {
         let count = (&*SockRef::from(socket)).read(buffer)?;

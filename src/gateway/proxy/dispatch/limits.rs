@@ -2,8 +2,8 @@
 
 use std::net::IpAddr;
 
-use warren_core::{admission::client_source_address, id::GroupId};
-use warren_net::limiter::{KeyedLimiter, Permit};
+use warren_core::{id::GroupId, preauth_admission::client_source_address};
+use warren_net::keyed_limiter::{KeyedLimiter, Permit};
 
 /// With this factor, one group or source address gets at most four fifths of all sessions.
 const FAIR_SHARE_FACTOR: usize = 4;

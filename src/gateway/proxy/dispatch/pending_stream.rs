@@ -55,7 +55,7 @@ impl Drop for PendingStreamState {
 
 impl PendingStream {
     /// Waits for the next bytes that the client writes. Cancel safe.
-    pub(super) async fn next_written(&self) -> Bytes {
+    pub(super) async fn next_buffered_write(&self) -> Bytes {
         poll_fn(|cx| {
             let mut state = self.0.lock();
             match state.buffered.pop_front() {

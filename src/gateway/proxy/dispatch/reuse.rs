@@ -11,7 +11,7 @@ use std::{
 use warren_core::{balance::SelectionRule, id::AgentId, state::Revision};
 use warren_tunnel::{OpenResult, SessionMeter};
 
-use super::{CallerInfo, Dispatcher, RequestSession, SessionSlot, sticky_key};
+use super::{CallerInfo, Dispatcher, RequestSession, SessionSlot, sticky_routing_key};
 use crate::{
     registry::{ChosenAgent, RouteRequest, RouteResult},
     sessions::{ResourceKey, SessionAttempt},
@@ -43,7 +43,8 @@ impl Dispatcher {
             return None;
         }
         let group = inner.registry.get_or_create_group(key.group);
-        let request = RouteRequest { resource: &key.resource, tried: &[], caller: sticky_key(caller.from) };
+        let request =
+            RouteRequest { resource: &key.resource, tried: &[], caller: sticky_routing_key(caller.from) };
         let RouteResult::Agent(chosen) = group.route(request, rand::random(), started) else {
             return None;
         };

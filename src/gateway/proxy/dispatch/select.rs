@@ -11,7 +11,7 @@ use warren_core::balance::SelectionRule;
 use super::{
     DispatchError, DispatcherInner, SessionOpenOptions,
     early_data::EarlyData,
-    forward::{ForwardOutcome, ForwardedSession, PeerRejection, SessionForwarder},
+    forward_to_peer::{ForwardOutcome, ForwardedSession, PeerRejection, SessionForwarder},
 };
 use crate::{
     registry::{ChosenAgent, GroupEntry, RouteRequest, RouteResult},

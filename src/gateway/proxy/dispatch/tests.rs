@@ -57,7 +57,7 @@ impl DispatchFixture {
 
     /// Waits for the first session to end, and returns its record.
     async fn first_record(&self) -> SessionRecord {
-        wait_until("the session ends", || self.sessions.open_total() == 0).await;
+        wait_until("the session ends", || self.sessions.open_session_count() == 0).await;
         self.sessions.get(1).unwrap()
     }
 }
@@ -263,7 +263,7 @@ async fn target_failure_on_all_agents_ejects_none() {
     for _ in 0..20 {
         assert!(round_trip(fixture.connect_caller().await, "hello").await.is_err());
     }
-    wait_until("all sessions end", || fixture.sessions.open_total() == 0).await;
+    wait_until("all sessions end", || fixture.sessions.open_session_count() == 0).await;
     let (records, _) = fixture.sessions.list(&SessionFilter { ended: true, limit: 99, ..Default::default() });
     let candidates = records.iter().flat_map(|record| &record.attempts[0].candidates);
     assert!(
@@ -282,7 +282,7 @@ async fn agent_with_bad_path_is_excluded_only_for_that_resource() {
             "hello",
             "the retry hides the failure"
         );
-        wait_until("the session ends", || fixture.sessions.open_total() == 0).await;
+        wait_until("the session ends", || fixture.sessions.open_session_count() == 0).await;
         let (records, _) =
             fixture.sessions.list(&SessionFilter { ended: true, limit: 1, ..Default::default() });
         let out = |record: &SessionRecord| {

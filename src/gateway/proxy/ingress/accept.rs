@@ -17,7 +17,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
-use warren_net::{admission::Pool, sampled};
+use warren_net::{preauth_pool::Pool, sampled};
 
 use super::bind::BACKLOG;
 
@@ -50,7 +50,7 @@ pub(crate) async fn accept_loop(
                 if let Some(pool) = pool {
                     tokio::select! {
                         biased;
-                        () = pool.ready() => {}
+                        () = pool.wait_for_evicted_to_close() => {}
                         () = &mut stopped => return,
                     }
                 }

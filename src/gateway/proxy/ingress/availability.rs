@@ -100,7 +100,7 @@ impl GroupPortCheck {
         key: &ResourceKey,
         since: Instant,
     ) {
-        let availability = group.availability(&key.resource);
+        let availability = group.resource_availability(&key.resource);
         let is_unavailable = match availability {
             ResourceAvailability::Available => false,
             // A peer gateway may have agents that reach the target.

@@ -80,7 +80,8 @@ impl PortAllocator {
         // owner restarts.
         let start = low + random % (high - low).saturating_add(1);
         let free = (start..=high).chain(low..start).filter(|port| !used.contains_key(&(host, *port).into()));
-        let mut ports: Vec<_> = free.map(|port| (self.preference(key, (host, port).into()), port)).collect();
+        let mut ports: Vec<_> =
+            free.map(|port| (self.port_preference_rank(key, (host, port).into()), port)).collect();
         if let PortQuota::Shared(groups) = quota {
             let (others, within_quota) =
                 (self.quarantined_for_others(key.group, host), self.check_quota(groups, used));
@@ -98,7 +99,7 @@ impl PortAllocator {
     }
 
     /// Checks that the quota and the quarantine allow the resource to use this address.
-    pub(super) fn check_address(
+    pub(super) fn check_quota_and_quarantine(
         &mut self,
         key: &ResourceKey,
         address: SocketAddr,
@@ -118,7 +119,7 @@ impl PortAllocator {
 
     /// Returns a sort key: first the resource's own previous port, then unused ports, then the longest
     /// quarantined.
-    fn preference(&self, key: &ResourceKey, address: SocketAddr) -> (u8, Option<Instant>) {
+    fn port_preference_rank(&self, key: &ResourceKey, address: SocketAddr) -> (u8, Option<Instant>) {
         match self.quarantined.get(&address) {
             Some((owner, _)) if owner == key => (0, None),
             None => (1, None),
@@ -225,7 +226,7 @@ mod tests {
         let (used, quota, later) =
             (UsedAddresses::new(), shared_quota(&[2]), now + Duration::from_secs(3_600));
         let mut check = |key: ResourceKey, host: IpAddr, port, quota: &PortQuota, now| {
-            ports.check_address(&key, (host, port).into(), &used, quota, now)
+            ports.check_quota_and_quarantine(&key, (host, port).into(), &used, quota, now)
         };
         let quarantined = Err(PortDenial::Quarantined(QUARANTINE_DURATION - Duration::from_secs(3_600)));
         let everywhere = IpAddr::from([0, 0, 0, 0]);

@@ -103,7 +103,7 @@ impl ListenerReconciler {
         for group in groups {
             let since = *self.abandoned.entry(group).or_insert(now);
             if now.duration_since(since) >= ABANDONED_GROUP_TIMEOUT {
-                for key in ingress.keys_of(group) {
+                for key in ingress.listener_keys_of_group(group) {
                     ingress.close_unless_reserved(&key).await;
                 }
             }
@@ -123,7 +123,7 @@ impl ListenerReconciler {
             self.missing.retain(|key, _| key.group != group);
             return false;
         }
-        let listening: BTreeSet<ResourceKey> = ingress.keys_of(group).into_iter().collect();
+        let listening: BTreeSet<ResourceKey> = ingress.listener_keys_of_group(group).into_iter().collect();
         let keys = view.resources.keys().map(|resource| ResourceKey { group, resource: resource.clone() });
         let new: Vec<_> =
             keys.filter(|key| !listening.contains(key) && !ingress.was_removed_by_peer(key)).collect();

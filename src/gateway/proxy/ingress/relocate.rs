@@ -81,7 +81,7 @@ impl ListenerMove {
         let Self { ingress, key, reservation, listener, address, .. } = self;
         let ResourceKey { group, resource } = key.clone();
         let record =
-            ListenerRecord { group, resource, at: ListenerAddress::from_local(address, ingress.host) };
+            ListenerRecord { group, resource, address: ListenerAddress::from_local(address, ingress.host) };
         ingress.store.listeners().upsert(&record).await.map_err(|error| match error {
             StoreError::AlreadyExists { .. } => IngressError::InUse { address },
             error => error.into(),

@@ -54,8 +54,8 @@ impl Reservation {
             return Ok(());
         }
         let ResourceKey { group, resource } = self.key.clone();
-        let at = ListenerAddress::from_local(self.address, self.ingress.host);
-        let record = ListenerRecord { group, resource, at };
+        let address = ListenerAddress::from_local(self.address, self.ingress.host);
+        let record = ListenerRecord { group, resource, address };
         let stored =
             self.ingress.store.listeners().get_or_insert(&record).await.map_err(|error| match error {
                 // The store has assigned the address to a resource that is waiting to bind it.
@@ -64,7 +64,7 @@ impl Reservation {
             })?;
         if stored != record {
             // Another gateway was faster.
-            let address = stored.at.to_local(self.ingress.host);
+            let address = stored.address.to_local(self.ingress.host);
             return Err(IngressError::AlreadyListening { resource: stored.resource, address });
         }
         self.persisted = true;
@@ -178,7 +178,8 @@ impl IngressInner {
         quota: &PortQuota,
     ) -> Result<TcpListener, IngressError> {
         let used = self.used_addresses();
-        let permitted = self.ports.lock().check_address(key, address, &used, quota, Instant::now());
+        let permitted =
+            self.ports.lock().check_quota_and_quarantine(key, address, &used, quota, Instant::now());
         permitted.map_err(|denied| denied.into_error(address))?;
         bind::bind_resource_port(address, self.dead_peer_timeout).map_err(|error| {
             let entries = self.listeners.lock();
@@ -215,7 +216,7 @@ impl IngressInner {
     }
 
     /// Reserves the resource's existing address, if it matches the request and is not already reserved.
-    pub(super) fn reuse_existing(
+    pub(super) fn reserve_matching_address(
         self: Arc<Self>,
         key: &ResourceKey,
         requested: Option<SocketAddr>,

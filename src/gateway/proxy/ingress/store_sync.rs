@@ -20,7 +20,10 @@ const PEER_REMOVAL_GRACE: Duration = Duration::from_secs(10);
 impl IngressInner {
     pub(super) fn apply_stored_listeners(self: &Arc<Self>, stored: Vec<ListenerRecord>) -> bool {
         let to_entry = |record: ListenerRecord| {
-            (ResourceKey { group: record.group, resource: record.resource }, record.at.to_local(self.host))
+            (
+                ResourceKey { group: record.group, resource: record.resource },
+                record.address.to_local(self.host),
+            )
         };
         let stored: BTreeMap<ResourceKey, SocketAddr> = stored.into_iter().map(to_entry).collect();
         let (obsolete, skipped) = {

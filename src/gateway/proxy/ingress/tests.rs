@@ -173,7 +173,7 @@ async fn reported_resource_gets_persistent_address() {
     let address = fixture.ingress.address(test_group_id(), &name("db")).unwrap();
     assert!(echoes_data(address).await);
     let kept = fixture.store.listeners().list().await.unwrap();
-    assert_eq!((kept.len(), kept[0].at.to_local(LOOPBACK)), (1, address));
+    assert_eq!((kept.len(), kept[0].address.to_local(LOOPBACK)), (1, address));
 }
 
 #[tokio::test]

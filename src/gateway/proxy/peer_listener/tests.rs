@@ -91,7 +91,7 @@ impl TestGateway {
     /// Waits for a session to end, and returns its record.
     async fn ended_record(&self, number: u64) -> SessionRecord {
         wait_until("the session ends", || {
-            self.sessions.open_total() == 0 && self.sessions.get(number).is_some()
+            self.sessions.open_session_count() == 0 && self.sessions.get(number).is_some()
         })
         .await;
         self.sessions.get(number).unwrap()
@@ -172,7 +172,7 @@ async fn waiting_caller_uses_agent_that_connects_to_peer() {
     local.connect_to(&remote).await;
     let (caller, _) = local.connect_caller().await;
     let response = tokio::spawn(round_trip(caller, b"hello"));
-    wait_until("it waits", || local.sessions.open_total() == 1).await;
+    wait_until("it waits", || local.sessions.open_session_count() == 1).await;
     let _member = remote.connect_agent(echo_handler).await;
     assert_eq!(response.await.unwrap().unwrap(), b"hello");
 }
@@ -218,7 +218,7 @@ async fn new_local_agent_preempts_slow_peer() {
     let _silent = remote.connect_agent(never_respond).await;
     let (caller, _) = local.connect_caller().await;
     let response = tokio::spawn(round_trip(caller, b"hello"));
-    wait_until("the other one tries", || remote.sessions.open_total() == 1).await;
+    wait_until("the other one tries", || remote.sessions.open_session_count() == 1).await;
     let _member = local.connect_agent(echo_handler).await;
     let response = tokio::time::timeout(Duration::from_secs(2), response)
         .await
@@ -248,7 +248,7 @@ async fn draining_gateway_forwards_but_does_not_wait() {
     let (local, remote) = (TestGateway::new(1).await, TestGateway::new(2).await);
     local.connect_to(&remote).await;
     let (caller, _) = local.connect_caller().await;
-    wait_until("it waits", || local.sessions.open_total() == 1).await;
+    wait_until("it waits", || local.sessions.open_session_count() == 1).await;
     local.shutdown.drain.cancel();
     let started = std::time::Instant::now();
     assert!(round_trip(caller, b"hello").await.is_err());

@@ -115,7 +115,7 @@ impl PeerConnector {
     async fn refresh_peers(&mut self) -> Result<(), StoreError> {
         let own = self.dialer.hello.gateway_id;
         let all = self.store.gateways().list().await?;
-        self.dialer.peers.retain_limits(&all.iter().map(|gateway| gateway.id).collect());
+        self.dialer.peers.prune_peer_limits(&all.iter().map(|gateway| gateway.id).collect());
         let alive: BTreeSet<PeerEndpoint> = all
             .into_iter()
             .filter(|gateway| gateway.is_alive() && gateway.id.number() != own)

@@ -122,7 +122,7 @@ impl GroupEntryState {
         let other_can_serve = self.members.iter().any(|(id, member)| {
             let entry = self.view.as_ref().and_then(|view| view.members.get(id));
             *id != agent
-                && member.tunnels_state() == TunnelAvailability::Serving
+                && member.tunnel_availability() == TunnelAvailability::Serving
                 && entry.is_none_or(|entry| entry.admin_state == MemberAdminState::Enabled)
         });
         let drill = self.drill.as_mut()?;

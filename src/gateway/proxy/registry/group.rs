@@ -99,7 +99,7 @@ impl GroupEntry {
         *self.customer.read()
     }
 
-    pub(super) fn is_stored(&self) -> bool {
+    pub(super) fn exists_in_store(&self) -> bool {
         self.label.read().is_some()
     }
 
@@ -119,7 +119,11 @@ impl GroupEntry {
         self.changed.send_modify(|changes| *changes += 1);
     }
 
-    pub(super) fn admit(&self, tunnel: &Arc<AgentTunnel>, now: Instant) -> Result<(), TunnelAdmissionError> {
+    pub(super) fn admit_tunnel(
+        &self,
+        tunnel: &Arc<AgentTunnel>,
+        now: Instant,
+    ) -> Result<(), TunnelAdmissionError> {
         let mut state = self.state.lock();
         let member = state.members.entry(tunnel.agent).or_insert_with(AgentEntry::new);
         let is_new_arrival = member.replace_old_tunnels(tunnel)?;
@@ -179,7 +183,7 @@ impl GroupEntry {
                 state.balancer.on_disconnect(id, Instant::now());
             }
             if let Some(agent) = agent {
-                state.quorum_view.revoke(agent);
+                state.quorum_view.remove_revoked_voter(agent);
                 state.recompute_view();
             }
         }
@@ -201,7 +205,7 @@ impl GroupEntry {
         self.notify_changed();
     }
 
-    pub(crate) fn record_attempt(&self, agent: AgentId, opened: OpenOutcome, now: Instant) {
+    pub(crate) fn record_open_outcome(&self, agent: AgentId, opened: OpenOutcome, now: Instant) {
         let mut state = self.state.lock();
         let before = state.balancer.ejected_until(agent, now);
         state.balancer.record_open(agent, opened, now);
@@ -245,11 +249,11 @@ impl GroupEntry {
         with(&mut self.health.lock())
     }
 
-    pub(crate) fn record_first_attempt(&self) {
+    pub(crate) fn deposit_retry_budget(&self) {
         self.state.lock().retry_budget.deposit();
     }
 
-    pub(crate) fn try_take_retry(&self, now: Instant) -> bool {
+    pub(crate) fn try_withdraw_retry_budget(&self, now: Instant) -> bool {
         self.state.lock().retry_budget.try_withdraw(now)
     }
 
@@ -288,7 +292,7 @@ impl GroupEntry {
     }
 
     /// Returns the semaphore that decides which of the agent's tunnels runs the control session.
-    pub(crate) fn control_lock(&self, agent: AgentId) -> Option<Arc<Semaphore>> {
+    pub(crate) fn control_session_lock(&self, agent: AgentId) -> Option<Arc<Semaphore>> {
         self.state.lock().members.get(&agent).map(|member| member.control_lock.clone())
     }
 

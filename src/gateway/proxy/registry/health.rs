@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use warren_api::convert::Snapshot;
 use warren_core::{
+    group_view::MembershipRole,
     id::{AgentId, Name},
     state::HealthState,
     status::{
         ChangeTracker, ExplainedStatus, GroupAssessment, GroupHealth, GroupObservations, MemberObservations,
         MemberStatus, PeerReachability, assess_group, assess_member,
     },
-    view::MembershipRole,
 };
 
 use super::{AgentObservation, GroupObservation, observation::count_u32};
@@ -46,7 +46,7 @@ pub fn evaluate_group(observed: Option<&GroupObservation>, enrolled: &[AgentId])
     let mut ids: BTreeSet<AgentId> = enrolled.iter().copied().collect();
     ids.extend(view.iter().flat_map(|view| view.members.keys()));
     ids.extend(seen.iter().flat_map(|seen| seen.keys()));
-    let path_failures = view.map(|view| count_path_failures(view, seen)).unwrap_or_default();
+    let path_failures = view.map(|view| count_unreachable_resources_by_agent(view, seen)).unwrap_or_default();
     let health: BTreeMap<_, _> = ids
         .into_iter()
         .map(|id| {
@@ -128,7 +128,10 @@ fn agents_down_by_resource(view: &Snapshot) -> BTreeMap<&Name, BTreeSet<AgentId>
 /// Counts, for each agent, the resources that are down for it but that another serving agent reaches. If no
 /// agent reaches a target, the target is at fault. All agents are counted in one pass, because a group may
 /// have very many health entries.
-fn count_path_failures(view: &Snapshot, seen: Option<&ObservedAgents>) -> BTreeMap<AgentId, u32> {
+fn count_unreachable_resources_by_agent(
+    view: &Snapshot,
+    seen: Option<&ObservedAgents>,
+) -> BTreeMap<AgentId, u32> {
     let serving = seen.into_iter().flatten().filter(|(_, member)| member.serving_tunnels() > 0);
     let serving: BTreeSet<AgentId> = serving.map(|(id, _)| *id).collect();
     let mut without: BTreeMap<&Name, usize> = BTreeMap::new();
@@ -170,7 +173,7 @@ pub(super) struct HealthTracker {
 }
 
 impl HealthTracker {
-    pub(super) fn recent(&self, enrolled: usize, now_ms: u64) -> Option<GroupAssessment> {
+    pub(super) fn fresh_assessment(&self, enrolled: usize, now_ms: u64) -> Option<GroupAssessment> {
         let (health, at_ms, counted) = self.latest?;
         (counted == enrolled && now_ms.abs_diff(at_ms) <= MAX_EVALUATION_AGE_MS).then_some(health)
     }
@@ -295,10 +298,17 @@ mod tests {
     #[test]
     fn evaluation_is_reused_while_recent_and_agent_count_matches() {
         let mut tracker = HealthTracker::default();
-        assert_eq!(tracker.recent(0, 0), None);
+        assert_eq!(tracker.fresh_assessment(0, 0), None);
         let health = tracker.record(evaluate_group(None, &[]), 5_000).evaluation.group;
-        assert_eq!(tracker.recent(0, 7_000), Some(health));
-        assert_eq!([tracker.recent(0, 7_001), tracker.recent(0, 0), tracker.recent(1, 5_000)], [None; 3]);
+        assert_eq!(tracker.fresh_assessment(0, 7_000), Some(health));
+        assert_eq!(
+            [
+                tracker.fresh_assessment(0, 7_001),
+                tracker.fresh_assessment(0, 0),
+                tracker.fresh_assessment(1, 5_000)
+            ],
+            [None; 3]
+        );
     }
 
     #[test]

@@ -124,7 +124,7 @@ impl GroupEntryState {
         let (running, stopped): (Vec<_>, Vec<_>) =
             latest.partition(|(_, latest)| latest.snapshot.error.is_empty());
         let running = running.into_iter().map(|(id, latest)| (id, &latest.report, &latest.snapshot));
-        self.quorum_view.evaluate(running, stopped.into_iter().map(|(id, _)| id));
+        self.quorum_view.tally_reports(running, stopped.into_iter().map(|(id, _)| id));
         let (base, claimed) = match self.quorum_view.effective_view() {
             EffectiveView::Unknown => return,
             EffectiveView::View(view) => (view, None),

@@ -94,8 +94,8 @@ impl GroupEntry {
         self.state.lock().route(request, random, now)
     }
 
-    pub(crate) fn availability(&self, resource: &Name) -> ResourceAvailability {
-        self.state.lock().availability(resource)
+    pub(crate) fn resource_availability(&self, resource: &Name) -> ResourceAvailability {
+        self.state.lock().resource_availability(resource)
     }
 
     /// Returns whether the agent is healthy and enabled for the resource, and the resource is still at
@@ -115,7 +115,7 @@ impl GroupEntry {
 }
 
 impl GroupEntryState {
-    fn availability(&self, resource: &Name) -> ResourceAvailability {
+    fn resource_availability(&self, resource: &Name) -> ResourceAvailability {
         let Some(view) = &self.view else { return ResourceAvailability::NoAgent };
         if !view.resources.contains_key(resource) {
             return ResourceAvailability::Available;
@@ -179,7 +179,7 @@ impl AgentEntry {
         open.min_by_key(|(liveness, sessions, _)| (*liveness, *sessions)).map(|(_, _, tunnel)| tunnel.clone())
     }
 
-    pub(super) fn tunnels_state(&self) -> TunnelAvailability {
+    pub(super) fn tunnel_availability(&self) -> TunnelAvailability {
         let each = self.tunnels.iter().map(|tunnel| match tunnel.liveness_and_draining() {
             (Liveness::Dead, _) => TunnelAvailability::None,
             (_, true) => TunnelAvailability::Draining,
@@ -206,7 +206,7 @@ fn balancer_candidate(
     let own = member.snapshot();
     Candidate {
         agent,
-        tunnels: member.tunnels_state(),
+        tunnels: member.tunnel_availability(),
         admin_state: match known {
             Some(known) if drilled != Some(agent) => known.admin_state,
             Some(_) => MemberAdminState::Draining,

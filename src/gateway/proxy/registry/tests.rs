@@ -105,7 +105,7 @@ async fn revoked_agent_does_not_raise_ejection_limit() {
     let (group, now) = (registry.get_or_create_group(test_group_id()), Instant::now());
     for number in [1, 2] {
         for _ in 0..20 {
-            group.record_attempt(test_agent_id(number), OpenOutcome::Failed, now);
+            group.record_open_outcome(test_agent_id(number), OpenOutcome::Failed, now);
         }
     }
     assert_eq!(group.ejected_agents(now), [test_agent_id(1)]);

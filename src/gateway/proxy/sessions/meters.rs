@@ -25,7 +25,7 @@ impl SessionMeters {
         let group = || label.to_string();
         let bytes = |direction| counter!(SESSION_BYTES_TOTAL, "group" => group(), "direction" => direction);
         // Register every result up front. `rate()` misses the first increment of a new series.
-        for result in SessionOutcome::final_codes() {
+        for result in SessionOutcome::terminal_outcome_codes() {
             counter!(SESSIONS_TOTAL, "group" => group(), "result" => result).increment(0);
         }
         Arc::new(Self {

@@ -83,7 +83,7 @@ impl SessionOutcome {
     }
 
     /// Returns the codes of all final outcomes, except for rejections with a custom reason.
-    pub(crate) fn final_codes() -> BTreeSet<&'static str> {
+    pub(crate) fn terminal_outcome_codes() -> BTreeSet<&'static str> {
         Self::final_outcomes().map(Self::as_str).collect()
     }
 
@@ -133,7 +133,7 @@ mod tests {
     fn every_outcome_code_is_documented() {
         let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/reference/status-codes.md");
         let page = std::fs::read_to_string(page).unwrap();
-        let ends = SessionOutcome::final_codes();
+        let ends = SessionOutcome::terminal_outcome_codes();
         assert!(
             ends.contains("closed") && ends.contains("no_agent_available") && !ends.contains("ok"),
             "{ends:?}"

@@ -18,7 +18,7 @@ use warren_tunnel::SessionMeter;
 
 use super::{
     ForwardAttempt, SessionAttempt, SessionFailure, SessionLog, SessionOutcome, active::ActiveSession,
-    failed_log,
+    failed_sessions_file,
 };
 
 /// A handle for updating a running session's record. Dropping it without calling [`SessionRecorder::end`]
@@ -52,15 +52,15 @@ impl SessionRecorder {
 
     /// Sets a summary of the request, such as `POST /reindex`. The record's detail starts with it, whatever
     /// the outcome.
-    pub(crate) fn set_request(&self, request: String) {
+    pub(crate) fn set_request_summary(&self, request: String) {
         self.update(|active| active.record.detail = request);
     }
 
     /// Assigns a pre-opened session to a caller, and lists it.
     pub(crate) fn assign_caller(&self, caller: SocketAddr) {
         self.update(|active| (active.record.caller, active.record.opened) = (caller, SystemTime::now()));
-        self.list();
-        self.update_and_emit_attempts(|_| {});
+        self.publish_as_open();
+        self.update_and_emit_attempt_spans(|_| {});
     }
 
     pub(crate) fn treat_drop_as_disconnect(&self) {
@@ -76,7 +76,7 @@ impl SessionRecorder {
     /// Records that the session is being tried on this agent.
     pub(crate) fn record_attempt_started(&self, member: AgentId, name: String) {
         if !self.is_preconnected {
-            self.list();
+            self.publish_as_open();
         }
         self.update(|active| {
             active.record.member = Some(member);
@@ -95,13 +95,13 @@ impl SessionRecorder {
             active.push_attempt(attempt);
             active.meter = Some(meter);
         };
-        if self.is_preconnected { self.update(change) } else { self.update_and_emit_attempts(change) }
+        if self.is_preconnected { self.update(change) } else { self.update_and_emit_attempt_spans(change) }
     }
 
     /// Like [`Self::record_opened`], for a reused session. Bytes that `meter` has already counted are
     /// excluded.
     pub(crate) fn record_reused(&self, attempt: SessionAttempt, meter: Arc<SessionMeter>) {
-        self.update_and_emit_attempts(|active| {
+        self.update_and_emit_attempt_spans(|active| {
             active.push_attempt(attempt);
             active.bytes_before_reuse = (meter.sent(), meter.received());
             active.meter = Some(meter);
@@ -110,7 +110,7 @@ impl SessionRecorder {
 
     /// Records that a peer gateway accepted the session. The peer records which agent carries it.
     pub(crate) fn record_forwarded(&self, gateway: GatewayId, meter: Arc<SessionMeter>) {
-        self.update_and_emit_attempts(|active| {
+        self.update_and_emit_attempt_spans(|active| {
             (active.record.member, active.record.member_name) = (None, format!("via {gateway}"));
             active.meter = Some(meter);
         });
@@ -134,7 +134,7 @@ impl SessionRecorder {
     }
 
     /// Updates the record of a session that has just opened, and emits the spans of its attempts.
-    fn update_and_emit_attempts(&self, change: impl FnOnce(&mut ActiveSession)) {
+    fn update_and_emit_attempt_spans(&self, change: impl FnOnce(&mut ActiveSession)) {
         let is_sampled = self.log.spans.is_sampled(self.trace);
         let mut log = self.log.state.lock();
         let Some(active) = log.open.get_mut(&self.id) else { return };
@@ -151,7 +151,7 @@ impl SessionRecorder {
         self.close(outcome, detail);
     }
 
-    pub(super) fn list(&self) {
+    pub(super) fn publish_as_open(&self) {
         let unlisted = self.unlisted.lock().take();
         if let Some(active) = unlisted {
             self.log.state.lock().insert_open(active);
@@ -175,8 +175,8 @@ impl SessionRecorder {
         // Sessions that fail during shutdown would push out the failures that operators look for.
         let should_persist = outcome.is_failure() && !is_rejection && !self.log.shutting_down.load(Relaxed);
         let failed_log = self.log.failed_log.as_ref().filter(|_| should_persist);
-        let failed_log =
-            failed_log.map(|failed_log| (failed_log, failed_log::truncate_candidates(&active.record)));
+        let failed_log = failed_log
+            .map(|failed_log| (failed_log, failed_sessions_file::truncate_candidates(&active.record)));
         let oldest = if is_listed { log.history.add(active.record) } else { None };
         drop(log);
         if let Some((failed_log, record)) = failed_log {

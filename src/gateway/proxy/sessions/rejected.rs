@@ -9,8 +9,8 @@ use std::{
 };
 
 use warren_core::{
-    admission::client_source_address,
     id::{GroupId, Name},
+    preauth_admission::client_source_address,
     rate_limit::RateLimit,
 };
 

@@ -132,7 +132,7 @@ impl TracedSession {
             ("warren.routing.candidates", (attempt.candidates.len() as u64).into()),
             ("warren.result", attempt.result.into()),
         ];
-        let failure = attempt_failure(attempt.result, &mut attributes);
+        let failure = add_error_attribute_if_failed(attempt.result, &mut attributes);
         Span {
             trace,
             id,
@@ -167,7 +167,7 @@ impl ForwardAttempt {
         };
         let mut attributes: Vec<(&'static str, AttributeValue)> =
             vec![("warren.gateway.id", self.to.to_string().into()), ("warren.result", self.result.into())];
-        let failure = attempt_failure(self.result, &mut attributes);
+        let failure = add_error_attribute_if_failed(self.result, &mut attributes);
         Span {
             trace,
             id,
@@ -196,7 +196,7 @@ const fn is_error(outcome: SessionOutcome) -> bool {
 
 /// If the attempt failed, adds `error.type` to the attributes and returns the error. A caller that
 /// disconnects is not an error.
-fn attempt_failure(
+fn add_error_attribute_if_failed(
     result: &'static str,
     attributes: &mut Vec<(&'static str, AttributeValue)>,
 ) -> Option<String> {

@@ -58,7 +58,7 @@ fn forwarded_session_is_listed_once_agent_is_tried() {
         forwarded().end(SessionOutcome::NotOpened(SessionFailure::NoAgent), String::new());
     }
     let everything = SessionFilter { ended: true, limit: 10, ..Default::default() };
-    assert_eq!((log.list(&everything).0.len(), log.open_total()), (0, 0));
+    assert_eq!((log.list(&everything).0.len(), log.open_session_count()), (0, 0));
     let (own, forwarded) = (begin(&log), forwarded());
     forwarded.record_attempt_started(AgentId::from_random(2), "a".into());
     assert_eq!(log.update_byte_metrics()[&resource_key().group], OpenSessions { local: 1, forwarded: 1 });
@@ -83,7 +83,7 @@ fn history_evicts_oldest_closed_sessions() {
     let all = log.list(&SessionFilter { ended: true, limit: usize::MAX, ..Default::default() }).0;
     assert_eq!(all.len(), MAX_CLOSED + 1);
     assert!(all.is_sorted_by_key(|record| std::cmp::Reverse(record.closed)));
-    assert_eq!(log.open_total(), 0);
+    assert_eq!(log.open_session_count(), 0);
 }
 
 #[test]
@@ -114,7 +114,7 @@ async fn failed_sessions_survive_restart() {
     let log = SessionLog::default().with_failed_log(&path);
     begin(&log).end(SessionOutcome::Closed, String::new());
     begin(&log).end(SessionOutcome::NotOpened(SessionFailure::NoAgent), "no tunnel".to_owned());
-    log.stop_persisting();
+    log.stop_persisting_failures();
     begin(&log).end(SessionOutcome::NotOpened(SessionFailure::Stopping), String::new());
     log.flush().await;
 
@@ -142,7 +142,7 @@ fn request_appears_once_in_detail_for_any_outcome() {
     ] {
         let recorder = begin(&log);
         recorder.record_attempt_started(AgentId::from_random(2), "a".into());
-        recorder.set_request("POST /reindex".into());
+        recorder.set_request_summary("POST /reindex".into());
         match end {
             Some(end) => recorder.end(SessionOutcome::Closed, end.into()),
             None => drop(recorder),

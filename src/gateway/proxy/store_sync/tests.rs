@@ -40,10 +40,10 @@ async fn changes_by_peer_gateway_are_applied() {
     let socket = std::net::TcpListener::bind("127.0.0.3:0").unwrap();
     let port = socket.local_addr().unwrap().port();
     drop(socket);
-    let at = ListenerAddress { host: None, port };
+    let address = ListenerAddress { host: None, port };
     store
         .listeners()
-        .get_or_insert(&ListenerRecord { group: test_group_id(), resource: name("db"), at })
+        .get_or_insert(&ListenerRecord { group: test_group_id(), resource: name("db"), address })
         .await
         .unwrap();
     sync.sync_once().await.unwrap();

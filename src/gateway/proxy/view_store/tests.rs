@@ -44,9 +44,9 @@ fn view_writes_are_deferred_by_size_unless_voters_change() {
     let saved = SavedView::new(AgreedView { electorate: known.clone(), content_hash: 0, view }, now);
     let edited = VoterSet { applied: 2, ..known };
     assert_eq!(
-        [2, 3].map(|times| saved.can_defer(&edited, now + WRITE_INTERVAL_PER_RESOURCE * times)),
+        [2, 3].map(|times| saved.can_defer_save(&edited, now + WRITE_INTERVAL_PER_RESOURCE * times)),
         [true, false]
     );
-    assert!(!saved.can_defer(&VoterSet { epoch: 2, ..edited.clone() }, now));
-    assert!(!saved.can_defer(&VoterSet { voters: [test_agent_id(1)].into(), ..edited }, now));
+    assert!(!saved.can_defer_save(&VoterSet { epoch: 2, ..edited.clone() }, now));
+    assert!(!saved.can_defer_save(&VoterSet { voters: [test_agent_id(1)].into(), ..edited }, now));
 }

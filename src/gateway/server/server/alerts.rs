@@ -21,7 +21,7 @@ pub(super) async fn run_notifier(components: GatewayComponents, certificate_life
 
 fn certificate_alerts(components: &GatewayComponents) -> Vec<Alert> {
     let (now, gateway) = (SystemTime::now(), components.record.id);
-    let root = components.state.authority.current().gateway_root().validity();
+    let root = components.state.ca.current().gateway_root().validity();
     // All gateways share the CA, so its alert has a fixed ID and is sent only once.
     let (id, name) = ("ca".to_owned(), "the gateway CA".to_owned());
     let root = Alert::for_expiring_certificate(id, name, root, CA_EXPIRY_THRESHOLD, now);

@@ -58,7 +58,7 @@ pub(super) async fn run_maintenance(components: GatewayComponents) {
 
 /// Reloads the CA when it changes in the store, and advances a CA rotation. Runs until aborted.
 pub(super) async fn watch_ca(components: GatewayComponents) {
-    let (store, authority) = (&components.state.store, &components.state.authority);
+    let (store, authority) = (&components.state.store, &components.state.ca);
     let (mut changes, mut ticker, mut failed) =
         (store.changes().subscribe(), new_ticker(CA_RELOAD_INTERVAL), false);
     loop {
@@ -184,7 +184,7 @@ struct GaugeLabels {
 /// Sets all gauges and clears those of removed groups and agents. Unchanged gauges are set too, because idle
 /// ones expire after a few minutes.
 async fn update_gauges(components: &GatewayComponents, exported: &mut BTreeMap<GroupId, GaugeLabels>) {
-    components.peers.update_gauge();
+    components.peers.update_peer_count_metric();
     let mut open = components.sessions.update_byte_metrics();
     let mut before = std::mem::take(exported);
     for (index, group) in components.registry.stored_groups().into_iter().enumerate() {
@@ -206,7 +206,7 @@ async fn update_gauges(components: &GatewayComponents, exported: &mut BTreeMap<G
         group_metrics::clear_group_gauges(label);
         group_metrics::clear_agent_gauges(label, members.iter());
     }
-    let ca = components.state.authority.current().gateway_root().validity();
+    let ca = components.state.ca.current().gateway_root().validity();
     metrics::set_certificate_expiry("ca", ca.not_after);
     if let Ok(validity) = components.certificate.key.validity() {
         metrics::set_certificate_expiry("gateway", validity.not_after);

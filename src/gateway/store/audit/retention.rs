@@ -45,7 +45,7 @@ async fn delete_expired_and_evict(store: &Store, before_ms: u64, max_entries: u6
     }
     let mut evicted = 0;
     loop {
-        let deleted = store.audit_log().evict(max_entries).await?;
+        let deleted = store.audit_log().evict_over_limit(max_entries).await?;
         if deleted == 0 {
             return Ok(evicted);
         }

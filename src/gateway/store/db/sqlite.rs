@@ -15,7 +15,7 @@ const MAX_CONNECTIONS: u32 = 4;
 const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Opens or creates the file with mode 0600. A commit is durable only after
-/// [`Wal::sync`](super::wal::Wal::sync) returns.
+/// [`Wal::sync`](super::group_commit::Wal::sync) returns.
 pub(crate) async fn open(path: &Path) -> sqlx::Result<SqlitePool> {
     // SQLite copies the main file's mode to its `-wal` and `-shm` files, so create that file first.
     keyfile::create_private(path, b"").map_err(|error| sqlx::Error::Configuration(error.into()))?;

@@ -70,7 +70,10 @@ impl Statement {
     }
 
     /// Runs a statement that returns at most one row.
-    pub(crate) async fn fetch_row(self, executor: impl Into<SqlExecutor<'_>>) -> Result<Option<DbRow>> {
+    pub(crate) async fn fetch_optional_row(
+        self,
+        executor: impl Into<SqlExecutor<'_>>,
+    ) -> Result<Option<DbRow>> {
         Ok(self.fetch_rows(executor).await?.pop())
     }
 
@@ -87,7 +90,7 @@ impl Statement {
         executor: impl Into<SqlExecutor<'_>>,
         read: impl Fn(&DbRow) -> Result<T>,
     ) -> Result<Option<T>> {
-        self.fetch_row(executor).await?.as_ref().map(read).transpose()
+        self.fetch_optional_row(executor).await?.as_ref().map(read).transpose()
     }
 
     pub(crate) const fn operation(&self) -> &'static str {

@@ -73,7 +73,7 @@ impl UserRecord {
 
     /// Returns when the token whose hash satisfies `matches` expires, with `u64::MAX` for never. Returns
     /// `None` if neither the current nor the previous token matches.
-    pub fn token_expiry(&self, matches: impl Fn(&[u8; 32]) -> bool) -> Option<u64> {
+    pub fn matching_token_expiry(&self, matches: impl Fn(&[u8; 32]) -> bool) -> Option<u64> {
         if matches(&self.token.hash) {
             return Some(self.token.expires_s.unwrap_or(u64::MAX));
         }
@@ -81,7 +81,7 @@ impl UserRecord {
     }
 
     /// Replaces the current token. The old one stays valid for `overlap_s` seconds, unless it expires sooner.
-    pub fn renew(&mut self, token: UserToken, overlap_s: u64) {
+    pub fn rotate_token(&mut self, token: UserToken, overlap_s: u64) {
         let expires_s =
             token.created_s.saturating_add(overlap_s).min(self.token.expires_s.unwrap_or(u64::MAX));
         self.previous_token = Some(PreviousToken { hash: self.token.hash, expires_s });
@@ -155,11 +155,11 @@ mod tests {
             creator: None,
         };
         let expiries =
-            |user: &UserRecord| [1, 2, 3].map(|byte| user.token_expiry(|hash| *hash == [byte; 32]));
+            |user: &UserRecord| [1, 2, 3].map(|byte| user.matching_token_expiry(|hash| *hash == [byte; 32]));
         assert_eq!(expiries(&user), [Some(u64::MAX), None, None]);
-        user.renew(token(2, 100, Some(200)), 60);
+        user.rotate_token(token(2, 100, Some(200)), 60);
         assert_eq!(expiries(&user), [Some(160), Some(200), None]);
-        user.renew(token(3, 150, Some(900)), 600);
+        user.rotate_token(token(3, 150, Some(900)), 600);
         assert_eq!(
             expiries(&user),
             [None, Some(200), Some(900)],

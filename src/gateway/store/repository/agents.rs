@@ -59,7 +59,7 @@ impl AgentRepository<'_> {
     /// # Errors
     ///
     /// Fails if the database operation fails.
-    pub async fn record_certificate(
+    pub async fn record_issued_certificate(
         self,
         id: AgentId,
         serial: &str,
@@ -196,7 +196,8 @@ impl AgentRepository<'_> {
     pub async fn revoke(self, id: AgentId, now_s: u64) -> Result<bool> {
         let mut tx = self.db.begin(REVOKE).await?;
         let revoked = revoke_in_transaction(&mut tx, id, now_s).await?;
-        let exists = sql(REVOKE, "SELECT id FROM agents WHERE id = $1").bind(id).fetch_row(&mut tx).await?;
+        let exists =
+            sql(REVOKE, "SELECT id FROM agents WHERE id = $1").bind(id).fetch_optional_row(&mut tx).await?;
         tx.commit_and_notify_if(revoked).await?;
         exists.map(|_| revoked).ok_or_else(|| not_found("agent", id))
     }

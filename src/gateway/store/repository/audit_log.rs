@@ -109,7 +109,7 @@ impl AuditLogRepository<'_> {
     /// # Errors
     ///
     /// Fails if the database operation fails.
-    pub async fn evict(self, max_entries: u64) -> Result<u64> {
+    pub async fn evict_over_limit(self, max_entries: u64) -> Result<u64> {
         let op = "evict audit log entries";
         let count = sql(op, "SELECT count(*) AS entries FROM audit")
             .fetch_optional(self.db, |row| row.number::<u64>("entries"));

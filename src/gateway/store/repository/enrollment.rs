@@ -2,7 +2,7 @@
 
 use warren_core::id::{AgentId, GroupId, TokenId};
 
-use super::{agents::AgentRepository, groups, tokens};
+use super::{agents::AgentRepository, groups, registration_tokens};
 use crate::{
     EnrollRejection, EnrollmentResult, GroupRecord, NewAgent, Result, StoreError, TokenState,
     db::{DbRow, Transaction, sql},
@@ -44,7 +44,8 @@ async fn enroll_in_transaction(
     token: TokenId,
     now_s: u64,
 ) -> Result<Result<EnrollmentResult, EnrollRejection>> {
-    let Some(record) = tokens::fetch(&mut *tx, token).await?.filter(|token| token.group == agent.group)
+    let Some(record) =
+        registration_tokens::fetch(&mut *tx, token).await?.filter(|token| token.group == agent.group)
     else {
         return Ok(Err(EnrollRejection::UnknownToken));
     };
@@ -53,7 +54,7 @@ async fn enroll_in_transaction(
     };
     let state = record.state(group.generation, now_s);
     let existing = find_by_key(tx, agent).await?;
-    let pending = existing.as_ref().filter(|existing| existing.enrolled_for_approval_with(token));
+    let pending = existing.as_ref().filter(|existing| existing.is_in_approval_flow(token));
     match (state, pending) {
         // This key was approved, so the state of the token no longer matters.
         (_, Some(pending)) if !pending.awaits_approval => {}
@@ -154,7 +155,7 @@ struct ExistingAgent {
 
 impl ExistingAgent {
     /// Whether the agent enrolled with this token, needed approval and has not presented a certificate yet.
-    fn enrolled_for_approval_with(&self, token: TokenId) -> bool {
+    fn is_in_approval_flow(&self, token: TokenId) -> bool {
         let has_connected = self.last_credential != token.to_string();
         self.token == token && self.approved_s.is_some() && !has_connected && !self.revoked
     }

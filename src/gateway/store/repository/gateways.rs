@@ -26,7 +26,7 @@ impl GatewayRepository<'_> {
     /// Fails if the database operation fails.
     pub async fn heartbeat(self, gateway: &GatewayRecord) -> Result<()> {
         let op = "record a gateway heartbeat";
-        let now = self.db.now_expression();
+        let now = self.db.unix_time_sql();
         let refresh = format!(
             "UPDATE gateways SET last_seen_s = {now} WHERE id = $1 AND url = $2 AND address = $3 AND version = $4 \
              AND last_seen_s >= {now} - $5"
@@ -82,7 +82,7 @@ impl GatewayRepository<'_> {
     ///
     /// Fails if the database operation fails.
     pub async fn list(self) -> Result<Vec<GatewayRecord>> {
-        let now = self.db.now_expression();
+        let now = self.db.unix_time_sql();
         let text = format!(
             "SELECT id, url, address, version, {now} - last_seen_s AS silent_s FROM gateways ORDER BY id"
         );

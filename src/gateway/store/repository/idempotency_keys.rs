@@ -60,7 +60,11 @@ impl IdempotencyKeyRepository<'_> {
     /// # Errors
     ///
     /// Fails if the database operation fails.
-    pub async fn finish(self, request: &IdempotentRequest, response: Option<&str>) -> Result<()> {
+    pub async fn complete_or_release(
+        self,
+        request: &IdempotentRequest,
+        response: Option<&str>,
+    ) -> Result<()> {
         let key_query = |text: &'static str| {
             sql("save the response for an idempotency key", text).bind(request.user).bind(&request.key)
         };

@@ -41,10 +41,10 @@ impl ListenerRepository<'_> {
         )
         .bind(listener.group)
         .bind(&listener.resource)
-        .bind(listener.at.to_string())
+        .bind(listener.address.to_string())
         .execute(&mut tx)
         .await
-        .map_err(|error| map_unique_violation(error, "listener", listener.at))?;
+        .map_err(|error| map_unique_violation(error, "listener", listener.address))?;
         if inserted > 0 {
             tx.commit_and_notify().await?;
             return Ok(listener.clone());
@@ -55,7 +55,7 @@ impl ListenerRepository<'_> {
             .fetch_optional(&mut tx, listener_from_row)
             .await?;
         tx.rollback().await?;
-        existing.ok_or_else(|| not_found("listener", listener.at))
+        existing.ok_or_else(|| not_found("listener", listener.address))
     }
 
     /// Sets or changes a resource's address.
@@ -74,10 +74,10 @@ impl ListenerRepository<'_> {
         )
         .bind(listener.group)
         .bind(&listener.resource)
-        .bind(listener.at.to_string())
+        .bind(listener.address.to_string())
         .execute(&mut tx)
         .await
-        .map_err(|error| map_unique_violation(error, "listener", listener.at))?;
+        .map_err(|error| map_unique_violation(error, "listener", listener.address))?;
         tx.commit_and_notify().await
     }
 
@@ -104,6 +104,6 @@ fn listener_from_row(row: &DbRow) -> Result<ListenerRecord> {
     Ok(ListenerRecord {
         group: row.parse("group_id")?,
         resource: row.parse("resource")?,
-        at: row.parse("address")?,
+        address: row.parse("address")?,
     })
 }

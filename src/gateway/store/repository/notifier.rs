@@ -26,7 +26,7 @@ impl NotifierRepository<'_> {
         if self.db.is_sqlite() {
             return Ok(true);
         }
-        let now = self.db.now_expression();
+        let now = self.db.unix_time_sql();
         let text = format!(
             "INSERT INTO notifier_lease (singleton, gateway, expires_s) VALUES (1, $1, {now} + $2) \
              ON CONFLICT (singleton) DO UPDATE \
@@ -75,7 +75,7 @@ impl NotifierRepository<'_> {
             // Lock the row, so that no other gateway can acquire the lease before this commits.
             let lock_lease = format!(
                 "UPDATE notifier_lease SET gateway = gateway WHERE gateway = $1 AND expires_s > {}",
-                self.db.now_expression()
+                self.db.unix_time_sql()
             );
             if sql(op, lock_lease).bind(gateway).execute(&mut tx).await? == 0 {
                 tx.rollback().await?;

@@ -49,7 +49,7 @@ impl ObservationRepository<'_> {
         let text = format!(
             "SELECT g.id, o.created_ms FROM gateways g LEFT JOIN gateway_observations o ON o.gateway = g.id \
              WHERE g.last_seen_s >= {} - $1 ORDER BY g.id",
-            self.db.now_expression()
+            self.db.unix_time_sql()
         );
         let list =
             sql("list the health reports from gateways", text).bind(GatewayRecord::MAX_HEARTBEAT_AGE_S);

@@ -78,7 +78,7 @@ impl UserRepository<'_> {
     /// # Errors
     ///
     /// Fails if the scope does not exist or the database operation fails.
-    pub async fn sign_in(self, user: &UserRecord, now_s: u64) -> Result<()> {
+    pub async fn start_sso_session(self, user: &UserRecord, now_s: u64) -> Result<()> {
         let op = "complete a user's sign-in";
         let mut tx = self.db.begin(op).await?;
         let existing = sql(op, format!("{SELECT} WHERE u.id = $1"))
@@ -105,7 +105,7 @@ impl UserRepository<'_> {
     /// # Errors
     ///
     /// Fails if the database operation fails.
-    pub async fn sign_out(self, token_hash: &[u8; 32], now_s: u64) -> Result<()> {
+    pub async fn end_sso_session(self, token_hash: &[u8; 32], now_s: u64) -> Result<()> {
         let op = "sign out a user";
         let mut tx = self.db.begin(op).await?;
         // If the user has a second session, it becomes the current one.

@@ -15,13 +15,13 @@ async fn populate(store: &Store) {
     let (one, two) =
         (enroll_agent(store, 1, &site, token_id).await, enroll_agent(store, 2, &site, token_id).await);
     assert!(store.bootstrap().claim(site.id, one).await.unwrap());
-    store.agents().record_certificate(one, "ab", NOW + 9, 1).await.unwrap();
+    store.agents().record_issued_certificate(one, "ab", NOW + 9, 1).await.unwrap();
     store.agents().revoke(two, NOW).await.unwrap();
     store.groups().delete(gone.id, NOW).await.unwrap();
-    let at = ListenerAddress { host: None, port: 5000 };
+    let address = ListenerAddress { host: None, port: 5000 };
     store
         .listeners()
-        .get_or_insert(&ListenerRecord { group: site.id, resource: name("db"), at })
+        .get_or_insert(&ListenerRecord { group: site.id, resource: name("db"), address })
         .await
         .unwrap();
     store.users().create(&user_record(1, UserRole::Admin)).await.unwrap();

@@ -49,9 +49,9 @@ pub(super) async fn run(api: &ConnectionArgs, args: DiffArgs, format: OutputForm
         let api = api.connect().await?;
         let current = get_config(&api, group, None).await?;
         let existing = GroupDocument::parse("group configuration", &current.document)?;
-        let default_host = default_host(&api, group, &existing, &desired).await?;
+        let default_listen_host = default_listen_host(&api, group, &existing, &desired).await?;
         let mut diff = existing.config.diff(&desired.config);
-        diff.extend(listen_diff(&existing, &desired, default_host));
+        diff.extend(listen_diff(&existing, &desired, default_listen_host));
         (current.revision.to_string(), origin, diff)
     } else {
         let range = args.range.unwrap_or(RevisionRange { from: None, to: None });
@@ -76,7 +76,7 @@ pub(super) async fn run(api: &ConnectionArgs, args: DiffArgs, format: OutputForm
 
 /// Returns the gateway's default listen host, which its documents omit. Returns `None` without a request if
 /// the comparison does not need it.
-async fn default_host(
+async fn default_listen_host(
     api: &AdminClient,
     group: &str,
     current: &GroupDocument,
@@ -97,12 +97,12 @@ async fn default_host(
 fn listen_diff(
     current: &GroupDocument,
     desired: &GroupDocument,
-    default_host: Option<IpAddr>,
+    default_listen_host: Option<IpAddr>,
 ) -> Vec<String> {
     let mut lines = Vec::new();
     for (name, new) in &desired.listen {
         if let Some(old) = current.listen.get(name) {
-            let same_host = old.host.or(default_host) == new.host.or(default_host);
+            let same_host = old.host.or(default_listen_host) == new.host.or(default_listen_host);
             if same_host && (new.port == 0 || new.port == old.port) {
                 continue;
             }

@@ -32,7 +32,7 @@ pub(super) async fn listen_and_forward(
     listen: Option<SocketAddr>,
 ) -> Result<SocketAddr, CliError> {
     let (listeners, local_addr) = match listen {
-        Some(address) => bind(address).await.map_err(|error| {
+        Some(address) => bind_with_both_loopbacks(address).await.map_err(|error| {
             CliError::usage(format!("failed to listen on {address} (choose another address with --listen)"))
                 .with_source(error)
         })?,
@@ -63,16 +63,16 @@ async fn bind_default_port(resource: &str, port: Option<u16>) -> io::Result<(Vec
     let stable_port = STABLE_PORT_RANGE.start + u16::try_from(hasher.finish() % width).unwrap_or_default();
     // Skip privileged ports.
     for port in [port.filter(|port| *port >= 1024), Some(stable_port)].into_iter().flatten() {
-        if let Ok(bound) = bind((Ipv4Addr::LOCALHOST, port).into()).await {
+        if let Ok(bound) = bind_with_both_loopbacks((Ipv4Addr::LOCALHOST, port).into()).await {
             return Ok(bound);
         }
     }
-    bind((Ipv4Addr::LOCALHOST, 0).into()).await
+    bind_with_both_loopbacks((Ipv4Addr::LOCALHOST, 0).into()).await
 }
 
 /// Binds `address`. A loopback address is bound on both IPv4 and IPv6, because `localhost` may resolve to
 /// either and clients could otherwise reach a different server.
-async fn bind(address: SocketAddr) -> io::Result<(Vec<TcpListener>, SocketAddr)> {
+async fn bind_with_both_loopbacks(address: SocketAddr) -> io::Result<(Vec<TcpListener>, SocketAddr)> {
     let listener = TcpListener::bind(address).await?;
     let local_addr = listener.local_addr()?;
     let other_loopback = match local_addr.ip() {
@@ -84,7 +84,7 @@ async fn bind(address: SocketAddr) -> io::Result<(Vec<TcpListener>, SocketAddr)>
         Ok(other) => Ok((vec![listener, other], local_addr)),
         Err(error) if error.kind() == io::ErrorKind::AddrInUse && address.port() == 0 => {
             drop(listener);
-            Box::pin(bind(address)).await
+            Box::pin(bind_with_both_loopbacks(address)).await
         }
         Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
             let other = SocketAddr::new(other_loopback, local_addr.port());

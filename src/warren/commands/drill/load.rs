@@ -76,7 +76,7 @@ impl DrillLoad {
     }
 
     /// Restarts the measurement and returns the statistics so far.
-    pub(super) fn reset_impact(&self) -> ClientImpact {
+    pub(super) fn take_impact(&self) -> ClientImpact {
         std::mem::replace(&mut *self.client.impact.lock(), ClientImpact::new(Instant::now()))
     }
 

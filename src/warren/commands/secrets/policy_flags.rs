@@ -55,11 +55,11 @@ impl PolicyFlags {
             server_pins: self.server_pins.clone(),
             allow_weak_auth: self.allow_weak_auth,
         };
-        validated(policy)
+        validate_policy(policy)
     }
 
     /// Adapts the default uses in `policy` to the value, once it has been read.
-    pub(super) fn adapt_to_value(
+    pub(super) fn adapt_uses_to_value(
         &self,
         policy: SecretPolicy,
         value: ValueKind,
@@ -70,7 +70,7 @@ impl PolicyFlags {
                 "the value contains a private key, so its use must be client-certificate",
             ));
         }
-        validated(SecretPolicy { uses, ..policy })
+        validate_policy(SecretPolicy { uses, ..policy })
     }
 
     fn uses_for(&self, value: ValueKind) -> Vec<SecretUse> {
@@ -78,7 +78,7 @@ impl PolicyFlags {
     }
 }
 
-fn validated(policy: SecretPolicy) -> Result<SecretPolicy, CliError> {
+fn validate_policy(policy: SecretPolicy) -> Result<SecretPolicy, CliError> {
     policy.to_json().map_err(|error| CliError::usage(format!("invalid secret policy: {error}")))?;
     Ok(policy)
 }

@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// Reads `--site-key`. Returns `None` if it is absent and a user is there to confirm the gateway's key.
-pub(super) fn from_flag(flag: Option<&str>) -> anyhow::Result<Option<SitePublicKey>> {
+pub(super) fn read_key_from_flag(flag: Option<&str>) -> anyhow::Result<Option<SitePublicKey>> {
     match flag {
         Some(text) if text.starts_with(SitePublicKey::PREFIX) => {
             Ok(Some(text.parse::<SitePublicKey>().map_err(|error| CliError::usage(error.to_string()))?))
@@ -50,14 +50,14 @@ pub(super) fn verify_group_id(group: &str, returned: &str) -> Result<GroupId, Cl
 }
 
 /// Returns the key that the gateway reports, once the user has confirmed its fingerprint now or earlier.
-pub(super) fn confirm_reported(
+pub(super) fn confirm_reported_key(
     group: &str,
     id: GroupId,
     reported: &[v1::AgentSiteKey],
 ) -> anyhow::Result<SitePublicKey> {
-    let key = common_key(reported)?;
-    let (mut pins, pin, fingerprint) = (SiteKeyPins::load()?, pin(id, &key), key.fingerprint());
-    match pins.status(group, &pin) {
+    let key = unanimous_site_key(reported)?;
+    let (mut pins, new_pin, fingerprint) = (SiteKeyPins::load()?, new_pin(id, &key), key.fingerprint());
+    match pins.status(group, &new_pin) {
         PinStatus::Confirmed => {}
         PinStatus::Changed => {
             let message = format!(
@@ -76,7 +76,7 @@ pub(super) fn confirm_reported(
             if !confirm("Do the fingerprints match? [y/N]", false)? {
                 return Err(CliError::usage("canceled; the site key was not confirmed").into());
             }
-            pins.insert(group, pin);
+            pins.insert(group, new_pin);
             pins.save()?;
         }
     }
@@ -84,23 +84,23 @@ pub(super) fn confirm_reported(
 }
 
 /// Replaces a pinned key that `--site-key` has overridden, so that the old key is no longer trusted.
-pub(super) fn update_pin(group: &str, id: GroupId, key: &SitePublicKey) -> anyhow::Result<()> {
+pub(super) fn replace_changed_pin(group: &str, id: GroupId, key: &SitePublicKey) -> anyhow::Result<()> {
     // Scripts may have no home directory. Pins that cannot be read cannot be trusted either.
     let Ok(mut pins) = SiteKeyPins::load() else { return Ok(()) };
-    let pin = pin(id, key);
-    if pins.status(group, &pin) == PinStatus::Changed {
-        pins.insert(group, pin);
+    let new_pin = new_pin(id, key);
+    if pins.status(group, &new_pin) == PinStatus::Changed {
+        pins.insert(group, new_pin);
         pins.save()?;
     }
     Ok(())
 }
 
-fn pin(id: GroupId, key: &SitePublicKey) -> SiteKeyPin {
+fn new_pin(id: GroupId, key: &SitePublicKey) -> SiteKeyPin {
     SiteKeyPin { group_id: id.to_string(), public_key: key.to_string() }
 }
 
 /// Returns the key that all connected agents report.
-fn common_key(reported: &[v1::AgentSiteKey]) -> anyhow::Result<SitePublicKey> {
+fn unanimous_site_key(reported: &[v1::AgentSiteKey]) -> anyhow::Result<SitePublicKey> {
     let Some(first) = reported.first() else {
         let message = "failed to get the site key: no agent in the group is connected to this gateway";
         return Err(CliError::unreachable(message).into());

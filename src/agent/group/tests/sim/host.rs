@@ -9,9 +9,9 @@ use rand::{Rng, SeedableRng, rngs::StdRng};
 use tokio::{sync::watch, time::sleep};
 use tonic::{Request, Status, service::interceptor::InterceptedService, transport::Server};
 use warren_core::{
+    group_view::GroupView,
     id::{AgentId, GroupId},
     state::{GroupState, RequestId},
-    view::GroupView,
 };
 
 use super::{
@@ -100,7 +100,7 @@ impl SimHost {
         let tuning = Tuning { snapshot_interval: 40, retained_entries: 10, ..Tuning::default() };
         let group =
             Group::start_with_store(options, Arc::new(SimDialer(self.agent())), tuning, store).await?;
-        let (raft, view) = (group.raft().metrics(), group.watch());
+        let (raft, view) = (group.raft().metrics(), group.watch_view());
         *self.watchers.lock() = Some(MemberWatchers { raft, view });
         let admit = |mut request: Request<()>| {
             let caller =
@@ -108,7 +108,7 @@ impl SimHost {
             request.extensions_mut().insert(caller);
             Ok(request)
         };
-        let service = InterceptedService::new(group.service(), admit);
+        let service = InterceptedService::new(group.peer_service(), admit);
         let incoming = Box::pin(listen().await?);
         let mut server = Server::builder()
             .http2_keepalive_interval(Some(KEEPALIVE))

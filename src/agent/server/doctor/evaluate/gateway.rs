@@ -251,7 +251,7 @@ pub(in crate::doctor) fn auth_check(
         }
     };
     let GatewayResponse { status, reason, text, .. } = response;
-    let message = format!("HTTP {status}: {}", sanitize(text));
+    let message = format!("HTTP {status}: {}", sanitize_untrusted_text(text));
     if reason.is_none() {
         let hint = "this response did not come from a Warren gateway; check the host and port, and make \
                       sure that a load balancer is not responding in place of the gateway";
@@ -306,7 +306,7 @@ pub(in crate::doctor) fn clock_skew_check(
 }
 
 /// Truncates untrusted text and replaces its control characters with spaces.
-fn sanitize(text: &str) -> String {
+fn sanitize_untrusted_text(text: &str) -> String {
     const MAX_CHARS: usize = 200;
     text.chars().map(|c| if c.is_control() { ' ' } else { c }).take(MAX_CHARS).collect()
 }

@@ -8,8 +8,8 @@ use std::{
 
 use warren_core::{
     config_reader::ConfigError,
+    host_usage::{HostUsage, UsageMetric},
     state::HealthState,
-    usage::{HostUsage, UsageMetric},
 };
 use warren_group::RaftProfile;
 

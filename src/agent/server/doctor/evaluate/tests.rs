@@ -262,7 +262,7 @@ fn each_proxy_failure_has_a_hint() {
 #[test]
 fn timed_out_step_fails_with_hint() {
     for case in [StepTimeout::OverallDeadline, StepTimeout::StepLimit { after: Duration::from_secs(5) }] {
-        let check = timeout_check(CheckKind::Tcp, case);
+        let check = timed_out_result(CheckKind::Tcp, case);
         assert!(check.status == CheckStatus::Failed && check.hint.is_some(), "{check:?}");
     }
 }

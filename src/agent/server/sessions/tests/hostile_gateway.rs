@@ -35,7 +35,7 @@ async fn send_http_request(agent: &TestAgent, target: &str, line: &str, header: 
 async fn hostile_gateway_cannot_reach_undeclared_commands_or_paths() {
     let site = TestSite::new();
     let agent = start_agent(&site, HIGH_LIMITS).await;
-    let mut view = agent.member.group.watch();
+    let mut view = agent.member.group.watch_view();
     timeout(TEST_TIMEOUT, view.wait_for(|view| view.state.level == FeatureLevel::NEWEST))
         .await
         .unwrap()

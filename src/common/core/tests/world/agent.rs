@@ -8,11 +8,11 @@ use std::{
 
 use warren_core::{
     backoff::Backoff,
-    health::{CheckResult, HealthTracker},
+    host_usage::HostUsage,
     id::{AgentId, Name},
     state::{GroupState, HealthChange, HealthState, Revision},
+    target_health::{CheckResult, HealthTracker},
     uplink::Uplink,
-    usage::HostUsage,
 };
 
 use super::{net::Node, queue::Ms, tunnel::TunnelId};
@@ -115,7 +115,8 @@ impl SimAgent {
         let probe = self.probes.get_mut(name)?;
         probe.tracker.record_check(result);
         probe.has_result = true;
-        let interval = if probe.tracker.is_in_transition() { PROBE_INTERVAL / 5 } else { PROBE_INTERVAL };
+        let interval =
+            if probe.tracker.may_change_on_next_check() { PROBE_INTERVAL / 5 } else { PROBE_INTERVAL };
         Some(interval * (80 + random % 41) / 100)
     }
 

@@ -130,7 +130,7 @@ impl SimGateway {
         let present = ids.iter().enumerate().filter(|(number, _)| self.has_tunnel(*number));
         let snapshot: Vec<_> =
             present.filter_map(|(_, id)| Some((*id, self.members.get(id)?.snapshot.as_ref()?))).collect();
-        self.quorum_view.evaluate(
+        self.quorum_view.tally_reports(
             snapshot.iter().map(|(id, snapshot)| (*id, &snapshot.report, &snapshot.state)),
             std::iter::empty(),
         );

@@ -200,8 +200,8 @@ impl Simulation {
         let reached = !self.active_faults.is_active(FaultScope::Target(number))
             && !self.active_faults.is_active(FaultScope::Path(agent, number));
         let result = match reached {
-            true => warren_core::health::CheckResult::Pass,
-            false => warren_core::health::CheckResult::Fail,
+            true => warren_core::target_health::CheckResult::Pass,
+            false => warren_core::target_health::CheckResult::Fail,
         };
         let before = self.agents[agent].resource_status(resource);
         let random = self.rng.next_u64();

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use warren_core::{
+    host_usage::HostUsage,
     id::Name,
     quorum_view::AgentReport,
     state::{GroupState, Revision},
-    usage::HostUsage,
 };
 
 /// A connection between two processes. Each new process and each new dial has another tunnel.

@@ -14,7 +14,7 @@ pub(super) const INVALID_PASSWORD_LENGTH: &str = "SOCKS5 requires a password of 
 const AUTH_VERSION: u8 = 1;
 
 /// Whether a username or password has a length that SOCKS5 can encode.
-pub(super) fn has_valid_length(text: &str) -> bool {
+pub(super) fn is_valid_field_length(text: &str) -> bool {
     (1..=255).contains(&text.len())
 }
 
@@ -57,7 +57,7 @@ pub(super) async fn handshake(
         Error::NoAcceptableAuthMethods | Error::AuthorizationRequired => {
             ProxyFailure::NoCredentials { detail: "SOCKS5" }
         }
-        Error::InvalidTargetAddress(_) if !has_valid_length(host) => {
+        Error::InvalidTargetAddress(_) if !is_valid_field_length(host) => {
             ProxyFailure::InvalidHost { destination: destination() }
         }
         Error::ConnectionNotAllowedByRuleset => ProxyFailure::Forbidden {

@@ -77,9 +77,9 @@ impl Proxy {
     fn has_valid_socks_credentials(&self) -> bool {
         match (&self.user, &self.password) {
             (Some(user), Some(PasswordSource::Inline(password))) => {
-                socks::has_valid_length(user) && socks::has_valid_length(password)
+                socks::is_valid_field_length(user) && socks::is_valid_field_length(password)
             }
-            (Some(user), Some(PasswordSource::File(_))) => socks::has_valid_length(user),
+            (Some(user), Some(PasswordSource::File(_))) => socks::is_valid_field_length(user),
             (Some(_), None) => false,
             (None, _) => true,
         }

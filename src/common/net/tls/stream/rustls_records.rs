@@ -12,7 +12,7 @@ use rustls::{
 use super::{
     CiphertextBuffer,
     plaintext::PlaintextSink,
-    records::{MAX_PLAINTEXT_LEN, TlsProgress},
+    record_codec::{MAX_PLAINTEXT_LEN, TlsProgress},
     to_io_error,
 };
 

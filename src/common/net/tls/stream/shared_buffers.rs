@@ -66,7 +66,7 @@ impl Drop for SharedBuffers {
     fn drop(&mut self) {
         self.release_unreferenced();
         if !self.0.is_empty() {
-            ORPHANS.adopt(&mut self.0);
+            ORPHANS.add_buffers(&mut self.0);
         }
     }
 }
@@ -76,7 +76,7 @@ impl OrphanedBuffers {
         Self { count: AtomicUsize::new(0), held: Mutex::new((Vec::new(), None)) }
     }
 
-    fn adopt(&self, buffers: &mut Vec<Bytes>) {
+    fn add_buffers(&self, buffers: &mut Vec<Bytes>) {
         let mut held = self.held.lock();
         held.0.append(buffers);
         self.count.store(held.0.len(), Relaxed);
@@ -106,7 +106,7 @@ mod tests {
     fn orphaned_buffers_count_until_unreferenced() {
         let (orphans, now) = (OrphanedBuffers::new(), Instant::now());
         let mut chunks: Vec<_> = (0..MAX_ORPHANED_BUFFERS).map(|_| Bytes::from(vec![1; 9])).collect();
-        orphans.adopt(&mut chunks.clone());
+        orphans.add_buffers(&mut chunks.clone());
         assert!(orphans.is_over_limit(|| now));
         chunks.pop();
         assert!(!orphans.is_over_limit(|| now + SWEEP_INTERVAL));

@@ -120,7 +120,7 @@ impl BenchEndpoint {
     }
 
     fn drain_events(&mut self) {
-        self.bundle.take_modified();
+        self.bundle.take_modified_tunnels();
         while let Some(event) = self.bundle.poll_tunnel_event(self.key) {
             assert!(!matches!(event, TunnelEvent::Reset { .. }), "{:?}: {event:?}", self.role);
         }

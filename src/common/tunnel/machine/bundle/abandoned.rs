@@ -27,7 +27,7 @@ impl AbandonedTunnels {
     pub(super) fn record_ended(&mut self, key: TunnelKey, connection_seq: u64) {
         self.unannounced.extend(self.announced.remove(&key).unwrap_or_default());
         self.unannounced.insert(connection_seq);
-        trim(&mut self.unannounced);
+        drop_oldest_over_limit(&mut self.unannounced);
     }
 
     /// Returns the abandoned tunnels to announce on tunnel `key`, and marks them as announced there.
@@ -36,7 +36,7 @@ impl AbandonedTunnels {
         if !connection_seqs.is_empty() {
             let announced = self.announced.entry(key).or_default();
             announced.extend(&connection_seqs);
-            trim(announced);
+            drop_oldest_over_limit(announced);
         }
         connection_seqs
     }
@@ -44,7 +44,7 @@ impl AbandonedTunnels {
     /// Records an `Abandon` frame from the peer.
     pub(super) fn record_peer_abandoned(&mut self, connection_seq: u64) {
         self.abandoned_by_peer.insert(connection_seq);
-        trim(&mut self.abandoned_by_peer);
+        drop_oldest_over_limit(&mut self.abandoned_by_peer);
     }
 
     pub(super) fn is_abandoned_by_peer(&self, connection_seq: u64) -> bool {
@@ -52,7 +52,7 @@ impl AbandonedTunnels {
     }
 }
 
-fn trim(connection_seqs: &mut BTreeSet<u64>) {
+fn drop_oldest_over_limit(connection_seqs: &mut BTreeSet<u64>) {
     while connection_seqs.len() > MAX_TRACKED {
         connection_seqs.pop_first();
     }

@@ -75,7 +75,7 @@ impl Bundle {
         let usable = self.tunnels.iter().filter(|(_, tunnel)| usable(tunnel));
         usable
             .min_by_key(|(key, tunnel)| {
-                let stale = tunnel.silence(now) > RECENT_ACTIVITY;
+                let stale = tunnel.time_since_last_frame(now) > RECENT_ACTIVITY;
                 (stale, tunnel.is_peer_draining(), tunnel.session_count(), **key)
             })
             .map(|(key, _)| *key)

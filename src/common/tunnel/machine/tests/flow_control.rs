@@ -17,12 +17,12 @@ fn sender_never_exceeds_window() {
     pair.open(1);
     let mut sent = pair.gateway.send(1, vec![1; 50_000]);
     pair.run_until_idle();
-    assert_eq!(pair.agent.budget.held(), 10_000, "the window and not a byte more");
+    assert_eq!(pair.agent.budget.held_bytes(), 10_000, "the window and not a byte more");
     let mut read = pair.agent.read(1, pair.now).len();
     while read < 200_000 {
         sent += pair.gateway.send(1, vec![1; 200_000 - sent]);
         pair.run_until_idle();
-        assert!(pair.agent.budget.held() <= 10_000);
+        assert!(pair.agent.budget.held_bytes() <= 10_000);
         read += pair.agent.read(1, pair.now).len();
         pair.run_until_idle();
     }
@@ -42,7 +42,7 @@ fn slow_reader_does_not_block_other_sessions() {
         moved += pair.gateway.read(2, pair.now).len();
     }
     assert!(moved > 20 << 20, "{moved}");
-    assert!(pair.gateway.budget.held() <= 252 << 10, "the stalled session holds its window at most");
+    assert!(pair.gateway.budget.held_bytes() <= 252 << 10, "the stalled session holds its window at most");
 }
 
 #[test]
@@ -170,9 +170,9 @@ fn delayed_credit_frees_retained_bytes() {
     pair.run_until_idle();
     pair.agent.read(1, pair.now);
     pair.run_until_idle();
-    assert_eq!(pair.gateway.budget.held(), 1000, "a quarter of the window was not read");
+    assert_eq!(pair.gateway.budget.held_bytes(), 1000, "a quarter of the window was not read");
     pair.advance_time(110 * MS);
-    assert_eq!((pair.gateway.budget.held(), pair.agent.budget.held()), (0, 0));
+    assert_eq!((pair.gateway.budget.held_bytes(), pair.agent.budget.held_bytes()), (0, 0));
 }
 
 #[test]
@@ -194,7 +194,7 @@ fn window_grows_to_cap_at_high_rtt() {
         pair.advance_time(5 * MS);
         largest = largest.max(pair.gateway.read(1, pair.now).len());
     }
-    let grown = pair.gateway.budget.grown();
+    let grown = pair.gateway.budget.window_growth();
     assert_eq!(grown, (4 << 20) - (252 << 10), "up to the cap");
 }
 

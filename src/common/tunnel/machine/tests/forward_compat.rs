@@ -89,7 +89,7 @@ fn sessions_work_with_a_peer_of_the_next_version() {
     }
     pair.run_until_idle();
     for end in [&pair.gateway, &pair.agent] {
-        assert_eq!((&end.violation, end.tunnel.session_count(), end.budget.held()), (&None, 0, 0));
+        assert_eq!((&end.violation, end.tunnel.session_count(), end.budget.held_bytes()), (&None, 0, 0));
     }
 
     pair.gateway.tunnel.close(CloseReason::Shutdown, "bye");
@@ -108,10 +108,10 @@ fn preface_read_before_accept_is_credited_after_ack() {
     assert!(
         matches!(&pair.agent.take_events()[..], [TunnelEvent::Incoming { request, .. }] if request.preface == 7)
     );
-    assert_eq!((pair.agent.budget.held(), pair.gateway.budget.held()), (13, 13));
+    assert_eq!((pair.agent.budget.held_bytes(), pair.gateway.budget.held_bytes()), (13, 13));
     assert_eq!(pair.agent.tunnel.recv(1, 7, pair.now), RecvOutcome::Bytes("preface".into()));
     pair.run_until_idle();
-    assert_eq!((pair.agent.budget.held(), pair.gateway.budget.held()), (6, 13));
+    assert_eq!((pair.agent.budget.held_bytes(), pair.gateway.budget.held_bytes()), (6, 13));
     // A later version's agent may send a preface to the gateway too.
     let ack = Frame::OpenAck {
         session: 1,

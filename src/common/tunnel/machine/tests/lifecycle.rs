@@ -62,7 +62,10 @@ fn half_close_in_both_directions_frees_session() {
     pair.agent.tunnel.release(1, pair.now);
     pair.run_until_idle();
     for end in [&pair.gateway, &pair.agent] {
-        assert_eq!((end.tunnel.session_count(), end.budget.held(), end.budget.grown()), (0, 0, 0));
+        assert_eq!(
+            (end.tunnel.session_count(), end.budget.held_bytes(), end.budget.window_growth()),
+            (0, 0, 0)
+        );
     }
 }
 
@@ -139,7 +142,7 @@ fn reset_ends_both_sides_and_late_frames_are_ignored() {
     assert!(pair.gateway.take_events().contains(&reset(false)));
     assert_eq!(pair.agent.tunnel.send(1, &mut b"x"[..].into()), Err(SessionSendError::Gone));
     assert!(pair.gateway.tunnel.is_ready() && pair.agent.tunnel.is_ready());
-    assert_eq!(pair.agent.budget.held(), 0);
+    assert_eq!(pair.agent.budget.held_bytes(), 0);
 }
 
 #[test]
@@ -217,7 +220,7 @@ fn close_reaches_the_peer_and_ends_every_session() {
     assert_eq!(pair.gateway.read(2, pair.now), b"all of it", "fully received data stays readable");
     assert!(pair.gateway.is_finished(2, pair.now));
     pair.gateway.tunnel.release(2, pair.now);
-    assert_eq!((pair.gateway.budget.held(), pair.agent.budget.held()), (0, 0));
+    assert_eq!((pair.gateway.budget.held_bytes(), pair.agent.budget.held_bytes()), (0, 0));
 }
 
 #[test]

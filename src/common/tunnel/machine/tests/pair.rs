@@ -8,9 +8,9 @@ use std::{
 use bytes::{Bytes, BytesMut};
 
 use crate::{
-    budget::Budget,
     frame::{Frame, FrameDecoder, Hello, OpenRequest, OpenResult, encode},
     machine::{Config, ProtocolError, RecvOutcome, Tunnel, TunnelEvent, TunnelRole},
+    memory_budget::Budget,
 };
 
 pub(super) const BATCH_SIZE: usize = 128 * 1024;
@@ -167,7 +167,7 @@ impl PairEndpoint {
                 }
                 Ok(None) => return,
                 Err(error) => {
-                    self.tunnel.fail(&error.into());
+                    self.tunnel.close_with_protocol_error(&error.into());
                     return;
                 }
             }

@@ -226,8 +226,8 @@ impl TunnelSimulation {
             let left = (
                 end.tunnel.session_count(),
                 end.tunnel.pending_opens(),
-                end.budget.held(),
-                end.budget.grown(),
+                end.budget.held_bytes(),
+                end.budget.window_growth(),
             );
             assert_eq!(left, (0, 0, 0, 0), "seed {} {side:?}", self.seed);
         }

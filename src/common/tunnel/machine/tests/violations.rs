@@ -29,7 +29,7 @@ fn assert_agent_rejects(pair: &mut MachinePair, frame: Frame, expected: Protocol
     let is_protocol_close = |event: &TunnelEvent| matches!(event, TunnelEvent::Closed { reason: CloseReason::ProtocolError, by_peer: true, detail } if !detail.is_empty());
     assert!(pair.gateway.take_events().iter().any(is_protocol_close), "the peer learns why");
     assert!(pair.agent.tunnel.is_closed());
-    assert_eq!(pair.agent.budget.held(), 0);
+    assert_eq!(pair.agent.budget.held_bytes(), 0);
 }
 
 #[test]

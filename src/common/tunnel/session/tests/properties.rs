@@ -197,14 +197,14 @@ proptest! {
                 SendStep::Finish => session.finish(),
             }
             prop_assert_eq!(session.sent(), sent);
-            prop_assert_eq!(session.queued() as u64, written - sent);
+            prop_assert_eq!(session.queued_len() as u64, written - sent);
             prop_assert_eq!(session.unacknowledged(), written - acked);
-            prop_assert_eq!(session.sendable() as u64, (written - sent).min(limit - sent));
+            prop_assert_eq!(session.sendable_len() as u64, (written - sent).min(limit - sent));
             prop_assert_eq!(session.fin_sendable(), session.is_send_finished() && written == sent);
-            prop_assert_eq!(budget.held() as u64, written - acked);
+            prop_assert_eq!(budget.held_bytes() as u64, written - acked);
         }
         drop(session);
-        prop_assert_eq!((budget.held(), budget.grown()), (0, 0));
+        prop_assert_eq!((budget.held_bytes(), budget.window_growth()), (0, 0));
     }
 
     /// Bytes are read in the order that they arrived. The limit never decreases, data beyond it is rejected,
@@ -279,13 +279,13 @@ proptest! {
                 RecvStep::Fin => prop_assert_eq!(session.handle_fin(received), offset_of(received)),
             }
             prop_assert_eq!((session.received(), session.consumed()), (received, consumed));
-            prop_assert_eq!(session.is_recv_complete(), fin.is_some());
-            prop_assert_eq!(session.is_recv_finished(), fin == Some(consumed));
-            prop_assert_eq!(budget.held() as u64, received - consumed);
-            prop_assert!(budget.grown() <= budget_limit / 2);
-            prop_assert!(budget.grown() <= max_window.saturating_sub(initial) as usize);
+            prop_assert_eq!(session.has_received_fin(), fin.is_some());
+            prop_assert_eq!(session.is_read_to_end(), fin == Some(consumed));
+            prop_assert_eq!(budget.held_bytes() as u64, received - consumed);
+            prop_assert!(budget.window_growth() <= budget_limit / 2);
+            prop_assert!(budget.window_growth() <= max_window.saturating_sub(initial) as usize);
         }
         drop(session);
-        prop_assert_eq!((budget.held(), budget.grown()), (0, 0));
+        prop_assert_eq!((budget.held_bytes(), budget.window_growth()), (0, 0));
     }
 }

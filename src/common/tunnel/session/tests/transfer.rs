@@ -63,10 +63,10 @@ proptest! {
         direction.run_to_completion()?;
         let TransferModel { sender, receiver, sender_budget, receiver_budget, written, .. } = direction;
         prop_assert_eq!((sender.sent(), receiver.consumed()), (written, written));
-        prop_assert!(receiver.is_recv_finished());
-        prop_assert_eq!((sender.unacknowledged(), sender_budget.held(), receiver_budget.held()), (0, 0, 0));
+        prop_assert!(receiver.is_read_to_end());
+        prop_assert_eq!((sender.unacknowledged(), sender_budget.held_bytes(), receiver_budget.held_bytes()), (0, 0, 0));
         drop(receiver);
-        prop_assert_eq!(receiver_budget.grown(), 0);
+        prop_assert_eq!(receiver_budget.window_growth(), 0);
     }
 
     /// A resume point that the receiver cannot have reached is rejected and changes nothing.
@@ -186,13 +186,16 @@ impl TransferModel {
     fn resume(&mut self) -> Result<(), TestCaseError> {
         self.frames.clear();
         self.credits.clear();
-        let (held, grown) = (self.receiver_budget.held(), self.receiver_budget.grown());
+        let (held, grown) = (self.receiver_budget.held_bytes(), self.receiver_budget.window_growth());
         let fresh = Budget::new(RECEIVER_BUDGET);
         self.receiver.move_to_budget(fresh.clone());
         let taken = if self.under_pressure { RECEIVER_BUDGET } else { 0 };
-        prop_assert_eq!((self.receiver_budget.held(), self.receiver_budget.grown()), (taken, 0));
+        prop_assert_eq!(
+            (self.receiver_budget.held_bytes(), self.receiver_budget.window_growth()),
+            (taken, 0)
+        );
         fresh.charge(taken);
-        prop_assert_eq!((fresh.held(), fresh.grown()), (held, grown));
+        prop_assert_eq!((fresh.held_bytes(), fresh.window_growth()), (held, grown));
         self.receiver_budget = fresh;
         let point = self.receiver.resume_point();
         prop_assert_eq!(self.sender.resume(&point), Ok(()));
@@ -213,7 +216,7 @@ impl TransferModel {
             }
             self.step(&TransferStep::DeliverCredit)?;
             let idle = self.frames.is_empty() && self.credits.is_empty();
-            if idle && self.receiver.is_recv_finished() && self.receiver.credit_due() == CreditDue::No {
+            if idle && self.receiver.is_read_to_end() && self.receiver.credit_due() == CreditDue::No {
                 return Ok(());
             }
         }

@@ -19,7 +19,7 @@ pub(super) trait ScopedRecord {
 
 /// Returns the record whose ID or qualified name is `text`. The user's own scope may be omitted from the
 /// name.
-pub(super) fn resolve<T: ScopedRecord>(
+pub(super) fn find_by_scoped_name<T: ScopedRecord>(
     records: Vec<T>,
     text: &str,
     user_scope: &Scope,

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tonic::Code;
 use warren_api::{
-    enums::ApiEnum,
+    enum_names::ApiEnum,
     v1::{DrillAgentRequest, DrillAgentResponse, UnreachableGateway},
 };
 use warren_core::state::HealthState;

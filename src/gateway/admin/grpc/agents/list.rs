@@ -10,7 +10,7 @@ use super::agent_to_proto;
 use crate::{
     api::{
         ScopedApi,
-        pagination::{self, group_label_key},
+        pagination::{self, group_label_sort_key},
     },
     error::Problem,
     peers::forward::FanoutContext,
@@ -26,7 +26,7 @@ impl ScopedApi {
             "" => (self.store.groups().await?, self.store.agents().await?),
             text => {
                 let group = self.find_group(text).await?;
-                let agents = self.store.for_group(&group)?.agents().list_in_group(group.id).await?;
+                let agents = self.store.checked_for_group(&group)?.agents().list_in_group(group.id).await?;
                 (vec![group], agents.into())
             }
         };
@@ -39,20 +39,20 @@ impl ScopedApi {
         {
             *counts.entry(agent.group).or_default() += 1;
         }
-        let after = pagination::decode_token(&request.page_token)?;
+        let after = pagination::decode_page_token(&request.page_token)?;
         let groups = select_page_groups(groups, &counts, &after, request.page_size);
         let remote_groups =
-            groups.iter().filter(|group| self.is_remote_group(group.id)).map(GroupRecord::label).collect();
+            groups.iter().filter(|group| self.lacks_local_tunnel(group.id)).map(GroupRecord::label).collect();
         let mut list = ListAgentsResponse { total_size: counts.values().sum(), ..Default::default() };
         for overview in self.build_overviews(groups, &all_agents).await {
             list.agents.extend(overview.agents.iter().map(|agent| agent_to_proto(&overview, agent)));
         }
         let unpaged = ListAgentsRequest { group: request.group.clone(), ..Default::default() };
-        self.fill_from_peers(fanout, &unpaged, remote_groups, &mut list).await;
+        self.merge_peer_lists(fanout, &unpaged, remote_groups, &mut list).await;
         list.agents.retain(|agent| matches_filter(&agent.name, agent.status() == AgentStatus::Revoked));
         list.next_page_token =
             pagination::paginate(&mut list.agents, request.page_size, &request.page_token, |agent| {
-                format!("{}/{}/{}", group_label_key(&agent.group), agent.name, agent.id)
+                format!("{}/{}/{}", group_label_sort_key(&agent.group), agent.name, agent.id)
             })?;
         Ok(list)
     }
@@ -68,7 +68,7 @@ fn select_page_groups(
 ) -> Vec<GroupRecord> {
     // Keyed by the prefix that the sort keys of the group's agents share.
     let sorted: BTreeMap<_, _> =
-        groups.into_iter().map(|group| (pagination::group_record_key(&group) + "/", group)).collect();
+        groups.into_iter().map(|group| (pagination::group_sort_key(&group) + "/", group)).collect();
     let (mut selected, mut agents) = (Vec::new(), 0);
     for (prefix, group) in sorted {
         let Some(count) = counts.get(&group.id) else { continue };

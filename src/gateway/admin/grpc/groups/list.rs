@@ -49,11 +49,11 @@ impl ScopedApi {
         let summaries = self.summarize_groups(groups).await?;
         if fanout.is_none() || self.context.peers.is_standalone() {
             let is_unhealthy = |summary: &GroupSummary| summary.health.status != GroupHealth::Healthy;
-            let key = |summary: &GroupSummary| pagination::group_record_key(&summary.group);
+            let key = |summary: &GroupSummary| pagination::group_sort_key(&summary.group);
             return filter_and_paginate(summaries, &request, is_unhealthy, key, |summary| summary.to_proto());
         }
         let remote_groups =
-            summaries.iter().map(|summary| summary.group.id).filter(|id| self.is_remote_group(*id));
+            summaries.iter().map(|summary| summary.group.id).filter(|id| self.lacks_local_tunnel(*id));
         let remote_groups: BTreeSet<_> = remote_groups.map(|id| id.to_string()).collect();
         let mut list = ListGroupsResponse {
             groups: summaries.iter().map(GroupSummary::to_proto).collect(),
@@ -66,7 +66,7 @@ impl ScopedApi {
             page_token: String::new(),
             ..request.clone()
         };
-        self.fill_from_peers(fanout, &unpaged, remote_groups, &mut list).await;
+        self.merge_peer_lists(fanout, &unpaged, remote_groups, &mut list).await;
         let is_unhealthy = |group: &Group| group.state() != GroupState::Healthy;
         let key = |group: &Group| [&group.customer, "/", &group.name].concat();
         filter_and_paginate(list.groups, &request, is_unhealthy, key, |group| group)
@@ -86,7 +86,7 @@ impl ScopedApi {
         let (mut summaries, mut stale, now_ms) = (Vec::with_capacity(groups.len()), Vec::new(), now_ms());
         for group in groups {
             let (agents, enrolled) = counts.get(&group.id).copied().unwrap_or_default();
-            match self.context.registry.recent_health(group.id, enrolled, now_ms) {
+            match self.context.registry.cached_group_health(group.id, enrolled, now_ms) {
                 Some(health) => summaries.push(GroupSummary { group, health, agents }),
                 None => stale.push(group),
             }

@@ -41,7 +41,7 @@ pub(super) fn merge_peer_sessions(
 }
 
 /// Picks one of two records of the same session: the one that lists connection attempts, or else the newer.
-pub(super) fn more_informative(one: Option<Session>, other: Session) -> Session {
+pub(super) fn pick_fuller_record(one: Option<Session>, other: Session) -> Session {
     let rank = |session: &Session| (!session.attempts.is_empty(), time::to_millis(session.start_time));
     match one {
         Some(one) if rank(&one) >= rank(&other) => one,
@@ -109,10 +109,10 @@ mod tests {
     fn record_with_attempts_is_preferred() {
         let attempted = Session { attempts: vec![Default::default()], ..session("tried", 1, 0) };
         let forwarded = || session("passed-on", 2, 0);
-        assert_eq!(more_informative(Some(attempted.clone()), forwarded()).id, "tried");
-        assert_eq!(more_informative(Some(forwarded()), attempted).id, "tried");
-        assert_eq!(more_informative(Some(session("older", 1, 0)), forwarded()).id, "passed-on");
-        assert_eq!(more_informative(None, forwarded()).id, "passed-on");
+        assert_eq!(pick_fuller_record(Some(attempted.clone()), forwarded()).id, "tried");
+        assert_eq!(pick_fuller_record(Some(forwarded()), attempted).id, "tried");
+        assert_eq!(pick_fuller_record(Some(session("older", 1, 0)), forwarded()).id, "passed-on");
+        assert_eq!(pick_fuller_record(None, forwarded()).id, "passed-on");
     }
 
     #[test]

@@ -18,7 +18,7 @@ use tokio::{
 };
 use tonic::Code;
 use warren_core::id::{CustomerId, GroupId, UserId};
-use warren_net::limiter::{KeyedLimiter, Permit};
+use warren_net::keyed_limiter::{KeyedLimiter, Permit};
 use warren_store::{Scope, audit::scope_ids};
 
 use crate::error::Problem;

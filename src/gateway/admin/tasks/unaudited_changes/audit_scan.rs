@@ -67,17 +67,17 @@ impl AuditScan {
         }
     }
 
-    pub(super) fn found_all(&self) -> bool {
+    pub(super) fn found_all_revisions(&self) -> bool {
         self.missing.is_empty()
     }
 
     /// Whether a gateway requested `revision`, or may have done so on behalf of `author`.
-    pub(super) fn accounts_for(&self, revision: u64, author: &str) -> bool {
+    pub(super) fn explains_revision(&self, revision: u64, author: &str) -> bool {
         !self.missing.contains(&revision) || self.uncertain_actors.contains(author)
     }
 
     fn needs_entries_before(&self, entry: &AuditRecord) -> bool {
-        !self.found_all() && entry.at_ms >= self.since_ms
+        !self.found_all_revisions() && entry.at_ms >= self.since_ms
     }
 }
 
@@ -106,7 +106,7 @@ mod tests {
             scan.needs_entries_before(&entry)
         });
         assert_eq!(continues, [true, true, true, true, false]);
-        assert_eq!([7, 8, 9].map(|revision| scan.accounts_for(revision, "eve")), [true, false, true]);
-        assert!(scan.accounts_for(8, "bob"));
+        assert_eq!([7, 8, 9].map(|revision| scan.explains_revision(revision, "eve")), [true, false, true]);
+        assert!(scan.explains_revision(8, "bob"));
     }
 }

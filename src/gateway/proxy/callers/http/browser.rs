@@ -13,7 +13,7 @@ use axum::{
     body::Body,
     http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header},
 };
-use warren_core::admission::client_source_address;
+use warren_core::preauth_admission::client_source_address;
 use warren_identity::BrowserSession;
 use warren_net::sampled;
 use warren_protocols::http::{BrowserPolicy, CookieScope, CredentialKind, Origin};
@@ -41,7 +41,7 @@ impl HttpConnection {
 
     /// Refuses a request that reached this resource's port under another resource's host name. The gateway's
     /// certificate is valid for that name on every port, and browsers would send that resource's cookies.
-    pub(super) fn reject_foreign_host(&self, origin: &Origin) -> Option<Response<Body>> {
+    pub(super) fn reject_other_resource_host(&self, origin: &Origin) -> Option<Response<Body>> {
         let (domain, host) = (self.services().resolver.domain.as_ref()?, origin.host());
         if self.server_name.is_some() || !domain.is_reserved(host) {
             return None;

@@ -1,7 +1,7 @@
 //! Handles command responses: returns the session ID to the caller, and records the command's result.
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
-use warren_protocols::commands::COMMAND_RESULT_HEADER;
+use warren_protocols::command_response::COMMAND_RESULT_HEADER;
 
 const SESSION_HEADER: HeaderName = HeaderName::from_static("warren-session");
 /// Maximum length of a command result in a session record, in bytes.
@@ -13,7 +13,7 @@ pub(super) fn request_trailers(request: &mut HeaderMap) {
 }
 
 /// Moves the command's result from the response to the request's `summary`, and adds the session ID header.
-pub(super) fn finish_response(response: &mut HeaderMap, session: u64, summary: &mut String) {
+pub(super) fn record_command_result(response: &mut HeaderMap, session: u64, summary: &mut String) {
     if let Some(result) = command_result(response) {
         *summary = format!("{summary}: {result}");
     }

@@ -107,7 +107,7 @@ impl<S: GracefulClose> DownstreamStream<S> {
     }
 
     /// Like [`Self::with_stream`], and records whether the write is blocked.
-    fn track_write<T>(
+    fn write_tracking_stalls<T>(
         &self,
         operation: impl FnOnce(Pin<&mut S>) -> Poll<io::Result<T>>,
     ) -> Poll<io::Result<T>> {
@@ -121,7 +121,7 @@ impl<S: GracefulClose> DownstreamStream<S> {
 
 impl<S: GracefulClose> DownstreamMonitor<S> {
     /// Resolves when the caller has disconnected or stopped reading.
-    pub(super) async fn disconnected(&self) {
+    pub(super) async fn wait_for_disconnect_or_stall(&self) {
         loop {
             sleep(CHECK_INTERVAL).await;
             let blocked_since = *self.0.blocked_since.lock();
@@ -177,7 +177,7 @@ impl<S: GracefulClose> AsyncRead for DownstreamStream<S> {
 
 impl<S: GracefulClose> AsyncWrite for DownstreamStream<S> {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        self.track_write(|stream| stream.poll_write(cx, bytes))
+        self.write_tracking_stalls(|stream| stream.poll_write(cx, bytes))
     }
 
     fn poll_write_vectored(
@@ -185,7 +185,7 @@ impl<S: GracefulClose> AsyncWrite for DownstreamStream<S> {
         cx: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.track_write(|stream| stream.poll_write_vectored(cx, slices))
+        self.write_tracking_stalls(|stream| stream.poll_write_vectored(cx, slices))
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -193,7 +193,7 @@ impl<S: GracefulClose> AsyncWrite for DownstreamStream<S> {
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.track_write(|stream| stream.poll_flush(cx))
+        self.write_tracking_stalls(|stream| stream.poll_flush(cx))
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

@@ -8,7 +8,7 @@ use axum::{
     http::{HeaderValue, Request, Response, StatusCode, header, uri::Authority},
 };
 use warren_core::id::Name;
-use warren_identity::access_key::decode_access_key;
+use warren_identity::s3_access_key::token_hash_from_access_key_id;
 use warren_protocols::s3::{self, BUCKET_HEADER, REQUEST_ID, Signature};
 
 use super::{CallerError, HttpConnection, request_body::DrainingBody};
@@ -21,7 +21,7 @@ impl HttpConnection {
     /// Refuses a signed request that was made for another port. A signature identifies its resource only by
     /// `Host`, so the holder of a presigned URL could otherwise use it on any folder of the same name that
     /// the signer can access. At a host name, the TLS server name already ties `Host` to the resource.
-    pub(super) fn reject_foreign_signature(&self, host: &str) -> Option<Response<Body>> {
+    pub(super) fn reject_signature_for_other_port(&self, host: &str) -> Option<Response<Body>> {
         let default_port = if self.is_tls { 443 } else { 80 };
         let port = host.parse::<Authority>().ok().map(|host| host.port_u16().unwrap_or(default_port));
         let is_own = self.server_name.is_some() || port.is_some_and(|port| self.ports.contains(&port));
@@ -34,7 +34,8 @@ impl HttpConnection {
     pub(super) fn verify_signature(&self, request: &Request<DrainingBody>) -> Result<[u8; 32], CallerError> {
         let (uri, headers) = (request.uri(), request.headers());
         let signature = Signature::parse(uri, headers)?;
-        let hash = decode_access_key(&signature.access_key).ok_or(CallerError::InvalidAccessKey)?;
+        let hash =
+            token_hash_from_access_key_id(&signature.access_key).ok_or(CallerError::InvalidAccessKey)?;
         let host = headers.get(header::HOST).and_then(|host| host.to_str().ok());
         let host = uri.authority().map(|host| host.as_str()).or(host).unwrap_or_default();
         let secret = self.services().authenticator.access_keys.secret_key_for(&hash);
@@ -45,7 +46,7 @@ impl HttpConnection {
 
 /// Removes the signature and marks the request as S3 for the agent. Returns `false` if the URI would be too
 /// long.
-pub(super) fn prepare_for_agent<B>(request: &mut Request<B>, bucket: &Name) -> bool {
+pub(super) fn rewrite_request_for_agent<B>(request: &mut Request<B>, bucket: &Name) -> bool {
     let Some(uri) = s3::to_agent_uri(request.uri()) else { return false };
     *request.uri_mut() = uri;
     let headers = request.headers_mut();
@@ -114,9 +115,12 @@ mod tests {
     #[test]
     fn request_gets_the_s3_prefix_unless_its_uri_is_too_long() {
         let mut request = Request::delete("/drop/old/").body(()).unwrap();
-        assert!(prepare_for_agent(&mut request, &"drop".parse().unwrap()));
+        assert!(rewrite_request_for_agent(&mut request, &"drop".parse().unwrap()));
         assert!(request.uri().path().starts_with("/.warren-part-"), "{}", request.uri());
         let long = format!("/{}", "a".repeat(65_530));
-        assert!(!prepare_for_agent(&mut Request::get(long).body(()).unwrap(), &"drop".parse().unwrap()));
+        assert!(!rewrite_request_for_agent(
+            &mut Request::get(long).body(()).unwrap(),
+            &"drop".parse().unwrap()
+        ));
     }
 }

@@ -113,7 +113,7 @@ impl HttpConnection {
         let (mut head, reply) = response.into_parts();
         policy.rewriter.rewrite_response(&mut head);
         if policy.has_commands {
-            commands::finish_response(&mut head.headers, guard.id(), &mut summary);
+            commands::record_command_result(&mut head.headers, guard.id(), &mut summary);
         }
         let body = match (application, reply) {
             (Some(application), reply) => {
@@ -187,7 +187,7 @@ impl HttpConnection {
             session.sender.ready().await?;
             session.sender.send_request(request).await
         };
-        match self.buffer_response(result.await, session).await {
+        match self.buffer_or_stream_response(result.await, session).await {
             Ok(response) => Some(UpstreamResponse { response, guard }),
             Err(error) => {
                 let detail = describe_error(&error);
@@ -224,7 +224,7 @@ impl HttpConnection {
             Some(sender) => {
                 let reuse_info = guard.reusable().clone();
                 let session = PooledSession { sender, client, stall_detector, reuse_info };
-                self.buffer_response(result, session).await
+                self.buffer_or_stream_response(result, session).await
             }
             None => result
                 .map(|response| response.map(|body| UpstreamBody::Streaming(body, client, stall_detector))),
@@ -240,7 +240,7 @@ impl HttpConnection {
     }
 
     /// Buffers a short response and returns its session to the pool. Streams any other response.
-    async fn buffer_response(
+    async fn buffer_or_stream_response(
         &self,
         result: hyper::Result<Response<Incoming>>,
         session: PooledSession,
@@ -356,7 +356,7 @@ impl UpstreamError {
     fn into_response(self, summary: &str, policy: &RequestPolicy) -> Response<Body> {
         let (status, reason, session) = match &self {
             Self::NotOpened(OpenFailure { failure, session, .. }) => {
-                (failure_status(*failure), failure.as_str(), *session)
+                (http_status_for_failure(*failure), failure.as_str(), *session)
             }
             Self::Lost { session, .. } => (StatusCode::BAD_GATEWAY, "no_response", *session),
         };
@@ -373,7 +373,7 @@ impl UpstreamError {
     }
 }
 
-const fn failure_status(failure: SessionFailure) -> StatusCode {
+const fn http_status_for_failure(failure: SessionFailure) -> StatusCode {
     match failure {
         SessionFailure::NoAgent
         | SessionFailure::SessionLimit

@@ -54,10 +54,10 @@ impl AuthorizedCaller for LoginCaller {
     async fn open_session(&self, preface: Bytes) -> Result<Box<dyn AgentSession>, Rejection> {
         let session =
             self.access.open_session(&self.server.services.dispatcher, SessionPurpose::Login(preface)).await;
-        Ok(self.wrap_session(session.map_err(open_rejection)?))
+        Ok(self.wrap_session(session.map_err(rejection_for_open_failure)?))
     }
 
-    fn update_greeting(&self, greeting: Bytes) {
+    fn update_cached_greeting(&self, greeting: Bytes) {
         self.server.greetings.update(&self.access.resource_key, greeting);
     }
 
@@ -66,7 +66,7 @@ impl AuthorizedCaller for LoginCaller {
         Some((self.wrap_session(session), received))
     }
 
-    fn preconnect(&self, options: PreconnectOptions, was_hit: bool) {
+    fn replenish_preconnected(&self, options: PreconnectOptions, was_hit: bool) {
         self.server.preconnector.record_login(&self.access, options, was_hit);
     }
 
@@ -74,8 +74,8 @@ impl AuthorizedCaller for LoginCaller {
         self.server.preconnector.has_sessions(&self.access.resource_key)
     }
 
-    async fn release_preconnected(&self) -> bool {
-        self.server.preconnector.release(&self.access.resource_key).await
+    async fn close_preconnected_sessions(&self) -> bool {
+        self.server.preconnector.close_idle_sessions(&self.access.resource_key).await
     }
 }
 
@@ -101,7 +101,7 @@ impl AgentSession for LoginSession {
         self.register_key(scoped_cancel_key(self.protocol, key), 0);
     }
 
-    fn register_alias(&mut self, alias: u32, connection_id: u32) -> AliasResolver {
+    fn register_connection_id_alias(&mut self, alias: u32, connection_id: u32) -> AliasResolver {
         let (resource_key, caller) = (self.access.resource_key.clone(), self.access.principal.name.clone());
         // The prefix keeps these guessable keys apart from the cancel keys of unauthenticated clients.
         let key_of = move |alias: u32| {
@@ -138,7 +138,7 @@ impl fmt::Debug for LoginSession {
 }
 
 /// Converts a failure to open a session into the client's error.
-fn open_rejection(error: OpenFailure) -> Rejection {
+fn rejection_for_open_failure(error: OpenFailure) -> Rejection {
     let kind = match error.failure {
         SessionFailure::AgentRejected(OpenResult::Busy) | SessionFailure::SessionLimit => {
             RejectionKind::Overloaded

@@ -14,8 +14,8 @@ use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 use warren_core::{
-    admission::client_source_address,
     config::{LoginProtocol, Protocol},
+    preauth_admission::client_source_address,
 };
 use warren_net::tls::TlsStream;
 use warren_protocols::{
@@ -82,12 +82,12 @@ impl ConnectionContext {
         } else if let Ok(resource_key) = resolver.resolve(&principal, database, None) {
             (resource_key, true)
         } else {
-            (resolver.find_only_resource(&principal, protocol, database)?, false)
+            (resolver.find_sole_allowed_resource(&principal, protocol, database)?, false)
         };
         if services.dispatcher.protocol(&resource_key) != Some(protocol) {
             return Err(CallerError::LoginUnsupported { resource: resolver.full_name(&resource_key) });
         }
-        let access = services.authenticator.grant(principal, self.remote_addr, resource_key);
+        let access = services.authenticator.track_resource_access(principal, self.remote_addr, resource_key);
         let server = self.server.clone();
         Ok(LoginCaller { server, protocol: self.protocol, access, is_routed_by_database })
     }
@@ -128,7 +128,7 @@ impl FrontendContext for ConnectionContext {
             }
             Err(error) => {
                 let resource_key =
-                    addressed.or_else(|| services.resolver.resolve_unauthenticated(hint.database));
+                    addressed.or_else(|| services.resolver.resolve_for_rejection_record(hint.database));
                 services.rejections.report(&error, self.remote_addr, resource_key.as_ref());
                 Err(error.to_rejection())
             }

@@ -112,7 +112,7 @@ impl Preconnector {
 
     /// Closes the resource's sessions and waits up to [`CLOSE_TIMEOUT`] for the server to close its side.
     /// Returns whether there were any.
-    pub(super) async fn release(&self, resource: &ResourceKey) -> bool {
+    pub(super) async fn close_idle_sessions(&self, resource: &ResourceKey) -> bool {
         let signals = self.pool.lock().stop_workers(resource);
         let _ = timeout(CLOSE_TIMEOUT, join_all(signals.iter().map(watch::Sender::closed))).await;
         !signals.is_empty()
@@ -129,7 +129,9 @@ impl Preconnector {
         let resource = ResourceKey { group: key.group, resource: key.resource.clone() };
         while !*stop.borrow() {
             let Some((revision, mut changes)) = self.dispatcher.watch_resource(&resource) else { break };
-            let Some(idle) = self.open(&resource, revision, &caller, &options).await else { break };
+            let Some(idle) = self.open_idle_session(&resource, revision, &caller, &options).await else {
+                break;
+            };
             let agent = idle.session.agent_id();
             let mut on_taken = self.pool.lock().put(&key, idle);
             let became_ineligible = async {
@@ -144,7 +146,7 @@ impl Preconnector {
                 _ = stop.changed() => None,
                 () = self.draining.cancelled() => None,
             };
-            let unused = self.pool.lock().withdraw(&key, &mut on_taken);
+            let unused = self.pool.lock().remove_unused_session(&key, &mut on_taken);
             let was_taken = taken.unwrap_or_else(|| on_taken.try_recv().is_ok());
             match unused {
                 Some(unused) => unused.close().await,
@@ -161,7 +163,7 @@ impl Preconnector {
         self.pool.lock().remove_worker(&key);
     }
 
-    async fn open(
+    async fn open_idle_session(
         &self,
         resource: &ResourceKey,
         revision: Revision,

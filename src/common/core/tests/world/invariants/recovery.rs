@@ -30,7 +30,7 @@ pub(crate) fn check_recovered(world: &Simulation) -> Result<(), String> {
         }
     }
     for agent in &world.agents {
-        let verified = agent.uplink.verified_count();
+        let verified = agent.uplink.verified_tunnel_count();
         if verified != SLOTS {
             return Err(format!("a{} has {verified} tunnels", agent.number));
         }

@@ -119,7 +119,7 @@ impl Fleet {
                 agent.uplink.on_connected(dial.slot, dial.epoch, at);
                 agent.uplink.on_verified(dial.slot, dial.epoch, at);
                 agent.up[dial.slot] = dial.epoch;
-                if agent.uplink.verified_count() > 0 && !agent.has_reconnected {
+                if agent.uplink.verified_tunnel_count() > 0 && !agent.has_reconnected {
                     agent.has_reconnected = true;
                     self.reconnect_times.push(now);
                 }
@@ -206,10 +206,10 @@ fn disconnected_uplink(since: Instant, rng: &mut SimRng, now: Instant) -> Uplink
             uplink.on_verified(slot, epoch, at);
         }
     }
-    assert_eq!(uplink.verified_count(), SLOTS);
+    assert_eq!(uplink.verified_tunnel_count(), SLOTS);
     for slot in 0..SLOTS {
         uplink.on_disconnected(slot, slot as u64 + 1, DisconnectReason::Lost, now, rng.next_u64());
     }
-    assert_eq!(uplink.verified_count(), 0);
+    assert_eq!(uplink.verified_tunnel_count(), 0);
     uplink
 }

@@ -7,7 +7,7 @@ use rustls::{
     crypto::cipher::{Iv, Nonce, make_tls13_aad},
 };
 
-use crate::tls::stream::{CiphertextBuffer, records::MAX_PLAINTEXT_LEN};
+use crate::tls::stream::{CiphertextBuffer, record_codec::MAX_PLAINTEXT_LEN};
 
 /// Size of a record header (type, version and length), in bytes.
 const HEADER_LEN: usize = 5;

@@ -8,7 +8,7 @@ use rustls::{CipherSuite, client::UnbufferedClientConnection, server::Unbuffered
 use super::*;
 use crate::tls::stream::{
     plaintext::PlaintextQueue,
-    records::RecordCodec,
+    record_codec::RecordCodec,
     rustls_records::drive,
     tests::{configs_for_suite, pattern},
 };
@@ -63,8 +63,8 @@ impl TestEndpoint {
     }
 
     fn record_layer(&mut self) -> &mut RecordLayer {
-        if self.records.state().is_some() {
-            self.records.extract_keys().unwrap();
+        if self.records.rustls_state().is_some() {
+            self.records.switch_to_own_record_layer().unwrap();
         }
         let RecordCodec::Own(direct) = &mut self.records else { panic!("key extraction failed") };
         direct

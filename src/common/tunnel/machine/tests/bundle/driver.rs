@@ -25,12 +25,12 @@ impl SimNetwork {
         let now = self.now;
         for side in SIDES {
             let bundle = &mut self.hosts[side].bundle;
-            if bundle.poll_expiry().is_some_and(|at| at <= now) {
+            if bundle.next_parked_deadline().is_some_and(|at| at <= now) {
                 bundle.expire_parked(now);
                 moved = true;
             }
             // Every driver runs in every round, so none needs to be woken.
-            bundle.take_modified();
+            bundle.take_modified_tunnels();
             self.collect_parked_events(side);
         }
         moved

@@ -9,9 +9,9 @@ use rand::{SeedableRng, rngs::StdRng};
 
 use super::pipe::Pipe;
 use crate::{
-    budget::Budget,
     frame::{CloseReason, Frame, FrameDecoder, Hello},
     machine::{Bundle, Config, Liveness, Tunnel, TunnelEvent, TunnelKey, TunnelRole},
+    memory_budget::Budget,
 };
 
 pub(super) const GATEWAY: usize = 0;
@@ -261,7 +261,7 @@ impl SimNetwork {
                 }
             }
         }
-        due.extend(self.hosts.iter().filter_map(|host| host.bundle.poll_expiry()));
+        due.extend(self.hosts.iter().filter_map(|host| host.bundle.next_parked_deadline()));
         due.into_iter().min()
     }
 
@@ -298,8 +298,8 @@ impl SimNetwork {
             ("sessions", sessions),
             ("parked", bundle.parked_count()),
             ("homes", bundle.attached_sessions()),
-            ("held", budget.held()),
-            ("grown", budget.grown()),
+            ("held", budget.held_bytes()),
+            ("grown", budget.window_growth()),
         ])
         .into_iter()
         .filter(|(_, count)| *count > 0)

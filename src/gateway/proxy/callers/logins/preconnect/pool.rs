@@ -94,7 +94,11 @@ impl<T> PreconnectPool<T> {
     }
 
     /// Removes the session for which [`Self::put`] returned `receiver`. Returns `None` if it was taken.
-    pub(super) fn withdraw(&mut self, key: &PoolKey, receiver: &mut oneshot::Receiver<()>) -> Option<T> {
+    pub(super) fn remove_unused_session(
+        &mut self,
+        key: &PoolKey,
+        receiver: &mut oneshot::Receiver<()>,
+    ) -> Option<T> {
         receiver.close();
         let ready = &mut self.subpools.get_mut(key)?.ready;
         let index = ready.iter().position(|ready| ready.on_taken.is_closed())?;
@@ -180,11 +184,11 @@ mod tests {
         let (mut pool, key, now) = (PreconnectPool::new(8), key(), Instant::now());
         (0..3).for_each(|_| assert!(pool.record_request(&key, false, now).is_some()));
         let [mut first, mut second, mut third] = [1, 2, 3].map(|session| pool.put(&key, session));
-        assert_eq!(pool.withdraw(&key, &mut first), Some(1));
+        assert_eq!(pool.remove_unused_session(&key, &mut first), Some(1));
         assert_eq!(pool.take(&key), Some(3));
-        assert_eq!(pool.withdraw(&key, &mut third), None);
+        assert_eq!(pool.remove_unused_session(&key, &mut third), None);
         assert_eq!(third.try_recv(), Ok(()), "the worker is notified");
-        assert_eq!(pool.withdraw(&key, &mut second), Some(2));
+        assert_eq!(pool.remove_unused_session(&key, &mut second), Some(2));
         assert_eq!(pool.take(&key), None);
     }
 

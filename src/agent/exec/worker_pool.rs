@@ -1,0 +1,186 @@
+//! Persistent commands: long-running worker processes that exchange JSON lines over stdin and stdout.
+//!
+//! ```text
+//! stdin:   {"id": 7, "command": "rate", "caller": "etl", "parameters": {"from": "EUR"}}
+//! stdout:  {"id": 7, "result": 1.08}  or  {"id": 7, "error": "no such currency"}, in any order
+//! ```
+//! The first call starts the worker, and it is killed after an idle period. If it exits, the next call starts
+//! it again.
+
+use std::{collections::BTreeMap, io, process::Stdio, sync::Arc, time::Duration};
+
+use bytes::BytesMut;
+use hyper::StatusCode;
+use parking_lot::Mutex;
+use serde_json::{Value, json};
+use thiserror::Error;
+use tokio::{
+    io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader},
+    process::{Child, ChildStdin},
+    sync::{mpsc, oneshot},
+    time::{sleep, timeout},
+};
+
+use crate::{
+    command_spec::CommandSpec,
+    process::{ProcessGroupGuard, configure_process},
+};
+
+/// A worker that has been idle for this long is killed.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
+/// Timeout for writing a call to the worker's stdin.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum length of a response line, in bytes.
+const MAX_RESPONSE_SIZE: usize = 4 << 20;
+/// Maximum number of bytes of stderr per log entry.
+const MAX_STDERR_LINE_LEN: u64 = 1_000;
+const CALL_QUEUE_LEN: usize = 16;
+
+/// The running workers. Cheap to clone.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct WorkerPool(Arc<Mutex<BTreeMap<String, mpsc::Sender<WorkerCall>>>>);
+
+#[derive(Debug)]
+struct WorkerCall {
+    request: Value,
+    reply: oneshot::Sender<Result<Value, WorkerError>>,
+}
+
+/// A call to a worker failed.
+#[derive(Debug, Clone, PartialEq, Eq, Error)]
+pub(crate) enum WorkerError {
+    #[error("{0}")]
+    Reported(String),
+    #[error("failed to start command: {0}")]
+    Spawn(String),
+    #[error("the command exited without responding")]
+    Exited,
+    #[error("the command timed out")]
+    Timeout,
+}
+
+impl WorkerError {
+    pub(crate) const fn status(&self) -> StatusCode {
+        match self {
+            Self::Reported(_) => StatusCode::INTERNAL_SERVER_ERROR,
+            Self::Spawn(_) | Self::Exited => StatusCode::BAD_GATEWAY,
+            Self::Timeout => StatusCode::GATEWAY_TIMEOUT,
+        }
+    }
+}
+
+impl WorkerPool {
+    /// Sends `request` to the worker called `name`, starting it if necessary, and waits for the result.
+    pub(crate) async fn call(
+        &self,
+        name: &str,
+        command: &CommandSpec,
+        request: Value,
+    ) -> Result<Value, WorkerError> {
+        let (reply, response) = oneshot::channel();
+        let worker =
+            self.get_or_spawn(name, command).map_err(|error| WorkerError::Spawn(error.to_string()))?;
+        let exchange = async {
+            worker.send(WorkerCall { request, reply }).await.map_err(|_| WorkerError::Exited)?;
+            response.await.map_err(|_| WorkerError::Exited)?
+        };
+        timeout(command.limits.timeout, exchange).await.map_err(|_| WorkerError::Timeout)?
+    }
+
+    fn get_or_spawn(&self, name: &str, command: &CommandSpec) -> io::Result<mpsc::Sender<WorkerCall>> {
+        let mut workers = self.0.lock();
+        workers.retain(|_, worker| !worker.is_closed());
+        // A changed definition gets a new worker. The old one stops when it becomes idle.
+        let key =
+            format!("{name} {:?} {:?} {:?}", command.argv(), command.limits.working_dir, command.limits.user);
+        if let Some(worker) = workers.get(&key) {
+            return Ok(worker.clone());
+        }
+        let child = configure_process(command).args(&command.argv()[1..]).stdin(Stdio::piped()).spawn()?;
+        let (worker, calls) = mpsc::channel(CALL_QUEUE_LEN);
+        tokio::spawn(run_worker(child, calls, name.to_owned()));
+        workers.insert(key, worker.clone());
+        Ok(worker)
+    }
+}
+
+async fn run_worker(mut child: Child, mut calls: mpsc::Receiver<WorkerCall>, name: String) {
+    tracing::info!(command = name, "persistent command started");
+    let group = ProcessGroupGuard(child.id());
+    let (Some(mut stdin), Some(mut stdout)) = (child.stdin.take(), child.stdout.take()) else { return };
+    tokio::spawn(log_stderr(child.stderr.take(), name.clone()));
+    let mut pending: BTreeMap<u64, oneshot::Sender<Result<Value, WorkerError>>> = BTreeMap::new();
+    let (mut last_id, mut buffer) = (0, BytesMut::new());
+    let reason = loop {
+        tokio::select! {
+            call = calls.recv() => {
+                let Some(WorkerCall { mut request, reply }) = call else { break "shutting down" };
+                last_id += 1;
+                request["id"] = json!(last_id);
+                // Forget calls whose callers have disconnected.
+                pending.retain(|_, reply| !reply.is_closed());
+                pending.insert(last_id, reply);
+                if !write_request(&mut stdin, &request).await {
+                    break "not reading stdin";
+                }
+            }
+            read = stdout.read_buf(&mut buffer) => {
+                if !matches!(read, Ok(1..)) {
+                    break "stdout closed";
+                }
+                while let Some(end) = buffer.iter().position(|byte| *byte == b'\n') {
+                    complete_pending_call(&buffer.split_to(end + 1), &mut pending, &name);
+                }
+                if buffer.len() > MAX_RESPONSE_SIZE {
+                    break "response too large";
+                }
+            }
+            () = sleep(IDLE_TIMEOUT), if pending.is_empty() => break "idle timeout",
+        }
+    };
+    // Dropping the senders fails all pending calls.
+    drop((calls, pending, group));
+    let status = child.wait().await.map(|status| status.to_string()).unwrap_or_default();
+    tracing::info!(command = name, reason, status, "persistent command stopped");
+}
+
+async fn write_request(stdin: &mut ChildStdin, request: &Value) -> bool {
+    let line = format!("{request}\n");
+    let write = async {
+        stdin.write_all(line.as_bytes()).await?;
+        stdin.flush().await
+    };
+    matches!(timeout(WRITE_TIMEOUT, write).await, Ok(Ok(())))
+}
+
+fn complete_pending_call(
+    line: &[u8],
+    pending: &mut BTreeMap<u64, oneshot::Sender<Result<Value, WorkerError>>>,
+    name: &str,
+) {
+    let response: Value = serde_json::from_slice(line).unwrap_or_default();
+    let Some(reply) = response["id"].as_u64().and_then(|id| pending.remove(&id)) else {
+        tracing::warn!(
+            command = name,
+            "ignoring persistent command output that does not match any pending request"
+        );
+        return;
+    };
+    let result = match &response["error"] {
+        Value::Null => Ok(response["result"].clone()),
+        Value::String(error) => Err(WorkerError::Reported(error.clone())),
+        error => Err(WorkerError::Reported(error.to_string())),
+    };
+    // This fails only if the caller has disconnected.
+    let _ = reply.send(result);
+}
+
+/// Copies the worker's stderr to the agent's log.
+async fn log_stderr(stderr: Option<impl AsyncRead + Unpin>, name: String) {
+    let Some(stderr) = stderr else { return };
+    let (mut stderr, mut line) = (BufReader::new(stderr), Vec::new());
+    while let Ok(1..) = (&mut stderr).take(MAX_STDERR_LINE_LEN).read_until(b'\n', &mut line).await {
+        tracing::info!(command = name, line = %String::from_utf8_lossy(line.trim_ascii()), "persistent command wrote to stderr");
+        line.clear();
+    }
+}

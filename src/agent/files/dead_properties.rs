@@ -1,0 +1,158 @@
+//! WebDAV dead properties (RFC 4918, section 4), such as the timestamps and attributes that Windows sets.
+//!
+//! They are stored in an extended attribute of the file, so every agent that shares the folder sees them.
+
+use std::{io, path::Path};
+
+use cap_std::fs::Dir;
+use dav_server::fs::DavProp;
+use hyper::StatusCode;
+use serde::{Deserialize, Serialize};
+
+/// Maximum size of one file's properties, in bytes. Some file systems allow only 4 KiB for all attributes.
+const MAX_ATTRIBUTE_SIZE: usize = 64 << 10;
+const ATTRIBUTE_NAME: &str = "user.warren.properties";
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct DeadProperty {
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    namespace: Option<String>,
+    name: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    prefix: Option<String>,
+    /// The complete XML element.
+    xml: String,
+}
+
+impl DeadProperty {
+    fn has_same_name(&self, other: &DavProp) -> bool {
+        self.name == other.name && self.namespace == other.namespace
+    }
+
+    fn into_dav_prop(self, with_content: bool) -> DavProp {
+        let Self { namespace, name, prefix, xml } = self;
+        DavProp { name, prefix, namespace, xml: with_content.then(|| xml.into_bytes()) }
+    }
+}
+
+pub(crate) fn get_all(dir: &Dir, path: &Path, with_content: bool) -> io::Result<Vec<DavProp>> {
+    Ok(read(dir, path)?.into_iter().map(|property| property.into_dav_prop(with_content)).collect())
+}
+
+pub(crate) fn get_one(dir: &Dir, path: &Path, name: &DavProp) -> io::Result<Vec<u8>> {
+    let found = read(dir, path)?.into_iter().find(|property| property.has_same_name(name));
+    Ok(found.ok_or(io::ErrorKind::NotFound)?.xml.into_bytes())
+}
+
+/// Sets and removes properties atomically.
+pub(crate) fn patch(
+    dir: &Dir,
+    path: &Path,
+    changes: Vec<(bool, DavProp)>,
+) -> io::Result<Vec<(StatusCode, DavProp)>> {
+    let mut properties = read(dir, path)?;
+    let mut outcome = Vec::new();
+    for (is_set, mut changed) in changes {
+        let xml = changed.xml.take().and_then(|xml| String::from_utf8(xml).ok());
+        properties.retain(|property| !property.has_same_name(&changed));
+        if let Some(xml) = xml.filter(|_| is_set) {
+            let DavProp { namespace, name, prefix, .. } = changed.clone();
+            properties.push(DeadProperty { namespace, name, prefix, xml });
+        }
+        outcome.push(changed);
+    }
+    let status = match write(dir, path, &properties) {
+        Ok(()) => StatusCode::OK,
+        Err(error) if error.kind() == io::ErrorKind::StorageFull => StatusCode::INSUFFICIENT_STORAGE,
+        Err(error) => return Err(error),
+    };
+    Ok(outcome.into_iter().map(|property| (status, property)).collect())
+}
+
+/// Copies the properties of `from` to `to`, ignoring errors.
+pub(crate) fn copy(dir: &Dir, from: &Path, to: &Path) {
+    if let Ok(properties) = read(dir, from)
+        && !properties.is_empty()
+    {
+        let _ = write(dir, to, &properties);
+    }
+}
+
+fn read(dir: &Dir, path: &Path) -> io::Result<Vec<DeadProperty>> {
+    let value = attribute::get(dir, path, ATTRIBUTE_NAME)?;
+    // A missing or unparsable attribute means that there are no properties.
+    Ok(serde_json::from_slice(&value).unwrap_or_default())
+}
+
+fn write(dir: &Dir, path: &Path, properties: &[DeadProperty]) -> io::Result<()> {
+    let value = if properties.is_empty() { Vec::new() } else { serde_json::to_vec(properties)? };
+    if value.len() > MAX_ATTRIBUTE_SIZE {
+        return Err(io::ErrorKind::StorageFull.into());
+    }
+    attribute::set(dir, path, ATTRIBUTE_NAME, &value)
+}
+
+#[cfg(any(target_os = "linux", target_os = "macos"))]
+pub(crate) mod attribute {
+    use std::os::fd::OwnedFd;
+
+    use rustix::{
+        fs::{XattrFlags, fgetxattr, fremovexattr, fsetxattr},
+        io::Errno,
+    };
+
+    use super::{Dir, MAX_ATTRIBUTE_SIZE, Path, io};
+    use crate::file_or_dir_metadata;
+
+    #[cfg(target_os = "linux")]
+    const NO_ATTRIBUTE: Errno = Errno::NODATA;
+    #[cfg(target_os = "macos")]
+    const NO_ATTRIBUTE: Errno = Errno::NOATTR;
+
+    fn open(dir: &Dir, path: &Path) -> io::Result<OwnedFd> {
+        // Check the file type first: opening a pipe would block forever.
+        if file_or_dir_metadata(dir, path)?.is_dir() {
+            Ok(dir.open_dir(path)?.into_std_file().into())
+        } else {
+            Ok(dir.open(path)?.into_std().into())
+        }
+    }
+
+    pub(crate) fn get(dir: &Dir, path: &Path, name: &str) -> io::Result<Vec<u8>> {
+        let mut text = vec![0; MAX_ATTRIBUTE_SIZE];
+        match fgetxattr(open(dir, path)?, name, &mut text) {
+            Ok(length) => text.truncate(length),
+            Err(NO_ATTRIBUTE | Errno::NOTSUP) => text.clear(),
+            Err(error) => return Err(error.into()),
+        }
+        Ok(text)
+    }
+
+    /// Sets an extended attribute, or removes it if `value` is empty.
+    pub(crate) fn set(dir: &Dir, path: &Path, name: &str, text: &[u8]) -> io::Result<()> {
+        let file = open(dir, path)?;
+        let done = match text {
+            [] => fremovexattr(file, name),
+            text => fsetxattr(file, name, text, XattrFlags::empty()),
+        };
+        match done {
+            Ok(()) => Ok(()),
+            Err(NO_ATTRIBUTE | Errno::NOTSUP) if text.is_empty() => Ok(()),
+            Err(Errno::TOOBIG | Errno::RANGE | Errno::NOSPC) => Err(io::ErrorKind::StorageFull.into()),
+            Err(error) => Err(error.into()),
+        }
+    }
+}
+
+#[cfg(not(any(target_os = "linux", target_os = "macos")))]
+pub(crate) mod attribute {
+    use super::{Dir, Path, io};
+
+    pub(crate) fn get(_: &Dir, _: &Path, _: &str) -> io::Result<Vec<u8>> {
+        Ok(Vec::new())
+    }
+
+    pub(crate) fn set(_: &Dir, _: &Path, _: &str, value: &[u8]) -> io::Result<()> {
+        if value.is_empty() { Ok(()) } else { Err(io::ErrorKind::Unsupported.into()) }
+    }
+}

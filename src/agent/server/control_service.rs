@@ -1,0 +1,313 @@
+//! The Control gRPC service, which a gateway calls over a tunnel's control session to watch the group,
+//! propose config changes, read logs and run health checks.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant, UNIX_EPOCH},
+};
+
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    sync::{Semaphore, mpsc, watch},
+    time::{interval_at, sleep_until, timeout},
+};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{
+    Request, Response, Status,
+    transport::{Server, server::Connected},
+};
+use warren_api::{
+    convert,
+    v1::{
+        self,
+        control_server::{Control, ControlServer},
+    },
+};
+use warren_core::{
+    group_view::GroupView,
+    host_usage::HostUsage,
+    id::{AgentId, Name},
+    state::ProposalResult,
+};
+use warren_group::{Group, ProposeError, SignedRequest, TrustUpdate};
+use warren_tunnel::OpenResult;
+
+use crate::{
+    config::ReloadableConfig,
+    enrollment_client::error_chain,
+    identity::AgentIdentity,
+    log_buffer::LogBuffer,
+    membership_task::current_view,
+    probes::{ProbeProgress, Prober},
+    system_usage,
+    tunnel_verification::TunnelVerification,
+};
+
+/// Minimum interval between snapshots. Changes within it are coalesced.
+const MIN_SNAPSHOT_INTERVAL: Duration = Duration::from_millis(50);
+/// Interval at which a snapshot with a fresh self-report is sent even if nothing has changed.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
+/// Timeout for a proposal whose request does not specify one.
+const DEFAULT_PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
+const MAX_PROPOSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long to wait for a committed change to be applied on this member before responding anyway.
+const APPLY_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Maximum number of log lines in one response.
+const MAX_LOG_LINES: u32 = 1_000;
+/// Maximum number of concurrent on-demand health checks.
+const MAX_CONCURRENT_PROBES: usize = 16;
+
+/// The agent state that the Control services of all tunnels share. Cheap to clone.
+#[derive(Debug, Clone)]
+pub(crate) struct ControlContext {
+    group: Group,
+    identity: Arc<AgentIdentity>,
+    sessions: watch::Receiver<usize>,
+    usage: watch::Receiver<HostUsage>,
+    probe_progress: watch::Receiver<ProbeProgress>,
+    started_at: Instant,
+    /// Supplies the site key, whose public key is reported to gateways, and `remote_logs`.
+    config: watch::Receiver<Arc<ReloadableConfig>>,
+    prober: Option<Prober>,
+    probe_permits: Arc<Semaphore>,
+    log_buffer: Option<LogBuffer>,
+}
+
+impl ControlContext {
+    pub(crate) fn new(
+        group: Group,
+        identity: Arc<AgentIdentity>,
+        sessions: watch::Receiver<usize>,
+        usage: watch::Receiver<HostUsage>,
+        probe_progress: watch::Receiver<ProbeProgress>,
+    ) -> Self {
+        Self {
+            group,
+            identity,
+            sessions,
+            usage,
+            probe_progress,
+            started_at: Instant::now(),
+            config: watch::channel(Arc::default()).1,
+            prober: None,
+            probe_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_PROBES)),
+            log_buffer: None,
+        }
+    }
+
+    /// Enables site key reporting, on-demand health checks and remote log access.
+    pub(crate) fn with_diagnostics(
+        self,
+        config: watch::Receiver<Arc<ReloadableConfig>>,
+        prober: Prober,
+        log_buffer: LogBuffer,
+    ) -> Self {
+        Self { config, prober: Some(prober), log_buffer: Some(log_buffer), ..self }
+    }
+
+    /// Starts serving one gateway's control session. The tunnel is marked as verified when the gateway calls
+    /// `Watch`, because it has then carried data in both directions.
+    pub(crate) async fn serve<S>(self, session: S, verification: TunnelVerification)
+    where
+        S: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
+    {
+        let service = ControlServer::new(ControlService { context: self, verification });
+        // The server starts a task for each connection, and returns when there are no more connections.
+        let sessions = tokio_stream::once(Ok::<_, std::io::Error>(session));
+        if let Err(error) = Server::builder().add_service(service).serve_with_incoming(sessions).await {
+            tracing::debug!(error = error_chain(&error), "control session failed");
+        }
+    }
+
+    fn self_report(&self) -> v1::SelfReport {
+        let expires = self.identity.validity().ok();
+        let expires = expires.and_then(|validity| validity.not_after.duration_since(UNIX_EPOCH).ok());
+        let progress = self.probe_progress.borrow().clone();
+        let site_key = self.config.borrow().secrets.site_key.as_ref().map(|key| key.public().to_string());
+        let mut report = v1::SelfReport {
+            resident_bytes: system_usage::resident_bytes().unwrap_or_default(),
+            sessions: u32::try_from(*self.sessions.borrow()).unwrap_or(u32::MAX),
+            uptime_s: self.started_at.elapsed().as_secs(),
+            certificate_expires_s: expires.unwrap_or_default().as_secs(),
+            site_key: site_key.unwrap_or_default(),
+            probed_revision: Some(progress.revision),
+            recovering_resources: progress.recovering.iter().map(ToString::to_string).collect(),
+            ..Default::default()
+        };
+        convert::set_usage(&mut report, &self.usage.borrow());
+        report
+    }
+
+    /// Streams snapshots until the gateway disconnects or the group shuts down.
+    async fn stream_snapshots(
+        mut self,
+        request: v1::WatchRequest,
+        snapshots: mpsc::Sender<Result<v1::GroupSnapshot, Status>>,
+    ) {
+        let (mut views, mut sent) = (self.group.watch_view(), convert::ConfigDeltaEncoder::default());
+        let mut heartbeat = interval_at(tokio::time::Instant::now() + HEARTBEAT_INTERVAL, HEARTBEAT_INTERVAL);
+        loop {
+            // Reserve capacity first, so that a slow gateway gets the latest view rather than a backlog.
+            let Ok(permit) = snapshots.reserve().await else { return };
+            let view: Arc<GroupView> = views.borrow_and_update().clone();
+            self.probe_progress.mark_unchanged();
+            self.config.mark_unchanged();
+            let snapshot = convert::snapshot_to_proto(&view, self.self_report());
+            permit.send(Ok(if request.accept_deltas { sent.encode_delta(snapshot) } else { snapshot }));
+            drop(view);
+            // Send the first change immediately, and coalesce the ones that follow closely.
+            let next = tokio::time::Instant::now() + MIN_SNAPSHOT_INTERVAL;
+            tokio::select! {
+                changed = views.changed() => match changed {
+                    Ok(()) => sleep_until(next).await,
+                    Err(_) => return,
+                },
+                Ok(()) = self.probe_progress.changed() => sleep_until(next).await,
+                Ok(()) = self.config.changed() => sleep_until(next).await,
+                _ = heartbeat.tick() => {}
+                () = snapshots.closed() => return,
+            }
+        }
+    }
+}
+
+/// The Control service of one tunnel.
+#[derive(Debug)]
+struct ControlService {
+    context: ControlContext,
+    verification: TunnelVerification,
+}
+
+#[tonic::async_trait]
+impl Control for ControlService {
+    type WatchStream = ReceiverStream<Result<v1::GroupSnapshot, Status>>;
+
+    async fn watch(&self, request: Request<v1::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
+        let (snapshots, receiver) = mpsc::channel(1);
+        tokio::spawn(self.context.clone().stream_snapshots(request.into_inner(), snapshots));
+        self.verification.mark_verified();
+        Ok(Response::new(ReceiverStream::new(receiver)))
+    }
+
+    async fn propose(
+        &self,
+        request: Request<v1::ProposeRequest>,
+    ) -> Result<Response<v1::ProposeResponse>, Status> {
+        let v1::ProposeRequest { change_request, signature, timeout_ms } = request.into_inner();
+        let signed = SignedRequest::decode(change_request, signature)
+            .map_err(|error| Status::invalid_argument(error_chain(&error)))?;
+        let time_limit = match timeout_ms {
+            0 => DEFAULT_PROPOSE_TIMEOUT,
+            millis => Duration::from_millis(millis.into()).min(MAX_PROPOSE_TIMEOUT),
+        };
+        let group = &self.context.group;
+        let result = group.propose_signed(&signed, time_limit).await;
+        let change = signed.request();
+        tracing::info!(request_id = %change.id, actor = change.author, outcome = proposal_outcome_label(&result), "processed a config change requested by a gateway");
+        if let Ok(Ok(accepted)) = &result {
+            // Read-your-writes: the next request to this member should see the change.
+            let mut views = group.watch_view();
+            let applied = views.wait_for(|view| view.state.revision >= accepted.revision);
+            // A lagging member applies the change later. The response is valid either way.
+            let _ = timeout(APPLY_TIMEOUT, applied).await;
+        }
+        Ok(Response::new(to_propose_response(result)))
+    }
+
+    async fn history(
+        &self,
+        request: Request<v1::HistoryRequest>,
+    ) -> Result<Response<v1::HistoryResponse>, Status> {
+        let limit = match request.get_ref().limit {
+            0 => usize::MAX,
+            limit => limit as usize,
+        };
+        let view = current_view(&self.context.group);
+        let newest_first = view.state.history.iter().rev().take(limit);
+        Ok(Response::new(v1::HistoryResponse {
+            entries: newest_first.map(convert::history_entry_to_proto).collect(),
+        }))
+    }
+
+    async fn update_trust(
+        &self,
+        request: Request<v1::UpdateTrustRequest>,
+    ) -> Result<Response<v1::UpdateTrustResponse>, Status> {
+        let updated = self.context.group.update_trust(&parse_trust_update(request.get_ref())).await;
+        updated.map_err(|error| Status::unavailable(error.to_string()))?;
+        Ok(Response::new(v1::UpdateTrustResponse {}))
+    }
+
+    async fn log(&self, request: Request<v1::LogRequest>) -> Result<Response<v1::LogResponse>, Status> {
+        let allowed = self.context.log_buffer.as_ref().filter(|_| self.context.config.borrow().remote_logs);
+        let Some(log_buffer) = allowed else {
+            return Err(Status::permission_denied(
+                "remote log access is disabled on this agent (`remote_logs: false`)",
+            ));
+        };
+        let v1::LogRequest { after, limit, verbose } = *request.get_ref();
+        if verbose {
+            log_buffer.enable_verbose();
+        }
+        let (lines, last) = log_buffer.lines_after(after, limit.clamp(1, MAX_LOG_LINES) as usize);
+        Ok(Response::new(v1::LogResponse { lines, last }))
+    }
+
+    async fn probe(&self, request: Request<v1::ProbeRequest>) -> Result<Response<v1::ProbeResponse>, Status> {
+        let Some(prober) = &self.context.prober else {
+            return Err(Status::unimplemented("this agent does not support on-demand health checks"));
+        };
+        let Ok(_permit) = self.context.probe_permits.try_acquire() else {
+            return Err(Status::resource_exhausted("too many health checks are in progress on this agent"));
+        };
+        let name = request.get_ref().resource.parse::<Name>();
+        let name = name.map_err(|error| Status::invalid_argument(error_chain(&error)))?;
+        let start = Instant::now();
+        let (result, detail) = match prober.probe_by_name(&name).await {
+            Ok(()) => (OpenResult::Ok, String::new()),
+            Err(failure) => (failure.open_result(), failure.to_string()),
+        };
+        let duration_us = u64::try_from(start.elapsed().as_micros()).unwrap_or(u64::MAX);
+        Ok(Response::new(v1::ProbeResponse { result: result.as_str().to_owned(), detail, duration_us }))
+    }
+}
+
+/// Converts a trust update. Malformed IDs are skipped, so that the valid ones still take effect.
+fn parse_trust_update(request: &v1::UpdateTrustRequest) -> TrustUpdate {
+    let parse_ids = |ids: &[String]| ids.iter().filter_map(|id| id.parse().ok()).collect::<Vec<AgentId>>();
+    TrustUpdate {
+        revoked: parse_ids(&request.revoked),
+        epoch: request.epoch,
+        voters: parse_ids(&request.voters).into_iter().collect(),
+        signers: request.signers.iter().filter_map(|key| key[..].try_into().ok()).collect(),
+    }
+}
+
+fn to_propose_response(result: Result<ProposalResult, ProposeError>) -> v1::ProposeResponse {
+    use v1::propose_response::Outcome;
+    let outcome = match result {
+        Ok(Ok(accepted)) => Outcome::Revision(accepted.revision),
+        Ok(Err(refusal)) => Outcome::Refused(v1::Refused {
+            reason: refusal.reason().to_owned(),
+            message: refusal.to_string(),
+        }),
+        Err(error) => Outcome::Failed(v1::Failed {
+            reason: error.reason().to_owned(),
+            message: error.to_string(),
+            maybe_applied: error.may_still_be_applied(),
+        }),
+    };
+    v1::ProposeResponse { outcome: Some(outcome) }
+}
+
+fn proposal_outcome_label(result: &Result<ProposalResult, ProposeError>) -> &'static str {
+    match result {
+        Ok(Ok(_)) => "accepted",
+        Ok(Err(refusal)) => refusal.reason(),
+        Err(error) => error.reason(),
+    }
+}
+
+#[cfg(test)]
+mod tests;

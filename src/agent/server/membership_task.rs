@@ -1,0 +1,331 @@
+//! Joins the agent to its Raft group, and keeps its advertised address current.
+//!
+//! A new agent asks a gateway for peers to join through. An agent that already has the Raft log can start
+//! without a gateway: it serves immediately, and advertises its address once the gateway and the group are
+//! reachable.
+
+use std::{
+    net::{SocketAddr, UdpSocket},
+    sync::Arc,
+    time::Duration,
+};
+
+use tokio::{sync::watch, time::sleep};
+use tokio_util::sync::CancellationToken;
+use warren_api::v1;
+use warren_core::{
+    backoff::Backoff,
+    config::Resource,
+    group_view::GroupView,
+    id::AgentId,
+    state::{ConfigEdit, GroupCommand, ProposalRejection, RequestId},
+    text,
+};
+use warren_group::{Group, JoinError};
+
+use crate::{
+    advertise_address::AddressDetector,
+    config::QuickStartResource,
+    enrollment_client::{FailoverClient, GatewayRequestError},
+};
+
+/// Interval between checks for a change of this host's address.
+const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// Timeout for one attempt to join through the known peers.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The task that joins the group and advertises the agent's address.
+#[derive(Debug)]
+pub(crate) struct MembershipTask {
+    pub(crate) group: Group,
+    pub(crate) enrollment_client: FailoverClient,
+    pub(crate) me: AgentId,
+    /// The agent's display name.
+    pub(crate) name: String,
+    /// The advertised `host:port`.
+    pub(crate) address: String,
+    /// Detects address changes. `None` if the address is fixed.
+    pub(crate) address_detector: Option<AddressDetector>,
+    pub(crate) app: Option<QuickStartResource>,
+}
+
+/// The gateway's response to a discovery request: bootstrap the group, or join through these peers.
+#[derive(Debug, PartialEq, Eq)]
+struct Discovery {
+    bootstrap: bool,
+    peers: Vec<(AgentId, String)>,
+}
+
+/// An attempt to join the group or to advertise this agent's address failed.
+#[derive(Debug, thiserror::Error)]
+enum MembershipError {
+    #[error(transparent)]
+    Gateway(#[from] GatewayRequestError),
+    #[error(transparent)]
+    Group(#[from] JoinError),
+    #[error("no other agent in the group has advertised its address yet")]
+    NoPeers,
+    #[error(
+        "{error}; if the other agents ({peers}) are permanently gone, revoke them so that this agent can \
+         bootstrap the group again with the same config"
+    )]
+    FirstJoin { error: JoinError, peers: String },
+}
+
+impl MembershipTask {
+    pub(crate) async fn run(mut self, stop: CancellationToken) {
+        loop {
+            let new_address = tokio::select! {
+                () = stop.cancelled() => return,
+                new_address = wait_for_address_change(self.address_detector.as_ref(), &self.address) => new_address,
+                // This never completes. It is restarted whenever the address changes.
+                () = self.join_and_declare_quick_start() => return,
+            };
+            tracing::info!(
+                address = new_address,
+                previous_address = self.address,
+                "local address changed, notifying the group"
+            );
+            self.group.set_peer_address(&new_address);
+            self.address = new_address;
+        }
+    }
+
+    /// Joins the group, advertises the address and declares the quick-start resource. Never returns.
+    async fn join_and_declare_quick_start(&self) {
+        self.join_with_retry().await;
+        wait_until_member(self.group.watch_view(), self.me).await;
+        tracing::info!(agent = %self.me, address = self.address, "joined the group");
+        if let Some(app) = &self.app {
+            self.declare_quick_start(app).await;
+        }
+        std::future::pending().await
+    }
+
+    /// Joins the group or updates this member's address, retrying until it succeeds.
+    async fn join_with_retry(&self) {
+        let mut backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(10), Duration::MAX);
+        let mut rejected_backoff =
+            Backoff::new(Duration::from_secs(10), Duration::from_secs(300), Duration::MAX);
+        while let Err(error) = self.try_join().await {
+            if matches!(error, MembershipError::Gateway(GatewayRequestError::Rejected { .. })) {
+                let wait = rejected_backoff.next_delay(rand::random()).max(Duration::from_secs(5));
+                tracing::error!(%error, retry_in = %text::display_duration(wait), "gateway rejected the request to join the group");
+                sleep(wait).await;
+                continue;
+            }
+            let wait = backoff.next_delay(rand::random()).max(Duration::from_millis(50));
+            if is_member(&current_view(&self.group)) {
+                // This is not urgent: the group works, only an address may be stale.
+                tracing::info!(%error, retry_in = %text::display_duration(wait), "failed to advertise peer address, retrying");
+            } else {
+                tracing::warn!(%error, retry_in = %text::display_duration(wait), "failed to join the group, retrying");
+            }
+            sleep(wait).await;
+        }
+    }
+
+    async fn try_join(&self) -> Result<(), MembershipError> {
+        let has_log = self.group.has_log();
+        let discovered = match self.discover_peers(has_log).await {
+            // A rejection by the gateway is final: a revoked agent must not rejoin through its peers.
+            Err(rejection @ GatewayRequestError::Rejected { .. }) => return Err(rejection.into()),
+            discovered => discovered,
+        };
+        if !has_log {
+            let discovery = discovered?;
+            if discovery.bootstrap {
+                tracing::info!("bootstrapping the group");
+                return Ok(self.group.bootstrap().await?);
+            }
+            if discovery.peers.is_empty() {
+                return Err(MembershipError::NoPeers);
+            }
+            let others: Vec<_> = discovery.peers.iter().map(|(id, _)| id.to_string()).collect();
+            let join_result = self.group.join(&discovery.peers, JOIN_TIMEOUT).await;
+            return join_result
+                .map_err(|error| MembershipError::FirstJoin { error, peers: others.join(", ") });
+        }
+        let view = current_view(&self.group);
+        if self.is_member_record_current(&view) {
+            // The group's record is current. Registering with the gateway only helps new agents find this
+            // one.
+            return Ok(discovered.map(|_| ())?);
+        }
+        // Use both sources: the gateway has the newest addresses, and the local log works without a gateway.
+        let (mut peers, gateway_result) = match discovered {
+            Ok(discovery) => (discovery.peers, Ok(())),
+            Err(error) => (Vec::new(), Err(error)),
+        };
+        let others = view.state.members.iter().filter(|(id, _)| **id != self.me);
+        peers.extend(others.map(|(id, member)| (*id, member.peer_address.clone())));
+        // The only member of a group needs no peers for this.
+        self.group.join(&peers, JOIN_TIMEOUT).await?;
+        // Retry until the gateway also has the address, because new agents get their peers from it.
+        Ok(gateway_result?)
+    }
+
+    /// Returns whether the group's record has this agent's current name, address and version.
+    fn is_member_record_current(&self, view: &GroupView) -> bool {
+        let Some(member) = view.state.members.get(&self.me) else { return false };
+        member.peer_address == self.address && member.name == self.name && member.version == crate::VERSION
+    }
+
+    async fn discover_peers(&self, has_log: bool) -> Result<Discovery, GatewayRequestError> {
+        let (peer_address, name) = (self.address.clone(), self.name.clone());
+        let request = v1::DiscoverRequest { peer_address, has_log, name };
+        let response = self.enrollment_client.call_any_gateway(|mut client| {
+            let request = request.clone();
+            async move { client.discover(request).await }
+        });
+        Ok(parse_discovery(response.await?, self.me))
+    }
+
+    /// Adds the quick-start resource to the group's config, or updates its target. Its other settings are
+    /// preserved. If an operator or another agent changed the resource last, the group rejects the update.
+    async fn declare_quick_start(&self, app: &QuickStartResource) {
+        let mut backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(30), Duration::MAX);
+        loop {
+            let view = current_view(&self.group);
+            let Some(command) = quick_start_command(&view, app) else { return };
+            let (request, author) = (RequestId(rand::random()), format!("agent {}", self.me));
+            match self.group.propose(request, &author, command, PROPOSE_TIMEOUT).await {
+                Ok(Ok(_)) => {
+                    tracing::info!(resource = %app.name, target = %app.target, "quick-start resource saved");
+                }
+                // A concurrent change won. Check again.
+                Ok(Err(ProposalRejection::Stale { .. })) => {}
+                Ok(Err(ProposalRejection::NotPermitted(_))) => {
+                    tracing::error!(
+                        resource = %app.name, target = %app.target,
+                        "not overwriting the quick-start resource because a user or another agent has changed it"
+                    );
+                    return;
+                }
+                Ok(Err(rejection)) => {
+                    tracing::error!(resource = %app.name, error = %rejection, "group rejected the quick-start resource");
+                    return;
+                }
+                Err(error) => {
+                    tracing::warn!(resource = %app.name, %error, "failed to save the quick-start resource, retrying")
+                }
+            }
+            sleep(backoff.next_delay(rand::random()).max(Duration::from_millis(100))).await;
+        }
+    }
+}
+
+/// Waits until this host has lost the address `current` and routes to a gateway from another one, which it
+/// returns.
+async fn wait_for_address_change(address_detector: Option<&AddressDetector>, current: &str) -> String {
+    let Some(address_detector) = address_detector else { return std::future::pending().await };
+    // Accept an address only after seeing it twice in a row. While one interface comes up, another may
+    // briefly carry the route.
+    let mut candidate = None;
+    loop {
+        sleep(ADDRESS_CHECK_INTERVAL).await;
+        if is_local_address(current) {
+            continue;
+        }
+        let detected = address_detector.detect().await.filter(|detected| detected != current);
+        if let Some(detected) = detected.clone().filter(|detected| candidate.as_ref() == Some(detected)) {
+            return detected;
+        }
+        candidate = detected;
+    }
+}
+
+/// Returns whether an interface of this host has the IP address in `address`.
+fn is_local_address(address: &str) -> bool {
+    let ip = address.parse().map(|address: SocketAddr| address.ip());
+    ip.is_ok_and(|ip| UdpSocket::bind((ip, 0)).is_ok())
+}
+
+/// Resolves once `me` is a member in the group's view. Never resolves if the group stops before.
+pub(crate) async fn wait_until_member(mut view: watch::Receiver<Arc<GroupView>>, me: AgentId) {
+    if view.wait_for(|view| view.state.members.contains_key(&me)).await.is_err() {
+        std::future::pending().await
+    }
+}
+
+/// Returns this member's current view of the group.
+pub(crate) fn current_view(group: &Group) -> Arc<GroupView> {
+    group.watch_view().borrow().clone()
+}
+
+/// Returns whether the agent that holds this view is a member of the group.
+pub(crate) fn is_member(view: &GroupView) -> bool {
+    view.state.members.contains_key(&view.me)
+}
+
+/// Parses a discovery response, skipping this agent and peers with malformed IDs.
+fn parse_discovery(response: v1::DiscoverResponse, me: AgentId) -> Discovery {
+    let peers = response.peers.into_iter().filter_map(|peer| Some((peer.id.parse().ok()?, peer.address)));
+    Discovery { bootstrap: response.bootstrap, peers: peers.filter(|(id, _)| *id != me).collect() }
+}
+
+/// Returns the command that saves the quick-start resource, or `None` if the group's config is up to date.
+fn quick_start_command(view: &GroupView, app: &QuickStartResource) -> Option<GroupCommand> {
+    let resource = match view.state.config.resources.get(&app.name) {
+        Some(existing) if existing.target() == Some(&app.target) => return None,
+        Some(existing) => {
+            // The group rejects this for anything but a TCP resource that this agent declared.
+            let kind =
+                existing.kind.with_target(app.target.clone()).unwrap_or_else(|| app.to_resource().kind);
+            Resource { kind, ..existing.clone() }
+        }
+        None => app.to_resource(),
+    };
+    let change = ConfigEdit::PutResource { name: app.name.clone(), resource };
+    Some(GroupCommand::Config { expected: Some(view.state.revision), change })
+}
+
+#[cfg(test)]
+mod tests {
+
+    use warren_core::{config::Policy, state::GroupState};
+
+    use super::*;
+
+    fn view(state: GroupState) -> GroupView {
+        GroupView { epoch: 1, quorum: true, ..GroupView::new(AgentId::from_random(1), Arc::new(state)) }
+    }
+
+    #[test]
+    fn quick_start_update_preserves_other_settings() {
+        let app = QuickStartResource { name: "db".parse().unwrap(), target: "db.corp:5432".parse().unwrap() };
+        let mut state = GroupState::default();
+        state.revision = 3;
+        let command = quick_start_command(&view(state.clone()), &app);
+        let expected = GroupCommand::Config {
+            expected: Some(3),
+            change: ConfigEdit::PutResource { name: app.name.clone(), resource: app.to_resource() },
+        };
+        assert_eq!(command, Some(expected));
+
+        let mut existing = app.to_resource();
+        (existing.policy, existing.description) = (Policy::RoundRobin, "ours".into());
+        state.config.resources.insert(app.name.clone(), existing.clone());
+        assert_eq!(quick_start_command(&view(state.clone()), &app), None);
+
+        state.config.resources.get_mut(&app.name).unwrap().kind =
+            Resource::new("old:1".parse().unwrap()).kind;
+        let Some(GroupCommand::Config { change: ConfigEdit::PutResource { resource, .. }, .. }) =
+            quick_start_command(&view(state), &app)
+        else {
+            panic!("expected a command that updates the target")
+        };
+        assert_eq!(resource, existing);
+    }
+
+    #[test]
+    fn discovery_skips_self_and_malformed_ids() {
+        let me = AgentId::from_random(1);
+        let peer = |id: String| v1::discover_response::Peer { id, address: "10.0.0.2:7400".into() };
+        let other = AgentId::from_random(2);
+        let peers = vec![peer(me.to_string()), peer("??".into()), peer(other.to_string())];
+        let parsed = parse_discovery(v1::DiscoverResponse { bootstrap: false, peers }, me);
+        assert_eq!(parsed, Discovery { bootstrap: false, peers: vec![(other, "10.0.0.2:7400".into())] });
+    }
+}

@@ -1,0 +1,134 @@
+//! The table of login protocols: those in which callers log in with a token and agents with the site's account.
+//!
+//! Config keys, CLI flags, API conversions, endpoint URLs and feature levels are all derived from this file.
+//! The wire protocols themselves are in `warren-protocols`. See "Adding a protocol" in `CONTRIBUTING.md`.
+
+use super::keyword_enum::keywords;
+
+/// Invokes `$callback!` with its arguments followed by the login protocols, as `{ Variant = "name", .. }`.
+///
+/// The variants have the same names as in `proto/resource.proto`.
+#[macro_export]
+macro_rules! with_login_protocols {
+    ($callback:ident! { $($arguments:tt)* }) => {
+        $callback! {
+            $($arguments)* {
+                Postgres = "postgres",
+                Mysql = "mysql",
+                Sqlserver = "sqlserver",
+                Ldap = "ldap",
+            }
+        }
+    };
+}
+
+with_login_protocols!(keywords! {
+    /// A protocol in which the gateway authenticates the caller, and the agent logs in to the target.
+    LoginProtocol
+});
+
+impl LoginProtocol {
+    /// Returns the properties of the protocol.
+    pub const fn info(self) -> ProtocolInfo {
+        match self {
+            Self::Postgres => ProtocolInfo {
+                flag_help: "PostgreSQL account that agents log in with on behalf of callers, such as \
+                            user=app,password=secret:orders-db",
+                feature_level: 5,
+                routes_by_host_name: true,
+                database: DatabaseUse::DefaultsToUser,
+                user_attributes: &[],
+                implicit_tls_ports: &[],
+                url_template: "postgresql://{user}:{token}@{address}/{database}?sslmode=verify-full",
+            },
+            Self::Mysql => ProtocolInfo {
+                flag_help: "MySQL or MariaDB account that agents log in with; takes the same settings as \
+                            --postgres",
+                feature_level: 5,
+                // The server sends the first packet, before the client could name a host.
+                routes_by_host_name: false,
+                database: DatabaseUse::Optional,
+                user_attributes: &[],
+                implicit_tls_ports: &[],
+                // MySQL drivers have no common parameter for TLS.
+                url_template: "mysql://{user}:{token}@{address}/{database}",
+            },
+            Self::Sqlserver => ProtocolInfo {
+                flag_help: "SQL Server account that agents log in with; takes the same settings as --postgres",
+                feature_level: 8,
+                routes_by_host_name: true,
+                database: DatabaseUse::Optional,
+                user_attributes: &[],
+                implicit_tls_ports: &[],
+                url_template: "sqlserver://{user}:{token}@{address}?database={database}&encrypt=true",
+            },
+            Self::Ldap => ProtocolInfo {
+                flag_help: "Directory account that agents bind with, such as \
+                            user=cn=warren,dc=corp,password=secret:directory",
+                feature_level: 11,
+                routes_by_host_name: true,
+                database: DatabaseUse::Unsupported,
+                // RFC 4514, section 3.
+                user_attributes: &["c", "cn", "dc", "l", "o", "ou", "st", "street", "uid"],
+                // LDAPS, and Active Directory's global catalog over LDAPS.
+                implicit_tls_ports: &[636, 3269],
+                // LDAP URLs cannot carry credentials (RFC 4516).
+                url_template: "ldaps://{address}",
+            },
+        }
+    }
+}
+
+/// The properties of a login protocol that code outside its frontend and backend depends on.
+#[derive(Debug, Clone, Copy)]
+pub struct ProtocolInfo {
+    /// The help text of the protocol's flag in `warren resources create`.
+    pub flag_help: &'static str,
+    /// The feature level that a group needs for a resource of this type. A new protocol takes the next level.
+    pub feature_level: u32,
+    /// Whether clients can reach a resource at the gateway's main port, by its TLS server name.
+    pub routes_by_host_name: bool,
+    pub database: DatabaseUse,
+    /// For user names that are comma-separated lists, such as `cn=app,dc=corp`: the lowercase attribute names
+    /// that continue the user name in a flag. If this is empty, user names cannot contain commas.
+    pub user_attributes: &'static [&'static str],
+    /// The target ports at which connections start with a TLS handshake, unless `implicit_tls` is set. If this
+    /// is empty, the protocol has no such setting.
+    pub implicit_tls_ports: &'static [u16],
+    /// A caller's connection URL, with placeholders for `{user}`, `{token}`, `{address}` and `{database}`.
+    pub url_template: &'static str,
+}
+
+/// Whether a protocol's login selects a database.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DatabaseUse {
+    /// The protocol has no databases, and the `database` setting is rejected.
+    Unsupported,
+    Optional,
+    /// Every session has a database. The default is the one named after the site's user.
+    DefaultsToUser,
+}
+
+/// The protocol between callers and the gateway, for resources whose traffic the gateway parses.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Protocol {
+    Login(LoginProtocol),
+    Http,
+}
+
+impl Protocol {
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Login(protocol) => protocol.as_str(),
+            Self::Http => "http",
+        }
+    }
+
+    /// Whether clients can reach a resource at the gateway's main port, by its TLS server name.
+    pub const fn routes_by_host_name(self) -> bool {
+        match self {
+            Self::Login(protocol) => protocol.info().routes_by_host_name,
+            Self::Http => true,
+        }
+    }
+}

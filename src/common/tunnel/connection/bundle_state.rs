@@ -1,0 +1,358 @@
+//! The state that a bundle's drivers, handles and streams share.
+
+use std::{
+    collections::{HashMap, VecDeque},
+    hash::BuildHasherDefault,
+    sync::Arc,
+    task::{Context, Poll, Waker},
+    time::Instant,
+};
+
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
+
+use super::{
+    PeerDrain, SessionError, TunnelClosed, TunnelStatus, resume_timeout,
+    session_slot::{OpenState, SessionSlot},
+};
+use crate::{
+    frame::{OpenRequest, OpenResult, ResetReason},
+    machine::{Bundle, Liveness, SessionIdHasher, Tunnel, TunnelEvent, TunnelKey},
+    metrics,
+};
+
+/// The state machine's clock. It is tokio's, so that tests can pause it.
+pub(super) fn now() -> Instant {
+    tokio::time::Instant::now().into_std()
+}
+
+/// Stores the task's waker in `slot`, and avoids the clone if it is already there.
+pub(super) fn register_waker(slot: &mut Option<Waker>, cx: &Context<'_>) {
+    if !slot.as_ref().is_some_and(|waker| waker.will_wake(cx.waker())) {
+        *slot = Some(cx.waker().clone());
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct SharedBundle {
+    pub(super) state: Mutex<BundleState>,
+}
+
+/// The channels through which a tunnel's driver notifies its handles.
+#[derive(Debug)]
+pub(super) struct TunnelSignals {
+    pub(super) key: TunnelKey,
+    /// Only the driver writes this, so changes are observed in order.
+    pub(super) status: watch::Sender<TunnelStatus>,
+    /// Notified when a session arrives or the tunnel closes.
+    pub(super) incoming: Notify,
+}
+
+#[derive(Debug)]
+pub(super) struct BundleState {
+    pub(super) bundle: Bundle,
+    pub(super) slots: HashMap<u64, SessionSlot, BuildHasherDefault<SessionIdHasher>>,
+    pub(super) tunnels: HashMap<TunnelKey, TunnelState, BuildHasherDefault<SessionIdHasher>>,
+    /// Whether the task that expires parked sessions is running.
+    pub(super) has_expiry_task: bool,
+}
+
+/// Per-tunnel state outside the state machine.
+#[derive(Debug, Default)]
+pub(super) struct TunnelState {
+    /// Bounded by the state machine's limit on pending opens.
+    pub(super) incoming: VecDeque<(u64, OpenRequest)>,
+    pub(super) closed: Option<TunnelClosed>,
+    pub(super) bytes_in: u64,
+    pub(super) bytes_out: u64,
+    driver: Option<Waker>,
+    /// When the driver's own timer fires.
+    timer_deadline: Option<Instant>,
+}
+
+/// Work that the driver does after it releases the lock.
+#[derive(Debug, Default)]
+pub(super) struct DeferredActions {
+    pub(super) wakers: Vec<Waker>,
+    incoming: usize,
+    changes: Vec<StatusChange>,
+    start_expiry_task: bool,
+}
+
+#[derive(Debug)]
+enum StatusChange {
+    Ready(crate::frame::Hello),
+    Liveness(Liveness),
+    PeerDrain(PeerDrain),
+    Drained(usize),
+    Closed(TunnelClosed),
+}
+
+impl TunnelSignals {
+    pub(super) fn new(key: TunnelKey) -> Self {
+        Self { key, status: watch::channel(TunnelStatus::default()).0, incoming: Notify::new() }
+    }
+}
+
+impl SharedBundle {
+    pub(super) fn new(bundle: Bundle) -> Arc<Self> {
+        let state = BundleState {
+            bundle,
+            slots: HashMap::default(),
+            tunnels: HashMap::default(),
+            has_expiry_task: false,
+        };
+        Arc::new(Self { state: Mutex::new(state) })
+    }
+
+    /// Adds a tunnel to the bundle.
+    pub(super) fn join(&self, tunnel: Tunnel) -> TunnelKey {
+        let (key, wakers) = {
+            let mut state = self.state.lock();
+            let key = state.bundle.join(tunnel, now());
+            state.tunnels.insert(key, TunnelState::default());
+            let mut wakers = Vec::new();
+            state.collect_modified_drivers(&mut wakers);
+            (key, wakers)
+        };
+        wakers.into_iter().for_each(Waker::wake);
+        key
+    }
+
+    /// Runs `operation` under the lock, then wakes the tunnel's driver if it has work.
+    pub(super) fn with_tunnel<T>(&self, key: TunnelKey, operation: impl FnOnce(&mut BundleState) -> T) -> T {
+        let mut state = self.state.lock();
+        let result = operation(&mut state);
+        let mut wakers = Vec::new();
+        let driver = state.driver_to_wake(key);
+        state.collect_modified_drivers(&mut wakers);
+        drop(state);
+        driver.into_iter().chain(wakers).for_each(Waker::wake);
+        result
+    }
+
+    /// Runs `operation` under the lock, then wakes the driver of the session's tunnel if it has work.
+    pub(super) fn with_session<T>(&self, session: u64, operation: impl FnOnce(&mut BundleState) -> T) -> T {
+        let mut state = self.state.lock();
+        let tunnel_key = state.bundle.tunnel_of(session);
+        let result = operation(&mut state);
+        let driver = tunnel_key.and_then(|key| state.driver_to_wake(key));
+        drop(state);
+        if let Some(driver) = driver {
+            driver.wake();
+        }
+        result
+    }
+
+    /// Performs the actions that [`BundleState::dispatch_events`] deferred. Call it without holding the lock.
+    pub(super) fn run_deferred(self: &Arc<Self>, signals: &TunnelSignals, deferred: &mut DeferredActions) {
+        deferred.wakers.drain(..).for_each(Waker::wake);
+        for _ in 0..std::mem::take(&mut deferred.incoming) {
+            signals.incoming.notify_one();
+        }
+        for change in deferred.changes.drain(..) {
+            let closed = matches!(change, StatusChange::Closed(_));
+            signals.status.send_modify(|status| change.apply(status));
+            if closed {
+                // Wake current acceptors, and leave a permit for one that is about to wait.
+                signals.incoming.notify_waiters();
+                signals.incoming.notify_one();
+            }
+        }
+        if std::mem::take(&mut deferred.start_expiry_task) {
+            resume_timeout::spawn_expiry_task(self.clone());
+        }
+    }
+}
+
+impl BundleState {
+    /// Stores the driver's waker.
+    pub(super) fn register_driver(&mut self, key: TunnelKey, cx: &Context<'_>) {
+        register_waker(&mut self.tunnels.entry(key).or_default().driver, cx);
+    }
+
+    /// Records the driver's byte counts and its next timeout, and returns that timeout.
+    pub(super) fn record_driver_state(
+        &mut self,
+        key: TunnelKey,
+        bytes_in: u64,
+        bytes_out: u64,
+    ) -> Option<Instant> {
+        let next = self.bundle.tunnel(key).and_then(Tunnel::poll_timeout);
+        let state = self.tunnels.entry(key).or_default();
+        (state.bytes_in, state.bytes_out, state.timer_deadline) = (bytes_in, bytes_out, next);
+        next
+    }
+
+    pub(super) fn closed(&self, key: TunnelKey) -> Option<&TunnelClosed> {
+        self.tunnels.get(&key)?.closed.as_ref()
+    }
+
+    fn driver_to_wake(&mut self, key: TunnelKey) -> Option<Waker> {
+        let tunnel = self.bundle.tunnel(key)?;
+        let state = self.tunnels.get_mut(&key)?;
+        // The driver has already been woken, so its timers need no check.
+        state.driver.as_ref()?;
+        let has_earlier_timeout = || match (tunnel.poll_timeout(), state.timer_deadline) {
+            (Some(next), Some(armed)) => next < armed,
+            (next, armed) => next.is_some() && armed.is_none(),
+        };
+        if tunnel.has_transmit() || tunnel.has_events() || has_earlier_timeout() {
+            state.driver.take()
+        } else {
+            None
+        }
+    }
+
+    /// Collects the wakers of the other tunnels that an operation modified.
+    pub(super) fn collect_modified_drivers(&mut self, wakers: &mut Vec<Waker>) {
+        if self.bundle.has_modified_tunnels() {
+            for key in self.bundle.take_modified_tunnels() {
+                wakers.extend(self.driver_to_wake(key));
+            }
+        }
+    }
+
+    /// Handles the events of one tunnel and of parked sessions. Wakeups and notifications are added to
+    /// `deferred`.
+    pub(super) fn dispatch_events(&mut self, key: TunnelKey, deferred: &mut DeferredActions) {
+        while let Some(event) = self.bundle.poll_tunnel_event(key) {
+            self.handle_tunnel_event(key, event, deferred);
+        }
+        self.dispatch_parked_events(&mut deferred.wakers);
+        self.collect_modified_drivers(&mut deferred.wakers);
+        if self.bundle.parked_count() > 0 && !self.has_expiry_task {
+            self.has_expiry_task = true;
+            deferred.start_expiry_task = true;
+        }
+    }
+
+    /// Handles the events of parked sessions.
+    pub(super) fn dispatch_parked_events(&mut self, wakers: &mut Vec<Waker>) {
+        while let Some(event) = self.bundle.poll_event() {
+            self.handle_session_event(event, wakers);
+        }
+    }
+
+    fn handle_tunnel_event(&mut self, key: TunnelKey, event: TunnelEvent, deferred: &mut DeferredActions) {
+        match event {
+            TunnelEvent::Incoming { session, request } => {
+                self.slots.insert(session, SessionSlot::default());
+                self.tunnels.entry(key).or_default().incoming.push_back((session, request));
+                deferred.incoming += 1;
+            }
+            TunnelEvent::RoundTrip { rtt } => metrics::record_rtt(rtt),
+            TunnelEvent::Ready { peer } => deferred.changes.push(StatusChange::Ready(peer)),
+            TunnelEvent::Suspect => deferred.changes.push(StatusChange::Liveness(Liveness::Suspect)),
+            TunnelEvent::Recovered => deferred.changes.push(StatusChange::Liveness(Liveness::Alive)),
+            TunnelEvent::PeerDraining { deadline, detail } => {
+                let at = tokio::time::Instant::now() + deadline;
+                deferred.changes.push(StatusChange::PeerDrain(PeerDrain { deadline: at.into_std(), detail }));
+            }
+            TunnelEvent::Drained { reset_count } => deferred.changes.push(StatusChange::Drained(reset_count)),
+            TunnelEvent::Closed { reason, detail, by_peer } => {
+                let closed = TunnelClosed { reason, detail, by_peer };
+                // Keep the queue of incoming sessions: they may resume on another tunnel and still be
+                // accepted.
+                self.tunnels.entry(key).or_default().closed = Some(closed.clone());
+                deferred.changes.push(StatusChange::Closed(closed));
+            }
+            session => self.handle_session_event(session, &mut deferred.wakers),
+        }
+    }
+
+    fn handle_session_event(&mut self, event: TunnelEvent, wakers: &mut Vec<Waker>) {
+        match event {
+            TunnelEvent::Readable { session } => {
+                wakers.extend(self.slots.get_mut(&session).and_then(|slot| slot.reader.take()));
+            }
+            TunnelEvent::Writable { session } => {
+                wakers.extend(self.slots.get_mut(&session).and_then(|slot| slot.writer.take()));
+            }
+            TunnelEvent::Opened { session, result, detail } => {
+                metrics::record_open(result);
+                if let Some(slot) = self.slots.get_mut(&session) {
+                    if result != OpenResult::Ok {
+                        let detail = format!("failed to open session ({result}): {detail}");
+                        let error = SessionError { reason: ResetReason::Unknown, detail, by_peer: true };
+                        slot.fail(error, wakers);
+                    }
+                    slot.complete_open(OpenState::Completed(result, detail), wakers);
+                }
+            }
+            TunnelEvent::Reset { session, reason, detail, by_peer } => {
+                metrics::record_reset(reason);
+                if let Some(slot) = self.slots.get_mut(&session) {
+                    slot.fail(SessionError { reason, detail, by_peer }, wakers);
+                    slot.complete_open(OpenState::Reset, wakers);
+                }
+            }
+            TunnelEvent::Resumed { .. } => metrics::record_resume(),
+            // Handled by `handle_tunnel_event`.
+            TunnelEvent::Incoming { .. }
+            | TunnelEvent::RoundTrip { .. }
+            | TunnelEvent::Ready { .. }
+            | TunnelEvent::Suspect
+            | TunnelEvent::Recovered
+            | TunnelEvent::PeerDraining { .. }
+            | TunnelEvent::Drained { .. }
+            | TunnelEvent::Closed { .. } => {}
+        }
+    }
+
+    /// Removes a closed tunnel's state, unless it still has sessions waiting to be accepted.
+    pub(super) fn remove_closed_tunnel(&mut self, key: TunnelKey) {
+        if self.tunnels.get(&key).is_some_and(|state| state.closed.is_some() && state.incoming.is_empty()) {
+            self.tunnels.remove(&key);
+        }
+    }
+
+    /// Removes a session that the application has released. Shrinks the map after a burst.
+    pub(super) fn remove_session(&mut self, session: u64) {
+        self.slots.remove(&session);
+        if self.slots.is_empty() && self.slots.capacity() > 1024 {
+            self.slots.shrink_to_fit();
+        }
+    }
+
+    /// Registers the reader of a session that has no data, or returns the session's error if it was reset.
+    pub(super) fn register_reader<T>(
+        &mut self,
+        session: u64,
+        cx: &Context<'_>,
+    ) -> Poll<Result<T, SessionError>> {
+        let slot = self.slots.entry(session).or_default();
+        match &slot.error {
+            Some(error) => Poll::Ready(Err(error.clone())),
+            None => {
+                register_waker(&mut slot.reader, cx);
+                Poll::Pending
+            }
+        }
+    }
+
+    /// The error for a session that the state machine no longer has.
+    pub(super) fn session_error(&self, session: u64) -> SessionError {
+        let recorded = self.slots.get(&session).and_then(|slot| slot.error.clone());
+        recorded.unwrap_or_else(|| SessionError {
+            reason: ResetReason::TunnelLost,
+            detail: "the tunnel is closed".to_owned(),
+            by_peer: false,
+        })
+    }
+}
+
+impl StatusChange {
+    fn apply(self, status: &mut TunnelStatus) {
+        match self {
+            Self::Ready(peer) => status.peer = Some(peer),
+            Self::Liveness(liveness) => status.liveness = liveness,
+            Self::PeerDrain(drain) => status.peer_drain = Some(drain),
+            Self::Drained(reset_count) => status.drained = Some(reset_count),
+            Self::Closed(closed) => {
+                status.liveness = Liveness::Dead;
+                status.closed = Some(closed);
+            }
+        }
+    }
+}

@@ -1,0 +1,68 @@
+//! State that protects the API from unauthenticated clients.
+//!
+//! No request is rejected because of other requests from its address, since users and agents often share an
+//! address with an attacker behind NAT or a load balancer.
+
+use std::{
+    net::IpAddr,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use parking_lot::Mutex;
+use warren_core::{id::UserId, preauth_admission::client_source_address, rate_limit::RateLimit};
+use warren_net::preauth_pool::Pool;
+use warren_proxy::token_lookup::TokenLookup;
+
+use crate::context::AdminContext;
+
+/// Audit entries per second for the failed requests of one user at one address. Bursts may be twice that.
+const AUDITED_FAILURES_PER_SECOND: u32 = 5;
+/// Maximum number of requests without an API token whose bodies are still being read.
+const MAX_ANONYMOUS_REQUESTS: usize = 4_096;
+
+/// State that the middleware and the services share. Cheap to clone.
+#[derive(Debug, Clone)]
+pub(super) struct ApiState {
+    pub(super) context: AdminContext,
+    pub(super) tokens: TokenLookup,
+    pub(super) anonymous_requests: Pool,
+    audit_limits: Arc<Mutex<AuditRateLimits>>,
+}
+
+#[derive(Debug)]
+struct AuditRateLimits {
+    user_failures: RateLimit<(UserId, IpAddr)>,
+    /// Audit entries for failed sign-ins, per source and in total.
+    sign_in_failures: RateLimit<IpAddr>,
+    all_sign_in_failures: RateLimit<()>,
+}
+
+impl ApiState {
+    pub(super) fn new(context: AdminContext) -> Self {
+        let limits = AuditRateLimits {
+            user_failures: RateLimit::per_second(AUDITED_FAILURES_PER_SECOND),
+            sign_in_failures: RateLimit::new(Duration::from_secs(60), 5),
+            all_sign_in_failures: RateLimit::new(Duration::from_secs(10), 50),
+        };
+        Self {
+            tokens: TokenLookup::new(context.store.clone()),
+            anonymous_requests: Pool::new(MAX_ANONYMOUS_REQUESTS),
+            audit_limits: Arc::new(Mutex::new(limits)),
+            context,
+        }
+    }
+
+    /// Counts a failed request, and returns whether it is within the limit for audit entries.
+    pub(super) fn should_audit_failure(&self, user: UserId, from: IpAddr) -> bool {
+        self.audit_limits.lock().user_failures.admit((user, client_source_address(from)), Instant::now())
+    }
+
+    /// Counts a failed sign-in. Returns `None` if the rate limit suppresses its audit entry, and otherwise
+    /// the number of entries suppressed before it.
+    pub(super) fn rate_limit_sign_in_audit(&self, from: IpAddr) -> Option<u64> {
+        let (mut limits, now) = (self.audit_limits.lock(), Instant::now());
+        let suppressed = limits.sign_in_failures.sample(client_source_address(from), now)?;
+        Some(suppressed + limits.all_sign_in_failures.sample((), now)?)
+    }
+}

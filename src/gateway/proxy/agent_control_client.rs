@@ -1,0 +1,169 @@
+//! The gateway's client for an agent's control service: gRPC over a session in the agent's tunnel.
+//!
+//! One tunnel per agent carries the control session, and another takes over if it fails. The agent streams
+//! snapshots of its group to the registry, and the registry uses the same channel to propose changes. The
+//! gateway sends back trust updates, so that members can reject revoked agents on their own.
+
+use std::{error::Error, io, sync::Arc, time::Duration};
+
+use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
+use thiserror::Error;
+use tokio::{
+    sync::watch,
+    time::{sleep, timeout},
+};
+use tonic::transport::{Channel, Endpoint};
+use tracing::{debug, warn};
+use warren_api::{
+    convert::ConvertError,
+    v1::{self, control_client::ControlClient},
+};
+use warren_core::id::AgentId;
+use warren_store::{Store, clock::now_s};
+use warren_tunnel::{OpenError, OpenRequest};
+
+use crate::registry::{AgentTunnel, Registry};
+
+mod snapshot_stream;
+mod trust_update;
+
+use snapshot_stream::SnapshotReader;
+
+/// Timeout for starting the watch and receiving the first snapshot.
+const FIRST_SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Delay before a failed control session or request is retried.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Timeout for a trust update, which the agent writes to disk.
+const TRUST_UPDATE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum size of a snapshot message, in bytes. Enough for a thousand resources and their health on many
+/// members.
+const MAX_SNAPSHOT_BYTES: usize = 16 << 20;
+
+#[derive(Debug, Error)]
+enum ControlError {
+    #[error("failed to open control session")]
+    Open(#[from] OpenError),
+    #[error("gRPC handshake failed on control session")]
+    Connect(#[from] tonic::transport::Error),
+    #[error("control request to the agent failed")]
+    Call(#[source] Box<tonic::Status>),
+    #[error("no response from the agent within {}s", FIRST_SNAPSHOT_TIMEOUT.as_secs())]
+    Timeout,
+    #[error("invalid group snapshot")]
+    Snapshot(#[from] ConvertError),
+    #[error("the agent sent a snapshot that belongs to another agent ({0})")]
+    WrongAgent(AgentId),
+}
+
+impl From<tonic::Status> for ControlError {
+    fn from(status: tonic::Status) -> Self {
+        Self::Call(Box::new(status))
+    }
+}
+
+/// Runs the agent's control session on `tunnel` whenever no other tunnel of the agent does. The caller drops
+/// this future when the tunnel closes.
+pub(crate) async fn run_control_sessions(registry: Registry, store: Store, tunnel: Arc<AgentTunnel>) {
+    let group = registry.get_or_create_group(tunnel.group);
+    loop {
+        let Some(control_lock) = group.control_session_lock(tunnel.agent) else { return };
+        // The semaphore is never closed.
+        let Ok(_permit) = control_lock.acquire().await else { return };
+        let result = watch_group(&registry, &store, &tunnel).await;
+        group.clear_control_client(&tunnel);
+        match result {
+            Ok(()) => debug!(agent = %tunnel.agent, "control session closed"),
+            Err(ControlError::Snapshot(error)) => {
+                warn!(agent = %tunnel.agent, error = %error, "agent sent an invalid snapshot of the group's state");
+            }
+            Err(error) => {
+                debug!(agent = %tunnel.agent, error = &error as &dyn Error, "control session failed")
+            }
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+}
+
+async fn watch_group(registry: &Registry, store: &Store, tunnel: &AgentTunnel) -> Result<(), ControlError> {
+    let mut client = connect_control_client(tunnel).await?;
+    let first = async {
+        SnapshotReader::start(client.watch(v1::WatchRequest { accept_deltas: true }).await?.into_inner())
+            .await
+    };
+    let reader = timeout(FIRST_SNAPSHOT_TIMEOUT, first).await.map_err(|_| ControlError::Timeout)??;
+    let group = registry.get_or_create_group(tunnel.group);
+    group.set_control_client(tunnel, client.clone());
+    let (version_tx, version_rx) = watch::channel(None);
+    tokio::select! {
+        result = snapshot_stream::apply_snapshots(registry, tunnel, reader, version_tx) => result,
+        // Ends only after `apply_snapshots`, which holds the sender.
+        () = snapshot_stream::persist_agent_version(store, &group, tunnel, version_rx) => Ok(()),
+        () = send_trust_updates(registry, store, tunnel, client) => Ok(()),
+    }
+}
+
+/// Sends a trust update to the agent, and another after each change. Never returns.
+async fn send_trust_updates(
+    registry: &Registry,
+    store: &Store,
+    tunnel: &AgentTunnel,
+    mut client: ControlClient<Channel>,
+) {
+    let group = registry.get_or_create_group(tunnel.group);
+    let mut changes = group.watch();
+    let (mut revocations_read, mut agents, mut last_sent) = (None, Vec::new(), None);
+    loop {
+        changes.mark_unchanged();
+        let revocations = group.revocation_count();
+        if revocations_read != Some(revocations) {
+            match store.agents().list_in_group(tunnel.group).await {
+                Ok(found) => {
+                    (revocations_read, agents) = (Some(revocations), found);
+                    agents.retain(|agent| agent.revoked_s.is_some());
+                }
+                Err(error) => log_update_failure_and_wait(tunnel, &error).await,
+            }
+        }
+        let (view, voters, signer) = (group.view(), group.electorate(), registry.signer_public_key());
+        let (update, recheck_after) =
+            trust_update::build_trust_update(&agents, view.as_deref(), &voters, signer, now_s());
+        if last_sent.as_ref() != Some(&update) {
+            match timeout(TRUST_UPDATE_TIMEOUT, client.update_trust(update.clone())).await {
+                Ok(Ok(_)) => last_sent = Some(update),
+                Ok(Err(status)) => log_update_failure_and_wait(tunnel, &status).await,
+                Err(elapsed) => log_update_failure_and_wait(tunnel, &elapsed).await,
+            }
+        }
+        let due = async {
+            match recheck_after {
+                Some(recheck_after) => sleep(recheck_after).await,
+                None => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            // Agents report every few seconds, so a failed update is retried soon.
+            _ = changes.changed() => {}
+            () = due => {}
+        }
+    }
+}
+
+async fn log_update_failure_and_wait(tunnel: &AgentTunnel, error: &(dyn Error + Send + Sync + 'static)) {
+    warn!(agent = %tunnel.agent, error = error as &dyn Error, "failed to send revocation list to agent, retrying");
+    sleep(RETRY_INTERVAL).await;
+}
+
+async fn connect_control_client(tunnel: &AgentTunnel) -> Result<ControlClient<Channel>, ControlError> {
+    let session = tunnel.handle.open(OpenRequest::control()).await?;
+    // The channel uses only this session, and cannot reconnect.
+    let session = Mutex::new(Some(session));
+    let connector = tower::service_fn(move |_| {
+        let session = session.lock().take();
+        let closed = || io::Error::new(io::ErrorKind::NotConnected, "the control session is closed");
+        std::future::ready(session.map(TokioIo::new).ok_or_else(closed))
+    });
+    let endpoint = Endpoint::from_static("http://control.warren.internal");
+    let channel = endpoint.connect_with_connector(connector).await?;
+    Ok(ControlClient::new(channel).max_decoding_message_size(MAX_SNAPSHOT_BYTES))
+}

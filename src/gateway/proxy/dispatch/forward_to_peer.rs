@@ -1,0 +1,205 @@
+//! Forwards a session to a peer gateway that has tunnels to the group.
+//!
+//! None of the caller's bytes are sent until the peer has reached the target, so a failed attempt can always
+//! be retried on the next peer.
+
+use std::{
+    net::SocketAddr,
+    time::{Duration, Instant, SystemTime},
+};
+
+use bytes::Bytes;
+use tokio::time::timeout;
+use tracing::debug;
+use warren_core::{
+    id::{GatewayId, GroupId},
+    trace::TraceId,
+};
+use warren_net::keyed_limiter::Permit;
+use warren_tunnel::{Liveness, OpenRequest, OpenResult, SessionStream};
+
+use super::{DispatchError, DispatcherInner, attempt::AttemptError, early_data::EarlyData, preface_len};
+use crate::{
+    metrics,
+    peering::{self, PeerGateway},
+    sessions::{ForwardAttempt, ResourceKey, SessionRecorder},
+};
+
+/// How long a peer gateway may take to try its agents.
+const PEER_OPEN_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// Forwards one caller's session.
+pub(super) struct SessionForwarder<'a> {
+    dispatcher: &'a DispatcherInner,
+    recorder: &'a SessionRecorder,
+    key: &'a ResourceKey,
+    from: SocketAddr,
+    /// No peer is tried after this time.
+    until: Instant,
+    preface: &'a Bytes,
+}
+
+/// The result of trying the peer gateways.
+pub(super) enum ForwardOutcome {
+    Accepted(ForwardedSession),
+    /// No peer accepted the session. Holds the last rejection, if any peer was tried.
+    Declined(Option<PeerRejection>),
+}
+
+/// A session that a peer gateway has accepted.
+pub(super) struct ForwardedSession {
+    pub(super) session: SessionStream,
+    pub(super) gateway: GatewayId,
+    pub(super) permit: Permit<GroupId>,
+}
+
+/// A peer's rejection that allows trying the next peer.
+pub(super) struct PeerRejection {
+    gateway: GatewayId,
+    failed: AttemptError,
+}
+
+impl DispatcherInner {
+    pub(super) fn forwarder<'a>(
+        &'a self,
+        recorder: &'a SessionRecorder,
+        key: &'a ResourceKey,
+        from: SocketAddr,
+        until: Instant,
+        preface: &'a Bytes,
+    ) -> SessionForwarder<'a> {
+        SessionForwarder { dispatcher: self, recorder, key, from, until, preface }
+    }
+}
+
+impl SessionForwarder<'_> {
+    /// Tries the reachable peers in order until one accepts the session. Returns an error if a peer's
+    /// rejection is final. Cancel safe.
+    pub(super) async fn try_peers(&self, early: &EarlyData) -> Result<ForwardOutcome, DispatchError> {
+        let mut last = None;
+        let (peers, group) = (&self.dispatcher.peers, self.key.group);
+        for peer in peers.candidates_for(group) {
+            let gateway = peer.gateway;
+            let left = self.until.saturating_duration_since(Instant::now());
+            if left.is_zero() {
+                break;
+            }
+            let (start, started) = (SystemTime::now(), Instant::now());
+            let mut session_id = None;
+            let opened = self.open_on_peer(&peer, left.min(PEER_OPEN_TIMEOUT), &mut session_id).await;
+            let result = opened.as_ref().map_or_else(AttemptError::as_str, |_| OpenResult::Ok.as_str());
+            let took = started.elapsed();
+            let attempt = ForwardAttempt { to: gateway, session_id, result, start, took };
+            self.recorder.record_forward_attempt(&attempt);
+            let failed = match opened {
+                Ok((session, permit)) => {
+                    peers.set_preferred_peer(group, gateway);
+                    if peers.throttle().lift(group, &self.key.resource) {
+                        self.dispatcher.registry.notify_group_changed(group);
+                    }
+                    metrics::count_forwarded_session(OpenResult::Ok.as_str());
+                    for bytes in early.chunks() {
+                        if session.send_bytes(bytes.clone()).await.is_err() {
+                            // The session has been reset, which its next use will report.
+                            break;
+                        }
+                    }
+                    return Ok(ForwardOutcome::Accepted(ForwardedSession { session, gateway, permit }));
+                }
+                Err(failed) => failed,
+            };
+            debug!(session = self.recorder.id(), trace_id = %TraceId(self.recorder.trace()), %gateway, result = failed.as_str(), detail = failed.describe("the peer gateway"), "failed to forward session");
+            if is_final_rejection(&failed) {
+                metrics::count_forwarded_session(failed.as_str());
+                return Err(DispatchError::new(failed.failure(), describe_peer_failure(gateway, &failed)));
+            }
+            last = Some(PeerRejection { gateway, failed });
+        }
+        Ok(ForwardOutcome::Declined(last))
+    }
+
+    /// Returns `Ok` if this caller may try the peers now, and otherwise the time at which to check again.
+    pub(super) fn check_throttle(&self) -> Result<(), tokio::time::Instant> {
+        let ResourceKey { group, resource } = self.key;
+        self.dispatcher.peers.throttle().try_acquire(*group, resource, tokio::time::Instant::now())
+    }
+
+    /// Records that all peers declined, and returns when to try again.
+    pub(super) fn record_all_declined(&self) -> tokio::time::Instant {
+        let ResourceKey { group, resource } = self.key;
+        self.dispatcher.peers.throttle().record_declined(*group, resource, tokio::time::Instant::now())
+    }
+
+    async fn open_on_peer(
+        &self,
+        to: &PeerGateway,
+        open_timeout: Duration,
+        session_id: &mut Option<u64>,
+    ) -> Result<(SessionStream, Permit<GroupId>), AttemptError> {
+        let PeerGateway { tunnel, limits, .. } = to;
+        let group = self.key.group;
+        let (Ok(_open), Ok(permit)) = (limits.opens.try_acquire(group), limits.sessions.try_acquire(group))
+        else {
+            let detail = "the group has reached its limit of forwarded sessions".to_owned();
+            return Err(AttemptError::Rejected { result: OpenResult::Busy, detail });
+        };
+        let request = OpenRequest {
+            deadline: open_timeout,
+            trace: self.recorder.trace(),
+            caller: self.from.to_string(),
+            caller_name: self.recorder.caller_name(),
+            preface: preface_len(self.preface),
+            ..OpenRequest::resource(peering::format_resource_path(group, &self.key.resource))
+        };
+        let open_timeout = open_timeout + self.dispatcher.limits.response_grace;
+        let mut status = tunnel.status();
+        let unresponsive = async { drop(status.wait_for(|status| status.liveness != Liveness::Alive).await) };
+        let open = async {
+            let (session, response) = tunnel.open_early(request).await?;
+            *session_id = Some(session.id());
+            if !self.preface.is_empty() {
+                // If this fails, the peer's response explains why.
+                let _ = session.send_bytes(self.preface.clone()).await;
+            }
+            response.await.map(|()| session)
+        };
+        tokio::select! {
+            opened = timeout(open_timeout, open) => match opened {
+                Ok(opened) => opened.map(|session| (session, permit)).map_err(|error| AttemptError::from_open_error(error, false)),
+                Err(_) => Err(AttemptError::Timeout { data_sent: false, after: open_timeout }),
+            },
+            () = unresponsive => {
+                Err(AttemptError::TunnelLost { data_sent: false, detail: "not responding".to_owned() })
+            }
+        }
+    }
+}
+
+impl DispatchError {
+    /// Appends a peer gateway's rejection to this error's detail.
+    pub(super) fn with_peer_rejection(mut self, declined: Option<PeerRejection>) -> Self {
+        if let Some(PeerRejection { gateway, failed }) = declined {
+            metrics::count_forwarded_session(failed.as_str());
+            self.detail = format!("{}; {}", self.detail, describe_peer_failure(gateway, &failed));
+        }
+        self
+    }
+}
+
+fn describe_peer_failure(gateway: GatewayId, failed: &AttemptError) -> String {
+    match failed {
+        // The peer's detail already describes the failure.
+        AttemptError::Rejected { detail, .. } if !detail.is_empty() => {
+            format!("forwarding to gateway {gateway} failed: {detail}")
+        }
+        _ => failed.describe(&format!("gateway {gateway}")),
+    }
+}
+
+/// Returns whether trying another peer is pointless: this peer had agents, but the target or the site's
+/// policy refused the session.
+fn is_final_rejection(failed: &AttemptError) -> bool {
+    use OpenResult as R;
+    let AttemptError::Rejected { result, .. } = failed else { return false };
+    !matches!(result, R::Busy | R::Draining | R::Unknown | R::Internal | R::Other(_))
+}

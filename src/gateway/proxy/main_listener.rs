@@ -1,0 +1,481 @@
+//! The gateway's main port: TLS 1.3 with an optional client certificate, serving tunnels, enrollment and the
+//! admin API.
+//!
+//! Anyone on the network can reach this port, so no client may hold up another. The accept loop only accepts.
+//! Every connection holds a ticket in the gateway's pool of unauthenticated connections until its client
+//! presents a valid token or its connection becomes a tunnel. A full pool evicts from the heaviest source and
+//! never refuses a newcomer. Each step before authentication also has a deadline.
+
+use std::{
+    convert::Infallible,
+    error::Error,
+    fmt, io,
+    net::SocketAddr,
+    pin::pin,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::{Duration, SystemTime},
+};
+
+use axum::{
+    Router,
+    body::Body,
+    http::{Method, Request, Response, StatusCode, Version, header::HOST},
+};
+use http_body_util::Limited;
+use hyper::{body::Incoming, service::service_fn};
+use hyper_util::{
+    rt::{TokioExecutor, TokioIo, TokioTimer},
+    server::conn::auto,
+};
+use rustls::{ServerConfig, server::ClientHello};
+use tokio::{
+    net::{TcpListener, TcpStream},
+    sync::Semaphore,
+    time::{sleep, timeout},
+};
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tonic::Code;
+use tower::ServiceExt;
+use tracing::{debug, trace};
+use warren_core::config::LoginProtocol;
+use warren_identity::{GatewayIdentity, IdentityError, PeerIdentity, tls::failure_reason};
+use warren_net::{preauth_pool::Ticket, tls::TlsStream};
+use warren_tunnel::upgrade;
+
+use crate::{
+    callers::{CallerRequestKind, Callers, ENDPOINTS_PATH, SniRoute},
+    client_info::{ClientInfo, REASON_HEADER},
+    ingress::accept,
+    metrics::{RejectionReason, count_rejection},
+    peer_listener::PeerListener,
+    tunnels::AgentTunnels,
+};
+
+/// The ALPN protocols of the main port.
+pub const ALPN: &[&str] = &["h2", "http/1.1"];
+
+/// Timeout for a connection's first request, and for the headers of each request.
+const REQUEST_HEADER_TIMEOUT: Duration = Duration::from_secs(5);
+/// A connection that has not authenticated by then is closed after its pending requests. Long enough for an
+/// enrollment.
+const AUTHENTICATION_TIMEOUT: Duration = Duration::from_secs(15);
+/// Timeout for the response to an API request.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Interval of HTTP/2 keepalive pings.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
+const MAX_CONCURRENT_STREAMS: u32 = 128;
+const MAX_REQUEST_BYTES: usize = 8 << 20;
+/// Maximum size of a request's headers, in bytes. Nothing else is buffered before authentication.
+const MAX_HEADER_BYTES: usize = 16 << 10;
+/// Path prefixes of the gRPC services: Warren's APIs, health checking and reflection.
+const GRPC_PATH_PREFIXES: [&str; 3] = ["/warren.v1.", "/grpc.health.v1.", "/grpc.reflection."];
+/// Path prefixes of the REST API and the console.
+const WEB_PATH_PREFIXES: [&str; 2] = ["/v1/", "/console/"];
+
+/// Limits for the main port.
+#[derive(Debug, Clone)]
+pub struct ListenerLimits {
+    /// Maximum number of authenticated connections, not counting tunnels. Further ones are closed after their
+    /// first request.
+    pub max_connections: usize,
+    /// Timeout for the TLS handshake.
+    pub handshake_timeout: Duration,
+}
+
+/// The server for the gateway's main port.
+pub struct MainListener {
+    tls: Arc<ServerConfig>,
+    router: Router,
+    tunnels: AgentTunnels,
+    peer_listener: PeerListener,
+    callers: Callers,
+    limits: ListenerLimits,
+    connection_permits: Semaphore,
+    stop: CancellationToken,
+}
+
+impl fmt::Debug for MainListener {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("MainListener").field("limits", &self.limits).finish_non_exhaustive()
+    }
+}
+
+/// The client of a connection.
+struct MainPortClient {
+    info: ClientInfo,
+    /// Set if the client presented a peer gateway's certificate.
+    gateway: Option<GatewayIdentity>,
+    /// The client has sent a request.
+    has_sent_request: AtomicBool,
+}
+
+impl MainListener {
+    pub fn new(
+        tls: Arc<ServerConfig>,
+        router: Router,
+        tunnels: AgentTunnels,
+        peer_listener: PeerListener,
+        callers: Callers,
+        limits: ListenerLimits,
+        stop: CancellationToken,
+    ) -> Arc<Self> {
+        let connection_permits = Semaphore::new(limits.max_connections);
+        Arc::new(Self { tls, router, tunnels, peer_listener, callers, limits, connection_permits, stop })
+    }
+
+    /// Accepts connections until `stop` is canceled, then waits for pending requests.
+    pub async fn run(self: Arc<Self>, listener: TcpListener) {
+        let tasks = TaskTracker::new();
+        let stop = self.stop.clone();
+        let on_accept = |socket: TcpStream, from| {
+            tasks.spawn(self.clone().serve_connection(
+                socket,
+                from,
+                self.callers.admit_unauthenticated(from),
+            ));
+        };
+        accept::accept_loop(&listener, on_accept, Some(self.callers.unauthenticated_pool()), &stop).await;
+        drop(listener);
+        tasks.close();
+        tasks.wait().await;
+    }
+
+    async fn serve_connection(self: Arc<Self>, socket: TcpStream, from: SocketAddr, mut ticket: Ticket) {
+        let handshake = tokio::select! {
+            done = timeout(self.limits.handshake_timeout, self.detect_and_handshake(socket, from)) => done,
+            () = ticket.evicted() => return count_rejection(RejectionReason::HandshakeEvicted),
+            () = self.stop.cancelled() => return,
+        };
+        let stream = match handshake {
+            Ok(Ok(AcceptedConnection::Tls(stream))) => *stream,
+            Ok(Ok(AcceptedConnection::Login(socket, protocol))) => {
+                return self.callers.serve_detected_login(socket, from, protocol, ticket);
+            }
+            Ok(Ok(AcceptedConnection::Sni(stream, route))) => {
+                return self.callers.serve_sni(*stream, from, route, ticket);
+            }
+            Ok(Err(error)) => {
+                count_rejection(RejectionReason::HandshakeFailed(failure_reason(&error)));
+                return debug!(remote_addr = %from, error = &error as &dyn Error, "TLS handshake failed");
+            }
+            Err(_) => return count_rejection(RejectionReason::HandshakeTimeout),
+        };
+        let certificates = stream.peer_certificates();
+        let identity = PeerIdentity::from_chain(certificates, SystemTime::now());
+        let info = ClientInfo { address: from, auth_state: Default::default(), identity };
+        let gateway = GatewayIdentity::from_chain(certificates);
+        let client = MainPortClient { info, gateway, has_sent_request: AtomicBool::new(false) };
+        self.serve_http(stream, client, ticket).await;
+    }
+
+    async fn detect_and_handshake(
+        &self,
+        socket: TcpStream,
+        from: SocketAddr,
+    ) -> io::Result<AcceptedConnection> {
+        let mut first = [u8::MAX];
+        if socket.peek(&mut first).await? == 1
+            && let Some(protocol) = self.callers.detect_login_protocol(first[0])
+        {
+            return Ok(AcceptedConnection::Login(socket, protocol));
+        }
+        if !self.callers.has_sni_routing() {
+            return Ok(AcceptedConnection::Tls(Box::new(TlsStream::accept(self.tls.clone(), socket).await?)));
+        }
+        let mut route = None;
+        let select_config = |hello: &ClientHello<'_>| match self.callers.route_by_sni(hello, from.ip()) {
+            Some((resource, tls)) => {
+                route = Some(resource);
+                tls
+            }
+            None => self.tls.clone(),
+        };
+        let stream = Box::new(TlsStream::accept_with_selector(select_config, socket).await?);
+        Ok(match route {
+            Some(route) => AcceptedConnection::Sni(stream, route),
+            None => AcceptedConnection::Tls(stream),
+        })
+    }
+
+    async fn serve_http(self: Arc<Self>, stream: TlsStream, client: MainPortClient, ticket: Ticket) {
+        let is_h2 = stream.alpn_protocol() == Some(b"h2");
+        let mut builder = auto::Builder::new(TokioExecutor::new());
+        builder
+            .http1()
+            .timer(TokioTimer::new())
+            .header_read_timeout(REQUEST_HEADER_TIMEOUT)
+            .max_buf_size(MAX_HEADER_BYTES);
+        builder
+            .http2()
+            .timer(TokioTimer::new())
+            .keep_alive_interval(KEEPALIVE_INTERVAL)
+            .keep_alive_timeout(REQUEST_HEADER_TIMEOUT)
+            .max_header_list_size(MAX_HEADER_BYTES as u32)
+            .max_concurrent_streams(MAX_CONCURRENT_STREAMS);
+        let builder = if is_h2 { builder.http2_only() } else { builder.http1_only() };
+        let client = Arc::new(client);
+        let (server, service_client) = (self.clone(), client.clone());
+        let service = service_fn(move |request| {
+            service_client.has_sent_request.store(true, Relaxed);
+            let (server, client) = (server.clone(), service_client.clone());
+            async move { Ok::<_, Infallible>(server.route_request(request, &client).await) }
+        });
+        let mut connection = pin!(builder.serve_connection_with_upgrades(TokioIo::new(stream), service));
+        let mut ticket = Some(ticket);
+        let ended = tokio::select! {
+            ended = connection.as_mut() => Some(ended),
+            reason = enforce_connection_limits(&mut ticket, &self.connection_permits, &client) => {
+                count_rejection(reason.metric_reason());
+                if matches!(reason, DisconnectReason::NoRequest | DisconnectReason::Evicted) {
+                    return;
+                }
+                None
+            }
+            () = self.stop.cancelled() => None,
+        };
+        let ended = match ended {
+            Some(ended) => ended,
+            None => {
+                connection.as_mut().graceful_shutdown();
+                tokio::select! {
+                    ended = connection => ended,
+                    () = sleep(REQUEST_HEADER_TIMEOUT) => return,
+                    () = wait_for_eviction(&mut ticket) => return,
+                }
+            }
+        };
+        if let Err(error) = ended {
+            if error.downcast_ref().is_some_and(hyper::Error::is_parse_too_large) {
+                record_rejection(RejectionReason::HeadersTooLarge, &client);
+            }
+            trace!(remote_addr = %client.info.address, error = &*error, "connection closed with an error");
+        }
+    }
+
+    /// Returns an error response if the request is not meant for one of the gateway's own endpoints.
+    fn reject_misdirected(&self, request: &Request<Incoming>) -> Option<Response<Body>> {
+        let (uri, is_gateway_path) = (request.uri(), is_gateway_path(request.uri().path()));
+        if is_grpc_path(uri.path()) {
+            return None;
+        }
+        // A request meant for an HTTP resource may use the same paths as the gateway.
+        if let Some(response) = self.callers.reject_misdirected(request) {
+            return Some(response);
+        }
+        // A client that treats this port as a plain HTTP proxy sends an absolute URL.
+        if request.version() == Version::HTTP_11 && uri.scheme().is_some() {
+            return Some(text_response(
+                StatusCode::METHOD_NOT_ALLOWED,
+                "this proxy only supports CONNECT (with curl, use --proxytunnel)\n",
+            ));
+        }
+        // A client whose SNI named a resource that it may not use must not get the gateway's own pages
+        // instead.
+        let names_host = uri.host().is_some() || request.headers().contains_key(HOST);
+        (!is_gateway_path || !names_host).then(|| text_response(StatusCode::NOT_FOUND, "not found\n"))
+    }
+
+    async fn route_request(&self, mut request: Request<Incoming>, client: &MainPortClient) -> Response<Body> {
+        let path = request.uri().path();
+        let kind = match request.method() {
+            &Method::CONNECT => Some(CallerRequestKind::Connect),
+            _ if path == upgrade::PATH && Callers::has_authorization_header(request.headers()) => {
+                Some(CallerRequestKind::Tunnel)
+            }
+            _ if path == ENDPOINTS_PATH => Some(CallerRequestKind::Endpoints),
+            _ => None,
+        };
+        if let Some(kind) = kind {
+            return self.callers.handle_request(&mut request, &client.info, kind).await;
+        }
+        if request.uri().path() == upgrade::PATH {
+            if let Some(gateway) = &client.gateway {
+                return self.peer_listener.handle_upgrade(&mut request, gateway, self.router.clone()).await;
+            }
+            let identity = client.info.identity.as_ref().map_err(IdentityError::clone);
+            return self.tunnels.handle_upgrade(&mut request, identity).await;
+        }
+        if let Some(response) = self.reject_misdirected(&request) {
+            record_rejection(RejectionReason::UnknownPath, client);
+            return response;
+        }
+        request.extensions_mut().insert(client.info.clone());
+        let request = request.map(|body| Body::new(Limited::new(body, MAX_REQUEST_BYTES)));
+        match timeout(RESPONSE_TIMEOUT, self.router.clone().oneshot(request)).await {
+            Ok(Ok(response)) => {
+                if is_size_rejection(&response) {
+                    record_rejection(RejectionReason::RequestTooLarge, client);
+                }
+                response
+            }
+            Ok(Err(never)) => match never {},
+            Err(_) => text_response(StatusCode::GATEWAY_TIMEOUT, "request timed out\n"),
+        }
+    }
+}
+
+/// Returns whether the path belongs to enrollment, the admin API or the console.
+fn is_gateway_path(path: &str) -> bool {
+    path == "/" || is_grpc_path(path) || WEB_PATH_PREFIXES.iter().any(|prefix| path.starts_with(prefix))
+}
+
+fn is_grpc_path(path: &str) -> bool {
+    GRPC_PATH_PREFIXES.iter().any(|prefix| path.starts_with(prefix))
+}
+
+/// The kind of connection, as determined by its first bytes.
+enum AcceptedConnection {
+    Tls(Box<TlsStream>),
+    /// A TLS connection whose SNI names a resource.
+    Sni(Box<TlsStream>, SniRoute),
+    /// A client of a login protocol that was detected by its first byte.
+    Login(TcpStream, LoginProtocol),
+}
+
+fn record_rejection(reason: RejectionReason, client: &MainPortClient) {
+    count_rejection(reason);
+    debug!(remote_addr = %client.info.address, reason = reason.as_str(), "request rejected");
+}
+
+fn text_response(status: StatusCode, text: &'static str) -> Response<Body> {
+    let mut response = Response::new(Body::from(text));
+    *response.status_mut() = status;
+    response
+}
+
+/// Returns whether tonic rejected the request for its size. Warren's own rejections carry a reason header.
+fn is_size_rejection(response: &Response<Body>) -> bool {
+    let status = response.headers().get("grpc-status").map(|code| Code::from_bytes(code.as_bytes()));
+    status == Some(Code::OutOfRange) && !response.headers().contains_key(REASON_HEADER)
+}
+
+/// Enforces the deadlines and limits of one connection.
+///
+/// Resolves when the gateway must close the connection. Once the client authenticates, exchanges its ticket
+/// for one of `connection_permits`.
+async fn enforce_connection_limits(
+    ticket: &mut Option<Ticket>,
+    connection_permits: &Semaphore,
+    client: &MainPortClient,
+) -> DisconnectReason {
+    let deadline = async {
+        sleep(REQUEST_HEADER_TIMEOUT).await;
+        if !client.has_sent_request.load(Relaxed) {
+            return DisconnectReason::NoRequest;
+        }
+        sleep(AUTHENTICATION_TIMEOUT - REQUEST_HEADER_TIMEOUT).await;
+        DisconnectReason::AuthenticationTimeout
+    };
+    tokio::select! {
+        biased;
+        () = client.info.auth_state.wait_until_authenticated() => {}
+        () = wait_for_eviction(ticket) => return DisconnectReason::Evicted,
+        reason = deadline => return reason,
+    }
+    let Ok(_permit) = connection_permits.try_acquire() else { return DisconnectReason::ConnectionLimit };
+    *ticket = None;
+    std::future::pending().await
+}
+
+async fn wait_for_eviction(ticket: &mut Option<Ticket>) {
+    match ticket {
+        Some(ticket) => ticket.evicted().await,
+        None => std::future::pending().await,
+    }
+}
+
+/// Why the gateway closes a connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum DisconnectReason {
+    /// The client sent no request in time.
+    NoRequest,
+    Evicted,
+    /// The client did not authenticate in time.
+    AuthenticationTimeout,
+    /// There are too many authenticated connections.
+    ConnectionLimit,
+}
+
+impl DisconnectReason {
+    fn metric_reason(self) -> RejectionReason {
+        match self {
+            Self::NoRequest => RejectionReason::RequestTimeout,
+            Self::Evicted | Self::AuthenticationTimeout => RejectionReason::Unauthenticated,
+            Self::ConnectionLimit => RejectionReason::ConnectionLimit,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use warren_net::preauth_pool::Pool;
+
+    use super::*;
+
+    fn client(has_sent_request: bool) -> MainPortClient {
+        let info = ClientInfo {
+            address: ([192, 0, 2, 1], 1).into(),
+            auth_state: Default::default(),
+            identity: Err(IdentityError::NoCertificate),
+        };
+        MainPortClient { info, gateway: None, has_sent_request: has_sent_request.into() }
+    }
+
+    fn authenticated_client() -> MainPortClient {
+        let client = client(true);
+        client.info.auth_state.mark_authenticated();
+        client
+    }
+
+    /// `None` if the connection is still open after ten minutes.
+    async fn disconnect_reason(
+        pool: &Pool,
+        connection_permits: &Semaphore,
+        client: MainPortClient,
+    ) -> Option<DisconnectReason> {
+        let mut ticket = Some(pool.admit(client.info.address.ip()));
+        timeout(Duration::from_secs(600), enforce_connection_limits(&mut ticket, connection_permits, &client))
+            .await
+            .ok()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_unauthenticated_connections_time_out() {
+        let (pool, connection_permits) = (Pool::new(9), Semaphore::new(9));
+        let started = tokio::time::Instant::now();
+        assert_eq!(
+            disconnect_reason(&pool, &connection_permits, client(false)).await,
+            Some(DisconnectReason::NoRequest)
+        );
+        assert_eq!(started.elapsed().as_secs(), 5);
+        assert_eq!(
+            disconnect_reason(&pool, &connection_permits, client(true)).await,
+            Some(DisconnectReason::AuthenticationTimeout)
+        );
+        assert_eq!(started.elapsed().as_secs(), 20);
+        assert_eq!(disconnect_reason(&pool, &connection_permits, authenticated_client()).await, None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn authenticated_and_unauthenticated_connections_have_separate_limits() {
+        let (pool, connection_permits) = (Pool::new(1), Semaphore::new(1));
+        let outcomes = tokio::join!(
+            disconnect_reason(&pool, &connection_permits, client(true)),
+            disconnect_reason(&pool, &connection_permits, authenticated_client()),
+            disconnect_reason(&pool, &connection_permits, authenticated_client()),
+            disconnect_reason(&pool, &connection_permits, client(true)),
+        );
+        assert_eq!(
+            outcomes,
+            (
+                Some(DisconnectReason::Evicted),
+                None,
+                Some(DisconnectReason::ConnectionLimit),
+                Some(DisconnectReason::AuthenticationTimeout)
+            )
+        );
+    }
+}

@@ -1,0 +1,145 @@
+//! Registration tokens.
+
+use warren_core::id::{GroupId, TokenId};
+
+use super::users;
+use crate::{
+    Result, TokenRecord,
+    db::{Database, DbRow, SqlExecutor, not_found, sql},
+};
+
+/// Repository returned by [`Store::tokens`](crate::Store::tokens).
+#[derive(Debug, Clone, Copy)]
+pub struct TokenRepository<'a> {
+    pub(crate) db: &'a Database,
+}
+
+impl TokenRepository<'_> {
+    /// Records a new token.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`NotFound`](crate::StoreError::NotFound) if the group was deleted or its tokens were rotated
+    /// meanwhile, or a database error.
+    pub async fn create(self, token: &TokenRecord) -> Result<()> {
+        let op = "create a token";
+        let mut tx = self.db.begin(op).await?;
+        // The group may just have been deleted, or its tokens rotated.
+        let created = sql(
+            op,
+            "INSERT INTO tokens (id, group_id, customer, created_s, expires_s, max_uses, generation, require_approval, \
+             creator_id, creator_name) SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9, $10 \
+             WHERE EXISTS (SELECT 1 FROM groups WHERE id = $2 AND deleted_s IS NULL AND generation = $7)",
+        )
+        .bind(token.id)
+        .bind(token.group)
+        .bind(token.customer.map(|customer| customer.to_string()))
+        .bind(token.created_s)
+        .bind(token.expires_s)
+        .bind(token.max_uses)
+        .bind(token.generation)
+        .bind(u32::from(token.require_approval))
+        .bind_creator(token.creator.as_ref())
+        .execute(&mut tx)
+        .await?;
+        tx.commit().await?;
+        if created == 0 { Err(not_found("group", token.group)) } else { Ok(()) }
+    }
+
+    /// Returns a token in any state.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn get(self, id: TokenId) -> Result<Option<TokenRecord>> {
+        fetch(self.db, id).await
+    }
+
+    /// Lists the tokens of all existing groups, newest first.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn list(self) -> Result<Vec<TokenRecord>> {
+        sql(
+            "list tokens",
+            "SELECT t.* FROM tokens t JOIN groups g ON g.id = t.group_id AND g.deleted_s IS NULL \
+             ORDER BY t.created_s DESC, t.id",
+        )
+        .fetch_all(self.db, token_from_row)
+        .await
+    }
+
+    /// Invalidates all of a group's tokens, and revokes its agents that await approval. Returns the new
+    /// token generation.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`NotFound`](crate::StoreError::NotFound) if the group does not exist, or a database error.
+    pub async fn invalidate_all(self, group: GroupId) -> Result<u32> {
+        let op = "rotate tokens";
+        let mut tx = self.db.begin(op).await?;
+        let generation = sql(
+            op,
+            "UPDATE groups SET generation = generation + 1 WHERE id = $1 AND deleted_s IS NULL RETURNING generation",
+        )
+        .bind(group)
+        .fetch_optional(&mut tx, |row| row.number("generation"))
+        .await?;
+        let revoke_pending = format!(
+            "UPDATE agents SET revoked_s = {} WHERE group_id = $1 AND approved_s = 0 AND revoked_s IS NULL",
+            self.db.unix_time_sql()
+        );
+        sql(op, revoke_pending).bind(group).execute(&mut tx).await?;
+        tx.commit().await?;
+        generation.ok_or_else(|| not_found("group", group))
+    }
+
+    /// Revokes a token, and the agents that enrolled with it and await approval. Returns `false` if it was
+    /// already revoked.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`NotFound`](crate::StoreError::NotFound) if the token does not exist, or a database error.
+    pub async fn revoke(self, id: TokenId, now_s: u64) -> Result<bool> {
+        let op = "revoke a token";
+        let mut tx = self.db.begin(op).await?;
+        let revoked = sql(op, "UPDATE tokens SET revoked_s = $1 WHERE id = $2 AND revoked_s IS NULL")
+            .bind(now_s)
+            .bind(id)
+            .execute(&mut tx)
+            .await?;
+        // These agents have no certificate yet, so gateways need no notification.
+        sql(op, "UPDATE agents SET revoked_s = $1 WHERE token = $2 AND approved_s = 0 AND revoked_s IS NULL")
+            .bind(now_s)
+            .bind(id)
+            .execute(&mut tx)
+            .await?;
+        let record = fetch(&mut tx, id).await?;
+        tx.commit().await?;
+        record.map(|_| revoked > 0).ok_or_else(|| not_found("token", id))
+    }
+}
+
+pub(super) async fn fetch(executor: impl Into<SqlExecutor<'_>>, id: TokenId) -> Result<Option<TokenRecord>> {
+    sql("read a token", "SELECT * FROM tokens WHERE id = $1")
+        .bind(id)
+        .fetch_optional(executor, token_from_row)
+        .await
+}
+
+fn token_from_row(row: &DbRow) -> Result<TokenRecord> {
+    Ok(TokenRecord {
+        id: row.parse("id")?,
+        group: row.parse("group_id")?,
+        customer: row.parse_optional("customer")?,
+        created_s: row.number("created_s")?,
+        expires_s: row.number("expires_s")?,
+        max_uses: row.number_optional("max_uses")?,
+        uses: row.number("uses")?,
+        generation: row.number("generation")?,
+        revoked_s: row.number_optional("revoked_s")?,
+        require_approval: row.number::<u32>("require_approval")? > 0,
+        creator: users::creator_from_row(row)?,
+    })
+}

@@ -1,0 +1,143 @@
+//! Request headers and methods that must not reach an application.
+//!
+//! Names are compared without case or punctuation, because CGI and many frameworks read `X_Real.IP` as `X-Real-IP`.
+
+use hyper::{HeaderMap, Method, header::HeaderName};
+
+/// Headers that applications trust because they expect only their own proxy to set them.
+const PROXY_HEADERS: [&str; 26] = [
+    "cf-connecting-ip",
+    "client-ip",
+    "fastly-client-ip",
+    "front-end-https",
+    "proxy",
+    "remote-addr",
+    "remote-user",
+    "true-client-ip",
+    "warren-caller",
+    "warren-token",
+    "x-client-ip",
+    "x-cluster-client-ip",
+    "x-host",
+    "x-http-host-override",
+    "x-http-method",
+    "x-http-method-override",
+    "x-method-override",
+    "x-originating-ip",
+    "x-real-ip",
+    "x-remote-addr",
+    "x-remote-group",
+    "x-remote-ip",
+    "x-remote-user",
+    "x-rewrite-url",
+    "x-scheme",
+    "x-url-scheme",
+];
+/// Name prefixes of further headers that applications expect only their own proxy to set.
+const PROXY_HEADER_PREFIXES: [&str; 8] = [
+    "forwarded",
+    "x-auth-request",
+    "x-forwarded",
+    "x-original-forwarded",
+    "x-original-host",
+    "x-original-method",
+    "x-original-ur",
+    "x-webauth",
+];
+/// Headers that the gateway interprets. Under any other spelling they would bypass it.
+const INTERPRETED_HEADERS: [&str; 12] = [
+    "connection",
+    "content-length",
+    "cookie",
+    "expect",
+    "host",
+    "keep-alive",
+    "proxy-authorization",
+    "proxy-connection",
+    "te",
+    "trailer",
+    "transfer-encoding",
+    "upgrade",
+];
+
+/// Returns whether a method opens a tunnel, or echoes the request together with the site's credentials (RFC
+/// 9110, sections 9.3.6 and 9.3.8). `TRACK` is the IIS equivalent of `TRACE`.
+pub fn is_refused_method(method: &Method) -> bool {
+    ["connect", "trace", "track"].into_iter().any(|refused| eq_normalized(method.as_str(), refused))
+}
+
+/// Removes a header under every spelling.
+pub fn remove_header_all_spellings(headers: &mut HeaderMap, name: &HeaderName) {
+    remove_where(headers, |found| eq_normalized(found, name.as_str()));
+}
+
+/// Removes the headers with which a caller could impersonate a proxy, or override the request's method, URL or framing.
+pub fn remove_untrusted_headers(headers: &mut HeaderMap) {
+    remove_where(headers, |name| {
+        PROXY_HEADERS.iter().any(|known| eq_normalized(name, known))
+            || PROXY_HEADER_PREFIXES.iter().any(|prefix| starts_with_normalized(name, prefix))
+            || INTERPRETED_HEADERS.iter().any(|known| name != *known && eq_normalized(name, known))
+    });
+}
+
+fn remove_where(headers: &mut HeaderMap, is_removed: impl Fn(&str) -> bool) {
+    let names: Vec<HeaderName> = headers.keys().filter(|name| is_removed(name.as_str())).cloned().collect();
+    for name in &names {
+        headers.remove(name);
+    }
+}
+
+fn eq_normalized(left: &str, right: &str) -> bool {
+    normalize(left).eq(normalize(right))
+}
+
+fn starts_with_normalized(name: &str, prefix: &str) -> bool {
+    let mut name = normalize(name);
+    normalize(prefix).all(|byte| name.next() == Some(byte))
+}
+
+fn normalize(name: &str) -> impl Iterator<Item = u8> {
+    name.bytes().filter(u8::is_ascii_alphanumeric).map(|byte| byte.to_ascii_lowercase())
+}
+
+#[cfg(test)]
+mod tests {
+    use hyper::http::HeaderValue;
+
+    use super::*;
+
+    #[test]
+    fn untrusted_headers_are_removed_in_every_spelling() {
+        let survives = |name: &str| {
+            let mut headers = HeaderMap::new();
+            headers.insert(name.parse::<HeaderName>().unwrap(), HeaderValue::from_static("1"));
+            remove_untrusted_headers(&mut headers);
+            !headers.is_empty()
+        };
+        for name in [
+            "X-Real-IP",
+            "x_real.ip",
+            "X-Original-URL",
+            "X-Original-URI",
+            "X-HTTP-Method-Override",
+            "Transfer_Encoding",
+            "Content_Length",
+            "Warren.Caller",
+            "X~Forwarded~User",
+            "Forwarded",
+            "Proxy",
+        ] {
+            assert!(!survives(name), "{name}");
+        }
+        for name in ["Content-Length", "Host", "X-Request-Id", "X-Original-Filename", "X-Hostname"] {
+            assert!(survives(name), "{name}");
+        }
+    }
+
+    #[test]
+    fn echo_and_tunnel_methods_are_refused_in_every_spelling() {
+        let is_refused = |method: &str| is_refused_method(&method.parse().unwrap());
+        assert!(["TRACE", "trace", "TRACK", "Tr_ack", "connect"].into_iter().all(is_refused));
+        assert!(!["GET", "PROPFIND", "TRACES"].into_iter().any(is_refused));
+    }
+}
