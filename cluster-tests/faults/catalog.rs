@@ -200,7 +200,7 @@ pub const FAULT_CASES: [FaultCase; 43] = [
         fault: "A tunnel answers pings but carries no data",
         injection: "A scripted tunnel peer",
         expected: "The tunnel is replaced within 25 s.",
-        coverage: ExistingTests("`tunnel_liveness`; `gateway`: `tunnel_failing_echo_checks_is_closed`"),
+        coverage: ExistingTests("`tunnel_liveness`; `proxy`: `tunnel_failing_echo_checks_is_closed`"),
     },
     FaultCase {
         number: 21,
@@ -299,7 +299,7 @@ pub const FAULT_CASES: [FaultCase; 43] = [
         expected: "The slow agent receives less than 5% of new sessions.",
         coverage: Measured(
             e2e_only(NO_REQUIREMENTS, members::agent_is_slow),
-            "fast failures: `core`: `failing_fast_attracts_nothing`",
+            "fast failures: `core`: `fast_failures_do_not_attract_sessions`",
         ),
     },
     FaultCase {
@@ -364,7 +364,7 @@ pub const FAULT_CASES: [FaultCase; 43] = [
         expected: "The newer process stays connected to the gateway. The older process logs the identity conflict within 2 s.",
         coverage: Measured(
             e2e_only(NO_REQUIREMENTS, identities::duplicate_identity),
-            "`gateway`: `later_boot_wins_between_processes_with_same_identity`",
+            "`proxy`: `later_boot_wins_between_processes_with_same_identity`",
         ),
     },
     FaultCase {
@@ -372,7 +372,9 @@ pub const FAULT_CASES: [FaultCase; 43] = [
         fault: "Two versions run at the same time",
         injection: "A rolling upgrade of the gateway and agents, including a rollback of one agent, under a load of 100 new sessions/s",
         expected: "New sessions and config writes succeed at every step of the upgrade. If the versions are incompatible, Warren reports the mismatch.",
-        coverage: ExistingTests("`mixed_versions`; `tunnel`: `versions_must_overlap`"),
+        coverage: ExistingTests(
+            "`manual::mixed_versions`; `tunnel`: `version_mismatch_names_side_to_upgrade`",
+        ),
     },
     FaultCase {
         number: 41,
@@ -388,7 +390,7 @@ pub const FAULT_CASES: [FaultCase; 43] = [
         expected: "Writes resume within 1 s. Removed members cannot rejoin.",
         coverage: Measured(
             in_suite(NO_REQUIREMENTS, members::group_grows_and_shrinks),
-            "`group`: `members_leave_for_good`",
+            "`group`: `followers_and_leader_can_be_removed`",
         ),
     },
     FaultCase {
