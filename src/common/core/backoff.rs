@@ -8,9 +8,9 @@ use std::time::Duration;
 /// The settings and attempt counter of an exponential backoff.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Backoff {
-    /// The ceiling of the first delay.
+    /// The upper bound of the first random delay. The bound doubles with each attempt.
     pub base: Duration,
-    /// The maximum ceiling.
+    /// The upper bound of any delay.
     pub cap: Duration,
     /// A connection that stays up for this long resets the attempt counter.
     pub stable_after: Duration,
@@ -27,7 +27,7 @@ impl Backoff {
         self.next_delay_capped(Duration::MAX, random)
     }
 
-    /// Returns the next delay, with the ceiling limited to `max`.
+    /// Returns the next random delay, which is at most `max`.
     pub fn next_delay_capped(&mut self, max: Duration, random: u64) -> Duration {
         let ceiling = self.ceiling().min(max);
         self.attempt = self.attempt.saturating_add(1);
@@ -35,8 +35,9 @@ impl Backoff {
         Duration::from_nanos(((u128::from(nanos) * u128::from(random)) >> 64) as u64)
     }
 
-    /// Records the uptime of a connection that just closed. A stable connection resets the backoff. After a
-    /// short one, the next ceiling is at most four times the base, because sessions are waiting to resume.
+    /// Records the uptime of a connection that just closed. An uptime of at least `stable_after` resets the
+    /// backoff. Otherwise the next delay is at most four times `base`, because sessions are waiting to
+    /// resume.
     pub fn record_uptime(&mut self, uptime: Duration) {
         self.attempt = if uptime >= self.stable_after { 0 } else { self.attempt.min(2) };
     }

@@ -54,7 +54,7 @@ pub use sticky::{MAX_LOAD_FACTOR, MIN_SESSION_ALLOWANCE, caller_key};
 
 /// Time constant of the latency average's exponential decay.
 pub const LATENCY_DECAY: Duration = Duration::from_secs(10);
-/// The assumed latency of an open before the first measurement.
+/// The assumed time to open a session, until one has been measured.
 pub const INITIAL_LATENCY: Duration = Duration::from_millis(30);
 /// The latency recorded for a failed open, so that failing fast does not attract sessions.
 pub const FAILURE_LATENCY: Duration = Duration::from_secs(5);
@@ -98,7 +98,7 @@ impl SelectionRule {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct CandidateRecord {
     pub member: AgentId,
-    /// Lower is better.
+    /// The candidate's load balancing score. Lower is better.
     #[serde(deserialize_with = "deserialize_score")]
     pub score: f64,
     pub sessions: u32,
@@ -113,10 +113,10 @@ fn deserialize_score<'de, D: Deserializer<'de>>(from: D) -> Result<f64, D::Error
 /// The members to try for a session, and the reasons for that order.
 #[derive(Debug, Clone, PartialEq)]
 pub struct RoutingPlan {
-    /// Best first.
+    /// The members to try, best first.
     pub choices: Vec<AgentId>,
     pub rule: SelectionRule,
-    /// All candidates, in the order given.
+    /// One record for each candidate, in the order in which the candidates were passed in.
     pub records: Vec<CandidateRecord>,
 }
 
@@ -142,8 +142,8 @@ pub enum OpenOutcome {
     Failed,
 }
 
-/// Whether a session reached its target through a member. If no member can reach the target, the target is at
-/// fault and no miss is recorded.
+/// Whether a session reached its target through a given member. Nothing is recorded if all members fail,
+/// because then the target is at fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PathOutcome {
     Reached,
@@ -162,18 +162,20 @@ pub struct Balancer {
     round_robin: BTreeMap<Name, RoundRobinState>,
 }
 
-/// The state that outlives a member's last tunnel.
+/// The flap penalty and circuit breaker of a member, kept after its last tunnel has closed.
 #[derive(Debug)]
 struct DisconnectedMember {
     flaps: FlapPenalty,
     breaker: CircuitBreaker,
 }
 
-/// Weighted round robin (stride scheduling) for one resource. The member with the lowest pass value is next.
+/// The weighted round robin (stride scheduling) state of one resource. Each member has a counter, its pass
+/// value, and the member with the lowest one is chosen next.
 #[derive(Debug, Default)]
 struct RoundRobinState {
     passes: BTreeMap<AgentId, f64>,
-    /// The pass value of the member chosen last.
+    /// The stride scheduling counter (pass value) of the most recently chosen member. New members start from
+    /// it.
     current_pass: f64,
 }
 
@@ -269,8 +271,8 @@ impl Balancer {
         self.members.get(&agent).and_then(|stats| stats.breaker().open_until(now))
     }
 
-    /// Whether ejecting `agent` leaves at least half of the members, including `joining` new ones, in
-    /// service.
+    /// Whether at least half of the members stay in service if `agent` is ejected. `joining` is the number of
+    /// connecting members to add to the total.
     fn can_eject(&self, agent: AgentId, joining: usize, now: Instant) -> bool {
         let others = self.members.iter().filter(|(id, _)| **id != agent);
         let ejected = others.filter(|(_, stats)| stats.is_ejected_or_suppressed(now)).count();

@@ -47,7 +47,7 @@ pub const MAX_RESOURCES: usize = 1_000;
 pub struct GroupConfig {
     #[serde(default)]
     pub resources: BTreeMap<Name, Resource>,
-    /// Applies to each connection to a target, in addition to the site's own rules.
+    /// The group's egress rules. Each connection to a target must pass both these and the site's own rules.
     #[serde(default, skip_serializing_if = "EgressRules::is_empty")]
     pub destinations: EgressRules,
 }
@@ -186,7 +186,8 @@ impl Resource {
         self.callers == SourceAcl::Token && self.protocol().is_none()
     }
 
-    /// Whether the resource uses settings of feature level 3.
+    /// Whether the resource uses a setting added in feature level 3: health checks, `when_down` or the PROXY
+    /// protocol.
     pub fn uses_level_3_options(&self) -> bool {
         !self.probe.is_default() || !self.when_down.is_refuse() || self.proxy_protocol
     }
@@ -217,7 +218,8 @@ impl fmt::Display for Resource {
     }
 }
 
-/// Reads a document. Without `listen` to collect the listen addresses, that key is reported as unknown.
+/// Parses a group config and collects its listen addresses in `listen`. If `listen` is `None`, a `listen` key
+/// in the config is an error.
 fn read(
     origin: &str,
     text: &str,

@@ -27,7 +27,7 @@ pub struct ConfigProblem {
 /// Where the offending key or value came from.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ProblemLocation {
-    /// Not located yet, or absent from the document (a missing top-level key).
+    /// The line has not been looked up yet, or there is none, as for a missing top-level key.
     Unknown,
     /// A 1-based line of a file.
     Line { file: String, line: usize },
@@ -143,14 +143,14 @@ impl ProblemCollector {
     }
 }
 
-/// Whether `path` is one of `overridden`, or an item of one.
+/// Whether `path` is listed in `overridden`, or is an element of a list that is, such as `gateways[1]`.
 fn is_overridden(path: &str, overridden: &[String]) -> bool {
     overridden.iter().any(|key| {
         path.strip_prefix(key.as_str()).is_some_and(|rest| rest.is_empty() || rest.starts_with('['))
     })
 }
 
-/// The format of a standard library address type, whose own parse error does not say what is expected.
+/// Describes the expected format if `T` is `SocketAddr` or `IpAddr`, whose parse errors do not.
 fn expected_address_format<T>() -> Option<&'static str> {
     let name = std::any::type_name::<T>();
     if name == std::any::type_name::<std::net::SocketAddr>() {

@@ -139,7 +139,8 @@ impl DestinationPattern {
         self.matches(&target.host, Some(ip), target.port)
     }
 
-    /// Like `matches`, for a deny list: also matches a host by its address, and all forms of an address.
+    /// Whether this deny pattern matches a connection to `ip`. A host name also matches the addresses that it
+    /// resolves to, and a network also matches IPv4 addresses embedded in IPv6.
     fn denies(&self, target: &Target, ip: IpAddr, names: &ResolvedNames) -> bool {
         let matches_indirectly = || match &self.host {
             HostPattern::Net(net) => embedded_ipv4::equivalent_addresses(ip).any(|form| net.contains(&form)),
@@ -263,10 +264,10 @@ impl EgressRules {
         self.check_allow_list(target, address)
     }
 
-    /// Returns the site's rules for connections to peer agents, whose addresses are also untrusted input.
+    /// Returns the egress rules for connections to peer agents.
     ///
-    /// If `peers` is not empty, it is the only list that applies. Otherwise the target rules apply, except
-    /// that `port`, this agent's own peer port, is always on the allow list.
+    /// If `peers` is not empty, it is the allow list and there is no deny list. Otherwise these rules apply,
+    /// with the agent's peer port `port` added to the allow list.
     #[must_use]
     pub fn for_peers(&self, peers: &[DestinationPattern], port: u16) -> Self {
         if !peers.is_empty() {

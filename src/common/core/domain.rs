@@ -18,11 +18,11 @@ use thiserror::Error;
 
 use crate::id::{GroupId, Name};
 
-/// Separates the resource, group and customer names in a readable label.
+/// Separates the names in a host name label of the form `RESOURCE--GROUP--CUSTOMER`.
 const NAME_SEPARATOR: &str = "--";
-/// Precedes the group's ID in a generated label.
+/// Precedes the group's ID in a host name label that identifies the group by ID instead of by name.
 const ID_SEPARATOR: &str = "---";
-/// The longest part of a resource name that a generated label repeats, in bytes.
+/// Maximum number of bytes of a resource name that are included in a generated host name.
 const MAX_SLUG_LEN: usize = 40;
 /// The longest label of a host name, in bytes.
 const MAX_LABEL_LEN: usize = 63;
@@ -40,9 +40,9 @@ pub struct DomainError(String);
 /// result of [`Domain::resource_host`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HostLabel {
-    /// `group` is `GROUP` or `CUSTOMER/GROUP`.
+    /// A label that names the resource and its group. `group` is `GROUP` or `CUSTOMER/GROUP`.
     Readable { group: String, resource: Name },
-    /// Some resource of this group.
+    /// A generated label, from which only the group's ID can be recovered.
     Generated(GroupId),
 }
 
@@ -58,7 +58,7 @@ impl Domain {
         format!("{label}.{}", self.0)
     }
 
-    /// Parses a lowercase host name. Returns `None` if no resource can have it.
+    /// Parses a lowercase host name. Returns `None` if it does not have the form of a resource's host name.
     pub fn parse_host(&self, host: &str) -> Option<HostLabel> {
         let label = self.strip_domain(host)?;
         if let Some((_, id)) = label.rsplit_once(ID_SEPARATOR) {
@@ -69,8 +69,8 @@ impl Domain {
         Some(HostLabel::Readable { group, resource: resource.parse().ok()? })
     }
 
-    /// Returns whether `host` is reserved for resources, whether or not one has it. The gateway's own name
-    /// may be under the domain too, but is never reserved.
+    /// Returns whether `host` is in the part of the domain that is reserved for resources, even if no
+    /// resource uses it. A single label without `--`, such as the gateway's own name, is not reserved.
     pub fn is_reserved(&self, host: &str) -> bool {
         self.strip_domain(host.trim_end_matches('.'))
             .is_some_and(|label| label.contains('.') || label.contains(NAME_SEPARATOR))

@@ -11,7 +11,7 @@ use crate::{id::AgentId, state::GroupState};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum MembershipRole {
     Voter,
-    /// Follows the log without a vote: still catching up, or beyond the fifth voter.
+    /// Replicates the log but does not vote, because it is catching up or the group already has five voters.
     Learner,
 }
 
@@ -29,7 +29,8 @@ impl MembershipRole {
 pub struct GroupView {
     /// The member that has this view.
     pub me: AgentId,
-    /// Increases when the group is bootstrapped or recovered. 0 until this member has a log.
+    /// The group's epoch, which increases when the group is bootstrapped or recovered. 0 until this member
+    /// has a log.
     pub epoch: u64,
     pub state: Arc<GroupState>,
     /// Leader that this member knows of.

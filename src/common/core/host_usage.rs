@@ -19,13 +19,13 @@ pub enum UsageMetric {
     Disk,
 }
 
-/// One measurement; a limit of 0 means that it failed.
+/// One usage measurement. `limit` is 0 if the measurement failed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct UsageSample {
     pub used: u64,
     pub limit: u64,
     pub status: HealthState,
-    /// Milliseconds since the Unix epoch, by the member's clock.
+    /// When the status last changed, in Unix milliseconds by the member's clock.
     pub since_ms: u64,
 }
 
@@ -85,8 +85,8 @@ impl UsageSample {
 }
 
 impl HostUsage {
-    /// Records a measurement, and returns the new status if it changed. A `limit` of 0 marks a failed
-    /// measurement, which keeps the status, because exhaustion may be what made it fail.
+    /// Records a measurement, and returns the new status if it changed. A `limit` of 0 means that the
+    /// measurement failed. The status then stays the same, because exhaustion may have caused the failure.
     pub fn record(&mut self, metric: UsageMetric, used: u64, limit: u64, now_ms: u64) -> Option<HealthState> {
         let sample = self.get_mut(metric);
         let before = sample.status;
@@ -109,7 +109,8 @@ impl HostUsage {
         }
     }
 
-    /// Whether the member should get sessions only if no other member is left.
+    /// Whether the member is nearly out of memory or file descriptors, and so should get sessions only as a
+    /// last resort.
     pub fn is_exhausted(&self) -> bool {
         self.memory.status == HealthState::Down || self.files.status == HealthState::Down
     }

@@ -30,7 +30,8 @@ macro_rules! id {
             /// The prefix of every id of this kind, without the dash.
             pub const PREFIX: &'static str = $prefix;
 
-            /// Takes the low 50 bits of `random`; zero becomes one, so that zero can mean "none" on the wire.
+            /// Creates an ID from the low 50 bits of `random`. Zero becomes one, because zero means "none" on
+            /// the wire.
             pub const fn from_random(random: u64) -> Self {
                 let bits = random & ((1 << BITS) - 1);
                 Self(if bits == 0 { 1 } else { bits })

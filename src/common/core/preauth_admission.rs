@@ -35,8 +35,8 @@ pub struct Admission<T> {
     next_id: u64,
     entries: BTreeMap<EntryId, ([IpNet; LEVELS], T)>,
     by_network: BTreeMap<IpNet, BTreeSet<EntryId>>,
-    /// For each occupied network: its parent, its entry count and its oldest entry. Among siblings, the heaviest
-    /// sorts first, and the one with the oldest entry breaks a tie.
+    /// The eviction order of the networks that have entries, as (parent network, entry count, oldest entry).
+    /// Within a parent, the network with the most entries sorts first, and the oldest entry breaks ties.
     ranking: BTreeSet<(Option<IpNet>, Reverse<usize>, EntryId)>,
 }
 

@@ -37,25 +37,28 @@ pub struct VoterSet {
     pub voters: BTreeSet<AgentId>,
 }
 
-/// The extent to which the voters agree on the current view.
+/// The extent to which a group's voters agree on the group's state.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Agreement {
-    /// A majority of the known voters has reported the view.
+    /// A majority of the known voters has reported the same state.
     #[default]
     Settled,
-    /// Only a minority of the voters is connected. Their view applies until the others return.
+    /// Only a minority of the voters is connected. The state that they report applies until more voters
+    /// connect.
     Minority,
-    /// A majority is connected but disagrees. The settled view applies, and a newer one may only add to it.
+    /// A majority is connected, but their reports differ. The last agreed state applies, and a newer report
+    /// can only add entries to it.
     Disputed,
 }
 
-/// The view that the gateway acts on.
+/// The group state that the gateway acts on, given the voters' reports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EffectiveView<'a, V> {
     /// No voter has reported anything yet.
     Unknown,
     View(&'a V),
-    /// `settled` applies. Entries that only `claimed` has may be added, but existing entries must not change.
+    /// The voters disagree. `settled` is the last state that a majority agreed on, and `claimed` is a newer
+    /// one without a majority. `claimed` may add entries but not change existing ones.
     Disputed {
         settled: &'a V,
         claimed: &'a V,
@@ -85,7 +88,7 @@ struct MatchingReports<'a, V> {
     report: &'a AgentReport,
     view: &'a V,
     reporters: BTreeSet<AgentId>,
-    /// The last log entry that each agent has applied, highest first.
+    /// The index of the last log entry that each agent has applied, highest first.
     applied: Vec<u64>,
 }
 
@@ -129,7 +132,7 @@ impl<V: Clone> QuorumView<V> {
         }
     }
 
-    /// Removes a revoked agent from the voters, and drops a claim that it supported.
+    /// Removes a revoked agent from the voters, and discards the unconfirmed view if that agent reported it.
     pub fn remove_revoked_voter(&mut self, agent: AgentId) {
         self.voter_set.voters.remove(&agent);
         self.claim.take_if(|claim| claim.reporters.contains(&agent));
@@ -145,8 +148,8 @@ impl<V: Clone> QuorumView<V> {
 
     /// Updates the view from the latest `reports` of all connected agents that are not revoked.
     ///
-    /// `silent` lists connected agents that have not reported. They count as present, so that a malicious
-    /// voter cannot appear to be the only one left by stalling the others.
+    /// `silent` lists connected agents that have not reported. They count as connected, so that a malicious
+    /// voter cannot appear to be the only one left by stalling its peers.
     pub fn tally_reports<'a>(
         &mut self,
         reports: impl Iterator<Item = (AgentId, &'a AgentReport, &'a V)>,
@@ -188,7 +191,8 @@ impl<V: Clone> QuorumView<V> {
         }
     }
 
-    /// Adopts the view of a majority. Returns `false` if it is older than the settled view.
+    /// Adopts the view that a majority has reported. Returns `false` if it is older than the last agreed
+    /// view.
     fn try_adopt_majority_view(&mut self, group: &MatchingReports<'_, V>, majority: usize) -> bool {
         let AgentReport { epoch, digest, .. } = *group.report;
         // At least one honest member has applied this much, even if others lie.
@@ -208,8 +212,8 @@ impl<V: Clone> QuorumView<V> {
         true
     }
 
-    /// Whether these reports are newer than the settled view. A member that missed a deletion must not
-    /// restore the deleted entry.
+    /// Whether these reports are newer than the last view that a majority agreed on. This keeps a member that
+    /// missed a deletion from restoring the deleted entry.
     fn is_ahead_of_settled(&self, group: &MatchingReports<'_, V>) -> bool {
         let Some((settled, _)) = &self.settled else { return true };
         let AgentReport { epoch, digest, .. } = *group.report;

@@ -21,7 +21,7 @@ pub struct RateLimit<K> {
 
 #[derive(Debug)]
 struct Bucket {
-    /// When the whole burst is available again.
+    /// When the bucket will have refilled to its full burst size.
     full_at: Instant,
     suppressed: u64,
 }

@@ -36,7 +36,7 @@ pub struct SecretPolicy {
     /// Servers that may receive the secret or anything derived from it. Each pattern has a port.
     #[serde(rename = "for")]
     pub servers: Vec<DestinationPattern>,
-    /// Allowed uses. [`ValueKind::default_uses`] supplies them if the site names none.
+    /// What the secret may be used as. If the site lists nothing, [`ValueKind::default_uses`] applies.
     #[serde(rename = "use")]
     pub uses: Vec<SecretUse>,
     /// Allowed `Host` and TLS server names. If empty, only the target's own host is allowed.
@@ -51,7 +51,8 @@ pub struct SecretPolicy {
     /// CA certificates (PEM text) against which servers are verified, instead of the system's roots.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub server_ca: Option<String>,
-    /// Server certificates that count as verified, instead of those that chain to the system's roots.
+    /// Fingerprints of trusted server certificates. If any are set, the system's CA certificates are not
+    /// trusted.
     #[serde(default, rename = "server_pin", skip_serializing_if = "Vec::is_empty")]
     pub server_pins: Vec<ServerPin>,
     /// Allows [`AuthMethod::Weak`].
@@ -164,7 +165,8 @@ impl SecretPolicy {
     }
 }
 
-/// One line in the terms of the agent's config file. CA certificates are counted, not shown.
+/// Formats the policy as one line, with the keys of the agent's config file. CA certificates are only
+/// counted.
 impl fmt::Display for SecretPolicy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fn join<T: ToString>(items: &[T]) -> String {

@@ -36,7 +36,7 @@ pub const MAX_HISTORY_ENTRIES: usize = 100;
 pub const MAX_CACHED_RESULTS: usize = 1_024;
 /// Maximum number of members in a group. It limits what a leaked registration token can enroll.
 pub const MAX_GROUP_MEMBERS: usize = 500;
-/// How many departed agents are remembered. The certificates of any older ones have long expired.
+/// How many permanently removed agents are remembered. Agents removed before those have expired certificates.
 pub const MAX_DEPARTED_AGENTS: usize = 4_096;
 /// The weight of a new member.
 pub const DEFAULT_WEIGHT: u16 = 100;
@@ -54,7 +54,8 @@ pub struct GroupState {
     pub level: FeatureLevel,
     pub revision: Revision,
     pub config: GroupConfig,
-    /// The revision at which each resource last changed. A member that has applied it serves the resource.
+    /// The revision at which each resource last changed. A member can serve the resource once it has applied
+    /// that revision.
     pub resource_revisions: BTreeMap<Name, Revision>,
     pub members: BTreeMap<AgentId, MemberRecord>,
     /// Permanently removed agents, oldest first, at most [`MAX_DEPARTED_AGENTS`]. This keeps a revoked agent
@@ -79,7 +80,7 @@ pub struct GroupState {
 #[serde(deny_unknown_fields)]
 pub struct MemberRecord {
     pub name: String,
-    /// Where the other members reach it, `host:port`.
+    /// The `host:port` at which the other members reach this member.
     pub peer_address: String,
     #[serde(default, rename = "intent")]
     pub admin_state: MemberAdminState,
@@ -144,7 +145,7 @@ impl HealthState {
 pub struct HealthRecord {
     #[serde(rename = "verdict")]
     pub status: HealthState,
-    /// Milliseconds since the Unix epoch, by the leader's clock.
+    /// When the status last changed, in Unix milliseconds by the leader's clock.
     pub since_ms: u64,
     /// A short human-readable explanation.
     #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -157,11 +158,11 @@ pub struct HealthRecord {
 pub struct HistoryEntry {
     pub revision: Revision,
     pub author: String,
-    /// The member that forwarded the change from a gateway. `None` if a member made the change itself, or
-    /// below [`FeatureLevel::VIA_AGENT`].
+    /// The member that forwarded the change from a gateway. `None` if the change originated at a member, or
+    /// if the group's feature level was below [`FeatureLevel::VIA_AGENT`].
     #[serde(default, skip_serializing_if = "Option::is_none", rename = "through")]
     pub via_agent: Option<AgentId>,
-    /// Milliseconds since the Unix epoch, by the leader's clock.
+    /// When the change was made, in Unix milliseconds by the leader's clock.
     pub at_ms: u64,
     /// The differences from the previous revision, one line each.
     pub diff: Vec<String>,
@@ -180,7 +181,7 @@ impl GroupState {
         self.history.iter().find(|entry| entry.revision == revision).map(|entry| &entry.config)
     }
 
-    /// Who last changed `resource`, if history still has it.
+    /// Returns who last changed `resource`, or `None` if that change is no longer in the history.
     pub fn last_author(&self, resource: &Name) -> Option<&str> {
         let revision = *self.resource_revisions.get(resource)?;
         let entry = self.history.iter().rev().find(|entry| entry.revision == revision)?;

@@ -11,7 +11,7 @@ pub const UNHEALTHY_THRESHOLD: u32 = 3;
 /// The number of consecutive passes after which a target is up again.
 pub const HEALTHY_THRESHOLD: u32 = 2;
 
-/// The maximum number of consecutive passes that a flapping target needs.
+/// The most consecutive passed checks that a flapping target can need before it is up again.
 pub const MAX_HEALTHY_THRESHOLD: u32 = 16;
 /// The number of consecutive passes after which a target no longer counts as flapping.
 pub const STABLE_THRESHOLD: u32 = 20;

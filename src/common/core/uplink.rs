@@ -25,7 +25,7 @@ use slot::{SlotPhase, TunnelSlot};
 
 /// A connected tunnel that the gateway has not used within this time is replaced.
 pub const VERIFY_TIMEOUT: Duration = Duration::from_secs(20);
-/// A draining gateway is avoided for this long if there is another.
+/// How long a draining gateway is avoided, provided that another gateway is available.
 pub const DRAINING_AVOID_PERIOD: Duration = Duration::from_secs(30);
 /// Minimum delay after a failure that an operator must fix.
 pub const MIN_PERMANENT_FAILURE_DELAY: Duration = Duration::from_secs(5);
@@ -33,18 +33,19 @@ pub const MIN_PERMANENT_FAILURE_DELAY: Duration = Duration::from_secs(5);
 pub const MIN_REBALANCE_DELAY: Duration = Duration::from_secs(2);
 /// Maximum number of draining connections that are tracked.
 const MAX_DRAINING_CONNECTIONS: usize = 32;
-/// The delay between the first dials of consecutive slots.
+/// The delay between the first dials of an agent's tunnels, so that they do not all connect at once.
 pub const DIAL_STAGGER: Duration = Duration::from_millis(250);
 
 /// An action for the owner of an [`Uplink`] to perform.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum UplinkCommand {
-    /// Dial gateway number `gateway` for `slot`. Send `epoch` in the hello, and pass it with every event.
+    /// Dial the gateway with index `gateway` for the tunnel with index `slot`. `epoch` identifies the new
+    /// connection: send it in the hello, and pass it with every event about that connection.
     Dial { slot: usize, gateway: usize, epoch: u64 },
     /// Close this connection: the gateway accepted it and never used it.
     Recycle { slot: usize, epoch: u64 },
-    /// Close this connection, which the slot has replaced. Its sessions migrate to that gateway's other
-    /// tunnel.
+    /// Close this connection, because its replacement works. Its sessions migrate to another tunnel to the
+    /// same gateway.
     Release { slot: usize, epoch: u64 },
 }
 
@@ -111,15 +112,15 @@ pub struct Uplink {
     gateways: Vec<GatewayHistory>,
     epoch: u64,
     commands: VecDeque<UplinkCommand>,
-    /// Draining connections with their gateways, by epoch, at most [`MAX_DRAINING_CONNECTIONS`].
+    /// The epoch and gateway index of each draining connection, at most [`MAX_DRAINING_CONNECTIONS`].
     draining: VecDeque<(u64, usize)>,
-    /// When a slot next dials a gateway that has no tunnel.
+    /// When to next try moving a tunnel to a gateway that has none.
     rebalance_at: Option<Instant>,
     rebalance_backoff: Backoff,
     /// The latest random number from the caller, used to jitter the next rebalance.
     random: u64,
     revoked: bool,
-    /// No further dials.
+    /// Whether dialing has been stopped permanently.
     stopped: bool,
 }
 
@@ -166,8 +167,8 @@ impl Uplink {
         self.schedule_rebalance(now);
     }
 
-    /// Records that a gateway is draining. The connection stays open for its sessions, and the slot dials a
-    /// new one.
+    /// Records that a gateway is draining. Its connection stays open for existing sessions, and a replacement
+    /// is dialed.
     pub fn on_gateway_draining(&mut self, slot: usize, epoch: u64, now: Instant, random: u64) {
         self.random = random;
         let Some(gateway) = self.disconnect(slot, epoch, DisconnectReason::Closed, now) else { return };
@@ -202,7 +203,7 @@ impl Uplink {
         self.schedule_rebalance(now);
     }
 
-    /// The agent has a new certificate, so slots that were refused retry immediately.
+    /// Records that the agent has a new certificate. Tunnels that were refused are redialed immediately.
     pub fn on_credential_changed(&mut self, now: Instant) {
         self.slots.iter_mut().for_each(|slot| slot.retry_if_refused(now));
     }
@@ -213,7 +214,7 @@ impl Uplink {
         self.commands.retain(|command| !matches!(command, UplinkCommand::Dial { .. }));
     }
 
-    /// When [`Self::handle_timeout`] is due; `None` if no timer is set.
+    /// Returns when to call [`Self::handle_timeout`], or `None` if no timer is set.
     pub fn poll_timeout(&self) -> Option<Instant> {
         let waits = self.slots.iter().filter(|slot| !(self.stopped && slot.is_waiting()));
         let rebalance_at = self.rebalance_at.filter(|_| !self.stopped);
@@ -245,12 +246,12 @@ impl Uplink {
         }
     }
 
-    /// The next command. After every other call, call this until it returns `None`.
+    /// Returns the next command. After calling any other method, call this until it returns `None`.
     pub fn poll_command(&mut self) -> Option<UplinkCommand> {
         self.commands.pop_front()
     }
 
-    /// The number of verified tunnels.
+    /// The number of tunnels that their gateway has used, which proves that they carry data.
     pub fn verified_tunnel_count(&self) -> usize {
         self.slots.iter().filter(|slot| slot.is_verified()).count()
     }
@@ -260,7 +261,7 @@ impl Uplink {
         self.revoked
     }
 
-    /// When `slot` dials next, if it waits.
+    /// When the tunnel with index `slot` is dialed next, or `None` if it is not waiting to dial.
     pub fn next_dial_time(&self, slot: usize) -> Option<Instant> {
         self.slots.get(slot).filter(|slot| slot.is_waiting()).and_then(TunnelSlot::deadline)
     }
@@ -272,7 +273,8 @@ impl Uplink {
         self.commands.push_back(UplinkCommand::Dial { slot: index, gateway, epoch: self.epoch });
     }
 
-    /// Removes a slot's current or spare connection, and returns its gateway. `None` if `epoch` is stale.
+    /// Removes the connection with this `epoch` from a tunnel slot, and returns its gateway's index. Returns
+    /// `None` if the slot no longer has that connection.
     fn disconnect(
         &mut self,
         slot: usize,

@@ -168,8 +168,8 @@ impl CertificateAuthority {
         std::iter::once(&self.certificate).chain(&self.extra_roots).map(to_pem).collect()
     }
 
-    /// Returns the active root's name, which [`crate::peer_identity::issuer_name`] returns for the
-    /// certificates that it signed.
+    /// Returns the subject name of the active root certificate. It equals the
+    /// [`crate::peer_identity::issuer_name`] of every certificate that this root signed.
     ///
     /// # Errors
     ///

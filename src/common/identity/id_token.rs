@@ -29,7 +29,7 @@ pub enum IdTokenError {
         "the ID token uses an unsupported signing algorithm; expected RS256, PS256, ES256, ES384 or EdDSA"
     )]
     UnsupportedAlgorithm,
-    /// The provider may have rotated its keys since they were fetched.
+    /// The token's signing key is unknown. The provider may have rotated its keys since they were fetched.
     #[error("the ID token's signing key is not in the identity provider's JWKS")]
     UnknownKey,
     #[error("the ID token has an invalid signature")]

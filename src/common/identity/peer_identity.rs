@@ -103,7 +103,8 @@ impl Validity {
 pub struct PeerIdentity {
     pub group: GroupId,
     pub agent: AgentId,
-    /// Lowercase hex without leading zeros, like [`crate::IssuedCertificate::serial`].
+    /// The certificate's serial number in lowercase hex without leading zeros, like
+    /// [`crate::IssuedCertificate::serial`].
     pub serial: String,
     pub validity: Validity,
 }

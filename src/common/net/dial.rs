@@ -30,7 +30,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of addresses tried for one name.
 const MAX_ADDRESSES: usize = 16;
 
-/// Resolves gateways and proxies. It is shared, so a slow lookup that one attempt gave up on serves the next.
+/// The process-wide resolver for gateway and proxy names. Because it is shared, a retry can use the result of
+/// a slow lookup that an earlier attempt started.
 static RESOLVER: LazyLock<Resolver> = LazyLock::new(|| Resolver::new(16));
 
 /// A connection attempt.

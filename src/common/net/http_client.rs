@@ -31,18 +31,19 @@ mod tests;
 use proxy_backoff::{ProxyBackoff, ProxyRoute};
 
 const ALPN: Option<&str> = Some("http/1.1");
-/// How reqwest words a 407 and a failed SOCKS5 login. The types of these errors are not public.
+/// The text of reqwest's errors for HTTP 407 and for a failed SOCKS5 login. They are matched by text because
+/// their types are not public.
 const PROXY_REJECTION_MESSAGES: [&str; 2] = ["proxy authorization required", "credentials not accepted"];
 
-/// Shared by all requests of this process.
+/// The process-wide backoff for proxies that have rejected their credentials.
 static PROXY_BACKOFF: ProxyBackoff = ProxyBackoff::new();
 
 /// How the certificate of an `https://` server is verified.
 #[derive(Debug)]
 pub enum ServerTrust<'a> {
-    /// Against the CA certificates in this PEM file, or the system trust store if there is no file.
+    /// Verifies against the CA certificates in this PEM file, or against the system trust store if `None`.
     CaFile(Option<&'a Path>),
-    /// By a complete TLS configuration, whose ALPN list must not offer HTTP/2.
+    /// Uses this TLS configuration, whose ALPN list must not offer HTTP/2.
     Custom(Arc<ClientConfig>),
 }
 
@@ -196,7 +197,7 @@ impl HttpResponse {
     }
 }
 
-/// Omits the URL and the headers.
+/// Formats the response without its URL and headers.
 impl std::fmt::Debug for HttpResponse {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "HttpResponse({} from {})", self.status(), self.server)

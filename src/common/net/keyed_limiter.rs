@@ -15,7 +15,7 @@ struct PermitCounts<K> {
     capacity: usize,
     share_factor: usize,
     in_use: usize,
-    /// Has no entry for a key without permits.
+    /// The number of permits that each key holds. Keys that hold none are removed.
     by_key: BTreeMap<K, usize>,
 }
 

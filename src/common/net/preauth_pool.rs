@@ -8,7 +8,8 @@ use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 use warren_core::preauth_admission::{Admission, EntryId};
 
-/// [`Pool::wait_for_evicted_to_close`] waits while this many evicted tickets have not been dropped.
+/// The number of evicted but still open connections at which [`Pool::wait_for_evicted_to_close`] starts to
+/// wait.
 const MAX_CLOSING: isize = 64;
 
 /// A bounded pool that always admits a new client, by evicting another if necessary. Cheap to clone.
@@ -18,8 +19,8 @@ pub struct Pool(Arc<PoolInner>);
 #[derive(Debug)]
 struct PoolInner {
     admission: Mutex<Admission<oneshot::Sender<Infallible>>>,
-    /// Tickets that were evicted and not dropped yet. Briefly negative if a drop is counted before its
-    /// eviction.
+    /// The number of tickets that were evicted but not yet dropped. It is briefly negative if a drop is
+    /// counted before its eviction.
     closing: watch::Sender<isize>,
 }
 
@@ -51,8 +52,8 @@ impl Pool {
         self.0.admission.lock().capacity()
     }
 
-    /// Waits while many evicted holders have yet to close their connections. An accept loop calls this before
-    /// [`Self::admit`], because it could otherwise open sockets faster than their tasks get to close them.
+    /// Waits until few enough evicted connections are still open. An accept loop calls this before
+    /// [`Self::admit`], so that it does not open sockets faster than evicted ones are closed.
     pub async fn wait_for_evicted_to_close(&self) {
         if *self.0.closing.borrow() >= MAX_CLOSING {
             // Cannot fail, since `self` owns the sender.
@@ -60,7 +61,8 @@ impl Pool {
         }
     }
 
-    /// Takes a slot without waiting. If the pool is full, evicts the oldest ticket of the heaviest source.
+    /// Takes a slot without waiting. If the pool is full, evicts the oldest ticket of the source network that
+    /// holds the most.
     pub fn admit(&self, source: IpAddr) -> Ticket {
         let (sender, eviction) = oneshot::channel();
         let (id, evicted) = self.0.admission.lock().admit(source, sender);
@@ -81,8 +83,8 @@ impl Ticket {
         }
     }
 
-    /// Resolves if the ticket is evicted before `authenticated` resolves. Otherwise frees the slot and never
-    /// resolves.
+    /// Resolves if the ticket is evicted before the `authenticated` future completes. If `authenticated`
+    /// completes first, the slot is freed and this future stays pending forever.
     pub async fn evicted_before(mut self, authenticated: impl Future<Output = ()>) {
         tokio::select! {
             biased;

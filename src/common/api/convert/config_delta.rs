@@ -14,17 +14,17 @@ use super::{
 };
 use crate::v1;
 
-/// Maximum encoded size of all resources. Deltas must not accumulate more than one message could hold.
+/// Maximum encoded size of all resources in a config, however many deltas it arrived in.
 const MAX_RESOURCES_BYTES: usize = 16 << 20;
 
-/// The agent's side: remembers the config sent so far in one RPC.
+/// Encodes an agent's config as deltas against what it has already sent to the gateway in the same RPC.
 #[derive(Debug, Default)]
 pub struct ConfigDeltaEncoder {
     resources: BTreeMap<String, v1::Resource>,
     document: String,
 }
 
-/// The gateway's side: reconstructs the config from the deltas received in one RPC.
+/// Reconstructs a config on the gateway from the deltas that an agent sends in one RPC.
 #[derive(Debug, Default)]
 pub struct ConfigDeltaDecoder {
     pub(super) resources: Arc<BTreeMap<Name, Arc<SnapshotResource>>>,
@@ -65,8 +65,8 @@ impl ConfigDeltaDecoder {
         decode_with_config(snapshot, self)
     }
 
-    /// Applies the config changes of a snapshot without decoding the rest, for when a newer one is already
-    /// queued.
+    /// Applies a snapshot's config changes without decoding its other fields. Use this to skip a snapshot
+    /// when a newer one is already queued.
     ///
     /// # Errors
     ///

@@ -47,7 +47,7 @@ pub fn auth(resource: &Resource) -> v1::Auth {
     if resource.requires_token() { v1::Auth::Token } else { v1::Auth::None }
 }
 
-/// Defines the conversions of an enum. The unspecified value reads as `None`.
+/// Defines the functions that convert an enum to and from protobuf. The unspecified value decodes as `None`.
 macro_rules! enumeration {
     ($write:ident, $read:ident, $core:ident, $wire:ident, $field:literal, [$($variant:ident),+]) => {
         pub fn $write(value: $core) -> v1::$wire {
@@ -66,7 +66,7 @@ macro_rules! enumeration {
     };
 }
 
-/// Defines the conversions of the resource type.
+/// Defines the functions that convert a resource type to and from protobuf.
 macro_rules! type_conversions {
     ($protocol:ident { $($variant:ident = $name:literal,)+ }) => {
         pub const fn resource_type(value: ResourceType) -> v1::ResourceType {

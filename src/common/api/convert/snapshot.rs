@@ -24,7 +24,8 @@ use crate::v1;
 /// Maximum number of members in a snapshot. It bounds the memory that a malicious agent can make a gateway
 /// use.
 pub const MAX_MEMBERS: usize = 1_000;
-/// Maximum number of resource health entries read from one snapshot. The sender's own are read first.
+/// Maximum number of resource health entries read from one snapshot. The sending agent's entries are read
+/// first.
 const MAX_HEALTH_ENTRIES: usize = 32_768;
 /// Maximum length in bytes of a member's name, address or version.
 const MAX_FIELD_LEN: usize = 300;
@@ -47,7 +48,7 @@ pub struct Snapshot {
     pub epoch: u64,
     /// Why the agent cannot participate in its group. Empty if it can.
     pub error: String,
-    /// Unchanged resources are shared with the same agent's earlier snapshots.
+    /// The group's resources. Unchanged ones share their allocation with the agent's earlier snapshots.
     pub resources: Arc<BTreeMap<Name, Arc<SnapshotResource>>>,
     pub members: BTreeMap<AgentId, SnapshotMember>,
     /// The health of each resource as seen from each member. A missing entry means up.
@@ -78,7 +79,7 @@ pub struct SnapshotMember {
     pub weight: u16,
     pub tier: u8,
     pub health: HealthRecord,
-    /// `None` until the agent is in the Raft membership.
+    /// The member's Raft role, or `None` until it is in the Raft membership.
     pub role: Option<MembershipRole>,
     pub version: String,
 }
@@ -99,7 +100,7 @@ impl Snapshot {
     }
 }
 
-/// Encodes `view` as a message.
+/// Encodes an agent's view of its group, and its report about itself (`own`), as a protobuf snapshot.
 pub fn snapshot_to_proto(view: &GroupView, own: v1::SelfReport) -> v1::GroupSnapshot {
     let state = &view.state;
     let resources = state.config.resources.iter().map(|(name, resource)| {
@@ -147,8 +148,8 @@ pub fn snapshot_to_proto(view: &GroupView, own: v1::SelfReport) -> v1::GroupSnap
     }
 }
 
-/// Returns the config and member settings of a snapshot, which a gateway stores for when no agent is
-/// connected.
+/// Returns the parts of a snapshot that a gateway stores for use while no agent is connected: the config and
+/// the member settings.
 pub fn persistent_snapshot(view: &Snapshot) -> v1::GroupSnapshot {
     let resources =
         view.resources.iter().map(|(name, entry)| convert::resource(name, &entry.resource, entry.revision));

@@ -31,7 +31,7 @@ pub struct Candidate {
 /// Whether a member's tunnels, taken together, can carry new sessions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TunnelAvailability {
-    /// At least one is verified, alive and takes sessions.
+    /// At least one tunnel is verified, responsive and accepting sessions.
     Serving,
     /// The usable tunnels have all been silent for a while.
     Suspect,
@@ -45,27 +45,28 @@ pub enum TunnelAvailability {
 #[serde(rename_all = "snake_case")]
 pub enum Exclusion {
     NoTunnel,
-    /// An operator or the agent itself is draining it.
+    /// The member is being drained, by an operator or by the agent itself.
     Draining,
     Disabled,
     NotJoined,
-    /// Its tunnels have been silent for a while.
+    /// The member's tunnels have been silent for a while.
     Suspect,
-    /// It has not yet applied the revision that the resource needs.
+    /// The member has not yet applied the config revision that the resource needs.
     StaleConfig,
-    /// It reports that it cannot reach the resource.
+    /// The member reports that it cannot reach the resource.
     Down,
-    /// Its circuit breaker is open, or a trial session is in progress.
+    /// The member's circuit breaker is open, or is half-open with a trial session in progress.
     Ejected,
-    /// This gateway's sessions could not reach the resource through it, but could through other members.
+    /// This gateway's sessions failed to reach the resource through this member, but succeeded through
+    /// others.
     Unreachable,
-    /// It has disconnected repeatedly.
+    /// The member has disconnected repeatedly.
     Flapping,
-    /// It has almost no file descriptors or memory left.
+    /// The member has almost no file descriptors or memory left.
     Overloaded,
     /// A higher-priority tier has an eligible member.
     Standby,
-    /// This session has already tried it.
+    /// This session has already tried the member.
     AlreadyTried,
 }
 
@@ -88,8 +89,8 @@ impl Exclusion {
         }
     }
 
-    /// Whether panic mode ignores this exclusion. Health checks can be wrong, whereas an operator's decision
-    /// or a missing tunnel cannot.
+    /// Whether this exclusion is ignored when every member is excluded (panic mode). Health signals can be
+    /// wrong and are ignored, but an operator's decision or a missing tunnel still applies.
     pub(super) const fn is_ignored_in_panic_mode(self) -> bool {
         match self {
             Self::Suspect

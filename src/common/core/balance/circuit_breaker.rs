@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 
 use super::{BASE_EJECTION_TIME, MAX_EJECTION_TIME};
 
-/// The trip count resets once the breaker has not been open for this long.
+/// How long after a breaker's last open period its trip count resets.
 const TRIP_RESET_TIMEOUT: Duration = Duration::from_secs(600);
-/// How long a trial session without an outcome blocks other sessions.
+/// How long a half-open breaker blocks other sessions while it waits for the result of its trial session.
 pub(super) const TRIAL_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Debug, Clone, Default)]
@@ -77,7 +77,7 @@ impl CircuitBreaker {
         Self { trips: self.trips, until: self.until, ..Self::default() }
     }
 
-    /// Whether the next open period would have the base duration again.
+    /// Whether the breaker was last open so long ago that its trip count starts again from zero.
     pub(super) fn is_trip_count_expired(&self, now: Instant) -> bool {
         self.until.is_none_or(|until| now.saturating_duration_since(until) > TRIP_RESET_TIMEOUT)
     }

@@ -7,10 +7,11 @@
 use std::time::{Duration, Instant};
 
 const HALF_LIFE: Duration = Duration::from_secs(30);
-/// Three disconnects within about 15 s, or one every 20 s for a long time.
+/// The penalty at which a flapping member is excluded from routing. Three disconnects within about 15 s reach
+/// it, as does one every 20 s for a long time.
 const SUPPRESS_THRESHOLD: f64 = 2.5;
 const REUSE_THRESHOLD: f64 = 1.25;
-/// Limits suppression to one minute.
+/// The highest flap penalty, chosen so that a member is excluded from routing for at most one minute.
 const MAX_PENALTY: f64 = 5.0;
 /// A penalty below this is treated as zero.
 const NEGLIGIBLE_PENALTY: f64 = 0.05;
@@ -30,8 +31,8 @@ impl FlapPenalty {
         *self = Self { penalty: (self.penalty_at(now) + 1.0).min(MAX_PENALTY), updated_at: now };
     }
 
-    /// Returns the end of the suppression of a member that connects at `now`, or `None` if it is not
-    /// suppressed.
+    /// Returns until when a flapping member that connects at `now` is excluded from routing, or `None` if its
+    /// penalty is below the threshold.
     pub(super) fn suppressed_until(&self, now: Instant) -> Option<Instant> {
         let penalty = self.penalty_at(now);
         (penalty >= SUPPRESS_THRESHOLD).then(|| now + HALF_LIFE.mul_f64((penalty / REUSE_THRESHOLD).log2()))

@@ -15,7 +15,7 @@ const MIN_SAMPLE_WEIGHT: f64 = 0.2;
 pub(super) struct MemberStats {
     latency: Option<PeakEwma>,
     breaker: CircuitBreaker,
-    /// The end of the member's suppression by flap damping.
+    /// Until when the member is excluded from routing for disconnecting repeatedly.
     suppressed_until: Option<Instant>,
     /// When slow start began; `None` if the member connected together with its group.
     slow_start_since: Option<Instant>,
@@ -60,7 +60,7 @@ impl MemberStats {
         SLOW_START_MIN_SHARE + (1.0 - SLOW_START_MIN_SHARE) * progress.min(1.0)
     }
 
-    /// The expected latency of an open in seconds, or `None` before the first measurement.
+    /// The expected time to open a session, in seconds, or `None` before the first measurement.
     pub(super) fn latency(&self, now: Instant) -> Option<f64> {
         self.latency.as_ref().map(|latency| latency.estimate_at(now))
     }

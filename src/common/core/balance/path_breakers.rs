@@ -11,8 +11,8 @@ use crate::{
     state::Revision,
 };
 
-/// A path's breaker opens after this many consecutive sessions reached the target only through another
-/// member.
+/// A member's circuit breaker for a resource opens after this many consecutive sessions fail through that
+/// member but succeed through another.
 pub const MAX_CONSECUTIVE_MISSES: u32 = 3;
 
 #[derive(Debug, Default)]
@@ -20,7 +20,7 @@ pub(super) struct PathBreakers(BTreeMap<Name, ResourceBreakers>);
 
 #[derive(Debug, Default)]
 struct ResourceBreakers {
-    /// Results from an earlier revision of the resource do not count.
+    /// The resource revision that these breakers apply to. Results from earlier revisions are ignored.
     revision: Revision,
     members: BTreeMap<AgentId, CircuitBreaker>,
 }

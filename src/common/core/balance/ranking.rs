@@ -14,8 +14,8 @@ use crate::{
 
 /// Added to every latency estimate, in seconds, so that tiny differences do not outweigh session counts.
 const LATENCY_FLOOR: f64 = 0.01;
-/// In P2C, the second pick wins only if its score is lower by this fraction. Otherwise the weighted draw
-/// stands.
+/// In power of two choices, the second random pick is preferred only if its score is better than the first
+/// pick's by this fraction.
 const SCORE_TOLERANCE: f64 = 0.2;
 
 /// A candidate and the parts of its score.
@@ -23,13 +23,13 @@ struct ScoredCandidate {
     agent: AgentId,
     /// The effective weight, after slow start.
     share: f64,
-    /// Lower is better.
+    /// The expected latency, scaled by the member's load. Lower is better.
     score: f64,
     in_flight: u32,
 }
 
 impl ScoredCandidate {
-    /// Sessions relative to the member's share.
+    /// The member's session count divided by its effective weight.
     fn load(&self) -> f64 {
         f64::from(self.in_flight) / self.share
     }
@@ -121,8 +121,8 @@ fn exclude_standby_tiers(records: &mut [CandidateRecord], candidates: &[Candidat
     }
 }
 
-/// Computes each candidate's effective weight and score. Weight discounts only existing sessions, so idle
-/// members score alike and the weighted draw decides between them.
+/// Computes each candidate's effective weight and score. The score is the latency multiplied by a load
+/// factor, so weight does not affect the score of an idle member.
 fn score_candidates(balancer: &Balancer, candidates: &[Candidate], now: Instant) -> Vec<ScoredCandidate> {
     let observed = |candidate: &Candidate| {
         let stats = balancer.members.get(&candidate.agent);
@@ -178,8 +178,7 @@ fn sort_by_affinity(caller: u64, scored: &mut [ScoredCandidate]) {
 }
 
 impl Balancer {
-    /// Weighted round robin: the member with the lowest pass value goes first. Its value then rises by the
-    /// inverse of its share.
+    /// Sorts the candidates by weighted round robin (stride scheduling), and counts the first as chosen.
     fn sort_by_round_robin(&mut self, request: RoutingRequest<'_>, scored: &mut [ScoredCandidate]) {
         let state = self.round_robin.entry(request.resource.clone()).or_default();
         let current_pass = state.current_pass;

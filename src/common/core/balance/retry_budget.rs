@@ -2,13 +2,13 @@
 
 use std::time::Instant;
 
-/// The cost of one retry. A first attempt deposits 1. Whole numbers keep the sums exact.
+/// The amount that one retry withdraws from the budget. Each first attempt deposits 1.
 const RETRY_COST: f64 = 5.0;
 /// The refill rate regardless of traffic: ten retries per second.
 const MIN_REFILL_PER_SECOND: f64 = 10.0 * RETRY_COST;
-/// Ten seconds of the minimum refill, which is also the most that the refill alone accumulates.
+/// The starting balance: 100 retries. The time-based refill stops at this amount.
 const INITIAL_BALANCE: f64 = 10.0 * MIN_REFILL_PER_SECOND;
-/// First attempts can accumulate up to 1,000 additional retries.
+/// The highest balance: the initial balance plus 1,000 retries earned by first attempts.
 const MAX_BALANCE: f64 = INITIAL_BALANCE + 1_000.0 * RETRY_COST;
 
 /// Allows one retry for every five first attempts, and at least ten retries per second.

@@ -21,9 +21,9 @@ use crate::{
 /// The address on which the gateway accepts a resource's callers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ListenAddress {
-    /// `None` for the gateway's default address for callers.
+    /// The IP address to listen on, or `None` for the gateway's default.
     pub host: Option<IpAddr>,
-    /// 0 for any free port.
+    /// The port to listen on, or 0 for any free port.
     pub port: u16,
 }
 
@@ -31,7 +31,7 @@ pub struct ListenAddress {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct GroupDocument {
     pub config: GroupConfig,
-    /// The resources for which the document names an address.
+    /// The listen address of each resource that has one in the document.
     pub listen: BTreeMap<Name, ListenAddress>,
 }
 

@@ -76,7 +76,8 @@ impl LoginConfig {
     }
 }
 
-/// Whether the comma between `user` and `next` is part of the user name: it is escaped, or an attribute follows.
+/// Whether `next`, the text after a comma, continues the user name `user`, as in `cn=app,dc=corp`. It does if
+/// the comma is escaped or `next` is a known attribute.
 fn is_user_name_continuation(protocol: LoginProtocol, user: &str, next: &str) -> bool {
     let attributes = protocol.info().user_attributes;
     let is_attribute = |pair: KeyValue<'_>| attributes.iter().any(|name| pair.key.eq_ignore_ascii_case(name));
@@ -153,7 +154,7 @@ impl<'a> KeyValue<'a> {
         }
     }
 
-    /// Accepts the words in `modes`, and also the names that those modes have in YAML.
+    /// Parses a `tls=` value: `ca:SECRET`, `pin:DIGEST`, or one of `modes` by its flag or YAML spelling.
     fn parse_tls(&self, modes: &[(&str, TlsMode)], expected: &'static str) -> Result<TlsSpec, SettingsError> {
         let spec = match self.value.split_once(':') {
             Some(("ca", name)) => {

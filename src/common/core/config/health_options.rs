@@ -19,7 +19,7 @@ pub enum HealthCheckMode {
     AgentDefault,
     /// Disables health checks. Only the outcomes of sessions show whether the target works.
     Off,
-    /// 1 s to 1 day, in whole seconds.
+    /// Checks at this interval: 1 s to 1 day, in whole seconds.
     Interval(Duration),
 }
 
@@ -40,7 +40,8 @@ keywords! {
 pub struct HealthCheckModeError;
 
 impl HealthCheckMode {
-    /// `None` if the interval is out of range or not a whole number of seconds.
+    /// Returns the mode that checks every `interval`, or `None` if it is out of range or not a whole number
+    /// of seconds.
     pub(super) fn with_interval(interval: Duration) -> Option<Self> {
         (HEALTH_CHECK_INTERVALS.contains(&interval) && interval.subsec_nanos() == 0)
             .then_some(Self::Interval(interval))

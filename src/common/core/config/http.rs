@@ -17,7 +17,7 @@ const RESERVED_HEADERS: [&str; 8] =
 /// How agents connect and authenticate to an HTTP application.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct HttpConfig {
-    /// `None` enables TLS only on ports 443 and 8443.
+    /// The TLS mode. If `None`, TLS is used only on ports 443 and 8443.
     pub tls: Option<HttpTls>,
     pub host: HostHeader,
     /// The secret that holds the client certificate and private key for mTLS.
@@ -93,7 +93,8 @@ impl HttpConfig {
         matches!(self.credentials, Some(HttpCredentials::Ntlm { .. }))
     }
 
-    /// Returns the authority (`HOST[:PORT]`) to send. With `preserve_host`, this is the target's.
+    /// Returns the `HOST[:PORT]` for the `Host` header: the configured name if there is one, and otherwise
+    /// the target's.
     pub fn authority_for(&self, target: &Target) -> String {
         let is_default_port = match self.tls_for(target) {
             HttpTls::Off => target.port() == 80,

@@ -38,7 +38,7 @@ macro_rules! keywords {
         impl std::str::FromStr for $name {
             type Err = $crate::config::KeywordError;
 
-            /// Also accepts hyphens for underscores, as is usual in flag values.
+            /// Parses a keyword. Hyphens may replace underscores, as is usual in flag values.
             fn from_str(text: &str) -> Result<Self, Self::Err> {
                 match text.replace('-', "_").as_str() {
                     $($word => Ok(Self::$variant),)+

@@ -23,7 +23,7 @@ pub struct LoginConfig {
     /// The database to use if the caller names none.
     pub database: Option<AccountName>,
     pub tls: TargetTls,
-    /// Whether connections start with a TLS handshake. `None` decides by the target's port.
+    /// Whether connections start with a TLS handshake. If `None`, the target's port determines this.
     pub implicit_tls: Option<bool>,
 }
 

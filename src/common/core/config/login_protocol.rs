@@ -84,13 +84,13 @@ impl LoginProtocol {
 pub struct ProtocolInfo {
     /// The help text of the protocol's flag in `warren resources create`.
     pub flag_help: &'static str,
-    /// The feature level that a group needs for a resource of this type. A new protocol takes the next level.
+    /// The feature level that a group needs to have a resource of this type. Each new protocol adds a level.
     pub feature_level: u32,
     /// Whether clients can reach a resource at the gateway's main port, by its TLS server name.
     pub routes_by_host_name: bool,
     pub database: DatabaseUse,
-    /// For user names that are comma-separated lists, such as `cn=app,dc=corp`: the lowercase attribute names
-    /// that continue the user name in a flag. If this is empty, user names cannot contain commas.
+    /// The lowercase attribute names, such as `dc`, that may follow a comma within a user name such as
+    /// `cn=app,dc=corp`. Empty if user names cannot contain commas.
     pub user_attributes: &'static [&'static str],
     /// The target ports at which connections start with a TLS handshake, unless `implicit_tls` is set. If this
     /// is empty, the protocol has no such setting.
@@ -105,7 +105,7 @@ pub enum DatabaseUse {
     /// The protocol has no databases, and the `database` setting is rejected.
     Unsupported,
     Optional,
-    /// Every session has a database. The default is the one named after the site's user.
+    /// Every session has a database. By default, it has the same name as the user that agents log in as.
     DefaultsToUser,
 }
 

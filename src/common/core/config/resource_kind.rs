@@ -70,7 +70,7 @@ impl ResourceKind {
         }
     }
 
-    /// The address that agents connect to. `None` for what they serve themselves.
+    /// The address that agents connect to. `None` for folders and commands.
     pub fn target(&self) -> Option<&Target> {
         match self {
             Self::Tcp(target) | Self::Http(target, _) => Some(target),
@@ -100,7 +100,7 @@ impl ResourceKind {
 }
 
 impl fmt::Display for ResourceKind {
-    /// The target, such as `db.corp:5432`, or what agents serve instead, such as `folder invoices`.
+    /// Formats the target, such as `db.corp:5432`, or the folder or command set, such as `folder invoices`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Tcp(target) | Self::Http(target, _) => target.fmt(f),

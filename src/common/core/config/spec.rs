@@ -58,7 +58,8 @@ pub struct ResourceSpec {
     pub r#type: Option<ResourceType>,
     #[serde(skip_serializing_if = "is_default")]
     pub target: Option<String>,
-    /// The settings block of each login protocol. Unknown keys end up here, and fail to deserialize.
+    /// The settings block of each login protocol. Because this field is flattened, it also rejects unknown
+    /// keys.
     #[serde(flatten)]
     pub logins: BTreeMap<LoginProtocol, LoginSpec>,
     #[serde(skip_serializing_if = "is_default")]
@@ -174,7 +175,7 @@ impl TryFrom<String> for Interval {
 }
 
 impl ResourceSpec {
-    /// The types whose settings blocks are set.
+    /// Returns the resource types, such as `http`, for which this spec has a settings block.
     fn present_settings_blocks(&self) -> impl Iterator<Item = ResourceType> {
         ResourceType::all().filter(|kind| match kind {
             ResourceType::Tcp => false,
@@ -226,7 +227,8 @@ impl ResourceSpec {
 }
 
 impl From<&Resource> for ResourceSpec {
-    /// Omits fields that have their default values, except `type` and `policy`.
+    /// Converts a resource to its serialized form. Fields with default values are omitted, except `type` and
+    /// `policy`.
     fn from(resource: &Resource) -> Self {
         let mut spec = Self {
             r#type: Some(resource.resource_type()),

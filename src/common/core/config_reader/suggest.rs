@@ -2,7 +2,7 @@
 
 use std::collections::HashSet;
 
-/// Suggestions cost time proportional to the size of the document, so only this many keys get them.
+/// Maximum number of unknown keys that get a suggestion. Each suggestion searches the whole document.
 const MAX_KEYS_WITH_SUGGESTIONS: usize = 100;
 const MAX_SUGGESTIONS: usize = 3;
 /// Only this many characters of an unknown key are compared.
@@ -17,16 +17,16 @@ pub(super) struct SectionKeys {
 
 #[derive(Debug)]
 pub(super) struct UnknownKey {
-    /// Index of the problem that reports it.
+    /// Index of the config error that reports this key.
     pub(super) problem: usize,
-    /// Index of the section that contains it.
+    /// Index of the section that contains this key.
     pub(super) section: usize,
     pub(super) key: String,
-    /// The keys below it, if its value is a mapping.
+    /// The keys nested under this key, if its value is a mapping.
     pub(super) children: Vec<String>,
 }
 
-/// For each unknown key, the index of its problem and the text to append to that problem's message.
+/// Returns "did you mean" hints for unknown keys, each with the index of the config error to append it to.
 pub(super) fn hints_for_unknown_keys(
     unknown: &[UnknownKey],
     sections: &[SectionKeys],
@@ -43,7 +43,8 @@ pub(super) fn hints_for_unknown_keys(
     unknown.iter().take(MAX_KEYS_WITH_SUGGESTIONS).map(hint).collect()
 }
 
-/// Returns the suggestion, and whether it is certain enough to make a list of valid keys unnecessary.
+/// Returns a "did you mean" hint for an unknown key, and whether the match is close enough that the error
+/// need not list all valid keys.
 fn suggest_key(unknown: &UnknownKey, sections: &[SectionKeys]) -> (String, bool) {
     let section = &sections[unknown.section];
     let key = unknown.key.chars().take(MAX_KEY_LEN).collect::<String>().to_lowercase();
@@ -69,7 +70,7 @@ fn suggest_key(unknown: &UnknownKey, sections: &[SectionKeys]) -> (String, bool)
     }
 }
 
-/// A valid subsection that accepts everything found below the unknown key.
+/// Finds the section that an unknown key may have meant: a sibling in which all of its nested keys are valid.
 fn section_with_same_keys(unknown: &UnknownKey, sections: &[SectionKeys]) -> Option<&'static str> {
     let parent = &sections[unknown.section];
     let accepts_children =
@@ -80,7 +81,8 @@ fn section_with_same_keys(unknown: &UnknownKey, sections: &[SectionKeys]) -> Opt
     })
 }
 
-/// Places above and below `path` where `key` is valid: wrong indentation, or `a.b` written as one key.
+/// Suggests sections above or below `path` in which `key` is valid. This catches wrong indentation, and `a.b`
+/// written as one key.
 fn suggest_other_sections<'a>(
     key: &'a str,
     path: &'a str,
@@ -106,7 +108,7 @@ fn did_you_mean(mut suggestions: Vec<String>) -> String {
     format!(", did you mean {}?", suggestions.join(" or "))
 }
 
-/// Allows one edit per four characters.
+/// Whether `given` is a misspelling of `valid`, with at most about one edit per four characters.
 fn is_typo(given: &str, valid: &str) -> bool {
     strsim::damerau_levenshtein(given, valid) <= ((valid.len() + 1) / 4).max(1)
 }

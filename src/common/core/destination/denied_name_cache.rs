@@ -43,7 +43,7 @@ pub struct DeniedNameCache(BTreeMap<String, CachedLookup>);
 
 #[derive(Debug, Default)]
 struct CachedLookup {
-    /// `None` during a lookup.
+    /// When the next lookup is due, or `None` while one is in progress.
     due: Option<Instant>,
     /// The result of the last successful lookup. `None` until the first lookup has finished.
     addresses: Option<BTreeSet<IpAddr>>,
@@ -89,8 +89,8 @@ impl DeniedNameCache {
         }
     }
 
-    /// Records a failed lookup and keeps the cached addresses. Returns their number on the first failure in a
-    /// row, so that it is logged once.
+    /// Records a failed lookup and keeps the cached addresses. Returns the number of cached addresses, or
+    /// `None` if the previous lookup also failed, so that an outage is logged once.
     pub fn record_failure(&mut self, name: &str, now: Instant) -> Option<usize> {
         let entry = self.0.get_mut(name)?;
         entry.due = Some(now + RETRY_INTERVAL);

@@ -6,7 +6,7 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
 use super::embedded_ipv4;
 
-/// Taken from each provider's documentation.
+/// The networks of cloud metadata services, taken from each provider's documentation.
 const METADATA_NETWORKS: [IpNet; 11] = [
     // Link-local. 169.254.169.254 and fe80::a9fe:a9fe of most clouds, 169.254.170.2 and .23 of Amazon's
     // containers, 169.254.0.23 of Tencent, 169.254.42.42 of Scaleway.

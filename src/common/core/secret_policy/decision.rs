@@ -5,13 +5,13 @@ use thiserror::Error;
 use super::{MinTls, SecretPolicy, SecretUse, ValueKind, VirtualHost};
 use crate::{config::TokenUrl, destination::Target};
 
-/// One use of a secret, as the agent is about to make it.
+/// Describes how the agent is about to use a secret, so that it can be checked against the secret's policy.
 #[derive(Debug, Clone, Copy)]
 pub struct IntendedUse<'a> {
     pub recipient: Recipient<'a>,
     pub usage: &'a SecretUse,
-    /// Every `Host` header and TLS server name that the server is sent. A port must be the target's own, unless
-    /// the policy lists virtual hosts.
+    /// Every `Host` header and TLS server name that will be sent to the server. Unless the policy lists
+    /// virtual hosts, each must match the target's host, and its port if one is given.
     pub virtual_hosts: &'a [&'a str],
     pub method: AuthMethod,
     pub transport: Transport,
@@ -48,7 +48,8 @@ pub enum Transport {
     VerifiedTls,
 }
 
-/// The rule that refused a use. Messages are fixed text, and name the setting that the site can change.
+/// Why a secret's policy refused a use of the secret. Each message is fixed text that names the setting to
+/// change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum PolicyRefusal {
     #[error("its policy does not list this server; the site can add the server to `for`")]

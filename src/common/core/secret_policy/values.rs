@@ -25,7 +25,7 @@ pub enum SecretUse {
     OAuthClient,
     /// A TLS client certificate with its private key.
     ClientCertificate,
-    /// CA certificates against which a resource verifies its target. Nothing is sent.
+    /// CA certificates for verifying a target. They never leave the agent.
     CaBundle,
 }
 
@@ -73,7 +73,7 @@ impl ValueKind {
         }
     }
 
-    /// The uses of a secret whose policy names none.
+    /// The default allowed uses for this kind of value, if the secret's policy lists none.
     pub fn default_uses(self, has_token_url: bool) -> Vec<SecretUse> {
         match self {
             Self::PrivateKey => vec![SecretUse::ClientCertificate],

@@ -138,8 +138,8 @@ impl GroupState {
         self.history.push_back(Arc::new(HistoryEntry { revision, author, via_agent, at_ms, diff, config }));
     }
 
-    /// Removes an agent permanently. This also applies to one that never joined, since its certificate may be
-    /// valid.
+    /// Removes an agent and bars it from rejoining. An agent that never joined is barred too, because its
+    /// certificate may still be valid.
     fn remove_permanently(&mut self, id: AgentId) {
         self.members.remove(&id);
         self.resource_health.remove(&id);

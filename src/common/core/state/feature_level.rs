@@ -43,7 +43,7 @@ impl FeatureLevel {
     /// The level of a new group, which every version supports.
     pub const OLDEST: Self = Self(0);
     pub(super) const TIERS: Self = Self(1);
-    /// Adds [`Proposal::via_agent`](super::Proposal::via_agent).
+    /// The feature level that introduced [`Proposal::via_agent`](super::Proposal::via_agent).
     pub const VIA_AGENT: Self = Self(2);
     pub(super) const OPTIONS: Self = Self(3);
     pub(super) const CALLERS: Self = Self(4);
@@ -52,7 +52,7 @@ impl FeatureLevel {
     pub(super) const OAUTH: Self = Self(7);
     pub(super) const NTLM: Self = Self(9);
     pub(super) const CLIENT_CERTIFICATE: Self = Self(10);
-    /// The level of this binary: the highest of the levels above and those of the login protocols.
+    /// The highest feature level that this binary supports, including the levels of the login protocols.
     pub const NEWEST: Self = {
         let (mut newest, mut index) = (Self::CLIENT_CERTIFICATE.0, 0);
         while index < LoginProtocol::ALL.len() {

@@ -22,8 +22,8 @@ pub struct Proposal {
     pub request: RequestId,
     /// The requester, for history and audit: a user's name, or `agent agt-…`.
     pub author: String,
-    /// The member that forwarded the request from a gateway, or `None` if a member made it itself. The leader
-    /// sets this from [`FeatureLevel::VIA_AGENT`] on.
+    /// The member that forwarded the request from a gateway, or `None` if the request originated at a member.
+    /// The leader sets this only at feature level [`FeatureLevel::VIA_AGENT`] or higher.
     #[serde(default, skip_serializing_if = "Option::is_none", rename = "through")]
     pub via_agent: Option<AgentId>,
     /// The leader's time, milliseconds since the Unix epoch.
@@ -31,7 +31,8 @@ pub struct Proposal {
     pub command: GroupCommand,
 }
 
-/// An operation on a group's state. Every addition here or in [`ConfigEdit`] needs a new [`FeatureLevel`].
+/// An operation on a group's state. Adding a variant to this enum or to [`ConfigEdit`] requires a new
+/// [`FeatureLevel`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum GroupCommand {
@@ -46,9 +47,9 @@ pub enum GroupCommand {
         admin_state: MemberAdminState,
         force: bool,
     },
-    /// The member's share of new sessions.
+    /// Sets a member's weight, which determines its share of new sessions.
     Weight { member: AgentId, weight: u16 },
-    /// The member's tier; lower tiers go first.
+    /// Sets a member's failover tier. Lower tiers are preferred.
     Tier { member: AgentId, tier: u8 },
     /// Adds a member, or updates the name, address and version of an existing one.
     Join { member: AgentId, name: String, peer_address: String, version: String },
@@ -67,12 +68,12 @@ pub enum GroupCommand {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum ConfigEdit {
-    /// Fails when the name is taken.
+    /// Creates a resource. Fails if the name is taken.
     CreateResource {
         name: Name,
         resource: Resource,
     },
-    /// Creates or replaces.
+    /// Creates or replaces a resource.
     PutResource {
         name: Name,
         resource: Resource,
@@ -106,7 +107,7 @@ pub type ProposalResult = Result<AppliedProposal, ProposalRejection>;
 /// A proposal that was applied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AppliedProposal {
-    /// The config's revision afterwards.
+    /// The config revision after the proposal was applied.
     pub revision: Revision,
 }
 
@@ -148,8 +149,8 @@ pub enum ProposalRejection {
     UnknownSecret(Name),
     #[error("a group can have at most {0} secrets")]
     TooManySecrets(usize),
-    /// Rejected before it is proposed, so it never enters the Raft log. The same holds for all variants
-    /// below.
+    /// The value is not a sealed secret. This and all later variants are detected before a proposal enters
+    /// the Raft log.
     #[error("the value is not a sealed secret; encrypt it with the site's public key")]
     SecretNotSealed,
     #[error("agent {0} is not allowed to make this change; make the change through a gateway")]

@@ -16,7 +16,7 @@ pub const MAX_SECRETS: usize = 200;
 pub struct StoredSecret {
     pub text: String,
     pub author: String,
-    /// Milliseconds since the Unix epoch, by the leader's clock.
+    /// When the secret was stored, in Unix milliseconds by the leader's clock.
     pub at_ms: u64,
 }
 

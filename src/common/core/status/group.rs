@@ -7,7 +7,7 @@ use super::{MemberObservations, MemberStatus, pluralize};
 /// The health of a group, from good to bad.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum GroupHealth {
-    /// No member yet.
+    /// The group has no members yet.
     AwaitingSetup,
     Healthy,
     /// Everything works, but one more failure would cause an outage.
@@ -31,7 +31,7 @@ impl GroupHealth {
         }
     }
 
-    /// The value of metric labels.
+    /// The name of this state in metric labels, such as `at_risk`.
     pub const fn metric_label(self) -> &'static str {
         match self {
             Self::AwaitingSetup => "awaiting_setup",

@@ -12,7 +12,7 @@ pub enum MemberStatus {
     /// Enrolled, but not in its group yet.
     AwaitingSetup,
     Active,
-    /// Carries sessions, but something is wrong with it.
+    /// The member carries sessions, but has a problem.
     Degraded,
     /// Has no tunnel that carries data.
     NoResponse,
@@ -38,7 +38,7 @@ impl MemberStatus {
         }
     }
 
-    /// The value of metric labels.
+    /// The name of this status in metric labels.
     pub const fn metric_label(self) -> &'static str {
         match self {
             Self::AwaitingSetup => "awaiting_setup",
@@ -50,7 +50,7 @@ impl MemberStatus {
         }
     }
 
-    /// Whether new sessions may go to it.
+    /// Whether a member with this status may receive new sessions.
     pub const fn is_serving(self) -> bool {
         matches!(self, Self::Active | Self::Degraded)
     }
@@ -59,7 +59,7 @@ impl MemberStatus {
 /// The inputs from which a member's status is computed.
 #[derive(Debug, Clone, Default)]
 pub struct MemberObservations {
-    /// `None` until the group lists the agent as a member.
+    /// The state set by operators, or `None` until the group lists the agent as a member.
     pub admin_state: Option<MemberAdminState>,
     /// Verified tunnels that take new sessions.
     pub tunnels_serving: u32,
@@ -71,15 +71,15 @@ pub struct MemberObservations {
     pub in_drill: bool,
     /// The member's health according to the group's state.
     pub health: HealthState,
-    /// Whether its peers can currently reach it.
+    /// Whether the member's peers can currently reach it.
     pub reachability: PeerReachability,
     /// The member's own measurements of CPU, memory, file descriptors and disk.
     pub usage: HostUsage,
     /// The number of resources that are down from this member but reachable from another.
     pub resources_down: u32,
-    /// How many config revisions it is behind the group.
+    /// How many config revisions the member is behind its group.
     pub revisions_behind: u64,
-    /// Whether it is a Raft voter.
+    /// Whether the member is a Raft voter.
     pub voter: bool,
     /// Why the member cannot participate in its group, such as a full disk. Empty if it can.
     pub error: String,
@@ -88,16 +88,16 @@ pub struct MemberObservations {
 /// A tally of what the peers' recent reports say about one member.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct PeerReachability {
-    /// The number of peers that can reach it.
+    /// The number of peers that can reach the member.
     pub reachable_from: u32,
     /// The number of peers with a recent report.
     pub peers_reporting: u32,
-    /// The number of peers that report that its process has exited.
+    /// The number of peers that report that the member's process has exited.
     pub exit_reports: u32,
 }
 
 impl PeerReachability {
-    /// Whether there are reports, and none of them can reach the member.
+    /// Whether at least one peer has reported, and no reporting peer can reach the member.
     const fn is_unreachable(self) -> bool {
         self.peers_reporting > 0 && self.reachable_from == 0
     }

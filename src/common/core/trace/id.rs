@@ -53,7 +53,8 @@ impl FromStr for TraceId {
     }
 }
 
-/// Domain separation for derived span IDs.
+/// The kind of span whose ID is being derived. It is hashed into the ID, so that different kinds get
+/// different IDs.
 #[derive(Clone, Copy)]
 enum SpanIdDomain {
     Attempt = 1,
@@ -68,24 +69,25 @@ impl SpanId {
         Self::from_u64(trace.low_half())
     }
 
-    /// The ID of `gateway`'s attempt to open session `number` on an agent or peer gateway. A gateway never
-    /// reuses a session number, so every attempt has its own ID.
+    /// Returns the span ID of `gateway`'s attempt to open session `number` on an agent or peer gateway.
+    /// Session numbers are never reused, so every attempt has its own ID.
     pub fn for_attempt(trace: TraceId, gateway: u64, number: u64) -> Self {
         Self::derive(SpanIdDomain::Attempt, trace, [gateway, number])
     }
 
-    /// The ID of an attempt that was not sent because its tunnel had closed. It is entry `position` of the
-    /// routing record `record`.
+    /// Returns the span ID of an attempt to open a session that was never sent, because the tunnel had
+    /// closed. `record` identifies the session's routing record, and `position` the attempt within it.
     pub fn for_unsent_attempt(trace: TraceId, gateway: u64, record: u64, position: u64) -> Self {
         Self::derive(SpanIdDomain::UnsentAttempt, trace, [gateway, record ^ position.rotate_left(56)])
     }
 
-    /// The ID of the receiver's span for this attempt.
+    /// Given the span ID of an attempt to open a session, returns the ID of the child span on the receiving
+    /// agent or gateway.
     pub fn server_span(self, trace: TraceId) -> Self {
         Self::derive(SpanIdDomain::Server, trace, [self.0.get(), 0])
     }
 
-    /// The ID of this span's child for connecting to the target.
+    /// Returns the ID of the child span that covers connecting to the target.
     pub fn dial_span(self, trace: TraceId) -> Self {
         Self::derive(SpanIdDomain::Dial, trace, [self.0.get(), 0])
     }

@@ -14,11 +14,11 @@ use crate::config_reader::SectionReader;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OtlpConfig {
     pub endpoint: Option<CollectorUrl>,
-    /// Default: all traces.
+    /// The fraction of traces to export. Default: all.
     pub sample_ratio: SampleRatio,
-    /// PEM file with the root certificates for a collector on https. Default: the system's.
+    /// PEM file with the CA certificates for an `https://` collector. Default: the system trust store.
     pub ca: Option<PathBuf>,
-    /// Sent with every message. Default: none.
+    /// Headers to send with every export request. Default: none.
     pub headers: Vec<OtlpHeader>,
 }
 
@@ -31,7 +31,7 @@ pub struct OtlpOverrides {
     pub sample_ratio: Option<String>,
     /// `--otlp-ca` or `WARREN_OTLP_CA`.
     pub ca: Option<PathBuf>,
-    /// Each `--otlp-header`.
+    /// The value of each `--otlp-header` flag.
     pub headers: Vec<String>,
     /// `WARREN_OTLP_HEADERS`.
     pub environment_headers: Option<String>,
@@ -43,7 +43,7 @@ impl Default for OtlpConfig {
     }
 }
 
-/// Headers may hold secrets.
+/// Implemented by hand to omit header values, which may be secrets.
 impl fmt::Debug for OtlpOverrides {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("OtlpOverrides").field("endpoint", &self.endpoint).finish_non_exhaustive()

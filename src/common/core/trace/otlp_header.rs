@@ -150,7 +150,7 @@ impl OtlpHeader {
     }
 }
 
-/// `NAME=VALUE` or `NAME=@FILE`, as in a configuration file.
+/// Parses `NAME=VALUE` or `NAME=@FILE`, as written in a config file.
 impl FromStr for OtlpHeader {
     type Err = OtlpHeaderError;
 
@@ -203,7 +203,7 @@ fn validate_value(name: &str, text: &str) -> Result<String, OtlpHeaderError> {
     Ok(text.to_owned())
 }
 
-/// `None` if a percent sign lacks its two hexadecimal digits, or if the result is not UTF-8.
+/// Decodes percent-encoded text. Returns `None` if an escape is malformed or the result is not UTF-8.
 fn percent_decode(text: &str) -> Option<String> {
     let mut parts = text.split('%');
     let mut bytes = parts.next()?.as_bytes().to_vec();

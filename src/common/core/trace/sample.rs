@@ -31,8 +31,8 @@ impl SampleRatio {
         !trace.is_zero() && random >= self.threshold()
     }
 
-    /// The rejection threshold, OpenTelemetry's `th`: a trace is sampled if its random bits are at least
-    /// this.
+    /// Returns OpenTelemetry's rejection threshold (`th`). A trace is sampled if the random 56 bits of its ID
+    /// are at least this value.
     pub fn threshold(self) -> u64 {
         ((1.0 - self.0) * (1_u64 << RANDOM_BITS) as f64) as u64
     }

@@ -9,7 +9,7 @@ use super::{SampleRatio, SpanId, TraceId};
 pub struct Span {
     pub trace: TraceId,
     pub id: SpanId,
-    /// The span that caused it, in this or another process.
+    /// The parent span, which may be in another process.
     pub parent: Option<SpanId>,
     pub name: &'static str,
     pub kind: SpanSide,

@@ -6,10 +6,11 @@ use super::{GatewayHistory, MIN_REBALANCE_DELAY, SlotPhase, TunnelSlot, Uplink};
 use crate::backoff::Backoff;
 
 impl Uplink {
-    /// Picks the gateway with the fewest tunnels, and then the fewest failures. The slot's index breaks ties.
+    /// Picks the gateway to dial: the one with the fewest tunnels, and then the fewest failures. The tunnel's
+    /// `index` breaks ties.
     ///
-    /// A recently drained gateway is avoided only if another one has no failures, because it may be back
-    /// first.
+    /// A recently drained gateway is avoided only if there is a healthy alternative, because it may restart
+    /// before the failing gateways recover.
     pub(super) fn choose_gateway(&self, index: usize, now: Instant) -> usize {
         let count = self.gateways.len();
         let drained = |gateway: &GatewayHistory| gateway.avoid_until.is_some_and(|until| now < until);
@@ -24,7 +25,8 @@ impl Uplink {
         (0..count).min_by_key(cost).unwrap_or(0)
     }
 
-    /// Returns a slot that shares its gateway with another slot, if some gateway has no tunnel.
+    /// Returns the index of a tunnel that could move to an unused gateway, because another tunnel already
+    /// goes to its current one.
     pub(super) fn redundant_slot(&self) -> Option<usize> {
         let settled = |slot: &TunnelSlot| matches!(slot.phase(), SlotPhase::Verified { .. });
         if !self.slots.iter().all(settled)

@@ -15,13 +15,14 @@ const PERMANENT_BACKOFF: Backoff =
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SlotPhase {
-    /// The slot dials at `until`. `refused` is set if the last failure is one that an operator must fix.
+    /// Waiting to dial at `until`. `refused` is set if the last failure is one that an operator must fix.
     Waiting {
         until: Instant,
         refused: bool,
     },
     Dialing,
-    /// Connected, but not yet used by the gateway. `until` is `None` once the connection is being recycled.
+    /// Connected, but not yet used by the gateway. `until` is the deadline for that first use, or `None` once
+    /// it has passed and the connection is being closed.
     Unverified {
         until: Option<Instant>,
     },
@@ -35,9 +36,9 @@ pub(super) struct TunnelSlot {
     phase: SlotPhase,
     gateway: usize,
     epoch: u64,
-    /// The verified connection that is kept until its replacement works.
+    /// The previous connection, which is kept open until its replacement works.
     spare: Option<SpareConnection>,
-    /// When its last verified connection ended.
+    /// When this slot last lost a working connection.
     lost_at: Option<Instant>,
     transient_backoff: Backoff,
     permanent_backoff: Backoff,
@@ -77,7 +78,8 @@ impl TunnelSlot {
         }
     }
 
-    /// Returns the epoch of the spare connection, which can now be closed.
+    /// Records that the gateway has used the current connection. Returns the epoch of the connection that it
+    /// replaces, if any, which can now be closed.
     pub(super) fn on_verified(&mut self, now: Instant) -> Option<u64> {
         if matches!(self.phase, SlotPhase::Dialing | SlotPhase::Unverified { .. }) {
             self.phase = SlotPhase::Verified { since: now };
@@ -85,7 +87,7 @@ impl TunnelSlot {
         self.spare.take().map(|spare| spare.epoch)
     }
 
-    /// Drops the spare connection if it has this epoch, and returns its gateway.
+    /// Forgets the connection that is being replaced if it has this `epoch`, and returns its gateway's index.
     pub(super) fn remove_spare(&mut self, epoch: u64) -> Option<usize> {
         self.spare.take_if(|spare| spare.epoch == epoch).map(|spare| spare.gateway)
     }

@@ -44,8 +44,8 @@ impl AgentCsr {
         Ok(Self { public_key: key, predecessor: None })
     }
 
-    /// Sets the credential that the new certificate replaces, such as the previous certificate's serial.
-    /// [`super::is_successor_of`] checks a serial against it.
+    /// Records which credential the new certificate replaces, such as the previous certificate's serial
+    /// number. It is encoded in the new serial number, where [`super::is_successor_of`] can check it.
     pub fn with_predecessor(self, predecessor: &str) -> Self {
         Self { predecessor: Some(predecessor.to_owned()), ..self }
     }

@@ -166,7 +166,7 @@ fn sign(
     Ok(IssuedCertificate { pem: encode_pem("CERTIFICATE", &der), der, serial: serial_hex, validity })
 }
 
-/// X.509 validity times have one-second resolution.
+/// Rounds `time` down to a whole second, the resolution of X.509 validity times.
 fn truncate_to_seconds(time: SystemTime) -> SystemTime {
     UNIX_EPOCH + Duration::from_secs(time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs())
 }

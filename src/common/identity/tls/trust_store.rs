@@ -102,12 +102,12 @@ pub(super) struct ClientVerifier {
 }
 
 impl ClientVerifier {
-    /// Also accepts clients without a certificate.
+    /// Creates a verifier that accepts clients with a trusted certificate or with no certificate.
     pub(super) fn optional(trust: Arc<TrustStore>) -> Arc<Self> {
         Arc::new(Self { trust, group: None, required: false })
     }
 
-    /// Accepts only agents of one group.
+    /// Creates a verifier that accepts only agents of `group`.
     pub(super) fn group_members(trust: Arc<TrustStore>, group: GroupId) -> Arc<Self> {
         Arc::new(Self { trust, group: Some(group), required: true })
     }

@@ -54,11 +54,12 @@ enum ProxyProtocol {
 #[derive(Clone, PartialEq, Eq)]
 enum PasswordSource {
     Inline(String),
-    /// Reread for each connection, so that a changed password applies without a restart.
+    /// A password file. It is reread for each connection, so that a changed password applies without a
+    /// restart.
     File(PathBuf),
 }
 
-/// Deliberately not `Debug`, because it holds a password.
+/// A proxy's username and password. It does not implement `Debug`, so that the password cannot be logged.
 struct ProxyCredentials {
     user: String,
     password: String,

@@ -34,7 +34,7 @@ pub struct Resolver {
     permits: Arc<Semaphore>,
 }
 
-/// Exists only while a host has a lookup in flight or a cached result.
+/// The lookup in flight and the cached result for one host. It is removed when the host has neither.
 #[derive(Debug, Default)]
 struct HostState {
     in_flight: Option<watch::Receiver<Option<LookupResult>>>,

@@ -9,13 +9,13 @@ use aws_lc_rs::digest;
 use parking_lot::Mutex;
 use warren_core::backoff::Backoff;
 
-/// The same limits as for tunnels.
+/// The backoff after a proxy rejects its credentials: 10 s to 5 minutes, as for tunnels.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(300), Duration::MAX);
 
-/// Identifies a server, a proxy and its credentials, without holding the password.
+/// A hash of a server, a proxy and the proxy's credentials, used as the key for backoff.
 ///
-/// A corrected password is a new route, so it applies at once. The server is included because a proxy may
-/// demand authentication for only some destinations.
+/// Correcting the password changes the key, so the next request is sent at once. The server is included
+/// because a proxy may require authentication for only some destinations.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ProxyRoute(Vec<u8>);
 
@@ -25,7 +25,7 @@ impl ProxyRoute {
     }
 }
 
-/// The routes whose last request was rejected.
+/// Pauses requests through a proxy after it has rejected their credentials.
 pub(super) struct ProxyBackoff(Mutex<BTreeMap<ProxyRoute, RoutePause>>);
 
 struct RoutePause {

@@ -18,7 +18,8 @@ pub struct ClientCertificate {
     pub(super) anchors: Option<Arc<SecretPolicy>>,
 }
 
-/// A secret is not a valid client certificate and key. Causes are omitted because they may quote the secret.
+/// Why a secret is not a valid client certificate and key. Parser errors are omitted because they may quote
+/// the secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum ClientCertificateError {
     #[error("no PEM-encoded certificate found")]

@@ -9,7 +9,7 @@ use rustls::{AlertDescription, CertificateError};
 pub enum TargetTlsError {
     #[error("`{0}` is not a valid TLS server name")]
     Name(String),
-    /// The cause is left out, because a PEM parser's errors quote their input.
+    /// The CA certificates are invalid. The PEM parser's error is omitted because it quotes its input.
     #[error("invalid CA certificate for the target: expected one or more PEM-encoded certificates")]
     Roots,
     #[error("the target's certificate is not trusted by the client certificate's policy")]

@@ -29,13 +29,15 @@ use super::{
 /// The server at the other end of a completed TLS handshake.
 #[derive(Debug)]
 pub struct TlsPeer {
-    /// The end-entity certificate comes first.
+    /// The server's certificate chain, leaf first.
     chain: Vec<CertificateDer<'static>>,
-    /// Recent successes, so that requests on one connection do not each verify the chain.
+    /// The policies and server names that recently passed verification, so that the chain is not verified
+    /// again for each request.
     trusted: Mutex<Vec<(Arc<SecretPolicy>, String)>>,
 }
 
-/// A connection carries at most a client certificate and one other credential.
+/// Maximum number of cached verification results. A connection uses at most two secrets: a client certificate
+/// and one other credential.
 const MAX_CACHED_POLICIES: usize = 2;
 
 impl TlsPeer {
@@ -89,8 +91,8 @@ fn is_trusted(
     })
 }
 
-/// Adds a policy's trust anchors to another verifier. A client certificate is sent during the handshake, so
-/// its policy cannot wait for a [`TlsPeer`].
+/// A server certificate verifier that requires both `inner` and a secret's policy to trust the server. It
+/// protects client certificates, which are sent during the handshake, before a [`TlsPeer`] exists.
 #[derive(Debug)]
 pub(super) struct PolicyVerifier {
     pub(super) inner: Arc<dyn ServerCertVerifier>,

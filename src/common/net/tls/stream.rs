@@ -69,10 +69,11 @@ pub struct TlsStream {
     local_certificate: Option<Arc<CertifiedKey>>,
 }
 
-/// Whether the traffic keys are to be extracted from rustls for Warren's record layer.
+/// Whether the traffic keys may be extracted from rustls, so that Warren's own TLS record layer can take
+/// over.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum KeyExtraction {
-    /// Not allowed, or already done.
+    /// The keys may not be extracted, or have been extracted already.
     Disabled,
     Allowed,
     Requested,
@@ -175,7 +176,8 @@ impl TlsStream {
         }
     }
 
-    /// Whether Warren's record layer protects this connection, or is about to.
+    /// Whether this connection uses, or is about to use, Warren's own TLS record layer instead of the one in
+    /// rustls.
     pub fn has_own_record_layer(&self) -> bool {
         self.key_extraction == KeyExtraction::Requested || matches!(self.records, RecordCodec::Own(_))
     }
@@ -383,7 +385,7 @@ impl TlsStream {
 }
 
 impl Drop for TlsStream {
-    /// Accounts for the last read buffer, which readers may still reference.
+    /// Counts the current read buffer toward the shared buffer limit if readers still reference it.
     fn drop(&mut self) {
         self.plaintext = PlaintextQueue::default();
         self.shared_buffers.replace_buffer(&mut self.incoming, 0);

@@ -8,10 +8,11 @@ use std::{
 use parking_lot::Mutex;
 use rustls::RootCertStore;
 
-/// Reading the store is expensive, and unauthenticated clients can cause requests to the identity provider.
+/// Minimum time between reads of the system trust store. Reading it is expensive, and unauthenticated clients
+/// can trigger it by starting a single sign-on.
 const MIN_RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Returns the system trust store as it was when it was first found to have certificates.
+/// Returns the system trust store. The first nonempty result is cached for the life of the process.
 pub(super) fn system_roots() -> Arc<RootCertStore> {
     static CACHE: RootCache = RootCache::new(Duration::MAX);
     CACHE.get(Instant::now(), load)
@@ -39,7 +40,8 @@ impl RootCache {
         Self { max_age, loaded: Mutex::new(None) }
     }
 
-    /// An empty store is never reused, because it may be the result of a failed read.
+    /// Returns the cached CA certificates, or calls `load` if they are too old. An empty result is never
+    /// reused, because the read may have failed.
     fn get(&self, now: Instant, load: impl FnOnce() -> RootCertStore) -> Arc<RootCertStore> {
         let mut loaded = self.loaded.lock();
         if let Some((at, roots)) = &*loaded

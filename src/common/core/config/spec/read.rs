@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{config::LoginProtocol, config_reader::SectionReader};
 
-/// Takes the keys of a resource from `fields`. The caller finishes the section.
+/// Reads a resource's settings from `fields`. The caller must then call `finish` to report unknown keys.
 pub(in crate::config) fn read_spec(fields: &mut SectionReader<'_>) -> ResourceSpec {
     // Treating these as absent would leave the port open, for example after their contents are commented out.
     for key in
@@ -137,8 +137,8 @@ fn read_tls(fields: &mut SectionReader<'_>) -> Option<TlsSpec> {
     }
 }
 
-/// Reads `{secret: NAME}`. Any other form may be the secret's value, so it is discarded and validation
-/// reports the field.
+/// Reads a secret reference, `{secret: NAME}`. Any other value is discarded, because it may be the secret
+/// itself. Validation later reports the field as invalid.
 fn read_secret_ref(fields: &mut SectionReader<'_>, key: &'static str) -> Option<SecretSpec> {
     let secret = match fields.take(key)? {
         value @ Value::Object(_) => read_nested(fields, key, value, |fields| fields.string("secret")),

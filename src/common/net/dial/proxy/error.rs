@@ -70,8 +70,8 @@ impl ProxyFailure {
         }
     }
 
-    /// Whether an operator must change a setting first. Until then, retries are useless and could lock an
-    /// account.
+    /// Whether this failure persists until an operator changes a setting. Retries are then useless and could
+    /// lock an account.
     pub const fn needs_operator(&self) -> bool {
         matches!(
             self,
@@ -84,7 +84,7 @@ impl ProxyFailure {
     }
 }
 
-/// A [`ProxyError`] that does not name its proxy yet.
+/// A failed connection attempt. It becomes a [`ProxyError`] once the proxy's URL is added.
 #[derive(Debug)]
 pub(super) struct AttemptError {
     pub(super) failure: ProxyFailure,

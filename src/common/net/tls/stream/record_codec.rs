@@ -155,7 +155,8 @@ impl std::fmt::Debug for RecordCodec {
     }
 }
 
-/// Passes small slices to `emit` joined together, and large ones without a copy. Returns the number of bytes.
+/// Passes `slices` to `emit`, joining consecutive small ones unless `separate_records` is set. Returns the
+/// number of bytes consumed.
 fn coalesce_small_slices(
     slices: &[IoSlice<'_>],
     separate_records: bool,

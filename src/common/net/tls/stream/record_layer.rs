@@ -48,7 +48,8 @@ pub(super) struct RecordLayer {
     key_update_at: u64,
     /// The start of a handshake message that spans several records.
     partial_handshake: Vec<u8>,
-    /// Records received without application data since either side last sent some.
+    /// The number of records received without application data. It resets when either side sends application
+    /// data.
     empty_records: u32,
     received_close_notify: bool,
     /// The first error. All later reads and writes fail with it.

@@ -12,9 +12,10 @@ use std::{
 use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
 
-/// Limit per connection, about 8 MiB.
+/// Maximum number of old read buffers (about 8 MiB) that the readers of one connection may keep allocated.
 pub(super) const MAX_SHARED_BUFFERS: usize = 32;
-/// Limit per process, about 64 MiB. Beyond it, all connections return copies.
+/// Maximum number of read buffers of closed connections (about 64 MiB) that readers may keep allocated. At
+/// this limit, all connections copy data for their readers instead of sharing buffers.
 const MAX_ORPHANED_BUFFERS: usize = 256;
 const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -24,8 +25,8 @@ static ORPHANS: OrphanedBuffers = OrphanedBuffers::new();
 #[derive(Debug, Default)]
 pub(super) struct SharedBuffers(Vec<Bytes>);
 
-/// Buffers of closed connections. Sessions outlive their tunnel, so a peer could otherwise evade the limit by
-/// reconnecting.
+/// Read buffers of closed connections that readers still reference. They are counted so that a peer cannot
+/// evade the per-connection limit by reconnecting.
 struct OrphanedBuffers {
     count: AtomicUsize,
     /// The buffers, and the time of the last sweep.
