@@ -43,8 +43,9 @@ impl Actor {
     }
 }
 
-/// A request extension for methods that need no API token. The handler cancels the token once the whole body
-/// has arrived. From then on, the request is not dropped to make room for other anonymous requests.
+/// A request extension that signals that an anonymous request's whole body has arrived. The handler signals
+/// this by canceling the `CancellationToken`. From then on, the request cannot be evicted to make room for
+/// other anonymous requests.
 #[derive(Debug, Clone, Default)]
 pub(super) struct BodyReceived(pub(super) CancellationToken);
 

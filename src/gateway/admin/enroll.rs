@@ -139,7 +139,8 @@ impl EnrollmentService {
         })
     }
 
-    /// Counts a request against the limit of its verified credential, which no other client can use up.
+    /// Counts a request against the rate limit for its verified credential and source address. Fails if the
+    /// limit is exceeded.
     fn check_rate_limit(&self, credential: String, from: SocketAddr) -> Result<(), Problem> {
         if self.rate_limit.lock().admit((credential, client_source_address(from.ip())), Instant::now()) {
             return Ok(());
@@ -148,10 +149,11 @@ impl EnrollmentService {
         Err(Problem::new(Code::ResourceExhausted, "rate_limited", message))
     }
 
-    /// Verifies a token's signature and returns its claims, with the error to report if it has expired.
+    /// Verifies a token's signature and returns its claims. For an expired token, also returns the error to
+    /// report.
     ///
-    /// Expiry alone is not fatal: an agent that enrolled in time may be approved later, and only the store
-    /// knows that.
+    /// Expiry alone is not fatal: an agent that enrolled in time may be approved after its token expires, and
+    /// only the store has a record of that.
     fn verify_token(&self, text: &str, now: SystemTime) -> Result<(TokenClaims, Option<Problem>), Problem> {
         match self.token_key.verify(text, now) {
             Ok(claims) => Ok((claims, None)),

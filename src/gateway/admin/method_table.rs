@@ -21,13 +21,14 @@ pub(super) struct MethodSpec {
     pub(super) is_mutating: bool,
 }
 
-/// What a request refers to. Its name is always the first field of the message.
+/// The kind of object that a request names, which determines the gateway that handles it. The object's name
+/// is always the first field of the request message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum RoutingTarget {
     Group,
     Agent,
-    /// An agent that needs its own tunnel to the gateway. A tunnel from another agent of its group is not
-    /// enough.
+    /// An agent that must itself be connected to the gateway that handles the request. A tunnel from another
+    /// agent of its group is not enough.
     ConnectedAgent,
 }
 

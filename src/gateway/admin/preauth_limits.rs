@@ -33,7 +33,7 @@ pub(super) struct ApiState {
 #[derive(Debug)]
 struct AuditRateLimits {
     user_failures: RateLimit<(UserId, IpAddr)>,
-    /// Audit entries for failed sign-ins, per source and in total.
+    /// Rate limit on audit entries for failed sign-ins, per source address.
     sign_in_failures: RateLimit<IpAddr>,
     all_sign_in_failures: RateLimit<()>,
 }

@@ -115,8 +115,8 @@ impl Alert {
         if self.expected { GRACEFUL_STOP_PENDING_MS } else { self.kind.pending_period_ms() }
     }
 
-    /// Returns whether this alert hides the condition behind `other`, as a group that is down hides an
-    /// unreachable resource. `other` then must not be reported as resolved.
+    /// Returns whether this alert masks `other`, which then must not be reported as resolved. For example,
+    /// while a group is down, it is unknown whether its resources have recovered.
     pub(crate) fn blocks_resolution_of(&self, other: &Self) -> bool {
         match self.kind {
             AlertKind::GroupDown => {

@@ -20,9 +20,11 @@ const MAX_RESOLVE_DELAY_DOUBLINGS: u32 = 6;
 const FLAP_WINDOW_MS: u64 = 1_800_000;
 /// How long a resolution may be held back to be reported together with others in the same group.
 const RESOLVE_BATCH_WINDOW_MS: u64 = 30_000;
-/// Minimum age at which a pending alert fires early, together with another alert of its group.
+/// When an alert fires, other pending alerts of its group fire early with it if they have been active for at
+/// least this long.
 const EARLY_FIRE_MIN_AGE_MS: u64 = 1_000;
-/// An alert may fire early with others only if its pending period is at most this long.
+/// Only alerts whose pending period is at most this long may fire early, together with another alert of their
+/// group.
 const EARLY_FIRE_MAX_PENDING_MS: u64 = 15_000;
 
 /// The alerts of one group that fired or resolved, and those that are still firing.
@@ -144,8 +146,8 @@ impl AlertTracker {
         });
     }
 
-    /// Returns the keys of the alerts to resolve now. Waits for others that are about to resolve, unless a
-    /// notification is being sent anyway.
+    /// Returns the keys of the alerts to resolve now. To batch resolutions, returns none while more alerts
+    /// are about to resolve, unless a notification is being sent anyway (`is_notifying`).
     fn keys_to_resolve(&self, now_ms: u64, is_notifying: bool) -> Vec<String> {
         let cleared_for = |fired: &FiredAlert| now_ms.saturating_sub(fired.cleared_ms.unwrap_or(now_ms));
         let firing = || self.fired.iter().filter(|(_, fired)| fired.resolved_ms.is_none());

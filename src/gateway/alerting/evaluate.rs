@@ -50,8 +50,8 @@ pub(crate) enum GroupEvaluation {
     /// The group's agents may still be reconnecting, or it has no enabled agents.
     Unknown,
     Connected(Vec<Alert>),
-    /// No agent of the group is connected to this gateway. The alerts apply only if that is true of all
-    /// gateways.
+    /// No agent of the group is connected to this gateway. The contained alerts apply only if no other
+    /// gateway has a connected agent either.
     Disconnected(Vec<Alert>),
 }
 

@@ -72,7 +72,7 @@ struct InFlightNotification {
     notification: Notification,
     attempts: u32,
     next_attempt_ms: u64,
-    /// Email recipients that still need the notification. Empty means all of them.
+    /// Email recipients that have not received the notification yet. An empty list means all recipients.
     remaining: Vec<String>,
 }
 
@@ -198,7 +198,7 @@ impl Outbox {
 
 impl AlertChanges {
     /// Merges `later` into these undelivered changes. An alert that fired and then resolved is reported only
-    /// as resolved. One that resolved and then fired again is reported as still firing.
+    /// as resolved. An alert that resolved and then fired again is reported as still firing.
     fn merge(mut self, later: Self) -> Self {
         let has = |list: &[FiredAlert], fired: &FiredAlert| {
             let key = fired.alert.key();

@@ -8,7 +8,7 @@ const SECRET_PREFIX: &str = "whsec_";
 /// Allowed length of a decoded secret, in bytes.
 const SECRET_LENGTHS: std::ops::RangeInclusive<usize> = 24..=64;
 
-/// The webhook secret is malformed. The message never includes the secret.
+/// The error for a malformed webhook secret. The message never includes the secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[error("expected `whsec_` followed by 24 to 64 base64-encoded bytes")]
 pub(crate) struct InvalidWebhookSecret;

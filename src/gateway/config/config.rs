@@ -161,7 +161,7 @@ pub struct LogConfig {
 /// The source of the operator key, which encrypts the secrets in the store.
 #[derive(Clone, PartialEq, Eq)]
 pub enum OperatorKeySource {
-    /// The key itself, from the environment.
+    /// The operator key itself, taken from an environment variable.
     Inline(String),
     File(PathBuf),
 }
@@ -195,12 +195,12 @@ pub struct GatewayOverrides {
     pub ready_file: Option<PathBuf>,
     pub store: Option<String>,
     pub store_password_file: Option<PathBuf>,
-    /// Can only be set in the environment.
+    /// The store's password. It has no flag, and can only be set with an environment variable.
     pub store_password: Option<String>,
     pub ingress_host: Option<String>,
     pub ingress_ports: Option<String>,
     pub operator_key_file: Option<PathBuf>,
-    /// Can only be set in the environment.
+    /// The operator key. It has no flag, and can only be set with an environment variable.
     pub operator_key: Option<String>,
     pub drain_timeout: Option<String>,
     pub threads: Option<String>,

@@ -62,8 +62,8 @@ impl From<tonic::Status> for ControlError {
     }
 }
 
-/// Runs the agent's control session on `tunnel` whenever no other tunnel of the agent does. The caller drops
-/// this future when the tunnel closes.
+/// Runs the agent's control session on `tunnel`, and restarts it when it ends. Waits while another of the
+/// agent's tunnels carries the control session. The caller drops this future when the tunnel closes.
 pub(crate) async fn run_control_sessions(registry: Registry, store: Store, tunnel: Arc<AgentTunnel>) {
     let group = registry.get_or_create_group(tunnel.group);
     loop {

@@ -93,7 +93,8 @@ pub struct CallersConfig {
     pub tunnel_budget: Budget,
     /// The parent domain of the resources' host names.
     pub domain: Option<Domain>,
-    /// Whether clients from a resource's allowed networks need no token at its host name.
+    /// Whether clients in a resource's allowed networks may connect to the resource's host name without a
+    /// token.
     pub trust_source_networks: bool,
     /// The port of the gateway's public URL, which a load balancer may map to the listening port.
     pub public_port: Option<u16>,
@@ -157,7 +158,8 @@ impl Callers {
         &self.unauthenticated
     }
 
-    /// Admits a connection that was just accepted. It holds the ticket until it authenticates or closes.
+    /// Adds a newly accepted connection to the pool of unauthenticated connections. The connection holds the
+    /// returned ticket until it authenticates or closes.
     pub(crate) fn admit_unauthenticated(&self, remote_addr: SocketAddr) -> Ticket {
         self.unauthenticated.admit(remote_addr.ip())
     }
@@ -167,7 +169,8 @@ impl Callers {
         self.logins.detect_protocol(first_byte)
     }
 
-    /// Spawns a task to serve a connection to the main port whose protocol was [detected](Self::detect).
+    /// Spawns a task to serve a connection to the main port whose login protocol was detected from its first
+    /// byte.
     pub(crate) fn serve_detected_login(
         &self,
         socket: TcpStream,

@@ -93,8 +93,9 @@ pub struct DispatchLimits {
     pub agent_wait_timeout: Duration,
     /// How long an agent may take to connect to the target. Default 5 s.
     pub open_timeout: Duration,
-    /// Extra time for the open request and its response to travel. Default 1.5 s, which is less than the
-    /// tunnel allows. If it expires, the outcome of the attempt is unknown.
+    /// Time allowed in addition to `open_timeout` for the open request and its response to cross the network.
+    /// If it expires, the outcome of the attempt is unknown. Default 1.5 s, which is shorter than the
+    /// tunnel's own timeout.
     pub response_grace: Duration,
     /// Maximum number of concurrent sessions. Further callers are reset. One group or source address may use
     /// at most four fifths of them.
@@ -137,9 +138,10 @@ struct DispatcherInner {
 /// The two phases of gateway shutdown, as they affect callers.
 #[derive(Debug, Clone, Default)]
 pub struct ShutdownPhases {
-    /// Callers stop waiting for an agent, because agents are moving to other gateways.
+    /// Canceled when draining starts. Callers then stop waiting for an agent, because agents are moving to
+    /// other gateways.
     pub drain: CancellationToken,
-    /// Callers that have not reached their target are reset.
+    /// Canceled when draining ends. Callers that have not reached their target are then reset.
     pub stop: CancellationToken,
 }
 
@@ -175,10 +177,10 @@ struct SessionOpenOptions<'a> {
     open_timeout: Duration,
     /// No retry starts later than this after the caller connected.
     retry_window: Duration,
-    /// No authenticated caller is waiting for this session: do not retry, and do not count a failure toward
-    /// ejecting the agent.
+    /// Whether the session is opened without an authenticated caller waiting for it. Such a session is not
+    /// retried, and its failure does not count toward ejecting the agent.
     is_best_effort: bool,
-    /// The early data may safely reach a target twice.
+    /// Whether the caller's early data may safely be sent to a target twice.
     is_idempotent: bool,
     /// Data for the agent that precedes the caller's bytes, such as login parameters. May be empty. It never
     /// reaches a target, so it can always be replayed.
@@ -314,8 +316,8 @@ impl DispatcherInner {
         })
     }
 
-    /// Returns whether the resource's allowed networks include this source address. An unknown resource fails
-    /// later.
+    /// Returns whether the resource's allowed networks include this source address. Returns `true` for an
+    /// unknown resource, which is rejected later, during routing.
     fn allows_source(&self, key: &ResourceKey, from: IpAddr) -> bool {
         let view = self.registry.get_or_create_group(key.group).view();
         let known = view.as_ref().and_then(|view| view.resources.get(&key.resource));

@@ -131,23 +131,23 @@ struct IngressInner {
     /// Handles callers of resources whose protocol the gateway terminates.
     logins: OnceLock<Callers>,
     tasks: TaskTracker,
-    /// Stops all accept loops.
+    /// Canceled to stop all accept loops.
     stop: CancellationToken,
 }
 
 #[derive(Debug)]
 struct ResourceListener {
-    /// `None` while the port is being chosen.
+    /// The listen address, or `None` while the port is being chosen.
     address: Option<SocketAddr>,
-    /// Stops the accept loop, or the attempts to bind.
+    /// Canceled to stop this listener's accept loop, or its attempts to bind.
     stop: CancellationToken,
-    /// Stops the attempts to bind an address that is in use. `None` once it is bound.
+    /// Canceled to stop retrying an address that is in use. `None` once the address is bound.
     bind_retry: Option<CancellationToken>,
     /// A [`Reservation`] holds this listener.
     reserved: bool,
     /// The store had this listener when it was last read.
     seen_in_store: bool,
-    /// False while the port refuses connections.
+    /// Whether the port accepts connections. While this is false, they are refused.
     accepting: watch::Sender<bool>,
 }
 

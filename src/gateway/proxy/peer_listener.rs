@@ -154,13 +154,13 @@ impl PeerListener {
         Ok(response)
     }
 
-    /// Runs the admission check, and returns the rejection's metric label.
+    /// For tests: checks whether the peer gateway is authorized. The error is the rejection's metric label.
     #[cfg(test)]
     async fn check_peer(&self, identity: &GatewayIdentity) -> Result<(), &'static str> {
         self.inner.authorize_peer(identity).await.map_err(|rejection| rejection.metric_reason().as_str())
     }
 
-    /// Serves a tunnel that the test drives.
+    /// For tests: accepts sessions on a tunnel that the test has set up.
     #[cfg(test)]
     async fn accept_sessions(&self, tunnel: &TunnelHandle, api: &Router) {
         self.inner.accept_sessions(tunnel, api).await;

@@ -52,7 +52,8 @@ struct PeerGatewaysInner {
     throttle: ForwardThrottle,
     /// Incremented whenever a tunnel to a peer comes up.
     connected: watch::Sender<u64>,
-    /// The limits for each peer. They outlive a tunnel, because its sessions resume on the next one.
+    /// The limits for each peer gateway. They are kept when a tunnel closes, because its sessions resume on
+    /// the next tunnel.
     limits: RwLock<BTreeMap<GatewayId, PeerLimits>>,
     /// The session state of all outbound peer tunnels.
     bundles: OnceLock<Bundles>,
@@ -85,7 +86,7 @@ pub struct PeerGateway {
 /// Divides the capacity of the tunnel to one peer fairly among groups.
 #[derive(Debug, Clone)]
 pub(crate) struct PeerLimits {
-    /// Open requests that are waiting for a response.
+    /// Limits the session open requests that are waiting for the peer's response, per group.
     pub(crate) opens: KeyedLimiter<GroupId>,
     pub(crate) sessions: KeyedLimiter<GroupId>,
 }
@@ -193,7 +194,7 @@ impl PeerGateways {
         metrics::set_connected_peers(tunnels.len());
     }
 
-    /// Drops the limiters of gateways that no longer exist. Outstanding permits stay valid.
+    /// Drops the limiters of all gateways that are not in the given set. Outstanding permits stay valid.
     pub(crate) fn prune_peer_limits(&self, of: &BTreeSet<GatewayId>) {
         self.inner.limits.write().retain(|gateway, _| of.contains(gateway));
     }

@@ -345,7 +345,7 @@ impl Registry {
         groups.entry(group).or_insert_with(|| Arc::new(GroupEntry::new(group, Instant::now()))).clone()
     }
 
-    /// Copies the list, so that its lock is not held while a group is locked.
+    /// Returns a copy of the list of groups, so that the list's lock is not held while a group is locked.
     fn all_groups(&self) -> Vec<Arc<GroupEntry>> {
         self.inner.groups.read().values().cloned().collect()
     }

@@ -129,8 +129,8 @@ impl SessionLog {
         }
     }
 
-    /// Returns the matching sessions, open ones first and then newest first. Also returns the number of open
-    /// sessions of local callers in the groups that `filter.within` allows.
+    /// Returns the matching sessions, open ones first and then newest first. Also returns the total number of
+    /// open sessions in the groups of `filter.within`, excluding sessions that peer gateways forwarded.
     pub fn list(&self, filter: &SessionFilter) -> (Vec<SessionRecord>, usize) {
         self.search(filter).finish()
     }
@@ -173,7 +173,7 @@ impl SessionLog {
         self.spans.is_enabled()
     }
 
-    /// Starts and lists the record of a caller that has just connected.
+    /// Creates the session record for a caller that has just connected, and adds it to the session list.
     pub fn begin(
         &self,
         key: &ResourceKey,
@@ -199,9 +199,9 @@ impl SessionLog {
         recorder
     }
 
-    /// Like [`Self::begin`], for a session that a peer gateway forwarded. The peer already lists and counts
-    /// the session, and retries while there is no agent, so this record is listed only once an agent is
-    /// tried.
+    /// Like [`Self::begin`], for a session that a peer gateway forwarded. The record enters the session list
+    /// only once an agent is tried, because the peer already lists the session and retries while there is no
+    /// agent.
     ///
     /// `parent_span` is the peer's span for the forwarding attempt.
     pub(crate) fn begin_forwarded(
@@ -215,7 +215,8 @@ impl SessionLog {
         self.new_recorder(key, label, None, Some(parent_span), caller, trace)
     }
 
-    /// A local session has `meters`, and a forwarded one has `parent_span`.
+    /// Creates a recorder whose session is not in the session list yet. `meters` is set for a local session,
+    /// and `parent_span` for a forwarded one.
     fn new_recorder(
         &self,
         key: &ResourceKey,

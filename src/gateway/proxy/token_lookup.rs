@@ -23,9 +23,10 @@ use tokio::{
 use warren_core::{id::Name, rate_limit::RateLimit};
 use warren_store::{CallerRecord, Store, StoreError, UserRecord, clock::now_s};
 
-/// Store lookups per second for tokens that the snapshot does not know as valid.
+/// Maximum number of store lookups per second for tokens that are not valid in the in-memory snapshot.
 const DIRECT_LOOKUPS_PER_SECOND: u32 = 20;
-/// The pause between two snapshots is this many times as long as the last read took, within the bounds below.
+/// After the token snapshot is reloaded, the next reload waits this many times as long as the read took,
+/// clamped between `MIN_PAUSE` and `MAX_PAUSE`.
 const PAUSE_FACTOR: u32 = 4;
 const MIN_PAUSE: Duration = Duration::from_millis(200);
 const MAX_PAUSE: Duration = Duration::from_secs(2);
@@ -49,7 +50,7 @@ pub struct TokenLookup(Arc<TokenLookupInner>);
 struct TokenLookupInner {
     store: Store,
     state: Mutex<TokenLookupState>,
-    /// The earliest time for the next snapshot. Locked while one is read.
+    /// The earliest time at which the token snapshot may be reloaded. The lock is held during a reload.
     not_before: tokio::sync::Mutex<Instant>,
 }
 
@@ -118,10 +119,11 @@ impl TokenLookup {
         })
     }
 
-    /// Finds a token in the store or in the snapshot, as the module documentation describes.
+    /// Finds a token's owner in the store or, if direct lookups are over their rate limit, in a freshly
+    /// reloaded snapshot.
     ///
-    /// `in_snapshot` returns the key of the matching entry. `in_store` runs only if the store is to be asked
-    /// directly.
+    /// `in_snapshot` returns the hash of the matching token in a snapshot. `in_store` is the direct lookup,
+    /// and is awaited only if needed.
     async fn look_up(
         &self,
         in_snapshot: impl Fn(&TokenSnapshot) -> Option<TokenHash>,

@@ -46,8 +46,8 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 const ECHO_TIMEOUT: Duration = Duration::from_secs(2);
 /// A tunnel is closed after this many consecutive failed echo checks, even if it still answers pings.
 const MAX_ECHO_FAILURES: u32 = 2;
-/// With this factor, one group gets at most half of all tunnels. Its registration token can enroll any number
-/// of agents.
+/// The factor for the fair-share limiter. A value of 1 lets one group use at most half of the tunnel limit.
+/// The cap is needed because a group's registration token can enroll any number of agents.
 const FAIR_SHARE_FACTOR: usize = 1;
 /// How long a tunnel may outlive its agent's newest certificate, in seconds.
 const EXPIRY_GRACE_S: u64 = 300;
@@ -163,7 +163,7 @@ impl AgentTunnels {
         self.inner.registry.tunnels().iter().map(|tunnel| tunnel.handle.clone()).collect()
     }
 
-    /// Serves a tunnel that the test drives.
+    /// For tests: serves a tunnel that the test has set up.
     #[cfg(any(test, feature = "testing"))]
     pub async fn run_tunnel(&self, handle: TunnelHandle, identity: PeerIdentity) {
         self.inner.run_tunnel(handle, identity).await;

@@ -22,8 +22,8 @@ use crate::registry::{AgreedView, Registry};
 /// Delay that batches a burst of changes into one store write.
 const DEBOUNCE: Duration = Duration::from_millis(200);
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
-/// Minimum time between two writes of a view, per resource in it. The largest view is written at most every
-/// two seconds.
+/// Minimum time between two store writes of a group's view, multiplied by the number of resources in the
+/// view. For the largest view, that comes to two seconds.
 const WRITE_INTERVAL_PER_RESOURCE: Duration = Duration::from_millis(2);
 
 /// The last saved view of a group.
@@ -39,8 +39,8 @@ impl SavedView {
         Self { content: agreed.content_hash, electorate: agreed.electorate, next_write_at }
     }
 
-    /// Returns whether saving a newer view can wait. A change of epoch or voters cannot, because it
-    /// determines which agents a restarted gateway trusts.
+    /// Returns whether saving a newer view can be postponed. A change of epoch or voters must be saved
+    /// immediately, because it determines which agents a restarted gateway trusts.
     fn can_defer_save(&self, newer: &VoterSet, now: Instant) -> bool {
         now < self.next_write_at
             && (newer.epoch, &newer.voters) == (self.electorate.epoch, &self.electorate.voters)

@@ -149,11 +149,11 @@ struct GatewayComponents {
 /// One cancellation token for each stage of a shutdown.
 #[derive(Debug, Clone, Default)]
 struct ShutdownTokens {
-    /// Stops accepting callers and tunnels.
+    /// Canceled to stop accepting callers and tunnels.
     drain: CancellationToken,
-    /// Resets callers that are still waiting for a session.
+    /// Canceled to reset callers that are still waiting for a session.
     terminate: CancellationToken,
-    /// Closes the main listener.
+    /// Canceled to close the main listener.
     stop: CancellationToken,
 }
 

@@ -50,11 +50,11 @@ pub async fn with_client_address<T>(address: SocketAddr, future: impl Future<Out
     CLIENT_ADDRESS.scope(address, future).await
 }
 
-/// Writes an entry for an action that no user performed. `actor` is `token tok-…`, `agent agt-…` or the
+/// Writes an audit entry for an action that no user performed. `actor` is `token tok-…`, `agent agt-…` or the
 /// gateway.
 ///
-/// The entry belongs to the group of the first ID in `actor` or `subject`. Errors are handled as in
-/// [`append`].
+/// The entry is attributed to a group by looking up the first ID that appears in `actor` or `subject`. Errors
+/// are handled as in [`append`].
 pub async fn write(store: &Store, actor: &str, action: &str, subject: &str, outcome: &str) {
     write_entry_with_changes(store, actor, action, subject, outcome, Vec::new()).await;
 }

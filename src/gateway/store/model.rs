@@ -34,7 +34,7 @@ pub struct CustomerRecord {
 pub struct GroupRecord {
     pub id: GroupId,
     pub name: Name,
-    /// `None` if the group belongs to no customer.
+    /// The customer that owns the group, if any.
     pub customer: Option<CustomerRef>,
     pub created_s: u64,
     /// The current token generation. Tokens of earlier generations cannot enroll agents.
@@ -112,9 +112,10 @@ pub struct AgentRecord {
     /// has presented one.
     pub last_credential: String,
     pub last_credential_s: u64,
-    /// When its identity was detected as cloned.
+    /// When the agent's identity was found to be cloned, in Unix seconds.
     pub cloned_s: Option<u64>,
-    /// When it was approved. 0 while it awaits approval, and `None` if it needs none.
+    /// When the agent was approved, in Unix seconds. 0 while it awaits approval, and `None` if it needs no
+    /// approval.
     pub approved_s: Option<u64>,
     /// The CA generation that the agent is known to trust, judging by the certificate it presented.
     pub ca_generation: u64,
@@ -198,11 +199,11 @@ pub struct Revocation {
 pub struct TokenRecord {
     pub id: TokenId,
     pub group: GroupId,
-    /// `None` if the group belongs to no customer.
+    /// The customer that owns the token's group, if any.
     pub customer: Option<CustomerId>,
     pub created_s: u64,
     pub expires_s: u64,
-    /// `None` means unlimited.
+    /// How many agents may enroll with the token. `None` means unlimited.
     pub max_uses: Option<u32>,
     pub uses: u32,
     pub generation: u32,

@@ -45,8 +45,8 @@ impl ScopedApi {
         Ok(ids.first().copied())
     }
 
-    /// Lists the valid credentials in the requester's scope that `user` issued. With `revoke`, also deletes
-    /// the callers and revokes the registration tokens among them.
+    /// Lists the valid credentials that `user` issued, within the requester's scope. If `revoke` is set, also
+    /// deletes the listed callers and revokes the listed registration tokens.
     ///
     /// # Errors
     /// Fails if the store fails. Repeating the request revokes the remainder.

@@ -19,10 +19,10 @@ use crate::{auth::Actor, error::Problem};
 
 /// A resource's listen port that is set aside for a pending config change and does not accept callers yet.
 pub(crate) enum PreparedPort {
-    /// The resource had no port before.
+    /// A newly reserved port, for a resource that had none.
     New(Reservation),
     Moved(Name, ListenerMove),
-    /// The port belongs to another resource of the group, which the same change removes.
+    /// A port taken over from another resource of the group, which the same config change removes.
     Inherited {
         new_owner: Name,
         old_owner: Name,

@@ -35,8 +35,9 @@ impl ScopedApi {
         Ok(group)
     }
 
-    /// Finds a group to delete. Unlike in [`Self::find_group`], a global user must name a customer's group as
-    /// `CUSTOMER/NAME`, so that a repeated request cannot delete another group with the same name.
+    /// Finds a group to delete. This is stricter than [`Self::find_group`]: a user with global scope must
+    /// name a customer's group as `CUSTOMER/NAME`, so that a repeated request cannot delete another
+    /// customer's group with the same name.
     pub(crate) async fn find_group_by_scoped_name(&self, text: &str) -> Result<GroupRecord, Problem> {
         let group = scoped_name::find_by_scoped_name(self.store.groups().await?, text, self.store.scope())?;
         self.find_group(&group.id.to_string()).await

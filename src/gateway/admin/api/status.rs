@@ -159,8 +159,8 @@ impl GroupOverview {
         self.agent_health(agent).is_some_and(|health| health.status.is_serving())
     }
 
-    /// Whether an agent has probed every resource as of `revision`. An agent that does not report its
-    /// progress counts as done.
+    /// Whether an agent has probed every resource in config revision `revision` or later. Also true for an
+    /// agent that does not report its progress.
     pub(crate) fn has_probed_revision(&self, agent: AgentId, revision: Revision) -> bool {
         let member = self.observed.as_ref().and_then(|observed| observed.members.get(&agent));
         let report = member.and_then(|member| member.snapshot.as_deref());

@@ -5,9 +5,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// How long an identical rejection gets no further entry.
+/// After a rejection is audited, identical rejections get no audit entry for this long.
 const DEDUP_INTERVAL: Duration = Duration::from_secs(3_600);
-/// Maximum number of tracked rejections. Beyond it, new ones get no entry until old ones expire.
+/// Maximum number of rejections tracked for deduplication. While the table is full, new rejections get no
+/// audit entry.
 const MAX_TRACKED: usize = 4_096;
 
 #[derive(Debug, Default)]

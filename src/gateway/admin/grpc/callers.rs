@@ -294,7 +294,8 @@ impl ScopedApi {
     }
 }
 
-/// Limits an expiration time to `max` from now. `None` means never and unlimited, respectively.
+/// Caps the expiration time `expires_s` at `max` after `now_s`. An expiration time of `None` means never, and
+/// a `max` of `None` means no cap.
 fn cap_expiry(expires_s: Option<u64>, max: Option<Duration>, now_s: u64) -> Option<u64> {
     expires_s.into_iter().chain(max.map(|max| now_s + max.as_secs())).min()
 }

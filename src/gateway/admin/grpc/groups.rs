@@ -22,7 +22,8 @@ mod list;
 
 use list::GroupSummary;
 
-/// The token generation of a new group.
+/// The initial value of a group's token generation, a counter that is incremented to invalidate all of its
+/// registration tokens.
 const FIRST_GENERATION: u32 = 1;
 
 #[tonic::async_trait]

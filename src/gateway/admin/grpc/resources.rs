@@ -39,7 +39,7 @@ mod probe;
 
 /// Maximum length of a description, in bytes. Gateways truncate longer ones that agents report.
 pub(crate) const MAX_DESCRIPTION_BYTES: usize = 1_000;
-/// How often an update is attempted when it conflicts with concurrent config changes.
+/// Maximum number of attempts for an update that conflicts with concurrent config changes.
 const MAX_UPDATE_ATTEMPTS: u32 = 5;
 /// How long the response to a create request waits for the agents' first health check.
 const FIRST_PROBE_TIMEOUT: Duration = Duration::from_secs(3);

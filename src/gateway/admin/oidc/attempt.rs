@@ -63,7 +63,7 @@ impl SignInAttempt {
         URL_SAFE_NO_PAD.encode(bearer_secret::hash_secret(&self.pkce_verifier()))
     }
 
-    /// Derives a value from the seed with a one-way hash.
+    /// Derives a value, such as the nonce, by hashing this sign-in attempt's random seed with `purpose`.
     fn derive_value(&self, purpose: &str) -> String {
         URL_SAFE_NO_PAD.encode(bearer_secret::hash_secret(&format!("{purpose} {}", self.seed)))
     }

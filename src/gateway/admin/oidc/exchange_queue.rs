@@ -28,19 +28,21 @@ use super::{
 
 const MAX_EXCHANGES: usize = 32;
 const MAX_EXCHANGES_PER_ADDRESS: usize = 8;
-/// An exchange holds its permits at least this long, even if it fails or is canceled. This turns the
-/// concurrency limits into rate limits: 80 exchanges per second for an address, and 320 in total.
+/// Minimum time for which an authorization code exchange holds its permits, even if it fails or is canceled.
+/// This turns the concurrency limits into rate limits: 80 exchanges per second for an address, and 320 in
+/// total.
 const MIN_HOLD_TIME: Duration = Duration::from_millis(100);
-/// Beyond this many waiting exchanges, the oldest of the heaviest source is evicted.
+/// Maximum number of authorization code exchanges that may wait. Beyond it, the source address with the most
+/// waiting exchanges loses its oldest one.
 const MAX_WAITING: usize = 4_096;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The permits of a running exchange.
+/// The semaphore permits that an authorization code exchange holds while it runs.
 pub(super) type ExchangePermit = Arc<[OwnedSemaphorePermit; 3]>;
 
 #[derive(Debug)]
 pub(super) struct ExchangeQueue {
-    /// Attempts that have had their exchange, by `state`.
+    /// The `state` values of the sign-in attempts that have already exchanged an authorization code.
     used_attempts: Mutex<RateLimit<String>>,
     waiting: Pool,
     connections: KeyedSemaphore<SocketAddr>,
@@ -59,10 +61,11 @@ impl ExchangeQueue {
         }
     }
 
-    /// Waits until the client at `remote_addr` may exchange the one code that `attempt` is entitled to.
+    /// Waits until the client at `remote_addr` may exchange an authorization code. Each sign-in attempt gets
+    /// only one exchange.
     ///
-    /// Fails if the attempt was already used, or if the wait times out or is evicted. The attempt counts as
-    /// used only once this succeeds, so a client can retry after an interrupted wait.
+    /// Fails if the attempt was already used, the wait times out or the client is evicted from the queue. The
+    /// attempt counts as used only once this succeeds, so a client can retry after an interrupted wait.
     pub(super) async fn acquire(
         &self,
         attempt: &SignInAttempt,

@@ -20,12 +20,14 @@ pub(super) enum ProviderRequestError {
     InvalidUrl(String),
     #[error(transparent)]
     Http(HttpError),
-    /// Names the outbound proxy, so it must not be shown to unauthenticated clients.
+    /// The outbound proxy failed. The message names the proxy, so it must not be shown to unauthenticated
+    /// clients.
     #[error(transparent)]
     Proxy(HttpError),
     #[error("{0}; if it uses a private CA, set `oidc.ca`")]
     Tls(HttpError),
-    /// Omits the path, because the sign-in page shows this message to unauthenticated clients.
+    /// The CA file could not be loaded. The message omits its path, because the sign-in page shows it to
+    /// unauthenticated clients.
     #[error("failed to read the CA certificate file (`oidc.ca`)")]
     CaFile,
     #[error("{at} returned HTTP {status}")]

@@ -105,8 +105,8 @@ impl MergeableList for ListAgentsResponse {
 }
 
 impl ScopedApi {
-    /// Replaces the entries of the `remote_groups` in `list` with those from peer gateways that have a tunnel
-    /// to them.
+    /// Queries the peer gateways about `remote_groups`. Replaces each such group's entries in `list` with
+    /// those from a peer that has a tunnel to the group.
     pub(crate) async fn merge_peer_lists<M: Message, L: MergeableList>(
         &self,
         fanout: Option<FanoutContext>,
@@ -190,8 +190,8 @@ impl ScopedApi {
     }
 }
 
-/// Replaces the entries of each group in `remote_groups` that `other` has a tunnel to, keeping the list's
-/// order. Removes those groups from the set.
+/// Merges a peer gateway's list into `list`, keeping the order. If the peer has a tunnel to a group in
+/// `remote_groups`, its entries for that group replace the local ones, and the group is removed from the set.
 fn merge_remote_groups<L: MergeableList>(list: &mut L, mut peer: L, remote_groups: &mut BTreeSet<String>) {
     let mut remote = BTreeMap::<String, Vec<L::Item>>::new();
     for entry in std::mem::take(peer.entries()) {

@@ -5,10 +5,10 @@ use warren_core::state::{MAX_TIER, MAX_WEIGHT};
 
 use crate::grpc::{callers, resources};
 
-/// The pattern that `warren_core::id::Name` accepts.
+/// The regular expression for names that `warren_core::id::Name` accepts.
 const NAME_PATTERN: &str = "^[a-z0-9][a-z0-9._-]{0,62}$";
 const OPTIONAL_NAME_PATTERN: &str = "^([a-z0-9][a-z0-9._-]{0,62})?$";
-/// A revision as an entity tag, with or without quotes.
+/// The regular expression for a config revision written as an entity tag, with or without quotes.
 pub(super) const REVISION_PATTERN: &str = "^(\"[0-9]{1,18}\"|[0-9]{1,18})$";
 
 /// Returns the JSON Schema keywords for a field of an operation, such as `{"maximum": 9}`. A string with its

@@ -44,14 +44,15 @@ pub(super) const WATCH_PARAM: &str = "watch";
 pub(super) const MAX_WATCHES: usize = 8;
 /// Opening a stream requires the same permissions as this method, which every role may call.
 const AUTH_METHOD: &str = "Groups/List";
-/// Minimum interval between two polls of one watch.
+/// Minimum interval between two polls of a URI that an event stream watches.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A stream ends if its client reads nothing for this long.
 const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of an event in bytes. The status of a group with a thousand resources fits.
 const MAX_EVENT_BYTES: usize = 1 << 20;
 
-/// Builds the route. `operations` serves the watched requests.
+/// Builds the route for event streams. The URIs that a stream watches are polled through the `operations`
+/// router.
 pub(super) fn route(state: ApiState, operations: Router) -> MethodRouter {
     let limiter = Arc::new(StreamLimiter::default());
     get(async move |request: Request| open_stream(&state, operations.clone(), &limiter, request).await)

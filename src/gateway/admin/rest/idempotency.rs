@@ -32,7 +32,8 @@ use crate::{
 pub(super) const KEY_HEADER: &str = "Idempotency-Key";
 const REPLAYED_HEADER: &str = "idempotent-replayed";
 const SEAL_CONTEXT: &str = "answer to a change with an idempotency key";
-/// Maximum size of a saved response, in bytes. If one is larger, its key still blocks a repeated change.
+/// Maximum size of a response that is saved for replay, in bytes. A larger response is not saved, but its
+/// idempotency key still prevents the change from being repeated.
 const MAX_SAVED_BYTES: usize = 64 << 10;
 
 pub(super) async fn idempotency_middleware(

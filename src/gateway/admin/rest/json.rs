@@ -149,7 +149,8 @@ pub(super) const fn type_name(value: &Value) -> &'static str {
 
 /// The error for a field that the message lacks. It suggests the closest valid name, or lists them all.
 fn unknown_name_error(kind: &MessageDescriptor, name: &str, path: &str, noun: &str) -> Problem {
-    /// Only a prefix is compared, which bounds the work for a huge name.
+    /// How many leading characters of an unknown name are compared with the valid names. This bounds the work
+    /// for a huge name.
     const COMPARED_CHARS: usize = 64;
     const MIN_SIMILARITY: f64 = 0.6;
     let name = name.chars().take(COMPARED_CHARS).collect::<String>().to_lowercase();

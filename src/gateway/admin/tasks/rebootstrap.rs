@@ -124,8 +124,9 @@ async fn restore_config(registry: &Registry, store: &Store, group: GroupId) {
     }
 }
 
-/// Merges the saved config into the current one, which takes precedence. The first agent declares its
-/// quick-start resources immediately, and users may have made changes too.
+/// Merges the saved config with the current one, which wins on conflicts. The current config may already have
+/// content, because the first agent declares its quick-start resources immediately and users may have made
+/// changes.
 fn merge_configs(saved: &str, current: &str) -> Result<String, ConfigError> {
     let mut config = GroupConfig::parse("saved config", saved)?;
     let current = GroupConfig::parse("config", current)?;

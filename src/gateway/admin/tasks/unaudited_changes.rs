@@ -22,9 +22,9 @@ use audit_scan::AuditScan;
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// How far back the audit log is searched, in milliseconds.
 const SEARCH_WINDOW_MS: u64 = 86_400_000;
-/// The outcome of a change that an agent is allowed to make in its own name.
+/// The audit outcome recorded for a change that an agent legitimately made in its own name.
 const OK: &str = "ok";
-/// The prefix of the author of a change that an agent made in its own name.
+/// The prefix of a change's author field when an agent made the change in its own name.
 const AGENT_AUTHOR_PREFIX: &str = "agent ";
 
 #[derive(Debug, Error)]
@@ -100,7 +100,8 @@ async fn audit_missing_revisions(
     Ok(())
 }
 
-/// Returns the actor and the outcome to audit for `revision`, or `None` if a gateway requested it.
+/// Returns the actor and the outcome for the audit entry of a config revision that no gateway requested.
+/// Returns `None` if a gateway requested `revision`.
 fn attribute_unaudited_change(
     revision: u64,
     history_entry: Option<&HistoryEntry>,

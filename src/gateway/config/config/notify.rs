@@ -83,7 +83,7 @@ pub struct WebhookUrl(Uri);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WebhookFormat {
     CloudEvents,
-    /// `{"text": …}`, which Mattermost and Rocket.Chat also accept.
+    /// Slack's message format, `{"text": …}`, which Mattermost and Rocket.Chat also accept.
     Slack,
 }
 
@@ -213,7 +213,8 @@ fn parse_email(mut fields: SectionReader<'_>) -> Option<EmailConfig> {
     Some(EmailConfig { server: server?, password_file, from: from?, to })
 }
 
-/// Omits an inline URL unless the messages are signed, because the URL may be the webhook's only credential.
+/// Serializes the config. An inline URL is included only if requests are signed, because otherwise the URL
+/// may be the webhook's only credential.
 impl Serialize for WebhookConfig {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut map = serializer.serialize_map(None)?;

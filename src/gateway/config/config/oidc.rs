@@ -30,7 +30,8 @@ pub struct OidcConfig {
     /// How long a user stays signed in, from 1 minute to 24 hours.
     #[serde(serialize_with = "config_dump::duration")]
     pub session_ttl: Duration,
-    /// The first matching rule applies. Users who match no rule cannot sign in.
+    /// The rules that assign roles to users. The first matching rule applies, and users who match none cannot
+    /// sign in.
     pub roles: Vec<RoleRule>,
 }
 

@@ -36,8 +36,8 @@ pub(super) const CA_SETTING: &str = "authority";
 pub(super) struct StoredCa {
     #[serde(flatten)]
     pub(super) root: StoredRoot,
-    /// Incremented by each rotation step. An agent trusts the roots of the generation that issued its
-    /// certificate.
+    /// The CA's version number, which each rotation step increments. An agent trusts the root certificates of
+    /// the generation that issued its certificate.
     #[serde(default = "initial_generation")]
     pub(super) generation: u64,
     #[serde(default, skip_serializing_if = "Option::is_none")]

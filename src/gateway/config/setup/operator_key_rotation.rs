@@ -16,8 +16,9 @@ use super::{
 };
 use crate::config::GatewayConfig;
 
-/// Encrypts the store's secrets with the key in `path` as well, creating that file if needed, and returns the
-/// key's fingerprint. Safe to call while gateways are running, and to repeat after an interruption.
+/// Adds a copy of the store's secrets that is encrypted with the key in the file `path`, and returns that
+/// key's fingerprint. Creates the key file if needed. Safe to call while gateways are running, and to repeat
+/// after an interruption.
 ///
 /// # Errors
 ///
@@ -60,7 +61,8 @@ pub async fn drop_other_operator_keys(config: &GatewayConfig) -> Result<String, 
     Ok(key.fingerprint())
 }
 
-/// Appends the ciphertext `added` to the space-separated list `sealed`, unless that has one for `new_key`.
+/// Appends the ciphertext `added` to the space-separated list `sealed`, unless the list already has a
+/// ciphertext for `new_key`.
 fn append_ciphertext(sealed: &str, new_key: &OperatorKey, added: &str) -> String {
     match new_key.find_own_ciphertext(sealed) {
         "" => format!("{sealed} {added}"),

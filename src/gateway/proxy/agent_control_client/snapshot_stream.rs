@@ -24,12 +24,13 @@ use crate::registry::{AgentTunnel, GroupEntry, Registry};
 
 /// Processing one agent's snapshots may take `1 / CPU_SHARE_DIVISOR` of a thread's time.
 const CPU_SHARE_DIVISOR: u32 = 10;
-/// CPU time that an agent may use at once after an idle period. Urgent updates, such as a leader change, come
-/// in bursts.
+/// CPU time that processing one agent's snapshots may use in a burst, after an idle period. Urgent updates,
+/// such as a leader change, come in bursts.
 const CPU_BURST: Duration = Duration::from_millis(200);
 /// Snapshots above this size, in bytes, are processed with `block_in_place`.
 const LARGE_SNAPSHOT_BYTES: usize = 32 * 1024;
-/// A batch also counts as large if applying its deltas may copy more than this many bytes of config.
+/// A batch of snapshots is processed with `block_in_place` if applying its deltas may copy more than this
+/// many bytes of config.
 const LARGE_COPY_BYTES: usize = 512 * 1024;
 /// Maximum number of deltas processed in one batch.
 const MAX_BATCH_DELTAS: usize = 32;

@@ -12,14 +12,15 @@ const MAX_REVOKED: usize = 1_024;
 /// Delay before members are told of a revocation, in seconds. A group with quorum removes the revoked member
 /// well within this time, and a group of two needs that member's vote to do so.
 const REVOCATION_DELAY_S: u64 = 3;
-/// How long after its certificate expires an agent stays on the list, in seconds. A site's clocks may lag.
+/// How long a revoked agent stays on the revocation list after its certificate expires, in seconds. This
+/// allows for clocks at a site that run behind.
 const MAX_CLOCK_SKEW_S: u64 = 86_400;
 
-/// Returns the trust update for the group's `agents` at `now_s`, and the delay until a pending revocation is
-/// due.
+/// Builds the trust update for a group from its `agents`. Also returns the time until the next delayed
+/// revocation must be announced, if there is one.
 ///
-/// The epoch and voters come from `settled`, so that the gateway never relays a minority's claims to
-/// returning members.
+/// The epoch and voters come from `settled`, the last state that a majority agreed on. The gateway therefore
+/// never relays a minority's claims to members that reconnect.
 pub(super) fn build_trust_update(
     agents: &[AgentRecord],
     view: Option<&Snapshot>,

@@ -104,7 +104,8 @@ struct HttpConnection {
     is_tls: bool,
     /// The SNI host name if the caller connected to the main port, and otherwise `None`.
     server_name: Option<String>,
-    /// The ports that a browser's `Host` may name. Empty for a caller that was authenticated before this connection.
+    /// The ports that a request's `Host` header may name. Empty if the caller authenticated earlier, with a
+    /// caller tunnel or `CONNECT`.
     ports: Vec<u16>,
     /// Whether other customers' resources share this connection's host name. That is the case on a
     /// resource's own port if the gateway has several customers.
@@ -132,11 +133,12 @@ struct AuthenticatedCaller {
 struct RequestPolicy {
     rewriter: OriginRewriter,
     requires_token: bool,
-    /// Whether requests use the site's credentials, files or commands.
+    /// Whether the resource serves requests with the site's own privileges: its credentials, files or
+    /// commands.
     is_privileged: bool,
     /// Whether the request's `Host` is safe from DNS rebinding.
     is_trusted_host: bool,
-    /// Folders also accept S3 requests.
+    /// Whether the resource is a folder, in which case it also accepts S3 requests.
     is_folder: bool,
     has_commands: bool,
 }

@@ -36,7 +36,8 @@ use context::ConnectionContext;
 use greeting_cache::GreetingCache;
 use preconnect::Preconnector;
 
-/// Cancellation requests with a valid key per second from one address, with bursts of twice that.
+/// Maximum number of query cancellations with a valid key per second from one address. Bursts may be twice
+/// that.
 const CANCELS_PER_SECOND: u32 = 5;
 
 /// Runs the frontends of all login protocols.
@@ -184,7 +185,7 @@ fn report_handshake_error<T>(
     })
 }
 
-/// Returns the key under which a session's cancel key is registered.
+/// Prefixes a cancel key with the protocol's name, so that keys of different protocols cannot collide.
 fn scoped_cancel_key(protocol: LoginProtocol, key: &[u8]) -> bytes::Bytes {
     [protocol.as_str().as_bytes(), b"/", key].concat().into()
 }

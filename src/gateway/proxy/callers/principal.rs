@@ -24,7 +24,8 @@ pub(super) enum CallerPermissions {
 }
 
 impl CallerPermissions {
-    /// Returns whether the resource is allowed. `group` must be one of the caller's groups.
+    /// Returns whether these permissions allow the resource. The scope is not checked, so `group` must
+    /// already be known to be in the caller's scope.
     pub(super) fn allows(&self, group: GroupId, resource: &Name) -> bool {
         match self {
             Self::Explicit(grants) => grants.iter().any(|grant| grant.covers(group, resource)),

@@ -51,9 +51,9 @@ impl RejectionReporter {
     }
 }
 
-/// Returns the text for the resource's customer, or `None` if the session already has a record. The caller
-/// may belong to another customer, so the text omits the caller's name, its resources and anything that it
-/// sent.
+/// Returns a description of the rejection that the resource's customer may see, or `None` if the session
+/// already has a record. The caller may belong to another customer, so the text omits the caller's name, its
+/// resources and anything that it sent.
 fn customer_visible_detail(error: &CallerError) -> Option<String> {
     let text = match error {
         CallerError::OpenFailed { .. } => return None,

@@ -24,11 +24,12 @@ use crate::{dispatch::Dispatcher, registry::Registry, sessions::ResourceKey};
 pub(super) struct ResourceResolver {
     pub(super) registry: Registry,
     pub(super) dispatcher: Dispatcher,
-    /// Has the current permissions of connected callers.
+    /// The source of connected callers' current permissions.
     pub(super) revocations: Arc<RevocationTracker>,
     /// The parent domain of the resources' host names.
     pub(super) domain: Option<Domain>,
-    /// Whether clients from a resource's allowed networks need no token at its host name.
+    /// Whether clients in a resource's allowed networks may connect to the resource's host name without a
+    /// token.
     pub(super) trust_source_networks: bool,
 }
 
@@ -39,8 +40,8 @@ pub(super) struct CallerEndpoint {
     resource: String,
     /// The target's port, so that `warren connect` can listen on the port that clients expect.
     port: u16,
-    /// Whether the target is on the agent's own host. There, `warren connect` must not listen on the target's
-    /// port, or it would connect to itself.
+    /// Whether the target is a loopback address on the agent's host. If `warren connect` runs on that host,
+    /// it must not listen on the target's port, or it would connect to itself.
     target_is_loopback: bool,
     description: String,
     #[serde(skip)]
@@ -50,11 +51,12 @@ pub(super) struct CallerEndpoint {
 /// How specifically a string names a resource, from most to least specific.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum NameMatch {
-    /// The full name, spelled so that it can be split in only one way. No other resource matches at this rank.
+    /// A full name that can denote only one resource, such as `acme/site/db`.
     Unique,
-    /// The full name, with periods both as separators and inside of names.
+    /// A full name that is ambiguous, because periods both separate its parts and occur within them, such as
+    /// `acme.site.db.v2`.
     Full,
-    /// The name without the customer, which groups of several customers can share.
+    /// A name that omits the customer, such as `site/db`. It can match resources of several customers.
     Short,
 }
 
@@ -95,7 +97,8 @@ impl ResourceResolver {
         }
     }
 
-    /// Returns whether `text` is a full name, and the allowed resources of `groups` that it names most specifically.
+    /// Finds the allowed resources in `groups` that match `text` most specifically. Returns whether `text`
+    /// matched as a full name, and those resources.
     fn best_matches(
         &self,
         text: &str,

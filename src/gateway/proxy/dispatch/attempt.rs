@@ -118,8 +118,8 @@ impl AttemptError {
         }
     }
 
-    /// Returns whether another agent may be tried. That requires that no early data can have reached a
-    /// target, or that it is safe to repeat. A denial by the site's egress policy is final.
+    /// Returns whether the session may be retried on another agent. It may not if the site's egress policy
+    /// denied it, the caller disconnected, or non-idempotent early data may already have reached a target.
     pub(super) fn may_retry(&self, is_idempotent: bool) -> bool {
         match self {
             Self::Rejected { result, .. } => *result != OpenResult::Denied,
@@ -138,7 +138,7 @@ impl AttemptError {
         }
     }
 
-    /// Returns whether the failure points to the target, unless another agent reaches it.
+    /// Returns whether the agent reported that it could not connect or log in to the target.
     pub(super) fn is_target_fault(&self) -> bool {
         use OpenResult as R;
         matches!(

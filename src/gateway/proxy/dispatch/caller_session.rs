@@ -47,7 +47,8 @@ pub(crate) enum SessionPurpose {
     Request { preface: Bytes, is_idempotent: bool },
     /// A login opened in advance for a future caller. Failures do not count against the agent.
     Preconnect(Bytes),
-    /// A request for the server greeting in an agent's cache. It reaches no target and is not listed.
+    /// A request for the server greeting that an agent has cached. The session reaches no target and does not
+    /// appear in the session list.
     CachedGreeting,
 }
 
@@ -137,7 +138,7 @@ impl Dispatcher {
         }
     }
 
-    /// Assigns a pre-opened session to its caller, and lists it.
+    /// Assigns a pre-opened session to its caller, and adds it to the session list.
     pub(crate) fn assign_preconnected(&self, session: &CallerSession, key: &ResourceKey, from: SocketAddr) {
         session.recorder.assign_caller(from);
         self.inner.group_meters(key.group).record_open_duration(Duration::ZERO);

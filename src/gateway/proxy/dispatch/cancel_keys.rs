@@ -38,7 +38,7 @@ const MAX_MESSAGE_BYTES: u64 = 1_024;
 pub(crate) struct CancelTarget {
     pub(crate) resource_key: ResourceKey,
     pub(crate) caller: Arc<str>,
-    /// The server's connection ID if the key is an alias for it, and otherwise 0.
+    /// The database server's own connection ID, if the cancel key stands in for that ID. Otherwise 0.
     pub(crate) connection_id: u32,
 }
 
@@ -152,7 +152,7 @@ impl Drop for CancelKeyGuard {
     }
 }
 
-/// Omits the keys, which are secret.
+/// Formats the table without the cancel keys, which are secret.
 impl std::fmt::Debug for CancelKeys {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("CancelKeys").finish_non_exhaustive()

@@ -108,8 +108,8 @@ impl EarlyData {
     }
 }
 
-/// Reads the available bytes. A short read has drained the socket, so it clears tokio's readiness flag to
-/// save the next read a system call.
+/// Reads the bytes that are available without blocking. A short read means that the socket is empty, so this
+/// function then clears tokio's readiness flag, which saves the next read a system call.
 fn read_available_bytes(socket: &TcpStream, buffer: &mut [u8]) -> io::Result<usize> {
     let mut all = None;
     let outcome = socket.try_io(Interest::READABLE, || {

@@ -196,8 +196,8 @@ fn describe_peer_failure(gateway: GatewayId, failed: &AttemptError) -> String {
     }
 }
 
-/// Returns whether trying another peer is pointless: this peer had agents, but the target or the site's
-/// policy refused the session.
+/// Returns whether a peer gateway's rejection makes trying other peers pointless, because it came from the
+/// target or the site's policy and not from a lack of agents.
 fn is_final_rejection(failed: &AttemptError) -> bool {
     use OpenResult as R;
     let AttemptError::Rejected { result, .. } = failed else { return false };

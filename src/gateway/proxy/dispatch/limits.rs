@@ -5,7 +5,8 @@ use std::net::IpAddr;
 use warren_core::{id::GroupId, preauth_admission::client_source_address};
 use warren_net::keyed_limiter::{KeyedLimiter, Permit};
 
-/// With this factor, one group or source address gets at most four fifths of all sessions.
+/// The factor for the fair-share limiter. A value of 4 lets one group or source address use at most four
+/// fifths of the session limit.
 const FAIR_SHARE_FACTOR: usize = 4;
 
 #[derive(Debug)]

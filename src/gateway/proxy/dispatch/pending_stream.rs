@@ -43,7 +43,8 @@ struct PendingStreamState {
 }
 
 impl Drop for PendingStreamState {
-    /// Closes the session gracefully. Dropping it before the agent has finished would reset it.
+    /// Closes the session gracefully in the background if the client has shut down its write side. Simply
+    /// dropping the session before the agent has finished would reset it.
     fn drop(&mut self) {
         if let (Some(session), true, Ok(runtime)) =
             (self.session.take(), self.is_shut_down, Handle::try_current())
@@ -113,7 +114,7 @@ impl AsyncWrite for PendingStream {
         self.poll_write_vectored(cx, &[io::IoSlice::new(bytes)])
     }
 
-    /// Returns `true`, or else hyper copies each request body into its own buffer first.
+    /// Always returns `true`, so that hyper does not copy each request body into its own buffer first.
     fn is_write_vectored(&self) -> bool {
         true
     }
@@ -142,8 +143,8 @@ impl AsyncWrite for PendingStream {
         Pin::new(session).poll_write_vectored(cx, slices)
     }
 
-    /// Stays pending until the session is open, so that the client polls again and the remaining bytes are
-    /// sent.
+    /// Sends the buffered bytes. Returns `Pending` until the session is open, which makes the HTTP client
+    /// poll again.
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.0.lock().poll_session(cx).map_ok(drop)
     }

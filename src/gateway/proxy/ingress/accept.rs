@@ -29,8 +29,7 @@ const ERROR_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 const ACCEPTS_PER_YIELD: usize = 8;
 
 /// Passes each accepted connection to `on_accept` until `stop` is canceled. Sockets inherit the listener's
-/// options. If `on_accept` admits connections to a `pool`, the loop waits until that pool is ready for
-/// another.
+/// options. If `pool` is given, the loop first waits for the connections that the pool has evicted to close.
 pub(crate) async fn accept_loop(
     listener: &TcpListener,
     mut on_accept: impl FnMut(TcpStream, SocketAddr),

@@ -59,8 +59,9 @@ struct GroupPortCheck {
     no_agent_since: Option<Instant>,
 }
 
-/// Checks the groups that have changed, or `all` of them, so that a small group's updates do not trigger a
-/// scan of a large one.
+/// Pauses or resumes the listeners of each group that has changed since the checks in `before`, or of every
+/// group if `all` is set. Returns the new checks. Skipping unchanged groups keeps a small group's updates
+/// from triggering a scan of a large group.
 async fn check_groups(
     ingress: &IngressInner,
     mut before: BTreeMap<GroupId, GroupPortCheck>,
@@ -92,7 +93,8 @@ async fn check_groups(
 }
 
 impl GroupPortCheck {
-    /// Pauses or resumes one listener. `since` is when the group lost its last local agent, if it has none.
+    /// Pauses or resumes one listener, depending on whether its resource is available. If the group has no
+    /// agent on this gateway, `since` is when it lost the last one.
     fn update_listener(
         &mut self,
         ingress: &IngressInner,

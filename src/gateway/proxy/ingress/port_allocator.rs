@@ -38,9 +38,9 @@ pub(super) type UsedAddresses = BTreeMap<SocketAddr, GroupId>;
 /// The limits that apply to a request for a port.
 #[derive(Debug, Clone)]
 pub(super) enum PortQuota {
-    /// May take any port.
+    /// No quota applies, so any port may be taken.
     Unlimited,
-    /// Must leave ports for others. These groups share one quota.
+    /// These groups share one quota, which leaves ports free for other customers.
     Shared(BTreeSet<GroupId>),
 }
 
@@ -49,7 +49,7 @@ pub(super) enum PortQuota {
 pub(super) enum PortDenial {
     /// The port is quarantined for another group for this much longer.
     Quarantined(Duration),
-    /// The groups have used up their quota with this many ports.
+    /// The groups already hold `held` ports, which uses up their quota.
     QuotaExceeded { held: usize },
 }
 
@@ -117,8 +117,8 @@ impl PortAllocator {
         if self.is_quarantined_for(key.group, address) { Ok(()) } else { self.check_quota(groups, used) }
     }
 
-    /// Returns a sort key: first the resource's own previous port, then unused ports, then the longest
-    /// quarantined.
+    /// Returns a sort key that orders ports by preference: the resource's own previous port, then ports that
+    /// are not quarantined, then those that have been quarantined longest.
     fn port_preference_rank(&self, key: &ResourceKey, address: SocketAddr) -> (u8, Option<Instant>) {
         match self.quarantined.get(&address) {
             Some((owner, _)) if owner == key => (0, None),

@@ -62,8 +62,9 @@ pub(super) struct ListenerReconciler {
 }
 
 impl ListenerReconciler {
-    /// Reconciles the groups whose view has changed, or `all` of them. Returns whether some resources had to
-    /// be left for another pass.
+    /// Assigns ports to new resources and releases those of deleted ones, in each group whose view has
+    /// changed, or in every group if `all` is set. Returns whether some resources had to be left for another
+    /// pass.
     pub(super) async fn reconcile(&mut self, ingress: &Arc<IngressInner>, all: bool, now: Instant) -> bool {
         // A view outlives the tunnels that delivered it. Leave groups without local tunnels to the gateways
         // that have some.

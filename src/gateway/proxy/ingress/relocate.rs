@@ -22,7 +22,7 @@ use super::{
 pub struct ListenerMove {
     ingress: Arc<IngressInner>,
     key: ResourceKey,
-    /// Keeps anything else from binding an address for the resource.
+    /// Prevents other tasks from binding an address for the resource during the move.
     reservation: Reservation,
     listener: TcpListener,
     /// The address that callers use until the commit.

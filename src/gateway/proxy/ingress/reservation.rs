@@ -71,8 +71,9 @@ impl Reservation {
         Ok(())
     }
 
-    /// Releases the address and removes it from the store, unless the resource already had it. A rejected
-    /// request does not prove that the resource is missing, so that case is left to reconciliation.
+    /// Releases the address and removes it from the store. An address that the resource had before this
+    /// reservation is kept, because the resource may exist even though the request was rejected.
+    /// Reconciliation releases it if not.
     pub async fn release(self) {
         if !self.preexisting {
             self.ingress.close(&self.key).await;

@@ -18,7 +18,8 @@ const MAX_TRACKED_RESOURCES: usize = 10_000;
 pub(crate) struct ForwardThrottle(Mutex<BTreeMap<(GroupId, Name), Instant>>);
 
 impl ForwardThrottle {
-    /// Lets one caller per interval try the peers for a resource. The others get the time of the next try.
+    /// Allows one attempt per interval to forward a resource's sessions to peer gateways. If the attempt is
+    /// throttled, the error is the time at which the next one is allowed.
     pub(crate) fn try_acquire(&self, group: GroupId, resource: &Name, now: Instant) -> Result<(), Instant> {
         let (key, mut last_attempts) = ((group, resource.clone()), self.0.lock());
         if let Some(next) = last_attempts.get(&key).map(|at| *at + RETRY_INTERVAL).filter(|next| *next > now)

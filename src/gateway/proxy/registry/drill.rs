@@ -30,8 +30,8 @@ pub(super) struct Drill {
     agent: AgentId,
     mode: DrillMode,
     until: Instant,
-    /// No agent has had a tunnel to this gateway since the drill began, so the remaining agents are at peer
-    /// gateways.
+    /// Whether the group's other agents are assumed to be connected to peer gateways. True if this gateway
+    /// had none of the group's tunnels when the drill began, and no other agent has served through it since.
     others_at_peers: bool,
 }
 
@@ -40,7 +40,7 @@ impl Registry {
     ///
     /// # Errors
     ///
-    /// A group can run only one drill at a time. Returns the other agent that is already in a drill.
+    /// Fails if another agent of the group is already in a drill, and returns that agent's ID.
     pub fn begin_drill(
         &self,
         group: GroupId,

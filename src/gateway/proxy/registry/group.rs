@@ -218,8 +218,8 @@ impl GroupEntry {
         }
     }
 
-    /// Tells the balancer that `agent` reached the target after `elapsed`, and that the `others` had failed
-    /// to.
+    /// Tells the load balancer that `agent` reached the target in `elapsed`, after the agents in `others`
+    /// failed to reach it.
     pub(crate) fn record_target_reached(
         &self,
         agent: AgentId,
@@ -344,8 +344,8 @@ impl AgentEntry {
         }
     }
 
-    /// Closes the tunnels that `new` replaces, or rejects `new` if it is stale or one too many. Returns
-    /// whether the agent has just connected or restarted.
+    /// Closes the tunnels that `new` replaces. Fails if `new` is stale or would exceed the agent's tunnel
+    /// limit. Returns whether the agent has just connected or restarted.
     fn replace_old_tunnels(&mut self, new: &AgentTunnel) -> Result<bool, TunnelAdmissionError> {
         let same = |old: &AgentTunnel| old.hello.boot_id == new.hello.boot_id;
         let stale = self.tunnels.iter().any(|old| {

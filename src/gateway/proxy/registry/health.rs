@@ -24,7 +24,7 @@ type ObservedAgents = BTreeMap<AgentId, AgentObservation>;
 #[derive(Debug, Clone)]
 pub struct HealthEvaluation {
     pub group: GroupAssessment,
-    /// Covers all members, connected agents and enrolled agents.
+    /// The status of every agent that is a Raft member, connected or enrolled.
     pub members: BTreeMap<AgentId, ExplainedStatus<MemberStatus>>,
     /// Each agent's reachability, as its peers report it.
     pub reachability: BTreeMap<AgentId, PeerReachability>,
@@ -125,9 +125,9 @@ fn agents_down_by_resource(view: &Snapshot) -> BTreeMap<&Name, BTreeSet<AgentId>
     down_by_resource
 }
 
-/// Counts, for each agent, the resources that are down for it but that another serving agent reaches. If no
-/// agent reaches a target, the target is at fault. All agents are counted in one pass, because a group may
-/// have very many health entries.
+/// Counts, for each agent, the resources that it cannot reach although another serving agent can. A target
+/// that no agent reaches is not counted against any of them. All agents are counted in one pass, because a
+/// group may have very many health entries.
 fn count_unreachable_resources_by_agent(
     view: &Snapshot,
     seen: Option<&ObservedAgents>,
@@ -150,7 +150,8 @@ fn count_unreachable_resources_by_agent(
     path_failures
 }
 
-/// Counts the resources that no serving agent reaches, and those that only one of several reaches.
+/// Returns two counts: the resources that no serving agent can reach, and the resources that only one of
+/// several serving agents can reach.
 fn count_unreachable_resources(view: &Snapshot, serves: impl Fn(&AgentId) -> bool) -> (u32, u32) {
     let serving: BTreeSet<AgentId> = view.members.keys().copied().filter(serves).collect();
     let left = |down: &BTreeSet<AgentId>| serving.difference(down).count();

@@ -25,7 +25,7 @@ pub struct GroupObservation {
 /// One agent as this gateway sees it.
 #[derive(Debug, Clone, Default)]
 pub struct AgentObservation {
-    /// Verified tunnels only.
+    /// The agent's tunnels that have passed verification.
     pub tunnels: Vec<TunnelObservation>,
     /// Number of this gateway's sessions on the agent, including those being opened.
     pub sessions: u32,

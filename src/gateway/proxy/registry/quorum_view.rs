@@ -22,7 +22,8 @@ use super::{
     group::{AgentEntry, GroupEntryState},
 };
 
-/// Random per process, so that an agent cannot craft a hash collision.
+/// The keys for hashing snapshots. They are random per process, so that an agent cannot craft a hash
+/// collision.
 static HASH_KEYS: LazyLock<RandomState> = LazyLock::new(RandomState::new);
 
 /// An agent's latest snapshot, and the summary that is compared with other agents' snapshots.
@@ -35,8 +36,8 @@ pub(super) struct AgentSnapshot {
 }
 
 impl AgentSnapshot {
-    /// Summarizes a snapshot. `before` is the same agent's previous one, whose config hash is reused if
-    /// possible.
+    /// Summarizes a snapshot. `before` is the same agent's previous snapshot, whose config hash is reused if
+    /// the config is unchanged.
     pub(super) fn new(snapshot: Snapshot, before: Option<&Self>) -> Self {
         let is_same = |before: &&Self| {
             Arc::ptr_eq(&before.snapshot.resources, &snapshot.resources)
@@ -75,14 +76,15 @@ fn config_hash(snapshot: &Snapshot) -> u64 {
 #[derive(Debug, Clone)]
 pub struct AgreedView {
     pub(crate) electorate: VoterSet,
-    /// Changes whenever the view needs to be saved again. Only comparable within this process.
+    /// A hash of the view's content, which shows whether the view must be saved again. Only comparable within
+    /// this process.
     pub(crate) content_hash: u64,
     pub view: Arc<Snapshot>,
 }
 
 impl GroupEntry {
-    /// Restores the last agreed voters and view. Without a view, only the bootstrap agent is trusted at
-    /// first.
+    /// Restores the voters and the view that a majority last agreed on. If no view was saved, only the agent
+    /// that bootstrapped the group is trusted at first.
     pub(super) fn restore_view(&self, electorate: VoterSet, view: Option<Snapshot>) {
         let mut state = self.state.lock();
         let view = view.map(|view| (content_hash(&view, config_hash(&view)), Arc::new(view)));

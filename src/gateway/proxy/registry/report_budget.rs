@@ -8,8 +8,8 @@ use tokio::{
 };
 use warren_core::id::AgentId;
 
-/// Work up to this amount needs no pause. Small snapshots do not warrant one, and all members report a change
-/// at the same time.
+/// Snapshot processing pauses only after it has used this much CPU time. This lets small snapshots through
+/// without delay, even when all members report a change at once.
 const PAUSE_THRESHOLD: Duration = Duration::from_millis(50);
 /// Processing one group's snapshots may take `1 / CPU_SHARE_DIVISOR` of a thread's time.
 const CPU_SHARE_DIVISOR: u32 = 10;
@@ -40,8 +40,8 @@ impl ReportBudget {
         ReportPermit(spent)
     }
 
-    /// Returns how long the agent's next store write must wait. `None` allows the write now, and starts a new
-    /// interval.
+    /// Rate-limits store writes for one agent. Returns `None` if a write is allowed now, and otherwise how
+    /// long to wait.
     pub(crate) fn throttle_store_write(&self, agent: AgentId, now: Instant) -> Option<Duration> {
         let mut last_writes = self.last_writes.lock();
         last_writes.retain(|_, at| now.duration_since(*at) < STORE_WRITE_INTERVAL);

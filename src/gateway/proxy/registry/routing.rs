@@ -47,8 +47,8 @@ pub(crate) enum RouteResult {
 pub(crate) enum ResourceAvailability {
     /// Some agent may reach the target, or the resource is not known yet.
     Available,
-    /// Every available local agent reports the target as down. `everywhere` is true if all of the group's
-    /// members do.
+    /// Every available agent on this gateway reports the target as down. `everywhere` is true if all of the
+    /// group's members report it as down.
     Down { everywhere: bool },
     /// No agent is available on this gateway.
     NoAgent,

@@ -121,7 +121,7 @@ impl AccessLog {
 
 impl AccessLogEntry {
     fn write_json(&self, gateway: GatewayId, text: &mut Vec<u8>) {
-        /// The same fields as in `warren sessions list --output json`.
+        /// An access log entry in JSON form. It has the same fields as `warren sessions list --output json`.
         #[derive(Serialize)]
         struct JsonEntry<'a> {
             id: String,

@@ -10,20 +10,21 @@ use super::{SessionAttempt, SessionMeters, SessionRecord, spans::TracedSession};
 /// A session that is open or being opened.
 #[derive(Debug)]
 pub(super) struct ActiveSession {
-    /// Boxed, so that it can move to the history without a copy.
+    /// The session's record. It is boxed, so that it can move to the history without a copy.
     pub(super) record: Box<SessionRecord>,
     /// A copy of `record.group`, so that a search can skip other groups without following the pointer.
     pub(super) group: GroupId,
-    /// `None` for a forwarded session, which the peer gateway counts.
+    /// The group's session metrics. `None` for a forwarded session, which the peer gateway counts.
     pub(super) meters: Option<Arc<SessionMeters>>,
     pub(super) meter: Option<Arc<SessionMeter>>,
     /// The group's name.
     pub(super) label: Arc<str>,
     /// The peer gateway's span, for a forwarded session.
     pub(super) parent_span: Option<SpanId>,
-    /// Bytes up and down that `meter` had counted for earlier requests.
+    /// Bytes sent to the target and to the caller by earlier requests on a reused session. They are excluded
+    /// from this record.
     pub(super) bytes_before_reuse: (u64, u64),
-    /// Bytes up and down that have been added to the metrics.
+    /// Bytes sent to the target and to the caller that have already been added to the metrics.
     pub(super) bytes_in_metrics: (u64, u64),
 }
 

@@ -25,7 +25,7 @@ pub struct LineAppender<T>(mpsc::Sender<AppenderMessage<T>>);
 
 enum AppenderMessage<T> {
     Line(Box<T>),
-    /// Acknowledged once all earlier lines are written.
+    /// Asks the writer thread to reply once all earlier lines are written.
     Flush(oneshot::Sender<()>),
 }
 

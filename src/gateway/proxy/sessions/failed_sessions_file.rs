@@ -14,7 +14,8 @@ use super::{
     appender::{LineAppender, LogRotation, rotated_path},
 };
 
-/// Older records are not loaded at startup, because they contain callers' addresses.
+/// Maximum age of the records that are loaded at startup. It is limited because records contain callers'
+/// addresses.
 const RETENTION: Duration = Duration::from_secs(7 * 24 * 3_600);
 
 /// Size at which the file is rotated, in bytes. Roughly ten thousand sessions.

@@ -14,7 +14,7 @@ pub struct SessionMeters {
     /// The group's name.
     pub(crate) label: Arc<str>,
     open_duration: Histogram,
-    /// The counter for the most common result.
+    /// The counter of normally closed sessions, which is the most common result.
     closed: Counter,
     up: Counter,
     down: Counter,

@@ -31,7 +31,7 @@ pub enum SessionFailure {
     NoAgent,
     /// The group has no such resource.
     UnknownResource,
-    /// The caller disconnected first.
+    /// The caller disconnected before the session opened.
     CallerDisconnected,
     /// The caller's address is not in the resource's allowed networks.
     CallerDenied,

@@ -17,7 +17,7 @@ use super::{ResourceKey, SessionOutcome};
 /// The record of one open or ended session.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct SessionRecord {
-    /// Unique among the sessions that this gateway retains.
+    /// The session's ID, which is unique among the sessions that this gateway retains.
     pub id: u64,
     pub group: GroupId,
     pub resource: Name,

@@ -28,11 +28,11 @@ pub struct SessionRecorder {
     pub(super) log: SessionLog,
     pub(super) id: u64,
     pub(super) trace: [u8; 16],
-    /// Holds the record until it is listed.
+    /// Holds the session's record until it is added to the session list.
     pub(super) unlisted: Mutex<Option<ActiveSession>>,
     /// The session was pre-opened, and is listed only once it has a caller.
     pub(super) is_preconnected: bool,
-    /// Dropping the recorder means that the caller disconnected.
+    /// Whether dropping the recorder records a caller disconnect, rather than a gateway shutdown.
     pub(super) drop_is_disconnect: AtomicBool,
 }
 
@@ -56,7 +56,7 @@ impl SessionRecorder {
         self.update(|active| active.record.detail = request);
     }
 
-    /// Assigns a pre-opened session to a caller, and lists it.
+    /// Assigns a pre-opened session to a caller, and adds it to the session list.
     pub(crate) fn assign_caller(&self, caller: SocketAddr) {
         self.update(|active| (active.record.caller, active.record.opened) = (caller, SystemTime::now()));
         self.publish_as_open();

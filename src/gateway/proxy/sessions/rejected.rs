@@ -16,14 +16,15 @@ use warren_core::{
 
 use super::{ResourceKey, SessionFailure, SessionLog, SessionOutcome, SessionRecord};
 
-/// The group of a rejected connection that named no known resource. Only users without a scope see such
-/// records.
+/// The placeholder group ID in the record of a rejected connection that named no known resource. Only users
+/// with global scope see such records.
 pub const NO_GROUP: GroupId = GroupId::from_random(u64::MAX);
 
 /// Limits how many rejections are recorded.
 #[derive(Debug)]
 pub(super) struct RejectionLimits {
-    /// Keeps one retrying client from using up the allowance of a resource.
+    /// Rate limit per resource, source address and reason, so that one retrying client cannot use up the
+    /// resource's whole limit.
     per_source: RateLimit<(GroupId, Name, IpAddr, &'static str)>,
     per_resource: RateLimit<(GroupId, Name)>,
 }

@@ -26,8 +26,8 @@ pub struct SessionSearch<'a> {
 enum SearchPhase {
     /// Scanning the open sessions with IDs below this one.
     Open(u64),
-    /// Looking for the ended session at which the previous page stopped. `by_time` is the fallback position
-    /// if it has been evicted.
+    /// Looking for the ended session at which the previous page stopped. If that session has been evicted,
+    /// the search continues from `by_time`, the position found by its end time.
     Seeking {
         page_end: SessionListPosition,
         cursor: HistoryCursor,

@@ -36,8 +36,8 @@ struct WalInner {
 struct SyncProgress {
     /// Number of changes that are on disk.
     changes: u64,
-    /// The inode of the log whose directory entry is on disk. SQLite creates a new log after all connections
-    /// have closed.
+    /// The inode of the log file when its directory was last synced. It can change, because SQLite creates a
+    /// new log file after all connections have closed.
     log_inode: Option<u64>,
 }
 
@@ -92,7 +92,7 @@ fn sync_directory(log: &Path) -> io::Result<()> {
     log.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())
 }
 
-/// Windows cannot sync a directory, so the file's identity is not needed.
+/// Always returns `None`. The inode only decides when to sync the directory, which Windows cannot do.
 #[cfg(not(unix))]
 #[expect(clippy::unnecessary_wraps, reason = "as on Unix")]
 fn file_inode(_: &File) -> io::Result<Option<u64>> {

@@ -10,7 +10,7 @@ use warren_identity::keyfile;
 
 use super::{ACQUIRE_TIMEOUT, pool_options};
 
-/// The pool size. SQLite has one writer at a time, and the other connections serve readers meanwhile.
+/// The pool size. SQLite allows one writer at a time, so the remaining connections serve concurrent readers.
 const MAX_CONNECTIONS: u32 = 4;
 const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -20,7 +20,7 @@ pub struct PostgresUrl {
 
 #[derive(Clone, PartialEq, Eq)]
 enum PasswordSource {
-    /// From the URL, still percent-encoded.
+    /// The password from the URL, still percent-encoded.
     Encoded(String),
     Text(String),
     File(PathBuf),
@@ -99,7 +99,7 @@ impl PostgresUrl {
 impl FromStr for PostgresUrl {
     type Err = StoreUrlError;
 
-    /// Errors never quote the input, which may contain a password.
+    /// Parses the URL. Errors never quote the input, which may contain a password.
     fn from_str(text: &str) -> Result<Self, StoreUrlError> {
         let invalid = |reason: &'static str| StoreUrlError::Postgres(reason);
         let rest = text.strip_prefix("postgres://").or_else(|| text.strip_prefix("postgresql://"));

@@ -26,8 +26,8 @@ pub struct AuditRecord {
     /// The affected customer.
     pub customer: Option<CustomerId>,
     pub group: Option<GroupId>,
-    /// Who caused the entry: a user's ID, or the group ID of an agent or token. A full log evicts entries of
-    /// the source that has the most.
+    /// The origin of the entry: a user's ID or, for an agent or token, its group's ID. When the log is full,
+    /// entries are evicted from the source that has the most.
     pub source: String,
 }
 

@@ -10,7 +10,7 @@ use super::{Creator, Scope};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CallerRecord {
     pub id: CallerId,
-    /// Unique among the callers of the same scope.
+    /// The caller's name, which is unique within its scope.
     pub name: Name,
     /// The scope that owns the caller.
     pub scope: Scope,
@@ -22,7 +22,7 @@ pub struct CallerRecord {
     pub token_hash: [u8; 32],
     /// The token's SCRAM verifier, for logins that do not send the token itself.
     pub scram_verifier: Option<String>,
-    /// `None` if it does not expire.
+    /// When the caller's token expires, in Unix seconds. `None` means never.
     pub expires_s: Option<u64>,
     /// Who created the caller or last rotated its token.
     pub creator: Option<Creator>,
@@ -33,7 +33,7 @@ pub struct CallerRecord {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ResourceGrant {
     pub group: GroupId,
-    /// `None` means all resources.
+    /// The granted resource. `None` means all of the group's resources.
     pub resource: Option<Name>,
 }
 

@@ -8,7 +8,7 @@ use super::{CustomerRef, GroupRecord};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Scope {
     All,
-    /// A customer with its groups, and the users of both.
+    /// One customer, including its groups and all of their users.
     Customer(CustomerRef),
     /// One group and its users.
     Group(GroupRef),

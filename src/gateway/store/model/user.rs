@@ -11,7 +11,7 @@ use super::scope::Scope;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UserRecord {
     pub id: UserId,
-    /// Unique among the users of the same scope.
+    /// The user's name, which is unique within its scope.
     pub name: Name,
     /// `HOST:NAME` for a user who signs in with SSO. Such a user has session tokens instead of an API token,
     /// and is deleted after they expire.
@@ -22,7 +22,8 @@ pub struct UserRecord {
     pub token: UserToken,
     /// The previous token, which may still be valid for a while.
     pub previous_token: Option<PreviousToken>,
-    /// The other user who created this one or last renewed its token. `None` for SSO users and the first admin.
+    /// Who created this user or last renewed its token, not counting the user itself. `None` for SSO users
+    /// and the first admin.
     pub creator: Option<Creator>,
 }
 
@@ -46,7 +47,7 @@ pub struct UserToken {
     /// SHA-256 of the token, which itself is not stored.
     pub hash: [u8; 32],
     pub created_s: u64,
-    /// `None` if the token never expires.
+    /// When the token expires, in Unix seconds. `None` means never.
     pub expires_s: Option<u64>,
 }
 

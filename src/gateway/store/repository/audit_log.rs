@@ -103,8 +103,9 @@ impl AuditLogRepository<'_> {
             .await
     }
 
-    /// If the log has more than `max_entries`, deletes a batch of the oldest entries of the source that has
-    /// the most, so that no source displaces the others. Returns the number deleted; call it until that is 0.
+    /// If the log has more than `max_entries`, finds the source with the most entries and deletes a batch of
+    /// its oldest ones. This keeps one source from displacing the others. Returns the number deleted; call it
+    /// until that is 0.
     ///
     /// # Errors
     ///

@@ -15,8 +15,9 @@ pub struct BootstrapRepository<'a> {
 }
 
 impl BootstrapRepository<'_> {
-    /// Returns whether `agent` may create the group's Raft log. Only one agent per group gets `true`, and
-    /// gets it on every call until the log is known to exist.
+    /// Claims the right to create the group's Raft log for `agent`, and returns whether the agent has that
+    /// right. Only one agent per group gets `true`, and it keeps getting `true` until the log is known to
+    /// exist.
     ///
     /// # Errors
     ///
@@ -60,8 +61,8 @@ impl BootstrapRepository<'_> {
         tx.commit_and_notify_if(marked > 0).await
     }
 
-    /// Lets `agent` create a new Raft log for a group that lost its own, and saves `document` as the config
-    /// to restore. Returns `false` if another agent was faster or this one is revoked.
+    /// Lets `agent` create a new Raft log for a group whose log was lost, and saves `document` as the config
+    /// to restore. Returns `false` if another agent did so first, or if `agent` is revoked.
     ///
     /// # Errors
     ///

@@ -159,8 +159,8 @@ impl CallerRepository<'_> {
             .await
     }
 
-    /// Returns the `hashes` that belong to an unexpired caller or user token, each with the caller's grants
-    /// (none for a user).
+    /// Returns those of `hashes` that belong to an unexpired token. A caller's hash maps to its grants, and a
+    /// user's hash to an empty list.
     ///
     /// # Errors
     ///

@@ -147,7 +147,8 @@ struct ExistingAgent {
     token: TokenId,
     revoked: bool,
     cloned: bool,
-    /// The token's ID, until the agent has presented a certificate.
+    /// The serial of the certificate that the agent last presented, or its registration token's ID if it has
+    /// presented none.
     last_credential: String,
     approved_s: Option<u64>,
     awaits_approval: bool,

@@ -58,8 +58,8 @@ impl ScopedApi {
     }
 }
 
-/// Selects the groups that hold the page's agents, plus one more agent to show whether a next page exists.
-/// `counts` has the number of matching agents per group.
+/// Selects the groups to load for one page of agents: enough to fill the page and to show whether a next page
+/// exists. `counts` has the number of matching agents per group.
 fn select_page_groups(
     groups: Vec<GroupRecord>,
     counts: &BTreeMap<GroupId, u32>,

@@ -26,11 +26,14 @@ use crate::error::Problem;
 const MAX_STREAMS: usize = 256;
 const MAX_STREAMS_PER_TENANT: usize = 64;
 const MAX_STREAMS_PER_USER: usize = 16;
-/// Polls may use 1/`THROTTLE_FACTOR` of a runtime thread's time. Tests run without throttling.
+/// Polling for event streams may use at most 1/`THROTTLE_FACTOR` of a runtime thread's time. Tests run
+/// without throttling.
 const THROTTLE_FACTOR: u32 = if cfg!(test) { 1 } else { 20 };
-/// After this time the next poll may start, even if this one still waits for an agent or a peer gateway.
+/// Maximum time for which one stream's poll blocks the polls of other streams, for example while it waits for
+/// an agent or a peer gateway.
 const MAX_EXCLUSIVE_TIME: Duration = Duration::from_millis(50);
-/// Maximum time charged for one `Future::poll` call, in case the process was suspended during it.
+/// Maximum time that one `Future::poll` call counts toward throttling, in case the process was suspended
+/// during the call.
 const MAX_CHARGED_STEP: Duration = Duration::from_millis(100);
 
 /// The party that an event stream belongs to. Limits and polling turns apply per tenant.
@@ -90,7 +93,8 @@ impl StreamLimiter {
 }
 
 impl StreamPermit {
-    /// Waits for this stream's turn and runs `poll`. Its CPU time delays the next poll of any stream.
+    /// Waits for this stream's turn and runs `poll`. The more CPU time `poll` uses, the longer all streams
+    /// wait for the next turn.
     pub(super) async fn run_throttled<T>(&self, poll: impl Future<Output = T>) -> T {
         let turn = (self.tenant_queue.lock().await, self.limiter.poll_queue.lock().await);
         let next_poll_at = *self.limiter.next_poll_at.lock();

@@ -14,11 +14,12 @@ const MAX_REORDER_MS: u64 = 300_000;
 
 pub(super) struct AuditScan {
     first_revision: u64,
-    /// The revisions for which no entry has been found.
+    /// The config revisions for which no audit entry has been found yet.
     missing: BTreeSet<u64>,
-    /// Users with a change whose outcome is unknown.
+    /// Users who requested a change that the audit log marks as "may have been applied".
     uncertain_actors: BTreeSet<String>,
-    /// Entries before this time belong to earlier revisions.
+    /// The start of the searched period, in Unix milliseconds. Older audit entries belong to earlier
+    /// revisions.
     since_ms: u64,
 }
 
@@ -71,7 +72,8 @@ impl AuditScan {
         self.missing.is_empty()
     }
 
-    /// Whether a gateway requested `revision`, or may have done so on behalf of `author`.
+    /// Whether the audit log accounts for `revision`: it has an entry for that revision, or one for a change
+    /// by `author` whose outcome is unknown.
     pub(super) fn explains_revision(&self, revision: u64, author: &str) -> bool {
         !self.missing.contains(&revision) || self.uncertain_actors.contains(author)
     }

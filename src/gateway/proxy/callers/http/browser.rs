@@ -24,7 +24,8 @@ use crate::{metrics::count_rejected_request, tunnel_lifecycle::rejection_respons
 
 /// Name of the session cookie. Browsers let no other host set a cookie whose name starts with `__Host-`.
 const SESSION_COOKIE: &str = "__Host-warren-session";
-/// Lifetime of a session cookie, in seconds. Only the token renews it, so a stolen cookie cannot be kept alive.
+/// Lifetime of a session cookie, in seconds. Renewing the cookie requires the caller's token, so a stolen
+/// cookie cannot be kept alive.
 const SESSION_LIFETIME_S: u64 = 3_600;
 
 impl HttpConnection {
@@ -39,8 +40,9 @@ impl HttpConnection {
         }
     }
 
-    /// Refuses a request that reached this resource's port under another resource's host name. The gateway's
-    /// certificate is valid for that name on every port, and browsers would send that resource's cookies.
+    /// Refuses a request to this resource's port whose `Host` names another resource. The gateway's
+    /// certificate is valid for that host name on every port, so browsers would send the other resource's
+    /// cookies to this one.
     pub(super) fn reject_other_resource_host(&self, origin: &Origin) -> Option<Response<Body>> {
         let (domain, host) = (self.services().resolver.domain.as_ref()?, origin.host());
         if self.server_name.is_some() || !domain.is_reserved(host) {
@@ -85,9 +87,9 @@ impl HttpConnection {
         self.frontend.cookie_key.open(str::from_utf8(value).ok()?, &self.cookie_audience(origin), now_s())
     }
 
-    /// Returns a `Set-Cookie` value for a caller that sent its token with Basic authentication, unless
-    /// `current` is still fresh. The cookie keeps the caller signed in when the application needs
-    /// `Authorization` for itself.
+    /// Returns a `Set-Cookie` value for a caller that sent its token with Basic authentication, or `None` if
+    /// its `current` session cookie is still fresh. The cookie keeps the caller signed in when the
+    /// application uses the `Authorization` header for its own purposes.
     pub(super) fn issue_session_cookie(
         &self,
         token_hash: [u8; 32],

@@ -7,7 +7,8 @@ const SESSION_HEADER: HeaderName = HeaderName::from_static("warren-session");
 /// Maximum length of a command result in a session record, in bytes.
 const MAX_RESULT_LEN: usize = 128;
 
-/// Requests trailers, without which the agent cannot report a streamed command's result.
+/// Asks for HTTP trailers in the response. The agent needs them to report the result of a command whose
+/// output is streamed.
 pub(super) fn request_trailers(request: &mut HeaderMap) {
     request.insert(header::TE, HeaderValue::from_static("trailers"));
 }

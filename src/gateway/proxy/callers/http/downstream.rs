@@ -147,8 +147,8 @@ impl<S: GracefulClose> DownstreamMonitor<S> {
 }
 
 impl<S: GracefulClose> Drop for DownstreamStream<S> {
-    /// After an incomplete response the stream is dropped abruptly, so that the caller cannot mistake it for
-    /// a complete one.
+    /// Closes the stream gracefully only if all responses were complete. Otherwise closes it abruptly, so
+    /// that the caller cannot mistake a truncated response for a complete one.
     fn drop(&mut self) {
         let stream = self.shared.stream.lock().take();
         if let (Some(stream), true, Ok(runtime)) =

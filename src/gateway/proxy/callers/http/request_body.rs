@@ -14,12 +14,12 @@ use http_body_util::{BodyExt, Limited};
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use tokio::{runtime::Handle, time::timeout};
 
-/// Maximum number of bytes that are drained.
+/// Maximum number of bytes of an unread request body that are read and discarded.
 const MAX_DRAIN_LEN: usize = 1 << 20;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A request body whose unread rest is discarded in the background when it is dropped. The inner body
-/// is `None` only during `drop`.
+/// A request body that, when dropped, reads and discards its remaining bytes in the background. The inner
+/// body is `None` only during `drop`.
 pub(super) struct DrainingBody(Option<Incoming>);
 
 impl DrainingBody {

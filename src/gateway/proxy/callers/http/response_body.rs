@@ -26,7 +26,7 @@ use crate::{
 
 pub(super) struct StreamedBody {
     body: Incoming,
-    /// The session, and the request's summary for its record.
+    /// The session that carries the request, and a summary of the request for the session record.
     session: Option<(RequestSession, String)>,
     /// The task that reads the response. It closes the session after a complete response.
     client: Option<AbortOnDropHandle<()>>,
@@ -162,6 +162,7 @@ impl Body for StreamedBody {
 }
 
 impl Drop for StreamedBody {
+    /// Ends the session, as closed if the whole body was sent and as reset otherwise. This is needed because
     /// hyper drops a body of known length after its last byte, without polling for the end.
     fn drop(&mut self) {
         let outcome = if self.body.is_end_stream() {

@@ -18,9 +18,11 @@ const RETRY_AFTER_S: u32 = 5;
 const MAX_ERROR_BODY_LEN: usize = 64 << 10;
 
 impl HttpConnection {
-    /// Refuses a signed request that was made for another port. A signature identifies its resource only by
-    /// `Host`, so the holder of a presigned URL could otherwise use it on any folder of the same name that
-    /// the signer can access. At a host name, the TLS server name already ties `Host` to the resource.
+    /// Refuses a signed S3 request whose `Host` names a port other than this resource's.
+    ///
+    /// A signature identifies its resource only by `Host`. Without this check, a presigned URL would work on
+    /// any folder of the same name that the signer can access. Connections routed by SNI are exempt, because
+    /// the TLS server name already ties `Host` to the resource.
     pub(super) fn reject_signature_for_other_port(&self, host: &str) -> Option<Response<Body>> {
         let default_port = if self.is_tls { 443 } else { 80 };
         let port = host.parse::<Authority>().ok().map(|host| host.port_u16().unwrap_or(default_port));

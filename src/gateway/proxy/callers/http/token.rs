@@ -4,13 +4,13 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
 use warren_identity::bearer_secret;
 use warren_protocols::http::parse_token;
 
-/// Carries the token when the application needs `Authorization` for itself.
+/// The header that carries the Warren token when the application uses `Authorization` for its own purposes.
 const TOKEN_HEADER: HeaderName = HeaderName::from_static("warren-token");
 
 /// A token from a request's headers. It does not implement `Debug`, so that it is never logged.
 pub(super) struct PresentedToken {
     pub(super) token: String,
-    /// Whether it came with Basic authentication, which browsers attach to requests from any page.
+    /// Whether the token came in Basic authentication, which browsers attach to requests from any page.
     pub(super) is_basic_auth: bool,
 }
 

@@ -54,8 +54,8 @@ struct UpstreamResponse {
 }
 
 enum UpstreamBody {
-    /// A short body is buffered before the caller gets any of it. If the agent fails meanwhile, the request
-    /// can be retried, or the caller gets an error instead of a truncated response.
+    /// A short body that was read completely before the caller gets any of it. If the agent fails during that
+    /// read, the request can be retried, or the caller gets an error instead of a truncated response.
     Buffered(Bytes),
     /// A streamed body, with the task that drives its connection.
     Streaming(Incoming, AbortOnDropHandle<()>, StallDetector),
@@ -172,8 +172,8 @@ impl HttpConnection {
         }
     }
 
-    /// Sends the request on a pooled session. Returns `None` if the chosen agent has none, or the session
-    /// fails.
+    /// Sends the request on an idle session from the pool. Returns `None` if the pool has no session to the
+    /// chosen agent, or if the session fails.
     async fn send_on_pooled(&self, request: Request<Body>, caller: &CallerInfo) -> Option<UpstreamResponse> {
         let take = |agent, revision| {
             let session = self.frontend.session_pool.take(&self.resource_key, agent, revision)?;

@@ -63,7 +63,9 @@ impl ConnectionContext {
         self.resource.clone().or_else(|| self.server.services.resolver.resolve_host(self.server_name.get()?))
     }
 
-    /// Checks that the caller may log in to `addressed`, or without one, selects a resource by `database`.
+    /// Selects the resource for a login and checks that the caller may use it. The resource is `addressed` if
+    /// the port or SNI selected one. Otherwise it is the one that `database` names, or else the caller's only
+    /// resource with this protocol.
     fn authorize(
         &self,
         principal: Principal,

@@ -23,9 +23,9 @@ use crate::{
     sessions::ResourceKey,
 };
 
-/// Minimum time between two requests to the agents for one resource.
+/// Minimum time between two requests to the agents for one resource's server greeting.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
-/// Minimum time until the next request after one that returned no greeting.
+/// Minimum time before a request that returned no greeting is retried.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the entry of an unused or deleted resource is kept.
 const RETENTION: Duration = Duration::from_secs(3_600);
@@ -109,7 +109,8 @@ impl GreetingTable {
         }
     }
 
-    /// Returns the resource's state, and whether the caller must fetch the greeting and update that state.
+    /// Returns the state of the resource's cached greeting, and whether a fetch is due. If it is, the calling
+    /// code must fetch the greeting and update the state.
     fn lookup(
         &self,
         key: &ResourceKey,

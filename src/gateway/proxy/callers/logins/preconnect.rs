@@ -38,7 +38,7 @@ use pool::{PoolKey, PreconnectPool};
 const READY_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a server may take to close an unused session.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum number of bytes that a session can receive before it is ready.
+/// Maximum number of bytes that a preconnected session may receive from the server before it is ready.
 const MAX_RECEIVED_LEN: usize = 32 << 10;
 
 /// Owns the preconnected sessions and the tasks that replace them.
@@ -87,7 +87,8 @@ impl Preconnector {
         }
     }
 
-    /// Records a successful login. After a miss, starts a worker that keeps one more session ready.
+    /// Records a successful login. If no preconnected session was available for it (`was_hit` is false),
+    /// starts a worker that keeps one more session ready.
     pub(super) fn record_login(
         self: &Arc<Self>,
         access: &ResourceAccess,

@@ -39,7 +39,7 @@ struct Subpool<T> {
     ready: Vec<ReadySession<T>>,
     workers: usize,
     last_request: Instant,
-    /// Becomes true when the workers must stop. Each holds a receiver until it has stopped.
+    /// Set to true to stop the workers. Each worker holds a receiver until it has stopped.
     stop: watch::Sender<bool>,
 }
 
@@ -62,7 +62,8 @@ impl<T> PreconnectPool<T> {
         Some(session)
     }
 
-    /// Records a request. If another worker must be started, returns that worker's stop signal.
+    /// Records that a login requested a session, and whether one was ready (`was_hit`). If another worker
+    /// must be started, returns that worker's stop signal.
     pub(super) fn record_request(
         &mut self,
         key: &PoolKey,
@@ -93,7 +94,8 @@ impl<T> PreconnectPool<T> {
         receiver
     }
 
-    /// Removes the session for which [`Self::put`] returned `receiver`. Returns `None` if it was taken.
+    /// Removes and returns a worker's unused session, or returns `None` if a caller has already taken it.
+    /// `receiver` is the one that [`Self::put`] returned for the session.
     pub(super) fn remove_unused_session(
         &mut self,
         key: &PoolKey,
@@ -117,8 +119,8 @@ impl<T> PreconnectPool<T> {
         signals
     }
 
-    /// Returns whether a worker whose session expired unused continues, and otherwise removes it. Only a
-    /// key's last worker continues, until [`KEEP_WARM`] has passed.
+    /// Returns whether a worker should keep running after its session expired unused, and unregisters it if
+    /// not. Only the last worker for a key keeps running, until [`KEEP_WARM`] after the key's last login.
     pub(super) fn retain_idle_worker(&mut self, key: &PoolKey, now: Instant) -> bool {
         let Some(subpool) = self.subpools.get(key) else { return false };
         let is_retained = subpool.workers == 1 && now.duration_since(subpool.last_request) < KEEP_WARM;
