@@ -3,11 +3,11 @@
 //! They cover PostgreSQL under pgbench while agents are killed, nginx under wrk, SFTP, idle memory, leases,
 //! failover times, network faults under load, `warren connect`, and the dashboards and alerts.
 //!
-//! Requires Debian's postgresql, nginx, wrk and openssh-server. `black_hole` and `ways` also need root,
+//! Requires Debian's postgresql, nginx, wrk and openssh-server. `black_hole` and `connect_vs_port` also need root,
 //! iproute2 and nftables. `grafana` needs root, iproute2, nftables, postgresql, prometheus and strace.
 //!
-//! `cargo run --release -p warren-cluster-tests --bin e2e -- postgres nginx sftp idle leases rights edits resume black_hole slow_reader
-//! ways grafana`
+//! `cargo run --release -p warren-cluster-tests --bin e2e -- postgres nginx sftp idle leases authorization config_latency resume black_hole slow_reader
+//! connect_vs_port grafana`
 //!
 //! `e2e fleet` measures the API and the console's pages with a thousand groups.
 //!
@@ -43,17 +43,17 @@ const TESTS: [(&str, fn()); 14] = [
     ("leases", leases::run_benchmark),
     ("applications", applications::run_benchmark),
     ("logins", logins::run_benchmark),
-    ("rights", authorization::run_test),
+    ("authorization", authorization::run_test),
     ("resume", resume::run_test),
     ("black_hole", black_hole::run_test),
     ("slow_reader", slow_reader::run_benchmark),
-    ("edits", config_latency::run_benchmark),
+    ("config_latency", config_latency::run_benchmark),
     ("grafana", grafana::run_test),
     ("nginx", nginx::run_benchmark),
     ("sftp", sftp::run_test),
     ("idle", idle::run_benchmark),
     ("postgres", postgres::run_test),
-    ("ways", connect_vs_port::run_benchmark),
+    ("connect_vs_port", connect_vs_port::run_benchmark),
 ];
 
 fn main() -> ExitCode {
@@ -70,7 +70,7 @@ fn main() -> ExitCode {
     if args.next_if_eq(fleet::holder::COMMAND).is_some() {
         return fleet::holder::run_child();
     }
-    if args.next_if_eq("storm").is_some() {
+    if args.next_if_eq("thundering_herd").is_some() {
         return thundering_herd::run_command(args);
     }
     let selected: Vec<String> = args.collect();
@@ -78,7 +78,7 @@ fn main() -> ExitCode {
     if selected.is_empty() || !selected.iter().all(known) {
         let names: Vec<_> = TESTS.iter().map(|(name, _)| *name).collect();
         println!(
-            "usage: e2e {} | chaos --help | faults --help | fleet --help | storm --help",
+            "usage: e2e {} | chaos --help | faults --help | fleet --help | thundering_herd --help",
             names.join(" | ")
         );
         return ExitCode::from(2);

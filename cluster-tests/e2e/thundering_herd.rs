@@ -1,4 +1,4 @@
-//! `e2e storm --agents 1000`: restarts the gateway so that all agents reconnect at once (a thundering herd).
+//! `e2e thundering_herd --agents 1000`: restarts the gateway so that all agents reconnect at once (a thundering herd).
 //!
 //! Measures the reconnect time, failed sessions, and the gateway's CPU and memory use.
 
@@ -29,7 +29,7 @@ const RECONNECT_TIMEOUT: Duration = Duration::from_secs(240);
 const STABILIZE_DELAY: Duration = Duration::from_secs(25);
 
 #[derive(Debug, Parser)]
-#[command(name = "e2e storm", about = "Many agents lose their gateway at once")]
+#[command(name = "e2e thundering_herd", about = "Many agents lose their gateway at once")]
 struct StormArgs {
     /// Agents, each with two tunnels
     #[arg(long, default_value_t = 1000)]
@@ -49,7 +49,7 @@ struct StormArgs {
 }
 
 pub(crate) fn run_command(args: impl Iterator<Item = String>) -> ExitCode {
-    let args = StormArgs::parse_from(["e2e storm".to_owned()].into_iter().chain(args));
+    let args = StormArgs::parse_from(["e2e thundering_herd".to_owned()].into_iter().chain(args));
     let mut fleet = AgentFleet::start(&args);
     if args.greedy {
         noisy_neighbor::measure_isolation(

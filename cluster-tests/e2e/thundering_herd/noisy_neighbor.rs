@@ -1,5 +1,5 @@
 //! Measures how one group at its limits affects the others:
-//! `e2e storm --agents 300 --greedy --rounds 10`.
+//! `e2e thundering_herd --agents 300 --greedy --rounds 10`.
 
 use std::{
     fs,

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use super::Us;
 
-/// The gateway's CPU time for a new tunnel, from the connection to its first snapshot. `e2e storm` measures
+/// The gateway's CPU time for a new tunnel, from the connection to its first snapshot. `e2e thundering_herd` measures
 /// it: the gateway's CPU time divided by the number of tunnels.
 pub(super) const HANDSHAKE_COST: Us = 1_100;
 /// The most handshakes at once (half of `limits.unauthenticated_connections`); beyond it, the oldest is dropped.
