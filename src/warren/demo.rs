@@ -70,7 +70,7 @@ pub(crate) struct DemoArgs {
     sessions: u32,
 }
 
-/// The `--json` output. The guide is omitted with `--once`, where its addresses would already be closed.
+/// The `--json` output. With `--once`, the usage guide is omitted, because the demo has already stopped.
 #[derive(Serialize)]
 struct DemoOutput<'a, R> {
     #[serde(flatten)]

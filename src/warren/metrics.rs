@@ -103,8 +103,9 @@ pub(crate) fn record_dropped_log_lines(count: usize) {
     counter!(LOG_LINES_DROPPED_TOTAL).absolute(count as u64);
 }
 
-/// Updates the process and disk gauges for a scrape. Returns the CPU time counter in the Prometheus text
-/// format, because the recorder supports only integer counters and whole seconds are too coarse for rates.
+/// Updates the process and disk gauges for a scrape, and returns the CPU time counter as Prometheus text.
+/// That counter is rendered separately because it is fractional, and the recorder supports only integer
+/// counters.
 pub(crate) fn record_process_metrics(data_dir: &Path) -> String {
     let (usage, space) = (ProcessUsage::now(), DiskSpace::of(data_dir));
     gauge!(BUILD_INFO, "version" => env!("CARGO_PKG_VERSION")).set(1.0);

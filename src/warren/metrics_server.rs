@@ -28,7 +28,7 @@ use crate::{
     telemetry::Telemetry,
 };
 
-/// Maximum number of connections. At the limit, the oldest connection of the heaviest source is evicted.
+/// Maximum number of connections. At the limit, the source with the most connections loses its oldest one.
 const MAX_CONNECTIONS: usize = 128;
 const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// Connections are closed after this long, and scrapers reconnect.

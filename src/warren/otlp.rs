@@ -64,8 +64,8 @@ impl ExportResult {
     }
 }
 
-/// Creates the tracer and an exporter to start once the process knows its ID. Without a collector, returns a
-/// tracer that records nothing and no exporter.
+/// Creates the tracer and its span exporter, which the caller must start. If no collector is configured,
+/// there is no exporter and the tracer records nothing.
 pub(crate) fn init(otlp: &OtlpConfig) -> Result<(Tracer, Option<SpanExporter>), CliError> {
     let Some(collector) = &otlp.endpoint else { return Ok((Tracer::default(), None)) };
     let (sender, queue) = mpsc::channel(MAX_QUEUED_SPANS);

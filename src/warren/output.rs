@@ -130,7 +130,7 @@ impl OutputFormat {
 }
 
 /// Prints `text` to stdout with a trailing newline. Control characters are escaped only on a terminal. If
-/// stdout is closed, the returned error exits with code 0.
+/// stdout is closed, returns an error that makes the process exit with code 0.
 pub(crate) fn print(text: &str) -> anyhow::Result<()> {
     if io::stdout().is_terminal() { write_stdout(&escape_control_chars(text)) } else { write_stdout(text) }
 }

@@ -35,7 +35,7 @@ fn not_ready_report(reason: &str) -> ReadinessReport {
     ReadinessReport { not_ready_reasons: vec![reason.to_owned()] }
 }
 
-/// Makes a path absolute, for readers with a different working directory.
+/// Makes a path absolute, so that processes with a different working directory can use it.
 fn absolute(path: PathBuf) -> PathBuf {
     std::path::absolute(&path).unwrap_or(path)
 }

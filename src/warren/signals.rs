@@ -26,8 +26,8 @@ pub(crate) enum ShutdownMode {
     Immediate,
 }
 
-/// The first SIGTERM or SIGINT cancels `drain`, and the second also cancels `stop`. On Windows, Ctrl-C and
-/// Ctrl-Break do the same.
+/// Tokens that are canceled by shutdown signals. The first SIGTERM or SIGINT cancels `drain`, and the second
+/// cancels `stop`. On Windows, Ctrl-C and Ctrl-Break do the same.
 #[derive(Debug)]
 pub(crate) struct ShutdownSignals {
     pub(crate) drain: CancellationToken,

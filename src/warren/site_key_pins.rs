@@ -14,7 +14,7 @@ use warren_identity::keyfile;
 
 use crate::{context_file, exit::CliError};
 
-/// The pinned keys, by group as typed.
+/// The site keys that the user has confirmed, keyed by the group name or ID that the user typed.
 #[derive(Debug)]
 pub(crate) struct SiteKeyPins {
     path: PathBuf,
@@ -65,7 +65,8 @@ impl SiteKeyPins {
         }
     }
 
-    /// Pins a key for `group`, and drops the group's previous key under every spelling.
+    /// Pins a key for `group`. Removes any conflicting pin for the same group, even one stored under another
+    /// name.
     pub(crate) fn insert(&mut self, group: &str, pin: SiteKeyPin) {
         self.groups.retain(|_, pinned| !pinned.conflicts_with(&pin));
         self.groups.insert(group.to_owned(), pin);

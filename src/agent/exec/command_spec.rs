@@ -171,10 +171,10 @@ impl CommandSpec {
         &self.argv[0]
     }
 
-    /// Substitutes the caller's values into the program's arguments.
+    /// Substitutes the caller's values into the command's arguments.
     ///
-    /// Every argument keeps its position. An argument that becomes empty is passed as an empty string, or
-    /// omitted if no other argument follows it.
+    /// An argument that becomes empty is passed as an empty string, so that later arguments keep their
+    /// positions. Trailing arguments that become empty are omitted.
     ///
     /// # Errors
     ///

@@ -10,7 +10,7 @@ use warren_core::id::Name;
 
 use crate::command_spec::CommandSpec;
 
-/// The latest protocol version that starts with `initialize`.
+/// The latest MCP version in which a client opens a session with an `initialize` request.
 const LATEST_SESSION_VERSION: &str = "2025-11-25";
 const SESSION_VERSIONS: [&str; 4] = ["2024-11-05", "2025-03-26", "2025-06-18", LATEST_SESSION_VERSION];
 const STATELESS_VERSION: &str = "2026-07-28";

@@ -26,7 +26,8 @@ use crate::{
 /// How long to keep reading output after the process exits. A background child may hold the pipes open
 /// forever.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
-/// Maximum number of bytes read after the process exits. It exceeds the capacity of a pipe.
+/// Maximum number of bytes read from an output pipe after the process exits. This is more than a pipe can
+/// hold.
 const MAX_DRAIN_BYTES: usize = 2 << 20;
 const CHUNK_SIZE: usize = 16 << 10;
 /// Number of output chunks queued for a slow caller before backpressure reaches the process.
@@ -181,7 +182,8 @@ struct Forwarder {
 }
 
 impl Forwarder {
-    /// Forwards one pipe. After the process exits, reads only for a limited time and size.
+    /// Sends the output from `pipe` as events. After the process exits, limits how long and how much it
+    /// reads.
     async fn run(self, pipe: Option<impl AsyncRead + Unpin>, event: fn(Bytes) -> ProcessEvent) {
         let Self { events, exited, limit } = self;
         let Some(mut pipe) = pipe else { return };

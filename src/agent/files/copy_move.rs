@@ -113,7 +113,7 @@ impl DavFileSystem for CopyMoveFs {
         Box::pin(std::future::ready(Err(FsError::NotImplemented)))
     }
 
-    /// Lists nothing, because the contents of the source have been copied already.
+    /// Returns an empty listing, so that dav-server does not copy the directory's contents a second time.
     fn read_dir<'a>(
         &'a self,
         _: &'a DavPath,
@@ -126,7 +126,8 @@ impl DavFileSystem for CopyMoveFs {
         self.folder.metadata(path)
     }
 
-    /// Reports a directory as a file, so that the library deletes the destination with a single call.
+    /// Returns the metadata of `path`, but reports a directory as a file. dav-server then deletes the
+    /// destination with one call instead of recursively.
     fn symlink_metadata<'a>(&'a self, path: &'a DavPath) -> FsFuture<'a, Box<dyn DavMetaData>> {
         Box::pin(async move {
             let info = FileInfo::from_metadata(&self.folder.run_blocking(path, file_or_dir_metadata).await?);

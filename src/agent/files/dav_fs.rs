@@ -161,7 +161,7 @@ impl DavFileSystem for FolderFs {
 struct OpenFile {
     file: File,
     temp_file: Option<TempFile>,
-    /// The length that the client declared, in bytes.
+    /// The length of the upload as declared by the client, in bytes.
     size: Option<u64>,
     meter: UploadMeter,
     locks: RequestLocks,
@@ -227,7 +227,7 @@ struct ListedEntry {
 }
 
 impl ListedEntry {
-    /// Returns `None` for entries that are hidden from callers.
+    /// Converts a directory entry for a listing. Returns `None` if the entry is hidden from callers.
     fn from_dir_entry(entry: &DirEntry) -> Option<Self> {
         let name = entry.file_name().into_encoded_bytes();
         let info = entry.metadata().ok().filter(|info| info.is_dir() || info.is_file());

@@ -44,7 +44,7 @@ pub(crate) fn get_one(dir: &Dir, path: &Path, name: &DavProp) -> io::Result<Vec<
     Ok(found.ok_or(io::ErrorKind::NotFound)?.xml.into_bytes())
 }
 
-/// Sets and removes properties atomically.
+/// Applies a `PROPPATCH` request atomically. Each change sets (`true`) or removes (`false`) one property.
 pub(crate) fn patch(
     dir: &Dir,
     path: &Path,
@@ -128,7 +128,7 @@ pub(crate) mod attribute {
         Ok(text)
     }
 
-    /// Sets an extended attribute, or removes it if `value` is empty.
+    /// Sets the extended attribute `name` to `text`, or removes the attribute if `text` is empty.
     pub(crate) fn set(dir: &Dir, path: &Path, name: &str, text: &[u8]) -> io::Result<()> {
         let file = open(dir, path)?;
         let done = match text {

@@ -166,7 +166,7 @@ impl Default for FolderShared {
     }
 }
 
-/// An open folder directory with its limits and locks, on which both WebDAV and S3 operate.
+/// The file system of a shared folder, with its write limits and locks. Used by both WebDAV and S3.
 #[derive(Debug, Clone)]
 struct FolderFs {
     dir: Arc<Dir>,

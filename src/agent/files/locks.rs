@@ -32,7 +32,7 @@ pub(crate) const LOCK_DIR: &str = ".warren-part-locks";
 /// Maximum size of a lock's `owner` element, in bytes.
 const MAX_OWNER_SIZE: usize = 1_024;
 
-/// One request's view of a folder's locks. Cheap to clone.
+/// A handle through which one request reads and checks a folder's WebDAV locks. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct RequestLocks {
     dir: Arc<Dir>,
@@ -45,7 +45,8 @@ struct RequestLockState {
     caller: String,
     /// The lock tokens that the request submitted.
     tokens: OnceLock<Vec<String>>,
-    /// Read once per request, because a listing looks up the locks of every file.
+    /// The folder's lock table. It is read only once per request, because a listing looks up the locks of
+    /// every file.
     table: OnceCell<Result<LockTable, LockError>>,
     error: OnceLock<LockError>,
 }
@@ -120,7 +121,7 @@ fn normalized_components(path: &Path) -> Vec<String> {
 }
 
 impl LockError {
-    /// Returns the HTTP status, or `None` if it depends on the method.
+    /// Returns the HTTP status for this error, or `None` if the status depends on the request method.
     pub(crate) const fn status(self) -> Option<StatusCode> {
         Some(match self {
             Self::TokenNotFound => return None,

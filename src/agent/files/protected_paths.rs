@@ -79,7 +79,7 @@ fn contains(dir: &Path, path: &Path) -> bool {
     path.starts_with(dir) || id.is_some() && path.ancestors().any(|ancestor| file_id(ancestor) == id)
 }
 
-/// Returns an ID that is the same for all names of a file, including bind mounts and other letter cases.
+/// Returns a file's device and inode numbers, which identify it whichever path is used to reach it.
 #[cfg(unix)]
 fn file_id(path: &Path) -> Option<(u64, u64)> {
     use std::os::unix::fs::MetadataExt;

@@ -83,8 +83,8 @@ fn error_response(status: StatusCode, message: &str) -> FolderResponse {
     response
 }
 
-/// Returns whether an XML document may contain a DOCTYPE, which would allow entity expansion attacks. Zero
-/// bytes count too, because they indicate UTF-16, which would evade the search.
+/// Returns whether an XML document may contain a DOCTYPE, which would allow entity expansion attacks. Also
+/// returns `true` if there is a NUL byte, because UTF-16 text could hide a DOCTYPE.
 pub(crate) fn may_have_doctype(text: &[u8]) -> bool {
     const DOCTYPE: &[u8] = b"<!DOCTYPE";
     text.contains(&0) || text.windows(DOCTYPE.len()).any(|part| part == DOCTYPE)

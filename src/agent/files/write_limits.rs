@@ -40,7 +40,7 @@ impl WriteLimits {
     }
 }
 
-/// Enforces the write limits while an upload streams in, since it need not declare its length.
+/// Counts the bytes of an upload as they arrive, and enforces the folder's write limits.
 #[derive(Debug)]
 pub(crate) struct UploadMeter {
     dir: Arc<Dir>,

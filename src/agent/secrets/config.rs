@@ -31,7 +31,8 @@ pub struct SecretsConfig {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LocalSecret {
     pub source: SecretSource,
-    /// The usage policy. If `uses` is empty, defaults are chosen from the kind of value each time it is read.
+    /// Where and how the secret may be used. If the policy lists no uses, the defaults for the kind of value
+    /// apply.
     pub policy: SecretPolicy,
     /// The file from which the policy's `server_ca` was read.
     pub server_ca_path: Option<PathBuf>,

@@ -29,10 +29,10 @@ pub struct SecretValue {
     user: Option<Arc<str>>,
 }
 
-/// A value with its policy. Cheap to clone.
+/// A secret value with its usage policy. Cheap to clone.
 ///
-/// Caches compare secrets for equality. A secret that the gateway sealed never equals one of the site's, even
-/// if the values match. Otherwise a cache hit would confirm a guessed password.
+/// A secret stored in the group never compares equal to one from the agent's config file, even if their
+/// values match. Otherwise a gateway could store a guessed password and confirm it through a cache hit.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret {
     name: Name,
@@ -47,7 +47,7 @@ pub struct Secret {
 pub struct SecretPurpose<'a> {
     pub recipient: Recipient<'a>,
     pub usage: SecretUse,
-    /// Every `Host` header and TLS server name that a resource or a request can choose.
+    /// The `Host` header and TLS server name values that select a virtual host on the receiving server.
     pub virtual_hosts: &'a [&'a str],
     pub method: AuthMethod,
 }
@@ -60,7 +60,7 @@ pub enum SecretChannel<'a> {
         peer: &'a TlsPeer,
         server_name: &'a str,
     },
-    /// A TLS handshake that verifies the server if the policy requires it.
+    /// A TLS handshake that has not happened yet, and that will verify the server if the policy requires it.
     Handshake(VerifiesServer),
 }
 
@@ -167,8 +167,8 @@ impl Secret {
         Self { value, ..self.clone() }
     }
 
-    /// Returns whether [`Self::release`] verifies the server against the policy's own CA or pins for
-    /// `method`.
+    /// Returns whether, for `method`, [`Self::release`] verifies the server against a CA or certificate pins
+    /// that the secret's policy specifies.
     pub fn verifies_with_own_anchors(&self, method: AuthMethod) -> bool {
         self.needs_verified_tls(method)
             && (self.policy.server_ca.is_some() || !self.policy.server_pins.is_empty())

@@ -47,7 +47,8 @@ pub enum SourceError {
     VaultRequest(String),
     #[error("field `{0}` not found")]
     FieldNotFound(String),
-    /// Like [`Self::FieldNotFound`], for `doctor` only: field names are part of a secret's content.
+    /// Like [`Self::FieldNotFound`], but lists the available fields. Only `warren doctor` shows this error,
+    /// because field names may be confidential.
     #[error("field `{field}` not found (available fields: {available})")]
     FieldNotFoundAmong { field: String, available: String },
 }

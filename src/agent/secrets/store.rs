@@ -26,8 +26,8 @@ use crate::{
 
 /// How long the output of an `exec:` source is cached.
 const EXEC_CACHE_TTL: Duration = Duration::from_secs(60);
-/// Minimum interval between runs of an `exec:` source after a rejected login, which callers can cause at any
-/// time.
+/// Minimum interval between reruns of an `exec:` source when a target rejects its secret. Without it, callers
+/// could make the agent run the command at any rate.
 const MIN_EXEC_REFRESH_INTERVAL: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 5 });
 
 /// A secret is unavailable.
@@ -53,7 +53,8 @@ pub struct SecretStore {
     config: CurrentConfig,
     sealed: SealedSecrets,
     cache: Arc<Mutex<BTreeMap<Name, CachedValue>>>,
-    /// Decrypted sealed secrets. Decryption costs about as much as 100 cache lookups.
+    /// A cache of sealed secrets that have been decrypted, by name. Decryption costs about as much as 100
+    /// cache lookups.
     decrypted: Arc<Mutex<BTreeMap<Name, DecryptedSecret>>>,
     pub vault_client: VaultClient,
 }

@@ -134,8 +134,8 @@ impl VaultClient {
         self.shutdown().await;
     }
 
-    /// Revokes the agent's token and, with it, its leases. If the token was provided externally, revokes only
-    /// the leases.
+    /// Revokes the agent's Vault token, which also revokes its leases. If the token was provided externally,
+    /// revokes only the leases.
     pub async fn shutdown(&self) {
         let revoke = async {
             let Some((config, token)) = self.0.tokens.lock().await.close_and_take_token() else {

@@ -35,7 +35,7 @@ pub use readiness::Readiness;
 
 /// Time allowed for telling the gateways that the tunnels are closing.
 const TUNNEL_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time allowed for sessions to end after the drain deadline has reset them.
+/// Time allowed for sessions to end after they have been reset at the drain deadline.
 const DRAIN_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// Time allowed for flushing the reset frames of terminated sessions.
 const RESET_FLUSH_DELAY: Duration = Duration::from_millis(200);
@@ -44,8 +44,8 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An enrolled agent that has opened its Raft log and bound its peer port, but is not serving yet.
 ///
-/// Call [`build`](Self::build), take the [`wait_until_ready`](Self::wait_until_ready), [`readiness`](Self::readiness) and
-/// [`reloadable_config`](Self::reloadable_config) handles as needed, then call [`run`](Self::run).
+/// Create it with [`Self::build`]. Call [`Self::wait_until_ready`], [`Self::watch_readiness`] and
+/// [`Self::watch_reloadable_config`] as needed, then start it with [`Self::run`].
 #[derive(Debug)]
 pub struct Agent {
     config: AgentConfig,

@@ -65,7 +65,7 @@ pub(crate) enum Upstream {
 }
 
 impl Upstream {
-    /// Returns `None` for folders and commands, which this agent serves itself.
+    /// Returns the application, or `None` for a folder or command set, which this agent serves itself.
     fn application(&self) -> Option<&Application> {
         match self {
             Self::Application(application) => Some(application),

@@ -44,7 +44,7 @@ pub(crate) struct RenewalTask {
 pub(crate) struct Reenrollment {
     /// A client that presents no certificate.
     pub(crate) client: FailoverClient,
-    /// Read on each attempt, because the file may hold a new token by then.
+    /// The registration token. A token file is read again on each attempt, because it may have been replaced.
     pub(crate) token: RegistrationToken,
     pub(crate) name: String,
 }

@@ -87,7 +87,7 @@ pub struct AgentConfig {
     pub peer_advertise: Option<Target>,
     /// Listen address for metrics. Default: disabled.
     pub metrics: Option<SocketAddr>,
-    /// The address that the binary bound for `metrics`, with the actual port. The agent refuses it as a
+    /// The address on which the metrics server actually listens. The agent refuses to connect to it as a
     /// target.
     #[serde(skip)]
     pub metrics_bound: Option<SocketAddr>,
@@ -198,7 +198,8 @@ impl Default for ReloadableConfig {
     }
 }
 
-/// The quick-start resource, which the agent declares itself from `APP_HOST` and `APP_PORT`.
+/// The quick-start resource: a single resource that the agent adds to its group, with the target given by
+/// `APP_HOST` and `APP_PORT`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct QuickStartResource {
     pub name: Name,
@@ -218,14 +219,14 @@ impl QuickStartResource {
 #[derive(Debug, Clone, Default)]
 pub struct ConfigOverrides {
     pub data_dir: Option<PathBuf>,
-    /// `--gateway` (several) or `WARREN_URL`.
+    /// The gateway URLs, from `--gateway` or `WARREN_URL`.
     pub gateways: Vec<String>,
     pub ca: Option<PathBuf>,
-    /// `--site-key` or `WARREN_SITE_KEY`.
+    /// The path of the site key, from `--site-key` or `WARREN_SITE_KEY`.
     pub site_key: Option<PathBuf>,
-    /// `--token` or `REGISTRATION_JWT`.
+    /// The registration token, from `--token` or `REGISTRATION_JWT`.
     pub token: Option<RegistrationToken>,
-    /// `--name` or `NAME`; also names the quick start's resource.
+    /// The agent's name, from `--name` or `NAME`. It is also the name of the quick-start resource.
     pub name: Option<String>,
     pub peer_listen: Option<String>,
     pub peer_advertise: Option<String>,
@@ -236,18 +237,18 @@ pub struct ConfigOverrides {
     pub drain_timeout: Option<String>,
     pub log: Option<String>,
     pub log_format: Option<String>,
-    /// `--proxy` or `WARREN_PROXY`.
+    /// The outbound proxy, from `--proxy` or `WARREN_PROXY`.
     pub proxy: Option<ProxyUrl>,
-    /// `HTTPS_PROXY` or a similar variable; used if nothing else names a proxy.
+    /// The proxy from `HTTPS_PROXY` or a similar variable. It is used only if no other proxy is configured.
     pub environment_proxy: Option<ProxyUrl>,
-    /// `NO_PROXY`, for `environment_proxy`.
+    /// The value of `NO_PROXY`, which lists the hosts that bypass `environment_proxy`.
     pub environment_no_proxy: Option<String>,
     /// The quick-start target's host, from `APP_HOST`.
     pub app_host: Option<String>,
     /// The quick-start target's port, from `APP_PORT`.
     pub app_port: Option<String>,
     pub otlp: OtlpOverrides,
-    /// `--pod` or `WARREN_POD`.
+    /// The name of the agent's Kubernetes pod, from `--pod` or `WARREN_POD`.
     pub pod: Option<String>,
     /// The API server's host, from `KUBERNETES_SERVICE_HOST`, which is set in every pod.
     pub kubernetes_host: Option<String>,
@@ -284,8 +285,8 @@ impl AgentConfig {
         Ok(ReloadResult { reloadable: reloaded.reloadable, needs_restart })
     }
 
-    /// The effective configuration as YAML that [`Self::load`] can read. It leaves out a token, a proxy's
-    /// password and values of headers, but not the names of their files.
+    /// Returns the effective configuration as YAML that [`Self::load`] can read. The token, the proxy
+    /// password and header values are omitted, but paths of files that hold them are included.
     pub fn dump(&self) -> String {
         config_dump::to_yaml(self)
     }
@@ -376,7 +377,8 @@ impl RegistrationToken {
         self.0.strip_prefix('@').map(Path::new)
     }
 
-    /// Returns the token. The file is read only here, because it may be deleted once the agent is enrolled.
+    /// Returns the token, reading its file if it was given as `@FILE`. The file is not read earlier, because
+    /// an enrolled agent may no longer have it.
     ///
     /// # Errors
     ///

@@ -67,7 +67,8 @@ pub(crate) struct ControlContext {
     usage: watch::Receiver<HostUsage>,
     probe_progress: watch::Receiver<ProbeProgress>,
     started_at: Instant,
-    /// Supplies the site key, whose public key is reported to gateways, and `remote_logs`.
+    /// The agent's current config, which provides the site key to report to gateways and the `remote_logs`
+    /// setting.
     config: watch::Receiver<Arc<ReloadableConfig>>,
     prober: Option<Prober>,
     probe_permits: Arc<Semaphore>,

@@ -62,8 +62,8 @@ pub(crate) async fn should_leave_group(data_dir: &DataDir, kubernetes: Option<&K
 }
 
 impl Decommission {
-    /// Leaves the group and notifies a gateway. The peer listener must still be running. A revoked agent
-    /// skips the first step, because its peers no longer accept it.
+    /// Leaves the group, then notifies a gateway. The peer listener must still be running. A revoked agent
+    /// only notifies the gateway, because its peers no longer accept its requests.
     pub(crate) async fn run(&self, is_revoked: bool) {
         if !is_revoked && self.group.has_log() && !self.leave_group().await {
             return;
@@ -94,8 +94,8 @@ impl Decommission {
         }
     }
 
-    /// Returns whether the group has definitely removed this agent. If the outcome is unknown, the agent
-    /// stays a member, because the others may need its vote.
+    /// Asks the group to remove this agent, retrying until a timeout. Returns `true` only if the group
+    /// confirmed the removal.
     async fn leave_group(&self) -> bool {
         let deadline = Instant::now() + LEAVE_GROUP_TIMEOUT;
         loop {

@@ -244,8 +244,8 @@ fn grpc_status_to_error(
     }
 }
 
-/// Adds the command that approves this agent. Until it is enrolled, the agent knows its ID only from
-/// `message`.
+/// Appends the `warren agents approve` command to the gateway's `message`, using the agent ID found in that
+/// message.
 fn add_approval_hint(message: &str) -> String {
     let agent = message.split_whitespace().find(|word| word.starts_with("agt-")).unwrap_or("AGENT");
     format!("{message} (run `warren agents approve {agent}`)")

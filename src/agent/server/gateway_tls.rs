@@ -31,7 +31,7 @@ pub(crate) struct GatewayTls {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct PresentedChain(Arc<OnceLock<Vec<CertificateDer<'static>>>>);
 
-/// Set during a handshake if a TLS inspection proxy intercepted the connection.
+/// A flag that is set during a handshake if a TLS inspection proxy intercepted the connection.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct InspectionFlag(Arc<AtomicBool>);
 

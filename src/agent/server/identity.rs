@@ -70,7 +70,7 @@ pub enum StoredIdentityError {
 pub(crate) struct AgentIds {
     pub agent: AgentId,
     pub group: GroupId,
-    /// For display only. The group may have been renamed since.
+    /// The group's name at enrollment. It is for display only, because the group may have been renamed since.
     pub group_name: String,
 }
 
@@ -171,11 +171,11 @@ impl DataDir {
         self.write_line("peer.address", address)
     }
 
-    /// Returns and stores a boot ID greater than that of every earlier start from this directory or an older
-    /// copy of it.
+    /// Generates and stores a boot ID that is greater than those of all earlier starts of this agent.
     ///
-    /// The high bits are milliseconds since the Unix epoch, and the low bits are random. The stored ID guards
-    /// against a clock that was set back.
+    /// The high bits are milliseconds since the Unix epoch, so the ID increases even if the directory was
+    /// restored from a backup. The low bits are random. The stored ID guards against a clock that was set
+    /// back.
     pub(crate) fn next_boot_id(&self, now: SystemTime, random: u64) -> Result<u64, StoredIdentityError> {
         const RANDOM_BITS: u32 = 20;
         let path = self.path("boot-id");

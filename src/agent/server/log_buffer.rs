@@ -94,7 +94,7 @@ impl LogBuffer {
 }
 
 impl VerboseMode {
-    /// Returns when verbose logging expires. If it has expired, turns it off and returns `None`.
+    /// Turns verbose logging off if it has expired. Returns its expiry time if it is still on.
     fn expire_if_due(&self) -> Option<Instant> {
         let mut expires_at = self.expires_at.lock();
         *expires_at = expires_at.filter(|expires_at| *expires_at > Instant::now());
@@ -104,7 +104,8 @@ impl VerboseMode {
         *expires_at
     }
 
-    /// Invokes the callback. `expires_at` must be locked, so that calls are made in order.
+    /// Tells the registered callback whether verbose logging is enabled. The caller must hold the
+    /// `expires_at` lock, so that calls are made in order.
     fn invoke_callback(&self, is_enabled: bool) {
         if let Some(callback) = self.callback.get() {
             callback(is_enabled);

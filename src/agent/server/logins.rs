@@ -145,8 +145,9 @@ impl LoginClient {
 }
 
 impl TargetLogin {
-    /// Completes the login and sends its result on `session`. Returns the server's stream, or `None` if the request
-    /// needs none. On an error, the client has been sent the reason.
+    /// Completes the login and sends its result to the client on `session`. Returns the connection to the
+    /// server, or `None` if the request is already finished. If the login fails, sends the reason to the
+    /// client and returns an error.
     pub(crate) async fn complete(self, session: &mut SessionStream) -> io::Result<Option<ProxyStream>> {
         let Self { mut outcome, mut context } = self;
         let (response, reason) = loop {

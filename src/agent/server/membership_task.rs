@@ -216,8 +216,8 @@ impl MembershipTask {
     }
 }
 
-/// Waits until this host has lost the address `current` and routes to a gateway from another one, which it
-/// returns.
+/// Waits until this host no longer has the address `current` and reaches a gateway from a new address.
+/// Returns the new address.
 async fn wait_for_address_change(address_detector: Option<&AddressDetector>, current: &str) -> String {
     let Some(address_detector) = address_detector else { return std::future::pending().await };
     // Accept an address only after seeing it twice in a row. While one interface comes up, another may

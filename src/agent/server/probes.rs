@@ -71,7 +71,8 @@ pub(crate) struct HealthChecker {
 pub(crate) struct HealthCheckerChannels {
     /// Accepts the outcomes of session dials. Some are dropped under load.
     pub(crate) dial_outcomes: mpsc::Sender<DialOutcome>,
-    /// Advances to a config revision once the group has this agent's health results for it.
+    /// The progress of health checks. Its revision advances once the group has recorded this agent's results
+    /// for that config revision.
     pub(crate) progress: watch::Receiver<ProbeProgress>,
 }
 

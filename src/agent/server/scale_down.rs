@@ -53,8 +53,8 @@ struct DesiredPods {
     is_deleting: bool,
 }
 
-/// Returns whether a scale-down removed the pod. Scaling to zero and deleting the set do not count: those
-/// pods may start again, which they could not do if the group had been dissolved.
+/// Returns whether a scale-down removed the pod with this `ordinal`. Returns `false` if the StatefulSet was
+/// scaled to zero or is being deleted, because its pods may return and need their group to still exist.
 const fn is_ordinal_removed(ordinal: u32, desired: DesiredPods) -> bool {
     let DesiredPods { replicas, start_ordinal, is_deleting } = desired;
     let is_in_range = ordinal >= start_ordinal && ordinal - start_ordinal < replicas;

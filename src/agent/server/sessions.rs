@@ -293,7 +293,8 @@ impl SessionHandler {
             .map_err(|failure| OpenRejection::from_login_failure(&name, &failure))
     }
 
-    /// Handles a request for a database that names no authenticated caller. Never connects to the database.
+    /// Handles a database session that has no authenticated caller: replies with the server's cached greeting
+    /// if the gateway asks for it, and rejects anything else. Never connects to the database.
     async fn serve_cached_greeting_or_deny(
         &self,
         incoming: &IncomingSession,

@@ -31,7 +31,7 @@ pub(crate) struct SessionTrace {
 /// The result and timing of a connection attempt.
 #[derive(Debug)]
 pub(crate) struct DialAttempt {
-    /// `None` when the group has no such resource.
+    /// The target that was dialed, or `None` if the group has no resource with the requested name.
     pub(crate) target: Option<Target>,
     /// The address that was reached.
     pub(crate) peer: Option<SocketAddr>,

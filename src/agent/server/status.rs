@@ -52,7 +52,7 @@ pub struct LocalGroupStatus {
     group: String,
     agent_id: String,
     gateways: Vec<String>,
-    /// `None` while at least one tunnel is verified.
+    /// The current gateway outage, or `None` while at least one tunnel is verified.
     gateway_outage: Option<GatewayOutage>,
     /// Whether the group has quorum, which config changes require.
     quorum: bool,
@@ -88,8 +88,8 @@ struct LocalResourceStatus {
     name: String,
     description: String,
     target: String,
-    /// Keyed by agent ID. Includes this agent once it has probed, and up to [`MAX_PEERS_PER_RESOURCE`]
-    /// others, preferring those that report a problem.
+    /// The resource's health on each agent, by agent ID. Includes this agent once it has probed the resource,
+    /// and up to [`MAX_PEERS_PER_RESOURCE`] peers, preferring those that report a problem.
     agent_health: BTreeMap<String, LocalHealthStatus>,
 }
 
@@ -105,7 +105,7 @@ struct LocalHealthStatus {
 pub struct LocalConfigStatus {
     revision: u64,
     document: String,
-    /// Newest first.
+    /// The recent config changes, newest first.
     history: Vec<LocalHistoryEntry>,
 }
 
@@ -206,8 +206,8 @@ impl StatusReader {
     }
 }
 
-/// Returns a member's status as this agent sees it. Tunnel state is not considered, because an agent knows
-/// only its own.
+/// Returns a member's status as this agent sees it, with an explanation. Ignores tunnels, because an agent
+/// does not know the state of its peers' tunnels.
 fn member_status(view: &GroupView, id: AgentId, member: &MemberRecord) -> (MemberStatus, String) {
     let with_message = |status, reason: &str| (status, reason.to_owned());
     match member.admin_state {

@@ -142,8 +142,8 @@ fn parse_process_ticks(stat: &str) -> Option<u64> {
     Some(stat_field(stat, 14)? + stat_field(stat, 15)?)
 }
 
-/// Returns field `number` (3 or higher) of `/proc/PID/stat`. Field 2, the name, may contain spaces and
-/// parentheses.
+/// Returns field `number` of `/proc/PID/stat` as an integer. `number` must be at least 3, because parsing
+/// starts after field 2, the process name.
 fn stat_field(stat: &str, number: usize) -> Option<u64> {
     stat.rsplit_once(')')?.1.split_ascii_whitespace().nth(number - 3)?.parse().ok()
 }

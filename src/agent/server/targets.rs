@@ -102,8 +102,8 @@ impl TargetDialer {
 
     /// Connects to the target of the resource called `name`, for the caller at address `caller`.
     ///
-    /// The config is passed in rather than looked up, because a login must use the same version as the dial.
-    /// Otherwise the gateway could swap the target between the two.
+    /// `resource` is passed in rather than looked up, so that the dial and a later login use the same version
+    /// of it. Otherwise the gateway could change the target in between.
     pub(crate) async fn connect_resource(
         &self,
         name: &Name,
@@ -190,7 +190,8 @@ impl TargetDialer {
     }
 }
 
-/// Returns the addresses that both rule sets allow or, if there are none, the denial of the first.
+/// Returns the addresses that both the `group` and the `site` rules allow. If all addresses are denied,
+/// returns the error for the first one.
 fn filter_allowed_addresses(
     target: &Target,
     addresses: &[IpAddr],

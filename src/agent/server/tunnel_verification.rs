@@ -2,7 +2,8 @@
 
 use tokio::sync::watch;
 
-/// A one-way flag shared by a tunnel and its sessions.
+/// Records that a tunnel is verified, meaning that it has carried data in both directions. The flag is shared
+/// by the tunnel and its sessions, and is never cleared.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct TunnelVerification(watch::Sender<bool>);
 

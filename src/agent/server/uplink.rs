@@ -50,7 +50,7 @@ pub(crate) struct UplinkStatus {
 /// A period during which no tunnel is verified.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(crate) struct GatewayOutage {
-    /// Milliseconds since the Unix epoch.
+    /// When the outage began, in milliseconds since the Unix epoch.
     #[serde(rename = "start_time", serialize_with = "crate::time::serialize_rfc3339")]
     since_ms: u64,
     /// The error of the last connection attempt. Empty until one has failed.
@@ -62,7 +62,7 @@ pub(crate) struct GatewayOutage {
 pub(crate) struct TunnelContext {
     pub(crate) gateways: Vec<GatewayUrl>,
     pub(crate) connector: Arc<dyn Connector>,
-    /// Must offer [`ALPN`] and present the agent's certificate.
+    /// The TLS settings for tunnels. They must offer [`ALPN`] and present the agent's certificate.
     pub(crate) tls: GatewayTls,
     pub(crate) sessions: SessionHandler,
     pub(crate) control: ControlContext,

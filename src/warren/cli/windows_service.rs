@@ -23,10 +23,11 @@ use crate::{
     telemetry::log_file,
 };
 
-/// How long the SCM should wait for the service to stop. Covers the drain plus a margin.
+/// How long the Service Control Manager should wait for the service to stop. Covers the drain plus a margin.
 const STOP_TIMEOUT: Duration = Duration::from_secs(150);
 
-/// Reports status to the SCM. It is static because the control handler also needs it.
+/// The handle for reporting status to the Service Control Manager. It is static because the control handler
+/// also needs it.
 static STATUS_HANDLE: OnceLock<ServiceStatusHandle> = OnceLock::new();
 
 define_windows_service!(ffi_service_main, service_main);
@@ -42,7 +43,8 @@ pub(super) fn run_agent(args: &AgentArgs) -> anyhow::Result<()> {
         .context("--service can only be used when the Windows Service Control Manager starts the process")
 }
 
-/// The service entry point, called on a thread of the SCM. Parses the process's arguments, not the service's.
+/// The service entry point, which the Service Control Manager calls on its own thread. Ignores `_arguments`
+/// and parses the process's command line instead.
 fn service_main(_arguments: Vec<OsString>) {
     let Ok(Cli { command: CliCommand::Agent(agent), .. }) = Cli::try_parse_from(env::args_os()) else {
         return;

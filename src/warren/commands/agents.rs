@@ -144,7 +144,7 @@ struct DrainedAgent<'a> {
 struct RevokedAgent<'a> {
     id: &'a str,
     revoked: bool,
-    /// Why the group's membership could not be changed yet.
+    /// Why the revoked agent could not be removed from its group yet.
     removal_error: Option<&'a str>,
 }
 

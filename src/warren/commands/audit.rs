@@ -65,7 +65,7 @@ pub(crate) async fn run(command: ApiCommand<AuditCommand>, format: OutputFormat)
     format.show(&response.entries.into_iter().map(AuditEntryView::from).collect::<RowList<_>>())
 }
 
-/// Converts a time for the API. A time before 1970 becomes `None`, which filters out nothing.
+/// Converts `at` to an API timestamp. Returns `None` for a time before 1970.
 pub(super) fn to_api_timestamp(at: Timestamp) -> Option<time::Timestamp> {
     time::from_millis(at.as_millisecond().try_into().ok()?)
 }

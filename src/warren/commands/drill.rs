@@ -217,8 +217,8 @@ impl Drill<'_> {
         Ok(())
     }
 
-    /// Waits until the agent serves again and returns how long that took, or `None` after a timeout or a
-    /// second signal.
+    /// Waits until the agent serves again, and returns how long that took. Returns `None` on a timeout, or if
+    /// the user interrupts the drill a second time.
     async fn wait_for_recovery(&self, member: &v1::GroupMember) -> Option<Duration> {
         let since = Instant::now();
         let poll = async {

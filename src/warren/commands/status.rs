@@ -97,8 +97,8 @@ async fn summarize_group(api: &AdminClient, group: &v1::Group) -> anyhow::Result
     Ok(GroupSummary::new(qualified_group_name(group), &status))
 }
 
-/// Updates `member` if it is connected to another gateway. A group's status is one gateway's view, whereas a
-/// request for a single agent is forwarded to a gateway that has a tunnel to it.
+/// Updates the tunnel count and status of `member` if it is connected to any gateway. This is needed because
+/// a group's status includes only the tunnels of the gateway that reported it.
 async fn refresh_from_other_gateways(api: &AdminClient, member: &mut v1::GroupMember) -> anyhow::Result<()> {
     let agent = with_deadline(api.agents().get(v1::GetAgentRequest { agent: member.id.clone() })).await?;
     if agent.tunnels > 0 {

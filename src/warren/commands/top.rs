@@ -53,11 +53,12 @@ struct TopSnapshot {
     total_groups: u32,
     unhealthy_groups: u32,
     open_sessions: u64,
-    /// The period that rates, failures and latency cover. 0 if there are too many open sessions to measure them.
+    /// The period over which rates, failures and latency are measured, in milliseconds. 0 if there are too
+    /// many open sessions to measure them.
     window_ms: u64,
     /// Gateways whose sessions are not included.
     unreachable_gateways: Vec<String>,
-    /// The busiest groups, after those that are not healthy.
+    /// The unhealthy groups, followed by the busiest ones.
     groups: Vec<TopRow>,
     /// The busiest agents.
     agents: Vec<TopRow>,
@@ -70,9 +71,9 @@ struct TopSnapshot {
 /// A group, agent or resource.
 #[derive(Debug, Serialize)]
 struct TopRow {
-    /// Includes the customer and the group, such as `acme/site-1/orders`.
+    /// The full name, including the customer and the group, such as `acme/site-1/orders`.
     name: String,
-    /// Only groups have a state.
+    /// The group's health state. `None` for an agent or a resource.
     #[serde(skip_serializing_if = "Option::is_none")]
     state: Option<String>,
     #[serde(flatten)]
@@ -140,8 +141,8 @@ async fn load_snapshot(api: &AdminClient, previous: &mut SessionSample) -> anyho
     Ok(top)
 }
 
-/// Groups the sessions in `sample` by `name_of` and measures each group. `always_listed` has the names and
-/// states of rows to include even if idle.
+/// Builds one row for each name that `name_of` returns for the sessions in `sample`. `always_listed` holds
+/// the name and state of each row to include even if it has no sessions.
 fn build_rows(
     meter: &ActivityMeter<'_>,
     sample: &SessionSample,

@@ -20,15 +20,17 @@ use crate::views::ceil_millis;
 
 const ECHO: &str = "echo";
 const WEB: &str = "web";
-/// How many connections are attempted just before the kill, and again before the restart.
+/// How many connections the demo attempts before it kills an agent, and again before it restarts that agent.
 const CONNECTIONS_PER_PHASE: u64 = 100;
 const RECONNECT_DELAY: Duration = Duration::from_millis(20);
 /// Sessions per page. Small enough for an overloaded gateway to return a page within the API's timeout.
 const PAGE_SIZE: u32 = 200;
-/// How many of an agent's sessions each poll fetches. One agent accepts fewer than this between two polls.
+/// Number of an agent's most recent sessions that each poll fetches. An agent accepts fewer than this between
+/// two polls.
 const RECENT_SESSIONS: u32 = 50;
 
-/// Runs the test against the sample services. Returns their endpoints, the web server's first, and the result.
+/// Runs the failover test against the sample services. Returns the services' endpoints, with the web server
+/// first, and the test report.
 pub(super) async fn run(
     demo: &DemoCluster<'_>,
     samples: &SampleServices,
@@ -120,7 +122,7 @@ async fn demonstrate_balancing(
     Ok(())
 }
 
-/// Shows progress until `count` connections beyond the first `start` have been opened or have failed to open.
+/// Shows progress until the total number of connection attempts has risen from `start` by `count`.
 async fn wait_for_attempts(demo: &DemoCluster<'_>, stats: &SessionStats, start: u64, count: u64) {
     loop {
         let done = (stats.open_attempts() - start).min(count);
@@ -159,7 +161,8 @@ async fn time_first_config_change(demo: &DemoCluster<'_>, killed: Instant) -> an
     Ok(ceil_millis(killed.elapsed()))
 }
 
-/// Waits for the agent's first session since `since_ms`, and returns when it started. Both are Unix times.
+/// Waits until `agent` serves a session that started at or after `since_ms`, and returns that session's start
+/// time. Times are in milliseconds since the Unix epoch.
 async fn wait_for_session_on(
     demo: &DemoCluster<'_>,
     stats: &SessionStats,

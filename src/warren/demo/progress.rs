@@ -14,7 +14,8 @@ use crate::output::{print_stderr, supports_color};
 
 const SPINNER: &str = "{spinner} {wide_msg}";
 const TICK: Duration = Duration::from_millis(100);
-/// Without a spinner, a step is first reported after this long. The interval doubles up to the maximum.
+/// How long a step runs before its progress is first printed, if there is no spinner. The interval doubles
+/// after each report, up to `MAX_REPORT_INTERVAL`.
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_REPORT_INTERVAL: Duration = Duration::from_secs(30);
 

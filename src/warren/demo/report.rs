@@ -14,7 +14,7 @@ const MAX_FAILURES_SHOWN: usize = 5;
 #[derive(Debug, Serialize)]
 pub(super) struct FailoverReport {
     pub(super) members: usize,
-    /// The leader's agent name. `spread` is also keyed by agent name.
+    /// The name of the agent that is the Raft leader.
     pub(super) leader: String,
     pub(super) revision: u64,
     pub(super) sessions: SessionCounts,

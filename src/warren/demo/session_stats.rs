@@ -23,7 +23,8 @@ struct SessionStatsInner {
 #[derive(Debug)]
 struct FailedSession {
     started: Instant,
-    /// `started` as Unix time, for comparison with the gateway's records.
+    /// When the session started, in milliseconds since the Unix epoch, for comparison with the gateway's
+    /// records.
     started_ms: u64,
     cause: SessionFailure,
     /// Whether the session failed after it had opened.
@@ -44,7 +45,8 @@ struct GatewayRecord {
 #[derive(Debug, Clone)]
 pub(super) struct AgentKill {
     pub(super) agent: String,
-    /// When the process exited. The kill does not explain failures of sessions that started later.
+    /// When the killed agent's process exited. Failures of sessions that started later are not attributed to
+    /// the kill.
     pub(super) exited_at: Instant,
 }
 

@@ -39,7 +39,7 @@ pub(super) struct ServiceReadyFile {
     /// The agent's group. Empty for a gateway.
     #[serde(default)]
     pub(super) group: String,
-    /// The gateway's URL. It is empty for an agent, as are the file paths `ca` and `token`.
+    /// The gateway's URL. Empty for an agent.
     #[serde(default)]
     pub(super) url: String,
     #[serde(default)]

@@ -41,7 +41,7 @@ pub(super) struct HostState {
     pub(super) packaged: bool,
     pub(super) files: BTreeMap<PathBuf, ExistingFile>,
     pub(super) dirs: BTreeSet<PathBuf>,
-    /// The UID that counts as root. Tests use their own.
+    /// The UID that the installer treats as root: 0, except in tests.
     pub(super) root_uid: u32,
     /// `None` if the service user does not exist yet.
     pub(super) service_ids: Option<ServiceIds>,

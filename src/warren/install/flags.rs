@@ -109,8 +109,8 @@ pub(crate) enum ServiceManagerKind {
     Launchd,
 }
 
-/// Parses an instance name. It becomes part of a user name and of a unit name, where a period would start the
-/// unit type.
+/// Parses an instance name, which becomes part of a user name and a systemd unit name. Periods are rejected,
+/// because systemd uses one to separate the unit type.
 fn parse_instance_name(text: &str) -> anyhow::Result<Name> {
     // With its prefix, this is the longest valid user name.
     const MAX_LENGTH: usize = 24;

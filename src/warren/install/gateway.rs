@@ -98,7 +98,7 @@ struct InstallMode {
     root: Option<PathBuf>,
 }
 
-/// The JSON output of both commands.
+/// The JSON output of `gateway install` and `gateway uninstall`.
 #[derive(Debug, Default, Serialize)]
 struct GatewayInstallOutput<'a> {
     unit: &'a str,

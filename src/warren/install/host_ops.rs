@@ -126,18 +126,20 @@ impl Machine {
         self.root == Path::new("/")
     }
 
-    /// Maps an absolute path to its location under the root directory.
+    /// Maps an absolute path to its location under this machine's root directory, which is `/` except in
+    /// tests.
     pub(super) fn resolve_path(&self, path: &Path) -> PathBuf {
         self.root.join(path.strip_prefix("/").unwrap_or(path))
     }
 
-    /// Returns 0, or the current user's UID under a test root.
+    /// Returns the UID to treat as root: 0, or the current user's UID if a test has replaced the root
+    /// directory.
     pub(super) fn root_uid(&self) -> u32 {
         if self.uses_real_root_dir() { 0 } else { rustix::process::geteuid().as_raw() }
     }
 
-    /// Returns whether the UID is in the range for login accounts (see login.defs). Always `false` under a
-    /// test root, where any user may act as the service user.
+    /// Returns whether the UID is in the range for login accounts (see login.defs). Always `false` if a test
+    /// has replaced the root directory.
     pub(super) fn is_login_account(&self, ids: ServiceIds) -> bool {
         const MIN_LOGIN_UID: u32 = 1_000;
         self.uses_real_root_dir() && ids.uid >= MIN_LOGIN_UID

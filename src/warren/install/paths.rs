@@ -8,7 +8,7 @@ use warren_core::id::Name;
 const DEFAULT_USER: &str = "warren";
 pub(super) const CONFIG_DIR: &str = "/etc/warren";
 pub(super) const UNIT_DIR: &str = "/etc/systemd/system";
-/// The directory that the units in packaging/systemd can write to without a drop-in.
+/// The state directory, to which the packaged systemd units grant write access.
 pub(super) const STATE_DIR: &str = "/var/lib/warren";
 const SYSUSERS_DIR: &str = "/etc/sysusers.d";
 /// The directories that system packages install units in, the newer convention first.
@@ -96,7 +96,7 @@ impl InstallPaths {
         Path::new(SYSUSERS_DIR).join(format!("{name}.conf"))
     }
 
-    /// Returns the directory that the unit can write to without a drop-in.
+    /// Returns this installation's state directory, to which its systemd unit grants write access.
     pub(super) fn state_dir(&self) -> PathBuf {
         match self.instance {
             None => PathBuf::from(STATE_DIR),

@@ -16,7 +16,8 @@ use anyhow::Context;
 const AGENT_SECRET_FLAGS: [(&str, &str); 2] = [("--token", "REGISTRATION_JWT"), ("--proxy", "WARREN_PROXY")];
 const CONNECT_SECRET_FLAGS: [(&str, &str); 1] = [("--token", "WARREN_TOKEN")];
 
-/// Re-executes the process if its command line has a secret. In that case, this returns only on an error.
+/// Re-executes the process with any secrets moved from its command line to its environment. Returns `Ok` if
+/// there are no secrets to hide.
 pub(crate) fn hide_secrets() -> anyhow::Result<()> {
     let arguments = env::args_os().skip(1).collect::<Vec<_>>();
     let (visible, secrets) = extract_secrets(&arguments);

@@ -196,8 +196,8 @@ fn make_paths_absolute(incoming: &mut Map<String, Value>) {
     }
 }
 
-/// Reads the `--ca` file and points the settings at its future copy. Returns `None` if the flag is absent or
-/// names the file that is already configured.
+/// Reads the `--ca` file, and sets `ca` in `incoming` to the path where it will be installed. Returns `None`
+/// if the flag is absent or names the file that is already configured.
 fn load_ca(
     paths: &InstallPaths,
     args: &AgentInstallArgs,
@@ -214,7 +214,7 @@ fn load_ca(
     Ok(Some(text))
 }
 
-/// Reads the `--site-key` file and points the settings at its future copy, which only the service can read.
+/// Reads the `--site-key` file, and sets `site_key` in `incoming` to the path where it will be installed.
 fn load_site_key(
     paths: &InstallPaths,
     args: &AgentInstallArgs,
@@ -226,8 +226,8 @@ fn load_site_key(
     Ok(Some(Zeroizing::new(text)))
 }
 
-/// Validates the settings with the agent's config loader. `originals` replace the paths of copies that do not
-/// exist yet.
+/// Validates the settings with the agent's config loader. `originals` maps config keys to the source files to
+/// validate, because their installed copies do not exist yet.
 fn validate(
     settings: &Map<String, Value>,
     originals: [(&str, Option<&Path>); 2],

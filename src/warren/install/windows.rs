@@ -34,7 +34,7 @@ use step::{WindowsStep, WindowsStepExecutor};
 
 pub(crate) use flags::AgentServiceCommand;
 
-/// The JSON output of both commands.
+/// The JSON output of `agent install` and `agent uninstall`.
 #[derive(Debug, Serialize)]
 struct WindowsInstallOutput {
     service: String,

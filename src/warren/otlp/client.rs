@@ -36,7 +36,8 @@ enum ExportError {
     Collector(Status),
 }
 
-/// Describes a failed export. The `Display` output of `Status` includes debug formatting.
+/// Formats the gRPC status of a failed export for the log, avoiding the `Debug` output in its `Display`
+/// implementation.
 fn describe_status(status: &Status) -> String {
     match std::iter::successors(status.source(), |&error| error.source()).last() {
         Some(cause) => format!("connection failed: {cause}"),

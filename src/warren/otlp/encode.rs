@@ -18,7 +18,8 @@ const SAMPLED_AND_RANDOM_FLAGS: u32 = 0b11;
 pub(crate) struct OtlpResource(Vec<KeyValue>);
 
 impl OtlpResource {
-    /// `service` is a name such as `warren-gateway`, and `id` identifies this instance of it.
+    /// Creates the attributes for a service, such as `warren-gateway`. `id` identifies this instance of the
+    /// service.
     pub(crate) fn new(service: &str, id: &str) -> Self {
         Self(Vec::new())
             .with_attribute("service.name", service)

@@ -12,7 +12,8 @@ use warren_core::trace::{OtlpHeader, OtlpHeaderError};
 
 pub(super) struct CollectorHeaders(Vec<OtlpHeader>);
 
-/// Removes the header values that were sent from the collector's responses, before those are logged.
+/// Redacts the values of the configured request headers from the collector's responses, so that the responses
+/// are safe to log.
 pub(super) struct HeaderRedactor(Vec<String>);
 
 impl CollectorHeaders {
@@ -61,7 +62,8 @@ impl HeaderRedactor {
         response
     }
 
-    /// Redacts each word separately, because a response may quote only the token from `Bearer TOKEN`.
+    /// Replaces each word of each header value in `text`. Words are matched separately, because a response
+    /// may quote only the token from `Bearer TOKEN`.
     fn redact(&self, text: &str) -> String {
         let words = self.0.iter().flat_map(|value| value.split(' ')).filter(|word| !word.is_empty());
         words.fold(text.to_owned(), |text, word| text.replace(word, "…"))

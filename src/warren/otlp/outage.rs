@@ -7,7 +7,7 @@ use std::{
 
 use tonic::{Code, Status};
 
-/// Whether the collector is in an outage that has already been logged.
+/// Tracks whether the collector is down, so that each outage is logged only once.
 #[derive(Debug, Default)]
 pub(super) enum OutageTracker {
     #[default]

@@ -193,7 +193,8 @@ fn overrides(args: &AgentArgs) -> ConfigOverrides {
     }
 }
 
-/// Returns the agent's overrides for commands such as `doctor`, which have only the site flags.
+/// Builds the agent's config overrides from `site` and the environment, for commands such as `warren doctor`
+/// that do not accept all of the agent's flags.
 pub(crate) fn overrides_from_site_and_env(site: &SiteArgs) -> ConfigOverrides {
     ConfigOverrides {
         tunnels: nonempty_env_var("WARREN_TUNNELS"),

@@ -120,7 +120,8 @@ fn secret_from_env(variable: &str) -> Option<String> {
     std::env::var(variable).ok().filter(|text| !text.is_empty())
 }
 
-/// Fails if `--store` has a password. `WARREN_STORE` may have one, but clap does not distinguish the two.
+/// Fails if the `--store` flag contains a password. A password in `WARREN_STORE` is allowed, so a value that
+/// equals that variable is accepted.
 fn reject_password_in_store_flag(args: &GatewaySettings) -> Result<(), CliError> {
     let Some(text) =
         args.store.as_deref().filter(|text| secret_from_env("WARREN_STORE").as_deref() != Some(text))

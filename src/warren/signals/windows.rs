@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::ShutdownMode;
 
-/// Canceled by the Service Control Manager's thread to request a drain. `STOP` requests an immediate stop.
+/// Canceled when the Service Control Manager requests a drain.
 static DRAIN: LazyLock<CancellationToken> = LazyLock::new(CancellationToken::new);
 static STOP: LazyLock<CancellationToken> = LazyLock::new(CancellationToken::new);
 

@@ -23,7 +23,7 @@ struct FilterState {
 }
 
 impl LogBufferFilter {
-    /// Follows a change to the main log's filter.
+    /// Updates the buffer's filter after the main log's filter has changed to `filter`.
     pub(super) fn set_directives(&self, filter: &str) {
         self.update(|state| filter.clone_into(&mut state.directives));
     }

@@ -19,7 +19,8 @@ pub(crate) struct UserView {
     id: String,
     name: String,
     role: String,
-    /// The user's scope is `customer` or `group`, or global if both are `None`.
+    /// The customer that the user is limited to. If this and `group` are both `None`, the user has global
+    /// scope.
     customer: Option<String>,
     group: Option<String>,
     created: DisplayTime,

@@ -24,7 +24,7 @@ pub(crate) struct MemberView {
     version: String,
     rtt_us: Option<u64>,
     health: HealthView,
-    /// How many of the `peers_reporting` other agents can reach this one.
+    /// Number of peers that can reach this agent, out of `peers_reporting`.
     reachable_from: u32,
     peers_reporting: u32,
     usage: Vec<UsageView>,

@@ -16,7 +16,7 @@ pub(crate) struct ResourceDetails {
     pub(crate) group: String,
     pub(crate) listen: String,
     pub(crate) revision: u64,
-    /// The same keys as in the group's config.
+    /// The resource's settings, with the same keys as in the group's config.
     #[serde(flatten)]
     spec: Box<ResourceSpec>,
     auth: GatewayAuth,

@@ -63,7 +63,7 @@ impl SecretPolicyView {
         join_or_default(&anchors, "system CA certificates")
     }
 
-    /// The settings that differ from their defaults, named as their flags.
+    /// Lists the policy settings that differ from their defaults, by the names of their CLI flags.
     fn non_default_options(&self) -> String {
         let mut options: Vec<_> =
             self.virtual_hosts.iter().map(|host| format!("virtual-host={host}")).collect();

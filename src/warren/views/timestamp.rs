@@ -72,7 +72,7 @@ pub(crate) fn ceil_millis(time: std::time::Duration) -> u64 {
     u64::try_from(time.as_micros().div_ceil(1_000)).unwrap_or(u64::MAX)
 }
 
-/// Formats a duration in its largest unit and the next smaller one.
+/// Formats a duration with at most two units, such as `6d 23h`.
 fn format_coarse_duration(duration: SignedDuration) -> String {
     const UNITS: [(i64, &str); 4] = [(86_400, "d"), (3_600, "h"), (60, "m"), (1, "s")];
     let seconds = duration.as_secs();

@@ -72,8 +72,8 @@ impl DavLockSystem for RequestLocks {
         }))
     }
 
-    /// dav-server calls this once for each token in the `If` header to evaluate the condition, and then once
-    /// to authorize the write.
+    /// Checks the request's lock tokens. With `is_condition`, checks that one of `tokens` belongs to an
+    /// existing lock, as the `If` header requires. Otherwise, checks that no lock prevents a write to `path`.
     fn check(
         &self,
         path: &DavPath,

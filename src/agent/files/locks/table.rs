@@ -35,7 +35,7 @@ pub(super) struct WriteLock {
 pub(crate) enum WriteKind {
     /// Modifies the content or the properties.
     Content,
-    /// Creates or removes the entry, which also affects its parent and all its descendants.
+    /// Creates or removes the file or directory, which also affects its parent and all its descendants.
     Entry,
 }
 
@@ -63,7 +63,7 @@ impl LockTable {
         Ok(())
     }
 
-    /// Returns whether the parent of `new` is locked, and only by other callers.
+    /// Returns whether the parent directory of `new` has locks, all of which belong to other callers.
     pub(super) fn is_parent_locked_by_others(&self, new: &WriteLock) -> bool {
         let Some((_, parent)) = new.components.split_last() else { return false };
         let mut locks = self.locks.iter().filter(|lock| lock.covers(parent)).peekable();

@@ -17,7 +17,7 @@ use super::{
     key_path::MAX_KEY_LEN,
 };
 
-/// Maximum number of names from one directory that are held in memory at a time, which is about one page.
+/// Maximum number of names from one directory that are held in memory at a time.
 const NAME_BATCH_SIZE: usize = 1_000;
 
 /// The parameters of a listing.
@@ -66,7 +66,7 @@ pub(super) fn list_page(dir: &Dir, query: &ListQuery) -> Result<ListPage, S3Erro
     Ok(walker.page)
 }
 
-/// Converts the error for an entry that was removed or replaced during the listing into `None`.
+/// Returns `None` instead of an error if the entry `key` was removed or replaced during the listing.
 fn ignore_not_found<T>(found: io::Result<T>, key: &str) -> Result<Option<T>, S3Error> {
     match found {
         Ok(found) => Ok(Some(found)),
@@ -116,8 +116,8 @@ impl DirWalker<'_> {
         }
     }
 
-    /// Returns the next sorted batch of names after `last` that can lead to a matching key. Directory names
-    /// end with a slash. Each call scans the whole directory.
+    /// Scans `dir` and returns, in order, the next batch of names after `last` that may match the query.
+    /// Directory names end with a slash.
     fn next_sorted_name_batch(&self, dir: &Dir, base: &str, last: &str) -> Result<Vec<String>, S3Error> {
         let mut batch = BinaryHeap::new();
         for entry in ignore_not_found(dir.entries(), base)?.into_iter().flatten() {

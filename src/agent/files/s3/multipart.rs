@@ -44,7 +44,7 @@ const LOCK_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of parts, as in S3.
 const MAX_PARTS: u32 = 10_000;
 
-/// The object that an upload will create.
+/// The key and metadata of the object that a multipart upload will create.
 #[derive(Debug, Serialize, Deserialize)]
 struct UploadManifest {
     key: String,
@@ -281,8 +281,8 @@ pub(super) async fn abort_upload(fs: &FolderFs, request: &S3Request, id: &str) -
     .await
 }
 
-/// Removes an upload's directory. This can fail if a part is still arriving, in which case the rest expires
-/// after a day.
+/// Removes a multipart upload's directory. If that fails because a part is still arriving, the remaining
+/// files are cleaned up after a day.
 fn remove_upload_dir(dir: &Arc<Dir>, path: &Path) {
     if let Err(error) = dir.remove_dir_all(path) {
         tracing::debug!(%error, "failed to remove the parts of a multipart upload; they will be left to expire");

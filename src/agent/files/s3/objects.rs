@@ -29,7 +29,7 @@ use super::{
     xml_response,
 };
 
-/// Range and conditional headers, which are passed to the WebDAV handler because their meaning is the same.
+/// The request headers that are passed unchanged to the WebDAV handler, because they mean the same in S3.
 const FORWARDED_HEADERS: [HeaderName; 6] = [
     header::RANGE,
     header::IF_RANGE,

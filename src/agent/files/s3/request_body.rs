@@ -36,7 +36,7 @@ pub(super) struct S3Body {
 struct Checksum {
     name: HeaderName,
     hasher: ChecksumHasher,
-    /// The expected value in base64, or `None` if it will arrive in a trailer.
+    /// The expected checksum in base64, or `None` if it will arrive in an HTTP trailer.
     expected: Option<String>,
 }
 

@@ -63,8 +63,8 @@ pub(super) fn format_timestamp(time: Option<SystemTime>) -> String {
 /// The text of an element's children, by name.
 pub(super) type XmlRecord = BTreeMap<String, String>;
 
-/// Reads and parses a request document. Returns a record for each child of the root that is called `name`,
-/// and one for the root's own children.
+/// Reads and parses an XML request body. Returns one record for each `name` element under the root, and one
+/// record for the root element itself.
 pub(super) async fn read_xml_records(
     body: S3Body,
     name: &'static str,

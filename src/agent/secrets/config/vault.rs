@@ -32,7 +32,7 @@ pub enum VaultAuthMethod {
     /// A token that something else provides, such as Vault Agent.
     Token,
     AppRole,
-    /// Also works with the `jwt` method, which takes the same parameters.
+    /// Vault's `kubernetes` auth method, or its `jwt` method, which takes the same parameters.
     Kubernetes,
 }
 
@@ -61,7 +61,7 @@ pub enum VaultUrlError {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VaultSecretRef {
     pub(crate) path: String,
-    /// `None` selects an account, which consists of the `username` and `password` fields.
+    /// The field to read. If `None`, the `username` and `password` fields are read together as one account.
     pub(crate) field: Option<String>,
 }
 

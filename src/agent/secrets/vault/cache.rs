@@ -21,11 +21,11 @@ use crate::{
 
 /// Interval at which a static secret is read again.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
-/// Minimum interval between reads of a static secret after a rejected login, which callers can cause at any
-/// time.
+/// Minimum interval between reads of a static secret when a target rejects it. Without it, callers could make
+/// the agent query Vault at any rate.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
-/// Minimum interval between replacements of dynamic credentials after a rejected login. It doubles each time,
-/// up to about an hour.
+/// Minimum interval between replacements of dynamic credentials when a target rejects them. The interval
+/// doubles with each consecutive replacement, up to about an hour.
 const MIN_DYNAMIC_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 /// Delay before retrying a failed request.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
@@ -37,7 +37,7 @@ pub(super) struct PathCache {
     last_error: Option<String>,
     read_at: Option<Instant>,
     failed_at: Option<Instant>,
-    /// Number of consecutive reads caused by rejected logins.
+    /// Number of consecutive reads from Vault that happened because a target rejected the secret.
     forced_refreshes: u32,
 }
 
@@ -54,7 +54,7 @@ pub(super) struct VaultLease {
     pub(super) ttl: LeaseTtl,
 }
 
-/// What prompted a check for due work.
+/// The reason for checking whether a cached secret must be renewed or read again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum RefreshTrigger {
     /// A login needs the secret. `refresh` is set if the target rejected the cached value.
@@ -64,8 +64,8 @@ pub(super) enum RefreshTrigger {
 }
 
 impl PathCache {
-    /// Returns the action that is due now. Callers cannot make actions due more often than the rate limits
-    /// allow.
+    /// Returns whether the cached secret must be renewed, replaced or left alone at `now`, subject to the
+    /// rate limits.
     pub(super) fn due_action(&self, trigger: RefreshTrigger, now: Instant) -> DueAction {
         let since = |then: Option<Instant>| then.map_or(Duration::MAX, |then| now.duration_since(then));
         if since(self.failed_at) < RETRY_DELAY {

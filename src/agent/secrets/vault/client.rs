@@ -61,7 +61,7 @@ pub(super) enum VaultError {
         "permission denied; either the agent's Vault token has expired or the token's policy does not allow access to this path"
     )]
     ForbiddenOrExpired,
-    /// Holds Vault's explanation with a leading `: `, or an empty string.
+    /// No secret exists at the path. Holds Vault's explanation prefixed with `: `, or an empty string.
     #[error("no secret found at this path{0}")]
     NotFound(String),
     /// Vault returned 400, for example for a lease that has expired.
@@ -98,7 +98,7 @@ pub(super) struct VaultRequest<'a> {
 pub(super) struct VaultResponse {
     #[serde(default)]
     pub(super) lease_id: String,
-    /// In seconds.
+    /// The duration of the secret's lease, in seconds.
     #[serde(default)]
     pub(super) lease_duration: u64,
     #[serde(default)]
@@ -113,7 +113,7 @@ pub(super) struct VaultResponse {
 #[derive(Deserialize)]
 pub(super) struct VaultAuth {
     pub(super) client_token: String,
-    /// In seconds. Zero if the token never expires.
+    /// The token's time to live, in seconds. Zero if the token never expires.
     #[serde(default)]
     pub(super) lease_duration: u64,
     #[serde(default)]

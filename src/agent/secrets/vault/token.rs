@@ -58,7 +58,8 @@ pub(super) struct VaultToken {
     /// requires new leases.
     pub(super) generation: u64,
     pub(super) is_from_login: bool,
-    /// Whether Vault has confirmed that the token is valid. False if it denied the lookup.
+    /// Whether Vault has confirmed that the token is valid. False if Vault denied the request to look the
+    /// token up.
     is_confirmed: bool,
     ttl: LeaseTtl,
 }
@@ -224,7 +225,8 @@ async fn log_in(config: &VaultConfig, generation: u64) -> Result<VaultToken, Vau
     })
 }
 
-/// Looks up the TTL of an externally provided token. Its policy may forbid the lookup.
+/// Asks Vault for the TTL of an externally provided token. If the token's policy forbids that request,
+/// returns the token marked as unconfirmed.
 async fn look_up_token(
     config: &VaultConfig,
     text: Zeroizing<String>,

@@ -25,9 +25,9 @@ pub struct Readiness {
 impl Readiness {
     /// Returns whether the agent is ready.
     ///
-    /// Either a verified tunnel or an applied config is enough: a rollout must not wait for an unreachable
-    /// gateway, and traffic must not wait for quorum. A proxy rejection is a local problem, so it does stop a
-    /// rollout.
+    /// The agent needs either a verified tunnel or membership in its group, so that a rollout does not wait
+    /// for an unreachable gateway and traffic does not wait for quorum. It is never ready while it is
+    /// draining, revoked or rejected by the outbound proxy.
     pub const fn is_ready(&self) -> bool {
         !self.draining && !self.revoked && !self.proxy_rejected && (self.tunnels > 0 || self.is_member)
     }

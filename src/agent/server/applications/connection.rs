@@ -40,7 +40,7 @@ const HTTP2_WINDOW: u32 = 4 << 20;
 struct EarlyResponseStream<S> {
     stream: S,
     is_write_closed: bool,
-    /// Set after a protocol switch, from which point no write may be discarded.
+    /// Set once the connection has switched protocols (HTTP upgrade). After that, writes are never discarded.
     is_upgraded: Arc<AtomicBool>,
 }
 
@@ -146,8 +146,8 @@ impl<S> EarlyResponseStream<S> {
         !self.is_upgraded.load(Relaxed)
     }
 
-    /// Treats a write to a closed connection as successful. A later read reports the error, after the
-    /// response.
+    /// Reports a write as successful if it failed because the application closed the connection. This lets
+    /// the response be read before a later read reports the error.
     fn ignore_write_error_if_closed(
         &mut self,
         written: Poll<io::Result<usize>>,

@@ -64,8 +64,8 @@ impl ApplicationClient {
         Ok(secrets)
     }
 
-    /// Checks that a request for the host `authority` may use the resource's secrets on the connection to `peer`,
-    /// and returns what to add to it. `authority` is `None` before the request is known.
+    /// Returns the credential to add to a request, if the secrets' policies allow sending it to `peer` for
+    /// the host `authority`. `authority` is `None` if the request has not arrived yet.
     pub(super) async fn release_request_credential(
         &self,
         application: &Application,

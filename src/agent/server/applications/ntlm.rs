@@ -53,8 +53,8 @@ impl fmt::Debug for NtlmAccount {
     }
 }
 
-/// Returns the `Authorization` value for the request `head` on this connection, or `None` if the application
-/// needs no authentication.
+/// Runs the NTLM challenge exchange on `connection`. Returns the `Authorization` value to send with the
+/// request `head`, or `None` if the application needs no authentication.
 pub(super) async fn log_in(
     connection: &mut UpstreamConnection,
     head: &request::Parts,

@@ -43,17 +43,18 @@ const ERROR_CODES: [&str; 6] = [
     "invalid_scope",
 ];
 
-/// Holds one slot per OAuth account. Cheap to clone.
+/// A cache of OAuth access tokens, one for each account. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub(super) struct AccessTokenCache(Arc<Mutex<BTreeMap<String, Arc<TokenSlot>>>>);
 
-/// One account's cached result. It stays locked during a fetch.
+/// The cached token of one OAuth account. The mutex is held while a new token is fetched.
 pub(super) type TokenSlot = tokio::sync::Mutex<Option<CachedToken>>;
 
 pub(super) struct CachedToken {
     /// The token, or the endpoint's rejection.
     pub(super) result: Result<Secret, OAuthTokenError>,
-    /// The client secret that was used, so that a new value or policy takes effect at once.
+    /// The client secret with which the token was requested. If its value or policy changes, the cached
+    /// result is not used.
     secret: Secret,
     fetched_at: Instant,
     expires_at: Instant,
@@ -69,7 +70,7 @@ impl std::fmt::Debug for CachedToken {
 #[derive(Deserialize)]
 struct TokenResponse {
     access_token: Option<String>,
-    /// In seconds. Some servers send a string.
+    /// The token's lifetime in seconds. Some servers send it as a string.
     expires_in: Option<Value>,
     error: Option<String>,
 }
@@ -131,8 +132,11 @@ impl CachedToken {
     }
 }
 
-/// Requests a token on a connection to the token endpoint. `released` is the value of `secret`. A rejection
-/// of the client is a cacheable result. Transport and server errors are not.
+/// Requests an access token from the token endpoint. `released` holds the bytes of the client secret
+/// `secret`.
+///
+/// If the endpoint rejects the client, the rejection is returned inside `Ok` so that it can be cached.
+/// Transport and server errors are returned as `Err`.
 pub(super) async fn fetch_token(
     mut connection: UpstreamConnection,
     account: &OAuthConfig,

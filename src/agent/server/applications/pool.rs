@@ -27,11 +27,12 @@ pub(super) struct ConnectionPool(Arc<Mutex<IdleConnections>>);
 /// What two requests must have in common to share a connection.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(super) struct ConnectionKey {
-    /// Resources never share a connection. Otherwise a request without credentials could leave bytes on it
-    /// that the server would treat as part of a request with credentials.
+    /// The resource's name. Resources never share a connection, because a request without credentials could
+    /// leave bytes that the server would treat as part of another resource's authenticated request.
     pub(super) resource: String,
-    /// Separates versions of one resource that have different credentials. `egress_generation` is not enough,
-    /// because the gateway can delay a session until after the config has changed.
+    /// The resource's credential settings, so that a connection is never reused with different credentials.
+    /// `egress_generation` alone does not ensure this, because the gateway can delay a session until after a
+    /// config change.
     pub(super) credentials: Option<HttpCredentials>,
     /// Identifies the egress policy under which the connection was opened.
     pub(super) egress_generation: u64,

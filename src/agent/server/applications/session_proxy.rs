@@ -37,7 +37,8 @@ use super::{
 };
 use crate::logins::LoginFailure;
 
-/// How long a connection has to become idle after its session ends, to return to the pool.
+/// How long to wait, after a session ends, for its connection to become idle so that it can return to the
+/// pool.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 const HTTP2_WINDOW: u32 = 4 << 20;
 /// Maximum number of response bytes that are buffered while the gateway is not reading.
@@ -61,8 +62,8 @@ pub(crate) struct HttpSessionProxy {
 
 pub(crate) type IsCurrent = Box<dyn Fn() -> bool + Send + Sync>;
 
-/// The resource or its secrets have changed, so the session takes no more requests. The gateway retries on a
-/// new one.
+/// The error for a session whose resource or secrets have changed since it opened. The gateway retries the
+/// request on a new session.
 #[derive(Debug, Error)]
 #[error("the resource's config has changed")]
 struct StaleSession;
@@ -85,7 +86,7 @@ pub(super) struct ProxyState {
     upgrade: Option<OnUpgrade>,
     /// The connection must not carry another request, for example because NTLM has authenticated it.
     must_close: bool,
-    /// Whether the session has had a request.
+    /// Whether the session has already served a request.
     has_served_request: bool,
 }
 
@@ -272,7 +273,8 @@ impl HttpSessionProxy {
         Ok(response)
     }
 
-    /// Returns `None` unless requests use the site's credentials or client certificate.
+    /// Returns how requests are addressed to the application if the resource uses any secrets, and `None`
+    /// otherwise.
     fn credentialed_route(&self) -> Option<UpstreamRoute<'_>> {
         let Application { http, key } = self.upstream.application()?;
         http.secret_names().next().map(|_| UpstreamRoute {

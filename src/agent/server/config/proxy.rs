@@ -30,7 +30,7 @@ impl fmt::Debug for ProxyUrl {
 /// use a proxy.
 #[derive(Debug, Clone, Default)]
 pub struct ProxySettings {
-    /// `None` connects directly.
+    /// The proxy to connect through, or `None` to connect directly.
     pub proxy: Option<Proxy>,
     /// Gateways that bypass the proxy.
     pub no_proxy: Vec<DestinationPattern>,
@@ -173,8 +173,9 @@ impl<'p> ProxySection<'p> {
         Self { key: "proxy.url", url, password_file, no_proxy, problems }
     }
 
-    /// Builds the settings for `url`, reporting errors under `key`. `proxy.password_file` always applies to
-    /// the file's own URL. It applies to a URL from elsewhere only if that URL has a username but no
+    /// Builds the proxy settings for `url`, and reports errors under the config key `key`.
+    ///
+    /// `proxy.password_file` applies if `url` comes from the config file, or if `url` has a username but no
     /// password.
     fn build_settings(&self, key: &str, from: &str, url: &str, is_from_file: bool) -> ProxySettings {
         let no_proxy = self.no_proxy.clone().unwrap_or_default();

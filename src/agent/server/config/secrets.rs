@@ -49,7 +49,8 @@ pub(super) fn serialize<S: Serializer>(config: &SecretsConfig, serializer: S) ->
         .serialize(serializer)
 }
 
-/// Returns `None`, after reporting the problem, if a key is missing or the source is invalid.
+/// Parses one secret's definition. If a required key is missing or the source is invalid, reports the problem
+/// and returns `None`.
 fn read_secret(mut fields: SectionReader<'_>) -> Result<Option<LocalSecret>, PolicyError> {
     let is_complete = fields.has("source") && fields.has("for");
     if !is_complete {

@@ -12,9 +12,9 @@ pub enum StatusPageAccess {
     /// remote callers would appear to be local clients.
     #[default]
     Off,
-    /// Clients on the agent's host.
+    /// Only clients on the agent's host may view the page.
     Local,
-    /// Any client that can reach the metrics address.
+    /// Any client that can reach the metrics address may view the page.
     Public,
 }
 

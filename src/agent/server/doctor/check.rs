@@ -55,10 +55,10 @@ pub enum CheckKind {
 #[serde(rename_all = "kebab-case")]
 pub enum CheckStatus {
     Ok,
-    /// It works, but needs attention.
+    /// The check passed, but found something that needs attention.
     Warn,
     Failed,
-    /// Not checked; `message` says why.
+    /// The check did not run. The result's message gives the reason.
     Skipped,
 }
 
@@ -66,12 +66,12 @@ pub enum CheckStatus {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct CheckResult {
     pub name: CheckKind,
-    /// What was checked: a gateway's URL, a target.
+    /// What was checked, such as a gateway's URL or a target.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub subject: Option<String>,
     pub status: CheckStatus,
     pub message: String,
-    /// How long the check took, milliseconds.
+    /// How long the check took. Serialized in milliseconds.
     #[serde(skip_serializing_if = "Option::is_none", serialize_with = "serialize_millis")]
     #[serde(rename = "duration_ms")]
     pub duration: Option<Duration>,
@@ -98,7 +98,7 @@ pub enum DoctorOutcome {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct DoctorReport {
     pub checks: Vec<CheckResult>,
-    /// No check failed.
+    /// True if no check failed.
     pub ok: bool,
 }
 

@@ -24,7 +24,7 @@ use crate::config::{AgentConfig, GatewayUrl};
 
 /// Timeout for the DNS lookup. Dialing has its own timeout.
 const DNS_TIMEOUT: Duration = Duration::from_secs(5);
-/// A backstop for steps that enforce a shorter timeout themselves.
+/// The outer timeout for steps that already enforce a shorter timeout of their own.
 const BACKSTOP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Records a check for each hop, and stops at the first that fails.

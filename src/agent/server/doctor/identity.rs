@@ -37,7 +37,7 @@ enum CaCheckError {
 #[derive(Debug, Default)]
 pub(super) struct AgentCredentials {
     identity: Option<AgentIdentity>,
-    /// `None` if no CA certificates could be loaded.
+    /// The TLS settings for gateway connections, or `None` if no CA certificates could be loaded.
     pub(super) tls: Option<GatewayTls>,
     ca_sources: Vec<CaSource>,
 }

@@ -17,12 +17,12 @@ use warren_group::metrics as group;
 use super::{CheckResult, CheckRunner, check::CheckKind, evaluate};
 use crate::{config::AgentConfig, metrics};
 
-/// Timeout for both requests together.
+/// Total timeout for fetching `/readyz` and `/metrics` from the running agent.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum response size in bytes, enough for more than 1,000 resources.
 const MAX_RESPONSE_SIZE: usize = 4 << 20;
 
-/// The consequence of not being able to query the agent.
+/// The text added to a check's message when the running agent cannot be queried.
 const NOT_CHECKED: &str = "peers and resources were not checked";
 
 /// The running agent's responses.
@@ -150,8 +150,8 @@ fn evaluate_peers(samples: MetricsText<'_>) -> CheckResult {
     CheckKind::Peers.passed(message)
 }
 
-/// Warns about uses that a secret's policy refused. The counter never resets, so it is reported only while a
-/// resource is unhealthy.
+/// Returns a warning if a secret's policy has refused a use and some resource is unhealthy. The second
+/// condition hides old refusals, because the refusal counter never resets.
 fn evaluate_secret_refusals(samples: MetricsText<'_>) -> Option<CheckResult> {
     let rules: Vec<&str> =
         samples.samples_by_label(metrics::SECRET_REFUSALS_TOTAL, "rule").map(|(rule, _)| rule).collect();
@@ -165,7 +165,8 @@ fn evaluate_secret_refusals(samples: MetricsText<'_>) -> Option<CheckResult> {
     })
 }
 
-/// Returns `None` for a removed resource, whose gauge is NaN.
+/// Converts a resource's health gauge `up` to a check result. Returns `None` for a removed resource, whose
+/// gauge is NaN.
 fn evaluate_resource(name: &str, up: f64) -> Option<CheckResult> {
     let hint = "check that the target is running and reachable from this host; search the agent's log \
         for `resource is unhealthy` to see the error";

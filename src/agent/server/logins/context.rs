@@ -28,11 +28,12 @@ use super::{
 pub(super) struct LoginContext {
     logins: LoginClient,
     configured: LoginTarget,
-    /// The same as `configured`, except that a redirect changes its target.
+    /// The login settings in effect. They equal `configured` unless the server has redirected the login to
+    /// another target.
     current: LoginTarget,
     caller: String,
     dial_timeout: Duration,
-    /// The password that the backend was given last.
+    /// The password that was most recently used in this login.
     password: Option<Secret>,
 }
 
@@ -71,8 +72,10 @@ impl LoginContext {
         Ok(())
     }
 
-    /// If the server locks accounts, waits until the password is confirmed or no other login is trying it. The
-    /// permit must be held until [`Self::record_and_classify_result`] has recorded the result.
+    /// Returns a permit to try an unconfirmed password, so that only one login at a time risks an account
+    /// lockout. Returns `None` if the server does not lock accounts or the password is known to work.
+    ///
+    /// Hold the permit until [`Self::record_and_classify_result`] has recorded the result.
     pub(super) async fn acquire_attempt_permit(&self) -> Result<Option<OwnedMutexGuard<()>>, LoginFailure> {
         if !self.server_locks_accounts() {
             return Ok(None);
@@ -85,8 +88,9 @@ impl LoginContext {
         backend_for(self.configured.protocol).servers_lock_accounts()
     }
 
-    /// Separates server errors that the client should receive (the inner error) from the site's own failures.
-    /// Records whether the server accepted the password.
+    /// Records whether the server accepted the password, and classifies the login's error. The inner error is
+    /// a server error to pass on to the client. The outer error is a failure at the site, such as a rejected
+    /// password.
     pub(super) fn record_and_classify_result(
         &self,
         result: Result<LoginOutcome, LoginError>,
@@ -144,7 +148,8 @@ impl LoginContext {
         Ok(self.logins.secrets.get(&self.configured.login.password.secret, bypass_cache).await?)
     }
 
-    /// Returns the user that the password's source names, such as a dynamic Vault user, or else the resource's.
+    /// Returns the username to log in with: the one that came with the password, such as a dynamic Vault
+    /// user, or else the one configured on the resource.
     fn user(&self) -> String {
         let user = self.password.as_ref().and_then(Secret::user);
         user.unwrap_or(self.configured.login.user.as_str()).to_owned()
@@ -211,7 +216,8 @@ impl BackendContext for LoginContext {
     }
 }
 
-/// Carries the agent's failure through a backend. [`LoginContext::record_and_classify_result`] unwraps it.
+/// Wraps the agent's own failure so that it can pass through protocol code.
+/// [`LoginContext::record_and_classify_result`] unwraps it.
 impl From<LoginFailure> for LoginError {
     fn from(failure: LoginFailure) -> Self {
         Self::Context(Box::new(failure))
@@ -219,7 +225,8 @@ impl From<LoginFailure> for LoginError {
 }
 
 impl TargetPassword {
-    /// Fails if the policy refuses every method that the resource's server could choose.
+    /// Pairs `secret` with the resource's target. Fails if the secret's policy forbids even the protocol's
+    /// safest authentication method.
     fn new(secret: Secret, resource: &LoginTarget) -> Result<Self, SecretNotAllowed> {
         let password = Self { secret, target: resource.target.clone() };
         let method = backend_for(resource.protocol).safest_auth_method();
@@ -227,7 +234,7 @@ impl TargetPassword {
         Ok(password)
     }
 
-    /// Describes this use of the password. It has no virtual host: the TLS server name is the target's host.
+    /// Describes sending the password to the target with `method`, for checking against the secret's policy.
     const fn purpose(&self, method: AuthMethod) -> SecretPurpose<'_> {
         SecretPurpose {
             recipient: Recipient::Server(&self.target),

@@ -10,7 +10,8 @@ use warren_core::destination::Target;
 const FIRST_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_SERVERS: usize = 4_096;
 
-/// The latest greeting of each target, recorded during health checks and logins. Cheap to clone.
+/// The latest greeting that each database server sent on a new connection, recorded during health checks and
+/// logins. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct GreetingCache(watch::Sender<BTreeMap<String, Bytes>>);
 

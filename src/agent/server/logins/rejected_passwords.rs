@@ -17,7 +17,7 @@ use warren_secrets::Secret;
 
 /// How long a rejected password is not retried, if the server does not lock accounts.
 pub(super) const RETRY_DELAY: Duration = Duration::from_secs(60);
-/// How long after a successful login a password counts as confirmed.
+/// How long a password is assumed to be correct after a successful login.
 const CONFIRMATION_TTL: Duration = Duration::from_secs(30);
 /// Maximum number of records: an old and a new password per resource. The oldest record is evicted first.
 const MAX_RECORDS: usize = 2 * MAX_RESOURCES;

@@ -118,8 +118,8 @@ impl TlsPeerDialerInner {
         TlsConnector::from(self.tls.clone()).connect(agent_server_name(peer), socket).await
     }
 
-    /// Resolves `target` to the addresses that the egress policy allows for peers. If it allows none, the
-    /// inner error is the first denial.
+    /// Resolves `target` and returns the addresses that the egress policy allows for peers. If the policy
+    /// denies all of them, the inner error says why it denied the first.
     async fn allowed_addresses(&self, target: &Target) -> io::Result<Result<Vec<SocketAddr>, EgressDenial>> {
         let mut addresses = self.resolver.resolve(target.host()).await?;
         addresses.truncate(MAX_ADDRESSES);

@@ -34,8 +34,8 @@ use crate::{enrollment_client::error_chain, identity::AgentIdentity, metrics};
 
 /// Timeout for the TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of concurrent handshakes. At the limit, the oldest handshake of the heaviest source is
-/// evicted.
+/// Maximum number of concurrent handshakes. At the limit, the source with the most handshakes loses its
+/// oldest one.
 const MAX_HANDSHAKES: usize = 256;
 /// The HTTP/2 keepalive interval and timeout.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
@@ -170,7 +170,7 @@ struct PeerStream {
     stopped: Pin<Box<tokio_util::sync::WaitForCancellationFutureOwned>>,
 }
 
-/// tonic puts the caller into the extensions of each request, where the group's service reads it.
+/// Makes the peer's authenticated identity available to the gRPC service, through each request's extensions.
 impl Connected for PeerStream {
     type ConnectInfo = PeerCaller;
 

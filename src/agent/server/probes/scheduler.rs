@@ -61,9 +61,11 @@ struct ResourceProbeState {
     tracker: HealthTracker,
     /// When the next probe is due. `None` while a probe is running, or if probes are disabled.
     due: Option<Instant>,
-    /// Whether the resource has been evaluated since it was added. Until then, there is nothing to report.
+    /// Whether the resource's health has been determined at least once. Until then, there is nothing to
+    /// report.
     is_evaluated: bool,
-    /// When the last session failure expires, if probes are disabled.
+    /// When the last failed session stops counting against the resource's health. Used only if probes are
+    /// disabled.
     failure_expires_at: Option<Instant>,
 }
 
@@ -152,7 +154,7 @@ impl ProbeScheduler {
         Some((name.clone(), state.kind.clone()))
     }
 
-    /// Returns the time of the next probe or failure expiry.
+    /// Returns the earliest time at which a probe is due or a session failure expires.
     pub(super) fn next_due(&self) -> Option<Instant> {
         self.resources.values().flat_map(|state| [state.due, state.failure_expires_at]).flatten().min()
     }

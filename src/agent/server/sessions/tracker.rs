@@ -12,8 +12,8 @@ use warren_tunnel::{IncomingSession, OpenRequest, SessionMeter, SessionStream, f
 
 use crate::{spans::SessionSummary, time::now_ms};
 
-/// Length of the list of ended sessions. Failed sessions have a second list of the same length, so that a
-/// busy resource cannot displace them.
+/// Maximum number of ended sessions to remember. Failed sessions are also kept in a second list of this size,
+/// so that successful ones cannot displace them.
 const MAX_ENDED_SESSIONS: usize = 50;
 
 /// The session lists on the status page, each newest first.
@@ -42,7 +42,7 @@ struct SessionInfo {
     /// The caller's address, as reported by the gateway.
     caller_address: Box<str>,
     caller_name: Box<str>,
-    /// Milliseconds since the Unix epoch.
+    /// When the session opened, in milliseconds since the Unix epoch.
     #[serde(rename = "start_time", serialize_with = "crate::time::serialize_rfc3339")]
     opened_ms: u64,
     #[serde(serialize_with = "serialize_trace_id")]

@@ -18,8 +18,8 @@ const MAX_CONCURRENT_LOOKUPS: usize = 8;
 /// Timeout for one DNS lookup.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A handle to the egress policy. A background task re-resolves denied hostnames while any clone exists.
-/// Cheap to clone.
+/// A handle to the egress policy. While any clone exists, a background task keeps resolving the hostnames on
+/// the deny list. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct EgressPolicy {
     config: watch::Receiver<Arc<ReloadableConfig>>,

@@ -11,9 +11,10 @@ use std::{io, net::SocketAddr, time::Duration};
 use socket2::SockRef;
 use tokio::net::{TcpSocket, TcpStream};
 
-/// Connects to `address` without sending the final ACK. The returned stream must only be dropped.
+/// Starts a TCP handshake with `address` but withholds the final ACK, so that the application never sees the
+/// connection. Drop the returned stream without using it.
 ///
-/// Only Linux can delay the ACK. On other systems, the application sees a connection that is reset.
+/// Only Linux can withhold the ACK. On other systems, the application sees a connection that is reset.
 pub(super) async fn connect_half_open(address: SocketAddr) -> io::Result<TcpStream> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     let options = SockRef::from(&socket);

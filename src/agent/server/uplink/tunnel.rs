@@ -17,7 +17,7 @@ use crate::{
 const UNAUTHORIZED: u16 = 401;
 const FORBIDDEN: u16 = 403;
 
-/// A tunnel's event, with the slot and connection that it belongs to.
+/// An event from a tunnel, with the indexes that identify the tunnel and its connection attempt.
 #[derive(Debug)]
 pub(super) struct TunnelUpdate {
     pub(super) slot: usize,

@@ -74,8 +74,8 @@ pub(super) async fn run(api: &ConnectionArgs, args: DiffArgs, format: OutputForm
     format.show(&ConfigDiffView { from, to, diff })
 }
 
-/// Returns the gateway's default listen host, which its documents omit. Returns `None` without a request if
-/// the comparison does not need it.
+/// Fetches the host on which the gateway listens by default, which config documents omit. Returns `None`,
+/// without a request, if it is not needed to compare `current` with `desired`.
 async fn default_listen_host(
     api: &AdminClient,
     group: &str,

@@ -44,8 +44,9 @@ pub(super) async fn run(
     }
 }
 
-/// Returns `WARREN_ADDR_<NAME>` and the variables that common database clients read, such as `PGHOST`. The
-/// target's port selects the client variables, unless this is the only resource, which gets all of them.
+/// Returns the environment variables that point clients at `endpoint`: `WARREN_ADDR_<NAME>`, and standard
+/// ones such as `PGHOST` if the target uses that database's default port. With `is_only_resource`, all the
+/// standard variables are set, whatever the port.
 fn env_vars(endpoint: &LocalEndpoint, is_only_resource: bool) -> Vec<(String, String)> {
     let (host, port) = (endpoint.listen.ip().to_string(), endpoint.listen.port().to_string());
     let name = endpoint.resource.rsplit('/').next().unwrap_or_default();

@@ -81,7 +81,7 @@ struct ClientTunnelDialer {
     api: String,
     tls: Arc<ClientConfig>,
     has_ca: bool,
-    /// The token, or @FILE.
+    /// The bearer token, or `@FILE` to read it from a file.
     token: String,
     drivers: TaskTracker,
     bundles: Bundles,

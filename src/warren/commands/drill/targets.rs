@@ -22,7 +22,8 @@ pub(super) struct DrillTarget {
     pub(super) name: String,
     /// `GROUP_ID/NAME`, as used to open a session.
     pub(super) path: String,
-    /// Whether the test must send a request. For HTTP, opening a session does not involve an agent.
+    /// Whether this is an HTTP resource. If so, the test must send a request, because only a request reaches
+    /// an agent.
     pub(super) is_http: bool,
 }
 

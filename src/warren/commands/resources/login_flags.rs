@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
 use warren_core::config::{LoginConfig, LoginProtocol, spec::LoginSpec};
 
-/// The login settings on the command line. The `settings` group allows at most one entry.
+/// The database login settings from the command line, by protocol. At most one protocol may be given.
 ///
-/// This must be flattened after `ResourceFlags`, whose argument groups it joins.
+/// Flatten this after `ResourceFlags`, because it adds its flags to that type's argument groups.
 #[derive(Debug)]
 pub(super) struct LoginFlags(pub(super) BTreeMap<LoginProtocol, LoginSpec>);
 

@@ -58,7 +58,8 @@ impl PolicyFlags {
         validate_policy(policy)
     }
 
-    /// Adapts the default uses in `policy` to the value, once it has been read.
+    /// Sets the uses in `policy` for this kind of `value`, such as a password or a private key, and validates
+    /// the result.
     pub(super) fn adapt_uses_to_value(
         &self,
         policy: SecretPolicy,

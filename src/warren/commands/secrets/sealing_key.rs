@@ -17,7 +17,8 @@ use crate::{
     site_key_pins::{PinStatus, SiteKeyPin, SiteKeyPins},
 };
 
-/// Reads `--site-key`. Returns `None` if it is absent and a user is there to confirm the gateway's key.
+/// Returns the public key that `--site-key` gives, either directly or as a file. Without the flag, returns
+/// `None` if stdin is a terminal and fails otherwise.
 pub(super) fn read_key_from_flag(flag: Option<&str>) -> anyhow::Result<Option<SitePublicKey>> {
     match flag {
         Some(text) if text.starts_with(SitePublicKey::PREFIX) => {
@@ -40,7 +41,8 @@ pub(super) fn read_key_from_flag(flag: Option<&str>) -> anyhow::Result<Option<Si
     }
 }
 
-/// Checks the group ID that the gateway returned for `group`. It becomes part of the associated data.
+/// Parses the group ID that the gateway returned. If `group` is itself an ID, the two must match, because the
+/// secret is encrypted for that ID.
 pub(super) fn verify_group_id(group: &str, returned: &str) -> Result<GroupId, CliError> {
     let requested = group.parse::<GroupId>().ok();
     let id = returned.parse::<GroupId>().ok().filter(|id| requested.is_none_or(|requested| requested == *id));
@@ -83,7 +85,7 @@ pub(super) fn confirm_reported_key(
     Ok(key)
 }
 
-/// Replaces a pinned key that `--site-key` has overridden, so that the old key is no longer trusted.
+/// Pins `key` for `group` if a different key was pinned before, so that the old key is no longer trusted.
 pub(super) fn replace_changed_pin(group: &str, id: GroupId, key: &SitePublicKey) -> anyhow::Result<()> {
     // Scripts may have no home directory. Pins that cannot be read cannot be trusted either.
     let Ok(mut pins) = SiteKeyPins::load() else { return Ok(()) };

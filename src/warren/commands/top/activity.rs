@@ -26,8 +26,8 @@ pub(super) struct SessionSample {
     pub(super) total_open: u64,
     /// Gateways whose sessions are missing.
     pub(super) unreachable: BTreeSet<String>,
-    /// Every session that was open during this period before the sample is included. 0 if there are too many
-    /// open sessions to include them all.
+    /// How far back the sample is complete, in milliseconds: it includes every session that was open in that
+    /// period. 0 if there are too many open sessions to include them all.
     pub(super) window_ms: u64,
     /// Unix time of the sample.
     time_ms: u64,

@@ -16,7 +16,7 @@ pub(in crate::demo) fn kill_command(id: u32) -> String {
     format!("taskkill /F /PID {id}")
 }
 
-/// `taskkill /F` sets exit code 1.
+/// Returns whether the process exited with code 1, which is the code that `taskkill /F` sets.
 pub(super) fn was_killed(status: ExitStatus) -> bool {
     status.code() == Some(1)
 }

@@ -4,7 +4,7 @@
 
 /// Spaces between two columns.
 pub(super) const GAP: usize = 2;
-/// The first columns identify the row, so they are always kept.
+/// Number of leading columns that identify a row, and so are never dropped.
 const IDENTIFYING: usize = 2;
 /// Free text is never wrapped to less than this width.
 const MIN_WRAP_WIDTH: usize = 24;

@@ -111,7 +111,7 @@ impl TransferSummary {
         )
     }
 
-    /// Prints the summary as JSON or YAML. In table format, the caller has already printed a message.
+    /// Prints the summary as JSON or YAML. Prints nothing in table format.
     fn show(&self, format: OutputFormat) -> anyhow::Result<()> {
         if format.is_table() { Ok(()) } else { format.show_result(self, "") }
     }

@@ -141,9 +141,10 @@ pub(in crate::doctor) struct TlsObservation {
     /// The certificate's issuer, or `None` if no certificate was received.
     pub(in crate::doctor) issuer: Option<String>,
     pub(in crate::doctor) validity: Option<Validity>,
-    /// A description of the local CA that verified it.
+    /// A description of the local CA that verified the server's certificate.
     pub(in crate::doctor) verified_by: Option<String>,
-    /// Only a CA from `extra_ca` verified it, so a proxy is inspecting TLS.
+    /// Whether a proxy is inspecting TLS, which is assumed if only a CA from the `extra_ca` setting verified
+    /// the certificate.
     pub(in crate::doctor) is_inspected: bool,
     /// The configured CA certificate file, if any.
     pub(in crate::doctor) ca_file: Option<PathBuf>,

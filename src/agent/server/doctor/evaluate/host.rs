@@ -22,11 +22,11 @@ use crate::{
 /// The state in which `doctor` found the data directory.
 #[derive(Debug)]
 pub(in crate::doctor) enum DataDirState {
-    /// Owned by the current user. Holds the latency of each test write.
+    /// The directory is owned by the current user. Holds the latency of each test write.
     OwnedByCurrentUser {
         latencies: io::Result<Vec<Duration>>,
     },
-    /// Owned by another user. Holds both UIDs.
+    /// The directory is owned by another user. Holds the owner's UID and the current user's.
     OwnedByOtherUser {
         owner: u32,
         current_uid: u32,

@@ -23,11 +23,11 @@ pub(in crate::doctor) enum EnrollmentState {
         group: GroupId,
         group_name: String,
         validity: Validity,
-        /// A registration token is also available.
+        /// Whether the enrolled agent also has a registration token.
         token: bool,
     },
     NotEnrolled {
-        /// The directory's previous agent has left its group.
+        /// Whether the agent that previously used this data directory has left its group.
         left: bool,
         token: Result<TokenClaims, EnrollError>,
     },
@@ -35,7 +35,7 @@ pub(in crate::doctor) enum EnrollmentState {
     AwaitingApproval(String),
     Unreadable {
         cause: String,
-        /// The cause is a permission error.
+        /// Whether the identity could not be read because of a permission error.
         is_permission_denied: bool,
     },
 }

@@ -29,7 +29,7 @@ pub(super) fn forward_to(child: &Child) {
     }
 }
 
-/// Windows has no SIGTERM.
+/// A stand-in for Windows, which has no SIGTERM.
 #[cfg(not(unix))]
 pub(super) struct SigtermListener;
 
