@@ -18,8 +18,9 @@ use crate::{
     stream::ProxyStream,
 };
 
-/// The preface that requests an agent's [recorded greeting](BackendContext::record_greeting). The agent
-/// responds with the greeting, or with nothing if it has none, and never connects to the server.
+/// The session preface with which a gateway requests the [server greeting that an agent has
+/// cached](BackendContext::record_greeting). The agent responds without connecting to the server, and sends
+/// nothing if it has no greeting.
 pub const CACHED_GREETING: &[u8] = b"cached-greeting";
 
 /// Plays the client's role in a login, with the site's account.
@@ -29,16 +30,16 @@ pub const CACHED_GREETING: &[u8] = b"cached-greeting";
 /// 1. **Connect.** The agent connects to the target and checks the preface with [`Self::recognizes_preface`].
 /// 2. **Log in.** [`Self::log_in`] negotiates TLS and authenticates, within the session's deadline. The preface
 ///    comes from the gateway, which the site does not trust with its secrets, so the backend must validate it.
-///    The backend [releases](crate::site_account::Password::release) the password only after the server has chosen
-///    a method, and sends nothing derived from it if that fails.
+///    The backend [releases](crate::site_account::Password::release) the password only after the server has
+///    chosen a method, and sends nothing derived from it if that fails.
 /// 3. **Proxy.** The agent sends the server's response to the client and then copies bytes.
 ///
 /// If the server rejects the password, the agent reloads it and retries once if it has changed. A rejected
 /// password is not sent again for a minute, or at all if the server [locks accounts](Self::servers_lock_accounts).
 #[async_trait]
 pub trait Backend: Debug + Send + Sync {
-    /// Returns the protocol's safest authentication method. If a secret's policy refuses even that one, the
-    /// login fails early.
+    /// Returns the protocol's safest authentication method. If a secret's policy refuses even this method,
+    /// the login fails early.
     fn safest_auth_method(&self) -> AuthMethod;
 
     /// Returns whether servers commonly lock an account after a few wrong passwords, however far apart. If so,
@@ -47,8 +48,8 @@ pub trait Backend: Debug + Send + Sync {
         false
     }
 
-    /// Returns whether the preface belongs to this protocol. If not, the gateway has another revision of the
-    /// resource.
+    /// Returns whether the session preface belongs to this protocol. A mismatch means that the gateway and
+    /// the agent have different revisions of the resource's config.
     fn recognizes_preface(&self, preface: &[u8]) -> bool;
 
     /// Logs in on behalf of the caller whose request is in `preface`.
@@ -72,7 +73,8 @@ pub trait Backend: Debug + Send + Sync {
     /// as healthy.
     async fn probe(&self, socket: TcpStream, agent: &mut dyn BackendContext) -> Result<(), LoginError>;
 
-    /// Encodes the failure of a [`PendingLogin`] for the client. Other backends need not implement this.
+    /// Encodes the failure of a [`PendingLogin`] for the client. Only backends that return a pending login
+    /// need to implement this.
     fn encode_rejection(&self, _rejection: &Rejection) -> Bytes {
         Bytes::new()
     }
@@ -81,7 +83,7 @@ pub trait Backend: Debug + Send + Sync {
 /// What the agent offers a backend. There is one per login.
 #[async_trait]
 pub trait BackendContext: Send + Sync {
-    /// Returns the resource's settings. Its target is the server that was connected last.
+    /// Returns the resource's settings, with the most recently connected server as the target.
     fn resource(&self) -> &LoginTarget;
 
     /// Opens another connection, for example to follow a redirect. The other methods then apply to `target`.

@@ -35,7 +35,8 @@ pub const TLS_HANDSHAKE: u8 = 0x16;
 
 /// A protocol violation or I/O error that ends a handshake. The gateway counts and logs it.
 pub type HandshakeError = Box<dyn Error + Send + Sync>;
-/// Returns the server's connection ID for an alias. See [`AgentSession::register_connection_id_alias`].
+/// A function that translates the connection ID that a client was given (an alias) to the server's real ID.
+/// See [`AgentSession::register_connection_id_alias`].
 pub type AliasResolver = Box<dyn Fn(u32) -> BoxFuture<'static, Option<u32>> + Send>;
 
 /// Plays the server's role in a client's login. One instance serves all connections of a gateway.
@@ -150,7 +151,8 @@ pub trait AuthorizedCaller: Send + Sync {
     /// Takes a session that was opened in advance for this caller, and the bytes that it has received.
     fn take_preconnected(&self, options: &PreconnectOptions) -> Option<(Box<dyn AgentSession>, Bytes)>;
 
-    /// Records a successful login. If it found no preconnected session, the gateway opens one for the next.
+    /// Records a successful login. `was_hit` is whether it used a preconnected session. If it did not, the
+    /// gateway opens one in advance for the next login.
     fn replenish_preconnected(&self, options: PreconnectOptions, was_hit: bool);
 
     /// Returns whether any caller has preconnected sessions to the resource.
@@ -245,15 +247,16 @@ pub struct SessionRoute {
 /// Describes a session that the gateway can open before a caller's next login.
 #[derive(Debug, Clone)]
 pub struct PreconnectOptions {
-    /// A preconnected session is given only to the same caller, for the same preface.
+    /// The preface with which the session is opened. Only a login by the same caller with the same preface
+    /// can use the session.
     pub preface: Bytes,
-    /// Classifies all bytes that the session has received so far.
+    /// Decides from the bytes received so far whether the session can be given to a client.
     pub readiness: fn(&[u8]) -> Readiness,
     /// How long an unused session stays open.
     pub idle_timeout: Duration,
     /// Whether a session that expires unused is replaced.
     pub renew_when_idle: bool,
-    /// Sent before an unused session is closed. May be empty.
+    /// The protocol's termination message, sent before an unused session is closed. May be empty.
     pub terminate: &'static [u8],
 }
 

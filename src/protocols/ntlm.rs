@@ -15,8 +15,8 @@ use thiserror::Error;
 use zeroize::Zeroizing;
 
 const SIGNATURE: &[u8; 8] = b"NTLMSSP\0";
-/// `NEGOTIATE_UNICODE`, `REQUEST_TARGET`, `NTLM`, `ALWAYS_SIGN`, `EXTENDED_SESSIONSECURITY` and `128`
-/// (MS-NLMP, section 2.2.2.5).
+/// The flags that the client negotiates: `NEGOTIATE_UNICODE`, `REQUEST_TARGET`, `NTLM`, `ALWAYS_SIGN`,
+/// `EXTENDED_SESSIONSECURITY` and `128` (MS-NLMP, section 2.2.2.5).
 const FLAGS: u32 = 0x1 | 0x4 | 0x200 | 0x8000 | 0x8_0000 | 0x2000_0000;
 /// Offset of the payload in an `AUTHENTICATE_MESSAGE`, after its fields, version and MIC.
 const PAYLOAD_OFFSET: usize = 88;
@@ -45,7 +45,7 @@ pub enum NtlmError {
 pub struct NtlmLogin<'a> {
     /// `DOMAIN\user`, `user@domain` or `user`.
     pub user: &'a str,
-    /// In UTF-8.
+    /// The password, in UTF-8.
     pub password: &'a [u8],
     /// The application's host name.
     pub host: &'a str,

@@ -1,6 +1,6 @@
 //! A bounds-checked reader for binary messages.
 
-/// Holds the unread bytes. Methods return `None` if too few remain.
+/// A cursor that reads fields from a byte slice. Its methods return `None` if too few bytes remain.
 pub(crate) struct ByteReader<'a>(pub(crate) &'a [u8]);
 
 impl<'a> ByteReader<'a> {

@@ -65,12 +65,12 @@ impl<const N: usize> Password for [u8; N] {
     }
 }
 
-/// A secret's policy refused a use.
+/// The error returned when a secret's policy forbids sending the secret to a recipient.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("secret `{secret}` is not allowed to be sent to {recipient}: {rule}")]
 pub struct SecretNotAllowed {
     pub secret: Name,
-    /// A target or a token URL.
+    /// The target or OAuth token URL to which the secret would have been sent.
     pub recipient: String,
     pub rule: PolicyRefusal,
 }
@@ -145,8 +145,8 @@ pub enum ErrorCause {
 }
 
 impl ServerError {
-    /// Replaces the message of a server that was sent the password itself, since the message may quote it. The
-    /// replacement does not depend on the message, or it would confirm a guess that the server was made to quote.
+    /// Replaces the server's error message with fixed text, because it may quote the password. Redacting only
+    /// the password would let an attacker confirm a guess by getting the server to quote it.
     pub(crate) fn redact_message(self) -> Self {
         Self { message: "authentication failed; see the database server's log".to_owned(), ..self }
     }

@@ -33,7 +33,7 @@ pub struct ProxyStream(Box<SpliceFn>);
 type SpliceFn = dyn FnOnce(SessionStream, ResetReason) -> BoxFuture<'static, SpliceReport> + Send;
 
 impl ProxyStream {
-    /// `stream` may be a wrapper that reframes or filters the bytes.
+    /// Wraps a logged-in connection. `stream` may itself be a wrapper that reframes or filters the bytes.
     pub fn new(stream: impl SocketStream + Send + 'static) -> Self {
         Self(Box::new(move |session, reason| Box::pin(splice_stream(session, stream, reason))))
     }

@@ -13,16 +13,16 @@ use warren_core::{
 
 use crate::leader_request::{LeaderRequest, RequestOrigin};
 
-/// Prefix that marks an author as an agent.
+/// Prefix of the author name that is recorded for a change that an agent makes itself.
 const AGENT_AUTHOR_PREFIX: &str = "agent ";
 /// Maximum length in bytes of an author, the name that the log records as having made a change.
 const MAX_AUTHOR_BYTES: usize = 256;
 /// Maximum length of a health detail or a resource description from an agent, in bytes.
 const MAX_DETAIL_BYTES: usize = 1_024;
-/// Maximum number of quick-start resources per agent.
+/// Maximum number of resources that an agent may declare itself in quick-start mode.
 const MAX_QUICK_START_RESOURCES: usize = 8;
 
-/// Returns the author of requests that `member` makes on its own behalf.
+/// Returns the author name that is recorded for changes that `member` makes on its own behalf.
 pub(crate) fn agent_author(member: AgentId) -> String {
     format!("{AGENT_AUTHOR_PREFIX}{member}")
 }

@@ -44,7 +44,7 @@ enum MaintenanceTask {
     /// Demote a voter that has been down for a while, because a learner can replace it or the group tolerates
     /// more failures without it. The agent stays a member and can be promoted again.
     Demote(AgentId),
-    /// Drop a removed agent from the Raft membership, after a leader died in the middle of the removal.
+    /// Finish removing an agent from the Raft membership, because the previous leader failed partway through.
     RemoveNode(AgentId),
 }
 
@@ -104,14 +104,14 @@ fn next_maintenance_task(
         .or_else(|| leaver().map(|agent| MaintenanceTask::RemoveNode(*agent)))
 }
 
-/// Returns whether demoting the dead voters lets the group survive more failures. Without this, replacing
-/// machines one by one would eventually cost the group its quorum.
+/// Returns whether demoting the dead voters lets the group survive more failures. If they were never demoted,
+/// replacing machines one by one would eventually cost the group its quorum.
 const fn demotion_improves_fault_tolerance(voters: usize, live: usize) -> bool {
     live >= MIN_LIVE_VOTERS && live / 2 < voters / 2
 }
 
-/// Returns the highest feature level that all members support. An unresponsive member counts as the oldest
-/// level.
+/// Returns the highest feature level that all members support. `own` is this member's level. A member that is
+/// missing from `others` is assumed to support only the oldest level.
 fn common_feature_level(
     membership: &RaftMembership,
     me: AgentId,

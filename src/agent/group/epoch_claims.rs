@@ -12,7 +12,8 @@ use crate::rpc_fence::is_plausible_later_epoch;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct EpochClaims {
-    /// The latest epoch that each member has claimed.
+    /// The epoch that each member last claimed the group is at. The epoch increases with each disaster
+    /// recovery.
     by_peer: BTreeMap<AgentId, u64>,
     /// The group's epoch according to the gateway, or 0 if unknown.
     gateway_epoch: u64,
@@ -31,8 +32,8 @@ impl EpochClaims {
         }
     }
 
-    /// Returns the epoch that supersedes `own`, if both the gateway and a member that satisfies `is_voter`
-    /// report it.
+    /// Returns the group's new epoch, if it is later than this member's epoch `own` and both the gateway and
+    /// a voter report it.
     pub(crate) fn confirmed_epoch(&self, own: u64, is_voter: impl Fn(AgentId) -> bool) -> Option<u64> {
         let claimed = self.by_peer.iter().any(|(by, epoch)| *epoch == self.gateway_epoch && is_voter(*by));
         (claimed && is_plausible_later_epoch(own, self.gateway_epoch)).then_some(self.gateway_epoch)

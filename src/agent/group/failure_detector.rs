@@ -66,8 +66,9 @@ impl FailureDetector {
     }
 }
 
-/// Combines the leader's `own` observation of a member with the number of other peers that can reach it. One
-/// such peer proves that the member is alive, and that only its link to the leader is broken.
+/// Returns a member's health and the reason for it. `own` is the health that the leader observes, and
+/// `reachable_from` is the number of other peers that can reach the member. A member that any peer can reach
+/// is never marked down.
 pub(crate) fn combine_with_peer_reports(
     own: HealthState,
     reachable_from: usize,

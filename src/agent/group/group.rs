@@ -311,7 +311,7 @@ impl Group {
     /// this before a planned shutdown, so that changes keep succeeding. If no voter can take over, this
     /// member stays the leader.
     ///
-    /// From then on, this member campaigns only if no other voter does.
+    /// After this call, this member starts an election only if no other voter does.
     pub fn transfer_leadership(&self) -> BoxFuture<'_, ()> {
         Box::pin(leader_transfer::prepare_for_shutdown(&self.member))
     }

@@ -8,7 +8,8 @@ use warren_core::id::AgentId;
 
 use crate::local_member::LocalMember;
 
-/// What this member knows about a sender of Raft RPCs that is not a voter in the local log.
+/// What this member knows about a peer that sends Raft RPCs although the local log does not list it as a
+/// voter.
 #[derive(Debug, Clone, Copy, Default)]
 struct UnknownSender {
     is_member: bool,

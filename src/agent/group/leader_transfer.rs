@@ -44,8 +44,8 @@ fn choose_successor(
     membership.voters.iter().copied().find(|voter| *voter != me && eligible(voter) && is_caught_up(voter))
 }
 
-/// Transfers leadership if this member is the leader and a voter can take over. Otherwise, its role is
-/// unchanged. In both cases, it campaigns afterward only if no other voter does.
+/// Transfers leadership if this member is the leader and another voter can take over. Also marks this member
+/// as shutting down, so that it starts an election only if no other voter does.
 pub(crate) async fn prepare_for_shutdown(member: &Arc<LocalMember>) {
     member.shutting_down.store(true, Relaxed);
     member.transferring.store(true, Relaxed);

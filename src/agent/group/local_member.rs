@@ -208,8 +208,8 @@ impl LocalMember {
         self.status() == RaftStatus::Leader
     }
 
-    /// Returns the error for a proposal that found no leader. `sent` means that the proposal may have reached
-    /// a log.
+    /// Returns the error for a proposal that failed because there is no leader. `sent` is whether the
+    /// proposal may already have been appended to a previous leader's log.
     pub(crate) fn no_leader_error(&self, sent: bool) -> ProposeError {
         let membership = self.membership();
         let reachable = self.peers.count_responsive(&membership.voters, self.me());

@@ -176,8 +176,8 @@ pub(crate) async fn demote_voter(
     commit_membership_change(member, ChangeMembers::RemoveVoters([voter.number()].into()), deadline).await
 }
 
-/// Completes a joint consensus that a previous leader started. A voter that it drops becomes a learner, and
-/// its record decides whether it is removed afterward.
+/// Completes a joint consensus that a previous leader started. Voters that are not in the new configuration
+/// become learners.
 pub(crate) async fn leave_joint_consensus(
     member: &LocalMember,
     deadline: Instant,
@@ -194,8 +194,7 @@ async fn lock_membership(member: &LocalMember, deadline: Instant) -> Result<Mute
     timeout_at(deadline, member.membership_lock.lock()).await.map_err(busy)
 }
 
-/// Commits a membership change. Voters that it drops stay as learners, including those dropped by an
-/// unfinished change of a previous leader.
+/// Commits a Raft membership change. Any voter that loses its vote stays in the group as a learner.
 async fn commit_membership_change(
     member: &LocalMember,
     change: ChangeMembers<u64, RaftNode>,

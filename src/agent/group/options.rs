@@ -39,7 +39,8 @@ pub(crate) struct Tuning {
 }
 
 impl Default for Tuning {
-    /// Takes a snapshot every 1,000 entries, which can be replayed at startup in well under a second.
+    /// Returns the production settings. A snapshot is taken every 1,000 entries, so that replaying the log at
+    /// startup takes well under a second.
     fn default() -> Self {
         Self {
             snapshot_interval: 1_000,
@@ -138,7 +139,8 @@ impl RaftTiming {
         self.election_max
     }
 
-    /// Returns the delay between two voters' first pre-votes, long enough for the earlier one to be elected.
+    /// Returns the interval at which voters take turns to start a pre-vote. It is long enough for one voter
+    /// to be elected before the next one starts.
     pub(crate) fn election_stagger(self) -> Duration {
         self.election_min / 4
     }
@@ -154,9 +156,8 @@ impl RaftTiming {
         self.election_min * 2
     }
 
-    /// Returns the maximum age of the leader's last heartbeat, or on the leader of the quorum's last
-    /// acknowledgment. It is twice the lease, because heartbeats arrive every one and a half intervals and
-    /// one may be late.
+    /// Returns how long a follower may go without a heartbeat, or a leader without a quorum's acknowledgment,
+    /// before contact counts as lost. It is twice the leader lease, so that one late heartbeat is tolerated.
     pub(crate) fn contact_timeout(self) -> Duration {
         self.election_max * 2
     }

@@ -20,8 +20,8 @@ pub(crate) const MAX_MESSAGE_BYTES: usize = 32 << 20;
 /// DNS result.
 const MAX_CONSECUTIVE_FAILURES: u8 = 2;
 
-/// Maximum timeout for an `AppendEntries` RPC. A connection that died silently is replaced after two of
-/// these.
+/// Maximum timeout for an `AppendEntries` RPC. A connection that died silently is replaced after two
+/// timeouts.
 const MAX_APPEND_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// This member's connections to its peers.
@@ -37,14 +37,14 @@ pub(crate) struct PeerPool {
 struct PooledPeer {
     /// The peer's address in the Raft membership.
     listed_address: Option<String>,
-    /// A newer address that the peer itself announced, used until the membership changes. This lets members
-    /// that all moved at once elect the leader that will record their new addresses.
+    /// A newer address that the peer itself announced, used until the membership changes. Members can
+    /// therefore still elect a leader after all of their addresses change at once.
     announced_address: Option<String>,
     channel: Option<Channel>,
     failures: u8,
     /// How long the peer takes to acknowledge entries.
     latency: DiskLatency,
-    /// How long this member waited for the last append, if that timed out. Otherwise zero.
+    /// The time spent waiting for the last `AppendEntries` RPC if it got no response, or zero if it got one.
     timed_out_after: Duration,
 }
 
@@ -53,8 +53,8 @@ impl PeerPool {
         Self { group, me, dialer, peers: Mutex::default() }
     }
 
-    /// Builds the envelope for an RPC. `own` identifies this member's log, and `to_log` is the recipient's
-    /// expected log ID.
+    /// Builds the header that identifies an RPC's sender and recipient. `own` identifies this member's Raft
+    /// log, and `to_log` is the ID that the recipient's log is expected to have.
     pub(crate) fn envelope(&self, to: AgentId, own: LogIdentity, to_log: u64) -> Option<Envelope> {
         Some(Envelope {
             group: self.group.to_string(),

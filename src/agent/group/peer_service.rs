@@ -51,8 +51,8 @@ const MAX_JOIN_FIELD_BYTES: usize = 256;
 /// Maximum size of a member's proposal, in bytes. Gateways' requests are limited to half of this.
 const MAX_PROPOSAL_BYTES: usize = 8 << 20;
 
-/// Handles peer RPCs. Each one must carry a [`PeerCaller`] from the same group, and an envelope that names
-/// the caller and this member.
+/// Handles RPCs from other members. Each RPC must carry a [`PeerCaller`] from the same group, and an envelope
+/// (header) that names the caller as the sender and this member as the recipient.
 #[derive(Debug, Clone)]
 pub(crate) struct PeerService {
     member: Arc<LocalMember>,
@@ -105,7 +105,7 @@ impl PeerService {
         })
     }
 
-    /// Adopts the leader's epoch, if this member has no log yet.
+    /// Stores the epoch from the leader's RPC as this member's own epoch, if this member has no Raft log yet.
     async fn adopt_epoch(&self, envelope: Option<&v1::Envelope>) -> Result<(), Status> {
         let epoch = envelope.map_or(0, |envelope| envelope.epoch);
         self.member.log.adopt_epoch(epoch).await.map_err(|error| Status::unavailable(error.to_string()))

@@ -64,8 +64,9 @@ impl PeerReport {
 }
 
 impl PeerTable {
-    /// Makes the table track exactly `others`, and returns those without a ping in flight. The caller must
-    /// ping each of them and record a response or a miss.
+    /// Returns the peers in `others` that have no ping in flight, and marks them as being pinged. The caller
+    /// must ping each one and record a response or a miss. Peers that are not in `others` are removed from
+    /// the table.
     pub(crate) fn claim_peers_to_ping(&self, others: &BTreeSet<AgentId>, now: Instant) -> Vec<AgentId> {
         let mut table = self.0.lock();
         table.retain(|peer, _| others.contains(peer));

@@ -11,7 +11,7 @@ use warren_identity::request_signing::is_valid_signature;
 
 use crate::{epoch_claims::EpochClaims, persisted_trust::PersistedTrust, rpc_fence::newer_epoch_in_status};
 
-/// Minimum time between two log messages about epoch claims, which a peer can repeat at no cost.
+/// Minimum time between two warnings that a peer claims a later epoch. It keeps a peer from flooding the log.
 const CLAIM_LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of revoked agents listed in one log message.
 const MAX_LOGGED_AGENTS: usize = 8;
@@ -32,7 +32,7 @@ pub struct TrustUpdate {
 #[derive(Debug)]
 pub(crate) struct PeerTrust {
     state: watch::Sender<TrustState>,
-    /// When an epoch claim was last logged.
+    /// When this member last logged a warning that a peer claims a later epoch.
     claim_logged_at: Mutex<Option<Instant>>,
     /// The voters in this member's own log.
     local_voters: Mutex<BTreeSet<AgentId>>,
@@ -111,8 +111,8 @@ impl PeerTrust {
         (!state.gateway_voters.is_empty()).then(|| state.gateway_voters.contains(&agent))
     }
 
-    /// Records that peer `by` claims the group is at `epoch`, which is later than `own`. Claims by
-    /// non-members are only logged.
+    /// Records that peer `by` claims the group is at `epoch`, which is later than this member's epoch `own`.
+    /// Claims by non-members are only logged.
     pub(crate) fn record_epoch_claim(&self, by: AgentId, epoch: u64, own: u64, is_member: bool) {
         if is_member {
             self.state.send_if_modified(|state| state.claims.record_claim(by, epoch));
@@ -128,7 +128,8 @@ impl PeerTrust {
         }
     }
 
-    /// Records an epoch claim if the rejection from `peer`, which must be a member, names a later epoch.
+    /// Handles an RPC error from `peer`, which must be a member. If `status` reports an epoch later than this
+    /// member's epoch `own`, records it as that peer's claim.
     pub(crate) fn record_epoch_from_rejection(&self, peer: AgentId, status: &Status, own: u64) {
         if let Some(later) = newer_epoch_in_status(status, own) {
             self.record_epoch_claim(peer, later, own, true);

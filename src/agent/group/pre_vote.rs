@@ -48,11 +48,11 @@ const OBJECTION_TIMEOUT: Duration = Duration::from_millis(20);
 /// How long the previous leader has to object to a pre-vote, which is longer than [`OBJECTION_TIMEOUT`] for
 /// other voters. A dead leader adds no delay if its port refuses connections.
 const LEADER_OBJECTION_TIMEOUT: Duration = Duration::from_millis(100);
-/// The previous leader can veto an election only for this long after its last heartbeat, because it may be
-/// lying.
+/// How long after its last heartbeat the previous leader can block an election by claiming to still have
+/// quorum. The time is limited because the claim may be false.
 const LEADER_VETO_WINDOW: Duration = Duration::from_secs(2);
 const MAX_BACKOFF_FACTOR: u32 = 16;
-/// Maximum delay between two attempts. Long enough for disks that take a second to sync.
+/// Maximum delay between two election attempts. Long enough for disks that take a second to sync.
 const MAX_ELECTION_DELAY: Duration = Duration::from_secs(6);
 
 /// One voter's response to a pre-vote.
@@ -83,7 +83,7 @@ fn is_pre_vote_granted(
 /// How long after the election timer was last reset to start a pre-vote.
 #[derive(Debug, Clone, Copy)]
 enum ElectionDelay {
-    /// First attempt: the leader's lease, plus a delay that depends on this member's rank.
+    /// The delay before the first attempt: the leader's lease, plus an offset that differs for each voter.
     Staggered,
     /// After a failed attempt: a random delay, plus half a lease to let other candidates finish.
     Randomized(Duration),
@@ -107,9 +107,11 @@ impl ElectionDelay {
 #[derive(Debug, Default)]
 struct ElectionBackoff {
     term: u64,
-    /// Number of term changes. The size of each change is ignored, because a rogue voter can claim any term.
+    /// Number of times that the term has changed without a leader being elected. A jump of several terms
+    /// counts once, because a rogue voter can claim any term.
     term_changes: u32,
-    /// Elections that this member started. Raft's metrics do not show a term until its vote is on disk.
+    /// Number of elections that this member started. They are counted separately, because Raft's metrics show
+    /// a new term only once the vote is on disk.
     campaigns: u32,
 }
 

@@ -1,7 +1,7 @@
 //! The tokio runtime for openraft, with longer RPC timeouts.
 //!
 //! openraft limits RPCs to its election and heartbeat timeouts. A voter syncs its disk before it responds, so
-//! on slow disks every vote would time out and no leader would be elected. [`network`](crate::network) sets
+//! on slow disks every vote would time out and no leader would be elected. [`crate::raft_network`] sets
 //! the real timeout of each RPC, and openraft's is only a backstop.
 
 use std::time::Duration;

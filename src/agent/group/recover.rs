@@ -31,7 +31,7 @@ use crate::{
 /// The author that history and the audit log record for a recovery.
 const AUTHOR: &str = "warren recover";
 
-/// What a survivor's log contains, and what recovering it would change.
+/// What a surviving member's Raft log contains, and what recovering the group from it would change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RecoveryPlan {
     pub group: GroupId,

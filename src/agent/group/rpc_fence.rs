@@ -27,8 +27,8 @@ pub(crate) struct LogIdentity {
     pub(crate) log_id: u64,
 }
 
-/// Size of the range of epochs that each recovery chooses from. An epoch divided by this is the number of
-/// recoveries so far, and the remainder comes from the log ID of the member that was recovered.
+/// Number of epoch values reserved for each disaster recovery. An epoch is the number of recoveries times
+/// this constant, plus an offset derived from the surviving member's log ID.
 const EPOCHS_PER_RECOVERY: u64 = 1_000_000;
 /// Maximum number of recoveries. Keeps epochs far from overflowing.
 const MAX_RECOVERIES: u64 = 1_000_000_000;
@@ -42,8 +42,8 @@ pub(crate) fn is_plausible_later_epoch(own: u64, later: u64) -> bool {
 }
 
 impl LogIdentity {
-    /// Returns the epoch that recovering this log starts, which is later than both its own epoch and
-    /// `superseded_by`. Returns `None` if the log's epoch is implausibly high.
+    /// Returns the group's new epoch for a recovery from this log. It is later than both the log's current
+    /// epoch and `superseded_by`. Returns `None` if the current epoch is implausibly high.
     pub(crate) fn recovery_epoch(self, superseded_by: Option<u64>) -> Option<u64> {
         let superseded_by = superseded_by.filter(|later| is_plausible_later_epoch(self.epoch, *later));
         let next = self.epoch.max(superseded_by.unwrap_or(0)) / EPOCHS_PER_RECOVERY + 1;
@@ -64,7 +64,8 @@ pub(crate) struct IncomingRpc {
     pub(crate) is_join: bool,
 }
 
-/// Why fencing rejected an RPC. The message is meant for the operator of the agent that it names.
+/// Why an RPC was rejected for a mismatched epoch or log ID. The message tells the affected agent's operator
+/// what to do.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub(crate) enum FenceError {
     #[error(
@@ -95,7 +96,8 @@ impl FenceError {
     }
 }
 
-/// Checks that member `me`, whose log is `own`, may accept an RPC.
+/// Checks that an incoming RPC has the expected epoch and log IDs. `own` identifies the Raft log of this
+/// member, `me`.
 pub(crate) fn check_epoch_and_log_ids(
     me: AgentId,
     own: LogIdentity,

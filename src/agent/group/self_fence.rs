@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use crate::local_member::LocalMember;
 
-/// Waits until a later epoch is confirmed, then stops Raft. The epoch is persisted first, so that the member
-/// stays fenced after a restart.
+/// Stops Raft once it is confirmed that the group was recovered without this member. The group's new epoch is
+/// persisted first, so that the member stays fenced after a restart.
 pub(crate) async fn stop_when_superseded(member: Arc<LocalMember>) {
     let superseded =
         member.trust.wait_until_superseded(|| member.membership().voters, || member.log.identity().epoch);

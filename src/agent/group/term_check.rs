@@ -19,7 +19,7 @@ pub(crate) const fn is_plausible_term(claimed: u64, own: u64) -> bool {
     claimed <= own.saturating_add(MAX_MISSED_TERMS)
 }
 
-/// A Raft RPC response, which may carry a higher vote than the request.
+/// A Raft RPC response, which may report a higher term than the request had.
 pub(crate) trait RaftResponse {
     fn vote(&self) -> Option<&Vote>;
 }

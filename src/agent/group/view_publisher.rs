@@ -22,12 +22,14 @@ use crate::{
     store::AppliedState,
 };
 
-/// How often the view is rebuilt without a Raft event. A timer is needed because peer failures cause none.
+/// How often the group view is rebuilt when there is no Raft event. A timer is needed because a peer's
+/// failure raises no event.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(200);
 /// Minimum time between two updates. Raft's metrics change with every message.
 const MIN_UPDATE_INTERVAL: Duration = Duration::from_millis(5);
 
-/// `None` while the member runs. After it stops, holds the cause, or `Some(None)` if the stop was requested.
+/// Why the member stopped: `None` while it runs, `Some(None)` after a requested stop, and `Some(Some(cause))`
+/// after a failure.
 pub(crate) type StopCause = Option<Option<String>>;
 
 /// Publishes the view until the member stops, then reports why it stopped.

@@ -66,7 +66,8 @@ where
     attach_tunnel(&shared, tunnel, wire, Vec::new())
 }
 
-/// Adds a tunnel to a bundle. `frames` arrived after the hello and have not been handled yet.
+/// Adds a tunnel to a bundle, the set of all tunnels to one peer process. `frames` arrived after the hello
+/// and have not been handled yet.
 fn attach_tunnel<S: AsyncRead + AsyncWrite + Unpin>(
     shared: &Arc<SharedBundle>,
     tunnel: Tunnel,

@@ -128,10 +128,11 @@ pub fn configure_socket(socket: &TcpStream) -> io::Result<()> {
 struct TunnelUrl {
     host: String,
     port: u16,
-    /// As written in the URL. Used for the `Host` header and in errors.
+    /// The host and optional port as written in the URL. Used for the `Host` header and in errors.
     authority: String,
     path: String,
-    /// Set only by callers. Agents and gateways use a client certificate.
+    /// The `Authorization` header of a caller that authenticates with a token. `None` for agents and
+    /// gateways, which use a client certificate.
     authorization: Option<HeaderValue>,
 }
 
@@ -217,7 +218,7 @@ async fn request_upgrade(gateway: &TunnelUrl, stream: TlsStream) -> Result<Diale
     Ok(DialedStream { stream: parts.io.into_inner(), read_buf: parts.read_buf })
 }
 
-/// Returns an empty string if the body is unreadable or too large.
+/// Reads a response body as text. Returns an empty string if the body is unreadable or too large.
 async fn read_body_text(response: Response<Incoming>) -> String {
     let body = Limited::new(response.into_body(), MAX_REJECTION_BODY_SIZE).collect().await;
     body.map(|body| String::from_utf8_lossy(&body.to_bytes()).trim().to_owned()).unwrap_or_default()

@@ -51,7 +51,7 @@ pub struct ResumePoint {
     pub consumed: u64,
     /// Bytes that may be sent beyond `consumed`.
     pub window: u32,
-    /// Whether the fin has been received.
+    /// Whether the peer's `Fin` frame has been received.
     pub finished: bool,
 }
 
@@ -68,8 +68,8 @@ pub enum Frame {
         result: OpenResult,
         window: u32,
         detail: String,
-        /// The number of leading bytes from the agent that are for the gateway rather than the caller, at
-        /// most [`MAX_PREFACE_LEN`]. Nonzero only if the open also had a preface.
+        /// The length of the agent's preface: its first bytes on the session, which are for the gateway
+        /// rather than the caller. At most [`MAX_PREFACE_LEN`], and 0 if the gateway sent no preface.
         preface: u16,
     },
     Data {
@@ -119,15 +119,17 @@ pub enum Frame {
         session: u64,
         result: ResumeResult,
         point: ResumePoint,
-        /// As in [`Frame::OpenAck`], which may have been lost with its tunnel.
+        /// The length of the agent's preface. It repeats the value in [`Frame::OpenAck`], which may have been
+        /// lost when the previous tunnel failed.
         preface: u16,
     },
-    /// The sender has abandoned the tunnel with this `connection_seq`, and ignores frames still in flight on
-    /// it. From an agent, it also asks the gateway to resume that tunnel's sessions on this one.
+    /// Announces that the sender has stopped using the tunnel numbered `connection_seq`, and ignores frames
+    /// still in flight on it. When an agent sends this, the gateway resumes the abandoned tunnel's sessions.
     Abandon {
         connection_seq: u64,
     },
-    /// Sent by the gateway after its last resume for that tunnel. Sessions that were not resumed have ended.
+    /// Tells the agent that the gateway has sent every `Resume` for the abandoned tunnel numbered
+    /// `connection_seq`. That tunnel's remaining sessions have ended.
     ResumeDone {
         connection_seq: u64,
     },

@@ -68,8 +68,8 @@ pub struct Tunnel {
     phase: TunnelPhase,
     budget: Budget,
     sessions: HashMap<u64, SessionEntry, BuildHasherDefault<SessionIdHasher>>,
-    /// The highest session ID opened on this tunnel. An unknown ID up to this one is a session that has
-    /// ended. A higher one is a protocol error.
+    /// The highest session ID opened on this tunnel. It distinguishes a late frame for an ended session from
+    /// a frame for a session that never existed, which is a protocol error.
     last_opened: u64,
     /// The number of sessions whose open is not acknowledged yet.
     pending_opens: usize,
@@ -78,7 +78,8 @@ pub struct Tunnel {
     open_deadlines: BTreeSet<(Instant, u64)>,
     keepalive: Keepalive,
     hello_deadline: Instant,
-    /// Sessions with a delayed credit. All of them are sent together at `credit_deadline`.
+    /// Sessions whose flow control credit is being delayed. All of these credits are sent at
+    /// `credit_deadline`.
     delayed_credits: Vec<u64>,
     credit_deadline: Option<Instant>,
     drain: Option<DrainState>,
@@ -300,9 +301,9 @@ impl Tunnel {
         }
     }
 
-    /// Ends the tunnel, with a close frame if `send_close` is set. Sessions and their queued data are
-    /// dropped, unless they are left for the bundle to resume. Resets that are already queued go out before
-    /// the close frame.
+    /// Ends the tunnel, and sends a close frame if `send_close` is set. Sessions that can resume on another
+    /// tunnel are kept, and the rest are dropped. Resets that are already queued are sent before the close
+    /// frame.
     fn terminate(&mut self, reason: CloseReason, detail: &str, by_peer: bool, send_close: bool) {
         if self.is_ended() {
             if !send_close {

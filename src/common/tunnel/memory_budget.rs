@@ -7,9 +7,9 @@ use std::sync::{
 
 /// A limit on session memory. Clones share their counters, and a child also counts against its parent.
 ///
-/// The budget tracks two quantities. *Held* bytes are in memory now. They are never refused, because the peer
-/// sent them within its window, but an exhausted budget admits no new session. *Grown* bytes are the total
-/// growth of windows beyond their initial size, which is capped at half of the limit.
+/// The budget tracks two quantities. *Held* bytes are the data that is buffered now. Once they reach the
+/// limit, existing sessions continue but new ones are rejected. *Grown* bytes are the total growth of receive
+/// windows beyond their initial size, which is capped at half of the limit.
 #[derive(Debug, Clone)]
 pub struct Budget(Arc<BudgetInner>);
 
@@ -76,7 +76,8 @@ impl Budget {
         false
     }
 
-    /// Takes over `bytes` of growth that another tunnel's budget granted, without checking the limit.
+    /// Adds `bytes` of window growth without checking the limit, for a session that moves in from another
+    /// tunnel.
     pub(crate) fn transfer_growth(&self, bytes: usize) {
         self.0.grown.fetch_add(bytes, Relaxed);
         if let Some(parent) = &self.0.parent {
@@ -97,7 +98,7 @@ impl Budget {
 }
 
 impl Default for Budget {
-    /// 256 MiB.
+    /// Creates a budget of 256 MiB.
     fn default() -> Self {
         Self::new(256 << 20)
     }

@@ -84,7 +84,7 @@ pub(crate) struct TrafficCounters {
 }
 
 impl TrafficCounters {
-    /// `direction` is `in` or `out`.
+    /// Returns the counters for `direction`, which is `"in"` or `"out"`.
     pub(crate) fn for_direction(direction: &'static str) -> Self {
         Self {
             bytes: counter!(BYTES_TOTAL, "direction" => direction),

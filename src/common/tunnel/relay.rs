@@ -64,7 +64,7 @@ async fn copy(
     Ok(())
 }
 
-/// Resets `other` once the data that preceded the reset has been delivered.
+/// Resets the session `other` with the reason in `reset`, after waiting for its queued data to be delivered.
 async fn propagate_reset(reset: &SessionError, other: &SessionStream) {
     wait_until_delivered(other).await;
     other.reset(reset.reason, &reset.detail);

@@ -34,7 +34,7 @@ mod stream;
 use short_read::{ReadWakeup, ShortReadGuard};
 pub use stream::splice_stream;
 
-/// Bounds of the read size, in bytes. It starts small and adapts to the traffic.
+/// The initial and smallest size of a socket read, in bytes. The size adapts to the traffic.
 const MIN_READ_SIZE: usize = 8 * 1024;
 const MAX_READ_SIZE: usize = 2 * PACKET_PAYLOAD_SIZE;
 /// Maximum size of one write, in bytes.
@@ -121,7 +121,8 @@ fn reset_on_close(socket: &TcpStream, session: u64) {
     }
 }
 
-/// Whether a reset was caused by the remote socket failing. That socket may have sent an error message first.
+/// Whether a session was reset because the socket at the other end of the tunnel failed. The caller or target
+/// on that socket may have sent an error message first.
 const fn is_remote_socket_failure(reason: ResetReason) -> bool {
     matches!(reason, ResetReason::TargetReset | ResetReason::CallerDisconnected)
 }
@@ -179,8 +180,8 @@ async fn copy_bidirectional(session: &SessionStream, socket: &mut TcpStream) -> 
     SpliceOutcome::Finished
 }
 
-/// Copies from the socket until EOF, then notifies `eof`. Once `write_failed` is set, an EOF is really a
-/// reset whose error the writer has already consumed.
+/// Copies from the socket to the session until EOF, then notifies `eof`. If `write_failed` is set, EOF is
+/// reported as a connection reset, because the failed write has already consumed the socket's error.
 async fn copy_from_socket(
     session: &SessionStream,
     mut socket: ReadHalf<'_>,
@@ -233,9 +234,8 @@ async fn copy_from_socket(
     }
 }
 
-/// Waits until the previous read has been sent, so that the next one is encrypted while it is still in the
-/// CPU cache, and unsent data stays in the kernel. Returns early if the socket has failed, since it reports
-/// the reset only after its last bytes are read.
+/// Waits until the session has sent its queued data, or the socket has failed. Delaying the next read until
+/// then leaves unsent data in the kernel, and lets each read be encrypted while it is still in the CPU cache.
 async fn wait_until_backlog_sent(session: &SessionStream, socket: &TcpStream) {
     tokio::select! {
         biased;
@@ -244,8 +244,8 @@ async fn wait_until_backlog_sent(session: &SessionStream, socket: &TcpStream) {
     }
 }
 
-/// Reads what is available without waiting. After a short `read_buf`, tokio knows that the socket is empty,
-/// which saves a system call.
+/// Reads what is available without waiting. Uses `read_buf`, because tokio then treats a short read as an
+/// empty socket and saves a system call.
 async fn try_read(socket: &mut ReadHalf<'_>, buffer: &mut BytesMut) -> Poll<io::Result<usize>> {
     poll_fn(|cx| Poll::Ready(pin!(socket.read_buf(buffer)).poll(cx))).await
 }

@@ -11,20 +11,21 @@ use hyper::{
     http::HeaderValue,
 };
 
-/// Prefixes of the cookies that the gateway and the console set, and of renamed cookies. Matched without
-/// case, as browsers do.
+/// Cookie name prefixes that are reserved for Warren's own cookies and for application cookies that it
+/// renames. Matched case-insensitively, as browsers do.
 const RESERVED_PREFIXES: [&str; 3] = ["__Host-warren-", "__Secure-warren-", "__warren-"];
 
-/// Which of an application's cookies are renamed.
+/// Which of an application's cookies are renamed, to keep them apart from those of other resources on the
+/// same host.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum CookieScope {
-    /// None, because the resource has the host to itself.
+    /// No cookies are renamed, because no other resource uses the host name.
     #[default]
     OwnHost,
-    /// Those marked `HttpOnly`, so that the application's scripts still find the others. The text identifies
-    /// the resource.
+    /// Only `HttpOnly` cookies are renamed, so that the application's scripts can still read the rest by
+    /// name. The string identifies the resource.
     HttpOnly(String),
-    /// All of them. The text identifies the resource.
+    /// All cookies are renamed. The string identifies the resource.
     All(String),
 }
 

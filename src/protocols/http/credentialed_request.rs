@@ -154,7 +154,8 @@ pub fn sanitize_credentialed_request(
     Ok(PreparedRequest { authority, closes_connection: has_body })
 }
 
-/// Returns whether only [`sanitize_credentialed_request`] may set this header, so that it cannot carry a credential.
+/// Returns whether this header is reserved for [`sanitize_credentialed_request`] to set. A reserved header
+/// cannot be used to send a credential.
 pub fn is_reserved_header(name: &HeaderName) -> bool {
     let letters = || name.as_str().bytes().filter(u8::is_ascii_alphanumeric);
     RESERVED_HEADERS.iter().any(|reserved| letters().eq(reserved.bytes()))

@@ -50,7 +50,7 @@ impl Origin {
         format!("{}://{}", self.scheme(), self.authority)
     }
 
-    /// Returns whether the host is an IP address or `localhost`, which all local ports share.
+    /// Returns whether the host is an IP address or `localhost`, rather than a DNS name.
     pub fn is_address_or_localhost(&self) -> bool {
         let host = self.host();
         host == "localhost" || host.starts_with('[') || host.parse::<std::net::IpAddr>().is_ok()
@@ -88,7 +88,8 @@ impl OriginRewriter {
         Self { public, upstream, preserves_host, cookies: CookieScope::OwnHost }
     }
 
-    /// Creates the rewriter for a folder or commands, which agents serve themselves without a target.
+    /// Creates the rewriter for a folder or command resource, which the agent serves itself without an
+    /// upstream server.
     pub fn served_by_agent(public: Origin) -> Self {
         let upstream = Origin::new(false, "localhost");
         Self { public, upstream, preserves_host: false, cookies: CookieScope::OwnHost }

@@ -44,7 +44,8 @@ const PROXY_HEADER_PREFIXES: [&str; 8] = [
     "x-original-ur",
     "x-webauth",
 ];
-/// Headers that the gateway interprets. Under any other spelling they would bypass it.
+/// Headers that the gateway interprets. A variant spelling, such as `_` for `-`, would bypass the gateway but
+/// might still be honored by the application.
 const INTERPRETED_HEADERS: [&str; 12] = [
     "connection",
     "content-length",
@@ -66,7 +67,7 @@ pub fn is_refused_method(method: &Method) -> bool {
     ["connect", "trace", "track"].into_iter().any(|refused| eq_normalized(method.as_str(), refused))
 }
 
-/// Removes a header under every spelling.
+/// Removes a header, including variant spellings of its name such as `_` for `-`.
 pub fn remove_header_all_spellings(headers: &mut HeaderMap, name: &HeaderName) {
     remove_where(headers, |found| eq_normalized(found, name.as_str()));
 }

@@ -43,7 +43,8 @@ pub(super) mod operation {
     pub(crate) const SEARCH_REQUEST: u8 = 3;
     pub(crate) const SEARCH_RESULT_ENTRY: u8 = 4;
     pub(crate) const SEARCH_RESULT_DONE: u8 = 5;
-    /// Modify, add, delete, modify DN and compare. The next number is the response to each.
+    /// Tag numbers of the modify, add, delete, modify DN and compare requests. Each response's tag number is
+    /// one higher than its request's.
     pub(crate) const ENTRY_REQUESTS: [u8; 5] = [6, 8, 10, 12, 14];
     pub(crate) const ABANDON_REQUEST: u8 = 16;
     pub(crate) const SEARCH_RESULT_REFERENCE: u8 = 19;
@@ -132,7 +133,8 @@ struct ElementHeader {
 }
 
 impl ElementHeader {
-    /// Returns `None` if `bytes` ends within the header. LDAP allows only definite lengths.
+    /// Parses a BER element's header. Returns `None` if more bytes are needed, and fails on an indefinite
+    /// length, which LDAP forbids.
     fn parse(bytes: &[u8]) -> Result<Option<Self>, CodecError> {
         let Some(&identifier) = bytes.first() else { return Ok(None) };
         if identifier & NUMBER_MASK == NUMBER_MASK {
@@ -199,7 +201,8 @@ impl MessagePrefix {
     }
 }
 
-/// Ignores the constructed bit, so that no encoding of a bind can pass for another operation.
+/// Returns the operation's tag number from its BER identifier octet. Ignores the constructed bit, so that a
+/// bind is recognized however it is encoded.
 const fn operation_number(identifier: u8) -> Result<u8, CodecError> {
     let number = identifier & NUMBER_MASK;
     if identifier & CLASS_MASK == APPLICATION && number != NUMBER_MASK {

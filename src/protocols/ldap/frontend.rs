@@ -24,7 +24,7 @@ use crate::{
     stream::{DynStream, ProxyStream},
 };
 
-/// Maximum number of requests before TLS, and again between TLS and the bind.
+/// Maximum number of requests that a client may send before it binds. The count restarts after StartTLS.
 const MAX_UNBOUND_REQUESTS: usize = 32;
 const BIND_HINT: &str = "use a simple bind with a caller token as the password";
 
@@ -34,14 +34,15 @@ pub(crate) struct LdapFrontend;
 /// How a client's connection is protected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ClientTransport {
-    /// Not at all. The client may use StartTLS, and cannot bind with a token before that.
+    /// The connection is not encrypted. The client must use StartTLS before it can bind with a token.
     Cleartext,
     Tls,
-    /// By a caller tunnel or HTTP `CONNECT`, which has authenticated the caller. An anonymous bind is enough.
+    /// The connection arrives through a caller tunnel or HTTP `CONNECT`, which has already authenticated the
+    /// caller. An anonymous bind is enough.
     Tunnel,
 }
 
-/// What ended the phase before the bind.
+/// The event that ended the handling of a client's unauthenticated requests.
 #[derive(PartialEq, Eq)]
 #[allow(missing_debug_implementations, reason = "holds a token")]
 pub enum UnboundOutcome {
@@ -77,8 +78,9 @@ impl Frontend for LdapFrontend {
         Ok(Some(Established { session, client: ProxyStream::new(RebindFilter::new(stream, &token)) }))
     }
 
-    /// Unlike the database protocols, this does not accept any password. Applications check their users'
-    /// passwords by binding with them, and would let everyone in.
+    /// Serves a client that a tunnel has already authenticated. The bind must be anonymous or carry a valid
+    /// token. Accepting any password would be unsafe, because applications verify their users' passwords by
+    /// binding with them.
     async fn handshake_tunneled(
         &self,
         mut client: &mut DynStream,
@@ -168,8 +170,8 @@ async fn answer_requests(
     Err(CodecError::TooManyRequests)
 }
 
-/// Returns the result code and diagnostic of a bind that leaves the client unauthenticated, or `None` if the bind
-/// is a login. The name is ignored, so that it can be a DN, `name@domain`, `DOMAIN\name` or anything else.
+/// Returns the result code and diagnostic for a bind that the gateway answers itself, or `None` if the bind
+/// is a login attempt that must be processed. Any form of bind name is accepted.
 fn local_bind_result(bind: &BindRequest<'_>, transport: ClientTransport) -> Option<(u32, String)> {
     Some(match bind.password {
         _ if bind.version != 3 => {
@@ -197,13 +199,13 @@ async fn authenticate(
     gateway.authenticate(ClientCredential::Token(token), ResourceHint::default()).await
 }
 
-/// The preface is the client's bind without its name and token. The backend needs only the message ID.
+/// Builds the session preface: a bind request with the client's message ID, but without its name and token.
 fn preface(id: u32) -> Bytes {
     Bytes::copy_from_slice(&codec::encode_bind(id, b"", b""))
 }
 
-/// Returns the session, whose first data is the response to the bind `id`. Otherwise fails the bind and closes
-/// the connection, so each connection can try only one token.
+/// Returns the session if it was opened. Otherwise, sends the rejection as the response to bind request `id`
+/// and closes the connection, so that each connection can try only one token.
 async fn session_or_reject(
     client: &mut (impl AsyncRead + AsyncWrite + Unpin),
     id: u32,

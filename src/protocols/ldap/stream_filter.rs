@@ -92,7 +92,8 @@ fn move_to_read_buf(source: &mut BytesMut, out: &mut ReadBuf<'_>) {
     source.advance(len);
 }
 
-/// A client's connection at the gateway. Replaces each bind that is read with one that has no credentials.
+/// Wraps a client's connection at the gateway, and strips the credentials from any further bind requests that
+/// the client sends.
 pub struct RebindFilter<S> {
     stream: S,
     token_digest: Digest,
@@ -170,8 +171,9 @@ impl<S> fmt::Debug for RebindFilter<S> {
     }
 }
 
-/// An agent's bound connection to a directory. Answers the binds that are written to it, and drops the search
-/// references that are read from it. Writes are buffered until the next flush.
+/// Wraps an agent's authenticated connection to a directory server. It answers the client's further bind
+/// requests itself, and drops search references from the server's responses. Writes are buffered until the
+/// next flush.
 pub struct DirectoryFilter<S> {
     stream: S,
     requests: MessageSplitter,

@@ -276,7 +276,7 @@ fn preconnect_options() -> PreconnectOptions {
     }
 }
 
-/// A preconnected session is ready when the server's first packet is complete.
+/// Reports a preconnected session as ready once the server's first packet has fully arrived.
 fn readiness(received: &[u8]) -> Readiness {
     packet::take_first_payload(&mut received.into()).map_or(Readiness::Pending, |_| Readiness::Ready)
 }

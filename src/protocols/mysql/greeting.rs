@@ -5,9 +5,10 @@ use aws_lc_rs::rand::fill;
 use super::{CACHING_SHA2_PLUGIN, capability};
 use crate::reader::ByteReader;
 
-/// The smallest alias of a connection ID. Every alias has ten digits.
+/// The smallest alias, which is the ID that a client is given in place of the server's connection ID. Every
+/// alias has ten digits.
 pub(super) const MIN_ALIAS: u32 = 1_000_000_000;
-/// Size of a range of aliases.
+/// Number of values from which a random connection ID alias is chosen.
 const ALIAS_RANGE_LEN: u32 = 1_000_000_000;
 
 /// A `HandshakeV10` packet.
@@ -20,7 +21,7 @@ pub struct Greeting {
     pub(super) flags: u32,
     /// The character set and the status flags.
     pub(super) charset_and_status: [u8; 3],
-    /// MariaDB puts its extended capabilities here.
+    /// The reserved bytes, in which MariaDB sends its extended capabilities.
     pub(super) reserved: [u8; 10],
     pub(super) nonce: [u8; 20],
     /// The server's default authentication plugin.
@@ -28,7 +29,8 @@ pub struct Greeting {
 }
 
 impl Greeting {
-    /// Returns `None` if the payload is malformed or the server lacks a required capability.
+    /// Parses a server's greeting. Returns `None` if the payload is malformed or the server lacks a required
+    /// capability.
     pub fn parse(payload: &[u8]) -> Option<Self> {
         let mut reader = ByteReader(payload);
         if reader.read_array() != Some([10]) {
@@ -76,11 +78,11 @@ impl Greeting {
         u32::from_le_bytes(self.connection_id)
     }
 
-    /// Returns a copy with an alias, chosen by `random`, in place of the connection ID.
+    /// Returns a copy whose connection ID is replaced by an alias derived from `random`.
     ///
-    /// Servers count their IDs upward. An alias is at least 100 million away from this greeting's ID, so a
-    /// `KILL` with an untranslated alias matches no connection. Aliases below 2^31 are preferred, because
-    /// some drivers read a signed number.
+    /// The alias is at least 100 million away from the server's sequential IDs, so an untranslated `KILL`
+    /// cannot hit another connection. Aliases below 2^31 are preferred, because some drivers read the ID as a
+    /// signed number.
     #[must_use]
     pub fn with_aliased_connection_id(&self, random: u32) -> Self {
         let is_near_low_range = (900_000_000..2_900_000_000).contains(&self.connection_id());
@@ -88,14 +90,15 @@ impl Greeting {
         Self { connection_id: (range_start + random % ALIAS_RANGE_LEN).to_le_bytes(), ..self.clone() }
     }
 
-    /// MariaDB's extended capabilities. MariaDB identifies itself by clearing the lowest flag.
+    /// Returns MariaDB's extended capability flags, or 0 for a MySQL server. MariaDB identifies itself by
+    /// clearing the `LONG_PASSWORD` flag.
     pub(super) const fn mariadb_flags(&self) -> u32 {
         let [.., a, b, c, d] = self.reserved;
         if self.flags & capability::LONG_PASSWORD == 0 { u32::from_le_bytes([a, b, c, d]) } else { 0 }
     }
 
-    /// Returns a copy for a client, with this nonce, the `caching_sha2_password` plugin, and TLS offered or
-    /// not.
+    /// Returns the greeting to send to a client. It uses `nonce` and the `caching_sha2_password` plugin, and
+    /// offers TLS if `has_tls` is set.
     #[must_use]
     pub fn for_client(&self, nonce: [u8; 20], has_tls: bool) -> Self {
         let flags = if has_tls { self.flags | capability::SSL } else { self.flags & !capability::SSL };

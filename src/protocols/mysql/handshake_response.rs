@@ -14,7 +14,7 @@ pub struct HandshakeResponse {
     pub(super) fixed_fields: [u8; 28],
     pub(super) user: Vec<u8>,
     pub(super) auth_response: Vec<u8>,
-    /// Empty if the client requests no database.
+    /// The requested database, or empty if there is none.
     pub(super) database: Vec<u8>,
     pub(super) plugin: String,
     /// Connection attributes, as names and values.
@@ -71,9 +71,9 @@ impl HandshakeResponse {
         Self { user: Vec::new(), auth_response: Vec::new(), ..self }
     }
 
-    /// Converts a response to the `offered` greeting into a response to the server's `actual` greeting, so
-    /// that client and server use the same capabilities. Returns `None` if the client relies on a capability
-    /// that the server lacks.
+    /// Adjusts the client's capability flags, which answer the greeting that the gateway `offered`, to suit
+    /// the server's `actual` greeting. Returns `None` if the client relies on a capability that the server
+    /// lacks.
     pub fn reconcile_capabilities(mut self, offered: &Greeting, actual: &Greeting) -> Option<Self> {
         // Clients also request capabilities that were not offered, and then do not use them.
         let reconcile = |requested: u32, offered: u32, actual: u32| {
@@ -118,7 +118,8 @@ impl HandshakeResponse {
         [&(self.effective_flags() | capability::SSL).to_le_bytes()[..], &self.fixed_fields].concat()
     }
 
-    /// Returns the flags for both the `SSLRequest` and the response. MariaDB reads only those of the former.
+    /// Returns the capability flags to send. The `SSLRequest` and the handshake response must carry the same
+    /// flags, because MariaDB reads only those in the `SSLRequest`.
     fn effective_flags(&self) -> u32 {
         let flags = self.flags & !capability::CONNECT_WITH_DB | capability::PLUGIN_AUTH;
         if self.database.is_empty() { flags } else { flags | capability::CONNECT_WITH_DB }

@@ -17,7 +17,8 @@ use warren_net::tls::{SocketStream, TlsStream};
 use super::{KillCommand, KillScanner};
 use crate::frontend::AliasResolver;
 
-/// Rewrites what is read from the stream. Writes pass through, and so do unknown aliases.
+/// Wraps a client's stream, and replaces the connection ID alias in each `KILL` command with the server's
+/// real ID. Unknown aliases and all writes pass through unchanged.
 pub(super) struct KillRewriter<S> {
     stream: S,
     scanner: KillScanner,
@@ -26,7 +27,7 @@ pub(super) struct KillRewriter<S> {
     buffer: BytesMut,
     /// How many leading bytes of `buffer` have been scanned.
     scanned: usize,
-    /// The command that follows the scanned bytes, while its alias is being resolved.
+    /// The `KILL` command that is being held back, and the lookup of the real connection ID for its alias.
     pending: Option<(KillCommand, BoxFuture<'static, Option<u32>>)>,
 }
 

@@ -12,7 +12,8 @@ use super::{Greeting, HandshakeResponse, capability, greeting::MIN_ALIAS};
 const COM_QUERY: u8 = 0x03;
 const COM_PROCESS_KILL: u8 = 0x0c;
 const HEADER_LEN: usize = 4;
-/// The header of the compressed protocol ends with the uncompressed length, which is 0 for a packet that is sent as is.
+/// Length of a packet header in the compressed protocol. Its last three bytes are the uncompressed length, or
+/// 0 if the payload is not compressed.
 const COMPRESSED_HEADER_LEN: usize = 7;
 /// Longest payload that is inspected, in bytes. Longer packets pass through without being buffered.
 const MAX_INSPECTED_LEN: usize = 64;
@@ -24,11 +25,13 @@ pub struct KillScanner {
     header_len: usize,
     /// Bytes of the current packet that have not been scanned yet.
     remaining: usize,
-    /// The next packet has sequence number 0 because a long upload wrapped around, not because it starts a command.
+    /// Whether the sequence number has just wrapped around during a long upload. If so, the next packet has
+    /// number 0 but does not start a command.
     wraps: bool,
 }
 
-/// A `KILL` command whose connection ID might be an alias.
+/// A `KILL` command whose connection ID might be an alias that the gateway issued in place of the server's
+/// ID.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KillCommand {
     /// The connection ID that the client sent.

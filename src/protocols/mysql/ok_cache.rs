@@ -41,7 +41,8 @@ struct CachedPacket {
 }
 
 impl OkPacketKey {
-    /// Returns `None` if the login is too large to be cached.
+    /// Creates the cache key for a login. Returns `None` if the login's parameters are too large to be
+    /// cached.
     pub(super) fn new(route: SessionRoute, response: &HandshakeResponse) -> Option<Self> {
         let parameters = response.cache_key();
         (parameters.len() <= MAX_ENTRY_LEN).then_some(Self { route, parameters })

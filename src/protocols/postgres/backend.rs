@@ -254,12 +254,13 @@ async fn authenticate_scram(
     Ok(mechanism == SCRAM_SHA_256_PLUS)
 }
 
-/// The third attribute of a `server-first-message` (RFC 5802, section 7).
+/// Parses the iteration count from a SCRAM `server-first-message` (RFC 5802, section 7).
 fn iteration_count(challenge: &[u8]) -> Option<u32> {
     std::str::from_utf8(challenge).ok()?.split(',').nth(2)?.strip_prefix("i=")?.parse().ok()
 }
 
-/// Keeps only a well-formed SQLSTATE of an error that may quote the password.
+/// Replaces the text of a server error, which may quote the password. Only the SQLSTATE is kept, if it is
+/// well formed.
 fn redact_error(error: ServerError) -> ServerError {
     let ServerError { cause, code, message: text, .. } = error.redact_message();
     let code = if code.len() == 5 { code } else { "28000".to_owned() };

@@ -34,7 +34,8 @@ const READY_TIMEOUT: Duration = Duration::from_secs(15);
 const MAX_RESPONSE_LEN: usize = 32 << 10;
 /// Maximum size, in bytes, of a startup message for which sessions are preconnected.
 const MAX_PRECONNECT_STARTUP_LEN: usize = 2_000;
-/// `DROP DATABASE` waits 5 seconds for open sessions to end, so an idle one must close sooner.
+/// How long an unused preconnected session stays open. It must be less than the 5 seconds that `DROP
+/// DATABASE` waits for other sessions to end.
 const PRECONNECT_IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug)]
@@ -46,7 +47,7 @@ enum ClientRequest {
     Cancel(Bytes),
 }
 
-/// A SCRAM proof, which keeps the `server-final-message` for the verifier that it matches.
+/// A client's SCRAM proof, and the `server-final-message` to send once the proof has been verified.
 struct ScramExchange {
     proof: ScramProof,
     server_final: OnceLock<Bytes>,
@@ -54,7 +55,8 @@ struct ScramExchange {
 
 #[async_trait]
 impl Frontend for PostgresFrontend {
-    /// The first packet starts with its length, whose high byte is zero.
+    /// Matches a zero byte, because a client's first packet starts with a big-endian length whose high byte
+    /// is zero.
     fn recognizes_first_byte(&self, first_byte: u8) -> bool {
         first_byte == 0
     }
@@ -273,7 +275,8 @@ async fn open_session(
     Ok((session, response.freeze()))
 }
 
-/// Describes a preconnected session for this login, or returns `None` if it must not have one.
+/// Returns the options for opening a session in advance for logins like this one. Returns `None` for a
+/// replication connection or an oversized startup message.
 fn preconnect_options(startup: &Startup) -> Option<PreconnectOptions> {
     let preface = startup.to_packet();
     if startup.is_replication() || preface.len() > MAX_PRECONNECT_STARTUP_LEN {

@@ -24,7 +24,7 @@ const ALGORITHM: &str = "AWS4-HMAC-SHA256";
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(15 * 60);
 /// Maximum lifetime of a presigned URL, in seconds.
 const MAX_EXPIRES_S: u64 = 7 * 86_400;
-/// Date, region, service and `aws4_request`.
+/// Number of parts in a SigV4 credential scope: date, region, service and `aws4_request`.
 const SCOPE_PARTS: usize = 4;
 /// Maximum number of signed headers, and of query parameters, in a request.
 const MAX_FIELDS: usize = 256;
@@ -39,7 +39,7 @@ const ESCAPED_IN_PATH: &AsciiSet = &ESCAPED.remove(b'/');
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Signature {
     pub access_key: String,
-    /// Date, region, service and `aws4_request`.
+    /// The credential scope, as `DATE/REGION/SERVICE/aws4_request`.
     scope: String,
     /// The lowercase names of the signed headers.
     headers: Vec<String>,

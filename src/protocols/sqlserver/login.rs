@@ -17,7 +17,7 @@ const MAX_STRING_LEN: usize = 128;
 /// Maximum size of any field, in bytes: a file name of 260 UTF-16 code units.
 const MAX_FIELD_LEN: usize = 520;
 
-/// Indexes into the offset table. The six-byte `ClientID` precedes the `SSPI` entry.
+/// Index of the host name in the `LOGIN7` offset table. The following constants index the other fields.
 const HOST: usize = 0;
 const USER: usize = 1;
 const PASSWORD: usize = 2;
@@ -30,7 +30,7 @@ const NEW_PASSWORD: usize = 11;
 const FIELD_COUNT: usize = 12;
 const CLIENT_ID_INDEX: usize = SSPI;
 
-/// Bits of `OptionFlags2` and `OptionFlags3`, and the offsets of those bytes.
+/// The bit of `OptionFlags2` that requests integrated (Kerberos or NTLM) authentication.
 const INTEGRATED_SECURITY: u8 = 0x80;
 const CHANGES_PASSWORD: u8 = 0x01;
 const HAS_EXTENSION: u8 = 0x10;
@@ -40,7 +40,7 @@ const OPTION_FLAGS_3: usize = 27;
 const FEATURE_FEDAUTH: u8 = 2;
 const FEATURE_TERMINATOR: u8 = 0xff;
 
-/// Values of the `TDSVersion` field.
+/// The value of the `TDSVersion` field for TDS 7.4.
 pub(super) const VERSION_74: u32 = 0x7400_0004;
 pub(super) const VERSION_80: u32 = 0x0800_0000;
 
@@ -48,7 +48,7 @@ pub(super) const VERSION_80: u32 = 0x0800_0000;
 #[derive(Clone, PartialEq, Eq)]
 pub struct Login7 {
     header: [u8; HEADER_LEN],
-    /// In UTF-16LE. The password is not obfuscated here.
+    /// The variable-length fields, with text in UTF-16LE. The password is stored without TDS obfuscation.
     fields: [Bytes; FIELD_COUNT],
     client_id: [u8; 6],
     /// Whether the message has the layout of TDS 7.2 or later.
@@ -64,7 +64,7 @@ pub(super) enum ClientAuthMethod {
     Integrated,
     /// Microsoft Entra ID.
     Federated,
-    /// A password, together with a new one.
+    /// Password authentication that also sets a new password.
     PasswordChange,
 }
 
@@ -184,11 +184,11 @@ impl Login7 {
         }
     }
 
-    /// Whether the site's password may be put into this login, which comes from the gateway.
+    /// Returns whether the site's password can safely be added to this login, which the gateway supplied.
     ///
-    /// The login must not change the password, and the server must read it with the layout in which it is
-    /// written. Otherwise, or if a long field overflowed the 16-bit offsets, a field that the server quotes
-    /// in an error could overlap the password.
+    /// The login must not request a password change, its layout must match its TDS version, and no field may
+    /// be long enough to overflow the 16-bit offsets. A server that misread the offsets could quote the
+    /// password in an error.
     pub(super) fn is_safe_for_site_password(&self) -> bool {
         let is_old_version = matches!(self.version() >> 24, 0x07 | 0x70 | 0x71);
         let has_newer_flags = self.header[OPTION_FLAGS_3] & (CHANGES_PASSWORD | HAS_EXTENSION) != 0;

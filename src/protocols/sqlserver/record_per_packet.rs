@@ -20,7 +20,7 @@ use warren_net::tls::{SocketStream, TlsPeer, TlsStream};
 const HEADER_LEN: usize = 8;
 /// Maximum number of packets in one write.
 const MAX_PACKETS_PER_WRITE: usize = 16;
-/// A write takes no further packet once it has this many bytes.
+/// Size in bytes at which no more packets are added to one write.
 const WRITE_BATCH_LEN: usize = 128 * 1024;
 /// Maximum packet size, in bytes, including a MARS header. With TLS, servers negotiate at most 16 KiB, which
 /// is one record.
@@ -37,7 +37,7 @@ pub struct RecordPerPacket {
     is_passthrough: bool,
 }
 
-/// What a buffer starts with.
+/// Whether a buffer starts with a complete TDS packet, an incomplete one, or other data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum FrameStart {
     Packet(usize),

@@ -130,7 +130,8 @@ pub(super) struct RaftDatabase {
     db: Option<Database>,
     open: Opener,
     sync_failed: SyncFailedFlag,
-    /// Released after the database is closed.
+    /// The lock file that keeps other processes from opening the database. It is released after the database
+    /// is closed.
     _lock: Option<File>,
 }
 
@@ -146,7 +147,7 @@ pub(super) struct LogHeader {
     pub(super) log_id: u64,
     /// The epoch of the last recovery, or 0 if the group was never recovered.
     pub(super) epoch: u64,
-    /// The group's later epoch, if this member has been fenced.
+    /// The group's new epoch, if the group was recovered without this member.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) superseded: Option<u64>,
     /// The group's feature level.

@@ -43,7 +43,7 @@ struct LogCache {
     committed: Option<LogId>,
     header: LogHeader,
     trust: PersistedTrust,
-    /// The group's later epoch, once this member is fenced.
+    /// The group's new epoch, if the group was recovered without this member.
     superseded_by: Option<u64>,
 }
 
@@ -102,7 +102,8 @@ impl LogStore {
         Ok(())
     }
 
-    /// Stops all writes, because `what` comes from a newer version and cannot be decoded.
+    /// Makes all later writes fail, because the leader sent data from a newer version that cannot be decoded.
+    /// `what` names that data in the error.
     pub(crate) async fn stop_on_newer_data(&self, what: &str, source: serde_json::Error) {
         let error = DiskError::NewerVersion { what: what.to_owned(), source };
         // An error means that the writer has already stopped.
@@ -114,8 +115,8 @@ impl LogStore {
         self.cache.lock().trust.clone()
     }
 
-    /// Durably stores the trust data if it has changed. `read` runs under the write lock, so a concurrent
-    /// call cannot store older data.
+    /// Durably stores the revocations and gateway keys that `read` returns, if they have changed. `read` runs
+    /// under a lock, so a concurrent call cannot store older data.
     pub(crate) async fn save_trust(
         &self,
         read: impl FnOnce() -> PersistedTrust,
@@ -141,7 +142,7 @@ impl LogStore {
         self.cache.lock().vote.and_then(|vote| vote.leader_id().voted_for()).and_then(agent_id)
     }
 
-    /// Marks this member as fenced by the group's `later` epoch, in memory only.
+    /// Records, in memory only, that the group was recovered without this member and is now at epoch `later`.
     pub(crate) fn mark_superseded(&self, later: u64) {
         self.cache.lock().superseded_by = Some(later);
     }
@@ -265,8 +266,8 @@ impl RaftLogStorage<Types> for LogStore {
         self.writer.write_and_sync(WriteOp::Truncate(log_id.index)).await.map_err(storage_error)
     }
 
-    /// Waits for the snapshot that replaces the entries, because openraft may call this before that snapshot
-    /// is on disk.
+    /// Deletes the entries up to and including `log_id`. First waits until the snapshot that replaces them is
+    /// on disk, because openraft may call this earlier.
     async fn purge(&mut self, log_id: LogId) -> Result<(), StorageError> {
         let storage_error = |error| to_storage_error(ErrorSubject::Log(log_id), ErrorVerb::Delete, &error);
         self.writer.wait_for_snapshot(log_id.index).await.map_err(storage_error)?;

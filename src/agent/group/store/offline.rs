@@ -22,7 +22,7 @@ use crate::{
     rpc_fence::LogIdentity,
 };
 
-/// Holds the database open, so that no agent can start on it.
+/// The Raft database of a stopped agent. The agent cannot start while this value holds the database open.
 #[derive(Debug)]
 pub(crate) struct OfflineLog {
     disk: RaftDatabase,

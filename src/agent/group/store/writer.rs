@@ -33,7 +33,7 @@ const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) struct LogWriter {
     queue: JobQueue,
     queue_permits: Arc<Semaphore>,
-    /// Interrupts the wait for disk space.
+    /// Tells the writer thread to stop waiting for free disk space, so that the file can be closed.
     closing: Sender<()>,
     progress: watch::Receiver<WriterProgress>,
     failure: watch::Receiver<Option<Arc<str>>>,
@@ -242,8 +242,8 @@ impl WriterThread {
         }
     }
 
-    /// Writes a batch of jobs. If one of them closes the file, drops the jobs after it and returns its
-    /// completion sender.
+    /// Writes a batch of jobs. If the batch contains a request to close the file, drops the jobs after that
+    /// request and returns the channel on which to answer it.
     fn process_batch(&mut self, batch: Vec<WriteJob>) -> Option<oneshot::Sender<WriteResult>> {
         let (mut ops, mut waiting, mut closing) = (Vec::new(), Vec::new(), None);
         let snapshot = self.progress.borrow().clone().ok().flatten();

@@ -21,7 +21,7 @@ use crate::{
     metrics,
 };
 
-/// The state machine's clock. It is tokio's, so that tests can pause it.
+/// Returns the current time from tokio's clock, which tests can pause.
 pub(super) fn now() -> Instant {
     tokio::time::Instant::now().into_std()
 }
@@ -53,14 +53,16 @@ pub(super) struct BundleState {
     pub(super) bundle: Bundle,
     pub(super) slots: HashMap<u64, SessionSlot, BuildHasherDefault<SessionIdHasher>>,
     pub(super) tunnels: HashMap<TunnelKey, TunnelState, BuildHasherDefault<SessionIdHasher>>,
-    /// Whether the task that expires parked sessions is running.
+    /// Whether the background task is running that resets sessions that have waited too long for a new
+    /// tunnel.
     pub(super) has_expiry_task: bool,
 }
 
 /// Per-tunnel state outside the state machine.
 #[derive(Debug, Default)]
 pub(super) struct TunnelState {
-    /// Bounded by the state machine's limit on pending opens.
+    /// Sessions that the peer has opened and the application has not taken yet. The limit on pending opens
+    /// bounds the queue.
     pub(super) incoming: VecDeque<(u64, OpenRequest)>,
     pub(super) closed: Option<TunnelClosed>,
     pub(super) bytes_in: u64,
@@ -204,7 +206,7 @@ impl BundleState {
         }
     }
 
-    /// Collects the wakers of the other tunnels that an operation modified.
+    /// Adds to `wakers` the driver of each tunnel that was modified as a side effect and now has work to do.
     pub(super) fn collect_modified_drivers(&mut self, wakers: &mut Vec<Waker>) {
         if self.bundle.has_modified_tunnels() {
             for key in self.bundle.take_modified_tunnels() {
@@ -213,8 +215,8 @@ impl BundleState {
         }
     }
 
-    /// Handles the events of one tunnel and of parked sessions. Wakeups and notifications are added to
-    /// `deferred`.
+    /// Handles the pending events of tunnel `key` and of the sessions that are waiting for a tunnel. Wakeups
+    /// and notifications are added to `deferred`.
     pub(super) fn dispatch_events(&mut self, key: TunnelKey, deferred: &mut DeferredActions) {
         while let Some(event) = self.bundle.poll_tunnel_event(key) {
             self.handle_tunnel_event(key, event, deferred);
@@ -227,7 +229,7 @@ impl BundleState {
         }
     }
 
-    /// Handles the events of parked sessions.
+    /// Handles the pending events of parked sessions, which are waiting for a new tunnel.
     pub(super) fn dispatch_parked_events(&mut self, wakers: &mut Vec<Waker>) {
         while let Some(event) = self.bundle.poll_event() {
             self.handle_session_event(event, wakers);
@@ -331,7 +333,7 @@ impl BundleState {
         }
     }
 
-    /// The error for a session that the state machine no longer has.
+    /// Returns the error to report for a session that has already ended.
     pub(super) fn session_error(&self, session: u64) -> SessionError {
         let recorded = self.slots.get(&session).and_then(|slot| slot.error.clone());
         recorded.unwrap_or_else(|| SessionError {

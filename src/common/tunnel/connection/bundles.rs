@@ -24,7 +24,7 @@ use crate::{
     websocket::WebSocketSide,
 };
 
-/// All bundles of this process. Cheap to clone.
+/// All tunnels of this process, grouped into one bundle per peer process. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Bundles {
     inner: Arc<BundlesInner>,
@@ -36,7 +36,8 @@ struct BundlesInner {
     side: WebSocketSide,
     config: Config,
     process_budget: Budget,
-    /// For each peer, the bundles of its processes that still exist, newest last.
+    /// The bundles of each peer, by peer ID. There is one bundle for each run of the peer's process, newest
+    /// last.
     peers: Mutex<HashMap<u64, Vec<PeerBundle>>>,
 }
 
@@ -48,7 +49,8 @@ struct PeerBundle {
 }
 
 impl Bundles {
-    /// Creates an empty set in which the agent is the WebSocket client. All tunnels share `process_budget`.
+    /// Creates an empty set of bundles. The agent side of each tunnel acts as the WebSocket client. All
+    /// tunnels share the memory limit `process_budget`.
     pub fn new(role: TunnelRole, config: Config, process_budget: Budget) -> Self {
         Self::with_side(role.into(), role, config, process_budget)
     }
@@ -94,8 +96,8 @@ impl Bundles {
         attach_tunnel(&shared, tunnel, wire, frames)
     }
 
-    /// Waits until `deadline` if any sessions are parked, then resets those that remain and returns their
-    /// number. Call this at shutdown, once the tunnels are drained and no new ones can join.
+    /// Waits until `deadline` if any sessions have lost their tunnel, then resets those that remain and
+    /// returns their number. Call this at shutdown, once the tunnels are drained and no new ones can join.
     pub async fn drain(&self, deadline: Instant) -> usize {
         let has_parked = |bundle: &Arc<SharedBundle>| bundle.state.lock().bundle.parked_count() > 0;
         if self.all_bundles().iter().any(has_parked) {
@@ -104,8 +106,9 @@ impl Bundles {
         self.all_bundles().iter().map(|bundle| bundle.reset_parked()).sum()
     }
 
-    /// Resets the parked sessions of a peer whose process is known to have exited, and returns their number.
-    /// `detail` becomes the reset message. Sessions that are still on a tunnel are not affected.
+    /// Resets the sessions that are waiting for a new tunnel to a peer whose process has exited, and returns
+    /// their number. `detail` becomes the reset message. Sessions that are still on a tunnel are not
+    /// affected.
     pub fn reset_parked_for_peer(&self, peer_id: u64, detail: &str) -> usize {
         let bundles: Vec<_> = {
             let peers = self.inner.peers.lock();

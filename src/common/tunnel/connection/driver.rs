@@ -58,7 +58,8 @@ pub struct Driver<S> {
 /// goes out in one write rather than one each.
 #[derive(Debug, Default)]
 struct WriteCoalescer {
-    /// Moving average of frames per batch, in sixteenths. Reset to 0 by a batch of large frames.
+    /// Moving average of the number of frames per batch, multiplied by 16. A batch of large frames resets it
+    /// to 0.
     average_frames: u64,
     /// The driver has already yielded for this batch.
     yielded: bool,
@@ -67,7 +68,7 @@ struct WriteCoalescer {
 impl WriteCoalescer {
     /// Frames below this average size, in bytes, are worth coalescing.
     const SMALL_FRAME_SIZE: usize = 4 * 1024;
-    /// 1.5 frames per batch, in sixteenths.
+    /// The average number of frames per batch at which coalescing starts: 1.5, multiplied by 16.
     const YIELD_THRESHOLD: u64 = 24;
 
     fn record_batch(&mut self, frames: u64, bytes: usize) {
@@ -84,7 +85,7 @@ impl WriteCoalescer {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum DriverPhase {
-    /// Bytes that were buffered before the tunnel started have not been decoded yet.
+    /// The driver has yet to decode the bytes that were read before the tunnel started.
     Starting,
     Running,
     /// The tunnel has ended, and its last frames are being sent.

@@ -42,8 +42,8 @@ impl NegotiatedTunnel<TlsStream> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> NegotiatedTunnel<S> {
-    /// Sets a check that runs before open frames are sent. It detects a close by the peer that has not been
-    /// read yet, so that the open fails as unsent and can be retried safely.
+    /// Sets a function that checks whether the peer has closed the stream. It runs before each `Open` frame
+    /// is sent, so that an open on a closed tunnel fails without being sent and is safe to retry.
     pub fn with_close_check(mut self, is_peer_closed: fn(&S) -> bool) -> Self {
         self.wire.set_close_check(is_peer_closed);
         self

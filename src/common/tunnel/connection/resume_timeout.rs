@@ -6,8 +6,8 @@ use tokio::time::{Instant, sleep_until};
 
 use super::bundle_state::{SharedBundle, now};
 
-/// Spawns a task that runs for as long as the bundle has parked sessions. Does nothing outside a tokio
-/// runtime, in which case they are dropped with the bundle.
+/// Spawns a task that resets the sessions that wait too long for a new tunnel. It exits when no session is
+/// waiting. Does nothing outside a tokio runtime.
 pub(super) fn spawn_expiry_task(shared: Arc<SharedBundle>) {
     if let Ok(runtime) = tokio::runtime::Handle::try_current() {
         runtime.spawn(expire_parked_sessions(shared));

@@ -30,7 +30,8 @@ impl SessionMeter {
     }
 }
 
-/// Exists while the application holds the session as an `IncomingSession` or a `SessionStream`.
+/// The wakers and error state of one session. It exists while the application holds the session as an
+/// `IncomingSession` or a `SessionStream`.
 #[derive(Debug, Default)]
 pub(super) struct SessionSlot {
     pub(super) reader: Option<Waker>,
@@ -54,7 +55,8 @@ pub(super) enum OpenState {
 }
 
 impl SessionSlot {
-    /// Records the first error, and collects all of the session's wakers.
+    /// Stores `error` unless the session has already failed, and adds the session's waiting tasks to
+    /// `wakers`.
     pub(super) fn fail(&mut self, error: SessionError, wakers: &mut Vec<Waker>) {
         self.error.get_or_insert(error);
         wakers.extend(self.reader.take());

@@ -79,8 +79,9 @@ impl SessionStream {
         self.session
     }
 
-    /// Gateway: the number of leading received bytes that come from the agent rather than the target. Valid
-    /// once the open has succeeded, and 0 unless the open had a preface.
+    /// Returns the length of the agent's preface: the first received bytes, which come from the agent itself
+    /// rather than the target. Valid on the gateway once the open has succeeded. It is 0 if the gateway sent
+    /// no preface.
     pub fn preface_len(&self) -> usize {
         self.shared.state.lock().bundle.preface_len(self.session).into()
     }
@@ -195,8 +196,8 @@ impl SessionStream {
         })
     }
 
-    /// Waits until all queued bytes are sent or the session is reset. Takes the place of the session's one
-    /// writer.
+    /// Waits until all queued bytes are sent or the session is reset. No other task may write to the session
+    /// meanwhile.
     pub(crate) async fn wait_until_backlog_sent(&self) {
         poll_fn(|cx| {
             let mut state = self.shared.state.lock();

@@ -24,7 +24,8 @@ const MAX_WRITE_SLICES: usize = 64;
 /// The status code for a normal closure (RFC 6455, section 7.4.1).
 const CLOSE_NORMAL: [u8; 2] = 1000u16.to_be_bytes();
 
-/// Reads by appending chunks of the stream's own buffer. Appends nothing at EOF.
+/// A function that reads without copying, by appending chunks of the stream's own buffer to a vector. It
+/// appends nothing at EOF.
 type ReadChunksFn<S> = fn(&mut S, &mut Context<'_>, &mut Vec<BytesMut>) -> Poll<io::Result<()>>;
 
 #[derive(Debug)]
@@ -93,7 +94,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Transport<S> {
         self.is_peer_closed = Some(is_peer_closed);
     }
 
-    /// Checks the socket directly, bypassing the runtime.
+    /// Returns whether the peer has closed the connection. Queries the socket directly, because the runtime
+    /// may not have noticed yet.
     pub(super) fn is_peer_closed(&self) -> bool {
         self.is_peer_closed.is_some_and(|is_peer_closed| is_peer_closed(&self.stream))
     }

@@ -122,7 +122,7 @@ codes! {
         Internal = 9 "internal",
         /// The target rejected the site's account, or the agent has no password for it.
         LoginFailed = 10 "login_failed",
-        /// The policy of a secret that the resource names does not allow this use.
+        /// The resource needs a secret, and the secret's policy forbids using it for this connection.
         SecretNotAllowed = 11 "secret_not_allowed",
     }
 }
@@ -177,8 +177,8 @@ codes! {
 }
 
 impl CloseReason {
-    /// Whether sessions may resume on another tunnel, because the peer process is probably still running. For
-    /// an unknown reason, the peer's response to each resume decides.
+    /// Whether sessions may resume on another tunnel after a close for this reason. True if the peer process
+    /// is probably still running, or if this release does not know the reason.
     pub const fn allows_resume(self) -> bool {
         matches!(self, Self::ConnectionLost | Self::Fenced | Self::Recycled | Self::Other(_))
     }
@@ -202,8 +202,8 @@ codes! {
         Pending = 2 "pending",
         /// The session completed normally: all data was received and read.
         Finished = 3 "finished",
-        /// The open was lost with its tunnel, or was rejected before the application saw it. No data can have
-        /// reached a target.
+        /// The agent's application never saw the session, because the `Open` frame was lost or rejected
+        /// first. No data has reached a target.
         NotReceived = 4 "not_received",
     }
 }

@@ -17,7 +17,8 @@ use super::{
 /// Maximum payload of a non-data frame, in bytes. This release needs about 500, and the rest is for later
 /// versions.
 const MAX_CONTROL_PAYLOAD_LEN: usize = 4096;
-/// A data frame's header and offset. The decoder needs both before it can return any of the data.
+/// Length of a data frame's header plus its offset field, in bytes. The decoder needs both before it can
+/// return any data.
 const DATA_HEADER_LEN: usize = HEADER_LEN + 8;
 
 /// A malformed frame. Every decode error closes the tunnel.

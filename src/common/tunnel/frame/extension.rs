@@ -3,7 +3,7 @@
 //! Each field is a 2-byte type, a 2-byte length and a value. A type means the same in every frame and
 //! version.
 
-/// The caller's name, as UTF-8.
+/// Type code of the extension field that holds the caller's name, as UTF-8.
 pub(super) const CALLER_NAME: u16 = 1;
-/// The length of the preface, as a 2-byte integer.
+/// Type code of the extension field that holds the length of the preface, as a 2-byte integer.
 pub(super) const PREFACE: u16 = 2;

@@ -24,7 +24,8 @@ pub struct Hello {
     pub features: u64,
     /// Identifies this run of the process. An agent's boot ID increases with each start.
     pub boot_id: u64,
-    /// Counts this process's connections. A higher number supersedes a lower one.
+    /// The sequence number of this connection within the sending process. A connection with a higher number
+    /// supersedes one with a lower number.
     pub connection_seq: u64,
     /// The index of this tunnel among the agent's parallel tunnels.
     pub slot: u16,

@@ -25,9 +25,9 @@ pub struct OpenRequest {
     /// The caller's name, or empty if unknown. At most [`MAX_CALLER_NAME_LEN`](super::MAX_CALLER_NAME_LEN)
     /// bytes.
     pub caller_name: String,
-    /// The number of leading bytes that come from the gateway rather than the caller, at most
-    /// [`MAX_PREFACE_LEN`](super::MAX_PREFACE_LEN). They go to the target unless the agent [reads
-    /// them](crate::IncomingSession::read_preface).
+    /// The length of the preface: the session's first bytes, which come from the gateway rather than the
+    /// caller. At most [`MAX_PREFACE_LEN`](super::MAX_PREFACE_LEN). The preface is forwarded to the target
+    /// unless the agent [reads it](crate::IncomingSession::read_preface).
     pub preface: u16,
 }
 

@@ -43,8 +43,9 @@ pub struct TunnelKey(u64);
 
 const ABANDONED_BY_PEER: &str = "the peer abandoned the tunnel";
 
-/// The sans-I/O state machine of a bundle. Drive each tunnel through its key, as described for [`Tunnel`].
-/// Any call may give other tunnels something to send, and [`Bundle::take_modified_tunnels`] lists those.
+/// The sans-I/O state machine for all tunnels between one agent process and one gateway process. Drive each
+/// tunnel through its key, as described for [`Tunnel`]. A call for one tunnel may queue frames on other
+/// tunnels, which [`Bundle::take_modified_tunnels`] returns.
 #[derive(Debug)]
 pub struct Bundle {
     config: Config,
@@ -59,7 +60,7 @@ pub struct Bundle {
     stopped: BTreeSet<TunnelKey>,
     /// Agent: recently completed sessions, in case the gateway missed their last frames.
     completed: RecentSessions,
-    /// Agent: sessions that were recently offered to the application.
+    /// On the agent, the sessions that were recently passed to the application to accept or reject.
     offered: RecentSessions,
     modified: Vec<TunnelKey>,
     events: VecDeque<TunnelEvent>,
@@ -154,7 +155,7 @@ impl Bundle {
         result
     }
 
-    /// Whether a session with this ID is on a tunnel or parked.
+    /// Whether a session with this ID exists, either on a tunnel or waiting for one.
     fn has_session(&self, id: u64) -> bool {
         self.parked.get(id).is_some() || self.tunnels.values().any(|tunnel| tunnel.has_session(id))
     }
@@ -202,7 +203,7 @@ impl Bundle {
         self.with_tunnel(key, now, |tunnel| tunnel.poll_transmit(now, max_bytes, out)).unwrap_or(0)
     }
 
-    /// Returns the oldest pending event of a parked session.
+    /// Returns the oldest pending event of the sessions that are waiting for a tunnel.
     pub fn poll_event(&mut self) -> Option<TunnelEvent> {
         self.events.pop_front()
     }
@@ -217,7 +218,7 @@ impl Bundle {
         self.parked.next_deadline()
     }
 
-    /// Fails the parked sessions whose resume timeout or open deadline has passed.
+    /// Fails each session that is waiting for a tunnel and whose resume timeout or open deadline has passed.
     pub fn expire_parked(&mut self, now: Instant) {
         while let Some((id, parked)) = self.parked.pop_expired(now) {
             let opening = parked.entry.phase.open_deadline().is_some_and(|deadline| deadline <= now);
@@ -244,7 +245,8 @@ impl Bundle {
         self.reset_parked(ResetReason::PeerRestarted, detail, now);
     }
 
-    /// Resets all parked sessions and returns their number. Use this when no new tunnel is expected.
+    /// Resets all sessions that are waiting for a tunnel, and returns their number. Use this when no new
+    /// tunnel is expected.
     pub fn reset_parked(&mut self, reason: ResetReason, detail: &str, now: Instant) -> usize {
         let ids = self.parked.ids();
         for id in &ids {

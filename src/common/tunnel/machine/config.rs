@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use crate::websocket::WebSocketSide;
 
-/// Payload bytes that fit in one kernel (GSO) packet along with frame and TLS headers. Such a packet is just
-/// under 64 KiB, so a power-of-two write would leave a tiny extra packet that costs a full pass through the
-/// TCP stack.
+/// Number of payload bytes that fit in one 64 KiB kernel (GSO) packet along with frame and TLS headers.
+/// Writing a full 64 KiB would spill into a tiny second packet, which costs another pass through the TCP
+/// stack.
 pub(crate) const PACKET_PAYLOAD_SIZE: usize = 63 * 1024;
 
 /// Which side of the tunnel this is. Only the gateway opens sessions.
@@ -68,7 +68,7 @@ pub struct Config {
     /// Maximum number of pending opens that the peer may reset within [`Self::premature_resets_window`].
     /// Exceeding it closes the tunnel. Default 10,000.
     pub max_premature_resets: u32,
-    /// The period over which premature resets are counted. Default 10 s.
+    /// The period over which the peer's resets of not yet accepted sessions are counted. Default 10 s.
     pub premature_resets_window: Duration,
     /// Timeout for the peer's hello. Default 5 s.
     pub hello_timeout: Duration,
@@ -78,9 +78,11 @@ pub struct Config {
     pub suspect_timeout: Duration,
     /// Silence after which the tunnel is closed. Default 8 s.
     pub dead_timeout: Duration,
-    /// How long the gateway waits for an open beyond the request's own deadline. Default 2 s.
+    /// Extra time that the gateway waits for the agent to answer an open, after the request's own deadline.
+    /// Default 2 s.
     pub open_grace: Duration,
-    /// Maximum delay of the credit for a small read. Default 100 ms.
+    /// How long a flow control credit may be delayed when the application has read only a little. Default 100
+    /// ms.
     pub credit_delay: Duration,
     /// How long a session waits for another tunnel after its own fails. Zero disables resumption. Default 30
     /// s.

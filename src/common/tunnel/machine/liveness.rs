@@ -15,7 +15,7 @@ use std::{
 
 use super::{Config, Liveness};
 
-/// Pongs for older pings are ignored.
+/// Maximum number of unanswered pings that are tracked. A pong for an older ping is ignored.
 const MAX_OUTSTANDING_PINGS: usize = 8;
 
 /// How long a minimum RTT sample stays valid, since network paths change.

@@ -18,7 +18,7 @@ pub(super) enum BundleEvent {
     Resume { session: u64, point: ResumePoint },
     /// The peer has abandoned a tunnel.
     Abandon { connection_seq: u64 },
-    /// The gateway has sent its last resume for that tunnel.
+    /// The gateway has sent every `Resume` for the abandoned tunnel numbered `connection_seq`.
     ResumeDone { connection_seq: u64 },
     /// Agent: a session has completed normally.
     Completed { session: u64 },

@@ -15,7 +15,8 @@ use crate::{
     session::CreditDue,
 };
 
-/// A blocked writer is woken when its queue falls to the limit divided by this.
+/// Divisor of the send queue limit. A blocked writer is woken once its queue has drained to `limit /
+/// WRITABLE_FRACTION`.
 const WRITABLE_FRACTION: usize = 2;
 /// An idle session that sends at most this many bytes is scheduled ahead of bulk sessions.
 pub(super) const MAX_SPARSE_BYTES: usize = 2 * 1024;
@@ -83,7 +84,8 @@ impl Tunnel {
         }
     }
 
-    /// Gateway: the number of leading received bytes that come from the agent rather than the target.
+    /// Returns, on the gateway, the length of the agent's preface: the session's first received bytes, which
+    /// come from the agent itself rather than the target.
     pub fn preface_len(&self, id: u64) -> u16 {
         self.sessions.get(&id).map_or(0, |entry| entry.preface)
     }
@@ -155,8 +157,8 @@ impl Tunnel {
         }
     }
 
-    /// Gives up the application's claim on a session. If both directions are closed, queued bytes are still
-    /// delivered. Otherwise, the session is reset.
+    /// Records that the application has dropped a session. If both directions are closed, queued bytes are
+    /// still delivered. Otherwise, the session is reset.
     pub fn release(&mut self, id: u64, now: Instant) {
         let Some(entry) = self.sessions.get_mut(&id) else { return };
         match entry.phase {

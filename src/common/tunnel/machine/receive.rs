@@ -197,8 +197,8 @@ impl Tunnel {
         if premature { self.count_premature_reset(now) } else { Ok(()) }
     }
 
-    /// Guards against a rapid-reset flood: opening and resetting is free for the peer, but costs the agent a
-    /// dial.
+    /// Counts a session that the peer reset before it was accepted, and fails if there are too many. This
+    /// stops a rapid-reset flood, in which each open costs the agent a connection attempt.
     fn count_premature_reset(&mut self, now: Instant) -> Result<(), ProtocolError> {
         let window = self.config.premature_resets_window;
         let (since, count) = &mut self.premature_resets;

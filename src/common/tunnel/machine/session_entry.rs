@@ -31,10 +31,11 @@ pub(super) struct SessionEntry {
     pub(super) writer_blocked: bool,
     pub(super) credit_scheduled: CreditDue,
     pub(super) lane: Lane,
-    /// The number of leading received bytes that come from the agent rather than the target. The gateway sets
-    /// it when the open succeeds.
+    /// The length of the agent's preface: the first received bytes, which come from the agent itself rather
+    /// than the target. The gateway sets it when the open succeeds.
     pub(super) preface: u16,
-    /// The latest batch that included this session, and the number of its frames in that batch.
+    /// The number of the last write batch that included this session, and how many frames the session had in
+    /// it.
     pub(super) batch: (u64, u8),
 }
 

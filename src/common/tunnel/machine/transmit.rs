@@ -19,11 +19,11 @@ use super::{
 use crate::frame::{Frame, OpenResult, encode, encode_data_header};
 
 const MAX_BATCH_FRAMES: usize = 64;
-/// Bulk sessions share a batch evenly, but each gets at least this many bytes, since each share costs the
-/// peer a system call.
+/// Minimum number of bytes that a bulk session may send in its turn. Smaller turns would cost the peer too
+/// many system calls.
 const MIN_QUANTUM: usize = PACKET_PAYLOAD_SIZE / 4;
 const FRAMES_PER_SESSION: u8 = 2;
-/// Further pings go unanswered. Only a peer that does not wait for its pongs reaches this limit.
+/// Maximum number of queued pongs. Further pings go unanswered, which happens only if the peer floods pings.
 const MAX_QUEUED_PONGS: usize = 16;
 
 /// Everything that is waiting to be sent, by priority. Sessions are queued by ID, and ended ones are skipped.
@@ -79,9 +79,8 @@ impl SendQueues {
         self.control.iter().filter(|frame| matches!(frame, Frame::Open { .. })).map(Frame::session)
     }
 
-    /// Drops everything except the hello, which must be sent first, and up to `max_kept` resets and
-    /// rejections of sessions that the peer knows. Those give the peer a more specific reason than the close
-    /// does.
+    /// Empties the queues before the tunnel closes. Keeps an unsent hello, and up to `max_kept` session
+    /// resets and rejections, because they give the peer a more specific reason than the close frame does.
     pub(super) fn clear_for_close(&mut self, max_kept: usize) {
         let unknown_to_peer: BTreeSet<u64> = self.unsent_opens_and_resumes().collect();
         let queued = std::mem::take(&mut self.control);
@@ -147,7 +146,7 @@ impl Tunnel {
         out[first..].iter().map(Bytes::len).sum()
     }
 
-    /// Queues a session in `lane` if it has something to send and is not queued already.
+    /// Adds a session to the send queue `lane`, if it has something to send and is not queued already.
     pub(super) fn schedule_send(&mut self, id: u64, lane: Lane) {
         let Some(entry) = self.sessions.get_mut(&id) else { return };
         let is_resuming = matches!(entry.phase, SessionPhase::Resuming { .. });
@@ -237,8 +236,8 @@ impl Tunnel {
         }
     }
 
-    /// Sends one data frame of a session, and the fin if it is due. Takes the session out of its lane, and
-    /// returns the payload length.
+    /// Encodes one data frame of a session, followed by its `Fin` if that is due. Marks the session as no
+    /// longer queued, and returns the payload length.
     fn transmit_session(&mut self, id: u64, max: usize, out: &mut Vec<Bytes>) -> usize {
         let max_frame = self.peer.map_or(0, |peer| peer.max_frame).min(self.config.max_frame) as usize;
         let Some(entry) = self.sessions.get_mut(&id) else { return 0 };

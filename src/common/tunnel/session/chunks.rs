@@ -14,7 +14,7 @@ const MAX_IDLE_CAPACITY: usize = 4;
 #[derive(Debug, Default)]
 pub(super) struct ChunkQueue {
     sealed: VecDeque<Bytes>,
-    /// Coalesced small chunks, which follow those in `sealed`.
+    /// The end of the queue, into which small chunks are copied. These bytes come after those in `sealed`.
     tail: BytesMut,
     len: usize,
 }

@@ -13,9 +13,8 @@ const HIGH_RTT: Duration = Duration::from_millis(5);
 /// The window does not shrink below this many bytes while the budget is exhausted.
 const LOW_MEMORY_WINDOW: u32 = 64 * 1024;
 
-/// A credit is sent after a quarter of the window or this many bytes are consumed, whichever is less. The
-/// peer cannot reuse uncredited space, and a quarter of a large window would waste too much on a high-latency
-/// path.
+/// Maximum number of bytes that are consumed before a credit frame is sent. A credit is normally sent after a
+/// quarter of the window, but that would leave too much of a large window unused.
 const MAX_CREDIT_STEP: u32 = 1 << 20;
 
 /// Received bytes that have not been read yet.
@@ -46,7 +45,8 @@ pub(super) struct RecvSide {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CreditDue {
     No,
-    /// The credit can be delayed, since the peer needs it only to free retained bytes.
+    /// The credit can be delayed. The peer is not blocked, and needs it only to free its retransmission
+    /// buffer.
     Later,
     Now,
 }
@@ -119,7 +119,8 @@ impl RecvSide {
         }
     }
 
-    /// The bytes consumed, plus one once the reader has reached the fin. That acknowledges the fin.
+    /// Returns the offset to acknowledge in a credit frame: the bytes consumed, plus one for the `Fin` once
+    /// the reader has reached EOF.
     fn credit_offset(&self) -> u64 {
         self.consumed + u64::from(self.is_read_to_end())
     }
@@ -138,8 +139,8 @@ impl RecvSide {
         (self.credited, (self.limit - self.consumed) as u32)
     }
 
-    /// Returns the point from which the peer resumes. It also acts as a credit, except for the fin. Discards
-    /// the old tunnel's throughput measurement.
+    /// Returns the receive state from which the peer resumes sending on a new tunnel. The bytes consumed so
+    /// far count as credited, and the throughput measurement restarts.
     pub(super) fn resume_point(&mut self) -> ResumePoint {
         self.measurement_start = None;
         self.limit = self.limit.max(self.consumed + u64::from(self.window));
@@ -178,8 +179,8 @@ impl RecvSide {
         self.window.saturating_sub(self.initial_window) as usize
     }
 
-    /// Grows a window that was consumed in under two round trips, since it is then limiting throughput, if
-    /// the budget allows. Halves the window instead while the budget is exhausted.
+    /// Adjusts the receive window. It grows if it was consumed in under two round trips, since it then limits
+    /// throughput. It is halved while the memory budget is exhausted.
     fn tune_window(&mut self, now: Instant, rtt: Option<Duration>, max_window: u32, budget: &Budget) {
         if budget.is_exhausted() {
             let before = self.window_growth();

@@ -135,7 +135,7 @@ impl SendSide {
         Ok(freed)
     }
 
-    /// Raises the limit. Never lowers it.
+    /// Allows sending up to offset `consumed + window`. Never lowers the current limit.
     pub(super) fn open_window(&mut self, consumed: u64, window: u32) {
         self.limit = self.limit.max(consumed.saturating_add(window.min(MAX_SEND_WINDOW).into()));
     }

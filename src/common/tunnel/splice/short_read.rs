@@ -18,7 +18,8 @@ use tokio::{
     time::{Instant, Sleep, sleep},
 };
 
-/// A quiet socket is reread after one to two times this delay.
+/// Interval of the timer that reads an idle socket once more, in case TCP urgent data is hiding further
+/// bytes.
 const RECHECK_DELAY: Duration = Duration::from_millis(20);
 const RECHECK_READ_SIZE: usize = 8 * 1024;
 
@@ -35,17 +36,19 @@ pub(super) struct ShortReadGuard {
 pub(super) enum ReadWakeup {
     /// The runtime reported the socket as readable.
     Readable,
-    /// The recheck found these bytes. Empty at EOF.
+    /// Reading the idle socket once more returned these bytes. Empty at EOF.
     Data(Bytes),
 }
 
 impl ShortReadGuard {
-    /// Starts with a recheck pending, because other code may have read from the socket earlier.
+    /// Creates a guard with one extra read already scheduled, because earlier code may have made a short
+    /// read.
     pub(super) fn new() -> Self {
         Self { timer: Some(Box::pin(sleep(RECHECK_DELAY))), read_since_armed: false }
     }
 
-    /// Schedules a recheck.
+    /// Records a read that did not fill its buffer, and schedules one extra read for when the socket goes
+    /// idle.
     pub(super) fn record_short_read(&mut self) {
         self.read_since_armed = true;
         self.timer.get_or_insert_with(|| Box::pin(sleep(RECHECK_DELAY)));

@@ -22,8 +22,8 @@ use super::{
 };
 use crate::{connection::SessionStream, frame::ResetReason};
 
-/// Like [`splice`](super::splice()), for a layered stream. Dropping the future resets both the session and
-/// the socket.
+/// Like [`splice`](super::splice()), for a stream that wraps a socket, such as TLS. Dropping the future
+/// resets both the session and the socket.
 pub async fn splice_stream(
     session: SessionStream,
     stream: impl SocketStream,
@@ -109,8 +109,8 @@ async fn copy_from_stream(
     }
 }
 
-/// Reads up to `read_size` bytes, and returns an empty buffer at EOF. Holds no buffer while waiting, unless
-/// `is_busy`.
+/// Reads up to `read_size` bytes, and returns an empty buffer at EOF. While waiting for data, it keeps its
+/// buffer allocated only if `is_busy` is set.
 async fn read_chunk(
     read: &mut (impl AsyncRead + Unpin),
     read_size: usize,

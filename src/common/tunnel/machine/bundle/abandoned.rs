@@ -8,22 +8,25 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::TunnelKey;
 
-/// Maximum size of each set. The peer has noticed by itself that older tunnels have ended.
+/// Maximum number of abandoned tunnels that each set remembers. Older ones are forgotten, since the peer has
+/// detected their failure by then.
 const MAX_TRACKED: usize = 32;
 
-/// Sets of tunnels, identified by `connection_seq`.
+/// Tracks which tunnels either side has abandoned, and whether the peer has been notified. Tunnels are
+/// identified by their `connection_seq`.
 #[derive(Debug, Default)]
 pub(super) struct AbandonedTunnels {
-    /// Ended locally, and not yet announced on a live tunnel.
+    /// Tunnels that have ended on this side, and for which no `Abandon` frame has been sent on a live tunnel.
     unannounced: BTreeSet<u64>,
-    /// Announced, keyed by the tunnel that carried the announcement.
+    /// Tunnels for which an `Abandon` frame was sent, keyed by the tunnel that carried the frame.
     announced: BTreeMap<TunnelKey, BTreeSet<u64>>,
-    /// Abandoned by the peer, possibly before they joined this bundle.
+    /// Tunnels that the peer has abandoned. Some may not have joined this bundle yet.
     abandoned_by_peer: BTreeSet<u64>,
 }
 
 impl AbandonedTunnels {
-    /// Records that a tunnel has ended. Announcements that were sent on it must be repeated.
+    /// Records that a tunnel has ended. Any `Abandon` frames that it carried may be lost, so they will be
+    /// sent again.
     pub(super) fn record_ended(&mut self, key: TunnelKey, connection_seq: u64) {
         self.unannounced.extend(self.announced.remove(&key).unwrap_or_default());
         self.unannounced.insert(connection_seq);

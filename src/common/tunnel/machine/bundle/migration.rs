@@ -8,10 +8,11 @@ use crate::{
     machine::{BundleEvent, Liveness, Tunnel, TunnelEvent, TunnelRole},
 };
 
-/// Migration prefers tunnels that received a frame within this time, since others may be about to turn
-/// suspect.
+/// Sessions preferably migrate to a tunnel that received a frame within this time, since a silent tunnel may
+/// be failing too.
 const RECENT_ACTIVITY: Duration = Duration::from_millis(2_500);
-/// How much longer the agent waits than the gateway, so that the gateway decides.
+/// How much longer than the gateway the agent waits for a session to resume, so that the gateway always times
+/// out first.
 const AGENT_GRACE: Duration = Duration::from_secs(5);
 
 impl Bundle {
@@ -31,7 +32,8 @@ impl Bundle {
         }
     }
 
-    /// Parks the sessions of an ended tunnel, and resumes them if another tunnel is available.
+    /// Parks the sessions of an ended tunnel until they can resume, which is immediately if another tunnel is
+    /// available.
     fn handle_tunnel_ended(&mut self, key: TunnelKey, reason: CloseReason, now: Instant) {
         let Some(tunnel) = self.tunnels.get_mut(&key) else { return };
         let connection_seq = tunnel.connection_seq();
@@ -81,7 +83,7 @@ impl Bundle {
             .map(|(key, _)| *key)
     }
 
-    /// Closes all suspect tunnels, provided that another one is alive.
+    /// Closes all tunnels whose peer has gone silent, provided that a healthy tunnel remains.
     pub(super) fn abandon_suspect_tunnels(&mut self, now: Instant) {
         if self.config.resume_timeout.is_zero() || self.best_tunnel(now).is_none() {
             return;
@@ -97,8 +99,9 @@ impl Bundle {
         }
     }
 
-    /// Announces the abandoned tunnels on tunnel `key`. A gateway then resumes all parked sessions there and
-    /// sends `ResumeDone`, which tells the agent that the remaining sessions of those tunnels have ended.
+    /// Moves the sessions of abandoned tunnels to tunnel `key`. Both sides send an `Abandon` frame for each
+    /// abandoned tunnel. The gateway then sends a `Resume` for each waiting session, followed by
+    /// `ResumeDone`.
     pub(super) fn migrate_to(&mut self, key: TunnelKey) {
         let Some(tunnel) = self.tunnels.get_mut(&key) else { return };
         let abandoned = self.abandoned.take_announcements(key);
@@ -155,7 +158,8 @@ impl Bundle {
         self.modified.push(key);
     }
 
-    /// Agent: resets the sessions of that tunnel that the gateway did not resume.
+    /// Handles `ResumeDone` on the agent: resets the sessions from tunnel `connection_seq` that the gateway
+    /// did not resume.
     fn handle_resume_done(&mut self, connection_seq: u64, now: Instant) {
         for id in self.parked.ids_from_tunnel(connection_seq) {
             if let Some(parked) = self.parked.remove(id) {

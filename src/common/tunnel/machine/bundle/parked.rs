@@ -18,7 +18,7 @@ pub(super) struct ParkedSession {
 }
 
 impl ParkedSession {
-    /// Whether the open is still unacknowledged and no data was sent with it.
+    /// Whether the session is still waiting for the agent to accept it, and has carried no data.
     pub(super) fn is_pending_open_without_data(&self) -> bool {
         let session = &self.entry.session;
         matches!(self.entry.phase, SessionPhase::Opening { .. }) && session.unacknowledged() == 0

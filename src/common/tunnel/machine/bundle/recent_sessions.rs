@@ -2,7 +2,7 @@
 
 use std::collections::{HashSet, VecDeque};
 
-/// About one second's worth of sessions on a busy tunnel.
+/// Maximum number of session IDs that are remembered. A busy tunnel opens this many in about a second.
 const CAPACITY: usize = 16 * 1024;
 
 #[derive(Debug, Default)]
