@@ -43,7 +43,8 @@ pub trait Backend: Debug + Send + Sync {
     fn safest_auth_method(&self) -> AuthMethod;
 
     /// Returns whether servers commonly lock an account after a few wrong passwords, however far apart. If so,
-    /// the agent tries an unconfirmed password on one connection at a time, and never resends a rejected one.
+    /// the agent tries a password on one connection at a time, and never resends a rejected one. Other logins
+    /// wait from [`BackendContext::account`] until this one ends, so the backend should call that last.
     fn servers_lock_accounts(&self) -> bool {
         false
     }

@@ -195,7 +195,6 @@ async fn log_in_with_password_retry(
     let attempts = async move {
         let mut may_retry = true;
         loop {
-            let _permit = context.acquire_attempt_permit().await?;
             let result = match operation {
                 Operation::LogIn { preface } => backend.log_in(socket, preface, &mut context).await,
                 Operation::Probe => backend.probe(socket, &mut context).await.map(|()| LoginOutcome::Done),

@@ -92,8 +92,9 @@ async fn connect_and_bind(
     client_id: u32,
     agent: &mut dyn BackendContext,
 ) -> Result<TargetStream, LoginError> {
-    let account = agent.account().await?;
     let mut stream = negotiate_tls(socket, agent).await?;
+    // The account's other logins wait from here on, so the TLS handshake comes first.
+    let account = agent.account().await?;
     let peer = stream.tls_peer();
     simple_bind(&mut stream, account.as_account(), peer.as_ref(), client_id).await?;
     Ok(stream)

@@ -35,6 +35,8 @@ pub(super) struct LoginContext {
     dial_timeout: Duration,
     /// The password that was most recently used in this login.
     password: Option<Secret>,
+    /// If the server locks accounts, held from [`BackendContext::account`] until the result is recorded.
+    attempt_permit: Option<OwnedMutexGuard<()>>,
 }
 
 /// A password together with the server that will receive it, for checking the secret's policy.
@@ -58,6 +60,7 @@ impl LoginContext {
             caller: caller.to_owned(),
             dial_timeout,
             password: None,
+            attempt_permit: None,
         }
     }
 
@@ -72,37 +75,21 @@ impl LoginContext {
         Ok(())
     }
 
-    /// Returns a permit to try an unconfirmed password, so that only one login at a time risks an account
-    /// lockout. Returns `None` if the server does not lock accounts or the password is known to work.
-    ///
-    /// Hold the permit until [`Self::record_and_classify_result`] has recorded the result.
-    pub(super) async fn acquire_attempt_permit(&self) -> Result<Option<OwnedMutexGuard<()>>, LoginFailure> {
-        if !self.server_locks_accounts() {
-            return Ok(None);
-        }
-        let password = self.load_password(false).await?;
-        Ok(self.logins.rejected_passwords.acquire_attempt_permit(&self.account_key(), &password).await)
-    }
-
     fn server_locks_accounts(&self) -> bool {
         backend_for(self.configured.protocol).servers_lock_accounts()
     }
 
-    /// Records whether the server accepted the password, and classifies the login's error. The inner error is
-    /// a server error to pass on to the client. The outer error is a failure at the site, such as a rejected
-    /// password.
+    /// Records a rejected password, lets the account's next login proceed, and classifies the login's error.
+    /// The inner error is a server error to pass on to the client. The outer error is a failure at the site,
+    /// such as a rejected password.
     pub(super) fn record_and_classify_result(
-        &self,
+        &mut self,
         result: Result<LoginOutcome, LoginError>,
     ) -> Result<Result<LoginOutcome, ServerError>, LoginFailure> {
+        let _permit = self.attempt_permit.take();
         let passwords = &self.logins.rejected_passwords;
         let error = match result {
-            Ok(outcome) => {
-                if let Some(password) = self.password.clone().filter(|_| self.server_locks_accounts()) {
-                    passwords.record_accepted(self.account_key(), password, Instant::now());
-                }
-                return Ok(Ok(outcome));
-            }
+            Ok(outcome) => return Ok(Ok(outcome)),
             Err(error) => error,
         };
         let target = self.current.target.to_string();
@@ -189,6 +176,10 @@ impl BackendContext for LoginContext {
     }
 
     async fn account(&mut self) -> Result<SiteAccount, LoginError> {
+        if self.server_locks_accounts() && self.attempt_permit.is_none() {
+            let lock = self.logins.rejected_passwords.attempt_lock(&self.account_key());
+            self.attempt_permit = Some(lock.lock_owned().await);
+        }
         let mut secret = self.load_password(false).await?;
         let is_first_use = self.password.replace(secret.clone()).is_none();
         if is_first_use

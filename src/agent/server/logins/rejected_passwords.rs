@@ -1,4 +1,4 @@
-//! Remembers which passwords a server has rejected or accepted, to avoid locking the site's account.
+//! Remembers which passwords a server has rejected, to avoid locking the site's account.
 //!
 //! Servers lock an account after a few failed logins, which health checks and callers would cause within seconds.
 //! A rejected password is therefore not retried for a while. A new password is tried at once.
@@ -10,19 +10,17 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
+use tokio::sync::Mutex as AsyncMutex;
 use warren_core::config::MAX_RESOURCES;
 use warren_protocols::site_account::ServerError;
 use warren_secrets::Secret;
 
 /// How long a rejected password is not retried, if the server does not lock accounts.
 pub(super) const RETRY_DELAY: Duration = Duration::from_secs(60);
-/// How long a password is assumed to be correct after a successful login.
-const CONFIRMATION_TTL: Duration = Duration::from_secs(30);
 /// Maximum number of records: an old and a new password per resource. The oldest record is evicted first.
 const MAX_RECORDS: usize = 2 * MAX_RESOURCES;
 
-/// The recent login result of each account and password. Cheap to clone.
+/// The rejected passwords of each account. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub(super) struct RejectedPasswords {
     records: Arc<Mutex<VecDeque<PasswordRecord>>>,
@@ -35,12 +33,12 @@ pub(super) struct AccountKey {
     pub(super) user: String,
 }
 
-/// The result of the latest login with one password.
+/// The latest rejection of one password.
 #[derive(Debug)]
 struct PasswordRecord {
     account: AccountKey,
     password: Secret,
-    result: Result<(), ServerError>,
+    error: ServerError,
     expires_at: Option<Instant>,
 }
 
@@ -52,7 +50,10 @@ impl RejectedPasswords {
         password: &Secret,
         now: Instant,
     ) -> Option<ServerError> {
-        self.last_result(account, password, now)?.err()
+        let mut records = self.records.lock();
+        records.retain(|record| record.expires_at.is_none_or(|expires_at| now < expires_at));
+        let record = records.iter().find(|record| record.account == *account && record.password == *password);
+        record.map(|record| record.error.clone())
     }
 
     /// Blocks the password until `retry_at`, or permanently if that is `None`.
@@ -63,47 +64,17 @@ impl RejectedPasswords {
         error: ServerError,
         retry_at: Option<Instant>,
     ) {
-        self.insert(PasswordRecord { account, password, result: Err(error), expires_at: retry_at });
+        self.insert(PasswordRecord { account, password, error, expires_at: retry_at });
     }
 
-    pub(super) fn record_accepted(&self, account: AccountKey, password: Secret, now: Instant) {
-        let expires_at = Some(now + CONFIRMATION_TTL);
-        self.insert(PasswordRecord { account, password, result: Ok(()), expires_at });
-    }
-
-    /// Serializes the logins to `account` while `password` is unconfirmed, so that a burst of callers sends a
-    /// wrong password only once. Returns `None` if the password is confirmed.
-    pub(super) async fn acquire_attempt_permit(
-        &self,
-        account: &AccountKey,
-        password: &Secret,
-    ) -> Option<OwnedMutexGuard<()>> {
-        let is_confirmed = || self.last_result(account, password, Instant::now()) == Some(Ok(()));
-        if is_confirmed() {
-            return None;
-        }
-        let permit = self.attempt_lock(account).lock_owned().await;
-        (!is_confirmed()).then_some(permit)
-    }
-
-    fn attempt_lock(&self, account: &AccountKey) -> Arc<AsyncMutex<()>> {
+    /// Returns the lock that serializes the logins to `account`, so that a burst of callers sends a wrong
+    /// password only once. A recent success is no exemption: the server's password can change at any time.
+    pub(super) fn attempt_lock(&self, account: &AccountKey) -> Arc<AsyncMutex<()>> {
         let mut locks = self.attempt_locks.lock();
         locks.retain(|_, lock| lock.strong_count() > 0);
         let lock = locks.get(account).and_then(Weak::upgrade).unwrap_or_default();
         locks.insert(account.clone(), Arc::downgrade(&lock));
         lock
-    }
-
-    fn last_result(
-        &self,
-        account: &AccountKey,
-        password: &Secret,
-        now: Instant,
-    ) -> Option<Result<(), ServerError>> {
-        let mut records = self.records.lock();
-        records.retain(|record| record.expires_at.is_none_or(|expires_at| now < expires_at));
-        let record = records.iter().find(|record| record.account == *account && record.password == *password);
-        record.map(|record| record.result.clone())
     }
 
     fn insert(&self, new: PasswordRecord) {
@@ -118,9 +89,6 @@ impl RejectedPasswords {
 
 #[cfg(test)]
 mod tests {
-    use std::pin::pin;
-
-    use futures_util::FutureExt;
     use warren_protocols::site_account::ErrorCause;
 
     use super::*;
@@ -154,22 +122,20 @@ mod tests {
         let (refusals, account, secret) = (RejectedPasswords::default(), account("dc:636"), Secret::for_test);
         refusals.record_rejected(account.clone(), secret("old"), error(), None);
         refusals.record_rejected(account.clone(), secret("typo"), error(), None);
-        refusals.record_accepted(account.clone(), secret("new"), Instant::now());
         assert_eq!(
             refusals.cached_rejection(&account, &secret("old"), Instant::now() + RETRY_DELAY * 10_000),
             Some(error())
         );
     }
 
-    #[tokio::test]
-    async fn logins_are_serialized_until_the_password_is_confirmed() {
-        let (refusals, account, password) =
-            (RejectedPasswords::default(), account("dc:636"), Secret::for_test("a"));
-        let first = refusals.acquire_attempt_permit(&account, &password).await.unwrap();
-        let mut second = pin!(refusals.acquire_attempt_permit(&account, &password));
-        assert!(second.as_mut().now_or_never().is_none());
-        refusals.record_accepted(account.clone(), password.clone(), Instant::now());
-        drop(first);
-        assert!(second.await.is_none());
+    #[test]
+    fn every_login_to_an_account_waits_for_the_previous_one() {
+        let passwords = RejectedPasswords::default();
+        let try_lock = |target: &str| passwords.attempt_lock(&account(target)).try_lock_owned();
+        for _ in 0..2 {
+            let _permit = try_lock("dc1:636").unwrap();
+            assert!(try_lock("dc1:636").is_err());
+            assert!(try_lock("dc2:636").is_ok());
+        }
     }
 }
