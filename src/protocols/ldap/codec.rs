@@ -10,7 +10,7 @@ use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use zeroize::Zeroizing;
 
-/// Maximum length in bytes of a message that is buffered. Messages that are only copied have no limit.
+/// Maximum length in bytes of a message that is buffered. Messages that are only copied may be 2 GiB.
 pub(super) const MAX_MESSAGE_LEN: usize = 16 * 1024;
 /// Maximum length in bytes of a message up to and including the tag of its operation.
 const MAX_PREFIX_LEN: usize = 32;
@@ -188,7 +188,11 @@ impl MessagePrefix {
             return Err(CodecError::Malformed);
         }
         let Some(message) = ElementHeader::parse(bytes)? else { return incomplete(usize::MAX) };
-        let len = message.header_len.checked_add(message.contents_len).ok_or(CodecError::TooLong)?;
+        // A directory that truncates the length to 32 bits would see further messages inside this one.
+        if i32::try_from(message.contents_len).is_err() {
+            return Err(CodecError::Malformed);
+        }
+        let len = message.header_len + message.contents_len;
         let fields = &bytes[message.header_len..bytes.len().min(len)];
         let Some(id) = ElementHeader::parse(fields)? else { return incomplete(len) };
         if id.identifier != INTEGER {

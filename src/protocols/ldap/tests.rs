@@ -249,6 +249,14 @@ async fn malformed_request_after_the_bind_ends_the_session() {
 }
 
 #[tokio::test]
+async fn bind_cannot_hide_behind_a_length_that_overflows_32_bits() {
+    let abandon = b"\x30\x85\x01\0\0\0\x06\x02\x01\x02\x50\x01\x01".to_vec();
+    let [to_agent, to_directory, to_client] = proxy(&[abandon, bind(3, "", "hunter2")].concat(), b"").await;
+    assert!(!contains(&to_agent, "hunter2") && to_directory.is_empty());
+    expect_disconnection_notice(&to_client);
+}
+
+#[tokio::test]
 async fn agents_response_wakes_the_reader_and_never_splits_a_message() {
     let (agent, mut directory) = duplex(1024);
     let (mut reader, mut writer) = tokio::io::split(DirectoryFilter::new(agent));
