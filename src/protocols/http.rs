@@ -17,23 +17,23 @@ use hyper::{
     http::{HeaderValue, request},
 };
 
-mod authorization;
+mod auth_header_token;
 mod browser_policy;
-mod cookies;
+mod cookie_isolation;
 mod credentialed_request;
 mod origin_rewrite;
-mod request_head;
-mod response_head;
+mod request_rewrite;
+mod response_rewrite;
 mod untrusted_headers;
 
-pub use authorization::parse_token;
+pub use auth_header_token::parse_token;
 pub use browser_policy::{BrowserPolicy, BrowserRefusal, CredentialKind, sandbox_response};
-pub use cookies::CookieScope;
+pub use cookie_isolation::CookieScope;
 pub use credentialed_request::{
     PreparedRequest, UnsafeRequest, UpstreamRoute, is_reserved_header, sanitize_credentialed_request,
 };
 pub use origin_rewrite::{Origin, OriginRewriter};
-pub use request_head::ForwardedCaller;
+pub use request_rewrite::ForwardedCaller;
 pub use untrusted_headers::{is_refused_method, remove_header_all_spellings, remove_untrusted_headers};
 
 /// The ALPN protocol IDs offered to callers.

@@ -19,7 +19,7 @@ use warren_core::config::LoginProtocol;
 use crate::{backend::Backend, frontend::Frontend};
 
 pub mod backend;
-pub mod command_response;
+pub mod command_result_header;
 pub mod frontend;
 pub mod http;
 pub mod ldap;

@@ -13,22 +13,22 @@
 //! A `CancelRequest` arrives on a new connection. It carries a key that the server issued, so any agent can
 //! forward it unchanged.
 
-mod auth;
 mod backend;
+mod client_exchange;
 mod error;
 mod frontend;
 mod message;
-mod scram;
+mod scram_server;
 mod startup;
 mod startup_response;
 #[cfg(test)]
 mod tests;
 
-pub use auth::{ClientLoginError, read_first_packet, request_password};
 pub(crate) use backend::PostgresBackend;
 pub use backend::log_in;
+pub use client_exchange::{ClientLoginError, read_first_packet, request_password};
 pub(crate) use frontend::PostgresFrontend;
-pub use scram::{SCRAM_USER_PREFIX, ScramProof, ScramVerifier, request_scram_proof};
+pub use scram_server::{SCRAM_USER_PREFIX, ScramProof, ScramVerifier, request_scram_proof};
 pub use startup::{FirstPacket, Startup, StartupError};
 pub use startup_response::{StartupStatus, find_cancel_key};
 

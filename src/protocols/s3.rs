@@ -14,11 +14,11 @@ use hyper::{
     header::{self, HeaderName},
 };
 
-mod aws_chunked;
-mod signature;
+mod aws_chunked_decoder;
+mod verify_sigv4;
 
-pub use aws_chunked::AwsChunkedDecoder;
-pub use signature::{Signature, SignatureError, percent_encode_object_key};
+pub use aws_chunked_decoder::AwsChunkedDecoder;
+pub use verify_sigv4::{Signature, SignatureError, percent_encode_object_key};
 
 /// Marks a request to the agent as an S3 request. Its value is the resource's name, which is also the
 /// bucket's.

@@ -13,9 +13,9 @@
 //! `LOGIN7` only obfuscates the password, so secret policies treat it as cleartext.
 
 mod backend;
+mod client_exchange;
 mod error;
 mod frontend;
-mod handshake;
 mod login;
 mod login_response;
 mod packet;
@@ -26,8 +26,8 @@ mod tests;
 
 pub(crate) use backend::SqlServerBackend;
 pub use backend::{AttemptOutcome, LoginRequest, TlsMode, log_in};
+pub use client_exchange::{ClientLoginError, ClientTransport, accept_prelogin, read_login};
 pub(crate) use frontend::SqlServerFrontend;
-pub use handshake::{ClientLoginError, ClientTransport, accept_prelogin, read_login};
 pub use login::Login7;
 pub use login_response::Redirect;
 pub use prelogin::Prelogin;

@@ -5,8 +5,8 @@ use clap::{Args, Parser, Subcommand};
 use crate::{
     commands::{
         ApiCommand, agents, audit, ca, callers, completion, config, connect, contexts, customers, doctor,
-        drill, groups, login, man, notifications, probe, recover, resources, secrets, sessions, site_key,
-        status, tokens, top, users, version, whoami,
+        drill, groups, login, man, notifications, readiness_probe, recover, resources, secrets, sessions,
+        site_key, status, tokens, top, users, version, whoami,
     },
     demo::DemoArgs,
     install::AgentServiceCommand,
@@ -154,7 +154,7 @@ pub(crate) enum CliCommand {
     /// Print the gateway's CA certificate
     Ca(ca::CaArgs),
     /// Check whether a gateway or an agent is ready
-    Probe(probe::ProbeArgs),
+    Probe(readiness_probe::ProbeArgs),
     /// Print a shell completion script
     Completion(completion::CompletionArgs),
     /// Generate man pages

@@ -19,7 +19,7 @@ pub(crate) mod groups;
 pub(crate) mod login;
 pub(crate) mod man;
 pub(crate) mod notifications;
-pub(crate) mod probe;
+pub(crate) mod readiness_probe;
 pub(crate) mod recover;
 pub(crate) mod resources;
 pub(crate) mod secrets;

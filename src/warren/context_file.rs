@@ -10,7 +10,7 @@ use std::{
 use anyhow::Context as _;
 use serde::Serialize;
 use warren_core::config_reader::{ConfigError, ProblemCollector, SectionReader, parse_yaml};
-use warren_identity::keyfile;
+use warren_identity::owner_only_file;
 
 use crate::exit::CliError;
 
@@ -76,7 +76,7 @@ impl ContextFile {
         let dir = path.parent().unwrap_or(Path::new("."));
         fs::create_dir_all(dir).with_context(|| format!("failed to create directory `{}`", dir.display()))?;
         let text = serde_saphyr::to_string(self).context("failed to serialize the context file")?;
-        keyfile::write_private(path, text.as_bytes())?;
+        owner_only_file::write_private(path, text.as_bytes())?;
         Ok(())
     }
 

@@ -22,7 +22,6 @@ use crate::{
     signals::ShutdownSignals,
 };
 
-mod client;
 mod cluster;
 mod custom_target;
 mod failover;
@@ -31,6 +30,7 @@ mod load;
 mod process;
 mod progress;
 mod report;
+mod sample_clients;
 mod sample_services;
 mod session_stats;
 

@@ -13,7 +13,7 @@
 //! | `describe`, `apply` | Print a plan, or apply it through `machine` |
 //! | `systemd_unit`, `launchd` | Render service definitions |
 //! | `gateway` | The same commands for a gateway |
-//! | `redact_args` | Removes secrets from the process's command line |
+//! | `hide_argv_secrets` | Removes secrets from the process's command line |
 
 use std::path::Path;
 
@@ -32,16 +32,16 @@ mod detect;
 mod egress;
 mod flags;
 mod gateway;
+mod hide_argv_secrets;
 mod host_ops;
-mod launchd;
+mod launchd_instructions;
 mod paths;
 mod plan;
-mod redact_args;
 mod settings;
 mod systemd_unit;
 #[cfg(test)]
 mod tests;
-mod uninstall;
+mod uninstall_plan;
 
 use apply::{PlanExecutor, ServiceReadyFile};
 use detect::HostState;
@@ -52,7 +52,7 @@ use plan::InstallPlan;
 
 pub(crate) use flags::AgentServiceCommand;
 pub(crate) use gateway::{GatewayServiceCommand, run as run_gateway};
-pub(crate) use redact_args::hide_secrets;
+pub(crate) use hide_argv_secrets::hide_secrets;
 
 /// The JSON output of `agent install`.
 #[derive(Debug, Serialize)]
@@ -86,7 +86,7 @@ async fn install(mut args: AgentInstallArgs, format: OutputFormat) -> anyhow::Re
     egress::prompt(&mut args, existing.is_some())?;
     let settings = settings::merge_settings(&paths, &args, existing.as_deref())?;
     if args.manager == Some(ServiceManagerKind::Launchd) {
-        return output::print(&launchd::instructions(&paths, &settings.text));
+        return output::print(&launchd_instructions::instructions(&paths, &settings.text));
     }
     let token = args.site.token.clone().filter(|token| !token.is_empty()).map(RegistrationToken::from);
     let token = token.map(|token| read_token(&token)).transpose()?;
@@ -143,13 +143,13 @@ async fn uninstall(args: AgentUninstallArgs, format: OutputFormat) -> anyhow::Re
     let settings = read_text(&machine, &paths.config())?.unwrap_or_default();
     let data_dir = settings::data_dir(&paths, &settings)?;
     let host = HostState::detect(&machine, &paths, &data_dir).await?;
-    let options = uninstall::UninstallOptions {
+    let options = uninstall_plan::UninstallOptions {
         leave: args.leave,
         purge: args.purge,
         is_agent_data_dir: is_agent_data_dir(&machine.resolve_path(&data_dir))?,
         data_dir: data_dir.clone(),
     };
-    let plan = uninstall::plan_uninstall(&paths, &options, &host)?;
+    let plan = uninstall_plan::plan_uninstall(&paths, &options, &host)?;
     if args.selector.dry_run {
         return output::print(&describe::describe_plan(&plan));
     }

@@ -27,7 +27,7 @@ mod exit;
 mod exit_mapping;
 #[cfg_attr(windows, path = "install/windows.rs")]
 mod install;
-mod metrics;
+mod metrics_catalog;
 mod metrics_server;
 mod otlp;
 mod output;

@@ -13,7 +13,7 @@ use tokio::{sync::mpsc, task::JoinHandle, time::Instant};
 use tokio_util::sync::CancellationToken;
 use warren_core::trace::{OtlpConfig, Span, SpanSink, Tracer};
 
-use crate::{exit::CliError, metrics};
+use crate::{exit::CliError, metrics_catalog};
 
 mod client;
 mod connect;
@@ -60,7 +60,7 @@ impl ExportResult {
     }
 
     fn counter(self) -> Counter {
-        ::metrics::counter!(metrics::OTLP_SPANS_TOTAL, "result" => self.as_str())
+        ::metrics::counter!(metrics_catalog::OTLP_SPANS_TOTAL, "result" => self.as_str())
     }
 }
 

@@ -14,12 +14,12 @@ use serde::Serialize;
 use crate::exit::{CliError, Exit};
 
 mod escape;
-mod pagination;
+mod pagination_flags;
 mod text_page;
 mod watch;
 
 use escape::escape_control_chars;
-pub(crate) use pagination::PaginationArgs;
+pub(crate) use pagination_flags::PaginationArgs;
 pub(crate) use text_page::TextPage;
 
 /// How results are printed.

@@ -10,7 +10,7 @@ use std::{collections::BTreeMap, fs, io, path::PathBuf};
 
 use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
-use warren_identity::keyfile;
+use warren_identity::owner_only_file;
 
 use crate::{context_file, exit::CliError};
 
@@ -77,7 +77,7 @@ impl SiteKeyPins {
             fs::create_dir_all(dir)
                 .with_context(|| format!("failed to create directory `{}`", dir.display()))?;
         }
-        keyfile::write_private(&self.path, serde_saphyr::to_string(&self.groups)?.as_bytes())?;
+        owner_only_file::write_private(&self.path, serde_saphyr::to_string(&self.groups)?.as_bytes())?;
         Ok(())
     }
 }

@@ -15,7 +15,7 @@ use tracing_subscriber::{
 use warren_agent::LogBuffer;
 use warren_core::log_format::LogFormat;
 
-use crate::{exit::CliError, metrics, output::supports_color};
+use crate::{exit::CliError, metrics_catalog, output::supports_color};
 use log_buffer_layer::LogBufferFilter;
 
 mod log_buffer_layer;
@@ -97,8 +97,8 @@ impl Telemetry {
     /// Renders all metrics in the Prometheus text format.
     pub(crate) fn render_metrics(&self) -> String {
         let Some(prometheus) = &self.prometheus else { return String::new() };
-        let cpu = metrics::record_process_metrics(&self.data_dir);
-        metrics::record_dropped_log_lines(
+        let cpu = metrics_catalog::record_process_metrics(&self.data_dir);
+        metrics_catalog::record_dropped_log_lines(
             self.log_writer.as_deref().map_or(0, log_writer::LogWriter::dropped_lines),
         );
         strip_nan_samples(&prometheus.render()) + &cpu
@@ -163,7 +163,7 @@ fn install_recorder(gauges: GaugeRetention) -> Result<PrometheusHandle, CliError
     let handle = recorder
         .install_recorder()
         .map_err(|error| CliError::usage("metrics are already initialized").with_source(error))?;
-    metrics::describe_all();
+    metrics_catalog::describe_all();
     Ok(handle)
 }
 

@@ -5,16 +5,16 @@
 
 use serde::Serialize;
 
-mod accounts;
 mod agent;
 mod caller;
 mod config;
+mod customer_user_audit;
 mod group;
 mod member;
-mod probe_result;
 mod receiver;
 mod recovery;
 mod resource;
+mod resource_test;
 mod secret;
 mod session;
 #[cfg(test)]
@@ -22,15 +22,15 @@ mod tests;
 mod timestamp;
 mod token;
 
-pub(crate) use accounts::{AuditEntryView, CustomerView, NewUserView, UserView};
 pub(crate) use agent::AgentView;
 pub(crate) use caller::{CallerView, NewCallerView};
 pub(crate) use config::{ConfigDiffView, ConfigDocumentView, HistoryEntryView};
+pub(crate) use customer_user_audit::{AuditEntryView, CustomerView, NewUserView, UserView};
 pub(crate) use group::{GroupStatusView, GroupView};
-pub(crate) use probe_result::ProbeResultView;
 pub(crate) use receiver::{AlertReceiverView, TestNotificationOutput};
 pub(crate) use recovery::RecoveryView;
 pub(crate) use resource::ResourceDetails;
+pub(crate) use resource_test::ProbeResultView;
 pub(crate) use secret::SecretView;
 pub(crate) use session::{SessionView, format_bytes};
 pub(crate) use timestamp::{DisplayTime, ceil_millis};

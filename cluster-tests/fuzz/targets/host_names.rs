@@ -2,8 +2,8 @@
 
 use warren_core::{
     destination::{DestinationPattern, Target as Destination},
-    domain::{Domain, HostLabel},
     id::{GroupId, Name},
+    resource_hostname::{Domain, HostLabel},
 };
 
 use crate::Target;

@@ -14,7 +14,7 @@ use warren_protocols::http::{
     self, BrowserPolicy, CALLER_HEADER, CookieScope, CredentialKind, ForwardedCaller, Origin, OriginRewriter,
     UpstreamRoute,
 };
-use warren_tunnel::upgrade::upgrade;
+use warren_tunnel::accept_websocket::upgrade;
 
 use crate::{Target, input::Input};
 

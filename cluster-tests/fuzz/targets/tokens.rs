@@ -18,7 +18,7 @@ use warren_core::id::{CustomerId, GroupId, TokenId};
 use warren_identity::{
     Jwks, TokenKey, TokenVerifier, bearer_secret,
     cookie::{BrowserSession, CookieKey},
-    id_token::ExpectedClaims,
+    oidc_token_validation::ExpectedClaims,
 };
 use warren_protocols::http::parse_token;
 

@@ -21,7 +21,7 @@ use warren_api::v1::{
 use warren_testkit::rpc::signer::RequestSigner;
 use warren_tunnel::{
     Budget, Config, Hello, OpenRequest, PendingOpen, SessionStream, TunnelHandle, TunnelRole,
-    echo::check_echo, upgrade,
+    accept_websocket, echo::check_echo,
 };
 
 use super::TIMEOUT;
@@ -74,7 +74,7 @@ impl Listener {
 async fn accept(socket: TcpStream, tls: TlsAcceptor, tunnels: mpsc::Sender<TunnelHandle>) -> io::Result<()> {
     socket.set_nodelay(true)?;
     let service = service_fn(move |mut request: Request<Incoming>| {
-        let upgraded = upgrade::upgrade::<_, String>(&mut request).map(|(response, upgrading)| {
+        let upgraded = accept_websocket::upgrade::<_, String>(&mut request).map(|(response, upgrading)| {
             tokio::spawn(run_tunnel(upgrading, tunnels.clone()));
             response
         });
@@ -84,8 +84,9 @@ async fn accept(socket: TcpStream, tls: TlsAcceptor, tunnels: mpsc::Sender<Tunne
     http1::Builder::new().serve_connection(stream, service).with_upgrades().await.map_err(io::Error::other)
 }
 
-async fn run_tunnel(upgrading: upgrade::PendingUpgrade, tunnels: mpsc::Sender<TunnelHandle>) {
-    let Ok(upgrade::Upgraded { stream, read_buf }) = upgrading.into_stream::<TlsStream<TcpStream>>().await
+async fn run_tunnel(upgrading: accept_websocket::PendingUpgrade, tunnels: mpsc::Sender<TunnelHandle>) {
+    let Ok(accept_websocket::Upgraded { stream, read_buf }) =
+        upgrading.into_stream::<TlsStream<TcpStream>>().await
     else {
         return;
     };

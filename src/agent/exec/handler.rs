@@ -13,13 +13,13 @@ use hyper::{
 use serde_json::{Value, json};
 use warren_core::id::Name;
 use warren_net::keyed_limiter::Permit;
-use warren_protocols::{command_response::COMMAND_RESULT_HEADER, http::CALLER_HEADER};
+use warren_protocols::{command_result_header::COMMAND_RESULT_HEADER, http::CALLER_HEADER};
 
 use crate::{
     CommandSet, Executor,
     command_spec::{CommandSpec, MCP_PATH, ParameterError},
     mcp,
-    output::{RunningCommand, access_log_result_header},
+    ndjson_output::{RunningCommand, access_log_result_header},
     process::{Invocation, ProcessEvent, Termination, spawn_command},
     worker_pool::WorkerError,
 };

@@ -19,7 +19,7 @@ use warren_net::keyed_limiter::KeyedLimiter;
 mod command_spec;
 mod handler;
 mod mcp;
-mod output;
+mod ndjson_output;
 mod output_limit;
 mod process;
 mod unix_user;

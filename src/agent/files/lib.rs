@@ -36,7 +36,7 @@ mod copy_move;
 mod dav_fs;
 mod dead_properties;
 mod locks;
-mod protected_paths;
+mod protected_path_check;
 mod s3;
 mod temp_file;
 #[cfg(test)]
@@ -46,7 +46,7 @@ mod webdav;
 mod write_limits;
 
 use locks::{LOCK_DIR, RequestLocks, WriteKind};
-pub use protected_paths::{OverlapError, ProtectedPath};
+pub use protected_path_check::{OverlapError, ProtectedPath};
 use temp_file::{TempFile, permissions_without_setuid, sync_parent_dir};
 use write_limits::UploadMeter;
 pub use write_limits::WriteLimits;

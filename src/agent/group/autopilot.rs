@@ -13,8 +13,8 @@ use warren_core::{
 
 use crate::{
     commit::commit_own_command,
-    leader_request::LeaderError,
-    local_member::LocalMember,
+    leader_message_types::LeaderError,
+    local_member_state::LocalMember,
     membership::{self, JoiningMember, MEMBERSHIP_CHANGE_TIMEOUT},
     options::RaftProfile,
     raft_types::RaftMembership,

@@ -10,10 +10,10 @@ use tokio::time::{Instant, sleep, timeout_at};
 use warren_core::state::{GroupCommand, Proposal, ProposalResult, RequestId};
 
 use crate::{
-    authorize,
+    authorize_proposal,
     error::ProposeError,
-    leader_request::LeaderError,
-    local_member::{LocalMember, RaftStatus},
+    leader_message_types::LeaderError,
+    local_member_state::{LocalMember, RaftStatus},
 };
 
 /// How often a pending write checks that this member is still the leader.
@@ -38,7 +38,7 @@ pub(crate) async fn commit_own_command(
     command: GroupCommand,
     deadline: Instant,
 ) -> Result<ProposalResult, LeaderError> {
-    let author = authorize::agent_author(member.me());
+    let author = authorize_proposal::agent_author(member.me());
     let proposal =
         Proposal { request: RequestId(rand::random()), author, via_agent: None, at_ms: 0, command };
     commit_proposal(member, proposal, deadline).await

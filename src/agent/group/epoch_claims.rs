@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use warren_core::id::AgentId;
 
-use crate::rpc_fence::is_plausible_later_epoch;
+use crate::rpc_epoch_fence::is_plausible_later_epoch;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct EpochClaims {

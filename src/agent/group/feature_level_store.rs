@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::local_member::LocalMember;
+use crate::local_member_state::LocalMember;
 
 /// Persists each increase of the feature level until the member stops.
 pub(crate) async fn persist_changes(member: Arc<LocalMember>) {

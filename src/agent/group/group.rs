@@ -25,12 +25,14 @@ use warren_core::{
 };
 
 use crate::{
-    authorize, autopilot,
+    authorize_proposal, autopilot,
     error::{JoinError, OpenLogError, ProposeError},
-    feature_level_store, join,
-    leader_request::{LeaderRequest, LeaderResponse},
+    feature_level_store,
+    gateway_signed_request::SignedRequest,
+    join,
+    leader_message_types::{LeaderRequest, LeaderResponse},
     leader_transfer,
-    local_member::{ElectionTimer, LocalMember, MAX_PROPOSALS},
+    local_member_state::{ElectionTimer, LocalMember, MAX_PROPOSALS},
     message_limits::SizeLimitedPeerService,
     metrics::GROUP_PROPOSALS_TOTAL,
     options::{Options, PeerDialer, RaftTiming, Tuning},
@@ -38,11 +40,10 @@ use crate::{
     peer_service::PeerService,
     peer_table::PeerTable,
     peer_trust::{PeerTrust, TrustUpdate},
-    ping, pre_vote, propose,
+    ping, pre_vote,
     raft_network::PeerNetwork,
     raft_types::Raft,
-    self_fence,
-    signed_request::SignedRequest,
+    route_to_leader, stop_after_recovery,
     store::{self, LogWriter, RaftStore},
     view_publisher::{self, StopCause},
 };
@@ -135,7 +136,7 @@ impl Group {
         tasks.spawn(pre_vote::run(member.clone()));
         tasks.spawn(ping::run(member.clone()));
         tasks.spawn(autopilot::run(member.clone()));
-        tasks.spawn(self_fence::stop_when_superseded(member.clone()));
+        tasks.spawn(stop_after_recovery::stop_when_superseded(member.clone()));
         tasks.spawn(feature_level_store::persist_changes(member.clone()));
         Ok(Self { member, view, stop_cause, writer: store.writer, tasks })
     }
@@ -239,7 +240,8 @@ impl Group {
     /// Fails like [`Self::remove_member`].
     pub async fn leave(&self, timeout: Duration) -> Result<ProposalResult, ProposeError> {
         let me = self.member.me();
-        self.remove_member(RequestId(rand::random()), &authorize::agent_author(me), me, timeout).await
+        self.remove_member(RequestId(rand::random()), &authorize_proposal::agent_author(me), me, timeout)
+            .await
     }
 
     /// Applies a trust update from a gateway. It takes effect immediately and needs no quorum. The
@@ -369,7 +371,7 @@ impl Group {
         signed: Option<&'a SignedRequest>,
         deadline: Instant,
     ) -> BoxFuture<'a, Result<LeaderResponse, ProposeError>> {
-        Box::pin(propose::submit(&self.member, request, signed, deadline))
+        Box::pin(route_to_leader::submit(&self.member, request, signed, deadline))
     }
 
     async fn submit_change(
@@ -384,7 +386,8 @@ impl Group {
             LeaderResponse::Answer(answer) => Ok(answer),
             LeaderResponse::ReadIndex { .. } => Err(ProposeError::NoLeader),
         });
-        metrics::counter!(GROUP_PROPOSALS_TOTAL, "result" => propose::result_label(&result)).increment(1);
+        metrics::counter!(GROUP_PROPOSALS_TOTAL, "result" => route_to_leader::result_label(&result))
+            .increment(1);
         result
     }
 }

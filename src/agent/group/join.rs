@@ -10,8 +10,8 @@ use warren_core::id::AgentId;
 
 use crate::{
     error::JoinError,
-    leader_request::LeaderError,
-    local_member::{LocalMember, RaftStatus},
+    leader_message_types::LeaderError,
+    local_member_state::{LocalMember, RaftStatus},
     membership::{self, JoiningMember},
 };
 

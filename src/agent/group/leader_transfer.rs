@@ -24,7 +24,7 @@ use warren_api::v1::TransferLeadershipRequest;
 use warren_core::id::AgentId;
 
 use crate::{
-    local_member::LocalMember,
+    local_member_state::LocalMember,
     pre_vote,
     raft_types::{LogId, RaftMembership, RaftMetrics, Types, Vote, agent_id},
 };
@@ -87,7 +87,7 @@ async fn transfer_leadership(member: &Arc<LocalMember>) {
             }
         };
         let elected = timeout(member.timing.transfer_timeout() * 2, elected).await.is_ok();
-        tracing::info!(successor = %successor, elected, duration = %warren_core::text::display_duration(started.elapsed()), "leadership transfer finished");
+        tracing::info!(successor = %successor, elected, duration = %warren_core::message_formatting::display_duration(started.elapsed()), "leadership transfer finished");
     }
 }
 

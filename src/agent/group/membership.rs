@@ -25,8 +25,8 @@ use warren_core::{
 use crate::{
     commit::{await_while_leader, commit_own_command, commit_proposal, map_write_error},
     error::ProposeError,
-    leader_request::LeaderError,
-    local_member::LocalMember,
+    leader_message_types::LeaderError,
+    local_member_state::LocalMember,
     raft_types::{RaftMembership, RaftNode},
 };
 

@@ -19,7 +19,7 @@ use tonic::{
 use warren_api::v1::peer_server::PeerServer;
 
 use crate::{
-    leader_eligibility::may_act_as_leader, local_member::LocalMember, options::PeerCaller,
+    authorize_raft_rpc::may_act_as_leader, local_member_state::LocalMember, options::PeerCaller,
     peer_service::PeerService,
 };
 

@@ -1,6 +1,6 @@
 //! Names and descriptions of the Raft and group metrics.
 
-use warren_core::metric_catalog::{MetricInfo, MetricKind};
+use warren_core::metric_description::{MetricInfo, MetricKind};
 
 pub const RAFT_TERM: &str = "warren_raft_term";
 pub const RAFT_IS_LEADER: &str = "warren_raft_is_leader";

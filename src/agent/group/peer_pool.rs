@@ -11,7 +11,7 @@ use tonic::transport::Channel;
 use warren_api::v1::{Envelope, peer_client::PeerClient};
 use warren_core::id::{AgentId, GroupId};
 
-use crate::{disk_latency::DiskLatency, options::PeerDialer, rpc_fence::LogIdentity};
+use crate::{disk_latency::DiskLatency, options::PeerDialer, rpc_epoch_fence::LogIdentity};
 
 /// Maximum size of a peer message, in bytes. Log entries are batched well below it, and snapshots are
 /// chunked.

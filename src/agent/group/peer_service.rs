@@ -20,20 +20,20 @@ use warren_core::{
 };
 
 use crate::{
+    authorize_raft_rpc,
     error::ProposeError,
-    leader_eligibility,
-    leader_request::{LeaderError, LeaderRequest, LeaderResponse, RequestOrigin},
+    gateway_signed_request::{self, SignedRequest},
+    leader_message_types::{LeaderError, LeaderRequest, LeaderResponse, RequestOrigin},
     leader_transfer,
-    local_member::{LocalMember, RaftStatus},
+    local_member_state::{LocalMember, RaftStatus},
     membership::{self, JoiningMember},
     metrics::GROUP_PEER_REQUESTS_REJECTED_TOTAL,
     options::PeerCaller,
     pre_vote::live_leader,
-    propose,
     raft_network::{InstallSnapshotHeader, SNAPSHOT_CHUNK_BYTES},
     raft_types::{RaftNode, RaftSnapshot, Types, Vote},
-    rpc_fence::{self, FenceError, IncomingRpc, LogIdentity},
-    signed_request::{self, SignedRequest},
+    route_to_leader,
+    rpc_epoch_fence::{self, FenceError, IncomingRpc, LogIdentity},
     store::sha256,
     term_check,
 };
@@ -95,7 +95,7 @@ impl PeerService {
         let recorded_log = node.as_ref().map_or(0, |node| node.log_id);
         let from = LogIdentity { epoch, log_id: from_log_id };
         let rpc = IncomingRpc { caller, from, to_log, recorded_log, is_join };
-        let checked = rpc_fence::check_epoch_and_log_ids(me, member.log.identity(), rpc);
+        let checked = rpc_epoch_fence::check_epoch_and_log_ids(me, member.log.identity(), rpc);
         if let Err(FenceError::NewerEpoch { epoch, group, .. }) = &checked {
             member.trust.record_epoch_claim(caller, *epoch, *group, node.is_some());
         }
@@ -115,7 +115,7 @@ impl PeerService {
     fn require_member(&self, caller: AgentId) -> Result<(), Status> {
         self.require_running()?;
         if self.member.membership().nodes.contains_key(&caller)
-            || leader_eligibility::may_act_as_leader(&self.member, caller)
+            || authorize_raft_rpc::may_act_as_leader(&self.member, caller)
         {
             return Ok(());
         }
@@ -125,7 +125,7 @@ impl PeerService {
     /// Rejects callers that are not voters. Raft would let anyone with a higher term overwrite the log.
     fn require_voter(&self, caller: AgentId) -> Result<(), Status> {
         self.require_running()?;
-        if leader_eligibility::may_act_as_leader(&self.member, caller) {
+        if authorize_raft_rpc::may_act_as_leader(&self.member, caller) {
             return Ok(());
         }
         Err(reject_and_count("not_a_voter", format!("agent {caller} is not a known voter in this group")))
@@ -208,7 +208,7 @@ impl PeerService {
         }
         let signed = SignedRequest::decode(change_request, signature)
             .map_err(|e| Status::invalid_argument(e.to_string()))?;
-        let checked = signed_request::verify_signature_and_age(&self.member, &signed);
+        let checked = gateway_signed_request::verify_signature_and_age(&self.member, &signed);
         Ok(checked.map(|()| (signed.to_leader_request(), true)).inspect_err(|rejection| {
             count_rejection(rejection.reason());
             tracing::warn!(peer = %caller, reason = rejection.reason(), "rejected a request that a peer forwarded");
@@ -318,7 +318,7 @@ impl Peer for PeerService {
             (Err(rejection), _) => Ok(LeaderResponse::Answer(Err(rejection))),
             (Ok((request, from_gateway)), Ok(_permit)) => {
                 let origin = RequestOrigin { agent: caller, from_gateway };
-                propose::execute_as_leader(&self.member, &request, origin, deadline).await
+                route_to_leader::execute_as_leader(&self.member, &request, origin, deadline).await
             }
             (Ok(_), Err(_)) => Err(LeaderError::Failed(ProposeError::Busy)),
         };

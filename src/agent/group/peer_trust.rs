@@ -7,9 +7,12 @@ use parking_lot::Mutex;
 use tokio::{sync::watch, time::Instant};
 use tonic::Status;
 use warren_core::id::AgentId;
-use warren_identity::request_signing::is_valid_signature;
+use warren_identity::gateway_request_signing::is_valid_signature;
 
-use crate::{epoch_claims::EpochClaims, persisted_trust::PersistedTrust, rpc_fence::newer_epoch_in_status};
+use crate::{
+    epoch_claims::EpochClaims, persisted_gateway_trust::PersistedTrust,
+    rpc_epoch_fence::newer_epoch_in_status,
+};
 
 /// Minimum time between two warnings that a peer claims a later epoch. It keeps a peer from flooding the log.
 const CLAIM_LOG_INTERVAL: Duration = Duration::from_secs(10);

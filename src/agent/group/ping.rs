@@ -9,7 +9,7 @@ use warren_api::v1;
 use warren_core::id::AgentId;
 
 use crate::{
-    local_member::{LocalMember, RaftStatus},
+    local_member_state::{LocalMember, RaftStatus},
     peer_table::PeerReport,
     raft_types::RaftNode,
 };

@@ -31,7 +31,7 @@ use tokio::time::{Instant, sleep};
 use warren_core::id::AgentId;
 
 use crate::{
-    local_member::{LocalMember, RaftStatus},
+    local_member_state::{LocalMember, RaftStatus},
     metrics::RAFT_ELECTIONS_TOTAL,
     options::RaftTiming,
     ping::ping_peer,

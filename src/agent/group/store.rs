@@ -12,11 +12,11 @@
 //! write error is permanent, because the disk's contents are then unknown and continuing could lose a vote.
 
 mod database;
+mod fsync_failure_flag;
 mod log;
 mod offline;
 mod snapshot;
 mod state_machine;
-mod sync_tracking;
 mod writer;
 
 use std::{

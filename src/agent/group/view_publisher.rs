@@ -13,7 +13,7 @@ use warren_core::{
 };
 
 use crate::{
-    local_member::{LocalMember, RaftStatus},
+    local_member_state::{LocalMember, RaftStatus},
     metrics::{
         GROUP_MEMBERS, GROUP_QUORUM, GROUP_REVISION, GROUP_VOTERS, RAFT_APPLIED_INDEX, RAFT_COMMITTED_INDEX,
         RAFT_IS_LEADER, RAFT_LAST_LOG_INDEX, RAFT_LEADER_CHANGES_TOTAL, RAFT_STOPPED, RAFT_TERM,

@@ -8,17 +8,17 @@
 //! secret's bytes**, and it first checks the intended use against the policy that the site wrote for the
 //! secret. This crate must export no other way to read a value.
 
+mod cached_lookup;
 mod config;
+mod local_sources;
 mod release;
-mod source;
-mod store;
 mod vault;
 
+pub use cached_lookup::{SealedSecrets, SecretError, SecretStore};
 pub use config::{
     LocalSecret, SecretSource, SecretSourceParseError, SecretsConfig, VaultAuthMethod, VaultAuthMethodError,
     VaultConfig, VaultSecretRef, VaultSecretRefError, VaultUrl, VaultUrlError,
 };
+pub use local_sources::{SiteKeyFileError, SourceError, load_site_key};
 pub use release::{SECRET_REFUSALS_TOTAL, Secret, SecretChannel, SecretPurpose, SecretValue, VerifiesServer};
-pub use source::{SiteKeyFileError, SourceError, load_site_key};
-pub use store::{SealedSecrets, SecretError, SecretStore};
 pub use vault::VaultClient;

@@ -25,20 +25,20 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     config::{CurrentConfig, SecretSource, SecretsConfig, VaultConfig, VaultSecretRef},
+    local_sources::SourceError,
     release::SecretValue,
-    source::SourceError,
 };
 
 mod cache;
 mod client;
-mod lease;
+mod renewal_schedule;
 #[cfg(test)]
 mod tests;
 mod token;
 
 use cache::{PathCache, RefreshTrigger};
 use client::{VaultError, VaultRequest, VaultResponse};
-use lease::DueAction;
+use renewal_schedule::DueAction;
 use token::TokenManager;
 
 /// How long a lookup waits for an uncached secret. It is shorter than the default health check timeout of 3

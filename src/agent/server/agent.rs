@@ -8,22 +8,22 @@ use tokio::{
     time::sleep,
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
-use warren_core::{text, trace::Tracer};
+use warren_core::{message_formatting, trace::Tracer};
 use warren_group::Group;
 use warren_secrets::VaultClient;
 
 use crate::{
     cert_renewal::RenewalTask,
     config::{AgentConfig, ReloadableConfig},
-    decommission::{self, Decommission},
     log_buffer::LogBuffer,
     membership_task::{self, MembershipTask},
     peers::PeerListener,
     probes::HealthChecker,
+    self_decommission::{self, Decommission},
     sessions::SessionHandler,
     status::{AgentInfo, StatusReader},
     uplink::{ConnectedTunnels, Uplink, UplinkStatus},
-    usage_monitor::UsageMonitor,
+    usage_sampler::UsageMonitor,
 };
 
 mod build;
@@ -195,7 +195,7 @@ impl Agent {
         let (mut terminated, mut should_leave) = (0, false);
         if !stop.is_cancelled() {
             let deadline = reloadable_config.borrow().drain_timeout;
-            tracing::info!(timeout = %text::display_duration(deadline), sessions = *sessions.watch_open_count().borrow(), "draining");
+            tracing::info!(timeout = %message_formatting::display_duration(deadline), sessions = *sessions.watch_open_count().borrow(), "draining");
             let finish = async {
                 terminated = tunnels.drain(deadline, "agent is draining").await;
                 // Received data may still be on its way to a target.
@@ -212,7 +212,7 @@ impl Agent {
             // that this member can still vote for its successor.
             let resigned = stop.run_until_cancelled(group.transfer_leadership());
             let leaving =
-                decommission::should_leave_group(&decommission.data_dir, config.kubernetes.as_ref());
+                self_decommission::should_leave_group(&decommission.data_dir, config.kubernetes.as_ref());
             (_, _, should_leave) = tokio::join!(finished, resigned, leaving);
         }
         let still_open = *sessions.watch_open_count().borrow();

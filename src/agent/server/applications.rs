@@ -186,7 +186,7 @@ impl ApplicationClient {
         let key = ConnectionKey {
             resource: resource.to_owned(),
             credentials: http.credentials.clone(),
-            egress_generation: self.targets.config_fingerprint(),
+            config_fingerprint: self.targets.config_fingerprint(),
             target: target.clone(),
             tls: http.tls_for(target),
             authority: http.authority_for(target),

@@ -9,7 +9,7 @@ use jiff::Timestamp;
 use tokio::{sync::mpsc, time::sleep};
 use tokio_util::sync::CancellationToken;
 use warren_api::v1;
-use warren_core::{backoff::Backoff, text};
+use warren_core::{backoff::Backoff, message_formatting};
 use warren_identity::{Validity, ca::CLOCK_SKEW_ALLOWANCE};
 
 use crate::{
@@ -106,17 +106,17 @@ impl RenewalTask {
             let error = error_chain(&error);
             let wait = backoff.next_delay(rand::random()).max(MIN_RENEWAL_INTERVAL);
             let now = SystemTime::now();
-            let retry_in = text::display_duration(wait);
+            let retry_in = message_formatting::display_duration(wait);
             match schedule.urgency(now) {
                 RenewalUrgency::Normal | RenewalUrgency::ExpiringSoon if refused => {
-                    let expires_in = text::display_duration(schedule.validity.remaining(now));
+                    let expires_in = message_formatting::display_duration(schedule.validity.remaining(now));
                     tracing::error!(error, %retry_in, %expires_in, "gateway refused to renew the certificate");
                 }
                 RenewalUrgency::Normal => {
                     tracing::info!(error, %retry_in, "certificate renewal failed, retrying")
                 }
                 RenewalUrgency::ExpiringSoon => {
-                    let expires_in = text::display_duration(schedule.validity.remaining(now));
+                    let expires_in = message_formatting::display_duration(schedule.validity.remaining(now));
                     tracing::warn!(error, %retry_in, %expires_in, "certificate expires soon and renewal failed, retrying");
                 }
                 RenewalUrgency::Expired => match self.reenroll().await {

@@ -36,7 +36,7 @@ use warren_secrets::SecretsConfig;
 mod ca_file;
 mod commands;
 mod folders;
-mod kubernetes;
+mod kubernetes_section;
 mod protected_paths;
 mod proxy;
 mod read;
@@ -46,7 +46,7 @@ mod status_page_access;
 mod tests;
 mod vault;
 
-pub use kubernetes::{KubernetesConfig, PodName, PodNameError};
+pub use kubernetes_section::{KubernetesConfig, PodName, PodNameError};
 pub use proxy::{ProxySettings, ProxyUrl};
 pub use status_page_access::StatusPageAccess;
 

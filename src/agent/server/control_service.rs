@@ -40,7 +40,7 @@ use crate::{
     membership_task::current_view,
     probes::{ProbeProgress, Prober},
     system_usage,
-    tunnel_verification::TunnelVerification,
+    tunnel_verified_flag::TunnelVerification,
 };
 
 /// Minimum interval between snapshots. Changes within it are coalesced.

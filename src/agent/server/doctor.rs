@@ -19,11 +19,11 @@ use warren_core::config_reader::ConfigError;
 
 use crate::config::AgentConfig;
 
-mod check;
+mod check_result;
 mod data_dir;
 mod evaluate;
 mod gateway;
-mod identity;
+mod identity_and_ca;
 mod local_services;
 mod running_agent;
 mod secret;
@@ -31,7 +31,7 @@ mod target;
 #[cfg(test)]
 mod tests;
 
-pub use check::{CheckKind, CheckResult, CheckStatus, DoctorOutcome, DoctorReport};
+pub use check_result::{CheckKind, CheckResult, CheckStatus, DoctorOutcome, DoctorReport};
 
 /// Timeout for checks that access the disk, since a network file system can hang.
 const DISK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -56,7 +56,7 @@ async fn run_checks(
     let mut runner = CheckRunner { checks: Vec::new(), on_check, deadline: Instant::now() + total_timeout };
     runner.record(evaluate::config_check(config));
     data_dir::check_data_dir(config, &mut runner).await;
-    let credentials = identity::check_identity(config, &mut runner).await;
+    let credentials = identity_and_ca::check_identity(config, &mut runner).await;
     for gateway in &config.gateways {
         gateway::check_gateway(config, &credentials, gateway, &mut runner).await;
     }

@@ -10,7 +10,7 @@ use warren_api::v1;
 use warren_core::{
     backoff::Backoff,
     id::{AgentId, GroupId},
-    text,
+    message_formatting,
 };
 
 use crate::{
@@ -84,12 +84,12 @@ pub(crate) async fn enroll(
             }
             Err(error @ GatewayRequestError::Unreachable { .. }) => {
                 let wait = backoff.next_delay(rand::random()).max(Duration::from_millis(50));
-                tracing::warn!(%error, retry_in = %text::display_duration(wait), "enrollment failed, retrying");
+                tracing::warn!(%error, retry_in = %message_formatting::display_duration(wait), "enrollment failed, retrying");
                 sleep(wait).await;
             }
             Err(error @ GatewayRequestError::ProxyRejected { .. }) => {
                 let wait = proxy_backoff.next_delay(rand::random()).max(MIN_PROXY_REJECTED_DELAY);
-                tracing::error!(%error, retry_in = %text::display_duration(wait), "enrollment blocked by the proxy, retrying");
+                tracing::error!(%error, retry_in = %message_formatting::display_duration(wait), "enrollment blocked by the proxy, retrying");
                 sleep(wait).await;
             }
         }

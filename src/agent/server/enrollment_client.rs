@@ -14,7 +14,7 @@ use tonic::{
 };
 use tower::service_fn;
 use warren_api::v1::enrollment_client::EnrollmentClient;
-use warren_core::text;
+use warren_core::message_formatting;
 use warren_identity::tls;
 use warren_net::{
     dial::{Connector, DialError},
@@ -154,7 +154,10 @@ fn unreachable_error(gateway: &GatewayUrl, cause: String) -> GatewayRequestError
 }
 
 fn timeout_error(gateway: &GatewayUrl, step: &str, after: Duration) -> GatewayRequestError {
-    unreachable_error(gateway, format!("{step} timed out after {}", text::display_duration(after)))
+    unreachable_error(
+        gateway,
+        format!("{step} timed out after {}", message_formatting::display_duration(after)),
+    )
 }
 
 /// Returns whether the proxy will keep rejecting this agent until an operator intervenes.

@@ -29,7 +29,7 @@ use warren_core::id::{AgentId, GroupId};
 use warren_group::Group;
 use warren_identity::{
     IdentityError, KeyError, PeerIdentity, PrivateKey, SwappableKey, TlsError, TrustStore, Validity,
-    keyfile::{self, KeyFileError},
+    owner_only_file::{self, KeyFileError},
     permissions, tls,
 };
 
@@ -150,7 +150,7 @@ impl DataDir {
         let path = self.path("agent.json");
         let text = serde_json::to_vec_pretty(ids)
             .map_err(|source| StoredIdentityError::CorruptIds { path: path.clone(), source })?;
-        Ok(keyfile::write_private(&path, &text)?)
+        Ok(owner_only_file::write_private(&path, &text)?)
     }
 
     /// Returns the peer port that an earlier start chose.
@@ -183,7 +183,7 @@ impl DataDir {
         let ms = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
         let ms = u64::try_from(ms).unwrap_or(u64::MAX).max((last >> RANDOM_BITS) + 1);
         let boot = (ms << RANDOM_BITS) | (random >> (64 - RANDOM_BITS));
-        keyfile::write_private(&path, format!("{boot}\n").as_bytes())?;
+        owner_only_file::write_private(&path, format!("{boot}\n").as_bytes())?;
         Ok(boot)
     }
 
@@ -247,13 +247,13 @@ impl DataDir {
 
     fn store_certificate(&self, issued: &IssuedCertificate) -> Result<(), StoredIdentityError> {
         // Write the CA bundle first: the certificate is useless without it.
-        keyfile::write_private(&self.path("ca-bundle.pem"), issued.bundle.as_bytes())?;
-        Ok(keyfile::write_private(&self.path("agent.crt"), issued.certificate.as_bytes())?)
+        owner_only_file::write_private(&self.path("ca-bundle.pem"), issued.bundle.as_bytes())?;
+        Ok(owner_only_file::write_private(&self.path("agent.crt"), issued.certificate.as_bytes())?)
     }
 
     fn load_ids(&self) -> Result<Option<AgentIds>, StoredIdentityError> {
         let path = self.path("agent.json");
-        let Some(text) = keyfile::read_private(&path)? else { return Ok(None) };
+        let Some(text) = owner_only_file::read_private(&path)? else { return Ok(None) };
         serde_json::from_slice(&text)
             .map(Some)
             .map_err(|source| StoredIdentityError::CorruptIds { path, source })
@@ -268,7 +268,7 @@ impl DataDir {
     }
 
     fn write_line(&self, name: &str, value: impl fmt::Display) -> Result<(), StoredIdentityError> {
-        Ok(keyfile::write_private(&self.path(name), format!("{value}\n").as_bytes())?)
+        Ok(owner_only_file::write_private(&self.path(name), format!("{value}\n").as_bytes())?)
     }
 
     fn path(&self, name: &str) -> PathBuf {

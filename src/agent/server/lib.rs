@@ -27,7 +27,6 @@ mod applications;
 mod cert_renewal;
 pub mod config;
 mod control_service;
-mod decommission;
 pub mod doctor;
 mod enroll;
 mod enrollment_client;
@@ -38,22 +37,23 @@ mod log_buffer;
 mod logins;
 mod membership_task;
 pub mod metrics;
-mod owned_files;
 mod peers;
 mod probes;
 mod recover;
-mod scale_down;
+mod self_decommission;
+mod session_spans;
 mod sessions;
-mod spans;
+mod statefulset_scaledown_check;
 mod status;
 pub mod system_usage;
 mod targets;
 #[cfg(test)]
 mod testing;
 mod time;
-mod tunnel_verification;
+mod tunnel_verified_flag;
+mod uninstall_guard;
 mod uplink;
-mod usage_monitor;
+mod usage_sampler;
 
 pub use agent::{Agent, Readiness, StartError};
 pub use config::{
@@ -65,9 +65,9 @@ pub use enroll::EnrollError;
 pub use enrollment_client::{GatewayRequestError, UNTRUSTED_CA_HINT};
 pub use identity::{LEAVE_REQUEST_FILE, StoredIdentityError};
 pub use log_buffer::LogBuffer;
-pub use owned_files::contains_only_agent_files;
 pub use recover::{RecoverError, StoppedAgent};
 pub use status::{AgentInfo, LocalConfigStatus, LocalGroupStatus, StatusReader};
+pub use uninstall_guard::contains_only_agent_files;
 pub use uplink::REVOKED_MESSAGE;
 
 /// The version that the agent reports to peers and gateways.

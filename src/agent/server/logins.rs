@@ -6,7 +6,7 @@ use std::{io, time::Duration};
 
 use thiserror::Error;
 use tokio::{net::TcpStream, time::timeout};
-use warren_core::{config::LoginTarget, id::Name, target_health::CheckResult, text};
+use warren_core::{config::LoginTarget, id::Name, message_formatting, target_health::CheckResult};
 use warren_net::{sampled, tls::ClientCertificateError};
 use warren_protocols::{
     backend::LoginOutcome,
@@ -23,12 +23,12 @@ use crate::{
     targets::{DialFailure, TargetDialer},
 };
 
-mod context;
 mod greeting_cache;
+mod policy_enforcement;
 mod rejected_passwords;
 
-use context::LoginContext;
 use greeting_cache::GreetingCache;
+use policy_enforcement::LoginContext;
 use rejected_passwords::RejectedPasswords;
 
 /// Performs logins and login health checks. Cheap to clone.
@@ -67,7 +67,7 @@ pub(crate) enum LoginFailure {
     NotAvailable(String),
     #[error("invalid login request from the gateway: {0}")]
     InvalidPreface(String),
-    #[error("login to {target} timed out after {}", text::display_duration(*after))]
+    #[error("login to {target} timed out after {}", message_formatting::display_duration(*after))]
     Timeout { target: String, after: Duration },
 }
 

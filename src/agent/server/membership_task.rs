@@ -18,8 +18,8 @@ use warren_core::{
     config::Resource,
     group_view::GroupView,
     id::AgentId,
+    message_formatting,
     state::{ConfigEdit, GroupCommand, ProposalRejection, RequestId},
-    text,
 };
 use warren_group::{Group, JoinError};
 
@@ -111,16 +111,16 @@ impl MembershipTask {
         while let Err(error) = self.try_join().await {
             if matches!(error, MembershipError::Gateway(GatewayRequestError::Rejected { .. })) {
                 let wait = rejected_backoff.next_delay(rand::random()).max(Duration::from_secs(5));
-                tracing::error!(%error, retry_in = %text::display_duration(wait), "gateway rejected the request to join the group");
+                tracing::error!(%error, retry_in = %message_formatting::display_duration(wait), "gateway rejected the request to join the group");
                 sleep(wait).await;
                 continue;
             }
             let wait = backoff.next_delay(rand::random()).max(Duration::from_millis(50));
             if is_member(&current_view(&self.group)) {
                 // This is not urgent: the group works, only an address may be stale.
-                tracing::info!(%error, retry_in = %text::display_duration(wait), "failed to advertise peer address, retrying");
+                tracing::info!(%error, retry_in = %message_formatting::display_duration(wait), "failed to advertise peer address, retrying");
             } else {
-                tracing::warn!(%error, retry_in = %text::display_duration(wait), "failed to join the group, retrying");
+                tracing::warn!(%error, retry_in = %message_formatting::display_duration(wait), "failed to join the group, retrying");
             }
             sleep(wait).await;
         }

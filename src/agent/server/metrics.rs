@@ -1,6 +1,6 @@
 //! Names and descriptions of the agent's Prometheus metrics.
 
-use warren_core::metric_catalog::{MetricInfo, MetricKind};
+use warren_core::metric_description::{MetricInfo, MetricKind};
 pub use warren_secrets::SECRET_REFUSALS_TOTAL;
 
 pub const INFO: &str = "warren_agent_info";

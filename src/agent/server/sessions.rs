@@ -39,15 +39,15 @@ use crate::{
     enrollment_client::error_chain,
     logins::{LoginClient, LoginFailure, TargetLogin},
     metrics,
-    spans::{DialAttempt, SessionSummary, SessionTrace},
+    session_spans::{DialAttempt, SessionSummary, SessionTrace},
     targets::{DialFailure, TargetDialer},
-    tunnel_verification::TunnelVerification,
+    tunnel_verified_flag::TunnelVerification,
 };
 
-mod tracker;
+mod status_page_tracker;
 
-pub(crate) use tracker::SessionLists;
-use tracker::SessionTracker;
+pub(crate) use status_page_tracker::SessionLists;
+use status_page_tracker::SessionTracker;
 
 /// How long a session waits for this agent to apply a config revision that the gateway has already seen.
 const REVISION_WAIT_TIMEOUT: Duration = Duration::from_millis(500);

@@ -32,7 +32,7 @@ use crate::metrics;
 mod agent_port_guard;
 mod egress_policy;
 mod failure;
-mod half_open;
+mod half_open_healthcheck;
 mod proxy_protocol;
 mod resolve;
 
@@ -139,9 +139,9 @@ impl TargetDialer {
         Ok(socket)
     }
 
-    /// Checks whether [`Self::dial`] would succeed, without completing the TCP handshake (see [`half_open`]).
+    /// Checks whether [`Self::dial`] would succeed, without completing the TCP handshake (see [`half_open_healthcheck`]).
     pub(crate) async fn probe(&self, target: &Target, time_limit: Duration) -> Result<(), DialFailure> {
-        self.resolve_and_connect(target, time_limit, half_open::connect_half_open).await.map(drop)
+        self.resolve_and_connect(target, time_limit, half_open_healthcheck::connect_half_open).await.map(drop)
     }
 
     async fn resolve_and_connect<F: Future<Output = io::Result<TcpStream>>>(

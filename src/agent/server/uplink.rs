@@ -12,7 +12,7 @@ use serde::Serialize;
 use tokio::sync::{mpsc, watch};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use warren_core::{
-    text,
+    message_formatting,
     uplink::{self, DisconnectReason, UplinkCommand},
 };
 use warren_net::dial::Connector;
@@ -250,7 +250,7 @@ impl GatewayOutage {
 pub const REVOKED_MESSAGE: &str = "this agent has been revoked";
 
 fn log_tunnel_end(slot: usize, reason: DisconnectReason, detail: &str, wait: Option<Duration>) {
-    let retry_in = wait.map(|wait| tracing::field::display(text::display_duration(wait)));
+    let retry_in = wait.map(|wait| tracing::field::display(message_formatting::display_duration(wait)));
     match reason {
         DisconnectReason::Closed | DisconnectReason::Duplicate => {
             tracing::info!(slot, reason = %reason.as_str(), detail, retry_in, "tunnel closed");

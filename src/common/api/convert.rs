@@ -14,24 +14,24 @@ use warren_core::{
 
 use crate::{time, v1};
 
+mod change_request_decoder;
 mod config_delta;
-mod group_change_request;
+mod group_view_snapshot;
 mod resources;
 mod secret_metadata;
-mod snapshot;
 mod usage;
 
+pub use change_request_decoder::{GroupChangeRequest, GroupOperation, decode_change_request};
 pub use config_delta::{ConfigDeltaDecoder, ConfigDeltaEncoder};
-pub use group_change_request::{GroupChangeRequest, GroupOperation, decode_change_request};
+pub use group_view_snapshot::{
+    MAX_MEMBERS, Snapshot, SnapshotMember, SnapshotResource, persistent_snapshot, snapshot_from_proto,
+    snapshot_to_proto,
+};
 pub use resources::{
     ResourceMessage, auth, callers, policy, read_resource, read_type, resource, resource_type, tls_mode,
     when_down,
 };
 pub use secret_metadata::secret_policy_to_proto;
-pub use snapshot::{
-    MAX_MEMBERS, Snapshot, SnapshotMember, SnapshotResource, persistent_snapshot, snapshot_from_proto,
-    snapshot_to_proto,
-};
 pub use usage::{set_usage, usage_from_proto, usage_to_proto};
 
 /// Why a protobuf message is invalid.

@@ -63,7 +63,7 @@ macro_rules! serialize_as {
     };
 }
 
-serialize_as!(crate::domain::Domain, |domain| domain.as_str());
+serialize_as!(crate::resource_hostname::Domain, |domain| domain.as_str());
 serialize_as!(crate::log_format::LogFormat, |format| format.as_str());
 serialize_as!(crate::threads::ThreadCount, |threads| threads.count());
 serialize_as!(crate::trace::OtlpConfig, |otlp| otlp.dump());

@@ -68,7 +68,7 @@ impl FromStr for Target {
     type Err = DestinationError;
 
     fn from_str(text: &str) -> Result<Self, DestinationError> {
-        let invalid = || DestinationError::InvalidTarget(crate::text::redact_address(text));
+        let invalid = || DestinationError::InvalidTarget(crate::message_formatting::redact_address(text));
         let (host, port) = text.rsplit_once(':').ok_or_else(invalid)?;
         let bare = match host.strip_prefix('[') {
             Some(rest) => rest.strip_suffix(']').ok_or_else(invalid)?,
@@ -349,7 +349,7 @@ fn parse_ports(text: &str) -> Option<(u16, u16)> {
     (low > 0 && low <= high).then_some((low, high))
 }
 
-crate::text::serde_as_text!(Target, DestinationPattern);
+crate::message_formatting::serde_as_text!(Target, DestinationPattern);
 
 #[cfg(test)]
 mod tests {

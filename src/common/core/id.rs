@@ -73,7 +73,7 @@ macro_rules! id {
             }
         }
 
-        crate::text::serde_as_text!($name);
+        crate::message_formatting::serde_as_text!($name);
     };
 }
 
@@ -189,7 +189,7 @@ impl fmt::Debug for Name {
     }
 }
 
-crate::text::serde_as_text!(Name);
+crate::message_formatting::serde_as_text!(Name);
 
 #[cfg(test)]
 mod tests {

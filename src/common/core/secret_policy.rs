@@ -15,10 +15,10 @@ use crate::{
 };
 
 mod decision;
-mod values;
+mod field_types;
 
 pub use decision::{AuthMethod, IntendedUse, PolicyRefusal, Recipient, Transport};
-pub use values::{MinTls, SecretUse, ServerPin, ValueKind, VirtualHost};
+pub use field_types::{MinTls, SecretUse, ServerPin, ValueKind, VirtualHost};
 
 /// Maximum number of entries in each list of a policy.
 pub const MAX_POLICY_LIST_LEN: usize = 32;

@@ -15,17 +15,17 @@ use thiserror::Error;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::{
-    operator_key::{OperatorKey, SealError},
+    gateway_store_encryption::{OperatorKey, SealError},
     peer_identity::{IdentityError, Validity, issuer_name},
     private_key::{KeyError, PrivateKey},
     random::random,
 };
 
-mod csr;
+mod csr_parser;
 mod issue;
 mod serial;
 
-pub use csr::{AgentCsr, MAX_CSR_BYTES};
+pub use csr_parser::{AgentCsr, MAX_CSR_BYTES};
 pub use issue::{
     IssuedCertificate, agent_dns_name, agent_server_name, gateway_dns_name, gateway_server_name,
 };

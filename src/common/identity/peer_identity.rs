@@ -16,7 +16,7 @@ pub const URI_SCHEME: &str = "warren://";
 const GATEWAY_PATH_PREFIX: &str = "gateway/";
 
 fn format_whole_seconds(duration: Duration) -> String {
-    warren_core::text::display_duration(Duration::from_secs(duration.as_secs()))
+    warren_core::message_formatting::display_duration(Duration::from_secs(duration.as_secs()))
 }
 
 /// The reason a peer's certificate was rejected.

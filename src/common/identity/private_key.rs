@@ -7,7 +7,7 @@ use rustls_pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
 use thiserror::Error;
 use zeroize::Zeroizing;
 
-use crate::keyfile::{self, KeyFileError};
+use crate::owner_only_file::{self, KeyFileError};
 
 /// An error in generating, loading or using a private key.
 #[derive(Debug, Error)]
@@ -50,7 +50,7 @@ impl PrivateKey {
     ///
     /// Fails if the file is unreadable, is accessible to other users, or is not a P-256 key in PEM format.
     pub fn load(path: &Path) -> Result<Option<Self>, KeyError> {
-        let Some(bytes) = keyfile::read_private(path)? else { return Ok(None) };
+        let Some(bytes) = owner_only_file::read_private(path)? else { return Ok(None) };
         Self::from_pem(str::from_utf8(&bytes).map_err(|_| KeyError::NotPem)?).map(Some)
     }
 
@@ -61,7 +61,7 @@ impl PrivateKey {
     /// Fails if the file cannot be written.
     pub fn save(&self, path: &Path) -> Result<(), KeyError> {
         let pem = Zeroizing::new(self.pair.serialize_pem());
-        Ok(keyfile::write_private(path, pem.as_bytes())?)
+        Ok(owner_only_file::write_private(path, pem.as_bytes())?)
     }
 
     /// Returns a PEM certificate signing request for this key. It has no names, because the gateway chooses
@@ -144,7 +144,7 @@ mod tests {
     fn invalid_key_file_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("agent.key");
-        keyfile::write_private(&path, b"hello").unwrap();
+        owner_only_file::write_private(&path, b"hello").unwrap();
         assert!(matches!(PrivateKey::load(&path), Err(KeyError::Invalid { .. })));
     }
 

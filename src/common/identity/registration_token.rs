@@ -19,7 +19,7 @@ use warren_core::id::{CustomerId, GroupId, TokenId};
 use zeroize::Zeroizing;
 
 use crate::{
-    operator_key::{OperatorKey, SealError},
+    gateway_store_encryption::{OperatorKey, SealError},
     s3_access_key::AccessKeys,
 };
 
@@ -39,9 +39,9 @@ pub enum TokenError {
         "the registration token was not issued by this gateway; create a token on the gateway that the agent connects to"
     )]
     BadSignature,
-    #[error("the registration token expired at {}; create a new one", warren_core::text::display_timestamp(*at))]
+    #[error("the registration token expired at {}; create a new one", warren_core::message_formatting::display_timestamp(*at))]
     Expired { at: SystemTime },
-    #[error("the registration token is not valid until {}; check for clock skew", warren_core::text::display_timestamp(*at))]
+    #[error("the registration token is not valid until {}; check for clock skew", warren_core::message_formatting::display_timestamp(*at))]
     NotYetValid { at: SystemTime },
     #[error("the token is not a registration token")]
     WrongAudience,

@@ -31,11 +31,11 @@ use crate::peer_identity::IdentityError;
 /// Session tickets sent per handshake. Each connection uses one ticket, so more would rarely be used.
 const TICKETS_PER_HANDSHAKE: usize = 1;
 
-mod cert_resolver;
+mod server_cert_selection;
 mod swappable_key;
 mod trust_store;
 
-pub use cert_resolver::GatewayCertResolver;
+pub use server_cert_selection::GatewayCertResolver;
 pub use swappable_key::SwappableKey;
 pub use trust_store::TrustStore;
 

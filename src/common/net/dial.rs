@@ -10,18 +10,18 @@ use std::{
 
 use tokio::{net::TcpStream, time::timeout};
 
+mod background_dns_lookup;
 mod error;
 mod happy_eyeballs;
 mod proxy;
 pub mod proxy_env;
-mod resolver;
 #[cfg(test)]
 mod tests;
 
+pub use background_dns_lookup::Resolver;
 pub use error::DialError;
 pub use happy_eyeballs::{connect_first, connect_first_with};
 pub use proxy::{Proxy, ProxyError, ProxyFailure, ProxyUrlError, ViaProxy};
-pub use resolver::Resolver;
 
 /// Timeout for a DNS lookup. The system resolver waits 5 s for each unresponsive name server.
 const DNS_TIMEOUT: Duration = Duration::from_secs(15);

@@ -17,18 +17,18 @@ use std::{
 use hyper::{HeaderMap, Request, StatusCode, http::request};
 use reqwest::{Client, ClientBuilder, Url, redirect};
 use rustls::ClientConfig;
-use warren_core::text::error_chain;
+use warren_core::message_formatting::error_chain;
 
 use crate::{
     dial::{Proxy, ProxyError, ProxyFailure, ProxyUrlError, ViaProxy, proxy_env},
     tls::{self, CertVerification, TlsFailure},
 };
 
-mod proxy_backoff;
+mod proxy_auth_backoff;
 #[cfg(test)]
 mod tests;
 
-use proxy_backoff::{ProxyBackoff, ProxyRoute};
+use proxy_auth_backoff::{ProxyBackoff, ProxyRoute};
 
 const ALPN: Option<&str> = Some("http/1.1");
 /// The text of reqwest's errors for HTTP 407 and for a failed SOCKS5 login. They are matched by text because

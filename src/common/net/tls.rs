@@ -4,7 +4,7 @@ mod client;
 mod client_cert;
 mod error;
 mod legacy_cert;
-mod policy_verifier;
+mod secret_policy_verifier;
 mod stream;
 mod system_roots;
 mod verify;
@@ -13,6 +13,6 @@ pub use client::{channel_binding, connect, connect_with_client_cert, tls12_clien
 pub(crate) use client::{client_config, client_config_with_current_roots};
 pub use client_cert::{ClientCertificate, ClientCertificateError};
 pub use error::{TargetTlsError, TlsFailure, describe_tls_error};
-pub use policy_verifier::TlsPeer;
+pub use secret_policy_verifier::TlsPeer;
 pub use stream::{EmbeddedHandshake, SocketStream, TlsStream, is_peer_closed};
 pub use verify::CertVerification;

@@ -21,7 +21,7 @@ use crate::{
 };
 
 mod bundle_state;
-mod bundles;
+mod bundles_by_peer;
 mod driver;
 mod handle;
 mod handshake;
@@ -31,17 +31,17 @@ mod session_slot;
 mod stream;
 #[cfg(test)]
 mod tests;
-mod transport;
+mod websocket_io;
 
 use bundle_state::{SharedBundle, TunnelSignals};
-pub use bundles::Bundles;
+pub use bundles_by_peer::Bundles;
 pub use driver::Driver;
 pub use handle::{PeerDrain, TunnelClosed, TunnelHandle, TunnelStats, TunnelStatus};
 pub use handshake::NegotiatedTunnel;
 pub use open::{IncomingSession, OpenError, PendingOpen};
 pub use session_slot::SessionMeter;
 pub use stream::{SessionError, SessionInfo, SessionStream};
-use transport::Transport;
+use websocket_io::Transport;
 
 /// Runs a standalone tunnel on `stream`, whose first bytes may already be in `read_buf`. Its sessions are not
 /// resumable. `process_budget` is shared by all tunnels of the process.

@@ -21,13 +21,13 @@ use warren_net::{
     tls::TlsStream,
 };
 
-use crate::{upgrade, websocket::accept_key};
+use crate::{accept_websocket, websocket::accept_key};
 
-mod diagnose;
+mod diagnostic_steps;
 #[cfg(test)]
 mod tests;
 
-pub use diagnose::{GatewayResponse, probe_authorization, probe_tls};
+pub use diagnostic_steps::{GatewayResponse, probe_authorization, probe_tls};
 
 /// Timeout for the TLS handshake, and separately for the upgrade.
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -151,7 +151,7 @@ impl TunnelUrl {
         if host.is_empty() || authority.as_str().contains('@') {
             return Err(invalid_url());
         }
-        let path = format!("{}{}", uri.path().trim_end_matches('/'), upgrade::PATH);
+        let path = format!("{}{}", uri.path().trim_end_matches('/'), accept_websocket::PATH);
         Ok(Self {
             host,
             port: authority.port_u16().unwrap_or(443),

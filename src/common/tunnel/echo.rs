@@ -24,7 +24,7 @@ const MAX_ECHO_SIZE: u64 = 64 * 1024;
 pub enum EchoError {
     #[error("failed to open a session for the tunnel's echo check")]
     Open(#[from] OpenError),
-    #[error("echo check timed out after {}", warren_core::text::display_duration(*.0))]
+    #[error("echo check timed out after {}", warren_core::message_formatting::display_duration(*.0))]
     Timeout(Duration),
     #[error("the echo test on the tunnel was interrupted")]
     Interrupted(#[from] std::io::Error),

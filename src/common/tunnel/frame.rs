@@ -14,8 +14,8 @@ use bytes::Bytes;
 mod codes;
 mod decode;
 mod encode;
-mod extension;
-mod fields;
+mod extension_type_codes;
+mod field_reader;
 mod hello;
 mod open;
 #[cfg(test)]

@@ -4,7 +4,7 @@
 //! (WebSocket framing), [`session`] (one session's buffers and flow control) and [`machine`] (the protocol
 //! state machine).
 //!
-//! The tokio half does the I/O. [`dial`] and [`upgrade`] establish a byte stream. [`connection`] runs the
+//! The tokio half does the I/O. [`dial`] and [`accept_websocket`] establish a byte stream. [`connection`] runs the
 //! state machine on it, and provides a [`TunnelHandle`] and [`SessionStream`]s. [`splice`], [`relay`] and
 //! [`echo`] are built on sessions.
 //!
@@ -13,6 +13,7 @@
 //! Architecture invariant: the sans-I/O modules do not use tokio, and only [`frame`] and [`websocket`] parse
 //! bytes.
 
+pub mod accept_websocket;
 pub mod connection;
 pub mod dial;
 pub mod echo;
@@ -23,7 +24,6 @@ pub mod metrics;
 pub mod relay;
 pub mod session;
 pub mod splice;
-pub mod upgrade;
 pub mod websocket;
 
 pub use connection::{

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use metrics::{Counter, counter, histogram};
-use warren_core::metric_catalog::{MetricInfo, MetricKind};
+use warren_core::metric_description::{MetricInfo, MetricKind};
 
 use crate::frame::{CloseReason, OpenResult, ResetReason};
 

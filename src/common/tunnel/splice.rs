@@ -28,11 +28,11 @@ use crate::{
     machine::PACKET_PAYLOAD_SIZE,
 };
 
-mod short_read;
-mod stream;
+mod layered_stream;
+mod urgent_data_recheck;
 
-use short_read::{ReadWakeup, ShortReadGuard};
-pub use stream::splice_stream;
+pub use layered_stream::splice_stream;
+use urgent_data_recheck::{ReadWakeup, ShortReadGuard};
 
 /// The initial and smallest size of a socket read, in bytes. The size adapts to the traffic.
 const MIN_READ_SIZE: usize = 8 * 1024;

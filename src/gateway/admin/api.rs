@@ -10,13 +10,13 @@ use warren_proxy::{ingress::Ingress, peering::PeerGateways, registry::Registry};
 
 use crate::{audit::AuditRecorder, auth::Actor, context::AdminContext};
 
-pub(crate) mod issued_credentials;
+pub(crate) mod group_agent_status;
 pub(crate) mod listen_ports;
 mod lookup;
 pub(crate) mod pagination;
 pub(crate) mod propose;
+pub(crate) mod revoke_issued_credentials;
 mod scoped_store;
-pub(crate) mod status;
 
 use scoped_store::ScopedStore;
 

@@ -2,7 +2,7 @@
 
 use warren_store::{
     AuditRecord, UserRecord,
-    audit::{self, AuditDropReason, count_dropped_entries},
+    audit_writer::{self, AuditDropReason, count_dropped_entries},
 };
 
 use crate::preauth_limits::ApiState;
@@ -25,28 +25,28 @@ impl ApiState {
         subject: &str,
         outcome: Result<(), &str>,
     ) {
-        let from = audit::client_address().map(|caller| caller.ip());
+        let from = audit_writer::client_address().map(|caller| caller.ip());
         if outcome.is_err() && from.is_some_and(|from| !self.should_audit_failure(user.id, from)) {
             count_dropped_entries(AuditDropReason::RateLimited, 1);
             return;
         }
-        let (customer, group) = audit::scope_ids(Some(details.scope.as_ref().unwrap_or(&user.scope)));
+        let (customer, group) = audit_writer::scope_ids(Some(details.scope.as_ref().unwrap_or(&user.scope)));
         let entry = AuditRecord {
             actor_id: user.id.to_string(),
-            changes: audit::truncate_changes(&details.changes),
+            changes: audit_writer::truncate_changes(&details.changes),
             customer,
             group,
             source: user.id.to_string(),
-            ..audit::new_entry(&user.label(), action, subject, outcome.err().unwrap_or("ok"))
+            ..audit_writer::new_entry(&user.label(), action, subject, outcome.err().unwrap_or("ok"))
         };
-        audit::append(&self.context.store, entry).await;
+        audit_writer::append(&self.context.store, entry).await;
     }
 
     /// Records a sign-in that identified no user, subject to a rate limit. Only users with global scope can
     /// see the entry.
     pub(super) async fn audit_failed_sign_in(&self, method: &str, reason: &str) {
         let Some(suppressed) =
-            audit::client_address().and_then(|from| self.rate_limit_sign_in_audit(from.ip()))
+            audit_writer::client_address().and_then(|from| self.rate_limit_sign_in_audit(from.ip()))
         else {
             return;
         };
@@ -57,8 +57,8 @@ impl ApiState {
         // One source for all of them, so that a full audit log evicts these entries first.
         let entry = AuditRecord {
             source: ANONYMOUS_ACTOR.to_owned(),
-            ..audit::new_entry(ANONYMOUS_ACTOR, "users.sign-in", method, &outcome)
+            ..audit_writer::new_entry(ANONYMOUS_ACTOR, "users.sign-in", method, &outcome)
         };
-        audit::append(&self.context.store, entry).await;
+        audit_writer::append(&self.context.store, entry).await;
     }
 }

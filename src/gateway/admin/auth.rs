@@ -15,7 +15,7 @@ use tonic::{Code, Status, body::Body};
 use tracing::debug;
 use warren_identity::bearer_secret;
 use warren_proxy::{client_info::ClientInfo, metrics::count_rejected_request, token_lookup::TokenOwner};
-use warren_store::{UserRecord, audit::with_client_address, clock::now_s};
+use warren_store::{UserRecord, audit_writer::with_client_address, clock::now_s};
 
 use crate::{audit::AuditDetails, error::Problem, method_table, preauth_limits::ApiState};
 

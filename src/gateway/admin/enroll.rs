@@ -23,9 +23,9 @@ use warren_api::v1::{
 };
 use warren_core::{
     id::{AgentId, Name},
+    keyed_rate_limit::RateLimit,
+    message_formatting::error_chain,
     preauth_admission::client_source_address,
-    rate_limit::RateLimit,
-    text::error_chain,
 };
 use warren_gateway_config::setup::Ca;
 use warren_identity::{
@@ -38,7 +38,7 @@ use warren_proxy::{
     registry::Registry,
     view_store,
 };
-use warren_store::{AgentRecord, EnrollRejection, GroupRecord, NewAgent, Store, audit, clock::now_s};
+use warren_store::{AgentRecord, EnrollRejection, GroupRecord, NewAgent, Store, audit_writer, clock::now_s};
 use warren_tunnel::CloseReason;
 
 use crate::{
@@ -46,7 +46,7 @@ use crate::{
     context::AdminContext,
     error::Problem,
     grpc::RpcResult,
-    tasks::rebootstrap,
+    reconcilers::rebootstrap,
 };
 
 mod audit_dedup;
@@ -119,7 +119,8 @@ impl EnrollmentService {
             let subject = format!("{} {} from {}", enrolled.agent, new_agent.name, from.ip());
             if !enrolled.already_enrolled {
                 info!(agent = %enrolled.agent, group = enrolled.group.label(), name = %new_agent.name, remote_addr = %from, "agent is awaiting approval");
-                audit::write(&self.store, &actor, "agents.enroll", &subject, "awaiting approval").await;
+                audit_writer::write(&self.store, &actor, "agents.enroll", &subject, "awaiting approval")
+                    .await;
             }
             return Err(awaiting_approval_error(enrolled.agent, &enrolled.group));
         }
@@ -127,8 +128,14 @@ impl EnrollmentService {
         let (issued, bundle) = self.issue_certificate(&request, enrolled.group.id, enrolled.agent).await?;
         let (agent, group) = (enrolled.agent, enrolled.group);
         info!(%agent, group = group.label(), name = %new_agent.name, remote_addr = %from, repeated = enrolled.already_enrolled, "agent enrolled");
-        audit::write(&self.store, &actor, "agents.enroll", &format!("{agent} {}", new_agent.name), "ok")
-            .await;
+        audit_writer::write(
+            &self.store,
+            &actor,
+            "agents.enroll",
+            &format!("{agent} {}", new_agent.name),
+            "ok",
+        )
+        .await;
         Ok(EnrollResponse {
             agent_id: agent.to_string(),
             group_id: group.id.to_string(),
@@ -213,8 +220,14 @@ impl EnrollmentService {
         if bootstrap {
             info!(agent = %agent.id, group = %agent.group, "selected this agent as the first member of its group");
             let subject = format!("{} {}", agent.group, agent.id);
-            audit::write(&self.store, &format!("agent {}", agent.id), "groups.bootstrap", &subject, "ok")
-                .await;
+            audit_writer::write(
+                &self.store,
+                &format!("agent {}", agent.id),
+                "groups.bootstrap",
+                &subject,
+                "ok",
+            )
+            .await;
         }
         let other_agents =
             self.store.agents().list_in_group(agent.group).await?.into_iter().filter(|other| {
@@ -231,7 +244,8 @@ impl EnrollmentService {
         self.registry.disconnect_agent(agent.group, agent.id, CloseReason::Revoked);
         info!(agent = %agent.id, group = %agent.group, name = %agent.name, "agent left its group and was revoked");
         let subject = format!("{} {}", agent.id, agent.name);
-        audit::write(&self.store, &format!("agent {}", agent.id), "agents.leave", &subject, "ok").await;
+        audit_writer::write(&self.store, &format!("agent {}", agent.id), "agents.leave", &subject, "ok")
+            .await;
         Ok(LeaveResponse {})
     }
 
@@ -288,7 +302,7 @@ impl EnrollmentService {
         let key = format!("{actor} {subject}");
         if self.audit_dedup.lock().should_audit(&key, method, &problem.reason, Instant::now()) {
             let action = format!("agents.{method}");
-            audit::write(&self.store, actor, &action, subject, &problem.message).await;
+            audit_writer::write(&self.store, actor, &action, subject, &problem.message).await;
         }
     }
 

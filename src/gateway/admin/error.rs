@@ -9,7 +9,7 @@ use warren_api::{convert::ConvertError, v1};
 use warren_core::{
     destination::DestinationError,
     id::NameError,
-    text::{error_chain, truncate},
+    message_formatting::{error_chain, truncate},
 };
 use warren_net::sampled;
 use warren_proxy::{client_info::REASON_HEADER, ingress::IngressError};

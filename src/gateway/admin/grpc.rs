@@ -5,14 +5,14 @@ use std::sync::Arc;
 use tonic::{Request, Response, Status, service::Routes};
 use tracing::error;
 use warren_api::v1;
-use warren_store::audit::{MAYBE_APPLIED_LINE, client_address, with_client_address};
+use warren_store::audit_writer::{MAYBE_APPLIED_LINE, client_address, with_client_address};
 
 use crate::{
     api::ScopedApi, auth::Actor, error::Problem, framing::MAX_REQUEST_BYTES, preauth_limits::ApiState,
 };
 
 mod agents;
-mod audit;
+mod audit_query;
 pub(crate) mod callers;
 mod config;
 mod customers;

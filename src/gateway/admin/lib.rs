@@ -9,7 +9,7 @@
 //! attempted change, and [`error`] gives all errors one form.
 //!
 //! [`console`] serves the web UI, [`oidc`] signs its users in, [`enroll`] issues agent certificates, and
-//! [`tasks`] holds the background work.
+//! [`reconcilers`] holds the background work.
 
 use axum::middleware::from_fn_with_state;
 use tonic::service::Routes;
@@ -27,8 +27,8 @@ mod method_table;
 mod oidc;
 mod peers;
 mod preauth_limits;
+pub mod reconcilers;
 mod rest;
-pub mod tasks;
 mod validate;
 
 pub use context::AdminContext;

@@ -27,19 +27,19 @@ use warren_gateway_config::config::{OidcConfig, PublicUrl, RoleRule};
 use warren_identity::bearer_secret;
 use warren_net::sampled;
 use warren_proxy::client_info::ClientInfo;
-use warren_store::{Scope, UserRecord, UserToken, audit::with_client_address, clock::now_s};
+use warren_store::{Scope, UserRecord, UserToken, audit_writer::with_client_address, clock::now_s};
 
 use crate::{audit::AuditDetails, console, preauth_limits::ApiState};
 
 mod attempt;
-mod claims;
+mod claim_mapping;
 mod error;
 mod exchange_queue;
 mod provider;
 mod provider_request;
 
 use attempt::SignInAttempt;
-use claims::SsoIdentity;
+use claim_mapping::SsoIdentity;
 use error::SignInError;
 use exchange_queue::ExchangeQueue;
 use provider::OidcClient;
@@ -176,7 +176,7 @@ impl SsoService {
         drop(permit);
         let config = &self.provider.config;
         let identity = SsoIdentity::from_claims(&claims, config).ok_or(SignInError::MissingSubject)?;
-        let Some(rule) = claims::find_role_rule(&claims, &config.roles) else {
+        let Some(rule) = claim_mapping::find_role_rule(&claims, &config.roles) else {
             let error = SignInError::NoRole(identity.name.clone());
             let denied_user =
                 identity.to_user_record(warren_store::UserRole::Viewer, Scope::All, placeholder_token());

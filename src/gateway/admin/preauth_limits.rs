@@ -10,7 +10,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use warren_core::{id::UserId, preauth_admission::client_source_address, rate_limit::RateLimit};
+use warren_core::{id::UserId, keyed_rate_limit::RateLimit, preauth_admission::client_source_address};
 use warren_net::preauth_pool::Pool;
 use warren_proxy::token_lookup::TokenLookup;
 

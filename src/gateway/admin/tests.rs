@@ -16,7 +16,7 @@ use warren_api::{
 use warren_identity::PrivateKey;
 use warren_proxy::{client_info::REASON_HEADER, registry::DrillMode, testing::wait_until};
 
-use crate::tasks::remove_revoked::RevokedMemberRemover;
+use crate::reconcilers::remove_revoked::RevokedMemberRemover;
 use fake_site::FakeSite;
 use gateway::{TestClient, TestGateway};
 

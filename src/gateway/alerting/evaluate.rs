@@ -9,9 +9,9 @@ use serde::{Deserialize, Serialize};
 use warren_api::convert::Snapshot;
 use warren_core::{
     id::{AgentId, GroupId, Name},
+    message_formatting::truncate,
     state::{HealthState, MemberAdminState},
     status::{ExplainedStatus, MemberStatus},
-    text::truncate,
 };
 use warren_proxy::registry::{GroupHealthReport, GroupObservation};
 

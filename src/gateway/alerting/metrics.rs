@@ -1,7 +1,7 @@
 //! Prometheus metrics for notification delivery.
 
 use metrics::{counter, gauge};
-use warren_core::metric_catalog::{MetricInfo, MetricKind};
+use warren_core::metric_description::{MetricInfo, MetricKind};
 
 use crate::outbox::DeliveryStatus;
 

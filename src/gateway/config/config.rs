@@ -16,8 +16,8 @@ use thiserror::Error;
 use warren_core::{
     config_dump,
     config_reader::{ConfigError, ProblemCollector, format_duration},
-    domain::Domain,
     log_format::LogFormat,
+    resource_hostname::Domain,
     serialize_as,
     threads::ThreadCount,
     trace::{OtlpConfig, OtlpOverrides},

@@ -17,7 +17,7 @@ use tracing::warn;
 use warren_core::id::GatewayId;
 use warren_identity::{
     CaError, OperatorKey, SealError, SwappableKey, TlsError, TokenError, TokenKey, TrustStore,
-    ca::GATEWAY_LIFETIME, keyfile, peer_identity::issuer_name, permissions,
+    ca::GATEWAY_LIFETIME, owner_only_file, peer_identity::issuer_name, permissions,
 };
 use warren_store::{Store, StoreError};
 
@@ -26,7 +26,7 @@ use crate::config::{Alias, GatewayConfig, OperatorKeySource, PublicUrl};
 mod admin_user;
 mod ca;
 mod ca_rotation;
-mod caller_certificate;
+mod caller_facing_certificate;
 mod operator_key_rotation;
 
 pub use admin_user::reset_admin_token;
@@ -36,7 +36,7 @@ pub use ca::{Ca, CaSnapshot};
 pub use ca_rotation::{
     PendingRotationAgent, RotationCommand, RotationStage, RotationStatus, advance_rotation, rotate_ca,
 };
-pub use caller_certificate::{CallerCertificate, CallerCertificateError};
+pub use caller_facing_certificate::{CallerCertificate, CallerCertificateError};
 pub use operator_key_rotation::{add_operator_key, drop_other_operator_keys};
 
 const GATEWAY_ID_KEY: &str = "gateway_id";
@@ -70,9 +70,9 @@ pub enum SetupError {
     #[error("another process changed the keys at the same time; check the current state and try again")]
     ConcurrentUpdate,
     #[error("failed to write the admin token")]
-    AdminToken(#[source] keyfile::KeyFileError),
+    AdminToken(#[source] owner_only_file::KeyFileError),
     #[error("failed to save the gateway ID")]
-    SaveGatewayId(#[source] keyfile::KeyFileError),
+    SaveGatewayId(#[source] owner_only_file::KeyFileError),
     #[error("failed to load the caller-facing TLS certificate")]
     CallerCertificate(#[from] CallerCertificateError),
     #[error("failed to load the gateway's TLS certificate")]
@@ -218,7 +218,7 @@ async fn load_or_create_gateway_id(store: &Store, path: &Path) -> Result<Gateway
         id = stored.parse().map_err(corrupt)?;
     }
     // If two processes start at once, the first one's ID wins.
-    keyfile::create_private(path, format!("{id}\n").as_bytes()).map_err(SetupError::SaveGatewayId)?;
+    owner_only_file::create_private(path, format!("{id}\n").as_bytes()).map_err(SetupError::SaveGatewayId)?;
     fs::read_to_string(path).map_err(failed("read"))?.trim().parse().map_err(corrupt)
 }
 

@@ -25,8 +25,8 @@ use warren_tunnel::{OpenError, OpenRequest};
 
 use crate::registry::{AgentTunnel, Registry};
 
+mod member_trust_update;
 mod snapshot_stream;
-mod trust_update;
 
 use snapshot_stream::SnapshotReader;
 
@@ -127,7 +127,7 @@ async fn send_trust_updates(
         }
         let (view, voters, signer) = (group.view(), group.electorate(), registry.signer_public_key());
         let (update, recheck_after) =
-            trust_update::build_trust_update(&agents, view.as_deref(), &voters, signer, now_s());
+            member_trust_update::build_trust_update(&agents, view.as_deref(), &voters, signer, now_s());
         if last_sent.as_ref() != Some(&update) {
             match timeout(TRUST_UPDATE_TIMEOUT, client.update_trust(update.clone())).await {
                 Ok(Ok(_)) => last_sent = Some(update),

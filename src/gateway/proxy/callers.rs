@@ -22,7 +22,7 @@ use tokio::{net::TcpStream, time::timeout};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use warren_core::{
     config::{LoginProtocol, Protocol},
-    domain::Domain,
+    resource_hostname::Domain,
 };
 use warren_identity::{AccessKeys, CookieKey};
 use warren_net::preauth_pool::{Pool, Ticket};
@@ -32,10 +32,10 @@ use warren_tunnel::{Budget, Config};
 
 use crate::{
     client_info::ClientInfo, dispatch::Dispatcher, registry::Registry, sessions::ResourceKey,
-    tunnel_lifecycle::rejection_response,
+    tunnel_handshake_drain::rejection_response,
 };
 
-mod authn;
+mod cli_tunnels;
 mod connect;
 mod error;
 mod http;
@@ -47,9 +47,9 @@ mod revocation;
 mod sni;
 #[cfg(test)]
 mod tests;
-mod tunnel;
+mod token_auth;
 
-use authn::Authenticator;
+use cli_tunnels::CallerTunnels;
 use error::CallerError;
 use http::HttpFrontend;
 use logins::LoginServer;
@@ -57,7 +57,7 @@ use principal::Principal;
 use rejections::RejectionReporter;
 use resolve::ResourceResolver;
 pub(crate) use sni::SniRoute;
-use tunnel::CallerTunnels;
+use token_auth::Authenticator;
 
 /// The path at which callers list the resources that they may use.
 pub(crate) const ENDPOINTS_PATH: &str = "/endpoints";

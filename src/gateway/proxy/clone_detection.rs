@@ -10,7 +10,7 @@
 use tracing::warn;
 use warren_core::id::AgentId;
 use warren_identity::ca::is_successor_of;
-use warren_store::{AgentRecord, Result, Store, audit};
+use warren_store::{AgentRecord, Result, Store, audit_writer};
 
 /// How long the previous certificate is tolerated after its successor is first seen, in seconds. Requests can
 /// be delayed by a slow gateway or proxy, and gateways' clocks may differ.
@@ -83,7 +83,7 @@ pub async fn record_certificate(
                     let advice = cloned_identity_message(agent.id);
                     warn!(agent = %agent.id, group = %agent.group, name = %agent.name, serial, current_serial = agent.last_credential, "{advice}");
                     let subject = format!("{} {}", agent.id, agent.name);
-                    audit::write(store, "gateway", "agents.clone-detected", &subject, &advice).await;
+                    audit_writer::write(store, "gateway", "agents.clone-detected", &subject, &advice).await;
                 }
                 agent.cloned_s = agent.cloned_s.or(Some(now_s));
                 break;

@@ -57,9 +57,9 @@ mod attempt;
 mod caller_session;
 mod cancel_keys;
 mod early_data;
+mod early_write_stream;
 mod forward_to_peer;
-mod limits;
-mod pending_stream;
+mod group_source_limits;
 mod reuse;
 mod select;
 mod serve_forwarded;
@@ -73,9 +73,9 @@ pub(crate) use caller_session::{
 use cancel_keys::CancelKeys;
 pub(crate) use cancel_keys::{CANCEL_LOOKUP, CancelTarget};
 use early_data::{EarlyData, EarlyDataSource};
+pub(crate) use early_write_stream::PendingStream;
 use forward_to_peer::{ForwardOutcome, ForwardedSession};
-use limits::SessionLimiter;
-pub(crate) use pending_stream::PendingStream;
+use group_source_limits::SessionLimiter;
 pub(crate) use reuse::ReusableSession;
 use select::SelectedRoute;
 

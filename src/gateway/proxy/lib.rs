@@ -28,6 +28,6 @@ pub mod store_sync;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 pub mod token_lookup;
-mod tunnel_lifecycle;
+mod tunnel_handshake_drain;
 pub mod tunnels;
 pub mod view_store;

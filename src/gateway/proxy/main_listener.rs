@@ -43,7 +43,7 @@ use tracing::{debug, trace};
 use warren_core::config::LoginProtocol;
 use warren_identity::{GatewayIdentity, IdentityError, PeerIdentity, tls::failure_reason};
 use warren_net::{preauth_pool::Ticket, tls::TlsStream};
-use warren_tunnel::upgrade;
+use warren_tunnel::accept_websocket;
 
 use crate::{
     callers::{CallerRequestKind, Callers, ENDPOINTS_PATH, SniRoute},
@@ -282,7 +282,7 @@ impl MainListener {
         let path = request.uri().path();
         let kind = match request.method() {
             &Method::CONNECT => Some(CallerRequestKind::Connect),
-            _ if path == upgrade::PATH && Callers::has_authorization_header(request.headers()) => {
+            _ if path == accept_websocket::PATH && Callers::has_authorization_header(request.headers()) => {
                 Some(CallerRequestKind::Tunnel)
             }
             _ if path == ENDPOINTS_PATH => Some(CallerRequestKind::Endpoints),
@@ -291,7 +291,7 @@ impl MainListener {
         if let Some(kind) = kind {
             return self.callers.handle_request(&mut request, &client.info, kind).await;
         }
-        if request.uri().path() == upgrade::PATH {
+        if request.uri().path() == accept_websocket::PATH {
             if let Some(gateway) = &client.gateway {
                 return self.peer_listener.handle_upgrade(&mut request, gateway, self.router.clone()).await;
             }

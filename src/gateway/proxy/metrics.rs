@@ -3,7 +3,7 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use metrics::{counter, gauge};
-use warren_core::metric_catalog::{
+use warren_core::metric_description::{
     MetricInfo,
     MetricKind::{self, Counter, Gauge, Histogram},
 };
@@ -135,7 +135,7 @@ pub const CATALOG: &[MetricInfo] = &[
         "Number of connections, tunnels and requests that were rejected, by reason.",
     ),
     metric(
-        warren_store::audit::AUDIT_ENTRIES_DROPPED_TOTAL,
+        warren_store::audit_writer::AUDIT_ENTRIES_DROPPED_TOTAL,
         Counter,
         &["reason"],
         "Number of audit log entries dropped, by reason. The reason is rate_limited (one user sent more than 5 failed requests per second), store_unavailable (the write failed) or evicted (the audit log was full).",

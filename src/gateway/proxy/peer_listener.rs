@@ -26,8 +26,8 @@ use warren_store::{Store, StoreError, clock::now_ms};
 use warren_tunnel::{
     Budget, Bundles, CloseReason, Config, Hello, IncomingSession, OpenResult, SessionKind, TunnelHandle,
     TunnelRole,
+    accept_websocket::{self, PendingUpgrade, UpgradeError},
     echo::serve_echo,
-    upgrade::{self, PendingUpgrade, UpgradeError},
     websocket::WebSocketSide,
 };
 
@@ -37,7 +37,7 @@ use crate::{
     peering::{forwarded_api, parse_resource_path},
     registry::Registry,
     sessions::ResourceKey,
-    tunnel_lifecycle,
+    tunnel_handshake_drain,
 };
 
 /// Maximum number of concurrent tunnels from peer gateways.
@@ -129,7 +129,7 @@ impl PeerListener {
             let reason = rejection.metric_reason();
             count_rejection(reason);
             debug!(gateway = %identity.gateway, error = &rejection as &dyn Error, "rejected a tunnel from a peer gateway");
-            tunnel_lifecycle::rejection_response(rejection.status(), reason.as_str(), &rejection.to_string())
+            tunnel_handshake_drain::rejection_response(rejection.status(), reason.as_str(), &rejection.to_string())
         })
     }
 
@@ -145,7 +145,7 @@ impl PeerListener {
         self.inner.authorize_peer(identity).await?;
         let permit = self.inner.tunnel_permits.clone().try_acquire_owned();
         let permit = permit.map_err(|_| PeerTunnelRejection::TunnelLimit)?;
-        let (response, upgrading) = upgrade::upgrade(request)?;
+        let (response, upgrading) = accept_websocket::upgrade(request)?;
         let (inner, gateway) = (self.inner.clone(), identity.gateway);
         self.inner.tasks.spawn(async move {
             inner.serve_tunnel(upgrading, gateway, &api).await;
@@ -168,12 +168,12 @@ impl PeerListener {
 
     /// Stops accepting sessions, and gives open ones `deadline` to finish. Returns how many had to be reset.
     pub async fn drain(&self, deadline: Duration) -> usize {
-        tunnel_lifecycle::drain_tunnels(&self.inner.bundles, &self.tunnels(), deadline).await
+        tunnel_handshake_drain::drain_tunnels(&self.inner.bundles, &self.tunnels(), deadline).await
     }
 
     /// Closes every tunnel, and waits briefly for the peers to be notified.
     pub async fn close(&self) {
-        tunnel_lifecycle::close_tunnels(&self.tunnels());
+        tunnel_handshake_drain::close_tunnels(&self.tunnels());
         self.inner.tasks.close();
         drop(timeout(CLOSE_TIMEOUT, self.inner.tasks.wait()).await);
     }
@@ -219,7 +219,8 @@ impl PeerListenerInner {
     async fn serve_tunnel(&self, upgrading: PendingUpgrade, gateway: GatewayId, api: &Router) {
         let connection_seq = self.connections.fetch_add(1, Relaxed) + 1;
         let hello = Hello { gateway_id: self.own.number(), ..Hello::new(self.boot, connection_seq, 0) };
-        let negotiated = match tunnel_lifecycle::upgrade_and_handshake(&self.bundles, upgrading, hello).await
+        let negotiated = match tunnel_handshake_drain::upgrade_and_handshake(&self.bundles, upgrading, hello)
+            .await
         {
             Ok(negotiated) => negotiated,
             Err(error) => {

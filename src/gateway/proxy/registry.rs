@@ -30,27 +30,27 @@ use warren_tunnel::{CloseReason, Hello, ResetReason, TunnelHandle};
 use crate::sessions::{SessionAttempt, SessionRecord};
 
 mod drill;
+mod exit_detection;
 mod group;
-mod group_requests;
 mod health;
-mod liveness;
-mod observation;
+mod hedged_group_requests;
 mod quorum_view;
 mod report_budget;
 mod routing;
+mod state_copies;
 #[cfg(test)]
 mod tests;
 mod tunnel;
 
 pub use drill::DrillMode;
+pub(crate) use exit_detection::AgentLiveness;
 pub(crate) use group::GroupEntry;
-pub use group_requests::GroupRequestError;
 pub use health::{GroupHealthReport, HealthEvaluation, evaluate_group};
-pub(crate) use liveness::AgentLiveness;
-pub use observation::{AgentObservation, GroupObservation, TunnelObservation};
+pub use hedged_group_requests::GroupRequestError;
 pub(crate) use quorum_view::AgreedView;
 pub(crate) use report_budget::ReportBudget;
 pub(crate) use routing::{AgentLease, ChosenAgent, ResourceAvailability, RouteRequest, RouteResult};
+pub use state_copies::{AgentObservation, GroupObservation, TunnelObservation};
 pub(crate) use tunnel::AgentTunnel;
 pub use tunnel::TunnelAdmissionError;
 

@@ -23,28 +23,28 @@ use warren_core::{
 };
 
 mod access_log;
-mod active;
 mod appender;
 mod failed_sessions_file;
 mod filter;
 mod history;
-mod meters;
+mod live_record;
+mod metric_handles;
 mod outcome;
 mod record;
-mod recorder;
+mod record_updater;
 mod rejected;
 mod search;
 mod spans;
 
 pub use access_log::AccessLog;
-use active::ActiveSession;
 use appender::LineAppender;
 pub use filter::{CallerFilter, SessionFilter, SessionListPosition};
 use history::SessionHistory;
-pub use meters::SessionMeters;
+use live_record::ActiveSession;
+pub use metric_handles::SessionMeters;
 pub use outcome::{SessionFailure, SessionOutcome, UnknownOutcome};
 pub use record::{SessionAttempt, SessionRecord};
-pub use recorder::SessionRecorder;
+pub use record_updater::SessionRecorder;
 pub use rejected::NO_GROUP;
 use rejected::RejectionLimits;
 pub use search::SessionSearch;

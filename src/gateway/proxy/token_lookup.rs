@@ -20,7 +20,7 @@ use tokio::{
     sync::watch,
     time::{Instant, sleep_until},
 };
-use warren_core::{id::Name, rate_limit::RateLimit};
+use warren_core::{id::Name, keyed_rate_limit::RateLimit};
 use warren_store::{CallerRecord, Store, StoreError, UserRecord, clock::now_s};
 
 /// Maximum number of store lookups per second for tokens that are not valid in the in-memory snapshot.

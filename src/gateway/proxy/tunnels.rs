@@ -25,15 +25,15 @@ use warren_net::keyed_limiter::KeyedLimiter;
 use warren_store::{AgentRecord, Store, StoreError, clock::now_s};
 use warren_tunnel::{
     Budget, Bundles, CloseReason, Config, Hello, TunnelClosed, TunnelHandle, TunnelRole,
+    accept_websocket::{self, PendingUpgrade, UpgradeError},
     echo::{EchoError, check_echo},
-    upgrade::{self, PendingUpgrade, UpgradeError},
 };
 
 use crate::{
     agent_control_client, clone_detection,
     metrics::{RejectionReason, count_rejection},
     registry::{AgentLiveness, AgentTunnel, Registry, TunnelAdmissionError},
-    tunnel_lifecycle::{self, TunnelSetupError},
+    tunnel_handshake_drain::{self, TunnelSetupError},
 };
 
 mod auth_cache;
@@ -148,12 +148,12 @@ impl AgentTunnels {
     /// Tells every agent that this gateway is draining, and gives open sessions `deadline` to finish. Returns
     /// how many had to be reset.
     pub async fn drain(&self, deadline: Duration) -> usize {
-        tunnel_lifecycle::drain_tunnels(&self.inner.bundles, &self.handles(), deadline).await
+        tunnel_handshake_drain::drain_tunnels(&self.inner.bundles, &self.handles(), deadline).await
     }
 
     /// Closes every tunnel, and waits briefly for the agents to be notified.
     pub async fn close(&self) {
-        tunnel_lifecycle::close_tunnels(&self.handles());
+        tunnel_handshake_drain::close_tunnels(&self.handles());
         self.inner.tasks.close();
         // Do not wait long for an agent that has stopped reading.
         drop(timeout(Duration::from_secs(2), self.inner.tasks.wait()).await);
@@ -185,7 +185,7 @@ impl AgentTunnels {
         }
         let permit = self.inner.limiter.try_acquire(identity.group);
         let permit = permit.map_err(|held| AgentTunnelRejection::TunnelLimit { held })?;
-        let (response, upgrading) = upgrade::upgrade(request)?;
+        let (response, upgrading) = accept_websocket::upgrade(request)?;
         let (inner, identity) = (self.inner.clone(), identity.clone());
         self.inner.tasks.spawn(async move {
             inner.handshake_and_run(upgrading, identity).await;
@@ -239,8 +239,12 @@ impl AgentTunnelsInner {
     }
 
     async fn handshake_and_run(self: Arc<Self>, upgrading: PendingUpgrade, identity: PeerIdentity) {
-        let negotiated = match tunnel_lifecycle::upgrade_and_handshake(&self.bundles, upgrading, self.hello)
-            .await
+        let negotiated = match tunnel_handshake_drain::upgrade_and_handshake(
+            &self.bundles,
+            upgrading,
+            self.hello,
+        )
+        .await
         {
             Ok(negotiated) => negotiated,
             Err(error) => {
@@ -423,7 +427,7 @@ impl AgentTunnelRejection {
             }
             Self::Upgrade(_) => StatusCode::BAD_REQUEST,
         };
-        tunnel_lifecycle::rejection_response(status, self.metric_reason().as_str(), &self.to_string())
+        tunnel_handshake_drain::rejection_response(status, self.metric_reason().as_str(), &self.to_string())
     }
 }
 

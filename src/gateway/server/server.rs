@@ -27,7 +27,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use warren_admin::{
     AdminContext,
-    tasks::{rebootstrap, remove_revoked::RevokedMemberRemover, unaudited_changes},
+    reconcilers::{rebootstrap, remove_revoked::RevokedMemberRemover, unaudited_changes},
 };
 use warren_alerting::Receivers;
 use warren_core::{id::GatewayId, trace::Tracer};
@@ -246,7 +246,10 @@ impl Gateway {
             tokio::spawn(unaudited_changes::run(registry.clone(), store.clone())),
             tokio::spawn(RevokedMemberRemover::new(registry.clone(), store.clone()).run()),
             tokio::spawn(rebootstrap::run(registry.clone(), store.clone())),
-            tokio::spawn(warren_store::audit::enforce_retention(store.clone(), config.audit_retention)),
+            tokio::spawn(warren_store::audit_writer::enforce_retention(
+                store.clone(),
+                config.audit_retention,
+            )),
         ];
         // Only a shared store has other gateways.
         let peering_task = store.is_shared().then(|| tokio::spawn(connector.run(shutdown.drain.clone())));
@@ -471,7 +474,7 @@ impl GatewayComponents {
     async fn drain(&self, deadline: Duration, stop: &CancellationToken) -> usize {
         let open = self.sessions.open_session_count();
         if open > 0 && !stop.is_cancelled() {
-            info!(sessions = open, timeout = %warren_core::text::display_duration(deadline), "draining");
+            info!(sessions = open, timeout = %warren_core::message_formatting::display_duration(deadline), "draining");
         }
         let mut terminated = 0;
         // At the deadline, the tunnels reset their sessions and send the reason to both ends.

@@ -14,7 +14,7 @@ use tokio::time::timeout;
 
 use crate::{Result, StoreError, StoreLocation};
 
-mod group_commit;
+mod batched_fsync;
 mod list_cache;
 mod listen_notify;
 mod migrations;
@@ -23,7 +23,7 @@ mod row;
 mod sqlite;
 mod statement;
 
-use group_commit::Wal;
+use batched_fsync::Wal;
 pub(crate) use list_cache::{ListCache, ListCaches};
 pub(crate) use listen_notify::{ChangeListener, ListenerTimeouts};
 pub(crate) use row::{DbRow, map_unique_violation, not_found};

@@ -11,11 +11,11 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 
-pub mod audit;
+pub mod audit_writer;
 pub mod clock;
 mod db;
 mod error;
-mod export;
+mod import_export;
 mod location;
 mod model;
 pub mod repository;
@@ -24,7 +24,7 @@ pub mod testing;
 
 use db::{ChangeListener, Database, ListCaches, ListenerTimeouts};
 pub use error::{Result, StoreError};
-pub use export::{ExportFormatError, RowCounts, StoreExport};
+pub use import_export::{ExportFormatError, RowCounts, StoreExport};
 pub use location::{PostgresUrl, StoreLocation, StoreUrlError};
 pub use model::*;
 

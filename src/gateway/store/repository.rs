@@ -6,6 +6,7 @@
 use crate::Store;
 
 pub mod agents;
+pub mod alert_observations;
 pub mod audit_log;
 pub mod bootstrap;
 pub mod callers;
@@ -16,11 +17,10 @@ pub mod gateways;
 pub mod groups;
 pub mod idempotency_keys;
 pub mod listeners;
+pub mod majority_snapshots;
 pub mod notifier;
-pub mod observations;
 pub mod registration_tokens;
 pub mod settings;
-pub mod snapshots;
 pub mod users;
 
 impl Store {
@@ -45,8 +45,8 @@ impl Store {
     }
 
     /// The last state that a majority of each group's voters reported.
-    pub fn snapshots(&self) -> snapshots::SnapshotRepository<'_> {
-        snapshots::SnapshotRepository { db: &self.database }
+    pub fn snapshots(&self) -> majority_snapshots::SnapshotRepository<'_> {
+        majority_snapshots::SnapshotRepository { db: &self.database }
     }
 
     /// Enrolled agents and their revocations.
@@ -91,8 +91,8 @@ impl Store {
     }
 
     /// What each gateway observes about its groups, published for the gateway that sends notifications.
-    pub fn observations(&self) -> observations::ObservationRepository<'_> {
-        observations::ObservationRepository { db: &self.database }
+    pub fn observations(&self) -> alert_observations::ObservationRepository<'_> {
+        alert_observations::ObservationRepository { db: &self.database }
     }
 
     /// Idempotency keys and the responses that were saved for them.

@@ -9,9 +9,9 @@ use warren_net::tls::{TlsStream, channel_binding};
 
 use super::{
     ALPN, TERMINATE,
-    auth::{ClientLoginError, read_first_packet, request_password},
+    client_exchange::{ClientLoginError, read_first_packet, request_password},
     error::{TOO_MANY_CONNECTIONS, encode_rejection},
-    scram::{SCRAM_USER_PREFIX, ScramProof, ScramVerifier, request_scram_proof},
+    scram_server::{SCRAM_USER_PREFIX, ScramProof, ScramVerifier, request_scram_proof},
     startup::{FirstPacket, Startup},
     startup_response::{StartupStatus, find_cancel_key},
 };

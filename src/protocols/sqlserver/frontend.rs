@@ -8,8 +8,8 @@ use warren_net::tls::TlsStream;
 
 use super::{
     ALPN, Login7, LoginRequest, Prelogin, RecordPerPacket,
+    client_exchange::{ClientLoginError, ClientTransport, accept_prelogin, accept_wrapped_tls, read_login},
     error::encode_rejection,
-    handshake::{ClientLoginError, ClientTransport, accept_prelogin, accept_wrapped_tls, read_login},
     packet,
 };
 use crate::{

@@ -12,8 +12,8 @@ use tokio::{
 use warren_net::tls::{CertVerification, TlsStream};
 
 use super::{
+    client_exchange::accept_wrapped_tls,
     error::encode_rejection,
-    handshake::accept_wrapped_tls,
     login::{ClientAuthMethod, VERSION_80},
     login_response::{ErrorToken, LoginResponse},
     packet::{TdsMessage, encode_utf16},

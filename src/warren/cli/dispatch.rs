@@ -10,8 +10,8 @@ use crate::serve::agent as run_agent;
 use crate::{
     commands::{
         agents, audit, ca, callers, completion, config, connect, contexts, customers, doctor, drill, groups,
-        login, man, notifications, probe, recover, resources, secrets, sessions, site_key, status, tokens,
-        top, users, version, whoami,
+        login, man, notifications, readiness_probe, recover, resources, secrets, sessions, site_key, status,
+        tokens, top, users, version, whoami,
     },
     demo, install,
     output::{OutputFormat, print_stderr},
@@ -102,7 +102,7 @@ async fn run_client_command(command: CliCommand, format: OutputFormat) -> anyhow
         CliCommand::Context(args) => contexts::run(&args, format),
         CliCommand::Recover(args) => recover::run(args, format).await,
         CliCommand::Ca(args) => ca::run(&args),
-        CliCommand::Probe(args) => probe::run(args).await,
+        CliCommand::Probe(args) => readiness_probe::run(args).await,
         CliCommand::Completion(args) => completion::run(&args),
         CliCommand::Man(args) => man::run(&args, Cli::command()),
     }

@@ -17,7 +17,7 @@ use crate::{
     views::{AgentView, ChangeOutput},
 };
 
-mod wait;
+mod wait_drained;
 
 /// How often `logs --follow` requests new lines.
 const LOG_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -274,7 +274,7 @@ async fn drain_and_wait(
     let admin_state = v1::AdminState::Draining.into();
     let request = v1::SetAgentAdminStateRequest { agent: agent.clone(), admin_state, force };
     let revision = with_deadline(api.agents().set_admin_state(request)).await?.revision;
-    wait::until_drained(api, &agent, &selector.agent, timeout).await?;
+    wait_drained::until_drained(api, &agent, &selector.agent, timeout).await?;
     let message = format_args!("Agent {} is drained and has no open sessions.", selector.agent);
     format.show_result(&DrainedAgent { id: &agent, revision, drained: true }, message)
 }

@@ -26,11 +26,11 @@ use crate::{
 mod impact;
 mod load;
 mod report;
-mod targets;
+mod resource_selection;
 
 use load::DrillLoad;
 use report::{AgentDrillReport, DrillReport};
-use targets::DrillTargets;
+use resource_selection::DrillTargets;
 
 /// Test sessions must succeed for this long before an agent is taken out of service.
 const WARM_UP: Duration = Duration::from_secs(1);

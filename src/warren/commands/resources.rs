@@ -10,11 +10,11 @@ use warren_core::{
 
 mod hosts_file;
 mod login_flags;
-mod lookup;
-mod redirect_hint;
+mod redirecting_server_hint;
+mod resolve_and_confirm;
 
 use login_flags::LoginFlags;
-use lookup::{confirm_delete, resolve_group};
+use resolve_and_confirm::{confirm_delete, resolve_group};
 
 use super::ApiCommand;
 use crate::{
@@ -226,7 +226,7 @@ pub(crate) async fn run(command: ApiCommand<ResourcesCommand>, format: OutputFor
                 ..Default::default()
             };
             let request = request.with_spec(spec);
-            let note = redirect_hint::hint_for_target(request.target.as_str());
+            let note = redirecting_server_hint::hint_for_target(request.target.as_str());
             show_resource(with_deadline(resources.create(request)).await?, format)?;
             note.into_iter().for_each(print_stderr);
             Ok(())

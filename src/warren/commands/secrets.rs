@@ -8,7 +8,7 @@ use std::{
 
 use clap::{Args, Subcommand};
 use warren_api::{convert, v1};
-use warren_core::{id::Name, sealed_secret::MAX_SEALED_VALUE_LEN, secret_policy::ValueKind};
+use warren_core::{id::Name, sealed_secret_format::MAX_SEALED_VALUE_LEN, secret_policy::ValueKind};
 use zeroize::Zeroizing;
 
 use self::policy_flags::PolicyFlags;

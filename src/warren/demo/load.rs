@@ -12,7 +12,7 @@ use tokio::{task::JoinSet, time::sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    client::{self, EchoSession},
+    sample_clients::{self, EchoSession},
     session_stats::SessionStats,
 };
 
@@ -90,7 +90,7 @@ impl LoadClient {
     async fn run_short_session(&self, number: u32) -> bool {
         let started = Instant::now();
         if number.is_multiple_of(HTTP_ONE_IN) {
-            return match client::fetch_page(&self.web).await {
+            return match sample_clients::fetch_page(&self.web).await {
                 Ok(()) => {
                     self.stats.record_open();
                     true

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Instant};
 use parking_lot::Mutex;
 use warren_api::{time, v1};
 
-use super::{client::SessionFailure, report::unix_now_ms};
+use super::{report::unix_now_ms, sample_clients::SessionFailure};
 use crate::views::ceil_millis;
 
 /// Session counts and failures, shared by all client tasks.

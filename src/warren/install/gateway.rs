@@ -26,7 +26,7 @@ use super::{
     settings::{
         self, MergedSettings, absolute, absolute_header_path, diff_settings, file_header, parse_mapping,
     },
-    uninstall::{UninstallOptions, plan_uninstall},
+    uninstall_plan::{UninstallOptions, plan_uninstall},
 };
 use crate::{
     exit::CliError,

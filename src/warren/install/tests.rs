@@ -14,7 +14,7 @@ use super::{
     is_agent_data_dir,
     paths::{BINARY_PATH, InstallPaths, PACKAGED_BINARY_PATH, PACKAGED_SYSUSERS},
     plan::{self, InstallPlan, InstallStep},
-    settings, systemd_unit, uninstall,
+    settings, systemd_unit, uninstall_plan,
 };
 use crate::{
     cli::{Cli, CliCommand},
@@ -396,8 +396,9 @@ fn instance_has_separate_files_and_user() {
     // An instance's user is removed even if other agents remain.
     let acme = InstallPaths::agent(Some("acme".parse().unwrap()));
     let host = HostState { has_other_units: true, ..simulate(&plan, fresh_host()) };
-    let options = uninstall::UninstallOptions { data_dir: acme.data_dir(), ..uninstall_options(false, true) };
-    let removal = lines(&uninstall::plan_uninstall(&acme, &options, &host).unwrap());
+    let options =
+        uninstall_plan::UninstallOptions { data_dir: acme.data_dir(), ..uninstall_options(false, true) };
+    let removal = lines(&uninstall_plan::plan_uninstall(&acme, &options, &host).unwrap());
     let last = ["run userdel warren-acme", "remove /etc/sysusers.d/warren-agent-acme.conf"];
     assert!(removal.ends_with(&last.map(str::to_owned)), "{removal:?}");
 }
@@ -409,12 +410,12 @@ fn login_account_is_neither_used_nor_removed() {
     assert!(exit == Exit::Refused && message.contains("is a login account"), "{message}");
     assert!(plan(&format!("{FLAGS} --token eyJ --force"), &host).is_ok());
     let installed = HostState { is_login_account: true, ..installed() };
-    let plan = uninstall::plan_uninstall(&paths(), &uninstall_options(false, true), &installed).unwrap();
+    let plan = uninstall_plan::plan_uninstall(&paths(), &uninstall_options(false, true), &installed).unwrap();
     assert!(!lines(&plan).iter().any(|line| line.contains("userdel")), "{plan:?}");
 }
 
-fn uninstall_options(leave: bool, purge: bool) -> uninstall::UninstallOptions {
-    uninstall::UninstallOptions {
+fn uninstall_options(leave: bool, purge: bool) -> uninstall_plan::UninstallOptions {
+    uninstall_plan::UninstallOptions {
         leave,
         purge,
         data_dir: PathBuf::from("/var/lib/warren/agent"),
@@ -424,7 +425,8 @@ fn uninstall_options(leave: bool, purge: bool) -> uninstall::UninstallOptions {
 
 #[test]
 fn uninstall_keeps_identity_and_config() {
-    let plan = uninstall::plan_uninstall(&paths(), &uninstall_options(false, false), &installed()).unwrap();
+    let plan =
+        uninstall_plan::plan_uninstall(&paths(), &uninstall_options(false, false), &installed()).unwrap();
     assert_eq!(
         lines(&plan),
         [
@@ -434,7 +436,7 @@ fn uninstall_keeps_identity_and_config() {
         ]
     );
     let nothing =
-        uninstall::plan_uninstall(&paths(), &uninstall_options(false, false), &fresh_host()).unwrap();
+        uninstall_plan::plan_uninstall(&paths(), &uninstall_options(false, false), &fresh_host()).unwrap();
     assert_eq!(nothing, InstallPlan::default());
 }
 
@@ -442,7 +444,7 @@ fn uninstall_keeps_identity_and_config() {
 fn agent_leaves_group_before_purge() {
     let mut host = installed();
     host.dirs.insert("/var/lib/warren/agent".into());
-    let plan = uninstall::plan_uninstall(&paths(), &uninstall_options(true, true), &host).unwrap();
+    let plan = uninstall_plan::plan_uninstall(&paths(), &uninstall_options(true, true), &host).unwrap();
     assert_eq!(
         lines(&plan),
         [
@@ -462,11 +464,12 @@ fn agent_leaves_group_before_purge() {
         ]
     );
     let stopped = HostState { active: false, ..installed() };
-    let error = uninstall::plan_uninstall(&paths(), &uninstall_options(true, false), &stopped).unwrap_err();
+    let error =
+        uninstall_plan::plan_uninstall(&paths(), &uninstall_options(true, false), &stopped).unwrap_err();
     assert!(error.to_string().contains("is not running"), "{error}");
     // A rerun after a failed step, when the agent has already left its group.
     let halfway = HostState { has_left: true, enrolled: false, agent: None, active: false, ..installed() };
-    let resumed = uninstall::plan_uninstall(&paths(), &uninstall_options(true, true), &halfway).unwrap();
+    let resumed = uninstall_plan::plan_uninstall(&paths(), &uninstall_options(true, true), &halfway).unwrap();
     assert_eq!(lines(&resumed)[0], "run systemctl disable --now warren-agent.service");
 }
 
@@ -478,7 +481,8 @@ fn uninstall_removes_drop_in_and_reloads_systemd() {
     );
     let mut of_package = HostState { packaged: true, ..host };
     of_package.files.remove(&paths().unit_file());
-    let plan = uninstall::plan_uninstall(&paths(), &uninstall_options(false, false), &of_package).unwrap();
+    let plan =
+        uninstall_plan::plan_uninstall(&paths(), &uninstall_options(false, false), &of_package).unwrap();
     assert_eq!(
         lines(&plan)[1..],
         [
@@ -505,14 +509,14 @@ fn dir_with_foreign_files_is_not_agent_data_dir() {
 #[test]
 fn purge_keeps_shared_and_foreign_files() {
     let mut host = HostState { has_other_units: true, ..installed() };
-    let plan = uninstall::plan_uninstall(&paths(), &uninstall_options(false, true), &host).unwrap();
+    let plan = uninstall_plan::plan_uninstall(&paths(), &uninstall_options(false, true), &host).unwrap();
     let shared = ["userdel", "sysusers", BINARY_PATH, "/etc/warren if"];
     assert!(lines(&plan).iter().all(|line| shared.iter().all(|word| !line.contains(word))), "{plan:?}");
 
     host.dirs.insert(Path::new("/var/lib/warren/agent").to_owned());
     let foreign_dir =
-        uninstall::UninstallOptions { is_agent_data_dir: false, ..uninstall_options(false, true) };
-    let error = uninstall::plan_uninstall(&paths(), &foreign_dir, &host).unwrap_err();
+        uninstall_plan::UninstallOptions { is_agent_data_dir: false, ..uninstall_options(false, true) };
+    let error = uninstall_plan::plan_uninstall(&paths(), &foreign_dir, &host).unwrap_err();
     assert!(error.to_string().contains("contains files that do not belong to an agent"), "{error}");
 }
 

@@ -9,10 +9,10 @@ use warren_core::trace::OtlpOverrides;
 use super::nonempty_env_var;
 
 mod key_rotation_args;
-mod site;
+mod shared_agent_args;
 
 pub(super) use key_rotation_args::{CaRotationStep, KeyRotationArgs};
-pub(crate) use site::SiteArgs;
+pub(crate) use shared_agent_args::SiteArgs;
 
 /// Run the gateway.
 ///

@@ -23,7 +23,7 @@ use crate::{
     telemetry::{GaugeRetention, Telemetry},
 };
 
-mod export;
+mod import_export;
 mod key_rotation;
 
 /// The contents of the ready file. Scripts depend on these field names.
@@ -54,10 +54,10 @@ async fn serve(args: &GatewayArgs, config: GatewayConfig, format: OutputFormat) 
         return output::print(&format!("{}\n", absolute(path).display()));
     }
     if let Some(file) = &args.export {
-        return export::export(&config.store, file, format).await;
+        return import_export::export(&config.store, file, format).await;
     }
     if let Some(file) = &args.import {
-        return export::import(&config.store, file, format).await;
+        return import_export::import(&config.store, file, format).await;
     }
     if key_rotation::run_if_requested(&args.keys, &config, format).await? {
         return Ok(());

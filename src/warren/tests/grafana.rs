@@ -3,10 +3,10 @@
 use std::{collections::BTreeSet, fs, path::PathBuf};
 
 use serde_json::Value;
-use warren_core::metric_catalog::MetricKind;
+use warren_core::metric_description::MetricKind;
 
 use super::repo_root;
-use crate::metrics;
+use crate::metrics_catalog;
 
 /// Labels that a scraper adds to every series.
 const TARGET_LABELS: [&str; 2] = ["job", "instance"];
@@ -30,7 +30,7 @@ fn dashboards_and_rules_match_metric_catalog() {
     }
     // Every metric is used somewhere, so that no user has to write a query for it.
     let unseen: Vec<_> =
-        metrics::all().map(|metric| metric.name).filter(|name| !seen.contains(name)).collect();
+        metrics_catalog::all().map(|metric| metric.name).filter(|name| !seen.contains(name)).collect();
     assert!(unseen.is_empty(), "on no dashboard and in no rule: {unseen:?}");
 }
 
@@ -102,7 +102,7 @@ fn series_are_extracted_from_promql() {
 
 /// Returns the name and labels of the metric that a series belongs to.
 fn find_metric(series: &str) -> Option<(&'static str, &'static [&'static str])> {
-    metrics::all()
+    metrics_catalog::all()
         .find(|metric| match metric.kind {
             MetricKind::Histogram => ["_bucket", "_sum", "_count"]
                 .iter()

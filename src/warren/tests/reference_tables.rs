@@ -4,10 +4,10 @@
 use std::{env, fs};
 
 use clap::{Command, CommandFactory};
-use warren_core::metric_catalog::MetricKind;
+use warren_core::metric_description::MetricKind;
 
 use super::repo_root;
-use crate::{cli::Cli, metrics};
+use crate::{cli::Cli, metrics_catalog};
 
 #[test]
 fn cli_reference_matches_the_code() {
@@ -109,7 +109,7 @@ fn escape_pipes(row: &str) -> String {
 
 fn metric_table() -> String {
     let mut table = String::from("| Metric | Type | Labels | Description |\n|---|---|---|---|\n");
-    for metric in metrics::all() {
+    for metric in metrics_catalog::all() {
         let kind = match metric.kind {
             MetricKind::Counter => "counter",
             MetricKind::Gauge => "gauge",

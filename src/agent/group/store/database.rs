@@ -21,12 +21,12 @@ use warren_core::{
 use warren_identity::permissions;
 
 use super::{
+    fsync_failure_flag::{SyncFailedFlag, SyncTrackingBackend},
     snapshot::{EncodedSnapshot, VerifiedSnapshot},
-    sync_tracking::{SyncFailedFlag, SyncTrackingBackend},
 };
 use crate::{
     error::OpenLogError,
-    persisted_trust::PersistedTrust,
+    persisted_gateway_trust::PersistedTrust,
     raft_types::{LogEntry, LogId, Vote},
 };
 

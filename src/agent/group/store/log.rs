@@ -16,9 +16,9 @@ use super::{
     writer::LogWriter,
 };
 use crate::{
-    persisted_trust::PersistedTrust,
+    persisted_gateway_trust::PersistedTrust,
     raft_types::{LogEntry, LogId, StorageError, Types, Vote, agent_id},
-    rpc_fence::LogIdentity,
+    rpc_epoch_fence::LogIdentity,
     term_check::vote_term,
 };
 

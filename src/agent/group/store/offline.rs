@@ -17,9 +17,9 @@ use super::{
 };
 use crate::{
     error::OpenLogError,
-    persisted_trust::PersistedTrust,
+    persisted_gateway_trust::PersistedTrust,
     raft_types::{LogEntry, LogId, StoredMembership, Vote},
-    rpc_fence::LogIdentity,
+    rpc_epoch_fence::LogIdentity,
 };
 
 /// The Raft database of a stopped agent. The agent cannot start while this value holds the database open.

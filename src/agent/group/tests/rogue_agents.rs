@@ -20,7 +20,7 @@ use super::{
 };
 use crate::{
     PeerDialer, SignedRequest, TrustUpdate,
-    leader_request::{LeaderRequest, LeaderResponse},
+    leader_message_types::{LeaderRequest, LeaderResponse},
     raft_types::LogId,
 };
 

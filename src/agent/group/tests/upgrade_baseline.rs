@@ -23,7 +23,7 @@ use warren_core::{
 };
 
 use crate::{
-    leader_request::{LeaderRequest, LeaderResponse},
+    leader_message_types::{LeaderRequest, LeaderResponse},
     raft_network::InstallSnapshotHeader,
     raft_types::{LogEntry, LogId, RaftNode, SnapshotMeta, StoredMembership, Types, Vote},
 };

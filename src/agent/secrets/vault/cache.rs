@@ -11,12 +11,12 @@ use zeroize::Zeroizing;
 
 use super::{
     client::VaultResponse,
-    lease::{DueAction, LeaseTtl},
+    renewal_schedule::{DueAction, LeaseTtl},
 };
 use crate::{
     config::VaultSecretRef,
+    local_sources::{SourceError, trim_and_validate},
     release::SecretValue,
-    source::{SourceError, trim_and_validate},
 };
 
 /// Interval at which a static secret is read again.

@@ -10,7 +10,7 @@ use serde::Deserialize;
 use serde_json::Value;
 use thiserror::Error;
 use tokio::time::timeout;
-use warren_core::{destination::Target, text};
+use warren_core::{destination::Target, message_formatting};
 use warren_net::http_client::{self, HttpError, HttpResponse, ProxySelection, ServerTrust};
 use zeroize::Zeroizing;
 
@@ -47,7 +47,7 @@ pub(super) enum VaultError {
     Http(HttpError),
     #[error("{0}; if Vault uses a private CA, set `vault.ca`")]
     Tls(HttpError),
-    #[error("request to {0} timed out after {timeout}", timeout = text::display_duration(REQUEST_TIMEOUT))]
+    #[error("request to {0} timed out after {timeout}", timeout = message_formatting::display_duration(REQUEST_TIMEOUT))]
     Timeout(Target),
     #[error(
         "{at} redirected to `{to}`, which either is not a valid Vault address or uses a different URL scheme"

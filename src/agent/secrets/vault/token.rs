@@ -11,11 +11,11 @@ use zeroize::Zeroizing;
 
 use super::{
     client::{VaultError, VaultRequest, VaultResponse, send_request},
-    lease::{DueAction, LeaseTtl},
+    renewal_schedule::{DueAction, LeaseTtl},
 };
 use crate::{
     config::{VaultAuthMethod, VaultConfig},
-    source::SourceError,
+    local_sources::SourceError,
 };
 
 /// Delay before logging in again after a failed login, or after a new token was rejected.

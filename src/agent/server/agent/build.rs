@@ -27,7 +27,6 @@ use crate::{
     cert_renewal::{Reenrollment, RenewalTask},
     config::{AgentConfig, RegistrationToken, ReloadableConfig},
     control_service::ControlContext,
-    decommission::Decommission,
     enroll::{self, EnrollError},
     enrollment_client::{self, FailoverClient},
     gateway_tls::GatewayTls,
@@ -39,11 +38,12 @@ use crate::{
     metrics,
     peers::{PeerListener, TlsPeerDialer},
     probes::HealthChecker,
+    self_decommission::Decommission,
     sessions::{SessionHandler, SessionLimits},
     status::{AgentInfo, StatusReader},
     targets::{EgressPolicy, TargetDialer},
     uplink::{self, TunnelContext, Uplink},
-    usage_monitor::UsageMonitor,
+    usage_sampler::UsageMonitor,
 };
 
 /// The agent failed to start.

@@ -35,7 +35,7 @@ pub(super) struct ConnectionKey {
     /// config change.
     pub(super) credentials: Option<HttpCredentials>,
     /// Identifies the egress policy under which the connection was opened.
-    pub(super) egress_generation: u64,
+    pub(super) config_fingerprint: u64,
     pub(super) target: Target,
     pub(super) tls: HttpTls,
     /// The `Host` value that the application expects.

@@ -23,7 +23,7 @@ use warren_secrets::{SecretSource, SecretsConfig, load_site_key};
 use super::{
     AgentConfig, ConfigOverrides, ConfigSource, DEFAULT_DATA_DIR, DEFAULT_PEER_LISTEN, GatewayUrl,
     MAX_TUNNELS, QuickStartResource, RegistrationToken, ReloadableConfig, ca_file, commands, folders,
-    kubernetes, protected_paths, proxy, vault,
+    kubernetes_section, protected_paths, proxy, vault,
 };
 
 /// Reads and validates the config. On a reload, `running` is the config that the agent started with.
@@ -82,7 +82,7 @@ fn read_config(
         app: root.optional_section("app", |section| read_quick_start_resource(section, &name)),
         otlp: read_otlp(&mut root, &source.overrides),
         kubernetes: root
-            .optional_section("kubernetes", |section| kubernetes::read(section, &source.overrides)),
+            .optional_section("kubernetes", |section| kubernetes_section::read(section, &source.overrides)),
         name,
         log_format,
         reloadable: read_reloadable(&mut root, log_filter, site_key, vault_proxy),

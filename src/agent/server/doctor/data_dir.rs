@@ -12,7 +12,7 @@ use warren_identity::permissions;
 
 use super::{
     CheckRunner, DISK_TIMEOUT,
-    check::CheckKind,
+    check_result::CheckKind,
     evaluate::{self, DataDirState},
 };
 use crate::{config::AgentConfig, system_usage};

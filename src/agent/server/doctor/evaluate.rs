@@ -2,24 +2,24 @@
 
 use std::time::Duration;
 
-use warren_core::{destination::EgressRules, text};
+use warren_core::{destination::EgressRules, message_formatting};
 
 use super::{
     StepTimeout,
-    check::{CheckKind, CheckResult},
+    check_result::{CheckKind, CheckResult},
 };
 use crate::targets::DialFailure;
 
+mod config_and_disk;
 mod gateway;
-mod host;
 mod identity;
 
+pub(super) use config_and_disk::{
+    DataDirState, config_check, data_dir_check, disk_latency_check, disk_space_check, invalid_config_check,
+};
 pub(super) use gateway::{
     TlsObservation, auth_check, clock_skew_check, dns_check, proxy_connect_check, proxy_settings_check,
     tcp_check, tls_check,
-};
-pub(super) use host::{
-    DataDirState, config_check, data_dir_check, disk_latency_check, disk_space_check, invalid_config_check,
 };
 pub(super) use identity::{EnrollmentState, TokenClaims, identity_check};
 
@@ -41,7 +41,7 @@ pub(super) fn timed_out_result(kind: CheckKind, expired: StepTimeout) -> CheckRe
             kind.failed("the overall timeout expired before this check finished", "increase --timeout")
         }
         StepTimeout::StepLimit { after } => kind.failed(
-            format!("timed out after {}", text::display_duration(after)),
+            format!("timed out after {}", message_formatting::display_duration(after)),
             match kind {
                 CheckKind::Dns => "check that the DNS servers in /etc/resolv.conf are reachable",
                 CheckKind::DataDir | CheckKind::Identity | CheckKind::Folder | CheckKind::Commands => {

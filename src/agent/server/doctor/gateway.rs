@@ -16,9 +16,9 @@ use warren_tunnel::dial::{probe_authorization, probe_tls};
 
 use super::{
     CheckResult, CheckRunner, Timed,
-    check::CheckKind,
+    check_result::CheckKind,
     evaluate::{self, TlsObservation},
-    identity::AgentCredentials,
+    identity_and_ca::AgentCredentials,
 };
 use crate::config::{AgentConfig, GatewayUrl};
 

@@ -8,7 +8,7 @@ use warren_exec::CommandSet;
 
 use super::{
     CheckRunner, DISK_TIMEOUT,
-    check::{CheckKind, CheckResult},
+    check_result::{CheckKind, CheckResult},
     evaluate,
 };
 use crate::{config::AgentConfig, local_services::LocalServices};

@@ -11,10 +11,10 @@ use http_body_util::{BodyExt, Empty, Limited};
 use hyper::{Request, body::Bytes, client::conn::http1, header};
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
-use warren_core::{id::AgentId, text};
+use warren_core::{id::AgentId, message_formatting};
 use warren_group::metrics as group;
 
-use super::{CheckResult, CheckRunner, check::CheckKind, evaluate};
+use super::{CheckResult, CheckRunner, check_result::CheckKind, evaluate};
 use crate::{config::AgentConfig, metrics};
 
 /// Total timeout for fetching `/readyz` and `/metrics` from the running agent.
@@ -68,7 +68,7 @@ pub(super) async fn check_running_agent(
             }
         }
         Err(super::StepTimeout::StepLimit { after }) => {
-            let reason = format!("timed out after {}", text::display_duration(after));
+            let reason = format!("timed out after {}", message_formatting::display_duration(after));
             runner.record(no_response_warning(address, &reason));
         }
         Err(timed_out) => runner.record(evaluate::timed_out_result(CheckKind::Agent, timed_out)),

@@ -7,7 +7,7 @@ use warren_secrets::{SecretSource, SourceError, VaultClient};
 
 use super::{
     CheckRunner,
-    check::{CheckKind, CheckResult},
+    check_result::{CheckKind, CheckResult},
     evaluate,
 };
 use crate::config::AgentConfig;

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use tokio::sync::watch;
 use warren_core::{group_view::GroupView, id::AgentId};
 
-use super::{CheckRunner, check::CheckKind, evaluate};
+use super::{CheckRunner, check_result::CheckKind, evaluate};
 use crate::{
     config::AgentConfig,
     targets::{EgressPolicy, TargetDialer},

@@ -5,8 +5,8 @@ use std::{io, net::IpAddr, time::Duration};
 use thiserror::Error;
 use warren_core::{
     destination::{EgressDenial, Target},
+    message_formatting,
     target_health::CheckResult,
-    text,
 };
 use warren_tunnel::OpenResult;
 
@@ -51,7 +51,7 @@ pub(crate) enum DialFailure {
     AgentListener { target: Target, address: IpAddr },
     #[error("{target} refused the connection")]
     Refused { target: Target, source: io::Error },
-    #[error("connection to {target} timed out after {}", text::display_duration(*after))]
+    #[error("connection to {target} timed out after {}", message_formatting::display_duration(*after))]
     Timeout { target: Target, after: Duration },
     #[error("connection to {target} timed out")]
     KernelTimeout { target: Target, source: io::Error },

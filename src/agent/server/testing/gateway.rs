@@ -30,7 +30,7 @@ use tower::ServiceExt;
 use warren_api::v1::{self, enrollment_server::EnrollmentServer};
 use warren_core::id::{AgentId, GatewayId, GroupId};
 use warren_identity::{PeerIdentity, SwappableKey, TrustStore, tls};
-use warren_tunnel::{Budget, Config, Hello, TunnelHandle, TunnelRole, echo::check_echo, upgrade};
+use warren_tunnel::{Budget, Config, Hello, TunnelHandle, TunnelRole, accept_websocket, echo::check_echo};
 
 use super::{TEST_TIMEOUT, TestSite};
 
@@ -85,7 +85,7 @@ impl FakeGateway {
         let inner = Arc::new(FakeGatewayInner { site, group, state: Mutex::default(), tunnels: tunnels_tx });
         let routes = Routes::new(EnrollmentServer::new(Enrollment(inner.clone()))).into_axum_router();
         let app = Router::new()
-            .route(upgrade::PATH, get(handle_tunnel_upgrade))
+            .route(accept_websocket::PATH, get(handle_tunnel_upgrade))
             .with_state(inner.clone())
             .merge(routes);
         tokio::spawn(accept_loop(listener, TlsAcceptor::from(tls), app));
@@ -162,7 +162,7 @@ async fn handle_tunnel_upgrade(State(inner): State<Arc<FakeGatewayInner>>, mut r
     if inner.state.lock().revoked {
         return rejection(403, "revoked", "agent was revoked");
     }
-    let (response, upgrading) = match upgrade::upgrade(&mut request) {
+    let (response, upgrading) = match accept_websocket::upgrade(&mut request) {
         Ok(upgrade_parts) => upgrade_parts,
         Err(error) => return rejection(400, "invalid_upgrade", &error.to_string()),
     };

@@ -10,7 +10,7 @@ use crate::{
     config::GatewayUrl,
     enrollment_client::{error_chain, is_proxy_rejection},
     gateway_tls,
-    tunnel_verification::TunnelVerification,
+    tunnel_verified_flag::TunnelVerification,
 };
 
 /// The HTTP status with which a gateway reports a missing client certificate.

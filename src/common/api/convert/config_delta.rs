@@ -9,8 +9,9 @@ use prost::Message;
 use warren_core::{config::MAX_RESOURCES, id::Name};
 
 use super::{
-    ConvertError, Snapshot, SnapshotResource, read_resource,
-    snapshot::{MAX_DOCUMENT_LEN, decode_with_config, truncate_message},
+    ConvertError, Snapshot, SnapshotResource,
+    group_view_snapshot::{MAX_DOCUMENT_LEN, decode_with_config, truncate_message},
+    read_resource,
 };
 use crate::v1;
 

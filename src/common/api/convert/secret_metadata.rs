@@ -3,7 +3,7 @@
 use prost::Message;
 use warren_core::{
     id::Name,
-    sealed_secret::SealedSecret,
+    sealed_secret_format::SealedSecret,
     secret_policy::{MAX_POLICY_JSON_LEN, MAX_POLICY_LIST_LEN, SecretPolicy},
     state::StoredSecret,
 };

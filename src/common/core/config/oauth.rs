@@ -34,7 +34,7 @@ impl FromStr for TokenUrl {
     type Err = TokenUrlError;
 
     fn from_str(text: &str) -> Result<Self, TokenUrlError> {
-        let invalid = || TokenUrlError(crate::text::redact_address(text));
+        let invalid = || TokenUrlError(crate::message_formatting::redact_address(text));
         let (scheme, rest) = text.split_once("://").ok_or_else(invalid)?;
         let (is_tls, port) = match scheme {
             "https" => (true, 443),

@@ -162,4 +162,4 @@ impl FromStr for ResourceType {
     }
 }
 
-crate::text::serde_as_text!(ResourceType);
+crate::message_formatting::serde_as_text!(ResourceType);

@@ -230,4 +230,4 @@ impl FromStr for RequestId {
     }
 }
 
-crate::text::serde_as_text!(RequestId);
+crate::message_formatting::serde_as_text!(RequestId);

@@ -31,7 +31,7 @@ pub enum DialError {
     /// The outbound proxy failed or refused to connect.
     #[error(transparent)]
     Proxy(#[from] ProxyError),
-    #[error("{step} timed out after {}", warren_core::text::display_duration(*after))]
+    #[error("{step} timed out after {}", warren_core::message_formatting::display_duration(*after))]
     Timeout { step: &'static str, after: Duration },
     #[error("TLS handshake with {host} failed: {failure}")]
     Tls {

@@ -22,7 +22,7 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 use super::{
     client_cert::ClientCertificate,
     error::{TargetTlsError, describe_tls_error},
-    policy_verifier::PolicyVerifier,
+    secret_policy_verifier::PolicyVerifier,
     stream::TlsStream,
     system_roots::current_system_roots,
     verify::{CertVerification, verifier, webpki_verifier},

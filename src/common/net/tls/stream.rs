@@ -34,8 +34,8 @@ mod embedded_handshake;
 mod plaintext;
 mod record_codec;
 mod record_layer;
+mod retained_buffer_limit;
 mod rustls_records;
-mod shared_buffers;
 #[cfg(test)]
 mod tests;
 
@@ -43,7 +43,7 @@ use ciphertext_buffer::CiphertextBuffer;
 pub use embedded_handshake::EmbeddedHandshake;
 use plaintext::PlaintextQueue;
 use record_codec::{RecordCodec, TlsProgress};
-use shared_buffers::SharedBuffers;
+use retained_buffer_limit::SharedBuffers;
 
 /// Maximum size of one socket read, in bytes.
 const MAX_READ_SIZE: usize = 256 * 1024;

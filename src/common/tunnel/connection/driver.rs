@@ -13,13 +13,13 @@ use tokio::{
     time::{Instant, Sleep, sleep_until},
 };
 use tracing::{debug, trace, warn};
-use warren_core::text::error_chain;
+use warren_core::message_formatting::error_chain;
 use warren_net::tls::TlsStream;
 
 use super::{
     TunnelClosed, TunnelSignals,
     bundle_state::{BundleState, DeferredActions, SharedBundle, now},
-    transport::{ReadOutcome, Transport},
+    websocket_io::{ReadOutcome, Transport},
 };
 use crate::{
     frame::{CloseReason, Frame},

@@ -70,7 +70,7 @@ pub(super) async fn handshake<S: AsyncRead + AsyncWrite + Unpin>(
         Ok(Err(close_reason)) => Err(close_reason),
         Err(_) => Err(connection_lost_error(format!(
             "handshake timed out after {}",
-            warren_core::text::display_duration(hello_timeout)
+            warren_core::message_formatting::display_duration(hello_timeout)
         ))),
     }
 }
@@ -109,7 +109,7 @@ async fn exchange_hellos<S: AsyncRead + AsyncWrite + Unpin>(
         }
         let read = poll_fn(|cx| wire.poll_read(cx, frames)).await;
         read_result = match read {
-            Ok(Ok(super::transport::ReadOutcome::Eof)) => {
+            Ok(Ok(super::websocket_io::ReadOutcome::Eof)) => {
                 return Err(connection_lost_error("the peer closed the connection".to_owned()));
             }
             Ok(read_result) => read_result,

@@ -17,9 +17,9 @@ use warren_net::{
 use super::*;
 use crate::{
     Budget, Config, Hello, TunnelRole,
+    accept_websocket::upgrade,
     echo::{check_echo, serve_echo},
     run,
-    upgrade::upgrade,
 };
 
 /// A CA that issues test certificates.

@@ -11,7 +11,7 @@ use super::{
     CloseReason, Frame, HEADER_LEN, MAX_CALLER_ADDRESS_LEN, MAX_DATA_LEN, MAX_NAME_LEN, OpenRequest,
     OpenResult, ResetReason, ResumeResult, SessionKind,
     codes::{FrameType, SKIPPABLE},
-    fields::{Extensions, FieldReader},
+    field_reader::{Extensions, FieldReader},
 };
 
 /// Maximum payload of a non-data frame, in bytes. This release needs about 500, and the rest is for later

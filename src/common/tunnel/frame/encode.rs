@@ -4,7 +4,7 @@ use bytes::{BufMut, BytesMut};
 
 use super::{
     Frame, HEADER_LEN, MAX_CALLER_ADDRESS_LEN, MAX_CALLER_NAME_LEN, MAX_DETAIL_LEN, MAX_NAME_LEN,
-    OpenRequest, ResumePoint, codes::FrameType, extension,
+    OpenRequest, ResumePoint, codes::FrameType, extension_type_codes,
 };
 
 /// Appends one frame to `out`. Overlong text is truncated at a character boundary, so encoding cannot fail.
@@ -106,14 +106,14 @@ fn put_open(out: &mut BytesMut, request: &OpenRequest) {
     }
     if !request.caller_name.is_empty() {
         let name = truncate_utf8(&request.caller_name, MAX_CALLER_NAME_LEN);
-        put_extension(out, extension::CALLER_NAME, name.as_bytes());
+        put_extension(out, extension_type_codes::CALLER_NAME, name.as_bytes());
     }
     put_preface(out, request.preface);
 }
 
 fn put_preface(out: &mut BytesMut, preface: u16) {
     if preface > 0 {
-        put_extension(out, extension::PREFACE, &preface.to_be_bytes());
+        put_extension(out, extension_type_codes::PREFACE, &preface.to_be_bytes());
     }
 }
 

@@ -22,20 +22,20 @@ use std::{
 };
 
 use bytes::Bytes;
-use warren_core::text::display_duration;
+use warren_core::message_formatting::display_duration;
 
 use super::{Config, Liveness, ProtocolError, SessionIdHasher, Tunnel, TunnelEvent, TunnelRole};
 use crate::frame::{CloseReason, Frame, ResetReason};
 
-mod abandoned;
+mod abandoned_tunnels;
 mod migration;
 mod operations;
 mod parked;
-mod recent_sessions;
+mod recent_session_ids;
 
-use abandoned::AbandonedTunnels;
+use abandoned_tunnels::AbandonedTunnels;
 use parked::ParkedSessions;
-use recent_sessions::RecentSessions;
+use recent_session_ids::RecentSessions;
 
 /// Identifies a tunnel within its bundle. Keys are never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

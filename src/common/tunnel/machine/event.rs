@@ -66,7 +66,7 @@ pub enum ProtocolError {
     ResumedInPlace { session: u64 },
     #[error("protocol violation in session {session}")]
     Session { session: u64, source: SessionViolation },
-    #[error("reset flood: {count} pending sessions were reset within {}", warren_core::text::display_duration(*window))]
+    #[error("reset flood: {count} pending sessions were reset within {}", warren_core::message_formatting::display_duration(*window))]
     ResetFlood { count: u32, window: Duration },
     #[error("the peer is not reading responses ({count} queued)")]
     ControlQueueFull { count: usize },

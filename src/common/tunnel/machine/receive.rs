@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use warren_core::text::error_chain;
+use warren_core::message_formatting::error_chain;
 
 use super::{
     BundleEvent, Lane, ProtocolError, SessionEntry, SessionPhase, Tunnel, TunnelEvent, TunnelPhase,

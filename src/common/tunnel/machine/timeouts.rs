@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use warren_core::text::display_duration;
+use warren_core::message_formatting::display_duration;
 
 use super::{CreditDue, Liveness, Tunnel, TunnelEvent, TunnelPhase};
 use crate::frame::{CloseReason, Frame, OpenResult, ResetReason, SessionKind};

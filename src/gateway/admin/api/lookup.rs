@@ -10,7 +10,7 @@ use warren_proxy::view_store;
 use super::ScopedApi;
 use crate::error::Problem;
 
-mod scoped_name;
+mod resolve_in_scope;
 
 impl ScopedApi {
     pub(crate) async fn find_customer(&self, text: &str) -> Result<CustomerRecord, Problem> {
@@ -39,7 +39,8 @@ impl ScopedApi {
     /// name a customer's group as `CUSTOMER/NAME`, so that a repeated request cannot delete another
     /// customer's group with the same name.
     pub(crate) async fn find_group_by_scoped_name(&self, text: &str) -> Result<GroupRecord, Problem> {
-        let group = scoped_name::find_by_scoped_name(self.store.groups().await?, text, self.store.scope())?;
+        let group =
+            resolve_in_scope::find_by_scoped_name(self.store.groups().await?, text, self.store.scope())?;
         self.find_group(&group.id.to_string()).await
     }
 
@@ -106,16 +107,18 @@ impl ScopedApi {
         Ok((token, group))
     }
 
-    /// Finds a caller by ID or scoped name. See [`scoped_name::find_by_scoped_name`].
+    /// Finds a caller by ID or scoped name. See [`resolve_in_scope::find_by_scoped_name`].
     pub(crate) async fn find_caller(&self, text: &str) -> Result<CallerRecord, Problem> {
-        let caller = scoped_name::find_by_scoped_name(self.store.callers().await?, text, self.store.scope())?;
+        let caller =
+            resolve_in_scope::find_by_scoped_name(self.store.callers().await?, text, self.store.scope())?;
         self.audit.set_scope(caller.scope.clone());
         Ok(caller)
     }
 
-    /// Finds a user by ID or scoped name. See [`scoped_name::find_by_scoped_name`].
+    /// Finds a user by ID or scoped name. See [`resolve_in_scope::find_by_scoped_name`].
     pub(crate) async fn find_user(&self, text: &str) -> Result<UserRecord, Problem> {
-        let user = scoped_name::find_by_scoped_name(self.store.users().await?, text, self.store.scope())?;
+        let user =
+            resolve_in_scope::find_by_scoped_name(self.store.users().await?, text, self.store.scope())?;
         self.audit.set_scope(user.scope.clone());
         Ok(user)
     }

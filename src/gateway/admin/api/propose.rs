@@ -95,7 +95,7 @@ impl ScopedApi {
                 tracing::warn!(group = %group.id, error, "failed to save group state, so peer gateways may briefly be out of date");
             }
         }
-        self.audit.record_line(warren_store::audit::revision_line(revision));
+        self.audit.record_line(warren_store::audit_writer::revision_line(revision));
         if let (Some(before), Some(after)) = (before, view()) {
             config_diff(&before, &after, revision).into_iter().for_each(|line| self.audit.record_line(line));
         }

@@ -21,7 +21,7 @@ use warren_tunnel::CloseReason;
 
 use super::{AdminServices, RpcResult};
 use crate::{
-    api::{ScopedApi, status::GroupOverview},
+    api::{ScopedApi, group_agent_status::GroupOverview},
     auth::Actor,
     error::Problem,
     peers::forward::{self, FanoutContext},

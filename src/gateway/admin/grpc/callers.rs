@@ -25,9 +25,8 @@ use warren_store::{CallerRecord, Creator, GroupRecord, ResourceGrant, Scope, clo
 use super::{AdminServices, RpcResult};
 use crate::{
     api::{
-        ScopedApi,
-        issued_credentials::{creator_name, describe_expiry},
-        pagination,
+        ScopedApi, pagination,
+        revoke_issued_credentials::{creator_name, describe_expiry},
     },
     auth::Actor,
     error::Problem,

@@ -12,7 +12,7 @@ use warren_tunnel::CloseReason;
 
 use super::{AdminServices, RpcResult, resources};
 use crate::{
-    api::{ScopedApi, status::GroupOverview},
+    api::{ScopedApi, group_agent_status::GroupOverview},
     error::Problem,
     peers::forward::FanoutContext,
     validate,

@@ -18,8 +18,8 @@ use warren_api::{
 use warren_core::{
     config::{Resource, spec::ResourceSpec},
     id::{AgentId, Name},
+    message_formatting::redact_address,
     state::HealthState,
-    text::redact_address,
 };
 use warren_store::GroupRecord;
 
@@ -27,8 +27,8 @@ use super::{AdminServices, RpcResult};
 use crate::{
     api::{
         ScopedApi,
+        group_agent_status::{GroupOverview, NO_AGENTS},
         pagination::{self, count_u32, group_label_sort_key},
-        status::{GroupOverview, NO_AGENTS},
     },
     auth::Actor,
     error::Problem,

@@ -8,7 +8,7 @@ use warren_api::{
         Secret, SecretInfo, SetSecret, SetSecretRequest, change_request::Command, secrets_server::Secrets,
     },
 };
-use warren_core::{id::Name, sealed_secret::SealedSecret};
+use warren_core::{id::Name, sealed_secret_format::SealedSecret};
 use warren_identity::SitePublicKey;
 use warren_store::GroupRecord;
 

@@ -13,7 +13,7 @@ use warren_api::{
         tokens_server::Tokens,
     },
 };
-use warren_core::{id::TokenId, text::error_chain};
+use warren_core::{id::TokenId, message_formatting::error_chain};
 use warren_identity::TokenClaims;
 use warren_store::{
     Creator, GroupRecord, TokenRecord,
@@ -22,7 +22,7 @@ use warren_store::{
 
 use super::{AdminServices, RpcResult};
 use crate::{
-    api::{ScopedApi, issued_credentials::creator_name, pagination},
+    api::{ScopedApi, pagination, revoke_issued_credentials::creator_name},
     auth::Actor,
     error::Problem,
     validate,

@@ -20,9 +20,8 @@ use warren_store::{Creator, Scope, UserRecord, UserRole, UserToken, clock::now_s
 use super::{AdminServices, RpcResult};
 use crate::{
     api::{
-        ScopedApi,
-        issued_credentials::{creator_name, describe_expiry},
-        pagination,
+        ScopedApi, pagination,
+        revoke_issued_credentials::{creator_name, describe_expiry},
     },
     auth::{self, Actor},
     error::Problem,

@@ -18,7 +18,7 @@ use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
     time::{sleep, timeout},
 };
-use warren_core::{preauth_admission::client_source_address, rate_limit::RateLimit};
+use warren_core::{keyed_rate_limit::RateLimit, preauth_admission::client_source_address};
 use warren_net::preauth_pool::Pool;
 
 use super::{

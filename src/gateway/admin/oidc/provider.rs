@@ -15,12 +15,12 @@ use tracing::warn;
 use warren_gateway_config::config::OidcConfig;
 use warren_identity::{
     IdTokenError, Jwks,
-    id_token::{Claims, ExpectedClaims},
+    oidc_token_validation::{Claims, ExpectedClaims},
 };
 
 use super::{
     attempt::SignInAttempt,
-    claims,
+    claim_mapping,
     error::SignInError,
     provider_request::{ProviderRequest, fetch_json, send},
 };
@@ -208,7 +208,8 @@ impl OidcClient {
         tokens: &Value,
     ) -> Claims {
         let has_names = ["email", "preferred_username"].iter().any(|name| claims.contains_key(*name));
-        let has_all = self.config.roles.iter().all(|rule| claims::find_claim(&claims, &rule.claim).is_some());
+        let has_all =
+            self.config.roles.iter().all(|rule| claim_mapping::find_claim(&claims, &rule.claim).is_some());
         let (Some(url), Some(token)) = (&endpoints.userinfo_endpoint, tokens["access_token"].as_str()) else {
             return claims;
         };
@@ -227,7 +228,7 @@ impl OidcClient {
         };
         // The response must describe the same user (OpenID Connect Core 1.0, section 5.3.2).
         if userinfo.get("sub") == claims.get("sub") {
-            claims::merge_userinfo(&mut claims, userinfo);
+            claim_mapping::merge_userinfo(&mut claims, userinfo);
         }
         claims
     }

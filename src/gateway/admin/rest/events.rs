@@ -35,9 +35,9 @@ use warren_proxy::client_info::ClientInfo;
 
 use crate::{auth, error::Problem, preauth_limits::ApiState};
 
-mod limits;
+mod stream_throttle;
 
-use limits::{StreamLimiter, StreamPermit};
+use stream_throttle::{StreamLimiter, StreamPermit};
 
 pub(super) const PATH: &str = "/v1/events";
 pub(super) const WATCH_PARAM: &str = "watch";

@@ -8,9 +8,9 @@ use std::{
 use rand::Rng;
 use tracing::info;
 use warren_core::id::{Name, UserId};
-use warren_identity::{bearer_secret, keyfile};
+use warren_identity::{bearer_secret, owner_only_file};
 use warren_store::{
-    Scope, Store, StoreError, StoreLocation, UserRecord, UserRole, UserToken, audit, clock::now_s,
+    Scope, Store, StoreError, StoreLocation, UserRecord, UserRole, UserToken, audit_writer, clock::now_s,
 };
 
 use super::{SetupError, ca_rotation::LOCAL_ADMIN_ACTOR};
@@ -61,7 +61,7 @@ pub async fn reset_admin_token(config: &GatewayConfig) -> Result<PathBuf, SetupE
     let token_path = config.data_dir.join(TOKEN_FILE);
     let user = new_admin_record(write_new_token(&token_path)?);
     store.users().upsert(&user).await?;
-    audit::write(&store, LOCAL_ADMIN_ACTOR, "users.reset-token", ADMIN_NAME, "ok").await;
+    audit_writer::write(&store, LOCAL_ADMIN_ACTOR, "users.reset-token", ADMIN_NAME, "ok").await;
     store.close().await;
     Ok(token_path)
 }
@@ -69,7 +69,7 @@ pub async fn reset_admin_token(config: &GatewayConfig) -> Result<PathBuf, SetupE
 /// Generates a token, writes it to `path` and returns its hash.
 fn write_new_token(path: &Path) -> Result<[u8; 32], SetupError> {
     let token = bearer_secret::generate_secret();
-    keyfile::write_private(path, format!("{token}\n").as_bytes()).map_err(SetupError::AdminToken)?;
+    owner_only_file::write_private(path, format!("{token}\n").as_bytes()).map_err(SetupError::AdminToken)?;
     Ok(bearer_secret::hash_secret(&token))
 }
 

@@ -4,7 +4,7 @@ use std::time::SystemTime;
 
 use tracing::info;
 use warren_core::id::{AgentId, GroupId, Name};
-use warren_store::{AgentRecord, Store, audit, clock::now_s};
+use warren_store::{AgentRecord, Store, audit_writer, clock::now_s};
 
 use super::{
     SetupError,
@@ -134,7 +134,7 @@ async fn run_rotation_command(
         return Err(SetupError::ConcurrentUpdate);
     }
     let audit_subject = if command == (RotationCommand::Finish { force: true }) { "forced" } else { "" };
-    audit::write(store, LOCAL_ADMIN_ACTOR, action, audit_subject, "ok").await;
+    audit_writer::write(store, LOCAL_ADMIN_ACTOR, action, audit_subject, "ok").await;
     RotationStatus::load(store, &updated).await
 }
 

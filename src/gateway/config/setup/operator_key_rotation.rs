@@ -6,7 +6,7 @@
 use std::path::Path;
 
 use warren_identity::{OperatorKey, TokenKey};
-use warren_store::{Store, audit};
+use warren_store::{Store, audit_writer};
 
 use super::{
     SetupError, TOKEN_KEY_SETTING,
@@ -99,7 +99,7 @@ async fn update_secrets(
             return Err(SetupError::ConcurrentUpdate);
         }
     }
-    audit::write(&store, LOCAL_ADMIN_ACTOR, action, key, "ok").await;
+    audit_writer::write(&store, LOCAL_ADMIN_ACTOR, action, key, "ok").await;
     store.close().await;
     Ok(())
 }

@@ -14,7 +14,7 @@ use tracing::debug;
 use warren_core::config::Protocol;
 use warren_net::tls::TlsStream;
 use warren_protocols::stream::ProxyStream;
-use warren_tunnel::upgrade::PendingUpgrade;
+use warren_tunnel::accept_websocket::PendingUpgrade;
 
 use super::{CallerError, Callers, Principal};
 use crate::dispatch::SessionPurpose;

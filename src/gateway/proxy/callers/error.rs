@@ -10,9 +10,9 @@ use warren_protocols::{
     s3::SignatureError,
 };
 use warren_store::StoreError;
-use warren_tunnel::upgrade::UpgradeError;
+use warren_tunnel::accept_websocket::UpgradeError;
 
-use crate::{sessions::SessionFailure, tunnel_lifecycle::rejection_response};
+use crate::{sessions::SessionFailure, tunnel_handshake_drain::rejection_response};
 
 #[derive(Debug, Error)]
 pub(super) enum CallerError {

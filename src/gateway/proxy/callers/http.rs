@@ -47,23 +47,23 @@ use warren_protocols::{
 use super::{CallerError, CallerServices, Principal, revocation::RevocationSignal};
 use crate::{
     dispatch::SOURCE_DENIED_DETAIL, metrics::count_rejected_request, sessions::ResourceKey,
-    tunnel_lifecycle::rejection_response,
+    tunnel_handshake_drain::rejection_response,
 };
 
+mod agent_request;
 mod browser;
-mod commands;
-mod downstream;
+mod command_outcome;
+mod disconnect_monitor;
+mod draining_body;
 mod pool;
-mod request_body;
+mod preauthenticated;
 mod response_body;
 mod s3;
 mod token;
-mod tunneled;
-mod upstream;
 
-use downstream::{DownstreamStream, GracefulClose};
+use disconnect_monitor::{DownstreamStream, GracefulClose};
+use draining_body::DrainingBody;
 use pool::HttpSessionPool;
-use request_body::DrainingBody;
 use token::PresentedToken;
 
 /// Maximum number of concurrent connections, in addition to the unauthenticated ones.

@@ -14,25 +14,25 @@ use parking_lot::Mutex;
 use rustls::ServerConfig;
 use tokio::{io::AsyncWriteExt, time::timeout};
 use tracing::debug;
-use warren_core::{config::LoginProtocol, rate_limit::RateLimit};
+use warren_core::{config::LoginProtocol, keyed_rate_limit::RateLimit};
 use warren_net::{preauth_pool::Ticket, tls::TlsStream};
 use warren_protocols::{
     frontend::{AgentSession, ClientConnection, Established, Frontend, HandshakeError, LOGIN_TIMEOUT},
     frontend_for,
     stream::{DynStream, ProxyStream},
 };
-use warren_tunnel::{IncomingSession, upgrade::PendingUpgrade};
+use warren_tunnel::{IncomingSession, accept_websocket::PendingUpgrade};
 
 use super::{CallerServices, revocation::ResourceAccess};
 use crate::{metrics::count_rejected_request, sessions::ResourceKey};
 
-mod caller;
-mod context;
+mod authorized_caller;
+mod frontend_context;
 mod greeting_cache;
 mod preconnect;
 
-use caller::LoginCaller;
-use context::ConnectionContext;
+use authorized_caller::LoginCaller;
+use frontend_context::ConnectionContext;
 use greeting_cache::GreetingCache;
 use preconnect::Preconnector;
 

@@ -8,8 +8,8 @@ use std::{net::IpAddr, sync::Arc};
 use serde::Serialize;
 use warren_core::{
     config::{Protocol, Resource},
-    domain::{Domain, HostLabel},
     id::{GroupId, Name},
+    resource_hostname::{Domain, HostLabel},
 };
 
 use super::{

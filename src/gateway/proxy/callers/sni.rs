@@ -27,7 +27,7 @@ use super::Callers;
 use crate::{
     dispatch::{CallerInfo, SessionPurpose},
     sessions::ResourceKey,
-    tunnel_lifecycle::rejection_response,
+    tunnel_handshake_drain::rejection_response,
 };
 
 /// A resource that a client has selected by SNI.

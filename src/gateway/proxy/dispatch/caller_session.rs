@@ -18,8 +18,8 @@ use warren_tunnel::{
 
 use super::{
     DispatchError, Dispatcher, DispatcherInner, EarlyDataSource, NO_PREFACE, OpenedSession, PendingStream,
-    ReusableSession, SessionOpenOptions, SessionSlot, cancel_keys::CancelKeyGuard, limits::SessionPermit,
-    session_outcome_of_splice,
+    ReusableSession, SessionOpenOptions, SessionSlot, cancel_keys::CancelKeyGuard,
+    group_source_limits::SessionPermit, session_outcome_of_splice,
 };
 use crate::sessions::{ResourceKey, SessionFailure, SessionOutcome, SessionRecorder};
 

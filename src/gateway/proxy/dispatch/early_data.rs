@@ -7,7 +7,7 @@ use socket2::SockRef;
 use tokio::{io::Interest, net::TcpStream};
 use warren_tunnel::IncomingSession;
 
-use super::pending_stream::PendingStream;
+use super::early_write_stream::PendingStream;
 
 /// Maximum amount of buffered early data, in bytes. Further bytes wait in the caller's socket.
 pub(super) const MAX_EARLY_DATA_BYTES: usize = 64 << 10;

@@ -15,7 +15,7 @@ use tokio::{
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tracing::{debug, info, warn};
-use warren_core::{backoff::Backoff, id::GatewayId, text::error_chain};
+use warren_core::{backoff::Backoff, id::GatewayId, message_formatting::error_chain};
 use warren_identity::ca::gateway_server_name;
 use warren_net::{dial::Direct, tls::TlsStream};
 use warren_store::{Store, StoreError};
@@ -25,7 +25,7 @@ use warren_tunnel::{
 };
 
 use super::PeerGateways;
-use crate::tunnel_lifecycle;
+use crate::tunnel_handshake_drain;
 
 /// How often the list of gateways is read if the store sends no notification.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -204,13 +204,13 @@ impl PeerGateways {
     /// reset.
     pub async fn drain(&self, deadline: Duration) -> usize {
         match self.inner.bundles.get() {
-            Some(bundles) => tunnel_lifecycle::drain_tunnels(bundles, &self.tunnels(), deadline).await,
+            Some(bundles) => tunnel_handshake_drain::drain_tunnels(bundles, &self.tunnels(), deadline).await,
             None => 0,
         }
     }
 
     /// Closes all outbound peer tunnels.
     pub fn close(&self) {
-        tunnel_lifecycle::close_tunnels(&self.tunnels());
+        tunnel_handshake_drain::close_tunnels(&self.tunnels());
     }
 }

@@ -56,7 +56,7 @@ impl Registry {
             DrillMode::Drain => "drain",
             DrillMode::Disconnect => "disconnect",
         };
-        info!(%group, %agent, mode = label, duration = %warren_core::text::display_duration(duration), "drill started");
+        info!(%group, %agent, mode = label, duration = %warren_core::message_formatting::display_duration(duration), "drill started");
         if mode == DrillMode::Disconnect {
             entry.close_tunnels(Some(agent), CloseReason::ConnectionLost);
         }

@@ -13,7 +13,7 @@ use warren_core::{
     },
 };
 
-use super::{AgentObservation, GroupObservation, observation::count_u32};
+use super::{AgentObservation, GroupObservation, state_copies::count_u32};
 
 /// How long an evaluation may be reused, in milliseconds. The gateway evaluates each group once a second.
 const MAX_EVALUATION_AGE_MS: u64 = 2_000;

@@ -13,8 +13,8 @@ use warren_gateway_config::config::AccessLogTarget;
 
 use super::{
     SessionOutcome,
-    active::ActiveSession,
     appender::{LineAppender, LogRotation},
+    live_record::ActiveSession,
 };
 use crate::metrics::{LogWriteResult, count_access_log_entries};
 

@@ -10,8 +10,8 @@ use std::{
 
 use warren_core::{
     id::{GroupId, Name},
+    keyed_rate_limit::RateLimit,
     preauth_admission::client_source_address,
-    rate_limit::RateLimit,
 };
 
 use super::{ResourceKey, SessionFailure, SessionLog, SessionOutcome, SessionRecord};

@@ -6,7 +6,7 @@ use sqlx::{
     Sqlite, SqlitePool,
     sqlite::{SqliteConnectOptions, SqliteJournalMode, SqliteSynchronous},
 };
-use warren_identity::keyfile;
+use warren_identity::owner_only_file;
 
 use super::{ACQUIRE_TIMEOUT, pool_options};
 
@@ -15,10 +15,10 @@ const MAX_CONNECTIONS: u32 = 4;
 const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Opens or creates the file with mode 0600. A commit is durable only after
-/// [`Wal::sync`](super::group_commit::Wal::sync) returns.
+/// [`Wal::sync`](super::batched_fsync::Wal::sync) returns.
 pub(crate) async fn open(path: &Path) -> sqlx::Result<SqlitePool> {
     // SQLite copies the main file's mode to its `-wal` and `-shm` files, so create that file first.
-    keyfile::create_private(path, b"").map_err(|error| sqlx::Error::Configuration(error.into()))?;
+    owner_only_file::create_private(path, b"").map_err(|error| sqlx::Error::Configuration(error.into()))?;
     let options = SqliteConnectOptions::new()
         .filename(path)
         .journal_mode(SqliteJournalMode::Wal)

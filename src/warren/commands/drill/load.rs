@@ -16,7 +16,7 @@ use warren_tunnel::{ResetReason, SessionStream};
 
 use super::{
     impact::ClientImpact,
-    targets::{DrillTarget, DrillTargets},
+    resource_selection::{DrillTarget, DrillTargets},
 };
 use crate::commands::connect::tunnel::{ClientTunnel, describe_open_error};
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde::Serialize;
 use warren_api::v1;
 
-use super::{DrillArgs, impact::ClientImpact, targets::DrillTargets};
+use super::{DrillArgs, impact::ClientImpact, resource_selection::DrillTargets};
 use crate::{
     output::{TextPage, View},
     views::ceil_millis,

@@ -119,7 +119,9 @@ impl WindowsStepExecutor<'_> {
                 fs::copy(from, to)?;
                 Ok(())
             }
-            WindowsStep::Write(path, content) => Ok(warren_identity::keyfile::write_private(path, content)?),
+            WindowsStep::Write(path, content) => {
+                Ok(warren_identity::owner_only_file::write_private(path, content)?)
+            }
             WindowsStep::Register => manager::register(paths),
             WindowsStep::Start => {
                 ignore_not_found(fs::remove_file(paths.ready_file()))?;

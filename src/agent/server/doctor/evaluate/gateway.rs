@@ -17,7 +17,7 @@ use warren_tunnel::dial::GatewayResponse;
 use super::format_duration;
 use crate::{
     config::GatewayUrl,
-    doctor::check::{CheckKind, CheckResult},
+    doctor::check_result::{CheckKind, CheckResult},
     enrollment_client::error_chain,
     gateway_tls,
 };

@@ -8,7 +8,7 @@ use warren_identity::Validity;
 use super::format_duration;
 use crate::{
     doctor::{
-        check::{CheckKind, CheckResult},
+        check_result::{CheckKind, CheckResult},
         unix_seconds,
     },
     enroll::EnrollError,

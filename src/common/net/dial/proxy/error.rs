@@ -43,7 +43,7 @@ pub enum ProxyFailure {
     Closed,
     #[error("dropped the connection")]
     Broken,
-    #[error("did not respond within {}", warren_core::text::display_duration(*after))]
+    #[error("did not respond within {}", warren_core::message_formatting::display_duration(*after))]
     Timeout { after: Duration },
     /// The destination's host name cannot be encoded in a proxy request.
     #[error("cannot be used for {destination}: the hostname is not valid in a proxy request")]

@@ -262,11 +262,11 @@ async fn retained_chunks_pin_a_bounded_number_of_buffers() {
         chunks[0].split_to(4_096).freeze()
     };
     let mut retained = Vec::new();
-    for _ in 0..10 * shared_buffers::MAX_SHARED_BUFFERS {
+    for _ in 0..10 * retained_buffer_limit::MAX_SHARED_BUFFERS {
         retained.push(transfer(&mut server).await);
     }
     assert!(
-        (shared_buffers::MAX_SHARED_BUFFERS..=shared_buffers::MAX_SHARED_BUFFERS + 1)
+        (retained_buffer_limit::MAX_SHARED_BUFFERS..=retained_buffer_limit::MAX_SHARED_BUFFERS + 1)
             .contains(&server.shared_buffers.count()),
         "{}",
         server.shared_buffers.count()

@@ -2,7 +2,7 @@
 
 use tonic::Code;
 use warren_api::v1::{AgentLog, GetAgentLogRequest, LogRequest};
-use warren_core::text::truncate;
+use warren_core::message_formatting::truncate;
 
 use crate::{api::ScopedApi, error::Problem};
 

@@ -13,8 +13,8 @@ use warren_store::{GroupRecord, clock::now_ms};
 use crate::{
     api::{
         ScopedApi,
+        group_agent_status::{GroupOverview, group_health_to_proto},
         pagination::{self, count_u32},
-        status::{GroupOverview, group_health_to_proto},
     },
     error::Problem,
     peers::forward::FanoutContext,

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use warren_api::v1::{ProbeResult, TestResourceRequest, TestResourceResponse};
-use warren_core::{id::Name, text::truncate};
+use warren_core::{id::Name, message_formatting::truncate};
 
 use crate::{api::ScopedApi, error::Problem};
 

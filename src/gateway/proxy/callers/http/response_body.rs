@@ -17,7 +17,7 @@ use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 use warren_tunnel::ResetReason;
 
-use super::{commands, upstream::wait_for_revocation};
+use super::{agent_request::wait_for_revocation, command_outcome};
 use crate::{
     callers::revocation::RevocationSignal,
     dispatch::{RequestSession, TOKEN_INVALID_DETAIL},
@@ -136,7 +136,7 @@ impl Body for StreamedBody {
         self.stall_detector.record_poll(polled.is_ready());
         match ready!(polled) {
             Some(Ok(frame)) if self.is_command && frame.is_trailers() => {
-                let result = frame.trailers_ref().and_then(commands::command_result);
+                let result = frame.trailers_ref().and_then(command_outcome::command_result);
                 self.end_session(SessionOutcome::Closed, result.unwrap_or_default());
                 Poll::Ready(None)
             }

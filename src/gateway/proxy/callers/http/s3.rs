@@ -11,7 +11,7 @@ use warren_core::id::Name;
 use warren_identity::s3_access_key::token_hash_from_access_key_id;
 use warren_protocols::s3::{self, BUCKET_HEADER, REQUEST_ID, Signature};
 
-use super::{CallerError, HttpConnection, request_body::DrainingBody};
+use super::{CallerError, HttpConnection, draining_body::DrainingBody};
 
 /// The `Retry-After` value, in seconds. Without it, S3 clients use up their retries within a second.
 const RETRY_AFTER_S: u32 = 5;
@@ -93,7 +93,7 @@ pub(super) async fn to_s3_error(response: Response<Body>, path: &str) -> Respons
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tunnel_lifecycle::rejection_response;
+    use crate::tunnel_handshake_drain::rejection_response;
 
     #[tokio::test]
     async fn gateway_errors_become_s3_errors_and_agent_responses_are_unchanged() {

@@ -1,0 +1,323 @@
+//! The state that all tasks of the local member share, and the member's Raft status.
+
+use std::{
+    collections::BTreeSet,
+    fmt,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use openraft::ServerState;
+use parking_lot::Mutex;
+use tokio::{
+    sync::{RwLock, Semaphore, watch},
+    time::Instant,
+};
+use tokio_util::sync::CancellationToken;
+use warren_core::{id::AgentId, state::GroupState};
+
+use crate::{
+    disk_latency,
+    error::ProposeError,
+    options::{Options, RaftTiming, Tuning},
+    peer_pool::PeerPool,
+    peer_table::PeerTable,
+    peer_trust::PeerTrust,
+    raft_types::{Raft, RaftMembership, RaftMetrics, RaftNode, agent_id},
+    rpc_epoch_fence::FenceError,
+    store::{AppliedState, LogStore},
+};
+
+/// Maximum number of concurrent proposals. Further ones fail with [`ProposeError::Busy`].
+pub(crate) const MAX_PROPOSALS: usize = 256;
+
+pub(crate) struct LocalMember {
+    pub(crate) options: Options,
+    /// The address that this member advertises. Initially `options.peer_address`.
+    pub(crate) address: Mutex<String>,
+    pub(crate) timing: RaftTiming,
+    pub(crate) tuning: Tuning,
+    pub(crate) raft: Raft,
+    pub(crate) log: LogStore,
+    pub(crate) applied_state: watch::Receiver<AppliedState>,
+    pub(crate) pool: Arc<PeerPool>,
+    pub(crate) election_timer: ElectionTimer,
+    pub(crate) peers: PeerTable,
+    pub(crate) trust: Arc<PeerTrust>,
+    /// Held during a membership change, including the write of the member's record. Raft allows one change at
+    /// a time.
+    pub(crate) membership_lock: tokio::sync::Mutex<()>,
+    /// Lets a leadership transfer pause appends to the log. [`LocalMember::with_write_gate`] takes the read lock, and
+    /// the transfer takes the write lock.
+    pub(crate) write_gate: RwLock<()>,
+    pub(crate) proposal_permits: Semaphore,
+    /// Number of elections that this member has started.
+    pub(crate) elections_started: AtomicU64,
+    /// Set during a leadership transfer. The member then neither accepts proposals as leader nor campaigns.
+    pub(crate) transferring: AtomicBool,
+    /// Set before a planned shutdown. Peers do not transfer leadership to this member, and it campaigns only
+    /// if no other voter does.
+    pub(crate) shutting_down: AtomicBool,
+    pub(crate) stop: CancellationToken,
+}
+
+/// A member's role in the Raft group, taking recent contact with the leader or the quorum into account.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum RaftStatus {
+    /// The member has neither bootstrapped nor joined a group.
+    Uninitialized,
+    /// The member is the leader, and a quorum has acknowledged it recently.
+    Leader,
+    /// The member is the leader, but no quorum has acknowledged it recently.
+    LeaderWithoutQuorum,
+    Follower(AgentId),
+    /// The member has not heard from a leader recently, or an election is in progress.
+    Leaderless,
+    /// Raft has stopped, either permanently or until the disk has space. The string is the cause.
+    Stopped(String),
+}
+
+/// When this member last heard from the leader, and when its election timer was last reset.
+#[derive(Debug)]
+pub(crate) struct ElectionTimer(Mutex<TimerInstants>);
+
+#[derive(Debug, Clone, Copy)]
+struct TimerInstants {
+    heartbeat: Option<Instant>,
+    /// The timer is reset when this member hears from the leader, grants a vote or campaigns.
+    reset: Instant,
+}
+
+impl ElectionTimer {
+    pub(crate) fn new(now: Instant) -> Self {
+        Self(Mutex::new(TimerInstants { heartbeat: None, reset: now }))
+    }
+
+    pub(crate) fn record_heartbeat(&self, now: Instant) {
+        *self.0.lock() = TimerInstants { heartbeat: Some(now), reset: now };
+    }
+
+    pub(crate) fn reset(&self, now: Instant) {
+        self.0.lock().reset = now;
+    }
+
+    pub(crate) fn last_heartbeat(&self) -> Option<Instant> {
+        self.0.lock().heartbeat
+    }
+
+    pub(crate) fn last_reset(&self) -> Instant {
+        self.0.lock().reset
+    }
+}
+
+impl LocalMember {
+    pub(crate) fn me(&self) -> AgentId {
+        self.options.me
+    }
+
+    pub(crate) fn raft_node(&self) -> RaftNode {
+        let log_id = self.log.identity().log_id;
+        RaftNode { address: self.address(), name: self.options.name.clone(), log_id }
+    }
+
+    /// Returns the address that this member advertises to its peers.
+    pub(crate) fn address(&self) -> String {
+        self.address.lock().clone()
+    }
+
+    /// Returns why this member is fenced from its group, if it is.
+    pub(crate) fn fence_error(&self) -> Option<FenceError> {
+        let (agent, epoch) = (self.me(), self.log.identity().epoch);
+        self.log.superseded_by().map(|group| FenceError::StaleEpoch { agent, epoch, group })
+    }
+
+    pub(crate) fn metrics(&self) -> RaftMetrics {
+        self.raft.metrics().borrow().clone()
+    }
+
+    pub(crate) fn state(&self) -> Arc<GroupState> {
+        self.applied_state.borrow().state.clone()
+    }
+
+    pub(crate) fn membership(&self) -> RaftMembership {
+        RaftMembership::from_stored(&self.raft.metrics().borrow().membership_config)
+    }
+
+    pub(crate) fn status(&self) -> RaftStatus {
+        if let Some(fenced) = self.fence_error() {
+            return RaftStatus::Stopped(fenced.to_string());
+        }
+        // Raft does not notice that it is blocked on the disk.
+        if let Some(failure) = self.log.write_failure() {
+            return RaftStatus::Stopped(failure.to_string());
+        }
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow();
+        let contact_timeout = self.timing.contact_timeout().max(self.write_latency(&metrics) * 5);
+        let heartbeat = self.election_timer.last_heartbeat();
+        match status_from_metrics(&metrics, heartbeat, Instant::now(), contact_timeout) {
+            // Raft's metrics are not updated while it waits for a write.
+            RaftStatus::Leader if self.log.current_write_duration() > contact_timeout => {
+                RaftStatus::LeaderWithoutQuorum
+            }
+            // This member ignores a revoked leader.
+            RaftStatus::Follower(leader) if self.trust.is_revoked(leader) => RaftStatus::Leaderless,
+            status => status,
+        }
+    }
+
+    /// Returns how long after the leader's last heartbeat no other member can be elected (Raft thesis,
+    /// section 4.2.3). The lease is longer on slow disks, because a leader sends no heartbeats while it
+    /// writes.
+    pub(crate) fn leader_lease(&self) -> Duration {
+        self.timing.lease().max(self.write_latency(&self.raft.metrics().borrow()) * 3)
+    }
+
+    /// Returns the recent latency of this member's disk or, on the leader, of a write to a majority.
+    fn write_latency(&self, metrics: &RaftMetrics) -> Duration {
+        if metrics.state != ServerState::Leader {
+            return self.log.write_latency();
+        }
+        let voters: BTreeSet<_> = metrics.membership_config.voter_ids().filter_map(agent_id).collect();
+        let others = voters.iter().filter(|voter| **voter != self.me());
+        let others = others.map(|voter| self.pool.write_latency(*voter)).collect();
+        disk_latency::quorum_latency(self.log.write_latency(), others, voters.len() / 2 + 1)
+    }
+
+    /// Runs `work`, which appends to the log as leader. A leadership transfer waits for running writes and
+    /// blocks new ones.
+    pub(crate) async fn with_write_gate<T>(&self, work: impl Future<Output = T>) -> T {
+        let _guard = self.write_gate.read().await;
+        work.await
+    }
+
+    pub(crate) fn is_transferring_leadership(&self) -> bool {
+        self.transferring.load(Relaxed)
+    }
+
+    /// Returns whether this member is the leader with quorum or follows a live leader, so that its log is
+    /// current.
+    pub(crate) fn has_live_leader(&self) -> bool {
+        matches!(self.status(), RaftStatus::Leader | RaftStatus::Follower(_))
+    }
+
+    pub(crate) fn is_leader(&self) -> bool {
+        self.status() == RaftStatus::Leader
+    }
+
+    /// Returns the error for a proposal that failed because there is no leader. `sent` is whether the
+    /// proposal may already have been appended to a previous leader's log.
+    pub(crate) fn no_leader_error(&self, sent: bool) -> ProposeError {
+        let membership = self.membership();
+        let reachable = self.peers.count_responsive(&membership.voters, self.me());
+        leaderless_error(&membership, reachable, sent)
+    }
+
+    /// Returns the error for a leader that has lost quorum. Raft notices the loss before the pings do, so the
+    /// number of reachable voters is capped below a majority.
+    pub(crate) fn no_quorum_error(&self, sent: bool) -> ProposeError {
+        let membership = self.membership();
+        let reachable =
+            self.peers.count_responsive(&membership.voters, self.me()).min(membership.majority() - 1);
+        ProposeError::NoQuorum { voters: membership.voters.len(), reachable, sent }
+    }
+}
+
+fn leaderless_error(membership: &RaftMembership, reachable: usize, sent: bool) -> ProposeError {
+    if reachable < membership.majority() {
+        ProposeError::NoQuorum { voters: membership.voters.len(), reachable, sent }
+    } else if sent {
+        ProposeError::Timeout
+    } else {
+        ProposeError::NoLeader
+    }
+}
+
+fn status_from_metrics(
+    metrics: &RaftMetrics,
+    last_heartbeat: Option<Instant>,
+    now: Instant,
+    contact_timeout: Duration,
+) -> RaftStatus {
+    if let Err(fatal) = &metrics.running_state {
+        return RaftStatus::Stopped(fatal.to_string());
+    }
+    if metrics.membership_config.nodes().next().is_none() {
+        return RaftStatus::Uninitialized;
+    }
+    let fresh = last_heartbeat.is_some_and(|at| now.duration_since(at) <= contact_timeout);
+    match (metrics.state, metrics.millis_since_quorum_ack) {
+        (ServerState::Leader, Some(millis)) if u128::from(millis) <= contact_timeout.as_millis() => {
+            RaftStatus::Leader
+        }
+        (ServerState::Leader, Some(_)) => RaftStatus::LeaderWithoutQuorum,
+        // Just elected, and still waiting for the first acknowledgment.
+        (ServerState::Leader, None) => RaftStatus::Leaderless,
+        (ServerState::Shutdown, _) => RaftStatus::Stopped("shutting down".to_owned()),
+        (ServerState::Learner | ServerState::Follower | ServerState::Candidate, _) => {
+            match metrics.current_leader.and_then(agent_id) {
+                Some(leader) if fresh => RaftStatus::Follower(leader),
+                _ => RaftStatus::Leaderless,
+            }
+        }
+    }
+}
+
+impl fmt::Debug for LocalMember {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LocalMember")
+            .field("group", &self.options.group)
+            .field("me", &self.me())
+            .finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{options::RaftProfile, raft_types::StoredMembership};
+
+    #[test]
+    fn sent_proposal_is_reported_as_maybe_applied() {
+        let voters = [1, 2, 3].map(AgentId::from_random).into();
+        let membership = RaftMembership { voters, ..RaftMembership::default() };
+        for reachable in 1..=3 {
+            assert!(
+                leaderless_error(&membership, reachable, true).may_still_be_applied(),
+                "{reachable} reachable"
+            );
+            assert!(
+                !leaderless_error(&membership, reachable, false).may_still_be_applied(),
+                "{reachable} reachable"
+            );
+        }
+    }
+
+    #[test]
+    fn status_depends_on_recent_leader_and_quorum_contact() {
+        let (timeout, now) = (RaftProfile::Lan.timing().contact_timeout(), Instant::now());
+        let mut metrics = RaftMetrics::new_initial(1);
+        assert_eq!(status_from_metrics(&metrics, None, now, timeout), RaftStatus::Uninitialized);
+
+        let nodes = std::collections::BTreeMap::from([(1, RaftNode::default()), (2, RaftNode::default())]);
+        let membership = openraft::Membership::new(vec![BTreeSet::from([1, 2])], nodes);
+        metrics.membership_config = Arc::new(StoredMembership::new(None, membership));
+        metrics.current_leader = Some(2);
+        metrics.state = ServerState::Follower;
+        assert_eq!(status_from_metrics(&metrics, None, now, timeout), RaftStatus::Leaderless);
+        let leader = agent_id(2).unwrap();
+        assert_eq!(status_from_metrics(&metrics, Some(now), now, timeout), RaftStatus::Follower(leader));
+        let late = now + timeout + Duration::from_millis(1);
+        assert_eq!(status_from_metrics(&metrics, Some(now), late, timeout), RaftStatus::Leaderless);
+
+        metrics.state = ServerState::Leader;
+        assert_eq!(status_from_metrics(&metrics, None, now, timeout), RaftStatus::Leaderless);
+        metrics.millis_since_quorum_ack = Some(100);
+        assert_eq!(status_from_metrics(&metrics, None, now, timeout), RaftStatus::Leader);
+        metrics.millis_since_quorum_ack = Some(701);
+        assert_eq!(status_from_metrics(&metrics, None, now, timeout), RaftStatus::LeaderWithoutQuorum);
+    }
+}

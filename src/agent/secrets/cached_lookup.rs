@@ -1,0 +1,302 @@
+//! Looks up secrets by name, and caches their values.
+
+use std::{
+    collections::BTreeMap,
+    fmt,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use parking_lot::Mutex;
+use thiserror::Error;
+use tokio::sync::watch;
+use warren_core::{
+    group_view::GroupView,
+    id::{GroupId, Name},
+    state::StoredSecret,
+};
+use warren_identity::{SiteKey, SiteKeyError, SitePublicKey};
+
+use crate::{
+    config::{CurrentConfig, LocalSecret, SecretSource, SecretsConfig},
+    local_sources::SourceError,
+    release::{Secret, SecretValue},
+    vault::VaultClient,
+};
+
+/// How long the output of an `exec:` source is cached.
+const EXEC_CACHE_TTL: Duration = Duration::from_secs(60);
+/// Minimum interval between reruns of an `exec:` source when a target rejects its secret. Without it, callers
+/// could make the agent run the command at any rate.
+const MIN_EXEC_REFRESH_INTERVAL: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 5 });
+
+/// A secret is unavailable.
+#[derive(Debug, Clone, Error)]
+pub enum SecretError {
+    #[error(
+        "secret `{0}` not found; set it for the group, or define it under `secrets` in the agent's config file"
+    )]
+    NotFound(Name),
+    #[error(
+        "cannot decrypt secret `{0}`: this agent has no site key; set `site_key` in the agent's config file and reload the agent"
+    )]
+    NoSiteKey(Name),
+    #[error("failed to decrypt secret `{name}`: {source}")]
+    Decrypt { name: Name, source: SiteKeyError },
+    #[error("failed to read secret `{name}` from {source_kind}: {cause}")]
+    Unreadable { name: Name, source_kind: &'static str, cause: SourceError },
+}
+
+/// Looks up secrets by name. Cheap to clone.
+#[derive(Clone)]
+pub struct SecretStore {
+    config: CurrentConfig,
+    sealed: SealedSecrets,
+    cache: Arc<Mutex<BTreeMap<Name, CachedValue>>>,
+    /// A cache of sealed secrets that have been decrypted, by name. Decryption costs about as much as 100
+    /// cache lookups.
+    decrypted: Arc<Mutex<BTreeMap<Name, DecryptedSecret>>>,
+    pub vault_client: VaultClient,
+}
+
+/// The secrets stored in the group's replicated state, encrypted for the site key.
+#[derive(Debug, Clone)]
+pub struct SealedSecrets {
+    pub group: GroupId,
+    pub view: watch::Receiver<Arc<GroupView>>,
+}
+
+/// A cached, decrypted sealed secret.
+#[derive(Clone)]
+struct DecryptedSecret {
+    sealed: Arc<StoredSecret>,
+    /// The site key that decrypted it.
+    key: SitePublicKey,
+    secret: Secret,
+}
+
+impl SealedSecrets {
+    fn get(&self, name: &Name) -> Result<Arc<StoredSecret>, SecretError> {
+        let sealed = self.view.borrow().state.secrets.get(name).cloned();
+        sealed.ok_or_else(|| SecretError::NotFound(name.clone()))
+    }
+
+    fn decrypt(
+        &self,
+        name: &Name,
+        sealed: Arc<StoredSecret>,
+        key: &SiteKey,
+    ) -> Result<DecryptedSecret, SecretError> {
+        let decrypted = key.open(&format!("{}/{name}", self.group), &sealed.text);
+        let decrypted = decrypted.map_err(|source| SecretError::Decrypt { name: name.clone(), source })?;
+        let secret =
+            Secret::new(name.clone(), decrypted.value.into(), decrypted.policy, Some(sealed.clone()));
+        Ok(DecryptedSecret { sealed, key: key.public().clone(), secret })
+    }
+}
+
+struct CachedValue {
+    value: SecretValue,
+    source: SecretSource,
+    read_at: Instant,
+}
+
+impl SecretStore {
+    /// Creates the store. It calls `config` for the settings on every lookup, so a reload applies at once.
+    pub fn new(
+        config: impl Fn() -> Arc<SecretsConfig> + Clone + Send + Sync + 'static,
+        sealed: SealedSecrets,
+    ) -> Self {
+        let vault_client = VaultClient::new(config.clone());
+        Self {
+            config: Arc::new(config),
+            sealed,
+            cache: Arc::default(),
+            decrypted: Arc::default(),
+            vault_client,
+        }
+    }
+
+    /// Returns the secret called `name`. If its source fails, returns the last value that was read.
+    ///
+    /// Set `refresh` after a target has rejected the secret. It bypasses the caches of `exec:` and `vault:`
+    /// sources, subject to a rate limit.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the secret is not defined, cannot be decrypted, or has never been read successfully.
+    pub async fn get(&self, name: &Name, refresh: bool) -> Result<Secret, SecretError> {
+        let local = (self.config)().local.get(name).cloned();
+        // The config file takes precedence over the group's sealed secrets.
+        let Some(LocalSecret { source, policy, .. }) = local else {
+            return self.get_sealed(name).map(|decrypted| decrypted.secret);
+        };
+        Ok(Secret::new(name.clone(), self.read_local(name, source, refresh).await?, policy, None))
+    }
+
+    async fn read_local(
+        &self,
+        name: &Name,
+        source: SecretSource,
+        refresh: bool,
+    ) -> Result<SecretValue, SecretError> {
+        let source_kind = source.description();
+        let unreadable = |cause| SecretError::Unreadable { name: name.clone(), source_kind, cause };
+        if let SecretSource::Vault(reference) = &source {
+            return self.vault_client.get(reference, refresh).await.map_err(unreadable);
+        }
+        let cached = self.cached_value(name, &source);
+        let max_age = if refresh { MIN_EXEC_REFRESH_INTERVAL } else { EXEC_CACHE_TTL };
+        if let (Some((value, age)), SecretSource::Exec(_)) = (&cached, &source)
+            && *age < max_age
+        {
+            return Ok(value.clone());
+        }
+        match (source.read().await, cached) {
+            (Ok(value), _) => {
+                let value = SecretValue::from(value);
+                let cached = CachedValue { value: value.clone(), source, read_at: Instant::now() };
+                self.cache.lock().insert(name.clone(), cached);
+                Ok(value)
+            }
+            (Err(cause), Some((value, _))) => {
+                tracing::warn!(secret = %name, error = %cause, "failed to read secret, using the cached value");
+                Ok(value)
+            }
+            (Err(cause), None) => Err(unreadable(cause)),
+        }
+    }
+
+    fn get_sealed(&self, name: &Name) -> Result<DecryptedSecret, SecretError> {
+        let sealed = self.sealed.get(name)?;
+        let key = (self.config)().site_key.clone().ok_or_else(|| SecretError::NoSiteKey(name.clone()))?;
+        let mut cache = self.decrypted.lock();
+        if let Some(decrypted) =
+            cache.get(name).filter(|entry| entry.sealed == sealed && entry.key == *key.public())
+        {
+            return Ok(decrypted.clone());
+        }
+        let decrypted = self.sealed.decrypt(name, sealed, &key)?;
+        cache.insert(name.clone(), decrypted.clone());
+        Ok(decrypted)
+    }
+
+    fn cached_value(&self, name: &Name, source: &SecretSource) -> Option<(SecretValue, Duration)> {
+        let cached = self.cache.lock();
+        let cached = cached.get(name).filter(|cached| cached.source == *source)?;
+        Some((cached.value.clone(), cached.read_at.elapsed()))
+    }
+}
+
+impl fmt::Debug for SecretStore {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SecretStore").finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use warren_core::{
+        id::AgentId,
+        secret_policy::{AuthMethod, Recipient, SecretPolicy, SecretUse},
+        state::{GroupCommand, GroupState, Proposal, RequestId},
+    };
+
+    use super::*;
+    use crate::release::{SecretChannel, SecretPurpose};
+
+    fn sealed_secrets(key: Option<&SiteKey>) -> SealedSecrets {
+        let group = GroupId::from_random(7);
+        let mut state = GroupState::default();
+        if let Some(key) = key {
+            for (number, name, secret, server) in
+                [(1, "sealed", b"hunter2", "db.corp:5432"), (2, "bound", b"hunter3", "erp.corp:443")]
+            {
+                let policy = format!(r#"{{"for":["{server}"],"use":["database"]}}"#);
+                let policy = SecretPolicy::from_json(policy.as_bytes()).unwrap();
+                let sealed = key.public().seal(&format!("{group}/{name}"), secret, &policy).unwrap();
+                let command = GroupCommand::Secret { name: name.parse().unwrap(), sealed: Some(sealed) };
+                let (request, author) = (RequestId(number), "ann".to_owned());
+                state.apply(&Proposal { request, author, via_agent: None, at_ms: 1, command }).unwrap();
+            }
+        }
+        let view = GroupView::new(AgentId::from_random(1), Arc::new(state));
+        SealedSecrets { group, view: watch::channel(Arc::new(view)).1 }
+    }
+
+    #[tokio::test]
+    async fn sealed_secret_is_decrypted_with_current_site_key() {
+        let key = Arc::new(SiteKey::from_text(&SiteKey::generate()).unwrap());
+        let sealed_store = sealed_secrets(Some(&key));
+        let settings =
+            watch::channel(Arc::new(SecretsConfig { site_key: Some(key), ..SecretsConfig::default() })).0;
+        let receiver = settings.subscribe();
+        let config = move || receiver.borrow().clone();
+        let name = "sealed".parse().unwrap();
+        assert_eq!(
+            SecretStore::new(config.clone(), sealed_store.clone())
+                .get(&name, false)
+                .await
+                .unwrap()
+                .as_slice(),
+            b"hunter2"
+        );
+        let store = SecretStore::new(config, sealed_store);
+        let secret = store.get(&"bound".parse().unwrap(), false).await.unwrap();
+        for (target, is_allowed) in [("erp.corp:443", true), ("db.corp:5432", false)] {
+            let target = target.parse().unwrap();
+            let purpose = SecretPurpose {
+                recipient: Recipient::Server(&target),
+                usage: SecretUse::Database,
+                virtual_hosts: &[],
+                method: AuthMethod::ChallengeResponse,
+            };
+            assert_eq!(secret.release(&purpose, SecretChannel::Plain).is_ok(), is_allowed);
+        }
+        assert_eq!(store.get(&"bound".parse().unwrap(), false).await.unwrap().as_slice(), b"hunter3");
+        // A reload replaces or removes the key, also for a secret that is already decrypted.
+        let name = "bound".parse().unwrap();
+        let other = Arc::new(SiteKey::from_text(&SiteKey::generate()).unwrap());
+        settings.send_replace(Arc::new(SecretsConfig { site_key: Some(other), ..SecretsConfig::default() }));
+        assert!(matches!(store.get(&name, false).await, Err(SecretError::Decrypt { .. })));
+        settings.send_replace(Arc::default());
+        assert!(matches!(store.get(&name, false).await, Err(SecretError::NoSiteKey(_))));
+    }
+
+    fn secrets(reference: &str) -> (SecretStore, Name) {
+        let name: Name = "db".parse().unwrap();
+        let local = BTreeMap::from([(name.clone(), LocalSecret::for_test(reference.parse().unwrap()))]);
+        let config = Arc::new(SecretsConfig { local, ..SecretsConfig::default() });
+        (SecretStore::new(move || config.clone(), sealed_secrets(None)), name)
+    }
+
+    #[tokio::test]
+    async fn file_secret_is_reread_and_survives_deletion() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("db");
+        let (secrets, name) = secrets(&format!("file:{}", path.display()));
+        let message = secrets.get(&name, false).await.unwrap_err().to_string();
+        assert!(message.contains("failed to read secret `db` from file"), "{message}");
+        for value in ["first\n", "second\r\n"] {
+            std::fs::write(&path, value).unwrap();
+            assert_eq!(secrets.get(&name, false).await.unwrap().as_slice(), value.trim().as_bytes());
+        }
+        std::fs::remove_file(&path).unwrap();
+        assert_eq!(secrets.get(&name, false).await.unwrap().as_slice(), b"second");
+        let other = "other".parse().unwrap();
+        assert!(matches!(secrets.get(&other, false).await, Err(SecretError::NotFound(_))));
+    }
+
+    #[cfg(unix)]
+    #[tokio::test]
+    async fn exec_secret_is_cached_until_refresh() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("db");
+        std::fs::write(&path, "first").unwrap();
+        let (secrets, name) = secrets(&format!("exec:cat {}", path.display()));
+        assert_eq!(secrets.get(&name, false).await.unwrap().as_slice(), b"first");
+        std::fs::write(&path, "second").unwrap();
+        assert_eq!(secrets.get(&name, false).await.unwrap().as_slice(), b"first");
+        assert_eq!(secrets.get(&name, true).await.unwrap().as_slice(), b"second");
+    }
+}

@@ -1,0 +1,198 @@
+//! Checks the agent's stored identity, and the CA certificates with which it verifies gateways.
+
+use std::{io, path::PathBuf, sync::Arc, time::SystemTime};
+
+use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
+use tokio::task::spawn_blocking;
+use warren_core::id::AgentId;
+use warren_identity::{TlsError, TrustStore, tls};
+
+use super::{
+    CheckResult, CheckRunner, DISK_TIMEOUT,
+    check_result::CheckKind,
+    evaluate::{self, EnrollmentState, TokenClaims},
+};
+use crate::{
+    agent::{StartError, load_extra_ca, read_ca_file},
+    config::{AgentConfig, RegistrationToken},
+    enroll::{self, EnrollError},
+    enrollment_client::error_chain,
+    gateway_tls::GatewayTls,
+    identity::{AgentIdentity, DataDir},
+    uplink,
+};
+
+/// The CA certificates for verifying gateways could not be loaded.
+#[derive(Debug, thiserror::Error)]
+enum CaCheckError {
+    #[error(transparent)]
+    Read(#[from] StartError),
+    #[error("invalid CA certificate in `{}`", path.display())]
+    Invalid { path: PathBuf, source: TlsError },
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+}
+
+/// The agent's certificate and trusted CAs, for use by the gateway checks.
+#[derive(Debug, Default)]
+pub(super) struct AgentCredentials {
+    identity: Option<AgentIdentity>,
+    /// The TLS settings for gateway connections, or `None` if no CA certificates could be loaded.
+    pub(super) tls: Option<GatewayTls>,
+    ca_sources: Vec<CaSource>,
+}
+
+/// A set of CA certificates, with a description of where it came from.
+#[derive(Debug)]
+struct CaSource {
+    description: String,
+    store: Arc<TrustStore>,
+}
+
+impl AgentCredentials {
+    pub(super) fn agent_id(&self) -> Option<AgentId> {
+        self.identity.as_ref().map(|identity| identity.ids.agent)
+    }
+
+    /// Returns the description of the first CA set that verifies `chain`.
+    pub(super) fn find_verifying_ca(&self, chain: &[CertificateDer<'_>], host: &str) -> Option<&str> {
+        let ((leaf, intermediates), name) = (chain.split_first()?, ServerName::try_from(host).ok()?);
+        let verifies = |ca: &&CaSource| {
+            let verifier = ca.store.server_verifier();
+            verifier.verify_server_cert(leaf, intermediates, &name, &[], UnixTime::now()).is_ok()
+        };
+        self.ca_sources.iter().find(verifies).map(|ca| &*ca.description)
+    }
+}
+
+pub(super) async fn check_identity(config: &AgentConfig, runner: &mut CheckRunner<'_>) -> AgentCredentials {
+    let reading = {
+        let config = config.clone();
+        spawn_blocking(move || load_credentials(&config))
+    };
+    match runner.run_step(DISK_TIMEOUT, reading).await {
+        Ok(timed) => match timed.result {
+            Ok((state, roots, credentials)) => {
+                runner.record(evaluate::identity_check(&state, SystemTime::now()));
+                runner.record(roots);
+                credentials
+            }
+            Err(panicked) => {
+                let reason = io::Error::from(panicked).to_string();
+                let state = EnrollmentState::Unreadable { cause: reason, is_permission_denied: false };
+                runner.record(evaluate::identity_check(&state, SystemTime::now()));
+                AgentCredentials::default()
+            }
+        },
+        Err(timed_out) => {
+            runner.record(evaluate::timed_out_result(CheckKind::Identity, timed_out));
+            AgentCredentials::default()
+        }
+    }
+}
+
+fn load_credentials(config: &AgentConfig) -> (EnrollmentState, CheckResult, AgentCredentials) {
+    let ca = read_configured_ca(config);
+    let (state, identity) = load_identity(config, ca.as_ref().ok().and_then(Option::as_deref));
+    let mut credentials = AgentCredentials { identity, ..AgentCredentials::default() };
+    let hint = match &ca {
+        Err(_) => {
+            "--ca must be a readable PEM file; run `warren ca` on the gateway host to print its CA certificate"
+        }
+        Ok(_) if !config.extra_ca.is_empty() => "check that every file in `extra_ca` is a readable PEM file",
+        Ok(_) => "install the system CA certificates, or pass the gateway's CA certificate with --ca",
+    };
+    let roots = match ca.and_then(|ca| load_trusted_cas(config, ca.as_deref(), &mut credentials)) {
+        Ok(()) => {
+            let description: Vec<_> = credentials.ca_sources.iter().map(|ca| &*ca.description).collect();
+            CheckKind::Ca.passed(format!("trusting {}", description.join(" and ")))
+        }
+        Err(error) => CheckKind::Ca.failed(error_chain(&error), hint),
+    };
+    (state, roots, credentials)
+}
+
+/// Reads the `ca` file, if configured, and checks that it contains a certificate.
+fn read_configured_ca(config: &AgentConfig) -> Result<Option<String>, CaCheckError> {
+    let Some(path) = &config.ca else { return Ok(None) };
+    let text = read_ca_file(path)?;
+    tls::roots_from_pem(&text).map_err(|source| CaCheckError::Invalid { path: path.clone(), source })?;
+    Ok(Some(text))
+}
+
+fn load_identity(config: &AgentConfig, ca: Option<&str>) -> (EnrollmentState, Option<AgentIdentity>) {
+    let data_dir = DataDir::open_read_only(&config.data_dir);
+    let token = || config.token.as_ref().ok_or(EnrollError::NoToken).and_then(read_token_claims);
+    if data_dir.has_left_group() {
+        return (EnrollmentState::NotEnrolled { left: true, token: token() }, None);
+    }
+    let unreadable = |error: &(dyn std::error::Error + 'static)| {
+        let mut chain = std::iter::successors(Some(error), |error| error.source());
+        let is_permission_denied = chain.any(|cause| {
+            let io = cause.downcast_ref::<io::Error>();
+            io.is_some_and(|error| error.kind() == io::ErrorKind::PermissionDenied)
+        });
+        (EnrollmentState::Unreadable { cause: error_chain(error), is_permission_denied }, None)
+    };
+    let identity = match data_dir.load_identity(ca) {
+        Ok(Some(identity)) => identity,
+        Ok(None) => match data_dir.pending_approval() {
+            Some(message) => return (EnrollmentState::AwaitingApproval(message), None),
+            None => return (EnrollmentState::NotEnrolled { left: false, token: token() }, None),
+        },
+        Err(error) => return unreadable(&error),
+    };
+    let validity = match identity.validity() {
+        Ok(validity) => validity,
+        Err(error) => return unreadable(&error),
+    };
+    let ids = &identity.ids;
+    let state = EnrollmentState::Enrolled {
+        agent: ids.agent,
+        group: ids.group,
+        group_name: ids.group_name.clone(),
+        validity,
+        token: config.token.as_ref().is_some_and(|token| token.read().is_ok()),
+    };
+    (state, Some(identity))
+}
+
+fn read_token_claims(token: &RegistrationToken) -> Result<TokenClaims, EnrollError> {
+    let text = enroll::read_registration_token(token)?;
+    Ok(TokenClaims { group: enroll::claimed_group(&text), expiry: enroll::claimed_expiry(&text) })
+}
+
+/// Loads the CAs that a starting agent would trust: `ca` or the system store, the bundle received
+/// at enrollment, and `extra_ca`.
+fn load_trusted_cas(
+    config: &AgentConfig,
+    ca: Option<&str>,
+    credentials: &mut AgentCredentials,
+) -> Result<(), CaCheckError> {
+    let mut ca_sources = Vec::new();
+    let mut add = |description: String, store| ca_sources.push(CaSource { description, store });
+    match (ca, &config.ca) {
+        (Some(pem), Some(path)) => add(format!("`{}`", path.display()), TrustStore::from_pem(pem)?),
+        _ => match tls::native_roots() {
+            Ok(roots) => add("the system CA store".to_owned(), TrustStore::new(roots)?),
+            // The bundle received at enrollment is sufficient.
+            Err(_) if credentials.identity.is_some() => {}
+            Err(error) => return Err(error.into()),
+        },
+    }
+    if let Some(identity) = &credentials.identity {
+        add("the CA received at enrollment".to_owned(), identity.peer_cas.clone());
+    }
+    for path in &config.extra_ca {
+        add(format!("`{}` (extra_ca)", path.display()), TrustStore::from_pem(&read_ca_file(path)?)?);
+    }
+    let gateway_cas = match &credentials.identity {
+        Some(identity) => identity.gateway_cas.clone(),
+        None => TrustStore::new(tls::gateway_roots(ca, None)?)?,
+    };
+    let client_cert = credentials.identity.as_ref().map(|identity| identity.certificate.clone());
+    let extra_ca = load_extra_ca(config)?;
+    credentials.tls = Some(GatewayTls::new(gateway_cas, extra_ca, client_cert, uplink::ALPN)?);
+    credentials.ca_sources = ca_sources;
+    Ok(())
+}

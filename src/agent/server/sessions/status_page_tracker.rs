@@ -1,0 +1,174 @@
+//! Tracks open and recently ended sessions for the agent's status page.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::Arc,
+};
+
+use parking_lot::Mutex;
+use serde::Serialize;
+use warren_core::{message_formatting::truncate, trace::TraceId};
+use warren_tunnel::{IncomingSession, OpenRequest, SessionMeter, SessionStream, frame::MAX_DETAIL_LEN};
+
+use crate::{session_spans::SessionSummary, time::now_ms};
+
+/// Maximum number of ended sessions to remember. Failed sessions are also kept in a second list of this size,
+/// so that successful ones cannot displace them.
+const MAX_ENDED_SESSIONS: usize = 50;
+
+/// The session lists on the status page, each newest first.
+#[derive(Debug, Serialize)]
+pub(crate) struct SessionLists {
+    #[serde(rename = "active_sessions")]
+    sessions: Vec<SessionRecord>,
+    #[serde(rename = "recent_sessions")]
+    ended: Vec<SessionRecord>,
+    #[serde(rename = "failed_sessions")]
+    failed: Vec<SessionRecord>,
+}
+
+#[derive(Debug, Clone, Serialize)]
+struct SessionRecord {
+    id: u64,
+    #[serde(flatten)]
+    info: SessionInfo,
+    #[serde(flatten)]
+    summary: SessionSummary,
+}
+
+#[derive(Debug, Clone, Serialize)]
+struct SessionInfo {
+    resource: Box<str>,
+    /// The caller's address, as reported by the gateway.
+    caller_address: Box<str>,
+    caller_name: Box<str>,
+    /// When the session opened, in milliseconds since the Unix epoch.
+    #[serde(rename = "start_time", serialize_with = "crate::time::serialize_rfc3339")]
+    opened_ms: u64,
+    #[serde(serialize_with = "serialize_trace_id")]
+    trace_id: TraceId,
+}
+
+/// The registry of open and recently ended sessions. Cheap to clone.
+#[derive(Debug, Clone, Default)]
+pub(super) struct SessionTracker(Arc<Mutex<SessionTable>>);
+
+#[derive(Debug, Default)]
+struct SessionTable {
+    last_id: u64,
+    sessions: BTreeMap<u64, (SessionInfo, Arc<SessionMeter>)>,
+    ended: VecDeque<SessionRecord>,
+    failed: VecDeque<SessionRecord>,
+}
+
+/// Keeps a session listed as open until dropped.
+#[derive(Debug)]
+pub(super) struct TrackedSession {
+    tracker: SessionTracker,
+    id: u64,
+}
+
+impl SessionTracker {
+    /// Accepts the session and lists it as open.
+    pub(super) fn accept(&self, incoming: IncomingSession) -> (TrackedSession, SessionStream) {
+        let (info, session) = (SessionInfo::from_request(incoming.request()), incoming.accept());
+        let (meter, mut table) = (session.meter(), self.0.lock());
+        let id = table.next_id();
+        table.sessions.insert(id, (info, meter));
+        (TrackedSession { tracker: self.clone(), id }, session)
+    }
+
+    /// Records a session that was rejected or canceled before it opened.
+    pub(super) fn record_rejected(&self, request: &OpenRequest, summary: SessionSummary) {
+        let mut table = self.0.lock();
+        let id = table.next_id();
+        table.push_ended(SessionRecord { id, info: SessionInfo::from_request(request), summary });
+    }
+
+    /// Returns the current lists, with at most `max` open sessions.
+    pub(super) fn list(&self, max: usize) -> SessionLists {
+        let table = self.0.lock();
+        let open = table.sessions.iter().rev().take(max);
+        let open = open.map(|(&id, (info, meter))| SessionRecord {
+            id,
+            info: info.clone(),
+            summary: SessionSummary::in_progress(meter),
+        });
+        SessionLists {
+            sessions: open.collect(),
+            ended: table.ended.clone().into(),
+            failed: table.failed.clone().into(),
+        }
+    }
+}
+
+impl TrackedSession {
+    pub(super) fn finish(self, summary: SessionSummary) {
+        let mut table = self.tracker.0.lock();
+        if let Some((info, _)) = table.sessions.remove(&self.id) {
+            table.push_ended(SessionRecord { id: self.id, info, summary });
+        }
+    }
+}
+
+impl Drop for TrackedSession {
+    fn drop(&mut self) {
+        self.tracker.0.lock().sessions.remove(&self.id);
+    }
+}
+
+impl SessionTable {
+    const fn next_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
+    }
+
+    fn push_ended(&mut self, mut record: SessionRecord) {
+        record.summary.detail = truncate(&record.summary.detail, MAX_DETAIL_LEN).into_owned();
+        if record.summary.is_failure() {
+            self.failed.push_front(record.clone());
+            self.failed.truncate(MAX_ENDED_SESSIONS);
+        }
+        self.ended.push_front(record);
+        self.ended.truncate(MAX_ENDED_SESSIONS);
+    }
+}
+
+impl SessionInfo {
+    fn from_request(request: &OpenRequest) -> Self {
+        Self {
+            resource: request.name.as_str().into(),
+            caller_address: request.caller.as_str().into(),
+            caller_name: request.caller_name.as_str().into(),
+            opened_ms: now_ms(),
+            trace_id: TraceId(request.trace),
+        }
+    }
+}
+
+fn serialize_trace_id<S: serde::Serializer>(trace: &TraceId, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_str(trace)
+}
+
+#[cfg(test)]
+mod tests {
+    use warren_tunnel::OpenResult;
+
+    use super::*;
+
+    #[test]
+    fn failed_sessions_have_their_own_bounded_list() {
+        let (open, request) = (SessionTracker::default(), OpenRequest::echo());
+        for summary in
+            [SessionSummary::rejected(OpenResult::Busy, &"x".repeat(9_000)), SessionSummary::canceled()]
+        {
+            (0..=MAX_ENDED_SESSIONS).for_each(|_| open.record_rejected(&request, summary.clone()));
+        }
+        let SessionLists { ended, failed, .. } = open.list(1);
+        assert_eq!(
+            (ended.len(), ended[0].id, failed.len(), failed[0].id),
+            (MAX_ENDED_SESSIONS, 102, MAX_ENDED_SESSIONS, 51)
+        );
+        assert!(failed[0].summary.detail.len() < 2 * MAX_DETAIL_LEN);
+    }
+}

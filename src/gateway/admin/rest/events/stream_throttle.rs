@@ -1,0 +1,164 @@
+//! Limits the number of event streams and the CPU time that their polls use.
+//!
+//! Polls start one at a time, with a delay proportional to the cost of earlier polls. Tenants take turns, so
+//! one with many streams mostly delays its own.
+
+use std::{
+    collections::BTreeMap,
+    future::poll_fn,
+    pin::pin,
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use parking_lot::Mutex;
+use tokio::{
+    sync::Mutex as Queue,
+    time::{Instant, sleep_until, timeout},
+};
+use tonic::Code;
+use warren_core::id::{CustomerId, GroupId, UserId};
+use warren_net::keyed_limiter::{KeyedLimiter, Permit};
+use warren_store::{Scope, audit_writer::scope_ids};
+
+use crate::error::Problem;
+
+const MAX_STREAMS: usize = 256;
+const MAX_STREAMS_PER_TENANT: usize = 64;
+const MAX_STREAMS_PER_USER: usize = 16;
+/// Polling for event streams may use at most 1/`THROTTLE_FACTOR` of a runtime thread's time. Tests run
+/// without throttling.
+const THROTTLE_FACTOR: u32 = if cfg!(test) { 1 } else { 20 };
+/// Maximum time for which one stream's poll blocks the polls of other streams, for example while it waits for
+/// an agent or a peer gateway.
+const MAX_EXCLUSIVE_TIME: Duration = Duration::from_millis(50);
+/// Maximum time that one `Future::poll` call counts toward throttling, in case the process was suspended
+/// during the call.
+const MAX_CHARGED_STEP: Duration = Duration::from_millis(100);
+
+/// The party that an event stream belongs to. Limits and polling turns apply per tenant.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+enum StreamTenant {
+    /// Users with access to all groups.
+    Global,
+    Customer(CustomerId),
+    /// A group that has no customer.
+    Group(GroupId),
+}
+
+#[derive(Debug, Default)]
+pub(super) struct StreamLimiter {
+    by_tenant: KeyedLimiter<StreamTenant>,
+    by_user: KeyedLimiter<(StreamTenant, UserId)>,
+    tenant_queues: Mutex<BTreeMap<StreamTenant, Weak<Queue<()>>>>,
+    poll_queue: Queue<()>,
+    next_poll_at: Mutex<Option<Instant>>,
+}
+
+/// Permission to keep one event stream open.
+#[derive(Debug)]
+pub(super) struct StreamPermit {
+    limiter: Arc<StreamLimiter>,
+    tenant_queue: Arc<Queue<()>>,
+    _permits: (Permit<StreamTenant>, Permit<(StreamTenant, UserId)>),
+}
+
+impl StreamLimiter {
+    pub(super) fn try_acquire(
+        self: &Arc<Self>,
+        user: UserId,
+        scope: &Scope,
+    ) -> Result<StreamPermit, Problem> {
+        let tenant = match scope_ids(Some(scope)) {
+            (Some(customer), _) => StreamTenant::Customer(customer),
+            (None, Some(group)) => StreamTenant::Group(group),
+            (None, None) => StreamTenant::Global,
+        };
+        // Holding this lock also makes the three checks atomic.
+        let mut queues = self.tenant_queues.lock();
+        // The overall limit exempts the gateway's operators, so customers cannot lock them out.
+        let (true, Ok(tenant_permit), Ok(user_permit)) = (
+            tenant == StreamTenant::Global || self.by_tenant.in_use() < MAX_STREAMS,
+            self.by_tenant.try_acquire_up_to(tenant, MAX_STREAMS_PER_TENANT),
+            self.by_user.try_acquire_up_to((tenant, user), MAX_STREAMS_PER_USER),
+        ) else {
+            let message = "too many open event streams; close one, or poll the API instead";
+            return Err(Problem::new(Code::ResourceExhausted, "rate_limited", message));
+        };
+        queues.retain(|_, queue| queue.strong_count() > 0);
+        let tenant_queue = queues.get(&tenant).and_then(Weak::upgrade).unwrap_or_default();
+        queues.insert(tenant, Arc::downgrade(&tenant_queue));
+        Ok(StreamPermit { limiter: self.clone(), tenant_queue, _permits: (tenant_permit, user_permit) })
+    }
+}
+
+impl StreamPermit {
+    /// Waits for this stream's turn and runs `poll`. The more CPU time `poll` uses, the longer all streams
+    /// wait for the next turn.
+    pub(super) async fn run_throttled<T>(&self, poll: impl Future<Output = T>) -> T {
+        let turn = (self.tenant_queue.lock().await, self.limiter.poll_queue.lock().await);
+        let next_poll_at = *self.limiter.next_poll_at.lock();
+        if let Some(next_poll_at) = next_poll_at {
+            sleep_until(next_poll_at).await;
+        }
+        let mut poll = pin!(poll);
+        let mut metered = poll_fn(|context| {
+            let started = Instant::now();
+            let step = poll.as_mut().poll(context);
+            let mut next_poll_at = self.limiter.next_poll_at.lock();
+            *next_poll_at = Some(
+                next_poll_at.unwrap_or(started).max(started)
+                    + started.elapsed().min(MAX_CHARGED_STEP) * THROTTLE_FACTOR,
+            );
+            step
+        });
+        if let Ok(output) = timeout(MAX_EXCLUSIVE_TIME, &mut metered).await {
+            return output;
+        }
+        drop(turn);
+        metered.await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use warren_store::CustomerRef;
+
+    use super::*;
+
+    fn try_acquire(limiter: &Arc<StreamLimiter>, customer: u64, user: u64) -> Option<StreamPermit> {
+        let customer = CustomerRef { id: CustomerId::from_random(customer), name: "acme".parse().ok()? };
+        limiter.try_acquire(UserId::from_random(user), &Scope::Customer(customer)).ok()
+    }
+
+    #[test]
+    fn streams_are_limited_per_user_tenant_and_gateway() {
+        let limiter = Arc::default();
+        let count_granted = |ids: fn(u64) -> (u64, u64)| {
+            let taken: Vec<_> = (0..999)
+                .map(ids)
+                .filter_map(|(customer, user)| try_acquire(&limiter, customer, user))
+                .collect();
+            taken.len()
+        };
+        assert_eq!(
+            [count_granted(|_| (1, 1)), count_granted(|n| (1, n)), count_granted(|n| (n, n))],
+            [MAX_STREAMS_PER_USER, MAX_STREAMS_PER_TENANT, MAX_STREAMS]
+        );
+        assert_eq!((limiter.by_tenant.in_use(), limiter.by_user.in_use()), (0, 0));
+        let _all: Vec<_> = (0..999).filter_map(|n| try_acquire(&limiter, n, n)).collect();
+        assert!(limiter.try_acquire(UserId::from_random(1), &Scope::All).is_ok());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn hanging_polls_delay_other_tenant_by_one_turn() {
+        let (limiter, started) = (Arc::default(), Instant::now());
+        for user in 0..9 {
+            let permit = try_acquire(&limiter, 1, user).unwrap();
+            tokio::spawn(async move { permit.run_throttled(std::future::pending::<()>()).await });
+        }
+        tokio::task::yield_now().await;
+        try_acquire(&limiter, 2, 9).unwrap().run_throttled(async {}).await;
+        assert!(started.elapsed() < MAX_EXCLUSIVE_TIME * 2);
+    }
+}

@@ -1,0 +1,396 @@
+//! Sends one request to an agent over a new or pooled session, and returns the response.
+
+use std::{error::Error, sync::Arc};
+
+use axum::{
+    body::Body,
+    http::{HeaderValue, Method, Request, Response, StatusCode, Uri, header, request},
+};
+use bytes::Bytes;
+use http_body_util::BodyExt;
+use hyper::{
+    body::{Body as _, Incoming},
+    client::conn::{http1, http2},
+    upgrade::{OnUpgrade, on},
+};
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use tokio::io::copy_bidirectional;
+use tokio_util::task::AbortOnDropHandle;
+use tracing::debug;
+use warren_protocols::{
+    http::{ForwardedCaller, HttpPreface, MAX_HEADERS, is_retryable, is_upgrade_request, requires_http2},
+    s3,
+};
+use warren_tunnel::{OpenResult, ResetReason};
+
+use super::{
+    AuthenticatedCaller, HttpConnection, MAX_HEAD_LEN, RequestPolicy, command_outcome,
+    draining_body::DrainingBody,
+    pool::PooledSession,
+    response_body::{StallDetector, StreamedBody},
+};
+use crate::{
+    callers::revocation::RevocationSignal,
+    dispatch::{
+        CallerInfo, OpenFailure, PendingStream, RequestSession, SessionPurpose, TOKEN_INVALID_DETAIL,
+    },
+    sessions::{SessionFailure, SessionOutcome},
+    tunnel_handshake_drain::rejection_response,
+};
+
+/// Maximum number of retries of an idempotent request whose session was lost.
+const MAX_RETRIES: usize = 2;
+/// Maximum length of the method and path in a session record, in bytes.
+const MAX_SUMMARY_LEN: usize = 200;
+/// Maximum size of a response body that is buffered completely, in bytes.
+const MAX_BUFFERED_BODY_LEN: u64 = 64 << 10;
+/// The HTTP/2 receive window, in bytes. Large enough for a site with a long round trip.
+const HTTP2_WINDOW: u32 = 4 << 20;
+
+/// A response, and the session that it holds until its body has been read.
+struct UpstreamResponse {
+    response: Response<UpstreamBody>,
+    guard: RequestSession,
+}
+
+enum UpstreamBody {
+    /// A short body that was read completely before the caller gets any of it. If the agent fails during that
+    /// read, the request can be retried, or the caller gets an error instead of a truncated response.
+    Buffered(Bytes),
+    /// A streamed body, with the task that drives its connection.
+    Streaming(Incoming, AbortOnDropHandle<()>, StallDetector),
+}
+
+/// Why a request got no response.
+enum UpstreamError {
+    NotOpened(OpenFailure),
+    /// The session was lost before the application responded.
+    Lost {
+        session: u64,
+        detail: String,
+    },
+}
+
+impl HttpConnection {
+    pub(super) async fn forward_request(
+        &self,
+        mut request: Request<DrainingBody>,
+        policy: RequestPolicy,
+        authenticated: Option<AuthenticatedCaller>,
+    ) -> Response<Body> {
+        let (name, revocation) =
+            authenticated.map(|caller| (caller.principal.name, caller.revocation)).unzip();
+        let caller = CallerInfo { from: self.remote_addr, name: name.unwrap_or_default() };
+        let upgrading = is_upgrade_request(request.headers()).then(|| on(&mut request));
+        let (mut head, body) = request.into_parts();
+        let mut summary = request_summary(&head.method, &head.uri);
+        let preface = HttpPreface {
+            is_http2: requires_http2(&head),
+            may_retry: is_retryable(&head) && body.is_end_stream(),
+        };
+        let is_chunked = !body.is_end_stream() && body.size_hint().exact().is_none();
+        let forwarded = ForwardedCaller { address: self.remote_addr.ip(), name: &caller.name };
+        policy.rewriter.rewrite_request(&mut head, forwarded);
+        if policy.has_commands {
+            command_outcome::request_trailers(&mut head.headers);
+        }
+        if is_chunked && !preface.is_http2 {
+            // Without this header, hyper would omit the body of a `GET`.
+            head.headers.insert(header::TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
+        }
+        let result = tokio::select! {
+            result = self.send_with_retries(head, body, &caller, preface) => result,
+            () = wait_for_revocation(revocation.clone()) => {
+                return rejection_response(StatusCode::UNAUTHORIZED, "token_expired", TOKEN_INVALID_DETAIL);
+            }
+        };
+        let UpstreamResponse { mut response, guard } = match result {
+            Ok(upstream) => upstream,
+            Err(error) => return error.into_response(&summary, &policy),
+        };
+        summary = format!("{summary} {}", response.status().as_u16());
+        let application = (response.status() == StatusCode::SWITCHING_PROTOCOLS).then(|| on(&mut response));
+        let (mut head, reply) = response.into_parts();
+        policy.rewriter.rewrite_response(&mut head);
+        if policy.has_commands {
+            command_outcome::record_command_result(&mut head.headers, guard.id(), &mut summary);
+        }
+        let body = match (application, reply) {
+            (Some(application), reply) => {
+                let busy = self.busy.clone();
+                self.services().tasks.spawn(async move {
+                    proxy_upgraded(upgrading, application, guard, summary, revocation).await;
+                    // The client task must live until it has handed over the upgraded connection.
+                    drop((reply, busy));
+                });
+                Body::empty()
+            }
+            (None, UpstreamBody::Buffered(bytes)) => {
+                guard.end(SessionOutcome::Closed, summary);
+                Body::from(bytes)
+            }
+            (None, UpstreamBody::Streaming(body, client, stall_detector)) => {
+                let busy = self.busy.clone();
+                let mut streamed =
+                    StreamedBody::new(body, guard, summary, client, stall_detector, busy, revocation);
+                streamed.is_command = policy.has_commands;
+                Body::new(streamed)
+            }
+        };
+        Response::from_parts(head, body)
+    }
+
+    /// Sends the request, and retries if it is idempotent and its session is lost.
+    async fn send_with_retries(
+        &self,
+        head: request::Parts,
+        body: DrainingBody,
+        caller: &CallerInfo,
+        preface: HttpPreface,
+    ) -> Result<UpstreamResponse, UpstreamError> {
+        if preface.may_retry
+            && !preface.is_http2
+            && self.frontend.session_pool.has_sessions(&self.resource_key)
+        {
+            let request = Request::from_parts(head.clone(), Body::empty());
+            // If the pooled session has closed, the request falls back to a new one.
+            if let Some(result) = self.send_on_pooled(request, caller).await {
+                return Ok(result);
+            }
+        }
+        let mut body = Some(Body::new(body));
+        let mut retries_left = if preface.may_retry { MAX_RETRIES } else { 0 };
+        loop {
+            let request = Request::from_parts(head.clone(), body.take().unwrap_or_default());
+            match self.send_on_new_session(request, caller, preface).await {
+                Err(UpstreamError::Lost { session, detail }) if retries_left > 0 => {
+                    debug!(session, detail, "retrying request");
+                    retries_left -= 1;
+                }
+                outcome => return outcome,
+            }
+        }
+    }
+
+    /// Sends the request on an idle session from the pool. Returns `None` if the pool has no session to the
+    /// chosen agent, or if the session fails.
+    async fn send_on_pooled(&self, request: Request<Body>, caller: &CallerInfo) -> Option<UpstreamResponse> {
+        let take = |agent, revision| {
+            let session = self.frontend.session_pool.take(&self.resource_key, agent, revision)?;
+            let reuse_info = session.reuse_info.clone();
+            Some((session, reuse_info))
+        };
+        let (mut session, guard) =
+            self.services().dispatcher.reuse_session(&self.resource_key, caller, take)?;
+        guard.set_request(request_summary(request.method(), request.uri()));
+        let result = async {
+            session.sender.ready().await?;
+            session.sender.send_request(request).await
+        };
+        match self.buffer_or_stream_response(result.await, session).await {
+            Ok(response) => Some(UpstreamResponse { response, guard }),
+            Err(error) => {
+                let detail = describe_error(&error);
+                debug!(session = guard.id(), detail, "pooled session closed before the target responded");
+                guard.end(SessionOutcome::Reset(ResetReason::TargetReset), detail);
+                None
+            }
+        }
+    }
+
+    async fn send_on_new_session(
+        &self,
+        request: Request<Body>,
+        caller: &CallerInfo,
+        preface: HttpPreface,
+    ) -> Result<UpstreamResponse, UpstreamError> {
+        let (stream, summary) = (PendingStream::default(), request_summary(request.method(), request.uri()));
+        let lost =
+            |session, error: &hyper::Error| UpstreamError::Lost { session, detail: describe_error(error) };
+        let started = start_request(request, stream.clone(), preface.is_http2).await;
+        let StartedRequest { response_future, sender, client, stall_detector } =
+            started.map_err(|error| lost(0, &error))?;
+        let purpose = SessionPurpose::Request {
+            preface: Bytes::copy_from_slice(&preface.to_bytes()),
+            is_idempotent: preface.may_retry,
+        };
+        let (dispatcher, key) = (&self.services().dispatcher, self.resource_key.clone());
+        let opened = dispatcher.open_request_session(&stream, key, caller.clone(), purpose).await;
+        let guard = opened.map_err(UpstreamError::NotOpened)?;
+        guard.set_request(summary);
+        drop(stream);
+        let result = response_future.await;
+        let read = match sender {
+            Some(sender) => {
+                let reuse_info = guard.reusable().clone();
+                let session = PooledSession { sender, client, stall_detector, reuse_info };
+                self.buffer_or_stream_response(result, session).await
+            }
+            None => result
+                .map(|response| response.map(|body| UpstreamBody::Streaming(body, client, stall_detector))),
+        };
+        match read {
+            Ok(response) => Ok(UpstreamResponse { response, guard }),
+            Err(error) => {
+                let failure = lost(guard.id(), &error);
+                guard.end(SessionOutcome::Reset(ResetReason::TargetReset), failure.detail().to_owned());
+                Err(failure)
+            }
+        }
+    }
+
+    /// Buffers a short response and returns its session to the pool. Streams any other response.
+    async fn buffer_or_stream_response(
+        &self,
+        result: hyper::Result<Response<Incoming>>,
+        session: PooledSession,
+    ) -> hyper::Result<Response<UpstreamBody>> {
+        let (head, body) = result?.into_parts();
+        let is_short = body.size_hint().exact().is_some_and(|length| length <= MAX_BUFFERED_BODY_LEN);
+        if !is_short || head.status == StatusCode::SWITCHING_PROTOCOLS {
+            // The session ends when the client task does.
+            let body = UpstreamBody::Streaming(body, session.client, session.stall_detector);
+            return Ok(Response::from_parts(head, body));
+        }
+        let bytes = body.collect().await?.to_bytes();
+        self.frontend.session_pool.put(&self.resource_key, session);
+        Ok(Response::from_parts(head, UpstreamBody::Buffered(bytes)))
+    }
+}
+
+fn describe_error(error: &hyper::Error) -> String {
+    let source = error.source().map(|source| format!(": {source}")).unwrap_or_default();
+    format!("{error}{source}")
+}
+
+type ResponseFuture = std::pin::Pin<Box<dyn Future<Output = hyper::Result<Response<Incoming>>> + Send>>;
+
+/// A request that the HTTP client has started to write.
+struct StartedRequest {
+    response_future: ResponseFuture,
+    /// Sends the next request. `None` for HTTP/2, whose sessions are not reused.
+    sender: Option<http1::SendRequest<Body>>,
+    /// The task that drives the connection. Dropping the handle aborts it.
+    client: AbortOnDropHandle<()>,
+    stall_detector: StallDetector,
+}
+
+/// Starts writing the request to a stream whose session is not open yet.
+async fn start_request(
+    request: Request<Body>,
+    stream: PendingStream,
+    is_http2: bool,
+) -> hyper::Result<StartedRequest> {
+    let stall_detector = StallDetector::default();
+    let reader = stall_detector.clone();
+    if is_http2 {
+        let mut builder = http2::Builder::new(TokioExecutor::new());
+        builder
+            .timer(TokioTimer::new())
+            .initial_stream_window_size(HTTP2_WINDOW)
+            .initial_connection_window_size(HTTP2_WINDOW);
+        let (mut sender, connection) = builder.handshake(TokioIo::new(stream)).await?;
+        let client =
+            AbortOnDropHandle::new(tokio::spawn(async move { reader.run_until_stalled(connection).await }));
+        let response_future = sender.send_request(request);
+        let response_future = Box::pin(async move {
+            let result = response_future.await;
+            // The connection ends with its last sender.
+            drop(sender);
+            result
+        });
+        return Ok(StartedRequest { response_future, sender: None, client, stall_detector });
+    }
+    let mut builder = http1::Builder::new();
+    builder.preserve_header_case(true).title_case_headers(true);
+    builder.max_headers(MAX_HEADERS).max_buf_size(MAX_HEAD_LEN);
+    let (mut sender, connection) = builder.handshake(TokioIo::new(stream)).await?;
+    let client = tokio::spawn(async move { reader.run_until_stalled(connection.with_upgrades()).await });
+    let client = AbortOnDropHandle::new(client);
+    let response_future = Box::pin(sender.send_request(request));
+    Ok(StartedRequest { response_future, sender: Some(sender), client, stall_detector })
+}
+
+/// Copies bytes both ways after a protocol switch, for example to WebSocket.
+async fn proxy_upgraded(
+    caller: Option<OnUpgrade>,
+    application: OnUpgrade,
+    guard: RequestSession,
+    summary: String,
+    revocation: Option<Arc<RevocationSignal>>,
+) {
+    let Some(caller) = caller else {
+        return guard.end(SessionOutcome::Reset(ResetReason::Internal), summary);
+    };
+    let copy = async {
+        let (caller, application) = tokio::try_join!(caller, application)?;
+        let copied = copy_bidirectional(&mut TokioIo::new(caller), &mut TokioIo::new(application)).await;
+        Ok::<_, hyper::Error>(copied)
+    };
+    let (outcome, detail) = tokio::select! {
+        copy = copy => match copy {
+            Ok(Ok(_)) => (SessionOutcome::Closed, summary),
+            Ok(Err(error)) => (SessionOutcome::Reset(ResetReason::CallerDisconnected), format!("{summary}: {error}")),
+            Err(error) => (SessionOutcome::Reset(ResetReason::CallerDisconnected), format!("{summary}: {error}")),
+        },
+        () = wait_for_revocation(revocation) => (SessionOutcome::Reset(ResetReason::Revoked), TOKEN_INVALID_DETAIL.to_owned()),
+    };
+    guard.end(outcome, detail);
+}
+
+/// Resolves when the caller's token is revoked. Never resolves for a caller without a token.
+pub(super) async fn wait_for_revocation(revocation: Option<Arc<RevocationSignal>>) {
+    match revocation {
+        Some(revocation) => revocation.revoked().await,
+        None => std::future::pending().await,
+    }
+}
+
+impl UpstreamError {
+    fn detail(&self) -> &str {
+        match self {
+            Self::NotOpened(OpenFailure { detail, .. }) | Self::Lost { detail, .. } => detail,
+        }
+    }
+
+    fn into_response(self, summary: &str, policy: &RequestPolicy) -> Response<Body> {
+        let (status, reason, session) = match &self {
+            Self::NotOpened(OpenFailure { failure, session, .. }) => {
+                (http_status_for_failure(*failure), failure.as_str(), *session)
+            }
+            Self::Lost { session, .. } => (StatusCode::BAD_GATEWAY, "no_response", *session),
+        };
+        let text = format!(
+            "{summary} to {} failed: {} (session {session})",
+            policy.rewriter.authority(),
+            self.detail()
+        );
+        let mut response = rejection_response(status, reason, &text);
+        if status == StatusCode::SERVICE_UNAVAILABLE {
+            response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
+        }
+        response
+    }
+}
+
+const fn http_status_for_failure(failure: SessionFailure) -> StatusCode {
+    match failure {
+        SessionFailure::NoAgent
+        | SessionFailure::SessionLimit
+        | SessionFailure::Stopping
+        | SessionFailure::AgentRejected(OpenResult::Busy | OpenResult::Draining) => {
+            StatusCode::SERVICE_UNAVAILABLE
+        }
+        SessionFailure::AgentTimeout | SessionFailure::AgentRejected(OpenResult::Timeout) => {
+            StatusCode::GATEWAY_TIMEOUT
+        }
+        _ => StatusCode::BAD_GATEWAY,
+    }
+}
+
+/// Returns the method and path for the session record. The query is omitted.
+fn request_summary(method: &Method, uri: &Uri) -> String {
+    let mut summary = format!("{method} {}", uri.path().strip_prefix(s3::PATH_PREFIX).unwrap_or(uri.path()));
+    summary.truncate(summary.floor_char_boundary(MAX_SUMMARY_LEN));
+    summary
+}

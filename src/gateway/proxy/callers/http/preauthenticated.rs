@@ -1,0 +1,97 @@
+//! Serves HTTP resources to callers that have already authenticated, with a caller tunnel or `CONNECT`.
+//!
+//! Such a caller may use TLS directly with the application. Its bytes are then forwarded without inspection,
+//! and the site's secrets are not used.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::{Bytes, BytesMut};
+use tokio::{
+    io::{AsyncRead, AsyncReadExt},
+    time::timeout,
+};
+use tracing::debug;
+use warren_net::tls::TlsStream;
+use warren_protocols::{frontend::TLS_HANDSHAKE, stream::ProxyStream};
+use warren_tunnel::{IncomingSession, accept_websocket::PendingUpgrade};
+
+use super::{
+    AuthenticatedCaller, HttpConnection, HttpFrontend,
+    disconnect_monitor::{DownstreamStream, GracefulClose},
+};
+use crate::{
+    callers::revocation::ResourceAccess,
+    dispatch::{CallerSession, SessionPurpose},
+};
+
+/// Timeout for the first bytes. Browsers open connections well before they use them.
+const FIRST_READ_TIMEOUT: Duration = Duration::from_secs(75);
+const FIRST_READ_LEN: usize = 4 << 10;
+
+impl HttpFrontend {
+    /// Serves a connection after an HTTP `CONNECT` request.
+    pub(in crate::callers) async fn serve_connect(
+        self: Arc<Self>,
+        upgrading: PendingUpgrade,
+        access: ResourceAccess,
+    ) {
+        let Ok(upgraded) = upgrading.into_stream::<TlsStream>().await else { return };
+        let mut stream = upgraded.stream;
+        let Some(first_bytes) = read_first_bytes(&mut stream, upgraded.read_buf).await else { return };
+        if !first_bytes.starts_with(&[TLS_HANDSHAKE]) {
+            return self.serve_preauthenticated(stream, first_bytes, access).await;
+        }
+        if let Some(upstream) = self.open_passthrough(&access).await {
+            upstream.splice(ProxyStream::new(stream), first_bytes, access.revocation.revoked()).await;
+        }
+    }
+
+    /// Serves a session on a caller tunnel.
+    pub(in crate::callers) async fn serve_tunneled(
+        self: Arc<Self>,
+        incoming: IncomingSession,
+        access: ResourceAccess,
+    ) {
+        let mut session = incoming.accept();
+        let Some(first_bytes) = read_first_bytes(&mut session, Bytes::new()).await else { return };
+        if !first_bytes.starts_with(&[TLS_HANDSHAKE]) {
+            return self.serve_preauthenticated(session, first_bytes, access).await;
+        }
+        if let Some(mut upstream) = self.open_passthrough(&access).await {
+            // If this fails, so does the relay that follows.
+            let _ = upstream.agent_stream().send_bytes(first_bytes).await;
+            upstream.relay(session, access.revocation.revoked()).await;
+        }
+    }
+
+    async fn serve_preauthenticated(
+        self: &Arc<Self>,
+        stream: impl GracefulClose,
+        first_bytes: Bytes,
+        access: ResourceAccess,
+    ) {
+        let ResourceAccess { principal, revocation, remote_addr, resource_key } = access;
+        let downstream = DownstreamStream::new(stream, first_bytes);
+        let caller = Some(AuthenticatedCaller { principal, revocation });
+        let connection = HttpConnection::new(self, resource_key, remote_addr, false, caller);
+        Arc::new(connection).serve(downstream, None).await;
+    }
+
+    async fn open_passthrough(&self, access: &ResourceAccess) -> Option<CallerSession> {
+        let upstream = access.open_session(&self.services.dispatcher, SessionPurpose::Plain).await;
+        if let Err(error) = &upstream {
+            debug!(remote_addr = %access.remote_addr, detail = error.detail, "failed to open session for caller");
+        }
+        upstream.ok()
+    }
+}
+
+/// Returns `buffered` if it is not empty, and otherwise reads. Returns `None` on a disconnect or timeout.
+async fn read_first_bytes(stream: &mut (impl AsyncRead + Unpin), buffered: Bytes) -> Option<Bytes> {
+    if !buffered.is_empty() {
+        return Some(buffered);
+    }
+    let mut first_bytes = BytesMut::with_capacity(FIRST_READ_LEN);
+    let count = timeout(FIRST_READ_TIMEOUT, stream.read_buf(&mut first_bytes)).await;
+    matches!(count, Ok(Ok(1..))).then(|| first_bytes.freeze())
+}

@@ -1,0 +1,179 @@
+//! The gateway's [`FrontendContext`]: TLS, authentication and routing for one connection.
+
+use std::{
+    io,
+    net::SocketAddr,
+    sync::{Arc, OnceLock},
+    time::Instant,
+};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use rustls::{ServerConfig, server::ClientHello};
+use tokio::net::TcpStream;
+use tokio_util::sync::CancellationToken;
+use tracing::debug;
+use warren_core::{
+    config::{LoginProtocol, Protocol},
+    preauth_admission::client_source_address,
+};
+use warren_net::tls::TlsStream;
+use warren_protocols::{
+    frontend::{AuthorizedCaller, ClientCredential, FrontendContext, HandshakeFailure, ResourceHint},
+    rejection::Rejection,
+};
+
+use super::{LoginServer, authorized_caller::LoginCaller, scoped_cancel_key};
+use crate::{
+    callers::{CallerError, Principal},
+    dispatch::{CallerInfo, SessionPurpose},
+    metrics::count_rejected_request,
+    sessions::ResourceKey,
+};
+
+pub(super) struct ConnectionContext {
+    server: Arc<LoginServer>,
+    protocol: LoginProtocol,
+    remote_addr: SocketAddr,
+    /// The resource that was selected before the handshake began.
+    resource: Option<ResourceKey>,
+    /// The client's SNI in lowercase, if the frontend has accepted TLS.
+    server_name: OnceLock<String>,
+    authenticated: CancellationToken,
+}
+
+impl ConnectionContext {
+    pub(super) fn new(
+        server: Arc<LoginServer>,
+        protocol: LoginProtocol,
+        remote_addr: SocketAddr,
+        resource: Option<ResourceKey>,
+    ) -> Self {
+        let (server_name, authenticated) = (OnceLock::new(), CancellationToken::new());
+        Self { server, protocol, remote_addr, resource, server_name, authenticated }
+    }
+
+    /// Resolves when the client has been authenticated and authorized.
+    pub(super) async fn authenticated(&self) {
+        self.authenticated.cancelled().await;
+    }
+
+    /// Returns the resource that the port or SNI selects.
+    fn addressed_resource(&self) -> Option<ResourceKey> {
+        self.resource.clone().or_else(|| self.server.services.resolver.resolve_host(self.server_name.get()?))
+    }
+
+    /// Selects the resource for a login and checks that the caller may use it. The resource is `addressed` if
+    /// the port or SNI selected one. Otherwise it is the one that `database` names, or else the caller's only
+    /// resource with this protocol.
+    fn authorize(
+        &self,
+        principal: Principal,
+        addressed: Option<ResourceKey>,
+        database: &str,
+    ) -> Result<LoginCaller, CallerError> {
+        let services = &self.server.services;
+        let (resolver, protocol) = (&services.resolver, Protocol::Login(self.protocol));
+        let (resource_key, is_routed_by_database) = if let Some(resource_key) = addressed {
+            if !resolver.is_allowed(&principal, &resource_key) {
+                return Err(resolver.not_allowed_error(&principal, &resource_key));
+            }
+            (resource_key, false)
+        } else if let Some(host) = self.server_name.get().filter(|host| resolver.is_in_domain(host)) {
+            return Err(CallerError::UnknownHost { host: host.clone() });
+        } else if let Ok(resource_key) = resolver.resolve(&principal, database, None) {
+            (resource_key, true)
+        } else {
+            (resolver.find_sole_allowed_resource(&principal, protocol, database)?, false)
+        };
+        if services.dispatcher.protocol(&resource_key) != Some(protocol) {
+            return Err(CallerError::LoginUnsupported { resource: resolver.full_name(&resource_key) });
+        }
+        let access = services.authenticator.track_resource_access(principal, self.remote_addr, resource_key);
+        let server = self.server.clone();
+        Ok(LoginCaller { server, protocol: self.protocol, access, is_routed_by_database })
+    }
+}
+
+#[async_trait]
+impl FrontendContext for ConnectionContext {
+    async fn accept_tls(&self, socket: TcpStream) -> io::Result<TlsStream> {
+        let select_config = |hello: &ClientHello<'_>| {
+            self.server_name.get_or_init(|| hello.server_name().unwrap_or_default().to_ascii_lowercase());
+            self.server.tls_config(self.protocol)
+        };
+        TlsStream::accept_with_selector(select_config, socket).await
+    }
+
+    fn tls12_config(&self) -> Arc<ServerConfig> {
+        self.server.tls12.clone()
+    }
+
+    async fn authenticate(
+        &self,
+        credential: ClientCredential<'_>,
+        hint: ResourceHint<'_>,
+    ) -> Result<Box<dyn AuthorizedCaller>, Rejection> {
+        let services = &self.server.services;
+        let addressed = self.addressed_resource().or_else(|| services.resolver.resolve_host(hint.host));
+        let principal = match credential {
+            ClientCredential::Missing => Err(CallerError::MissingToken),
+            ClientCredential::Token(token) => services.authenticator.authenticate_token(token).await,
+            ClientCredential::Proof { caller, proof } => {
+                services.authenticator.authenticate_proof(caller, proof).await
+            }
+        };
+        match principal.and_then(|principal| self.authorize(principal, addressed.clone(), hint.database)) {
+            Ok(caller) => {
+                self.authenticated.cancel();
+                Ok(Box::new(caller))
+            }
+            Err(error) => {
+                let resource_key =
+                    addressed.or_else(|| services.resolver.resolve_for_rejection_record(hint.database));
+                services.rejections.report(&error, self.remote_addr, resource_key.as_ref());
+                Err(error.to_rejection())
+            }
+        }
+    }
+
+    fn count_failure(&self, failure: HandshakeFailure) {
+        match failure {
+            HandshakeFailure::Protocol => count_rejected_request("login_protocol_error"),
+            HandshakeFailure::Timeout => count_rejected_request("login_timeout"),
+            HandshakeFailure::OutdatedGreeting => count_rejected_request("greeting_outdated"),
+        }
+    }
+
+    async fn cached_greeting(&self) -> Option<Bytes> {
+        self.server.greetings.get(self.resource.as_ref()?, self.remote_addr).await
+    }
+
+    async fn forward_cancel(&self, key: &[u8], preface: Bytes) {
+        let (dispatcher, remote_addr) = (&self.server.services.dispatcher, self.remote_addr);
+        let (key, addressed) = (scoped_cancel_key(self.protocol, key), self.addressed_resource());
+        let target = dispatcher.find_cancel_target(&key).await;
+        let Some(target) =
+            target.filter(|target| addressed.is_none_or(|resource_key| resource_key == target.resource_key))
+        else {
+            count_rejected_request("cancel_key_unknown");
+            debug!(%remote_addr, "ignored a query cancellation request with an unknown key");
+            return;
+        };
+        // Clients send the key without TLS, so it can be replayed.
+        let is_admitted =
+            self.server.cancel_limiter.lock().admit(client_source_address(remote_addr.ip()), Instant::now());
+        if !is_admitted {
+            count_rejected_request("cancel_rate_limited");
+            return;
+        }
+        let (resource, caller) =
+            (target.resource_key.resource.clone(), CallerInfo { from: remote_addr, name: target.caller });
+        match dispatcher.open_session(target.resource_key, caller, SessionPurpose::Cancel(preface)).await {
+            Ok(session) => session.finish(),
+            Err(error) => {
+                debug!(%remote_addr, %resource, detail = error.detail, "failed to forward a query cancellation request");
+            }
+        }
+    }
+}

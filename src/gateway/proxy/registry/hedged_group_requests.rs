@@ -1,0 +1,361 @@
+//! Sends requests to a group's control service, with failover and hedging across its members.
+
+use std::{
+    fmt::Display,
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+    time::Duration,
+};
+
+use futures_util::{
+    future::join_all,
+    stream::{FuturesUnordered, StreamExt},
+};
+use prost::Message;
+use thiserror::Error;
+use tokio::time::{Instant, timeout_at};
+use tonic::{Code, Status, transport::Channel};
+use tracing::debug;
+use warren_api::v1::{self, control_client::ControlClient, propose_response::Outcome};
+use warren_core::id::{AgentId, GroupId, Name};
+
+use super::Registry;
+
+/// Delay before a request is also sent to the next member. A group replaces a hung leader faster than this.
+const HEDGE_DELAY: Duration = Duration::from_secs(1);
+/// How long to wait for the group's first control session.
+const CONTROL_WAIT_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// Timeout for a probe or log request. Clients wait 10 s in total, and one slow agent must not cost them the
+/// other agents' results.
+const AGENT_REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
+/// Appended to a member's error if another member may still apply the change.
+const MAYBE_APPLIED_NOTE: &str =
+    " (the request was also sent to another agent, so the change may still be applied)";
+
+/// Why a group did not respond to a request.
+#[derive(Debug, Clone, PartialEq, Eq, Error)]
+pub enum GroupRequestError {
+    #[error("no agents in the group are connected to this gateway or to a reachable peer gateway")]
+    NoAgent,
+    #[error("the group did not respond within {}; the change may still be applied", warren_core::message_formatting::display_duration(*after))]
+    TimedOut { after: Duration },
+    #[error("no agent responded ({members} tried, last error: {last}); the change may still be applied")]
+    Unreachable { members: usize, last: String },
+}
+
+impl GroupRequestError {
+    /// Returns a stable code for API clients.
+    pub const fn reason(&self) -> &'static str {
+        match self {
+            Self::NoAgent => "no_agent_available",
+            Self::TimedOut { .. } => "timeout",
+            Self::Unreachable { .. } => "unreachable",
+        }
+    }
+}
+
+impl Registry {
+    /// Signs a change request and sends it to the leader. Tries the next member if one is unreachable, cannot
+    /// decide or is slow. All of them get the same request ID, so the change is applied at most once.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no member responds within `timeout`. A member's own failure is returned in the response.
+    pub async fn propose(
+        &self,
+        group: GroupId,
+        change: v1::ChangeRequest,
+        timeout: Duration,
+    ) -> Result<v1::ProposeResponse, GroupRequestError> {
+        let deadline = Instant::now() + timeout;
+        let request = self.sign_request(group, change);
+        let send = |mut client: ControlClient<Channel>, remaining: Duration| {
+            let timeout_ms = u32::try_from(remaining.as_millis()).unwrap_or(u32::MAX);
+            let request = v1::ProposeRequest { timeout_ms, ..request.clone() };
+            async move { client.propose(request).await }
+        };
+        let maybe_applied_elsewhere = AtomicBool::new(false);
+        let try_next = |response: &v1::ProposeResponse| {
+            let Some(Outcome::Failed(failed)) = &response.outcome else { return response.outcome.is_none() };
+            maybe_applied_elsewhere.fetch_or(failed.maybe_applied, Relaxed);
+            true
+        };
+        let hedged = self.request_any_member(group, deadline, try_next, send).await;
+        let has_unanswered = hedged.timed_out || hedged.last_error.is_some();
+        let mut response = hedged.into_result(timeout)?;
+        if has_unanswered || maybe_applied_elsewhere.into_inner() {
+            mark_maybe_applied(&mut response);
+        }
+        Ok(response)
+    }
+
+    /// Signs a request, so that the leader can verify that it came from a gateway.
+    fn sign_request(&self, group: GroupId, change: v1::ChangeRequest) -> v1::ProposeRequest {
+        let change = v1::ChangeRequest {
+            group: group.to_string(),
+            known_index: self.get_or_create_group(group).known_log_index(),
+            ..change
+        }
+        .encode_to_vec();
+        let signature = self.inner.signer.get().map(|key| key.sign_request(&change)).unwrap_or_default();
+        v1::ProposeRequest { change_request: change.into(), signature: signature.into(), timeout_ms: 0 }
+    }
+
+    /// Returns up to `limit` config revisions, newest first. A limit of 0 returns all retained revisions.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no member responds within 5 s.
+    pub async fn config_history(
+        &self,
+        group: GroupId,
+        limit: u32,
+    ) -> Result<Vec<v1::HistoryEntry>, GroupRequestError> {
+        const TIMEOUT: Duration = Duration::from_secs(5);
+        let deadline = Instant::now() + TIMEOUT;
+        let send = |mut client: ControlClient<Channel>, _| async move {
+            client.history(v1::HistoryRequest { limit }).await
+        };
+        let hedged = self.request_any_member(group, deadline, |_| false, send).await;
+        hedged.into_result(TIMEOUT).map(|response: v1::HistoryResponse| response.entries)
+    }
+
+    /// Has all connected members probe a resource concurrently, and returns their results.
+    pub async fn probe_resource(&self, group: GroupId, resource: &Name) -> Vec<(AgentId, v1::ProbeResponse)> {
+        let started = Instant::now();
+        let controls = self.wait_for_control_clients(group, started + AGENT_REQUEST_TIMEOUT).await;
+        let probes = controls.into_iter().map(async |(member, mut client)| {
+            let request = v1::ProbeRequest { resource: resource.to_string() };
+            let (result, detail) =
+                match timeout_at(started + AGENT_REQUEST_TIMEOUT, client.probe(request)).await {
+                    Ok(Ok(found)) => return (member, found.into_inner()),
+                    Ok(Err(status)) => ("unreachable", status.message().to_owned()),
+                    Err(_) => ("timeout", "the agent did not respond".to_owned()),
+                };
+            let duration_us = u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX);
+            (member, v1::ProbeResponse { result: result.to_owned(), detail, duration_us })
+        });
+        join_all(probes).await
+    }
+
+    /// Fetches an agent's recent log lines. Returns `None` if the agent has no control session on this
+    /// gateway.
+    pub async fn fetch_agent_log(
+        &self,
+        group: GroupId,
+        agent: AgentId,
+        request: v1::LogRequest,
+    ) -> Option<Result<v1::LogResponse, Status>> {
+        let controls = self.wait_for_control_clients(group, Instant::now() + AGENT_REQUEST_TIMEOUT).await;
+        let (_, mut client) = controls.into_iter().find(|(id, _)| *id == agent)?;
+        let result = timeout_at(Instant::now() + AGENT_REQUEST_TIMEOUT, client.log(request)).await;
+        let result = result.unwrap_or_else(|_| Err(Status::deadline_exceeded("the agent did not respond")));
+        Some(result.map(tonic::Response::into_inner))
+    }
+
+    /// Returns the members' control clients, waiting briefly if there is none. An agent reports that it is
+    /// serving slightly before its control session is up.
+    async fn wait_for_control_clients(
+        &self,
+        group: GroupId,
+        deadline: Instant,
+    ) -> Vec<(AgentId, ControlClient<Channel>)> {
+        let group = self.get_or_create_group(group);
+        let mut changes = group.watch();
+        let until = deadline.min(Instant::now() + CONTROL_WAIT_TIMEOUT);
+        loop {
+            let controls = group.control_clients();
+            if !controls.is_empty() || timeout_at(until, changes.changed()).await.is_err() {
+                return controls;
+            }
+        }
+    }
+
+    /// Sends a request to the group's members with [`hedged_request`].
+    async fn request_any_member<T, F: Future<Output = Result<tonic::Response<T>, Status>>>(
+        &self,
+        group: GroupId,
+        deadline: Instant,
+        try_next: impl Fn(&T) -> bool,
+        send: impl Fn(ControlClient<Channel>, Duration) -> F,
+    ) -> HedgedResponse<T> {
+        let controls = self.wait_for_control_clients(group, deadline).await;
+        let send = |member: AgentId, client, remaining| {
+            let pending = send(client, remaining);
+            async move {
+                let response = pending.await.map_err(|status| control_call_error(group, member, &status));
+                response.map(tonic::Response::into_inner)
+            }
+        };
+        hedged_request(controls, deadline, try_next, send).await
+    }
+}
+
+/// The result of a hedged request.
+#[derive(Debug)]
+struct HedgedResponse<T> {
+    members: usize,
+    /// The final response or, if none was final, the last one.
+    response: Option<T>,
+    /// The error from the last member that failed.
+    last_error: Option<String>,
+    timed_out: bool,
+}
+
+impl<T> HedgedResponse<T> {
+    fn into_result(self, timeout: Duration) -> Result<T, GroupRequestError> {
+        let Self { members, response, last_error, timed_out } = self;
+        match (response, last_error) {
+            (Some(response), _) => Ok(response),
+            (None, _) if timed_out => Err(GroupRequestError::TimedOut { after: timeout }),
+            (None, Some(last)) => Err(GroupRequestError::Unreachable { members, last }),
+            (None, None) => Err(GroupRequestError::NoAgent),
+        }
+    }
+}
+
+/// Sends a request to one member after another until `try_next` returns false for a response. The next member
+/// is tried when one fails, or in parallel when one is slow.
+async fn hedged_request<C, T, E: Display, F: Future<Output = Result<T, E>>>(
+    members: Vec<(AgentId, C)>,
+    deadline: Instant,
+    try_next: impl Fn(&T) -> bool,
+    send: impl Fn(AgentId, C, Duration) -> F,
+) -> HedgedResponse<T> {
+    let mut waiting = members.into_iter();
+    let mut in_flight = FuturesUnordered::new();
+    let mut hedged = HedgedResponse { members: 0, response: None, last_error: None, timed_out: false };
+    loop {
+        if let Some((member, client)) = waiting.next() {
+            hedged.members += 1;
+            in_flight.push(send(member, client, deadline.saturating_duration_since(Instant::now())));
+        } else if in_flight.is_empty() {
+            return hedged;
+        }
+        let more = waiting.len() > 0;
+        let until = if more { deadline.min(Instant::now() + HEDGE_DELAY) } else { deadline };
+        match timeout_at(until, in_flight.next()).await {
+            Ok(Some(Ok(response))) => {
+                let try_next = try_next(&response);
+                hedged.response = Some(response);
+                if !try_next {
+                    return hedged;
+                }
+            }
+            Ok(Some(Err(error))) => hedged.last_error = Some(error.to_string()),
+            Ok(None) => {}
+            Err(_) if Instant::now() < deadline => {}
+            Err(_) => {
+                hedged.timed_out = true;
+                return hedged;
+            }
+        }
+    }
+}
+
+/// Marks a failure as possibly applied, because the request also went to a member whose outcome is unknown.
+fn mark_maybe_applied(response: &mut v1::ProposeResponse) {
+    if let Some(Outcome::Failed(failed)) = &mut response.outcome
+        && !failed.maybe_applied
+    {
+        failed.maybe_applied = true;
+        failed.message.push_str(MAYBE_APPLIED_NOTE);
+    }
+}
+
+/// Why a control request to one agent failed.
+#[derive(Debug, Error)]
+enum ControlCallError {
+    #[error("tunnel lost: {0}")]
+    TunnelLost(String),
+    #[error("{0}")]
+    Rejected(String),
+}
+
+fn control_call_error(group: GroupId, member: AgentId, status: &Status) -> ControlCallError {
+    debug!(%group, agent = %member, code = i32::from(status.code()), error = status.message(), "control request failed");
+    match status.code() {
+        Code::Unknown | Code::Unavailable => ControlCallError::TunnelLost(status.message().to_owned()),
+        _ => ControlCallError::Rejected(status.message().to_owned()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::sleep;
+
+    use super::*;
+
+    /// A member's delay in milliseconds, and its response.
+    type ScriptedReply = (u64, Result<u32, String>);
+
+    async fn hedged(replies: &[ScriptedReply]) -> (HedgedResponse<u32>, Duration) {
+        let started = Instant::now();
+        let members =
+            replies.iter().zip(1..).map(|(reply, number)| (AgentId::from_random(number), reply.clone()));
+        let ask = |_, (after, reply): ScriptedReply, _| async move {
+            sleep(Duration::from_millis(after)).await;
+            reply
+        };
+        // Responses below 10 are not final.
+        let try_next = |answer: &u32| *answer < 10;
+        let hedged = hedged_request(members.collect(), started + Duration::from_secs(8), try_next, ask).await;
+        (hedged, started.elapsed())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_member_is_hedged() {
+        let (outcome_of, elapsed) = hedged(&[(60_000, Ok(10)), (5, Ok(20)), (5, Ok(30))]).await;
+        assert_eq!((outcome_of.response, outcome_of.members), (Some(20), 2));
+        assert!(elapsed < HEDGE_DELAY + Duration::from_millis(50), "{elapsed:?}");
+        // A member that is only slow may still answer first.
+        let (outcome_of, elapsed) = hedged(&[(1_500, Ok(10)), (60_000, Ok(20)), (60_000, Ok(30))]).await;
+        assert_eq!(outcome_of.response, Some(10));
+        assert!(elapsed < HEDGE_DELAY * 2, "{elapsed:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn failure_tries_next_member_immediately() {
+        let (outcome_of, elapsed) = hedged(&[(5, Err("broken".into())), (5, Ok(1)), (5, Ok(10))]).await;
+        assert_eq!(
+            (outcome_of.response, outcome_of.members, outcome_of.last_error.as_deref()),
+            (Some(10), 3, Some("broken"))
+        );
+        assert!(elapsed < Duration::from_millis(50), "{elapsed:?}");
+        let (outcome_of, _) = hedged(&[(5, Ok(1)), (5, Ok(2))]).await;
+        assert_eq!(
+            (outcome_of.response, outcome_of.timed_out),
+            (Some(2), false),
+            "the last response is returned if none is final"
+        );
+    }
+
+    #[test]
+    fn failure_is_marked_maybe_applied_once() {
+        let outcome_of = |outcome: Outcome| {
+            let mut response = v1::ProposeResponse { outcome: Some(outcome) };
+            mark_maybe_applied(&mut response);
+            response.outcome.unwrap()
+        };
+        let message = "no quorum: 1 of 3 voters in touch".to_owned();
+        let failed =
+            v1::Failed { reason: "no_quorum".into(), message: message.clone(), maybe_applied: false };
+        let Outcome::Failed(marked) = outcome_of(Outcome::Failed(failed)) else {
+            panic!("expected a failure")
+        };
+        assert_eq!((marked.reason.as_str(), marked.maybe_applied), ("no_quorum", true));
+        assert!(marked.message.starts_with(&message) && marked.message.contains("may still be applied"));
+        assert_eq!(
+            outcome_of(Outcome::Failed(marked.clone())),
+            Outcome::Failed(marked),
+            "the note is added only once"
+        );
+        assert_eq!(outcome_of(Outcome::Revision(7)), Outcome::Revision(7), "a decision is unchanged");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn deadline_holds_if_all_members_hang() {
+        let (outcome_of, elapsed) = hedged(&[(60_000, Ok(10)), (60_000, Ok(20))]).await;
+        assert!(outcome_of.timed_out && outcome_of.response.is_none());
+        assert_eq!(elapsed, Duration::from_secs(8));
+    }
+}

@@ -1,0 +1,209 @@
+//! Updates one session's record as the session progresses.
+
+use std::{
+    net::SocketAddr,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::{Instant, SystemTime},
+};
+
+use parking_lot::Mutex;
+use warren_core::{
+    id::{AgentId, GatewayId},
+    trace::TraceId,
+};
+use warren_tunnel::SessionMeter;
+
+use super::{
+    ForwardAttempt, SessionAttempt, SessionFailure, SessionLog, SessionOutcome, failed_sessions_file,
+    live_record::ActiveSession,
+};
+
+/// A handle for updating a running session's record. Dropping it without calling [`SessionRecorder::end`]
+/// records a gateway shutdown or a caller disconnect.
+#[derive(Debug)]
+pub struct SessionRecorder {
+    pub(super) log: SessionLog,
+    pub(super) id: u64,
+    pub(super) trace: [u8; 16],
+    /// Holds the session's record until it is added to the session list.
+    pub(super) unlisted: Mutex<Option<ActiveSession>>,
+    /// The session was pre-opened, and is listed only once it has a caller.
+    pub(super) is_preconnected: bool,
+    /// Whether dropping the recorder records a caller disconnect, rather than a gateway shutdown.
+    pub(super) drop_is_disconnect: AtomicBool,
+}
+
+impl SessionRecorder {
+    pub fn id(&self) -> u64 {
+        self.id
+    }
+
+    pub(crate) fn trace(&self) -> [u8; 16] {
+        self.trace
+    }
+
+    /// Sets the name of the caller that the token was issued to.
+    pub(crate) fn set_caller_name(&self, name: Arc<str>) {
+        self.update(|active| active.record.caller_name = Some(name));
+    }
+
+    /// Sets a summary of the request, such as `POST /reindex`. The record's detail starts with it, whatever
+    /// the outcome.
+    pub(crate) fn set_request_summary(&self, request: String) {
+        self.update(|active| active.record.detail = request);
+    }
+
+    /// Assigns a pre-opened session to a caller, and adds it to the session list.
+    pub(crate) fn assign_caller(&self, caller: SocketAddr) {
+        self.update(|active| (active.record.caller, active.record.opened) = (caller, SystemTime::now()));
+        self.publish_as_open();
+        self.update_and_emit_attempt_spans(|_| {});
+    }
+
+    pub(crate) fn treat_drop_as_disconnect(&self) {
+        self.drop_is_disconnect.store(true, Relaxed);
+    }
+
+    pub(crate) fn caller_name(&self) -> String {
+        let mut name = None;
+        self.update(|active| name.clone_from(&active.record.caller_name));
+        name.as_deref().unwrap_or_default().to_owned()
+    }
+
+    /// Records that the session is being tried on this agent.
+    pub(crate) fn record_attempt_started(&self, member: AgentId, name: String) {
+        if !self.is_preconnected {
+            self.publish_as_open();
+        }
+        self.update(|active| {
+            active.record.member = Some(member);
+            active.record.member_name = name;
+        });
+    }
+
+    /// Records a failed attempt.
+    pub(crate) fn record_failed_attempt(&self, attempt: SessionAttempt) {
+        self.update(|active| active.push_attempt(attempt));
+    }
+
+    /// Records the successful attempt. `meter` counts the session's bytes from here on.
+    pub(crate) fn record_opened(&self, attempt: SessionAttempt, meter: Arc<SessionMeter>) {
+        let change = |active: &mut ActiveSession| {
+            active.push_attempt(attempt);
+            active.meter = Some(meter);
+        };
+        if self.is_preconnected { self.update(change) } else { self.update_and_emit_attempt_spans(change) }
+    }
+
+    /// Like [`Self::record_opened`], for a reused session. Bytes that `meter` has already counted are
+    /// excluded.
+    pub(crate) fn record_reused(&self, attempt: SessionAttempt, meter: Arc<SessionMeter>) {
+        self.update_and_emit_attempt_spans(|active| {
+            active.push_attempt(attempt);
+            active.bytes_before_reuse = (meter.sent(), meter.received());
+            active.meter = Some(meter);
+        });
+    }
+
+    /// Records that a peer gateway accepted the session. The peer records which agent carries it.
+    pub(crate) fn record_forwarded(&self, gateway: GatewayId, meter: Arc<SessionMeter>) {
+        self.update_and_emit_attempt_spans(|active| {
+            (active.record.member, active.record.member_name) = (None, format!("via {gateway}"));
+            active.meter = Some(meter);
+        });
+    }
+
+    /// Emits the span for an attempt to forward the session, if it is traced.
+    pub(crate) fn record_forward_attempt(&self, attempt: &ForwardAttempt) {
+        if self.log.spans.is_sampled(self.trace) {
+            self.log.spans.emit_forward_span(TraceId(self.trace), self.id, attempt);
+        }
+    }
+
+    /// Updates the record, whether or not it is listed yet.
+    fn update(&self, change: impl FnOnce(&mut ActiveSession)) {
+        if let Some(active) = self.unlisted.lock().as_mut() {
+            return change(active);
+        }
+        if let Some(active) = self.log.state.lock().open.get_mut(&self.id) {
+            change(active);
+        }
+    }
+
+    /// Updates the record of a session that has just opened, and emits the spans of its attempts.
+    fn update_and_emit_attempt_spans(&self, change: impl FnOnce(&mut ActiveSession)) {
+        let is_sampled = self.log.spans.is_sampled(self.trace);
+        let mut log = self.log.state.lock();
+        let Some(active) = log.open.get_mut(&self.id) else { return };
+        change(active);
+        let traced = is_sampled.then(|| active.to_traced_session());
+        drop(log);
+        if let Some(traced) = traced {
+            self.log.spans.emit_attempt_spans(&traced);
+        }
+    }
+
+    /// Records the session's outcome, and moves it to the history.
+    pub fn end(self, outcome: SessionOutcome, detail: String) {
+        self.close(outcome, detail);
+    }
+
+    pub(super) fn publish_as_open(&self) {
+        let unlisted = self.unlisted.lock().take();
+        if let Some(active) = unlisted {
+            self.log.state.lock().insert_open(active);
+        }
+    }
+
+    fn close(&self, outcome: SessionOutcome, detail: String) {
+        let closed = Some(SystemTime::now());
+        let is_sampled = self.log.spans.is_sampled(self.trace);
+        let mut log = self.log.state.lock();
+        let Some(mut active) = log.remove_open(self.id) else { return };
+        active.update_byte_metrics();
+        (active.record.bytes_up, active.record.bytes_down) = active.bytes_transferred();
+        let request = &active.record.detail;
+        let detail = if detail.starts_with(request) { detail } else { format!("{request}: {detail}") };
+        (active.record.closed, active.record.outcome, active.record.detail) = (closed, outcome, detail);
+        let is_rejection = outcome.is_rejection();
+        let is_listed = !is_rejection || log.rejections.admit(&mut active.record, Instant::now());
+        let traced = (is_sampled && is_listed).then(|| active.to_traced_session());
+        let line = if is_listed { self.log.access_log.entry_for(&active) } else { None };
+        // Sessions that fail during shutdown would push out the failures that operators look for.
+        let should_persist = outcome.is_failure() && !is_rejection && !self.log.shutting_down.load(Relaxed);
+        let failed_log = self.log.failed_log.as_ref().filter(|_| should_persist);
+        let failed_log = failed_log
+            .map(|failed_log| (failed_log, failed_sessions_file::truncate_candidates(&active.record)));
+        let oldest = if is_listed { log.history.add(active.record) } else { None };
+        drop(log);
+        if let Some((failed_log, record)) = failed_log {
+            failed_log.append(record);
+        }
+        if let Some(meters) = &active.meters {
+            meters.count_ended(outcome.as_str());
+        }
+        if let Some(traced) = traced {
+            if active.meter.is_none() {
+                self.log.spans.emit_attempt_spans(&traced);
+            }
+            self.log.spans.emit_session_span(&traced);
+        }
+        if let Some(line) = line {
+            self.log.access_log.write(line);
+        }
+        drop(oldest);
+    }
+}
+
+impl Drop for SessionRecorder {
+    fn drop(&mut self) {
+        let (failure, detail) = match self.drop_is_disconnect.load(Relaxed) {
+            true => (SessionFailure::CallerDisconnected, "caller disconnected before the session opened"),
+            false => (SessionFailure::Stopping, "gateway shut down"),
+        };
+        self.close(SessionOutcome::NotOpened(failure), detail.to_owned());
+    }
+}

@@ -1,0 +1,170 @@
+//! Builds and writes audit log entries.
+
+use std::net::SocketAddr;
+
+use metrics::counter;
+use tracing::error;
+use warren_core::{
+    id::{AgentId, CustomerId, GroupId, TokenId},
+    message_formatting::{error_chain, truncate},
+};
+
+use crate::{AuditRecord, Scope, Store, clock::now_ms};
+
+mod retention;
+
+pub use retention::enforce_retention;
+
+/// Name of the metric that counts dropped audit entries.
+pub const AUDIT_ENTRIES_DROPPED_TOTAL: &str = "warren_gateway_audit_entries_dropped_total";
+/// Maximum length of an entry's field, in bytes. Subjects and outcomes contain user input.
+const MAX_FIELD_BYTES: usize = 1_024;
+const MAX_CHANGES_BYTES: usize = 4_096;
+const REVISION_PREFIX: &str = "+ revision ";
+
+/// The change line that marks a request whose outcome is unknown.
+pub const MAYBE_APPLIED_LINE: &str = "? may have been applied";
+
+/// Formats the change line that records a new config revision.
+pub fn revision_line(revision: u64) -> String {
+    format!("{REVISION_PREFIX}{revision}")
+}
+
+/// Parses a line produced by [`revision_line`].
+pub fn parse_revision_line(line: &str) -> Option<u64> {
+    line.strip_prefix(REVISION_PREFIX)?.parse().ok()
+}
+
+tokio::task_local! {
+    /// The client address of the request that this task is handling.
+    static CLIENT_ADDRESS: SocketAddr;
+}
+
+/// Returns the client address of the current request, if there is one.
+pub fn client_address() -> Option<SocketAddr> {
+    CLIENT_ADDRESS.try_with(|address| *address).ok()
+}
+
+/// Runs `future` with `address` as the client address in its audit entries.
+pub async fn with_client_address<T>(address: SocketAddr, future: impl Future<Output = T>) -> T {
+    CLIENT_ADDRESS.scope(address, future).await
+}
+
+/// Writes an audit entry for an action that no user performed. `actor` is `token tok-…`, `agent agt-…` or the
+/// gateway.
+///
+/// The entry is attributed to a group by looking up the first ID that appears in `actor` or `subject`. Errors
+/// are handled as in [`append`].
+pub async fn write(store: &Store, actor: &str, action: &str, subject: &str, outcome: &str) {
+    write_entry_with_changes(store, actor, action, subject, outcome, Vec::new()).await;
+}
+
+/// Like [`write()`], with one line for each old and new value.
+pub async fn write_entry_with_changes(
+    store: &Store,
+    actor: &str,
+    action: &str,
+    subject: &str,
+    outcome: &str,
+    changes: Vec<String>,
+) {
+    let group = find_affected_group(store, actor.split(' ').chain(subject.split(' '))).await;
+    let scope = match group {
+        // The customer of a deleted group is unknown.
+        Some(id) => store.groups().get(id).await.ok().flatten().map(|group| Scope::from(&group)),
+        None => None,
+    };
+    let (customer, _) = scope_ids(scope.as_ref());
+    let actor_id = actor.split_once(' ').filter(|_| group.is_some()).map_or("", |(_, id)| id);
+    let entry = AuditRecord {
+        actor_id: actor_id.to_owned(),
+        changes: truncate_changes(&changes),
+        customer,
+        group,
+        source: group.map_or_else(|| actor.to_owned(), |group| group.to_string()),
+        ..new_entry(actor, action, subject, outcome)
+    };
+    append(store, entry).await;
+}
+
+async fn find_affected_group<'a>(
+    store: &Store,
+    words: impl Iterator<Item = &'a str> + Send,
+) -> Option<GroupId> {
+    for word in words {
+        let group = if let Ok(agent) = word.parse::<AgentId>() {
+            store.agents().get(agent).await.ok().flatten().map(|agent| agent.group)
+        } else if let Ok(token) = word.parse::<TokenId>() {
+            store.tokens().get(token).await.ok().flatten().map(|token| token.group)
+        } else {
+            word.parse().ok()
+        };
+        if group.is_some() {
+            return group;
+        }
+    }
+    None
+}
+
+/// Creates an entry with the current time and client address. Each field is truncated to 1 KiB.
+pub fn new_entry(actor: &str, action: &str, subject: &str, outcome: &str) -> AuditRecord {
+    let [actor, action, subject, outcome] =
+        [actor, action, subject, outcome].map(|text| truncate(text, MAX_FIELD_BYTES).into_owned());
+    let address = CLIENT_ADDRESS.try_with(ToString::to_string).unwrap_or_default();
+    AuditRecord { at_ms: now_ms(), actor, address, action, subject, outcome, ..AuditRecord::default() }
+}
+
+/// Truncates change lines to 4 KiB in total.
+pub fn truncate_changes(changes: &[String]) -> Vec<String> {
+    truncate(&changes.join("\n"), MAX_CHANGES_BYTES).lines().map(str::to_owned).collect()
+}
+
+/// Stores an entry. If that fails, logs the entry and counts it as dropped, since the action has already
+/// happened.
+pub async fn append(store: &Store, entry: AuditRecord) {
+    if let Err(error) = store.audit_log().append(&entry).await {
+        count_dropped_entries(AuditDropReason::StoreUnavailable, 1);
+        error!(
+            error = error_chain(&error),
+            actor = entry.actor,
+            actor_id = entry.actor_id,
+            remote_addr = entry.address,
+            action = entry.action,
+            subject = entry.subject,
+            outcome = entry.outcome,
+            changes = entry.changes.join("; "),
+            "failed to write audit log entry"
+        );
+    }
+}
+
+/// Returns the customer and group IDs of a scope.
+pub fn scope_ids(scope: Option<&Scope>) -> (Option<CustomerId>, Option<GroupId>) {
+    match scope {
+        None | Some(Scope::All) => (None, None),
+        Some(Scope::Customer(customer)) => (Some(customer.id), None),
+        Some(Scope::Group(group)) => (group.customer.as_ref().map(|customer| customer.id), Some(group.id)),
+    }
+}
+
+/// Why an audit entry was dropped.
+#[derive(Debug, Clone, Copy)]
+pub enum AuditDropReason {
+    RateLimited,
+    StoreUnavailable,
+    Evicted,
+}
+
+impl AuditDropReason {
+    pub const ALL: [Self; 3] = [Self::RateLimited, Self::StoreUnavailable, Self::Evicted];
+}
+
+/// Adds `entries` to the metric of dropped audit entries.
+pub fn count_dropped_entries(reason: AuditDropReason, entries: u64) {
+    let reason = match reason {
+        AuditDropReason::RateLimited => "rate_limited",
+        AuditDropReason::StoreUnavailable => "store_unavailable",
+        AuditDropReason::Evicted => "evicted",
+    };
+    counter!(AUDIT_ENTRIES_DROPPED_TOTAL, "reason" => reason).increment(entries);
+}

@@ -1,0 +1,56 @@
+//! Deletes expired audit entries, and evicts entries if the log is full.
+
+use std::{error::Error, time::Duration};
+
+use tokio::time::{MissedTickBehavior, interval, sleep};
+use tracing::warn;
+
+use crate::{
+    Result, Store,
+    audit_writer::{AuditDropReason, count_dropped_entries},
+    clock::now_ms,
+};
+
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(3_600);
+/// Pause between two batches, which lets other writers proceed.
+const BATCH_PAUSE: Duration = Duration::from_millis(50);
+/// Maximum number of audit entries, which take up about half a gigabyte.
+const MAX_ENTRIES: u64 = 2_000_000;
+
+/// Deletes entries older than `retention` every hour. Runs until it is dropped.
+pub async fn enforce_retention(store: Store, retention: Duration) {
+    // Initialize the counters. Prometheus cannot compute a rate from a counter's first sample.
+    AuditDropReason::ALL.into_iter().for_each(|reason| count_dropped_entries(reason, 0));
+    let mut ticks = interval(CLEANUP_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        ticks.tick().await;
+        let retention_ms = u64::try_from(retention.as_millis()).unwrap_or(u64::MAX);
+        match delete_expired_and_evict(&store, now_ms().saturating_sub(retention_ms), MAX_ENTRIES).await {
+            Ok(0) => {}
+            Ok(evicted) => warn!(
+                entries = evicted,
+                limit = MAX_ENTRIES,
+                "evicted the oldest entries of the most active sources because the audit log is full"
+            ),
+            Err(error) => warn!(error = &error as &dyn Error, "failed to delete expired audit log entries"),
+        }
+    }
+}
+
+/// Deletes expired entries, then evicts any above the limit. Returns the number evicted.
+async fn delete_expired_and_evict(store: &Store, before_ms: u64, max_entries: u64) -> Result<u64> {
+    while store.audit_log().delete_expired(before_ms).await? > 0 {
+        sleep(BATCH_PAUSE).await;
+    }
+    let mut evicted = 0;
+    loop {
+        let deleted = store.audit_log().evict_over_limit(max_entries).await?;
+        if deleted == 0 {
+            return Ok(evicted);
+        }
+        count_dropped_entries(AuditDropReason::Evicted, deleted);
+        evicted += deleted;
+        sleep(BATCH_PAUSE).await;
+    }
+}

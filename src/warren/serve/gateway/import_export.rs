@@ -1,0 +1,118 @@
+//! `warren gateway --export` and `--import`: copy the entire store to or from a file.
+
+use std::{
+    io::{self, Read, Write},
+    path::Path,
+    time::{SystemTime, UNIX_EPOCH},
+};
+
+use anyhow::Context;
+use serde::Serialize;
+use warren_gateway::{
+    config::StoreLocation,
+    store::{RowCounts, Store, StoreExport},
+};
+use warren_identity::{owner_only_file, permissions};
+
+use crate::{
+    exit::CliError,
+    output::{OutputFormat, print_stderr},
+};
+
+/// The path that stands for stdin or stdout.
+const STDIO_PATH: &str = "-";
+
+#[derive(Debug, Serialize)]
+struct TransferSummary {
+    store: String,
+    file: String,
+    rows: RowCounts,
+}
+
+pub(super) async fn export(
+    location: &StoreLocation,
+    file: &Path,
+    format: OutputFormat,
+) -> anyhow::Result<()> {
+    let store = Store::open_existing(location).await?;
+    let contents = store.export().await?;
+    store.close().await;
+    let now_s = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+    let text = contents.to_text(now_s);
+    let summary = TransferSummary::new(location, file, &contents);
+    let message = summary.describe("Exported", "from");
+    if file == Path::new(STDIO_PATH) {
+        let mut out = io::stdout().lock();
+        out.write_all(text.as_bytes()).and_then(|()| out.flush()).context("failed to write to stdout")?;
+        print_stderr(message);
+        return Ok(());
+    }
+    // The export contains all of the store's data, so only its owner may read it.
+    owner_only_file::write_private(file, text.as_bytes()).context("failed to write the export file")?;
+    print_stderr(format_args!(
+        "{message}. Secrets remain encrypted, so back up the operator key separately."
+    ));
+    summary.show(format)
+}
+
+pub(super) async fn import(
+    location: &StoreLocation,
+    file: &Path,
+    format: OutputFormat,
+) -> anyhow::Result<()> {
+    let text = read_input(file)?;
+    let contents = StoreExport::from_text(&text)
+        .map_err(|error| CliError::usage(format_args!("`{}` {error}", file.display())))?;
+    if let StoreLocation::Sqlite(path) = location
+        && let Some(dir) = path.parent().filter(|dir| !dir.exists())
+    {
+        // Create the directory with the same permissions as the gateway would.
+        let context = || format!("failed to create directory `{}`", dir.display());
+        permissions::create_private_dir(dir).with_context(context)?;
+    }
+    let store = Store::open(location).await?;
+    store.import(&contents).await?;
+    store.close().await;
+    let summary = TransferSummary::new(location, file, &contents);
+    let message = summary.describe("Imported", "into");
+    print_stderr(format_args!(
+        "{message}. Start the gateways with the original store's operator key. Existing tokens \
+         remain valid. If you no longer have an admin token, run `warren gateway --new-admin-token`."
+    ));
+    summary.show(format)
+}
+
+fn read_input(file: &Path) -> anyhow::Result<String> {
+    if file == Path::new(STDIO_PATH) {
+        let mut text = String::new();
+        io::stdin().lock().read_to_string(&mut text).context("failed to read stdin")?;
+        return Ok(text);
+    }
+    let read = std::fs::read_to_string(file);
+    read.map_err(|error| {
+        CliError::usage(format_args!("failed to read `{}`", file.display())).with_source(error).into()
+    })
+}
+
+impl TransferSummary {
+    fn new(location: &StoreLocation, file: &Path, contents: &StoreExport) -> Self {
+        Self { store: location.to_string(), file: file.display().to_string(), rows: contents.row_counts() }
+    }
+
+    fn describe(&self, verb: &str, preposition: &str) -> String {
+        let count = |table: &str| self.rows.get(table).copied().unwrap_or_default();
+        let rows: usize = self.rows.values().sum();
+        format!(
+            "{verb} {rows} rows {preposition} {} (groups: {}, agents: {}, users: {})",
+            self.store,
+            count("groups"),
+            count("agents"),
+            count("users")
+        )
+    }
+
+    /// Prints the summary as JSON or YAML. Prints nothing in table format.
+    fn show(&self, format: OutputFormat) -> anyhow::Result<()> {
+        if format.is_table() { Ok(()) } else { format.show_result(self, "") }
+    }
+}
