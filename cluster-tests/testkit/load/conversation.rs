@@ -1,4 +1,4 @@
-//! A request-response session with an [`InteractiveTarget`](super::Answers). Every message is derived from
+//! A request-response session with an [`InteractiveTarget`](super::InteractiveTarget). Every message is derived from
 //! the session's seed and a sequence number, so both sides can verify it.
 
 use std::{

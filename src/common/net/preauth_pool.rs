@@ -1,6 +1,6 @@
 //! Pools of unauthenticated connections or requests, shared by the listeners of gateways and agents.
 //!
-//! [`warren_core::admission`] decides whom to evict. This module notifies the evicted task.
+//! [`warren_core::preauth_admission`] decides whom to evict. This module notifies the evicted task.
 
 use std::{convert::Infallible, future::pending, net::IpAddr, sync::Arc};
 

@@ -6,7 +6,7 @@
 //! cache--site-1.apps.example.com    TCP     only from allowed networks, with `trust_source_networks`
 //! ```
 //!
-//! [`warren_core::domain`] defines the host names.
+//! [`warren_core::resource_hostname`] defines the host names.
 
 use std::{
     net::{IpAddr, SocketAddr},
