@@ -3856,6 +3856,15 @@ pub struct Agent {
     /// When the gateway detected a second process using this agent's identity. Absent if that has not happened.
     #[prost(message, optional, tag = "11")]
     pub clone_detect_time: ::core::option::Option<::prost_types::Timestamp>,
+    /// Whether the agent is revoked automatically when it stays offline.
+    #[prost(bool, tag = "12")]
+    pub ephemeral: bool,
+    /// When a gateway last had a tunnel from the agent, to within a minute. Absent if the agent has never connected.
+    #[prost(message, optional, tag = "13")]
+    pub last_seen_time: ::core::option::Option<::prost_types::Timestamp>,
+    /// When the agent was last found to have been restored from a backup or snapshot. Absent if that has not happened.
+    #[prost(message, optional, tag = "14")]
+    pub restore_detect_time: ::core::option::Option<::prost_types::Timestamp>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListAgentsRequest {
@@ -4116,6 +4125,12 @@ pub struct Token {
     /// Name of the user who created the token.
     #[prost(string, tag = "11")]
     pub created_by: ::prost::alloc::string::String,
+    /// Whether agents that enroll with the token are revoked automatically when they stay offline.
+    #[prost(bool, tag = "12")]
+    pub ephemeral: bool,
+    /// Whether agents that enroll with the token may join their group through the gateway's relay without approval.
+    #[prost(bool, tag = "13")]
+    pub allow_relay: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CreateTokenRequest {
@@ -4129,7 +4144,7 @@ pub struct CreateTokenRequest {
     #[prost(bool, tag = "3")]
     pub org_only: bool,
     /// How long the token is valid, up to 365 days. Defaults to the gateway's configured token lifetime, which is normally
-    /// 1 hour.
+    /// 1 hour, or to 365 days for an ephemeral token.
     #[prost(message, optional, tag = "4")]
     pub ttl: ::core::option::Option<::prost_types::Duration>,
     /// Maximum number of agents that can enroll with the token. 0 means no limit.
@@ -4138,6 +4153,14 @@ pub struct CreateTokenRequest {
     /// Require an admin to approve each agent that enrolls with the token.
     #[prost(bool, tag = "6")]
     pub require_approval: bool,
+    /// Enroll ephemeral agents, such as containers without a volume. An ephemeral agent that stays offline is revoked
+    /// and removed from its group automatically.
+    #[prost(bool, tag = "7")]
+    pub ephemeral: bool,
+    /// Let agents that cannot reach any other agent of the group directly join through the gateway's relay, without an
+    /// admin's approval.
+    #[prost(bool, tag = "8")]
+    pub allow_relay: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CreateTokenResponse {

@@ -119,6 +119,10 @@ pub struct AgentRecord {
     pub approved_s: Option<u64>,
     /// The CA generation that the agent is known to trust, judging by the certificate it presented.
     pub ca_generation: u64,
+    /// Whether the agent is revoked automatically when it stays offline.
+    pub ephemeral: bool,
+    /// Whether the agent may join its group through the gateway's relay.
+    pub allow_relay: bool,
 }
 
 impl AgentRecord {
@@ -210,6 +214,10 @@ pub struct TokenRecord {
     pub revoked_s: Option<u64>,
     /// Whether an admin must approve each agent that enrolls with this token.
     pub require_approval: bool,
+    /// Whether its agents are revoked automatically when they stay offline.
+    pub ephemeral: bool,
+    /// Whether its agents may join their group through the gateway's relay without an admin's approval.
+    pub allow_relay: bool,
     pub creator: Option<Creator>,
 }
 
@@ -334,6 +342,8 @@ mod tests {
             generation: 3,
             revoked_s: None,
             require_approval: false,
+            ephemeral: false,
+            allow_relay: false,
             creator: None,
         };
         assert_eq!(token.state(3, 99), TokenState::Active);

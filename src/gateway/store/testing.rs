@@ -48,6 +48,8 @@ pub async fn enroll_agents(store: &Store, agents: &[AgentId]) -> TokenId {
         generation: 1,
         revoked_s: None,
         require_approval: false,
+        ephemeral: false,
+        allow_relay: false,
         creator: None,
     };
     store.tokens().create(&token).await.unwrap();

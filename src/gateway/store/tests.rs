@@ -153,6 +153,8 @@ async fn create_token(store: &Store, number: u64, group: &GroupRecord, max_uses:
         generation: group.generation,
         revoked_s: None,
         require_approval: false,
+        ephemeral: false,
+        allow_relay: false,
         creator: None,
     };
     store.tokens().create(&token).await.unwrap();
@@ -290,6 +292,8 @@ async fn agent_needs_approval_if_token_requires_it(fixture: TestStore) {
             generation: 1,
             revoked_s: None,
             require_approval: true,
+            ephemeral: false,
+            allow_relay: false,
             creator: None,
         };
         store.tokens().create(&record).await.unwrap();

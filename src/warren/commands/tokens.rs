@@ -51,7 +51,7 @@ pub(crate) struct CreateTokenArgs {
     /// Fail if the group belongs to a customer
     #[arg(long)]
     org_only: bool,
-    /// Token lifetime, such as 30m, 1h or 7d [default: 1h]
+    /// Token lifetime, such as 30m, 1h or 7d [default: 1h, or 365d with --ephemeral]
     #[arg(long, value_name = "DURATION", value_parser = parse_lifetime)]
     expires: Option<Duration>,
     /// Maximum number of agents that can enroll with the token [default: unlimited]
@@ -60,6 +60,12 @@ pub(crate) struct CreateTokenArgs {
     /// Require each agent that enrolls with the token to be approved with `warren agents approve`
     #[arg(long)]
     require_approval: bool,
+    /// Enroll ephemeral agents, such as containers without a volume, which are removed when they stay offline
+    #[arg(long)]
+    ephemeral: bool,
+    /// Let agents that cannot reach the group's other agents join through the gateway without approval
+    #[arg(long)]
+    allow_relay: bool,
 }
 
 #[derive(Debug, Serialize)]
@@ -109,6 +115,8 @@ async fn create(api: &AdminClient, args: CreateTokenArgs, format: OutputFormat) 
         ttl: args.expires.map(to_api_seconds),
         max_uses: args.max_uses.unwrap_or_default(),
         require_approval: args.require_approval,
+        ephemeral: args.ephemeral,
+        allow_relay: args.allow_relay,
     };
     let created = with_deadline(api.tokens().create(request)).await?;
     let new = NewTokenView {

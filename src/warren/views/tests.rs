@@ -167,8 +167,8 @@ fn token_renders_as_table_and_json() {
     };
     assert_eq!(
         render_table(token(3)),
-        "ID     GROUP  CUSTOMER  STATE   USES    APPROVAL  GENERATION  CREATED  EXPIRES\n\
-         tok-1  site   -         active  1 of 3  -         2           -        -\n"
+        "ID     GROUP  CUSTOMER  STATE   USES    APPROVAL  OPTIONS  GENERATION  CREATED  EXPIRES\n\
+         tok-1  site   -         active  1 of 3  -         -        2           -        -\n"
     );
     let needs_approval = RegistrationTokenView::from(v1::Token {
         id: "tok-2".into(),

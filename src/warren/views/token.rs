@@ -17,6 +17,8 @@ pub(crate) struct RegistrationTokenView {
     generation: u32,
     /// Whether agents that enroll with this token need an operator's approval.
     require_approval: bool,
+    ephemeral: bool,
+    allow_relay: bool,
     created: DisplayTime,
     created_by: String,
     pub(crate) expires: DisplayTime,
@@ -56,6 +58,8 @@ impl From<v1::Token> for RegistrationTokenView {
             max_uses: Some(token.max_uses).filter(|max| *max != 0),
             generation: token.generation,
             require_approval: token.require_approval,
+            ephemeral: token.ephemeral,
+            allow_relay: token.allow_relay,
             created: DisplayTime::from(token.create_time),
             created_by: token.created_by,
             expires: DisplayTime::from(token.expire_time),
@@ -64,14 +68,25 @@ impl From<v1::Token> for RegistrationTokenView {
 }
 
 impl TableRow for RegistrationTokenView {
-    const COLUMNS: &'static [&'static str] =
-        &["ID", "GROUP", "CUSTOMER", "STATE", "USES", "APPROVAL", "GENERATION", "CREATED", "EXPIRES"];
+    const COLUMNS: &'static [&'static str] = &[
+        "ID",
+        "GROUP",
+        "CUSTOMER",
+        "STATE",
+        "USES",
+        "APPROVAL",
+        "OPTIONS",
+        "GENERATION",
+        "CREATED",
+        "EXPIRES",
+    ];
 
     fn cells(&self) -> Vec<String> {
         let uses = match self.max_uses {
             Some(max) => format!("{} of {max}", self.uses),
             None => self.uses.to_string(),
         };
+        let options = [self.ephemeral.then_some("ephemeral"), self.allow_relay.then_some("allow-relay")];
         vec![
             self.id.clone(),
             self.group.clone(),
@@ -79,6 +94,7 @@ impl TableRow for RegistrationTokenView {
             self.state.clone(),
             uses,
             if self.require_approval { "required" } else { "" }.to_owned(),
+            options.into_iter().flatten().collect::<Vec<_>>().join(","),
             self.generation.to_string(),
             self.created.relative(),
             self.expires.relative(),

@@ -256,6 +256,9 @@ impl ScopedApi {
 
 fn agent_to_proto(overview: &GroupOverview, agent: &AgentRecord) -> Agent {
     Agent {
+        ephemeral: agent.ephemeral,
+        last_seen_time: None,
+        restore_detect_time: None,
         id: agent.id.to_string(),
         name: agent.name.to_string(),
         // The label includes the customer, because group names are unique only per customer.

@@ -88,6 +88,8 @@ impl ScopedApi {
         let group = self.find_group(&request.group).await?;
         check_customer_owns_group(&request, &group)?;
         let lifetime = match validate::duration_seconds("ttl", request.ttl, MAX_TOKEN_LIFETIME)? {
+            // A container needs its token every time it is recreated.
+            None | Some(0) if request.ephemeral => MAX_TOKEN_LIFETIME,
             None | Some(0) => self.context.config.token_lifetime,
             Some(seconds) => Duration::from_secs(seconds),
         };
@@ -103,6 +105,8 @@ impl ScopedApi {
             generation: group.generation,
             revoked_s: None,
             require_approval: request.require_approval,
+            ephemeral: request.ephemeral,
+            allow_relay: request.allow_relay,
             creator: Some(Creator::from(&actor.0)),
         };
         let claims = TokenClaims {
@@ -123,9 +127,11 @@ impl ScopedApi {
         self.store.checked_for_group(&group)?.tokens().create(&record).await?;
         let uses = record.max_uses.map_or_else(|| "unlimited".to_owned(), |uses| uses.to_string());
         self.audit.record_new_value(format_args!(
-            "token {}, max uses {uses}, expires {}",
+            "token {}, max uses {uses}, expires {}{}{}",
             record.id,
-            format_timestamp(record.expires_s)
+            format_timestamp(record.expires_s),
+            if record.ephemeral { ", ephemeral" } else { "" },
+            if record.allow_relay { ", relay allowed" } else { "" },
         ));
         Ok(CreateTokenResponse { info: Some(token_to_proto(&record, &group, now_s)), token })
     }
@@ -178,6 +184,8 @@ fn token_to_proto(token: &TokenRecord, group: &GroupRecord, now_s: u64) -> Token
         }
         .into(),
         require_approval: token.require_approval,
+        ephemeral: token.ephemeral,
+        allow_relay: token.allow_relay,
         created_by: creator_name(token.creator.as_ref()),
     }
 }

@@ -78,6 +78,8 @@ mod tests {
             cloned_s: None,
             approved_s: None,
             ca_generation: 0,
+            ephemeral: false,
+            allow_relay: false,
         }
     }
 

@@ -262,5 +262,7 @@ fn agent_from_row(row: &DbRow) -> Result<AgentRecord> {
         cloned_s: row.number_optional("cloned_s")?,
         approved_s: row.number_optional("approved_s")?,
         ca_generation: row.number("confirmed_generation")?,
+        ephemeral: row.number::<u32>("ephemeral")? > 0,
+        allow_relay: row.number::<u32>("allow_relay")? > 0,
     })
 }

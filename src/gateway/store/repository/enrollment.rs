@@ -85,8 +85,9 @@ async fn enroll_in_transaction(
     }
     sql(
         OPERATION,
-        "INSERT INTO agents (id, group_id, name, token, key_hash, version, enrolled_s, last_credential, last_credential_s, approved_s) \
-         VALUES ($1, $2, $3, $4, $5, $6, $7, $4, $7, $8)",
+        "INSERT INTO agents (id, group_id, name, token, key_hash, version, enrolled_s, last_credential, \
+         last_credential_s, approved_s, ephemeral, allow_relay) \
+         VALUES ($1, $2, $3, $4, $5, $6, $7, $4, $7, $8, $9, $10)",
     )
     .bind(agent.id)
     .bind(agent.group)
@@ -96,6 +97,8 @@ async fn enroll_in_transaction(
     .bind(agent.version.as_str())
     .bind(now_s)
     .bind(record.require_approval.then_some(0_u32))
+    .bind(u32::from(record.ephemeral))
+    .bind(u32::from(record.allow_relay))
     .execute(&mut *tx)
     .await?;
     Ok(Ok(EnrollmentResult {

@@ -43,6 +43,10 @@ CREATE TABLE tokens (
     revoked_s BIGINT,
     -- 1 if an admin must approve each agent that enrolls with this token.
     require_approval BIGINT NOT NULL DEFAULT 0,
+    -- 1 if its agents are revoked automatically when they stay offline.
+    ephemeral BIGINT NOT NULL DEFAULT 0,
+    -- 1 if its agents may join their group through the gateway's relay without an admin's approval.
+    allow_relay BIGINT NOT NULL DEFAULT 0,
     -- The user who issued the current token. Not a foreign key, because it outlives that user.
     creator_id TEXT,
     creator_name TEXT
@@ -72,6 +76,9 @@ CREATE TABLE agents (
     -- CA generation of the newest certificate issued, and of the one that the agent is known to have.
     issued_generation BIGINT NOT NULL DEFAULT 0,
     confirmed_generation BIGINT NOT NULL DEFAULT 0,
+    -- Copied from the token at enrollment.
+    ephemeral BIGINT NOT NULL DEFAULT 0,
+    allow_relay BIGINT NOT NULL DEFAULT 0,
     UNIQUE (token, key_hash)
 );
 CREATE INDEX agents_by_group ON agents (group_id);

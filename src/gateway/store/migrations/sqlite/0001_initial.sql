@@ -43,6 +43,10 @@ CREATE TABLE tokens (
     revoked_s INTEGER,
     -- 1 if an admin must approve each agent that enrolls with this token.
     require_approval INTEGER NOT NULL DEFAULT 0,
+    -- 1 if its agents are revoked automatically when they stay offline.
+    ephemeral INTEGER NOT NULL DEFAULT 0,
+    -- 1 if its agents may join their group through the gateway's relay without an admin's approval.
+    allow_relay INTEGER NOT NULL DEFAULT 0,
     -- The user who issued the current token. Not a foreign key, because it outlives that user.
     creator_id TEXT,
     creator_name TEXT
@@ -72,6 +76,9 @@ CREATE TABLE agents (
     -- CA generation of the newest certificate issued, and of the one that the agent is known to have.
     issued_generation INTEGER NOT NULL DEFAULT 0,
     confirmed_generation INTEGER NOT NULL DEFAULT 0,
+    -- Copied from the token at enrollment.
+    ephemeral INTEGER NOT NULL DEFAULT 0,
+    allow_relay INTEGER NOT NULL DEFAULT 0,
     UNIQUE (token, key_hash)
 ) STRICT;
 CREATE INDEX agents_by_group ON agents (group_id);
