@@ -134,6 +134,7 @@ fn build_view(member: &LocalMember, metrics: &RaftMetrics, current: AppliedState
         committed: member.log.commit_index(),
         applied: current.applied.map_or(0, |id| id.index),
         error,
+        conditions: Default::default(),
         state: current.state,
     }
 }
@@ -154,6 +155,7 @@ fn views_differ(one: &GroupView, two: &GroupView) -> bool {
         || scalars(one) != scalars(two)
         || one.roles != two.roles
         || one.error != two.error
+        || one.conditions != two.conditions
         || one.reachable_peers != two.reachable_peers
         || one.exited_peers != two.exited_peers
 }

@@ -28,6 +28,7 @@ use warren_core::{
     host_usage::HostUsage,
     id::{AgentId, Name},
     state::ProposalResult,
+    status::ConditionSet,
 };
 use warren_group::{Group, ProposeError, SignedRequest, TrustUpdate};
 use warren_tunnel::OpenResult;
@@ -73,6 +74,7 @@ pub(crate) struct ControlContext {
     prober: Option<Prober>,
     probe_permits: Arc<Semaphore>,
     log_buffer: Option<LogBuffer>,
+    conditions: watch::Receiver<ConditionSet>,
 }
 
 impl ControlContext {
@@ -94,7 +96,13 @@ impl ControlContext {
             prober: None,
             probe_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_PROBES)),
             log_buffer: None,
+            conditions: watch::channel(ConditionSet::default()).1,
         }
+    }
+
+    /// Reports the agent's conditions to gateways.
+    pub(crate) fn with_conditions(self, conditions: watch::Receiver<ConditionSet>) -> Self {
+        Self { conditions, ..self }
     }
 
     /// Enables site key reporting, on-demand health checks and remote log access.
@@ -134,6 +142,7 @@ impl ControlContext {
             site_key: site_key.unwrap_or_default(),
             probed_revision: Some(progress.revision),
             recovering_resources: progress.recovering.iter().map(ToString::to_string).collect(),
+            conditions: convert::reported_conditions_to_proto(&self.conditions.borrow()),
             ..Default::default()
         };
         convert::set_usage(&mut report, &self.usage.borrow());
@@ -154,6 +163,7 @@ impl ControlContext {
             let view: Arc<GroupView> = views.borrow_and_update().clone();
             self.probe_progress.mark_unchanged();
             self.config.mark_unchanged();
+            self.conditions.mark_unchanged();
             let snapshot = convert::snapshot_to_proto(&view, self.self_report());
             permit.send(Ok(if request.accept_deltas { sent.encode_delta(snapshot) } else { snapshot }));
             drop(view);
@@ -166,6 +176,7 @@ impl ControlContext {
                 },
                 Ok(()) = self.probe_progress.changed() => sleep_until(next).await,
                 Ok(()) = self.config.changed() => sleep_until(next).await,
+                Ok(()) = self.conditions.changed() => sleep_until(next).await,
                 _ = heartbeat.tick() => {}
                 () = snapshots.closed() => return,
             }

@@ -15,6 +15,7 @@ use warren_core::{
 use crate::{time, v1};
 
 mod change_request_decoder;
+mod conditions;
 mod config_delta;
 mod group_view_snapshot;
 mod resources;
@@ -22,6 +23,7 @@ mod secret_metadata;
 mod usage;
 
 pub use change_request_decoder::{GroupChangeRequest, GroupOperation, decode_change_request};
+pub use conditions::{reported_conditions_from_proto, reported_conditions_to_proto};
 pub use config_delta::{ConfigDeltaDecoder, ConfigDeltaEncoder};
 pub use group_view_snapshot::{
     MAX_MEMBERS, Snapshot, SnapshotMember, SnapshotResource, persistent_snapshot, snapshot_from_proto,

@@ -1003,7 +1003,7 @@ pub struct Reachability {
     pub exited_peers: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// Status that the agent reports about itself.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SelfReport {
     #[prost(uint64, tag = "1")]
     pub resident_bytes: u64,
@@ -1036,6 +1036,18 @@ pub struct SelfReport {
     /// Public part of the site key. Empty if the agent has no site key.
     #[prost(string, tag = "11")]
     pub site_key: ::prost::alloc::string::String,
+    /// Why the agent cannot serve or is degraded, as far as it knows.
+    #[prost(message, repeated, tag = "30")]
+    pub conditions: ::prost::alloc::vec::Vec<ReportedCondition>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReportedCondition {
+    /// Stable code, such as `disk_unwritable`. Unknown codes are ignored.
+    #[prost(string, tag = "1")]
+    pub code: ::prost::alloc::string::String,
+    /// Human-readable specifics. May be empty.
+    #[prost(string, tag = "2")]
+    pub detail: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ProposeRequest {

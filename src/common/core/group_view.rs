@@ -5,7 +5,7 @@ use std::{
     sync::Arc,
 };
 
-use crate::{id::AgentId, state::GroupState};
+use crate::{id::AgentId, state::GroupState, status::ConditionSet};
 
 /// A member's role in the Raft membership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -52,6 +52,8 @@ pub struct GroupView {
     pub applied: u64,
     /// Why this member cannot participate in its group. Empty if it can.
     pub error: Arc<str>,
+    /// The conditions of this agent that its Raft member has raised.
+    pub conditions: ConditionSet,
 }
 
 impl GroupView {
@@ -71,6 +73,7 @@ impl GroupView {
             committed: 0,
             applied: 0,
             error: "".into(),
+            conditions: ConditionSet::default(),
         }
     }
 

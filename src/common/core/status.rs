@@ -5,12 +5,16 @@
 //! explain why.
 
 mod change_time;
+mod condition;
 mod group;
 mod member;
 #[cfg(test)]
 mod testing;
 
 pub use change_time::ChangeTracker;
+pub use condition::{
+    Condition, ConditionKind, ConditionScope, ConditionSet, MAX_CONDITION_DETAIL_LEN, Severity,
+};
 pub use group::{GroupAssessment, GroupHealth, GroupHealthReason, GroupObservations, assess_group};
 pub use member::{MemberObservations, MemberStatus, PeerReachability, assess_member};
 

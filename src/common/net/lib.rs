@@ -2,6 +2,7 @@
 //!
 //! Architecture invariant: this crate depends on neither the tunnel nor the application protocols.
 
+pub mod conditions;
 pub mod dial;
 pub mod http_client;
 pub mod keepalive;

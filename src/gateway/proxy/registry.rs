@@ -24,11 +24,13 @@ use warren_core::{
     status::GroupAssessment,
 };
 use warren_identity::{PeerIdentity, TokenKey};
+use warren_net::conditions::ProcessConditions;
 use warren_store::{GroupRecord, Scope};
 use warren_tunnel::{CloseReason, Hello, ResetReason, TunnelHandle};
 
 use crate::sessions::{SessionAttempt, SessionRecord};
 
+mod conditions;
 mod drill;
 mod exit_detection;
 mod group;
@@ -42,6 +44,7 @@ mod state_copies;
 mod tests;
 mod tunnel;
 
+pub use conditions::{ConditionSubject, ConditionsBySubject};
 pub use drill::DrillMode;
 pub(crate) use exit_detection::AgentLiveness;
 pub(crate) use group::GroupEntry;
@@ -65,6 +68,7 @@ struct RegistryInner {
     groups: RwLock<BTreeMap<GroupId, Arc<GroupEntry>>>,
     revoked: RwLock<BTreeSet<AgentId>>,
     last_tunnel_id: AtomicU64,
+    conditions: ProcessConditions,
     /// Incremented whenever any group changes.
     changed: watch::Sender<u64>,
     signer: OnceLock<Arc<TokenKey>>,

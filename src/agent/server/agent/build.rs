@@ -16,7 +16,7 @@ use tokio::{
 use warren_core::trace::Tracer;
 use warren_group::{Group, OpenLogError, Options};
 use warren_identity::{TlsError, TrustStore, tls};
-use warren_net::dial::Connector;
+use warren_net::{conditions::ProcessConditions, dial::Connector};
 use warren_secrets::{SealedSecrets, SecretStore};
 use warren_tunnel::{Budget, Bundles, Config as TunnelConfig, TunnelRole};
 
@@ -83,6 +83,7 @@ pub(super) async fn build(
     log_buffer: LogBuffer,
     pending_approval: watch::Sender<Option<String>>,
 ) -> Result<Agent, StartError> {
+    let conditions = ProcessConditions::default();
     let data_dir = DataDir::open(&config.data_dir)?;
     if let Some(previous_id) = data_dir.delete_identity_if_left_group()? {
         tracing::info!(
@@ -170,6 +171,7 @@ pub(super) async fn build(
             usage,
             probe_channels.progress,
         )
+        .with_conditions(conditions.subscribe())
         .with_diagnostics(live.subscribe(), health_checker.prober(), log_buffer),
         bundles: Bundles::new(TunnelRole::Agent, tunnel_config, Budget::default()),
         boot_id: data_dir.next_boot_id(SystemTime::now(), rand::random())?,

@@ -333,6 +333,7 @@ mod tests {
             committed: 9,
             applied: 8,
             error: "".into(),
+            conditions: Default::default(),
             epoch: 1,
         };
         let mut own = v1::SelfReport { sessions: 4, ..Default::default() };

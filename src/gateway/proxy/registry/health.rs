@@ -13,7 +13,7 @@ use warren_core::{
     },
 };
 
-use super::{AgentObservation, GroupObservation, state_copies::count_u32};
+use super::{AgentObservation, ConditionsBySubject, GroupObservation, state_copies::count_u32};
 
 /// How long an evaluation may be reused, in milliseconds. The gateway evaluates each group once a second.
 const MAX_EVALUATION_AGE_MS: u64 = 2_000;
@@ -167,6 +167,8 @@ fn count_unreachable_resources(view: &Snapshot, serves: impl Fn(&AgentId) -> boo
 pub(super) struct HealthTracker {
     /// The enrolled, unrevoked agents and their names, as last read from the store.
     pub(super) enrolled: BTreeMap<AgentId, Name>,
+    /// The conditions that the gateway's tasks have raised.
+    pub(super) raised: ConditionsBySubject,
     /// The latest result, its time in milliseconds, and the number of enrolled agents at that time.
     latest: Option<(GroupAssessment, u64, usize)>,
     group: ChangeTracker<GroupHealth>,

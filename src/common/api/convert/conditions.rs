@@ -1,0 +1,24 @@
+//! Encodes and decodes conditions.
+
+use warren_core::status::{Condition, ConditionKind, ConditionScope, ConditionSet};
+
+use crate::v1;
+
+/// Encodes an agent's conditions for its self-report.
+pub fn reported_conditions_to_proto(conditions: &ConditionSet) -> Vec<v1::ReportedCondition> {
+    let encode = |condition: &Condition| v1::ReportedCondition {
+        code: condition.kind.code().to_owned(),
+        detail: condition.detail.clone(),
+    };
+    conditions.iter().map(encode).collect()
+}
+
+/// Decodes the conditions in an agent's self-report. An agent speaks only for itself, so conditions of other
+/// scopes are dropped, as are unknown codes.
+pub fn reported_conditions_from_proto(reported: &[v1::ReportedCondition]) -> ConditionSet {
+    let decode = |reported: &v1::ReportedCondition| {
+        let kind = ConditionKind::from_code(&reported.code)?;
+        (kind.scope() == ConditionScope::Agent).then(|| Condition::new(kind, &reported.detail))
+    };
+    reported.iter().take(ConditionKind::ALL.len()).filter_map(decode).collect()
+}

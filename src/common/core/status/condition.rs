@@ -1,0 +1,335 @@
+//! Conditions: the reasons why an agent, group, resource or gateway cannot serve or is degraded.
+//!
+//! Status commands, `/readyz`, `doctor`, metrics and alerts all render this one list. Each kind has a row in
+//! `docs/reference/conditions.md`, which a test generates from the table below.
+
+use std::{collections::BTreeMap, fmt};
+
+use crate::message_formatting::truncate;
+
+/// Maximum length of a condition's detail, in bytes. Longer details are truncated.
+pub const MAX_CONDITION_DETAIL_LEN: usize = 500;
+
+/// How a condition affects its subject, from harmless to worst.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Severity {
+    /// Nothing needs to be repaired.
+    Info,
+    /// The subject still serves sessions, but needs attention.
+    Warning,
+    /// The subject cannot serve sessions. An agent or gateway with such a condition is not ready.
+    Critical,
+}
+
+impl Severity {
+    /// The name of this severity in metric labels and JSON.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Info => "info",
+            Self::Warning => "warning",
+            Self::Critical => "critical",
+        }
+    }
+}
+
+/// The type of thing that a condition describes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum ConditionScope {
+    Agent,
+    Group,
+    Resource,
+    Gateway,
+}
+
+macro_rules! condition_kinds {
+    (@command) => { None };
+    (@command $command:literal) => { Some($command) };
+    ($($scope:ident {
+        $($name:ident: $severity:ident $code:literal, $summary:literal, $advice:literal $(, $command:literal)?;)+
+    })+) => {
+        /// A reason why something cannot serve or is degraded. Within a scope, causes come before their
+        /// symptoms.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+        pub enum ConditionKind {
+            $($(#[doc = $summary] $name,)+)+
+        }
+
+        impl ConditionKind {
+            pub const ALL: &'static [Self] = &[$($(Self::$name,)+)+];
+
+            /// The stable code for API clients, metric labels and alerts.
+            pub const fn code(self) -> &'static str {
+                match self {
+                    $($(Self::$name => $code,)+)+
+                }
+            }
+
+            pub const fn scope(self) -> ConditionScope {
+                match self {
+                    $($(Self::$name)|+ => ConditionScope::$scope,)+
+                }
+            }
+
+            pub const fn severity(self) -> Severity {
+                match self {
+                    $($(Self::$name => Severity::$severity,)+)+
+                }
+            }
+
+            /// What is wrong, as a phrase that can follow the subject's name and a colon.
+            pub const fn summary(self) -> &'static str {
+                match self {
+                    $($(Self::$name => $summary,)+)+
+                }
+            }
+
+            /// What to do about it. The text names no CLI command, so the API and the console can show it.
+            pub const fn advice(self) -> &'static str {
+                match self {
+                    $($(Self::$name => $advice,)+)+
+                }
+            }
+
+            /// The command that repairs or diagnoses the condition, if there is one. It may contain the
+            /// placeholders `{group}`, `{agent}` (an ID) and `{resource}`.
+            pub const fn command(self) -> Option<&'static str> {
+                match self {
+                    $($(Self::$name => condition_kinds!(@command $($command)?),)+)+
+                }
+            }
+        }
+    };
+}
+
+// Each row: variant, severity, code, summary, advice and an optional command.
+condition_kinds! {
+    Agent {
+        Revoked: Critical "revoked", "revoked",
+            "to use this host again, empty the agent's data directory and enroll it with a new token";
+        AwaitingApproval: Critical "awaiting_approval", "awaiting approval",
+            "check that the agent is yours, then approve it", "warren agents approve {agent}";
+        NotEnrolled: Critical "not_enrolled", "not enrolled yet",
+            "check the gateway URL, the CA certificate and the registration token", "warren doctor";
+        Replaced: Critical "replaced", "offline, and replaced by a newer agent with the same name",
+            "if its data directory is gone for good, revoke the old agent by its ID",
+            "warren agents revoke {agent}";
+        CertificateExpired: Critical "certificate_expired", "certificate expired",
+            "start the agent and check its clock; after the renewal grace period, give it a new registration \
+             token";
+        ProxyRejected: Critical "proxy_rejected", "the outbound proxy rejects connections to the gateway",
+            "check the proxy's credentials and allow the gateway's address in the proxy", "warren doctor";
+        ShuttingDown: Critical "shutting_down", "shutting down", "wait for the agent to restart";
+        NoTunnel: Critical "no_tunnel", "no tunnel",
+            "start the agent, or check its host's connection to the gateway", "warren doctor";
+        NotJoined: Critical "not_joined", "has not joined its group yet",
+            "check that the group's other agents are running and have quorum", "warren groups status {group}";
+        Disabled: Info "disabled", "disabled by an operator",
+            "enable the agent to return it to service", "warren agents enable {agent}";
+        Drained: Info "drained", "drained by an operator",
+            "enable the agent to return it to service", "warren agents enable {agent}";
+        InDrill: Info "in_drill", "out of service for a drill", "wait for the drill to end";
+        Cloned: Warning "cloned", "identity is in use on more than one host",
+            "stop the copy and empty its data directory, then clear the flag";
+        DiskUnwritable: Warning "disk_unwritable", "cannot write to its data directory",
+            "free disk space or make the data directory writable";
+        RaftStopped: Warning "raft_stopped", "Raft has stopped",
+            "fix the reported error; the agent restarts Raft and keeps serving sessions meanwhile";
+        Resynchronizing: Warning "resynchronizing", "resynchronizing with its group",
+            "wait for the agent to catch up; if it does not, check that the group has quorum";
+        ClockSkew: Warning "clock_skew", "clock differs from the gateway's",
+            "synchronize the clocks of the agent and the gateway with NTP";
+        CertificateExpiring: Warning "certificate_expiring", "certificate renewal is overdue",
+            "check the agent's log for renewal errors";
+        PeersUnreachable: Warning "peers_unreachable", "cut off from its peers",
+            "check the network between the agents, and their connections to the gateway", "warren doctor";
+        TargetsUnreachable: Warning "targets_unreachable", "cannot serve resources that other agents can",
+            "compare this agent's network, egress policy and secrets with those of the others",
+            "warren doctor";
+        HostExhausted: Warning "host_exhausted", "host is overloaded",
+            "raise the host's memory or open file limit, or add an agent";
+        ConfigBehind: Warning "config_behind", "config is out of date",
+            "check the agent's disk and its connection to the group's leader";
+        PeerRelayed: Info "peer_relayed", "peer traffic is relayed through the gateway",
+            "to keep quorum during a gateway outage, open the peer port between the agents";
+    }
+    Group {
+        NoAgents: Critical "no_agents", "no agent has joined the group",
+            "create a registration token and start an agent with it", "warren tokens create --group {group}";
+        AllAgentsDrained: Critical "all_agents_drained", "every agent is drained or disabled",
+            "enable at least one agent", "warren agents list --group {group}";
+        NoAgentsServing: Critical "no_agents_serving", "no agent is serving sessions",
+            "repair at least one agent, starting with the conditions that it shows",
+            "warren agents list --group {group}";
+        ConfigRolledBack: Warning "config_rolled_back", "config went back in time",
+            "wait for the gateway to restore the newest config; config changes are rejected until then";
+        NoQuorum: Warning "no_quorum", "no quorum: sessions continue, but config changes are rejected",
+            "start the missing agents; if they are gone for good, recover the group",
+            "warren groups recover {group}";
+    }
+    Resource {
+        PortUnavailable: Critical "port_unavailable", "port is not listening",
+            "stop the process that holds the port, or move the resource to another port; the gateway keeps \
+             retrying";
+        NoSelectedAgent: Critical "no_selected_agent", "none of the selected agents is serving",
+            "start or enable a selected agent, or change the resource's agent selection",
+            "warren agents list --group {group}";
+        EgressDenied: Critical "egress_denied", "target is denied by an egress policy",
+            "allow the target in the group's destination rules and in each agent's egress policy";
+        SecretUnavailable: Critical "secret_unavailable", "secret is missing or unreadable",
+            "set the secret for the group, or repair its source on each agent",
+            "warren secrets list --group {group}";
+        SecretNotAllowed: Critical "secret_not_allowed", "the secret's policy does not allow this use",
+            "set the secret again with a policy that allows this target, or correct the resource",
+            "warren secrets list --group {group}";
+        LoginFailed: Critical "login_failed", "login to the target failed",
+            "check the account, its password and the resource's TLS settings",
+            "warren resources test {resource} --group {group}";
+        ServiceMissing: Critical "service_missing", "folder or command is unavailable",
+            "declare it in each agent's config file, and check that its path exists";
+        TargetDown: Critical "target_down", "target is unreachable",
+            "start the target, or check its address and the firewall between it and the agents",
+            "warren resources test {resource} --group {group}";
+    }
+    Gateway {
+        StoreUnreachable: Warning "store_unreachable", "store is unreachable",
+            "restore the connection to the database; sessions continue, but admin changes and enrollment fail";
+        StoreReadOnly: Warning "store_read_only", "store is read-only",
+            "free disk space or make the database writable; sessions continue, but admin changes and \
+             enrollment fail";
+        StoreRolledBack: Warning "store_rolled_back", "store was restored from an older backup",
+            "repeat the revocations and other admin changes that were made after the backup";
+        GatewayDiskUnwritable: Warning "gateway_disk_unwritable", "cannot write to its data directory",
+            "free disk space or make the data directory writable";
+    }
+}
+
+impl ConditionKind {
+    /// Returns the kind with this code, or `None` for a code that only a newer version knows.
+    pub fn from_code(code: &str) -> Option<Self> {
+        Self::ALL.iter().copied().find(|kind| kind.code() == code)
+    }
+}
+
+/// A condition that currently applies to one agent, group, resource or gateway.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Condition {
+    pub kind: ConditionKind,
+    /// The specifics, such as an error message, on one line. May be empty.
+    pub detail: String,
+}
+
+impl Condition {
+    /// Creates a condition. `detail` may come from an agent, so it is truncated to
+    /// [`MAX_CONDITION_DETAIL_LEN`] and its control characters are replaced.
+    pub fn new(kind: ConditionKind, detail: &str) -> Self {
+        Self { kind, detail: truncate(detail, MAX_CONDITION_DETAIL_LEN).replace(char::is_control, " ") }
+    }
+}
+
+/// The summary and the detail, without the advice.
+impl fmt::Display for Condition {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.kind.summary())?;
+        if self.detail.is_empty() { Ok(()) } else { write!(f, ": {}", self.detail) }
+    }
+}
+
+/// The conditions of one subject, with at most one of each kind.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ConditionSet(BTreeMap<ConditionKind, Condition>);
+
+impl ConditionSet {
+    /// Adds a condition or replaces its detail. Returns whether the set changed.
+    pub fn raise(&mut self, kind: ConditionKind, detail: &str) -> bool {
+        let condition = Condition::new(kind, detail);
+        self.0.insert(kind, condition.clone()) != Some(condition)
+    }
+
+    /// Removes a condition. Returns whether the set changed.
+    pub fn clear(&mut self, kind: ConditionKind) -> bool {
+        self.0.remove(&kind).is_some()
+    }
+
+    /// Raises the condition if there is a `detail`, and clears it otherwise. Returns whether the set changed.
+    pub fn set(&mut self, kind: ConditionKind, detail: Option<&str>) -> bool {
+        match detail {
+            Some(detail) => self.raise(kind, detail),
+            None => self.clear(kind),
+        }
+    }
+
+    pub fn get(&self, kind: ConditionKind) -> Option<&Condition> {
+        self.0.get(&kind)
+    }
+
+    pub fn contains(&self, kind: ConditionKind) -> bool {
+        self.0.contains_key(&kind)
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Returns the conditions, causes before symptoms.
+    pub fn iter(&self) -> impl Iterator<Item = &Condition> + Clone {
+        self.0.values()
+    }
+
+    /// Returns the worst severity, or `None` if the set is empty.
+    pub fn severity(&self) -> Option<Severity> {
+        self.0.keys().map(|kind| kind.severity()).max()
+    }
+}
+
+impl Extend<Condition> for ConditionSet {
+    fn extend<I: IntoIterator<Item = Condition>>(&mut self, conditions: I) {
+        self.0.extend(conditions.into_iter().map(|condition| (condition.kind, condition)));
+    }
+}
+
+impl FromIterator<Condition> for ConditionSet {
+    fn from_iter<I: IntoIterator<Item = Condition>>(conditions: I) -> Self {
+        Self(conditions.into_iter().map(|condition| (condition.kind, condition)).collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_kind_has_a_unique_code_and_advice() {
+        for kind in ConditionKind::ALL.iter().copied() {
+            let code = kind.code();
+            assert_eq!(ConditionKind::from_code(code), Some(kind), "{code} is used twice");
+            assert!(code.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_'), "{code}");
+            for text in [kind.summary(), kind.advice()] {
+                assert!(!text.is_empty() && !text.ends_with('.'), "{code}: {text}");
+                assert!(!text.contains("warren ") && !text.contains("--"), "{code} names a command: {text}");
+            }
+        }
+    }
+
+    /// Revocation is permanent, so it is advised only for an agent that is offline and has a successor.
+    #[test]
+    fn only_a_replaced_agent_is_advised_to_be_revoked() {
+        let advises_revoking = |kind: &&ConditionKind| {
+            kind.advice().contains("revoke")
+                || kind.command().is_some_and(|command| command.contains("revoke"))
+        };
+        let kinds: Vec<_> = ConditionKind::ALL.iter().filter(advises_revoking).collect();
+        assert_eq!(kinds, [&ConditionKind::Replaced]);
+    }
+
+    #[test]
+    fn set_reports_changes_and_sanitizes_details() {
+        let (mut set, kind) = (ConditionSet::default(), ConditionKind::DiskUnwritable);
+        assert!(set.raise(kind, "disk\nfull") && !set.raise(kind, "disk\nfull"));
+        assert_eq!(set.get(kind).unwrap().to_string(), "cannot write to its data directory: disk full");
+        assert!(set.raise(ConditionKind::NoTunnel, &"x".repeat(10_000)));
+        assert!(set.iter().all(|condition| condition.detail.len() <= MAX_CONDITION_DETAIL_LEN));
+        assert_eq!(set.severity(), Some(Severity::Critical));
+        assert!(set.set(ConditionKind::NoTunnel, None) && set.clear(kind) && !set.clear(kind));
+        assert_eq!(set.severity(), None);
+    }
+}
