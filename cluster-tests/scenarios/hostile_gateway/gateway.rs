@@ -116,6 +116,7 @@ impl Gateway {
             author: "attacker".to_owned(),
             group: self.group_id.clone(),
             known_index: u64::MAX,
+            epoch: 0,
             command: Some(command),
         };
         let request = request.encode_to_vec();

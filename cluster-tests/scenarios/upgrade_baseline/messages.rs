@@ -97,6 +97,7 @@ fn change_requests() -> Vec<v1::ChangeRequest> {
         author: "ann".into(),
         group: GROUP.into(),
         known_index: 7,
+        epoch: 0,
         command: Some(command),
     };
     commands.into_iter().map(request).collect()

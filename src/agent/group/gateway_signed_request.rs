@@ -110,6 +110,7 @@ mod tests {
             author: author.into(),
             group: GroupId::from_random(1).to_string(),
             known_index: seen,
+            epoch: 0,
             command: Some(v1::change_request::Command::Remove(remove)),
         };
         SignedRequest::decode(request.encode_to_vec().into(), Bytes::new()).unwrap()

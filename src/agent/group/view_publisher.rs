@@ -133,6 +133,7 @@ fn build_view(member: &LocalMember, metrics: &RaftMetrics, current: AppliedState
         last_log: metrics.last_log_index.unwrap_or(0),
         committed: member.log.commit_index(),
         applied: current.applied.map_or(0, |id| id.index),
+        raft: Default::default(),
         error,
         conditions: Default::default(),
         state: current.state,

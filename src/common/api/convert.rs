@@ -7,6 +7,7 @@ use warren_core::{
     config::{GroupConfig, spec::SpecError},
     config_reader::ConfigError,
     destination::DestinationError,
+    epoch_grant::MalformedGrant,
     group_view::MembershipRole,
     id::{AgentId, IdError, NameError},
     state::{HealthRecord, HealthState, HistoryEntry, MemberAdminState, RequestIdError},
@@ -18,6 +19,7 @@ mod change_request_decoder;
 mod conditions;
 mod config_delta;
 mod group_view_snapshot;
+mod raft_report;
 mod resources;
 mod secret_metadata;
 mod usage;
@@ -29,6 +31,7 @@ pub use group_view_snapshot::{
     MAX_MEMBERS, Snapshot, SnapshotMember, SnapshotResource, persistent_snapshot, snapshot_from_proto,
     snapshot_to_proto,
 };
+pub use raft_report::{raft_report_from_proto, raft_report_to_proto};
 pub use resources::{
     ResourceMessage, auth, callers, policy, read_resource, read_type, resource, resource_type, tls_mode,
     when_down,
@@ -60,6 +63,8 @@ pub enum ConvertError {
     Destination(#[from] DestinationError),
     #[error(transparent)]
     Config(#[from] ConfigError),
+    #[error(transparent)]
+    Grant(#[from] MalformedGrant),
     #[error("invalid weight {0}: must be between 1 and 1000")]
     Weight(u32),
     #[error("invalid tier {0}: must be between 0 and 9")]

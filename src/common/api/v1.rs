@@ -965,6 +965,75 @@ pub struct GroupSnapshot {
     /// If present, `resources` and `document` contain only the changes since the previous snapshot on this stream.
     #[prost(message, optional, tag = "16")]
     pub delta: ::core::option::Option<Delta>,
+    /// The state of the agent's Raft log.
+    #[prost(message, optional, tag = "17")]
+    pub raft: ::core::option::Option<RaftReport>,
+}
+/// What a member reports about its Raft log, including entries that are not committed.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RaftReport {
+    /// The log's random ID. 0 if the member has no log file.
+    #[prost(uint64, tag = "1")]
+    pub log_id: u64,
+    #[prost(uint64, tag = "2")]
+    pub last_log_term: u64,
+    #[prost(uint64, tag = "3")]
+    pub last_log_index: u64,
+    /// Agent IDs of the voters in the log's last membership. During joint consensus, those of the new configuration.
+    #[prost(string, repeated, tag = "4")]
+    pub voters: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// During joint consensus, the voters of the old configuration.
+    #[prost(string, repeated, tag = "5")]
+    pub outgoing_voters: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The member cannot vote or append entries, for example because its disk is full.
+    #[prost(bool, tag = "6")]
+    pub failed: bool,
+    /// The signed grant that started the member's epoch, if any.
+    #[prost(bytes = "bytes", tag = "7")]
+    pub grant: ::prost::bytes::Bytes,
+    /// The epoch of the last grant that the member declined.
+    #[prost(uint64, tag = "8")]
+    pub declined_epoch: u64,
+}
+/// The agents that one gateway can reach, for groups that may need an epoch grant. Gateways exchange this message
+/// through their shared store.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GatewayContacts {
+    #[prost(message, repeated, tag = "1")]
+    pub groups: ::prost::alloc::vec::Vec<GroupContacts>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GroupContacts {
+    #[prost(string, tag = "1")]
+    pub group: ::prost::alloc::string::String,
+    /// Asks the other gateways to publish their contacts for this group.
+    #[prost(bool, tag = "2")]
+    pub inquiring: bool,
+    #[prost(message, repeated, tag = "3")]
+    pub agents: ::prost::alloc::vec::Vec<AgentContact>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AgentContact {
+    #[prost(string, tag = "1")]
+    pub agent: ::prost::alloc::string::String,
+    /// How long the agent has been connected, in milliseconds.
+    #[prost(uint64, tag = "2")]
+    pub connected_ms: u64,
+    /// The agent has announced a shutdown.
+    #[prost(bool, tag = "3")]
+    pub stopping: bool,
+    /// Absent until the agent has sent a snapshot. The remaining fields come from that snapshot.
+    #[prost(message, optional, tag = "4")]
+    pub raft: ::core::option::Option<RaftReport>,
+    #[prost(uint64, tag = "5")]
+    pub epoch: u64,
+    #[prost(bool, tag = "6")]
+    pub quorum: bool,
+    #[prost(uint64, tag = "7")]
+    pub revision: u64,
+    /// Whether the agent's config and settings are those that a majority last agreed on.
+    #[prost(bool, tag = "8")]
+    pub has_agreed_state: bool,
 }
 /// Describes how to apply a snapshot to the previous one.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1077,6 +1146,10 @@ pub struct ChangeRequest {
     /// `request_id`, the request is rejected.
     #[prost(uint64, tag = "4")]
     pub known_index: u64,
+    /// The group's epoch as known to the gateway, or 0 if unknown. A leader in another epoch fails the request with
+    /// `wrong_epoch`.
+    #[prost(uint64, tag = "15")]
+    pub epoch: u64,
     #[prost(oneof = "change_request::Command", tags = "5, 6, 7, 8, 9, 10")]
     pub command: ::core::option::Option<change_request::Command>,
 }
@@ -1232,6 +1305,15 @@ pub struct UpdateTrustRequest {
     /// Ed25519 public keys (32 bytes each) that verify change requests from gateways. An empty list changes nothing.
     #[prost(bytes = "bytes", repeated, tag = "4")]
     pub signers: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// The last signed epoch grant that a survivor has started, if any. A member of an earlier epoch must rejoin.
+    #[prost(bytes = "bytes", tag = "10")]
+    pub active_grant: ::prost::bytes::Bytes,
+    /// A signed grant for the receiving agent to start a new epoch as the only voter, if any.
+    #[prost(bytes = "bytes", tag = "11")]
+    pub pending_grant: ::prost::bytes::Bytes,
+    /// A log index that a majority has applied in `epoch`. A member with a shorter log has gone back in time.
+    #[prost(uint64, tag = "12")]
+    pub committed_index: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct UpdateTrustResponse {}

@@ -5,7 +5,7 @@ use std::{
     sync::Arc,
 };
 
-use crate::{id::AgentId, state::GroupState, status::ConditionSet};
+use crate::{epoch_grant::RaftReport, id::AgentId, state::GroupState, status::ConditionSet};
 
 /// A member's role in the Raft membership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -50,6 +50,8 @@ pub struct GroupView {
     pub committed: u64,
     /// Index of the last entry that this member has applied.
     pub applied: u64,
+    /// The state of this member's log, from which gateways decide on epoch grants.
+    pub raft: RaftReport,
     /// Why this member cannot participate in its group. Empty if it can.
     pub error: Arc<str>,
     /// The conditions of this agent that its Raft member has raised.
@@ -72,6 +74,7 @@ impl GroupView {
             last_log: 0,
             committed: 0,
             applied: 0,
+            raft: RaftReport::default(),
             error: "".into(),
             conditions: ConditionSet::default(),
         }

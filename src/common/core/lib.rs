@@ -3,12 +3,14 @@
 //! Functions take the current time and random numbers as arguments, and return what should be done. Other
 //! crates perform the I/O, so everything here can be tested deterministically.
 
+pub mod arbiter;
 pub mod backoff;
 pub mod balance;
 pub mod config;
 pub mod config_dump;
 pub mod config_reader;
 pub mod destination;
+pub mod epoch_grant;
 pub mod group_view;
 pub mod host_usage;
 pub mod id;

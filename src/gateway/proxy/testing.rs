@@ -122,6 +122,7 @@ pub fn snapshot(member: u64, members: &[u64], resources: &[&str]) -> Snapshot {
         applied: 1,
         error: String::new(),
         epoch: 1,
+        raft: Default::default(),
         resources: Arc::new(resources.iter().map(resource).collect()),
         members: members.iter().map(|id| (test_agent_id(*id), fact(id))).collect(),
         resource_health: BTreeMap::new(),

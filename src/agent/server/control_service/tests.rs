@@ -52,6 +52,7 @@ fn put_resource_request(request: u128, expected: Option<u64>) -> v1::ProposeRequ
         author: "ann".into(),
         group: GroupId::from_random(1).to_string(),
         known_index: 0,
+        epoch: 0,
         command: Some(change_request::Command::Config(change)),
     };
     v1::ProposeRequest {

@@ -19,6 +19,8 @@ pub struct GroupChangeRequest {
     pub group: GroupId,
     /// The last Raft log index that the gateway knew of when it made the request.
     pub known_index: u64,
+    /// The epoch that the request is meant for, or 0 if the gateway knew of none.
+    pub epoch: u64,
     pub command: GroupOperation,
 }
 
@@ -69,6 +71,7 @@ pub fn decode_change_request(bytes: &[u8]) -> Result<GroupChangeRequest, Convert
         author: request.author,
         group: request.group.parse()?,
         known_index: request.known_index,
+        epoch: request.epoch,
         command,
     })
 }
@@ -102,6 +105,7 @@ mod tests {
             author: "ann".into(),
             group: GroupId::from_random(1).to_string(),
             known_index: 7,
+            epoch: 0,
             command,
         };
         decode_change_request(&request.encode_to_vec())

@@ -7,6 +7,7 @@ use std::{
 
 use warren_core::{
     config::{MAX_RESOURCES, Resource},
+    epoch_grant::RaftReport,
     group_view::{GroupView, MembershipRole},
     host_usage::HostUsage,
     id::{AgentId, Name},
@@ -15,7 +16,8 @@ use warren_core::{
 
 use super::{
     self as convert, ConfigDeltaDecoder, ConvertError, admin_state_from_proto, admin_state_to_proto,
-    health_from_proto, health_to_proto, parse_optional_agent_id, role_from_proto, role_to_proto,
+    health_from_proto, health_to_proto, parse_optional_agent_id, raft_report_from_proto,
+    raft_report_to_proto, role_from_proto, role_to_proto,
     secret_metadata::{is_policy_within_limits, secret_info_to_proto},
     usage_from_proto,
 };
@@ -46,6 +48,8 @@ pub struct Snapshot {
     pub applied: u64,
     /// The group's epoch. Reports from an earlier epoch are ignored.
     pub epoch: u64,
+    /// The state of the agent's Raft log.
+    pub raft: RaftReport,
     /// Why the agent cannot participate in its group. Empty if it can.
     pub error: String,
     /// The group's resources. Unchanged ones share their allocation with the agent's earlier snapshots.
@@ -134,6 +138,7 @@ pub fn snapshot_to_proto(view: &GroupView, own: v1::SelfReport) -> v1::GroupSnap
         applied: view.applied,
         error: view.error.to_string(),
         epoch: view.epoch,
+        raft: Some(raft_report_to_proto(&view.raft)),
         resources: resources.collect(),
         members: members.collect(),
         health: health.collect(),
@@ -246,6 +251,7 @@ pub(super) fn decode_with_config(
         applied: snapshot.applied,
         error,
         epoch: snapshot.epoch,
+        raft: snapshot.raft.as_ref().map(raft_report_from_proto).transpose()?.unwrap_or_default(),
         resources,
         members,
         resource_health,
@@ -331,6 +337,7 @@ mod tests {
             exited_peers: BTreeSet::from([AgentId::from_random(9)]),
             last_log: 9,
             committed: 9,
+            raft: RaftReport { log_id: 4, voters: BTreeSet::from([me]), ..Default::default() },
             applied: 8,
             error: "".into(),
             conditions: Default::default(),
@@ -348,6 +355,7 @@ mod tests {
         let db: Name = "db".parse().unwrap();
         assert_eq!(read.resources[&db].resource, view.state.config.resources[&db]);
         assert_eq!(read.resource_status(me, &db), HealthState::Down);
+        assert_eq!(read.raft, view.raft);
         assert_eq!(read.members[&me].role, Some(MembershipRole::Voter));
         assert_eq!((read.revision, read.self_report, read.usage), (1, own, vitals));
         assert_eq!(

@@ -49,6 +49,8 @@ pub(super) fn build_trust_update(
         epoch: settled.epoch,
         voters: settled.voters.iter().map(ToString::to_string).collect(),
         signers: signer.iter().map(|key| key.to_vec().into()).collect(),
+        committed_index: settled.applied,
+        ..Default::default()
     };
     (update, recheck_after.map(Duration::from_secs))
 }

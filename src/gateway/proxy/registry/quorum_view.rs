@@ -134,7 +134,7 @@ impl GroupEntryState {
         };
         let mut view =
             Snapshot { self_report: Default::default(), reachable_peers: None, ..(**base).clone() };
-        (view.usage, view.error, view.exited_peers) = Default::default();
+        (view.usage, view.error, view.exited_peers, view.raft) = Default::default();
         for (name, resource) in claimed.into_iter().flat_map(|claimed| claimed.resources.iter()) {
             if !view.resources.contains_key(name) {
                 Arc::make_mut(&mut view.resources).insert(name.clone(), resource.clone());
