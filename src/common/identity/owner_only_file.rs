@@ -83,6 +83,25 @@ pub fn create_private(path: &Path, bytes: &[u8]) -> Result<bool, KeyFileError> {
     finish_write(path, &temp_path, link_result)
 }
 
+/// Checks that a new file can be created in `dir` and can hold data. The file is not synced, and is removed.
+///
+/// # Errors
+///
+/// Fails if the disk is out of blocks or inodes, or if the directory is read-only.
+pub fn check_dir_writable(dir: &Path) -> io::Result<()> {
+    let path = dir.join("write-probe");
+    let written = permissions::with_private_mode(OpenOptions::new().write(true).create(true).truncate(true))
+        .open(&path)
+        .and_then(|mut file| file.write_all(&[1; 4_096]));
+    written.and(fs::remove_file(&path))
+}
+
+/// Whether `error` means that the disk is full or read-only, as opposed to a wrong path or permission.
+pub fn is_disk_unwritable(error: &io::Error) -> bool {
+    use io::ErrorKind::{QuotaExceeded, ReadOnlyFilesystem, StorageFull};
+    matches!(error.kind(), StorageFull | QuotaExceeded | ReadOnlyFilesystem)
+}
+
 fn write_temp_file(path: &Path, bytes: &[u8]) -> Result<PathBuf, KeyFileError> {
     let mut name = path.file_name().unwrap_or_default().to_owned();
     name.push(format!(".{}.new", URL_SAFE_NO_PAD.encode(random::<9>())));

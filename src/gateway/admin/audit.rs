@@ -28,6 +28,10 @@ impl ApiState {
         let from = audit_writer::client_address().map(|caller| caller.ip());
         if outcome.is_err() && from.is_some_and(|from| !self.should_audit_failure(user.id, from)) {
             count_dropped_entries(AuditDropReason::RateLimited, 1);
+            let is_uncertain = details.changes.iter().any(|line| line == audit_writer::MAYBE_APPLIED_LINE);
+            if let Some(provisional) = details.provisional.filter(|_| !is_uncertain) {
+                provisional.replace(&self.context.store, None).await;
+            }
             return;
         }
         let (customer, group) = audit_writer::scope_ids(Some(details.scope.as_ref().unwrap_or(&user.scope)));
@@ -39,7 +43,10 @@ impl ApiState {
             source: user.id.to_string(),
             ..audit_writer::new_entry(&user.label(), action, subject, outcome.err().unwrap_or("ok"))
         };
-        audit_writer::append(&self.context.store, entry).await;
+        match details.provisional {
+            Some(provisional) => provisional.replace(&self.context.store, Some(entry)).await,
+            None => audit_writer::append(&self.context.store, entry).await,
+        }
     }
 
     /// Records a sign-in that identified no user, subject to a rate limit. Only users with global scope can

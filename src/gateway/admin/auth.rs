@@ -15,7 +15,7 @@ use tonic::{Code, Status, body::Body};
 use tracing::debug;
 use warren_identity::bearer_secret;
 use warren_proxy::{client_info::ClientInfo, metrics::count_rejected_request, token_lookup::TokenOwner};
-use warren_store::{UserRecord, audit_writer::with_client_address, clock::now_s};
+use warren_store::{UserRecord, audit_writer::with_client_address, clock::now_s, with_cached_reads};
 
 use crate::{audit::AuditDetails, error::Problem, method_table, preauth_limits::ApiState};
 
@@ -75,7 +75,11 @@ async fn authorize_and_serve(
         Ok(user) => {
             client.auth_state.mark_authenticated();
             request.extensions_mut().insert(Actor(user));
-            respond_with_timeout(REQUEST_TIMEOUT, next.run(request)).await
+            let response = respond_with_timeout(REQUEST_TIMEOUT, next.run(request));
+            match method_table::find_spec(&method).is_some_and(|spec| !spec.is_mutating) {
+                true => with_cached_reads(response).await,
+                false => response.await,
+            }
         }
         Err(problem) => reject(problem),
     }

@@ -131,6 +131,12 @@ impl From<StoreError> for Problem {
                 Self::new(Code::FailedPrecondition, "customer_in_use", message)
             }
             StoreError::LastAdmin { .. } => Self::new(Code::FailedPrecondition, "last_admin", message),
+            failed if failed.is_read_only() => {
+                sampled!(error, error = error_chain(&failed), "store is read-only");
+                let message = "the gateway's database is read-only or its disk is full; free disk space or \
+                               make the database writable, then try again (sessions are not affected)";
+                Self::new(Code::Unavailable, "store_read_only", message)
+            }
             failed @ StoreError::Unavailable { .. } => {
                 sampled!(error, error = error_chain(&failed), "store unavailable");
                 let message =

@@ -63,6 +63,9 @@ pub struct GatewayConfig {
     pub max_caller_lifetime: Option<Duration>,
     #[serde(serialize_with = "config_dump::duration")]
     pub audit_retention: Duration,
+    /// How long the local copy of a shared store may be used during an outage. Zero disables the copy.
+    #[serde(serialize_with = "config_dump::duration")]
+    pub store_cache_max_age: Duration,
     #[serde(serialize_with = "config_dump::duration")]
     pub drain_timeout: Duration,
     /// Number of worker threads. Defaults to half of the CPUs.
@@ -225,6 +228,12 @@ pub enum ConfigLoadError {
 }
 
 impl GatewayConfig {
+    /// Returns the location and maximum age of the local copy of a shared store.
+    pub fn store_cache(&self) -> warren_store::StoreCacheConfig {
+        let path = self.data_dir.join("store-cache.jsonl");
+        warren_store::StoreCacheConfig { path, max_age: self.store_cache_max_age }
+    }
+
     /// Loads the config file, if any, and applies `overrides` on top of it.
     ///
     /// # Errors
@@ -287,6 +296,7 @@ impl Default for GatewayConfig {
             token_lifetime: Duration::from_secs(3_600),
             max_caller_lifetime: None,
             audit_retention: Duration::from_secs(400 * 86_400),
+            store_cache_max_age: Duration::from_secs(86_400),
             drain_timeout: Duration::from_secs(30),
             threads: None,
             agent_wait_timeout: Duration::from_secs(5),

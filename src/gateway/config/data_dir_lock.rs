@@ -32,7 +32,9 @@ impl DataDirLock {
     pub fn acquire(data_dir: &Path) -> Result<Self, LockError> {
         let path = data_dir.join("lock");
         let failed = |source| LockError::Io { path: path.clone(), source };
-        let file = File::options().create(true).append(true).open(&path).map_err(failed)?;
+        // On a read-only disk, the file from an earlier start can still be locked.
+        let writable = File::options().create(true).append(true).open(&path);
+        let file = writable.or_else(|error| File::open(&path).map_err(|_| error)).map_err(failed)?;
         match file.try_lock() {
             Ok(()) => Ok(Self { _file: file }),
             Err(TryLockError::WouldBlock) => Err(LockError::InUse { path: data_dir.to_owned() }),

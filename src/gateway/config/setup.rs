@@ -19,7 +19,7 @@ use warren_identity::{
     CaError, OperatorKey, SealError, SwappableKey, TlsError, TokenError, TokenKey, TrustStore,
     ca::GATEWAY_LIFETIME, owner_only_file, peer_identity::issuer_name, permissions,
 };
-use warren_store::{Store, StoreError};
+use warren_store::{Store, StoreError, with_cached_reads};
 
 use crate::config::{Alias, GatewayConfig, OperatorKeySource, PublicUrl};
 
@@ -112,14 +112,19 @@ pub struct GatewayState {
 }
 
 impl GatewayState {
-    /// Opens the data directory, store and keys, and creates any that do not exist yet.
+    /// Opens the data directory, store and keys, and creates any that do not exist yet. After the first
+    /// start, this needs no write, and uses a local copy of the store if the database is unavailable.
     ///
     /// # Errors
     ///
     /// Fails if the data directory or store is unusable, or if the operator key is missing or wrong.
     pub async fn open(config: &GatewayConfig, now: SystemTime) -> Result<Self, SetupError> {
         create_data_dir(&config.data_dir)?;
-        let store = Store::open(&config.store).await?;
+        let store = Store::open_with_cache(&config.store, &config.store_cache()).await?;
+        with_cached_reads(Box::pin(Self::load(store, config, now))).await
+    }
+
+    async fn load(store: Store, config: &GatewayConfig, now: SystemTime) -> Result<Self, SetupError> {
         let operator_key =
             load_operator_key(&config.operator_key, store.settings().get(CA_SETTING).await?.is_some())?;
         let (ca_path, token_path) = (config.data_dir.join("ca.pem"), config.data_dir.join(TOKEN_FILE));

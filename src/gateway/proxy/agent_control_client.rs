@@ -20,7 +20,7 @@ use warren_api::{
     v1::{self, control_client::ControlClient},
 };
 use warren_core::id::AgentId;
-use warren_store::{Store, clock::now_s};
+use warren_store::{Store, clock::now_s, with_cached_reads};
 use warren_tunnel::{OpenError, OpenRequest};
 
 use crate::registry::{AgentTunnel, Registry};
@@ -117,7 +117,7 @@ async fn send_trust_updates(
         changes.mark_unchanged();
         let revocations = group.revocation_count();
         if revocations_read != Some(revocations) {
-            match store.agents().list_in_group(tunnel.group).await {
+            match with_cached_reads(store.agents().list_in_group(tunnel.group)).await {
                 Ok(found) => {
                     (revocations_read, agents) = (Some(revocations), found);
                     agents.retain(|agent| agent.revoked_s.is_some());

@@ -22,7 +22,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tracing::{debug, info};
 use warren_core::id::GatewayId;
 use warren_identity::GatewayIdentity;
-use warren_store::{Store, StoreError, clock::now_ms};
+use warren_store::{Store, StoreError, clock::now_ms, with_cached_reads};
 use warren_tunnel::{
     Budget, Bundles, CloseReason, Config, Hello, IncomingSession, OpenResult, SessionKind, TunnelHandle,
     TunnelRole,
@@ -196,7 +196,7 @@ impl PeerListenerInner {
             return Err(PeerTunnelRejection::Expired(gateway));
         }
         let known = || self.confirmed_peers.lock();
-        match self.store.gateways().list().await {
+        match with_cached_reads(self.store.gateways().list()).await {
             Ok(all) if all.iter().any(|record| record.id == gateway) => {
                 let mut known = known();
                 known.retain(|known| all.iter().any(|record| record.id == *known));

@@ -11,7 +11,7 @@ use tracing::{info, warn};
 use warren_store::{Revocation, Store, StoreError};
 use warren_tunnel::CloseReason;
 
-use crate::{ingress::Ingress, registry::Registry, tunnels::AgentAuthCache, view_store};
+use crate::{ingress::Ingress, registry::Registry, view_store};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -21,7 +21,6 @@ pub struct StoreSync {
     store: Store,
     registry: Registry,
     ingress: Ingress,
-    auth_cache: AgentAuthCache,
     /// Sequence number of the last revocation that was read.
     last_revocation: u64,
     change_counter: Option<u64>,
@@ -31,12 +30,11 @@ pub struct StoreSync {
 }
 
 impl StoreSync {
-    pub fn new(store: Store, registry: Registry, ingress: Ingress, auth_cache: AgentAuthCache) -> Self {
+    pub fn new(store: Store, registry: Registry, ingress: Ingress) -> Self {
         Self {
             store,
             registry,
             ingress,
-            auth_cache,
             last_revocation: 0,
             change_counter: None,
             counter_without_snapshots: None,
@@ -82,7 +80,6 @@ impl StoreSync {
         // Read the counter first, so that changes made during the reload trigger another one.
         let change_counter = self.store.changes().counter().await?;
         if self.change_counter == Some(change_counter) {
-            self.auth_cache.record_store_response(tokio::time::Instant::now());
             return Ok(());
         }
         // A config change in one group should not make every gateway reload the listeners of all groups.
@@ -94,7 +91,6 @@ impl StoreSync {
         }
         view_store::load_into_registry(&self.registry, &self.store).await?;
         let synced = only_snapshots_changed || self.ingress.sync_from_store().await?;
-        self.auth_cache.record_store_response(tokio::time::Instant::now());
         (self.change_counter, self.counter_without_snapshots) =
             synced.then_some((change_counter, others)).unzip();
         Ok(())

@@ -12,6 +12,8 @@
 //!
 //! The load that invalid and expired tokens put on the store does not depend on their rate. Tokens have 256
 //! random bits, so no limit is needed against guessing.
+//!
+//! While the store is unavailable, its local copy answers instead.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -21,7 +23,7 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 use warren_core::{id::Name, keyed_rate_limit::RateLimit};
-use warren_store::{CallerRecord, Store, StoreError, UserRecord, clock::now_s};
+use warren_store::{CallerRecord, Store, StoreError, UserRecord, clock::now_s, with_cached_reads};
 
 /// Maximum number of store lookups per second for tokens that are not valid in the in-memory snapshot.
 const DIRECT_LOOKUPS_PER_SECOND: u32 = 20;
@@ -143,7 +145,7 @@ impl TokenLookup {
                 in_snapshot(&state.snapshot).and_then(|hash| state.snapshot.by_hash.get(&hash).cloned())
             );
         }
-        let owner = in_store.await?;
+        let owner = with_cached_reads(in_store).await?;
         // A revoked token must not keep its exemption from the budget.
         if let Some(hash) = known_valid
             && !owner.as_ref().is_some_and(|owner| owner.has_unexpired_token(&hash))
@@ -177,7 +179,7 @@ impl TokenLookup {
             sleep_until(*not_before).await;
             inner.state.lock().next_reload = None;
             let started = Instant::now();
-            let result = TokenSnapshot::read(&inner.store).await.map(|snapshot| {
+            let result = with_cached_reads(TokenSnapshot::read(&inner.store)).await.map(|snapshot| {
                 let previous = std::mem::replace(&mut inner.state.lock().snapshot, snapshot);
                 drop(previous);
             });

@@ -22,7 +22,7 @@ use tracing::{debug, info, warn};
 use warren_core::id::{AgentId, GatewayId, GroupId};
 use warren_identity::{IdentityError, PeerIdentity};
 use warren_net::keyed_limiter::KeyedLimiter;
-use warren_store::{AgentRecord, Store, StoreError, clock::now_s};
+use warren_store::{AgentRecord, Store, StoreError, clock::now_s, with_cached_reads};
 use warren_tunnel::{
     Budget, Bundles, CloseReason, Config, Hello, TunnelClosed, TunnelHandle, TunnelRole,
     accept_websocket::{self, PendingUpgrade, UpgradeError},
@@ -35,10 +35,6 @@ use crate::{
     registry::{AgentLiveness, AgentTunnel, Registry, TunnelAdmissionError},
     tunnel_handshake_drain::{self, TunnelSetupError},
 };
-
-mod auth_cache;
-
-pub(crate) use auth_cache::AgentAuthCache;
 
 /// Timeout for the hello exchange, and again for the first echo.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -62,7 +58,6 @@ pub struct AgentTunnels {
 struct AgentTunnelsInner {
     registry: Registry,
     store: Store,
-    auth_cache: AgentAuthCache,
     bundles: Bundles,
     /// How long sessions wait for a new tunnel to resume on.
     resume_timeout: Duration,
@@ -115,7 +110,6 @@ impl AgentTunnels {
         let inner = AgentTunnelsInner {
             registry,
             store,
-            auth_cache: AgentAuthCache::default(),
             resume_timeout: limits.tunnel_config.resume_timeout,
             bundles: Bundles::new(TunnelRole::Gateway, limits.tunnel_config, limits.budget),
             echo_interval: limits.echo_interval,
@@ -125,11 +119,6 @@ impl AgentTunnels {
             draining,
         };
         Self { inner: Arc::new(inner) }
-    }
-
-    /// Returns the authorization cache, which must be told whenever the store has been synced.
-    pub fn auth_cache(&self) -> AgentAuthCache {
-        self.inner.auth_cache.clone()
     }
 
     /// Handles an agent's tunnel request. On success, responds with 101 and spawns a task for the tunnel.
@@ -197,27 +186,20 @@ impl AgentTunnels {
 
 impl AgentTunnelsInner {
     /// Checks the agent in the store, since the in-memory revocation list may lag slightly. While the store
-    /// is unavailable, previously authorized agents are accepted, so that their sessions keep working.
+    /// is unavailable, its local copy decides.
     async fn authorize_agent(&self, identity: &PeerIdentity) -> Result<(), AgentTunnelRejection> {
         if self.registry.is_revoked(identity.agent) {
             return Err(AgentTunnelRejection::Revoked(identity.agent));
         }
-        match self.store.agents().get(identity.agent).await {
+        match with_cached_reads(self.store.agents().get(identity.agent)).await {
             Ok(Some(record)) if record.revoked_s.is_some() => {
                 Err(AgentTunnelRejection::Revoked(identity.agent))
             }
             Ok(Some(record)) if record.group == identity.group => {
-                self.auth_cache.record_authorized(identity.agent, Instant::now());
                 self.spawn_clone_check(record, identity.serial.clone());
                 Ok(())
             }
             Ok(_) => Err(AgentTunnelRejection::Unknown(identity.agent)),
-            Err(StoreError::Unavailable { .. } | StoreError::Database { .. })
-                if self.auth_cache.is_authorized(identity.agent, Instant::now()) =>
-            {
-                info!(agent = %identity.agent, "accepting the agent based on cached authorization because the store is unavailable");
-                Ok(())
-            }
             Err(error) => Err(AgentTunnelRejection::Store(error)),
         }
     }

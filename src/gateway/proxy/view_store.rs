@@ -51,6 +51,7 @@ impl SavedView {
 pub async fn save_on_change(registry: Registry, store: Store) {
     let mut changes = registry.watch_all();
     let mut saved: BTreeMap<GroupId, SavedView> = BTreeMap::new();
+    let mut has_warned = false;
     loop {
         let agreed: BTreeMap<_, _> = registry.agreed_views().into_iter().collect();
         saved.retain(|group, _| agreed.contains_key(group));
@@ -66,13 +67,16 @@ pub async fn save_on_change(registry: Registry, store: Store) {
             }
             match store.snapshots().save(&to_store_record(group, &agreed)).await {
                 Ok(was_written) => {
+                    has_warned = false;
                     if was_written && !saved.contains_key(&group) {
                         info!(%group, voters = agreed.electorate.voters.len(), "saved the group's initial state");
                     }
                     saved.insert(group, SavedView::new(agreed, Instant::now()));
                 }
                 Err(error) => {
-                    warn!(%group, error = &error as &dyn Error, "failed to store group state, retrying");
+                    if !std::mem::replace(&mut has_warned, true) {
+                        warn!(%group, error = &error as &dyn Error, "failed to store group state, retrying");
+                    }
                 }
             }
         }

@@ -54,11 +54,12 @@ use warren_proxy::{
     tunnels::{AgentTunnels, TunnelLimits},
     view_store,
 };
-use warren_store::{GatewayRecord, StoreError};
+use warren_store::{GatewayRecord, StoreError, StoreMonitor, with_cached_reads};
 use warren_tunnel::Budget;
 
 mod alerts;
 mod background;
+mod degraded;
 #[cfg(test)]
 mod tests;
 
@@ -119,6 +120,7 @@ pub struct Gateway {
     server: Arc<MainListener>,
     components: GatewayComponents,
     store_sync: StoreSync,
+    monitor: StoreMonitor,
     connector: PeerConnector,
     lock: DataDirLock,
     readiness: watch::Sender<bool>,
@@ -195,17 +197,35 @@ impl Gateway {
         let sessions = SessionLog::new(SessionTracer::new(tracer, info.id)).with_access_log(access_log);
         let sessions = sessions.with_failed_log(&config.data_dir.join(FAILED_SESSIONS_FILE));
         let components = GatewayComponents::new(&config, state, certificates, &info, sessions);
-        components.check_id_is_unique().await?;
+        let store = components.state.store.clone();
+        let monitor = StoreMonitor::start(store.clone(), config.store.clone(), config.store_cache()).await;
+        degraded::update_conditions(&components.registry, &store, &config.data_dir).await;
+        with_cached_reads(components.check_id_is_unique()).await?;
         // Load the current state from the store before accepting any connection.
         let mut store_sync = components.build_store_sync();
-        store_sync.sync_once().await?;
-        if components.state.store.is_shared() {
-            components.state.store.gateways().heartbeat(&components.record).await?;
+        with_cached_reads(Box::pin(store_sync.sync_once())).await?;
+        if store.is_shared() {
+            match store.gateways().heartbeat(&components.record).await {
+                // The heartbeat task registers the gateway when the store recovers.
+                Ok(()) | Err(StoreError::Unavailable { .. }) => {}
+                Err(error) => return Err(error.into()),
+            }
         }
         let server = components.build_main_listener(&config)?;
         let connector = components.build_peer_connector(&config)?;
         let readiness = watch::Sender::new(false);
-        Ok(Self { config, info, listener, server, components, store_sync, connector, lock, readiness })
+        Ok(Self {
+            config,
+            info,
+            listener,
+            server,
+            components,
+            store_sync,
+            monitor,
+            connector,
+            lock,
+            readiness,
+        })
     }
 
     pub fn info(&self) -> &GatewayInfo {
@@ -224,8 +244,18 @@ impl Gateway {
     }
 
     async fn serve(self, drain: CancellationToken, stop: CancellationToken) -> usize {
-        let Self { config, info, listener, server, components, store_sync, connector, lock, readiness } =
-            self;
+        let Self {
+            config,
+            info,
+            listener,
+            server,
+            components,
+            store_sync,
+            monitor,
+            connector,
+            lock,
+            readiness,
+        } = self;
         let shutdown = components.shutdown.clone();
         let listener_task = tokio::spawn(server.run(listener));
         let (ingress, callers) = (components.ingress.clone(), components.callers.clone());
@@ -241,6 +271,12 @@ impl Gateway {
             tokio::spawn(background::watch_ca(components.clone())),
             tokio::spawn(background::watch_caller_certificate(components.caller_certificate.clone())),
             tokio::spawn(store_sync.run()),
+            tokio::spawn(monitor.run()),
+            tokio::spawn(degraded::watch_conditions(
+                registry.clone(),
+                store.clone(),
+                config.data_dir.clone(),
+            )),
             tokio::spawn(async move { callers.revalidate_tokens_forever().await }),
             tokio::spawn(view_store::save_on_change(registry.clone(), store.clone())),
             tokio::spawn(unaudited_changes::run(registry.clone(), store.clone())),
@@ -412,8 +448,7 @@ impl GatewayComponents {
     }
 
     fn build_store_sync(&self) -> StoreSync {
-        let auth_cache = self.tunnels.auth_cache();
-        StoreSync::new(self.state.store.clone(), self.registry.clone(), self.ingress.clone(), auth_cache)
+        StoreSync::new(self.state.store.clone(), self.registry.clone(), self.ingress.clone())
     }
 
     /// Fails if another live gateway has the same ID. Agents would treat the two as one gateway and lose

@@ -9,7 +9,7 @@ use warren_core::{
     message_formatting::{error_chain, truncate},
 };
 
-use crate::{AuditRecord, Scope, Store, clock::now_ms};
+use crate::{AuditRecord, GroupRecord, Result, Scope, Store, StoreError, clock::now_ms};
 
 mod retention;
 
@@ -123,19 +123,60 @@ pub fn truncate_changes(changes: &[String]) -> Vec<String> {
 /// happened.
 pub async fn append(store: &Store, entry: AuditRecord) {
     if let Err(error) = store.audit_log().append(&entry).await {
-        count_dropped_entries(AuditDropReason::StoreUnavailable, 1);
-        error!(
-            error = error_chain(&error),
-            actor = entry.actor,
-            actor_id = entry.actor_id,
-            remote_addr = entry.address,
-            action = entry.action,
-            subject = entry.subject,
-            outcome = entry.outcome,
-            changes = entry.changes.join("; "),
-            "failed to write audit log entry"
-        );
+        log_dropped_entry(&entry, &error);
     }
+}
+
+/// An entry that records a config change before the change is proposed.
+///
+/// If its replacement cannot be written, because the store fails or the gateway dies, it stays in the log as
+/// a change that may have been applied. The change is then not mistaken for one that no gateway requested.
+#[derive(Debug, Clone, Copy)]
+pub struct ProvisionalEntry {
+    number: u64,
+}
+
+impl ProvisionalEntry {
+    /// Records that `actor`, the author in the config history, is about to change the config of `group`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the store cannot be written. The change must not be proposed then.
+    pub async fn write(store: &Store, actor: &str, actor_id: &str, group: &GroupRecord) -> Result<Self> {
+        let entry = AuditRecord {
+            actor_id: actor_id.to_owned(),
+            changes: vec![MAYBE_APPLIED_LINE.to_owned()],
+            customer: group.customer.as_ref().map(|customer| customer.id),
+            group: Some(group.id),
+            source: actor_id.to_owned(),
+            ..new_entry(actor, "config.write", &group.label(), "the outcome has not been recorded")
+        };
+        Ok(Self { number: store.audit_log().append_provisional(&entry).await? })
+    }
+
+    /// Replaces this entry with the final one, or only deletes it. Errors are handled as in [`append`].
+    pub async fn replace(self, store: &Store, entry: Option<AuditRecord>) {
+        if let Err(error) = store.audit_log().replace(self.number, entry.as_ref()).await
+            && let Some(entry) = entry
+        {
+            log_dropped_entry(&entry, &error);
+        }
+    }
+}
+
+fn log_dropped_entry(entry: &AuditRecord, error: &StoreError) {
+    count_dropped_entries(AuditDropReason::StoreUnavailable, 1);
+    error!(
+        error = error_chain(error),
+        actor = entry.actor,
+        actor_id = entry.actor_id,
+        remote_addr = entry.address,
+        action = entry.action,
+        subject = entry.subject,
+        outcome = entry.outcome,
+        changes = entry.changes.join("; "),
+        "failed to write audit log entry"
+    );
 }
 
 /// Returns the customer and group IDs of a scope.

@@ -3,22 +3,37 @@
 //! Each statement is written once, in SQL that both databases accept, and has a deadline. Errors distinguish
 //! an unavailable database ([`StoreError::Unavailable`]) from one that rejects the statement.
 
-use std::{io, time::Duration};
+use std::{
+    error::Error,
+    io,
+    path::Path,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use sqlx::{
-    AssertSqlSafe, Either, PgPool, Postgres, Sqlite, SqlitePool,
+    AssertSqlSafe, Either, PgPool, Pool, Postgres, Sqlite, SqlitePool,
+    migrate::MigrateError,
     pool::{PoolConnection, PoolOptions},
+    sqlite::SqliteError,
 };
 use tokio::time::timeout;
+use tracing::debug;
+use warren_identity::owner_only_file;
 
-use crate::{Result, StoreError, StoreLocation};
+use crate::{Result, StoreError, StoreLocation, clock::now_s};
 
 mod batched_fsync;
 mod list_cache;
 mod listen_notify;
 mod migrations;
 mod postgres;
+mod replica;
 mod row;
 mod sqlite;
 mod statement;
@@ -26,6 +41,7 @@ mod statement;
 use batched_fsync::Wal;
 pub(crate) use list_cache::{ListCache, ListCaches};
 pub(crate) use listen_notify::{ChangeListener, ListenerTimeouts};
+pub(crate) use replica::Replica;
 pub(crate) use row::{DbRow, map_unique_violation, not_found};
 pub(crate) use statement::{SqlExecutor, SqlValue, Statement, sql};
 
@@ -44,14 +60,47 @@ const BEGIN_WRITE: &str = "BEGIN ISOLATION LEVEL READ COMMITTED; SELECT pg_advis
 const BEGIN_SNAPSHOT_READ: &str = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY";
 
 /// The SQLSTATE codes besides class 08 that mean "unavailable": too many connections; a server that is
-/// starting, stopping or a standby; and a statement, lock or transaction timeout.
-const UNAVAILABLE_SQLSTATES: [&str; 8] =
-    ["53300", "57P01", "57P02", "57P03", "25006", "57014", "55P03", "25P03"];
+/// starting or stopping; and a statement, lock or transaction timeout.
+const UNAVAILABLE_SQLSTATES: [&str; 7] = ["53300", "57P01", "57P02", "57P03", "57014", "55P03", "25P03"];
+/// The SQLSTATE codes `read_only_sql_transaction` and `disk_full`.
+const READ_ONLY_SQLSTATES: [&str; 2] = ["25006", "53100"];
+/// `SQLITE_READONLY`, `SQLITE_IOERR`, `SQLITE_FULL` and `SQLITE_CANTOPEN`. A full or read-only disk causes
+/// any of them, depending on which file SQLite touches first.
+const READ_ONLY_SQLITE_CODES: [u32; 4] = [8, 10, 13, 14];
+
+const SQLITE_UNIX_TIME: &str = "unixepoch()";
+const POSTGRES_UNIX_TIME: &str = "CAST(extract(epoch FROM now()) AS BIGINT)";
+
+tokio::task_local! {
+    static CACHED_READS: ();
+}
+
+/// Runs `future` with permission to read from the gateway's local copy of the store while the database is
+/// unavailable.
+///
+/// The copy may lack the latest changes. Use it to admit agents and callers and to show state, never to
+/// decide on a change. The permission does not extend to tasks that `future` spawns.
+pub fn with_cached_reads<F: Future>(future: F) -> impl Future<Output = F::Output> {
+    CACHED_READS.scope((), future)
+}
 
 #[derive(Debug, Clone)]
-pub(crate) enum Database {
+pub(crate) struct Database {
+    pool: DatabasePool,
+    fallback: Arc<OutageFallback>,
+}
+
+#[derive(Debug, Clone)]
+enum DatabasePool {
     Sqlite(SqlitePool, Wal),
     Postgres(PgPool),
+}
+
+/// What the [`StoreMonitor`](crate::StoreMonitor) has prepared for an outage.
+#[derive(Debug, Default)]
+struct OutageFallback {
+    is_down: AtomicBool,
+    replica: Mutex<Option<Arc<Replica>>>,
 }
 
 /// A connection from either pool.
@@ -77,26 +126,146 @@ pub(crate) struct Transaction {
     operation: &'static str,
 }
 
+impl StoreError {
+    /// Whether the database refused a write because it is read-only or out of disk space.
+    pub fn is_read_only(&self) -> bool {
+        let Self::Unavailable { source, .. } = self else { return false };
+        source.downcast_ref::<sqlx::Error>().is_some_and(is_read_only)
+    }
+}
+
 impl Database {
-    pub(crate) async fn connect(location: &StoreLocation) -> Result<Self> {
-        let connected = match location {
-            StoreLocation::Sqlite(path) => {
-                sqlite::open(path).await.map(|pool| Self::Sqlite(pool, Wal::for_database(path)))
+    /// Creates the connection pool, without connecting.
+    pub(crate) fn new(location: &StoreLocation) -> Result<Self> {
+        let pool = match location {
+            StoreLocation::Sqlite(path) => DatabasePool::Sqlite(sqlite::pool(path), Wal::for_database(path)),
+            StoreLocation::Postgres(url) => {
+                DatabasePool::Postgres(postgres::pool(url).map_err(|error| open_error(location, error))?)
             }
-            StoreLocation::Postgres(url) => postgres::open(url).await.map(Self::Postgres),
         };
-        let path = location.to_string();
-        connected.map_err(|error| match is_unavailable(&error) {
-            true => StoreError::OpenUnavailable { path, source: error },
-            false => StoreError::Open { path, source: error.into() },
+        Ok(Self { pool, fallback: Arc::default() })
+    }
+
+    /// Returns a handle that reads a SQLite file without writing to its directory.
+    pub(crate) fn for_unwritable_sqlite(path: &Path) -> Self {
+        let pool = DatabasePool::Sqlite(sqlite::read_only_pool(path), Wal::for_database(path));
+        Self { pool, fallback: Arc::default() }
+    }
+
+    /// Checks that the database accepts connections. Creates a SQLite file if there is none.
+    pub(crate) async fn connect(&self, location: &StoreLocation) -> Result<()> {
+        let connected = match location {
+            StoreLocation::Sqlite(path) => sqlite::create_file(path),
+            StoreLocation::Postgres(url) => postgres::check_connection(url).await,
+        };
+        connected.map_err(|error| open_error(location, error))?;
+        match &self.pool {
+            DatabasePool::Sqlite(pool, _) => {
+                pool.acquire().await.map(drop).map_err(|error| open_error(location, error))
+            }
+            DatabasePool::Postgres(_) => Ok(()),
+        }
+    }
+
+    /// Connects, and applies the migrations that the database lacks. Writes nothing if there are none.
+    pub(crate) fn connect_and_migrate<'a>(
+        &'a self,
+        location: &'a StoreLocation,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            self.connect(location).await?;
+            if self.is_migrated().await? {
+                return Ok(());
+            }
+            self.migrate().await.map_err(|error| match error {
+                MigrateError::Execute(error) => open_error(location, error),
+                error => StoreError::Open { path: location.to_string(), source: error.into() },
+            })
         })
+    }
+
+    /// Returns a handle to the same pool that always tries the database.
+    pub(crate) fn without_fallback(&self) -> Self {
+        Self { pool: self.pool.clone(), fallback: Arc::default() }
+    }
+
+    /// While the database is marked as down, statements fail at once instead of waiting for a timeout.
+    pub(crate) fn set_down(&self, is_down: bool) {
+        self.fallback.is_down.store(is_down, Relaxed);
+    }
+
+    pub(crate) fn is_down(&self) -> bool {
+        self.fallback.is_down.load(Relaxed)
+    }
+
+    pub(crate) fn set_replica(&self, replica: Option<Replica>) {
+        let previous = std::mem::replace(&mut *self.fallback.replica.lock(), replica.map(Arc::new));
+        drop(previous);
+    }
+
+    pub(crate) fn has_replica(&self) -> bool {
+        self.fallback.replica.lock().is_some()
+    }
+
+    /// Runs a query outside a transaction. Within [`with_cached_reads`], the replica answers it if the
+    /// database is unavailable.
+    pub(crate) fn read<'a>(&'a self, statement: &'a Statement) -> BoxFuture<'a, Result<Vec<DbRow>>> {
+        Box::pin(async move {
+            let result = match self.acquire(statement.operation()).await {
+                Ok(mut connection) => connection.fetch_rows(statement).await,
+                Err(error) => Err(error),
+            };
+            let error = match result {
+                Err(error @ StoreError::Unavailable { .. }) if CACHED_READS.try_with(|()| ()).is_ok() => {
+                    error
+                }
+                result => return result,
+            };
+            let replica = self.fallback.replica.lock().clone();
+            let Some(replica) = replica.filter(|replica| now_s() < replica.expires_s) else {
+                return Err(error);
+            };
+            replica.fetch_rows(statement).await.map_err(|cause| {
+                let (operation, cause) = (statement.operation(), &cause as &dyn Error);
+                debug!(operation, error = cause, "failed to read the local copy of the store");
+                error
+            })
+        })
+    }
+
+    /// Makes a write that changes nothing and is not synced to disk.
+    pub(crate) async fn probe_write(&self) -> Result<()> {
+        let operation = "write to the store";
+        // SQLite would skip an `UPDATE` that leaves the row as it is.
+        let text = if self.is_sqlite() {
+            "PRAGMA user_version = 0"
+        } else {
+            "UPDATE change_counter SET number = number"
+        };
+        self.acquire(operation).await?.execute_raw(operation, text).await
+    }
+
+    /// Closes the connections that are not in use. Returns the number that remain open.
+    pub(crate) async fn close_idle_connections(&self) -> u32 {
+        match &self.pool {
+            DatabasePool::Sqlite(pool, _) => close_idle(pool).await,
+            DatabasePool::Postgres(pool) => close_idle(pool).await,
+        }
     }
 
     pub(crate) fn acquire(&self, operation: &'static str) -> BoxFuture<'_, Result<ConnectionGuard>> {
         Box::pin(async move {
-            let acquired = match self {
-                Self::Sqlite(pool, _) => pool.acquire().await.map(Either::Left),
-                Self::Postgres(pool) => pool.acquire().await.map(Either::Right),
+            if self.is_down() {
+                let kind = match self.is_sqlite() {
+                    true => io::ErrorKind::ReadOnlyFilesystem,
+                    false => io::ErrorKind::NotConnected,
+                };
+                let source = io::Error::new(kind, "the database has not recovered yet");
+                return Err(classify_error(operation, source.into()));
+            }
+            let acquired = match &self.pool {
+                DatabasePool::Sqlite(pool, _) => pool.acquire().await.map(Either::Left),
+                DatabasePool::Postgres(pool) => pool.acquire().await.map(Either::Right),
             };
             let connection = Some(acquired.map_err(|error| classify_error(operation, error))?);
             Ok(ConnectionGuard {
@@ -111,18 +280,18 @@ impl Database {
     /// Begins a write transaction. It takes the write lock up front, so it never has to be retried after a
     /// conflict.
     pub(crate) async fn begin(&self, operation: &'static str) -> Result<Transaction> {
-        let begin = match self {
-            Self::Sqlite(..) => "BEGIN IMMEDIATE",
-            Self::Postgres(_) => BEGIN_WRITE,
+        let begin = match &self.pool {
+            DatabasePool::Sqlite(..) => "BEGIN IMMEDIATE",
+            DatabasePool::Postgres(_) => BEGIN_WRITE,
         };
         Transaction::begin(self.clone(), operation, begin).await
     }
 
     /// Begins a transaction that reads a consistent snapshot, with a timeout long enough for an export.
     pub(crate) async fn begin_export(&self, operation: &'static str) -> Result<Transaction> {
-        let begin = match self {
-            Self::Sqlite(..) => "BEGIN",
-            Self::Postgres(_) => BEGIN_SNAPSHOT_READ,
+        let begin = match &self.pool {
+            DatabasePool::Sqlite(..) => "BEGIN",
+            DatabasePool::Postgres(_) => BEGIN_SNAPSHOT_READ,
         };
         let mut tx = Transaction::begin(self.clone(), operation, begin).await?;
         tx.use_bulk_timeout().await?;
@@ -133,9 +302,9 @@ impl Database {
     pub(crate) async fn begin_import(&self, operation: &'static str) -> Result<Transaction> {
         let mut tx = self.begin(operation).await?;
         tx.use_bulk_timeout().await?;
-        let defer = match self {
-            Self::Sqlite(..) => "PRAGMA defer_foreign_keys = ON",
-            Self::Postgres(_) => "SET CONSTRAINTS ALL DEFERRED",
+        let defer = match &self.pool {
+            DatabasePool::Sqlite(..) => "PRAGMA defer_foreign_keys = ON",
+            DatabasePool::Postgres(_) => "SET CONSTRAINTS ALL DEFERRED",
         };
         tx.guard.execute_raw(operation, defer).await?;
         Ok(tx)
@@ -143,28 +312,30 @@ impl Database {
 
     /// Returns an SQL expression for the Unix time by the database's clock. Gateways' clocks may disagree.
     pub(crate) const fn unix_time_sql(&self) -> &'static str {
-        match self {
-            Self::Sqlite(..) => "unixepoch()",
-            Self::Postgres(_) => "CAST(extract(epoch FROM now()) AS BIGINT)",
+        match &self.pool {
+            DatabasePool::Sqlite(..) => SQLITE_UNIX_TIME,
+            DatabasePool::Postgres(_) => POSTGRES_UNIX_TIME,
         }
     }
 
     pub(crate) const fn is_sqlite(&self) -> bool {
-        matches!(self, Self::Sqlite(..))
+        matches!(self.pool, DatabasePool::Sqlite(..))
     }
 
     /// Waits until all committed changes are on disk. PostgreSQL already guarantees that on commit.
     pub(crate) async fn sync_to_disk(&self, operation: &'static str) -> Result<()> {
-        match self {
-            Self::Sqlite(_, wal) => wal.sync().await.map_err(|error| classify_error(operation, error.into())),
-            Self::Postgres(_) => Ok(()),
+        match &self.pool {
+            DatabasePool::Sqlite(_, wal) => {
+                wal.sync().await.map_err(|error| classify_error(operation, error.into()))
+            }
+            DatabasePool::Postgres(_) => Ok(()),
         }
     }
 
     pub(crate) async fn close(&self) {
-        match self {
-            Self::Sqlite(pool, _) => pool.close().await,
-            Self::Postgres(pool) => pool.close().await,
+        match &self.pool {
+            DatabasePool::Sqlite(pool, _) => pool.close().await,
+            DatabasePool::Postgres(pool) => pool.close().await,
         }
     }
 }
@@ -324,11 +495,46 @@ pub(crate) fn classify_error(operation: &'static str, source: sqlx::Error) -> St
 pub(crate) fn is_unavailable(error: &sqlx::Error) -> bool {
     match error {
         sqlx::Error::Io(_) | sqlx::Error::Tls(_) | sqlx::Error::PoolClosed => true,
-        sqlx::Error::Database(error) => {
-            error.code().is_some_and(|code| code.starts_with("08") || UNAVAILABLE_SQLSTATES.contains(&&*code))
+        sqlx::Error::Database(cause) => {
+            cause.code().is_some_and(|code| code.starts_with("08") || UNAVAILABLE_SQLSTATES.contains(&&*code))
+                || is_read_only(error)
         }
         _ => false,
     }
+}
+
+/// Whether the database is read-only or out of disk space.
+fn is_read_only(error: &sqlx::Error) -> bool {
+    match error {
+        sqlx::Error::Io(cause) => owner_only_file::is_disk_unwritable(cause),
+        sqlx::Error::Database(cause) => cause.code().is_some_and(|code| {
+            if cause.try_downcast_ref::<SqliteError>().is_none() {
+                return READ_ONLY_SQLSTATES.contains(&&*code);
+            }
+            // The low byte of an extended result code is the primary result code.
+            code.parse::<u32>().is_ok_and(|code| READ_ONLY_SQLITE_CODES.contains(&(code & 0xff)))
+        }),
+        _ => false,
+    }
+}
+
+fn open_error(location: &StoreLocation, error: sqlx::Error) -> StoreError {
+    let path = location.to_string();
+    match is_unavailable(&error) {
+        true => StoreError::OpenUnavailable { path, source: error },
+        false => StoreError::Open { path, source: error.into() },
+    }
+}
+
+async fn close_idle<D: sqlx::Database>(pool: &Pool<D>) -> u32 {
+    // A connection returns to the pool in a task of its own, shortly after its last statement.
+    tokio::time::sleep(Duration::from_millis(20)).await;
+    for _ in 0..pool.size() {
+        let Some(connection) = pool.try_acquire() else { break };
+        // The connection is gone whether or not it closes cleanly.
+        drop(timeout(RESPONSE_TIMEOUT, connection.close()).await);
+    }
+    pool.size()
 }
 
 /// The options that all pools share. Slow acquires are logged at debug level, because sqlx does not sample

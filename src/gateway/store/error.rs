@@ -13,7 +13,7 @@ pub enum StoreError {
     CustomerInUse { name: String },
     #[error("`{name}` is the last admin; create another admin first")]
     LastAdmin { name: String },
-    /// The database was unreachable or timed out. The statement may still have been executed.
+    /// The database was unreachable, read-only or full. After a timeout, the statement may still have run.
     #[error("failed to {operation}: the store's database is unavailable")]
     Unavailable { operation: &'static str, source: Box<dyn std::error::Error + Send + Sync> },
     #[error("failed to {operation}: database error")]

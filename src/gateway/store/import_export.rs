@@ -212,6 +212,20 @@ static TABLES: [TableSchema; 12] = [
     ),
 ];
 
+/// A gateway's local copy of the store lists the other gateways too. It has no heartbeat times, which would
+/// change it every second.
+static CACHED_GATEWAYS: TableSchema = table(
+    "gateways",
+    "id",
+    &[("id", Text), ("url", Text), ("address", Text), ("version", Text), ("last_seen_s", Number)],
+);
+
+/// The tables in a gateway's local copy of the store.
+fn cached_tables() -> Vec<&'static TableSchema> {
+    let needed = TABLES.iter().filter(|table| !matches!(table.name, "audit" | "notifier_state"));
+    needed.chain([&CACHED_GATEWAYS]).collect()
+}
+
 /// The ephemeral tables, which are not exported.
 #[cfg(test)]
 const EPHEMERAL_TABLES: [&str; 6] = [
@@ -243,10 +257,24 @@ impl Store {
     ///
     /// Fails if the database operation fails.
     pub async fn export(&self) -> Result<StoreExport> {
+        self.export_tables(TABLES.iter().collect()).await
+    }
+
+    /// Like [`Self::export`], with the tables that a gateway needs during an outage.
+    pub(crate) async fn export_for_cache(&self) -> Result<StoreExport> {
+        let mut export = self.export_tables(cached_tables()).await?;
+        for (_, row) in export.rows.iter_mut().filter(|(table, _)| table.name == CACHED_GATEWAYS.name) {
+            row.pop();
+            row.push(SqlValue::Number(Some(0)));
+        }
+        Ok(export)
+    }
+
+    async fn export_tables(&self, tables: Vec<&'static TableSchema>) -> Result<StoreExport> {
         let op = "export the store";
         let mut tx = self.database.begin_export(op).await?;
         let mut rows = Vec::new();
-        for table in &TABLES {
+        for table in tables {
             let found = table.select_statement(op).fetch_all(&mut tx, |row| table.read_row(row)).await?;
             rows.extend(found.into_iter().map(|row| (table, row)));
         }
@@ -270,9 +298,7 @@ impl Store {
             }
         }
         for (table, row) in &export.rows {
-            let insert =
-                row.iter().fold(table.insert_statement(op), |insert, value| insert.bind(value.clone()));
-            insert.execute(&mut tx).await?;
+            table.insert_statement(op, row).execute(&mut tx).await?;
         }
         sql(op, "UPDATE change_counter SET number = number + 1").execute(&mut tx).await?;
         for table in TABLES.iter().filter(|table| table.has_sequence && !self.database.is_sqlite()) {
@@ -296,17 +322,15 @@ impl TableSchema {
         sql(op, format!("SELECT {} FROM {} ORDER BY {}", self.column_list(), self.name, self.order))
     }
 
-    fn insert_statement(&self, op: &'static str) -> Statement {
+    fn insert_statement(&self, op: &'static str, row: &[SqlValue]) -> Statement {
         let placeholders: Vec<String> = (1..=self.columns.len()).map(|index| format!("${index}")).collect();
-        sql(
-            op,
-            format!(
-                "INSERT INTO {} ({}) VALUES ({})",
-                self.name,
-                self.column_list(),
-                placeholders.join(", ")
-            ),
-        )
+        let text = format!(
+            "INSERT INTO {} ({}) VALUES ({})",
+            self.name,
+            self.column_list(),
+            placeholders.join(", ")
+        );
+        row.iter().fold(sql(op, text), |insert, value| insert.bind(value.clone()))
     }
 
     fn column_list(&self) -> String {
@@ -395,25 +419,41 @@ impl StoreExport {
     ///
     /// Fails if the text is truncated or malformed, or has another format version.
     pub fn from_text(text: &str) -> Result<Self, ExportFormatError> {
+        Self::parse(text, &TABLES.iter().collect::<Vec<_>>()).map(|(export, _)| export)
+    }
+
+    /// Parses a gateway's local copy of the store. Returns it with its creation time in Unix seconds.
+    pub(crate) fn from_cache_text(text: &str) -> Result<(Self, u64), ExportFormatError> {
+        Self::parse(text, &cached_tables())
+    }
+
+    /// Returns one `INSERT` statement per row.
+    pub(crate) fn to_inserts(&self) -> Vec<Statement> {
+        self.rows.iter().map(|(table, row)| table.insert_statement("copy the store", row)).collect()
+    }
+
+    fn parse(text: &str, tables: &[&'static TableSchema]) -> Result<(Self, u64), ExportFormatError> {
         let mut lines = text.lines().enumerate().map(|(number, line)| (number + 1, line));
         let head = lines.next().and_then(|(_, line)| serde_json::from_str(line).ok());
-        match head {
-            Some(ExportLine::Head { format, version: VERSION, .. }) if format == FORMAT => {}
+        let created_s = match head {
+            Some(ExportLine::Head { format, version: VERSION, created_s, .. }) if format == FORMAT => {
+                created_s
+            }
             Some(ExportLine::Head { format, version, .. }) if format == FORMAT => {
                 return Err(ExportFormatError::Version { found: version });
             }
             _ => return Err(ExportFormatError::MissingHeader),
-        }
+        };
         let mut rows = Vec::new();
         for (line, text) in lines {
             let wrong = |reason: String| ExportFormatError::InvalidLine { line, reason };
             match serde_json::from_str(text).map_err(|error| wrong(error.to_string()))? {
                 ExportLine::Row { table, row } => {
-                    let known = TABLES.iter().find(|known| known.name == table);
+                    let known = tables.iter().copied().find(|known| known.name == table);
                     let table = known.ok_or_else(|| wrong(format!("unknown table `{table}`")))?;
                     rows.push((table, table.row_from_json(row, line)?));
                 }
-                ExportLine::End { end } if end.rows == rows.len() => return Ok(Self { rows }),
+                ExportLine::End { end } if end.rows == rows.len() => return Ok((Self { rows }, created_s)),
                 ExportLine::End { end } => {
                     return Err(ExportFormatError::Count { expected: end.rows, found: rows.len() });
                 }

@@ -10,23 +10,29 @@
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
+use tokio::sync::watch;
 
 pub mod audit_writer;
+mod cache_file;
 pub mod clock;
 mod db;
 mod error;
 mod import_export;
 mod location;
 mod model;
+mod monitor;
 pub mod repository;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 
+pub use cache_file::StoreCacheConfig;
+pub use db::with_cached_reads;
 use db::{ChangeListener, Database, ListCaches, ListenerTimeouts};
 pub use error::{Result, StoreError};
 pub use import_export::{ExportFormatError, RowCounts, StoreExport};
 pub use location::{PostgresUrl, StoreLocation, StoreUrlError};
 pub use model::*;
+pub use monitor::{StoreHealth, StoreMonitor};
 
 /// A handle to the store. Clones share one connection pool.
 #[derive(Debug, Clone)]
@@ -34,11 +40,12 @@ pub struct Store {
     database: Database,
     change_listener: ChangeListener,
     list_caches: Arc<ListCaches>,
+    health: watch::Sender<StoreHealth>,
 }
 
 impl Store {
     /// Opens or creates the store and migrates its schema. If several gateways start at once, one migrates
-    /// and the others wait.
+    /// and the others wait. A store whose schema is current may be read-only.
     ///
     /// # Errors
     ///
@@ -46,13 +53,9 @@ impl Store {
     /// connection is rejected or a migration fails.
     pub fn open(location: &StoreLocation) -> BoxFuture<'_, Result<Self>> {
         Box::pin(async move {
-            let store = Self::connect(location).await?;
-            let migrated = store.database.migrate().await;
-            migrated
-                .map_err(|error| StoreError::Open { path: location.to_string(), source: error.into() })?;
-            if let StoreLocation::Postgres(url) = location {
-                store.change_listener.start(url.clone(), ListenerTimeouts::default());
-            }
+            let store = Self::new(Database::new(location)?);
+            store.database.connect_and_migrate(location).await?;
+            store.listen_for_changes(location);
             Ok(store)
         })
     }
@@ -69,7 +72,8 @@ impl Store {
         {
             return Err(StoreError::NotInitialized { path });
         }
-        let store = Self::connect(location).await?;
+        let store = Self::new(Database::new(location)?);
+        store.database.connect(location).await?;
         match store.database.has_current_schema().await {
             Ok(true) => Ok(store),
             Ok(false) => Err(StoreError::SchemaMismatch { path }),
@@ -78,9 +82,19 @@ impl Store {
         }
     }
 
-    async fn connect(location: &StoreLocation) -> Result<Self> {
-        let database = Database::connect(location).await?;
-        Ok(Self { database, change_listener: ChangeListener::default(), list_caches: Arc::default() })
+    fn new(database: Database) -> Self {
+        Self {
+            database,
+            change_listener: ChangeListener::default(),
+            list_caches: Arc::default(),
+            health: watch::Sender::default(),
+        }
+    }
+
+    fn listen_for_changes(&self, location: &StoreLocation) {
+        if let StoreLocation::Postgres(url) = location {
+            self.change_listener.start(url.clone(), ListenerTimeouts::default());
+        }
     }
 
     /// Waits for running statements and closes the store, for all clones.

@@ -17,7 +17,7 @@ use warren_proxy::{
     registry::{GroupRequestError, Registry},
     view_store,
 };
-use warren_store::GroupRecord;
+use warren_store::{GroupRecord, audit_writer::ProvisionalEntry};
 
 use super::ScopedApi;
 use crate::{auth::Actor, error::Problem};
@@ -76,6 +76,7 @@ impl ScopedApi {
     }
 
     /// Changes a group's config, and returns the new revision once this gateway applies it to new sessions.
+    /// Proposes nothing if the change cannot be recorded in the audit log.
     pub(crate) async fn propose_config_change(
         &self,
         group: &GroupRecord,
@@ -85,6 +86,11 @@ impl ScopedApi {
     ) -> Result<u64, Problem> {
         let command = Command::Config(ConfigChange { expected_revision, change: Some(change) });
         let view = || self.context.registry.group(group.id).and_then(|observed| observed.view.clone());
+        if !self.audit.has_provisional_entry() {
+            let (store, user) = (self.store.checked_for_group(group)?, &actor.0);
+            let entry = ProvisionalEntry::write(store, &user.label(), &user.id.to_string(), group).await?;
+            self.audit.set_provisional_entry(entry);
+        }
         let before = view();
         let revision = self.propose(group, actor, command).await?;
         self.wait_for_snapshot(group.id, |view| view.revision >= revision).await;

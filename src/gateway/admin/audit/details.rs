@@ -3,7 +3,7 @@
 use std::{fmt, sync::Arc};
 
 use parking_lot::Mutex;
-use warren_store::Scope;
+use warren_store::{Scope, audit_writer::ProvisionalEntry};
 
 /// A shared handle to the [`AuditDetails`] of one request.
 #[derive(Debug, Clone, Default)]
@@ -14,6 +14,8 @@ pub(crate) struct AuditDetails {
     /// The customer or group that the change affects.
     pub(super) scope: Option<Scope>,
     pub(super) changes: Vec<String>,
+    /// The entry that was written ahead of a config change, and that the final entry replaces.
+    pub(super) provisional: Option<ProvisionalEntry>,
 }
 
 impl AuditRecorder {
@@ -34,6 +36,14 @@ impl AuditRecorder {
     /// Records a line as it is, including its `+`, `-` or `?` prefix.
     pub(crate) fn record_line(&self, line: String) {
         self.0.lock().changes.push(line);
+    }
+
+    pub(crate) fn has_provisional_entry(&self) -> bool {
+        self.0.lock().provisional.is_some()
+    }
+
+    pub(crate) fn set_provisional_entry(&self, entry: ProvisionalEntry) {
+        self.0.lock().provisional = Some(entry);
     }
 
     pub(crate) fn take(&self) -> AuditDetails {

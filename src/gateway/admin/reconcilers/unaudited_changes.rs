@@ -20,8 +20,8 @@ use audit_scan::AuditScan;
 
 /// Interval between checks. It leaves time for a change's audit entry to be written first.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
-/// How far back the audit log is searched, in milliseconds.
-const SEARCH_WINDOW_MS: u64 = 86_400_000;
+/// The first check of a group that is older than this, in milliseconds, skips its past revisions.
+const FIRST_CHECK_WINDOW_MS: u64 = 86_400_000;
 /// The audit outcome recorded for a change that an agent legitimately made in its own name.
 const OK: &str = "ok";
 /// The prefix of a change's author field when an agent made the change in its own name.
@@ -68,7 +68,7 @@ async fn audit_missing_revisions(
     if from >= to {
         return Ok(());
     }
-    let since_ms = now_ms().saturating_sub(SEARCH_WINDOW_MS);
+    let since_ms = now_ms().saturating_sub(FIRST_CHECK_WINDOW_MS);
     if from == 0 && store.groups().get(group).await?.is_none_or(|group| group.created_s * 1_000 < since_ms) {
         // The entries of older changes may have expired, so start checking from here.
         store.snapshots().advance_audited_revision(group, from, to).await?;
@@ -76,7 +76,8 @@ async fn audit_missing_revisions(
     }
     // Agents report the revision and could inflate it, so limit the number of entries.
     let revisions = from.max(to.saturating_sub(MAX_HISTORY_ENTRIES as u64)) + 1..=to;
-    let scan = AuditScan::search(store, group, since_ms, revisions.clone()).await?;
+    // After a long outage of the store or the gateway, the entries can have any age.
+    let scan = AuditScan::search(store, group, revisions.clone()).await?;
     if scan.found_all_revisions() {
         store.snapshots().advance_audited_revision(group, from, to).await?;
         return Ok(());

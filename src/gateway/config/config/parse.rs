@@ -65,6 +65,12 @@ pub(super) fn parse_config(
     set_duration(&mut root, "max_caller_lifetime", &mut max_caller_lifetime, MINUTE..=3_650 * DAY);
     config.max_caller_lifetime = Some(max_caller_lifetime).filter(|lifetime| !lifetime.is_zero());
     set_duration(&mut root, "audit_retention", &mut config.audit_retention, DAY..=3_650 * DAY);
+    set_duration(
+        &mut root,
+        "store_cache_max_age",
+        &mut config.store_cache_max_age,
+        Duration::ZERO..=90 * DAY,
+    );
 
     let mut ingress = root.section("ingress");
     let host = ingress.parse_with_override("host", overrides.ingress_host.as_deref());

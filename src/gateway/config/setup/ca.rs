@@ -12,6 +12,7 @@
 //! CA file. Each step changes one setting in the store, which every gateway reloads.
 
 use std::{
+    error::Error,
     path::{Path, PathBuf},
     sync::Arc,
     time::{Duration, SystemTime},
@@ -19,6 +20,7 @@ use std::{
 
 use arc_swap::ArcSwap;
 use serde::{Deserialize, Serialize};
+use tracing::{debug, warn};
 use warren_core::id::{AgentId, GatewayId, GroupId};
 use warren_identity::{
     AgentCsr, CaError, CertificateAuthority, IssuedCertificate, OperatorKey, PrivateKey, SealedCa,
@@ -147,7 +149,9 @@ impl Ca {
         };
         let current = CaSnapshot::from_stored(StoredCa::from_json(&text)?, &operator_key)?;
         let trust = TrustStore::from_pem(&current.bundle_pem())?;
-        write_public_file(path, &current.bundle_pem())?;
+        if let Err(error) = write_public_file(path, &current.bundle_pem()) {
+            warn!(error = &error as &dyn Error, "failed to write the CA certificate file, retrying");
+        }
         let current = ArcSwap::from_pointee(current);
         Ok(Self(Arc::new(CaInner { operator_key, current, trust, bundle_path: path.to_owned() })))
     }
@@ -156,20 +160,23 @@ impl Ca {
     ///
     /// # Errors
     ///
-    /// Fails if the stored CA cannot be read or decrypted, or if the CA file cannot be written.
+    /// Fails if the stored CA cannot be read or decrypted.
     pub async fn reload(&self, store: &Store) -> Result<bool, SetupError> {
         let text =
             store.settings().get(CA_SETTING).await?.ok_or(SetupError::CorruptSetting { key: CA_SETTING })?;
         let stored = StoredCa::from_json(&text)?;
         // Re-encrypting with another operator key changes the setting but not the generation.
-        if stored.generation == self.current().generation {
-            return Ok(false);
+        let has_changed = stored.generation != self.current().generation;
+        if has_changed {
+            let current = CaSnapshot::from_stored(stored, &self.0.operator_key)?;
+            self.0.trust.swap(tls::roots_from_pem(&current.bundle_pem())?)?;
+            self.0.current.store(Arc::new(current));
         }
-        let current = CaSnapshot::from_stored(stored, &self.0.operator_key)?;
-        self.0.trust.swap(tls::roots_from_pem(&current.bundle_pem())?)?;
-        write_public_file(&self.0.bundle_path, &current.bundle_pem())?;
-        self.0.current.store(Arc::new(current));
-        Ok(true)
+        // The file is only for users, so a full disk must not hold up a rotation. The next call retries.
+        if let Err(error) = write_public_file(&self.0.bundle_path, &self.current().bundle_pem()) {
+            debug!(error = &error as &dyn Error, "failed to write the CA certificate file");
+        }
+        Ok(has_changed)
     }
 
     pub fn current(&self) -> Arc<CaSnapshot> {

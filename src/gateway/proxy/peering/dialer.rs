@@ -18,7 +18,7 @@ use tracing::{debug, info, warn};
 use warren_core::{backoff::Backoff, id::GatewayId, message_formatting::error_chain};
 use warren_identity::ca::gateway_server_name;
 use warren_net::{dial::Direct, tls::TlsStream};
-use warren_store::{Store, StoreError};
+use warren_store::{Store, StoreError, StoreHealth, with_cached_reads};
 use warren_tunnel::{
     Budget, Bundles, CloseReason, Config, Driver, Hello, TunnelClosed, TunnelHandle, TunnelRole,
     dial::dial_with_server_name, echo::check_echo, websocket::WebSocketSide,
@@ -114,11 +114,13 @@ impl PeerConnector {
 
     async fn refresh_peers(&mut self) -> Result<(), StoreError> {
         let own = self.dialer.hello.gateway_id;
-        let all = self.store.gateways().list().await?;
+        let all = with_cached_reads(self.store.gateways().list()).await?;
+        // No gateway can record a heartbeat while the store is degraded.
+        let has_heartbeats = self.store.health() == StoreHealth::Available;
         self.dialer.peers.prune_peer_limits(&all.iter().map(|gateway| gateway.id).collect());
         let alive: BTreeSet<PeerEndpoint> = all
             .into_iter()
-            .filter(|gateway| gateway.is_alive() && gateway.id.number() != own)
+            .filter(|gateway| (gateway.is_alive() || !has_heartbeats) && gateway.id.number() != own)
             .map(|gateway| PeerEndpoint { gateway: gateway.id, address: gateway.address })
             .collect();
         for (endpoint, dial_task) in &self.dial_tasks {

@@ -13,6 +13,7 @@ use std::{
 
 use tokio::sync::{mpsc, oneshot};
 use tracing::warn;
+use warren_identity::owner_only_file::is_disk_unwritable;
 
 use crate::metrics::{LogWriteResult, count_access_log_entries};
 
@@ -56,8 +57,16 @@ impl<T: Send + 'static> LineAppender<T> {
         format: impl FnMut(&T, &mut Vec<u8>) + Send + 'static,
     ) -> io::Result<Self> {
         let (sender, queue) = mpsc::channel(rotation.queue_capacity());
-        let file = open_for_append(path)?;
-        let text = if let LogRotation::BySize(_) = rotation { fs::read(path)? } else { Vec::new() };
+        let file = match open_for_append(path) {
+            Ok(file) => Some(file),
+            // Each write tries again, and reports the error.
+            Err(error) if is_disk_unwritable(&error) => None,
+            Err(error) => return Err(error),
+        };
+        let text = match rotation {
+            LogRotation::BySize(_) if path.exists() => fs::read(path)?,
+            LogRotation::BySize(_) | LogRotation::External => Vec::new(),
+        };
         // An earlier process may have been killed in the middle of a line.
         let has_partial_line = text.last().is_some_and(|byte| *byte != b'\n');
         let file = LineFile {
@@ -128,7 +137,8 @@ fn run_writer<T>(
 /// An open log file, which is recreated if it gets renamed or deleted.
 struct LineFile {
     path: PathBuf,
-    file: File,
+    /// `None` until the disk allows opening the file.
+    file: Option<File>,
     /// The file may end in the middle of a line.
     has_partial_line: bool,
     /// Whether the last write failed.
@@ -143,11 +153,12 @@ impl LineFile {
         if text.is_empty() {
             return true;
         }
-        let written = self.rotate_or_reopen().and_then(|()| {
-            if self.has_partial_line {
-                self.file.write_all(b"\n")?;
-            }
-            self.file.write_all(text)
+        let written = self.rotate_or_reopen().and_then(|mut file| {
+            let line_end: &[u8] = if self.has_partial_line { b"\n" } else { b"" };
+            let written = file.write_all(line_end).and_then(|()| file.write_all(text));
+            self.has_partial_line = written.is_err();
+            self.file = Some(file);
+            written
         });
         let failed = written.is_err();
         if let Err(error) = written
@@ -155,13 +166,14 @@ impl LineFile {
         {
             warn!(path = %self.path.display(), error = &error as &dyn Error, "failed to write session records");
         }
-        (self.failed, self.has_partial_line) = (failed, failed);
+        self.failed = failed;
         // A full disk must not trigger a rotation, which would delete the previous file.
         self.bytes += if failed { 0 } else { text.len() };
         !failed
     }
 
-    fn rotate_or_reopen(&mut self) -> io::Result<()> {
+    /// Takes the file to write to. The caller puts it back.
+    fn rotate_or_reopen(&mut self) -> io::Result<File> {
         if let LogRotation::BySize(max_bytes) = self.rotation
             && self.bytes >= max_bytes
         {
@@ -172,10 +184,10 @@ impl LineFile {
             }
             (self.bytes, self.has_partial_line) = (0, false);
         }
-        if !is_same_file(&self.file, &self.path)? {
-            self.file = open_for_append(&self.path)?;
+        match self.file.take() {
+            Some(file) if is_same_file(&file, &self.path)? => Ok(file),
+            _ => open_for_append(&self.path),
         }
-        Ok(())
     }
 }
 

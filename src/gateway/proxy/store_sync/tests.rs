@@ -26,7 +26,7 @@ fn sync_fixture(store: Store) -> (StoreSync, Registry, Ingress) {
     );
     let config = IngressConfig { host: IpAddr::from([127, 0, 0, 3]), ..GatewayConfig::default().ingress };
     let ingress = Ingress::new(&config, store.clone(), registry.clone(), dispatcher, stop);
-    (StoreSync::new(store, registry.clone(), ingress.clone(), AgentAuthCache::default()), registry, ingress)
+    (StoreSync::new(store, registry.clone(), ingress.clone()), registry, ingress)
 }
 
 #[tokio::test]

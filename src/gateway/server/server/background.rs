@@ -15,7 +15,7 @@ use tracing::{debug, info, warn};
 use warren_core::id::{AgentId, GroupId, Name};
 use warren_gateway_config::setup::{self, CallerCertificate, SetupError};
 use warren_proxy::{group_metrics, metrics};
-use warren_store::{StoreError, clock::now_ms};
+use warren_store::{StoreError, clock::now_ms, with_cached_reads};
 
 use super::GatewayComponents;
 
@@ -134,7 +134,7 @@ pub(super) async fn poll_enrolled_agents(components: GatewayComponents) {
     let (mut ticker, mut cloned) = (new_ticker(ENROLLED_AGENTS_INTERVAL), Vec::new());
     loop {
         ticker.tick().await;
-        match load_enrolled_agents(&components).await {
+        match with_cached_reads(load_enrolled_agents(&components)).await {
             Ok(found) => cloned = found,
             Err(error) => warn!(error = &error as &dyn Error, "failed to list enrolled agents"),
         }

@@ -7,8 +7,8 @@ use sqlx::{
     migrate::{MigrateError, Migration, MigrationType, Migrator},
 };
 
-use super::{Database, sql};
-use crate::Result;
+use super::{Database, DatabasePool, sql};
+use crate::{Result, StoreError};
 
 /// The name and content of a file in `migrations/DATABASE`. A released migration must never change, because a
 /// database with a different checksum for it is rejected.
@@ -29,9 +29,28 @@ static POSTGRES_MIGRATOR: LazyLock<Migrator> = LazyLock::new(|| build_migrator(&
 impl Database {
     /// Applies the migrations that the database lacks.
     pub(crate) async fn migrate(&self) -> Result<(), MigrateError> {
-        match self {
-            Self::Sqlite(pool, _) => SQLITE_MIGRATOR.run(pool).await,
-            Self::Postgres(pool) => POSTGRES_MIGRATOR.run(pool).await,
+        let migrated = match &self.pool {
+            DatabasePool::Sqlite(pool, _) => SQLITE_MIGRATOR.run(pool).await,
+            DatabasePool::Postgres(pool) => POSTGRES_MIGRATOR.run(pool).await,
+        };
+        if migrated.is_err() {
+            // The migrator keeps its lock after a failure, which would block other gateways.
+            self.close_idle_connections().await;
+        }
+        migrated
+    }
+
+    /// Whether the database has exactly the migrations of this binary. Unlike the migrator, this only reads.
+    pub(crate) async fn is_migrated(&self) -> Result<bool> {
+        let text = "SELECT checksum FROM _sqlx_migrations WHERE success ORDER BY version";
+        let applied =
+            sql("read the schema version", text).fetch_all(self, |row| row.get::<Vec<u8>>("checksum"));
+        let migrator = if self.is_sqlite() { &SQLITE_MIGRATOR } else { &POSTGRES_MIGRATOR };
+        match applied.await {
+            Ok(applied) => Ok(migrator.iter().map(|migration| migration.checksum.to_vec()).eq(applied)),
+            // A new database does not have the table.
+            Err(StoreError::Database { .. }) => Ok(false),
+            Err(error) => Err(error),
         }
     }
 
@@ -43,6 +62,11 @@ impl Database {
         let migrator = if self.is_sqlite() { &SQLITE_MIGRATOR } else { &POSTGRES_MIGRATOR };
         Ok(applied.flatten() == migrator.iter().map(|migration| migration.version).max())
     }
+}
+
+/// Returns the statements that create all tables in an empty SQLite database.
+pub(super) fn sqlite_schema() -> String {
+    SQLITE.map(|(_, text)| text).join("\n")
 }
 
 fn build_migrator(steps: &[MigrationFile]) -> Migrator {

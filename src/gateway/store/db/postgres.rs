@@ -19,18 +19,23 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 const MAX_CONNECTION_LIFETIME: Duration = Duration::from_secs(1_800);
 
-pub(crate) async fn open(url: &PostgresUrl) -> sqlx::Result<PgPool> {
+/// Connects once without the pool, which would report any error as a timeout.
+pub(crate) async fn check_connection(url: &PostgresUrl) -> sqlx::Result<()> {
     let options = connect_options(url)?;
-    if matches!(options.get_ssl_mode(), PgSslMode::Require | PgSslMode::Prefer) && url.is_remote() {
-        warn!(store = %url, "the PostgreSQL server's certificate is not being verified; set sslmode=verify-full");
-    }
-    // Connect once without the pool, which would report any error as a timeout.
-    let first = timeout(CONNECT_TIMEOUT, PgConnection::connect_with(&options)).await;
+    let connected = timeout(CONNECT_TIMEOUT, PgConnection::connect_with(&options)).await;
     let timed_out = |_| {
         let message = format!("connection timed out after {}s", CONNECT_TIMEOUT.as_secs());
         sqlx::Error::Io(io::Error::new(io::ErrorKind::TimedOut, message))
     };
-    first.map_err(timed_out)??.close().await?;
+    connected.map_err(timed_out)??.close().await
+}
+
+/// Creates the pool, which connects on first use.
+pub(crate) fn pool(url: &PostgresUrl) -> sqlx::Result<PgPool> {
+    let options = connect_options(url)?;
+    if matches!(options.get_ssl_mode(), PgSslMode::Require | PgSslMode::Prefer) && url.is_remote() {
+        warn!(store = %url, "the PostgreSQL server's certificate is not being verified; set sslmode=verify-full");
+    }
     let pool = pool_options::<Postgres>()
         .max_connections(MAX_CONNECTIONS)
         .acquire_timeout(ACQUIRE_TIMEOUT)
@@ -48,7 +53,7 @@ pub(crate) async fn open(url: &PostgresUrl) -> sqlx::Result<PgPool> {
                 connection.execute(sqlx::AssertSqlSafe(limits)).await.map(drop)
             })
         });
-    pool.connect_with(options).await
+    Ok(pool.connect_lazy_with(options))
 }
 
 /// Creates a pool with one connection that never expires, for `LISTEN`.

@@ -1,10 +1,10 @@
 //! Opens a SQLite file, which is the default store for a single gateway.
 
-use std::{path::Path, time::Duration};
+use std::{fs, path::Path, time::Duration};
 
 use sqlx::{
     Sqlite, SqlitePool,
-    sqlite::{SqliteConnectOptions, SqliteJournalMode, SqliteSynchronous},
+    sqlite::{SqliteConnectOptions, SqliteJournalMode, SqliteLockingMode, SqliteSynchronous},
 };
 use warren_identity::owner_only_file;
 
@@ -13,12 +13,21 @@ use super::{ACQUIRE_TIMEOUT, pool_options};
 /// The pool size. SQLite allows one writer at a time, so the remaining connections serve concurrent readers.
 const MAX_CONNECTIONS: u32 = 4;
 const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
+/// The VFS that takes no file locks.
+const NO_LOCKING_VFS: &str = if cfg!(windows) { "win32-none" } else { "unix-none" };
 
-/// Opens or creates the file with mode 0600. A commit is durable only after
+/// Creates the file with mode 0600, unless it exists. SQLite copies that mode to its `-wal` and `-shm` files.
+pub(crate) fn create_file(path: &Path) -> sqlx::Result<()> {
+    if !path.exists() {
+        owner_only_file::create_private(path, b"")
+            .map_err(|error| sqlx::Error::Configuration(error.into()))?;
+    }
+    Ok(())
+}
+
+/// Creates the pool, which connects on first use. A commit is durable only after
 /// [`Wal::sync`](super::batched_fsync::Wal::sync) returns.
-pub(crate) async fn open(path: &Path) -> sqlx::Result<SqlitePool> {
-    // SQLite copies the main file's mode to its `-wal` and `-shm` files, so create that file first.
-    owner_only_file::create_private(path, b"").map_err(|error| sqlx::Error::Configuration(error.into()))?;
+pub(crate) fn pool(path: &Path) -> SqlitePool {
     let options = SqliteConnectOptions::new()
         .filename(path)
         .journal_mode(SqliteJournalMode::Wal)
@@ -26,5 +35,22 @@ pub(crate) async fn open(path: &Path) -> sqlx::Result<SqlitePool> {
         .foreign_keys(true)
         .busy_timeout(BUSY_TIMEOUT);
     let pool = pool_options::<Sqlite>().max_connections(MAX_CONNECTIONS).acquire_timeout(ACQUIRE_TIMEOUT * 2);
-    pool.connect_with(options).await
+    pool.connect_lazy_with(options)
+}
+
+/// Creates a pool that reads the database without creating or growing any file. It takes no locks, so nothing
+/// may write to the database meanwhile.
+///
+/// Even a reader normally needs the `-wal` and `-shm` files. In exclusive mode, SQLite indexes the log in
+/// memory instead (<https://sqlite.org/wal.html#noshm>). An immutable database needs neither file, but its
+/// log is ignored.
+pub(crate) fn read_only_pool(path: &Path) -> SqlitePool {
+    let mut log = path.as_os_str().to_owned();
+    log.push("-wal");
+    let options = SqliteConnectOptions::new().filename(path).read_only(true).pragma("temp_store", "MEMORY");
+    let options = match fs::metadata(log).is_ok_and(|log| log.len() > 0) {
+        true => options.vfs(NO_LOCKING_VFS).locking_mode(SqliteLockingMode::Exclusive),
+        false => options.immutable(true),
+    };
+    pool_options::<Sqlite>().max_connections(1).acquire_timeout(ACQUIRE_TIMEOUT).connect_lazy_with(options)
 }

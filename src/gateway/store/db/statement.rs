@@ -57,12 +57,13 @@ impl Statement {
 
     pub(crate) async fn fetch_rows(self, executor: impl Into<SqlExecutor<'_>>) -> Result<Vec<DbRow>> {
         match executor.into() {
+            SqlExecutor::Database(database) if self.text.trim_start().starts_with("SELECT") => {
+                database.read(&self).await
+            }
+            // Writes can return rows too, and need a sync.
             SqlExecutor::Database(database) => {
                 let rows = database.acquire(self.operation).await?.fetch_rows(&self).await?;
-                // Writes can return rows too, and need a sync.
-                if !self.text.trim_start().starts_with("SELECT") {
-                    database.sync_to_disk(self.operation).await?;
-                }
+                database.sync_to_disk(self.operation).await?;
                 Ok(rows)
             }
             SqlExecutor::Transaction(tx) => tx.guard().fetch_rows(&self).await,
@@ -91,6 +92,14 @@ impl Statement {
         read: impl Fn(&DbRow) -> Result<T>,
     ) -> Result<Option<T>> {
         self.fetch_optional_row(executor).await?.as_ref().map(read).transpose()
+    }
+
+    pub(crate) fn with_text_replaced(&self, from: &str, to: &str) -> Self {
+        Self {
+            operation: self.operation,
+            text: self.text.replace(from, to).into(),
+            values: self.values.clone(),
+        }
     }
 
     pub(crate) const fn operation(&self) -> &'static str {

@@ -2,9 +2,10 @@
 
 use crate::{
     AuditFilter, AuditRecord, Result, Scope,
-    db::{Database, DbRow, SqlValue, sql},
+    db::{Database, DbRow, SqlExecutor, SqlValue, sql},
 };
 
+const APPEND: &str = "write an audit log entry";
 /// Number of entries deleted per statement, which keeps other writers waiting only for milliseconds.
 const DELETE_BATCH_SIZE: u64 = 1_000;
 
@@ -21,25 +22,22 @@ impl AuditLogRepository<'_> {
     ///
     /// Fails if the database operation fails.
     pub async fn append(self, entry: &AuditRecord) -> Result<()> {
-        sql(
-            "write an audit log entry",
-            "INSERT INTO audit (at_ms, actor, actor_id, address, action, subject, outcome, changes, customer, group_id, source) \
-             VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11)",
-        )
-        .bind(entry.at_ms)
-        .bind(entry.actor.as_str())
-        .bind(entry.actor_id.as_str())
-        .bind(entry.address.as_str())
-        .bind(entry.action.as_str())
-        .bind(entry.subject.as_str())
-        .bind(entry.outcome.as_str())
-        .bind(entry.changes.join("\n"))
-        .bind(entry.customer.map(|customer| customer.to_string()))
-        .bind(entry.group.map(|group| group.to_string()))
-        .bind(entry.source.as_str())
-        .execute(self.db)
-        .await
-        .map(drop)
+        insert(self.db, entry).await.map(drop)
+    }
+
+    /// Appends an entry that is meant to be [replaced](Self::replace). Returns its number.
+    pub(crate) async fn append_provisional(self, entry: &AuditRecord) -> Result<u64> {
+        insert(self.db, entry).await
+    }
+
+    /// Atomically deletes the entry with this number and appends `entry`, if there is one.
+    pub(crate) async fn replace(self, number: u64, entry: Option<&AuditRecord>) -> Result<()> {
+        let mut tx = self.db.begin(APPEND).await?;
+        sql(APPEND, "DELETE FROM audit WHERE number = $1").bind(number).execute(&mut tx).await?;
+        if let Some(entry) = entry {
+            insert(&mut tx, entry).await?;
+        }
+        tx.commit().await
     }
 
     /// Returns the entries that match `filter`, newest first.
@@ -130,6 +128,29 @@ impl AuditLogRepository<'_> {
             .execute(self.db)
             .await
     }
+}
+
+/// Inserts an entry and returns its number.
+async fn insert(executor: impl Into<SqlExecutor<'_>>, entry: &AuditRecord) -> Result<u64> {
+    let number = sql(
+        APPEND,
+        "INSERT INTO audit (at_ms, actor, actor_id, address, action, subject, outcome, changes, customer, group_id, source) \
+         VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11) RETURNING number",
+    )
+    .bind(entry.at_ms)
+    .bind(entry.actor.as_str())
+    .bind(entry.actor_id.as_str())
+    .bind(entry.address.as_str())
+    .bind(entry.action.as_str())
+    .bind(entry.subject.as_str())
+    .bind(entry.outcome.as_str())
+    .bind(entry.changes.join("\n"))
+    .bind(entry.customer.map(|customer| customer.to_string()))
+    .bind(entry.group.map(|group| group.to_string()))
+    .bind(entry.source.as_str())
+    .fetch_optional(executor, |row| row.number::<u64>("number"))
+    .await?;
+    Ok(number.unwrap_or_default())
 }
 
 fn entry_from_row(row: &DbRow) -> Result<AuditRecord> {

@@ -38,11 +38,10 @@ impl AuditScan {
     pub(super) async fn search(
         store: &Store,
         group: GroupId,
-        since_ms: u64,
         revisions: RangeInclusive<u64>,
     ) -> Result<Self, StoreError> {
         let mut scan = Self::new(revisions);
-        let mut filter = AuditFilter { group: Some(group), since_ms, ..AuditFilter::newest(PAGE_SIZE) };
+        let mut filter = AuditFilter { group: Some(group), ..AuditFilter::newest(PAGE_SIZE) };
         for _ in 0..MAX_PAGES {
             let page = store.audit_log().query(&filter).await?;
             page.iter().for_each(|entry| scan.process_entry(entry));

@@ -226,3 +226,24 @@ CREATE TABLE gateway_observations (
     created_ms BIGINT NOT NULL,
     observations TEXT NOT NULL
 );
+
+-- Each gateway keeps a local copy of the store for outages. These tables change without the change counter,
+-- whose row lock would make all gateways wait for each other, so they only send the notification.
+CREATE FUNCTION notify_gateways() RETURNS trigger LANGUAGE plpgsql AS $$
+BEGIN
+    PERFORM pg_notify('warren_news', '');
+    RETURN NULL;
+END
+$$;
+CREATE TRIGGER customers_changed AFTER INSERT OR UPDATE OR DELETE ON customers
+    FOR EACH ROW EXECUTE FUNCTION notify_gateways();
+CREATE TRIGGER groups_changed AFTER INSERT OR UPDATE OR DELETE ON groups
+    FOR EACH ROW EXECUTE FUNCTION notify_gateways();
+CREATE TRIGGER tokens_changed AFTER INSERT OR UPDATE OR DELETE ON tokens
+    FOR EACH ROW EXECUTE FUNCTION notify_gateways();
+CREATE TRIGGER agents_changed AFTER INSERT OR UPDATE OR DELETE ON agents
+    FOR EACH ROW EXECUTE FUNCTION notify_gateways();
+CREATE TRIGGER users_changed AFTER INSERT OR UPDATE OR DELETE ON users
+    FOR EACH ROW EXECUTE FUNCTION notify_gateways();
+CREATE TRIGGER callers_changed AFTER INSERT OR UPDATE OR DELETE ON callers
+    FOR EACH ROW EXECUTE FUNCTION notify_gateways();

@@ -1,0 +1,40 @@
+//! Raises and clears the conditions of the gateway's store and data directory.
+
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use tokio::{task::spawn_blocking, time::timeout};
+use warren_core::status::ConditionKind;
+use warren_identity::owner_only_file::check_dir_writable;
+use warren_proxy::registry::Registry;
+use warren_store::{Store, StoreHealth};
+
+const DISK_PROBE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Keeps the conditions up to date. Runs until aborted.
+pub(super) async fn watch_conditions(registry: Registry, store: Store, data_dir: PathBuf) {
+    let mut health = store.watch_health();
+    loop {
+        update_conditions(&registry, &store, &data_dir).await;
+        drop(timeout(DISK_PROBE_INTERVAL, health.changed()).await);
+    }
+}
+
+pub(super) async fn update_conditions(registry: &Registry, store: &Store, data_dir: &Path) {
+    let (read_only, unreachable) = match store.health() {
+        StoreHealth::Available => (None, None),
+        StoreHealth::ReadOnly { error } => (Some(error), None),
+        StoreHealth::Unreachable { error } => (None, Some(error)),
+    };
+    let conditions = registry.gateway_conditions();
+    conditions.set(ConditionKind::StoreReadOnly, read_only.as_deref());
+    conditions.set(ConditionKind::StoreUnreachable, unreachable.as_deref());
+    let data_dir = data_dir.to_owned();
+    // The task fails only while the runtime shuts down.
+    if let Ok(probed) = spawn_blocking(move || check_dir_writable(&data_dir)).await {
+        let error = probed.err().map(|error| error.to_string());
+        conditions.set(ConditionKind::GatewayDiskUnwritable, error.as_deref());
+    }
+}
