@@ -4,10 +4,15 @@ use std::{
     fs, io,
     path::{Path, PathBuf},
     process,
+    time::Duration,
 };
 
 use anyhow::Context;
 use serde::Serialize;
+use tokio::time::sleep;
+use warren_identity::owner_only_file::is_disk_unwritable;
+
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Removes the ready file if it exists, such as a stale one from a previous run.
 pub(crate) fn remove(path: &Path) -> anyhow::Result<()> {
@@ -23,9 +28,34 @@ pub(crate) fn remove(path: &Path) -> anyhow::Result<()> {
 pub(crate) fn write(path: &Path, contents: &impl Serialize) -> anyhow::Result<()> {
     let text = serde_json::to_string(contents).context("failed to serialize the ready file")?;
     let temp = temp_path(path);
-    fs::write(&temp, text + "\n")
-        .and_then(|()| fs::rename(&temp, path))
-        .with_context(|| format!("failed to write ready file `{}`", path.display()))
+    let written = fs::write(&temp, text + "\n").and_then(|()| fs::rename(&temp, path));
+    if written.is_err() {
+        // A full disk leaves an empty file behind.
+        drop(fs::remove_file(&temp));
+    }
+    written.with_context(|| format!("failed to write ready file `{}`", path.display()))
+}
+
+/// Like [`write()`], but keeps trying while the disk is full or read-only, which must not stop a server.
+pub(crate) async fn write_when_possible(path: &Path, contents: &impl Serialize) -> anyhow::Result<()> {
+    let mut has_warned = false;
+    loop {
+        match write(path, contents) {
+            Err(error) if is_unwritable(&error) => {
+                if !std::mem::replace(&mut has_warned, true) {
+                    tracing::warn!(error = format!("{error:#}"), "failed to update the ready file, retrying");
+                }
+            }
+            result => return result,
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+}
+
+/// Whether an error from this module means that the file's directory exists but cannot be written.
+pub(crate) fn is_unwritable(error: &anyhow::Error) -> bool {
+    let cause = error.downcast_ref::<io::Error>();
+    cause.is_some_and(|cause| is_disk_unwritable(cause) || cause.kind() == io::ErrorKind::PermissionDenied)
 }
 
 /// Returns a temporary path in the same directory that is unique to this process.

@@ -28,7 +28,13 @@ pub(crate) use gateway::overrides as gateway_overrides;
 pub(crate) use gateway::run as gateway;
 
 fn remove_ready_file(path: Option<&Path>) -> anyhow::Result<()> {
-    path.map_or(Ok(()), ready_file::remove)
+    match path.map_or(Ok(()), ready_file::remove) {
+        Err(error) if ready_file::is_unwritable(&error) => {
+            tracing::warn!(error = format!("{error:#}"), "failed to update the ready file");
+            Ok(())
+        }
+        result => result,
+    }
 }
 
 fn not_ready_report(reason: &str) -> ReadinessReport {

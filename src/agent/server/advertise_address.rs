@@ -14,7 +14,7 @@ use warren_net::dial::resolve_host;
 
 use crate::{
     config::{AgentConfig, GatewayUrl, ProxySettings},
-    identity::{DataDir, StoredIdentityError},
+    identity::{DataDir, StoredIdentityError, warn_if_not_saved},
 };
 
 /// Timeout for detecting this host's address.
@@ -80,7 +80,7 @@ async fn detect_ip_with_fallback(
     data_dir: &DataDir,
 ) -> Result<IpAddr, StoredIdentityError> {
     if let Ok(Some(detected)) = timeout(DETECT_TIMEOUT, detector.source_ip_to_gateway()).await {
-        data_dir.store_peer_address(detected)?;
+        warn_if_not_saved(data_dir.store_peer_address(detected));
         return Ok(detected);
     }
     let previous = data_dir.last_peer_address();

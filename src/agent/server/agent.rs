@@ -15,6 +15,7 @@ use warren_secrets::VaultClient;
 use crate::{
     cert_renewal::RenewalTask,
     config::{AgentConfig, ReloadableConfig},
+    disk_monitor::DiskMonitor,
     log_buffer::LogBuffer,
     membership_task::{self, MembershipTask},
     peers::PeerListener,
@@ -69,6 +70,7 @@ struct BackgroundTasks {
     renewed: mpsc::Receiver<()>,
     health_checker: HealthChecker,
     usage_monitor: UsageMonitor,
+    disk_monitor: DiskMonitor,
     membership: MembershipTask,
     renewal: RenewalTask,
     vault_client: VaultClient,
@@ -171,6 +173,7 @@ impl Agent {
         tasks.spawn(background.uplink.run(background.renewed, dialing.clone()));
         tasks.spawn(background.health_checker.run(dialing.clone()));
         tasks.spawn(background.usage_monitor.run(serving.clone()));
+        tasks.spawn(background.disk_monitor.run(serving.clone()));
         tasks.spawn(background.membership.run(dialing.clone()));
         tasks.spawn(background.renewal.run(serving.clone()));
         tasks.spawn(background.vault_client.run(serving.clone()));

@@ -23,9 +23,13 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
-use warren_core::id::{AgentId, GroupId};
+use warren_core::{
+    id::{AgentId, GroupId},
+    message_formatting::error_chain,
+};
 use warren_group::Group;
 use warren_identity::{
     IdentityError, KeyError, PeerIdentity, PrivateKey, SwappableKey, TlsError, TrustStore, Validity,
@@ -90,13 +94,19 @@ impl DataDir {
     pub(crate) fn open(path: &Path) -> Result<Self, StoredIdentityError> {
         let failed = |action| move |source| StoredIdentityError::Io { action, path: path.to_owned(), source };
         permissions::create_private_dir(path).map_err(failed("create"))?;
-        permissions::restrict_dir_to_owner(path).map_err(failed("set permissions on"))?;
+        // This fails on a read-only disk. The mode of each secret file is checked when it is read.
+        warn_if_not_saved(permissions::restrict_dir_to_owner(path).map_err(failed("set permissions on")));
         Ok(Self(path.to_owned()))
     }
 
     /// Opens the directory for inspection, without creating it or changing its permissions.
     pub(crate) fn open_read_only(path: &Path) -> Self {
         Self(path.to_owned())
+    }
+
+    /// Checks that new files can be written in the directory.
+    pub(crate) fn check_writable(&self) -> io::Result<()> {
+        owner_only_file::check_dir_writable(&self.0)
     }
 
     /// Returns whether the agent has left its group permanently. If so, the next start enrolls again.
@@ -133,6 +143,7 @@ impl DataDir {
             gateway_cas: TrustStore::new(tls::gateway_roots(ca, Some(&issued.bundle))?)?,
             ca: ca.map(str::to_owned),
             data_dir: self.clone(),
+            unsaved: Mutex::default(),
             ids,
             key,
         };
@@ -158,8 +169,8 @@ impl DataDir {
         fs::read_to_string(self.path("peer.port")).ok()?.trim().parse().ok()
     }
 
-    pub(crate) fn store_peer_port(&self, port: u16) -> Result<(), StoredIdentityError> {
-        self.write_line("peer.port", port)
+    pub(crate) fn store_peer_port(&self, port: u16) {
+        warn_if_not_saved(self.write_line("peer.port", port));
     }
 
     /// Returns the peer address that was last advertised.
@@ -276,6 +287,13 @@ impl DataDir {
     }
 }
 
+/// Logs the failure of a write that the agent can run without.
+pub(crate) fn warn_if_not_saved<T>(result: Result<T, StoredIdentityError>) {
+    if let Err(error) = result {
+        tracing::warn!(error = error_chain(&error), "failed to update the data directory, continuing");
+    }
+}
+
 fn remove_if_present(path: &Path) -> io::Result<()> {
     fs::remove_file(path)
         .or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
@@ -295,6 +313,8 @@ pub(crate) struct AgentIdentity {
     key: PrivateKey,
     ca: Option<String>,
     data_dir: DataDir,
+    /// The certificate in use, if it could not be written to the data directory.
+    unsaved: Mutex<Option<IssuedCertificate>>,
 }
 
 impl AgentIdentity {
@@ -308,16 +328,28 @@ impl AgentIdentity {
     }
 
     /// Stores a renewed certificate and uses it for new handshakes. A certificate for another agent or key is
-    /// rejected, and nothing changes.
+    /// rejected, and nothing changes. One that cannot be stored is still used, so that a full disk does not
+    /// let the agent expire.
     pub(crate) fn replace_certificate(&self, issued: &IssuedCertificate) -> Result<(), StoredIdentityError> {
         let peers = tls::roots_from_pem(&issued.bundle)?;
         let gateways = tls::gateway_roots(self.ca.as_deref(), Some(&issued.bundle))?;
         let renewed = SwappableKey::new(&issued.certificate, self.key.to_rustls())?;
         self.check_agent_id(&renewed, SystemTime::now())?;
-        self.data_dir.store_certificate(issued)?;
+        *self.unsaved.lock() = Some(issued.clone());
+        warn_if_not_saved(self.save_certificate());
         self.peer_cas.swap(peers)?;
         self.gateway_cas.swap(gateways)?;
         Ok(self.certificate.swap(&issued.certificate, self.key.to_rustls())?)
+    }
+
+    /// Stores the certificate in use, unless it is already stored.
+    pub(crate) fn save_certificate(&self) -> Result<(), StoredIdentityError> {
+        let mut unsaved = self.unsaved.lock();
+        if let Some(issued) = &*unsaved {
+            self.data_dir.store_certificate(issued)?;
+        }
+        *unsaved = None;
+        Ok(())
     }
 
     /// Checks that the certificate names this agent. An expired one is accepted, so that the agent can still
@@ -402,7 +434,7 @@ mod tests {
         let authority = CertificateAuthority::generate(SystemTime::now()).unwrap();
         let csr = data_dir.load_or_create_key().unwrap().csr_der().unwrap();
         data_dir.store_identity(&agent_ids(7), &issue(&authority, &agent_ids(7), &csr)).unwrap();
-        data_dir.store_peer_port(7_400).unwrap();
+        data_dir.store_peer_port(7_400);
         fs::write(data_dir.path("group.redb"), "its log").unwrap();
         let left = data_dir.load_identity(Some(&authority.bundle_pem())).unwrap().unwrap().ids.agent;
         data_dir.mark_left_group(left).unwrap();

@@ -27,6 +27,7 @@ mod applications;
 mod cert_renewal;
 pub mod config;
 mod control_service;
+mod disk_monitor;
 pub mod doctor;
 mod enroll;
 mod enrollment_client;

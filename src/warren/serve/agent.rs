@@ -104,10 +104,17 @@ async fn serve(args: &AgentArgs, mut config: AgentConfig) -> anyhow::Result<()> 
     if let Some(info) = info {
         tracing::info!(agent = %info.id, group = %info.group, peer_addr = %info.peer, "agent ready");
         if let Some(path) = &args.ready_file {
-            ready_file::write(path, &info)?;
+            let announce = async {
+                ready_file::write_when_possible(path, &info).await?;
+                maintain_ready_file(path, &info, state).await;
+                anyhow::Ok(())
+            };
             tokio::select! {
                 () = &mut running => {}
-                () = maintain_ready_file(path, &info, state) => running.await,
+                written = announce => {
+                    written?;
+                    running.await;
+                }
             }
         } else {
             running.await;
@@ -142,7 +149,7 @@ async fn maintain_ready_file(path: &Path, info: &AgentReadyFile, mut state: watc
         if state.wait_for(is_serving).await.is_err() {
             return;
         }
-        log_error(ready_file::write(path, info));
+        log_error(ready_file::write_when_possible(path, info).await);
     }
 }
 

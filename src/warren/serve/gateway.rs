@@ -96,10 +96,19 @@ async fn serve(args: &GatewayArgs, config: GatewayConfig, format: OutputFormat) 
         _ = is_serving.wait_for(|is_serving| *is_serving) => true,
     };
     if is_serving {
-        if let Some(path) = &ready_file {
-            ready_file::write(path, &info)?;
+        let announce = async {
+            match &ready_file {
+                Some(path) => ready_file::write_when_possible(path, &info).await,
+                None => Ok(()),
+            }
+        };
+        tokio::select! {
+            _ = &mut running => {}
+            written = announce => {
+                written?;
+                running.await;
+            }
         }
-        running.await;
     }
     if let Some(exporter) = exporter {
         exporter.shutdown(&stop).await;

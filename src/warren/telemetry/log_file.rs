@@ -22,7 +22,12 @@ struct RotatingLog {
 
 /// Redirects the log to this file. Call this once, before anything is logged.
 pub(crate) fn redirect_to(path: &Path) -> io::Result<()> {
-    let file = Mutex::new(open(path)?);
+    let file = match open(path) {
+        Ok(file) => Mutex::new(file),
+        // Serving without a log is better than not starting.
+        Err(error) if warren_identity::owner_only_file::is_disk_unwritable(&error) => return Ok(()),
+        Err(error) => return Err(error),
+    };
     if LOG.set(RotatingLog { path: path.to_owned(), file }).is_err() {
         return Err(io::Error::other("the log file is already set"));
     }

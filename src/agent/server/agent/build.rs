@@ -27,10 +27,11 @@ use crate::{
     cert_renewal::{Reenrollment, RenewalTask},
     config::{AgentConfig, RegistrationToken, ReloadableConfig},
     control_service::ControlContext,
+    disk_monitor::DiskMonitor,
     enroll::{self, EnrollError},
     enrollment_client::{self, FailoverClient},
     gateway_tls::GatewayTls,
-    identity::{AgentIdentity, DataDir, StoredIdentityError},
+    identity::{AgentIdentity, DataDir, StoredIdentityError, warn_if_not_saved},
     local_services::LocalServices,
     log_buffer::LogBuffer,
     logins::LoginClient,
@@ -92,7 +93,7 @@ pub(super) async fn build(
         );
     }
     // Discard a stale leave request, which was meant for an earlier shutdown.
-    data_dir.take_leave_request(SystemTime::now())?;
+    warn_if_not_saved(data_dir.take_leave_request(SystemTime::now()));
     config.proxy.log_routes(&config.gateways);
     let (connector, extra_ca) = (config.proxy.connector(), load_extra_ca(&config)?);
     // Bind before enrolling, so that a port conflict does not use up the token.
@@ -186,6 +187,7 @@ pub(super) async fn build(
         address_detector,
         app: config.app.clone(),
     };
+    let disk_monitor = DiskMonitor::new(data_dir.clone(), identity.clone(), conditions.clone());
     let decommission =
         Decommission { group: group.clone(), enrollment_client: client.clone(), data_dir, agent_id: info.id };
     let status_reader = StatusReader {
@@ -203,6 +205,7 @@ pub(super) async fn build(
         renewed,
         health_checker,
         usage_monitor,
+        disk_monitor,
         membership,
         renewal: RenewalTask::new(identity, client, renewed_tx).with_reenrollment(reenrollment),
         vault_client,
@@ -236,7 +239,7 @@ async fn bind_peer_listener(config: &AgentConfig, data_dir: &DataDir) -> Result<
     let failed = |source| StartError::Listen { address, source };
     let socket = PeerListener::bind(address, data_dir.last_peer_port()).await.map_err(failed)?;
     if address.port() == 0 {
-        data_dir.store_peer_port(socket.local_addr().map_err(failed)?.port())?;
+        data_dir.store_peer_port(socket.local_addr().map_err(failed)?.port());
     }
     Ok(socket)
 }

@@ -1,0 +1,53 @@
+//! Reports a data directory that cannot be written, and saves the certificate once it can be again.
+
+use std::{sync::Arc, time::Duration};
+
+use tokio::{task::spawn_blocking, time::sleep};
+use tokio_util::sync::CancellationToken;
+use warren_core::{message_formatting::error_chain, status::ConditionKind};
+use warren_net::conditions::ProcessConditions;
+
+use crate::identity::{AgentIdentity, DataDir};
+
+const PROBE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The task that owns [`ConditionKind::DiskUnwritable`].
+#[derive(Debug, Clone)]
+pub(crate) struct DiskMonitor {
+    data_dir: DataDir,
+    identity: Arc<AgentIdentity>,
+    conditions: ProcessConditions,
+}
+
+impl DiskMonitor {
+    pub(crate) fn new(
+        data_dir: DataDir,
+        identity: Arc<AgentIdentity>,
+        conditions: ProcessConditions,
+    ) -> Self {
+        Self { data_dir, identity, conditions }
+    }
+
+    pub(crate) async fn run(self, stop: CancellationToken) {
+        let probes = async {
+            loop {
+                let monitor = self.clone();
+                // The task fails only while the runtime shuts down.
+                drop(spawn_blocking(move || monitor.probe()).await);
+                sleep(PROBE_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            () = stop.cancelled() => {}
+            () = probes => {}
+        }
+    }
+
+    fn probe(&self) {
+        let error = match self.data_dir.check_writable() {
+            Ok(()) => self.identity.save_certificate().err().map(|error| error_chain(&error)),
+            Err(error) => Some(error.to_string()),
+        };
+        self.conditions.set(ConditionKind::DiskUnwritable, error.as_deref());
+    }
+}
