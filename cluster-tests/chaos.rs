@@ -19,6 +19,7 @@ use warren_testkit::{
 };
 
 mod admin_worker;
+mod backups;
 mod callers;
 mod cluster;
 mod evidence;
@@ -42,6 +43,8 @@ const WARMUP: Duration = Duration::from_secs(4);
 pub struct Options {
     pub seed: u64,
     pub duration: Duration,
+    /// Size of the group: 2 or 3.
+    pub members: usize,
     /// Faults per minute, on average.
     pub faults_per_minute: f64,
     /// The longest duration of a fault.
@@ -70,7 +73,8 @@ impl Options {
             bulk_rate: 128 << 10,
             editors: EditorLoad { clients: 3, interval: Duration::from_millis(400) },
         };
-        Self { seed, duration, faults_per_minute: 12.0, max_fault_duration: Duration::from_secs(12), load }
+        let max_fault_duration = Duration::from_secs(70);
+        Self { seed, duration, members: 3, faults_per_minute: 12.0, max_fault_duration, load }
     }
 }
 
@@ -79,7 +83,7 @@ pub fn run(options: &Options, mut log: impl FnMut(&str)) -> Report {
     // Warren makes itself non-dumpable, so only root can count its file descriptors to detect leaks.
     require(&[Requirement::Root]);
     let plan = schedule::generate(options);
-    let mut cluster = cluster::ChaosCluster::start();
+    let mut cluster = cluster::ChaosCluster::start(options.members);
     log(&format!(
         "seed {}: {} faults scheduled; logs in {}",
         options.seed,
@@ -91,13 +95,18 @@ pub fn run(options: &Options, mut log: impl FnMut(&str)) -> Report {
     let callers = callers::Callers::start(&cluster, options, start);
     let editors = cluster.start_editors(options, start);
     warren_testkit::wait::sleep_until(Instant::now() + WARMUP);
+    editors.stop_peer_writes_at(Instant::now() + schedule::peer_write_phase(options));
+    cluster.back_up_all();
     let before = usage::ClusterUsage::measure(&mut cluster);
     let mut injector = injector::FaultInjector::new(&mut cluster, start, &mut log);
     injector.run(&plan, options.duration);
     let injector::InjectionResult { ledger, mut violations, counts } = injector.finish();
     let recovered = recovery::wait_for_recovery(&mut cluster, &poller, start, &mut log);
     let after = recovered.is_ok().then(|| usage::wait_for_baseline(&mut cluster, &before));
-    let history = editors.finish(&cluster.site);
+    let mut history = editors.finish(&cluster.site);
+    for entry in ledger.entries().filter(|entry| entry.fault.rolls_back()) {
+        history.allow_restore_from(entry.from);
+    }
     let sessions = callers.finish();
     violations.extend(recovered.err().map(|reason| format!("not recovered: {reason}")));
     violations.extend(after.as_ref().and_then(|(_, found)| found.clone()));

@@ -67,6 +67,8 @@ jobs:
         include:
           - name: chaos
             run: cargo run --locked --release -p warren-cluster-tests --bin e2e -- chaos --seed "$GITHUB_RUN_NUMBER" --duration 30m
+          - name: chaos-two-agents
+            run: cargo run --locked --release -p warren-cluster-tests --bin e2e -- chaos --seed "$GITHUB_RUN_NUMBER" --duration 30m --agents 2
           - name: faults
             run: cargo run --locked --release -p warren-cluster-tests --bin e2e -- faults --rounds 3
           - name: load

@@ -24,7 +24,7 @@ use warren_testkit::{
     target,
 };
 
-use super::{Options, ledger::DRAIN_TIMEOUT, schedule::INITIAL_MEMBERS};
+use super::{Options, backups, ledger::DRAIN_TIMEOUT, schedule::CERTIFICATE_LIFETIME};
 
 /// Detailed logs, so that a logged secret is found.
 const LOG_FILTER: &str = "info,warren_admin=debug,warren_gateway=debug,warren_proxy=debug,warren_agent=debug,warren_exec=debug,warren_files=debug,warren_secrets=debug,warren_group=debug,warren_identity=debug";
@@ -38,6 +38,8 @@ pub(super) struct ChaosCluster {
     /// The relays of the site's agents, by position.
     pub(super) relays: Vec<AgentRelays>,
     pub(super) temporary_agent: Option<TemporaryAgent>,
+    /// A second process with the identity of a member.
+    pub(super) clone: Option<TemporaryAgent>,
     temporary_agent_count: usize,
     /// The addresses of the resources for callers.
     pub(super) interactive: SocketAddr,
@@ -61,7 +63,7 @@ pub(super) struct AgentRelays {
     listen_addr: SocketAddr,
 }
 
-/// An agent that joins during the run and is later revoked.
+/// An agent process that runs for only part of the run.
 #[derive(Debug)]
 pub(super) struct TemporaryAgent {
     pub(super) agent: AgentProcess,
@@ -69,23 +71,26 @@ pub(super) struct TemporaryAgent {
 }
 
 impl ChaosCluster {
-    pub(super) fn start() -> Self {
+    pub(super) fn start(members: usize) -> Self {
         let drain = format!("{}s", DRAIN_TIMEOUT.as_secs());
-        let mut site =
-            Site::builder().gateway_args(&["--drain-timeout", &drain, "--log", LOG_FILTER]).start();
+        let mut site = Site::builder()
+            .gateway_args(&["--drain-timeout", &drain, "--log", LOG_FILTER])
+            .gateway_config(&format!("certificate_lifetime: {}s\n", CERTIFICATE_LIFETIME.as_secs()))
+            .start();
         let file = site.path("agent.yaml");
         fs::write(file, format!("egress:\n  deny: [{EGRESS_DENIED_IP}/32]\n")).expect("the site's directory");
         let mut member_relays = Vec::new();
         let mut tokens = Vec::new();
-        for number in 1..=INITIAL_MEMBERS {
+        for number in 1..=members {
             let (relays, token) = (AgentRelays::new(&site), site.create_token(&[]));
-            let mut agent = launch_agent(&site, &format!("agent-{number}"), &relays, &token);
+            let name = format!("agent-{number}");
+            let mut agent = launch_agent(&site, &name, &name, &relays, &token);
             agent.id = wait_for_id(&mut agent);
             site.agents.push(agent);
             member_relays.push(relays);
             tokens.push(token);
         }
-        site.wait_for_members(INITIAL_MEMBERS);
+        site.wait_for_members(members);
         // This must be done before such a resource exists, because members probe each resource that they
         // know.
         deny_in_group_config(&site);
@@ -101,6 +106,7 @@ impl ChaosCluster {
             site,
             relays: member_relays,
             temporary_agent: None,
+            clone: None,
             temporary_agent_count: 0,
             interactive,
             bulk,
@@ -120,10 +126,28 @@ impl ChaosCluster {
     pub(super) fn start_temporary_agent(&mut self, token: &str) {
         self.temporary_agent_count += 1;
         let relays = AgentRelays::new(&self.site);
-        let agent =
-            launch_agent(&self.site, &format!("newcomer-{}", self.temporary_agent_count), &relays, token);
+        let name = format!("newcomer-{}", self.temporary_agent_count);
+        let agent = launch_agent(&self.site, &name, &name, &relays, token);
         self.temporary_agent = Some(TemporaryAgent { agent, _relays: relays });
         self.tokens.push(token.to_owned());
+    }
+
+    /// Starts a copy of a running member, which listens at another address.
+    pub(super) fn start_clone(&mut self, index: usize) {
+        let (original, relays) = (&self.site.agents[index], AgentRelays::new(&self.site));
+        backups::snapshot(&original.process, &original.data_dir(), &self.site.path("clone").join("data"));
+        let agent = launch_agent(&self.site, "clone", &original.name, &relays, &self.tokens[index]);
+        self.clone = Some(TemporaryAgent { agent, _relays: relays });
+    }
+
+    /// Takes the first backup of the gateway and of each member.
+    pub(super) fn back_up_all(&self) {
+        backups::back_up_running(&self.site.gateway, &self.gateway_data_dir());
+        self.site.agents.iter().for_each(|agent| backups::back_up_running(&agent.process, &agent.data_dir()));
+    }
+
+    pub(super) fn gateway_data_dir(&self) -> PathBuf {
+        self.site.path("gateway").join("data")
     }
 
     /// How often a connection reached a denied target.
@@ -140,7 +164,7 @@ impl ChaosCluster {
             let (_, text) = http::get(address, "/metrics").ok()?;
             (http::sum_samples(&text, "warren_raft_is_leader", "") == 1.0).then_some(())
         };
-        (0..INITIAL_MEMBERS)
+        (0..self.site.agents.len())
             .find(|index| !unresponsive.contains(index) && leads(&mut self.site.agents[*index]).is_some())
     }
 
@@ -171,8 +195,8 @@ impl AgentRelays {
     }
 }
 
-fn launch_agent(site: &Site, name: &str, relays: &AgentRelays, token: &str) -> AgentProcess {
-    let data = site.path(name).join("data");
+fn launch_agent(site: &Site, dir: &str, name: &str, relays: &AgentRelays, token: &str) -> AgentProcess {
+    let data = site.path(dir).join("data");
     let file = site.path("agent.yaml");
     let drain = format!("{}s", DRAIN_TIMEOUT.as_secs());
     let args = [
@@ -200,7 +224,7 @@ fn launch_agent(site: &Site, name: &str, relays: &AgentRelays, token: &str) -> A
         "--log",
         LOG_FILTER,
     ];
-    site.launch_agent(name, args.map(String::from).to_vec(), &[])
+    site.launch_agent(dir, args.map(String::from).to_vec(), &[])
 }
 
 fn wait_for_id(agent: &mut AgentProcess) -> String {

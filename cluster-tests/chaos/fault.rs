@@ -35,14 +35,28 @@ pub(super) enum Fault {
     /// Cuts the peers' connections to the agent.
     PeerCut(Victim, CloseMode),
     PeerDelay(Victim, Duration),
+    /// Black-holes all direct connections between members, so that they must use the gateway's relay.
+    PeerPartition,
+    /// Black-holes the agent's tunnels and all direct connections between members.
+    Isolate(Victim),
+    /// Kills the agent for longer than its certificate is valid.
+    Expire(Victim),
+    /// Kills the agent, and restarts it from its latest backup.
+    Restore(Victim),
+    /// Runs a copy of the agent at another address.
+    Duplicate(Victim),
     Drain(Victim),
     Disable(Victim),
     KillGateway,
     TerminateGateway,
     FreezeGateway,
+    /// Kills the gateway, and restarts it from its latest backup.
+    RestoreGateway,
     /// Kills two of the three initial members.
     LoseQuorum,
     KillAll,
+    /// Kills all members, and restarts each from its own latest backup.
+    RestoreAll,
     /// Rotates the registration tokens.
     RotateTokens,
     /// An additional agent enrolls, serves for a while, and is revoked.
@@ -87,6 +101,10 @@ impl Fault {
             | Self::PeerBlackHole(victim, _)
             | Self::PeerCut(victim, _)
             | Self::PeerDelay(victim, _)
+            | Self::Isolate(victim)
+            | Self::Expire(victim)
+            | Self::Restore(victim)
+            | Self::Duplicate(victim)
             | Self::Drain(victim)
             | Self::Disable(victim) => Some(victim),
             Self::KillGateway
@@ -94,6 +112,9 @@ impl Fault {
             | Self::FreezeGateway
             | Self::LoseQuorum
             | Self::KillAll
+            | Self::RestoreGateway
+            | Self::RestoreAll
+            | Self::PeerPartition
             | Self::RotateTokens
             | Self::TemporaryAgent => None,
         }
@@ -101,35 +122,63 @@ impl Fault {
 
     /// Returns whether the victims cannot accept new sessions.
     pub(super) const fn blocks_new_sessions(self) -> bool {
-        matches!(
-            self,
-            Self::Kill(_)
-                | Self::Terminate(_)
-                | Self::Freeze(_)
-                | Self::BlackHole(..)
-                | Self::Refuse(_)
-                | Self::Drain(_)
-                | Self::Disable(_)
-                | Self::LoseQuorum
-                | Self::KillAll
-        )
+        self.kills_members()
+            || matches!(
+                self,
+                Self::Terminate(_)
+                    | Self::Freeze(_)
+                    | Self::BlackHole(..)
+                    | Self::Refuse(_)
+                    | Self::Isolate(_)
+                    | Self::Duplicate(_)
+                    | Self::Drain(_)
+                    | Self::Disable(_)
+            )
+    }
+
+    /// Returns whether another member must serve new sessions, if only until the victim has reconnected.
+    pub(super) const fn interrupts_service(self) -> bool {
+        self.blocks_new_sessions() || matches!(self, Self::Cut(..))
     }
 
     /// Whether the group loses the victims' votes.
     pub(super) const fn blocks_voting(self) -> bool {
+        self.kills_members()
+            || matches!(
+                self,
+                Self::Terminate(_)
+                    | Self::Freeze(_)
+                    | Self::PeerBlackHole(..)
+                    | Self::Isolate(_)
+                    | Self::Duplicate(_)
+            )
+    }
+
+    /// Returns whether the victims get SIGKILL.
+    pub(super) const fn kills_members(self) -> bool {
         matches!(
             self,
             Self::Kill(_)
-                | Self::Terminate(_)
-                | Self::Freeze(_)
-                | Self::PeerBlackHole(..)
+                | Self::Expire(_)
+                | Self::Restore(_)
                 | Self::LoseQuorum
                 | Self::KillAll
+                | Self::RestoreAll
         )
     }
 
+    /// Returns whether the gateway exits and is restarted.
+    pub(super) const fn restarts_gateway(self) -> bool {
+        matches!(self, Self::KillGateway | Self::TerminateGateway | Self::RestoreGateway)
+    }
+
+    /// Returns whether some part loses state that it has acknowledged.
+    pub(super) const fn rolls_back(self) -> bool {
+        matches!(self, Self::Restore(_) | Self::Duplicate(_) | Self::RestoreGateway | Self::RestoreAll)
+    }
+
     pub(super) const fn targets_gateway(self) -> bool {
-        matches!(self, Self::KillGateway | Self::TerminateGateway | Self::FreezeGateway)
+        self.restarts_gateway() || matches!(self, Self::FreezeGateway)
     }
 
     /// Whether the fault has no duration.
@@ -156,6 +205,13 @@ impl fmt::Display for Fault {
             }
             Self::PeerCut(victim, end) => write!(f, "cut peers' connections to {victim} by {end:?}"),
             Self::PeerDelay(victim, delay) => write!(f, "delay peer traffic to {victim} by {delay:?}"),
+            Self::PeerPartition => f.write_str("black hole between all members"),
+            Self::Isolate(victim) => write!(f, "isolate {victim}"),
+            Self::Expire(victim) => write!(f, "kill {victim} until its certificate expires"),
+            Self::Restore(victim) => write!(f, "restore {victim} from a backup"),
+            Self::Duplicate(victim) => write!(f, "run a clone of {victim}"),
+            Self::RestoreGateway => f.write_str("restore gateway from a backup"),
+            Self::RestoreAll => f.write_str("restore all members from backups"),
             Self::Drain(victim) => write!(f, "drain {victim}"),
             Self::Disable(victim) => write!(f, "disable {victim}"),
             Self::KillGateway => f.write_str("kill gateway"),

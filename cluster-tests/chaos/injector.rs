@@ -9,7 +9,7 @@ use super::{
     cluster::{ChaosCluster, TemporaryAgent},
     fault::{Fault, SETTLE_TIME, Victim},
     ledger::{FaultLedger, REVOCATION_TIMEOUT},
-    schedule::{INITIAL_MEMBERS, ScheduledFault},
+    schedule::ScheduledFault,
 };
 
 mod apply;
@@ -27,7 +27,7 @@ pub(super) struct FaultInjector<'a> {
     log: &'a mut dyn FnMut(&str),
     active: Vec<ActiveFault>,
     /// For each initial member, the time from which it may be hit by another fault.
-    settled_at: [Duration; INITIAL_MEMBERS],
+    settled_at: Vec<Duration>,
     violations: Vec<String>,
     counts: FaultCounts,
 }
@@ -75,6 +75,7 @@ enum FaultPhase {
 impl<'a> FaultInjector<'a> {
     pub(super) fn new(cluster: &'a mut ChaosCluster, start: Instant, log: &'a mut dyn FnMut(&str)) -> Self {
         let admin = AdminWorker::spawn(cluster.site.admin_client(), start);
+        let settled_at = vec![Duration::ZERO; cluster.site.agents.len()];
         Self {
             cluster,
             ledger: FaultLedger::default(),
@@ -82,7 +83,7 @@ impl<'a> FaultInjector<'a> {
             start,
             log,
             active: Vec::new(),
-            settled_at: [Duration::ZERO; INITIAL_MEMBERS],
+            settled_at,
             violations: Vec::new(),
             counts: FaultCounts::default(),
         }
@@ -149,11 +150,20 @@ impl<'a> FaultInjector<'a> {
             }
             _ => 0,
         };
-        let victims = constraints::select_victims(fault, leader);
+        let members = self.settled_at.len();
+        let victims = constraints::select_victims(fault, leader, members);
         let now = self.now();
-        let are_settled = victims.iter().all(|&index| self.settled_at[index] <= now);
+        // In a group of two, the other member must have reconnected before it serves alone.
+        let must_serve = members == 2 && fault.interrupts_service();
+        let are_settled = self.settled_at.iter().enumerate().all(|(index, settled_at)| {
+            if victims.contains(&index) {
+                *settled_at <= now
+            } else {
+                !must_serve || *settled_at + SETTLE_TIME <= now
+            }
+        });
         let active: Vec<_> = self.active.iter().map(|other| (other.fault, &*other.victims)).collect();
-        (are_settled && constraints::can_start(fault, &victims, &active)).then_some(victims)
+        (are_settled && constraints::can_start(fault, &victims, &active, members)).then_some(victims)
     }
 
     /// Handles completed admin actions. A failed action may still have taken effect.
@@ -231,7 +241,7 @@ impl<'a> FaultInjector<'a> {
 
     /// Reports and restarts any process that exited without a fault.
     fn check_unexpected_exits(&mut self) {
-        for index in 0..INITIAL_MEMBERS {
+        for index in 0..self.settled_at.len() {
             let is_expected = self.active.iter().any(|active| active.victims.contains(&index));
             let agent = &mut self.cluster.site.agents[index];
             if !is_expected && let Some(status) = agent.process.exit_status() {

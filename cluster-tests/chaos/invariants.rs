@@ -14,6 +14,7 @@ mod revoked;
 mod secrets;
 #[cfg(test)]
 mod tests;
+mod writable;
 
 /// The result of one invariant.
 #[derive(Debug, Clone)]
@@ -34,6 +35,7 @@ pub(super) fn check(evidence: &Evidence) -> Vec<InvariantResult> {
         egress::check,
         revoked::check,
         quorum::check,
+        writable::check,
         drained::check,
         secrets::check,
     ]

@@ -19,8 +19,8 @@ const RESUME_TIMEOUT: Duration = Duration::from_secs(36);
 pub(super) const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// A revoked agent is cut off within this time.
 pub(super) const REVOCATION_TIMEOUT: Duration = Duration::from_secs(10);
-/// A session may be lost if its tunnels were down for this much of the resume timeout. A single fault (at
-/// most 12 s) and its reconnect stay below this.
+/// A session may be lost if its tunnels were down for this much of the resume timeout. A single freeze or
+/// black hole (at most 12 s) and its reconnect stay below this.
 const MIN_FATAL_OUTAGE: Duration = Duration::from_secs(24);
 
 /// Longer than any run.
@@ -100,13 +100,18 @@ impl FaultLedger {
         });
         revoked
             || self.entries.iter().any(|entry| match entry.fault {
-                Fault::KillGateway | Fault::TerminateGateway => {
-                    overlaps(entry.from, entry.end_time() + RECONNECT_TIME)
+                Fault::KillGateway
+                | Fault::TerminateGateway
+                | Fault::RestoreGateway
+                | Fault::KillAll
+                | Fault::RestoreAll => overlaps(entry.from, entry.end_time() + RECONNECT_TIME),
+                // The gateway may route to either process, and the clone is killed at the end.
+                Fault::Duplicate(_) => {
+                    entry.affects(member) && overlaps(entry.from, entry.end_time() + TOLERANCE)
                 }
-                Fault::KillAll => overlaps(entry.from, entry.end_time() + RECONNECT_TIME),
                 // Data was in flight when the member died. It may have reached the target, so the gateway
                 // cannot retry on another member.
-                Fault::Kill(_) | Fault::LoseQuorum => {
+                fault if fault.kills_members() => {
                     entry.affects(member) && overlaps(entry.from, entry.from + TOLERANCE)
                 }
                 // The open was in progress when the member was stopped, and was not finished within the drain
@@ -117,7 +122,7 @@ impl FaultLedger {
                         && overlaps(entry.from, entry.from + DRAIN_TIMEOUT + TOLERANCE)
                 }
                 // Opens can fail until the gateway detects the silence, including those already in progress.
-                Fault::Freeze(_) | Fault::BlackHole(..) => {
+                Fault::Freeze(_) | Fault::BlackHole(..) | Fault::Isolate(_) => {
                     let one_way = matches!(entry.fault, Fault::BlackHole(_, BlockedDirections::ToAgent));
                     let noticed = entry.from + if one_way { DEAD_TUNNEL_TIMEOUT } else { SUSPECT_TIMEOUT };
                     entry.affects(member) && overlaps(entry.from, noticed)
@@ -131,10 +136,8 @@ impl FaultLedger {
 
     /// Returns the time since the gateway last restarted, or zero if it was down at `at`.
     pub(super) fn time_since_gateway_restart(&self, at: Duration) -> Option<Duration> {
-        let is_gateway_outage = |entry: &&LedgerEntry| {
-            matches!(entry.fault, Fault::KillGateway | Fault::TerminateGateway)
-                && entry.from <= at + TOLERANCE
-        };
+        let is_gateway_outage =
+            |entry: &&LedgerEntry| entry.fault.restarts_gateway() && entry.from <= at + TOLERANCE;
         self.entries.iter().rfind(is_gateway_outage).map(|entry| at.saturating_sub(entry.end_time()))
     }
 
@@ -147,10 +150,13 @@ impl FaultLedger {
         });
         revoked
             || self.entries.iter().any(|entry| match entry.fault {
-                Fault::KillGateway | Fault::TerminateGateway => {
+                fault if fault.restarts_gateway() => {
                     within(entry.from, entry.from + DRAIN_TIMEOUT + SUSPECT_TIMEOUT)
                 }
-                Fault::Kill(_) | Fault::Terminate(_) | Fault::LoseQuorum | Fault::KillAll => {
+                Fault::Duplicate(_) => {
+                    entry.affects(member) && within(entry.from, entry.end_time() + RESUME_TIMEOUT)
+                }
+                fault if fault.kills_members() || matches!(fault, Fault::Terminate(_)) => {
                     entry.affects(member) && within(entry.from, entry.from + RESUME_TIMEOUT)
                 }
                 _ => false,
@@ -166,7 +172,9 @@ impl FaultLedger {
             .entries
             .iter()
             .filter(|entry| match entry.fault {
-                Fault::Freeze(_) | Fault::BlackHole(..) | Fault::Refuse(_) => entry.affects(member),
+                Fault::Freeze(_) | Fault::BlackHole(..) | Fault::Refuse(_) | Fault::Isolate(_) => {
+                    entry.affects(member)
+                }
                 Fault::FreezeGateway => true,
                 _ => false,
             })

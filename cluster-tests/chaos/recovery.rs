@@ -14,7 +14,6 @@ use super::{
     admin_worker::{AdminAction, AdminState, execute_action},
     cluster::ChaosCluster,
     gateway_poller::GatewayPoller,
-    schedule::INITIAL_MEMBERS,
 };
 
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -37,7 +36,7 @@ pub(super) fn wait_for_recovery(
     }
     let admin = cluster.site.admin_client();
     for agent in &cluster.site.agents {
-        poll_until(CALL_TIMEOUT, || {
+        poll_until(CONVERGENCE_TIMEOUT, || {
             execute_action(&admin, &AdminAction::SetAdminState(agent.id.clone(), AdminState::Enabled)).ok()
         })
         .ok_or_else(|| format!("{} cannot be enabled", agent.name))?;
@@ -77,7 +76,7 @@ fn check_group_health(cluster: &mut ChaosCluster, admin: &RpcClient) -> Result<(
     if let Some(member) = unhealthy {
         return Err(format!("a member is unhealthy at revision {}: {member:?}", status.revision));
     }
-    if status.members.len() != INITIAL_MEMBERS || !status.quorum {
+    if status.members.len() != cluster.site.agents.len() || !status.quorum {
         return Err(format!("the group is {status:?}"));
     }
     // Checks the members' own metrics: one leads, and all have applied the same revision.

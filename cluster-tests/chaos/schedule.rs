@@ -9,7 +9,10 @@ use super::{
     fault::{BlockedDirections, Fault, Victim},
 };
 
-pub(super) const INITIAL_MEMBERS: usize = 3;
+/// The lifetime of agents' certificates, which is the shortest that a gateway accepts.
+pub(super) const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(60);
+/// Longer than a write through the peer API and its replay can take.
+const PEER_WRITE_TIME: Duration = Duration::from_secs(25);
 /// Kept short, because all callers depend on the single gateway.
 const MAX_GATEWAY_OUTAGE_SECS: f64 = 3.0;
 
@@ -19,6 +22,12 @@ pub(super) struct ScheduledFault {
     pub(super) at: Duration,
     pub(super) fault: Fault,
     pub(super) duration: Duration,
+}
+
+/// Returns for how long one editor writes through the peer API, bypassing the gateway. Only the members hold
+/// those writes, so no part is rolled back until later.
+pub(super) fn peer_write_phase(options: &Options) -> Duration {
+    options.duration / 3
 }
 
 /// Returns the faults in time order. The injector skips those that conflict with active faults.
@@ -34,23 +43,24 @@ pub(super) fn generate(options: &Options) -> Vec<ScheduledFault> {
         if at >= options.duration.as_secs_f64() {
             return plan;
         }
-        let (fault, duration) = random_fault(&mut random);
+        let (fault, duration) = random_fault(&mut random, options.members);
+        if fault.rolls_back() && at < (peer_write_phase(options) + PEER_WRITE_TIME).as_secs_f64() {
+            continue;
+        }
         let duration = Duration::from_secs_f64(duration).min(options.max_fault_duration);
         plan.push(ScheduledFault { at: Duration::from_secs_f64(at), fault, duration });
     }
 }
 
 /// A fault and its duration in seconds.
-fn random_fault(random: &mut SeededRng) -> (Fault, f64) {
-    let victim = match random.below(4) {
-        3 => Victim::Leader,
-        member => Victim::Member(member as usize),
-    };
+fn random_fault(random: &mut SeededRng, members: usize) -> (Fault, f64) {
+    let index = random.below(members as u64 + 1) as usize;
+    let victim = if index == members { Victim::Leader } else { Victim::Member(index) };
     let directions = BlockedDirections::ALL[random.below(3) as usize];
     let end = [CloseMode::Reset, CloseMode::Fin][random.below(2) as usize];
     let delay = Duration::from_millis(5 + random.below(56));
     let mut between = |min: f64, max: f64| min + (max - min) * random_fraction(random);
-    let weights: [(u64, Fault, f64); 20] = [
+    let weights: [(u64, Fault, f64); 27] = [
         (10, Fault::Kill(victim), between(0.2, 8.0)),
         (6, Fault::Kill(Victim::Leader), between(0.2, 8.0)),
         (4, Fault::Terminate(victim), between(0.2, 5.0)),
@@ -68,7 +78,14 @@ fn random_fault(random: &mut SeededRng) -> (Fault, f64) {
         (4, Fault::KillGateway, between(0.0, MAX_GATEWAY_OUTAGE_SECS)),
         (2, Fault::TerminateGateway, between(0.0, MAX_GATEWAY_OUTAGE_SECS)),
         (4, Fault::FreezeGateway, between(0.3, MAX_GATEWAY_OUTAGE_SECS)),
-        (4, Fault::LoseQuorum, between(2.0, 10.0)),
+        (4, Fault::PeerPartition, between(20.0, 25.0)),
+        (5, Fault::Isolate(victim), between(5.0, 20.0)),
+        (2, Fault::Expire(victim), CERTIFICATE_LIFETIME.as_secs_f64() + 5.0),
+        (8, Fault::Restore(victim), between(0.2, 5.0)),
+        (6, Fault::Duplicate(victim), between(2.0, 15.0)),
+        (8, Fault::RestoreGateway, between(0.0, MAX_GATEWAY_OUTAGE_SECS)),
+        (8, Fault::RestoreAll, between(0.2, 3.0)),
+        (if members > 2 { 4 } else { 0 }, Fault::LoseQuorum, between(2.0, 10.0)),
         (1, Fault::KillAll, between(0.2, 3.0)),
         (3, Fault::TemporaryAgent, between(4.0, 15.0)),
     ];
@@ -116,7 +133,7 @@ mod tests {
                 format!("{:?}", scheduled.fault).split('(').next().unwrap_or_default().to_owned()
             })
             .collect();
-        assert_eq!(kinds.len(), 20, "{kinds:?}");
+        assert_eq!(kinds.len(), 27, "{kinds:?}");
         assert!(plan.iter().all(|scheduled| scheduled.duration <= options(1).max_fault_duration));
         assert!(plan.is_sorted_by_key(|scheduled| scheduled.at));
     }

@@ -15,11 +15,14 @@ struct ChaosArgs {
     /// How long faults are begun, such as 90s, 10m, 1h
     #[arg(long, default_value = "10m", value_parser = parse_duration)]
     duration: Duration,
+    /// Number of agents in the group
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(2..=3))]
+    agents: u8,
     /// Faults a minute
     #[arg(long, default_value_t = 12.0)]
     rate: f64,
     /// No fault lasts longer
-    #[arg(long, default_value = "12s", value_parser = parse_duration)]
+    #[arg(long, default_value = "70s", value_parser = parse_duration)]
     hold: Duration,
 }
 
@@ -28,6 +31,7 @@ pub(crate) fn run_command(args: impl Iterator<Item = String>) -> ExitCode {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
     let seed = args.seed.unwrap_or_else(|| seed_from_env(now.as_secs()));
     let options = Options {
+        members: args.agents.into(),
         faults_per_minute: args.rate,
         max_fault_duration: args.hold,
         ..Options::new(seed, args.duration)

@@ -200,6 +200,7 @@ fn propose_as_gateway(site: &mut Site, group_id: &str) -> String {
         let (to, from) = (&site.agents[leader], &site.agents[1 - leader]);
         let proposal = peer::ProposeRequest {
             envelope: Some(peer::Envelope {
+                epoch: 1,
                 group: group_id.to_owned(),
                 from: from.id.clone(),
                 to: to.id.clone(),

@@ -50,6 +50,8 @@ pub enum Op {
     Write { expected: Option<Revision>, document: DocumentId },
     /// Reads the config from any member.
     Read,
+    /// The gateway writes the current document again, after the group was rolled back.
+    Restore,
 }
 
 /// The outcome of a call, as the client observed it.
@@ -88,6 +90,13 @@ pub struct HistoryRecorder {
 }
 
 impl RecordedHistory {
+    /// Allows one revision that repeats the previous document, at or after `from`. The gateway creates such a
+    /// revision when it restores the config of a group that was rolled back.
+    pub fn allow_restore_from(&mut self, from: Duration) {
+        let (op, outcome) = (Op::Restore, CallOutcome::Unknown);
+        self.calls.push(CallRecord { client: FINAL_READER, op, outcome, invoked: from, returned: from });
+    }
+
     /// Checks that the history is linearizable.
     ///
     /// # Errors

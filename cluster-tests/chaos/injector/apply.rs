@@ -1,12 +1,13 @@
 //! Applies and reverts each kind of fault.
 
-use std::time::Duration;
+use std::{path::Path, time::Duration};
 
-use warren_testkit::relay::CloseMode;
+use warren_testkit::relay::{CloseMode, Direction};
 
 use super::{ActiveFault, FaultInjector, FaultPhase};
 use crate::chaos::{
     admin_worker::{AdminAction, AdminState},
+    backups,
     cluster::TemporaryAgent,
     fault::Fault,
 };
@@ -19,12 +20,13 @@ impl FaultInjector<'_> {
         for &index in &active.victims {
             let (agent, relays) = (&mut self.cluster.site.agents[index], &self.cluster.relays[index]);
             match active.fault {
-                Fault::Kill(_) | Fault::LoseQuorum | Fault::KillAll => agent.process.kill(),
+                fault if fault.kills_members() => agent.process.kill(),
                 Fault::Terminate(_) => agent.process.terminate(),
                 Fault::Freeze(_) => agent.process.freeze(),
                 Fault::Reload(_) => agent.process.send_sighup(),
                 Fault::Cut(_, end) => relays.tunnels.cut(end),
                 Fault::BlackHole(_, directions) => relays.tunnels.black_hole(directions.directions()),
+                Fault::Isolate(_) => relays.tunnels.black_hole(&Direction::BOTH),
                 Fault::Refuse(_) => {
                     relays.tunnels.refuse_connections();
                     relays.tunnels.cut(CloseMode::Reset);
@@ -37,7 +39,11 @@ impl FaultInjector<'_> {
             }
         }
         match active.fault {
-            Fault::KillGateway => self.cluster.site.kill_gateway(),
+            Fault::PeerPartition | Fault::Isolate(_) => {
+                self.cluster.relays.iter().for_each(|relays| relays.peers.black_hole(&Direction::BOTH));
+            }
+            Fault::Duplicate(_) => self.cluster.start_clone(active.victims[0]),
+            Fault::KillGateway | Fault::RestoreGateway => self.cluster.site.kill_gateway(),
             Fault::TerminateGateway => self.cluster.site.gateway.terminate(),
             Fault::FreezeGateway => self.cluster.site.gateway.freeze(),
             _ => {}
@@ -51,7 +57,7 @@ impl FaultInjector<'_> {
             let (agent, relays) = (&self.cluster.site.agents[index], &self.cluster.relays[index]);
             match active.fault {
                 Fault::Freeze(_) => agent.process.thaw(),
-                Fault::BlackHole(..) | Fault::Refuse(_) => relays.tunnels.heal(),
+                Fault::BlackHole(..) | Fault::Refuse(_) | Fault::Isolate(_) => relays.tunnels.heal(),
                 Fault::Delay(..) => relays.tunnels.set_delay(Duration::ZERO),
                 Fault::PeerBlackHole(..) => relays.peers.heal(),
                 Fault::PeerDelay(..) => relays.peers.set_delay(Duration::ZERO),
@@ -67,16 +73,16 @@ impl FaultInjector<'_> {
         match active.fault {
             Fault::FreezeGateway => self.cluster.site.gateway.thaw(),
             Fault::TemporaryAgent => self.cluster.temporary_agent = None,
+            Fault::Duplicate(_) => self.cluster.clone = None,
+            Fault::PeerPartition | Fault::Isolate(_) => {
+                self.cluster.relays.iter().for_each(|relays| relays.peers.heal())
+            }
             _ => {}
         }
         active.phase = match active.fault {
             Fault::Drain(_) | Fault::Disable(_) => FaultPhase::AwaitingAdmin,
-            Fault::Kill(_)
-            | Fault::Terminate(_)
-            | Fault::LoseQuorum
-            | Fault::KillAll
-            | Fault::KillGateway
-            | Fault::TerminateGateway => return self.poll_recovery(active),
+            Fault::Terminate(_) => return self.poll_recovery(active),
+            fault if fault.kills_members() || fault.restarts_gateway() => return self.poll_recovery(active),
             _ => FaultPhase::Finished,
         };
         self.record_end(active);
@@ -93,8 +99,9 @@ impl FaultInjector<'_> {
                     active.phase = FaultPhase::ServingUntil(self.now() + active.duration);
                 }
             }
-            Fault::KillGateway | Fault::TerminateGateway => {
+            fault if fault.restarts_gateway() => {
                 if self.cluster.site.gateway.exit_status().is_some() {
+                    back_up_or_restore(fault, &self.cluster.gateway_data_dir());
                     self.cluster.site.restart_gateway();
                     self.record_end(active);
                     active.phase = FaultPhase::Finished;
@@ -104,13 +111,17 @@ impl FaultInjector<'_> {
                 let agents = &mut self.cluster.site.agents;
                 let all_exited =
                     active.victims.iter().all(|&index| agents[index].process.exit_status().is_some());
-                if all_exited {
+                let is_active = active.entry.is_some_and(|entry| self.ledger.is_active(entry));
+                if is_active && all_exited {
                     // Record the end before the victims restart.
                     self.record_end(active);
-                    active.victims.iter().for_each(|&index| self.cluster.site.agents[index].restart());
+                    for &index in &active.victims {
+                        let agent = &mut self.cluster.site.agents[index];
+                        back_up_or_restore(active.fault, &agent.data_dir());
+                        agent.restart();
+                    }
                     return;
                 }
-                let is_active = active.entry.is_some_and(|entry| self.ledger.is_active(entry));
                 let agents = &mut self.cluster.site.agents;
                 for &index in &active.victims {
                     if !is_active && let Some(status) = agents[index].process.exit_status() {
@@ -125,4 +136,9 @@ impl FaultInjector<'_> {
             }
         }
     }
+}
+
+/// Restores the data directory of a stopped process if the fault says so. Any other stop takes a backup.
+fn back_up_or_restore(fault: Fault, data_dir: &Path) {
+    if fault.rolls_back() { backups::restore(data_dir) } else { backups::back_up(data_dir) }
 }

@@ -8,7 +8,7 @@ pub(super) fn check(evidence: &Evidence) -> InvariantResult {
     let outages: Vec<_> = evidence
         .ledger
         .entries()
-        .filter(|outage| matches!(outage.fault, Fault::LoseQuorum | Fault::KillAll))
+        .filter(|outage| matches!(outage.fault, Fault::LoseQuorum | Fault::KillAll | Fault::RestoreAll))
         .collect();
     let during_outage = |entry: &&CallRecord| {
         outages.iter().any(|outage| entry.invoked > outage.from && entry.returned < outage.end_time())

@@ -148,6 +148,20 @@ fn edit_without_quorum_is_violation() {
 }
 
 #[test]
+fn long_outage_without_edit_is_violation() {
+    let mut evidence = evidence_with_fault(Fault::Expire(Victim::Member(0)), 10, 75);
+    assert!(violated_invariants(&evidence)[0].starts_with("the config is writable"));
+    evidence.history.calls.push(CallRecord {
+        client: 0,
+        op: Op::Write { expected: Some(0), document: 1 },
+        outcome: CallOutcome::Written { revision: 1 },
+        invoked: secs(22),
+        returned: secs(23),
+    });
+    assert!(violated_invariants(&evidence).is_empty());
+}
+
+#[test]
 fn session_on_drained_or_disabled_member_is_violation() {
     for fault in [Fault::Drain(Victim::Leader), Fault::Disable(Victim::Member(0))] {
         let mut evidence = evidence_with_fault(fault, 10, 20);

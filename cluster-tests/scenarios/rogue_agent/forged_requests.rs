@@ -25,7 +25,7 @@ pub(super) fn propose_resource(
     let leader = site.leader_index();
     let leader = &mut site.agents[leader];
     let peer_address = parse_address(&leader.process.wait_ready()["peer"]);
-    let envelope = Envelope { group, from: from.to_owned(), to: leader.id.clone() };
+    let envelope = Envelope { group, from: from.to_owned(), to: leader.id.clone(), epoch: 1 };
     let resource = json!({"target": "127.0.0.1:9", "policy": "p2c", "description": ""});
     let change = json!({"put_resource": {"name": name, "resource": resource}});
     let command = json!({"config": {"expected": null, "change": change}});

@@ -3,7 +3,7 @@
 
 use std::{
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicU64, Ordering::SeqCst},
     },
     time::{Duration, Instant},
@@ -49,6 +49,8 @@ pub struct ConfigEditors {
     history: Arc<HistoryRecorder>,
     /// Each client returns the contradictions that it found.
     clients: ThreadGroup<Vec<String>>,
+    /// When the client that bypasses the gateway stops.
+    peer_writes_end: Arc<OnceLock<Instant>>,
     template: DocumentTemplate,
     /// The config at the history's start.
     initial: (Revision, DocumentId),
@@ -100,16 +102,25 @@ impl ConfigEditors {
         }
         let mut client = client(load.clients);
         let mut members = PeerClient::new(site, &target, seed);
+        let peer_writes_end = Arc::new(OnceLock::new());
+        let end = peer_writes_end.clone();
         clients.spawn(move |stop| {
             let mut contradictions = Vec::new();
             load.run_at_interval(load.clients, stop, || {
-                contradictions.extend(client.write_via_members(&mut members))
+                if end.get().is_none_or(|end| Instant::now() < *end) {
+                    contradictions.extend(client.write_via_members(&mut members));
+                }
             });
             contradictions.extend(members.error_if_never_answered());
             contradictions
         });
         let initial = (initial.revision, 0);
-        Self { history, clients, template, initial }
+        Self { history, clients, peer_writes_end, template, initial }
+    }
+
+    /// Sets the time after which the client that bypasses the gateway starts no more writes.
+    pub fn stop_peer_writes_at(&self, end: Instant) {
+        self.peer_writes_end.get_or_init(|| end);
     }
 
     /// All calls that have finished so far.

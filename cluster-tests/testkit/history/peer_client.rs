@@ -1,10 +1,12 @@
 //! A config client that bypasses the gateway and calls the members' peer API with an agent's credentials.
 //!
 //! The client chooses its request IDs, so it can replay a request at another member. The response must be the
-//! same, because a request is applied only once.
+//! same, because a request is applied only once. It addresses each member in that member's own epoch, so a
+//! superseded leader that could still commit would show up as a second writer.
 
 use std::{
     net::SocketAddr,
+    path::PathBuf,
     time::{Duration, Instant},
 };
 
@@ -16,7 +18,7 @@ use crate::{
     GROUP, Site,
     load::SeededRng,
     rpc::{
-        RpcClient, RpcError,
+        RpcClient, RpcError, STALE_EPOCH,
         admin::{GetStatusRequest, GetStatusResponse},
         peer::{
             ConfigChange, Envelope, GatewayRequest, ProposeOutcome, ProposeRequest, ProposeResponse, Resource,
@@ -31,11 +33,17 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(8);
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// One in this many answered requests is replayed.
 const REPLAY_ONE_IN: u64 = 3;
+/// How often the client reloads its credentials. Certificates may be valid for as little as a minute.
+const RECONNECT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A connection to a member, authenticated as another member of the group.
 #[derive(Debug)]
 struct PeerConnection {
     rpc: RpcClient,
+    connected_at: Instant,
+    address: SocketAddr,
+    /// The data directory of the member whose credentials are used.
+    credentials_dir: PathBuf,
     envelope: Envelope,
 }
 
@@ -72,13 +80,14 @@ impl PeerClient {
         let peers = (0..count).map(|index| {
             // No member calls itself.
             let from = &site.agents[(index + 1) % count];
-            let (from, credentials) = (from.id.clone(), AgentCredentials::load(&from.data_dir()));
+            let (from, credentials_dir) = (from.id.clone(), from.data_dir());
             let agent = &mut site.agents[index];
             let ready = agent.process.wait_ready();
             let peer = ready["peer"].as_str().expect("ready file has the peer address");
             let address: SocketAddr = peer.parse().expect("a member listens at an address");
-            let envelope = Envelope { group: status.group_id.clone(), from, to: agent.id.clone() };
-            PeerConnection { rpc: RpcClient::to_peer(address, &agent.id, &credentials), envelope }
+            let envelope = Envelope { group: status.group_id.clone(), from, to: agent.id.clone(), epoch: 1 };
+            let rpc = RpcClient::to_peer(address, &agent.id, &AgentCredentials::load(&credentials_dir));
+            PeerConnection { rpc, connected_at: Instant::now(), address, credentials_dir, envelope }
         });
         Self {
             peers: peers.collect(),
@@ -111,8 +120,8 @@ impl PeerClient {
             // Keeps the request valid at any log index.
             seen_index: u64::MAX,
             config: Some(ConfigChange { expected_revision: expected, put: Some(resource) }),
+            epoch: 0,
         };
-        let request = request.encode_to_vec();
         let (outcome, response) = self.propose_with_retry(&request);
         if let Some(response) = response
             && self.random.below(REPLAY_ONE_IN) == 0
@@ -131,13 +140,12 @@ impl PeerClient {
     }
 
     /// Tries the members in turn until one responds or the timeout expires.
-    fn propose_with_retry(&mut self, request: &[u8]) -> (CallOutcome, Option<Value>) {
-        let signature = self.signer.sign(request);
+    fn propose_with_retry(&mut self, request: &GatewayRequest) -> (CallOutcome, Option<Value>) {
         let (start, mut undecided) = (Instant::now(), CallOutcome::Rejected);
         let mut index = self.random.below(self.peers.len() as u64) as usize;
         while start.elapsed() < RETRY_TIMEOUT {
             index = (index + 1) % self.peers.len();
-            match self.peers[index].propose(request, &signature) {
+            match self.peers[index].propose(request, &self.signer) {
                 ProposeResult::Decided(response) => {
                     self.answered += 1;
                     return (parse_outcome(&response).unwrap_or(CallOutcome::Unknown), Some(response));
@@ -156,10 +164,23 @@ impl PeerClient {
 }
 
 impl PeerConnection {
-    fn propose(&self, request: &[u8], signature: &[u8]) -> ProposeResult {
+    /// Reconnects with the latest certificate. Keeps the old connection while a renewal is half written.
+    fn reconnect(&mut self) {
+        let credentials = AgentCredentials::load(&self.credentials_dir);
+        if credentials.client_config("h2").is_ok() {
+            self.rpc = RpcClient::to_peer(self.address, &self.envelope.to, &credentials);
+            self.connected_at = Instant::now();
+        }
+    }
+
+    fn propose(&mut self, request: &GatewayRequest, signer: &RequestSigner) -> ProposeResult {
+        if self.connected_at.elapsed() >= RECONNECT_INTERVAL {
+            self.reconnect();
+        }
         let timeout_ms = u32::try_from(CALL_TIMEOUT.as_millis()).unwrap_or(u32::MAX);
         let envelope = Some(self.envelope.clone());
-        let (request, signature) = (request.to_vec(), signature.to_vec());
+        let request = GatewayRequest { epoch: self.envelope.epoch, ..request.clone() }.encode_to_vec();
+        let signature = signer.sign(&request);
         let proposal =
             ProposeRequest { envelope, timeout_ms, signed_request: request, signature, ..Default::default() };
         match self.rpc.call::<_, ProposeResponse>("Peer/Propose", proposal, CALL_TIMEOUT) {
@@ -174,6 +195,10 @@ impl PeerConnection {
                 ProposeResult::Indeterminate(reason)
             }
             Ok(ProposeResponse { outcome: None }) => ProposeResult::Indeterminate("nothing".to_owned()),
+            Err(RpcError::Status { reason, message }) if reason == STALE_EPOCH => {
+                self.envelope.epoch = message.parse().expect("an epoch is a number");
+                ProposeResult::NotSent(reason)
+            }
             Err(failure @ RpcError::NotSent(_)) => ProposeResult::NotSent(failure.to_string()),
             Err(failure) => ProposeResult::Indeterminate(failure.to_string()),
         }

@@ -99,7 +99,7 @@ fn apply(
     state: (Revision, DocumentId),
     entry: &CallRecord,
 ) -> Option<(Revision, DocumentId)> {
-    let (revision, _) = state;
+    let (revision, current) = state;
     match (entry.op, entry.outcome) {
         (Op::Write { expected, document }, CallOutcome::Written { revision: applied }) => {
             let is_valid = expected.is_none_or(|expected| expected == revision) && applied == revision + 1;
@@ -115,6 +115,10 @@ fn apply(
         (Op::Write { expected: Some(expected), .. }, CallOutcome::Stale { actual }) => {
             (expected != revision && actual == revision).then_some(state)
         }
+        (Op::Restore, CallOutcome::Unknown) => documents
+            .get(&(revision + 1))
+            .is_none_or(|next| *next == current)
+            .then_some((revision + 1, current)),
         (Op::Read, CallOutcome::Read { revision, document }) => {
             (state == (revision, document)).then_some(state)
         }

@@ -46,6 +46,20 @@ fn sequential_history_is_consistent() {
 }
 
 #[test]
+fn restore_must_repeat_latest_document() {
+    let history = |restored| {
+        [
+            entry(0, 1, write(None, 1), written(1)),
+            entry(2, 3, write(None, 2), written(2)),
+            entry(4, 4, Op::Restore, CallOutcome::Unknown),
+            entry(5, 6, Op::Read, seen(3, restored)),
+        ]
+    };
+    assert_consistent(&history(2));
+    assert_inconsistent(&history(1));
+}
+
+#[test]
 fn concurrent_writes_may_apply_in_any_order() {
     assert_consistent(&[
         entry(0, 9, write(None, 1), written(2)),
@@ -207,7 +221,7 @@ fn random_history(random: &mut SeededRng) -> Vec<CallRecord> {
             _ => write(Some(random.below(3)), document),
         };
         let outcome = match (op, random.below(5)) {
-            (Op::Read, _) => seen(random.below(3), random.below(count)),
+            (Op::Read | Op::Restore, _) => seen(random.below(3), random.below(count)),
             (_, 0) => CallOutcome::Unknown,
             (Op::Write { expected: Some(_), .. }, 1) => CallOutcome::Stale { actual: random.below(3) },
             (Op::Write { expected: Some(expected), .. }, _) => written(expected + 1),

@@ -10,6 +10,8 @@ pub struct Envelope {
     pub from: String,
     #[prost(string, tag = "3")]
     pub to: String,
+    #[prost(uint64, tag = "4")]
+    pub epoch: u64,
 }
 
 /// `Peer/Propose`.
@@ -42,6 +44,8 @@ pub struct GatewayRequest {
     pub seen_index: u64,
     #[prost(message, optional, tag = "5")]
     pub config: Option<ConfigChange>,
+    #[prost(uint64, tag = "15")]
+    pub epoch: u64,
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]

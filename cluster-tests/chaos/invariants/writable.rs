@@ -1,0 +1,36 @@
+//! The config becomes writable again while one member stays down, even in a group of two, and while the
+//! members can reach each other only through the gateway.
+
+use std::time::Duration;
+
+use warren_testkit::history::CallOutcome;
+
+use super::{super::fault::Fault, Evidence, InvariantResult};
+
+/// Shorter faults may end before the group has reacted.
+const MIN_FAULT_DURATION: Duration = Duration::from_secs(20);
+/// A fault is recorded just before it takes effect, so earlier edits prove nothing.
+const INJECTION_TIME: Duration = Duration::from_millis(500);
+
+pub(super) fn check(evidence: &Evidence) -> InvariantResult {
+    let faults = evidence.ledger.entries().filter(|entry| {
+        matches!(entry.fault, Fault::Expire(_) | Fault::PeerPartition)
+            && entry.end_time() - entry.from >= MIN_FAULT_DURATION
+    });
+    let (mut delays, mut violations) = (Vec::new(), Vec::new());
+    for entry in faults {
+        let edits = evidence.history.calls.iter().filter(|call| {
+            matches!(call.outcome, CallOutcome::Written { .. })
+                && call.invoked > entry.from + INJECTION_TIME
+                && call.returned < entry.end_time()
+        });
+        match edits.map(|call| call.returned - entry.from).min() {
+            Some(delay) => delays.push(delay),
+            None => {
+                violations.push(format!("no edit succeeded during `{}` at {:.1?}", entry.fault, entry.from))
+            }
+        }
+    }
+    let summary = format!("first edit after {delays:.1?}");
+    InvariantResult::new("the config is writable without one member or the peer links", summary, violations)
+}
