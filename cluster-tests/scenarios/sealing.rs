@@ -190,6 +190,7 @@ fn propose_as_gateway(site: &mut Site, group_id: &str) -> String {
         group: group_id.to_owned(),
         known_index: u64::MAX,
         epoch: 0,
+        acknowledged: None,
         command: Some(v1::change_request::Command::Secret(set)),
     };
     let ask = request.encode_to_vec();

@@ -117,6 +117,7 @@ impl Gateway {
             group: self.group_id.clone(),
             known_index: u64::MAX,
             epoch: 0,
+            acknowledged: None,
             command: Some(command),
         };
         let request = request.encode_to_vec();

@@ -154,6 +154,20 @@ impl Control for FakeControlService {
         Ok(Response::new(v1::UpdateTrustResponse::default()))
     }
 
+    async fn export_config(
+        &self,
+        _: Request<v1::ExportConfigRequest>,
+    ) -> Result<Response<v1::ExportConfigResponse>, Status> {
+        Ok(Response::new(v1::ExportConfigResponse { config: "{}".into(), ..Default::default() }))
+    }
+
+    async fn save_checkpoint(
+        &self,
+        _: Request<v1::SaveCheckpointRequest>,
+    ) -> Result<Response<v1::SaveCheckpointResponse>, Status> {
+        Ok(Response::new(v1::SaveCheckpointResponse {}))
+    }
+
     async fn log(&self, _: Request<v1::LogRequest>) -> Result<Response<v1::LogResponse>, Status> {
         let lines = vec!["x".repeat(1 << 20); 10];
         Ok(Response::new(v1::LogResponse { lines, last: u64::MAX }))

@@ -98,6 +98,7 @@ fn change_requests() -> Vec<v1::ChangeRequest> {
         group: GROUP.into(),
         known_index: 7,
         epoch: 0,
+        acknowledged: None,
         command: Some(command),
     };
     commands.into_iter().map(request).collect()

@@ -60,6 +60,11 @@ pub(crate) fn authorize_request(
             if let GroupCommand::Secret { sealed: Some(text), .. } = &proposal.command {
                 SealedSecret::parse(text).map_err(|_| ProposalRejection::SecretNotSealed)?;
             }
+            if let GroupCommand::Restore { config } = &proposal.command
+                && config.secrets.values().any(|secret| SealedSecret::parse(&secret.value.text).is_err())
+            {
+                return Err(ProposalRejection::SecretNotSealed);
+            }
             let via_agent = (state.level >= FeatureLevel::VIA_AGENT).then_some(from);
             Ok(LeaderRequest::Propose(Proposal { via_agent, ..proposal }))
         }
@@ -79,7 +84,8 @@ fn is_gateway_command(command: &GroupCommand) -> bool {
         | GroupCommand::AdminState { .. }
         | GroupCommand::Weight { .. }
         | GroupCommand::Tier { .. }
-        | GroupCommand::Secret { .. } => true,
+        | GroupCommand::Secret { .. }
+        | GroupCommand::Restore { .. } => true,
         // Only the leader itself issues these commands.
         GroupCommand::Join { .. }
         | GroupCommand::Leave { .. }
@@ -134,7 +140,8 @@ fn check_agent_command(
         | GroupCommand::Join { .. }
         | GroupCommand::Leave { .. }
         | GroupCommand::Level { .. }
-        | GroupCommand::Secret { .. } => false,
+        | GroupCommand::Secret { .. }
+        | GroupCommand::Restore { .. } => false,
     };
     if permitted { Ok(()) } else { Err(ProposalRejection::NotPermitted(from)) }
 }

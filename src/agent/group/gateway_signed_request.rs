@@ -59,7 +59,7 @@ impl fmt::Debug for SignedRequest {
 }
 
 /// Checks that a gateway signed the request for this group, and that it is recent enough for the state
-/// machine to detect a replay.
+/// machine to detect a replay. Also checks that the leader has every change that gateways have acknowledged.
 ///
 /// A leader that has never received a gateway's keys cannot check the signature, and trusts its members.
 pub(crate) fn verify_signature_and_age(
@@ -69,7 +69,12 @@ pub(crate) fn verify_signature_and_age(
     let last = member.log.last_log_id().map_or(0, |last| last.index);
     verify_with(signed, &member.options.group.to_string(), last, |message, signature| {
         member.trust.verify_gateway_signature(message, signature).unwrap_or(true)
-    })
+    })?;
+    // A group that has gone back in time must not answer from its outdated config.
+    if !member.applied_state.borrow().state.lineage.includes(signed.request.acknowledged) {
+        return Err(ProposalRejection::RolledBack);
+    }
+    Ok(())
 }
 
 fn verify_with(
@@ -111,6 +116,7 @@ mod tests {
             group: GroupId::from_random(1).to_string(),
             known_index: seen,
             epoch: 0,
+            acknowledged: None,
             command: Some(v1::change_request::Command::Remove(remove)),
         };
         SignedRequest::decode(request.encode_to_vec().into(), Bytes::new()).unwrap()

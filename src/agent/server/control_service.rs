@@ -27,7 +27,7 @@ use warren_core::{
     group_view::GroupView,
     host_usage::HostUsage,
     id::{AgentId, Name},
-    state::ProposalResult,
+    state::{MAX_PORTABLE_CONFIG_BYTES, ProposalResult},
     status::ConditionSet,
 };
 use warren_group::{Group, ProposeError, SignedRequest, TrustUpdate};
@@ -35,6 +35,7 @@ use warren_tunnel::OpenResult;
 
 use crate::{
     config::ReloadableConfig,
+    config_checkpoint::ConfigCheckpoints,
     enrollment_client::error_chain,
     identity::AgentIdentity,
     log_buffer::LogBuffer,
@@ -58,6 +59,7 @@ const APPLY_TIMEOUT: Duration = Duration::from_millis(500);
 const MAX_LOG_LINES: u32 = 1_000;
 /// Maximum number of concurrent on-demand health checks.
 const MAX_CONCURRENT_PROBES: usize = 16;
+const NO_CHECKPOINTS: &str = "this agent does not keep config checkpoints";
 
 /// The agent state that the Control services of all tunnels share. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -74,6 +76,7 @@ pub(crate) struct ControlContext {
     prober: Option<Prober>,
     probe_permits: Arc<Semaphore>,
     log_buffer: Option<LogBuffer>,
+    checkpoints: Option<Arc<ConfigCheckpoints>>,
     conditions: watch::Receiver<ConditionSet>,
 }
 
@@ -96,6 +99,7 @@ impl ControlContext {
             prober: None,
             probe_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_PROBES)),
             log_buffer: None,
+            checkpoints: None,
             conditions: watch::channel(ConditionSet::default()).1,
         }
     }
@@ -115,13 +119,19 @@ impl ControlContext {
         Self { config, prober: Some(prober), log_buffer: Some(log_buffer), ..self }
     }
 
+    /// Enables config checkpoints.
+    pub(crate) fn with_checkpoints(self, checkpoints: Arc<ConfigCheckpoints>) -> Self {
+        Self { checkpoints: Some(checkpoints), ..self }
+    }
+
     /// Starts serving one gateway's control session. The tunnel is marked as verified when the gateway calls
     /// `Watch`, because it has then carried data in both directions.
     pub(crate) async fn serve<S>(self, session: S, verification: TunnelVerification)
     where
         S: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
     {
-        let service = ControlServer::new(ControlService { context: self, verification });
+        let service = ControlServer::new(ControlService { context: self, verification })
+            .max_decoding_message_size(MAX_PORTABLE_CONFIG_BYTES);
         // The server starts a task for each connection, and returns when there are no more connections.
         let sessions = tokio_stream::once(Ok::<_, std::io::Error>(session));
         if let Err(error) = Server::builder().add_service(service).serve_with_incoming(sessions).await {
@@ -156,6 +166,8 @@ impl ControlContext {
         snapshots: mpsc::Sender<Result<v1::GroupSnapshot, Status>>,
     ) {
         let (mut views, mut sent) = (self.group.watch_view(), convert::ConfigDeltaEncoder::default());
+        let mut saved =
+            self.checkpoints.as_ref().map_or_else(|| watch::channel(None).1, |all| all.watch_saved());
         let mut heartbeat = interval_at(tokio::time::Instant::now() + HEARTBEAT_INTERVAL, HEARTBEAT_INTERVAL);
         loop {
             // Reserve capacity first, so that a slow gateway gets the latest view rather than a backlog.
@@ -164,7 +176,10 @@ impl ControlContext {
             self.probe_progress.mark_unchanged();
             self.config.mark_unchanged();
             self.conditions.mark_unchanged();
-            let snapshot = convert::snapshot_to_proto(&view, self.self_report());
+            let mut snapshot = convert::snapshot_to_proto(&view, self.self_report());
+            if let Some(checkpoints) = &self.checkpoints {
+                checkpoints.add_to_snapshot(&view.state, &mut snapshot);
+            }
             permit.send(Ok(if request.accept_deltas { sent.encode_delta(snapshot) } else { snapshot }));
             drop(view);
             // Send the first change immediately, and coalesce the ones that follow closely.
@@ -177,6 +192,7 @@ impl ControlContext {
                 Ok(()) = self.probe_progress.changed() => sleep_until(next).await,
                 Ok(()) = self.config.changed() => sleep_until(next).await,
                 Ok(()) = self.conditions.changed() => sleep_until(next).await,
+                Ok(()) = saved.changed() => {}
                 _ = heartbeat.tick() => {}
                 () = snapshots.closed() => return,
             }
@@ -249,6 +265,27 @@ impl Control for ControlService {
         let updated = self.context.group.update_trust(&parse_trust_update(request.get_ref())).await;
         updated.map_err(|error| Status::unavailable(error.to_string()))?;
         Ok(Response::new(v1::UpdateTrustResponse {}))
+    }
+
+    async fn export_config(
+        &self,
+        request: Request<v1::ExportConfigRequest>,
+    ) -> Result<Response<v1::ExportConfigResponse>, Status> {
+        let checkpoints =
+            self.context.checkpoints.clone().ok_or_else(|| Status::unimplemented(NO_CHECKPOINTS))?;
+        let export = checkpoints.export(&request.get_ref().config_digest).await;
+        export.map(Response::new).map_err(|error| Status::failed_precondition(error_chain(&error)))
+    }
+
+    async fn save_checkpoint(
+        &self,
+        request: Request<v1::SaveCheckpointRequest>,
+    ) -> Result<Response<v1::SaveCheckpointResponse>, Status> {
+        let checkpoints =
+            self.context.checkpoints.clone().ok_or_else(|| Status::unimplemented(NO_CHECKPOINTS))?;
+        let saved = checkpoints.save(request.into_inner()).await;
+        saved.map_err(|error| Status::failed_precondition(error_chain(&error)))?;
+        Ok(Response::new(v1::SaveCheckpointResponse {}))
     }
 
     async fn log(&self, request: Request<v1::LogRequest>) -> Result<Response<v1::LogResponse>, Status> {

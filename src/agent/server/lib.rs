@@ -26,6 +26,7 @@ mod agent;
 mod applications;
 mod cert_renewal;
 pub mod config;
+mod config_checkpoint;
 mod control_service;
 mod disk_monitor;
 pub mod doctor;

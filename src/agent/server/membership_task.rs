@@ -55,6 +55,8 @@ pub(crate) struct MembershipTask {
 struct Discovery {
     bootstrap: bool,
     peers: Vec<(AgentId, String)>,
+    /// IDs of the other agents that have had the group's log.
+    log_holders: Vec<String>,
 }
 
 /// An attempt to join the group or to advertise this agent's address failed.
@@ -67,10 +69,11 @@ enum MembershipError {
     #[error("no other agent in the group has advertised its address yet")]
     NoPeers,
     #[error(
-        "{error}; if the other agents ({peers}) are permanently gone, revoke them so that this agent can \
-         bootstrap the group again with the same config"
+        "{error}; the group's log is on {}; if all of those agents are permanently gone, run `warren agents \
+         revoke ID` for each, and the gateway restores the config on the new agents",
+        log_holders.join(", ")
     )]
-    FirstJoin { error: JoinError, peers: String },
+    FirstJoin { error: JoinError, log_holders: Vec<String> },
 }
 
 impl MembershipTask {
@@ -142,10 +145,11 @@ impl MembershipTask {
             if discovery.peers.is_empty() {
                 return Err(MembershipError::NoPeers);
             }
-            let others: Vec<_> = discovery.peers.iter().map(|(id, _)| id.to_string()).collect();
             let join_result = self.group.join(&discovery.peers, JOIN_TIMEOUT).await;
-            return join_result
-                .map_err(|error| MembershipError::FirstJoin { error, peers: others.join(", ") });
+            return join_result.map_err(|error| match discovery.log_holders {
+                log_holders if log_holders.is_empty() => error.into(),
+                log_holders => MembershipError::FirstJoin { error, log_holders },
+            });
         }
         let view = current_view(&self.group);
         if self.is_member_record_current(&view) {
@@ -262,7 +266,11 @@ pub(crate) fn is_member(view: &GroupView) -> bool {
 /// Parses a discovery response, skipping this agent and peers with malformed IDs.
 fn parse_discovery(response: v1::DiscoverResponse, me: AgentId) -> Discovery {
     let peers = response.peers.into_iter().filter_map(|peer| Some((peer.id.parse().ok()?, peer.address)));
-    Discovery { bootstrap: response.bootstrap, peers: peers.filter(|(id, _)| *id != me).collect() }
+    Discovery {
+        bootstrap: response.bootstrap,
+        peers: peers.filter(|(id, _)| *id != me).collect(),
+        log_holders: response.log_holders,
+    }
 }
 
 /// Returns the command that saves the quick-start resource, or `None` if the group's config is up to date.
@@ -325,7 +333,15 @@ mod tests {
         let peer = |id: String| v1::discover_response::Peer { id, address: "10.0.0.2:7400".into() };
         let other = AgentId::from_random(2);
         let peers = vec![peer(me.to_string()), peer("??".into()), peer(other.to_string())];
-        let parsed = parse_discovery(v1::DiscoverResponse { bootstrap: false, peers }, me);
-        assert_eq!(parsed, Discovery { bootstrap: false, peers: vec![(other, "10.0.0.2:7400".into())] });
+        let parsed =
+            parse_discovery(v1::DiscoverResponse { bootstrap: false, peers, ..Default::default() }, me);
+        assert_eq!(
+            parsed,
+            Discovery {
+                bootstrap: false,
+                peers: vec![(other, "10.0.0.2:7400".into())],
+                log_holders: Vec::new()
+            }
+        );
     }
 }

@@ -10,13 +10,14 @@ use warren_core::{
     epoch_grant::MalformedGrant,
     group_view::MembershipRole,
     id::{AgentId, IdError, NameError},
-    state::{HealthRecord, HealthState, HistoryEntry, MemberAdminState, RequestIdError},
+    state::{HealthRecord, HealthState, HistoryEntry, MemberAdminState, PortableConfigError, RequestIdError},
 };
 
 use crate::{time, v1};
 
 mod change_request_decoder;
 mod conditions;
+mod config_checkpoint;
 mod config_delta;
 mod group_view_snapshot;
 mod raft_report;
@@ -26,6 +27,7 @@ mod usage;
 
 pub use change_request_decoder::{GroupChangeRequest, GroupOperation, decode_change_request};
 pub use conditions::{reported_conditions_from_proto, reported_conditions_to_proto};
+pub use config_checkpoint::{ConfigReport, DecodedCheckpoint, config_version_to_proto};
 pub use config_delta::{ConfigDeltaDecoder, ConfigDeltaEncoder};
 pub use group_view_snapshot::{
     MAX_MEMBERS, Snapshot, SnapshotMember, SnapshotResource, persistent_snapshot, snapshot_from_proto,
@@ -65,6 +67,8 @@ pub enum ConvertError {
     Config(#[from] ConfigError),
     #[error(transparent)]
     Grant(#[from] MalformedGrant),
+    #[error(transparent)]
+    PortableConfig(#[from] PortableConfigError),
     #[error("invalid weight {0}: must be between 1 and 1000")]
     Weight(u32),
     #[error("invalid tier {0}: must be between 0 and 9")]

@@ -968,6 +968,15 @@ pub struct GroupSnapshot {
     /// The state of the agent's Raft log.
     #[prost(message, optional, tag = "17")]
     pub raft: ::core::option::Option<RaftReport>,
+    /// The latest changes that the agent's config includes.
+    #[prost(message, optional, tag = "18")]
+    pub lineage: ::core::option::Option<ConfigLineage>,
+    /// SHA-256 digest of the config that `ExportConfig` returns. Empty if not reported.
+    #[prost(bytes = "bytes", tag = "19")]
+    pub config_digest: ::prost::bytes::Bytes,
+    /// The checkpoint that the agent has saved. Absent if it has none.
+    #[prost(message, optional, tag = "20")]
+    pub checkpoint: ::core::option::Option<SignedCheckpoint>,
 }
 /// What a member reports about its Raft log, including entries that are not committed.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1150,7 +1159,10 @@ pub struct ChangeRequest {
     /// `wrong_epoch`.
     #[prost(uint64, tag = "15")]
     pub epoch: u64,
-    #[prost(oneof = "change_request::Command", tags = "5, 6, 7, 8, 9, 10")]
+    /// The latest change that a gateway has acknowledged. A leader that lacks it rejects the request.
+    #[prost(message, optional, tag = "13")]
+    pub acknowledged: ::core::option::Option<ConfigVersion>,
+    #[prost(oneof = "change_request::Command", tags = "5, 6, 7, 8, 9, 10, 12")]
     pub command: ::core::option::Option<change_request::Command>,
 }
 /// Nested message and enum types in `ChangeRequest`.
@@ -1170,6 +1182,9 @@ pub mod change_request {
         Tier(super::SetTier),
         #[prost(message, tag = "10")]
         Secret(super::SetSecret),
+        /// Brings back changes that the group has lost. The value is a config as `ExportConfig` returns it.
+        #[prost(bytes, tag = "12")]
+        Restore(::prost::bytes::Bytes),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1356,6 +1371,87 @@ pub struct ProbeResponse {
     #[prost(uint64, tag = "3")]
     pub duration_us: u64,
 }
+/// Identifies one change to a group's config, secrets or member settings.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ConfigVersion {
+    /// Greater than the number of every change that came before.
+    #[prost(uint64, tag = "1")]
+    pub number: u64,
+    /// Tells changes with the same number apart.
+    #[prost(fixed64, tag = "2")]
+    pub stamp: u64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ConfigLineage {
+    /// Versions up to this number are no longer listed, and are assumed to be included.
+    #[prost(uint64, tag = "1")]
+    pub forgotten: u64,
+    /// Oldest first, at most 32.
+    #[prost(message, repeated, tag = "2")]
+    pub versions: ::prost::alloc::vec::Vec<ConfigVersion>,
+}
+/// A gateway's statement that a majority of a group's voters has agreed on a config.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Checkpoint {
+    /// Group ID.
+    #[prost(string, tag = "1")]
+    pub group: ::prost::alloc::string::String,
+    /// Milliseconds since the Unix epoch.
+    #[prost(uint64, tag = "2")]
+    pub issued_at_ms: u64,
+    #[prost(uint64, tag = "3")]
+    pub revision: u64,
+    #[prost(message, optional, tag = "4")]
+    pub lineage: ::core::option::Option<ConfigLineage>,
+    /// The epoch, the applied log index and the agent IDs of the voters that agreed.
+    #[prost(uint64, tag = "5")]
+    pub epoch: u64,
+    #[prost(uint64, tag = "6")]
+    pub applied: u64,
+    #[prost(string, repeated, tag = "7")]
+    pub voters: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// SHA-256 digests of the config and of the listen addresses.
+    #[prost(bytes = "bytes", tag = "8")]
+    pub config_digest: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "9")]
+    pub listeners_digest: ::prost::bytes::Bytes,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SignedCheckpoint {
+    /// A serialized `Checkpoint`.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub checkpoint: ::prost::bytes::Bytes,
+    /// The gateway's signature of `checkpoint` (64 bytes).
+    #[prost(bytes = "bytes", tag = "2")]
+    pub signature: ::prost::bytes::Bytes,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ExportConfigRequest {
+    /// Digest of one of the last few configs that the agent has reported. Empty to get its saved checkpoint.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub config_digest: ::prost::bytes::Bytes,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ExportConfigResponse {
+    /// The config, sealed secrets and member settings, as JSON.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub config: ::prost::bytes::Bytes,
+    /// The remaining fields are set only for a saved checkpoint.
+    #[prost(message, optional, tag = "2")]
+    pub checkpoint: ::core::option::Option<SignedCheckpoint>,
+    /// The listen addresses of the group's resources. Agents do not interpret them.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub listeners: ::prost::bytes::Bytes,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SaveCheckpointRequest {
+    #[prost(message, optional, tag = "1")]
+    pub checkpoint: ::core::option::Option<SignedCheckpoint>,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub listeners: ::prost::bytes::Bytes,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SaveCheckpointResponse {}
 /// Generated client implementations.
 pub mod control_client {
     #![allow(
@@ -1581,6 +1677,56 @@ pub mod control_client {
             req.extensions_mut().insert(GrpcMethod::new("warren.v1.Control", "Log"));
             self.inner.unary(req, path, codec).await
         }
+        /// Returns a config with its sealed secrets and member settings: a recent one, or that of the agent's checkpoint.
+        pub async fn export_config(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ExportConfigRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ExportConfigResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/warren.v1.Control/ExportConfig",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("warren.v1.Control", "ExportConfig"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Saves a checkpoint with its config, outside the Raft log. Fails unless the agent has recently reported that config.
+        pub async fn save_checkpoint(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SaveCheckpointRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SaveCheckpointResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/warren.v1.Control/SaveCheckpoint",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("warren.v1.Control", "SaveCheckpoint"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -1636,6 +1782,22 @@ pub mod control_server {
             &self,
             request: tonic::Request<super::LogRequest>,
         ) -> std::result::Result<tonic::Response<super::LogResponse>, tonic::Status>;
+        /// Returns a config with its sealed secrets and member settings: a recent one, or that of the agent's checkpoint.
+        async fn export_config(
+            &self,
+            request: tonic::Request<super::ExportConfigRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ExportConfigResponse>,
+            tonic::Status,
+        >;
+        /// Saves a checkpoint with its config, outside the Raft log. Fails unless the agent has recently reported that config.
+        async fn save_checkpoint(
+            &self,
+            request: tonic::Request<super::SaveCheckpointRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SaveCheckpointResponse>,
+            tonic::Status,
+        >;
     }
     #[derive(Debug)]
     pub struct ControlServer<T> {
@@ -1961,6 +2123,96 @@ pub mod control_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = LogSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/warren.v1.Control/ExportConfig" => {
+                    #[allow(non_camel_case_types)]
+                    struct ExportConfigSvc<T: Control>(pub Arc<T>);
+                    impl<
+                        T: Control,
+                    > tonic::server::UnaryService<super::ExportConfigRequest>
+                    for ExportConfigSvc<T> {
+                        type Response = super::ExportConfigResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ExportConfigRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Control>::export_config(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ExportConfigSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/warren.v1.Control/SaveCheckpoint" => {
+                    #[allow(non_camel_case_types)]
+                    struct SaveCheckpointSvc<T: Control>(pub Arc<T>);
+                    impl<
+                        T: Control,
+                    > tonic::server::UnaryService<super::SaveCheckpointRequest>
+                    for SaveCheckpointSvc<T> {
+                        type Response = super::SaveCheckpointResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SaveCheckpointRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Control>::save_checkpoint(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SaveCheckpointSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -3044,6 +3296,13 @@ pub struct DiscoverResponse {
     /// Other agents in the group that have registered a peer address.
     #[prost(message, repeated, tag = "2")]
     pub peers: ::prost::alloc::vec::Vec<discover_response::Peer>,
+    /// The epoch in which to bootstrap the group. It is above that of every earlier log of the group. 0 for a new
+    /// group.
+    #[prost(uint64, tag = "10")]
+    pub epoch: u64,
+    /// IDs of the other agents that have held the group's log and are not revoked. Set only for an agent without a log.
+    #[prost(string, repeated, tag = "11")]
+    pub log_holders: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// Nested message and enum types in `DiscoverResponse`.
 pub mod discover_response {

@@ -7,6 +7,7 @@ pub mod arbiter;
 pub mod backoff;
 pub mod balance;
 pub mod config;
+pub mod config_checkpoint;
 pub mod config_dump;
 pub mod config_reader;
 pub mod destination;

@@ -17,13 +17,19 @@ use crate::{
 
 mod apply;
 mod feature_level;
+mod lineage;
 mod proposal;
+mod restore;
 mod stored_secret;
 
 pub use feature_level::{FeatureLevel, FeatureLevelError};
+pub use lineage::{ConfigLineage, ConfigVersion, MAX_REPORTED_VERSIONS};
 pub use proposal::{
     AppliedProposal, ConfigEdit, GroupCommand, HealthChange, Proposal, ProposalRejection, ProposalResult,
     RequestId, RequestIdError,
+};
+pub use restore::{
+    MAX_PORTABLE_CONFIG_BYTES, MemberSettings, PortableConfig, PortableConfigError, Versioned,
 };
 pub use stored_secret::{MAX_SECRETS, StoredSecret};
 
@@ -68,9 +74,14 @@ pub struct GroupState {
     /// The latest [`MAX_HISTORY_ENTRIES`] revisions, oldest first. Entries are shared, to make cloning the
     /// state cheap.
     pub history: VecDeque<Arc<HistoryEntry>>,
-    /// Sealed secrets. Only their metadata is sent to gateways.
+    /// Sealed secrets. Gateways keep them in config checkpoints, but cannot decrypt them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub secrets: BTreeMap<Name, Arc<StoredSecret>>,
+    /// The latest changes to the config, the secrets and the member settings.
+    #[serde(default)]
+    pub lineage: ConfigLineage,
+    #[serde(default)]
+    entry_versions: restore::EntryVersions,
     /// The results of the latest [`MAX_CACHED_RESULTS`] requests, oldest first.
     requests: VecDeque<(RequestId, ProposalResult)>,
 }

@@ -46,10 +46,10 @@ use crate::{
     context::AdminContext,
     error::Problem,
     grpc::RpcResult,
-    reconcilers::rebootstrap,
 };
 
 mod audit_dedup;
+mod rebootstrap;
 
 use audit_dedup::AuditDeduplicator;
 
@@ -204,15 +204,15 @@ impl EnrollmentService {
                 self.store.agents().rename(agent.id, &name).await?;
             }
         }
-        let bootstrap = if request.has_log {
+        let first_join = if request.has_log {
             // This also covers a group that was bootstrapped on site without a gateway. No other agent may
             // bootstrap it again.
             self.store.bootstrap().mark_bootstrapped(agent.group, agent.id).await?;
-            false
+            rebootstrap::FirstJoin::default()
         } else {
-            self.store.bootstrap().claim(agent.group, agent.id).await?
-                || rebootstrap::try_rebootstrap(&self.store, &agent).await?
+            rebootstrap::plan_first_join(&self.registry, &self.store, &agent).await?
         };
+        let bootstrap = first_join.bootstrap_epoch.is_some();
         if self.registry.electorate(agent.group).voters.is_empty() {
             // Refresh now, so that the first agent's reports are accepted before the next poll of the store.
             view_store::load_into_registry(&self.registry, &self.store).await?;
@@ -234,7 +234,12 @@ impl EnrollmentService {
                 other.id != agent.id && other.revoked_s.is_none() && !other.peer_address.is_empty()
             });
         let peers = other_agents.map(|other| Peer { id: other.id.to_string(), address: other.peer_address });
-        Ok(DiscoverResponse { bootstrap, peers: peers.collect() })
+        Ok(DiscoverResponse {
+            bootstrap,
+            peers: peers.collect(),
+            epoch: first_join.bootstrap_epoch.unwrap_or_default(),
+            log_holders: first_join.log_holders.iter().map(ToString::to_string).collect(),
+        })
     }
 
     /// Revokes the calling agent at its own request. A background task then removes it from its group.

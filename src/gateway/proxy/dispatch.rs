@@ -433,7 +433,7 @@ impl DispatcherInner {
                     }
                 },
             };
-            let ChosenAgent { plan, lease, name, revision } = match route {
+            let ChosenAgent { plan, lease, name, revision, min_revision } = match route {
                 SelectedRoute::Agent(chosen) => chosen,
                 SelectedRoute::Forwarded(ForwardedSession { session, gateway, permit }) => {
                     recorder.record_forwarded(gateway, session.meter());
@@ -448,7 +448,7 @@ impl DispatcherInner {
             recorder.record_attempt_started(agent, name);
             let request = OpenRequest {
                 deadline: options.open_timeout,
-                min_revision: revision,
+                min_revision,
                 trace: recorder.trace(),
                 caller: from.to_string(),
                 caller_name: recorder.caller_name(),

@@ -270,6 +270,7 @@ impl Ingress {
     /// Fails if the store cannot be read.
     pub async fn sync_from_store(&self) -> Result<bool, StoreError> {
         let stored = self.inner.store.listeners().list().await?;
+        self.inner.registry.set_all_listeners(&stored);
         Ok(self.inner.apply_stored_listeners(stored))
     }
 

@@ -13,6 +13,7 @@
 
 pub mod agent_control_client;
 pub mod callers;
+pub mod checkpoint_store;
 pub mod client_info;
 pub mod clone_detection;
 pub mod dispatch;

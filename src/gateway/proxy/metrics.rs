@@ -48,11 +48,27 @@ pub const CLONED_AGENTS: &str = "warren_gateway_cloned_agents";
 pub const UNAVAILABLE_LISTENERS: &str = "warren_gateway_unavailable_listeners";
 /// The group's config revision.
 pub const CONFIG_REVISION: &str = "warren_gateway_config_revision";
+/// Configs that were restored from a checkpoint.
+pub const CONFIG_RESTORES_TOTAL: &str = "warren_gateway_config_restores_total";
+/// Failures to save, send or restore a config checkpoint.
+pub const CHECKPOINT_FAILURES_TOTAL: &str = "warren_gateway_checkpoint_failures_total";
 /// Expiration time of the CA and gateway certificates.
 pub const CERTIFICATE_EXPIRY: &str = "warren_gateway_certificate_expiry_timestamp_seconds";
 
 /// All metrics of this crate.
 pub const CATALOG: &[MetricInfo] = &[
+    metric(
+        CONFIG_RESTORES_TOTAL,
+        Counter,
+        &["target"],
+        "Number of times that a lost config was restored from a checkpoint, by what had lost it (group or store).",
+    ),
+    metric(
+        CHECKPOINT_FAILURES_TOTAL,
+        Counter,
+        &["operation"],
+        "Number of failed attempts to save a config checkpoint in the store, send it to an agent or restore from it (save, send or restore).",
+    ),
     metric(
         UNAVAILABLE_LISTENERS,
         Gauge,
@@ -300,4 +316,14 @@ const fn metric(
     help: &'static str,
 ) -> MetricInfo {
     MetricInfo { name, kind, labels, help }
+}
+
+/// Counts a config that was restored to `target`: `group` or `store`.
+pub fn count_config_restore(target: &'static str) {
+    counter!(CONFIG_RESTORES_TOTAL, "target" => target).increment(1);
+}
+
+/// Counts a failed checkpoint `operation`: `save`, `send` or `restore`.
+pub fn count_checkpoint_failure(operation: &'static str) {
+    counter!(CHECKPOINT_FAILURES_TOTAL, "operation" => operation).increment(1);
 }

@@ -30,6 +30,7 @@ use warren_tunnel::{CloseReason, Hello, ResetReason, TunnelHandle};
 
 use crate::sessions::{SessionAttempt, SessionRecord};
 
+mod checkpoints;
 mod conditions;
 mod drill;
 mod exit_detection;
@@ -44,6 +45,8 @@ mod state_copies;
 mod tests;
 mod tunnel;
 
+pub use checkpoints::CheckpointStatus;
+pub(crate) use checkpoints::{decode_listeners, encode_listeners};
 pub use conditions::{ConditionSubject, ConditionsBySubject};
 pub use drill::DrillMode;
 pub(crate) use exit_detection::AgentLiveness;
@@ -72,8 +75,6 @@ struct RegistryInner {
     /// Incremented whenever any group changes.
     changed: watch::Sender<u64>,
     signer: OnceLock<Arc<TokenKey>>,
-    /// Groups that were bootstrapped again and are waiting for their config to be restored.
-    rebootstrapping: RwLock<BTreeSet<GroupId>>,
 }
 
 impl Registry {
@@ -81,16 +82,6 @@ impl Registry {
     pub fn set_signing_key(&self, key: Arc<TokenKey>) {
         // All gateways that share a store use the same key.
         let _ = self.inner.signer.set(key);
-    }
-
-    /// Sets the groups that are being bootstrapped again. They keep their ports while their resources are
-    /// missing.
-    pub fn set_rebootstrapping(&self, rebootstrapping: BTreeSet<GroupId>) {
-        *self.inner.rebootstrapping.write() = rebootstrapping;
-    }
-
-    pub(crate) fn is_rebootstrapping(&self, group: GroupId) -> bool {
-        self.inner.rebootstrapping.read().contains(&group)
     }
 
     /// Returns the Ed25519 public key that verifies gateways' change requests.

@@ -11,7 +11,7 @@ use tracing::{info, warn};
 use warren_store::{Revocation, Store, StoreError};
 use warren_tunnel::CloseReason;
 
-use crate::{ingress::Ingress, registry::Registry, view_store};
+use crate::{checkpoint_store, ingress::Ingress, registry::Registry, view_store};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -89,6 +89,7 @@ impl StoreSync {
             self.apply_revocations().await?;
             self.sync_groups().await?;
         }
+        checkpoint_store::load_into_registry(&self.registry, &self.store).await?;
         view_store::load_into_registry(&self.registry, &self.store).await?;
         let synced = only_snapshots_changed || self.ingress.sync_from_store().await?;
         (self.change_counter, self.counter_without_snapshots) =

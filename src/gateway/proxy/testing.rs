@@ -114,6 +114,7 @@ pub fn snapshot(member: u64, members: &[u64], resources: &[&str]) -> Snapshot {
     };
     Snapshot {
         secrets: Vec::new(),
+        config: Arc::default(),
         member: test_agent_id(member),
         revision: 1,
         leader: Some(test_agent_id(members[0])),

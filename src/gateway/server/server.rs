@@ -27,7 +27,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use warren_admin::{
     AdminContext,
-    reconcilers::{rebootstrap, remove_revoked::RevokedMemberRemover, unaudited_changes},
+    reconcilers::{remove_revoked::RevokedMemberRemover, restore_config, unaudited_changes},
 };
 use warren_alerting::Receivers;
 use warren_core::{id::GatewayId, trace::Tracer};
@@ -281,7 +281,7 @@ impl Gateway {
             tokio::spawn(view_store::save_on_change(registry.clone(), store.clone())),
             tokio::spawn(unaudited_changes::run(registry.clone(), store.clone())),
             tokio::spawn(RevokedMemberRemover::new(registry.clone(), store.clone()).run()),
-            tokio::spawn(rebootstrap::run(registry.clone(), store.clone())),
+            tokio::spawn(restore_config::run(registry.clone(), store.clone())),
             tokio::spawn(warren_store::audit_writer::enforce_retention(
                 store.clone(),
                 config.audit_retention,

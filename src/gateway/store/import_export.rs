@@ -80,7 +80,7 @@ const fn auto_increment_table(
     TableSchema { name, order: "number", columns, has_sequence: true }
 }
 
-static TABLES: [TableSchema; 12] = [
+static TABLES: [TableSchema; 13] = [
     table("settings", "key", &[("key", Text), ("value", Text)]),
     table("customers", "id", &[("id", Text), ("name", Text), ("created_s", Number), ("deleted_s", Number)]),
     table(
@@ -143,6 +143,17 @@ static TABLES: [TableSchema; 12] = [
         ],
     ),
     auto_increment_table("revocations", &[("number", Number), ("agent", Text), ("at_s", Number)]),
+    table(
+        "group_checkpoints",
+        "group_id",
+        &[
+            ("group_id", Text),
+            ("issued_at_ms", Number),
+            ("signed", Bytes),
+            ("config", Bytes),
+            ("listeners", Bytes),
+        ],
+    ),
     table(
         "group_snapshots",
         "group_id",

@@ -2,7 +2,7 @@
 //!
 //! It holds customers, groups, enrolled agents, registration tokens, users, callers, the audit log and the
 //! port of each resource. A site's own state (resources, admin states, health) lives in its group's Raft log,
-//! of which the store only caches the latest snapshot.
+//! of which the store keeps the latest snapshot and a checkpoint to restore from.
 //!
 //! Several gateways may share one PostgreSQL store. Everything that may happen only once, such as using a
 //! token or bootstrapping a group, is therefore decided by a single statement.

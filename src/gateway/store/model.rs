@@ -256,6 +256,19 @@ pub struct ListenerRecord {
     pub address: ListenerAddress,
 }
 
+/// A group's latest acknowledged config.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CheckpointRecord {
+    pub group: GroupId,
+    pub issued_at_ms: u64,
+    /// An encoded `warren.v1.SignedCheckpoint`.
+    pub signed: Vec<u8>,
+    /// The encoded config, sealed secrets and member settings.
+    pub config: Vec<u8>,
+    /// The encoded listen addresses of the group's resources.
+    pub listeners: Vec<u8>,
+}
+
 /// A listen address that all gateways share: `IP:PORT`, or `:PORT` for each gateway's default listen host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ListenerAddress {

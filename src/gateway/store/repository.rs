@@ -11,6 +11,7 @@ pub mod audit_log;
 pub mod bootstrap;
 pub mod callers;
 pub mod changes;
+pub mod config_checkpoints;
 pub mod customers;
 mod enrollment;
 pub mod gateways;
@@ -57,6 +58,11 @@ impl Store {
     /// Registration tokens.
     pub fn tokens(&self) -> registration_tokens::TokenRepository<'_> {
         registration_tokens::TokenRepository { db: &self.database }
+    }
+
+    /// The latest acknowledged config of each group.
+    pub fn checkpoints(&self) -> config_checkpoints::CheckpointRepository<'_> {
+        config_checkpoints::CheckpointRepository { db: &self.database }
     }
 
     /// The listen address of each resource, so that all gateways bind the same port, also after a restart.

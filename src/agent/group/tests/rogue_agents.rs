@@ -199,6 +199,7 @@ async fn forged_gateway_requests_are_rejected() {
             group: group.to_string(),
             known_index: 0,
             epoch: 0,
+            acknowledged: None,
             command: Some(v1::change_request::Command::Weight(set)),
         };
         let ask = ask.encode_to_vec();

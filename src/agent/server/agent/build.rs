@@ -26,6 +26,7 @@ use crate::{
     applications::ApplicationClient,
     cert_renewal::{Reenrollment, RenewalTask},
     config::{AgentConfig, RegistrationToken, ReloadableConfig},
+    config_checkpoint::ConfigCheckpoints,
     control_service::ControlContext,
     disk_monitor::DiskMonitor,
     enroll::{self, EnrollError},
@@ -114,6 +115,7 @@ pub(super) async fn build(
     let (live, _) = watch::channel(Arc::new(config.reloadable.clone()));
     let egress = EgressPolicy::new(live.subscribe());
     let group = open_group(&config, &info, &identity, egress.clone()).await?;
+    let (checkpoints, _) = ConfigCheckpoints::open(&config.data_dir, info.id);
     let listeners = config.metrics_bound.into_iter().chain([peer_bound]);
     let targets = TargetDialer::new(group.watch_view(), egress).with_listeners(listeners);
     let limits = SessionLimits { sessions: config.max_sessions, pending_dials: config.max_pending_dials };
@@ -173,6 +175,7 @@ pub(super) async fn build(
             probe_channels.progress,
         )
         .with_conditions(conditions.subscribe())
+        .with_checkpoints(checkpoints)
         .with_diagnostics(live.subscribe(), health_checker.prober(), log_buffer),
         bundles: Bundles::new(TunnelRole::Agent, tunnel_config, Budget::default()),
         boot_id: data_dir.next_boot_id(SystemTime::now(), rand::random())?,

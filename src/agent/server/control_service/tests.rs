@@ -53,6 +53,7 @@ fn put_resource_request(request: u128, expected: Option<u64>) -> v1::ProposeRequ
         group: GroupId::from_random(1).to_string(),
         known_index: 0,
         epoch: 0,
+        acknowledged: None,
         command: Some(change_request::Command::Config(change)),
     };
     v1::ProposeRequest {

@@ -1,13 +1,16 @@
 //! Decodes the change requests that a gateway sends to a group.
 
+use std::sync::Arc;
+
 use prost::Message;
 use warren_core::{
     id::{AgentId, GroupId},
-    state::{ConfigEdit, GroupCommand, MAX_TIER, MAX_WEIGHT, RequestId},
+    state::{ConfigEdit, ConfigVersion, GroupCommand, MAX_TIER, MAX_WEIGHT, PortableConfig, RequestId},
 };
 
 use super::{
-    ConvertError, admin_state_from_proto, parse_config_document, parse_optional_agent_id, read_resource,
+    ConvertError, admin_state_from_proto, config_checkpoint::config_version_from_proto,
+    parse_config_document, parse_optional_agent_id, read_resource,
 };
 use crate::v1;
 
@@ -21,6 +24,8 @@ pub struct GroupChangeRequest {
     pub known_index: u64,
     /// The epoch that the request is meant for, or 0 if the gateway knew of none.
     pub epoch: u64,
+    /// The latest change that a gateway has acknowledged.
+    pub acknowledged: ConfigVersion,
     pub command: GroupOperation,
 }
 
@@ -64,6 +69,9 @@ pub fn decode_change_request(bytes: &[u8]) -> Result<GroupChangeRequest, Convert
             name: set.name.parse()?,
             sealed: Some(set.sealed.clone()).filter(|sealed| !sealed.is_empty()),
         }),
+        Wire::Restore(config) => GroupOperation::Command(GroupCommand::Restore {
+            config: Arc::new(PortableConfig::from_bytes(config)?),
+        }),
         Wire::Remove(remove) => GroupOperation::RemoveMember(parse_agent_id(&remove.member)?),
     };
     Ok(GroupChangeRequest {
@@ -72,6 +80,7 @@ pub fn decode_change_request(bytes: &[u8]) -> Result<GroupChangeRequest, Convert
         group: request.group.parse()?,
         known_index: request.known_index,
         epoch: request.epoch,
+        acknowledged: request.acknowledged.map(config_version_from_proto).unwrap_or_default(),
         command,
     })
 }
@@ -106,6 +115,7 @@ mod tests {
             group: GroupId::from_random(1).to_string(),
             known_index: 7,
             epoch: 0,
+            acknowledged: None,
             command,
         };
         decode_change_request(&request.encode_to_vec())

@@ -15,7 +15,9 @@ use warren_core::{
 };
 
 use super::{
-    self as convert, ConfigDeltaDecoder, ConvertError, admin_state_from_proto, admin_state_to_proto,
+    self as convert, ConfigDeltaDecoder, ConfigReport, ConvertError, admin_state_from_proto,
+    admin_state_to_proto,
+    config_checkpoint::lineage_to_proto,
     health_from_proto, health_to_proto, parse_optional_agent_id, raft_report_from_proto,
     raft_report_to_proto, role_from_proto, role_to_proto,
     secret_metadata::{is_policy_within_limits, secret_info_to_proto},
@@ -67,6 +69,7 @@ pub struct Snapshot {
     /// The peers whose processes have exited, according to the agent.
     pub exited_peers: BTreeSet<AgentId>,
     pub secrets: Vec<v1::SecretInfo>,
+    pub config: Arc<ConfigReport>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -149,6 +152,10 @@ pub fn snapshot_to_proto(view: &GroupView, own: v1::SelfReport) -> v1::GroupSnap
             exited_peers: view.exited_peers.iter().map(ToString::to_string).collect(),
         }),
         secrets: state.secrets.iter().map(|(name, sealed)| secret_info_to_proto(name, sealed)).collect(),
+        lineage: Some(lineage_to_proto(&state.lineage)),
+        // The agent's control service fills these in.
+        config_digest: Default::default(),
+        checkpoint: None,
         delta: None,
     }
 }
@@ -177,6 +184,8 @@ pub fn persistent_snapshot(view: &Snapshot) -> v1::GroupSnapshot {
         resources: resources.collect(),
         members: members.collect(),
         document: view.document.to_string(),
+        lineage: Some(lineage_to_proto(&view.config.lineage)),
+        config_digest: view.config.digest.map(Vec::from).unwrap_or_default().into(),
         ..Default::default()
     }
 }
@@ -256,6 +265,7 @@ pub(super) fn decode_with_config(
         members,
         resource_health,
         document,
+        config: Arc::new(ConfigReport::from_snapshot(snapshot)?),
         usage: usage_from_proto(&self_report)?,
         self_report,
         reachable_peers: reachable.transpose()?,

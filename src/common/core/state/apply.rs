@@ -47,18 +47,21 @@ impl GroupState {
                     self.check_not_last_member(*member)?;
                 }
                 self.member_mut(*member)?.admin_state = *admin_state;
+                self.record_member_version(*member, proposal.request);
             }
             GroupCommand::Weight { member, weight } => {
                 if !(1..=MAX_WEIGHT).contains(weight) {
                     return Err(ProposalRejection::Weight(*weight));
                 }
                 self.member_mut(*member)?.weight = *weight;
+                self.record_member_version(*member, proposal.request);
             }
             GroupCommand::Tier { member, tier } => {
                 if *tier > MAX_TIER {
                     return Err(ProposalRejection::Tier(*tier));
                 }
                 self.member_mut(*member)?.tier = *tier;
+                self.record_member_version(*member, proposal.request);
             }
             GroupCommand::Join { member, .. } if self.departed.contains(member) => {
                 return Err(ProposalRejection::Departed(*member));
@@ -76,13 +79,21 @@ impl GroupState {
                 let existing = self.members.entry(*member).or_insert_with(|| joined.clone());
                 (existing.name, existing.peer_address, existing.version) =
                     (joined.name, joined.peer_address, joined.version);
+                self.apply_saved_settings(*member);
             }
-            GroupCommand::Leave { member } => self.remove_permanently(*member),
+            GroupCommand::Leave { member } => {
+                self.remove_permanently(*member);
+                self.record_member_version(*member, proposal.request);
+            }
             GroupCommand::Health { changes } => {
                 changes.iter().for_each(|change| self.set_health(change, proposal.at_ms));
             }
             GroupCommand::Level { level } => self.level = self.level.max(*level),
-            GroupCommand::Secret { name, sealed } => self.set_secret(name, sealed.as_ref(), proposal)?,
+            GroupCommand::Secret { name, sealed } => {
+                self.set_secret(name, sealed.as_ref(), proposal)?;
+                self.record_secret_version(name, proposal.request);
+            }
+            GroupCommand::Restore { config } => self.restore(config, proposal),
         }
         Ok(())
     }
@@ -113,10 +124,14 @@ impl GroupState {
 
     /// Makes `config` the newest revision, unless it changes nothing.
     fn commit_config(&mut self, config: GroupConfig, proposal: &Proposal) {
-        let diff = self.config.diff(&config);
-        if config == self.config {
-            return;
+        if config != self.config {
+            self.record_config_version(&config, proposal.request);
+            self.append_revision(config, proposal);
         }
+    }
+
+    pub(super) fn append_revision(&mut self, config: GroupConfig, proposal: &Proposal) {
+        let diff = self.config.diff(&config);
         self.revision += 1;
         let revision: Revision = self.revision;
         for (name, resource) in &config.resources {

@@ -110,6 +110,14 @@ impl GroupCommand {
             Self::Level { level } => *level,
             Self::Secret { .. } => FeatureLevel::LOGINS,
             Self::Config { change, .. } => change.required_level(),
+            Self::Restore { config } => {
+                let resources = config.resources.iter().map(|(name, entry)| {
+                    ConfigEdit::PutResource { name: name.clone(), resource: entry.value.clone() }
+                        .required_level()
+                });
+                let secrets = (!config.secrets.is_empty()).then_some(FeatureLevel::LOGINS);
+                resources.chain(secrets).max().unwrap_or_default()
+            }
             Self::AdminState { .. }
             | Self::Weight { .. }
             | Self::Join { .. }
@@ -230,7 +238,9 @@ mod tests {
         let keys = |value: &Value| value.as_object().unwrap().keys().cloned().collect::<Vec<_>>();
         let known = [
             "config",
+            "entry_versions",
             "history",
+            "lineage",
             "members",
             "requests",
             "resource_revisions",

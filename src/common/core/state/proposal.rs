@@ -1,11 +1,11 @@
 //! The entries of a group's Raft log, and the results of applying them.
 
-use std::{fmt, str::FromStr};
+use std::{fmt, str::FromStr, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use super::{FeatureLevel, HealthState, MemberAdminState, Revision};
+use super::{FeatureLevel, HealthState, MemberAdminState, PortableConfig, Revision};
 use crate::{
     config::{GroupConfig, Resource},
     id::{AgentId, Name},
@@ -62,6 +62,9 @@ pub enum GroupCommand {
     Level { level: FeatureLevel },
     /// Stores a sealed secret, or deletes it if `sealed` is `None`.
     Secret { name: Name, sealed: Option<String> },
+    /// Brings back changes that the group has lost, as a revision above all earlier ones. Does nothing if the
+    /// group already has them.
+    Restore { config: Arc<PortableConfig> },
 }
 
 /// An edit of a group's config.
@@ -164,6 +167,11 @@ pub enum ProposalRejection {
     #[serde(rename = "late")]
     RequestExpired,
     #[error(
+        "the group is missing config changes that were acknowledged earlier; the gateway restores them, so \
+         try again shortly"
+    )]
+    RolledBack,
+    #[error(
         "this change requires feature level {needs}, but the group is at level {level}; upgrade all of its \
          agents and revoke any that are no longer in use"
     )]
@@ -196,6 +204,7 @@ impl ProposalRejection {
             Self::TooManyMembers(_) => "too_many_agents",
             Self::BadGatewaySignature => "bad_gateway_signature",
             Self::RequestExpired => "request_expired",
+            Self::RolledBack => "config_rolled_back",
             Self::Level { .. } => "feature_level_too_low",
             Self::Outdated { .. } => "agent_too_old",
         }

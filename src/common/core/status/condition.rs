@@ -157,6 +157,10 @@ condition_kinds! {
             "create a registration token and start an agent with it", "warren tokens create --group {group}";
         AllAgentsDrained: Critical "all_agents_drained", "every agent is drained or disabled",
             "enable at least one agent", "warren agents list --group {group}";
+        LogHoldersOffline: Critical "log_holders_offline",
+            "new agents cannot join, because every agent that has the group's config is offline",
+            "start one of the offline agents; if they are gone for good, revoke each of them, and the gateway \
+             restores the config on the new agents", "warren agents revoke ID";
         NoAgentsServing: Critical "no_agents_serving", "no agent is serving sessions",
             "repair at least one agent, starting with the conditions that it shows",
             "warren agents list --group {group}";

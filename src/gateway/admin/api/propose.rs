@@ -6,14 +6,19 @@ use rand::Rng;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Code;
 use warren_api::{
-    convert::Snapshot,
+    convert::{Snapshot, config_version_to_proto},
     v1::{
         ChangeRequest, ConfigChange, change_request::Command, config_change::Change,
         propose_response::Outcome,
     },
 };
-use warren_core::{config::GroupConfig, id::GroupId, state::RequestId};
+use warren_core::{
+    config::GroupConfig,
+    id::GroupId,
+    state::{ProposalRejection, RequestId},
+};
 use warren_proxy::{
+    checkpoint_store,
     registry::{GroupRequestError, Registry},
     view_store,
 };
@@ -27,6 +32,9 @@ pub(crate) const PROPOSE_TIMEOUT: Duration = Duration::from_secs(8);
 /// How long a group may take to activate a feature level that all its members support.
 const FEATURE_LEVEL_TIMEOUT: Duration = Duration::from_secs(3);
 const FEATURE_LEVEL_RETRY_INTERVAL: Duration = Duration::from_millis(300);
+/// How long a change waits for a group that has gone back in time to be restored.
+const ROLLBACK_WAIT_TIMEOUT: Duration = Duration::from_secs(3);
+const ROLLBACK_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// How long to wait for a committed change to be reported to this gateway.
 const SNAPSHOT_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -38,11 +46,42 @@ pub(crate) async fn propose(
     command: Command,
     timeout: Duration,
 ) -> Result<u64, Problem> {
-    let request_id = RequestId(rand::rng().random()).to_string();
-    let request =
-        ChangeRequest { request_id, author: author.to_owned(), command: Some(command), ..Default::default() };
-    let response = registry.propose(group, request, timeout).await?;
-    match response.outcome {
+    propose_with_id(registry, group, RequestId(rand::rng().random()), author, command, timeout).await
+}
+
+/// Like [`propose`], with the request ID that identifies the change in the group's lineage.
+pub(crate) async fn propose_with_id(
+    registry: &Registry,
+    group: GroupId,
+    id: RequestId,
+    author: &str,
+    command: Command,
+    timeout: Duration,
+) -> Result<u64, Problem> {
+    // Removals and restores do not depend on the current config, and a rolled-back group needs both.
+    let is_fenced = !matches!(command, Command::Remove(_) | Command::Restore(_));
+    let (request_id, author) = (id.to_string(), author.to_owned());
+    let request = ChangeRequest { request_id, author, command: Some(command), ..Default::default() };
+    let (started, rejection) = (Instant::now(), ProposalRejection::RolledBack);
+    let outcome = loop {
+        let status = registry.checkpoint_status(group);
+        if !(is_fenced && status.is_rolled_back()) {
+            let acknowledged = is_fenced.then(|| config_version_to_proto(status.acknowledged()));
+            let request = ChangeRequest { acknowledged, ..request.clone() };
+            // Whole seconds, because an error message quotes this duration.
+            let remaining = timeout.saturating_sub(Duration::from_secs(started.elapsed().as_secs()));
+            match registry.propose(group, request, remaining).await?.outcome {
+                // A new leader also says this until it has applied its log.
+                Some(Outcome::Refused(refused)) if refused.reason == rejection.reason() => {}
+                outcome => break outcome,
+            }
+        }
+        if started.elapsed() >= ROLLBACK_WAIT_TIMEOUT {
+            return Err(Problem::new(Code::Unavailable, rejection.reason(), rejection.to_string()));
+        }
+        sleep(ROLLBACK_RETRY_INTERVAL).await;
+    };
+    match outcome {
         Some(Outcome::Revision(revision)) => Ok(revision),
         Some(Outcome::Refused(refused)) => Err(Problem::from_rejected_proposal(refused)),
         Some(Outcome::Failed(failed)) => Err(Problem::from_failed_proposal(failed)),
@@ -55,22 +94,68 @@ pub(crate) async fn propose(
 }
 
 impl ScopedApi {
-    /// Proposes `command` on behalf of `actor`. Returns the config revision after the change.
+    /// Proposes `command` on behalf of `actor`. Returns the config revision after the change, once the store
+    /// has a checkpoint from which the change can be restored.
     pub(crate) async fn propose(
         &self,
         group: &GroupRecord,
         actor: &Actor,
         command: Command,
     ) -> Result<u64, Problem> {
+        let (registry, store) = (&self.context.registry, self.store.checked_for_group(group)?);
+        if matches!(command, Command::Remove(_)) {
+            return Ok(self.commit(group, actor, command).await?.1);
+        }
+        if !self.context.peers.is_standalone() {
+            // A peer gateway may have acknowledged a change a moment ago.
+            checkpoint_store::load(registry, store, group.id).await?;
+        }
+        let before =
+            registry.checkpoint_status(group.id).agreed.map_or(0, |view| view.config.lineage.latest().number);
+        let is_config_change = matches!(command, Command::Config(_));
+        let (id, revision) = self.commit(group, actor, command).await?;
+        let epoch = registry.electorate(group.id).epoch;
+        // Only a config change that changes nothing has no version. A later epoch may reuse its revision.
+        let has_change = |view: &Snapshot| {
+            let lineage = &view.config.lineage;
+            is_config_change && view.epoch <= epoch && view.revision >= revision
+                || lineage.versions.iter().any(|version| version.stamp == id.stamp())
+                || lineage.forgotten > before
+        };
+        if checkpoint_store::wait_until_saved(registry, store, group.id, has_change).await {
+            return Ok(revision);
+        }
+        let message = "the group accepted the change, but no agent has reported it since; the change may still be \
+                       applied";
+        Err(Problem { maybe_applied: true, ..Problem::new(Code::Unavailable, "unconfirmed", message) })
+    }
+
+    /// Has the group commit `command`. Returns the request's ID and the config revision after the change.
+    async fn commit(
+        &self,
+        group: &GroupRecord,
+        actor: &Actor,
+        command: Command,
+    ) -> Result<(RequestId, u64), Problem> {
         let (deadline, author) = (Instant::now() + FEATURE_LEVEL_TIMEOUT, actor.0.label());
         loop {
-            match propose(&self.context.registry, group.id, &author, command.clone(), PROPOSE_TIMEOUT).await {
+            let id = RequestId(rand::rng().random());
+            match propose_with_id(
+                &self.context.registry,
+                group.id,
+                id,
+                &author,
+                command.clone(),
+                PROPOSE_TIMEOUT,
+            )
+            .await
+            {
                 // A new group needs a moment to learn which feature level all its members support.
                 Err(problem) if problem.reason == "feature_level_too_low" && Instant::now() < deadline => {
                     sleep(FEATURE_LEVEL_RETRY_INTERVAL).await
                 }
                 Err(problem) => return Err(self.refine_no_agent_error(group, problem).await),
-                result => return result,
+                Ok(revision) => return Ok((id, revision)),
             }
         }
     }

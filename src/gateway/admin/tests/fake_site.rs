@@ -19,8 +19,8 @@ use tonic::{Request, Response, Status, transport::Server};
 use warren_api::{
     convert::{self, GroupOperation},
     v1::{
-        EnrollResponse, Failed, GroupSnapshot, HistoryRequest, HistoryResponse, LogRequest, LogResponse,
-        ProbeRequest, ProbeResponse, ProposeRequest, ProposeResponse, Refused, SelfReport,
+        self, EnrollResponse, Failed, GroupSnapshot, HistoryRequest, HistoryResponse, LogRequest,
+        LogResponse, ProbeRequest, ProbeResponse, ProposeRequest, ProposeResponse, Refused, SelfReport,
         UpdateTrustRequest, UpdateTrustResponse, WatchRequest,
         control_server::{Control, ControlServer},
         propose_response::Outcome,
@@ -231,6 +231,20 @@ impl Control for FakeAgent {
     ) -> Result<Response<UpdateTrustResponse>, Status> {
         self.trust_updates.send_replace(request.into_inner());
         Ok(Response::new(UpdateTrustResponse {}))
+    }
+
+    async fn export_config(
+        &self,
+        _: Request<v1::ExportConfigRequest>,
+    ) -> Result<Response<v1::ExportConfigResponse>, Status> {
+        Err(Status::not_found("this agent reports no config digest"))
+    }
+
+    async fn save_checkpoint(
+        &self,
+        _: Request<v1::SaveCheckpointRequest>,
+    ) -> Result<Response<v1::SaveCheckpointResponse>, Status> {
+        Ok(Response::new(v1::SaveCheckpointResponse {}))
     }
 
     async fn log(&self, request: Request<LogRequest>) -> Result<Response<LogResponse>, Status> {

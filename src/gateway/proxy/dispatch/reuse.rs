@@ -48,7 +48,7 @@ impl Dispatcher {
         let RouteResult::Agent(chosen) = group.route(request, rand::random(), started) else {
             return None;
         };
-        let ChosenAgent { plan, lease, name, revision } = chosen;
+        let ChosenAgent { plan, lease, name, revision, .. } = chosen;
         let member = lease.tunnel.agent;
         if plan.rule == SelectionRule::Panic {
             return None;

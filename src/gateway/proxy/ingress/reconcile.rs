@@ -82,8 +82,9 @@ impl ListenerReconciler {
         let gone =
             self.missing.iter().filter(|(_, since)| now.duration_since(**since) >= MISSING_RESOURCE_TIMEOUT);
         let must_keep = |key: &ResourceKey| {
-            let is_rebootstrapping = ingress.registry.is_rebootstrapping(key.group);
-            is_reserved(ingress, key) || is_rebootstrapping || !ingress.registry.has_tunnels(key.group)
+            is_reserved(ingress, key)
+                || ingress.registry.checkpoint_status(key.group).may_be_restored()
+                || !ingress.registry.has_tunnels(key.group)
         };
         let gone: Vec<_> = gone.map(|(key, _)| key.clone()).filter(|key| !must_keep(key)).collect();
         for key in gone {
@@ -121,6 +122,11 @@ impl ListenerReconciler {
         let of_group = |key: &&ResourceKey| key.group == group;
         if ingress.listeners.lock().keys().filter(of_group).map(|key| &key.resource).eq(view.resources.keys())
         {
+            self.missing.retain(|key, _| key.group != group);
+            return false;
+        }
+        // A checkpoint may bring back both resources and their earlier ports.
+        if ingress.registry.checkpoint_status(group).may_be_restored() {
             self.missing.retain(|key, _| key.group != group);
             return false;
         }

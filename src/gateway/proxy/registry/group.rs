@@ -23,8 +23,9 @@ use warren_core::{
 use warren_tunnel::{CloseReason, Liveness};
 
 use super::{
-    AgentObservation, AgentTunnel, GroupObservation, ReportBudget, TunnelAdmissionError, drill::Drill,
-    health::HealthTracker, quorum_view::AgentSnapshot, tunnel::MAX_TUNNELS_PER_AGENT,
+    AgentObservation, AgentTunnel, GroupObservation, ReportBudget, TunnelAdmissionError,
+    checkpoints::CheckpointState, drill::Drill, health::HealthTracker, quorum_view::AgentSnapshot,
+    tunnel::MAX_TUNNELS_PER_AGENT,
 };
 
 #[derive(Debug)]
@@ -48,6 +49,7 @@ pub(super) struct GroupEntryState {
     /// The gateway's view of the group. It outlives the tunnels, so that listeners stay open during an
     /// outage.
     pub(super) view: Option<Arc<Snapshot>>,
+    pub(super) checkpoint: CheckpointState,
     pub(super) balancer: Balancer,
     retry_budget: RetryBudget,
     pub(super) drill: Option<Drill>,
@@ -74,6 +76,7 @@ impl GroupEntry {
             members: BTreeMap::new(),
             quorum_view: QuorumView::default(),
             view: None,
+            checkpoint: CheckpointState::default(),
             balancer: Balancer::default(),
             retry_budget: RetryBudget::new(now),
             drill: None,
@@ -307,6 +310,11 @@ impl GroupEntry {
         if let Some(member) = self.state.lock().members.get_mut(&tunnel.agent) {
             member.control.take_if(|(number, _)| *number == tunnel.id);
         }
+    }
+
+    /// Returns an agent's control client, whether or not the agent is a member.
+    pub(super) fn control_client(&self, agent: AgentId) -> Option<ControlClient<Channel>> {
+        Some(self.state.lock().members.get(&agent)?.control.as_ref()?.1.clone())
     }
 
     /// Returns the members' control clients, the leader's first. Agents that are not members are left out,

@@ -60,7 +60,7 @@ impl AgentSnapshot {
 /// entries. Health and software versions are left out, because brief differences in them are harmless.
 fn content_hash(snapshot: &Snapshot, config_digest: u64) -> u64 {
     let mut hasher = HASH_KEYS.build_hasher();
-    (snapshot.revision, config_digest).hash(&mut hasher);
+    (snapshot.revision, config_digest, &snapshot.config.lineage, snapshot.config.digest).hash(&mut hasher);
     for (id, member) in &snapshot.members {
         (id, &member.name, &member.peer_address).hash(&mut hasher);
         (member.admin_state, member.weight, member.tier, member.role).hash(&mut hasher);
@@ -135,6 +135,7 @@ impl GroupEntryState {
         let mut view =
             Snapshot { self_report: Default::default(), reachable_peers: None, ..(**base).clone() };
         (view.usage, view.error, view.exited_peers, view.raft) = Default::default();
+        self.keep_acknowledged_config(&mut view);
         for (name, resource) in claimed.into_iter().flat_map(|claimed| claimed.resources.iter()) {
             if !view.resources.contains_key(name) {
                 Arc::make_mut(&mut view.resources).insert(name.clone(), resource.clone());

@@ -8,9 +8,10 @@ use std::{
     time::Instant,
 };
 
-use warren_api::convert::Snapshot;
+use warren_api::convert::{Snapshot, SnapshotResource};
 use warren_core::{
     balance::{Candidate, RoutingPlan, RoutingRequest, TunnelAvailability},
+    config::Resource,
     id::{AgentId, Name},
     state::{DEFAULT_WEIGHT, HealthState, MemberAdminState, Revision},
 };
@@ -61,8 +62,10 @@ pub(crate) struct ChosenAgent {
     pub(crate) lease: AgentLease,
     /// The agent's name.
     pub(crate) name: String,
-    /// The config revision that the agent must have applied.
+    /// The revision at which the resource last changed.
     pub(crate) revision: Revision,
+    /// The config revision that the agent must have applied.
+    pub(crate) min_revision: Revision,
 }
 
 /// Counts a session against its agent and tunnel until it is dropped. Counting starts at routing time, so
@@ -166,7 +169,9 @@ impl GroupEntryState {
         };
         let name = view.members.get(&id).map(|member| member.name.clone()).unwrap_or_default();
         let lease = AgentLease::new(tunnel, sessions);
-        RouteResult::Agent(ChosenAgent { plan, lease, name, revision: known.revision })
+        let own = self.members.get(&id).and_then(|member| member.snapshot()?.resources.get(resource));
+        let min_revision = required_revision(known, own.map(Arc::as_ref));
+        RouteResult::Agent(ChosenAgent { plan, lease, name, revision: known.revision, min_revision })
     }
 }
 
@@ -192,6 +197,16 @@ impl AgentEntry {
         let rank = |state: &TunnelAvailability| precedence.iter().position(|other| other == state);
         each.max_by_key(rank).unwrap_or(TunnelAvailability::None)
     }
+}
+
+/// Returns the revision that an agent needs to serve `known`. Its `own` older copy of the resource is enough if
+/// that differs only in settings that do not affect what the agent does with a session.
+fn required_revision(known: &SnapshotResource, own: Option<&SnapshotResource>) -> Revision {
+    let is_equivalent = |own: &&SnapshotResource| {
+        let Resource { description, policy, probe, when_down, callers, .. } = known.resource.clone();
+        known.resource == Resource { description, policy, probe, when_down, callers, ..own.resource.clone() }
+    };
+    own.filter(|own| own.revision < known.revision).filter(is_equivalent).unwrap_or(known).revision
 }
 
 /// Describes an agent to the load balancer. `drilled` is the agent that is in a drill, if any.

@@ -1,8 +1,7 @@
-//! Records which agent may create a group's Raft log, and the config to restore after the log was lost.
+//! Records which agent may create a group's Raft log.
 
 use warren_core::id::{AgentId, GroupId};
 
-use super::settings::SettingRepository;
 use crate::{
     Result,
     db::{Database, sql},
@@ -61,13 +60,13 @@ impl BootstrapRepository<'_> {
         tx.commit_and_notify_if(marked > 0).await
     }
 
-    /// Lets `agent` create a new Raft log for a group whose log was lost, and saves `document` as the config
-    /// to restore. Returns `false` if another agent did so first, or if `agent` is revoked.
+    /// Lets `agent` create a new Raft log for a group whose log was lost. Returns `false` if another agent
+    /// did so first, or if `agent` is revoked.
     ///
     /// # Errors
     ///
     /// Fails if the database operation fails.
-    pub async fn rebootstrap(self, group: GroupId, agent: AgentId, document: &str) -> Result<bool> {
+    pub async fn rebootstrap(self, group: GroupId, agent: AgentId) -> Result<bool> {
         let op = "re-bootstrap a group";
         let mut tx = self.db.begin(op).await?;
         let claimed = sql(
@@ -84,55 +83,7 @@ impl BootstrapRepository<'_> {
             return Ok(false);
         }
         sql(op, "DELETE FROM group_snapshots WHERE group_id = $1").bind(group).execute(&mut tx).await?;
-        // If this agent is also lost before the config is restored, the next one gets the same config.
-        sql(op, "INSERT INTO settings (key, value) VALUES ($1, $2) ON CONFLICT (key) DO NOTHING")
-            .bind(saved_config_key(group))
-            .bind(document)
-            .execute(&mut tx)
-            .await?;
         tx.commit_and_notify().await?;
         Ok(true)
     }
-
-    /// Lists the re-bootstrapped groups whose config has not been restored yet.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
-    pub async fn pending_restores(self) -> Result<Vec<GroupId>> {
-        let keys: Vec<String> = sql(
-            "list groups whose config needs to be restored",
-            "SELECT key FROM settings WHERE key LIKE 'inheritance %'",
-        )
-        .fetch_all(self.db, |row| row.text("key"))
-        .await?;
-        Ok(keys.iter().filter_map(|key| key.split_once(' ')?.1.parse().ok()).collect())
-    }
-
-    /// Returns the config that is waiting to be restored to a re-bootstrapped group.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
-    pub async fn saved_config(self, group: GroupId) -> Result<Option<String>> {
-        SettingRepository { db: self.db }.get(&saved_config_key(group)).await
-    }
-
-    /// Deletes a group's saved config after it has been restored.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
-    pub async fn delete_saved_config(self, group: GroupId) -> Result<()> {
-        sql("delete a group's saved config", "DELETE FROM settings WHERE key = $1")
-            .bind(saved_config_key(group))
-            .execute(self.db)
-            .await?;
-        Ok(())
-    }
-}
-
-/// Returns the key of the setting that holds a group's config until it is restored.
-fn saved_config_key(group: GroupId) -> String {
-    format!("inheritance {group}")
 }

@@ -25,6 +25,18 @@ impl ListenerRepository<'_> {
             .await
     }
 
+    /// Lists a group's listeners by resource.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn list_in_group(self, group: GroupId) -> Result<Vec<ListenerRecord>> {
+        sql("list a group's listeners", "SELECT * FROM listeners WHERE group_id = $1 ORDER BY resource")
+            .bind(group)
+            .fetch_all(self.db, listener_from_row)
+            .await
+    }
+
     /// Stores `listener` unless its resource has one, and returns the stored listener.
     ///
     /// # Errors

@@ -24,6 +24,11 @@ async fn populate(store: &Store) {
         .get_or_insert(&ListenerRecord { group: site.id, resource: name("db"), address })
         .await
         .unwrap();
+    let (signed, config, listeners) = (vec![1], vec![2], Vec::new());
+    let checkpoint = CheckpointRecord { group: site.id, issued_at_ms: 5, signed, config, listeners };
+    assert!(store.checkpoints().replace(0, &checkpoint).await.unwrap());
+    assert!(!store.checkpoints().replace(4, &checkpoint).await.unwrap(), "another checkpoint is stored");
+    assert!(store.checkpoints().replace(5, &checkpoint).await.unwrap());
     store.users().create(&user_record(1, UserRole::Admin)).await.unwrap();
     let caller = CallerRecord {
         id: CallerId::from_random(1),
@@ -54,6 +59,7 @@ async fn read_everything(store: &Store) -> impl PartialEq + Debug {
         owners,
         enrolled,
         rest,
+        store.checkpoints().get(GroupId::from_random(1)).await.unwrap(),
         store.users().list().await.unwrap(),
         store.callers().list().await.unwrap(),
         store.notifier().load_state().await.unwrap(),

@@ -109,6 +109,17 @@ CREATE TABLE group_snapshots (
     audited_revision BIGINT NOT NULL DEFAULT 0
 );
 
+-- The latest acknowledged config of each group, from which a group that has lost it is restored.
+CREATE TABLE group_checkpoints (
+    group_id TEXT NOT NULL PRIMARY KEY REFERENCES groups (id),
+    issued_at_ms BIGINT NOT NULL,
+    -- An encoded warren.v1.SignedCheckpoint.
+    signed BYTEA NOT NULL,
+    -- The content that the checkpoint's digests refer to. Secrets in it are sealed with the site key.
+    config BYTEA NOT NULL,
+    listeners BYTEA NOT NULL
+);
+
 CREATE TABLE users (
     id TEXT NOT NULL PRIMARY KEY,
     name TEXT COLLATE "C" NOT NULL,

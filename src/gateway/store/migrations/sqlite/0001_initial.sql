@@ -108,6 +108,17 @@ CREATE TABLE group_snapshots (
     audited_revision INTEGER NOT NULL DEFAULT 0
 ) STRICT;
 
+-- The latest acknowledged config of each group, from which a group that has lost it is restored.
+CREATE TABLE group_checkpoints (
+    group_id TEXT NOT NULL PRIMARY KEY REFERENCES groups (id),
+    issued_at_ms INTEGER NOT NULL,
+    -- An encoded warren.v1.SignedCheckpoint.
+    signed BLOB NOT NULL,
+    -- The content that the checkpoint's digests refer to. Secrets in it are sealed with the site key.
+    config BLOB NOT NULL,
+    listeners BLOB NOT NULL
+) STRICT;
+
 CREATE TABLE users (
     id TEXT NOT NULL PRIMARY KEY,
     name TEXT NOT NULL,

@@ -1,0 +1,75 @@
+//! Sends each new config checkpoint to a member, which saves it outside its Raft log.
+
+use std::{error::Error, time::Duration};
+
+use thiserror::Error;
+use tokio::time::{error::Elapsed, sleep, timeout};
+use tonic::transport::Channel;
+use tracing::warn;
+use warren_api::{
+    convert::DecodedCheckpoint,
+    v1::{SaveCheckpointRequest, control_client::ControlClient},
+};
+use warren_identity::checkpoint_signing::content_digest;
+use warren_store::{Store, StoreError};
+
+use crate::{
+    metrics::count_checkpoint_failure,
+    registry::{AgentTunnel, Registry, encode_listeners},
+};
+
+/// Minimum time between two checkpoints for one agent, which syncs each to disk.
+const SEND_INTERVAL: Duration = Duration::from_millis(200);
+const SEND_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Error)]
+enum SendError {
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error("{}", .0.message())]
+    Rejected(Box<tonic::Status>),
+    #[error("the agent did not respond")]
+    Timeout(#[from] Elapsed),
+}
+
+/// Sends the group's checkpoint whenever the agent lacks it and has the matching config. Never returns.
+pub(super) async fn send_checkpoints(
+    registry: &Registry,
+    store: &Store,
+    tunnel: &AgentTunnel,
+    mut client: ControlClient<Channel>,
+) {
+    let group = registry.get_or_create_group(tunnel.group);
+    let mut changes = group.watch();
+    loop {
+        changes.mark_unchanged();
+        if let Some(checkpoint) = registry.checkpoint_to_send(tunnel.group, tunnel.agent) {
+            if let Err(error) = send(store, &mut client, &checkpoint).await {
+                count_checkpoint_failure("send");
+                warn!(agent = %tunnel.agent, error = &error as &dyn Error, "failed to send config checkpoint to agent, retrying");
+                sleep(RETRY_INTERVAL).await;
+            }
+            sleep(SEND_INTERVAL).await;
+        } else {
+            // The sender lives as long as `group`.
+            let _ = changes.changed().await;
+        }
+    }
+}
+
+async fn send(
+    store: &Store,
+    client: &mut ControlClient<Channel>,
+    stored: &DecodedCheckpoint,
+) -> Result<(), SendError> {
+    let listeners = encode_listeners(&store.listeners().list_in_group(stored.checkpoint.group).await?);
+    if content_digest(&listeners) != stored.checkpoint.listeners_digest {
+        // A newer checkpoint is on its way.
+        return Ok(());
+    }
+    let request =
+        SaveCheckpointRequest { checkpoint: Some(stored.signed.clone()), listeners: listeners.into() };
+    let response = timeout(SEND_TIMEOUT, client.save_checkpoint(request)).await?;
+    response.map(drop).map_err(|status| SendError::Rejected(Box::new(status)))
+}

@@ -1,0 +1,328 @@
+//! Compares each group's stored config checkpoint with what its agents report, and exchanges checkpoints with
+//! the agents.
+
+use std::{
+    collections::BTreeMap,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use tokio::{sync::OwnedMutexGuard, time::timeout};
+use tonic::Status;
+use warren_api::{
+    convert::{self, DecodedCheckpoint, Snapshot},
+    v1,
+};
+use warren_core::{
+    config_checkpoint::{ConfigCheckpoint, ContentDigest, LogRollback, VoterProgress, detect_rollback},
+    id::{AgentId, GroupId},
+    quorum_view::VoterSet,
+    state::ConfigVersion,
+};
+use warren_identity::checkpoint_signing::content_digest;
+use warren_store::ListenerRecord;
+
+use super::{Registry, group::GroupEntryState};
+
+/// Timeout for reading a config or a snapshot from an agent.
+const AGENT_READ_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long an agent's checkpoint is ignored after the agent failed to supply its content.
+const IGNORE_INTERVAL: Duration = Duration::from_secs(15);
+
+/// What the registry remembers about a group's checkpoint.
+#[derive(Debug, Default)]
+pub(super) struct CheckpointState {
+    stored: Option<Arc<DecodedCheckpoint>>,
+    /// Digest of the group's listen addresses in the store, once they have been read.
+    listeners_digest: Option<ContentDigest>,
+    ignored_until: BTreeMap<AgentId, Instant>,
+    /// Held while this gateway reads or replaces the stored checkpoint.
+    lock: Arc<tokio::sync::Mutex<()>>,
+}
+
+/// A point-in-time comparison of a group's checkpoint with its agents' reports.
+#[derive(Debug, Clone)]
+pub struct CheckpointStatus {
+    stored: Option<Arc<DecodedCheckpoint>>,
+    /// The voters and the log position that a majority last agreed on.
+    pub known: VoterSet,
+    /// The last view that a majority agreed on.
+    pub agreed: Option<Arc<Snapshot>>,
+    /// The latest snapshots of the connected agents.
+    pub reports: BTreeMap<AgentId, Arc<Snapshot>>,
+    /// The newest genuine checkpoint that an agent holds and the store has lost.
+    pub(crate) missing_from_store: Option<(AgentId, DecodedCheckpoint)>,
+    pub(crate) listeners_digest: Option<ContentDigest>,
+}
+
+impl CheckpointStatus {
+    /// The checkpoint in the store.
+    pub fn stored(&self) -> Option<&ConfigCheckpoint> {
+        self.stored.as_ref().map(|stored| &stored.checkpoint)
+    }
+
+    /// The latest change that is known to have been acknowledged.
+    pub fn acknowledged(&self) -> ConfigVersion {
+        self.stored().map(ConfigCheckpoint::version).unwrap_or_default()
+    }
+
+    /// Returns whether `snapshot` includes every acknowledged change.
+    pub fn is_up_to_date(&self, snapshot: &Snapshot) -> bool {
+        snapshot.config.lineage.includes(self.acknowledged())
+    }
+
+    /// Returns the rollback that the reports suggest. They may merely be late, so call
+    /// [`Registry::confirm_rollback`] before acting on it.
+    pub fn suspected_rollback(&self) -> Option<LogRollback> {
+        let running = self.reports.iter().filter(|(_, report)| !report.raft.failed);
+        let progress = running.map(|(id, report)| (*id, voter_progress(report))).collect();
+        detect_rollback(self.stored(), &self.known, &progress)
+    }
+
+    /// Returns whether the group has started a new log that lacks acknowledged changes.
+    pub fn needs_restore(&self) -> bool {
+        let both = self.agreed.as_ref().zip(self.stored());
+        !self.reports.is_empty()
+            && both.is_some_and(|(agreed, stored)| {
+                agreed.epoch > stored.voter_set.epoch && !self.is_up_to_date(agreed)
+            })
+    }
+
+    /// Returns whether the group or the store has gone back in time, as far as this gateway can tell.
+    pub fn is_rolled_back(&self) -> bool {
+        self.missing_from_store.is_some() || self.needs_restore() || self.suspected_rollback().is_some()
+    }
+
+    /// Returns whether the group's resources and listen addresses may be about to be restored.
+    pub(crate) fn may_be_restored(&self) -> bool {
+        self.is_rolled_back() || self.stored.is_some() && !self.is_any_agent_up_to_date()
+    }
+
+    /// Returns the checkpoint that should replace the stored one, if something has changed.
+    pub(crate) fn next_checkpoint(&self, group: GroupId, now_ms: u64) -> Option<ConfigCheckpoint> {
+        let agreed = self.agreed.as_ref().filter(|agreed| self.is_up_to_date(agreed))?;
+        if !self.is_any_agent_up_to_date() || self.missing_from_store.is_some() {
+            return None;
+        }
+        let mut next = ConfigCheckpoint {
+            group,
+            issued_at_ms: now_ms,
+            revision: agreed.revision,
+            lineage: agreed.config.lineage.clone(),
+            voter_set: self.known.clone(),
+            config_digest: agreed.config.digest?,
+            listeners_digest: self.listeners_digest.unwrap_or_default(),
+        };
+        let Some(stored) = self.stored() else { return Some(next) };
+        next.issued_at_ms = now_ms.max(stored.issued_at_ms + 1);
+        if next.version() != stored.version() {
+            return Some(next);
+        }
+        // A peer gateway may know of a later log position than this one does.
+        let (known, saved) = (&self.known, &stored.voter_set);
+        if (known.epoch, known.applied) <= (saved.epoch, saved.applied) {
+            next.voter_set = saved.clone();
+        }
+        let has_changed = (next.voter_set.epoch, &next.voter_set.voters) != (saved.epoch, &saved.voters)
+            || self.listeners_digest.is_some_and(|digest| digest != stored.listeners_digest);
+        has_changed.then_some(next)
+    }
+
+    fn is_any_agent_up_to_date(&self) -> bool {
+        self.reports.values().any(|report| self.is_up_to_date(report))
+    }
+}
+
+impl Registry {
+    /// Compares the group's checkpoint with what its agents report.
+    pub fn checkpoint_status(&self, group: GroupId) -> CheckpointStatus {
+        let (entry, now) = (self.get_or_create_group(group), Instant::now());
+        let state = entry.state.lock();
+        let connected = state.members.iter().filter(|(_, member)| !member.tunnels.is_empty());
+        let mut status = CheckpointStatus {
+            stored: state.checkpoint.stored.clone(),
+            known: state.quorum_view.voter_set().clone(),
+            agreed: state.quorum_view.settled().map(|(_, view)| view.clone()),
+            reports: connected.filter_map(|(id, member)| Some((*id, member.snapshot()?.clone()))).collect(),
+            missing_from_store: None,
+            listeners_digest: state.checkpoint.listeners_digest,
+        };
+        let ignored_until = state.checkpoint.ignored_until.clone();
+        drop(state);
+        let held =
+            status.reports.iter().filter_map(|(id, report)| Some((*id, report.config.saved.as_ref()?)));
+        let missing = held
+            .filter(|(id, _)| ignored_until.get(id).is_none_or(|until| *until <= now))
+            .filter(|(_, held)| self.is_missing_from_store(group, held, status.stored()))
+            .max_by_key(|(_, held)| held.checkpoint.issued_at_ms)
+            .map(|(id, held)| (id, held.clone()));
+        status.missing_from_store = missing;
+        status
+    }
+
+    /// Decides on a suspected rollback from snapshots that the voters take now. Earlier snapshots may lack a
+    /// change only because they were delayed, for example in a stalled tunnel.
+    pub async fn confirm_rollback(&self, group: GroupId) -> Option<LogRollback> {
+        let mut status = self.checkpoint_status(group);
+        let entry = self.get_or_create_group(group);
+        let clients = status.known.voters.iter().filter_map(|id| Some((*id, entry.control_client(*id)?)));
+        let reads = clients.map(|(id, mut client)| {
+            let read = async move {
+                let mut snapshots = client.watch(v1::WatchRequest::default()).await.ok()?.into_inner();
+                let snapshot = convert::snapshot_from_proto(&snapshots.message().await.ok()??).ok()?;
+                Some((id, Arc::new(snapshot)))
+            };
+            timeout(AGENT_READ_TIMEOUT, read)
+        });
+        let reads: Vec<_> = reads.collect();
+        status.reports = join_all(reads).await.into_iter().flatten().flatten().collect();
+        status.suspected_rollback()
+    }
+
+    /// Returns the checkpoint that a connected member should save next, if it has the matching config.
+    pub(crate) fn checkpoint_to_send(
+        &self,
+        group: GroupId,
+        agent: AgentId,
+    ) -> Option<Arc<DecodedCheckpoint>> {
+        let entry = self.get_group(group)?;
+        let state = entry.state.lock();
+        let (stored, report) =
+            (state.checkpoint.stored.clone()?, state.members.get(&agent)?.snapshot()?.clone());
+        let is_member = state.view.as_ref()?.members.contains_key(&agent);
+        let has_listeners = state.checkpoint.listeners_digest == Some(stored.checkpoint.listeners_digest);
+        drop(state);
+        // An agent's checkpoint may be the last copy of a change.
+        let keeps_its_own = report.config.saved.as_ref().is_some_and(|held| {
+            *held == *stored || self.is_missing_from_store(group, held, Some(&stored.checkpoint))
+        });
+        let has_config = report.config.digest == Some(stored.checkpoint.config_digest);
+        (is_member && has_listeners && has_config && !keeps_its_own).then_some(stored)
+    }
+
+    /// Reads the config with this digest from an agent, or its saved checkpoint if the digest is empty.
+    pub(crate) async fn export_config(
+        &self,
+        group: GroupId,
+        agent: AgentId,
+        config_digest: Bytes,
+    ) -> Result<v1::ExportConfigResponse, Box<Status>> {
+        let client = self.get_group(group).and_then(|entry| entry.control_client(agent));
+        let mut client = client.ok_or_else(|| Status::unavailable("the agent is not connected"))?;
+        let export = client.export_config(v1::ExportConfigRequest { config_digest });
+        let response = timeout(AGENT_READ_TIMEOUT, export).await;
+        Ok(response.map_err(|_| Status::deadline_exceeded("the agent did not respond"))??.into_inner())
+    }
+
+    /// Signs a checkpoint. The signature is empty, and thus invalid, if the gateway has no key.
+    pub(crate) fn sign_checkpoint(&self, checkpoint: ConfigCheckpoint) -> DecodedCheckpoint {
+        let key = self.inner.signer.get();
+        DecodedCheckpoint::sign(checkpoint, |bytes| {
+            key.map(|key| key.sign_checkpoint(bytes)).unwrap_or_default()
+        })
+    }
+
+    /// Returns the checkpoint that this gateway last saw in the store.
+    pub(crate) fn stored_checkpoint(&self, group: GroupId) -> Option<Arc<DecodedCheckpoint>> {
+        self.get_group(group)?.state.lock().checkpoint.stored.clone()
+    }
+
+    pub(crate) fn set_stored_checkpoint(&self, group: GroupId, stored: Option<DecodedCheckpoint>) {
+        if self.stored_checkpoint(group).as_deref() != stored.as_ref() {
+            self.get_or_create_group(group).state.lock().checkpoint.stored = stored.map(Arc::new);
+            self.notify_group_changed(group);
+        }
+    }
+
+    /// Waits until no other task of this gateway works on the group's checkpoint.
+    pub(crate) async fn lock_checkpoint(&self, group: GroupId) -> OwnedMutexGuard<()> {
+        let lock = self.get_or_create_group(group).state.lock().checkpoint.lock.clone();
+        lock.lock_owned().await
+    }
+
+    /// Ignores an agent's checkpoint for a while, so that withholding its content blocks nothing.
+    pub(crate) fn ignore_checkpoint_of(&self, group: GroupId, agent: AgentId) {
+        let (entry, now) = (self.get_or_create_group(group), Instant::now());
+        let ignored_until = &mut entry.state.lock().checkpoint.ignored_until;
+        ignored_until.retain(|_, until| *until > now);
+        ignored_until.insert(agent, now + IGNORE_INTERVAL);
+    }
+
+    /// Records the listen addresses of all groups, as read from the store.
+    pub(crate) fn set_all_listeners(&self, listeners: &[ListenerRecord]) {
+        let mut by_group: BTreeMap<GroupId, Vec<_>> = BTreeMap::new();
+        listeners.iter().for_each(|listener| by_group.entry(listener.group).or_default().push(listener));
+        for entry in self.all_groups() {
+            self.set_listeners(entry.id, &encode_listeners(by_group.remove(&entry.id).unwrap_or_default()));
+        }
+    }
+
+    /// Records one group's listen addresses, as encoded by [`encode_listeners`].
+    pub(crate) fn set_listeners(&self, group: GroupId, encoded: &[u8]) {
+        if let Some(entry) = self.get_group(group) {
+            entry.state.lock().checkpoint.listeners_digest = Some(content_digest(encoded));
+        }
+    }
+
+    fn is_missing_from_store(
+        &self,
+        group: GroupId,
+        held: &DecodedCheckpoint,
+        stored: Option<&ConfigCheckpoint>,
+    ) -> bool {
+        let v1::SignedCheckpoint { checkpoint: bytes, signature } = &held.signed;
+        held.checkpoint.is_missing_from(stored)
+            && held.checkpoint.group == group
+            && self.inner.signer.get().is_some_and(|key| key.has_signed_checkpoint(bytes, signature))
+    }
+}
+
+impl GroupEntryState {
+    /// Keeps the acknowledged config in `view` if the group has lost it. Until it is restored, the gateway
+    /// would otherwise admit callers by outdated rules and send sessions to disabled agents.
+    pub(super) fn keep_acknowledged_config(&self, view: &mut Snapshot) {
+        let (Some(stored), Some(previous)) = (&self.checkpoint.stored, &self.view) else { return };
+        let version = stored.checkpoint.version();
+        if view.config.lineage.includes(version) || !previous.config.lineage.includes(version) {
+            return;
+        }
+        (view.revision, view.config) = (previous.revision, previous.config.clone());
+        (view.resources, view.document) = (previous.resources.clone(), previous.document.clone());
+        view.secrets.clone_from(&previous.secrets);
+        for (id, member) in &mut view.members {
+            if let Some(before) = previous.members.get(id) {
+                (member.admin_state, member.weight, member.tier) =
+                    (before.admin_state, before.weight, before.tier);
+            }
+        }
+    }
+}
+
+/// Encodes a group's listen addresses as sorted lines of `RESOURCE ADDRESS`.
+pub(crate) fn encode_listeners<'a>(listeners: impl IntoIterator<Item = &'a ListenerRecord>) -> Vec<u8> {
+    let line = |listener: &ListenerRecord| format!("{} {}\n", listener.resource, listener.address);
+    let mut lines: Vec<_> = listeners.into_iter().map(line).collect();
+    lines.sort_unstable();
+    lines.concat().into_bytes()
+}
+
+/// Decodes the result of [`encode_listeners`].
+pub(crate) fn decode_listeners(group: GroupId, encoded: &[u8]) -> Vec<ListenerRecord> {
+    let decode = |line: &str| {
+        let (resource, address) = line.split_once(' ')?;
+        Some(ListenerRecord { group, resource: resource.parse().ok()?, address: address.parse().ok()? })
+    };
+    String::from_utf8_lossy(encoded).lines().filter_map(decode).collect()
+}
+
+fn voter_progress(report: &Snapshot) -> VoterProgress {
+    VoterProgress {
+        epoch: report.epoch,
+        applied: report.applied,
+        last_log: report.raft.last_log_index,
+        quorum: report.quorum,
+        lineage: report.config.lineage.clone(),
+    }
+}
