@@ -25,7 +25,7 @@ const fn e2e_only(needs: &'static [Requirement], run: fn(&mut super::Recorder)) 
 }
 
 /// All fault cases, ordered by number.
-pub const FAULT_CASES: [FaultCase; 43] = [
+pub const FAULT_CASES: [FaultCase; 46] = [
     FaultCase {
         number: 1,
         fault: "The leader crashes during config writes",
@@ -399,5 +399,30 @@ pub const FAULT_CASES: [FaultCase; 43] = [
         injection: "[Seeded chaos test](README.md#chaos-tests)",
         expected: "All invariants hold.",
         coverage: ExistingTests("`chaos`; `e2e chaos`"),
+    },
+    FaultCase {
+        number: 44,
+        fault: "An agent restarts on a full or read-only disk",
+        injection: "The data directory is on a tmpfs that is remounted read-only, or has no free blocks or inodes",
+        expected: "The agent serves sessions from its last config and reports `disk_unwritable`. It recovers by itself.",
+        coverage: ExistingTests("`degraded`: `agent_restarts_on_a_full_or_read_only_disk`"),
+    },
+    FaultCase {
+        number: 45,
+        fault: "A gateway restarts on a full or read-only disk",
+        injection: "The SQLite store is on a tmpfs that is filled or remounted read-only, after a crash and after a clean shutdown",
+        expected: "Agents, callers and admin reads are served. Changes are rejected with the cause. The gateway recovers by itself.",
+        coverage: ExistingTests(
+            "`degraded`: `gateway_restarts_on_a_full_disk`, `gateway_restarts_on_a_read_only_disk`",
+        ),
+    },
+    FaultCase {
+        number: 46,
+        fault: "A gateway restarts while PostgreSQL is down or read-only",
+        injection: "The server is stopped, or `default_transaction_read_only` is set",
+        expected: "Agents, callers and admin reads are served, and revoked ones are refused. Changes are rejected with the cause. The gateway recovers by itself.",
+        coverage: ExistingTests(
+            "`degraded`: `gateway_restarts_while_postgres_is_unreachable`, `gateway_restarts_while_postgres_is_read_only`",
+        ),
     },
 ];

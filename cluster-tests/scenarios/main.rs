@@ -15,6 +15,7 @@ mod command_limits;
 mod commands;
 mod console;
 mod crash_resets;
+mod degraded;
 mod demo;
 mod doctor;
 mod drain;

@@ -198,8 +198,9 @@ fn database_outage_does_not_affect_sessions() {
         [echo, address_at_second_gateway(echo)].map(|endpoint| caller::open_echo(endpoint).unwrap().0);
 
     cluster.postgres.stop();
-    let refused = cluster.site.run(&["groups", "list"]);
+    let refused = cluster.site.run(&["groups", "create", "other"]);
     assert!(refused.code != 0 && refused.stderr.contains("database is unavailable"), "{refused:?}");
+    cluster.site.run(&["groups", "list"]).assert_success();
     for (session, endpoint) in sessions.iter_mut().zip([echo, address_at_second_gateway(echo)]) {
         caller::round_trip(session, b"as before").unwrap();
         caller::open_echo(endpoint).unwrap();
@@ -211,7 +212,7 @@ fn database_outage_does_not_affect_sessions() {
 
     cluster.postgres.launch();
     eventually("the store answers again", TIMEOUT, || {
-        (cluster.site.run(&["groups", "list"]).code == 0).then_some(())
+        (cluster.site.run(&["audit", "list"]).code == 0).then_some(())
     });
     cluster.site.create_resource("second", target::echo());
 }

@@ -8,7 +8,10 @@ use std::{
     time::Duration,
 };
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::{
+    fs::statvfs,
+    process::{Pid, Signal, kill_process},
+};
 
 use crate::{LaunchEnv, Process, netns::Namespaces};
 
@@ -27,6 +30,34 @@ impl SmallDisk {
         fs::create_dir_all(mount_point).expect("the test's directory can be written");
         let mount = format!("mount -t tmpfs -o size={kib}k,mode=700 disk '{}'", mount_point.display());
         Self { namespaces: Namespaces::new(&["--mount"], &mount), mount_point: mount_point.to_owned() }
+    }
+
+    /// Like [`Self::mount`], and copies the directory's files to the disk. Processes outside the disk's
+    /// launch environment still see the original files.
+    pub fn mount_copy(mount_point: &Path, kib: u32) -> Self {
+        let path = mount_point.display();
+        // The working directory stays on the original file system.
+        let script = format!(
+            "cd '{path}' && mount -t tmpfs -o size={kib}k,nr_inodes=1000,mode=700 disk '{path}' && \
+             cp -a ./. '{path}' && cd /"
+        );
+        Self { namespaces: Namespaces::new(&["--mount"], &script), mount_point: mount_point.to_owned() }
+    }
+
+    /// Changes mount options, such as `ro` and `rw`. For `ro`, no file may be open for writing.
+    pub fn remount(&self, options: &str) {
+        let mut mount = Command::new("nsenter");
+        mount.arg(format!("--mount={}", self.namespaces.path("mnt")));
+        let output =
+            mount.args(["mount", "-o", &format!("remount,{options}")]).arg(&self.mount_point).output();
+        let output = output.expect("util-linux is installed");
+        assert!(output.status.success(), "{output:?}");
+    }
+
+    /// Lowers the disk's inode limit to the number in use. To undo that, remount with a higher `nr_inodes`.
+    pub fn exhaust_inodes(&self) {
+        let disk = statvfs(self.filler_path().with_file_name("")).expect("the small disk is mounted");
+        self.remount(&format!("nr_inodes={}", disk.f_files - disk.f_ffree));
     }
 
     /// Returns a launch environment whose processes see the disk.

@@ -342,6 +342,11 @@ impl Site {
     pub fn upgrade_gateway(&mut self, launch_env: LaunchEnv) {
         self.gateway.terminate();
         self.gateway.wait(STOP_TIMEOUT);
+        self.restart_gateway_in(launch_env);
+    }
+
+    /// Starts a stopped gateway again with the same data in `launch_env`.
+    pub fn restart_gateway_in(&mut self, launch_env: LaunchEnv) {
         self.gateway_env = launch_env;
         self.restart_gateway();
     }

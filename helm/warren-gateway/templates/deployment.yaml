@@ -164,7 +164,8 @@ spec:
             claimName: {{ include "warren-gateway.claim" . }}
           {{- else }}
           emptyDir:
-            sizeLimit: 64Mi
+            # Leaves room for two versions of the local copy of the store.
+            sizeLimit: 1Gi
           {{- end }}
         - name: settings
           configMap:

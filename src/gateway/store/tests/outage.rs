@@ -1,5 +1,7 @@
 //! Tests of database outages and timeouts.
 
+use std::time::Duration;
+
 use sqlx::{Connection, Executor, PgConnection};
 
 use super::*;
@@ -52,4 +54,72 @@ async fn statement_timeout_is_reported_as_unavailable() {
     other.execute("LOCK TABLE settings").await.unwrap();
     let late = store.settings().get("k").await.unwrap_err();
     assert!(matches!(late, StoreError::Unavailable { .. }), "{late:?}");
+}
+
+fn cache_in(dir: &tempfile::TempDir) -> StoreCacheConfig {
+    StoreCacheConfig { path: dir.path().join("cache"), max_age: Duration::from_secs(1_000) }
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn cached_copy_answers_only_permitted_reads() {
+    let (server, dir) = (Postgres::start(&[]), tempfile::tempdir().unwrap());
+    let (location, cache) = (create_database(&server), cache_in(&dir));
+    let first = Store::open_with_cache(&location, &cache).await.unwrap();
+    first.settings().get_or_insert("k", "one").await.unwrap();
+    drop(StoreMonitor::start(first, location.clone(), cache.clone()).await);
+
+    server.stop();
+    let disabled = StoreCacheConfig { max_age: Duration::ZERO, ..cache.clone() };
+    let error = Store::open_with_cache(&location, &disabled).await.unwrap_err();
+    assert!(matches!(error, StoreError::OpenUnavailable { .. }), "{error:?}");
+    let store = Store::open_with_cache(&location, &cache).await.unwrap();
+    assert!(matches!(store.health(), StoreHealth::Unreachable { .. }));
+    store.settings().get("k").await.unwrap_err();
+    with_cached_reads(async {
+        assert_eq!(store.settings().get("k").await.unwrap().as_deref(), Some("one"));
+        assert!(store.gateways().list().await.unwrap().is_empty());
+        store.audit_log().query(&AuditFilter::newest(1)).await.unwrap_err();
+        store.settings().get_or_insert("other", "two").await.unwrap_err();
+    })
+    .await;
+
+    server.launch();
+    let monitor = tokio::spawn(StoreMonitor::start(store.clone(), location, cache).await.run());
+    let mut health = store.watch_health();
+    let recovered = async { health.wait_for(|health| *health == StoreHealth::Available).await.map(drop) };
+    tokio::time::timeout(Duration::from_secs(30), recovered).await.unwrap().unwrap();
+    store.settings().get_or_insert("other", "two").await.unwrap();
+    monitor.abort();
+}
+
+#[tokio::test]
+async fn cache_file_expires_unless_it_is_renewed() {
+    let (fixture, dir) = (TestStore::sqlite().await, tempfile::tempdir().unwrap());
+    let (cache, export) = (cache_in(&dir), fixture.store.export_for_cache().await.unwrap());
+    let saved = cache.save(&export, Default::default(), NOW).unwrap();
+    let saved = cache.save(&export, saved, NOW + 1).unwrap();
+    assert_eq!(cache.load(NOW + 999).unwrap(), (export.clone(), NOW + 1_000), "it was not rewritten");
+    cache.load(NOW + 1_000).unwrap_err();
+    let saved = cache.save(&export, saved, NOW + 500).unwrap();
+    assert_eq!(cache.load(NOW + 1_000).unwrap().1, NOW + 1_500);
+
+    fixture.store.settings().get_or_insert("k", "one").await.unwrap();
+    let changed = fixture.store.export_for_cache().await.unwrap();
+    cache.save(&changed, saved, NOW + 500).unwrap();
+    assert_eq!(cache.load(NOW + 500).unwrap().0, changed, "a change is written at once");
+}
+
+#[tokio::test]
+async fn provisional_audit_entry_stays_until_it_is_replaced() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = testing::open_test_store(&dir).await;
+    let group = store.groups().get(testing::test_group_id()).await.unwrap().unwrap();
+    let provisional = audit_writer::ProvisionalEntry::write(&store, "alice", "usr-1", &group).await.unwrap();
+    let entries = store.audit_log().query(&AuditFilter::newest(10)).await.unwrap();
+    assert_eq!((entries[0].actor.as_str(), entries[0].group), ("alice", Some(group.id)));
+    assert_eq!(entries[0].changes, [audit_writer::MAYBE_APPLIED_LINE]);
+    provisional.replace(&store, Some(audit_writer::new_entry("alice", "config.set", "site", "ok"))).await;
+    let entries = store.audit_log().query(&AuditFilter::newest(10)).await.unwrap();
+    assert_eq!(entries.iter().map(|entry| entry.outcome.as_str()).collect::<Vec<_>>(), ["ok"]);
 }
