@@ -1,7 +1,7 @@
 //! Exports the group's config to gateways, and keeps their latest checkpoint of it in the data directory.
 //!
 //! The checkpoint is outside the Raft log, so that it survives when the agent discards its log. The agent does
-//! not verify the signature: it only shows the checkpoint to gateways again.
+//! not verify the signature, because the checkpoint comes straight from an authenticated gateway.
 
 use std::{
     collections::VecDeque,
@@ -21,6 +21,7 @@ use warren_api::{
 };
 use warren_core::{
     config_checkpoint::ContentDigest,
+    group_view::GroupView,
     id::AgentId,
     state::{ConfigVersion, GroupState, PortableConfig},
 };
@@ -41,7 +42,7 @@ pub(crate) enum CheckpointFileError {
     UnknownConfig,
     #[error("invalid config checkpoint")]
     Invalid(#[from] ConvertError),
-    #[error("the saved config checkpoint is corrupt")]
+    #[error("the config does not match its checkpoint")]
     Corrupt,
     #[error("failed to access the saved config checkpoint")]
     Io(#[from] io::Error),
@@ -57,6 +58,8 @@ pub(crate) struct ConfigCheckpoints {
     /// Oldest first.
     recent: Mutex<VecDeque<ExportedConfig>>,
     saved: watch::Sender<Option<v1::SignedCheckpoint>>,
+    /// The config of the latest checkpoint, even if that could not be written to disk.
+    acknowledged: watch::Sender<Bytes>,
     /// Held during a write, because several gateways send the same checkpoint.
     write_lock: Mutex<()>,
 }
@@ -69,23 +72,57 @@ struct ExportedConfig {
 }
 
 impl ConfigCheckpoints {
-    /// Reads the saved checkpoint, and also returns its config. An unreadable one is ignored until a gateway
-    /// replaces it.
-    pub(crate) fn open(data_dir: &Path, me: AgentId) -> (Arc<Self>, Option<PortableConfig>) {
+    /// Reads the saved checkpoint. An unreadable one is ignored until a gateway replaces it.
+    pub(crate) fn open(data_dir: &Path, me: AgentId) -> Arc<Self> {
         let checkpoints = Self {
             path: data_dir.join(CHECKPOINT_FILE),
             me,
             recent: Mutex::default(),
             saved: watch::Sender::new(None),
+            acknowledged: watch::Sender::new(Bytes::new()),
             write_lock: Mutex::default(),
         };
-        let saved = checkpoints.read().unwrap_or_else(|error| {
-            tracing::warn!(error = &error as &dyn std::error::Error, "ignoring the saved config checkpoint");
-            None
+        match checkpoints.read() {
+            Ok(Some(saved)) => {
+                checkpoints.saved.send_replace(saved.checkpoint);
+                checkpoints.acknowledged.send_replace(saved.config);
+            }
+            Ok(None) => {}
+            Err(error) => {
+                tracing::warn!(
+                    error = &error as &dyn std::error::Error,
+                    "ignoring the saved config checkpoint"
+                );
+            }
+        }
+        Arc::new(checkpoints)
+    }
+
+    /// Returns the view from which sessions are served. It is the group's view, but has the checkpoint's
+    /// config while the agent lacks acknowledged changes and has no quorum to get them from.
+    pub(crate) fn serving_view(
+        &self,
+        mut views: watch::Receiver<Arc<GroupView>>,
+    ) -> watch::Receiver<Arc<GroupView>> {
+        let mut acknowledged = self.acknowledged.subscribe();
+        let mut fallback = ConfigFallback::default();
+        let first = fallback.apply(views.borrow_and_update().clone(), &acknowledged.borrow_and_update());
+        let (serving, receiver) = watch::channel(first);
+        tokio::spawn(async move {
+            loop {
+                tokio::select! {
+                    changed = views.changed() => if changed.is_err() {
+                        return;
+                    },
+                    Ok(()) = acknowledged.changed() => {}
+                    () = serving.closed() => return,
+                }
+                let (view, config) =
+                    (views.borrow_and_update().clone(), acknowledged.borrow_and_update().clone());
+                serving.send_replace(fallback.apply(view, &config));
+            }
         });
-        let config = saved.as_ref().and_then(|saved| PortableConfig::from_bytes(&saved.config).ok());
-        checkpoints.saved.send_replace(saved.and_then(|saved| saved.checkpoint));
-        (Arc::new(checkpoints), config)
+        receiver
     }
 
     /// Returns a receiver that is notified when a checkpoint is saved.
@@ -131,7 +168,12 @@ impl ConfigCheckpoints {
     ) -> Result<(), CheckpointFileError> {
         let DecodedCheckpoint { checkpoint, signed } =
             DecodedCheckpoint::decode(&request.checkpoint.unwrap_or_default())?;
-        let config = self.recent_config(&checkpoint.config_digest)?;
+        let config = match request.config {
+            config if config.is_empty() => self.recent_config(&checkpoint.config_digest)?,
+            config if content_digest(&config) == checkpoint.config_digest => config,
+            _ => return Err(CheckpointFileError::Corrupt),
+        };
+        self.acknowledged.send_replace(config.clone());
         let saved =
             v1::ExportConfigResponse { config, checkpoint: Some(signed), listeners: request.listeners };
         spawn_blocking(move || self.write(saved)).await.map_err(io::Error::from)?
@@ -172,6 +214,40 @@ impl ConfigCheckpoints {
     }
 }
 
+/// Substitutes the checkpoint's config in a view that lacks it.
+#[derive(Debug, Default)]
+struct ConfigFallback {
+    /// The config that `state` was decoded from. It is decoded only when the agent has no quorum.
+    config: Bytes,
+    state: GroupState,
+    is_active: bool,
+}
+
+impl ConfigFallback {
+    fn apply(&mut self, view: Arc<GroupView>, acknowledged: &Bytes) -> Arc<GroupView> {
+        if !view.quorum && self.config != *acknowledged {
+            let config = PortableConfig::from_bytes(acknowledged).unwrap_or_default();
+            (self.config, self.state) = (acknowledged.clone(), GroupState::from_portable_config(config));
+        }
+        let was_active = self.is_active;
+        self.is_active = !view.quorum && !view.state.lineage.includes(self.state.lineage.latest());
+        if !self.is_active {
+            return view;
+        }
+        if !was_active {
+            let (revision, own_revision) = (self.state.revision, view.state.revision);
+            tracing::info!(
+                revision,
+                own_revision,
+                "serving from the config checkpoint until there is quorum"
+            );
+        }
+        let mut state = self.state.clone();
+        state.members.clone_from(&view.state.members);
+        Arc::new(GroupView { state: Arc::new(state), ..GroupView::clone(&view) })
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use warren_core::{config_checkpoint::ConfigCheckpoint, id::GroupId};
@@ -189,23 +265,42 @@ mod tests {
             listeners_digest: [0; 32],
         };
         let signed = DecodedCheckpoint::sign(checkpoint, |_| vec![7; 64]).signed;
-        v1::SaveCheckpointRequest { checkpoint: Some(signed), listeners: "db :5000\n".into() }
+        v1::SaveCheckpointRequest {
+            checkpoint: Some(signed),
+            listeners: "db :5000\n".into(),
+            config: Bytes::new(),
+        }
     }
 
     #[tokio::test]
     async fn checkpoint_survives_a_restart_but_not_a_new_identity() {
         let (dir, me, state) = (tempfile::tempdir().unwrap(), AgentId::from_random(1), GroupState::default());
-        let (checkpoints, _) = ConfigCheckpoints::open(dir.path(), me);
+        let checkpoints = ConfigCheckpoints::open(dir.path(), me);
         checkpoints.add_to_snapshot(&state, &mut v1::GroupSnapshot::default());
         let unknown = checkpoints.clone().save(request([1; 32])).await;
         assert!(matches!(unknown, Err(CheckpointFileError::UnknownConfig)));
         let request = request(content_digest(&state.export_config().to_bytes()));
         checkpoints.save(request.clone()).await.unwrap();
 
-        let (reopened, config) = ConfigCheckpoints::open(dir.path(), me);
-        assert_eq!(config, Some(state.export_config()));
-        let saved = reopened.export(&[]).await.unwrap();
+        let saved = ConfigCheckpoints::open(dir.path(), me).export(&[]).await.unwrap();
         assert_eq!((saved.checkpoint, saved.listeners), (request.checkpoint, request.listeners));
-        assert_eq!(ConfigCheckpoints::open(dir.path(), AgentId::from_random(2)).1, None);
+        assert!(ConfigCheckpoints::open(dir.path(), AgentId::from_random(2)).export(&[]).await.is_err());
+    }
+
+    #[test]
+    fn checkpoint_is_served_only_while_the_agent_is_behind_and_has_no_quorum() {
+        let mut newer = GroupState::default();
+        newer.lineage.record(warren_core::state::RequestId(1));
+        newer.revision = 7;
+        let acknowledged = Bytes::from(newer.export_config().to_bytes());
+        newer.revision = 8;
+        let table = [(GroupState::default(), false, 7), (GroupState::default(), true, 0), (newer, false, 8)];
+        for (own, quorum, expected) in table {
+            let view = GroupView { quorum, ..GroupView::new(AgentId::from_random(1), Arc::new(own)) };
+            assert_eq!(
+                ConfigFallback::default().apply(Arc::new(view), &acknowledged).state.revision,
+                expected
+            );
+        }
     }
 }

@@ -1449,6 +1449,10 @@ pub struct SaveCheckpointRequest {
     pub checkpoint: ::core::option::Option<SignedCheckpoint>,
     #[prost(bytes = "bytes", tag = "2")]
     pub listeners: ::prost::bytes::Bytes,
+    /// The config. Empty if the agent has recently reported it. An agent without quorum serves sessions from this config
+    /// while its own lacks some of the changes.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub config: ::prost::bytes::Bytes,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SaveCheckpointResponse {}
@@ -1702,7 +1706,7 @@ pub mod control_client {
                 .insert(GrpcMethod::new("warren.v1.Control", "ExportConfig"));
             self.inner.unary(req, path, codec).await
         }
-        /// Saves a checkpoint with its config, outside the Raft log. Fails unless the agent has recently reported that config.
+        /// Saves a checkpoint with its config, outside the Raft log.
         pub async fn save_checkpoint(
             &mut self,
             request: impl tonic::IntoRequest<super::SaveCheckpointRequest>,
@@ -1790,7 +1794,7 @@ pub mod control_server {
             tonic::Response<super::ExportConfigResponse>,
             tonic::Status,
         >;
-        /// Saves a checkpoint with its config, outside the Raft log. Fails unless the agent has recently reported that config.
+        /// Saves a checkpoint with its config, outside the Raft log.
         async fn save_checkpoint(
             &self,
             request: tonic::Request<super::SaveCheckpointRequest>,

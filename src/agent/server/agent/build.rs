@@ -115,11 +115,12 @@ pub(super) async fn build(
     let (live, _) = watch::channel(Arc::new(config.reloadable.clone()));
     let egress = EgressPolicy::new(live.subscribe());
     let group = open_group(&config, &info, &identity, egress.clone()).await?;
-    let (checkpoints, _) = ConfigCheckpoints::open(&config.data_dir, info.id);
+    let checkpoints = ConfigCheckpoints::open(&config.data_dir, info.id);
+    let serving_view = checkpoints.serving_view(group.watch_view());
     let listeners = config.metrics_bound.into_iter().chain([peer_bound]);
-    let targets = TargetDialer::new(group.watch_view(), egress).with_listeners(listeners);
+    let targets = TargetDialer::new(serving_view.clone(), egress).with_listeners(listeners);
     let limits = SessionLimits { sessions: config.max_sessions, pending_dials: config.max_pending_dials };
-    let sealed_secrets = SealedSecrets { group: info.group, view: group.watch_view() };
+    let sealed_secrets = SealedSecrets { group: info.group, view: serving_view.clone() };
     let secrets = SecretStore::new(ReloadableConfig::secrets_reader(live.subscribe()), sealed_secrets);
     let vault_client = secrets.vault_client.clone();
     let logins = LoginClient::new(targets.clone(), secrets.clone());
@@ -132,15 +133,8 @@ pub(super) async fn build(
         live.subscribe(),
     );
     let targets = targets.with_outcome_sender(probe_channels.dial_outcomes);
-    let sessions = SessionHandler::new(
-        targets,
-        logins,
-        applications,
-        group.watch_view(),
-        live.subscribe(),
-        limits,
-        tracer,
-    );
+    let sessions =
+        SessionHandler::new(targets, logins, applications, serving_view, live.subscribe(), limits, tracer);
     let tls = |client_cert, alpn| {
         GatewayTls::new(identity.gateway_cas.clone(), extra_ca.clone(), client_cert, alpn)
     };

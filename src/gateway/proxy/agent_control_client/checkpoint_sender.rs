@@ -33,7 +33,7 @@ enum SendError {
     Timeout(#[from] Elapsed),
 }
 
-/// Sends the group's checkpoint whenever the agent lacks it and has the matching config. Never returns.
+/// Sends the group's checkpoint whenever the agent lacks it. Never returns.
 pub(super) async fn send_checkpoints(
     registry: &Registry,
     store: &Store,
@@ -44,8 +44,8 @@ pub(super) async fn send_checkpoints(
     let mut changes = group.watch();
     loop {
         changes.mark_unchanged();
-        if let Some(checkpoint) = registry.checkpoint_to_send(tunnel.group, tunnel.agent) {
-            if let Err(error) = send(store, &mut client, &checkpoint).await {
+        if let Some((checkpoint, needs_config)) = registry.checkpoint_to_send(tunnel.group, tunnel.agent) {
+            if let Err(error) = send(store, &mut client, &checkpoint, needs_config).await {
                 count_checkpoint_failure("send");
                 warn!(agent = %tunnel.agent, error = &error as &dyn Error, "failed to send config checkpoint to agent, retrying");
                 sleep(RETRY_INTERVAL).await;
@@ -62,14 +62,21 @@ async fn send(
     store: &Store,
     client: &mut ControlClient<Channel>,
     stored: &DecodedCheckpoint,
+    needs_config: bool,
 ) -> Result<(), SendError> {
-    let listeners = encode_listeners(&store.listeners().list_in_group(stored.checkpoint.group).await?);
-    if content_digest(&listeners) != stored.checkpoint.listeners_digest {
+    let checkpoint = &stored.checkpoint;
+    let listeners = encode_listeners(&store.listeners().list_in_group(checkpoint.group).await?);
+    let record = if needs_config { store.checkpoints().get(checkpoint.group).await? } else { None };
+    let is_replaced = record.as_ref().is_some_and(|record| record.issued_at_ms != checkpoint.issued_at_ms);
+    if is_replaced || content_digest(&listeners) != checkpoint.listeners_digest {
         // A newer checkpoint is on its way.
         return Ok(());
     }
-    let request =
-        SaveCheckpointRequest { checkpoint: Some(stored.signed.clone()), listeners: listeners.into() };
+    let request = SaveCheckpointRequest {
+        checkpoint: Some(stored.signed.clone()),
+        listeners: listeners.into(),
+        config: record.map(|record| record.config).unwrap_or_default().into(),
+    };
     let response = timeout(SEND_TIMEOUT, client.save_checkpoint(request)).await?;
     response.map(drop).map_err(|status| SendError::Rejected(Box::new(status)))
 }

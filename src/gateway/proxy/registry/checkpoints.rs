@@ -181,12 +181,13 @@ impl Registry {
         status.suspected_rollback()
     }
 
-    /// Returns the checkpoint that a connected member should save next, if it has the matching config.
+    /// Returns the checkpoint that a connected member should save next, and whether it needs the config too.
+    /// Only a member without quorum gets that: the others receive it through Raft.
     pub(crate) fn checkpoint_to_send(
         &self,
         group: GroupId,
         agent: AgentId,
-    ) -> Option<Arc<DecodedCheckpoint>> {
+    ) -> Option<(Arc<DecodedCheckpoint>, bool)> {
         let entry = self.get_group(group)?;
         let state = entry.state.lock();
         let (stored, report) =
@@ -199,7 +200,9 @@ impl Registry {
             *held == *stored || self.is_missing_from_store(group, held, Some(&stored.checkpoint))
         });
         let has_config = report.config.digest == Some(stored.checkpoint.config_digest);
-        (is_member && has_listeners && has_config && !keeps_its_own).then_some(stored)
+        let needs_config = !report.quorum && !report.config.lineage.includes(stored.checkpoint.version());
+        (is_member && has_listeners && (has_config || needs_config) && !keeps_its_own)
+            .then_some((stored, needs_config))
     }
 
     /// Reads the config with this digest from an agent, or its saved checkpoint if the digest is empty.
