@@ -13,6 +13,7 @@ mod chaos;
 mod cli;
 mod command_limits;
 mod commands;
+mod config_restore;
 mod console;
 mod crash_resets;
 mod degraded;
