@@ -138,9 +138,11 @@ fn two_gateways_notify_once_and_fail_over() {
         ["--store", &store, "--operator-key-file", key.to_str().unwrap(), "--config", file.to_str().unwrap()];
     let mut site = Site::builder().gateway_args(&shared).start();
     let other = ExtraGateway::start(&site, 2, &shared);
-    site.add_agent("agent-1", &["--gateway", &other.url]);
-    site.add_agent("agent-2", &["--gateway", &other.url]);
-    site.wait_for_members(2);
+    // With two agents, the loss of quorum and the tie-break would cause notifications of their own.
+    for name in ["agent-1", "agent-2", "agent-3"] {
+        site.add_agent(name, &["--gateway", &other.url]);
+    }
+    site.wait_for_members(3);
     assert_holds("nothing is wrong", QUIET_PERIOD, || hook.requests().is_empty());
 
     site.agents[1].process.kill();

@@ -159,11 +159,11 @@ fn proxy_password_file_is_reread_without_restart() {
     fs::write(&password, WRONG_PASSWORD).unwrap();
     proxy.restart();
     let metrics = agent.process.address("metrics");
-    let (refused, _) = eventually("it is not ready, and says why", TIMEOUT, || {
+    // While the proxy restarts, the agent is not ready for another reason.
+    eventually("it is not ready, and says why", TIMEOUT, || {
         let (status, body) = http::get(metrics, "/readyz").ok()?;
-        (status == 503).then_some(body)
+        (status == 503 && body.contains("proxy rejected the connection to the gateway")).then_some(())
     });
-    assert!(refused.contains("proxy rejected the connection to the gateway"), "{refused}");
     let counted =
         http::sum_samples(&http::metrics(metrics), "warren_agent_reconnects_total", "proxy_refused");
     assert!(counted >= 1.0, "refusals are counted");

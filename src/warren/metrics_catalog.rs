@@ -4,7 +4,10 @@ use std::path::Path;
 
 use metrics::{counter, describe_counter, describe_gauge, describe_histogram, gauge};
 use warren_agent::system_usage::{DiskSpace, ProcessUsage};
-use warren_core::metric_description::{MetricInfo, MetricKind};
+use warren_core::{
+    metric_description::{MetricInfo, MetricKind},
+    status::{ConditionKind, ConditionSet},
+};
 
 // The standard Prometheus process metrics have no `warren_` prefix.
 pub(crate) const RESIDENT_BYTES: &str = "process_resident_memory_bytes";
@@ -12,6 +15,7 @@ pub(crate) const OPEN_FDS: &str = "process_open_fds";
 pub(crate) const CPU_SECONDS_TOTAL: &str = "process_cpu_seconds_total";
 pub(crate) const START_TIME_SECONDS: &str = "process_start_time_seconds";
 pub(crate) const BUILD_INFO: &str = "warren_build_info";
+pub(crate) const CONDITION: &str = "warren_condition";
 pub(crate) const DATA_AVAILABLE_BYTES: &str = "warren_data_dir_available_bytes";
 pub(crate) const OTLP_SPANS_TOTAL: &str = "warren_otlp_spans_total";
 pub(crate) const DATA_SIZE_BYTES: &str = "warren_data_dir_size_bytes";
@@ -47,6 +51,12 @@ pub(crate) const CATALOG: &[MetricInfo] = &[
         kind: MetricKind::Gauge,
         labels: &["version"],
         help: "Build information. The value is always 1.",
+    },
+    MetricInfo {
+        name: CONDITION,
+        kind: MetricKind::Gauge,
+        labels: &["scope", "condition", "severity"],
+        help: "A condition that this agent or gateway reports at `/readyz`. The value is 1, and the series exists only while the condition applies.",
     },
     MetricInfo {
         name: DATA_AVAILABLE_BYTES,
@@ -95,6 +105,18 @@ pub(crate) fn describe_all() {
             MetricKind::Gauge => describe_gauge!(*name, *help),
             MetricKind::Histogram => describe_histogram!(*name, *help),
         }
+    }
+}
+
+/// Updates the gauge of the process's conditions for a scrape. The exporter omits NaN values.
+pub(crate) fn record_conditions(conditions: &ConditionSet) {
+    for kind in ConditionKind::ALL {
+        let labels = [
+            ("scope", kind.scope().as_str()),
+            ("condition", kind.code()),
+            ("severity", kind.severity().as_str()),
+        ];
+        gauge!(CONDITION, &labels).set(if conditions.contains(*kind) { 1.0 } else { f64::NAN });
     }
 }
 

@@ -1,6 +1,6 @@
 //! Serves `/metrics`, `/livez` and `/readyz` on a separate address.
 
-use std::{fmt, net::SocketAddr, time::Duration};
+use std::{net::SocketAddr, time::Duration};
 
 use axum::{
     Extension, Router,
@@ -20,10 +20,12 @@ use tokio::{
     task::JoinHandle,
     time::{sleep, timeout},
 };
+use warren_core::status::ConditionSet;
 use warren_net::{preauth_pool::Pool, sampled};
 
 use crate::{
     exit::{CliError, Exit},
+    metrics_catalog,
     status_page::{self, ClientAddr, StatusSource},
     telemetry::Telemetry,
 };
@@ -37,13 +39,6 @@ const MAX_CONNECTION_AGE: Duration = Duration::from_secs(300);
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 /// Delay after a failed accept, such as when the process is out of file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
-
-/// Whether this process can accept new work.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct ReadinessReport {
-    /// Human-readable reasons why the process is not ready. Empty if it is ready.
-    pub(crate) not_ready_reasons: Vec<String>,
-}
 
 /// The metrics server, bound but not yet serving.
 #[derive(Debug)]
@@ -65,11 +60,11 @@ impl MetricsServer {
     pub(crate) fn serve(
         self,
         telemetry: Telemetry,
-        readiness: watch::Receiver<ReadinessReport>,
+        conditions: watch::Receiver<ConditionSet>,
         site: Option<StatusSource>,
     ) -> MetricsServerGuard {
         let pages = site.map(status_page::router).unwrap_or_default();
-        let router = router(telemetry.clone(), readiness).merge(pages);
+        let router = router(telemetry.clone(), conditions).merge(pages);
         let accept_task = tokio::spawn(accept_loop(self.listener, router));
         let upkeep_task = tokio::spawn(async move {
             loop {
@@ -91,21 +86,23 @@ impl Drop for MetricsServerGuard {
     }
 }
 
-fn router(telemetry: Telemetry, readiness: watch::Receiver<ReadinessReport>) -> Router {
+fn router(telemetry: Telemetry, conditions: watch::Receiver<ConditionSet>) -> Router {
     Router::new()
         .route("/livez", get(async || "alive\n"))
-        .route("/readyz", get(readyz).with_state(readiness))
-        .route("/metrics", get(metrics).with_state(telemetry))
+        .route("/readyz", get(readyz).with_state(conditions.clone()))
+        .route("/metrics", get(metrics).with_state((telemetry, conditions)))
 }
 
-async fn readyz(State(readiness): State<watch::Receiver<ReadinessReport>>) -> impl IntoResponse {
-    let readiness = readiness.borrow().clone();
-    let status =
-        if readiness.not_ready_reasons.is_empty() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-    (status, readiness.to_string())
+async fn readyz(State(conditions): State<watch::Receiver<ConditionSet>>) -> impl IntoResponse {
+    let conditions = conditions.borrow().clone();
+    let status = if conditions.is_ready() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+    (status, conditions.to_readiness_text())
 }
 
-async fn metrics(State(telemetry): State<Telemetry>) -> impl IntoResponse {
+async fn metrics(
+    State((telemetry, conditions)): State<(Telemetry, watch::Receiver<ConditionSet>)>,
+) -> impl IntoResponse {
+    metrics_catalog::record_conditions(&conditions.borrow());
     ([(header::CONTENT_TYPE, "text/plain; version=0.0.4")], telemetry.render_metrics())
 }
 
@@ -141,18 +138,10 @@ async fn serve_connection(stream: TcpStream, router: Router) {
     }
 }
 
-impl fmt::Display for ReadinessReport {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.not_ready_reasons.is_empty() {
-            return f.write_str("ready\n");
-        }
-        self.not_ready_reasons.iter().try_for_each(|reason| writeln!(f, "not ready: {reason}"))
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use warren_core::status::{Condition, ConditionKind};
 
     use super::*;
 
@@ -169,7 +158,7 @@ mod tests {
     async fn idle_connections_do_not_block_a_probe() {
         let server = MetricsServer::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
         let address = server.address;
-        let (_sender, readiness) = watch::channel(ReadinessReport::default());
+        let (_sender, readiness) = watch::channel(ConditionSet::default());
         let _guard = server.serve(Telemetry::detached(), readiness, None);
         let mut idle = Vec::new();
         for _ in 0..MAX_CONNECTIONS + 10 {
@@ -184,7 +173,7 @@ mod tests {
         let server = MetricsServer::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
         let address = server.address;
         let (sender, readiness) =
-            watch::channel(ReadinessReport { not_ready_reasons: vec!["no tunnel is verified".into()] });
+            watch::channel(ConditionSet::from_iter([Condition::new(ConditionKind::NoTunnel, "")]));
         let guard = server.serve(Telemetry::detached(), readiness, None);
         let response = http_get(address, "/readyz").await;
         assert!(
@@ -192,7 +181,7 @@ mod tests {
             "{response}"
         );
         assert!(http_get(address, "/livez").await.starts_with("HTTP/1.1 200"));
-        sender.send_replace(ReadinessReport::default());
+        sender.send_replace(ConditionSet::default());
         assert!(http_get(address, "/readyz").await.starts_with("HTTP/1.1 200"));
         let response = http_get(address, "/metrics").await;
         assert!(response.starts_with("HTTP/1.1 200") && response.contains("version=0.0.4"), "{response}");

@@ -45,6 +45,9 @@ pub(crate) trait View: Serialize {
 pub(crate) trait TableRow: Serialize {
     const COLUMNS: &'static [&'static str];
     fn cells(&self) -> Vec<String>;
+
+    /// Adds text about this row below the table.
+    fn render_notes(&self, _page: &mut TextPage) {}
 }
 
 /// A list of results, printed as a JSON array or a table.
@@ -55,6 +58,7 @@ pub(crate) struct RowList<T>(pub(crate) Vec<T>);
 impl<T: TableRow> View for RowList<T> {
     fn render(&self, page: &mut TextPage) {
         page.table(T::COLUMNS, self.0.iter().map(TableRow::cells));
+        self.0.iter().for_each(|row| row.render_notes(page));
     }
 }
 

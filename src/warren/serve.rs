@@ -7,11 +7,11 @@ use std::{
 };
 
 use tokio::sync::watch;
-use tokio_util::task::AbortOnDropHandle;
+use warren_core::status::ConditionSet;
 
 use crate::{
     exit::CliError,
-    metrics_server::{MetricsServer, MetricsServerGuard, ReadinessReport},
+    metrics_server::{MetricsServer, MetricsServerGuard},
     ready_file,
     status_page::StatusSource,
     telemetry::Telemetry,
@@ -37,10 +37,6 @@ fn remove_ready_file(path: Option<&Path>) -> anyhow::Result<()> {
     }
 }
 
-fn not_ready_report(reason: &str) -> ReadinessReport {
-    ReadinessReport { not_ready_reasons: vec![reason.to_owned()] }
-}
-
 /// Makes a path absolute, so that processes with a different working directory can use it.
 fn absolute(path: PathBuf) -> PathBuf {
     std::path::absolute(&path).unwrap_or(path)
@@ -51,29 +47,12 @@ fn absolute(path: PathBuf) -> PathBuf {
 async fn start_metrics_server(
     address: Option<SocketAddr>,
     telemetry: &Telemetry,
-    readiness: watch::Receiver<ReadinessReport>,
+    conditions: watch::Receiver<ConditionSet>,
     site: Option<StatusSource>,
 ) -> Result<(Option<SocketAddr>, Option<MetricsServerGuard>), CliError> {
     let Some(address) = address else { return Ok((None, None)) };
     let server = MetricsServer::bind(address).await?;
-    Ok((Some(server.address), Some(server.serve(telemetry.clone(), readiness, site))))
-}
-
-/// Spawns a task that converts each value of `from` into a report for `/readyz`.
-fn forward_readiness<T: Clone + Send + Sync + 'static>(
-    mut from: watch::Receiver<T>,
-    to: watch::Sender<ReadinessReport>,
-    convert: impl Fn(&T) -> ReadinessReport + Send + 'static,
-) -> AbortOnDropHandle<()> {
-    AbortOnDropHandle::new(tokio::spawn(async move {
-        loop {
-            let readiness = convert(&from.borrow_and_update());
-            to.send_replace(readiness);
-            if from.changed().await.is_err() {
-                break;
-            }
-        }
-    }))
+    Ok((Some(server.address), Some(server.serve(telemetry.clone(), conditions, site))))
 }
 
 /// Reads an environment variable, treating an empty value as unset.

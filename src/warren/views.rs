@@ -7,6 +7,7 @@ use serde::Serialize;
 
 mod agent;
 mod caller;
+mod condition;
 mod config;
 mod customer_user_audit;
 mod group;
@@ -24,6 +25,7 @@ mod token;
 
 pub(crate) use agent::AgentView;
 pub(crate) use caller::{CallerView, NewCallerView};
+pub(crate) use condition::ConditionView;
 pub(crate) use config::{ConfigDiffView, ConfigDocumentView, HistoryEntryView};
 pub(crate) use customer_user_audit::{AuditEntryView, CustomerView, NewUserView, UserView};
 pub(crate) use group::{GroupStatusView, GroupView};

@@ -168,6 +168,13 @@ impl Control for FakeControlService {
         Ok(Response::new(v1::SaveCheckpointResponse {}))
     }
 
+    async fn update_busy_targets(
+        &self,
+        _: Request<v1::UpdateBusyTargetsRequest>,
+    ) -> Result<Response<v1::UpdateBusyTargetsResponse>, Status> {
+        Ok(Response::new(Default::default()))
+    }
+
     async fn log(&self, _: Request<v1::LogRequest>) -> Result<Response<v1::LogResponse>, Status> {
         let lines = vec!["x".repeat(1 << 20); 10];
         Ok(Response::new(v1::LogResponse { lines, last: u64::MAX }))

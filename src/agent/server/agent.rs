@@ -8,8 +8,13 @@ use tokio::{
     time::sleep,
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
-use warren_core::{message_formatting, trace::Tracer};
+use warren_core::{
+    message_formatting,
+    status::{ConditionKind, ConditionSet},
+    trace::Tracer,
+};
 use warren_group::Group;
+use warren_net::conditions::ProcessConditions;
 use warren_secrets::VaultClient;
 
 use crate::{
@@ -17,7 +22,7 @@ use crate::{
     config::{AgentConfig, ReloadableConfig},
     disk_monitor::DiskMonitor,
     log_buffer::LogBuffer,
-    membership_task::{self, MembershipTask},
+    membership_task::MembershipTask,
     peers::PeerListener,
     probes::HealthChecker,
     self_decommission::{self, Decommission},
@@ -28,11 +33,10 @@ use crate::{
 };
 
 mod build;
-mod readiness;
+mod conditions;
 
 pub use build::StartError;
 pub(crate) use build::{load_extra_ca, read_ca_file};
-pub use readiness::Readiness;
 
 /// Time allowed for telling the gateways that the tunnels are closing.
 const TUNNEL_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -45,7 +49,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An enrolled agent that has opened its Raft log and bound its peer port, but is not serving yet.
 ///
-/// Create it with [`Self::build`]. Call [`Self::wait_until_ready`], [`Self::watch_readiness`] and
+/// Create it with [`Self::build`]. Call [`Self::wait_until_ready`], [`Self::watch_uplink`] and
 /// [`Self::watch_reloadable_config`] as needed, then start it with [`Self::run`].
 #[derive(Debug)]
 pub struct Agent {
@@ -57,7 +61,7 @@ pub struct Agent {
     tunnels: ConnectedTunnels,
     decommission: Decommission,
     uplink_status: watch::Receiver<UplinkStatus>,
-    readiness: readiness::ReadinessTracker,
+    conditions: ProcessConditions,
     status_reader: StatusReader,
     background: BackgroundTasks,
 }
@@ -66,6 +70,7 @@ pub struct Agent {
 #[derive(Debug)]
 struct BackgroundTasks {
     listener: PeerListener,
+    condition_task: conditions::ConditionTask,
     uplink: Uplink,
     renewed: mpsc::Receiver<()>,
     health_checker: HealthChecker,
@@ -87,12 +92,11 @@ impl Agent {
     /// Fails if the data directory, a CA file, the peer port or the Raft log cannot be used, or if a gateway
     /// rejects the registration token.
     pub fn build(config: AgentConfig, tracer: Tracer) -> BoxFuture<'static, Result<Self, StartError>> {
-        Self::build_with_hooks(config, tracer, LogBuffer::default(), watch::Sender::default())
+        Self::build_with_hooks(config, tracer, LogBuffer::default(), ProcessConditions::default())
     }
 
     /// Like [`Self::build`], with hooks for the binary. Gateways can read recent log lines from `log_buffer`.
-    /// While enrollment waits for an operator's approval, `pending_approval` holds a message with the command
-    /// that grants it.
+    /// The agent keeps `conditions` up to date from the start, also while it waits to enroll.
     ///
     /// # Errors
     ///
@@ -101,9 +105,9 @@ impl Agent {
         config: AgentConfig,
         tracer: Tracer,
         log_buffer: LogBuffer,
-        pending_approval: watch::Sender<Option<String>>,
+        conditions: ProcessConditions,
     ) -> BoxFuture<'static, Result<Self, StartError>> {
-        Box::pin(build::build(config, tracer, log_buffer, pending_approval))
+        Box::pin(build::build(config, tracer, log_buffer, conditions))
     }
 
     /// Returns the agent's identity and peer address.
@@ -113,20 +117,26 @@ impl Agent {
 
     /// Resolves once a tunnel is verified and the agent is a member of its group.
     pub fn wait_until_ready(&self) -> impl Future<Output = AgentInfo> + Send + 'static {
-        let (info, view) = (self.info.clone(), self.group.watch_view());
-        let mut status = self.uplink_status.clone();
+        let (info, mut conditions) = (self.info.clone(), self.conditions.subscribe());
+        let is_ready = |now: &ConditionSet| {
+            !now.contains(ConditionKind::NotJoined) && !now.contains(ConditionKind::NoTunnel)
+        };
         async move {
-            membership_task::wait_until_member(view, info.id).await;
-            if status.wait_for(|status| status.verified > 0).await.is_err() {
+            if conditions.wait_for(is_ready).await.is_err() {
                 std::future::pending::<()>().await;
             }
             info
         }
     }
 
-    /// Subscribes to the agent's readiness, as reported at `/readyz`.
-    pub fn watch_readiness(&self) -> watch::Receiver<Readiness> {
-        self.readiness.subscribe()
+    /// Subscribes to the state of the agent's tunnels.
+    pub fn watch_uplink(&self) -> watch::Receiver<UplinkStatus> {
+        self.uplink_status.clone()
+    }
+
+    /// Subscribes to the agent's conditions, as reported at `/readyz`.
+    pub fn watch_conditions(&self) -> watch::Receiver<ConditionSet> {
+        self.conditions.subscribe()
     }
 
     /// Returns a handle that reads the data for the agent's local status page.
@@ -163,7 +173,7 @@ impl Agent {
             tunnels,
             decommission,
             uplink_status,
-            readiness,
+            conditions,
             status_reader: _,
             background,
         } = self;
@@ -177,7 +187,7 @@ impl Agent {
         tasks.spawn(background.membership.run(dialing.clone()));
         tasks.spawn(background.renewal.run(serving.clone()));
         tasks.spawn(background.vault_client.run(serving.clone()));
-        tasks.spawn(readiness.clone().run(group.watch_view(), uplink_status, serving.clone()));
+        tasks.spawn(background.condition_task.run(serving.clone()));
         let raft_stopped = group.stopped();
         tokio::pin!(raft_stopped);
         let mut is_raft_running = true;
@@ -192,7 +202,7 @@ impl Agent {
                 }
             }
         }
-        readiness.set_draining();
+        conditions.raise(ConditionKind::ShuttingDown, "draining");
         dialing.cancel();
         sessions.start_draining();
         let (mut terminated, mut should_leave) = (0, false);
@@ -230,7 +240,7 @@ impl Agent {
         }
         tunnels.close(TUNNEL_CLOSE_TIMEOUT).await;
         if should_leave {
-            let is_revoked = readiness.subscribe().borrow().revoked;
+            let is_revoked = uplink_status.borrow().revoked;
             stop.run_until_cancelled(Box::pin(decommission.run(is_revoked))).await;
         }
         serving.cancel();

@@ -42,6 +42,7 @@ use crate::{
     membership_task::current_view,
     probes::{ProbeProgress, Prober},
     system_usage,
+    time::now_ms,
     tunnel_verified_flag::TunnelVerification,
 };
 
@@ -152,6 +153,7 @@ impl ControlContext {
             site_key: site_key.unwrap_or_default(),
             probed_revision: Some(progress.revision),
             recovering_resources: progress.recovering.iter().map(ToString::to_string).collect(),
+            time_ms: now_ms(),
             conditions: convert::reported_conditions_to_proto(&self.conditions.borrow()),
             ..Default::default()
         };
@@ -286,6 +288,13 @@ impl Control for ControlService {
         let saved = checkpoints.save(request.into_inner()).await;
         saved.map_err(|error| Status::failed_precondition(error_chain(&error)))?;
         Ok(Response::new(v1::SaveCheckpointResponse {}))
+    }
+
+    async fn update_busy_targets(
+        &self,
+        _: Request<v1::UpdateBusyTargetsRequest>,
+    ) -> Result<Response<v1::UpdateBusyTargetsResponse>, Status> {
+        Ok(Response::new(v1::UpdateBusyTargetsResponse {}))
     }
 
     async fn log(&self, request: Request<v1::LogRequest>) -> Result<Response<v1::LogResponse>, Status> {

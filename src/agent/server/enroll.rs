@@ -5,13 +5,15 @@ use std::{path::PathBuf, time::Duration};
 
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use thiserror::Error;
-use tokio::{sync::watch, time::sleep};
+use tokio::time::sleep;
 use warren_api::v1;
 use warren_core::{
     backoff::Backoff,
     id::{AgentId, GroupId},
     message_formatting,
+    status::ConditionKind,
 };
+use warren_net::conditions::ProcessConditions;
 
 use crate::{
     config::RegistrationToken,
@@ -52,21 +54,23 @@ const MIN_APPROVAL_DELAY: Duration = Duration::from_secs(1);
 
 /// Enrolls with the first gateway that accepts the token, and stores the identity.
 ///
-/// Retries indefinitely, with full jitter, while gateways are unreachable or approval is pending. In the
-/// latter case, `pending_approval` holds the gateway's message. A rejection is final. The future is
+/// Retries indefinitely, with full jitter, while gateways are unreachable or approval is pending. Meanwhile,
+/// `conditions` says which. A rejection is final. The future is
 /// cancel-safe: the next attempt reuses the key.
 pub(crate) async fn enroll(
     client: &FailoverClient,
     data_dir: &DataDir,
     token: Option<&RegistrationToken>,
     name: &str,
-    pending_approval: &watch::Sender<Option<String>>,
+    conditions: &ProcessConditions,
 ) -> Result<(), EnrollError> {
     let token = token.ok_or(EnrollError::NoToken)?;
     let csr = data_dir.load_or_create_key()?.csr_der().map_err(StoredIdentityError::from)?;
     let request = build_enroll_request(token, csr, name)?;
     let (mut backoff, mut proxy_backoff, mut approval) =
         (Backoff::default(), PROXY_REJECTED_BACKOFF, APPROVAL_BACKOFF);
+    let mut pending_approval = None;
+    conditions.raise(ConditionKind::NotEnrolled, "");
     let response = loop {
         match send_enroll_request(client, &request).await {
             Ok(response) => break response,
@@ -75,14 +79,16 @@ pub(crate) async fn enroll(
                 return Err(EnrollError::Rejected(rejection));
             }
             Err(GatewayRequestError::AwaitingApproval { message }) => {
-                if pending_approval.borrow().as_ref() != Some(&message) {
+                if pending_approval.as_ref() != Some(&message) {
                     tracing::warn!("{message}");
                     data_dir.set_pending_approval(Some(&message))?;
-                    pending_approval.send_replace(Some(message));
+                    conditions.raise(ConditionKind::AwaitingApproval, &message);
+                    pending_approval = Some(message);
                 }
                 sleep(approval.next_delay(rand::random()).max(MIN_APPROVAL_DELAY)).await;
             }
             Err(error @ GatewayRequestError::Unreachable { .. }) => {
+                conditions.raise(ConditionKind::NotEnrolled, &error.to_string());
                 let wait = backoff.next_delay(rand::random()).max(Duration::from_millis(50));
                 tracing::warn!(%error, retry_in = %message_formatting::display_duration(wait), "enrollment failed, retrying");
                 sleep(wait).await;
@@ -97,6 +103,8 @@ pub(crate) async fn enroll(
     let (ids, issued) = parse_enroll_response(response)?;
     data_dir.store_identity(&ids, &issued)?;
     data_dir.set_pending_approval(None)?;
+    conditions.clear(ConditionKind::AwaitingApproval);
+    conditions.clear(ConditionKind::NotEnrolled);
     tracing::info!(agent = %ids.agent, group = %ids.group, group_name = ids.group_name, "agent enrolled");
     Ok(())
 }

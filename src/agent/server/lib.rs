@@ -57,7 +57,7 @@ mod uninstall_guard;
 mod uplink;
 mod usage_sampler;
 
-pub use agent::{Agent, Readiness, StartError};
+pub use agent::{Agent, StartError};
 pub use config::{
     AgentConfig, ConfigOverrides, GatewayUrl, ProxySettings, ProxyUrl, QuickStartResource, RegistrationToken,
     ReloadResult, ReloadableConfig, StatusPageAccess,
@@ -70,7 +70,7 @@ pub use log_buffer::LogBuffer;
 pub use recover::{RecoverError, StoppedAgent};
 pub use status::{AgentInfo, LocalConfigStatus, LocalGroupStatus, StatusReader};
 pub use uninstall_guard::contains_only_agent_files;
-pub use uplink::REVOKED_MESSAGE;
+pub use uplink::{REVOKED_MESSAGE, UplinkStatus};
 
 /// The version that the agent reports to peers and gateways.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");

@@ -10,6 +10,7 @@ pub const SESSIONS_TOTAL: &str = "warren_agent_sessions_total";
 pub const REQUESTS_TOTAL: &str = "warren_agent_requests_total";
 pub const DIAL_DURATION: &str = "warren_agent_dial_duration_seconds";
 pub const RESOURCE_HEALTH: &str = "warren_agent_resource_health";
+pub const RESOURCE_CONDITION: &str = "warren_agent_resource_condition";
 pub const RECONNECTS_TOTAL: &str = "warren_agent_reconnects_total";
 pub const CERTIFICATE_EXPIRY: &str = "warren_agent_certificate_expiry_timestamp_seconds";
 pub const EGRESS_DENIED_TOTAL: &str = "warren_agent_egress_denied_total";
@@ -58,6 +59,12 @@ pub const CATALOG: &[MetricInfo] = &[
         kind: MetricKind::Gauge,
         labels: &["resource"],
         help: "Resource health as seen by this agent: 1 (up), 0.5 (suspect) or 0 (down).",
+    },
+    MetricInfo {
+        name: RESOURCE_CONDITION,
+        kind: MetricKind::Gauge,
+        labels: &["resource", "condition"],
+        help: "Why a resource is failing health checks on this agent. The value is 1, and the series exists only while the condition applies.",
     },
     MetricInfo {
         name: RECONNECTS_TOTAL,

@@ -8,7 +8,7 @@ use warren_core::{
     group_view::GroupView,
     id::{AgentId, GroupId},
     state::{HealthState, MemberAdminState, MemberRecord},
-    status::MemberStatus,
+    status::{Condition, ConditionScope, ConditionSet, MemberStatus, Severity},
 };
 
 use crate::{
@@ -44,6 +44,7 @@ pub struct StatusReader {
     pub(crate) outage: watch::Receiver<Option<GatewayOutage>>,
     pub(crate) health_results: watch::Receiver<HealthResults>,
     pub(crate) sessions: SessionHandler,
+    pub(crate) conditions: watch::Receiver<ConditionSet>,
 }
 
 /// The group as this member sees it now. Field names follow the REST API.
@@ -58,8 +59,8 @@ pub struct LocalGroupStatus {
     quorum: bool,
     leader: Option<String>,
     revision: u64,
-    /// Why Raft is not running normally on this agent. Empty if it is.
-    raft_error: String,
+    /// Why this agent cannot serve or is degraded, as at `/readyz`.
+    conditions: Vec<LocalCondition>,
     agents: Vec<LocalMemberStatus>,
     /// The first [`MAX_LISTED`] resources, sorted by name.
     resources: Vec<LocalResourceStatus>,
@@ -69,6 +70,26 @@ pub struct LocalGroupStatus {
     total_active_sessions: usize,
     /// The names of the group's sealed secrets.
     secrets: Vec<String>,
+}
+
+#[derive(Debug, Serialize)]
+struct LocalCondition {
+    code: &'static str,
+    severity: &'static str,
+    message: String,
+    advice: &'static str,
+}
+
+impl From<&Condition> for LocalCondition {
+    fn from(condition: &Condition) -> Self {
+        let kind = condition.kind;
+        Self {
+            code: kind.code(),
+            severity: kind.severity().as_str(),
+            message: condition.to_string(),
+            advice: kind.advice(),
+        }
+    }
 }
 
 #[derive(Debug, Serialize)]
@@ -127,10 +148,10 @@ impl StatusReader {
     /// Returns the status of the group, its resources and this agent's sessions.
     pub fn group_status(&self) -> LocalGroupStatus {
         let view = self.view.borrow().clone();
-        let state = &view.state;
+        let (state, conditions) = (&view.state, self.conditions.borrow().clone());
         let name = |id| state.members.get(id).map(|member| member.name.clone());
         let agents = state.members.iter().map(|(id, member)| {
-            let (status, message) = member_status(&view, *id, member);
+            let (status, message) = member_status(&view, &conditions, *id, member);
             let role = view.roles.get(id).map_or("none", |role| role.as_str());
             LocalMemberStatus {
                 id: id.to_string(),
@@ -150,7 +171,7 @@ impl StatusReader {
             quorum: view.quorum,
             leader: view.leader.as_ref().and_then(name),
             revision: state.revision,
-            raft_error: view.error.to_string(),
+            conditions: conditions.iter().map(LocalCondition::from).collect(),
             agents: agents.collect(),
             resources: self.resource_statuses(&view),
             total_resources: state.config.resources.len(),
@@ -208,7 +229,12 @@ impl StatusReader {
 
 /// Returns a member's status as this agent sees it, with an explanation. Ignores tunnels, because an agent
 /// does not know the state of its peers' tunnels.
-fn member_status(view: &GroupView, id: AgentId, member: &MemberRecord) -> (MemberStatus, String) {
+fn member_status(
+    view: &GroupView,
+    own: &ConditionSet,
+    id: AgentId,
+    member: &MemberRecord,
+) -> (MemberStatus, String) {
     let with_message = |status, reason: &str| (status, reason.to_owned());
     match member.admin_state {
         MemberAdminState::Disabled => return with_message(MemberStatus::Disabled, "disabled by an operator"),
@@ -216,9 +242,10 @@ fn member_status(view: &GroupView, id: AgentId, member: &MemberRecord) -> (Membe
         MemberAdminState::Enabled => {}
     }
     if id == view.me {
-        return match &*view.error {
-            "" => with_message(MemberStatus::Active, "this agent"),
-            error => with_message(MemberStatus::Degraded, error),
+        let mut own = own.iter().filter(|condition| condition.kind.scope() == ConditionScope::Agent);
+        return match own.find(|condition| condition.kind.severity() > Severity::Info) {
+            None => with_message(MemberStatus::Active, "this agent"),
+            Some(condition) => (MemberStatus::Degraded, condition.to_string()),
         };
     }
     if view.exited_peers.contains(&id) {
@@ -267,8 +294,9 @@ mod tests {
             exited_peers: [id(4)].into(),
             ..GroupView::new(id(1), Arc::new(GroupState::default()))
         };
-        let status =
-            |number, admin_state, health| member_status(&view, id(number), &member(admin_state, health)).0;
+        let status = |number, admin_state, health| {
+            member_status(&view, &ConditionSet::default(), id(number), &member(admin_state, health)).0
+        };
         let (on, up) = (MemberAdminState::Enabled, HealthState::Up);
         assert_eq!(
             status(1, on, HealthState::Down),

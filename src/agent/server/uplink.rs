@@ -38,13 +38,13 @@ const EVENT_QUEUE_LEN: usize = 64;
 
 /// A summary of the tunnels' state.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct UplinkStatus {
+pub struct UplinkStatus {
     /// Number of tunnels over which a gateway has exchanged data.
-    pub(crate) verified: usize,
+    pub verified: usize,
     /// A gateway reported that this agent has been revoked.
-    pub(crate) revoked: bool,
+    pub revoked: bool,
     /// The outbound proxy rejected the last connection attempt.
-    pub(crate) proxy_rejected: bool,
+    pub proxy_rejected: bool,
 }
 
 /// A period during which no tunnel is verified.
@@ -54,7 +54,7 @@ pub(crate) struct GatewayOutage {
     #[serde(rename = "start_time", serialize_with = "crate::time::serialize_rfc3339")]
     since_ms: u64,
     /// The error of the last connection attempt. Empty until one has failed.
-    error: String,
+    pub(crate) error: String,
 }
 
 /// Everything that is needed to open and serve a tunnel.

@@ -26,7 +26,7 @@ mod secret_metadata;
 mod usage;
 
 pub use change_request_decoder::{GroupChangeRequest, GroupOperation, decode_change_request};
-pub use conditions::{reported_conditions_from_proto, reported_conditions_to_proto};
+pub use conditions::{conditions_to_proto, reported_conditions_from_proto, reported_conditions_to_proto};
 pub use config_checkpoint::{ConfigReport, DecodedCheckpoint, config_version_to_proto};
 pub use config_delta::{ConfigDeltaDecoder, ConfigDeltaEncoder};
 pub use group_view_snapshot::{

@@ -12,6 +12,22 @@ pub struct Health {
     #[prost(string, tag = "3")]
     pub message: ::prost::alloc::string::String,
 }
+/// A reason why an agent, group, resource or gateway cannot serve or is degraded.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Condition {
+    /// Stable code, such as `port_unavailable`.
+    #[prost(string, tag = "1")]
+    pub code: ::prost::alloc::string::String,
+    /// `critical` (cannot serve sessions), `warning` (needs attention) or `info`.
+    #[prost(string, tag = "2")]
+    pub severity: ::prost::alloc::string::String,
+    /// What is wrong.
+    #[prost(string, tag = "3")]
+    pub message: ::prost::alloc::string::String,
+    /// How to fix it.
+    #[prost(string, tag = "4")]
+    pub advice: ::prost::alloc::string::String,
+}
 /// The usage policy that a secret is sealed with. Agents enforce it, and it cannot be changed without the secret's value.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SecretPolicy {
@@ -464,7 +480,7 @@ pub mod resource {
     }
 }
 /// A resource's settings and current health.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ResourceView {
     /// The resource name, unique within its group.
     #[prost(string, tag = "1")]
@@ -528,6 +544,9 @@ pub struct ResourceView {
     /// The current revision of the group's config, for use as `expected_revision`.
     #[prost(uint64, tag = "20")]
     pub config_revision: u64,
+    /// Why callers cannot use the resource, including a group that has no serving agent.
+    #[prost(message, repeated, tag = "50")]
+    pub conditions: ::prost::alloc::vec::Vec<Condition>,
     #[prost(oneof = "resource_view::Settings", tags = "21, 22, 23, 24, 25, 26, 27")]
     pub settings: ::core::option::Option<resource_view::Settings>,
 }
@@ -1117,7 +1136,40 @@ pub struct SelfReport {
     /// Why the agent cannot serve or is degraded, as far as it knows.
     #[prost(message, repeated, tag = "30")]
     pub conditions: ::prost::alloc::vec::Vec<ReportedCondition>,
+    /// For each resource that is failing its health checks on this agent, the code of the condition that says why.
+    #[prost(map = "string, string", tag = "31")]
+    pub resource_conditions: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    /// The agent's clock when it sent the report, in milliseconds since the Unix epoch. 0 if not reported.
+    #[prost(uint64, tag = "32")]
+    pub time_ms: u64,
+    /// The targets to which the agent has open sessions, unless they are known to accept further connections.
+    #[prost(message, repeated, tag = "33")]
+    pub busy_targets: ::prost::alloc::vec::Vec<BusyTarget>,
 }
+/// A target that may have no connection slot left for a health check.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BusyTarget {
+    /// Resource name.
+    #[prost(string, tag = "1")]
+    pub resource: ::prost::alloc::string::String,
+    /// The target's `HOST:PORT`.
+    #[prost(string, tag = "2")]
+    pub target: ::prost::alloc::string::String,
+    /// Whether the open sessions stand in for health checks, because the target is full or a check could harm it.
+    #[prost(bool, tag = "3")]
+    pub full: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct UpdateBusyTargetsRequest {
+    /// Replaces the previous list from this control session. The list expires when the session ends.
+    #[prost(message, repeated, tag = "1")]
+    pub targets: ::prost::alloc::vec::Vec<BusyTarget>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UpdateBusyTargetsResponse {}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReportedCondition {
     /// Stable code, such as `disk_unwritable`. Unknown codes are ignored.
@@ -1662,6 +1714,31 @@ pub mod control_client {
             req.extensions_mut().insert(GrpcMethod::new("warren.v1.Control", "Probe"));
             self.inner.unary(req, path, codec).await
         }
+        /// Sends the busy targets that the group's other agents report, after each change.
+        pub async fn update_busy_targets(
+            &mut self,
+            request: impl tonic::IntoRequest<super::UpdateBusyTargetsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::UpdateBusyTargetsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/warren.v1.Control/UpdateBusyTargets",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("warren.v1.Control", "UpdateBusyTargets"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Returns recent lines of the agent's log, if the agent allows remote log access.
         pub async fn log(
             &mut self,
@@ -1781,6 +1858,14 @@ pub mod control_server {
             &self,
             request: tonic::Request<super::ProbeRequest>,
         ) -> std::result::Result<tonic::Response<super::ProbeResponse>, tonic::Status>;
+        /// Sends the busy targets that the group's other agents report, after each change.
+        async fn update_busy_targets(
+            &self,
+            request: tonic::Request<super::UpdateBusyTargetsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::UpdateBusyTargetsResponse>,
+            tonic::Status,
+        >;
         /// Returns recent lines of the agent's log, if the agent allows remote log access.
         async fn log(
             &self,
@@ -2084,6 +2169,51 @@ pub mod control_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ProbeSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/warren.v1.Control/UpdateBusyTargets" => {
+                    #[allow(non_camel_case_types)]
+                    struct UpdateBusyTargetsSvc<T: Control>(pub Arc<T>);
+                    impl<
+                        T: Control,
+                    > tonic::server::UnaryService<super::UpdateBusyTargetsRequest>
+                    for UpdateBusyTargetsSvc<T> {
+                        type Response = super::UpdateBusyTargetsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::UpdateBusyTargetsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Control>::update_busy_targets(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = UpdateBusyTargetsSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -4097,6 +4227,12 @@ pub struct GroupStatus {
     /// The group's resources, sorted by name.
     #[prost(message, repeated, tag = "12")]
     pub resources: ::prost::alloc::vec::Vec<ResourceView>,
+    /// Why the group as a whole cannot serve or is degraded.
+    #[prost(message, repeated, tag = "30")]
+    pub conditions: ::prost::alloc::vec::Vec<Condition>,
+    /// The conditions of the gateway that answered. Only users with global scope see them.
+    #[prost(message, repeated, tag = "31")]
+    pub gateway_conditions: ::prost::alloc::vec::Vec<Condition>,
 }
 /// The status of one agent within its group.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -4158,6 +4294,9 @@ pub struct GroupMember {
     /// CPU, memory, file descriptor and disk usage, where the agent reports them.
     #[prost(message, repeated, tag = "19")]
     pub usage: ::prost::alloc::vec::Vec<SystemUsage>,
+    /// Why the agent cannot serve or is degraded, causes first.
+    #[prost(message, repeated, tag = "30")]
+    pub conditions: ::prost::alloc::vec::Vec<Condition>,
 }
 /// One usage measurement from an agent's host.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4178,7 +4317,7 @@ pub struct SystemUsage {
     #[prost(message, optional, tag = "5")]
     pub since_time: ::core::option::Option<::prost_types::Timestamp>,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Agent {
     /// Unique ID, prefixed with `agt-`.
     #[prost(string, tag = "1")]
@@ -4222,6 +4361,9 @@ pub struct Agent {
     /// When the agent was last found to have been restored from a backup or snapshot. Absent if that has not happened.
     #[prost(message, optional, tag = "14")]
     pub restore_detect_time: ::core::option::Option<::prost_types::Timestamp>,
+    /// Why the agent cannot serve or is degraded, causes first.
+    #[prost(message, repeated, tag = "30")]
+    pub conditions: ::prost::alloc::vec::Vec<Condition>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListAgentsRequest {

@@ -15,16 +15,12 @@ pub use change_time::ChangeTracker;
 pub use condition::{
     Condition, ConditionKind, ConditionScope, ConditionSet, MAX_CONDITION_DETAIL_LEN, Severity,
 };
-pub use group::{GroupAssessment, GroupHealth, GroupHealthReason, GroupObservations, assess_group};
-pub use member::{MemberObservations, MemberStatus, PeerReachability, assess_member};
-
-/// A status and its reason.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ExplainedStatus<T> {
-    pub status: T,
-    /// A human-readable explanation. May be empty.
-    pub reason: String,
-}
+pub use group::{
+    GroupAssessment, GroupHealth, GroupHealthReason, GroupObservations, assess_group, group_conditions,
+};
+pub use member::{
+    CertificateState, MemberAssessment, MemberObservations, MemberStatus, PeerReachability, assess_member,
+};
 
 fn pluralize(count: u32, one: &str, many: &str) -> String {
     format!("{count} {}", if count == 1 { one } else { many })

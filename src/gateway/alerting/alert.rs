@@ -7,6 +7,10 @@ use std::{
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
+use warren_core::{
+    id::GatewayId,
+    status::{Condition, ConditionKind, ConditionSet, Severity},
+};
 use warren_identity::Validity;
 
 const SECOND_MS: u64 = 1_000;
@@ -23,8 +27,12 @@ pub enum AlertKind {
     AgentDegraded,
     /// An agent is not responding.
     AgentNotResponding,
+    /// A gateway still serves sessions but is degraded.
+    GatewayDegraded,
+    /// A group has a condition other than a lost quorum that leaves its sessions working.
+    GroupDegraded,
     NoQuorum,
-    /// No serving agent can reach a resource's target.
+    /// Callers cannot use a resource.
     ResourceDown,
     /// No agent in the group accepts sessions.
     GroupDown,
@@ -40,6 +48,9 @@ pub struct Alert {
     pub name: String,
     /// A human-readable detail. May be empty.
     pub reason: String,
+    /// The code of the condition that is the likeliest cause. Empty if there is none.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub condition: String,
     /// Whether the affected agents shut down gracefully and are expected to return.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub expected: bool,
@@ -65,6 +76,8 @@ impl AlertKind {
             Self::CertificateExpiring => "certificate_expiring",
             Self::AgentDegraded => "agent_degraded",
             Self::AgentNotResponding => "agent_not_responding",
+            Self::GatewayDegraded => "gateway_degraded",
+            Self::GroupDegraded => "group_degraded",
             Self::NoQuorum => "no_quorum",
             Self::ResourceDown => "resource_down",
             Self::GroupDown => "group_down",
@@ -75,8 +88,10 @@ impl AlertKind {
     /// to ignore an agent restart or a leader election.
     const fn pending_period_ms(self) -> u64 {
         match self {
-            Self::AgentNotResponding | Self::GroupDown | Self::ResourceDown => 5 * SECOND_MS,
-            Self::NoQuorum => 15 * SECOND_MS,
+            Self::AgentNotResponding | Self::GroupDown | Self::ResourceDown | Self::GatewayDegraded => {
+                5 * SECOND_MS
+            }
+            Self::NoQuorum | Self::GroupDegraded => 15 * SECOND_MS,
             Self::AgentDegraded | Self::CertificateExpiring => 60 * SECOND_MS,
         }
     }
@@ -102,8 +117,32 @@ impl Alert {
             id,
             name,
             reason,
+            condition: String::new(),
             expected: false,
         })
+    }
+
+    /// Returns an alert for each condition that degrades the gateway at `url`.
+    pub fn for_gateway_conditions(gateway: GatewayId, url: &str, conditions: &ConditionSet) -> Vec<Self> {
+        // Each unavailable port has its own alert in the resource's group.
+        let alerting = conditions.iter().filter(|condition| {
+            condition.kind.severity() == Severity::Warning
+                && condition.kind != ConditionKind::ResourcePortsUnavailable
+        });
+        let alert = |condition: &Condition| Self {
+            kind: AlertKind::GatewayDegraded,
+            id: format!("{gateway}/{}", condition.kind.code()),
+            name: format!("gateway {url}"),
+            reason: condition.to_string(),
+            condition: condition.kind.code().to_owned(),
+            expected: false,
+        };
+        alerting.map(alert).collect()
+    }
+
+    /// Returns the advice of the alert's condition, with its command. `group` is the group's label.
+    pub(crate) fn advice(&self, group: &str) -> Option<String> {
+        Some(ConditionKind::from_code(&self.condition)?.advice_with_command(group, &self.id))
     }
 
     /// Returns the alert's identity: its type and subject, without the reason.
@@ -145,7 +184,9 @@ impl Alert {
         let name = &self.name;
         match self.kind {
             AlertKind::CertificateExpiring => format!("certificate for {name} was renewed"),
-            AlertKind::AgentDegraded => format!("{name} is healthy again"),
+            AlertKind::AgentDegraded | AlertKind::GatewayDegraded | AlertKind::GroupDegraded => {
+                format!("{name} is healthy again")
+            }
             AlertKind::AgentNotResponding => format!("{name} is responding again"),
             AlertKind::NoQuorum => "quorum is restored".to_owned(),
             AlertKind::ResourceDown => format!("resource {name} is reachable again"),
@@ -159,13 +200,18 @@ impl fmt::Display for Alert {
         let name = &self.name;
         match self.kind {
             AlertKind::CertificateExpiring => write!(f, "certificate for {name} expires soon")?,
-            AlertKind::AgentDegraded => write!(f, "{name} is degraded")?,
+            AlertKind::AgentDegraded | AlertKind::GatewayDegraded | AlertKind::GroupDegraded => {
+                write!(f, "{name} is degraded")?
+            }
             AlertKind::AgentNotResponding if self.expected => {
                 write!(f, "{name} was stopped and has not restarted")?
             }
             AlertKind::AgentNotResponding => write!(f, "{name} is not responding")?,
             AlertKind::NoQuorum => write!(f, "quorum is lost")?,
-            AlertKind::ResourceDown => write!(f, "resource {name} is unreachable from all agents")?,
+            AlertKind::ResourceDown if self.condition == ConditionKind::TargetDown.code() => {
+                write!(f, "resource {name} is unreachable from all agents")?
+            }
+            AlertKind::ResourceDown => write!(f, "resource {name} is unavailable")?,
             AlertKind::GroupDown => write!(f, "group is down")?,
         }
         if self.reason.is_empty() { Ok(()) } else { write!(f, ": {}", self.reason) }

@@ -10,15 +10,12 @@ use warren_api::convert::Snapshot;
 use warren_core::{
     id::{AgentId, GroupId, Name},
     message_formatting::truncate,
-    state::{HealthState, MemberAdminState},
-    status::{ExplainedStatus, MemberStatus},
+    state::MemberAdminState,
+    status::{Condition, ConditionKind, MemberAssessment, MemberStatus, Severity},
 };
-use warren_proxy::registry::{GroupHealthReport, GroupObservation};
+use warren_proxy::registry::{GroupHealthReport, GroupObservation, PortErrors};
 
-use crate::{
-    Alert, AlertKind,
-    alert::{AlertResolution, format_time},
-};
+use crate::{Alert, AlertKind, alert::AlertResolution};
 
 /// How long after gateway startup agents have to reconnect before their group is evaluated.
 const STARTUP_GRACE_MS: u64 = 60_000;
@@ -32,6 +29,9 @@ pub(crate) struct ObservedAlerts {
     pub groups: BTreeMap<GroupId, Vec<Alert>>,
     /// Alerts about the gateway itself.
     pub gateway: Vec<Alert>,
+    /// The resource ports that are not listening on this gateway. Every peer includes them in its own status.
+    #[serde(default)]
+    pub port_errors: PortErrors,
 }
 
 /// Evaluates the alert rules on one gateway.
@@ -40,14 +40,12 @@ pub(crate) struct AlertEvaluator {
     started_ms: u64,
     /// Agents that have connected since the gateway started.
     seen_agents: BTreeSet<AgentId>,
-    /// An agent certificate with fewer seconds left than this is overdue for renewal.
-    expiry_threshold_s: u64,
 }
 
 /// The result of evaluating one group on one gateway.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum GroupEvaluation {
-    /// The group's agents may still be reconnecting, or it has no enabled agents.
+    /// The group's agents may still be reconnecting, or none has enrolled.
     Unknown,
     Connected(Vec<Alert>),
     /// No agent of the group is connected to this gateway. The contained alerts apply only if no other
@@ -56,12 +54,8 @@ pub(crate) enum GroupEvaluation {
 }
 
 impl AlertEvaluator {
-    pub(crate) fn new(now_ms: u64, certificate_lifetime_s: u64) -> Self {
-        Self {
-            started_ms: now_ms,
-            seen_agents: BTreeSet::new(),
-            expiry_threshold_s: certificate_lifetime_s / 4,
-        }
+    pub(crate) const fn new(now_ms: u64) -> Self {
+        Self { started_ms: now_ms, seen_agents: BTreeSet::new() }
     }
 
     pub(crate) fn evaluate(
@@ -75,126 +69,109 @@ impl AlertEvaluator {
         let has_tunnel =
             |id: &AgentId| group.members.get(id).is_some_and(|member| !member.tunnels.is_empty());
         self.seen_agents.extend(group.members.keys().filter(|id| has_tunnel(id)));
-        let Some(view) = group.view.as_deref() else { return GroupEvaluation::Unknown };
-        let enabled =
-            view.members.iter().filter(|(_, member)| member.admin_state == MemberAdminState::Enabled);
-        let monitored: Vec<AgentId> = enabled.map(|(id, _)| *id).filter(|id| !is_revoked(*id)).collect();
+        let members = || group.view.iter().flat_map(|view| &view.members).filter(|(id, _)| !is_revoked(**id));
+        let mut enabled = members().filter(|(_, member)| member.admin_state == MemberAdminState::Enabled);
         let in_grace_period = now_ms.saturating_sub(self.started_ms) < STARTUP_GRACE_MS
-            && !monitored.iter().all(|id| self.seen_agents.contains(id));
-        if in_grace_period || monitored.is_empty() {
+            && !enabled.all(|(id, _)| self.seen_agents.contains(id));
+        let is_connected = group.members.keys().any(has_tunnel);
+        if in_grace_period || members().next().is_none() && !is_connected {
             return GroupEvaluation::Unknown;
         }
-        let rules = GroupRules { group, view, report, names };
+        let rules = GroupRules { group, report, names };
+        let agents = report.evaluation.members.iter().filter(|(id, _)| !is_revoked(**id));
         let mut alerts: Vec<Alert> =
-            monitored.iter().filter_map(|id| rules.agent_health_alert(*id)).collect();
-        alerts.extend(rules.group_and_resource_alerts(&alerts));
-        if !group.members.keys().any(has_tunnel) {
-            return GroupEvaluation::Disconnected(alerts);
-        }
-        let (threshold_s, now_s) = (self.expiry_threshold_s, now_ms / 1_000);
-        alerts.extend(
-            monitored.iter().filter_map(|id| rules.certificate_expiry_alert(*id, threshold_s, now_s)),
-        );
-        GroupEvaluation::Connected(alerts)
+            agents.flat_map(|(id, member)| rules.agent_alerts(*id, member)).collect();
+        alerts.extend(rules.group_alerts(&alerts));
+        alerts.extend(rules.resource_alerts());
+        if is_connected { GroupEvaluation::Connected(alerts) } else { GroupEvaluation::Disconnected(alerts) }
     }
 }
 
+/// Turns the conditions of one group and its parts into alerts.
 struct GroupRules<'a> {
     group: &'a GroupObservation,
-    view: &'a Snapshot,
     report: &'a GroupHealthReport,
     names: &'a BTreeMap<AgentId, Name>,
 }
 
 impl GroupRules<'_> {
-    fn agent_alert(&self, kind: AlertKind, id: AgentId, reason: String) -> Alert {
-        let in_group = || self.view.members.get(&id).map(|member| member.name.clone());
-        let name = self.names.get(&id).map(ToString::to_string).or_else(in_group).unwrap_or_default();
-        Alert {
-            kind,
-            id: id.to_string(),
-            name: sanitize_line(&name),
-            reason: sanitize_line(&reason),
-            expected: false,
+    fn agent_alerts(&self, id: AgentId, member: &MemberAssessment) -> Vec<Alert> {
+        let in_group = self.group.view.as_ref().and_then(|view| view.members.get(&id));
+        if in_group.is_some_and(|member| member.admin_state != MemberAdminState::Enabled) {
+            return Vec::new();
         }
-    }
-
-    fn agent_health_alert(&self, id: AgentId) -> Option<Alert> {
-        let observed = self.group.members.get(&id);
-        let health = self.report.evaluation.members.get(&id);
-        let is_connected = observed.is_some_and(|observed| !observed.tunnels.is_empty());
-        match health {
-            Some(ExplainedStatus { status: MemberStatus::Degraded, reason }) => {
-                Some(self.agent_alert(AlertKind::AgentDegraded, id, reason.clone()))
+        let name = self.names.get(&id).map(Name::as_str).or(in_group.map(|member| member.name.as_str()));
+        let alert = |kind, cause: &Condition, reason: &str| {
+            new_alert(kind, id.to_string(), name.unwrap_or_default(), cause, reason)
+        };
+        let expiring = member.conditions.get(ConditionKind::CertificateExpiring);
+        let expiring = expiring.map(|cause| alert(AlertKind::CertificateExpiring, cause, &cause.detail));
+        let needs_repair = |condition: &&Condition| {
+            condition.kind.severity() > Severity::Info && condition.kind != ConditionKind::CertificateExpiring
+        };
+        let health = match member.status {
+            // A member that was removed from its group has no part in the group's availability.
+            MemberStatus::NoResponse if in_group.is_some() => member.conditions.worst().map(|cause| {
+                let expected = self.group.members.get(&id).is_some_and(|seen| seen.stopped || seen.in_drill);
+                Alert { expected, ..alert(AlertKind::AgentNotResponding, cause, &member.reason) }
+            }),
+            MemberStatus::Degraded => {
+                let cause = member.conditions.iter().find(needs_repair);
+                cause.map(|cause| alert(AlertKind::AgentDegraded, cause, &member.reason))
             }
-            Some(ExplainedStatus { status: MemberStatus::NoResponse, reason }) => {
-                let expected = observed.is_some_and(|observed| observed.stopped || observed.in_drill);
-                Some(Alert {
-                    expected,
-                    ..self.agent_alert(AlertKind::AgentNotResponding, id, reason.clone())
-                })
-            }
-            // The agent has no health status because its group has not connected since startup.
-            _ if !is_connected && self.group.members.is_empty() => {
-                let reason = "has not connected since the gateway started";
-                Some(self.agent_alert(AlertKind::AgentNotResponding, id, reason.to_owned()))
+            MemberStatus::AwaitingSetup => {
+                let cause = member.conditions.get(ConditionKind::NotJoined);
+                cause.map(|cause| alert(AlertKind::AgentDegraded, cause, &member.reason))
             }
             _ => None,
-        }
+        };
+        health.into_iter().chain(expiring).collect()
     }
 
-    /// Returns the group-level and resource alerts. `members` holds the alerts of the group's agents.
-    fn group_and_resource_alerts(&self, members: &[Alert]) -> Vec<Alert> {
-        let health = &self.report.evaluation.members;
-        let serves = |id: &&AgentId| health.get(*id).is_some_and(|health| health.status.is_serving());
-        let serving: BTreeSet<AgentId> = self.view.members.keys().filter(serves).copied().collect();
-        let id = self.group.group.to_string();
-        let group_alert = |kind, expected| Alert {
-            kind,
-            id: id.clone(),
-            name: self.group.label.to_string(),
-            reason: String::new(),
-            expected,
-        };
-        if serving.is_empty() {
-            // If no agent has failed, operators took all of them out of service, which is not an alert.
-            let unresponsive = || members.iter().filter(|alert| alert.kind == AlertKind::AgentNotResponding);
-            let expected = unresponsive().all(|alert| alert.expected);
-            let alert = unresponsive().next().map(|_| group_alert(AlertKind::GroupDown, expected));
-            return alert.into_iter().collect();
-        }
-        let mut alerts = Vec::new();
-        if !self.view.quorum {
-            alerts.push(group_alert(AlertKind::NoQuorum, false));
-        }
-        let mut down: BTreeMap<&Name, (usize, &str)> = BTreeMap::new();
-        for ((member, resource), health) in &self.view.resource_health {
-            if health.status == HealthState::Down
-                && serving.contains(member)
-                && self.view.resources.contains_key(resource)
-            {
-                let (count, detail) = down.entry(resource).or_default();
-                (*count, *detail) = (*count + 1, &health.detail);
+    /// Returns the alerts about the group as a whole. `agents` holds the alerts of its agents.
+    fn group_alerts(&self, agents: &[Alert]) -> Vec<Alert> {
+        let alert = |cause: &Condition| {
+            let with = |kind, reason: &str| {
+                new_alert(kind, self.group.group.to_string(), &self.group.label, cause, reason)
+            };
+            match (cause.kind, cause.kind.severity()) {
+                (ConditionKind::NoAgentsServing, _) => {
+                    let mut unresponsive =
+                        agents.iter().filter(|alert| alert.kind == AlertKind::AgentNotResponding);
+                    Some(Alert {
+                        expected: unresponsive.all(|alert| alert.expected),
+                        ..with(AlertKind::GroupDown, "")
+                    })
+                }
+                // The first agent is about to join. If it does not, it has an alert of its own.
+                (ConditionKind::NoAgents, _) | (_, Severity::Info) => None,
+                (ConditionKind::NoQuorum, _) => Some(with(AlertKind::NoQuorum, &cause.detail)),
+                (_, Severity::Critical) => Some(with(AlertKind::GroupDown, &cause.to_string())),
+                (_, Severity::Warning) => Some(with(AlertKind::GroupDegraded, &cause.to_string())),
             }
-        }
-        let down = down.into_iter().filter(|(_, (count, _))| *count == serving.len());
-        alerts.extend(down.map(|(resource, (_, detail))| Alert {
-            kind: AlertKind::ResourceDown,
-            id: resource.to_string(),
-            name: resource.to_string(),
-            reason: sanitize_line(detail),
-            expected: false,
-        }));
+        };
+        let mut alerts: Vec<Alert> = self.report.evaluation.conditions.iter().filter_map(alert).collect();
+        alerts.dedup_by_key(|alert| alert.kind);
         alerts
     }
 
-    fn certificate_expiry_alert(&self, id: AgentId, threshold_s: u64, now_s: u64) -> Option<Alert> {
-        let member = self.group.members.get(&id).filter(|member| !member.tunnels.is_empty())?;
-        let expires_s = member.snapshot.as_ref()?.self_report.certificate_expires_s;
-        let expires_soon = expires_s > 0 && expires_s < now_s + threshold_s;
-        let reason = || format!("valid until {}", format_time(expires_s * 1_000));
-        expires_soon.then(|| self.agent_alert(AlertKind::CertificateExpiring, id, reason()))
+    fn resource_alerts(&self) -> impl Iterator<Item = Alert> {
+        self.report.evaluation.resources.iter().filter_map(|(resource, conditions)| {
+            let cause = conditions.worst().filter(|_| !conditions.is_ready())?;
+            let reason = if cause.kind == ConditionKind::TargetDown {
+                cause.detail.clone()
+            } else {
+                cause.to_string()
+            };
+            Some(new_alert(AlertKind::ResourceDown, resource.to_string(), resource.as_str(), cause, &reason))
+        })
     }
+}
+
+fn new_alert(kind: AlertKind, id: String, name: &str, cause: &Condition, reason: &str) -> Alert {
+    let (name, reason, condition) =
+        (sanitize_line(name), sanitize_line(reason), cause.kind.code().to_owned());
+    Alert { kind, id, name, reason, condition, expected: false }
 }
 
 /// Determines why `alert` stopped firing. An alert also ends when its resource or agent is no longer
@@ -205,7 +182,10 @@ pub(crate) fn determine_resolution(
     is_revoked: impl Fn(AgentId) -> bool,
 ) -> AlertResolution {
     match alert.kind {
-        AlertKind::GroupDown | AlertKind::NoQuorum => AlertResolution::Recovered,
+        AlertKind::GroupDown
+        | AlertKind::NoQuorum
+        | AlertKind::GroupDegraded
+        | AlertKind::GatewayDegraded => AlertResolution::Recovered,
         AlertKind::ResourceDown => {
             let exists = view.resources.keys().any(|name| name.as_str() == alert.id);
             if exists { AlertResolution::Recovered } else { AlertResolution::Deleted }

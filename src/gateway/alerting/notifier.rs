@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 use warren_api::convert::Snapshot;
 use warren_core::id::{GatewayId, GroupId, Name};
-use warren_proxy::registry::Registry;
+use warren_proxy::registry::{PortErrors, Registry};
 use warren_store::{Store, StoreError, clock::now_ms};
 
 use crate::{
@@ -77,13 +77,12 @@ struct LocalEvaluation {
 }
 
 impl Notifier {
-    /// Creates a notifier. `certificate_lifetime` is the lifetime of agent certificates.
+    /// Creates a notifier.
     pub fn new(
         registry: Registry,
         store: Store,
         gateway: GatewayId,
         receivers: Receivers,
-        certificate_lifetime: Duration,
         gateway_alerts: GatewayAlertSource,
     ) -> Self {
         Self {
@@ -92,7 +91,7 @@ impl Notifier {
             gateway,
             receivers,
             gateway_alerts,
-            evaluator: AlertEvaluator::new(now_ms(), certificate_lifetime.as_secs()),
+            evaluator: AlertEvaluator::new(now_ms()),
             peer_alerts: BTreeMap::new(),
             published: String::new(),
             lease: None,
@@ -135,10 +134,10 @@ impl Notifier {
         if is_shared {
             self.publish_alerts(&evaluation.observed, now_ms).await?;
         }
+        let is_complete = !is_shared || self.load_peer_alerts().await?;
         if self.receivers.is_empty() || !self.ensure_lease().await? {
             return Ok(());
         }
-        let is_complete = !is_shared || self.load_peer_alerts().await?;
         if is_complete {
             self.enqueue_alert_changes(evaluation, now_ms);
         }
@@ -167,6 +166,7 @@ impl Notifier {
             evaluation.labels.insert(group.group, group.label.to_string());
             evaluation.snapshots.extend(group.view.clone().map(|snapshot| (group.group, snapshot)));
         }
+        evaluation.observed.port_errors = self.registry.port_errors();
         evaluation.observed.gateway = (self.gateway_alerts)();
         evaluation
     }
@@ -240,6 +240,16 @@ impl Notifier {
                 Err(_) => is_complete = false,
             }
         }
+        let mut port_errors = PortErrors::new();
+        for (gateway, (_, observed)) in &self.peer_alerts {
+            for (group, errors) in &observed.port_errors {
+                let errors = errors
+                    .iter()
+                    .map(|(name, error)| (name.clone(), format!("{error} on gateway {gateway}")));
+                port_errors.entry(*group).or_default().extend(errors);
+            }
+        }
+        self.registry.set_peer_port_errors(port_errors);
         Ok(is_complete)
     }
 

@@ -49,7 +49,9 @@ pub(crate) fn build_slack_message(notification: &Notification, source: &str) -> 
 }
 
 fn group_to_json(group: &GroupChanges) -> Value {
-    let list = |fired: &[FiredAlert]| fired.iter().map(alert_to_json).collect::<Vec<_>>();
+    let list = |fired: &[FiredAlert]| {
+        fired.iter().map(|fired| alert_to_json(fired, &group.label)).collect::<Vec<_>>()
+    };
     let changes = &group.changes;
     json!({
         "group": group.label,
@@ -60,7 +62,7 @@ fn group_to_json(group: &GroupChanges) -> Value {
     })
 }
 
-fn alert_to_json(fired: &FiredAlert) -> Value {
+fn alert_to_json(fired: &FiredAlert, group: &str) -> Value {
     let alert = &fired.alert;
     let mut value = json!({
         "type": alert.kind,
@@ -69,6 +71,10 @@ fn alert_to_json(fired: &FiredAlert) -> Value {
         "message": alert.reason,
         "start_time": format_rfc3339(fired.since_ms),
     });
+    if let Some(advice) = alert.advice(group) {
+        value["condition"] = json!(alert.condition);
+        value["advice"] = json!(advice);
+    }
     if let Some(resolved_ms) = fired.resolved_ms {
         value["end_time"] = json!(format_rfc3339(resolved_ms));
         value["resolution"] = json!(fired.resolution);

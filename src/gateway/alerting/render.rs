@@ -135,6 +135,9 @@ fn describe_impact(fired: &FiredAlert) -> String {
         AlertKind::AgentNotResponding => {
             format!("Sessions on {name} are interrupted. New sessions are routed to the other agents.")
         }
+        AlertKind::GatewayDegraded | AlertKind::GroupDegraded => {
+            "Sessions are not affected, but changes may be rejected.".to_owned()
+        }
         AlertKind::AgentDegraded => {
             "There is no impact as long as the other agents remain healthy.".to_owned()
         }
@@ -145,20 +148,15 @@ fn describe_impact(fired: &FiredAlert) -> String {
 }
 
 fn describe_next_step(fired: &FiredAlert, group: &str) -> String {
-    let status = format!("Run `warren groups status {group}`");
-    let name = &fired.alert.name;
-    match fired.alert.kind {
-        AlertKind::GroupDown | AlertKind::AgentNotResponding => {
-            format!("{status}. On the agent's host, run `systemctl status warren-agent` and `warren doctor`.")
-        }
-        AlertKind::ResourceDown => format!("Run `warren resources test {name} --group {group}`."),
-        AlertKind::NoQuorum => format!("{status} and restore the agents that are not responding."),
-        AlertKind::AgentDegraded => format!("{status} and `warren agents logs {name}`."),
-        AlertKind::CertificateExpiring if group == crate::GATEWAYS_LABEL => {
-            "For the caller certificate, replace the `caller_cert` and `caller_key` files. For the gateway certificate, check the gateway's log for renewal errors. For the CA certificate, rotate the CA.".to_owned()
-        }
-        AlertKind::CertificateExpiring => format!("Run `warren agents logs {name}` and look for renewal errors."),
+    if let Some(mut advice) = fired.alert.advice(group) {
+        advice[..1].make_ascii_uppercase();
+        return format!("{advice}.");
     }
+    if fired.alert.kind == AlertKind::CertificateExpiring {
+        return "For the caller certificate, replace the `caller_cert` and `caller_key` files. For the gateway certificate, check the gateway's log for renewal errors. For the CA certificate, rotate the CA.".to_owned();
+    }
+    // A newer peer gateway reported a condition that this one does not know.
+    format!("Run `warren groups status {group}`.")
 }
 
 #[cfg(test)]

@@ -5,14 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use metrics::gauge;
 use warren_core::{
     id::{AgentId, Name},
-    status::{GroupHealth, GroupHealthReason, MemberStatus},
+    status::{ConditionKind, GroupHealth, GroupHealthReason, MemberStatus},
 };
 use warren_tunnel::Liveness;
 
 use crate::{
     metrics::{
-        AGENT_SERVING, AGENTS, CLONED_AGENTS, CONFIG_REVISION, GROUP_REASON, GROUP_STATE, GROUP_STATE_CHANGE,
-        PEER_SESSIONS, SESSIONS, TUNNELS,
+        AGENT_CONDITION, AGENT_SERVING, AGENTS, CLONED_AGENTS, CONFIG_REVISION, GROUP_CONDITION,
+        GROUP_REASON, GROUP_STATE, GROUP_STATE_CHANGE, PEER_SESSIONS, RESOURCE_CONDITION, SESSIONS, TUNNELS,
     },
     registry::{GroupHealthReport, GroupObservation},
     sessions::OpenSessions,
@@ -21,14 +21,14 @@ use crate::{
 /// Maximum number of agents per group that get their own time series.
 const MAX_AGENT_SERIES: usize = 256;
 
-/// Sets the gauges of one group. `names` are the agents' names in the store. Returns the agents that got an
-/// [`AGENT_SERVING`] series.
+/// Sets the gauges of one group. `names` are the agents' names in the store. Returns the series that the
+/// caller must clear once they are no longer returned.
 pub fn set_group_gauges(
     observed: &GroupObservation,
     report: &GroupHealthReport,
     names: &BTreeMap<AgentId, Name>,
     open: OpenSessions,
-) -> BTreeSet<String> {
+) -> BTreeSet<GaugeSeries> {
     let label = || observed.label.to_string();
     let tunnels = observed.members.values().flat_map(|member| &member.tunnels);
     let alive = tunnels.filter(|tunnel| tunnel.liveness == Liveness::Alive).count();
@@ -56,38 +56,64 @@ pub fn set_group_gauges(
             .set(as_gauge(reason == health.reason.as_str()));
     }
     gauge!(GROUP_STATE_CHANGE, "group" => label()).set(report.since_ms as f64 / 1e3);
-    let serving = serving_status_by_agent_name(observed, report, names);
-    for (member, serves) in &serving {
-        gauge!(AGENT_SERVING, "group" => label(), "agent" => member.clone()).set(as_gauge(*serves));
-    }
-    serving.into_keys().collect()
+    let series = changing_series(observed, report, names);
+    series.iter().for_each(|(series, value)| series.set(as_gauge(*value)));
+    series.into_keys().collect()
 }
 
-/// Returns the agents that should be serving, by name, and whether they are. Only enrolled agents are
-/// included, because a group could report any number of arbitrary names.
-fn serving_status_by_agent_name(
+/// One time series of a gauge whose label values come and go.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct GaugeSeries {
+    name: &'static str,
+    labels: Vec<(&'static str, String)>,
+}
+
+impl GaugeSeries {
+    fn set(&self, value: f64) {
+        gauge!(self.name, &self.labels).set(value);
+    }
+
+    /// Removes the series. A gauge cannot be unregistered, but the exporter omits NaN values.
+    pub fn clear(&self) {
+        self.set(f64::NAN);
+    }
+}
+
+/// Returns the series of the group's agents and conditions, and whether each has the value 1. Only enrolled
+/// agents are included, because a group could report any number of arbitrary names.
+fn changing_series(
     observed: &GroupObservation,
     report: &GroupHealthReport,
     names: &BTreeMap<AgentId, Name>,
-) -> BTreeMap<String, bool> {
-    let Some(view) = &observed.view else { return BTreeMap::new() };
-    let enrolled = names.iter().filter(|(id, _)| view.members.contains_key(id));
-    let members = enrolled.take(MAX_AGENT_SERIES).filter_map(|(id, name)| {
-        let serves = match report.evaluation.members.get(id)?.status {
-            MemberStatus::Active | MemberStatus::Degraded => true,
-            MemberStatus::NoResponse => false,
-            MemberStatus::AwaitingSetup | MemberStatus::Draining | MemberStatus::Disabled => return None,
-        };
-        Some((name.to_string(), serves))
-    });
-    members.collect()
-}
-
-/// Removes the [`AGENT_SERVING`] series of these agents.
-pub fn clear_agent_gauges<'a>(label: &str, members: impl Iterator<Item = &'a String>) {
-    for member in members {
-        gauge!(AGENT_SERVING, "group" => label.to_owned(), "agent" => member.clone()).set(f64::NAN);
+) -> BTreeMap<GaugeSeries, bool> {
+    let (evaluation, mut all) = (&report.evaluation, BTreeMap::new());
+    let group = || ("group", observed.label.to_string());
+    let agent =
+        |id: &AgentId, name: &Name| vec![group(), ("agent", name.to_string()), ("id", id.to_string())];
+    let condition = |name, mut labels: Vec<(&'static str, String)>, kind: ConditionKind| {
+        labels.push(("condition", kind.code().to_owned()));
+        labels.push(("severity", kind.severity().as_str().to_owned()));
+        (GaugeSeries { name, labels }, true)
+    };
+    all.extend(evaluation.conditions.iter().map(|one| condition(GROUP_CONDITION, vec![group()], one.kind)));
+    for (resource, conditions) in &evaluation.resources {
+        let labels = || vec![group(), ("resource", resource.to_string())];
+        all.extend(conditions.iter().map(|one| condition(RESOURCE_CONDITION, labels(), one.kind)));
     }
+    for (id, name) in evaluation.awaiting_approval.iter().take(MAX_AGENT_SERIES) {
+        all.extend([condition(AGENT_CONDITION, agent(id, name), ConditionKind::AwaitingApproval)]);
+    }
+    let enrolled = names.iter().filter_map(|(id, name)| Some((id, name, evaluation.members.get(id)?)));
+    for (id, name, member) in enrolled.take(MAX_AGENT_SERIES) {
+        all.extend(member.conditions.iter().map(|one| condition(AGENT_CONDITION, agent(id, name), one.kind)));
+        if member.status.is_serving() || member.status == MemberStatus::NoResponse {
+            all.insert(
+                GaugeSeries { name: AGENT_SERVING, labels: agent(id, name) },
+                member.status.is_serving(),
+            );
+        }
+    }
+    all
 }
 
 /// Removes the gauges of a deleted group. A gauge cannot be unregistered, but the exporter omits NaN values.
@@ -136,19 +162,25 @@ mod tests {
             view: Some(view.into()),
             members: members.into(),
         };
-        let evaluation = evaluate_group(Some(&observed), &[]);
+        let evaluation = evaluate_group(Some(&observed), &Default::default());
         let report = GroupHealthReport { evaluation, since_ms: 0, members_since_ms: BTreeMap::new() };
-        // The group knows the fourth member, the store does not.
-        let names = [1, 2, 3, 5].map(|number| (test_agent_id(number), name(&format!("site-{number}"))));
+        // The group knows the fourth member, the store does not. All agents have the same name.
+        let names = [1, 2, 3, 5].map(|number| (test_agent_id(number), name("site")));
+        let serving = |observed: &GroupObservation, report: &GroupHealthReport, names: &BTreeMap<_, _>| {
+            let all = changing_series(observed, report, names).into_iter();
+            let serving = all.filter(|(series, _)| series.name == AGENT_SERVING);
+            serving.map(|(series, value)| (series.labels[2].1.clone(), value)).collect::<BTreeMap<_, _>>()
+        };
         assert_eq!(
-            serving_status_by_agent_name(&observed, &report, &names.into()),
-            BTreeMap::from([("site-1".into(), true), ("site-2".into(), false)])
+            serving(&observed, &report, &names.into()),
+            BTreeMap::from([(test_agent_id(1).to_string(), true), (test_agent_id(2).to_string(), false)])
         );
         let many: BTreeMap<_, _> =
             (10..).map(|number| (test_agent_id(number), name(&format!("a{number}")))).take(1_000).collect();
         let mut observed = observed;
         observed.view = Some(snapshot(10, &(10..1_010).collect::<Vec<_>>(), &[]).into());
-        let report = GroupHealthReport { evaluation: evaluate_group(Some(&observed), &[]), ..report };
-        assert_eq!(serving_status_by_agent_name(&observed, &report, &many).len(), MAX_AGENT_SERIES);
+        let report =
+            GroupHealthReport { evaluation: evaluate_group(Some(&observed), &Default::default()), ..report };
+        assert_eq!(serving(&observed, &report, &many).len(), MAX_AGENT_SERIES);
     }
 }

@@ -34,7 +34,7 @@ use warren_store::{Store, StoreError};
 use crate::{
     callers::Callers,
     dispatch::Dispatcher,
-    registry::Registry,
+    registry::{PortErrors, Registry},
     sessions::{ResourceKey, SessionMeters},
 };
 
@@ -94,6 +94,16 @@ pub enum IngressError {
 }
 
 impl IngressError {
+    /// Describes the error for a resource's status, without the advice for someone who is choosing an
+    /// address.
+    fn describe_for_status(&self) -> String {
+        match self {
+            Self::InUse { address } => format!("{address} is in use by another process"),
+            Self::Bind { address, source } => format!("failed to listen on {address}: {source}"),
+            _ => self.to_string(),
+        }
+    }
+
     /// Returns a stable code for API clients.
     pub const fn reason(&self) -> &'static str {
         match self {
@@ -121,6 +131,8 @@ struct IngressInner {
     /// Listeners that a peer gateway removed, and when. Local agents may still report the resource for a
     /// while.
     removed_by_peer: Mutex<BTreeMap<ResourceKey, Instant>>,
+    /// Why each resource's port could not be bound at the last attempt.
+    port_errors: Mutex<BTreeMap<ResourceKey, String>>,
     host: IpAddr,
     range: PortRange,
     dead_peer_timeout: Duration,
@@ -173,6 +185,7 @@ impl Ingress {
         let inner = IngressInner {
             listeners,
             removed_by_peer,
+            port_errors: Mutex::default(),
             host,
             range,
             dead_peer_timeout,
@@ -301,7 +314,8 @@ impl IngressInner {
         let open = self.listeners.lock().get(&key).map(|entry| entry.accepting.subscribe());
         // The listener may have been closed meanwhile.
         let Some(open) = open else { return };
-        let ResourceKey { group, resource } = key;
+        self.set_port_error(&key, None);
+        let ResourceKey { group, resource } = key.clone();
         let address = listener.local_addr().ok().map(tracing::field::display);
         info!(%group, %resource, address, "resource listener started");
         let inner = self.clone();
@@ -327,8 +341,34 @@ impl IngressInner {
                 inner.dispatcher.spawn_tcp_session(socket, from, resource_key, meters.clone());
             };
             let pool = inner.logins.get().map(Callers::unauthenticated_pool);
-            accept::pausable_accept_loop(listener, on_accept, pool, &stop, open).await;
+            let on_listen = |error: Option<String>| inner.set_port_error(&key, error);
+            accept::pausable_accept_loop(listener, on_accept, on_listen, pool, &stop, open).await;
         });
+    }
+
+    /// Records why a resource's port is not listening, or that it is listening again.
+    fn set_port_error(&self, key: &ResourceKey, error: Option<String>) {
+        let mut errors = self.port_errors.lock();
+        match error {
+            Some(error) => _ = errors.insert(key.clone(), error),
+            None => _ = errors.remove(key),
+        }
+    }
+
+    /// Tells the registry which ports are not listening, and forgets the errors of deleted resources.
+    fn publish_port_errors(&self) {
+        let (errors, mut published) = (self.port_errors.lock().clone(), PortErrors::new());
+        for (key, error) in errors {
+            let view = self.registry.observe_group(key.group).and_then(|group| group.view.clone());
+            match view.as_ref().and_then(|view| view.resources.get(&key.resource)) {
+                Some(known) if known.resource.is_port_closed() => {}
+                Some(_) => _ = published.entry(key.group).or_default().insert(key.resource, error),
+                // The group's view may not have been loaded yet.
+                None if self.listeners.lock().contains_key(&key) => {}
+                None => self.set_port_error(&key, None),
+            }
+        }
+        self.registry.set_port_errors(published);
     }
 
     async fn close(&self, key: &ResourceKey) {

@@ -14,6 +14,12 @@ pub const TUNNELS: &str = "warren_gateway_tunnels";
 pub const AGENTS: &str = "warren_gateway_agents";
 /// Whether each agent accepts sessions.
 pub const AGENT_SERVING: &str = "warren_gateway_agent_serving";
+/// The current conditions of each agent.
+pub const AGENT_CONDITION: &str = "warren_gateway_agent_condition";
+/// The current conditions of each group.
+pub const GROUP_CONDITION: &str = "warren_gateway_group_condition";
+/// The current conditions of each resource.
+pub const RESOURCE_CONDITION: &str = "warren_gateway_resource_condition";
 /// The group's state.
 pub const GROUP_STATE: &str = "warren_gateway_group_state";
 /// The reason for the group's state.
@@ -80,8 +86,26 @@ pub const CATALOG: &[MetricInfo] = &[
     metric(
         AGENT_SERVING,
         Gauge,
-        &["group", "agent"],
+        &["group", "agent", "id"],
         "Whether the agent accepts sessions from this gateway (1) or is not responding (0). Not reported while the agent is draining, disabled or stopping. If you run multiple gateways, use the maximum value.",
+    ),
+    metric(
+        AGENT_CONDITION,
+        Gauge,
+        &["group", "agent", "id", "condition", "severity"],
+        "A condition of an agent as seen by this gateway. The value is 1, and the series exists only while the condition applies.",
+    ),
+    metric(
+        GROUP_CONDITION,
+        Gauge,
+        &["group", "condition", "severity"],
+        "A condition of a group as seen by this gateway. The value is 1, and the series exists only while the condition applies.",
+    ),
+    metric(
+        RESOURCE_CONDITION,
+        Gauge,
+        &["group", "resource", "condition", "severity"],
+        "A condition of a resource as seen by this gateway. The value is 1, and the series exists only while the condition applies.",
     ),
     metric(
         GROUP_STATE,

@@ -12,7 +12,7 @@ use std::{
         Arc, OnceLock,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use parking_lot::RwLock;
@@ -25,7 +25,7 @@ use warren_core::{
 };
 use warren_identity::{PeerIdentity, TokenKey};
 use warren_net::conditions::ProcessConditions;
-use warren_store::{GroupRecord, Scope};
+use warren_store::{AgentRecord, GroupRecord, Scope};
 use warren_tunnel::{CloseReason, Hello, ResetReason, TunnelHandle};
 
 use crate::sessions::{SessionAttempt, SessionRecord};
@@ -47,11 +47,11 @@ mod tunnel;
 
 pub use checkpoints::CheckpointStatus;
 pub(crate) use checkpoints::{decode_listeners, encode_listeners};
-pub use conditions::{ConditionSubject, ConditionsBySubject};
+pub use conditions::{ConditionSubject, ConditionsBySubject, PortErrors};
 pub use drill::DrillMode;
 pub(crate) use exit_detection::AgentLiveness;
 pub(crate) use group::GroupEntry;
-pub use health::{GroupHealthReport, HealthEvaluation, evaluate_group};
+pub use health::{EnrolledAgent, GroupFacts, GroupHealthReport, HealthEvaluation, evaluate_group};
 pub use hedged_group_requests::GroupRequestError;
 pub(crate) use quorum_view::AgreedView;
 pub(crate) use report_budget::ReportBudget;
@@ -72,6 +72,11 @@ struct RegistryInner {
     revoked: RwLock<BTreeSet<AgentId>>,
     last_tunnel_id: AtomicU64,
     conditions: ProcessConditions,
+    /// The resource ports that are not listening on this gateway, and on its peers.
+    port_errors: RwLock<PortErrors>,
+    peer_port_errors: RwLock<PortErrors>,
+    /// The lifetime of agent certificates, in seconds.
+    certificate_lifetime_s: AtomicU64,
     /// Incremented whenever any group changes.
     changed: watch::Sender<u64>,
     signer: OnceLock<Arc<TokenKey>>,
@@ -96,20 +101,35 @@ impl Registry {
         (!observed.members.is_empty()).then(|| Arc::new(observed))
     }
 
-    /// Caches the group's enrolled, unrevoked agents and their names from the store.
-    pub fn set_enrolled_agents(&self, group: GroupId, agents: BTreeMap<AgentId, Name>) {
-        self.get_or_create_group(group).with_health_tracker(|tracker| tracker.enrolled = agents);
+    /// Like [`Self::group`], but includes the stored view of a group whose agents have not connected.
+    pub fn observe_group(&self, group: GroupId) -> Option<Arc<GroupObservation>> {
+        Some(Arc::new(self.get_group(group)?.observe()))
     }
 
-    /// Returns the cached names of the group's enrolled agents.
+    /// Sets the lifetime of agent certificates, which determines when a renewal is overdue.
+    pub fn set_certificate_lifetime(&self, lifetime: Duration) {
+        self.inner.certificate_lifetime_s.store(lifetime.as_secs(), Relaxed);
+    }
+
+    /// Caches the group's agents from the store.
+    pub fn set_enrolled_agents<'a>(&self, group: GroupId, agents: impl IntoIterator<Item = &'a AgentRecord>) {
+        self.get_or_create_group(group)
+            .with_health_tracker(|tracker| tracker.facts.set_agents(agents.into_iter()));
+    }
+
+    /// Returns the cached names of the group's admitted agents.
     pub fn agent_names(&self, group: GroupId) -> BTreeMap<AgentId, Name> {
-        self.get_or_create_group(group).with_health_tracker(|tracker| tracker.enrolled.clone())
+        self.get_or_create_group(group).with_health_tracker(|tracker| {
+            tracker.facts.enrolled.iter().map(|(id, agent)| (*id, agent.name.clone())).collect()
+        })
     }
 
     /// Returns whether the group has any connected or enrolled agents.
     pub(crate) fn has_agents(&self, group: GroupId) -> bool {
         self.has_tunnels(group)
-            || self.get_or_create_group(group).with_health_tracker(|tracker| !tracker.enrolled.is_empty())
+            || self
+                .get_or_create_group(group)
+                .with_health_tracker(|tracker| !tracker.facts.enrolled.is_empty())
     }
 
     /// Returns the group's last evaluated health, unless it is more than 2 s old or was based on a different
@@ -125,12 +145,15 @@ impl Registry {
 
     /// Evaluates the health of the group and its agents, and records when each last changed.
     pub fn evaluate_health(&self, group: GroupId, now_ms: u64) -> GroupHealthReport {
-        let group = self.get_or_create_group(group);
+        let (port_errors, group) = (self.port_errors_of_group(group), self.get_or_create_group(group));
         let observed = group.observe();
-        let observed = (!observed.members.is_empty()).then_some(&observed);
         group.with_health_tracker(|tracker| {
-            let enrolled: Vec<AgentId> = tracker.enrolled.keys().copied().collect();
-            tracker.record(evaluate_group(observed, &enrolled), now_ms)
+            let facts = &mut tracker.facts;
+            // Agents renew when half of the lifetime is left.
+            facts.renewal_overdue_s = self.inner.certificate_lifetime_s.load(Relaxed) / 4;
+            (facts.port_errors, facts.now_s) = (port_errors, now_ms / 1_000);
+            let evaluation = evaluate_group(Some(&observed), facts);
+            tracker.record(evaluation, now_ms)
         })
     }
 

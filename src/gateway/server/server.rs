@@ -30,7 +30,11 @@ use warren_admin::{
     reconcilers::{remove_revoked::RevokedMemberRemover, restore_config, unaudited_changes},
 };
 use warren_alerting::Receivers;
-use warren_core::{id::GatewayId, trace::Tracer};
+use warren_core::{
+    id::GatewayId,
+    status::{ConditionKind, ConditionSet},
+    trace::Tracer,
+};
 use warren_gateway_config::{
     config::{Alias, GatewayConfig, PublicUrl},
     data_dir_lock::{DataDirLock, LockError},
@@ -232,9 +236,14 @@ impl Gateway {
         &self.info
     }
 
-    /// Returns a channel that is `true` while the gateway accepts agents and callers. Backs `/readyz`.
+    /// Returns a channel that is `true` while the gateway accepts agents and callers.
     pub fn readiness(&self) -> watch::Receiver<bool> {
         self.readiness.subscribe()
+    }
+
+    /// Subscribes to the gateway's own conditions. Backs `/readyz`.
+    pub fn watch_conditions(&self) -> watch::Receiver<ConditionSet> {
+        self.components.registry.gateway_conditions().subscribe()
     }
 
     /// Serves until `drain` starts a graceful shutdown or `stop` an immediate one. Returns the number of
@@ -262,8 +271,7 @@ impl Gateway {
         let ingress_task = tokio::spawn(async move { ingress.run().await });
         // These are separate tasks so that one waiting for the store does not block the others.
         let heartbeat_task = tokio::spawn(background::send_heartbeats(components.clone()));
-        let notifier_task =
-            tokio::spawn(alerts::run_notifier(components.clone(), config.certificate_lifetime));
+        let notifier_task = tokio::spawn(alerts::run_notifier(components.clone()));
         let (registry, store) = (&components.registry, &components.state.store);
         let background_tasks = [
             tokio::spawn(background::run_maintenance(components.clone())),
@@ -290,11 +298,13 @@ impl Gateway {
         // Only a shared store has other gateways.
         let peering_task = store.is_shared().then(|| tokio::spawn(connector.run(shutdown.drain.clone())));
         info!(id = %info.id, listen = %info.listen, url = %info.url, "gateway started");
+        registry.gateway_conditions().clear(ConditionKind::NotAccepting);
         readiness.send_replace(true);
         tokio::select! {
             () = drain.cancelled() => {}
             () = stop.cancelled() => {}
         }
+        registry.gateway_conditions().raise(ConditionKind::NotAccepting, "the gateway is shutting down");
         readiness.send_replace(false);
         shutdown.drain.cancel();
         components.sessions.stop_persisting_failures();
@@ -367,6 +377,8 @@ impl GatewayComponents {
         };
         let registry = Registry::default();
         registry.set_signing_key(state.token_key.clone());
+        registry.set_certificate_lifetime(config.certificate_lifetime);
+        registry.gateway_conditions().raise(ConditionKind::NotAccepting, "the gateway is starting");
         let limits = DispatchLimits {
             agent_wait_timeout: config.agent_wait_timeout,
             max_sessions: config.limits.sessions,

@@ -80,13 +80,10 @@ fn parse_response(response: &str) -> Option<(u16, &str)> {
 #[cfg(test)]
 mod tests {
     use tokio::{net::TcpListener, sync::watch};
+    use warren_core::status::{Condition, ConditionKind, ConditionSet};
 
     use super::*;
-    use crate::{
-        exit_mapping::exit_code_of,
-        metrics_server::{MetricsServer, ReadinessReport},
-        telemetry::Telemetry,
-    };
+    use crate::{exit_mapping::exit_code_of, metrics_server::MetricsServer, telemetry::Telemetry};
 
     async fn probe(metrics: String, live: bool) -> Result<(), (Exit, String)> {
         let probed = run(ProbeArgs { metrics, live }).await;
@@ -98,12 +95,15 @@ mod tests {
         let observer = MetricsServer::bind("0.0.0.0:0".parse().unwrap()).await.unwrap();
         let address = observer.address.to_string();
         let (sender, readiness) =
-            watch::channel(ReadinessReport { not_ready_reasons: vec!["draining".into()] });
+            watch::channel(ConditionSet::from_iter([Condition::new(ConditionKind::ShuttingDown, "")]));
         let _serving = observer.serve(Telemetry::detached(), readiness, None);
         let not_ready = probe(address.clone(), false).await.unwrap_err();
-        assert_eq!(not_ready, (Exit::Failed, "not ready: draining".to_owned()));
+        assert!(
+            not_ready.0 == Exit::Failed && not_ready.1.starts_with("not ready: shutting down"),
+            "{not_ready:?}"
+        );
         probe(address.clone(), true).await.unwrap();
-        sender.send_replace(ReadinessReport::default());
+        sender.send_replace(ConditionSet::default());
         probe(address, false).await.unwrap();
     }
 

@@ -13,7 +13,7 @@ use crate::{
     client::{AdminClient, ConnectionArgs, with_deadline},
     output::{OutputFormat, TextPage, View},
     shell_completion::qualified_group_name,
-    views::DisplayTime,
+    views::{ConditionView, DisplayTime},
 };
 
 /// Maximum number of groups to show. Each costs a request, and the overview should fit on one screen.
@@ -103,7 +103,8 @@ async fn refresh_from_other_gateways(api: &AdminClient, member: &mut v1::GroupMe
     let agent = with_deadline(api.agents().get(v1::GetAgentRequest { agent: member.id.clone() })).await?;
     if agent.tunnels > 0 {
         (member.tunnels, member.status) = (agent.tunnels, agent.status);
-        member.message.clear();
+        let messages: Vec<_> = agent.conditions.into_iter().map(|condition| condition.message).collect();
+        member.message = messages.join(", ");
     }
     Ok(())
 }
@@ -118,6 +119,9 @@ impl GroupSummary {
         if status.state() != v1::GroupState::Healthy {
             problems.push(describe(status.state().label(), &status.message));
         }
+        let gateway = ConditionView::list(&status.gateway_conditions, &group, "");
+        problems
+            .extend(gateway.iter().map(|condition| describe("Gateway".to_owned(), &condition.describe())));
         for member in &status.members {
             let condition = match member.status() {
                 v1::AgentStatus::AwaitingApproval => "is awaiting approval",
@@ -140,7 +144,10 @@ impl GroupSummary {
                 Some((member.name.as_str(), problem.health.as_ref().map_or("", |health| &health.message)))
             });
             let (agents, messages): (Vec<_>, Vec<_>) = failing.unzip();
-            if let Some(message) = messages.first() {
+            let conditions = ConditionView::list(&resource.conditions, &group, &resource.name);
+            if let Some(condition) = conditions.first().filter(|_| status.state() != v1::GroupState::Down) {
+                problems.push(describe(format!("Resource {}", resource.name), &condition.describe()));
+            } else if let Some(message) = messages.first() {
                 let subject =
                     format!("Resource {} is failing health checks on {}", resource.name, agents.join(", "));
                 problems.push(describe(subject, message));

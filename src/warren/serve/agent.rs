@@ -11,18 +11,14 @@ use serde::Serialize;
 use tokio::{sync::watch, time::timeout};
 use tokio_util::task::AbortOnDropHandle;
 use warren_agent::{
-    Agent, AgentConfig, AgentInfo, ConfigOverrides, LogBuffer, ProxyUrl, Readiness, RegistrationToken,
-    ReloadableConfig,
+    Agent, AgentConfig, AgentInfo, ConfigOverrides, LogBuffer, ProxyUrl, RegistrationToken, ReloadableConfig,
+    UplinkStatus,
 };
-use warren_core::trace::OtlpOverrides;
-use warren_net::dial::proxy_env;
+use warren_core::{status::ConditionKind, trace::OtlpOverrides};
+use warren_net::{conditions::ProcessConditions, dial::proxy_env};
 
-use super::{
-    AgentArgs, SiteArgs, forward_readiness, nonempty_env_var, not_ready_report, remove_ready_file,
-    start_metrics_server,
-};
+use super::{AgentArgs, SiteArgs, nonempty_env_var, remove_ready_file, start_metrics_server};
 use crate::{
-    metrics_server::ReadinessReport,
     otlp::{self, OtlpResource},
     output, process_limits, ready_file, runtime,
     signals::ShutdownSignals,
@@ -68,33 +64,25 @@ async fn serve(args: &AgentArgs, mut config: AgentConfig) -> anyhow::Result<()> 
         signals.stop_with_stdin();
     }
     remove_ready_file(args.ready_file.as_deref())?;
-    let (readiness, readiness_rx) = watch::channel(not_ready_report("the agent is starting"));
+    let conditions = ProcessConditions::default();
+    conditions.raise(ConditionKind::NoTunnel, "the agent is starting");
     let site = StatusSource::default();
     let (metrics, _metrics_guard) =
-        start_metrics_server(config.metrics, &telemetry, readiness_rx, Some(site.clone())).await?;
+        start_metrics_server(config.metrics, &telemetry, conditions.subscribe(), Some(site.clone())).await?;
     config.metrics_bound = metrics;
 
     let (tracer, exporter) = otlp::init(&config.otlp)?;
     let (agent_name, stop) = (config.name.clone(), signals.stop.clone());
-    let (waiting_for, waiting_for_rx) = watch::channel(None);
-    let startup_readiness =
-        forward_readiness(waiting_for_rx, readiness.clone(), |waiting_for: &Option<String>| {
-            not_ready_report(waiting_for.as_deref().unwrap_or("the agent is starting"))
-        });
     let agent = tokio::select! {
-        built = Agent::build_with_hooks(config, tracer, logs, waiting_for) => built?,
+        built = Agent::build_with_hooks(config, tracer, logs, conditions) => built?,
         // The agent is still waiting for a gateway or for approval, so there is nothing to drain.
         () = signals.drain.cancelled() => return Ok(()),
     };
-    drop(startup_readiness);
     // This cannot fail, because nothing else sets the cell.
     let _ = site.set(agent.status_reader());
     let exporter = exporter.map(|exporter| exporter.start(otlp_resource(agent.info(), &agent_name)));
-    let _readiness_task = forward_readiness(agent.watch_readiness(), readiness, |state| ReadinessReport {
-        not_ready_reasons: state.not_ready_reasons().into_iter().map(String::from).collect(),
-    });
     let _filter_task = reload_log_filter_on_change(agent.watch_reloadable_config(), telemetry);
-    let (ready, state) = (agent.wait_until_ready(), agent.watch_readiness());
+    let (ready, state) = (agent.wait_until_ready(), agent.watch_uplink());
     let running = agent.run(signals.drain, signals.stop, signals.reload);
     tokio::pin!(running);
     let info = tokio::select! {
@@ -128,8 +116,8 @@ async fn serve(args: &AgentArgs, mut config: AgentConfig) -> anyhow::Result<()> 
 
 /// Removes the ready file while the agent cannot serve sessions, and restores it afterward. Returns when the
 /// agent stops.
-async fn maintain_ready_file(path: &Path, info: &AgentReadyFile, mut state: watch::Receiver<Readiness>) {
-    let is_serving = |state: &Readiness| state.tunnels > 0 && !state.revoked;
+async fn maintain_ready_file(path: &Path, info: &AgentReadyFile, mut state: watch::Receiver<UplinkStatus>) {
+    let is_serving = |state: &UplinkStatus| state.verified > 0 && !state.revoked;
     // A ready file error must not stop the agent.
     let log_error = |result: anyhow::Result<()>| {
         if let Err(error) = result {

@@ -4,18 +4,16 @@ use std::{net::SocketAddr, path::PathBuf};
 
 use serde::Serialize;
 use tokio::sync::watch;
+use tokio_util::task::AbortOnDropHandle;
+use warren_core::status::{Condition, ConditionKind, ConditionSet};
 use warren_gateway::{
     Gateway, GatewayConfig, GatewayInfo,
     config::{GatewayOverrides, StoreLocation},
 };
 
-use super::{
-    GatewayArgs, GatewaySettings, absolute, forward_readiness, not_ready_report, remove_ready_file,
-    start_metrics_server,
-};
+use super::{GatewayArgs, GatewaySettings, absolute, remove_ready_file, start_metrics_server};
 use crate::{
     exit::CliError,
-    metrics_server::ReadinessReport,
     otlp::{self, OtlpResource},
     output::{self, OutputFormat},
     process_limits, ready_file, runtime,
@@ -72,9 +70,10 @@ async fn serve(args: &GatewayArgs, config: GatewayConfig, format: OutputFormat) 
     }
     let ready_file = config.ready_file.clone();
     remove_ready_file(ready_file.as_deref())?;
-    let (readiness, readiness_rx) = watch::channel(not_ready_report("the gateway is starting"));
+    let starting = Condition::new(ConditionKind::NotAccepting, "the gateway is starting");
+    let (conditions, conditions_rx) = watch::channel(ConditionSet::from_iter([starting]));
     let (metrics, _metrics_guard) =
-        start_metrics_server(config.metrics, &telemetry, readiness_rx, None).await?;
+        start_metrics_server(config.metrics, &telemetry, conditions_rx, None).await?;
 
     let (tracer, exporter) = otlp::init(&config.otlp)?;
     let stop = signals.stop.clone();
@@ -84,11 +83,9 @@ async fn serve(args: &GatewayArgs, config: GatewayConfig, format: OutputFormat) 
     };
     let info = GatewayReadyFile::new(&gateway, metrics);
     let exporter = exporter.map(|exporter| exporter.start(OtlpResource::new("warren-gateway", &info.id)));
-    let (mut is_serving, state) = (gateway.readiness(), gateway.readiness());
-    let _readiness_task = forward_readiness(state, readiness, |is_serving| match is_serving {
-        true => ReadinessReport::default(),
-        false => not_ready_report("the gateway is not accepting connections"),
-    });
+    let mut is_serving = gateway.readiness();
+    let _conditions_task =
+        AbortOnDropHandle::new(tokio::spawn(forward_conditions(gateway.watch_conditions(), conditions)));
     let running = gateway.run(signals.drain, signals.stop);
     tokio::pin!(running);
     let is_serving = tokio::select! {
@@ -114,6 +111,14 @@ async fn serve(args: &GatewayArgs, config: GatewayConfig, format: OutputFormat) 
         exporter.shutdown(&stop).await;
     }
     Ok(())
+}
+
+/// Copies the gateway's conditions to the channel of the metrics server, which started before the gateway.
+async fn forward_conditions(mut from: watch::Receiver<ConditionSet>, to: watch::Sender<ConditionSet>) {
+    from.mark_changed();
+    while from.changed().await.is_ok() {
+        to.send_replace(from.borrow_and_update().clone());
+    }
 }
 
 impl GatewayReadyFile {

@@ -26,10 +26,10 @@ function gatewaySection({ gateway_outage: outage, gateways }) {
     outage.error && el('p', {}, outage.error), names);
 }
 
-function groupSection({ quorum, leader, revision, raft_error: error }) {
+function groupSection({ quorum, leader, revision, conditions }) {
   return section(t`Group`,
     el('p', {}, ...(quorum ? [colored('good', t`Has quorum`)] : [colored('warn', t`No quorum`), ' ', t`The configuration cannot be changed until quorum is restored.`])),
-    error && el('p', { class: 'problem' }, error),
+    ...conditions.map(({ severity, message, advice }) => el('p', { class: severity === 'info' ? 'soft' : 'problem' }, `${message}; ${advice}`)),
     el('p', { class: 'soft' }, leader ? t`Revision ${revision}, leader: ${leader}` : t`Revision ${revision}, no leader`));
 }
 

@@ -4,7 +4,7 @@ use serde::Serialize;
 use warren_api::enum_names::{ApiEnum, label};
 use warren_api::v1;
 
-use super::DisplayTime;
+use super::{ConditionView, DisplayTime, condition::render_conditions};
 use crate::output::{TableRow, TextPage, View};
 
 #[derive(Debug, Serialize)]
@@ -21,12 +21,14 @@ pub(crate) struct AgentView {
     certificate_expires: DisplayTime,
     /// When the gateway first detected another process using this agent's identity.
     clone_detected: DisplayTime,
+    conditions: Vec<ConditionView>,
 }
 
 impl From<v1::Agent> for AgentView {
     fn from(agent: v1::Agent) -> Self {
         Self {
             status: agent.status().json_name(),
+            conditions: ConditionView::list(&agent.conditions, &agent.group, &agent.id),
             id: agent.id,
             name: agent.name,
             group: agent.group,
@@ -62,6 +64,13 @@ impl TableRow for AgentView {
             self.certificate_expires.relative(),
         ]
     }
+
+    fn render_notes(&self, page: &mut TextPage) {
+        // Revoked agents stay in the list forever, and their status says it all.
+        if self.status != v1::AgentStatus::Revoked.json_name() {
+            render_conditions(page, &format!("agent {} ({})", self.name, self.id), &self.conditions);
+        }
+    }
 }
 
 impl View for AgentView {
@@ -77,9 +86,8 @@ impl View for AgentView {
         page.field("enrolled", self.enrolled.absolute_and_relative());
         page.field("certificate expires", self.certificate_expires.absolute_and_relative());
         if self.clone_detected.is_known() {
-            let hint = "revoke this agent, clear its data directory and enroll it again";
-            let detected = self.clone_detected.absolute_and_relative();
-            page.field("identity", format_args!("clone detected {detected}; {hint}"));
+            page.field("clone detected", self.clone_detected.absolute_and_relative());
         }
+        render_conditions(page, &format!("agent {}", self.name), &self.conditions);
     }
 }

@@ -4,7 +4,9 @@ use serde::Serialize;
 use warren_api::enum_names::{ApiEnum, label};
 use warren_api::v1;
 
-use super::{DisplayTime, ResourceDetails, member::MemberView, non_empty};
+use super::{
+    ConditionView, DisplayTime, ResourceDetails, condition::render_conditions, member::MemberView, non_empty,
+};
 use crate::output::{TableRow, TextPage, View};
 
 #[derive(Debug, Serialize)]
@@ -35,6 +37,8 @@ pub(crate) struct GroupStatusView {
     term: u64,
     members: Vec<MemberView>,
     resources: Vec<ResourceDetails>,
+    conditions: Vec<ConditionView>,
+    gateway_conditions: Vec<ConditionView>,
 }
 
 impl From<v1::Group> for GroupView {
@@ -48,8 +52,12 @@ impl From<v1::Group> for GroupView {
 
 impl From<v1::GroupStatus> for GroupStatusView {
     fn from(status: v1::GroupStatus) -> Self {
+        // The name alone is ambiguous if several customers use it.
+        let group = status.resources.first().map_or(&status.group_id, |resource| &resource.group).clone();
         Self {
             state: status.state().json_name(),
+            conditions: ConditionView::list(&status.conditions, &group, ""),
+            gateway_conditions: ConditionView::list(&status.gateway_conditions, &group, ""),
             group: status.group,
             group_id: status.group_id,
             reason: status.reason,
@@ -59,7 +67,7 @@ impl From<v1::GroupStatus> for GroupStatusView {
             revision: status.revision,
             quorum: status.quorum,
             term: status.term,
-            members: status.members.into_iter().map(MemberView::from).collect(),
+            members: status.members.into_iter().map(|member| MemberView::new(member, &group)).collect(),
             resources: status.resources.into_iter().map(ResourceDetails::from).collect(),
         }
     }
@@ -111,6 +119,15 @@ impl View for GroupStatusView {
         let problems: Vec<_> = self.members.iter().flat_map(MemberView::problem_rows).collect();
         if !problems.is_empty() {
             page.table(&["AGENT", "CHECK", "STATUS", "SINCE", "DETAIL"], problems);
+        }
+        render_conditions(page, "gateway", &self.gateway_conditions);
+        render_conditions(page, "group", &self.conditions);
+        for member in &self.members {
+            render_conditions(page, &format!("agent {} ({})", member.name, member.id), &member.conditions);
+        }
+        // A group that cannot serve would repeat its condition for every resource.
+        if self.state != v1::GroupState::Down.json_name() {
+            self.resources.iter().for_each(|resource| resource.render_notes(page));
         }
     }
 }

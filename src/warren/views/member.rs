@@ -5,7 +5,7 @@ use warren_api::enum_names::{ApiEnum, label};
 use warren_api::time;
 use warren_api::v1;
 
-use super::DisplayTime;
+use super::{ConditionView, DisplayTime};
 
 #[derive(Debug, Serialize)]
 pub(crate) struct MemberView {
@@ -29,6 +29,7 @@ pub(crate) struct MemberView {
     peers_reporting: u32,
     usage: Vec<UsageView>,
     problems: Vec<ResourceProblemView>,
+    pub(super) conditions: Vec<ConditionView>,
 }
 
 /// An agent's usage of a limited system resource, such as memory.
@@ -56,8 +57,9 @@ struct ResourceProblemView {
     health: HealthView,
 }
 
-impl From<v1::GroupMember> for MemberView {
-    fn from(member: v1::GroupMember) -> Self {
+impl MemberView {
+    /// Converts a member of the group with the label or ID `group`.
+    pub(super) fn new(member: v1::GroupMember, group: &str) -> Self {
         let problem = |problem: v1::ResourceHealth| ResourceProblemView {
             resource: problem.resource,
             health: HealthView::from(problem.health.unwrap_or_default()),
@@ -65,6 +67,7 @@ impl From<v1::GroupMember> for MemberView {
         Self {
             status: member.status().json_name(),
             role: member.role().json_name(),
+            conditions: ConditionView::list(&member.conditions, group, &member.id),
             id: member.id,
             name: member.name,
             message: member.message,

@@ -7,6 +7,7 @@ use warren_core::config::{
     spec::{AuthSpec, HealthCheckSpec, ResourceSpec, SecretSpec, TlsSpec},
 };
 
+use super::{ConditionView, condition::render_conditions};
 use crate::output::{TableRow, TextPage, View};
 
 /// A resource with its settings and health. Scripts depend on the first four fields.
@@ -26,6 +27,7 @@ pub(crate) struct ResourceDetails {
     total_agents: u32,
     pending_agents: u32,
     problems: Vec<String>,
+    conditions: Vec<ConditionView>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -46,6 +48,7 @@ impl From<v1::ResourceView> for ResourceDetails {
                 v1::Auth::Token => GatewayAuth::Token,
                 v1::Auth::Unspecified => GatewayAuth::Unknown,
             },
+            conditions: ConditionView::list(&view.conditions, &view.group, &view.name),
             name: view.name,
             group: view.group,
             listen: view.listen,
@@ -171,6 +174,10 @@ impl TableRow for ResourceDetails {
             or_empty(&self.spec.description),
         ]
     }
+
+    fn render_notes(&self, page: &mut TextPage) {
+        render_conditions(page, &format!("resource {}/{}", self.group, self.name), &self.conditions);
+    }
 }
 
 impl View for ResourceDetails {
@@ -214,6 +221,7 @@ impl View for ResourceDetails {
             page.field("PROXY protocol", "v2");
         }
         page.field("revision", self.revision);
+        self.render_notes(page);
     }
 }
 

@@ -20,7 +20,7 @@ use warren_net::{conditions::ProcessConditions, dial::Connector};
 use warren_secrets::{SealedSecrets, SecretStore};
 use warren_tunnel::{Budget, Bundles, Config as TunnelConfig, TunnelRole};
 
-use super::{Agent, BackgroundTasks, readiness::ReadinessTracker};
+use super::{Agent, BackgroundTasks, conditions::ConditionTask};
 use crate::{
     advertise_address::initial_peer_address,
     applications::ApplicationClient,
@@ -83,9 +83,8 @@ pub(super) async fn build(
     config: AgentConfig,
     tracer: Tracer,
     log_buffer: LogBuffer,
-    pending_approval: watch::Sender<Option<String>>,
+    conditions: ProcessConditions,
 ) -> Result<Agent, StartError> {
-    let conditions = ProcessConditions::default();
     let data_dir = DataDir::open(&config.data_dir)?;
     if let Some(previous_id) = data_dir.delete_identity_if_left_group()? {
         tracing::info!(
@@ -100,7 +99,7 @@ pub(super) async fn build(
     // Bind before enrolling, so that a port conflict does not use up the token.
     let socket = bind_peer_listener(&config, &data_dir).await?;
     let identity =
-        Arc::new(load_or_enroll(&config, &data_dir, &connector, extra_ca.clone(), &pending_approval).await?);
+        Arc::new(load_or_enroll(&config, &data_dir, &connector, extra_ca.clone(), &conditions).await?);
     let peer_bound =
         socket.local_addr().map_err(|source| StartError::Listen { address: config.peer_listen, source })?;
     let (peer_address, address_detector) = initial_peer_address(&config, &data_dir, peer_bound).await?;
@@ -193,10 +192,17 @@ pub(super) async fn build(
         view: group.watch_view(),
         config: live.subscribe(),
         outage: uplink.watch_gateway_outage(),
+        conditions: conditions.subscribe(),
         health_results: health_checker.watch_results(),
         sessions: sessions.clone(),
     };
     let background = BackgroundTasks {
+        condition_task: ConditionTask::new(
+            conditions.clone(),
+            group.watch_view(),
+            uplink_status.clone(),
+            uplink.watch_gateway_outage(),
+        ),
         listener: PeerListener::new(socket, &identity)?,
         uplink,
         renewed,
@@ -217,7 +223,7 @@ pub(super) async fn build(
         tunnels,
         decommission,
         uplink_status,
-        readiness: ReadinessTracker::default(),
+        conditions,
         status_reader,
         background,
     })
@@ -247,7 +253,7 @@ async fn load_or_enroll(
     data_dir: &DataDir,
     connector: &Arc<dyn Connector>,
     extra_ca: Option<Arc<TrustStore>>,
-    pending_approval: &watch::Sender<Option<String>>,
+    conditions: &ProcessConditions,
 ) -> Result<AgentIdentity, StartError> {
     let ca = config.ca.as_deref().map(read_ca_file).transpose()?;
     if let Some(identity) = data_dir.load_identity(ca.as_deref())? {
@@ -257,7 +263,7 @@ async fn load_or_enroll(
     let roots = TrustStore::new(tls::gateway_roots(ca.as_deref(), None)?)?;
     let tls = GatewayTls::new(roots, extra_ca, None, enrollment_client::ALPN)?;
     let client = FailoverClient::new(config.gateways.clone(), connector.clone(), tls);
-    enroll::enroll(&client, data_dir, config.token.as_ref(), &config.name, pending_approval).await?;
+    enroll::enroll(&client, data_dir, config.token.as_ref(), &config.name, conditions).await?;
     let path = config.data_dir.join("agent.json");
     Ok(data_dir.load_identity(ca.as_deref())?.ok_or(StoredIdentityError::Missing { path })?)
 }

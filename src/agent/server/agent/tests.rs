@@ -35,7 +35,7 @@ fn overrides(gateway: &FakeGateway, site: &TestSite, name: &str, token: Option<&
 
 struct RunningAgent {
     ready: AgentInfo,
-    readiness: watch::Receiver<Readiness>,
+    readiness: watch::Receiver<ConditionSet>,
     drain: CancellationToken,
     stop: CancellationToken,
     task: JoinHandle<()>,
@@ -46,7 +46,7 @@ async fn start_agent(overrides: ConfigOverrides) -> RunningAgent {
     let agent = Agent::build(AgentConfig::load(None, overrides).unwrap(), Tracer::default()).await.unwrap();
     let (drain, stop) = (CancellationToken::new(), CancellationToken::new());
     let (reload, reloads) = mpsc::channel(1);
-    let (ready, readiness) = (agent.wait_until_ready(), agent.watch_readiness());
+    let (ready, readiness) = (agent.wait_until_ready(), agent.watch_conditions());
     let task = tokio::spawn(agent.run(drain.clone(), stop.clone(), reloads));
     let ready = timeout(TEST_TIMEOUT, ready).await.unwrap();
     RunningAgent { ready, readiness, drain, stop, task, _reload: reload }
@@ -148,19 +148,17 @@ async fn enrollment_waits_for_approval_and_reports_it() {
     let gateway = FakeGateway::start(site.clone(), 1).await;
     gateway.require_approval(2);
     let config = AgentConfig::load(None, overrides(&gateway, &site, "a", Some(VALID_TOKEN))).unwrap();
-    let (pending_approval, mut approval_message) = watch::channel(None);
+    let (conditions, kind) = (ProcessConditions::default(), ConditionKind::AwaitingApproval);
+    let mut raised = conditions.subscribe();
     let building = tokio::spawn(Agent::build_with_hooks(
         config.clone(),
         Tracer::default(),
         LogBuffer::default(),
-        pending_approval,
+        conditions,
     ));
-    let message = timeout(TEST_TIMEOUT, approval_message.wait_for(Option::is_some))
-        .await
-        .unwrap()
-        .unwrap()
-        .clone()
-        .unwrap();
+    let raised =
+        timeout(TEST_TIMEOUT, raised.wait_for(|now| now.contains(kind))).await.unwrap().unwrap().clone();
+    let message = &raised.get(kind).unwrap().detail;
     assert_eq!(message, "agt-1 needs approval (run `warren agents approve agt-1`)");
     let report = crate::doctor::run_doctor(&config, TEST_TIMEOUT, &mut |_| ()).await;
     let identity =
@@ -197,7 +195,10 @@ async fn revoked_agent_is_not_ready() {
     gateway.revoke_all();
     tunnel.close(warren_tunnel::CloseReason::Revoked, "revoked by ann");
     let mut readiness = running.readiness.clone();
-    timeout(TEST_TIMEOUT, readiness.wait_for(|readiness| readiness.revoked)).await.unwrap().unwrap();
+    timeout(TEST_TIMEOUT, readiness.wait_for(|readiness| readiness.contains(ConditionKind::Revoked)))
+        .await
+        .unwrap()
+        .unwrap();
     assert!(!readiness.borrow().is_ready());
     running.stop.cancel();
     timeout(TEST_TIMEOUT, running.task).await.unwrap().unwrap();

@@ -11,7 +11,11 @@ use http_body_util::{BodyExt, Empty, Limited};
 use hyper::{Request, body::Bytes, client::conn::http1, header};
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
-use warren_core::{id::AgentId, message_formatting};
+use warren_core::{
+    id::AgentId,
+    message_formatting,
+    status::{Condition, ConditionKind, ConditionSet, Severity},
+};
 use warren_group::metrics as group;
 
 use super::{CheckResult, CheckRunner, check_result::CheckKind, evaluate};
@@ -99,25 +103,36 @@ pub(super) fn evaluate_responses(responses: &AgentResponses, agent_id: AgentId) 
             CheckKind::Agent.warning(message).with_hint("give each agent its own --metrics address"),
         ];
     }
-    let mut checks = vec![evaluate_readiness(responses, samples), evaluate_peers(samples)];
+    let conditions = ConditionSet::from_readiness_text(&responses.readyz_body);
+    let mut checks = Vec::from_iter(conditions.is_ready().then(|| evaluate_readiness(responses, samples)));
+    checks.extend(conditions.iter().filter_map(evaluate_condition));
+    checks.push(evaluate_peers(samples));
     let resources = samples.samples_by_label(metrics::RESOURCE_HEALTH, "resource");
-    checks.extend(resources.filter_map(|(name, up)| evaluate_resource(name, up)));
-    checks.extend(evaluate_secret_refusals(samples));
+    checks.extend(resources.filter_map(|(name, up)| evaluate_resource(name, up, samples)));
     checks
 }
 
+/// Evaluates an agent that reports no critical condition that this version knows.
 fn evaluate_readiness(responses: &AgentResponses, samples: MetricsText<'_>) -> CheckResult {
-    let tunnels = samples.first_value(metrics::TUNNELS).unwrap_or_default();
     if responses.readyz_status != 200 {
-        let ready: String = responses.readyz_body.trim().chars().filter(|c| !c.is_control()).collect();
-        return CheckKind::Agent.failed(ready, "fix any failed checks above, then check the agent's log");
+        let reason = responses.readyz_body.lines().next().unwrap_or_default().replace(char::is_control, " ");
+        return CheckKind::Agent.failed(reason, "fix any failed checks above, then check the agent's log");
     }
-    if tunnels < 1.0 {
-        let hint = "the agent cannot serve traffic without a tunnel; fix any failed checks above, then check the agent's log";
-        return CheckKind::Agent.failed("running, but no tunnel is established", hint);
-    }
+    let tunnels = samples.first_value(metrics::TUNNELS).unwrap_or_default();
     let noun = if tunnels < 2.0 { "tunnel" } else { "tunnels" };
     CheckKind::Agent.passed(format!("ready, {tunnels} {noun} established"))
+}
+
+/// Converts one of the agent's conditions to a check result, unless the check of its peers covers it.
+fn evaluate_condition(condition: &Condition) -> Option<CheckResult> {
+    let kind = condition.kind;
+    let message = format!("{condition} ({})", kind.code());
+    Some(match kind.severity() {
+        _ if kind == ConditionKind::NoQuorum => return None,
+        Severity::Critical => CheckKind::Agent.failed(message, kind.advice()),
+        Severity::Warning => CheckKind::Agent.warning(message).with_hint(kind.advice()),
+        Severity::Info => CheckKind::Agent.passed(message).with_hint(kind.advice()),
+    })
 }
 
 fn evaluate_peers(samples: MetricsText<'_>) -> CheckResult {
@@ -128,54 +143,42 @@ fn evaluate_peers(samples: MetricsText<'_>) -> CheckResult {
     };
     let (up, suspect, down) = (count_of("up"), count_of("suspect"), count_of("down"));
     let message = format!("{up} up, {suspect} suspect, {down} down");
-    let connectivity_hint = "check that all agents are running and can reach each other's peer address \
-        (--peer-advertise, port 7400 by default)";
     if samples.first_value(group::RAFT_STOPPED) == Some(1.0) {
         let message = format!("Raft has stopped on this agent ({message})");
-        let hint = "check the agent's log for the cause: a full disk, a disk error, or a group recovery that excluded this agent";
-        return CheckKind::Peers.failed(message, hint);
+        return CheckKind::Peers.failed(message, ConditionKind::RaftStopped.advice());
     }
     if samples.first_value(group::GROUP_QUORUM) == Some(0.0) {
-        let message = format!("no quorum ({message})");
-        return CheckKind::Peers.failed(
-            message,
-            format!("sessions still work, but config changes require a quorum; {connectivity_hint}"),
+        let hint = format!(
+            "sessions still work, but config changes require a quorum; {}",
+            ConditionKind::NoQuorum.advice()
         );
+        return CheckKind::Peers.failed(format!("no quorum ({message})"), hint);
     }
     if suspect + down > 0.0 {
-        return CheckKind::Peers.warning(message).with_hint(format!(
-            "run `warren groups status` to see which agents are affected; {connectivity_hint}"
-        ));
+        return CheckKind::Peers
+            .warning(message)
+            .with_hint("run `warren groups status` to see which agents are affected, and why");
     }
     CheckKind::Peers.passed(message)
 }
 
-/// Returns a warning if a secret's policy has refused a use and some resource is unhealthy. The second
-/// condition hides old refusals, because the refusal counter never resets.
-fn evaluate_secret_refusals(samples: MetricsText<'_>) -> Option<CheckResult> {
-    let rules: Vec<&str> =
-        samples.samples_by_label(metrics::SECRET_REFUSALS_TOTAL, "rule").map(|(rule, _)| rule).collect();
-    let is_unhealthy = samples.samples_by_label(metrics::RESOURCE_HEALTH, "resource").any(|(_, up)| up < 1.0);
-    (is_unhealthy && !rules.is_empty()).then(|| {
-        let message =
-            format!("secret policies have refused uses since the agent started (secret_not_allowed: {})", rules.join(", "));
-        CheckKind::Agent.warning(message).with_hint(
-            "search the agent's log for `is not allowed to be sent to`, then correct the resource or the secret's policy",
-        )
-    })
-}
-
 /// Converts a resource's health gauge `up` to a check result. Returns `None` for a removed resource, whose
 /// gauge is NaN.
-fn evaluate_resource(name: &str, up: f64) -> Option<CheckResult> {
-    let hint = "check that the target is running and reachable from this host; search the agent's log \
-        for `resource is unhealthy` to see the error";
+fn evaluate_resource(name: &str, up: f64, samples: MetricsText<'_>) -> Option<CheckResult> {
+    let mut conditions = samples.samples(metrics::RESOURCE_CONDITION);
+    let labels =
+        conditions.find(|(labels, value)| *value >= 1.0 && find_label(labels, "resource") == Some(name));
+    let kind = labels.and_then(|(labels, _)| ConditionKind::from_code(find_label(labels, "condition")?));
+    let kind = kind.unwrap_or(ConditionKind::TargetDown);
+    let cause = format!("{} ({})", kind.summary(), kind.code());
+    let hint =
+        format!("{}; search the agent's log for `resource is unhealthy` to see the error", kind.advice());
     let check = match up {
         up if up >= 1.0 => CheckKind::Target.passed("health checks are passing"),
-        up if up > 0.0 => {
-            CheckKind::Target.warning("recent health checks or connections failed").with_hint(hint)
-        }
-        up if up <= 0.0 => CheckKind::Target.failed("health checks are failing", hint),
+        up if up > 0.0 => CheckKind::Target
+            .warning(format!("recent health checks or connections failed: {cause}"))
+            .with_hint(hint),
+        up if up <= 0.0 => CheckKind::Target.failed(format!("health checks are failing: {cause}"), hint),
         _ => return None,
     };
     Some(check.with_subject(name))

@@ -58,7 +58,7 @@ async fn run(args: HerdArgs) -> Result<(), Box<dyn std::error::Error>> {
             let Some(agent) = built.transpose().map_err(|error| format!("agent {number}: {error}"))? else {
                 return Ok(());
             };
-            let _ = started_tx.send(agent.watch_readiness()).await;
+            let _ = started_tx.send(agent.watch_uplink()).await;
             let (_reload, reloads) = mpsc::channel(1);
             Box::pin(agent.run(stop.clone(), stop, reloads)).await;
             Ok::<(), String>(())
@@ -76,7 +76,7 @@ async fn run(args: HerdArgs) -> Result<(), Box<dyn std::error::Error>> {
             Some(ended) = agents.join_next() => ended??,
             read = stdin.read(&mut byte) => if read? == 0 { break },
         }
-        let tunnels = || watched.iter().map(|agent| agent.borrow().tunnels);
+        let tunnels = || watched.iter().map(|agent| agent.borrow().verified);
         let counts = (watched.len(), tunnels().filter(|count| *count > 0).count(), tunnels().sum::<usize>());
         if counts != last {
             last = counts;

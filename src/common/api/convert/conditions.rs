@@ -4,6 +4,17 @@ use warren_core::status::{Condition, ConditionKind, ConditionScope, ConditionSet
 
 use crate::v1;
 
+/// Encodes conditions for the admin API.
+pub fn conditions_to_proto(conditions: &ConditionSet) -> Vec<v1::Condition> {
+    let encode = |condition: &Condition| v1::Condition {
+        code: condition.kind.code().to_owned(),
+        severity: condition.kind.severity().as_str().to_owned(),
+        message: condition.to_string(),
+        advice: condition.kind.advice().to_owned(),
+    };
+    conditions.iter().map(encode).collect()
+}
+
 /// Encodes an agent's conditions for its self-report.
 pub fn reported_conditions_to_proto(conditions: &ConditionSet) -> Vec<v1::ReportedCondition> {
     let encode = |condition: &Condition| v1::ReportedCondition {

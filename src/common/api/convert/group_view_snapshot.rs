@@ -12,6 +12,7 @@ use warren_core::{
     host_usage::HostUsage,
     id::{AgentId, Name},
     state::{HealthRecord, HealthState, MAX_SECRETS, MemberAdminState, Revision},
+    status::{ConditionKind, ConditionScope},
 };
 
 use super::{
@@ -245,6 +246,7 @@ pub(super) fn decode_with_config(
     recovering.sort_unstable();
     recovering.dedup();
     recovering.retain(|name| name.parse::<Name>().is_ok_and(|name| resources.contains_key(&name)));
+    bound_self_report(&mut self_report, &resources);
     let ids = |ids: &[String]| ids.iter().take(MAX_MEMBERS).map(|id| id.parse()).collect::<Result<_, _>>();
     let reachable = snapshot.reachability.as_ref().map(|reachability| ids(&reachability.reachable_peers));
     let exited = snapshot.reachability.as_ref().map(|reachability| ids(&reachability.exited_peers));
@@ -272,6 +274,21 @@ pub(super) fn decode_with_config(
         exited_peers: exited.transpose()?.unwrap_or_default(),
         secrets: secrets.take(MAX_SECRETS).cloned().collect(),
     })
+}
+
+/// Drops the conditions and busy targets that are unknown or exceed the limits.
+fn bound_self_report(report: &mut v1::SelfReport, resources: &BTreeMap<Name, Arc<SnapshotResource>>) {
+    let is_known = |name: &str| name.parse::<Name>().is_ok_and(|name| resources.contains_key(&name));
+    let conditions = convert::reported_conditions_from_proto(&report.conditions);
+    report.conditions = convert::reported_conditions_to_proto(&conditions);
+    report.resource_conditions.retain(|name, code| {
+        ConditionKind::from_code(code).is_some_and(|kind| kind.scope() == ConditionScope::Resource)
+            && is_known(name)
+    });
+    report.resource_conditions.shrink_to_fit();
+    report.busy_targets.truncate(MAX_RESOURCES);
+    report.busy_targets.retain(|busy| busy.target.len() <= MAX_FIELD_LEN && is_known(&busy.resource));
+    report.busy_targets.shrink_to_fit();
 }
 
 fn is_secret_info_within_limits(secret: &v1::SecretInfo) -> bool {

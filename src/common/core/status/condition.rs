@@ -41,6 +41,18 @@ pub enum ConditionScope {
     Gateway,
 }
 
+impl ConditionScope {
+    /// The name of this scope in metric labels.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Agent => "agent",
+            Self::Group => "group",
+            Self::Resource => "resource",
+            Self::Gateway => "gateway",
+        }
+    }
+}
+
 macro_rules! condition_kinds {
     (@command) => { None };
     (@command $command:literal) => { Some($command) };
@@ -116,7 +128,7 @@ condition_kinds! {
         CertificateExpired: Critical "certificate_expired", "certificate expired",
             "start the agent and check its clock; after the renewal grace period, give it a new registration \
              token";
-        ProxyRejected: Critical "proxy_rejected", "the outbound proxy rejects connections to the gateway",
+        ProxyRejected: Critical "proxy_rejected", "the proxy rejected the connection to the gateway",
             "check the proxy's credentials and allow the gateway's address in the proxy", "warren doctor";
         ShuttingDown: Critical "shutting_down", "shutting down", "wait for the agent to restart";
         NoTunnel: Critical "no_tunnel", "no tunnel",
@@ -167,7 +179,8 @@ condition_kinds! {
         ConfigRolledBack: Warning "config_rolled_back", "config went back in time",
             "wait for the gateway to restore the newest config; config changes are rejected until then";
         NoQuorum: Warning "no_quorum", "no quorum: sessions continue, but config changes are rejected",
-            "start the missing agents; if they are gone for good, recover the group",
+            "start the missing agents; a group of two recovers by itself within 20 seconds; if most agents of \
+             a larger group are gone for good, recover the group",
             "warren groups recover {group}";
     }
     Resource {
@@ -185,7 +198,7 @@ condition_kinds! {
         SecretNotAllowed: Critical "secret_not_allowed", "the secret's policy does not allow this use",
             "set the secret again with a policy that allows this target, or correct the resource",
             "warren secrets list --group {group}";
-        LoginFailed: Critical "login_failed", "login to the target failed",
+        LoginFailed: Critical "login_failed", "login or TLS handshake with the target failed",
             "check the account, its password and the resource's TLS settings",
             "warren resources test {resource} --group {group}";
         ServiceMissing: Critical "service_missing", "folder or command is unavailable",
@@ -195,6 +208,11 @@ condition_kinds! {
             "warren resources test {resource} --group {group}";
     }
     Gateway {
+        NotAccepting: Critical "not_accepting", "not accepting connections",
+            "wait for the gateway to finish starting or restarting";
+        ResourcePortsUnavailable: Warning "resource_ports_unavailable", "some resource ports are not listening",
+            "stop the processes that hold the ports, or move the resources to other ports; the gateway keeps \
+             retrying";
         StoreUnreachable: Warning "store_unreachable", "store is unreachable",
             "restore the connection to the database; sessions continue, but admin changes and enrollment fail";
         StoreReadOnly: Warning "store_read_only", "store is read-only",
@@ -211,6 +229,15 @@ impl ConditionKind {
     /// Returns the kind with this code, or `None` for a code that only a newer version knows.
     pub fn from_code(code: &str) -> Option<Self> {
         Self::ALL.iter().copied().find(|kind| kind.code() == code)
+    }
+
+    /// Returns the advice and the command for one subject. `subject` is an agent's ID or a resource's name.
+    pub fn advice_with_command(self, group: &str, subject: &str) -> String {
+        let Some(command) = self.command() else { return self.advice().to_owned() };
+        let command =
+            command.replace("{group}", group).replace("{agent}", subject).replace("{resource}", subject);
+        let place = if command == "warren doctor" { " on the agent's host" } else { "" };
+        format!("{} (run `{command}`{place})", self.advice())
     }
 }
 
@@ -279,9 +306,47 @@ impl ConditionSet {
         self.0.values()
     }
 
+    /// Returns the first condition of the worst severity, which is the likeliest cause.
+    pub fn worst(&self) -> Option<&Condition> {
+        let severity = self.severity()?;
+        self.iter().find(|condition| condition.kind.severity() == severity)
+    }
+
+    /// Returns whether the subject can serve sessions, as far as its conditions say.
+    pub fn is_ready(&self) -> bool {
+        self.severity() != Some(Severity::Critical)
+    }
+
     /// Returns the worst severity, or `None` if the set is empty.
     pub fn severity(&self) -> Option<Severity> {
         self.0.keys().map(|kind| kind.severity()).max()
+    }
+}
+
+/// The text that `/readyz` serves, which `doctor` reads back.
+impl ConditionSet {
+    /// Returns `ready` unless there is a critical condition, then each condition with its code and advice,
+    /// worst first.
+    pub fn to_readiness_text(&self) -> String {
+        let mut conditions: Vec<_> = self.iter().collect();
+        conditions.sort_by_key(|condition| std::cmp::Reverse(condition.kind.severity()));
+        let lines = conditions.into_iter().map(|condition| {
+            let (kind, severity) = (condition.kind, condition.kind.severity());
+            let prefix = if severity == Severity::Critical { "not ready" } else { severity.as_str() };
+            format!("{prefix}: {condition} [{}]\n  fix: {}\n", kind.code(), kind.advice())
+        });
+        self.is_ready().then(|| "ready\n".to_owned()).into_iter().chain(lines).collect()
+    }
+
+    /// Reads the output of [`Self::to_readiness_text`]. Other lines and unknown codes are skipped.
+    pub fn from_readiness_text(text: &str) -> Self {
+        let parse = |line: &str| {
+            let (message, code) = line.split_once(": ")?.1.strip_suffix(']')?.rsplit_once(" [")?;
+            let kind = ConditionKind::from_code(code)?;
+            let detail = message.strip_prefix(kind.summary()).and_then(|rest| rest.strip_prefix(": "));
+            Some(Condition::new(kind, detail.unwrap_or_default()))
+        };
+        text.lines().filter_map(parse).collect()
     }
 }
 
@@ -314,15 +379,28 @@ mod tests {
         }
     }
 
-    /// Revocation is permanent, so it is advised only for an agent that is offline and has a successor.
+    /// Revocation is permanent.
     #[test]
-    fn only_a_replaced_agent_is_advised_to_be_revoked() {
-        let advises_revoking = |kind: &&ConditionKind| {
-            kind.advice().contains("revoke")
-                || kind.command().is_some_and(|command| command.contains("revoke"))
-        };
-        let kinds: Vec<_> = ConditionKind::ALL.iter().filter(advises_revoking).collect();
-        assert_eq!(kinds, [&ConditionKind::Replaced]);
+    fn revoking_is_advised_only_for_agents_that_are_gone_for_good() {
+        for kind in ConditionKind::ALL {
+            let advice = kind.advice_with_command("site", "agt-1");
+            assert!(!advice.contains("revoke") || advice.contains("gone for good"), "{advice}");
+        }
+    }
+
+    #[test]
+    fn readiness_text_round_trips_and_starts_with_the_verdict() {
+        assert_eq!(ConditionSet::default().to_readiness_text(), "ready\n");
+        for kind in ConditionKind::ALL.iter().copied() {
+            let set = ConditionSet::from_iter([
+                Condition::new(kind, "a: [b]"),
+                Condition::new(ConditionKind::Cloned, ""),
+            ]);
+            let text = set.to_readiness_text();
+            assert_eq!(text.starts_with("not ready: "), kind.severity() == Severity::Critical, "{text}");
+            assert!(text.contains(kind.advice()), "{text}");
+            assert_eq!(ConditionSet::from_readiness_text(&text), set);
+        }
     }
 
     #[test]

@@ -2,7 +2,8 @@
 
 use std::fmt;
 
-use super::{MemberObservations, MemberStatus, pluralize};
+use super::{ConditionKind, ConditionSet, MemberObservations, MemberStatus, pluralize};
+use crate::state::MemberAdminState;
 
 /// The health of a group, from good to bad.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -79,6 +80,9 @@ health_reasons! {
     NoMembers: Down "group_empty",
     NoAgentsServing { members }: Down "no_agents_serving",
     NoQuorum: Degraded "no_quorum",
+    ConfigRolledBack: Degraded "config_rolled_back",
+    /// The ports of these resources are not listening on some gateway.
+    PortsUnavailable { resources }: Degraded "ports_unavailable",
     /// No serving member reaches these resources.
     ResourcesUnreachable { resources }: Degraded "resources_unreachable",
     SingleAgent: AtRisk "single_agent",
@@ -103,6 +107,8 @@ impl fmt::Display for GroupHealthReason {
                 write!(f, "0 of {} available", pluralize(*members, "agent", "agents"))
             }
             Self::NoQuorum => write!(f, "no quorum: sessions continue, but config changes are rejected"),
+            Self::ConfigRolledBack => f.write_str(ConditionKind::ConfigRolledBack.summary()),
+            Self::PortsUnavailable { resources } => write!(f, "{} not listening", are(*resources)),
             Self::ResourcesUnreachable { resources } => {
                 write!(f, "{} unreachable from all agents", are(*resources))
             }
@@ -145,6 +151,32 @@ pub struct GroupObservations {
     pub unreachable_resources: u32,
     /// Resources that only one serving member reaches.
     pub single_agent_resources: u32,
+    /// Resources whose port is not listening on some gateway.
+    pub unavailable_ports: u32,
+    /// The conditions of the group that the gateway's tasks have raised.
+    pub raised: ConditionSet,
+}
+
+/// Returns the conditions of a group as a whole. `assessment` is the result of [`assess_group`].
+pub fn group_conditions(observed: &GroupObservations, assessment: GroupAssessment) -> ConditionSet {
+    let mut conditions = observed.raised.clone();
+    let is_enabled =
+        |(member, _): &(MemberObservations, _)| member.admin_state == Some(MemberAdminState::Enabled);
+    let kind = match assessment.reason {
+        GroupHealthReason::NoAgentsJoined | GroupHealthReason::NoMembers => ConditionKind::NoAgents,
+        GroupHealthReason::NoAgentsServing { .. } if !observed.members.iter().any(is_enabled) => {
+            ConditionKind::AllAgentsDrained
+        }
+        GroupHealthReason::NoAgentsServing { .. } | GroupHealthReason::NoTunnel => {
+            ConditionKind::NoAgentsServing
+        }
+        GroupHealthReason::NoQuorum => ConditionKind::NoQuorum,
+        _ => return conditions,
+    };
+    if !conditions.contains(kind) {
+        conditions.raise(kind, "");
+    }
+    conditions
 }
 
 /// Computes the health of a group and the reason for it.
@@ -171,12 +203,17 @@ fn worst_reason(observed: &GroupObservations) -> GroupHealthReason {
     match serving {
         0 => GroupHealthReason::NoAgentsServing { members },
         _ if !observed.quorum => GroupHealthReason::NoQuorum,
+        _ if observed.raised.contains(ConditionKind::ConfigRolledBack) => GroupHealthReason::ConfigRolledBack,
+        _ if observed.unavailable_ports > 0 => {
+            GroupHealthReason::PortsUnavailable { resources: observed.unavailable_ports }
+        }
         _ if observed.unreachable_resources > 0 => {
             GroupHealthReason::ResourcesUnreachable { resources: observed.unreachable_resources }
         }
         1 if members == 1 => GroupHealthReason::SingleAgent,
         1 => GroupHealthReason::OneAgentServing { members },
-        _ if voters > 0 && reachable <= voters / 2 + 1 => {
+        // The gateway breaks the tie between two voters, so either may fail.
+        _ if voters > 0 && (reachable, voters) != (2, 2) && reachable <= voters / 2 + 1 => {
             GroupHealthReason::QuorumAtRisk { reachable, voters }
         }
         _ if observed.single_agent_resources > 0 => {
@@ -248,14 +285,11 @@ mod tests {
                 Degraded,
                 "no quorum: sessions continue, but config changes are rejected",
             ),
+            (GroupObservations { unavailable_ports: 1, ..three() }, Degraded, "1 resource is not listening"),
             (lost(1, 1), Degraded, "1 resource is unreachable from all agents"),
             (group(&[serving_member()]), AtRisk, "only one agent, so there is no failover"),
             (group(&[serving_member(), disconnected_member()]), AtRisk, "only 1 of 2 agents available"),
-            (
-                group(&[serving_member(), serving_member()]),
-                AtRisk,
-                "quorum will be lost if one more agent fails (2 of 2 voters reachable)",
-            ),
+            (group(&[serving_member(), serving_member()]), Healthy, ""),
             (
                 group(&[serving_member(), serving_member(), disconnected_member()]),
                 AtRisk,
@@ -298,6 +332,20 @@ mod tests {
             let assessed = assess_group(&observed);
             assert_eq!((assessed.status, assessed.reason.to_string().as_str()), (status, reason));
             assert!(GroupHealthReason::CODES.contains(&assessed.reason.as_str()));
+            let is_ready = group_conditions(&observed, assessed).is_ready();
+            assert_eq!(is_ready, !matches!(status, AwaitingSetup | Down), "{reason}");
         }
+    }
+
+    #[test]
+    fn drained_group_is_distinguished_from_failed_group() {
+        let drained =
+            MemberObservations { admin_state: Some(MemberAdminState::Draining), ..serving_member() };
+        let worst = |members: &[MemberObservations]| {
+            let observed = group(members);
+            group_conditions(&observed, assess_group(&observed)).worst().unwrap().kind
+        };
+        assert_eq!(worst(&[drained.clone(), disconnected_member()]), ConditionKind::NoAgentsServing);
+        assert_eq!(worst(&[drained]), ConditionKind::AllAgentsDrained);
     }
 }

@@ -1,8 +1,12 @@
 //! The status of one member.
 
-use super::{ExplainedStatus, pluralize};
+use std::time::SystemTime;
+
+use super::{Condition, ConditionKind, ConditionSet, Severity, pluralize};
 use crate::{
     host_usage::HostUsage,
+    id::AgentId,
+    message_formatting::display_timestamp,
     state::{HealthState, MemberAdminState},
 };
 
@@ -81,8 +85,33 @@ pub struct MemberObservations {
     pub revisions_behind: u64,
     /// Whether the member is a Raft voter.
     pub voter: bool,
-    /// Why the member cannot participate in its group, such as a full disk. Empty if it can.
-    pub error: String,
+    /// The conditions that the agent reports about itself, or that the gateway's tasks have raised. They
+    /// count only while the agent has a tunnel.
+    pub reported: ConditionSet,
+    /// The agent's identity has been used from two hosts.
+    pub cloned: bool,
+    /// A newer agent with the same name enrolled after this one was last seen.
+    pub successor: Option<AgentId>,
+    /// The state of the agent's newest certificate.
+    pub certificate: CertificateState,
+}
+
+/// Whether an agent's certificate is valid. Each problem has the time at which the validity ends.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum CertificateState {
+    #[default]
+    Valid,
+    RenewalOverdue(SystemTime),
+    Expired(SystemTime),
+}
+
+/// The status of one member, and the conditions that it follows from.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MemberAssessment {
+    pub status: MemberStatus,
+    /// The conditions on one line. Empty if the member is active.
+    pub reason: String,
+    pub conditions: ConditionSet,
 }
 
 /// A tally of what the peers' recent reports say about one member.
@@ -136,61 +165,139 @@ impl MemberObservations {
     }
 }
 
-/// Computes the status of a member and the reason for it.
-pub fn assess_member(observed: &MemberObservations) -> ExplainedStatus<MemberStatus> {
-    let explained = |status, reason: &str| ExplainedStatus { status, reason: reason.to_owned() };
-    let Some(admin_state) = observed.admin_state else {
-        let reason = if !observed.error.is_empty() {
-            &observed.error
-        } else if observed.tunnels > 0 {
-            "connected, but has not joined its group yet"
-        } else {
-            "has not joined its group yet"
-        };
-        return explained(MemberStatus::AwaitingSetup, reason);
+/// Conditions that the gateway determines by itself, so an agent's report of them is ignored.
+const DECIDED_BY_GATEWAY: [ConditionKind; 11] = [
+    ConditionKind::Revoked,
+    ConditionKind::AwaitingApproval,
+    ConditionKind::NotEnrolled,
+    ConditionKind::Replaced,
+    ConditionKind::ProxyRejected,
+    ConditionKind::ShuttingDown,
+    ConditionKind::NoTunnel,
+    ConditionKind::NotJoined,
+    ConditionKind::Disabled,
+    ConditionKind::Drained,
+    ConditionKind::InDrill,
+];
+
+/// Computes the conditions of a member, and the status that follows from them.
+pub fn assess_member(observed: &MemberObservations) -> MemberAssessment {
+    let mut conditions = ConditionSet::default();
+    if observed.tunnels > 0 {
+        let reported =
+            observed.reported.iter().filter(|condition| !DECIDED_BY_GATEWAY.contains(&condition.kind));
+        conditions.extend(reported.cloned());
+    }
+    conditions.set(ConditionKind::Cloned, observed.cloned.then_some(""));
+    let valid_until = |time| format!("valid until {}", display_timestamp(time));
+    match observed.certificate {
+        CertificateState::Expired(time) => {
+            _ = conditions.raise(ConditionKind::CertificateExpired, &valid_until(time))
+        }
+        // An agent that is offline cannot renew, which needs no separate repair.
+        CertificateState::RenewalOverdue(time) if observed.tunnels > 0 => {
+            conditions.raise(ConditionKind::CertificateExpiring, &valid_until(time));
+        }
+        CertificateState::RenewalOverdue(_) | CertificateState::Valid => {}
+    }
+    let status = match out_of_service(observed) {
+        Some((status, condition)) => {
+            if condition.kind == ConditionKind::Replaced {
+                // Nothing else about a replaced agent is worth repairing.
+                conditions = ConditionSet::default();
+            }
+            conditions.extend([condition]);
+            status
+        }
+        None => {
+            raise_degradations(observed, &mut conditions);
+            if conditions.severity() > Some(Severity::Info) {
+                MemberStatus::Degraded
+            } else {
+                MemberStatus::Active
+            }
+        }
     };
-    match admin_state {
-        MemberAdminState::Disabled => return explained(MemberStatus::Disabled, "disabled by an operator"),
-        MemberAdminState::Draining => return explained(MemberStatus::Draining, "drained by an operator"),
-        MemberAdminState::Enabled if observed.in_drill => {
-            let status =
-                if observed.tunnels == 0 { MemberStatus::NoResponse } else { MemberStatus::Draining };
-            return explained(status, "out of service for a drill");
-        }
-        MemberAdminState::Enabled if observed.tunnels == 0 => {
-            return explained(MemberStatus::NoResponse, &observed.reachability.explain_disconnect());
-        }
-        MemberAdminState::Enabled if observed.draining => {
-            return explained(MemberStatus::Draining, "shutting down");
-        }
-        MemberAdminState::Enabled if observed.tunnels_serving == 0 => {
-            return explained(MemberStatus::NoResponse, "tunnels are not responding");
-        }
-        MemberAdminState::Enabled => {}
+    let explains_status =
+        |condition: &&Condition| condition.kind.severity() > Severity::Info || !status.is_serving();
+    let reasons: Vec<_> = conditions.iter().filter(explains_status).map(short_reason).collect();
+    MemberAssessment { status, reason: reasons.join(", "), conditions }
+}
+
+/// Returns the status and the main condition of a member that gets no new sessions.
+fn out_of_service(observed: &MemberObservations) -> Option<(MemberStatus, Condition)> {
+    use ConditionKind::{Disabled, Drained, InDrill, NoTunnel, NotJoined, Replaced, ShuttingDown};
+    let is_connected = observed.tunnels > 0;
+    let with = |status, kind, detail: &str| Some((status, Condition::new(kind, detail)));
+    let peers = observed.reachability;
+    let is_gone = !is_connected && !observed.in_drill && peers.reachable_from <= peers.exit_reports;
+    if let Some(successor) = observed.successor.filter(|_| is_gone) {
+        return with(MemberStatus::NoResponse, Replaced, &successor.to_string());
     }
-    let mut reasons = Vec::new();
-    if !observed.error.is_empty() {
-        reasons.push(observed.error.clone());
+    match observed.admin_state {
+        None if is_connected => with(MemberStatus::AwaitingSetup, NotJoined, "connected to the gateway"),
+        None => with(MemberStatus::AwaitingSetup, NoTunnel, "has not joined its group yet"),
+        Some(MemberAdminState::Disabled) => with(MemberStatus::Disabled, Disabled, ""),
+        Some(MemberAdminState::Draining) => with(MemberStatus::Draining, Drained, ""),
+        Some(MemberAdminState::Enabled) if observed.in_drill => {
+            with(if is_connected { MemberStatus::Draining } else { MemberStatus::NoResponse }, InDrill, "")
+        }
+        Some(MemberAdminState::Enabled) if !is_connected => {
+            with(MemberStatus::NoResponse, NoTunnel, &peers.explain_disconnect())
+        }
+        Some(MemberAdminState::Enabled) if observed.draining => {
+            with(MemberStatus::Draining, ShuttingDown, "")
+        }
+        Some(MemberAdminState::Enabled) if observed.tunnels_serving == 0 => {
+            with(MemberStatus::NoResponse, NoTunnel, "tunnels are not responding")
+        }
+        Some(MemberAdminState::Enabled) => None,
     }
+}
+
+/// Raises the conditions of a serving member that follow from its peers' reports and its own measurements.
+fn raise_degradations(observed: &MemberObservations, conditions: &mut ConditionSet) {
     if observed.reachability.is_unreachable() {
-        reasons.push("unreachable from all of its peers".to_owned());
+        conditions.raise(ConditionKind::PeersUnreachable, "unreachable from all of its peers");
     } else if observed.health != HealthState::Up {
-        reasons.push(format!("reported as {} by its peers", observed.health.as_str()));
+        let detail = format!("reported as {} by its peers", observed.health.as_str());
+        conditions.raise(ConditionKind::PeersUnreachable, &detail);
     }
     if observed.resources_down > 0 {
         let resources_are = pluralize(observed.resources_down, "resource is", "resources are");
-        reasons.push(format!("{resources_are} unreachable from this agent"));
+        conditions.raise(
+            ConditionKind::TargetsUnreachable,
+            &format!("{resources_are} unreachable from this agent"),
+        );
     }
     // High CPU or disk usage is shown separately, because the member still serves sessions.
     let exhausted =
         observed.usage.unhealthy_metrics().filter(|(_, reading, _)| reading.status == HealthState::Down);
-    reasons.extend(exhausted.map(|(_, _, explained)| explained));
+    let exhausted: Vec<String> = exhausted.map(|(_, _, explained)| explained).collect();
+    if !exhausted.is_empty() {
+        conditions.raise(ConditionKind::HostExhausted, &exhausted.join(", "));
+    }
     if observed.revisions_behind > 0 {
         let revisions = u32::try_from(observed.revisions_behind).unwrap_or(u32::MAX);
-        reasons.push(format!("config is {} behind", pluralize(revisions, "revision", "revisions")));
+        let detail = format!("config is {} behind", pluralize(revisions, "revision", "revisions"));
+        conditions.raise(ConditionKind::ConfigBehind, &detail);
     }
-    let status = if reasons.is_empty() { MemberStatus::Active } else { MemberStatus::Degraded };
-    ExplainedStatus { status, reason: reasons.join(", ") }
+}
+
+/// Describes a condition for a member's one-line reason, without a summary that the detail repeats.
+fn short_reason(condition: &Condition) -> String {
+    use ConditionKind::{
+        ConfigBehind, HostExhausted, NoTunnel, NotJoined, PeersUnreachable, TargetsUnreachable,
+    };
+    match condition.kind {
+        NotJoined => "connected, but has not joined its group yet".to_owned(),
+        NoTunnel | PeersUnreachable | TargetsUnreachable | HostExhausted | ConfigBehind
+            if !condition.detail.is_empty() =>
+        {
+            condition.detail.clone()
+        }
+        _ => condition.to_string(),
+    }
 }
 
 #[cfg(test)]
@@ -200,6 +307,42 @@ mod tests {
         host_usage::UsageMetric,
         status::testing::{disconnected_member, reachability, serving_member},
     };
+
+    fn reporting(kind: ConditionKind) -> MemberObservations {
+        MemberObservations { reported: [Condition::new(kind, "")].into_iter().collect(), ..serving_member() }
+    }
+
+    fn codes(observed: &MemberObservations) -> Vec<&'static str> {
+        assess_member(observed).conditions.iter().map(|condition| condition.kind.code()).collect()
+    }
+
+    #[test]
+    fn only_an_agent_that_nobody_reaches_counts_as_replaced() {
+        let successor = Some(AgentId::from_random(2));
+        let gone = MemberObservations { successor, ..disconnected_member() };
+        assert_eq!(codes(&gone), ["replaced"]);
+        assert_eq!(codes(&MemberObservations { successor, ..serving_member() }), [""; 0]);
+        assert_eq!(
+            codes(&MemberObservations { reachability: reachability(1, 2), ..gone.clone() }),
+            ["no_tunnel"]
+        );
+        assert_eq!(codes(&MemberObservations { in_drill: true, ..gone }), ["in_drill"]);
+    }
+
+    #[test]
+    fn expired_certificate_explains_a_missing_tunnel() {
+        let certificate = CertificateState::Expired(SystemTime::UNIX_EPOCH);
+        let assessed = assess_member(&MemberObservations { certificate, ..disconnected_member() });
+        assert_eq!(assessed.status, MemberStatus::NoResponse);
+        assert_eq!(assessed.conditions.worst().unwrap().kind, ConditionKind::CertificateExpired);
+        assert!(assessed.reason.starts_with("certificate expired"), "{}", assessed.reason);
+    }
+
+    #[test]
+    fn reports_of_a_disconnected_agent_are_ignored() {
+        let stale = MemberObservations { tunnels: 0, ..reporting(ConditionKind::DiskUnwritable) };
+        assert_eq!(codes(&stale), ["no_tunnel"]);
+    }
 
     #[test]
     fn member_status_matches_each_situation() {
@@ -224,10 +367,10 @@ mod tests {
             (MemberObservations { admin_state: None, ..serving_member() }, MemberStatus::AwaitingSetup),
             (MemberObservations { health: HealthState::Suspect, ..serving_member() }, MemberStatus::Degraded),
             (MemberObservations { revisions_behind: 1, ..serving_member() }, MemberStatus::Degraded),
-            (
-                MemberObservations { error: "its disk is full".into(), ..serving_member() },
-                MemberStatus::Degraded,
-            ),
+            (reporting(ConditionKind::DiskUnwritable), MemberStatus::Degraded),
+            (reporting(ConditionKind::PeerRelayed), MemberStatus::Active),
+            (reporting(ConditionKind::Replaced), MemberStatus::Active),
+            (MemberObservations { cloned: true, ..serving_member() }, MemberStatus::Degraded),
             (
                 MemberObservations { reachability: reachability(0, 2), ..serving_member() },
                 MemberStatus::Degraded,

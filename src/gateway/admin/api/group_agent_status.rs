@@ -17,7 +17,10 @@ use warren_core::{
     host_usage::{HostUsage, UsageMetric},
     id::{AgentId, Name},
     state::{DEFAULT_WEIGHT, HealthState, Revision},
-    status::{ExplainedStatus, GroupHealth, MemberStatus as Status},
+    status::{
+        Condition, ConditionKind, ConditionSet, GroupHealth, MemberAssessment, MemberStatus as Status,
+        Severity,
+    },
 };
 use warren_proxy::registry::{GroupHealthReport, GroupObservation};
 use warren_store::{AgentRecord, GroupRecord, clock::now_ms};
@@ -82,10 +85,8 @@ impl ScopedApi {
 
     /// Evaluates a group's health, given its enrolled agents.
     pub(crate) fn build_overview(&self, group: GroupRecord, agents: Vec<AgentRecord>) -> GroupOverview {
-        let observed = self.context.registry.group(group.id);
-        let enrolled = agents.iter().filter(|agent| agent.is_admitted());
-        let enrolled = enrolled.map(|agent| (agent.id, agent.name.clone())).collect();
-        self.context.registry.set_enrolled_agents(group.id, enrolled);
+        let observed = self.context.registry.observe_group(group.id);
+        self.context.registry.set_enrolled_agents(group.id, &agents);
         let health = self.context.registry.evaluate_health(group.id, now_ms());
         GroupOverview { group, agents, observed, health, resource_errors: OnceLock::new() }
     }
@@ -145,6 +146,30 @@ impl GroupOverview {
         agent_health_to_proto(self.agent_health(agent.id))
     }
 
+    /// Returns an agent's conditions. Revocation and pending approval take precedence over all others.
+    pub(crate) fn agent_conditions(&self, id: AgentId, record: Option<&AgentRecord>) -> Vec<v1::Condition> {
+        let kind = match record {
+            Some(record) if record.revoked_s.is_some() => ConditionKind::Revoked,
+            Some(record) if record.awaits_approval() => ConditionKind::AwaitingApproval,
+            _ => {
+                let health = self.agent_health(id);
+                return health
+                    .map(|health| convert::conditions_to_proto(&health.conditions))
+                    .unwrap_or_default();
+            }
+        };
+        convert::conditions_to_proto(&ConditionSet::from_iter([Condition::new(kind, "")]))
+    }
+
+    /// Returns a resource's conditions, and those of its group that stop every resource.
+    pub(crate) fn resource_conditions(&self, resource: &Name) -> Vec<v1::Condition> {
+        let evaluation = &self.health.evaluation;
+        let mut conditions = evaluation.resources.get(resource).cloned().unwrap_or_default();
+        let of_group = evaluation.conditions.iter().filter(|one| one.kind.severity() == Severity::Critical);
+        conditions.extend(of_group.cloned());
+        convert::conditions_to_proto(&conditions)
+    }
+
     pub(crate) fn tunnel_count(&self, agent: AgentId) -> u32 {
         let member = self.observed.as_ref().and_then(|observed| observed.members.get(&agent));
         member.map_or(0, |member| u32::try_from(member.tunnels.len()).unwrap_or(u32::MAX))
@@ -192,7 +217,7 @@ impl GroupOverview {
         errors.get(resource).cloned().unwrap_or_default()
     }
 
-    fn agent_health(&self, agent: AgentId) -> Option<&ExplainedStatus<Status>> {
+    fn agent_health(&self, agent: AgentId) -> Option<&MemberAssessment> {
         self.health.evaluation.members.get(&agent)
     }
 
@@ -216,6 +241,8 @@ impl GroupOverview {
             term: view.map_or(0, |view| view.term),
             members,
             resources,
+            conditions: convert::conditions_to_proto(&self.health.evaluation.conditions),
+            gateway_conditions: Vec::new(),
         }
     }
 
@@ -272,6 +299,7 @@ impl GroupOverview {
             since_time: self.health.members_since_ms.get(&id).copied().and_then(time::from_millis),
             reachable_from: reachability.reachable_from,
             peers_reporting: reachability.peers_reporting,
+            conditions: self.agent_conditions(id, record),
             usage: report.map(|report| usage_to_proto(&report.usage)).unwrap_or_default(),
         }
     }
@@ -287,7 +315,7 @@ pub(crate) const fn group_health_to_proto(health: GroupHealth) -> GroupState {
     }
 }
 
-fn agent_health_to_proto(health: Option<&ExplainedStatus<Status>>) -> AgentStatus {
+fn agent_health_to_proto(health: Option<&MemberAssessment>) -> AgentStatus {
     match health.map_or(Status::AwaitingSetup, |health| health.status) {
         Status::AwaitingSetup => AgentStatus::AwaitingSetup,
         Status::Active => AgentStatus::Active,

@@ -30,9 +30,15 @@ export function show(id) {
   ];
 }
 
+// Each condition, with how to fix it.
+function conditionNotes(conditions) {
+  return conditions.map(({ message, advice }) => el('div', { class: 'soft' }, `${message}; ${advice}`));
+}
+
 function statusSection(status) {
   return el('section', {}, el('div', { class: 'row' }, stateBadge(status.state), el('span', {}, status.message), relativeTime(status.since_time),
-    el('span', { class: 'soft' }, t`Revision ${status.revision}`)));
+    el('span', { class: 'soft' }, t`Revision ${status.revision}`)),
+    ...conditionNotes([...status.gateway_conditions, ...status.conditions]));
 }
 
 function agentsSection(status, refresh) {
@@ -43,7 +49,7 @@ function agentsSection(status, refresh) {
   const isOutOfService = (member) => ['draining', 'disabled'].includes(member.status);
   return el('section', {}, el('h2', {}, t`Agents`), table(t`Agents`, [
     [t`Name`, (member) => member.name],
-    [t`Status`, (member) => [stateBadge(member.status), el('div', { class: 'soft' }, member.message)]],
+    [t`Status`, (member) => [stateBadge(member.status), ...conditionNotes(member.conditions)]],
     [t`Raft role`, (member) => member.role],
     [t`Sessions`, (member) => member.sessions, 'number'],
     [t`Weight`, (member) => member.weight, 'number'],
@@ -65,7 +71,7 @@ function resourcesSection(groupPath, status, refresh) {
     [t`Authentication`, authCell],
     [t`Endpoint`, (resource) => el('code', {}, resource.host || resource.listen)],
     [t`Reachable from`, (resource) => [
-      reachabilityBadge(resource), ...resource.problems.map((problem) => el('div', { class: 'soft' }, problem)),
+      reachabilityBadge(resource), ...conditionNotes(resource.conditions), ...resource.problems.map((problem) => el('div', { class: 'soft' }, problem)),
     ]],
     [t`Actions`, (resource) => el('div', { class: 'row' },
       actionButton(t`Connect`, async () => (await import('./connect.js')).connect(status, resource), { subject: resource.name }),

@@ -264,6 +264,7 @@ fn agent_to_proto(overview: &GroupOverview, agent: &AgentRecord) -> Agent {
         // The label includes the customer, because group names are unique only per customer.
         group: overview.group.label(),
         status: overview.agent_status(agent).into(),
+        conditions: overview.agent_conditions(agent.id, Some(agent)),
         enroll_time: time::from_seconds(agent.enrolled_s),
         certificate_expire_time: time::from_seconds(agent.not_after_s),
         version: agent.version.clone(),

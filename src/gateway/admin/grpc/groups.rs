@@ -75,7 +75,12 @@ impl Groups for AdminServices {
         let resources = overview.snapshot().into_iter().flat_map(|view| view.resources.iter());
         let resources =
             resources.map(|(name, resource)| resources::resource_to_proto(&api, &overview, name, resource));
-        Ok(Response::new(overview.to_group_status(resources.collect())))
+        let mut status = overview.to_group_status(resources.collect());
+        if matches!(api.store.scope(), Scope::All) {
+            let conditions = api.context.registry.gateway_conditions().current();
+            status.gateway_conditions = warren_api::convert::conditions_to_proto(&conditions);
+        }
+        Ok(Response::new(status))
     }
 }
 

@@ -312,6 +312,7 @@ pub(crate) fn resource_to_proto(
             .map(|(host, port)| format!("{host}:{port}"))
             .unwrap_or_default(),
         problems: overview.errors_for_resource(name),
+        conditions: overview.resource_conditions(name),
         // The group's snapshot may lag behind the change that was just made.
         config_revision: overview.snapshot().map_or(0, |view| view.revision).max(resource.revision),
         ..Default::default()

@@ -247,6 +247,13 @@ impl Control for FakeAgent {
         Ok(Response::new(v1::SaveCheckpointResponse {}))
     }
 
+    async fn update_busy_targets(
+        &self,
+        _: Request<v1::UpdateBusyTargetsRequest>,
+    ) -> Result<Response<v1::UpdateBusyTargetsResponse>, Status> {
+        Ok(Response::new(Default::default()))
+    }
+
     async fn log(&self, request: Request<LogRequest>) -> Result<Response<LogResponse>, Status> {
         let lines = vec![format!("after {}, {} at most", request.get_ref().after, request.get_ref().limit)];
         Ok(Response::new(LogResponse { lines, last: 7 }))

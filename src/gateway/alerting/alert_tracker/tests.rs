@@ -4,7 +4,14 @@ use super::*;
 use crate::AlertKind;
 
 fn new_alert(kind: AlertKind, id: &str) -> Alert {
-    Alert { kind, id: id.into(), name: id.into(), reason: String::new(), expected: false }
+    Alert {
+        kind,
+        id: id.into(),
+        name: id.into(),
+        reason: String::new(),
+        condition: String::new(),
+        expected: false,
+    }
 }
 
 fn not_responding(id: &str) -> Alert {

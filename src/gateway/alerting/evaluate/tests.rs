@@ -1,8 +1,8 @@
 use std::{sync::Arc, time::Instant};
 
-use warren_core::state::HealthRecord as Said;
+use warren_core::state::{HealthRecord as Said, HealthState};
 use warren_proxy::{
-    registry::{AgentObservation, TunnelObservation, evaluate_group},
+    registry::{AgentObservation, GroupFacts, TunnelObservation, evaluate_group},
     testing::snapshot,
 };
 use warren_store::testing::{name, test_agent_id, test_group_id};
@@ -24,7 +24,7 @@ struct EvaluatorFixture {
 impl EvaluatorFixture {
     fn new() -> Self {
         let mut fixture = Self {
-            evaluator: AlertEvaluator::new(0, 400),
+            evaluator: AlertEvaluator::new(0),
             view: snapshot(1, &[1, 2, 3], &["db", "web"]),
             connected: vec![1, 2, 3],
             stopped: Vec::new(),
@@ -58,7 +58,8 @@ impl EvaluatorFixture {
             view: Some(Arc::new(self.view.clone())),
             members,
         };
-        let evaluation = evaluate_group(Some(&group).filter(|group| !group.members.is_empty()), &[]);
+        let facts = GroupFacts { renewal_overdue_s: 100, now_s: now_ms / 1_000, ..Default::default() };
+        let evaluation = evaluate_group(Some(&group), &facts);
         let standing = GroupHealthReport { evaluation, since_ms: 0, members_since_ms: BTreeMap::new() };
         self.evaluator.evaluate(&group, &standing, &BTreeMap::new(), |id| id == test_agent_id(9), now_ms)
     }
@@ -94,7 +95,7 @@ fn disconnected_agent_alerts_unless_drained_disabled_or_revoked() {
 }
 
 #[test]
-fn disconnected_group_is_down_unless_all_agents_are_disabled() {
+fn group_is_down_when_all_agents_are_disconnected_or_disabled() {
     let mut fixture = EvaluatorFixture::new();
     fixture.connected = Vec::new();
     let GroupEvaluation::Disconnected(alerts) = fixture.evaluate(1) else { panic!() };
@@ -103,7 +104,9 @@ fn disconnected_group_is_down_unless_all_agents_are_disabled() {
         ["agent_not_responding a1", "agent_not_responding a2", "agent_not_responding a3", "group_down site"]
     );
     fixture.view.members.values_mut().for_each(|member| member.admin_state = MemberAdminState::Disabled);
-    assert_eq!(fixture.evaluate(1), GroupEvaluation::Unknown);
+    let GroupEvaluation::Disconnected(alerts) = fixture.evaluate(1) else { panic!() };
+    assert_eq!(describe_alerts(&alerts), ["group_down site"]);
+    assert_eq!(alerts[0].condition, "all_agents_drained");
 }
 
 #[test]
@@ -131,7 +134,7 @@ fn resource_down_on_all_agents_alerts_with_sanitized_reason() {
 fn no_alerts_during_startup_grace_period() {
     let view = snapshot(1, &[1, 2, 3], &[]);
     let mut fixture = EvaluatorFixture {
-        evaluator: AlertEvaluator::new(0, 400),
+        evaluator: AlertEvaluator::new(0),
         view,
         connected: Vec::new(),
         stopped: Vec::new(),
@@ -143,7 +146,7 @@ fn no_alerts_during_startup_grace_period() {
         describe_alerts(&expect_connected(fixture.evaluate(AFTER_GRACE_MS))),
         ["agent_not_responding a2", "agent_not_responding a3"]
     );
-    fixture.evaluator = AlertEvaluator::new(0, 400);
+    fixture.evaluator = AlertEvaluator::new(0);
     fixture.connected = Vec::new();
     let GroupEvaluation::Disconnected(alerts) = fixture.evaluate(AFTER_GRACE_MS) else {
         panic!("expected a disconnected group")
@@ -159,7 +162,7 @@ fn overdue_certificate_renewal_alerts() {
     fixture.view.self_report.certificate_expires_s = 1_099;
     let alerts = expect_connected(fixture.evaluate(1_000_000));
     assert_eq!(describe_alerts(&alerts)[0], "certificate_expiring a1");
-    assert_eq!(alerts[0].reason, "valid until 1970-01-01 00:18:19 UTC");
+    assert_eq!(alerts[0].reason, "valid until 1970-01-01T00:18:19Z");
 }
 
 #[test]
@@ -169,6 +172,7 @@ fn only_alerts_observed_by_all_gateways_count() {
         id: id.into(),
         name: id.into(),
         reason: String::new(),
+        condition: String::new(),
         expected,
     };
     let [one, two] = [

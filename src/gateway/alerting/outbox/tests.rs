@@ -8,6 +8,7 @@ fn firing_and_resolved(group: &str) -> [GroupChanges; 2] {
         id: "a".into(),
         name: "a".into(),
         reason: String::new(),
+        condition: String::new(),
         expected: false,
     };
     let mut tracker = AlertTracker::default();

@@ -4,7 +4,14 @@ use crate::{Alert, alert_tracker::AlertTracker};
 const URL: &str = "https://gateway.example.com";
 
 fn new_alert(kind: AlertKind, name: &str, reason: &str) -> Alert {
-    Alert { kind, id: name.into(), name: name.into(), reason: reason.into(), expected: false }
+    Alert {
+        kind,
+        id: name.into(),
+        name: name.into(),
+        reason: reason.into(),
+        condition: "no_tunnel".into(),
+        expected: false,
+    }
 }
 
 /// Returns the changes of a group when `alerts` fire, and when they resolve.
@@ -34,7 +41,7 @@ fn notification_includes_start_time_impact_and_next_step() {
         "Firing: acme/site\n  \
          - agent-2 is not responding: process exited (since 1970-01-01 00:00:00 UTC)\n\n\
          Impact: Sessions on agent-2 are interrupted. New sessions are routed to the other agents.\n\
-         Next step: Run `warren groups status acme/site`. On the agent's host, run `systemctl status warren-agent` and `warren doctor`.\n\
+         Next step: Start the agent, or check its host's connection to the gateway (run `warren doctor` on the agent's host).\n\
          Console: https://gateway.example.com/console/#/groups/grp-1\n\n"
     );
     let resolved = new_notification(vec![resolved]);

@@ -17,10 +17,11 @@ use warren_api::{
     convert::{ConfigDeltaDecoder, Snapshot},
     v1::GroupSnapshot,
 };
-use warren_store::Store;
+use warren_core::{message_formatting::display_duration, status::ConditionKind};
+use warren_store::{Store, clock::now_ms};
 
 use super::ControlError;
-use crate::registry::{AgentTunnel, GroupEntry, Registry};
+use crate::registry::{AgentTunnel, ConditionSubject, GroupEntry, Registry};
 
 /// Processing one agent's snapshots may take `1 / CPU_SHARE_DIVISOR` of a thread's time.
 const CPU_SHARE_DIVISOR: u32 = 10;
@@ -36,6 +37,9 @@ const LARGE_COPY_BYTES: usize = 512 * 1024;
 const MAX_BATCH_DELTAS: usize = 32;
 /// Maximum time spent draining queued snapshots for one batch.
 const MAX_DRAIN_TIME: Duration = Duration::from_millis(20);
+
+/// The clock difference above which an agent is reported. It includes the time that a snapshot is in transit.
+const MAX_CLOCK_SKEW: Duration = Duration::from_secs(30);
 
 /// Reads an agent's snapshots in batches.
 pub(super) struct SnapshotReader {
@@ -117,8 +121,19 @@ fn apply_batch(
         return Err(ControlError::WrongAgent(snapshot.member));
     }
     let version = agent_version(&snapshot);
+    let skew = describe_clock_skew(snapshot.self_report.time_ms, now_ms());
+    let subject = ConditionSubject::Agent(tunnel.agent);
+    registry.set_condition(tunnel.group, &subject, ConditionKind::ClockSkew, skew.as_deref());
     registry.apply_snapshot(tunnel, snapshot);
     Ok(version)
+}
+
+/// Describes how far an agent's clock is off, if by more than [`MAX_CLOCK_SKEW`]. Both times are in Unix
+/// milliseconds, and `agent_ms` is 0 if the agent did not report it.
+fn describe_clock_skew(agent_ms: u64, gateway_ms: u64) -> Option<String> {
+    let skew = Duration::from_secs(agent_ms.abs_diff(gateway_ms) / 1_000);
+    let direction = if agent_ms > gateway_ms { "ahead" } else { "behind" };
+    (agent_ms > 0 && skew > MAX_CLOCK_SKEW).then(|| format!("{} {direction}", display_duration(skew)))
 }
 
 /// A token bucket for the CPU time that one agent's snapshots may use.
@@ -195,6 +210,13 @@ mod tests {
 
     use super::*;
     use crate::testing::{connect_agent, echo_handler, snapshot};
+
+    #[test]
+    fn only_a_large_clock_difference_is_reported() {
+        let skew = |agent_ms| describe_clock_skew(agent_ms, 1_000_000);
+        assert_eq!([skew(0), skew(990_000)], [None, None]);
+        assert_eq!([skew(880_000), skew(1_045_000)], [Some("2m behind".into()), Some("45s ahead".into())]);
+    }
 
     #[test]
     fn cpu_budget_allows_burst_then_a_tenth() {

@@ -73,10 +73,12 @@ pub(crate) async fn accept_loop(
 }
 
 /// Like [`accept_loop`], but refuses connections while `open` is false, without releasing the address. This
-/// works only on Linux. Other systems keep accepting.
+/// works only on Linux. Other systems keep accepting. `on_listen` gets the error, if any, of each attempt to
+/// listen again.
 pub(super) async fn pausable_accept_loop(
     mut listener: TcpListener,
     mut on_accept: impl FnMut(TcpStream, SocketAddr),
+    on_listen: impl Fn(Option<String>),
     pool: Option<&Pool>,
     stop: &CancellationToken,
     mut open: watch::Receiver<bool>,
@@ -92,21 +94,27 @@ pub(super) async fn pausable_accept_loop(
         let address = listener.local_addr().ok().map(tracing::field::display);
         info!(address, "listener paused because no agent can reach the target");
         let resumed = tokio::select! {
-            resumed = pause_listener(listener, &mut open) => resumed,
+            resumed = pause_listener(listener, &mut open, &on_listen) => resumed,
             () = stop.cancelled() => return,
         };
         listener = match resumed {
             Ok(listener) => listener,
             Err(error) => {
+                on_listen(Some(format!("failed to listen again: {error}")));
                 return warn!(address, error = &error as &dyn Error, "failed to resume listener");
             }
         };
+        on_listen(None);
         info!(address, "listener resumed");
     }
 }
 
 /// Stops listening but keeps the port bound, and listens again once `open` is true.
-async fn pause_listener(listener: TcpListener, open: &mut watch::Receiver<bool>) -> io::Result<TcpListener> {
+async fn pause_listener(
+    listener: TcpListener,
+    open: &mut watch::Receiver<bool>,
+    on_listen: &impl Fn(Option<String>),
+) -> io::Result<TcpListener> {
     // Deregister the socket, or tokio would report the shutdown below as readiness forever.
     let listener = listener.into_std()?;
     let socket = SockRef::from(&listener);
@@ -121,6 +129,7 @@ async fn pause_listener(listener: TcpListener, open: &mut watch::Receiver<bool>)
             Ok(()) => return TcpListener::from_std(listener),
             Err(error) => {
                 if !std::mem::replace(&mut logged, true) {
+                    on_listen(Some(format!("failed to listen again: {error}")));
                     warn!(error = &error as &dyn Error, "failed to resume listening; retrying");
                 }
                 sleep(ERROR_RETRY_INTERVAL).await;

@@ -45,6 +45,9 @@ pub(super) async fn run(ingress: &Arc<IngressInner>) {
             }
         };
         changes.mark_unchanged();
+        if all {
+            ingress.publish_port_errors();
+        }
         checks = check_groups(ingress, checks, all).await;
         metrics::set_unavailable_listeners(checks.values().map(|checks| checks.refusing).sum());
     }

@@ -169,6 +169,7 @@ async fn assign_port(ingress: &Arc<IngressInner>, key: ResourceKey, failed: &mut
         // The resource is being created through this gateway, or the gateway is stopping.
         Err(IngressError::AlreadyListening { .. } | IngressError::Stopping) => {}
         Err(error) => {
+            ingress.set_port_error(&key, Some(error.describe_for_status()));
             if failed.insert(key.clone()) {
                 warn!(group = %key.group, resource = %key.resource, error = &error as &dyn Error, "failed to assign a listen address to resource");
             }

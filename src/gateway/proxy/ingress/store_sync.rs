@@ -101,7 +101,8 @@ impl IngressInner {
             return Ok(());
         };
         let Some(address) = entry.address else { return Ok(()) };
-        let listener = bind::bind_resource_port(address, self.dead_peer_timeout)?;
+        let listener = bind::bind_resource_port(address, self.dead_peer_timeout)
+            .inspect_err(|error| self.set_port_error(key, Some(error.describe_for_status())))?;
         if let Some(bind_retry) = entry.bind_retry.take() {
             bind_retry.cancel();
         }

@@ -247,9 +247,12 @@ async fn group_without_agents_loses_ports_after_a_day() {
     reconciler.reconcile(&fixture.ingress.inner, true, start).await;
     reconciler.reconcile(&fixture.ingress.inner, true, hours(23)).await;
     assert!(listens());
-    fixture.registry.set_enrolled_agents(test_group_id(), [(test_agent_id(1), name("a1"))].into());
+    let store = &fixture.ingress.inner.store;
+    enroll_agents(store, &[test_agent_id(1)]).await;
+    let agents = store.agents().list_in_group(test_group_id()).await.unwrap();
+    fixture.registry.set_enrolled_agents(test_group_id(), &agents);
     reconciler.reconcile(&fixture.ingress.inner, true, hours(24)).await;
-    fixture.registry.set_enrolled_agents(test_group_id(), Default::default());
+    fixture.registry.set_enrolled_agents(test_group_id(), &agents[..0]);
     reconciler.reconcile(&fixture.ingress.inner, true, hours(25)).await;
     assert!(listens(), "an enrolled agent restarted the timer");
     reconciler.reconcile(&fixture.ingress.inner, true, hours(49)).await;

@@ -1,33 +1,136 @@
 //! Evaluates the health of a group and its agents for status displays, metrics and alerts.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::{Duration, UNIX_EPOCH},
+};
 
-use warren_api::convert::Snapshot;
+use warren_api::convert::{self, Snapshot};
 use warren_core::{
     group_view::MembershipRole,
     id::{AgentId, Name},
     state::HealthState,
     status::{
-        ChangeTracker, ExplainedStatus, GroupAssessment, GroupHealth, GroupObservations, MemberObservations,
-        MemberStatus, PeerReachability, assess_group, assess_member,
+        CertificateState, ChangeTracker, ConditionKind, ConditionSet, GroupAssessment, GroupHealth,
+        GroupObservations, MemberAssessment, MemberObservations, MemberStatus, PeerReachability,
+        assess_group, assess_member, group_conditions,
     },
 };
+use warren_store::AgentRecord;
 
-use super::{AgentObservation, ConditionsBySubject, GroupObservation, state_copies::count_u32};
+use super::{
+    AgentObservation, ConditionSubject, ConditionsBySubject, GroupObservation, state_copies::count_u32,
+};
 
 /// How long an evaluation may be reused, in milliseconds. The gateway evaluates each group once a second.
 const MAX_EVALUATION_AGE_MS: u64 = 2_000;
+/// How long an agent may still appear to be online after its successor has enrolled, in seconds. Two agents
+/// that overlap for longer are different hosts with the same name.
+const MAX_SUCCESSOR_OVERLAP_S: u64 = 60;
 
 type ObservedAgents = BTreeMap<AgentId, AgentObservation>;
 
-/// The health of a group and of each of its agents.
+/// What the store says about an agent that is not revoked.
+#[derive(Debug, Clone)]
+pub struct EnrolledAgent {
+    pub name: Name,
+    /// When the agent enrolled, in Unix seconds.
+    pub enrolled_s: u64,
+    /// When a gateway last had a tunnel from the agent, in Unix seconds.
+    pub last_seen_s: Option<u64>,
+    /// When the agent's newest certificate expires, in Unix seconds. 0 if unknown.
+    pub not_after_s: u64,
+    pub cloned: bool,
+}
+
+impl EnrolledAgent {
+    /// Creates an agent of which only the name is known.
+    pub const fn named(name: Name) -> Self {
+        Self { name, enrolled_s: 0, last_seen_s: None, not_after_s: 0, cloned: false }
+    }
+}
+
+/// The inputs of a health evaluation that do not come from the group's agents.
+#[derive(Debug, Clone, Default)]
+pub struct GroupFacts {
+    /// The admitted agents, as last read from the store.
+    pub enrolled: BTreeMap<AgentId, EnrolledAgent>,
+    /// The names of the agents that are awaiting approval.
+    pub awaiting_approval: BTreeMap<AgentId, Name>,
+    /// The conditions that the gateway's tasks have raised.
+    pub raised: ConditionsBySubject,
+    /// Why each resource's port is not listening, on this gateway or a peer.
+    pub port_errors: BTreeMap<Name, String>,
+    /// An agent certificate with fewer seconds left than this is overdue for renewal.
+    pub renewal_overdue_s: u64,
+    /// The current time, in Unix seconds.
+    pub now_s: u64,
+}
+
+impl GroupFacts {
+    /// Replaces the agents with those in `records`. Revoked agents are left out.
+    pub(super) fn set_agents<'a>(&mut self, records: impl Iterator<Item = &'a AgentRecord>) {
+        self.enrolled.clear();
+        self.awaiting_approval.clear();
+        for record in records {
+            if record.awaits_approval() {
+                self.awaiting_approval.insert(record.id, record.name.clone());
+            } else if record.is_admitted() {
+                let agent = EnrolledAgent {
+                    name: record.name.clone(),
+                    enrolled_s: record.enrolled_s,
+                    last_seen_s: None,
+                    not_after_s: record.not_after_s,
+                    cloned: record.cloned_s.is_some(),
+                };
+                self.enrolled.insert(record.id, agent);
+            }
+        }
+    }
+
+    fn raised_for(&self, subject: &ConditionSubject) -> ConditionSet {
+        self.raised.get(subject).cloned().unwrap_or_default()
+    }
+
+    /// Returns the newest agent with the same name, if it enrolled once agent `id` had stopped being seen.
+    fn successor_of(&self, id: AgentId) -> Option<AgentId> {
+        let old = self.enrolled.get(&id)?;
+        let namesakes = self.enrolled.iter().filter(|(_, other)| other.name == old.name);
+        let (newest_id, newest) = namesakes.max_by_key(|(_, other)| other.enrolled_s)?;
+        let overlapped =
+            old.last_seen_s.is_some_and(|seen_s| seen_s > newest.enrolled_s + MAX_SUCCESSOR_OVERLAP_S);
+        (*newest_id != id && newest.enrolled_s >= old.enrolled_s && !overlapped).then_some(*newest_id)
+    }
+
+    /// Judges a certificate that expires at `not_after_s`, where 0 means unknown.
+    fn certificate_state(&self, not_after_s: u64) -> CertificateState {
+        // Both branches bound the time, which may come from an agent.
+        let time = || UNIX_EPOCH + Duration::from_secs(not_after_s);
+        match not_after_s {
+            0 => CertificateState::Valid,
+            _ if not_after_s < self.now_s => CertificateState::Expired(time()),
+            _ if not_after_s < self.now_s + self.renewal_overdue_s => {
+                CertificateState::RenewalOverdue(time())
+            }
+            _ => CertificateState::Valid,
+        }
+    }
+}
+
+/// The health of a group and of each of its agents and resources.
 #[derive(Debug, Clone)]
 pub struct HealthEvaluation {
     pub group: GroupAssessment,
+    /// The conditions of the group as a whole.
+    pub conditions: ConditionSet,
     /// The status of every agent that is a Raft member, connected or enrolled.
-    pub members: BTreeMap<AgentId, ExplainedStatus<MemberStatus>>,
+    pub members: BTreeMap<AgentId, MemberAssessment>,
     /// Each agent's reachability, as its peers report it.
     pub reachability: BTreeMap<AgentId, PeerReachability>,
+    /// The conditions of the resources that have any.
+    pub resources: BTreeMap<Name, ConditionSet>,
+    /// The names of the agents that are awaiting approval.
+    pub awaiting_approval: BTreeMap<AgentId, Name>,
 }
 
 /// A health evaluation, and when each status last changed, in milliseconds since the Unix epoch.
@@ -38,50 +141,67 @@ pub struct GroupHealthReport {
     pub members_since_ms: BTreeMap<AgentId, u64>,
 }
 
-/// Evaluates a group's health from what the gateway observes. `enrolled` lists its enrolled, unrevoked
-/// agents.
-pub fn evaluate_group(observed: Option<&GroupObservation>, enrolled: &[AgentId]) -> HealthEvaluation {
+/// Evaluates a group's health from what the gateway observes and knows.
+pub fn evaluate_group(observed: Option<&GroupObservation>, facts: &GroupFacts) -> HealthEvaluation {
     let view = observed.and_then(|observed| observed.view.as_deref());
     let seen = observed.map(|observed| &observed.members);
-    let mut ids: BTreeSet<AgentId> = enrolled.iter().copied().collect();
+    let mut ids: BTreeSet<AgentId> = facts.enrolled.keys().copied().collect();
     ids.extend(view.iter().flat_map(|view| view.members.keys()));
     ids.extend(seen.iter().flat_map(|seen| seen.keys()));
     let path_failures = view.map(|view| count_unreachable_resources_by_agent(view, seen)).unwrap_or_default();
     let health: BTreeMap<_, _> = ids
         .into_iter()
         .map(|id| {
-            let path_failures = path_failures.get(&id).copied().unwrap_or_default();
-            let facts = member_observations(view, seen, path_failures, id);
-            let health = assess_member(&facts);
-            (id, (facts, health))
+            let resources_down = path_failures.get(&id).copied().unwrap_or_default();
+            let member = MemberObservations { resources_down, ..member_observations(view, seen, facts, id) };
+            let health = assess_member(&member);
+            (id, (member, health))
         })
         .collect();
-    let serves = |id: &AgentId| health.get(id).is_some_and(|(_, health)| health.status.is_serving());
-    let (unreachable_resources, single_agent_resources) =
-        view.map_or((0, 0), |view| count_unreachable_resources(view, serves));
-    let facts = GroupObservations {
-        members: health.values().map(|(facts, health)| (facts.clone(), health.status)).collect(),
+    let serving = health.iter().filter(|(_, (_, health))| health.status.is_serving());
+    let serving: BTreeSet<AgentId> = serving.map(|(id, _)| *id).collect();
+    let resources = view.map(|view| evaluate_resources(view, seen, facts, &serving)).unwrap_or_default();
+    let inputs = GroupObservations {
+        members: health.values().map(|(member, health)| (member.clone(), health.status)).collect(),
         has_reported: view.is_some(),
         quorum: view.is_some_and(|view| view.quorum),
-        unreachable_resources,
-        single_agent_resources,
+        unreachable_resources: resources.unreachable,
+        single_agent_resources: resources.single_agent,
+        unavailable_ports: resources.unavailable_ports,
+        raised: facts.raised_for(&ConditionSubject::Group),
     };
-    let group = assess_group(&facts);
-    let reachability = health.iter().map(|(id, (facts, _))| (*id, facts.reachability)).collect();
-    let members = health.into_iter().map(|(id, (_, health))| (id, health)).collect();
-    HealthEvaluation { group, members, reachability }
+    let group = assess_group(&inputs);
+    HealthEvaluation {
+        group,
+        conditions: group_conditions(&inputs, group),
+        reachability: health.iter().map(|(id, (member, _))| (*id, member.reachability)).collect(),
+        members: health.into_iter().map(|(id, (_, health))| (id, health)).collect(),
+        resources: resources.conditions,
+        awaiting_approval: facts.awaiting_approval.clone(),
+    }
 }
 
 fn member_observations(
     view: Option<&Snapshot>,
     members: Option<&ObservedAgents>,
-    resources_down: u32,
+    facts: &GroupFacts,
     id: AgentId,
 ) -> MemberObservations {
     let seen = members.and_then(|members| members.get(&id));
     let member = view.and_then(|view| view.members.get(&id));
     let tunnels = seen.map_or(0, |seen| count_u32(seen.tunnels.iter()));
     let snapshot = seen.and_then(|seen| seen.snapshot.as_ref());
+    let enrolled = facts.enrolled.get(&id);
+    let mut reported = snapshot
+        .map(|own| convert::reported_conditions_from_proto(&own.self_report.conditions))
+        .unwrap_or_default();
+    reported.extend(facts.raised_for(&ConditionSubject::Agent(id)).iter().cloned());
+    // Either source may not have heard of the latest renewal yet.
+    let not_after_s = snapshot
+        .map_or(0, |own| own.self_report.certificate_expires_s)
+        .max(enrolled.map_or(0, |agent| agent.not_after_s));
+    // Until a connected agent has reported, its record may be older than its certificate.
+    let is_certificate_known = tunnels == 0 || snapshot.is_some();
     MemberObservations {
         admin_state: member.map(|member| member.admin_state),
         tunnels_serving: seen.map_or(0, AgentObservation::serving_tunnels),
@@ -91,12 +211,15 @@ fn member_observations(
         health: member.map_or(HealthState::Up, |member| member.health.status),
         reachability: member.map(|_| peer_reachability(members, id)).unwrap_or_default(),
         usage: snapshot.map(|own| own.usage).unwrap_or_default(),
-        resources_down,
+        resources_down: 0,
         revisions_behind: view
             .zip(snapshot)
             .map_or(0, |(view, own)| view.revision.saturating_sub(own.revision)),
         voter: member.is_some_and(|member| member.role == Some(MembershipRole::Voter)),
-        error: snapshot.map(|own| own.error.clone()).unwrap_or_default(),
+        reported,
+        cloned: enrolled.is_some_and(|agent| agent.cloned),
+        successor: if tunnels == 0 { facts.successor_of(id) } else { None },
+        certificate: facts.certificate_state(if is_certificate_known { not_after_s } else { 0 }),
     }
 }
 
@@ -125,50 +248,92 @@ fn agents_down_by_resource(view: &Snapshot) -> BTreeMap<&Name, BTreeSet<AgentId>
     down_by_resource
 }
 
+/// Returns the agents among `agents` that the resource selects.
+fn selected_agents(view: &Snapshot, resource: &Name, agents: &BTreeSet<AgentId>) -> Vec<AgentId> {
+    agents.iter().copied().filter(|id| view.selects(*id, resource)).collect()
+}
+
 /// Counts, for each agent, the resources that it cannot reach although another serving agent can. A target
-/// that no agent reaches is not counted against any of them. All agents are counted in one pass, because a
-/// group may have very many health entries.
+/// that no agent reaches is not counted against any of them.
 fn count_unreachable_resources_by_agent(
     view: &Snapshot,
     seen: Option<&ObservedAgents>,
 ) -> BTreeMap<AgentId, u32> {
     let serving = seen.into_iter().flatten().filter(|(_, member)| member.serving_tunnels() > 0);
-    let serving: BTreeSet<AgentId> = serving.map(|(id, _)| *id).collect();
-    let mut without: BTreeMap<&Name, usize> = BTreeMap::new();
-    for ((member, resource), health) in &view.resource_health {
-        if health.status != HealthState::Up && serving.contains(member) {
-            *without.entry(resource).or_default() += 1;
-        }
-    }
-    let reached = |resource: &Name| without.get(resource).copied().unwrap_or_default() < serving.len();
+    let serving: BTreeSet<AgentId> =
+        serving.map(|(id, _)| *id).filter(|id| view.members.contains_key(id)).collect();
     let mut path_failures = BTreeMap::new();
-    for (_, down) in agents_down_by_resource(view).into_iter().filter(|(resource, _)| reached(resource)) {
-        for member in down {
-            *path_failures.entry(member).or_default() += 1;
+    for (resource, down) in agents_down_by_resource(view) {
+        let selected = selected_agents(view, resource, &serving);
+        if selected.iter().any(|id| view.resource_status(*id, resource) == HealthState::Up) {
+            for member in selected.into_iter().filter(|id| down.contains(id)) {
+                *path_failures.entry(member).or_default() += 1;
+            }
         }
     }
     path_failures
 }
 
-/// Returns two counts: the resources that no serving agent can reach, and the resources that only one of
-/// several serving agents can reach.
-fn count_unreachable_resources(view: &Snapshot, serves: impl Fn(&AgentId) -> bool) -> (u32, u32) {
-    let serving: BTreeSet<AgentId> = view.members.keys().copied().filter(serves).collect();
-    let left = |down: &BTreeSet<AgentId>| serving.difference(down).count();
-    let down_by_resource = agents_down_by_resource(view);
-    let with = |count: usize| {
-        count_u32(down_by_resource.values().filter(|down| serving.len() > count && left(down) == count))
-    };
-    (with(0), with(1))
+/// The conditions of a group's resources, and the counts that the group's health depends on.
+#[derive(Debug, Default)]
+struct ResourceEvaluation {
+    conditions: BTreeMap<Name, ConditionSet>,
+    /// Resources that no serving agent can serve.
+    unreachable: u32,
+    /// Resources that only one of several selected agents can reach.
+    single_agent: u32,
+    unavailable_ports: u32,
+}
+
+fn evaluate_resources(
+    view: &Snapshot,
+    seen: Option<&ObservedAgents>,
+    facts: &GroupFacts,
+    serving: &BTreeSet<AgentId>,
+) -> ResourceEvaluation {
+    let (mut result, down_by_resource) = (ResourceEvaluation::default(), agents_down_by_resource(view));
+    for (name, known) in view.resources.iter() {
+        let mut conditions = facts.raised_for(&ConditionSubject::Resource(name.clone()));
+        // Callers do not use a port that is closed on purpose.
+        if let Some(error) = facts.port_errors.get(name).filter(|_| !known.resource.is_port_closed()) {
+            conditions.raise(ConditionKind::PortUnavailable, error);
+            result.unavailable_ports += 1;
+        }
+        let selected = selected_agents(view, name, serving);
+        // A resource that selects a single agent has no failover by design.
+        let has_failover = || view.members.keys().filter(|id| view.selects(**id, name)).nth(1).is_some();
+        let is_down = |id: &&AgentId| down_by_resource.get(name).is_some_and(|down| down.contains(*id));
+        match selected.len() - selected.iter().filter(is_down).count() {
+            // The group's own condition covers every resource.
+            _ if serving.is_empty() => {}
+            0 => {
+                result.unreachable += 1;
+                if selected.is_empty() {
+                    conditions.raise(ConditionKind::NoSelectedAgent, &known.resource.agents.to_string());
+                }
+                for id in selected {
+                    let own = seen.and_then(|seen| seen.get(&id)?.snapshot.as_deref());
+                    let code = own.and_then(|own| own.self_report.resource_conditions.get(name.as_str()));
+                    let kind = code.and_then(|code| ConditionKind::from_code(code));
+                    let health = view.resource_health.get(&(id, name.clone()));
+                    let detail = health.map_or("", |health| health.detail.as_str());
+                    conditions.raise(kind.unwrap_or(ConditionKind::TargetDown), detail);
+                }
+            }
+            1 if serving.len() > 1 && has_failover() => result.single_agent += 1,
+            _ => {}
+        }
+        if !conditions.is_empty() {
+            result.conditions.insert(name.clone(), conditions);
+        }
+    }
+    result
 }
 
 /// What the gateway remembers between health evaluations of a group.
 #[derive(Debug, Default)]
 pub(super) struct HealthTracker {
-    /// The enrolled, unrevoked agents and their names, as last read from the store.
-    pub(super) enrolled: BTreeMap<AgentId, Name>,
-    /// The conditions that the gateway's tasks have raised.
-    pub(super) raised: ConditionsBySubject,
+    pub(super) facts: GroupFacts,
     /// The latest result, its time in milliseconds, and the number of enrolled agents at that time.
     latest: Option<(GroupAssessment, u64, usize)>,
     group: ChangeTracker<GroupHealth>,
@@ -182,8 +347,13 @@ impl HealthTracker {
     }
 
     pub(super) fn record(&mut self, evaluation: HealthEvaluation, now_ms: u64) -> GroupHealthReport {
-        self.latest = Some((evaluation.group, now_ms, self.enrolled.len()));
+        self.latest = Some((evaluation.group, now_ms, self.facts.enrolled.len()));
         self.members.retain(|id, _| evaluation.members.contains_key(id));
+        self.facts.raised.retain(|subject, _| match subject {
+            ConditionSubject::Agent(id) => evaluation.members.contains_key(id),
+            ConditionSubject::Resource(name) => evaluation.resources.contains_key(name),
+            ConditionSubject::Group => true,
+        });
         let since_ms = self.group.record(&evaluation.group.status, now_ms);
         let members = evaluation.members.iter().map(|(id, health)| {
             let since = self.members.entry(*id).or_default();
@@ -237,15 +407,17 @@ mod tests {
             );
         }
         let observed = observed_group(view, [(true, None), (true, None), (false, None)]);
-        let evaluation = evaluate_group(Some(&observed), &[]);
+        let evaluation = evaluate_group(Some(&observed), &Default::default());
         [1, 2].map(|number| evaluation.members[&test_agent_id(number)].status)
     }
 
     #[test]
     fn disconnected_agent_status_cites_peer_reachability() {
         let health_of_third = |members| {
-            let evaluation =
-                evaluate_group(Some(&observed_group(snapshot(1, &[1, 2, 3], &[]), members)), &[]);
+            let evaluation = evaluate_group(
+                Some(&observed_group(snapshot(1, &[1, 2, 3], &[]), members)),
+                &Default::default(),
+            );
             evaluation.members[&test_agent_id(3)].clone()
         };
         let table: [(_, &str); 4] = [
@@ -272,11 +444,58 @@ mod tests {
                 let reported = ReportedHealth { status: HealthState::Down, ..ReportedHealth::default() };
                 view.resource_health.insert((test_agent_id(*number), name("db")), reported);
             }
-            evaluate_group(Some(&observed_group(view, [(true, None); 3])), &[]).group.reason.as_str()
+            evaluate_group(Some(&observed_group(view, [(true, None); 3])), &Default::default())
+                .group
+                .reason
+                .as_str()
         };
         assert_eq!(of(&[1]), "all_agents_serving");
         assert_eq!(of(&[1, 2]), "resources_at_risk");
         assert_eq!(of(&[1, 2, 3]), "resources_unreachable");
+    }
+
+    #[test]
+    fn resource_conditions_name_the_cause() {
+        let mut view = snapshot(1, &[1, 2, 3], &["db", "web"]);
+        for number in 1..=3 {
+            let reported = ReportedHealth { status: HealthState::Down, ..ReportedHealth::default() };
+            view.resource_health.insert((test_agent_id(number), name("db")), reported);
+        }
+        view.self_report.resource_conditions.insert("db".into(), "egress_denied".into());
+        let facts = GroupFacts { port_errors: [(name("web"), "in use".into())].into(), ..Default::default() };
+        let evaluation = evaluate_group(Some(&observed_group(view, [(true, None); 3])), &facts);
+        let worst = |resource| evaluation.resources[&name(resource)].worst().unwrap().kind;
+        assert_eq!(
+            [worst("db"), worst("web")],
+            [ConditionKind::EgressDenied, ConditionKind::PortUnavailable]
+        );
+        assert_eq!(evaluation.group.status, GroupHealth::Degraded);
+    }
+
+    #[test]
+    fn namesakes_that_ran_side_by_side_do_not_replace_each_other() {
+        let successor = |last_seen_s, of| {
+            let old = EnrolledAgent { enrolled_s: 10, last_seen_s, ..EnrolledAgent::named(name("a")) };
+            let new = EnrolledAgent { enrolled_s: 1_000, ..EnrolledAgent::named(name("a")) };
+            let enrolled = [(test_agent_id(1), old), (test_agent_id(2), new)].into();
+            GroupFacts { enrolled, ..Default::default() }.successor_of(test_agent_id(of))
+        };
+        assert_eq!(successor(Some(990), 1), Some(test_agent_id(2)));
+        assert_eq!([successor(Some(5_000), 1), successor(Some(990), 2)], [None; 2]);
+    }
+
+    #[test]
+    fn stored_view_shows_that_offline_agents_had_joined() {
+        let observed = GroupObservation {
+            members: BTreeMap::new(),
+            ..observed_group(snapshot(1, &[1], &[]), [(false, None); 3])
+        };
+        let agent = EnrolledAgent { not_after_s: 5, ..EnrolledAgent::named(name("a")) };
+        let facts =
+            GroupFacts { enrolled: [(test_agent_id(1), agent)].into(), now_s: 9, ..Default::default() };
+        let member = &evaluate_group(Some(&observed), &facts).members[&test_agent_id(1)];
+        assert_eq!(member.status, MemberStatus::NoResponse);
+        assert!(member.conditions.contains(ConditionKind::CertificateExpired));
     }
 
     #[test]
@@ -285,7 +504,7 @@ mod tests {
         let mut at = |connected: bool, now_ms| {
             let members = [(true, None), (true, None), (connected, None)];
             let observed = observed_group(snapshot(1, &[1, 2, 3], &[]), members);
-            let report = tracker.record(evaluate_group(Some(&observed), &[]), now_ms);
+            let report = tracker.record(evaluate_group(Some(&observed), &Default::default()), now_ms);
             (
                 report.since_ms,
                 report.members_since_ms[&test_agent_id(3)],
@@ -302,7 +521,7 @@ mod tests {
     fn evaluation_is_reused_while_recent_and_agent_count_matches() {
         let mut tracker = HealthTracker::default();
         assert_eq!(tracker.fresh_assessment(0, 0), None);
-        let health = tracker.record(evaluate_group(None, &[]), 5_000).evaluation.group;
+        let health = tracker.record(evaluate_group(None, &Default::default()), 5_000).evaluation.group;
         assert_eq!(tracker.fresh_assessment(0, 7_000), Some(health));
         assert_eq!(
             [

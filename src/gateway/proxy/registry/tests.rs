@@ -264,7 +264,7 @@ async fn draining_agent_gets_no_sessions() {
         let RouteResult::Agent(chosen) = route_db(&registry) else { panic!("the other one is there") };
         assert_eq!(chosen.lease.tunnel.agent, test_agent_id(2));
     }
-    let evaluation = evaluate_group(registry.group(test_group_id()).as_deref(), &[]);
+    let evaluation = evaluate_group(registry.group(test_group_id()).as_deref(), &Default::default());
     assert_eq!(evaluation.members[&test_agent_id(1)].status.as_str(), "Draining");
     assert_eq!(evaluation.group.status, GroupHealth::AtRisk);
 }
@@ -307,7 +307,7 @@ async fn drain_drill_stops_new_sessions() {
     };
     registry.begin_drill(test_group_id(), test_agent_id(1), DrillMode::Drain, TEST_TIMEOUT).unwrap();
     assert_eq!(chosen_agents(), [test_agent_id(2)].into());
-    let evaluation = evaluate_group(registry.group(test_group_id()).as_deref(), &[]);
+    let evaluation = evaluate_group(registry.group(test_group_id()).as_deref(), &Default::default());
     assert_eq!(evaluation.members[&test_agent_id(1)].reason, "out of service for a drill");
     registry.end_drill(test_group_id(), test_agent_id(1));
     assert_eq!(chosen_agents().len(), 2);

@@ -1,4 +1,4 @@
-//! Starts the notifier and provides the expiry alerts for the gateway's own certificates.
+//! Starts the notifier and provides the alerts about the gateway's own certificates and conditions.
 
 use std::time::{Duration, SystemTime};
 
@@ -11,12 +11,17 @@ const CA_EXPIRY_THRESHOLD: Duration = Duration::from_secs(90 * 86_400);
 const CERTIFICATE_EXPIRY_THRESHOLD: Duration = Duration::from_secs(14 * 86_400);
 
 /// Runs the notifier until the gateway starts draining.
-pub(super) async fn run_notifier(components: GatewayComponents, certificate_lifetime: Duration) {
+pub(super) async fn run_notifier(components: GatewayComponents) {
     let (registry, store) = (components.registry.clone(), components.state.store.clone());
     let (gateway, receivers) = (components.record.id, components.receivers.clone());
     let stop = components.shutdown.drain.clone();
-    let gateway_alerts = Box::new(move || certificate_alerts(&components));
-    Notifier::new(registry, store, gateway, receivers, certificate_lifetime, gateway_alerts).run(stop).await;
+    let gateway_alerts = Box::new(move || {
+        let mut alerts = certificate_alerts(&components);
+        let conditions = components.registry.gateway_conditions().current();
+        alerts.extend(Alert::for_gateway_conditions(gateway, &components.record.url, &conditions));
+        alerts
+    });
+    Notifier::new(registry, store, gateway, receivers, gateway_alerts).run(stop).await;
 }
 
 fn certificate_alerts(components: &GatewayComponents) -> Vec<Alert> {

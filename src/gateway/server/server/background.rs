@@ -12,10 +12,13 @@ use tokio::{
     time::{Interval, MissedTickBehavior, interval},
 };
 use tracing::{debug, info, warn};
-use warren_core::id::{AgentId, GroupId, Name};
+use warren_core::id::GroupId;
 use warren_gateway_config::setup::{self, CallerCertificate, SetupError};
-use warren_proxy::{group_metrics, metrics};
-use warren_store::{StoreError, clock::now_ms, with_cached_reads};
+use warren_proxy::{
+    group_metrics::{self, GaugeSeries},
+    metrics,
+};
+use warren_store::{AgentRecord, StoreError, clock::now_ms, with_cached_reads};
 
 use super::GatewayComponents;
 
@@ -23,9 +26,9 @@ use super::GatewayComponents;
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval between group status updates. Determines the precision of a status's start time.
 const GROUP_STATUS_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval between reloads of the enrolled agents. It can be long, because enrollments are rare and a group
-/// status request reads them from the store directly.
-const ENROLLED_AGENTS_INTERVAL: Duration = Duration::from_secs(30);
+/// Interval between reloads of the enrolled agents, for metrics and alerts. A group status request reads them
+/// from the store directly.
+const ENROLLED_AGENTS_INTERVAL: Duration = Duration::from_secs(10);
 const METRICS_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum delay before a change to the CA takes effect.
 const CA_RELOAD_INTERVAL: Duration = Duration::from_secs(5);
@@ -151,15 +154,15 @@ fn new_ticker(period: Duration) -> Interval {
 
 /// Loads the enrolled agents into the registry. Returns the number of cloned agent identities in each group.
 async fn load_enrolled_agents(components: &GatewayComponents) -> Result<Vec<(Arc<str>, usize)>, StoreError> {
-    let mut groups: BTreeMap<GroupId, (BTreeMap<AgentId, Name>, usize)> = BTreeMap::new();
-    for agent in components.state.store.agents().list().await?.iter().filter(|agent| agent.is_admitted()) {
-        let (enrolled, cloned) = groups.entry(agent.group).or_default();
-        *cloned += usize::from(agent.cloned_s.is_some());
-        enrolled.insert(agent.id, agent.name.clone());
+    let agents = components.state.store.agents().list().await?;
+    let mut groups: BTreeMap<GroupId, Vec<&AgentRecord>> = BTreeMap::new();
+    for agent in agents.iter() {
+        groups.entry(agent.group).or_default().push(agent);
     }
     let cloned = components.registry.stored_groups().into_iter().map(|group| {
-        let (enrolled, cloned) = groups.remove(&group.group).unwrap_or_default();
-        components.registry.set_enrolled_agents(group.group, enrolled);
+        let agents = groups.remove(&group.group).unwrap_or_default();
+        let cloned = agents.iter().filter(|agent| agent.is_admitted() && agent.cloned_s.is_some()).count();
+        components.registry.set_enrolled_agents(group.group, agents);
         (group.label, cloned)
     });
     Ok(cloned.collect())
@@ -178,7 +181,7 @@ async fn update_group_statuses(components: &GatewayComponents) {
 /// The label values under which a group's gauges were last set.
 struct GaugeLabels {
     label: Arc<str>,
-    members: BTreeSet<String>,
+    series: BTreeSet<GaugeSeries>,
 }
 
 /// Sets all gauges and clears those of removed groups and agents. Unchanged gauges are set too, because idle
@@ -194,17 +197,17 @@ async fn update_gauges(components: &GatewayComponents, exported: &mut BTreeMap<G
         let status = components.registry.evaluate_health(group.group, now_ms());
         let open = open.remove(&group.group).unwrap_or_default();
         let names = components.registry.agent_names(group.group);
-        let members = group_metrics::set_group_gauges(&group, &status, &names, open);
+        let series = group_metrics::set_group_gauges(&group, &status, &names, open);
         let label = group.label.clone();
         if let Some(previous) = before.get(&group.group).filter(|previous| previous.label == label) {
-            group_metrics::clear_agent_gauges(&label, previous.members.difference(&members));
+            previous.series.difference(&series).for_each(GaugeSeries::clear);
             before.remove(&group.group);
         }
-        exported.insert(group.group, GaugeLabels { label, members });
+        exported.insert(group.group, GaugeLabels { label, series });
     }
-    for GaugeLabels { label, members } in before.values() {
+    for GaugeLabels { label, series } in before.values() {
         group_metrics::clear_group_gauges(label);
-        group_metrics::clear_agent_gauges(label, members.iter());
+        series.iter().for_each(GaugeSeries::clear);
     }
     let ca = components.state.ca.current().gateway_root().validity();
     metrics::set_certificate_expiry("ca", ca.not_after);

@@ -46,10 +46,6 @@ fn each_problem_affects_its_own_check() {
     };
     assert_eq!(check_statuses(503, HEALTHY_METRICS)[0], (CheckKind::Agent, CheckStatus::Failed));
     assert_eq!(
-        with_replaced("agent_tunnels 2", "agent_tunnels 0")[0],
-        (CheckKind::Agent, CheckStatus::Failed)
-    );
-    assert_eq!(
         with_replaced("health=\"down\"} 0", "health=\"down\"} 1")[1],
         (CheckKind::Peers, CheckStatus::Warn)
     );
@@ -57,6 +53,30 @@ fn each_problem_affects_its_own_check() {
     assert_eq!(with_replaced("raft_stopped 0", "raft_stopped 1")[1], (CheckKind::Peers, CheckStatus::Failed));
     assert_eq!(with_replaced("\"db\"} 1", "\"db\"} 0.5")[2], (CheckKind::Target, CheckStatus::Warn));
     assert_eq!(with_replaced("\"db\"} 1", "\"db\"} 0")[2], (CheckKind::Target, CheckStatus::Failed));
+}
+
+#[test]
+fn conditions_become_checks_with_their_advice() {
+    let id = AgentId::from_random(AGENT_ID);
+    let kinds = [ConditionKind::NoTunnel, ConditionKind::DiskUnwritable];
+    let conditions: ConditionSet = kinds.into_iter().map(|kind| Condition::new(kind, "")).collect();
+    let metrics = format!(
+        "warren_agent_info{{id=\"{id}\"}} 1\n{}\
+         warren_agent_resource_condition{{resource=\"db\",condition=\"egress_denied\"}} 1\n",
+        HEALTHY_METRICS.replace("\"db\"} 1", "\"db\"} 0")
+    );
+    let responses =
+        AgentResponses { readyz_status: 503, readyz_body: conditions.to_readiness_text(), metrics };
+    let checks = evaluate_responses(&responses, id);
+    let expected = [
+        (0, CheckStatus::Failed, ConditionKind::NoTunnel),
+        (1, CheckStatus::Warn, ConditionKind::DiskUnwritable),
+        (3, CheckStatus::Failed, ConditionKind::EgressDenied),
+    ];
+    for (index, status, kind) in expected {
+        let check = &checks[index];
+        assert!(check.status == status && check.hint.as_ref().unwrap().contains(kind.advice()), "{check:?}");
+    }
 }
 
 #[test]

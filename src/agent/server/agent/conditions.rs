@@ -1,0 +1,146 @@
+//! Raises the conditions that follow from the agent's tunnels and its view of the group.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+use warren_core::{
+    group_view::GroupView,
+    state::MemberAdminState,
+    status::{ConditionKind, ConditionSet},
+};
+use warren_net::conditions::ProcessConditions;
+
+use crate::{
+    time::sleep_until_deadline,
+    uplink::{GatewayOutage, UplinkStatus},
+};
+
+/// How long quorum must be missing before that is reported. An ordinary election takes less time.
+const NO_QUORUM_DELAY: Duration = Duration::from_secs(5);
+
+/// The task that keeps the derived conditions up to date.
+#[derive(Debug)]
+pub(super) struct ConditionTask {
+    conditions: ProcessConditions,
+    views: watch::Receiver<Arc<GroupView>>,
+    uplink: watch::Receiver<UplinkStatus>,
+    outage: watch::Receiver<Option<GatewayOutage>>,
+    /// The conditions that this task has raised. It clears no others.
+    raised: ConditionSet,
+    /// When the current lack of quorum is due to be reported.
+    no_quorum_at: Option<Instant>,
+}
+
+impl ConditionTask {
+    /// Creates the task, and raises the conditions that apply now.
+    pub(super) fn new(
+        conditions: ProcessConditions,
+        views: watch::Receiver<Arc<GroupView>>,
+        uplink: watch::Receiver<UplinkStatus>,
+        outage: watch::Receiver<Option<GatewayOutage>>,
+    ) -> Self {
+        let mut task =
+            Self { conditions, views, uplink, outage, raised: ConditionSet::default(), no_quorum_at: None };
+        task.update();
+        task
+    }
+
+    /// Updates the conditions until `stop` is canceled.
+    pub(super) async fn run(mut self, stop: CancellationToken) {
+        loop {
+            let due = self.no_quorum_at.filter(|_| !self.raised.contains(ConditionKind::NoQuorum));
+            tokio::select! {
+                () = sleep_until_deadline(due) => {}
+                () = stop.cancelled() => return,
+                Ok(()) = self.views.changed() => {}
+                // Once the uplink has ended, its last status remains valid.
+                Ok(()) = self.uplink.changed() => {}
+                Ok(()) = self.outage.changed() => {}
+            }
+            self.update();
+        }
+    }
+
+    fn update(&mut self) {
+        let (view, uplink) = (self.views.borrow_and_update().clone(), *self.uplink.borrow_and_update());
+        let error = self.outage.borrow_and_update().as_ref().map(|outage| outage.error.clone());
+        let (mut current, now) =
+            (derive_conditions(&view, uplink, &error.unwrap_or_default()), Instant::now());
+        let due = self.no_quorum_at.unwrap_or(now + NO_QUORUM_DELAY);
+        self.no_quorum_at = current.contains(ConditionKind::NoQuorum).then_some(due);
+        if now < due {
+            current.clear(ConditionKind::NoQuorum);
+        }
+        // Raise first, so that the agent does not look ready between two critical conditions.
+        for condition in current.iter() {
+            self.conditions.raise(condition.kind, &condition.detail);
+        }
+        for ended in self.raised.iter().filter(|condition| !current.contains(condition.kind)) {
+            self.conditions.clear(ended.kind);
+        }
+        self.raised = current;
+    }
+}
+
+/// Returns the conditions of an agent whose last attempt to open a tunnel failed with `tunnel_error`.
+fn derive_conditions(view: &GroupView, uplink: UplinkStatus, tunnel_error: &str) -> ConditionSet {
+    let mut conditions = view.conditions.clone();
+    let mut raise_if = |applies: bool, kind, detail: &str| {
+        if applies {
+            conditions.raise(kind, detail);
+        }
+    };
+    let members = &view.state.members;
+    let own = members.get(&view.me).map(|member| member.admin_state);
+    let any_enabled = members.values().any(|member| member.admin_state == MemberAdminState::Enabled);
+    raise_if(uplink.revoked, ConditionKind::Revoked, "");
+    raise_if(uplink.verified == 0 && uplink.proxy_rejected, ConditionKind::ProxyRejected, "");
+    raise_if(uplink.verified == 0, ConditionKind::NoTunnel, tunnel_error);
+    raise_if(own.is_none(), ConditionKind::NotJoined, "");
+    raise_if(own == Some(MemberAdminState::Disabled), ConditionKind::Disabled, "");
+    raise_if(own == Some(MemberAdminState::Draining), ConditionKind::Drained, "");
+    raise_if(own.is_some() && !any_enabled, ConditionKind::AllAgentsDrained, "");
+    raise_if(own.is_some() && !view.quorum, ConditionKind::NoQuorum, "as seen by this agent");
+    conditions
+}
+
+#[cfg(test)]
+mod tests {
+    use warren_core::{
+        id::AgentId,
+        state::{GroupCommand, GroupState, Proposal, RequestId},
+    };
+
+    use super::*;
+
+    #[test]
+    fn agent_is_ready_only_with_a_tunnel_and_membership() {
+        let (member, mut state) = (AgentId::from_random(1), GroupState::default());
+        let enrolled = GroupView::new(member, Arc::default());
+        let command =
+            GroupCommand::Join { member, name: "a".into(), peer_address: "a:1".into(), version: "1".into() };
+        let proposal =
+            Proposal { request: RequestId(1), author: "t".into(), via_agent: None, at_ms: 0, command };
+        state.apply(&proposal).unwrap();
+        let joined = GroupView::new(member, Arc::new(state.clone()));
+        state.members.get_mut(&member).unwrap().admin_state = MemberAdminState::Disabled;
+        let disabled = GroupView::new(member, Arc::new(state));
+        let (offline, online) = (UplinkStatus::default(), UplinkStatus { verified: 1, ..Default::default() });
+        let table = [
+            (&enrolled, online, "not_joined", false),
+            (&joined, offline, "no_tunnel", false),
+            (&joined, UplinkStatus { proxy_rejected: true, ..offline }, "proxy_rejected", false),
+            (&joined, UplinkStatus { revoked: true, ..offline }, "revoked", false),
+            (&disabled, online, "all_agents_drained", false),
+            (&joined, online, "no_quorum", true),
+        ];
+        for (view, uplink, code, is_ready) in table {
+            let conditions = derive_conditions(view, uplink, "");
+            assert_eq!((conditions.worst().unwrap().kind.code(), conditions.is_ready()), (code, is_ready));
+        }
+    }
+}
