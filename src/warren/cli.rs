@@ -27,7 +27,7 @@ Try it on this machine, with no setup:
   warren demo
 
 Start a gateway, then an agent behind the firewall:
-  warren gateway --data-dir gw --listen 0.0.0.0:443
+  warren gateway --data-dir gw --public-url https://gateway.example.com
   warren login https://gateway.example.com --ca gw/ca.pem --token @gw/admin.token
   warren groups create site-1
   warren tokens create --group site-1 > site-1.jwt

@@ -48,10 +48,10 @@ pub(crate) struct MetricsServer {
 }
 
 impl MetricsServer {
-    pub(crate) async fn bind(address: SocketAddr) -> Result<Self, CliError> {
+    pub(crate) fn bind(address: SocketAddr) -> Result<Self, CliError> {
         let bind_error =
             || CliError::new(Exit::Failed, format!("failed to listen on metrics address {address}"));
-        let listener = TcpListener::bind(address).await.map_err(|error| bind_error().with_source(error))?;
+        let listener = warren_net::listen::bind(address).map_err(|error| bind_error().with_source(error))?;
         let address = listener.local_addr().map_err(|error| bind_error().with_source(error))?;
         Ok(Self { listener, address })
     }
@@ -109,7 +109,7 @@ async fn metrics(
 async fn accept_loop(listener: TcpListener, router: Router) {
     let connections = Pool::for_sockets(MAX_CONNECTIONS);
     loop {
-        let (stream, peer) = match listener.accept().await {
+        let (stream, peer) = match warren_net::listen::accept(&listener).await {
             Ok(accepted) => accepted,
             Err(error) => {
                 sampled!(warn, %error, "failed to accept metrics connection");
@@ -156,7 +156,7 @@ mod tests {
 
     #[tokio::test]
     async fn idle_connections_do_not_block_a_probe() {
-        let server = MetricsServer::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
+        let server = MetricsServer::bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let address = server.address;
         let (_sender, readiness) = watch::channel(ConditionSet::default());
         let _guard = server.serve(Telemetry::detached(), readiness, None);
@@ -170,7 +170,7 @@ mod tests {
 
     #[tokio::test]
     async fn readyz_reports_not_ready_reasons() {
-        let server = MetricsServer::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
+        let server = MetricsServer::bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let address = server.address;
         let (sender, readiness) =
             watch::channel(ConditionSet::from_iter([Condition::new(ConditionKind::NoTunnel, "")]));

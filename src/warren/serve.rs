@@ -44,14 +44,14 @@ fn absolute(path: PathBuf) -> PathBuf {
 
 /// Starts the metrics server if `address` is set. Returns the bound address and a guard that stops the
 /// server.
-async fn start_metrics_server(
+fn start_metrics_server(
     address: Option<SocketAddr>,
     telemetry: &Telemetry,
     conditions: watch::Receiver<ConditionSet>,
     site: Option<StatusSource>,
 ) -> Result<(Option<SocketAddr>, Option<MetricsServerGuard>), CliError> {
     let Some(address) = address else { return Ok((None, None)) };
-    let server = MetricsServer::bind(address).await?;
+    let server = MetricsServer::bind(address)?;
     Ok((Some(server.address), Some(server.serve(telemetry.clone(), conditions, site))))
 }
 

@@ -5,7 +5,7 @@
 
 use std::{
     fmt, fs,
-    net::{IpAddr, Ipv4Addr, SocketAddr},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -273,7 +273,7 @@ impl Default for GatewayConfig {
     fn default() -> Self {
         let data_dir = PathBuf::from("/var/lib/warren/gateway");
         Self {
-            listen: SocketAddr::from((Ipv4Addr::UNSPECIFIED, 443)),
+            listen: SocketAddr::from((Ipv6Addr::UNSPECIFIED, 443)),
             public_url: None,
             aliases: Vec::new(),
             domain: None,

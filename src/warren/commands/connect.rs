@@ -117,7 +117,7 @@ async fn serve(args: &ConnectArgs, format: OutputFormat, tunnel: &mut ClientTunn
         endpoints.push(LocalEndpoint { resource, listen, target_port: endpoint.port });
     }
     let proxy = match args.proxy {
-        Some(address) => Some(proxy::serve(tunnel, address).await?),
+        Some(address) => Some(proxy::serve(tunnel, address)?),
         None => None,
     };
     let addresses = endpoints.iter().map(|endpoint| endpoint.listen).chain(proxy);

@@ -62,7 +62,10 @@ pub(crate) async fn run(args: ProbeArgs) -> anyhow::Result<()> {
 /// Sends a GET request and returns the raw response. An unspecified address, such as 0.0.0.0, reaches this
 /// machine.
 async fn http_get(address: &str, path: &str) -> std::io::Result<String> {
-    let mut stream = TcpStream::connect(address).await?;
+    let mut stream = match address.parse() {
+        Ok(listen) => TcpStream::connect(warren_net::listen::local_client_address(listen)).await?,
+        Err(_) => TcpStream::connect(address).await?,
+    };
     let request = format!("GET {path} HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await?;
     let mut response = Vec::new();
@@ -92,7 +95,7 @@ mod tests {
 
     #[tokio::test]
     async fn not_ready_reason_is_printed() {
-        let observer = MetricsServer::bind("0.0.0.0:0".parse().unwrap()).await.unwrap();
+        let observer = MetricsServer::bind("0.0.0.0:0".parse().unwrap()).unwrap();
         let address = observer.address.to_string();
         let (sender, readiness) =
             watch::channel(ConditionSet::from_iter([Condition::new(ConditionKind::ShuttingDown, "")]));

@@ -68,7 +68,7 @@ async fn serve(args: &AgentArgs, mut config: AgentConfig) -> anyhow::Result<()> 
     conditions.raise(ConditionKind::NoTunnel, "the agent is starting");
     let site = StatusSource::default();
     let (metrics, _metrics_guard) =
-        start_metrics_server(config.metrics, &telemetry, conditions.subscribe(), Some(site.clone())).await?;
+        start_metrics_server(config.metrics, &telemetry, conditions.subscribe(), Some(site.clone()))?;
     config.metrics_bound = metrics;
 
     let (tracer, exporter) = otlp::init(&config.otlp)?;

@@ -21,7 +21,7 @@ pub(crate) use shared_agent_args::SiteArgs;
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  warren gateway --data-dir /var/lib/warren/gateway --listen 0.0.0.0:443 --public-url https://gateway.example.com
+  warren gateway --data-dir /var/lib/warren/gateway --public-url https://gateway.example.com
   warren gateway --config /etc/warren/gateway.yaml --dump-config
   warren gateway --data-dir /var/lib/warren/gateway --export store.jsonl
 
@@ -62,7 +62,7 @@ pub(crate) struct GatewaySettings {
     /// Directory for keys and the SQLite store [default: /var/lib/warren/gateway]
     #[arg(long, env = "WARREN_DATA_DIR", value_name = "DIR", help_heading = "Storage")]
     pub(super) data_dir: Option<PathBuf>,
-    /// Address to listen on for tunnels, enrollment and the admin API [default: 0.0.0.0:443]
+    /// Address to listen on for tunnels, enrollment and the admin API [default: port 443 of every IPv4 and IPv6 address]
     #[arg(long, env = "WARREN_LISTEN", value_name = "ADDR", help_heading = "Network")]
     pub(super) listen: Option<String>,
     /// URL that agents and users connect to [default: derived from --listen]

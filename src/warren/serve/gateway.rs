@@ -72,8 +72,7 @@ async fn serve(args: &GatewayArgs, config: GatewayConfig, format: OutputFormat) 
     remove_ready_file(ready_file.as_deref())?;
     let starting = Condition::new(ConditionKind::NotAccepting, "the gateway is starting");
     let (conditions, conditions_rx) = watch::channel(ConditionSet::from_iter([starting]));
-    let (metrics, _metrics_guard) =
-        start_metrics_server(config.metrics, &telemetry, conditions_rx, None).await?;
+    let (metrics, _metrics_guard) = start_metrics_server(config.metrics, &telemetry, conditions_rx, None)?;
 
     let (tracer, exporter) = otlp::init(&config.otlp)?;
     let stop = signals.stop.clone();

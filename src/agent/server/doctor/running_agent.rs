@@ -1,11 +1,7 @@
 //! Queries the running agent's `/readyz` and `/metrics` endpoints, the only sources for the health of its
 //! peers and resources.
 
-use std::{
-    io,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
-    time::Duration,
-};
+use std::{io, net::SocketAddr, time::Duration};
 
 use http_body_util::{BodyExt, Empty, Limited};
 use hyper::{Request, body::Bytes, client::conn::http1, header};
@@ -227,12 +223,7 @@ fn find_label<'a>(labels: &'a str, label: &str) -> Option<&'a str> {
 
 /// Sends a GET request and returns the status and body. An unspecified address means loopback.
 async fn http_get(address: SocketAddr, path: &str) -> io::Result<(u16, String)> {
-    let ip_address = match address.ip() {
-        IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
-        IpAddr::V6(ip) if ip.is_unspecified() => Ipv6Addr::LOCALHOST.into(),
-        ip => ip,
-    };
-    let socket = TcpStream::connect((ip_address, address.port())).await?;
+    let socket = TcpStream::connect(warren_net::listen::local_client_address(address)).await?;
     let (mut sender, connection) = http1::handshake(TokioIo::new(socket)).await.map_err(io::Error::other)?;
     let request = Request::get(path)
         .header(header::HOST, address.to_string())

@@ -225,8 +225,10 @@ impl ScopedApi {
 
     /// Returns the host through which callers reach a local listen address.
     fn public_host(&self, listen: SocketAddr) -> String {
-        let url = self.context.config.public_url.as_ref().filter(|_| listen.ip().is_unspecified());
-        url.map_or_else(|| listen.ip().to_string(), |url| url.host().to_owned())
+        if !listen.ip().is_unspecified() {
+            return listen.ip().to_string();
+        }
+        self.context.config.public_url.as_ref().map_or("localhost", |url| url.host()).to_owned()
     }
 
     /// Returns the host name and port of a resource under the gateway's domain, if it has one.

@@ -17,9 +17,11 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
-use warren_net::{preauth_pool::Pool, sampled};
-
-use super::bind::BACKLOG;
+use warren_net::{
+    listen::{self, BACKLOG},
+    preauth_pool::Pool,
+    sampled,
+};
 
 /// Delay before retrying after an accept or listen error, such as too many open files.
 const ERROR_RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -42,7 +44,7 @@ pub(crate) async fn accept_loop(
         let accepted = tokio::select! {
             biased;
             () = &mut stopped => return,
-            accepted = listener.accept() => accepted,
+            accepted = listen::accept(listener) => accepted,
         };
         match accepted {
             Ok((socket, from)) => {

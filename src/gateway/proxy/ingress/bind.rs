@@ -6,15 +6,13 @@ use std::{
     time::Duration,
 };
 
-use socket2::{Domain, Protocol, Socket, Type};
+use socket2::Socket;
 use tokio::net::TcpListener;
-use warren_net::keepalive::keepalive;
+use warren_net::{keepalive::keepalive, listen};
 use warren_tunnel::splice::RESETS_WHEN_KILLED;
 
 use super::IngressError;
 
-/// Listen backlog. Matches the default of `net.core.somaxconn` on Linux.
-pub(super) const BACKLOG: i32 = 4_096;
 /// TCP keepalive drops a dead client of the gateway's main port after this long.
 const DEAD_CLIENT_TIMEOUT: Duration = Duration::from_secs(120);
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -94,15 +92,11 @@ fn open_listener(
     address: SocketAddr,
     configure: impl Fn(&Socket) -> io::Result<()>,
 ) -> io::Result<TcpListener> {
-    let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
-    socket.set_reuse_address(true)?;
-    socket.set_nonblocking(true)?;
-    // Accepted sockets inherit these options from the listener, which saves five system calls per connection.
-    socket.set_tcp_nodelay(true)?;
-    configure(&socket)?;
-    socket.bind(&address.into())?;
-    socket.listen(BACKLOG)?;
-    TcpListener::from_std(socket.into())
+    listen::bind_with(address, |socket| {
+        // Accepted sockets inherit these options, which saves five system calls per connection.
+        socket.set_tcp_nodelay(true)?;
+        configure(socket)
+    })
 }
 
 #[cfg(test)]

@@ -73,7 +73,7 @@ async fn bind_default_port(resource: &str, port: Option<u16>) -> io::Result<(Vec
 /// Binds `address`. A loopback address is bound on both IPv4 and IPv6, because `localhost` may resolve to
 /// either and clients could otherwise reach a different server.
 async fn bind_with_both_loopbacks(address: SocketAddr) -> io::Result<(Vec<TcpListener>, SocketAddr)> {
-    let listener = TcpListener::bind(address).await?;
+    let listener = warren_net::listen::bind(address)?;
     let local_addr = listener.local_addr()?;
     let other_loopback = match local_addr.ip() {
         IpAddr::V4(Ipv4Addr::LOCALHOST) => IpAddr::V6(Ipv6Addr::LOCALHOST),

@@ -5,7 +5,7 @@ use std::{net::SocketAddr, time::Duration};
 
 use tokio::{
     io::AsyncWriteExt,
-    net::{TcpListener, TcpStream},
+    net::TcpStream,
     time::{sleep, timeout},
 };
 use warren_protocols::local_proxy::{read_request, strip_trailing_dot};
@@ -18,12 +18,12 @@ use crate::{exit::CliError, output::print_stderr};
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-pub(super) async fn serve(tunnel: &ClientTunnel, address: SocketAddr) -> Result<SocketAddr, CliError> {
+pub(super) fn serve(tunnel: &ClientTunnel, address: SocketAddr) -> Result<SocketAddr, CliError> {
     let bind_error = |error| {
         CliError::usage(format!("failed to listen on {address} (choose another address with --proxy)"))
             .with_source(error)
     };
-    let listener = TcpListener::bind(address).await.map_err(bind_error)?;
+    let listener = warren_net::listen::bind(address).map_err(bind_error)?;
     let local_addr = listener.local_addr().map_err(bind_error)?;
     let tunnel = tunnel.clone();
     tokio::spawn(async move {

@@ -1,0 +1,114 @@
+//! Binds TCP listeners so that `[::]` means every address of the host, in both families.
+//!
+//! Without this, `[::]` excludes IPv4 on Windows and wherever `net.ipv6.bindv6only` is set, and cannot be
+//! bound at all on a kernel without IPv6. Any other address, including `0.0.0.0`, is bound as written.
+
+use std::{
+    io,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+};
+
+use socket2::{Domain, Protocol, Socket, Type};
+use tokio::net::{TcpListener, TcpStream};
+
+/// Listen backlog. Matches the default of `net.core.somaxconn` on Linux.
+pub const BACKLOG: i32 = 4_096;
+
+/// Binds `address`. On a host without IPv6, `[::]` becomes `0.0.0.0`.
+///
+/// # Errors
+///
+/// Fails if the address is in use, is not local, or cannot be bound for another reason.
+pub fn bind(address: SocketAddr) -> io::Result<TcpListener> {
+    bind_with(address, |_| Ok(()))
+}
+
+/// Like [`bind`], and lets `configure` set options that accepted sockets inherit.
+///
+/// # Errors
+///
+/// Fails like [`bind`], or if `configure` fails.
+pub fn bind_with(
+    address: SocketAddr,
+    configure: impl Fn(&Socket) -> io::Result<()>,
+) -> io::Result<TcpListener> {
+    match open_listener(address, &configure) {
+        Err(error) if may_fall_back_to_ipv4(address, &error) => {
+            open_listener(SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), address.port()), &configure)
+        }
+        opened => opened,
+    }
+}
+
+/// Accepts a connection. An IPv4 client of a dual-stack listener gets its IPv4 address, not the IPv4-mapped
+/// one (RFC 4291, section 2.5.5.2), so that policies, limits and logs see one spelling. Cancel safe.
+///
+/// # Errors
+///
+/// Fails like [`TcpListener::accept`].
+pub async fn accept(listener: &TcpListener) -> io::Result<(TcpStream, SocketAddr)> {
+    let (socket, mut from) = listener.accept().await?;
+    from.set_ip(from.ip().to_canonical());
+    Ok((socket, from))
+}
+
+/// Returns the address at which a client on this host reaches a listener that [`bind`] bound to `listen`.
+pub fn local_client_address(listen: SocketAddr) -> SocketAddr {
+    // `[::]` always accepts IPv4, while the host may have no `::1`.
+    if listen.ip().is_unspecified() {
+        SocketAddr::new(Ipv4Addr::LOCALHOST.into(), listen.port())
+    } else {
+        listen
+    }
+}
+
+fn is_dual_stack(address: SocketAddr) -> bool {
+    address.ip() == IpAddr::V6(Ipv6Addr::UNSPECIFIED)
+}
+
+fn may_fall_back_to_ipv4(address: SocketAddr, error: &io::Error) -> bool {
+    // Systems report missing IPv6 support with several codes, most of which have no `ErrorKind`.
+    is_dual_stack(address) && error.kind() != io::ErrorKind::AddrInUse
+}
+
+fn open_listener(
+    address: SocketAddr,
+    configure: &impl Fn(&Socket) -> io::Result<()>,
+) -> io::Result<TcpListener> {
+    let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
+    if is_dual_stack(address) {
+        socket.set_only_v6(false)?;
+    }
+    // On Windows, this option would let the socket take over a port that is in use.
+    socket.set_reuse_address(cfg!(unix))?;
+    socket.set_nonblocking(true)?;
+    configure(&socket)?;
+    socket.bind(&address.into())?;
+    socket.listen(BACKLOG)?;
+    TcpListener::from_std(socket.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn ipv6_wildcard_accepts_ipv4_clients_with_their_ipv4_address() {
+        let listener = bind("[::]:0".parse().unwrap()).unwrap();
+        let bound = listener.local_addr().unwrap();
+        let client = TcpStream::connect(local_client_address(bound)).await.unwrap();
+        assert_eq!(accept(&listener).await.unwrap().1, client.local_addr().unwrap());
+        assert_eq!(bind(bound).unwrap_err().kind(), io::ErrorKind::AddrInUse);
+    }
+
+    #[tokio::test]
+    async fn ipv6_wildcard_falls_back_to_ipv4_without_ipv6() {
+        let without_ipv6 = |socket: &Socket| match socket.only_v6() {
+            Ok(_) => Err(io::Error::from(io::ErrorKind::Unsupported)),
+            Err(_) => Ok(()),
+        };
+        let listener = bind_with("[::]:0".parse().unwrap(), without_ipv6).unwrap();
+        assert_eq!(listener.local_addr().unwrap().ip().to_string(), "0.0.0.0");
+        assert!(bind_with("[::1]:0".parse().unwrap(), without_ipv6).is_err());
+    }
+}
