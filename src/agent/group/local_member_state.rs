@@ -156,7 +156,8 @@ impl LocalMember {
         }
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
-        let contact_timeout = self.timing.contact_timeout().max(self.write_latency(&metrics) * 5);
+        let contact_timeout =
+            self.timing.contact_timeout().max(self.write_latency(&metrics) * 5) + self.relay_delay(&metrics);
         let heartbeat = self.election_timer.last_heartbeat();
         match status_from_metrics(&metrics, heartbeat, Instant::now(), contact_timeout) {
             // Raft's metrics are not updated while it waits for a write.
@@ -171,9 +172,20 @@ impl LocalMember {
 
     /// Returns how long after the leader's last heartbeat no other member can be elected (Raft thesis,
     /// section 4.2.3). The lease is longer on slow disks, because a leader sends no heartbeats while it
-    /// writes.
+    /// writes, and over the gateway's relay.
     pub(crate) fn leader_lease(&self) -> Duration {
-        self.timing.lease().max(self.write_latency(&self.raft.metrics().borrow()) * 3)
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow();
+        self.timing.lease().max(self.write_latency(&metrics) * 3) + self.relay_delay(&metrics)
+    }
+
+    /// Returns the time that the relay adds on the path to the leader or, on the leader, to the voters.
+    fn relay_delay(&self, metrics: &RaftMetrics) -> Duration {
+        if metrics.state == ServerState::Leader {
+            self.pool.relay_delay(metrics.membership_config.voter_ids().filter_map(agent_id))
+        } else {
+            self.pool.relay_delay(metrics.current_leader.and_then(agent_id))
+        }
     }
 
     /// Returns the recent latency of this member's disk or, on the leader, of a write to a majority.

@@ -9,6 +9,8 @@ use warren_core::{
     state::FeatureLevel,
 };
 
+use crate::peer_channel::PeerChannel;
+
 /// A member's identity, data directory and timing profile.
 #[derive(Debug, Clone)]
 pub struct Options {
@@ -55,6 +57,18 @@ impl Default for Tuning {
 pub trait PeerDialer: Debug + Send + Sync + 'static {
     /// Returns a channel that connects lazily and reconnects after a failure. Must not block.
     fn channel(&self, peer: AgentId, address: &str) -> Channel;
+
+    /// Returns the channel for one RPC. It prefers `direct`, which [`Self::channel`] created, and may fall
+    /// back to the gateway's relay. Must not block.
+    fn with_fallback(&self, _peer: AgentId, _address: &str, direct: PeerChannel) -> PeerChannel {
+        direct
+    }
+
+    /// Returns how much longer than on the direct path a response from `peer` may take. It is zero unless the
+    /// relay is in use.
+    fn relay_delay(&self, _peer: AgentId) -> Duration {
+        Duration::ZERO
+    }
 }
 
 /// The sender of a peer request, from its verified client certificate. The agent's listener must add this to

@@ -11,7 +11,9 @@ use tonic::transport::Channel;
 use warren_api::v1::{Envelope, peer_client::PeerClient};
 use warren_core::id::{AgentId, GroupId};
 
-use crate::{disk_latency::DiskLatency, options::PeerDialer, rpc_epoch_fence::LogIdentity};
+use crate::{
+    disk_latency::DiskLatency, options::PeerDialer, peer_channel::PeerChannel, rpc_epoch_fence::LogIdentity,
+};
 
 /// Maximum size of a peer message, in bytes. Log entries are batched well below it, and snapshots are
 /// chunked.
@@ -67,7 +69,7 @@ impl PeerPool {
     }
 
     /// Returns a client for a peer that the Raft membership lists at `address`.
-    pub(crate) fn client(&self, peer: AgentId, address: &str) -> PeerClient<Channel> {
+    pub(crate) fn client(&self, peer: AgentId, address: &str) -> PeerClient<PeerChannel> {
         let mut peers = self.peers.lock();
         let pooled = peers.entry(peer).or_default();
         if pooled.listed_address.as_deref() != Some(address) {
@@ -79,12 +81,21 @@ impl PeerPool {
         }
         let address = pooled.announced_address.as_deref().unwrap_or(address);
         let channel = pooled.channel.get_or_insert_with(|| self.dialer.channel(peer, address));
-        client_with_limits(channel.clone())
+        client_with_limits(self.dialer.with_fallback(peer, address, channel.clone().into()))
     }
 
     /// Returns a client outside the pool, for an address that has not been verified.
-    pub(crate) fn unpooled_client(&self, peer: AgentId, address: &str) -> PeerClient<Channel> {
-        client_with_limits(self.dialer.channel(peer, address))
+    pub(crate) fn unpooled_client(&self, peer: AgentId, address: &str) -> PeerClient<PeerChannel> {
+        client_with_limits(self.dialer.with_fallback(
+            peer,
+            address,
+            self.dialer.channel(peer, address).into(),
+        ))
+    }
+
+    /// Returns the time that the gateway's relay adds to timeouts for the slowest of `peers`.
+    pub(crate) fn relay_delay(&self, peers: impl IntoIterator<Item = AgentId>) -> Duration {
+        peers.into_iter().map(|peer| self.dialer.relay_delay(peer)).max().unwrap_or_default()
     }
 
     /// Records a verified new address of a peer.
@@ -98,11 +109,13 @@ impl PeerPool {
         }
     }
 
-    /// Returns the timeout for an `AppendEntries` RPC: twice the peer's recent latency, up to a limit.
+    /// Returns the timeout for an `AppendEntries` RPC: twice the peer's recent latency, up to a limit, plus
+    /// the relay's delay.
     pub(crate) fn append_timeout(&self, peer: AgentId) -> Duration {
         let peers = self.peers.lock();
         let Some(pooled) = peers.get(&peer) else { return Duration::ZERO };
         (pooled.latency.estimate(Instant::now()).max(pooled.timed_out_after) * 2).min(MAX_APPEND_TIMEOUT)
+            + self.dialer.relay_delay(peer)
     }
 
     /// Records how long an append took, or how long this member waited for it without a response.
@@ -133,7 +146,7 @@ impl PeerPool {
     }
 }
 
-fn client_with_limits(channel: Channel) -> PeerClient<Channel> {
+fn client_with_limits(channel: PeerChannel) -> PeerClient<PeerChannel> {
     PeerClient::new(channel)
         .max_decoding_message_size(MAX_MESSAGE_BYTES)
         .max_encoding_message_size(MAX_MESSAGE_BYTES)

@@ -267,7 +267,7 @@ async fn run_pre_vote(
     membership: &RaftMembership,
     last_leader: Option<AgentId>,
 ) -> bool {
-    let deadline = member.timing.election_min;
+    let deadline = member.timing.election_min + member.pool.relay_delay(membership.voters.iter().copied());
     let heartbeat = member.election_timer.last_heartbeat();
     let may_veto = heartbeat.is_some_and(|at| at.elapsed() < LEADER_VETO_WINDOW);
     let leader = last_leader.filter(|leader| may_veto && *leader != member.me());

@@ -23,7 +23,7 @@ use crate::{
     disk_monitor::DiskMonitor,
     log_buffer::LogBuffer,
     membership_task::MembershipTask,
-    peers::PeerListener,
+    peers::{PeerListener, PeerPaths},
     probes::HealthChecker,
     self_decommission::{self, Decommission},
     sessions::SessionHandler,
@@ -71,6 +71,7 @@ pub struct Agent {
 struct BackgroundTasks {
     listener: PeerListener,
     condition_task: conditions::ConditionTask,
+    peer_paths: PeerPaths,
     uplink: Uplink,
     renewed: mpsc::Receiver<()>,
     health_checker: HealthChecker,
@@ -180,6 +181,7 @@ impl Agent {
         let (serving, dialing, tasks) =
             (CancellationToken::new(), CancellationToken::new(), TaskTracker::new());
         tasks.spawn(background.listener.run(group.clone(), serving.clone()));
+        tasks.spawn(background.peer_paths.report(group.watch_view(), conditions.clone(), serving.clone()));
         tasks.spawn(background.uplink.run(background.renewed, dialing.clone()));
         tasks.spawn(background.health_checker.run(dialing.clone()));
         tasks.spawn(background.usage_monitor.run(serving.clone()));
@@ -238,11 +240,12 @@ impl Agent {
                 sleep(RESET_FLUSH_DELAY).await;
             }
         }
-        tunnels.close(TUNNEL_CLOSE_TIMEOUT).await;
+        // Leave first, because the tunnels may carry the only path to the peers.
         if should_leave {
             let is_revoked = uplink_status.borrow().revoked;
             stop.run_until_cancelled(Box::pin(decommission.run(is_revoked))).await;
         }
+        tunnels.close(TUNNEL_CLOSE_TIMEOUT).await;
         serving.cancel();
         tasks.close();
         let stopped = async {

@@ -55,8 +55,10 @@ pub use status_page_access::StatusPageAccess;
 pub const DEFAULT_DATA_DIR: &str = "/var/lib/warren/agent";
 #[cfg(windows)]
 pub const DEFAULT_DATA_DIR: &str = r"C:\ProgramData\Warren\agent";
-/// Default listen address for connections from peers.
-pub const DEFAULT_PEER_LISTEN: &str = "0.0.0.0:7400";
+/// Default port for connections from peers.
+pub const DEFAULT_PEER_PORT: u16 = 7_400;
+/// The address that an agent without a peer port advertises. It never resolves (RFC 6761, section 6.4).
+pub const RELAY_ONLY_ADDRESS: &str = "relay.invalid:1";
 /// Maximum number of parallel tunnels.
 pub const MAX_TUNNELS: u64 = 8;
 
@@ -79,9 +81,12 @@ pub struct AgentConfig {
     pub token: Option<RegistrationToken>,
     /// The agent's display name. Default: the hostname.
     pub name: String,
-    /// Listen address for peers. With port 0, the agent picks a port and reuses it on later starts. Default:
-    /// [`DEFAULT_PEER_LISTEN`].
-    pub peer_listen: SocketAddr,
+    /// Listen address for peers. With port 0, the agent picks a port and reuses it on later starts. `None`
+    /// (`off`) leaves only the relay. Default: [`DEFAULT_PEER_PORT`] on every IPv4 and IPv6 address.
+    #[serde(serialize_with = "serialize_peer_listen")]
+    pub peer_listen: Option<SocketAddr>,
+    /// Whether traffic to and from peers may fall back to a gateway's relay. Default: `true`.
+    pub peer_relay: bool,
     /// The `host:port` advertised to peers. Default: the listen address or, if that is unspecified, the
     /// address of the interface that routes to the gateway.
     pub peer_advertise: Option<Target>,
@@ -230,6 +235,8 @@ pub struct ConfigOverrides {
     pub name: Option<String>,
     pub peer_listen: Option<String>,
     pub peer_advertise: Option<String>,
+    /// Turns the relay off, from `--no-peer-relay` or `WARREN_NO_PEER_RELAY`.
+    pub no_peer_relay: bool,
     pub metrics: Option<String>,
     pub tunnels: Option<String>,
     pub threads: Option<String>,
@@ -254,6 +261,16 @@ pub struct ConfigOverrides {
     pub kubernetes_host: Option<String>,
     /// The API server's port, from `KUBERNETES_SERVICE_PORT`.
     pub kubernetes_port: Option<String>,
+}
+
+fn serialize_peer_listen<S: Serializer>(
+    address: &Option<SocketAddr>,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    match address {
+        Some(address) => serializer.collect_str(address),
+        None => serializer.serialize_str("off"),
+    }
 }
 
 /// The result of [`AgentConfig::reload`].
@@ -300,6 +317,7 @@ impl AgentConfig {
             ("proxy", self.proxy != reloaded.proxy),
             ("name", self.name != reloaded.name),
             ("peer_listen", self.peer_listen != reloaded.peer_listen),
+            ("peer_relay", self.peer_relay != reloaded.peer_relay),
             ("peer_advertise", self.peer_advertise != reloaded.peer_advertise),
             ("metrics", self.metrics != reloaded.metrics),
             ("tunnels", self.tunnels != reloaded.tunnels),

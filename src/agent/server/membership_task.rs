@@ -22,6 +22,7 @@ use warren_core::{
     state::{ConfigEdit, GroupCommand, ProposalRejection, RequestId},
 };
 use warren_group::{Group, JoinError};
+use warren_tunnel::peer_relay::APPROVAL_REQUIRED;
 
 use crate::{
     advertise_address::AddressDetector,
@@ -147,7 +148,10 @@ impl MembershipTask {
             }
             let join_result = self.group.join(&discovery.peers, JOIN_TIMEOUT).await;
             return join_result.map_err(|error| match discovery.log_holders {
-                log_holders if log_holders.is_empty() => error.into(),
+                // The gateway asks for an approval only if a member is connected, so none needs revoking.
+                log_holders if log_holders.is_empty() || error.to_string().contains(APPROVAL_REQUIRED) => {
+                    error.into()
+                }
                 log_holders => MembershipError::FirstJoin { error, log_holders },
             });
         }

@@ -14,6 +14,8 @@ pub const RESOURCE_CONDITION: &str = "warren_agent_resource_condition";
 pub const RECONNECTS_TOTAL: &str = "warren_agent_reconnects_total";
 pub const CERTIFICATE_EXPIRY: &str = "warren_agent_certificate_expiry_timestamp_seconds";
 pub const EGRESS_DENIED_TOTAL: &str = "warren_agent_egress_denied_total";
+pub const PEERS: &str = "warren_agent_peers";
+pub const RELAY_FAILURES_TOTAL: &str = "warren_agent_relay_failures_total";
 pub const PEER_CONNECTIONS_REJECTED_TOTAL: &str = "warren_agent_peer_connections_rejected_total";
 
 /// All agent metrics, including the one that `warren-secrets` records.
@@ -89,6 +91,18 @@ pub const CATALOG: &[MetricInfo] = &[
         kind: MetricKind::Counter,
         labels: &["rule"],
         help: "Number of times that a secret's policy refused a use, including health checks. The `rule` label is `server`, `use`, `private_key`, `virtual_host`, `token_url`, `weak_auth`, `tls_required` or `tls_unverified`.",
+    },
+    MetricInfo {
+        name: PEERS,
+        kind: MetricKind::Gauge,
+        labels: &["path"],
+        help: "Number of other agents in the group that this agent reaches, by path: direct or relay.",
+    },
+    MetricInfo {
+        name: RELAY_FAILURES_TOTAL,
+        kind: MetricKind::Counter,
+        labels: &[],
+        help: "Number of failed attempts to reach another agent through the gateway's relay. It also increases while that agent is down.",
     },
     MetricInfo {
         name: PEER_CONNECTIONS_REJECTED_TOTAL,

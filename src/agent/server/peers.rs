@@ -1,11 +1,19 @@
 //! The transport between the agents of a group: gRPC over mTLS, restricted to that group's certificates.
+//!
+//! A connection goes directly to the peer's port if possible, and otherwise through a gateway's relay.
 
 mod dial_backoff;
 mod dialer;
+mod link;
 mod listener;
+mod path_selector;
+mod paths;
+mod relay_endpoint;
 
 pub(crate) use dialer::TlsPeerDialer;
 pub(crate) use listener::PeerListener;
+pub(crate) use paths::PeerPaths;
+pub(crate) use relay_endpoint::RelayEndpoint;
 
 /// The ALPN protocols of peer connections. gRPC requires HTTP/2.
 const ALPN: &[&str] = &["h2"];

@@ -158,6 +158,10 @@ impl SessionHandler {
                     verification.mark_verified();
                 });
             }
+            // The tunnel passes these to the relay endpoint if there is one.
+            SessionKind::Relay => {
+                incoming.reject(OpenResult::Denied, "the relay is turned off on this agent")
+            }
             SessionKind::Resource => {
                 // The future that opens a session is large. The box is dropped once the session is open.
                 let opening = Box::pin(self.clone().accept_or_reject(incoming, gateway));

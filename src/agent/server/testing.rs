@@ -91,7 +91,9 @@ impl TestSite {
             TlsPeerDialer::new(&identity, fixed_egress_policy(permissive_config()), &address).unwrap();
         let group = Group::open(options, Arc::new(dialer)).await.unwrap();
         let stop = CancellationToken::new();
-        tokio::spawn(PeerListener::new(socket, &identity).unwrap().run(group.clone(), stop.clone()));
+        tokio::spawn(
+            PeerListener::new(Some(socket), None, &identity).unwrap().run(group.clone(), stop.clone()),
+        );
         TestMember { id: identity.ids.agent, group, identity, address, stop }
     }
 }

@@ -23,6 +23,7 @@ use crate::{
     control_service::ControlContext,
     gateway_tls::GatewayTls,
     metrics,
+    peers::RelayEndpoint,
     sessions::SessionHandler,
     time::{now_ms, sleep_until_deadline},
 };
@@ -66,6 +67,8 @@ pub(crate) struct TunnelContext {
     pub(crate) tls: GatewayTls,
     pub(crate) sessions: SessionHandler,
     pub(crate) control: ControlContext,
+    /// `None` if the relay is turned off.
+    pub(crate) relay: Option<RelayEndpoint>,
     pub(crate) bundles: Bundles,
     /// Increases with every start, so that a gateway can tell which of two processes with the same identity
     /// is newer.

@@ -7101,7 +7101,8 @@ pub mod agents_client {
         }
         /// Approve an agent
         ///
-        /// Lets an agent finish enrolling if its registration token requires approval. Approving an agent again has no effect.
+        /// Lets an agent finish enrolling if its registration token requires approval, and join its group through the
+        /// gateway's relay if it cannot reach the other agents directly. Approving an agent again has no effect.
         pub async fn approve(
             &mut self,
             request: impl tonic::IntoRequest<super::ApproveAgentRequest>,
@@ -7223,7 +7224,8 @@ pub mod agents_server {
         >;
         /// Approve an agent
         ///
-        /// Lets an agent finish enrolling if its registration token requires approval. Approving an agent again has no effect.
+        /// Lets an agent finish enrolling if its registration token requires approval, and join its group through the
+        /// gateway's relay if it cannot reach the other agents directly. Approving an agent again has no effect.
         async fn approve(
             &self,
             request: tonic::Request<super::ApproveAgentRequest>,

@@ -5,8 +5,8 @@
 //! state machine).
 //!
 //! The tokio half does the I/O. [`dial`] and [`accept_websocket`] establish a byte stream. [`connection`] runs the
-//! state machine on it, and provides a [`TunnelHandle`] and [`SessionStream`]s. [`splice`], [`relay`] and
-//! [`echo`] are built on sessions.
+//! state machine on it, and provides a [`TunnelHandle`] and [`SessionStream`]s. [`splice`], [`relay`],
+//! [`echo`] and [`peer_relay`] are built on sessions.
 //!
 //! `README.md` specifies the wire format and its versioning rules.
 //!
@@ -21,6 +21,7 @@ pub mod frame;
 pub mod machine;
 pub mod memory_budget;
 pub mod metrics;
+pub mod peer_relay;
 pub mod relay;
 pub mod session;
 pub mod splice;

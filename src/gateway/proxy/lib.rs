@@ -4,6 +4,7 @@
 //! ```text
 //! caller ─▶ ingress ─▶ dispatch ─▶ registry (tunnels and group state) ─▶ tunnel ─▶ agent ─▶ target
 //! agent ──▶ listener ─▶ tunnels ─▶ registry ◀─ control (streams the group's state over the tunnel)
+//! agent ──▶ tunnels ─▶ peer_relay ─▶ tunnel ─▶ another agent of its group
 //! peer gateways ─▶ store ─▶ store_sync ─▶ registry, ingress
 //! dispatch ─▶ peering ═▶ peer gateway's peer_listener ─▶ its dispatch (if the group has no local tunnel)
 //! ```
@@ -22,6 +23,7 @@ pub mod ingress;
 pub mod main_listener;
 pub mod metrics;
 pub mod peer_listener;
+pub mod peer_relay;
 pub mod peering;
 pub mod registry;
 pub mod sessions;

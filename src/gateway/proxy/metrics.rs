@@ -42,6 +42,10 @@ pub const RETRIES_TOTAL: &str = "warren_gateway_retries_total";
 pub const FORWARDED_TOTAL: &str = "warren_gateway_forwarded_total";
 /// Connected peer gateways.
 pub const PEERS: &str = "warren_gateway_peers";
+/// Open relay streams between agents.
+pub const RELAY_STREAMS: &str = "warren_gateway_relay_streams";
+/// Agents' requests for a relay stream, by result.
+pub const RELAY_REQUESTS_TOTAL: &str = "warren_gateway_relay_requests_total";
 /// Rejected connections, tunnels and requests, by reason.
 pub const REJECTED_TOTAL: &str = "warren_gateway_rejected_total";
 /// Session records sent to the access log or the failed-session log, by result.
@@ -168,6 +172,13 @@ pub const CATALOG: &[MetricInfo] = &[
         "Number of sessions forwarded to peer gateways, by result. A gateway forwards a session when none of its own agents is available.",
     ),
     metric(PEERS, Gauge, &[], "Number of peer gateways available for session forwarding."),
+    metric(RELAY_STREAMS, Gauge, &[], "Number of connections between agents that this gateway is relaying."),
+    metric(
+        RELAY_REQUESTS_TOTAL,
+        Counter,
+        &["result"],
+        "Number of requests by agents to reach a peer through the relay, by result: ok, approval_required, peer_not_admitted, peer_not_connected, limit, store_unavailable or rejected_by_peer_gateway.",
+    ),
     metric(
         REJECTED_TOTAL,
         Counter,

@@ -34,7 +34,8 @@ use warren_tunnel::{
 use crate::{
     dispatch::{CANCEL_LOOKUP, Dispatcher},
     metrics::{RejectionReason, count_rejection},
-    peering::{forwarded_api, parse_resource_path},
+    peer_relay::PeerRelay,
+    peering::{PeerGateways, forwarded_api, parse_resource_path},
     registry::Registry,
     sessions::ResourceKey,
     tunnel_handshake_drain,
@@ -79,6 +80,7 @@ struct PeerListenerInner {
     confirmed_peers: Mutex<BTreeSet<GatewayId>>,
     registry: Registry,
     dispatcher: Dispatcher,
+    relay: PeerRelay,
     bundles: Bundles,
     /// The boot ID. It increases with each start of the gateway, like an agent's.
     boot: u64,
@@ -102,6 +104,8 @@ impl PeerListener {
         Self {
             inner: Arc::new(PeerListenerInner {
                 own,
+                // A forwarded stream is not forwarded again, so this relay needs no peer gateways.
+                relay: PeerRelay::new(registry.clone(), store.clone(), PeerGateways::default()),
                 store,
                 confirmed_peers: Mutex::default(),
                 registry,
@@ -260,6 +264,7 @@ impl PeerListenerInner {
             SessionKind::Control => {
                 drop(self.tasks.spawn(forwarded_api::serve_request(incoming, api.clone())))
             }
+            SessionKind::Relay => drop(self.tasks.spawn(self.relay.clone().serve_forwarded(incoming))),
             SessionKind::Resource => {
                 let Some((group, resource)) = parse_resource_path(&incoming.request().name) else {
                     return incoming.reject(OpenResult::Unknown, "invalid group or resource name");

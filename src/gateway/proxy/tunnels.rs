@@ -27,11 +27,13 @@ use warren_tunnel::{
     Budget, Bundles, CloseReason, Config, Hello, TunnelClosed, TunnelHandle, TunnelRole,
     accept_websocket::{self, PendingUpgrade, UpgradeError},
     echo::{EchoError, check_echo},
+    peer_relay,
 };
 
 use crate::{
     agent_control_client, clone_detection,
     metrics::{RejectionReason, count_rejection},
+    peer_relay::PeerRelay,
     registry::{AgentLiveness, AgentTunnel, Registry, TunnelAdmissionError},
     tunnel_handshake_drain::{self, TunnelSetupError},
 };
@@ -58,6 +60,7 @@ pub struct AgentTunnels {
 struct AgentTunnelsInner {
     registry: Registry,
     store: Store,
+    relay: PeerRelay,
     bundles: Bundles,
     /// How long sessions wait for a new tunnel to resume on.
     resume_timeout: Duration,
@@ -104,12 +107,23 @@ enum AgentTunnelRejection {
 }
 
 impl AgentTunnels {
-    pub fn new(registry: Registry, store: Store, limits: TunnelLimits, draining: CancellationToken) -> Self {
+    pub fn new(
+        registry: Registry,
+        store: Store,
+        relay: PeerRelay,
+        limits: TunnelLimits,
+        draining: CancellationToken,
+    ) -> Self {
         // The boot ID is random, so that agents notice a gateway restart.
-        let hello = Hello { gateway_id: limits.gateway.number(), ..Hello::new(rand::random(), 0, 0) };
+        let hello = Hello {
+            gateway_id: limits.gateway.number(),
+            features: peer_relay::FEATURE,
+            ..Hello::new(rand::random(), 0, 0)
+        };
         let inner = AgentTunnelsInner {
             registry,
             store,
+            relay,
             resume_timeout: limits.tunnel_config.resume_timeout,
             bundles: Bundles::new(TunnelRole::Gateway, limits.tunnel_config, limits.budget),
             echo_interval: limits.echo_interval,
@@ -276,6 +290,7 @@ impl AgentTunnelsInner {
         let closed = tokio::select! {
             closed = handle.closed() => closed,
             closed = self.monitor_tunnel(&tunnel, &identity) => closed,
+            () = self.relay.serve_tunnel(&tunnel) => handle.closed().await,
             () = agent_control_client::run_control_sessions(self.registry.clone(), self.store.clone(), tunnel.clone()) => handle.closed().await,
         };
         self.registry.remove_tunnel(&tunnel);

@@ -51,6 +51,7 @@ use warren_proxy::{
     ingress::{Ingress, IngressError, bind},
     main_listener::{ALPN, ListenerLimits, MainListener},
     peer_listener::PeerListener,
+    peer_relay::PeerRelay,
     peering::{PeerConnector, PeerGateways},
     registry::Registry,
     sessions::{AccessLog, SessionLog, SessionTracer},
@@ -426,7 +427,8 @@ impl GatewayComponents {
             max_tunnels: config.limits.tunnels,
             budget: budget.clone(),
         };
-        let tunnels = AgentTunnels::new(registry.clone(), store.clone(), limits, drain.clone());
+        let relay = PeerRelay::new(registry.clone(), store.clone(), peers.clone());
+        let tunnels = AgentTunnels::new(registry.clone(), store.clone(), relay, limits, drain.clone());
         Self {
             record,
             state,

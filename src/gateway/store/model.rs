@@ -114,8 +114,8 @@ pub struct AgentRecord {
     pub last_credential_s: u64,
     /// When the agent's identity was found to be cloned, in Unix seconds.
     pub cloned_s: Option<u64>,
-    /// When the agent was approved, in Unix seconds. 0 while it awaits approval, and `None` if it needs no
-    /// approval.
+    /// When the agent was approved, in Unix seconds. 0 while it awaits approval, and `None` if it enrolled
+    /// without one and has not been approved since.
     pub approved_s: Option<u64>,
     /// The CA generation that the agent is known to trust, judging by the certificate it presented.
     pub ca_generation: u64,
@@ -129,6 +129,12 @@ impl AgentRecord {
     /// Whether the agent awaits approval. Until then it has no certificate and cannot join its group.
     pub fn awaits_approval(&self) -> bool {
         self.approved_s == Some(0) && self.revoked_s.is_none()
+    }
+
+    /// Whether the agent may use the gateway's relay before it is a member of its group, because its token
+    /// allows that or an admin has approved it.
+    pub fn may_join_by_relay(&self) -> bool {
+        self.is_admitted() && (self.allow_relay || self.approved_s.is_some())
     }
 
     /// Whether the agent is neither revoked nor awaiting approval.

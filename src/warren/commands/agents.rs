@@ -64,7 +64,7 @@ pub(crate) enum AgentsCommand {
         #[arg(long, value_name = "LEVEL")]
         level: Option<Level>,
     },
-    /// Approve an agent that is waiting to enroll
+    /// Approve an agent that is waiting to enroll, or to join through the gateway's relay
     Approve(AgentSelector),
     /// Resume routing new sessions to a drained or disabled agent
     Enable(AgentSelector),
@@ -208,7 +208,7 @@ pub(crate) async fn run(command: ApiCommand<AgentsCommand>, format: OutputFormat
             let agent = selector.resolve_id(&api).await?;
             with_deadline(api.agents().approve(v1::ApproveAgentRequest { agent: agent.clone() })).await?;
             let message =
-                format_args!("Approved agent {}. It will enroll within 15 seconds.", selector.agent);
+                format_args!("Approved agent {}. It will join its group within 20 seconds.", selector.agent);
             format.show_result(&ApprovedAgent { id: &agent, approved: true }, message)
         }
         AgentsCommand::Enable(selector) => {

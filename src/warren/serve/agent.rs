@@ -220,6 +220,7 @@ fn site_overrides(site: &SiteArgs) -> ConfigOverrides {
         name: site.name.clone(),
         peer_listen: site.peer_listen.clone(),
         peer_advertise: site.peer_advertise.clone(),
+        no_peer_relay: site.no_peer_relay,
         metrics: site.metrics.clone(),
         proxy: site.proxy.clone().filter(|url| !url.is_empty()).map(|url| ProxyUrl {
             // clap does not say which was used, and `hide_secrets` turns the flag into the variable.

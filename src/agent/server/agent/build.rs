@@ -13,7 +13,7 @@ use tokio::{
     net::TcpListener,
     sync::{mpsc, watch},
 };
-use warren_core::trace::Tracer;
+use warren_core::{status::ConditionKind, trace::Tracer};
 use warren_group::{Group, OpenLogError, Options};
 use warren_identity::{TlsError, TrustStore, tls};
 use warren_net::{conditions::ProcessConditions, dial::Connector};
@@ -38,7 +38,7 @@ use crate::{
     logins::LoginClient,
     membership_task::MembershipTask,
     metrics,
-    peers::{PeerListener, TlsPeerDialer},
+    peers::{PeerListener, PeerPaths, RelayEndpoint, TlsPeerDialer},
     probes::HealthChecker,
     self_decommission::Decommission,
     sessions::{SessionHandler, SessionLimits},
@@ -96,13 +96,11 @@ pub(super) async fn build(
     warn_if_not_saved(data_dir.take_leave_request(SystemTime::now()));
     config.proxy.log_routes(&config.gateways);
     let (connector, extra_ca) = (config.proxy.connector(), load_extra_ca(&config)?);
-    // Bind before enrolling, so that a port conflict does not use up the token.
-    let socket = bind_peer_listener(&config, &data_dir).await?;
+    // Bind before enrolling, so that a fatal port conflict does not use up the token.
+    let (socket, peer_bound) = bind_peer_listener(&config, &data_dir, &conditions)?.unzip();
     let identity =
         Arc::new(load_or_enroll(&config, &data_dir, &connector, extra_ca.clone(), &conditions).await?);
-    let peer_bound =
-        socket.local_addr().map_err(|source| StartError::Listen { address: config.peer_listen, source })?;
-    let (peer_address, address_detector) = initial_peer_address(&config, &data_dir, peer_bound).await?;
+    let (peer_address, address_detector) = initial_peer_address(&config, &data_dir, peer_bound).await;
     let info = AgentInfo {
         id: identity.ids.agent,
         group: identity.ids.group,
@@ -113,10 +111,14 @@ pub(super) async fn build(
 
     let (live, _) = watch::channel(Arc::new(config.reloadable.clone()));
     let egress = EgressPolicy::new(live.subscribe());
-    let group = open_group(&config, &info, &identity, egress.clone()).await?;
+    let (relay, relayed_streams) = config.peer_relay.then(RelayEndpoint::new).unzip();
+    let peer_paths = PeerPaths::new(relay.clone());
+    let dialer =
+        TlsPeerDialer::new(&identity, egress.clone(), &info.peer_address)?.with_paths(peer_paths.clone());
+    let group = open_group(&config, &info, dialer).await?;
     let checkpoints = ConfigCheckpoints::open(&config.data_dir, info.id);
     let serving_view = checkpoints.serving_view(group.watch_view());
-    let listeners = config.metrics_bound.into_iter().chain([peer_bound]);
+    let listeners = config.metrics_bound.into_iter().chain(peer_bound);
     let targets = TargetDialer::new(serving_view.clone(), egress).with_listeners(listeners);
     let limits = SessionLimits { sessions: config.max_sessions, pending_dials: config.max_pending_dials };
     let sealed_secrets = SealedSecrets { group: info.group, view: serving_view.clone() };
@@ -170,6 +172,7 @@ pub(super) async fn build(
         .with_conditions(conditions.subscribe())
         .with_checkpoints(checkpoints)
         .with_diagnostics(live.subscribe(), health_checker.prober(), log_buffer),
+        relay,
         bundles: Bundles::new(TunnelRole::Agent, tunnel_config, Budget::default()),
         boot_id: data_dir.next_boot_id(SystemTime::now(), rand::random())?,
     };
@@ -203,7 +206,8 @@ pub(super) async fn build(
             uplink_status.clone(),
             uplink.watch_gateway_outage(),
         ),
-        listener: PeerListener::new(socket, &identity)?,
+        listener: PeerListener::new(socket, relayed_streams, &identity)?,
+        peer_paths,
         uplink,
         renewed,
         health_checker,
@@ -237,14 +241,30 @@ fn record_info_metrics(info: &AgentInfo, name: &str) {
     ::metrics::gauge!(metrics::TUNNELS).set(0.0);
 }
 
-async fn bind_peer_listener(config: &AgentConfig, data_dir: &DataDir) -> Result<TcpListener, StartError> {
-    let address = config.peer_listen;
-    let failed = |source| StartError::Listen { address, source };
-    let socket = PeerListener::bind(address, data_dir.last_peer_port()).await.map_err(failed)?;
+/// Returns the peer socket and its address. While the relay is on, the agent can run without one.
+fn bind_peer_listener(
+    config: &AgentConfig,
+    data_dir: &DataDir,
+    conditions: &ProcessConditions,
+) -> Result<Option<(TcpListener, SocketAddr)>, StartError> {
+    let Some(address) = config.peer_listen else { return Ok(None) };
+    let bound = PeerListener::bind(address, data_dir.last_peer_port())
+        .and_then(|socket| socket.local_addr().map(|bound| (socket, bound)));
+    let (socket, bound) = match bound {
+        Ok(bound) => bound,
+        Err(error) if config.peer_relay => {
+            conditions.raise(
+                ConditionKind::PeerPortUnavailable,
+                &format!("failed to listen on {address}: {error}"),
+            );
+            return Ok(None);
+        }
+        Err(source) => return Err(StartError::Listen { address, source }),
+    };
     if address.port() == 0 {
-        data_dir.store_peer_port(socket.local_addr().map_err(failed)?.port());
+        data_dir.store_peer_port(bound.port());
     }
-    Ok(socket)
+    Ok(Some((socket, bound)))
 }
 
 /// Loads the identity from disk, or enrolls with the registration token to obtain one.
@@ -292,8 +312,7 @@ pub(crate) fn read_ca_file(path: &Path) -> Result<String, StartError> {
 async fn open_group(
     config: &AgentConfig,
     info: &AgentInfo,
-    identity: &AgentIdentity,
-    egress: EgressPolicy,
+    dialer: TlsPeerDialer,
 ) -> Result<Group, StartError> {
     let options = Options {
         group: info.group,
@@ -304,6 +323,5 @@ async fn open_group(
         data_dir: config.data_dir.clone(),
         profile: config.raft_profile,
     };
-    let dialer = TlsPeerDialer::new(identity, egress, &info.peer_address)?;
     Ok(Group::open(options, Arc::new(dialer)).await?)
 }

@@ -2,7 +2,7 @@
 
 use std::{
     fs,
-    net::SocketAddr,
+    net::{Ipv6Addr, SocketAddr},
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -21,9 +21,9 @@ use warren_net::{dial::ViaProxy, keepalive::DEAD_PEER_TIMEOUT_RANGE};
 use warren_secrets::{SecretSource, SecretsConfig, load_site_key};
 
 use super::{
-    AgentConfig, ConfigOverrides, ConfigSource, DEFAULT_DATA_DIR, DEFAULT_PEER_LISTEN, GatewayUrl,
-    MAX_TUNNELS, QuickStartResource, RegistrationToken, ReloadableConfig, ca_file, commands, folders,
-    kubernetes_section, protected_paths, proxy, vault,
+    AgentConfig, ConfigOverrides, ConfigSource, DEFAULT_DATA_DIR, DEFAULT_PEER_PORT, GatewayUrl, MAX_TUNNELS,
+    QuickStartResource, RegistrationToken, ReloadableConfig, ca_file, commands, folders, kubernetes_section,
+    protected_paths, proxy, vault,
 };
 
 /// Reads and validates the config. On a reload, `running` is the config that the agent started with.
@@ -62,6 +62,7 @@ fn read_config(
     let proxy = proxy::read(&mut root, &source.overrides);
     // A new proxy takes effect only after a restart. Giving it to Vault now would drop the cache and leases.
     let vault_proxy = running.map_or(&proxy, |running| &running.proxy).via_proxy();
+    let peer_relay = root.boolean("peer_relay").unwrap_or(true) && !source.overrides.no_peer_relay;
     let mut config = AgentConfig {
         data_dir: root.string("data_dir").map_or_else(|| PathBuf::from(DEFAULT_DATA_DIR), PathBuf::from),
         gateways,
@@ -70,7 +71,8 @@ fn read_config(
         site_key: site_key_file,
         proxy,
         token: root.string("token").map(RegistrationToken::from),
-        peer_listen: root.parse("peer_listen").unwrap_or_else(default_peer_listen),
+        peer_listen: read_peer_listen(&mut root, peer_relay),
+        peer_relay,
         peer_advertise: root.parse::<Target>("peer_advertise"),
         metrics: root.parse("metrics"),
         metrics_bound: None,
@@ -263,8 +265,24 @@ fn read_bounded_usize(
     fields.integer(key, bounds).and_then(|value| usize::try_from(value).ok()).unwrap_or(default)
 }
 
-fn default_peer_listen() -> SocketAddr {
-    DEFAULT_PEER_LISTEN.parse().expect("the default peer address is valid")
+fn read_peer_listen(root: &mut SectionReader<'_>, peer_relay: bool) -> Option<SocketAddr> {
+    // YAML reads an unquoted `off` as `false`.
+    let text =
+        if root.take_if_false("peer_listen") { Some("off".to_owned()) } else { root.string("peer_listen") };
+    let Some(text) = text else { return Some((Ipv6Addr::UNSPECIFIED, DEFAULT_PEER_PORT).into()) };
+    let address = text.parse().ok();
+    if text != "off" && address.is_none() {
+        root.report(
+            "peer_listen",
+            format!("invalid address `{text}`: expected IP:PORT, such as [::]:7400, or `off`"),
+        );
+    } else if text == "off" && !peer_relay {
+        root.report(
+            "peer_listen",
+            "cannot be `off` while `peer_relay` is false: peers could not reach the agent",
+        );
+    }
+    address
 }
 
 fn default_agent_name() -> String {

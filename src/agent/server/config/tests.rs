@@ -18,7 +18,7 @@ fn defaults_need_only_a_gateway() {
     let config = AgentConfig::load(None, minimal_overrides()).unwrap();
     assert_eq!(config.gateways[0].to_string(), "https://gw.example.com:443");
     assert_eq!(config.tunnels, 2);
-    assert_eq!(config.peer_listen.port(), 7400);
+    assert_eq!((config.peer_listen, config.peer_relay), ("[::]:7400".parse().ok(), true));
     assert_eq!(config.reloadable.drain_timeout, Duration::from_secs(30));
     assert!(config.reloadable.egress.is_empty() && config.reloadable.allowed_peers.is_empty());
     assert!(!config.name.is_empty() && config.app.is_none());

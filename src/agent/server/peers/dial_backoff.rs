@@ -25,16 +25,18 @@ struct PeerDialState {
     verified_address: Option<String>,
     backoff: Backoff,
     next_dial_at: Option<Instant>,
+    last_error: String,
     /// The address for which an egress policy denial was last logged.
     logged_denial: Option<String>,
 }
 
 impl PeerBackoffs {
-    pub(super) fn may_dial(&self, member: AgentId, address: &str, now: Instant) -> bool {
-        self.0.get(&member).is_none_or(|state| {
-            state.verified_address.as_deref() == Some(address)
-                || state.next_dial_at.is_none_or(|next| next <= now)
-        })
+    /// Returns the error of the last attempt if it is too early for another one.
+    pub(super) fn recent_failure(&self, member: AgentId, address: &str, now: Instant) -> Option<String> {
+        let state = self.0.get(&member)?;
+        let may_dial = state.verified_address.as_deref() == Some(address)
+            || state.next_dial_at.is_none_or(|next| next <= now);
+        (!may_dial).then(|| state.last_error.clone())
     }
 
     pub(super) fn record_success(&mut self, member: AgentId, address: &str) {
@@ -45,8 +47,9 @@ impl PeerBackoffs {
         state.backoff.record_uptime(Duration::ZERO);
     }
 
-    pub(super) fn record_failure(&mut self, member: AgentId, now: Instant) {
+    pub(super) fn record_failure(&mut self, member: AgentId, error: &str, now: Instant) {
         let state = self.peer_state(member);
+        error.clone_into(&mut state.last_error);
         state.next_dial_at = Some(now + state.backoff.next_delay(u64::MAX));
     }
 
@@ -69,6 +72,7 @@ impl PeerBackoffs {
             verified_address: None,
             backoff: Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF, Duration::MAX),
             next_dial_at: None,
+            last_error: String::new(),
             logged_denial: None,
         })
     }
@@ -83,9 +87,9 @@ mod tests {
         let start = Instant::now();
         let calls = (0..300).map(|call| start + Duration::from_millis(100) * call);
         let dialed = calls.filter(|now| {
-            let is_allowed = backoffs.may_dial(member, address, *now);
+            let is_allowed = backoffs.recent_failure(member, address, *now).is_none();
             if is_allowed {
-                backoffs.record_failure(member, *now);
+                backoffs.record_failure(member, "refused", *now);
             }
             is_allowed
         });

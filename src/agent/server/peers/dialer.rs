@@ -21,12 +21,13 @@ use warren_core::{
     destination::{EgressDenial, Target},
     id::AgentId,
 };
-use warren_group::PeerDialer;
+use warren_group::{PeerChannel, PeerDialer};
 use warren_identity::{TlsError, ca::agent_server_name, tls};
 use warren_net::dial::connect_first;
 
-use super::{ALPN, dial_backoff::PeerBackoffs};
+use super::{ALPN, dial_backoff::PeerBackoffs, paths::PeerPaths};
 use crate::{
+    config::{DEFAULT_PEER_PORT, RELAY_ONLY_ADDRESS},
     identity::AgentIdentity,
     metrics,
     targets::{CanonicalResolver, EgressPolicy, RuleSet},
@@ -44,7 +45,10 @@ const MAX_ADDRESSES: usize = 8;
 /// Dials peers with mTLS. The certificate must name the expected agent, so any other host at that address is
 /// rejected.
 #[derive(Debug)]
-pub(crate) struct TlsPeerDialer(Arc<TlsPeerDialerInner>);
+pub(crate) struct TlsPeerDialer {
+    inner: Arc<TlsPeerDialerInner>,
+    paths: PeerPaths,
+}
 
 #[derive(Debug)]
 struct TlsPeerDialerInner {
@@ -64,19 +68,26 @@ impl TlsPeerDialer {
         own_address: &str,
     ) -> Result<Self, TlsError> {
         let (key, roots) = (identity.certificate.clone(), identity.peer_cas.clone());
-        Ok(Self(Arc::new(TlsPeerDialerInner {
+        let own_address = own_address.parse::<Target>().ok().filter(|_| own_address != RELAY_ONLY_ADDRESS);
+        let inner = Arc::new(TlsPeerDialerInner {
             tls: tls::peer_client_config(key, roots, identity.ids.group, ALPN)?,
             egress,
-            port: own_address.parse::<Target>().map_or(0, |own| own.port()),
+            port: own_address.map_or(DEFAULT_PEER_PORT, |own| own.port()),
             resolver: CanonicalResolver::new(MAX_CONCURRENT_LOOKUPS),
             backoffs: Mutex::default(),
-        })))
+        });
+        Ok(Self { inner, paths: PeerPaths::default() })
+    }
+
+    /// Falls back to the relay of `paths` when a peer cannot be reached directly.
+    pub(crate) fn with_paths(self, paths: PeerPaths) -> Self {
+        Self { paths, ..self }
     }
 }
 
 impl PeerDialer for TlsPeerDialer {
     fn channel(&self, peer: AgentId, address: &str) -> Channel {
-        let (inner, address) = (self.0.clone(), address.to_owned());
+        let (inner, address) = (self.inner.clone(), address.to_owned());
         // The URL only sets `:authority`. The connector supplies the real address.
         Endpoint::from_static("http://peer.warren.internal")
             .connect_timeout(CONNECT_TIMEOUT)
@@ -88,24 +99,38 @@ impl PeerDialer for TlsPeerDialer {
                 async move { inner.connect_with_backoff(peer, &address).await.map(TokioIo::new) }
             }))
     }
+
+    fn with_fallback(&self, peer: AgentId, address: &str, direct: PeerChannel) -> PeerChannel {
+        self.paths.with_fallback(peer, address, direct, &self.inner.tls)
+    }
+
+    fn relay_delay(&self, peer: AgentId) -> Duration {
+        self.paths.relay_delay(peer)
+    }
 }
 
 impl TlsPeerDialerInner {
     async fn connect_with_backoff(&self, peer: AgentId, address: &str) -> io::Result<TlsStream<TcpStream>> {
-        if !self.backoffs.lock().may_dial(peer, address, Instant::now()) {
-            return Err(io::Error::other(format!(
-                "backing off after a failed connection to {peer} at {address}"
-            )));
+        if address == RELAY_ONLY_ADDRESS {
+            return Err(io::Error::other(format!("agent {peer} has no peer port")));
         }
-        let timed_out = |_| {
-            io::Error::new(io::ErrorKind::TimedOut, format!("connection to {peer} at {address} timed out"))
-        };
+        if let Some(error) = self.backoffs.lock().recent_failure(peer, address, Instant::now()) {
+            return Err(io::Error::other(error));
+        }
+        let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, "connection timed out");
         let connected = timeout(CONNECT_TIMEOUT, self.dial(peer, address)).await.map_err(timed_out).flatten();
-        match &connected {
-            Ok(_) => self.backoffs.lock().record_success(peer, address),
-            Err(_) => self.backoffs.lock().record_failure(peer, Instant::now()),
+        match connected {
+            Ok(stream) => {
+                self.backoffs.lock().record_success(peer, address);
+                Ok(stream)
+            }
+            Err(error) => {
+                let message = format!("failed to connect to {address}: {error}");
+                self.backoffs.lock().record_failure(peer, &message, Instant::now());
+                // Exit detection needs the kind.
+                Err(io::Error::new(error.kind(), message))
+            }
         }
-        connected
     }
 
     async fn dial(&self, peer: AgentId, address: &str) -> io::Result<TlsStream<TcpStream>> {
@@ -139,12 +164,14 @@ impl TlsPeerDialerInner {
     }
 
     fn report_egress_denial(&self, peer: AgentId, address: &str, denial: &EgressDenial) -> io::Error {
-        ::metrics::counter!(metrics::EGRESS_DENIED_TOTAL, "policy" => RuleSet::Site.as_str()).increment(1);
         let rule = match denial {
             EgressDenial::Denied(pattern) | EgressDenial::MetadataEndpoint(pattern) => pattern.to_string(),
             EgressDenial::NotListed => "no matching allow rule".to_owned(),
         };
         if self.backoffs.lock().record_denial_if_new(peer, address) {
+            // Count once, because the address is probed for as long as the relay is in use.
+            ::metrics::counter!(metrics::EGRESS_DENIED_TOTAL, "policy" => RuleSet::Site.as_str())
+                .increment(1);
             tracing::warn!(
                 %peer,
                 address,
@@ -154,7 +181,7 @@ impl TlsPeerDialerInner {
         }
         io::Error::new(
             io::ErrorKind::PermissionDenied,
-            format!("{address} is denied by the agent's egress policy ({rule})"),
+            format!("the address is denied by the agent's egress policy ({rule})"),
         )
     }
 }

@@ -1,8 +1,8 @@
-//! Accepts mTLS connections from peers.
+//! Accepts mTLS connections from peers, on the peer port and through the gateway's relay.
 
 use std::{
     io,
-    net::SocketAddr,
+    net::{IpAddr, Ipv4Addr, SocketAddr},
     pin::Pin,
     sync::Arc,
     task::{Context, Poll},
@@ -18,16 +18,18 @@ use tokio::{
 };
 use tokio_rustls::{TlsAcceptor, server::TlsStream};
 use tokio_stream::wrappers::ReceiverStream;
-use tokio_util::sync::CancellationToken;
+use tokio_util::{either::Either, sync::CancellationToken};
 use tonic::transport::{Server, server::Connected};
 use warren_core::id::{AgentId, GroupId};
 use warren_group::{Group, PeerCaller};
 use warren_identity::{PeerIdentity, TlsError, tls};
 use warren_net::{
     keyed_limiter::{KeyedLimiter, Permit},
-    preauth_pool::Pool,
+    listen,
+    preauth_pool::{Pool, Ticket},
     sampled,
 };
+use warren_tunnel::SessionStream;
 
 use super::ALPN;
 use crate::{enrollment_client::error_chain, identity::AgentIdentity, metrics};
@@ -49,11 +51,17 @@ const MAX_CONCURRENT_RPCS: u32 = 300;
 const RPC_TIMEOUT: Duration = Duration::from_secs(90);
 /// Capacity of the queue of authenticated connections that are waiting to be served.
 const ACCEPT_QUEUE_LEN: usize = 16;
+/// Stands in for the source address of relayed connections, which share one allowance of handshakes.
+const RELAY_SOURCE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
+
+/// A connection to the peer port, or a stream through the relay.
+type PeerTransport = Either<TcpStream, SessionStream>;
 
 /// Authenticates peers and serves the group's Peer service to them.
 #[derive(Debug)]
 pub(crate) struct PeerListener {
-    socket: TcpListener,
+    socket: Option<TcpListener>,
+    relayed: Option<mpsc::Receiver<SessionStream>>,
     tls: Arc<ServerConfig>,
     group_id: GroupId,
     limiter: KeyedLimiter<AgentId>,
@@ -62,27 +70,33 @@ pub(crate) struct PeerListener {
 impl PeerListener {
     /// Binds `address`. If its port is 0, tries `previous_port` first, so that a restarted agent keeps its
     /// address.
-    pub(crate) async fn bind(address: SocketAddr, previous_port: Option<u16>) -> io::Result<TcpListener> {
+    pub(crate) fn bind(address: SocketAddr, previous_port: Option<u16>) -> io::Result<TcpListener> {
         if let Some(port) = previous_port.filter(|_| address.port() == 0) {
-            match TcpListener::bind(SocketAddr::new(address.ip(), port)).await {
+            match listen::bind(SocketAddr::new(address.ip(), port)) {
                 Ok(socket) => return Ok(socket),
                 Err(error) => {
                     tracing::warn!(port, %error, "the previous peer port is unavailable; choosing a new port")
                 }
             }
         }
-        TcpListener::bind(address).await
+        listen::bind(address)
     }
 
-    pub(crate) fn new(socket: TcpListener, identity: &AgentIdentity) -> Result<Self, TlsError> {
+    /// `socket` is `None` without a peer port, and `relayed` is `None` if the relay is turned off.
+    pub(crate) fn new(
+        socket: Option<TcpListener>,
+        relayed: Option<mpsc::Receiver<SessionStream>>,
+        identity: &AgentIdentity,
+    ) -> Result<Self, TlsError> {
         let group_id = identity.ids.group;
         let tls =
             tls::peer_server_config(identity.certificate.clone(), identity.peer_cas.clone(), group_id, ALPN)?;
-        Ok(Self { socket, tls, group_id, limiter: KeyedLimiter::default() })
+        Ok(Self { socket, relayed, tls, group_id, limiter: KeyedLimiter::default() })
     }
 
     /// Serves until `stop` is canceled, then aborts all connections.
-    pub(crate) async fn run(self, group: Group, stop: CancellationToken) {
+    pub(crate) async fn run(mut self, group: Group, stop: CancellationToken) {
+        let relayed = self.relayed.take();
         let (ready, connections) = mpsc::channel(ACCEPT_QUEUE_LEN);
         let serving = Server::builder()
             .max_connection_age(MAX_CONNECTION_AGE)
@@ -94,7 +108,8 @@ impl PeerListener {
             .serve_with_incoming(ReceiverStream::new(connections));
         tokio::select! {
             () = stop.cancelled() => {}
-            () = self.accept_loop(ready, stop.clone()) => {}
+            () = self.accept_direct(&ready, &stop) => {}
+            () = self.accept_relayed(relayed, &ready, &stop) => {}
             served = serving => {
                 if let Err(error) = served {
                     tracing::error!(error = error_chain(&error), "failed to serve peer connections");
@@ -103,10 +118,11 @@ impl PeerListener {
         }
     }
 
-    async fn accept_loop(&self, ready: mpsc::Sender<io::Result<PeerStream>>, stop: CancellationToken) {
+    async fn accept_direct(&self, ready: &mpsc::Sender<io::Result<PeerStream>>, stop: &CancellationToken) {
+        let Some(listener) = &self.socket else { return std::future::pending().await };
         let handshakes = Pool::for_sockets(MAX_HANDSHAKES);
         loop {
-            let (socket, from) = match self.socket.accept().await {
+            let (socket, from) = match listen::accept(listener).await {
                 Ok(accepted) => accepted,
                 Err(error) => {
                     // The likely cause is running out of file descriptors. Retrying immediately would spin.
@@ -116,36 +132,62 @@ impl PeerListener {
                 }
             };
             handshakes.wait_for_evicted_to_close().await;
-            let mut ticket = handshakes.admit(from.ip());
-            let (acceptor, ready) = (TlsAcceptor::from(self.tls.clone()), ready.clone());
-            let (group, limiter, stop) = (self.group_id, self.limiter.clone(), stop.clone());
-            tokio::spawn(async move {
-                let handshake = tokio::select! {
-                    result = timeout(HANDSHAKE_TIMEOUT, authenticate_peer(acceptor, socket, group, limiter, stop)) => result,
-                    () = ticket.evicted() => return record_rejection("handshake_evicted", from, "too many concurrent handshakes"),
-                };
-                drop(ticket);
-                match handshake {
-                    // If the server has stopped, the stream is not needed.
-                    Ok(Ok(stream)) => _ = ready.send(Ok(stream)).await,
-                    Ok(Err(error)) => {
-                        record_rejection(tls::failure_reason(&error), from, &error_chain(&error))
-                    }
-                    Err(_) => record_rejection("timeout", from, "TLS handshake timed out"),
-                }
-            });
+            self.spawn_handshake(Either::Left(socket), from, handshakes.admit(from.ip()), ready, stop);
         }
+    }
+
+    async fn accept_relayed(
+        &self,
+        relayed: Option<mpsc::Receiver<SessionStream>>,
+        ready: &mpsc::Sender<io::Result<PeerStream>>,
+        stop: &CancellationToken,
+    ) {
+        if let Some(mut streams) = relayed {
+            let handshakes = Pool::new(MAX_HANDSHAKES);
+            while let Some(stream) = streams.recv().await {
+                let ticket = handshakes.admit(RELAY_SOURCE.ip());
+                self.spawn_handshake(Either::Right(stream), RELAY_SOURCE, ticket, ready, stop);
+            }
+        }
+        std::future::pending().await
+    }
+
+    fn spawn_handshake(
+        &self,
+        socket: PeerTransport,
+        from: SocketAddr,
+        mut ticket: Ticket,
+        ready: &mpsc::Sender<io::Result<PeerStream>>,
+        stop: &CancellationToken,
+    ) {
+        let (acceptor, ready) = (TlsAcceptor::from(self.tls.clone()), ready.clone());
+        let (group, limiter, stop) = (self.group_id, self.limiter.clone(), stop.clone());
+        tokio::spawn(async move {
+            let handshake = tokio::select! {
+                result = timeout(HANDSHAKE_TIMEOUT, authenticate_peer(acceptor, socket, group, limiter, stop)) => result,
+                () = ticket.evicted() => return record_rejection("handshake_evicted", from, "too many concurrent handshakes"),
+            };
+            drop(ticket);
+            match handshake {
+                // If the server has stopped, the stream is not needed.
+                Ok(Ok(stream)) => _ = ready.send(Ok(stream)).await,
+                Ok(Err(error)) => record_rejection(tls::failure_reason(&error), from, &error_chain(&error)),
+                Err(_) => record_rejection("timeout", from, "TLS handshake timed out"),
+            }
+        });
     }
 }
 
 async fn authenticate_peer(
     acceptor: TlsAcceptor,
-    socket: TcpStream,
+    socket: PeerTransport,
     group: GroupId,
     limiter: KeyedLimiter<AgentId>,
     stop: CancellationToken,
 ) -> io::Result<PeerStream> {
-    socket.set_nodelay(true)?;
+    if let Either::Left(socket) = &socket {
+        socket.set_nodelay(true)?;
+    }
     let stream = acceptor.accept(socket).await?;
     let chain = stream.get_ref().1.peer_certificates();
     let peer = PeerIdentity::from_chain(chain, SystemTime::now()).map_err(io::Error::other)?;
@@ -164,7 +206,7 @@ fn record_rejection(reason: &'static str, from: SocketAddr, detail: &str) {
 
 /// A connection from an authenticated peer. Reads fail once the listener has stopped.
 struct PeerStream {
-    stream: TlsStream<TcpStream>,
+    stream: TlsStream<PeerTransport>,
     caller: PeerCaller,
     _permit: Permit<AgentId>,
     stopped: Pin<Box<tokio_util::sync::WaitForCancellationFutureOwned>>,

@@ -125,11 +125,11 @@ async fn idle_handshakes_do_not_block_peers() {
 #[tokio::test]
 async fn previous_port_is_reused_unless_taken() {
     let any = "127.0.0.1:0".parse().unwrap();
-    let first = PeerListener::bind(any, None).await.unwrap();
+    let first = PeerListener::bind(any, None).unwrap();
     let port = first.local_addr().unwrap().port();
-    let other = PeerListener::bind(any, Some(port)).await.unwrap();
+    let other = PeerListener::bind(any, Some(port)).unwrap();
     assert_ne!(other.local_addr().unwrap().port(), port);
     drop(first);
-    let again: TcpListener = PeerListener::bind(any, Some(port)).await.unwrap();
+    let again: TcpListener = PeerListener::bind(any, Some(port)).unwrap();
     assert_eq!(again.local_addr().unwrap().port(), port);
 }

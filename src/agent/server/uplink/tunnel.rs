@@ -3,7 +3,9 @@
 use tokio::sync::mpsc;
 use warren_core::uplink::DisconnectReason;
 use warren_net::{dial::DialError, tls::TlsFailure};
-use warren_tunnel::{CloseReason, Hello, TunnelClosed, TunnelHandle, dial::dial};
+use warren_tunnel::{
+    CloseReason, Hello, IncomingSession, SessionKind, TunnelClosed, TunnelHandle, dial::dial, peer_relay,
+};
 
 use super::{ConnectedTunnels, TunnelContext};
 use crate::{
@@ -63,7 +65,11 @@ impl TunnelTask {
         let dialed = dial(&self.gateway.to_string(), tls, connector.as_ref()).await;
         inspection.warn_if_inspected(&self.gateway);
         let dialed = dialed?;
-        let hello = Hello::new(*boot_id, self.connection_seq, u16::try_from(self.slot).unwrap_or(u16::MAX));
+        let mut hello =
+            Hello::new(*boot_id, self.connection_seq, u16::try_from(self.slot).unwrap_or(u16::MAX));
+        if self.context.relay.is_some() {
+            hello.features |= peer_relay::FEATURE;
+        }
         let handshaken = match bundles.handshake(dialed.stream, dialed.read_buf, hello).await {
             Ok(handshaken) => handshaken,
             Err(closed) => return Ok(closed),
@@ -100,7 +106,7 @@ impl TunnelTask {
         loop {
             tokio::select! {
                 incoming = handle.accept() => match incoming {
-                    Some(incoming) => self.context.sessions.serve(incoming, gateway, &self.context.control, &verification),
+                    Some(incoming) => self.dispatch_session(incoming, handle, gateway, &verification),
                     None => return,
                 },
                 () = verification.wait_until_verified(), if !verified => {
@@ -116,6 +122,19 @@ impl TunnelTask {
                     }
                 }
             }
+        }
+    }
+
+    fn dispatch_session(
+        &self,
+        incoming: IncomingSession,
+        handle: &TunnelHandle,
+        gateway: u64,
+        verification: &TunnelVerification,
+    ) {
+        match &self.context.relay {
+            Some(relay) if incoming.request().kind == SessionKind::Relay => relay.accept(incoming, handle),
+            _ => self.context.sessions.serve(incoming, gateway, &self.context.control, verification),
         }
     }
 

@@ -133,6 +133,10 @@ condition_kinds! {
         ShuttingDown: Critical "shutting_down", "shutting down", "wait for the agent to restart";
         NoTunnel: Critical "no_tunnel", "no tunnel",
             "start the agent, or check its host's connection to the gateway", "warren doctor";
+        RelayApprovalRequired: Critical "relay_approval_required",
+            "cannot reach its group directly, and needs approval to join through the gateway's relay",
+            "check that the agent is yours, then approve it; or let it reach the other agents' peer port",
+            "warren agents approve {agent}";
         NotJoined: Critical "not_joined", "has not joined its group yet",
             "check that the group's other agents are running and have quorum", "warren groups status {group}";
         Disabled: Info "disabled", "disabled by an operator",
@@ -161,6 +165,9 @@ condition_kinds! {
             "raise the host's memory or open file limit, or add an agent";
         ConfigBehind: Warning "config_behind", "config is out of date",
             "check the agent's disk and its connection to the group's leader";
+        PeerPortUnavailable: Warning "peer_port_unavailable",
+            "cannot listen on its peer port, so peers reach it only through the gateway's relay",
+            "free the port or choose another peer address, then restart the agent";
         PeerRelayed: Info "peer_relayed", "peer traffic is relayed through the gateway",
             "to keep quorum during a gateway outage, open the peer port between the agents";
     }

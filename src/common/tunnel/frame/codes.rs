@@ -96,6 +96,8 @@ codes! {
         Control = 1 "control",
         /// Served by the agent itself, to check that the tunnel carries data.
         Echo = 2 "echo",
+        /// Carries traffic between two agents of a group. See [`crate::peer_relay`].
+        Relay = 3 "relay",
     }
 }
 

@@ -9,7 +9,7 @@ use super::SessionKind;
 pub struct OpenRequest {
     pub kind: SessionKind,
     /// The resource name, at most [`MAX_NAME_LEN`](super::MAX_NAME_LEN) bytes. A control session between
-    /// gateways may name a service instead. Otherwise empty.
+    /// gateways may name a service instead, and a relay session names its source. Otherwise empty.
     pub name: String,
     /// The agent's timeout for connecting to the target.
     pub deadline: Duration,

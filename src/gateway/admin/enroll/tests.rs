@@ -231,8 +231,7 @@ async fn agent_gets_no_certificate_until_approved() {
         .await
         .unwrap()
         .agent_id;
-    let rejected = approve(&never_waited).await.unwrap_err();
-    assert_eq!(code_and_reason(&rejected), (Code::FailedPrecondition, "not_pending_approval"));
+    approve(&never_waited).await.expect("an agent that is enrolled can be approved for the relay");
     let mut states: Vec<_> = list()
         .await
         .into_iter()

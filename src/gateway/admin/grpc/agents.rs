@@ -145,17 +145,12 @@ impl Agents for AdminServices {
             }
             // Reload the record, which another admin may have changed meanwhile.
             let current = api.store.agent(agent.id).await?.unwrap_or(agent);
-            let (reason, message) = match current {
-                AgentRecord { id, revoked_s: Some(_), .. } => {
-                    ("revoked", format!("agent {id} has been revoked"))
-                }
-                AgentRecord { id, approved_s: None, .. } => {
-                    ("not_pending_approval", format!("agent {id} does not need approval"))
-                }
-                // Approving an agent twice is not an error.
-                AgentRecord { .. } => return Ok(ApproveAgentResponse {}),
-            };
-            Err(Problem::new(Code::FailedPrecondition, reason, message))
+            if current.revoked_s.is_some() {
+                let message = format!("agent {} has been revoked", current.id);
+                return Err(Problem::new(Code::FailedPrecondition, "revoked", message));
+            }
+            // Approving an agent twice is not an error.
+            Ok(ApproveAgentResponse {})
         };
         self.run_audited_change(request, "agents.approve", apply, |params| params.agent.clone()).await
     }

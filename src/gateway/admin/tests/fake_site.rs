@@ -278,7 +278,9 @@ async fn serve_sessions(handle: TunnelHandle, member: FakeAgent) {
                     .serve_with_incoming(session);
                 tokio::spawn(served);
             }
-            SessionKind::Resource => incoming.reject(OpenResult::Refused, "nothing is behind this site"),
+            SessionKind::Resource | SessionKind::Relay => {
+                incoming.reject(OpenResult::Refused, "nothing is behind this site")
+            }
         }
     }
 }

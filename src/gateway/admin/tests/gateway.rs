@@ -92,7 +92,9 @@ impl TestGateway {
             max_tunnels: 100,
             budget: warren_tunnel::Budget::new(64 << 20),
         };
-        let tunnels = AgentTunnels::new(registry.clone(), store.clone(), limits, stop.clone());
+        let relay =
+            warren_proxy::peer_relay::PeerRelay::new(registry.clone(), store.clone(), Default::default());
+        let tunnels = AgentTunnels::new(registry.clone(), store.clone(), relay, limits, stop.clone());
         let context = AdminContext {
             store,
             registry,

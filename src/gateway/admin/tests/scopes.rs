@@ -347,8 +347,7 @@ async fn assert_other_tenants_are_invisible(transport: Transport) {
         // Expected errors: the customer still has a group, the agent needs no approval, no agent carries the
         // session, and no receiver is configured.
         assert!(
-            ["", "customer_in_use", "not_pending_approval", "unknown_session", "unknown_receiver"]
-                .contains(&&*result.reason),
+            ["", "customer_in_use", "unknown_session", "unknown_receiver"].contains(&&*result.reason),
             "{method}: {result:?}"
         );
     }

@@ -273,6 +273,20 @@ impl GroupEntry {
         self.state.lock().members.get(&agent).is_some_and(|member| !member.tunnels.is_empty())
     }
 
+    /// Returns the agent's tunnels that are responding.
+    pub(crate) fn live_tunnels_of(&self, agent: AgentId) -> Vec<Arc<AgentTunnel>> {
+        let state = self.state.lock();
+        let tunnels = state.members.get(&agent).into_iter().flat_map(|member| &member.tunnels);
+        tunnels.filter(|tunnel| tunnel.liveness_and_draining().0 == Liveness::Alive).cloned().collect()
+    }
+
+    /// Returns whether the group's voters list the agent as a member. Its own reports do not count.
+    pub(crate) fn is_member(&self, agent: AgentId) -> bool {
+        let state = self.state.lock();
+        state.quorum_view.voter_set().voters.contains(&agent)
+            || state.view.as_ref().is_some_and(|view| view.members.contains_key(&agent))
+    }
+
     pub(crate) fn view(&self) -> Option<Arc<Snapshot>> {
         self.state.lock().view.clone()
     }

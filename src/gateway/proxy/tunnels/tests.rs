@@ -14,7 +14,9 @@ async fn new_tunnels(dir: &tempfile::TempDir) -> AgentTunnels {
         max_tunnels: 10,
         budget: Budget::new(1 << 30),
     };
-    AgentTunnels::new(Registry::default(), open_test_store(dir).await, limits, CancellationToken::new())
+    let (registry, store) = (Registry::default(), open_test_store(dir).await);
+    let relay = PeerRelay::new(registry.clone(), store.clone(), Default::default());
+    AgentTunnels::new(registry, store, relay, limits, CancellationToken::new())
 }
 
 /// Plays an agent that passes this many echo checks, and afterward only answers pings.

@@ -80,7 +80,8 @@ impl AgentRepository<'_> {
         Ok(renewed > 0)
     }
 
-    /// Approves an agent. Returns `false` if it is not awaiting approval.
+    /// Approves an agent, which lets it finish enrolling and join through the gateway's relay. Returns `false`
+    /// if it is unknown, revoked or already approved.
     ///
     /// # Errors
     ///
@@ -88,7 +89,7 @@ impl AgentRepository<'_> {
     pub async fn approve(self, id: AgentId, now_s: u64) -> Result<bool> {
         let approved = sql(
             "approve an agent",
-            "UPDATE agents SET approved_s = $1 WHERE id = $2 AND approved_s = 0 AND revoked_s IS NULL",
+            "UPDATE agents SET approved_s = $1 WHERE id = $2 AND COALESCE(approved_s, 0) = 0 AND revoked_s IS NULL",
         )
         .bind(now_s)
         .bind(id)

@@ -52,12 +52,15 @@ pub(crate) struct SiteArgs {
         )
     )]
     pub(crate) data_dir: Option<PathBuf>,
-    /// Address to listen on for connections from other agents in the group [default: 0.0.0.0:7400]
+    /// Address to listen on for connections from other agents in the group, or `off` to use only the gateway's relay [default: port 7400 of every IPv4 and IPv6 address]
     #[arg(long, env = "WARREN_PEER_LISTEN", value_name = "ADDR", help_heading = "Group")]
     pub(crate) peer_listen: Option<String>,
     /// Address that other agents use to reach this agent [default: the --peer-listen address; if that is a wildcard, the local address of the connection to the gateway]
     #[arg(long, env = "WARREN_PEER_ADVERTISE", value_name = "HOST:PORT", help_heading = "Group")]
     pub(crate) peer_advertise: Option<String>,
+    /// Never relay traffic to or from other agents in the group through the gateway
+    #[arg(long, env = "WARREN_NO_PEER_RELAY", help_heading = "Group", value_parser = clap::builder::FalseyValueParser::new())]
+    pub(crate) no_peer_relay: bool,
     /// Address on which to serve /metrics, /livez and /readyz [default: none]
     #[arg(long, env = "WARREN_METRICS", value_name = "ADDR", help_heading = "Observability")]
     pub(crate) metrics: Option<String>,

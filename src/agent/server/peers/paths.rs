@@ -1,0 +1,104 @@
+//! The links to all peers, and the conditions and metrics that show which path each one takes.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use parking_lot::Mutex;
+use rustls::ClientConfig;
+use tokio::{sync::watch, time::sleep};
+use tokio_util::sync::CancellationToken;
+use warren_core::{group_view::GroupView, id::AgentId, status::ConditionKind};
+use warren_group::PeerChannel;
+use warren_net::conditions::ProcessConditions;
+
+use super::{link::PeerLink, relay_endpoint::RelayEndpoint};
+use crate::metrics;
+
+/// Maximum number of links. Further peers are reached only directly.
+const MAX_LINKS: usize = 1_024;
+const REPORT_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The links by peer and address. A join request may try an address that is stale or false, which must not
+/// count against the peer's real one.
+type LinksByAddress = BTreeMap<(AgentId, String), Arc<PeerLink>>;
+
+/// Adds the relay to the direct channels to peers. Cheap to clone. By default, the relay is off.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct PeerPaths {
+    endpoint: Option<RelayEndpoint>,
+    links: Arc<Mutex<LinksByAddress>>,
+}
+
+impl PeerPaths {
+    /// `endpoint` is `None` if the relay is turned off.
+    pub(crate) fn new(endpoint: Option<RelayEndpoint>) -> Self {
+        Self { endpoint, links: Arc::default() }
+    }
+
+    /// Returns a channel that prefers `direct` and falls back to the relay.
+    pub(super) fn with_fallback(
+        &self,
+        peer: AgentId,
+        address: &str,
+        direct: PeerChannel,
+        tls: &Arc<ClientConfig>,
+    ) -> PeerChannel {
+        let Some(endpoint) = &self.endpoint else { return direct };
+        let (key, mut links) = ((peer, address.to_owned()), self.links.lock());
+        if let Some(link) = links.get(&key) {
+            return link.channel(direct);
+        }
+        if links.len() >= MAX_LINKS {
+            return direct;
+        }
+        let link = Arc::new(PeerLink::new(peer, address, direct.clone()));
+        links.insert(key.clone(), link.clone());
+        let channel = link.channel(direct);
+        let (all, endpoint, tls) = (self.links.clone(), endpoint.clone(), tls.clone());
+        tokio::spawn(async move {
+            Box::pin(link.run(&endpoint, &tls)).await;
+            all.lock().remove(&key);
+        });
+        channel
+    }
+
+    pub(super) fn relay_delay(&self, peer: AgentId) -> Duration {
+        let links = self.links.lock();
+        let to_peer = links.range((peer, String::new())..).take_while(|((id, _), _)| *id == peer);
+        to_peer.map(|(_, link)| link.relay_delay()).max().unwrap_or_default()
+    }
+
+    /// Keeps the conditions and gauges current until `stop` is canceled.
+    pub(crate) async fn report(
+        self,
+        view: watch::Receiver<Arc<GroupView>>,
+        conditions: ProcessConditions,
+        stop: CancellationToken,
+    ) {
+        ::metrics::counter!(metrics::RELAY_FAILURES_TOTAL).increment(0);
+        loop {
+            let current = view.borrow().clone();
+            self.publish(&current, &conditions);
+            if stop.run_until_cancelled(sleep(REPORT_INTERVAL)).await.is_none() {
+                return;
+            }
+        }
+    }
+
+    fn publish(&self, view: &GroupView, conditions: &ProcessConditions) {
+        let (mut relayed, mut unapproved) = (BTreeMap::new(), None);
+        for ((peer, _), link) in self.links.lock().iter() {
+            let status = link.status();
+            if let Some(member) = view.state.members.get(peer).filter(|_| status.is_relayed) {
+                relayed.insert(*peer, format!("to {} ({})", member.name, status.direct_error));
+            } else if status.needs_approval && !view.state.members.contains_key(&view.me) {
+                unapproved = Some(status.direct_error);
+            }
+        }
+        let direct = view.reachable_peers.iter().filter(|peer| !relayed.contains_key(*peer)).count();
+        ::metrics::gauge!(metrics::PEERS, "path" => "direct").set(direct as f64);
+        ::metrics::gauge!(metrics::PEERS, "path" => "relay").set(relayed.len() as f64);
+        let detail = relayed.into_values().collect::<Vec<_>>().join(", ");
+        conditions.set(ConditionKind::PeerRelayed, (!detail.is_empty()).then_some(detail.as_str()));
+        conditions.set(ConditionKind::RelayApprovalRequired, unapproved.as_deref());
+    }
+}

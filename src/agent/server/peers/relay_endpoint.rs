@@ -1,0 +1,72 @@
+//! This agent's end of the gateway's relay: opens streams to peers, and passes on the streams that they open.
+
+use std::{collections::VecDeque, io, sync::Arc};
+
+use parking_lot::Mutex;
+use tokio::sync::{Notify, mpsc};
+use warren_core::id::AgentId;
+use warren_tunnel::{IncomingSession, Liveness, OpenResult, SessionStream, TunnelHandle, peer_relay};
+
+/// Maximum number of unused offers. A gateway keeps one on each tunnel.
+const MAX_OFFERS: usize = 32;
+/// Capacity of the queue of inbound streams that are waiting for the peer listener.
+const INBOUND_QUEUE_LEN: usize = 64;
+
+/// Connects the tunnels with the peer dialer and the peer listener. Cheap to clone.
+#[derive(Debug, Clone)]
+pub(crate) struct RelayEndpoint {
+    /// The unused offers and their tunnels, oldest first.
+    offers: Arc<Mutex<VecDeque<(TunnelHandle, SessionStream)>>>,
+    offered: Arc<Notify>,
+    inbound: mpsc::Sender<SessionStream>,
+}
+
+impl RelayEndpoint {
+    /// Also returns the streams that peers open, which are not authenticated yet.
+    pub(crate) fn new() -> (Self, mpsc::Receiver<SessionStream>) {
+        let (inbound, streams) = mpsc::channel(INBOUND_QUEUE_LEN);
+        (Self { offers: Arc::default(), offered: Arc::default(), inbound }, streams)
+    }
+
+    /// Accepts a relay session that a gateway has opened on `tunnel`.
+    pub(crate) fn accept(&self, incoming: IncomingSession, tunnel: &TunnelHandle) {
+        if !peer_relay::is_offer(incoming.request()) {
+            return match self.inbound.try_reserve() {
+                Ok(permit) => permit.send(incoming.accept()),
+                Err(_) => incoming.reject(OpenResult::Busy, "too many pending peer connections"),
+            };
+        }
+        let mut offers = self.offers.lock();
+        offers.retain(|(tunnel, _)| tunnel.status().borrow().closed.is_none());
+        if offers.len() >= MAX_OFFERS {
+            offers.pop_front();
+        }
+        offers.push_back((tunnel.clone(), incoming.accept()));
+        self.offered.notify_waiters();
+    }
+
+    /// Opens a stream to `peer`. Waits for as long as no gateway offers the relay. If the gateway rejects the
+    /// request, the first read fails.
+    pub(super) async fn open(&self, peer: AgentId) -> io::Result<SessionStream> {
+        loop {
+            let offered = self.offered.notified();
+            if let Some(mut stream) = self.take_offer() {
+                peer_relay::request_peer(&mut stream, peer.number()).await?;
+                return Ok(stream);
+            }
+            offered.await;
+        }
+    }
+
+    /// Takes the oldest offer on the best tunnel, so that retries rotate through the gateways.
+    fn take_offer(&self) -> Option<SessionStream> {
+        let mut offers = self.offers.lock();
+        offers.retain(|(tunnel, _)| tunnel.status().borrow().closed.is_none());
+        let rank = |tunnel: &TunnelHandle| {
+            let stats = tunnel.stats();
+            (stats.liveness != Liveness::Alive, stats.peer_draining)
+        };
+        let best = (0..offers.len()).min_by_key(|index| rank(&offers[*index].0))?;
+        offers.remove(best).map(|(_, stream)| stream)
+    }
+}
