@@ -53,6 +53,12 @@ pub trait Backend: Debug + Send + Sync {
     /// the agent have different revisions of the resource's config.
     fn recognizes_preface(&self, preface: &[u8]) -> bool;
 
+    /// Returns whether the preface only cancels another session's query. Such a request does not count toward
+    /// the resource's session limit, and is sent to all of its targets.
+    fn is_cancel_request(&self, _preface: &[u8]) -> bool {
+        false
+    }
+
     /// Logs in on behalf of the caller whose request is in `preface`.
     ///
     /// # Errors

@@ -61,6 +61,7 @@ impl SnapshotGenerator {
             role: self.rng.random_range(0..=2),
             version: "9.9.9".into(),
             tier: self.rng.random_range(0..=9),
+            ..Default::default()
         });
         let members = members.collect();
         let names = self.real_names.resources.clone();

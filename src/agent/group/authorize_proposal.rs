@@ -1,14 +1,14 @@
 //! Authorizes members' requests on the leader, and determines the author that the log records.
 //!
-//! On its own behalf (`agent agt-…`), a member may only report its probe results, declare its quick-start
-//! resources and leave the group. Everything else must come from a gateway and carry the gateway's signature.
+//! On its own behalf (`agent agt-…`), a member may only report its probe results, declare its labels and
+//! quick-start resource, and leave the group. Everything else must come from a gateway and carry the gateway's signature.
 //! The log then records the author that the gateway named, and the member that forwarded the request.
 
 use warren_core::{
-    config::{MAX_RESOURCES, Resource, ResourceKind},
-    id::{AgentId, Name},
+    config::{MAX_LABELS, MAX_RESOURCES},
+    id::AgentId,
     sealed_secret_format::SealedSecret,
-    state::{ConfigEdit, FeatureLevel, GroupCommand, GroupState, Proposal, ProposalRejection, Revision},
+    state::{FeatureLevel, GroupCommand, GroupState, Proposal, ProposalRejection, QuickStartStatus},
 };
 
 use crate::leader_message_types::{LeaderRequest, RequestOrigin};
@@ -17,10 +17,11 @@ use crate::leader_message_types::{LeaderRequest, RequestOrigin};
 const AGENT_AUTHOR_PREFIX: &str = "agent ";
 /// Maximum length in bytes of an author, the name that the log records as having made a change.
 const MAX_AUTHOR_BYTES: usize = 256;
-/// Maximum length of a health detail or a resource description from an agent, in bytes.
+/// Maximum length of a health detail from an agent, in bytes.
 const MAX_DETAIL_BYTES: usize = 1_024;
-/// Maximum number of resources that an agent may declare itself in quick-start mode.
-const MAX_QUICK_START_RESOURCES: usize = 8;
+/// Agents cannot create quick-start resources while the group has this many that no member serves. Each one
+/// holds a port on the gateway, and an agent leaves one behind whenever it declares another name.
+const MAX_ABANDONED_RESOURCES: usize = 16;
 
 /// Returns the author name that is recorded for changes that `member` makes on its own behalf.
 pub(crate) fn agent_author(member: AgentId) -> String {
@@ -88,6 +89,7 @@ fn is_gateway_command(command: &GroupCommand) -> bool {
         | GroupCommand::Restore { .. } => true,
         // Only the leader itself issues these commands.
         GroupCommand::Join { .. }
+        | GroupCommand::Declare { .. }
         | GroupCommand::Leave { .. }
         | GroupCommand::Health { .. }
         | GroupCommand::Level { .. } => false,
@@ -100,8 +102,6 @@ fn check_agent_command(
     from: AgentId,
     state: &GroupState,
 ) -> Result<(), ProposalRejection> {
-    let author = agent_author(from);
-    let declared = |name: &Name| state.last_author(name) == Some(author.as_str());
     let permitted = match command {
         // An agent reports only its own probe results. Member health comes from the leader.
         GroupCommand::Health { changes } => {
@@ -110,28 +110,14 @@ fn check_agent_command(
             });
             own && changes.len() <= MAX_RESOURCES
         }
-        GroupCommand::Config { expected, change: ConfigEdit::PutResource { name, resource } } => {
-            // The proposal must apply to the same revision that is checked here.
-            check_expected_revision(*expected, state.revision)?;
-            // A resource with a login would make every member send the site's password to a target of this
-            // agent's choice.
-            let ResourceKind::Tcp(target) = &resource.kind else {
-                return Err(ProposalRejection::NotPermitted(from));
-            };
-            match state.config.resources.get(name) {
-                // An agent may change only the target, and only until someone else edits the resource.
-                Some(existing) => {
-                    let moved = existing
-                        .kind
-                        .with_target(target.clone())
-                        .map(|kind| Resource { kind, ..existing.clone() });
-                    declared(name) && moved.as_ref() == Some(resource)
-                }
-                None => {
-                    let declared = state.config.resources.keys().filter(|name| declared(name)).count();
-                    declared < MAX_QUICK_START_RESOURCES && resource.description.len() <= MAX_DETAIL_BYTES
-                }
-            }
+        GroupCommand::Declare { member, attributes } => {
+            let creates = attributes
+                .quick_start
+                .as_ref()
+                .is_some_and(|declared| state.quick_start_status(declared) == QuickStartStatus::Missing);
+            *member == from
+                && attributes.labels.len() <= MAX_LABELS
+                && (!creates || count_abandoned_resources(state) < MAX_ABANDONED_RESOURCES)
         }
         GroupCommand::Config { .. }
         | GroupCommand::AdminState { .. }
@@ -146,11 +132,11 @@ fn check_agent_command(
     if permitted { Ok(()) } else { Err(ProposalRejection::NotPermitted(from)) }
 }
 
-fn check_expected_revision(expected: Option<Revision>, actual: Revision) -> Result<(), ProposalRejection> {
-    match expected {
-        Some(expected) if expected == actual => Ok(()),
-        _ => Err(ProposalRejection::Stale { expected: expected.unwrap_or_default(), actual }),
-    }
+/// Counts the quick-start resources that no member serves.
+fn count_abandoned_resources(state: &GroupState) -> usize {
+    let declared =
+        state.config.resources.iter().filter(|(_, resource)| resource.agents.quick_start.is_some());
+    declared.filter(|(name, _)| !state.members.keys().any(|member| state.selects(*member, name))).count()
 }
 
 #[cfg(test)]
@@ -172,6 +158,11 @@ mod tests {
     fn put(name: &str, target: &str, expected: u64) -> Value {
         let change = json!({ "put_resource": { "name": name, "resource": { "target": target } } });
         json!({ "config": { "expected": expected, "change": change } })
+    }
+
+    fn declare(member: AgentId, resource: &str) -> Value {
+        let attributes = json!({ "quick_start": { "resource": resource, "target": "h:1" } });
+        json!({ "declare": { "member": member, "attributes": attributes } })
     }
 
     /// Returns the author and the forwarding member that the log would record, or the rejection reason.
@@ -259,7 +250,7 @@ mod tests {
             );
         }
         assert!(
-            authorize_request(proposal_from(&agent_author(ME), put("db", "h:2", 3)), sender, &state).is_ok()
+            authorize_request(proposal_from(&agent_author(ME), declare(ME, "db")), sender, &state).is_ok()
         );
     }
 
@@ -274,9 +265,10 @@ mod tests {
             (health_report(ME, Some("db")), Ok(())),
             (health_report(OTHER, Some("db")), Err("not_permitted")),
             (health_report(ME, None), Err("not_permitted")),
-            (put("new", "h:1", 3), Ok(())),
-            (put("db", "h:2", 3), Ok(())),
-            (put("db", "h:2", 2), Err("revision_conflict")),
+            (declare(ME, "new"), Ok(())),
+            (declare(OTHER, "new"), Err("not_permitted")),
+            (put("new", "h:1", 3), Err("not_permitted")),
+            (put("db", "h:2", 3), Err("not_permitted")),
             (put("web", "h:2", 3), Err("not_permitted")),
             (put("app", "h:2", 3), Err("not_permitted")),
             (json!({ "weight": { "member": ME, "weight": 5 } }), Err("not_permitted")),
@@ -288,6 +280,22 @@ mod tests {
             let result = authorized_author(proposal_from(&agent_author(OTHER), command), &state);
             assert_eq!(result, expected.map(|()| (agent_author(ME), None)), "{description}");
         }
+    }
+
+    #[test]
+    fn agent_cannot_fill_the_group_with_quick_start_resources() {
+        let mut state = GroupState::default();
+        let join = json!({ "join": { "member": ME, "name": "a", "peer_address": "a:1", "version": "1" } });
+        let LeaderRequest::Propose(join) = proposal_from("", join) else { panic!() };
+        state.apply(&join).unwrap();
+        for number in 0..100 {
+            let request = proposal_from(&agent_author(ME), declare(ME, &format!("db-{number}")));
+            let sender = RequestOrigin { agent: ME, from_gateway: false };
+            if let Ok(LeaderRequest::Propose(proposal)) = authorize_request(request, sender, &state) {
+                state.apply(&proposal).unwrap();
+            }
+        }
+        assert_eq!(state.config.resources.len(), MAX_ABANDONED_RESOURCES + 1);
     }
 
     #[test]

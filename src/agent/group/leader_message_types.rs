@@ -12,6 +12,7 @@ use crate::error::ProposeError;
 /// A request from a member to the leader. Sent as JSON.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[expect(clippy::large_enum_variant, reason = "the large variant is the usual one")]
 pub(crate) enum LeaderRequest {
     Propose(Proposal),
     /// Permanently removes a member.

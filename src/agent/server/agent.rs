@@ -20,6 +20,7 @@ use warren_secrets::VaultClient;
 use crate::{
     cert_renewal::RenewalTask,
     config::{AgentConfig, ReloadableConfig},
+    declaration_task::DeclarationTask,
     disk_monitor::DiskMonitor,
     log_buffer::LogBuffer,
     membership_task::MembershipTask,
@@ -78,6 +79,7 @@ struct BackgroundTasks {
     usage_monitor: UsageMonitor,
     disk_monitor: DiskMonitor,
     membership: MembershipTask,
+    declaration: DeclarationTask,
     renewal: RenewalTask,
     vault_client: VaultClient,
 }
@@ -187,6 +189,7 @@ impl Agent {
         tasks.spawn(background.usage_monitor.run(serving.clone()));
         tasks.spawn(background.disk_monitor.run(serving.clone()));
         tasks.spawn(background.membership.run(dialing.clone()));
+        tasks.spawn(background.declaration.run(dialing.clone()));
         tasks.spawn(background.renewal.run(serving.clone()));
         tasks.spawn(background.vault_client.run(serving.clone()));
         tasks.spawn(background.condition_task.run(serving.clone()));

@@ -134,6 +134,8 @@ impl ApplicationClient {
             secrets,
             time_limit,
             is_current,
+            fallback_rewriter: None,
+            may_pool: true,
             counters: ResponseCounters::new(name),
             state: Mutex::new(ProxyState::new(connection)),
         })

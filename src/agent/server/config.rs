@@ -4,9 +4,9 @@
 //! the settings that can change at run time, which [`AgentConfig::reload`] reads again.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fmt,
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     path::{Path, PathBuf},
     str::FromStr,
     sync::Arc,
@@ -18,7 +18,7 @@ use serde_json::json;
 use thiserror::Error;
 use tokio::sync::watch;
 use warren_core::{
-    config::Resource,
+    config::{AgentAttributes, AgentLabel, QuickStartDeclaration},
     config_dump,
     config_reader::ConfigError,
     destination::{DestinationPattern, EgressRules, Target},
@@ -81,6 +81,8 @@ pub struct AgentConfig {
     pub token: Option<RegistrationToken>,
     /// The agent's display name. Default: the hostname.
     pub name: String,
+    /// The labels by which resources can select this agent. Default: none.
+    pub labels: BTreeSet<AgentLabel>,
     /// Listen address for peers. With port 0, the agent picks a port and reuses it on later starts. `None`
     /// (`off`) leaves only the relay. Default: [`DEFAULT_PEER_PORT`] on every IPv4 and IPv6 address.
     #[serde(serialize_with = "serialize_peer_listen")]
@@ -147,6 +149,10 @@ pub struct ReloadableConfig {
     /// Timeout for connecting to a target. Default: 5 s.
     #[serde(serialize_with = "config_dump::duration")]
     pub dial_timeout: Duration,
+    /// The local addresses of connections to targets, at most one per address family. Default: chosen by the
+    /// operating system.
+    #[serde(rename = "source_address")]
+    pub source_addresses: Vec<IpAddr>,
     /// Interval between health checks of a resource. Default: 10 s.
     #[serde(rename = "health_check.interval", serialize_with = "config_dump::duration")]
     pub probe_interval: Duration,
@@ -190,6 +196,7 @@ impl Default for ReloadableConfig {
             allowed_peers: Vec::new(),
             drain_timeout: Duration::from_secs(30),
             dial_timeout: Duration::from_secs(5),
+            source_addresses: Vec::new(),
             probe_interval: Duration::from_secs(10),
             probe_timeout: Duration::from_secs(3),
             dead_peer_timeout: warren_net::keepalive::DEFAULT_DEAD_PEER_TIMEOUT,
@@ -213,12 +220,6 @@ pub struct QuickStartResource {
 
 serialize_as!(QuickStartResource, |app| json!({"host": app.target.host(), "port": app.target.port()}));
 
-impl QuickStartResource {
-    pub(crate) fn to_resource(&self) -> Resource {
-        Resource::new(self.target.clone())
-    }
-}
-
 /// Flags and environment variables that override the config file. They are kept as unparsed text and
 /// validated together with the file, so that all errors are reported at once.
 #[derive(Debug, Clone, Default)]
@@ -233,6 +234,10 @@ pub struct ConfigOverrides {
     pub token: Option<RegistrationToken>,
     /// The agent's name, from `--name` or `NAME`. It is also the name of the quick-start resource.
     pub name: Option<String>,
+    /// Labels as `key=value`, from `--label` or `WARREN_LABELS`. They replace the file's labels.
+    pub labels: Vec<String>,
+    /// The source addresses, from `--source-address` or `WARREN_SOURCE_ADDRESS`.
+    pub source_addresses: Vec<String>,
     pub peer_listen: Option<String>,
     pub peer_advertise: Option<String>,
     /// Turns the relay off, from `--no-peer-relay` or `WARREN_NO_PEER_RELAY`.
@@ -308,6 +313,13 @@ impl AgentConfig {
         config_dump::to_yaml(self)
     }
 
+    /// Returns what the agent declares about itself to its group.
+    pub(crate) fn attributes(&self) -> AgentAttributes {
+        let quick_start =
+            self.app.clone().map(|app| QuickStartDeclaration { resource: app.name, target: app.target });
+        AgentAttributes { labels: self.labels.clone(), quick_start }
+    }
+
     fn keys_needing_restart(&self, reloaded: &Self) -> Vec<&'static str> {
         let differs = [
             ("data_dir", self.data_dir != reloaded.data_dir),
@@ -316,6 +328,7 @@ impl AgentConfig {
             ("extra_ca", self.extra_ca != reloaded.extra_ca),
             ("proxy", self.proxy != reloaded.proxy),
             ("name", self.name != reloaded.name),
+            ("labels", self.labels != reloaded.labels),
             ("peer_listen", self.peer_listen != reloaded.peer_listen),
             ("peer_relay", self.peer_relay != reloaded.peer_relay),
             ("peer_advertise", self.peer_advertise != reloaded.peer_advertise),

@@ -28,6 +28,7 @@ mod cert_renewal;
 pub mod config;
 mod config_checkpoint;
 mod control_service;
+mod declaration_task;
 mod disk_monitor;
 pub mod doctor;
 mod enroll;
@@ -48,6 +49,7 @@ mod sessions;
 mod statefulset_scaledown_check;
 mod status;
 pub mod system_usage;
+mod target_failover;
 mod targets;
 #[cfg(test)]
 mod testing;

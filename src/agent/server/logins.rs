@@ -69,13 +69,17 @@ pub(crate) enum LoginFailure {
     InvalidPreface(String),
     #[error("login to {target} timed out after {}", message_formatting::display_duration(*after))]
     Timeout { target: String, after: Duration },
+    /// `cause` is the failure that stands for all of them.
+    #[error("all targets failed: {summary}")]
+    AllTargets { cause: Box<Self>, summary: String },
 }
 
 impl LoginFailure {
     /// Returns the result to report to the gateway.
-    pub(crate) const fn open_result(&self) -> OpenResult {
+    pub(crate) fn open_result(&self) -> OpenResult {
         match self {
             Self::Dial(failure) => failure.open_result(),
+            Self::AllTargets { cause, .. } => cause.open_result(),
             Self::Secret(_) | Self::Rejected { .. } | Self::Login { .. } | Self::Certificate { .. } => {
                 OpenResult::LoginFailed
             }
@@ -87,9 +91,10 @@ impl LoginFailure {
     }
 
     /// Returns how strongly this failure counts against the target's health.
-    pub(crate) const fn health_check_result(&self) -> CheckResult {
+    pub(crate) fn health_check_result(&self) -> CheckResult {
         match self {
             Self::Dial(failure) => failure.health_check_result(),
+            Self::AllTargets { cause, .. } => cause.health_check_result(),
             // A retry would fail in the same way.
             Self::Secret(_)
             | Self::Rejected { .. }

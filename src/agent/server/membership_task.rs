@@ -13,20 +13,12 @@ use std::{
 use tokio::{sync::watch, time::sleep};
 use tokio_util::sync::CancellationToken;
 use warren_api::v1;
-use warren_core::{
-    backoff::Backoff,
-    config::Resource,
-    group_view::GroupView,
-    id::AgentId,
-    message_formatting,
-    state::{ConfigEdit, GroupCommand, ProposalRejection, RequestId},
-};
+use warren_core::{backoff::Backoff, group_view::GroupView, id::AgentId, message_formatting};
 use warren_group::{Group, JoinError};
 use warren_tunnel::peer_relay::APPROVAL_REQUIRED;
 
 use crate::{
     advertise_address::AddressDetector,
-    config::QuickStartResource,
     enrollment_client::{FailoverClient, GatewayRequestError},
 };
 
@@ -34,7 +26,6 @@ use crate::{
 const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Timeout for one attempt to join through the known peers.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
-const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The task that joins the group and advertises the agent's address.
 #[derive(Debug)]
@@ -48,7 +39,6 @@ pub(crate) struct MembershipTask {
     pub(crate) address: String,
     /// Detects address changes. `None` if the address is fixed.
     pub(crate) address_detector: Option<AddressDetector>,
-    pub(crate) app: Option<QuickStartResource>,
 }
 
 /// The gateway's response to a discovery request: bootstrap the group, or join through these peers.
@@ -84,7 +74,7 @@ impl MembershipTask {
                 () = stop.cancelled() => return,
                 new_address = wait_for_address_change(self.address_detector.as_ref(), &self.address) => new_address,
                 // This never completes. It is restarted whenever the address changes.
-                () = self.join_and_declare_quick_start() => return,
+                () = self.join_and_advertise() => return,
             };
             tracing::info!(
                 address = new_address,
@@ -96,14 +86,11 @@ impl MembershipTask {
         }
     }
 
-    /// Joins the group, advertises the address and declares the quick-start resource. Never returns.
-    async fn join_and_declare_quick_start(&self) {
+    /// Joins the group and advertises the address. Never returns.
+    async fn join_and_advertise(&self) {
         self.join_with_retry().await;
         wait_until_member(self.group.watch_view(), self.me).await;
         tracing::info!(agent = %self.me, address = self.address, "joined the group");
-        if let Some(app) = &self.app {
-            self.declare_quick_start(app).await;
-        }
         std::future::pending().await
     }
 
@@ -189,39 +176,6 @@ impl MembershipTask {
         });
         Ok(parse_discovery(response.await?, self.me))
     }
-
-    /// Adds the quick-start resource to the group's config, or updates its target. Its other settings are
-    /// preserved. If an operator or another agent changed the resource last, the group rejects the update.
-    async fn declare_quick_start(&self, app: &QuickStartResource) {
-        let mut backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(30), Duration::MAX);
-        loop {
-            let view = current_view(&self.group);
-            let Some(command) = quick_start_command(&view, app) else { return };
-            let (request, author) = (RequestId(rand::random()), format!("agent {}", self.me));
-            match self.group.propose(request, &author, command, PROPOSE_TIMEOUT).await {
-                Ok(Ok(_)) => {
-                    tracing::info!(resource = %app.name, target = %app.target, "quick-start resource saved");
-                }
-                // A concurrent change won. Check again.
-                Ok(Err(ProposalRejection::Stale { .. })) => {}
-                Ok(Err(ProposalRejection::NotPermitted(_))) => {
-                    tracing::error!(
-                        resource = %app.name, target = %app.target,
-                        "not overwriting the quick-start resource because a user or another agent has changed it"
-                    );
-                    return;
-                }
-                Ok(Err(rejection)) => {
-                    tracing::error!(resource = %app.name, error = %rejection, "group rejected the quick-start resource");
-                    return;
-                }
-                Err(error) => {
-                    tracing::warn!(resource = %app.name, %error, "failed to save the quick-start resource, retrying")
-                }
-            }
-            sleep(backoff.next_delay(rand::random()).max(Duration::from_millis(100))).await;
-        }
-    }
 }
 
 /// Waits until this host no longer has the address `current` and reaches a gateway from a new address.
@@ -277,59 +231,9 @@ fn parse_discovery(response: v1::DiscoverResponse, me: AgentId) -> Discovery {
     }
 }
 
-/// Returns the command that saves the quick-start resource, or `None` if the group's config is up to date.
-fn quick_start_command(view: &GroupView, app: &QuickStartResource) -> Option<GroupCommand> {
-    let resource = match view.state.config.resources.get(&app.name) {
-        Some(existing) if existing.target() == Some(&app.target) => return None,
-        Some(existing) => {
-            // The group rejects this for anything but a TCP resource that this agent declared.
-            let kind =
-                existing.kind.with_target(app.target.clone()).unwrap_or_else(|| app.to_resource().kind);
-            Resource { kind, ..existing.clone() }
-        }
-        None => app.to_resource(),
-    };
-    let change = ConfigEdit::PutResource { name: app.name.clone(), resource };
-    Some(GroupCommand::Config { expected: Some(view.state.revision), change })
-}
-
 #[cfg(test)]
 mod tests {
-
-    use warren_core::{config::Policy, state::GroupState};
-
     use super::*;
-
-    fn view(state: GroupState) -> GroupView {
-        GroupView { epoch: 1, quorum: true, ..GroupView::new(AgentId::from_random(1), Arc::new(state)) }
-    }
-
-    #[test]
-    fn quick_start_update_preserves_other_settings() {
-        let app = QuickStartResource { name: "db".parse().unwrap(), target: "db.corp:5432".parse().unwrap() };
-        let mut state = GroupState::default();
-        state.revision = 3;
-        let command = quick_start_command(&view(state.clone()), &app);
-        let expected = GroupCommand::Config {
-            expected: Some(3),
-            change: ConfigEdit::PutResource { name: app.name.clone(), resource: app.to_resource() },
-        };
-        assert_eq!(command, Some(expected));
-
-        let mut existing = app.to_resource();
-        (existing.policy, existing.description) = (Policy::RoundRobin, "ours".into());
-        state.config.resources.insert(app.name.clone(), existing.clone());
-        assert_eq!(quick_start_command(&view(state.clone()), &app), None);
-
-        state.config.resources.get_mut(&app.name).unwrap().kind =
-            Resource::new("old:1".parse().unwrap()).kind;
-        let Some(GroupCommand::Config { change: ConfigEdit::PutResource { resource, .. }, .. }) =
-            quick_start_command(&view(state), &app)
-        else {
-            panic!("expected a command that updates the target")
-        };
-        assert_eq!(resource, existing);
-    }
 
     #[test]
     fn discovery_skips_self_and_malformed_ids() {

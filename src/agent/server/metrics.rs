@@ -11,6 +11,7 @@ pub const REQUESTS_TOTAL: &str = "warren_agent_requests_total";
 pub const DIAL_DURATION: &str = "warren_agent_dial_duration_seconds";
 pub const RESOURCE_HEALTH: &str = "warren_agent_resource_health";
 pub const RESOURCE_CONDITION: &str = "warren_agent_resource_condition";
+pub const TARGET_FAILOVERS_TOTAL: &str = "warren_agent_target_failovers_total";
 pub const RECONNECTS_TOTAL: &str = "warren_agent_reconnects_total";
 pub const CERTIFICATE_EXPIRY: &str = "warren_agent_certificate_expiry_timestamp_seconds";
 pub const EGRESS_DENIED_TOTAL: &str = "warren_agent_egress_denied_total";
@@ -67,6 +68,12 @@ pub const CATALOG: &[MetricInfo] = &[
         kind: MetricKind::Gauge,
         labels: &["resource", "condition"],
         help: "Why a resource is failing health checks on this agent. The value is 1, and the series exists only while the condition applies.",
+    },
+    MetricInfo {
+        name: TARGET_FAILOVERS_TOTAL,
+        kind: MetricKind::Counter,
+        labels: &["resource"],
+        help: "Number of times that a session or health check moved on to a resource's next target because one failed.",
     },
     MetricInfo {
         name: RECONNECTS_TOTAL,

@@ -96,7 +96,7 @@ impl HealthChecker {
         let ((outcomes_tx, dial_outcomes), (progress, progress_rx)) =
             (mpsc::channel(DIAL_OUTCOME_QUEUE_LEN), watch::channel(ProbeProgress::default()));
         let (scheduler, in_flight) = (ProbeScheduler::default(), JoinSet::new());
-        let prober = Prober { targets, logins, applications, config: config.clone(), view: view.clone() };
+        let prober = Prober { targets, logins, applications, config: config.clone() };
         let checker = Self { group, config, view, prober, scheduler, in_flight, dial_outcomes, progress };
         (checker, HealthCheckerChannels { dial_outcomes: outcomes_tx, progress: progress_rx })
     }

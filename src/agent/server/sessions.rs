@@ -2,6 +2,7 @@
 //! checks.
 
 use std::{
+    borrow::Cow,
     fmt,
     sync::{
         Arc,
@@ -12,20 +13,25 @@ use std::{
 
 use ::metrics::{Counter, Gauge, Histogram};
 use bytes::Bytes;
-use futures_util::FutureExt;
+use futures_util::{FutureExt, future::join_all};
 use tokio::{
     net::TcpStream,
     sync::{Semaphore, watch},
     time::timeout,
 };
 use warren_core::{
-    config::{LoginTarget, Resource, ResourceKind},
+    config::{Resource, ResourceKind},
     group_view::GroupView,
     id::Name,
     state::Revision,
     trace::{TraceId, Tracer},
 };
-use warren_protocols::{backend::CACHED_GREETING, backend_for, http::HttpPreface};
+use warren_net::slot_limiter::{SlotLimiter, SlotPermit};
+use warren_protocols::{
+    backend::CACHED_GREETING,
+    backend_for,
+    http::{HttpPreface, OriginRewriter},
+};
 use warren_tunnel::{
     IncomingSession, OpenRequest, OpenResult, ResetReason, SessionKind, SessionStream,
     echo::serve_echo,
@@ -40,6 +46,7 @@ use crate::{
     logins::{LoginClient, LoginFailure, TargetLogin},
     metrics,
     session_spans::{DialAttempt, SessionSummary, SessionTrace},
+    target_failover::{FailoverPurpose, TargetFailover},
     targets::{DialFailure, TargetDialer},
     tunnel_verified_flag::TunnelVerification,
 };
@@ -74,6 +81,7 @@ struct SessionHandlerInner {
     config: watch::Receiver<Arc<ReloadableConfig>>,
     dial_permits: Arc<Semaphore>,
     max_sessions: usize,
+    resource_slots: SlotLimiter<Name>,
     /// Number of open sessions to targets. Receivers are notified only when the number reaches zero.
     open_count: watch::Sender<usize>,
     tracker: SessionTracker,
@@ -108,6 +116,7 @@ impl SessionHandler {
             config,
             dial_permits: Arc::new(Semaphore::new(limits.pending_dials)),
             max_sessions: limits.sessions,
+            resource_slots: SlotLimiter::default(),
             open_count: watch::Sender::new(0),
             tracker: SessionTracker::default(),
             draining: AtomicBool::new(false),
@@ -243,7 +252,7 @@ impl SessionHandler {
             let detail = "the agent is draining".to_owned();
             return Err(OpenRejection { result: OpenResult::Draining, detail });
         }
-        let permit = self
+        let mut permit = self
             .try_acquire_session_permit()
             .ok_or_else(|| busy("the agent has reached its session limit"))?;
         let _dial_permit =
@@ -254,47 +263,80 @@ impl SessionHandler {
         let time_limit = request.deadline.min(self.0.config.borrow().dial_timeout);
         let name: Name =
             request.name.parse().map_err(|_| DialFailure::UnknownResource(request.name.clone()))?;
-        let resource = self.0.view.borrow().state.config.resources.get(&name).cloned();
-        if let Some(database) = resource.as_ref().and_then(Resource::login_target)
-            && request.caller_name.is_empty()
-        {
-            return self.serve_cached_greeting_or_deny(incoming, database).await.map(|reply| (permit, reply));
+        let (name, resource) = (&name, &self.0.targets.selected_resource(&name)?);
+        if let Some(resume_timeout) = resource.resume_timeout {
+            incoming.set_resume_timeout(resume_timeout).map_err(|error| busy(&error.to_string()))?;
         }
-        if let Some(resource) = resource.as_ref().filter(|resource| match resource.kind {
-            // The agent serves these itself, so there is no target to dial.
-            ResourceKind::Folder(_) | ResourceKind::Commands(_) => true,
-            ResourceKind::Http(..) => request.preface > 0,
-            ResourceKind::Tcp(_) | ResourceKind::Login(_) => false,
-        }) {
-            let exchange = self.open_http_exchange(incoming, resource, time_limit).await;
-            return exchange.map(|exchange| (permit, SessionBackend::Application(Box::new(exchange))));
+        if resource.login_target().is_some() && request.caller_name.is_empty() {
+            let reply = self.serve_cached_greeting_or_deny(incoming, name, resource).await?;
+            return Ok((permit, reply));
+        }
+        let preface = read_preface(incoming, resource).await?;
+        let is_cancel = matches!(preface, SessionPreface::Login { is_cancel: true, .. });
+        if !is_cancel {
+            let slot = self.0.resource_slots.acquire(name, resource.max_sessions).await;
+            let result = OpenResult::MaxSessions;
+            permit.resource_slot =
+                Some(slot.map_err(|error| OpenRejection { result, detail: error.to_string() })?);
+        }
+        let request = &TargetRequest { open: request, name, resource, preface, traced };
+        let opened = if is_cancel {
+            self.cancel_on_all_targets(request, time_limit).await
+        } else {
+            let failed = &self.0.targets.failed;
+            let failover = TargetFailover { failed, name, resource, purpose: FailoverPurpose::Session };
+            failover
+                .run(time_limit, |one, time_limit| Box::pin(self.open_backend(request, one, time_limit)))
+                .await
+        };
+        Ok((permit, opened.map_err(|failure| OpenRejection::from_login_failure(name, &failure))?))
+    }
+
+    /// Connects to the only target of `one`, which is the requested resource with one of its targets.
+    async fn open_backend(
+        &self,
+        request: &TargetRequest<'_>,
+        one: Cow<'_, Resource>,
+        time_limit: Duration,
+    ) -> Result<SessionBackend, LoginFailure> {
+        if let SessionPreface::Http(preface) = request.preface {
+            let exchange = self.open_http_exchange(request, &one, preface, time_limit).await?;
+            return Ok(SessionBackend::Application(Box::new(exchange)));
         }
         let (start, started) = (SystemTime::now(), Instant::now());
-        let dial_result =
-            self.0.targets.connect_resource(&name, resource.as_ref(), &request.caller, time_limit).await;
+        let dial_result = self
+            .0
+            .targets
+            .connect_resource(request.name, Some(&*one), &request.open.caller, time_limit)
+            .await;
         let elapsed = started.elapsed();
-        if let Some(traced) = traced {
-            traced.export_dial_span(&self.dial_attempt_for_trace(&name, &dial_result, start, elapsed));
+        if let Some(traced) = request.traced {
+            traced.export_dial_span(&dial_attempt_for_trace(&one, &dial_result, start, elapsed));
         }
         let socket = dial_result?;
         self.0.metrics.dial_duration.record(elapsed);
-        let Some(resource) = resource.as_ref().and_then(Resource::login_target) else {
-            // A preface means that the gateway's version of this resource has a login, and this agent's does
-            // not.
-            if request.preface > 0 {
-                return Err(config_mismatch_rejection());
-            }
-            return Ok((permit, SessionBackend::Socket(socket)));
+        let (Some(target), SessionPreface::Login { bytes, .. }) = (one.login_target(), &request.preface)
+        else {
+            return Ok(SessionBackend::Socket(socket));
         };
-        let preface = incoming.read_preface().await.map_err(|reset| busy(&reset.to_string()))?;
-        let remaining = time_limit.saturating_sub(started.elapsed());
-        if !backend_for(resource.protocol).recognizes_preface(&preface) {
-            return Err(config_mismatch_rejection());
+        let remaining = time_limit.saturating_sub(elapsed);
+        let login = self.0.logins.log_in(socket, target, bytes, &request.open.caller_name, remaining).await?;
+        Ok(SessionBackend::Login(Box::new(login)))
+    }
+
+    /// Sends a cancel request to every target, since any of them may run the query. The others ignore the key.
+    async fn cancel_on_all_targets(
+        &self,
+        request: &TargetRequest<'_>,
+        time_limit: Duration,
+    ) -> Result<SessionBackend, LoginFailure> {
+        let mut attempts = Vec::new();
+        for target in request.resource.targets() {
+            let one = Cow::Owned(request.resource.with_only_target(target));
+            attempts.push(self.open_backend(request, one, time_limit));
         }
-        let login = self.0.logins.log_in(socket, resource, &preface, &request.caller_name, remaining).await;
-        login
-            .map(|login| (permit, SessionBackend::Login(Box::new(login))))
-            .map_err(|failure| OpenRejection::from_login_failure(&name, &failure))
+        let first_success = join_all(attempts).await.into_iter().reduce(Result::or);
+        first_success.unwrap_or_else(|| Err(DialFailure::UnknownResource(request.name.to_string()).into()))
     }
 
     /// Handles a database session that has no authenticated caller: replies with the server's cached greeting
@@ -302,7 +344,8 @@ impl SessionHandler {
     async fn serve_cached_greeting_or_deny(
         &self,
         incoming: &IncomingSession,
-        database: &LoginTarget,
+        name: &Name,
+        resource: &Resource,
     ) -> Result<SessionBackend, OpenRejection> {
         if incoming.request().preface == 0 {
             return Err(config_mismatch_rejection());
@@ -312,46 +355,41 @@ impl SessionHandler {
             let detail = "database sessions require an authenticated caller".to_owned();
             return Err(OpenRejection { result: OpenResult::Denied, detail });
         }
-        Ok(SessionBackend::Reply(self.0.logins.greetings.get(&database.target).await.unwrap_or_default()))
+        let greeting = match self.0.targets.failed.current(name, resource) {
+            Some(target) => self.0.logins.greetings.get(target).await,
+            None => None,
+        };
+        Ok(SessionBackend::Reply(greeting.unwrap_or_default()))
     }
 
-    /// Opens a session that carries HTTP requests.
+    /// Opens a session that carries HTTP requests to the only target of `one`.
     async fn open_http_exchange(
         &self,
-        incoming: &IncomingSession,
-        resource: &Resource,
+        request: &TargetRequest<'_>,
+        one: &Resource,
+        preface: HttpPreface,
         time_limit: Duration,
-    ) -> Result<HttpSessionProxy, OpenRejection> {
-        let busy = |detail: String| OpenRejection { result: OpenResult::Busy, detail };
-        let preface = incoming.read_preface().await.map_err(|reset| busy(reset.to_string()))?;
-        let preface = HttpPreface::parse(&preface).ok_or_else(config_mismatch_rejection)?;
-        let (applications, name) = (&self.0.applications, &incoming.request().name);
+    ) -> Result<HttpSessionProxy, LoginFailure> {
+        let (applications, name) = (&self.0.applications, request.name.as_str());
         let upstream = applications
-            .upstream_for_resource(name, &resource.kind, preface.is_http2)
-            .ok_or_else(config_mismatch_rejection)?;
-        let (view, key, original) = (self.0.view.clone(), name.parse::<Name>().ok(), resource.clone());
+            .upstream_for_resource(name, &one.kind, preface.is_http2)
+            .ok_or_else(|| DialFailure::UnknownResource(name.to_owned()))?;
+        let (targets, key) = (self.0.targets.clone(), request.name.clone());
+        let (original, target) = (request.resource.clone(), one.target().cloned());
         let is_current = Box::new(move || {
-            key.as_ref().is_some_and(|key| view.borrow().state.config.resources.get(key) == Some(&original))
+            targets.selected_resource(&key).is_ok_and(|resource| resource == original)
+                && targets.failed.current(&key, &original) == target.as_ref()
         });
-        let opened = applications.open_http_session(name, upstream, preface, time_limit, is_current).await;
-        opened.map_err(|failure| OpenRejection::from_login_failure(name, &failure))
-    }
-
-    /// Describes a dial for its trace span.
-    fn dial_attempt_for_trace(
-        &self,
-        name: &Name,
-        dial_result: &Result<TcpStream, DialFailure>,
-        start: SystemTime,
-        elapsed: Duration,
-    ) -> DialAttempt {
-        let view = self.0.view.borrow();
-        let target = view.state.config.resources.get(name).and_then(Resource::target).cloned();
-        let (peer, result, detail) = match dial_result {
-            Ok(socket) => (socket.peer_addr().ok(), OpenResult::Ok, String::new()),
-            Err(failure) => (None, failure.open_result(), failure.to_string()),
-        };
-        DialAttempt { target, peer, result, detail, start, duration: elapsed }
+        let mut exchange =
+            applications.open_http_session(name, upstream, preface, time_limit, is_current).await?;
+        // An idle connection would occupy one of the target's slots.
+        exchange.may_pool = one.max_sessions.is_none();
+        if let (Some(first), ResourceKind::Http(target, http)) = (request.resource.target(), &one.kind)
+            && first != target
+        {
+            exchange.fallback_rewriter = Some(OriginRewriter::for_fallback(first, target, http));
+        }
+        Ok(exchange)
     }
 
     /// Returns whether this agent has applied `revision`, waiting briefly if it has not.
@@ -373,9 +411,28 @@ impl SessionHandler {
         });
         is_allowed.then(|| {
             self.0.metrics.open_count.increment(1.0);
-            SessionPermit(self.0.clone())
+            SessionPermit { handler: self.0.clone(), resource_slot: None }
         })
     }
+}
+
+/// A validated request to open a session.
+#[derive(Debug)]
+struct TargetRequest<'a> {
+    open: &'a OpenRequest,
+    name: &'a Name,
+    /// The resource with all of its targets.
+    resource: &'a Resource,
+    preface: SessionPreface,
+    traced: Option<&'a SessionTrace>,
+}
+
+/// What the gateway has sent ahead of the caller's data.
+#[derive(Debug)]
+enum SessionPreface {
+    None,
+    Login { bytes: Bytes, is_cancel: bool },
+    Http(HttpPreface),
 }
 
 /// The agent-side endpoint of an accepted session.
@@ -411,6 +468,46 @@ impl SessionBackend {
     }
 }
 
+/// Reads the session's preface, and checks that it belongs to this agent's version of the resource.
+async fn read_preface(
+    incoming: &IncomingSession,
+    resource: &Resource,
+) -> Result<SessionPreface, OpenRejection> {
+    let has_preface = incoming.request().preface > 0;
+    if !has_preface && matches!(resource.kind, ResourceKind::Tcp(_) | ResourceKind::Http(..)) {
+        return Ok(SessionPreface::None);
+    }
+    let bytes = incoming.read_preface().await;
+    let bytes =
+        bytes.map_err(|reset| OpenRejection { result: OpenResult::Busy, detail: reset.to_string() })?;
+    let preface = match &resource.kind {
+        ResourceKind::Tcp(_) => None,
+        ResourceKind::Login(server) => {
+            let backend = backend_for(server.protocol);
+            let is_cancel = backend.is_cancel_request(&bytes);
+            backend.recognizes_preface(&bytes).then_some(SessionPreface::Login { bytes, is_cancel })
+        }
+        ResourceKind::Http(..) | ResourceKind::Folder(_) | ResourceKind::Commands(_) => {
+            HttpPreface::parse(&bytes).map(SessionPreface::Http)
+        }
+    };
+    preface.ok_or_else(config_mismatch_rejection)
+}
+
+/// Describes a dial for its trace span.
+fn dial_attempt_for_trace(
+    resource: &Resource,
+    dial_result: &Result<TcpStream, DialFailure>,
+    start: SystemTime,
+    elapsed: Duration,
+) -> DialAttempt {
+    let (peer, result, detail) = match dial_result {
+        Ok(socket) => (socket.peer_addr().ok(), OpenResult::Ok, String::new()),
+        Err(failure) => (None, failure.open_result(), failure.to_string()),
+    };
+    DialAttempt { target: resource.target().cloned(), peer, result, detail, start, duration: elapsed }
+}
+
 /// Closes a session gracefully after its final response.
 async fn close_gracefully(session: SessionStream) -> SpliceReport {
     let meter = session.meter();
@@ -423,15 +520,19 @@ async fn close_gracefully(session: SessionStream) -> SpliceReport {
 
 /// Counts toward the session limit until dropped.
 #[derive(Debug)]
-struct SessionPermit(Arc<SessionHandlerInner>);
+struct SessionPermit {
+    handler: Arc<SessionHandlerInner>,
+    resource_slot: Option<SlotPermit<Name>>,
+}
 
 impl Drop for SessionPermit {
     fn drop(&mut self) {
-        self.0.open_count.send_if_modified(|open_count| {
+        drop(self.resource_slot.take());
+        self.handler.open_count.send_if_modified(|open_count| {
             *open_count -= 1;
             *open_count == 0
         });
-        self.0.metrics.open_count.decrement(1.0);
+        self.handler.metrics.open_count.decrement(1.0);
     }
 }
 
@@ -446,7 +547,7 @@ impl OpenRejection {
     fn from_login_failure(resource: &dyn fmt::Display, failure: &LoginFailure) -> Self {
         let error = error_chain(failure);
         // Log dial failures at debug level, or every session to a down target would log a warning.
-        if matches!(failure, LoginFailure::Dial(_)) {
+        if matches!(failure, LoginFailure::Dial(_) | LoginFailure::AllTargets { .. }) {
             tracing::debug!(%resource, error, "failed to connect to target");
         } else {
             warren_net::sampled!(warn, %resource, error, "target login failed");

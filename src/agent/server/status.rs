@@ -202,7 +202,8 @@ impl StatusReader {
         let resources = view.state.config.resources.iter().take(MAX_LISTED);
         let statuses = resources.map(|(name, resource)| {
             let own = health_results.health.get(name).map(|found| (&view.me, found.clone()));
-            let others = view.state.members.keys().filter(|id| **id != view.me);
+            let others =
+                view.state.members.keys().filter(|id| **id != view.me && view.state.selects(**id, name));
             let reported = |id| view.state.resource_health.get(id)?.get(name);
             let unhealthy = others.clone().filter_map(|id| {
                 reported(id).map(|reported| (id, (reported.status, reported.detail.clone())))
@@ -288,6 +289,7 @@ mod tests {
             tier: 0,
             health: HealthRecord { status: health, ..HealthRecord::default() },
             version: String::new(),
+            attributes: Default::default(),
         };
         let view = GroupView {
             reachable_peers: [id(2), id(4)].into(),

@@ -15,12 +15,12 @@ use std::{
 use socket2::SockRef;
 use tokio::{
     io::AsyncWriteExt,
-    net::TcpStream,
+    net::{TcpSocket, TcpStream},
     sync::{mpsc, watch},
     time::{Instant, timeout_at},
 };
 use warren_core::{
-    config::{HealthCheckMode, Resource},
+    config::{AgentAttributes, HealthCheckMode, Resource},
     destination::{EgressRules, ResolvedNames, Target},
     group_view::GroupView,
     id::Name,
@@ -31,12 +31,15 @@ use crate::metrics;
 
 mod agent_port_guard;
 mod egress_policy;
+mod failed_targets;
 mod failure;
 mod half_open_healthcheck;
 mod proxy_protocol;
 mod resolve;
+mod source_address;
 
 pub(crate) use egress_policy::EgressPolicy;
+pub(crate) use failed_targets::FailedTargets;
 pub(crate) use failure::{DialFailure, RuleSet};
 pub(crate) use resolve::CanonicalResolver;
 
@@ -57,6 +60,13 @@ pub(crate) struct DialOutcome {
     pub(crate) failure: Option<String>,
 }
 
+/// What this process's own configuration says about it.
+#[derive(Debug)]
+struct OwnDeclaration {
+    name: String,
+    attributes: AgentAttributes,
+}
+
 /// Dials targets under the current rules. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct TargetDialer {
@@ -65,6 +75,9 @@ pub(crate) struct TargetDialer {
     resolver: CanonicalResolver,
     /// The addresses on which this agent listens. They are never dialed.
     listeners: Arc<[SocketAddr]>,
+    /// Takes the place of the group's record of this agent, which may be stale or lost.
+    own: Option<Arc<OwnDeclaration>>,
+    pub(crate) failed: FailedTargets,
     /// Receives dial outcomes for resources whose probes are disabled.
     outcomes: Option<mpsc::Sender<DialOutcome>>,
 }
@@ -76,6 +89,8 @@ impl TargetDialer {
             egress,
             resolver: CanonicalResolver::new(MAX_CONCURRENT_LOOKUPS),
             listeners: Arc::default(),
+            own: None,
+            failed: FailedTargets::default(),
             outcomes: None,
         }
     }
@@ -83,6 +98,24 @@ impl TargetDialer {
     /// Sets the addresses on which this agent listens, so that connections to them are refused.
     pub(crate) fn with_listeners(self, listeners: impl IntoIterator<Item = SocketAddr>) -> Self {
         Self { listeners: listeners.into_iter().collect(), ..self }
+    }
+
+    /// Sets the agent's own name, labels and quick-start declaration, which a resource's selector must match.
+    pub(crate) fn with_declaration(self, name: String, attributes: AgentAttributes) -> Self {
+        Self { own: Some(Arc::new(OwnDeclaration { name, attributes })), ..self }
+    }
+
+    /// Returns the resource called `name`, if it selects this agent. An agent that has dropped a label or its
+    /// quick-start resource stops serving at once, even if the group has no quorum to record that.
+    pub(crate) fn selected_resource(&self, name: &Name) -> Result<Resource, DialFailure> {
+        let view = self.view.borrow();
+        let resource = view.state.config.resources.get(name);
+        let resource = resource.ok_or_else(|| DialFailure::UnknownResource(name.to_string()))?;
+        let is_selected = match self.own.as_deref() {
+            Some(own) => resource.agents.rank(name, view.me, &own.name, &own.attributes).is_some(),
+            None => view.state.selects(view.me, name),
+        };
+        if is_selected { Ok(resource.clone()) } else { Err(DialFailure::NotSelected(name.to_string())) }
     }
 
     /// Sends dial outcomes to `outcomes` for resources whose probes are disabled.
@@ -132,7 +165,7 @@ impl TargetDialer {
     /// Connects to `target` if all rules allow it. DNS resolution may exceed `time_limit` by up to
     /// [`DNS_GRACE_PERIOD`].
     pub(crate) async fn dial(&self, target: &Target, time_limit: Duration) -> Result<TcpStream, DialFailure> {
-        let socket = self.resolve_and_connect(target, time_limit, TcpStream::connect).await?;
+        let socket = self.resolve_and_connect(target, time_limit, TcpSocket::connect).await?;
         let dead_peer_timeout = self.egress.config().dead_peer_timeout;
         set_nodelay_and_keepalive(&socket, dead_peer_timeout)
             .map_err(|source| DialFailure::Internal { target: target.clone(), source })?;
@@ -148,7 +181,7 @@ impl TargetDialer {
         &self,
         target: &Target,
         time_limit: Duration,
-        connect: impl Fn(SocketAddr) -> F,
+        connect: impl Fn(TcpSocket, SocketAddr) -> F,
     ) -> Result<TcpStream, DialFailure> {
         let deadline = Instant::now() + time_limit + DNS_GRACE_PERIOD;
         let dns_timed_out = |_| {
@@ -165,7 +198,12 @@ impl TargetDialer {
         if let Some(policy) = denied_by {
             ::metrics::counter!(metrics::EGRESS_DENIED_TOTAL, "policy" => policy).increment(1);
         }
-        let connecting = connect_first_with(allowed?, connect);
+        let config = self.egress.config();
+        let connecting = connect_first_with(allowed?, |address| {
+            let socket = source_address::socket_for(address, &config.source_addresses);
+            let connecting = socket.map(|socket| connect(socket, address));
+            async move { connecting?.await }
+        });
         let connected = timeout_at(deadline.min(Instant::now() + time_limit), connecting).await;
         let timed_out = |_| DialFailure::Timeout { target: target.clone(), after: time_limit };
         connected.map_err(timed_out)?.map_err(|error| DialFailure::from_connect_error(target, error))

@@ -84,6 +84,15 @@ pub struct Member {
     /// Failover priority, from 0 (highest) to 9.
     #[prost(uint32, tag = "9")]
     pub tier: u32,
+    /// The agent's labels, each as `KEY=VALUE`.
+    #[prost(string, repeated, tag = "20")]
+    pub labels: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The name of the resource that the agent declares in quick-start mode. Empty if there is none.
+    #[prost(string, tag = "21")]
+    pub quick_start_resource: ::prost::alloc::string::String,
+    /// The HOST:PORT with which the agent declares that resource.
+    #[prost(string, tag = "22")]
+    pub quick_start_target: ::prost::alloc::string::String,
 }
 /// The health of one resource as seen from one agent.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -423,6 +432,19 @@ pub struct HealthCheck {
     #[prost(message, optional, tag = "2")]
     pub interval: ::core::option::Option<::prost_types::Duration>,
 }
+/// The agents that serve a resource. An agent must match every field that is set.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AgentSelector {
+    /// Agent names or IDs, in order of preference. A name matches every agent that has it.
+    #[prost(string, repeated, tag = "1")]
+    pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Labels that an agent must have, each as `KEY=VALUE`.
+    #[prost(string, repeated, tag = "2")]
+    pub labels: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The HOST:PORT with which an agent must have declared this resource in quick-start mode.
+    #[prost(string, optional, tag = "3")]
+    pub quick_start: ::core::option::Option<::prost::alloc::string::String>,
+}
 /// A service in the site's network that callers can reach through the gateway. The fields are documented in ResourceView.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Resource {
@@ -449,6 +471,14 @@ pub struct Resource {
     pub callers: i32,
     #[prost(string, repeated, tag = "11")]
     pub allowed_networks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(string, repeated, tag = "19")]
+    pub fallback_targets: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(message, optional, tag = "20")]
+    pub agents: ::core::option::Option<AgentSelector>,
+    #[prost(string, optional, tag = "21")]
+    pub resume_timeout: ::core::option::Option<::prost::alloc::string::String>,
+    #[prost(uint32, optional, tag = "22")]
+    pub max_sessions: ::core::option::Option<u32>,
     #[prost(oneof = "resource::Settings", tags = "12, 13, 14, 15, 16, 17, 18")]
     pub settings: ::core::option::Option<resource::Settings>,
 }
@@ -529,7 +559,7 @@ pub struct ResourceView {
     /// The number of serving agents that can reach the resource.
     #[prost(uint32, tag = "15")]
     pub healthy_agents: u32,
-    /// The number of agents in the group.
+    /// The number of agents in the group that the resource selects.
     #[prost(uint32, tag = "16")]
     pub total_agents: u32,
     /// The number of serving agents that have not checked the resource since it last changed.
@@ -547,6 +577,21 @@ pub struct ResourceView {
     /// Why callers cannot use the resource, including a group that has no serving agent.
     #[prost(message, repeated, tag = "50")]
     pub conditions: ::prost::alloc::vec::Vec<Condition>,
+    /// The targets that agents use while `target` fails, in order of preference.
+    #[prost(string, repeated, tag = "40")]
+    pub fallback_targets: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The agents that serve the resource. Omitted if all agents do.
+    #[prost(message, optional, tag = "41")]
+    pub agents: ::core::option::Option<AgentSelector>,
+    /// How long a session waits for a new tunnel after its own broke, such as `0s`. Omitted if the default applies.
+    #[prost(string, optional, tag = "42")]
+    pub resume_timeout: ::core::option::Option<::prost::alloc::string::String>,
+    /// The maximum number of concurrent sessions in the whole group. Omitted if there is no limit.
+    #[prost(uint32, optional, tag = "43")]
+    pub max_sessions: ::core::option::Option<u32>,
+    /// Settings that are valid but probably not intended, such as a loopback target that several agents serve.
+    #[prost(string, repeated, tag = "44")]
+    pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(oneof = "resource_view::Settings", tags = "21, 22, 23, 24, 25, 26, 27")]
     pub settings: ::core::option::Option<resource_view::Settings>,
 }
@@ -621,6 +666,19 @@ pub struct CreateResourceRequest {
     /// `callers` is set. Over gRPC, an empty list is the same as none, so set `callers` to `networks` to rule out an open port.
     #[prost(string, repeated, tag = "13")]
     pub allowed_networks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Up to 7 more HOST:PORT addresses that agents use while `target` fails, in order of preference.
+    #[prost(string, repeated, tag = "21")]
+    pub fallback_targets: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The agents that serve the resource. Defaults to all agents.
+    #[prost(message, optional, tag = "22")]
+    pub agents: ::core::option::Option<AgentSelector>,
+    /// How long a session waits for a new tunnel after its own broke, from `0s` to `3600s`. Defaults to the gateway's setting.
+    #[prost(string, optional, tag = "23")]
+    pub resume_timeout: ::core::option::Option<::prost::alloc::string::String>,
+    /// The maximum number of concurrent sessions in the whole group. A limit implies the policy `active_standby`. Defaults to
+    /// 0, which means no limit.
+    #[prost(uint32, optional, tag = "24")]
+    pub max_sessions: ::core::option::Option<u32>,
     #[prost(
         oneof = "create_resource_request::Settings",
         tags = "14, 15, 16, 17, 18, 19, 20"
@@ -663,7 +721,7 @@ pub struct UpdateResourceRequest {
     /// The resource name.
     #[prost(string, tag = "2")]
     pub name: ::prost::alloc::string::String,
-    /// The HOST:PORT that agents connect to.
+    /// The HOST:PORT that agents connect to. Setting it also replaces `fallback_targets`.
     #[prost(string, optional, tag = "3")]
     pub target: ::core::option::Option<::prost::alloc::string::String>,
     /// Changing the type discards the settings of the previous type. Changing it to `folder` or `commands` also discards the target.
@@ -697,6 +755,18 @@ pub struct UpdateResourceRequest {
     /// `callers` is set. Over gRPC, it changes nothing.
     #[prost(string, repeated, tag = "13")]
     pub allowed_networks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Replaces the targets that agents use while `target` fails. To remove them all, set only `target`.
+    #[prost(string, repeated, tag = "21")]
+    pub fallback_targets: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Replaces the agents that serve the resource. An empty object selects all agents.
+    #[prost(message, optional, tag = "22")]
+    pub agents: ::core::option::Option<AgentSelector>,
+    /// How long a session waits for a new tunnel after its own broke, from `0s` to `3600s`, or `default`.
+    #[prost(string, optional, tag = "23")]
+    pub resume_timeout: ::core::option::Option<::prost::alloc::string::String>,
+    /// The maximum number of concurrent sessions in the whole group. 0 removes the limit.
+    #[prost(uint32, optional, tag = "24")]
+    pub max_sessions: ::core::option::Option<u32>,
     #[prost(
         oneof = "update_resource_request::Settings",
         tags = "14, 15, 16, 17, 18, 19, 20"
@@ -797,6 +867,8 @@ pub enum BalancingPolicy {
     LeastSessions = 3,
     /// Route the same caller to the same agent.
     Sticky = 4,
+    /// Route all sessions to the most preferred agent that is available, so that the target sees one source address.
+    ActiveStandby = 5,
 }
 impl BalancingPolicy {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -810,6 +882,7 @@ impl BalancingPolicy {
             Self::RoundRobin => "BALANCING_POLICY_ROUND_ROBIN",
             Self::LeastSessions => "BALANCING_POLICY_LEAST_SESSIONS",
             Self::Sticky => "BALANCING_POLICY_STICKY",
+            Self::ActiveStandby => "BALANCING_POLICY_ACTIVE_STANDBY",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -820,6 +893,7 @@ impl BalancingPolicy {
             "BALANCING_POLICY_ROUND_ROBIN" => Some(Self::RoundRobin),
             "BALANCING_POLICY_LEAST_SESSIONS" => Some(Self::LeastSessions),
             "BALANCING_POLICY_STICKY" => Some(Self::Sticky),
+            "BALANCING_POLICY_ACTIVE_STANDBY" => Some(Self::ActiveStandby),
             _ => None,
         }
     }
@@ -4352,6 +4426,9 @@ pub struct Agent {
     /// When the gateway detected a second process using this agent's identity. Absent if that has not happened.
     #[prost(message, optional, tag = "11")]
     pub clone_detect_time: ::core::option::Option<::prost_types::Timestamp>,
+    /// The labels from the agent's configuration, each as `KEY=VALUE`.
+    #[prost(string, repeated, tag = "20")]
+    pub labels: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// Whether the agent is revoked automatically when it stays offline.
     #[prost(bool, tag = "12")]
     pub ephemeral: bool,

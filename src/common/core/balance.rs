@@ -220,7 +220,7 @@ impl Balancer {
     }
 
     /// Ranks the candidates for one session and counts the first as selected. Each call needs a fresh
-    /// `random`.
+    /// `random`. For [`Policy::ActiveStandby`], the candidates must be in order of preference.
     pub fn rank_candidates(
         &mut self,
         request: RoutingRequest<'_>,

@@ -1,6 +1,6 @@
 //! The configuration that the members of a group share: resources, and the allowed destinations.
 
-use std::{collections::BTreeMap, fmt, net::IpAddr};
+use std::{collections::BTreeMap, fmt, net::IpAddr, num::NonZeroU32, time::Duration};
 
 use serde::{Deserialize, Serialize, Serializer};
 use serde_json::Value;
@@ -11,6 +11,7 @@ use crate::{
     id::Name,
 };
 
+mod agent_selector;
 mod document;
 mod flag_syntax;
 mod health_options;
@@ -23,6 +24,10 @@ mod resource_kind;
 mod source_acl;
 pub mod spec;
 
+pub use agent_selector::{
+    AgentAttributes, AgentLabel, AgentLabelError, AgentRef, AgentSelector, MAX_LABELS, MAX_SELECTED_AGENTS,
+    QuickStartDeclaration,
+};
 pub use document::{GroupDocument, ListenAddress, ListenError};
 pub use flag_syntax::SettingsError;
 pub use health_options::{HealthCheckMode, HealthCheckModeError, WhenDown};
@@ -40,6 +45,10 @@ use spec::{ResourceSpec, SpecError};
 
 /// Maximum number of resources in a group. The whole state must fit in one snapshot.
 pub const MAX_RESOURCES: usize = 1_000;
+/// Maximum number of targets of one resource, including the first.
+pub const MAX_TARGETS: usize = 8;
+/// The longest resume timeout that a resource may set.
+pub const MAX_RESUME_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// The replicated configuration of a group.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -65,6 +74,15 @@ pub struct Resource {
     pub proxy_protocol: bool,
     /// Who may connect to the resource's port.
     pub callers: SourceAcl,
+    /// The agents that serve the resource.
+    pub agents: AgentSelector,
+    /// The targets that agents use while the one in `kind` fails, in order of preference.
+    pub fallback_targets: Vec<Target>,
+    /// How long a session waits for a new tunnel after its own broke, in whole seconds. `None` uses the
+    /// gateway's and the agent's own settings.
+    pub resume_timeout: Option<Duration>,
+    /// Maximum number of concurrent sessions in the whole group.
+    pub max_sessions: Option<NonZeroU32>,
 }
 
 keywords! {
@@ -78,7 +96,14 @@ keywords! {
         LeastSessions = "least_sessions",
         /// Sends the same caller to the same agent.
         Sticky = "sticky",
+        /// Sends all sessions to the most preferred agent that is available.
+        ActiveStandby = "active_standby",
     }
+}
+
+impl Policy {
+    /// The policies that spread sessions over several agents.
+    pub const BALANCING: [Self; 4] = [Self::P2c, Self::RoundRobin, Self::LeastSessions, Self::Sticky];
 }
 
 impl GroupConfig {
@@ -132,6 +157,10 @@ impl Resource {
             when_down: WhenDown::default(),
             proxy_protocol: false,
             callers: SourceAcl::default(),
+            agents: AgentSelector::default(),
+            fallback_targets: Vec::new(),
+            resume_timeout: None,
+            max_sessions: None,
         }
     }
 
@@ -139,9 +168,27 @@ impl Resource {
         self.kind.resource_type()
     }
 
-    /// The address that agents connect to. `None` for folders and commands.
+    /// The address that agents prefer to connect to. `None` for folders and commands.
     pub fn target(&self) -> Option<&Target> {
         self.kind.target()
+    }
+
+    /// All addresses that agents may connect to, in order of preference.
+    pub fn targets(&self) -> impl Iterator<Item = &Target> {
+        self.target().into_iter().chain(&self.fallback_targets)
+    }
+
+    /// The same resource with `target` as its only target.
+    #[must_use]
+    pub fn with_only_target(&self, target: &Target) -> Self {
+        let kind = self.kind.with_target(target.clone()).unwrap_or_else(|| self.kind.clone());
+        Self { kind, fallback_targets: Vec::new(), ..self.clone() }
+    }
+
+    /// The policy by which sessions are routed. A resource with a session limit uses one agent at a time,
+    /// because only that agent can count the sessions of all gateways.
+    pub const fn effective_policy(&self) -> Policy {
+        if self.max_sessions.is_some() { Policy::ActiveStandby } else { self.policy }
     }
 
     /// The target and the site's account, if the resource uses a login protocol.

@@ -343,6 +343,28 @@ impl<'p> SectionReader<'p> {
         Some(parsed)
     }
 
+    /// Reads a mapping, or a list of `key=value` strings, and parses each entry in the form `key=value`.
+    pub fn key_value_list<T: FromStr<Err: fmt::Display>>(&mut self, key: &'static str) -> Option<Vec<T>> {
+        if !self.has_mapping(key) {
+            return self.list(key);
+        }
+        let mut parsed = Vec::new();
+        for (name, value) in self.section(key).entries() {
+            let path = join_path(&self.path_of(key), &name);
+            let text = match value {
+                Value::Bool(flag) => Some(flag.to_string()),
+                other => self.expect_string(&path, other),
+            };
+            parsed.extend(text.and_then(|text| self.parse_or_report::<T>(&path, &format!("{name}={text}"))));
+        }
+        Some(parsed)
+    }
+
+    /// Whether the value of `key` is a mapping.
+    pub fn has_mapping(&self, key: &str) -> bool {
+        self.map.get(key).is_some_and(Value::is_object)
+    }
+
     /// Returns all entries, for sections whose keys are user-defined names.
     pub fn entries(self) -> Vec<(String, Value)> {
         self.map.into_iter().collect()

@@ -58,6 +58,24 @@ impl Target {
         self.port
     }
 
+    /// Whether the host refers to a different machine on each agent, as `localhost` does.
+    pub fn is_host_relative(&self) -> bool {
+        const NAMES: [&str; 7] = [
+            "localhost",
+            "localhost.localdomain",
+            "ip6-localhost",
+            "host.docker.internal",
+            "gateway.docker.internal",
+            "host.containers.internal",
+            "host.minikube.internal",
+        ];
+        const DOCKER_BRIDGE: [u8; 4] = [172, 17, 0, 1];
+        match self.host.parse::<IpAddr>().map(|ip| ip.to_canonical()) {
+            Ok(ip) => ip.is_loopback() || ip.is_unspecified() || ip == IpAddr::from(DOCKER_BRIDGE),
+            Err(_) => NAMES.contains(&self.host.as_str()) || self.host.ends_with(".localhost"),
+        }
+    }
+
     /// Whether the host is an IPv6 address that patterns match as the IPv4 address inside it.
     pub(crate) fn embeds_ipv4(&self) -> bool {
         self.host.parse::<IpAddr>().is_ok_and(|ip| embedded_ipv4::unwrap_ipv4(ip) != ip)

@@ -11,17 +11,19 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    config::GroupConfig,
+    config::{AgentAttributes, GroupConfig},
     id::{AgentId, Name},
 };
 
 mod apply;
+mod declaration;
 mod feature_level;
 mod lineage;
 mod proposal;
 mod restore;
 mod stored_secret;
 
+pub use declaration::QuickStartStatus;
 pub use feature_level::{FeatureLevel, FeatureLevelError};
 pub use lineage::{ConfigLineage, ConfigVersion, MAX_REPORTED_VERSIONS};
 pub use proposal::{
@@ -106,6 +108,9 @@ pub struct MemberRecord {
     /// The Warren version that the agent runs.
     #[serde(default)]
     pub version: String,
+    /// The labels and quick-start resource that the agent has declared.
+    #[serde(default, skip_serializing_if = "AgentAttributes::is_empty")]
+    pub attributes: AgentAttributes,
 }
 
 /// The administrative state of a member, which operators set.
@@ -192,11 +197,15 @@ impl GroupState {
         self.history.iter().find(|entry| entry.revision == revision).map(|entry| &entry.config)
     }
 
-    /// Returns who last changed `resource`, or `None` if that change is no longer in the history.
-    pub fn last_author(&self, resource: &Name) -> Option<&str> {
-        let revision = *self.resource_revisions.get(resource)?;
-        let entry = self.history.iter().rev().find(|entry| entry.revision == revision)?;
-        Some(&entry.author)
+    /// Whether `resource` exists and its agent selector matches `agent`.
+    pub fn selects(&self, agent: AgentId, resource: &Name) -> bool {
+        let Some(selector) = self.config.resources.get(resource).map(|known| &known.agents) else {
+            return false;
+        };
+        let matches = |member: &MemberRecord| {
+            selector.rank(resource, agent, &member.name, &member.attributes).is_some()
+        };
+        selector.is_all() || self.members.get(&agent).is_some_and(matches)
     }
 
     /// The health of `resource` as seen from `member`.

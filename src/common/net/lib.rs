@@ -10,4 +10,5 @@ pub mod keyed_limiter;
 pub mod listen;
 pub mod log_sampling;
 pub mod preauth_pool;
+pub mod slot_limiter;
 pub mod tls;

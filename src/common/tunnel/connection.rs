@@ -38,7 +38,7 @@ pub use bundles_by_peer::Bundles;
 pub use driver::Driver;
 pub use handle::{PeerDrain, TunnelClosed, TunnelHandle, TunnelStats, TunnelStatus};
 pub use handshake::NegotiatedTunnel;
-pub use open::{IncomingSession, OpenError, PendingOpen};
+pub use open::{DelayedOpenError, IncomingSession, OpenError, PendingOpen};
 pub use session_slot::SessionMeter;
 pub use stream::{SessionError, SessionInfo, SessionStream};
 use websocket_io::Transport;

@@ -28,8 +28,9 @@ pub mod splice;
 pub mod websocket;
 
 pub use connection::{
-    Bundles, Driver, IncomingSession, NegotiatedTunnel, OpenError, PeerDrain, PendingOpen, SessionError,
-    SessionInfo, SessionMeter, SessionStream, TunnelClosed, TunnelHandle, TunnelStats, TunnelStatus, run,
+    Bundles, DelayedOpenError, Driver, IncomingSession, NegotiatedTunnel, OpenError, PeerDrain, PendingOpen,
+    SessionError, SessionInfo, SessionMeter, SessionStream, TunnelClosed, TunnelHandle, TunnelStats,
+    TunnelStatus, run,
 };
 pub use frame::{CloseReason, Hello, OpenRequest, OpenResult, ResetReason, SessionKind};
 pub use machine::{Config, Liveness, TunnelRole};

@@ -37,9 +37,13 @@ use warren_core::{
     state::Revision,
     trace::TraceId,
 };
-use warren_net::{keyed_limiter::Permit, sampled};
+use warren_net::{
+    keyed_limiter::Permit,
+    sampled,
+    slot_limiter::{SlotLimiter, SlotPermit},
+};
 use warren_tunnel::{
-    OpenRequest, OpenResult, ResetReason, SessionStream,
+    IncomingSession, OpenRequest, OpenResult, ResetReason, SessionStream,
     splice::{SpliceOutcome, splice},
 };
 
@@ -66,7 +70,7 @@ mod serve_forwarded;
 #[cfg(test)]
 mod tests;
 
-use attempt::{AttemptError, try_open_on_agent};
+use attempt::{AttemptError, AttemptTunnel, try_open_on_agent};
 pub(crate) use caller_session::{
     CallerInfo, CallerSession, OpenFailure, RequestSession, SessionPurpose, TOKEN_INVALID_DETAIL,
 };
@@ -126,6 +130,7 @@ struct DispatcherInner {
     sessions: SessionLog,
     limits: DispatchLimits,
     limiter: SessionLimiter,
+    resource_slots: SlotLimiter<ResourceKey>,
     cancel_keys: Arc<CancelKeys>,
     tasks: TaskTracker,
     /// Tracks sessions that are still being opened.
@@ -159,7 +164,13 @@ struct OpenedSession {
 }
 
 /// The capacity that a session occupies until it ends.
-enum SessionSlot {
+struct SessionSlot {
+    route: RouteSlot,
+    /// Counts toward the resource's `max_sessions`.
+    _resource: Option<SlotPermit<ResourceKey>>,
+}
+
+enum RouteSlot {
     /// A slot on a local agent.
     Lease { lease: AgentLease },
     /// A slot on the tunnel to a peer gateway.
@@ -182,6 +193,10 @@ struct SessionOpenOptions<'a> {
     is_best_effort: bool,
     /// Whether the caller's early data may safely be sent to a target twice.
     is_idempotent: bool,
+    /// Whether the session counts toward the resource's `max_sessions`.
+    takes_resource_slot: bool,
+    /// The only agent that may serve the session, if a peer gateway has asked for one.
+    only_agent: Option<AgentId>,
     /// Data for the agent that precedes the caller's bytes, such as login parameters. May be empty. It never
     /// reaches a target, so it can always be replayed.
     preface: &'a Bytes,
@@ -214,6 +229,7 @@ impl Dispatcher {
             sessions,
             limits,
             limiter,
+            resource_slots: SlotLimiter::default(),
             cancel_keys,
             tasks,
             opening,
@@ -274,6 +290,21 @@ impl Dispatcher {
         known.map(|known| read(&known.resource))
     }
 
+    /// Applies the resource's resume timeout to a session that arrives on a caller's or a peer gateway's
+    /// tunnel. Returns `None` after rejecting a session that has already been delayed for too long.
+    pub(crate) fn apply_resume_timeout(
+        &self,
+        incoming: IncomingSession,
+        key: &ResourceKey,
+    ) -> Option<IncomingSession> {
+        let timeout = self.with_resource(key, |resource| resource.resume_timeout).flatten();
+        if let Some(Err(error)) = timeout.map(|timeout| incoming.set_resume_timeout(timeout)) {
+            incoming.reject(OpenResult::Busy, &error.to_string());
+            return None;
+        }
+        Some(incoming)
+    }
+
     /// Returns the resource's current revision, and a receiver that is notified of every change in its group.
     pub(crate) fn watch_resource(&self, key: &ResourceKey) -> Option<(Revision, watch::Receiver<u64>)> {
         let group = self.inner.registry.get_or_create_group(key.group);
@@ -332,6 +363,8 @@ impl DispatcherInner {
             retry_window: RETRY_WINDOW,
             is_best_effort: false,
             is_idempotent: false,
+            takes_resource_slot: true,
+            only_agent: None,
             preface,
         }
     }
@@ -399,9 +432,18 @@ impl DispatcherInner {
         // already arrived, which saves a failed attempt. A tunnel that still has not noticed checks its
         // socket on open.
         tokio::task::yield_now().await;
+        let group = self.registry.get_or_create_group(key.group);
+        let resource_slot = if options.takes_resource_slot {
+            let limit =
+                group.view().and_then(|view| view.resources.get(&key.resource)?.resource.max_sessions);
+            let failure = SessionFailure::AgentRejected(OpenResult::MaxSessions);
+            let slot = self.resource_slots.acquire(key, limit).await;
+            Some(slot.map_err(|error| DispatchError::new(failure, error.to_string()))?)
+        } else {
+            None
+        };
         let arrived = Instant::now();
         let until = arrived + options.retry_window;
-        let group = self.registry.get_or_create_group(key.group);
         group.deposit_retry_budget();
         let sticky = sticky_routing_key(from);
         let mut early = EarlyData::default();
@@ -409,7 +451,12 @@ impl DispatcherInner {
         let mut target_failed: Vec<AgentId> = Vec::new();
         let mut last: Option<DispatchError> = None;
         loop {
-            let routing = RouteRequest { resource: &key.resource, tried: &tried, caller: sticky };
+            let routing = RouteRequest {
+                resource: &key.resource,
+                tried: &tried,
+                caller: sticky,
+                only: options.only_agent,
+            };
             let forwarder = self.forwarder(recorder, key, from, until, options.preface);
             let route = match tried.is_empty() {
                 true => self.select_route(&group, routing, options, &forwarder).await?,
@@ -433,11 +480,15 @@ impl DispatcherInner {
                     }
                 },
             };
-            let ChosenAgent { plan, lease, name, revision, min_revision } = match route {
+            let ChosenAgent { plan, lease, name, revision, min_revision, resume_timeout } = match route {
                 SelectedRoute::Agent(chosen) => chosen,
                 SelectedRoute::Forwarded(ForwardedSession { session, gateway, permit }) => {
                     recorder.record_forwarded(gateway, session.meter());
-                    return Ok(OpenedSession { session, slot: SessionSlot::Forwarded { _permit: permit } });
+                    let route = RouteSlot::Forwarded { _permit: permit };
+                    return Ok(OpenedSession {
+                        session,
+                        slot: SessionSlot { route, _resource: resource_slot },
+                    });
                 }
             };
             let agent = lease.tunnel.agent;
@@ -458,7 +509,7 @@ impl DispatcherInner {
             let timeout = options.open_timeout + self.limits.response_grace;
             let started = Instant::now();
             let mut number = None;
-            let tunnel = &lease.tunnel.handle;
+            let tunnel = AttemptTunnel { handle: &lease.tunnel.handle, resume_timeout };
             let outcome =
                 try_open_on_agent(tunnel, request, options.preface, &mut early, caller, timeout, &mut number)
                     .await;
@@ -471,7 +522,8 @@ impl DispatcherInner {
                     // The target is reachable, so the agents that failed have a bad path to it.
                     group.record_target_reached(agent, &target_failed, &key.resource, revision, took, now);
                     recorder.record_opened(attempt, session.meter());
-                    return Ok(OpenedSession { session, slot: SessionSlot::Lease { lease } });
+                    let slot = SessionSlot { route: RouteSlot::Lease { lease }, _resource: resource_slot };
+                    return Ok(OpenedSession { session, slot });
                 }
                 Err(failed) => failed,
             };

@@ -35,7 +35,7 @@ use crate::{
     dispatch::{CANCEL_LOOKUP, Dispatcher},
     metrics::{RejectionReason, count_rejection},
     peer_relay::PeerRelay,
-    peering::{PeerGateways, forwarded_api, parse_resource_path},
+    peering::{PeerGateways, forwarded_api, parse_forwarded_name},
     registry::Registry,
     sessions::ResourceKey,
     tunnel_handshake_drain,
@@ -266,14 +266,19 @@ impl PeerListenerInner {
             }
             SessionKind::Relay => drop(self.tasks.spawn(self.relay.clone().serve_forwarded(incoming))),
             SessionKind::Resource => {
-                let Some((group, resource)) = parse_resource_path(&incoming.request().name) else {
+                let Some((group, resource, agent)) = parse_forwarded_name(&incoming.request().name) else {
                     return incoming.reject(OpenResult::Unknown, "invalid group or resource name");
                 };
                 if !self.registry.has_tunnels(group) {
                     return incoming
                         .reject(OpenResult::Busy, "no agents in the group are connected to that gateway");
                 }
-                self.dispatcher.spawn_forwarded_session(incoming, ResourceKey { group, resource }, from);
+                self.dispatcher.spawn_forwarded_session(
+                    incoming,
+                    ResourceKey { group, resource },
+                    agent,
+                    from,
+                );
             }
         }
     }

@@ -21,7 +21,7 @@ use std::{
 
 use parking_lot::RwLock;
 use tokio::sync::{Semaphore, SemaphorePermit, watch};
-use warren_core::id::{GatewayId, GroupId, Name};
+use warren_core::id::{AgentId, GatewayId, GroupId, Name};
 use warren_net::keyed_limiter::KeyedLimiter;
 use warren_tunnel::{Bundles, Config, Liveness, TunnelHandle, TunnelStatus};
 
@@ -219,6 +219,18 @@ impl PeerGateways {
 /// Formats a resource as `GROUP_ID/NAME`, which identifies it between gateways.
 pub(crate) fn format_resource_path(group: GroupId, resource: &Name) -> String {
     format!("{group}/{resource}")
+}
+
+/// Follows the resource path in a forwarded request, if the request names the agent that must serve it.
+pub(crate) const AGENT_SEPARATOR: char = '@';
+
+/// Parses the name in a forwarded request: a resource path, optionally followed by an agent.
+pub(crate) fn parse_forwarded_name(text: &str) -> Option<(GroupId, Name, Option<AgentId>)> {
+    let (path, agent) = match text.split_once(AGENT_SEPARATOR) {
+        Some((path, agent)) => (path, Some(agent.parse().ok()?)),
+        None => (text, None),
+    };
+    parse_resource_path(path).map(|(group, resource)| (group, resource, agent))
 }
 
 pub(crate) fn parse_resource_path(text: &str) -> Option<(GroupId, Name)> {

@@ -106,6 +106,7 @@ pub fn snapshot(member: u64, members: &[u64], resources: &[&str]) -> Snapshot {
         health: judged(),
         role: Some(RaftRole::Voter),
         version: String::new(),
+        attributes: Default::default(),
     };
     let resource = |text: &&str| {
         let target = "db.corp:5432".parse().unwrap();

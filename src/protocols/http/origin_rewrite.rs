@@ -88,6 +88,13 @@ impl OriginRewriter {
         Self { public, upstream, preserves_host, cookies: CookieScope::OwnHost }
     }
 
+    /// Creates the rewriter with which an agent sends requests to `fallback`. The gateway addresses every
+    /// request to the resource's `first` target, so that target takes the place of the public origin.
+    pub fn for_fallback(first: &Target, fallback: &Target, http: &HttpConfig) -> Self {
+        let public = Origin::new(http.tls_for(first) != HttpTls::Off, &http.authority_for(first));
+        Self::new(fallback, http, public)
+    }
+
     /// Creates the rewriter for a folder or command resource, which the agent serves itself without an
     /// upstream server.
     pub fn served_by_agent(public: Origin) -> Self {

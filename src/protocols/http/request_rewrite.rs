@@ -44,11 +44,23 @@ impl OriginRewriter {
         self.cookies.rewrite_request(&mut head.headers, self.public.is_tls());
         self.set_forwarding_headers(&mut head.headers, caller);
         if !self.preserves_host {
-            for name in [header::ORIGIN, header::REFERER, DESTINATION, IF] {
-                self.replace_origin(&mut head.headers, &name);
-            }
+            self.replace_origins(&mut head.headers);
         }
         self.set_request_target(head, is_http2);
+    }
+
+    /// Readdresses a request that the gateway has already rewritten. See [`Self::for_fallback`].
+    pub fn readdress_request(&self, head: &mut request::Parts, is_http2: bool) {
+        if !self.preserves_host {
+            self.replace_origins(&mut head.headers);
+            self.set_request_target(head, is_http2);
+        }
+    }
+
+    fn replace_origins(&self, headers: &mut HeaderMap) {
+        for name in [header::ORIGIN, header::REFERER, DESTINATION, IF] {
+            self.replace_origin(headers, &name);
+        }
     }
 
     /// Sets the HTTP version and the authority, which is in `Host` for HTTP/1.1 and in the URI for HTTP/2.

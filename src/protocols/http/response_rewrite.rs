@@ -1,7 +1,7 @@
 //! Rewrites the head of an application's response for the caller.
 
 use hyper::{
-    StatusCode,
+    HeaderMap, StatusCode,
     header::{self, HeaderName},
     http::{HeaderValue, response},
 };
@@ -32,22 +32,27 @@ impl OriginRewriter {
         for name in &HOST_WIDE_HEADERS {
             head.headers.remove(name);
         }
-        for name in [header::LOCATION, header::CONTENT_LOCATION] {
-            let url = head.headers.get(&name).and_then(|value| value.to_str().ok());
-            if let Some(Ok(path)) = url.and_then(|url| self.to_relative_url(url)).map(|path| path.parse()) {
-                head.headers.insert(name, path);
-            }
-        }
+        self.make_redirects_relative(&mut head.headers);
         if self.cookies != CookieScope::OwnHost {
             head.headers.remove("service-worker-allowed");
         }
         self.cookies.rewrite_response(&mut head.headers, self.public.is_tls());
     }
+
+    /// Replaces the application's absolute URLs in `Location` and `Content-Location` with paths.
+    pub fn make_redirects_relative(&self, headers: &mut HeaderMap) {
+        for name in [header::LOCATION, header::CONTENT_LOCATION] {
+            let url = headers.get(&name).and_then(|value| value.to_str().ok());
+            if let Some(Ok(path)) = url.and_then(|url| self.to_relative_url(url)).map(|path| path.parse()) {
+                headers.insert(name, path);
+            }
+        }
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use hyper::{HeaderMap, Response};
+    use hyper::Response;
     use warren_core::config::HttpConfig;
 
     use super::*;

@@ -41,6 +41,10 @@ impl Backend for PostgresBackend {
         preface.first() == Some(&0)
     }
 
+    fn is_cancel_request(&self, preface: &[u8]) -> bool {
+        matches!(FirstPacket::parse(preface), Ok(FirstPacket::CancelRequest(_)))
+    }
+
     async fn log_in(
         &self,
         socket: TcpStream,

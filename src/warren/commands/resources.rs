@@ -3,7 +3,10 @@
 use clap::{ArgGroup, Args, Subcommand};
 use warren_api::{convert::ResourceMessage, v1};
 use warren_core::{
-    config::{HealthCheckMode, HttpConfig, Policy, ResourceType, SourceAcl, WhenDown, spec::ResourceSpec},
+    config::{
+        AgentLabel, AgentRef, HealthCheckMode, HttpConfig, Policy, ResourceType, SourceAcl, WhenDown,
+        spec::{AgentsSpec, ResourceSpec},
+    },
     destination::Target,
     id::Name,
 };
@@ -55,7 +58,7 @@ pub(crate) enum ResourcesCommand {
         #[arg(long, value_name = "GROUP")]
         group: Option<String>,
     },
-    /// Test whether each agent can connect to a resource
+    /// Test whether each selected agent can connect to a resource
     ///
     /// For a database resource, agents also test the login. Exits with code 1 if no agent can reach the resource.
     #[command(after_help = "Example:\n  warren resources test orders")]
@@ -133,9 +136,9 @@ pub(crate) struct UpdateResourceArgs {
 #[group(id = "changes", required = true, multiple = true)]
 #[command(group = ArgGroup::new("settings").args(["http", "folder", "commands"]))]
 struct ResourceFlags {
-    /// Address that agents connect to
+    /// Address that agents connect to; repeat it to add fallback targets, in order of preference
     #[arg(long, value_name = "HOST:PORT", conflicts_with_all = ["folder", "commands"])]
-    target: Option<Target>,
+    target: Vec<Target>,
     #[arg(long = "type", value_name = "TYPE", help = resource_type_help())]
     resource_type: Option<ResourceType>,
     /// Proxy HTTP requests: `on`, or settings such as tls=ca:corp-ca,bearer=secret:erp
@@ -159,9 +162,28 @@ struct ResourceFlags {
     /// Listen address on the gateway; if you omit this option or specify port 0, a new resource is assigned an unused port
     #[arg(long, value_name = "[IP:]PORT")]
     listen: Option<String>,
-    /// Load balancing policy: p2c (the default), round_robin, least_sessions or sticky
+    /// Serve the resource only from these agents (comma-separated names or IDs, in order of preference)
+    #[arg(long, value_name = "AGENTS", value_delimiter = ',')]
+    agents: Vec<AgentRef>,
+    /// Serve the resource only from agents that have all of these labels (comma-separated)
+    #[arg(long, value_name = "KEY=VALUE", value_delimiter = ',')]
+    selector: Vec<AgentLabel>,
+    /// Serve the resource from all agents (the default)
+    #[arg(long, conflicts_with_all = ["agents", "selector"])]
+    all_agents: bool,
+    /// Load balancing policy: p2c (the default), round_robin, least_sessions, sticky or active_standby
+    ///
+    /// With active_standby, all sessions use the most preferred agent that is available, so the target sees one source address.
     #[arg(long)]
     policy: Option<Policy>,
+    /// Maximum number of concurrent sessions in the whole group, or 0 for no limit; a limit implies active_standby
+    #[arg(long, value_name = "N")]
+    max_sessions: Option<u32>,
+    /// How long a session waits for a new tunnel after its own breaks: 0s to 1h, or `default`
+    ///
+    /// With 0s, the session is reset on both sides, and data that was in flight is not delivered late.
+    #[arg(long, value_name = "DURATION")]
+    resume_timeout: Option<String>,
     /// Health check interval, such as 30s; `off` disables health checks, and `default` uses each agent's own setting
     #[arg(long, value_name = "INTERVAL")]
     health_check: Option<HealthCheckMode>,
@@ -183,9 +205,18 @@ fn resource_type_help() -> String {
 
 impl ResourceFlags {
     fn to_spec(&self, logins: LoginFlags) -> ResourceSpec {
+        let selects_agents = self.all_agents || !self.agents.is_empty() || !self.selector.is_empty();
         let spec = ResourceSpec {
             r#type: self.resource_type,
-            target: self.target.as_ref().map(ToString::to_string),
+            target: self.target.first().map(ToString::to_string),
+            fallback_targets: self.target.iter().skip(1).map(ToString::to_string).collect(),
+            agents: selects_agents.then(|| AgentsSpec {
+                names: self.agents.iter().map(ToString::to_string).collect(),
+                labels: self.selector.iter().map(ToString::to_string).collect(),
+                quick_start: None,
+            }),
+            max_sessions: self.max_sessions,
+            resume_timeout: self.resume_timeout.clone(),
             logins: logins.0,
             http: self.http.as_ref().map(Into::into),
             folder: self.folder.as_ref().map(Into::into),
@@ -204,11 +235,12 @@ impl ResourceFlags {
     }
 }
 
-/// Prints a resource, and warns on standard error if its port has no authentication.
+/// Prints a resource, and its warnings on standard error.
 fn show_resource(view: v1::ResourceView, format: OutputFormat) -> anyhow::Result<()> {
     let resource = ResourceDetails::from(view);
     format.show(&resource)?;
     resource.no_auth_warning().iter().flat_map(|warning| warning.lines()).for_each(print_stderr);
+    resource.warnings.iter().for_each(|warning| print_stderr(format!("warning: {warning}")));
     Ok(())
 }
 
@@ -259,6 +291,7 @@ pub(crate) async fn run(command: ApiCommand<ResourcesCommand>, format: OutputFor
                     _ if results.0.iter().any(ProbeResultView::is_login_failure) => {
                         "failed to log in to resource"
                     }
+                    _ if results.0.is_empty() => "no agent matches the agent selector of resource",
                     true => "no agent connected to this gateway can reach resource",
                     false => "no agent can reach resource",
                 };

@@ -150,6 +150,11 @@ fn apply_flags(incoming: &mut Map<String, Value>, args: &AgentInstallArgs, old: 
     if !args.site.gateways.is_empty() {
         incoming.insert("gateways".to_owned(), args.site.gateways.clone().into());
     }
+    for (key, items) in [("labels", &args.site.labels), ("source_address", &args.site.source_addresses)] {
+        if items.iter().any(|item| !item.is_empty()) {
+            incoming.insert(key.to_owned(), items.clone().into());
+        }
+    }
     if !args.egress_allow.is_empty() {
         let current = incoming.get("egress").or_else(|| old.get("egress"));
         let mut egress = current.and_then(Value::as_object).cloned().unwrap_or_default();

@@ -218,6 +218,13 @@ fn site_overrides(site: &SiteArgs) -> ConfigOverrides {
         site_key: site.site_key.clone(),
         token: site.token.clone().map(RegistrationToken::from),
         name: site.name.clone(),
+        labels: site.labels.iter().filter(|label| !label.is_empty()).cloned().collect(),
+        source_addresses: site
+            .source_addresses
+            .iter()
+            .filter(|address| !address.is_empty())
+            .cloned()
+            .collect(),
         peer_listen: site.peer_listen.clone(),
         peer_advertise: site.peer_advertise.clone(),
         no_peer_relay: site.no_peer_relay,

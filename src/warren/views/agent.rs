@@ -13,6 +13,7 @@ pub(crate) struct AgentView {
     pub(crate) name: String,
     group: String,
     status: String,
+    labels: Vec<String>,
     tunnels: u32,
     sessions: u32,
     version: String,
@@ -32,7 +33,7 @@ impl From<v1::Agent> for AgentView {
             id: agent.id,
             name: agent.name,
             group: agent.group,
-
+            labels: agent.labels,
             tunnels: agent.tunnels,
             sessions: agent.sessions,
             version: agent.version,
@@ -45,8 +46,18 @@ impl From<v1::Agent> for AgentView {
 }
 
 impl TableRow for AgentView {
-    const COLUMNS: &'static [&'static str] =
-        &["ID", "NAME", "GROUP", "STATUS", "VERSION", "TUNNELS", "SESSIONS", "ENROLLED", "CERT EXPIRES"];
+    const COLUMNS: &'static [&'static str] = &[
+        "ID",
+        "NAME",
+        "GROUP",
+        "STATUS",
+        "VERSION",
+        "TUNNELS",
+        "SESSIONS",
+        "ENROLLED",
+        "CERT EXPIRES",
+        "LABELS",
+    ];
 
     fn cells(&self) -> Vec<String> {
         vec![
@@ -62,6 +73,7 @@ impl TableRow for AgentView {
             self.sessions.to_string(),
             self.enrolled.relative(),
             self.certificate_expires.relative(),
+            self.labels.join(","),
         ]
     }
 
@@ -79,6 +91,7 @@ impl View for AgentView {
         page.field("name", &self.name);
         page.field("group", &self.group);
         page.field("status", label(&self.status));
+        page.field("labels", self.labels.join(", "));
         page.field("tunnels", self.tunnels);
         page.field("sessions", self.sessions);
         page.field("version", &self.version);

@@ -3,8 +3,8 @@
 use serde::Serialize;
 use warren_api::{convert::ResourceMessage, v1};
 use warren_core::config::{
-    ResourceType, WhenDown,
-    spec::{AuthSpec, HealthCheckSpec, ResourceSpec, SecretSpec, TlsSpec},
+    Policy, ResourceType, WhenDown,
+    spec::{AgentsSpec, AuthSpec, HealthCheckSpec, ResourceSpec, SecretSpec, TlsSpec},
 };
 
 use super::{ConditionView, condition::render_conditions};
@@ -28,6 +28,8 @@ pub(crate) struct ResourceDetails {
     pending_agents: u32,
     problems: Vec<String>,
     conditions: Vec<ConditionView>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) warnings: Vec<String>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -58,6 +60,7 @@ impl From<v1::ResourceView> for ResourceDetails {
             total_agents: view.total_agents,
             pending_agents: view.pending_agents,
             problems: view.problems,
+            warnings: view.warnings,
         }
     }
 }
@@ -91,9 +94,15 @@ impl ResourceDetails {
         self.spec.folder.as_ref().or(self.spec.commands.as_ref())?.name.clone()
     }
 
+    /// Returns the policy by which sessions are routed, which a session limit overrides.
+    fn effective_policy(&self) -> Option<Policy> {
+        self.spec.max_sessions.map(|_| Policy::ActiveStandby).or(self.spec.policy)
+    }
+
     fn render_settings(&self, page: &mut TextPage) {
         let spec = &*self.spec;
         page.field("target", or_empty(&spec.target));
+        page.field("fallback targets", spec.fallback_targets.join(", "));
         let label = if spec.folder.is_some() { "folder" } else { "command set" };
         page.field(label, or_empty(&self.folder_or_command_set_name()));
         for login in spec.logins.values() {
@@ -115,6 +124,15 @@ impl ResourceDetails {
 
 fn or_empty(value: &Option<impl ToString>) -> String {
     value.as_ref().map(ToString::to_string).unwrap_or_default()
+}
+
+fn describe_agents(spec: &AgentsSpec) -> String {
+    let parts = [
+        (!spec.names.is_empty()).then(|| spec.names.join(", ")),
+        (!spec.labels.is_empty()).then(|| format!("labeled {}", spec.labels.join(", "))),
+        spec.quick_start.as_ref().map(|target| format!("quick start with {target}")),
+    ];
+    parts.into_iter().flatten().collect::<Vec<_>>().join("; ")
 }
 
 fn describe_secret(spec: &Option<SecretSpec>) -> String {
@@ -169,7 +187,7 @@ impl TableRow for ResourceDetails {
             self.describe_auth(),
             format!("{}/{}", self.healthy_agents, self.total_agents),
             or_empty(&self.spec.target.clone().or_else(|| self.folder_or_command_set_name())),
-            or_empty(&self.spec.policy),
+            or_empty(&self.effective_policy()),
             self.revision.to_string(),
             or_empty(&self.spec.description),
         ]
@@ -196,7 +214,10 @@ impl View for ResourceDetails {
         page.field("public address", &self.host);
         page.field("auth", self.describe_auth());
         self.render_settings(page);
-        page.field("policy", or_empty(&spec.policy));
+        page.field("agents", or_empty(&spec.agents.as_ref().map(describe_agents)));
+        page.field("policy", or_empty(&self.effective_policy()));
+        page.field("max sessions", or_empty(&spec.max_sessions));
+        page.field("resume timeout", or_empty(&spec.resume_timeout));
         let healthy = format!("{} of {}", self.healthy_agents, self.total_agents);
         match self.pending_agents {
             0 => page.field("healthy agents", healthy),

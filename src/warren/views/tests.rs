@@ -41,8 +41,8 @@ fn agent() -> AgentView {
 fn agent_renders_as_table_and_json() {
     assert_eq!(
         render_table(agent()),
-        "ID     NAME    GROUP  STATUS  VERSION  TUNNELS  SESSIONS  ENROLLED  CERT EXPIRES\n\
-         agt-1  site-a  site   Active  0.1.0    2        0         -         -\n"
+        "ID     NAME    GROUP  STATUS  VERSION  TUNNELS  SESSIONS  ENROLLED  CERT EXPIRES  LABELS\n\
+         agt-1  site-a  site   Active  0.1.0    2        0         -         -             -\n"
     );
     assert!(render_page(&agent()).contains("peer address  10.0.0.1:7400\n"));
     assert!(!render_page(&agent()).contains("identity"));

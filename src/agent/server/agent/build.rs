@@ -28,6 +28,7 @@ use crate::{
     config::{AgentConfig, RegistrationToken, ReloadableConfig},
     config_checkpoint::ConfigCheckpoints,
     control_service::ControlContext,
+    declaration_task::DeclarationTask,
     disk_monitor::DiskMonitor,
     enroll::{self, EnrollError},
     enrollment_client::{self, FailoverClient},
@@ -119,7 +120,9 @@ pub(super) async fn build(
     let checkpoints = ConfigCheckpoints::open(&config.data_dir, info.id);
     let serving_view = checkpoints.serving_view(group.watch_view());
     let listeners = config.metrics_bound.into_iter().chain(peer_bound);
-    let targets = TargetDialer::new(serving_view.clone(), egress).with_listeners(listeners);
+    let targets = TargetDialer::new(serving_view.clone(), egress)
+        .with_listeners(listeners)
+        .with_declaration(config.name.clone(), config.attributes());
     let limits = SessionLimits { sessions: config.max_sessions, pending_dials: config.max_pending_dials };
     let sealed_secrets = SealedSecrets { group: info.group, view: serving_view.clone() };
     let secrets = SecretStore::new(ReloadableConfig::secrets_reader(live.subscribe()), sealed_secrets);
@@ -184,7 +187,11 @@ pub(super) async fn build(
         name: config.name.clone(),
         address: info.peer_address.clone(),
         address_detector,
-        app: config.app.clone(),
+    };
+    let declaration = DeclarationTask {
+        group: group.clone(),
+        attributes: config.attributes(),
+        conditions: conditions.clone(),
     };
     let disk_monitor = DiskMonitor::new(data_dir.clone(), identity.clone(), conditions.clone());
     let decommission =
@@ -214,6 +221,7 @@ pub(super) async fn build(
         usage_monitor,
         disk_monitor,
         membership,
+        declaration,
         renewal: RenewalTask::new(identity, client, renewed_tx).with_reenrollment(reenrollment),
         vault_client,
     };

@@ -23,7 +23,7 @@ use tokio::{
 };
 use warren_core::config::{HostHeader, HttpCredentials, HttpTls};
 use warren_protocols::http::{
-    MAX_HEADERS, UnsafeRequest, UpstreamRoute, is_retryable, remove_header_all_spellings,
+    MAX_HEADERS, OriginRewriter, UnsafeRequest, UpstreamRoute, is_retryable, remove_header_all_spellings,
     sanitize_credentialed_request, uses_connection_bound_auth,
 };
 use warren_tunnel::{
@@ -56,6 +56,10 @@ pub(crate) struct HttpSessionProxy {
     pub(super) time_limit: Duration,
     /// Returns whether the resource is unchanged since the session began.
     pub(super) is_current: IsCurrent,
+    /// Readdresses the requests, if the connection is not to the resource's first target.
+    pub(crate) fallback_rewriter: Option<OriginRewriter>,
+    /// Whether the connection may stay open for another session after this one ends.
+    pub(crate) may_pool: bool,
     pub(super) counters: ResponseCounters,
     pub(super) state: Mutex<ProxyState>,
 }
@@ -131,7 +135,9 @@ impl HttpSessionProxy {
             let parts = connection.into_parts();
             proxy.close_or_relay_upgrade(parts.io.into_inner(), parts.read_buf, served).await
         };
-        proxy.return_connection_to_pool();
+        if proxy.may_pool {
+            proxy.return_connection_to_pool();
+        }
         SpliceReport { to_socket: meter.received(), from_socket: meter.sent(), end }
     }
 
@@ -164,7 +170,10 @@ impl HttpSessionProxy {
     }
 
     async fn handle_request(&self, request: Request<Incoming>) -> Result<Response<Body>, StaleSession> {
-        let (head, body) = request.into_parts();
+        let (mut head, body) = request.into_parts();
+        if let Some(rewriter) = &self.fallback_rewriter {
+            rewriter.readdress_request(&mut head, self.is_http2);
+        }
         let is_first = !std::mem::replace(&mut self.state.lock().has_served_request, true);
         let (secrets, retryable) = match is_first {
             true => (self.secrets.clone(), self.may_retry),
@@ -178,6 +187,9 @@ impl HttpSessionProxy {
         let mut response = match result {
             Ok(mut response) => {
                 must_close |= uses_connection_bound_auth(response.headers());
+                if let Some(rewriter) = &self.fallback_rewriter {
+                    rewriter.make_redirects_relative(response.headers_mut());
+                }
                 if let (StatusCode::UNAUTHORIZED, Some(HttpCredentials::OAuth(account))) = (
                     response.status(),
                     self.upstream.application().and_then(|app| app.http.credentials.as_ref()),

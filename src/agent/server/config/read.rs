@@ -1,8 +1,9 @@
 //! Parses the config file and its overrides into a validated [`AgentConfig`].
 
 use std::{
+    collections::BTreeSet,
     fs,
-    net::{Ipv6Addr, SocketAddr},
+    net::{IpAddr, Ipv6Addr, SocketAddr},
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -10,6 +11,7 @@ use std::{
 
 use serde_json::{Map, Value};
 use warren_core::{
+    config::{AgentLabel, MAX_LABELS},
     config_reader::{ConfigError, ProblemCollector, SectionReader, parse_yaml},
     destination::{EgressRules, MAX_DENIED_NAMES, Target},
     id::Name,
@@ -86,6 +88,7 @@ fn read_config(
         kubernetes: root
             .optional_section("kubernetes", |section| kubernetes_section::read(section, &source.overrides)),
         name,
+        labels: read_labels(&mut root),
         log_format,
         reloadable: read_reloadable(&mut root, log_filter, site_key, vault_proxy),
         max_sessions: 0,
@@ -145,6 +148,7 @@ fn read_reloadable(
         allowed_peers,
         drain_timeout: root.duration("drain_timeout").unwrap_or(default.drain_timeout),
         dial_timeout: read_nonzero_duration(root, "dial_timeout", default.dial_timeout),
+        source_addresses: read_source_addresses(root),
         probe_interval,
         probe_timeout,
         dead_peer_timeout,
@@ -155,6 +159,24 @@ fn read_reloadable(
         remote_logs: root.boolean("remote_logs").unwrap_or(default.remote_logs),
         status_page: root.parse("status_page").unwrap_or_default(),
     }
+}
+
+fn read_labels(root: &mut SectionReader<'_>) -> BTreeSet<AgentLabel> {
+    let labels: BTreeSet<AgentLabel> =
+        root.key_value_list("labels").unwrap_or_default().into_iter().collect();
+    if labels.len() > MAX_LABELS {
+        root.report("labels", format!("too many labels ({}); the limit is {MAX_LABELS}", labels.len()));
+    }
+    labels
+}
+
+fn read_source_addresses(root: &mut SectionReader<'_>) -> Vec<IpAddr> {
+    let addresses: Vec<IpAddr> = root.list("source_address").unwrap_or_default();
+    let ipv4 = addresses.iter().filter(|address| address.is_ipv4()).count();
+    if ipv4 > 1 || addresses.len() - ipv4 > 1 {
+        root.report("source_address", "must have at most one IPv4 address and one IPv6 address");
+    }
+    addresses
 }
 
 fn read_otlp(root: &mut SectionReader<'_>, overrides: &ConfigOverrides) -> OtlpConfig {
@@ -332,6 +354,12 @@ fn apply_overrides(root: &mut Map<String, Value>, overrides: &ConfigOverrides, p
     ];
     for (path, _) in others.into_iter().filter(|(_, is_set)| *is_set) {
         problems.mark_overridden(path);
+    }
+    for (key, items) in [("labels", &overrides.labels), ("source_address", &overrides.source_addresses)] {
+        if !items.is_empty() {
+            problems.mark_overridden(key);
+            root.insert(key.to_owned(), items.clone().into());
+        }
     }
     if let Some(tunnels) = &overrides.tunnels {
         root.insert("tunnels".to_owned(), number_or_text(tunnels));

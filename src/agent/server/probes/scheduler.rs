@@ -8,7 +8,7 @@ use std::{
 use tokio::sync::watch;
 use warren_core::{
     config::{HealthCheckMode, Resource, ResourceKind},
-    destination::EgressRules,
+    destination::{EgressRules, Target},
     group_view::GroupView,
     id::Name,
     state::{HealthChange, HealthState, Revision},
@@ -55,6 +55,7 @@ pub(super) struct ProbeScheduler {
 #[derive(Debug)]
 struct ResourceProbeState {
     kind: ResourceKind,
+    fallback_targets: Vec<Target>,
     /// When one of the resource's sealed secrets last changed, in milliseconds since the Unix epoch.
     secret_updated_ms: Option<u64>,
     probe: HealthCheckMode,
@@ -76,18 +77,21 @@ impl ProbeScheduler {
     }
 
     /// Applies the group's config. New and changed resources become due immediately. Returns the names of
-    /// removed resources.
+    /// resources that were removed or no longer select this agent.
     pub(super) fn apply_config(&mut self, view: &GroupView, now: Instant) -> Vec<Name> {
         let (resources, rules) = (&view.state.config.resources, &view.state.config.destinations);
         if self.rules != *rules {
             self.rules = rules.clone();
             self.make_all_due(now);
         }
+        let is_selected = |name: &Name| view.state.selects(view.me, name);
         let before = self.resources.len();
         let mut removed = Vec::new();
-        self.resources.retain(|name, state| match resources.get(name) {
+        self.resources.retain(|name, state| match resources.get(name).filter(|_| is_selected(name)) {
             Some(resource) => {
-                resource.kind == state.kind && secret_updated_ms(resource, view) == state.secret_updated_ms
+                resource.kind == state.kind
+                    && resource.fallback_targets == state.fallback_targets
+                    && secret_updated_ms(resource, view) == state.secret_updated_ms
             }
             None => {
                 removed.push(name.clone());
@@ -95,9 +99,10 @@ impl ProbeScheduler {
             }
         });
         let dropped = self.resources.len() < before;
-        for (name, resource) in resources {
+        for (name, resource) in resources.iter().filter(|(name, _)| is_selected(name)) {
             let state = self.resources.entry(name.clone()).or_insert_with(|| ResourceProbeState {
                 kind: resource.kind.clone(),
+                fallback_targets: resource.fallback_targets.clone(),
                 secret_updated_ms: secret_updated_ms(resource, view),
                 probe: HealthCheckMode::AgentDefault,
                 // A restarted agent resumes from the health that it last reported.
@@ -163,7 +168,9 @@ impl ProbeScheduler {
     /// new health if it changed.
     pub(super) fn record_dial_outcome(&mut self, outcome: &DialOutcome, now: Instant) -> Option<HealthState> {
         let state = self.resources.get_mut(&outcome.resource)?;
-        if state.kind.target() != Some(&outcome.target) || state.probe != HealthCheckMode::Off {
+        let is_current =
+            state.kind.target() == Some(&outcome.target) || state.fallback_targets.contains(&outcome.target);
+        if !is_current || state.probe != HealthCheckMode::Off {
             return None;
         }
         let status = if outcome.failure.is_some() { HealthState::Suspect } else { HealthState::Up };
@@ -254,7 +261,7 @@ pub(super) fn unreported_health_changes(health: &HealthByResource, view: &GroupV
     }
     let mut changes = Vec::new();
     for (name, (status, detail)) in health {
-        if state.config.resources.contains_key(name) && state.resource_status(view.me, name) != *status {
+        if state.selects(view.me, name) && state.resource_status(view.me, name) != *status {
             let (resource, detail) = (Some(name.clone()), detail.clone());
             changes.push(HealthChange { member: view.me, resource, status: *status, detail });
         }

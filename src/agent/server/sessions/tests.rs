@@ -1,7 +1,10 @@
 //! Tests of session handling over an in-memory tunnel.
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use warren_core::trace::{SampleRatio, Span, SpanId, SpanSink};
+use warren_core::{
+    config::LoginTarget,
+    trace::{SampleRatio, Span, SpanId, SpanSink},
+};
 use warren_secrets::SecretStore;
 use warren_tunnel::{
     Budget, Config, Hello, OpenError, OpenRequest, TunnelHandle, TunnelRole, echo::check_echo, run,

@@ -41,6 +41,8 @@ impl RuleSet {
 pub(crate) enum DialFailure {
     #[error("resource `{0}` not found in this agent's config")]
     UnknownResource(String),
+    #[error("resource `{0}` does not select this agent")]
+    NotSelected(String),
     #[error("failed to resolve `{host}`: {source}")]
     Dns { host: String, source: io::Error },
     #[error("{target} ({address}) is {}", describe_denial(*rule_set, denial))]
@@ -65,7 +67,7 @@ impl DialFailure {
     /// Returns the result code to send to the gateway.
     pub(crate) const fn open_result(&self) -> OpenResult {
         match self {
-            Self::UnknownResource(_) => OpenResult::Unknown,
+            Self::UnknownResource(_) | Self::NotSelected(_) => OpenResult::Unknown,
             Self::Dns { .. } => OpenResult::DnsFailed,
             Self::Denied { .. } | Self::AgentListener { .. } => OpenResult::Denied,
             Self::Refused { .. } => OpenResult::Refused,

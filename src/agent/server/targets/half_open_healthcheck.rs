@@ -15,8 +15,7 @@ use tokio::net::{TcpSocket, TcpStream};
 /// connection. Drop the returned stream without using it.
 ///
 /// Only Linux can withhold the ACK. On other systems, the application sees a connection that is reset.
-pub(super) async fn connect_half_open(address: SocketAddr) -> io::Result<TcpStream> {
-    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+pub(super) async fn connect_half_open(socket: TcpSocket, address: SocketAddr) -> io::Result<TcpStream> {
     let options = SockRef::from(&socket);
     options.set_linger(Some(Duration::ZERO))?;
     #[cfg(target_os = "linux")]

@@ -31,6 +31,7 @@ pub struct GroupChangeRequest {
 
 /// The requested operation: a single log entry, or a member removal, which also changes the Raft membership.
 #[derive(Debug, Clone, PartialEq)]
+#[expect(clippy::large_enum_variant, reason = "the large variant is the usual one")]
 pub enum GroupOperation {
     Command(GroupCommand),
     RemoveMember(AgentId),

@@ -6,7 +6,7 @@ use std::{
 };
 
 use warren_core::{
-    config::{MAX_RESOURCES, Resource},
+    config::{AgentAttributes, MAX_LABELS, MAX_RESOURCES, QuickStartDeclaration, Resource},
     epoch_grant::RaftReport,
     group_view::{GroupView, MembershipRole},
     host_usage::HostUsage,
@@ -90,12 +90,32 @@ pub struct SnapshotMember {
     /// The member's Raft role, or `None` until it is in the Raft membership.
     pub role: Option<MembershipRole>,
     pub version: String,
+    pub attributes: AgentAttributes,
 }
 
 impl Snapshot {
     pub fn voters(&self) -> BTreeSet<AgentId> {
         let voters = self.members.iter().filter(|(_, member)| member.role == Some(MembershipRole::Voter));
         voters.map(|(id, _)| *id).collect()
+    }
+
+    /// Whether `agent` is a member, and `resource` exists and selects it.
+    pub fn selects(&self, agent: AgentId, resource: &Name) -> bool {
+        self.resources.get(resource).zip(self.members.get(&agent)).is_some_and(|(known, member)| {
+            known.resource.agents.rank(resource, agent, &member.name, &member.attributes).is_some()
+        })
+    }
+
+    /// Returns the members that a resource with this name and these settings selects, most preferred first: by
+    /// position in the selector, then by tier, name and ID. The order is the same on every gateway.
+    pub fn selected_agents(&self, name: &Name, resource: &Resource) -> Vec<AgentId> {
+        let ranked = self.members.iter().filter_map(|(id, member)| {
+            let rank = resource.agents.rank(name, *id, &member.name, &member.attributes)?;
+            Some((rank, member.tier, &member.name, *id))
+        });
+        let mut ranked: Vec<_> = ranked.collect();
+        ranked.sort_unstable();
+        ranked.into_iter().map(|(.., id)| id).collect()
     }
 
     pub fn resource_status(&self, member: AgentId, resource: &Name) -> HealthState {
@@ -125,6 +145,7 @@ pub fn snapshot_to_proto(view: &GroupView, own: v1::SelfReport) -> v1::GroupSnap
         health: Some(health_to_proto(&member.health)),
         role: role_to_proto(view.roles.get(id).copied()).into(),
         version: member.version.clone(),
+        ..member_with_attributes(&member.attributes)
     });
     let health = state.resource_health.iter().flat_map(|(member, resources)| {
         resources.iter().map(|(resource, entry)| v1::ResourceHealth {
@@ -176,6 +197,7 @@ pub fn persistent_snapshot(view: &Snapshot) -> v1::GroupSnapshot {
         health: Some(health_to_proto(&HealthRecord::default())),
         role: role_to_proto(member.role).into(),
         version: member.version.clone(),
+        ..member_with_attributes(&member.attributes)
     });
     v1::GroupSnapshot {
         member: view.member.to_string(),
@@ -228,6 +250,7 @@ pub(super) fn decode_with_config(
             health: truncated_health_from_proto(member.health.as_ref())?,
             role: role_from_proto(member.role)?,
             version: member.version.clone(),
+            attributes: attributes_from_proto(member),
         };
         members.insert(member.id.parse()?, read);
     }
@@ -289,6 +312,25 @@ fn bound_self_report(report: &mut v1::SelfReport, resources: &BTreeMap<Name, Arc
     report.busy_targets.truncate(MAX_RESOURCES);
     report.busy_targets.retain(|busy| busy.target.len() <= MAX_FIELD_LEN && is_known(&busy.resource));
     report.busy_targets.shrink_to_fit();
+}
+
+/// Returns a member in which only the fields for `attributes` are set.
+fn member_with_attributes(attributes: &AgentAttributes) -> v1::Member {
+    let declared = attributes.quick_start.as_ref();
+    v1::Member {
+        labels: attributes.labels.iter().map(ToString::to_string).collect(),
+        quick_start_resource: declared.map(|declared| declared.resource.to_string()).unwrap_or_default(),
+        quick_start_target: declared.map(|declared| declared.target.to_string()).unwrap_or_default(),
+        ..Default::default()
+    }
+}
+
+/// Decodes a member's attributes. Invalid ones are dropped, since no selector could match them.
+fn attributes_from_proto(member: &v1::Member) -> AgentAttributes {
+    let labels = member.labels.iter().take(MAX_LABELS).filter_map(|label| label.parse().ok());
+    let declared = member.quick_start_resource.parse().ok().zip(member.quick_start_target.parse().ok());
+    let quick_start = declared.map(|(resource, target)| QuickStartDeclaration { resource, target });
+    AgentAttributes { labels: labels.collect(), quick_start }
 }
 
 fn is_secret_info_within_limits(secret: &v1::SecretInfo) -> bool {

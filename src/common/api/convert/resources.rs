@@ -4,8 +4,8 @@ use warren_core::{
     config::{
         LoginProtocol, Policy, Resource, ResourceType, WhenDown,
         spec::{
-            AuthSpec, BearerSpec, CallerAccess, HeaderSpec, HealthCheckSpec, HttpSpec, Interval, LoginSpec,
-            NameSpec, OAuthSpec, PasswordSpec, ResourceSpec, SecretSpec, TlsMode, TlsSpec,
+            AgentsSpec, AuthSpec, BearerSpec, CallerAccess, HeaderSpec, HealthCheckSpec, HttpSpec, Interval,
+            LoginSpec, NameSpec, OAuthSpec, PasswordSpec, ResourceSpec, SecretSpec, TlsMode, TlsSpec,
         },
     },
     id::Name,
@@ -102,7 +102,7 @@ enumeration!(
     Policy,
     BalancingPolicy,
     "policy",
-    [P2c, RoundRobin, LeastSessions, Sticky]
+    [P2c, RoundRobin, LeastSessions, Sticky, ActiveStandby]
 );
 enumeration!(when_down, read_when_down, WhenDown, WhenDown, "when_down", [Refuse, Accept]);
 enumeration!(callers, read_callers, CallerAccess, CallerAccess, "callers", [Open, Token, Networks]);
@@ -136,7 +136,11 @@ macro_rules! resource_message {
                 let mut spec = ResourceSpec {
                     r#type: read_type(self.r#type)?,
                     target: target.filter(|target| !target.is_empty()),
+                    fallback_targets: self.fallback_targets.clone(),
+                    agents: self.agents.clone().map(read_agents),
                     policy: read_policy(self.policy)?,
+                    resume_timeout: self.resume_timeout.clone(),
+                    max_sessions: self.max_sessions,
                     health_check: self.health_check.as_ref().map(read_health_check),
                     when_down: read_when_down(self.when_down)?,
                     proxy_protocol: self.proxy_protocol.into(),
@@ -176,7 +180,11 @@ macro_rules! resource_message {
                 Self {
                     r#type: spec.r#type.map(resource_type).unwrap_or_default().into(),
                     target: Scalar::from_option(spec.target),
+                    fallback_targets: spec.fallback_targets,
+                    agents: spec.agents.map(agents),
                     policy: spec.policy.map(policy).unwrap_or_default().into(),
+                    resume_timeout: spec.resume_timeout,
+                    max_sessions: spec.max_sessions,
                     health_check: spec.health_check.map(health_check),
                     when_down: spec.when_down.map(when_down).unwrap_or_default().into(),
                     proxy_protocol: Scalar::from_option(spec.proxy_protocol),
@@ -207,6 +215,14 @@ fn read_secret(secret: Option<v1::SecretRef>) -> Option<SecretSpec> {
 
 fn secret(spec: Option<SecretSpec>) -> Option<v1::SecretRef> {
     spec.map(|SecretSpec { secret }| v1::SecretRef { secret })
+}
+
+fn read_agents(v1::AgentSelector { names, labels, quick_start }: v1::AgentSelector) -> AgentsSpec {
+    AgentsSpec { names, labels, quick_start }
+}
+
+fn agents(AgentsSpec { names, labels, quick_start }: AgentsSpec) -> v1::AgentSelector {
+    v1::AgentSelector { names, labels, quick_start }
 }
 
 fn read_health_check(check: &v1::HealthCheck) -> HealthCheckSpec {
@@ -337,6 +353,13 @@ resources:
   oauth:
     target: a:1
     http: {auth: {oauth: {token_url: 'https://l/t', client_id: c, client_secret: {secret: p}, scopes: [a, b]}}}
+  routed:
+    target: a:1
+    fallback_targets: ['b:1']
+    agents: {names: [a, b], labels: [zone=dmz], quick_start: 'c:1'}
+    policy: active_standby
+    resume_timeout: 0s
+    max_sessions: 1
   folder: {folder: invoices}
   commands: {commands: tools}
 ";

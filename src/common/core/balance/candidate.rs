@@ -64,7 +64,7 @@ pub enum Exclusion {
     Flapping,
     /// The member has almost no file descriptors or memory left.
     Overloaded,
-    /// A higher-priority tier has an eligible member.
+    /// A higher-priority tier has an eligible member, or the resource has another active member.
     Standby,
     /// This session has already tried the member.
     AlreadyTried,

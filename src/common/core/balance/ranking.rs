@@ -53,7 +53,12 @@ pub(super) fn rank_candidates(
             excluded: exclusion_reason(balancer, request, candidate, now),
         })
         .collect();
-    exclude_standby_tiers(&mut records, candidates);
+    if request.policy == Policy::ActiveStandby {
+        let standbys = records.iter_mut().filter(|record| record.excluded.is_none()).skip(1);
+        standbys.for_each(|record| record.excluded = Some(Exclusion::Standby));
+    } else {
+        exclude_standby_tiers(&mut records, candidates);
+    }
     let mut rule = SelectionRule::Policy(request.policy);
     if records.iter().all(|record| record.excluded.is_some()) {
         rule = SelectionRule::Panic;
@@ -66,17 +71,23 @@ pub(super) fn rank_candidates(
     let mut scored: Vec<ScoredCandidate> = eligible.map(|(scored, _)| scored).collect();
     rule = match scored.len() {
         0 => SelectionRule::NoCandidate,
-        1 if rule != SelectionRule::Panic => SelectionRule::OnlyCandidate,
+        1 if rule != SelectionRule::Panic && request.policy != Policy::ActiveStandby => {
+            SelectionRule::OnlyCandidate
+        }
         _ => rule,
     };
     let mut random = SplitMix64(random);
-    // Ties are broken at random, whatever the policy.
-    random.shuffle(&mut scored);
+    if request.policy != Policy::ActiveStandby {
+        // Ties are broken at random.
+        random.shuffle(&mut scored);
+    }
     match request.policy {
         Policy::P2c => sort_by_p2c(&mut scored, &mut random),
         Policy::LeastSessions => scored.sort_by(|a, b| a.load().total_cmp(&b.load())),
         Policy::RoundRobin => balancer.sort_by_round_robin(request, &mut scored),
         Policy::Sticky => sort_by_affinity(request.caller, &mut scored),
+        // The candidates are already in order of preference.
+        Policy::ActiveStandby => {}
     }
     RoutingPlan { choices: scored.iter().map(|scored| scored.agent).collect(), rule, records }
 }
@@ -89,6 +100,8 @@ fn exclusion_reason(
     now: Instant,
 ) -> Option<Exclusion> {
     let stats = balancer.members.get(&candidate.agent);
+    // Brief conditions must not move an active/standby resource to another source address.
+    let is_balanced = request.policy != Policy::ActiveStandby;
     let reasons = [
         (candidate.tunnels == TunnelAvailability::None, Exclusion::NoTunnel),
         (!candidate.is_member, Exclusion::NotJoined),
@@ -97,7 +110,7 @@ fn exclusion_reason(
         (candidate.tunnels == TunnelAvailability::Draining, Exclusion::Draining),
         (request.tried.contains(&candidate.agent), Exclusion::AlreadyTried),
         (candidate.tunnels == TunnelAvailability::Suspect, Exclusion::Suspect),
-        (candidate.revision < request.revision, Exclusion::StaleConfig),
+        (is_balanced && candidate.revision < request.revision, Exclusion::StaleConfig),
         (candidate.health == HealthState::Down, Exclusion::Down),
         (stats.is_some_and(|stats| stats.breaker().is_blocking(now)), Exclusion::Ejected),
         (stats.is_some_and(|stats| stats.is_suppressed(now)), Exclusion::Flapping),
@@ -105,7 +118,7 @@ fn exclusion_reason(
             balancer.paths.is_blocking(request.resource, request.revision, candidate.agent, now),
             Exclusion::Unreachable,
         ),
-        (candidate.exhausted, Exclusion::Overloaded),
+        (is_balanced && candidate.exhausted, Exclusion::Overloaded),
     ];
     reasons.into_iter().find(|(applies, _)| *applies).map(|(_, exclusion)| exclusion)
 }

@@ -82,6 +82,25 @@ fn exclusion_of(plan: &RoutingPlan, number: u64) -> Option<Exclusion> {
 }
 
 #[test]
+fn active_standby_uses_the_first_usable_candidate() {
+    let table = [
+        (candidate(3), 3),
+        (Candidate { in_flight: 1_000, weight: 1, tier: 9, exhausted: true, revision: 0, ..candidate(3) }, 3),
+        (Candidate { health: HealthState::Suspect, ..candidate(3) }, 3),
+        (Candidate { health: HealthState::Down, ..candidate(3) }, 1),
+        (Candidate { tunnels: TunnelAvailability::Suspect, ..candidate(3) }, 1),
+        (Candidate { admin_state: MemberAdminState::Draining, ..candidate(3) }, 1),
+    ];
+    for (preferred, expected) in table {
+        let (mut fixture, members) = (Fixture::with_members(3), [preferred, candidate(1), candidate(2)]);
+        for _ in 0..20 {
+            assert_eq!(fixture.rank(Policy::ActiveStandby, &members, &[]).choices, [agent(expected)]);
+        }
+        assert_eq!(fixture.rank(Policy::ActiveStandby, &members, &[agent(3)]).choices, [agent(1)]);
+    }
+}
+
+#[test]
 fn each_exclusion_reports_its_reason() {
     let all = [
         (Candidate { tunnels: TunnelAvailability::None, ..candidate(2) }, Exclusion::NoTunnel),
@@ -126,7 +145,7 @@ fn panic_mode_skips_only_drained_or_disconnected_members() {
 
 #[test]
 fn idle_members_get_sessions_by_weight() {
-    for policy in Policy::ALL {
+    for policy in Policy::BALANCING {
         let equal: Vec<_> = (1..=3).map(candidate).collect();
         let counts = Fixture::with_members(3).count_first_choices(policy, &equal, 3_000);
         assert!(counts.iter().all(|count| (800..1_200).contains(count)), "{policy} {counts:?}");
@@ -403,7 +422,7 @@ proptest! {
     fn excluded_member_is_chosen_only_in_panic_mode(
         candidates in any_group(),
         failures in proptest::collection::vec(1..7_u64, 0..40),
-        policy in proptest::sample::select(Policy::ALL.to_vec()),
+        policy in proptest::sample::select(Policy::BALANCING.to_vec()),
         random: u64,
     ) {
         let mut fixture = Fixture::with_members(candidates.len() as u64);

@@ -7,8 +7,9 @@ use std::{collections::BTreeMap, time::Duration};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    HealthCheckMode, HostHeader, HttpConfig, HttpCredentials, HttpTls, LoginConfig, LoginProtocol, Policy,
-    Resource, ResourceKind, ResourceType, SecretRef, SourceAcl, TargetTls, WhenDown, keyword_enum::keywords,
+    AgentSelector, HealthCheckMode, HostHeader, HttpConfig, HttpCredentials, HttpTls, LoginConfig,
+    LoginProtocol, Policy, Resource, ResourceKind, ResourceType, SecretRef, SourceAcl, TargetTls, WhenDown,
+    keyword_enum::keywords,
 };
 use crate::id::Name;
 
@@ -58,6 +59,8 @@ pub struct ResourceSpec {
     pub r#type: Option<ResourceType>,
     #[serde(skip_serializing_if = "is_default")]
     pub target: Option<String>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub fallback_targets: Vec<String>,
     /// The settings block of each login protocol. Because this field is flattened, it also rejects unknown
     /// keys.
     #[serde(flatten)]
@@ -69,7 +72,15 @@ pub struct ResourceSpec {
     #[serde(skip_serializing_if = "is_default")]
     pub commands: Option<NameSpec>,
     #[serde(skip_serializing_if = "is_default")]
+    pub agents: Option<AgentsSpec>,
+    #[serde(skip_serializing_if = "is_default")]
     pub policy: Option<Policy>,
+    /// A duration such as `0s`, or `default`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub resume_timeout: Option<String>,
+    /// 0 means no limit.
+    #[serde(skip_serializing_if = "is_default")]
+    pub max_sessions: Option<u32>,
     #[serde(skip_serializing_if = "is_default")]
     pub health_check: Option<HealthCheckSpec>,
     #[serde(skip_serializing_if = "is_default")]
@@ -144,6 +155,12 @@ specs! {
         client_secret: Option<SecretSpec>,
         scopes: Vec<String>,
     }
+    /// The agents that serve a resource. Without any field, all agents do.
+    AgentsSpec {
+        names: Vec<String>,
+        labels: Vec<String>,
+        quick_start: Option<String>,
+    }
     /// How often agents check the target.
     HealthCheckSpec {
         disabled: bool,
@@ -189,7 +206,8 @@ impl ResourceSpec {
     /// Treats `self` as a partial update, and fills in the fields that it omits from `current`.
     ///
     /// A settings block replaces the current one as a whole. A new type drops the settings of the old type, and
-    /// the target too if the new type has none. `callers` and `allowed_networks` are replaced together.
+    /// the target too if the new type has none. `callers` and `allowed_networks` are replaced together,
+    /// and a new `target` replaces the fallback targets too.
     #[must_use]
     pub fn merged_with(self, current: &Resource) -> Self {
         let old_type = current.resource_type();
@@ -198,8 +216,14 @@ impl ResourceSpec {
         let old = Self::from(current);
         let access = if self.callers.is_some() || !self.allowed_networks.is_empty() { &self } else { &old };
         let settings = if block.is_none() && new_type == old_type { &old } else { &self };
+        let keeps_fallbacks =
+            self.target.is_none() && self.fallback_targets.is_empty() && new_type.has_target();
         Self {
             r#type: Some(new_type),
+            fallback_targets: if keeps_fallbacks { &old } else { &self }.fallback_targets.clone(),
+            agents: self.agents.clone().or_else(|| old.agents.clone()),
+            resume_timeout: self.resume_timeout.clone().or_else(|| old.resume_timeout.clone()),
+            max_sessions: self.max_sessions.or(old.max_sessions),
             callers: access.callers,
             allowed_networks: access.allowed_networks.clone(),
             target: self.target.clone().or_else(|| old.target.clone().filter(|_| new_type.has_target())),
@@ -233,7 +257,11 @@ impl From<&Resource> for ResourceSpec {
         let mut spec = Self {
             r#type: Some(resource.resource_type()),
             target: resource.target().map(ToString::to_string),
+            fallback_targets: resource.fallback_targets.iter().map(ToString::to_string).collect(),
+            agents: (!resource.agents.is_all()).then(|| (&resource.agents).into()),
             policy: Some(resource.policy),
+            resume_timeout: resource.resume_timeout.map(|timeout| Interval(timeout).into()),
+            max_sessions: resource.max_sessions.map(u32::from),
             health_check: (!resource.probe.is_default()).then(|| resource.probe.into()),
             when_down: (!resource.when_down.is_refuse()).then_some(resource.when_down),
             proxy_protocol: resource.proxy_protocol.then_some(true),
@@ -252,6 +280,16 @@ impl From<&Resource> for ResourceSpec {
             ResourceKind::Commands(name) => spec.commands = Some(name.into()),
         }
         if resource.callers.is_open() { spec } else { spec.with_callers(&resource.callers) }
+    }
+}
+
+impl From<&AgentSelector> for AgentsSpec {
+    fn from(selector: &AgentSelector) -> Self {
+        Self {
+            names: selector.names.iter().map(ToString::to_string).collect(),
+            labels: selector.labels.iter().map(ToString::to_string).collect(),
+            quick_start: selector.quick_start.as_ref().map(ToString::to_string),
+        }
     }
 }
 

@@ -9,7 +9,7 @@ use super::{
     Revision,
 };
 use crate::{
-    config::{GroupConfig, MAX_RESOURCES},
+    config::{AgentAttributes, GroupConfig, MAX_RESOURCES},
     id::{AgentId, Name},
 };
 
@@ -75,12 +75,15 @@ impl GroupState {
                     tier: 0,
                     health: HealthRecord { since_ms: proposal.at_ms, ..HealthRecord::default() },
                     version: version.clone(),
+                    attributes: AgentAttributes::default(),
                 };
                 let existing = self.members.entry(*member).or_insert_with(|| joined.clone());
                 (existing.name, existing.peer_address, existing.version) =
                     (joined.name, joined.peer_address, joined.version);
                 self.apply_saved_settings(*member);
+                self.clear_unselected_health(*member);
             }
+            GroupCommand::Declare { member, attributes } => self.declare(*member, attributes, proposal)?,
             GroupCommand::Leave { member } => {
                 self.remove_permanently(*member);
                 self.record_member_version(*member, proposal.request);
@@ -96,6 +99,33 @@ impl GroupState {
             GroupCommand::Restore { config } => self.restore(config, proposal),
         }
         Ok(())
+    }
+
+    /// Records a member's attributes, and updates the resource that it declares. A group that is full gets no
+    /// new resource, but the attributes still apply, so that the member stops serving its previous one.
+    fn declare(
+        &mut self,
+        member: AgentId,
+        attributes: &AgentAttributes,
+        proposal: &Proposal,
+    ) -> Result<(), ProposalRejection> {
+        self.member_mut(member)?.attributes.clone_from(attributes);
+        if let Some(declaration) = &attributes.quick_start
+            && let Some(resource) = self.declared_resource(declaration)
+            && let Ok(config) =
+                self.config_after(&ConfigEdit::PutResource { name: declaration.resource.clone(), resource })
+        {
+            self.commit_config(config, proposal);
+        }
+        self.clear_unselected_health(member);
+        Ok(())
+    }
+
+    /// Forgets a member's health reports for the resources that no longer select it.
+    fn clear_unselected_health(&mut self, member: AgentId) {
+        let Some(mut health) = self.resource_health.remove(&member) else { return };
+        health.retain(|resource, _| self.selects(member, resource));
+        self.resource_health.insert(member, health);
     }
 
     fn config_after(&self, change: &ConfigEdit) -> Result<GroupConfig, ProposalRejection> {
@@ -188,7 +218,9 @@ impl GroupState {
             // This member takes no sessions, so no resource depends on it.
             return Ok(());
         }
-        let reaches = |member, resource: &Name| self.resource_status(member, resource) != HealthState::Down;
+        let reaches = |member, resource: &Name| {
+            self.selects(member, resource) && self.resource_status(member, resource) != HealthState::Down
+        };
         let only_here = |resource: &&Name| {
             reaches(id, resource) && !others.iter().any(|(other, _)| reaches(**other, resource))
         };
@@ -202,11 +234,12 @@ impl GroupState {
     fn set_health(&mut self, change: &HealthChange, at_ms: u64) {
         let HealthChange { member: id, resource, status, detail } = change;
         let health = HealthRecord { status: *status, since_ms: at_ms, detail: detail.clone() };
+        let is_selected = resource.as_ref().is_some_and(|name| self.selects(*id, name));
         let Some(member) = self.members.get_mut(id) else { return };
         match resource {
             None if member.health.status != *status => member.health = health,
             None => member.health.detail.clone_from(detail),
-            Some(name) if self.config.resources.contains_key(name) => {
+            Some(name) if is_selected => {
                 self.resource_health.entry(*id).or_default().insert(name.clone(), health);
             }
             Some(_) => {}
@@ -302,8 +335,8 @@ mod tests {
         let command = GroupCommand::Config { expected: None, change: create_change("web", "web:80") };
         let (request, via_agent) = (RequestId(99), Some(agent(1)));
         group.state.apply(&Proposal { request, author: "bob".into(), via_agent, at_ms: 5, command }).unwrap();
-        let author = |text: &str| group.state.last_author(&name(text));
-        assert_eq!((author("db"), author("web"), author("app")), (Some("ann"), Some("bob"), None));
+        let authors: Vec<_> = group.state.history.iter().map(|entry| entry.author.as_str()).collect();
+        assert_eq!(authors, ["ann", "bob"]);
         assert_eq!(
             (group.state.history[0].via_agent, group.state.history[1].via_agent),
             (None, Some(agent(1)))

@@ -121,6 +121,7 @@ impl GroupCommand {
             Self::AdminState { .. }
             | Self::Weight { .. }
             | Self::Join { .. }
+            | Self::Declare { .. }
             | Self::Leave { .. }
             | Self::Health { .. } => FeatureLevel::OLDEST,
         }

@@ -7,7 +7,7 @@ use thiserror::Error;
 
 use super::{FeatureLevel, HealthState, MemberAdminState, PortableConfig, Revision};
 use crate::{
-    config::{GroupConfig, Resource},
+    config::{AgentAttributes, GroupConfig, Resource},
     id::{AgentId, Name},
 };
 
@@ -53,6 +53,8 @@ pub enum GroupCommand {
     Tier { member: AgentId, tier: u8 },
     /// Adds a member, or updates the name, address and version of an existing one.
     Join { member: AgentId, name: String, peer_address: String, version: String },
+    /// Records a member's labels and quick-start declaration, and creates or takes over the declared resource.
+    Declare { member: AgentId, attributes: AgentAttributes },
     /// Permanently removes an agent, whether or not it is a member. This is idempotent.
     Leave { member: AgentId },
     /// A batch of health changes.
@@ -138,7 +140,7 @@ pub enum ProposalRejection {
     #[error("{0} is the last healthy agent in the group, so new sessions would fail without it")]
     LastHealthyMember(AgentId),
     #[error(
-        "{member} is the only agent that can reach resource `{resource}`, so new sessions to that resource \
+        "{member} is the only agent that can serve resource `{resource}`, so new sessions to that resource \
          would fail without it"
     )]
     LastToReach { member: AgentId, resource: Name },

@@ -161,6 +161,9 @@ condition_kinds! {
         TargetsUnreachable: Warning "targets_unreachable", "cannot serve resources that other agents can",
             "compare this agent's network, egress policy and secrets with those of the others",
             "warren doctor";
+        QuickStartConflict: Warning "quick_start_conflict", "its quick-start resource is not published",
+            "give the agent another name or the same target; if the other agent is gone for good, revoke it",
+            "warren resources list --group {group}";
         HostExhausted: Warning "host_exhausted", "host is overloaded",
             "raise the host's memory or open file limit, or add an agent";
         ConfigBehind: Warning "config_behind", "config is out of date",

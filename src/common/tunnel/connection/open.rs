@@ -5,6 +5,7 @@ use std::{
     pin::Pin,
     sync::Arc,
     task::{Context, Poll},
+    time::Duration,
 };
 
 use bytes::{Bytes, BytesMut};
@@ -91,6 +92,11 @@ pub struct IncomingSession {
     answered: bool,
 }
 
+/// A stalled tunnel has delayed the request for a session that must not deliver data late.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("the tunnel stalled while the session was opening, and the resume timeout is 0s")]
+pub struct DelayedOpenError;
+
 impl IncomingSession {
     pub(super) fn new(shared: Arc<SharedBundle>, session: u64, request: OpenRequest) -> Self {
         Self { shared, session, request, answered: false }
@@ -104,6 +110,16 @@ impl IncomingSession {
     /// The gateway's request.
     pub fn request(&self) -> &OpenRequest {
         &self.request
+    }
+
+    /// Replaces the configured resume timeout for this session.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `timeout` is zero and a stalled tunnel has already delayed the request. Reject the session then.
+    pub fn set_resume_timeout(&self, timeout: Duration) -> Result<(), DelayedOpenError> {
+        let is_timely = self.shared.state.lock().bundle.set_resume_timeout(self.session, timeout);
+        if is_timely { Ok(()) } else { Err(DelayedOpenError) }
     }
 
     /// Reads the preface: the first [`OpenRequest::preface`] bytes of the session, which come from the

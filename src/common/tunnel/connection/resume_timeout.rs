@@ -1,10 +1,13 @@
 //! A background task that resets parked sessions when their resume timeout expires.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use tokio::time::{Instant, sleep_until};
 
 use super::bundle_state::{SharedBundle, now};
+
+/// The longest sleep. A session that is parked later may have a shorter timeout than those before it.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Spawns a task that resets the sessions that wait too long for a new tunnel. It exits when no session is
 /// waiting. Does nothing outside a tokio runtime.
@@ -27,7 +30,7 @@ async fn expire_parked_sessions(shared: Arc<SharedBundle>) {
         };
         wakers.into_iter().for_each(std::task::Waker::wake);
         match next {
-            Some(at) => sleep_until(Instant::from_std(at)).await,
+            Some(at) => sleep_until(Instant::from_std(at).min(Instant::now() + CHECK_INTERVAL)).await,
             None => return,
         }
     }

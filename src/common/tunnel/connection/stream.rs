@@ -86,6 +86,12 @@ impl SessionStream {
         self.shared.state.lock().bundle.preface_len(self.session).into()
     }
 
+    /// Replaces the configured resume timeout for a session that this side has just opened.
+    pub fn set_resume_timeout(&self, timeout: Duration) {
+        // The other side rejects a request that was delayed.
+        self.shared.state.lock().bundle.set_resume_timeout(self.session, timeout);
+    }
+
     /// The session's byte counters, which outlive the stream.
     pub fn meter(&self) -> Arc<SessionMeter> {
         self.meter.clone()

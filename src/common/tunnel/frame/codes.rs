@@ -126,6 +126,8 @@ codes! {
         LoginFailed = 10 "login_failed",
         /// The resource needs a secret, and the secret's policy forbids using it for this connection.
         SecretNotAllowed = 11 "secret_not_allowed",
+        /// The resource has reached its own session limit, which applies to all agents together.
+        MaxSessions = 12 "max_sessions",
     }
 }
 

@@ -225,10 +225,8 @@ impl Bundle {
             let detail = if opening {
                 "timed out opening the session while waiting for the tunnel to reconnect".to_owned()
             } else {
-                format!(
-                    "the tunnel did not reconnect within {}",
-                    display_duration(self.config.resume_timeout)
-                )
+                let timeout = parked.entry.resume_timeout.unwrap_or(self.config.resume_timeout);
+                format!("the tunnel did not reconnect within {}", display_duration(timeout))
             };
             self.drop_parked_session(id, parked, ResetReason::TunnelLost, &detail, now);
         }

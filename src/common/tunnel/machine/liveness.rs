@@ -27,6 +27,8 @@ pub(super) struct Keepalive {
     suspect_timeout: Duration,
     dead_timeout: Duration,
     last_received: Instant,
+    /// When a frame last ended a silence that had made the peer suspect.
+    recovered_at: Option<Instant>,
     next_ping: Option<Instant>,
     /// A ping is waiting to be sent. A blocked connection never queues more than one.
     ping_due: bool,
@@ -45,6 +47,7 @@ impl Keepalive {
             suspect_timeout: config.suspect_timeout,
             dead_timeout: config.dead_timeout,
             last_received: now,
+            recovered_at: None,
             next_ping: None,
             ping_due: false,
             next_nonce: 1,
@@ -65,7 +68,16 @@ impl Keepalive {
     /// Records a frame from the peer. Returns whether the peer was suspect.
     pub(super) fn handle_frame_received(&mut self, now: Instant) -> bool {
         self.last_received = now;
-        std::mem::replace(&mut self.liveness, Liveness::Alive) == Liveness::Suspect
+        let was_suspect = std::mem::replace(&mut self.liveness, Liveness::Alive) == Liveness::Suspect;
+        if was_suspect {
+            self.recovered_at = Some(now);
+        }
+        was_suspect
+    }
+
+    /// Whether the latest frame may belong to the backlog that built up while the peer was silent.
+    pub(super) fn is_receiving_backlog(&self) -> bool {
+        self.recovered_at.is_some_and(|at| self.last_received < at + self.ping_interval)
     }
 
     /// Returns the RTT sample, or `None` if the nonce matches no outstanding ping.

@@ -60,6 +60,10 @@ impl Tunnel {
         ids.into_iter().filter_map(|id| Some((id, self.detach_session(id)?))).collect()
     }
 
+    pub(super) fn session_mut(&mut self, id: u64) -> Option<&mut SessionEntry> {
+        self.sessions.get_mut(&id)
+    }
+
     pub(super) fn has_session(&self, id: u64) -> bool {
         self.sessions.contains_key(&id)
     }

@@ -144,6 +144,11 @@ impl Tunnel {
             self.queue_open_rejection(session, OpenResult::Busy, detail);
         } else {
             self.create_session(session, request.kind, SessionPhase::Offered);
+            if self.keepalive.is_receiving_backlog()
+                && let Some(entry) = self.sessions.get_mut(&session)
+            {
+                entry.is_open_delayed = true;
+            }
             self.events.push_back(TunnelEvent::Incoming { session, request });
         }
         Ok(())

@@ -1,6 +1,6 @@
 //! The state machine's per-session state.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
@@ -37,6 +37,10 @@ pub(super) struct SessionEntry {
     /// The number of the last write batch that included this session, and how many frames the session had in
     /// it.
     pub(super) batch: (u64, u8),
+    /// Replaces [`Config::resume_timeout`] for this session.
+    pub(super) resume_timeout: Option<Duration>,
+    /// Set on the agent if the open frame arrived right after a silence, so it may have been sent long ago.
+    pub(super) is_open_delayed: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -93,7 +97,14 @@ impl SessionEntry {
             lane: Lane::None,
             preface: 0,
             batch: (0, 0),
+            resume_timeout: None,
+            is_open_delayed: false,
         }
+    }
+
+    /// Whether the session must be reset rather than deliver data late.
+    pub(super) fn forbids_delay(&self) -> bool {
+        self.resume_timeout == Some(Duration::ZERO)
     }
 
     /// Clears the state that is specific to the previous tunnel.

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use warren_core::message_formatting::display_duration;
 
-use super::{CreditDue, Liveness, Tunnel, TunnelEvent, TunnelPhase};
+use super::{CreditDue, Liveness, Tunnel, TunnelEvent, TunnelPhase, TunnelRole};
 use crate::frame::{CloseReason, Frame, OpenResult, ResetReason, SessionKind};
 
 /// The reset message for a session that outlasts a drain.
@@ -46,12 +46,31 @@ impl Tunnel {
 
     fn check_liveness(&mut self, now: Instant) {
         match self.keepalive.handle_timeout(now) {
-            Some(Liveness::Suspect) => self.events.push_back(TunnelEvent::Suspect),
+            Some(Liveness::Suspect) => {
+                self.events.push_back(TunnelEvent::Suspect);
+                // The gateway waits until the tunnel ends, so that nothing is delivered after the caller's reset.
+                if self.role == TunnelRole::Agent {
+                    self.reset_sessions_that_forbid_delay();
+                }
+            }
             Some(Liveness::Dead) => {
                 let detail = format!("no data received for {}", display_duration(self.config.dead_timeout));
                 self.terminate(CloseReason::ConnectionLost, &detail, false, true);
             }
             Some(Liveness::Alive) | None => {}
+        }
+    }
+
+    fn reset_sessions_that_forbid_delay(&mut self) {
+        let mut ids: Vec<u64> =
+            self.sessions.iter().filter(|(_, entry)| entry.forbids_delay()).map(|(id, _)| *id).collect();
+        ids.sort_unstable();
+        for id in ids {
+            self.reset_session(
+                id,
+                ResetReason::TunnelLost,
+                "the tunnel stalled, and the resume timeout is 0s",
+            );
         }
     }
 

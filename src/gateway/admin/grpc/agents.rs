@@ -250,7 +250,10 @@ impl ScopedApi {
 }
 
 fn agent_to_proto(overview: &GroupOverview, agent: &AgentRecord) -> Agent {
+    let member = overview.snapshot().and_then(|view| view.members.get(&agent.id));
+    let labels = member.into_iter().flat_map(|member| &member.attributes.labels);
     Agent {
+        labels: labels.map(ToString::to_string).collect(),
         ephemeral: agent.ephemeral,
         last_seen_time: None,
         restore_detect_time: None,

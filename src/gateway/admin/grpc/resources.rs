@@ -36,6 +36,7 @@ use crate::{
 };
 
 mod probe;
+mod warnings;
 
 /// Maximum length of a description, in bytes. Gateways truncate longer ones that agents report.
 pub(crate) const MAX_DESCRIPTION_BYTES: usize = 1_000;
@@ -287,13 +288,15 @@ pub(crate) fn resource_to_proto(
     name: &Name,
     resource: &SnapshotResource,
 ) -> ResourceView {
-    let members: Vec<_> = overview.snapshot().into_iter().flat_map(|view| view.members.keys()).collect();
-    let serving = members.iter().map(|id| **id).filter(|id| overview.accepts_sessions(*id));
+    let members = overview.snapshot().map(|view| view.selected_agents(name, &resource.resource));
+    let members = members.unwrap_or_default();
+    let serving = members.iter().copied().filter(|id| overview.accepts_sessions(*id));
     let (probed, pending): (Vec<AgentId>, Vec<AgentId>) =
         serving.partition(|id| overview.has_probed_revision(*id, resource.revision));
     let healthy = probed.iter().filter(|&&id| {
         overview.snapshot().map_or(HealthState::Up, |view| view.resource_status(id, name)) == HealthState::Up
     });
+    let healthy = healthy.count();
     let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
     let listen = api.context.ingress.address(overview.group.id, name);
     // Unlike the config document, the API also shows default values.
@@ -304,12 +307,16 @@ pub(crate) fn resource_to_proto(
         listen: listen.map(|listen| listen.to_string()).unwrap_or_default(),
         auth: convert::auth(&resource.resource).into(),
         revision: resource.revision,
-        healthy_agents: count(healthy.count()),
+        healthy_agents: count(healthy),
         total_agents: count(members.len()),
         pending_agents: count(pending.len()),
         host: api
             .resource_host_name(&overview.group, name, &resource.resource)
             .map(|(host, port)| format!("{host}:{port}"))
+            .unwrap_or_default(),
+        warnings: overview
+            .snapshot()
+            .map(|view| warnings::agent_selection_warnings(view, &resource.resource, members.len(), healthy))
             .unwrap_or_default(),
         problems: overview.errors_for_resource(name),
         conditions: overview.resource_conditions(name),

@@ -1,7 +1,10 @@
 //! Constraints on request fields that protobuf types cannot express, for the OpenAPI document.
 
 use serde_json::{Value, json};
-use warren_core::state::{MAX_TIER, MAX_WEIGHT};
+use warren_core::{
+    config::MAX_TARGETS,
+    state::{MAX_TIER, MAX_WEIGHT},
+};
 
 use crate::grpc::{callers, resources};
 
@@ -20,6 +23,11 @@ pub(super) fn for_field(method: &str, field: &str) -> Value {
         (_, "name") if method.ends_with("/Create") => json!({ "pattern": NAME_PATTERN }),
         ("Resources", "target") => json!({ "format": "target" }),
         ("Resources", "description") => json!({ "maxLength": resources::MAX_DESCRIPTION_BYTES }),
+        ("Resources", "fallback_targets") => json!({
+            "maxItems": MAX_TARGETS - 1,
+            "items": { "type": "string", "format": "target" },
+        }),
+        ("Resources", "resume_timeout") => json!({ "pattern": "^(default|[0-9]{1,4}[smh])$" }),
         ("Resources", "listen") => json!({ "format": "listen" }),
         ("Resources", "allowed_networks") => json!({ "items": { "type": "string", "format": "network" } }),
         ("Agents", "weight") => json!({ "minimum": 1, "maximum": MAX_WEIGHT }),

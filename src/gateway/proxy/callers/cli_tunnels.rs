@@ -251,6 +251,9 @@ impl CallerTunnels {
                 return;
             }
         };
+        let Some(incoming) = services.dispatcher.apply_resume_timeout(incoming, &access.resource_key) else {
+            return;
+        };
         match services.dispatcher.protocol(&access.resource_key) {
             Some(Protocol::Login(protocol)) => {
                 services.tasks.spawn(self.logins.clone().serve_tunneled(protocol, incoming, access));

@@ -80,7 +80,7 @@ impl ResourceResolver {
         if is_address && !is_full_name {
             let target = port.map_or_else(|| text.to_owned(), |port| format!("{text}:{port}"));
             let has_target = |resource: &Resource| {
-                resource.target().is_some_and(|address| address.to_string().eq_ignore_ascii_case(&target))
+                resource.targets().any(|address| address.to_string().eq_ignore_ascii_case(&target))
             };
             let endpoints = self.filter_endpoints(principal, has_target);
             found.extend(endpoints.into_iter().map(|endpoint| endpoint.key));

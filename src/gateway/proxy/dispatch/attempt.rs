@@ -29,12 +29,20 @@ pub(super) enum AttemptError {
     CallerDisconnected(std::io::Error),
 }
 
+/// The tunnel on which a session is opened.
+#[derive(Clone, Copy)]
+pub(super) struct AttemptTunnel<'a> {
+    pub(super) handle: &'a TunnelHandle,
+    /// The resource's own resume timeout, if it has one.
+    pub(super) resume_timeout: Option<Duration>,
+}
+
 /// Opens a session on `tunnel`, and sends `preface` and the early data without waiting for the response. On
 /// success, all of `early` has been sent.
 ///
 /// `session_id` is set to the session's ID in the tunnel once the request is sent.
 pub(super) async fn try_open_on_agent(
-    tunnel: &TunnelHandle,
+    tunnel: AttemptTunnel<'_>,
     request: OpenRequest,
     preface: &Bytes,
     early: &mut EarlyData,
@@ -49,7 +57,7 @@ pub(super) async fn try_open_on_agent(
 }
 
 async fn open_with_early_data(
-    tunnel: &TunnelHandle,
+    tunnel: AttemptTunnel<'_>,
     request: OpenRequest,
     preface: &Bytes,
     early: &mut EarlyData,
@@ -57,9 +65,15 @@ async fn open_with_early_data(
     data_sent: &mut bool,
     session_id: &mut Option<u64>,
 ) -> Result<SessionStream, AttemptError> {
-    let (session, mut response) =
-        tunnel.open_early(request).await.map_err(|error| AttemptError::from_open_error(error, false))?;
+    let (session, mut response) = tunnel
+        .handle
+        .open_early(request)
+        .await
+        .map_err(|error| AttemptError::from_open_error(error, false))?;
     *session_id = Some(session.id());
+    if let Some(resume_timeout) = tunnel.resume_timeout {
+        session.set_resume_timeout(resume_timeout);
+    }
     if !preface.is_empty() {
         // If this fails, the agent's response explains why.
         let _ = session.send_bytes(preface.clone()).await;
@@ -119,10 +133,11 @@ impl AttemptError {
     }
 
     /// Returns whether the session may be retried on another agent. It may not if the site's egress policy
-    /// denied it, the caller disconnected, or non-idempotent early data may already have reached a target.
+    /// denied it, the resource is full, the caller disconnected, or non-idempotent early data may already have
+    /// reached a target.
     pub(super) fn may_retry(&self, is_idempotent: bool) -> bool {
         match self {
-            Self::Rejected { result, .. } => *result != OpenResult::Denied,
+            Self::Rejected { result, .. } => !matches!(result, OpenResult::Denied | OpenResult::MaxSessions),
             Self::TunnelLost { data_sent, .. } | Self::Timeout { data_sent, .. } => {
                 !data_sent || is_idempotent
             }
@@ -172,6 +187,7 @@ fn describe_open_result(result: OpenResult, peer: &str) -> String {
         OpenResult::DnsFailed => format!("DNS lookup failed on {peer}"),
         OpenResult::Denied => format!("access denied by {peer}"),
         OpenResult::Busy => format!("{peer} is at capacity"),
+        OpenResult::MaxSessions => format!("session refused by {peer}"),
         OpenResult::Draining => format!("{peer} is not accepting new sessions"),
         OpenResult::Unknown => format!("resource not available on {peer}"),
         OpenResult::Unreachable => format!("target unreachable from {peer}"),

@@ -18,7 +18,7 @@ use warren_tunnel::{
 
 use super::{
     DispatchError, Dispatcher, DispatcherInner, EarlyDataSource, NO_PREFACE, OpenedSession, PendingStream,
-    ReusableSession, SessionOpenOptions, SessionSlot, cancel_keys::CancelKeyGuard,
+    ReusableSession, RouteSlot, SessionOpenOptions, SessionSlot, cancel_keys::CancelKeyGuard,
     group_source_limits::SessionPermit, session_outcome_of_splice,
 };
 use crate::sessions::{ResourceKey, SessionFailure, SessionOutcome, SessionRecorder};
@@ -101,8 +101,10 @@ impl Dispatcher {
         purpose: SessionPurpose,
     ) -> Result<RequestSession, OpenFailure> {
         let revision = self.watch_resource(&key).map(|(revision, _)| revision);
+        // An idle session would keep other requests from getting the resource's slots.
+        let may_pool = self.with_resource(&key, |resource| resource.max_sessions.is_none()) == Some(true);
         let session = self.open_with_permit(EarlyDataSource::Request(stream), key, caller, purpose).await?;
-        let member = session.agent_id().zip(revision);
+        let member = session.agent_id().zip(revision).filter(|_| may_pool);
         let CallerSession { opened: OpenedSession { session, slot }, recorder, _permit, _task, .. } = session;
         let reusable = ReusableSession { member, session_id: session.id(), meter: session.meter() };
         stream.attach_session(session);
@@ -198,7 +200,9 @@ impl SessionPurpose {
         match self {
             Self::Plain => inner.default_options(&NO_PREFACE),
             Self::Login(preface) => inner.default_options(preface),
-            Self::CachedGreeting => inner.default_options(&CACHED_GREETING),
+            Self::CachedGreeting => {
+                SessionOpenOptions { takes_resource_slot: false, ..inner.default_options(&CACHED_GREETING) }
+            }
             Self::Request { preface, is_idempotent } => {
                 SessionOpenOptions { is_idempotent: *is_idempotent, ..inner.default_options(preface) }
             }
@@ -212,6 +216,7 @@ impl SessionPurpose {
                 agent_wait_timeout: CANCEL_TIMEOUT,
                 open_timeout: CANCEL_TIMEOUT,
                 retry_window: CANCEL_TIMEOUT,
+                takes_resource_slot: false,
                 is_best_effort: true,
                 ..inner.default_options(preface)
             },
@@ -281,9 +286,9 @@ impl CallerSession {
 
     /// Returns the agent that carries the session, or `None` if it was forwarded to a peer gateway.
     pub(crate) fn agent_id(&self) -> Option<AgentId> {
-        match &self.opened.slot {
-            SessionSlot::Lease { lease } => Some(lease.tunnel.agent),
-            SessionSlot::Forwarded { .. } => None,
+        match &self.opened.slot.route {
+            RouteSlot::Lease { lease } => Some(lease.tunnel.agent),
+            RouteSlot::Forwarded { .. } => None,
         }
     }
 

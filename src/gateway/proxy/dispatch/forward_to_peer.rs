@@ -12,7 +12,7 @@ use bytes::Bytes;
 use tokio::time::timeout;
 use tracing::debug;
 use warren_core::{
-    id::{GatewayId, GroupId},
+    id::{AgentId, GatewayId, GroupId},
     trace::TraceId,
 };
 use warren_net::keyed_limiter::Permit;
@@ -21,8 +21,8 @@ use warren_tunnel::{Liveness, OpenRequest, OpenResult, SessionStream};
 use super::{DispatchError, DispatcherInner, attempt::AttemptError, early_data::EarlyData, preface_len};
 use crate::{
     metrics,
-    peering::{self, PeerGateway},
-    sessions::{ForwardAttempt, ResourceKey, SessionRecorder},
+    peering::{self, AGENT_SEPARATOR, PeerGateway},
+    sessions::{ForwardAttempt, ResourceKey, SessionFailure, SessionRecorder},
 };
 
 /// How long a peer gateway may take to try its agents.
@@ -37,6 +37,8 @@ pub(super) struct SessionForwarder<'a> {
     /// No peer is tried after this time.
     until: Instant,
     preface: &'a Bytes,
+    /// The only agent that the peer may use.
+    only_agent: Option<AgentId>,
 }
 
 /// The result of trying the peer gateways.
@@ -68,7 +70,7 @@ impl DispatcherInner {
         until: Instant,
         preface: &'a Bytes,
     ) -> SessionForwarder<'a> {
-        SessionForwarder { dispatcher: self, recorder, key, from, until, preface }
+        SessionForwarder { dispatcher: self, recorder, key, from, until, preface, only_agent: None }
     }
 }
 
@@ -118,6 +120,26 @@ impl SessionForwarder<'_> {
         Ok(ForwardOutcome::Declined(last))
     }
 
+    /// Tries to open the session on one agent through the peers. Returns `None` if another agent may be tried.
+    pub(super) async fn try_agent_at_peers(
+        &self,
+        agent: AgentId,
+    ) -> Result<Option<ForwardedSession>, DispatchError> {
+        let pinned = Self { only_agent: Some(agent), ..*self };
+        match pinned.try_peers(&EarlyData::default()).await {
+            Ok(ForwardOutcome::Accepted(forwarded)) => Ok(Some(forwarded)),
+            Err(error)
+                if matches!(
+                    error.failure,
+                    SessionFailure::AgentRejected(OpenResult::MaxSessions | OpenResult::Denied)
+                ) =>
+            {
+                Err(error)
+            }
+            Ok(ForwardOutcome::Declined(_)) | Err(_) => Ok(None),
+        }
+    }
+
     /// Returns `Ok` if this caller may try the peers now, and otherwise the time at which to check again.
     pub(super) fn check_throttle(&self) -> Result<(), tokio::time::Instant> {
         let ResourceKey { group, resource } = self.key;
@@ -143,13 +165,18 @@ impl SessionForwarder<'_> {
             let detail = "the group has reached its limit of forwarded sessions".to_owned();
             return Err(AttemptError::Rejected { result: OpenResult::Busy, detail });
         };
+        let mut path = peering::format_resource_path(group, &self.key.resource);
+        path.extend(self.only_agent.map(|agent| format!("{AGENT_SEPARATOR}{agent}")));
+        let view = self.dispatcher.registry.get_or_create_group(group).view();
+        let resume_timeout =
+            view.and_then(|view| view.resources.get(&self.key.resource)?.resource.resume_timeout);
         let request = OpenRequest {
             deadline: open_timeout,
             trace: self.recorder.trace(),
             caller: self.from.to_string(),
             caller_name: self.recorder.caller_name(),
             preface: preface_len(self.preface),
-            ..OpenRequest::resource(peering::format_resource_path(group, &self.key.resource))
+            ..OpenRequest::resource(path)
         };
         let open_timeout = open_timeout + self.dispatcher.limits.response_grace;
         let mut status = tunnel.status();
@@ -157,6 +184,9 @@ impl SessionForwarder<'_> {
         let open = async {
             let (session, response) = tunnel.open_early(request).await?;
             *session_id = Some(session.id());
+            if let Some(resume_timeout) = resume_timeout {
+                session.set_resume_timeout(resume_timeout);
+            }
             if !self.preface.is_empty() {
                 // If this fails, the peer's response explains why.
                 let _ = session.send_bytes(self.preface.clone()).await;

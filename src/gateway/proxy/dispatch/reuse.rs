@@ -11,7 +11,7 @@ use std::{
 use warren_core::{balance::SelectionRule, id::AgentId, state::Revision};
 use warren_tunnel::{OpenResult, SessionMeter};
 
-use super::{CallerInfo, Dispatcher, RequestSession, SessionSlot, sticky_routing_key};
+use super::{CallerInfo, Dispatcher, RequestSession, RouteSlot, SessionSlot, sticky_routing_key};
 use crate::{
     registry::{ChosenAgent, RouteRequest, RouteResult},
     sessions::{ResourceKey, SessionAttempt},
@@ -20,8 +20,8 @@ use crate::{
 /// What a later request needs to know about an open session.
 #[derive(Debug, Clone)]
 pub(crate) struct ReusableSession {
-    /// The agent, and the resource's revision when the session was opened. `None` if the session was
-    /// forwarded.
+    /// The agent, and the resource's revision when the session was opened. `None` if the session must
+    /// not be reused.
     pub(crate) member: Option<(AgentId, Revision)>,
     /// The session's ID in the agent's tunnels.
     pub(crate) session_id: u64,
@@ -43,14 +43,19 @@ impl Dispatcher {
             return None;
         }
         let group = inner.registry.get_or_create_group(key.group);
-        let request =
-            RouteRequest { resource: &key.resource, tried: &[], caller: sticky_routing_key(caller.from) };
+        let request = RouteRequest {
+            resource: &key.resource,
+            tried: &[],
+            caller: sticky_routing_key(caller.from),
+            only: None,
+        };
         let RouteResult::Agent(chosen) = group.route(request, rand::random(), started) else {
             return None;
         };
         let ChosenAgent { plan, lease, name, revision, .. } = chosen;
         let member = lease.tunnel.agent;
-        if plan.rule == SelectionRule::Panic {
+        let prefers_peer = !self.is_standalone() && !group.preferred_remote_agents(&key.resource).is_empty();
+        if plan.rule == SelectionRule::Panic || prefers_peer {
             return None;
         }
         let (idle, reusable) = take(member, revision)?;
@@ -71,7 +76,8 @@ impl Dispatcher {
         };
         recorder.record_reused(attempt, reusable.meter.clone());
         meters.record_open_duration(started.elapsed());
-        let slot = SessionSlot::Lease { lease };
+        // The sessions of a resource with a limit are never pooled.
+        let slot = SessionSlot { route: RouteSlot::Lease { lease }, _resource: None };
         Some((idle, RequestSession { slot, recorder, reusable, _permit: permit, _task: inner.tasks.token() }))
     }
 }

@@ -29,7 +29,8 @@ impl DispatcherInner {
     /// Selects the route for the first attempt.
     ///
     /// If no local agent is available, waits for one while asking the peer gateways. If only unhealthy agents
-    /// are available (panic routing), asks the peers once before using one of them.
+    /// are available (panic routing), asks the peers once before using one of them. An active/standby
+    /// resource uses a local standby only if no peer can use a more preferred agent.
     pub(super) async fn select_route(
         &self,
         group: &GroupEntry,
@@ -40,6 +41,13 @@ impl DispatcherInner {
         let until = tokio::time::Instant::now() + options.agent_wait_timeout;
         let (mut changes, mut peer_connected) = (group.watch(), self.peers.watch_connections());
         let may_forward = options.may_forward && !self.peers.is_standalone();
+        if may_forward {
+            for agent in group.preferred_remote_agents(request.resource) {
+                if let Some(forwarded) = forwarder.try_agent_at_peers(agent).await? {
+                    return Ok(SelectedRoute::Forwarded(forwarded));
+                }
+            }
+        }
         let mut may_try_peers = may_forward;
         let mut declined = None;
         loop {
@@ -141,6 +149,10 @@ impl DispatcherInner {
             RouteResult::UnknownResource => (
                 SessionFailure::UnknownResource,
                 format!("resource `{}` not found in the group", request.resource),
+            ),
+            RouteResult::NoneSelected => (
+                SessionFailure::NoAgent,
+                "no agent in the group matches the resource's agent selector".to_owned(),
             ),
             RouteResult::NoAgent(plan) => {
                 let describe = |record: &warren_core::balance::CandidateRecord| {

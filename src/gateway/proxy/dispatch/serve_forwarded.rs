@@ -8,7 +8,12 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 use tokio::time::timeout;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use tracing::debug;
-use warren_core::trace::{SpanId, TraceId};
+use warren_core::{
+    config::Resource,
+    id::AgentId,
+    trace::{SpanId, TraceId},
+};
+use warren_protocols::{backend::CACHED_GREETING, backend_for};
 use warren_tunnel::{
     IncomingSession, OpenResult,
     relay::{RelayOutcome, relay},
@@ -21,8 +26,16 @@ use super::{
 use crate::sessions::{ResourceKey, SessionFailure, SessionOutcome, SessionRecorder};
 
 impl Dispatcher {
-    /// Spawns a task that opens and relays a forwarded session. `from` is the peer gateway's numeric ID.
-    pub(crate) fn spawn_forwarded_session(&self, incoming: IncomingSession, key: ResourceKey, from: u64) {
+    /// Spawns a task that opens and relays a forwarded session. `from` is the peer gateway's numeric ID,
+    /// and `only_agent` the agent that it has asked for, if any.
+    pub(crate) fn spawn_forwarded_session(
+        &self,
+        incoming: IncomingSession,
+        key: ResourceKey,
+        only_agent: Option<AgentId>,
+        from: u64,
+    ) {
+        let Some(incoming) = self.apply_resume_timeout(incoming, &key) else { return };
         let inner = self.inner.clone();
         let opening = inner.opening.token();
         // The peer may not know the resource's allowed networks yet. They do not apply to a named caller,
@@ -37,7 +50,7 @@ impl Dispatcher {
             Err(error) => return incoming.reject(OpenResult::Busy, &error.to_string()),
         };
         self.inner.tasks.spawn(async move {
-            inner.serve_forwarded_session(incoming, key, from, opening).await;
+            inner.serve_forwarded_session(incoming, key, only_agent, from, opening).await;
             drop(permit);
         });
     }
@@ -48,11 +61,19 @@ fn caller_address(incoming: &IncomingSession) -> SocketAddr {
     incoming.request().caller.parse().unwrap_or(SocketAddr::from(([0, 0, 0, 0], 0)))
 }
 
+/// Returns whether a session with this preface only fetches a cached greeting or cancels a query.
+fn is_exempt_from_limit(resource: &Resource, preface: &[u8]) -> bool {
+    resource.login_target().is_some_and(|login| {
+        preface == CACHED_GREETING || backend_for(login.protocol).is_cancel_request(preface)
+    })
+}
+
 impl DispatcherInner {
     async fn serve_forwarded_session(
         self: Arc<Self>,
         incoming: IncomingSession,
         key: ResourceKey,
+        only_agent: Option<AgentId>,
         gateway: u64,
         opening: TaskTrackerToken,
     ) {
@@ -71,7 +92,15 @@ impl DispatcherInner {
         let Ok(Ok(preface)) = timeout(request.deadline, incoming.read_preface()).await else {
             return Self::reject_incoming(incoming, recorder, timed_out());
         };
+        let view = self.registry.get_or_create_group(key.group).view();
+        let is_exempt = view.is_some_and(|view| {
+            view.resources
+                .get(&key.resource)
+                .is_some_and(|known| is_exempt_from_limit(&known.resource, &preface))
+        });
         let options = SessionOpenOptions {
+            only_agent,
+            takes_resource_slot: !is_exempt,
             agent_wait_timeout: Duration::ZERO,
             may_forward: false,
             open_timeout: self.limits.open_timeout.min(request.deadline),

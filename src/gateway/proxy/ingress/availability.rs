@@ -16,7 +16,10 @@ use tokio::{
     task::yield_now,
     time::{MissedTickBehavior, interval, sleep},
 };
-use warren_core::{config::WhenDown, id::GroupId};
+use warren_core::{
+    config::WhenDown,
+    id::{GroupId, Name},
+};
 
 use super::{IngressInner, ResourceKey};
 use crate::{
@@ -58,8 +61,8 @@ struct GroupPortCheck {
     /// The group's change counter and number of ports at the time of the check.
     version: (u64, usize),
     refusing: u32,
-    /// Since when the group has had no available agent on this gateway.
-    no_agent_since: Option<Instant>,
+    /// Since when each resource has had no available agent on this gateway.
+    no_agent_since: BTreeMap<Name, Instant>,
 }
 
 /// Pauses or resumes the listeners of each group that has changed since the checks in `before`, or of every
@@ -81,13 +84,14 @@ async fn check_groups(
             after.insert(id, same);
             continue;
         }
-        let since = last.and_then(|last| last.no_agent_since).unwrap_or_else(Instant::now);
-        let mut checks = GroupPortCheck { version, refusing: 0, no_agent_since: None };
+        let no_agent_since = last.map(|last| last.no_agent_since).unwrap_or_default();
+        let mut checks = GroupPortCheck { version, refusing: 0, no_agent_since: BTreeMap::new() };
         for key in keys {
             checked += 1;
             if checked % PORTS_PER_YIELD == 0 {
                 yield_now().await;
             }
+            let since = no_agent_since.get(&key.resource).copied().unwrap_or_else(Instant::now);
             checks.update_listener(ingress, &group, key, since);
         }
         after.insert(id, checks);
@@ -96,7 +100,7 @@ async fn check_groups(
 }
 
 impl GroupPortCheck {
-    /// Pauses or resumes one listener, depending on whether its resource is available. If the group has no
+    /// Pauses or resumes one listener, depending on whether its resource is available. If it has no
     /// agent on this gateway, `since` is when it lost the last one.
     fn update_listener(
         &mut self,
@@ -111,7 +115,7 @@ impl GroupPortCheck {
             // A peer gateway may have agents that reach the target.
             ResourceAvailability::Down { everywhere } => ingress.dispatcher.is_standalone() || everywhere,
             ResourceAvailability::NoAgent => {
-                self.no_agent_since = Some(since);
+                self.no_agent_since.insert(key.resource.clone(), since);
                 ingress.dispatcher.is_standalone()
                     && since.elapsed() > ingress.dispatcher.agent_wait_timeout()
             }

@@ -9,8 +9,8 @@ use tokio::time::sleep;
 use tracing::info;
 use warren_core::{
     balance::TunnelAvailability,
-    id::{AgentId, GroupId},
-    state::MemberAdminState,
+    id::{AgentId, GroupId, Name},
+    state::{HealthState, MemberAdminState},
 };
 use warren_tunnel::CloseReason;
 
@@ -125,11 +125,34 @@ impl GroupEntryState {
                 && member.tunnel_availability() == TunnelAvailability::Serving
                 && entry.is_none_or(|entry| entry.admin_state == MemberAdminState::Enabled)
         });
+        let strands_resource = self.strands_restricted_resource(agent);
         let drill = self.drill.as_mut()?;
-        if other_can_serve || drill.others_at_peers {
+        if (other_can_serve && !strands_resource) || drill.others_at_peers {
             drill.others_at_peers &= !other_can_serve;
             return None;
         }
         self.drill.take().map(|drill| drill.agent)
+    }
+
+    /// Returns whether `agent` can serve a resource that selects no other available agent.
+    fn strands_restricted_resource(&self, agent: AgentId) -> bool {
+        let Some(view) = &self.view else { return false };
+        let reaches = |id: AgentId, resource: &Name| {
+            view.selects(id, resource) && view.resource_status(id, resource) != HealthState::Down
+        };
+        let has_other_agent = |resource: &Name| {
+            view.members.iter().any(|(id, member)| {
+                // An agent without a tunnel to this gateway may be connected to a peer gateway.
+                let is_up = member.health.status != HealthState::Down
+                    || self.members.get(id).is_some_and(|entry| !entry.tunnels.is_empty());
+                *id != agent
+                    && is_up
+                    && member.admin_state == MemberAdminState::Enabled
+                    && reaches(*id, resource)
+            })
+        };
+        view.resources.iter().any(|(name, known)| {
+            !known.resource.agents.is_all() && reaches(agent, name) && !has_other_agent(name)
+        })
     }
 }

@@ -119,10 +119,12 @@ impl Registry {
         hedged.into_result(TIMEOUT).map(|response: v1::HistoryResponse| response.entries)
     }
 
-    /// Has all connected members probe a resource concurrently, and returns their results.
+    /// Has the connected members that a resource selects probe it concurrently, and returns their results.
     pub async fn probe_resource(&self, group: GroupId, resource: &Name) -> Vec<(AgentId, v1::ProbeResponse)> {
         let started = Instant::now();
-        let controls = self.wait_for_control_clients(group, started + AGENT_REQUEST_TIMEOUT).await;
+        let mut controls = self.wait_for_control_clients(group, started + AGENT_REQUEST_TIMEOUT).await;
+        let view = self.get_or_create_group(group).view();
+        controls.retain(|(member, _)| view.as_ref().is_some_and(|view| view.selects(*member, resource)));
         let probes = controls.into_iter().map(async |(member, mut client)| {
             let request = v1::ProbeRequest { resource: resource.to_string() };
             let (result, detail) =

@@ -62,7 +62,7 @@ fn content_hash(snapshot: &Snapshot, config_digest: u64) -> u64 {
     let mut hasher = HASH_KEYS.build_hasher();
     (snapshot.revision, config_digest, &snapshot.config.lineage, snapshot.config.digest).hash(&mut hasher);
     for (id, member) in &snapshot.members {
-        (id, &member.name, &member.peer_address).hash(&mut hasher);
+        (id, &member.name, &member.peer_address, &member.attributes).hash(&mut hasher);
         (member.admin_state, member.weight, member.tier, member.role).hash(&mut hasher);
     }
     hasher.finish()
@@ -156,8 +156,12 @@ impl GroupEntryState {
         let present: BTreeMap<_, _> = self.members.iter().filter_map(latest).collect();
         view.resource_health.retain(|(of, _), _| !present.contains_key(of));
         for (id, own) in present.iter().filter(|(id, _)| view.members.contains_key(id)) {
-            let reports = own.resource_health.iter().filter(|((of, _), _)| of == id);
-            view.resource_health.extend(reports.map(|(key, status)| (key.clone(), status.clone())));
+            let reports = own
+                .resource_health
+                .iter()
+                .filter(|((of, resource), _)| of == id && view.selects(*id, resource));
+            let reports: Vec<_> = reports.map(|(key, status)| (key.clone(), status.clone())).collect();
+            view.resource_health.extend(reports);
         }
         let electorate = &self.quorum_view.voter_set().voters;
         let voters: Vec<_> = electorate.iter().filter_map(|id| present.get(id)).collect();

@@ -5,13 +5,13 @@ use std::{
         Arc,
         atomic::{AtomicU32, Ordering::Relaxed},
     },
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use warren_api::convert::{Snapshot, SnapshotResource};
 use warren_core::{
-    balance::{Candidate, RoutingPlan, RoutingRequest, TunnelAvailability},
-    config::Resource,
+    balance::{Candidate, RoutingPlan, RoutingRequest, SelectionRule, TunnelAvailability},
+    config::{Policy, Resource},
     id::{AgentId, Name},
     state::{DEFAULT_WEIGHT, HealthState, MemberAdminState, Revision},
 };
@@ -30,6 +30,8 @@ pub(crate) struct RouteRequest<'a> {
     pub(crate) tried: &'a [AgentId],
     /// The caller's hash key for sticky balancing.
     pub(crate) caller: u64,
+    /// The only agent that may be chosen, if a peer gateway has asked for one.
+    pub(crate) only: Option<AgentId>,
 }
 
 /// The result of routing a session.
@@ -38,6 +40,8 @@ pub(crate) enum RouteResult {
     /// No agent of the group has reported anything yet.
     UnknownGroup,
     UnknownResource,
+    /// The resource's agent selector matches no member.
+    NoneSelected,
     /// No agent is available for the session.
     NoAgent(RoutingPlan),
     Agent(ChosenAgent),
@@ -49,9 +53,9 @@ pub(crate) enum ResourceAvailability {
     /// Some agent may reach the target, or the resource is not known yet.
     Available,
     /// Every available agent on this gateway reports the target as down. `everywhere` is true if all of the
-    /// group's members report it as down.
+    /// selected members report it as down.
     Down { everywhere: bool },
-    /// No agent is available on this gateway.
+    /// No selected agent is available on this gateway.
     NoAgent,
 }
 
@@ -66,6 +70,8 @@ pub(crate) struct ChosenAgent {
     pub(crate) revision: Revision,
     /// The config revision that the agent must have applied.
     pub(crate) min_revision: Revision,
+    /// The resource's own resume timeout, if it has one.
+    pub(crate) resume_timeout: Option<Duration>,
 }
 
 /// Counts a session against its agent and tunnel until it is dropped. Counting starts at routing time, so
@@ -101,7 +107,36 @@ impl GroupEntry {
         self.state.lock().resource_availability(resource)
     }
 
-    /// Returns whether the agent is healthy and enabled for the resource, and the resource is still at
+    /// Returns the agents that an active/standby resource prefers to every agent that this gateway can use
+    /// itself, most preferred first. Peer gateways may have tunnels to them. Empty for other resources.
+    pub(crate) fn preferred_remote_agents(&self, resource: &Name) -> Vec<AgentId> {
+        let state = self.state.lock();
+        let Some(view) = &state.view else { return Vec::new() };
+        let known = view.resources.get(resource);
+        let Some(known) = known.filter(|known| known.resource.effective_policy() == Policy::ActiveStandby)
+        else {
+            return Vec::new();
+        };
+        let (drilled, mut remote) = (state.agent_in_drill(Instant::now()), Vec::new());
+        for id in view.selected_agents(resource, &known.resource) {
+            let is_enabled =
+                view.members.get(&id).is_some_and(|member| member.admin_state == MemberAdminState::Enabled);
+            if !is_enabled || drilled == Some(id) {
+                continue;
+            }
+            match state.members.get(&id).map_or(TunnelAvailability::None, AgentEntry::tunnel_availability) {
+                // Only the gateway that has a tunnel knows the agent's current health.
+                TunnelAvailability::None | TunnelAvailability::Suspect => remote.push(id),
+                TunnelAvailability::Serving if view.resource_status(id, resource) != HealthState::Down => {
+                    break;
+                }
+                TunnelAvailability::Serving | TunnelAvailability::Draining => {}
+            }
+        }
+        remote
+    }
+
+    /// Returns whether the agent is selected, healthy and enabled for the resource, and the resource is still at
     /// `revision`.
     pub(crate) fn agent_can_serve(&self, agent: AgentId, resource: &Name, revision: Revision) -> bool {
         let state = self.state.lock();
@@ -109,7 +144,7 @@ impl GroupEntry {
         let candidate =
             balancer_candidate(view, resource, agent, member, state.agent_in_drill(Instant::now()));
         view.resources.get(resource).is_some_and(|known| known.revision == revision)
-            && candidate.is_member
+            && view.selects(agent, resource)
             && candidate.admin_state == MemberAdminState::Enabled
             && candidate.tunnels == TunnelAvailability::Serving
             && candidate.health == HealthState::Up
@@ -124,7 +159,7 @@ impl GroupEntryState {
             return ResourceAvailability::Available;
         }
         let drilled = self.agent_in_drill(Instant::now());
-        let local = self.members.iter();
+        let local = self.members.iter().filter(|(id, _)| view.selects(**id, resource));
         let local =
             local.map(|(id, member)| (member, balancer_candidate(view, resource, *id, member, drilled)));
         let is_available = |candidate: &Candidate| {
@@ -145,22 +180,36 @@ impl GroupEntryState {
         if local.any(|(member, candidate)| candidate.health != HealthState::Down || is_recovering(member)) {
             return ResourceAvailability::Available;
         }
-        let everywhere =
-            view.members.keys().all(|id| view.resource_status(*id, resource) == HealthState::Down);
+        let mut selected = view.members.keys().filter(|id| view.selects(**id, resource));
+        let everywhere = selected.all(|id| view.resource_status(*id, resource) == HealthState::Down);
         ResourceAvailability::Down { everywhere }
     }
 
     fn route(&mut self, request: RouteRequest<'_>, random: u64, now: Instant) -> RouteResult {
-        let RouteRequest { resource, tried, caller } = request;
+        let RouteRequest { resource, tried, caller, only } = request;
         let Some(view) = self.view.clone() else { return RouteResult::UnknownGroup };
         let Some(known) = view.resources.get(resource) else { return RouteResult::UnknownResource };
         let drilled = self.agent_in_drill(now);
-        let candidates =
-            self.members.iter().map(|(id, member)| balancer_candidate(&view, resource, *id, member, drilled));
-        let candidates: Vec<_> = candidates.collect();
-        let policy = known.resource.policy;
+        let policy = known.resource.effective_policy();
+        let candidate = |(id, member): (&AgentId, &AgentEntry)| {
+            only.is_none_or(|only| only == *id)
+                .then(|| balancer_candidate(&view, resource, *id, member, drilled))
+        };
+        let candidates: Vec<_> = if known.resource.agents.is_all() && policy != Policy::ActiveStandby {
+            self.members.iter().filter_map(candidate).collect()
+        } else {
+            let selected = view.selected_agents(resource, &known.resource);
+            if selected.is_empty() {
+                return RouteResult::NoneSelected;
+            }
+            selected.iter().filter_map(|id| self.members.get_key_value(id)).filter_map(candidate).collect()
+        };
         let balance_request = RoutingRequest { resource, policy, revision: known.revision, tried, caller };
         let plan = self.balancer.rank_candidates(balance_request, &candidates, random, now);
+        if only.is_some() && plan.rule == SelectionRule::Panic {
+            // The peer may have a healthy standby.
+            return RouteResult::NoAgent(plan);
+        }
         let first = plan.choices.first().and_then(|id| Some((*id, self.members.get(id)?)));
         let Some((id, tunnel, sessions)) =
             first.and_then(|(id, member)| Some((id, member.best_tunnel()?, member.sessions.clone())))
@@ -171,7 +220,8 @@ impl GroupEntryState {
         let lease = AgentLease::new(tunnel, sessions);
         let own = self.members.get(&id).and_then(|member| member.snapshot()?.resources.get(resource));
         let min_revision = required_revision(known, own.map(Arc::as_ref));
-        RouteResult::Agent(ChosenAgent { plan, lease, name, revision: known.revision, min_revision })
+        let (revision, resume_timeout) = (known.revision, known.resource.resume_timeout);
+        RouteResult::Agent(ChosenAgent { plan, lease, name, revision, min_revision, resume_timeout })
     }
 }
 

@@ -16,7 +16,7 @@ use crate::testing::*;
 const TEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 fn route_db(registry: &Registry) -> RouteResult {
-    let asked = RouteRequest { resource: &name("db"), tried: &[], caller: 0 };
+    let asked = RouteRequest { resource: &name("db"), tried: &[], caller: 0, only: None };
     registry.get_or_create_group(test_group_id()).route(asked, rand::random(), Instant::now())
 }
 

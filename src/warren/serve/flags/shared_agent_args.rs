@@ -34,6 +34,12 @@ pub(crate) struct SiteArgs {
     /// Name of the agent [default: the hostname]
     #[arg(long, env = "NAME", value_name = "NAME")]
     pub(crate) name: Option<String>,
+    /// Label by which resources can select this agent (repeatable)
+    #[arg(long = "label", env = "WARREN_LABELS", value_name = "KEY=VALUE", value_delimiter = ',')]
+    pub(crate) labels: Vec<String>,
+    /// Local address of connections to targets; give at most one per address family [default: chosen by the system]
+    #[arg(long = "source-address", env = "WARREN_SOURCE_ADDRESS", value_name = "IP", value_delimiter = ',')]
+    pub(crate) source_addresses: Vec<String>,
     /// Proxy for gateway connections: http://HOST:PORT, socks5://HOST:PORT or none. To authenticate, put USER:PASSWORD@ before HOST
     #[arg(
         long,

@@ -3,8 +3,8 @@
 use serde_json::Value;
 
 use super::{
-    AuthSpec, BearerSpec, HeaderSpec, HealthCheckSpec, HttpSpec, Interval, LoginSpec, NameSpec, OAuthSpec,
-    PasswordSpec, ResourceSpec, SecretSpec, TlsSpec,
+    AgentsSpec, AuthSpec, BearerSpec, HeaderSpec, HealthCheckSpec, HttpSpec, Interval, LoginSpec, NameSpec,
+    OAuthSpec, PasswordSpec, ResourceSpec, SecretSpec, TlsSpec,
 };
 use crate::{config::LoginProtocol, config_reader::SectionReader};
 
@@ -19,6 +19,7 @@ pub(in crate::config) fn read_spec(fields: &mut SectionReader<'_>) -> ResourceSp
     ResourceSpec {
         r#type: fields.parse("type"),
         target: fields.string("target"),
+        fallback_targets: fields.list("fallback_targets").unwrap_or_default(),
         logins: LoginProtocol::ALL
             .into_iter()
             .filter_map(|protocol| Some((protocol, read_block(fields, protocol.as_str(), read_login)?)))
@@ -26,7 +27,10 @@ pub(in crate::config) fn read_spec(fields: &mut SectionReader<'_>) -> ResourceSp
         http: read_block(fields, "http", read_http),
         folder: read_name(fields, "folder"),
         commands: read_name(fields, "commands"),
+        agents: read_agents(fields),
         policy: fields.parse("policy"),
+        resume_timeout: fields.string("resume_timeout"),
+        max_sessions: fields.integer("max_sessions", 0..=u32::MAX.into()).and_then(|max| max.try_into().ok()),
         health_check: read_block(fields, "health_check", |fields| HealthCheckSpec {
             disabled: fields.boolean("disabled").unwrap_or_default(),
             interval: fields.duration("interval").map(Interval),
@@ -47,6 +51,36 @@ fn read_allowed_networks(fields: &mut SectionReader<'_>) -> Vec<String> {
         fields.report("allowed_networks", "must not be empty; list at least one network or remove the key");
     }
     networks.unwrap_or_default()
+}
+
+/// Reads `agents`, which is written as `{names: [..], labels: ..}`, or as just the names. An empty value is an
+/// error, because it looks like "no agents" but would select all of them.
+fn read_agents(fields: &mut SectionReader<'_>) -> Option<AgentsSpec> {
+    fn require_items(fields: &SectionReader<'_>, key: &str, list: Option<Vec<String>>) -> Vec<String> {
+        if list.as_ref().is_some_and(Vec::is_empty) {
+            fields.report(key, "must not be empty; set a value or remove the key");
+        }
+        list.unwrap_or_default()
+    }
+    fields.reject_null("agents");
+    if !fields.has_mapping("agents") {
+        let names = fields.list("agents")?;
+        return Some(AgentsSpec {
+            names: require_items(fields, "agents", Some(names)),
+            ..Default::default()
+        });
+    }
+    read_block(fields, "agents", |fields| {
+        for key in ["names", "labels", "quick_start"] {
+            fields.reject_null(key);
+        }
+        let (names, labels) = (fields.list("names"), fields.key_value_list("labels"));
+        AgentsSpec {
+            names: require_items(fields, "names", names),
+            labels: require_items(fields, "labels", labels),
+            quick_start: fields.string("quick_start"),
+        }
+    })
 }
 
 fn read_block<T>(

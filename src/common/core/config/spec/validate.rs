@@ -1,22 +1,24 @@
 //! Validates a [`ResourceSpec`]. All errors are collected, each with the path of its field.
 
-use std::{fmt, str::FromStr};
+use std::{fmt, num::NonZeroU32, str::FromStr, time::Duration};
 
 use thiserror::Error;
 
 use super::{
-    AuthSpec, CallerAccess, HealthCheckSpec, HttpSpec, Interval, LoginSpec, NameSpec, OAuthSpec,
+    AgentsSpec, AuthSpec, CallerAccess, HealthCheckSpec, HttpSpec, Interval, LoginSpec, NameSpec, OAuthSpec,
     PasswordSpec, ResourceSpec, SecretSpec, TlsMode, TlsSpec,
 };
 use crate::{
     config::{
-        DatabaseUse, HealthCheckMode, HostHeader, HttpConfig, HttpCredentials, HttpTls, LoginConfig,
-        LoginProtocol, LoginTarget, OAuthConfig, Protocol, Resource, ResourceKind, ResourceType, SecretRef,
-        SourceAcl, TargetTls,
+        AgentSelector, DatabaseUse, HealthCheckMode, HostHeader, HttpConfig, HttpCredentials, HttpTls,
+        LoginConfig, LoginProtocol, LoginTarget, MAX_LABELS, MAX_RESUME_TIMEOUT, MAX_SELECTED_AGENTS,
+        MAX_TARGETS, OAuthConfig, Protocol, Resource, ResourceKind, ResourceType, SecretRef, SourceAcl,
+        TargetTls,
         http::{parse_header_name, parse_host_name},
         login::{AccountName, parse_sha256_hex},
         source_acl::parse_network,
     },
+    config_reader::parse_duration,
     destination::Target,
     id::Name,
 };
@@ -138,6 +140,9 @@ impl SpecValidator {
             this.validate_health_check(spec.health_check.unwrap_or_default())
         });
         let callers = self.validate_callers(spec.callers, &spec.allowed_networks);
+        let fallback_targets = self.validate_fallback_targets(kind.as_ref(), &spec.fallback_targets);
+        let agents = self.in_field("agents", |this| this.validate_agents(spec.agents.unwrap_or_default()));
+        let resume_timeout = spec.resume_timeout.and_then(|text| self.validate_resume_timeout(&text));
         Some(Resource {
             kind: kind?,
             policy: spec.policy.unwrap_or_default(),
@@ -146,7 +151,72 @@ impl SpecValidator {
             when_down: spec.when_down.unwrap_or_default(),
             proxy_protocol,
             callers: callers?,
+            agents,
+            fallback_targets,
+            resume_timeout,
+            max_sessions: spec.max_sessions.and_then(NonZeroU32::new),
         })
+    }
+
+    /// Parses a list of at most `max` distinct items.
+    fn parse_list<T: FromStr<Err: fmt::Display> + PartialEq>(
+        &mut self,
+        key: &str,
+        texts: &[String],
+        max: usize,
+    ) -> Vec<T> {
+        self.reject_if(texts.len() > max, key, format_args!("must have at most {max} entries"));
+        let mut items = Vec::new();
+        for (index, text) in texts.iter().take(max).enumerate() {
+            let key = format!("{key}[{index}]");
+            if let Some(item) = self.check(&key, text.parse::<T>()) {
+                self.reject_if(
+                    items.contains(&item),
+                    &key,
+                    format_args!("`{text}` is listed more than once"),
+                );
+                items.push(item);
+            }
+        }
+        items
+    }
+
+    fn validate_fallback_targets(&mut self, kind: Option<&ResourceKind>, texts: &[String]) -> Vec<Target> {
+        const KEY: &str = "fallback_targets";
+        let targets: Vec<Target> = self.parse_list(KEY, texts, MAX_TARGETS - 1);
+        let Some(kind) = kind else { return targets };
+        for target in &targets {
+            let error = match kind {
+                ResourceKind::Folder(_) | ResourceKind::Commands(_) => {
+                    format!("not allowed for a resource of type {}", kind.resource_type())
+                }
+                _ if kind.target() == Some(target) => format!("`{target}` is listed more than once"),
+                // A port that defaults to plain HTTP must not silently replace one that defaults to TLS.
+                ResourceKind::Http(first, http) if http.tls_for(target) != http.tls_for(first) => {
+                    format!("only one of {first} and {target} uses TLS by default; set `http.tls` for both")
+                }
+                _ => continue,
+            };
+            self.reject::<()>(KEY, error);
+        }
+        targets
+    }
+
+    fn validate_agents(&mut self, spec: AgentsSpec) -> AgentSelector {
+        AgentSelector {
+            names: self.parse_list("names", &spec.names, MAX_SELECTED_AGENTS),
+            labels: self.parse_list("labels", &spec.labels, MAX_LABELS).into_iter().collect(),
+            quick_start: spec.quick_start.and_then(|text| self.check("quick_start", text.parse::<Target>())),
+        }
+    }
+
+    fn validate_resume_timeout(&mut self, text: &str) -> Option<Duration> {
+        if text == "default" {
+            return None;
+        }
+        let timeout =
+            parse_duration(text).filter(|time| *time <= MAX_RESUME_TIMEOUT && time.subsec_nanos() == 0);
+        self.check("resume_timeout", timeout.ok_or("must be `default`, or whole seconds from 0s to 1h"))
     }
 
     fn validate_kind(&mut self, spec: &mut ResourceSpec) -> Option<ResourceKind> {

@@ -38,7 +38,9 @@ impl RunConfig {
         Self {
             agents: rng.pick_index(4) + 2,
             gateways: rng.pick_index(2) + 1,
-            policies: (0..resources).map(|_| Policy::ALL[rng.pick_index(Policy::ALL.len())]).collect(),
+            policies: (0..resources)
+                .map(|_| Policy::BALANCING[rng.pick_index(Policy::BALANCING.len())])
+                .collect(),
             faults: rng.pick_index(12) + 2,
             edits: rng.pick_index(6),
             scheduled_faults: Vec::new(),

@@ -40,12 +40,17 @@ impl Bundle {
         let resumable = if reason.allows_resume() { tunnel.take_resumable_sessions() } else { Vec::new() };
         self.abandoned.record_ended(key, connection_seq);
         let other = self.best_tunnel(now);
-        let wait = match self.role {
-            TunnelRole::Gateway => self.config.resume_timeout,
-            TunnelRole::Agent => self.config.resume_timeout + AGENT_GRACE,
-        };
         for (id, entry) in resumable {
             self.session_tunnels.remove(&id);
+            let must_reset = entry.forbids_delay() && reason == CloseReason::ConnectionLost;
+            let other = other.filter(|_| !must_reset);
+            let timeout = entry.resume_timeout.unwrap_or(self.config.resume_timeout);
+            let wait = match self.role {
+                // The tunnel was replaced on purpose, so the session can move without a stall.
+                _ if entry.forbids_delay() => RECENT_ACTIVITY,
+                TunnelRole::Gateway => timeout,
+                TunnelRole::Agent => timeout + AGENT_GRACE,
+            };
             let deadline =
                 entry.phase.open_deadline().map_or(now + wait, |deadline| deadline.min(now + wait));
             let parked = ParkedSession { entry, connection_seq, deadline };
@@ -61,6 +66,11 @@ impl Bundle {
             }
             if other.is_none() && parked.is_pending_open_without_data() {
                 let detail = "tunnel lost while the session was opening";
+                self.drop_parked_session(id, parked, ResetReason::TunnelLost, detail, now);
+                continue;
+            }
+            if must_reset {
+                let detail = "the tunnel broke, and the resume timeout is 0s";
                 self.drop_parked_session(id, parked, ResetReason::TunnelLost, detail, now);
                 continue;
             }

@@ -1,13 +1,13 @@
 //! Routes the application's session operations to the session's tunnel, or to its parked entry.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
 use super::{Bundle, TunnelKey};
 use crate::{
     frame::{OpenRequest, OpenResult, ResetReason},
-    machine::{OpenRejection, RecvOutcome, SessionEntry, SessionPhase, SessionSendError, Tunnel},
+    machine::{Liveness, OpenRejection, RecvOutcome, SessionEntry, SessionPhase, SessionSendError, Tunnel},
 };
 
 enum SessionLocation<'a> {
@@ -38,6 +38,25 @@ impl Bundle {
         self.tunnels.get_mut(&key).ok_or(closed)?.open(id, request, now)?;
         self.session_tunnels.insert(id, key);
         Ok(())
+    }
+
+    /// Replaces the configured resume timeout for one session. Both sides must set the same value.
+    ///
+    /// With zero, the session is reset when its tunnel breaks, and on the agent already when the tunnel
+    /// becomes suspect. Returns `false` if that is too late, because the session has already been delayed.
+    pub fn set_resume_timeout(&mut self, id: u64, timeout: Duration) -> bool {
+        let (entry, is_stalled) = match self.locate_session(id) {
+            SessionLocation::Attached(tunnel) => {
+                let is_stalled = tunnel.liveness() != Liveness::Alive;
+                (tunnel.session_mut(id), is_stalled)
+            }
+            SessionLocation::Parked(entry) => (Some(entry), true),
+            SessionLocation::Unknown => (None, false),
+        };
+        entry.is_none_or(|entry| {
+            entry.resume_timeout = Some(timeout);
+            !(entry.forbids_delay() && (is_stalled || entry.is_open_delayed))
+        })
     }
 
     /// Agent: see [`Tunnel::accept`].

@@ -111,13 +111,15 @@ impl ScopedApi {
             ));
         }
         let Some(view) = overview.snapshot() else { return Ok(()) };
-        let can_reach = |id, resource| view.resource_status(id, resource) != HealthState::Down;
+        let can_reach = |id, resource| {
+            view.selects(id, resource) && view.resource_status(id, resource) != HealthState::Down
+        };
         let stranded = view.resources.keys().find(|resource| {
             can_reach(agent.id, resource) && !other_agents.iter().any(|other| can_reach(*other, resource))
         });
         match stranded {
             Some(resource) => reject(format!(
-                "cannot run a drill on agent `{name}` ({}) because no other agent can reach resource `{resource}`",
+                "cannot run a drill on agent `{name}` ({}) because no other agent can serve resource `{resource}`",
                 agent.id
             )),
             None => Ok(()),

@@ -1,4 +1,4 @@
-//! Tests a resource by probing it from every agent in its group.
+//! Tests a resource by probing it from every agent that it selects.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -26,7 +26,7 @@ impl ScopedApi {
         }
         let mut probes: BTreeMap<_, _> =
             self.context.registry.probe_resource(group.id, &name).await.into_iter().collect();
-        let results = view.members.iter().map(|(id, member)| {
+        let results = view.members.iter().filter(|(id, _)| view.selects(**id, &name)).map(|(id, member)| {
             let (agent_id, agent_name) = (id.to_string(), member.name.clone());
             let Some(probe) = probes.remove(id) else {
                 let message = "the agent is not connected to this gateway".to_owned();

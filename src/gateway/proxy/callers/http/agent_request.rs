@@ -378,7 +378,7 @@ const fn http_status_for_failure(failure: SessionFailure) -> StatusCode {
         SessionFailure::NoAgent
         | SessionFailure::SessionLimit
         | SessionFailure::Stopping
-        | SessionFailure::AgentRejected(OpenResult::Busy | OpenResult::Draining) => {
+        | SessionFailure::AgentRejected(OpenResult::Busy | OpenResult::Draining | OpenResult::MaxSessions) => {
             StatusCode::SERVICE_UNAVAILABLE
         }
         SessionFailure::AgentTimeout | SessionFailure::AgentRejected(OpenResult::Timeout) => {

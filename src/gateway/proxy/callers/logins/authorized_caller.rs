@@ -140,9 +140,8 @@ impl fmt::Debug for LoginSession {
 /// Converts a failure to open a session into the client's error.
 fn rejection_for_open_failure(error: OpenFailure) -> Rejection {
     let kind = match error.failure {
-        SessionFailure::AgentRejected(OpenResult::Busy) | SessionFailure::SessionLimit => {
-            RejectionKind::Overloaded
-        }
+        SessionFailure::AgentRejected(OpenResult::Busy | OpenResult::MaxSessions)
+        | SessionFailure::SessionLimit => RejectionKind::Overloaded,
         SessionFailure::AgentRejected(OpenResult::Denied) | SessionFailure::CallerDenied => {
             RejectionKind::Forbidden
         }

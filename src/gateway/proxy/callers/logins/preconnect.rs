@@ -20,7 +20,10 @@ use tokio::{
     time::{sleep, timeout},
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
-use warren_core::{config::Resource, state::Revision};
+use warren_core::{
+    config::{Policy, Resource},
+    state::Revision,
+};
 use warren_protocols::frontend::{PreconnectOptions, Readiness};
 use warren_tunnel::SessionStream;
 
@@ -96,8 +99,11 @@ impl Preconnector {
         was_hit: bool,
     ) {
         // With the PROXY protocol, the server must see each connection's own source address and port.
-        let uses_proxy_protocol = |resource: &Resource| resource.proxy_protocol;
-        if self.dispatcher.with_resource(&access.resource_key, uses_proxy_protocol) != Some(false) {
+        // An idle session could also outlast a change of the active agent, or hold one of a few slots.
+        let is_excluded = |resource: &Resource| {
+            resource.proxy_protocol || resource.effective_policy() == Policy::ActiveStandby
+        };
+        if self.dispatcher.with_resource(&access.resource_key, is_excluded) != Some(false) {
             return;
         }
         let key = pool_key(access, &options);

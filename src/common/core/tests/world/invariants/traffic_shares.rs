@@ -39,7 +39,7 @@ mod tests {
 
     #[test]
     fn fast_failures_do_not_attract_sessions() {
-        for policy in Policy::ALL {
+        for policy in Policy::BALANCING {
             let share = traffic_share_with_fault(
                 Fault::FailsFast(0),
                 RunConfig { policies: vec![policy], ..heavy_traffic() },

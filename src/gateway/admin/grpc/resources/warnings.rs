@@ -1,0 +1,41 @@
+//! Warnings about agent selections that are valid but probably not intended.
+
+use warren_api::convert::Snapshot;
+use warren_core::config::{AgentRef, Resource};
+
+/// Returns the warnings for a resource that selects `selected` agents, of which `healthy` can serve it.
+pub(super) fn agent_selection_warnings(
+    view: &Snapshot,
+    resource: &Resource,
+    selected: usize,
+    healthy: usize,
+) -> Vec<String> {
+    let selector = &resource.agents;
+    if selected == 0 && !selector.is_all() {
+        return vec![format!(
+            "no agent in the group matches the agent selector ({selector}), so sessions fail until one does"
+        )];
+    }
+    let exists =
+        |listed: &AgentRef| view.members.iter().any(|(id, member)| listed.matches(*id, &member.name));
+    let unknown = selector.names.iter().filter(|listed| !exists(listed));
+    let mut warnings: Vec<_> =
+        unknown.map(|listed| format!("agent `{listed}` is not in the group")).collect();
+    if let Some(target) = resource.targets().find(|target| target.is_host_relative())
+        && selected > 1
+    {
+        warnings.push(format!(
+            "target {target} refers to each agent's own host, and {selected} agents serve this resource; if \
+             they run on different hosts, sessions reach different servers, so select the agents on the \
+             target's host"
+        ));
+    }
+    // An agent that does not define the folder or command set is unhealthy and gets no sessions.
+    if resource.target().is_none() && healthy > 1 {
+        warnings.push(format!(
+            "{healthy} agents each serve their own {}; unless they share the same data, select one of them",
+            resource.kind
+        ));
+    }
+    warnings
+}
