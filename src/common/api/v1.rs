@@ -1133,7 +1133,7 @@ pub struct AgentContact {
     pub quorum: bool,
     #[prost(uint64, tag = "7")]
     pub revision: u64,
-    /// Whether the agent's config and settings are those that a majority last agreed on.
+    /// Whether the agent has every change to the config, secrets and settings that a majority has agreed on.
     #[prost(bool, tag = "8")]
     pub has_agreed_state: bool,
 }
@@ -4258,6 +4258,72 @@ pub struct DeleteGroupRequest {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeleteGroupResponse {}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RecoverGroupRequest {
+    /// Group name or ID.
+    #[prost(string, tag = "1")]
+    pub group: ::prost::alloc::string::String,
+    /// Name or ID of the agent to continue from. Defaults to the connected agent with the newest Raft log.
+    #[prost(string, tag = "2")]
+    pub agent: ::prost::alloc::string::String,
+    /// Return the plan without carrying it out.
+    #[prost(bool, tag = "3")]
+    pub dry_run: bool,
+    /// Recover the group even if the surviving agent lacks changes that were acknowledged.
+    #[prost(bool, tag = "4")]
+    pub accept_loss: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RecoverGroupResponse {
+    /// Whether the group was recovered. False for a dry run.
+    #[prost(bool, tag = "1")]
+    pub recovered: bool,
+    /// ID of the agent that continues as the only voter.
+    #[prost(string, tag = "2")]
+    pub survivor: ::prost::alloc::string::String,
+    /// Whether the surviving agent lacks changes that were acknowledged.
+    #[prost(bool, tag = "3")]
+    pub behind: bool,
+    /// The newest config revision that is known to have been acknowledged.
+    #[prost(uint64, tag = "4")]
+    pub acknowledged_revision: u64,
+    /// The group's epoch: the new one after a recovery, and the current one for a dry run.
+    #[prost(uint64, tag = "5")]
+    pub epoch: u64,
+    /// The group's agents before the recovery.
+    #[prost(message, repeated, tag = "6")]
+    pub agents: ::prost::alloc::vec::Vec<RecoveryCandidate>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RecoveryCandidate {
+    /// Agent ID.
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    /// Agent name.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// Whether the agent is a voter.
+    #[prost(bool, tag = "3")]
+    pub voter: bool,
+    /// Whether the agent has been revoked.
+    #[prost(bool, tag = "4")]
+    pub revoked: bool,
+    /// Whether the agent has reported to a gateway that can still reach it. If not, the remaining fields are 0.
+    #[prost(bool, tag = "5")]
+    pub connected: bool,
+    /// The latest config revision that the agent has applied.
+    #[prost(uint64, tag = "6")]
+    pub revision: u64,
+    /// The epoch of the agent's Raft log.
+    #[prost(uint64, tag = "7")]
+    pub epoch: u64,
+    /// Term of the last entry in the agent's Raft log.
+    #[prost(uint64, tag = "8")]
+    pub last_log_term: u64,
+    /// Index of the last entry in the agent's Raft log.
+    #[prost(uint64, tag = "9")]
+    pub last_log_index: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetGroupStatusRequest {
     /// Group name or ID.
     #[prost(string, tag = "1")]
@@ -6525,6 +6591,31 @@ pub mod groups_client {
                 .insert(GrpcMethod::new("warren.v1.Groups", "GetStatus"));
             self.inner.unary(req, path, codec).await
         }
+        /// Recover a group
+        ///
+        /// Restores quorum after a majority of the voters was lost for good. One connected agent continues as the only voter,
+        /// and the others rejoin when they can. No session is interrupted. Fails while the group has quorum.
+        pub async fn recover(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RecoverGroupRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RecoverGroupResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/warren.v1.Groups/Recover");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("warren.v1.Groups", "Recover"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -6583,6 +6674,17 @@ pub mod groups_server {
             &self,
             request: tonic::Request<super::GetGroupStatusRequest>,
         ) -> std::result::Result<tonic::Response<super::GroupStatus>, tonic::Status>;
+        /// Recover a group
+        ///
+        /// Restores quorum after a majority of the voters was lost for good. One connected agent continues as the only voter,
+        /// and the others rejoin when they can. No session is interrupted. Fails while the group has quorum.
+        async fn recover(
+            &self,
+            request: tonic::Request<super::RecoverGroupRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RecoverGroupResponse>,
+            tonic::Status,
+        >;
     }
     /// A group is a set of agents at one site that share a configuration and serve the same resources.
     #[derive(Debug)]
@@ -6867,6 +6969,51 @@ pub mod groups_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = GetStatusSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/warren.v1.Groups/Recover" => {
+                    #[allow(non_camel_case_types)]
+                    struct RecoverSvc<T: Groups>(pub Arc<T>);
+                    impl<
+                        T: Groups,
+                    > tonic::server::UnaryService<super::RecoverGroupRequest>
+                    for RecoverSvc<T> {
+                        type Response = super::RecoverGroupResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RecoverGroupRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Groups>::recover(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RecoverSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

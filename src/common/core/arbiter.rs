@@ -49,6 +49,7 @@ pub struct AgreedMembership {
     pub epoch: u64,
     /// A log index that covers every change to the config and the members' settings.
     pub applied: u64,
+    /// The highest config revision that a majority has reported or a gateway has acknowledged.
     pub revision: u64,
     /// The voters, including revoked ones.
     pub voters: BTreeSet<AgentId>,
@@ -73,7 +74,7 @@ pub struct MemberReport {
     pub epoch: u64,
     pub quorum: bool,
     pub revision: u64,
-    /// The agent's config and settings equal those that a majority last agreed on.
+    /// The agent has every change to the config, secrets and settings that a majority has agreed on.
     pub has_agreed_state: bool,
     /// The caller must remove a grant whose signature or group is wrong.
     pub raft: RaftReport,
@@ -198,11 +199,7 @@ impl GroupEvidence {
     /// Returns whether a voter reports a quorum in the current epoch. Without a connected voter, any member's
     /// report counts.
     pub fn has_quorum(&self) -> bool {
-        let voters = self.voters();
-        let has_voter = voters.iter().any(|voter| self.report(*voter).is_some());
-        let witnesses = if has_voter { &voters } else { &self.agreed.members };
-        let mut reports = witnesses.iter().filter_map(|agent| self.report(*agent));
-        reports.any(|report| report.quorum && self.is_in_current_epoch(report))
+        self.quorum_reports().any(|report| report.epoch == self.epoch())
     }
 
     /// Chooses the survivor for an admin's recovery: `preferred`, or else the member with the newest log.
@@ -270,7 +267,7 @@ impl GroupEvidence {
         let report = self.report(grant.survivor);
         if report.is_some_and(|report| report.raft.declined_epoch == grant.epoch) {
             Some(WithdrawReason::Declined)
-        } else if grant.reason != GrantReason::Rollback && self.has_quorum() {
+        } else if grant.reason != GrantReason::Rollback && self.has_quorum() && !self.has_stranded_member() {
             Some(WithdrawReason::QuorumRestored)
         } else if report.is_none() && self.is_complete && age_ms >= GRANT_DELAY_MS {
             Some(WithdrawReason::SurvivorLost)
@@ -282,21 +279,30 @@ impl GroupEvidence {
     /// Returns the member that may continue without an admin's decision.
     fn automatic_survivor(&self) -> Option<(AgentId, GrantReason)> {
         if self.has_quorum() {
+            // Members only move to later epochs, so the group has to overtake one that is stranded in one.
+            let current =
+                self.candidates().filter(|(agent, report)| report.quorum && self.is_working_voter(*agent));
+            let (survivor, report) = self.newest(current).filter(|_| self.has_stranded_member())?;
+            return (!self.is_behind(survivor, report)).then_some((survivor, GrantReason::Failover));
+        }
+        // A later epoch without a grant comes from an offline recovery, which an operator has decided on.
+        if self.quorum_reports().any(|report| report.epoch > self.epoch() && report.raft.grant.is_none()) {
             return None;
         }
         let voters = self.voters();
         let remaining: BTreeSet<_> = voters.difference(&self.revoked).copied().collect();
         let working: BTreeSet<_> = remaining.iter().copied().filter(|voter| self.may_vote(*voter)).collect();
-        let has_unreachable = self.unreachable_voters().next().is_some();
+        let unreachable = self.unreachable_voters().count();
         // In a group of two, the gateway may give up on the other voter. In a larger one, only an admin may.
-        let is_tie = remaining.len() <= 2 && working.len() <= 1 && remaining.len() - working.len() <= 1;
-        let is_hopeless = !has_unreachable && working.len() <= voters.len() / 2;
+        let is_tie = remaining.len() <= 2 && working.len() <= 1 && unreachable <= 1;
+        let is_hopeless = unreachable == 0 && working.len() <= voters.len() / 2;
         if !is_tie && !is_hopeless {
             return None;
         }
         let candidates = self.candidates().filter(|(agent, _)| working.is_empty() || working.contains(agent));
         let (survivor, report) = self.newest(candidates)?;
-        if self.is_complete_log(survivor, report) {
+        // The survivor of a withdrawn grant has a quorum of its own, and would decline a tie-break.
+        if report.epoch == self.epoch() && self.is_complete_log(survivor, report) {
             return Some((survivor, GrantReason::TieBreak));
         }
         // A member that missed an epoch must wait for as long as a voter of that epoch may come back.
@@ -305,17 +311,30 @@ impl GroupEvidence {
         (!must_wait && !self.is_behind(survivor, report)).then_some((survivor, GrantReason::Failover))
     }
 
+    /// Returns whether a member has started a grant that was then withdrawn.
+    fn has_stranded_member(&self) -> bool {
+        let mut reports = self.agreed.members.iter().filter_map(|member| self.report(*member));
+        reports.any(|report| report.epoch > self.epoch() && self.continues_current_epoch(report))
+    }
+
+    fn is_working_voter(&self, agent: AgentId) -> bool {
+        self.voters().contains(&agent) && self.may_vote(agent)
+    }
+
     /// Returns whether a voter is connected and has not itself said that it cannot vote in the current epoch.
     fn may_vote(&self, voter: AgentId) -> bool {
         let can_vote = |report: &MemberReport| {
-            !report.raft.failed && !report.raft.voters.is_empty() && self.is_in_current_epoch(report)
+            !report.raft.failed && !report.raft.voters.is_empty() && report.epoch == self.epoch()
         };
         self.contacts.get(&voter).is_some_and(|contact| contact.report.as_ref().is_none_or(can_vote))
     }
 
-    /// A later epoch without a grant comes from an offline recovery, which an operator has decided on.
-    fn is_in_current_epoch(&self, report: &MemberReport) -> bool {
-        report.epoch == self.epoch() || report.epoch > self.epoch() && report.raft.grant.is_none()
+    /// Returns the reports that claim a quorum, of the members that [`Self::has_quorum`] relies on.
+    fn quorum_reports(&self) -> impl Iterator<Item = &MemberReport> {
+        let voters = self.voters();
+        let has_voter = voters.iter().any(|voter| self.report(*voter).is_some());
+        let witnesses = if has_voter { voters } else { self.agreed.members.clone() };
+        witnesses.into_iter().filter_map(move |agent| self.report(agent)).filter(|report| report.quorum)
     }
 
     /// Returns whether the log is of the current epoch, or of a withdrawn grant that was based on it.
@@ -373,12 +392,7 @@ impl GroupEvidence {
             return false;
         }
         // Until the active grant's survivor has reported its state, nothing is known about that epoch.
-        if self.agreed.epoch < self.epoch() {
-            return report.epoch != self.epoch() || report.revision < self.agreed.revision;
-        }
-        let has_agreed_entries = report.epoch == self.epoch()
-            && report.revision >= self.agreed.revision
-            && report.raft.last_log_index >= self.agreed.applied;
-        !report.has_agreed_state && !has_agreed_entries
+        let missed_unknown_epoch = self.agreed.epoch < self.epoch() && report.epoch < self.epoch();
+        missed_unknown_epoch || !report.has_agreed_state || report.revision < self.agreed.revision
     }
 }

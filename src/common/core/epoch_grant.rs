@@ -111,8 +111,7 @@ impl EpochGrant {
         if self.epoch <= epoch || self.reason == GrantReason::TieBreak && self.base_epoch != epoch {
             return Err(GrantDeclined::OtherEpoch);
         }
-        // A survivor that started a withdrawn grant is its own quorum, and needs another grant all the same.
-        if self.reason == GrantReason::TieBreak && has_quorum && log.voters.len() > 1 {
+        if self.reason == GrantReason::TieBreak && has_quorum {
             return Err(GrantDeclined::HasQuorum);
         }
         if self.reason == GrantReason::TieBreak && !log.is_in_every_quorum(me) {

@@ -5,8 +5,11 @@
 //! possible outcomes.
 //!
 //! Followers apply a change slightly after the leader, so a short dispute is normal. A long one means that a
-//! voter is malicious, stuck, or was recovered alone (`warren recover`). Revoking that voter, or the voters
+//! voter is malicious, stuck, or was recovered offline (`warren recover`). Revoking that voter, or the voters
 //! that were not recovered, ends the dispute.
+//!
+//! An active [epoch grant](crate::epoch_grant) hands the group over to its survivor, and from then on reports
+//! from earlier epochs are ignored.
 
 use std::collections::BTreeSet;
 
@@ -72,6 +75,8 @@ pub struct QuorumView<V> {
     settled: Option<(u64, V)>,
     claim: Option<UnconfirmedView<V>>,
     agreement: Agreement,
+    /// The epoch and the survivor of the latest active grant.
+    granted: Option<(u64, AgentId)>,
 }
 
 /// A view reported by fewer than a majority of the voters.
@@ -94,7 +99,13 @@ struct MatchingReports<'a, V> {
 
 impl<V> Default for QuorumView<V> {
     fn default() -> Self {
-        Self { voter_set: VoterSet::default(), settled: None, claim: None, agreement: Agreement::Settled }
+        Self {
+            voter_set: VoterSet::default(),
+            settled: None,
+            claim: None,
+            agreement: Agreement::Settled,
+            granted: None,
+        }
     }
 }
 
@@ -138,6 +149,28 @@ impl<V: Clone> QuorumView<V> {
         self.claim.take_if(|claim| claim.reporters.contains(&agent));
     }
 
+    /// Records that `survivor` has started `epoch` with a grant. An older grant changes nothing.
+    pub fn set_active_grant(&mut self, epoch: u64, survivor: AgentId) {
+        if epoch <= self.granted_epoch() {
+            return;
+        }
+        self.granted = Some((epoch, survivor));
+        if self.claim.take_if(|claim| claim.epoch < epoch).is_some() {
+            self.agreement = Agreement::Settled;
+        }
+    }
+
+    /// The epoch of the latest active grant, or 0.
+    pub fn granted_epoch(&self) -> u64 {
+        self.granted.map_or(0, |(epoch, _)| epoch)
+    }
+
+    /// The epoch that change requests are meant for, or 0 if it is unknown.
+    pub fn known_epoch(&self) -> u64 {
+        let claimed = self.claim.as_ref().filter(|_| self.agreement == Agreement::Minority);
+        self.voter_set.epoch.max(self.granted_epoch()).max(claimed.map_or(0, |claim| claim.epoch))
+    }
+
     /// The last log index that the gateway knows of.
     pub fn known_index(&self) -> u64 {
         match (&self.claim, self.agreement) {
@@ -157,8 +190,19 @@ impl<V: Clone> QuorumView<V> {
     ) where
         V: 'a,
     {
-        let with_voters = reports.filter(|(_, report, _)| !report.voters.is_empty());
-        let votes: Vec<_> = with_voters.filter(|(agent, ..)| self.voter_set.voters.contains(agent)).collect();
+        let granted_epoch = self.granted_epoch();
+        let mut votes: Vec<_> = reports
+            .filter(|(_, report, _)| !report.voters.is_empty() && report.epoch >= granted_epoch)
+            .collect();
+        if let Some((epoch, survivor)) = self.granted.filter(|(epoch, _)| *epoch > self.voter_set.epoch)
+            && let Some(vote) =
+                votes.iter().find(|(agent, report, _)| (*agent, report.epoch) == (survivor, epoch))
+        {
+            for group in group_matching_reports(std::slice::from_ref(vote)) {
+                self.try_adopt_majority_view(&group, 1);
+            }
+        }
+        votes.retain(|(agent, ..)| self.voter_set.voters.contains(agent));
         if votes.is_empty() {
             // Without reports, the last view stays.
             return;

@@ -32,7 +32,7 @@ pub(super) enum RoutingTarget {
     ConnectedAgent,
 }
 
-pub(super) static METHODS: [MethodSpec; 54] = [
+pub(super) static METHODS: [MethodSpec; 55] = [
     admin_method("Customers/Create").with_min_scope(ScopeLevel::All),
     viewer_method("Customers/List"),
     viewer_method("Customers/Get"),
@@ -42,6 +42,7 @@ pub(super) static METHODS: [MethodSpec; 54] = [
     viewer_method("Groups/Get").routed_by(RoutingTarget::Group),
     admin_method("Groups/Delete").with_min_scope(ScopeLevel::Customer),
     viewer_method("Groups/GetStatus").routed_by(RoutingTarget::Group),
+    admin_method("Groups/Recover").routed_by(RoutingTarget::Group),
     viewer_method("Agents/List").routed_by(RoutingTarget::Group).with_fanout(),
     viewer_method("Agents/Get").routed_by(RoutingTarget::ConnectedAgent),
     operator_method("Agents/SetAdminState").routed_by(RoutingTarget::Agent),

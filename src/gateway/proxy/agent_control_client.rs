@@ -128,9 +128,14 @@ async fn send_trust_updates(
             }
         }
         let (view, voters, signer) = (group.view(), group.electorate(), registry.signer_public_key());
-        let (update, recheck_after) =
+        let (mut update, recheck_after) =
             member_trust_update::build_trust_update(&agents, view.as_deref(), &voters, signer, now_s());
-        if last_sent.as_ref() != Some(&update) {
+        member_trust_update::add_grants(&mut update, &group.grants(), tunnel.agent);
+        // The index changes with every log entry. An agent needs it only to check its log when it connects.
+        let is_same = |last: &v1::UpdateTrustRequest| {
+            *last == v1::UpdateTrustRequest { committed_index: last.committed_index, ..update.clone() }
+        };
+        if !last_sent.as_ref().is_some_and(is_same) {
             match timeout(TRUST_UPDATE_TIMEOUT, client.update_trust(update.clone())).await {
                 Ok(Ok(_)) => last_sent = Some(update),
                 Ok(Err(status)) => log_update_failure_and_wait(tunnel, &status).await,
@@ -152,7 +157,7 @@ async fn send_trust_updates(
 }
 
 async fn log_update_failure_and_wait(tunnel: &AgentTunnel, error: &(dyn Error + Send + Sync + 'static)) {
-    warn!(agent = %tunnel.agent, error = error as &dyn Error, "failed to send revocation list to agent, retrying");
+    warn!(agent = %tunnel.agent, error = error as &dyn Error, "failed to send trust update to agent, retrying");
     sleep(RETRY_INTERVAL).await;
 }
 

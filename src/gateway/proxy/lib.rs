@@ -18,6 +18,7 @@ pub mod checkpoint_store;
 pub mod client_info;
 pub mod clone_detection;
 pub mod dispatch;
+pub mod epoch_grants;
 pub mod group_metrics;
 pub mod ingress;
 pub mod main_listener;

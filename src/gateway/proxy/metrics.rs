@@ -52,6 +52,8 @@ pub const REJECTED_TOTAL: &str = "warren_gateway_rejected_total";
 pub const ACCESS_LOG_ENTRIES_TOTAL: &str = "warren_gateway_access_log_entries_total";
 /// Requests to the enrollment API.
 pub const ENROLLMENT_REQUESTS_TOTAL: &str = "warren_gateway_enrollment_requests_total";
+/// Steps in the life of epoch grants.
+pub const EPOCH_GRANTS_TOTAL: &str = "warren_gateway_epoch_grants_total";
 /// Agents whose identity has been cloned.
 pub const CLONED_AGENTS: &str = "warren_gateway_cloned_agents";
 /// Resource listeners that are refusing connections.
@@ -170,6 +172,12 @@ pub const CATALOG: &[MetricInfo] = &[
         Counter,
         &["result"],
         "Number of sessions forwarded to peer gateways, by result. A gateway forwards a session when none of its own agents is available.",
+    ),
+    metric(
+        EPOCH_GRANTS_TOTAL,
+        Counter,
+        &["event", "reason"],
+        "Number of steps taken to let one agent continue a group without quorum, by event: issued, activated, withdrawn, adopted (after the store was restored from a backup) or failed.",
     ),
     metric(PEERS, Gauge, &[], "Number of peer gateways available for session forwarding."),
     metric(RELAY_STREAMS, Gauge, &[], "Number of connections between agents that this gateway is relaying."),
@@ -315,6 +323,11 @@ pub(crate) fn count_access_log_entries(result: LogWriteResult, lines: u64) {
 /// Counts a request to the enrollment API. `result` is `ok` or the rejection reason.
 pub fn count_enrollment_request(method: &'static str, result: &str) {
     counter!(ENROLLMENT_REQUESTS_TOTAL, "method" => method, "result" => result.to_owned()).increment(1);
+}
+
+/// Counts a step in the life of an epoch grant.
+pub(crate) fn count_epoch_grant(event: &'static str, reason: &'static str) {
+    counter!(EPOCH_GRANTS_TOTAL, "event" => event, "reason" => reason).increment(1);
 }
 
 /// Sets the number of cloned agents in a group.

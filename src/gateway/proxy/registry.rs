@@ -34,6 +34,7 @@ mod checkpoints;
 mod conditions;
 mod drill;
 mod exit_detection;
+mod grant_evidence;
 mod group;
 mod health;
 mod hedged_group_requests;

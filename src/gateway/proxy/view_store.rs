@@ -130,12 +130,13 @@ fn to_store_record(group: GroupId, agreed: &AgreedView) -> SnapshotRecord {
     SnapshotRecord { group, epoch, applied, snapshot }
 }
 
-/// Loads each group's voters and view into the registry, where the stored ones are newer.
+/// Loads each group's epoch grants into the registry, and its voters and view if the stored ones are newer.
 ///
 /// # Errors
 ///
 /// Fails if the store cannot be read.
 pub async fn load_into_registry(registry: &Registry, store: &Store) -> Result<()> {
+    registry.set_all_grants(&store.epoch_grants().ledgers().await?);
     for SnapshotSummary { group, bootstrap_agent, bootstrapped, epoch, applied } in
         store.snapshots().list_summaries().await?
     {

@@ -48,6 +48,7 @@ use warren_net::preauth_pool::Pool;
 use warren_proxy::{
     callers::{Callers, CallersConfig},
     dispatch::{DispatchLimits, Dispatcher, ShutdownPhases},
+    epoch_grants,
     ingress::{Ingress, IngressError, bind},
     main_listener::{ALPN, ListenerLimits, MainListener},
     peer_listener::PeerListener,
@@ -274,6 +275,8 @@ impl Gateway {
         let heartbeat_task = tokio::spawn(background::send_heartbeats(components.clone()));
         let notifier_task = tokio::spawn(alerts::run_notifier(components.clone()));
         let (registry, store) = (&components.registry, &components.state.store);
+        let arbitrate = epoch_grants::run(registry.clone(), store.clone(), components.record.id);
+        let arbiter_drain = shutdown.drain.clone();
         let background_tasks = [
             tokio::spawn(background::run_maintenance(components.clone())),
             tokio::spawn(background::poll_enrolled_agents(components.clone())),
@@ -288,6 +291,10 @@ impl Gateway {
             )),
             tokio::spawn(async move { callers.revalidate_tokens_forever().await }),
             tokio::spawn(view_store::save_on_change(registry.clone(), store.clone())),
+            // A gateway that drains is losing its tunnels, and must not conclude that the agents are lost.
+            tokio::spawn(async move {
+                arbiter_drain.run_until_cancelled(arbitrate).await;
+            }),
             tokio::spawn(unaudited_changes::run(registry.clone(), store.clone())),
             tokio::spawn(RevokedMemberRemover::new(registry.clone(), store.clone()).run()),
             tokio::spawn(restore_config::run(registry.clone(), store.clone())),

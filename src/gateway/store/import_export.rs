@@ -80,7 +80,7 @@ const fn auto_increment_table(
     TableSchema { name, order: "number", columns, has_sequence: true }
 }
 
-static TABLES: [TableSchema; 13] = [
+static TABLES: [TableSchema; 14] = [
     table("settings", "key", &[("key", Text), ("value", Text)]),
     table("customers", "id", &[("id", Text), ("name", Text), ("created_s", Number), ("deleted_s", Number)]),
     table(
@@ -203,6 +203,20 @@ static TABLES: [TableSchema; 13] = [
             ("creator_name", Text),
         ],
     ),
+    table(
+        "epoch_grants",
+        "group_id",
+        &[
+            ("group_id", Text),
+            ("highest_epoch", Number),
+            ("pending_epoch", Number),
+            ("pending_grant", Bytes),
+            ("active_epoch", Number),
+            ("active_grant", Bytes),
+            ("acknowledged_epoch", Number),
+            ("acknowledged_revision", Number),
+        ],
+    ),
     table("notifier_state", "key", &[("key", Text), ("value", Text)]),
     auto_increment_table(
         "audit",
@@ -239,11 +253,12 @@ fn cached_tables() -> Vec<&'static TableSchema> {
 
 /// The ephemeral tables, which are not exported.
 #[cfg(test)]
-const EPHEMERAL_TABLES: [&str; 6] = [
+const EPHEMERAL_TABLES: [&str; 7] = [
     "list_version",
     "idempotency_keys",
     "change_counter",
     "gateways",
+    "gateway_contacts",
     "notifier_lease",
     "gateway_observations",
 ];

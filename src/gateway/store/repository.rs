@@ -14,6 +14,7 @@ pub mod changes;
 pub mod config_checkpoints;
 pub mod customers;
 mod enrollment;
+pub mod epoch_grants;
 pub mod gateways;
 pub mod groups;
 pub mod idempotency_keys;
@@ -48,6 +49,11 @@ impl Store {
     /// The last state that a majority of each group's voters reported.
     pub fn snapshots(&self) -> majority_snapshots::SnapshotRepository<'_> {
         majority_snapshots::SnapshotRepository { db: &self.database }
+    }
+
+    /// The grants with which gateways let one member of a group start a new epoch.
+    pub fn epoch_grants(&self) -> epoch_grants::EpochGrantRepository<'_> {
+        epoch_grants::EpochGrantRepository { db: &self.database }
     }
 
     /// Enrolled agents and their revocations.

@@ -15,9 +15,12 @@ use warren_core::id::{AgentId, CallerId, CustomerId, GatewayId, GroupId, Name, T
 
 use super::*;
 
+mod epoch_grants;
 mod export_import;
 mod outage;
 mod tls;
+
+use epoch_grants::{contacts_are_listed_for_each_live_peer, one_of_rival_grants_wins_and_fences_changes};
 
 const NOW: u64 = 1_800_000_000;
 
@@ -108,6 +111,8 @@ on_each_store![
     audit_log_expires_by_age_then_evicts_largest_source,
     change_counter_tracks_only_cached_data,
     gateways_are_listed_until_deregistered,
+    one_of_rival_grants_wins_and_fences_changes,
+    contacts_are_listed_for_each_live_peer,
     notifier_lease_is_exclusive,
     idempotency_key_is_claimed_once_per_day,
     cached_lists_reflect_changes_by_other_process,

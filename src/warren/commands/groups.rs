@@ -11,6 +11,8 @@ use crate::{
     views::{DeleteOutput, GroupStatusView, GroupView},
 };
 
+mod recover;
+
 #[derive(Debug, Subcommand)]
 pub(crate) enum GroupsCommand {
     /// Create a group
@@ -58,6 +60,10 @@ pub(crate) enum GroupsCommand {
         #[arg(long, short)]
         watch: bool,
     },
+    /// Restore quorum after a group has lost most of its agents for good
+    ///
+    /// The connected agent with the newest Raft log continues as the only voter, without a restart and without interrupting sessions. The other agents rejoin automatically when they can. A group of two recovers by itself, and so does a group whose lost agents have been revoked, unless the surviving agent is behind.
+    Recover(recover::RecoverGroupArgs),
 }
 
 pub(crate) async fn run(command: ApiCommand<GroupsCommand>, format: OutputFormat) -> anyhow::Result<()> {
@@ -97,6 +103,7 @@ pub(crate) async fn run(command: ApiCommand<GroupsCommand>, format: OutputFormat
             with_deadline(groups.delete(v1::DeleteGroupRequest { group: group.clone(), force })).await?;
             format.show_result(&DeleteOutput { deleted: &group }, format_args!("Deleted group {group}."))
         }
+        GroupsCommand::Recover(args) => recover::run(&command.api, args, format).await,
         GroupsCommand::Status { group, .. } => format.show(&fetch_status(&command.api, &group).await?),
     }
 }

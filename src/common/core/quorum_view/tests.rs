@@ -113,6 +113,21 @@ fn recovered_voter_is_trusted_while_others_are_disconnected() {
 }
 
 #[test]
+fn active_grant_hands_the_group_to_its_survivor() {
+    let mut view = view_with_voters(&[1, 2, 3]);
+    let old = report(5, 50, &[1, 2, 3]);
+    evaluate_reports(&mut view, &[(1, old.clone()), (2, old)]);
+    view.set_active_grant(1_000_007, AgentId::from_random(1));
+    view.set_active_grant(1_000_003, AgentId::from_random(2));
+    let stale = report(9, 90, &[1, 2, 3]);
+    assert_eq!(evaluate_reports(&mut view, &[(2, stale.clone()), (3, stale.clone())]), Some(50));
+    assert_eq!(view.known_epoch(), 1_000_007);
+    let granted = AgentReport { epoch: 1_000_007, ..report(7, 70, &[1]) };
+    assert_eq!(evaluate_reports(&mut view, &[(1, granted), (2, stale.clone()), (3, stale)]), Some(70));
+    assert_eq!((view.agreement(), &view.voter_set().voters), (Agreement::Settled, &agents(&[1])));
+}
+
+#[test]
 fn revoking_an_agent_drops_its_unconfirmed_view() {
     let mut view = view_with_voters(&[1, 2, 3]);
     let old = report(5, 50, &[1, 2, 3]);

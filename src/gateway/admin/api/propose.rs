@@ -27,6 +27,8 @@ use warren_store::{GroupRecord, audit_writer::ProvisionalEntry};
 use super::ScopedApi;
 use crate::{auth::Actor, error::Problem};
 
+mod epoch_fence;
+
 /// Timeout for a proposal. It leaves ample time for a leader election.
 pub(crate) const PROPOSE_TIMEOUT: Duration = Duration::from_secs(8);
 /// How long a group may take to activate a feature level that all its members support.
@@ -46,13 +48,16 @@ pub(crate) async fn propose(
     command: Command,
     timeout: Duration,
 ) -> Result<u64, Problem> {
-    propose_with_id(registry, group, RequestId(rand::rng().random()), author, command, timeout).await
+    let (epoch, id) = (registry.known_epoch(group), RequestId(rand::rng().random()));
+    propose_with_id(registry, group, epoch, id, author, command, timeout).await
 }
 
-/// Like [`propose`], with the request ID that identifies the change in the group's lineage.
+/// Like [`propose`], with the request ID that identifies the change in the group's lineage. Only a leader
+/// of `epoch` accepts it.
 pub(crate) async fn propose_with_id(
     registry: &Registry,
     group: GroupId,
+    epoch: u64,
     id: RequestId,
     author: &str,
     command: Command,
@@ -61,7 +66,7 @@ pub(crate) async fn propose_with_id(
     // Removals and restores do not depend on the current config, and a rolled-back group needs both.
     let is_fenced = !matches!(command, Command::Remove(_) | Command::Restore(_));
     let (request_id, author) = (id.to_string(), author.to_owned());
-    let request = ChangeRequest { request_id, author, command: Some(command), ..Default::default() };
+    let request = ChangeRequest { request_id, epoch, author, command: Some(command), ..Default::default() };
     let (started, rejection) = (Instant::now(), ProposalRejection::RolledBack);
     let outcome = loop {
         let status = registry.checkpoint_status(group);
@@ -138,24 +143,29 @@ impl ScopedApi {
         command: Command,
     ) -> Result<(RequestId, u64), Problem> {
         let (deadline, author) = (Instant::now() + FEATURE_LEVEL_TIMEOUT, actor.0.label());
+        let (registry, store) = (&self.context.registry, self.store.checked_for_group(group)?);
         loop {
             let id = RequestId(rand::rng().random());
-            match propose_with_id(
-                &self.context.registry,
-                group.id,
-                id,
-                &author,
-                command.clone(),
-                PROPOSE_TIMEOUT,
-            )
-            .await
+            let epoch = epoch_fence::writable_epoch(registry, store, group.id, deadline).await?;
+            match propose_with_id(registry, group.id, epoch, id, &author, command.clone(), PROPOSE_TIMEOUT)
+                .await
             {
+                Err(problem)
+                    if problem.reason == "wrong_epoch"
+                        && !problem.maybe_applied
+                        && Instant::now() < deadline =>
+                {
+                    sleep(FEATURE_LEVEL_RETRY_INTERVAL).await
+                }
                 // A new group needs a moment to learn which feature level all its members support.
                 Err(problem) if problem.reason == "feature_level_too_low" && Instant::now() < deadline => {
                     sleep(FEATURE_LEVEL_RETRY_INTERVAL).await
                 }
                 Err(problem) => return Err(self.refine_no_agent_error(group, problem).await),
-                Ok(revision) => return Ok((id, revision)),
+                Ok(revision) => {
+                    epoch_fence::acknowledge(store, group.id, epoch, revision).await?;
+                    return Ok((id, revision));
+                }
             }
         }
     }

@@ -4,7 +4,8 @@ use rand::Rng;
 use tonic::{Code, Request, Response};
 use warren_api::v1::{
     CreateGroupRequest, DeleteGroupRequest, DeleteGroupResponse, GetGroupRequest, GetGroupStatusRequest,
-    Group, GroupStatus, ListGroupsRequest, ListGroupsResponse, groups_server::Groups,
+    Group, GroupStatus, ListGroupsRequest, ListGroupsResponse, RecoverGroupRequest, RecoverGroupResponse,
+    groups_server::Groups,
 };
 use warren_core::id::GroupId;
 use warren_store::{GroupRecord, Scope, clock::now_s};
@@ -19,6 +20,7 @@ use crate::{
 };
 
 mod list;
+mod recover;
 
 use list::GroupSummary;
 
@@ -81,6 +83,15 @@ impl Groups for AdminServices {
             status.gateway_conditions = warren_api::convert::conditions_to_proto(&conditions);
         }
         Ok(Response::new(status))
+    }
+
+    async fn recover(&self, request: Request<RecoverGroupRequest>) -> RpcResult<RecoverGroupResponse> {
+        if request.get_ref().dry_run {
+            let api = self.scoped_api(&request)?;
+            return Ok(Response::new(api.recover_group(request.into_inner()).await?));
+        }
+        let apply = |api: ScopedApi, _, params| async move { api.recover_group(params).await };
+        self.run_audited_change(request, "groups.recover", apply, |params| params.group.clone()).await
     }
 }
 

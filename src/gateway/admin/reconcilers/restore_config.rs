@@ -142,7 +142,9 @@ async fn restore(
         return Ok(());
     };
     let (id, command) = (RequestId(rand::random()), Command::Restore(config.into()));
-    let proposed = propose_with_id(registry, group, id, ACTOR, command, PROPOSE_TIMEOUT).await;
+    let proposed =
+        propose_with_id(registry, group, registry.known_epoch(group), id, ACTOR, command, PROPOSE_TIMEOUT)
+            .await;
     let revision = proposed.map_err(|problem| RestoreError::Proposal(problem.message))?;
     // Every gateway proposes the restore. The one whose request took effect reports it.
     let mut changes = registry.watch_group(group);

@@ -160,6 +160,7 @@ fn build_request(method: &str, names: &TenantNames) -> Vec<u8> {
         "Groups/Get" => GetGroupRequest { group }.encode_to_vec(),
         "Groups/Delete" => DeleteGroupRequest { group, force: true }.encode_to_vec(),
         "Groups/GetStatus" => GetGroupStatusRequest { group }.encode_to_vec(),
+        "Groups/Recover" => RecoverGroupRequest { group, ..Default::default() }.encode_to_vec(),
         "Agents/List" => ListAgentsRequest { group, ..Default::default() }.encode_to_vec(),
         "Agents/Get" => GetAgentRequest { agent }.encode_to_vec(),
         "Agents/SetAdminState" => {
@@ -344,10 +345,11 @@ async fn assert_other_tenants_are_invisible(transport: Transport) {
         let result = transport
             .call(&remote, remote.admin_token(), method, build_request(method, &other_customer.names))
             .await;
-        // Expected errors: the customer still has a group, the agent needs no approval, no agent carries the
-        // session, and no receiver is configured.
+        // Expected errors: the customer still has a group, the group has quorum, no agent carries the session,
+        // and no receiver is configured.
         assert!(
-            ["", "customer_in_use", "unknown_session", "unknown_receiver"].contains(&&*result.reason),
+            ["", "customer_in_use", "has_quorum", "unknown_session", "unknown_receiver"]
+                .contains(&&*result.reason),
             "{method}: {result:?}"
         );
     }

@@ -1,10 +1,14 @@
-//! Builds the trust update that tells a member about revoked agents, the group's voters and the gateway's
-//! signing key.
+//! Builds the trust update that tells a member about revoked agents, the group's voters, its epoch grants
+//! and the gateway's signing key.
 
 use std::time::Duration;
 
 use warren_api::{convert::Snapshot, v1::UpdateTrustRequest};
-use warren_core::quorum_view::VoterSet;
+use warren_core::{
+    epoch_grant::{GrantLedger, SignedGrant},
+    id::AgentId,
+    quorum_view::VoterSet,
+};
 use warren_store::AgentRecord;
 
 /// Maximum number of revoked agents per update. Members remember those from earlier updates.
@@ -53,6 +57,13 @@ pub(super) fn build_trust_update(
         ..Default::default()
     };
     (update, recheck_after.map(Duration::from_secs))
+}
+
+/// Adds the grants that `agent` may see. Only the survivor gets a pending one, because it may be withdrawn.
+pub(super) fn add_grants(update: &mut UpdateTrustRequest, grants: &GrantLedger, agent: AgentId) {
+    let bytes = |grant: Option<SignedGrant>| grant.map(|signed| signed.to_bytes()).unwrap_or_default();
+    update.active_grant = bytes(grants.active).into();
+    update.pending_grant = bytes(grants.pending.filter(|signed| signed.grant.survivor == agent)).into();
 }
 
 #[cfg(test)]

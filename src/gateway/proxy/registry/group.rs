@@ -16,6 +16,7 @@ use tracing::{debug, info};
 use warren_api::{convert::Snapshot, v1::control_client::ControlClient};
 use warren_core::{
     balance::{Balancer, OpenOutcome, PathOutcome, RetryBudget},
+    epoch_grant::GrantLedger,
     id::{AgentId, CustomerId, GroupId, Name},
     quorum_view::QuorumView,
     state::Revision,
@@ -46,6 +47,8 @@ pub(crate) struct GroupEntry {
 pub(super) struct GroupEntryState {
     pub(super) members: BTreeMap<AgentId, AgentEntry>,
     pub(super) quorum_view: QuorumView<Arc<Snapshot>>,
+    /// The group's epoch grants, as last read from the store.
+    pub(super) grants: GrantLedger,
     /// The gateway's view of the group. It outlives the tunnels, so that listeners stay open during an
     /// outage.
     pub(super) view: Option<Arc<Snapshot>>,
@@ -75,6 +78,7 @@ impl GroupEntry {
         let state = GroupEntryState {
             members: BTreeMap::new(),
             quorum_view: QuorumView::default(),
+            grants: GrantLedger::default(),
             view: None,
             checkpoint: CheckpointState::default(),
             balancer: Balancer::default(),

@@ -88,9 +88,12 @@ impl Registry {
         Ok(response)
     }
 
-    /// Signs a request, so that the leader can verify that it came from a gateway.
+    /// Signs a request, so that the leader can verify that it came from a gateway. A request without an epoch
+    /// is bound to the known one.
     fn sign_request(&self, group: GroupId, change: v1::ChangeRequest) -> v1::ProposeRequest {
+        let epoch = if change.epoch == 0 { self.known_epoch(group) } else { change.epoch };
         let change = v1::ChangeRequest {
+            epoch,
             group: group.to_string(),
             known_index: self.get_or_create_group(group).known_log_index(),
             ..change

@@ -125,7 +125,17 @@ impl GroupEntryState {
         // connected.
         let (running, stopped): (Vec<_>, Vec<_>) =
             latest.partition(|(_, latest)| latest.snapshot.error.is_empty());
-        let running = running.into_iter().map(|(id, latest)| (id, &latest.report, &latest.snapshot));
+        // A granted epoch counts once the store has activated it, and the member has applied its membership.
+        let (settled_epoch, granted_epoch) =
+            (self.quorum_view.voter_set().epoch, self.quorum_view.granted_epoch());
+        let is_premature = |AgentSnapshot { report, snapshot, .. }: &AgentSnapshot| {
+            let is_granted = snapshot.raft.grant.is_some_and(|signed| signed.grant.epoch == report.epoch);
+            let has_applied_log = report.voters == snapshot.raft.voters
+                && (report.quorum || report.applied >= snapshot.raft.last_log_index);
+            is_granted && report.epoch > settled_epoch && (report.epoch > granted_epoch || !has_applied_log)
+        };
+        let running = running.into_iter().filter(|(_, latest)| !is_premature(latest));
+        let running = running.map(|(id, latest)| (id, &latest.report, &latest.snapshot));
         self.quorum_view.tally_reports(running, stopped.into_iter().map(|(id, _)| id));
         let (base, claimed) = match self.quorum_view.effective_view() {
             EffectiveView::Unknown => return,
@@ -166,6 +176,12 @@ impl GroupEntryState {
         let electorate = &self.quorum_view.voter_set().voters;
         let voters: Vec<_> = electorate.iter().filter_map(|id| present.get(id)).collect();
         if voters.is_empty() {
+            // A learner knows whether it has a leader. One that missed an epoch must not appear to have one.
+            let members: Vec<_> =
+                present.values().filter(|own| view.members.contains_key(&own.member)).collect();
+            if !members.is_empty() && !members.iter().any(|own| own.quorum && own.epoch >= view.epoch) {
+                (view.quorum, view.leader) = (false, None);
+            }
             return;
         }
         let with_quorum: Vec<_> = voters.iter().filter(|own| own.quorum).collect();

@@ -8,6 +8,8 @@ use crate::{
 };
 
 const RETENTION_S: u64 = 86_400;
+/// Contacts that are older than this many seconds no longer count.
+const MAX_CONTACTS_AGE_S: u64 = 3;
 const DELETE_ORPHANED_OBSERVATIONS: &str =
     "DELETE FROM gateway_observations WHERE gateway NOT IN (SELECT id FROM gateways)";
 
@@ -74,6 +76,46 @@ impl GatewayRepository<'_> {
             sql(op, DELETE_ORPHANED_OBSERVATIONS).execute(&mut tx).await?;
         }
         tx.commit_and_notify_if(deleted > 0).await
+    }
+
+    /// Publishes which agents a registered gateway can reach, as an encoded `warren.v1.GatewayContacts`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn publish_contacts(self, gateway: GatewayId, contacts: Vec<u8>) -> Result<()> {
+        let now = self.db.unix_time_sql();
+        let text = format!(
+            "INSERT INTO gateway_contacts (gateway, updated_s, contacts) SELECT id, {now}, $2 FROM gateways \
+             WHERE id = $1 ON CONFLICT (gateway) DO UPDATE SET updated_s = excluded.updated_s, \
+             contacts = excluded.contacts"
+        );
+        sql("publish a gateway's contacts", text)
+            .bind(gateway)
+            .bind(contacts)
+            .execute(self.db)
+            .await
+            .map(drop)
+    }
+
+    /// Returns the contacts of each live gateway other than `me`. They are empty for a gateway that has not
+    /// published any in the last few seconds.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn peer_contacts(self, me: GatewayId) -> Result<Vec<Vec<u8>>> {
+        let now = self.db.unix_time_sql();
+        let text = format!(
+            "SELECT c.contacts FROM gateways g LEFT JOIN gateway_contacts c ON c.gateway = g.id \
+             AND c.updated_s >= {now} - $2 WHERE g.id <> $1 AND g.last_seen_s >= {now} - $3"
+        );
+        sql("read the contacts of peer gateways", text)
+            .bind(me)
+            .bind(MAX_CONTACTS_AGE_S)
+            .bind(GatewayRecord::MAX_HEARTBEAT_AGE_S)
+            .fetch_all(self.db, |row| Ok(row.get::<Option<Vec<u8>>>("contacts")?.unwrap_or_default()))
+            .await
     }
 
     /// Lists gateways by ID, including those whose heartbeats have stopped.

@@ -106,6 +106,7 @@ impl GroupRepository<'_> {
         sql(op, "DELETE FROM listeners WHERE group_id = $1").bind(id).execute(&mut tx).await?;
         sql(op, "DELETE FROM group_checkpoints WHERE group_id = $1").bind(id).execute(&mut tx).await?;
         sql(op, "DELETE FROM group_snapshots WHERE group_id = $1").bind(id).execute(&mut tx).await?;
+        sql(op, "DELETE FROM epoch_grants WHERE group_id = $1").bind(id).execute(&mut tx).await?;
         sql(op, "DELETE FROM users WHERE group_id = $1").bind(id).execute(&mut tx).await?;
         sql(op, "DELETE FROM callers WHERE group_id = $1").bind(id).execute(&mut tx).await?;
         tx.commit_and_notify().await?;

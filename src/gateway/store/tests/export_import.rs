@@ -2,6 +2,8 @@
 
 use std::fmt::Debug;
 
+use warren_core::epoch_grant::GrantLedger;
+
 use super::*;
 
 /// Adds data to every table.
@@ -29,6 +31,8 @@ async fn populate(store: &Store) {
     assert!(store.checkpoints().replace(0, &checkpoint).await.unwrap());
     assert!(!store.checkpoints().replace(4, &checkpoint).await.unwrap(), "another checkpoint is stored");
     assert!(store.checkpoints().replace(5, &checkpoint).await.unwrap());
+    let grants = GrantLedger::default().with_active(epoch_grants::grant(site.id, 5));
+    assert!(store.epoch_grants().compare_and_swap(site.id, &Default::default(), &grants).await.unwrap());
     store.users().create(&user_record(1, UserRole::Admin)).await.unwrap();
     let caller = CallerRecord {
         id: CallerId::from_random(1),
@@ -60,6 +64,7 @@ async fn read_everything(store: &Store) -> impl PartialEq + Debug {
         enrolled,
         rest,
         store.checkpoints().get(GroupId::from_random(1)).await.unwrap(),
+        store.epoch_grants().ledgers().await.unwrap(),
         store.users().list().await.unwrap(),
         store.callers().list().await.unwrap(),
         store.notifier().load_state().await.unwrap(),

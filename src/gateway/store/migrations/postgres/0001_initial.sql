@@ -120,6 +120,20 @@ CREATE TABLE group_checkpoints (
     listeners BYTEA NOT NULL
 );
 
+-- Each group's epoch grants. An epoch is 0, and its signed grant empty, if there is no such grant.
+CREATE TABLE epoch_grants (
+    group_id TEXT NOT NULL PRIMARY KEY REFERENCES groups (id),
+    -- Includes withdrawn grants, so that no epoch is granted twice.
+    highest_epoch BIGINT NOT NULL DEFAULT 0,
+    pending_epoch BIGINT NOT NULL DEFAULT 0,
+    pending_grant BYTEA NOT NULL DEFAULT '',
+    active_epoch BIGINT NOT NULL DEFAULT 0,
+    active_grant BYTEA NOT NULL DEFAULT '',
+    -- The last change that a gateway acknowledged to a user.
+    acknowledged_epoch BIGINT NOT NULL DEFAULT 0,
+    acknowledged_revision BIGINT NOT NULL DEFAULT 0
+);
+
 CREATE TABLE users (
     id TEXT NOT NULL PRIMARY KEY,
     name TEXT COLLATE "C" NOT NULL,
@@ -229,6 +243,14 @@ CREATE TABLE notifier_lease (
     singleton BIGINT NOT NULL PRIMARY KEY CHECK (singleton = 1),
     gateway TEXT NOT NULL,
     expires_s BIGINT NOT NULL
+);
+
+-- The agents that each gateway can reach, for groups without quorum. `updated_s` uses the database's clock.
+CREATE TABLE gateway_contacts (
+    gateway TEXT NOT NULL PRIMARY KEY REFERENCES gateways (id) ON DELETE CASCADE,
+    updated_s BIGINT NOT NULL,
+    -- An encoded warren.v1.GatewayContacts.
+    contacts BYTEA NOT NULL
 );
 
 -- Group health as each gateway observes it, as JSON.

@@ -119,6 +119,20 @@ CREATE TABLE group_checkpoints (
     listeners BLOB NOT NULL
 ) STRICT;
 
+-- Each group's epoch grants. An epoch is 0, and its signed grant empty, if there is no such grant.
+CREATE TABLE epoch_grants (
+    group_id TEXT NOT NULL PRIMARY KEY REFERENCES groups (id),
+    -- Includes withdrawn grants, so that no epoch is granted twice.
+    highest_epoch INTEGER NOT NULL DEFAULT 0,
+    pending_epoch INTEGER NOT NULL DEFAULT 0,
+    pending_grant BLOB NOT NULL DEFAULT x'',
+    active_epoch INTEGER NOT NULL DEFAULT 0,
+    active_grant BLOB NOT NULL DEFAULT x'',
+    -- The last change that a gateway acknowledged to a user.
+    acknowledged_epoch INTEGER NOT NULL DEFAULT 0,
+    acknowledged_revision INTEGER NOT NULL DEFAULT 0
+) STRICT;
+
 CREATE TABLE users (
     id TEXT NOT NULL PRIMARY KEY,
     name TEXT NOT NULL,
@@ -228,6 +242,14 @@ CREATE TABLE notifier_lease (
     singleton INTEGER NOT NULL PRIMARY KEY CHECK (singleton = 1),
     gateway TEXT NOT NULL,
     expires_s INTEGER NOT NULL
+) STRICT;
+
+-- The agents that each gateway can reach, for groups without quorum. `updated_s` uses the database's clock.
+CREATE TABLE gateway_contacts (
+    gateway TEXT NOT NULL PRIMARY KEY REFERENCES gateways (id) ON DELETE CASCADE,
+    updated_s INTEGER NOT NULL,
+    -- An encoded warren.v1.GatewayContacts.
+    contacts BLOB NOT NULL
 ) STRICT;
 
 -- Group health as each gateway observes it, as JSON.

@@ -1,0 +1,69 @@
+//! `warren groups recover`: restores a group's quorum from the gateway, while its agents keep running.
+
+use clap::Args;
+use warren_api::v1;
+
+use crate::{
+    client::{ConnectionArgs, with_deadline},
+    exit::{CliError, Exit},
+    output::{OutputFormat, confirm, print_stderr},
+    views::GroupRecoveryView,
+};
+
+#[derive(Debug, Args)]
+pub(crate) struct RecoverGroupArgs {
+    /// Group name or ID
+    group: String,
+    /// Agent to continue from (name or ID) [default: the connected agent with the newest Raft log]
+    #[arg(long, value_name = "AGENT")]
+    agent: Option<String>,
+    /// Show the plan without carrying it out
+    #[arg(long, conflicts_with = "yes")]
+    dry_run: bool,
+    /// Skip the confirmation prompt
+    #[arg(long)]
+    yes: bool,
+    /// Recover even if the surviving agent lacks changes that were acknowledged
+    #[arg(long)]
+    accept_loss: bool,
+}
+
+pub(super) async fn run(
+    api: &ConnectionArgs,
+    args: RecoverGroupArgs,
+    format: OutputFormat,
+) -> anyhow::Result<()> {
+    let RecoverGroupArgs { group, agent, dry_run, yes, accept_loss } = args;
+    let request = v1::RecoverGroupRequest {
+        group: group.clone(),
+        agent: agent.unwrap_or_default(),
+        dry_run: true,
+        accept_loss,
+    };
+    let mut groups = api.connect().await?.groups();
+    let plan = GroupRecoveryView::new(&group, with_deadline(groups.recover(request.clone())).await?);
+    if dry_run {
+        return format.show(&plan);
+    }
+    for line in plan.explanation() {
+        print_stderr(line);
+    }
+    if plan.behind && !accept_loss {
+        let message = "the surviving agent is behind; start an agent that has the missing changes, or use \
+                       --accept-loss to continue without them";
+        return Err(CliError::new(Exit::Refused, message).into());
+    }
+    if !yes && !confirm("Recover the group? [y/N]", false)? {
+        return Err(CliError::usage("canceled; use --yes to recover without confirmation").into());
+    }
+    // Name the survivor, so that the gateway carries out the plan that was confirmed.
+    let request = v1::RecoverGroupRequest { agent: plan.survivor, dry_run: false, ..request };
+    let result = GroupRecoveryView::new(&group, with_deadline(groups.recover(request)).await?);
+    format.show_result(
+        &result,
+        format_args!(
+            "Recovered group {group}. Config changes are accepted again. Revoke each agent that is gone for good \
+             with `warren agents revoke AGENT`."
+        ),
+    )
+}
