@@ -210,7 +210,7 @@ impl Agent {
         conditions.raise(ConditionKind::ShuttingDown, "draining");
         dialing.cancel();
         sessions.start_draining();
-        let (mut terminated, mut should_leave) = (0, false);
+        let (mut terminated, mut leave_reason) = (0, None);
         if !stop.is_cancelled() {
             let deadline = reloadable_config.borrow().drain_timeout;
             tracing::info!(timeout = %message_formatting::display_duration(deadline), sessions = *sessions.watch_open_count().borrow(), "draining");
@@ -230,8 +230,8 @@ impl Agent {
             // that this member can still vote for its successor.
             let resigned = stop.run_until_cancelled(group.transfer_leadership());
             let leaving =
-                self_decommission::should_leave_group(&decommission.data_dir, config.kubernetes.as_ref());
-            (_, _, should_leave) = tokio::join!(finished, resigned, leaving);
+                self_decommission::reason_to_leave(&decommission.data_dir, config.kubernetes.as_ref());
+            (_, _, leave_reason) = tokio::join!(finished, resigned, leaving);
         }
         let still_open = *sessions.watch_open_count().borrow();
         match terminated.max(still_open) {
@@ -244,9 +244,9 @@ impl Agent {
             }
         }
         // Leave first, because the tunnels may carry the only path to the peers.
-        if should_leave {
+        if let Some(reason) = leave_reason {
             let is_revoked = uplink_status.borrow().revoked;
-            stop.run_until_cancelled(Box::pin(decommission.run(is_revoked))).await;
+            stop.run_until_cancelled(Box::pin(decommission.run(reason, is_revoked))).await;
         }
         tunnels.close(TUNNEL_CLOSE_TIMEOUT).await;
         serving.cancel();

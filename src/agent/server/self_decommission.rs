@@ -3,13 +3,16 @@
 //! The agent first leaves the Raft group, which decides whether it can spare this member and then bans its
 //! ID. It then asks a gateway to revoke the ID. If no gateway responds, an operator can revoke it later. A
 //! marker file in the data directory makes the next start enroll as a new agent.
+//!
+//! A scaled-down pod is deleted whether or not the group responds. It then has only its ID revoked, and the
+//! gateway removes it from the group later, recovering the group first if it has lost quorum.
 
 use std::time::{Duration, SystemTime};
 
 use tokio::time::{Instant, sleep, timeout};
 use warren_api::v1;
 use warren_core::{id::AgentId, message_formatting, state::ProposalRejection};
-use warren_group::Group;
+use warren_group::{Group, ProposeError};
 
 use crate::{
     config::KubernetesConfig,
@@ -36,11 +39,31 @@ pub(crate) struct Decommission {
     pub(crate) agent_id: AgentId,
 }
 
-/// Returns whether this stopping agent will not come back, and so must leave its group. Returns `false` if
-/// that cannot be determined.
-pub(crate) async fn should_leave_group(data_dir: &DataDir, kubernetes: Option<&KubernetesConfig>) -> bool {
+/// Why a stopping agent will not come back.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LeaveReason {
+    Uninstall,
+    ScaleDown,
+}
+
+/// The group's response to a request to leave.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum LeaveOutcome {
+    Removed,
+    /// The group cannot do without this agent.
+    Refused,
+    /// The group could not decide in time.
+    Undecided,
+}
+
+/// Returns why this stopping agent must leave its group. Returns `None` if it need not, or if that cannot be
+/// determined.
+pub(crate) async fn reason_to_leave(
+    data_dir: &DataDir,
+    kubernetes: Option<&KubernetesConfig>,
+) -> Option<LeaveReason> {
     match data_dir.take_leave_request(SystemTime::now()) {
-        Ok(true) => return true,
+        Ok(true) => return Some(LeaveReason::Uninstall),
         Ok(false) => {}
         Err(error) => {
             let error = error_chain(&error);
@@ -50,13 +73,13 @@ pub(crate) async fn should_leave_group(data_dir: &DataDir, kubernetes: Option<&K
             );
         }
     }
-    let Some(kubernetes) = kubernetes else { return false };
+    let kubernetes = kubernetes?;
     match statefulset_scaledown_check::is_pod_scaled_down(kubernetes).await {
-        Ok(is_removed) => is_removed,
+        Ok(is_removed) => is_removed.then_some(LeaveReason::ScaleDown),
         Err(error) => {
             let error = error_chain(&error);
             tracing::warn!(pod = %kubernetes.pod, error, "failed to check whether the StatefulSet was scaled down; this agent will stay in the group");
-            false
+            None
         }
     }
 }
@@ -64,18 +87,49 @@ pub(crate) async fn should_leave_group(data_dir: &DataDir, kubernetes: Option<&K
 impl Decommission {
     /// Leaves the group, then notifies a gateway. The peer listener must still be running. A revoked agent
     /// only notifies the gateway, because its peers no longer accept its requests.
-    pub(crate) async fn run(&self, is_revoked: bool) {
-        if !is_revoked && self.group.has_log() && !self.leave_group().await {
-            return;
+    pub(crate) async fn run(&self, reason: LeaveReason, is_revoked: bool) {
+        let is_member = !is_revoked && self.group.has_log();
+        let outcome = if is_member { self.leave_group().await } else { LeaveOutcome::Removed };
+        match outcome {
+            LeaveOutcome::Removed => {
+                self.mark_left_group();
+                match self.request_revocation().await {
+                    None => {
+                        tracing::info!(agent = %self.agent_id, "left the group and will enroll as a new agent on next start")
+                    }
+                    Some(error) => {
+                        tracing::warn!(agent = %self.agent_id, error, "left the group but failed to notify a gateway; revoke this agent manually")
+                    }
+                }
+            }
+            LeaveOutcome::Undecided if reason == LeaveReason::ScaleDown => {
+                match self.request_revocation().await {
+                    None => {
+                        self.mark_left_group();
+                        tracing::info!(agent = %self.agent_id, "revoked this agent, which the gateway will remove from the group");
+                    }
+                    Some(error) => {
+                        tracing::warn!(agent = %self.agent_id, error, "failed to notify a gateway; revoke this agent manually");
+                    }
+                }
+            }
+            LeaveOutcome::Undecided | LeaveOutcome::Refused => {}
         }
+    }
+
+    fn mark_left_group(&self) {
         if let Err(error) = self.data_dir.mark_left_group(self.agent_id) {
             let error = error_chain(&error);
             tracing::error!(agent = %self.agent_id, error, "left the group but failed to record the departure; clear the data directory before restarting");
         }
+    }
+
+    /// Asks a gateway to revoke this agent. Returns the error message if that fails.
+    async fn request_revocation(&self) -> Option<String> {
         let request = self
             .enrollment_client
             .call_any_gateway(|mut client| async move { client.leave(v1::LeaveRequest {}).await });
-        let error = match timeout(NOTIFY_GATEWAY_TIMEOUT, request).await {
+        match timeout(NOTIFY_GATEWAY_TIMEOUT, request).await {
             Ok(Ok(_)) => None,
             // An earlier request succeeded, but its response was lost.
             Ok(Err(GatewayRequestError::Rejected { reason, .. })) if reason == "revoked" => None,
@@ -84,32 +138,27 @@ impl Decommission {
                 "request timed out after {}",
                 message_formatting::display_duration(NOTIFY_GATEWAY_TIMEOUT)
             )),
-        };
-        match error {
-            None => {
-                tracing::info!(agent = %self.agent_id, "left the group and will enroll as a new agent on next start")
-            }
-            Some(error) => {
-                tracing::warn!(agent = %self.agent_id, error, "left the group but failed to notify a gateway; revoke this agent manually")
-            }
         }
     }
 
-    /// Asks the group to remove this agent, retrying until a timeout. Returns `true` only if the group
-    /// confirmed the removal.
-    async fn leave_group(&self) -> bool {
+    /// Asks the group to remove this agent, retrying until a timeout.
+    async fn leave_group(&self) -> LeaveOutcome {
         let deadline = Instant::now() + LEAVE_GROUP_TIMEOUT;
         loop {
-            let error = match self.group.leave(LEAVE_REQUEST_TIMEOUT).await {
+            let (outcome, error) = match self.group.leave(LEAVE_REQUEST_TIMEOUT).await {
                 Ok(Ok(_) | Err(ProposalRejection::UnknownMember(_) | ProposalRejection::Departed(_))) => {
-                    return true;
+                    return LeaveOutcome::Removed;
                 }
-                Ok(Err(rejection)) => rejection.to_string(),
-                Err(error) => error.to_string(),
+                Ok(Err(rejection)) => (LeaveOutcome::Refused, rejection.to_string()),
+                // This agent is the only voter.
+                Err(error @ ProposeError::WouldLoseQuorum { voters: 0, .. }) => {
+                    (LeaveOutcome::Refused, error.to_string())
+                }
+                Err(error) => (LeaveOutcome::Undecided, error.to_string()),
             };
             if Instant::now() + RETRY_DELAY + LEAVE_REQUEST_TIMEOUT > deadline {
                 tracing::warn!(agent = %self.agent_id, error, "failed to leave the group, giving up");
-                return false;
+                return outcome;
             }
             tracing::debug!(agent = %self.agent_id, error, "failed to leave the group, retrying");
             sleep(RETRY_DELAY).await;
