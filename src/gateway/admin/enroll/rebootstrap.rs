@@ -57,7 +57,7 @@ pub(super) async fn plan_first_join(
     }
     checkpoint_store::load(registry, store, group).await?;
     let last_epoch = registry.checkpoint_status(group).stored().map(|stored| stored.voter_set.epoch);
-    let ledger = warren_core::epoch_grant::GrantLedger::default();
+    let ledger = store.epoch_grants().ledger(group).await?;
     let epoch = last_epoch.map_or(0, |last| ledger.next_epoch(last, now_ms()));
     Ok(FirstJoin { bootstrap_epoch: Some(epoch), log_holders: Vec::new() })
 }

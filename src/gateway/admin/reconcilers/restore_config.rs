@@ -14,13 +14,17 @@ use tokio::{
 };
 use tracing::{debug, info, warn};
 use warren_api::v1::change_request::Command;
-use warren_core::{id::GroupId, state::RequestId, status::ConditionKind};
+use warren_core::{epoch_grant::GrantReason, id::GroupId, state::RequestId, status::ConditionKind};
 use warren_proxy::{
     checkpoint_store::{self, CheckpointError},
+    epoch_grants::{GrantError, request_grant},
     metrics::{count_checkpoint_failure, count_config_restore},
     registry::{CheckpointStatus, ConditionSubject, Registry},
 };
-use warren_store::{Store, StoreError, audit_writer};
+use warren_store::{
+    Store, StoreError,
+    audit_writer::{self, ProvisionalEntry},
+};
 
 use crate::api::propose::{PROPOSE_TIMEOUT, propose_with_id};
 
@@ -36,6 +40,8 @@ const ACTOR: &str = "gateway";
 enum RestoreError {
     #[error(transparent)]
     Store(#[from] StoreError),
+    #[error(transparent)]
+    Grant(#[from] GrantError),
     #[error("{0}")]
     Proposal(String),
 }
@@ -58,7 +64,13 @@ pub async fn run(registry: Registry, store: Store) {
         for group in registry.stored_group_ids() {
             let status = registry.checkpoint_status(group);
             let is_rolled_back = status.is_rolled_back();
-            if !is_rolled_back {
+            // A survivor that has started its epoch is not agreed on until the grant is active.
+            let is_between_epochs = status.reports.iter().any(|(id, report)| {
+                status.known.voters.contains(id)
+                    && report.epoch > status.known.epoch
+                    && !status.is_up_to_date(report)
+            });
+            if !is_rolled_back && !is_between_epochs {
                 set_condition(&registry, group, None);
             }
             let holders = offline_log_holders(&registry, &status);
@@ -120,13 +132,22 @@ async fn start_new_epoch(
     {
         return Ok(());
     }
+    let epoch = registry.known_epoch(group);
+    if epoch > status.known.epoch && status.reports.values().any(|report| report.epoch == epoch) {
+        // A survivor has just started a new epoch.
+        return Ok(());
+    }
     let Some(rollback) = registry.confirm_rollback(group).await else {
         debug!(%group, "suspected rollback was not confirmed");
         return Ok(());
     };
     let revision = status.reports.get(&rollback.survivor).map_or(0, |report| report.revision);
     set_condition(registry, group, Some(&describe(revision, &status)));
-    Ok(checkpoint_store::load(registry, store, group).await?)
+    let min_epoch = status.stored().map_or(0, |stored| stored.voter_set.epoch);
+    match request_grant(registry, store, group, rollback.survivor, GrantReason::Rollback, min_epoch).await {
+        Ok(_) | Err(GrantError::Pending | GrantError::Conflict) => Ok(()),
+        Err(error) => Err(error.into()),
+    }
 }
 
 /// Merges the stored checkpoint into the group's config.
@@ -142,11 +163,35 @@ async fn restore(
         return Ok(());
     };
     let (id, command) = (RequestId(rand::random()), Command::Restore(config.into()));
+    // If this gateway stops before it has written the audit entry, the revision must not look like an attack.
+    // A read-only store does not hold up the restore.
+    let provisional = match store.groups().get(group).await? {
+        Some(record) => ProvisionalEntry::write(store, ACTOR, "", &record).await.ok(),
+        None => return Ok(()),
+    };
     let proposed =
         propose_with_id(registry, group, registry.known_epoch(group), id, ACTOR, command, PROPOSE_TIMEOUT)
             .await;
-    let revision = proposed.map_err(|problem| RestoreError::Proposal(problem.message))?;
-    // Every gateway proposes the restore. The one whose request took effect reports it.
+    if let Ok(revision) = proposed {
+        report_restore(registry, store, group, id, revision, status).await;
+    }
+    if let Some(entry) =
+        provisional.filter(|_| !proposed.as_ref().is_err_and(|problem| problem.maybe_applied))
+    {
+        entry.replace(store, None).await;
+    }
+    proposed.map(drop).map_err(|problem| RestoreError::Proposal(problem.message))
+}
+
+/// Logs and audits a restore, unless the request of a peer gateway took effect instead of request `id`.
+async fn report_restore(
+    registry: &Registry,
+    store: &Store,
+    group: GroupId,
+    id: RequestId,
+    revision: u64,
+    status: &CheckpointStatus,
+) {
     let mut changes = registry.watch_group(group);
     let is_restored_by_peer = async {
         loop {
@@ -161,14 +206,13 @@ async fn restore(
         }
     };
     if timeout(REPORT_TIMEOUT, is_restored_by_peer).await == Ok(true) {
-        return Ok(());
+        return;
     }
-    info!(%group, revision, detail, "restored the group's config from its checkpoint");
+    info!(%group, revision, "restored the group's config from its checkpoint");
     count_config_restore("group");
     let (subject, lines) =
         (format!("{group} revision {revision}"), vec![audit_writer::revision_line(revision)]);
     audit_writer::write_entry_with_changes(store, ACTOR, "config.restore", &subject, "ok", lines).await;
-    Ok(())
 }
 
 /// Names the members of a group if none of them is connected, while new agents wait to join.
