@@ -4,6 +4,7 @@ use serde::Serialize;
 use warren_api::enum_names::{ApiEnum, label};
 use warren_api::time;
 use warren_api::v1;
+use warren_core::status::ConditionKind;
 
 use super::{ConditionView, DisplayTime};
 
@@ -27,6 +28,9 @@ pub(crate) struct MemberView {
     /// Number of peers that can reach this agent, out of `peers_reporting`.
     reachable_from: u32,
     peers_reporting: u32,
+    /// `relay` if the agent sends to any peer through the gateway, otherwise `direct`. `None` if the agent is
+    /// not connected or not in contact with a peer.
+    peer_path: Option<&'static str>,
     usage: Vec<UsageView>,
     problems: Vec<ResourceProblemView>,
     pub(super) conditions: Vec<ConditionView>,
@@ -67,6 +71,7 @@ impl MemberView {
         Self {
             status: member.status().json_name(),
             role: member.role().json_name(),
+            peer_path: peer_path(&member),
             conditions: ConditionView::list(&member.conditions, group, &member.id),
             id: member.id,
             name: member.name,
@@ -88,6 +93,13 @@ impl MemberView {
             problems: member.problems.into_iter().map(problem).collect(),
         }
     }
+}
+
+fn peer_path(member: &v1::GroupMember) -> Option<&'static str> {
+    if member.conditions.iter().any(|condition| condition.code == ConditionKind::PeerRelayed.code()) {
+        return Some("relay");
+    }
+    (member.tunnels > 0 && member.reachable_from > 0).then_some("direct")
 }
 
 impl From<v1::Health> for HealthView {
@@ -143,6 +155,7 @@ impl MemberView {
         "WEIGHT",
         "RTT",
         "SEEN BY PEERS",
+        "PEER PATH",
         "CERT EXPIRES",
     ];
 
@@ -164,6 +177,7 @@ impl MemberView {
                 0 => String::new(),
                 reporting => format!("{} of {reporting}", self.reachable_from),
             },
+            self.peer_path.unwrap_or_default().to_owned(),
             self.certificate_expires.relative(),
         ]
     }
