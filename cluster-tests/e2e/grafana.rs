@@ -108,7 +108,8 @@ impl MonitoredSite {
         let mut site = builder.gateway_config("").start();
         let relay = Relay::start(site.listen_addr());
         let file = site.path("agent.yaml");
-        fs::write(&file, "egress: {deny: [127.0.0.99/32]}\n").expect("the site's directory can be written");
+        fs::write(&file, "egress: {deny: [127.0.0.99/32]}\npeer_relay: false\n")
+            .expect("the site's directory can be written");
         let config = process::path_str(&file);
         for number in 1..=3 {
             site.add_agent_through(

@@ -46,7 +46,7 @@ pub const FAULT_CASES: [FaultCase; 46] = [
     FaultCase {
         number: 3,
         fault: "The leader can receive packets but not send them",
-        injection: "nftables blocks traffic in one direction between network namespaces",
+        injection: "nftables blocks traffic in one direction between network namespaces, with the relay turned off",
         expected: "There is at most one leader per Raft term. Within 1 s, a new leader is elected and the old one steps down.",
         coverage: Measured(in_suite(NEEDS_NFTABLES, partitions::leader_cannot_send), ""),
     },
@@ -63,7 +63,7 @@ pub const FAULT_CASES: [FaultCase; 46] = [
     FaultCase {
         number: 5,
         fault: "All three members are partitioned from each other",
-        injection: "nftables blocks peer traffic for at least 4 s, while tunnels stay up",
+        injection: "nftables blocks peer traffic for at least 4 s, while tunnels stay up and the relay is turned off",
         expected: "Config writes are not acknowledged, but callers can still open sessions. Writes resume within 5 s after the partition heals.",
         coverage: Measured(in_suite(NEEDS_NFTABLES, partitions::all_members_isolated), ""),
     },

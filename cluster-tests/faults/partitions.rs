@@ -1,4 +1,4 @@
-//! Network partitions between group members. Tunnels to the gateway stay up.
+//! Network partitions between group members. Tunnels to the gateway stay up, and its relay is turned off.
 
 use std::time::{Duration, Instant};
 

@@ -5,13 +5,14 @@ use warren_testkit::{
     netns::{Host, Lan},
 };
 
-/// A gateway, and agents on separate hosts of a new network.
+/// A gateway, and agents on separate hosts of a new network. The relay is off, so that a partition between
+/// hosts separates the members.
 pub(super) fn site_on_separate_hosts(count: usize) -> (Site, Vec<Host>) {
     let mut lan = Lan::new();
     let mut site = Site::builder().start();
     let hosts: Vec<_> = (0..count).map(|_| lan.add_host()).collect();
     for (number, host) in (1..).zip(&hosts) {
-        site.add_agent_in(&host.launch_env(), &format!("agent-{number}"), &[]);
+        site.add_agent_in(&host.launch_env(), &format!("agent-{number}"), &["--no-peer-relay"]);
     }
     site.wait_for_members(count);
     (site, hosts)

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod address_change;
+mod address_families;
 mod admin_state;
 mod agent_ports;
 mod bad_input;
@@ -52,6 +53,7 @@ mod multi_gateway;
 mod notifications;
 mod outbound_proxies;
 mod outbound_proxies_http_client;
+mod peer_relay;
 mod port_limits;
 mod preconnect;
 mod quick_start;

@@ -18,7 +18,7 @@ use std::{
 
 use rustix::net::{self, sockopt};
 
-use crate::{target, wait};
+use crate::{netns, target, wait};
 
 mod connection;
 mod cutter;
@@ -35,7 +35,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Connections that may wait to be accepted.
 const BACKLOG: i32 = 128;
 
-/// Listens on loopback until it is dropped. Dropping resets all of its connections.
+/// Listens on loopback, or a LAN's bridge, until it is dropped.
+/// Dropping resets all of its connections.
 #[derive(Debug)]
 pub struct Relay {
     inner: Arc<RelayInner>,
@@ -195,7 +196,7 @@ impl RelayInner {
 /// Reserves a port for a process that restarts. The kernel does not assign it to anyone else while the socket
 /// is open.
 pub fn reserve_port() -> (OwnedFd, SocketAddr) {
-    let port = bind_reusable(SocketAddr::from(([127, 0, 0, 1], 0)));
+    let port = bind_reusable(SocketAddr::new(netns::local_ip(), 0));
     let address = net::getsockname(&port).expect("a bound socket has an address");
     (port, address.try_into().expect("an IPv4 address"))
 }

@@ -513,7 +513,7 @@ fn local_env() -> LaunchEnv {
 
 /// Returns a listen address with port 0.
 fn any_port(launch_env: &LaunchEnv) -> String {
-    format!("{}:0", launch_env.address)
+    SocketAddr::new(launch_env.address, 0).to_string()
 }
 
 /// A text field of a JSON object. Panics if it is missing.

@@ -147,7 +147,8 @@ impl Host {
         self.run_script(&format!("nft 'add rule inet faults {rule}'"));
     }
 
-    fn run_script(&self, script: &str) {
+    /// Runs a shell script on this host. Panics if it fails.
+    pub fn run_script(&self, script: &str) {
         let prefix = self.namespaces.nsenter_prefix(&[("net", "net")]);
         let args: Vec<_> = prefix[1..].iter().map(String::as_str).chain(["sh", "-e", "-c", script]).collect();
         run_command(&prefix[0], &args);
