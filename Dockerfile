@@ -26,7 +26,7 @@ USER 65532:65532
 # Created after USER, so that new volumes are owned by that user.
 WORKDIR /var/lib/warren
 VOLUME /var/lib/warren
-# 443: gateway. 7400: traffic between the agents in a group.
+# 443: gateway. 7400 (optional): direct traffic between the agents in a group.
 EXPOSE 443 7400
 HEALTHCHECK --interval=10s --timeout=5s --start-period=30s CMD ["warren", "probe"]
 ENTRYPOINT ["warren"]

@@ -55,8 +55,8 @@ drainTimeoutSeconds: 30
 config:
   log: {filter: info, format: json}
 
-# Address to listen on. Use "[::]" for IPv6.
-bindAddress: 0.0.0.0
+# Address to listen on: "[::]" for IPv4 and IPv6, or 0.0.0.0 for IPv4 only.
+bindAddress: "[::]"
 # Cluster DNS domain, used in the addresses that agents advertise to each other.
 clusterDomain: cluster.local
 

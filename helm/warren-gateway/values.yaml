@@ -70,7 +70,7 @@ shutdownDelaySeconds: 5
 config:
   log: {filter: info, format: json}
 
-# Address to listen on. Use "[::]" if the primary pod IP is IPv6.
+# Address of resource ports. Use "[::]" if the primary pod IP is IPv6. The other ports accept both families.
 bindAddress: 0.0.0.0
 
 # Service for agents and the CLI. The gateway terminates TLS, so the load balancer must pass it through.

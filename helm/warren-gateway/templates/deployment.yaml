@@ -67,9 +67,9 @@ spec:
             - {name: WARREN_CONFIG, value: /etc/warren/gateway.yaml}
             # A subdirectory, because Warren does not control the permissions of the volume root.
             - {name: WARREN_DATA_DIR, value: /var/lib/warren/gateway}
-            - {name: WARREN_LISTEN, value: "{{ .Values.bindAddress }}:8443"}
+            - {name: WARREN_LISTEN, value: "[::]:8443"}
             - {name: WARREN_PUBLIC_URL, value: {{ .Values.publicUrl | quote }}}
-            - {name: WARREN_METRICS, value: "{{ .Values.bindAddress }}:9100"}
+            - {name: WARREN_METRICS, value: "[::]:9100"}
             - {name: WARREN_INGRESS_HOST, value: {{ .Values.bindAddress | trimAll "[]" | quote }}}
             - {name: WARREN_INGRESS_PORTS, value: "{{ .Values.callers.firstPort }}-{{ .Values.callers.lastPort }}"}
             - {name: WARREN_DRAIN_TIMEOUT, value: "{{ .Values.drainTimeoutSeconds }}s"}
